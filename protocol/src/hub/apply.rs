@@ -56,8 +56,10 @@ impl Shard {
         if matches!(record.body, Body::NodeStarted(_)) && self.proposer.made_first(&record.key.boot) {
             self.begun(verdict == Verdict::TakesEffect);
         }
-        if let Some(gone) = ended.filter(|_| verdict == Verdict::TakesEffect) {
-            self.apply_gone(offset, gone, takes_disconnected(&record.body));
+        if let Some(takes_disconnected) = takes_disconnected(&record.body)
+            && verdict == Verdict::TakesEffect
+        {
+            self.nodes_changed(offset, ended, takes_disconnected);
         }
         // Who is gone settles nothing: what became of it is for others to tell.
         if self.proposer.made(&record.key.boot) && verdict != Verdict::PassedOver(PassedOver::GoneBoot) {
@@ -118,7 +120,7 @@ impl Shard {
             Body::Booted { takes_disconnected, ends_all } => {
                 self.apply_booted(offset, record, *takes_disconnected, *ends_all);
             }
-            // See `begun` and `apply_gone`.
+            // See `begun` and `nodes_changed`.
             Body::NodeStarted(_) | Body::NodeGone(_) => {}
             Body::Attached { .. } => {
                 if let Some(key) = session {
@@ -154,7 +156,7 @@ impl Shard {
                     if let Some(number) = disconnected {
                         self.keep_untold(key, *number, reason_text(*reason).to_owned());
                     }
-                    if self.decides_for(key) {
+                    if self.tells_of(key) {
                         self.tell_end(key, Some(*reason));
                     }
                     self.remove(key);
@@ -175,7 +177,9 @@ impl Shard {
         if let Some(session) = session.and_then(|key| self.sessions.get_mut(key)) {
             if let Some(ack) = record.key.ack {
                 session.window.insert(ack.ack_id, ack.fingerprint);
-                self.woken.extend(ack_from_elsewhere(session, self.proposer.boot(), &record.key));
+                if !self.attaching.contains_key(&session.identity.connection_id) {
+                    self.woken.extend(ack_from_elsewhere(session, self.proposer.boot(), &record.key));
+                }
             }
             if let Some(id) = record.sequence_ack {
                 session.outbox.lock().acknowledge(id);
@@ -203,16 +207,16 @@ impl Shard {
             }
         }
         if self.is_live && !was_live {
-            self.tell_restored();
+            self.tell_left_behind();
         }
     }
 
     /// A session whose holder is gone has another one, without a socket.
     fn take_over(&mut self, key: SessionKey, hold: Hold) {
-        let session = &mut self.sessions[key];
-        session.hold = hold;
-        session.events.live_on();
+        self.change_hold(key, |old| *old = hold);
+        self.sessions[key].events.live_on();
         self.lose_socket(key);
+        self.wait_for_client(key, self.state.time());
     }
 
     fn apply_opened(&mut self, offset: Offset, record: &Record, opened: &Opened) {
@@ -295,7 +299,7 @@ impl Shard {
             let number = EventId::last_number(self.sessions[key].events.boots);
             self.keep_untold(key, number, message);
         }
-        if self.decides_for(key) {
+        if self.tells_of(key) {
             self.tell_end(key, Some(EndReason::ClosedByApplication));
         }
         self.remove(key);
@@ -310,12 +314,12 @@ impl Shard {
     }
 }
 
-/// Whether a record tells the application of the sessions that end with it.
-fn takes_disconnected(body: &Body) -> bool {
+/// Whether a record about gateways tells the application of the sessions that end with it. None for other records.
+fn takes_disconnected(body: &Body) -> Option<bool> {
     match body {
-        Body::NodeStarted(started) => started.takes_disconnected,
-        Body::NodeGone(gone) => gone.takes_disconnected,
-        _ => false,
+        Body::NodeStarted(started) => Some(started.takes_disconnected),
+        Body::NodeGone(gone) => Some(gone.takes_disconnected),
+        _ => None,
     }
 }
 

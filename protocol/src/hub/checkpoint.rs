@@ -1,10 +1,11 @@
 //! A shard's state as checkpoints hold it, and back.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::Shard;
 use super::state::HubState;
-use crate::log::{CHUNKS, ChunkCheckpoint, Disconnected, Offset};
+use super::{Shard, ShardId};
+use crate::log::{CHUNKS, ChunkCheckpoint, Disconnected, HubCheckpoint, Offset};
 use crate::session::{Session, SharedMessage};
 
 /// Up to where each chunk was restored. A record up to there is in its sessions already.
@@ -47,6 +48,18 @@ impl Covered {
 }
 
 impl Shard {
+    /// What every fold of a shared log must have alike at one offset, for the sessions of the shard `of`: everything but the
+    /// messages that wait, which a holder lets go of before the others do. None while its parts stand at different offsets.
+    pub fn to_compare(&self, of: ShardId) -> Option<(HubCheckpoint, Vec<ChunkCheckpoint>)> {
+        let chunks: BTreeSet<u16> = self.by_chunk.keys().copied().chain(self.untold.chunks()).collect();
+        let chunks = chunks.into_iter().filter(|chunk| of.owns_chunk(*chunk)).map(|chunk| {
+            let mut chunk = self.chunk_to_checkpoint(chunk);
+            chunk.sessions.iter_mut().for_each(|session| session.unacknowledged.clear());
+            chunk
+        });
+        self.is_at_one_offset().then(|| (self.state.to_checkpoint(), chunks.collect()))
+    }
+
     /// The sessions of a chunk in the order of their connection ids. Equal sessions give equal bytes.
     pub(super) fn chunk_to_checkpoint(&self, chunk: u16) -> ChunkCheckpoint {
         let mut sessions: Vec<_> = self.sessions_of(chunk).map(Session::to_checkpoint).collect();
@@ -85,11 +98,15 @@ impl Shard {
 
     /// Takes in one of which the application is still to be told.
     pub(super) fn insert_untold(&mut self, disconnected: Disconnected) {
-        self.untold.insert(disconnected);
+        self.untold.insert(disconnected, None);
     }
 
     /// Whether its state is that of one offset, so that a checkpoint can be made of it.
     pub(super) fn is_caught_up(&self) -> bool {
-        self.is_live && self.covered.is_none() && self.folding.effect.is_none()
+        self.is_live && self.is_at_one_offset()
+    }
+
+    fn is_at_one_offset(&self) -> bool {
+        self.covered.is_none() && self.folding.effect.is_none()
     }
 }

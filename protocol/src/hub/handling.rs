@@ -13,7 +13,8 @@ use std::sync::Arc;
 use super::owner::Purpose;
 use super::{AppendId, Output, SessionKey, Shard};
 use crate::log::{
-    Body, Disconnected, EndReason, EventId, EventSubject, HandlerReply, HandlerState, Offset, Time, chunk_of,
+    Body, BootId, Disconnected, EndReason, EventId, EventSubject, HandlerReply, HandlerState, Offset, Time,
+    chunk_of,
 };
 use crate::session::{CallAnswered, Closing, EventCall, MemoryBudget, Phase};
 use crate::wire::{
@@ -88,16 +89,25 @@ pub struct Connected {
 /// Sessions that are over and of which the application is still to be told.
 #[derive(Debug)]
 pub(super) struct Untold {
-    by_chunk: BTreeMap<u16, BTreeMap<ConnectionId, Disconnected>>,
+    by_chunk: BTreeMap<u16, BTreeMap<ConnectionId, UntoldEnd>>,
     len: usize,
     bytes: usize,
     budget: Arc<MemoryBudget>,
 }
 
+#[derive(Debug)]
+struct UntoldEnd {
+    disconnected: Disconnected,
+    /// Who tells it. Checkpoints don't keep this: whoever restores an end began after its teller, and so leads only when the
+    /// teller is gone.
+    teller: Option<BootId>,
+}
+
 /// What each takes in memory beside its names and its state, in bytes, about: here, and in the line of those to be told.
 const UNTOLD_BYTES: usize = 3 * allocated(size_of::<Disconnected>());
 
-fn memory_bytes(Disconnected { subject, reason, .. }: &Disconnected) -> usize {
+fn memory_bytes(end: &UntoldEnd) -> usize {
+    let Disconnected { subject, reason, .. } = &end.disconnected;
     UNTOLD_BYTES + subject.bytes() + 2 * reason.len()
 }
 
@@ -106,10 +116,11 @@ impl Untold {
         Self { by_chunk: BTreeMap::new(), len: 0, bytes: 0, budget: Arc::clone(budget) }
     }
 
-    pub fn insert(&mut self, disconnected: Disconnected) {
+    pub fn insert(&mut self, disconnected: Disconnected, teller: Option<BootId>) {
         let id = disconnected.subject.identity.connection_id.clone();
-        let bytes = memory_bytes(&disconnected);
-        let earlier = self.by_chunk.entry(chunk_of(&id)).or_default().insert(id, disconnected);
+        let end = UntoldEnd { disconnected, teller };
+        let bytes = memory_bytes(&end);
+        let earlier = self.by_chunk.entry(chunk_of(&id)).or_default().insert(id, end);
         self.len += usize::from(earlier.is_none());
         self.set_bytes(self.bytes + bytes - earlier.as_ref().map_or(0, memory_bytes));
     }
@@ -137,11 +148,12 @@ impl Untold {
 
     /// Those of a chunk, in the order of their connection ids.
     pub fn of_chunk(&self, chunk: u16) -> impl Iterator<Item = &Disconnected> {
-        self.by_chunk.get(&chunk).into_iter().flat_map(BTreeMap::values)
+        self.by_chunk.get(&chunk).into_iter().flat_map(BTreeMap::values).map(|end| &end.disconnected)
     }
 
-    fn all(&self) -> impl Iterator<Item = &Disconnected> {
-        self.by_chunk.values().flat_map(BTreeMap::values)
+    /// The chunks that have any.
+    pub fn chunks(&self) -> impl Iterator<Item = u16> {
+        self.by_chunk.keys().copied()
     }
 }
 
@@ -216,23 +228,42 @@ impl Shard {
     /// The number of a session's last event, if the application is to be told of its end.
     pub(super) fn end_number(&mut self, key: SessionKey) -> Option<u64> {
         let is_told = self.takes_disconnected && self.untold.has_room();
-        self.sessions.get_mut(key).filter(|_| is_told).map(|session| session.events.next_number())
+        let session = self.sessions.get_mut(key).filter(|_| is_told)?;
+        Some(match session.hold.holder {
+            Some(_) => session.events.next_number(),
+            // Nobody knows how far its last holder had counted.
+            None => EventId::last_number(session.events.boots),
+        })
     }
 
-    /// Keeps that a session is over until the application has been told; tells it, if this shard decided about the session.
+    /// Who tells of a session's end: its holder, or the leader if it has none.
+    fn teller_of(&self, key: SessionKey) -> Option<BootId> {
+        self.sessions[key].hold.holder.or(self.leader())
+    }
+
+    /// Whether this boot tells of a session's end.
+    pub(super) fn tells_of(&self, key: SessionKey) -> bool {
+        self.is_live && self.teller_of(key) == Some(self.proposer.boot())
+    }
+
+    /// Keeps that a session is over until the application has been told; tells it, if this boot is the teller.
     pub(super) fn keep_untold(&mut self, key: SessionKey, number: u64, reason: String) {
         let Some(session) = self.sessions.get(key) else { return };
         let disconnected = session.disconnected(number, self.state.time(), reason);
-        if self.decides_for(key) {
+        if self.tells_of(key) {
             self.outputs.push_back(Output::Disconnected(Box::new(disconnected.clone())));
         }
-        self.untold.insert(disconnected);
+        self.untold.insert(disconnected, self.teller_of(key));
     }
 
-    /// Goes on with what earlier boots have not told.
-    pub(super) fn tell_restored(&mut self) {
-        let all = self.untold.all().cloned();
-        self.outputs.extend(all.map(|disconnected| Output::Disconnected(Box::new(disconnected))));
+    /// Tells the ends whose tellers are gone.
+    pub(super) fn tell_left_behind(&mut self) {
+        for end in self.untold.by_chunk.values_mut().flat_map(BTreeMap::values_mut) {
+            if !end.teller.is_some_and(|teller| self.state.nodes().is_live(teller)) {
+                end.teller = Some(self.proposer.boot());
+                self.outputs.push_back(Output::Disconnected(Box::new(end.disconnected.clone())));
+            }
+        }
     }
 
     pub(super) fn told(&mut self, now: Time, connection_ids: Vec<ConnectionId>) {

@@ -10,22 +10,19 @@ use std::collections::BTreeMap;
 
 use super::handling::LOST_WITH_GATEWAY;
 use super::owner::Purpose;
-use super::{OpenError, Output, Resuming, SessionKey, Shard};
+use super::{Output, SessionKey, Shard};
 use crate::log::{
     Body, BootId, EventId, NodeGone, NodeName, NodeStarted, Offset, Proposer, RECORD_VERSION, Record,
     Release, Time,
 };
 use crate::session::Phase;
-use crate::wire::{ConnectionId, Subprotocol};
 
 /// Sessions that one record releases.
-const RELEASES_PER_RECORD_MAX: usize = 1_000;
+pub(super) const RELEASES_PER_RECORD_MAX: usize = 1_000;
 
 /// What this boot has to do about sessions that move.
 #[derive(Debug, Default)]
 pub(super) struct Moving {
-    /// The newest socket that waits for each session which is being attached here.
-    attaching: BTreeMap<ConnectionId, Resuming>,
     /// Sessions whose hold has changed, with what is to be done about that still to do.
     pub(super) changed: Vec<SessionKey>,
     /// To be released, with the attachment that is answered.
@@ -34,8 +31,8 @@ pub(super) struct Moving {
     releasing: BTreeMap<SessionKey, Offset>,
     /// Whether the record that begins this boot has taken effect.
     has_begun: bool,
-    /// Whether this boot led when that was looked at last.
-    has_led: bool,
+    /// From which record on this boot leads. It does so until it is gone.
+    pub(super) leads_since: Option<Offset>,
 }
 
 impl Moving {
@@ -76,59 +73,28 @@ impl Shard {
         }
     }
 
-    /// Proposes that another boot is gone, whatever it does: none of its records counts from then on.
+    /// Proposes that a boot is gone, whatever it does: none of its records counts from then on.
     pub(super) fn declare_gone(&mut self, now: Time, boot: BootId) {
-        if self.is_live && self.state.nodes().is_live(boot) {
+        let mut proposed = self.proposals.values().map(|proposal| proposal.body());
+        let is_proposed = proposed.any(|body| matches!(body, Body::NodeGone(gone) if gone.boot == boot));
+        if self.is_live && self.state.nodes().is_live(boot) && !is_proposed {
             let takes_disconnected = self.takes_disconnected && self.untold.has_room();
-            let gone = NodeGone { boot, is_stopped: false, takes_disconnected };
+            let gone = NodeGone { boot, is_stopped: boot == self.proposer.boot(), takes_disconnected };
             self.propose(now, Body::NodeGone(gone), None, Purpose::Told);
         }
     }
 
     /// Whether this boot decides what is nobody else's to decide.
     pub(super) fn leads(&self) -> bool {
-        self.is_live && self.state.nodes().leader() == Some(self.proposer.boot())
-    }
-
-    /// A socket waits for a session that another boot holds, as far as is known here: the log has to say.
-    pub(super) fn attach_here(&mut self, now: Time, resuming: Resuming) {
-        let (connection_id, subprotocol) = (resuming.connection_id.clone(), resuming.subprotocol);
-        match self.moving.attaching.insert(connection_id.clone(), resuming) {
-            // Another socket of the same client is newer (R6).
-            Some(older) => self.refuse(older.open, OpenError::Unavailable),
-            None => {
-                let body = Body::Attached { connection_id: connection_id.clone(), subprotocol };
-                self.propose(now, body, None, Purpose::Attach(connection_id));
-            }
-        }
-    }
-
-    /// What was to attach a session here has come to this.
-    pub(super) fn attaching_settled(
-        &mut self,
-        now: Time,
-        connection_id: &ConnectionId,
-        outcome: Result<(), OpenError>,
-    ) {
-        let Some(waiting) = self.moving.attaching.remove(connection_id) else { return };
-        match outcome {
-            Ok(()) => self.resume(now, waiting),
-            Err(error) => self.refuse(waiting.open, error),
-        }
-    }
-
-    /// Whether a session that an `Attached` record names can be attached as it says.
-    pub(super) fn can_be_attached(&self, key: SessionKey, subprotocol: Subprotocol) -> bool {
-        let own = self.sessions[key].identity.subprotocol;
-        own.is_reliable() && own == subprotocol
+        self.is_live && self.moving.leads_since.is_some()
     }
 
     pub(super) fn apply_attached(&mut self, offset: Offset, boot: BootId, key: SessionKey) {
         let is_here = boot == self.proposer.boot();
-        let session = &mut self.sessions[key];
-        if !session.hold.attach(boot, offset) {
+        if !self.change_hold(key, |hold| hold.attach(boot, offset)) {
             return;
         }
+        let session = &mut self.sessions[key];
         session.events.live_on();
         let mut outbox = session.outbox.lock();
         // Its client may have acknowledged more than the log says.
@@ -144,28 +110,45 @@ impl Shard {
     pub(super) fn apply_released(&mut self, offset: Offset, boot: BootId, releases: &[Release]) {
         for Release { connection_id, attached } in releases {
             let Some(&key) = self.by_connection_id.get(connection_id) else { continue };
-            if !self.is_covered(key, offset) && self.sessions[key].hold.release(boot, *attached, offset) {
+            if !self.is_covered(key, offset)
+                && self.change_hold(key, |hold| hold.release(boot, *attached, offset))
+            {
                 self.moving.changed.push(key);
             }
         }
     }
 
-    /// A boot is gone: its sessions that are not reliable are over, the others wait for their clients anew.
-    pub(super) fn apply_gone(&mut self, offset: Offset, gone: BootId, takes_disconnected: bool) {
-        if gone == self.proposer.boot() {
+    /// A boot has begun, or one is gone, or both.
+    pub(super) fn nodes_changed(&mut self, offset: Offset, gone: Option<BootId>, takes_disconnected: bool) {
+        let me = Some(self.proposer.boot());
+        if gone == me {
             self.is_live = false;
             self.outputs.push_back(Output::Gone);
         }
+        if self.leader() == me && self.moving.leads_since.is_none() {
+            self.moving.leads_since = Some(offset);
+            let orphans = self.sessions.iter().filter(|(_, session)| session.hold.holder.is_none());
+            self.moving.changed.extend(orphans.map(|(key, _)| key));
+        }
+        if let Some(gone) = gone {
+            self.apply_gone(offset, gone, takes_disconnected);
+        }
+        if self.leads() {
+            self.tell_left_behind();
+        }
+    }
+
+    /// A boot is gone: its sessions that are not reliable are over, the others wait for their clients anew.
+    fn apply_gone(&mut self, offset: Offset, gone: BootId, takes_disconnected: bool) {
         for key in self.sessions.keys().collect::<Vec<_>>() {
             if self.is_covered(key, offset) {
                 continue;
             }
-            let session = &mut self.sessions[key];
-            let was_held = session.hold.is_held_by(gone);
-            if !session.hold.forget(gone, offset) {
+            let was_held = self.sessions[key].hold.is_held_by(gone);
+            if !self.change_hold(key, |hold| hold.forget(gone, offset)) {
                 continue;
             }
-            if was_held && !session.identity.subprotocol.is_reliable() {
+            if was_held && !self.sessions[key].identity.subprotocol.is_reliable() {
                 self.end_with_gateway(key, takes_disconnected, self.leads());
                 continue;
             }
@@ -176,15 +159,12 @@ impl Shard {
         }
     }
 
-    /// The gateway that had a session's socket is gone: the session waits for its client anew, who may have acknowledged more
-    /// than the log says.
+    /// The gateway that had a session's socket is gone. Its client may have acknowledged more than the log says.
     pub(super) fn lose_socket(&mut self, key: SessionKey) {
         let mut outbox = self.sessions[key].outbox.lock();
         outbox.let_go_of_socket();
         outbox.restored();
         self.overflowed.extend(outbox.is_over_limits().then_some(key));
-        drop(outbox);
-        self.wait_for_client(key, self.state.time());
     }
 
     /// Ends a session that can't go on without its gateway, which is gone. `tells` is whether this boot tells of it.
@@ -199,25 +179,11 @@ impl Shard {
         self.remove(key);
     }
 
-    /// Does what follows from holds that have changed, and from another leader.
+    /// Does what follows from holds that have changed.
     pub(super) fn follow_holds(&mut self, now: Time) {
-        let leads = self.leads();
-        if leads && !std::mem::replace(&mut self.moving.has_led, leads) {
-            self.take_over_orphans();
-        }
-        self.moving.has_led = leads;
         for key in std::mem::take(&mut self.moving.changed) {
             self.follow_hold(now, key);
         }
-    }
-
-    /// What others were to decide is this boot's to decide from now on.
-    fn take_over_orphans(&mut self) {
-        let orphans = self.sessions.iter().filter(|(_, session)| session.hold.holder.is_none());
-        for key in orphans.map(|(key, _)| key).collect::<Vec<_>>() {
-            self.wait_for_client(key, self.state.time());
-        }
-        self.tell_restored();
     }
 
     fn follow_hold(&mut self, now: Time, key: SessionKey) {
@@ -230,13 +196,17 @@ impl Shard {
             }
             self.drop_waiting(key);
             self.drop_call(key);
-        } else if session.hold.is_spoken_for_by(me)
-            && session.expires_at.is_none()
-            && !session.outbox.lock().is_attached()
-        {
-            self.wait_for_client(key, now);
         }
-        self.append_next_batch(now, key);
+        if self.decides_for(key) {
+            // It may have passed a bound while somebody else had to decide.
+            self.overflowed.push(key);
+            let session = &self.sessions[key];
+            if session.expires_at.is_none() && !session.outbox.lock().is_attached() {
+                // From now on, not from the record's time: the record may have waited long for the log.
+                self.wait_for_client(key, now);
+            }
+        }
+        self.answer_settled(now, key);
     }
 
     /// Lets go of a handler's call: its answer changes nothing any more, and the client's next attempt has the same id.
@@ -278,10 +248,5 @@ impl Shard {
                 self.moving.releasing.remove(key);
             }
         }
-    }
-
-    /// Whether something of this boot about sessions that move is under way.
-    pub(super) fn is_moving(&self) -> bool {
-        !self.moving.attaching.is_empty() || !self.moving.releasing.is_empty()
     }
 }

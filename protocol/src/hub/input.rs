@@ -175,7 +175,8 @@ pub enum Input {
         /// Whether it may have happened.
         certainty: Certainty,
     },
-    /// Another boot is gone, as far as can be told: it is to be so for everybody. Of no effect if it is not live.
+    /// Propose that a boot is gone: another one that is suspected, or this one when it stops. No effect if it is not live, or if
+    /// that is being proposed already.
     Gone(BootId),
     /// The time of [`Shard::poll_timeout`](super::Shard::poll_timeout) has come.
     Timeout,

@@ -23,6 +23,7 @@ impl Shard {
         let user_id = session.identity.user_id.clone();
         let is_reliable = session.identity.subprotocol.is_reliable();
         let key = self.sessions.insert(session);
+        self.hold_counts.changed(self.proposer.boot(), key, None, Some(self.sessions[key].hold));
         if !is_reliable && !self.decides_for(key) {
             // It ends with the start of a gateway that holds it.
             self.sessions[key].outbox.lock().free();
@@ -74,6 +75,7 @@ impl Shard {
         let Some(session) = self.sessions.remove(key) else { return };
         self.expired.removed(key);
         self.moving.removed(key);
+        self.hold_counts.changed(self.proposer.boot(), key, Some(session.hold), None);
         self.by_connection_id.remove(&session.identity.connection_id);
         self.by_number.remove(&session.number);
         if let Some(keys) = self.by_chunk.get_mut(&session.chunk) {

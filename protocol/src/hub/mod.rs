@@ -23,6 +23,8 @@
 //! | `marks.rs` | sequence acks on their way into the log |
 //! | `handling.rs` | what goes to the application's event handlers, and comes back |
 //! | `holding.rs` | sessions that move between gateways which share the log |
+//! | `attaching.rs` | resumes where gateways share the log |
+//! | `holds.rs` | how many sessions each gateway holds |
 //! | `request_window.rs` | which requests of the application were executed already |
 //! | `request_pages.rs` | them in pages, which checkpoints store |
 //! | `timer.rs` | all timers |
@@ -34,6 +36,7 @@
 //! | `restoring.rs` | from checkpoints and a log back to shards |
 
 mod apply;
+mod attaching;
 mod checkpoint;
 mod checkpointer;
 mod choosing;
@@ -42,6 +45,7 @@ mod effect;
 mod folding;
 mod handling;
 mod holding;
+mod holds;
 mod input;
 mod marks;
 mod members;
@@ -66,6 +70,7 @@ pub use checkpointer::{CheckpointBounds, Checkpointer, Step};
 pub use commands::{Action, Command, Done, MEMBERSHIPS_PER_REQUEST_MAX};
 pub use folding::FOLD_STEPS_MAX;
 pub use handling::{CallId, Connected, EventError, Handled, UNTOLD_MAX, UserEvent};
+pub use holds::Holds;
 pub use input::{
     AppendId, Attachment, CommandError, CommandId, Input, NewSession, OpenError, OpenId, Opening, Output,
     Resuming, SessionEnded, SessionHandle, SocketEnd,
@@ -85,10 +90,12 @@ use slotmap::{SlotMap, new_key_type};
 use crate::log::{BootId, Offset, Proposer, Record, RequestName, Time, chunk_of};
 use crate::session::{MemoryBudget, OutboxLimits, RequestBounds, Session, SessionLimits, SharedOutbox};
 use crate::wire::{ConnectionId, GroupName, UserId};
+use attaching::Attaching;
 use checkpoint::Covered;
 use folding::Folding;
 use handling::Untold;
 use holding::Moving;
+use holds::HoldCounts;
 use marks::Marks;
 use owner::{Expired, Proposal};
 use state::HubState;
@@ -180,6 +187,8 @@ pub struct Shard {
     takes_disconnected: bool,
     untold: Untold,
     moving: Moving,
+    attaching: BTreeMap<ConnectionId, Attaching>,
+    hold_counts: HoldCounts,
     /// The session that was ended last since memory was short; none is ended while it is still there.
     shedding: Option<SessionKey>,
     /// Sessions whose outbox went over its limits.
@@ -214,6 +223,8 @@ impl Shard {
             takes_disconnected: false,
             untold: Untold::new(&budget),
             moving: Moving::default(),
+            attaching: BTreeMap::new(),
+            hold_counts: HoldCounts::default(),
             shedding: None,
             overflowed: Vec::new(),
             outputs: VecDeque::new(),
@@ -331,7 +342,6 @@ impl Shard {
             && self.sessions.is_empty()
             && self.untold() == 0
             && self.proposals.is_empty()
-            && !self.is_moving()
             && !self.has_waiting()
     }
 }

@@ -74,7 +74,7 @@ impl Nodes {
     pub fn start(&mut self, at: Offset, boot: BootId, started: &NodeStarted) -> bool {
         let NodeStarted { node: name, seen, record_version, .. } = started;
         if let Some(node) = self.by_name.get(name) {
-            if node.changed >= *seen {
+            if node.changed >= *seen || node.boot == boot {
                 return false;
             }
             self.live.remove(&node.since);
@@ -142,6 +142,7 @@ mod tests {
         assert!(!nodes.start(Offset(1), BootId(1), &first), "a second copy");
         assert!(nodes.end(Offset(2), BootId(1)));
         assert!(!nodes.start(Offset(3), BootId(1), &first), "it is gone");
+        assert!(!nodes.start(Offset(4), BootId(1), &started("a", 4)), "whatever it has seen");
         assert!(!nodes.start(Offset(4), BootId(2), &started("a", 2)), "it has not seen that");
         assert!(nodes.start(Offset(5), BootId(2), &started("a", 3)));
     }

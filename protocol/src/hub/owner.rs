@@ -40,7 +40,7 @@ impl Expired {
         self.ending.insert(key, groups);
     }
 
-    /// The session is gone.
+    /// The session is gone, or its client has come back before its end.
     pub(super) fn removed(&mut self, key: SessionKey) {
         self.groups -= self.ending.remove(&key).unwrap_or_default();
     }
@@ -128,37 +128,61 @@ impl Shard {
         Some(Reserved { _charge: SessionCharge::new(&self.budget), _user_place: user_place })
     }
 
-    /// A resume appends nothing where this boot holds the session already: attaching is the holder's own business.
+    /// A resume waits for no append where this boot holds the session already.
     pub(super) fn resume(&mut self, now: Time, resuming: Resuming) {
-        let Resuming { open, subprotocol, has_waited, .. } = resuming;
+        if let Some(key) = self.serve_resume(now, resuming)
+            && self.state.is_shared()
+        {
+            self.confirm_hold(now, key);
+        }
+    }
+
+    /// Returns the session if the socket is attached to it now.
+    pub(super) fn serve_resume(&mut self, now: Time, resuming: Resuming) -> Option<SessionKey> {
+        match self.judge_resume(&resuming) {
+            Ok(Some(key)) => {
+                self.attach_resumed(now, key, resuming.open);
+                return Some(key);
+            }
+            Ok(None) => self.attach_here(now, resuming),
+            Err(error) => self.refuse(resuming.open, error),
+        }
+        None
+    }
+
+    /// The session that a socket may have at once. None if the log has to decide.
+    fn judge_resume(&mut self, resuming: &Resuming) -> Result<Option<SessionKey>, OpenError> {
         if !self.is_live {
-            return self.refuse(open, OpenError::Unavailable);
+            return Err(OpenError::Unavailable);
         }
         let Some(&key) = self.by_connection_id.get(&resuming.connection_id) else {
-            if self.state.is_shared() {
-                // Others may have begun it already (R10).
-                return self.attach_here(now, resuming);
-            }
-            return self.refuse(open, OpenError::Refused);
+            // Others may have begun it already (R10).
+            return if self.state.is_shared() { Ok(None) } else { Err(OpenError::Refused) };
         };
-        let session = &self.sessions[key];
-        if !session.identity.subprotocol.is_reliable() || session.identity.subprotocol != subprotocol {
-            return self.refuse(open, OpenError::Refused);
+        if !self.can_be_attached(key, resuming.subprotocol) {
+            return Err(OpenError::Refused);
         }
+        let session = &self.sessions[key];
         match session.phase {
             Phase::Live => {}
             // The client itself made the end: whatever becomes of the record, it has nothing to come back to.
             Phase::Finishing(reason) | Phase::Ending(reason) if is_by_client(reason) => {
-                return self.refuse(open, OpenError::Refused);
+                return Err(OpenError::Refused);
             }
-            Phase::Finishing(_) | Phase::Ending(_) => return self.refuse(open, OpenError::Unavailable),
+            Phase::Finishing(_) | Phase::Ending(_) => return Err(OpenError::Unavailable),
         }
         if !session.hold.is_held_by(self.proposer.boot()) {
-            return self.attach_here(now, resuming);
+            return Ok(None);
         }
-        if !has_waited && let Some(wait) = self.must_wait(key) {
-            return self.refuse(open, wait);
+        if !resuming.has_waited
+            && let Some(wait) = self.must_wait(key)
+        {
+            return Err(wait);
         }
+        Ok(Some(key))
+    }
+
+    fn attach_resumed(&mut self, now: Time, key: SessionKey, open: OpenId) {
         if self.sessions[key].outbox.lock().is_attached() {
             self.socket_over(now, key, false);
         }
@@ -257,6 +281,9 @@ impl Shard {
 
     /// Appends what the session has waiting, unless a batch of it is not settled yet (R7).
     pub(super) fn append_next_batch(&mut self, now: Time, key: SessionKey) {
+        if self.is_unconfirmed(key) {
+            return;
+        }
         let Some(session) = self.sessions.get_mut(key) else { return };
         if session.requests.has_batch() || matches!(session.phase, Phase::Ending(_)) {
             return;
@@ -295,6 +322,9 @@ impl Shard {
     /// Answers the requests at the front of the batch whose outcome is known; goes on with the next batch when that
     /// was the last.
     pub(super) fn answer_settled(&mut self, now: Time, key: SessionKey) {
+        if self.is_unconfirmed(key) {
+            return;
+        }
         let Some(session) = self.sessions.get_mut(key) else { return };
         let mut outbox = session.outbox.lock();
         while let Some(settled) = session.requests.settle_next(&session.window) {
@@ -440,11 +470,13 @@ impl Shard {
     fn proposal_failed(&mut self, now: Time, counter: u64, certainty: Certainty) -> bool {
         let Some(proposal) = self.proposals.get_mut(&counter) else { return true };
         proposal.may_have_happened |= certainty == Certainty::Indefinite;
-        // Doomed: what the client was told stands, so the end has to be stored some time.
-        let is_doomed = match proposal.purpose {
-            Purpose::End(key) => self.sessions.contains_key(key),
+        let proposal = &self.proposals[&counter];
+        // What the client was told stands, so an end, or a socket that is served, has to be stored some time.
+        let is_doomed = match &proposal.purpose {
+            Purpose::End(key) => self.sessions.contains_key(*key),
+            Purpose::Attach(connection_id) => self.held_here(connection_id).is_some(),
             Purpose::Told => true,
-            Purpose::Open { .. } | Purpose::Attach(_) | Purpose::Command(_) => false,
+            Purpose::Open { .. } | Purpose::Command(_) => false,
         };
         if proposal.may_have_happened || is_doomed {
             return false;

@@ -62,6 +62,7 @@ impl Shard {
                 // Its client has come back before the end.
                 if let Some(session) = self.sessions.get_mut(key) {
                     session.phase = Phase::Live;
+                    self.expired.removed(key);
                     self.moving.changed.push(key);
                 }
             }

@@ -3,17 +3,18 @@
 use std::sync::Arc;
 
 use oncewire_protocol::hub::AppendId;
-use oncewire_protocol::log::{Body, Certainty, EndReason, Record};
+use oncewire_protocol::log::{Body, Certainty, EndReason, Offset, Record};
 
 use crate::coverage::Path;
 use crate::log::{Append, Appender, Fate};
-use crate::world::{Event, World};
+use crate::node::At;
+use crate::world::{Event, HubEvent, World};
 
 impl World {
-    pub(crate) fn append(&mut self, hub: usize, by: Appender, records: Vec<Arc<Record>>) {
+    pub(crate) fn append(&mut self, at: At, by: Appender, records: Vec<Arc<Record>>) {
         let fate = self.draw_fate(records.len());
         if let Appender::Shard(shard, appending) = &by {
-            let doubts = &mut self.hubs[hub].in_doubt;
+            let doubts = &mut self.nodes[at].in_doubt;
             let is_in_doubt = |append: &AppendId| doubts.contains(&(*shard, *append));
             match fate.failure() {
                 Some(Certainty::Definite) if appending.ids().iter().any(is_in_doubt) => {
@@ -27,11 +28,12 @@ impl World {
         }
         let delay_us =
             self.random.within((self.weather.append_ms.0 * 1000, self.weather.append_ms.1 * 1000 + 50));
-        let at_us = self.hubs[hub].last_append_us.max(self.now_us + delay_us);
-        self.hubs[hub].last_append_us = at_us;
-        self.trace.line(self.now_us, || format!("  append by {by:?}: {fate:?} {}", summary(&records)));
-        self.hubs[hub].log.queue.push_back(Append { by, records, fate });
-        self.schedule_at(at_us, Event::Append { hub, process: self.process });
+        let at_us = self.nodes[at].last_append_us.max(self.now_us + delay_us);
+        self.nodes[at].last_append_us = at_us;
+        self.trace
+            .line(self.now_us, || format!("  append at {at} by {by:?}: {fate:?} {}", summary(&records)));
+        self.nodes[at].queue.push_back(Append { by, records, fate });
+        self.schedule_at(at_us, self.event_for(at, HubEvent::Append));
     }
 
     fn draw_fate(&mut self, records: usize) -> Fate {
@@ -57,10 +59,10 @@ impl World {
         }
     }
 
-    pub(crate) fn append_done(&mut self, hub: usize) {
-        let Some(Append { by, records, fate }) = self.hubs[hub].log.queue.pop_front() else { return };
+    pub(crate) fn append_done(&mut self, at: At) {
+        let Some(Append { by, records, fate }) = self.nodes[at].queue.pop_front() else { return };
         match fate {
-            Fate::Lands => self.land(hub, &records),
+            Fate::Lands => self.land(at, &records),
             Fate::Refused => self.note(Path::AppendRefused),
             Fate::InDoubt(landing) => {
                 self.note(match landing {
@@ -68,12 +70,10 @@ impl World {
                     all if all == records.len() => Path::AppendInDoubtAll,
                     _ => Path::AppendInDoubtPrefix,
                 });
-                self.land(hub, &records[..landing]);
+                self.land(at, &records[..landing]);
             }
             Fate::Late(landing, after_ms) => {
-                let late = records[..landing].to_vec();
-                let event = Event::LateLanding { hub, process: self.process, records: late };
-                self.schedule_in((after_ms, after_ms), event);
+                self.land_later(at, records[..landing].to_vec(), (after_ms, after_ms))
             }
         }
         let outcome = fate.failure().map_or(Ok(()), Err);
@@ -82,10 +82,29 @@ impl World {
         }
         match by {
             Appender::Boot if outcome.is_err() => {
-                self.schedule_in((20, 100), Event::Boot { hub, process: self.process });
+                self.schedule_for(at, (20, 100), HubEvent::Boot);
             }
             Appender::Boot => {}
-            Appender::Shard(shard, appending) => self.append_ended(hub, shard, appending, outcome),
+            Appender::Shard(shard, appending) => self.append_ended(at, shard, appending, outcome),
+        }
+    }
+
+    fn land_later(&mut self, at: At, records: Vec<Arc<Record>>, range_ms: (u64, u64)) {
+        if self.weather.is_cluster {
+            self.late_landings += 1;
+            self.schedule_in(range_ms, Event::LateLanding { at, records });
+        } else {
+            self.schedule_for(at, range_ms, HubEvent::LateLanding(records));
+        }
+    }
+
+    /// The process dies with appends under way. In a shared log the oldest may still land.
+    pub(crate) fn lose_appends(&mut self, at: At) {
+        let Some(oldest) = std::mem::take(&mut self.nodes[at].queue).pop_front() else { return };
+        self.note(Path::CrashWithBatches);
+        if self.weather.is_cluster && oldest.fate != Fate::Refused {
+            self.note(Path::LandedAfterDeath);
+            self.land_later(at, oldest.records, (0, 6_000));
         }
     }
 
@@ -102,23 +121,24 @@ impl World {
         }
     }
 
-    pub(crate) fn land_late(&mut self, hub: usize, records: &[Arc<Record>]) {
+    pub(crate) fn land_late(&mut self, at: At, records: &[Arc<Record>]) {
         if records.is_empty() {
             return;
         }
         self.note(Path::AppendLate);
-        if records.iter().any(|record| self.hubs[hub].log.has_later(record)) {
+        if records.iter().any(|record| self.hubs[at.hub].log.has_later(record)) {
             self.note(Path::AppendLateAfterOthers);
         }
-        self.land(hub, records);
+        self.land(at, records);
     }
 
-    fn land(&mut self, hub: usize, records: &[Arc<Record>]) {
+    fn land(&mut self, at: At, records: &[Arc<Record>]) {
         for record in records {
             let gap = if self.random.permille(50) { self.random.below(5) } else { 0 };
-            if self.hubs[hub].log.land(record, gap) {
+            if self.hubs[at.hub].log.land(record, gap) {
                 self.note(Path::Twin);
             }
+            self.observe(at.hub, Offset(self.hubs[at.hub].log.end().0 - 1), record);
             if matches!(record.body, Body::Acked { .. }) {
                 self.note(Path::Marked);
             }
@@ -127,23 +147,26 @@ impl World {
             }
         }
         if !records.is_empty() {
-            self.trace.line(self.now_us, || format!("  landed {}", summary(records)));
+            self.trace.line(self.now_us, || format!("  landed from {at}: {}", summary(records)));
         }
-        let log = &mut self.hubs[hub].log;
+        if self.weather.is_cluster {
+            return self.sync_done(at.hub);
+        }
+        let log = &mut self.hubs[at.hub].log;
         if log.needs_sync() && !log.is_syncing {
             log.is_syncing = true;
-            self.schedule_in(self.weather.sync_ms, Event::Sync { hub, process: self.process });
+            self.schedule_for(at, self.weather.sync_ms, HubEvent::Sync);
         }
     }
 
     pub(crate) fn sync_done(&mut self, hub: usize) {
         self.hubs[hub].log.sync();
-        self.schedule_tails(hub);
+        (0..self.nodes.len()).for_each(|node| self.schedule_tails(At { node, hub }));
     }
 
-    pub(crate) fn schedule_tails(&mut self, hub: usize) {
-        for shard in 0..self.hubs[hub].shards.len() {
-            self.schedule_tail(hub, shard);
+    pub(crate) fn schedule_tails(&mut self, at: At) {
+        for shard in 0..self.nodes[at].shards.len() {
+            self.schedule_tail(at, shard);
         }
     }
 
@@ -151,32 +174,31 @@ impl World {
         self.hubs[hub].log.durable()
     }
 
-    fn schedule_tail(&mut self, hub: usize, shard: usize) {
-        let readable = self.readable(hub);
-        let node = &mut self.hubs[hub].shards[shard];
+    fn schedule_tail(&mut self, at: At, shard: usize) {
+        let readable = self.readable(at.hub);
+        let node = &mut self.nodes[at].shards[shard];
         if node.cursor < readable && !node.is_tail_scheduled {
             node.is_tail_scheduled = true;
-            self.schedule_in(self.weather.tail_ms, Event::Tail { hub, shard, process: self.process });
+            self.schedule_for(at, self.weather.tail_ms, HubEvent::Tail { shard });
         }
     }
 
-    pub(crate) fn tail(&mut self, hub: usize, shard: usize) {
+    pub(crate) fn tail(&mut self, at: At, shard: usize) {
         let most = self.random.pick(&[1, 3, 20, 200]);
         // A tail that was opened anew may bring what has been read before.
         let again = if self.random.permille(20) { self.random.index(20) } else { 0 };
         if again > 0 {
             self.note(Path::ReadAgain);
         }
-        let readable = self.readable(hub);
-        let node = &mut self.hubs[hub];
-        let state = &mut node.shards[shard];
+        let readable = self.readable(at.hub);
+        let (log, state) = (&self.hubs[at.hub].log, &mut self.nodes[at].shards[shard]);
         state.is_tail_scheduled = false;
-        let from = state.cursor.saturating_sub(again).max(node.log.first());
+        let from = state.cursor.saturating_sub(again).max(log.first());
         let to = readable.min(state.cursor + most);
         state.cursor = to;
-        let records = node.log.read(from, to);
+        let records = log.read(from, to);
         for (_, record) in &records {
-            self.note_ttl(hub, record);
+            self.note_ttl(at.hub, record);
             if let Body::Ended { reason, .. } = &record.body {
                 let path = match reason {
                     EndReason::ClientClosed => Path::EndedByClient,
@@ -189,9 +211,9 @@ impl World {
                 self.note(path);
             }
         }
-        self.hubs[hub].shards[shard].portion.extend(records);
-        self.schedule_run(hub, shard);
-        self.schedule_tail(hub, shard);
+        self.nodes[at].shards[shard].portion.extend(records);
+        self.schedule_run(at, shard);
+        self.schedule_tail(at, shard);
     }
 }
 

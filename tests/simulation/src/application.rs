@@ -20,6 +20,7 @@ use oncewire_recorder::{acked, opened};
 use crate::Failure;
 use crate::coverage::Path;
 use crate::honest::payload;
+use crate::node::At;
 use crate::world::{Event, World};
 
 /// The group of each hub that the application puts sessions into.
@@ -109,6 +110,10 @@ impl World {
     }
 
     fn ask(&mut self, number: u64, asked: Asked) {
+        if self.weather.is_cluster && asked.meant.is_empty() && self.random.permille(300) {
+            self.note(Path::AskedTwiceAtOnce);
+            self.schedule_in((0, 5), Event::AskAgain { number });
+        }
         self.asked.insert(number, asked);
         self.ask_again(number);
     }
@@ -142,11 +147,13 @@ impl World {
 
     /// Sends a request, for the first time or again.
     pub(crate) fn ask_again(&mut self, number: u64) {
+        let node = self.any_node();
         let Some(asked) = self.asked.get(&number) else { return };
-        if !self.is_up {
+        if !self.nodes[node].is_up {
             return self.schedule_in((50, 1_000), Event::AskAgain { number });
         }
-        let (hub, action, key, asked_of) = (asked.hub, asked.action.clone(), asked.key, asked.meant.clone());
+        let at = At { node, hub: asked.hub };
+        let (action, key, asked_of) = (asked.action.clone(), asked.key, asked.meant.clone());
         if let Some((name, publish)) = &asked.publish
             && let Some(event) = self.recorder.request(self.checker_us(), name, publish)
         {
@@ -161,26 +168,29 @@ impl World {
             Action::Close { selection: Selection { audience: Audience::Connection(id), .. }, .. }
             | Action::Add { selection: Selection { audience: Audience::Connection(id), .. }, .. }
             | Action::Remove { selection: Selection { audience: Audience::Connection(id), .. }, .. } => {
-                self.hubs[hub].shard_of(id)
+                self.nodes[at].shard_of(id)
             }
-            Action::ChangeRule { connection_id, .. } => self.hubs[hub].shard_of(connection_id),
-            _ => number as usize % self.hubs[hub].shards.len(),
+            Action::ChangeRule { connection_id, .. } => self.nodes[at].shard_of(connection_id),
+            _ => number as usize % self.nodes[at].shards.len(),
         };
-        self.command(hub, shard, Some(number), Some(key), action);
+        self.command(at, shard, Some(number), Some(key), action);
     }
 
     /// The application changes a permission of some session.
     pub(crate) fn change_rule(&mut self) {
         let hub = self.random.index(self.hubs.len());
-        let Some(connection_id) = self.recent_session(hub).filter(|_| self.is_up) else { return };
+        let at = At { node: self.any_node(), hub };
+        let Some(connection_id) = self.recent_session(hub).filter(|_| self.nodes[at.node].is_up) else {
+            return;
+        };
         let allow = self.random.permille(600);
         self.note(if allow { Path::RuleGranted } else { Path::RuleRevoked });
         let permission = self.random.pick(&[Permission::JoinLeaveGroup, Permission::SendToGroup]);
         let group = self.random_group();
-        let shard = self.hubs[hub].shard_of(&connection_id);
+        let shard = self.nodes[at].shard_of(&connection_id);
         let action = Action::ChangeRule { connection_id, permission, group, allow };
         if self.random.permille(500) {
-            return self.command(hub, shard, None, None, action);
+            return self.command(at, shard, None, None, action);
         }
         self.next_asked += 1;
         let number = self.next_asked;
@@ -189,8 +199,10 @@ impl World {
     }
 
     pub(crate) fn exists(&self, hub: usize, connection_id: &ConnectionId) -> bool {
-        let shard = self.hubs[hub].shards.get(self.hubs[hub].shard_of(connection_id));
-        shard.is_some_and(|shard| shard.shard().has(&Audience::Connection(connection_id.clone())))
+        let alone = &self.nodes[At { node: 0, hub }];
+        let shard = alone.shards.get(alone.shard_of(connection_id)).map(|shard| shard.shard());
+        let fold = self.hubs[hub].observer.as_ref().or(shard);
+        fold.is_some_and(|fold| fold.has(&Audience::Connection(connection_id.clone())))
     }
 
     fn recent_session(&mut self, hub: usize) -> Option<ConnectionId> {
@@ -201,27 +213,27 @@ impl World {
 
     fn command(
         &mut self,
-        hub: usize,
+        at: At,
         shard: usize,
         asked: Option<u64>,
         request: Option<IdempotencyKey>,
         action: Action,
     ) {
         self.next_command += 1;
-        self.commands.insert(self.next_command, asked);
+        self.commands.insert(self.next_command, (at.node, asked));
         let command = Command { command: CommandId(self.next_command), request, is_strict: false, action };
-        self.send(hub, shard, Input::Command(Box::new(command)), None);
+        self.send(at, shard, Input::Command(Box::new(command)), None);
     }
 
     /// A shard has answered a command.
     pub(crate) fn command_done(
         &mut self,
-        hub: usize,
+        at: At,
         shard: usize,
         command: u64,
         outcome: Result<Done, CommandError>,
     ) {
-        let Some(number) = self.commands.remove(&command).flatten() else { return };
+        let Some((_, Some(number))) = self.commands.remove(&command) else { return };
         let Some(asked) = self.asked.get_mut(&number) else { return };
         let answer = outcome.map(|_| ());
         match outcome {
@@ -260,13 +272,13 @@ impl World {
         let publisher = publisher.filter(|_| is_first && answer.is_ok());
         if let Some(audience) = closed {
             self.note(Path::ClosedByApplication);
-            if self.hubs[hub].shards[shard].shard().has(&audience) {
+            if self.nodes[at].shards[shard].shard().has(&audience) {
                 self.fail(Failure::Driver(format!("{audience:?} is there after it was closed")));
             }
         }
         if !meant.is_empty() {
             self.note(if is_add { Path::AddedByApplication } else { Path::RemovedByApplication });
-            self.check_membership(hub, shard, &meant, is_add);
+            self.check_membership(at, shard, &meant, is_add);
         }
         if let Some(name) = publisher {
             let event = acked(&name, ACK_ID, None);
@@ -280,9 +292,9 @@ impl World {
     }
 
     /// The sessions of this shard are in the application's group now, or not.
-    fn check_membership(&mut self, hub: usize, shard: usize, meant: &[String], is_in: bool) {
+    fn check_membership(&mut self, at: At, shard: usize, meant: &[String], is_in: bool) {
         let Ok(lounge) = GroupName::new(LOUNGE) else { return };
-        let shard = self.hubs[hub].shards[shard].shard();
+        let shard = self.nodes[at].shards[shard].shard();
         let members = shard.members(&lounge, None, usize::MAX);
         let is_wrong = |name: &&String| {
             let id = ConnectionId::new(name);
@@ -296,8 +308,11 @@ impl World {
     }
 
     /// Answers that the process owed are lost with it.
-    pub(crate) fn lose_answers(&mut self) {
-        for number in std::mem::take(&mut self.commands).into_values().flatten() {
+    pub(crate) fn lose_answers(&mut self, node: usize) {
+        let (lost, kept) =
+            std::mem::take(&mut self.commands).into_iter().partition(|(_, (at, _))| *at == node);
+        self.commands = kept;
+        for number in lost.into_values().filter_map(|(_, number)| number) {
             self.schedule_in((50, 1_000), Event::AskAgain { number });
         }
     }

@@ -9,8 +9,9 @@ use oncewire_protocol::session::MemoryBudget;
 
 use crate::Failure;
 use crate::coverage::Path;
-use crate::process::{HubNode, ShardNode};
-use crate::world::{Event, World};
+use crate::node::{At, HubNode};
+use crate::process::ShardNode;
+use crate::world::{HubEvent, World};
 
 /// A write of checkpoints that is under way.
 #[derive(Debug)]
@@ -24,9 +25,9 @@ pub struct Write {
 
 impl World {
     /// A shard takes a step of a round, if there is anything to do. When a round begins, all shards have a part in it.
-    pub(crate) fn step_checkpoint(&mut self, hub: usize, shard: usize) {
-        let now = self.hub_time(hub);
-        let HubNode { shards, checkpointer, .. } = &mut self.hubs[hub];
+    pub(crate) fn step_checkpoint(&mut self, at: At, shard: usize) {
+        let now = self.hub_time(at);
+        let HubNode { shards, checkpointer, .. } = &mut self.nodes[at];
         let Some(rounds) = checkpointer else { return };
         let was_in_round = rounds.is_in_round();
         let changes = shards[shard].driver.step(|shard| {
@@ -34,14 +35,14 @@ impl World {
             if shard.is_live() { rounds.step(now, shard) } else { Step::Idle }
         });
         if rounds.is_in_round() && !was_in_round {
-            (0..self.hubs[hub].shards.len()).for_each(|shard| self.schedule_run(hub, shard));
+            (0..self.nodes[at].shards.len()).for_each(|shard| self.schedule_run(at, shard));
         }
         if let Some(changes) = changes {
-            self.write_checkpoint(hub, shard, changes);
+            self.write_checkpoint(at, shard, changes);
         }
     }
 
-    fn write_checkpoint(&mut self, hub: usize, shard: usize, changes: Vec<CheckpointChange>) {
+    fn write_checkpoint(&mut self, at: At, shard: usize, changes: Vec<CheckpointChange>) {
         for change in &changes {
             match change {
                 CheckpointChange::Save { key: CheckpointKey::Message(_), .. } => {
@@ -53,18 +54,17 @@ impl World {
         }
         let is_ok = self.now_us >= self.outage_until && !self.random.permille(self.weather.checkpoint_failed);
         let is_stored = is_ok || self.random.permille(300);
-        self.trace.line(self.now_us, || format!("  checkpoint by {hub}/{shard}: {} {is_ok}", keys(&changes)));
-        self.hubs[hub].shards[shard].write = Some(Write { changes, is_stored, is_ok });
-        let event = Event::CheckpointWritten { hub, shard, process: self.process };
-        self.schedule_in(self.weather.checkpoint_ms, event);
+        self.trace.line(self.now_us, || format!("  checkpoint by {at}/{shard}: {} {is_ok}", keys(&changes)));
+        self.nodes[at].shards[shard].write = Some(Write { changes, is_stored, is_ok });
+        self.schedule_for(at, self.weather.checkpoint_ms, HubEvent::CheckpointWritten { shard });
     }
 
-    pub(crate) fn checkpoint_written(&mut self, hub: usize, shard: usize) {
-        let now = self.hub_time(hub);
-        let node = &mut self.hubs[hub];
+    pub(crate) fn checkpoint_written(&mut self, at: At, shard: usize) {
+        let now = self.hub_time(at);
+        let node = &mut self.nodes[at];
         let Some(Write { changes, is_stored, is_ok }) = node.shards[shard].write.take() else { return };
         if is_stored {
-            node.log.change_checkpoints(changes);
+            self.hubs[at.hub].log.change_checkpoints(changes);
         }
         let trim = node.checkpointer.as_mut().and_then(|state| state.written(now, shard as u16, is_ok));
         if !is_ok {
@@ -72,20 +72,20 @@ impl World {
         }
         if let Some(before) = trim {
             self.note(Path::LogTrimmed);
-            self.hubs[hub].log.trim(before);
+            self.hubs[at.hub].log.trim(before);
         }
-        self.hubs[hub].shards[shard].driver.written();
-        self.schedule_run(hub, shard);
+        self.nodes[at].shards[shard].driver.written();
+        self.schedule_run(at, shard);
     }
 
     /// The process dies: of each write that is under way some changes are stored.
-    pub(crate) fn lose_checkpoint_writes(&mut self, hub: usize) {
-        for shard in 0..self.hubs[hub].shards.len() {
-            let Some(Write { mut changes, .. }) = self.hubs[hub].shards[shard].write.take() else { continue };
+    pub(crate) fn lose_checkpoint_writes(&mut self, at: At) {
+        for shard in 0..self.nodes[at].shards.len() {
+            let Some(Write { mut changes, .. }) = self.nodes[at].shards[shard].write.take() else { continue };
             self.note(Path::CrashWithCheckpoint);
             let kept = self.random.pick(&[0, 1000, 500]);
             changes.retain(|_| self.random.permille(kept));
-            self.hubs[hub].log.change_checkpoints(changes);
+            self.hubs[at.hub].log.change_checkpoints(changes);
         }
     }
 
@@ -96,9 +96,9 @@ impl World {
         settings: &HubSettings,
         shards: u16,
         boot: BootId,
+        budget: &Arc<MemoryBudget>,
     ) -> Option<(Vec<ShardNode>, Checkpointer)> {
-        let budget = Arc::clone(&self.budget);
-        match self.try_restore(hub, settings, shards, boot, &budget) {
+        match self.try_restore(hub, settings, shards, boot, budget) {
             Ok((Restored { shards, checkpointer, applied }, cursor)) => {
                 if applied.is_some() {
                     self.note(Path::Restored);

@@ -11,7 +11,9 @@ use oncewire_protocol::hub::Shard;
 use oncewire_protocol::log::{Body, HubTime, IdempotencyKey, Record, RequestName, Time};
 
 use crate::Failure;
+use crate::cluster::SKEW_MS_MAX;
 use crate::coverage::Path;
+use crate::node::At;
 use crate::weather::Fault;
 use crate::world::World;
 
@@ -31,8 +33,6 @@ type OverByRecord = BTreeMap<(u128, u16, u64), u64>;
 pub struct Clocks {
     /// How far the wall clock is off.
     pub skew_ms: i64,
-    /// The wall clock at the process's start, and when that was.
-    boot: (Time, u64),
     /// By how much hubs' times were further than the world's when they began anew, all together: for so much the wall clock
     /// had jumped ahead, which can't be told from a long stop.
     leaps_ms: u64,
@@ -57,21 +57,22 @@ pub struct HubBoot {
 
 impl World {
     /// A process starts: it looks at the wall clock, once.
-    pub(crate) fn start_clock(&mut self) {
-        self.clocks.boot = (self.wall_clock(), self.now_us);
+    pub(crate) fn start_clock(&mut self, node: usize) {
+        let skew_ms = if self.weather.is_cluster { self.random.below(SKEW_MS_MAX) } else { 0 };
+        self.nodes[node].started = (self.wall_clock().plus_ms(skew_ms), self.now_us);
         self.clocks.ttl_over_us.resize(self.hubs.len(), BTreeMap::new());
     }
 
     /// A hub is opened by a new process.
-    pub(crate) fn open_hub_clock(&mut self, hub: usize, shards: u16) {
-        let HubBoot { before, .. } = self.hubs[hub].clock;
-        self.hubs[hub].clock = HubBoot { time: None, folding: shards, last: Time::default(), before };
+    pub(crate) fn open_hub_clock(&mut self, at: At, shards: u16) {
+        let HubBoot { before, .. } = self.nodes[at].clock;
+        self.nodes[at].clock = HubBoot { time: None, folding: shards, last: Time::default(), before };
     }
 
     /// The process is gone.
-    pub(crate) fn stop_hub_clock(&mut self, hub: usize) {
-        let now = self.hub_time(hub);
-        let (now_us, clock) = (self.now_us, &mut self.hubs[hub].clock);
+    pub(crate) fn stop_hub_clock(&mut self, at: At) {
+        let now = self.hub_time(at);
+        let (now_us, clock) = (self.now_us, &mut self.nodes[at].clock);
         if clock.time.take().is_some() {
             clock.before = Some((now, now_us));
         }
@@ -81,14 +82,14 @@ impl World {
         Time((WALL_START_MS + self.now_us / 1000).saturating_add_signed(self.clocks.skew_ms))
     }
 
-    fn boot_time(&self) -> Time {
-        let (wall, at_us) = self.clocks.boot;
+    fn boot_time(&self, at: At) -> Time {
+        let (wall, at_us) = self.nodes[at.node].started;
         wall.plus_ms((self.now_us - at_us) / 1000)
     }
 
     /// A hub's time, of use once it has begun.
-    pub(crate) fn hub_time(&self, hub: usize) -> Time {
-        self.hubs[hub].clock.time.unwrap_or_default().at(self.boot_time())
+    pub(crate) fn hub_time(&self, at: At) -> Time {
+        self.nodes[at].clock.time.unwrap_or_default().at(self.boot_time(at))
     }
 
     /// The clock for the checker: no hub's time runs faster.
@@ -97,37 +98,40 @@ impl World {
     }
 
     /// A shard has folded all that was in the log. With the last of them the hub's time begins and its boot is appended.
-    pub(crate) fn shard_folded(&mut self, hub: usize, folded: Folded) {
-        let HubBoot { folding, last, .. } = &mut self.hubs[hub].clock;
+    pub(crate) fn shard_folded(&mut self, at: At, folded: Folded) {
+        let HubBoot { folding, last, .. } = &mut self.nodes[at].clock;
         *folding -= 1;
         *last = folded.time.max(*last);
         if *folding == 0 {
             let last = *last;
-            self.begin_hub(hub, last);
+            self.begin_hub(at, last);
         }
     }
 
-    fn begin_hub(&mut self, hub: usize, last: Time) {
-        let time = HubTime::begin(self.boot_time(), last);
-        if last > self.boot_time() {
+    fn begin_hub(&mut self, at: At, last: Time) {
+        let time = HubTime::begin(self.boot_time(at), last);
+        if last > self.boot_time(at) {
             self.note(Path::BootBehindLog);
         }
-        self.hubs[hub].clock.time = Some(time);
-        let now = self.hub_time(hub);
-        if let Some((before, at_us)) = self.hubs[hub].clock.before {
+        self.nodes[at].clock.time = Some(time);
+        if self.weather.is_cluster {
+            return self.append_node_started(at);
+        }
+        let now = self.hub_time(at);
+        if let Some((before, at_us)) = self.nodes[at].clock.before {
             let expected = before.plus_ms((self.now_us - at_us) / 1000);
             if now > expected {
                 self.note(Path::BootAhead);
                 self.clocks.leaps_ms += now.0 - expected.0;
             }
             let lost_us = expected.0.saturating_sub(now.0) * 1000;
-            let over_us = self.clocks.ttl_over_us[hub].values_mut().flat_map(BTreeMap::values_mut);
+            let over_us = self.clocks.ttl_over_us[at.hub].values_mut().flat_map(BTreeMap::values_mut);
             over_us.for_each(|over_us| *over_us += lost_us);
         }
-        let node = &mut self.hubs[hub];
-        let takes_disconnected = self.weather.takes_disconnected[hub];
-        node.booted = Some(Arc::new(Shard::booted(node.boot, now, takes_disconnected)));
-        self.append_booted(hub);
+        let node = &mut self.nodes[at];
+        let takes_disconnected = self.weather.takes_disconnected[at.hub];
+        node.booted = Some(Arc::new(Shard::booted(node.boot(), now, takes_disconnected)));
+        self.append_booted(at);
     }
 
     /// Takes note of a message whose record comes back from the log.
@@ -139,7 +143,8 @@ impl World {
         };
         if ttl_seconds > 0 {
             let key = (record.key.boot.boot.0, record.key.boot.shard, record.key.boot.counter);
-            let over_us = self.now_us + u64::from(ttl_seconds) * 1_000_000;
+            let skew_us = if self.weather.is_cluster { (SKEW_MS_MAX + 10) * 1000 } else { 0 };
+            let over_us = self.now_us + skew_us + u64::from(ttl_seconds) * 1_000_000;
             // When it is read again, its time goes on.
             self.clocks.ttl_over_us[hub]
                 .entry(payload.bytes.clone())
@@ -185,8 +190,9 @@ impl World {
     /// The world has rested: a request that is remembered although its window is over, if there is one.
     pub(crate) fn remembered_too_long(&self) -> Option<String> {
         let is_known = |(hub, key): &&(usize, IdempotencyKey)| {
-            let now = self.hub_time(*hub);
-            self.hubs[*hub].shards.iter().any(|shard| shard.shard().knows(key, now))
+            let at = At { node: 0, hub: *hub };
+            let now = self.hub_time(at);
+            self.nodes[at].shards.iter().any(|shard| shard.shard().knows(key, now))
         };
         // Repeatable ones are forgotten for their number, not for their time.
         let is_short = |(_, key): &&(usize, IdempotencyKey)| {

@@ -5,6 +5,7 @@ use oncewire_protocol::session::SharedOutbox;
 
 use crate::coverage::Path;
 use crate::log::{Append, Appender};
+use crate::node::At;
 use crate::world::World;
 
 impl World {
@@ -25,7 +26,7 @@ impl World {
     }
 
     /// Counts what an input is about to meet.
-    pub(crate) fn look_at(&mut self, hub: usize, input: &Input, outbox: Option<&SharedOutbox>) {
+    pub(crate) fn look_at(&mut self, at: At, input: &Input, outbox: Option<&SharedOutbox>) {
         let is_stale = |epoch| outbox.is_some_and(|outbox| !outbox.lock().is_current(epoch));
         match input {
             Input::Requests { session, requests } => {
@@ -41,14 +42,14 @@ impl World {
             }
             Input::SocketClosed { session, .. } if is_stale(session.epoch) => self.note(Path::StaleClose),
             Input::Resume(resuming) => {
-                let Some(key) = self.attached_session(hub, &resuming.connection_id) else { return };
+                let Some(key) = self.attached_session(at, &resuming.connection_id) else { return };
                 self.note(Path::Takeover);
                 let is_its = |id: &AppendId| matches!(id, AppendId::Batch { session, .. } if *session == key);
                 let has_its = |append: &Append| match &append.by {
                     Appender::Boot => false,
                     Appender::Shard(_, appending) => appending.ids().iter().any(is_its),
                 };
-                if self.hubs[hub].log.queue.iter().any(has_its) {
+                if self.nodes[at].queue.iter().any(has_its) {
                     self.note(Path::TakeoverWithRequests);
                 }
             }

@@ -12,6 +12,7 @@ use oncewire_protocol::wire::{Close, ConnectionId, ReconnectionToken};
 
 use crate::coverage::Path;
 use crate::network::{Answer, Upgrade};
+use crate::node::At;
 use crate::socket::Serving;
 use crate::world::{Event, World};
 
@@ -49,22 +50,22 @@ impl World {
         else {
             return;
         };
-        if !self.is_accepting {
+        if !self.nodes[state.at.node].is_accepting {
             state.gateway = GatewayEnd::Gone;
             self.answer(conn, Answer::Failed);
             return self.reap(conn);
         }
         state.gateway = GatewayEnd::Deciding;
-        let (hub, open, upgrade) = (state.hub, OpenId(conn), state.upgrade.clone());
-        let epoch = self.hubs[hub].log.epoch;
+        let (at, open, upgrade) = (state.at, OpenId(conn), state.upgrade.clone());
+        let epoch = self.hubs[at.hub].log.epoch;
         match upgrade {
             Upgrade::Open { subprotocol, roles, groups, publishes_to: _ } => {
-                let connection_id = ConnectionId::new(&session_name(self.hubs[hub].name, conn));
-                self.hubs[hub].known.push(connection_id.clone());
+                let connection_id = ConnectionId::new(&session_name(self.hubs[at.hub].name, conn));
+                self.hubs[at.hub].known.push(connection_id.clone());
                 let reconnection_token =
                     subprotocol.is_reliable().then(|| token(connection_id.as_str(), epoch));
-                let shard = self.hubs[hub].shard_of(&connection_id);
-                let state = self.accept(hub, &connection_id);
+                let shard = self.nodes[at].shard_of(&connection_id);
+                let state = self.accept(at.hub, &connection_id);
                 let session = NewSession {
                     identity: SessionIdentity {
                         connection_id,
@@ -77,7 +78,7 @@ impl World {
                     reconnection_token,
                     state,
                 };
-                self.send(hub, shard, Opening { open, session }.into(), None);
+                self.send(at, shard, Opening { open, session }.into(), None);
             }
             Upgrade::Resume { connection_id, token: proof, subprotocol } => {
                 let is_old = proof != token(&connection_id, epoch);
@@ -91,10 +92,10 @@ impl World {
                     return self.refuse(conn);
                 }
                 let connection_id = ConnectionId::new(&connection_id);
-                let shard = self.hubs[hub].shard_of(&connection_id);
+                let shard = self.nodes[at].shard_of(&connection_id);
                 // Cut off again and again, honest clients come back in vain; here none is made to wait.
                 let resuming = Resuming { open, connection_id, subprotocol, has_waited: true };
-                self.send(hub, shard, Input::Resume(resuming), None);
+                self.send(at, shard, Input::Resume(resuming), None);
             }
         }
     }
@@ -108,7 +109,7 @@ impl World {
 
     pub(crate) fn attached(
         &mut self,
-        (hub, shard): (usize, usize),
+        (at, shard): (At, usize),
         conn: u64,
         outcome: Result<Attachment, OpenError>,
     ) {
@@ -116,7 +117,7 @@ impl World {
             self.conns.get(&conn).is_some_and(|state| matches!(state.gateway, GatewayEnd::Deciding));
         match outcome {
             Ok(attachment) if is_waiting => {
-                let bound = self.weather.settings[hub].outbox.messages_max;
+                let bound = self.weather.settings[at.hub].outbox.messages_max;
                 if attachment.outbox.lock().messages() > bound {
                     self.note(Path::RestoredOverBound);
                 }
@@ -124,7 +125,7 @@ impl World {
             }
             Ok(Attachment { session, outbox }) => {
                 // The socket went away while its session was being opened.
-                self.send(hub, shard, Input::SocketClosed { session, end: SocketEnd::Lost }, Some(outbox));
+                self.send(at, shard, Input::SocketClosed { session, end: SocketEnd::Lost }, Some(outbox));
             }
             Err(_) if !is_waiting => {}
             Err(OpenError::Refused) => self.refuse(conn),
@@ -142,7 +143,7 @@ impl World {
 
     fn begin_to_serve(&mut self, conn: u64, shard: usize, attachment: Attachment) {
         let Some(state) = self.conns.get(&conn) else { return };
-        let hub = &self.hubs[state.hub];
+        let hub = &self.hubs[state.at.hub];
         let name = match &state.upgrade {
             Upgrade::Open { subprotocol, publishes_to, .. } => {
                 let connection_id = ConnectionId::new(&session_name(hub.name, conn));
@@ -157,8 +158,8 @@ impl World {
     }
 
     /// The session that a socket is attached to, if any socket is.
-    pub(crate) fn attached_session(&self, hub: usize, connection_id: &ConnectionId) -> Option<SessionKey> {
-        self.conns.values().filter(|state| state.hub == hub).find_map(|state| {
+    pub(crate) fn attached_session(&self, at: At, connection_id: &ConnectionId) -> Option<SessionKey> {
+        self.conns.values().filter(|state| state.at == at).find_map(|state| {
             let GatewayEnd::Serving(serving) = &state.gateway else { return None };
             let Attachment { session, outbox } = &serving.attachment;
             let is_it = serving.connection_id == *connection_id && outbox.lock().is_current(session.epoch);
@@ -189,9 +190,9 @@ impl World {
     }
 
     /// The gateway shuts down: everybody gets what waits and a close frame, and nobody comes in any more.
-    pub(crate) fn close_all_sockets(&mut self) {
-        self.is_accepting = false;
-        for state in self.conns.values() {
+    pub(crate) fn close_all_sockets(&mut self, node: usize) {
+        self.nodes[node].is_accepting = false;
+        for state in self.conns.values().filter(|state| state.at.node == node) {
             if let GatewayEnd::Serving(serving) = &state.gateway {
                 let writer = serving.attachment.outbox.lock().close(Closing::AfterFlush(Close::GOING_AWAY));
                 writer.into_iter().for_each(Waker::wake);
@@ -200,13 +201,13 @@ impl World {
     }
 
     /// The process is gone. Clients notice soon, or late if the whole machine is gone.
-    pub(crate) fn drop_all_sockets(&mut self) {
+    pub(crate) fn drop_all_sockets(&mut self, node: usize) {
         let all: Vec<u64> = self.conns.keys().copied().collect();
         // A client that notices late would not keep up.
         let is_machine = self.random.permille(200) && !self.weather.is_fast;
         for conn in all {
             let Some(state) = self.conns.get_mut(&conn) else { continue };
-            if matches!(state.gateway, GatewayEnd::Away | GatewayEnd::Gone) {
+            if state.at.node != node || matches!(state.gateway, GatewayEnd::Away | GatewayEnd::Gone) {
                 continue;
             }
             state.gateway = GatewayEnd::Gone;

@@ -37,11 +37,14 @@ impl World {
                 self.lose_history();
             }
             Fault::ShutDown => {
-                if self.is_accepting {
+                let node = self.any_node();
+                if self.nodes[node].is_accepting {
                     self.note(Path::ShutDown);
-                    self.ended_at = self.ends_after(STOP_ACK_MS);
-                    self.close_all_sockets();
-                    self.schedule_in((10, 2_000), Event::Stop { process: self.process });
+                    // In a cluster clients are elsewhere before the last marks are written.
+                    let ack_ms = if self.weather.is_cluster { CRASH_ACK_MS } else { STOP_ACK_MS };
+                    self.ended_at = self.ends_after(ack_ms);
+                    self.close_all_sockets(node);
+                    self.schedule_in((10, 2_000), Event::Stop { node, process: self.nodes[node].process });
                 }
             }
             Fault::StoreOutage => {
@@ -56,6 +59,7 @@ impl World {
                 self.note(Path::ClockBackward);
                 self.clocks.skew_ms -= self.random.within((10, 3_600_000)) as i64;
             }
+            Fault::Freeze | Fault::Deaf | Fault::Mute | Fault::Election => self.hold_up(fault),
             Fault::RuleChange => self.change_rule(),
             Fault::Application => self.ask_application(),
             Fault::ClientRestart => {
@@ -129,10 +133,10 @@ impl World {
         let GatewayEnd::Serving(serving) = &state.gateway else { return None };
         let subprotocol = serving.subprotocol();
         let connection_id = serving.connection_id.to_string();
-        let token = token(&connection_id, self.hubs[state.hub].log.epoch);
+        let token = token(&connection_id, self.hubs[state.at.hub].log.epoch);
         subprotocol
             .is_reliable()
-            .then_some((state.hub, Upgrade::Resume { connection_id, token, subprotocol }))
+            .then_some((state.at.hub, Upgrade::Resume { connection_id, token, subprotocol }))
     }
 
     /// When the process ends, if all that clients had acknowledged so long before must be in the log.
@@ -141,12 +145,13 @@ impl World {
     }
 
     fn crash(&mut self) {
-        if !self.is_up {
+        let node = self.any_node();
+        if !self.nodes[node].is_up {
             return;
         }
         self.note(Path::Crash);
         self.ended_at = self.ends_after(CRASH_ACK_MS);
-        self.stop_process(|world, hub| {
+        self.stop_process(node, |world, hub| {
             let log = &world.hubs[hub].log;
             let range = (log.durable() as u64, log.landed() as u64);
             world.random.within(range) as usize
@@ -155,11 +160,12 @@ impl World {
 
     /// A crash after which the log is an older one: restored from a backup, say. Its epoch changes.
     fn lose_history(&mut self) {
-        if !self.is_up {
+        let node = self.any_node();
+        if !self.nodes[node].is_up {
             return;
         }
         self.note(Path::HistoryLost);
-        self.stop_process(|world, hub| {
+        self.stop_process(node, |world, hub| {
             let durable = world.hubs[hub].log.durable() as u64;
             world.random.within((durable / 2, durable)) as usize
         });

@@ -5,8 +5,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use oncewire_checker::{Called, Event as Seen, Handled as Answered, Notified};
-use oncewire_protocol::hub::{CallId, Connected, EventError, Handled, Input, UserEvent};
-use oncewire_protocol::log::{Disconnected, EventId, EventSubject, HandlerReply, HandlerState};
+use oncewire_protocol::hub::{CallId, Connected, EventError, Handled, Input, Shard, UserEvent};
+use oncewire_protocol::log::{BootId, Disconnected, EventId, EventSubject, HandlerReply, HandlerState};
 use oncewire_protocol::wire::{ConnectionId, Metadata};
 use oncewire_recorder::marker_in;
 
@@ -14,7 +14,7 @@ use crate::Failure;
 use crate::coverage::Path;
 use crate::honest::payload;
 use crate::network::Upgrade;
-use crate::process::HubNode;
+use crate::node::At;
 use crate::world::{Event, World};
 
 /// What there is of handlers in a world.
@@ -28,16 +28,20 @@ pub struct Handlers {
     /// Events that were called, for the count of those that are called again.
     called: BTreeSet<String>,
     /// Ends that a handler has been sent and has not confirmed, with their shards.
-    telling: BTreeMap<ConnectionId, (usize, usize)>,
+    telling: BTreeMap<ConnectionId, (At, usize)>,
     /// Sessions of whose end a handler was sent word, with the log's epoch.
     ended: BTreeSet<(ConnectionId, u64)>,
+    /// Who has told each end last, in a cluster.
+    tellers: BTreeMap<ConnectionId, BootId>,
     /// Sessions of whose end the application has heard.
     heard: BTreeSet<ConnectionId>,
 }
 
 /// A call under way.
 struct Calling {
-    hub: usize,
+    at: At,
+    /// Set when its session has moved on: the answer must be of no effect, so the checker does not hear of it.
+    is_dropped: bool,
     shard: usize,
     call: CallId,
     connection_id: ConnectionId,
@@ -68,18 +72,27 @@ impl World {
     }
 
     /// A shard calls the handler of an event.
-    pub(crate) fn call_handler(&mut self, hub: usize, shard: usize, call: CallId, event: UserEvent) {
+    pub(crate) fn call_handler(&mut self, at: At, shard: usize, call: CallId, event: UserEvent) {
         let UserEvent { subject: EventSubject { identity, state }, id, payload, .. } = event;
         let connection_id = identity.connection_id;
         let Some(marker) = marker_in(&payload) else {
             return self.fail(Failure::Handlers(format!("{connection_id}: an event that nobody has sent")));
         };
+        if self.is_gone(at.hub, self.nodes[at].boot()) {
+            // It does not know yet. Its call is a repetition under the event's id, which a handler has to expect.
+            return;
+        }
         self.note(Path::EventCalled);
         if !self.handlers.called.insert(marker.clone()) {
             self.note(Path::EventCalledAgain);
         }
-        if self.handlers.calls.values().any(|other| other.connection_id == connection_id) {
-            self.fail(Failure::Handlers(format!("{connection_id}: two calls at a time")));
+        let mut others = self.handlers.calls.values_mut();
+        if let Some(other) = others.find(|other| other.connection_id == connection_id && !other.is_dropped) {
+            other.is_dropped = true;
+            self.note(Path::CallDropped);
+            if !self.weather.is_cluster {
+                self.fail(Failure::Handlers(format!("{connection_id}: two calls at a time")));
+            }
         }
         self.record(Seen::Called(Called {
             connection: connection_id.to_string(),
@@ -89,15 +102,20 @@ impl World {
         }));
         self.handlers.last_call += 1;
         let number = self.handlers.last_call;
-        self.handlers.calls.insert(number, Calling { hub, shard, call, connection_id, marker });
+        self.handlers
+            .calls
+            .insert(number, Calling { at, is_dropped: false, shard, call, connection_id, marker });
         self.schedule_in(self.weather.handler_ms, Event::HandlerAnswers { number });
     }
 
     pub(crate) fn handler_answers(&mut self, number: u64) {
         let Some(calling) = self.handlers.calls.remove(&number) else { return };
-        let Calling { hub, shard, call, connection_id, marker } = calling;
+        let Calling { at, is_dropped, shard, call, connection_id, marker } = calling;
         let answer = self.draw_answer();
-        if self.exists(hub, &connection_id) {
+        if is_dropped {
+            return self.send(at, shard, Input::Called { call, answer }, None);
+        }
+        if self.exists(at.hub, &connection_id) {
             self.note(match &answer {
                 Ok(Handled { reply: None, state: None }) => Path::HandledWithNothing,
                 Ok(Handled { reply: Some(_), state: None }) => Path::HandledWithReply,
@@ -118,7 +136,7 @@ impl World {
             reply: given.and_then(|given| marker_in(&given.reply.as_ref()?.payload)),
             state: text(given.and_then(|given| given.state.as_ref())),
         }));
-        self.send(hub, shard, Input::Called { call, answer }, None);
+        self.send(at, shard, Input::Called { call, answer }, None);
     }
 
     fn draw_answer(&mut self) -> Result<Handled, EventError> {
@@ -160,42 +178,58 @@ impl World {
     }
 
     /// A shard tells that a session is over.
-    pub(crate) fn disconnected(&mut self, hub: usize, shard: usize, disconnected: &Disconnected) {
+    pub(crate) fn disconnected(&mut self, at: At, shard: usize, disconnected: &Disconnected) {
         let id = disconnected.subject.identity.connection_id.clone();
-        let node = &self.hubs[hub];
+        let node = &self.nodes[at];
         let state = node.shards[shard].shard();
-        let wrong = if !self.weather.takes_disconnected[hub] {
+        if self.is_gone(at.hub, node.boot()) {
+            // The leader has to tell it, whatever this one still does.
+            return;
+        }
+        let earlier =
+            self.handlers.tellers.insert(id.clone(), node.boot()).filter(|_| self.weather.is_cluster);
+        let wrong = if !self.weather.takes_disconnected[at.hub] {
             Some("nobody wants to know of its end")
-        } else if self.exists(hub, &id) {
+        } else if self.exists(at.hub, &id) {
             Some("its end is told, and it is there")
-        } else if state.applied().is_none_or(|applied| node.log.has_told(&id, applied)) {
+        } else if !self.weather.is_cluster
+            && state.applied().is_none_or(|applied| self.hubs[at.hub].log.has_told(&id, applied))
+        {
             Some("its end is told although that was confirmed")
+        } else if earlier.is_some_and(|teller| !self.is_gone(at.hub, teller)) {
+            Some("its end is told again although its teller is live")
         } else {
             None
         };
         if let Some(wrong) = wrong {
             self.fail(Failure::Handlers(format!("{id}: {wrong}")));
         }
+        if earlier.is_some() {
+            self.note(Path::TellerGone);
+        }
         self.note(if self.handlers.heard.contains(&id) { Path::EndToldAgain } else { Path::EndTold });
         // An older log has forgotten what was told before.
-        let epoch = self.hubs[hub].log.epoch;
+        let epoch = self.hubs[at.hub].log.epoch;
         self.handlers.ended.insert((id.clone(), epoch));
         if self.handlers.begun.get(&id).is_some_and(|begun| begun.epoch == epoch) {
             self.notified("disconnected", &disconnected.subject, disconnected.id());
         }
-        self.handlers.telling.insert(id.clone(), (hub, shard));
+        self.handlers.telling.insert(id.clone(), (at, shard));
         if self.weather.is_over || self.random.permille(700) {
             self.schedule_in(self.weather.told_ms, Event::EndHeard { connection_id: id });
         }
     }
 
     /// A session goes on over another socket.
-    pub(crate) fn look_at_resumed(&mut self, hub: usize, conn: u64) {
+    pub(crate) fn look_at_resumed(&mut self, at: At, shard: usize, conn: u64) {
+        if self.lags(at, shard) {
+            return self.note(Path::ResumedWhileLagging);
+        }
         let Some(Upgrade::Resume { connection_id, .. }) = self.conns.get(&conn).map(|state| &state.upgrade)
         else {
             return;
         };
-        let session = (ConnectionId::new(connection_id), self.hubs[hub].log.epoch);
+        let session = (ConnectionId::new(connection_id), self.hubs[at.hub].log.epoch);
         if self.handlers.ended.contains(&session) {
             self.fail(Failure::Handlers(format!("{}: resumed after its end was told", session.0)));
         }
@@ -203,11 +237,11 @@ impl World {
 
     /// The application has heard of an end, and perhaps of others by then.
     pub(crate) fn end_heard(&mut self, connection_id: ConnectionId) {
-        let Some((hub, shard)) = self.handlers.telling.remove(&connection_id) else { return };
+        let Some((at, shard)) = self.handlers.telling.remove(&connection_id) else { return };
         let mut told = vec![connection_id];
         if self.random.permille(300) {
-            self.handlers.telling.retain(|id, at| {
-                let is_another = *at != (hub, shard);
+            self.handlers.telling.retain(|id, teller| {
+                let is_another = *teller != (at, shard);
                 if !is_another {
                     told.push(id.clone());
                 }
@@ -215,19 +249,19 @@ impl World {
             });
         }
         self.handlers.heard.extend(told.iter().cloned());
-        self.send(hub, shard, Input::Told(told), None);
+        self.send(at, shard, Input::Told(told), None);
     }
 
     /// With the process all that is under way is lost.
-    pub(crate) fn lose_calls(&mut self) {
-        if !self.handlers.calls.is_empty() {
+    pub(crate) fn lose_calls(&mut self, node: usize) {
+        if self.handlers.calls.values().any(|calling| calling.at.node == node) {
             self.note(Path::CallLost);
         }
-        if !self.handlers.telling.is_empty() {
+        if self.handlers.telling.values().any(|(at, _)| at.node == node) {
             self.note(Path::EndUnconfirmed);
         }
-        self.handlers.calls.clear();
-        self.handlers.telling.clear();
+        self.handlers.calls.retain(|_, calling| calling.at.node != node);
+        self.handlers.telling.retain(|_, (at, _)| at.node != node);
     }
 
     /// From now on handlers confirm whatever they are told.
@@ -243,16 +277,16 @@ impl World {
         if let Some(calling) = self.handlers.calls.values().next() {
             return Some(format!("{}: a handler is at work", calling.connection_id));
         }
-        let untold = |hub: &HubNode| hub.shards.iter().map(|shard| shard.shard().untold()).sum::<usize>();
-        let node = self.hubs.iter().find(|hub| untold(hub) > 0)?;
-        Some(format!("{}: {} ends are not told", node.name, untold(node)))
+        let at = At::all(self.nodes.len()).find(|at| self.nodes[*at].sum(Shard::untold) > 0)?;
+        Some(format!("{at}: ends are not told"))
     }
 
     /// A session that is over and of whose end the application has never heard.
     pub(crate) fn never_told(&self) -> Option<String> {
         let hubs = self.hubs.iter().enumerate().filter(|(index, _)| self.weather.takes_disconnected[*index]);
-        let mut over =
-            hubs.flat_map(|(index, hub)| hub.log.opened().filter(move |id| !self.exists(index, id)));
+        let mut over = hubs.flat_map(|(index, hub)| {
+            hub.log.opened().filter(move |id| !self.exists(index, id) && !hub.never_opened.contains(*id))
+        });
         over.find(|id| !self.handlers.heard.contains(*id))
             .map(|id| format!("{id} is over, and nobody was told"))
     }

@@ -1,10 +1,12 @@
 //! The second half of a world: the storm ends, and from then on everything has to arrive and to settle.
 
+use oncewire_protocol::hub::Shard;
 use oncewire_recorder::quiesced;
 
 use crate::Failure;
 use crate::actor::Actor;
 use crate::coverage::Path;
+use crate::node::At;
 use crate::world::{Event, World};
 
 /// How long a healed world may take to settle, in milliseconds.
@@ -106,10 +108,11 @@ impl World {
     }
 
     fn unsettled(&self) -> Option<String> {
-        if !self.is_up {
-            return Some("the gateway is down".to_owned());
+        if self.nodes.iter().any(|node| !node.is_accepting) {
+            return Some("a gateway is down".to_owned());
         }
-        let hubs = self.hubs.iter().find_map(|hub| hub.unsettled());
+        let hubs = At::all(self.nodes.len())
+            .find_map(|at| Some(format!("{at}: {}", self.nodes[at].unsettled(&self.hubs[at.hub].log)?)));
         let clients = || {
             self.actors.iter().flatten().find_map(|actor| match actor {
                 Actor::Honest(client) => client.unsettled(),
@@ -128,7 +131,11 @@ impl World {
             })
         };
         let handlers = || self.unsettled_handlers();
-        hubs.or_else(clients).or_else(sockets).or_else(commands).or_else(handlers)
+        hubs.or_else(clients)
+            .or_else(sockets)
+            .or_else(commands)
+            .or_else(handlers)
+            .or_else(|| self.unsettled_cluster())
     }
 
     fn finish(&mut self) {
@@ -157,20 +164,27 @@ impl World {
 
     /// What the gateway still holds although nobody needs it any more.
     fn left_over(&mut self) -> Option<String> {
-        for (index, hub) in self.hubs.iter().enumerate() {
-            let is_its = |actor: &&Actor| matches!(actor, Actor::Honest(client) if client.hub == index);
+        for at in At::all(self.nodes.len()) {
+            (0..self.nodes[at].shards.len()).for_each(|shard| self.compare_fold(at, shard));
+            let hub = &self.nodes[at];
+            let is_its = |actor: &&Actor| matches!(actor, Actor::Honest(client) if client.hub == at.hub);
             let clients = self.actors.iter().flatten().filter(is_its).count();
-            let sessions = hub.sessions();
+            let sessions = hub.sum(Shard::sessions);
             if sessions != clients {
-                return Some(format!("{}: {sessions} sessions of {clients} clients", hub.name));
+                return Some(format!("{at}: {sessions} sessions of {clients} clients"));
             }
             if hub.has_timers() {
-                return Some(format!("{}: a timer", hub.name));
+                return Some(format!("{at}: a timer"));
+            }
+            let held: usize =
+                self.nodes.iter().map(|node| node.hubs[at.hub].sum(|shard| shard.holds().here)).sum();
+            if held != clients {
+                return Some(format!("{at}: the gateways hold {held} sessions of {clients} clients"));
             }
         }
-        self.hubs.clear();
         self.conns.clear();
-        let bytes = self.budget.used_bytes();
+        let budgets: Vec<_> = self.nodes.drain(..).filter_map(|node| node.budget).collect();
+        let bytes: usize = budgets.iter().map(|budget| budget.used_bytes()).sum();
         (bytes > 0).then(|| format!("{bytes} bytes in the memory budget"))
     }
 }

@@ -6,6 +6,9 @@
 //! clock: one generator draws everything from a seed, so the same seed is the same world, and a failure is repeated by
 //! one line.
 //!
+//! Seeds from [`CLUSTER_SEEDS_FROM`] on make clusters: one to three gateways over shared logs, behind a balancer that picks at
+//! random. Gateways are killed, frozen, cut off from the logs and wrongly declared gone.
+//!
 //! First everything goes wrong; then the world heals, and everything has to arrive and to settle. What clients asked for
 //! and saw goes to `oncewire-checker`, which judges it and knows nothing of this crate. Beside that the simulation itself
 //! judges only whether the healed world comes to rest, stays there, and leaves nothing behind, whether the application
@@ -22,7 +25,9 @@
 //! | `faults.rs` | faults strike |
 //! | `heal.rs` | the second half: settling |
 //! | `log.rs` | a log in a vector |
-//! | `process.rs` | the gateway's process: shards, their inboxes and their turns |
+//! | `node.rs` | hubs, gateways, and what a gateway has of a hub |
+//! | `cluster.rs` | several gateways: their faults, suspicion, the comparison of their folds |
+//! | `process.rs` | a gateway's process: shards, their inboxes and their turns |
 //! | `appends.rs` | what becomes of appends, and the way back from the log |
 //! | `clocks.rs` | the gateway's clocks, and what is promised in terms of time |
 //! | `checkpoints.rs` | rounds of checkpoints, and going on from what is stored |
@@ -39,6 +44,7 @@ mod appends;
 mod application;
 mod checkpoints;
 mod clocks;
+mod cluster;
 mod counts;
 mod coverage;
 mod edge;
@@ -49,6 +55,7 @@ mod honest;
 mod log;
 mod malicious;
 mod network;
+mod node;
 mod pipe;
 mod process;
 mod random;
@@ -59,6 +66,7 @@ mod trace;
 mod weather;
 mod world;
 
+pub use cluster::CLUSTER_SEEDS_FROM;
 pub use coverage::{Coverage, Path};
 pub use trace::Trace;
 
@@ -94,6 +102,8 @@ pub enum Failure {
     Handlers(String),
     /// Something was done after its time.
     Clock(String),
+    /// Two folds of one log differ at the same offset.
+    FoldsDiffer(String),
     /// Driver and core disagree about their contract.
     Driver(String),
 }
@@ -112,6 +122,7 @@ impl fmt::Display for Failure {
             Self::Unrestorable(what) => write!(f, "a hub can't be restored: {what}"),
             Self::Handlers(what) => write!(f, "event handlers: {what}"),
             Self::Clock(what) => write!(f, "out of time: {what}"),
+            Self::FoldsDiffer(what) => write!(f, "folds differ: {what}"),
             Self::Driver(what) => write!(f, "driver and core disagree: {what}"),
         }
     }
@@ -168,7 +179,7 @@ mod tests {
 
     #[test]
     fn a_seed_makes_the_same_world_twice() {
-        for seed in 0..12 {
+        for seed in (0..12).chain(CLUSTER_SEEDS_FROM..CLUSTER_SEEDS_FROM + 6) {
             let [first, second] = [(); 2].map(|()| run(seed, Trace::default()));
             assert_eq!(first.trace_hash, second.trace_hash, "{}", repeat_command(seed));
             assert_eq!(first.coverage, second.coverage);

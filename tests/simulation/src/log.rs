@@ -1,7 +1,7 @@
 //! A hub's log: records in a vector with a durable prefix, appends on their way into it, and checkpoints. It knows nothing
 //! of sessions; what becomes of an append is drawn by the world and written on it.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -65,8 +65,6 @@ struct Stored {
 pub struct Log {
     /// Which history this is; reconnection tokens name it.
     pub epoch: u64,
-    /// Appends that are under way, oldest first.
-    pub queue: VecDeque<Append>,
     /// A sync is under way.
     pub is_syncing: bool,
     stored: Vec<Stored>,
@@ -196,9 +194,8 @@ impl Log {
         })
     }
 
-    /// The process is gone, with every append that was under way. The first `kept` records are left.
+    /// The process is gone. The first `kept` records are left.
     pub fn crash(&mut self, kept: usize) {
-        self.queue.clear();
         self.is_syncing = false;
         self.stored.truncate(kept);
         // Only a backup is older than what is durable, and it has the checkpoints of its time.

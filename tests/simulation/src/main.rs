@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 use clap::Parser;
-use oncewire_simulation::{Coverage, Trace, repeat_command, run};
+use oncewire_simulation::{CLUSTER_SEEDS_FROM, Coverage, Trace, repeat_command, run};
 
 /// Simulates whole faulty worlds and judges them.
 #[derive(Parser)]
@@ -17,6 +17,9 @@ struct Arguments {
     /// The first seed.
     #[arg(long, default_value_t = 0)]
     from: u64,
+    /// Worlds of several gateways over shared logs: adds 1000000000 to the first seed.
+    #[arg(long)]
+    cluster: bool,
     /// Runs this one alone, with a trace.
     #[arg(long)]
     seed: Option<u64>,
@@ -44,8 +47,9 @@ fn one(seed: u64) -> anyhow::Result<ExitCode> {
 }
 
 fn many(arguments: &Arguments) -> anyhow::Result<ExitCode> {
-    let next = AtomicU64::new(arguments.from);
-    let end = arguments.from.saturating_add(arguments.seeds);
+    let from = arguments.from.saturating_add(if arguments.cluster { CLUSTER_SEEDS_FROM } else { 0 });
+    let next = AtomicU64::new(from);
+    let end = from.saturating_add(arguments.seeds);
     let total = Mutex::new((Coverage::default(), Vec::new()));
     let work = || {
         loop {

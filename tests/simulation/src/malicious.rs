@@ -359,6 +359,11 @@ impl Malicious {
     /// Writes to the socket that lost the session. The newer one is open, so none of it may count: nothing is recorded,
     /// and whatever comes of it is a message that nobody published.
     fn write_to_stale(&mut self, world: &mut World) {
+        let node_of = |conn: Option<u64>| Some(world.conns.get(&conn?)?.at.node);
+        if world.weather.is_cluster && node_of(self.stale) != node_of(self.conn) {
+            // The other gateway speaks for the session until it has read of the new socket.
+            return;
+        }
         let Some(stale) = self.stale else { return };
         world.note(Path::StaleWrite);
         match world.random.below(5) {

@@ -6,6 +6,7 @@ use oncewire_protocol::wire::{GroupName, Opcode, ReconnectionToken, Subprotocol}
 
 use crate::coverage::Path;
 use crate::edge::GatewayEnd;
+use crate::node::At;
 use crate::pipe::{Pipe, RawFrame, close_code, close_frame, take_frame};
 use crate::world::{Event, World};
 
@@ -58,8 +59,8 @@ pub enum ClientEnd {
 pub struct Conn {
     /// Whose it is; nobody's when the network made a second copy of an upgrade.
     pub actor: Option<usize>,
-    /// The hub that it is for.
-    pub hub: usize,
+    /// The hub that it is for, at the gateway that the balancer has picked.
+    pub at: At,
     /// What was asked for.
     pub upgrade: Upgrade,
     /// When the client made it, by the world's clock.
@@ -113,13 +114,13 @@ impl World {
     fn add_conn(&mut self, actor: Option<usize>, hub: usize, upgrade: Upgrade) -> u64 {
         self.next_conn += 1;
         let conn = self.next_conn;
-        self.trace.line(self.now_us, || {
-            format!("socket {conn} of {actor:?} for hub {hub}: {}", describe(&upgrade))
-        });
+        let at = At { node: self.any_node(), hub };
+        self.trace
+            .line(self.now_us, || format!("socket {conn} of {actor:?} for {at}: {}", describe(&upgrade)));
         let pipe = |world: &mut Self| Pipe::new(world.random.within(world.weather.pipe_bytes) as usize);
         let state = Conn {
             actor,
-            hub,
+            at,
             upgrade,
             made_us: self.now_us,
             client: ClientEnd::Waiting,

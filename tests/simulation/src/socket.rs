@@ -254,11 +254,11 @@ impl World {
 
     pub(crate) fn run_reader(&mut self, conn: u64) {
         let most = self.random.pick(&[1, 100, 5_000, usize::MAX]);
-        let Some(Conn { hub, gateway: GatewayEnd::Serving(serving), up, .. }) = self.conns.get_mut(&conn)
+        let Some(Conn { at, gateway: GatewayEnd::Serving(serving), up, .. }) = self.conns.get_mut(&conn)
         else {
             return;
         };
-        let (hub, shard) = (*hub, serving.shard);
+        let (at, shard) = (*at, serving.shard);
         serving.is_read_scheduled = false;
         let mut context = Context::from_waker(&serving.reader_waker);
         let is_over = serving.link.poll_over(&mut context).is_ready() || serving.is_broken;
@@ -306,7 +306,7 @@ impl World {
         if !requests.is_empty() {
             let outbox = serving.attachment.outbox.clone();
             let input = submit(&serving.attachment, requests);
-            self.send(hub, shard, input, Some(outbox));
+            self.send(at, shard, input, Some(outbox));
         }
         self.refill(conn);
         match end {
@@ -343,10 +343,10 @@ impl World {
         let Some(state) = self.conns.get(&conn) else { return };
         let GatewayEnd::Serving(serving) = &state.gateway else { return };
         let is_over = matches!((&serving.reading, &serving.writing), (Reading::Done, Writing::Done));
-        let (hub, shard) = (state.hub, serving.shard);
+        let (at, shard) = (state.at, serving.shard);
         let Attachment { session, outbox } = serving.attachment.clone();
         if let Some(end) = end {
-            self.send(hub, shard, Input::SocketClosed { session, end }, Some(outbox));
+            self.send(at, shard, Input::SocketClosed { session, end }, Some(outbox));
         }
         if is_over {
             self.gateway_leaves(conn);
@@ -355,8 +355,8 @@ impl World {
 
     pub(crate) fn run_writer(&mut self, conn: u64) {
         let write_bytes_max = self.random.within(self.weather.write_budget_bytes) as usize;
-        let Some(hub) = self.conns.get(&conn).map(|state| state.hub) else { return };
-        let now = self.hub_time(hub);
+        let Some(at) = self.conns.get(&conn).map(|state| state.at) else { return };
+        let now = self.hub_time(at);
         let Some(Conn { gateway: GatewayEnd::Serving(serving), down, .. }) = self.conns.get_mut(&conn) else {
             return;
         };

@@ -55,6 +55,14 @@ pub enum Fault {
     Application,
     /// A client's application stops and starts again.
     ClientRestart,
+    /// A gateway of a cluster stands still for a while.
+    Freeze,
+    /// It reads nothing from the logs for a while.
+    Deaf,
+    /// Its appends wait for a while.
+    Mute,
+    /// The appends of all gateways wait for a while.
+    Election,
 }
 
 impl Fault {
@@ -85,6 +93,14 @@ pub struct Weather {
     pub is_over: bool,
     /// Whether much is published, to clients that keep up: of these none may be ended, whatever is restarted.
     pub is_fast: bool,
+    /// Whether the logs are shared, also if there is one gateway.
+    pub is_cluster: bool,
+    /// Gateways.
+    pub nodes: usize,
+    /// Looks at a healthy gateway that end in suspecting it.
+    pub wrongly_suspected: u64,
+    /// Starts under another name than the gateway's own.
+    pub other_name: u64,
     /// Faults that are on, with their mean distance.
     pub faults: Vec<(Fault, u64)>,
     /// How long faults go on.
@@ -163,6 +179,10 @@ impl Weather {
         Self {
             is_over: false,
             is_fast: false,
+            is_cluster: false,
+            nodes: 1,
+            wrongly_suspected: 0,
+            other_name: 0,
             faults,
             storm_ms: random.within((8_000, 25_000)),
             latency_ms: (1, random.pick(&[2, 10, 60])),
@@ -219,6 +239,26 @@ impl Weather {
             settings.groups_per_session_max = 100;
             settings.closes_on_event_failure = false;
         }
+    }
+
+    /// Makes it that of a cluster. Its clocks differ but don't jump, and its logs lose no history.
+    pub fn make_cluster(&mut self, random: &mut Random) {
+        self.is_cluster = true;
+        self.nodes = random.pick(&[1, 2, 2, 2, 3, 3, 3]);
+        if self.is_fast {
+            return;
+        }
+        let never = [Fault::HistoryLoss, Fault::ClockForward, Fault::ClockBackward];
+        self.faults.retain(|(fault, _)| !never.contains(fault));
+        let its_own =
+            [(Fault::Freeze, 6_000), (Fault::Deaf, 3_000), (Fault::Mute, 4_000), (Fault::Election, 12_000)];
+        self.faults.extend(its_own.into_iter().filter(|_| random.permille(450)));
+        if !self.has(Fault::Cut) {
+            // Sessions move only when their sockets end.
+            self.faults.push((Fault::Cut, random.pick(&[150, 500, 3_000])));
+        }
+        self.wrongly_suspected = random.pick(&[0, 0, 30]);
+        self.other_name = random.pick(&[0, 300]);
     }
 
     /// Whether all that a client has acknowledged some time ago must be in the log.

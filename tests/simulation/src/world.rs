@@ -7,18 +7,19 @@ use std::task::{Wake, Waker};
 
 use oncewire_protocol::hub::{Attachment, OpenError};
 use oncewire_protocol::log::{Record, Time};
-use oncewire_protocol::session::MemoryBudget;
 use oncewire_protocol::wire::{ConnectionId, GroupName};
 
 use crate::Failure;
 use crate::actor::{Actor, GROUPS};
 use crate::application::Asked;
 use crate::clocks::Clocks;
+use crate::cluster::{CLUSTER_SEEDS_FROM, observer};
 use crate::coverage::{Coverage, Path};
 use crate::handlers::Handlers;
 use crate::heal::Stage;
+use crate::log::Log;
 use crate::network::{Answer, Conn};
-use crate::process::HubNode;
+use crate::node::{At, Hub, Node};
 use crate::random::Random;
 use crate::recorder::Recorder;
 use crate::trace::Trace;
@@ -27,29 +28,40 @@ use crate::weather::{Fault, Weather};
 /// A world that has not come to its end after so many events never will.
 const EVENTS_MAX: u64 = 5_000_000;
 
-/// Something that is going to happen. What concerns the gateway's process names the process, since it dies with it.
+/// Something that is going to happen to a hub in a gateway's process.
+#[derive(Debug)]
+pub enum HubEvent {
+    /// The oldest append is done.
+    Append,
+    /// A sync of a log on the gateway's own disk is done.
+    Sync,
+    /// Records of an append in doubt land there after all.
+    LateLanding(Vec<Arc<Record>>),
+    /// The record that begins the boot is appended again.
+    Boot,
+    /// Durable records come back to a shard.
+    Tail { shard: usize },
+    /// A shard's write of checkpoints is done.
+    CheckpointWritten { shard: usize },
+    /// A shard's turn.
+    Run { shard: usize },
+    /// A shard's timer.
+    Timer { shard: usize, due: Time },
+    /// A shard's answer reaches the edge.
+    Attached { shard: usize, conn: u64, outcome: Result<Attachment, OpenError> },
+    /// The gateway looks at the others of its cluster.
+    Watch,
+}
+
+/// Something that is going to happen. What concerns a gateway's process names the process, since it dies with it.
 #[derive(Debug)]
 pub enum Event {
-    /// The oldest append of a log is done.
-    Append { hub: usize, process: u64 },
-    /// A sync of a log is done.
-    Sync { hub: usize, process: u64 },
-    /// Records of an append in doubt land after all.
-    LateLanding { hub: usize, process: u64, records: Vec<Arc<Record>> },
-    /// The `Booted` record is appended, for the first time or again.
-    Boot { hub: usize, process: u64 },
-    /// Durable records come back to a shard.
-    Tail { hub: usize, shard: usize, process: u64 },
-    /// A shard's write of checkpoints is done.
-    CheckpointWritten { hub: usize, shard: usize, process: u64 },
-    /// A shard's turn.
-    Run { hub: usize, shard: usize, process: u64 },
-    /// A shard's timer.
-    Timer { hub: usize, shard: usize, process: u64, at: Time },
+    /// See [`HubEvent`].
+    AtHub { at: At, process: u64, event: HubEvent },
+    /// Records land in a shared log, whatever has become of their gateway.
+    LateLanding { at: At, records: Vec<Arc<Record>> },
     /// An upgrade request reaches the gateway.
     Upgrade { conn: u64 },
-    /// A shard's answer reaches the edge.
-    Attached { hub: usize, shard: usize, conn: u64, process: u64, outcome: Result<Attachment, OpenError> },
     /// An HTTP answer reaches the client.
     Answer { conn: u64, answer: Answer },
     /// Bytes arrive, at the gateway or at the client.
@@ -71,9 +83,9 @@ pub enum Event {
     /// A fault.
     Fault(Fault),
     /// The gateway's sockets are closed, and its process is to end in order: what has landed stays.
-    Stop { process: u64 },
+    Stop { node: usize, process: u64 },
     /// The gateway starts.
-    Start,
+    Start { node: usize },
     /// The application sends a request again.
     AskAgain { number: u64 },
     /// An event handler answers a call.
@@ -120,21 +132,16 @@ pub struct World {
     pub(crate) trace: Trace,
     pub(crate) recorder: Recorder,
     pub(crate) clocks: Clocks,
-    /// Counts the gateway's starts.
-    pub(crate) process: u64,
-    pub(crate) is_up: bool,
-    /// Whether it takes new sockets.
-    pub(crate) is_accepting: bool,
+    pub(crate) nodes: Vec<Node>,
+    /// Appends that are still going to land in a shared log.
+    pub(crate) late_landings: usize,
     /// When the process last ended, in milliseconds, and how long before that an ack must have been sent to be in the log;
     /// nothing where that is not certain.
     pub(crate) ended_at: Option<(u64, u64)>,
-    /// Since when the process writes its last marks, in milliseconds.
-    pub(crate) leaving_since_ms: Option<u64>,
-    pub(crate) hubs: Vec<HubNode>,
-    pub(crate) budget: Arc<MemoryBudget>,
+    pub(crate) hubs: Vec<Hub>,
     pub(crate) outage_until: u64,
-    /// Commands without an answer, and the requests that they are.
-    pub(crate) commands: BTreeMap<u64, Option<u64>>,
+    /// Commands without an answer: their gateways, and the requests that they are.
+    pub(crate) commands: BTreeMap<u64, (usize, Option<u64>)>,
     /// The application's requests.
     pub(crate) asked: BTreeMap<u64, Asked>,
     pub(crate) next_asked: u64,
@@ -162,7 +169,15 @@ impl World {
         if seed % 10 == 5 {
             weather.make_fast(&mut random);
         }
-        let budget = Arc::new(MemoryBudget::new(weather.budget_bytes));
+        if seed >= CLUSTER_SEEDS_FROM {
+            weather.make_cluster(&mut random);
+        }
+        let hub = |(index, name)| {
+            let observer = weather.is_cluster.then(|| observer(&weather, index));
+            Hub { name, log: Log::default(), known: Vec::new(), observer, never_opened: BTreeSet::new() }
+        };
+        let hubs = ["alpha", "beta"].into_iter().enumerate().map(hub).collect();
+        let nodes = (0..weather.nodes).map(|_| Node::default()).collect();
         let mut world = Self {
             now_us: 0,
             queue: BTreeMap::new(),
@@ -174,13 +189,10 @@ impl World {
             trace,
             recorder: Recorder::new(),
             clocks: Clocks::default(),
-            process: 0,
-            is_up: false,
-            is_accepting: false,
+            nodes,
+            late_landings: 0,
             ended_at: None,
-            leaving_since_ms: None,
-            hubs: vec![HubNode::new("alpha"), HubNode::new("beta")],
-            budget,
+            hubs,
             outage_until: 0,
             commands: BTreeMap::new(),
             asked: BTreeMap::new(),
@@ -199,7 +211,7 @@ impl World {
         };
         let weather = format!("{:?}", world.weather);
         world.trace.line(0, || weather);
-        world.schedule_at(0, Event::Start);
+        (0..world.nodes.len()).for_each(|node| world.schedule_at(0, Event::Start { node }));
         world.settle_in();
         for (fault, mean) in world.weather.faults.clone() {
             world.schedule_fault(fault, mean);
@@ -226,35 +238,21 @@ impl World {
     }
 
     fn happen(&mut self, event: Event) {
+        let until = self.held_up_until(&event);
+        if until > self.now_us {
+            return self.schedule_at(until, event);
+        }
         match event {
-            Event::Append { hub, process } if process == self.process => self.append_done(hub),
-            Event::Sync { hub, process } if process == self.process => self.sync_done(hub),
-            Event::LateLanding { hub, process, records } if process == self.process => {
-                self.land_late(hub, &records);
-            }
-            Event::Boot { hub, process } if process == self.process => self.append_booted(hub),
-            Event::Tail { hub, shard, process } if process == self.process => self.tail(hub, shard),
-            Event::Run { hub, shard, process } if process == self.process => self.run_shard(hub, shard),
-            Event::Timer { hub, shard, process, at } if process == self.process => {
-                self.fire_timer(hub, shard, at);
-            }
-            Event::CheckpointWritten { hub, shard, process } if process == self.process => {
-                self.checkpoint_written(hub, shard);
-            }
-            Event::CheckpointWritten { .. }
-            | Event::Append { .. }
-            | Event::Sync { .. }
-            | Event::LateLanding { .. }
-            | Event::Boot { .. }
-            | Event::Tail { .. }
-            | Event::Run { .. }
-            | Event::Timer { .. } => {}
-            Event::Upgrade { conn } => self.upgrade(conn),
-            Event::Attached { hub, shard, conn, process, outcome } => {
-                if process == self.process {
-                    self.attached((hub, shard), conn, outcome);
+            Event::AtHub { at, process, event } => {
+                if process == self.nodes[at.node].process {
+                    self.happen_at(at, event);
                 }
             }
+            Event::LateLanding { at, records } => {
+                self.late_landings -= 1;
+                self.land_late(at, &records);
+            }
+            Event::Upgrade { conn } => self.upgrade(conn),
             Event::Answer { conn, answer } => self.answered(conn, answer),
             Event::Arrive { conn, is_up } => self.arrive(conn, is_up),
             Event::Read { conn } => self.run_reader(conn),
@@ -265,17 +263,41 @@ impl World {
             Event::ActorTimer { actor } => self.with_actor(actor, |actor, world| actor.timer(world)),
             Event::Act { actor } => self.with_actor(actor, |actor, world| actor.act(world)),
             Event::Fault(fault) => self.strike(fault),
-            Event::Stop { process } => {
-                if process == self.process {
-                    self.stop_in_order();
+            Event::Stop { node, process } => {
+                if process == self.nodes[node].process {
+                    self.stop_in_order(node);
                 }
             }
-            Event::Start => self.start_process(),
+            Event::Start { node } => self.start_process(node),
             Event::AskAgain { number } => self.ask_again(number),
             Event::HandlerAnswers { number } => self.handler_answers(number),
             Event::EndHeard { connection_id } => self.end_heard(connection_id),
             Event::Look => self.look(),
         }
+    }
+
+    fn happen_at(&mut self, at: At, event: HubEvent) {
+        match event {
+            HubEvent::Append => self.append_done(at),
+            HubEvent::Sync => self.sync_done(at.hub),
+            HubEvent::LateLanding(records) => self.land_late(at, &records),
+            HubEvent::Boot => self.append_booted(at),
+            HubEvent::Tail { shard } => self.tail(at, shard),
+            HubEvent::CheckpointWritten { shard } => self.checkpoint_written(at, shard),
+            HubEvent::Run { shard } => self.run_shard(at, shard),
+            HubEvent::Timer { shard, due } => self.fire_timer(at, shard, due),
+            HubEvent::Attached { shard, conn, outcome } => self.attached((at, shard), conn, outcome),
+            HubEvent::Watch => self.watch(at),
+        }
+    }
+
+    /// An event for the process that a gateway has now.
+    pub(crate) fn event_for(&self, at: At, event: HubEvent) -> Event {
+        Event::AtHub { at, process: self.nodes[at.node].process, event }
+    }
+
+    pub(crate) fn schedule_for(&mut self, at: At, range_ms: (u64, u64), event: HubEvent) {
+        self.schedule_in(range_ms, self.event_for(at, event));
     }
 
     /// Lets an actor at the world. It is out of its place meanwhile.

@@ -3,6 +3,7 @@
 //!
 //! A fault is a patch in `mutations/`. Above the diff it says what is broken, and what has to catch it:
 //! - `Caught within N worlds.`: the simulation, with the seeds from 0 on.
+//! - `Caught within N clusters.`: the same with worlds of several gateways.
 //! - `Caught by the test NAME.`: also a test of the protocol crate.
 //!
 //! To add one, change the code, write `git diff` into a file there, put the words above it, and take the change back.
@@ -86,7 +87,7 @@ fn every_mutation_is_caught() {
             format!("NOT CAUGHT: {error:#}")
         });
         println!("{:32} {how}", mutation.name);
-        if mutation.files.iter().any(|file| file.starts_with("protocol/")) {
+        if !mutation.is_cluster && mutation.files.iter().any(|file| file.starts_with("protocol/")) {
             let is_seen = copy.is_seen_by_corpora().unwrap();
             if is_seen { &mut seen } else { &mut unseen }.push(mutation.name);
         }
@@ -103,6 +104,7 @@ struct Mutation {
     files: Vec<String>,
     /// Within how many worlds it is caught.
     worlds: u64,
+    is_cluster: bool,
     /// A test of the protocol crate that catches it.
     test: Option<String>,
 }
@@ -126,11 +128,16 @@ impl Mutation {
         let value = |before: &str, after: &str| {
             head.lines().find_map(|line| line.strip_prefix(before)?.strip_suffix(after)).map(str::to_owned)
         };
+        let clusters = value("Caught within ", " clusters.");
         Ok(Self {
+            is_cluster: clusters.is_some(),
             name: patch.file_stem().context("it has no name")?.to_string_lossy().into_owned(),
             patch: patch.to_owned(),
             files: diff.lines().filter_map(|line| Some(line.strip_prefix("+++ b/")?.to_owned())).collect(),
-            worlds: value("Caught within ", " worlds.").context("nothing says what catches it")?.parse()?,
+            worlds: value("Caught within ", " worlds.")
+                .or(clusters)
+                .context("nothing says what catches it")?
+                .parse()?,
             test: value("Caught by the test ", "."),
         })
     }
@@ -207,6 +214,7 @@ impl SourceCopy {
         let build = self.cargo("build").args(PACKAGES).args(["--bin", "oncewire-simulate"]).output()?;
         ensure!(build.status.success(), "it can't be built: {}", text(&build));
         let mut simulate = Command::new(self.target.join("debug/oncewire-simulate"));
+        simulate.args(mutation.is_cluster.then_some("--cluster"));
         let run = simulate.arg("--seeds").arg(mutation.worlds.to_string()).output()?;
         let out = String::from_utf8_lossy(&run.stdout);
         let failure = out.lines().find(|line| line.starts_with("seed "));

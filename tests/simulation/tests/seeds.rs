@@ -1,12 +1,14 @@
-//! The ordinary run: a thousand worlds pass, and everything that can go wrong in a world did go wrong in some.
+//! The ordinary run: 1,400 worlds pass, and everything that can go wrong in a world did go wrong in some.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use oncewire_simulation::{Coverage, Trace, repeat_command, run};
+use oncewire_simulation::{CLUSTER_SEEDS_FROM, Coverage, Trace, repeat_command, run};
 
-const SEEDS: u64 = 1_000;
+/// Worlds of one gateway alone. The others are clusters.
+const ALONE: u64 = 1_000;
+const SEEDS: u64 = 1_400;
 
 #[derive(Default)]
 struct Total {
@@ -41,6 +43,7 @@ fn work(next: &AtomicU64, total: &Mutex<Total>) {
         if seed >= SEEDS {
             return;
         }
+        let seed = if seed < ALONE { seed } else { CLUSTER_SEEDS_FROM + seed - ALONE };
         let outcome = run(seed, Trace::default());
         let Ok(mut total) = total.lock() else { return };
         total.coverage.add(&outcome.coverage);

@@ -1,0 +1,102 @@
+//! Resumes in a log that several gateways share. The order of `Attached` records says which socket is the newest (R6).
+//!
+//! ```text
+//! held elsewhere   resume --Attached--> back: the socket is served
+//! held here        resume: the socket is served at once --Attached--> back: its requests go on
+//! ```
+//! A gateway may lag behind the log, and not know that the client has been elsewhere meanwhile. What it sends is true all the
+//! same. But requests of the other gateway's older socket would be executed after those of this one. So requests and acks
+//! wait for an `Attached` that was proposed after their socket came.
+
+use std::collections::btree_map::Entry;
+
+use super::owner::Purpose;
+use super::{OpenError, Resuming, SessionKey, Shard};
+use crate::log::{Body, Time};
+use crate::wire::{ConnectionId, Subprotocol};
+
+/// An `Attached` record on its way. A session has one at most.
+#[derive(Debug)]
+pub(super) struct Attaching {
+    /// The newest socket, unless it is served already.
+    waiting: Option<Resuming>,
+    /// Whether a socket has come since the record was proposed.
+    has_newer: bool,
+}
+
+impl Shard {
+    /// A socket waits for a session that is not held here, as far as this fold knows.
+    pub(super) fn attach_here(&mut self, now: Time, resuming: Resuming) {
+        self.propose_attached(now, resuming.connection_id.clone(), resuming.subprotocol, Some(resuming));
+    }
+
+    /// A session that is held here has a new socket.
+    pub(super) fn confirm_hold(&mut self, now: Time, key: SessionKey) {
+        let identity = &self.sessions[key].identity;
+        self.propose_attached(now, identity.connection_id.clone(), identity.subprotocol, None);
+    }
+
+    fn propose_attached(
+        &mut self,
+        now: Time,
+        connection_id: ConnectionId,
+        subprotocol: Subprotocol,
+        waiting: Option<Resuming>,
+    ) {
+        match self.attaching.entry(connection_id.clone()) {
+            Entry::Occupied(mut entry) => {
+                if let Some(older) = entry.insert(Attaching { waiting, has_newer: true }).waiting {
+                    self.refuse(older.open, OpenError::Unavailable);
+                }
+            }
+            Entry::Vacant(entry) => {
+                entry.insert(Attaching { waiting, has_newer: false });
+                let body = Body::Attached { connection_id: connection_id.clone(), subprotocol };
+                self.propose(now, body, None, Purpose::Attach(connection_id));
+            }
+        }
+    }
+
+    /// The record has taken effect, has come back without effect, or is certainly not in the log.
+    pub(super) fn attaching_settled(
+        &mut self,
+        now: Time,
+        connection_id: &ConnectionId,
+        outcome: Result<(), OpenError>,
+    ) {
+        let Some(Attaching { waiting, has_newer }) = self.attaching.remove(connection_id) else { return };
+        let key = self.held_here(connection_id);
+        match (waiting, outcome) {
+            // The record may have named another subprotocol than the newer socket does.
+            (Some(waiting), Ok(()) | Err(OpenError::Refused)) if has_newer => self.resume(now, waiting),
+            (Some(waiting), Ok(())) => drop(self.serve_resume(now, waiting)),
+            (Some(waiting), Err(error)) => self.refuse(waiting.open, error),
+            (None, _) => {
+                if let Some(key) = key.filter(|_| has_newer) {
+                    self.confirm_hold(now, key);
+                }
+            }
+        }
+        self.moving.changed.extend(key);
+    }
+
+    /// Whether a session is held here, and the log has yet to say that its socket is the newest.
+    pub(super) fn is_unconfirmed(&self, key: SessionKey) -> bool {
+        self.sessions.get(key).is_some_and(|session| {
+            self.attaching.contains_key(&session.identity.connection_id)
+                && session.hold.is_held_by(self.proposer.boot())
+        })
+    }
+
+    /// The session, if this boot holds it.
+    pub(super) fn held_here(&self, connection_id: &ConnectionId) -> Option<SessionKey> {
+        let key = *self.by_connection_id.get(connection_id)?;
+        self.sessions[key].hold.is_held_by(self.proposer.boot()).then_some(key)
+    }
+
+    /// Whether a session can be resumed by a socket that speaks this subprotocol.
+    pub(super) fn can_be_attached(&self, key: SessionKey, subprotocol: Subprotocol) -> bool {
+        let own = self.sessions[key].identity.subprotocol;
+        own.is_reliable() && own == subprotocol
+    }
+}

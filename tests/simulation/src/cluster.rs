@@ -1,0 +1,186 @@
+//! Several gateways over the same logs: their faults, who is declared gone, and the comparison of their folds.
+//!
+//! Suspicion comes from the world here, late and often wrong: safety must not depend on it. The fold of beats, which finds
+//! suspects in a real gateway, has a simulation of its own in the protocol crate.
+
+use std::sync::Arc;
+
+use oncewire_protocol::hub::{Input, Shard, ShardId};
+use oncewire_protocol::log::{Audience, Body, BootId, EndReason, NodeName, Offset, Record, Time};
+use oncewire_protocol::session::MemoryBudget;
+
+use crate::Failure;
+use crate::coverage::Path;
+use crate::node::At;
+use crate::weather::{Fault, Weather};
+use crate::world::{Event, HubEvent, World};
+
+/// Seeds from here on make clusters.
+pub const CLUSTER_SEEDS_FROM: u64 = 1_000_000_000;
+/// By how much the clocks of two gateways differ at most, in milliseconds.
+pub const SKEW_MS_MAX: u64 = 1_000;
+
+/// The fold that the gateways' folds of a hub are compared with.
+pub fn observer(weather: &Weather, hub: usize) -> Shard {
+    let budget = Arc::new(MemoryBudget::new(usize::MAX / 4));
+    Shard::new(weather.settings[hub].clone(), ShardId::WHOLE, BootId(0), budget)
+}
+
+impl World {
+    /// A gateway, as a balancer picks it that knows nothing about them.
+    pub(crate) fn any_node(&mut self) -> usize {
+        if self.nodes.len() == 1 { 0 } else { self.random.index(self.nodes.len()) }
+    }
+
+    /// A gateway mostly starts under its own name; sometimes under a new one, or under that of another that runs.
+    pub(crate) fn name_node(&mut self, node: usize) {
+        let is_odd = !self.weather.is_over && self.random.permille(self.weather.other_name);
+        self.nodes[node].name = if is_odd { self.random.index(2 * self.nodes.len()) } else { node };
+    }
+
+    /// Appends the record by which a boot takes part.
+    pub(crate) fn append_node_started(&mut self, at: At) {
+        let Ok(name) = NodeName::new(&format!("n{}", self.nodes[at.node].name)) else { return };
+        let seen = self.nodes[at].shards[0].shard().applied().map_or(0, |applied| applied.0 + 1);
+        let (boot, takes) = (self.nodes[at].boot(), self.weather.takes_disconnected[at.hub]);
+        let started = Shard::node_started(boot, name, Offset(seen), self.hub_time(at), takes);
+        self.nodes[at].booted = Some(Arc::new(started));
+        self.append_booted(at);
+    }
+
+    /// A gateway is frozen, or its link to the logs fails; or the logs elect a leader, which stops all links.
+    pub(crate) fn hold_up(&mut self, fault: Fault) {
+        let longest_ms = self.random.pick(&[300, 3_000, 15_000]);
+        let until = self.now_us + self.random.within((50, longest_ms)) * 1000;
+        let node = self.any_node();
+        let node = &mut self.nodes[node];
+        let path = match fault {
+            Fault::Freeze => {
+                node.frozen_until = until;
+                Path::NodeFrozen
+            }
+            Fault::Deaf => {
+                node.deaf_until = until;
+                Path::NodeDeaf
+            }
+            Fault::Mute => {
+                node.mute_until = until;
+                Path::NodeMute
+            }
+            _ => {
+                self.nodes.iter_mut().for_each(|node| node.mute_until = until);
+                Path::Election
+            }
+        };
+        self.note(path);
+    }
+
+    /// Until when an event has to wait, in microseconds, since its gateway is frozen or cut off.
+    pub(crate) fn held_up_until(&self, event: &Event) -> u64 {
+        match event {
+            Event::AtHub { at, event, .. } => {
+                let node = &self.nodes[at.node];
+                match event {
+                    HubEvent::Append | HubEvent::CheckpointWritten { .. } => node.mute_until,
+                    HubEvent::Tail { .. } => node.deaf_until.max(node.frozen_until),
+                    _ => node.frozen_until,
+                }
+            }
+            Event::Upgrade { conn } | Event::Read { conn } | Event::Write { conn } => {
+                self.conns.get(conn).map_or(0, |state| self.nodes[state.at.node].frozen_until)
+            }
+            _ => 0,
+        }
+    }
+
+    /// A gateway looks at the others. It suspects those that are dead, often those that are held up, and sometimes any.
+    pub(crate) fn watch(&mut self, at: At) {
+        let own = self.nodes[at].boot();
+        for other in self.nodes[at].shards[0].shard().nodes() {
+            let node = self.nodes.iter().find(|node| node.is_up && node.hubs[at.hub].boot() == other.boot);
+            let often = match node {
+                None => 500,
+                Some(_) if self.weather.is_over => 0,
+                Some(node) if node.frozen_until.max(node.deaf_until) > self.now_us => 200,
+                Some(_) => self.weather.wrongly_suspected,
+            };
+            if other.is_live && other.boot != own && self.random.permille(often) {
+                self.send(at, 0, Input::Gone(other.boot), None);
+            }
+        }
+        self.schedule_for(at, (500, 1_500), HubEvent::Watch);
+    }
+
+    /// Whether the log of a cluster says by now that a boot does not count. The boot itself may not know it yet.
+    pub(crate) fn is_gone(&self, hub: usize, boot: BootId) -> bool {
+        let observer = self.hubs[hub].observer.as_ref();
+        observer.is_some_and(|fold| !fold.nodes().iter().any(|node| node.is_live && node.boot == boot))
+    }
+
+    /// Whether a shard of a cluster has not folded all that has landed.
+    pub(crate) fn lags(&self, at: At, shard: usize) -> bool {
+        let applied = self.nodes[at].shards[shard].shard().applied();
+        self.hubs[at.hub].observer.as_ref().is_some_and(|observer| applied < observer.applied())
+    }
+
+    /// A record has landed in the log of a cluster.
+    pub(crate) fn observe(&mut self, hub: usize, offset: Offset, record: &Arc<Record>) {
+        let is_gone = self.is_gone(hub, record.key.boot.boot);
+        if is_gone && let Body::Opened(opened) = &record.body {
+            self.hubs[hub].never_opened.insert(opened.identity.connection_id.clone());
+        }
+        let Some(observer) = &mut self.hubs[hub].observer else { return };
+        let (orphans, leader) = (observer.holds().orphans, observer.leader());
+        observer.handle(Time(0), Input::Records(vec![(offset, Arc::clone(record))]));
+        let is_orphan = observer.holds().orphans < orphans;
+        let path = match &record.body {
+            _ if leader.is_some() && observer.leader() != leader => Path::LeaderChanged,
+            Body::NodeStarted(_) => Path::NodeStarted,
+            _ if is_gone => Path::GoneBootPassedOver,
+            Body::NodeGone(gone) if gone.is_stopped => Path::NodeStopped,
+            Body::NodeGone(_) => Path::NodeDeclaredGone,
+            Body::Attached { .. } if is_orphan => Path::OrphanResumed,
+            Body::Released { .. } => Path::Released,
+            Body::Ended { reason: EndReason::Expired, .. } if is_orphan => Path::OrphanExpired,
+            Body::Ended { connection_id, .. }
+                if observer.has(&Audience::Connection(connection_id.clone())) =>
+            {
+                Path::EndOvertaken
+            }
+            _ => return,
+        };
+        self.note(path);
+    }
+
+    /// Compares a shard with the observer, if both have folded the same records.
+    pub(crate) fn compare_fold(&mut self, at: At, shard: usize) {
+        let Some(observer) = self.hubs[at.hub].observer.as_ref().filter(|_| !self.lags(at, shard)) else {
+            return;
+        };
+        let shard = self.nodes[at].shards[shard].shard();
+        let (Some(own), Some(observed)) = (shard.to_compare(shard.id()), observer.to_compare(shard.id()))
+        else {
+            return;
+        };
+        if shard.longest_awaited().is_some() {
+            self.note(Path::ReleaseAwaited);
+        }
+        self.note(Path::FoldsCompared);
+        if own != observed {
+            self.fail(Failure::FoldsDiffer(format!("{at} has {own:?}\nand the log says {observed:?}")));
+        }
+    }
+
+    /// What a cluster still has to do, if anything.
+    pub(crate) fn unsettled_cluster(&self) -> Option<String> {
+        let held_up =
+            self.nodes.iter().map(|node| node.frozen_until.max(node.deaf_until).max(node.mute_until));
+        if held_up.max() > Some(self.now_us) || self.late_landings > 0 {
+            return Some("something is held up".to_owned());
+        }
+        self.hubs.iter().find_map(|hub| {
+            let live = hub.observer.as_ref()?.nodes().iter().filter(|node| node.is_live).count();
+            (live != self.nodes.len()).then(|| format!("{}: {live} live gateways", hub.name))
+        })
+    }
+}
