@@ -201,7 +201,7 @@ impl World {
     pub(crate) fn exists(&self, hub: usize, connection_id: &ConnectionId) -> bool {
         let alone = &self.nodes[At { node: 0, hub }];
         let shard = alone.shards.get(alone.shard_of(connection_id)).map(|shard| shard.shard());
-        let fold = self.hubs[hub].observer.as_ref().or(shard);
+        let fold = self.hubs[hub].observer.as_ref().map(|observer| &observer.fold).or(shard);
         fold.is_some_and(|fold| fold.has(&Audience::Connection(connection_id.clone())))
     }
 

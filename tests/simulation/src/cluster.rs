@@ -5,26 +5,19 @@
 
 use std::sync::Arc;
 
-use oncewire_protocol::hub::{Input, Shard, ShardId};
-use oncewire_protocol::log::{Audience, Body, BootId, EndReason, NodeName, Offset, Record, Time};
-use oncewire_protocol::session::MemoryBudget;
+use oncewire_protocol::hub::{Input, Shard};
+use oncewire_protocol::log::{BootId, NodeName, Offset, Record};
 
 use crate::Failure;
 use crate::coverage::Path;
 use crate::node::At;
-use crate::weather::{Fault, Weather};
+use crate::weather::Fault;
 use crate::world::{Event, HubEvent, World};
 
 /// Seeds from here on make clusters.
 pub const CLUSTER_SEEDS_FROM: u64 = 1_000_000_000;
 /// By how much the clocks of two gateways differ at most, in milliseconds.
 pub const SKEW_MS_MAX: u64 = 1_000;
-
-/// The fold that the gateways' folds of a hub are compared with.
-pub fn observer(weather: &Weather, hub: usize) -> Shard {
-    let budget = Arc::new(MemoryBudget::new(usize::MAX / 4));
-    Shard::new(weather.settings[hub].clone(), ShardId::WHOLE, BootId(0), budget)
-}
 
 impl World {
     /// A gateway, as a balancer picks it that knows nothing about them.
@@ -113,43 +106,23 @@ impl World {
 
     /// Whether the log of a cluster says by now that a boot does not count. The boot itself may not know it yet.
     pub(crate) fn is_gone(&self, hub: usize, boot: BootId) -> bool {
-        let observer = self.hubs[hub].observer.as_ref();
-        observer.is_some_and(|fold| !fold.nodes().iter().any(|node| node.is_live && node.boot == boot))
+        self.hubs[hub].observer.as_ref().is_some_and(|observer| !observer.is_live(boot))
     }
 
     /// Whether a shard of a cluster has not folded all that has landed.
     pub(crate) fn lags(&self, at: At, shard: usize) -> bool {
         let applied = self.nodes[at].shards[shard].shard().applied();
-        self.hubs[at.hub].observer.as_ref().is_some_and(|observer| applied < observer.applied())
+        self.hubs[at.hub].observer.as_ref().is_some_and(|observer| applied < observer.fold.applied())
     }
 
     /// A record has landed in the log of a cluster.
     pub(crate) fn observe(&mut self, hub: usize, offset: Offset, record: &Arc<Record>) {
-        let is_gone = self.is_gone(hub, record.key.boot.boot);
-        if is_gone && let Body::Opened(opened) = &record.body {
-            self.hubs[hub].never_opened.insert(opened.identity.connection_id.clone());
-        }
         let Some(observer) = &mut self.hubs[hub].observer else { return };
-        let (orphans, leader) = (observer.holds().orphans, observer.leader());
-        observer.handle(Time(0), Input::Records(vec![(offset, Arc::clone(record))]));
-        let is_orphan = observer.holds().orphans < orphans;
-        let path = match &record.body {
-            _ if leader.is_some() && observer.leader() != leader => Path::LeaderChanged,
-            Body::NodeStarted(_) => Path::NodeStarted,
-            _ if is_gone => Path::GoneBootPassedOver,
-            Body::NodeGone(gone) if gone.is_stopped => Path::NodeStopped,
-            Body::NodeGone(_) => Path::NodeDeclaredGone,
-            Body::Attached { .. } if is_orphan => Path::OrphanResumed,
-            Body::Released { .. } => Path::Released,
-            Body::Ended { reason: EndReason::Expired, .. } if is_orphan => Path::OrphanExpired,
-            Body::Ended { connection_id, .. }
-                if observer.has(&Audience::Connection(connection_id.clone())) =>
-            {
-                Path::EndOvertaken
-            }
-            _ => return,
-        };
-        self.note(path);
+        match observer.take(offset, record) {
+            Ok(Some(path)) => self.note(path),
+            Ok(None) => {}
+            Err(rule) => self.fail(Failure::Log(format!("{rule}: {record:?}"))),
+        }
     }
 
     /// Compares a shard with the observer, if both have folded the same records.
@@ -158,7 +131,8 @@ impl World {
             return;
         };
         let shard = self.nodes[at].shards[shard].shard();
-        let (Some(own), Some(observed)) = (shard.to_compare(shard.id()), observer.to_compare(shard.id()))
+        let (Some(own), Some(observed)) =
+            (shard.to_compare(shard.id()), observer.fold.to_compare(shard.id()))
         else {
             return;
         };
@@ -179,7 +153,7 @@ impl World {
             return Some("something is held up".to_owned());
         }
         self.hubs.iter().find_map(|hub| {
-            let live = hub.observer.as_ref()?.nodes().iter().filter(|node| node.is_live).count();
+            let live = hub.observer.as_ref()?.fold.nodes().iter().filter(|node| node.is_live).count();
             (live != self.nodes.len()).then(|| format!("{}: {live} live gateways", hub.name))
         })
     }

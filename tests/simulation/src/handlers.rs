@@ -285,7 +285,9 @@ impl World {
     pub(crate) fn never_told(&self) -> Option<String> {
         let hubs = self.hubs.iter().enumerate().filter(|(index, _)| self.weather.takes_disconnected[*index]);
         let mut over = hubs.flat_map(|(index, hub)| {
-            hub.log.opened().filter(move |id| !self.exists(index, id) && !hub.never_opened.contains(*id))
+            hub.log.opened().filter(move |id| {
+                !self.exists(index, id) && hub.observer.as_ref().is_none_or(|log| log.was_opened(id))
+            })
         });
         over.find(|id| !self.handlers.heard.contains(*id))
             .map(|id| format!("{id} is over, and nobody was told"))

@@ -27,6 +27,7 @@
 //! | `log.rs` | a log in a vector |
 //! | `node.rs` | hubs, gateways, and what a gateway has of a hub |
 //! | `cluster.rs` | several gateways: their faults, suspicion, the comparison of their folds |
+//! | `observer.rs` | a fold beside a cluster, and rules that only the log shows |
 //! | `process.rs` | a gateway's process: shards, their inboxes and their turns |
 //! | `appends.rs` | what becomes of appends, and the way back from the log |
 //! | `clocks.rs` | the gateway's clocks, and what is promised in terms of time |
@@ -56,6 +57,7 @@ mod log;
 mod malicious;
 mod network;
 mod node;
+mod observer;
 mod pipe;
 mod process;
 mod random;
@@ -104,6 +106,8 @@ pub enum Failure {
     Clock(String),
     /// Two folds of one log differ at the same offset.
     FoldsDiffer(String),
+    /// A shared log shows a broken rule.
+    Log(String),
     /// Driver and core disagree about their contract.
     Driver(String),
 }
@@ -123,6 +127,7 @@ impl fmt::Display for Failure {
             Self::Handlers(what) => write!(f, "event handlers: {what}"),
             Self::Clock(what) => write!(f, "out of time: {what}"),
             Self::FoldsDiffer(what) => write!(f, "folds differ: {what}"),
+            Self::Log(what) => write!(f, "the log shows: {what}"),
             Self::Driver(what) => write!(f, "driver and core disagree: {what}"),
         }
     }

@@ -12,6 +12,7 @@ use oncewire_protocol::wire::ConnectionId;
 
 use crate::clocks::HubBoot;
 use crate::log::{Append, Log};
+use crate::observer::Observer;
 use crate::process::ShardNode;
 
 /// Hubs in each world.
@@ -25,10 +26,8 @@ pub struct Hub {
     pub log: Log,
     /// Sessions that were opened, for the application's commands.
     pub known: Vec<ConnectionId>,
-    /// In a cluster: a fold that takes each record as it lands, never starts anew and decides nothing.
-    pub observer: Option<Shard>,
-    /// Sessions whose `Opened` came from a boot that was gone.
-    pub never_opened: BTreeSet<ConnectionId>,
+    /// In a cluster.
+    pub observer: Option<Observer>,
 }
 
 /// One hub at one gateway.

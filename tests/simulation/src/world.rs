@@ -13,13 +13,14 @@ use crate::Failure;
 use crate::actor::{Actor, GROUPS};
 use crate::application::Asked;
 use crate::clocks::Clocks;
-use crate::cluster::{CLUSTER_SEEDS_FROM, observer};
+use crate::cluster::CLUSTER_SEEDS_FROM;
 use crate::coverage::{Coverage, Path};
 use crate::handlers::Handlers;
 use crate::heal::Stage;
 use crate::log::Log;
 use crate::network::{Answer, Conn};
 use crate::node::{At, Hub, Node};
+use crate::observer::Observer;
 use crate::random::Random;
 use crate::recorder::Recorder;
 use crate::trace::Trace;
@@ -172,9 +173,9 @@ impl World {
         if seed >= CLUSTER_SEEDS_FROM {
             weather.make_cluster(&mut random);
         }
-        let hub = |(index, name)| {
-            let observer = weather.is_cluster.then(|| observer(&weather, index));
-            Hub { name, log: Log::default(), known: Vec::new(), observer, never_opened: BTreeSet::new() }
+        let hub = |(index, name): (usize, _)| {
+            let observer = weather.is_cluster.then(|| Observer::new(weather.settings[index].clone()));
+            Hub { name, log: Log::default(), known: Vec::new(), observer }
         };
         let hubs = ["alpha", "beta"].into_iter().enumerate().map(hub).collect();
         let nodes = (0..weather.nodes).map(|_| Node::default()).collect();

@@ -4,7 +4,7 @@
 //! A fault is a patch in `mutations/`. Above the diff it says what is broken, and what has to catch it:
 //! - `Caught within N worlds.`: the simulation, with the seeds from 0 on.
 //! - `Caught within N clusters.`: the same with worlds of several gateways.
-//! - `Caught by the test NAME.`: also a test of the protocol crate.
+//! - `Caught by the test NAME.`: a test of the protocol crate, too or alone.
 //!
 //! To add one, change the code, write `git diff` into a file there, put the words above it, and take the change back.
 //! When a patch does not apply any more, the code around it has changed: make the same fault in the new code.
@@ -103,7 +103,7 @@ struct Mutation {
     patch: PathBuf,
     files: Vec<String>,
     /// Within how many worlds it is caught.
-    worlds: u64,
+    worlds: Option<u64>,
     is_cluster: bool,
     /// A test of the protocol crate that catches it.
     test: Option<String>,
@@ -136,8 +136,8 @@ impl Mutation {
             files: diff.lines().filter_map(|line| Some(line.strip_prefix("+++ b/")?.to_owned())).collect(),
             worlds: value("Caught within ", " worlds.")
                 .or(clusters)
-                .context("nothing says what catches it")?
-                .parse()?,
+                .map(|worlds| worlds.parse())
+                .transpose()?,
             test: value("Caught by the test ", "."),
         })
     }
@@ -211,17 +211,9 @@ impl SourceCopy {
     fn catch(&self, mutation: &Mutation) -> Result<String> {
         self.refresh()?;
         self.apply(mutation)?;
-        let build = self.cargo("build").args(PACKAGES).args(["--bin", "oncewire-simulate"]).output()?;
-        ensure!(build.status.success(), "it can't be built: {}", text(&build));
-        let mut simulate = Command::new(self.target.join("debug/oncewire-simulate"));
-        simulate.args(mutation.is_cluster.then_some("--cluster"));
-        let run = simulate.arg("--seeds").arg(mutation.worlds.to_string()).output()?;
-        let out = String::from_utf8_lossy(&run.stdout);
-        let failure = out.lines().find(|line| line.starts_with("seed "));
-        let caught = match (run.status.code(), failure) {
-            (Some(1), Some(failure)) => failure.chars().take(120).collect(),
-            (Some(0), _) => bail!("{} worlds passed", mutation.worlds),
-            _ => bail!("the simulation ended with {}: {}", run.status, text(&run)),
+        let caught = match (mutation.worlds, &mutation.test) {
+            (Some(worlds), _) => self.simulate(worlds, mutation.is_cluster)?,
+            (None, test) => test.clone().context("nothing says what catches it")?,
         };
         if let Some(name) = &mutation.test {
             let mut test = self.cargo("test");
@@ -235,6 +227,22 @@ impl SourceCopy {
             );
         }
         Ok(caught)
+    }
+
+    /// Runs worlds until one fails; tells how.
+    fn simulate(&self, worlds: u64, is_cluster: bool) -> Result<String> {
+        let build = self.cargo("build").args(PACKAGES).args(["--bin", "oncewire-simulate"]).output()?;
+        ensure!(build.status.success(), "it can't be built: {}", text(&build));
+        let mut simulate = Command::new(self.target.join("debug/oncewire-simulate"));
+        simulate.args(is_cluster.then_some("--cluster"));
+        let run = simulate.arg("--seeds").arg(worlds.to_string()).output()?;
+        let out = String::from_utf8_lossy(&run.stdout);
+        let failure = out.lines().find(|line| line.starts_with("seed "));
+        Ok(match (run.status.code(), failure) {
+            (Some(1), Some(failure)) => failure.chars().take(120).collect(),
+            (Some(0), _) => bail!("{worlds} worlds passed"),
+            _ => bail!("the simulation ended with {}: {}", run.status, text(&run)),
+        })
     }
 
     /// Whether the corpora fail with the fault that was just put into the copy.

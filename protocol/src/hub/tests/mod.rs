@@ -2,6 +2,7 @@
 
 mod bounds;
 mod checkpoints;
+mod cluster;
 mod commands;
 mod determinism;
 mod ends;
@@ -19,3 +20,4 @@ mod raw;
 mod requests;
 mod rounds;
 mod sockets;
+mod takeovers;

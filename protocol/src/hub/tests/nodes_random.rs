@@ -10,8 +10,8 @@ use std::sync::Arc;
 use proptest::collection::vec;
 use proptest::prelude::*;
 
+use super::cluster::Cluster;
 use super::harness::*;
-use super::nodes::Cluster;
 use crate::hub::state::{HubState, Verdict};
 use crate::hub::{Input, OpenId, SocketEnd};
 use crate::log::{Body, Certainty, Offset, Record};

@@ -1,0 +1,139 @@
+//! What went wrong when sessions, or the lead, passed from one gateway to another.
+
+use super::cluster::*;
+use super::harness::*;
+use crate::hub::holding::RELEASES_PER_RECORD_MAX;
+use crate::hub::{Action, Holds, HubSettings, Input};
+use crate::log::{Audience, Body, EndReason, Selection};
+use crate::session::OutboxLimits;
+
+fn with_handlers(nodes: usize) -> Cluster {
+    let mut cluster = Cluster::new(nodes);
+    cluster.nodes.iter_mut().for_each(|node| node.handle(Input::TakesDisconnected(true)));
+    cluster
+}
+
+fn ends_told(cluster: &Cluster) -> Vec<usize> {
+    cluster.nodes.iter().map(|node| node.disconnected.len()).collect()
+}
+
+/// A client comes to B, and A has not read of it.
+fn move_unnoticed(cluster: &mut Cluster, client: &Client) -> Client {
+    let open = cluster.come(B, client);
+    cluster.land(B);
+    cluster.read(B);
+    cluster.attached(B, client, open)
+}
+
+#[test]
+fn a_gateway_that_lagged_let_a_request_overtake_one_of_an_older_socket() {
+    let mut cluster = Cluster::new(2);
+    let (alice, bob) = (cluster.open(A, "alice"), cluster.open(B, "bob"));
+    let at_b = move_unnoticed(&mut cluster, &alice);
+    cluster[B].send(&at_b, [publish(1, "g", "first")]);
+    let back = cluster[A].resume(&alice);
+    cluster[A].send(&back, [publish(2, "g", "second")]);
+    cluster.settle();
+    assert_eq!(cluster[A].reads(&back), ["cut"]);
+    assert_eq!(cluster[B].reads(&bob), [""; 0], "neither is executed: the client sends both again");
+}
+
+#[test]
+fn a_resume_at_the_holder_is_served_while_the_log_stands_still() {
+    let mut cluster = Cluster::new(2);
+    let (alice, bob) = (cluster.open(A, "alice"), cluster.open(B, "bob"));
+    cluster[B].send(&bob, [publish(1, "g", "kept")]);
+    cluster.settle();
+    let back = cluster[A].resume(&alice);
+    cluster[A].send(&back, [publish(1, "g", "later")]);
+    assert_eq!(cluster[A].reads(&back), ["1 kept"]);
+    cluster.settle();
+    assert_eq!(cluster[A].reads(&back), ["2 later", "ack 1"]);
+}
+
+#[test]
+fn nobody_told_of_a_session_that_was_closed_while_it_waited_for_its_release() {
+    let mut cluster = with_handlers(2);
+    let alice = cluster.open(A, "alice");
+    move_unnoticed(&mut cluster, &alice);
+    assert_eq!(cluster[B].shard.holds(), Holds { here: 1, awaiting_release: 1, ..Holds::default() });
+    assert_eq!(cluster[B].shard.longest_awaited().map(|(boot, _)| boot), Some(cluster[A].shard_boot()));
+    cluster[B].command(Action::Close { selection: Selection::whole(Audience::All), reason: String::new() });
+    cluster.land(B);
+    cluster.settle();
+    assert_eq!(ends_told(&cluster), [0, 1]);
+    assert_eq!(cluster[B].shard.holds(), Holds::default());
+}
+
+#[test]
+fn an_end_is_told_again_when_its_teller_is_gone_and_not_when_the_leader_is() {
+    let mut cluster = with_handlers(3);
+    let alice = cluster.open(C, "alice");
+    cluster[C].close(&alice, crate::hub::SocketEnd::ClosedForGood);
+    cluster.settle();
+    cluster.declare_gone(B, A);
+    cluster.settle();
+    assert_eq!(ends_told(&cluster), [0, 0, 1]);
+    cluster.declare_gone(B, C);
+    cluster.settle();
+    assert_eq!(cluster[B].disconnected, cluster[C].disconnected);
+}
+
+#[test]
+fn the_end_of_an_orphan_had_the_event_id_of_its_beginning() {
+    let mut cluster = with_handlers(2);
+    cluster.open(B, "alice");
+    cluster.declare_gone(A, B);
+    cluster.settle();
+    cluster[A].wait_ms(RETENTION_MS);
+    cluster.settle();
+    assert_ne!(cluster[A].disconnected[0].id(), cluster[B].connected[0].id);
+}
+
+#[test]
+fn orphans_expired_at_once_when_the_end_of_their_gateway_had_waited_long_for_the_log() {
+    let mut cluster = Cluster::new(2);
+    cluster.open(B, "alice");
+    cluster.declare_gone(A, B);
+    cluster[A].wait_ms(RETENTION_MS);
+    cluster.settle();
+    cluster[A].wait_ms(RETENTION_MS - 1);
+    cluster.settle();
+    assert_eq!(cluster[A].shard.holds().orphans, 1);
+}
+
+#[test]
+fn an_outbox_that_passed_its_bound_before_the_release_grew_for_ever() {
+    let outbox = OutboxLimits { messages_max: 1, bytes_max: 1 << 20 };
+    let mut cluster = Cluster::with(2, HubSettings { outbox, ..settings() });
+    let alice = cluster.open(A, "alice");
+    move_unnoticed(&mut cluster, &alice);
+    for _ in 0..3 {
+        cluster[B].command(send(Selection::whole(Audience::All), "more"));
+        cluster.land(B);
+    }
+    cluster.settle();
+    assert_eq!(cluster.bodies_since(cluster.log.len() - 1), [ended("alice", EndReason::OutboxFull)]);
+}
+
+#[test]
+fn many_sessions_are_released_in_records_of_bounded_size() {
+    let mut cluster = Cluster::new(2);
+    let names: Vec<_> = (0..=RELEASES_PER_RECORD_MAX).map(|n| format!("c{n}")).collect();
+    for name in &names {
+        cluster[A].ask(opening(name));
+        cluster.land(A);
+    }
+    cluster.settle();
+    for name in &names {
+        cluster[B].ask_to_resume(name, crate::wire::Subprotocol::JsonReliable, false);
+        cluster.land(B);
+    }
+    cluster.settle();
+    let sizes = cluster.log.iter().filter_map(|record| match &record.body {
+        Body::Released { releases } => Some(releases.len()),
+        _ => None,
+    });
+    assert_eq!(sizes.collect::<Vec<_>>(), [RELEASES_PER_RECORD_MAX, 1]);
+    assert_eq!(cluster[B].shard.holds(), Holds { here: names.len(), ..Holds::default() });
+}
