@@ -16,7 +16,7 @@ pub const C: usize = 2;
 pub(super) struct Cluster {
     pub nodes: Vec<World>,
     pub log: Vec<Arc<Record>>,
-    boots: u128,
+    pub boots: u128,
 }
 
 impl Index<usize> for Cluster {

@@ -1,5 +1,7 @@
 //! Several gateways over one log: sessions that move, gateways that are gone.
 
+use std::sync::Arc;
+
 use super::cluster::*;
 use super::harness::*;
 use crate::hub::{Done, EventError, Handled, HubSettings, Input, NewSession, OpenError, Shard};
@@ -257,6 +259,8 @@ fn a_client_that_comes_back_before_the_end_of_its_retention_has_landed_keeps_its
     cluster[B].send(&moved, [publish(1, "g", "alive")]);
     cluster.settle();
     assert_eq!(texts(&cluster[B], &moved), ["2 alive", "ack 1"], "A has released it");
+    let back = cluster.move_to(A, &moved);
+    assert_eq!(texts(&cluster[A], &back), ["1 meanwhile", "2 alive"], "and has kept its messages");
 }
 
 #[test]
