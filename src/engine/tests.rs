@@ -54,6 +54,14 @@ impl Store for TestStore {
         async move { Ok(intercept(inner.await?, TestAppends(control))) }.boxed()
     }
 
+    fn exists(&self, hub: &HubName) -> BoxFuture<'_, Result<bool, StoreError>> {
+        self.inner.exists(hub)
+    }
+
+    fn secret(&self) -> BoxFuture<'_, Result<[u8; 32], StoreError>> {
+        self.inner.secret()
+    }
+
     fn remove(&self, hub: &HubName) -> BoxFuture<'_, Result<(), StoreError>> {
         self.inner.remove(hub)
     }

@@ -14,6 +14,18 @@ use super::{Bounds, Checkpoint, CheckpointChange, Log, LogHealth, Store, StoreEr
 
 /// Runs the whole suite; `factory` makes an empty store.
 pub async fn run<F: Future<Output = Arc<dyn Store>>>(factory: impl Fn() -> F) {
+    checkpoints_are_replaced_listed_and_deleted(&*factory().await).await;
+    checkpoint_changes_are_made_in_order(&*factory().await).await;
+    checkpoints_are_read_by_the_beginning_of_their_keys(&*factory().await).await;
+    a_log_of_one_process_is_always_within_reach(&*factory().await).await;
+    a_hub_that_was_closed_goes_on_where_it_was(&*factory().await).await;
+    run_without_checkpoints(factory).await;
+}
+
+/// The part of the suite that needs no checkpoints.
+pub async fn run_without_checkpoints<F: Future<Output = Arc<dyn Store>>>(factory: impl Fn() -> F) {
+    a_hub_exists_from_its_opening_to_its_removal(&*factory().await).await;
+    each_store_keeps_a_secret_of_its_own(&*factory().await, &*factory().await).await;
     appended_records_come_back_in_order(&*factory().await).await;
     concurrent_appends_keep_each_callers_order(&*factory().await).await;
     a_tail_waits_for_what_is_appended_later(&*factory().await).await;
@@ -21,13 +33,8 @@ pub async fn run<F: Future<Output = Arc<dyn Store>>>(factory: impl Fn() -> F) {
     many_tails_see_the_same_order(&*factory().await).await;
     a_trimmed_offset_cannot_be_tailed(&*factory().await).await;
     trimming_past_the_end_forgets_all_and_offsets_go_on(&*factory().await).await;
-    checkpoints_are_replaced_listed_and_deleted(&*factory().await).await;
-    checkpoint_changes_are_made_in_order(&*factory().await).await;
-    checkpoints_are_read_by_the_beginning_of_their_keys(&*factory().await).await;
-    a_log_of_one_process_is_always_within_reach(&*factory().await).await;
     hubs_have_logs_of_their_own(&*factory().await).await;
     the_same_hub_has_the_same_log_and_epoch(&*factory().await).await;
-    a_hub_that_was_closed_goes_on_where_it_was(&*factory().await).await;
     a_hub_that_was_removed_begins_anew_and_its_old_log_changes_nothing(&*factory().await).await;
 }
 
@@ -252,6 +259,24 @@ async fn a_log_of_one_process_is_always_within_reach(store: &dyn Store) {
     let health = log.health();
     log.append(records(0..5)).await.unwrap();
     assert_eq!(*health.borrow(), LogHealth::LOCAL);
+}
+
+async fn a_hub_exists_from_its_opening_to_its_removal(store: &dyn Store) {
+    let hub = HubName::new("chat").unwrap();
+    for _ in 0..2 {
+        assert!(!store.exists(&hub).await.unwrap(), "asking makes none");
+    }
+    open(store).await.append(vec![record(1)]).await.unwrap();
+    store.close_hub(&hub, Time(1)).await.unwrap();
+    assert!(store.exists(&hub).await.unwrap());
+    store.remove(&hub).await.unwrap();
+    assert!(!store.exists(&hub).await.unwrap());
+}
+
+async fn each_store_keeps_a_secret_of_its_own(one: &dyn Store, other: &dyn Store) {
+    let secret = one.secret().await.unwrap();
+    assert_eq!(one.secret().await.unwrap(), secret);
+    assert_ne!(other.secret().await.unwrap(), secret);
 }
 
 async fn hubs_have_logs_of_their_own(store: &dyn Store) {

@@ -10,7 +10,7 @@ use oncewire_protocol::log::{Body, Certainty, Record, Time};
 use oncewire_protocol::wire::HubName;
 use parking_lot::Mutex;
 
-use super::{Interception, Log, Store, StoreError, StoreErrorCause, intercept};
+use super::{Cluster, Interception, Log, Store, StoreError, StoreErrorCause, intercept};
 
 /// Which appends fail, counted over those that hold a client's publish, from 1: `definite:3,indefinite:7`. A
 /// definite one stores nothing; an indefinite one stores everything and fails all the same.
@@ -66,6 +66,18 @@ impl Store for FaultyStore {
 
     fn close_hub(&self, hub: &HubName, empty_since: Time) -> BoxFuture<'_, Result<(), StoreError>> {
         self.inner.close_hub(hub, empty_since)
+    }
+
+    fn exists(&self, hub: &HubName) -> BoxFuture<'_, Result<bool, StoreError>> {
+        self.inner.exists(hub)
+    }
+
+    fn secret(&self) -> BoxFuture<'_, Result<[u8; 32], StoreError>> {
+        self.inner.secret()
+    }
+
+    fn cluster(&self) -> Option<Arc<dyn Cluster>> {
+        self.inner.cluster()
     }
 
     fn remove(&self, hub: &HubName) -> BoxFuture<'_, Result<(), StoreError>> {

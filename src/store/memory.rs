@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, Waker};
 
 use futures_util::future::{BoxFuture, FutureExt, ready};
@@ -26,12 +26,21 @@ const TAIL_PORTION_RECORDS: usize = 1024;
 #[derive(Default)]
 pub struct MemoryStore {
     logs: Mutex<HashMap<HubName, Arc<MemoryLog>>>,
+    secret: OnceLock<[u8; 32]>,
 }
 
 impl Store for MemoryStore {
     fn open(&self, hub: &HubName) -> BoxFuture<'_, Result<Arc<dyn Log>, StoreError>> {
         let log = Arc::clone(self.logs.lock().entry(hub.clone()).or_default());
         ready(Ok(log as Arc<dyn Log>)).boxed()
+    }
+
+    fn exists(&self, hub: &HubName) -> BoxFuture<'_, Result<bool, StoreError>> {
+        ready(Ok(self.logs.lock().contains_key(hub))).boxed()
+    }
+
+    fn secret(&self) -> BoxFuture<'_, Result<[u8; 32], StoreError>> {
+        ready(Ok(*self.secret.get_or_init(rand::random))).boxed()
     }
 
     fn remove(&self, hub: &HubName) -> BoxFuture<'_, Result<(), StoreError>> {

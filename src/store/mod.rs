@@ -3,6 +3,7 @@
 //! A store knows records and offsets. It does not know sessions, groups, JSON or sockets. All implementations pass
 //! one conformance suite (`conformance.rs`); the doc comments of [`Log`] are the contract that it tests.
 
+mod cluster;
 #[cfg(test)]
 pub(crate) mod conformance;
 mod embedded;
@@ -10,7 +11,9 @@ mod embedded;
 mod faulty;
 mod intercepted;
 mod memory;
+mod nats;
 
+pub use cluster::{Cluster, ClusterReport, Probe, ReplicaReport, StreamReport};
 pub use embedded::{
     CONTROL_SOCKET, EmbeddedStore, Found, HubCopied, HubReport, OfflineStore, SegmentReport, new_epoch,
     remove_hub,
@@ -19,6 +22,7 @@ pub use embedded::{
 pub use faulty::{FaultPlan, FaultPlanError, FaultyStore};
 pub use intercepted::{Interception, intercept};
 pub use memory::MemoryStore;
+pub use nats::{NatsSettings, NatsStore};
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -48,7 +52,18 @@ pub trait Store: Send + Sync + 'static {
     /// failure or a crash the hub is there as it was or gone, and never comes back by itself once this has returned `Ok`.
     fn remove(&self, hub: &HubName) -> BoxFuture<'_, Result<(), StoreError>>;
 
-    /// The hubs whose logs were kept from an earlier start.
+    /// Whether a hub has a log. It never makes one. A wrong `false` ends sessions, so a store in doubt fails (R10).
+    fn exists(&self, hub: &HubName) -> BoxFuture<'_, Result<bool, StoreError>>;
+
+    /// The secret of reconnection tokens. It is random, lives as long as the logs, and is the same for all who share them.
+    fn secret(&self) -> BoxFuture<'_, Result<[u8; 32], StoreError>>;
+
+    /// The way to the other gateways; none if this one has the store to itself.
+    fn cluster(&self) -> Option<Arc<dyn Cluster>> {
+        None
+    }
+
+    /// The hubs whose logs were kept from an earlier start, or made by other gateways.
     fn hubs(&self) -> BoxFuture<'_, Result<Vec<HubName>, StoreError>> {
         ready(Ok(Vec::new())).boxed()
     }
@@ -295,6 +310,15 @@ pub enum StoreErrorCause {
         /// Its encoded size.
         bytes: usize,
     },
+    /// NATS did not answer, or has no leader. It may work later.
+    #[error("NATS is not available: {0}")]
+    Unreachable(String),
+    /// A setting of NATS or of the gateway must be changed. The text says which.
+    #[error("{0}")]
+    Unfit(String),
+    /// The cluster has as many hubs as it may have.
+    #[error("the cluster has {0} hubs already: raise hubs_max, or remove one with `oncewire log remove`")]
+    TooManyHubs(usize),
     /// The store has been closed.
     #[error("the store has been closed")]
     Closed,

@@ -48,6 +48,14 @@ impl Store for Kept {
         std::future::ready(Ok(names.to_vec())).boxed()
     }
 
+    fn exists(&self, hub: &HubName) -> BoxFuture<'_, Result<bool, StoreError>> {
+        self.memory.exists(hub)
+    }
+
+    fn secret(&self) -> BoxFuture<'_, Result<[u8; 32], StoreError>> {
+        self.memory.secret()
+    }
+
     fn remove(&self, hub: &HubName) -> BoxFuture<'_, Result<(), StoreError>> {
         self.memory.remove(hub)
     }

@@ -320,6 +320,17 @@ impl Store for EmbeddedStore {
         .boxed()
     }
 
+    fn exists(&self, hub: &HubName) -> BoxFuture<'_, Result<bool, StoreError>> {
+        let (directory, hub) = (Arc::clone(&self.directory), hub.clone());
+        async move { Ok(self.memory.exists(&hub).await? || blocking(move || directory.has(&hub)).await?) }
+            .boxed()
+    }
+
+    fn secret(&self) -> BoxFuture<'_, Result<[u8; 32], StoreError>> {
+        let directory = Arc::clone(&self.directory);
+        blocking(move || directory.secret()).boxed()
+    }
+
     fn remove(&self, hub: &HubName) -> BoxFuture<'_, Result<(), StoreError>> {
         let hub = hub.clone();
         async move {

@@ -84,6 +84,14 @@ impl Store for HeldStore {
         async move { Ok(intercept(opening.await?, HeldAppends { control, turn: Mutex::default() })) }.boxed()
     }
 
+    fn exists(&self, hub: &HubName) -> BoxFuture<'_, Result<bool, StoreError>> {
+        self.memory.exists(hub)
+    }
+
+    fn secret(&self) -> BoxFuture<'_, Result<[u8; 32], StoreError>> {
+        self.memory.secret()
+    }
+
     fn remove(&self, hub: &HubName) -> BoxFuture<'_, Result<(), StoreError>> {
         self.memory.remove(hub)
     }

@@ -1,0 +1,40 @@
+//! The failures of the NATS store.
+
+use oncewire_protocol::log::Certainty;
+
+use crate::store::{StoreError, StoreErrorCause};
+
+pub(super) type Result<T, E = StoreError> = std::result::Result<T, E>;
+
+pub(super) fn definite(cause: StoreErrorCause) -> StoreError {
+    StoreError { certainty: Certainty::Definite, cause }
+}
+
+pub(super) fn in_doubt(error: StoreError) -> StoreError {
+    StoreError { certainty: Certainty::Indefinite, ..error }
+}
+
+/// A failure that may pass by itself.
+pub(super) fn unreachable(what: impl ToString) -> StoreError {
+    definite(StoreErrorCause::Unreachable(what.to_string()))
+}
+
+pub(super) fn may_pass(error: &StoreError) -> bool {
+    matches!(error.cause, StoreErrorCause::Unreachable(_))
+}
+
+/// A failure that lasts until somebody changes a setting. The text says which.
+pub(super) fn unfit(what: impl ToString) -> StoreError {
+    definite(StoreErrorCause::Unfit(what.to_string()))
+}
+
+pub(super) fn damaged(stream: &str, what: impl ToString) -> StoreError {
+    definite(StoreErrorCause::Damaged { place: format!("NATS stream {stream}"), what: what.to_string() })
+}
+
+/// A stream no longer has what it acknowledged (R12).
+pub(super) fn history_lost(stream: &str, evidence: &str) -> StoreError {
+    let advice = "It was wiped or restored, or NATS lost data. If its hub does not start again, stop all gateways and run \
+                  `oncewire log new-epoch`";
+    damaged(stream, format!("history is lost: {evidence}. {advice}"))
+}

@@ -1,0 +1,289 @@
+//! The feed: follows the end of a log's stream, and decodes each group once for all tails.
+//!
+//! NATS republishes each message that it has stored, but does not promise that it arrives. So the feed takes only the
+//! message right after its last one, and reads from the stream after a gap or a silence. It never waits for a tail: a tail
+//! that falls behind what the feed keeps reads from the stream itself.
+
+use std::collections::VecDeque;
+use std::convert::Infallible;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use async_nats::Subscriber;
+use futures_util::StreamExt;
+use oncewire_protocol::log::{Offset, Record};
+use parking_lot::Mutex;
+use tokio::sync::{Notify, watch};
+use tokio::time::sleep;
+
+use super::connection::RETRY_PAUSE;
+use super::errors::{Result, definite, history_lost, may_pass};
+use super::group::{Group, Header, offset_of};
+use super::source::Source;
+use super::stream::{self, READ_BYTES, Stored};
+use crate::store::{LogHealth, StoreError, StoreErrorCause};
+
+/// The most memory that groups take while they wait for a tail, in bytes. The newest one is kept whatever its size.
+pub(super) const KEPT_BYTES_MAX: usize = 16 << 20;
+/// After this much silence the stream is read. The time doubles up to [`SILENCE_MAX`].
+const SILENCE_MIN: Duration = Duration::from_millis(250);
+const SILENCE_MAX: Duration = Duration::from_secs(4);
+/// How often the leader is asked about the stream.
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// So many answers in a row must show a loss. A single one may come from a server that has just lost the lead.
+pub(super) const LOSS_ANSWERS: usize = 3;
+
+pub(super) struct Feed {
+    pub source: Source,
+    pub state: Mutex<State>,
+    pub health: watch::Sender<LogHealth>,
+    /// Wakes those who wait for a change of the state.
+    changed: Notify,
+    /// Wakes the feed when it is known to be behind.
+    behind: Notify,
+}
+
+#[derive(Default)]
+pub(super) struct State {
+    /// The stream's first sequence when the leader was last asked.
+    pub first: u64,
+    /// The sequence of the last group taken.
+    pub last: u64,
+    /// The offset of the last record taken, plus one.
+    pub end: Offset,
+    /// The highest sequence that is known to be stored.
+    pub known: u64,
+    /// Where the lane's group in flight was first seen.
+    pub own_sequence: Option<u64>,
+    pub kept_bytes: usize,
+    pub failure: Option<StoreError>,
+    /// The lane's group in flight. It need not be decoded.
+    own: Option<(Header, Arc<[Arc<Record>]>)>,
+    /// The header and the size of the last message taken.
+    last_message: Option<(Header, usize)>,
+    /// The groups up to `last` that a tail still needs, each with its size in memory.
+    kept: VecDeque<(Group, usize)>,
+    /// The sequence that each tail needs next.
+    cursors: Vec<Weak<AtomicU64>>,
+    confirmed: Option<Instant>,
+}
+
+impl State {
+    /// A group, if it is in memory.
+    pub fn kept(&self, sequence: u64) -> Option<&Group> {
+        let index = sequence.checked_sub(self.kept.front()?.0.sequence)?;
+        self.kept.get(index as usize).map(|(group, _)| group)
+    }
+
+    /// Drops the groups that all tails have read, and those over the limit. Returns what the slowest tail needs next.
+    fn release(&mut self) -> u64 {
+        self.cursors.retain(|cursor| cursor.strong_count() > 0);
+        let cursors =
+            self.cursors.iter().filter_map(Weak::upgrade).map(|cursor| cursor.load(Ordering::Relaxed));
+        let needed = cursors.fold(self.last + 1, u64::min);
+        while let Some((group, bytes)) = self.kept.front()
+            && (group.sequence < needed || (self.kept_bytes > KEPT_BYTES_MAX && self.kept.len() > 1))
+        {
+            self.kept_bytes -= bytes;
+            self.kept.pop_front();
+        }
+        needed
+    }
+}
+
+impl Feed {
+    /// A feed that stands at the end of its stream.
+    pub async fn at_end(source: Source, stream: &stream::State) -> Result<Self> {
+        let mut state = State { first: stream.first_seq, last: stream.last_seq, ..State::default() };
+        if let Some(stored) = source.stream.last(&source.subject).await? {
+            let group = Group::decode(&source.stream.name, &stored)?;
+            (state.last, state.end) = (group.sequence, group.end());
+            state.last_message = Some((group.header, stored.bytes.len()));
+        } else if state.last > 0 {
+            state.end = offset_of(state.last + 1);
+        }
+        state.known = state.last.max(stream.last_seq);
+        let health = watch::Sender::new(LogHealth::LOCAL);
+        Ok(Self { source, state: Mutex::new(state), health, changed: Notify::new(), behind: Notify::new() })
+    }
+
+    /// Follows the stream until the log is closed or fails.
+    pub async fn run(self: Arc<Self>, live: Subscriber) {
+        let Err(error) = tokio::select! {
+            ended = self.follow(live) => ended,
+            ended = self.watch_over() => ended,
+            ended = self.until(|_| None) => ended,
+        };
+        // Tails have folded what the stream no longer continues. Only a new start can tell what holds.
+        self.fail(definite(StoreErrorCause::Fatal(error.to_string())));
+    }
+
+    /// Ends the feed, the lane and the tails. The first failure counts.
+    pub fn fail(&self, error: StoreError) {
+        self.state.lock().failure.get_or_insert(error);
+        self.changed.notify_waiters();
+    }
+
+    /// Waits until `look` finds something. Fails if the feed has ended before.
+    pub async fn until<T>(&self, mut look: impl FnMut(&State) -> Option<T>) -> Result<T> {
+        loop {
+            let changed = self.changed.notified();
+            let outcome = {
+                let state = self.state.lock();
+                look(&state).map(Ok).or_else(|| state.failure.clone().map(Err))
+            };
+            match outcome {
+                Some(outcome) => return outcome,
+                None => changed.await,
+            }
+        }
+    }
+
+    /// A cursor for a tail. Groups from its value on are kept, within the limit.
+    pub fn cursor(&self, sequence: u64) -> Arc<AtomicU64> {
+        let cursor = Arc::new(AtomicU64::new(sequence));
+        self.state.lock().cursors.push(Arc::downgrade(&cursor));
+        cursor
+    }
+
+    /// The lane is about to send this group.
+    pub fn announce(&self, header: Header, records: Arc<[Arc<Record>]>) {
+        let mut state = self.state.lock();
+        (state.own, state.own_sequence) = (Some((header, records)), None);
+    }
+
+    /// The stream is known to have this sequence.
+    pub fn hear_of(&self, sequence: u64) {
+        let mut state = self.state.lock();
+        if sequence > state.known {
+            state.known = sequence;
+            self.behind.notify_one();
+        }
+    }
+
+    /// Asks the leader once for the stream's last sequence. The inner error says that the answer shows a loss.
+    pub async fn ask_leader(&self) -> Result<Result<u64>> {
+        let known = self.state.lock().known;
+        let info = self.source.stream.info().await?;
+        Ok(self.source.check(info.as_ref(), known).map(|()| {
+            let stream = info.map(|info| info.state).unwrap_or_default();
+            self.hear_of(stream.last_seq);
+            let mut state = self.state.lock();
+            state.first = state.first.max(stream.first_seq);
+            state.confirmed = Some(Instant::now());
+            stream.last_seq
+        }))
+    }
+
+    async fn watch_over(&self) -> Result<Infallible> {
+        let mut losses = 0;
+        loop {
+            sleep(CHECK_INTERVAL).await;
+            match self.ask_leader().await {
+                Ok(Err(loss)) if losses + 1 == LOSS_ANSWERS => return Err(loss),
+                Ok(Err(_)) => losses += 1,
+                _ => losses = 0,
+            }
+            self.tidy();
+        }
+    }
+
+    async fn follow(&self, mut live: Subscriber) -> Result<Infallible> {
+        let connection = &self.source.stream.connection;
+        let (mut changes, mut silence) = (connection.changes.clone(), SILENCE_MIN);
+        loop {
+            self.tidy();
+            // A message that the leader has told of is most often on its way already.
+            let wait = if self.missing().is_some() { RETRY_PAUSE } else { silence };
+            tokio::select! {
+                biased;
+                Some(message) = live.next() => {
+                    connection.note_success();
+                    silence = SILENCE_MIN;
+                    let Some(stored) = Stored::of(message) else { continue };
+                    if self.take(&stored)? {
+                        continue;
+                    }
+                }
+                () = self.behind.notified(), if wait == silence => continue,
+                Ok(()) = changes.changed() => silence = SILENCE_MIN,
+                () = sleep(wait) => silence = SILENCE_MAX.min(silence * 2),
+            }
+            match self.catch_up().await {
+                Err(error) if !may_pass(&error) => return Err(error),
+                _ => {}
+            }
+        }
+    }
+
+    /// Reads once, and then on up to what is known to be stored.
+    async fn catch_up(&self) -> Result<()> {
+        let (last, last_bytes, known) = {
+            let state = self.state.lock();
+            (state.last, state.last_message.map_or(0, |(_, bytes)| bytes), state.known)
+        };
+        // The last message is read again, to see that this is still the same history.
+        let Source { stream, subject, .. } = &self.source;
+        for stored in stream.read_direct(subject, last.max(1), last_bytes + READ_BYTES).await? {
+            self.take(&stored)?;
+        }
+        while let Some(next) = self.missing().filter(|next| *next <= known) {
+            for stored in self.source.read(next).await? {
+                self.take(&stored)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The next sequence, if it is known to be stored.
+    fn missing(&self) -> Option<u64> {
+        let state = self.state.lock();
+        (state.known > state.last).then_some(state.last + 1)
+    }
+
+    /// Takes a message if it is the next one. Returns false if there is a gap before it.
+    fn take(&self, stored: &Stored) -> Result<bool> {
+        let (name, sequence, header) = (&self.source.stream.name, stored.sequence, Header::of(&stored.bytes));
+        let mut state = self.state.lock();
+        state.known = state.known.max(sequence);
+        if sequence == state.last && state.last_message.is_some_and(|(last, _)| Some(last) != header) {
+            return Err(history_lost(name, &format!("message {sequence} is not what it was")));
+        }
+        if sequence != state.last + 1 {
+            return Ok(sequence <= state.last);
+        }
+        let group = match state.own.take_if(|(own, _)| Some(*own) == header) {
+            Some((header, records)) => {
+                state.own_sequence = Some(sequence);
+                Group { sequence, header, records }
+            }
+            None => parking_lot::MutexGuard::unlocked(&mut state, || Group::decode(name, stored))?,
+        };
+        let bytes =
+            size_of::<Group>() + group.records.iter().map(|record| record.memory_bytes()).sum::<usize>();
+        (state.last, state.end) = (sequence, group.end());
+        state.last_message = Some((group.header, stored.bytes.len()));
+        state.confirmed = Some(Instant::now());
+        state.kept_bytes += bytes;
+        state.kept.push_back((group, bytes));
+        state.release();
+        drop(state);
+        self.changed.notify_waiters();
+        Ok(true)
+    }
+
+    /// Frees what the tails have read, and publishes the health.
+    fn tidy(&self) {
+        let mut state = self.state.lock();
+        let needed = state.release();
+        let health = LogHealth {
+            is_connected: self.source.stream.connection.is_connected(),
+            last_confirmed: state.confirmed,
+            // A lower bound: a group counts as one record.
+            lag_records: state.known + 1 - needed,
+        };
+        drop(state);
+        self.health.send_if_modified(|told| std::mem::replace(told, health) != health);
+    }
+}

@@ -1,0 +1,149 @@
+//! A commit group: the records in one message of a log's stream. All integers are little-endian.
+//!
+//! ```text
+//! byte 0    format, 1
+//! 1..17     the lane that sent it: random, new each time that a gateway opens the log
+//! 17..25    its number in that lane: 1, 2, 3 ...
+//! 25..33    the stream sequence of the lane's previous group; 0 for the first
+//! then      for each record: its length as u32, and the record as `oncewire_protocol::log` encodes it
+//! ```
+//! Record `i` of the message with the sequence `s` has the offset `s * 4096 + i`.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use bytes::{Buf, BufMut, Bytes};
+use oncewire_protocol::log::{Offset, RECORD_VERSION, Record, RecordError};
+
+use super::errors::{Result, damaged, definite, history_lost};
+use super::stream::Stored;
+use crate::store::{Portion, StoreErrorCause};
+
+const FORMAT: u8 = 1;
+/// The most records in a group. Part of the format.
+pub(super) const GROUP_RECORDS_MAX: usize = 4096;
+pub(super) const HEADER_BYTES: usize = 33;
+/// What stands in front of each record, in bytes.
+pub(super) const LENGTH_BYTES: usize = 4;
+/// How many lanes a reader remembers. Beyond that it begins anew.
+pub(super) const LANES_MAX: usize = 4096;
+
+/// The offset of the first record of a message.
+pub(super) fn offset_of(sequence: u64) -> Offset {
+    Offset(sequence * GROUP_RECORDS_MAX as u64)
+}
+
+/// The message in which to look for an offset. Sequences begin at 1.
+pub(super) fn sequence_of(offset: Offset) -> u64 {
+    (offset.0 / GROUP_RECORDS_MAX as u64).max(1)
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Header {
+    pub lane: u128,
+    pub number: u64,
+    pub previous: u64,
+}
+
+impl Header {
+    pub fn of(mut bytes: &[u8]) -> Option<Self> {
+        (bytes.len() >= HEADER_BYTES && bytes.get_u8() == FORMAT).then(|| Self {
+            lane: bytes.get_u128_le(),
+            number: bytes.get_u64_le(),
+            previous: bytes.get_u64_le(),
+        })
+    }
+
+    /// The message of a group with these encoded records.
+    pub fn encode(self, records: &[Bytes]) -> Bytes {
+        let bytes: usize = records.iter().map(|record| LENGTH_BYTES + record.len()).sum();
+        let mut out = Vec::with_capacity(HEADER_BYTES + bytes);
+        out.put_u8(FORMAT);
+        out.put_u128_le(self.lane);
+        out.put_u64_le(self.number);
+        out.put_u64_le(self.previous);
+        for record in records {
+            out.put_u32_le(record.len() as u32);
+            out.put_slice(record);
+        }
+        out.into()
+    }
+}
+
+/// A group that is stored.
+#[derive(Debug, Clone)]
+pub(super) struct Group {
+    pub sequence: u64,
+    pub header: Header,
+    /// At least one.
+    pub records: Arc<[Arc<Record>]>,
+}
+
+impl Group {
+    pub fn decode(stream: &str, Stored { sequence, bytes }: &Stored) -> Result<Self> {
+        let malformed = || damaged(stream, format!("message {sequence} is not a group of records"));
+        let header = Header::of(bytes).ok_or_else(malformed)?;
+        let (mut rest, mut records) = (&bytes[HEADER_BYTES..], Vec::new());
+        while records.len() < GROUP_RECORDS_MAX {
+            let length = rest.try_get_u32_le().map_err(|_| malformed())? as usize;
+            let encoded = rest.split_off(..length).ok_or_else(malformed)?;
+            // Copied, so that a message that a session keeps does not keep its whole group.
+            let record = Record::decode(Bytes::copy_from_slice(encoded)).map_err(|error| match error {
+                RecordError::UnknownVersion(found) => definite(StoreErrorCause::UnknownVersion {
+                    place: format!("NATS stream {stream}, message {sequence}"),
+                    found: found.into(),
+                    known: RECORD_VERSION.into(),
+                }),
+                error => damaged(stream, format!("message {sequence} holds {error}")),
+            })?;
+            records.push(Arc::new(record));
+            if rest.is_empty() {
+                return Ok(Self { sequence: *sequence, header, records: records.into() });
+            }
+        }
+        Err(malformed())
+    }
+
+    /// The offset of its last record, plus one.
+    pub fn end(&self) -> Offset {
+        Offset(offset_of(self.sequence).0 + self.records.len() as u64)
+    }
+
+    /// Adds its records from an offset on to a portion.
+    pub fn copy_to(&self, portion: &mut Portion, from: Offset) {
+        let records = (offset_of(self.sequence).0..).map(Offset).zip(self.records.iter().cloned());
+        portion.extend(records.filter(|(offset, _)| *offset >= from));
+    }
+}
+
+/// Finds groups that NATS acknowledged and then lost. A lane sends a group only after its previous one is stored.
+///
+/// Numbers alone would not do: the first group of a lane that a reader sees may be a late copy of an old one.
+pub(super) struct Continuity {
+    /// All groups from this sequence on were checked.
+    since: u64,
+    highest: HashMap<u128, u64>,
+}
+
+impl Continuity {
+    pub fn since(sequence: u64) -> Self {
+        Self { since: sequence, highest: HashMap::new() }
+    }
+
+    /// Takes the next group of the stream.
+    pub fn check(&mut self, stream: &str, sequence: u64, header: Header) -> Result<()> {
+        if self.highest.len() == LANES_MAX && !self.highest.contains_key(&header.lane) {
+            *self = Self::since(sequence);
+        }
+        let Header { lane, number, previous } = header;
+        let highest = self.highest.entry(lane).or_default();
+        if previous >= self.since && number.saturating_sub(1) > *highest {
+            let evidence = format!(
+                "message {sequence} follows a group that was stored as message {previous} and is gone"
+            );
+            return Err(history_lost(stream, &evidence));
+        }
+        *highest = number.max(*highest);
+        Ok(())
+    }
+}

@@ -1,0 +1,103 @@
+//! The streams that the store keeps in NATS, and their settings.
+
+use std::sync::Arc;
+
+use oncewire_protocol::log::LogEpoch;
+use oncewire_protocol::wire::HubName;
+use serde_json::{Value, json};
+
+use super::connection::Connection;
+use super::errors::{Result, definite, unfit};
+use super::settings::{NatsSettings, token};
+use super::stream::{Info, Stream};
+use crate::store::StoreErrorCause;
+
+/// The version of this layout, kept in each stream's metadata.
+const FORMAT: u64 = 1;
+
+/// What a stream is for.
+#[derive(Clone)]
+pub(super) enum Kind {
+    Hub(HubName),
+    Keys,
+}
+
+impl Kind {
+    pub fn stream(&self, connection: &Arc<Connection>) -> Stream {
+        Stream { connection: Arc::clone(connection), name: self.name(&connection.settings) }
+    }
+
+    fn name(&self, settings: &NatsSettings) -> String {
+        match self {
+            Self::Hub(hub) => settings.hub_stream(hub),
+            Self::Keys => settings.stream("KEYS"),
+        }
+    }
+
+    /// The subjects that the stream takes. Those of a log hold its epoch, so that a gateway can never write to, or read
+    /// from, a later stream of the same name.
+    pub fn subject(&self, settings: &NatsSettings, LogEpoch(epoch): LogEpoch) -> String {
+        settings.subject(&match self {
+            Self::Hub(hub) => format!("log.{}.{epoch:032x}", token(hub)),
+            Self::Keys => "keys.>".to_owned(),
+        })
+    }
+
+    /// The stream's settings. A hub's stream has no `max_bytes`: NATS would reserve that much disk for each hub.
+    pub fn config(&self, settings: &NatsSettings, epoch: LogEpoch) -> Value {
+        let subject = self.subject(settings, epoch);
+        let mut config = json!({
+            "name": self.name(settings),
+            "subjects": [subject],
+            "num_replicas": settings.replicas,
+            "storage": "file",
+            "retention": "limits",
+            "max_age": 0,
+            "max_bytes": -1,
+            "max_msgs": -1,
+            "max_msgs_per_subject": -1,
+            "max_msg_size": -1,
+            "allow_direct": true,
+            "deny_delete": true,
+            "deny_purge": false,
+            "sealed": false,
+            "metadata": { "format": FORMAT.to_string(), "epoch": format!("{:032x}", epoch.0) },
+        });
+        match self {
+            Self::Hub(_) => {
+                config["republish"] = json!({ "src": subject, "dest": live_subject(settings, epoch) })
+            }
+            Self::Keys => config["max_msgs_per_subject"] = json!(1),
+        }
+        config
+    }
+
+    /// Creates the stream in a new epoch, unless it is there.
+    pub async fn ensure(&self, connection: &Arc<Connection>) -> Result<Info> {
+        let stream = self.stream(connection);
+        match stream.info().await? {
+            Some(info) => Ok(info),
+            None => stream.create(&self.config(&connection.settings, LogEpoch(rand::random()))).await,
+        }
+    }
+}
+
+/// Where NATS republishes what a log has stored.
+pub(super) fn live_subject(settings: &NatsSettings, LogEpoch(epoch): LogEpoch) -> String {
+    settings.subject(&format!("live.{epoch:032x}"))
+}
+
+/// The epoch of a stream. Fails if the stream is not one of this layout.
+pub(super) fn epoch_of(info: &Info) -> Result<LogEpoch> {
+    let place = format!("NATS stream {}", info.config["name"].as_str().unwrap_or_default());
+    let entry = |key| info.config["metadata"][key].as_str().unwrap_or_default();
+    match (entry("format").parse(), u128::from_str_radix(entry("epoch"), 16)) {
+        (Ok(FORMAT), Ok(epoch)) => Ok(LogEpoch(epoch)),
+        (Ok(found), _) if found != FORMAT => {
+            Err(definite(StoreErrorCause::UnknownVersion { place, found, known: FORMAT }))
+        }
+        _ => {
+            Err(unfit(format!("{place} was not made by Oncewire: delete it, or choose another nats_prefix")))
+        }
+    }
+}

@@ -1,0 +1,94 @@
+//! One reader of a log. It takes groups from the feed, or from the stream while it is behind what the feed keeps.
+//!
+//! Second copies of a group are handed on. Every gateway must see the same records, and the fold passes over copies (R8).
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use futures_util::stream::{StreamExt, try_unfold};
+use oncewire_protocol::log::Offset;
+use tokio::time::sleep;
+
+use super::connection::RETRY_PAUSE;
+use super::errors::{Result, may_pass};
+use super::feed::Feed;
+use super::group::{Continuity, Group, sequence_of};
+use super::stream::Stored;
+use crate::store::{Portion, StoreErrorCause, Tail};
+
+/// A portion takes no further group once it has so many records.
+const PORTION_RECORDS: usize = 1024;
+
+/// The records from an offset on. It ends when the log is closed.
+pub(super) fn tail(feed: Arc<Feed>, from: Offset) -> Tail {
+    let first = sequence_of(from);
+    let reader = Reader {
+        next: feed.cursor(first),
+        feed,
+        from,
+        continuity: Continuity::since(first),
+        read: VecDeque::new(),
+    };
+    try_unfold(reader, |mut reader| async move {
+        match reader.portion().await {
+            Err(error) if error.cause == StoreErrorCause::Closed => Ok(None),
+            portion => Ok(Some((portion?, reader))),
+        }
+    })
+    .boxed()
+}
+
+struct Reader {
+    feed: Arc<Feed>,
+    from: Offset,
+    next: Arc<AtomicU64>,
+    continuity: Continuity,
+    /// What is left of one read from the stream.
+    read: VecDeque<Stored>,
+}
+
+impl Reader {
+    async fn portion(&mut self) -> Result<Portion> {
+        let mut portion = Vec::new();
+        while portion.len() < PORTION_RECORDS {
+            match self.at_hand()? {
+                Some(group) => {
+                    self.continuity.check(&self.feed.source.stream.name, group.sequence, group.header)?;
+                    group.copy_to(&mut portion, self.from);
+                    self.next.store(group.sequence + 1, Ordering::Relaxed);
+                }
+                None if portion.is_empty() => self.wait().await?,
+                None => break,
+            }
+        }
+        Ok(portion)
+    }
+
+    /// The next group, if it is in memory.
+    fn at_hand(&mut self) -> Result<Option<Group>> {
+        match self.read.pop_front() {
+            Some(stored) => Group::decode(&self.feed.source.stream.name, &stored).map(Some),
+            None => Ok(self.feed.state.lock().kept(self.next.load(Ordering::Relaxed)).cloned()),
+        }
+    }
+
+    /// Waits until the next group is stored. Makes one attempt to read it if the feed does not have it.
+    async fn wait(&mut self) -> Result<()> {
+        let next = self.next.load(Ordering::Relaxed);
+        let is_kept = self.feed.until(|state| match state.kept(next) {
+            Some(_) => Some(true),
+            None => (state.last >= next && state.failure.is_none()).then_some(false),
+        });
+        if !is_kept.await? {
+            match self.feed.source.read(next).await {
+                Err(error) if may_pass(&error) => sleep(RETRY_PAUSE).await,
+                read => self.read = read?.into(),
+            }
+            // Only the feed reads at the end, because it checks that the history is still the same.
+            let last = self.feed.state.lock().last;
+            self.read.retain(|stored| stored.sequence <= last);
+        }
+        Ok(())
+    }
+}

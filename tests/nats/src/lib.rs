@@ -1,0 +1,285 @@
+//! Real NATS servers for tests, the soak and the bench: one server or a cluster, on loopback, with `sync_interval: always`.
+//!
+//! All calls block. Servers are numbered from 0 and keep their ports across restarts. They end when [`Nats`] is dropped or
+//! this process dies. This crate knows nothing about the gateway.
+//!
+//! The program is the one that `ONCEWIRE_NATS_SERVER` names, or else the one that `tests/run --only nats` installs.
+
+mod client;
+
+pub use client::Client;
+
+use std::fs::{self, File};
+use std::hash::{BuildHasher, RandomState};
+use std::io::{self, Read, Write};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
+use std::os::unix::process::CommandExt;
+use std::path::PathBuf;
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value;
+use tempfile::TempDir;
+
+/// How long a condition is waited for. Generous, because the machine may be loaded.
+const WAIT_MAX: Duration = Duration::from_secs(180);
+/// How long one answer is waited for before the question is repeated.
+const ANSWER_WAIT: Duration = Duration::from_secs(2);
+
+/// Running servers.
+pub struct Nats {
+    servers: Vec<Server>,
+    directory: TempDir,
+}
+
+struct Server {
+    client: Port,
+    monitor: Port,
+    route: Port,
+    process: Option<Process>,
+}
+
+impl Nats {
+    /// Starts `count` servers and waits until JetStream works. Their `max_payload` is 8 MB.
+    ///
+    /// # Errors
+    /// The program is missing, or the servers do not become healthy.
+    pub fn start(count: usize) -> io::Result<Self> {
+        Self::start_with(count, "")
+    }
+
+    /// The same with more lines of configuration. A key in them replaces the usual one.
+    ///
+    /// # Errors
+    /// As [`Nats::start`].
+    pub fn start_with(count: usize, extra: &str) -> io::Result<Self> {
+        let server = |_| {
+            Ok(Server { client: Port::free()?, monitor: Port::free()?, route: Port::free()?, process: None })
+        };
+        let servers = (0..count).map(server).collect::<io::Result<_>>()?;
+        let mut nats = Self { servers, directory: TempDir::with_prefix("oncewire-nats-")? };
+        for index in 0..count {
+            fs::write(nats.path(index, "conf"), nats.configuration(index) + extra)?;
+            nats.restart(index)?;
+        }
+        nats.wait_until_healthy()?;
+        Ok(nats)
+    }
+
+    /// Where clients connect, for each server.
+    pub fn urls(&self) -> Vec<String> {
+        self.servers.iter().map(|server| format!("nats://{}", server.client.address)).collect()
+    }
+
+    /// The monitoring port of each server.
+    pub fn monitor_urls(&self) -> Vec<String> {
+        self.servers.iter().map(|server| format!("http://{}", server.monitor.address)).collect()
+    }
+
+    /// Where clients connect to one server.
+    pub fn address(&self, index: usize) -> SocketAddr {
+        self.servers[index].client.address
+    }
+
+    /// A server's process id; none while it is killed.
+    pub fn pid(&self, index: usize) -> Option<u32> {
+        self.servers[index].process.as_ref().map(|process| process.server.id())
+    }
+
+    /// Where a server keeps its streams.
+    pub fn data_directory(&self, index: usize) -> PathBuf {
+        self.path(index, "data")
+    }
+
+    /// Ends a server with SIGKILL, if it runs.
+    pub fn kill(&mut self, index: usize) {
+        self.servers[index].process = None;
+    }
+
+    /// Stops a server with SIGSTOP. Its sockets stay open.
+    ///
+    /// # Errors
+    /// It does not run.
+    pub fn freeze(&mut self, index: usize) -> io::Result<()> {
+        self.signal(index, Signal::STOP)
+    }
+
+    /// Lets a frozen server go on.
+    ///
+    /// # Errors
+    /// It does not run.
+    pub fn thaw(&mut self, index: usize) -> io::Result<()> {
+        self.signal(index, Signal::CONT)
+    }
+
+    /// Kills a server if it runs, and starts it again. Does not wait for it.
+    ///
+    /// # Errors
+    /// The program can't be started.
+    pub fn restart(&mut self, index: usize) -> io::Result<()> {
+        self.kill(index);
+        let installed = concat!(env!("CARGO_MANIFEST_DIR"), "/.venv/bin/nats-server");
+        let program = std::env::var_os("ONCEWIRE_NATS_SERVER").unwrap_or(installed.into());
+        let log = File::options().create(true).append(true).open(self.path(index, "log"))?;
+        let mut command = Command::new(&program);
+        command.arg("-c").arg(self.path(index, "conf")).arg("-sd").arg(self.data_directory(index));
+        let process = Process::start(command.stdout(Stdio::null()).stderr(log)).map_err(|error| {
+            let advice = "run `tests/run --only nats`, or set ONCEWIRE_NATS_SERVER";
+            io::Error::other(format!("{} can't be started ({error}): {advice}", program.display()))
+        })?;
+        self.servers[index].process = Some(process);
+        Ok(())
+    }
+
+    /// Kills a server and deletes its data. [`Nats::restart`] brings it back empty.
+    ///
+    /// # Errors
+    /// The data can't be deleted.
+    pub fn wipe(&mut self, index: usize) -> io::Result<()> {
+        self.kill(index);
+        fs::remove_dir_all(self.data_directory(index))
+    }
+
+    /// Waits until each server that is neither killed nor frozen says that all its streams are current.
+    ///
+    /// # Errors
+    /// One does not within three minutes. The error holds its log.
+    pub fn wait_until_healthy(&self) -> io::Result<()> {
+        self.awake().try_for_each(|index| {
+            eventually(|| self.check_health(index)).map_err(|error| {
+                let log = fs::read_to_string(self.path(index, "log")).unwrap_or_default();
+                io::Error::other(format!("NATS server {index} is not healthy: {error}\n{log}"))
+            })
+        })
+    }
+
+    /// The server that leads a stream. Waits until one does that is neither killed nor frozen.
+    ///
+    /// # Errors
+    /// None does within three minutes.
+    pub fn leader_of(&self, stream: &str) -> io::Result<usize> {
+        eventually(|| {
+            let info = self.request(&format!("$JS.API.STREAM.INFO.{stream}"), "")?;
+            let is_alone = self.servers.len() == 1 && info["error"].is_null();
+            let leader =
+                self.awake().find(|index| is_alone || info["cluster"]["leader"] == format!("n{index}"));
+            leader.ok_or_else(|| io::Error::other(format!("{stream} has no leader: {info}")))
+        })
+    }
+
+    /// Sends a request, and repeats it until it is answered with JSON.
+    ///
+    /// # Errors
+    /// No answer comes within three minutes.
+    pub fn request(&self, subject: &str, body: &str) -> io::Result<Value> {
+        let index = self.awake().next().ok_or_else(|| io::Error::other("no NATS server runs"))?;
+        eventually(|| Client::connect(self.address(index), ANSWER_WAIT)?.request(subject, body.as_bytes()))
+    }
+
+    fn awake(&self) -> impl Iterator<Item = usize> {
+        (0..self.servers.len())
+            .filter(|index| self.servers[*index].process.as_ref().is_some_and(|process| !process.is_frozen))
+    }
+
+    fn signal(&mut self, index: usize, signal: Signal) -> io::Result<()> {
+        let process = self.servers[index].process.as_mut();
+        let process = process.ok_or_else(|| io::Error::other(format!("NATS server {index} does not run")))?;
+        process.is_frozen = signal == Signal::STOP;
+        Ok(kill_process(Pid::from_child(&process.server), signal)?)
+    }
+
+    fn check_health(&self, index: usize) -> io::Result<()> {
+        let mut socket = TcpStream::connect(self.servers[index].monitor.address)?;
+        socket.set_read_timeout(Some(ANSWER_WAIT))?;
+        socket.write_all(b"GET /healthz HTTP/1.0\r\n\r\n")?;
+        let mut answer = String::new();
+        socket.read_to_string(&mut answer)?;
+        if answer.starts_with("HTTP/1.0 200") { Ok(()) } else { Err(io::Error::other(answer)) }
+    }
+
+    fn path(&self, index: usize, kind: &str) -> PathBuf {
+        self.directory.path().join(format!("n{index}.{kind}"))
+    }
+
+    fn configuration(&self, index: usize) -> String {
+        let Server { client, monitor, route, .. } = &self.servers[index];
+        let mut text = format!(
+            "server_name: n{index}\nlisten: {}\nhttp: {}\nmax_payload: 8MB\njetstream {{ sync_interval: always }}\n",
+            client.address, monitor.address
+        );
+        if self.servers.len() > 1 {
+            let routes: Vec<_> =
+                self.servers.iter().map(|other| format!("nats://{}", other.route.address)).collect();
+            text += &format!("cluster {{\nname: test\nlisten: {}\nroutes: {routes:?}\n}}\n", route.address);
+        }
+        text
+    }
+}
+
+/// A TCP port that stays free while its server is down.
+struct Port {
+    address: SocketAddr,
+    /// The UDP port of the same number tells other users of this crate that the port is taken.
+    _claim: UdpSocket,
+}
+
+impl Port {
+    fn free() -> io::Result<Self> {
+        eventually(|| {
+            // Below the range from which the kernel picks ports.
+            let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 10_000 + (random() % 10_000) as u16));
+            let claim = UdpSocket::bind(address)?;
+            // Not tried by listening: a child that another thread forks just then would keep the listener for a moment.
+            match TcpStream::connect(address) {
+                Ok(_) => Err(io::ErrorKind::AddrInUse.into()),
+                Err(_) => Ok(Self { address, _claim: claim }),
+            }
+        })
+    }
+}
+
+struct Process {
+    server: Child,
+    /// Kills the server when its input closes, which also happens when this process is killed.
+    guard: Child,
+    is_frozen: bool,
+}
+
+impl Process {
+    fn start(command: &mut Command) -> io::Result<Self> {
+        let mut server = command.stdin(Stdio::null()).spawn()?;
+        let mut guard = Command::new("sh");
+        guard.args(["-c", &format!("read line; kill -9 {}", server.id())]).process_group(0);
+        let guard = guard.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
+        let guard = guard.inspect_err(|_| end(&mut server))?;
+        Ok(Self { server, guard, is_frozen: false })
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        end(&mut self.guard);
+        end(&mut self.server);
+    }
+}
+
+fn end(child: &mut Child) {
+    // These fail only if it has ended already.
+    let _ = child.kill();
+    let _ = child.wait();
+}
+
+fn random() -> u64 {
+    RandomState::new().hash_one(())
+}
+
+fn eventually<T>(mut attempt: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+    let began = Instant::now();
+    loop {
+        match attempt() {
+            Err(_) if began.elapsed() < WAIT_MAX => std::thread::sleep(Duration::from_millis(25)),
+            outcome => return outcome,
+        }
+    }
+}
