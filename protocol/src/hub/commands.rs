@@ -10,7 +10,7 @@ use super::owner::Purpose;
 use super::request_window::{Known, of_id};
 use super::{CommandError, CommandId, Output, SessionKey, Shard};
 use crate::log::{Audience, Body, IdempotencyKey, Permission, Refusal, Selection, Sent, Time};
-use crate::session::{MEMBERSHIP_BYTES, PermissionError, group_name_bytes};
+use crate::session::{PermissionError, Reservation, group_name_bytes, membership_bytes, rule_bytes};
 use crate::wire::limits::GROUP_NAMES_BYTES_MAX;
 use crate::wire::{ConnectionId, GroupName};
 
@@ -106,11 +106,10 @@ impl Shard {
                 return self.done(command, outcome);
             }
         }
-        if let Action::Add { selection, groups } = &action
-            && let Err(error) = self.check_memberships(selection, groups)
-        {
-            return self.done(command, Err(error));
-        }
+        let memory = match self.reserve_for(&action) {
+            Ok(memory) => memory,
+            Err(error) => return self.done(command, Err(error)),
+        };
         let refusal = self.check(&action).err();
         let body = match (refusal, &request) {
             (None, _) => action.into_body(self.takes_disconnected && self.untold.has_room()),
@@ -120,7 +119,17 @@ impl Shard {
         if let Some(key) = &request {
             self.pending_requests.insert(key.name, Vec::new());
         }
-        self.propose(now, body, request, Purpose::Command(command));
+        self.propose(now, body, request, Purpose::Command { command, _memory: memory });
+    }
+
+    /// Reserves the memory for what an action makes sessions keep. A revocation is never refused for memory.
+    fn reserve_for(&self, action: &Action) -> Result<Option<Reservation>, CommandError> {
+        let bytes = match action {
+            Action::Add { selection, groups } => self.check_memberships(selection, groups)?,
+            Action::ChangeRule { group, allow: true, .. } => rule_bytes(group),
+            _ => return Ok(None),
+        };
+        self.budget.reserve(bytes).map(Some).ok_or(CommandError::Unavailable)
     }
 
     /// Settles a command whose record has taken effect or is certainly not in the log, and the repetitions that wait
@@ -197,25 +206,34 @@ impl Shard {
     }
 
     /// Whether this shard's selected sessions may be put into so many groups by one request: others wait for it, and memory
-    /// has to be there. Of a hub in several shards each checks its part of both.
+    /// has to be there. Of a hub in several shards each checks its part of both. Returns the bytes that it may take.
     ///
     /// # Errors
     /// When it is too much for one request, or for the memory that is left.
-    pub fn check_memberships(&self, selection: &Selection, groups: &[GroupName]) -> Result<(), CommandError> {
+    pub fn check_memberships(
+        &self,
+        selection: &Selection,
+        groups: &[GroupName],
+    ) -> Result<usize, CommandError> {
         let shards = usize::from(self.id.count);
-        let name_bytes = group_name_bytes(groups.iter());
+        let bytes_each = groups.iter().map(membership_bytes).sum::<usize>() * shards;
+        // Their records come first, so they may be selected too.
+        let opening = match selection.audience {
+            Audience::Connection(_) => 0,
+            _ => self.budget.own_sessions().saturating_sub(self.sessions.len()),
+        };
         let check = |sessions: usize| {
-            let memberships = sessions.saturating_mul(groups.len()).saturating_mul(shards);
-            let bytes = memberships.saturating_mul(MEMBERSHIP_BYTES);
-            let bytes = bytes.saturating_add(sessions.saturating_mul(name_bytes).saturating_mul(shards));
-            if memberships > MEMBERSHIPS_PER_REQUEST_MAX {
+            if sessions.saturating_mul(groups.len() * shards) > MEMBERSHIPS_PER_REQUEST_MAX {
                 return Err(CommandError::TooManyMemberships);
             }
-            let has_room = self.budget.has_room_for_state(bytes);
-            if has_room { Ok(()) } else { Err(CommandError::Unavailable) }
+            let bytes = bytes_each.saturating_mul(sessions + opening);
+            if self.budget.has_room_for_state(bytes) { Ok(bytes) } else { Err(CommandError::Unavailable) }
         };
-        // Whom the filter selects is looked at only where that can decide.
-        check(self.count_candidates(selection)).or_else(|_| check(self.count_selected(selection)))
+        // The filter is run only when room is short: a generous guess must not take the last of it from others.
+        match check(self.count_candidates(selection)) {
+            Ok(bytes) if self.budget.has_room_for_state(bytes.saturating_mul(2)) => Ok(bytes),
+            _ => check(self.count_selected(selection)),
+        }
     }
 
     fn pending_rule_changes(&self, of: &ConnectionId, wanted: Permission) -> usize {

@@ -10,10 +10,10 @@ use super::{
 };
 use crate::log::{Body, Certainty, EndReason, IdempotencyKey, Key, Offset, Opened, Record, Time};
 use crate::session::{
-    Closing, GroupRoom, NextBatch, Outcome, Phase, Request, Session, SessionCharge, SessionLimits, UserPlace,
-    may_be_in,
+    Closing, GroupRoom, NextBatch, Outcome, Phase, Request, Reservation, Session, SessionCharge,
+    SessionLimits, UserPlace, may_be_in,
 };
-use crate::wire::{Close, ConnectionId, Encoding, GroupName, ReconnectionToken, UserId};
+use crate::wire::{Close, ConnectionId, Encoding, GroupName, ReconnectionToken};
 
 /// Groups that sessions which are being ended, since their clients did not come back, may be in all together; others are
 /// ended when these are. Taking a session out of its groups takes a microsecond for each, and until then nobody else is
@@ -59,6 +59,7 @@ pub struct Proposal {
 #[derive(Debug)]
 pub struct Reserved {
     _charge: SessionCharge,
+    _memory: Reservation,
     _user_place: Option<UserPlace>,
 }
 
@@ -78,8 +79,8 @@ pub enum Purpose {
     End(SessionKey),
     /// A socket waits for the session to be held here.
     Attach(ConnectionId),
-    /// A command waits for it.
-    Command(CommandId),
+    /// A command waits for it, with room for what it makes sessions keep.
+    Command { command: CommandId, _memory: Option<Reservation> },
     /// Nobody waits, but it is tried until it is there.
     Told,
 }
@@ -101,31 +102,33 @@ impl Shard {
         if !may_be_in(groups.iter(), self.settings.groups_per_session_max) {
             return self.refuse(open, OpenError::TooManyGroups);
         }
-        let Some(reserved) = self.reserve(identity.user_id.as_ref()) else {
-            return self.refuse(open, OpenError::Full);
-        };
-        let body = Body::Opened(Opened {
+        let opened = Opened {
             identity,
             roles,
             groups: groups.into_iter().collect(),
             ack_window_ids: self.settings.ack_window_ids,
             retention_seconds: self.settings.session_retention_seconds,
             state,
-        });
+        };
+        let Some(reserved) = self.reserve(&opened) else {
+            return self.refuse(open, OpenError::Full);
+        };
+        let body = Body::Opened(opened);
         self.propose(now, body, None, Purpose::Open { open, reconnection_token, _reserved: reserved });
     }
 
     /// Takes a place for a new session, unless a bound on sessions or the memory budget has been reached.
-    fn reserve(&self, user_id: Option<&UserId>) -> Option<Reserved> {
+    fn reserve(&self, opened: &Opened) -> Option<Reserved> {
         let SessionLimits { sessions_max, per_user } = &self.settings.sessions;
         if self.budget.sessions() >= *sessions_max || self.budget.is_full() {
             return None;
         }
-        let user_place = match per_user.as_ref().zip(user_id) {
+        let memory = self.budget.reserve(Session::state_bytes_of(opened))?;
+        let user_place = match per_user.as_ref().zip(opened.identity.user_id.as_ref()) {
             Some((users, user_id)) => Some(users.reserve(user_id)?),
             None => None,
         };
-        Some(Reserved { _charge: SessionCharge::new(&self.budget), _user_place: user_place })
+        Some(Reserved { _charge: SessionCharge::new(&self.budget), _memory: memory, _user_place: user_place })
     }
 
     /// A resume waits for no append where this boot holds the session already.
@@ -302,7 +305,7 @@ impl Shard {
             return;
         }
         let groups_max = self.settings.groups_per_session_max;
-        let room = GroupRoom { groups_max, has_memory: !self.budget.has_too_much_state() };
+        let room = GroupRoom { groups_max, budget: &self.budget };
         let NextBatch { records, call, close } = session.next_batch(now, &mut self.proposer, room);
         if !records.is_empty() {
             let append = AppendId::Batch { session: key, number: session.requests.batch_number() };
@@ -476,7 +479,7 @@ impl Shard {
             Purpose::End(key) => self.sessions.contains_key(*key),
             Purpose::Attach(connection_id) => self.held_here(connection_id).is_some(),
             Purpose::Told => true,
-            Purpose::Open { .. } | Purpose::Command(_) => false,
+            Purpose::Open { .. } | Purpose::Command { .. } => false,
         };
         if proposal.may_have_happened || is_doomed {
             return false;
@@ -489,7 +492,7 @@ impl Shard {
             Some(Proposal { purpose: Purpose::Attach(connection_id), .. }) => {
                 self.attaching_settled(now, &connection_id, Err(OpenError::Unavailable));
             }
-            Some(Proposal { purpose: Purpose::Command(command), record, .. }) => {
+            Some(Proposal { purpose: Purpose::Command { command, .. }, record, .. }) => {
                 self.command_settled(command, record.key.request, Err(CommandError::Unavailable));
             }
             Some(Proposal { purpose: Purpose::End(_) | Purpose::Told, .. }) | None => {}

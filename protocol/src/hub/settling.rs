@@ -67,7 +67,7 @@ impl Shard {
                 }
             }
             Purpose::End(_) | Purpose::Told => {}
-            Purpose::Command(command) => {
+            Purpose::Command { command, .. } => {
                 let (refusal, done) = match verdict {
                     Verdict::PassedOver(PassedOver::KnownRequest(refusal)) => (refusal, Done::Repeated),
                     _ => (record.body.refusal(), Done::Executed),

@@ -4,6 +4,9 @@
 //! outboxes, what waits for the log. Half messages: what clients have sent the beginning of. And what a session keeps for as
 //! long as it lives: its groups, its permissions, the ack ids that it has executed. Over the budget the first is shed, the
 //! second is given up as soon as it has more than its share, and no session is begun.
+//!
+//! A record in the log always takes effect (R4). So whoever proposes one that makes sessions keep more takes a
+//! [`Reservation`] first. Otherwise all who ask while the log is slow would see the same room.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -29,6 +32,8 @@ pub struct MemoryBudget {
     half_message_bytes: AtomicUsize,
     /// What sessions keep for as long as they live.
     state_bytes: AtomicUsize,
+    /// What records on their way into the log will add to that. Only the whole counts it.
+    reserved_bytes: AtomicUsize,
     /// What is kept of sessions that are over and of which the application is still to be told.
     untold_bytes: AtomicUsize,
     sessions: AtomicUsize,
@@ -74,7 +79,7 @@ impl MemoryBudget {
 
     /// Sessions of the whole process, those without a socket and those that are being opened included.
     pub fn sessions(&self) -> usize {
-        self.whole.as_ref().map_or(self.sessions.load(Ordering::Relaxed), |whole| whole.sessions())
+        self.whole.as_deref().unwrap_or(self).own_sessions()
     }
 
     /// Whether the application is told of one more session that is over, should it have to wait for it.
@@ -94,12 +99,25 @@ impl MemoryBudget {
         self.whole.iter().for_each(|whole| whole.change_untold(by));
     }
 
-    /// Whether sessions may come to keep so many bytes more.
+    /// Whether sessions may come to keep so many bytes more, beside all that is reserved.
     pub fn has_room_for_state(&self, bytes: usize) -> bool {
-        match &self.whole {
-            Some(whole) => whole.has_room_for_state(bytes),
-            None => self.state_bytes().saturating_add(bytes) <= self.allowed_bytes(),
-        }
+        let whole = self.whole.as_deref().unwrap_or(self);
+        let taken = whole.state_bytes() + whole.reserved_bytes.load(Ordering::Relaxed);
+        taken.saturating_add(bytes) <= whole.allowed_bytes()
+    }
+
+    /// Reserves so many bytes for what sessions will keep. None if there is no room.
+    pub fn reserve(self: &Arc<Self>, bytes: usize) -> Option<Reservation> {
+        let whole = self.whole.as_ref().unwrap_or(self);
+        let room = whole.allowed_bytes().checked_sub(whole.state_bytes())?;
+        let add = |reserved: usize| reserved.checked_add(bytes).filter(|sum| *sum <= room);
+        whole.reserved_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).ok()?;
+        Some(Reservation { whole: Arc::clone(whole), bytes })
+    }
+
+    /// Sessions of this part alone, those that are being opened included.
+    pub fn own_sessions(&self) -> usize {
+        self.sessions.load(Ordering::Relaxed)
     }
 
     /// Whether the process has no room for one more session.
@@ -108,11 +126,6 @@ impl MemoryBudget {
             Some(whole) => whole.is_full(),
             None => self.pressing_bytes() + self.state_bytes() > self.allowed_bytes(),
         }
-    }
-
-    /// Whether what sessions keep for as long as they live has come to all of the budget: none may come to keep more.
-    pub fn has_too_much_state(&self) -> bool {
-        !self.has_room_for_state(0)
     }
 
     /// Whether a part has to end a session for what sessions keep: they have come to a quarter more than all of the budget,
@@ -202,6 +215,7 @@ impl MemoryBudget {
             encoded_bytes: AtomicUsize::new(0),
             half_message_bytes: AtomicUsize::new(0),
             state_bytes: AtomicUsize::new(0),
+            reserved_bytes: AtomicUsize::new(0),
             untold_bytes: AtomicUsize::new(0),
             sessions: AtomicUsize::new(0),
             bytes_max,
@@ -248,6 +262,27 @@ impl Drop for MemoryBudget {
         if let Some(whole) = &self.whole {
             whole.parts.fetch_sub(1, Ordering::Relaxed);
         }
+    }
+}
+
+/// Room for what a record will make sessions keep. It is dropped when the record has taken effect or has failed.
+#[derive(Debug)]
+pub struct Reservation {
+    whole: Arc<MemoryBudget>,
+    bytes: usize,
+}
+
+impl Reservation {
+    /// Takes over another reservation of the same budget, if there is one.
+    pub(super) fn and(mut self, other: Option<Self>) -> Self {
+        self.bytes += other.map_or(0, |mut other| std::mem::take(&mut other.bytes));
+        self
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        self.whole.reserved_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
     }
 }
 

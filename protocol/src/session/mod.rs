@@ -3,12 +3,15 @@
 //! A session does not know other sessions, sockets' bytes or the wall clock.
 
 mod ack_window;
+mod calls;
 mod events;
 mod kept_capacity;
+mod limits;
 mod marking;
 mod memberships;
 mod memory_budget;
 mod outbox;
+mod pattern;
 mod permissions;
 mod recoveries;
 mod reply;
@@ -22,14 +25,14 @@ pub(crate) mod testing;
 mod user_sessions;
 
 pub use ack_window::{AckWindow, Seen};
-pub use events::{CallAnswered, EventCall, SessionEvents};
+pub use calls::CallAnswered;
+pub use events::{EventCall, SessionEvents};
+pub use limits::{OutboxLimits, RequestBounds};
 pub use marking::{Marking, Unmarked};
-pub use memberships::{MEMBERSHIP_BYTES, Memberships, group_name_bytes, may_be_in};
-pub use memory_budget::{Charge, MemoryBudget, SessionCharge};
-pub use outbox::{
-    AttachEpoch, Closing, Outbox, OutboxLimits, Progress, RequestBounds, SentItem, SharedOutbox,
-};
-pub use permissions::{PermissionError, Permissions};
+pub use memberships::{Memberships, group_name_bytes, may_be_in, membership_bytes};
+pub use memory_budget::{Charge, MemoryBudget, Reservation, SessionCharge};
+pub use outbox::{AttachEpoch, Closing, Outbox, Progress, SentItem, SharedOutbox};
+pub use permissions::{PermissionError, Permissions, rule_bytes};
 pub use recoveries::Recoveries;
 pub use requests::{Begun, Outcome, Request, Requests, Settled, Slot};
 pub use sequence_ids::SequenceIds;

@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 
 use super::kept_capacity::shrink_if_empty;
 use super::reply::Reply;
-use super::{Charge, Marking, MemoryBudget, SequenceIds, SharedMessage};
+use super::{Charge, Marking, MemoryBudget, OutboxLimits, RequestBounds, SequenceIds, SharedMessage};
 use crate::log::SequenceIdsCheckpoint;
 use crate::wire::{Close, Downstream, Encoding, SequenceId, Subprotocol};
 
@@ -31,26 +31,6 @@ pub type SharedOutbox = Arc<Mutex<Outbox>>;
 /// Tells a session's sockets apart: each attach has a higher one, and what an older one says changes nothing (R6).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct AttachEpoch(u64);
-
-/// Bounds on what waits for a client.
-#[derive(Debug, Clone, Copy)]
-pub struct OutboxLimits {
-    /// Unacknowledged messages; one more ends the session.
-    pub messages_max: usize,
-    /// Their payload and metadata, in bytes; one more ends the session.
-    pub bytes_max: usize,
-}
-
-/// Bounds on what a socket may have pending; at any of them its reading stops until some of it is settled.
-#[derive(Debug, Clone, Copy)]
-pub struct RequestBounds {
-    /// Requests read and not settled.
-    pub requests_max: usize,
-    /// Their bytes.
-    pub request_bytes_max: usize,
-    /// Replies not written, in bytes of memory.
-    pub reply_bytes_max: usize,
-}
 
 /// How a socket is to close.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -6,10 +6,9 @@
 use std::collections::BTreeMap;
 
 use super::group_name_bytes;
+use super::pattern::{Pattern, any_matches};
 use crate::log::{Permission, RulesCheckpoint};
-use crate::wire::limits::{
-    PATTERN_ASTERISKS_MAX, PATTERN_CHARS_MAX, PERMISSION_LITERALS_MAX, PERMISSION_PATTERNS_MAX,
-};
+use crate::wire::limits::{PERMISSION_LITERALS_MAX, PERMISSION_PATTERNS_MAX};
 use crate::wire::{GroupName, allocated};
 
 /// Why a rule could not be changed.
@@ -46,6 +45,11 @@ struct GroupRules {
 
 /// What a literal rule takes in memory beside its group's name, in bytes, about.
 const LITERAL_BYTES: usize = allocated(2 * size_of::<(GroupName, bool)>());
+
+/// About what a literal rule for this group takes in memory, in bytes.
+pub fn rule_bytes(group: &GroupName) -> usize {
+    LITERAL_BYTES + group.as_str().len()
+}
 
 impl Permissions {
     /// Reads roles. Unknown roles, and patterns that are invalid or too many, grant nothing; the roles are taken in
@@ -160,7 +164,7 @@ impl Rules {
 
     fn memory_bytes(&self) -> usize {
         self.of_groups.as_ref().map_or(0, |rules| {
-            let patterns: usize = rules.patterns.iter().map(|pattern| size_of_val(&*pattern.0)).sum();
+            let patterns: usize = rules.patterns.iter().map(Pattern::memory_bytes).sum();
             size_of::<GroupRules>() + patterns + rules.name_bytes + rules.literals.len() * LITERAL_BYTES
         })
     }
@@ -209,7 +213,7 @@ impl Rules {
     }
 
     fn roles_allow(&self, group: &GroupName) -> bool {
-        self.all || self.patterns().iter().any(|pattern| pattern.matches(group.as_str()))
+        self.all || any_matches(self.patterns(), group.as_str())
     }
 
     fn set(&mut self, group: &GroupName, allow: bool) {
@@ -224,133 +228,8 @@ impl Rules {
     }
 }
 
-/// A wildcard pattern over group names: `?` one character but a dot, `*` any number of them, `**` dots too, a
-/// backslash before `*`, `?` or itself for the literal character.
-#[derive(Debug)]
-struct Pattern(Vec<Token>);
-
-#[derive(Debug, Clone, Copy, PartialEq)]
-enum Token {
-    Literal(char),
-    OneNotDot,
-    ManyNotDot,
-    Many,
-}
-
-impl Pattern {
-    fn parse(text: &str) -> Option<Self> {
-        if text.is_empty() || text.chars().count() > PATTERN_CHARS_MAX {
-            return None;
-        }
-        let mut tokens = Vec::new();
-        let mut asterisks = 0;
-        let mut chars = text.chars().peekable();
-        while let Some(c) = chars.next() {
-            tokens.push(match c {
-                '\\' => Token::Literal(chars.next().filter(|escaped| "*?\\".contains(*escaped))?),
-                '?' => Token::OneNotDot,
-                '*' => {
-                    let mut run = 1;
-                    while chars.next_if_eq(&'*').is_some() {
-                        run += 1;
-                    }
-                    asterisks += run;
-                    if run == 1 { Token::ManyNotDot } else { Token::Many }
-                }
-                literal => Token::Literal(literal),
-            });
-        }
-        (asterisks <= PATTERN_ASTERISKS_MAX).then_some(Self(tokens))
-    }
-
-    /// Whether a name begins and ends as the pattern does up to its first and from its last wildcard. Most names that a pattern
-    /// does not match are told by that.
-    fn has_ends_of(&self, name: &str) -> bool {
-        let is_alike = |(token, c): (&Token, char)| match token {
-            Token::Literal(literal) => Some(*literal == c),
-            Token::OneNotDot | Token::ManyNotDot | Token::Many => None,
-        };
-        let begins = self.0.iter().zip(name.chars()).map_while(is_alike).all(|is| is);
-        begins && self.0.iter().rev().zip(name.chars().rev()).map_while(is_alike).all(|is| is)
-    }
-
-    /// Follows all ways through the pattern at once, a bit for each, so that no name makes it slow: a letter costs a few
-    /// nanoseconds for each 64 letters of the pattern.
-    fn matches(&self, name: &str) -> bool {
-        if !self.has_ends_of(name) {
-            return false;
-        }
-        let mut letters: Vec<char> = name.chars().collect();
-        letters.sort_unstable();
-        letters.dedup();
-        let words = self.0.len() / 64 + 1;
-        // Tokens that are this letter; that are any letter but a dot; that stay at a letter but a dot; that stay at any.
-        let mut of_letters = vec![0_u64; letters.len() * words];
-        let (mut one, mut many_not_dot, mut many) =
-            (vec![0_u64; words], vec![0_u64; words], vec![0_u64; words]);
-        for (at, token) in self.0.iter().enumerate() {
-            let bit = 1 << (at % 64);
-            match token {
-                Token::Literal(letter) => {
-                    if let Ok(found) = letters.binary_search(letter) {
-                        of_letters[found * words + at / 64] |= bit;
-                    }
-                }
-                Token::OneNotDot => one[at / 64] |= bit,
-                Token::ManyNotDot => many_not_dot[at / 64] |= bit,
-                Token::Many => many[at / 64] |= bit,
-            }
-        }
-        let empty = |word: usize, reached: u64| reached & (many_not_dot[word] | many[word]);
-        let mut reached = vec![0_u64; words];
-        reached[0] = 1;
-        move_on(&mut reached, empty);
-        for letter in name.chars() {
-            let found = letters.binary_search(&letter).unwrap_or_default();
-            let is_dot = letter == '.';
-            let mut carried = 0;
-            for (word, reached) in reached.iter_mut().enumerate() {
-                let taken = of_letters[found * words + word] | if is_dot { 0 } else { one[word] };
-                let staying = many[word] | if is_dot { 0 } else { many_not_dot[word] };
-                let moved = *reached & taken;
-                *reached = (*reached & staying) | (moved << 1) | carried;
-                carried = moved >> 63;
-            }
-            move_on(&mut reached, empty);
-        }
-        reached[self.0.len() / 64] >> (self.0.len() % 64) & 1 == 1
-    }
-}
-
-/// Adds the places behind those that `from` picks out of what is reached. No two tokens that may stand for nothing follow one
-/// another, so that one step is enough.
-fn move_on(reached: &mut [u64], from: impl Fn(usize, u64) -> u64) {
-    let mut carried = 0;
-    for (word, reached) in reached.iter_mut().enumerate() {
-        let moved = from(word, *reached);
-        *reached |= (moved << 1) | carried;
-        carried = moved >> 63;
-    }
-}
-
-impl std::fmt::Display for Pattern {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.0.iter().try_for_each(|token| match token {
-            Token::Literal(c @ ('*' | '?' | '\\')) => write!(f, "\\{c}"),
-            Token::Literal(c) => write!(f, "{c}"),
-            Token::OneNotDot => f.write_str("?"),
-            Token::ManyNotDot => f.write_str("*"),
-            Token::Many => f.write_str("**"),
-        })
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use proptest::collection::vec;
-    use proptest::prelude::*;
-    use proptest::sample::select;
-
     use super::*;
 
     fn may(roles: &[&str], permission: Permission, group: &str) -> bool {
@@ -404,62 +283,6 @@ mod tests {
                 assert!(!may_send(&[&role], group), "{pattern} {group}");
             }
         }
-    }
-
-    /// What a pattern means, letter by letter.
-    fn naively_matches(tokens: &[Token], name: &[char]) -> bool {
-        let Some((first, rest)) = tokens.split_first() else { return name.is_empty() };
-        let one = |fits: bool| fits && naively_matches(rest, &name[1..]);
-        let many = |fits: fn(char) -> bool| {
-            let end = name.iter().position(|c| !fits(*c)).unwrap_or(name.len());
-            (0..=end).any(|at| naively_matches(rest, &name[at..]))
-        };
-        match first {
-            Token::Literal(literal) => one(name.first() == Some(literal)),
-            Token::OneNotDot => one(name.first().is_some_and(|c| *c != '.')),
-            Token::ManyNotDot => many(|c| c != '.'),
-            Token::Many => many(|_| true),
-        }
-    }
-
-    proptest! {
-        #[test]
-        fn ten_patterns_over_a_long_name_stopped_the_hub(
-            parts in vec(select(vec!["a", "b", ".", "?", "\\*", "ü"]), 0..80),
-            asterisks in vec((0_usize..80, select(vec!["*", "**"])), 0..3),
-            name in "[ab.ü*]{0,90}",
-        ) {
-            let mut text: Vec<&str> = parts;
-            for (at, asterisk) in asterisks {
-                text.insert(at.min(text.len()), asterisk);
-            }
-            let Some(pattern) = Pattern::parse(&text.concat()) else { return Ok(()) };
-            let letters: Vec<char> = name.chars().collect();
-            prop_assert_eq!(pattern.matches(&name), naively_matches(&pattern.0, &letters));
-            // One that fits by its making.
-            let fits = text.concat().replace("\\*", "\u{1}").replace('*', "b").replace('?', "a").replace('\u{1}', "*");
-            prop_assert!(pattern.matches(&fits));
-        }
-    }
-
-    #[test]
-    fn patterns_read_back_from_their_text() {
-        for text in
-            ["a?c", "a*", "**", "a.**.z", r"\*\?\\", "*-*", "ü**ü*", "*****", &"a".repeat(PATTERN_CHARS_MAX)]
-        {
-            let pattern = Pattern::parse(text).unwrap();
-            assert_eq!(Pattern::parse(&pattern.to_string()).unwrap().0, pattern.0, "{text}");
-        }
-    }
-
-    #[test]
-    fn invalid_patterns_grant_nothing() {
-        for pattern in [r"a\", r"a\b", "", "******", "a*b*c*d*e*f*", &"a".repeat(PATTERN_CHARS_MAX + 1)] {
-            assert!(Pattern::parse(pattern).is_none(), "{pattern}");
-        }
-        assert!(Pattern::parse("*****").is_some());
-        assert!(Pattern::parse("a*b*c*d*e*").is_some());
-        assert!(Pattern::parse(&"a".repeat(PATTERN_CHARS_MAX)).is_some());
     }
 
     #[test]

@@ -18,7 +18,8 @@ const SOCKET_MS: u64 = 1_000;
 #[derive(Debug, Default)]
 pub struct Recoveries {
     in_vain: u32,
-    socket: Option<Recovered>,
+    /// Most sessions have none.
+    socket: Option<Box<Recovered>>,
 }
 
 /// A socket that has recovered the session while something was unacknowledged.
@@ -31,7 +32,7 @@ struct Recovered {
 impl Recoveries {
     /// A socket has recovered the session.
     pub fn recovered(&mut self, now: Time, first_unacknowledged: Option<SequenceId>) {
-        let recovered = |first_unacknowledged| Recovered { at: now, first_unacknowledged };
+        let recovered = |first_unacknowledged| Box::new(Recovered { at: now, first_unacknowledged });
         self.socket = first_unacknowledged.map(recovered);
     }
 

@@ -16,7 +16,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use super::kept_capacity::shrink_if_empty;
-use super::{AckWindow, Seen};
+use super::{AckWindow, Reservation, Seen};
 use crate::log::{AckKey, BootKey, Certainty, Record};
 use crate::wire::{AckError, AckId, Downstream, ErrorName, Upstream};
 
@@ -82,6 +82,8 @@ pub struct Requests {
     queue: VecDeque<Request>,
     batch: VecDeque<(Slot, usize)>,
     batch_number: u64,
+    /// Room for the groups that the batch joins.
+    pub(super) reservation: Option<Reservation>,
     /// Set once an attempt to append the batch has failed indefinitely: no later failure settles it.
     may_have_happened: bool,
 }
@@ -221,6 +223,9 @@ impl Requests {
             }
         };
         shrink_if_empty(&mut self.batch);
+        if self.batch.is_empty() {
+            self.reservation = None;
+        }
         Some(Settled { answer, bytes })
     }
 }

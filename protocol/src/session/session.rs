@@ -9,7 +9,8 @@ use super::events::{EventCall, SessionEvents};
 use super::requests::known_ack_error;
 use super::{
     AckWindow, AttachEpoch, Begun, Memberships, MemoryBudget, Outbox, OutboxLimits, Outcome, Permissions,
-    Recoveries, RequestBounds, Requests, Seen, SessionCharge, SharedMessage, SharedOutbox, Slot, UserPlace,
+    Recoveries, RequestBounds, Requests, Reservation, Seen, SessionCharge, SharedMessage, SharedOutbox, Slot,
+    UserPlace, membership_bytes,
 };
 use crate::log::{
     AckKey, Body, EndReason, Fingerprint, Hold, Offset, Opened, Permission, Proposer, Published, Record,
@@ -117,6 +118,14 @@ impl Session {
         self.charge.set(bytes);
     }
 
+    /// About what the session that this record begins will keep, in bytes.
+    pub fn state_bytes_of(opened: &Opened) -> usize {
+        opened.groups.iter().map(membership_bytes).sum::<usize>()
+            + Permissions::from_roles(&opened.roles).memory_bytes()
+            + opened.identity.user_id.as_ref().map_or(0, |user_id| user_id.as_str().len())
+            + opened.state.as_ref().map_or(0, |state| state.0.len())
+    }
+
     /// What it keeps for as long as it lives, in bytes, about.
     pub fn state_bytes(&self) -> usize {
         self.charge.bytes()
@@ -193,7 +202,7 @@ impl Session {
 
     /// Turns the waiting requests into the next batch and returns its records. Every refusal is decided here, before
     /// the append, against applied state and the batch itself (R4).
-    pub fn next_batch(&mut self, now: Time, proposer: &mut Proposer, room: GroupRoom) -> NextBatch {
+    pub fn next_batch(&mut self, now: Time, proposer: &mut Proposer, room: GroupRoom<'_>) -> NextBatch {
         let is_raw = self.identity.subprotocol.encoding() == Encoding::Raw;
         let mut close = None;
         let Self { requests, identity, permissions, groups, window, outbox, .. } = self;
@@ -239,18 +248,19 @@ impl Session {
             let record = Arc::new(Record { key, time, sequence_ack, body });
             Slot::Append { record, outcome: Outcome::Pending }
         });
-        let call = call.and_then(|message| self.event_of(message));
+        requests.reservation = pending.reservation;
+        let call = call.and_then(|message| self.events.call_of(message));
         NextBatch { records, call, close }
     }
 }
 
 /// How many groups a session may be in.
 #[derive(Debug, Clone, Copy)]
-pub struct GroupRoom {
+pub struct GroupRoom<'a> {
     /// Groups, those included that the application has put it into.
     pub groups_max: usize,
-    /// Whether the gateway has memory for one more.
-    pub has_memory: bool,
+    /// Where the memory for each new membership is reserved.
+    pub budget: &'a Arc<MemoryBudget>,
 }
 
 /// What [`Session::next_batch`] came to.
@@ -279,22 +289,20 @@ struct PendingGroups<'a> {
     len: usize,
     /// Bytes of their names.
     name_bytes: usize,
+    reservation: Option<Reservation>,
 }
 
 impl<'a> PendingGroups<'a> {
     fn new(applied: &'a Memberships) -> Self {
         let (len, name_bytes) = (applied.len(), applied.name_bytes());
-        Self { applied, changes: BTreeMap::new(), len, name_bytes }
+        Self { applied, changes: BTreeMap::new(), len, name_bytes, reservation: None }
     }
 
     /// Takes a group in, if there is room or none is needed.
-    fn join(&mut self, group: &GroupName, room: GroupRoom) -> Result<(), AckError> {
-        let GroupRoom { groups_max, has_memory } = room;
+    fn join(&mut self, group: &GroupName, room: GroupRoom<'_>) -> Result<(), AckError> {
+        let GroupRoom { groups_max, budget } = room;
         if self.contains(group) {
             return Ok(());
-        }
-        if !has_memory {
-            return Err(short_of_memory());
         }
         if self.len >= groups_max {
             return Err(too_many_groups(groups_max));
@@ -303,6 +311,8 @@ impl<'a> PendingGroups<'a> {
         if bytes > GROUP_NAMES_BYTES_MAX {
             return Err(group_names_too_long());
         }
+        let more = budget.reserve(membership_bytes(group)).ok_or_else(short_of_memory)?;
+        self.reservation = Some(more.and(self.reservation.take()));
         self.changes.insert(group.clone(), true);
         self.len += 1;
         self.name_bytes = bytes;

@@ -3,18 +3,9 @@
 use bytes::{Bytes, BytesMut};
 
 use super::{
-    DecodeError, Downstream, Encoding, Message, Opcode, Received, SharedBody, Upstream, json, protobuf, raw,
-    write_frame_header,
+    DecodeError, Downstream, Encoding, FrameKind, Message, Opcode, Received, SharedBody, Upstream, json,
+    protobuf, raw, write_frame_header,
 };
-
-/// The kind of a WebSocket data frame.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum FrameKind {
-    /// UTF-8 text.
-    Text,
-    /// Bytes.
-    Binary,
-}
 
 /// Decodes one message from a client. A raw client's frame is taken as an event; for those that publish instead see
 /// [`raw::decode_send_to_group`].

@@ -5,6 +5,15 @@ use bytes::BufMut;
 /// Set in the first byte of a message's last frame.
 const FINAL: u8 = 0x80;
 
+/// The kind of a WebSocket data frame.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FrameKind {
+    /// UTF-8 text.
+    Text,
+    /// Bytes.
+    Binary,
+}
+
 /// What a frame carries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Opcode {

@@ -22,11 +22,9 @@ mod shared_body;
 mod subprotocol;
 
 pub use close::{Close, CloseCode};
-pub use codec::{
-    FrameKind, decode_downstream, decode_upstream, encode_downstream, encode_message, encode_upstream,
-};
+pub use codec::{decode_downstream, decode_upstream, encode_downstream, encode_message, encode_upstream};
 pub use error::{AckError, DecodeError, ErrorName};
-pub use frame::{Opcode, frame_header_bytes, write_frame_header};
+pub use frame::{FrameKind, Opcode, frame_header_bytes, write_frame_header};
 pub use memory::allocated;
 pub use message::{AckId, Downstream, Message, Received, ReconnectionToken, Sender, SequenceId, Upstream};
 #[cfg(test)]

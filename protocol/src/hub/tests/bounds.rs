@@ -247,7 +247,9 @@ fn over_the_memory_budget_new_sessions_are_refused_and_recoveries_are_not() {
     world.lose(&bob);
     world.send(&alice, (0..90).map(|n| join(n, &format!("{n:0>500}"))));
     world.settle();
+    // The joins stop at the bound; their ack ids go beyond it.
     assert!(world.budget.state_bytes() > 50_000, "{}", world.budget.state_bytes());
+    world.reads(&alice);
     assert_eq!(world.try_open(opening("carol")).map(|_| ()), Err(OpenError::Full));
     let bob = world.resume(&bob);
     world.ask_for(&alice, publish(200, "g", "m"));

@@ -69,7 +69,7 @@ fn outcome(shards: &[Shard]) -> Outcome {
         let deliveries = read(&mut outbox, epoch, Time(0));
         let may_publish = session.permissions.allows(Permission::SendToGroup, &group(GROUPS[0]));
         let noted = session.events.state.as_ref().map(text_of).unwrap_or_default();
-        let state = (deliveries, (*session.groups).clone(), may_publish, noted);
+        let state = (deliveries, session.groups.iter().cloned().collect::<BTreeSet<_>>(), may_publish, noted);
         assert_eq!(outcome.insert(session.identity.connection_id.to_string(), state), None);
     }
     let of_chunks = |shard: &Shard| {

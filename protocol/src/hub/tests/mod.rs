@@ -18,6 +18,7 @@ mod nodes_random;
 mod random_log;
 mod raw;
 mod requests;
+mod reservations;
 mod rounds;
 mod sockets;
 mod takeovers;
