@@ -184,7 +184,7 @@ impl Config {
             ("sessions_max", self.sessions_max.unwrap_or(1) as u64, 1..=100_000_000),
             ("sessions_per_user_max", self.sessions_per_user_max.unwrap_or(1) as u64, 1..=1_000_000),
             ("hubs_max", self.hubs_max.unwrap_or(1) as u64, 1..=1_000_000),
-            ("message_memory_bytes_max", self.message_memory_bytes_max, 1..=1024 * GIB),
+            ("message_memory_bytes_max", self.message_memory_bytes_max, MIB..=1024 * GIB),
             ("pending_requests_max", self.pending_requests_max as u64, 1..=10_000),
             ("pending_request_bytes_max", self.pending_request_bytes_max as u64, 1..=GIB),
             ("pending_reply_bytes_max", self.pending_reply_bytes_max as u64, 1..=64 * MIB),

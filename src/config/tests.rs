@@ -73,7 +73,7 @@ fn every_key_can_be_set() {
         sessions_max = 99
         sessions_per_user_max = 97
         hubs_max = 98
-        message_memory_bytes_max = 13
+        message_memory_bytes_max = 13000000
         pending_requests_max = 14
         pending_request_bytes_max = 15
         pending_reply_bytes_max = 16
@@ -137,7 +137,7 @@ fn every_key_can_be_set() {
         sessions_max: Some(99),
         sessions_per_user_max: Some(97),
         hubs_max: Some(98),
-        message_memory_bytes_max: 13,
+        message_memory_bytes_max: 13_000_000,
         pending_requests_max: 14,
         pending_request_bytes_max: 15,
         pending_reply_bytes_max: 16,
@@ -295,7 +295,7 @@ fn numbers_out_of_range_are_refused_by_key() {
         ("sessions_max", 1, 100_000_000),
         ("sessions_per_user_max", 1, 1_000_000),
         ("hubs_max", 1, 1_000_000),
-        ("message_memory_bytes_max", 1, 1_u64 << 40),
+        ("message_memory_bytes_max", 1 << 20, 1_u64 << 40),
         ("pending_requests_max", 1, 10_000),
         ("pending_request_bytes_max", 1, 1 << 30),
         ("pending_reply_bytes_max", 1, 64 << 20),

@@ -106,7 +106,7 @@ async fn more_bytes_than_the_outbox_holds_end_the_session() {
 
 #[tokio::test]
 async fn the_memory_of_all_sessions_together_is_bounded() {
-    let gateway = Gateway::with(|config| config.message_memory_bytes_max = 1_000_000).await;
+    let gateway = Gateway::with(|config| config.message_memory_bytes_max = 1 << 20).await;
     let detached = gateway.session(RELIABLE, &Token::user("d").group("g")).await;
     let identity = detached.identity();
     detached.cut();
