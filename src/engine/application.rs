@@ -3,6 +3,7 @@
 //! A question is answered from all shards that it concerns, each of which has then applied what was answered before: so
 //! an application that has been told that something was done sees it done.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use futures_util::future::join_all;
@@ -13,6 +14,11 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::HubHandle;
 use super::shard::{Command, Look};
+
+/// A command is costly if its filter computes more values of each session than this ...
+pub(super) const CHEAP_FILTER_VALUES_MAX: usize = 8;
+/// ... or if it names more groups than this.
+pub(super) const CHEAP_GROUPS_MAX: usize = 100;
 
 /// By what a request of the application is recognised when it comes again.
 #[derive(Debug, Clone, Copy)]
@@ -29,20 +35,43 @@ impl HubHandle {
     /// # Errors
     /// When it is refused, or cannot be stored.
     pub async fn ask(&self, action: Action, request: Option<Request>) -> Result<Done, CommandError> {
-        let outcome = self.carry_out(action, request).await;
+        let outcome = if is_costly(&action) {
+            self.carry_out_alone(action, request).await
+        } else {
+            self.carry_out(action, request).await
+        };
         if outcome == Ok(Done::Repeated) {
             self.0.requests_repeated.fetch_add(1, Ordering::Relaxed);
         }
         outcome
     }
 
+    /// Every record waits for those before it in the log. So costly commands wait here, and go into the log one at a time:
+    /// a publish then waits for one of them, however many callers there are (R15).
+    async fn carry_out_alone(&self, action: Action, request: Option<Request>) -> Result<Done, CommandError> {
+        let turn = Arc::clone(&self.0.costly).lock_owned().await;
+        let hub = self.clone();
+        // In a task, so that a caller who hangs up does not end the turn early.
+        let carrying_out = tokio::spawn(async move {
+            let _turn = turn;
+            hub.carry_out(action, request).await
+        });
+        carrying_out.await.map_err(|_| CommandError::Unavailable)?
+    }
+
     async fn carry_out(&self, action: Action, request: Option<Request>) -> Result<Done, CommandError> {
         let shard = self.shard_for(&action, request.as_ref());
         let action = match &action {
-            Action::Add { selection, groups } => match self.check_add(selection, groups).await? {
-                None => action,
+            Action::Add { selection, groups } => match self.check_add(selection, groups).await {
+                Ok(None) => action,
                 // Its shard knows whether it is a repetition, which is answered as the first time.
-                Some(refusal) => Action::Refuse(refusal),
+                Ok(Some(refusal)) => Action::Refuse(refusal),
+                Err(error) => {
+                    // A repetition needs no room: the first time may have taken the last of it.
+                    let key = request.ok_or(error)?.key;
+                    let is_known = self.look(shard, move |shard| shard.knows(&key, shard.time())).await?;
+                    is_known.then_some(action).ok_or(error)?
+                }
             },
             _ => action,
         };
@@ -170,6 +199,18 @@ impl HubHandle {
         shard.send(look).await.map_err(|_| CommandError::Unavailable)?;
         seen.await.map_err(|_| CommandError::Unavailable)
     }
+}
+
+/// Whether an action may take long for each of many sessions.
+fn is_costly(action: &Action) -> bool {
+    let (selection, groups) = match action {
+        Action::Send(sent) => (&sent.selection, 0),
+        Action::Close { selection, .. } => (selection, 0),
+        Action::Add { selection, groups } | Action::Remove { selection, groups } => (selection, groups.len()),
+        Action::ChangeRule { .. } | Action::Refuse(_) => return false,
+    };
+    let values = selection.filter.as_ref().map_or(0, |filter| filter.values());
+    values > CHEAP_FILTER_VALUES_MAX || groups > CHEAP_GROUPS_MAX
 }
 
 fn connection_of(selection: &Selection) -> Option<&ConnectionId> {

@@ -70,7 +70,7 @@ fn send() -> Action {
     })
 }
 
-fn request(id: &str) -> Option<crate::engine::Request> {
+pub(super) fn request(id: &str) -> Option<crate::engine::Request> {
     let parts = RequestParts { id, client_id: None, method: "POST", target: "/", headers: &[], body: b"" };
     let name = RequestName::of(parts);
     let key = IdempotencyKey { name, window_seconds: 300, window_requests: 10, first_sent: None };

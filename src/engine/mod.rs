@@ -296,6 +296,7 @@ impl Engine {
             shards: inboxes,
             next_id: AtomicU64::new(1),
             answered: AtomicU64::new(0),
+            costly: Arc::default(),
             requests_repeated,
             counts,
         }));
@@ -338,6 +339,8 @@ struct HubState {
     next_id: AtomicU64,
     /// The application has been told of what happened up to here in the log.
     answered: AtomicU64,
+    /// Held while a costly command of the application is under way.
+    costly: Arc<tokio::sync::Mutex<()>>,
     /// Requests of the application that came again and were not executed again.
     requests_repeated: Arc<AtomicU64>,
     counts: Arc<LiveCounts>,

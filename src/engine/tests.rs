@@ -22,6 +22,8 @@ use oncewire_protocol::hub::Attachment;
 use super::*;
 use crate::store::{Interception, Log, MemoryStore, StoreErrorCause, Tail, intercept};
 
+#[path = "application_tests.rs"]
+mod application;
 #[path = "calls_tests.rs"]
 mod calls;
 #[path = "hubs_tests.rs"]

@@ -159,7 +159,7 @@ impl Filter {
     /// When the text is no filter, or is over a bound.
     pub fn parse(text: &str) -> Result<Self, FilterError> {
         let filter = Self::stored(text)?;
-        if filter.program.values() > FILTER_VALUES_MAX {
+        if filter.values() > FILTER_VALUES_MAX {
             return Err(FilterError { position: 0, problem: FilterProblem::TooCostly });
         }
         Ok(filter)
@@ -172,6 +172,11 @@ impl Filter {
     pub fn stored(text: &str) -> Result<Self, FilterError> {
         let program = Arc::new(compile::compile(&parse::parse(text)?));
         Ok(Self { text: text.into(), program })
+    }
+
+    /// Values that it computes of each connection; see [`FILTER_VALUES_MAX`].
+    pub fn values(&self) -> usize {
+        self.program.values()
     }
 
     /// The text, letter by letter.

@@ -1,5 +1,7 @@
 //! Texts as the language counts and changes them: in UTF-16 code units, whatever the locale.
 
+use std::ops::Bound::{Excluded, Included, Unbounded};
+
 use memchr::memmem;
 
 /// A length as the language has it.
@@ -9,7 +11,7 @@ pub fn count(number: usize) -> i64 {
 
 /// The length of a text.
 pub fn utf16_len(text: &str) -> i64 {
-    count(text.encode_utf16().count())
+    count(if text.is_ascii() { text.len() } else { text.encode_utf16().count() })
 }
 
 /// In lower case.
@@ -43,13 +45,16 @@ fn each_char<I: Iterator<Item = char>>(text: &str, map: fn(char) -> I) -> String
 /// From a position on, to the end or so many units. None when the part is not wholly inside. Half of a surrogate pair
 /// becomes a replacement character.
 pub fn substring(text: &str, start: i64, length: Option<i64>) -> Option<String> {
-    let units: Vec<u16> = text.encode_utf16().collect();
     let start = usize::try_from(start).ok()?;
     let end = match length {
-        Some(length) => start.checked_add(usize::try_from(length).ok()?)?,
-        None => units.len(),
+        Some(length) => Excluded(start.checked_add(usize::try_from(length).ok()?)?),
+        None => Unbounded,
     };
-    Some(String::from_utf16_lossy(units.get(start..end)?))
+    if text.is_ascii() {
+        return text.get((Included(start), end)).map(str::to_owned);
+    }
+    let units: Vec<u16> = text.encode_utf16().collect();
+    units.get((Included(start), end)).map(String::from_utf16_lossy)
 }
 
 /// Whether a part is there. Takes time for each letter of the text once, however much alike the part is.
