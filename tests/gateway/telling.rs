@@ -42,12 +42,16 @@ impl Told {
 
     /// At most with so many descriptors.
     pub async fn start_with(descriptors_max: Option<u32>, config: &str) -> Self {
+        Self::start_by(config, async |arguments| Served::start(descriptors_max, arguments).await).await
+    }
+
+    async fn start_by(config: &str, start: impl AsyncFnOnce(&[&str]) -> Served) -> Self {
         let directory = TempDir::new().unwrap();
         let file = directory.path().join("oncewire.toml");
         std::fs::write(&file, format!("metrics = true\n{config}")).unwrap();
         let file = file.to_str().unwrap();
         let arguments = ["--config", file, "--log", "debug", "--log-format", "json"];
-        let served = Served::start(descriptors_max, &arguments).await;
+        let served = start(&arguments).await;
         Self { served, directory }
     }
 
@@ -200,6 +204,39 @@ async fn clients_that_do_not_keep_up_are_one_warning_and_its_end_says_how_many_t
 }
 
 #[tokio::test]
+async fn a_session_that_is_shed_is_warned_of_and_counted() {
+    let told = Told::start("message_memory_bytes_max = 1048576").await;
+    told.session(RELIABLE, &Token::user("away").group("g")).await.cut();
+    let mut publisher = told.session(RELIABLE, &Token::user("p")).await;
+    for ack_id in 1..=30 {
+        publisher.done(publish("g", ack_id, &"x".repeat(50_000))).await;
+    }
+    publisher.cut();
+    told.metric("oncewire_sessions_ended_total{reason=\"shed\"} 1").await;
+    let lines = told.stop().await;
+    assert_eq!(lines.one("WARN", "a session is ended: message_memory_bytes_max")["user"], "away");
+    assert_eq!(lines.one("WARN", "sessions ended since memory was short")["count"], 1);
+}
+
+#[cfg(feature = "fault-injection")]
+#[tokio::test]
+async fn appends_that_fail_are_one_warning_and_are_counted_by_certainty() {
+    let plan = "definite:1,definite:2,indefinite:3";
+    let told = Told::start_by("", async |arguments| Served::start_failing(plan, arguments).await).await;
+    let mut publisher = told.session(RELIABLE, &Token::user("p")).await;
+    for _ in 0..2 {
+        publisher.refused(publish("g", 1, "x"), "InternalServerError").await;
+    }
+    publisher.done(publish("g", 1, "x")).await;
+    publisher.cut();
+    told.metric("oncewire_appends_failed_total{reason=\"definite\"} 2").await;
+    told.metric("oncewire_appends_failed_total{reason=\"indefinite\"} 1").await;
+    let lines = told.stop().await;
+    lines.one("WARN", "appends fail;");
+    assert_eq!(lines.one("WARN", "appends to the log failed")["count"], 3);
+}
+
+#[tokio::test]
 async fn an_event_that_no_handler_takes_is_one_warning_with_the_reason() {
     let told = Told::start(
         "[[hubs.chat.event_handlers]]\nurl_template = \"http://127.0.0.1:9/\"\nuser_event_pattern = \"known\"\n\
@@ -271,6 +308,20 @@ async fn a_connect_handler_that_fails_is_told_and_its_client_hears_that_nobody_c
     assert_eq!(calls.len(), 6, "each attempt: {calls:#?}");
     assert!(calls.iter().all(|call| call["status"] == 500 && call["elapsed_ms"].is_u64()), "{calls:#?}");
     assert!(!lines.0.iter().any(|line| line.to_string().contains("s3cret")));
+}
+
+#[tokio::test]
+async fn a_validation_has_a_line_with_its_status_and_its_time() {
+    let willing =
+        application(&[("OPTIONS", "200 OK\r\nWebHook-Allowed-Origin: *"), ("POST", "204 No Content")]).await;
+    let told = Told::start(&format!(
+        "[[hubs.chat.event_handlers]]\nurl_template = \"http://{willing}/\"\nsystem_events = [\"connect\"]\n"
+    ))
+    .await;
+    told.session(RELIABLE, &Token::user("u")).await.cut();
+    let lines = told.stop().await;
+    let line = lines.one("DEBUG", "event handler validated");
+    assert!(line["status"] == 200 && line["elapsed_ms"].is_u64(), "{line}");
 }
 
 /// The whole answer to an upgrade that is refused.

@@ -37,6 +37,13 @@ impl Served {
         Self::start_limited(&format!("ulimit -f {} && ", 2 * file_kib_max), store, arguments).await
     }
 
+    /// The same in memory, where appends fail by this plan.
+    #[cfg(feature = "fault-injection")]
+    pub async fn start_failing(plan: &str, arguments: &[&str]) -> Self {
+        Self::start_limited(&format!("export ONCEWIRE_TEST_FAIL_APPENDS={plan} && "), "memory", arguments)
+            .await
+    }
+
     async fn start_limited(limit: &str, store: &str, arguments: &[&str]) -> Self {
         let mut child = Command::new("sh")
             .args(["-c", &format!("{limit}exec \"$0\" \"$@\""), env!("CARGO_BIN_EXE_oncewire"), "serve"])
