@@ -41,18 +41,21 @@ pub(super) fn rooms_with_cycles(below: &str) -> BTreeMap<String, String> {
     rooms
 }
 
-/// Takes away all that leads into no cycle or comes out of none.
-fn only_cycles(mut needs: Needs) -> Needs {
-    loop {
-        let before = needs.len();
-        let there: BTreeSet<_> = needs.keys().cloned().collect();
-        needs.values_mut().for_each(|needed| needed.retain(|other| there.contains(other)));
-        let wanted: BTreeSet<_> = needs.values().flatten().cloned().collect();
-        needs.retain(|module, needed| !needed.is_empty() && wanted.contains(module));
-        if needs.len() == before {
-            return needs;
+/// Keeps what is part of a cycle: a need from which a way leads back.
+fn only_cycles(needs: Needs) -> Needs {
+    let leads = |from: &Module, to: &Module| {
+        let (mut seen, mut open) = (BTreeSet::new(), vec![from]);
+        while let Some(module) = open.pop() {
+            open.extend(needs.get(module).into_iter().flatten().filter(|other| seen.insert(*other)));
         }
-    }
+        seen.contains(to)
+    };
+    let mut cycles = needs.clone();
+    cycles.retain(|module, needed| {
+        needed.retain(|other| leads(other, module));
+        !needed.is_empty()
+    });
+    cycles
 }
 
 fn needs(below: &str) -> Needs {
@@ -243,4 +246,7 @@ fn a_cycle_is_found_and_what_only_leads_to_one_is_not_told() {
     let around = [("a", "b"), ("d", "e"), ("e", "f")];
     assert_eq!(only_cycles(of(&[&cycle[..], &around].concat())), of(&cycle));
     assert_eq!(only_cycles(of(&around)), Needs::new());
+    let second = [("f", "g"), ("g", "f")];
+    let both = [&cycle[..], &second].concat();
+    assert_eq!(only_cycles(of(&[&both[..], &around].concat())), of(&both), "e only lies between two cycles");
 }

@@ -4,14 +4,15 @@
 //! the message's type asks for is looked into. JSON payloads are kept and sent verbatim.
 
 mod decode;
+mod document;
 mod encode;
 mod object;
 #[cfg(test)]
 mod tests;
 
 pub(super) use decode::{decode_downstream, decode_upstream};
+pub(super) use document::{is_document, is_payload};
 pub(super) use encode::{encode_downstream, encode_message, encode_upstream};
-pub(super) use object::{is_document, is_payload};
 
 use super::PayloadKind;
 

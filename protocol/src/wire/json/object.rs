@@ -9,6 +9,7 @@ use std::fmt;
 use serde::de::{Deserialize, Deserializer, Error, IgnoredAny, MapAccess, Visitor};
 use serde_json::value::RawValue;
 
+use super::document::nests_deeper;
 use crate::wire::limits::JSON_DEPTH_MAX;
 use crate::wire::{DecodeError, Metadata, MetadataBuilder, MetadataError};
 
@@ -192,43 +193,6 @@ impl<'de> Deserialize<'de> for HalvesReplaced {
 /// What a lone half of a surrogate pair takes where it is encoded like a character.
 const HALF_BYTES: usize = 3;
 
-/// Whether a client may publish this as JSON: `null` counts as no payload.
-pub(in crate::wire) fn is_payload(text: &[u8]) -> bool {
-    is_document(text) && text.trim_ascii() != b"null"
-}
-
-/// Whether this may be embedded as the payload of a message: JSON text, and not too deep.
-pub(in crate::wire) fn is_document(text: &[u8]) -> bool {
-    let Ok(text) = std::str::from_utf8(text) else { return false };
-    // The object of the message around it is one level.
-    serde_json::from_str::<&RawValue>(text).is_ok() && !nests_deeper(text.as_bytes(), JSON_DEPTH_MAX - 1)
-}
-
-/// Whether arrays and objects stand in one another more than `depth_max` deep. Text that is not JSON gets any answer.
-fn nests_deeper(text: &[u8], depth_max: usize) -> bool {
-    let opens = |byte: u8| matches!(byte, b'[' | b'{');
-    if text.iter().filter(|byte| opens(**byte)).count() <= depth_max {
-        return false;
-    }
-    let (mut depth, mut in_string, mut escaped) = (0_usize, false, false);
-    for &byte in text {
-        if in_string {
-            in_string = escaped || byte != b'"';
-            escaped = byte == b'\\' && !escaped;
-        } else if opens(byte) {
-            depth += 1;
-            if depth > depth_max {
-                return true;
-            }
-        } else if matches!(byte, b']' | b'}') {
-            depth = depth.saturating_sub(1);
-        } else {
-            in_string = byte == b'"';
-        }
-    }
-    false
-}
-
 impl<'de> Deserialize<'de> for Object<'de> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         struct ObjectVisitor;
@@ -323,34 +287,6 @@ mod tests {
         }
         assert_eq!(Property::from_name("Type"), None);
         assert_eq!(Property::from_name(""), None);
-    }
-
-    #[test]
-    fn depth_counts_brackets_outside_strings_only() {
-        let nested = |depth: usize| format!("{}1{}", "[".repeat(depth), "]".repeat(depth));
-        assert!(!nests_deeper(nested(128).as_bytes(), 128));
-        assert!(nests_deeper(nested(129).as_bytes(), 128));
-        let beside = format!("[{}]", "[{}],".repeat(500));
-        assert!(!nests_deeper(beside.as_bytes(), 3));
-        assert!(nests_deeper(beside.as_bytes(), 2));
-        let in_string = format!(r#"["\"{}\\",[1]]"#, "[".repeat(500));
-        assert!(!nests_deeper(in_string.as_bytes(), 2));
-        assert!(nests_deeper(in_string.as_bytes(), 1));
-    }
-
-    #[test]
-    fn payloads_are_json_that_fits_into_a_message() {
-        for good in ["1", " [ null ] ", "\"\\ud800\"", "{\"a\":1,\"a\":2}"] {
-            assert!(is_payload(good.as_bytes()), "{good}");
-        }
-        for bad in ["", "null", "\tnull\n", "nul", "1 2", "{a:1}", "[1,]", "\"\n\""] {
-            assert!(!is_payload(bad.as_bytes()), "{bad}");
-        }
-        assert!(!is_payload(b"\"\xff\""));
-        let nested = |depth: usize| format!("{}1{}", "[".repeat(depth), "]".repeat(depth));
-        assert!(is_payload(nested(JSON_DEPTH_MAX - 1).as_bytes()));
-        assert!(!is_payload(nested(JSON_DEPTH_MAX).as_bytes()));
-        assert!(!is_payload(nested(1_000_000).as_bytes()));
     }
 
     #[test]
