@@ -20,21 +20,12 @@ pub(super) const CHEAP_FILTER_VALUES_MAX: usize = 8;
 /// ... or if it names more groups than this.
 pub(super) const CHEAP_GROUPS_MAX: usize = 100;
 
-/// By what a request of the application is recognised when it comes again.
-#[derive(Debug, Clone, Copy)]
-pub struct Request {
-    /// The request.
-    pub key: IdempotencyKey,
-    /// Whether another request under the same id is refused. It always is where the request is repeatable.
-    pub is_strict: bool,
-}
-
 impl HubHandle {
     /// Carries out a command of the application. Returns when it has taken effect, which a restart does not undo.
     ///
     /// # Errors
     /// When it is refused, or cannot be stored.
-    pub async fn ask(&self, action: Action, request: Option<Request>) -> Result<Done, CommandError> {
+    pub async fn ask(&self, action: Action, request: Option<IdempotencyKey>) -> Result<Done, CommandError> {
         let outcome = if is_costly(&action) {
             self.carry_out_alone(action, request).await
         } else {
@@ -48,7 +39,11 @@ impl HubHandle {
 
     /// Every record waits for those before it in the log. So costly commands wait here, and go into the log one at a time:
     /// a publish then waits for one of them, however many callers there are (R15).
-    async fn carry_out_alone(&self, action: Action, request: Option<Request>) -> Result<Done, CommandError> {
+    async fn carry_out_alone(
+        &self,
+        action: Action,
+        request: Option<IdempotencyKey>,
+    ) -> Result<Done, CommandError> {
         let turn = Arc::clone(&self.0.costly).lock_owned().await;
         let hub = self.clone();
         // In a task, so that a caller who hangs up does not end the turn early.
@@ -59,7 +54,7 @@ impl HubHandle {
         carrying_out.await.map_err(|_| CommandError::Unavailable)?
     }
 
-    async fn carry_out(&self, action: Action, request: Option<Request>) -> Result<Done, CommandError> {
+    async fn carry_out(&self, action: Action, request: Option<IdempotencyKey>) -> Result<Done, CommandError> {
         let shard = self.shard_for(&action, request.as_ref());
         let action = match &action {
             Action::Add { selection, groups } => match self.check_add(selection, groups).await {
@@ -68,7 +63,7 @@ impl HubHandle {
                 Ok(Some(refusal)) => Action::Refuse(refusal),
                 Err(error) => {
                     // A repetition needs no room: the first time may have taken the last of it.
-                    let key = request.ok_or(error)?.key;
+                    let key = request.ok_or(error)?;
                     let is_known = self.look(shard, move |shard| shard.knows(&key, shard.time())).await?;
                     is_known.then_some(action).ok_or(error)?
                 }
@@ -77,12 +72,7 @@ impl HubHandle {
         };
         let command = CommandId(self.next_id());
         let (reply, asked) = oneshot::channel();
-        let command = hub::Command {
-            command,
-            request: request.map(|request| request.key),
-            is_strict: request.is_some_and(|request| request.is_strict),
-            action,
-        };
+        let command = hub::Command { command, request, action };
         shard.send(Command::Ask(command, reply)).await.map_err(|_| CommandError::Unavailable)?;
         let (outcome, applied) = asked.await.map_err(|_| CommandError::Unavailable)?;
         if let Some(Offset(applied)) = applied {
@@ -162,7 +152,7 @@ impl HubHandle {
     }
 
     /// The shard that proposes a command: the one that can check it, else the same for all repetitions of a request.
-    fn shard_for(&self, action: &Action, request: Option<&Request>) -> &mpsc::Sender<Command> {
+    fn shard_for(&self, action: &Action, request: Option<&IdempotencyKey>) -> &mpsc::Sender<Command> {
         let connection_id = match action {
             Action::ChangeRule { connection_id, .. } => Some(connection_id),
             Action::Send(sent) => connection_of(&sent.selection),
@@ -174,8 +164,11 @@ impl HubHandle {
         if let Some(connection_id) = connection_id {
             return self.shard_of(connection_id);
         }
-        let of_request =
-            |request: &Request| (request.key.name.fingerprint % self.0.shards.len() as u128) as usize;
+        let of_request = |key: &IdempotencyKey| {
+            // Requests that may not share an id have to meet in one shard.
+            let hash = if key.is_strict { key.name.id } else { key.name.fingerprint };
+            (hash % self.0.shards.len() as u128) as usize
+        };
         &self.0.shards[request.map_or(0, of_request)]
     }
 

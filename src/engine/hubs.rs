@@ -22,12 +22,12 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::{BoxFuture, FutureExt, Shared, join_all};
 use oncewire_protocol::hub::{Action, CommandError, Done};
-use oncewire_protocol::log::{Audience, BootId, Time};
+use oncewire_protocol::log::{Audience, BootId, IdempotencyKey, Time};
 use oncewire_protocol::session::may_be_in;
 use oncewire_protocol::wire::{GroupName, HubName};
 
 use super::counts::LiveCounts;
-use super::{Engine, HubHandle, HubUnavailable, Request};
+use super::{Engine, HubHandle, HubUnavailable};
 use crate::store::StoreError;
 
 /// What can be done about a hub whose start can't succeed.
@@ -104,7 +104,7 @@ impl Commanded {
     ///
     /// # Errors
     /// When it is refused, or cannot be stored.
-    pub async fn ask(&self, action: Action, request: Option<Request>) -> Result<Done, CommandError> {
+    pub async fn ask(&self, action: Action, request: Option<IdempotencyKey>) -> Result<Done, CommandError> {
         match self {
             Self::Hub(hub) => hub.ask(action, request).await,
             Self::Nobody => of_nobody(&action),

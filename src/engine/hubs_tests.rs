@@ -70,18 +70,15 @@ fn send() -> Action {
     })
 }
 
-pub(super) fn request(id: &str) -> Option<crate::engine::Request> {
+pub(super) fn request(id: &str) -> Option<IdempotencyKey> {
     let parts = RequestParts { id, client_id: None, method: "POST", target: "/", headers: &[], body: b"" };
     let name = RequestName::of(parts);
-    let key = IdempotencyKey { name, window_seconds: 300, window_requests: 10, first_sent: None };
-    Some(crate::engine::Request { key, is_strict: false })
+    let key =
+        IdempotencyKey { name, window_seconds: 300, window_requests: 10, is_strict: false, first_sent: None };
+    Some(key)
 }
 
-async fn ask(
-    engine: &Engine,
-    action: Action,
-    request: Option<crate::engine::Request>,
-) -> Result<Done, CommandError> {
+async fn ask(engine: &Engine, action: Action, request: Option<IdempotencyKey>) -> Result<Done, CommandError> {
     engine.hub_to_command(&hub_name()).await.unwrap().ask(action, request).await
 }
 

@@ -22,7 +22,6 @@ mod restart;
 mod shard;
 mod upkeep;
 
-pub use application::Request;
 pub use attached_socket::AttachedSocket;
 pub use clock::{HubClock, wall_clock};
 pub use counts::HubCounts;

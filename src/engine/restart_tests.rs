@@ -18,6 +18,7 @@ const OFTEN: CheckpointBounds = CheckpointBounds {
     rest_log_bytes_min: u64::MAX,
     rest_ms: 60_000,
     retry_ms: 0,
+    shared_pause_ms: 0,
     write_bytes: 500,
     step_chunks: 1024,
     step_bytes: 1 << 20,

@@ -30,7 +30,6 @@ use super::error::RestError;
 use super::route::Kind;
 use super::{CLIENT_REQUEST_ID, FIRST_SENT, REJECTED, REPEATABLE_ID, RESULT, Request};
 use crate::config::{HubSettings, Idempotency};
-use crate::engine;
 
 const REPEATABLE_CLIENT_ID: &str = "repeatability-client-id";
 const ACCEPTED: HeaderValue = HeaderValue::from_static("accepted");
@@ -104,7 +103,7 @@ pub(super) fn key(
     request: &Request,
     settings: &HubSettings,
     body: &[u8],
-) -> Result<Option<engine::Request>, RestError> {
+) -> Result<Option<IdempotencyKey>, RestError> {
     let Request { head, call, repeatable, .. } = request;
     let headers = telling_headers(&head.headers);
     let parts = |id, client_id| RequestParts {
@@ -124,8 +123,9 @@ pub(super) fn key(
             window_seconds: bound(settings.idempotency_window_seconds.saturating_add(AHEAD_SECONDS_MAX)),
             window_requests,
             first_sent: Some(*first_sent),
+            is_strict: true,
         };
-        return Ok(Some(engine::Request { key, is_strict: true }));
+        return Ok(Some(key));
     }
     let is_meant = match settings.idempotency {
         Idempotency::Sends | Idempotency::Strict => call.kind == Kind::Send,
@@ -144,8 +144,9 @@ pub(super) fn key(
         window_seconds: bound(settings.idempotency_window_seconds),
         window_requests,
         first_sent: None,
+        is_strict: settings.idempotency == Idempotency::Strict,
     };
-    Ok(Some(engine::Request { key, is_strict: settings.idempotency == Idempotency::Strict }))
+    Ok(Some(key))
 }
 
 /// The headers that say what a request is, beside its method, target and body; sorted by name, those of one name in their

@@ -101,9 +101,14 @@ impl Shard {
         self.untold.insert(disconnected, None);
     }
 
-    /// Whether its state is that of one offset, so that a checkpoint can be made of it.
-    pub(super) fn is_caught_up(&self) -> bool {
-        self.is_live && self.is_at_one_offset()
+    /// Whether checkpoints can be made of it now, and are this boot's to make.
+    pub(super) fn makes_checkpoints(&self) -> bool {
+        self.is_live && self.is_at_one_offset() && (self.leads() || !self.state.is_shared())
+    }
+
+    /// The term that this boot's checkpoints are stored under: where it came to lead. Offset 0 in a log of one gateway.
+    pub fn term(&self) -> Offset {
+        self.moving.leads_since.unwrap_or(Offset(0))
     }
 
     fn is_at_one_offset(&self) -> bool {

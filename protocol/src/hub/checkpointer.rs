@@ -39,6 +39,15 @@
 //! A write that fails, surely or perhaps, ends the round without harm, since after any part of it the same holds. What
 //! the failed write was about counts as unknown and is written again in the next round.
 //!
+//! # Several gateways
+//!
+//! Only the leader makes rounds. It writes a set of its own under its *term*, the offset at which it came to lead; a start reads
+//! the finished set of the highest term. A new leader begins as if a round had ended at its term and nothing were stored. So
+//! its set needs no record before its term. A former leader that does not know of its end has folded less than that: it can
+//! neither trim what the new set needs, nor write into it. No record has to allow a trim.
+//!
+//! Rounds are [`CheckpointBounds::shared_pause_ms`] apart, so a record is trimmed only when others have had that long to read it.
+//!
 //! # What shards share
 //!
 //! Each shard has its own part of the work, and encodes without a lock in common. The [`Rounds`] are locked only to note what
@@ -74,6 +83,9 @@ pub struct CheckpointBounds {
     pub rest_ms: u64,
     /// How long after a write that failed no round begins, in milliseconds.
     pub retry_ms: u64,
+    /// In a shared log: how long after a round, or after coming to lead, no round begins, in milliseconds. A gateway that lags
+    /// by more may find the log trimmed, and has to start again.
+    pub shared_pause_ms: u64,
     /// A write takes no more chunks or copies once it has so many bytes.
     pub write_bytes: usize,
     /// Chunks that are visited in one step ...
@@ -90,6 +102,7 @@ impl Default for CheckpointBounds {
             rest_log_bytes_min: 1 << 20,
             rest_ms: 60_000,
             retry_ms: 10_000,
+            shared_pause_ms: 30_000,
             write_bytes: 256 << 10,
             step_chunks: 16,
             step_bytes: 32 << 10,
@@ -182,11 +195,14 @@ impl Checkpointer {
         let part = &mut *part;
         let mut rounds = self.rounds.lock();
         rounds.has_been_stepped(now);
+        if let Some(term) = shard.moving.leads_since {
+            rounds.lead(now, term);
+        }
         if !rounds.is_in_round() {
             // One that has failed lets go of the messages that it was to copy.
             part.progress = Progress::default();
         }
-        if !shard.is_caught_up() || part.write.is_some() {
+        if !shard.makes_checkpoints() || part.write.is_some() {
             return Step::Idle;
         }
         if !rounds.is_in_round() {
@@ -258,7 +274,7 @@ impl Checkpointer {
     pub fn poll_timeout(&self, shard: &Shard) -> Option<Time> {
         let part = self.parts.get(usize::from(shard.id().index))?.lock();
         let rounds = self.rounds.lock();
-        if rounds.is_in_round() || !shard.is_caught_up() {
+        if rounds.is_in_round() || !shard.makes_checkpoints() {
             return None;
         }
         rounds.rests_until(shard.applied_bytes(), part.began_at_bytes)
@@ -289,10 +305,10 @@ impl Checkpointer {
             let number = chunk as u16;
             let mut kept = Vec::new();
             shard.for_each_message(number, copied_up_to, |message| kept.push(Arc::clone(message)));
-            rounds.lock().visited(*round, chunk, applied, kept, to_copy);
             let encoded = shard.chunk_to_checkpoint(number).encode();
             step_bytes += encoded.len();
             let now_there = StoredChunk::of(&encoded);
+            rounds.lock().visited(*round, chunk, (applied, now_there.short_hash()), kept, to_copy);
             if stored.get(place).is_some_and(|known| known.hash == now_there.hash) {
                 continue;
             }

@@ -24,8 +24,6 @@ pub struct Command {
     pub command: CommandId,
     /// By what a repetition is recognised; none makes it a request of its own.
     pub request: Option<IdempotencyKey>,
-    /// Whether another request under the same id is refused. It always is where the request is repeatable.
-    pub is_strict: bool,
     /// What to do.
     pub action: Action,
 }
@@ -82,7 +80,7 @@ pub enum Done {
 
 impl Shard {
     pub(super) fn command(&mut self, now: Time, command: Command) {
-        let Command { command, request, is_strict, action } = command;
+        let Command { command, request, action } = command;
         if !self.is_live {
             return self.done(command, Err(CommandError::Unavailable));
         }
@@ -90,7 +88,7 @@ impl Shard {
             if let Some(waiting) = self.pending_requests.get_mut(&key.name) {
                 return waiting.push(command);
             }
-            let is_strict = is_strict || key.is_repeatable();
+            let is_strict = key.is_strict || key.is_repeatable();
             let has_other_pending = || of_id(&self.pending_requests, key.name.id).next().is_some();
             let outcome = match self.state.requests().look_up(key, self.proposer.last_time().max(now)) {
                 Known::Repetition(None) => Some(Ok(Done::Repeated)),

@@ -152,6 +152,7 @@ mod tests {
             name: RequestName { id, fingerprint },
             window_seconds: 60,
             window_requests: 3,
+            is_strict: false,
             first_sent: None,
         }
     }

@@ -109,7 +109,12 @@ impl Restoring {
         budget: &Arc<MemoryBudget>,
         end: Offset,
     ) -> Result<Resolving, CheckpointError> {
-        let Self { hub, chunks, messages, requests, stored } = self;
+        self.check_chunks()?;
+        let Self { hub, chunks, messages, requests, mut stored } = self;
+        if hub.as_ref().is_some_and(|(_, hub)| !hub.nodes.is_empty()) {
+            // Should this boot come to lead, it writes a set of its own.
+            stored = Stored::nothing();
+        }
         if covered(hub.as_ref(), &chunks).last().is_some_and(|last| last >= end) {
             return Err(CheckpointError::AheadOfLog);
         }
@@ -128,6 +133,21 @@ impl Restoring {
         };
         let shards = (0..shards.max(1)).map(new_shard).collect::<Result<_, CheckpointError>>()?;
         Ok(Resolving { shards, hub, chunks, requests, stored })
+    }
+
+    /// The set of a shared log is read while its leader writes on, and from replicas that may lag. Each chunk has to be the one
+    /// that the hub's part means, or a later one. One that is missing would look empty.
+    fn check_chunks(&self) -> Result<(), CheckpointError> {
+        let Some((_, hub)) = &self.hub else { return Ok(()) };
+        for ((chunk, hash), (visited, stored)) in
+            (0..).zip(&hub.hashes).zip(hub.covers.iter().zip(&self.stored.chunks))
+        {
+            let is_later = self.chunks.get(&chunk).is_some_and(|(covers, _)| covers >= visited);
+            if !is_later && stored.short_hash() != *hash {
+                return Err(CheckpointError::StaleChunk);
+            }
+        }
+        Ok(())
     }
 }
 

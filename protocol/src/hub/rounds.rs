@@ -41,18 +41,20 @@ pub(super) struct Rounds {
     shards: usize,
     /// When the last round was done, or the first step was taken.
     rests_since: Option<Time>,
-    /// No round begins before, after a failure.
-    retry_at: Option<Time>,
+    /// No round begins before: after a failure, or in the pause of a shared log.
+    not_before: Option<Time>,
     /// Whether the log may hold records of rounds before this start.
     has_old_log: bool,
+    /// Whether this boot has come to lead a shared log.
+    leads: bool,
 }
 
 #[derive(Debug)]
 struct Round {
     /// The state of the shard that had applied least when it began.
     hub: Option<HubAt>,
-    /// V of each chunk that was visited.
-    visited: Vec<Option<Offset>>,
+    /// V of each chunk that was visited, and the hash of its bytes.
+    visited: Vec<Option<(Offset, u64)>>,
     /// Names up to the end of the round before that sessions keep.
     kept: BTreeSet<MessageRef>,
     /// Shards whose sessions are all stored.
@@ -101,8 +103,9 @@ impl Rounds {
             writing: BTreeSet::new(),
             shards,
             rests_since: None,
-            retry_at: None,
+            not_before: None,
             has_old_log: applied.is_some(),
+            leads: false,
         }
     }
 
@@ -122,6 +125,18 @@ impl Rounds {
 
     pub fn has_been_stepped(&mut self, now: Time) {
         self.rests_since.get_or_insert(now);
+    }
+
+    /// This boot leads a shared log from an offset on. Earlier leaders may still trim all that is before it.
+    pub fn lead(&mut self, now: Time, term: Offset) {
+        if !std::mem::replace(&mut self.leads, true) {
+            self.applied = Some(term);
+            self.pause(now);
+        }
+    }
+
+    fn pause(&mut self, now: Time) {
+        self.not_before = self.leads.then(|| now.plus_ms(self.bounds.shared_pause_ms));
     }
 
     pub fn begin(&mut self) {
@@ -145,12 +160,12 @@ impl Rounds {
         }
     }
 
-    /// A chunk was visited at an offset. Messages that its sessions keep, and that have no copy yet, are to be copied.
+    /// A chunk was visited at an offset, and had this hash. Messages that its sessions keep, and that have no copy yet, are to be copied.
     pub fn visited(
         &mut self,
         number: u64,
         chunk: usize,
-        at: Offset,
+        at: (Offset, u64),
         kept: Vec<Arc<SharedMessage>>,
         to_copy: &mut VecDeque<Arc<SharedMessage>>,
     ) {
@@ -221,7 +236,11 @@ impl Rounds {
         }
         let Some(HubAt { applied, mut state, pages }) = round.hub.take() else { return Next::Wait };
         round.pages_from = pages.map(|pages| pages.numbers().pages().start);
-        state.covers = round.visited.iter().map(|visited| visited.unwrap_or(applied)).collect();
+        (state.covers, state.hashes) =
+            round.visited.iter().map(|visited| visited.unwrap_or((applied, 0))).unzip();
+        if !self.leads {
+            state.hashes.clear();
+        }
         Next::Hub(applied, Box::new(state))
     }
 
@@ -232,7 +251,7 @@ impl Rounds {
     /// A write has failed, surely or perhaps.
     pub fn fail(&mut self, now: Time) {
         self.round = None;
-        self.retry_at = Some(now.plus_ms(self.bounds.retry_ms));
+        self.not_before = Some(now.plus_ms(self.bounds.retry_ms));
     }
 
     pub fn chunk_changed(&mut self, from_bytes: u64, to_bytes: u64) {
@@ -266,13 +285,14 @@ impl Rounds {
             self.pages_from = round.pages_from;
         }
         self.rests_since = Some(now);
+        self.pause(now);
         self.has_old_log = false;
         self.applied.replace(applied).map(|last| Offset(last.0 + 1))
     }
 
     /// `began_at_bytes` is what a shard had applied when the last round began, and the one before it.
     pub fn is_due(&self, now: Time, applied_bytes: u64, began_at_bytes: [u64; 2]) -> bool {
-        if self.retry_at.is_some_and(|at| now < at) {
+        if self.not_before.is_some_and(|at| now < at) {
             return false;
         }
         let [last, _] = began_at_bytes;
@@ -287,7 +307,7 @@ impl Rounds {
     pub fn rests_until(&self, applied_bytes: u64, began_at_bytes: [u64; 2]) -> Option<Time> {
         let since = self.rests_since.filter(|_| self.holds_much(applied_bytes, began_at_bytes))?;
         let at = since.plus_ms(self.rest_ms(applied_bytes, began_at_bytes[0]));
-        Some(self.retry_at.map_or(at, |retry_at| retry_at.max(at)))
+        Some(self.not_before.map_or(at, |not_before| not_before.max(at)))
     }
 
     /// How long after a round the next one waits when the log holds too much. If nothing has come since that one began, not

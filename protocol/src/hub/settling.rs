@@ -5,8 +5,10 @@ use std::sync::Arc;
 use super::owner::{Proposal, Purpose};
 use super::state::{PassedOver, Verdict};
 use super::timer::Timer;
-use super::{Attachment, Connected, Done, OpenError, OpenId, Output, SessionHandle, SessionKey, Shard};
-use crate::log::{Body, EventId, Record, Time};
+use super::{
+    Attachment, CommandError, Connected, Done, OpenError, OpenId, Output, SessionHandle, SessionKey, Shard,
+};
+use crate::log::{Body, EventId, Record, Refusal, Time};
 use crate::session::{Outcome, Phase};
 use crate::wire::{ConnectionId, Downstream, ReconnectionToken};
 
@@ -68,11 +70,14 @@ impl Shard {
             }
             Purpose::End(_) | Purpose::Told => {}
             Purpose::Command { command, .. } => {
-                let (refusal, done) = match verdict {
-                    Verdict::PassedOver(PassedOver::KnownRequest(refusal)) => (refusal, Done::Repeated),
-                    _ => (record.body.refusal(), Done::Executed),
+                let unless =
+                    |refusal: Option<Refusal>, done| refusal.map_or(Ok(done), |refusal| Err(refusal.into()));
+                let outcome = match verdict {
+                    Verdict::PassedOver(PassedOver::KnownRequest(refusal)) => unless(refusal, Done::Repeated),
+                    Verdict::PassedOver(PassedOver::OtherRequest) => Err(CommandError::OtherRequest),
+                    Verdict::PassedOver(PassedOver::PerhapsForgotten) => Err(CommandError::PerhapsForgotten),
+                    _ => unless(record.body.refusal(), Done::Executed),
                 };
-                let outcome = refusal.map_or(Ok(done), |refusal| Err(refusal.into()));
                 self.command_settled(command, record.key.request, outcome);
             }
         }

@@ -51,7 +51,7 @@ impl Shard {
         }
         let is_ending = |session: &&Session| matches!(session.phase, Phase::Ending(_));
         let ending = self.sessions.values().filter(is_ending);
-        let mut leaving = ending.map(|session| session.outbox.lock().held_bytes()).sum();
+        let mut leaving: usize = ending.map(|session| session.outbox.lock().held_bytes()).sum();
         if !self.budget.is_exceeded_without(leaving) {
             return;
         }
@@ -61,6 +61,11 @@ impl Shard {
             self.that_hold_most(SHED_AT_ONCE_MAX, bytes, |session| session.outbox.lock().held_bytes());
         // Among these few the encodings count too.
         most.sort_by_cached_key(|key| Reverse(self.sessions[*key].outbox.lock().held_bytes_with_encodings()));
+        if let Some(largest) = most.first() {
+            // Their gateways see the same messages, and end these. Where they don't, own sessions go at 1.5 times the budget.
+            let elsewhere = self.larger_elsewhere(*largest, |session| session.outbox.lock().held_bytes());
+            leaving += elsewhere.min(self.budget.used_bytes() / 3);
+        }
         for key in most {
             if !self.budget.is_exceeded_without(leaving) {
                 return;
@@ -76,10 +81,19 @@ impl Shard {
         if !self.is_live || is_waiting || !self.budget.must_free_state() {
             return;
         }
-        if let Some(key) = self.that_hold_most(1, self.budget.state_bytes(), Session::state_bytes).pop() {
+        if let Some(key) = self.that_hold_most(1, self.budget.state_bytes(), Session::state_bytes).pop()
+            && self.larger_elsewhere(key, Session::state_bytes) == 0
+        {
             self.shedding = Some(key);
             self.end_for_memory(now, key, EndReason::Shed);
         }
+    }
+
+    /// What those sessions hold together that other gateways decide about, and that each hold more than this one.
+    fn larger_elsewhere(&self, than: SessionKey, held: impl Fn(&Session) -> usize) -> usize {
+        let own = held(&self.sessions[than]);
+        let foreign = self.sessions.iter().filter(|(key, _)| !self.decides_for(*key));
+        foreign.map(|(_, session)| held(session)).filter(|held| *held > own).sum()
     }
 
     /// So many sessions at most that hold most of so many bytes. Where one holds less than half of what sessions here hold on

@@ -8,7 +8,9 @@ use std::sync::Arc;
 use super::nodes::Nodes;
 use super::repeats::Repeats;
 use super::request_window::{Known, RequestWindow};
-use crate::log::{Body, BootId, ExecutedRequest, HubCheckpoint, Offset, Record, Refusal, RequestPage, Time};
+use crate::log::{
+    Body, BootId, ExecutedRequest, HubCheckpoint, IdempotencyKey, Offset, Record, Refusal, RequestPage, Time,
+};
 
 /// The hub-wide part of the fold.
 #[derive(Debug, Default)]
@@ -37,6 +39,10 @@ pub enum PassedOver {
     Repeated,
     /// The request of the application was executed before, or refused for this reason.
     KnownRequest(Option<Refusal>),
+    /// Another gateway has executed another request under its strict id first.
+    OtherRequest,
+    /// Another gateway may have executed it, so long ago that it is forgotten.
+    PerhapsForgotten,
     /// The session has executed another request under this ack id before, or the same one.
     KnownAckId,
     /// Its proposer is gone, or has not begun.
@@ -69,6 +75,7 @@ impl HubState {
             proposers: self.repeats.to_checkpoint(),
             requests: self.requests.to_checkpoint(),
             covers: Vec::new(),
+            hashes: Vec::new(),
             nodes: self.nodes.to_checkpoint(),
         }
     }
@@ -135,8 +142,8 @@ impl HubState {
             return Verdict::PassedOver(PassedOver::Repeated);
         }
         if let Some(request) = &record.key.request {
-            if let Known::Repetition(refusal) = self.requests.look_up(request, self.time) {
-                return Verdict::PassedOver(PassedOver::KnownRequest(refusal));
+            if let Some(why) = self.judge_request(request) {
+                return Verdict::PassedOver(why);
             }
             self.requests.insert(request, self.time, record.body.refusal());
         }
@@ -151,6 +158,19 @@ impl HubState {
         Verdict::TakesEffect
     }
 
+    fn judge_request(&self, request: &IdempotencyKey) -> Option<PassedOver> {
+        match self.requests.look_up(request, self.time) {
+            Known::Repetition(refusal) => Some(PassedOver::KnownRequest(refusal)),
+            // A gateway that is alone has refused the others before the append.
+            _ if !self.is_shared() => None,
+            Known::OtherRequest if request.is_strict || request.is_repeatable() => {
+                Some(PassedOver::OtherRequest)
+            }
+            Known::PerhapsForgotten => Some(PassedOver::PerhapsForgotten),
+            Known::New | Known::OtherRequest => None,
+        }
+    }
+
     /// Another start has taken the log over: no append of an earlier one can still arrive.
     pub fn forget_boots_before(&mut self, boot: BootId) {
         self.repeats.forget_all_but(boot);
@@ -160,7 +180,7 @@ impl HubState {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::log::{Body, BootKey, IdempotencyKey, Key, RequestName};
+    use crate::log::{Body, BootKey, Key, RequestName};
 
     fn record(time: u64, counter: u64, request: Option<u128>) -> Record {
         let boot = BootKey { boot: BootId(1), shard: 0, counter, settled_below: 0 };
@@ -168,6 +188,7 @@ mod tests {
             name: RequestName { id, fingerprint: 0 },
             window_seconds: 1,
             window_requests: 10,
+            is_strict: false,
             first_sent: None,
         });
         let body = Body::Told { connection_ids: Vec::new() };

@@ -58,6 +58,11 @@ impl Stored {
 }
 
 impl StoredChunk {
+    /// What the hub's part keeps of it.
+    pub fn short_hash(&self) -> u64 {
+        self.hash.unwrap_or_default() as u64
+    }
+
     pub fn of(bytes: &[u8]) -> Self {
         Self { hash: Some(xxh3_128(bytes)), bytes: bytes.len() as u64 }
     }

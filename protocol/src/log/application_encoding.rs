@@ -20,6 +20,9 @@ pub(super) struct StoredIdempotencyKey {
     window_requests: u32,
     #[prost(uint64, optional, tag = "7")]
     first_sent: Option<u64>,
+    /// The fold looks at it in shared logs only, which begin with version 2.
+    #[prost(bool, tag = "8")]
+    is_strict: bool,
 }
 
 /// That a repeatable request was refused.
@@ -45,7 +48,9 @@ pub(super) struct StoredSelection {
 }
 
 impl From<IdempotencyKey> for StoredIdempotencyKey {
-    fn from(IdempotencyKey { name, window_seconds, window_requests, first_sent }: IdempotencyKey) -> Self {
+    fn from(
+        IdempotencyKey { name, window_seconds, window_requests, first_sent, is_strict }: IdempotencyKey,
+    ) -> Self {
         Self {
             id_high: (name.id >> 64) as u64,
             id_low: name.id as u64,
@@ -54,6 +59,7 @@ impl From<IdempotencyKey> for StoredIdempotencyKey {
             window_seconds,
             window_requests,
             first_sent,
+            is_strict,
         }
     }
 }
@@ -68,6 +74,7 @@ impl From<StoredIdempotencyKey> for IdempotencyKey {
             },
             window_seconds: stored.window_seconds,
             window_requests: stored.window_requests,
+            is_strict: stored.is_strict,
             first_sent: stored.first_sent,
         }
     }

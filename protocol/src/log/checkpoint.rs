@@ -140,6 +140,8 @@ pub struct HubCheckpoint {
     /// Up to where each chunk covers the log, in the order of chunks. One that is stored with a later offset covers
     /// that much.
     pub covers: Vec<Offset>,
+    /// Of a shared log: the low 64 bits of XXH3-128 of each chunk's bytes, in the order of chunks. Else empty.
+    pub hashes: Vec<u64>,
     /// The gateways that share the log, sorted by name; none of a log that only one writes.
     pub nodes: Vec<NodeCheckpoint>,
 }

@@ -51,6 +51,9 @@ pub enum CheckpointError {
     /// A message that a session keeps is neither in the log nor in a copy.
     #[error("a message that a checkpoint names is missing")]
     MissingMessage,
+    /// A chunk is missing, or older than the hub's part says.
+    #[error("a chunk of a checkpoint is missing or too old")]
+    StaleChunk,
 }
 
 impl HubCheckpoint {
@@ -74,6 +77,7 @@ impl HubCheckpoint {
             forgotten_first_sent,
             // The chunks' offsets lie a little above the hub's, in no order.
             covers: self.covers.iter().map(|covers| covers.0.wrapping_sub(applied.0)).collect(),
+            hashes: self.hashes.clone(),
             nodes: self.nodes.iter().map(Into::into).collect(),
         };
         encode_as(if self.nodes.is_empty() { 1 } else { 2 }, &hub)
@@ -90,7 +94,9 @@ impl HubCheckpoint {
                 counters: sums(&proposer.counters).collect(),
             })
         });
-        if stored.covers.len() != usize::from(CHUNKS) {
+        if stored.covers.len() != usize::from(CHUNKS)
+            || ![0, stored.covers.len()].contains(&stored.hashes.len())
+        {
             return Err(CheckpointError::Invalid("list of chunks"));
         }
         Ok(Self {
@@ -98,6 +104,7 @@ impl HubCheckpoint {
             proposers: proposers.collect::<Result<_, CheckpointError>>()?,
             requests: stored.requests(),
             covers: stored.covers.iter().map(|covers| Offset(covers.wrapping_add(applied.0))).collect(),
+            hashes: stored.hashes,
             nodes: stored.nodes.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?,
         })
     }
@@ -226,6 +233,8 @@ struct StoredHub {
     forgotten_first_sent: Option<u64>,
     #[prost(message, repeated, tag = "9")]
     nodes: Vec<StoredNode>,
+    #[prost(fixed64, repeated, tag = "10")]
+    hashes: Vec<u64>,
 }
 
 impl StoredHub {

@@ -207,6 +207,7 @@ fn hub() -> impl Strategy<Value = HubCheckpoint> {
     );
     let parts = (any::<u64>(), vec(proposer, 0..3), requests, covers, vec(node(), 0..3));
     parts.prop_map(|(time, proposers, requests, covers, nodes)| HubCheckpoint {
+        hashes: (0..u64::from(CHUNKS)).filter(|_| !nodes.is_empty()).collect(),
         time: Time(time),
         proposers,
         requests,
@@ -376,6 +377,7 @@ fn the_bytes_of_a_hub_are_fixed() {
             repeatable: RequestNumbers { first: 0, next: 2 },
             forgotten_first_sent: Some(5),
         },
+        hashes: Vec::new(),
         covers: vec![Offset(7); usize::from(CHUNKS)],
         nodes: Vec::new(),
     };

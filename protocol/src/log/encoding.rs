@@ -13,7 +13,6 @@
 //! | message | number | field |
 //! |---|---|---|
 //! | record | 6 | the publisher's own id of a message, as the key of a request |
-//! | request key | 8 | whether another request under a remembered id is passed over |
 //! | `Opened` | 10, 11 | from where on in the past a group is read; who is told of its members |
 //! | `Joined`, `Left` | 3, 4 | the same |
 //! | `Published` | 9 | how much of its group is kept |

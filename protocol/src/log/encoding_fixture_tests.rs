@@ -154,6 +154,7 @@ fn of_the_application() -> Vec<(&'static str, Record)> {
         },
         window_seconds: 300,
         window_requests: 100_000,
+        is_strict: false,
         first_sent: None,
     });
     let sent_bare = Sent {
@@ -244,6 +245,7 @@ fn of_owners() -> Vec<(&'static str, Record)> {
         },
         window_seconds: 300,
         window_requests: 100_000,
+        is_strict: false,
         first_sent: Some(1_764_284_400),
     });
     vec![

@@ -315,9 +315,14 @@ fn key() -> impl Strategy<Value = Key> {
     let ack = (any::<u64>(), any::<u64>())
         .prop_map(|(ack_id, fingerprint)| AckKey { ack_id, fingerprint: Fingerprint::from_log(fingerprint) });
     let parts = (any::<u128>(), any::<u128>(), any::<u32>(), any::<u32>(), option::of(any::<u64>()));
-    let request = parts.prop_map(|(id, fingerprint, window_seconds, window_requests, first_sent)| {
-        IdempotencyKey { name: RequestName { id, fingerprint }, window_seconds, window_requests, first_sent }
-    });
+    let request =
+        parts.prop_map(|(id, fingerprint, window_seconds, window_requests, first_sent)| IdempotencyKey {
+            name: RequestName { id, fingerprint },
+            window_seconds,
+            window_requests,
+            first_sent,
+            is_strict: window_seconds % 2 == 0,
+        });
     let keys = (option::of(ack), option::weighted(0.2, request));
     (any::<u128>(), any::<u16>(), any::<u64>(), any::<u64>(), keys).prop_map(
         |(boot, shard, counter, settled_below, (ack, request))| Key {

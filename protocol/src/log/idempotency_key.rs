@@ -26,6 +26,8 @@ pub struct IdempotencyKey {
     /// Of a repeatable request: when the application first sent it, in seconds since 1970-01-01 UTC by its own clock. It
     /// stands in each repetition, so it tells of one that is not remembered any more whether it may have been there.
     pub first_sent: Option<u64>,
+    /// Whether it is refused when another request has its id. A repeatable one always is.
+    pub is_strict: bool,
 }
 
 /// What a request is recognised by.

@@ -193,6 +193,10 @@ impl World {
         let readable = self.readable(at.hub);
         let (log, state) = (&self.hubs[at.hub].log, &mut self.nodes[at].shards[shard]);
         state.is_tail_scheduled = false;
+        if self.weather.is_cluster && state.cursor < log.first() {
+            self.note(Path::BehindTrim);
+            return self.end_process(at.node);
+        }
         let from = state.cursor.saturating_sub(again).max(log.first());
         let to = readable.min(state.cursor + most);
         state.cursor = to;

@@ -221,7 +221,7 @@ impl World {
     ) {
         self.next_command += 1;
         self.commands.insert(self.next_command, (at.node, asked));
-        let command = Command { command: CommandId(self.next_command), request, is_strict: false, action };
+        let command = Command { command: CommandId(self.next_command), request, action };
         self.send(at, shard, Input::Command(Box::new(command)), None);
     }
 

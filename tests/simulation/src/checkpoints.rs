@@ -63,8 +63,9 @@ impl World {
         let now = self.hub_time(at);
         let node = &mut self.nodes[at];
         let Some(Write { changes, is_stored, is_ok }) = node.shards[shard].write.take() else { return };
+        let (term, boot) = (node.shards[shard].shard().term(), node.boot());
         if is_stored {
-            self.hubs[at.hub].log.change_checkpoints(changes);
+            self.hubs[at.hub].log.change_checkpoints(term, changes);
         }
         let trim = node.checkpointer.as_mut().and_then(|state| state.written(now, shard as u16, is_ok));
         if !is_ok {
@@ -73,6 +74,10 @@ impl World {
         if let Some(before) = trim {
             self.note(Path::LogTrimmed);
             self.hubs[at.hub].log.trim(before);
+            self.hubs[at.hub].log.forget_sets_before(term);
+        }
+        if self.is_gone(at.hub, boot) {
+            self.note(Path::FormerLeaderWrote);
         }
         self.nodes[at].shards[shard].driver.written();
         self.schedule_run(at, shard);
@@ -83,9 +88,10 @@ impl World {
         for shard in 0..self.nodes[at].shards.len() {
             let Some(Write { mut changes, .. }) = self.nodes[at].shards[shard].write.take() else { continue };
             self.note(Path::CrashWithCheckpoint);
+            let term = self.nodes[at].shards[shard].shard().term();
             let kept = self.random.pick(&[0, 1000, 500]);
             changes.retain(|_| self.random.permille(kept));
-            self.hubs[at.hub].log.change_checkpoints(changes);
+            self.hubs[at.hub].log.change_checkpoints(term, changes);
         }
     }
 
@@ -128,7 +134,7 @@ impl World {
         budget: &Arc<MemoryBudget>,
     ) -> Result<(Restored, usize), CheckpointError> {
         let mut restoring = Restoring::default();
-        let checkpoints: Vec<_> = self.hubs[hub].log.checkpoints().collect();
+        let checkpoints: Vec<_> = self.hubs[hub].log.checkpoints(self.weather.is_cluster).collect();
         let applied = checkpoints.iter().find(|(key, ..)| key == "hub").map(|(_, covers, _)| *covers);
         for (key, covers, bytes) in checkpoints {
             if key.starts_with("chunk/") && Some(covers) > applied {

@@ -181,6 +181,7 @@ impl World {
             name: RequestName { id: u128::from(number), fingerprint: 0 },
             window_seconds: if has_leaps { LONG_WINDOW_SECONDS } else { WINDOW_SECONDS },
             window_requests: if is_repeatable { 6 } else { 10_000 },
+            is_strict: false,
             first_sent: is_repeatable.then_some(self.now_us / 1_000_000),
         };
         self.clocks.requests.push((hub, key));

@@ -169,6 +169,8 @@ paths! {
     TellerGone = "end told by the leader: its teller is gone",
     CallDropped = "call of a handler dropped: its session has moved",
     AskedTwiceAtOnce = "request of the application at two gateways at once",
+    FormerLeaderWrote = "checkpoints written by a leader that is gone",
+    BehindTrim = "gateway ended: the log was trimmed before it had read it",
     FoldsCompared = "folds compared",
     // The end.
     Healed = "world healed and settled",

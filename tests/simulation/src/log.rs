@@ -78,8 +78,8 @@ pub struct Log {
     keys: BTreeSet<(u128, u16, u64)>,
 }
 
-/// By key: up to where each covers the log, and its bytes.
-type Checkpoints = BTreeMap<String, (Offset, Bytes)>;
+/// By term and key: up to where each covers the log, and its bytes.
+type Checkpoints = BTreeMap<(Offset, String), (Offset, Bytes)>;
 
 impl Log {
     /// Puts a record at the end, `gap` offsets further than need be; tells whether it is the second copy of one that
@@ -153,23 +153,30 @@ impl Log {
     }
 
     /// Stores checkpoints and deletes others.
-    pub fn change_checkpoints(&mut self, changes: Vec<CheckpointChange>) {
+    pub fn change_checkpoints(&mut self, term: Offset, changes: Vec<CheckpointChange>) {
         self.backups.push((self.durable, self.first, self.checkpoints.clone()));
         for change in changes {
             match change {
                 CheckpointChange::Save { key, covers, bytes } => {
-                    self.checkpoints.insert(key.to_string(), (covers, bytes));
+                    self.checkpoints.insert((term, key.to_string()), (covers, bytes));
                 }
                 CheckpointChange::Delete { key } => {
-                    self.checkpoints.remove(&key.to_string());
+                    self.checkpoints.remove(&(term, key.to_string()));
                 }
             }
         }
     }
 
-    /// All checkpoints: key, up to where it covers the log, bytes.
-    pub fn checkpoints(&self) -> impl Iterator<Item = (String, Offset, Bytes)> {
-        self.checkpoints.iter().map(|(key, (covers, bytes))| (key.clone(), *covers, bytes.clone()))
+    /// Deletes the checkpoints of earlier leaders.
+    pub fn forget_sets_before(&mut self, term: Offset) {
+        self.checkpoints.retain(|(of, _), _| *of >= term);
+    }
+
+    /// The checkpoints of the newest finished set: key, up to where it covers the log, bytes.
+    pub fn checkpoints(&self, is_shared: bool) -> impl Iterator<Item = (String, Offset, Bytes)> {
+        let finished = self.checkpoints.keys().rev().find(|(_, key)| key == "hub").map(|(term, _)| *term);
+        let set = self.checkpoints.iter().filter(move |((term, _), _)| !is_shared || Some(*term) == finished);
+        set.map(|((_, key), (covers, bytes))| (key.clone(), *covers, bytes.clone()))
     }
 
     /// The records between two indexes.

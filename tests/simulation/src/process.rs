@@ -121,7 +121,7 @@ impl World {
                 return;
             };
             self.nodes[at].shards = shards;
-            self.nodes[at].checkpointer = Some(checkpointer).filter(|_| !self.weather.is_cluster);
+            self.nodes[at].checkpointer = Some(checkpointer);
             for shard in 0..usize::from(count) {
                 let takes = self.weather.takes_disconnected[at.hub];
                 self.send(at, shard, Input::TakesDisconnected(takes), None);

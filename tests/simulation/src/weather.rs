@@ -245,6 +245,7 @@ impl Weather {
     pub fn make_cluster(&mut self, random: &mut Random) {
         self.is_cluster = true;
         self.nodes = random.pick(&[1, 2, 2, 2, 3, 3, 3]);
+        self.checkpoints.shared_pause_ms = 5_000;
         if self.is_fast {
             return;
         }
@@ -257,6 +258,7 @@ impl Weather {
             // Sessions move only when their sockets end.
             self.faults.push((Fault::Cut, random.pick(&[150, 500, 3_000])));
         }
+        self.checkpoints.shared_pause_ms = random.pick(&[200, 2_000, 5_000]);
         self.wrongly_suspected = random.pick(&[0, 0, 30]);
         self.other_name = random.pick(&[0, 300]);
     }
@@ -316,6 +318,7 @@ fn checkpoints(random: &mut Random) -> CheckpointBounds {
         rest_log_bytes_min: random.pick(&[0, 10_000]),
         rest_ms: random.pick(&[1_000, 10_000, 60_000]),
         retry_ms: random.pick(&[10, 1_000]),
+        shared_pause_ms: 0,
         write_bytes: random.pick(&[1, 1_000, 1 << 20]),
         step_chunks: random.pick(&[1024, 300]),
         step_bytes: random.pick(&[1, 1_000, 1 << 20]),

@@ -113,6 +113,7 @@ const BOUNDS: CheckpointBounds = CheckpointBounds {
     rest_log_bytes_min: u64::MAX,
     rest_ms: 1000,
     retry_ms: 0,
+    shared_pause_ms: 0,
     write_bytes: 300,
     step_chunks: 400,
     step_bytes: 200,

@@ -39,7 +39,11 @@ impl Cluster {
     }
 
     pub fn with(nodes: usize, settings: HubSettings) -> Self {
-        let node = |_| World::before_first_start(settings.clone(), usize::MAX);
+        Self::within(nodes, settings, usize::MAX)
+    }
+
+    pub fn within(nodes: usize, settings: HubSettings, budget_bytes: usize) -> Self {
+        let node = |_| World::before_first_start(settings.clone(), budget_bytes);
         let mut cluster = Self { nodes: (0..nodes).map(node).collect(), log: Vec::new(), boots: 0 };
         (0..nodes).for_each(|node| cluster.start(node));
         cluster.settle();

@@ -47,7 +47,13 @@ fn close(selection: Selection, reason: &str) -> Action {
 
 fn request(id: u128, fingerprint: u128) -> Option<IdempotencyKey> {
     let name = RequestName { id, fingerprint };
-    Some(IdempotencyKey { name, window_seconds: 60, window_requests: 100, first_sent: None })
+    Some(IdempotencyKey {
+        name,
+        window_seconds: 60,
+        window_requests: 100,
+        is_strict: false,
+        first_sent: None,
+    })
 }
 
 /// A request that is the same each time, and has one answer.

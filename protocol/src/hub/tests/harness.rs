@@ -360,7 +360,8 @@ impl World {
     /// [`World::command`] with a request key.
     pub fn request(&mut self, action: Action, request: Option<IdempotencyKey>, is_strict: bool) -> CommandId {
         let command = CommandId(self.name());
-        self.handle(Input::Command(Box::new(Command { command, request, is_strict, action })));
+        let request = request.map(|key| IdempotencyKey { is_strict, ..key });
+        self.handle(Input::Command(Box::new(Command { command, request, action })));
         command
     }
 

@@ -20,5 +20,6 @@ mod raw;
 mod requests;
 mod reservations;
 mod rounds;
+mod sets;
 mod sockets;
 mod takeovers;

@@ -360,6 +360,7 @@ fn one_request_of_the_application_at_two_gateways_is_executed_once() {
         name: RequestName { id: 7, fingerprint: 1 },
         window_seconds: 60,
         window_requests: 100,
+        is_strict: false,
         first_sent: None,
     };
     let all = Selection { audience: Audience::All, excluded: Default::default(), filter: None };

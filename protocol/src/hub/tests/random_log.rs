@@ -220,6 +220,7 @@ impl LogWriter {
                     name: RequestName { id: u128::from(id), fingerprint: 0 },
                     window_seconds: 3600,
                     window_requests: self.window_requests,
+                    is_strict: false,
                     first_sent: id.is_multiple_of(2).then_some(n),
                 });
                 let selection = whom.selection();

@@ -17,6 +17,7 @@ const BOUNDS: CheckpointBounds = CheckpointBounds {
     rest_log_bytes_min: u64::MAX,
     rest_ms: 60_000,
     retry_ms: 10_000,
+    shared_pause_ms: 0,
     write_bytes: 1_000,
     step_chunks: 100,
     step_bytes: 1 << 20,

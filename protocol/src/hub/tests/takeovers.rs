@@ -3,8 +3,8 @@
 use super::cluster::*;
 use super::harness::*;
 use crate::hub::holding::RELEASES_PER_RECORD_MAX;
-use crate::hub::{Action, Holds, HubSettings, Input};
-use crate::log::{Audience, Body, EndReason, Selection};
+use crate::hub::{Action, CommandError, Done, Holds, HubSettings, Input};
+use crate::log::{Audience, Body, EndReason, IdempotencyKey, RequestName, Selection};
 use crate::session::OutboxLimits;
 
 fn with_handlers(nodes: usize) -> Cluster {
@@ -136,4 +136,60 @@ fn many_sessions_are_released_in_records_of_bounded_size() {
     });
     assert_eq!(sizes.collect::<Vec<_>>(), [RELEASES_PER_RECORD_MAX, 1]);
     assert_eq!(cluster[B].shard.holds(), Holds { here: names.len(), ..Holds::default() });
+}
+
+fn key(id: u128, fingerprint: u128, first_sent: Option<u64>) -> Option<IdempotencyKey> {
+    let name = RequestName { id, fingerprint };
+    Some(IdempotencyKey { name, window_seconds: 60, window_requests: 1, first_sent, is_strict: false })
+}
+
+fn to_all(text: &str) -> Action {
+    send(Selection::whole(Audience::All), text)
+}
+
+#[test]
+fn of_two_requests_under_one_strict_id_at_two_gateways_the_first_in_the_log_is_executed() {
+    for (is_strict, outcome, heard) in
+        [(true, Err(CommandError::OtherRequest), 1), (false, Ok(Done::Executed), 2)]
+    {
+        let mut cluster = Cluster::new(2);
+        let alice = cluster.open(A, "alice");
+        cluster[A].request(to_all("one"), key(7, 1, None), is_strict);
+        let other = cluster[B].request(to_all("other"), key(7, 2, None), is_strict);
+        cluster.settle();
+        assert_eq!((cluster[B].done[&other], cluster[A].reads(&alice).len()), (outcome, heard));
+    }
+}
+
+#[test]
+fn a_repeatable_request_that_landed_after_its_twin_was_forgotten_was_executed_again() {
+    let mut cluster = Cluster::new(2);
+    let alice = cluster.open(A, "alice");
+    let late = cluster[B].request(to_all("once"), key(7, 1, Some(5)), true);
+    cluster[A].request(to_all("once"), key(7, 1, Some(5)), true);
+    cluster[A].request(to_all("next"), key(8, 1, Some(6)), true);
+    cluster.settle();
+    assert_eq!(cluster[B].done[&late], Err(CommandError::PerhapsForgotten));
+    assert_eq!(cluster[A].reads(&alice), ["1 once", "2 next"]);
+}
+
+#[test]
+fn a_small_session_was_shed_for_a_large_one_at_another_gateway() {
+    // While its own gateway does nothing about the large one, the small one lasts up to 1.5 times the budget.
+    for (messages, left) in [(7, 1), (12, 0)] {
+        let outbox = OutboxLimits { messages_max: 100, bytes_max: 1 << 20 };
+        let mut cluster = Cluster::within(2, HubSettings { outbox, ..settings() }, 100_000);
+        let (small, large) = (cluster.open(A, "small"), cluster.open(B, "large"));
+        for (client, messages) in [(small, 5), (large, messages)] {
+            for _ in 0..messages {
+                let to = Selection::whole(Audience::Connection(client.id.clone()));
+                cluster[A].command(send(to, &"x".repeat(10_000)));
+            }
+        }
+        while cluster[A].waiting() > 0 {
+            cluster.land(A);
+        }
+        cluster.settle();
+        assert_eq!(cluster[A].shard.holds(), Holds { here: left, ..Holds::default() });
+    }
 }

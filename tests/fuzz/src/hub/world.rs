@@ -203,7 +203,7 @@ impl World {
     fn command(&mut self, action: Action) {
         let command = CommandId(self.id());
         self.commands.push(command);
-        self.handle(Input::Command(Box::new(Command { command, request: None, is_strict: false, action })));
+        self.handle(Input::Command(Box::new(Command { command, request: None, action })));
     }
 
     /// Everything lands and comes back; then nothing waits any more, and each session gets what it is owed.
