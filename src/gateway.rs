@@ -1,32 +1,33 @@
 //! Puts the rooms together: from a configuration and a listener to a running gateway.
 
 mod config_file;
+mod storage;
 
 use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 use oncewire_protocol::log::BootId;
-use oncewire_protocol::wire::HubName;
 use tokio::net::TcpListener;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::admin::control::Control;
 use crate::admin::{self, Health, Readiness};
 use crate::auth::{AccessKeyError, AccessKeys, ContinuationTokens, ReconnectionTokens};
-use crate::config::{Config, Listener, Overrides, Scheme, Secret, Store as ConfiguredStore};
+use crate::config::{Config, Listener, Overrides, Scheme, Secret};
 use crate::demo::{self, Demo};
 use crate::edge::{self, Edge, Faults, Gate, Operations, Tls, TlsError};
-use crate::engine::Engine;
+use crate::engine::{Engine, Fatal};
 use crate::events::{Events, EventsError};
 use crate::reload::Watch;
 use crate::rest::{self, Rest};
-use crate::store::{EmbeddedStore, MemoryStore, Store, StoreError};
+use crate::store::{EmbeddedStore, StoreError};
 use crate::telemetry::Counters;
 
 pub use config_file::{ConfigFile, ConfigFileError};
+pub use storage::{Storage, nats_settings};
 
 fn advice_on_listening(flag: &str, address: SocketAddr, error: &io::Error) -> String {
     match error.kind() {
@@ -57,9 +58,12 @@ pub enum GatewayError {
     /// An event handler can't be used.
     #[error(transparent)]
     Events(#[from] EventsError),
-    /// The store can't be used, or not any more.
+    /// The store can't be used.
     #[error(transparent)]
     Store(#[from] StoreError),
+    /// The gateway can't go on.
+    #[error(transparent)]
+    Fatal(#[from] Fatal),
     /// There is no access key.
     #[error("no access key")]
     NoAccessKey,
@@ -112,64 +116,6 @@ pub async fn bind(config: &Config) -> Result<Listeners, GatewayError> {
     Ok(Listeners { http: http?, https: https?, admin: admin? })
 }
 
-/// Where a gateway keeps what outlives its sockets.
-#[derive(Clone)]
-pub struct Storage {
-    /// The hubs' logs.
-    store: Arc<dyn Store>,
-    /// What reconnection tokens are made with. It lives as long as the logs.
-    reconnection_secret: [u8; 32],
-    /// Where files may be kept beside the logs.
-    directory: Option<PathBuf>,
-    /// What can be copied while it is in use.
-    on_disk: Option<Arc<EmbeddedStore>>,
-}
-
-impl Storage {
-    /// A store whose sessions can be resumed as long as this process, or a clone of this, is there.
-    pub fn new(store: Arc<dyn Store>) -> Self {
-        Self { store, reconnection_secret: rand::random(), directory: None, on_disk: None }
-    }
-
-    /// The storage that the configuration asks for.
-    ///
-    /// # Errors
-    /// The data directory can't be used.
-    pub fn open(config: &Arc<Config>) -> Result<Self, GatewayError> {
-        let storage = match config.store {
-            ConfiguredStore::Memory => Self::new(Arc::new(MemoryStore::default())),
-            ConfiguredStore::Disk => {
-                let hubs = Arc::clone(config);
-                let durability = move |hub: &HubName| hubs.hub(hub.as_str()).durability;
-                let store = EmbeddedStore::open(&config.data_dir, durability)?;
-                let reconnection_secret = store.reconnection_secret()?;
-                let directory = Some(config.data_dir.clone());
-                let store = Arc::new(store);
-                let on_disk = Some(Arc::clone(&store));
-                Self { store, reconnection_secret, directory, on_disk }
-            }
-        };
-        storage.with_faults()
-    }
-
-    #[cfg(not(feature = "fault-injection"))]
-    fn with_faults(self) -> Result<Self, GatewayError> {
-        Ok(self)
-    }
-
-    /// In such a build appends fail as `ONCEWIRE_TEST_FAIL_APPENDS` says.
-    #[cfg(feature = "fault-injection")]
-    fn with_faults(self) -> Result<Self, GatewayError> {
-        match std::env::var("ONCEWIRE_TEST_FAIL_APPENDS") {
-            Ok(plan) => {
-                let store = Arc::new(crate::store::FaultyStore::new(self.store, plan.parse()?));
-                Ok(Self { store, ..self })
-            }
-            Err(_) => Ok(self),
-        }
-    }
-}
-
 /// The socket for orders. Without it everything else goes on.
 fn listen_for_orders(config: &Config, store: &Arc<EmbeddedStore>) -> Option<Control> {
     let control = Control::listen(&config.data_dir, Arc::clone(store));
@@ -198,10 +144,11 @@ impl Gateway {
     /// # Errors
     /// When the configuration has no access key, or one that can't be used, and the same for TLS and event handlers; or the
     /// storage can't be opened.
-    pub fn open(config: Config) -> Result<Self, GatewayError> {
+    pub async fn open(config: Config) -> Result<Self, GatewayError> {
         let config = Arc::new(config);
-        let storage = Storage::open(&config)?;
-        Self::with(config, storage)
+        let boot = BootId(rand::random());
+        let storage = Storage::open(&config, boot).await?;
+        Self::with(config, storage, boot)
     }
 
     /// A gateway with a storage of its own.
@@ -209,10 +156,10 @@ impl Gateway {
     /// # Errors
     /// When the configuration has no access key, or one that can't be used, and the same for TLS and event handlers.
     pub fn new(config: Config, storage: Storage) -> Result<Self, GatewayError> {
-        Self::with(Arc::new(config), storage)
+        Self::with(Arc::new(config), storage, BootId(rand::random()))
     }
 
-    fn with(config: Arc<Config>, storage: Storage) -> Result<Self, GatewayError> {
+    fn with(config: Arc<Config>, storage: Storage, boot: BootId) -> Result<Self, GatewayError> {
         let primary = config.access_key.as_ref().ok_or(GatewayError::NoAccessKey)?;
         let secondary = config.secondary_access_key.as_ref();
         let access_keys = AccessKeys::new(primary.expose(), secondary.map(Secret::expose))?;
@@ -223,7 +170,6 @@ impl Gateway {
             }
             _ => None,
         };
-        let boot = BootId(rand::random());
         let counters = Arc::<Counters>::default();
         let events = Events::new(&config, access_keys.clone(), Arc::clone(&counters))?;
         let handlers = Arc::new(events.clone());

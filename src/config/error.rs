@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use oncewire_protocol::wire::NameError;
 
-use super::Listener;
+use super::{ClusterConfigError, Listener};
 
 /// Why a configuration was refused. Each message names the key.
 #[derive(Debug, thiserror::Error)]
@@ -66,6 +66,9 @@ pub enum ConfigError {
         "tls_cert and tls_self_signed are both set: TLS takes one certificate (--tls-cert or --tls-self-signed)"
     )]
     TwoTlsCertificates,
+    /// The keys of a cluster do not go together.
+    #[error(transparent)]
+    Cluster(#[from] ClusterConfigError),
     /// Two listeners want the same port.
     #[error("{}", same_port(.0))]
     SamePort(Box<[(Listener, SocketAddr); 2]>),

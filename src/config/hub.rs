@@ -70,6 +70,7 @@ macro_rules! hub_settings {
                 let own = own.unwrap_or(&none);
                 let durability = match config.store {
                     Store::Memory => Durability::Memory,
+                    Store::Nats => Durability::Sync,
                     Store::Disk => own.durability.or(config.durability).unwrap_or(Durability::Sync),
                 };
                 Self {

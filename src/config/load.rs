@@ -12,7 +12,7 @@ use super::addresses::are_in_conflict;
 use super::event_handlers;
 use super::hub::HubOverrides;
 use super::unknown_key::advice;
-use super::{AllowedOrigin, Config, ConfigError, ConfigWarning, Durability, Secret, Store};
+use super::{AllowedOrigin, ClusterOverrides, Config, ConfigError, ConfigWarning, Durability, Secret, Store};
 
 /// What the command line and the environment say. What is set here wins over the file.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -49,6 +49,8 @@ pub struct Overrides {
     pub demo: Option<bool>,
     /// See [`Config::start_with_damaged_hubs`].
     pub start_with_damaged_hubs: Option<bool>,
+    /// The keys of a cluster.
+    pub cluster: ClusterOverrides,
 }
 
 impl Config {
@@ -103,7 +105,9 @@ impl Config {
             durability,
             demo,
             start_with_damaged_hubs,
+            cluster,
         } = overrides;
+        cluster.apply(self);
         self.listen = listen.or(self.listen);
         self.default_listen = default_listen.unwrap_or(self.default_listen);
         self.admin_listen = admin_listen.or(self.admin_listen);
@@ -139,6 +143,7 @@ impl Config {
             (None, None) | (Some(_), Some(_)) => {}
         }
         self.check_listeners()?;
+        self.check_cluster()?;
         for hub in self.hubs.keys() {
             HubName::new(hub).map_err(|error| ConfigError::BadHubName { hub: hub.clone(), error })?;
         }
@@ -189,6 +194,8 @@ impl Config {
             ("pending_request_bytes_max", self.pending_request_bytes_max as u64, 1..=GIB),
             ("pending_reply_bytes_max", self.pending_reply_bytes_max as u64, 1..=64 * MIB),
             ("groups_per_session_max", self.groups_per_session_max as u64, 1..=1_000_000),
+            ("hub_log_bytes_max", self.hub_log_bytes_max, MIB..=1024 * GIB),
+            ("drain_seconds", self.drain().as_secs(), 0..=3600),
             ("hub_shards", u64::from(self.hub_shards), 1..=64),
         ];
         let mut numbers: Vec<_> =

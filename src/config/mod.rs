@@ -10,6 +10,7 @@
 
 mod address_range;
 mod addresses;
+mod cluster;
 mod error;
 mod event_handlers;
 mod hub;
@@ -29,6 +30,7 @@ use url::Url;
 
 pub use address_range::{AddressRange, BadAddressRange};
 pub use addresses::{BadListenAddress, BadPublicUrl, Listener, is_loopback, listen_address, public_url};
+pub use cluster::{ClusterConfigError, ClusterOverrides};
 pub use error::{ConfigError, ConfigWarning};
 pub use event_handlers::{BadUserEventPattern, EventFailure, EventHandler, SystemEvent, UserEventPattern};
 pub use hub::{HubOverrides, HubSettings};
@@ -104,12 +106,12 @@ pub struct Config {
     /// connect to the hub from inside their network.
     pub allowed_origins: Vec<AllowedOrigin>,
 
-    /// Where logs are kept: `disk` or `memory`. Default `disk`. Danger: with `memory` no session and no message
-    /// survives a restart.
+    /// Where logs are kept: `disk`, `memory`, or `nats` for a cluster of gateways. Default `disk`. Danger: with `memory` no
+    /// session and no message survives a restart.
     pub store: Store,
 
     /// Where the disk store keeps its files; made if it is not there. Default `data`, in the directory where the
-    /// gateway is started. One process uses it at a time. Of no effect with the memory store. Danger: it holds the
+    /// gateway is started. One process uses it at a time. Of no effect with the other stores. Danger: it holds the
     /// messages and the secret that reconnection tokens are made with; after a backup of it has been restored that
     /// `oncewire log copy` has not made, `oncewire log new-epoch` is necessary.
     pub data_dir: PathBuf,
@@ -118,7 +120,58 @@ pub struct Config {
     /// `sync` with the disk store, `memory` with the memory store, where the other two have no effect. May stand under
     /// `[hubs."name"]`. Danger: with `os` sessions end and acknowledged messages are lost when the machine loses power,
     /// with `memory` also when the process dies. Cost of `sync`: an acknowledgement takes as long as the disk's sync.
+    /// The nats store refuses this key.
     pub durability: Option<Durability>,
+
+    /// This gateway's name in its cluster: 1 to 128 letters, digits, `-`, `_` and `.`. Default the host's name. Each gateway
+    /// needs its own. Keep it over restarts: then a gateway takes its predecessor's place at once.
+    pub node_name: Option<String>,
+
+    /// The NATS servers, such as `nats://n1:4222` or `tls://n1:4222`. No default. The nats store needs at least one, and the
+    /// other stores refuse the key. Danger: a gateway can't start while all that are named here are down.
+    pub nats_urls: Vec<String>,
+
+    /// A credentials file to log in to NATS with. No default. Danger: whoever can log in can read and change every hub.
+    pub nats_credentials: Option<PathBuf>,
+
+    /// The user to log in to NATS as, in place of [`Config::nats_credentials`]. No default.
+    pub nats_user: Option<String>,
+
+    /// The password of [`Config::nats_user`]. No default. The environment is the best place for it.
+    pub nats_password: Option<Secret>,
+
+    /// File with the certificate of the authority that signed those of the NATS servers, in PEM. Default: the system's.
+    pub nats_tls_ca: Option<PathBuf>,
+
+    /// How many NATS servers keep each new stream: 3 or 5, or 1 with [`Config::allow_single_replica`]. Default 3. The cluster
+    /// works while more than half of them do.
+    pub nats_replicas: u8,
+
+    /// Whether streams with one replica are accepted. Default `false`. Danger: the loss of that server's disk loses every
+    /// session and message.
+    pub allow_single_replica: bool,
+
+    /// What the cluster's subjects and streams begin with: 1 to 32 of `a` to `z` and `0` to `9`. Default `ow`. Gateways with
+    /// different prefixes are different clusters.
+    pub nats_prefix: String,
+
+    /// The monitoring ports of the NATS servers, such as `http://n1:8222`. A start checks there that they run with
+    /// `sync_interval: always`. Default none: then it warns. Danger: servers that don't sync lose acknowledged messages
+    /// when the power fails.
+    pub nats_monitor_urls: Vec<String>,
+
+    /// How large a hub's stream in NATS may grow, in bytes. Default 8 GiB, 1 MiB to 1 TiB. At the bound publishes are refused
+    /// until a checkpoint has freed room. Cost: NATS reserves this much of each replica's storage for each hub.
+    pub hub_log_bytes_max: u64,
+
+    /// What reconnection and continuation tokens are made with, at least 32 bytes. Default: a random secret that the store
+    /// keeps. Danger: a gateway with another secret refuses the recovery of every session, so all gateways need the same.
+    pub reconnection_secret: Option<Secret>,
+
+    /// Over how many seconds a gateway that stops closes its sockets. Meanwhile it answers health and upgrades with 503, and
+    /// serves the REST API. Default 20 with the nats store, else 0; 0 to 3,600. Danger: the supervisor must wait longer than
+    /// this before it kills the process.
+    pub drain_seconds: Option<u64>,
 
     /// How long a session without a socket waits for its client, in seconds. Default 60, 1 to 604,800; below 30,
     /// the time for which official clients try to resume, it warns. May stand under `[hubs."name"]`. Cost: the
@@ -213,7 +266,8 @@ pub struct Config {
     /// brings it into being. 1 to 1,000,000. At the bound such a session is answered 503, and hubs that exist go on.
     /// Danger without it: whoever has an access key, or a client of an application that lets its users name hubs, can
     /// fill the disk with hubs, and memory: one that is open takes about 0.3 MiB and four descriptors, and 0.45 MiB and two threads
-    /// while it is written to, beside what is in it, which [`Config::message_memory_bytes_max`] does not count.
+    /// while it is written to, beside what is in it, which [`Config::message_memory_bytes_max`] does not count. With the nats
+    /// store it counts the hubs of the whole cluster, each of which is a stream, and the default is 256.
     pub hubs_max: Option<usize>,
 
     /// How many bytes of memory all sessions together may fill: with messages, one that many sessions share counted once
@@ -319,6 +373,8 @@ pub enum Store {
     Memory,
     /// On the local disk.
     Disk,
+    /// In NATS JetStream, shared with other gateways.
+    Nats,
 }
 
 /// What must have happened before a record counts as written.
@@ -366,6 +422,19 @@ impl Default for Config {
             store: Store::Disk,
             data_dir: PathBuf::from("data"),
             durability: None,
+            node_name: None,
+            nats_urls: Vec::new(),
+            nats_credentials: None,
+            nats_user: None,
+            nats_password: None,
+            nats_tls_ca: None,
+            nats_replicas: 3,
+            allow_single_replica: false,
+            nats_prefix: "ow".to_owned(),
+            nats_monitor_urls: Vec::new(),
+            hub_log_bytes_max: 8 * 1024 * MIB as u64,
+            reconnection_secret: None,
+            drain_seconds: None,
             session_retention_seconds: 60,
             outbox_messages_max: 30_000,
             outbox_bytes_max: 32 * MIB,

@@ -167,6 +167,8 @@ fn every_key_can_be_set() {
                 idempotency_requests_max: Some(96),
             },
         )]),
+        // The keys of a cluster do not go with these; they have their own tests.
+        ..Config::default()
     };
     assert_eq!(config, expected);
     assert_eq!(config.warnings(), [ConfigWarning::DemoForEverybody]);
@@ -221,6 +223,7 @@ fn overrides_win_over_the_file_and_the_file_over_the_defaults() {
         durability: Some(Durability::Os),
         demo: Some(true),
         start_with_damaged_hubs: Some(true),
+        cluster: ClusterOverrides::default(),
     };
     let config = Config::from_toml(file, overrides).unwrap();
     assert_eq!(config.http_address(), Some("127.0.0.1:2".parse().unwrap()));

@@ -90,6 +90,7 @@ pub(super) async fn status(State(demo): State<Arc<Demo>>) -> Response {
         process: std::process::id(),
         store: match demo.config.store {
             Store::Disk => "disk",
+            Store::Nats => "nats",
             Store::Memory => "memory",
         },
         durability: match demo.config.hub(HUB).durability {

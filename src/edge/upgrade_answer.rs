@@ -146,7 +146,7 @@ async fn recover_session(
 ) -> Result<Recovered, Refusal> {
     let edge = &shared.edge;
     let Recover { hub, connection_id, reconnection_token } = recover;
-    let found = edge.engine.hub_at_once(&hub).map_err(|_| Refusal::Unavailable)?;
+    let found = edge.engine.hub_to_recover(&hub).await.map_err(|_| Refusal::Unavailable)?;
     let refused = |refusal| {
         shared.refusals.tell_recovery(refusal, Some(connection_id.as_str()), asked);
         Ok(Recovered::Refused)

@@ -6,9 +6,12 @@
 //! tokens, certificates, dates                          retention, time-to-live, windows, checkpoints
 //! ```
 //! See [`HubTime`] for why. While the machine sleeps, a hub's time stands still.
+//!
+//! In a cluster a hub's time also follows its log. So all gateways go by the clock that is furthest ahead, and a time-to-live
+//! that one of them has stamped means the same on the others.
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -19,6 +22,9 @@ use tokio::time::Instant;
 
 /// A log that is further ahead of the wall clock than this deserves a word, in milliseconds.
 const BEHIND_LOG_MS_MAX: u64 = 300_000;
+/// How far a hub's time may stay behind its log, in milliseconds. Without any slack, gateways would push each other ahead
+/// by their rounding.
+const FOLLOW_SLACK_MS: u64 = 100;
 
 /// The wall clock: for tokens, certificates, and dates that others read. It may jump, in both directions.
 pub fn wall_clock() -> Time {
@@ -68,12 +74,17 @@ impl BootClock {
 
     /// The clock of a hub that is being opened. It is of no use before [`HubClock::begin`].
     pub(super) fn hub(&self, hub: &HubName) -> HubClock {
-        let state = HubState { hub: hub.clone(), boot: self.clone(), time: OnceLock::new() };
+        let state = HubState {
+            hub: hub.clone(),
+            boot: self.clone(),
+            time: OnceLock::new(),
+            followed_ms: AtomicU64::new(0),
+        };
         HubClock(Arc::new(state))
     }
 }
 
-/// A hub's time, which never jumps and never goes backwards. Cheap to clone.
+/// A hub's time, which never goes backwards, and jumps only to follow another gateway. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct HubClock(Arc<HubState>);
 
@@ -82,13 +93,24 @@ struct HubState {
     hub: HubName,
     boot: BootClock,
     time: OnceLock<HubTime>,
+    /// How far other gateways' records have moved it ahead.
+    followed_ms: AtomicU64,
 }
 
 impl HubClock {
     /// The hub's time now.
     pub fn now(&self) -> Time {
         let time = self.0.time.get().copied().unwrap_or_default();
-        time.at(self.0.boot.now())
+        time.at(self.0.boot.now()).plus_ms(self.0.followed_ms.load(Ordering::Relaxed))
+    }
+
+    /// Catches up with the latest time in a log that other gateways write too.
+    pub(super) fn follow(&self, log: Time) {
+        let Some(time) = self.0.time.get() else { return };
+        let ahead_ms = log.0.saturating_sub(time.at(self.0.boot.now()).0);
+        if ahead_ms.saturating_sub(FOLLOW_SLACK_MS) > self.0.followed_ms.load(Ordering::Relaxed) {
+            self.0.followed_ms.fetch_max(ahead_ms, Ordering::Relaxed);
+        }
     }
 
     /// One that stands beside no hub.
@@ -137,6 +159,18 @@ mod tests {
             assert_eq!(clock.now(), Time(begins + 1_234));
             assert_eq!(clock.begin(Time(u64::MAX)), Time(begins + 1_234), "it begins once");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_hubs_time_follows_a_clock_that_is_ahead_and_never_one_that_is_behind() {
+        let clock = BootClock::begin(Time(5_000)).hub(&hub());
+        clock.begin(Time(0));
+        for (log, now) in [(1_000, 5_000), (5_000 + FOLLOW_SLACK_MS, 5_000), (9_000, 9_000), (6_000, 9_000)] {
+            clock.follow(Time(log));
+            assert_eq!(clock.now(), Time(now));
+        }
+        tokio::time::advance(Duration::from_secs(1)).await;
+        assert_eq!(clock.now(), Time(10_000));
     }
 
     #[tokio::test(start_paused = true)]

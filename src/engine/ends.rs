@@ -25,6 +25,10 @@ impl Ends {
         Self { hub, counters, overflow, shedding }
     }
 
+    pub(super) fn hub(&self) -> &HubName {
+        &self.hub
+    }
+
     pub(super) fn counters(&self) -> &Counters {
         &self.counters
     }

@@ -1,13 +1,28 @@
-//! Failures after which the process has to end: the store's, and those of a shard, which takes its sessions with it.
+//! Failures after which the process has to end: the store's, those of a shard, and the loss of its place in a cluster.
 
 use oncewire_protocol::log::Certainty;
+use oncewire_protocol::wire::HubName;
 use tokio::sync::watch;
 
 use crate::store::{StoreError, StoreErrorCause};
 
+/// Why the process has to end.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Fatal {
+    /// The store can't go on. Only a start that reads it again can tell what it holds.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    /// The log of this hub says that this boot is over.
+    #[error(
+        "the cluster went on without this gateway (hub {0}): it did not answer for too long, or another one was started \
+         under its node_name. Its clients resume on the other gateways. Start it again"
+    )]
+    Gone(HubName),
+}
+
 /// Where they are reported and waited for. Cheap to clone.
 #[derive(Clone)]
-pub(super) struct Failures(watch::Sender<Option<StoreError>>);
+pub(super) struct Failures(watch::Sender<Option<Fatal>>);
 
 impl Default for Failures {
     fn default() -> Self {
@@ -24,10 +39,10 @@ impl Failures {
     }
 
     /// Reports a failure of any kind that nobody can go on from.
-    pub(super) fn end(&self, error: StoreError) {
+    pub(super) fn end(&self, error: impl Into<Fatal>) {
         self.0.send_if_modified(|first| {
             let is_first = first.is_none();
-            first.get_or_insert(error);
+            first.get_or_insert(error.into());
             is_first
         });
     }
@@ -38,7 +53,7 @@ impl Failures {
     }
 
     /// Completes at the first one.
-    pub(super) async fn first(&self) -> StoreError {
+    pub(super) async fn first(&self) -> Fatal {
         let mut reports = self.0.subscribe();
         loop {
             if let Some(error) = reports.borrow_and_update().clone() {

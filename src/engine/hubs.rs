@@ -14,6 +14,9 @@
 //! way: what was acknowledged is in its log, and a session that comes meanwhile is begun behind the close.
 //!
 //! A closed hub has no session: a recovery is refused for certain, and a question is answered as for one that is not there.
+//!
+//! In a cluster no hub is closed or removed, since another gateway may be about to write to it. And a hub that is not known
+//! here may exist all the same: the store is asked.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -173,12 +176,22 @@ impl Engine {
             match self.look(name, want)? {
                 Found::Live(handle) => return Ok(Some(handle)),
                 Found::Busy(work) => work.await?,
+                Found::Empty if self.find_in_cluster(name).await? => {}
                 Found::Empty => return Ok(None),
             }
         }
     }
 
-    /// The same without waiting. Recoveries use it: a token alone must not bring hubs into being.
+    /// The hub in which a session is to be recovered; none if there is certainly no session. A token alone brings no hub into
+    /// being.
+    ///
+    /// # Errors
+    /// When it cannot be used now, or the store can't tell whether it exists.
+    pub async fn hub_to_recover(&self, name: &HubName) -> Result<Option<HubHandle>, HubUnavailable> {
+        if self.0.node.is_some() { self.hub_with_sessions(name).await } else { self.hub_at_once(name) }
+    }
+
+    /// A hub that has sessions, or may have, among those that are known here. It does not wait.
     ///
     /// # Errors
     /// When it exists and is not in use yet. It is being started then.
@@ -284,6 +297,9 @@ impl Engine {
         };
         let (boot, repeated) = start.ok_or(HubUnavailable::Starting)?;
         let started = self.start(&name, boot, repeated).await;
+        if let Err(HubUnavailable::Log(error)) = &started {
+            self.0.failures.report(error);
+        }
         let mut hubs = self.0.hubs.lock();
         let Some(entry) = hubs.entries.get_mut(&name) else { return Err(HubUnavailable::Starting) };
         match started {
@@ -313,13 +329,21 @@ impl Engine {
         }
     }
 
-    /// Starts a hub that the store has from before, in the background. It is known to exist when this has returned.
-    pub(super) fn begin_kept(&self, name: &HubName) {
+    /// Starts a hub that the store has from before, in the background. It is known to exist when this has returned. Tells
+    /// whether it was unknown so far.
+    pub(super) fn begin_kept(&self, name: &HubName) -> bool {
         let mut hubs = self.0.hubs.lock();
+        if hubs.entries.contains_key(name) {
+            return false;
+        }
+        let is_closed = hubs.is_closed;
         let entry = hubs.entries.entry(name.clone()).or_insert_with(|| Entry::new(self.0.boot, false));
-        if matches!(entry.phase, Phase::Closed | Phase::Failed) {
+        if is_closed {
+            entry.phase = Phase::Failed;
+        } else {
             drop(self.begin(name, entry, |engine, name| engine.start_hub(name, false)));
         }
+        true
     }
 
     /// Tries to start a hub that exists and could not be started. That is no use of it.
@@ -351,7 +375,7 @@ impl Engine {
         let mut removals = Vec::new();
         {
             let mut hubs = self.0.hubs.lock();
-            if hubs.is_closed {
+            if hubs.is_closed || self.0.node.is_some() {
                 return;
             }
             for (name, entry) in &mut hubs.entries {

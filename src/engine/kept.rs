@@ -50,18 +50,30 @@ impl HubUnavailable {
 }
 
 impl Engine {
-    /// Starts the hubs that the store has from before, in the background. Call it once, before sockets come: from when it
+    /// Starts the hubs that the store has from before, in the background. Call it before sockets come: from when it
     /// has returned these hubs are known to exist.
     ///
     /// # Errors
     /// When the store can't tell which hubs there are.
     pub async fn start_kept_hubs(&self) -> Result<KeptHubs, StoreError> {
         let hubs = self.0.store.hubs().await?;
-        Ok(KeptHubs(hubs.into_iter().map(|hub| self.start_kept(hub)).collect()))
+        Ok(KeptHubs(hubs.into_iter().filter_map(|hub| self.start_kept(hub)).collect()))
     }
 
-    fn start_kept(&self, hub: HubName) -> oneshot::Receiver<()> {
-        self.begin_kept(&hub);
+    /// Whether another gateway has made a hub that was not known here. If so, it is known now, and being started.
+    pub(super) async fn find_in_cluster(&self, hub: &HubName) -> Result<bool, HubUnavailable> {
+        if self.0.node.is_none() || !self.0.store.exists(hub).await? {
+            return Ok(false);
+        }
+        self.start_kept(hub.clone());
+        Ok(true)
+    }
+
+    /// None if the hub is known already.
+    fn start_kept(&self, hub: HubName) -> Option<oneshot::Receiver<()>> {
+        if !self.begin_kept(&hub) {
+            return None;
+        }
         let engine = self.clone();
         let (started, is_started) = oneshot::channel();
         tokio::spawn(async move {
@@ -75,6 +87,6 @@ impl Engine {
                 }
             }
         });
-        is_started
+        Some(is_started)
     }
 }

@@ -20,12 +20,14 @@ mod hubs;
 mod kept;
 mod restart;
 mod shard;
+mod start;
 mod upkeep;
 
 pub use attached_socket::AttachedSocket;
 pub use clock::{HubClock, wall_clock};
 pub use counts::HubCounts;
 pub use event_handlers::{Accepted, ConnectRefused, Connecting, EventHandlers, NoEventHandlers};
+pub use failures::Fatal;
 pub use hubs::{Commanded, HUBS_PER_ROUND_MAX, HubBounds, TOO_MANY_HUBS_RETRY_SECONDS};
 pub use kept::KeptHubs;
 pub use oncewire_protocol::hub::{
@@ -35,15 +37,13 @@ pub use oncewire_protocol::hub::{
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::future::join_all;
-use oncewire_protocol::driver::Folded;
 use oncewire_protocol::hub::{
-    CheckpointBounds, HubSettings, Input, OpenError, OpenId, Opening, Restored, Resuming, Shard, ShardId,
-    UNTOLD_MAX,
+    CheckpointBounds, HubSettings, Input, OpenError, OpenId, Opening, Resuming, ShardId,
 };
-use oncewire_protocol::log::{BootId, CheckpointError, LogEpoch, Offset, Time};
+use oncewire_protocol::log::{BootId, CheckpointError, LogEpoch, NodeName, Time};
 use oncewire_protocol::session::{MemoryBudget, OutboxLimits, RequestBounds, SessionLimits, UserSessions};
 use oncewire_protocol::wire::{ConnectionId, HubName, Subprotocol};
 use parking_lot::Mutex;
@@ -52,14 +52,11 @@ use tokio::sync::{mpsc, oneshot};
 use crate::config::{Config, EventFailure};
 use crate::store::{Store, StoreError};
 use crate::telemetry::{Counters, Episode};
-use calls::Calls;
 use clock::BootClock;
 use counts::LiveCounts;
-use ends::Ends;
 use failures::Failures;
 use hubs::Hubs;
-use shard::{Command, ShardTask};
-use upkeep::Upkeep;
+use shard::Command;
 
 /// Inputs that wait for a shard; at the bound their senders wait.
 const INBOX_INPUTS_MAX: usize = 1024;
@@ -74,6 +71,8 @@ struct EngineState {
     config: Arc<Config>,
     store: Arc<dyn Store>,
     boot: BootId,
+    /// Set in a cluster.
+    node: Option<NodeName>,
     clock: BootClock,
     budget: Arc<MemoryBudget>,
     checkpoints: CheckpointBounds,
@@ -160,6 +159,7 @@ impl Engine {
         let bytes_max = usize::try_from(config.message_memory_bytes_max).unwrap_or(usize::MAX);
         let budget = Arc::new(MemoryBudget::new(bytes_max));
         Self(Arc::new(EngineState {
+            node: config.node(),
             config,
             store,
             boot,
@@ -191,9 +191,8 @@ impl Engine {
         &self.0.event_handlers
     }
 
-    /// Completes when the store can't go on: the process has to end then, since only a start that reads the disk again can
-    /// tell what is on it.
-    pub async fn failed(&self) -> StoreError {
+    /// Completes when the process has to end at once.
+    pub async fn failed(&self) -> Fatal {
         self.0.failures.first().await
     }
 
@@ -218,88 +217,6 @@ impl Engine {
             );
         }
         self.0.store.close().await
-    }
-
-    /// Starts a hub; also returns since when it has been empty, if that is known. `boot` names this start in its log.
-    async fn start(
-        &self,
-        name: &HubName,
-        boot: BootId,
-        requests_repeated: Arc<AtomicU64>,
-    ) -> Result<(HubHandle, Option<Time>), HubUnavailable> {
-        let EngineState { config, store, clock, budget, checkpoints, failures, .. } = &*self.0;
-        let began = Instant::now();
-        let report = |error: &StoreError| failures.report(error);
-        let log = store.open(name).await.inspect_err(report)?;
-        let count = config.hub_shards;
-        let Restored { shards, checkpointer, applied } =
-            restart::restore(&*log, &hub_settings(config, name), count, boot, budget, *checkpoints).await?;
-        let first = log.bounds().await.inspect_err(report)?.first;
-        let end = log.end_now().await.inspect_err(report)?;
-        let from = applied.map_or(first, |applied| Offset(applied.0 + 1));
-        let empty_since = log.empty_since();
-        let clock = clock.hub(name);
-        let upkeep =
-            Upkeep::new(Arc::clone(&log), checkpointer, count, failures.clone(), clock.clone(), name);
-        let ends = Ends::new(name.clone(), Arc::clone(&self.0.counters), self.0.shedding.clone());
-        let (ends, counts) = (Arc::new(ends), Arc::<LiveCounts>::default());
-        let append_failures = Episode::new("appends to the log failed", format!("hub {name}"));
-        let mut inboxes = Vec::with_capacity(shards.len());
-        let (mut folding, mut starting) = (Vec::new(), Vec::new());
-        for hub in shards {
-            let (inbox, inputs) = mpsc::channel(INBOX_INPUTS_MAX);
-            let ((folded, is_folded), (live, is_live)) = (oneshot::channel(), oneshot::channel());
-            let (log, upkeep) = (Arc::clone(&log), Arc::clone(&upkeep));
-            let calls = Calls::new(name.clone(), Arc::clone(&self.0.event_handlers));
-            let telling = shard::Telling {
-                ends: Arc::clone(&ends),
-                counts: Arc::clone(&counts),
-                append_failures: append_failures.clone(),
-            };
-            let start = shard::Start { folded: Some(folded), live: Some(live) };
-            let (bounds, failures) = ((from, end), failures.clone());
-            let task = ShardTask::new(hub, bounds, start, calls, log, inputs, upkeep, failures, telling);
-            tokio::spawn(task.run());
-            inboxes.push(inbox);
-            folding.push(is_folded);
-            starting.push(is_live);
-        }
-        let (mut last, mut untold) = (Time::default(), 0);
-        for is_folded in folding {
-            let folded = is_folded.await.map_err(|_| HubUnavailable::Starting)?;
-            let Folded { time, untold: more } = folded.inspect_err(report)?;
-            (last, untold) = (last.max(time), untold + more);
-        }
-        let has_room = untold < UNTOLD_MAX && self.memory_budget().has_room_for_untold();
-        let takes_disconnected = has_room && self.0.event_handlers.takes_disconnected(name);
-        let booted = if log.is_copy() { Shard::booted_from_copy } else { Shard::booted };
-        let booted = Arc::new(booted(boot, clock.begin(last), takes_disconnected));
-        log.append(vec![booted]).await.inspect_err(report)?;
-        if log.is_copy() {
-            // Behind the end of its sessions: interrupted in between, the next start ends them again.
-            log.begin_epoch().await.inspect_err(report)?;
-            tracing::info!(hub = %name, "a copy: its sessions are over, and another epoch has begun");
-        }
-        // Whoever came earlier would be turned away.
-        let mut sessions = 0;
-        for is_live in starting {
-            let live = is_live.await.map_err(|_| HubUnavailable::Starting)?;
-            sessions += live.inspect_err(report)?;
-        }
-        let elapsed_ms = began.elapsed().as_millis() as u64;
-        tracing::info!(hub = %name, shards = count, sessions, elapsed_ms, "hub started");
-        let handle = HubHandle(Arc::new(HubState {
-            epoch: log.epoch().await.inspect_err(report)?,
-            clock,
-            outlives_process: log.outlives_process(),
-            shards: inboxes,
-            next_id: AtomicU64::new(1),
-            answered: AtomicU64::new(0),
-            costly: Arc::default(),
-            requests_repeated,
-            counts,
-        }));
-        Ok((handle, empty_since))
     }
 }
 

@@ -8,41 +8,11 @@ use oncewire_protocol::log::{BootId, CheckpointError};
 use oncewire_protocol::session::MemoryBudget;
 
 use super::HubUnavailable;
-use crate::store::{Log, StoreErrorCause};
-
-/// How often the checkpoints of a shared log are read. Its leader may replace them, and trim the log, meanwhile.
-const SHARED_ATTEMPTS_MAX: usize = 5;
+use crate::store::Log;
 
 /// Restores a hub's shards. What the checkpoints hold is as good as folded; messages that sessions keep are read from the
 /// log.
 pub(super) async fn restore(
-    log: &dyn Log,
-    settings: &HubSettings,
-    shards: u16,
-    boot: BootId,
-    budget: &Arc<MemoryBudget>,
-    bounds: CheckpointBounds,
-) -> Result<Restored, HubUnavailable> {
-    let attempt = || restore_once(log, settings, shards, boot, budget, bounds);
-    for _ in 1..SHARED_ATTEMPTS_MAX {
-        match attempt().await {
-            Err(error) if log.is_shared() && may_be_outdated(&error) => {
-                tracing::debug!(%error, "a hub's checkpoints are read again");
-            }
-            outcome => return outcome,
-        }
-    }
-    attempt().await
-}
-
-fn may_be_outdated(error: &HubUnavailable) -> bool {
-    match error {
-        HubUnavailable::Log(error) => matches!(error.cause, StoreErrorCause::Trimmed { .. }),
-        other => matches!(other, HubUnavailable::Checkpoint(_)),
-    }
-}
-
-async fn restore_once(
     log: &dyn Log,
     settings: &HubSettings,
     shards: u16,

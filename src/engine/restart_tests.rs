@@ -162,7 +162,7 @@ async fn a_store_that_cannot_go_on_is_reported() {
     world.fail_next_publish(Certainty::Indefinite);
     submit(&publisher, publish("ho", 2)).await;
     let error = tokio::time::timeout(PATIENCE, world.engine.failed()).await.expect("a report");
-    assert!(error.is_fatal());
+    assert!(matches!(error, crate::engine::Fatal::Store(error) if error.is_fatal()));
 }
 
 #[tokio::test]

@@ -26,8 +26,8 @@ use super::calls::Calls;
 use super::counts::LiveCounts;
 use super::ends::Ends;
 use super::upkeep::Upkeep;
-use super::{Failures, HubClock};
-use crate::store::{Log, StoreError, StoreErrorCause, Tail};
+use super::{Failures, Fatal, HubClock};
+use crate::store::{Log, StoreError, Tail};
 use crate::telemetry::{AppendFailure, Episode};
 
 /// Inputs taken from the inbox in one turn, before writers are woken.
@@ -68,6 +68,8 @@ pub(super) struct Start {
     pub(super) folded: Option<oneshot::Sender<Result<Folded, StoreError>>>,
     /// Told when the shard takes sockets, and how many sessions it has then, or why it never will.
     pub(super) live: Option<oneshot::Sender<Result<usize, StoreError>>>,
+    /// Told how far the log is folded whenever a `NodeStarted` of this boot came too late and none has counted.
+    pub(super) too_late: watch::Sender<Offset>,
 }
 
 impl Start {
@@ -207,6 +209,9 @@ impl ShardTask {
                 // Only when there is nothing else to do.
                 () = tokio::task::yield_now(), if wants_turn => {}
             }
+            if self.log.is_shared() {
+                self.clock.follow(self.driver.shard().time());
+            }
             // In each turn: while the log never runs empty, the inbox does not get its own.
             while commands.len() < TURN_INPUTS_MAX
                 && let Ok(command) = self.inbox.try_recv()
@@ -325,9 +330,22 @@ impl ShardTask {
                         let _ = reply.send((outcome, self.driver.shard().applied()));
                     }
                 }
-                ShardOutput::StartTooLate | ShardOutput::Gone => return Err(taken_over()),
+                ShardOutput::StartTooLate => self.start_came_too_late(),
+                ShardOutput::Gone => self.gone(),
             }
         }
+    }
+
+    fn start_came_too_late(&self) {
+        let shard = self.driver.shard();
+        let is_waiting = self.start.folded.is_none() && !shard.is_live();
+        if let Some(applied) = shard.applied().filter(|_| is_waiting) {
+            self.start.too_late.send_replace(Offset(applied.0 + 1));
+        }
+    }
+
+    fn gone(&mut self) {
+        self.failures.end(Fatal::Gone(self.telling.ends.hub().clone()));
     }
 
     fn append(&mut self, appending: Appending, records: Vec<Arc<Record>>) -> Result<(), StoreError> {
@@ -397,9 +415,4 @@ impl ShardTask {
             tracing::debug!(%error, ?certainty, "an append failed");
         }
     }
-}
-/// The log of one gateway says that another one has taken its place.
-fn taken_over() -> StoreError {
-    let what = "the log says that another gateway has taken the place of this one".to_owned();
-    StoreError { certainty: Certainty::Definite, cause: StoreErrorCause::Fatal(what) }
 }

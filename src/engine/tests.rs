@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::{Buf, Bytes, BytesMut};
 use futures_util::future::{BoxFuture, FutureExt};
 use futures_util::stream::StreamExt;
+use oncewire_protocol::hub::Shard;
 use oncewire_protocol::hub::SocketEnd;
 use oncewire_protocol::log::{Body, Certainty, Offset, Permission, Record, SessionIdentity};
 use oncewire_protocol::session::{Progress, Request, SharedOutbox};

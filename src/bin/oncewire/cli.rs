@@ -3,6 +3,8 @@
 //! Knows: how settings are spelled for a person. Does not know: what they do; every rule about a value that the
 //! configuration file can hold as well is checked there.
 
+mod cluster;
+
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -48,7 +50,7 @@ Examples:
   oncewire token --hub chat --user ann --role webpubsub.joinLeaveGroup --role webpubsub.sendToGroup
       Print a URL with which a client can connect.
 
-Exit codes: 0 success, 1 failure while running, 2 wrong usage or configuration.";
+Exit codes: 0 success, 1 failure while running, 2 wrong usage or configuration, 3 the cluster went on without this gateway.";
 
 /// The commands.
 #[derive(Debug, Subcommand)]
@@ -235,6 +237,9 @@ pub struct Serve {
     /// How to log.
     #[command(flatten)]
     pub log: Logging,
+
+    #[command(flatten)]
+    node: cluster::Node,
 }
 
 impl Serve {
@@ -254,6 +259,7 @@ impl Serve {
             allowed_origins: self.allowed_origins.clone(),
             demo: self.demo.then_some(true),
             start_with_damaged_hubs: self.start_with_damaged_hubs.then_some(true),
+            cluster: self.node.overrides(),
             ..self.storage.overrides()
         }
     }
@@ -331,7 +337,8 @@ pub struct Dev {
 /// Where sessions and messages are kept.
 #[derive(Debug, Args)]
 pub struct Storage {
-    /// Where sessions and messages are kept: on disk they survive a crash, in memory nothing does [default: disk]
+    /// Where sessions and messages are kept: on disk they survive a crash, in memory nothing does, in nats several
+    /// gateways share them [default: disk]
     #[arg(long, value_enum, value_name = "STORE", env = "ONCEWIRE_STORE")]
     store: Option<Store>,
 

@@ -1,7 +1,7 @@
 //! `oncewire dev`: the gateway on loopback with a key that everybody knows, started again when it is killed.
 
 use anyhow::Context as _;
-use oncewire::config::{Config, Overrides, Secret};
+use oncewire::config::{Config, Overrides, Secret, Store};
 
 use crate::access::DEVELOPMENT_KEY;
 use crate::cli::Dev;
@@ -25,6 +25,11 @@ pub fn run(arguments: &Dev) -> Result<(), Failure> {
         demo: Some(true),
         ..arguments.storage.overrides()
     };
+    if overrides.store == Some(Store::Nats) {
+        return Err(Failure::Usage(
+            "dev runs one gateway alone; for a cluster use serve --store nats".to_owned(),
+        ));
+    }
     let config = Config::from_toml("", overrides).map_err(usage)?;
     let config = Config { is_key_public: true, ..config };
     dev_with(config, arguments, &access_key)

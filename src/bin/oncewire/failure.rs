@@ -11,6 +11,8 @@ pub enum Failure {
     Usage(String),
     /// Something failed while running: exit code 1.
     Runtime(anyhow::Error),
+    /// The cluster went on without this gateway, which should be started again: exit code 3.
+    Gone(String),
     /// Nobody reads what is printed any more, which is no news to whoever stopped.
     NoReader,
     /// The process that served ended with this code, and has said why.
@@ -23,6 +25,7 @@ impl Failure {
         match self {
             Self::Usage(message) => (2, Some(message)),
             Self::Runtime(error) => (1, Some(format!("{error:#}"))),
+            Self::Gone(message) => (3, Some(message)),
             Self::NoReader => (NO_READER_EXIT_CODE, None),
             Self::Served(code) => (code, None),
         }

@@ -81,7 +81,9 @@ fn outcome_of_a_kill(store: Store, durability: Durability) -> &'static str {
         (Store::Disk, Durability::Memory) => {
             "With --durability memory everything is lost with it, sessions and messages: clients get new sessions"
         }
-        (Store::Disk, Durability::Os | Durability::Sync) => "Nothing is lost, and nothing comes twice",
+        (Store::Disk, Durability::Os | Durability::Sync) | (Store::Nats, _) => {
+            "Nothing is lost, and nothing comes twice"
+        }
     }
 }
 

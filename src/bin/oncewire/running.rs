@@ -7,7 +7,9 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use oncewire::config::{Config, Overrides, Scheme};
 use oncewire::edge::TlsError;
+use oncewire::engine::Fatal;
 use oncewire::gateway::{self, Gateway, GatewayError};
+use oncewire::store::StoreErrorCause;
 use oncewire::telemetry;
 use tokio::sync::Notify;
 
@@ -37,11 +39,11 @@ pub fn run(
         let listeners = gateway::bind(&config).await.map_err(runtime_failure)?;
         let addresses = listeners.addresses().map_err(runtime_failure)?;
         let admin_address = listeners.admin_address().map_err(runtime_failure)?;
-        let gateway = Gateway::open(config.clone()).map_err(|error| match error {
-            GatewayError::Tls(TlsError::Certificate(error)) => usage(error),
-            GatewayError::Events(error) => usage(error),
-            error => runtime_failure(error),
-        })?;
+        let gateway = tokio::select! {
+            biased;
+            opened = Gateway::open(config.clone()) => opened.map_err(failure_of)?,
+            _ = signals.next() => return Ok(()),
+        };
         let gateway = gateway.supervised(is_supervised);
         let gateway = match file {
             Some((file, overrides)) => gateway.reloading(file, overrides),
@@ -71,7 +73,7 @@ pub fn run(
             signals.next().await;
         };
         tokio::select! {
-            served = serving => served.map_err(runtime_failure)?,
+            served = serving => served.map_err(failure_of)?,
             failure = greeting => return Err(failure),
             () = impatience => return Err(Failure::Runtime(anyhow::anyhow!("told again to end while shutting down"))),
             () = hang_ups.reload() => {}
@@ -84,6 +86,16 @@ pub fn run(
         runtime.shutdown_background();
     }
     outcome
+}
+
+fn failure_of(error: GatewayError) -> Failure {
+    match error {
+        GatewayError::Tls(TlsError::Certificate(error)) => usage(error),
+        GatewayError::Events(error) => usage(error),
+        GatewayError::Store(error) if matches!(error.cause, StoreErrorCause::Unfit(_)) => usage(error),
+        GatewayError::Fatal(Fatal::Gone(_)) => Failure::Gone(error.to_string()),
+        error => runtime_failure(error),
+    }
 }
 
 /// Each client takes a descriptor, and the usual soft limit allows a thousand: takes as many as the operator allows.

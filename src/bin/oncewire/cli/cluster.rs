@@ -1,0 +1,109 @@
+//! The flags of a cluster.
+
+use std::path::PathBuf;
+
+use clap::Args;
+use clap::builder::BoolishValueParser;
+use oncewire::config::{ClusterOverrides, Secret};
+
+use super::secret;
+
+/// How NATS is reached.
+#[derive(Debug, Args)]
+pub struct Nats {
+    /// A NATS server, such as nats://n1:4222; may be given several times, in the variable with commas
+    #[arg(
+        long = "nats-url",
+        value_name = "URL",
+        env = "ONCEWIRE_NATS_URL",
+        hide_env_values = true,
+        value_delimiter = ','
+    )]
+    nats_urls: Vec<String>,
+
+    /// Credentials file to log in to NATS with
+    #[arg(long, value_name = "FILE", env = "ONCEWIRE_NATS_CREDENTIALS")]
+    nats_credentials: Option<PathBuf>,
+
+    /// User to log in to NATS as
+    #[arg(long, value_name = "USER", env = "ONCEWIRE_NATS_USER")]
+    nats_user: Option<String>,
+
+    /// That user's password. A command line is visible to every local user: better use the variable
+    #[arg(long, value_name = "PASSWORD", env = "ONCEWIRE_NATS_PASSWORD", hide_env_values = true, value_parser = secret)]
+    nats_password: Option<Secret>,
+
+    /// Certificate of the authority that signed those of the NATS servers, in PEM
+    #[arg(long, value_name = "FILE", env = "ONCEWIRE_NATS_TLS_CA")]
+    nats_tls_ca: Option<PathBuf>,
+
+    /// What the cluster's subjects and streams begin with [default: ow]
+    #[arg(long, value_name = "PREFIX", env = "ONCEWIRE_NATS_PREFIX")]
+    nats_prefix: Option<String>,
+
+    /// Monitoring port of a NATS server, such as http://n1:8222, to check that it syncs; may be given several times
+    #[arg(
+        long = "nats-monitor-url",
+        value_name = "URL",
+        env = "ONCEWIRE_NATS_MONITOR_URL",
+        value_delimiter = ','
+    )]
+    nats_monitor_urls: Vec<String>,
+}
+
+impl Nats {
+    fn overrides(&self) -> ClusterOverrides {
+        ClusterOverrides {
+            nats_urls: self.nats_urls.clone(),
+            nats_credentials: self.nats_credentials.clone(),
+            nats_user: self.nats_user.clone(),
+            nats_password: self.nats_password.clone(),
+            nats_tls_ca: self.nats_tls_ca.clone(),
+            nats_prefix: self.nats_prefix.clone(),
+            nats_monitor_urls: self.nats_monitor_urls.clone(),
+            ..ClusterOverrides::default()
+        }
+    }
+}
+
+/// How a gateway takes part in a cluster.
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Cluster (with --store nats)")]
+pub struct Node {
+    /// Name of this gateway: its own, and the same after a restart [default: the host's name]
+    #[arg(long, value_name = "NAME", env = "ONCEWIRE_NODE_NAME")]
+    node_name: Option<String>,
+
+    #[command(flatten)]
+    nats: Nats,
+
+    /// How many NATS servers keep each stream [default: 3]
+    #[arg(long, value_name = "COUNT", env = "ONCEWIRE_NATS_REPLICAS")]
+    nats_replicas: Option<u8>,
+
+    /// Accept --nats-replicas 1, with which the loss of one server loses messages
+    #[arg(long, env = "ONCEWIRE_ALLOW_SINGLE_REPLICA", value_parser = BoolishValueParser::new())]
+    allow_single_replica: bool,
+
+    /// Secret for reconnection tokens, the same on all gateways [default: a random one, kept in the store]
+    #[arg(long, value_name = "SECRET", env = "ONCEWIRE_RECONNECTION_SECRET", hide_env_values = true, value_parser = secret)]
+    reconnection_secret: Option<Secret>,
+
+    /// Over how many seconds a stop sends the clients away [default: 20 in a cluster, else 0]
+    #[arg(long, value_name = "SECONDS", env = "ONCEWIRE_DRAIN_SECONDS")]
+    drain_seconds: Option<u64>,
+}
+
+impl Node {
+    /// What flags and environment set, to be laid over the file.
+    pub fn overrides(&self) -> ClusterOverrides {
+        ClusterOverrides {
+            node_name: self.node_name.clone(),
+            nats_replicas: self.nats_replicas,
+            allow_single_replica: self.allow_single_replica.then_some(true),
+            reconnection_secret: self.reconnection_secret.clone(),
+            drain_seconds: self.drain_seconds,
+            ..self.nats.overrides()
+        }
+    }
+}

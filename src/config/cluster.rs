@@ -1,0 +1,230 @@
+//! The keys of a gateway in a cluster: which go together, and their defaults. [`Config`] documents each of them.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use oncewire_protocol::log::{NodeName, NodeNameError};
+use url::Url;
+
+use super::{Config, Secret, Store};
+
+const RECONNECTION_SECRET_BYTES_MIN: usize = 32;
+const PREFIX_BYTES_MAX: usize = 32;
+const DEFAULT_DRAIN_SECONDS: u64 = 20;
+
+/// What the command line and the environment say about the cluster. A list that is not empty replaces the file's.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ClusterOverrides {
+    /// See [`Config::node_name`].
+    pub node_name: Option<String>,
+    /// See [`Config::nats_urls`].
+    pub nats_urls: Vec<String>,
+    /// See [`Config::nats_credentials`].
+    pub nats_credentials: Option<PathBuf>,
+    /// See [`Config::nats_user`].
+    pub nats_user: Option<String>,
+    /// See [`Config::nats_password`].
+    pub nats_password: Option<Secret>,
+    /// See [`Config::nats_tls_ca`].
+    pub nats_tls_ca: Option<PathBuf>,
+    /// See [`Config::nats_replicas`].
+    pub nats_replicas: Option<u8>,
+    /// See [`Config::allow_single_replica`].
+    pub allow_single_replica: Option<bool>,
+    /// See [`Config::nats_prefix`].
+    pub nats_prefix: Option<String>,
+    /// See [`Config::nats_monitor_urls`].
+    pub nats_monitor_urls: Vec<String>,
+    /// See [`Config::reconnection_secret`].
+    pub reconnection_secret: Option<Secret>,
+    /// See [`Config::drain_seconds`].
+    pub drain_seconds: Option<u64>,
+}
+
+/// Why the keys of a cluster were refused. No message repeats a URL: it may hold a password.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ClusterConfigError {
+    /// No server is named.
+    #[error("the nats store needs nats_urls (--nats-url), such as nats://n1:4222: name every server")]
+    NoServers,
+    /// Servers are named, and another store is used.
+    #[error(
+        "nats_urls is set, but store is not \"nats\", so this gateway would share nothing: set store = \"nats\" \
+         (--store nats), or remove nats_urls"
+    )]
+    OtherStore,
+    /// A server's URL can't be used.
+    #[error(
+        "nats_urls: each must look like nats://host:4222 or tls://host:4222; a user and a password go into nats_user and \
+         nats_password"
+    )]
+    BadServerUrl,
+    /// The URL of a server's monitoring port can't be used.
+    #[error("nats_monitor_urls: each must look like http://host:8222")]
+    BadMonitorUrl,
+    /// The ways to log in are mixed, or one is incomplete.
+    #[error("log in to NATS either with nats_credentials, or with both nats_user and nats_password")]
+    BadLogin,
+    /// An even number of replicas, or more than NATS keeps.
+    #[error("nats_replicas must be 3 or 5, or 1 with allow_single_replica")]
+    BadReplicas,
+    /// One replica, without the operator's consent.
+    #[error(
+        "with nats_replicas = 1 the loss of one NATS server loses acknowledged messages: use 3, or accept that with \
+         allow_single_replica = true (--allow-single-replica)"
+    )]
+    SingleReplica,
+    /// The prefix can't be part of subjects and stream names.
+    #[error("nats_prefix must be 1 to {PREFIX_BYTES_MAX} of the letters a to z and the digits 0 to 9")]
+    BadPrefix,
+    /// The node's name, or the host's in its place, can't be used.
+    #[error("node_name (--node-name, by default the host's name): {0}")]
+    BadNodeName(#[from] NodeNameError),
+    /// This key asks for a durability.
+    #[error(
+        "{0} does not go with the nats store, where a majority of the servers syncs every record: remove it"
+    )]
+    Durability(String),
+    /// The secret could be guessed.
+    #[error(
+        "reconnection_secret must have at least {RECONNECTION_SECRET_BYTES_MIN} bytes: make one with openssl rand -base64 48"
+    )]
+    ShortSecret,
+}
+
+impl ClusterOverrides {
+    pub(super) fn apply(self, config: &mut Config) {
+        config.node_name = self.node_name.or(config.node_name.take());
+        config.nats_credentials = self.nats_credentials.or(config.nats_credentials.take());
+        config.nats_user = self.nats_user.or(config.nats_user.take());
+        config.nats_password = self.nats_password.or(config.nats_password.take());
+        config.nats_tls_ca = self.nats_tls_ca.or(config.nats_tls_ca.take());
+        config.nats_replicas = self.nats_replicas.unwrap_or(config.nats_replicas);
+        config.allow_single_replica = self.allow_single_replica.unwrap_or(config.allow_single_replica);
+        config.reconnection_secret = self.reconnection_secret.or(config.reconnection_secret.take());
+        config.drain_seconds = self.drain_seconds.or(config.drain_seconds);
+        if let Some(prefix) = self.nats_prefix {
+            config.nats_prefix = prefix;
+        }
+        if !self.nats_urls.is_empty() {
+            config.nats_urls = self.nats_urls;
+        }
+        if !self.nats_monitor_urls.is_empty() {
+            config.nats_monitor_urls = self.nats_monitor_urls;
+        }
+    }
+}
+
+impl Config {
+    /// This gateway's name in its cluster. None if it is in none, or the name is one that [`Config::load`] refuses.
+    pub fn node(&self) -> Option<NodeName> {
+        self.name_of_node().ok().filter(|_| self.store == Store::Nats)
+    }
+
+    /// [`Config::drain_seconds`], or its default.
+    pub fn drain(&self) -> Duration {
+        let default = if self.store == Store::Nats { DEFAULT_DRAIN_SECONDS } else { 0 };
+        Duration::from_secs(self.drain_seconds.unwrap_or(default))
+    }
+
+    fn name_of_node(&self) -> Result<NodeName, NodeNameError> {
+        match &self.node_name {
+            Some(name) => NodeName::new(name),
+            None => NodeName::new(&rustix::system::uname().nodename().to_string_lossy()),
+        }
+    }
+
+    pub(super) fn check_cluster(&self) -> Result<(), ClusterConfigError> {
+        use ClusterConfigError as Error;
+        let require = |holds: bool, error| if holds { Ok(()) } else { Err(error) };
+        let is_long = |secret: &Secret| secret.expose().len() >= RECONNECTION_SECRET_BYTES_MIN;
+        require(self.reconnection_secret.as_ref().is_none_or(is_long), Error::ShortSecret)?;
+        if self.store != Store::Nats {
+            return require(self.nats_urls.is_empty(), Error::OtherStore);
+        }
+        require(!self.nats_urls.is_empty(), Error::NoServers)?;
+        require(self.nats_urls.iter().all(|url| is_url(url, &["nats", "tls"])), Error::BadServerUrl)?;
+        require(self.nats_monitor_urls.iter().all(|url| is_url(url, &["http"])), Error::BadMonitorUrl)?;
+        let login = (&self.nats_credentials, &self.nats_user, &self.nats_password);
+        require(matches!(login, (_, None, None) | (None, Some(_), Some(_))), Error::BadLogin)?;
+        require(matches!(self.nats_replicas, 1 | 3 | 5), Error::BadReplicas)?;
+        require(self.nats_replicas > 1 || self.allow_single_replica, Error::SingleReplica)?;
+        require(is_prefix(&self.nats_prefix), Error::BadPrefix)?;
+        self.name_of_node()?;
+        require(self.durability.is_none(), Error::Durability("durability".to_owned()))?;
+        match self.hubs.iter().find(|(_, own)| own.durability.is_some()) {
+            Some((hub, _)) => Err(Error::Durability(format!("hubs.{hub:?}.durability"))),
+            None => Ok(()),
+        }
+    }
+}
+
+fn is_url(text: &str, schemes: &[&str]) -> bool {
+    Url::parse(text).is_ok_and(|url| {
+        schemes.contains(&url.scheme())
+            && url.has_host()
+            && url.username().is_empty()
+            && url.password().is_none()
+    })
+}
+
+fn is_prefix(text: &str) -> bool {
+    (1..=PREFIX_BYTES_MAX).contains(&text.len())
+        && text.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::Overrides;
+
+    const NATS: &str = "store = 'nats'\nnats_urls = ['nats://n1:4222']\n";
+
+    fn read(more: &str) -> Config {
+        Config::from_toml(&format!("{NATS}{more}"), Overrides::default()).unwrap()
+    }
+
+    #[test]
+    fn defaults_depend_on_the_store() {
+        let (alone, node) = (Config::default(), read("node_name = 'gw-1'"));
+        assert_eq!((alone.node(), alone.drain()), (None, Duration::ZERO));
+        assert_eq!((node.node().unwrap().as_str(), node.drain().as_secs()), ("gw-1", 20));
+        assert_eq!((node.nats_replicas, node.nats_prefix.as_str()), (3, "ow"));
+    }
+
+    #[test]
+    fn flags_win_over_the_file_and_leave_the_rest_of_it() {
+        let urls = vec!["tls://n2:4222".to_owned()];
+        let cluster =
+            ClusterOverrides { nats_urls: urls.clone(), drain_seconds: Some(0), ..Default::default() };
+        let text = format!("{NATS}drain_seconds = 5\nnats_prefix = 'own'");
+        let config = Config::from_toml(&text, Overrides { cluster, ..Overrides::default() }).unwrap();
+        assert_eq!((&config.nats_urls, config.drain(), &*config.nats_prefix), (&urls, Duration::ZERO, "own"));
+    }
+
+    #[test]
+    fn what_does_not_go_together_is_refused_by_its_key_and_without_its_secret() {
+        let with = |more: &str| format!("{NATS}{more}");
+        for (text, said) in [
+            ("store = 'nats'".to_owned(), "needs nats_urls"),
+            ("nats_urls = ['nats://n1']".to_owned(), "--store nats"),
+            ("store = 'nats'\nnats_urls = ['nats://ann:hush@n1']".to_owned(), "nats_password"),
+            ("store = 'nats'\nnats_urls = ['n1:4222']".to_owned(), "nats://host:4222"),
+            (with("nats_monitor_urls = ['n1:8222']"), "http://host:8222"),
+            (with("nats_password = 'hush'"), "both nats_user"),
+            (with("nats_credentials = 'f'\nnats_user = 'ann'\nnats_password = 'hush'"), "either"),
+            (with("nats_replicas = 2"), "3 or 5"),
+            (with("nats_replicas = 1"), "--allow-single-replica"),
+            (with("nats_prefix = 'a.b'"), "nats_prefix"),
+            (with(&format!("nats_prefix = '{}'", "a".repeat(PREFIX_BYTES_MAX + 1))), "nats_prefix"),
+            (with("node_name = 'a b'"), "node_name"),
+            (with("durability = 'os'"), "durability does not go"),
+            (with("[hubs.chat]\ndurability = 'memory'"), "hubs.\"chat\".durability"),
+            (with("reconnection_secret = 'hush'"), "at least 32 bytes"),
+        ] {
+            let refusal = Config::from_toml(&text, Overrides::default()).unwrap_err().to_string();
+            assert!(refusal.contains(said) && !refusal.contains("hush"), "{text}: {refusal}");
+        }
+        read("nats_replicas = 1\nallow_single_replica = true\nnats_user = 'ann'\nnats_password = 'hush'");
+    }
+}

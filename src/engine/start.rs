@@ -1,0 +1,215 @@
+//! The start of a hub: restore its shards, fold the rest of its log, and append the record that begins this boot.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::time::Instant;
+
+use oncewire_protocol::driver::Folded;
+use oncewire_protocol::hub::{Restored, Shard, UNTOLD_MAX};
+use oncewire_protocol::log::{BootId, Offset, Record, Time};
+use oncewire_protocol::wire::HubName;
+use tokio::sync::{mpsc, oneshot, watch};
+
+use super::calls::Calls;
+use super::counts::LiveCounts;
+use super::ends::Ends;
+use super::shard::{self, Command, ShardTask};
+use super::upkeep::Upkeep;
+use super::{
+    Engine, EngineState, HubClock, HubHandle, HubState, HubUnavailable, INBOX_INPUTS_MAX, hub_settings,
+    restart,
+};
+use crate::store::{Log, StoreError, StoreErrorCause};
+use crate::telemetry::Episode;
+
+/// How often a shared log is restored and folded. Its leader may replace the checkpoints, and trim the log, meanwhile.
+const SHARED_ATTEMPTS_MAX: usize = 5;
+
+/// One answer from each shard.
+type Answers<T> = Vec<oneshot::Receiver<Result<T, StoreError>>>;
+
+/// The tasks of a hub's shards, on their way to being live. They end when this is dropped.
+struct Starting {
+    inboxes: Vec<mpsc::Sender<Command>>,
+    counts: Arc<LiveCounts>,
+    /// With the number of sessions.
+    live: Answers<usize>,
+    /// How much of the log a `NodeStarted` may say that it has seen. It changes when one came too late.
+    seen: watch::Receiver<Offset>,
+}
+
+impl Engine {
+    /// Starts a hub; also returns since when it has been empty, if that is known. `boot` names this start in its log.
+    pub(super) async fn start(
+        &self,
+        name: &HubName,
+        boot: BootId,
+        requests_repeated: Arc<AtomicU64>,
+    ) -> Result<(HubHandle, Option<Time>), HubUnavailable> {
+        let began = Instant::now();
+        let log = self.0.store.open(name).await.map_err(|error| match error.cause {
+            StoreErrorCause::TooManyHubs(count) => HubUnavailable::TooMany(count),
+            _ => error.into(),
+        })?;
+        let (clock, empty_since) = (self.0.clock.hub(name), log.empty_since());
+        let (Starting { inboxes, counts, live, seen }, folded) =
+            self.fold_patiently(name, boot, &log, &clock).await?;
+        let untold: usize = folded.iter().map(|folded| folded.untold).sum();
+        let has_room = untold < UNTOLD_MAX && self.memory_budget().has_room_for_untold();
+        let takes_disconnected = has_room && self.0.event_handlers.takes_disconnected(name);
+        let now = clock.begin(folded.iter().map(|folded| folded.time).max().unwrap_or_default());
+        let (epoch, sessions) = match &self.0.node {
+            Some(node) => {
+                let started =
+                    |seen| Shard::node_started(boot, node.clone(), seen, clock.now(), takes_disconnected);
+                (log.epoch().await?, self.join(&*log, started, seen, live).await?)
+            }
+            None => {
+                boot_alone(name, &*log, boot, now, takes_disconnected).await?;
+                (log.epoch().await?, all(live).await?)
+            }
+        };
+        let (sessions, elapsed_ms) = (sessions.iter().sum::<usize>(), began.elapsed().as_millis() as u64);
+        tracing::info!(hub = %name, shards = inboxes.len(), sessions, elapsed_ms, "hub started");
+        let handle = HubHandle(Arc::new(HubState {
+            epoch,
+            clock,
+            outlives_process: log.outlives_process(),
+            shards: inboxes,
+            next_id: AtomicU64::new(1),
+            answered: AtomicU64::new(0),
+            costly: Arc::default(),
+            requests_repeated,
+            counts,
+        }));
+        Ok((handle, empty_since))
+    }
+
+    async fn fold_patiently(
+        &self,
+        name: &HubName,
+        boot: BootId,
+        log: &Arc<dyn Log>,
+        clock: &HubClock,
+    ) -> Result<(Starting, Vec<Folded>), HubUnavailable> {
+        for _ in 1..SHARED_ATTEMPTS_MAX {
+            match self.fold(name, boot, log, clock).await {
+                Err(error) if log.is_shared() && may_be_outdated(&error) => {
+                    tracing::debug!(%error, "a hub's checkpoints are read again");
+                }
+                outcome => return outcome,
+            }
+        }
+        self.fold(name, boot, log, clock).await
+    }
+
+    /// Restores the shards, and returns when their tasks have folded what was in the log before.
+    async fn fold(
+        &self,
+        name: &HubName,
+        boot: BootId,
+        log: &Arc<dyn Log>,
+        clock: &HubClock,
+    ) -> Result<(Starting, Vec<Folded>), HubUnavailable> {
+        let EngineState { config, budget, checkpoints, failures, .. } = &*self.0;
+        let count = config.hub_shards;
+        let Restored { shards, checkpointer, applied } =
+            restart::restore(&**log, &hub_settings(config, name), count, boot, budget, *checkpoints).await?;
+        // A shared log whose checkpoints were lost must fail as trimmed, and not be folded from the middle.
+        let first = if log.is_shared() { Offset(0) } else { log.bounds().await?.first };
+        let end = log.end_now().await?;
+        let from = applied.map_or(first, |applied| Offset(applied.0 + 1));
+        let upkeep = Upkeep::new(Arc::clone(log), checkpointer, count, failures.clone(), clock.clone(), name);
+        let ends = Arc::new(Ends::new(name.clone(), Arc::clone(&self.0.counters), self.0.shedding.clone()));
+        let append_failures = Episode::new("appends to the log failed", format!("hub {name}"));
+        let (too_late, seen) = watch::channel(end);
+        let mut too_late = Some(too_late);
+        let mut starting = Starting { inboxes: Vec::new(), counts: Arc::default(), live: Vec::new(), seen };
+        let mut folding = Vec::new();
+        for shard in shards {
+            let (inbox, inputs) = mpsc::channel(INBOX_INPUTS_MAX);
+            let ((folded, is_folded), (live, is_live)) = (oneshot::channel(), oneshot::channel());
+            let (log, upkeep) = (Arc::clone(log), Arc::clone(&upkeep));
+            let calls = Calls::new(name.clone(), Arc::clone(&self.0.event_handlers));
+            let telling = shard::Telling {
+                ends: Arc::clone(&ends),
+                counts: Arc::clone(&starting.counts),
+                append_failures: append_failures.clone(),
+            };
+            // All shards judge a start alike, so the first one is listened to.
+            let too_late = too_late.take().unwrap_or_default();
+            let start = shard::Start { folded: Some(folded), live: Some(live), too_late };
+            let (bounds, failures) = ((from, end), failures.clone());
+            let task = ShardTask::new(shard, bounds, start, calls, log, inputs, upkeep, failures, telling);
+            tokio::spawn(task.run());
+            starting.inboxes.push(inbox);
+            folding.push(is_folded);
+            starting.live.push(is_live);
+        }
+        Ok((starting, all(folding).await?))
+    }
+
+    /// Appends `NodeStarted` until one counts. Each names an offset at which this boot was not live, so only one can.
+    async fn join(
+        &self,
+        log: &dyn Log,
+        started: impl Fn(Offset) -> Record,
+        mut seen: watch::Receiver<Offset>,
+        live: Answers<usize>,
+    ) -> Result<Vec<usize>, HubUnavailable> {
+        let attempt = |seen: &mut watch::Receiver<Offset>| {
+            log.append(vec![Arc::new(started(*seen.borrow_and_update()))])
+        };
+        attempt(&mut seen).await?;
+        let mut live = pin!(all(live));
+        let joined = loop {
+            tokio::select! {
+                biased;
+                sessions = &mut live => break sessions,
+                Ok(()) = seen.changed() => {}
+            }
+            if let Err(error) = attempt(&mut seen).await {
+                break Err(error.into());
+            }
+        };
+        if let Err(HubUnavailable::Log(error)) = &joined {
+            // The others may count on this boot by now, and it can't begin a second time.
+            self.0.failures.end(error.clone());
+        }
+        joined
+    }
+}
+
+fn may_be_outdated(error: &HubUnavailable) -> bool {
+    match error {
+        HubUnavailable::Log(error) => matches!(error.cause, StoreErrorCause::Trimmed { .. }),
+        other => matches!(other, HubUnavailable::Checkpoint(_)),
+    }
+}
+
+/// Begins a boot in a log that no other gateway writes.
+async fn boot_alone(
+    name: &HubName,
+    log: &dyn Log,
+    boot: BootId,
+    now: Time,
+    takes_disconnected: bool,
+) -> Result<(), StoreError> {
+    let booted = if log.is_copy() { Shard::booted_from_copy } else { Shard::booted };
+    log.append(vec![Arc::new(booted(boot, now, takes_disconnected))]).await?;
+    if log.is_copy() {
+        // Behind the end of its sessions: interrupted in between, the next start ends them again.
+        log.begin_epoch().await?;
+        tracing::info!(hub = %name, "a copy: its sessions are over, and another epoch has begun");
+    }
+    Ok(())
+}
+
+async fn all<T>(answers: Answers<T>) -> Result<Vec<T>, HubUnavailable> {
+    let mut all = Vec::with_capacity(answers.len());
+    for answer in answers {
+        all.push(answer.await.map_err(|_| HubUnavailable::Starting)??);
+    }
+    Ok(all)
+}

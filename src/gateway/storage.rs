@@ -1,0 +1,90 @@
+//! From the configuration to the store that it asks for, and the secret that goes with it.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use oncewire_protocol::log::BootId;
+use oncewire_protocol::wire::HubName;
+use sha2::{Digest, Sha256};
+
+use super::GatewayError;
+use crate::config::{Config, Store as ConfiguredStore};
+use crate::store::{EmbeddedStore, MemoryStore, NatsSettings, NatsStore, Store};
+
+/// Hubs of a cluster, unless [`Config::hubs_max`] is set. Each is a stream with elections of its own, and is never closed.
+const DEFAULT_CLUSTER_HUBS_MAX: usize = 256;
+
+/// Where a gateway keeps what outlives its sockets.
+#[derive(Clone)]
+pub struct Storage {
+    /// The hubs' logs.
+    pub(super) store: Arc<dyn Store>,
+    /// What reconnection tokens are made with. It lives as long as the logs.
+    pub(super) reconnection_secret: [u8; 32],
+    /// Where files may be kept beside the logs.
+    pub(super) directory: Option<PathBuf>,
+    /// What can be copied while it is in use.
+    pub(super) on_disk: Option<Arc<EmbeddedStore>>,
+}
+
+impl Storage {
+    /// A store whose sessions can be resumed as long as this process, or a clone of this, is there.
+    pub fn new(store: Arc<dyn Store>) -> Self {
+        Self { store, reconnection_secret: rand::random(), directory: None, on_disk: None }
+    }
+
+    /// The storage that the configuration asks for.
+    pub(super) async fn open(config: &Arc<Config>, boot: BootId) -> Result<Self, GatewayError> {
+        let (store, on_disk): (Arc<dyn Store>, _) = match config.store {
+            ConfiguredStore::Memory => (Arc::new(MemoryStore::default()), None),
+            ConfiguredStore::Disk => {
+                let hubs = Arc::clone(config);
+                let durability = move |hub: &HubName| hubs.hub(hub.as_str()).durability;
+                let store = Arc::new(EmbeddedStore::open(&config.data_dir, durability)?);
+                (store.clone(), Some(store))
+            }
+            ConfiguredStore::Nats => (Arc::new(NatsStore::connect(nats_settings(config), boot).await?), None),
+        };
+        let reconnection_secret = match &config.reconnection_secret {
+            Some(secret) => Sha256::digest(secret.expose()).into(),
+            None => store.secret().await?,
+        };
+        let directory = on_disk.is_some().then(|| config.data_dir.clone());
+        Self { store, reconnection_secret, directory, on_disk }.with_faults()
+    }
+
+    #[cfg(not(feature = "fault-injection"))]
+    fn with_faults(self) -> Result<Self, GatewayError> {
+        Ok(self)
+    }
+
+    /// In such a build appends fail as `ONCEWIRE_TEST_FAIL_APPENDS` says.
+    #[cfg(feature = "fault-injection")]
+    fn with_faults(self) -> Result<Self, GatewayError> {
+        match std::env::var("ONCEWIRE_TEST_FAIL_APPENDS") {
+            Ok(plan) => {
+                let store = Arc::new(crate::store::FaultyStore::new(self.store, plan.parse()?));
+                Ok(Self { store, ..self })
+            }
+            Err(_) => Ok(self),
+        }
+    }
+}
+
+/// What the NATS store needs to know of a configuration.
+pub fn nats_settings(config: &Config) -> NatsSettings {
+    let password = config.nats_password.as_ref().map(|password| password.expose().to_owned());
+    NatsSettings {
+        urls: config.nats_urls.clone(),
+        credentials: config.nats_credentials.clone(),
+        user_and_password: config.nats_user.clone().zip(password),
+        tls_ca: config.nats_tls_ca.clone(),
+        replicas: config.nats_replicas,
+        allow_single_replica: config.allow_single_replica,
+        prefix: config.nats_prefix.clone(),
+        monitor_urls: config.nats_monitor_urls.clone(),
+        hub_log_bytes_max: config.hub_log_bytes_max,
+        message_bytes_max: config.websocket_message_bytes_max.max(config.http_body_bytes_max),
+        hubs_max: config.hubs_max.unwrap_or(DEFAULT_CLUSTER_HUBS_MAX),
+    }
+}

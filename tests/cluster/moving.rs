@@ -1,0 +1,89 @@
+//! Sessions that go from one gateway to another.
+
+use rustix::process::Signal;
+
+use crate::nodes::*;
+use crate::support::*;
+
+#[tokio::test]
+async fn a_session_moves_with_its_groups_its_messages_and_its_ack_ids() {
+    let cluster = Cluster::with("hub_shards = 3");
+    let (a, b) = cluster.pair().await;
+    let (mut ann, mut bob) = (a.reliable("ann").await, b.reliable("bob").await);
+    ann.done(say(1, "hello")).await;
+    bob.expect(message(1, "room", "ann", "hello")).await;
+    bob.done(say(1, "one")).await;
+    ann.expect(message(1, "room", "bob", "one")).await;
+
+    let mut moved = b.recover(&ann.identity()).await;
+    ann.expect_cut().await;
+    moved.expect(message(1, "room", "bob", "one")).await;
+    moved.refused(say(1, "hello"), "Duplicate").await;
+    moved.done(say(2, "again")).await;
+    bob.expect(message(2, "room", "ann", "again")).await;
+    bob.done(say(2, "two")).await;
+    moved.expect(message(2, "room", "bob", "two")).await;
+    a.shows("/metrics", "oncewire_sockets{hub=\"chat\"} 0").await;
+}
+
+#[tokio::test]
+async fn a_gateway_finds_a_hub_that_another_one_has_just_made() {
+    let cluster = Cluster::start();
+    let ((a, b), c) = tokio::join!(cluster.pair(), cluster.node("c"));
+    assert_eq!(c.status("HEAD", "users/ann").await, 404);
+    let ann = a.reliable("ann").await;
+    assert_eq!(c.status("HEAD", "users/ann").await, 200);
+    b.recover(&ann.identity()).await.done(say(1, "here")).await;
+    b.recovery(&ann.identity()).hub("other").open().await.unwrap().expect_close(1008).await;
+}
+
+#[tokio::test]
+async fn a_session_that_ended_at_one_gateway_is_refused_at_the_other() {
+    let cluster = Cluster::start();
+    let (a, b) = cluster.pair().await;
+    let mut ann = a.reliable("ann").await;
+    let identity = ann.identity();
+    assert_eq!(b.status("DELETE", &format!("connections/{}", identity.connection_id)).await, 204);
+    assert_eq!(ann.read().await["event"], "disconnected");
+    b.recover(&identity).await.expect_close(1008).await;
+}
+
+#[tokio::test]
+async fn what_can_not_be_decided_without_nats_is_503() {
+    let mut cluster = Cluster::with("handshake_timeout_seconds = 1\nrequest_timeout_seconds = 1");
+    let a = cluster.node("a").await;
+    cluster.nats.kill(0);
+    let identity = Identity { connection_id: "c".to_owned(), reconnection_token: "t".to_owned() };
+    assert_eq!(tokio::join!(a.recovery(&identity).status(), a.status("HEAD", "users/ann")), (503, 503));
+    a.shows("/livez", "ok").await;
+}
+
+#[tokio::test]
+async fn a_restart_under_the_same_name_takes_the_place_of_a_killed_gateway() {
+    let cluster = Cluster::start();
+    let a = cluster.node("a").await;
+    let (mut ann, bob) = (a.reliable("ann").await, a.reliable("bob").await);
+    ann.done(say(1, "before")).await;
+    a.kill().await;
+
+    let a = cluster.node("a").await;
+    a.recover(&ann.identity()).await.refused(say(1, "before"), "Duplicate").await;
+    assert_eq!(a.recover(&bob.identity()).await.settle().await, [message(1, "room", "ann", "before")]);
+    a.stop().await;
+}
+
+#[tokio::test]
+async fn a_frozen_gateway_whose_name_was_taken_ends_when_it_wakes() {
+    let cluster = Cluster::start();
+    let frozen = cluster.node("a").await;
+    let mut ann = frozen.reliable("ann").await;
+    frozen.signal(Signal::STOP);
+    let a = cluster.node("a").await;
+    let mut bob = a.reliable("bob").await;
+    ann.send(say(1, "to a zombie")).await;
+
+    frozen.signal(Signal::CONT);
+    ann.expect_cut().await;
+    assert!(frozen.expect_exit(3).await.contains("the cluster went on without this gateway"));
+    bob.expect_quiet().await;
+}

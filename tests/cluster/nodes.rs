@@ -1,0 +1,203 @@
+//! NATS servers with gateways in front of them. All processes end when they are dropped.
+
+use std::fs;
+use std::net::SocketAddr;
+use std::process::Stdio;
+use std::time::Duration;
+
+use oncewire_test_nats::Nats;
+use rustix::process::{Pid, Signal, kill_process};
+use tempfile::NamedTempFile;
+use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::process::{Child, Command};
+
+use crate::support::*;
+
+/// The NATS servers, and the configuration that all gateways share.
+pub struct Cluster {
+    pub nats: Nats,
+    config: NamedTempFile,
+}
+
+impl Cluster {
+    /// One server, which is enough where only gateways fail.
+    pub fn start() -> Self {
+        Self::with("")
+    }
+
+    /// The same with further settings of the gateways.
+    pub fn with(settings: &str) -> Self {
+        Self::on(Nats::start(1).unwrap(), settings)
+    }
+
+    /// Over these servers, each of which keeps every stream.
+    pub fn on(nats: Nats, settings: &str) -> Self {
+        let (urls, monitors) = (nats.urls(), nats.monitor_urls());
+        let text = format!(
+            "store = 'nats'\nnats_urls = {urls:?}\nnats_monitor_urls = {monitors:?}\nnats_replicas = {}\n\
+             allow_single_replica = true\nhub_log_bytes_max = 268435456\ndrain_seconds = 0\n\
+             listen = '127.0.0.1:0'\naccess_key = '{ACCESS_KEY}'\nmetrics = true\n{settings}",
+            urls.len()
+        );
+        let config = NamedTempFile::new().unwrap();
+        fs::write(config.path(), text).unwrap();
+        Self { nats, config }
+    }
+
+    /// The program with the cluster's configuration.
+    pub fn command(&self, arguments: &[&str]) -> Command {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_oncewire"));
+        command.args(arguments).arg("--config").arg(self.config.path()).kill_on_drop(true);
+        command
+    }
+
+    /// The command of a gateway, for a scenario to add to.
+    pub fn serve(&self, name: &str) -> Command {
+        self.command(&["serve", "--node-name", name])
+    }
+
+    /// A gateway that is ready.
+    pub async fn node(&self, name: &str) -> Node {
+        Node::start(&mut self.serve(name)).await
+    }
+
+    /// The gateways `a` and `b`.
+    pub async fn pair(&self) -> (Node, Node) {
+        tokio::join!(self.node("a"), self.node("b"))
+    }
+}
+
+/// A running gateway.
+pub struct Node {
+    child: Child,
+    pub address: SocketAddr,
+    log: NamedTempFile,
+}
+
+impl Node {
+    /// Runs a command of [`Cluster::serve`], and waits until the gateway is ready.
+    pub async fn start(command: &mut Command) -> Self {
+        let log = NamedTempFile::new().unwrap();
+        let mut child = command.stdout(Stdio::piped()).stderr(log.reopen().unwrap()).spawn().unwrap();
+        let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
+        // Made first, so that a start that fails shows its log.
+        let mut node = Self { child, address: ([0; 4], 0).into(), log };
+        let ready = soon(lines.next_line()).await.unwrap().expect("the gateway starts");
+        node.address = ready.strip_prefix("ready: http://").unwrap().parse().unwrap();
+        node
+    }
+
+    /// The handshake of a new session that is in the group `room`.
+    pub fn newcomer(&self, user: &str, subprotocol: &str) -> Connector {
+        Connector::new(self.address).token(&Token::user(user).group("room")).offer(subprotocol)
+    }
+
+    /// Such a session, its `connected` read.
+    pub async fn session(&self, user: &str, subprotocol: &str) -> Socket {
+        let mut socket = self.newcomer(user, subprotocol).open().await.unwrap();
+        socket.read_connected().await;
+        socket
+    }
+
+    /// A reliable one.
+    pub async fn reliable(&self, user: &str) -> Socket {
+        self.session(user, RELIABLE).await
+    }
+
+    /// The handshake of a recovery.
+    pub fn recovery(&self, identity: &Identity) -> Connector {
+        Connector::new(self.address).recover(identity).offer(RELIABLE)
+    }
+
+    /// A socket that recovers a session. A refusal comes as a close frame on it.
+    pub async fn recover(&self, identity: &Identity) -> Socket {
+        self.recovery(identity).open().await.unwrap()
+    }
+
+    /// A request of the REST API to the usual hub.
+    pub fn call(&self, method: &'static str, path: &str) -> Ask {
+        let sign = if path.contains('?') { '&' } else { '?' };
+        let target = format!("/api/hubs/{HUB}/{path}{sign}api-version=2024-12-01");
+        let token = Token::bare().sign(&format!("http://{}{target}", self.address));
+        Ask::new(self.address, method, &target).header("authorization", &format!("Bearer {token}")).body("")
+    }
+
+    /// The status with which such a request is answered.
+    pub async fn status(&self, method: &'static str, path: &str) -> u16 {
+        self.call(method, path).send().await.status
+    }
+
+    /// Waits until the answer to a `GET` has this line.
+    pub async fn shows(&self, path: &str, line: &str) {
+        until(async || {
+            let body = Ask::new(self.address, "GET", path).send().await.body;
+            String::from_utf8(body).unwrap().split('\n').any(|found| found == line)
+        })
+        .await;
+    }
+
+    /// What it has written to standard error.
+    pub fn log(&self) -> String {
+        fs::read_to_string(self.log.path()).unwrap()
+    }
+
+    /// Sends it a signal.
+    pub fn signal(&self, signal: Signal) {
+        kill_process(Pid::from_raw(self.child.id().unwrap() as i32).unwrap(), signal).unwrap();
+    }
+
+    /// `kill -9`.
+    pub async fn kill(mut self) {
+        self.child.kill().await.unwrap();
+    }
+
+    /// Waits until it has ended with this exit code; returns its log.
+    pub async fn expect_exit(mut self, code: i32) -> String {
+        assert_eq!(soon(self.child.wait()).await.unwrap().code(), Some(code));
+        self.log()
+    }
+
+    /// Stops it in good order.
+    pub async fn stop(self) {
+        self.signal(Signal::TERM);
+        let log = self.expect_exit(0).await;
+        assert!(!log.contains("ERROR"), "{log}");
+    }
+}
+
+impl Drop for Node {
+    #[expect(clippy::print_stderr, reason = "a test that fails shows what its gateways said")]
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            eprintln!("the gateway at {}:\n{}", self.address, self.log());
+        }
+    }
+}
+
+/// Runs a command that has to end with this exit code, and say all of this.
+pub async fn expect_output(command: &mut Command, code: i32, said: &[&str]) -> String {
+    let output = soon(command.output()).await.unwrap();
+    let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+    assert_eq!(output.status.code(), Some(code), "{text}");
+    for part in said {
+        assert!(text.contains(part), "no {part:?} in:\n{text}");
+    }
+    text
+}
+
+/// Waits until something holds.
+#[track_caller]
+pub fn until(mut holds: impl AsyncFnMut() -> bool) -> impl Future<Output = ()> {
+    soon(async move {
+        while !holds().await {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    })
+}
+
+/// A publish to `room` that does not come back to its publisher.
+pub fn say(ack_id: u64, text: &str) -> serde_json::Value {
+    let mut request = publish("room", ack_id, text);
+    request["noEcho"] = true.into();
+    request
+}
