@@ -56,14 +56,13 @@ pub struct Config {
     #[serde(deserialize_with = "addresses::listen")]
     pub default_listen: SocketAddr,
 
-    /// Address and port of a listener of its own for what an operator's machinery asks: `/api/health`, `/livez` and
-    /// `/metrics`, over plain http. No default: then health and `/livez` are found with the clients only, where they are in
-    /// any case, and metrics as [`Config::metrics`] says. Port 0 picks a free one. Whatever strangers do to the other
-    /// listeners, this one answers. Danger: it is open to everybody who reaches the address.
+    /// Address and port of a separate plain http listener for `/api/health`, `/livez` and `/metrics`. No default. Port 0
+    /// picks a free one. It keeps answering when the other listeners are flooded. Health and `/livez` stay on those too;
+    /// for metrics see [`Config::metrics`]. Danger: it is open to everybody who reaches the address.
     pub admin_listen: Option<SocketAddr>,
 
-    /// File with the certificate for TLS in PEM, followed by those between it and the authority's; turns TLS on. No
-    /// default. It is read again when it changes, and so is [`Config::tls_key`].
+    /// PEM file with the TLS certificate, followed by its intermediate certificates. It turns TLS on. No default. The
+    /// file is read again when it changes, and so is [`Config::tls_key`].
     pub tls_cert: Option<PathBuf>,
 
     /// File with the certificate's private key in PEM, not encrypted. No default. Danger: whoever can read it can pass
@@ -178,10 +177,10 @@ pub struct Config {
     /// session and its outbox stay in memory, also for a client that went away for good.
     pub session_retention_seconds: u64,
 
-    /// How many messages a session may hold that its client has not acknowledged. Default 30,000, 1 to 1,000,000.
-    /// May stand under `[hubs."name"]`. Cost: 16 bytes of memory each, and the message itself once for all sessions.
-    /// Danger: one more ends the session with close code 1008, and official clients acknowledge only once a second, that
-    /// of Java every 5 s. Twice as many may be there after a restart, see `oncewire_protocol` R14.
+    /// How many unacknowledged messages a session may hold. Default 30,000, 1 to 1,000,000. May stand under
+    /// `[hubs."name"]`. After a restart it may hold twice as many until its client has caught up. Cost: 16 bytes of
+    /// memory each, and the message itself once for all sessions. Danger: one more ends the session with close code 1008.
+    /// Official clients acknowledge only once a second, the Java client every 5 s.
     pub outbox_messages_max: usize,
 
     /// How many bytes of such messages a session may hold. Default 32 MiB, 1 to 1 GiB. May stand under
@@ -207,24 +206,24 @@ pub struct Config {
     /// messages. Cost: this much memory for each idle socket; a smaller one costs busy sockets more copying.
     pub websocket_read_buffer_bytes: usize,
 
-    /// How many connections of a listener may be on their way from accept to a finished request head or upgrade. Default
-    /// 4,096, 1 to 1,000,000. For a further one that goes which has waited longest for its client, without a word; where
-    /// all wait for the gateway, it waits. Cost: a read buffer each, of up to 64 KiB. Danger: too few, and a storm of
-    /// clients after a restart sends the slow ones of them away.
+    /// How many connections per listener may be waiting to finish their request head or upgrade. Default 4,096, 1 to
+    /// 1,000,000. At the limit, the one that has waited longest for its client is closed. If all are waiting for the
+    /// gateway, the new one waits. Cost: a read buffer of up to 64 KiB each. Danger: if it is too low, slow clients are
+    /// dropped in the rush after a restart.
     pub handshakes_pending_max: usize,
 
-    /// How many connections of a listener may be there for HTTP requests, those that are kept for another one included;
-    /// sockets don't count. Default 2,048, 1 to 1,000,000. For a further one that goes which has been idle for longest; where
-    /// all are being answered, it is answered 503 with `Retry-After`. Cost: a read buffer of up to 64 KiB each, and 128 KiB
-    /// of the kernel's memory for those that don't take their answers.
+    /// How many HTTP connections each listener may have, including idle ones. WebSockets don't count. Default 2,048, 1 to
+    /// 1,000,000. At the limit, the one that has been idle longest is closed. If all are busy, the new one gets 503 with
+    /// `Retry-After`. Cost: a read buffer of up to 64 KiB each, and 128 KiB of kernel memory for each client that does
+    /// not read its answer.
     pub http_connections_max: usize,
 
     /// How long a connection is kept for another HTTP request, in seconds. Default 75, 1 to 3,600. Danger: below the time
     /// for which a proxy in front keeps its connections, it finds them closed now and then and answers 502.
     pub http_keep_alive_seconds: u64,
 
-    /// How long a client may take none of what it is answered, in seconds; then its connection is closed. Default 30,
-    /// 1 to 300. Sockets are not concerned.
+    /// How long an HTTP client may read nothing of its answer before its connection is closed, in seconds. Default 30, 1
+    /// to 300. It does not apply to WebSockets.
     pub http_write_timeout_seconds: u64,
 
     /// How many connections there may be from one address at once, sockets included; of IPv6 from one network of 64 bits.
@@ -270,13 +269,12 @@ pub struct Config {
     /// store it counts the hubs of the whole cluster, each of which is a stream, and the default is 256.
     pub hubs_max: Option<usize>,
 
-    /// How many bytes of memory all sessions together may fill: with messages, one that many sessions share counted once
-    /// in each shard; with the places for them; with requests that wait; and with what they keep as long as they live, their
-    /// groups, permissions and executed ack ids. Beside it events of event handlers that are under way may take an eighth of it
-    /// (at least 4 MiB), their answers a quarter (at least 64 MiB), and `disconnected` events that nobody takes a quarter (at least 4 MiB).
-    /// Default 512 MiB, 1 MiB to 1 TiB. Danger: above this new sessions
-    /// are answered 503, and the sessions that hold most are ended to free memory. What lives as long as its session
-    /// leaves half of it to the rest; while a hub at rest holds most of it, the others may take as much again.
+    /// How many bytes of memory all sessions together may fill. Default 512 MiB, 1 MiB to 1 TiB. It counts messages (a
+    /// shared one once per shard), outbox entries, waiting requests, and the sessions' state: groups, permissions and
+    /// executed ack ids. That state always leaves half of the limit to the rest. While an idle hub holds most of it, the
+    /// other hubs may take as much again. Cost: on top of it, events on their way to handlers may take an eighth (at
+    /// least 4 MiB), their answers a quarter (at least 64 MiB), and undelivered `disconnected` events a quarter (at least
+    /// 4 MiB). Danger: above the limit new sessions get 503, and the sessions that hold the most are ended.
     pub message_memory_bytes_max: u64,
 
     /// How many requests of one socket may wait for the log; then no more is read from it. Default 1,024,
@@ -295,12 +293,11 @@ pub struct Config {
     /// each membership, and all of them are part of the session's checkpoint.
     pub groups_per_session_max: usize,
 
-    /// Which requests of the REST API are not executed again, and answered as the first time, when they come again under
-    /// the same `x-ms-client-request-id`, as the server SDKs send them when the first answer was lost: `sends` (those that
-    /// send), `strict` (the same, and another send under a used id is refused with 409), `all` or `off` (none, as by
-    /// Azure). Default `sends`; `on` is read as `sends`. May stand under `[hubs."name"]`. Danger: with `all` an application
-    /// that gives one id to several requests, to correlate them, loses those that say the same again: of an addition to a
-    /// group, a removal and an addition the last. Requests with `Repeatability-Request-ID` are not concerned.
+    /// Which REST requests are executed only once when they are retried with the same `x-ms-client-request-id`: `sends`,
+    /// `strict` (sends, and a different send with a used id gets 409), `all`, or `off` (none, as in Azure). A retry gets
+    /// the first answer. Default `sends`; `on` means the same. May stand under `[hubs."name"]`. It does not apply to
+    /// requests with `Repeatability-Request-ID`. Danger: with `all`, requests must not share an id. In "add to a group,
+    /// remove, add" the second add would be skipped.
     pub idempotency: Idempotency,
 
     /// How long requests with an id are remembered, in seconds, and how old the `Repeatability-First-Sent` of a request may
@@ -323,11 +320,10 @@ pub struct Config {
     /// sockets. It answers only under loopback and the hosts of [`Config::public_urls`].
     pub demo: bool,
 
-    /// Whether `GET /metrics` tells, where clients come in, how many sessions and sockets each hub has, how many requests were
-    /// repeated, which hubs are damaged, and how often what ended, was refused or failed, in the text format of OpenMetrics.
-    /// Default `false`. With [`Config::admin_listen`] they are there, and nowhere else, whatever this says. Cost: a line for
-    /// each hub, put together at most once a second. Danger: everybody who reaches the gateway can read it, names of hubs
-    /// included; a proxy in front can keep that path for the monitoring system.
+    /// Whether the listeners for clients serve `GET /metrics`, in the OpenMetrics text format. Default `false`. With
+    /// [`Config::admin_listen`], metrics are served only there, whatever this says. Cost: some lines per hub, built at
+    /// most once a second. Danger: everybody who reaches the gateway can read them, including the names of hubs. A proxy
+    /// in front can restrict that path.
     pub metrics: bool,
 
     /// Whether the gateway counts as healthy although hubs could not be started because what is stored of them is damaged.
