@@ -1,41 +1,37 @@
 /**
- * Somebody who reads the README and does what it says: the blocks of code cut out of the file, and a folder to paste them
- * into. Instead of installing, the commands of package managers take what the tests have installed; they fail for packages
- * that the tests don't know.
+ * Somebody who reads the documentation and does what it says, in an empty folder. Instead of installing, cargo, npm and pip
+ * take what the tests have installed; they fail for packages that the tests don't know.
  */
 import assert from "node:assert/strict";
 import { execFile, spawn } from "node:child_process";
-import { chmod, mkdir, mkdtemp, readFile, rm, writeFile } from "node:fs/promises";
+import { chmod, mkdir, mkdtemp, rm, writeFile } from "node:fs/promises";
 import net from "node:net";
 import os from "node:os";
 import path from "node:path";
 import readline from "node:readline";
 import { promisify } from "node:util";
 
+import { page } from "./pages.js";
 import { binary, python, repositoryFile } from "./processes.js";
 import { until, within } from "./waiting.js";
 
-/** The port that the README speaks of. The tests take free ones in its place. */
-const README_PORT = "7080";
-const README_TLS_PORT = "8443";
+/** The port that the documentation speaks of. The tests take free ones in its place. */
+const DOCUMENTED_PORT = "7080";
+const DOCUMENTED_TLS_PORT = "8443";
 
-/** The README's code, in its order: `{ language, text }`. */
-export const blocks = [...(await readFile(repositoryFile("README.md"), "utf8")).matchAll(/^```(\w*)\n(.*?)^```$/gms)].map(
-  ([, language, text]) => ({ language, text }),
-);
-const taken = new Set();
+export const KEY_OF_DEV = "oncewire-development-key-for-loopback-only";
 
-/** The text of the one block of this language that holds all these words. */
-export function block(language, ...words) {
-  const found = blocks.filter((one) => one.language === language && words.every((word) => one.text.includes(word)));
-  assert.equal(found.length, 1, `there is one block of ${language} with ${words.join(", ")}`);
-  taken.add(found[0]);
-  return found[0].text;
-}
+/** How long a sample may take that downloads and compiles. */
+export const BUILD_PATIENCE_MS = 900_000;
 
-/** Those that no test has asked for. */
-export function leftOut() {
-  return blocks.filter((one) => !taken.has(one)).map(({ text }) => text);
+/** Runs `dev`, and tells how to kill the process that serves. */
+export async function dev(reader, more = "") {
+  const commands = page("docs/start/install.md").block("sh", "oncewire dev");
+  const running = reader.run(commands.replace("oncewire dev", `oncewire dev${more}`));
+  const kill = await running.printed(/^kill -9 \d+$/);
+  const connectionString = (await running.printed(/^connection string: /)).replace("connection string: ", "");
+  const clientUrl = (await running.printed(/^client URL: /)).replace("client URL: ", "");
+  return { ...running, kill, connectionString, clientUrl };
 }
 
 /** A port that is free now. */
@@ -52,7 +48,7 @@ export class Reader {
   static async start(t) {
     const reader = new Reader();
     reader.test = t;
-    reader.home = await mkdtemp(path.join(os.tmpdir(), "oncewire-readme-"));
+    reader.home = await mkdtemp(path.join(os.tmpdir(), "oncewire-docs-"));
     reader.folder = path.join(reader.home, "empty");
     reader.commands = path.join(reader.home, "commands");
     await mkdir(reader.folder);
@@ -81,11 +77,11 @@ export class Reader {
     await writeFile(path.join(this.folder, name), text);
   }
 
-  /** Runs a block of the README as {@link runPrinted} does, with ports and places that are free. */
+  /** Runs a block of the documentation as {@link runPrinted} does, with ports and places that are free. */
   run(text, options) {
+    const ports = { [DOCUMENTED_PORT]: this.port, [DOCUMENTED_TLS_PORT]: this.tlsPort };
     const script = text
-      .replaceAll(README_PORT, String(this.port))
-      .replaceAll(README_TLS_PORT, String(this.tlsPort))
+      .replace(/\d+/g, (number) => ports[number] ?? number)
       .replaceAll("/backups", path.join(this.home, "backups"));
     return this.runPrinted(script, options);
   }
@@ -116,8 +112,8 @@ export class Reader {
         return line;
       });
     /** Waits until it has ended well. */
-    const done = async () => {
-      const code = await within(`the end of\n${text}`, ended);
+    const done = async (timeoutMs) => {
+      const code = await within(`the end of\n${text}`, ended, timeoutMs);
       assert.equal(code, 0, `${text}\n${lines.concat(errors).join("\n")}`);
       return lines;
     };
@@ -127,7 +123,7 @@ export class Reader {
   }
 }
 
-/** What the README's commands are here. */
+/** What the documented commands are here. */
 function commands(reader) {
   const nodeModules = repositoryFile("tests/sdk/js/node_modules");
   const gateway = binary("oncewire");
@@ -138,6 +134,7 @@ dev) export ONCEWIRE_LISTEN=127.0.0.1:${reader.port} ONCEWIRE_TLS_LISTEN=127.0.0
 token) export ONCEWIRE_PUBLIC_URL=http://127.0.0.1:${reader.port} ;;
 esac
 exec "${gateway}" "$@"`,
+    websocat: `exec "${process.execPath}" "${repositoryFile("tests/sdk/js/support/websocat.js")}" "$@"`,
     cargo: `[ "$*" = "install --locked --path ." ]`,
     npm: `case "$1" in
 init) printf '{ "name": "empty", "version": "1.0.0", "main": "index.js" }\\n' > package.json ;;

@@ -1,9 +1,11 @@
-/** As much of websocat as the README uses: lines of standard input go out as texts, what comes is printed. */
+/** As much of websocat as the documentation uses: lines of standard input go out as texts, what comes is printed. */
 import readline from "node:readline";
+import { parseArgs } from "node:util";
 
 import WebSocket from "ws";
 
-const socket = new WebSocket(process.argv[2]);
+const { values, positionals } = parseArgs({ options: { protocol: { type: "string" } }, allowPositionals: true });
+const socket = new WebSocket(positionals[0], values.protocol);
 socket.on("message", (data) => console.log(String(data)));
 socket.on("close", () => process.exit(0));
 socket.on("error", ({ message }) => {

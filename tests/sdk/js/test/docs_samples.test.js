@@ -1,5 +1,5 @@
 /**
- * All code of the README, cut out of the file and pasted into an empty folder, and what `dev` prints to try first.
+ * The code of the README and of docs/, cut out of its page and pasted into an empty folder, and what `dev` prints to try first.
  */
 import assert from "node:assert/strict";
 import { execFile } from "node:child_process";
@@ -11,32 +11,32 @@ import { promisify } from "node:util";
 import { WebPubSubServiceClient } from "@azure/web-pubsub";
 
 import { Gateway } from "../support/gateway.js";
+import { page, pages } from "../support/pages.js";
 import { repositoryFile } from "../support/processes.js";
-import { block, leftOut, Reader } from "../support/reader.js";
+import { dev, Reader } from "../support/reader.js";
 import { serviceOf } from "../support/service.js";
 import { until, within } from "../support/waiting.js";
 
 const LINES = Array.from({ length: 40 }, (_, number) => `line ${number}`);
-const KEY_OF_DEV = { ONCEWIRE_ACCESS_KEY: "oncewire-development-key-for-loopback-only" };
 
-/** Runs `dev`, and tells how to kill the process that serves. */
-async function dev(reader, more = "") {
-  const running = reader.run(block("sh", "oncewire dev").replace("oncewire dev", `oncewire dev${more}`));
-  const kill = await running.printed(/^kill -9 \d+$/);
-  const connectionString = (await running.printed(/^connection string: /)).replace("connection string: ", "");
-  const clientUrl = (await running.printed(/^client URL: /)).replace("client URL: ", "");
-  return { ...running, kill, connectionString, clientUrl };
-}
+const README = page("README.md");
+const JAVASCRIPT = page("docs/start/javascript.md");
+const PYTHON = page("docs/start/python.md");
+const PROTOCOLS = page("docs/clients.md");
+const REST = page("docs/rest.md");
+const HANDLERS = page("docs/event-handlers.md");
+const DEPLOY = page("docs/operations/deploy.md");
+const TLS = page("docs/operations/tls.md");
 
 /** Somebody who has installed and pasted the clients and servers of both languages. */
 async function withPrograms(t) {
   const reader = await Reader.start(t);
-  await reader.run(block("sh", "npm install")).done();
-  await reader.run(block("sh", "pip install")).done();
-  await reader.paste("client.mjs", block("js", "new WebPubSubClient"));
-  await reader.paste("server.mjs", block("js", "new WebPubSubServiceClient"));
-  await reader.paste("client.py", block("python", "WebPubSubClient("));
-  await reader.paste("server.py", block("python", "WebPubSubServiceClient"));
+  await reader.run(JAVASCRIPT.block("sh", "npm install")).done();
+  await reader.run(PYTHON.block("sh", "pip install")).done();
+  await reader.paste("client.mjs", JAVASCRIPT.block("js", "new WebPubSubClient"));
+  await reader.paste("server.mjs", JAVASCRIPT.block("js", "new WebPubSubServiceClient"));
+  await reader.paste("client.py", PYTHON.block("python", "WebPubSubClient("));
+  await reader.paste("server.py", PYTHON.block("python", "WebPubSubServiceClient"));
   return reader;
 }
 
@@ -44,7 +44,7 @@ async function withPrograms(t) {
 async function withClientAlone(t, command) {
   const reader = await withPrograms(t);
   const gateway = await dev(reader);
-  const client = reader.run(command, { env: KEY_OF_DEV });
+  const client = reader.run(command);
   client.child.stdin.write("first\n");
   await client.printed(/^(\d+ )?lobby first$/);
   gateway.stop();
@@ -53,8 +53,8 @@ async function withClientAlone(t, command) {
 }
 
 const CLIENTS = {
-  JavaScript: () => block("sh", "node client.mjs", "token --hub"),
-  Python: () => block("sh", "python client.py", "token --hub"),
+  JavaScript: () => JAVASCRIPT.block("sh", "node client.mjs", "token --hub"),
+  Python: () => PYTHON.block("sh", "python client.py", "token --hub"),
 };
 
 /** What a client has printed; that of Python in the order of the sequence ids that it prints first. */
@@ -69,18 +69,26 @@ function said({ errors }) {
   return errors.filter((line) => /^(a new session|not sent)/.test(line));
 }
 
+test("the README alone leads to a first message in both languages", async (t) => {
+  const reader = await Reader.start(t);
+  await reader.run(README.block("sh", "cargo install")).printed(/^client URL: /);
+  await reader.paste("hello.mjs", README.block("js"));
+  await reader.paste("hello.py", README.block("python"));
+  assert.deepEqual(await reader.run(README.block("sh", "hello.mjs")).done(), ["hello from JavaScript", "hello from Python"]);
+});
+
 for (const [language, command] of Object.entries(CLIENTS)) {
   test(`what is typed into the ${language} client comes back once, also while the gateway is killed`, async (t) => {
     const reader = await withPrograms(t);
     const gateway = await dev(reader);
-    const client = reader.run(command(), { env: KEY_OF_DEV });
+    const client = reader.run(command());
     client.child.stdin.write("first\n");
     await client.printed(/^(\d+ )?lobby first$/);
     client.child.stdin.write(LINES.map((line) => `${line}\n`).join(""));
     await client.printed(/^(\d+ )?lobby line 3$/);
     await reader.runPrinted(gateway.kill).done();
     await client.printed(/^(\d+ )?lobby line 39$/);
-    for (const server of [block("sh", "node server.mjs"), block("sh", "python server.py", "Endpoint=http")]) {
+    for (const server of [JAVASCRIPT.block("sh", "node server.mjs"), PYTHON.block("sh", "python server.py", "Endpoint=http")]) {
       assert.match((await reader.run(server).done()).join(), /^ws:\/\/127\.0\.0\.1:\d+\/client\/hubs\/chat\?access_token=/);
     }
     await until("both servers' messages", () => client.lines.length >= LINES.length + 3);
@@ -104,7 +112,7 @@ for (const [language, command] of Object.entries(CLIENTS)) {
   test(`the ${language} client refuses a line that would end its session again and again, and sends the longest good one`, async (t) => {
     const reader = await withPrograms(t);
     await dev(reader);
-    const client = reader.run(command(), { env: KEY_OF_DEV });
+    const client = reader.run(command());
     const longest = "x".repeat(2 ** 20 - 2 ** 12 - 2);
     client.child.stdin.write(`${longest}y\n${longest}\nafter\n`);
     await client.printed(/^(\d+ )?lobby after$/);
@@ -159,27 +167,51 @@ test("the key that serve is given stays the same from start to start", async (t)
   await reader.substitute("openssl", `exec "${process.execPath}" -e '${random}'`);
   const keys = new Set();
   for (const start of [1, 2]) {
-    const serving = reader.run(block("sh", "oncewire serve", "oncewire.key"));
+    const serving = reader.run(DEPLOY.block("sh", "oncewire serve", "oncewire.key"));
     assert.match(await serving.printed(/^(connection string|ready): /), /https:\/\/chat\.example\.com/, `start ${start}`);
     keys.add(await readFile(path.join(reader.folder, "oncewire.key"), "utf8"));
     serving.stop();
     await within("its end", serving.ended);
   }
   assert.equal(keys.size, 1);
-  const [url] = await reader.run(block("sh", "oncewire token --endpoint")).done();
+  const [url] = await reader.run(DEPLOY.block("sh", "oncewire token --endpoint")).done();
   assert.match(url, /^wss:\/\/chat\.example\.com\/client\/hubs\/chat\?access_token=/);
 });
 
 test("a raw client publishes what it is given", async (t) => {
   const reader = await Reader.start(t);
   const gateway = await dev(reader);
-  await reader.command("websocat", `exec "${process.execPath}" "${repositoryFile("tests/sdk/js/support/websocat.js")}" "$@"`);
-  const client = reader.run(block("sh", "websocat"), { env: KEY_OF_DEV });
+  const client = reader.run(PROTOCOLS.block("sh", "webpubsub_mode"));
   client.child.stdin.write("hello\n");
   await client.printed(/^hello$/);
   const service = new WebPubSubServiceClient(gateway.connectionString, "chat", { allowInsecureConnection: true });
   await service.group("lobby").sendToAll("of the server", { contentType: "text/plain" });
   await client.printed(/^of the server$/);
+});
+
+test("the frames to paste get the answers that the page shows", async (t) => {
+  const reader = await Reader.start(t);
+  await dev(reader);
+  const client = reader.run(PROTOCOLS.block("sh", "--protocol"));
+  for (const frame of PROTOCOLS.block("json", "joinGroup").trim().split("\n")) {
+    const acks = () => client.lines.filter((line) => line.includes("ackId")).length;
+    const before = acks();
+    client.child.stdin.write(`${frame}\n`);
+    if (frame.includes("ackId")) await until(`the ack of ${frame}`, () => acks() > before);
+  }
+  const shortened = (key, value) => (["connectionId", "reconnectionToken", "message"].includes(key) ? "…" : value);
+  const answers = client.lines.map((line) => JSON.stringify(JSON.parse(line), shortened));
+  assert.deepEqual(answers, PROTOCOLS.block("json", "connected").trim().split("\n"));
+});
+
+test("a REST request without an SDK reaches a client", async (t) => {
+  const reader = await Reader.start(t);
+  await dev(reader);
+  const client = reader.run(PROTOCOLS.block("sh", "webpubsub_mode"));
+  client.child.stdin.write("here\n");
+  await client.printed(/^here$/);
+  assert.deepEqual(await reader.run(`cat > send.mjs <<'END'\n${REST.block("js")}END\nnode send.mjs`).done(), ["202"]);
+  await client.printed(/^hello over REST$/);
 });
 
 test("a copy is made while the gateway runs", async (t) => {
@@ -188,7 +220,7 @@ test("a copy is made while the gateway runs", async (t) => {
   const service = new WebPubSubServiceClient(gateway.connectionString, "chat", { allowInsecureConnection: true });
   await service.sendToAll("x", { contentType: "text/plain" });
   await mkdir(path.join(reader.home, "backups"));
-  const told = await reader.run(block("sh", "oncewire log copy")).done();
+  const told = await reader.run(page("docs/operations/storage.md").block("sh", "oncewire log copy")).done();
   assert.match(told.at(-1), /copied to .*backups\/monday/);
 });
 
@@ -197,7 +229,7 @@ test("clients and servers trust the certificate of dev --tls, and serve takes on
   const gateway = await dev(reader, " --tls");
   for (const tool of ["keytool", "curl"]) await reader.substitute(tool, ":");
   assert.match(gateway.connectionString, /^Endpoint=https:/);
-  const trust = block("sh", "NODE_EXTRA_CA_CERTS");
+  const trust = TLS.block("sh", "NODE_EXTRA_CA_CERTS");
   const env = { CLIENT_URL: gateway.clientUrl, CONNECTION_STRING: gateway.connectionString };
   const all = reader.run(trust, { env });
   all.child.stdin.end();
@@ -210,15 +242,15 @@ test("clients and servers trust the certificate of dev --tls, and serve takes on
 
   const pair = path.join(reader.folder, "data/self-signed.pem");
   for (const file of ["cert.pem", "key.pem"]) await copyFile(pair, path.join(reader.folder, file));
-  const serving = reader.run(block("sh", "--tls-cert"), {
-    env: { ONCEWIRE_ACCESS_KEY: "a-key-of-the-readme-0123456789abcdef" },
+  const serving = reader.run(TLS.block("sh", "--tls-cert"), {
+    env: { ONCEWIRE_ACCESS_KEY: "a-key-of-these-tests-0123456789abcdef" },
   });
   assert.match(await serving.printed(/^(connection string|ready): /), /https:\/\/127\.0\.0\.1:/);
 });
 
 test("the file with settings is one, with a key put in", async (t) => {
   const reader = await Reader.start(t);
-  const settings = block("toml", "access_key").replaceAll("…", "a-key-of-the-readme-0123456789abcdef");
+  const settings = DEPLOY.block("toml", "access_key").replaceAll("…", "a-key-of-these-tests-0123456789abcdef");
   await reader.paste("oncewire.toml", settings);
   const serving = reader.run("oncewire serve --listen 127.0.0.1:0 --config oncewire.toml", { env: { HOOK_CODE: "x" } });
   assert.match(await serving.printed(/^(connection string|ready): /), /https:\/\/chat\.example\.com\/wps/);
@@ -226,14 +258,14 @@ test("the file with settings is one, with a key put in", async (t) => {
 
 test("a request with the two headers is executed once", async (t) => {
   const gateway = await Gateway.start(t);
-  const lines = block("", "Repeatability-Request-ID").trim().split("\n");
+  const lines = REST.block("http", "Repeatability-Request-ID").trim().split("\n");
   const customHeaders = Object.fromEntries(lines.map((line) => line.split(": ")));
   assert.equal(new Date(customHeaders["Repeatability-First-Sent"]).toUTCString(), customHeaders["Repeatability-First-Sent"]);
   const statuses = [];
   const onResponse = ({ status, headers }) => statuses.push(`${status} ${headers.get("repeatability-result")}`);
   const send = () =>
     serviceOf(gateway).sendToAll("x", { contentType: "text/plain", requestOptions: { customHeaders }, onResponse });
-  // The README's time has passed.
+  // The page's time has passed.
   await assert.rejects(send(), { statusCode: 412 });
   customHeaders["Repeatability-First-Sent"] = new Date().toUTCString();
   await send();
@@ -242,15 +274,17 @@ test("a request with the two headers is executed once", async (t) => {
 });
 
 test("the commands of the repository are there", async () => {
-  const { stdout } = await promisify(execFile)(repositoryFile(block("sh", "tests/run").trim()), ["--list"]);
+  const { stdout } = await promisify(execFile)(repositoryFile(README.block("sh", "tests/run").trim()), ["--list"]);
   assert.match(stdout, /^sdk-js$/m);
   // events_example.test.js runs what these two run, on ports that are free.
-  assert.equal(block("sh", "event-handler/oncewire.toml"), "oncewire serve --config web-demo/event-handler/oncewire.toml\n");
-  assert.equal(block("sh", "npm ci"), "cd web-demo/event-handler && npm ci && npm start\n");
+  assert.equal(HANDLERS.block("sh", "event-handler/oncewire.toml"), "oncewire serve --config web-demo/event-handler/oncewire.toml\n");
+  assert.equal(HANDLERS.block("sh", "npm ci"), "cd web-demo/event-handler && npm ci && npm start\n");
   const example = JSON.parse(await readFile(repositoryFile("web-demo/event-handler/package.json"), "utf8"));
   assert.deepEqual(example.scripts, { start: "node server.js", chat: "node client.js" });
 });
 
-test("no code of the README is left out", () => {
-  assert.deepEqual(leftOut(), []);
+test("no code is left out; docs/architecture/testing.md has the rules", () => {
+  // tests/sdk/go and tests/sdk/java check the same for their pages.
+  const elsewhere = [page("docs/start/go.md"), page("docs/start/java.md")];
+  assert.deepEqual(pages.filter((one) => !elsewhere.includes(one)).flatMap((one) => one.leftOut()), []);
 });

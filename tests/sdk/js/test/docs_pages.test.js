@@ -1,0 +1,97 @@
+/**
+ * The documentation's links lead somewhere, and what it lists agrees with the code.
+ */
+import assert from "node:assert/strict";
+import { execFile } from "node:child_process";
+import { existsSync, readFileSync } from "node:fs";
+import path from "node:path";
+import { test } from "node:test";
+import { promisify } from "node:util";
+
+import { ACCESS_KEY, Gateway } from "../support/gateway.js";
+import { page, pages } from "../support/pages.js";
+import { repositoryFile } from "../support/processes.js";
+import { Reader } from "../support/reader.js";
+
+/** The first group of each match. */
+function all(pattern, text) {
+  return [...text.matchAll(pattern)].map(([, found]) => found);
+}
+
+/** The links of a page that stay in the repository. */
+function links({ file, prose }) {
+  const relative = all(/\]\(([^)]+)\)/g, prose).filter((link) => !/^https?:/.test(link));
+  return relative.map((link) => {
+    const [name, anchor] = link.split("#");
+    return { link, anchor, target: name ? path.join(path.dirname(file), name) : file };
+  });
+}
+
+/** The anchors that GitHub and mdBook give to a page's headings. */
+function anchors({ prose }) {
+  return all(/^#+ (.*)$/gm, prose).map((heading) => heading.toLowerCase().replace(/[^\w -]/g, "").replaceAll(" ", "-"));
+}
+
+/** Fails for names that the text does not have in backticks. */
+function assertNamed(text, names, where) {
+  assert.notEqual(names.length, 0, `nothing to look for in ${where}`);
+  const missing = names.filter((name) => !new RegExp(`\`${name}[\`{]`).test(text));
+  assert.equal(missing.length, 0, `missing in ${where}: ${missing.join(", ")}`);
+}
+
+test("each link leads to a file and a heading that exist, and none leaves the book", () => {
+  for (const from of pages) {
+    for (const { link, target, anchor } of links(from)) {
+      assert.ok(existsSync(repositoryFile(target)), `${from.file}: ${link} does not exist`);
+      if (anchor) assert.ok(anchors(page(target)).includes(anchor), `${from.file}: ${link} has no such heading`);
+      if (from.file !== "README.md") assert.ok(target.startsWith("docs/"), `${from.file}: ${link} leaves docs/`);
+    }
+  }
+});
+
+test("each source file that a page names exists", () => {
+  for (const { file, prose } of pages) {
+    for (const named of all(/`((?:src|protocol|tests|web-demo|docs)\/[\w./-]+)`/g, prose)) {
+      assert.ok(existsSync(repositoryFile(named)), `${file}: ${named} does not exist`);
+    }
+  }
+});
+
+test("the summary lists each page", () => {
+  const listed = ["README.md", "docs/SUMMARY.md", ...links(page("docs/SUMMARY.md")).map(({ target }) => target)];
+  assert.deepEqual(listed.toSorted(), pages.map(({ file }) => file).toSorted());
+});
+
+test("no code block hides from the tests by its indentation or its fence", () => {
+  assert.deepEqual(pages.filter(({ prose }) => /```|~~~/.test(prose)).map(({ file }) => file), []);
+});
+
+test("each TOML block is a valid configuration", async (t) => {
+  const reader = await Reader.start(t);
+  for (const { file, blocks } of pages) {
+    for (const { text } of blocks.filter(({ language, excuse }) => language === "toml" && !excuse)) {
+      await reader.paste("oncewire.toml", text.replaceAll("…", ACCESS_KEY));
+      const env = Object.fromEntries(["ONCEWIRE_ACCESS_KEY", ...all(/\{env:(\w+)\}/g, text)].map((name) => [name, ACCESS_KEY]));
+      // `token` checks the file as `serve` does, and connects to nothing that the file names.
+      await reader.run(`oncewire token --hub chat --config oncewire.toml # from ${file}`, { env }).done();
+    }
+  }
+});
+
+test("the references of configuration and command line are what the code gives", async () => {
+  await promisify(execFile)(process.execPath, [repositoryFile("docs/reference/generate.mjs"), "--check"]);
+});
+
+test("the table of errors has each error name and close code", () => {
+  const { file, prose } = page("docs/reference/errors.md");
+  const source = (name) => readFileSync(repositoryFile(`protocol/src/wire/${name}`), "utf8");
+  assertNamed(prose, all(/Self::\w+ => "(\w+)"/g, source("error.rs")), file);
+  assertNamed(prose, all(/^ +\w+ = (\d{4}),$/gm, source("close.rs")), file);
+});
+
+test("each metric that a gateway serves is documented", async (t) => {
+  const gateway = await Gateway.start(t, { toml: "metrics = true" });
+  const metrics = await (await fetch(`${gateway.endpoint}/metrics`)).text();
+  const names = [...metrics.matchAll(/^# TYPE (\w+) (\w+)/gm)].map(([, name, type]) => (type === "counter" ? `${name}_total` : name));
+  assertNamed(pages.map(({ prose }) => prose).join("\n"), names, "docs/operations/monitoring.md");
+});
