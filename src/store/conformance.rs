@@ -51,7 +51,8 @@ fn records(times: std::ops::Range<u64>) -> Vec<Arc<Record>> {
     times.map(record).collect()
 }
 
-async fn read(tail: &mut Tail, count: usize) -> Vec<(Offset, u64)> {
+/// Reads exactly `count` records, and returns their offsets and times.
+pub async fn read(tail: &mut Tail, count: usize) -> Vec<(Offset, u64)> {
     let mut read = Vec::new();
     while read.len() < count {
         let portion = tail.next().await.unwrap().unwrap();

@@ -1,12 +1,24 @@
 //! The NATS store against real servers.
 
+mod faults;
+mod sharing;
+
+use std::ops::Range;
 use std::time::Duration;
 
+use futures_util::StreamExt;
+use futures_util::future::try_join_all;
+use oncewire_protocol::log::{Body, Certainty, Offset, Proposer, Published, Record};
+use oncewire_protocol::wire::{Metadata, Payload, PayloadKind};
 use oncewire_test_nats::Nats;
+use serde_json::{Value, json};
+use tokio::time::timeout;
 
 use super::*;
-use crate::store::conformance;
+use crate::store::Tail;
+use crate::store::conformance::{self, read};
 
+const STREAM: &str = "OW_H_chat";
 /// So patient that a slow machine neither doubles a group nor fails an operation.
 const PATIENT: Patience = Patience { resend: Duration::from_secs(30), give_up: Duration::from_secs(180) };
 
@@ -28,6 +40,68 @@ fn settings(nats: &Nats) -> NatsSettings {
 
 async fn connect(settings: NatsSettings) -> NatsStore {
     NatsStore::connect_with(settings, BootId(rand::random()), PATIENT).await.unwrap()
+}
+
+fn hub() -> HubName {
+    HubName::new("chat").unwrap()
+}
+
+async fn open(store: &NatsStore) -> Arc<NatsLog> {
+    store.open_log(hub()).await.unwrap()
+}
+
+/// The hub's log, over a connection of its own.
+async fn gateway(settings: NatsSettings) -> Arc<NatsLog> {
+    open(&connect(settings).await).await
+}
+
+async fn gateway_with(settings: NatsSettings, patience: Patience) -> Arc<NatsLog> {
+    let store =
+        eventually(async || NatsStore::connect_with(settings.clone(), BootId(1), patience).await.ok()).await;
+    eventually(async || store.open_log(hub()).await.ok()).await
+}
+
+async fn eventually<T>(mut attempt: impl AsyncFnMut() -> Option<T>) -> T {
+    let attempts = async {
+        loop {
+            match attempt().await {
+                Some(outcome) => return outcome,
+                None => tokio::time::sleep(Duration::from_millis(20)).await,
+            }
+        }
+    };
+    timeout(PATIENT.give_up, attempts).await.unwrap()
+}
+
+/// A message whose time is its number.
+fn record(number: u64, bytes: usize) -> Arc<Record> {
+    let body = Body::Published(Published {
+        publisher: None,
+        user_id: None,
+        groups: Vec::new(),
+        no_echo: false,
+        ttl_seconds: 0,
+        payload: Payload { kind: PayloadKind::Binary, bytes: vec![7; bytes].into() },
+        metadata: Metadata::default(),
+    });
+    Arc::new(Record { key: Proposer::first_key(BootId(1)), time: Time(number), sequence_ack: None, body })
+}
+
+fn records(numbers: Range<u64>) -> Vec<Arc<Record>> {
+    numbers.map(|number| record(number, 0)).collect()
+}
+
+async fn expect(tail: &mut Tail, numbers: Range<u64>) {
+    let read = timeout(PATIENT.give_up, read(tail, numbers.clone().count())).await.unwrap();
+    assert_eq!(Vec::from_iter(read.iter().map(|(_, number)| *number)), Vec::from_iter(numbers));
+}
+
+/// Changes settings of the hub's stream, as an operator might.
+fn reconfigure(nats: &Nats, changes: Value) {
+    let mut config = nats.request(&format!("$JS.API.STREAM.INFO.{STREAM}"), "").unwrap()["config"].take();
+    config.as_object_mut().unwrap().extend(changes.as_object().unwrap().clone());
+    let answer = nats.request(&format!("$JS.API.STREAM.UPDATE.{STREAM}"), &config.to_string()).unwrap();
+    assert!(answer["error"].is_null(), "{answer}");
 }
 
 async fn keeps_the_contract(servers: usize) {

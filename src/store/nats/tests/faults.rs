@@ -1,0 +1,152 @@
+//! Lost answers, lost messages, and servers that die, freeze or lag.
+
+use oncewire_proxy::{Action, Direction, Proxy};
+
+use super::*;
+use crate::store::nats::layout::live_subject;
+
+/// Sends a group again as soon as a real gateway does.
+const RESENDING: Patience = Patience { resend: Duration::from_secs(1), ..PATIENT };
+
+async fn behind_proxy(nats: &Nats, patience: Patience) -> (Proxy, Arc<NatsLog>) {
+    let proxy = Proxy::start("127.0.0.1:0".parse().unwrap(), nats.address(0)).await.unwrap();
+    let settings = NatsSettings { urls: vec![format!("nats://{}", proxy.address())], ..settings(nats) };
+    (proxy, gateway_with(settings, patience).await)
+}
+
+async fn cut_off(proxy: &Proxy, log: &NatsLog) {
+    proxy.refuse(u64::MAX);
+    proxy.strike_all(Action::CutRst);
+    log.health().wait_for(|health| !health.is_connected).await.unwrap();
+}
+
+/// The numbers in the whole log, without second copies.
+async fn first_copies(log: &NatsLog) -> Vec<u64> {
+    let end = eventually(async || log.end_now().await.ok()).await;
+    let (mut tail, mut numbers, mut next) = (log.tail(Offset(0)), Vec::new(), Offset(0));
+    while next < end {
+        for (offset, record) in tail.next().await.unwrap().unwrap() {
+            next = Offset(offset.0 + 1);
+            if !numbers.contains(&record.time.0) {
+                numbers.push(record.time.0);
+            }
+        }
+    }
+    numbers
+}
+
+#[tokio::test]
+async fn an_append_in_doubt_never_fails_and_one_that_was_never_sent_fails_for_certain() {
+    let nats = Nats::start(1).unwrap();
+    let hasty = Patience { resend: Duration::from_millis(100), give_up: Duration::from_secs(1) };
+    let ((proxy, log), witness) = (behind_proxy(&nats, hasty).await, gateway(settings(&nats)).await);
+    proxy.stall(Direction::ServerToClient);
+    let mut in_doubt = log.append(records(0..1));
+    assert_eq!(witness.tail(Offset(0)).next().await.unwrap().unwrap()[0].1.time.0, 0);
+    cut_off(&proxy, &log).await;
+    assert_eq!(log.append(records(1..2)).await.unwrap_err().certainty, Certainty::Definite);
+    assert!((&mut in_doubt).now_or_never().is_none());
+    proxy.resume(Direction::ServerToClient);
+    proxy.refuse(0);
+    in_doubt.await.unwrap();
+
+    // A group that certainly failed gives its number back.
+    cut_off(&proxy, &log).await;
+    assert_eq!(log.append(records(2..3)).await.unwrap_err().certainty, Certainty::Definite);
+    assert!(log.end_now().await.is_err());
+    proxy.refuse(0);
+    eventually(async || log.append(records(3..4)).await.ok()).await;
+    assert_eq!(first_copies(&witness).await, [0, 3]);
+}
+
+#[tokio::test]
+async fn what_was_stored_while_a_gateway_was_cut_off_reaches_its_tail() {
+    let nats = Nats::start(1).unwrap();
+    let ((proxy, reader), writer) = (behind_proxy(&nats, PATIENT).await, gateway(settings(&nats)).await);
+    let mut tail = reader.tail(Offset(0));
+    cut_off(&proxy, &reader).await;
+    // More than one read brings.
+    let count = connection::SUBSCRIPTION_MESSAGES_MAX as u64 + 10;
+    for n in 0..count {
+        writer.append(records(n..n + 1)).await.unwrap();
+    }
+    proxy.refuse(0);
+    expect(&mut tail, 0..count).await;
+}
+
+#[tokio::test]
+async fn neither_a_gap_in_the_live_messages_nor_a_replica_that_lacks_some_makes_a_tail_skip() {
+    let nats = Nats::start(1).unwrap();
+    let (writer, reader) = (gateway(settings(&nats)).await, gateway(settings(&nats)).await);
+    let mut tail = reader.tail(Offset(0));
+    // The test takes over both jobs from the server, and hands out nothing but message 3.
+    reconfigure(&nats, json!({ "republish": null, "allow_direct": false }));
+    for n in 0..3 {
+        writer.append(records(n..n + 1)).await.unwrap();
+    }
+    let source = &reader.feed.source;
+    let third = eventually(async || source.stream.last(&source.subject).await.ok()?).await.bytes;
+    let (client, mut headers) = (source.stream.connection.client.clone(), HeaderMap::new());
+    headers.insert(header::NATS_SEQUENCE, "3");
+    let mut reads = client.subscribe("$JS.API.DIRECT.GET.OW_H_chat").await.unwrap();
+    client
+        .publish_with_headers(live_subject(&settings(&nats), source.epoch), headers.clone(), third.clone())
+        .await
+        .unwrap();
+    tokio::spawn(async move {
+        while let Some(inbox) = reads.next().await.and_then(|read| read.reply) {
+            client.publish_with_headers(inbox.clone(), headers.clone(), third.clone()).await.unwrap();
+            // The server answers this with a status, which ends the batch.
+            client.publish_with_reply("nobody", inbox, Bytes::new()).await.unwrap();
+        }
+    });
+    expect(&mut tail, 0..3).await;
+    expect(&mut writer.tail(Offset(0)), 0..3).await;
+}
+
+#[tokio::test]
+async fn appends_keep_their_order_while_one_leader_is_killed_and_the_next_is_frozen() {
+    let mut nats = Nats::start(3).unwrap();
+    let (writer, reader) = (gateway_with(settings(&nats), RESENDING).await, gateway(settings(&nats)).await);
+    let mut appends = Vec::new();
+    for n in 0..200 {
+        appends.push(writer.append(records(n..n + 1)));
+        tokio::time::sleep(Duration::from_millis(1)).await;
+        match n {
+            50 => nats.kill(nats.leader_of(STREAM).unwrap()),
+            100 => {
+                try_join_all(appends.drain(..)).await.unwrap();
+                let made = connect(settings(&nats)).await.open(&HubName::new("new").unwrap()).await;
+                made.expect("a hub can be made while a server is down");
+                nats.restart((0..3).find(|index| nats.pid(*index).is_none()).unwrap()).unwrap();
+                nats.wait_until_healthy().unwrap();
+            }
+            150 => {
+                // The writer must also notice that its own server is frozen.
+                let (leader, client) =
+                    (nats.leader_of(STREAM).unwrap(), &writer.feed.source.stream.connection.client);
+                while client.server_info().server_name != format!("n{leader}") {
+                    client.force_reconnect().await.unwrap();
+                    tokio::time::sleep(Duration::from_millis(100)).await;
+                }
+                nats.freeze(leader).unwrap();
+            }
+            _ => {}
+        }
+    }
+    try_join_all(appends).await.unwrap();
+    assert_eq!(first_copies(&reader).await, Vec::from_iter(0..200));
+}
+
+#[test]
+fn only_a_leader_that_hears_a_majority_is_believed() {
+    let is_believed = |leader: Option<&str>, silent_seconds: [u64; 2]| {
+        let replicas = silent_seconds.map(|seconds| json!({ "active": seconds * 1_000_000_000 }));
+        let info = json!({ "config": { "num_replicas": 3 }, "state": {}, "cluster": { "leader": leader, "replicas": replicas } });
+        serde_json::from_value::<stream::Info>(info).unwrap().is_from_leader()
+    };
+    assert!(is_believed(Some("n0"), [2, 60]));
+    assert!(!is_believed(Some("n0"), [3, 60]));
+    assert!(!is_believed(Some("n0"), [0, 0]), "never heard");
+    assert!(!is_believed(None, [1, 1]));
+}
