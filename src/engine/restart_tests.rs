@@ -132,7 +132,7 @@ async fn a_hub_that_cannot_be_restored_is_not_served_and_not_unknown() {
     log.append(vec![Arc::new(Shard::booted(BootId(1), wall_clock(), false))]).await.unwrap();
     let (covers, bytes) = (Offset(0), Bytes::from_static(b"\xff"));
     let broken = CheckpointChange::Save { key: "hub".to_owned(), covers, bytes };
-    log.checkpoint(vec![broken]).await.unwrap();
+    log.checkpoint(Offset(0), vec![broken]).await.unwrap();
     drop(log);
     let engine = engine(directory.path(), 2, 1).await;
     let kept_hubs = engine.start_kept_hubs().await.unwrap();

@@ -107,7 +107,7 @@ impl Upkeep {
     /// Stores what a step wants written.
     pub(super) async fn write(self: Arc<Self>, shard: u16, changes: Vec<CheckpointChange>) {
         let changes = changes.into_iter().map(CheckpointChange::with_text_key).collect();
-        let outcome = self.log.checkpoint(changes).await;
+        let outcome = self.log.checkpoint(Offset(0), changes).await;
         if let Err(error) = &outcome {
             if self.write_failures.is_news(Instant::now()) {
                 tracing::warn!(%error, "a hub's checkpoint could not be written");

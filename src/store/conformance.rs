@@ -17,13 +17,8 @@ pub async fn run<F: Future<Output = Arc<dyn Store>>>(factory: impl Fn() -> F) {
     checkpoints_are_replaced_listed_and_deleted(&*factory().await).await;
     checkpoint_changes_are_made_in_order(&*factory().await).await;
     checkpoints_are_read_by_the_beginning_of_their_keys(&*factory().await).await;
-    a_log_of_one_process_is_always_within_reach(&*factory().await).await;
+    a_log_says_whether_it_is_shared_and_within_reach(&*factory().await).await;
     a_hub_that_was_closed_goes_on_where_it_was(&*factory().await).await;
-    run_without_checkpoints(factory).await;
-}
-
-/// The part of the suite that needs no checkpoints.
-pub async fn run_without_checkpoints<F: Future<Output = Arc<dyn Store>>>(factory: impl Fn() -> F) {
     a_hub_exists_from_its_opening_to_its_removal(&*factory().await).await;
     each_store_keeps_a_secret_of_its_own(&*factory().await, &*factory().await).await;
     appended_records_come_back_in_order(&*factory().await).await;
@@ -195,25 +190,25 @@ async fn trimming_past_the_end_forgets_all_and_offsets_go_on(store: &dyn Store) 
 
 async fn checkpoints_are_replaced_listed_and_deleted(store: &dyn Store) {
     let log = open(store).await;
-    assert_eq!(log.load("a").await.unwrap(), None);
-    log.checkpoint(vec![save("b", 1, "one")]).await.unwrap();
-    log.checkpoint(vec![save("a", 2, "two"), save("b", 3, "")]).await.unwrap();
-    assert_eq!(log.list().await.unwrap(), ["a", "b"]);
+    assert_eq!(log.load("hub").await.unwrap(), None);
+    log.checkpoint(Offset(0), vec![save("b", 1, "one")]).await.unwrap();
+    log.checkpoint(Offset(0), vec![save("hub", 2, "two"), save("b", 3, "")]).await.unwrap();
+    assert_eq!(log.list().await.unwrap(), ["b", "hub"]);
     assert_eq!(log.load("b").await.unwrap(), Some(checkpoint(3, "")));
-    log.checkpoint(vec![delete("b")]).await.unwrap();
-    log.checkpoint(vec![delete("b")]).await.unwrap();
-    log.checkpoint(Vec::new()).await.unwrap();
+    log.checkpoint(Offset(0), vec![delete("b")]).await.unwrap();
+    log.checkpoint(Offset(0), vec![delete("b")]).await.unwrap();
+    log.checkpoint(Offset(0), Vec::new()).await.unwrap();
     assert_eq!(log.load("b").await.unwrap(), None);
-    assert_eq!(log.list().await.unwrap(), ["a"]);
+    assert_eq!(log.list().await.unwrap(), ["hub"]);
 }
 
 async fn checkpoint_changes_are_made_in_order(store: &dyn Store) {
     let log = open(store).await;
     let changes =
-        vec![save("a", 1, "one"), delete("a"), save("b", 1, "one"), save("b", 2, "two"), delete("c")];
-    log.checkpoint(changes).await.unwrap();
-    assert_eq!(log.list().await.unwrap(), ["b"]);
-    assert_eq!(log.load("b").await.unwrap(), Some(checkpoint(2, "two")));
+        vec![save("a", 1, "one"), delete("a"), save("hub", 1, "one"), save("hub", 2, "two"), delete("c")];
+    log.checkpoint(Offset(0), changes).await.unwrap();
+    assert_eq!(log.list().await.unwrap(), ["hub"]);
+    assert_eq!(log.load("hub").await.unwrap(), Some(checkpoint(2, "two")));
     assert_eq!(
         log.bounds().await.unwrap().first,
         log.bounds().await.unwrap().end,
@@ -225,10 +220,13 @@ async fn checkpoints_are_read_by_the_beginning_of_their_keys(store: &dyn Store) 
     let log = open(store).await;
     let count = 5000;
     let changes = (0..count).map(|n| save(&format!("session/{n:05}"), n, &n.to_string())).collect();
-    log.checkpoint(changes).await.unwrap();
-    log.checkpoint(vec![save("sessioo", 1, "other"), save("s", 1, "other"), delete("session/00000")])
-        .await
-        .unwrap();
+    log.checkpoint(Offset(0), changes).await.unwrap();
+    log.checkpoint(
+        Offset(0),
+        vec![save("sessioo", 1, "other"), save("s", 1, "other"), save("hub", 1, ""), delete("session/00000")],
+    )
+    .await
+    .unwrap();
     let mut loading = log.load_all("session/");
     let mut loaded = Vec::new();
     while let Some(portion) = loading.next().await {
@@ -245,21 +243,27 @@ fn checkpoint(covers: u64, text: &str) -> Checkpoint {
     Checkpoint { covers: Offset(covers), bytes: Bytes::copy_from_slice(text.as_bytes()) }
 }
 
-fn save(key: &str, covers: u64, text: &str) -> CheckpointChange {
+/// A change that saves a text.
+pub fn save(key: &str, covers: u64, text: &str) -> CheckpointChange {
     let Checkpoint { covers, bytes } = checkpoint(covers, text);
     CheckpointChange::Save { key: key.to_owned(), covers, bytes }
 }
 
-fn delete(key: &str) -> CheckpointChange {
+/// A change that deletes a part.
+pub fn delete(key: &str) -> CheckpointChange {
     CheckpointChange::Delete { key: key.to_owned() }
 }
 
-async fn a_log_of_one_process_is_always_within_reach(store: &dyn Store) {
+async fn a_log_says_whether_it_is_shared_and_within_reach(store: &dyn Store) {
     let log = open(store).await;
-    assert!(!log.is_shared());
-    let health = log.health();
+    assert_eq!(log.is_shared(), store.cluster().is_some());
+    let mut health = log.health();
     log.append(records(0..5)).await.unwrap();
-    assert_eq!(*health.borrow(), LogHealth::LOCAL);
+    if log.is_shared() {
+        health.wait_for(|health| health.is_connected && health.last_confirmed.is_some()).await.unwrap();
+    } else {
+        assert_eq!(*health.borrow(), LogHealth::LOCAL);
+    }
 }
 
 async fn a_hub_exists_from_its_opening_to_its_removal(store: &dyn Store) {
@@ -301,7 +305,7 @@ async fn a_hub_that_was_closed_goes_on_where_it_was(store: &dyn Store) {
     store.close_hub(&hub, Time(1)).await.unwrap();
     let first = open(store).await;
     let offset = appended(&*first, vec![record(1)]).await[0];
-    first.checkpoint(vec![save("a", offset.0, "one")]).await.unwrap();
+    first.checkpoint(Offset(0), vec![save("hub", offset.0, "one")]).await.unwrap();
     let epoch = first.epoch().await.unwrap();
     drop(first);
     for _ in 0..2 {
@@ -309,7 +313,7 @@ async fn a_hub_that_was_closed_goes_on_where_it_was(store: &dyn Store) {
     }
     let again = open(store).await;
     assert_eq!(again.epoch().await.unwrap(), epoch);
-    assert_eq!(again.load("a").await.unwrap(), Some(checkpoint(offset.0, "one")));
+    assert_eq!(again.load("hub").await.unwrap(), Some(checkpoint(offset.0, "one")));
     let next = appended(&*again, vec![record(2)]).await[0];
     assert!(next > offset);
     assert_eq!(times(&read(&mut again.tail(offset), 2).await), [1, 2]);
@@ -326,7 +330,7 @@ async fn a_hub_that_was_removed_begins_anew_and_its_old_log_changes_nothing(stor
     assert_eq!(again.bounds().await.unwrap().first, again.bounds().await.unwrap().end);
     // Refused or not, it is another log's.
     let _ = first.append(vec![record(2)]).await;
-    let _ = first.checkpoint(vec![save("a", 1, "one")]).await;
+    let _ = first.checkpoint(Offset(0), vec![save("hub", 1, "one")]).await;
     again.append(vec![record(3)]).await.unwrap();
     assert_eq!(times(&read(&mut again.tail(again.bounds().await.unwrap().first), 1).await), [3]);
     assert_eq!(again.list().await.unwrap(), [""; 0]);

@@ -62,8 +62,16 @@ impl<I: Interception> Log for Intercepted<I> {
         self.log.trim(before)
     }
 
-    fn checkpoint(&self, changes: Vec<CheckpointChange>) -> BoxFuture<'static, Result<(), StoreError>> {
-        self.log.checkpoint(changes)
+    fn checkpoint(
+        &self,
+        term: Offset,
+        changes: Vec<CheckpointChange>,
+    ) -> BoxFuture<'static, Result<(), StoreError>> {
+        self.log.checkpoint(term, changes)
+    }
+
+    fn forget_sets_before(&self, term: Offset) -> BoxFuture<'static, Result<(), StoreError>> {
+        self.log.forget_sets_before(term)
     }
 
     fn load_all(&self, prefix: &str) -> Checkpoints {

@@ -115,7 +115,11 @@ impl Log for MemoryLog {
         ready(Ok(())).boxed()
     }
 
-    fn checkpoint(&self, changes: Vec<CheckpointChange>) -> BoxFuture<'static, Result<(), StoreError>> {
+    fn checkpoint(
+        &self,
+        _: Offset,
+        changes: Vec<CheckpointChange>,
+    ) -> BoxFuture<'static, Result<(), StoreError>> {
         let mut state = self.state.lock();
         for change in changes {
             match change {

@@ -111,10 +111,25 @@ pub trait Log: Send + Sync + 'static {
 
     /// Changes checkpoints, in the order given and all or none: when it returns `Ok`, all changes are as durable as
     /// this log ever makes them; after a failure or a crash none or all of them are there.
-    fn checkpoint(&self, changes: Vec<CheckpointChange>) -> BoxFuture<'static, Result<(), StoreError>>;
+    ///
+    /// They go into the set of `term`. Only one process may ever write a term. A log that is not shared has one set, and
+    /// ignores the term.
+    fn checkpoint(
+        &self,
+        term: Offset,
+        changes: Vec<CheckpointChange>,
+    ) -> BoxFuture<'static, Result<(), StoreError>>;
+
+    /// Deletes the sets of lower terms. Call it only when the set of `term` has its hub part.
+    fn forget_sets_before(&self, term: Offset) -> BoxFuture<'static, Result<(), StoreError>> {
+        let _ = term;
+        ready(Ok(())).boxed()
+    }
 
     /// The checkpoints whose keys begin with a prefix, sorted by key, all as they were at one moment during the call;
     /// in portions of at least one. Made for reading hundreds of thousands of them.
+    ///
+    /// A shared log reads the set with the highest term that has a hub part, and nothing if none has one.
     fn load_all(&self, prefix: &str) -> Checkpoints;
 
     /// Whether the log outlives the process. If not, checkpoints of it are of no use.
@@ -302,7 +317,7 @@ pub enum StoreErrorCause {
     #[error("{0} cannot be written to")]
     ReadOnly(String),
     /// More is waiting for the disk than the store takes. Nothing has changed.
-    #[error("too much is waiting for the disk")]
+    #[error("too much is waiting to be stored")]
     Overloaded,
     /// One record is larger than the store takes. Nothing has changed.
     #[error("a record of {bytes} bytes is too large")]
@@ -316,6 +331,12 @@ pub enum StoreErrorCause {
     /// A setting of NATS or of the gateway must be changed. The text says which.
     #[error("{0}")]
     Unfit(String),
+    /// A shared log has reached its limit. Nothing has changed; it works again after the next trim.
+    #[error("the hub's log is full at {bytes_max} bytes until it is trimmed: raise hub_log_bytes_max")]
+    LogFull {
+        /// The limit.
+        bytes_max: u64,
+    },
     /// The cluster has as many hubs as it may have.
     #[error("the cluster has {0} hubs already: raise hubs_max, or remove one with `oncewire log remove`")]
     TooManyHubs(usize),

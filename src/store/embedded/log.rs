@@ -309,7 +309,11 @@ impl Log for EmbeddedLog {
         self.kept(|reply| Order::Trim(before, reply))
     }
 
-    fn checkpoint(&self, changes: Vec<CheckpointChange>) -> BoxFuture<'static, Result<(), StoreError>> {
+    fn checkpoint(
+        &self,
+        _: Offset,
+        changes: Vec<CheckpointChange>,
+    ) -> BoxFuture<'static, Result<(), StoreError>> {
         self.kept(|reply| Order::Change(changes, reply))
     }
 

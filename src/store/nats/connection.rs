@@ -35,6 +35,7 @@ const HEADERS_BYTES: usize = 1024;
 /// JetStream's error codes.
 pub(super) mod code {
     pub const ACCOUNT_FULL: u32 = 10002;
+    pub const NO_PEERS: u32 = 10005;
     pub const SERVER_FULL: u32 = 10023;
     pub const TOO_MANY_STREAMS: u32 = 10027;
     pub const NO_MESSAGE: u32 = 10037;
@@ -65,6 +66,9 @@ impl From<Refusal> for StoreError {
         match code {
             code::ACCOUNT_FULL | code::SERVER_FULL => {
                 definite(StoreErrorCause::Full(format!("{text}: give JetStream more file storage")))
+            }
+            code::NO_PEERS => {
+                unreachable(format!("{text}: a new stream needs nats_replicas running servers"))
             }
             code::TOO_MANY_STREAMS => unfit(format!("{text}: raise max_streams of the NATS account")),
             code::NOT_FOR_ACCOUNT => unfit(format!("{text}: enable JetStream for the NATS account")),

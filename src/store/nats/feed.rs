@@ -21,7 +21,7 @@ use super::connection::RETRY_PAUSE;
 use super::errors::{Result, definite, history_lost, may_pass};
 use super::group::{Group, Header, offset_of};
 use super::source::Source;
-use super::stream::{self, READ_BYTES, Stored};
+use super::stream::{Info, READ_BYTES, Stored};
 use crate::store::{LogHealth, StoreError, StoreErrorCause};
 
 /// The most memory that groups take while they wait for a tail, in bytes. The newest one is kept whatever its size.
@@ -54,6 +54,11 @@ pub(super) struct State {
     pub end: Offset,
     /// The highest sequence that is known to be stored.
     pub known: u64,
+    /// About what the stream takes: what the leader last said, and what came since.
+    pub stream_bytes: u64,
+    /// The last sequence that the leader had counted in it.
+    counted: u64,
+    pub clock_skew_ms: Option<i64>,
     /// Where the lane's group in flight was first seen.
     pub own_sequence: Option<u64>,
     pub kept_bytes: usize,
@@ -76,6 +81,13 @@ impl State {
         self.kept.get(index as usize).map(|(group, _)| group)
     }
 
+    fn learn(&mut self, info: &Info) {
+        self.first = self.first.max(info.state.first_seq);
+        (self.stream_bytes, self.counted) = (info.state.bytes, info.state.last_seq);
+        self.clock_skew_ms = info.clock_skew_ms;
+        self.confirmed = Some(Instant::now());
+    }
+
     /// Drops the groups that all tails have read, and those over the limit. Returns what the slowest tail needs next.
     fn release(&mut self) -> u64 {
         self.cursors.retain(|cursor| cursor.strong_count() > 0);
@@ -94,8 +106,9 @@ impl State {
 
 impl Feed {
     /// A feed that stands at the end of its stream.
-    pub async fn at_end(source: Source, stream: &stream::State) -> Result<Self> {
-        let mut state = State { first: stream.first_seq, last: stream.last_seq, ..State::default() };
+    pub async fn at_end(source: Source, info: &Info) -> Result<Self> {
+        let mut state = State { last: info.state.last_seq, ..State::default() };
+        state.learn(info);
         if let Some(stored) = source.stream.last(&source.subject).await? {
             let group = Group::decode(&source.stream.name, &stored)?;
             (state.last, state.end) = (group.sequence, group.end());
@@ -103,7 +116,7 @@ impl Feed {
         } else if state.last > 0 {
             state.end = offset_of(state.last + 1);
         }
-        state.known = state.last.max(stream.last_seq);
+        state.known = state.last.max(info.state.last_seq);
         let health = watch::Sender::new(LogHealth::LOCAL);
         Ok(Self { source, state: Mutex::new(state), health, changed: Notify::new(), behind: Notify::new() })
     }
@@ -166,13 +179,10 @@ impl Feed {
     pub async fn ask_leader(&self) -> Result<Result<u64>> {
         let known = self.state.lock().known;
         let info = self.source.stream.info().await?;
-        Ok(self.source.check(info.as_ref(), known).map(|()| {
-            let stream = info.map(|info| info.state).unwrap_or_default();
-            self.hear_of(stream.last_seq);
-            let mut state = self.state.lock();
-            state.first = state.first.max(stream.first_seq);
-            state.confirmed = Some(Instant::now());
-            stream.last_seq
+        Ok(self.source.check(info.as_ref(), known).map(|info| {
+            self.hear_of(info.state.last_seq);
+            self.state.lock().learn(info);
+            info.state.last_seq
         }))
     }
 
@@ -265,6 +275,9 @@ impl Feed {
         (state.last, state.end) = (sequence, group.end());
         state.last_message = Some((group.header, stored.bytes.len()));
         state.confirmed = Some(Instant::now());
+        if sequence > state.counted {
+            state.stream_bytes += stored.bytes.len() as u64;
+        }
         state.kept_bytes += bytes;
         state.kept.push_back((group, bytes));
         state.release();

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
-use oncewire_protocol::log::{Certainty, Record};
+use oncewire_protocol::log::{Body, Certainty, Record};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{sleep, timeout};
@@ -28,9 +28,27 @@ use crate::store::{StoreError, StoreErrorCause};
 pub(super) const QUEUE_BYTES_MAX: usize = 64 << 20;
 /// The most bytes in a group. A larger record goes alone.
 const GROUP_BYTES: usize = 256 << 10;
+/// How many bytes a full log still takes of records that move or end sessions.
+pub(super) const RESERVE_BYTES: u64 = 64 << 20;
+
+/// Whether a full log takes a record when it is `excess` bytes over its limit.
+pub(super) fn fits_full_log(body: &Body, excess: u64) -> bool {
+    match body {
+        // Without these there might never be a leader again who trims the log.
+        Body::NodeStarted(_) | Body::NodeGone(_) => true,
+        Body::Attached { .. }
+        | Body::Released { .. }
+        | Body::Ended { .. }
+        | Body::Told { .. }
+        | Body::Acked { .. } => excess < RESERVE_BYTES,
+        _ => false,
+    }
+}
 
 pub(super) struct Lane {
     feed: Arc<Feed>,
+    /// At how many bytes the stream is full.
+    bytes_max: Option<u64>,
     queue: Mutex<Queue>,
     filled: Notify,
 }
@@ -109,8 +127,8 @@ impl Queue {
 }
 
 impl Lane {
-    pub fn new(feed: Arc<Feed>) -> Self {
-        Self { feed, queue: Mutex::default(), filled: Notify::new() }
+    pub fn new(feed: Arc<Feed>, bytes_max: Option<u64>) -> Self {
+        Self { feed, bytes_max, queue: Mutex::default(), filled: Notify::new() }
     }
 
     /// Queues records behind those of all earlier calls. The receiver gets the outcome.
@@ -180,6 +198,7 @@ impl Lane {
         loop {
             {
                 let mut queue = self.queue.lock();
+                self.refuse_if_full(&mut queue);
                 let group = queue.form(GROUP_BYTES.min(self.connection().payload_bytes_max()));
                 if !group.0.is_empty() {
                     return Ok(group);
@@ -193,6 +212,15 @@ impl Lane {
                 ended = self.feed.until(|_| None) => return ended,
             }
         }
+    }
+
+    fn refuse_if_full(&self, queue: &mut Queue) {
+        let Some(bytes_max) = self.bytes_max else { return };
+        let Some(excess) = self.feed.state.lock().stream_bytes.checked_sub(bytes_max) else { return };
+        queue.fail(&definite(StoreErrorCause::LogFull { bytes_max }), |append| {
+            append.is_untouched()
+                && !append.records.iter().all(|(record, _)| fits_full_log(&record.body, excess))
+        });
     }
 
     /// Publishes a group until the caller sees it in the feed. Returns only with the reason why it was certainly not

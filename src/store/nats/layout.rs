@@ -14,11 +14,15 @@ use crate::store::StoreErrorCause;
 
 /// The version of this layout, kept in each stream's metadata.
 const FORMAT: u64 = 1;
+/// How long beats are kept, in nanoseconds: an hour.
+const BEATS_KEPT_NS: u64 = 3_600_000_000_000;
 
 /// What a stream is for.
 #[derive(Clone)]
 pub(super) enum Kind {
     Hub(HubName),
+    Beats,
+    Checkpoints,
     Keys,
 }
 
@@ -30,6 +34,8 @@ impl Kind {
     fn name(&self, settings: &NatsSettings) -> String {
         match self {
             Self::Hub(hub) => settings.hub_stream(hub),
+            Self::Beats => settings.stream("CLUSTER"),
+            Self::Checkpoints => settings.stream("CHECKPOINTS"),
             Self::Keys => settings.stream("KEYS"),
         }
     }
@@ -39,12 +45,14 @@ impl Kind {
     pub fn subject(&self, settings: &NatsSettings, LogEpoch(epoch): LogEpoch) -> String {
         settings.subject(&match self {
             Self::Hub(hub) => format!("log.{}.{epoch:032x}", token(hub)),
+            Self::Beats => format!("cluster.{epoch:032x}"),
+            Self::Checkpoints => "cp.>".to_owned(),
             Self::Keys => "keys.>".to_owned(),
         })
     }
 
     /// The stream's settings. A hub's stream has no `max_bytes`: NATS would reserve that much disk for each hub.
-    pub fn config(&self, settings: &NatsSettings, epoch: LogEpoch) -> Value {
+    fn config(&self, settings: &NatsSettings, epoch: LogEpoch) -> Value {
         let subject = self.subject(settings, epoch);
         let mut config = json!({
             "name": self.name(settings),
@@ -63,22 +71,66 @@ impl Kind {
             "sealed": false,
             "metadata": { "format": FORMAT.to_string(), "epoch": format!("{:032x}", epoch.0) },
         });
+        if matches!(self, Self::Hub(_) | Self::Beats) {
+            config["republish"] = json!({ "src": subject, "dest": live_subject(settings, epoch) });
+        }
         match self {
-            Self::Hub(_) => {
-                config["republish"] = json!({ "src": subject, "dest": live_subject(settings, epoch) })
-            }
+            Self::Beats => config["max_age"] = json!(BEATS_KEPT_NS),
             Self::Keys => config["max_msgs_per_subject"] = json!(1),
+            Self::Hub(_) | Self::Checkpoints => {}
         }
         config
     }
 
-    /// Creates the stream in a new epoch, unless it is there.
+    /// What the subjects of a log's checkpoints begin with. No hub's name begins with `_`.
+    pub fn sets_subject(&self, settings: &NatsSettings) -> String {
+        settings.subject(&if let Self::Hub(hub) = self {
+            format!("cp.{}", token(hub))
+        } else {
+            "cp._".to_owned()
+        })
+    }
+
+    /// At how many bytes the lanes treat the stream as full.
+    pub fn bytes_max(&self, settings: &NatsSettings) -> Option<u64> {
+        matches!(self, Self::Hub(_)).then_some(settings.hub_log_bytes_max)
+    }
+
+    /// Creates the stream in a new epoch, unless it is there, and checks it.
     pub async fn ensure(&self, connection: &Arc<Connection>) -> Result<Info> {
         let stream = self.stream(connection);
-        match stream.info().await? {
-            Some(info) => Ok(info),
-            None => stream.create(&self.config(&connection.settings, LogEpoch(rand::random()))).await,
+        let info = match stream.info().await? {
+            Some(info) => info,
+            None => stream.create(&self.config(&connection.settings, LogEpoch(rand::random()))).await?,
+        };
+        self.check(&connection.settings, &info).map(|()| info)
+    }
+
+    /// Checks a stream before a gateway uses it. It may have more replicas than the settings ask for.
+    pub fn check(&self, settings: &NatsSettings, info: &Info) -> Result<()> {
+        self.check_settings(settings, info)?;
+        let (name, found, wanted) = (self.name(settings), &info.config["num_replicas"], settings.replicas);
+        if found.as_u64() < Some(wanted.into()) {
+            return Err(unfit(format!(
+                "NATS stream {name} has num_replicas = {found}: run `nats stream edit {name} --replicas {wanted}`, or lower \
+             nats_replicas"
+            )));
         }
+        Ok(())
+    }
+
+    /// Checks the settings that no operator may change.
+    pub fn check_settings(&self, settings: &NatsSettings, info: &Info) -> Result<()> {
+        let (name, config) = (self.name(settings), self.config(settings, epoch_of(info)?));
+        for (key, wanted) in config.as_object().into_iter().flatten() {
+            let found = &info.config[key];
+            if found != wanted && !["metadata", "num_replicas"].contains(&key.as_str()) {
+                return Err(unfit(format!(
+                    "NATS stream {name} has {key} = {found}: set it to {wanted} with `nats stream edit`"
+                )));
+            }
+        }
+        Ok(())
     }
 }
 

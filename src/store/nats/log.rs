@@ -3,16 +3,17 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use futures_util::future::{BoxFuture, FutureExt, ready};
+use futures_util::future::{BoxFuture, FutureExt, TryFutureExt, ready};
 use futures_util::stream::StreamExt;
 use oncewire_protocol::log::{LogEpoch, Offset, Record};
 use tokio::sync::{Mutex, watch};
 use tokio::time::timeout;
 
+use super::checkpoints::Sets;
 use super::connection::Connection;
-use super::errors::{Result, definite, in_doubt, unfit, unreachable};
+use super::errors::{Result, definite, in_doubt, unreachable};
 use super::feed::Feed;
-use super::group::offset_of;
+use super::group::{offset_of, sequence_of};
 use super::lane::Lane;
 use super::layout::{Kind, epoch_of, live_subject};
 use super::source::Source;
@@ -20,9 +21,13 @@ use super::stream::Info;
 use super::tail::tail;
 use crate::store::{Bounds, CheckpointChange, Checkpoints, Log, LogHealth, StoreErrorCause, Tail};
 
+/// Parts of a checkpoint that are handed out at once.
+const PORTION_PARTS: usize = 256;
+
 pub(super) struct NatsLog {
     pub feed: Arc<Feed>,
     lane: Arc<Lane>,
+    sets: Arc<Sets>,
     /// When the leader was last asked for the end, and the sequence that it named. Locked while it is asked.
     last_end: Arc<Mutex<Option<(Instant, u64)>>>,
 }
@@ -30,15 +35,21 @@ pub(super) struct NatsLog {
 impl NatsLog {
     pub async fn open(connection: &Arc<Connection>, kind: &Kind, info: &Info) -> Result<Arc<Self>> {
         let (settings, epoch) = (&connection.settings, epoch_of(info)?);
-        let source =
-            Source { stream: kind.stream(connection), subject: kind.subject(settings, epoch), epoch };
+        let source = Source::new(connection, kind, epoch);
         source.check(Some(info), 0)?;
         let live = connection.subscribe(live_subject(settings, epoch)).await?;
-        let feed = Arc::new(Feed::at_end(source, &info.state).await?);
-        let lane = Arc::new(Lane::new(Arc::clone(&feed)));
+        let feed = Arc::new(Feed::at_end(source, info).await?);
+        let lane = Arc::new(Lane::new(Arc::clone(&feed), kind.bytes_max(settings)));
         tokio::spawn(Arc::clone(&feed).run(live));
         tokio::spawn(Arc::clone(&lane).run());
-        Ok(Arc::new(Self { feed, lane, last_end: Arc::default() }))
+        let sets = format!("{}.{:032x}", kind.sets_subject(settings), epoch.0);
+        let sets = Arc::new(Sets::new(Kind::Checkpoints.stream(connection), sets));
+        Ok(Arc::new(Self { feed, lane, sets, last_end: Arc::default() }))
+    }
+
+    /// Ends the tasks at once.
+    pub fn abandon(&self) {
+        self.feed.fail(definite(StoreErrorCause::Closed));
     }
 
     /// Settles what was appended, and ends the tasks. Fails if NATS does not settle it in time.
@@ -46,14 +57,20 @@ impl NatsLog {
         self.lane.close();
         let limit = self.feed.source.stream.connection.patience.give_up;
         let ended = timeout(limit, self.feed.until(|_| None::<()>)).await;
-        self.feed.fail(definite(StoreErrorCause::Closed));
+        self.abandon();
         ended.map(drop).map_err(|_| in_doubt(unreachable("the last append was not acknowledged")))
     }
 }
 
+/// Asks the leader where the stream ends, and waits out an election.
+async fn last_sequence(feed: &Feed) -> Result<u64> {
+    // The feed decides whether an answer that shows a loss is true.
+    feed.source.stream.connection.patiently(|| async { feed.ask_leader().await?.map_err(unreachable) }).await
+}
+
 impl Drop for NatsLog {
     fn drop(&mut self) {
-        self.feed.fail(definite(StoreErrorCause::Closed));
+        self.abandon();
     }
 }
 
@@ -83,12 +100,7 @@ impl Log for NatsLog {
             let sequence = match *last_end {
                 // One question serves all who called before it was sent.
                 Some((asked, sequence)) if asked > called => sequence,
-                _ => {
-                    let asked = Instant::now();
-                    // Whether an answer that shows a loss is true is for the feed to decide.
-                    let ask = || async { feed.ask_leader().await?.map_err(unreachable) };
-                    last_end.insert((asked, feed.source.stream.connection.patiently(ask).await?)).1
-                }
+                _ => last_end.insert((Instant::now(), last_sequence(&feed).await?)).1,
             };
             drop(last_end);
             // Only the group itself tells how many records it has.
@@ -106,16 +118,41 @@ impl Log for NatsLog {
         self.feed.health.subscribe()
     }
 
-    fn trim(&self, _: Offset) -> BoxFuture<'static, Result<()>> {
-        ready(Ok(())).boxed()
+    fn trim(&self, before: Offset) -> BoxFuture<'static, Result<()>> {
+        let feed = Arc::clone(&self.feed);
+        async move {
+            // Fails if the stream of this name is another one by now.
+            last_sequence(&feed).await?;
+            // The last message stays, because only it tells where the log ends.
+            let before = sequence_of(before).min(feed.state.lock().last);
+            feed.source.stream.purge(None, Some(before)).await?;
+            last_sequence(&feed).await.map(drop)
+        }
+        .boxed()
     }
 
-    fn checkpoint(&self, _: Vec<CheckpointChange>) -> BoxFuture<'static, Result<()>> {
-        ready(Err(unfit("the NATS store keeps no checkpoints"))).boxed()
+    fn checkpoint(&self, term: Offset, changes: Vec<CheckpointChange>) -> BoxFuture<'static, Result<()>> {
+        if let Some(failure) = self.feed.state.lock().failure.clone() {
+            return ready(Err(failure)).boxed();
+        }
+        // A task of its own, so that a busy shard does not keep the writer from the others.
+        let sets = Arc::clone(&self.sets);
+        let task = tokio::spawn(async move { sets.write(term, changes).await });
+        async move { task.await.map_err(|error| in_doubt(unreachable(error)))? }.boxed()
     }
 
-    fn load_all(&self, _: &str) -> Checkpoints {
-        futures_util::stream::empty().boxed()
+    fn forget_sets_before(&self, term: Offset) -> BoxFuture<'static, Result<()>> {
+        let sets = Arc::clone(&self.sets);
+        async move { sets.forget_before(term).await }.boxed()
+    }
+
+    fn load_all(&self, prefix: &str) -> Checkpoints {
+        let (sets, prefix) = (Arc::clone(&self.sets), prefix.to_owned());
+        let load = async move {
+            let parts = sets.newest().await?.into_iter().filter(move |(key, _)| key.starts_with(&prefix));
+            Ok(futures_util::stream::iter(parts).chunks(PORTION_PARTS).map(Ok))
+        };
+        load.try_flatten_stream().boxed()
     }
 
     fn outlives_process(&self) -> bool {

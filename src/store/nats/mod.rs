@@ -5,21 +5,30 @@
 //!
 //! | stream | subjects | holds |
 //! |---|---|---|
-//! | `OW_H_<hub>` | `ow.log.<hub>.<epoch>`, republished to `ow.live.<epoch>` | a hub's log, in groups (`group.rs`) |
-//! | `OW_KEYS` | `ow.keys.reconnection` | the secret of reconnection tokens |
+//! | `OW_H_<hub>` | `ow.log.<hub>.<epoch>` | a hub's log, in groups (`group.rs`) |
+//! | `OW_CLUSTER` | `ow.cluster.<epoch>` | the log of beats, for an hour |
+//! | `OW_CHECKPOINTS` | `ow.cp.<hub>.<epoch>.<term>` | sets of checkpoints (`set.rs`) |
+//! | `OW_KEYS` | `ow.keys.reconnection`, `ow.keys.hub.<hub>` | the secret, and how far each log has come (`keys.rs`) |
+//!
+//! NATS republishes each log to `ow.live.<epoch>`. Probes go to `ow.node.<boot>`.
 //!
 //! ```text
 //! append --> lane --> stream --> feed --> tail, one for each shard
 //!                        '-----------------^ while it is behind
 //! ```
 
+mod checkpoints;
+mod cluster;
 mod connection;
 mod errors;
 mod feed;
+mod fitness;
 mod group;
+mod keys;
 mod lane;
 mod layout;
 mod log;
+mod set;
 mod settings;
 mod source;
 mod stream;
@@ -27,33 +36,45 @@ mod tail;
 
 pub use settings::NatsSettings;
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
+use std::time::Duration;
 
-use async_nats::{HeaderMap, header};
-use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt, join_all};
 use oncewire_protocol::log::{BootId, Time};
 use oncewire_protocol::wire::HubName;
 use parking_lot::Mutex;
 
-use super::{Log, Store, StoreError, StoreErrorCause};
-use connection::{ANSWER_WAIT, Connection};
-use errors::{Result, damaged, definite};
+use super::{Cluster, Log, Probe, Store, StoreError, StoreErrorCause};
+use cluster::NatsCluster;
+use connection::Connection;
+use errors::{Result, definite, unfit};
+use feed::LOSS_ANSWERS;
+use keys::Keys;
 use layout::Kind;
 use log::NatsLog;
 use settings::Patience;
-use stream::Stream;
+use source::Source;
+use stream::{Info, Stream};
+
+/// The pause before a leader is asked again whose answer showed a loss.
+const LOSS_PAUSE: Duration = Duration::from_secs(1);
 
 /// Logs in a NATS cluster.
 pub struct NatsStore {
     connection: Arc<Connection>,
+    cluster: Arc<NatsCluster>,
+    keys: Keys,
+    /// False for a tool, which creates nothing.
+    is_gateway: bool,
     /// The open logs; none once the store is closed.
     logs: Mutex<Option<HashMap<HubName, Arc<NatsLog>>>>,
+    /// Held while hubs are counted and one is created.
+    creating: tokio::sync::Mutex<()>,
 }
 
 impl NatsStore {
-    /// Connects to NATS as the given start of a gateway.
+    /// Connects to NATS as the given start of a gateway, checks the servers, and creates the common streams.
     ///
     /// # Errors
     /// `Unreachable` if NATS does not answer within 15 s. `Unfit` if a setting must be changed; the text says which.
@@ -61,45 +82,118 @@ impl NatsStore {
         Self::connect_with(settings, boot, Patience::default()).await
     }
 
-    async fn connect_with(settings: NatsSettings, _: BootId, patience: Patience) -> Result<Self> {
+    /// Connects as a tool. It creates nothing, checks no settings and answers no probes.
+    ///
+    /// # Errors
+    /// `Unreachable` if NATS does not answer within 15 s. `Unfit` if the login fails or no gateway has used the prefix.
+    pub async fn observe(settings: NatsSettings) -> Result<Self, StoreError> {
+        let connection = Arc::new(Connection::open(settings, Patience::default()).await?);
+        let stream = Kind::Beats.stream(&connection);
+        let unused = || {
+            unfit(format!("NATS has no stream {}: start a gateway first, or check nats_prefix", stream.name))
+        };
+        let beats = connection.patiently(|| stream.info()).await?.ok_or_else(unused)?;
+        Self::new(connection, &beats, false).await
+    }
+
+    /// Whether a gateway may be connected to these streams.
+    pub async fn has_gateways(&self) -> bool {
+        self.cluster.ask(None).await != Probe::NobodyThere
+    }
+
+    async fn connect_with(settings: NatsSettings, boot: BootId, patience: Patience) -> Result<Self> {
+        fitness::check_replicas(&settings)?;
         let connection = Arc::new(Connection::open(settings, patience).await?);
-        connection.patiently(|| Kind::Keys.ensure(&connection)).await?;
-        Ok(Self { connection, logs: Mutex::new(Some(HashMap::new())) })
+        connection.patiently(|| fitness::check_servers(&connection)).await?;
+        let (beats, ..) = tokio::try_join!(
+            connection.patiently(|| Kind::Beats.ensure(&connection)),
+            connection.patiently(|| Kind::Keys.ensure(&connection)),
+            connection.patiently(|| Kind::Checkpoints.ensure(&connection)),
+        )?;
+        let store = Self::new(connection, &beats, true).await?;
+        store.connection.patiently(|| store.cluster.answer_probes(boot)).await?;
+        Ok(store)
+    }
+
+    async fn new(connection: Arc<Connection>, beats: &Info, is_gateway: bool) -> Result<Self> {
+        let beats = connection.patiently(|| NatsLog::open(&connection, &Kind::Beats, beats)).await?;
+        Ok(Self {
+            cluster: Arc::new(NatsCluster { connection: Arc::clone(&connection), beats }),
+            keys: Keys::new(&connection),
+            connection,
+            is_gateway,
+            logs: Mutex::new(Some(HashMap::new())),
+            creating: tokio::sync::Mutex::default(),
+        })
     }
 
     async fn open_log(&self, hub: HubName) -> Result<Arc<NatsLog>> {
         if let Some(log) = self.with_logs(|logs| logs.get(&hub).cloned())? {
             return Ok(log);
         }
-        let (connection, kind) = (&self.connection, Kind::Hub(hub.clone()));
-        let open = || async { NatsLog::open(connection, &kind, &kind.ensure(connection).await?).await };
-        let log = connection.patiently(open).await?;
+        let log = self.connection.patiently(|| self.try_open(&hub)).await?;
         self.with_logs(|logs| Arc::clone(logs.entry(hub).or_insert(log)))
     }
 
-    async fn close_log(&self, hub: HubName) -> Result<()> {
-        let Some(log) = self.with_logs(|logs| logs.remove(&hub))? else { return Ok(()) };
-        log.close().await
+    async fn try_open(&self, hub: &HubName) -> Result<Arc<NatsLog>> {
+        let kind = Kind::Hub(hub.clone());
+        let info = match self.find(hub).await? {
+            Some(info) => info,
+            None if self.is_gateway => self.create(hub).await?,
+            None => {
+                return Err(definite(StoreErrorCause::NoSuchHub {
+                    hub: hub.to_string(),
+                    directory: "NATS".to_owned(),
+                }));
+            }
+        };
+        let log = NatsLog::open(&self.connection, &kind, &info).await?;
+        if self.is_gateway {
+            kind.check(&self.connection.settings, &info)?;
+            self.keys.write_note(hub, &log.feed).await?;
+            tokio::spawn(self.keys.clone().keep_note(hub.clone(), Arc::clone(&log.feed)));
+        }
+        Ok(log)
+    }
+
+    /// A hub's stream, if it has one. Fails if the stream has less than the hub's note says.
+    async fn find(&self, hub: &HubName) -> Result<Option<Info>> {
+        let (kind, mut losses) = (Kind::Hub(hub.clone()), 0);
+        loop {
+            // The note first: whoever wrote it had seen the stream before.
+            let note = self.keys.note(hub).await?;
+            let info = kind.stream(&self.connection).info().await?;
+            let Some((epoch, known)) = note else { return Ok(info) };
+            // A newer format is no loss.
+            info.as_ref().map(layout::epoch_of).transpose()?;
+            match Source::new(&self.connection, &kind, epoch).check(info.as_ref(), known) {
+                Err(_) if losses + 1 < LOSS_ANSWERS => losses += 1,
+                outcome => return outcome.map(drop).map(|()| info),
+            }
+            tokio::time::sleep(LOSS_PAUSE).await;
+        }
+    }
+
+    async fn create(&self, hub: &HubName) -> Result<Info> {
+        let _turn = self.creating.lock().await;
+        let (hubs, hubs_max) = (Stream::hubs(&self.connection).await?, self.connection.settings.hubs_max);
+        if hubs.len() >= hubs_max && !hubs.contains(hub) {
+            return Err(definite(StoreErrorCause::TooManyHubs(hubs_max)));
+        }
+        Kind::Hub(hub.clone()).ensure(&self.connection).await
+    }
+
+    async fn close_log(&self, hub: &HubName, log: &NatsLog) -> Result<()> {
+        log.close().await?;
+        if self.is_gateway {
+            // An older note is true as well.
+            let _ = self.keys.renew_note(hub, &log.feed).await;
+        }
+        Ok(())
     }
 
     fn with_logs<T>(&self, work: impl FnOnce(&mut HashMap<HubName, Arc<NatsLog>>) -> T) -> Result<T> {
         self.logs.lock().as_mut().map(work).ok_or(definite(StoreErrorCause::Closed))
-    }
-
-    async fn read_or_make_secret(&self) -> Result<[u8; 32]> {
-        let (keys, subject) =
-            (Kind::Keys.stream(&self.connection), self.connection.settings.subject("keys.reconnection"));
-        if let Some(stored) = keys.last(&subject).await? {
-            return stored.bytes[..]
-                .try_into()
-                .map_err(|_| damaged(&keys.name, "the secret is not 32 bytes long"));
-        }
-        let (secret, mut only_first) = (rand::random::<[u8; 32]>(), HeaderMap::new());
-        only_first.insert(header::NATS_EXPECTED_LAST_SUBJECT_SEQUENCE, "0");
-        self.connection
-            .publish(&subject, Some(only_first), Bytes::copy_from_slice(&secret), ANSWER_WAIT)
-            .await?;
-        Ok(secret)
     }
 }
 
@@ -109,40 +203,64 @@ impl Store for NatsStore {
     }
 
     fn close_hub(&self, hub: &HubName, _: Time) -> BoxFuture<'_, Result<()>> {
-        self.close_log(hub.clone()).boxed()
+        let entry = self.with_logs(|logs| logs.remove_entry(hub));
+        async move {
+            let Some((hub, log)) = entry? else { return Ok(()) };
+            self.close_log(&hub, &log).await
+        }
+        .boxed()
     }
 
     fn remove(&self, hub: &HubName) -> BoxFuture<'_, Result<()>> {
         let hub = hub.clone();
         async move {
-            self.close_log(hub.clone()).await?;
-            let stream = Kind::Hub(hub).stream(&self.connection);
-            self.connection.patiently(|| stream.delete()).await
+            self.close_hub(&hub, Time::default()).await?;
+            // The note first: without its stream it would look like a loss.
+            self.keys.delete_note(&hub).await?;
+            let kind = Kind::Hub(hub);
+            kind.stream(&self.connection).delete().await?;
+            let sets = format!("{}.>", kind.sets_subject(&self.connection.settings));
+            Kind::Checkpoints.stream(&self.connection).purge(Some(&sets), None).await
         }
         .boxed()
     }
 
     fn exists(&self, hub: &HubName) -> BoxFuture<'_, Result<bool>> {
-        let stream = Kind::Hub(hub.clone()).stream(&self.connection);
-        async move { Ok(self.connection.patiently(|| stream.info()).await?.is_some()) }.boxed()
+        let (hub, stream) = (hub.clone(), Kind::Hub(hub.clone()).stream(&self.connection));
+        async move {
+            let ask = || async {
+                Ok(stream.info_of_anybody().await?.is_some() || self.keys.note(&hub).await?.is_some())
+            };
+            self.connection.patiently(ask).await
+        }
+        .boxed()
     }
 
     fn hubs(&self) -> BoxFuture<'_, Result<Vec<HubName>>> {
         async move {
-            let subjects = self.connection.settings.subject("log.>");
-            let names = self.connection.patiently(|| Stream::names(&self.connection, &subjects)).await?;
-            Ok(names.iter().filter_map(|name| self.connection.settings.hub_of(name)).collect())
+            let (streams, noted) = tokio::try_join!(Stream::hubs(&self.connection), self.keys.hubs())?;
+            Ok(BTreeSet::from_iter(streams.into_iter().chain(noted)).into_iter().collect())
         }
         .boxed()
     }
 
     fn secret(&self) -> BoxFuture<'_, Result<[u8; 32]>> {
-        self.connection.patiently(|| self.read_or_make_secret()).boxed()
+        self.connection.patiently(|| self.keys.secret()).boxed()
+    }
+
+    fn cluster(&self) -> Option<Arc<dyn Cluster>> {
+        Some(Arc::clone(&self.cluster) as Arc<dyn Cluster>)
     }
 
     fn close(&self) -> BoxFuture<'_, Result<()>> {
         let logs = self.logs.lock().take().unwrap_or_default();
-        async move { join_all(logs.values().map(|log| log.close())).await.into_iter().collect() }.boxed()
+        async move {
+            let closed = join_all(logs.iter().map(|(hub, log)| self.close_log(hub, log))).await;
+            // Last, because the probes end with it. A beat that is still on its way is of no use.
+            self.cluster.beats.abandon();
+            closed.into_iter().collect()
+        }
+        .boxed()
     }
 }
 

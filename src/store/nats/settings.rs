@@ -51,10 +51,14 @@ impl NatsSettings {
 
     /// The hub whose log a stream is.
     pub(super) fn hub_of(&self, stream: &str) -> Option<HubName> {
-        let token = stream.strip_prefix(&self.stream("H_"))?;
-        let original = |c| PUNCTUATION.iter().find(|pair| pair.1 == c).map_or(c, |pair| pair.0);
-        HubName::new(&token.chars().map(original).collect::<String>()).ok()
+        hub_of_token(stream.strip_prefix(&self.stream("H_"))?)
     }
+}
+
+/// The reverse of [`token`].
+pub(super) fn hub_of_token(token: &str) -> Option<HubName> {
+    let original = |c| PUNCTUATION.iter().find(|pair| pair.1 == c).map_or(c, |pair| pair.0);
+    HubName::new(&token.chars().map(original).collect::<String>()).ok()
 }
 
 /// A hub's name as a part of a subject or of a stream's name.

@@ -1,10 +1,13 @@
 //! A log's stream in one epoch, read without gaps. It keeps nothing in memory.
 
+use std::sync::Arc;
+
 use oncewire_protocol::log::LogEpoch;
 
+use super::connection::Connection;
 use super::errors::{Result, definite, history_lost, unreachable};
 use super::group::offset_of;
-use super::layout::epoch_of;
+use super::layout::{Kind, epoch_of};
 use super::stream::{Info, READ_BYTES, Stored, Stream};
 use crate::store::StoreErrorCause;
 
@@ -15,6 +18,10 @@ pub(super) struct Source {
 }
 
 impl Source {
+    pub fn new(connection: &Arc<Connection>, kind: &Kind, epoch: LogEpoch) -> Self {
+        Self { stream: kind.stream(connection), subject: kind.subject(&connection.settings, epoch), epoch }
+    }
+
     /// Messages that follow one another from `from` on, at least one. That message must be known to have been stored.
     pub async fn read(&self, from: u64) -> Result<Vec<Stored>> {
         let direct = contiguous(from, self.stream.read_direct(&self.subject, from, READ_BYTES).await?);
@@ -35,7 +42,7 @@ impl Source {
     }
 
     /// Checks that the leader has this log, up to a sequence that was known before it was asked.
-    pub fn check(&self, info: Option<&Info>, known: u64) -> Result<()> {
+    pub fn check<'a>(&self, info: Option<&'a Info>, known: u64) -> Result<&'a Info> {
         let evidence = match info {
             None => "the stream is gone".to_owned(),
             Some(info) if epoch_of(info) != Ok(self.epoch) => "the stream has another epoch now".to_owned(),
@@ -51,7 +58,7 @@ impl Source {
             {
                 "the stream was purged".to_owned()
             }
-            Some(_) => return Ok(()),
+            Some(info) => return Ok(info),
         };
         Err(history_lost(&self.stream.name, &evidence))
     }

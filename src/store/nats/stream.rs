@@ -2,6 +2,7 @@
 //!
 //! Any replica may answer a direct read, also one that is behind. Everything else here is answered by the leader.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,9 +10,12 @@ use async_nats::{Message, StatusCode, header};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use futures_util::StreamExt;
+use oncewire_protocol::wire::HubName;
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::{Value, json};
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
 use tokio::time::timeout;
 
 use super::connection::{ANSWER_WAIT, Connection, SUBSCRIPTION_MESSAGES_MAX, code};
@@ -49,6 +53,12 @@ pub(super) struct Info {
     pub state: State,
     #[serde(default)]
     pub cluster: Peers,
+    /// The server's clock when it answered.
+    #[serde(default)]
+    ts: String,
+    /// By at least how much this machine's clock is ahead of the server's, in milliseconds.
+    #[serde(skip)]
+    pub clock_skew_ms: Option<i64>,
 }
 
 #[derive(Default, Deserialize)]
@@ -60,6 +70,8 @@ pub(super) struct State {
     pub last_seq: u64,
     /// Messages that are missing between the first and the last.
     pub num_deleted: u64,
+    /// How many messages each subject has, if that was asked.
+    subjects: BTreeMap<String, u64>,
 }
 
 #[derive(Default, Deserialize)]
@@ -72,47 +84,86 @@ pub(super) struct Peers {
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(super) struct Replica {
+    pub name: String,
+    pub offline: bool,
+    pub lag: u64,
     pub current: bool,
     /// Nanoseconds since the leader last heard it; 0 if it never did.
     active: i64,
 }
 
+impl Replica {
+    pub fn is_heard(&self) -> bool {
+        (self.current || self.active != 0) && self.active < LEADER_LEASE.as_nanos() as i64
+    }
+}
+
+/// How far the server's time lies outside the time between question and answer, in milliseconds.
+pub(super) fn clock_skew_ms(asked: OffsetDateTime, server: &str, answered: OffsetDateTime) -> Option<i64> {
+    let server = OffsetDateTime::parse(server, &Rfc3339).ok()?;
+    (server.max(asked).min(answered) - server).whole_milliseconds().try_into().ok()
+}
+
+/// The wall clock.
+fn now() -> OffsetDateTime {
+    OffsetDateTime::UNIX_EPOCH + std::time::UNIX_EPOCH.elapsed().unwrap_or_default()
+}
+
 impl Info {
     /// During an election any replica answers, and a leader that is cut off goes on answering for a while.
     pub fn is_from_leader(&self) -> bool {
-        let is_heard = |replica: &&Replica| {
-            (replica.current || replica.active != 0) && replica.active < LEADER_LEASE.as_nanos() as i64
-        };
-        let heard = 1 + self.cluster.replicas.iter().filter(is_heard).count() as u64;
+        let heard = 1 + self.cluster.replicas.iter().filter(|replica| replica.is_heard()).count() as u64;
         let replicas = self.config["num_replicas"].as_u64().unwrap_or(1);
         replicas == 1 || (self.cluster.leader.is_some() && heard > replicas / 2)
     }
 }
 
 impl Stream {
-    /// The names of the streams that take subjects of a pattern.
-    pub async fn names(connection: &Connection, subjects: &str) -> Result<Vec<String>> {
+    /// The hubs that have a stream. Waits out an election.
+    pub async fn hubs(connection: &Connection) -> Result<Vec<HubName>> {
         #[derive(Default, Deserialize)]
         struct Page {
             total: usize,
             streams: Option<Vec<String>>,
         }
-        let mut names = Vec::new();
+        let (subjects, mut names) = (connection.settings.subject("log.>"), Vec::new());
         loop {
             let body = json!({ "subject": subjects, "offset": names.len() });
-            let page: Page =
-                connection.call("STREAM.NAMES", &body, code::NO_STREAM).await?.unwrap_or_default();
+            let page: Page = connection
+                .patiently(|| connection.call("STREAM.NAMES", &body, code::NO_STREAM))
+                .await?
+                .unwrap_or_default();
             let before = names.len();
             names.extend(page.streams.into_iter().flatten());
             if names.len() >= page.total || names.len() == before {
-                return Ok(names);
+                return Ok(names.iter().filter_map(|name| connection.settings.hub_of(name)).collect());
             }
         }
     }
 
     /// What the leader says; none if there is no such stream.
     pub async fn info(&self) -> Result<Option<Info>> {
-        let info: Option<Info> = self.call("INFO", &Value::Null, code::NO_STREAM).await?;
+        self.ask_leader(&Value::Null).await
+    }
+
+    /// The same, but during an election any replica may answer.
+    pub async fn info_of_anybody(&self) -> Result<Option<Info>> {
+        self.call("INFO", &Value::Null, code::NO_STREAM).await
+    }
+
+    /// The last tokens of the subjects right below `parent`, each with its number of messages. Waits out an election.
+    pub async fn tokens_below(&self, parent: &str) -> Result<Vec<(String, u64)>> {
+        let query = json!({ "subjects_filter": format!("{parent}.*") });
+        let info = self.connection.patiently(|| self.ask_leader(&query)).await?;
+        let subjects = info.into_iter().flat_map(|info| info.state.subjects);
+        Ok(subjects
+            .filter_map(|(subject, count)| Some((subject.rsplit_once('.')?.1.to_owned(), count)))
+            .collect())
+    }
+
+    async fn ask_leader(&self, query: &Value) -> Result<Option<Info>> {
+        let asked = now();
+        let info: Option<Info> = self.call("INFO", query, code::NO_STREAM).await?;
         if !info.as_ref().is_none_or(Info::is_from_leader) {
             self.connection.note_failure().await;
             return Err(unreachable(format!(
@@ -121,7 +172,7 @@ impl Stream {
             )));
         }
         self.connection.note_success();
-        Ok(info)
+        Ok(info.map(|info| Info { clock_skew_ms: clock_skew_ms(asked, &info.ts, now()), ..info }))
     }
 
     /// Creates the stream. If somebody else was first, theirs counts.
@@ -130,9 +181,22 @@ impl Stream {
         self.info().await?.ok_or_else(|| unreachable(format!("stream {} is still being created", self.name)))
     }
 
-    /// Deletes the stream, if it is there.
+    /// Deletes the stream, if it is there. Waits out an election.
     pub async fn delete(&self) -> Result<()> {
-        self.call::<IgnoredAny>("DELETE", &Value::Null, code::NO_STREAM).await.map(drop)
+        self.connection
+            .patiently(|| self.call::<IgnoredAny>("DELETE", &Value::Null, code::NO_STREAM))
+            .await
+            .map(drop)
+    }
+
+    /// Deletes messages: those of some subjects or of all, before a sequence or up to the end. Waits out an election.
+    pub async fn purge(&self, subjects: Option<&str>, before: Option<u64>) -> Result<()> {
+        // There is nothing before 1, but NATS may take it for "all".
+        if before.is_some_and(|before| before <= 1) {
+            return Ok(());
+        }
+        let body = json!({ "filter": subjects, "seq": before });
+        self.connection.patiently(|| self.call::<IgnoredAny>("PURGE", &body, code::NO_STREAM)).await.map(drop)
     }
 
     /// The first message of a subject from a sequence on.

@@ -81,7 +81,7 @@ async fn written_on(disk: impl Disk) -> Bench {
     for n in 0..4 {
         opened.append(n * 10..n * 10 + 10, 8000).await.unwrap();
     }
-    opened.log.checkpoint(vec![save("a", 3, 70_000), save("b", 4, 1)]).await.unwrap();
+    opened.log.checkpoint(Offset(0), vec![save("a", 3, 70_000), save("b", 4, 1)]).await.unwrap();
     opened.close().await;
     bench
 }
@@ -169,7 +169,7 @@ async fn a_copy_of_a_log_that_is_written_is_a_beginning_of_it() {
                 }
                 log.append(vec![published(n, 5000)]).await.unwrap();
                 let last = Offset(log.end_now().await.unwrap().0 - 1);
-                log.checkpoint(vec![save("newest", last.0, 100)]).await.unwrap();
+                log.checkpoint(Offset(0), vec![save("newest", last.0, 100)]).await.unwrap();
                 *acknowledged.lock() = last.0 + 1;
                 // Copies need what was there when they began.
                 log.trim(Offset(last.0.saturating_sub(20))).await.unwrap();

@@ -20,7 +20,7 @@ fn rebooted(bench: Bench, boot_id: Option<&str>, durability: Durability) -> Benc
 async fn write(bench: &Bench, is_closed: bool) -> oncewire_protocol::log::LogEpoch {
     let opened = bench.open().await.unwrap();
     opened.append(0..5, 200).await.unwrap();
-    opened.log.checkpoint(vec![save("a", 3, 10)]).await.unwrap();
+    opened.log.checkpoint(Offset(0), vec![save("a", 3, 10)]).await.unwrap();
     let epoch = opened.log.epoch().await.unwrap();
     if is_closed {
         opened.close().await;

@@ -41,7 +41,7 @@ async fn write_the_fixture() {
     bench.environment.limits = SegmentLimits::default();
     let opened = bench.open().await.unwrap();
     opened.append(5..10, 40).await.unwrap();
-    opened.log.checkpoint(vec![save("a", 3, 100), save("b", 4, 0)]).await.unwrap();
+    opened.log.checkpoint(Offset(0), vec![save("a", 3, 100), save("b", 4, 0)]).await.unwrap();
     println!("the epoch is {:?}", opened.log.epoch().await.unwrap());
     opened.close().await;
     copy(bench.path(), Path::new(FIXTURE));

@@ -122,7 +122,7 @@ async fn fill_and_make_room(mount: &Mount) {
     while tailed < accepted.len() {
         tailed += tail.next().await.unwrap().unwrap().len();
     }
-    if let Err(error) = opened.log.checkpoint(vec![save("large", 1, 5_000_000)]).await {
+    if let Err(error) = opened.log.checkpoint(Offset(0), vec![save("large", 1, 5_000_000)]).await {
         assert_full(&error);
     }
     assert_eq!(opened.log.list().await.unwrap(), [""; 0]);
@@ -131,7 +131,7 @@ async fn fill_and_make_room(mount: &Mount) {
     opened.log.trim(Offset(accepted.len() as u64 - 20)).await.unwrap();
     let end = opened.log.bounds().await.unwrap().end.0;
     assert_eq!(opened.append(7..9, 10_000).await.unwrap(), [Offset(end), Offset(end + 1)]);
-    opened.log.checkpoint(vec![save("small", 2, 100)]).await.unwrap();
+    opened.log.checkpoint(Offset(0), vec![save("small", 2, 100)]).await.unwrap();
     let numbers = opened.numbers().await;
     assert_eq!(numbers.last(), Some(&(end + 1, 8)));
     drop(opened);
@@ -177,7 +177,7 @@ async fn a_disk_without_any_room_is_read_and_written_again_when_there_is_room() 
     let mut bench = Bench::with_disk(disk.clone());
     let opened = bench.open().await.unwrap();
     opened.append(0..10, 300).await.unwrap();
-    opened.log.checkpoint(vec![save("a", 1, 10)]).await.unwrap();
+    opened.log.checkpoint(Offset(0), vec![save("a", 1, 10)]).await.unwrap();
     disk.cut_power();
     drop(opened);
     let disk = FaultyDisk::with(Faults { writes_find_no_room: true, ..Faults::default() });
@@ -186,10 +186,10 @@ async fn a_disk_without_any_room_is_read_and_written_again_when_there_is_room() 
     assert_eq!(opened.numbers().await.len(), 10);
     assert_eq!(opened.log.list().await.unwrap(), ["a"]);
     assert_full(&opened.append(10..11, 300).await.unwrap_err());
-    assert_full(&opened.log.checkpoint(vec![save("b", 2, 10)]).await.unwrap_err());
+    assert_full(&opened.log.checkpoint(Offset(0), vec![save("b", 2, 10)]).await.unwrap_err());
     disk.set(Faults::default());
     assert_eq!(opened.append(10..11, 300).await.unwrap(), [Offset(10)]);
-    opened.log.checkpoint(vec![save("b", 2, 10)]).await.unwrap();
+    opened.log.checkpoint(Offset(0), vec![save("b", 2, 10)]).await.unwrap();
     drop(opened);
     let again = bench.open().await.unwrap();
     assert_eq!(again.numbers().await, (0..11).map(|n| (n, n)).collect::<Vec<_>>());
@@ -202,17 +202,17 @@ async fn a_write_that_finds_no_room_is_refused_for_certain() {
     let bench = Bench::with_disk(disk.clone());
     let opened = bench.open().await.unwrap();
     opened.append(0..10, 300).await.unwrap();
-    opened.log.checkpoint(vec![save("a", 1, 10)]).await.unwrap();
+    opened.log.checkpoint(Offset(0), vec![save("a", 1, 10)]).await.unwrap();
     disk.set(Faults { writes_find_no_room: true, ..Faults::default() });
     for number in 100..105 {
         assert_full(&opened.append(number..number + 1, 300).await.unwrap_err());
-        assert_full(&opened.log.checkpoint(vec![save("b", 2, 10)]).await.unwrap_err());
+        assert_full(&opened.log.checkpoint(Offset(0), vec![save("b", 2, 10)]).await.unwrap_err());
     }
     assert_eq!(opened.numbers().await.len(), 10);
     assert_eq!(opened.log.list().await.unwrap(), ["a"]);
     disk.set(Faults::default());
     assert_eq!(opened.append(10..12, 300).await.unwrap(), [Offset(10), Offset(11)]);
-    opened.log.checkpoint(vec![save("b", 2, 10)]).await.unwrap();
+    opened.log.checkpoint(Offset(0), vec![save("b", 2, 10)]).await.unwrap();
     drop(opened);
     let again = bench.open().await.unwrap();
     assert_eq!(again.numbers().await, (0..12).map(|n| (n, n)).collect::<Vec<_>>());
@@ -273,7 +273,7 @@ async fn after_a_failed_sync_nothing_is_taken_any_more() {
     disk.set(Faults::default());
     let error = opened.append(11..12, 300).await.unwrap_err();
     assert!(error.is_fatal(), "{error}");
-    assert!(opened.log.checkpoint(vec![save("a", 1, 10)]).await.unwrap_err().is_fatal());
+    assert!(opened.log.checkpoint(Offset(0), vec![save("a", 1, 10)]).await.unwrap_err().is_fatal());
     assert_eq!(opened.numbers().await.len(), 10, "reading goes on");
 }
 
@@ -283,7 +283,7 @@ async fn a_failed_sync_of_checkpoints_ends_the_log_too() {
     let bench = Bench::with_disk(disk.clone());
     let opened = bench.open().await.unwrap();
     disk.set(Faults { syncs_fail: true, ..Faults::default() });
-    assert!(opened.log.checkpoint(vec![save("a", 1, 10)]).await.unwrap_err().is_fatal());
+    assert!(opened.log.checkpoint(Offset(0), vec![save("a", 1, 10)]).await.unwrap_err().is_fatal());
     disk.set(Faults::default());
     assert!(opened.append(0..1, 300).await.unwrap_err().is_fatal());
 }
@@ -342,16 +342,16 @@ async fn without_a_descriptor_the_outcome_of_a_failed_commit_is_known_all_the_sa
     let bench = Bench::with_disk(disk.clone());
     let opened = bench.open().await.unwrap();
     opened.append(0..5, 300).await.unwrap();
-    opened.log.checkpoint(vec![save("a", 1, 10)]).await.unwrap();
+    opened.log.checkpoint(Offset(0), vec![save("a", 1, 10)]).await.unwrap();
     let full = Faults { writes_find_no_room: true, opens_left: Some(0), ..Faults::default() };
     disk.set(full);
     let error = opened.append(5..6, 300).await.unwrap_err();
     assert_eq!((error.certainty, error.is_fatal()), (Certainty::Definite, false), "{error}");
-    let error = opened.log.checkpoint(vec![save("b", 1, 10)]).await.unwrap_err();
+    let error = opened.log.checkpoint(Offset(0), vec![save("b", 1, 10)]).await.unwrap_err();
     assert_eq!((error.certainty, error.is_fatal()), (Certainty::Definite, false), "{error}");
     disk.set(Faults::default());
     opened.append(5..6, 300).await.unwrap();
-    opened.log.checkpoint(vec![save("b", 1, 10)]).await.unwrap();
+    opened.log.checkpoint(Offset(0), vec![save("b", 1, 10)]).await.unwrap();
     assert_eq!(opened.numbers().await.len(), 6);
 }
 

@@ -42,7 +42,11 @@ async fn process_that_writes() {
         say("record", end);
         if round % 4 == 0 {
             say("CHECKPOINT", end);
-            opened.log.checkpoint(vec![save("one", end, 3000), save("other", end, 5)]).await.unwrap();
+            opened
+                .log
+                .checkpoint(Offset(0), vec![save("one", end, 3000), save("other", end, 5)])
+                .await
+                .unwrap();
             say("checkpoint", end);
             opened.log.trim(Offset(end - end.min(40))).await.unwrap();
         }

@@ -87,11 +87,11 @@ async fn orders_to_the_keeper_are_bounded() {
     let bench = Bench::with_disk(disk.clone());
     let opened = bench.open().await.unwrap();
     disk.hold_syncs(true);
-    let first = opened.log.checkpoint(vec![save("a", 1, 10)]);
+    let first = opened.log.checkpoint(Offset(0), vec![save("a", 1, 10)]);
     disk.wait_for_held().await;
     let refused = AtomicUsize::new(0);
     let others: Vec<_> = (0..ORDERS_MAX + 1)
-        .map(|_| opened.log.checkpoint(Vec::new()))
+        .map(|_| opened.log.checkpoint(Offset(0), Vec::new()))
         .filter_map(|order| match order.now_or_never_or_keep() {
             Ok(order) => Some(order),
             Err(error) => {

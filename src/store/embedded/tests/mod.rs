@@ -171,7 +171,7 @@ async fn everything_is_there_after_a_restart() {
     let secret = opened.store.reconnection_secret().unwrap();
     opened.append(0..100, 200).await.unwrap();
     opened.append(100..101, 3_000_000).await.unwrap();
-    opened.log.checkpoint(vec![save("a", 5, 70_000), save("b", 6, 1)]).await.unwrap();
+    opened.log.checkpoint(Offset(0), vec![save("a", 5, 70_000), save("b", 6, 1)]).await.unwrap();
     drop(opened);
     let again = bench.open().await.unwrap();
     assert_eq!(again.log.epoch().await.unwrap(), epoch);
@@ -193,7 +193,7 @@ async fn a_closed_log_takes_nothing_and_still_reads() {
     opened.store.close().await.unwrap();
     let error = opened.append(10..11, 200).await.unwrap_err();
     assert_eq!(error.cause, StoreErrorCause::Closed);
-    let error = opened.log.checkpoint(vec![save("a", 1, 1)]).await.unwrap_err();
+    let error = opened.log.checkpoint(Offset(0), vec![save("a", 1, 1)]).await.unwrap_err();
     assert_eq!(error.cause, StoreErrorCause::Closed);
     assert_eq!(opened.numbers().await.len(), 10);
     assert_eq!(opened.log.list().await.unwrap(), [""; 0]);
@@ -248,15 +248,15 @@ async fn a_checkpoint_file_that_has_shrunk_is_written_anew() {
     let opened = bench.open().await.unwrap();
     let epoch = opened.log.epoch().await.unwrap();
     let large = (0..400).map(|n| save(&format!("chunk/{n}"), n, 65_000)).collect();
-    opened.log.checkpoint(large).await.unwrap();
+    opened.log.checkpoint(Offset(0), large).await.unwrap();
     let meta = bench.hub_path().join("meta.redb");
     let before = meta.metadata().unwrap().len();
     assert!(before > 26_000_000, "{before}");
     let gone = (1..400).map(|n| CheckpointChange::Delete { key: format!("chunk/{n}") }).collect();
-    opened.log.checkpoint(gone).await.unwrap();
+    opened.log.checkpoint(Offset(0), gone).await.unwrap();
     let after = meta.metadata().unwrap().len();
     assert!(after < 1_000_000, "{after} of {before}");
-    opened.log.checkpoint(vec![save("last", 1, 10)]).await.unwrap();
+    opened.log.checkpoint(Offset(0), vec![save("last", 1, 10)]).await.unwrap();
     drop(opened);
     let again = bench.open().await.unwrap();
     assert_eq!(again.log.epoch().await.unwrap(), epoch);
@@ -274,7 +274,7 @@ async fn checkpoints_at_rest_take_at_most_half_as_much_again_as_their_content() 
         for first in (0..MESSAGES).step_by(250) {
             let messages = (first..first + 250).map(|n| save(&format!("message/{n}"), n, 1_060));
             let chunks = (first / 10..first / 10 + 25).map(|n| save(&format!("chunk/{n}"), round, 6_600));
-            opened.log.checkpoint(messages.chain(chunks).collect()).await.unwrap();
+            opened.log.checkpoint(Offset(0), messages.chain(chunks).collect()).await.unwrap();
         }
     }
     let content_bytes = MESSAGES * 1_060 + CHUNKS * 6_600;
@@ -288,7 +288,7 @@ async fn checkpoints_at_rest_take_at_most_half_as_much_again_as_their_content() 
     let before = file_bytes();
     assert!(before > 2 * content_bytes, "{before}: nothing to give back");
     shrunk().await;
-    opened.log.checkpoint(vec![save("last", 1, 10)]).await.unwrap();
+    opened.log.checkpoint(Offset(0), vec![save("last", 1, 10)]).await.unwrap();
     drop(opened);
     let again = bench.open().await.unwrap();
     assert_eq!(again.log.list().await.unwrap().len() as u64, MESSAGES + CHUNKS + 1);

@@ -38,7 +38,7 @@ async fn run(bench: &Bench, done: &mut Acknowledged) -> Result<(), StoreError> {
         done.records = begin + 5;
         done.attempted_checkpoint = round + 1;
         let change = vec![save("one", round + 1, 5000), save("other", round + 1, 10)];
-        opened.log.checkpoint(change).await?;
+        opened.log.checkpoint(Offset(0), change).await?;
         done.checkpoint = round + 1;
         done.trimmed = begin;
         opened.log.trim(Offset(begin)).await?;
@@ -63,7 +63,7 @@ async fn check(bench: &Bench, done: &Acknowledged, context: &str) {
     assert!((done.checkpoint..=done.attempted_checkpoint).contains(&one), "{context}: {one} {done:?}");
     let end = bounds.end.0;
     assert_eq!(opened.append(end..end + 1, 100).await.unwrap(), [bounds.end], "{context}");
-    opened.log.checkpoint(vec![save("one", 99, 1)]).await.unwrap();
+    opened.log.checkpoint(Offset(0), vec![save("one", 99, 1)]).await.unwrap();
     opened.close().await;
     let again = bench.open().await.unwrap();
     assert_eq!(again.numbers().await.len(), expected.len() + 1, "{context}");

@@ -1,5 +1,6 @@
 //! Lost answers, lost messages, and servers that die, freeze or lag.
 
+use async_nats::{HeaderMap, header};
 use oncewire_proxy::{Action, Direction, Proxy};
 
 use super::*;
@@ -116,8 +117,6 @@ async fn appends_keep_their_order_while_one_leader_is_killed_and_the_next_is_fro
             50 => nats.kill(nats.leader_of(STREAM).unwrap()),
             100 => {
                 try_join_all(appends.drain(..)).await.unwrap();
-                let made = connect(settings(&nats)).await.open(&HubName::new("new").unwrap()).await;
-                made.expect("a hub can be made while a server is down");
                 nats.restart((0..3).find(|index| nats.pid(*index).is_none()).unwrap()).unwrap();
                 nats.wait_until_healthy().unwrap();
             }

@@ -6,6 +6,7 @@ mod sharing;
 use std::ops::Range;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::future::try_join_all;
 use oncewire_protocol::log::{Body, Certainty, Offset, Proposer, Published, Record};
@@ -106,7 +107,7 @@ fn reconfigure(nats: &Nats, changes: Value) {
 
 async fn keeps_the_contract(servers: usize) {
     let nats = Nats::start(servers).unwrap();
-    conformance::run_without_checkpoints(|| async {
+    conformance::run(|| async {
         let prefix = format!("t{}", rand::random::<u64>());
         Arc::new(connect(NatsSettings { prefix, ..settings(&nats) }).await) as Arc<dyn Store>
     })

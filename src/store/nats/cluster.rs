@@ -1,0 +1,156 @@
+//! The [`Cluster`] of the NATS store: the log of beats, probes, and the report. It does not know what a beat means.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_nats::Request;
+use bytes::Bytes;
+use futures_util::future::{BoxFuture, FutureExt};
+use futures_util::stream::{self, StreamExt};
+use oncewire_protocol::log::BootId;
+
+use super::connection::Connection;
+use super::errors::Result;
+use super::fitness;
+use super::layout::Kind;
+use super::log::NatsLog;
+use super::stream::{Info, Stream};
+use crate::store::{Cluster, ClusterReport, Log, Probe, ReplicaReport, StreamReport};
+
+/// How long a probe waits for its answer.
+const PROBE_WAIT: Duration = Duration::from_secs(1);
+/// How many streams a report asks at once.
+const REPORT_STREAMS_AT_ONCE: usize = 32;
+
+pub(super) struct NatsCluster {
+    pub connection: Arc<Connection>,
+    pub beats: Arc<NatsLog>,
+}
+
+impl NatsCluster {
+    /// Answers the probes for a boot, and those for any gateway, until the log of beats is closed.
+    pub async fn answer_probes(&self, boot: BootId) -> Result<()> {
+        let own = self.connection.subscribe(self.probe_subject(Some(boot))).await?;
+        let any = self.connection.subscribe(self.probe_subject(None)).await?;
+        let (client, feed) = (self.connection.client.clone(), Arc::clone(&self.beats.feed));
+        let mut probes =
+            stream::select(own, any).take_until(async move { feed.until(|_| None::<()>).await }.boxed());
+        tokio::spawn(async move {
+            while let Some(probe) = probes.next().await {
+                if let Some(reply) = probe.reply {
+                    // Without the answer the probe ends as `Unknown`.
+                    let _ = client.publish(reply, Bytes::new()).await;
+                }
+            }
+        });
+        Ok(())
+    }
+
+    /// Probes a boot, or any gateway.
+    pub fn ask(&self, boot: Option<BootId>) -> BoxFuture<'static, Probe> {
+        let (connection, subject) = (Arc::clone(&self.connection), self.probe_subject(boot));
+        async move {
+            // With an inbox of its own, because the client never forgets an unanswered request to the shared one.
+            let request = Request::new().inbox(connection.client.new_inbox());
+            match connection.request(&subject, request, PROBE_WAIT).await {
+                Ok(Some(_)) => Probe::Alive,
+                Ok(None) => Probe::NobodyThere,
+                Err(_) => Probe::Unknown,
+            }
+        }
+        .boxed()
+    }
+
+    fn probe_subject(&self, boot: Option<BootId>) -> String {
+        self.connection
+            .settings
+            .subject(&boot.map_or("node.any".to_owned(), |boot| format!("node.{:032x}", boot.0)))
+    }
+}
+
+impl Cluster for NatsCluster {
+    fn log(&self) -> Arc<dyn Log> {
+        Arc::clone(&self.beats) as Arc<dyn Log>
+    }
+
+    fn probe(&self, boot: BootId) -> BoxFuture<'static, Probe> {
+        self.ask(Some(boot))
+    }
+
+    fn clock_skew_ms(&self) -> Option<i64> {
+        self.beats.feed.state.lock().clock_skew_ms
+    }
+
+    fn report(&self) -> BoxFuture<'static, Result<ClusterReport>> {
+        report(Arc::clone(&self.connection)).boxed()
+    }
+}
+
+async fn report(connection: Arc<Connection>) -> Result<ClusterReport> {
+    let hubs = Stream::hubs(&connection).await?;
+    let server = connection.client.server_info();
+    let problems = fitness::problems(&connection).await.iter().map(ToString::to_string).collect();
+    let mut report =
+        ClusterReport { server: server.server_name, version: server.version, streams: Vec::new(), problems };
+    let kinds: Vec<_> = [Kind::Beats, Kind::Keys, Kind::Checkpoints]
+        .into_iter()
+        .chain(hubs.into_iter().map(Kind::Hub))
+        .collect();
+    let asked = stream::iter(kinds).map(|kind| {
+        let stream = kind.stream(&connection);
+        async move { (kind, stream.info_of_anybody().await, stream) }
+    });
+    for (kind, info, stream) in asked.buffered(REPORT_STREAMS_AT_ONCE).collect::<Vec<_>>().await {
+        match info {
+            Ok(Some(info)) => add_stream(&mut report, &stream, kind, info),
+            Ok(None) => report
+                .problems
+                .push(format!("stream {} is gone: restart the gateways one by one", stream.name)),
+            Err(error) => {
+                report.problems.push(format!("stream {}: {error}; check the NATS servers", stream.name))
+            }
+        }
+    }
+    Ok(report)
+}
+
+fn add_stream(report: &mut ClusterReport, Stream { connection, name }: &Stream, kind: Kind, info: Info) {
+    let problems = &mut report.problems;
+    problems.extend(kind.check_settings(&connection.settings, &info).err().map(|error| error.to_string()));
+    let is_led = info.is_from_leader();
+    if !is_led {
+        problems.push(format!(
+            "stream {name} has no leader: if this lasts over 10 s, start the NATS servers that are down"
+        ));
+    }
+    for replica in
+        info.cluster.replicas.iter().filter(|replica| is_led && (replica.offline || !replica.is_heard()))
+    {
+        let problem = format!(
+            "NATS server {} does not answer: bring it back, and stop no other until then",
+            replica.name
+        );
+        if !problems.contains(&problem) {
+            problems.push(problem);
+        }
+    }
+    let bytes_max = kind.bytes_max(&connection.settings);
+    if bytes_max.is_some_and(|bytes_max| info.state.bytes >= bytes_max) {
+        problems.push(format!("stream {name} is full: raise hub_log_bytes_max, or look for failed checkpoints in the leader's log"));
+    }
+    let replicas = info.cluster.replicas.into_iter().map(|replica| ReplicaReport {
+        is_current: replica.current && replica.is_heard(),
+        is_offline: replica.offline,
+        lag: replica.lag,
+        name: replica.name,
+    });
+    report.streams.push(StreamReport {
+        name: name.clone(),
+        hub: if let Kind::Hub(hub) = kind { Some(hub) } else { None },
+        leader: is_led.then(|| info.cluster.leader.unwrap_or_else(|| report.server.clone())),
+        replicas: replicas.collect(),
+        messages: info.state.messages,
+        bytes: info.state.bytes,
+        bytes_max,
+    });
+}

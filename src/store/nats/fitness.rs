@@ -1,0 +1,107 @@
+//! Whether the NATS servers are set up so that the gateway can keep its promises. Each refusal says what to change.
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use http_body_util::{BodyExt, Empty, Limited};
+use hyper_util::client::legacy::Client;
+use hyper_util::rt::TokioExecutor;
+use serde_json::Value;
+use tokio::time::timeout;
+
+use super::connection::{ANSWER_WAIT, Connection};
+use super::errors::{Result, may_pass, unfit, unreachable};
+use super::settings::NatsSettings;
+use crate::store::StoreError;
+
+/// From this version on, a replicated stream that syncs is fast enough.
+const VERSION_MIN: [u32; 2] = [2, 15];
+/// What a record may take beside its message, in bytes.
+const RECORD_OVERHEAD_BYTES: usize = 64 << 10;
+/// The largest answer of a monitoring port, in bytes.
+const MONITOR_ANSWER_BYTES_MAX: usize = 1 << 20;
+
+pub(super) fn check_replicas(settings: &NatsSettings) -> Result<()> {
+    if settings.replicas == 1 && !settings.allow_single_replica {
+        return Err(unfit(
+            "with nats_replicas = 1 the loss of one server loses messages: use 3, or set allow_single_replica = true",
+        ));
+    }
+    Ok(())
+}
+
+/// Checks the servers before a start. One that is down does not prevent it, as long as another can be checked.
+pub(super) async fn check_servers(connection: &Connection) -> Result<()> {
+    let monitors = connection.settings.monitor_urls.len();
+    let problems = problems(connection).await;
+    let lasting = problems.iter().find(|problem| !may_pass(problem));
+    if let Some(problem) = lasting.or(problems.first().filter(|_| problems.len() == monitors)) {
+        return Err(problem.clone());
+    }
+    problems
+        .iter()
+        .for_each(|error| tracing::warn!(%error, "the settings of a NATS server were not checked"));
+    if monitors == 0 {
+        tracing::warn!(
+            "NATS must run with `sync_interval: always`; set nats_monitor_urls to have that checked"
+        );
+    }
+    Ok(())
+}
+
+/// What is wrong with the connected server, and with those whose monitoring ports are known.
+pub(super) async fn problems(connection: &Connection) -> Vec<StoreError> {
+    let (settings, server) = (&connection.settings, connection.client.server_info());
+    let connected = check_server(settings, &server.server_name, &server.version, server.max_payload);
+    let monitored = join_all(settings.monitor_urls.iter().map(|url| check_monitored(settings, url))).await;
+    let connected = Some(connected).filter(|outcome| !monitored.contains(outcome));
+    connected.into_iter().chain(monitored).filter_map(Result::err).collect()
+}
+
+pub(super) fn check_server(
+    settings: &NatsSettings,
+    name: &str,
+    version: &str,
+    max_payload: usize,
+) -> Result<()> {
+    if version.split('.').map_while(|number| number.parse::<u32>().ok()).lt(VERSION_MIN) {
+        let [major, minor] = VERSION_MIN;
+        return Err(unfit(format!(
+            "NATS server {name} has version {version}: upgrade it to {major}.{minor} or later"
+        )));
+    }
+    let needed = settings.message_bytes_max + RECORD_OVERHEAD_BYTES;
+    if max_payload < needed {
+        return Err(unfit(format!(
+            "NATS server {name} has a max_payload of {max_payload} bytes: raise it to {needed} or more, or lower \
+             websocket_message_bytes_max and http_body_bytes_max"
+        )));
+    }
+    Ok(())
+}
+
+async fn check_monitored(settings: &NatsSettings, url: &str) -> Result<()> {
+    let silent = || {
+        unreachable(format!(
+            "{url} does not answer as a monitoring port: start that server, or correct nats_monitor_urls"
+        ))
+    };
+    let server = timeout(ANSWER_WAIT, variables(url)).await.ok().flatten().ok_or_else(silent)?;
+    let (name, version) =
+        server["server_name"].as_str().zip(server["version"].as_str()).ok_or_else(silent)?;
+    check_server(settings, name, version, server["max_payload"].as_u64().ok_or_else(silent)? as usize)?;
+    // A server that is starting shows no settings of JetStream yet.
+    if server["jetstream"].get("config").ok_or_else(silent)?["sync_always"] != true {
+        return Err(unfit(format!(
+            "NATS server {name} acknowledges messages before they are on its disk: set `sync_interval: always` in its \
+             jetstream block"
+        )));
+    }
+    Ok(())
+}
+
+async fn variables(url: &str) -> Option<Value> {
+    let client = Client::builder(TokioExecutor::new()).build_http::<Empty<Bytes>>();
+    let answer = client.get(format!("{}/varz", url.trim_end_matches('/')).parse().ok()?).await.ok()?;
+    let body = Limited::new(answer.into_body(), MONITOR_ANSWER_BYTES_MAX).collect().await.ok()?;
+    serde_json::from_slice(&body.to_bytes()).ok()
+}

@@ -1,0 +1,122 @@
+//! The format of a set of checkpoints: numbered writes on one subject. It does no I/O. All integers are little-endian.
+//!
+//! ```text
+//! piece, one message                     write, its pieces put together
+//! 0..8    number of the write, from 1    byte 0   1 if it is a base, which holds the whole set; else 0
+//! 8..16   XXH3-64 of the write           then, for each change:
+//! 16..20  index of the piece                key: length u32, text
+//! 20..24  how many pieces there are         0 to delete; or 1, covers u64, length u32, bytes
+//! then    the piece's bytes
+//! ```
+//! A write counts when all its pieces are there, and the next one is sent only then. So a kill leaves all of a write or
+//! nothing, a late copy is known by its number, and so is a write that is missing.
+
+use std::collections::BTreeMap;
+
+use bytes::{Buf, BufMut, Bytes};
+use oncewire_protocol::log::Offset;
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::store::{Checkpoint, CheckpointChange};
+
+/// The most bytes of a write in one message.
+pub(super) const PIECE_BYTES: usize = 512 << 10;
+pub(super) const PIECE_HEADER_BYTES: usize = 24;
+/// What a saved part takes beside its key and its bytes.
+pub(super) const PART_HEADER_BYTES: usize = 17;
+
+/// The messages of a write.
+pub(super) fn pieces(
+    number: u64,
+    is_base: bool,
+    changes: impl IntoIterator<Item = CheckpointChange>,
+    piece_bytes: usize,
+) -> Vec<Bytes> {
+    let mut write = vec![u8::from(is_base)];
+    for change in changes {
+        let (CheckpointChange::Save { key, .. } | CheckpointChange::Delete { key }) = &change;
+        put_sized(&mut write, key.as_bytes());
+        write.put_u8(matches!(change, CheckpointChange::Save { .. }).into());
+        if let CheckpointChange::Save { covers, bytes, .. } = change {
+            write.put_u64_le(covers.0);
+            put_sized(&mut write, &bytes);
+        }
+    }
+    let (hash, count) = (xxh3_64(&write), write.len().div_ceil(piece_bytes) as u32);
+    let piece = |(bytes, index): (&[u8], u32)| {
+        [&number.to_le_bytes()[..], &hash.to_le_bytes(), &index.to_le_bytes(), &count.to_le_bytes(), bytes]
+            .concat()
+            .into()
+    };
+    write.chunks(piece_bytes).zip(0..).map(piece).collect()
+}
+
+/// A set, as far as its messages were read.
+#[derive(Default)]
+pub(super) struct Set {
+    pub parts: BTreeMap<String, Checkpoint>,
+    /// The number of the last write that counts.
+    pub number: u64,
+    /// The bytes of all messages read.
+    pub stored_bytes: usize,
+    highest_seen: u64,
+    /// Pieces by the number and hash of their write, and by their index.
+    unfinished: BTreeMap<(u64, u64), BTreeMap<u32, Bytes>>,
+}
+
+impl Set {
+    /// Whether no write is missing. The last one may be unfinished.
+    pub fn is_whole(&self) -> bool {
+        self.highest_seen <= self.number + 1
+    }
+
+    /// Takes the next message. None if it is damaged.
+    pub fn take(&mut self, mut piece: Bytes) -> Option<()> {
+        self.stored_bytes += piece.len();
+        let (number, hash) = (piece.try_get_u64_le().ok()?, piece.try_get_u64_le().ok()?);
+        let (index, count) = (piece.try_get_u32_le().ok()?, piece.try_get_u32_le().ok()?);
+        self.highest_seen = self.highest_seen.max(number);
+        if number <= self.number {
+            return Some(());
+        }
+        let pieces = self.unfinished.entry((number, hash)).or_default();
+        pieces.insert(index, piece);
+        if pieces.len() < count as usize {
+            return Some(());
+        }
+        let write = Vec::from_iter(self.unfinished.remove(&(number, hash))?.into_values()).concat();
+        let (is_base, changes) = write.split_first().filter(|_| xxh3_64(&write) == hash)?;
+        if *is_base == 1 {
+            self.parts.clear();
+        } else if number != self.number + 1 {
+            // What came before it was purged, so a base follows.
+            return Some(());
+        }
+        self.number = number;
+        self.apply(changes)
+    }
+
+    fn apply(&mut self, mut changes: &[u8]) -> Option<()> {
+        while !changes.is_empty() {
+            let key = str::from_utf8(get_sized(&mut changes)?).ok()?;
+            if changes.try_get_u8().ok()? == 0 {
+                self.parts.remove(key);
+                continue;
+            }
+            let covers = Offset(changes.try_get_u64_le().ok()?);
+            let bytes = Bytes::copy_from_slice(get_sized(&mut changes)?);
+            self.parts.insert(key.to_owned(), Checkpoint { covers, bytes });
+        }
+        Some(())
+    }
+}
+
+fn put_sized(out: &mut Vec<u8>, bytes: &[u8]) {
+    out.put_u32_le(bytes.len() as u32);
+    out.put_slice(bytes);
+}
+
+fn get_sized<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let length = bytes.try_get_u32_le().ok()?;
+    bytes.split_off(..length as usize)
+}
