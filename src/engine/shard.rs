@@ -253,8 +253,8 @@ impl ShardTask {
             self.written();
         }
         if let Some(changes) = self.driver.step(|shard| self.upkeep.step(shard)) {
-            let shard = self.driver.shard().id().index;
-            self.write = Some(Arc::clone(&self.upkeep).write(shard, changes).boxed());
+            let (shard, term) = (self.driver.shard().id().index, self.driver.shard().term());
+            self.write = Some(Arc::clone(&self.upkeep).write(shard, term, changes).boxed());
         }
     }
 

@@ -44,6 +44,8 @@ struct Trims {
     wanted: Option<Offset>,
     /// As far as was asked for so far.
     last: Option<Offset>,
+    /// The term of the last round that was done. Older sets of checkpoints go with the next trim.
+    term: Offset,
 }
 
 impl Upkeep {
@@ -105,9 +107,9 @@ impl Upkeep {
     }
 
     /// Stores what a step wants written.
-    pub(super) async fn write(self: Arc<Self>, shard: u16, changes: Vec<CheckpointChange>) {
+    pub(super) async fn write(self: Arc<Self>, shard: u16, term: Offset, changes: Vec<CheckpointChange>) {
         let changes = changes.into_iter().map(CheckpointChange::with_text_key).collect();
-        let outcome = self.log.checkpoint(Offset(0), changes).await;
+        let outcome = self.log.checkpoint(term, changes).await;
         if let Err(error) = &outcome {
             if self.write_failures.is_news(Instant::now()) {
                 tracing::warn!(%error, "a hub's checkpoint could not be written");
@@ -121,6 +123,7 @@ impl Upkeep {
             self.rounds.send_modify(|rounds| *rounds += 1);
         }
         if let Some(before) = trim {
+            self.trims.lock().term = term;
             self.trim(before);
         }
     }
@@ -164,8 +167,10 @@ impl Upkeep {
                 trims.is_under_way = false;
                 return;
             };
+            let term = trims.term;
             drop(trims);
-            let mut trim = self.log.trim(before);
+            let (records, sets) = (self.log.trim(before), self.log.forget_sets_before(term));
+            let mut trim = async move { records.await.and(sets.await) }.boxed();
             match trim.as_mut().now_or_never() {
                 Some(outcome) => self.trimmed(outcome),
                 None => {

@@ -316,7 +316,7 @@ pub enum StoreErrorCause {
     /// The data directory cannot be written to.
     #[error("{0} cannot be written to")]
     ReadOnly(String),
-    /// More is waiting for the disk than the store takes. Nothing has changed.
+    /// More is waiting than the store takes. Nothing has changed.
     #[error("too much is waiting to be stored")]
     Overloaded,
     /// One record is larger than the store takes. Nothing has changed.
