@@ -230,7 +230,7 @@ impl Gateway {
             engine: self.engine.clone(),
             start_with_damaged_hubs: self.config.start_with_damaged_hubs,
         };
-        let probes = admin::router(health);
+        let probes = admin::router(health.clone());
         let has_admin = listeners.admin.is_some();
         // First of all: it answers whatever the store takes its time for.
         let operator = listeners.admin.map(|listener| {
@@ -240,6 +240,8 @@ impl Gateway {
         });
         let _operator = operator.map(|serving| AbortOnDropHandle::new(tokio::spawn(serving)));
         let kept_hubs = engine.start_kept_hubs().await?;
+        let _cluster =
+            AbortOnDropHandle::new(tokio::spawn(engine.clone().take_part(move || health.status())));
         let _hubs = AbortOnDropHandle::new(tokio::spawn(engine.clone().look_after_hubs()));
         let control = self.storage.on_disk.as_ref().and_then(|store| listen_for_orders(&self.config, store));
         let control = control.map(|control| AbortOnDropHandle::new(tokio::spawn(control.serve())));
@@ -276,6 +278,7 @@ impl Gateway {
         };
         let listeners = edge::Listeners { http: listeners.http, https: listeners.https.zip(self.tls), gate };
         let started = async {
+            engine.joined().await;
             kept_hubs.started().await;
             readiness.started();
             std::future::pending::<()>().await
@@ -285,8 +288,9 @@ impl Gateway {
             readiness.stopping();
         };
         tokio::select! {
-            () = edge::serve(edge, listeners, operations, stop) => {}
+            biased;
             error = engine.failed() => return Err(error.into()),
+            () = edge::serve(edge, listeners, operations, stop) => {}
             () = started => {}
         }
         // A copy that is being made would hold up the close.

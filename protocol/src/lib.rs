@@ -16,9 +16,10 @@
 //! | [`session`] | one session's state | other sessions, sockets' bytes, the wall clock |
 //! | [`hub`] | a shard's sessions, the group and user index, timers | async, threads, stores, HTTP |
 //! | [`driver`] | what happens around a shard and at its sockets, in which order | async, threads, stores, HTTP, the clock |
+//! | [`cluster`] | which gateways are alive, and whether this one is isolated | sessions, sockets, how beats travel |
 //! | [`client`] | the client's half: recovery, sequence acks, resend | sockets, hubs |
 //!
-//! Imports run one way: `driver -> hub -> session -> log -> {filter, wire}`, `client -> wire`.
+//! Imports run one way: `driver -> hub -> session -> log -> {filter, wire}`, `cluster -> log`, `client -> wire`.
 //!
 //! # Rules that never bend
 //!
@@ -66,6 +67,7 @@
 //!   sessions or hubs, or what is kept; where many must be looked at, in portions between which others are served.
 
 pub mod client;
+pub mod cluster;
 pub mod driver;
 pub mod filter;
 pub mod hub;

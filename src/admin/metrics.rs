@@ -13,15 +13,16 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use prometheus_client::encoding::text::encode;
-use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::counter::{ConstCounter, Counter};
 use prometheus_client::metrics::family::Family;
-use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
+use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::Registry;
 
 use oncewire_protocol::wire::HubName;
 use parking_lot::Mutex;
 
-use crate::engine::{Engine, HubCounts};
+use crate::engine::{Engine, HubCounts, HubShare, NodeCounts, Standing};
 use crate::telemetry::{self, Counters};
 
 /// The path of the metrics.
@@ -66,7 +67,8 @@ impl Last {
 
 async fn answer(State(metrics): State<Arc<Metrics>>) -> Response {
     let Metrics { engine, last } = &*metrics;
-    let put_together = || text(&engine.counts(), &engine.damaged_hubs(), engine.counters());
+    let put_together =
+        || text(&engine.counts(), &engine.damaged_hubs(), engine.counters(), engine.node_counts());
     let text = last.lock().get(Instant::now(), put_together);
     match text.map(|text| text.to_string()) {
         Ok(text) => ([(header::CONTENT_TYPE, CONTENT_TYPE), (header::CACHE_CONTROL, "no-store")], text)
@@ -80,11 +82,16 @@ async fn answer(State(metrics): State<Arc<Metrics>>) -> Response {
 
 type Labels = Vec<(&'static str, String)>;
 
-fn text(hubs: &[HubCounts], damaged: &[HubName], counters: &Counters) -> Result<String, fmt::Error> {
+fn text(
+    hubs: &[HubCounts],
+    damaged: &[HubName],
+    counters: &Counters,
+    node: Option<NodeCounts>,
+) -> Result<String, fmt::Error> {
     let sessions = Family::<Labels, Gauge>::default();
     let sockets = Family::<Labels, Gauge>::default();
     let repeated = Family::<Labels, Counter>::default();
-    for HubCounts { hub, sessions: all, sockets: attached, requests_repeated } in hubs {
+    for HubCounts { hub, sessions: all, sockets: attached, requests_repeated, .. } in hubs {
         let labels = vec![("hub", hub.to_string())];
         sessions.get_or_create(&labels).set(*all as i64);
         sockets.get_or_create(&labels).set(*attached as i64);
@@ -112,9 +119,46 @@ fn text(hubs: &[HubCounts], damaged: &[HubName], counters: &Counters) -> Result<
     dropped.inc_by(telemetry::dropped_log_lines());
     let help = "Lines of the log that were not written, since standard error did not take them fast enough";
     registry.register("log_lines_dropped", help, dropped);
+    if let Some(node) = node {
+        register_node(&mut registry, &node);
+        register_shares(&mut registry, hubs);
+    }
     let mut text = String::new();
     encode(&mut text, &registry)?;
     Ok(text)
+}
+
+fn register_node(registry: &mut Registry, node: &NodeCounts) {
+    registry.register(
+        "node",
+        "This gateway's name in its cluster",
+        Info::new(vec![("node", node.name.to_string())]),
+    );
+    let is_isolated = ConstGauge::new(i64::from(node.standing == Standing::Isolated));
+    registry.register("isolated", "Whether this gateway is cut off from its cluster", is_isolated);
+    registry.register("beats", "Own beats that came back from NATS", ConstCounter::new(node.beats));
+    let skew = ConstGauge::new(node.clock_skew_ms as f64 / 1000.0);
+    registry.register("clock_skew_seconds", "How far this machine's clock is ahead of that of NATS", skew);
+}
+
+fn register_shares(registry: &mut Registry, hubs: &[HubCounts]) {
+    let mut gauge = |name: &str, help: &str, value: fn(&HubShare) -> usize| {
+        let family = Family::<Labels, Gauge>::default();
+        for (hub, share) in hubs.iter().filter_map(|counts| Some((&counts.hub, counts.share.as_ref()?))) {
+            family.get_or_create(&vec![("hub", hub.to_string())]).set(value(share) as i64);
+        }
+        registry.register(name, help, family);
+    };
+    gauge("hub_nodes", "Live gateways, this one included", |share| share.nodes);
+    gauge("hub_leader", "Whether this gateway leads", |share| share.leads.into());
+    gauge("hub_lag_records", "Records that this gateway has not read yet", |share| {
+        share.lag_records as usize
+    });
+    gauge("sessions_held", "Sessions that this gateway holds", |share| share.holds.here);
+    gauge("sessions_foreign", "Sessions that other gateways hold", |share| share.holds.elsewhere);
+    gauge("sessions_orphaned", "Sessions whose gateway is gone", |share| share.holds.orphans);
+    let help = "Sessions whose requests wait for the gateway that held them before";
+    gauge("sessions_awaiting_release", help, |share| share.holds.awaiting_release);
 }
 
 #[cfg(test)]
@@ -141,11 +185,12 @@ mod tests {
             sessions,
             sockets: 1,
             requests_repeated: 7,
+            share: None,
         };
         let damaged = [HubName::new("old").unwrap()];
         let counters = Counters::default();
         counters.sessions_ended.count(SessionEnd::OutboxFull);
-        let text = text(&[counts("chat", 2), counts("a[1]", 3)], &damaged, &counters).unwrap();
+        let text = text(&[counts("chat", 2), counts("a[1]", 3)], &damaged, &counters, None).unwrap();
         for line in [
             "# TYPE oncewire_sessions gauge",
             "oncewire_sessions{hub=\"chat\"} 2",

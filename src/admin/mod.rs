@@ -19,7 +19,7 @@ use oncewire_protocol::wire::HubName;
 use serde::Serialize;
 use tokio::sync::watch;
 
-use crate::engine::Engine;
+use crate::engine::{Engine, Standing};
 
 /// The path of the health operation.
 pub const HEALTH_PATH: &str = "/api/health";
@@ -94,8 +94,20 @@ pub struct Health {
     pub start_with_damaged_hubs: bool,
 }
 
-/// `HEAD` and `GET` of [`HEALTH_PATH`]: 200 while the gateway takes work and no hub is damaged, else 503. The body says why,
-/// and names damaged hubs also where they are borne; there is none when all is well. And [`LIVE_PATH`].
+impl Health {
+    /// The health operation's answer in one word.
+    pub fn status(&self) -> &'static str {
+        self.judge().1.map_or("ready", |report| report.status)
+    }
+
+    fn judge(&self) -> (StatusCode, Option<Report>) {
+        let Self { readiness, engine, start_with_damaged_hubs } = self;
+        judge(readiness.stage(), engine.standing(), &engine.damaged_hubs(), *start_with_damaged_hubs)
+    }
+}
+
+/// `HEAD` and `GET` of [`HEALTH_PATH`]: 200 while the gateway takes work, stands well in its cluster if it has one, and no hub is
+/// damaged; else 503. The body says why, and names damaged hubs also where they are borne; there is none when all is well. And [`LIVE_PATH`].
 pub fn router(health: Health) -> Router {
     Router::new().route(HEALTH_PATH, get(answer)).route(LIVE_PATH, get(live)).with_state(health)
 }
@@ -105,8 +117,7 @@ async fn live() -> Response {
 }
 
 async fn answer(State(health): State<Health>) -> Response {
-    let (status, report) =
-        judge(health.readiness.stage(), &health.engine.damaged_hubs(), health.start_with_damaged_hubs);
+    let (status, report) = health.judge();
     let headers = [
         (header::HeaderName::from_static("api-supported-versions"), API_SUPPORTED_VERSIONS),
         (header::CACHE_CONTROL, "no-store"),
@@ -126,10 +137,17 @@ struct Report {
     damaged_hub_count: Option<usize>,
 }
 
-fn judge(stage: Stage, damaged: &[HubName], bears_damage: bool) -> (StatusCode, Option<Report>) {
+fn judge(
+    stage: Stage,
+    standing: Option<Standing>,
+    damaged: &[HubName],
+    bears_damage: bool,
+) -> (StatusCode, Option<Report>) {
     let status = match stage {
         Stage::Starting => "starting",
         Stage::Stopping => "stopping",
+        Stage::Ready if standing == Some(Standing::Isolated) => "isolated",
+        Stage::Ready if standing == Some(Standing::ClockApart) => "clock-apart",
         Stage::Ready if damaged.is_empty() => return (StatusCode::OK, None),
         Stage::Ready if bears_damage => "ready",
         Stage::Ready => "damaged",
@@ -191,19 +209,19 @@ mod tests {
     fn damaged_hubs_are_named_and_make_it_503_unless_they_are_borne() {
         let hubs: Vec<_> = (100..250).map(|n| HubName::new(&format!("hub{n}")).unwrap()).collect();
         let json = |report: Option<Report>| serde_json::to_string(&report.unwrap()).unwrap();
-        let (code, report) = judge(Stage::Ready, &hubs[..2], false);
+        let (code, report) = judge(Stage::Ready, None, &hubs[..2], false);
         assert_eq!(code, StatusCode::SERVICE_UNAVAILABLE);
         assert_eq!(
             json(report),
             r#"{"status":"damaged","damagedHubs":["hub100","hub101"],"damagedHubCount":2}"#
         );
-        let (code, report) = judge(Stage::Ready, &hubs[..1], true);
+        let (code, report) = judge(Stage::Ready, None, &hubs[..1], true);
         assert_eq!(code, StatusCode::OK);
         assert_eq!(json(report), r#"{"status":"ready","damagedHubs":["hub100"],"damagedHubCount":1}"#);
-        let (code, report) = judge(Stage::Starting, &hubs[..1], true);
+        let (code, report) = judge(Stage::Starting, None, &hubs[..1], true);
         assert_eq!(code, StatusCode::SERVICE_UNAVAILABLE, "others may be on their way");
         assert_eq!(report.unwrap().status, "starting");
-        let report = judge(Stage::Ready, &hubs, false).1.unwrap();
+        let report = judge(Stage::Ready, None, &hubs, false).1.unwrap();
         assert_eq!((report.damaged_hubs.len(), report.damaged_hub_count), (DAMAGED_NAMED_MAX, Some(150)));
     }
 

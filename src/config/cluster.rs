@@ -11,6 +11,10 @@ use super::{Config, Secret, Store};
 const RECONNECTION_SECRET_BYTES_MIN: usize = 32;
 const PREFIX_BYTES_MAX: usize = 32;
 const DEFAULT_DRAIN_SECONDS: u64 = 20;
+/// Before this a gateway can't tell an isolation from an election.
+pub(super) const ISOLATION_CLOSE_SECONDS_MIN: u64 = 12;
+/// The part of the retention that the clients of an isolated gateway are left to find another one.
+const DEFAULT_ESCAPE_SECONDS: u64 = 20;
 
 /// What the command line and the environment say about the cluster. A list that is not empty replaces the file's.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -127,6 +131,16 @@ impl Config {
         Duration::from_secs(self.drain_seconds.unwrap_or(default))
     }
 
+    /// From when until when an isolated gateway sends clients away, in seconds: [`Config::isolation_close_seconds`] or its
+    /// default, and the longest retention of any hub.
+    pub fn evacuation_seconds(&self) -> (u64, u64) {
+        let general = self.session_retention_seconds;
+        let of_hubs = || self.hubs.values().filter_map(|own| own.session_retention_seconds);
+        let default = of_hubs().fold(general, u64::min).saturating_sub(DEFAULT_ESCAPE_SECONDS);
+        let close = self.isolation_close_seconds.unwrap_or(default.max(ISOLATION_CLOSE_SECONDS_MIN));
+        (close, of_hubs().fold(general, u64::max))
+    }
+
     fn name_of_node(&self) -> Result<NodeName, NodeNameError> {
         match &self.node_name {
             Some(name) => NodeName::new(name),
@@ -190,6 +204,17 @@ mod tests {
         assert_eq!((alone.node(), alone.drain()), (None, Duration::ZERO));
         assert_eq!((node.node().unwrap().as_str(), node.drain().as_secs()), ("gw-1", 20));
         assert_eq!((node.nats_replicas, node.nats_prefix.as_str()), (3, "ow"));
+    }
+
+    #[test]
+    fn an_isolated_gateway_leaves_the_clients_of_every_hub_time_to_move() {
+        assert_eq!(read("").evacuation_seconds(), (40, 60));
+        assert_eq!(read("[hubs.a]\nsession_retention_seconds = 30").evacuation_seconds(), (12, 60));
+        assert_eq!(
+            read("isolation_close_seconds = 15\n[hubs.a]\nsession_retention_seconds = 90")
+                .evacuation_seconds(),
+            (15, 90)
+        );
     }
 
     #[test]

@@ -9,6 +9,7 @@ use oncewire_protocol::wire::HubName;
 use url::Url;
 
 use super::addresses::are_in_conflict;
+use super::cluster::ISOLATION_CLOSE_SECONDS_MIN;
 use super::event_handlers;
 use super::hub::HubOverrides;
 use super::unknown_key::advice;
@@ -195,6 +196,11 @@ impl Config {
             ("pending_reply_bytes_max", self.pending_reply_bytes_max as u64, 1..=64 * MIB),
             ("groups_per_session_max", self.groups_per_session_max as u64, 1..=1_000_000),
             ("hub_log_bytes_max", self.hub_log_bytes_max, MIB..=1024 * GIB),
+            (
+                "isolation_close_seconds",
+                self.isolation_close_seconds.unwrap_or(ISOLATION_CLOSE_SECONDS_MIN),
+                ISOLATION_CLOSE_SECONDS_MIN..=604_800,
+            ),
             ("drain_seconds", self.drain().as_secs(), 0..=3600),
             ("hub_shards", u64::from(self.hub_shards), 1..=64),
         ];

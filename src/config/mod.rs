@@ -163,6 +163,11 @@ pub struct Config {
     /// until a checkpoint has freed room. Cost: NATS reserves this much of each replica's storage for each hub.
     pub hub_log_bytes_max: u64,
 
+    /// After how many seconds without NATS a gateway closes its sockets, so that their clients try another one. Default 20
+    /// less than the shortest [`Config::session_retention_seconds`]; 12 to 604,800. Danger: a client that leaves later than the
+    /// retention finds its session gone.
+    pub isolation_close_seconds: Option<u64>,
+
     /// What reconnection and continuation tokens are made with, at least 32 bytes. Default: a random secret that the store
     /// keeps. Danger: a gateway with another secret refuses the recovery of every session, so all gateways need the same.
     pub reconnection_secret: Option<Secret>,
@@ -431,6 +436,7 @@ impl Default for Config {
             hub_log_bytes_max: 8 * 1024 * MIB as u64,
             reconnection_secret: None,
             drain_seconds: None,
+            isolation_close_seconds: None,
             session_retention_seconds: 60,
             outbox_messages_max: 30_000,
             outbox_bytes_max: 32 * MIB,

@@ -1,11 +1,14 @@
 //! All client sockets of the process: how many there may be, and how they end together.
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use oncewire_protocol::cluster::SendAway;
 use oncewire_protocol::session::{Closing, SharedOutbox};
 use oncewire_protocol::wire::Close;
 use parking_lot::Mutex;
 use slotmap::{DefaultKey, SlotMap};
+use tokio::time::{Instant, sleep_until};
 
 use super::listener::Present;
 
@@ -26,6 +29,8 @@ struct State {
 /// A socket that is open.
 struct OpenSocket {
     outbox: SharedOutbox,
+    /// Whether it was open at an order to evacuate.
+    has_seen_order: bool,
     /// Counts its connection.
     _presence: Option<Present>,
 }
@@ -61,13 +66,42 @@ impl Sockets {
         Some(Place { sockets: Arc::clone(self), key: None })
     }
 
-    /// Tells every client to go away, once what waits for it has been written; from now on nobody gets a place.
-    pub(super) fn close_all(&self) {
-        let outboxes: Vec<_> = {
+    /// Tells every client to go away, once what waits for it has been written; from now on nobody gets a place. The clients are
+    /// spread evenly over `drain`, so that the other gateways do not get them all at once. It takes that long also without
+    /// clients: a balancer needs the time to notice.
+    pub(super) async fn close_all(&self, drain: Duration) {
+        let keys: Vec<_> = {
             let mut state = self.state.lock();
             state.is_closing = true;
-            state.open.values().map(|socket| Arc::clone(&socket.outbox)).collect()
+            state.open.keys().collect()
         };
+        let began = Instant::now();
+        let wait_for = async |share: f64| {
+            let due = began + drain.mul_f64(share);
+            if due > Instant::now() {
+                sleep_until(due).await;
+            }
+        };
+        for (index, key) in keys.iter().enumerate() {
+            wait_for(index as f64 / keys.len() as f64).await;
+            let outbox = self.state.lock().open.get(*key).map(|socket| Arc::clone(&socket.outbox));
+            outbox.iter().for_each(send_away);
+        }
+        wait_for(1.0).await;
+    }
+
+    /// Whether nobody gets a place any more.
+    pub(super) fn is_closing(&self) -> bool {
+        self.state.lock().is_closing
+    }
+
+    /// Carries out an order of an isolated gateway. The clients may come back.
+    pub(super) fn evacuate(&self, order: SendAway) {
+        let due = |socket: &mut OpenSocket| {
+            let is_due = std::mem::replace(&mut socket.has_seen_order, true) || order == SendAway::All;
+            is_due.then(|| Arc::clone(&socket.outbox))
+        };
+        let outboxes: Vec<_> = self.state.lock().open.values_mut().filter_map(due).collect();
         outboxes.iter().for_each(send_away);
     }
 
@@ -81,7 +115,11 @@ impl Place {
     /// Makes the socket known under which this outbox is written, with what counts its connection.
     pub(super) fn fill(&mut self, outbox: &SharedOutbox, presence: Option<Present>) {
         let mut state = self.sockets.state.lock();
-        self.key = Some(state.open.insert(OpenSocket { outbox: Arc::clone(outbox), _presence: presence }));
+        self.key = Some(state.open.insert(OpenSocket {
+            outbox: Arc::clone(outbox),
+            has_seen_order: false,
+            _presence: presence,
+        }));
         let is_closing = state.is_closing;
         drop(state);
         if is_closing {
@@ -112,6 +150,7 @@ mod tests {
     use std::task::Waker;
 
     use bytes::BytesMut;
+    use futures_util::FutureExt;
     use oncewire_protocol::log::Time;
     use oncewire_protocol::session::{AttachEpoch, Outbox, OutboxLimits, Progress, RequestBounds};
     use oncewire_protocol::wire::Subprotocol;
@@ -153,8 +192,40 @@ mod tests {
         assert!(taking_over.is_some());
         drop(half_open);
         assert!(sockets.reserve().is_none(), "the place is taken still");
-        sockets.close_all();
+        sockets.close_all(Duration::ZERO).now_or_never().unwrap();
         assert!(sockets.reserve_for_recovery().is_none());
+    }
+
+    /// Opens a socket; the function tells whether it has been sent away.
+    fn open(sockets: &Arc<Sockets>) -> (Place, impl Fn() -> bool + use<>) {
+        let ((outbox, epoch), mut place) = (outbox(), sockets.reserve().unwrap());
+        place.fill(&outbox, None);
+        (place, move || progress(&outbox, epoch) != Progress::Idle)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_drain_spreads_the_clients_over_its_time() {
+        let sockets = Sockets::new(None);
+        let all: Vec<_> = (0..4).map(|_| open(&sockets)).collect();
+        let mut draining = std::pin::pin!(sockets.close_all(Duration::from_secs(20)));
+        for expected in 1..=4 {
+            assert!(tokio::time::timeout(Duration::from_millis(4_900), &mut draining).await.is_err());
+            assert_eq!(all.iter().filter(|(_, is_away)| is_away()).count(), expected);
+        }
+        draining.await;
+    }
+
+    #[test]
+    fn a_client_that_returns_to_an_isolated_gateway_stays_until_the_second_order() {
+        let sockets = Sockets::new(None);
+        let (_place, is_away) = open(&sockets);
+        sockets.evacuate(SendAway::All);
+        assert!(is_away());
+        let (_place, is_away) = open(&sockets);
+        for expected in [false, true] {
+            sockets.evacuate(SendAway::Returned);
+            assert_eq!(is_away(), expected);
+        }
     }
 
     #[test]
@@ -166,7 +237,7 @@ mod tests {
         let mut late_place = sockets.reserve().unwrap();
         open_place.fill(&open, None);
         assert_eq!(progress(&open, open_epoch), Progress::Idle);
-        sockets.close_all();
+        sockets.close_all(Duration::ZERO).now_or_never().unwrap();
         late_place.fill(&late, None);
         assert_eq!(progress(&open, open_epoch), Progress::Close(Close::GOING_AWAY));
         assert_eq!(progress(&late, late_epoch), Progress::Close(Close::GOING_AWAY));

@@ -133,8 +133,9 @@ impl Shared {
     }
 }
 
-/// Serves client sockets, and `operations` beside them, until `shutdown` completes; then it accepts nothing more,
-/// closes all sockets with 1001 and returns when they are gone, or after a few seconds.
+/// Serves client sockets, and `operations` beside them, until `shutdown` completes; then it refuses upgrades, and closes all
+/// sockets with 1001 over [`Config::drain`]. After that it accepts nothing more, and returns when the sockets are gone,
+/// or after a few seconds.
 pub async fn serve(
     edge: Edge,
     listeners: Listeners,
@@ -164,15 +165,26 @@ pub async fn serve(
         };
         accepting.spawn(Front { listener, tls, purpose: Purpose::Anybody, connections }.accept());
     }
+    shared.tasks.spawn(shared.is_stopping.clone().run_until_cancelled_owned(evacuate(Arc::clone(&shared))));
     shutdown.await;
-    tracing::info!(sockets = shared.sockets.count(), "shutting down");
+    let drain = shared.edge.config.drain();
+    tracing::info!(sockets = shared.sockets.count(), drain_seconds = drain.as_secs(), "shutting down");
+    shared.sockets.close_all(drain).await;
     shared.is_stopping.cancel();
     // A listener is gone when its task is; a panic in it has been reported by the runtime.
     while accepting.join_next().await.is_some() {}
-    shared.sockets.close_all();
     shared.tasks.close();
     if tokio::time::timeout(SHUTDOWN_WAIT, shared.tasks.wait()).await.is_err() {
         tracing::warn!(sockets = shared.sockets.count(), "some clients did not go away in time");
+    }
+}
+
+/// Sends clients away while the gateway is cut off from its cluster.
+async fn evacuate(shared: Arc<Shared>) {
+    let Some(mut orders) = shared.edge.engine.orders_to_send_away() else { return };
+    while orders.changed().await.is_ok() {
+        let order = *orders.borrow_and_update();
+        shared.sockets.evacuate(order);
     }
 }
 

@@ -79,6 +79,9 @@ async fn upgrade(
     let (mut parts, _) = request.into_parts();
     let handshake = decide(&parts, path_hub, access_keys, config, engine::wall_clock().unix_seconds())?;
     let on_upgrade = parts.extensions.remove::<OnUpgrade>().ok_or(Refusal::NotAnUpgrade)?;
+    if shared.sockets.is_closing() {
+        return Err(Refusal::Unavailable);
+    }
     let mut pending = parts.extensions.remove::<Arc<Upgrading>>();
     let presence = parts.extensions.remove::<Present>();
     let UpgradeRequest { websocket_key, mut selected, purpose } = handshake;
@@ -161,6 +164,9 @@ async fn recover_session(
     );
     if verified.is_err() {
         return refused(RecoveryRefusal::Token);
+    }
+    if edge.engine.is_isolated() && !handle.holds(connection_id.clone()).await {
+        return Err(Refusal::Unavailable);
     }
     let place = shared.sockets.reserve_for_recovery().ok_or(Refusal::Full)?;
     let id = connection_id.clone();

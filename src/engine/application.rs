@@ -1,7 +1,8 @@
 //! What the application asks a hub for: commands that go through the log, and questions.
 //!
 //! A question is answered from all shards that it concerns, each of which has then applied what was answered before: so
-//! an application that has been told that something was done sees it done.
+//! an application that has been told that something was done sees it done. In a cluster another gateway may have told it so:
+//! there a question, and a command that the fold could refuse, first waits for the end of the log.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -56,6 +57,10 @@ impl HubHandle {
 
     async fn carry_out(&self, action: Action, request: Option<IdempotencyKey>) -> Result<Done, CommandError> {
         let shard = self.shard_for(&action, request.as_ref());
+        if self.0.shared_log.is_some() && matches!(action, Action::Add { .. } | Action::ChangeRule { .. }) {
+            self.catch_up().await?;
+            self.look(shard, |_| ()).await?;
+        }
         let action = match &action {
             Action::Add { selection, groups } => match self.check_add(selection, groups).await {
                 Ok(None) => action,
@@ -86,6 +91,11 @@ impl HubHandle {
     /// # Errors
     /// When the hub is not available.
     pub async fn has(&self, audience: Audience) -> Result<bool, CommandError> {
+        self.catch_up().await?;
+        self.finds(audience).await
+    }
+
+    async fn finds(&self, audience: Audience) -> Result<bool, CommandError> {
         let answers = match &audience {
             Audience::Connection(id) => {
                 let shard = self.shard_of(id);
@@ -108,6 +118,7 @@ impl HubHandle {
         permission: Permission,
         group: GroupName,
     ) -> Result<bool, CommandError> {
+        self.catch_up().await?;
         let shard = self.shard_of(&connection_id);
         self.look(shard, move |shard| shard.allows(&connection_id, permission, &group)).await
     }
@@ -122,11 +133,21 @@ impl HubHandle {
         behind: Option<ConnectionId>,
         count_max: usize,
     ) -> Result<Vec<Member>, CommandError> {
+        self.catch_up().await?;
         let look = move |shard: &Shard| shard.members(&group, behind.as_ref(), count_max);
         let mut members = self.look_everywhere(look).await?.concat();
         members.sort_unstable_by(|a, b| a.connection_id.cmp(&b.connection_id));
         members.truncate(count_max);
         Ok(members)
+    }
+
+    /// Makes later looks wait for everything that any gateway has answered so far.
+    pub(super) async fn catch_up(&self) -> Result<(), CommandError> {
+        if let Some(log) = &self.0.shared_log {
+            let Offset(end) = log.end_now().await.map_err(|_| CommandError::Unavailable)?;
+            self.0.answered.fetch_max(end.saturating_sub(1), Ordering::AcqRel);
+        }
+        Ok(())
     }
 
     /// Why it is refused, where one shard alone can't tell.
@@ -136,7 +157,7 @@ impl HubHandle {
         groups: &[GroupName],
     ) -> Result<Option<Refusal>, CommandError> {
         let is_user = matches!(selection.audience, Audience::User(_));
-        if is_user && !self.has(selection.audience.clone()).await? {
+        if is_user && !self.finds(selection.audience.clone()).await? {
             return Ok(Some(Refusal::UnknownUser));
         }
         if self.0.shards.len() == 1 || matches!(selection.audience, Audience::Connection(_)) {
@@ -180,7 +201,7 @@ impl HubHandle {
         join_all(looks).await.into_iter().collect()
     }
 
-    async fn look<T: Send + 'static>(
+    pub(super) async fn look<T: Send + 'static>(
         &self,
         shard: &mpsc::Sender<Command>,
         look: impl FnOnce(&Shard) -> T + Send + 'static,

@@ -57,7 +57,7 @@ impl BootClock {
         Self(Arc::new(state))
     }
 
-    fn now(&self) -> Time {
+    pub(super) fn now(&self) -> Time {
         self.0.began.plus_ms(u64::try_from(self.0.began_at.elapsed().as_millis()).unwrap_or(u64::MAX))
     }
 

@@ -4,7 +4,10 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use oncewire_protocol::hub::Holds;
+use oncewire_protocol::log::NodeName;
 use oncewire_protocol::wire::HubName;
+use parking_lot::Mutex;
 
 use super::Engine;
 
@@ -19,6 +22,23 @@ pub struct HubCounts {
     pub sockets: usize,
     /// Requests of the application that came again and were not executed again, since the gateway was started.
     pub requests_repeated: u64,
+    /// None if the gateway is alone.
+    pub share: Option<HubShare>,
+}
+
+/// A gateway's part in a hub of a cluster, as it was about a second ago.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct HubShare {
+    /// The hub's live gateways, this one included.
+    pub nodes: usize,
+    /// Those of them whose beats have stopped.
+    pub misses: Vec<NodeName>,
+    /// Whether this one leads.
+    pub leads: bool,
+    /// Who holds the sessions.
+    pub holds: Holds,
+    /// Records that this gateway has not read yet.
+    pub lag_records: u64,
 }
 
 impl Engine {
@@ -27,8 +47,9 @@ impl Engine {
         let mut hubs = self.all_hubs();
         hubs.sort_unstable_by(|(a, ..), (b, ..)| a.cmp(b));
         let counts = hubs.into_iter().map(|(hub, counted, requests_repeated)| {
+            let share = counted.as_ref().and_then(|counted| counted.share.lock().clone());
             let (sessions, sockets) = counted.map_or((0, 0), |counted| counted.get());
-            HubCounts { hub, sessions, sockets, requests_repeated }
+            HubCounts { hub, sessions, sockets, requests_repeated, share }
         });
         counts.collect()
     }
@@ -39,11 +60,16 @@ impl Engine {
 pub(super) struct LiveCounts {
     sessions: AtomicUsize,
     sockets: AtomicUsize,
+    share: Mutex<Option<HubShare>>,
 }
 
 impl LiveCounts {
     fn get(&self) -> (usize, usize) {
         (self.sessions.load(Ordering::Relaxed), self.sockets.load(Ordering::Relaxed))
+    }
+
+    pub(super) fn set_share(&self, share: HubShare) {
+        *self.share.lock() = Some(share);
     }
 
     /// A shard that had so many sessions has so many now.

@@ -1,6 +1,6 @@
 //! Failures after which the process has to end: the store's, those of a shard, and the loss of its place in a cluster.
 
-use oncewire_protocol::log::Certainty;
+use oncewire_protocol::log::{Certainty, NodeName};
 use oncewire_protocol::wire::HubName;
 use tokio::sync::watch;
 
@@ -18,6 +18,18 @@ pub enum Fatal {
          under its node_name. Its clients resume on the other gateways. Start it again"
     )]
     Gone(HubName),
+    /// A gateway of this name is running.
+    #[error(
+        "a gateway named {0} is running in this cluster: give each its own node_name (--node-name), or wait until that \
+         one has stopped"
+    )]
+    NameTaken(NodeName),
+    /// The clock is so many milliseconds ahead of the store's.
+    #[error("this machine's clock is {:+.1} s off that of NATS: run NTP on all gateways and NATS servers", *.0 as f64 / 1000.0)]
+    ClockApart(i64),
+    /// A hub holds something of a later version, which the text names.
+    #[error("newer gateways have written to the hub {0}, and this one can't read that ({1}): upgrade it")]
+    TooOld(HubName, String),
 }
 
 /// Where they are reported and waited for. Cheap to clone.

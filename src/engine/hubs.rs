@@ -218,6 +218,9 @@ impl Engine {
     /// # Errors
     /// When it can't be used now, or there are as many hubs as there may be and it is not one of them.
     pub async fn admits(&self, name: &HubName) -> Result<(), HubUnavailable> {
+        if self.is_isolated() {
+            return Err(HubUnavailable::Isolated);
+        }
         if self.hub_with_sessions(name).await?.is_some() {
             return Ok(());
         }
@@ -296,10 +299,8 @@ impl Engine {
             hubs.entries.get(&name).map(|entry| (entry.boot, Arc::clone(&entry.repeated)))
         };
         let (boot, repeated) = start.ok_or(HubUnavailable::Starting)?;
-        let started = self.start(&name, boot, repeated).await;
-        if let Err(HubUnavailable::Log(error)) = &started {
-            self.0.failures.report(error);
-        }
+        let started =
+            self.start(&name, boot, repeated).await.inspect_err(|error| self.report_start(&name, error));
         let mut hubs = self.0.hubs.lock();
         let Some(entry) = hubs.entries.get_mut(&name) else { return Err(HubUnavailable::Starting) };
         match started {
@@ -509,6 +510,11 @@ impl Engine {
             _ => None,
         });
         live.collect()
+    }
+
+    /// How many hubs are known to exist.
+    pub(super) fn known_hubs(&self) -> usize {
+        self.0.hubs.lock().entries.len()
     }
 
     /// All hubs that are live, with their counts, or closed, and the requests that were repeated in each.

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use oncewire_protocol::log::CheckpointError;
 use oncewire_protocol::wire::HubName;
 use tokio::sync::oneshot;
 
@@ -34,13 +35,21 @@ impl HubUnavailable {
                     | StoreErrorCause::UnknownVersion { .. }
                     | StoreErrorCause::Trimmed { .. }
             ),
-            Self::Starting | Self::TooMany(_) => false,
+            Self::Starting | Self::Isolated | Self::TooMany(_) => false,
         }
     }
 
     /// Whether it is so because the process ends.
     pub(super) fn is_of_stop(&self) -> bool {
         matches!(self, Self::Log(error) if error.cause == StoreErrorCause::Closed)
+    }
+
+    /// Whether a later version of the gateway has written what can't be read.
+    pub(super) fn is_of_later_version(&self) -> bool {
+        match self {
+            Self::Log(error) => matches!(error.cause, StoreErrorCause::UnknownVersion { .. }),
+            other => matches!(other, Self::Checkpoint(CheckpointError::UnknownVersion { .. })),
+        }
     }
 
     fn may_pass(&self) -> bool {
@@ -62,6 +71,9 @@ impl Engine {
 
     /// Whether another gateway has made a hub that was not known here. If so, it is known now, and being started.
     pub(super) async fn find_in_cluster(&self, hub: &HubName) -> Result<bool, HubUnavailable> {
+        if self.is_isolated() {
+            return Err(HubUnavailable::Isolated);
+        }
         if self.0.node.is_none() || !self.0.store.exists(hub).await? {
             return Ok(false);
         }

@@ -4,7 +4,7 @@
 //! [`ShardDriver`](oncewire_protocol::driver::ShardDriver), and the task moves bytes and time. Everybody else talks to it
 //! through its inbox. The only other state that is
 //! shared is each session's outbox, which its socket's writer pulls from. `hubs.rs` knows which hubs there are, and starts,
-//! closes and removes them.
+//! closes and removes them. `cluster/` is what a gateway does about the others that share its store.
 //!
 //! The engine does not know WebSocket frames, HTTP types or file formats.
 
@@ -12,6 +12,7 @@ mod application;
 mod attached_socket;
 mod calls;
 mod clock;
+mod cluster;
 mod counts;
 mod ends;
 mod event_handlers;
@@ -25,7 +26,8 @@ mod upkeep;
 
 pub use attached_socket::AttachedSocket;
 pub use clock::{HubClock, wall_clock};
-pub use counts::HubCounts;
+pub use cluster::{CLOCK_SKEW_MS_WARNING, NodeCounts, Standing};
+pub use counts::{HubCounts, HubShare};
 pub use event_handlers::{Accepted, ConnectRefused, Connecting, EventHandlers, NoEventHandlers};
 pub use failures::Fatal;
 pub use hubs::{Commanded, HUBS_PER_ROUND_MAX, HubBounds, TOO_MANY_HUBS_RETRY_SECONDS};
@@ -43,16 +45,17 @@ use futures_util::future::join_all;
 use oncewire_protocol::hub::{
     CheckpointBounds, HubSettings, Input, OpenError, OpenId, Opening, Resuming, ShardId,
 };
-use oncewire_protocol::log::{BootId, CheckpointError, LogEpoch, NodeName, Time};
+use oncewire_protocol::log::{BootId, CheckpointError, LogEpoch, Time};
 use oncewire_protocol::session::{MemoryBudget, OutboxLimits, RequestBounds, SessionLimits, UserSessions};
 use oncewire_protocol::wire::{ConnectionId, HubName, Subprotocol};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::config::{Config, EventFailure};
-use crate::store::{Store, StoreError};
+use crate::store::{Log, Store, StoreError};
 use crate::telemetry::{Counters, Episode};
 use clock::BootClock;
+use cluster::Node;
 use counts::LiveCounts;
 use failures::Failures;
 use hubs::Hubs;
@@ -62,6 +65,8 @@ use shard::Command;
 const INBOX_INPUTS_MAX: usize = 1024;
 /// How long what was asked for last may take when the engine is closed.
 const DRAIN_WAIT: Duration = Duration::from_secs(5);
+/// The same in a cluster, where an election may come between.
+const CLUSTER_DRAIN_WAIT: Duration = Duration::from_secs(15);
 
 /// All hubs of a process. Cheap to clone.
 #[derive(Clone)]
@@ -72,7 +77,7 @@ struct EngineState {
     store: Arc<dyn Store>,
     boot: BootId,
     /// Set in a cluster.
-    node: Option<NodeName>,
+    node: Option<Node>,
     clock: BootClock,
     budget: Arc<MemoryBudget>,
     checkpoints: CheckpointBounds,
@@ -102,6 +107,9 @@ pub enum HubUnavailable {
     /// It exists, and its sessions are not there yet.
     #[error("the hub is starting")]
     Starting,
+    /// The gateway is cut off from its cluster.
+    #[error("the gateway is cut off from its cluster")]
+    Isolated,
 }
 
 impl Engine {
@@ -159,7 +167,7 @@ impl Engine {
         let bytes_max = usize::try_from(config.message_memory_bytes_max).unwrap_or(usize::MAX);
         let budget = Arc::new(MemoryBudget::new(bytes_max));
         Self(Arc::new(EngineState {
-            node: config.node(),
+            node: config.node().zip(store.cluster()).map(|(name, cluster)| Node::new(name, cluster, boot)),
             config,
             store,
             boot,
@@ -203,15 +211,10 @@ impl Engine {
     pub async fn close(&self) -> Result<(), StoreError> {
         let drained = async {
             let hubs = self.close_hubs().await;
-            let drains = hubs.iter().flat_map(|hub| &hub.0.shards).map(|shard| async move {
-                let (drained, is_drained) = oneshot::channel();
-                if shard.send(Command::Drain(drained)).await.is_ok() {
-                    let _ = is_drained.await;
-                }
-            });
-            join_all(drains).await;
+            join_all(hubs.iter().map(|hub| hub.drain(self.0.boot))).await;
         };
-        if tokio::time::timeout(DRAIN_WAIT, drained).await.is_err() {
+        let wait = if self.0.node.is_some() { CLUSTER_DRAIN_WAIT } else { DRAIN_WAIT };
+        if tokio::time::timeout(wait, drained).await.is_err() {
             tracing::warn!(
                 "not everything that was asked for last could be written, or ends told to the application"
             );
@@ -251,9 +254,11 @@ struct HubState {
     clock: HubClock,
     /// Whether its log does.
     outlives_process: bool,
+    /// Its log, if other gateways write it too.
+    shared_log: Option<Arc<dyn Log>>,
     shards: Vec<mpsc::Sender<Command>>,
     next_id: AtomicU64,
-    /// The application has been told of what happened up to here in the log.
+    /// The application may have been told of what happened up to here in the log.
     answered: AtomicU64,
     /// Held while a costly command of the application is under way.
     costly: Arc<tokio::sync::Mutex<()>>,
@@ -305,6 +310,12 @@ impl HubHandle {
         attach(shard, &self.0, open, Input::Resume(resuming)).await
     }
 
+    /// Whether this gateway holds a session, by its own fold.
+    pub async fn holds(&self, connection_id: ConnectionId) -> bool {
+        let shard = self.shard_of(&connection_id);
+        self.look(shard, move |shard| shard.is_holder_of(&connection_id)).await.unwrap_or(false)
+    }
+
     /// The hub's time now.
     fn time(&self) -> Time {
         self.0.clock.now()
@@ -326,6 +337,20 @@ impl HubHandle {
             shard.send(Command::IsIdle(reply)).await.is_ok() && is_idle.await.unwrap_or(false)
         });
         join_all(asks).await.into_iter().all(|is_idle| is_idle)
+    }
+
+    /// Settles all that was asked for. In a cluster it then tells the others that this boot is over.
+    async fn drain(&self, boot: BootId) {
+        let drains = self.0.shards.iter().map(|shard| async move {
+            let (drained, is_drained) = oneshot::channel();
+            if shard.send(Command::Drain(drained)).await.is_ok() {
+                let _ = is_drained.await;
+            }
+        });
+        join_all(drains).await;
+        if self.0.shared_log.is_some() {
+            self.leave(boot).await;
+        }
     }
 
     /// Ends the shards of a hub that is idle, and of which nobody else has a handle. Nothing of them uses the log when it

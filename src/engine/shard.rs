@@ -18,7 +18,7 @@ use oncewire_protocol::driver::{Appending, Folded, ShardDriver, ShardOutput};
 use oncewire_protocol::hub::{
     self, Attachment, CommandError, CommandId, Done, Input, OpenError, OpenId, Shard, SocketEnd,
 };
-use oncewire_protocol::log::{Certainty, Disconnected, Offset, Record};
+use oncewire_protocol::log::{Certainty, Disconnected, NodeCheckpoint, Offset, Record};
 use oncewire_protocol::wire::UserId;
 use tokio::sync::{mpsc, oneshot, watch};
 
@@ -62,10 +62,13 @@ pub(super) struct Look {
     pub(super) look: Box<dyn FnOnce(&Shard) + Send>,
 }
 
+/// What a shard has found in the log from before, and the gateways that it names.
+pub(super) type Restarted = (Folded, Vec<NodeCheckpoint>);
+
 /// Those who wait for a shard's start, until they are told.
 pub(super) struct Start {
     /// Told once what was in the log before is folded, or why it can't be.
-    pub(super) folded: Option<oneshot::Sender<Result<Folded, StoreError>>>,
+    pub(super) folded: Option<oneshot::Sender<Result<Restarted, StoreError>>>,
     /// Told when the shard takes sockets, and how many sessions it has then, or why it never will.
     pub(super) live: Option<oneshot::Sender<Result<usize, StoreError>>>,
     /// Told how far the log is folded whenever a `NodeStarted` of this boot came too late and none has counted.
@@ -118,6 +121,8 @@ pub(super) struct ShardTask {
     /// Looks that have come too early.
     looks: Vec<Look>,
     draining: Vec<oneshot::Sender<()>>,
+    /// Whether the log has said that this boot is over.
+    is_gone: bool,
     /// Set when the hub is closed. The last field: dropped when the log has been let go of.
     quitting: Option<oneshot::Sender<Infallible>>,
 }
@@ -156,6 +161,7 @@ impl ShardTask {
             commands: HashMap::new(),
             looks: Vec::new(),
             draining: Vec::new(),
+            is_gone: false,
             quitting: None,
         }
     }
@@ -233,7 +239,7 @@ impl ShardTask {
                     let _ = drained.send(());
                 }
             }
-            if self.quitting.is_some() {
+            if self.quitting.is_some() || self.is_gone {
                 return Ok(());
             }
         }
@@ -311,7 +317,7 @@ impl ShardTask {
             match output {
                 ShardOutput::Folded(folded) => {
                     if let Some(told) = self.start.folded.take() {
-                        let _ = told.send(Ok(folded));
+                        let _ = told.send(Ok((folded, self.driver.shard().nodes())));
                     }
                 }
                 ShardOutput::Live => {
@@ -344,7 +350,9 @@ impl ShardTask {
         }
     }
 
+    /// A gateway that stops expects this, and does not wait for failures any more.
     fn gone(&mut self) {
+        self.is_gone = true;
         self.failures.end(Fatal::Gone(self.telling.ends.hub().clone()));
     }
 

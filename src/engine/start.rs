@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Instant;
 
-use oncewire_protocol::driver::Folded;
 use oncewire_protocol::hub::{Restored, Shard, UNTOLD_MAX};
 use oncewire_protocol::log::{BootId, Offset, Record, Time};
 use oncewire_protocol::wire::HubName;
@@ -14,11 +13,11 @@ use tokio::sync::{mpsc, oneshot, watch};
 use super::calls::Calls;
 use super::counts::LiveCounts;
 use super::ends::Ends;
-use super::shard::{self, Command, ShardTask};
+use super::shard::{self, Command, Restarted, ShardTask};
 use super::upkeep::Upkeep;
 use super::{
-    Engine, EngineState, HubClock, HubHandle, HubState, HubUnavailable, INBOX_INPUTS_MAX, hub_settings,
-    restart,
+    Engine, EngineState, Fatal, HubClock, HubHandle, HubState, HubUnavailable, INBOX_INPUTS_MAX,
+    hub_settings, restart,
 };
 use crate::store::{Log, StoreError, StoreErrorCause};
 use crate::telemetry::Episode;
@@ -55,14 +54,22 @@ impl Engine {
         let (clock, empty_since) = (self.0.clock.hub(name), log.empty_since());
         let (Starting { inboxes, counts, live, seen }, folded) =
             self.fold_patiently(name, boot, &log, &clock).await?;
+        let (folded, nodes): (Vec<_>, Vec<_>) = folded.into_iter().unzip();
         let untold: usize = folded.iter().map(|folded| folded.untold).sum();
         let has_room = untold < UNTOLD_MAX && self.memory_budget().has_room_for_untold();
         let takes_disconnected = has_room && self.0.event_handlers.takes_disconnected(name);
         let now = clock.begin(folded.iter().map(|folded| folded.time).max().unwrap_or_default());
         let (epoch, sessions) = match &self.0.node {
             Some(node) => {
-                let started =
-                    |seen| Shard::node_started(boot, node.clone(), seen, clock.now(), takes_disconnected);
+                self.joined().await;
+                if let Err(fatal) = node.check_name(&nodes[0]).await {
+                    self.0.failures.end(fatal);
+                    // The process ends. A failure would be told as a damaged hub.
+                    return std::future::pending().await;
+                }
+                let started = |seen| {
+                    Shard::node_started(boot, node.name.clone(), seen, clock.now(), takes_disconnected)
+                };
                 (log.epoch().await?, self.join(&*log, started, seen, live).await?)
             }
             None => {
@@ -76,6 +83,7 @@ impl Engine {
             epoch,
             clock,
             outlives_process: log.outlives_process(),
+            shared_log: log.is_shared().then_some(log),
             shards: inboxes,
             next_id: AtomicU64::new(1),
             answered: AtomicU64::new(0),
@@ -83,7 +91,19 @@ impl Engine {
             requests_repeated,
             counts,
         }));
+        if self.0.node.is_some() {
+            tokio::spawn(self.clone().watch_peers(name.clone(), handle.clone()));
+        }
         Ok((handle, empty_since))
+    }
+
+    /// Ends the process if a start has failed for a reason that concerns more than its hub.
+    pub(super) fn report_start(&self, name: &HubName, error: &HubUnavailable) {
+        if self.0.node.is_some() && error.is_of_later_version() {
+            self.0.failures.end(Fatal::TooOld(name.clone(), error.to_string()));
+        } else if let HubUnavailable::Log(error) = error {
+            self.0.failures.report(error);
+        }
     }
 
     async fn fold_patiently(
@@ -92,7 +112,7 @@ impl Engine {
         boot: BootId,
         log: &Arc<dyn Log>,
         clock: &HubClock,
-    ) -> Result<(Starting, Vec<Folded>), HubUnavailable> {
+    ) -> Result<(Starting, Vec<Restarted>), HubUnavailable> {
         for _ in 1..SHARED_ATTEMPTS_MAX {
             match self.fold(name, boot, log, clock).await {
                 Err(error) if log.is_shared() && may_be_outdated(&error) => {
@@ -111,7 +131,7 @@ impl Engine {
         boot: BootId,
         log: &Arc<dyn Log>,
         clock: &HubClock,
-    ) -> Result<(Starting, Vec<Folded>), HubUnavailable> {
+    ) -> Result<(Starting, Vec<Restarted>), HubUnavailable> {
         let EngineState { config, budget, checkpoints, failures, .. } = &*self.0;
         let count = config.hub_shards;
         let Restored { shards, checkpointer, applied } =

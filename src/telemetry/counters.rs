@@ -290,6 +290,18 @@ reasons! {
     }
 }
 
+reasons! {
+    /// Why this gateway declared another one gone.
+    NodeSuspicion {
+        /// Its beats stopped, and NATS had no connection of it.
+        Absent = "absent",
+        /// Its beats stopped.
+        Silent = "silent",
+        /// It did not release a session.
+        Stuck = "stuck",
+    }
+}
+
 /// A family of counters at one moment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Family {
@@ -345,6 +357,8 @@ counters! {
     events_failed: EventFailure = "Events that their handler did not take, further attempts for one event not counted",
     /// Appends that failed.
     appends_failed: AppendFailure = "Appends to a log that failed, each attempt",
+    /// Gateways that this one declared gone.
+    nodes_suspected: NodeSuspicion = "Other gateways that this one declared gone, once for each hub",
 }
 
 #[cfg(test)]

@@ -5,6 +5,13 @@
 //! | [`nodes`] | NATS servers with gateways in front of them |
 //! | `moving` | sessions that go from one gateway to another |
 //! | `starting` | what a start refuses, and what it finds |
+//! | `failing` | gateways and servers that are killed, frozen or cut off |
+//! | `events` | what the event handler hears at moves, deaths and restarts |
+//! | `rest` | the REST API at any gateway |
+//! | `status` | `oncewire cluster status` |
+//!
+//! With `ONCEWIRE_TEST_FULL=1` three NATS servers stand in for one in the scenarios that repeat something. They then take their
+//! full counts, and `--nocapture` shows how long that took.
 
 // A failed expectation is how a test ends here, in helpers too.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
@@ -13,6 +20,10 @@
 #[allow(dead_code, unused_imports, reason = "the tests of one gateway use the rest")]
 mod support;
 
+mod events;
+mod failing;
 mod moving;
 mod nodes;
+mod rest;
 mod starting;
+mod status;

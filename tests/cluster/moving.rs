@@ -77,7 +77,7 @@ async fn a_frozen_gateway_whose_name_was_taken_ends_when_it_wakes() {
     let cluster = Cluster::start();
     let frozen = cluster.node("a").await;
     let mut ann = frozen.reliable("ann").await;
-    frozen.signal(Signal::STOP);
+    frozen.freeze().await;
     let a = cluster.node("a").await;
     let mut bob = a.reliable("bob").await;
     ann.send(say(1, "to a zombie")).await;

@@ -3,10 +3,12 @@
 use std::fs;
 use std::net::SocketAddr;
 use std::process::Stdio;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use oncewire::config::{Config, Overrides};
+use oncewire_proxy::Proxy;
 use oncewire_test_nats::Nats;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 use tempfile::NamedTempFile;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
@@ -30,6 +32,11 @@ impl Cluster {
         Self::on(Nats::start(1).unwrap(), settings)
     }
 
+    /// One for a scenario that uses [`count`]. Its clients may be too busy to answer pings.
+    pub fn for_many(settings: &str) -> Self {
+        Self::on(Nats::start(count(1, 3)).unwrap(), &format!("websocket_ping_seconds = 120\n{settings}"))
+    }
+
     /// Over these servers, each of which keeps every stream.
     pub fn on(nats: Nats, settings: &str) -> Self {
         let (urls, monitors) = (nats.urls(), nats.monitor_urls());
@@ -42,6 +49,11 @@ impl Cluster {
         let config = NamedTempFile::new().unwrap();
         fs::write(config.path(), text).unwrap();
         Self { nats, config }
+    }
+
+    /// What the gateways read from their file.
+    pub fn config(&self) -> Config {
+        Config::load(Some(self.config.path()), Overrides::default()).unwrap()
     }
 
     /// The program with the cluster's configuration.
@@ -59,6 +71,15 @@ impl Cluster {
     /// A gateway that is ready.
     pub async fn node(&self, name: &str) -> Node {
         Node::start(&mut self.serve(name)).await
+    }
+
+    /// A gateway, and its link to NATS.
+    pub async fn node_behind_proxy(&self, name: &str) -> (Node, Proxy) {
+        let link = Proxy::start(([127, 0, 0, 1], 0).into(), self.nats.address(0)).await.unwrap();
+        (
+            Node::start(self.serve(name).args(["--nats-url", &format!("nats://{}", link.address())])).await,
+            link,
+        )
     }
 
     /// The gateways `a` and `b`.
@@ -136,6 +157,11 @@ impl Node {
         .await;
     }
 
+    /// Waits until a gauge of the usual hub has this value.
+    pub async fn counts(&self, gauge: &str, value: usize) {
+        self.shows("/metrics", &format!("oncewire_{gauge}{{hub=\"{HUB}\"}} {value}")).await;
+    }
+
     /// What it has written to standard error.
     pub fn log(&self) -> String {
         fs::read_to_string(self.log.path()).unwrap()
@@ -143,7 +169,20 @@ impl Node {
 
     /// Sends it a signal.
     pub fn signal(&self, signal: Signal) {
-        kill_process(Pid::from_raw(self.child.id().unwrap() as i32).unwrap(), signal).unwrap();
+        kill_process(self.pid(), signal).unwrap();
+    }
+
+    /// Returns when all its threads stand still.
+    pub async fn freeze(&self) {
+        self.signal(Signal::STOP);
+        until(async || {
+            waitpid(Some(self.pid()), WaitOptions::UNTRACED | WaitOptions::NOHANG).unwrap().is_some()
+        })
+        .await;
+    }
+
+    fn pid(&self) -> Pid {
+        Pid::from_raw(self.child.id().unwrap() as i32).unwrap()
     }
 
     /// `kill -9`.
@@ -175,14 +214,13 @@ impl Drop for Node {
 }
 
 /// Runs a command that has to end with this exit code, and say all of this.
-pub async fn expect_output(command: &mut Command, code: i32, said: &[&str]) -> String {
+pub async fn expect_output(command: &mut Command, code: i32, said: &[&str]) {
     let output = soon(command.output()).await.unwrap();
     let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
     assert_eq!(output.status.code(), Some(code), "{text}");
     for part in said {
         assert!(text.contains(part), "no {part:?} in:\n{text}");
     }
-    text
 }
 
 /// Waits until something holds.
@@ -200,4 +238,15 @@ pub fn say(ack_id: u64, text: &str) -> serde_json::Value {
     let mut request = publish("room", ack_id, text);
     request["noEcho"] = true.into();
     request
+}
+
+/// How many of something a scenario takes: `full` with `ONCEWIRE_TEST_FULL`.
+pub fn count(usual: usize, full: usize) -> usize {
+    if std::env::var_os("ONCEWIRE_TEST_FULL").is_some() { full } else { usual }
+}
+
+/// Says how long something took. No scenario judges that.
+#[expect(clippy::print_stdout, reason = "for whoever runs the full counts")]
+pub fn report(what: &str, began: Instant) {
+    println!("{what}: {:.2?}", began.elapsed());
 }

@@ -1,6 +1,152 @@
 //! What a start refuses, and what it finds.
 
+use std::sync::Arc;
+
+use oncewire::engine::{Action, Engine};
+use oncewire::gateway::nats_settings;
+use oncewire::store::NatsStore;
+use oncewire_protocol::hub::CheckpointBounds;
+use oncewire_protocol::log::{Audience, BootId, RECORD_VERSION, Selection};
+use oncewire_protocol::wire::{HubName, UserId};
+use oncewire_test_nats::Nats;
+use serde_json::Value;
+
 use crate::nodes::*;
+use crate::support::*;
+
+fn hub_stream(cluster: &Cluster) -> Value {
+    cluster.nats.request("$JS.API.STREAM.INFO.OW_H_chat", "").unwrap()
+}
+
+#[tokio::test]
+async fn servers_that_can_not_keep_the_promises_are_refused_with_what_to_change() {
+    for (server, replicas, said) in [
+        ("max_payload: 1MB", "1", "max_payload of 1048576 bytes: raise it"),
+        ("jetstream {}", "1", "set `sync_interval: always`"),
+        ("", "3", "run three NATS servers"),
+        ("authorization { user: ann, password: hush }", "1", "nats_password"),
+    ] {
+        let cluster = Cluster::on(Nats::start_with(1, server).unwrap(), "");
+        expect_output(cluster.serve("a").args(["--nats-replicas", replicas]), 2, &[said]).await;
+    }
+}
+
+#[tokio::test]
+async fn a_gateway_logs_in_and_keeps_the_password_out_of_its_log() {
+    let cluster = Cluster::on(
+        Nats::start_with(1, "authorization { user: ann, password: hush }").unwrap(),
+        "nats_user = 'ann'",
+    );
+    let a =
+        Node::start(cluster.serve("a").env("ONCEWIRE_NATS_PASSWORD", "hush").args(["--log", "trace"])).await;
+    until(async || a.log().contains("joined the cluster")).await;
+    assert!(!a.log().contains("hush"));
+}
+
+#[tokio::test]
+async fn a_second_gateway_under_a_live_name_is_refused_with_and_without_a_hub() {
+    let cluster = Cluster::start();
+    let a = cluster.node("a").await;
+    // It is clearly the older one.
+    until(async || {
+        let metrics = String::from_utf8(Ask::new(a.address, "GET", "/metrics").send().await.body).unwrap();
+        metrics.lines().find_map(|line| line.strip_prefix("oncewire_beats_total ")?.parse::<u64>().ok())
+            >= Some(3)
+    })
+    .await;
+    let said = ["a gateway named a is running", "--node-name"];
+    expect_output(&mut cluster.serve("a"), 2, &said).await;
+    let mut ann = a.reliable("ann").await;
+    expect_output(&mut cluster.serve("a"), 2, &said).await;
+    ann.done(say(1, "undisturbed")).await;
+}
+
+#[tokio::test]
+#[expect(clippy::print_stdout, reason = "who runs the tests is told what was not tested")]
+async fn with_a_wrong_clock_a_gateway_is_not_ready_and_does_not_start() {
+    let Some(library) = libfaketime() else { return println!("skipped: there is no libfaketime") };
+    let (cluster, directory) = (Cluster::start(), tempfile::tempdir().unwrap());
+    let (clock, next) = (directory.path().join("clock"), directory.path().join("next"));
+    let set_clock =
+        |offset| std::fs::write(&next, offset).and_then(|()| std::fs::rename(&next, &clock)).unwrap();
+    let mut command = cluster.serve("a");
+    command.env("LD_PRELOAD", library).env("FAKETIME_TIMESTAMP_FILE", &clock);
+    command.envs([("FAKETIME_NO_CACHE", "1"), ("FAKETIME_DONT_FAKE_MONOTONIC", "1")]);
+    for (offset, said) in [("+1h", "clock is +3"), ("-1h", "clock is -3")] {
+        set_clock(offset);
+        expect_output(&mut command, 2, &[said, "run NTP"]).await;
+    }
+    set_clock("+0");
+    let a = Node::start(&mut command).await;
+    set_clock("+1h");
+    a.shows("/api/health", r#"{"status":"clock-apart"}"#).await;
+}
+
+#[tokio::test]
+async fn a_gateway_that_can_not_read_the_log_does_not_start() {
+    let cluster = Cluster::start();
+    let a = cluster.node("a").await;
+    a.reliable("ann").await;
+    a.stop().await;
+    // A group: format, lane, number 1, no previous one; then one record that is nothing but its version.
+    let group =
+        [&[1][..], &[7; 16], &1u64.to_le_bytes(), &[0; 8], &1u32.to_le_bytes(), &[RECORD_VERSION + 1]]
+            .concat();
+    let subject = hub_stream(&cluster)["config"]["subjects"][0].take();
+    cluster.nats.request(subject.as_str().unwrap(), str::from_utf8(&group).unwrap()).unwrap();
+    expect_output(&mut cluster.serve("a"), 2, &["newer gateways have written to the hub chat", "upgrade it"])
+        .await;
+}
+
+#[tokio::test]
+async fn a_wiped_stream_ends_its_gateway_and_no_session_from_before_is_resumed() {
+    let cluster = Cluster::start();
+    let a = cluster.node("a").await;
+    let socket = a.reliable("ann").await;
+    let ann = socket.identity();
+    cluster.nats.request("$JS.API.STREAM.DELETE.OW_H_chat", "").unwrap();
+    socket.expect_cut().await;
+    assert!(a.expect_exit(1).await.contains("new-epoch"));
+
+    let a = cluster.node("a").await;
+    a.shows("/api/health", r#"{"status":"damaged","damagedHubs":["chat"],"damagedHubCount":1}"#).await;
+    assert_eq!(a.recovery(&ann).status().await, 503);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_gateway_starts_from_checkpoints_when_the_log_was_trimmed() {
+    let cluster = Cluster::start();
+    let a = cluster.node("a").await;
+    let (mut ann, bob) = (a.reliable("ann").await, a.reliable("bob").await.identity());
+    ann.done(say(1, "kept")).await;
+    let (published, identity) = (hub_stream(&cluster)["state"]["last_seq"].as_u64(), ann.identity());
+    drop(ann);
+    a.stop().await;
+
+    // The next leader runs in this process, where its rounds need not wait for a large log and half a minute.
+    let config = Arc::new(cluster.config());
+    let store = Arc::new(NatsStore::connect(nats_settings(&config), BootId(1)).await.unwrap());
+    let often = CheckpointBounds {
+        log_bytes_min: 1,
+        log_bytes_per_state_byte: 0,
+        shared_pause_ms: 0,
+        ..CheckpointBounds::default()
+    };
+    let leader = Engine::with_checkpoints(config, store, BootId(1), often);
+    tokio::spawn(leader.clone().take_part(|| "ready"));
+    let hub = soon(leader.hub_to_join(&HubName::new(HUB).unwrap())).await.unwrap();
+    until(async || {
+        let selection = Selection::whole(Audience::User(UserId::new("nobody")));
+        hub.ask(Action::Remove { selection, groups: Vec::new() }, None).await.unwrap();
+        hub_stream(&cluster)["state"]["first_seq"].as_u64() > published
+    })
+    .await;
+    leader.close().await.unwrap();
+
+    let b = cluster.node("b").await;
+    b.recover(&identity).await.refused(say(1, "kept"), "Duplicate").await;
+    assert_eq!(b.recover(&bob).await.settle().await, [message(1, "room", "ann", "kept")]);
+}
 
 #[tokio::test]
 async fn what_does_not_go_with_nats_is_refused_before_it_is_dialled() {

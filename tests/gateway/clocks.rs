@@ -3,7 +3,7 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use oncewire_soak::GatewayCommand;
@@ -16,11 +16,6 @@ use crate::support::*;
 /// Longer than the time-to-live of messages that are to be over.
 const PAST_TTL: Duration = Duration::from_millis(1_500);
 
-fn library() -> Option<PathBuf> {
-    let directories = fs::read_dir("/usr/lib").ok()?.filter_map(|entry| Some(entry.ok()?.path()));
-    directories.map(|directory| directory.join("faketime/libfaketime.so.1")).find(|path| path.exists())
-}
-
 /// A gateway whose wall clock is off by as much as a file says.
 struct Jumping {
     gateway: oncewire_soak::Gateway,
@@ -31,7 +26,7 @@ impl Jumping {
     /// None where there is no libfaketime.
     #[expect(clippy::print_stdout, reason = "who runs the tests is told what was not tested")]
     async fn start(offset: &str, config: &str) -> Option<Self> {
-        let Some(library) = library() else {
+        let Some(library) = libfaketime() else {
             println!("skipped: there is no libfaketime");
             return None;
         };

@@ -121,7 +121,7 @@ impl Shard {
                 self.apply_booted(offset, record, *takes_disconnected, *ends_all);
             }
             // See `begun` and `nodes_changed`.
-            Body::NodeStarted(_) | Body::NodeGone(_) => {}
+            Body::NodeStarted(_) | Body::NodeGone(_) | Body::Beat(_) => {}
             Body::Attached { .. } => {
                 if let Some(key) = session {
                     self.apply_attached(offset, record.key.boot.boot, key);

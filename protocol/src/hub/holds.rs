@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use super::{SessionKey, Shard};
 use crate::log::{BootId, Hold, NodeCheckpoint, Offset};
+use crate::wire::ConnectionId;
 
 /// Sessions by who holds them.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -67,6 +68,12 @@ impl Shard {
     /// This shard's sessions by who holds them.
     pub fn holds(&self) -> Holds {
         self.hold_counts.holds
+    }
+
+    /// Whether this boot holds a session, so that a resume need not wait for the log.
+    pub fn is_holder_of(&self, connection_id: &ConnectionId) -> bool {
+        let key = self.by_connection_id.get(connection_id);
+        key.is_some_and(|key| self.sessions[*key].hold.is_held_by(self.proposer.boot()))
     }
 
     /// The speaker whose release this shard has waited for longest, and since which attachment.

@@ -18,13 +18,13 @@
 //! | `Published` | 9 | how much of its group is kept |
 //! | `Sent` | 6, 7, 8 | how much of its group is kept; what it was read from; who is told |
 //! | `Added`, `Removed` | 3, 4 | as `Joined` |
-//! | bodies | 29, 30 | checkpoints and beats of a cluster |
 //! | bodies | 40 to 53 | invocations, streams, transactions, subscriptions, readers |
 
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message as _;
 
 use super::application_encoding::{StoredIdempotencyKey, StoredRefused, StoredSelection};
+use super::beat::StoredBeat;
 use super::handler_encoding::{StoredHandled, StoredTold};
 use super::mark_encoding::StoredAcked;
 use super::node_encoding::{StoredAttached, StoredNodeGone, StoredNodeStarted, StoredReleased};
@@ -44,7 +44,7 @@ use crate::wire::{ConnectionId, GroupName, Metadata, Payload, UserId};
 /// | version | has |
 /// |---|---|
 /// | 1 | what one gateway writes |
-/// | 2 | nodes, attachments, releases; an end that counts only while its attachment is the last |
+/// | 2 | nodes, beats, attachments, releases; an end that counts only while its attachment is the last |
 pub const RECORD_VERSION: u8 = 2;
 
 /// Why stored bytes are not a record of a version that this build knows.
@@ -78,7 +78,7 @@ impl Record {
     pub fn version(&self) -> u8 {
         match &self.body {
             Body::NodeStarted(_) | Body::NodeGone(_) | Body::Attached { .. } | Body::Released { .. } => 2,
-            Body::Ended { attached: Some(_), .. } => 2,
+            Body::Ended { attached: Some(_), .. } | Body::Beat(_) => 2,
             _ => 1,
         }
     }
@@ -108,7 +108,7 @@ struct StoredRecord {
     idempotency_key: Option<StoredIdempotencyKey>,
     #[prost(
         oneof = "StoredBody",
-        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 31"
+        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 30, 31"
     )]
     body: Option<StoredBody>,
 }
@@ -175,6 +175,8 @@ enum StoredBody {
     Released(StoredReleased),
     #[prost(message, tag = "28")]
     Acked(StoredAcked),
+    #[prost(message, tag = "30")]
+    Beat(StoredBeat),
     #[prost(message, tag = "31")]
     Refused(StoredRefused),
 }
@@ -416,6 +418,7 @@ impl From<&Body> for StoredBody {
                 connection_ids: connection_ids.iter().map(ToString::to_string).collect(),
             }),
             Body::NodeStarted(started) => Self::NodeStarted(started.into()),
+            Body::Beat(beat) => Self::Beat((&**beat).into()),
             Body::NodeGone(gone) => Self::NodeGone((*gone).into()),
             Body::Attached { connection_id, subprotocol } => {
                 Self::Attached(StoredAttached::new(connection_id, *subprotocol))
@@ -509,6 +512,7 @@ impl TryFrom<StoredBody> for Body {
                 Self::Told { connection_ids: connection_ids.iter().map(|id| ConnectionId::new(id)).collect() }
             }
             StoredBody::NodeStarted(started) => started.try_into()?,
+            StoredBody::Beat(beat) => beat.try_into()?,
             StoredBody::NodeGone(gone) => gone.into(),
             StoredBody::Attached(attached) => attached.try_into()?,
             StoredBody::Released(released) => released.try_into()?,

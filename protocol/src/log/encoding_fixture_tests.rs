@@ -282,7 +282,22 @@ fn of_nodes() -> Vec<(&'static str, Record)> {
         disconnected: None,
         attached: Some(Offset(300)),
     };
+    let status = crate::log::NodeStatus {
+        version: "1".to_owned(),
+        health: "ready".to_owned(),
+        hubs: 3,
+        hubs_led: 2,
+        sockets: 5,
+        held: 6,
+        awaiting_release: 1,
+        orphans: 4,
+        lag_records: 9,
+        clock_skew_ms: -8,
+        misses: vec!["b".to_owned()],
+    };
+    let beat = crate::log::Beat { node: started.node.clone(), record_version: 2, number: 7, status };
     vec![
+        ("beat", bare(Body::Beat(Box::new(beat)))),
         ("node-started", fixed_record(0, 0, None, None, Body::NodeStarted(started))),
         ("node-gone", bare(Body::NodeGone(gone))),
         ("attached", bare(Body::Attached { connection_id: c1, subprotocol })),

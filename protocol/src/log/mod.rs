@@ -4,6 +4,7 @@
 //! This module does not know where either is stored or who folds.
 
 mod application_encoding;
+mod beat;
 mod checkpoint;
 mod checkpoint_encoding;
 mod encoding;
@@ -24,6 +25,7 @@ mod record_size;
 mod request_encoding;
 mod selection;
 
+pub use beat::{Beat, NodeStatus};
 pub use checkpoint::{
     AppliedAppends, CHUNKS, CheckpointChange, CheckpointKey, ChunkCheckpoint, HubCheckpoint,
     MessageCheckpoint, MessageRef, NodeCheckpoint, RulesCheckpoint, SequenceIdsCheckpoint, SessionCheckpoint,

@@ -97,11 +97,11 @@ fn boot_of(high: u64, low: u64) -> BootId {
     BootId(u128::from(high) << 64 | u128::from(low))
 }
 
-fn node_name(stored: &str) -> Result<NodeName, RecordError> {
+pub(super) fn node_name(stored: &str) -> Result<NodeName, RecordError> {
     NodeName::new(stored).map_err(|_| RecordError::Invalid("node"))
 }
 
-fn record_version(stored: u32) -> Result<u8, RecordError> {
+pub(super) fn record_version(stored: u32) -> Result<u8, RecordError> {
     let version = u8::try_from(stored).ok().filter(|version| *version > 0);
     version.ok_or(RecordError::Invalid("record version"))
 }

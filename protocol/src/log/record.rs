@@ -1,8 +1,8 @@
 //! The records of a hub's log.
 
 use super::{
-    BootId, Fingerprint, HandlerReply, HandlerState, IdempotencyKey, NodeGone, NodeStarted, Offset, Refusal,
-    Release, Selection, SessionIdentity, Time,
+    Beat, BootId, Fingerprint, HandlerReply, HandlerState, IdempotencyKey, NodeGone, NodeStarted, Offset,
+    Refusal, Release, Selection, SessionIdentity, Time,
 };
 use crate::wire::{AckId, ConnectionId, GroupName, Metadata, Payload, SequenceId, Subprotocol, UserId};
 
@@ -159,6 +159,8 @@ pub enum Body {
     NodeStarted(NodeStarted),
     /// A start of a gateway is over.
     NodeGone(NodeGone),
+    /// A gateway is alive. It stands in the cluster's log, never in a hub's.
+    Beat(Box<Beat>),
     /// The proposer holds a session from here on. Of no effect if there is none, or it can't be resumed so.
     Attached {
         /// The session.
@@ -283,6 +285,7 @@ impl Body {
             | Self::Told { .. }
             | Self::NodeStarted(_)
             | Self::NodeGone(_)
+            | Self::Beat(_)
             | Self::Released { .. }
             | Self::Refused(_) => None,
             Self::Opened(opened) => Some(&opened.identity.connection_id),

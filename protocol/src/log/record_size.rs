@@ -86,6 +86,9 @@ impl Body {
         match self {
             Self::Booted { .. } | Self::NodeGone(_) | Self::Refused(_) => Size::default(),
             Self::NodeStarted(started) => Size::default().part(started.node.as_str().len()),
+            Self::Beat(beat) => {
+                Size::default().part(beat.node.as_str().len()).part(prost::Message::encoded_len(&beat.status))
+            }
             Self::Opened(opened) => opened.size(),
             Self::Joined { connection_id, groups } | Self::Left { connection_id, groups } => {
                 of(connection_id).groups(groups)

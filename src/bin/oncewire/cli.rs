@@ -5,6 +5,8 @@
 
 mod cluster;
 
+pub use cluster::Cluster;
+
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -72,6 +74,9 @@ pub enum Command {
     /// Look at a data directory that no gateway is using, or change it; copy one, also while it is used.
     #[command(subcommand)]
     Log(Log),
+    /// Look at a cluster of gateways over NATS.
+    #[command(subcommand)]
+    Cluster(Cluster),
 }
 
 /// The commands about a data directory.

@@ -41,7 +41,7 @@ fn dev_with(mut config: Config, arguments: &Dev, access_key: &Secret) -> Result<
         let command = supervisor::this_program().map_err(Failure::Runtime)?;
         return match supervisor::supervise(command).map_err(Failure::Runtime)? {
             0 => Ok(()),
-            code => Err(Failure::Served(code)),
+            code => Err(Failure::Said(code)),
         };
     }
     let lifeline = supervisor::Lifeline::hold().context("no supervisor").map_err(Failure::Runtime)?;

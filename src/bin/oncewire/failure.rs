@@ -15,8 +15,8 @@ pub enum Failure {
     Gone(String),
     /// Nobody reads what is printed any more, which is no news to whoever stopped.
     NoReader,
-    /// The process that served ended with this code, and has said why.
-    Served(u8),
+    /// This exit code; the reason has been printed already.
+    Said(u8),
 }
 
 impl Failure {
@@ -27,7 +27,7 @@ impl Failure {
             Self::Runtime(error) => (1, Some(format!("{error:#}"))),
             Self::Gone(message) => (3, Some(message)),
             Self::NoReader => (NO_READER_EXIT_CODE, None),
-            Self::Served(code) => (code, None),
+            Self::Said(code) => (code, None),
         }
     }
 }

@@ -219,6 +219,7 @@ fn kind(body: &Body) -> &'static str {
         Body::Told { .. } => "ends told to the application",
         Body::NodeStarted(_) => "gateways started",
         Body::NodeGone(_) => "gateways gone",
+        Body::Beat(_) => "beats",
         Body::Attached { .. } => "sessions attached",
         Body::Released { .. } => "sessions released",
         Body::Refused(_) => "refusals that are remembered",

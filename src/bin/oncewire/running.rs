@@ -93,6 +93,7 @@ fn failure_of(error: GatewayError) -> Failure {
         GatewayError::Tls(TlsError::Certificate(error)) => usage(error),
         GatewayError::Events(error) => usage(error),
         GatewayError::Store(error) if matches!(error.cause, StoreErrorCause::Unfit(_)) => usage(error),
+        GatewayError::Fatal(Fatal::NameTaken(_) | Fatal::ClockApart(_) | Fatal::TooOld(..)) => usage(error),
         GatewayError::Fatal(Fatal::Gone(_)) => Failure::Gone(error.to_string()),
         error => runtime_failure(error),
     }

@@ -22,6 +22,7 @@ pub use tls::{Pair, PairFiles, TlsClient, Wire};
 pub use token::{Token, now_unix_seconds};
 
 use std::future::Future;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use serde_json::{Value, json};
@@ -62,6 +63,12 @@ pub fn soon<T>(what: impl Future<Output = T>) -> impl Future<Output = T> {
 /// Lets some time pass in which something that must not happen could.
 pub async fn a_while() {
     tokio::time::sleep(QUIET).await;
+}
+
+/// The library that gives a process another wall clock, if it is installed.
+pub fn libfaketime() -> Option<PathBuf> {
+    let directories = std::fs::read_dir("/usr/lib").ok()?.filter_map(|entry| Some(entry.ok()?.path()));
+    directories.map(|directory| directory.join("faketime/libfaketime.so.1")).find(|path| path.exists())
 }
 
 /// `joinGroup`.

@@ -243,6 +243,7 @@ pub(crate) fn summary(records: &[Arc<Record>]) -> String {
             Body::Refused(_) => "refused",
             Body::NodeStarted(_) => "started",
             Body::NodeGone(_) => "gone",
+            Body::Beat(_) => "beat",
             Body::Attached { .. } => "attached",
             Body::Released { .. } => "released",
         };

@@ -229,7 +229,11 @@ fn naive(log: &Log) -> Outcome {
                 });
             }
             // Of logs that several write there are tests of their own.
-            Body::NodeStarted(_) | Body::NodeGone(_) | Body::Attached { .. } | Body::Released { .. } => {}
+            Body::NodeStarted(_)
+            | Body::NodeGone(_)
+            | Body::Beat(_)
+            | Body::Attached { .. }
+            | Body::Released { .. } => {}
             Body::Refused(_) => {}
             Body::Told { connection_ids } => {
                 for id in connection_ids {

@@ -470,6 +470,7 @@ pub(super) fn body_name(record: &Record) -> String {
         Body::Acked { marks } => format!("acked {}", marks.len()),
         Body::Told { connection_ids } => format!("told {}", connection_ids[0]),
         Body::NodeStarted(started) => format!("started {}", started.node),
+        Body::Beat(_) => "beat".to_owned(),
         Body::NodeGone(gone) => format!("gone {}", gone.boot.0),
         Body::Attached { .. } => "attached".to_owned(),
         Body::Released { releases } => format!("released {}", releases[0].connection_id),

@@ -2,11 +2,41 @@
 
 use std::path::PathBuf;
 
-use clap::Args;
 use clap::builder::BoolishValueParser;
-use oncewire::config::{ClusterOverrides, Secret};
+use clap::{Args, Subcommand};
+use oncewire::config::{ClusterOverrides, Config, ConfigError, Overrides, Secret, Store};
 
 use super::secret;
+
+/// The commands about a cluster.
+#[derive(Debug, Subcommand)]
+pub enum Cluster {
+    /// Show the gateways and the streams, what is wrong, and what to do. Exit code 1 if something is wrong.
+    Status(ClusterAccess),
+}
+
+/// Which cluster a command is about.
+#[derive(Debug, Args)]
+pub struct ClusterAccess {
+    /// Configuration file of a gateway, for how NATS is reached
+    #[arg(long, value_name = "FILE", env = "ONCEWIRE_CONFIG")]
+    config: Option<PathBuf>,
+
+    #[command(flatten)]
+    nats: Nats,
+}
+
+impl ClusterAccess {
+    /// The configuration of a gateway of that cluster.
+    ///
+    /// # Errors
+    /// When it is wrong, or names no NATS server.
+    pub fn config(&self) -> Result<Config, ConfigError> {
+        let overrides =
+            Overrides { store: Some(Store::Nats), cluster: self.nats.overrides(), ..Overrides::default() };
+        Config::load(self.config.as_deref(), overrides)
+    }
+}
 
 /// How NATS is reached.
 #[derive(Debug, Args)]
@@ -37,6 +67,14 @@ pub struct Nats {
     #[arg(long, value_name = "FILE", env = "ONCEWIRE_NATS_TLS_CA")]
     nats_tls_ca: Option<PathBuf>,
 
+    /// How many NATS servers keep each stream [default: 3]
+    #[arg(long, value_name = "COUNT", env = "ONCEWIRE_NATS_REPLICAS")]
+    nats_replicas: Option<u8>,
+
+    /// Accept --nats-replicas 1, with which the loss of one server loses messages
+    #[arg(long, env = "ONCEWIRE_ALLOW_SINGLE_REPLICA", value_parser = BoolishValueParser::new())]
+    allow_single_replica: bool,
+
     /// What the cluster's subjects and streams begin with [default: ow]
     #[arg(long, value_name = "PREFIX", env = "ONCEWIRE_NATS_PREFIX")]
     nats_prefix: Option<String>,
@@ -59,6 +97,8 @@ impl Nats {
             nats_user: self.nats_user.clone(),
             nats_password: self.nats_password.clone(),
             nats_tls_ca: self.nats_tls_ca.clone(),
+            nats_replicas: self.nats_replicas,
+            allow_single_replica: self.allow_single_replica.then_some(true),
             nats_prefix: self.nats_prefix.clone(),
             nats_monitor_urls: self.nats_monitor_urls.clone(),
             ..ClusterOverrides::default()
@@ -77,14 +117,6 @@ pub struct Node {
     #[command(flatten)]
     nats: Nats,
 
-    /// How many NATS servers keep each stream [default: 3]
-    #[arg(long, value_name = "COUNT", env = "ONCEWIRE_NATS_REPLICAS")]
-    nats_replicas: Option<u8>,
-
-    /// Accept --nats-replicas 1, with which the loss of one server loses messages
-    #[arg(long, env = "ONCEWIRE_ALLOW_SINGLE_REPLICA", value_parser = BoolishValueParser::new())]
-    allow_single_replica: bool,
-
     /// Secret for reconnection tokens, the same on all gateways [default: a random one, kept in the store]
     #[arg(long, value_name = "SECRET", env = "ONCEWIRE_RECONNECTION_SECRET", hide_env_values = true, value_parser = secret)]
     reconnection_secret: Option<Secret>,
@@ -99,8 +131,6 @@ impl Node {
     pub fn overrides(&self) -> ClusterOverrides {
         ClusterOverrides {
             node_name: self.node_name.clone(),
-            nats_replicas: self.nats_replicas,
-            allow_single_replica: self.allow_single_replica.then_some(true),
             reconnection_secret: self.reconnection_secret.clone(),
             drain_seconds: self.drain_seconds,
             ..self.nats.overrides()

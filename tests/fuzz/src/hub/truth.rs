@@ -233,7 +233,11 @@ impl Truth {
             }
             Body::Refused(_) => {}
             // One gateway alone writes these logs.
-            Body::NodeStarted(_) | Body::NodeGone(_) | Body::Attached { .. } | Body::Released { .. } => {}
+            Body::NodeStarted(_)
+            | Body::NodeGone(_)
+            | Body::Beat(_)
+            | Body::Attached { .. }
+            | Body::Released { .. } => {}
             Body::Sent(_) => {
                 unreachable!("no step of this target asks for it");
             }

@@ -1,0 +1,128 @@
+//! This gateway as a member of a cluster. [`oncewire_protocol::cluster`] decides; the tasks here move beats, probes and time.
+//!
+//! ```text
+//! cluster's log <--beats--> beats.rs --> Liveness <-- peers.rs, one task for each hub --Input::Gone--> its first shard
+//!                              '--> Standing --> health, upgrades, starts of hubs
+//! ```
+
+mod beats;
+mod peers;
+
+use std::sync::Arc;
+
+use oncewire_protocol::cluster::{Liveness, SendAway};
+use oncewire_protocol::log::{BootId, NodeCheckpoint, NodeName};
+use parking_lot::Mutex;
+use tokio::sync::{Notify, watch};
+
+use super::{Engine, Fatal};
+use crate::store::{Cluster, Probe};
+
+/// A clock that is further from the store's deserves a warning, in milliseconds.
+pub const CLOCK_SKEW_MS_WARNING: u64 = 2_000;
+/// With a clock that is further from the store's, a gateway does not start and is not ready; in milliseconds.
+const CLOCK_SKEW_MS_MAX: u64 = 10_000;
+
+/// How a gateway stands in its cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Standing {
+    /// Its first beat has not come back yet.
+    Joining,
+    /// All is well.
+    Member,
+    /// Its beats have not come back for longer than an election takes.
+    Isolated,
+    /// Its clock is too far from the store's.
+    ClockApart,
+}
+
+/// What a gateway knows of its own place in the cluster.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NodeCounts {
+    /// Its name.
+    pub name: NodeName,
+    /// How it stands.
+    pub standing: Standing,
+    /// Its beats that have come back.
+    pub beats: u64,
+    /// How far its clock is ahead of the store's, in milliseconds.
+    pub clock_skew_ms: i64,
+}
+
+/// What the tasks of the cluster share.
+pub(super) struct Node {
+    pub(super) name: NodeName,
+    cluster: Arc<dyn Cluster>,
+    liveness: Mutex<Liveness>,
+    standing: watch::Sender<Standing>,
+    /// Changes after each round of probes.
+    probed: watch::Sender<()>,
+    send_away: watch::Sender<SendAway>,
+    /// Another gateway serves more hubs than this one.
+    more_hubs: Notify,
+}
+
+impl Node {
+    pub(super) fn new(name: NodeName, cluster: Arc<dyn Cluster>, boot: BootId) -> Self {
+        Self {
+            name,
+            cluster,
+            liveness: Mutex::new(Liveness::new(boot)),
+            standing: watch::Sender::new(Standing::Joining),
+            probed: watch::Sender::new(()),
+            send_away: watch::Sender::new(SendAway::All),
+            more_hubs: Notify::new(),
+        }
+    }
+
+    /// Fails if the boot that has this gateway's name in a hub still answers. One that does not is succeeded.
+    pub(super) async fn check_name(&self, nodes: &[NodeCheckpoint]) -> Result<(), Fatal> {
+        match nodes.iter().find(|node| node.is_live && node.name == self.name) {
+            Some(namesake) => self.check_namesake(namesake.boot).await,
+            None => Ok(()),
+        }
+    }
+
+    async fn check_namesake(&self, boot: BootId) -> Result<(), Fatal> {
+        match self.cluster.probe(boot).await {
+            Probe::Alive => Err(Fatal::NameTaken(self.name.clone())),
+            Probe::NobodyThere | Probe::Unknown => Ok(()),
+        }
+    }
+
+    fn clock_skew_ms(&self) -> i64 {
+        self.cluster.clock_skew_ms().unwrap_or_default()
+    }
+}
+
+impl Engine {
+    /// How this gateway stands in its cluster; none if it is alone.
+    pub fn standing(&self) -> Option<Standing> {
+        self.0.node.as_ref().map(|node| *node.standing.borrow())
+    }
+
+    /// Whether it is cut off from its cluster: whatever needs the log would wait in vain.
+    pub fn is_isolated(&self) -> bool {
+        self.standing() == Some(Standing::Isolated)
+    }
+
+    /// Completes when the gateway has joined its cluster, with a clock that is right; at once if it is alone.
+    pub async fn joined(&self) {
+        if let Some(node) = &self.0.node {
+            // The sender lives as long as the engine.
+            let _ = node.standing.subscribe().wait_for(|standing| *standing != Standing::Joining).await;
+        }
+    }
+
+    /// Changes whenever an isolated gateway has to send clients away. None if the gateway is alone.
+    pub fn orders_to_send_away(&self) -> Option<watch::Receiver<SendAway>> {
+        self.0.node.as_ref().map(|node| node.send_away.subscribe())
+    }
+
+    /// None if the gateway is alone.
+    pub fn node_counts(&self) -> Option<NodeCounts> {
+        let (node, standing) = (self.0.node.as_ref()?, self.standing()?);
+        let beats = node.liveness.lock().beats();
+        Some(NodeCounts { name: node.name.clone(), standing, beats, clock_skew_ms: node.clock_skew_ms() })
+    }
+}

@@ -1,0 +1,87 @@
+//! The task that watches the other gateways of one hub, and this gateway's own leave from it.
+
+use futures_util::future::join_all;
+use oncewire_protocol::cluster::{HubWatch, Suspicion};
+use oncewire_protocol::hub::{CommandError, Holds, Input, Shard};
+use oncewire_protocol::log::{BootId, NodeCheckpoint, Offset};
+use oncewire_protocol::wire::HubName;
+
+use crate::engine::shard::Command;
+use crate::engine::{Engine, HubHandle, HubShare};
+use crate::telemetry::{NodeSuspicion, Reason as _};
+
+/// What a hub's shards know of its gateways.
+struct Peers {
+    /// In the order in which they began, so the first leads.
+    live: Vec<NodeCheckpoint>,
+    awaited: Vec<(BootId, Offset)>,
+    holds: Holds,
+}
+
+impl Engine {
+    /// Looks at a hub after each round of probes, until its shards have ended.
+    pub(in crate::engine) async fn watch_peers(self, name: HubName, hub: HubHandle) {
+        let (Some(node), Some(log)) = (&self.0.node, &hub.0.shared_log) else { return };
+        let _guard = self.0.failures.panic_guard();
+        let (mut watch, mut probed) = (HubWatch::default(), node.probed.subscribe());
+        probed.mark_changed();
+        while probed.changed().await.is_ok() {
+            let is_current = !watch.awaits_release() || hub.catch_up().await.is_ok();
+            let Ok(Peers { live, awaited, holds }) = hub.peers().await else { return };
+            let boots: Vec<_> = live.iter().map(|peer| peer.boot).collect();
+            let gone = watch.look(&mut node.liveness.lock(), &boots, if is_current { &awaited } else { &[] });
+            for (boot, why) in gone {
+                let peer = live.iter().find(|peer| peer.boot == boot).map(|peer| peer.name.as_str());
+                let reason = counted(why);
+                self.0.counters.nodes_suspected.count(reason);
+                tracing::warn!(hub = %name, node = peer, reason = reason.text(), "another gateway is declared gone");
+                hub.declare_gone(boot).await;
+            }
+            let missed = live.into_iter().filter(|peer| node.liveness.lock().misses(peer.boot));
+            hub.0.counts.set_share(HubShare {
+                nodes: boots.len(),
+                leads: boots.first() == Some(&self.0.boot),
+                misses: missed.map(|peer| peer.name).collect(),
+                holds,
+                lag_records: log.health().borrow().lag_records,
+            });
+        }
+    }
+}
+
+impl HubHandle {
+    /// Appends the last record of this boot, whose shards are drained. They end when it has come back.
+    pub(in crate::engine) async fn leave(&self, boot: BootId) {
+        self.declare_gone(boot).await;
+        join_all(self.0.shards.iter().map(|shard| shard.closed())).await;
+    }
+
+    async fn declare_gone(&self, boot: BootId) {
+        // A shard that has ended has nothing more to say.
+        let _ = self.0.shards[0].send(Command::Input(Input::Gone(boot))).await;
+    }
+
+    async fn peers(&self) -> Result<Peers, CommandError> {
+        let mut live = self.look(&self.0.shards[0], Shard::nodes).await?;
+        live.retain(|node| node.is_live);
+        live.sort_unstable_by_key(|node| node.since);
+        let mut peers = Peers { live, awaited: Vec::new(), holds: Holds::default() };
+        for (holds, awaited) in self.look_everywhere(|shard| (shard.holds(), shard.longest_awaited())).await?
+        {
+            peers.awaited.extend(awaited);
+            peers.holds.here += holds.here;
+            peers.holds.elsewhere += holds.elsewhere;
+            peers.holds.orphans += holds.orphans;
+            peers.holds.awaiting_release += holds.awaiting_release;
+        }
+        Ok(peers)
+    }
+}
+
+fn counted(suspicion: Suspicion) -> NodeSuspicion {
+    match suspicion {
+        Suspicion::Absent => NodeSuspicion::Absent,
+        Suspicion::Silent => NodeSuspicion::Silent,
+        Suspicion::Stuck => NodeSuspicion::Stuck,
+    }
+}

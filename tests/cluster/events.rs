@@ -1,0 +1,151 @@
+//! What the application's event handler hears while sessions move and gateways come and go.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use axum::http::{HeaderMap, StatusCode};
+use futures_util::future::join_all;
+use futures_util::stream::{self, StreamExt};
+use parking_lot::Mutex;
+use rustix::process::Signal;
+use serde_json::json;
+use tokio::net::TcpListener;
+
+use crate::nodes::*;
+use crate::support::*;
+
+/// An event handler that keeps each event's name, user and id. It never answers the first event named `slow`.
+#[derive(Clone, Default)]
+struct Handler(Arc<Mutex<Vec<[String; 3]>>>);
+
+impl Handler {
+    async fn with_cluster(cluster: fn(&str) -> Cluster, settings: &str) -> (Self, Cluster) {
+        let (handler, listener) = (Self::default(), TcpListener::bind("127.0.0.1:0").await.unwrap());
+        let cluster = cluster(&format!(
+            "{settings}\n[[hubs.chat.event_handlers]]\nurl_template = 'http://{}/'\nabuse_protection = false\n\
+             timeout_seconds = 60\nuser_event_pattern = '*'\nsystem_events = ['connect', 'connected', 'disconnected']",
+            listener.local_addr().unwrap()
+        ));
+        let serving = handler.clone();
+        let router = axum::Router::new().fallback(move |headers, _body: String| serving.answer(headers));
+        tokio::spawn(axum::serve(listener, router).into_future());
+        (handler, cluster)
+    }
+
+    async fn answer(self, headers: HeaderMap) -> StatusCode {
+        let event =
+            ["ce-eventname", "ce-userid", "ce-id"].map(|name| headers[name].to_str().unwrap().to_owned());
+        let is_held = event[0] == "slow" && self.heard("slow").is_empty();
+        self.0.lock().push(event);
+        if is_held { std::future::pending().await } else { StatusCode::NO_CONTENT }
+    }
+
+    /// The user and the id of each event of this name, sorted.
+    fn heard(&self, wanted: &str) -> Vec<(String, String)> {
+        let all = self.0.lock().clone().into_iter();
+        let mut heard: Vec<_> =
+            all.filter(|[name, ..]| name == wanted).map(|[_, user, id]| (user, id)).collect();
+        heard.sort();
+        heard
+    }
+
+    async fn hears(&self, name: &str, count: usize) {
+        until(async || self.heard(name).len() >= count).await;
+    }
+}
+
+#[tokio::test]
+async fn an_event_under_way_at_a_takeover_comes_again_under_the_same_id() {
+    let (handler, cluster) = Handler::with_cluster(Cluster::with, "").await;
+    let (a, b) = cluster.pair().await;
+    let event = |name, ack_id| json!({"type": "event", "event": name, "ackId": ack_id, "dataType": "text", "data": "x"});
+    let mut ann = a.reliable("ann").await;
+    ann.done(event("quick", 1)).await;
+    ann.send(event("slow", 2)).await;
+    handler.hears("slow", 1).await;
+
+    let mut ann = b.recover(&ann.identity()).await;
+    ann.refused(event("quick", 1), "Duplicate").await;
+    ann.done(event("slow", 2)).await;
+    let slow = handler.heard("slow");
+    assert_eq!((slow.len(), &slow[0], handler.heard("quick").len()), (2, &slow[1], 1));
+}
+
+#[tokio::test]
+async fn each_end_is_told_once_whichever_gateway_has_to_tell_it() {
+    let (handler, cluster) = Handler::with_cluster(Cluster::with, "session_retention_seconds = 1").await;
+    let ((a, b), c) = tokio::join!(cluster.pair(), cluster.node("c"));
+    let _lost = (a.reliable("orphan").await, a.session("plain", JSON).await);
+    let (leaving, _closed, _staying) =
+        (b.reliable("leaving").await, c.reliable("closed").await, c.reliable("staying").await);
+    leaving.close(1000).await;
+    assert_eq!(a.status("POST", "users/closed/:closeConnections").await, 204);
+    a.kill().await;
+
+    handler.hears("disconnected", 4).await;
+    tokio::join!(b.counts("sessions", 1), c.counts("sessions", 1), a_while());
+    let users: Vec<_> = handler.heard("disconnected").into_iter().map(|(user, _)| user).collect();
+    assert_eq!(users, ["closed", "leaving", "orphan", "plain"]);
+}
+
+#[tokio::test]
+async fn a_rolling_restart_loses_nothing_and_tells_no_end() {
+    let (handler, cluster) = Handler::with_cluster(Cluster::with, "").await;
+    let (mut old, mut other) = cluster.pair().await;
+    let mut ann = old.reliable("ann").await;
+    let identity = ann.identity();
+    for (round, name) in (1..).zip(["a", "b", "a"]) {
+        other.counts("hub_nodes", 2).await;
+        tokio::join!(old.stop(), ann.expect_close(1001));
+        other.counts("hub_nodes", 1).await;
+        assert!(!other.log().contains("declared gone"), "it has said so itself");
+
+        // What was acknowledged before the stop does not come again.
+        ann = other.recover(&identity).await;
+        ann.send(publish("room", round, name)).await;
+        ann.expect(message(round, "room", "ann", name)).await;
+        ann.expect(success(round)).await;
+        ann.send(sequence_ack(round)).await;
+        ann.send(json!({"type": "ping"})).await;
+        ann.expect(json!({"type": "pong"})).await;
+        (old, other) = (other, cluster.node(name).await);
+    }
+    assert_eq!((handler.heard("connect").len(), handler.heard("disconnected").len()), (1, 0));
+}
+
+#[tokio::test]
+async fn a_gateway_that_drains_refuses_nothing_but_upgrades() {
+    let cluster = Cluster::start();
+    let a = Node::start(cluster.serve("a").args(["--drain-seconds", "3600"])).await;
+    let (first, mut second) = (a.reliable("ann").await, a.reliable("bob").await);
+    let ann = first.identity();
+    a.signal(Signal::TERM);
+    first.expect_close(1001).await;
+    a.shows("/api/health", r#"{"status":"stopping"}"#).await;
+    assert_eq!((a.recovery(&ann).status().await, a.newcomer("cy", RELIABLE).status().await), (503, 503));
+    assert_eq!(a.status("PUT", "users/ann/groups/more").await, 200);
+    second.done(say(1, "still served")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn many_sessions_move_at_once_without_a_call_of_the_handler() {
+    rlimit::increase_nofile_limit(u64::MAX).unwrap();
+    let sessions = count(100, 5_000);
+    let (handler, cluster) = Handler::with_cluster(Cluster::for_many, "").await;
+    let (a, b) = cluster.pair().await;
+    let old: Vec<_> = stream::iter(0..sessions).map(|_| a.reliable("ann")).buffered(32).collect().await;
+    handler.hears("connected", sessions).await;
+    b.counts("sessions_foreign", sessions).await;
+
+    let began = Instant::now();
+    let _moved = join_all(old.iter().map(async |old| {
+        let mut socket = b.recover(&old.identity()).await;
+        socket.done(join("more", 1)).await;
+        socket
+    }))
+    .await;
+    report(&format!("{sessions} sessions moved, and a request of each was acknowledged"), began);
+    join_all(old.into_iter().map(Socket::expect_cut)).await;
+    b.counts("sessions_held", sessions).await;
+    assert_eq!(handler.0.lock().len(), 2 * sessions, "only their `connect` and `connected`");
+}

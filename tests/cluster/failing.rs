@@ -1,0 +1,126 @@
+//! Gateways and NATS servers that are killed, frozen or cut off.
+
+use std::time::{Duration, Instant};
+
+use oncewire_proxy::Direction;
+use oncewire_test_nats::Nats;
+use rustix::process::Signal;
+
+use crate::nodes::*;
+use crate::support::*;
+
+#[tokio::test]
+async fn the_sessions_of_a_killed_leader_go_on_at_the_other_gateway() {
+    let cluster = Cluster::with("hub_shards = 2");
+    let (a, b) = cluster.pair().await;
+    let (mut ann, _away) = (a.reliable("ann").await, a.reliable("cy").await);
+    // Nobody has asked b for this hub.
+    b.counts("sessions_foreign", 2).await;
+    let mut bob = b.reliable("bob").await;
+    ann.done(say(1, "before")).await;
+    bob.expect(message(1, "room", "ann", "before")).await;
+    a.kill().await;
+    bob.done(say(1, "meanwhile")).await;
+
+    let mut ann = b.recover(&ann.identity()).await;
+    ann.expect(message(1, "room", "bob", "meanwhile")).await;
+    ann.refused(say(1, "before"), "Duplicate").await;
+    ann.done(say(2, "after")).await;
+    assert_eq!(bob.settle().await, [message(2, "room", "ann", "after")]);
+    for (name, count) in [("hub_nodes", 1), ("hub_leader", 1), ("sessions_held", 2), ("sessions_orphaned", 1)]
+    {
+        b.counts(name, count).await;
+    }
+    b.shows("/metrics", "oncewire_nodes_suspected_total{reason=\"absent\"} 1").await;
+}
+
+#[tokio::test]
+async fn a_frozen_gateway_is_declared_gone_and_does_no_harm_when_it_wakes() {
+    let cluster = Cluster::start();
+    let (a, b) = cluster.pair().await;
+    let (mut old, mut bob) = (a.reliable("ann").await, b.reliable("bob").await);
+    a.freeze().await;
+    old.send(say(1, "once")).await;
+
+    let mut ann = b.recover(&old.identity()).await;
+    bob.done(say(1, "delivered at once")).await;
+    ann.expect(message(1, "room", "bob", "delivered at once")).await;
+    ann.done(say(1, "once")).await;
+    b.shows("/metrics", "oncewire_nodes_suspected_total{reason=\"silent\"} 1").await;
+
+    a.signal(Signal::CONT);
+    old.expect_cut().await;
+    a.expect_exit(3).await;
+    assert_eq!(bob.settle().await, [message(1, "room", "ann", "once")]);
+}
+
+#[tokio::test]
+async fn an_isolated_gateway_sends_its_clients_to_the_others() {
+    let cluster = Cluster::with(
+        "isolation_close_seconds = 12\nsession_retention_seconds = 300\nhandshake_timeout_seconds = 300",
+    );
+    let ((a, link), b) = tokio::join!(cluster.node_behind_proxy("a"), cluster.node("b"));
+    let (mut bob, socket) = (b.reliable("bob").await, a.reliable("ann").await);
+    let ann = socket.identity();
+    Direction::BOTH.into_iter().for_each(|direction| link.stall(direction));
+    bob.done(say(1, "meanwhile")).await;
+
+    socket.expect_close(1001).await;
+    a.shows("/api/health", r#"{"status":"isolated"}"#).await;
+    a.shows("/metrics", "oncewire_isolated 1").await;
+    assert_eq!(a.newcomer("cy", RELIABLE).status().await, 503);
+    assert_eq!(a.recovery(&bob.identity()).status().await, 503);
+    a.recover(&ann).await.expect_close(1001).await;
+
+    let mut ann = b.recover(&ann).await;
+    ann.expect(message(1, "room", "bob", "meanwhile")).await;
+    ann.done(say(1, "here")).await;
+    Direction::BOTH.into_iter().for_each(|direction| link.resume(direction));
+    a.expect_exit(3).await;
+    ann.done(say(2, "still here")).await;
+}
+
+#[tokio::test]
+async fn when_all_of_nats_was_away_all_gateways_go_on_with_their_sockets() {
+    let mut cluster = Cluster::with("isolation_close_seconds = 600");
+    let (a, b) = cluster.pair().await;
+    let (mut ann, mut bob) = (a.reliable("ann").await, b.reliable("bob").await);
+    cluster.nats.kill(0);
+    for node in [&a, &b] {
+        node.shows("/api/health", r#"{"status":"isolated"}"#).await;
+    }
+    cluster.nats.restart(0).unwrap();
+    for node in [&a, &b] {
+        node.shows("/api/health", "").await;
+    }
+    ann.done(say(1, "back")).await;
+    bob.expect(message(1, "room", "ann", "back")).await;
+}
+
+#[tokio::test]
+async fn everything_waits_for_an_election_and_nothing_fails() {
+    let mut cluster = Cluster::on(Nats::start(3).unwrap(), "");
+    let (a, b) = cluster.pair().await;
+    let (mut ann, mut bob, cy) = (a.reliable("ann").await, b.reliable("bob").await, a.reliable("cy").await);
+    cluster.nats.wait_until_healthy().unwrap();
+    let began = Instant::now();
+    cluster.nats.kill(cluster.nats.leader_of("OW_H_chat").unwrap());
+
+    let (ack, statuses) = tokio::join!(ann.ask(say(1, "during")), async {
+        tokio::join!(
+            b.newcomer("dee", RELIABLE).status(),
+            b.recovery(&cy.identity()).status(),
+            b.status("HEAD", "users/ann"),
+            a.status("PUT", "users/bob/groups/more"),
+        )
+    });
+    // On a loaded machine an election can last so long that it counts as a lost quorum. Then refusals are right.
+    if began.elapsed() < Duration::from_secs(12) {
+        assert_eq!((&ack, statuses), (&success(1), (101, 101, 200, 200)));
+    }
+    if ack != success(1) {
+        until(async || ann.ask(say(1, "during")).await == success(1)).await;
+    }
+    assert_eq!(bob.settle().await, [message(1, "room", "ann", "during")]);
+    assert!(!(a.log() + &b.log()).contains("declared gone"));
+}

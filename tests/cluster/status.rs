@@ -1,0 +1,28 @@
+//! `oncewire cluster status`.
+
+use crate::nodes::*;
+
+#[tokio::test]
+async fn the_status_shows_who_leads_and_holds_and_its_exit_code_says_whether_all_is_well() {
+    let cluster = Cluster::start();
+    let status = || cluster.command(&["cluster", "status"]);
+    expect_output(&mut status(), 1, &["start a gateway first"]).await;
+
+    let (a, b) = cluster.pair().await;
+    let sockets = (a.reliable("ann").await, b.reliable("bob").await, b.reliable("cy").await);
+    let version = env!("CARGO_PKG_VERSION");
+    let (first, second) =
+        (format!("a ready {version} 1 of 1 1 1 0 0"), format!("b ready {version} 0 of 1 2 2 0 0"));
+    until(async || {
+        let output = status().output().await.unwrap();
+        let words =
+            String::from_utf8(output.stdout).unwrap().split_whitespace().collect::<Vec<_>>().join(" ");
+        output.status.success()
+            && [&first, &second, "OW_H_chat n0", "All is well."].iter().all(|part| words.contains(part))
+    })
+    .await;
+
+    drop(sockets);
+    tokio::join!(a.stop(), b.stop());
+    expect_output(&mut status(), 1, &["no gateway is ready: start one"]).await;
+}
