@@ -127,7 +127,7 @@ pub struct Config {
     pub node_name: Option<String>,
 
     /// The NATS servers, such as `nats://n1:4222` or `tls://n1:4222`. No default. The nats store needs at least one, and the
-    /// other stores refuse the key. Danger: a gateway can't start while all that are named here are down.
+    /// other stores refuse the key. Danger: a gateway uses no server that is not named here.
     pub nats_urls: Vec<String>,
 
     /// A credentials file to log in to NATS with. No default. Danger: whoever can log in can read and change every hub.
@@ -160,7 +160,7 @@ pub struct Config {
     pub nats_monitor_urls: Vec<String>,
 
     /// How large a hub's stream in NATS may grow, in bytes. Default 8 GiB, 1 MiB to 1 TiB. At the bound publishes are refused
-    /// until a checkpoint has freed room. Cost: NATS reserves this much of each replica's storage for each hub.
+    /// until a checkpoint has freed room. Cost: each hub may take this much of each replica's disk.
     pub hub_log_bytes_max: u64,
 
     /// After how many seconds without NATS a gateway closes its sockets, so that their clients try another one. Default 20

@@ -62,7 +62,6 @@ async fn a_second_gateway_under_a_live_name_is_refused_with_and_without_a_hub() 
 }
 
 #[tokio::test]
-#[expect(clippy::print_stdout, reason = "who runs the tests is told what was not tested")]
 async fn with_a_wrong_clock_a_gateway_is_not_ready_and_does_not_start() {
     let Some(library) = libfaketime() else { return println!("skipped: there is no libfaketime") };
     let (cluster, directory) = (Cluster::start(), tempfile::tempdir().unwrap());
