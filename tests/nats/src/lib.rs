@@ -218,14 +218,19 @@ impl Nats {
 }
 
 /// A TCP port that stays free while its server is down.
-struct Port {
-    address: SocketAddr,
+pub struct Port {
+    /// On loopback.
+    pub address: SocketAddr,
     /// The UDP port of the same number tells other users of this crate that the port is taken.
     _claim: UdpSocket,
 }
 
 impl Port {
-    fn free() -> io::Result<Self> {
+    /// Claims one.
+    ///
+    /// # Errors
+    /// None is free.
+    pub fn free() -> io::Result<Self> {
         eventually(|| {
             // Below the range from which the kernel picks ports.
             let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 10_000 + (random() % 10_000) as u16));
@@ -239,7 +244,8 @@ impl Port {
     }
 }
 
-struct Process {
+/// A child that is killed when this is dropped or this process dies.
+pub struct Process {
     server: Child,
     /// Kills the server when its input closes, which also happens when this process is killed.
     guard: Child,
@@ -247,13 +253,22 @@ struct Process {
 }
 
 impl Process {
-    fn start(command: &mut Command) -> io::Result<Self> {
+    /// Starts it.
+    ///
+    /// # Errors
+    /// The program can't be started.
+    pub fn start(command: &mut Command) -> io::Result<Self> {
         let mut server = command.stdin(Stdio::null()).spawn()?;
         let mut guard = Command::new("sh");
         guard.args(["-c", &format!("read line; kill -9 {}", server.id())]).process_group(0);
         let guard = guard.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
         let guard = guard.inspect_err(|_| end(&mut server))?;
         Ok(Self { server, guard, is_frozen: false })
+    }
+
+    /// The child itself.
+    pub fn child(&mut self) -> &mut Child {
+        &mut self.server
     }
 }
 

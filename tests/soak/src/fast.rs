@@ -241,7 +241,7 @@ impl Subscriber {
             Told::Pinged => ledger.pinged(account),
             Told::Ponged => ledger.ponged(account, Instant::now()),
             Told::Left => ledger.left(account),
-            Told::Connected | Told::Done(_) => {}
+            Told::Connected | Told::Done(_) | Told::Broken | Told::Resumed(_) | Told::Failed => {}
         }
     }
 

@@ -132,16 +132,7 @@ impl Gateway {
     /// # Errors
     /// When the command fails.
     pub async fn client_url(&self, grant: Grant<'_>) -> Result<String> {
-        let mut command = Command::new(&self.command.binary);
-        command.args(["token", "--hub", grant.hub, "--user", grant.user, "--minutes", "1440"]);
-        command.args(["--role", "webpubsub.joinLeaveGroup", "--role", "webpubsub.sendToGroup"]);
-        command.args(["--endpoint", &format!("http://{}", self.address)]);
-        for group in grant.groups {
-            command.args(["--group", group]);
-        }
-        let output = command.env("ONCEWIRE_ACCESS_KEY", ACCESS_KEY).output().await?;
-        ensure!(output.status.success(), "token: {}", String::from_utf8_lossy(&output.stderr));
-        Ok(String::from_utf8(output.stdout)?.trim().to_owned())
+        grant.url(&self.command.binary, self.address).await
     }
 
     fn spawn(&mut self) -> Result<BufReader<tokio::process::ChildStdout>> {
@@ -167,5 +158,21 @@ impl GatewayCommand {
         let data_dir = data_dir.display().to_string();
         let arguments = ["--store", "disk", "--data-dir", &data_dir, "--durability", durability];
         Self { binary: binary.to_owned(), arguments: arguments.map(str::to_owned).to_vec() }
+    }
+}
+
+impl Grant<'_> {
+    /// A client URL for this address, made by the gateway's program.
+    pub(crate) async fn url(self, binary: &Path, address: SocketAddr) -> Result<String> {
+        let mut command = Command::new(binary);
+        command.args(["token", "--hub", self.hub, "--user", self.user, "--minutes", "1440"]);
+        command.args(["--role", "webpubsub.joinLeaveGroup", "--role", "webpubsub.sendToGroup"]);
+        command.args(["--endpoint", &format!("http://{address}")]);
+        for group in self.groups {
+            command.args(["--group", group]);
+        }
+        let output = command.env("ONCEWIRE_ACCESS_KEY", ACCESS_KEY).output().await?;
+        ensure!(output.status.success(), "token: {}", String::from_utf8_lossy(&output.stderr));
+        Ok(String::from_utf8(output.stdout)?.trim().to_owned())
     }
 }

@@ -12,6 +12,9 @@
 //! | `ledger.rs` | what the latter have acknowledged, and what a restart may bring back of it |
 //! | `line.rs` | what is common to all clients: the state machine, its socket, its history |
 //! | `gateway.rs` | the process |
+//! | `cluster/` | the same with three gateways over three NATS servers, and many more kinds of faults |
+
+pub mod cluster;
 
 mod fast;
 mod gateway;
@@ -44,7 +47,7 @@ pub use ledger::{Redelivered, Spread};
 pub use line::Counts;
 use line::{EVERYBODY, Place, Run, Stage};
 pub use patient::{Patient, PatientReport};
-use peer::Peer;
+use peer::{Manner, Peer};
 
 /// The hub of the clients that do things at random.
 const HUB: &str = "soak";
@@ -158,10 +161,11 @@ async fn run_here(gateway: &mut Gateway, round: &Round) -> Result<Report> {
         Run { history: Rc::new(RefCell::new(history)), recorder, counts: Rc::default(), stage: watched };
     let ledger: Rc<RefCell<Ledger>> = Rc::default();
     let mut clients = JoinSet::new();
+    let manner = Manner { pause_ms_max: round.rest_ms_max, padding_bytes_max: 400, silence_ms_max: None };
     for index in 0..round.clients {
         let address = if index % 2 == 0 { gateway.address() } else { proxy.address() };
         let place = place(gateway, HUB, format!("c{index}"), vec![EVERYBODY], address, round.clients).await?;
-        clients.spawn_local(Peer::new(place, shared.clone(), round.rest_ms_max, random.random()).run());
+        clients.spawn_local(Peer::new(place, shared.clone(), manner, random.random()).run(drop));
     }
     if let Some(fast) = round.fast {
         let all = fast.clients();

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail};
 use futures_util::{SinkExt as _, StreamExt as _};
-use oncewire_checker::{ClosedBy, Event, History, RecorderId};
+use oncewire_checker::{Acked, ClosedBy, Event, History, RecorderId};
 use oncewire_protocol::client::{
     Client, ClientSettings, ClientTime, Frame, Input, Outcome, Output, Recovery, SocketId,
 };
@@ -118,6 +118,22 @@ pub enum Told {
     Ponged,
     /// The socket is gone.
     Left,
+    /// The other side has closed or cut the socket. [`Told::Left`] follows.
+    Broken,
+    /// A new socket has the session. The client began to dial at this time.
+    Resumed(Instant),
+    /// A request was answered with an error other than `Duplicate`.
+    Failed,
+}
+
+/// The error of a client that has lost the session with this id.
+#[derive(Debug, thiserror::Error)]
+#[error("session {0} is lost")]
+pub struct SessionLost(pub String);
+
+/// Whether an ack says that its request was executed, now or before.
+pub fn is_executed(ack: &Acked) -> bool {
+    ack.success || ack.error.as_deref() == Some("Duplicate")
 }
 
 /// See the module.
@@ -241,11 +257,13 @@ impl Line {
             Some(Ok(Message::Close(close))) => {
                 let code = close.map(|close| close.code.into());
                 self.run.counts.borrow_mut().closed += 1;
+                self.told.push_back(Told::Broken);
                 self.leave_socket();
                 self.handle(Input::Closed { socket, code });
             }
             Some(Ok(_)) => {}
             Some(Err(_)) | None => {
+                self.told.push_back(Told::Broken);
                 self.leave_socket();
                 self.handle(Input::Closed { socket, code: None });
             }
@@ -269,6 +287,9 @@ impl Line {
             }
             Received::Control(_) | Received::Unknown => return Ok(()),
         };
+        if matches!(&event, Event::Acked(ack) if !is_executed(ack)) {
+            self.told.push_back(Told::Failed);
+        }
         self.record(event);
         Ok(())
     }
@@ -304,7 +325,7 @@ impl Line {
                 match outcome {
                     Outcome::Done => {}
                     Outcome::Duplicate => counts.duplicates += 1,
-                    Outcome::Unknown => bail!("request {ack_id} has no outcome: its session is lost"),
+                    Outcome::Unknown => bail!(SessionLost(self.session.clone().unwrap_or_default())),
                     other => bail!("request {ack_id}: {other:?}"),
                 }
                 counts.published += 1;
@@ -312,7 +333,7 @@ impl Line {
             }
             Output::SessionLost { connection_id } => {
                 self.record(closed(connection_id.as_str(), None, ClosedBy::Server));
-                bail!("session {connection_id} is lost");
+                bail!(SessionLost(connection_id.to_string()));
             }
             Output::Recovered => self.run.counts.borrow_mut().resumed += 1,
             other => bail!("unexpected: {other:?}"),
@@ -321,11 +342,13 @@ impl Line {
     }
 
     async fn connect(&mut self, socket: SocketId, recovery: Option<Recovery>) {
+        let began = Instant::now();
         match tokio::time::timeout(CONNECT_WAIT, self.dial(recovery)).await {
             Ok(Ok(stream)) => {
                 self.socket = Some((socket, stream));
                 if let Some(session) = &self.session {
                     self.record(resumed(session));
+                    self.told.push_back(Told::Resumed(began));
                 }
                 self.handle(Input::Opened { socket });
             }
@@ -366,6 +389,7 @@ impl Line {
             self.run.history.borrow_mut().push(self.run.recorder, event);
         }
         if stream.send(Message::text(text)).await.is_err() {
+            self.told.push_back(Told::Broken);
             self.leave_socket();
             self.handle(Input::Closed { socket, code: None });
             return Ok(());

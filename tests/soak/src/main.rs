@@ -1,5 +1,7 @@
 //! Kills a gateway as often as one likes, in rounds over the same data.
 
+mod cluster_command;
+
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -41,7 +43,7 @@ struct Arguments {
     #[arg(long, default_value_t = 8)]
     clients: usize,
     /// How long such a client may rest between two requests, in milliseconds [default: 12 where kills are at most a
-    /// second apart, else 100]
+    /// second apart, else 100; with --cluster 1000]
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
     rest_ms_max: Option<u64>,
     /// Outcomes of requests between two kills at least
@@ -64,6 +66,8 @@ struct Arguments {
     /// The data directory; by default a new one that is removed at the end
     #[arg(long)]
     data_dir: Option<PathBuf>,
+    #[command(flatten)]
+    chaos: cluster_command::Chaos,
 }
 
 /// How the gateway is started.
@@ -91,6 +95,17 @@ enum Command {
         #[command(flatten)]
         program: ProgramArguments,
     },
+    /// Runs three NATS servers, three gateways and a balancer with the demo page, until Ctrl-C
+    ///
+    /// Makes no faults. A gateway that ends is started again. All data is removed at the end.
+    LocalCluster {
+        /// The balancer's port on 127.0.0.1; 0 picks a free one
+        #[arg(long, default_value_t = 7080)]
+        port: u16,
+        /// The gateway's program [default: oncewire beside this one]
+        #[arg(long)]
+        gateway: Option<PathBuf>,
+    },
 }
 
 /// What `patient` runs.
@@ -112,6 +127,16 @@ async fn main() -> Result<()> {
     let arguments = Arguments::parse();
     match &arguments.command {
         Some(Command::Patient { program }) => patient(program).await,
+        Some(Command::LocalCluster { port, gateway }) => {
+            cluster_command::serve(binary(gateway.as_deref())?, *port).await
+        }
+        None if arguments.chaos.cluster => {
+            let ProgramArguments { gateway, gateway_arguments, .. } = &arguments.program;
+            let command =
+                GatewayCommand { binary: binary(gateway.as_deref())?, arguments: gateway_arguments.clone() };
+            let seed = arguments.seed.unwrap_or_else(rand::random);
+            arguments.chaos.run(command, arguments.clients, arguments.rest_ms_max, seed).await
+        }
         None => soak(&arguments).await,
     }
 }
@@ -147,12 +172,16 @@ async fn patient(program: &ProgramArguments) -> Result<()> {
 impl ProgramArguments {
     /// The gateway over this directory.
     fn command(&self, data_dir: &Path) -> Result<GatewayCommand> {
-        let beside = std::env::current_exe()?.with_file_name("oncewire");
-        let binary = self.gateway.as_deref().unwrap_or(&beside);
-        let mut command = GatewayCommand::on_disk(binary, data_dir, &self.durability);
+        let binary = binary(self.gateway.as_deref())?;
+        let mut command = GatewayCommand::on_disk(&binary, data_dir, &self.durability);
         command.arguments.extend(self.gateway_arguments.clone());
         Ok(command)
     }
+}
+
+/// The gateway's program: the given one, or the one beside this program.
+fn binary(given: Option<&Path>) -> Result<PathBuf> {
+    Ok(given.map_or(std::env::current_exe()?.with_file_name("oncewire"), Path::to_owned))
 }
 
 async fn soak(arguments: &Arguments) -> Result<()> {

@@ -1,0 +1,217 @@
+//! What is done to a cluster. Each fault undoes itself; whether the cluster recovers is the round's business.
+
+use std::fmt;
+use std::time::Duration;
+
+use anyhow::Result;
+use clap::ValueEnum;
+use oncewire_proxy::{Action, Direction, Proxy};
+use rand::rngs::SmallRng;
+use rand::seq::SliceRandom as _;
+use rand::{Rng as _, SeedableRng as _};
+use rustix::process::Signal;
+use tokio::time::sleep;
+
+use super::node::Node;
+use super::processes::{Cluster, SIZE};
+use super::progress::say;
+
+/// The clients' hub.
+pub const HUB: &str = "chaos";
+/// Its stream.
+pub const STREAM: &str = "OW_H_chaos";
+
+const FROZEN: Duration = Duration::from_secs(20);
+const CUT: Duration = Duration::from_secs(30);
+/// Longer than the others need to notice that a gateway or a server is dead.
+const DOWN: Duration = Duration::from_secs(8);
+/// Long enough for each client to make a request, and too short for anybody to suspect anything.
+const MOMENT: Duration = Duration::from_secs(1);
+
+/// A kind of fault.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
+pub enum Fault {
+    /// A gateway is killed and stays down for 8 s
+    GatewayKilled,
+    /// A gateway is killed and started again at once
+    GatewayReplaced,
+    /// A gateway is frozen for 20 s
+    GatewayFrozen,
+    /// All gateways are killed and started again at once
+    AllGatewaysKilled,
+    /// The gateways are stopped and started again, one after the other
+    RollingRestart,
+    /// A gateway's link to NATS is cut for 30 s
+    LinkCut,
+    /// A gateway's appends are held back for 2 s while clients move
+    LinkStalled,
+    /// A gateway's link loses 1 s of what it carries, first one way and then the other
+    LinkLossy,
+    /// A gateway's appends are held back, it is killed, and they land 8 s later
+    LateAppends,
+    /// The NATS server that leads the hub's stream is killed and stays down for 8 s
+    NatsLeaderKilled,
+    /// Another NATS server is killed and stays down for 8 s
+    NatsFollowerKilled,
+    /// The NATS server that leads the hub's stream is frozen for 20 s
+    NatsLeaderFrozen,
+    /// Another NATS server is frozen for 20 s
+    NatsFollowerFrozen,
+    /// The leader and another NATS server are killed and stay down for 20 s
+    NatsQuorumLost,
+    /// A fault of a gateway, and within 1 s one of another gateway or of the NATS leader
+    TwoAtOnce,
+}
+
+/// Every kind is in a deck of faults once. These are in it more often.
+const FREQUENT: [(Fault, usize); 4] = [
+    (Fault::GatewayKilled, 3),
+    (Fault::GatewayFrozen, 1),
+    (Fault::NatsLeaderKilled, 3),
+    (Fault::TwoAtOnce, 3),
+];
+/// What [`Fault::TwoAtOnce`] is made of.
+const FIRST: [Fault; 4] =
+    [Fault::GatewayKilled, Fault::GatewayReplaced, Fault::GatewayFrozen, Fault::LinkCut];
+const SECOND: [Fault; 4] =
+    [Fault::NatsLeaderKilled, Fault::NatsLeaderFrozen, Fault::GatewayKilled, Fault::GatewayFrozen];
+
+impl Fault {
+    /// So many faults, from shuffled decks of 25. Each deck has every kind.
+    pub fn draw(count: usize, seed: u64) -> Vec<Self> {
+        let mut random = SmallRng::seed_from_u64(seed);
+        let mut deck = Self::value_variants().to_vec();
+        deck.extend(FREQUENT.into_iter().flat_map(|(fault, more)| std::iter::repeat_n(fault, more)));
+        let shuffled = || {
+            deck.shuffle(&mut random);
+            deck.clone()
+        };
+        std::iter::repeat_with(shuffled).flatten().take(count).collect()
+    }
+}
+
+impl fmt::Display for Fault {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.to_possible_value().ok_or(fmt::Error)?.get_name())
+    }
+}
+
+/// What faults are made on.
+pub struct Scene<'a> {
+    /// The processes.
+    pub cluster: &'a Cluster,
+    /// The proxy of the roaming clients.
+    pub roaming: &'a Proxy,
+}
+
+impl Scene<'_> {
+    /// Makes a fault and undoes it. A fault of a gateway hits the one with the index `victim`.
+    ///
+    /// # Errors
+    /// A process can't be signalled or started, or the stream has no leader.
+    pub async fn strike(&self, fault: Fault, victim: usize, seed: u64) -> Result<()> {
+        let mut random = SmallRng::seed_from_u64(seed);
+        let (node, other) = (&self.cluster.nodes[victim], random.random_range(1..SIZE));
+        let announce = || say(&format!("  {fault}: {}", node.name));
+        match fault {
+            Fault::GatewayKilled | Fault::GatewayReplaced => {
+                announce();
+                let down = if fault == Fault::GatewayKilled { DOWN } else { Duration::ZERO };
+                node.kill(down);
+                sleep(down).await;
+            }
+            Fault::GatewayFrozen => {
+                announce();
+                node.signal(Signal::STOP)?;
+                sleep(FROZEN).await;
+                node.signal(Signal::CONT)?;
+            }
+            Fault::AllGatewaysKilled => self.cluster.nodes.iter().for_each(|node| node.kill(Duration::ZERO)),
+            Fault::RollingRestart => {
+                for node in &self.cluster.nodes {
+                    node.ready().await?;
+                    node.signal(Signal::TERM)?;
+                    node.ready().await?;
+                }
+            }
+            Fault::LinkCut | Fault::LinkStalled | Fault::LinkLossy | Fault::LateAppends => {
+                announce();
+                self.break_link(fault, node).await?;
+            }
+            Fault::NatsLeaderKilled => self.kill_servers(fault, &[0], DOWN).await?,
+            Fault::NatsFollowerKilled => self.kill_servers(fault, &[other], DOWN).await?,
+            Fault::NatsQuorumLost => self.kill_servers(fault, &[0, other], FROZEN).await?,
+            Fault::NatsLeaderFrozen => self.freeze_server(fault, 0).await?,
+            Fault::NatsFollowerFrozen => self.freeze_server(fault, other).await?,
+            Fault::TwoAtOnce => {
+                let [first, second] = [FIRST, SECOND].map(|kinds| kinds[random.random_range(0..kinds.len())]);
+                let later = async {
+                    sleep(MOMENT.mul_f64(random.random())).await;
+                    Box::pin(self.strike(second, (victim + other) % SIZE, seed)).await
+                };
+                tokio::try_join!(Box::pin(self.strike(first, victim, seed)), later)?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn break_link(&self, fault: Fault, node: &Node) -> Result<()> {
+        let link = &node.link;
+        if fault == Fault::LinkCut {
+            link.cut()?;
+            sleep(CUT).await;
+            return link.heal().await;
+        }
+        link.stall(Direction::ClientToServer);
+        sleep(MOMENT).await;
+        match fault {
+            Fault::LateAppends => {
+                // Else the proxy would notice the death, and drop what it holds.
+                link.stall(Direction::ServerToClient);
+                sleep(MOMENT / 4).await;
+                node.kill(DOWN);
+                sleep(DOWN).await;
+            }
+            Fault::LinkLossy => {
+                link.reset();
+                link.heal().await?;
+                sleep(MOMENT).await;
+                link.stall(Direction::ServerToClient);
+                sleep(MOMENT).await;
+                link.reset();
+            }
+            _ => {
+                self.roaming.strike_all(Action::CutRst);
+                sleep(MOMENT).await;
+            }
+        }
+        link.heal().await
+    }
+
+    async fn kill_servers(&self, fault: Fault, places: &[usize], down: Duration) -> Result<()> {
+        let servers = self.servers(fault, places).await?;
+        let killed = servers.clone();
+        let kill = self.cluster.nats(|nats| {
+            killed.into_iter().for_each(|server| nats.kill(server));
+            Ok(())
+        });
+        kill.await?;
+        sleep(down).await;
+        self.cluster.nats(|nats| servers.into_iter().try_for_each(|server| nats.restart(server))).await
+    }
+
+    async fn freeze_server(&self, fault: Fault, place: usize) -> Result<()> {
+        let server = self.servers(fault, &[place]).await?[0];
+        self.cluster.nats(move |nats| nats.freeze(server)).await?;
+        sleep(FROZEN).await;
+        self.cluster.nats(move |nats| nats.thaw(server)).await
+    }
+
+    /// The servers at these places, counted from the leader of the hub's stream.
+    async fn servers(&self, fault: Fault, places: &[usize]) -> Result<Vec<usize>> {
+        let leader = self.cluster.nats(|nats| nats.leader_of(STREAM)).await?;
+        let servers = places.iter().map(|place| (leader + place) % SIZE).collect();
+        say(&format!("  {fault}: {servers:?}"));
+        Ok(servers)
+    }
+}

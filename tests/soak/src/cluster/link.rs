@@ -1,0 +1,162 @@
+//! A gateway's way to the NATS servers: one proxy for each server, and perhaps a network namespace.
+//!
+//! A stalled proxy keeps what it was sent and hands it on later, so appends land late. In a namespace, a cut makes the
+//! packets vanish: nobody acknowledges or refuses them. Clients still reach the gateway in both cases.
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::{Context as _, Result, ensure};
+use oncewire_proxy::{Action, Direction, Proxy};
+use oncewire_test_nats::Process;
+
+use super::progress::{LOOK_INTERVAL, until};
+
+/// A hardware address that no interface has.
+const NOBODY: &str = "02:00:00:00:00:01";
+/// The last byte of a namespace's addresses: for clients and for NATS, each outside and inside.
+const FRONT: [u8; 2] = [1, 2];
+const BACK: [u8; 2] = [5, 6];
+
+/// See the module.
+pub struct Link {
+    proxies: Vec<Proxy>,
+    namespace: Option<Namespace>,
+}
+
+impl Link {
+    /// A link to these servers, from the namespace with this number if there is one.
+    ///
+    /// # Errors
+    /// A proxy or the namespace can't be made.
+    pub async fn new(servers: &[SocketAddr], namespace: Option<u8>) -> Result<Self> {
+        let namespace = match namespace {
+            Some(number) => Some(Namespace::new(number).await?),
+            None => None,
+        };
+        let host = namespace.as_ref().map_or(Ipv4Addr::LOCALHOST, |namespace| namespace.host(BACK[0]));
+        let mut proxies = Vec::new();
+        for server in servers {
+            proxies.push(Proxy::start((host, 0).into(), *server).await?);
+        }
+        Ok(Self { proxies, namespace })
+    }
+
+    /// Where the gateway has to listen.
+    pub fn gateway_host(&self) -> Ipv4Addr {
+        self.namespace.as_ref().map_or(Ipv4Addr::LOCALHOST, |namespace| namespace.host(FRONT[1]))
+    }
+
+    /// The servers as the gateway reaches them.
+    pub fn urls(&self) -> Vec<String> {
+        self.proxies.iter().map(|proxy| format!("nats://{}", proxy.address())).collect()
+    }
+
+    /// Runs a program at the gateway's end.
+    pub fn command(&self, program: &Path) -> Command {
+        self.namespace.as_ref().map_or_else(|| Command::new(program), |namespace| namespace.command(program))
+    }
+
+    /// Lets nothing pass until [`Link::heal`].
+    ///
+    /// # Errors
+    /// `ip` fails.
+    pub fn cut(&self) -> Result<()> {
+        match &self.namespace {
+            Some(namespace) => namespace.set_neighbours(&format!("lladdr {NOBODY} nud permanent"))?,
+            None => Direction::BOTH.into_iter().for_each(|direction| self.stall(direction)),
+        }
+        Ok(())
+    }
+
+    /// Holds back one direction until [`Link::heal`].
+    pub fn stall(&self, direction: Direction) {
+        self.proxies.iter().for_each(|proxy| proxy.stall(direction));
+    }
+
+    /// Resets the connections. What was held back is lost.
+    pub fn reset(&self) {
+        for proxy in &self.proxies {
+            proxy.strike_all(Action::CutRst);
+        }
+    }
+
+    /// Lets everything pass again.
+    ///
+    /// # Errors
+    /// `ip` fails.
+    pub async fn heal(&self) -> Result<()> {
+        // Towards NATS first: a write to a socket that the gateway has closed would end the connection before that.
+        for direction in Direction::BOTH {
+            self.proxies.iter().for_each(|proxy| proxy.resume(direction));
+            tokio::time::sleep(LOOK_INTERVAL).await;
+        }
+        self.namespace.as_ref().map_or(Ok(()), |namespace| namespace.set_neighbours("nud none"))
+    }
+}
+
+/// Switches loopback on. It is off in a new network namespace.
+///
+/// # Errors
+/// `ip` fails.
+pub fn raise_loopback() -> Result<()> {
+    ip(Command::new("ip"), "link set lo up")
+}
+
+/// A network namespace, joined to this one by a pair of virtual interfaces. It has no name, and ends with its processes.
+struct Namespace {
+    number: u8,
+    keeper_id: u32,
+    _keeper: Process,
+}
+
+impl Namespace {
+    async fn new(number: u8) -> Result<Self> {
+        let mut keeper = Process::start(Command::new("unshare").args(["--net", "sleep", "infinity"]))?;
+        let keeper_id = keeper.child().id();
+        let network = |process| std::fs::read_link(format!("/proc/{process}/ns/net")).ok();
+        until("a namespace is there", || network(keeper_id) != network(std::process::id())).await?;
+        let namespace = Self { number, keeper_id, _keeper: keeper };
+        namespace.ip(0, &format!("link add gw{number} type veth peer name gw{number} netns {keeper_id}"))?;
+        for side in 0..2 {
+            for hosts in [FRONT, BACK] {
+                namespace
+                    .ip(side, &format!("address add {}/30 dev gw{number}", namespace.host(hosts[side])))?;
+            }
+            namespace.ip(side, &format!("link set gw{number} up"))?;
+        }
+        Ok(namespace)
+    }
+
+    fn host(&self, last: u8) -> Ipv4Addr {
+        Ipv4Addr::new(10, 0, self.number, last)
+    }
+
+    fn command(&self, program: &Path) -> Command {
+        let mut command = Command::new("nsenter");
+        command.args(["--net", "--target", &self.keeper_id.to_string()]).arg(program);
+        command
+    }
+
+    /// Tells both sides where to send the packets between the gateway and NATS.
+    fn set_neighbours(&self, entry: &str) -> Result<()> {
+        (0..2).try_for_each(|side| {
+            self.ip(
+                side,
+                &format!("neighbour replace {} dev gw{} {entry}", self.host(BACK[1 - side]), self.number),
+            )
+        })
+    }
+
+    /// Runs `ip` outside (side 0) or inside (side 1).
+    fn ip(&self, side: usize, arguments: &str) -> Result<()> {
+        ip(if side == 0 { Command::new("ip") } else { self.command(Path::new("ip")) }, arguments)
+    }
+}
+
+fn ip(mut command: Command, arguments: &str) -> Result<()> {
+    let output = command.args(arguments.split(' ')).output().context("install iproute2 and util-linux")?;
+    ensure!(output.status.success(), "ip {arguments}: {}", String::from_utf8_lossy(&output.stderr));
+    Ok(())
+}

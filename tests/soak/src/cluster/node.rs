@@ -1,0 +1,198 @@
+//! One gateway of a cluster. It is started again when it ends, and asked for its health.
+
+use std::fs::{self, File};
+use std::net::SocketAddr;
+use std::os::unix::process::CommandExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{ExitStatus, Stdio};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use oncewire_test_nats::{Port, Process};
+use parking_lot::Mutex;
+use rustix::process::{Pid, Signal, kill_process};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::link::Link;
+use super::progress::{say, until};
+use crate::gateway::{ACCESS_KEY, GatewayCommand};
+
+/// The exit code of a gateway that the cluster has declared gone.
+const GONE: i32 = 3;
+/// How long a gateway that has ended stays down. Its clients find another one meanwhile.
+const RESTART_PAUSE: Duration = Duration::from_millis(1_500);
+const HEALTH_INTERVAL: Duration = Duration::from_millis(400);
+const HEALTH_WAIT: Duration = Duration::from_secs(2);
+
+/// See the module.
+pub struct Node {
+    /// Its name in the cluster.
+    pub name: String,
+    /// Where it listens.
+    pub address: SocketAddr,
+    /// Its way to NATS.
+    pub link: Link,
+    command: GatewayCommand,
+    log: PathBuf,
+    state: Mutex<State>,
+    _port: Port,
+}
+
+/// How a gateway has ended without being killed or stopped.
+#[derive(Debug, Default)]
+pub struct Ends {
+    /// How often the cluster had declared it gone.
+    pub gone: u64,
+    /// How often it gave up before it was ready, as it does when it can't reach NATS.
+    pub failed_starts: u64,
+    /// The first end that no fault excuses.
+    pub wrong: Option<String>,
+}
+
+#[derive(Default)]
+struct State {
+    life: Option<Life>,
+    down_until: Option<Instant>,
+    ends: Ends,
+}
+
+/// One start of the gateway.
+struct Life {
+    process: Process,
+    is_ready: bool,
+    was_ready: bool,
+    is_stopping: bool,
+}
+
+impl Node {
+    /// A gateway that logs into a file in `directory`. [`Node::supervise`] starts it.
+    ///
+    /// # Errors
+    /// No port is free.
+    pub fn new(name: String, command: GatewayCommand, link: Link, directory: &Path) -> Result<Self> {
+        let port = Port::free()?;
+        let address = (link.gateway_host(), port.address.port()).into();
+        let log = directory.join(format!("{name}.log"));
+        Ok(Self { name, address, link, command, log, state: Mutex::default(), _port: port })
+    }
+
+    /// Keeps the gateway running until the future is dropped.
+    ///
+    /// # Errors
+    /// The program can't be started.
+    pub async fn supervise(self: Arc<Self>) -> Result<()> {
+        loop {
+            self.tend()?;
+            let is_ready = matches!(timeout(HEALTH_WAIT, self.ask_health()).await, Ok(Ok(true)));
+            if let Some(life) = &mut self.state.lock().life {
+                if is_ready && !life.was_ready {
+                    say(&format!(
+                        "  {} is ready at {}, process {}",
+                        self.name,
+                        self.address,
+                        life.process.child().id()
+                    ));
+                }
+                life.is_ready = is_ready;
+                life.was_ready |= is_ready;
+            }
+            sleep(HEALTH_INTERVAL).await;
+        }
+    }
+
+    /// Whether it passed its last health check.
+    pub fn is_ready(&self) -> bool {
+        self.state.lock().life.as_ref().is_some_and(|life| life.is_ready && !life.is_stopping)
+    }
+
+    /// Whether it has ended in a way that no fault excuses.
+    pub fn has_failed(&self) -> bool {
+        self.state.lock().ends.wrong.is_some()
+    }
+
+    /// Its ends since the last call.
+    pub fn take_ends(&self) -> Ends {
+        std::mem::take(&mut self.state.lock().ends)
+    }
+
+    /// Kills it with SIGKILL, and keeps it down for a while.
+    pub fn kill(&self, down: Duration) {
+        let mut state = self.state.lock();
+        (state.life, state.down_until) = (None, Some(Instant::now() + down));
+    }
+
+    /// Sends a signal, if it runs.
+    ///
+    /// # Errors
+    /// The system refuses.
+    pub fn signal(&self, signal: Signal) -> Result<()> {
+        if let Some(life) = &mut self.state.lock().life {
+            life.is_stopping |= signal == Signal::TERM;
+            kill_process(Pid::from_child(life.process.child()), signal)?;
+        }
+        Ok(())
+    }
+
+    /// Waits until it is ready.
+    ///
+    /// # Errors
+    /// That does not happen.
+    pub async fn ready(&self) -> Result<()> {
+        until(&format!("{} is ready", self.name), || self.is_ready()).await.with_context(|| self.last_words())
+    }
+
+    /// Notes an end, or makes a start that is due.
+    fn tend(&self) -> Result<()> {
+        let state = &mut *self.state.lock();
+        if let Some(life) = &mut state.life {
+            if let Some(status) = life.process.child().try_wait()? {
+                self.note_end(life, status, &mut state.ends);
+                (state.life, state.down_until) = (None, Some(Instant::now() + RESTART_PAUSE));
+            }
+        } else if state.down_until.is_none_or(|until| until <= Instant::now()) {
+            state.life =
+                Some(Life { process: self.start()?, is_ready: false, was_ready: false, is_stopping: false });
+        }
+        Ok(())
+    }
+
+    fn note_end(&self, life: &Life, status: ExitStatus, ends: &mut Ends) {
+        let words =
+            if status.code().is_some_and(|code| code != 0) { self.last_words() } else { String::new() };
+        let text = format!("{} ended with {status}. {words}", self.name);
+        say(&format!("  {text}"));
+        match status.code() {
+            Some(0) if life.is_stopping => {}
+            Some(GONE) => ends.gone += 1,
+            Some(1 | 2) if !life.was_ready => ends.failed_starts += 1,
+            _ => ends.wrong = ends.wrong.take().or(Some(text)),
+        }
+    }
+
+    fn last_words(&self) -> String {
+        fs::read_to_string(&self.log).unwrap_or_default().lines().last().unwrap_or_default().to_owned()
+    }
+
+    fn start(&self) -> Result<Process> {
+        let mut command = self.link.command(&self.command.binary);
+        command.args(["serve", "--store", "nats", "--node-name", &self.name]);
+        command.args(["--listen", &self.address.to_string(), "--nats-url", &self.link.urls().join(",")]);
+        command.args(&self.command.arguments).env("ONCEWIRE_ACCESS_KEY", ACCESS_KEY).process_group(0);
+        command.stdout(Stdio::null()).stderr(File::options().create(true).append(true).open(&self.log)?);
+        Process::start(&mut command)
+            .with_context(|| format!("cannot start {}", self.command.binary.display()))
+    }
+
+    async fn ask_health(&self) -> Result<bool> {
+        let mut socket = TcpStream::connect(self.address).await?;
+        socket
+            .write_all(b"HEAD /api/health HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
+            .await?;
+        let mut answer = Vec::new();
+        socket.read_to_end(&mut answer).await?;
+        Ok(answer.starts_with(b"HTTP/1.1 200"))
+    }
+}

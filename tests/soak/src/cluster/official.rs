@@ -1,0 +1,143 @@
+//! An unmodified official client in a process of its own.
+//!
+//! The process joins the group of everybody. Then it publishes each line of its input there, under one ack id until that is
+//! done. It writes its history to its output, with whole payloads in place of markers. It ends with its input.
+
+use std::collections::BTreeSet;
+use std::process::Stdio;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail};
+use oncewire_checker::{Event, Message, Publish, RecorderId, Signal};
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
+use tokio::process::{Child, ChildStdin, ChildStdout, Command};
+use tokio::time::{MissedTickBehavior, interval};
+
+use super::faults::HUB;
+use crate::line::{EVERYBODY, Run, SessionLost, Stage, is_executed};
+
+/// The clients. The name of a Python client ends with its kind.
+pub const OFFICIAL_CLIENTS: [&str; 3] = ["javascript", "python-sync", "python-async"];
+/// The signal in the history that all clients are in the group of everybody.
+pub const ALL_JOINED: &str = "all joined";
+const SDK_TESTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../sdk");
+const ADVICE: &str = "`tests/run --only sdk-js` installs the official clients";
+const PUBLISH_INTERVAL: Duration = Duration::from_secs(1);
+
+/// See the module.
+pub struct Official {
+    name: &'static str,
+    run: Run,
+    recorder: RecorderId,
+    input: ChildStdin,
+    output: Lines<BufReader<ChildStdout>>,
+    session: Option<String>,
+    /// The ack id of the last request, and of the last one that is done. The join has 1.
+    asked: u64,
+    done: u64,
+    has_published: bool,
+    last_heard: BTreeSet<String>,
+    _process: Child,
+}
+
+impl Official {
+    /// Starts a client, and waits until it has joined.
+    ///
+    /// # Errors
+    /// It is not installed, or it ends.
+    pub async fn join(name: &'static str, url: &str, run: Run) -> Result<Self> {
+        let mut command;
+        if let Some(kind) = name.strip_prefix("python-") {
+            command = Command::new(format!("{SDK_TESTS}/python/.venv/bin/python"));
+            command
+                .args(["-m", "support.soak_process", kind])
+                .env("PYTHONPATH", format!("{SDK_TESTS}/python"));
+        } else {
+            command = Command::new("node");
+            command.arg(format!("{SDK_TESTS}/js/support/soak_process.js"));
+        }
+        command.args([url, HUB, EVERYBODY]).stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true);
+        let mut process = command.spawn().context(ADVICE)?;
+        let recorder = run.history.borrow_mut().recorder(name);
+        let mut client = Self {
+            name,
+            run,
+            recorder,
+            input: process.stdin.take().context("no standard input")?,
+            output: BufReader::new(process.stdout.take().context("no standard output")?).lines(),
+            session: None,
+            asked: 1,
+            done: 0,
+            has_published: false,
+            last_heard: BTreeSet::new(),
+            _process: process,
+        };
+        while client.done == 0 {
+            client.hear().await.context(ADVICE)?;
+        }
+        let joined = Signal { name: format!("{name} joined") };
+        client.record(Event::Signal(joined.clone()));
+        client.run.history.borrow_mut().push(client.run.recorder, Event::Awaited(joined));
+        Ok(client)
+    }
+
+    /// Runs until the last messages of so many clients have arrived. Call it after [`ALL_JOINED`].
+    ///
+    /// # Errors
+    /// The client loses its session, or ends.
+    pub async fn run(mut self, clients: usize) -> Result<()> {
+        let (name, mut has_said_last) = (self.name, false);
+        let mut ticks = interval(PUBLISH_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        while self.done < self.asked || self.last_heard.len() < clients {
+            let may_ask = self.done == self.asked && !has_said_last;
+            tokio::select! {
+                heard = self.hear() => heard.with_context(|| format!("client {name}"))?,
+                _ = ticks.tick(), if may_ask => {
+                    self.asked += 1;
+                    has_said_last = *self.run.stage.borrow() == Stage::Heal;
+                    let marker = if has_said_last { format!("last-{name}") } else { format!("{name}-{}", self.asked) };
+                    self.input.write_all(format!("#{marker}#\n").as_bytes()).await?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Takes one line of its history.
+    async fn hear(&mut self) -> Result<()> {
+        let line = self.output.next_line().await?.context("its process has ended")?;
+        let mut event: Event = serde_json::from_str(&line)?;
+        if let Event::Publish(Publish { message, .. }) | Event::Delivered(Message { message, .. }) =
+            &mut event
+        {
+            *message = message.split('#').nth(1).context("a message without a marker")?.to_owned();
+        }
+        match &event {
+            Event::Opened(opened) => {
+                if let Some(lost) = self.session.replace(opened.connection.clone()) {
+                    bail!(SessionLost(lost));
+                }
+            }
+            Event::Publish(_) if !self.has_published => {
+                self.has_published = true;
+                self.record(Event::Awaited(Signal { name: ALL_JOINED.to_owned() }));
+            }
+            Event::Acked(ack) if is_executed(ack) && ack.ack_id > self.done => {
+                self.done = ack.ack_id;
+                self.run.counts.borrow_mut().published += 1;
+            }
+            Event::Delivered(delivered) => {
+                self.last_heard.extend(delivered.message.strip_prefix("last-").map(str::to_owned));
+                self.run.counts.borrow_mut().delivered += 1;
+            }
+            _ => {}
+        }
+        self.record(event);
+        Ok(())
+    }
+
+    fn record(&self, event: Event) {
+        self.run.history.borrow_mut().push(self.recorder, event);
+    }
+}

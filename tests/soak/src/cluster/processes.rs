@@ -1,0 +1,129 @@
+//! Three NATS servers, three gateways and their balancers on this machine. It knows no clients and no faults.
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::{fs, io};
+
+use anyhow::{Context as _, Result};
+use futures_util::future::try_join_all;
+use oncewire_test_nats::Nats;
+use parking_lot::Mutex;
+use tokio::net::TcpListener;
+use tokio::task::{JoinSet, spawn_blocking};
+
+use super::balancer::{Pick, balance};
+use super::link::{Link, raise_loopback};
+use super::node::Node;
+use crate::gateway::GatewayCommand;
+
+/// How many gateways there are, and how many NATS servers.
+pub const SIZE: usize = 3;
+/// The shards of each gateway. They differ, because a single shard would hide some doubled requests.
+const SHARDS: [u8; SIZE] = [1, 2, 3];
+/// Over how many seconds a gateway that stops sends its clients away.
+const DRAIN_SECONDS: u64 = 2;
+
+/// How a cluster is started.
+pub struct Setup {
+    /// The gateway's program, and more arguments for it.
+    pub command: GatewayCommand,
+    /// Where the gateways' configuration files and logs go.
+    pub directory: PathBuf,
+    /// More lines for those files.
+    pub configuration: String,
+    /// The balancer's port on loopback; 0 picks one.
+    pub port: u16,
+    /// Whether each gateway gets a network namespace. This process must then be root, in a namespace of its own.
+    pub has_namespaces: bool,
+}
+
+impl Setup {
+    /// On loopback, with any free port.
+    pub fn new(command: GatewayCommand, directory: &Path) -> Self {
+        Self {
+            command,
+            directory: directory.to_owned(),
+            configuration: String::new(),
+            port: 0,
+            has_namespaces: false,
+        }
+    }
+}
+
+/// A running cluster. Its processes are killed when it is dropped.
+pub struct Cluster {
+    pub(super) nodes: Vec<Arc<Node>>,
+    pub(super) binary: PathBuf,
+    /// The balancer that does not ask for health.
+    pub(super) blind_address: SocketAddr,
+    address: SocketAddr,
+    nats: Arc<Mutex<Nats>>,
+    _tasks: JoinSet<Result<()>>,
+}
+
+impl Cluster {
+    /// Starts everything, and waits until all gateways are ready.
+    ///
+    /// # Errors
+    /// A program is missing, the port is taken, or something does not get ready.
+    pub async fn start(setup: Setup) -> Result<Self> {
+        if setup.has_namespaces {
+            raise_loopback()?;
+        }
+        let front = TcpListener::bind((Ipv4Addr::LOCALHOST, setup.port)).await;
+        let front = front
+            .with_context(|| format!("port {} can't be used: choose another with --port", setup.port))?;
+        let blind = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
+        let (address, blind_address) = (front.local_addr()?, blind.local_addr()?);
+        let nats = spawn_blocking(|| Nats::start(SIZE)).await??;
+        let servers: Vec<_> = (0..SIZE).map(|index| nats.address(index)).collect();
+        fs::create_dir_all(&setup.directory)?;
+        let (mut nodes, mut tasks) = (Vec::new(), JoinSet::new());
+        for (shards, number) in SHARDS.into_iter().zip(1..) {
+            let name = format!("gw-{number}");
+            let file = setup.directory.join(format!("{name}.toml"));
+            let own = format!("hub_shards = {shards}\ndrain_seconds = {DRAIN_SECONDS}\n");
+            fs::write(&file, own + &setup.configuration)?;
+            let mut command = setup.command.clone();
+            command.arguments.extend(["--config".to_owned(), file.display().to_string()]);
+            let link = Link::new(&servers, setup.has_namespaces.then_some(number)).await?;
+            let node = Arc::new(Node::new(name, command, link, &setup.directory)?);
+            tasks.spawn(Arc::clone(&node).supervise());
+            nodes.push(node);
+        }
+        tasks.spawn(balance(front, nodes.clone(), Pick::Ready));
+        tasks.spawn(balance(blind, nodes.clone(), Pick::Any));
+        tokio::select! {
+            ready = try_join_all(nodes.iter().map(|node| node.ready())) => drop(ready?),
+            Some(failed) = tasks.join_next() => failed??,
+        }
+        let nats = Arc::new(Mutex::new(nats));
+        Ok(Self { nodes, binary: setup.command.binary, blind_address, address, nats, _tasks: tasks })
+    }
+
+    /// The balancer, which picks among the gateways that are ready.
+    pub fn address(&self) -> SocketAddr {
+        self.address
+    }
+
+    /// The NATS servers.
+    pub fn nats_urls(&self) -> Vec<String> {
+        self.nats.lock().urls()
+    }
+
+    /// Does something with the NATS servers on another thread, because their calls block.
+    pub(super) async fn nats<T: Send + 'static>(
+        &self,
+        act: impl FnOnce(&mut Nats) -> io::Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let nats = Arc::clone(&self.nats);
+        Ok(spawn_blocking(move || act(&mut nats.lock())).await??)
+    }
+
+    /// Waits until all servers and gateways are healthy.
+    pub(super) async fn healthy(&self) -> Result<()> {
+        self.nats(|nats| nats.wait_until_healthy()).await?;
+        try_join_all(self.nodes.iter().map(|node| node.ready())).await.map(drop)
+    }
+}
