@@ -23,6 +23,8 @@ mod site;
 use std::sync::Arc;
 
 use axum::extract::DefaultBodyLimit;
+use axum::http::header;
+use axum::response::Response;
 use axum::routing::{get, post};
 use axum::{Router, middleware};
 use oncewire_protocol::log::BootId;
@@ -61,6 +63,9 @@ pub struct Demo {
 /// The page at `/`, and its operations under `/demo/`.
 pub fn router(demo: Demo) -> Router {
     let site = Site::new(&demo.config.public_urls);
+    // Only the gateway that has a socket can act on it. The page asks until its balancer has picked that one, and a balancer
+    // may pick only once for each connection.
+    let close = demo.config.node().map(|_| [(header::CONNECTION, "close")]);
     let operations = Router::new()
         .route("/demo/negotiate", post(operations::negotiate))
         .route("/demo/status", get(operations::status))
@@ -69,6 +74,7 @@ pub fn router(demo: Demo) -> Router {
         .route("/demo/faults/lose-next-ack", post(operations::lose_next_ack))
         .route("/demo/restart", post(operations::restart))
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
+        .layer(middleware::map_response(move |response: Response| std::future::ready((close.clone(), response))))
         .with_state(Arc::new(demo));
     // Of these routes only: whoever asks for a path that is not here is none of the page's business.
     page::router().merge(operations).route_layer(middleware::from_fn_with_state(Arc::new(site), site::check))

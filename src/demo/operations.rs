@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::extract::{Extension, State};
+use axum::extract::{Extension, Query, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde::{Deserialize, Serialize};
@@ -81,10 +81,21 @@ struct Status {
     durability: &'static str,
     can_restart: bool,
     version: &'static str,
+    /// This gateway's name, in a cluster.
+    node: Option<String>,
+    /// Of the sessions that were asked about, those whose socket is here.
+    sockets: Vec<String>,
 }
 
-/// `GET /demo/status`: what survives here, and which start of the process this is.
-pub(super) async fn status(State(demo): State<Arc<Demo>>) -> Response {
+/// Connection ids, with commas between them.
+#[derive(Deserialize)]
+pub(super) struct Sessions {
+    #[serde(default)]
+    sessions: String,
+}
+
+/// `GET /demo/status`: what survives here, which start of the process this is, and which sockets it has.
+pub(super) async fn status(State(demo): State<Arc<Demo>>, Query(asked): Query<Sessions>) -> Response {
     answer(&Status {
         boot: format!("{:032x}", demo.boot.0),
         process: std::process::id(),
@@ -100,6 +111,8 @@ pub(super) async fn status(State(demo): State<Arc<Demo>>) -> Response {
         },
         can_restart: demo.is_supervised,
         version: env!("CARGO_PKG_VERSION"),
+node: demo.config.node().map(|node| node.as_str().to_owned()),
+sockets: asked.sessions.split(',').filter(|id| demo.faults.has_socket(id)).map(str::to_owned).collect(),
     })
 }
 
@@ -152,19 +165,20 @@ fn make(demo: &Demo, connection_id: &str, fault: Fault) -> Result<StatusCode, Re
 /// How long a process lives on once it has agreed to be killed, so that its answer goes out.
 const LAST_ANSWER_WAIT: Duration = Duration::from_millis(100);
 
-/// No field at all.
+/// Which gateway is meant: the one with this session's socket, or else any.
 #[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct Nothing {}
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
+pub(super) struct Restart { connection_id: Option<String> }
 
 /// `POST /demo/restart`: this process kills itself, and its supervisor starts it again.
 pub(super) async fn restart(
     State(demo): State<Arc<Demo>>,
-    JsonBody(Nothing {}): JsonBody<Nothing>,
+    JsonBody(Restart { connection_id }): JsonBody<Restart>,
 ) -> Result<StatusCode, Refusal> {
     if !demo.is_supervised {
         return Err(Refusal::NoSupervisor);
     }
+if connection_id.is_some_and(|id| !demo.faults.has_socket(&id)) { return Err(Refusal::NoSocket); }
     tracing::info!(fault = "restart", effect = "this process is killed", "fault made");
     tokio::spawn(async {
         tokio::time::sleep(LAST_ANSWER_WAIT).await;

@@ -52,6 +52,11 @@ impl Faults {
         victim.is_some_and(|victim| victim.suffer(fault))
     }
 
+    /// Whether this gateway has a socket of the session.
+    pub fn has_socket(&self, connection_id: &str) -> bool {
+        self.sockets.lock().contains_key(connection_id)
+    }
+
     /// Whether sockets of this hub are known here.
     pub(super) fn concern(&self, hub: &HubName) -> bool {
         self.hub == hub.as_str()

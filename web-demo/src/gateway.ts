@@ -14,11 +14,21 @@ export interface GatewayStatus {
   boot: string;
   /** The process id, as the log has it. */
   process: number;
-  store: "disk" | "memory";
+  store: "disk" | "memory" | "nats";
   durability: "sync" | "os" | "memory";
   canRestart: boolean;
   version: string;
+  /** The gateway's name, in a cluster. */
+  node: string | null;
+  /** Of the sessions that were asked about, those whose socket this gateway has. */
+  sockets: string[];
 }
+
+/** How often a request is made until the balancer of a cluster has picked the gateway that has a socket. */
+const TRIES_IN_CLUSTER_MAX = 60;
+
+/** Whether the last status came from a gateway of a cluster. */
+let isCluster = false;
 
 export type SocketFault = "cut" | "stall" | "lose-next-ack";
 
@@ -27,10 +37,12 @@ export async function negotiate(user: string): Promise<Negotiated> {
   return response.json();
 }
 
-export async function gatewayStatus(): Promise<GatewayStatus> {
-  const response = await fetch(routeUrl("demo/status"), { cache: "no-store" });
+export async function gatewayStatus(sessions: string[]): Promise<GatewayStatus> {
+  const response = await fetch(routeUrl(`demo/status?sessions=${encodeURIComponent(sessions.join())}`), { cache: "no-store" });
   if (!response.ok) throw new Error(`the gateway answered ${response.status}`);
-  return response.json();
+  const status: GatewayStatus = await response.json();
+  isCluster = status.node !== null;
+  return status;
 }
 
 /** Strikes the socket of a session. `milliseconds` is how long a stall lasts. */
@@ -38,9 +50,9 @@ export async function strike(fault: SocketFault, connectionId: string, milliseco
   await post(`demo/faults/${fault}`, { connectionId, ...(milliseconds !== undefined && { milliseconds }) });
 }
 
-/** Kills the gateway's process; its supervisor starts it again. */
-export async function restartGateway(): Promise<void> {
-  await post("demo/restart", {});
+/** Kills the gateway's process, in a cluster the one with this session's socket; its supervisor starts it again. */
+export async function restartGateway(connectionId?: string): Promise<void> {
+  await post("demo/restart", { connectionId });
 }
 
 /** The routes are beside the page, also where that is under a path of its host. */
@@ -50,7 +62,10 @@ function routeUrl(path: string): URL {
 
 async function post(path: string, body: object): Promise<Response> {
   const headers = { "content-type": "application/json" };
-  const response = await fetch(routeUrl(path), { method: "POST", headers, body: JSON.stringify(body) });
-  if (!response.ok) throw new Error(`the gateway answered ${response.status}`);
-  return response;
+  for (let tries = 1; ; tries++) {
+    const response = await fetch(routeUrl(path), { method: "POST", headers, body: JSON.stringify(body) });
+    if (response.ok) return response;
+    const mayBeElsewhere = isCluster && response.status === 404 && tries < TRIES_IN_CLUSTER_MAX;
+    if (!mayBeElsewhere) throw new Error(`the gateway answered ${response.status}`);
+  }
 }

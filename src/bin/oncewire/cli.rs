@@ -227,6 +227,10 @@ pub struct Serve {
     #[arg(long, env = "ONCEWIRE_DEMO", value_parser = BoolishValueParser::new())]
     demo: bool,
 
+    /// Let everybody who reaches the demo page kill this gateway; something else must start it again
+    #[arg(long, requires = "demo")]
+    pub demo_kill: bool,
+
     /// Count as healthy although hubs are damaged, which are then not served
     #[arg(long, env = "ONCEWIRE_START_WITH_DAMAGED_HUBS", value_parser = BoolishValueParser::new())]
     start_with_damaged_hubs: bool,

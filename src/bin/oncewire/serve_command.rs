@@ -27,7 +27,7 @@ pub fn run(arguments: &Serve) -> Result<(), Failure> {
     let file = arguments.config.as_deref().map(|file| (file, arguments.overrides()));
     // Whatever else standard output is, somebody keeps what is written there: a container's log, a file.
     let shows_key = arguments.print_connection_string || std::io::stdout().is_terminal();
-    running::run(config, file, false, |addresses, config| {
+    running::run(config, file, arguments.demo_kill, |addresses, config| {
         let endpoint = endpoint(addresses, config)?;
         let ready =
             if shows_key { connection_string(&endpoint, &access_key) } else { format!("ready: {endpoint}") };

@@ -21,6 +21,9 @@ const FLAGS = [
 /** Chromium's own words for a connection that a test broke on purpose. */
 const BROKEN_CONNECTION = /^(WebSocket connection to '.*' failed|Failed to load resource: net::ERR_)/;
 
+/** In a cluster the page repeats a request until it reaches the gateway that has a socket. The others answer 404. */
+const OTHER_GATEWAY = /^Failed to load resource: .* status of 404/;
+
 export function chromiumPath() {
   const found = process.env.ONCEWIRE_CHROMIUM ?? "/usr/bin/chromium";
   assert.ok(existsSync(found), `${found} is not there: install Chromium, or name it in ONCEWIRE_CHROMIUM`);
@@ -33,7 +36,8 @@ export class Browser {
     const browser = new Browser();
     browser.errors = [];
     browser.breaksConnections = breaksConnections;
-    const args = [...FLAGS, `--ignore-certificate-errors-spki-list=${gateway.keyHash}`];
+    browser.isCluster = gateway.isCluster;
+    const args = gateway.keyHash ? [...FLAGS, `--ignore-certificate-errors-spki-list=${gateway.keyHash}`] : FLAGS;
     browser.chromium = await chromium.launch({ executablePath: chromiumPath(), args });
     gateway.welcome(async () => {
       await browser.chromium.close();
@@ -51,6 +55,7 @@ export class Browser {
       if (!["error", "warning"].includes(message.type())) return;
       const text = message.text();
       if (this.breaksConnections && BROKEN_CONNECTION.test(text)) return;
+      if (this.isCluster && OTHER_GATEWAY.test(text) && message.location().url.includes("/demo/")) return;
       this.errors.push(text.replace(/(access_token|awps_reconnection_token)=[^&' ]*/g, "$1=…"));
     });
     return page;

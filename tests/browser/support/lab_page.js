@@ -42,6 +42,12 @@ export class LabPage {
     return this.page.getAttribute(`[data-participant="${participant}"] [data-session]`, "data-session");
   }
 
+  /** In a cluster: waits until the card names the gateway that has a participant's socket. */
+  node(participant) {
+    const card = `[data-participant="${participant}"] [data-node]`;
+    return until(`the gateway of ${participant}`, () => this.page.getAttribute(card, "data-node"));
+  }
+
   /** Who a publisher is in its messages. */
   publisherId(participant) {
     return this.page.getAttribute(`[data-participant="${participant}"]`, "data-publisher");

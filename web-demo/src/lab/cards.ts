@@ -11,6 +11,7 @@ export class Card {
   readonly #counters: { output: HTMLElement; value: () => number }[] = [];
   readonly #state = h("span", { class: "pill" });
   readonly #session = h("code", { "data-session": true });
+  readonly #node = h("b", { "data-node": true });
 
   constructor(participant: Participant, publishers: readonly Publisher[]) {
     this.#participant = participant;
@@ -29,19 +30,21 @@ export class Card {
       "article",
       { class: `card ${participant.label.toLowerCase()}`, "data-participant": participant.label },
       h("h3", {}, h("span", { class: "label" }, participant.label), participant.name, this.#state),
-      h("p", { class: "kind" }, `${client} · session `, this.#session),
+      h("p", { class: "kind" }, `${client} · session `, this.#session, this.#node),
       list,
     );
   }
 
   refresh(): void {
-    const { socket, connectionId } = this.#participant;
+    const { socket, connectionId, node } = this.#participant;
     const texts = { connecting: "connecting", open: "connected", down: "no socket" };
     setText(this.#state, texts[socket]);
     this.#state.dataset.socket = socket;
     if (this.#participant.role === "publisher") this.element.dataset.publisher = (this.#participant as Publisher).id;
     setText(this.#session, connectionId?.slice(0, 6) ?? "none yet");
     this.#session.dataset.session = connectionId ?? "";
+    setText(this.#node, node === undefined ? "" : ` on\u00a0${node}`);
+    this.#node.dataset.node = node ?? "";
     for (const { output, value } of this.#counters) {
       const now = value();
       setText(output, now.toLocaleString("en"));

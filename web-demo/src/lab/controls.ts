@@ -8,7 +8,7 @@ interface Fault {
   button: HTMLButtonElement;
   /** What it does, or why it can't be done now. */
   hint: HTMLElement;
-  does: string;
+  does: string | (() => string);
   /** Why it can't be done now, if that is so. */
   obstacle: () => string | undefined;
 }
@@ -32,9 +32,7 @@ export class Controls {
     const robAck = this.#button("lose-ack", "Lose the next ack", "stored, but you never hear", strike("lose-next-ack"), () =>
       isPublisher() ? undefined : "choose P1 or P2: only a publisher waits for acks",
     );
-    const kill = this.#button("kill", "Kill the gateway", "SIGKILL, then a new process", () => void lab.killGateway(), () =>
-      lab.status?.canRestart === false ? "nobody would start it again: use oncewire dev" : undefined,
-    );
+    const kill = this.#killButton();
     const flood = this.#button("flood", "Flood", `${FLOOD_MESSAGES.toLocaleString("en")} messages at once`, () => void lab.flood());
     const reload = this.#button("reload", "Reload this page", "in the middle of a burst", () => lab.reloadPage());
     const everywhere = h("div", { class: "buttons" }, kill, flood, reload);
@@ -54,12 +52,26 @@ export class Controls {
     for (const { button, hint, does, obstacle } of this.#faults) {
       const because = obstacle() ?? (this.#lab.isReady ? undefined : "the clients are still connecting");
       button.disabled = because !== undefined;
-      setText(hint, because ?? does);
+      setText(hint, because ?? (typeof does === "string" ? does : does()));
     }
   }
 
-  #button(id: string, title: string, does: string, act: () => void, obstacle: Fault["obstacle"] = () => undefined): HTMLButtonElement {
-    const hint = h("small", {}, does);
+  #killButton(): HTMLButtonElement {
+    const lab = this.#lab;
+    const target = () => lab.participants[this.#target] ?? lab.subscribers[0];
+    const does = () => (lab.isCluster ? `SIGKILL for ${target().node}, where ${target().label} is` : "SIGKILL, then a new process");
+    const kill = () => void (lab.isCluster ? lab.killGatewayOf(target()) : lab.killGateway());
+    return this.#button("kill", "Kill the gateway", does, kill, () => {
+      if (lab.status?.canRestart === false) {
+        return lab.isCluster ? "start the gateways with --demo-kill" : "nobody would start it again: use oncewire dev";
+      }
+      const isSearching = lab.isCluster && lab.participants.some(({ node }) => node === undefined);
+      return isSearching ? "asking where the sessions are" : undefined;
+    });
+  }
+
+  #button(id: string, title: string, does: Fault["does"], act: () => void, obstacle: Fault["obstacle"] = () => undefined): HTMLButtonElement {
+    const hint = h("small");
     const button = h("button", { type: "button", id: `fault-${id}`, disabled: true }, h("b", {}, title), hint);
     onClick(button, act);
     this.#faults.push({ button, hint, does, obstacle });

@@ -25,6 +25,8 @@ export class Incident {
   text: string;
   verdict: Verdict | undefined;
   hasFailed = false;
+  /** In a cluster: where sessions went, such as `S1 moved from gw-1 to gw-3`. */
+  moves: string[] = [];
   /** Messages that the gateway had acknowledged and a subscriber had not got: the most at one time. */
   #waitingPeak = 0;
   #outboxPeak = 0;
@@ -98,7 +100,7 @@ export class Incident {
     const waited =
       this.#waitingPeak > 0 && `${this.#waitingPeak} ${plural(this.#waitingPeak, "message")} waited at the gateway`;
     const queued = this.#outboxPeak > 1 && `${this.#outboxPeak} unacknowledged in the outbox`;
-    return [this.title, waited, queued, ...parts].filter((part) => part !== false).join(" · ");
+    return [this.title, ...this.moves, waited, queued, ...parts].filter((part) => part !== false).join(" · ");
   }
 
   #snapshot(): Snapshot {

@@ -17,6 +17,7 @@ const CUT_BURST_MESSAGES = 8;
 const RELOAD_BURST_MESSAGES = 60;
 const TICK_MS = 50;
 const FENCE_AGAIN_MS = 2_000;
+const STATUS_MS = 1_000;
 const INCIDENTS_MAX = 50;
 
 /** What a page leaves to the one after it, apart from the protobuf client's sessions. */
@@ -162,6 +163,25 @@ export class Lab {
         participant.drops > (before[index] ?? 0) && participant.socket === "open";
       await this.#until(() => this.status?.boot !== boot && this.participants.every(isBack));
     });
+  }
+
+  /** In a cluster: kills the gateway that has a participant's socket, and tells where its sessions go. */
+  async killGatewayOf({ node, connectionId }: Participant): Promise<void> {
+    const hit = this.participants.filter((participant) => participant.node === node);
+    const incident = this.#open(`Gateway ${node} killed with SIGKILL`, hit, true);
+    this.#mark(undefined, `${node} killed`);
+    const before = hit.map(({ drops }) => drops);
+    await this.#settle(incident, async () => {
+      await restartGateway(connectionId);
+      await this.#until(() => hit.every((now, index) => now.drops > (before[index] ?? 0) && now.node !== undefined));
+      incident.moves = hit.map((now) =>
+        now.node === node ? `${now.label} came back to ${node}` : `${now.label} moved from ${node} to ${now.node}`,
+      );
+    });
+  }
+
+  get isCluster(): boolean {
+    return this.status?.store === "nats";
   }
 
   /** Publishes many messages at once. */
@@ -313,8 +333,17 @@ export class Lab {
 
   async #pollStatus(): Promise<void> {
     for (;;) {
-      this.status = await gatewayStatus().catch(() => this.status);
-      await new Promise((resolve) => setTimeout(resolve, 1_000));
+      const open = this.participants.filter(({ socket }) => socket === "open");
+      const drops = open.map((participant) => participant.drops);
+      const status = await gatewayStatus(open.map(({ connectionId }) => connectionId ?? "")).catch(() => undefined);
+      this.status = status ?? this.status;
+      for (const [index, participant] of open.entries()) {
+        const isThere = participant.drops === drops[index] && status?.sockets.includes(participant.connectionId ?? "");
+        if (isThere) participant.node = status?.node ?? undefined;
+      }
+      // Each answer comes from one gateway of a cluster, so it takes a few to find a socket.
+      const isSearching = this.isCluster && open.some(({ node }) => node === undefined);
+      await new Promise((resolve) => setTimeout(resolve, isSearching ? TICK_MS : STATUS_MS));
     }
   }
 

@@ -142,7 +142,10 @@ export class LabView {
       status.store === "memory"
         ? "keeps sessions in memory: a kill ends them"
         : `keeps sessions on disk (durability ${status.durability})`;
-    setText(this.#gateway, `Gateway ${status.version}, process ${status.process}, ${keeps}. Group ${this.#lab.group}.`);
+    const who = this.#lab.isCluster
+      ? `A cluster of gateways ${status.version} keeps sessions in NATS`
+      : `Gateway ${status.version}, process ${status.process}, ${keeps}`;
+    setText(this.#gateway, `${who}. Group ${this.#lab.group}.`);
     this.#gateway.dataset.boot = status.boot;
   }
 
@@ -189,7 +192,7 @@ function howItWorks(): HTMLElement {
     ["Publishing", "Each message has an ack id. The client sends it again under the same id until the gateway acknowledges it, and the gateway executes it once: a repeat is answered “Duplicate”."],
     ["Delivering", "The gateway numbers what a session gets with sequence ids, and keeps it until the client acknowledges the id."],
     ["Coming back", "After a drop the client returns with its connection id and a token. The gateway redelivers what was not acknowledged, under the same ids, and the client drops those that it has passed."],
-    ["Surviving a kill", "Sessions and messages are in a log on the disk before they are acknowledged. The next process reads it and goes on."],
+    ["Surviving a kill", "Sessions and messages are in a log on the disk before they are acknowledged. The next process reads it and goes on. In a cluster every gateway reads that log, so another one goes on at once."],
   ];
   return h(
     "details",

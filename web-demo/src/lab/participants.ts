@@ -59,6 +59,8 @@ export abstract class Participant {
   abstract readonly role: "publisher" | "subscriber";
   readonly sockets: SocketCounters = { resumed: 0, replaced: 0 };
   socket: SocketState = "connecting";
+  /** In a cluster: the gateway that has its socket, once that gateway has said so. */
+  node: string | undefined;
   /** Open sockets that ended. */
   drops = 0;
   /** When the socket went down last, and how long it took until the session was back. On the page's clock. */
@@ -112,6 +114,7 @@ export abstract class Participant {
   #follow(event: TraceEvent): void {
     if (event.kind === "closed" && this.socket === "open") {
       this.socket = "down";
+      this.node = undefined;
       this.drops++;
       this.downAt = performance.now();
     }

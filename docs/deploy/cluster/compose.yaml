@@ -1,0 +1,60 @@
+# Three NATS servers, three gateways and a balancer on one machine, with the demo page at http://127.0.0.1:7080/.
+#
+#   export ONCEWIRE_ACCESS_KEY=$(openssl rand -base64 48)
+#   docker compose -f docs/deploy/cluster/compose.yaml up --build
+#
+# This is for trying things out. For real use, remove --demo and --demo-kill, give NATS a login and TLS, and put each
+# NATS server on a machine of its own.
+name: oncewire-cluster
+
+x-nats: &nats
+  image: nats:2.15.1-alpine
+  restart: unless-stopped
+  configs: [nats.conf]
+  healthcheck:
+    test: [CMD, wget, -q, -O, /dev/null, "http://127.0.0.1:8222/healthz"]
+    interval: 2s
+    start_period: 1m
+
+# A gateway's name in the cluster is its host name.
+x-gateway: &gateway
+  build: ../../..
+  command: [serve, --store, nats, --demo, --demo-kill]
+  environment:
+    ONCEWIRE_ACCESS_KEY: ${ONCEWIRE_ACCESS_KEY:?make one with openssl rand -base64 48}
+    ONCEWIRE_NATS_URL: nats://nats-1:4222,nats://nats-2:4222,nats://nats-3:4222
+    ONCEWIRE_NATS_MONITOR_URL: http://nats-1:8222,http://nats-2:8222,http://nats-3:8222
+  # A gateway ends when the cluster has gone on without it, and must then be started again.
+  restart: unless-stopped
+  # The first process of a container can't kill itself, as the demo page asks it to.
+  init: true
+  # A gateway sends its clients away over 20 s.
+  stop_grace_period: 40s
+  depends_on:
+    nats-1: { condition: service_healthy }
+    nats-2: { condition: service_healthy }
+    nats-3: { condition: service_healthy }
+
+services:
+  nats-1: { <<: *nats, command: [-c, /nats.conf, -n, nats-1], volumes: ["nats-1:/data"] }
+  nats-2: { <<: *nats, command: [-c, /nats.conf, -n, nats-2], volumes: ["nats-2:/data"] }
+  nats-3: { <<: *nats, command: [-c, /nats.conf, -n, nats-3], volumes: ["nats-3:/data"] }
+  gw-1: { <<: *gateway, hostname: gw-1 }
+  gw-2: { <<: *gateway, hostname: gw-2 }
+  gw-3: { <<: *gateway, hostname: gw-3 }
+  balancer:
+    image: haproxy:lts-alpine
+    restart: unless-stopped
+    command: [haproxy, -f, /haproxy.cfg]
+    configs: [haproxy.cfg]
+    ports: ["127.0.0.1:7080:7080"]
+    depends_on: [gw-1, gw-2, gw-3]
+
+configs:
+  nats.conf: { file: nats.conf }
+  haproxy.cfg: { file: haproxy.cfg }
+
+volumes:
+  nats-1:
+  nats-2:
+  nats-3:
