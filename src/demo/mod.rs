@@ -74,7 +74,9 @@ pub fn router(demo: Demo) -> Router {
         .route("/demo/faults/lose-next-ack", post(operations::lose_next_ack))
         .route("/demo/restart", post(operations::restart))
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
-        .layer(middleware::map_response(move |response: Response| std::future::ready((close.clone(), response))))
+        .layer(middleware::map_response(move |response: Response| {
+            std::future::ready((close.clone(), response))
+        }))
         .with_state(Arc::new(demo));
     // Of these routes only: whoever asks for a path that is not here is none of the page's business.
     page::router().merge(operations).route_layer(middleware::from_fn_with_state(Arc::new(site), site::check))

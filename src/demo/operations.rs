@@ -111,8 +111,13 @@ pub(super) async fn status(State(demo): State<Arc<Demo>>, Query(asked): Query<Se
         },
         can_restart: demo.is_supervised,
         version: env!("CARGO_PKG_VERSION"),
-node: demo.config.node().map(|node| node.as_str().to_owned()),
-sockets: asked.sessions.split(',').filter(|id| demo.faults.has_socket(id)).map(str::to_owned).collect(),
+        node: demo.config.node().map(|node| node.as_str().to_owned()),
+        sockets: asked
+            .sessions
+            .split(',')
+            .filter(|id| demo.faults.has_socket(id))
+            .map(str::to_owned)
+            .collect(),
     })
 }
 
@@ -168,7 +173,9 @@ const LAST_ANSWER_WAIT: Duration = Duration::from_millis(100);
 /// Which gateway is meant: the one with this session's socket, or else any.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
-pub(super) struct Restart { connection_id: Option<String> }
+pub(super) struct Restart {
+    connection_id: Option<String>,
+}
 
 /// `POST /demo/restart`: this process kills itself, and its supervisor starts it again.
 pub(super) async fn restart(
@@ -178,7 +185,9 @@ pub(super) async fn restart(
     if !demo.is_supervised {
         return Err(Refusal::NoSupervisor);
     }
-if connection_id.is_some_and(|id| !demo.faults.has_socket(&id)) { return Err(Refusal::NoSocket); }
+    if connection_id.is_some_and(|id| !demo.faults.has_socket(&id)) {
+        return Err(Refusal::NoSocket);
+    }
     tracing::info!(fault = "restart", effect = "this process is killed", "fault made");
     tokio::spawn(async {
         tokio::time::sleep(LAST_ANSWER_WAIT).await;
