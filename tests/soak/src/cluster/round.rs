@@ -87,15 +87,8 @@ impl Play<'_> {
         let cluster = self.cluster;
         let roaming = Proxy::start((Ipv4Addr::LOCALHOST, 0).into(), cluster.blind_address).await?;
         let mut clients = self.start_clients(&roaming).await?;
-        roaming.set_random(Some(RandomFaults {
-            seed: self.round.seed,
-            bytes_min: 300,
-            bytes_max: ROAMING_BYTES_MAX,
-            connections_max: u64::MAX,
-            actions: vec![Action::CutRst, Action::CutFin, Action::ClientDies],
-        }));
-        roaming.strike_all(Action::CutRst);
         let storm = async {
+            self.roam(&roaming).await?;
             self.storm(&Scene { cluster, roaming: &roaming }).await?;
             roaming.set_random(None);
             roaming.strike_all(Action::CutRst);
@@ -167,10 +160,12 @@ impl Play<'_> {
             let began = Instant::now();
             scene.strike(fault, self.random.random_range(0..SIZE), self.random.random()).await?;
             let undone = Instant::now();
+            // A client with a long backlog would be cut again and again before it reads an ack.
+            scene.roaming.set_random(None);
             // A gateway that was declared gone may still look healthy. It has ended when its clients have acks again.
             self.acks_for_all().await?;
             self.cluster.healthy().await?;
-            self.acks_for_all().await?;
+            self.roam(scene.roaming).await?;
             for steady in self.seen.iter().step_by(2) {
                 self.tally.time(fault, began, undone, &steady.borrow());
             }
@@ -183,6 +178,19 @@ impl Play<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Moves the roaming clients, and has their sockets cut at random from now on.
+    async fn roam(&mut self, roaming: &Proxy) -> Result<()> {
+        roaming.set_random(Some(RandomFaults {
+            seed: self.random.random(),
+            bytes_min: 300,
+            bytes_max: ROAMING_BYTES_MAX,
+            connections_max: u64::MAX,
+            actions: vec![Action::CutRst, Action::CutFin, Action::ClientDies],
+        }));
+        roaming.strike_all(Action::CutRst);
+        self.acks_for_all().await
     }
 
     /// Waits until each of our clients has got one more ack.
