@@ -22,6 +22,8 @@ use crate::gateway::{ACCESS_KEY, GatewayCommand};
 
 /// The exit code of a gateway that the cluster has declared gone.
 const GONE: i32 = 3;
+/// What a gateway says that was away for so long that the log was trimmed.
+const BEHIND: &str = "the log begins at offset";
 /// How long a gateway that has ended stays down. Its clients find another one meanwhile.
 const RESTART_PAUSE: Duration = Duration::from_millis(1_500);
 const HEALTH_INTERVAL: Duration = Duration::from_millis(400);
@@ -46,6 +48,8 @@ pub struct Node {
 pub struct Ends {
     /// How often the cluster had declared it gone.
     pub gone: u64,
+    /// How often it had fallen behind a trim.
+    pub behind: u64,
     /// How often it gave up before it was ready, as it does when it can't reach NATS.
     pub failed_starts: u64,
     /// The first end that no fault excuses.
@@ -167,6 +171,7 @@ impl Node {
         match status.code() {
             Some(0) if life.is_stopping => {}
             Some(GONE) => ends.gone += 1,
+            Some(1) if words.contains(BEHIND) => ends.behind += 1,
             Some(1 | 2) if !life.was_ready => ends.failed_starts += 1,
             _ => ends.wrong = ends.wrong.take().or(Some(text)),
         }

@@ -229,6 +229,7 @@ impl Play<'_> {
         }
         for ends in self.cluster.nodes.iter().map(|node| node.take_ends()) {
             tally.gone += ends.gone;
+            tally.behind += ends.behind;
             tally.failed_starts += ends.failed_starts;
             failures.extend(ends.wrong);
         }

@@ -27,6 +27,8 @@ pub struct Tally {
     pub sessions_lost: u64,
     /// Gateways that ended because the cluster had declared them gone.
     pub gone: u64,
+    /// Gateways that ended because they had fallen behind a trim.
+    pub behind: u64,
     /// Gateways that ended before they were ready.
     pub failed_starts: u64,
     /// How often the hub's stream was seen to begin later than before.
@@ -92,7 +94,7 @@ impl Tally {
 
 impl fmt::Display for Tally {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { official, must_arrive, sessions_lost, gone, failed_starts, trims, .. } = self;
+        let Self { official, must_arrive, sessions_lost, gone, behind, failed_starts, trims, .. } = self;
         let kinds: Vec<_> = self.faults.iter().map(|(fault, count)| format!("{count} {fault}")).collect();
         writeln!(f, "{} faults: {}", self.faults.values().sum::<u64>(), kinds.join(", "))?;
         let [lost, doubled, reordered] =
@@ -113,7 +115,7 @@ impl fmt::Display for Tally {
         writeln!(f, "official clients: {} requests, {} deliveries", official.published, official.delivered)?;
         writeln!(
             f,
-            "{gone} gateways ended as gone, {failed_starts} starts failed, {trims} trims of the log"
+            "{gone} gateways ended as gone, {behind} as behind; {failed_starts} starts failed; {trims} trims"
         )?;
         for (fault, Moves { delivery, ack }) in &self.moves {
             writeln!(
