@@ -61,6 +61,7 @@ async fn send(rest: &Rest, request: &Request, body: Body) -> Result<Response, Re
         excluded: if may_exclude { query.excluded() } else { Vec::new() },
         filter: if is_narrowed { query.filter()? } else { None },
     };
+    let _counted = count(rest, &selection)?;
     let ttl_seconds = query.ttl_seconds()?;
     let media = Media::of(&head.headers)?;
     let body =
@@ -81,11 +82,19 @@ async fn change_selected(rest: &Rest, request: &Request, body: Body) -> Result<R
             .await?;
     let Bulk { groups, filter } = Bulk::read(media, &mut body)?;
     let selection = Selection { filter, ..Selection::whole(Audience::All) };
+    let _counted = count(rest, &selection)?;
     let action = match request.call.kind {
         Kind::AddSelected => Action::Add { selection, groups },
         _ => Action::Remove { selection, groups },
     };
     ask(rest, request, action, &body.bytes, StatusCode::OK).await
+}
+
+/// Counts a selection like a body, until its request is answered: a compiled filter is many times larger than its text.
+fn count(rest: &Rest, selection: &Selection) -> Result<body::Counted, RestError> {
+    let mut counted = body::Counted::new(rest.engine.memory_budget());
+    counted.grow_to(selection.memory_bytes())?;
+    Ok(counted)
 }
 
 async fn exists(rest: &Rest, call: &Call) -> Result<Response, RestError> {

@@ -179,6 +179,12 @@ impl Filter {
         self.program.values()
     }
 
+    /// About what it takes in memory beside its text, in bytes.
+    pub fn compiled_bytes(&self) -> usize {
+        // Its literals are copies of parts of the text.
+        self.text.len() + self.program.memory_bytes()
+    }
+
     /// The text, letter by letter.
     pub fn as_str(&self) -> &str {
         &self.text

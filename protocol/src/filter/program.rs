@@ -159,6 +159,20 @@ impl Program {
         values + self.asked.iter().zip(is_asked).filter(|(_, is)| *is).map(of_asked).sum::<usize>()
     }
 
+    /// About what it takes in memory without the letters of its literals, in bytes.
+    pub fn memory_bytes(&self) -> usize {
+        /// Most items have a small allocation of their own, or a place in a list of operands.
+        const BESIDE_ITEM_BYTES: usize = 8;
+
+        fn list<T>(items: &Vec<T>) -> usize {
+            items.capacity() * size_of::<T>() + items.len() * BESIDE_ITEM_BYTES
+        }
+
+        let Self { root: _, truths, texts, text_costs, numbers, asked, groups } = self;
+        let values: usize = asked.iter().map(|asked| list(&asked.values) + list(&asked.sorted)).sum();
+        list(truths) + list(texts) + list(text_costs) + list(numbers) + list(asked) + list(groups) + values
+    }
+
     /// What computing one truth for a connection costs beside the truths that it is made of, in values.
     pub fn values_of(&self, truth: &Truth) -> usize {
         match truth {

@@ -342,3 +342,12 @@ proptest! {
         prop_assert!(filter.selects(&InOne(text)));
     }
 }
+
+#[test]
+fn a_long_list_took_thirty_times_its_text_and_counted_as_eight_times() {
+    let names: Vec<String> = (0..2_600).map(|n| format!("'{n:x}'")).collect();
+    let filter = Filter::parse(&format!("userId in ({})", names.join(","))).unwrap();
+    let times = filter.compiled_bytes() / filter.as_str().len();
+    assert!((25..50).contains(&times), "{times}");
+    assert!(Filter::parse("userId eq 'ada'").unwrap().compiled_bytes() < 1_024);
+}

@@ -13,8 +13,6 @@ const ENCODED_PART_BYTES: usize = 4;
 const ENCODED_ENTRY_BYTES: usize = 6;
 /// What a mark takes in the log, in bytes, about.
 const ENCODED_MARK_BYTES: usize = 8;
-/// A filter is kept as a tree, which takes more than its text; so many times as much, about.
-const FILTER_TREE_TIMES: usize = 8;
 
 impl Record {
     /// About what it takes in the log, in bytes: as much as its encoding and some bytes more or less.
@@ -25,6 +23,13 @@ impl Record {
     /// About what it takes in memory, in bytes, were it the only holder of what is in it.
     pub fn memory_bytes(&self) -> usize {
         allocated(size_of::<Self>()) + self.body.size().memory
+    }
+}
+
+impl Selection {
+    /// About what it takes in memory, in bytes.
+    pub fn memory_bytes(&self) -> usize {
+        Size::default().selection(self).memory
     }
 }
 
@@ -74,9 +79,8 @@ impl Size {
         let kept_by = self.part(named);
         let size = selection.excluded.iter().fold(kept_by, |size, id| size.part(id.as_str().len()));
         let Some(filter) = &selection.filter else { return size };
-        let bytes = filter.as_str().len();
-        let size = size.part(bytes);
-        Self { memory: size.memory + FILTER_TREE_TIMES * bytes, ..size }
+        let size = size.part(filter.as_str().len());
+        Self { memory: size.memory + filter.compiled_bytes(), ..size }
     }
 }
 
