@@ -18,8 +18,7 @@ pub(in crate::wire) fn is_document(text: &[u8]) -> bool {
 
 /// Whether arrays and objects stand in one another more than `depth_max` deep. Text that is not JSON gets any answer.
 pub(super) fn nests_deeper(text: &[u8], depth_max: usize) -> bool {
-    let opens = |byte: u8| matches!(byte, b'[' | b'{');
-    if text.iter().filter(|byte| opens(**byte)).count() <= depth_max {
+    if memchr::memchr2_iter(b'[', b'{', text).nth(depth_max).is_none() {
         return false;
     }
     let (mut depth, mut in_string, mut escaped) = (0_usize, false, false);
@@ -27,7 +26,7 @@ pub(super) fn nests_deeper(text: &[u8], depth_max: usize) -> bool {
         if in_string {
             in_string = escaped || byte != b'"';
             escaped = byte == b'\\' && !escaped;
-        } else if opens(byte) {
+        } else if matches!(byte, b'[' | b'{') {
             depth += 1;
             if depth > depth_max {
                 return true;
