@@ -19,6 +19,9 @@ use crate::log::{
 use crate::session::{Closing, Session, SharedMessage, SharedOutbox};
 use crate::wire::{Close, Downstream};
 
+/// Outboxes that a fan-out loads into the processor's cache together.
+const PRELOADED_OUTBOXES: usize = 32;
+
 impl Shard {
     /// Applies a record and settles what waited for it. `chosen` are the sessions of its selection, chosen before anything
     /// changes for one of them.
@@ -259,7 +262,10 @@ impl Shard {
             let name = MessageRef { offset, part };
             let message = message_for(name, group, time, published, &self.budget);
             self.folding.spent += DELIVERY_STEPS * members.len();
-            for (&key, outbox) in members {
+            for (at, (&key, outbox)) in members.iter().enumerate() {
+                if at % PRELOADED_OUTBOXES == 0 {
+                    preload(members[at..].values());
+                }
                 if left_out == Some(key) || self.is_covered(key, offset) {
                     continue;
                 }
@@ -328,6 +334,11 @@ fn takes_disconnected(body: &Body) -> Option<bool> {
 fn ack_from_elsewhere(session: &Session, here: BootId, key: &Key) -> Option<Waker> {
     let ack = key.ack.filter(|_| key.boot.boot != here && session.hold.is_held_by(here))?;
     session.outbox.lock().reply(Downstream::Ack { ack_id: ack.ack_id, error: None })
+}
+
+/// Reads a byte of each of the next outboxes. The processor waits for these reads all at once, but for locks one by one.
+fn preload<'a>(outboxes: impl Iterator<Item = &'a SharedOutbox>) {
+    std::hint::black_box(outboxes.take(PRELOADED_OUTBOXES).filter(|outbox| outbox.is_locked()).count());
 }
 
 /// Delivers a message to a session; returns a writer to wake, and whether the session went over its limits.

@@ -54,22 +54,28 @@ struct Entry {
     message: Option<Arc<SharedMessage>>,
 }
 
-/// See the module.
+/// See the module. The fields that a delivery touches come first, up to `is_freed`, and stay in this order: with many
+/// sessions a delivery mostly waits for lines of the processor's cache.
 #[derive(Debug)]
+#[repr(C)]
 pub struct Outbox {
-    subprotocol: Subprotocol,
-    limits: OutboxLimits,
-    /// Twice the limits hold until the client has acknowledged up to here: all that a restart has brought back.
-    restored_up_to: Option<SequenceId>,
-    bounds: RequestBounds,
-    ids: SequenceIds,
-    marking: Marking,
     entries: VecDeque<Entry>,
+    ids: SequenceIds,
+    /// Messages delivered in all: the position of the next one.
+    delivered: u64,
     content_bytes: usize,
     /// What the messages take in memory, each counted as if it were held here alone.
     message_bytes: usize,
-    /// Messages delivered in all: the position of the next one.
-    delivered: u64,
+    writer: Option<Waker>,
+    limits: OutboxLimits,
+    /// Twice the limits hold until the client has acknowledged up to here: all that a restart has brought back.
+    restored_up_to: Option<SequenceId>,
+    /// Set when the session is over or doomed: ids go on, nothing is kept.
+    is_freed: bool,
+    is_attached: bool,
+    subprotocol: Subprotocol,
+    bounds: RequestBounds,
+    marking: Marking,
     /// Index of the next entry to transmit.
     cursor: usize,
     replies: VecDeque<Reply>,
@@ -79,11 +85,7 @@ pub struct Outbox {
     requests: usize,
     request_bytes: usize,
     epoch: AttachEpoch,
-    is_attached: bool,
-    /// Set when the session is over or doomed: ids go on, nothing is kept.
-    is_freed: bool,
     closing: Option<Closing>,
-    writer: Option<Waker>,
     reader: Option<Waker>,
     /// A writer that is in the middle of a write.
     blocked_writer: Option<Waker>,
