@@ -304,9 +304,15 @@ impl Shard {
             }
             return;
         }
+        if session.requests.is_paused() {
+            return;
+        }
         let groups_max = self.settings.groups_per_session_max;
         let room = GroupRoom { groups_max, budget: &self.budget };
         let NextBatch { records, call, close } = session.next_batch(now, &mut self.proposer, room);
+        if session.requests.is_paused() {
+            self.timers.set_pause(now, key);
+        }
         if !records.is_empty() {
             let append = AppendId::Batch { session: key, number: session.requests.batch_number() };
             self.outputs.push_back(Output::Append { append, records });
@@ -507,6 +513,11 @@ impl Shard {
                 Timer::Retry(append) => self.retry(append),
                 Timer::Marks => self.marks_due(now),
                 Timer::Budget => self.take_back_budget(now),
+                Timer::Pause(key) => {
+                    let Some(session) = self.sessions.get_mut(key) else { continue };
+                    session.requests.end_pause();
+                    self.append_next_batch(now, key);
+                }
             }
         }
     }

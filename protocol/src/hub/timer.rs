@@ -16,18 +16,31 @@ pub enum Timer {
     Marks,
     /// What this boot has brought back counts against the memory budget again.
     Budget,
+    /// A session whose requests took long to judge may go on.
+    Pause(SessionKey),
 }
 
 /// How long a failed append waits before it is tried again, in milliseconds.
 pub const APPEND_RETRY_MS: u64 = 100;
 
+/// The time between the ends of two pauses in a shard, in milliseconds.
+pub const PAUSE_MS: u64 = 4;
+
 /// Timers by time, then in a fixed order.
 #[derive(Debug, Default)]
 pub struct Timers {
     set: BTreeSet<(Time, Timer)>,
+    last_pause_end: Option<Time>,
 }
 
 impl Timers {
+    /// Ends a session's pause after all others: costly requests get a fixed share of the time, however many send them.
+    pub fn set_pause(&mut self, now: Time, session: SessionKey) {
+        let at = self.last_pause_end.map_or(now, |last| last.max(now)).plus_ms(PAUSE_MS);
+        self.last_pause_end = Some(at);
+        self.set(at, Timer::Pause(session));
+    }
+
     pub fn set(&mut self, at: Time, timer: Timer) {
         self.set.insert((at, timer));
     }

@@ -1,7 +1,7 @@
 //! Wildcard patterns of roles, and which group names they match. This module does not know what a role allows.
 //!
-//! A client chooses the names, and its hub waits while they are matched. So no name may be slow: a name is read once for
-//! all patterns, and the worst pattern then takes about 4,600 operations on words.
+//! A client chooses the names, and its hub waits while they are matched. So a name is read once for all patterns,
+//! and [`Pattern::steps`] tells beforehand what a match may cost.
 
 use std::collections::BTreeMap;
 
@@ -62,6 +62,11 @@ impl Pattern {
     /// About what it takes in memory, in bytes.
     pub(super) fn memory_bytes(&self) -> usize {
         size_of_val(&*self.tokens)
+    }
+
+    /// What matching a name of so many bytes may take, in steps of about 5 nanoseconds.
+    pub(super) fn steps(&self, name_bytes: usize) -> usize {
+        name_bytes.checked_sub(self.letters).map_or(0, |spare| self.tokens.len() * (5 + spare / 64))
     }
 
     /// Follows all ways through the name at once. Bit `n` of `ways` says that the tokens so far can match with `n` letters

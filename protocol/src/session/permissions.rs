@@ -9,7 +9,7 @@ use super::group_name_bytes;
 use super::pattern::{Pattern, any_matches};
 use crate::log::{Permission, RulesCheckpoint};
 use crate::wire::limits::{PERMISSION_LITERALS_MAX, PERMISSION_PATTERNS_MAX};
-use crate::wire::{GroupName, allocated};
+use crate::wire::{GroupName, Upstream, allocated};
 
 /// Why a rule could not be changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -99,6 +99,18 @@ impl Permissions {
     /// Whether the session may do this with the group now.
     pub fn allows(&self, permission: Permission, group: &GroupName) -> bool {
         self.rules(permission).allow(group)
+    }
+
+    /// What the wildcard patterns may take for a request, in steps of about 5 nanoseconds.
+    pub(super) fn steps_for(&self, request: &Upstream) -> usize {
+        let (rules, group) = match request {
+            Upstream::JoinGroup { group, .. } | Upstream::LeaveGroup { group, .. } => {
+                (&self.join_leave, group)
+            }
+            Upstream::SendToGroup { group, .. } => (&self.send, group),
+            _ => return 0,
+        };
+        rules.patterns().iter().map(|pattern| pattern.steps(group.as_str().len())).sum()
     }
 
     /// Whether a grant or revocation keeps within the bound on literal rules. Each of the pending changes of the

@@ -20,6 +20,11 @@ use super::{AckWindow, Reservation, Seen};
 use crate::log::{AckKey, BootKey, Certainty, Record};
 use crate::wire::{AckError, AckId, Downstream, ErrorName, Upstream};
 
+/// A request that takes no more steps than this to judge is cheap, and does not count. A step is about 5 nanoseconds.
+const CHEAP_STEPS_MAX: usize = 4_000;
+/// Steps of costly requests after which a session pauses, so that others are served (R15): about a millisecond.
+const STEPS_BEFORE_PAUSE: u32 = 200_000;
+
 /// One request and its size on the wire.
 #[derive(Debug)]
 pub struct Request {
@@ -86,6 +91,8 @@ pub struct Requests {
     pub(super) reservation: Option<Reservation>,
     /// Set once an attempt to append the batch has failed indefinitely: no later failure settles it.
     may_have_happened: bool,
+    /// What costly requests have taken since the last pause.
+    steps: u32,
 }
 
 impl Requests {
@@ -120,14 +127,25 @@ impl Requests {
     }
 
     /// Turns the queue, up to the next user event, into the next batch: `classify` gives each request its slot, told
-    /// whether the batch already appends something under the same ack id. Returns what the batch begins with.
-    pub fn next_batch(&mut self, mut classify: impl FnMut(&Upstream, &BTreeSet<AckId>) -> Slot) -> Begun {
+    /// whether the batch already appends something under the same ack id. `steps` tells what that takes; the batch
+    /// ends where a pause begins. Returns what the batch begins with.
+    pub fn next_batch(
+        &mut self,
+        steps: impl Fn(&Upstream) -> usize,
+        mut classify: impl FnMut(&Upstream, &BTreeSet<AckId>) -> Slot,
+    ) -> Begun {
         let mut records = Vec::new();
         let mut ack_ids = BTreeSet::new();
         self.batch_number += 1;
         self.may_have_happened = false;
         let mut call = None;
-        while let Some(Request { message, .. }) = self.queue.front() {
+        while !self.is_paused()
+            && let Some(Request { message, .. }) = self.queue.front()
+        {
+            let steps = steps(message);
+            if steps > CHEAP_STEPS_MAX {
+                self.steps += steps.min(STEPS_BEFORE_PAUSE as usize) as u32;
+            }
             let slot = classify(message, &ack_ids);
             let is_call = matches!(slot, Slot::Call(_));
             if is_call && !self.batch.is_empty() {
@@ -146,6 +164,16 @@ impl Requests {
         }
         shrink_if_empty(&mut self.queue);
         Begun { records, call }
+    }
+
+    /// Whether the next batch has to wait for [`Requests::end_pause`].
+    pub fn is_paused(&self) -> bool {
+        self.steps >= STEPS_BEFORE_PAUSE
+    }
+
+    /// Others have had their turn.
+    pub fn end_pause(&mut self) {
+        self.steps = 0;
     }
 
     /// Whether an event handler is at work for the batch.

@@ -214,7 +214,8 @@ impl Session {
             window,
         };
         let mut pending = PendingGroups::new(groups);
-        let Begun { records, call } = requests.next_batch(|message, ack_ids_in_batch| {
+        let steps = |message: &Upstream| judge.permissions.steps_for(message);
+        let Begun { records, call } = requests.next_batch(steps, |message, ack_ids_in_batch| {
             if close.is_some() {
                 return Slot::Answer(None);
             }

@@ -15,6 +15,7 @@ mod hold_model;
 mod marks;
 mod nodes;
 mod nodes_random;
+mod pauses;
 mod random_log;
 mod raw;
 mod requests;

@@ -1,0 +1,57 @@
+//! R15: requests that take long to judge are judged in portions, and others are served between them.
+
+use super::harness::*;
+use crate::hub::timer::PAUSE_MS;
+use crate::hub::{NewSession, SocketEnd};
+
+/// A session with ten wildcard roles of so many letters, each with another digit at the end.
+fn with_patterns(world: &mut World, id: &str, letters: usize) -> Client {
+    let roles = (0..10).map(|n| format!("webpubsub.sendToGroups.*{}{n}*", "a".repeat(letters))).collect();
+    let client = world.open_with(NewSession { roles, ..opening(id) });
+    world.reads(&client);
+    client
+}
+
+#[test]
+fn ten_long_wildcard_roles_held_the_hub_for_seconds() {
+    let mut world = World::new();
+    let clients = ["a", "b", "c"].map(|id| with_patterns(&mut world, id, 1_000));
+    let bystander = world.open("bystander");
+    for client in &clients {
+        // One by one: small reads must not get around the pause.
+        (1..=12).for_each(|n| world.send(client, [publish(n, &"a".repeat(1_024), "m")]));
+    }
+    assert_eq!(world.ask_for(&bystander, publish(1, "g", "m")), ["ack 1"]);
+    for answered in [[4, 4, 4], [4, 0, 0], [0, 4, 0], [0, 0, 4], [4, 0, 0], [0, 4, 0], [0, 0, 4], [0, 0, 0]] {
+        assert_eq!(clients.each_ref().map(|client| world.reads(client).len()), answered);
+        world.wait_ms(PAUSE_MS);
+    }
+}
+
+#[test]
+fn requests_behind_a_pause_are_executed_in_order_even_if_their_client_has_left() {
+    let mut world = World::new();
+    let name = "a".repeat(1_000) + "9";
+    let alice = with_patterns(&mut world, "alice", 1_000);
+    let bob = world.open_in("bob", &[&name]);
+    world.send(&alice, (1..=10).map(|n| publish(n, &name, &format!("m{n}"))));
+    assert_eq!(world.waiting(), 4);
+    world.close(&alice, SocketEnd::ClosedForGood);
+    for _ in 0..3 {
+        world.wait_ms(PAUSE_MS);
+        world.settle();
+    }
+    assert_eq!(world.reads(&bob), (1..=10).map(|n| format!("{n} m{n}")).collect::<Vec<_>>());
+    assert_eq!(world.shard.sessions(), 1);
+}
+
+#[test]
+fn usual_wildcard_roles_never_pause() {
+    let mut world = World::new();
+    // The longest that are cheap, and one letter more.
+    for (letters, pauses) in [(77, false), (78, true)] {
+        let client = with_patterns(&mut world, &format!("c{letters}"), letters);
+        world.send(&client, (1..=100).map(|n| publish(n, &"a".repeat(100), "m")));
+        assert_eq!(world.reads(&client).len() < 100, pauses);
+    }
+}
