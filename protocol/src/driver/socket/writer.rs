@@ -44,12 +44,12 @@ pub trait Connection {
 /// How long a client may take to answer a close frame, and to take what stands before it, in milliseconds.
 pub const CLOSE_WAIT_MS: u64 = 5_000;
 
-/// What one write takes at most, one message more at its end.
-pub const WRITE_BYTES_MAX: usize = 256 * 1024;
+/// What one write takes at most, one message more at its end. So much is copied under the outbox's lock.
+pub const WRITE_BYTES_MAX: usize = 64 * 1024;
 /// Pieces of a begun message that one write takes.
 const BEGUN_SLICES_MAX: usize = 16;
 /// A scratch buffer that one huge message has grown beyond this is not kept.
-const SCRATCH_BYTES_MAX: usize = 4 * WRITE_BYTES_MAX;
+const SCRATCH_BYTES_MAX: usize = 16 * WRITE_BYTES_MAX;
 /// Writes before other tasks get their turn.
 const WRITES_PER_TURN_MAX: usize = 16;
 /// Ping intervals without any byte from the client, after which it counts as lost.
