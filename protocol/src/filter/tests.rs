@@ -351,3 +351,12 @@ fn a_long_list_took_thirty_times_its_text_and_counted_as_eight_times() {
     assert!((25..50).contains(&times), "{times}");
     assert!(Filter::parse("userId eq 'ada'").unwrap().compiled_bytes() < 1_024);
 }
+
+#[test]
+fn constants_do_not_keep_a_filter_from_using_an_index() {
+    for text in
+        ["(userId eq 'a') eq true", "userId eq 'a' or false", "userId eq 'a' or (false and userId ne 'b')"]
+    {
+        assert_eq!(Filter::parse(text).unwrap().narrowed(), Some(vec![Narrowed::User("a")]), "{text}");
+    }
+}

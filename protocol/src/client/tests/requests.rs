@@ -415,3 +415,36 @@ impl Scene {
         self.heard.clear();
     }
 }
+
+#[test]
+fn no_ack_is_awaited_while_there_is_no_socket() {
+    let mut scene = Scene::connected();
+    scene.asks(publish("a", 7));
+    scene.wait_ms(119_999);
+    scene.expect(&[sent("a", 7).as_str(); 4]);
+    scene.is_cut();
+    scene.wait_ms(10);
+    scene.expect(&["connect to recover c1 with token-c1"]);
+}
+
+#[test]
+fn clients_with_official_habits_ask_before_they_are_connected() {
+    for habits in [ClientSettings::like_javascript(), ClientSettings::like_python()] {
+        let mut scene = Scene::new(habits);
+        scene.asks(publish("a", 1));
+        scene.input(Input::Start);
+        scene.opens_first();
+        scene.expect(&["connect", &sent("a", 1)]);
+    }
+}
+
+#[test]
+fn a_client_like_javascript_waits_for_an_ack_for_ever_and_stops_without_a_code() {
+    let habits = ClientSettings { ping_ms: None, silence_ms_max: None, ..ClientSettings::like_javascript() };
+    let mut scene = Scene::connected_with(habits);
+    scene.asks(publish("a", 7));
+    scene.wait_ms(1_000_000);
+    scene.gets(&success(7));
+    scene.input(Input::Stop);
+    scene.expect(&[&sent("a", 7), "7 done", "close", "lost c1"]);
+}

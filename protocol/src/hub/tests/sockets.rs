@@ -284,3 +284,16 @@ fn a_client_that_could_not_take_a_message_got_it_again_without_end() {
     world.ask_for(&alice, publish(2, "g", "m"));
     assert_eq!(world.reads(&bob), ["2 m"], "who acknowledges does not wait");
 }
+
+#[test]
+fn a_shard_knows_the_user_of_a_socket_and_is_idle_only_without_sessions() {
+    let mut world = World::new();
+    assert!(world.shard.is_idle());
+    let client = world.open_with(opening_on("a", Subprotocol::JsonReliable, "ada"));
+    assert_eq!(world.shard.user_of(client.attachment.session).unwrap().as_str(), "ada");
+    assert!(!world.shard.is_idle());
+    world.leave(&client);
+    assert!(world.shard.is_idle());
+    world.ask(opening("b"));
+    assert!(!world.shard.is_idle(), "a session is being opened");
+}
