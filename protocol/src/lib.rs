@@ -40,7 +40,7 @@
 //!   alone, who appends `Ended`: its holder once it speaks, of a session that nobody holds the leader. Time-to-live is judged when transmitting.
 //! * **R6** *One socket.* A session is attached to at most one socket; the newest valid attachment wins at once.
 //!   What an older socket still says changes nothing; a record it had already appended counts, and its ack goes to
-//!   the new socket. Between gateways the last `Attached` in the log is the newest.
+//!   the new socket. Between gateways the last `Attached` in the log is the newest, and a socket's requests wait for its own.
 //! * **R7** *One batch in flight per session.* Requests are appended in order; those that arrive meanwhile form the
 //!   next batch. After a failure nothing later is appended before the failed batch is settled. A duplicate waits for
 //!   its original's outcome; the pending set outlives the socket. At any offset one gateway speaks for a session: it

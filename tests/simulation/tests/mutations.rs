@@ -11,7 +11,7 @@
 //!
 //! Patches are applied to a copy of the sources in the target directory, and built there. Every run checks that all
 //! apply, and that three of them are caught, tomorrow the next three; `ONCEWIRE_SEED` chooses others, and
-//! `ONCEWIRE_MUTATIONS=name,name` these. All of them, in about half an hour on two cores:
+//! `ONCEWIRE_MUTATIONS=name,name` these. All of them, in about an hour on two cores:
 //!
 //! ```sh
 //! cargo test -p oncewire-simulation --test mutations -- --ignored --nocapture
@@ -77,7 +77,7 @@ fn seed() -> Result<u64> {
 }
 
 #[test]
-#[ignore = "half an hour; see the module"]
+#[ignore = "an hour; see the module"]
 fn every_mutation_is_caught() {
     let copy = SourceCopy::lock().unwrap();
     let (mut missed, mut seen, mut unseen) = (Vec::new(), Vec::new(), Vec::new());
