@@ -68,9 +68,12 @@ pub(super) fn advice(unknown: &str, message: &str) -> Option<String> {
     nearest.map(|nearest| format!("did you mean {nearest}?"))
 }
 
+/// Tells this project's tests where nats-server is. Their gateways inherit it.
+const TESTS_VARIABLE: &str = "ONCEWIRE_NATS_SERVER";
+
 /// Of an environment variable that looks like one of the gateway's and is none: which one may be meant.
 pub fn variable_advice<'a>(unknown: &str, known: &[&'a str]) -> Option<&'a str> {
-    if known.contains(&unknown) || !unknown.starts_with(VARIABLE_PREFIX) {
+    if known.contains(&unknown) || unknown == TESTS_VARIABLE || !unknown.starts_with(VARIABLE_PREFIX) {
         return None;
     }
     let without_prefix: Vec<_> = known.iter().filter_map(|name| name.strip_prefix(VARIABLE_PREFIX)).collect();
@@ -138,6 +141,11 @@ mod tests {
         assert_eq!(advice("ONCEWIRE_LISTEN"), None);
         assert_eq!(advice("ONCEWIRE_WEBHOOK_SECRET"), None, "a configuration may name it");
         assert_eq!(advice("LISTN"), None);
+    }
+
+    #[test]
+    fn the_variable_of_the_tests_was_taken_for_a_misspelt_nats_user() {
+        assert_eq!(variable_advice("ONCEWIRE_NATS_SERVER", &["ONCEWIRE_NATS_USER"]), None);
     }
 
     #[test]

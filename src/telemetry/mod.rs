@@ -120,9 +120,13 @@ pub fn dropped_log_lines() -> u64 {
 }
 
 /// Lets libraries speak only at INFO and above, whatever the filter says: below that, HTTP and WebSocket libraries
-/// log whole frames and header lines, and with them payloads and tokens.
+/// log whole frames and header lines, and with them payloads and tokens. The NATS client logs every attempt to connect at
+/// INFO; the store says that once.
 fn ours_in_full() -> Targets {
-    Targets::new().with_target("oncewire", Level::TRACE).with_default(Level::INFO)
+    Targets::new()
+        .with_target("oncewire", Level::TRACE)
+        .with_target("async_nats", Level::WARN)
+        .with_default(Level::INFO)
 }
 
 #[cfg(test)]

@@ -14,6 +14,12 @@ use serde_json::Value;
 use crate::nodes::*;
 use crate::support::*;
 
+async fn engine_in_this_process(cluster: &Cluster, checkpoints: CheckpointBounds) -> Engine {
+    let config = Arc::new(cluster.config());
+    let store = Arc::new(NatsStore::connect(nats_settings(&config), BootId(1)).await.unwrap());
+    Engine::with_checkpoints(config, store, BootId(1), checkpoints)
+}
+
 fn hub_stream(cluster: &Cluster) -> Value {
     cluster.nats.request("$JS.API.STREAM.INFO.OW_H_chat", "").unwrap()
 }
@@ -29,6 +35,16 @@ async fn servers_that_can_not_keep_the_promises_are_refused_with_what_to_change(
         let cluster = Cluster::on(Nats::start_with(1, server).unwrap(), "");
         expect_output(cluster.serve("a").args(["--nats-replicas", replicas]), 2, &[said]).await;
     }
+}
+
+#[tokio::test]
+async fn a_server_that_is_too_old_is_refused() {
+    let cluster = Cluster::start();
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    let monitor = async || r#"{"server_name": "old", "version": "2.9.10", "max_payload": 8388608}"#;
+    tokio::spawn(axum::serve(listener, axum::Router::new().fallback(monitor)).into_future());
+    expect_output(cluster.serve("a").args(["--nats-monitor-url", &url]), 2, &["upgrade it to 2.15"]).await;
 }
 
 #[tokio::test]
@@ -123,15 +139,13 @@ async fn a_new_gateway_starts_from_checkpoints_when_the_log_was_trimmed() {
     a.stop().await;
 
     // The next leader runs in this process, where its rounds need not wait for a large log and half a minute.
-    let config = Arc::new(cluster.config());
-    let store = Arc::new(NatsStore::connect(nats_settings(&config), BootId(1)).await.unwrap());
     let often = CheckpointBounds {
         log_bytes_min: 1,
         log_bytes_per_state_byte: 0,
         shared_pause_ms: 0,
         ..CheckpointBounds::default()
     };
-    let leader = Engine::with_checkpoints(config, store, BootId(1), often);
+    let leader = engine_in_this_process(&cluster, often).await;
     tokio::spawn(leader.clone().take_part(|| "ready"));
     let hub = soon(leader.hub_to_join(&HubName::new(HUB).unwrap())).await.unwrap();
     until(async || {
@@ -170,4 +184,20 @@ async fn a_configured_reconnection_secret_replaces_the_one_in_nats() {
     let ann = a.reliable("ann").await.identity();
     without.recover(&ann).await.expect_close(1008).await;
     b.recover(&ann).await.done(say(1, "here")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_start_that_came_too_late_is_repeated() {
+    let cluster = Cluster::with("node_name = 'a'\nhub_shards = 2");
+    // It folds the hub, and then waits for its first beat. Meanwhile its name is taken and given up.
+    let late = engine_in_this_process(&cluster, CheckpointBounds::default()).await;
+    let name = HubName::new(HUB).unwrap();
+    let (hub, ()) = tokio::join!(soon(late.hub_to_join(&name)), async {
+        a_while().await;
+        let a = cluster.node("a").await;
+        a.reliable("ann").await;
+        a.stop().await;
+        tokio::spawn(late.clone().take_part(|| "ready"));
+    });
+    assert_eq!(hub.unwrap().has(Audience::User(UserId::new("ann"))).await, Ok(true));
 }
