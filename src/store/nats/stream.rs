@@ -6,23 +6,27 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_nats::{Message, StatusCode, header};
+use async_nats::{Message, StatusCode, Subscriber, header};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
-use futures_util::StreamExt;
+use futures_util::future::select_all;
+use futures_util::stream::{StreamExt, iter};
 use oncewire_protocol::wire::HubName;
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::{Value, json};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::connection::{ANSWER_WAIT, Connection, SUBSCRIPTION_MESSAGES_MAX, code};
 use super::errors::{Result, unreachable};
 
 /// A direct read ends with the message that reaches this many bytes.
 pub(super) const READ_BYTES: usize = 2 << 20;
+/// When a direct read is sent, for as long as nobody has begun to answer. NATS picks a replica at random, also a frozen one.
+/// There are few repeats, because each may bring the same bytes again.
+const ASK_AFTER: [Duration; 3] = [Duration::ZERO, Duration::from_millis(200), Duration::from_millis(600)];
 /// A leader is believed only if it has heard a majority within this time. An election begins after 4 s at the earliest.
 const LEADER_LEASE: Duration = Duration::from_secs(3);
 
@@ -211,25 +215,33 @@ impl Stream {
 
     /// Some messages of a subject from a sequence on, from any replica. The caller must check that none is missing.
     pub async fn read_direct(&self, subject: &str, from: u64, bytes_max: usize) -> Result<Vec<Stored>> {
-        let client = &self.connection.client;
-        let inbox = client.new_inbox();
-        let mut answers = self.connection.subscribe(inbox.clone()).await?;
         // One more message marks the end.
         let batch = SUBSCRIPTION_MESSAGES_MAX - 1;
         let body = json!({ "seq": from, "next_by_subj": subject, "batch": batch, "max_bytes": bytes_max });
-        let asking = client.publish_with_reply(
-            format!("$JS.API.DIRECT.GET.{}", self.name),
-            inbox,
-            body.to_string().into(),
-        );
-        timeout(ANSWER_WAIT, asking).await.map_err(unreachable)?.map_err(unreachable)?;
-        let mut messages = Vec::new();
+        let asks = ASK_AFTER.map(|delay| Box::pin(self.ask_replica(delay, &body)));
+        let Ok(first) = timeout(ANSWER_WAIT, async { select_all(asks).await.0 }).await else {
+            return Ok(Vec::new());
+        };
+        let (first, rest) = first?;
+        let (mut answers, mut messages) = (iter(first).chain(rest), Vec::new());
         while let Ok(Some(answer)) = timeout(ANSWER_WAIT, answers.next()).await
             && answer.status.is_none_or(|status| status == StatusCode::OK)
         {
             messages.extend(Stored::of(answer));
         }
         Ok(messages)
+    }
+
+    /// Sends a direct read after a delay. Returns its first answer, and the subscription for the others.
+    async fn ask_replica(&self, delay: Duration, body: &Value) -> Result<(Option<Message>, Subscriber)> {
+        if !delay.is_zero() {
+            sleep(delay).await;
+        }
+        let client = &self.connection.client;
+        let (subject, inbox) = (format!("$JS.API.DIRECT.GET.{}", self.name), client.new_inbox());
+        let mut answers = self.connection.subscribe(inbox.clone()).await?;
+        client.publish_with_reply(subject, inbox, body.to_string().into()).await.map_err(unreachable)?;
+        Ok((answers.next().await, answers))
     }
 
     async fn get(&self, query: Value) -> Result<Option<Stored>> {

@@ -137,6 +137,35 @@ async fn appends_keep_their_order_while_one_leader_is_killed_and_the_next_is_fro
     assert_eq!(first_copies(&reader).await, Vec::from_iter(0..200));
 }
 
+#[tokio::test]
+async fn a_read_does_not_wait_for_a_frozen_replica() {
+    let nats = Nats::start(1).unwrap();
+    let log = gateway(settings(&nats)).await;
+    log.append(records(0..1)).await.unwrap();
+    let source = &log.feed.source;
+    // Under this name a read reaches the stream only when it is sent for the last time.
+    let frozen = stream::Stream { name: "FROZEN".to_owned(), ..source.stream.clone() };
+    let client = frozen.connection.client.clone();
+    let mut asks = client.subscribe("$JS.API.DIRECT.GET.FROZEN").await.unwrap();
+    tokio::spawn(async move {
+        let mut seen = Vec::new();
+        while let Some(ask) = asks.next().await {
+            seen.push(ask.payload.clone());
+            if seen.iter().filter(|body| **body == ask.payload).count() == 3 {
+                let subject = format!("$JS.API.DIRECT.GET.{STREAM}");
+                client.publish_with_reply(subject, ask.reply.unwrap(), ask.payload).await.unwrap();
+            }
+        }
+    });
+    // A slow machine may need several reads. Their limits tell them apart.
+    let mut bytes_max = 10_000;
+    let read = eventually(async || {
+        bytes_max += 1;
+        frozen.read_direct(&source.subject, 1, bytes_max).await.ok()?.pop()
+    });
+    assert_eq!(read.await.sequence, 1);
+}
+
 #[test]
 fn only_a_leader_that_hears_a_majority_is_believed() {
     let is_believed = |leader: Option<&str>, silent_seconds: [u64; 2]| {
