@@ -186,8 +186,6 @@ impl Node {
         command.args(["serve", "--store", "nats", "--node-name", &self.name]);
         command.args(["--listen", &self.address.to_string(), "--nats-url", &self.link.urls().join(",")]);
         command.args(&self.command.arguments).env("ONCEWIRE_ACCESS_KEY", ACCESS_KEY).process_group(0);
-        // The gateway would warn of a misspelt variable.
-        command.env_remove("ONCEWIRE_NATS_SERVER");
         command.stdout(Stdio::null()).stderr(File::options().create(true).append(true).open(&self.log)?);
         Process::start(&mut command)
             .with_context(|| format!("cannot start {}", self.command.binary.display()))
