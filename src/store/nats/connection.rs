@@ -268,7 +268,8 @@ async fn dial(settings: &NatsSettings, changed: watch::Sender<()>) -> Result<Cli
         ConnectErrorKind::Authentication | ConnectErrorKind::AuthorizationViolation => {
             unfit("NATS refuses the login: check nats_credentials, or nats_user and nats_password")
         }
-        ConnectErrorKind::Tls => {
+        // The client reports an untrusted certificate as an I/O error.
+        kind if kind == ConnectErrorKind::Tls || error.to_string().contains("certificate") => {
             unfit(format!("{error}: check nats_tls_ca and the certificates of the NATS servers"))
         }
         // Without the error's text, which may quote a URL with a password.

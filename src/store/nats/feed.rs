@@ -83,7 +83,9 @@ impl State {
 
     fn learn(&mut self, info: &Info) {
         self.first = self.first.max(info.state.first_seq);
-        (self.stream_bytes, self.counted) = (info.state.bytes, info.state.last_seq);
+        if info.state.last_seq >= self.counted {
+            (self.stream_bytes, self.counted) = (info.state.bytes, info.state.last_seq);
+        }
         self.clock_skew_ms = info.clock_skew_ms;
         self.confirmed = Some(Instant::now());
     }

@@ -48,7 +48,7 @@ use parking_lot::Mutex;
 use super::{Cluster, Log, Probe, Store, StoreError, StoreErrorCause};
 use cluster::NatsCluster;
 use connection::Connection;
-use errors::{Result, definite, unfit};
+use errors::{Result, definite, unfit, unreachable};
 use feed::LOSS_ANSWERS;
 use keys::Keys;
 use layout::Kind;
@@ -98,7 +98,13 @@ impl NatsStore {
 
     /// Whether a gateway may be connected to these streams.
     pub async fn has_gateways(&self) -> bool {
-        self.cluster.ask(None).await != Probe::NobodyThere
+        let ask = || async {
+            match self.cluster.ask(None).await {
+                Probe::Unknown => Err(unreachable("a probe was not answered")),
+                probe => Ok(probe == Probe::Alive),
+            }
+        };
+        self.connection.patiently(ask).await.unwrap_or(true)
     }
 
     async fn connect_with(settings: NatsSettings, boot: BootId, patience: Patience) -> Result<Self> {

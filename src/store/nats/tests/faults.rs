@@ -117,7 +117,11 @@ async fn appends_keep_their_order_while_one_leader_is_killed_and_the_next_is_fro
             50 => nats.kill(nats.leader_of(STREAM).unwrap()),
             100 => {
                 try_join_all(appends.drain(..)).await.unwrap();
-                nats.restart((0..3).find(|index| nats.pid(*index).is_none()).unwrap()).unwrap();
+                let dead = (0..3).find(|index| nats.pid(*index).is_none()).unwrap();
+                let cluster = connect(settings(&nats)).await.cluster().unwrap();
+                let is_named = |problem: &String| problem.contains("does not answer: bring it back");
+                eventually(async || cluster.report().await.ok()?.problems.into_iter().find(is_named)).await;
+                nats.restart(dead).unwrap();
                 nats.wait_until_healthy().unwrap();
             }
             150 => {

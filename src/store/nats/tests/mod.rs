@@ -1,6 +1,8 @@
 //! The NATS store against real servers.
 
 mod faults;
+mod sets;
+mod setup;
 mod sharing;
 
 use std::ops::Range;
@@ -97,11 +99,20 @@ async fn expect(tail: &mut Tail, numbers: Range<u64>) {
     assert_eq!(Vec::from_iter(read.iter().map(|(_, number)| *number)), Vec::from_iter(numbers));
 }
 
+/// Whether something failed with these words.
+fn says<T>(outcome: Result<T>, words: &str) -> bool {
+    outcome.is_err_and(|error| error.to_string().contains(words))
+}
+
+fn on_stream(nats: &Nats, operation: &str, body: &str) -> Value {
+    nats.request(&format!("$JS.API.STREAM.{operation}.{STREAM}"), body).unwrap()
+}
+
 /// Changes settings of the hub's stream, as an operator might.
 fn reconfigure(nats: &Nats, changes: Value) {
-    let mut config = nats.request(&format!("$JS.API.STREAM.INFO.{STREAM}"), "").unwrap()["config"].take();
+    let mut config = on_stream(nats, "INFO", "")["config"].take();
     config.as_object_mut().unwrap().extend(changes.as_object().unwrap().clone());
-    let answer = nats.request(&format!("$JS.API.STREAM.UPDATE.{STREAM}"), &config.to_string()).unwrap();
+    let answer = on_stream(nats, "UPDATE", &config.to_string());
     assert!(answer["error"].is_null(), "{answer}");
 }
 

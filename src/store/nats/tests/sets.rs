@@ -1,0 +1,127 @@
+//! Sets of checkpoints, trims, and a log that is full.
+
+use oncewire_protocol::log::NodeGone;
+
+use super::*;
+use crate::store::conformance::{OneByOne, delete, save};
+use crate::store::nats::checkpoints::SLACK_BYTES;
+use crate::store::nats::lane::{RESERVE_BYTES, fits_full_log};
+use crate::store::nats::set::{PIECE_BYTES, Set, pieces};
+
+fn checkpoints_state(nats: &Nats) -> Value {
+    nats.request("$JS.API.STREAM.INFO.OW_CHECKPOINTS", "").unwrap()["state"].take()
+}
+
+#[tokio::test]
+async fn the_newest_set_with_a_hub_part_counts_whatever_a_former_leader_writes() {
+    let nats = Nats::start(1).unwrap();
+    let (old, new) = (gateway(settings(&nats)).await, gateway(settings(&nats)).await);
+    old.checkpoint(Offset(9), vec![save("old", 1, "")]).await.unwrap();
+    assert_eq!(new.list().await.unwrap(), [""; 0]);
+    old.checkpoint(Offset(9), vec![save("hub", 1, "")]).await.unwrap();
+    new.checkpoint(Offset(10), vec![save("new", 2, "")]).await.unwrap();
+    assert_eq!(new.list().await.unwrap(), ["hub", "old"]);
+    new.checkpoint(Offset(10), vec![save("hub", 2, "")]).await.unwrap();
+    assert_eq!(old.list().await.unwrap(), ["hub", "new"]);
+    new.forget_sets_before(Offset(10)).await.unwrap();
+    assert_eq!(checkpoints_state(&nats)["num_subjects"], 1);
+
+    let late = old.checkpoint(Offset(9), vec![save("hub", 3, "")]).await;
+    assert!(says(late, "missing or damaged"), "a round does not succeed when its earlier writes are gone");
+    old.forget_sets_before(Offset(9)).await.unwrap();
+    assert_eq!(old.list().await.unwrap(), ["hub", "new"]);
+
+    let store = connect(settings(&nats)).await;
+    open(&store).await.checkpoint(Offset(10), vec![delete("new")]).await.unwrap();
+    assert_eq!(old.list().await.unwrap(), ["hub"], "a log that is opened again goes on with its set");
+    nats.request("$JS.API.STREAM.PURGE.OW_CHECKPOINTS", r#"{"keep":1}"#).unwrap();
+    assert!(says(old.list().await, "missing or damaged"));
+    store.remove(&hub()).await.unwrap();
+    assert_eq!(checkpoints_state(&nats)["messages"], 0);
+}
+
+#[tokio::test]
+async fn a_set_that_is_written_again_and_again_stays_small_and_whole() {
+    let nats = Nats::start(1).unwrap();
+    let (writer, reader) = (gateway(settings(&nats)).await, gateway(settings(&nats)).await);
+    writer.checkpoint(Offset(1), vec![save("kept", 0, "once"), save("gone", 0, "")]).await.unwrap();
+    let large = "x".repeat(PIECE_BYTES + 1);
+    let (mut rewrites, mut first) = (0, json!(1));
+    for round in 0..(3 * SLACK_BYTES / PIECE_BYTES) as u64 {
+        writer.checkpoint(Offset(1), vec![save("hub", round, &large), delete("gone")]).await.unwrap();
+        let now = checkpoints_state(&nats)["first_seq"].take();
+        if std::mem::replace(&mut first, now.clone()) != now {
+            rewrites += 1;
+            assert_eq!(reader.list().await.unwrap(), ["hub", "kept"]);
+            let part = reader.load("hub").await.unwrap().unwrap();
+            assert!(part.covers == Offset(round) && part.bytes == large);
+        }
+    }
+    assert_eq!(rewrites, 2);
+}
+
+#[test]
+fn a_write_counts_whole_and_once_and_a_missing_one_is_noticed() {
+    let first = pieces(1, false, [save("a", 1, "one"), save("b", 1, "one")], 10);
+    let second = pieces(2, false, [save("a", 2, "two"), delete("b")], 10);
+    let base = pieces(3, true, [save("c", 3, "")], 10);
+    let read = |messages: &[&[Bytes]]| {
+        let mut set = Set::default();
+        messages.concat().into_iter().try_for_each(|piece| set.take(piece))?;
+        set.is_whole().then(|| {
+            set.parts.iter().map(|(key, part)| format!("{key}{}", part.covers.0)).collect::<String>()
+        })
+    };
+    for killed_at in 0..second.len() {
+        assert_eq!(read(&[&first, &second[..killed_at], &second[..killed_at]]).unwrap(), "a1b1");
+    }
+    assert_eq!(read(&[&first, &second[1..], &first, &second[..1], &first]).unwrap(), "a2", "late copies");
+    assert_eq!(read(&[&first[1..], &second]), None);
+    assert_eq!(read(&[&first, &base[1..]]), None);
+    assert_eq!(read(&[&second, &base, &first]).unwrap(), "c3");
+    assert_eq!(read(&[&first, &base]).unwrap(), "c3");
+    let mut flipped = first[0].to_vec();
+    *flipped.last_mut().unwrap() ^= 1;
+    assert_eq!(read(&[&[flipped.into()], &first[1..]]), None);
+}
+
+#[test]
+fn a_write_has_the_documented_bytes() {
+    let write = b"\x01\x01\0\0\0a\x01\x05\0\0\0\0\0\0\0\x01\0\0\0x\x01\0\0\0b\0";
+    let hash = xxhash_rust::xxh3::xxh3_64(write).to_le_bytes();
+    let piece = [&b"\x07\0\0\0\0\0\0\0"[..], &hash, b"\0\0\0\0\x01\0\0\0", write].concat();
+    assert_eq!(pieces(7, true, [save("a", 5, "x"), delete("b")], 100), [piece]);
+}
+
+#[tokio::test]
+async fn a_full_log_takes_only_what_moves_or_ends_sessions_until_another_gateway_trims_it() {
+    let nats = Nats::start(1).unwrap();
+    let small = NatsSettings { hub_log_bytes_max: 100_000, ..settings(&nats) };
+    let (leader, other) = (gateway(small.clone()).await, gateway(small).await);
+    for n in 0..2 {
+        leader.append(vec![record(n, 60_000)]).await.unwrap();
+    }
+    other.end_now().await.unwrap();
+    assert_eq!(
+        other.append(records(9..10)).await,
+        Err(definite(StoreErrorCause::LogFull { bytes_max: 100_000 }))
+    );
+    let told = Body::Told { connection_ids: vec![oncewire_protocol::wire::ConnectionId::new("ann")] };
+    other
+        .append(vec![Arc::new(Record { body: told.clone(), ..Record::clone(&record(2, 0)) })])
+        .await
+        .unwrap();
+
+    let end = leader.end_now().await.unwrap();
+    leader.trim(Offset(u64::MAX)).await.unwrap();
+    let fresh = gateway(settings(&nats)).await;
+    assert_eq!(fresh.end_now().await.unwrap(), end);
+    let trimmed = fresh.tail(Offset(0)).next().await.unwrap().unwrap_err();
+    assert_eq!(trimmed.cause, StoreErrorCause::Trimmed { first: end.0 - 1 });
+    eventually(async || other.append(records(3..4)).await.ok()).await;
+    expect(&mut fresh.tail(fresh.bounds().await.unwrap().first), 2..4).await;
+
+    let gone = Body::NodeGone(NodeGone { boot: BootId(1), is_stopped: false, takes_disconnected: false });
+    assert!(fits_full_log(&told, RESERVE_BYTES - 1) && !fits_full_log(&told, RESERVE_BYTES));
+    assert!(fits_full_log(&gone, u64::MAX));
+}
