@@ -51,6 +51,7 @@ enum Command {
     Joins(command::joins::JoinsArgs),
     Events(command::events::EventsArgs),
     Store(command::store::StoreArgs),
+    Cluster(command::cluster::ClusterArgs),
     Floods(command::floods::FloodsArgs),
     Restart(command::restart::RestartArgs),
     #[command(hide = true)]
@@ -69,6 +70,7 @@ fn main() -> Result<()> {
         Command::Rest(args) => command::rest::run(&args),
         Command::Joins(args) => command::joins::run(&args),
         Command::Events(args) => command::events::run(&args),
+        Command::Cluster(args) => command::cluster::run(&args),
         Command::Floods(args) => command::floods::run(&args),
         Command::Store(args) => command::store::run(&args),
         Command::Restart(args) => command::restart::run(&args),

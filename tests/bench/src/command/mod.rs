@@ -2,6 +2,7 @@
 
 pub mod accept;
 pub mod beside;
+pub mod cluster;
 pub mod events;
 pub mod fanout;
 pub mod floods;
