@@ -36,6 +36,7 @@ pub use oncewire_protocol::hub::{
     Action, CommandError, Connected, Done, EventError, Handled, MEMBERSHIPS_PER_REQUEST_MAX, Member,
     NewSession, UserEvent,
 };
+pub use restart::restore;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -12,7 +12,10 @@ use crate::store::Log;
 
 /// Restores a hub's shards. What the checkpoints hold is as good as folded; messages that sessions keep are read from the
 /// log.
-pub(super) async fn restore(
+///
+/// # Errors
+/// The log can't be read, or its checkpoints do not fit it.
+pub async fn restore(
     log: &dyn Log,
     settings: &HubSettings,
     shards: u16,

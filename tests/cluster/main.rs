@@ -8,6 +8,7 @@
 //! | `failing` | gateways and servers that are killed, frozen or cut off |
 //! | `events` | what the event handler hears at moves, deaths and restarts |
 //! | `rest` | the REST API at any gateway |
+//! | `log` | `oncewire log` |
 //! | `status` | `oncewire cluster status` |
 //!
 //! With `ONCEWIRE_TEST_FULL=1` three NATS servers stand in for one in the scenarios that repeat something. They then take their
@@ -22,6 +23,7 @@ mod support;
 
 mod events;
 mod failing;
+mod log;
 mod moving;
 mod nodes;
 mod rest;

@@ -31,9 +31,13 @@ impl Cli {
     /// Takes the command line and the environment; on wrong usage, or when help is asked for, it says so and ends the
     /// process.
     pub fn from_process() -> Self {
-        let matches = Self::command().mut_subcommands(|command| command.mut_args(unless_empty)).get_matches();
+        let matches = without_empty_variables(Self::command()).get_matches();
         Self::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())
     }
+}
+
+fn without_empty_variables(command: clap::Command) -> clap::Command {
+    command.mut_args(unless_empty).mut_subcommands(without_empty_variables)
 }
 
 /// A variable that is set to nothing counts as not set: that is how compose files pass what they don't have.
@@ -71,15 +75,15 @@ pub enum Command {
     /// Print a URL with which a client can connect.
     #[command(after_help = TOKEN_EXAMPLES)]
     Token(Token),
-    /// Look at a data directory that no gateway is using, or change it; copy one, also while it is used.
+    /// Inspect, verify or change the logs in a data directory or in NATS; copy a data directory.
     #[command(subcommand)]
-    Log(Log),
+    Log(Box<Log>),
     /// Look at a cluster of gateways over NATS.
     #[command(subcommand)]
     Cluster(Cluster),
 }
 
-/// The commands about a data directory.
+/// The commands about stored logs.
 #[derive(Debug, Subcommand)]
 pub enum Log {
     /// Say what is in it: hubs, segments, records, checkpoints.
@@ -111,12 +115,28 @@ pub struct DataDirectory {
     pub path: PathBuf,
 }
 
-/// Which hubs of a data directory.
+/// Where the logs are: in a data directory or in NATS.
+#[derive(Debug, Args)]
+pub struct Location {
+    /// Directory of the disk store, which no gateway may be using [default: NATS if it is configured, else ONCEWIRE_DATA_DIR]
+    #[arg(long, value_name = "DIR")]
+    pub data_dir: Option<PathBuf>,
+
+    /// Counts last, because the container image sets it for every store
+    #[arg(long, value_name = "DIR", env = "ONCEWIRE_DATA_DIR", hide = true)]
+    pub default_data_dir: Option<PathBuf>,
+
+    /// How NATS is reached.
+    #[command(flatten)]
+    pub cluster: cluster::ClusterAccess,
+}
+
+/// Which hubs.
 #[derive(Debug, Args)]
 pub struct Hubs {
-    /// The directory.
+    /// Where to look.
     #[command(flatten)]
-    pub directory: DataDirectory,
+    pub location: Location,
 
     /// This hub alone [default: all hubs]
     #[arg(long = "hub", value_name = "HUB", value_parser = hub_name)]
@@ -130,7 +150,7 @@ pub struct NewEpoch {
     #[command(flatten)]
     pub hubs: Hubs,
 
-    /// Keep what belongs to the hubs: only sessions end, at the next start
+    /// Keep what belongs to the hubs: only sessions end, at the next start. Not on NATS
     #[arg(long)]
     pub keep: bool,
 }
@@ -147,12 +167,12 @@ pub struct Copy {
     pub to: PathBuf,
 }
 
-/// Which hub of a data directory.
+/// Which hub.
 #[derive(Debug, Args)]
 pub struct OneHub {
-    /// The directory.
+    /// Where to look.
     #[command(flatten)]
-    pub directory: DataDirectory,
+    pub location: Location,
 
     /// The hub
     #[arg(long, value_name = "HUB", value_parser = hub_name)]

@@ -39,16 +39,20 @@ pub fn sessions_after_fold(
         if let Found::Record(offset, record) = found
             && Some(offset) > applied
         {
-            let (at, record) = (record.time, Arc::from(record));
-            for shard in &mut shards {
-                shard.handle(at, Input::Records(vec![(offset, Arc::clone(&record))]));
-                while shard.has_waiting() {
-                    shard.handle(at, Input::GoOn);
-                }
-            }
+            fold(&mut shards, offset, &Arc::from(record));
         }
     });
     Ok(shards.iter().map(Shard::sessions).sum())
+}
+
+/// Folds one record into each shard.
+pub fn fold(shards: &mut [Shard], offset: Offset, record: &Arc<Record>) {
+    for shard in shards {
+        shard.handle(record.time, Input::Records(vec![(offset, Arc::clone(record))]));
+        while shard.has_waiting() {
+            shard.handle(record.time, Input::GoOn);
+        }
+    }
 }
 
 /// Checkpoints come before records.

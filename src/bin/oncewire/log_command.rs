@@ -1,40 +1,77 @@
-//! `oncewire log`: looks at a data directory that no gateway is using, or changes it.
+//! `oncewire log`: looks at a data directory that no gateway is using, or changes it. Logs in NATS go to `nats_log`.
 //!
 //! Knows: how what is stored is told to a person. Does not know: how it is stored.
 
-use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::path::Path;
 
 use indicatif::{HumanBytes, HumanCount, ProgressBar, ProgressStyle};
 use oncewire::admin::control::{Told, ask_for_copy};
+use oncewire::config::{ClusterConfigError, Config, ConfigError};
 use oncewire::store::{
     Found, HubCopied, HubReport, OfflineStore, StoreError, StoreErrorCause, new_epoch, remove_hub,
 };
 use oncewire::telemetry::{self, LogFormat};
-use oncewire_protocol::log::{Body, Offset};
+use oncewire_protocol::log::Offset;
 use oncewire_protocol::wire::HubName;
 
-use crate::cli::{Copy, Hubs, Log, NewEpoch, OneHub};
+use crate::cli::{Copy, Hubs, Location, Log, NewEpoch, OneHub};
 use crate::failure::{Failure, print, runtime_failure, usage};
 use crate::fold_check::sessions_after_fold;
+use crate::nats_log::{self, Work};
+use crate::record_kinds::Kinds;
 
-/// How many records there are of each kind, and their bytes.
-type Kinds = BTreeMap<&'static str, (u64, u64)>;
+const EMPTIED: &str = "empty, in a new epoch; sessions from before are refused";
+
+/// Where the logs are.
+enum Place<'a> {
+    Disk(&'a Path),
+    Nats(Box<Config>),
+}
 
 /// Runs one of the commands.
 pub fn run(command: &Log) -> Result<(), Failure> {
     // What is passed over is told as the gateway tells it.
     telemetry::init(LogFormat::Text, "warn").map_err(usage)?;
     match command {
-        Log::Inspect(hubs) => look(hubs, |_, hub, kinds, report| (summary(hub, kinds, report), None)),
-        Log::Verify(hubs) => look(hubs, verify),
-        Log::NewEpoch(NewEpoch { hubs, keep }) => begin_epoch(hubs, *keep),
+        Log::Inspect(Hubs { location, only }) => match place(location)? {
+            Place::Disk(path) => {
+                look(path, only.as_ref(), |_, hub, kinds, report| (summary(hub, kinds, report), None))
+            }
+            Place::Nats(config) => nats_log::run(&config, only.as_ref(), Work::Inspect),
+        },
+        Log::Verify(Hubs { location, only }) => match place(location)? {
+            Place::Disk(path) => look(path, only.as_ref(), verify),
+            Place::Nats(config) => nats_log::run(&config, only.as_ref(), Work::Verify),
+        },
+        Log::NewEpoch(NewEpoch { hubs: Hubs { location, only }, keep }) => match place(location)? {
+            Place::Disk(path) => begin_epoch(path, only.as_ref(), *keep),
+            Place::Nats(_) if *keep => {
+                Err(Failure::Usage("--keep works on a data directory only".to_owned()))
+            }
+            Place::Nats(config) => nats_log::run(&config, only.as_ref(), Work::Remove(EMPTIED)),
+        },
         Log::Copy(Copy { directory, to }) => copy(&directory.path, to),
-        Log::Remove(OneHub { directory, hub }) => {
-            remove_hub(&directory.path, hub).map_err(runtime_failure)?;
-            print(&format!("hub {hub}: removed"))
+        Log::Remove(OneHub { location, hub }) => match place(location)? {
+            Place::Disk(path) => {
+                remove_hub(path, hub).map_err(runtime_failure)?;
+                print(&format!("hub {hub}: removed"))
+            }
+            Place::Nats(config) => nats_log::run(&config, Some(hub), Work::Remove("removed")),
+        },
+    }
+}
+
+fn place(location: &Location) -> Result<Place<'_>, Failure> {
+    if let Some(path) = &location.data_dir {
+        return Ok(Place::Disk(path));
+    }
+    match location.cluster.config() {
+        Err(ConfigError::Cluster(ClusterConfigError::NoServers)) => {
+            let advice = "say where the logs are: --data-dir, --nats-url, or --config with nats_urls";
+            location.default_data_dir.as_deref().map(Place::Disk).ok_or(Failure::Usage(advice.to_owned()))
         }
+        config => Ok(Place::Nats(Box::new(config.map_err(usage)?))),
     }
 }
 
@@ -55,13 +92,13 @@ fn verify(store: &OfflineStore, hub: &HubName, _: &Kinds, report: &HubReport) ->
     }
 }
 
-fn begin_epoch(Hubs { directory, only }: &Hubs, keep: bool) -> Result<(), Failure> {
-    let hubs = new_epoch(&directory.path, only.as_ref(), keep).map_err(runtime_failure)?;
+fn begin_epoch(directory: &Path, only: Option<&HubName>, keep: bool) -> Result<(), Failure> {
+    let hubs = new_epoch(directory, only, keep).map_err(runtime_failure)?;
     for hub in &hubs {
         let told = if keep {
             "the next start begins a new epoch; sessions from before are refused"
         } else {
-            "empty, in a new epoch; sessions from before are refused"
+            EMPTIED
         };
         print(&format!("hub {hub}: {told}"))?;
     }
@@ -110,24 +147,21 @@ fn copy(directory: &Path, to: &Path) -> Result<(), Failure> {
 
 /// Reads everything, and tells of each hub what `tell` makes of it.
 fn look(
-    Hubs { directory, only }: &Hubs,
+    directory: &Path,
+    only: Option<&HubName>,
     tell: impl Fn(&OfflineStore, &HubName, &Kinds, &HubReport) -> (String, Option<String>),
 ) -> Result<(), Failure> {
-    let store = OfflineStore::open(&directory.path).map_err(runtime_failure)?;
-    let hubs = store.hubs(only.as_ref()).map_err(runtime_failure)?;
+    let store = OfflineStore::open(directory).map_err(runtime_failure)?;
+    let hubs = store.hubs(only).map_err(runtime_failure)?;
     if hubs.is_empty() {
         return print("there is no hub");
     }
     let progress = progress_bar(&store, &hubs).map_err(runtime_failure)?;
     let mut damages = 0;
     for hub in &hubs {
-        let mut kinds = Kinds::new();
+        let mut kinds = Kinds::default();
         let report = store.read(hub, |found| match found {
-            Found::Record(_, record) => {
-                let (count, bytes) = kinds.entry(kind(&record.body)).or_default();
-                *count += 1;
-                *bytes += record.encode().len() as u64;
-            }
+            Found::Record(_, record) => kinds.count(&record),
             Found::Progress(bytes) => progress.inc(bytes),
             Found::Checkpoint(..) => {}
         });
@@ -173,10 +207,7 @@ fn summary(hub: &HubName, kinds: &Kinds, report: &HubReport) -> String {
         HumanBytes(report.checkpoint_bytes),
         HumanBytes(report.meta_file_bytes)
     );
-    let _ = write!(text, "\n  records: {}", HumanCount(records(report)));
-    for (kind, (count, bytes)) in kinds {
-        let _ = write!(text, "\n    {kind}: {}, {} bytes", HumanCount(*count), HumanCount(*bytes));
-    }
+    let _ = write!(text, "\n  records: {}{kinds}", HumanCount(records(report)));
     for segment in &report.segments {
         let _ = write!(
             text,
@@ -198,30 +229,4 @@ fn records(report: &HubReport) -> u64 {
 
 fn verdict(report: &HubReport) -> &'static str {
     if report.damages.is_empty() { "ok" } else { "damaged" }
-}
-
-fn kind(body: &Body) -> &'static str {
-    match body {
-        Body::Booted { .. } => "boots",
-        Body::Opened(_) => "sessions opened",
-        Body::Joined { .. } => "joins",
-        Body::Left { .. } => "leaves",
-        Body::Published(_) => "publishes",
-        Body::Granted { .. } => "permissions granted",
-        Body::Revoked { .. } => "permissions revoked",
-        Body::Ended { .. } => "sessions ended",
-        Body::Sent(_) => "messages of the application",
-        Body::Added { .. } => "additions to groups",
-        Body::Removed { .. } => "removals from groups",
-        Body::Closed { .. } => "closes by the application",
-        Body::Handled { .. } => "events handled",
-        Body::Acked { .. } => "sequence acks",
-        Body::Told { .. } => "ends told to the application",
-        Body::NodeStarted(_) => "gateways started",
-        Body::NodeGone(_) => "gateways gone",
-        Body::Beat(_) => "beats",
-        Body::Attached { .. } => "sessions attached",
-        Body::Released { .. } => "sessions released",
-        Body::Refused(_) => "refusals that are remembered",
-    }
 }

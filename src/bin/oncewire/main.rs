@@ -9,6 +9,8 @@ mod failure;
 mod fold_check;
 mod greeting;
 mod log_command;
+mod nats_log;
+mod record_kinds;
 mod running;
 mod serve_command;
 mod signals;
