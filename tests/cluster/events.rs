@@ -131,7 +131,9 @@ async fn a_gateway_that_drains_refuses_nothing_but_upgrades() {
 async fn many_sessions_move_at_once_without_a_call_of_the_handler() {
     rlimit::increase_nofile_limit(u64::MAX).unwrap();
     let sessions = count(100, 5_000);
-    let (handler, cluster) = Handler::with_cluster(Cluster::for_many, "").await;
+    // All clients dial before the first one speaks, and none of them tries twice.
+    let settings = "handshakes_pending_max = 8192\nheader_read_timeout_seconds = 60";
+    let (handler, cluster) = Handler::with_cluster(Cluster::for_many, settings).await;
     let (a, b) = cluster.pair().await;
     let old: Vec<_> = stream::iter(0..sessions).map(|_| a.reliable("ann")).buffered(32).collect().await;
     handler.hears("connected", sessions).await;
