@@ -5,6 +5,7 @@
 use std::cell::RefCell;
 use std::net::Ipv4Addr;
 use std::rc::Rc;
+use std::time::Duration;
 
 use anyhow::{Result, anyhow, ensure};
 use futures_util::future::try_join_all;
@@ -32,6 +33,8 @@ const PADDING_BYTES_MAX: usize = 4_000;
 const SILENCE_MS_MAX: u64 = 4_000;
 /// The socket of a roaming client is cut after so many bytes at the latest.
 const ROAMING_BYTES_MAX: u64 = 150_000;
+/// How long before a fault the roaming clients begin to move.
+const ROAMING_START: Duration = Duration::from_millis(500);
 
 /// See the module.
 #[derive(Debug, Clone)]
@@ -88,9 +91,7 @@ impl Play<'_> {
         let roaming = Proxy::start((Ipv4Addr::LOCALHOST, 0).into(), cluster.blind_address).await?;
         let mut clients = self.start_clients(&roaming).await?;
         let storm = async {
-            self.roam(&roaming).await?;
             self.storm(&Scene { cluster, roaming: &roaming }).await?;
-            roaming.set_random(None);
             roaming.strike_all(Action::CutRst);
             self.stage.send_replace(Stage::Heal);
             // The clients end first, unless something is missing.
@@ -152,6 +153,7 @@ impl Play<'_> {
 
     async fn storm(&mut self, scene: &Scene<'_>) -> Result<()> {
         for &fault in self.round.faults {
+            self.roam(scene.roaming).await;
             *self.tally.faults.entry(fault).or_default() += 1;
             let text = format!("fault {}: {fault}", self.tally.faults.values().sum::<u64>());
             say(&text);
@@ -160,12 +162,11 @@ impl Play<'_> {
             let began = Instant::now();
             scene.strike(fault, self.random.random_range(0..SIZE), self.random.random()).await?;
             let undone = Instant::now();
-            // A client with a long backlog would be cut again and again before it reads an ack.
             scene.roaming.set_random(None);
             // A gateway that was declared gone may still look healthy. It has ended when its clients have acks again.
             self.acks_for_all().await?;
             self.cluster.healthy().await?;
-            self.roam(scene.roaming).await?;
+            self.acks_for_all().await?;
             for steady in self.seen.iter().step_by(2) {
                 self.tally.time(fault, began, undone, &steady.borrow());
             }
@@ -181,7 +182,10 @@ impl Play<'_> {
     }
 
     /// Moves the roaming clients, and has their sockets cut at random from now on.
-    async fn roam(&mut self, roaming: &Proxy) -> Result<()> {
+    ///
+    /// Nothing may wait for their acks meanwhile. Each move repeats the messages since the last mark, so a client that is cut
+    /// this often can fall behind for good.
+    async fn roam(&mut self, roaming: &Proxy) {
         roaming.set_random(Some(RandomFaults {
             seed: self.random.random(),
             bytes_min: 300,
@@ -190,7 +194,7 @@ impl Play<'_> {
             actions: vec![Action::CutRst, Action::CutFin, Action::ClientDies],
         }));
         roaming.strike_all(Action::CutRst);
-        self.acks_for_all().await
+        sleep(ROAMING_START).await;
     }
 
     /// Waits until each of our clients has got one more ack.
