@@ -84,7 +84,7 @@ pub(super) struct PanicGuard(Failures);
 impl Drop for PanicGuard {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            let cause = StoreErrorCause::Fatal("a shard has panicked".to_owned());
+            let cause = StoreErrorCause::Fatal("a task of the engine has panicked".to_owned());
             self.0.end(StoreError { certainty: Certainty::Indefinite, cause });
         }
     }

@@ -355,7 +355,9 @@ impl Engine {
     /// Hubs whose sessions can't be served because what is stored of them is damaged or could not be read, by their names.
     pub fn damaged_hubs(&self) -> Vec<HubName> {
         let hubs = self.0.hubs.lock();
-        let damaged = hubs.entries.iter().filter(|(_, entry)| entry.failure.is_some());
+        // A stream that has no leader for a while would take all gateways of a cluster out of the balancer at once.
+        let counts = |failure: &HubUnavailable| self.0.node.is_none() || failure.is_lasting();
+        let damaged = hubs.entries.iter().filter(|(_, entry)| entry.failure.as_ref().is_some_and(counts));
         let mut names: Vec<_> = damaged.map(|(name, _)| name.clone()).collect();
         names.sort_unstable();
         names

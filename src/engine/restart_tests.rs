@@ -19,6 +19,7 @@ const OFTEN: CheckpointBounds = CheckpointBounds {
     rest_ms: 60_000,
     retry_ms: 0,
     shared_pause_ms: 0,
+    log_bytes_max: u64::MAX,
     write_bytes: 500,
     step_chunks: 1024,
     step_bytes: 1 << 20,

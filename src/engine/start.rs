@@ -133,9 +133,13 @@ impl Engine {
         clock: &HubClock,
     ) -> Result<(Starting, Vec<Restarted>), HubUnavailable> {
         let EngineState { config, budget, checkpoints, failures, .. } = &*self.0;
+        let mut bounds = *checkpoints;
+        if log.is_shared() {
+            bounds.log_bytes_max = config.hub_log_bytes_max;
+        }
         let count = config.hub_shards;
         let Restored { shards, checkpointer, applied } =
-            restart::restore(&**log, &hub_settings(config, name), count, boot, budget, *checkpoints).await?;
+            restart::restore(&**log, &hub_settings(config, name), count, boot, budget, bounds).await?;
         // A shared log whose checkpoints were lost must fail as trimmed, and not be folded from the middle.
         let first = if log.is_shared() { Offset(0) } else { log.bounds().await?.first };
         let end = log.end_now().await?;

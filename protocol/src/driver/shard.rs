@@ -7,6 +7,7 @@
 //! next: when something comes, at poll_timeout, or at once if wants_turn
 //! ```
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
@@ -14,7 +15,7 @@ use crate::hub::{
     AppendId, Attachment, CallId, CommandError, CommandId, Connected, Done, Input, OpenError, OpenId, Output,
     SessionEnded, Shard, Step, UserEvent,
 };
-use crate::log::{Certainty, CheckpointChange, Disconnected, Offset, Record, Time};
+use crate::log::{Body, Certainty, CheckpointChange, Disconnected, Offset, Record, Time};
 
 /// Owns a shard and decides what happens to it when. See the module.
 #[derive(Debug)]
@@ -25,8 +26,7 @@ pub struct ShardDriver {
     /// Whether records waited when the turn began.
     waits: bool,
     /// What the turn has appended so far.
-    ids: Vec<AppendId>,
-    records: Vec<Arc<Record>>,
+    gathered: VecDeque<Gathered>,
     /// Appends under way.
     appends: usize,
     /// Whether a round of checkpoints has more to do here.
@@ -35,6 +35,14 @@ pub struct ShardDriver {
     is_writing: bool,
     /// Set when the process is about to end.
     is_draining: bool,
+}
+
+/// Records that go to the log in one call, and fail together.
+#[derive(Debug)]
+struct Gathered {
+    ids: Vec<AppendId>,
+    records: Vec<Arc<Record>>,
+    takes_more: bool,
 }
 
 /// What is left of a start: all that was in the log before is folded; then the record that begins this boot comes back, and
@@ -124,8 +132,7 @@ impl ShardDriver {
             starting: Starting { from, end, is_folded: false, is_live: false },
             outlives_process,
             waits: false,
-            ids: Vec::new(),
-            records: Vec::new(),
+            gathered: VecDeque::new(),
             appends: 0,
             has_more: false,
             is_writing: false,
@@ -179,14 +186,13 @@ impl ShardDriver {
         }
     }
 
-    /// The next thing to be done. All records that a turn makes are appended together, behind its other outputs; what
+    /// The next thing to be done. The records that a turn makes are appended behind its other outputs; what
     /// they bring at once, if they do, is handled, and makes further outputs.
     pub fn poll_output(&mut self) -> Option<ShardOutput> {
         while let Some(output) = self.shard.poll_output() {
             return Some(match output {
                 Output::Append { append, records } => {
-                    self.ids.push(append);
-                    self.records.extend(records);
+                    self.gather(append, records);
                     continue;
                 }
                 Output::Opened { open, outcome } => ShardOutput::Opened(open, outcome),
@@ -199,12 +205,27 @@ impl ShardDriver {
                 Output::Gone => ShardOutput::Gone,
             });
         }
-        if !self.records.is_empty() {
+        if let Some(Gathered { ids, records, .. }) = self.gathered.pop_front() {
             self.appends += 1;
-            let appending = Appending(std::mem::take(&mut self.ids));
-            return Some(ShardOutput::Append(appending, std::mem::take(&mut self.records)));
+            return Some(ShardOutput::Append(Appending(ids), records));
         }
         self.starting.poll(&self.shard)
+    }
+
+    /// A gateway that is alone makes one append of a turn. A shared log refuses some records and takes others: when it is full
+    /// it still takes releases, and a handler's reply may be too large for it. So there only clients' requests go together.
+    fn gather(&mut self, append: AppendId, records: Vec<Arc<Record>>) {
+        let is_request = |record: &Arc<Record>| {
+            matches!(record.body, Body::Published(_) | Body::Joined { .. } | Body::Left { .. })
+        };
+        let takes_more = self.shard.leader().is_none() || records.iter().all(is_request);
+        match self.gathered.back_mut().filter(|last| last.takes_more && takes_more) {
+            Some(last) => {
+                last.ids.push(append);
+                last.records.extend(records);
+            }
+            None => self.gathered.push_back(Gathered { ids: vec![append], records, takes_more }),
+        }
     }
 
     /// Whether it shows itself to those who want to see the log applied up to an offset.

@@ -233,3 +233,15 @@ fn a_timer_that_is_due_fires_in_a_turn_for_something_else() {
     bench.driver.serve(due);
     assert_eq!(bench.turn().len(), 1, "the session has expired");
 }
+
+#[test]
+fn a_full_shared_log_refused_the_end_of_a_gateway_for_a_request_in_the_same_turn() {
+    let mut bench = Bench::new(0, true);
+    let name = crate::log::NodeName::new("gw").unwrap();
+    bench.records(vec![Arc::new(Shard::node_started(BOOT, name, Offset(0), NOW, false))]);
+    bench.turn();
+    bench.open();
+    bench.driver.handle(NOW, Input::Gone(BOOT));
+    let outputs = std::iter::from_fn(|| bench.driver.poll_output());
+    assert_eq!(outputs.filter(|output| matches!(output, ShardOutput::Append(..))).count(), 2);
+}

@@ -76,6 +76,8 @@ pub struct CheckpointBounds {
     pub log_bytes_min: u64,
     /// ... and by so many times what a whole checkpoint takes, so that checkpoints never are most of what is written.
     pub log_bytes_per_state_byte: u64,
+    /// The log refuses records from this size on, in bytes. A quarter of it is always enough for a round to begin.
+    pub log_bytes_max: u64,
     /// Some time after a round another one begins if the log holds more than a whole checkpoint and than this, in bytes:
     /// what a hub at rest takes on the disk comes down to what it needs. If nothing has come meanwhile, it begins at once.
     pub rest_log_bytes_min: u64,
@@ -102,6 +104,7 @@ impl Default for CheckpointBounds {
             rest_log_bytes_min: 1 << 20,
             rest_ms: 60_000,
             retry_ms: 10_000,
+            log_bytes_max: u64::MAX,
             shared_pause_ms: 30_000,
             write_bytes: 256 << 10,
             step_chunks: 16,

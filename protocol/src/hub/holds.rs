@@ -72,8 +72,7 @@ impl Shard {
 
     /// Whether this boot holds a session, so that a resume need not wait for the log.
     pub fn is_holder_of(&self, connection_id: &ConnectionId) -> bool {
-        let key = self.by_connection_id.get(connection_id);
-        key.is_some_and(|key| self.sessions[*key].hold.is_held_by(self.proposer.boot()))
+        self.held_here(connection_id).is_some()
     }
 
     /// The speaker whose release this shard has waited for longest, and since which attachment.

@@ -98,6 +98,7 @@ use holding::Moving;
 use holds::HoldCounts;
 use marks::Marks;
 use owner::{Expired, Proposal};
+use shedding::ShedLooks;
 use state::HubState;
 use timer::Timers;
 
@@ -191,6 +192,7 @@ pub struct Shard {
     hold_counts: HoldCounts,
     /// The session that was ended last since memory was short; none is ended while it is still there.
     shedding: Option<SessionKey>,
+    shed_looks: ShedLooks,
     /// Sessions whose outbox went over its limits.
     overflowed: Vec<SessionKey>,
     outputs: VecDeque<Output>,
@@ -226,6 +228,7 @@ impl Shard {
             attaching: BTreeMap::new(),
             hold_counts: HoldCounts::default(),
             shedding: None,
+            shed_looks: ShedLooks::default(),
             overflowed: Vec::new(),
             outputs: VecDeque::new(),
             woken: Vec::new(),

@@ -299,7 +299,8 @@ impl Rounds {
         let rest_ms = self.rest_ms(applied_bytes, last);
         let has_rested = self.rests_since.is_some_and(|since| now >= since.plus_ms(rest_ms));
         let whole = self.chunk_bytes.saturating_mul(self.bounds.log_bytes_per_state_byte);
-        let has_grown = applied_bytes - last >= self.bounds.log_bytes_min.max(whole);
+        let has_grown =
+            applied_bytes - last >= self.bounds.log_bytes_min.max(whole).min(self.bounds.log_bytes_max / 4);
         has_grown || (has_rested && self.holds_much(applied_bytes, began_at_bytes))
     }
 
@@ -320,6 +321,7 @@ impl Rounds {
     /// Whether the log holds more than a hub at rest should.
     fn holds_much(&self, applied_bytes: u64, [_, before]: [u64; 2]) -> bool {
         let held = applied_bytes - before;
-        self.has_old_log || held > self.bounds.rest_log_bytes_min.max(self.chunk_bytes)
+        self.has_old_log
+            || held > self.bounds.rest_log_bytes_min.max(self.chunk_bytes).min(self.bounds.log_bytes_max / 4)
     }
 }

@@ -65,6 +65,7 @@ impl Shard {
                 if let Some(session) = self.sessions.get_mut(key) {
                     session.phase = Phase::Live;
                     self.expired.removed(key);
+                    self.shedding.take_if(|shed| *shed == key);
                     self.moving.changed.push(key);
                 }
             }

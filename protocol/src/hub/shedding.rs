@@ -10,6 +10,25 @@ use crate::wire::Close;
 
 /// Sessions that are ended at once since memory is short; more when the next record or request comes.
 const SHED_AT_ONCE_MAX: usize = 16;
+/// In a shared log memory may stay short until another gateway acts. So all sessions are looked at only this often, in
+/// milliseconds (R15).
+const SHARED_LOOK_MS: u64 = 20;
+
+/// When all sessions may be looked at again.
+#[derive(Debug, Default)]
+pub(super) struct ShedLooks {
+    messages: Time,
+    state: Time,
+}
+
+/// Whether a look is due; if so, sets the next one.
+fn take_look(next: &mut Time, now: Time) -> bool {
+    let is_due = now >= *next;
+    if is_due {
+        *next = now.plus_ms(SHARED_LOOK_MS);
+    }
+    is_due
+}
 
 impl Shard {
     /// What this boot has brought back was within the budget before: for one retention it does not count against it, so that
@@ -49,6 +68,9 @@ impl Shard {
         if !self.is_live || !self.budget.is_exceeded() {
             return;
         }
+        if self.state.is_shared() && !take_look(&mut self.shed_looks.messages, now) {
+            return;
+        }
         let is_ending = |session: &&Session| matches!(session.phase, Phase::Ending(_));
         let ending = self.sessions.values().filter(is_ending);
         let mut leaving: usize = ending.map(|session| session.outbox.lock().held_bytes()).sum();
@@ -79,6 +101,9 @@ impl Shard {
     fn shed_state(&mut self, now: Time) {
         let is_waiting = self.shedding.is_some_and(|key| self.sessions.contains_key(key));
         if !self.is_live || is_waiting || !self.budget.must_free_state() {
+            return;
+        }
+        if self.state.is_shared() && !take_look(&mut self.shed_looks.state, now) {
             return;
         }
         if let Some(key) = self.that_hold_most(1, self.budget.state_bytes(), Session::state_bytes).pop()

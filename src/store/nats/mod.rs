@@ -59,6 +59,8 @@ use stream::{Info, Stream};
 
 /// The pause before a leader is asked again whose answer showed a loss.
 const LOSS_PAUSE: Duration = Duration::from_secs(1);
+/// Questions whether a hub exists that are under way at once; more wait. Anybody can cause one, without a token.
+const LOOKUPS_MAX: usize = 4;
 
 /// Logs in a NATS cluster.
 pub struct NatsStore {
@@ -71,6 +73,7 @@ pub struct NatsStore {
     logs: Mutex<Option<HashMap<HubName, Arc<NatsLog>>>>,
     /// Held while hubs are counted and one is created.
     creating: tokio::sync::Mutex<()>,
+    lookups: tokio::sync::Semaphore,
 }
 
 impl NatsStore {
@@ -130,6 +133,7 @@ impl NatsStore {
             is_gateway,
             logs: Mutex::new(Some(HashMap::new())),
             creating: tokio::sync::Mutex::default(),
+            lookups: tokio::sync::Semaphore::new(LOOKUPS_MAX),
         })
     }
 
@@ -234,6 +238,7 @@ impl Store for NatsStore {
     fn exists(&self, hub: &HubName) -> BoxFuture<'_, Result<bool>> {
         let (hub, stream) = (hub.clone(), Kind::Hub(hub.clone()).stream(&self.connection));
         async move {
+            let _turn = self.lookups.acquire().await;
             let ask = || async {
                 Ok(stream.info_of_anybody().await?.is_some() || self.keys.note(&hub).await?.is_some())
             };

@@ -319,6 +319,7 @@ fn checkpoints(random: &mut Random) -> CheckpointBounds {
         rest_ms: random.pick(&[1_000, 10_000, 60_000]),
         retry_ms: random.pick(&[10, 1_000]),
         shared_pause_ms: 0,
+        log_bytes_max: u64::MAX,
         write_bytes: random.pick(&[1, 1_000, 1 << 20]),
         step_chunks: random.pick(&[1024, 300]),
         step_bytes: random.pick(&[1, 1_000, 1 << 20]),

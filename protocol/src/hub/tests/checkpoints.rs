@@ -114,6 +114,7 @@ const BOUNDS: CheckpointBounds = CheckpointBounds {
     rest_ms: 1000,
     retry_ms: 0,
     shared_pause_ms: 0,
+    log_bytes_max: u64::MAX,
     write_bytes: 300,
     step_chunks: 400,
     step_bytes: 200,

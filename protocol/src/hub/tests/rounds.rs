@@ -18,6 +18,7 @@ const BOUNDS: CheckpointBounds = CheckpointBounds {
     rest_ms: 60_000,
     retry_ms: 10_000,
     shared_pause_ms: 0,
+    log_bytes_max: u64::MAX,
     write_bytes: 1_000,
     step_chunks: 100,
     step_bytes: 1 << 20,

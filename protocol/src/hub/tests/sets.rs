@@ -82,3 +82,17 @@ fn a_set_with_a_missing_or_older_chunk_is_refused_and_one_with_a_later_chunk_is_
     newer.remove(&chunk);
     assert_eq!(first_needed(&cluster[A], &newer), Err(CheckpointError::StaleChunk));
 }
+
+#[test]
+fn a_log_with_a_small_limit_was_full_before_a_round_was_due() {
+    let (mut cluster, mut set) = (Cluster::new(1), Set::new());
+    let bounds =
+        CheckpointBounds { log_bytes_max: 4_000, shared_pause_ms: PAUSE_MS, ..CheckpointBounds::default() };
+    let rounds = Checkpointer::new(1, bounds, None, Stored::nothing());
+    let alice = cluster.open(A, "alice");
+    cluster[A].send(&alice, [publish(1, "nobody", &"x".repeat(1_000))]);
+    cluster.settle();
+    steps_for(PAUSE_MS, &mut cluster[A], &rounds, &mut set);
+    let trim = steps_for(PAUSE_MS, &mut cluster[A], &rounds, &mut set);
+    assert_eq!(trim, Some(Offset(cluster.log.len() as u64)));
+}
