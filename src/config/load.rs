@@ -67,6 +67,18 @@ impl Config {
         Self::from_toml(&text, overrides)
     }
 
+    /// The same for making tokens: only the URLs are checked. A gateway may get the rest, such as a password, from its own
+    /// environment.
+    ///
+    /// # Errors
+    /// When the file can't be read or understood, or a public URL is not allowed.
+    pub fn load_for_tokens(file: Option<&Path>, overrides: Overrides) -> Result<Self, ConfigError> {
+        let mut config = parse(&file.map(Self::read_file).transpose()?.unwrap_or_default())?;
+        config.apply(overrides);
+        config.check_public_urls()?;
+        Ok(config)
+    }
+
     /// The text of a file.
     ///
     /// # Errors
@@ -133,10 +145,12 @@ impl Config {
         self.start_with_damaged_hubs = start_with_damaged_hubs.unwrap_or(self.start_with_damaged_hubs);
     }
 
+    fn check_public_urls(&self) -> Result<(), ConfigError> {
+        if self.public_urls.iter().all(is_base_url) { Ok(()) } else { Err(ConfigError::BadPublicUrl) }
+    }
+
     fn check(&self) -> Result<(), ConfigError> {
-        if !self.public_urls.iter().all(is_base_url) {
-            return Err(ConfigError::BadPublicUrl);
-        }
+        self.check_public_urls()?;
         match (&self.tls_cert, &self.tls_key) {
             (Some(_), None) => return Err(ConfigError::NoTlsKey),
             (None, Some(_)) => return Err(ConfigError::NoTlsCertificate),

@@ -201,3 +201,9 @@ async fn a_start_that_came_too_late_is_repeated() {
     });
     assert_eq!(hub.unwrap().has(Audience::User(UserId::new("ann"))).await, Ok(true));
 }
+
+#[tokio::test]
+async fn making_a_token_asked_for_the_password_of_nats() {
+    let cluster = Cluster::with("nats_user = 'ann'");
+    expect_output(&mut cluster.command(&["token", "--hub", "chat"]), 0, &["/client/hubs/chat"]).await;
+}

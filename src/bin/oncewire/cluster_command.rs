@@ -59,7 +59,7 @@ async fn listen(log: &dyn Log) -> Result<Gateways, StoreError> {
 fn problems_of(gateways: &Gateways) -> Vec<String> {
     let mut problems = Vec::new();
     if !gateways.values().any(|status| status.health == "ready") {
-        problems.push("no gateway is ready: start one, or look at the logs of those that run".to_owned());
+        problems.push("no gateway is ready: start one, or look at the logs of those that run. Without a quorum of NATS servers none can be heard".to_owned());
     }
     let missed: BTreeSet<_> = gateways.values().flat_map(|status| &status.misses).collect();
     for name in missed {

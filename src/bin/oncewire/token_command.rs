@@ -15,7 +15,7 @@ use crate::failure::{Failure, print, runtime_failure, usage};
 
 /// Makes a token of what flags, environment and file say.
 pub fn run(arguments: &Token) -> Result<(), Failure> {
-    let config = Config::load(arguments.config.as_deref(), overrides(arguments)).map_err(usage)?;
+    let config = Config::load_for_tokens(arguments.config.as_deref(), overrides(arguments)).map_err(usage)?;
     let access_key = config
         .access_key
         .clone()

@@ -15,7 +15,9 @@ use super::fitness;
 use super::layout::Kind;
 use super::log::NatsLog;
 use super::stream::{Info, Stream};
-use crate::store::{Cluster, ClusterReport, Log, Probe, ReplicaReport, StreamReport};
+use crate::store::{
+    Cluster, ClusterReport, Log, Probe, ReplicaReport, StoreError, StoreErrorCause, StreamReport,
+};
 
 /// How long a probe waits for its answer.
 const PROBE_WAIT: Duration = Duration::from_secs(1);
@@ -89,7 +91,12 @@ impl Cluster for NatsCluster {
 async fn report(connection: Arc<Connection>) -> Result<ClusterReport> {
     let hubs = Stream::hubs(&connection).await?;
     let server = connection.client.server_info();
-    let problems = fitness::problems(&connection).await.iter().map(ToString::to_string).collect();
+    let text = |error: StoreError| match error.cause {
+        // One server, not all of NATS.
+        StoreErrorCause::Unreachable(what) => what,
+        other => other.to_string(),
+    };
+    let problems = fitness::problems(&connection).await.into_iter().map(text).collect();
     let mut report =
         ClusterReport { server: server.server_name, version: server.version, streams: Vec::new(), problems };
     let kinds: Vec<_> = [Kind::Beats, Kind::Keys, Kind::Checkpoints]
@@ -139,8 +146,8 @@ fn add_stream(report: &mut ClusterReport, Stream { connection, name }: &Stream, 
         problems.push(format!("stream {name} is full: raise hub_log_bytes_max, or look for failed checkpoints in the leader's log"));
     }
     let replicas = info.cluster.replicas.into_iter().map(|replica| ReplicaReport {
-        is_current: replica.current && replica.is_heard(),
-        is_offline: replica.offline,
+        is_current: replica.current,
+        is_offline: replica.offline || !replica.is_heard(),
         lag: replica.lag,
         name: replica.name,
     });
