@@ -84,6 +84,7 @@ const SELECTING: &[(&str, &str)] = &[
     ("userId in('ann')", "A"),
     ("connectionId in (concat('c-', 'two'))", "B"),
     ("(length(userId) eq 3) in (true)", "AB"),
+    ("('red' in groups) eq ('blue' in groups)", "AC"),
     ("'red' in groups", "AB"),
     ("'red' in GROUPS", "AB"),
     ("1 in groups", ""),

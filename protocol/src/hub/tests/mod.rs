@@ -23,4 +23,5 @@ mod reservations;
 mod rounds;
 mod sets;
 mod sockets;
+mod survivors;
 mod takeovers;

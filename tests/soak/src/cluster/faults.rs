@@ -169,8 +169,9 @@ impl Scene<'_> {
                 // Else the proxy would notice the death, and drop what it holds.
                 link.stall(Direction::ServerToClient);
                 sleep(MOMENT / 4).await;
-                node.kill(DOWN);
-                sleep(DOWN).await;
+                // To NATS it looks frozen. Its appends are late only when the others have declared it gone.
+                node.kill(FROZEN);
+                sleep(FROZEN).await;
             }
             Fault::LinkLossy => {
                 link.reset();
