@@ -1,12 +1,13 @@
 //! Access tokens, of clients and of applications: JSON web tokens, signed with an access key by HMAC-SHA256 (`HS256`).
 
 use jsonwebtoken::errors::ErrorKind;
-use jsonwebtoken::{Algorithm, Header, Validation};
+use jsonwebtoken::{Algorithm, Validation};
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 use url::Url;
 
+use super::jwt;
 use super::url_parts::client_endpoint;
 use super::wanted::Wanted;
 use super::{AccessKeys, AudienceContext, RestAudience};
@@ -134,8 +135,7 @@ impl AccessKeys {
             role: grant.roles,
             group: grant.groups,
         };
-        let header = Header::new(Algorithm::HS256);
-        jsonwebtoken::encode(&header, &claims, self.signing()).map_err(|_| SignError::Failed)
+        jwt::encode(&claims, self.signing()).map_err(|_| SignError::Failed)
     }
 
     /// Makes a client token and the URL that a client opens with it:
@@ -201,7 +201,7 @@ impl AccessKeys {
         validation.validate_aud = false;
         let mut refused = TokenError::BadSignature;
         for key in self.verifying() {
-            match jsonwebtoken::decode::<ReceivedClaims>(token, key, &validation) {
+            match jwt::decode::<ReceivedClaims>(token, key, &validation) {
                 Ok(verified) if verified.header.crit.is_some() => {
                     return Err(TokenError::UnsupportedAlgorithm);
                 }

@@ -13,6 +13,7 @@ mod audience;
 mod bearer;
 mod client_token;
 mod continuation;
+mod jwt;
 mod keys;
 mod reconnection;
 mod refusals;

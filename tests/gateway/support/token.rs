@@ -2,7 +2,9 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use jsonwebtoken::{Algorithm, EncodingKey, Header};
+use data_encoding::BASE64URL_NOPAD;
+use jsonwebtoken::Algorithm;
+use ring::hmac;
 use serde_json::{Map, Value, json};
 
 use super::ACCESS_KEY;
@@ -73,8 +75,15 @@ impl Token {
     pub fn sign(&self, audience: &str) -> String {
         let mut claims = self.claims.clone();
         claims.entry("aud").or_insert(json!(audience));
-        let key = EncodingKey::from_secret(self.key.as_bytes());
-        jsonwebtoken::encode(&Header::new(self.algorithm), &claims, &key).unwrap()
+        let hash = match self.algorithm {
+            Algorithm::HS384 => hmac::HMAC_SHA384,
+            Algorithm::HS512 => hmac::HMAC_SHA512,
+            _ => hmac::HMAC_SHA256,
+        };
+        let parts = [json!({"typ": "JWT", "alg": self.algorithm}), json!(claims)];
+        let signed = parts.map(|part| BASE64URL_NOPAD.encode(part.to_string().as_bytes())).join(".");
+        let signature = hmac::sign(&hmac::Key::new(hash, self.key.as_bytes()), signed.as_bytes());
+        format!("{signed}.{}", BASE64URL_NOPAD.encode(signature.as_ref()))
     }
 
     fn push(mut self, claim: &str, value: &str) -> Self {

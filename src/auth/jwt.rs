@@ -1,0 +1,102 @@
+//! Signs and verifies JSON web tokens: `jsonwebtoken` for the format, `ring` for the signatures.
+//!
+//! TLS needs `ring` anyway. The library's own backends would add a second implementation of RSA and of the curves.
+
+use jsonwebtoken::crypto::{CryptoProvider, JwtSigner, JwtVerifier, KeyUtils};
+use jsonwebtoken::errors::{ErrorKind, Result};
+use jsonwebtoken::signature::{self, Signer, Verifier};
+use jsonwebtoken::{Algorithm, DecodingKey, DecodingKeyKind, EncodingKey, Header, TokenData, Validation};
+use ring::hmac;
+use ring::signature::{
+    ECDSA_P256_SHA256_FIXED, ED25519, RSA_PKCS1_2048_8192_SHA256, RsaPublicKeyComponents, UnparsedPublicKey,
+};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+/// Signs with HS256.
+pub(super) fn encode(claims: &impl Serialize, key: &EncodingKey) -> Result<String> {
+    use_ring();
+    jsonwebtoken::encode(&Header::new(Algorithm::HS256), claims, key)
+}
+
+/// Verifies HS256, RS256, ES256 or EdDSA, whichever `validation` allows.
+pub(super) fn decode<T: DeserializeOwned>(
+    token: &str,
+    key: &DecodingKey,
+    validation: &Validation,
+) -> Result<TokenData<T>> {
+    use_ring();
+    jsonwebtoken::decode(token, key, validation)
+}
+
+fn use_ring() {
+    static RING: CryptoProvider = CryptoProvider {
+        signer_factory: signer,
+        verifier_factory: verifier,
+        key_utils: KeyUtils::new_unimplemented(),
+    };
+    // Fails from the second call on, when it is installed already.
+    let _ = RING.install_default();
+}
+
+fn signer(algorithm: &Algorithm, key: &EncodingKey) -> Result<Box<dyn JwtSigner>> {
+    match algorithm {
+        Algorithm::HS256 => Ok(Box::new(Signing(hmac::Key::new(hmac::HMAC_SHA256, key.as_bytes())))),
+        _ => Err(ErrorKind::InvalidAlgorithm.into()),
+    }
+}
+
+fn verifier(&algorithm: &Algorithm, key: &DecodingKey) -> Result<Box<dyn JwtVerifier>> {
+    // Without this, a public key could serve as an HMAC secret.
+    if !key.family().algorithms().contains(&algorithm) {
+        return Err(ErrorKind::InvalidAlgorithm.into());
+    }
+    Ok(Box::new(Verifying { algorithm, key: key.clone() }))
+}
+
+struct Signing(hmac::Key);
+
+impl Signer<Vec<u8>> for Signing {
+    fn try_sign(&self, message: &[u8]) -> signature::Result<Vec<u8>> {
+        Ok(hmac::sign(&self.0, message).as_ref().to_vec())
+    }
+}
+
+impl JwtSigner for Signing {
+    fn algorithm(&self) -> Algorithm {
+        Algorithm::HS256
+    }
+}
+
+struct Verifying {
+    algorithm: Algorithm,
+    key: DecodingKey,
+}
+
+impl Verifier<Vec<u8>> for Verifying {
+    fn verify(&self, message: &[u8], signed: &Vec<u8>) -> signature::Result<()> {
+        use DecodingKeyKind::{RsaModulusExponent, SecretOrDer};
+        match (self.algorithm, self.key.kind()) {
+            (Algorithm::HS256, SecretOrDer(key)) => {
+                hmac::verify(&hmac::Key::new(hmac::HMAC_SHA256, key), message, signed)
+            }
+            (Algorithm::RS256, RsaModulusExponent { n, e }) => {
+                RsaPublicKeyComponents { n, e }.verify(&RSA_PKCS1_2048_8192_SHA256, message, signed)
+            }
+            (Algorithm::ES256, SecretOrDer(key)) => {
+                UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, key).verify(message, signed)
+            }
+            (Algorithm::EdDSA, SecretOrDer(key)) => {
+                UnparsedPublicKey::new(&ED25519, key).verify(message, signed)
+            }
+            _ => Err(ring::error::Unspecified),
+        }
+        .map_err(|_| signature::Error::new())
+    }
+}
+
+impl JwtVerifier for Verifying {
+    fn algorithm(&self) -> Algorithm {
+        self.algorithm
+    }
+}
