@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! turn: what the log has brought, what others have sent --> serve
-//!           --> poll_output: outputs, at last one append of them all --> do it --> until there is none
+//!           --> poll_output: outputs, then the turn's appends --> do it --> until there is none
 //!           --> end_turn: looks are answered before it, writers woken in it --> step of a checkpoint
 //! next: when something comes, at poll_timeout, or at once if wants_turn
 //! ```
@@ -218,7 +218,7 @@ impl ShardDriver {
         let is_request = |record: &Arc<Record>| {
             matches!(record.body, Body::Published(_) | Body::Joined { .. } | Body::Left { .. })
         };
-        let takes_more = self.shard.leader().is_none() || records.iter().all(is_request);
+        let takes_more = !self.shard.is_shared() || records.iter().all(is_request);
         match self.gathered.back_mut().filter(|last| last.takes_more && takes_more) {
             Some(last) => {
                 last.ids.push(append);

@@ -298,7 +298,7 @@ impl Checkpointer {
             buffer.messages.push(message.name());
             buffer.save(CheckpointKey::Message(message.name()), message.name().offset, copy);
         }
-        let chunks = (index..usize::from(CHUNKS)).step_by(count).enumerate().skip(*visited);
+        let chunks = (*visited..).zip((index + *visited * count..usize::from(CHUNKS)).step_by(count));
         for (place, chunk) in chunks.take(bounds.step_chunks) {
             let is_enough = step_bytes >= bounds.step_bytes || buffer.bytes >= bounds.write_bytes;
             if is_enough || !to_copy.is_empty() {

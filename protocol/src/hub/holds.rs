@@ -60,6 +60,11 @@ impl Shard {
         self.state.nodes().to_checkpoint()
     }
 
+    /// Whether several gateways may write the log.
+    pub fn is_shared(&self) -> bool {
+        self.state.is_shared()
+    }
+
     /// The live boot that began first. None in a log that only one gateway writes.
     pub fn leader(&self) -> Option<BootId> {
         self.state.nodes().leader()

@@ -116,6 +116,9 @@ impl Shard {
 
     /// What those sessions hold together that other gateways decide about, and that each hold more than this one.
     fn larger_elsewhere(&self, than: SessionKey, held: impl Fn(&Session) -> usize) -> usize {
+        if !self.state.is_shared() {
+            return 0;
+        }
         let own = held(&self.sessions[than]);
         let foreign = self.sessions.iter().filter(|(key, _)| !self.decides_for(*key));
         foreign.map(|(_, session)| held(session)).filter(|held| *held > own).sum()

@@ -4,7 +4,7 @@
 use serde::{Deserialize, Serialize};
 
 /// One observation. `T` is the type of its strings: `String` outside, an index inside a [`crate::History`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(tag = "event", rename_all = "snake_case")]
 pub enum Event<T = String> {
     /// A new session.
@@ -48,7 +48,7 @@ pub enum Event<T = String> {
 }
 
 /// See [`Event::Opened`].
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Opened<T = String> {
     /// The connection id.
@@ -69,7 +69,7 @@ pub struct Opened<T = String> {
 }
 
 /// See [`Event::Dropped`] and [`Event::Resumed`].
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Socket<T = String> {
     /// The connection id.
@@ -77,7 +77,7 @@ pub struct Socket<T = String> {
 }
 
 /// See [`Event::Closed`].
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Closed<T = String> {
     /// The connection id.
@@ -94,7 +94,7 @@ pub struct Closed<T = String> {
 }
 
 /// Who ended a session.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ClosedBy {
     /// The service sent a close frame that ends the session: it can't be resumed any more.
@@ -104,7 +104,7 @@ pub enum ClosedBy {
 }
 
 /// See [`Event::Join`] and [`Event::Leave`].
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Membership<T = String> {
     /// The connection id.
@@ -117,7 +117,7 @@ pub struct Membership<T = String> {
 }
 
 /// See [`Event::Publish`].
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Publish<T = String> {
     /// The publisher's connection id.
@@ -144,7 +144,7 @@ pub struct Publish<T = String> {
 }
 
 /// See [`Event::UserEvent`].
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct UserEvent<T = String> {
     /// The connection id of the client that sends it.
@@ -157,7 +157,7 @@ pub struct UserEvent<T = String> {
 }
 
 /// See [`Event::Called`].
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Called<T = String> {
     /// The connection id.
@@ -172,7 +172,7 @@ pub struct Called<T = String> {
 }
 
 /// See [`Event::Handled`].
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Handled<T = String> {
     /// The connection id.
@@ -190,7 +190,7 @@ pub struct Handled<T = String> {
 }
 
 /// See [`Event::Notified`].
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Notified<T = String> {
     /// The connection id.
@@ -205,7 +205,7 @@ pub struct Notified<T = String> {
 }
 
 /// See [`Event::Acked`].
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Acked<T = String> {
     /// The connection id.
@@ -223,7 +223,7 @@ pub struct Acked<T = String> {
 }
 
 /// See [`Event::Received`] and [`Event::Delivered`].
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Message<T = String> {
     /// The receiver's connection id.
@@ -238,7 +238,7 @@ pub struct Message<T = String> {
 }
 
 /// See [`Event::SequenceAck`].
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SequenceAck<T = String> {
     /// The connection id.
@@ -248,7 +248,7 @@ pub struct SequenceAck<T = String> {
 }
 
 /// See [`Event::Quiesced`].
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Quiesced<T = String> {
     /// The sessions of which completeness is demanded; `None`: all of this recorder that are open and attached.
@@ -260,7 +260,7 @@ pub struct Quiesced<T = String> {
 }
 
 /// See [`Event::Signal`].
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Signal<T = String> {
     /// The signal's name, unique in the history.
@@ -268,7 +268,7 @@ pub struct Signal<T = String> {
 }
 
 /// See [`Event::Note`].
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Note<T = String> {
     /// Any text.

@@ -73,6 +73,7 @@ pub use coverage::{Coverage, Path};
 pub use trace::Trace;
 
 use std::fmt;
+use std::hash::Hasher;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use oncewire_checker::{Statistics, Verdict, check};
@@ -170,7 +171,7 @@ fn run_to_the_end(seed: u64, trace: Trace) -> Outcome {
     let statistics = verdict.statistics.clone();
     let failure = world.failure.take();
     let failure = if verdict.is_ok() { failure } else { Some(Failure::Verdict(Box::new(verdict))) };
-    Outcome { seed, trace_hash: world.trace.hash(), coverage: world.coverage, statistics, failure }
+    Outcome { seed, trace_hash: world.trace.finish(), coverage: world.coverage, statistics, failure }
 }
 
 /// The command that repeats a world.

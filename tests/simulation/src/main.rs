@@ -8,6 +8,9 @@ use std::sync::{Mutex, PoisonError};
 use clap::Parser;
 use oncewire_simulation::{CLUSTER_SEEDS_FROM, Coverage, Trace, repeat_command, run};
 
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// Simulates whole faulty worlds and judges them.
 #[derive(Parser)]
 struct Arguments {

@@ -1,5 +1,7 @@
 //! Writes what clients ask for and see into the history that the checker judges.
 
+use std::hash::Hash;
+
 use oncewire_checker::{Event, History, RecorderId};
 use oncewire_protocol::wire::Upstream;
 
@@ -30,9 +32,8 @@ impl Recorder {
     }
 
     pub(crate) fn push(&mut self, trace: &mut Trace, now_us: u64, event: Event) {
-        let text = format!("{event:?}");
-        trace.bytes(text.as_bytes());
-        trace.line(now_us, || format!("    {text}"));
+        event.hash(trace);
+        trace.line(now_us, || format!("    {event:?}"));
         self.history.push(self.id, event);
     }
 

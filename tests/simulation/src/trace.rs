@@ -1,6 +1,7 @@
 //! What happened, as a hash and, if wanted, as lines to read.
 
 use std::fmt;
+use std::hash::Hasher;
 use std::io::Write;
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -39,9 +40,14 @@ impl Trace {
             let _ = writeln!(output, "{:>10.3} ms  {}", now_us as f64 / 1000.0, text());
         }
     }
+}
 
-    /// The hash of everything so far.
-    pub fn hash(&self) -> u64 {
+impl Hasher for Trace {
+    fn write(&mut self, bytes: &[u8]) {
+        self.bytes(bytes);
+    }
+
+    fn finish(&self) -> u64 {
         self.hash
     }
 }
