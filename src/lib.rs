@@ -19,6 +19,7 @@
 //! | [`config`] | every key with its unit, default, cost and danger | what a setting does to the part that takes it |
 //! | [`telemetry`] | the log's filter, formats and writer, episodes, the names of counters | what is logged |
 //! | [`reload`] | when files have changed | what is in them |
+//! | [`http`] | the HTTP client: connections, TLS, the limits of a response | what a request is for |
 //! | [`query`] | how the query of a request is written | what a parameter means |
 //!
 //! # What happens to a `sendToGroup`
@@ -37,7 +38,7 @@
 //! ```
 //!
 //! Imports run one way only: `bin -> demo -> {edge, rest, events, admin} -> engine -> store ->
-//! oncewire_protocol`. `auth`, `config`, `query`, `telemetry` and `reload` are leaves: they import no other room, but that
+//! oncewire_protocol`. `auth`, `config`, `http`, `query`, `telemetry` and `reload` are leaves: they import no other room, but that
 //! `auth` tells of tokens by `telemetry`. [`gateway`] puts the rooms together.
 
 pub mod admin;
@@ -48,6 +49,7 @@ pub mod edge;
 pub mod engine;
 pub mod events;
 pub mod gateway;
+pub mod http;
 pub mod query;
 pub mod reload;
 pub mod rest;

@@ -24,7 +24,7 @@ const GATEWAY_IMPORTS: &[(&str, &[&str])] = &[
     ("demo", &["auth", "config", "edge", "engine", "telemetry"]),
     ("edge", &["admin", "auth", "config", "engine", "query", "reload", "telemetry"]),
     ("engine", &["config", "store", "telemetry"]),
-    ("events", &["auth", "config", "engine", "reload", "telemetry"]),
+    ("events", &["auth", "config", "engine", "http", "reload", "telemetry"]),
     (
         "gateway",
         &[
@@ -41,6 +41,7 @@ const GATEWAY_IMPORTS: &[(&str, &[&str])] = &[
             "telemetry",
         ],
     ),
+    ("http", &[]),
     ("query", &[]),
     ("reload", &[]),
     ("rest", &["admin", "auth", "config", "engine", "query", "telemetry"]),

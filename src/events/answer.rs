@@ -7,7 +7,7 @@ use oncewire_protocol::hub::Handled;
 use oncewire_protocol::log::{HandlerReply, HandlerState};
 use oncewire_protocol::wire::{Metadata, MetadataBuilder, MetadataError, Payload, PayloadKind};
 
-use super::client::Answer;
+use super::exchange::Answer;
 use super::request::{CONNECTION_STATE, METADATA_PREFIX};
 
 /// What a handler may note about a session, in bytes.

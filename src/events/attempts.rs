@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 
-use super::client::{Answer, ExchangeError};
+use super::exchange::{Answer, ExchangeError};
 
 /// Whether another attempt may bring another answer than one of this status.
 pub(super) fn may_change(status: StatusCode) -> bool {
@@ -52,7 +52,7 @@ mod tests {
                     let status = StatusCode::from_u16(*status).unwrap();
                     Ok(Answer { status, headers: HeaderMap::new(), body: Bytes::new(), room: room() })
                 }
-                None => Err(ExchangeError::Network(String::new())),
+                None => Err(crate::http::NetworkError::new(&std::io::Error::other("lost")).into()),
             })
         })
         .await;

@@ -8,7 +8,7 @@ use oncewire_protocol::wire::{GroupName, UserId};
 use serde::{Deserialize, Serialize};
 
 use super::answer::{self, BadAnswer};
-use super::client::Answer;
+use super::exchange::Answer;
 use crate::engine::{Accepted, Connecting};
 
 /// The body of the request: always all of it, arrays also for single values.

@@ -7,7 +7,7 @@ use axum::http::{HeaderMap, HeaderValue};
 use bytes::Bytes;
 use flate2::read::MultiGzDecoder;
 
-use super::client::{Answer, ExchangeError};
+use super::exchange::{Answer, ExchangeError};
 use super::memory::{ANSWER_BYTES_MAX, AnswerRoom};
 
 /// After so many bytes of what is unzipped its room is looked at.

@@ -14,13 +14,14 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::EventsError;
 use super::attempts::{attempts, may_change};
-use super::client::{Answer, Clients, ExchangeError, HttpClient};
 use super::cookies::Jars;
 use super::decoding::decoded;
+use super::exchange::{self, Answer, ExchangeError};
 use super::memory::EventRoom;
 use super::request::{BadHeader, Event, Sender};
 use super::validation::{Gate, Question};
 use crate::config::{EventHandler, EventUrl, Secret, SystemEvent};
+use crate::http::{Clients, HttpClient};
 use crate::telemetry::{Episode, EventFailure};
 
 /// What takes the place of the event's name when a handler is asked for leave to send.
@@ -247,7 +248,7 @@ impl Handler {
             let request = self.request(event, uri.clone(), jars.header(&owner, &uri));
             async {
                 let begun = Instant::now();
-                let outcome = self.client.send(request?, self.sender.memory.answer()).await;
+                let outcome = exchange::send(&self.client, request?, self.sender.memory.answer()).await;
                 self.tell_call(event.kind.name(), begun, &outcome);
                 outcome
             }

@@ -17,7 +17,7 @@
 //! | `answer.rs` | the answer to a user event, and what is noted about a session |
 //! | `connect.rs` | both for `connect` |
 //! | `cookies.rs` | the cookies that handlers give to sessions |
-//! | `client.rs` | connections, TLS, one exchange |
+//! | `exchange.rs` | one request and its answer |
 //! | `memory.rs` | how much memory all that is under way may take |
 //! | `decoding.rs` | the content encoding of an answer |
 //!
@@ -25,10 +25,10 @@
 
 mod answer;
 mod attempts;
-mod client;
 mod connect;
 mod cookies;
 mod decoding;
+mod exchange;
 mod handler;
 mod memory;
 mod request;
@@ -55,9 +55,9 @@ use crate::config::{Config, SystemEvent};
 use crate::engine::{
     self, Accepted, ConnectRefused, Connected, Connecting, EventError, EventHandlers, Handled, UserEvent,
 };
+use crate::http::ClientError;
 use crate::telemetry::{Counters, Episodes, EventFailure};
 use attempts::may_change;
-pub use client::ClientError;
 use cookies::Jars;
 use handler::Handler;
 use memory::EventMemory;

@@ -6,10 +6,10 @@ use std::sync::Arc;
 use oncewire_protocol::wire::HubName;
 
 use super::EventsError;
-use super::client::Clients;
 use super::handler::Handler;
 use super::request::Sender;
 use crate::config::{Config, EventHandler, SystemEvent};
+use crate::http::Clients;
 
 /// The handlers of all hubs, in their order. It never changes: another configuration makes others.
 #[derive(Default)]

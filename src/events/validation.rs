@@ -15,8 +15,9 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::attempts::attempts;
-use super::client::{Answer, HttpClient};
+use super::exchange::{self, Answer};
 use super::request::{AWPS_VERSION, REQUEST_ORIGIN, Sender, VERSION};
+use crate::http::HttpClient;
 
 /// How long a handler's leave is relied on without asking again.
 const FRESH: Duration = Duration::from_secs(60);
@@ -74,7 +75,7 @@ impl Question {
             *request.uri_mut() = self.uri.clone();
             request.headers_mut().insert(REQUEST_ORIGIN, sender.origin.clone());
             request.headers_mut().insert(AWPS_VERSION, VERSION);
-            self.client.send(request, sender.memory.answer())
+            exchange::send(&self.client, request, sender.memory.answer())
         };
         match tokio::time::timeout(ASKING_MAX, attempts(&self.delays, send)).await {
             Ok(Ok(answer)) => Ok(answer),

@@ -1,0 +1,256 @@
+//! The HTTP client for every request that Oncewire makes.
+//!
+//! Knows: connections, TLS, which version of HTTP is spoken, how large the headers of a response may be. Does not know:
+//! what a request is for, or whether to try it again. It follows no redirect. No error holds a URL, a header or a body.
+
+use std::collections::HashMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::http::{Request, Response};
+use bytes::Bytes;
+use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
+use hyper::body::Incoming;
+use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
+use hyper_util::client::legacy::Client;
+use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::rt::{TokioExecutor, TokioTimer};
+use tokio_rustls::rustls::crypto::ring;
+use tokio_rustls::rustls::pki_types::CertificateDer;
+use tokio_rustls::rustls::pki_types::pem::PemObject;
+use tokio_rustls::rustls::version::{TLS12, TLS13};
+use tokio_rustls::rustls::{ClientConfig, RootCertStore};
+use url::Url;
+
+/// All headers of an answer together, in bytes.
+const HEADERS_BYTES_MAX: u32 = 32 * 1024;
+/// Headers of an answer.
+const HEADERS_MAX: usize = 200;
+
+/// How long a connection may take to be made, an address of the host after the other.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a connection is kept without a request. Node.js ends such a one after 5 seconds, and what is sent at that moment
+/// is lost and has to be sent again.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
+/// After so long without a sign of life from the other side a connection is given up: what runs on it can be tried again.
+const SILENCE_MAX: Duration = Duration::from_secs(20);
+
+/// Why a client can't be set up.
+#[derive(Debug, thiserror::Error)]
+pub enum ClientError {
+    /// The file with the authorities can't be read.
+    #[error("tls_ca: no certificate can be read from {}: it must be in PEM", .0.display())]
+    BadAuthorities(PathBuf),
+    /// There is nobody to vouch for a server.
+    #[error(
+        "the system trusts no authority for https: install its certificates (ca-certificates), or set tls_ca"
+    )]
+    NoAuthorities,
+    /// The cryptography can't be set up.
+    #[error("can't set up TLS: {0}")]
+    Setup(#[from] tokio_rustls::rustls::Error),
+}
+
+/// The server can't be reached, or the connection was lost. Another attempt may succeed.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct NetworkError(String);
+
+impl NetworkError {
+    /// Keeps the innermost cause, which says it best.
+    pub fn new(mut cause: &(dyn std::error::Error + 'static)) -> Self {
+        while let Some(source) = cause.source() {
+            cause = source;
+        }
+        Self(cause.to_string())
+    }
+}
+
+/// Why there is no whole response.
+#[derive(Debug, thiserror::Error)]
+pub enum FetchError {
+    /// No request can be made for the URL.
+    #[error("the URL is not valid")]
+    BadUrl,
+    /// See [`NetworkError`].
+    #[error(transparent)]
+    Network(#[from] NetworkError),
+    /// [`Limits::timeout`] has passed.
+    #[error("no answer in {} s", .0.as_secs_f32())]
+    TimedOut(Duration),
+    /// The body is larger than [`Limits::body_bytes_max`].
+    #[error("the answer is larger than {0} bytes")]
+    TooLarge(usize),
+}
+
+/// What one request may cost.
+#[derive(Debug, Clone, Copy)]
+pub struct Limits {
+    /// From dialling to the last byte of the response.
+    pub timeout: Duration,
+    /// The largest body of a response, in bytes.
+    pub body_bytes_max: usize,
+}
+
+/// Makes connections and keeps them for the next request. Copies share them.
+#[derive(Clone)]
+pub struct HttpClient(Client<HttpsConnector<HttpConnector>, Full<Bytes>>);
+
+impl HttpClient {
+    /// A client that trusts the authorities in the PEM file `tls_ca`, or else the system's. Without `is_https` it trusts
+    /// nobody, so it also works on a system without authorities.
+    ///
+    /// # Errors
+    /// When there are no authorities.
+    pub fn new(is_https: bool, tls_ca: Option<&Path>) -> Result<Self, ClientError> {
+        let tls = if is_https { tls_config(tls_ca)? } else { trusting(RootCertStore::empty())? };
+        let mut tcp = HttpConnector::new();
+        tcp.enforce_http(false);
+        tcp.set_nodelay(true);
+        tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
+        tcp.set_keepalive(Some(SILENCE_MAX));
+        #[cfg(target_os = "linux")]
+        tcp.set_tcp_user_timeout(Some(SILENCE_MAX));
+        let https = HttpsConnectorBuilder::new()
+            .with_tls_config(tls)
+            .https_or_http()
+            .enable_all_versions()
+            .wrap_connector(tcp);
+        let client = Client::builder(TokioExecutor::new())
+            .timer(TokioTimer::new())
+            .pool_timer(TokioTimer::new())
+            .pool_idle_timeout(IDLE_TIMEOUT)
+            .http1_max_buf_size(HEADERS_BYTES_MAX as usize)
+            .http1_max_headers(HEADERS_MAX)
+            .http2_max_header_list_size(HEADERS_BYTES_MAX)
+            .http2_adaptive_window(true)
+            .http2_keep_alive_interval(SILENCE_MAX / 2)
+            .http2_keep_alive_timeout(SILENCE_MAX / 2)
+            .build(https);
+        Ok(Self(client))
+    }
+
+    /// Like [`fetch`](Self::fetch), for a `GET` without headers.
+    pub async fn get(&self, url: &Url, limits: Limits) -> Result<Response<Bytes>, FetchError> {
+        let request = Request::get(url.as_str()).body(Bytes::new()).map_err(|_| FetchError::BadUrl)?;
+        self.fetch(request, limits).await
+    }
+
+    /// Sends a request once and reads the whole response, whatever its status.
+    ///
+    /// # Errors
+    /// When the network fails or a limit is exceeded.
+    pub async fn fetch(
+        &self,
+        request: Request<Bytes>,
+        limits: Limits,
+    ) -> Result<Response<Bytes>, FetchError> {
+        let whole = async {
+            let (head, body) = self.send(request.map(Full::new)).await?.into_parts();
+            match Limited::new(body, limits.body_bytes_max).collect().await {
+                Ok(body) => Ok(Response::from_parts(head, body.to_bytes())),
+                Err(error) if error.is::<LengthLimitError>() => {
+                    Err(FetchError::TooLarge(limits.body_bytes_max))
+                }
+                Err(error) => Err(NetworkError::new(&*error).into()),
+            }
+        };
+        tokio::time::timeout(limits.timeout, whole).await.map_err(|_| FetchError::TimedOut(limits.timeout))?
+    }
+
+    /// Sends a request once and waits for the head of the response. The caller limits the time and the body.
+    ///
+    /// # Errors
+    /// When the network fails.
+    pub async fn send(&self, request: Request<Full<Bytes>>) -> Result<Response<Incoming>, NetworkError> {
+        self.0.request(request).await.map_err(|error| NetworkError::new(&error))
+    }
+}
+
+/// One client for all servers with the same authorities, so that they share connections.
+#[derive(Default)]
+pub struct Clients(HashMap<(bool, Option<PathBuf>), HttpClient>);
+
+impl Clients {
+    /// Like [`HttpClient::new`], but reuses a client that it has made before.
+    pub fn client(&mut self, is_https: bool, tls_ca: Option<&Path>) -> Result<HttpClient, ClientError> {
+        let key = (is_https, tls_ca.map(Path::to_owned));
+        if let Some(client) = self.0.get(&key) {
+            return Ok(client.clone());
+        }
+        let client = HttpClient::new(is_https, tls_ca)?;
+        self.0.insert(key, client.clone());
+        Ok(client)
+    }
+}
+
+/// The TLS settings of a client that trusts the authorities in the PEM file `tls_ca`, or else the system's.
+///
+/// # Errors
+/// When there are no authorities.
+pub fn tls_config(tls_ca: Option<&Path>) -> Result<ClientConfig, ClientError> {
+    trusting(authorities(tls_ca)?)
+}
+
+fn authorities(tls_ca: Option<&Path>) -> Result<RootCertStore, ClientError> {
+    let mut store = RootCertStore::empty();
+    match tls_ca {
+        Some(path) => {
+            let bad = || ClientError::BadAuthorities(path.to_owned());
+            for certificate in CertificateDer::pem_file_iter(path).map_err(|_| bad())? {
+                store.add(certificate.map_err(|_| bad())?).map_err(|_| bad())?;
+            }
+            if store.is_empty() { Err(bad()) } else { Ok(store) }
+        }
+        None => {
+            // What a system has collected over the years need not be all well-formed.
+            store.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+            if store.is_empty() { Err(ClientError::NoAuthorities) } else { Ok(store) }
+        }
+    }
+}
+
+fn trusting(authorities: RootCertStore) -> Result<ClientConfig, ClientError> {
+    Ok(ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
+        .with_protocol_versions(&[&TLS13, &TLS12])?
+        .with_root_certificates(authorities)
+        .with_no_client_auth())
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    const LIMITS: Limits = Limits { timeout: Duration::from_secs(120), body_bytes_max: 4 };
+
+    /// Asks a server that writes `response` and leaves the connection open.
+    async fn get(response: &'static str, limits: Limits) -> Result<Response<Bytes>, FetchError> {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = Url::parse(&format!("http://{}/", listener.local_addr().unwrap())).unwrap();
+        tokio::spawn(async move {
+            let (mut stream, _) = listener.accept().await?;
+            stream.read_u8().await?;
+            stream.write_all(response.as_bytes()).await?;
+            stream.read_to_end(&mut Vec::new()).await
+        });
+        HttpClient::new(false, None).unwrap().get(&url, limits).await
+    }
+
+    #[tokio::test]
+    async fn a_body_is_read_up_to_its_limit_and_a_redirect_is_not_followed() {
+        let moved =
+            get("HTTP/1.1 302 Found\r\nlocation: /a\r\ncontent-length: 4\r\n\r\n1234", LIMITS).await.unwrap();
+        assert_eq!((moved.status().as_u16(), &moved.body()[..]), (302, &b"1234"[..]));
+        assert!(matches!(get("HTTP/1.1 200 OK\r\n\r\n12345", LIMITS).await, Err(FetchError::TooLarge(4))));
+    }
+
+    #[tokio::test]
+    async fn the_timeout_covers_the_body() {
+        let limits = Limits { timeout: Duration::from_millis(100), ..LIMITS };
+        assert!(matches!(get("HTTP/1.1 200 OK\r\n\r\n1", limits).await, Err(FetchError::TimedOut(_))));
+    }
+}
