@@ -108,13 +108,14 @@ fn text(
     registry.register("requests_repeated", help, repeated);
     let help = "Hubs that could not be started because what is stored of them is damaged or not readable";
     registry.register("hub_damaged", help, is_damaged);
-    for telemetry::Family { name, help, counts } in counters.families() {
+    for telemetry::Family { name, help, label, counts } in counters.families() {
         let family = Family::<Labels, Counter>::default();
         for (reason, count) in counts {
-            family.get_or_create(&vec![("reason", reason.to_owned())]).inc_by(count);
+            family.get_or_create(&vec![(label, reason.to_owned())]).inc_by(count);
         }
         registry.register(name, help, family);
     }
+    counters.measures.register(&mut registry);
     let dropped = Counter::<u64>::default();
     dropped.inc_by(telemetry::dropped_log_lines());
     let help = "Lines of the log that were not written, since standard error did not take them fast enough";
@@ -186,6 +187,8 @@ mod tests {
             sockets: 1,
             requests_repeated: 7,
             share: None,
+            messages_in: 0,
+            messages_out: 0,
         };
         let damaged = [HubName::new("old").unwrap()];
         let counters = Counters::default();

@@ -28,7 +28,7 @@ use super::refusals::Asked;
 use super::upgrade_request::{Purpose, Recover, Refusal, Selected, UpgradeRequest, decide};
 use super::{Edge, Shared, socket, tls};
 use crate::engine;
-use crate::telemetry::RecoveryRefusal;
+use crate::telemetry::{RecoveryRefusal, RecoveryResult};
 
 /// After how many seconds a client that was refused for lack of room may try again.
 const FULL_RETRY_SECONDS: u64 = 5;
@@ -98,24 +98,17 @@ async fn upgrade(
             Outcome::Attached(Box::new(attached))
         }
         Purpose::Recover(recover) => {
-            let mut recovered =
-                by(deadline, recover_session(&shared, recover.clone(), selected.clone(), asked, false))
-                    .await?;
-            if let Recovered::TooEarly(wait) = recovered {
-                drop(pending.take());
-                let waiting = tokio::time::sleep(wait);
-                shared.is_stopping.run_until_cancelled(waiting).await.ok_or(Refusal::Unavailable)?;
-                deadline = Instant::now() + limit;
-                recovered =
-                    by(deadline, recover_session(&shared, recover, selected.clone(), asked, true)).await?;
-            }
-            match recovered {
-                Recovered::Attached(attached) => Outcome::Attached(attached),
-                Recovered::Refused => Outcome::RecoveryRefused,
-                Recovered::TooEarly(_) => return Err(Refusal::Unavailable),
-            }
+            let outcome =
+                recover_patiently(&shared, recover, &selected, asked, &mut deadline, &mut pending).await;
+            shared.edge.engine.counters().recoveries.count(match &outcome {
+                Ok(Outcome::Attached(_)) => RecoveryResult::Recovered,
+                Ok(Outcome::RecoveryRefused) => RecoveryResult::Refused,
+                Err(_) => RecoveryResult::Unavailable,
+            });
+            outcome?
         }
         Purpose::Unrecoverable => {
+            shared.edge.engine.counters().recoveries.count(RecoveryResult::Refused);
             shared.refusals.tell_recovery(RecoveryRefusal::Malformed, None, asked);
             Outcome::RecoveryRefused
         }
@@ -128,6 +121,31 @@ async fn upgrade(
 
 async fn by<T>(deadline: Instant, work: impl Future<Output = Result<T, Refusal>>) -> Result<T, Refusal> {
     timeout_at(deadline, work).await.unwrap_or(Err(Refusal::Unavailable))
+}
+
+/// Recovers a session. A client that has to wait first gives up its `pending` place, and gets a new `deadline` afterwards.
+async fn recover_patiently(
+    shared: &Shared,
+    recover: Recover,
+    selected: &Selected,
+    asked: &Asked,
+    deadline: &mut Instant,
+    pending: &mut Option<Arc<Upgrading>>,
+) -> Result<Outcome, Refusal> {
+    let attempt = |has_waited| recover_session(shared, recover.clone(), selected.clone(), asked, has_waited);
+    let mut recovered = by(*deadline, attempt(false)).await?;
+    if let Recovered::TooEarly(wait) = recovered {
+        drop(pending.take());
+        let waiting = tokio::time::sleep(wait);
+        shared.is_stopping.run_until_cancelled(waiting).await.ok_or(Refusal::Unavailable)?;
+        *deadline = Instant::now() + Duration::from_secs(shared.edge.config.handshake_timeout_seconds);
+        recovered = by(*deadline, attempt(true)).await?;
+    }
+    match recovered {
+        Recovered::Attached(attached) => Ok(Outcome::Attached(attached)),
+        Recovered::Refused => Ok(Outcome::RecoveryRefused),
+        Recovered::TooEarly(_) => Err(Refusal::Unavailable),
+    }
 }
 
 /// What became of a recovery.

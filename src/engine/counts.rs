@@ -2,7 +2,7 @@
 //! waits for no shard.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use oncewire_protocol::hub::Holds;
 use oncewire_protocol::log::NodeName;
@@ -22,6 +22,10 @@ pub struct HubCounts {
     pub sockets: usize,
     /// Requests of the application that came again and were not executed again, since the gateway was started.
     pub requests_repeated: u64,
+    /// Messages that were published through this gateway since the hub was opened.
+    pub messages_in: u64,
+    /// Messages that were queued for this gateway's sockets since then.
+    pub messages_out: u64,
     /// None if the gateway is alone.
     pub share: Option<HubShare>,
 }
@@ -39,6 +43,8 @@ pub struct HubShare {
     pub holds: Holds,
     /// Records that this gateway has not read yet.
     pub lag_records: u64,
+    /// Whether this gateway is connected to a server that it can ask for the log.
+    pub is_connected: bool,
 }
 
 impl Engine {
@@ -48,8 +54,9 @@ impl Engine {
         hubs.sort_unstable_by(|(a, ..), (b, ..)| a.cmp(b));
         let counts = hubs.into_iter().map(|(hub, counted, requests_repeated)| {
             let share = counted.as_ref().and_then(|counted| counted.share.lock().clone());
+            let (messages_in, messages_out) = counted.as_ref().map_or((0, 0), |counted| counted.messages());
             let (sessions, sockets) = counted.map_or((0, 0), |counted| counted.get());
-            HubCounts { hub, sessions, sockets, requests_repeated, share }
+            HubCounts { hub, sessions, sockets, requests_repeated, messages_in, messages_out, share }
         });
         counts.collect()
     }
@@ -60,12 +67,23 @@ impl Engine {
 pub(super) struct LiveCounts {
     sessions: AtomicUsize,
     sockets: AtomicUsize,
+    messages_in: AtomicU64,
+    messages_out: AtomicU64,
     share: Mutex<Option<HubShare>>,
 }
 
 impl LiveCounts {
     fn get(&self) -> (usize, usize) {
         (self.sessions.load(Ordering::Relaxed), self.sockets.load(Ordering::Relaxed))
+    }
+
+    fn messages(&self) -> (u64, u64) {
+        (self.messages_in.load(Ordering::Relaxed), self.messages_out.load(Ordering::Relaxed))
+    }
+
+    pub(super) fn add_messages(&self, incoming: u64, outgoing: u64) {
+        self.messages_in.fetch_add(incoming, Ordering::Relaxed);
+        self.messages_out.fetch_add(outgoing, Ordering::Relaxed);
     }
 
     pub(super) fn set_share(&self, share: HubShare) {

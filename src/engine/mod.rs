@@ -19,6 +19,7 @@ mod event_handlers;
 mod failures;
 mod hubs;
 mod kept;
+mod measuring;
 mod restart;
 mod shard;
 mod start;

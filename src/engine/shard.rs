@@ -25,9 +25,10 @@ use tokio::sync::{mpsc, oneshot, watch};
 use super::calls::Calls;
 use super::counts::LiveCounts;
 use super::ends::Ends;
+use super::measuring::{ShardMeter, TimedAppend};
 use super::upkeep::Upkeep;
 use super::{Failures, Fatal, HubClock};
-use crate::store::{Log, StoreError, Tail};
+use crate::store::{Log, Portion, StoreError, Tail};
 use crate::telemetry::{AppendFailure, Episode};
 
 /// Inputs taken from the inbox in one turn, before writers are woken.
@@ -88,13 +89,14 @@ impl Start {
 }
 
 /// Who was in an append, and how it ended.
-type AppendDone = (Appending, Result<(), StoreError>);
+type AppendDone = (Appending, TimedAppend, Result<(), StoreError>);
 
-/// What a hub's shards tell together.
+/// Where a shard reports what happens in it.
 pub(super) struct Telling {
     pub(super) ends: Arc<Ends>,
     pub(super) counts: Arc<LiveCounts>,
     pub(super) append_failures: Episode,
+    pub(super) meter: ShardMeter,
 }
 
 /// The task of one shard: the driver decides, the task moves bytes and time.
@@ -197,7 +199,7 @@ impl ShardTask {
             tokio::select! {
                 biased;
                 Some(portion) = self.tail.next(), if self.driver.takes_records() => {
-                    self.driver.handle(self.clock.now(), Input::Records(portion?));
+                    self.fold(portion?);
                 }
                 Some(done) = self.appends.next() => self.append_done(done),
                 () = writing => self.written(),
@@ -233,6 +235,7 @@ impl ShardTask {
             self.carry_out()?;
             self.answer_looks();
             self.driver.end_turn();
+            self.telling.meter.turn_ended(self.driver.take_tally());
             self.step_checkpoint();
             if self.driver.is_drained() {
                 for drained in self.draining.drain(..) {
@@ -243,6 +246,15 @@ impl ShardTask {
                 return Ok(());
             }
         }
+    }
+
+    fn fold(&mut self, portion: Portion) {
+        let now = self.clock.now();
+        // What a start reads again is old, but not late.
+        if self.driver.shard().is_live() {
+            self.telling.meter.folds(now, &portion);
+        }
+        self.driver.handle(now, Input::Records(portion));
     }
 
     /// Tells the hub of a changed configuration; of the first one before it decides anything.
@@ -357,15 +369,16 @@ impl ShardTask {
     }
 
     fn append(&mut self, appending: Appending, records: Vec<Arc<Record>>) -> Result<(), StoreError> {
+        let timed = self.telling.meter.append_begins(records.len());
         let mut append = self.log.append(records);
         match append.as_mut().now_or_never() {
-            Some(outcome) => self.append_done((appending, outcome)),
-            None => self.appends.push(append.map(move |outcome| (appending, outcome)).boxed()),
+            Some(outcome) => self.append_done((appending, timed, outcome)),
+            None => self.appends.push(append.map(move |outcome| (appending, timed, outcome)).boxed()),
         }
         while self.driver.takes_records()
             && let Some(Some(portion)) = self.tail.next().now_or_never()
         {
-            self.driver.handle(self.clock.now(), Input::Records(portion?));
+            self.fold(portion?);
         }
         Ok(())
     }
@@ -402,7 +415,8 @@ impl ShardTask {
         }
     }
 
-    fn append_done(&mut self, (appending, outcome): AppendDone) {
+    fn append_done(&mut self, (appending, timed, outcome): AppendDone) {
+        self.telling.meter.append_ended(timed);
         if let Err(error) = &outcome {
             self.tell_append_failed(error);
         }

@@ -13,6 +13,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use super::calls::Calls;
 use super::counts::LiveCounts;
 use super::ends::Ends;
+use super::measuring::ShardMeter;
 use super::shard::{self, Command, Restarted, ShardTask};
 use super::upkeep::Upkeep;
 use super::{
@@ -132,7 +133,7 @@ impl Engine {
         log: &Arc<dyn Log>,
         clock: &HubClock,
     ) -> Result<(Starting, Vec<Restarted>), HubUnavailable> {
-        let EngineState { config, budget, checkpoints, failures, .. } = &*self.0;
+        let EngineState { config, budget, checkpoints, failures, counters, .. } = &*self.0;
         let mut bounds = *checkpoints;
         if log.is_shared() {
             bounds.log_bytes_max = config.hub_log_bytes_max;
@@ -144,7 +145,15 @@ impl Engine {
         let first = if log.is_shared() { Offset(0) } else { log.bounds().await?.first };
         let end = log.end_now().await?;
         let from = applied.map_or(first, |applied| Offset(applied.0 + 1));
-        let upkeep = Upkeep::new(Arc::clone(log), checkpointer, count, failures.clone(), clock.clone(), name);
+        let upkeep = Upkeep::new(
+            Arc::clone(log),
+            checkpointer,
+            count,
+            failures.clone(),
+            clock.clone(),
+            name,
+            Arc::clone(counters),
+        );
         let ends = Arc::new(Ends::new(name.clone(), Arc::clone(&self.0.counters), self.0.shedding.clone()));
         let append_failures = Episode::new("appends to the log failed", format!("hub {name}"));
         let (too_late, seen) = watch::channel(end);
@@ -160,6 +169,7 @@ impl Engine {
                 ends: Arc::clone(&ends),
                 counts: Arc::clone(&starting.counts),
                 append_failures: append_failures.clone(),
+                meter: ShardMeter::new(Arc::clone(counters), Arc::clone(&starting.counts)),
             };
             // All shards judge a start alike, so the first one is listened to.
             let too_late = too_late.take().unwrap_or_default();

@@ -8,14 +8,14 @@ use std::time::Instant;
 
 use futures_util::future::FutureExt;
 use oncewire_protocol::hub::{Checkpointer, Shard, Step};
-use oncewire_protocol::log::{CheckpointChange, Offset, Time};
+use oncewire_protocol::log::{CheckpointChange, CheckpointKey, Offset, Time};
 use oncewire_protocol::wire::HubName;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::{Failures, HubClock};
 use crate::store::{Log, StoreError};
-use crate::telemetry::Episode;
+use crate::telemetry::{Counters, Episode};
 
 /// Shared by a hub's shards.
 pub(super) struct Upkeep {
@@ -28,6 +28,7 @@ pub(super) struct Upkeep {
     clock: HubClock,
     write_failures: Episode,
     trim_failures: Episode,
+    counters: Arc<Counters>,
 }
 
 enum Kind {
@@ -56,6 +57,7 @@ impl Upkeep {
         failures: Failures,
         clock: HubClock,
         hub: &HubName,
+        counters: Arc<Counters>,
     ) -> Arc<Self> {
         let kind = if log.outlives_process() {
             Kind::Checkpoints(Box::new(checkpointer))
@@ -67,7 +69,7 @@ impl Upkeep {
         let write_failures = Episode::new("checkpoints could not be written", of());
         let trim_failures = Episode::new("the log could not be trimmed", of());
         let trims = Mutex::default();
-        Arc::new(Self { log, kind, trims, rounds, failures, clock, write_failures, trim_failures })
+        Arc::new(Self { log, kind, trims, rounds, failures, clock, write_failures, trim_failures, counters })
     }
 
     /// The hub's clock.
@@ -108,13 +110,21 @@ impl Upkeep {
 
     /// Stores what a step wants written.
     pub(super) async fn write(self: Arc<Self>, shard: u16, term: Offset, changes: Vec<CheckpointChange>) {
+        let ends_round = changes
+            .iter()
+            .any(|change| matches!(change, CheckpointChange::Save { key: CheckpointKey::Hub, .. }));
         let changes = changes.into_iter().map(CheckpointChange::with_text_key).collect();
+        let (measures, begun) = (&self.counters.measures, Instant::now());
         let outcome = self.log.checkpoint(term, changes).await;
+        measures.checkpoint_seconds.observe(begun.elapsed().as_secs_f64());
         if let Err(error) = &outcome {
+            measures.checkpoint_failures.inc();
             if self.write_failures.is_news(Instant::now()) {
                 tracing::warn!(%error, "a hub's checkpoint could not be written");
             }
             self.failures.report(error);
+        } else if ends_round {
+            measures.checkpoints.inc();
         }
         let Kind::Checkpoints(checkpointer) = &self.kind else { return };
         let trim = checkpointer.written(self.clock.now(), shard, outcome.is_ok());

@@ -260,7 +260,7 @@ async fn a_log_says_whether_it_is_shared_and_within_reach(store: &dyn Store) {
     let mut health = log.health();
     log.append(records(0..5)).await.unwrap();
     if log.is_shared() {
-        health.wait_for(|health| health.is_connected && health.last_confirmed.is_some()).await.unwrap();
+        health.wait_for(|health| health.is_connected).await.unwrap();
     } else {
         assert_eq!(*health.borrow(), LogHealth::LOCAL);
     }

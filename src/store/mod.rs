@@ -16,7 +16,7 @@ mod nats;
 pub use cluster::{Cluster, ClusterReport, Probe, ReplicaReport, StreamReport};
 pub use embedded::{
     CONTROL_SOCKET, EmbeddedStore, Found, HubCopied, HubReport, OfflineStore, SegmentReport, new_epoch,
-    remove_hub,
+    remove_hub, sync_times,
 };
 #[cfg(feature = "fault-injection")]
 pub use faulty::{FaultPlan, FaultPlanError, FaultyStore};
@@ -25,7 +25,6 @@ pub use memory::MemoryStore;
 pub use nats::{NatsSettings, NatsStore};
 
 use std::sync::Arc;
-use std::time::Instant;
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt, ready};
@@ -181,16 +180,13 @@ pub struct Bounds {
 pub struct LogHealth {
     /// Whether it can be asked at all.
     pub is_connected: bool,
-    /// When it last confirmed something; none before it first did, and for a log of this process, which needs to confirm
-    /// nothing.
-    pub last_confirmed: Option<Instant>,
     /// Records that it has and this process has not read yet, as far as is known.
     pub lag_records: u64,
 }
 
 impl LogHealth {
     /// That of a log in this process: nothing is between.
-    pub const LOCAL: Self = Self { is_connected: true, last_confirmed: None, lag_records: 0 };
+    pub const LOCAL: Self = Self { is_connected: true, lag_records: 0 };
 
     /// The same, as [`Log::health`] tells it. It never changes.
     pub fn local() -> watch::Receiver<Self> {

@@ -1,12 +1,17 @@
-//! What is counted, by reason, since the process was started. The names are stable: `oncewire_<what>_total{reason}`.
+//! What is counted, by reason or result, since the process was started. The names are stable: `oncewire_<what>_total{reason}`.
 //!
 //! A count is one addition to a number of its own: nothing is looked up for it.
 
 use std::marker::PhantomData;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use super::measures::Measures;
+
 /// The reasons of one family of counters.
 pub trait Reason: Copy + 'static {
+    /// The name of their label.
+    const LABEL: &'static str = "reason";
+
     /// All of them, in the order of their places.
     const ALL: &'static [Self];
 
@@ -33,7 +38,12 @@ impl<R: Reason> Default for Counted<R> {
 impl<R: Reason> Counted<R> {
     /// Counts one.
     pub fn count(&self, reason: R) {
-        self.counts[reason.place()].fetch_add(1, Ordering::Relaxed);
+        self.add(reason, 1);
+    }
+
+    /// Counts several.
+    pub fn add(&self, reason: R, count: u64) {
+        self.counts[reason.place()].fetch_add(count, Ordering::Relaxed);
     }
 
     /// All counts, those that are 0 included.
@@ -43,7 +53,7 @@ impl<R: Reason> Counted<R> {
 }
 
 macro_rules! reasons {
-    ($(#[$doc:meta])* $name:ident { $($(#[$variant_doc:meta])* $variant:ident = $text:literal,)* }) => {
+    ($(#[$doc:meta])* $name:ident $(by $label:literal)? { $($(#[$variant_doc:meta])* $variant:ident = $text:literal,)* }) => {
         $(#[$doc])*
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         pub enum $name {
@@ -51,6 +61,7 @@ macro_rules! reasons {
         }
 
         impl Reason for $name {
+            $(const LABEL: &'static str = $label;)?
             const ALL: &'static [Self] = &[$(Self::$variant,)*];
 
             fn text(self) -> &'static str {
@@ -64,6 +75,36 @@ macro_rules! reasons {
             }
         }
     };
+}
+
+reasons! {
+    /// How a client's request was acknowledged.
+    AckResult by "result" {
+        /// It was executed.
+        Success = "success",
+        /// It was executed before.
+        Duplicate = "duplicate",
+        /// Its ack id was used for another request.
+        PayloadMismatch = "payload_mismatch",
+        /// A permission is missing.
+        Forbidden = "forbidden",
+        /// It is not offered, or breaks a limit.
+        BadRequest = "bad_request",
+        /// It failed, and may be sent again.
+        InternalServerError = "internal_server_error",
+    }
+}
+
+reasons! {
+    /// How an attempt to recover a session ended.
+    RecoveryResult by "result" {
+        /// The client has its session again.
+        Recovered = "recovered",
+        /// It can never succeed.
+        Refused = "refused",
+        /// It could not be decided, and the client may try again.
+        Unavailable = "unavailable",
+    }
 }
 
 reasons! {
@@ -309,6 +350,8 @@ pub struct Family {
     pub name: &'static str,
     /// What it counts.
     pub help: &'static str,
+    /// The name of its label.
+    pub label: &'static str,
     /// All counts by their reasons.
     pub counts: Vec<(&'static str, u64)>,
 }
@@ -319,6 +362,8 @@ macro_rules! counters {
         #[derive(Debug, Default)]
         pub struct Counters {
             $($(#[$doc])* pub $name: Counted<$reason>,)*
+            /// Traffic and times.
+            pub measures: Measures,
         }
 
         impl Counters {
@@ -327,6 +372,7 @@ macro_rules! counters {
                 vec![$(Family {
                     name: stringify!($name),
                     help: $help,
+                    label: <$reason>::LABEL,
                     counts: self.$name.all().collect(),
                 },)*]
             }
@@ -335,6 +381,10 @@ macro_rules! counters {
 }
 
 counters! {
+    /// Acks of clients' requests.
+    acks: AckResult = "Requests of clients that were answered with an ack",
+    /// Attempts to recover a session.
+    recoveries: RecoveryResult = "Attempts of clients to recover their session",
     /// Sessions that ended.
     sessions_ended: SessionEnd = "Sessions that ended",
     /// Sockets that ended.
@@ -378,7 +428,7 @@ mod tests {
     #[test]
     fn names_and_reasons_are_what_a_metric_may_be_called() {
         let is_name = |name: &str| name.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_');
-        for Family { name, help, counts } in Counters::default().families() {
+        for Family { name, help, counts, .. } in Counters::default().families() {
             assert!(is_name(name) && !help.is_empty() && !counts.is_empty(), "{name}");
             let mut reasons: Vec<_> = counts.iter().map(|(reason, _)| *reason).collect();
             assert!(reasons.iter().all(|reason| is_name(reason)), "{reasons:?}");

@@ -9,6 +9,7 @@
 mod counters;
 mod episode;
 mod lossy;
+mod measures;
 
 use std::io::{self, IsTerminal};
 use std::sync::OnceLock;
@@ -21,13 +22,14 @@ use tracing_subscriber::util::{SubscriberInitExt, TryInitError};
 use tracing_subscriber::{Layer, Registry, fmt};
 
 pub use counters::{
-    AppendFailure, Counted, Counters, EventFailure, Family, NodeSuspicion, Reason, RecoveryDelay,
-    RecoveryRefusal, RequestShed, RestRefusal, SessionEnd, SocketEnd, StrangerRefusal, TokenRefusal,
-    UpgradeRefusal,
+    AckResult, AppendFailure, Counted, Counters, EventFailure, Family, NodeSuspicion, Reason, RecoveryDelay,
+    RecoveryRefusal, RecoveryResult, RequestShed, RestRefusal, SessionEnd, SocketEnd, StrangerRefusal,
+    TokenRefusal, UpgradeRefusal,
 };
 pub use episode::{Episode, Episodes};
 pub use lossy::LOG_BYTES_MAX;
 use lossy::Lossy;
+pub use measures::{Measures, times};
 
 /// How long the end of the process waits for standard error to take the last lines.
 const LAST_LINES_WAIT: Duration = Duration::from_secs(1);

@@ -13,7 +13,7 @@ use std::task::{Context, Poll};
 
 use crate::hub::{
     AppendId, Attachment, CallId, CommandError, CommandId, Connected, Done, Input, OpenError, OpenId, Output,
-    SessionEnded, Shard, Step, UserEvent,
+    SessionEnded, Shard, Step, Tally, UserEvent,
 };
 use crate::log::{Body, Certainty, CheckpointChange, Disconnected, Offset, Record, Time};
 
@@ -143,6 +143,11 @@ impl ShardDriver {
     /// The shard as it is now.
     pub fn shard(&self) -> &Shard {
         &self.shard
+    }
+
+    /// What the shard has done since the last call.
+    pub fn take_tally(&mut self) -> Tally {
+        self.shard.take_tally()
     }
 
     /// Whether it takes records now: none while others wait to be folded, which bounds what waits.

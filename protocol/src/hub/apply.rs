@@ -54,6 +54,7 @@ impl Shard {
                 self.folding.effect = Some(Box::new(effect));
                 return;
             }
+            let _observer = self.observe_fold(record, session, &chosen);
             self.take_effect(offset, record, session, &chosen);
         }
         if matches!(record.body, Body::NodeStarted(_)) && self.proposer.made_first(&record.key.boot) {
@@ -250,7 +251,9 @@ impl Shard {
 
     fn deliver_to(&mut self, key: SessionKey, message: &Arc<SharedMessage>) {
         self.folding.spent += DELIVERY_STEPS;
-        let (woken, is_now_over_limits) = deliver(&self.sessions[key].outbox, message);
+        let mut sockets = 0;
+        let (woken, is_now_over_limits) = deliver(&self.sessions[key].outbox, message, &mut sockets);
+        self.tally.outgoing.add(sockets, sockets * message.content_bytes());
         self.woken.extend(woken);
         self.overflowed.extend(is_now_over_limits.then_some(key));
     }
@@ -262,6 +265,7 @@ impl Shard {
             let name = MessageRef { offset, part };
             let message = message_for(name, group, time, published, &self.budget);
             self.folding.spent += DELIVERY_STEPS * members.len();
+            let mut sockets = 0;
             for (at, (&key, outbox)) in members.iter().enumerate() {
                 if at % PRELOADED_OUTBOXES == 0 {
                     preload(members[at..].values());
@@ -269,10 +273,11 @@ impl Shard {
                 if left_out == Some(key) || self.is_covered(key, offset) {
                     continue;
                 }
-                let (woken, is_now_over_limits) = deliver(outbox, &message);
+                let (woken, is_now_over_limits) = deliver(outbox, &message, &mut sockets);
                 self.woken.extend(woken);
                 self.overflowed.extend(is_now_over_limits.then_some(key));
             }
+            self.tally.outgoing.add(sockets, sockets * message.content_bytes());
         }
     }
 
@@ -341,9 +346,15 @@ fn preload<'a>(outboxes: impl Iterator<Item = &'a SharedOutbox>) {
     std::hint::black_box(outboxes.take(PRELOADED_OUTBOXES).filter(|outbox| outbox.is_locked()).count());
 }
 
-/// Delivers a message to a session; returns a writer to wake, and whether the session went over its limits.
-fn deliver(outbox: &SharedOutbox, message: &Arc<SharedMessage>) -> (Option<Waker>, bool) {
+/// Delivers a message to a session; returns a writer to wake, and whether the session went over its limits. Adds one to
+/// `sockets` if the session has a socket here.
+fn deliver(
+    outbox: &SharedOutbox,
+    message: &Arc<SharedMessage>,
+    sockets: &mut usize,
+) -> (Option<Waker>, bool) {
     let mut outbox = outbox.lock();
+    *sockets += usize::from(outbox.is_attached());
     let was_over_limits = outbox.is_over_limits();
     let woken = outbox.deliver(message);
     (woken, outbox.is_over_limits() && !was_over_limits)

@@ -27,6 +27,8 @@
 //! | `holds.rs` | how many sessions each gateway holds |
 //! | `request_window.rs` | which requests of the application were executed already |
 //! | `request_pages.rs` | them in pages, which checkpoints store |
+//! | `tally.rs` | what is counted for metrics |
+//! | `observing.rs` | single messages that are followed for traces |
 //! | `timer.rs` | all timers |
 //! | `repeats.rs` | which appends were applied already |
 //! | `checkpoint.rs` | a shard's state as checkpoints hold it |
@@ -51,6 +53,7 @@ mod marks;
 mod members;
 mod messages;
 mod nodes;
+mod observing;
 mod owner;
 mod repeats;
 mod request_pages;
@@ -62,6 +65,7 @@ mod settling;
 mod shedding;
 mod state;
 mod stored;
+mod tally;
 #[cfg(test)]
 mod tests;
 mod timer;
@@ -76,8 +80,10 @@ pub use input::{
     Resuming, SessionEnded, SessionHandle, SocketEnd,
 };
 pub use marks::{MARK_MS, MARKS_PER_RECORD_MAX};
+pub use observing::{FoldObserver, OBSERVED_RECEIVERS_MAX, Observer};
 pub use restoring::{Resolving, Restored, Restoring};
 pub use selecting::Member;
+pub use tally::{Tally, Traffic};
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hash::{BuildHasherDefault, DefaultHasher};
@@ -197,6 +203,8 @@ pub struct Shard {
     overflowed: Vec<SessionKey>,
     outputs: VecDeque<Output>,
     woken: Vec<Waker>,
+    tally: Tally,
+    observer: Option<Box<dyn Observer>>,
 }
 
 impl Shard {
@@ -232,6 +240,8 @@ impl Shard {
             overflowed: Vec::new(),
             outputs: VecDeque::new(),
             woken: Vec::new(),
+            tally: Tally::default(),
+            observer: None,
         }
     }
 

@@ -339,6 +339,7 @@ impl Shard {
         while let Some(settled) = session.requests.settle_next(&session.window) {
             outbox.settle_requests(1, settled.bytes);
             if let Some(answer) = settled.answer {
+                self.tally.answered(&answer);
                 self.woken.extend(outbox.reply(answer));
             }
         }

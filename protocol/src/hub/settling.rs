@@ -31,6 +31,9 @@ impl Shard {
             // Its first copy has settled it.
             return;
         }
+        if verdict == Verdict::TakesEffect {
+            self.tally.executed(record);
+        }
         if self.marks_settled(now, counter) {
             return;
         }
@@ -111,7 +114,9 @@ impl Shard {
     pub(super) fn attach(&mut self, key: SessionKey) -> Attachment {
         self.cancel_expiry(key);
         let session = &mut self.sessions[key];
-        let epoch = session.outbox.lock().attach();
+        let mut outbox = session.outbox.lock();
+        let epoch = outbox.attach();
+        self.tally.attached(outbox.messages(), outbox.content_bytes());
         Attachment { session: SessionHandle { key, epoch }, outbox: Arc::clone(&session.outbox) }
     }
 

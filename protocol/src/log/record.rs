@@ -265,6 +265,15 @@ pub enum EndReason {
 }
 
 impl Body {
+    /// Payload and metadata of the message that a client or the application publishes, in bytes. None for other records.
+    pub fn message_bytes(&self) -> Option<usize> {
+        match self {
+            Self::Published(Published { payload, metadata, .. })
+            | Self::Sent(Sent { payload, metadata, .. }) => Some(payload.bytes.len() + metadata.bytes()),
+            _ => None,
+        }
+    }
+
     /// Why a request was refused, where the record says so.
     pub fn refusal(&self) -> Option<Refusal> {
         match self {

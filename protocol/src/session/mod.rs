@@ -31,7 +31,9 @@ pub use limits::{OutboxLimits, RequestBounds};
 pub use marking::{Marking, Unmarked};
 pub use memberships::{Memberships, group_name_bytes, may_be_in, membership_bytes};
 pub use memory_budget::{Charge, MemoryBudget, Reservation, SessionCharge};
-pub use outbox::{AttachEpoch, Closing, Outbox, Progress, SentItem, SharedOutbox};
+pub use outbox::{
+    AttachEpoch, Closing, DeliveryObserver, OBSERVED_DELIVERIES_MAX, Outbox, Progress, SentItem, SharedOutbox,
+};
 pub use permissions::{PermissionError, Permissions, rule_bytes};
 pub use recoveries::Recoveries;
 pub use requests::{Begun, Outcome, Request, Requests, Settled, Slot};

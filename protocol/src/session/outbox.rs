@@ -9,6 +9,7 @@
 //!                                ^ base                   ^ cursor   ^ delivered
 //! ```
 
+mod observed;
 mod transmitting;
 
 use std::collections::VecDeque;
@@ -23,6 +24,7 @@ use super::{Charge, Marking, MemoryBudget, OutboxLimits, RequestBounds, Sequence
 use crate::log::SequenceIdsCheckpoint;
 use crate::wire::{Close, Downstream, Encoding, SequenceId, Subprotocol};
 
+pub use observed::{DeliveryObserver, OBSERVED_DELIVERIES_MAX};
 pub use transmitting::{Progress, SentItem};
 
 /// An outbox as shard and writer share it: the one lock, short, never held over I/O.
@@ -90,6 +92,7 @@ pub struct Outbox {
     /// A writer that is in the middle of a write.
     blocked_writer: Option<Waker>,
     charge: Charge,
+    observed: Option<Box<observed::Observed>>,
 }
 
 impl Outbox {
@@ -120,6 +123,7 @@ impl Outbox {
             reader: None,
             blocked_writer: None,
             charge: Charge::default(),
+            observed: None,
         }
     }
 
@@ -356,6 +360,9 @@ impl Outbox {
             self.drop_front();
         }
         self.shrink_if_empty();
+        if self.observed.is_some() {
+            self.tell_acknowledged();
+        }
     }
 
     // For the socket.

@@ -8,6 +8,7 @@ use oncewire_protocol::wire::HubName;
 
 use crate::engine::shard::Command;
 use crate::engine::{Engine, HubHandle, HubShare};
+use crate::store::LogHealth;
 use crate::telemetry::{NodeSuspicion, Reason as _};
 
 /// What a hub's shards know of its gateways.
@@ -38,12 +39,14 @@ impl Engine {
                 hub.declare_gone(boot).await;
             }
             let missed = live.into_iter().filter(|peer| node.liveness.lock().misses(peer.boot));
+            let LogHealth { is_connected, lag_records } = *log.health().borrow();
             hub.0.counts.set_share(HubShare {
                 nodes: boots.len(),
                 leads: boots.first() == Some(&self.0.boot),
                 misses: missed.map(|peer| peer.name).collect(),
                 holds,
-                lag_records: log.health().borrow().lag_records,
+                lag_records,
+                is_connected,
             });
         }
     }

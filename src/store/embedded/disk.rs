@@ -8,12 +8,21 @@ use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
+use std::time::Instant;
 
+use prometheus_client::metrics::histogram::Histogram;
 use rustix::fs::FallocateFlags;
 use rustix::io::Errno;
 
 use crate::store::StoreErrorCause;
+use crate::telemetry;
+
+/// How long each sync of a file has taken in this process, in seconds.
+pub fn sync_times() -> &'static Histogram {
+    static TIMES: LazyLock<Histogram> = LazyLock::new(telemetry::times);
+    &TIMES
+}
 
 /// Where files are.
 pub(super) trait Disk: Debug + Send + Sync + 'static {
@@ -174,7 +183,10 @@ impl DiskFile for SystemFile {
     }
 
     fn sync(&self) -> io::Result<()> {
-        self.0.sync_data()
+        let begun = Instant::now();
+        let outcome = self.0.sync_data();
+        sync_times().observe(begun.elapsed().as_secs_f64());
+        outcome
     }
 }
 

@@ -66,6 +66,7 @@ mod unread;
 
 pub use copying::HubCopied;
 pub use directory::CONTROL_SOCKET;
+pub use disk::sync_times;
 pub use offline::{Found, HubReport, OfflineStore, SegmentReport, new_epoch, remove_hub};
 
 use std::collections::HashMap;

@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use async_nats::Subscriber;
 use futures_util::StreamExt;
@@ -71,7 +71,6 @@ pub(super) struct State {
     kept: VecDeque<(Group, usize)>,
     /// The sequence that each tail needs next.
     cursors: Vec<Weak<AtomicU64>>,
-    confirmed: Option<Instant>,
 }
 
 impl State {
@@ -87,7 +86,6 @@ impl State {
             (self.stream_bytes, self.counted) = (info.state.bytes, info.state.last_seq);
         }
         self.clock_skew_ms = info.clock_skew_ms;
-        self.confirmed = Some(Instant::now());
     }
 
     /// Drops the groups that all tails have read, and those over the limit. Returns what the slowest tail needs next.
@@ -276,7 +274,6 @@ impl Feed {
             size_of::<Group>() + group.records.iter().map(|record| record.memory_bytes()).sum::<usize>();
         (state.last, state.end) = (sequence, group.end());
         state.last_message = Some((group.header, stored.bytes.len()));
-        state.confirmed = Some(Instant::now());
         if sequence > state.counted {
             state.stream_bytes += stored.bytes.len() as u64;
         }
@@ -294,7 +291,6 @@ impl Feed {
         let needed = state.release();
         let health = LogHealth {
             is_connected: self.source.stream.connection.is_connected(),
-            last_confirmed: state.confirmed,
             // A lower bound: a group counts as one record.
             lag_records: state.known + 1 - needed,
         };

@@ -88,6 +88,9 @@ impl Outbox {
             }
             self.cursor += 1;
         }
+        if self.observed.is_some() {
+            self.tell_transmitted(|position| sent.iter().any(|sent| sent.item == Item::Delivery(position)));
+        }
         let is_last = self.cursor == self.entries.len() && self.needs_no_look_after_writing();
         if !out.is_empty() && !is_last {
             return Progress::Frames;
@@ -145,7 +148,7 @@ impl Outbox {
         self.replies.is_empty() && self.subprotocol.is_reliable() && self.closing.is_none()
     }
 
-    fn base(&self) -> u64 {
+    pub(super) fn base(&self) -> u64 {
         self.delivered - self.entries.len() as u64
     }
 

@@ -1,0 +1,79 @@
+//! Publishes what one shard does as metrics: once for each turn, append or portion of the log, and never for a delivery.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use oncewire_protocol::hub::Tally;
+use oncewire_protocol::log::Time;
+use oncewire_protocol::wire::ErrorName;
+
+use super::counts::LiveCounts;
+use crate::store::Portion;
+use crate::telemetry::{AckResult, Counters};
+
+/// See the module.
+pub(super) struct ShardMeter {
+    counters: Arc<Counters>,
+    hub: Arc<LiveCounts>,
+    /// Records in the appends that are under way.
+    queued_records: usize,
+}
+
+/// An append that is under way.
+pub(super) struct TimedAppend {
+    begun: Instant,
+    records: usize,
+}
+
+impl ShardMeter {
+    pub(super) fn new(counters: Arc<Counters>, hub: Arc<LiveCounts>) -> Self {
+        Self { counters, hub, queued_records: 0 }
+    }
+
+    pub(super) fn append_begins(&mut self, records: usize) -> TimedAppend {
+        self.queued_records += records;
+        self.counters.measures.append_queue.observe(self.queued_records as f64);
+        TimedAppend { begun: Instant::now(), records }
+    }
+
+    pub(super) fn append_ended(&mut self, append: TimedAppend) {
+        self.queued_records -= append.records;
+        self.counters.measures.append_seconds.observe(append.begun.elapsed().as_secs_f64());
+    }
+
+    pub(super) fn folds(&self, now: Time, portion: &Portion) {
+        if let Some((_, first)) = portion.first() {
+            let lag_ms = now.0.saturating_sub(first.time.0);
+            self.counters.measures.fold_lag_seconds.observe(lag_ms as f64 / 1000.0);
+        }
+    }
+
+    pub(super) fn turn_ended(&self, tally: Tally) {
+        if tally == Tally::default() {
+            return;
+        }
+        let Tally { incoming, outgoing, redelivered, marks, acks_succeeded, acks_failed } = tally;
+        let Counters { measures, acks, .. } = &*self.counters;
+        self.hub.add_messages(incoming.messages, outgoing.messages);
+        measures.messages_in.inc_by(incoming.messages);
+        measures.bytes_in.inc_by(incoming.bytes);
+        measures.messages_out.inc_by(outgoing.messages);
+        measures.bytes_out.inc_by(outgoing.bytes);
+        measures.redelivered.inc_by(redelivered);
+        measures.marks.inc_by(marks);
+        acks.add(AckResult::Success, acks_succeeded);
+        for (error, count) in acks_failed {
+            acks.add(ack_result(error), count);
+        }
+    }
+}
+
+fn ack_result(error: ErrorName) -> AckResult {
+    match error {
+        ErrorName::Duplicate => AckResult::Duplicate,
+        ErrorName::PayloadMismatch => AckResult::PayloadMismatch,
+        ErrorName::Forbidden => AckResult::Forbidden,
+        ErrorName::BadRequest => AckResult::BadRequest,
+        ErrorName::InternalServerError => AckResult::InternalServerError,
+    }
+}

@@ -1,0 +1,79 @@
+//! What is measured while it happens, beside the counts by reason: traffic, results and times. The names are stable. All
+//! label values come from the code, so no client can add a series.
+
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
+use prometheus_client::registry::Registry;
+
+/// Upper bounds of the buckets of all times, in seconds.
+const SECONDS: [f64; 14] =
+    [0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0, 30.0];
+
+/// A label's name and value.
+type Label = (&'static str, &'static str);
+/// Histograms of times, by so many labels.
+type Times<const LABELS: usize> = Family<[Label; LABELS], Histogram>;
+/// The operation and the status of a REST request.
+type RestLabels = ([Label; 1], [(&'static str, u16); 1]);
+
+/// An empty histogram of times in seconds.
+pub fn times() -> Histogram {
+    Histogram::new(SECONDS)
+}
+
+macro_rules! measures {
+    ($(#[doc = $help:literal] $field:ident: $type:ty = $new:expr => $name:literal,)*) => {
+        /// See the module. A field's comment is its help text.
+        #[derive(Debug)]
+        pub struct Measures {
+            $(#[doc = $help] pub $field: $type,)*
+        }
+
+        impl Default for Measures {
+            fn default() -> Self {
+                Self { $($field: $new,)* }
+            }
+        }
+
+        impl Measures {
+            /// Adds them all to a registry.
+            pub fn register(&self, registry: &mut Registry) {
+                $(registry.register($name, $help.trim().trim_end_matches('.'), self.$field.clone());)*
+            }
+        }
+    };
+}
+
+measures! {
+    /// Messages that clients and the application published through this gateway.
+    messages_in: Counter = Counter::default() => "messages_in",
+    /// Payload and metadata of the messages that came in.
+    bytes_in: Counter = Counter::default() => "messages_in_bytes",
+    /// Messages that were queued for a socket of this gateway, once for each receiver.
+    messages_out: Counter = Counter::default() => "messages_out",
+    /// Payload and metadata of the messages that went out.
+    bytes_out: Counter = Counter::default() => "messages_out_bytes",
+    /// Messages that were unacknowledged when their session was recovered.
+    redelivered: Counter = Counter::default() => "messages_redelivered",
+    /// Sequence acks that were written to a log as marks.
+    marks: Counter = Counter::default() => "marks",
+    /// Time from an append to a log until its hub has seen the outcome.
+    append_seconds: Histogram = times() => "append_duration_seconds",
+    /// Records of a shard that were on their way into the log at each append, its own included.
+    append_queue: Histogram = Histogram::new(exponential_buckets(1.0, 4.0, 9)) => "append_queue_records",
+    /// Age of the first record of each portion that a shard took from its log.
+    fold_lag_seconds: Histogram = times() => "fold_lag_seconds",
+    /// Time of each write of a part of a checkpoint.
+    checkpoint_seconds: Histogram = times() => "checkpoint_write_duration_seconds",
+    /// Writes of a part of a checkpoint that failed.
+    checkpoint_failures: Counter = Counter::default() => "checkpoint_writes_failed",
+    /// Checkpoints that were completed.
+    checkpoints: Counter = Counter::default() => "checkpoints",
+    /// Time of each call of an event handler, with all its attempts.
+    handler_seconds: Times<2> = Family::new_with_constructor(times) => "handler_call_duration_seconds",
+    /// Requests of the REST API that were answered.
+    rest_requests: Family<RestLabels, Counter> = Family::default() => "rest_requests",
+    /// Time from the head of a REST request to its answer.
+    rest_seconds: Times<1> = Family::new_with_constructor(times) => "rest_request_duration_seconds",
+}
