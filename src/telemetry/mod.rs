@@ -6,6 +6,7 @@
 //! Levels: ERROR is broken and needs a person; WARN will need one; INFO is the life of the process; DEBUG is a
 //! connection; TRACE is a message. No level holds an access key, a token or a payload.
 
+mod audit;
 mod counters;
 mod episode;
 mod lossy;
@@ -21,6 +22,7 @@ use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::{SubscriberInitExt, TryInitError};
 use tracing_subscriber::{Layer, Registry, fmt};
 
+pub use audit::{Audit, shortened};
 pub use counters::{
     AckResult, AppendFailure, Counted, Counters, EventFailure, Family, NodeSuspicion, Reason, RecoveryDelay,
     RecoveryRefusal, RecoveryResult, RequestShed, RestRefusal, SessionEnd, SocketEnd, StrangerRefusal,
