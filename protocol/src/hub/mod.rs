@@ -12,6 +12,7 @@
 //! | `effect.rs` | the effect of one record on many sessions, in portions |
 //! | `choosing.rs` | whom a selection means |
 //! | `selecting.rs` | what is asked about sessions |
+//! | `survey.rs` | what an operator sees of sessions and groups, in portions |
 //! | `nodes.rs` | the gateways that share the log, and who leads |
 //! | `state.rs` | what all shards of a hub know alike, and which records take effect |
 //! | `members.rs` | by what sessions are found |
@@ -65,6 +66,7 @@ mod settling;
 mod shedding;
 mod state;
 mod stored;
+mod survey;
 mod tally;
 #[cfg(test)]
 mod tests;
@@ -83,6 +85,7 @@ pub use marks::{MARK_MS, MARKS_PER_RECORD_MAX};
 pub use observing::{FoldObserver, OBSERVED_RECEIVERS_MAX, Observer};
 pub use restoring::{Resolving, Restored, Restoring};
 pub use selecting::Member;
+pub use survey::{Portion, Presence, SURVEY_PORTION_MAX, SessionSummary};
 pub use tally::{Tally, Traffic};
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

@@ -52,6 +52,12 @@ pub struct NodeStatus {
     /// Gateways that are not gone, and whose beats it misses.
     #[prost(string, repeated, tag = "11")]
     pub misses: Vec<String>,
+    /// Messages that were published through it since its start.
+    #[prost(uint64, tag = "12")]
+    pub messages_in: u64,
+    /// Messages that it has sent to clients since its start.
+    #[prost(uint64, tag = "13")]
+    pub messages_out: u64,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]

@@ -294,6 +294,7 @@ fn of_nodes() -> Vec<(&'static str, Record)> {
         lag_records: 9,
         clock_skew_ms: -8,
         misses: vec!["b".to_owned()],
+        ..Default::default()
     };
     let beat = crate::log::Beat { node: started.node.clone(), record_version: 2, number: 7, status };
     vec![

@@ -23,5 +23,6 @@ mod reservations;
 mod rounds;
 mod sets;
 mod sockets;
+mod survey;
 mod survivors;
 mod takeovers;
