@@ -8,6 +8,7 @@ use oncewire_protocol::hub::SessionEnded;
 use oncewire_protocol::log::EndReason;
 use oncewire_protocol::wire::HubName;
 
+use super::recent_ends::RecentEnds;
 use crate::telemetry::{Counters, Episode, Reason as _, SessionEnd};
 
 /// Shared by a hub's shards.
@@ -17,12 +18,13 @@ pub(super) struct Ends {
     overflow: Episode,
     /// That of the whole process, whose memory it is.
     shedding: Episode,
+    recent: RecentEnds,
 }
 
 impl Ends {
-    pub(super) fn new(hub: HubName, counters: Arc<Counters>, shedding: Episode) -> Self {
+    pub(super) fn new(hub: HubName, counters: Arc<Counters>, shedding: Episode, recent: RecentEnds) -> Self {
         let overflow = Episode::new("sessions ended since their outbox was full", format!("hub {hub}"));
-        Self { hub, counters, overflow, shedding }
+        Self { hub, counters, overflow, shedding, recent }
     }
 
     pub(super) fn hub(&self) -> &HubName {
@@ -37,6 +39,7 @@ impl Ends {
         let SessionEnded { connection_id, user_id, reason } = ended;
         let (end, closed_by) = cause(*reason);
         self.counters.sessions_ended.count(end);
+        self.recent.add(&self.hub, ended, end);
         let (hub, reason) = (&self.hub, end.text());
         let user = user_id.as_ref().map(|user| user.as_str());
         tracing::debug!(%hub, %connection_id, user, reason, closed_by, "session ended");

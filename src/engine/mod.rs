@@ -20,24 +20,30 @@ mod failures;
 mod hubs;
 mod kept;
 mod measuring;
+mod meter;
+mod recent_ends;
 mod restart;
 mod shard;
 mod start;
+mod survey;
 mod upkeep;
 
 pub use attached_socket::AttachedSocket;
 pub use clock::{HubClock, wall_clock};
-pub use cluster::{CLOCK_SKEW_MS_WARNING, NodeCounts, Standing};
+pub use cluster::{CLOCK_SKEW_MS_WARNING, NodeCounts, NodeReport, Standing};
 pub use counts::{HubCounts, HubShare};
 pub use event_handlers::{Accepted, ConnectRefused, Connecting, EventHandlers, NoEventHandlers};
 pub use failures::Fatal;
 pub use hubs::{Commanded, HUBS_PER_ROUND_MAX, HubBounds, TOO_MANY_HUBS_RETRY_SECONDS};
 pub use kept::KeptHubs;
+pub use meter::{Meter, Throughput};
 pub use oncewire_protocol::hub::{
     Action, CommandError, Connected, Done, EventError, Handled, MEMBERSHIPS_PER_REQUEST_MAX, Member,
     NewSession, UserEvent,
 };
+pub use recent_ends::{RecentEnd, USER_BYTES_SHOWN_MAX};
 pub use restart::restore;
+pub use survey::Pace;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -61,6 +67,7 @@ use cluster::Node;
 use counts::LiveCounts;
 use failures::Failures;
 use hubs::Hubs;
+use recent_ends::RecentEnds;
 use shard::Command;
 
 /// Inputs that wait for a shard; at the bound their senders wait.
@@ -92,6 +99,7 @@ struct EngineState {
     shedding: Episode,
     /// Of new hubs that can't be started.
     start_failures: Episode,
+    recent_ends: RecentEnds,
 }
 
 /// A hub cannot be used now; the same request may be tried again.
@@ -182,6 +190,7 @@ impl Engine {
             event_handlers,
             counters,
             shedding: Episode::new("sessions ended since memory was short", ""),
+            recent_ends: RecentEnds::default(),
             start_failures: Episode::new("hubs could not be started", ""),
         }))
     }
@@ -194,6 +203,11 @@ impl Engine {
     /// What clients let the process hold, all hubs together.
     pub fn memory_budget(&self) -> &Arc<MemoryBudget> {
         &self.0.budget
+    }
+
+    /// The last sessions that ended on this gateway: for each reason, the newest first.
+    pub fn recent_ends(&self) -> Vec<RecentEnd> {
+        self.0.recent_ends.all()
     }
 
     /// The application's event handlers.

@@ -154,7 +154,12 @@ impl Engine {
             name,
             Arc::clone(counters),
         );
-        let ends = Arc::new(Ends::new(name.clone(), Arc::clone(&self.0.counters), self.0.shedding.clone()));
+        let ends = Arc::new(Ends::new(
+            name.clone(),
+            Arc::clone(&self.0.counters),
+            self.0.shedding.clone(),
+            self.0.recent_ends.clone(),
+        ));
         let append_failures = Episode::new("appends to the log failed", format!("hub {name}"));
         let (too_late, seen) = watch::channel(end);
         let mut too_late = Some(too_late);

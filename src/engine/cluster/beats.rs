@@ -87,6 +87,7 @@ impl Task<'_> {
         while let Some(portion) = tail.next().await {
             for (_, record) in portion? {
                 if let Body::Beat(beat) = &record.body {
+                    self.node.roster.lock().hear(self.engine.0.clock.now(), record.time, beat);
                     self.take_beat(record.key.boot.boot, beat).await?;
                 }
             }
@@ -192,6 +193,8 @@ fn status(hubs: &[HubCounts], health: &str, clock_skew_ms: i64) -> NodeStatus {
         NodeStatus { version, health, clock_skew_ms, hubs: hubs.len() as u64, ..NodeStatus::default() };
     for hub in hubs {
         status.sockets += hub.sockets as u64;
+        status.messages_in += hub.messages_in;
+        status.messages_out += hub.messages_out;
         let Some(share) = &hub.share else { continue };
         status.held += share.holds.here as u64;
         status.awaiting_release += share.holds.awaiting_release as u64;

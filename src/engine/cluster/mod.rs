@@ -7,6 +7,9 @@
 
 mod beats;
 mod peers;
+mod roster;
+
+pub use roster::NodeReport;
 
 use std::sync::Arc;
 
@@ -17,6 +20,7 @@ use tokio::sync::{Notify, watch};
 
 use super::{Engine, Fatal};
 use crate::store::{Cluster, Probe};
+use roster::Roster;
 
 /// A clock that is further from the store's deserves a warning, in milliseconds.
 pub const CLOCK_SKEW_MS_WARNING: u64 = 2_000;
@@ -54,6 +58,7 @@ pub(super) struct Node {
     pub(super) name: NodeName,
     cluster: Arc<dyn Cluster>,
     liveness: Mutex<Liveness>,
+    roster: Mutex<Roster>,
     standing: watch::Sender<Standing>,
     /// Changes after each round of probes.
     probed: watch::Sender<()>,
@@ -68,6 +73,7 @@ impl Node {
             name,
             cluster,
             liveness: Mutex::new(Liveness::new(boot)),
+            roster: Mutex::default(),
             standing: watch::Sender::new(Standing::Joining),
             probed: watch::Sender::new(()),
             send_away: watch::Sender::new(SendAway::All),
@@ -117,6 +123,11 @@ impl Engine {
     /// Changes whenever an isolated gateway has to send clients away. None if the gateway is alone.
     pub fn orders_to_send_away(&self) -> Option<watch::Receiver<SendAway>> {
         self.0.node.as_ref().map(|node| node.send_away.subscribe())
+    }
+
+    /// The gateways that were heard lately, this one included, by name. Empty if the gateway is alone.
+    pub fn nodes(&self) -> Vec<NodeReport> {
+        self.0.node.as_ref().map(|node| node.roster.lock().reports(self.0.clock.now())).unwrap_or_default()
     }
 
     /// None if the gateway is alone.

@@ -1,0 +1,40 @@
+//! From running totals of messages to messages a second.
+
+use oncewire_protocol::log::Time;
+
+/// Messages a second.
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+pub struct Throughput {
+    /// Published by clients and by the application.
+    pub messages_in: f64,
+    /// Sent to clients.
+    pub messages_out: f64,
+}
+
+/// Remembers the last reading.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Meter(Option<(Time, u64, u64)>);
+
+impl Meter {
+    /// The throughput since the last reading. It is 0 at the first one, and when the time or a total has gone back.
+    pub fn read(&mut self, at: Time, messages_in: u64, messages_out: u64) -> Throughput {
+        let last = self.0.replace((at, messages_in, messages_out)).filter(|(before, ..)| *before < at);
+        let Some((before, last_in, last_out)) = last else { return Throughput::default() };
+        let rate = |now: u64, last: u64| now.saturating_sub(last) as f64 * 1000.0 / (at.0 - before.0) as f64;
+        Throughput { messages_in: rate(messages_in, last_in), messages_out: rate(messages_out, last_out) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_first_reading_a_restart_and_a_clock_that_stands_make_no_spike() {
+        let mut meter = Meter::default();
+        assert_eq!(meter.read(Time(1000), 500, 900), Throughput::default());
+        assert_eq!(meter.read(Time(3000), 501, 1000), Throughput { messages_in: 0.5, messages_out: 50.0 });
+        assert_eq!(meter.read(Time(4000), 1, 1), Throughput::default());
+        assert_eq!(meter.read(Time(4000), 9, 9), Throughput::default());
+    }
+}
