@@ -194,10 +194,15 @@ impl Gateway {
         Self { is_supervised, ..self }
     }
 
-    /// Names the file that the configuration was read from, and what was laid over it: event handlers that change there
-    /// are used while the gateway serves.
-    pub fn reloading(self, file: &Path, overrides: Overrides) -> Self {
-        let file = ConfigFile::new(self.events.clone(), file.to_owned(), overrides, &self.config);
+    /// Names the file that the configuration was read from, if any, and what was laid over it. The gateway reloads when that
+    /// file or the file of a secret changes.
+    pub fn reloading(self, file: Option<&Path>, overrides: Overrides) -> Self {
+        // A pipe can't be read twice.
+        if file.is_some_and(|file| file.exists() && !file.is_file()) {
+            return self;
+        }
+        let (current, keys) = (self.engine.current().clone(), self.access_keys.clone());
+        let file = ConfigFile::new(file.map(Path::to_owned), overrides, current, keys, self.events.clone());
         Self { config_file: Some(file), ..self }
     }
 

@@ -113,12 +113,12 @@ impl<R: Reloaded> Watch<R> {
     pub async fn run(mut self) {
         let mut orders = ORDERS.subscribe();
         loop {
-            tokio::select! {
-                () = tokio::time::sleep(INTERVAL) => {}
-                Ok(()) = orders.changed() => {}
-            }
+            let is_ordered = tokio::select! {
+                () = tokio::time::sleep(INTERVAL) => false,
+                Ok(()) = orders.changed() => true,
+            };
             let looked = tokio::task::spawn_blocking(move || {
-                let outcome = self.look();
+                let outcome = if is_ordered { self.look_as_ordered() } else { self.look() };
                 (self, outcome)
             });
             // Only the end of the process keeps such a task from its own end.
@@ -130,6 +130,13 @@ impl<R: Reloaded> Watch<R> {
                 Outcome::Refused(error) => self.reloaded.log_refused(&error),
             }
         }
+    }
+
+    /// Whoever gives an order has finished writing, and is told at once what is wrong.
+    fn look_as_ordered(&mut self) -> Outcome<R::Error> {
+        self.suspect = None;
+        let outcome = self.look();
+        if self.suspect.is_some() { self.look() } else { outcome }
     }
 
     /// Looks once. Files can't be replaced all at once, nor one be written so: what can't be used counts only when it is

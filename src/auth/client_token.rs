@@ -135,7 +135,7 @@ impl AccessKeys {
             role: grant.roles,
             group: grant.groups,
         };
-        jwt::encode(&claims, self.signing()).map_err(|_| SignError::Failed)
+        jwt::encode(&claims, self.current().signing()).map_err(|_| SignError::Failed)
     }
 
     /// Makes a client token and the URL that a client opens with it:
@@ -200,7 +200,7 @@ impl AccessKeys {
         validation.validate_nbf = false;
         validation.validate_aud = false;
         let mut refused = TokenError::BadSignature;
-        for key in self.verifying() {
+        for key in self.current().verifying() {
             match jwt::decode::<ReceivedClaims>(token, key, &validation) {
                 Ok(verified) if verified.header.crit.is_some() => {
                     return Err(TokenError::UnsupportedAlgorithm);

@@ -1,21 +1,29 @@
 //! The access keys: one primary, and a secondary one while keys are being rotated.
 
 use std::fmt;
+use std::sync::Arc;
 
 use data_encoding::HEXLOWER;
 use hmac::{Hmac, Mac};
 use jsonwebtoken::{DecodingKey, EncodingKey};
+use parking_lot::RwLock;
 use sha2::Sha256;
 
 /// The fewest bytes that an access key may have: the output size of SHA-256, below which HMAC-SHA256 is weakened.
 pub const ACCESS_KEY_BYTES_MIN: usize = 32;
 
-/// The keys that sign and verify access tokens.
+/// What `dev` serves with. Everybody knows it, so it is good on loopback only.
+pub const DEVELOPMENT_KEY: &str = "oncewire-development-key-for-loopback-only";
+
+/// The keys that sign and verify access tokens. Copies share them, also after [`AccessKeys::replace`].
 ///
 /// The HMAC key is the UTF-8 text of the key as it stands, also where it looks like base64: that is how the official
 /// server SDKs sign. Tokens name no key, so each active key is tried. `Debug` shows no key.
 #[derive(Clone)]
-pub struct AccessKeys {
+pub struct AccessKeys(Arc<RwLock<Arc<KeySet>>>);
+
+/// The keys of one moment.
+pub(super) struct KeySet {
     signing: EncodingKey,
     primary: DecodingKey,
     secondary: Option<DecodingKey>,
@@ -55,20 +63,28 @@ impl AccessKeys {
         }
         let keyed = |key: &str| Hmac::new_from_slice(key.as_bytes());
         let keys = std::iter::once(primary).chain(secondary);
-        Ok(Self {
+        let keys = KeySet {
             // A key of any length can be used.
             events: keys.filter_map(|key| keyed(key).ok()).collect(),
             signing: EncodingKey::from_secret(primary.as_bytes()),
             primary: DecodingKey::from_secret(primary.as_bytes()),
             secondary: secondary.map(|key| DecodingKey::from_secret(key.as_bytes())),
-        })
+        };
+        Ok(Self(Arc::new(RwLock::new(Arc::new(keys)))))
+    }
+
+    /// From now on all copies use the keys of `other`. Both change in one step.
+    pub fn replace(&self, other: &Self) {
+        let keys = other.current();
+        *self.0.write() = keys;
     }
 
     /// Signs what event handlers are told about a session (`ce-signature`): the HMAC-SHA256 of its name under each of the
     /// keys, in hexadecimal. It tells who sends, not what is sent.
     pub fn event_signature(&self, connection_id: &str) -> String {
-        let mut signature = String::with_capacity(self.events.len() * 72);
-        for key in &self.events {
+        let keys = self.current();
+        let mut signature = String::with_capacity(keys.events.len() * 72);
+        for key in &keys.events {
             let mac = key.clone().chain_update(connection_id).finalize().into_bytes();
             signature.push_str(if signature.is_empty() { "sha256=" } else { ",sha256=" });
             HEXLOWER.encode_append(&mac, &mut signature);
@@ -76,6 +92,12 @@ impl AccessKeys {
         signature
     }
 
+    pub(super) fn current(&self) -> Arc<KeySet> {
+        Arc::clone(&self.0.read())
+    }
+}
+
+impl KeySet {
     pub(super) fn signing(&self) -> &EncodingKey {
         &self.signing
     }
@@ -87,7 +109,9 @@ impl AccessKeys {
 
 impl fmt::Debug for AccessKeys {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("AccessKeys").field("rotating", &self.secondary.is_some()).finish_non_exhaustive()
+        f.debug_struct("AccessKeys")
+            .field("rotating", &self.current().secondary.is_some())
+            .finish_non_exhaustive()
     }
 }
 

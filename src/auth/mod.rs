@@ -26,7 +26,7 @@ pub use audience::AudienceContext;
 pub use bearer::bearer_token;
 pub use client_token::{CLOCK_SKEW_SECONDS, ClientClaims, ClientGrant, SignError, TokenError};
 pub use continuation::ContinuationTokens;
-pub use keys::{ACCESS_KEY_BYTES_MIN, AccessKeyError, AccessKeys, KeyName};
+pub use keys::{ACCESS_KEY_BYTES_MIN, AccessKeyError, AccessKeys, DEVELOPMENT_KEY, KeyName};
 pub use reconnection::{RECONNECTION_TOKEN_VALIDITY_SECONDS, ReconnectionError, ReconnectionTokens};
 pub use refusals::TokenRefusals;
 pub use rest_audience::RestAudience;

@@ -15,6 +15,8 @@ const DEFAULT_DRAIN_SECONDS: u64 = 20;
 pub(super) const ISOLATION_CLOSE_SECONDS_MIN: u64 = 12;
 /// The part of the retention that the clients of an isolated gateway are left to find another one.
 const DEFAULT_ESCAPE_SECONDS: u64 = 20;
+/// Hubs of a cluster, unless [`Config::hubs_max`] is set. Each is a stream with elections of its own, and is never closed.
+const DEFAULT_CLUSTER_HUBS_MAX: usize = 256;
 
 /// What the command line and the environment say about the cluster. A list that is not empty replaces the file's.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -139,6 +141,11 @@ impl Config {
         let default = of_hubs().fold(general, u64::min).saturating_sub(DEFAULT_ESCAPE_SECONDS);
         let close = self.isolation_close_seconds.unwrap_or(default.max(ISOLATION_CLOSE_SECONDS_MIN));
         (close, of_hubs().fold(general, u64::max))
+    }
+
+    /// [`Config::hubs_max`], or its default in a cluster.
+    pub fn cluster_hubs_max(&self) -> usize {
+        self.hubs_max.unwrap_or(DEFAULT_CLUSTER_HUBS_MAX)
     }
 
     fn name_of_node(&self) -> Result<NodeName, NodeNameError> {

@@ -37,6 +37,17 @@ pub enum ConfigError {
         /// What is wrong, with the key.
         message: String,
     },
+    /// A secret can't be read from where it is kept.
+    #[error("{key}: {problem}")]
+    Secret {
+        /// The key.
+        key: String,
+        /// Why not.
+        problem: String,
+    },
+    /// A flag or a variable names a path that the file could not hold.
+    #[error("a path in a flag or a variable is not UTF-8: rename it")]
+    PathNotUtf8,
     /// A number lies outside its range.
     #[error("{key} = {value} is out of range: {minimum} to {maximum}")]
     OutOfRange {

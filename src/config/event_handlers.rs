@@ -5,18 +5,17 @@ use std::path::PathBuf;
 
 use oncewire_protocol::wire::EventName;
 use serde::de::Error;
-use serde::{Deserialize, Deserializer};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::url_template::{environment, variable_name};
 use super::{ConfigWarning, Secret, UrlTemplate};
 
 /// One `[[hubs."name".event_handlers]]`. The field names are the keys.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct EventHandler {
     /// Where its requests go: an absolute `http` or `https` URL. No default. In path and query, not in the host, `{hub}`
     /// stands for the hub, `{event}` for the event's name (`validate` when the gateway asks for leave to send, see
-    /// [`EventHandler::abuse_protection`]) and `{env:NAME}` for an environment variable, which is the place for a secret;
+    /// [`EventHandler::abuse_protection`]) and `{file:PATH}`, `{env:NAME}` or `{credential:NAME}` for a secret;
     /// values are percent-escaped. Any other brace is written as `%7B` or `%7D`. HTTP/2 is spoken over TLS where the
     /// handler offers it, else HTTP/1.1; redirects are not followed. Danger: over plain `http` everything that clients
     /// send can be read on the way.
@@ -57,9 +56,8 @@ pub struct EventHandler {
     #[serde(default = "requests_max")]
     pub requests_max: usize,
 
-    /// A token that is sent with each event as `Authorization: Bearer`; always `{env:NAME}`, an environment variable. No
-    /// default.
-    #[serde(default, deserialize_with = "secret_of_environment")]
+    /// A token that is sent with each event as `Authorization: Bearer`. No default.
+    #[serde(default, deserialize_with = "bearer_token")]
     pub bearer_token: Option<Secret>,
 
     /// File with the certificates, in PEM, of the authorities that may vouch for the handler's `https`. Default: those that
@@ -79,7 +77,7 @@ pub enum UserEventPattern {
 }
 
 /// An event of a session's life.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum SystemEvent {
     /// A session would begin: the handler is asked.
@@ -91,7 +89,7 @@ pub enum SystemEvent {
 }
 
 /// What becomes of a session whose user event was not handled.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum EventFailure {
     /// It goes on, and its client is told in the acknowledgement.
@@ -121,6 +119,15 @@ impl UserEventPattern {
         match self {
             Self::All => true,
             Self::Names(names) => names.iter().any(|name| name.eq_ignore_ascii_case(event)),
+        }
+    }
+}
+
+impl Serialize for UserEventPattern {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        match self {
+            Self::All => serializer.serialize_str("*"),
+            Self::Names(names) => serializer.serialize_str(&names.join(",")),
         }
     }
 }
@@ -214,21 +221,13 @@ fn requests_max() -> usize {
     4096
 }
 
-/// No text of a refusal holds what stands in the file: it may be the secret itself, put there by mistake.
-fn secret_of_environment<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Secret>, D::Error> {
-    let reference = Secret::deserialize(deserializer)?;
-    let inside = reference.expose().strip_prefix('{').and_then(|rest| rest.strip_suffix('}'));
-    let name = inside.and_then(variable_name).filter(|name| !name.contains(['{', '}'])).ok_or_else(|| {
-        D::Error::custom("expected {env:NAME}, the environment variable that holds the token")
-    })?;
-    let token = environment(name)
-        .ok_or_else(|| D::Error::custom(format!("the environment variable {name} is not set, or empty")))?;
-    if !token.bytes().all(|byte| byte.is_ascii_graphic()) {
-        return Err(D::Error::custom(format!(
-            "the environment variable {name} holds what no token may hold"
-        )));
+fn bearer_token<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Secret>, D::Error> {
+    let token = Secret::deserialize(deserializer)?;
+    let is_empty = token.expose().is_empty() && token.problem().is_none();
+    if is_empty || !token.expose().bytes().all(|byte| byte.is_ascii_graphic()) {
+        return Err(D::Error::custom("a token must be printable ASCII without blanks"));
     }
-    Ok(Some(Secret::new(token)))
+    Ok(Some(token))
 }
 
 #[cfg(test)]
@@ -366,7 +365,7 @@ mod tests {
     fn no_output_holds_a_secret() {
         const SECRET: &str = "Zq9hidden";
         for bad in [
-            format!("bearer_token = \"{SECRET}\""),
+            format!("bearer_token = \"{SECRET} \""),
             format!("bearer_token = \"{{env:{SECRET}\""),
             format!("bearer_token = [\"{SECRET}\"]"),
             format!("url_template = \"http://a.example/?code={SECRET}{{\""),

@@ -2,7 +2,7 @@
 
 use std::ops::RangeInclusive;
 
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 use super::event_handlers::{EventFailure, EventHandler};
 use super::{Config, Durability, Idempotency, Store};
@@ -15,7 +15,7 @@ macro_rules! hub_settings {
     ($config:ident; $($(#[$doc:meta])* $name:ident: $type:ty $(, within $range:expr)?;)*) => {
         /// What `[hubs."name"]` sets. What it leaves out is taken from the general key of the same name in [`Config`], which
         /// also documents it.
-        #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+        #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize, Serialize)]
         #[serde(default, deny_unknown_fields)]
         pub struct HubOverrides {
             /// Whether clients may connect without an access token; they then have no user, no role and no group. Default
@@ -27,8 +27,8 @@ macro_rules! hub_settings {
             /// event its session.
             pub on_event_failure: EventFailure,
             /// The application's event handlers, `[[hubs."name".event_handlers]]` in the file. Default none. Each event goes
-            /// to the first that takes it, in the file's order. They alone, of all settings, are read again when the file
-            /// changes: an event under way stays with the handler that it began with.
+            /// to the first that takes it, in the file's order. When they change, an event under way stays
+            /// with the handler that it began with.
             pub event_handlers: Vec<EventHandler>,
             /// See [`Config::durability`].
             pub durability: Option<Durability>,

@@ -11,7 +11,7 @@ use url::Url;
 use super::addresses::are_in_conflict;
 use super::cluster::ISOLATION_CLOSE_SECONDS_MIN;
 use super::event_handlers;
-use super::hub::HubOverrides;
+use super::hub::{HubOverrides, HubSettings};
 use super::unknown_key::advice;
 use super::{AllowedOrigin, ClusterOverrides, Config, ConfigError, ConfigWarning, Durability, Secret, Store};
 
@@ -40,6 +40,8 @@ pub struct Overrides {
     pub public_urls: Vec<Url>,
     /// See [`Config::allowed_origins`]; when not empty it replaces all of the file's.
     pub allowed_origins: Vec<AllowedOrigin>,
+    /// See [`Config::log`].
+    pub log: Option<String>,
     /// See [`Config::store`].
     pub store: Option<Store>,
     /// See [`Config::data_dir`].
@@ -52,6 +54,20 @@ pub struct Overrides {
     pub start_with_damaged_hubs: Option<bool>,
     /// The keys of a cluster.
     pub cluster: ClusterOverrides,
+}
+
+impl Overrides {
+    /// The same, with what the files of its secrets hold now.
+    pub fn with_secrets_read_again(mut self) -> Self {
+        let secrets = [
+            &mut self.access_key,
+            &mut self.secondary_access_key,
+            &mut self.cluster.nats_password,
+            &mut self.cluster.reconnection_secret,
+        ];
+        secrets.into_iter().flatten().for_each(Secret::read_again);
+        self
+    }
 }
 
 impl Config {
@@ -75,8 +91,37 @@ impl Config {
     pub fn load_for_tokens(file: Option<&Path>, overrides: Overrides) -> Result<Self, ConfigError> {
         let mut config = parse(&file.map(Self::read_file).transpose()?.unwrap_or_default())?;
         config.apply(overrides);
+        config.settings()?.check_secrets(|key| key == "access_key")?;
         config.check_public_urls()?;
         Ok(config)
+    }
+
+    /// The same for looking at a cluster: of the secrets, only those for NATS must be readable.
+    ///
+    /// # Errors
+    /// When the file can't be read or understood, or the keys of the cluster do not go together.
+    pub fn load_for_cluster(file: Option<&Path>, overrides: Overrides) -> Result<Self, ConfigError> {
+        let mut config = parse(&file.map(Self::read_file).transpose()?.unwrap_or_default())?;
+        config.apply(overrides);
+        config.reconnection_secret = None;
+        config.settings()?.check_secrets(|key| key.starts_with("nats_"))?;
+        config.check_cluster()?;
+        Ok(config)
+    }
+
+    /// The same configuration, with the defaults filled in that depend on other keys.
+    pub fn with_derived_defaults(mut self) -> Self {
+        self.listen = self.http_address();
+        self.drain_seconds = Some(self.drain().as_secs());
+        match self.node() {
+            Some(node) => {
+                self.node_name = Some(node.to_string());
+                self.isolation_close_seconds = Some(self.evacuation_seconds().0);
+                self.hubs_max = Some(self.cluster_hubs_max());
+            }
+            None => self.durability = self.durability.or(Some(HubSettings::resolve(&self, None).durability)),
+        }
+        self
     }
 
     /// The text of a file.
@@ -96,6 +141,7 @@ impl Config {
         let mut config = parse(text)?;
         config.hubs = fold_names(config.hubs)?;
         config.apply(overrides);
+        config.settings()?.check_secrets(|_| true)?;
         config.check()?;
         Ok(config)
     }
@@ -113,6 +159,7 @@ impl Config {
             secondary_access_key,
             public_urls,
             allowed_origins,
+            log,
             store,
             data_dir,
             durability,
@@ -135,6 +182,9 @@ impl Config {
         }
         if !allowed_origins.is_empty() {
             self.allowed_origins = allowed_origins;
+        }
+        if let Some(log) = log {
+            self.log = log;
         }
         self.store = store.unwrap_or(self.store);
         if let Some(data_dir) = data_dir {

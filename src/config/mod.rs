@@ -5,18 +5,20 @@
 //!
 //! Does not know: how flags are spelled, and what the settings do to the parts that take them.
 //!
-//! No error, warning or `Debug` output holds an access key, the query of an event handler's URL or a secret of the
-//! environment.
+//! No error, warning or `Debug` output holds an access key, the query of an event handler's URL or any other secret.
 
 mod address_range;
 mod addresses;
 mod cluster;
+mod current;
 mod error;
 mod event_handlers;
 mod hub;
 mod load;
 mod origin;
+mod reference;
 mod secret;
+mod settings;
 mod unknown_key;
 mod url_template;
 
@@ -25,23 +27,26 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use url::Url;
 
 pub use address_range::{AddressRange, BadAddressRange};
 pub use addresses::{BadListenAddress, BadPublicUrl, Listener, is_loopback, listen_address, public_url};
 pub use cluster::{ClusterConfigError, ClusterOverrides};
+pub use current::{Current, Reload};
 pub use error::{ConfigError, ConfigWarning};
 pub use event_handlers::{BadUserEventPattern, EventFailure, EventHandler, SystemEvent, UserEventPattern};
 pub use hub::{HubOverrides, HubSettings};
 pub use load::Overrides;
 pub use origin::{AllowedOrigin, BadOrigin};
+pub use reference::{BadSecret, SECRET_BYTES_MAX, read_secret_file};
 pub use secret::Secret;
+pub use settings::Settings;
 pub use unknown_key::variable_advice;
 pub use url_template::{BadUrlTemplate, EventUrl, UrlTemplate};
 
 /// Everything that can be set. The field names are the keys of the TOML file.
-#[derive(Debug, Clone, PartialEq, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Deserialize, Serialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Config {
     /// Address and port for plain http; a name such as `localhost` may stand for the address. Default that of
@@ -81,7 +86,7 @@ pub struct Config {
     pub tls_listen: SocketAddr,
 
     /// The access key, at least 32 bytes; no default, and nothing is served without one. Whoever has it may do
-    /// everything. The environment is the best place for it: a command line is visible to every local user.
+    /// everything. Keep it in a file of its own: a command line is visible to every local user.
     pub access_key: Option<Secret>,
 
     /// The other access key while keys are being rotated: it verifies tokens, and signs none. No default.
@@ -104,6 +109,9 @@ pub struct Config {
     /// name an origin and are not affected. Danger: with `*` and an anonymous hub, any page that somebody visits can
     /// connect to the hub from inside their network.
     pub allowed_origins: Vec<AllowedOrigin>,
+
+    /// What to log: a level, or a list such as `info,oncewire::edge=debug`. Default `info`.
+    pub log: String,
 
     /// Where logs are kept: `disk`, `memory`, or `nats` for a cluster of gateways. Default `disk`. Danger: with `memory` no
     /// session and no message survives a restart.
@@ -136,7 +144,7 @@ pub struct Config {
     /// The user to log in to NATS as, in place of [`Config::nats_credentials`]. No default.
     pub nats_user: Option<String>,
 
-    /// The password of [`Config::nats_user`]. No default. The environment is the best place for it.
+    /// The password of [`Config::nats_user`]. No default.
     pub nats_password: Option<Secret>,
 
     /// File with the certificate of the authority that signed those of the NATS servers, in PEM. Default: the system's.
@@ -367,7 +375,7 @@ impl fmt::Display for Scheme {
 }
 
 /// Where logs are kept.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, clap::ValueEnum)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, Serialize, clap::ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub enum Store {
     /// In the process: nothing survives it.
@@ -379,7 +387,7 @@ pub enum Store {
 }
 
 /// What must have happened before a record counts as written.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, clap::ValueEnum)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, Serialize, clap::ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub enum Durability {
     /// It is on the disk: it survives a loss of power.
@@ -391,7 +399,7 @@ pub enum Durability {
 }
 
 /// Which repeated requests of the REST API are not executed again.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Idempotency {
     /// Those that send.
@@ -420,6 +428,7 @@ impl Default for Config {
             secondary_access_key: None,
             public_urls: Vec::new(),
             allowed_origins: Vec::new(),
+            log: "info".to_owned(),
             store: Store::Disk,
             data_dir: PathBuf::from("data"),
             durability: None,

@@ -3,7 +3,7 @@
 use std::net::Ipv4Addr;
 use std::str::FromStr;
 
-use serde::Deserialize;
+use serde::{Deserialize, Serialize, Serializer};
 use url::Url;
 
 /// Pages that may use the gateway.
@@ -52,6 +52,16 @@ impl AllowedOrigin {
                 };
                 own.is_some_and(|own| own.split('.').all(is_label))
             }
+        }
+    }
+}
+
+impl Serialize for AllowedOrigin {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        match self {
+            Self::Any => serializer.serialize_str("*"),
+            Self::One(origin) => serializer.serialize_str(origin),
+            Self::Below { before, after } => serializer.collect_str(&format_args!("{before}*{after}")),
         }
     }
 }

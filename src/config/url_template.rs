@@ -1,19 +1,24 @@
 //! Where an event handler is: a URL with placeholders.
 
 use std::fmt;
+use std::path::PathBuf;
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize, Serializer};
 use url::{Host, Url};
 
-/// An absolute `http` or `https` URL. `{hub}` stands for the hub, `{event}` for the event's name, and `{env:NAME}` for an
-/// environment variable; in what is kept of it here the variables are filled in. `Display` and `Debug` show neither
-/// their values nor the query.
+use super::reference::{BadSecret, Reference};
+use super::secret::{MASK, Masked};
+
+/// An absolute `http` or `https` URL. `{hub}` stands for the hub, `{event}` for the event's name, and `{file:PATH}`,
+/// `{env:NAME}` or `{credential:NAME}` for a secret, which is filled in here. `Display`, `Debug` and `Serialize` show neither
+/// the secrets nor the query.
 #[derive(Clone, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
 pub struct UrlTemplate {
     parts: Vec<Part>,
     shown: String,
+    secret_files: Vec<PathBuf>,
 }
 
 #[derive(Clone, PartialEq, Eq)]
@@ -41,12 +46,13 @@ pub enum BadUrlTemplate {
     InHost,
     /// A brace that begins or ends no placeholder.
     #[error(
-        "the placeholders are {{hub}}, {{event}} and {{env:NAME}}; any other brace is written as %7B or %7D"
+        "the placeholders are {{hub}}, {{event}}, {{file:PATH}}, {{env:NAME}} and {{credential:NAME}}; \
+         any other brace is written as %7B or %7D"
     )]
     UnknownPlaceholder,
-    /// A variable that is not there.
-    #[error("the environment variable {0} is not set, or empty")]
-    NoVariable(String),
+    /// A secret that can't be read.
+    #[error(transparent)]
+    Secret(#[from] BadSecret),
 }
 
 /// A template with the hub filled in. `Debug` shows nothing of it.
@@ -60,11 +66,11 @@ pub struct EventUrl {
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
 impl UrlTemplate {
-    /// Reads a template; `variable` looks environment variables up.
-    ///
-    /// # Errors
-    /// When the text is no template, or names a variable that is not there.
-    pub fn parse(text: &str, variable: impl Fn(&str) -> Option<String>) -> Result<Self, BadUrlTemplate> {
+    /// Reads a template; `secret` looks secrets up.
+    fn parse(
+        text: &str,
+        secret: impl Fn(&Reference) -> Result<String, BadSecret>,
+    ) -> Result<Self, BadUrlTemplate> {
         let (scheme, behind_scheme) = text.split_once("://").ok_or(BadUrlTemplate::NoUrl)?;
         if scheme.eq_ignore_ascii_case("tunnel") {
             return Err(BadUrlTemplate::Tunnel);
@@ -74,7 +80,12 @@ impl UrlTemplate {
             return Err(BadUrlTemplate::InHost);
         }
         let shown = text.split('?').next().unwrap_or_default().to_owned();
-        let template = Self { parts: parts(text, variable)?, shown };
+        let mut secret_files = Vec::new();
+        let parts = parts(text, |reference| {
+            secret_files.extend(reference.file());
+            secret(reference)
+        })?;
+        let template = Self { parts, shown, secret_files };
         template.url("hub", "event")?;
         template.of_hub("hub")?;
         Ok(template)
@@ -173,22 +184,22 @@ impl TryFrom<String> for UrlTemplate {
     type Error = BadUrlTemplate;
 
     fn try_from(text: String) -> Result<Self, BadUrlTemplate> {
-        Self::parse(&text, environment)
+        Self::parse(&text, Reference::read)
     }
 }
 
-/// The name of the variable, if a placeholder, without its braces, stands for one.
-pub(super) fn variable_name(placeholder: &str) -> Option<&str> {
-    let (kind, name) = placeholder.split_once(':')?;
-    (kind.eq_ignore_ascii_case("env") && !name.is_empty()).then_some(name)
+impl Serialize for UrlTemplate {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let url = self.url("{hub}", "{event}").map_err(serde::ser::Error::custom)?;
+        let shown = if url.query().is_some() { format!("{}?{MASK}", self.shown) } else { self.shown.clone() };
+        Masked::new(shown, url.as_str(), self.secret_files.clone()).serialize(serializer)
+    }
 }
 
-/// A variable of this process, if it is there and not empty.
-pub(super) fn environment(name: &str) -> Option<String> {
-    std::env::var(name).ok().filter(|value| !value.is_empty())
-}
-
-fn parts(text: &str, variable: impl Fn(&str) -> Option<String>) -> Result<Vec<Part>, BadUrlTemplate> {
+fn parts(
+    text: &str,
+    mut secret: impl FnMut(&Reference) -> Result<String, BadSecret>,
+) -> Result<Vec<Part>, BadUrlTemplate> {
     let mut parts = Vec::new();
     let mut rest = text;
     while let Some(at) = rest.find(['{', '}']) {
@@ -200,8 +211,7 @@ fn parts(text: &str, variable: impl Fn(&str) -> Option<String>) -> Result<Vec<Pa
             "hub" => Part::Hub,
             "event" => Part::Event,
             _ => {
-                let name = variable_name(name).ok_or(BadUrlTemplate::UnknownPlaceholder)?;
-                let value = variable(name).ok_or_else(|| BadUrlTemplate::NoVariable(name.to_owned()))?;
+                let value = secret(&Reference::parse(name).ok_or(BadUrlTemplate::UnknownPlaceholder)?)?;
                 Part::Text(utf8_percent_encode(&value, ESCAPED).to_string())
             }
         });
@@ -216,7 +226,10 @@ mod tests {
     use super::*;
 
     fn parse(text: &str) -> Result<UrlTemplate, BadUrlTemplate> {
-        UrlTemplate::parse(text, |name| (name == "CODE").then(|| "s3 &é/".to_owned()))
+        UrlTemplate::parse(text, |reference| match reference {
+            Reference::Variable(name) if name == "CODE" => Ok("s3 &é/".to_owned()),
+            other => other.read(),
+        })
     }
 
     fn filled(template: &str, hub: &str, event: &str) -> String {
@@ -275,7 +288,7 @@ mod tests {
             ("http://a.example/{env:}", BadUrlTemplate::UnknownPlaceholder),
             ("http://a.example/{{event}}", BadUrlTemplate::UnknownPlaceholder),
             ("http://a.example/?c={@Microsoft.KeyVault(SecretUri=x)}", BadUrlTemplate::UnknownPlaceholder),
-            ("http://a.example/{env:NONE}", BadUrlTemplate::NoVariable("NONE".to_owned())),
+            ("http://a.example/{env:NONE}", BadSecret::NoVariable("NONE".to_owned()).into()),
         ] {
             assert_eq!(parse(text).err(), Some(error), "{text}");
         }

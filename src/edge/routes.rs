@@ -5,20 +5,20 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::error_handling::HandleErrorLayer;
-use axum::extract::Request;
+use axum::extract::{Request, State};
 use axum::http::{HeaderValue, Method, StatusCode, Uri, request};
-use axum::middleware::{Next, from_fn, map_response};
+use axum::middleware::{Next, from_fn, from_fn_with_state, map_response};
 use axum::response::{IntoResponse, Response};
 use axum::routing::any;
 use axum::{BoxError, Router};
-use tower::ServiceBuilder;
 use tower::limit::GlobalConcurrencyLimitLayer;
 use tower::load_shed::LoadShedLayer;
+use tower::{Layer as _, ServiceBuilder, ServiceExt as _};
 use tower_http::cors::{AllowHeaders, AllowOrigin, CorsLayer};
 use url::Url;
 
 use super::{Shared, absent, upgrade_answer};
-use crate::config::Config;
+use crate::config::Current;
 use crate::telemetry::{Counters, Episode, Reason as _, RequestShed};
 
 /// Requests of the API that are worked on at once; further ones are answered 503.
@@ -61,10 +61,7 @@ pub(super) fn router(shared: &Arc<Shared>, operations: Operations) -> Router {
     let demo_timeout = DEMO_TIMEOUT.min(timeout);
     let demo = limited(demo, DEMO_REQUESTS_MAX, demo_timeout, RequestShed::Demo, counters());
     let operations = probes.merge(api).merge(demo);
-    let operations = match cross_origin(config) {
-        Some(cross_origin) => operations.layer(cross_origin),
-        None => operations,
-    };
+    let operations = operations.layer(from_fn_with_state(shared.edge.engine.current().clone(), cross_origin));
     let routes = with_prefixes(endpoint.merge(operations), &config.public_urls);
     routes.fallback(absent::nothing_there).layer(map_response(absent::with_text))
 }
@@ -106,13 +103,15 @@ pub(super) fn limited(
 
 /// Lets pages of the listed origins read answers. A token comes in a header that a page sets by itself, so no cookie or
 /// the like has to be let through.
-fn cross_origin(config: &Config) -> Option<CorsLayer> {
+async fn cross_origin(State(current): State<Current>, request: Request, next: Next) -> Response {
+    let config = current.get();
     if config.allowed_origins.is_empty() {
-        return None;
+        return next.run(request).await;
     }
-    let allowed = config.allowed_origins.clone();
     let is_allowed = move |origin: &HeaderValue, _: &request::Parts| {
-        origin.to_str().is_ok_and(|origin| allowed.iter().any(|allowed| allowed.includes(origin)))
+        origin
+            .to_str()
+            .is_ok_and(|origin| config.allowed_origins.iter().any(|allowed| allowed.includes(origin)))
     };
     let methods = [Method::GET, Method::HEAD, Method::POST, Method::PUT, Method::DELETE];
     let cors = CorsLayer::new()
@@ -120,7 +119,7 @@ fn cross_origin(config: &Config) -> Option<CorsLayer> {
         .allow_methods(methods)
         .allow_headers(AllowHeaders::mirror_request())
         .max_age(PREFLIGHT_MAX_AGE);
-    Some(cors)
+    cors.layer(next).oneshot(request).await.into_response()
 }
 
 /// What is told of requests that are not finished.

@@ -73,7 +73,8 @@ async fn upgrade(
     request: Request,
     asked: &Asked,
 ) -> Result<Response, Refusal> {
-    let Edge { config, access_keys, .. } = &shared.edge;
+    let Edge { access_keys, .. } = &shared.edge;
+    let config = &shared.edge.engine.current().get();
     let limit = Duration::from_secs(config.handshake_timeout_seconds);
     let mut deadline = Instant::now() + limit;
     let (mut parts, _) = request.into_parts();

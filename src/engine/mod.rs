@@ -59,7 +59,7 @@ use oncewire_protocol::wire::{ConnectionId, HubName, Subprotocol};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::config::{Config, EventFailure};
+use crate::config::{Config, Current, EventFailure};
 use crate::store::{Log, Store, StoreError};
 use crate::telemetry::{Counters, Episode};
 use clock::BootClock;
@@ -83,6 +83,7 @@ pub struct Engine(Arc<EngineState>);
 
 struct EngineState {
     config: Arc<Config>,
+    current: Current,
     store: Arc<dyn Store>,
     boot: BootId,
     /// Set in a cluster.
@@ -178,6 +179,7 @@ impl Engine {
         let budget = Arc::new(MemoryBudget::new(bytes_max));
         Self(Arc::new(EngineState {
             node: config.node().zip(store.cluster()).map(|(name, cluster)| Node::new(name, cluster, boot)),
+            current: Current::new(Arc::clone(&config)),
             config,
             store,
             boot,
@@ -193,6 +195,11 @@ impl Engine {
             recent_ends: RecentEnds::default(),
             start_failures: Episode::new("hubs could not be started", ""),
         }))
+    }
+
+    /// The configuration in force, for the engine and all around it.
+    pub fn current(&self) -> &Current {
+        &self.0.current
     }
 
     /// What is counted, by the engine and by all around it.

@@ -11,9 +11,6 @@ use super::GatewayError;
 use crate::config::{Config, Store as ConfiguredStore};
 use crate::store::{EmbeddedStore, MemoryStore, NatsSettings, NatsStore, Store};
 
-/// Hubs of a cluster, unless [`Config::hubs_max`] is set. Each is a stream with elections of its own, and is never closed.
-const DEFAULT_CLUSTER_HUBS_MAX: usize = 256;
-
 /// Where a gateway keeps what outlives its sockets.
 #[derive(Clone)]
 pub struct Storage {
@@ -85,6 +82,6 @@ pub fn nats_settings(config: &Config) -> NatsSettings {
         monitor_urls: config.nats_monitor_urls.clone(),
         hub_log_bytes_max: config.hub_log_bytes_max,
         message_bytes_max: config.websocket_message_bytes_max.max(config.http_body_bytes_max),
-        hubs_max: config.hubs_max.unwrap_or(DEFAULT_CLUSTER_HUBS_MAX),
+        hubs_max: config.cluster_hubs_max(),
     }
 }

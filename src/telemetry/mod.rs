@@ -20,7 +20,7 @@ use tracing::Level;
 use tracing_subscriber::filter::{EnvFilter, FilterExt, LevelFilter, ParseError, Targets};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::{SubscriberInitExt, TryInitError};
-use tracing_subscriber::{Layer, Registry, fmt};
+use tracing_subscriber::{Layer, Registry, fmt, reload};
 
 pub use audit::{Audit, shortened};
 pub use counters::{
@@ -38,6 +38,9 @@ const LAST_LINES_WAIT: Duration = Duration::from_secs(1);
 
 /// The log of this process, once there is one.
 static LOG: OnceLock<Lossy> = OnceLock::new();
+
+/// Changes the filter of that log.
+static FILTER: OnceLock<reload::Handle<EnvFilter, Registry>> = OnceLock::new();
 
 /// How log lines look.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum)]
@@ -76,8 +79,8 @@ pub enum TelemetryError {
 /// # Errors
 /// When the filter can't be understood, or logging has been set up before.
 pub fn init(format: LogFormat, filter: &str) -> Result<(), TelemetryError> {
-    check_words(filter)?;
-    let filter = EnvFilter::builder().parse(filter)?.and(ours_in_full());
+    let (filter, handle) = reload::Layer::new(LogFilter::parse(filter)?.0);
+    let filter = filter.and(ours_in_full());
     let log = Lossy::default();
     let (to_log, writer) = (log.clone(), log.clone());
     let to_log = move || to_log.clone();
@@ -91,7 +94,30 @@ pub fn init(format: LogFormat, filter: &str) -> Result<(), TelemetryError> {
     std::thread::Builder::new().name("log".to_owned()).spawn(move || writer.run(io::stderr()))?;
     // Nobody else sets it: logging is set up once.
     let _ = LOG.set(log);
+    let _ = FILTER.set(handle);
     Ok(())
+}
+
+/// Which lines are logged.
+pub struct LogFilter(EnvFilter);
+
+impl LogFilter {
+    /// Reads a level, or a list such as `info,oncewire::edge=trace`.
+    ///
+    /// # Errors
+    /// When it can't be understood.
+    pub fn parse(filter: &str) -> Result<Self, TelemetryError> {
+        check_words(filter)?;
+        Ok(Self(EnvFilter::builder().parse(filter)?))
+    }
+
+    /// Replaces the filter of this process's log, if it has one.
+    pub fn put_in_force(self) {
+        if let Some(filter) = FILTER.get() {
+            // This fails only when the log is gone.
+            let _ = filter.reload(self.0);
+        }
+    }
 }
 
 /// The library takes a word that is no level for a part of the program, of which all is logged, and of the rest nothing: a

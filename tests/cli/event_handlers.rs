@@ -69,7 +69,7 @@ fn handlers_change_with_the_file_while_the_gateway_runs_and_a_wrong_file_changes
     let gateway = address(&connection_string(&running.line()).0);
     assert!(handshake(gateway).starts_with("HTTP/1.1 402 "), "{}", handshake(gateway));
     handler(&format!("http://{second}/{{event}}?code=s3cret"));
-    until("are used from now on");
+    until("configuration reloaded");
     assert!(handshake(gateway).starts_with("HTTP/1.1 403 "));
     handler("http://{hub}.example/?code=s3cret");
     let refusal = until("can't be used");

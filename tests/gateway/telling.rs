@@ -465,7 +465,7 @@ async fn a_hang_up_ends_nobody_and_has_the_files_read_again() {
     .await;
     let lines = told.stop().await;
     lines.one("INFO", "SIGHUP");
-    lines.one("INFO", "the event handlers of the changed configuration file are used");
+    lines.one("INFO", "configuration reloaded");
 }
 
 #[tokio::test]

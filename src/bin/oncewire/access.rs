@@ -2,13 +2,11 @@
 
 use std::net::SocketAddr;
 
+pub use oncewire::auth::DEVELOPMENT_KEY;
 use oncewire::auth::{AccessKeyError, AccessKeys, KeyName};
 use oncewire::config::{Config, Scheme, Secret};
 
 use crate::failure::Failure;
-
-/// What `dev` serves with. Everybody knows it, so `dev` listens on loopback only.
-pub const DEVELOPMENT_KEY: &str = "oncewire-development-key-for-loopback-only";
 
 /// The URL that clients are told: the first of those that they can use.
 pub fn endpoint(addresses: &[(Scheme, SocketAddr)], config: &Config) -> Result<String, Failure> {

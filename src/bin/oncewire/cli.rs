@@ -4,8 +4,10 @@
 //! configuration file can hold as well is checked there.
 
 mod cluster;
+mod config;
 
 pub use cluster::Cluster;
+pub use config::{AsServed, Configuration};
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -31,8 +33,13 @@ impl Cli {
     /// Takes the command line and the environment; on wrong usage, or when help is asked for, it says so and ends the
     /// process.
     pub fn from_process() -> Self {
-        let matches = without_empty_variables(Self::command()).get_matches();
+        let matches = Self::definition().get_matches();
         Self::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())
+    }
+
+    /// The commands and flags, as this environment leaves them.
+    pub fn definition() -> clap::Command {
+        without_empty_variables(Self::command())
     }
 }
 
@@ -75,6 +82,9 @@ pub enum Command {
     /// Print a URL with which a client can connect.
     #[command(after_help = TOKEN_EXAMPLES)]
     Token(Token),
+    /// Check or show the configuration, or print a sample.
+    #[command(subcommand)]
+    Config(Configuration),
     /// Inspect, verify or change the logs in a data directory or in NATS; copy a data directory.
     #[command(subcommand)]
     Log(Box<Log>),
@@ -211,13 +221,13 @@ pub struct Serve {
     #[arg(long, value_name = "ADDRESS:PORT", env = "ONCEWIRE_ADMIN_LISTEN")]
     admin_listen: Option<SocketAddr>,
 
-    /// Access key, at least 32 bytes. A command line is visible to every local user: better use the variable
+    /// Access key, at least 32 bytes, or {file:PATH}. A command line is visible to every local user
     #[arg(long, value_name = "KEY", env = "ONCEWIRE_ACCESS_KEY", hide_env_values = true, value_parser = secret)]
     access_key: Option<Secret>,
 
     /// A second access key that is accepted too, while keys are being rotated
-    #[arg(long, value_name = "KEY", env = "ONCEWIRE_SECONDARY_KEY", hide_env_values = true, value_parser = secret)]
-    secondary_key: Option<Secret>,
+    #[arg(long = "secondary-key", value_name = "KEY", env = "ONCEWIRE_SECONDARY_KEY", hide_env_values = true, value_parser = secret)]
+    secondary_access_key: Option<Secret>,
 
     /// Where sessions and messages are kept.
     #[command(flatten)]
@@ -283,9 +293,10 @@ impl Serve {
             tls_self_signed: self.tls.tls_self_signed.then_some(true),
             tls_listen: self.tls.tls_listen,
             access_key: self.access_key.clone(),
-            secondary_access_key: self.secondary_key.clone(),
+            secondary_access_key: self.secondary_access_key.clone(),
             public_urls: self.public_urls.clone(),
             allowed_origins: self.allowed_origins.clone(),
+            log: self.log.filter.clone(),
             demo: self.demo.then_some(true),
             start_with_damaged_hubs: self.start_with_damaged_hubs.then_some(true),
             cluster: self.node.overrides(),
@@ -455,9 +466,9 @@ pub struct Logging {
     )]
     pub format: LogFormat,
 
-    /// What to log: a level, or a list such as info,oncewire::edge=debug
-    #[arg(long = "log", value_name = "FILTER", env = "ONCEWIRE_LOG", default_value = "info")]
-    pub filter: String,
+    /// What to log: a level, or a list such as info,oncewire::edge=debug [default: info]
+    #[arg(id = "log", long, value_name = "FILTER", env = "ONCEWIRE_LOG")]
+    pub filter: Option<String>,
 }
 
 fn hub_name(text: &str) -> Result<HubName, NameError> {
@@ -465,7 +476,7 @@ fn hub_name(text: &str) -> Result<HubName, NameError> {
 }
 
 fn secret(text: &str) -> Result<Secret, Infallible> {
-    Ok(Secret::new(text))
+    Ok(Secret::read(text))
 }
 
 #[cfg(test)]

@@ -22,6 +22,7 @@ pub fn run(arguments: &Dev) -> Result<(), Failure> {
         tls_self_signed: arguments.tls_self_signed.then_some(true),
         tls_listen: Some(arguments.tls_listen),
         access_key: Some(access_key.clone()),
+        log: arguments.log.filter.clone(),
         demo: Some(true),
         ..arguments.storage.overrides()
     };
@@ -52,7 +53,7 @@ fn dev_with(mut config: Config, arguments: &Dev, access_key: &Secret) -> Result<
             _ => {}
         }
     }
-    start_logging(&arguments.log)?;
+    start_logging(&arguments.log, &config)?;
     running::run(config, None, true, |addresses, config| {
         let places: Vec<_> =
             addresses.iter().map(|(scheme, address)| format!("{scheme}={address}")).collect();

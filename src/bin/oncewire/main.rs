@@ -4,6 +4,7 @@ mod access;
 mod allocator;
 mod cli;
 mod cluster_command;
+mod config_command;
 mod dev_command;
 mod failure;
 mod fold_check;
@@ -30,6 +31,7 @@ fn main() -> ExitCode {
         Command::Serve(arguments) => serve_command::run(&arguments),
         Command::Dev(arguments) => dev_command::run(&arguments),
         Command::Token(arguments) => token_command::run(&arguments),
+        Command::Config(command) => config_command::run(&command),
         Command::Cluster(command) => cluster_command::run(&command),
         Command::Log(command) => log_command::run(&command),
     };

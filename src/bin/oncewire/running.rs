@@ -22,7 +22,7 @@ use crate::signals::{HangUps, Signals};
 /// `is_supervised` tells that this process is started again when it is killed.
 pub fn run(
     config: Config,
-    file: Option<(&Path, Overrides)>,
+    file: Option<(Option<&Path>, Overrides)>,
     is_supervised: bool,
     greet: impl FnOnce(&[(Scheme, SocketAddr)], &Config) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
@@ -108,6 +108,6 @@ fn raise_descriptor_limit() {
 }
 
 /// Where log lines go, and which.
-pub fn start_logging(log: &Logging) -> Result<(), Failure> {
-    telemetry::init(log.format, &log.filter).map_err(usage)
+pub fn start_logging(log: &Logging, config: &Config) -> Result<(), Failure> {
+    telemetry::init(log.format, &config.log).map_err(usage)
 }

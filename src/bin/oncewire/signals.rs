@@ -54,7 +54,7 @@ impl HangUps {
             let watched = reload::look_now();
             tracing::info!(
                 watched,
-                "SIGHUP: the files of the certificate and the event handlers are read again, where there are any"
+                "SIGHUP: reading the configuration, its secrets and the certificates again"
             );
         }
         std::future::pending().await

@@ -5,6 +5,7 @@ use std::fs;
 use tokio::sync::Semaphore;
 
 use super::*;
+use crate::config::Current;
 use crate::engine::{EventHandlers, Handled};
 use crate::gateway::ConfigFile;
 use crate::reload::{Outcome, Watch};
@@ -60,12 +61,14 @@ async fn a_changed_file_is_used_and_a_wrong_one_is_refused_with_the_reason() {
     let (old, new) = (Application::start(|_| status(204)).await, Application::start(|_| status(204)).await);
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("oncewire.toml");
-    let rest = "public_urls = [\"https://gateway.example.net\"]\n";
+    let rest = format!("access_key = '{KEY}'\n");
     let write = |handlers: &str| fs::write(&path, format!("{rest}{handlers}")).unwrap();
     write(&handler(old.address, ""));
     let started_with = Config::load(Some(&path), Overrides::default()).unwrap();
-    let handlers = Events::new(&started_with, AccessKeys::new(KEY, None).unwrap(), Arc::default()).unwrap();
-    let file = ConfigFile::new(handlers.clone(), path.clone(), Overrides::default(), &started_with);
+    let keys = AccessKeys::new(KEY, None).unwrap();
+    let handlers = Events::new(&started_with, keys.clone(), Arc::default()).unwrap();
+    let current = Current::new(Arc::new(started_with));
+    let file = ConfigFile::new(Some(path.clone()), Overrides::default(), current, keys, handlers.clone());
     let mut watch = Watch::new(file, None);
     assert!(matches!(watch.look(), Outcome::Nothing));
     let event = async || handlers.user_event(&hub(), user_event("a", "hi")).await.unwrap();
@@ -94,7 +97,7 @@ async fn a_changed_file_is_used_and_a_wrong_one_is_refused_with_the_reason() {
     assert!(matches!(watch.look(), Outcome::Taken));
     event().await;
     assert_eq!((old.events().len(), new.events().len()), (7, 1));
-    // What is not about event handlers waits for the next start.
+    // This key waits for the next start.
     write(&format!("session_retention_seconds = 99\n{}", handler(new.address, "")));
     assert!(matches!(watch.look(), Outcome::Nothing));
     fs::remove_file(&path).unwrap();

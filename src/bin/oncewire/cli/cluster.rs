@@ -34,7 +34,7 @@ impl ClusterAccess {
     pub fn config(&self) -> Result<Config, ConfigError> {
         let overrides =
             Overrides { store: Some(Store::Nats), cluster: self.nats.overrides(), ..Overrides::default() };
-        Config::load(self.config.as_deref(), overrides)
+        Config::load_for_cluster(self.config.as_deref(), overrides)
     }
 }
 

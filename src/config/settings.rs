@@ -1,0 +1,133 @@
+//! The configuration as a flat list of keys and values: to show it, to compare two, and to find its secrets.
+//!
+//! The list is made from the serialized [`Config`], so a new key needs no code here.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+
+use serde::Deserialize as _;
+use serde_json::Value;
+use url::Url;
+
+use super::secret::{MASK, Masked};
+use super::{Config, ConfigError};
+
+/// Every key with its value. A key inside a section is named by its path: `hubs.chat.event_handlers[0].url_template`.
+pub struct Settings(BTreeMap<String, Value>);
+
+impl Config {
+    /// All of its keys.
+    ///
+    /// # Errors
+    /// When a path is not UTF-8.
+    pub fn settings(&self) -> Result<Settings, ConfigError> {
+        serde_json::to_value(self).map(Settings::of).map_err(|_| ConfigError::PathNotUtf8)
+    }
+}
+
+impl Settings {
+    fn of(tree: Value) -> Self {
+        let mut settings = Self(BTreeMap::new());
+        settings.add(String::new(), tree);
+        settings
+    }
+
+    fn add(&mut self, key: String, value: Value) {
+        let is_section = |value: &Value| value.is_object() && masked(value).is_none();
+        match (is_section(&value), value) {
+            (true, Value::Object(section)) => {
+                for (name, value) in section {
+                    // The file may spell a hub in any case.
+                    let name = if key == "hubs" { name.to_ascii_lowercase() } else { name };
+                    self.add(if key.is_empty() { name } else { format!("{key}.{name}") }, value);
+                }
+            }
+            (_, Value::Array(sections)) if sections.iter().any(is_section) => {
+                for (index, section) in sections.into_iter().enumerate() {
+                    self.add(format!("{key}[{index}]"), section);
+                }
+            }
+            (_, value) => {
+                self.0.insert(key, value);
+            }
+        }
+    }
+
+    /// The keys that the text of a configuration file sets. Empty if it is not TOML.
+    pub fn keys_in(text: &str) -> BTreeSet<String> {
+        let tree =
+            toml::from_str::<toml::Table>(text).ok().and_then(|table| serde_json::to_value(table).ok());
+        tree.into_iter().flat_map(|tree| Self::of(tree).0.into_keys()).collect()
+    }
+
+    /// Each key in alphabetical order, with its value as in TOML if it is set. Secrets are masked, and so are the user, the
+    /// password and the query of a URL.
+    pub fn shown(&self) -> impl Iterator<Item = (&str, Option<String>)> {
+        self.0.iter().map(|(key, value)| (key.as_str(), (!value.is_null()).then(|| shown(value))))
+    }
+
+    /// The files that secrets were read from.
+    pub fn secret_files(&self) -> BTreeSet<PathBuf> {
+        self.secrets().flat_map(|(_, secret)| secret.files).collect()
+    }
+
+    /// Refuses the first secret that is needed and could not be read.
+    pub(super) fn check_secrets(&self, is_needed: impl Fn(&str) -> bool) -> Result<(), ConfigError> {
+        let mut needed = self.secrets().filter(|(key, _)| is_needed(key));
+        match needed.find_map(|(key, secret)| Some((key.to_owned(), secret.problem?))) {
+            Some((key, problem)) => Err(ConfigError::Secret { key, problem }),
+            None => Ok(()),
+        }
+    }
+
+    /// The keys whose values differ. A list of sections is named as a whole.
+    pub(super) fn differences(&self, other: &Self) -> Vec<String> {
+        let differs = |key: &&String| self.set_value(key) != other.set_value(key);
+        let keys = self.0.keys().chain(other.0.keys()).filter(differs);
+        let lists = keys.map(|key| key.rsplit_once('[').map_or(key.as_str(), |(list, _)| list).to_owned());
+        lists.collect::<BTreeSet<_>>().into_iter().collect()
+    }
+
+    fn set_value(&self, key: &str) -> Option<&Value> {
+        self.0.get(key).filter(|value| !value.is_null())
+    }
+
+    fn secrets(&self) -> impl Iterator<Item = (&str, Masked)> {
+        self.0.iter().flat_map(|(key, value)| {
+            let items = value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);
+            items.iter().filter_map(|item| Some((key.as_str(), masked(item)?)))
+        })
+    }
+}
+
+fn masked(value: &Value) -> Option<Masked> {
+    value.is_object().then(|| Masked::deserialize(value).ok()).flatten()
+}
+
+fn shown(value: &Value) -> String {
+    match (masked(value), value) {
+        (Some(secret), _) => Value::String(secret.shown).to_string(),
+        (None, Value::String(text)) => Value::String(without_credentials(text)).to_string(),
+        (None, Value::Array(items)) => {
+            format!("[{}]", items.iter().map(shown).collect::<Vec<_>>().join(", "))
+        }
+        (None, other) => other.to_string(),
+    }
+}
+
+fn without_credentials(text: &str) -> String {
+    let Some(mut url) = Url::parse(text).ok().filter(Url::has_host) else { return text.to_owned() };
+    let has_login = !url.username().is_empty() || url.password().is_some();
+    if !has_login && url.query().is_none() {
+        return text.to_owned();
+    }
+    if has_login && url.set_username(MASK).and(url.set_password(None)).is_err() {
+        return MASK.to_owned();
+    }
+    url.set_query(url.query().map(|_| MASK));
+    url.into()
+}
+
+#[cfg(test)]
+#[path = "settings_tests.rs"]
+mod tests;

@@ -1,0 +1,101 @@
+use std::fs;
+
+use super::*;
+use crate::config::{Overrides, SECRET_BYTES_MAX, Secret};
+
+fn read(text: &str) -> Result<Config, String> {
+    Config::from_toml(text, Overrides::default()).map_err(|error| error.to_string())
+}
+
+#[test]
+fn a_secret_comes_from_a_file_or_a_variable_wherever_it_stands() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    fs::write(&file, "a/b\r\n").unwrap();
+    let reference = format!("{{file:{}}}", file.path().display());
+    let handler = "[[hubs.chat.event_handlers]]\nurl_template";
+    let config = read(&format!(
+        "access_key = '{reference}'\nsecondary_access_key = '{{env:CARGO_PKG_NAME}}'\n\
+         {handler} = 'http://a/'\nbearer_token = '{reference}'"
+    ))
+    .unwrap();
+    assert_eq!(config.access_key.unwrap().expose(), "a/b");
+    assert_eq!(config.secondary_access_key.unwrap().expose(), "oncewire");
+    assert_eq!(config.hubs["chat"].event_handlers[0].bearer_token.as_ref().unwrap().expose(), "a/b");
+    let config = read(&format!("{handler} = 'http://a/?code={reference}'")).unwrap();
+    let url = config.hubs["chat"].event_handlers[0].url_template.of_hub("chat").unwrap();
+    assert_eq!(url.of_event("e"), "http://a/?code=a%2Fb");
+    assert_eq!(config.settings().unwrap().secret_files(), [file.path().to_owned()].into());
+}
+
+#[test]
+fn a_secret_that_cannot_be_read_is_refused_by_its_key() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let with = |contents: String| {
+        fs::write(&file, contents).unwrap();
+        read(&format!("reconnection_secret = '{{file:{}}}'", file.path().display()))
+    };
+    assert!(with("x".repeat(SECRET_BYTES_MAX)).is_ok());
+    for (refusal, reason) in [
+        (with("x".repeat(SECRET_BYTES_MAX + 1)), "more than 16384 bytes"),
+        (with("\n".to_owned()), "it is empty"),
+        (read("reconnection_secret = '{file:/dev/zero}'"), "not a regular file"),
+        (read("reconnection_secret = '{file:/nowhere/key}'"), "/nowhere/key"),
+        (read("reconnection_secret = '{env:ONCEWIRE_NOT_SET}'"), "ONCEWIRE_NOT_SET is not set"),
+    ] {
+        let message = refusal.unwrap_err();
+        assert!(message.starts_with("reconnection_secret: ") && message.contains(reason), "{message}");
+    }
+}
+
+#[test]
+fn a_misspelt_reference_is_not_taken_for_the_secret() {
+    for written in ["{flie:/run/key}", "{file:/run/key", "${env:KEY}", "\"{file:/run/key}\"", "{env:}"] {
+        assert!(Secret::read(written).problem().is_some(), "{written}");
+    }
+    for written in ["{x7:Q}", "a{file:b}", "{}"] {
+        assert_eq!(Secret::read(written).expose(), written);
+    }
+}
+
+#[test]
+fn a_secret_is_not_needed_when_a_flag_replaces_it_or_the_command_does_not_use_it() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let flag = || Overrides { access_key: Some(Secret::new("key")), ..Overrides::default() };
+    assert!(Config::from_toml("access_key = '{file:/nowhere}'", flag()).is_ok());
+    fs::write(&file, "access_key = '{file:/nowhere}'\nnats_password = '{file:/nowhere}'").unwrap();
+    assert!(Config::load_for_tokens(Some(file.path()), flag()).is_ok());
+    assert!(Config::load_for_tokens(Some(file.path()), Overrides::default()).is_err());
+    fs::write(&file, "access_key = '{file:/nowhere}'\nstore = 'nats'\nnats_urls = ['nats://n:1']").unwrap();
+    assert!(Config::load_for_cluster(Some(file.path()), Overrides::default()).is_ok());
+}
+
+#[test]
+fn the_credentials_in_any_url_are_masked() {
+    for (text, expected) in [
+        ("nats://ann:hidden@n1:4222", "nats://***@n1:4222"),
+        ("https://hidden@a.example/x?key=hidden", "https://***@a.example/x?***"),
+        ("https://a.example", "https://a.example"),
+        ("info,oncewire::edge=debug", "info,oncewire::edge=debug"),
+    ] {
+        assert_eq!(shown(&serde_json::json!([text])), format!("[\"{expected}\"]"));
+    }
+}
+
+#[test]
+fn a_reload_takes_what_it_can_and_names_the_rest() {
+    let handler = |code| format!("[[hubs.Chat.event_handlers]]\nurl_template = 'http://a/?code={code}'\n");
+    let running = read(&format!("access_key = 'a'\n{}[hubs.old]\noutbox_bytes_max = 9", handler(1))).unwrap();
+    let wanted = format!("access_key = 'b'\nhub_shards = 2\n{}[hubs.new]\nanonymous = true", handler(2));
+    let reload = running.reload(read(&wanted).unwrap()).unwrap();
+    assert_eq!(reload.changed, ["access_key", "hubs.chat.event_handlers", "hubs.new.anonymous"]);
+    assert_eq!(reload.need_restart, ["hub_shards", "hubs.old.outbox_bytes_max"]);
+    let config = reload.config;
+    assert_eq!(
+        (config.hub_shards, config.hub("old").outbox_bytes_max, config.hub("new").anonymous),
+        (1, 9, true)
+    );
+    let again = config.reload(read(&wanted).unwrap()).unwrap();
+    assert_eq!((again.changed.len(), again.need_restart), (0, reload.need_restart));
+    let back = config.reload(running.clone()).unwrap();
+    assert_eq!((back.config, back.need_restart.len()), (running, 0));
+}
