@@ -16,7 +16,7 @@
 //! | [`events`] | event handlers (CloudEvents webhooks): routes, requests and answers, attempts | shards, sockets, records |
 //! | [`admin`] | the health operation, whether the gateway takes work, which hubs are damaged, metrics, the socket over which a copy is asked for | sessions, tokens |
 //! | [`auth`] | keys and tokens | what a permission is used for |
-//! | [`config`] | every key with its unit, default, cost and danger | what a setting does to the part that takes it |
+//! | [`config`] | every key with its unit, default, cost and danger; which keys reload; where secrets are kept | what a setting does to the part that takes it |
 //! | [`telemetry`] | the log's filter, formats and writer, episodes, the names of counters | what is logged |
 //! | [`reload`] | when files have changed | what is in them |
 //! | [`http`] | the HTTP client: connections, TLS, the limits of a response | what a request is for |

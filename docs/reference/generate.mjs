@@ -1,5 +1,6 @@
 /**
- * Writes configuration.md from the doc comments in src/config, and cli.md from `oncewire --help`:
+ * Writes configuration.md and the sample of `oncewire config sample` from the doc comments in src/config, and cli.md
+ * from `oncewire --help`:
  *
  *     cargo build && node docs/reference/generate.mjs
  *
@@ -18,34 +19,103 @@ const source = readdirSync(repositoryFile("src/config"), { recursive: true })
   .map((file) => readFileSync(repositoryFile(`src/config/${file}`), "utf8"))
   .join("\n");
 
-for (const [name, parts] of Object.entries({ "configuration.md": configuration(), "cli.md": commandLine() })) {
-  const file = repositoryFile(`docs/reference/${name}`);
-  const text = `<!-- Generated. Change the code, then run: ${COMMAND} -->\n\n${parts.join("\n\n")}\n`;
-  if (!process.argv.includes("--check")) writeFileSync(file, text);
-  else assert.ok(readFileSync(file, "utf8") === text, `docs/reference/${name} is out of date. Run: ${COMMAND}`);
+/** What `config show` says without any setting. */
+const defaults = execFileSync(binary("oncewire"), ["config", "show"], { encoding: "utf8", env: {} });
+
+const NOTICE = `<!-- Generated. Change the code, then run: ${COMMAND} -->`;
+for (const [name, parts] of Object.entries({
+  "docs/reference/configuration.md": [NOTICE, ...configuration()],
+  "docs/reference/cli.md": [NOTICE, ...commandLine()],
+  "src/bin/oncewire/sample.toml": sample(),
+})) {
+  const [file, text] = [repositoryFile(name), `${parts.join("\n\n")}\n`];
+  // Touching the sample would make cargo build again.
+  if (readFileSync(file, "utf8") === text) continue;
+  assert.ok(!process.argv.includes("--check"), `${name} is out of date. Run: ${COMMAND}`);
+  writeFileSync(file, text);
 }
 
 function configuration() {
   return [
     "# Configuration",
     "These are all keys of the TOML file that `--config` names. [Flags and environment variables](cli.md) win over the file.\n" +
-      "Write sizes and times as plain numbers. [Deploy](../operations/deploy.md#configuration) has an example.",
-    ...table("Config", "General keys", ""),
+      "Write sizes and times as plain numbers. A change needs a restart unless the key says otherwise.\n" +
+      "See also [Configuration and secrets](../operations/configuration.md).",
+    ...tables().flatMap(({ struct, header }) => [
+      `## ${header ? `\`${header}\`` : "General keys"}`,
+      ...fields(struct).flatMap((field) => [`### \`${field.name}\``, markdown(field.doc), ...notes(struct, field)]),
+      ...(struct === "HubOverrides"
+        ? ["### General keys that a hub can override", overridableKeys().map((name) => `- [\`${name}\`](#${name})`).join("\n")]
+        : []),
+    ]),
   ];
 }
 
-/** The keys of one TOML table, and then the tables inside it. */
-function table(struct, title, prefix) {
-  const [own, inner] = [[`## ${title}`], []];
-  for (const { name, type, doc } of fields(struct)) {
-    own.push(`### \`${name}\``, markdown(doc));
-    const [, innerStruct] = /(\w+)>*$/.exec(type);
-    if (fields(innerStruct).length === 0) continue;
-    const path = prefix + name + (type.startsWith("BTreeMap<") ? '."name"' : "");
-    inner.push(...table(innerStruct, type.startsWith("Vec<") ? `\`[[${path}]]\`` : `\`[${path}]\``, `${path}.`));
-  }
-  if (struct === "HubOverrides") own.push("### General keys that a hub can override", overridableKeys());
-  return [...own, ...inner];
+function sample() {
+  const about = (struct, field) => comment([markdown(field.doc.replace(/ Example: .*/, "")), ...notes(struct, field)].join("\n"));
+  const general = (name) => fields("Config").find((field) => field.name === name);
+  return [
+    comment(
+      "The configuration of Oncewire. To set a key, remove the # before it and before its section. Each value here is the " +
+        "default, or an example if the key has none. A change needs a restart unless the key says otherwise.\n" +
+        "Check the file with: oncewire config check FILE",
+    ),
+    ...tables().flatMap(({ struct, header, parent }) => [
+      ...(parent ? [`${about(...parent)}\n#${header}`] : []),
+      ...fields(struct).filter((field) => !tableOf(field)).map((field) => `${about(struct, field)}\n${setting(field)}`),
+      ...(struct === "HubOverrides"
+        ? [[comment("A hub can also override these general keys."), ...overridableKeys().map(general).map(setting)].join("\n")]
+        : []),
+    ]),
+  ];
+}
+
+/** A key with its default, or else with an example. */
+function setting({ name, type, doc }) {
+  const [, literal, word, number] = /Default (?:`(true|false|\[.*?\])`|`(.*?)`|(\d[\d,]*))/.exec(doc) ?? [];
+  const file = `/etc/oncewire/${name.replaceAll("_", "-")}`;
+  const value =
+    /Example: `(.*?)`/.exec(doc)?.[1] ??
+    new RegExp(`^${name} = (.*?) +# default$`, "m").exec(defaults)?.[1] ??
+    literal ??
+    (word && `"${word}"`) ??
+    number?.replaceAll(",", "") ??
+    (type.startsWith("Vec<") ? "[]" : { "Option<Secret>": `"{file:${file}}"`, "Option<PathBuf>": `"${file}.pem"` }[type]);
+  assert.ok(value, `${name} has no default. End its doc comment with: Example: \`value in TOML\`.`);
+  return `#${name} = ${value}`;
+}
+
+/** Markdown as a wrapped TOML comment. */
+function comment(text) {
+  const plain = text.replace(/\[(`\w+`)\]\(#\w+\)/g, "$1").replace(/\*\*|`/g, "");
+  return plain.match(/\S.{0,97}(?=\s|$)/gm).map((line) => `# ${line}`).join("\n");
+}
+
+/** What the code says about a key beside its doc comment. */
+function notes(struct, { name, type }) {
+  const [, reloaded = ""] = new RegExp(`^reloaded_keys!\\(${struct}:(.*?)\\);`, "ms").exec(source) ?? [];
+  return [
+    /\bSecret\b/.test(type) && "A secret: the text itself, `{file:PATH}`, `{env:NAME}` or `{credential:NAME}`.",
+    reloaded.split(/\W+/).includes(name) && "A change needs no restart.",
+  ].filter(Boolean);
+}
+
+/** A TOML table, and then the tables inside it. Each kind of table is listed once. */
+function tables(table = { struct: "Config" }, prefix = "", seen = new Set()) {
+  const inner = fields(table.struct).filter(tableOf).flatMap((field) => {
+    const struct = tableOf(field);
+    if (seen.has(struct)) return [];
+    const path = prefix + field.name + (field.type.startsWith("BTreeMap<") ? '."name"' : "");
+    const header = field.type.startsWith("Vec<") ? `[[${path}]]` : `[${path}]`;
+    return tables({ struct, header, parent: [table.struct, field] }, `${path}.`, seen.add(struct));
+  });
+  return [table, ...inner];
+}
+
+/** The struct of a field that is a table. */
+function tableOf({ type }) {
+  const [, struct] = /(\w+)>*$/.exec(type);
+  return fields(struct).length > 0 ? struct : undefined;
 }
 
 /** The public fields of a struct that the file can set. Other types have none. */
@@ -62,7 +132,7 @@ function fields(struct) {
 /** A macro adds these fields to `HubOverrides`. */
 function overridableKeys() {
   const [, body] = /^hub_settings! \{\n(.*?)^\}/ms.exec(source);
-  return [...body.matchAll(/^ +(\w+): /gm)].map(([, name]) => `- [\`${name}\`](#${name})`).join("\n");
+  return [...body.matchAll(/^ +(\w+): /gm)].map(([, name]) => name);
 }
 
 /** Turns rustdoc's links to fields into links on the page, and gives cost and danger a paragraph each. */

@@ -18,11 +18,11 @@ pub struct EventHandler {
     /// [`EventHandler::abuse_protection`]) and `{file:PATH}`, `{env:NAME}` or `{credential:NAME}` for a secret;
     /// values are percent-escaped. Any other brace is written as `%7B` or `%7D`. HTTP/2 is spoken over TLS where the
     /// handler offers it, else HTTP/1.1; redirects are not followed. Danger: over plain `http` everything that clients
-    /// send can be read on the way.
+    /// send can be read on the way. Example: `"https://app.example.com/hooks/{hub}/{event}"`.
     pub url_template: UrlTemplate,
 
     /// Which user events it takes: `*` for all, a name, or several with commas between; case makes no difference.
-    /// Default none.
+    /// Default none. Example: `"*"`.
     #[serde(default)]
     pub user_event_pattern: Option<UserEventPattern>,
 

@@ -63,7 +63,7 @@ pub struct Config {
 
     /// Address and port of a separate plain http listener for `/api/health`, `/livez` and `/metrics`. No default. Port 0
     /// picks a free one. It keeps answering when the other listeners are flooded. Health and `/livez` stay on those too;
-    /// for metrics see [`Config::metrics`]. Danger: it is open to everybody who reaches the address.
+    /// for metrics see [`Config::metrics`]. Danger: it is open to everybody who reaches the address. Example: `"127.0.0.1:7081"`.
     pub admin_listen: Option<SocketAddr>,
 
     /// PEM file with the TLS certificate, followed by its intermediate certificates. It turns TLS on. No default. The
@@ -131,7 +131,7 @@ pub struct Config {
     pub durability: Option<Durability>,
 
     /// This gateway's name in its cluster: 1 to 128 letters, digits, `-`, `_` and `.`. Default the host's name. Each gateway
-    /// needs its own. Keep it over restarts: then a gateway takes its predecessor's place at once.
+    /// needs its own. Keep it over restarts: then a gateway takes its predecessor's place at once. Example: `"gateway-1"`.
     pub node_name: Option<String>,
 
     /// The NATS servers, such as `nats://n1:4222` or `tls://n1:4222`. No default. The nats store needs at least one, and the
@@ -139,9 +139,10 @@ pub struct Config {
     pub nats_urls: Vec<String>,
 
     /// A credentials file to log in to NATS with. No default. Danger: whoever can log in can read and change every hub.
+    /// Example: `"/etc/oncewire/nats.creds"`.
     pub nats_credentials: Option<PathBuf>,
 
-    /// The user to log in to NATS as, in place of [`Config::nats_credentials`]. No default.
+    /// The user to log in to NATS as, in place of [`Config::nats_credentials`]. No default. Example: `"oncewire"`.
     pub nats_user: Option<String>,
 
     /// The password of [`Config::nats_user`]. No default.
@@ -173,7 +174,7 @@ pub struct Config {
 
     /// After how many seconds without NATS a gateway closes its sockets, so that their clients try another one. Default 20
     /// less than the shortest [`Config::session_retention_seconds`]; 12 to 604,800. Danger: a client that leaves later than the
-    /// retention finds its session gone.
+    /// retention finds its session gone. Example: `40`.
     pub isolation_close_seconds: Option<u64>,
 
     /// What reconnection and continuation tokens are made with, at least 32 bytes. Default: a random secret that the store
@@ -241,7 +242,7 @@ pub struct Config {
 
     /// How many connections there may be from one address at once, sockets included; of IPv6 from one network of 64 bits.
     /// No default: no bound. 1 to 10,000,000. A further one is closed at once. Danger: behind a proxy that is not among
-    /// [`Config::trusted_proxies`] all clients have one address, and so have those behind one router.
+    /// [`Config::trusted_proxies`] all clients have one address, and so have those behind one router. Example: `1000`.
     pub connections_per_address_max: Option<usize>,
 
     /// Addresses and networks, such as `10.0.0.0/8`, of proxies in front of this gateway: for their connections
@@ -262,16 +263,16 @@ pub struct Config {
     pub http_body_bytes_max: usize,
 
     /// How many client sockets there may be at once. No default: the operating system's limit on descriptors is then
-    /// the only one. 1 to 10,000,000. Further clients are answered 503, but for those that recover a session.
+    /// the only one. 1 to 10,000,000. Further clients are answered 503, but for those that recover a session. Example: `50000`.
     pub connections_max: Option<usize>,
 
     /// How many sessions there may be at once, those without a socket included. No default. 1 to 100,000,000. Further ones
     /// are answered 503; a session that exists is always recovered. Cost: some 5 KB of memory for each idle session,
-    /// more with groups and with ack ids that are remembered.
+    /// more with groups and with ack ids that are remembered. Example: `100000`.
     pub sessions_max: Option<usize>,
 
     /// How many sessions each user may have in a hub, those without a socket included. No default. 1 to 1,000,000. Further
-    /// ones are answered 503.
+    /// ones are answered 503. Example: `20`.
     pub sessions_per_user_max: Option<usize>,
 
     /// How many hubs there may be, those without sessions that are still kept included. No default: a session in a new hub
@@ -279,7 +280,7 @@ pub struct Config {
     /// Danger without it: whoever has an access key, or a client of an application that lets its users name hubs, can
     /// fill the disk with hubs, and memory: one that is open takes about 0.3 MiB and four descriptors, and 0.45 MiB and two threads
     /// while it is written to, beside what is in it, which [`Config::message_memory_bytes_max`] does not count. With the nats
-    /// store it counts the hubs of the whole cluster, each of which is a stream, and the default is 256.
+    /// store it counts the hubs of the whole cluster, each of which is a stream, and the default is 256. Example: `100`.
     pub hubs_max: Option<usize>,
 
     /// How many bytes of memory all sessions together may fill. Default 512 MiB, 1 MiB to 1 TiB. It counts messages (a

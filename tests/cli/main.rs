@@ -3,6 +3,7 @@
 // Clippy allows these in tests, but does not take the helpers of an integration test for one.
 #![allow(clippy::unwrap_used, clippy::panic)]
 
+mod configuration;
 mod event_handlers;
 mod first_minutes;
 mod log;

@@ -256,6 +256,12 @@ test("the file with settings is one, with a key put in", async (t) => {
   assert.match(await serving.printed(/^(connection string|ready): /), /https:\/\/chat\.example\.com\/wps/);
 });
 
+test("the sample configuration is checked and shown as the page says", async (t) => {
+  const configuration = page("docs/operations/configuration.md");
+  const lines = await (await Reader.start(t)).run(configuration.block("sh", "config sample")).done();
+  for (const line of configuration.block("text", "# default").trim().split("\n")) assert.ok(lines.includes(line), line);
+});
+
 test("a request with the two headers is executed once", async (t) => {
   const gateway = await Gateway.start(t);
   const lines = REST.block("http", "Repeatability-Request-ID").trim().split("\n");

@@ -1,0 +1,221 @@
+//! `oncewire config`, and reloading, as an operator meets them.
+
+use std::fs;
+
+use super::*;
+
+const OTHER_KEY: &str = "another-key-0123456789abcdef-0123456789";
+
+/// A directory with `oncewire.toml`, and with [`KEY`] in the file `key`.
+fn directory_with(text: &str) -> tempfile::TempDir {
+    let directory = tempfile::tempdir().unwrap();
+    fs::write(directory.path().join("oncewire.toml"), text).unwrap();
+    fs::write(directory.path().join("key"), format!("{KEY}\n")).unwrap();
+    directory
+}
+
+#[test]
+fn check_opens_no_port_and_no_store_and_prints_the_warnings() {
+    let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let listen = taken.local_addr().unwrap();
+    for store in
+        ["tls_self_signed = true", "store = 'nats'\nnode_name = 'a'\nnats_urls = ['nats://127.0.0.1:1']"]
+    {
+        let directory = directory_with(&format!(
+            "access_key = '{{credential:key}}'\nlisten = '{listen}'\nsession_retention_seconds = 5\n{store}"
+        ));
+        let mut check = oncewire_in(directory.path(), &["config", "check", "oncewire.toml"]);
+        assert!(refused(&mut check).contains("LoadCredential=key"));
+        let (code, stdout, stderr) = finish(check.env("CREDENTIALS_DIRECTORY", directory.path()));
+        assert_eq!(code, 0, "{stderr}");
+        assert!(
+            stdout.starts_with("warning: session_retention_seconds") && stdout.ends_with("is valid\n"),
+            "{stdout}"
+        );
+        assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 2);
+    }
+}
+
+#[test]
+fn check_refuses_what_a_start_refuses() {
+    for (text, reason) in [
+        ("lisen = '127.0.0.1:1'", "did you mean listen?"),
+        ("secondary_access_key = 'short'", "too short"),
+        ("log = 'verbose'", "verbose"),
+        ("tls_cert = 'none.pem'\ntls_key = 'none.pem'", "none.pem"),
+        ("[[hubs.chat.event_handlers]]\nurl_template = 'https://a/'\ntls_ca = 'none.pem'", "none.pem"),
+        (
+            "store = 'nats'\nnode_name = 'a'\nnats_urls = ['nats://n:1']\nnats_credentials = 'none.creds'",
+            "none.creds",
+        ),
+    ] {
+        let directory = directory_with(text);
+        let arguments = ["config", "check", "oncewire.toml", "--access-key", KEY];
+        let message = refused(&mut oncewire_in(directory.path(), &arguments));
+        assert!(message.contains(reason), "{message}");
+    }
+}
+
+#[test]
+fn show_names_the_source_of_each_value_and_no_secret() {
+    let directory = directory_with(
+        "access_key = '{file:key}'\nlog = 'warn'\ndemo = true\nhub_shards = 1\nnats_password = 'hidden'\n\
+         [[hubs.Chat.event_handlers]]\nurl_template = 'https://a/{file:key}?code=hidden'\nbearer_token = 'hidden'",
+    );
+    let mut show = oncewire_in(directory.path(), &["config", "show", "oncewire.toml", "--log", "debug"]);
+    show.env("ONCEWIRE_SECONDARY_KEY", "hidden").env("ONCEWIRE_LOG", "error").env("ONCEWIRE_DEMO", "false");
+    let (code, stdout, stderr) = finish(show.env("ONCEWIRE_NATS_MONITOR_URL", "http://ann:hidden@n1:8222"));
+    assert_eq!(code, 0, "{stderr}");
+    assert!(!stdout.contains("hidden") && !stdout.contains(KEY), "{stdout}");
+    let lines: Vec<_> =
+        stdout.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
+    for expected in [
+        r#"access_key = "{file:key}" # file"#,
+        r#"secondary_access_key = "***" # variable ONCEWIRE_SECONDARY_KEY"#,
+        r#"log = "debug" # flag --log"#,
+        "demo = true # file",
+        "hub_shards = 1 # file",
+        r#"durability = "sync" # default"#,
+        "# sessions_max is not set",
+        r#"hubs.chat.event_handlers[0].url_template = "https://a/{file:key}?***" # file"#,
+        "hubs.chat.event_handlers[0].timeout_seconds = 100 # default",
+    ] {
+        assert!(lines.iter().any(|line| line == expected), "{expected} in\n{stdout}");
+    }
+}
+
+#[test]
+fn the_sample_has_every_key_with_a_value_of_the_right_kind() {
+    let (_, sample, _) = finish(&mut oncewire(&["config", "sample"]));
+    let (_, shown, _) = finish(&mut oncewire(&["config", "show"]));
+    assert!(shown.lines().count() > 50, "{shown}");
+    for key in shown.lines().filter_map(|line| line.trim_start_matches("# ").split(' ').next()) {
+        assert!(
+            sample.contains(&format!("\n#{key} = ")) || sample.contains(&format!("\n#[[{key}]]")),
+            "{key}"
+        );
+    }
+    let keys = sample.lines().filter_map(|line| line.strip_prefix('#').filter(|rest| !rest.starts_with(' ')));
+    let all_set = keys.collect::<Vec<_>>().join("\n");
+    // Not all keys go together, and `token` does not check that.
+    for (text, command) in [(&sample, ["config", "check"]), (&all_set, ["token", "--hub=chat"])] {
+        let directory = directory_with(text);
+        let mut command = oncewire_in(directory.path(), &command);
+        let (code, _, stderr) = finish(command.args(["--config", "oncewire.toml", "--access-key", KEY]));
+        assert_eq!(code, 0, "{stderr}");
+    }
+}
+
+/// A gateway whose files are changed.
+struct Reloading {
+    running: Running,
+    directory: tempfile::TempDir,
+    address: SocketAddr,
+    log: Receiver<String>,
+}
+
+impl Reloading {
+    fn start(text: &str) -> Self {
+        let directory = directory_with(text);
+        let mut serve = oncewire(&["serve", "--listen", "127.0.0.1:0", "--config", "oncewire.toml"]);
+        let mut running = Running::start(serve.current_dir(directory.path()));
+        let stderr = BufReader::new(running.child.stderr.take().unwrap());
+        let (sender, log) = channel();
+        std::thread::spawn(move || {
+            stderr.lines().map_while(Result::ok).try_for_each(|line| sender.send(line))
+        });
+        let address = address(&connection_string(&running.line()).0);
+        Self { running, directory, address, log }
+    }
+
+    fn write(&self, name: &str, text: &str) {
+        let next = self.directory.path().join("next");
+        fs::write(&next, text).unwrap();
+        fs::rename(next, self.directory.path().join(name)).unwrap();
+    }
+
+    fn reload(&self, text: &str) {
+        self.write("oncewire.toml", text);
+        self.running.signal("HUP");
+    }
+
+    /// Waits for the next line of the log with all these words.
+    fn logs(&self, words: &[&str]) {
+        loop {
+            let line = self.log.recv_timeout(PATIENCE).unwrap_or_else(|_| panic!("no line has {words:?}"));
+            assert!(!line.contains(KEY) && !line.contains(OTHER_KEY), "{line}");
+            if words.iter().all(|word| line.contains(word)) {
+                return;
+            }
+        }
+    }
+
+    /// The head of the answer to a `GET` with these header lines.
+    fn get(&self, path: &str, headers: &str) -> String {
+        let mut stream = TcpStream::connect(self.address).unwrap();
+        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        write!(stream, "GET {path} HTTP/1.1\r\nHost: {}\r\n{headers}\r\n\r\n", self.address).unwrap();
+        BufReader::new(stream).lines().map(Result::unwrap).take_while(|line| !line.is_empty()).collect()
+    }
+
+    /// The status that a page of `https://a.example` gets with a token of this key.
+    fn upgrade(&self, key: &str) -> String {
+        let endpoint = format!("http://{}", self.address);
+        let (_, url, _) =
+            finish(&mut oncewire(&["token", "--hub=chat", "--access-key", key, "--endpoint", &endpoint]));
+        let headers = "Origin: https://a.example\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\
+                       Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==";
+        self.get(url[url.find("/client").unwrap()..].trim(), headers)[9..12].to_owned()
+    }
+}
+
+#[test]
+fn a_reload_changes_origins_and_the_log_and_names_what_needs_a_restart() {
+    let gateway = Reloading::start("access_key = '{file:key}'");
+    let may_read = || gateway.get("/api/health", "Origin: https://b.example").contains("allow-origin");
+    assert_eq!((gateway.upgrade(KEY).as_str(), may_read()), ("101", false));
+    gateway.reload(
+        "access_key = '{file:key}'\nallowed_origins = ['https://b.example']\nlog = 'debug'\nhub_shards = 2",
+    );
+    gateway.logs(&["WARN", "need a restart", "\"hub_shards\""]);
+    gateway.logs(&["configuration reloaded", "\"allowed_origins, log\""]);
+    assert_eq!((gateway.upgrade(KEY).as_str(), may_read()), ("403", true));
+    gateway.logs(&["DEBUG", "origin"]);
+}
+
+#[test]
+fn a_changed_secret_file_is_used_without_a_signal() {
+    let gateway = Reloading::start("access_key = '{file:key}'");
+    for (new, old) in [(OTHER_KEY, KEY), (KEY, OTHER_KEY)] {
+        gateway.write("key", new);
+        gateway.logs(&["configuration reloaded", "\"access_key\""]);
+        assert_eq!([gateway.upgrade(new), gateway.upgrade(old)], ["101", "401"]);
+    }
+}
+
+#[test]
+fn a_file_with_one_mistake_changes_nothing() {
+    let gateway = Reloading::start("access_key = '{file:key}'");
+    let good = format!("access_key = '{OTHER_KEY}'\nallowed_origins = ['https://b.example']\n");
+    let asks =
+        "[[hubs.chat.event_handlers]]\nurl_template = 'http://127.0.0.1:1/'\nsystem_events = ['connect']";
+    for (text, reason) in [
+        (format!("{good}log = 'verbose'\n{asks}"), "verbose"),
+        (format!("{good}secondary_access_key = 'short'\n{asks}"), "too short"),
+        (format!("{good}secondary_access_key = '{}'", oncewire::auth::DEVELOPMENT_KEY), "everybody knows"),
+        (
+            format!("{good}[[hubs.chat.event_handlers]]\nurl_template = 'https://a/'\ntls_ca = 'none.pem'"),
+            "none.pem",
+        ),
+        ("log = 'debug'".to_owned(), "access_key is missing"),
+        (String::new(), "is empty"),
+        (format!("{good}secondary_access_key = '{{file:late}}'"), "from late"),
+    ] {
+        gateway.reload(&text);
+        gateway.logs(&["WARN", "the old one stays", reason]);
+        assert_eq!(gateway.upgrade(KEY), "101", "{text}");
+    }
+    gateway.write("late", KEY);
+    gateway.logs(&["configuration reloaded"]);
+    assert_eq!(gateway.upgrade(KEY), "403");
+}
