@@ -22,6 +22,7 @@ mod kept;
 mod measuring;
 mod meter;
 mod recent_ends;
+mod replay;
 mod restart;
 mod shard;
 mod start;
@@ -42,6 +43,7 @@ pub use oncewire_protocol::hub::{
     NewSession, UserEvent,
 };
 pub use recent_ends::{RecentEnd, USER_BYTES_SHOWN_MAX};
+pub use replay::Replays;
 pub use restart::restore;
 pub use survey::Pace;
 
@@ -93,6 +95,7 @@ struct EngineState {
     checkpoints: CheckpointBounds,
     hub_bounds: HubBounds,
     hubs: Mutex<Hubs>,
+    replays: Arc<Replays>,
     failures: Failures,
     event_handlers: Arc<dyn EventHandlers>,
     counters: Arc<Counters>,
@@ -188,6 +191,7 @@ impl Engine {
             checkpoints,
             hub_bounds,
             hubs: Mutex::default(),
+            replays: Arc::default(),
             failures: Failures::default(),
             event_handlers,
             counters,
@@ -205,6 +209,11 @@ impl Engine {
     /// What is counted, by the engine and by all around it.
     pub fn counters(&self) -> &Arc<Counters> {
         &self.0.counters
+    }
+
+    /// How far starting hubs have replayed their logs.
+    pub fn replays(&self) -> Arc<Replays> {
+        Arc::clone(&self.0.replays)
     }
 
     /// What clients let the process hold, all hubs together.

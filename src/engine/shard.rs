@@ -26,6 +26,7 @@ use super::calls::Calls;
 use super::counts::LiveCounts;
 use super::ends::Ends;
 use super::measuring::{ShardMeter, TimedAppend};
+use super::replay::Replay;
 use super::upkeep::Upkeep;
 use super::{Failures, Fatal, HubClock};
 use crate::store::{Log, Portion, StoreError, Tail};
@@ -74,6 +75,8 @@ pub(super) struct Start {
     pub(super) live: Option<oneshot::Sender<Result<usize, StoreError>>>,
     /// Told how far the log is folded whenever a `NodeStarted` of this boot came too late and none has counted.
     pub(super) too_late: watch::Sender<Offset>,
+    /// Told how far the log is read.
+    pub(super) replay: Replay,
 }
 
 impl Start {
@@ -249,6 +252,9 @@ impl ShardTask {
     }
 
     fn fold(&mut self, portion: Portion) {
+        if let Some((last, _)) = portion.last() {
+            self.start.replay.reach(*last);
+        }
         let now = self.clock.now();
         // What a start reads again is old, but not late.
         if self.driver.shard().is_live() {

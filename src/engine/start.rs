@@ -178,7 +178,8 @@ impl Engine {
             };
             // All shards judge a start alike, so the first one is listened to.
             let too_late = too_late.take().unwrap_or_default();
-            let start = shard::Start { folded: Some(folded), live: Some(live), too_late };
+            let replay = self.0.replays.begin(from, end);
+            let start = shard::Start { folded: Some(folded), live: Some(live), too_late, replay };
             let (bounds, failures) = ((from, end), failures.clone());
             let task = ShardTask::new(shard, bounds, start, calls, log, inputs, upkeep, failures, telling);
             tokio::spawn(task.run());

@@ -15,14 +15,14 @@ mod nats;
 
 pub use cluster::{Cluster, ClusterReport, Probe, ReplicaReport, StreamReport};
 pub use embedded::{
-    CONTROL_SOCKET, EmbeddedStore, Found, HubCopied, HubReport, OfflineStore, SegmentReport, new_epoch,
-    remove_hub, sync_times,
+    CONTROL_SOCKET, DIRECTORY_VERSION, EmbeddedStore, Found, HubCopied, HubReport, OfflineStore,
+    SegmentReport, new_epoch, remove_hub, sync_times,
 };
 #[cfg(feature = "fault-injection")]
 pub use faulty::{FaultPlan, FaultPlanError, FaultyStore};
 pub use intercepted::{Interception, intercept};
 pub use memory::MemoryStore;
-pub use nats::{NatsSettings, NatsStore};
+pub use nats::{NATS_LAYOUT_VERSION, NATS_VERSION_MIN, NatsSettings, NatsStore};
 
 use std::sync::Arc;
 

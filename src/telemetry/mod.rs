@@ -11,8 +11,9 @@ mod counters;
 mod episode;
 mod lossy;
 mod measures;
+mod terminal;
 
-use std::io::{self, IsTerminal};
+use std::io;
 use std::sync::OnceLock;
 use std::time::Duration;
 
@@ -32,6 +33,7 @@ pub use episode::{Episode, Episodes};
 pub use lossy::LOG_BYTES_MAX;
 use lossy::Lossy;
 pub use measures::{Measures, times};
+pub use terminal::progress_bar;
 
 /// How long the end of the process waits for standard error to take the last lines.
 const LAST_LINES_WAIT: Duration = Duration::from_secs(1);
@@ -85,13 +87,15 @@ pub fn init(format: LogFormat, filter: &str) -> Result<(), TelemetryError> {
     let (to_log, writer) = (log.clone(), log.clone());
     let to_log = move || to_log.clone();
     let layer: Box<dyn Layer<Registry> + Send + Sync> = match format {
-        LogFormat::Text => {
-            fmt::layer().with_writer(to_log).with_ansi(io::stderr().is_terminal()).with_filter(filter).boxed()
-        }
+        LogFormat::Text => fmt::layer()
+            .with_writer(to_log)
+            .with_ansi(console::colors_enabled_stderr())
+            .with_filter(filter)
+            .boxed(),
         LogFormat::Json => fmt::layer().json().with_writer(to_log).with_filter(filter).boxed(),
     };
     tracing_subscriber::registry().with(layer).try_init()?;
-    std::thread::Builder::new().name("log".to_owned()).spawn(move || writer.run(io::stderr()))?;
+    std::thread::Builder::new().name("log".to_owned()).spawn(move || writer.run(terminal::AboveBars))?;
     // Nobody else sets it: logging is set up once.
     let _ = LOG.set(log);
     let _ = FILTER.set(handle);

@@ -213,8 +213,8 @@ fn dev_with_tls_says_where_its_certificate_is_and_who_takes_it_how() {
         let line = std::iter::repeat_with(|| running.line()).find(|line| line.contains(variable)).unwrap();
         assert!(line.contains(&format!("{variable}='{path}'")), "{line}");
     }
-    // The program to try needs no certificate.
-    assert!(running.line_with("node ").contains("ws://127.0.0.1:"));
+    // The commands to try need no certificate.
+    assert!(running.line_with("for n in ").contains("http://127.0.0.1:"));
     running.signal("TERM");
     assert_eq!(running.end().0, Some(0));
 }
@@ -263,4 +263,39 @@ fn a_data_directory_that_cannot_be_made_was_only_an_error_of_the_system() {
     let (code, stdout, stderr) = finish(&mut oncewire_in(directory.path(), &arguments));
     assert_eq!((code, stdout.as_str()), (1, ""), "{stderr}");
     assert!(stderr.contains("the data directory can't be created: file/data: "), "{stderr}");
+}
+
+#[test]
+fn the_bare_command_says_what_to_do_first_and_the_version_names_the_stored_formats() {
+    let advice = refused(&mut oncewire(&[]));
+    assert!(advice.contains("oncewire dev") && advice.lines().count() < 12, "{advice}");
+    let short = finish(&mut oncewire(&["-V"])).1;
+    assert_eq!(short, format!("oncewire {}\n", env!("CARGO_PKG_VERSION")));
+    let long = finish(&mut oncewire(&["--version"])).1;
+    let format = format!("data directory {},", oncewire::store::DIRECTORY_VERSION);
+    assert!(long.starts_with(&short) && long.contains(&format), "{long}");
+}
+
+#[test]
+fn bash_completes_a_flag_and_man_pages_show_no_key() {
+    let directory = tempfile::tempdir().unwrap();
+    std::fs::write(directory.path().join("script"), finish(&mut oncewire(&["completions", "bash"])).1)
+        .unwrap();
+    let tab = ". ./script; COMP_WORDS=(oncewire listen --cou); COMP_CWORD=2; _oncewire oncewire --cou listen; echo $COMPREPLY";
+    assert_eq!(finish(Command::new("bash").args(["-c", tab]).current_dir(&directory)).1, "--count\n");
+
+    assert_eq!(
+        finish(oncewire_in(directory.path(), &["man", "new/man1"]).env("ONCEWIRE_ACCESS_KEY", KEY)).0,
+        0
+    );
+    for (page, word) in [
+        ("oncewire", "Exit codes"),
+        ("oncewire-serve", "ONCEWIRE_ACCESS_KEY"),
+        ("oncewire-log-copy", "Back up"),
+    ] {
+        let text = std::fs::read_to_string(directory.path().join(format!("new/man1/{page}.1"))).unwrap();
+        assert!(text.contains(word) && !text.contains("0123456789abcdef"), "{text}");
+    }
+    let (code, _, error) = finish(&mut oncewire_in(directory.path(), &["man", "script"]));
+    assert!(code == 1 && error.contains("can't write man pages to script"), "{error}");
 }

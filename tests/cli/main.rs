@@ -3,10 +3,12 @@
 // Clippy allows these in tests, but does not take the helpers of an integration test for one.
 #![allow(clippy::unwrap_used, clippy::panic)]
 
+mod client;
 mod configuration;
 mod event_handlers;
 mod first_minutes;
 mod log;
+mod terminal;
 mod tls;
 
 use std::io::{BufRead, BufReader, Read, Write};
@@ -453,8 +455,8 @@ fn dev_serves_with_a_key_of_its_own_and_prints_a_ready_url() {
     assert!(ask(address(&endpoint), "GET", "/").starts_with("HTTP/1.1 200 "));
     let claims = verify(url, &host, hub, &key, 0).unwrap();
     assert_eq!(claims.roles, ["webpubsub.joinLeaveGroup", "webpubsub.sendToGroup"]);
-    let snippet = running.line_with("node ");
-    assert!(snippet.contains(url), "{snippet}");
+    let send = running.line_with("for n in ");
+    assert!(send.contains(&endpoint), "{send}");
     running.signal("TERM");
     assert_eq!(running.end().0, Some(0));
 }

@@ -132,8 +132,8 @@ fn dev_serves_https_beside_http_when_it_is_asked_for() {
     assert!(endpoint.starts_with("https://127.0.0.1:"), "{endpoint}");
     let line = running.line_with("client URL: ");
     assert!(line.starts_with("client URL: wss://127.0.0.1:"), "{line}");
-    let snippet = running.line_with("node ");
-    assert!(snippet.contains("const url = \"ws://127.0.0.1:"), "{snippet}");
+    let snippet = running.line_with("for n in ");
+    assert!(snippet.contains("--connect 'http://127.0.0.1:"), "{snippet}");
     running.signal("TERM");
     let (_, log) = running.end();
     assert!(log.contains("scheme=https ") && log.contains("scheme=http "), "{log}");

@@ -3,10 +3,12 @@
 use std::net::SocketAddr;
 
 pub use oncewire::auth::DEVELOPMENT_KEY;
-use oncewire::auth::{AccessKeyError, AccessKeys, KeyName};
+use oncewire::auth::{AccessKeyError, AccessKeys, ClientGrant, KeyName};
 use oncewire::config::{Config, Scheme, Secret};
+use oncewire::engine;
+use url::Url;
 
-use crate::failure::Failure;
+use crate::failure::{Failure, usage};
 
 /// The URL that clients are told: the first of those that they can use.
 pub fn endpoint(addresses: &[(Scheme, SocketAddr)], config: &Config) -> Result<String, Failure> {
@@ -19,6 +21,22 @@ pub fn endpoint(addresses: &[(Scheme, SocketAddr)], config: &Config) -> Result<S
 /// The one line that holds the access key: it goes to standard output, never into the log.
 pub fn connection_string(endpoint: &str, access_key: &Secret) -> String {
     format!("connection string: Endpoint={endpoint};AccessKey={};Version=1.0;", access_key.expose())
+}
+
+/// The hub that `dev` prints a URL for, and that clients use by default.
+pub const DEVELOPMENT_HUB: &str = "chat";
+
+/// A client URL that is valid for a day, and allows joining and sending to every group.
+pub fn url_for_all_groups(
+    keys: &AccessKeys,
+    endpoint: &Url,
+    hub: &str,
+    user_id: Option<&str>,
+) -> Result<Url, Failure> {
+    let roles = ["webpubsub.joinLeaveGroup", "webpubsub.sendToGroup"].map(str::to_owned);
+    let grant =
+        ClientGrant { endpoint, hub, user_id, roles: &roles, groups: &[], validity_seconds: 24 * 60 * 60 };
+    keys.client_url(&grant, engine::wall_clock().unix_seconds()).map_err(usage)
 }
 
 pub fn no_access_key(advice: &str) -> Failure {

@@ -3,9 +3,12 @@
 //! Knows: how settings are spelled for a person. Does not know: what they do; every rule about a value that the
 //! configuration file can hold as well is checked there.
 
+mod about;
+pub mod client;
 mod cluster;
 mod config;
 
+pub use about::FIRST_STEPS;
 pub use cluster::Cluster;
 pub use config::{AsServed, Configuration};
 
@@ -22,7 +25,7 @@ use url::Url;
 
 /// A self-hosted publish/subscribe gateway that speaks the Azure Web PubSub protocols, with exactly-once sessions.
 #[derive(Debug, Parser)]
-#[command(name = "oncewire", version, arg_required_else_help = true, after_help = EXAMPLES)]
+#[command(name = "oncewire", version, long_version = about::VERSIONS.as_str(), after_help = about::EXAMPLES)]
 pub struct Cli {
     /// What to do.
     #[command(subcommand)]
@@ -53,67 +56,71 @@ fn unless_empty(argument: Arg) -> Arg {
     if is_empty { argument.env(None) } else { argument }
 }
 
-const EXAMPLES: &str = "\
-Examples:
-  oncewire dev
-      Try it: serve on loopback with a fixed key and print a client URL.
-  ONCEWIRE_ACCESS_KEY=\"$(openssl rand -base64 48)\" oncewire serve --listen 0.0.0.0:7080 \\
-      --public-url https://chat.example.com
-      Serve behind a proxy that ends TLS.
-  oncewire token --hub chat --user ann --role webpubsub.joinLeaveGroup --role webpubsub.sendToGroup
-      Print a URL with which a client can connect.
-
-Exit codes: 0 success, 1 failure while running, 2 wrong usage or configuration, 3 the cluster went on without this gateway.";
+/// Where `dev` listens by default.
+pub const DEV_ADDRESS: &str = "127.0.0.1:7080";
 
 /// The commands.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Serve clients until SIGTERM or SIGINT.
+    /// Run a gateway for development, with a demo page and no setup.
+    #[command(after_help = "The development key is public, so this gateway listens on loopback only.")]
+    Dev(Dev),
+    /// Run a gateway for production, until SIGTERM or SIGINT.
     #[command(
-        after_help = "When all hubs that there were before are there again, one line on standard output says so: on a terminal the connection string \
-                            for server SDKs, with the access key in it, elsewhere the endpoint alone.\n\n\
-                            Settings come from flags, then from the environment, then from the configuration \
-                            file, then from the defaults."
+        after_help = "When the gateway is ready, it prints its endpoint. On a terminal it prints the whole\n\
+                            connection string, which contains the access key.\n\n\
+                            Flags win over the environment, and the environment wins over the configuration file."
     )]
     Serve(Box<Serve>),
-    /// Serve on loopback with a fixed development key, and print what to try next.
-    #[command(after_help = "Everybody knows the development key: for trying things out on one machine only.")]
-    Dev(Dev),
-    /// Print a URL with which a client can connect.
+    /// Connect to a gateway, then join groups and send messages at a prompt.
+    Client(client::Client),
+    /// Send messages to a group.
+    Send(client::Send),
+    /// Join groups and print their messages.
+    Listen(client::Listen),
+    /// Print a client URL with an access token.
     #[command(after_help = TOKEN_EXAMPLES)]
     Token(Token),
     /// Check or show the configuration, or print a sample.
     #[command(subcommand)]
     Config(Configuration),
-    /// Inspect, verify or change the logs in a data directory or in NATS; copy a data directory.
+    /// Inspect, verify, back up or remove stored hubs.
     #[command(subcommand)]
     Log(Box<Log>),
     /// Look at a cluster of gateways over NATS.
     #[command(subcommand)]
     Cluster(Cluster),
+    /// Print a completion script for a shell.
+    #[command(after_help = "Example, for ~/.bashrc:\n  source <(oncewire completions bash)")]
+    Completions {
+        /// The shell
+        shell: clap_complete::Shell,
+    },
+    /// Write the man pages into a directory.
+    #[command(after_help = "Example:\n  oncewire man ~/.local/share/man/man1")]
+    Man {
+        /// The directory; it is created if needed
+        #[arg(value_name = "DIR")]
+        directory: PathBuf,
+    },
 }
 
 /// The commands about stored logs.
 #[derive(Debug, Subcommand)]
 pub enum Log {
-    /// Say what is in it: hubs, segments, records, checkpoints.
+    /// Show what is stored: hubs, segments, records and checkpoints.
     Inspect(Hubs),
-    /// Read every record and checkpoint, and fold them as a start does. Exit code 1 and the place, if something is damaged.
+    /// Check that a gateway could start from the stored data. Exit code 1 if it is damaged.
     Verify(Hubs),
-    /// Give hubs a new epoch and an empty log: sessions and messages from before are gone.
-    #[command(
-        after_help = "Necessary after a backup has been restored that `oncewire log copy` has not made: clients have seen what came after it, under \
-                            sequence ids that would be given again. With a new epoch their sessions are refused, and \
-                            they open new ones."
-    )]
+    /// Empty hubs and end all their sessions.
+    #[command(after_help = "Run this after you restore a backup that was not made by `oncewire log copy`.\n\
+                            Otherwise old sessions would get sequence ids twice, and clients would drop those messages.")]
     NewEpoch(NewEpoch),
-    /// Make a copy, also of a directory that a gateway is using; then that gateway makes it.
-    #[command(
-        after_help = "The first start of a copy begins a new epoch: sessions are over, and clients open new ones. What \
-                            belongs to the hubs is there. A copy that was not finished is refused."
-    )]
+    /// Back up a data directory, even while a gateway is using it.
+    #[command(after_help = "A gateway that starts from the copy keeps the hubs but ends their sessions.\n\
+                            It refuses a copy that was not finished.")]
     Copy(Copy),
-    /// Remove a hub, damaged or not: its sessions, its messages, and all that it remembers.
+    /// Delete a hub with all its sessions and messages, even if it is damaged.
     Remove(OneHub),
 }
 
@@ -148,7 +155,7 @@ pub struct Hubs {
     #[command(flatten)]
     pub location: Location,
 
-    /// This hub alone [default: all hubs]
+    /// Only this hub [default: all hubs]
     #[arg(long = "hub", value_name = "HUB", value_parser = hub_name)]
     pub only: Option<HubName>,
 }
@@ -160,7 +167,7 @@ pub struct NewEpoch {
     #[command(flatten)]
     pub hubs: Hubs,
 
-    /// Keep what belongs to the hubs: only sessions end, at the next start. Not on NATS
+    /// Keep the hubs' data and only end their sessions, at the next start. Not for NATS
     #[arg(long)]
     pub keep: bool,
 }
@@ -172,7 +179,7 @@ pub struct Copy {
     #[command(flatten)]
     pub directory: DataDirectory,
 
-    /// Directory for the copy, empty or not there yet
+    /// Directory for the copy, which must be empty or new
     #[arg(long, value_name = "DIR")]
     pub to: PathBuf,
 }
@@ -233,7 +240,7 @@ pub struct Serve {
     #[command(flatten)]
     storage: Storage,
 
-    /// URL under which clients reach this gateway; may be given several times, in the variable with commas
+    /// URL at which clients reach this gateway; repeat it, or separate with commas
     #[arg(
         long = "public-url",
         value_name = "URL",
@@ -243,7 +250,7 @@ pub struct Serve {
     )]
     public_urls: Vec<Url>,
 
-    /// Origin whose pages may connect from a browser, or * for all; may be given several times, in the variable with
+    /// Origin whose pages may connect from a browser, or * for all; repeat it, or separate with
     /// commas [default: any with a token, the gateway's own without]
     #[arg(
         long = "allowed-origin",
@@ -261,11 +268,11 @@ pub struct Serve {
     #[arg(long, requires = "demo")]
     pub demo_kill: bool,
 
-    /// Count as healthy although hubs are damaged, which are then not served
+    /// Report healthy even if some hubs are damaged. Those hubs are not served
     #[arg(long, env = "ONCEWIRE_START_WITH_DAMAGED_HUBS", value_parser = BoolishValueParser::new())]
     start_with_damaged_hubs: bool,
 
-    /// Print the connection string, with the access key in it, also where standard output is no terminal
+    /// Print the connection string, with the access key in it, even if standard output is not a terminal
     #[arg(long, env = "ONCEWIRE_PRINT_CONNECTION_STRING", value_parser = BoolishValueParser::new())]
     pub print_connection_string: bool,
 
@@ -316,7 +323,7 @@ pub struct Tls {
     #[arg(long, value_name = "FILE", env = "ONCEWIRE_TLS_KEY")]
     tls_key: Option<PathBuf>,
 
-    /// Serve https with a certificate made here, kept in the data directory; clients have to be told to trust it
+    /// Serve https with a self-signed certificate, kept in the data directory. Clients must trust it
     #[arg(long, env = "ONCEWIRE_TLS_SELF_SIGNED", value_parser = BoolishValueParser::new())]
     tls_self_signed: bool,
 
@@ -333,12 +340,12 @@ pub struct Dev {
         long,
         value_name = "ADDRESS:PORT",
         env = "ONCEWIRE_LISTEN",
-        default_value = "127.0.0.1:7080",
+        default_value = DEV_ADDRESS,
         value_parser = listen_address
     )]
     pub listen: SocketAddr,
 
-    /// Serve https too, with a certificate made here, kept in the data directory; clients have to be told to trust it
+    /// Serve https too, with a self-signed certificate, kept in the data directory. Clients must trust it
     #[arg(
         long,
         visible_alias = "tls",
@@ -377,12 +384,11 @@ pub struct Dev {
 /// Where sessions and messages are kept.
 #[derive(Debug, Args)]
 pub struct Storage {
-    /// Where sessions and messages are kept: on disk they survive a crash, in memory nothing does, in nats several
-    /// gateways share them [default: disk]
+    /// Where sessions and messages are kept [default: disk]
     #[arg(long, value_enum, value_name = "STORE", env = "ONCEWIRE_STORE")]
     store: Option<Store>,
 
-    /// Directory of the disk store, made if it is not there [default: ./data]
+    /// Directory of the disk store, created if needed [default: ./data]
     #[arg(long, value_name = "DIR", env = "ONCEWIRE_DATA_DIR")]
     data_dir: Option<PathBuf>,
 
@@ -414,15 +420,15 @@ pub struct Token {
     #[arg(long, value_name = "USER", env = "ONCEWIRE_USER")]
     pub user: Option<String>,
 
-    /// A role, such as webpubsub.joinLeaveGroup or webpubsub.sendToGroup.news; may be given several times
+    /// A role, such as webpubsub.joinLeaveGroup or webpubsub.sendToGroup.news; can be repeated
     #[arg(long = "role", value_name = "ROLE", env = "ONCEWIRE_ROLE")]
     pub roles: Vec<String>,
 
-    /// A group that the client is in from the start; may be given several times
+    /// A group that the client is in from the start; can be repeated
     #[arg(long = "group", value_name = "GROUP", env = "ONCEWIRE_GROUP")]
     pub groups: Vec<String>,
 
-    /// For how many minutes a client may connect with the URL; a connection made in time stays
+    /// How long the URL is valid. Open connections stay open after that
     #[arg(
         long,
         value_name = "MINUTES",
@@ -432,7 +438,7 @@ pub struct Token {
     )]
     pub minutes: u32,
 
-    /// URL under which clients reach the gateway; the first, where the variable lists several [default: what the
+    /// URL at which clients reach the gateway; the first one is used [default: what the
     /// configuration file says, else http://127.0.0.1:7080]
     #[arg(
         long,
@@ -444,11 +450,11 @@ pub struct Token {
     )]
     pub endpoint: Vec<Url>,
 
-    /// Access key of the gateway. A command line is visible to every local user: better use the variable
+    /// Access key of the gateway. Other users can see a command line, so prefer the variable
     #[arg(long, value_name = "KEY", env = "ONCEWIRE_ACCESS_KEY", hide_env_values = true, value_parser = secret)]
     pub access_key: Option<Secret>,
 
-    /// Configuration file of the gateway, for its key and for where clients reach it
+    /// Configuration file of the gateway, to read its key and URL from
     #[arg(long, value_name = "FILE", env = "ONCEWIRE_CONFIG")]
     pub config: Option<PathBuf>,
 }

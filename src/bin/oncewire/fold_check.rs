@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use indicatif::ProgressBar;
 use oncewire::config::Config;
 use oncewire::engine::hub_settings;
 use oncewire::store::{Found, OfflineStore};
@@ -9,6 +10,9 @@ use oncewire_protocol::hub::{CheckpointBounds, Input, Resolving, Restored, Resto
 use oncewire_protocol::log::{BootId, CheckpointError, Offset, Record};
 use oncewire_protocol::session::MemoryBudget;
 use oncewire_protocol::wire::HubName;
+
+/// How often [`sessions_after_fold`] reads the files of a hub. It adds their bytes to the bar each time.
+pub const FOLD_READS: u64 = 2;
 
 /// Returns how many sessions there are after the fold. `end` is the end of the log.
 ///
@@ -19,6 +23,7 @@ pub fn sessions_after_fold(
     store: &OfflineStore,
     name: &HubName,
     end: Offset,
+    progress: &ProgressBar,
 ) -> Result<usize, CheckpointError> {
     let mut parts = Parts::Loading(Box::default());
     let mut outcome = Ok(());
@@ -26,7 +31,7 @@ pub fn sessions_after_fold(
         let step = match found {
             Found::Checkpoint(key, checkpoint) => parts.load(key, checkpoint.covers, checkpoint.bytes),
             Found::Record(offset, record) => parts.read(name, end, offset, &record),
-            Found::Progress(_) => Ok(()),
+            Found::Progress(bytes) => return progress.inc(bytes),
         };
         if outcome.is_ok() {
             outcome = step;
@@ -35,12 +40,12 @@ pub fn sessions_after_fold(
     outcome?;
     let Restored { shards, applied, .. } = parts.resolving(name, end)?.finish(CheckpointBounds::default())?;
     let mut shards = shards;
-    store.read(name, |found| {
-        if let Found::Record(offset, record) = found
-            && Some(offset) > applied
-        {
-            fold(&mut shards, offset, &Arc::from(record));
+    store.read(name, |found| match found {
+        Found::Record(offset, record) if Some(offset) > applied => {
+            fold(&mut shards, offset, &Arc::from(record))
         }
+        Found::Progress(bytes) => progress.inc(bytes),
+        Found::Record(..) | Found::Checkpoint(..) => {}
     });
     Ok(shards.iter().map(Shard::sessions).sum())
 }

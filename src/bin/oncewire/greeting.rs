@@ -4,24 +4,17 @@ use std::fmt::Write as _;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use oncewire::auth::ClientGrant;
+use console::style;
 use oncewire::config::{Config, Durability, Scheme, Secret, Store};
 use oncewire::edge::SELF_SIGNED_CERTIFICATE_FILE;
-use oncewire::engine;
 use url::Url;
 
-use crate::access::{access_keys, connection_string, endpoint};
-use crate::failure::{Failure, runtime_failure, usage};
+use crate::access::{DEVELOPMENT_HUB, access_keys, connection_string, endpoint, url_for_all_groups};
+use crate::cli::DEV_ADDRESS;
+use crate::failure::{Failure, runtime_failure};
 
-const HUB: &str = "chat";
-const TOKEN_VALIDITY_SECONDS: u64 = 24 * 60 * 60;
-
-/// Publishes a number twice a second, and says what comes back. It holds no single quote, since it stands between two.
-const TRY_IT: &str = include_str!("try_it.js");
-
-/// The demo page, the connection string, a client URL, and a program that works with nothing but Node: in the clear, where
-/// that is served, since Node does not trust the certificate of https. `to_kill` is the process that is started again when
-/// it is killed.
+/// The demo page, the connection string, a client URL, and commands to try. `to_kill` is the process that is started again
+/// when it is killed.
 pub fn development(
     addresses: &[(Scheme, SocketAddr)],
     config: &Config,
@@ -30,19 +23,14 @@ pub fn development(
 ) -> Result<String, Failure> {
     let endpoint = endpoint(addresses, config)?;
     let base: Url = endpoint.parse().map_err(runtime_failure)?;
-    let in_the_clear = match addresses.iter().find(|(scheme, _)| *scheme == Scheme::Http) {
-        Some((scheme, local)) => config.endpoint(*scheme, *local).parse().map_err(runtime_failure)?,
-        None => base.clone(),
-    };
-    let url = client_url(&base, access_key)?;
-    let node_url = client_url(&in_the_clear, access_key)?;
-    let mut greeting = format!("demo page: {base}\n{}\n", connection_string(&endpoint, access_key));
+    let url = url_for_all_groups(&access_keys(access_key, None)?, &base, DEVELOPMENT_HUB, Some("dev"))?;
+    let page = style(&base).cyan().bold();
+    let mut greeting = format!("demo page: {page}\n{}\n", connection_string(&endpoint, access_key));
     // Writing into a string does not fail.
     let _ = writeln!(greeting, "client URL: {url}");
     if base.scheme() == "http" {
         greeting.push_str(
-            "\nFor plain http the server SDK of JavaScript wants the option { allowInsecureConnection: true }. \
-             What needs https gets it with --tls.\n",
+            "\nFor plain http, the JavaScript server SDK needs { allowInsecureConnection: true }. For https, add --tls.\n",
         );
     }
     if let Some(certificate) = certificate(config) {
@@ -50,36 +38,52 @@ pub fn development(
         let _ = write!(
             greeting,
             "\ncertificate: {certificate}\n\
-             Who connects with https or wss has to trust it:\n\
+             Clients that use https or wss must trust it:\n\
              \x20 Node:                NODE_EXTRA_CA_CERTS='{certificate}' node client.mjs\n\
              \x20 Python, clients:     SSL_CERT_FILE='{certificate}' python client.py\n\
              \x20 Python, server SDK:  REQUESTS_CA_BUNDLE='{certificate}' python server.py\n\
              \x20 browsers:            open {base} once and go on past the warning, or import the file\n"
         );
     }
-    let program = TRY_IT.trim_end().replace("{url}", node_url.as_str());
+    let oncewire = command_name();
+    // Plain http, so that the commands need no certificate.
+    let elsewhere =
+        addresses.iter().find(|(scheme, local)| *scheme == Scheme::Http && local.to_string() != DEV_ADDRESS);
+    let connect = elsewhere.map(|(_, local)| format!(" --connect 'http://{local}'")).unwrap_or_default();
+    let [listen, send, kill] = [
+        format!("{oncewire} listen lobby{connect}"),
+        format!("for n in $(seq 1000); do echo $n; sleep 0.5; done | {oncewire} send lobby{connect}"),
+        format!("kill -9 {to_kill}"),
+    ]
+    .map(|command| style(command).bold());
+    let outcome = outcome_of_a_kill(config.store, config.hub(DEVELOPMENT_HUB).durability);
     let _ = write!(
         greeting,
-        "\nTry it with Node 20.10 or later: it publishes a number twice a second, and says what comes back.\n\n\
-         node --experimental-websocket -e '{program}'\n"
-    );
-    let outcome = outcome_of_a_kill(config.store, config.hub(HUB).durability);
-    let _ = write!(
-        greeting,
-        "\nMeanwhile, in another terminal, kill the process that serves, which is then started again. {outcome}:\n\n\
-         kill -9 {to_kill}\n"
+        "\nOpen the demo page, or run each of these in its own terminal:\n\n{listen}\n{send}\n\n\
+         Meanwhile, kill the gateway. It restarts by itself. {outcome}:\n\n{kill}\n"
     );
     Ok(greeting)
+}
+
+/// How a shell calls this program. After `cargo run` it is not on the `PATH`.
+fn command_name() -> String {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let installed =
+        std::env::split_paths(&path).find_map(|directory| directory.join("oncewire").canonicalize().ok());
+    match std::env::current_exe() {
+        Ok(this) if installed.as_ref() != Some(&this) => {
+            format!("'{}'", this.display().to_string().replace('\'', r"'\''"))
+        }
+        _ => "oncewire".to_owned(),
+    }
 }
 
 /// What becomes of sessions and messages when the process is killed.
 fn outcome_of_a_kill(store: Store, durability: Durability) -> &'static str {
     match (store, durability) {
-        (Store::Memory, _) => {
-            "With --store memory everything is lost with it, sessions and messages: clients get new sessions"
-        }
+        (Store::Memory, _) => "With --store memory everything is lost, and the clients say so",
         (Store::Disk, Durability::Memory) => {
-            "With --durability memory everything is lost with it, sessions and messages: clients get new sessions"
+            "With --durability memory everything is lost, and the clients say so"
         }
         (Store::Disk, Durability::Os | Durability::Sync) | (Store::Nats, _) => {
             "Nothing is lost, and nothing comes twice"
@@ -92,28 +96,4 @@ fn certificate(config: &Config) -> Option<PathBuf> {
     let is_kept = config.tls_self_signed && config.store == Store::Disk;
     let file = is_kept.then(|| config.data_dir.join(SELF_SIGNED_CERTIFICATE_FILE))?;
     Some(std::path::absolute(&file).unwrap_or(file))
-}
-
-fn client_url(endpoint: &Url, access_key: &Secret) -> Result<Url, Failure> {
-    let roles = ["webpubsub.joinLeaveGroup", "webpubsub.sendToGroup"].map(str::to_owned);
-    let grant = ClientGrant {
-        endpoint,
-        hub: HUB,
-        user_id: Some("dev"),
-        roles: &roles,
-        groups: &[],
-        validity_seconds: TOKEN_VALIDITY_SECONDS,
-    };
-    access_keys(access_key, None)?.client_url(&grant, engine::wall_clock().unix_seconds()).map_err(usage)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_program_can_stand_between_single_quotes() {
-        assert!(!TRY_IT.contains('\''), "{TRY_IT}");
-        assert_eq!(TRY_IT.matches("{url}").count(), 1);
-    }
 }

@@ -5,7 +5,7 @@
 use std::fmt::Write as _;
 use std::path::Path;
 
-use indicatif::{HumanBytes, HumanCount, ProgressBar, ProgressStyle};
+use indicatif::{HumanBytes, HumanCount, ProgressBar};
 use oncewire::admin::control::{Told, ask_for_copy};
 use oncewire::config::{ClusterConfigError, Config, ConfigError};
 use oncewire::store::{
@@ -17,8 +17,9 @@ use oncewire_protocol::wire::HubName;
 
 use crate::cli::{Copy, Hubs, Location, Log, NewEpoch, OneHub};
 use crate::failure::{Failure, print, runtime_failure, usage};
-use crate::fold_check::sessions_after_fold;
+use crate::fold_check::{FOLD_READS, sessions_after_fold};
 use crate::nats_log::{self, Work};
+use crate::progress::{self, Watched};
 use crate::record_kinds::Kinds;
 
 const EMPTIED: &str = "empty, in a new epoch; sessions from before are refused";
@@ -36,12 +37,12 @@ pub fn run(command: &Log) -> Result<(), Failure> {
     match command {
         Log::Inspect(Hubs { location, only }) => match place(location)? {
             Place::Disk(path) => {
-                look(path, only.as_ref(), |_, hub, kinds, report| (summary(hub, kinds, report), None))
+                look(path, only.as_ref(), 0, |_, hub, kinds, report, _| (summary(hub, kinds, report), None))
             }
             Place::Nats(config) => nats_log::run(&config, only.as_ref(), Work::Inspect),
         },
         Log::Verify(Hubs { location, only }) => match place(location)? {
-            Place::Disk(path) => look(path, only.as_ref(), verify),
+            Place::Disk(path) => look(path, only.as_ref(), FOLD_READS, verify),
             Place::Nats(config) => nats_log::run(&config, only.as_ref(), Work::Verify),
         },
         Log::NewEpoch(NewEpoch { hubs: Hubs { location, only }, keep }) => match place(location)? {
@@ -76,7 +77,13 @@ fn place(location: &Location) -> Result<Place<'_>, Failure> {
 }
 
 /// A line about a hub, and what is wrong with its fold.
-fn verify(store: &OfflineStore, hub: &HubName, _: &Kinds, report: &HubReport) -> (String, Option<String>) {
+fn verify(
+    store: &OfflineStore,
+    hub: &HubName,
+    _: &Kinds,
+    report: &HubReport,
+    progress: &ProgressBar,
+) -> (String, Option<String>) {
     let records = HumanCount(records(report));
     let checkpoints = HumanCount(report.checkpoints);
     let read = format!("hub {hub}: {records} records, {checkpoints} checkpoints");
@@ -84,7 +91,7 @@ fn verify(store: &OfflineStore, hub: &HubName, _: &Kinds, report: &HubReport) ->
         return (format!("{read}: {}", verdict(report)), None);
     }
     let end = report.segments.last().map_or(Offset(0), |segment| segment.end);
-    match sessions_after_fold(store, hub, end) {
+    match sessions_after_fold(store, hub, end, progress) {
         Ok(sessions) => {
             (format!("{read}, {} sessions: {}", HumanCount(sessions as u64), verdict(report)), None)
         }
@@ -109,6 +116,7 @@ fn begin_epoch(directory: &Path, only: Option<&HubName>, keep: bool) -> Result<(
 fn copy(directory: &Path, to: &Path) -> Result<(), Failure> {
     // A gateway that makes it may have been started elsewhere.
     let to = std::path::absolute(to).map_err(runtime_failure)?;
+    let progress = Watched::copy(directory, &to);
     let mut left_out = 0;
     let mut tell = |hub: &str, told: Told| {
         let told = match told {
@@ -119,7 +127,7 @@ fn copy(directory: &Path, to: &Path) -> Result<(), Failure> {
             }
         };
         // The copy is worth more than the words.
-        let _ = print(&format!("hub {hub}: {told}"));
+        let _ = progress.bar.suspend(|| print(&format!("hub {hub}: {told}")));
     };
     match OfflineStore::open(directory) {
         Ok(store) => {
@@ -134,6 +142,7 @@ fn copy(directory: &Path, to: &Path) -> Result<(), Failure> {
         }
         Err(error) => return Err(runtime_failure(error)),
     }
+    drop(progress);
     if left_out > 0 {
         return Err(Failure::Runtime(anyhow::anyhow!(
             "not in the copy, since they are damaged: {left_out} of the hubs"
@@ -145,18 +154,20 @@ fn copy(directory: &Path, to: &Path) -> Result<(), Failure> {
     ))
 }
 
-/// Reads everything, and tells of each hub what `tell` makes of it.
+/// Reads everything, and tells of each hub what `tell` makes of it. `tell` reads the hub `more_reads` times again.
 fn look(
     directory: &Path,
     only: Option<&HubName>,
-    tell: impl Fn(&OfflineStore, &HubName, &Kinds, &HubReport) -> (String, Option<String>),
+    more_reads: u64,
+    tell: impl Fn(&OfflineStore, &HubName, &Kinds, &HubReport, &ProgressBar) -> (String, Option<String>),
 ) -> Result<(), Failure> {
     let store = OfflineStore::open(directory).map_err(runtime_failure)?;
     let hubs = store.hubs(only).map_err(runtime_failure)?;
     if hubs.is_empty() {
         return print("there is no hub");
     }
-    let progress = progress_bar(&store, &hubs).map_err(runtime_failure)?;
+    let bytes = hubs.iter().map(|hub| store.file_bytes(hub)).sum::<Result<u64, _>>();
+    let progress = progress::bar("reading", bytes.map_err(runtime_failure)? * (1 + more_reads));
     let mut damages = 0;
     for hub in &hubs {
         let mut kinds = Kinds::default();
@@ -165,7 +176,7 @@ fn look(
             Found::Progress(bytes) => progress.inc(bytes),
             Found::Checkpoint(..) => {}
         });
-        let (told, wrong) = tell(&store, hub, &kinds, &report);
+        let (told, wrong) = tell(&store, hub, &kinds, &report, &progress);
         let wrong: Vec<_> = report.damages.iter().map(ToString::to_string).chain(wrong).collect();
         damages += wrong.len();
         progress.suspend(|| {
@@ -178,14 +189,6 @@ fn look(
         return Err(Failure::Runtime(anyhow::anyhow!("damaged places: {damages}")));
     }
     Ok(())
-}
-
-/// Shown on a terminal only.
-fn progress_bar(store: &OfflineStore, hubs: &[HubName]) -> Result<ProgressBar, StoreError> {
-    let bytes = hubs.iter().map(|hub| store.file_bytes(hub)).sum::<Result<u64, _>>()?;
-    let style = ProgressStyle::with_template("{bar:40} {bytes}/{total_bytes}, {eta} left")
-        .unwrap_or_else(|_| ProgressStyle::default_bar());
-    Ok(ProgressBar::new(bytes).with_style(style))
 }
 
 fn summary(hub: &HubName, kinds: &Kinds, report: &HubReport) -> String {

@@ -3,6 +3,7 @@
 mod access;
 mod allocator;
 mod cli;
+mod client;
 mod cluster_command;
 mod config_command;
 mod dev_command;
@@ -10,7 +11,9 @@ mod failure;
 mod fold_check;
 mod greeting;
 mod log_command;
+mod manuals;
 mod nats_log;
+mod progress;
 mod record_kinds;
 mod running;
 mod serve_command;
@@ -27,9 +30,18 @@ use crate::cli::{Cli, Command};
 
 fn main() -> ExitCode {
     allocator::shorten_purge_delay();
+    if std::env::args_os().len() == 1 {
+        let _ = writeln!(std::io::stderr(), "{}", cli::FIRST_STEPS);
+        return ExitCode::from(2);
+    }
     let result = match Cli::from_process().command {
         Command::Serve(arguments) => serve_command::run(&arguments),
         Command::Dev(arguments) => dev_command::run(&arguments),
+        Command::Client(arguments) => client::interactive::run(&arguments),
+        Command::Send(arguments) => client::send::run(&arguments),
+        Command::Listen(arguments) => client::listen::run(&arguments),
+        Command::Completions { shell } => manuals::completions(shell),
+        Command::Man { directory } => manuals::man_pages(&directory),
         Command::Token(arguments) => token_command::run(&arguments),
         Command::Config(command) => config_command::run(&command),
         Command::Cluster(command) => cluster_command::run(&command),
@@ -42,7 +54,11 @@ fn main() -> ExitCode {
     let (code, message) = failure.outcome();
     if let Some(message) = message.filter(|_| has_reader) {
         // Nothing is left to do when standard error is gone, and whoever does not read it would be waited for.
-        let _ = writeln!(std::io::stderr(), "oncewire: {message}");
+        let _ = writeln!(
+            std::io::stderr(),
+            "{} {message}",
+            console::style("oncewire:").for_stderr().red().bold()
+        );
     }
     ExitCode::from(code)
 }

@@ -15,6 +15,7 @@ use oncewire_protocol::wire::HubName;
 
 use crate::failure::{Failure, print, runtime_failure};
 use crate::fold_check::fold;
+use crate::progress;
 use crate::record_kinds::Kinds;
 
 /// How long the next records are waited for. A tail itself waits for ever.
@@ -101,7 +102,9 @@ async fn read(
     mut each: impl FnMut(Offset, Arc<Record>),
 ) -> anyhow::Result<(u64, Offset)> {
     let (end, mut tail, mut next, mut records) = (log.end_now().await?, log.tail(from), from, 0);
+    let progress = progress::bar("reading", end.0.saturating_sub(from.0));
     while next < end {
+        progress.set_position(next.0 - from.0);
         let portion = tokio::time::timeout(READ_WAIT, tail.next()).await.ok().flatten();
         for (offset, record) in portion.ok_or_else(|| anyhow::anyhow!("NATS stopped answering"))?? {
             (next, records) = (Offset(offset.0 + 1), records + 1);

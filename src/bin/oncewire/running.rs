@@ -15,6 +15,7 @@ use tokio::sync::Notify;
 
 use crate::cli::Logging;
 use crate::failure::{Failure, runtime_failure, usage};
+use crate::progress::Watched;
 use crate::signals::{HangUps, Signals};
 
 /// Binds, and serves until a signal comes; `greet` is called once the gateway takes work. Whoever tells it once more to end
@@ -58,9 +59,12 @@ pub fn run(
         let stop = Arc::new(Notify::new());
         let stopped = Arc::clone(&stop).notified_owned();
         let readiness = gateway.readiness();
+        let replays = gateway.engine().replays();
+        let progress = Watched::new("restoring hubs", move || replays.progress());
         let serving = gateway.serve(listeners, stopped);
         let greeting = async {
             readiness.reached().await;
+            drop(progress);
             tracing::info!("ready");
             match greet(&addresses, &config) {
                 Ok(()) => std::future::pending().await,
@@ -75,7 +79,7 @@ pub fn run(
         tokio::select! {
             served = serving => served.map_err(failure_of)?,
             failure = greeting => return Err(failure),
-            () = impatience => return Err(Failure::Runtime(anyhow::anyhow!("told again to end while shutting down"))),
+            () = impatience => return Err(Failure::Runtime(anyhow::anyhow!("stopped at once, because a second signal came"))),
             () = hang_ups.reload() => {}
         }
         tracing::info!("stopped");

@@ -49,9 +49,7 @@ pub fn warnings(config: &Config) -> Vec<String> {
     let known: Vec<&str> = arguments.filter_map(|argument| argument.get_env()?.to_str()).collect();
     for name in std::env::vars_os().filter_map(|(name, _)| name.into_string().ok()) {
         if let Some(meant) = variable_advice(&name, &known) {
-            warnings.push(format!(
-                "the environment variable {name} is none of the gateway's: did you mean {meant}?"
-            ));
+            warnings.push(format!("the environment variable {name} is unknown: did you mean {meant}?"));
         }
     }
     warnings

@@ -19,7 +19,7 @@ pub fn run(arguments: &Token) -> Result<(), Failure> {
     let access_key = config
         .access_key
         .clone()
-        .ok_or_else(|| no_access_key(&format!("that of oncewire dev is {DEVELOPMENT_KEY}")))?;
+        .ok_or_else(|| no_access_key(&format!("the key of oncewire dev is {DEVELOPMENT_KEY}")))?;
     let keys = access_keys(&access_key, None)?;
     HubName::new(&arguments.hub).map_err(|error| Failure::Usage(format!("--hub: {error}")))?;
     for group in &arguments.groups {
@@ -42,7 +42,7 @@ pub fn run(arguments: &Token) -> Result<(), Failure> {
         let _ = writeln!(
             std::io::stderr(),
             "oncewire: warning: the role {role:?} allows nothing. Roles are webpubsub.joinLeaveGroup and \
-             webpubsub.sendToGroup, for one group with a dot and its name behind, and written just so"
+             webpubsub.sendToGroup, in this exact spelling. Add .GROUP to limit one to a group"
         );
     }
     print(url.as_str())

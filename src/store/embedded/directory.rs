@@ -31,7 +31,7 @@ const CERTIFICATE_FILES_BEGIN: &str = "self-signed";
 
 /// The version of the directory that this build writes and reads: of its layout, and of what is in records and checkpoints
 /// as long as these have begun anew with it.
-const DIRECTORY_VERSION: u64 = 3;
+pub const DIRECTORY_VERSION: u64 = 3;
 
 const SECRET_BYTES: usize = 32;
 

@@ -65,7 +65,7 @@ mod tail;
 mod unread;
 
 pub use copying::HubCopied;
-pub use directory::CONTROL_SOCKET;
+pub use directory::{CONTROL_SOCKET, DIRECTORY_VERSION};
 pub use disk::sync_times;
 pub use offline::{Found, HubReport, OfflineStore, SegmentReport, new_epoch, remove_hub};
 

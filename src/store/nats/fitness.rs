@@ -14,7 +14,7 @@ use super::settings::NatsSettings;
 use crate::store::StoreError;
 
 /// From this version on, a replicated stream that syncs is fast enough.
-const VERSION_MIN: [u32; 2] = [2, 15];
+pub const NATS_VERSION_MIN: [u32; 2] = [2, 15];
 /// What a record may take beside its message, in bytes.
 const RECORD_OVERHEAD_BYTES: usize = 64 << 10;
 /// The largest answer of a monitoring port, in bytes.
@@ -63,8 +63,8 @@ pub(super) fn check_server(
     version: &str,
     max_payload: usize,
 ) -> Result<()> {
-    if version.split('.').map_while(|number| number.parse::<u32>().ok()).lt(VERSION_MIN) {
-        let [major, minor] = VERSION_MIN;
+    if version.split('.').map_while(|number| number.parse::<u32>().ok()).lt(NATS_VERSION_MIN) {
+        let [major, minor] = NATS_VERSION_MIN;
         return Err(unfit(format!(
             "NATS server {name} has version {version}: upgrade it to {major}.{minor} or later"
         )));

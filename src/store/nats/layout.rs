@@ -13,7 +13,7 @@ use super::stream::{Info, Stream};
 use crate::store::StoreErrorCause;
 
 /// The version of this layout, kept in each stream's metadata.
-const FORMAT: u64 = 1;
+pub const NATS_LAYOUT_VERSION: u64 = 1;
 /// How long beats are kept, in nanoseconds: an hour.
 const BEATS_KEPT_NS: u64 = 3_600_000_000_000;
 
@@ -69,7 +69,7 @@ impl Kind {
             "deny_delete": true,
             "deny_purge": false,
             "sealed": false,
-            "metadata": { "format": FORMAT.to_string(), "epoch": format!("{:032x}", epoch.0) },
+            "metadata": { "format": NATS_LAYOUT_VERSION.to_string(), "epoch": format!("{:032x}", epoch.0) },
         });
         if matches!(self, Self::Hub(_) | Self::Beats) {
             config["republish"] = json!({ "src": subject, "dest": live_subject(settings, epoch) });
@@ -144,9 +144,9 @@ pub(super) fn epoch_of(info: &Info) -> Result<LogEpoch> {
     let place = format!("NATS stream {}", info.config["name"].as_str().unwrap_or_default());
     let entry = |key| info.config["metadata"][key].as_str().unwrap_or_default();
     match (entry("format").parse(), u128::from_str_radix(entry("epoch"), 16)) {
-        (Ok(FORMAT), Ok(epoch)) => Ok(LogEpoch(epoch)),
-        (Ok(found), _) if found != FORMAT => {
-            Err(definite(StoreErrorCause::UnknownVersion { place, found, known: FORMAT }))
+        (Ok(NATS_LAYOUT_VERSION), Ok(epoch)) => Ok(LogEpoch(epoch)),
+        (Ok(found), _) if found != NATS_LAYOUT_VERSION => {
+            Err(definite(StoreErrorCause::UnknownVersion { place, found, known: NATS_LAYOUT_VERSION }))
         }
         _ => {
             Err(unfit(format!("{place} was not made by Oncewire: delete it, or choose another nats_prefix")))

@@ -34,6 +34,8 @@ mod source;
 mod stream;
 mod tail;
 
+pub use fitness::NATS_VERSION_MIN;
+pub use layout::NATS_LAYOUT_VERSION;
 pub use settings::NatsSettings;
 
 use std::collections::{BTreeSet, HashMap};

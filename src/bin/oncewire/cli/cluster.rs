@@ -18,7 +18,7 @@ pub enum Cluster {
 /// Which cluster a command is about.
 #[derive(Debug, Args)]
 pub struct ClusterAccess {
-    /// Configuration file of a gateway, for how NATS is reached
+    /// Configuration file of a gateway, to read the NATS settings from
     #[arg(long, value_name = "FILE", env = "ONCEWIRE_CONFIG")]
     config: Option<PathBuf>,
 
@@ -41,7 +41,7 @@ impl ClusterAccess {
 /// How NATS is reached.
 #[derive(Debug, Args)]
 pub struct Nats {
-    /// A NATS server, such as nats://n1:4222; may be given several times, in the variable with commas
+    /// A NATS server, such as nats://n1:4222; repeat it, or separate with commas
     #[arg(
         long = "nats-url",
         value_name = "URL",
@@ -59,11 +59,11 @@ pub struct Nats {
     #[arg(long, value_name = "USER", env = "ONCEWIRE_NATS_USER")]
     nats_user: Option<String>,
 
-    /// That user's password. A command line is visible to every local user: better use the variable
+    /// That user's password. Other users can see a command line, so prefer the variable
     #[arg(long, value_name = "PASSWORD", env = "ONCEWIRE_NATS_PASSWORD", hide_env_values = true, value_parser = secret)]
     nats_password: Option<Secret>,
 
-    /// Certificate of the authority that signed those of the NATS servers, in PEM
+    /// CA certificate for the NATS servers, in PEM
     #[arg(long, value_name = "FILE", env = "ONCEWIRE_NATS_TLS_CA")]
     nats_tls_ca: Option<PathBuf>,
 
@@ -71,7 +71,7 @@ pub struct Nats {
     #[arg(long, value_name = "COUNT", env = "ONCEWIRE_NATS_REPLICAS")]
     nats_replicas: Option<u8>,
 
-    /// Accept --nats-replicas 1, with which the loss of one server loses messages
+    /// Accept --nats-replicas 1. Losing that one server then loses messages
     #[arg(long, env = "ONCEWIRE_ALLOW_SINGLE_REPLICA", value_parser = BoolishValueParser::new())]
     allow_single_replica: bool,
 
@@ -79,7 +79,7 @@ pub struct Nats {
     #[arg(long, value_name = "PREFIX", env = "ONCEWIRE_NATS_PREFIX")]
     nats_prefix: Option<String>,
 
-    /// Monitoring port of a NATS server, such as http://n1:8222, to check that it syncs; may be given several times
+    /// Monitoring port of a NATS server, such as http://n1:8222, to check that it syncs; can be repeated
     #[arg(
         long = "nats-monitor-url",
         value_name = "URL",
@@ -110,7 +110,7 @@ impl Nats {
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Cluster (with --store nats)")]
 pub struct Node {
-    /// Name of this gateway: its own, and the same after a restart [default: the host's name]
+    /// Name of this gateway. It must be unique, and stay the same after a restart [default: the host's name]
     #[arg(long, value_name = "NAME", env = "ONCEWIRE_NODE_NAME")]
     node_name: Option<String>,
 

@@ -131,6 +131,7 @@ function commands(reader) {
     // `dev` and `token` have a default, which is taken by whoever else runs tests.
     oncewire: `case "$1" in
 dev) export ONCEWIRE_LISTEN=127.0.0.1:${reader.port} ONCEWIRE_TLS_LISTEN=127.0.0.1:${reader.tlsPort} ;;
+client|send|listen) export ONCEWIRE_LISTEN=127.0.0.1:${reader.port} ;;
 token) export ONCEWIRE_PUBLIC_URL=http://127.0.0.1:${reader.port} ;;
 esac
 exec "${gateway}" "$@"`,

@@ -127,38 +127,32 @@ for (const [language, command] of Object.entries(CLIENTS)) {
   });
 }
 
-test("what dev prints to try first goes on when the gateway is killed, and nothing is missing or comes twice", async (t) => {
+test("the commands that dev prints go on when the gateway is killed, and nothing is missing or comes twice", async (t) => {
   const reader = await Reader.start(t);
   const gateway = await dev(reader);
-  const [command] = /^node --experimental-websocket -e '[^']*'$/m.exec(gateway.lines.join("\n"));
-  const program = reader.runPrinted(command);
-  let [kill, newest] = [gateway.kill, 0];
-  for (const killed of [1, 2, 3]) {
-    await program.printed(new RegExp(`^${newest + 3} came back; missing: 0, twice: 0$`));
-    await reader.runPrinted(kill).done();
-    const again = await until("the next process", () => gateway.lines.filter((line) => line.startsWith("killed and"))[killed - 1]);
-    kill = `kill -9 ${/\d+$/.exec(again)[0]}`;
-    newest = program.lines.filter((line) => line.includes("came back")).length;
-  }
-  await program.printed(new RegExp(`^${newest + 3} came back; missing: 0, twice: 0$`));
-  assert.ok(program.lines.filter((line) => line === "no socket: coming back").length >= 3);
-  const numbers = program.lines.filter((line) => line.includes("came back"));
-  assert.deepEqual(numbers, numbers.map((_, index) => `${index + 1} came back; missing: 0, twice: 0`));
+  const listener = reader.runPrinted(await gateway.printed(/ listen lobby/));
+  await until("the join", () => listener.errors.includes("listening to lobby"));
+  reader.runPrinted(await gateway.printed(/ send lobby/));
+  await listener.printed(/^2$/);
+  await reader.runPrinted(gateway.kill).done();
+  await gateway.printed(/^killed and started again/);
+  await listener.printed(new RegExp(`^${listener.lines.length + 3}$`));
+  assert.deepEqual(listener.lines, listener.lines.map((_, index) => String(index + 1)));
 });
 
-test("what dev prints to try first comes back to a gateway that was away for long", async (t) => {
+test("the guide to the command line", async (t) => {
   const reader = await Reader.start(t);
-  const gateway = await dev(reader);
-  const [command] = /^node --experimental-websocket -e '[^']*'$/m.exec(gateway.lines.join("\n"));
-  const program = reader.runPrinted(command);
-  await program.printed(/^2 came back; missing: 0, twice: 0$/);
-  gateway.stop();
-  await within("its end", gateway.ended);
-  const attempts = () => program.lines.filter((line) => line === "no socket: coming back").length;
-  await until("attempts without a gateway", () => attempts() >= 4);
+  const guide = page("docs/start/command-line.md");
   await dev(reader);
-  const newest = program.lines.filter((line) => line.includes("came back")).length;
-  await program.printed(new RegExp(`^${newest + 5} came back; missing: 0, twice: 0$`));
+  const listener = reader.run(guide.block("sh", "oncewire listen"));
+  await until("the join", () => listener.errors.includes("listening to lobby"));
+  await reader.run(guide.block("sh", "--type json")).done();
+  const answers = await reader.run(guide.block("sh", "oncewire client --json")).done();
+  assert.deepEqual(answers.map((line) => JSON.parse(line).type), ["system", "ack", "message", "ack"]);
+  await reader.run(guide.block("sh", "ONCEWIRE_CONNECT")).done();
+  await listener.printed(/^hello again$/);
+  assert.deepEqual(listener.lines, ["hello", '{"temperature":21}', "1", "2", "3", "hi", "hello again"]);
+  await reader.run(guide.block("sh", "oncewire man"), { env: { HOME: reader.home } }).done();
 });
 
 test("the key that serve is given stays the same from start to start", async (t) => {

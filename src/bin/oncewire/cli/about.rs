@@ -1,0 +1,56 @@
+//! What the program says about itself: first steps, examples and versions.
+
+use std::env::consts::{ARCH, OS};
+use std::sync::LazyLock;
+
+use oncewire::admin::API_SUPPORTED_VERSIONS;
+use oncewire::store::{DIRECTORY_VERSION, NATS_LAYOUT_VERSION, NATS_VERSION_MIN};
+use oncewire_protocol::log::{CHECKPOINT_VERSION, RECORD_VERSION};
+
+/// What `oncewire` prints without arguments.
+pub const FIRST_STEPS: &str = "\
+Oncewire is a self-hosted gateway for Azure Web PubSub clients.
+
+Start here, with each command in its own terminal:
+
+  oncewire dev                 run a gateway, with a demo at http://127.0.0.1:7080
+  oncewire listen lobby        print the messages of the group \"lobby\"
+  oncewire send lobby hello    send one
+
+For production, see `oncewire serve --help`. For all commands, see `oncewire --help`.";
+
+/// The end of `--help`.
+pub const EXAMPLES: &str = "\
+Examples:
+  oncewire dev
+      Try it on this machine.
+  oncewire client
+      Connect to that gateway, join groups and send messages.
+  ONCEWIRE_ACCESS_KEY=\"$(cat access-key)\" oncewire serve --listen 0.0.0.0:7080 \\
+      --public-url https://chat.example.com
+      Run in production, behind a proxy that handles TLS.
+
+Exit codes:
+  0  success
+  1  failure while running
+  2  wrong usage or configuration
+  3  the cluster went on without this gateway; start it again";
+
+/// What `--version` prints after the name: what an operator compares before an upgrade, or puts in a bug report.
+pub static VERSIONS: LazyLock<String> = LazyLock::new(|| {
+    let version = env!("CARGO_PKG_VERSION");
+    let commit =
+        option_env!("ONCEWIRE_COMMIT").map(|commit| format!(", commit {commit}")).unwrap_or_default();
+    let profile = if cfg!(debug_assertions) { "debug" } else { "release" };
+    let faults =
+        if cfg!(feature = "fault-injection") { ", with fault injection (for tests only)" } else { "" };
+    let [major, minor] = NATS_VERSION_MIN;
+    format!(
+        "{version}\n\
+         build:          {ARCH}-{OS}, {profile}{commit}{faults}\n\
+         stored formats: data directory {DIRECTORY_VERSION}, NATS layout {NATS_LAYOUT_VERSION}, \
+         records {RECORD_VERSION}, checkpoints {CHECKPOINT_VERSION}\n\
+         REST API:       {API_SUPPORTED_VERSIONS}\n\
+         NATS server:    {major}.{minor} or later, for a cluster"
+    )
+});

@@ -1,0 +1,364 @@
+//! Drives the protocol's client with a real socket and a real clock.
+//!
+//! A lost session is an error here. The official clients open a new one silently, but a script must learn of the gap.
+
+use std::collections::VecDeque;
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
+
+use hyper::StatusCode;
+use oncewire::http::tls_config;
+use oncewire_protocol::client::{
+    Client, ClientSettings, ClientTime, Input, Outcome, Output, Recovery, RequestError, SocketId,
+};
+use oncewire_protocol::wire::{
+    AckId, ConnectionId, Downstream, Encoding, FrameKind, Message, Received, Upstream, UserId,
+    decode_downstream,
+};
+use tokio::time::Instant;
+use tokio_rustls::TlsConnector;
+use tokio_tungstenite::tungstenite::Utf8Bytes;
+
+use super::input::LINE_BYTES_MAX;
+use super::socket::{DialError, News, Socket};
+use super::target::Target;
+use crate::cli::client::Connection;
+use crate::failure::{Failure, usage};
+
+/// What a session reports.
+pub enum Event {
+    /// A new session has begun at this URL, which is shown without its token.
+    Connected { place: String, connection_id: ConnectionId, user_id: Option<UserId> },
+    /// A message, for the first time, and the frame that it came in.
+    Message(Message, Utf8Bytes),
+    /// What became of a request. An error says whether it may have been executed.
+    Outcome(AckId, Result<(), String>),
+    /// Something for the person who watches.
+    Notice(String),
+}
+
+/// Why there is no session.
+#[derive(Debug, thiserror::Error)]
+pub enum SessionError {
+    /// None could be opened.
+    #[error("can't connect to {place}: {reason}{advice}")]
+    Connect { place: String, reason: String, advice: &'static str },
+    /// It could not be resumed.
+    #[error("the session is lost, so messages may be missing: {0}")]
+    Lost(String),
+}
+
+/// A reliable session over one socket after another.
+pub struct Session {
+    /// Whether each frame is reported as a notice.
+    pub shows_frames: bool,
+    client: Client,
+    target: Target,
+    place: String,
+    tls: Option<TlsConnector>,
+    socket: Option<(SocketId, Socket)>,
+    /// What one input has caused. The socket is not read while anything is left here.
+    events: VecDeque<Result<Event, SessionError>>,
+    clock: Instant,
+    retry: Duration,
+    /// When to give up opening a new session.
+    open_until: Instant,
+    /// Whether attempts are being repeated. The user is told once.
+    is_retrying: bool,
+    /// What the gateway said when it closed, or why the last attempt failed.
+    reason: Option<String>,
+    last_frame: Utf8Bytes,
+}
+
+impl Session {
+    /// A session that connects when [`Session::next`] is called.
+    ///
+    /// # Errors
+    /// When the flags are wrong.
+    pub fn new(flags: &Connection) -> Result<Self, Failure> {
+        let target = Target::new(flags)?;
+        let url = target.url()?;
+        let tls = (url.scheme() == "wss")
+            .then(|| tls_config(flags.tls_ca.as_deref()))
+            .transpose()
+            .map_err(usage)?;
+        let settings = ClientSettings {
+            recovery_window_ms: u64::from(flags.retry_seconds) * 1000,
+            connect_retry_ms: 250,
+            // A dead socket must be noticed while the gateway still keeps the session.
+            ping_ms: Some(10_000),
+            silence_ms_max: Some(30_000),
+            // JSON may need six bytes for one.
+            pending_bytes_max: 7 * LINE_BYTES_MAX,
+            ..ClientSettings::default()
+        };
+        let mut session = Self {
+            shows_frames: false,
+            retry: Duration::from_millis(settings.recovery_window_ms),
+            client: Client::new(settings),
+            target,
+            place: url.origin().ascii_serialization() + url.path(),
+            tls: tls.map(|config| Arc::new(config).into()),
+            socket: None,
+            events: VecDeque::new(),
+            clock: Instant::now(),
+            open_until: Instant::now(),
+            is_retrying: false,
+            reason: None,
+            last_frame: Utf8Bytes::default(),
+        };
+        session.connect();
+        Ok(session)
+    }
+
+    /// Opens a new session if there is none, and joins the groups of the last one.
+    pub fn connect(&mut self) {
+        self.open_until = Instant::now() + self.retry;
+        self.handle(Input::Start);
+    }
+
+    /// Whether there is a session, with or without a socket.
+    pub fn is_open(&self) -> bool {
+        self.client.connection_id().is_some()
+    }
+
+    /// Whether every request has its outcome, and everything has been reported.
+    pub fn is_settled(&self) -> bool {
+        self.client.pending_requests() == 0 && self.events.is_empty()
+    }
+
+    /// An ack id that no request has used.
+    pub fn fresh_ack_id(&mut self) -> AckId {
+        self.client.fresh_ack_id()
+    }
+
+    /// Sends a request. With an ack id, it is repeated until it has an outcome.
+    ///
+    /// # Errors
+    /// When the client has no room for it.
+    pub fn request(&mut self, request: Upstream) -> Result<(), RequestError> {
+        self.client.request(self.now(), request)?;
+        self.carry_out();
+        Ok(())
+    }
+
+    /// Drops the socket as a failing network would.
+    pub fn drop_socket(&mut self) {
+        if let Some((socket, _)) = self.socket.take() {
+            self.handle(Input::Closed { socket, code: None });
+        }
+    }
+
+    /// The next event. Safe to cancel. A message is not acknowledged before the call after the one that returned it.
+    ///
+    /// # Errors
+    /// When the session can't be opened or is lost. Then nothing happens until [`Session::connect`].
+    pub async fn next(&mut self) -> Result<Event, SessionError> {
+        loop {
+            if let Some(event) = self.events.pop_front() {
+                return event;
+            }
+            let due = self.client.poll_timeout().map(|due| self.clock + Duration::from_millis(due.0));
+            let news = poll_fn(|context| match &mut self.socket {
+                Some((id, socket)) => socket.poll(context).map(|news| (*id, news)),
+                None => Poll::Pending,
+            });
+            let news = match due {
+                Some(due) => tokio::time::timeout_at(due, news).await.ok(),
+                None => Some(news.await),
+            };
+            if let Some((socket, news)) = news {
+                self.take(socket, news);
+            }
+            // Also after news, so that a busy socket can't starve the timers.
+            self.handle(Input::Timeout);
+        }
+    }
+
+    /// Ends the session.
+    pub async fn close(self) {
+        if let Some((_, socket)) = self.socket {
+            socket.close().await;
+        }
+    }
+
+    fn take(&mut self, socket: SocketId, news: News) {
+        match news {
+            News::Opened => self.handle(Input::Opened { socket }),
+            News::Text(frame) => self.receive(socket, frame),
+            News::Failed(error) => {
+                (self.socket, self.reason) = (None, Some(error.to_string()));
+                if !self.is_open() {
+                    match self.advice(&error) {
+                        Some(advice) => return self.give_up_opening(advice),
+                        None => self.retrying(&format!("the gateway is busy ({error}); trying again")),
+                    }
+                }
+                self.handle(Input::ConnectFailed { socket });
+            }
+            News::Closed(frame) => {
+                self.socket = None;
+                if let Some(frame) = &frame {
+                    self.reason =
+                        Some(format!("the gateway closed with code {}. {}", frame.code, frame.reason));
+                }
+                match frame.map(|frame| u16::from(frame.code)) {
+                    // These end the session. The refusal of a recovery would only hide the reason.
+                    Some(1000 | 1003 | 1007 | 1009) => self.lose(),
+                    code => self.handle(Input::Closed { socket, code }),
+                }
+            }
+        }
+    }
+
+    fn receive(&mut self, socket: SocketId, frame: Utf8Bytes) {
+        let received = match decode_downstream(Encoding::Json, FrameKind::Text, frame.as_ref()) {
+            Ok(received) => received,
+            Err(error) => return self.stop(SessionError::Lost(format!("a frame is invalid: {error}"))),
+        };
+        if self.shows_frames {
+            self.notice(match &received {
+                Received::Control(Downstream::Connected { reconnection_token: Some(token), .. }) => {
+                    format!("← {}", frame.replace(&token.0, "***"))
+                }
+                _ => format!("← {frame}"),
+            });
+        }
+        if !matches!(received, Received::Control(Downstream::Disconnected { .. })) {
+            self.reason = None;
+            if std::mem::take(&mut self.is_retrying) && self.is_open() {
+                self.notice("resumed the session".to_owned());
+            }
+        }
+        self.last_frame = frame;
+        self.handle(Input::Received { socket, received });
+    }
+
+    fn handle(&mut self, input: Input) {
+        self.client.handle(self.now(), input);
+        self.carry_out();
+    }
+
+    fn carry_out(&mut self) {
+        while let Some(output) = self.client.poll_output() {
+            match output {
+                Output::Connect { socket, recovery } => self.dial(socket, recovery),
+                Output::Send { frame, .. } => self.send(&String::from_utf8_lossy(&frame.data)),
+                Output::CloseSocket { .. } => self.socket = None,
+                Output::Connected { connection_id, user_id } => {
+                    self.report(Event::Connected { place: self.place.clone(), connection_id, user_id });
+                }
+                // A refused recovery opens a socket too. Only an answer proves that the session lives.
+                Output::Recovered => self.send(r#"{"type":"ping"}"#),
+                Output::SessionLost { .. } => self.lose(),
+                Output::Deliver { message, .. } => {
+                    self.report(Event::Message(message, self.last_frame.clone()))
+                }
+                Output::Outcome { ack_id, outcome } => self.settle(ack_id, outcome),
+                Output::RejoinFailed { group, .. } => self.notice(format!("could not join {group} again")),
+                Output::Disconnected { message } => {
+                    self.notice(format!("the gateway disconnects: {message}"))
+                }
+                Output::Answer(_) | Output::Undecodable(_) => self.notice(self.last_frame.to_string()),
+            }
+        }
+    }
+
+    fn dial(&mut self, socket: SocketId, recovery: Option<Recovery>) {
+        let Ok(mut url) = self.target.url() else { return self.give_up_opening("") };
+        if let Some(recovery) = recovery {
+            url.query_pairs_mut()
+                .append_pair("awps_connection_id", recovery.connection_id.as_str())
+                .append_pair("awps_reconnection_token", &recovery.reconnection_token.0);
+            self.retrying("the connection dropped; trying to resume");
+        } else if Instant::now() > self.open_until {
+            return self.give_up_opening("");
+        }
+        self.socket = Some((socket, Socket::dial(url, self.tls.clone())));
+    }
+
+    fn send(&mut self, frame: &str) {
+        if let Some((_, socket)) = &mut self.socket {
+            socket.send(frame);
+        }
+        if self.shows_frames {
+            self.notice(format!("→ {frame}"));
+        }
+    }
+
+    fn settle(&mut self, ack_id: AckId, outcome: Outcome) {
+        const DOUBT: &str = "it may or may not have been executed";
+        let result = match outcome {
+            Outcome::Done | Outcome::Duplicate => Ok(()),
+            Outcome::Refused { error, may_have_happened } => {
+                let refusal = format!("{}: {}", error.name.as_str(), error.message);
+                Err(if may_have_happened { format!("{refusal} ({DOUBT})") } else { refusal })
+            }
+            Outcome::Unknown => Err(format!("{DOUBT}: {}", self.reason())),
+            Outcome::NotExecuted => Err(format!("it was not executed: {}", self.reason())),
+        };
+        self.report(Event::Outcome(ack_id, result));
+    }
+
+    /// What to do about a failed first attempt. `None` means that trying again may help.
+    fn advice(&self, error: &DialError) -> Option<&'static str> {
+        use StatusCode as Status;
+        Some(match (error, self.target.is_dev()) {
+            (DialError::Refused(Status::SERVICE_UNAVAILABLE | Status::TOO_MANY_REQUESTS, _), _) => {
+                return None;
+            }
+            (DialError::Refused(Status::UNAUTHORIZED, _), true) => {
+                ". This is not `oncewire dev`: give its connection string with --connect"
+            }
+            (DialError::Network(_), true) => ". Start `oncewire dev`, or name another gateway with --connect",
+            (DialError::Network(_), false) => ". Check the address, and that the gateway is running",
+            (DialError::Tls(_), _) => ". To trust a private certificate, use --tls-ca",
+            (DialError::Handshake(_), _) => ". Check the port, and whether it needs TLS",
+            (DialError::Refused(..), _) => "",
+        })
+    }
+
+    fn give_up_opening(&mut self, advice: &'static str) {
+        self.stop(SessionError::Connect { place: self.place.clone(), reason: self.reason(), advice });
+    }
+
+    fn lose(&mut self) {
+        self.stop(SessionError::Lost(self.reason()));
+    }
+
+    /// Reports the outcomes of all pending requests, and then the error.
+    fn stop(&mut self, error: SessionError) {
+        self.client.handle(self.now(), Input::Stop);
+        while let Some(output) = self.client.poll_output() {
+            if let Output::Outcome { ack_id, outcome } = output {
+                self.settle(ack_id, outcome);
+            }
+        }
+        (self.socket, self.reason, self.is_retrying) = (None, None, false);
+        self.events.push_back(Err(error));
+    }
+
+    fn reason(&self) -> String {
+        self.reason.as_deref().unwrap_or("the gateway did not answer").trim_end().to_owned()
+    }
+
+    fn retrying(&mut self, notice: &str) {
+        if !std::mem::replace(&mut self.is_retrying, true) {
+            self.notice(notice.to_owned());
+        }
+    }
+
+    fn notice(&mut self, text: String) {
+        self.report(Event::Notice(text));
+    }
+
+    fn report(&mut self, event: Event) {
+        self.events.push_back(Ok(event));
+    }
+
+    fn now(&self) -> ClientTime {
+        ClientTime(self.clock.elapsed().as_millis() as u64)
+    }
+}

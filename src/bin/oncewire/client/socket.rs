@@ -1,0 +1,152 @@
+//! One WebSocket, from dialling to closing. Knows nothing of sessions.
+
+use std::collections::VecDeque;
+use std::io;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use futures_util::{FutureExt as _, SinkExt as _, StreamExt as _};
+use hyper::StatusCode;
+use oncewire_protocol::wire::Subprotocol;
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+use tokio_rustls::rustls::pki_types::ServerName;
+use tokio_tungstenite::tungstenite::protocol::CloseFrame;
+use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
+use tokio_tungstenite::tungstenite::{self, ClientRequestBuilder, Message, Utf8Bytes};
+use tokio_tungstenite::{WebSocketStream, client_async};
+use tokio_util::either::Either;
+use url::Url;
+
+/// How long the gateway may take to answer a close frame.
+pub const CLOSE_WAIT: Duration = Duration::from_secs(1);
+/// How much of a refusal's body is shown. A proxy may send a whole page.
+const REFUSAL_CHARS_MAX: usize = 300;
+
+type Stream = WebSocketStream<Either<TcpStream, TlsStream<TcpStream>>>;
+
+/// Why a socket did not open.
+#[derive(Debug, thiserror::Error)]
+pub enum DialError {
+    /// No TCP connection.
+    #[error("{0}")]
+    Network(io::Error),
+    /// The TLS handshake failed.
+    #[error("TLS failed: {0}")]
+    Tls(io::Error),
+    /// The server answered with this status and body.
+    #[error("{0}: {1}")]
+    Refused(StatusCode, String),
+    /// The server does not speak the protocol.
+    #[error("the WebSocket handshake failed: {0}")]
+    Handshake(Box<tungstenite::Error>),
+}
+
+impl From<tungstenite::Error> for DialError {
+    fn from(error: tungstenite::Error) -> Self {
+        let tungstenite::Error::Http(answer) = error else { return Self::Handshake(Box::new(error)) };
+        let body = String::from_utf8_lossy(answer.body().as_deref().unwrap_or_default());
+        Self::Refused(answer.status(), body.trim().chars().take(REFUSAL_CHARS_MAX).collect())
+    }
+}
+
+/// What happens on a socket. After `Failed` and `Closed` it must be dropped.
+pub enum News {
+    /// The handshake succeeded.
+    Opened,
+    /// The handshake failed.
+    Failed(DialError),
+    /// A text message.
+    Text(Utf8Bytes),
+    /// The socket is gone.
+    Closed(Option<CloseFrame>),
+}
+
+/// A socket or an attempt to open one.
+pub enum Socket {
+    /// The handshake is under way.
+    Dialling(BoxFuture<'static, Result<Stream, DialError>>),
+    /// The client's limits on pending requests and on silence bound `unsent`.
+    Open { stream: Box<Stream>, unsent: VecDeque<Message> },
+}
+
+impl Socket {
+    /// Starts to connect. A wss URL needs `tls`.
+    pub fn dial(url: Url, tls: Option<TlsConnector>) -> Self {
+        Self::Dialling(handshake(url, tls).boxed())
+    }
+
+    /// Queues a text message. [`Socket::poll`] writes it.
+    pub fn send(&mut self, text: &str) {
+        if let Self::Open { unsent, .. } = self {
+            unsent.push_back(Message::text(text));
+        }
+    }
+
+    /// Writes and reads. A write that has to wait does not hold up reading.
+    pub fn poll(&mut self, context: &mut Context<'_>) -> Poll<News> {
+        match self {
+            Self::Dialling(dialling) => Poll::Ready(match ready!(dialling.poll_unpin(context)) {
+                Ok(stream) => {
+                    *self = Self::Open { stream: Box::new(stream), unsent: VecDeque::new() };
+                    News::Opened
+                }
+                Err(error) => News::Failed(error),
+            }),
+            Self::Open { stream, unsent } => loop {
+                // After a failed write the read fails too, but it may first bring the gateway's reason.
+                let _ = write(stream, unsent, context);
+                match ready!(stream.poll_next_unpin(context)) {
+                    Some(Ok(Message::Text(text))) => return Poll::Ready(News::Text(text)),
+                    Some(Ok(Message::Close(frame))) => return Poll::Ready(News::Closed(frame)),
+                    Some(Ok(_)) => {}
+                    Some(Err(_)) | None => return Poll::Ready(News::Closed(None)),
+                }
+            },
+        }
+    }
+
+    /// Closes with code 1000, so that the gateway does not keep the session.
+    pub async fn close(mut self) {
+        let Self::Open { unsent, .. } = &mut self else { return };
+        unsent.push_back(Message::Close(Some(CloseFrame { code: CloseCode::Normal, reason: "".into() })));
+        let answer =
+            async { while let News::Text(_) = std::future::poll_fn(|context| self.poll(context)).await {} };
+        // Without an answer the session expires by itself.
+        let _ = tokio::time::timeout(CLOSE_WAIT, answer).await;
+    }
+}
+
+fn write(
+    stream: &mut Stream,
+    unsent: &mut VecDeque<Message>,
+    context: &mut Context<'_>,
+) -> Poll<tungstenite::Result<()>> {
+    loop {
+        ready!(stream.poll_ready_unpin(context))?;
+        match unsent.pop_front() {
+            Some(message) => stream.start_send_unpin(message)?,
+            None => return stream.poll_flush_unpin(context),
+        }
+    }
+}
+
+async fn handshake(url: Url, tls: Option<TlsConnector>) -> Result<Stream, DialError> {
+    let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
+    let port = url.port_or_known_default().unwrap_or_default();
+    let tcp = TcpStream::connect((host, port)).await.map_err(DialError::Network)?;
+    tcp.set_nodelay(true).map_err(DialError::Network)?;
+    let transport = match tls {
+        None => Either::Left(tcp),
+        Some(tls) => {
+            let name = ServerName::try_from(host.to_owned())
+                .map_err(|error| DialError::Tls(io::Error::other(error)))?;
+            Either::Right(tls.connect(name, tcp).await.map_err(DialError::Tls)?)
+        }
+    };
+    let request = ClientRequestBuilder::new(url.as_str().parse().map_err(tungstenite::Error::from)?)
+        .with_sub_protocol(Subprotocol::JsonReliable.name().unwrap_or_default());
+    Ok(client_async(request, transport).await?.0)
+}

@@ -1,0 +1,26 @@
+//! `oncewire completions` and `oncewire man`. Both are made from the definitions that `--help` uses.
+
+use std::path::Path;
+
+use anyhow::Context as _;
+use clap::CommandFactory as _;
+use clap_complete::Shell;
+
+use crate::cli::Cli;
+use crate::failure::{Failure, print};
+
+/// Prints the completion script for a shell.
+pub fn completions(shell: Shell) -> Result<(), Failure> {
+    // The library panics if it writes to a closed pipe itself.
+    let mut script = Vec::new();
+    clap_complete::generate(shell, &mut Cli::command(), "oncewire", &mut script);
+    print(String::from_utf8_lossy(&script).trim_end())
+}
+
+/// Writes one man page per command into a directory, which is created if needed.
+pub fn man_pages(directory: &Path) -> Result<(), Failure> {
+    std::fs::create_dir_all(directory)
+        .and_then(|()| clap_mangen::generate_to(Cli::command().long_version(None), directory))
+        .with_context(|| format!("can't write man pages to {}", directory.display()))
+        .map_err(Failure::Runtime)
+}

@@ -1,0 +1,233 @@
+//! `oncewire client`, `send` and `listen` in scripts, against a real gateway.
+
+use serde_json::{Value, json};
+
+use super::*;
+
+/// `oncewire dev` with a data directory of its own.
+pub struct Dev {
+    pub directory: tempfile::TempDir,
+    pub endpoint: String,
+    key: String,
+    process: String,
+    running: Running,
+}
+
+impl Dev {
+    pub fn start(flags: &[&str]) -> Self {
+        let directory = tempfile::tempdir().unwrap();
+        let running =
+            Running::start(oncewire_in(directory.path(), &["dev", "--listen", "127.0.0.1:0"]).args(flags));
+        let (endpoint, key) = connection_string(&running.line_with("connection string"));
+        let process = running.line_with("kill -9 ").replace("kill -9 ", "");
+        Self { directory, endpoint, key, process, running }
+    }
+
+    /// Kills the gateway, and waits until it is back.
+    pub fn kill(&mut self) {
+        const BACK: &str = "killed and started again: process ";
+        assert!(Command::new("kill").args(["-9", &self.process]).status().unwrap().success());
+        self.process = self.running.line_with(BACK).replace(BACK, "");
+    }
+
+    /// A command that finds this gateway without flags.
+    pub fn command(&self, arguments: &[&str]) -> Command {
+        let mut command = oncewire(arguments);
+        command.env("ONCEWIRE_LISTEN", self.endpoint.split_once("//").unwrap().1);
+        command
+    }
+
+    fn client_url(&self, flags: &[&str]) -> String {
+        let token = ["token", "--hub", "chat", "--endpoint", &self.endpoint, "--access-key", &self.key];
+        finish(oncewire(&token).args(flags)).1
+    }
+}
+
+/// Waits for the first notice, which says that the listener is ready.
+fn await_join(child: &mut Child) {
+    let mut notice = String::new();
+    BufReader::with_capacity(1, child.stderr.as_mut().unwrap()).read_line(&mut notice).unwrap();
+    assert!(notice.starts_with("listening"), "{notice}");
+}
+
+fn listening(command: &mut Command) -> Running {
+    let mut running = Running::start(command);
+    await_join(&mut running.child);
+    running
+}
+
+fn with_input(command: &mut Command, input: impl AsRef<[u8]>) -> (i32, String, String) {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, input).unwrap();
+    finish(command.stdin(file.reopen().unwrap()))
+}
+
+#[track_caller]
+fn assert_ends((code, _, stderr): (i32, String, String), expected: i32, saying: &str) {
+    assert!(code == expected && stderr.contains(saying), "exit code {code}: {stderr}");
+    assert!(!stderr.contains(KEY) && !stderr.contains("eyJ"), "a secret is shown: {stderr}");
+}
+
+#[test]
+fn nothing_is_lost_or_doubled_when_the_gateway_is_killed() {
+    let mut dev = Dev::start(&[]);
+    let listener = listening(&mut dev.command(&["listen", "lobby", "--count", "601"]));
+    let mut sender = Running::start(dev.command(&["send", "lobby"]).stdin(Stdio::piped()));
+    let mut input = sender.child.stdin.take().unwrap();
+    for first in [0, 200, 400] {
+        (first..first + 200).for_each(|number| writeln!(input, "{number}").unwrap());
+        for number in first..first + 200 {
+            assert_eq!(listener.line(), number.to_string());
+            if number == first + 10 {
+                dev.kill();
+            }
+        }
+    }
+    write!(input, "no newline at the end").unwrap();
+    drop(input);
+    assert_eq!(listener.line(), "no newline at the end");
+    for (code, notices) in [sender.end(), listener.end()] {
+        assert!(code == Some(0) && notices.contains("resumed the session"), "{code:?}: {notices}");
+    }
+}
+
+#[test]
+fn a_lost_session_is_an_error_and_is_not_replaced() {
+    let mut dev = Dev::start(&["--store", "memory"]);
+    let listener = listening(&mut dev.command(&["listen", "lobby"]));
+    dev.kill();
+    let (code, said) = listener.end();
+    assert!(code == Some(1) && said.contains("session is lost") && said.contains("1008"), "{said}");
+    assert!(!said.contains("resumed"), "{said}");
+
+    let listener = listening(&mut dev.command(&["listen", "lobby", "--retry-seconds", "1"]));
+    dev.running.signal("TERM");
+    let (code, said) = listener.end();
+    assert!(code == Some(1) && said.contains("session is lost"), "{said}");
+}
+
+#[test]
+fn data_arrives_unchanged_in_a_pipe_and_on_one_line_as_json() {
+    let dev = Dev::start(&[]);
+    let plain = listening(&mut dev.command(&["listen", "--connect", &dev.client_url(&["--group", "g"])]));
+    let objects = listening(&mut dev.command(&["listen", "g", "--json"]));
+    for (data_type, data, value) in [
+        ("text", " grüß\t\x1b[2J\u{9b} ", json!(" grüß\t\x1b[2J\u{9b} ")),
+        ("binary", "AP8=", json!("AP8=")),
+        ("json", "{\"a\":\n[1]}", json!({"a": [1]})),
+        ("json", "-5", json!(-5)),
+    ] {
+        let sent = finish(&mut dev.command(&["send", "g", data, "--type", data_type, "--user", "ann"]));
+        assert_eq!(sent, (0, String::new(), String::new()));
+        data.lines().for_each(|line| assert_eq!(plain.line(), line));
+        let line = objects.line();
+        assert!(!line.contains(char::is_control), "{line:?}");
+        let object: Value = serde_json::from_str(&line).unwrap();
+        assert_eq!(
+            json!([object["data"], object["dataType"], object["fromUserId"]]),
+            json!([value, data_type, "ann"])
+        );
+    }
+    plain.signal("INT");
+    objects.signal("TERM");
+    assert_eq!([plain.end().0, objects.end().0], [Some(130), Some(143)]);
+}
+
+#[test]
+fn a_listener_acknowledges_so_its_outbox_does_not_fill() {
+    let dev = Dev::start(&[]);
+    let mut client = Running::start(dev.command(&["client", "--frames"]).stdin(Stdio::piped()));
+    writeln!(client.child.stdin.as_ref().unwrap(), "join g\nsend g hi").unwrap();
+    let mut frames = BufReader::new(client.child.stderr.take().unwrap()).lines().map(Result::unwrap);
+    assert!(frames.next().unwrap().contains(r#""reconnectionToken":"***""#));
+    // Pings keep the frames coming, so this ends without the ack too.
+    assert!(frames.take(20).any(|frame| frame == r#"→ {"type":"sequenceAck","sequenceId":1}"#));
+}
+
+#[test]
+fn a_script_runs_in_order_and_stops_at_its_first_failure() {
+    let dev = Dev::start(&[]);
+    let script = r#"join "a b"
+        send "a b" one
+
+        drop
+        {"type":"sendToGroup","group":"a b","dataType":"text","data":"two","ackId":7}
+        leave "a b"
+        send "a b" unheard
+        quit
+        nonsense"#;
+    let (code, stdout, stderr) = with_input(&mut dev.command(&["client", "--json"]), script);
+    assert!(code == 0 && stderr.contains("resumed the session"), "{stderr}");
+    let gist = stdout.lines().map(|line| {
+        let object: Value = serde_json::from_str(line).unwrap();
+        ["event", "data", "ackId"].iter().find_map(|name| object.get(name)).unwrap().clone()
+    });
+    assert_eq!(Value::from_iter(gist), json!(["connected", 1, "one", 2, "two", 7, 8, 9]));
+
+    for (line, code, saying) in [
+        ("jion g", 2, "jion: unknown command"),
+        ("join", 2, "a name is missing"),
+        ("join a b", 2, "quotes"),
+        ("json g {", 2, "not valid JSON"),
+        ("event nobody hi", 1, "event nobody: "),
+    ] {
+        let outcome = with_input(&mut dev.command(&["client"]), format!("{line}\njoin later\n"));
+        assert!(!outcome.1.contains("later"), "{outcome:?}");
+        assert_ends(outcome, code, saying);
+    }
+}
+
+#[test]
+fn errors_say_what_to_do_and_show_no_secret() {
+    let dev = Dev::start(&[]);
+    let no_roles = dev.client_url(&[]);
+    for (target, code, saying) in [
+        ("http://127.0.0.1:1".to_owned(), 1, "Start `oncewire dev`"),
+        (format!("Endpoint={};AccessKey={KEY};", dev.endpoint), 1, "401 Unauthorized"),
+        (format!("endpoint={};accesskey={KEY};Port=1", dev.endpoint), 1, "127.0.0.1:1/client/hubs/chat"),
+        (format!("Endpoint=nowhere;AccessKey={KEY}"), 2, "Endpoint must be"),
+        (KEY.to_owned(), 2, "give a connection string"),
+        (no_roles.clone(), 1, "message 1: Forbidden"),
+    ] {
+        assert_ends(finish(oncewire(&["send", "g", "hi"]).env("ONCEWIRE_CONNECT", target)), code, saying);
+    }
+    let mut listen = oncewire(&["listen", "g", "--connect", &no_roles]);
+    assert_ends(finish(&mut listen), 1, "can't join g: Forbidden");
+    assert_ends(finish(listen.args(["--hub", "other"])), 2, "leave out --hub");
+
+    let send =
+        |data_type, input: &[u8]| with_input(&mut dev.command(&["send", "g", "--type", data_type]), input);
+    assert_ends(send("text", b"fine\n\xff\n"), 2, "message 2: the line is not UTF-8");
+    assert_ends(send("text", &vec![b'x'; 1 << 20]), 1, "code 1009");
+    assert_ends(send("binary", &vec![b'!'; 16 << 20]), 2, "not valid base64");
+    assert_ends(send("binary", &vec![b'!'; (16 << 20) + 1]), 2, "longer than 16777216 bytes");
+}
+
+#[test]
+fn wss_works_only_with_a_trusted_certificate() {
+    let dev = Dev::start(&["--tls", "--tls-listen", "127.0.0.1:0"]);
+    let trusted = dev.directory.path().join("data").join(oncewire::edge::SELF_SIGNED_CERTIFICATE_FILE);
+    let other = dev.directory.path().join("other.pem");
+    std::fs::write(&other, rcgen::generate_simple_self_signed(["other".to_owned()]).unwrap().cert.pem())
+        .unwrap();
+    let target = format!("Endpoint={};AccessKey={};Version=1.0;", dev.endpoint, dev.key);
+    let client =
+        |ca| with_input(oncewire(&["client", "--connect", &target, "--tls-ca"]).arg(ca), "join g\nsend g hi");
+    let (code, stdout, stderr) = client(trusted);
+    assert!(
+        code == 0 && stdout.starts_with("connected to wss://") && stdout.contains("\n[g] hi\n"),
+        "{stdout}{stderr}"
+    );
+    assert_ends(client(other), 1, "--tls-ca");
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn listen_ends_when_its_pipe_is_closed_without_waiting_for_a_message() {
+    let dev = Dev::start(&[]);
+    let child = dev.command(&["listen", "g"]).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let mut listener = Running { child, lines: channel().1 };
+    await_join(&mut listener.child);
+    drop(listener.child.stdout.take());
+    assert_eq!(listener.end(), (Some(141), String::new()));
+}
