@@ -101,6 +101,12 @@ impl Listeners {
     pub fn admin_address(&self) -> io::Result<Option<SocketAddr>> {
         self.admin.as_ref().map(TcpListener::local_addr).transpose()
     }
+
+    /// Answers probes until it is dropped, for the time in which a gateway waits for NATS. Returns only if that fails.
+    pub async fn answer_probes(&self, config: &Config) -> io::Error {
+        let config = Arc::new(config.clone());
+        edge::stand_in(config, self.http.as_ref(), self.admin.as_ref(), admin::starting_router()).await
+    }
 }
 
 /// Listens on the configured addresses. Clients may dial from now on; they are answered once a gateway runs.

@@ -112,12 +112,22 @@ pub fn router(health: Health) -> Router {
     Router::new().route(HEALTH_PATH, get(answer)).route(LIVE_PATH, get(live)).with_state(health)
 }
 
+/// For a gateway that has no store yet: [`LIVE_PATH`] is 200, and everything else is answered like a health check at a start.
+pub fn starting_router() -> Router {
+    Router::new()
+        .route(LIVE_PATH, get(live))
+        .fallback(async || respond(judge(Stage::Starting, None, &[], false)))
+}
+
 async fn live() -> Response {
     ([(header::CACHE_CONTROL, "no-store")], "ok\n").into_response()
 }
 
 async fn answer(State(health): State<Health>) -> Response {
-    let (status, report) = health.judge();
+    respond(health.judge())
+}
+
+fn respond((status, report): (StatusCode, Option<Report>)) -> Response {
     let headers = [
         (header::HeaderName::from_static("api-supported-versions"), API_SUPPORTED_VERSIONS),
         (header::CACHE_CONTROL, "no-store"),

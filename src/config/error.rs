@@ -80,6 +80,11 @@ pub enum ConfigError {
     /// The keys of a cluster do not go together.
     #[error(transparent)]
     Cluster(#[from] ClusterConfigError),
+    /// Proxies are to name their clients, and none is trusted.
+    #[error(
+        "client_address_from needs trusted_proxies: list the addresses of your proxies, such as [\"127.0.0.1\"]"
+    )]
+    NoTrustedProxies,
     /// Two listeners want the same port.
     #[error("{}", same_port(.0))]
     SamePort(Box<[(Listener, SocketAddr); 2]>),

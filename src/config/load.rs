@@ -12,6 +12,7 @@ use super::addresses::are_in_conflict;
 use super::cluster::ISOLATION_CLOSE_SECONDS_MIN;
 use super::event_handlers;
 use super::hub::{HubOverrides, HubSettings};
+use super::proxies::ClientAddressFrom;
 use super::unknown_key::advice;
 use super::{AllowedOrigin, ClusterOverrides, Config, ConfigError, ConfigWarning, Durability, Secret, Store};
 
@@ -208,6 +209,9 @@ impl Config {
             (None, None) | (Some(_), Some(_)) => {}
         }
         self.check_listeners()?;
+        if self.client_address_from != ClientAddressFrom::Connection && self.trusted_proxies.is_empty() {
+            return Err(ConfigError::NoTrustedProxies);
+        }
         self.check_cluster()?;
         for hub in self.hubs.keys() {
             HubName::new(hub).map_err(|error| ConfigError::BadHubName { hub: hub.clone(), error })?;
@@ -266,6 +270,7 @@ impl Config {
                 ISOLATION_CLOSE_SECONDS_MIN..=604_800,
             ),
             ("drain_seconds", self.drain().as_secs(), 0..=3600),
+            ("drain_delay_seconds", self.drain_delay_seconds, 0..=300),
             ("hub_shards", u64::from(self.hub_shards), 1..=64),
         ];
         let mut numbers: Vec<_> =

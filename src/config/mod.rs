@@ -16,6 +16,7 @@ mod event_handlers;
 mod hub;
 mod load;
 mod origin;
+mod proxies;
 mod reference;
 mod secret;
 mod settings;
@@ -39,6 +40,7 @@ pub use event_handlers::{BadUserEventPattern, EventFailure, EventHandler, System
 pub use hub::{HubOverrides, HubSettings};
 pub use load::Overrides;
 pub use origin::{AllowedOrigin, BadOrigin};
+pub use proxies::ClientAddressFrom;
 pub use reference::{BadSecret, SECRET_BYTES_MAX, read_secret_file};
 pub use secret::Secret;
 pub use settings::Settings;
@@ -186,6 +188,10 @@ pub struct Config {
     /// this before it kills the process.
     pub drain_seconds: Option<u64>,
 
+    /// How long a gateway that stops only fails its health check, and serves as usual, before [`Config::drain_seconds`] begin.
+    /// In seconds. Default 0; 0 to 300. Set it to the time that your balancer needs to notice, so that nobody is refused.
+    pub drain_delay_seconds: u64,
+
     /// How long a session without a socket waits for its client, in seconds. Default 60, 1 to 604,800; below 30,
     /// the time for which official clients try to resume, it warns. May stand under `[hubs."name"]`. Cost: the
     /// session and its outbox stay in memory, also for a client that went away for good.
@@ -245,9 +251,14 @@ pub struct Config {
     /// [`Config::trusted_proxies`] all clients have one address, and so have those behind one router. Example: `1000`.
     pub connections_per_address_max: Option<usize>,
 
-    /// Addresses and networks, such as `10.0.0.0/8`, of proxies in front of this gateway: for their connections
-    /// [`Config::connections_per_address_max`] does not count. Default none.
+    /// Addresses and networks, such as `10.0.0.0/8`, of proxies in front of this gateway. They may name their clients
+    /// ([`Config::client_address_from`]), and [`Config::connections_per_address_max`] does not limit them. Default none.
     pub trusted_proxies: Vec<AddressRange>,
+
+    /// How [`Config::trusted_proxies`] pass on a client's address, for limits and logs: `x-forwarded-for`, `forwarded` or
+    /// `proxy-protocol`. Default `connection`: they don't. Danger: if the proxy
+    /// does not write the chosen header, clients can claim any address.
+    pub client_address_from: ClientAddressFrom,
 
     /// How long a client may take to send its request head, in seconds. Default 10, 1 to 300.
     pub header_read_timeout_seconds: u64,
@@ -446,6 +457,7 @@ impl Default for Config {
             hub_log_bytes_max: 8 * 1024 * MIB as u64,
             reconnection_secret: None,
             drain_seconds: None,
+            drain_delay_seconds: 0,
             isolation_close_seconds: None,
             session_retention_seconds: 60,
             outbox_messages_max: 30_000,
@@ -460,6 +472,7 @@ impl Default for Config {
             http_write_timeout_seconds: 30,
             connections_per_address_max: None,
             trusted_proxies: Vec::new(),
+            client_address_from: ClientAddressFrom::default(),
             header_read_timeout_seconds: 10,
             handshake_timeout_seconds: 30,
             request_timeout_seconds: 30,
@@ -487,6 +500,11 @@ impl Default for Config {
 }
 
 impl Config {
+    /// Whether an address is among [`Config::trusted_proxies`].
+    pub fn is_trusted_proxy(&self, address: IpAddr) -> bool {
+        self.trusted_proxies.iter().any(|range| range.contains(address))
+    }
+
     /// The settings of a hub, whatever the case of its name: its own where it has them, else the general ones.
     pub fn hub(&self, name: &str) -> HubSettings {
         let own = self.hubs.get(&name.to_ascii_lowercase());

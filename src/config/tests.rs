@@ -65,6 +65,8 @@ fn every_key_can_be_set() {
         http_write_timeout_seconds = 72
         connections_per_address_max = 73
         trusted_proxies = ["10.0.0.0/8", "::1"]
+        client_address_from = "proxy-protocol"
+        drain_delay_seconds = 300
         header_read_timeout_seconds = 8
         handshake_timeout_seconds = 9
         request_timeout_seconds = 10
@@ -129,6 +131,8 @@ fn every_key_can_be_set() {
         http_write_timeout_seconds: 72,
         connections_per_address_max: Some(73),
         trusted_proxies: vec!["10.0.0.0/8".parse().unwrap(), "::1".parse().unwrap()],
+        client_address_from: ClientAddressFrom::ProxyProtocol,
+        drain_delay_seconds: 300,
         header_read_timeout_seconds: 8,
         handshake_timeout_seconds: 9,
         request_timeout_seconds: 10,
@@ -270,6 +274,8 @@ fn a_wrong_type_is_refused_by_key_and_line() {
         ("allowed_origins = [\"chat.example.com\"]", "allowed_origins"),
         ("allowed_origins = \"*\"", "allowed_origins"),
         ("trusted_proxies = [\"proxy\"]", "trusted_proxies"),
+        ("client_address_from = 'forwarded'", "trusted_proxies"),
+        ("drain_delay_seconds = 301", "drain_delay_seconds"),
         ("is_key_public = true", "is_key_public"),
     ] {
         assert!(refusal(text).contains(key), "{}", refusal(text));

@@ -3,12 +3,10 @@
 use std::net::SocketAddr;
 
 use axum::body::{Body, HttpBody as _};
-use axum::extract::Request;
+use axum::extract::{ConnectInfo, Request};
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
-
-use super::listener::Peer;
 
 /// So much of a path stands in the log.
 const PATH_CHARS_MAX: usize = 256;
@@ -17,7 +15,7 @@ const PATH_CHARS_MAX: usize = 256;
 pub(super) async fn nothing_there(request: Request) -> Response {
     let (method, path) = (request.method(), request.uri().path());
     let reason = reason(path);
-    let peer: Option<SocketAddr> = request.extensions().get().map(|Peer(peer)| *peer);
+    let peer: Option<SocketAddr> = request.extensions().get().map(|ConnectInfo(peer)| *peer);
     let path: String = path.chars().take(PATH_CHARS_MAX).collect();
     tracing::debug!(%method, path, peer = peer.map(tracing::field::display), status = 404, reason, "nothing there");
     (StatusCode::NOT_FOUND, reason).into_response()

@@ -8,9 +8,14 @@ use oncewire_protocol::session::{Closing, SharedOutbox};
 use oncewire_protocol::wire::Close;
 use parking_lot::Mutex;
 use slotmap::{DefaultKey, SlotMap};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep};
 
 use super::listener::Present;
+
+/// How long a drain keeps a socket open beyond its turn, so that its requests in flight get their acks.
+const IN_FLIGHT_WAIT: Duration = Duration::from_secs(2);
+/// How often a drain looks for sockets to close.
+const DRAIN_TICK: Duration = Duration::from_millis(10);
 
 /// The sockets that are open or about to be.
 pub(super) struct Sockets {
@@ -76,18 +81,29 @@ impl Sockets {
             state.open.keys().collect()
         };
         let began = Instant::now();
-        let wait_for = async |share: f64| {
-            let due = began + drain.mul_f64(share);
-            if due > Instant::now() {
-                sleep_until(due).await;
+        let turn = |index: usize| began + drain.mul_f64(index as f64 / keys.len() as f64);
+        let mut waiting = keys.iter().enumerate().map(|(index, key)| (turn(index), *key)).peekable();
+        let mut due = Vec::new();
+        loop {
+            let now = Instant::now();
+            due.extend(std::iter::from_fn(|| waiting.next_if(|(turn, _)| *turn <= now)));
+            due.retain(|&(turn, key)| !self.try_to_close(key, now >= turn + IN_FLIGHT_WAIT));
+            if due.is_empty() && waiting.peek().is_none() && now >= began + drain {
+                return;
             }
-        };
-        for (index, key) in keys.iter().enumerate() {
-            wait_for(index as f64 / keys.len() as f64).await;
-            let outbox = self.state.lock().open.get(*key).map(|socket| Arc::clone(&socket.outbox));
-            outbox.iter().for_each(send_away);
+            sleep(DRAIN_TICK).await;
         }
-        wait_for(1.0).await;
+    }
+
+    /// Sends a client away, unless it waits for an ack and is not overdue. Returns false if it stays.
+    fn try_to_close(&self, key: DefaultKey, is_overdue: bool) -> bool {
+        let outbox = self.state.lock().open.get(key).map(|socket| Arc::clone(&socket.outbox));
+        let Some(outbox) = outbox else { return true };
+        let may_close = is_overdue || outbox.lock().pending_requests() == 0;
+        if may_close {
+            send_away(&outbox);
+        }
+        may_close
     }
 
     /// Whether nobody gets a place any more.
@@ -213,6 +229,27 @@ mod tests {
             assert_eq!(all.iter().filter(|(_, is_away)| is_away()).count(), expected);
         }
         draining.await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_drain_waits_for_requests_in_flight_but_not_for_ever() {
+        let sockets = Sockets::new(None);
+        let all = [1, 1, 0].map(|requests| {
+            let ((outbox, epoch), mut place) = (outbox(), sockets.reserve().unwrap());
+            outbox.lock().add_requests(requests, 0);
+            place.fill(&outbox, None);
+            (outbox, epoch, place)
+        });
+        let away = || all.each_ref().map(|(outbox, epoch, _)| progress(outbox, *epoch) != Progress::Idle);
+        let mut draining = std::pin::pin!(sockets.close_all(Duration::ZERO));
+        let mut ends_within = async |time| tokio::time::timeout(time, &mut draining).await.is_ok();
+        assert!(!ends_within(IN_FLIGHT_WAIT - 4 * DRAIN_TICK).await);
+        assert_eq!(away(), [false, false, true]);
+        all[1].0.lock().settle_requests(1, 0);
+        assert!(!ends_within(2 * DRAIN_TICK).await);
+        assert_eq!(away(), [false, true, true]);
+        assert!(ends_within(4 * DRAIN_TICK).await);
+        assert_eq!(away(), [true; 3]);
     }
 
     #[test]

@@ -65,7 +65,10 @@ struct Addresses {
 }
 
 /// A connection, from accept to its end: it counts as long as this is there.
-pub(super) struct Presence {
+pub(super) struct Presence(AddressCount);
+
+/// A connection or a forwarded request: it counts against its address as long as this is there.
+pub(super) struct AddressCount {
     gate: Arc<Gate>,
     address: Option<IpAddr>,
 }
@@ -108,12 +111,18 @@ impl Gate {
     /// Counts an accepted connection. None if its address has as many as it may have; `is_bounded` says whether that
     /// counts.
     pub(super) fn enter(self: &Arc<Self>, peer: IpAddr, is_bounded: bool) -> Option<Presence> {
+        let count = self.count_address(peer, is_bounded)?;
+        self.connections.fetch_add(1, Ordering::Relaxed);
+        Some(Presence(count))
+    }
+
+    /// Like [`Gate::enter`], for a client behind a proxy, which takes no descriptor of its own.
+    pub(super) fn count_address(self: &Arc<Self>, peer: IpAddr, is_bounded: bool) -> Option<AddressCount> {
         let address = match &self.addresses {
             Some(addresses) if is_bounded => addresses.enter(peer)?,
             _ => None,
         };
-        self.connections.fetch_add(1, Ordering::Relaxed);
-        Some(Presence { gate: Arc::clone(self), address })
+        Some(AddressCount { gate: Arc::clone(self), address })
     }
 
     /// Whom there is room for now.
@@ -244,7 +253,12 @@ fn counted_as(address: IpAddr) -> IpAddr {
 
 impl Drop for Presence {
     fn drop(&mut self) {
-        self.gate.connections.fetch_sub(1, Ordering::Relaxed);
+        self.0.gate.connections.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+impl Drop for AddressCount {
+    fn drop(&mut self) {
         if let (Some(addresses), Some(address)) = (&self.gate.addresses, self.address) {
             addresses.leave(address);
         }

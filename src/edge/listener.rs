@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use axum::Router;
 use axum::body::Body;
+use axum::extract::ConnectInfo;
 use axum::http::header::{CONNECTION, HOST, RETRY_AFTER, TRANSFER_ENCODING, UPGRADE};
 use axum::http::uri::Authority;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, Version};
@@ -28,10 +29,11 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tower::ServiceExt;
 
-use super::gate::{Gate, Presence, Room};
+use super::gate::{AddressCount, Gate, Presence, Room};
 use super::origin;
 use super::patient::{OverTcp, Patience, Patient};
 use super::pool::{Guest, Pool, Stage};
+use super::proxied;
 use super::query::Query;
 use super::tls::Acceptor;
 use super::turned_away::TurnedAway;
@@ -48,14 +50,12 @@ const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 /// When whoever is answered 503 may try again, in seconds, where nobody has said something else.
 const RETRY_SECONDS: HeaderValue = HeaderValue::from_static("5");
 
-/// Who has connected, as requests know it.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Peer(pub SocketAddr);
-
 /// A connection from accept to its end, as its request hands it on: the socket that it becomes keeps it.
 #[derive(Clone)]
 pub(super) struct Present {
-    _counts: Arc<Presence>,
+    connection: Arc<Presence>,
+    /// Counts the client that a proxy has named.
+    _client: Option<Arc<AddressCount>>,
 }
 
 /// Binds and listens with a backlog that takes a storm of reconnecting clients.
@@ -121,10 +121,11 @@ impl Front {
                     let entering = connections.let_in(peer, purpose, &mut complain);
                     let Some(visit) = is_stopping.run_until_cancelled(entering).await else { return };
                     let Some(visit) = visit else { continue };
-                    match tls.clone() {
-                        None => connections.tasks.spawn(visit.serve(stream)),
-                        Some(tls) => connections.tasks.spawn(visit.serve_inside(tls, stream)),
-                    };
+                    if purpose == Purpose::Anybody && proxied::is_header_due(&connections.config, peer) {
+                        connections.tasks.spawn(visit.start_after_proxy_header(tls.clone(), stream));
+                    } else {
+                        visit.start(tls.clone(), stream);
+                    }
                 }
                 Err(error) if is_of_one_connection(&error) => tracing::debug!(%error, "connection lost"),
                 Err(error) => {
@@ -176,7 +177,7 @@ impl Connections {
             connections: self.clone(),
             peer,
             purpose,
-            presence: Present { _counts: Arc::new(presence) },
+            presence: Present { connection: Arc::new(presence), _client: None },
             guest,
             room: if purpose == Purpose::Operator { Room::Everybody } else { room },
         })
@@ -194,6 +195,45 @@ struct Visit {
 }
 
 impl Visit {
+    fn start(self, tls: Option<Acceptor>, stream: TcpStream) {
+        let tasks = self.connections.tasks.clone();
+        match tls {
+            None => tasks.spawn(self.serve(stream)),
+            Some(tls) => tasks.spawn(self.serve_inside(tls, stream)),
+        };
+    }
+
+    async fn start_after_proxy_header(mut self, tls: Option<Acceptor>, mut stream: TcpStream) {
+        let limit = Duration::from_secs(self.connections.config.header_read_timeout_seconds);
+        let header = tokio::select! {
+            header = timeout(limit, proxied::read_header(&mut stream)) => header,
+            () = self.guest.dismissed() => return self.tell_given_up(),
+            () = self.connections.is_stopping.cancelled() => return,
+        };
+        match header {
+            Err(_) => self.tell(TurnedAway::HeadTooSlow),
+            Ok(Err(error)) if error.kind() == io::ErrorKind::InvalidData => {
+                self.tell(TurnedAway::NoProxyHeader)
+            }
+            Ok(Err(error)) => tracing::debug!(%error, "connection lost"),
+            Ok(Ok(client)) => {
+                self.peer = client.unwrap_or(self.peer);
+                match self.presence_of(client) {
+                    Ok(presence) => Self { presence, ..self }.start(tls, stream),
+                    Err(reason) => self.tell(reason),
+                }
+            }
+        }
+    }
+
+    /// What counts this connection, and also the client if a proxy has named one.
+    fn presence_of(&self, client: Option<SocketAddr>) -> Result<Present, TurnedAway> {
+        let Some(client) = client else { return Ok(self.presence.clone()) };
+        let count = self.connections.gate.count_address(client.ip(), self.purpose == Purpose::Anybody);
+        let count = Arc::new(count.ok_or(TurnedAway::AddressFull)?);
+        Ok(Present { connection: Arc::clone(&self.presence.connection), _client: Some(count) })
+    }
+
     async fn serve(self, stream: TcpStream) {
         match stream.set_nodelay(true) {
             Ok(()) => self.serve_http(stream, Scheme::Http).await,
@@ -275,15 +315,22 @@ impl Visit {
     /// Answers a request, and takes note of where its connection is meanwhile.
     async fn answer(
         &self,
-        request: Request<Incoming>,
+        mut request: Request<Incoming>,
         scheme: Scheme,
     ) -> Result<Response<Answer>, Infallible> {
-        let mut response = match self.admit(&request) {
+        let forwarded = proxied::forwarded_client(&self.connections.config, self.peer, request.headers());
+        let client = forwarded.unwrap_or(self.peer);
+        let mut response = match self.admit(&request).and_then(|()| self.presence_of(forwarded)) {
             Err(reason) => {
-                self.tell(reason);
+                self.connections.gate.strangers().tell(reason, client);
                 refusal(reason)
             }
-            Ok(()) => self.routed(request, scheme).await,
+            Ok(presence) => {
+                request.extensions_mut().insert(ConnectInfo(client));
+                // A handler may drop its request early, and the client counts until it is answered.
+                request.extensions_mut().insert(presence.clone());
+                self.routed(request, scheme).await
+            }
         };
         if response.status() != StatusCode::SWITCHING_PROTOCOLS && !self.guest.answered() {
             response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
@@ -315,8 +362,6 @@ impl Visit {
 
     async fn routed(&self, mut request: Request<Incoming>, scheme: Scheme) -> Response {
         request.extensions_mut().insert(scheme);
-        request.extensions_mut().insert(Peer(self.peer));
-        request.extensions_mut().insert(self.presence.clone());
         if request.headers().contains_key(UPGRADE) {
             if let Some(upgrading) = self.guest.upgrades() {
                 request.extensions_mut().insert(Arc::new(upgrading));
@@ -366,6 +411,8 @@ fn refusal(reason: TurnedAway) -> Response {
     let status = match reason {
         TurnedAway::BadHost | TurnedAway::BadTransferEncoding => StatusCode::BAD_REQUEST,
         TurnedAway::ForeignPage => StatusCode::FORBIDDEN,
+        // A proxy would take 503 for a failure of the gateway.
+        TurnedAway::AddressFull => StatusCode::TOO_MANY_REQUESTS,
         _ => StatusCode::SERVICE_UNAVAILABLE,
     };
     let mut response = (status, reason.to_string()).into_response();

@@ -15,6 +15,8 @@
 //! |---|---|
 //! | `listener.rs` | the accept loop and HTTP on a connection that is not upgraded yet |
 //! | `gate.rs` | how many connections the process lets in, and from one address |
+//! | `proxied/` | the address of a client behind a trusted proxy; requests carry it as `ConnectInfo<SocketAddr>` |
+//! | `stand_in.rs` | answers probes before there is a gateway |
 //! | `pool.rs` | a listener's connections that are no sockets, and who goes when there are too many |
 //! | `patient.rs` | how long a client may take before it is upgraded |
 //! | `turned_away.rs` | why strangers are turned away, and where that is told |
@@ -40,10 +42,12 @@ mod new_session;
 mod origin;
 mod patient;
 mod pool;
+mod proxied;
 mod query;
 mod refusals;
 mod routes;
 mod socket;
+mod stand_in;
 mod tls;
 mod turned_away;
 mod upgrade_answer;
@@ -64,6 +68,7 @@ pub use faults::{Fault, Faults};
 pub use gate::Gate;
 pub use listener::listen;
 pub use routes::Operations;
+pub use stand_in::stand_in;
 pub use tls::{CertificateError, SELF_SIGNED_CERTIFICATE_FILE, Tls, TlsError};
 
 use crate::auth::{AccessKeys, ReconnectionTokens};
@@ -133,9 +138,9 @@ impl Shared {
     }
 }
 
-/// Serves client sockets, and `operations` beside them, until `shutdown` completes; then it refuses upgrades, and closes all
-/// sockets with 1001 over [`Config::drain`]. After that it accepts nothing more, and returns when the sockets are gone,
-/// or after a few seconds.
+/// Serves client sockets, and `operations` beside them, until `shutdown` completes and for [`Config::drain_delay_seconds`] more.
+/// Then it refuses upgrades, and closes all sockets with 1001 over [`Config::drain`]. After that it accepts nothing more, and
+/// returns when the sockets are gone, or after a few seconds.
 pub async fn serve(
     edge: Edge,
     listeners: Listeners,
@@ -169,6 +174,10 @@ pub async fn serve(
     shutdown.await;
     let drain = shared.edge.config.drain();
     tracing::info!(sockets = shared.sockets.count(), drain_seconds = drain.as_secs(), "shutting down");
+    let delay = Duration::from_secs(shared.edge.config.drain_delay_seconds);
+    if !delay.is_zero() {
+        tokio::time::sleep(delay).await;
+    }
     shared.sockets.close_all(drain).await;
     shared.is_stopping.cancel();
     // A listener is gone when its task is; a panic in it has been reported by the runtime.

@@ -6,10 +6,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
-use axum::extract::Request;
+use axum::extract::{ConnectInfo, Request};
 use oncewire_protocol::wire::{ConnectionId, HubName};
 
-use super::listener::Peer;
 use super::query::Query;
 use super::upgrade_request::Refusal;
 use crate::auth::TokenRefusals;
@@ -34,7 +33,7 @@ impl Asked {
         if let Some((end, _)) = hub.char_indices().nth(HUB_CHARS_MAX) {
             hub.truncate(end);
         }
-        Self { hub, peer: request.extensions().get().map(|Peer(peer)| *peer) }
+        Self { hub, peer: request.extensions().get().map(|ConnectInfo(peer)| *peer) }
     }
 }
 

@@ -50,6 +50,9 @@ pub(super) enum TurnedAway {
     /// It speaks something else, or its request head is too long.
     #[error("it sent no request that can be read")]
     NoHttp,
+    /// It is a trusted proxy that must use the PROXY protocol, and did not.
+    #[error("it sent no valid PROXY protocol header")]
+    NoProxyHeader,
 }
 
 /// What is told of strangers: a line and a count for each, and a warning for each episode in which a bound of the gateway
@@ -60,6 +63,7 @@ pub(super) struct Strangers {
     address_full: Episode,
     descriptors_short: Episode,
     http_full: Episode,
+    no_proxy_header: Episode,
 }
 
 impl Strangers {
@@ -73,6 +77,7 @@ impl Strangers {
             address_full: Episode::new("connections are closed: connections_per_address_max", ""),
             descriptors_short: Episode::new("clients are turned away: descriptors are short", ""),
             http_full: Episode::new("HTTP requests are refused: http_connections_max", ""),
+            no_proxy_header: Episode::new("connections are closed: no PROXY protocol header", ""),
         }
     }
 
@@ -102,6 +107,11 @@ impl Strangers {
                 %peer,
                 "HTTP requests are refused: as many connections are being answered as http_connections_max allows"
             ),
+            TurnedAway::NoProxyHeader if self.no_proxy_header.is_news(now) => tracing::warn!(
+                %peer,
+                "connections are closed: a trusted proxy sends no valid PROXY protocol header; turn it on in the proxy, \
+                 or change client_address_from"
+            ),
             _ => {}
         }
     }
@@ -122,5 +132,6 @@ fn counted(reason: TurnedAway) -> StrangerRefusal {
         TurnedAway::ForeignPage => StrangerRefusal::ForeignPage,
         TurnedAway::TlsFailed => StrangerRefusal::TlsFailed,
         TurnedAway::NoHttp => StrangerRefusal::NoHttp,
+        TurnedAway::NoProxyHeader => StrangerRefusal::NoProxyHeader,
     }
 }

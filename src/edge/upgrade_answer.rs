@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
-use axum::extract::{Path, Request, State};
+use axum::extract::{ConnectInfo, Path, Request, State};
 use axum::http::header::{
     CONNECTION, RETRY_AFTER, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_PROTOCOL, SEC_WEBSOCKET_VERSION, UPGRADE,
     WWW_AUTHENTICATE,
@@ -20,7 +20,7 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout_at};
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
 
-use super::listener::{Peer, Present};
+use super::listener::Present;
 use super::new_session::{Attached, Newcomer};
 use super::patient::Patient;
 use super::pool::Upgrading;
@@ -114,7 +114,7 @@ async fn upgrade(
             Outcome::RecoveryRefused
         }
     };
-    let peer = parts.extensions.get().map(|Peer(peer)| *peer);
+    let peer = parts.extensions.get().map(|ConnectInfo(peer)| *peer);
     let task = hand_over(Arc::clone(&shared), on_upgrade, deadline, pending, presence, peer, outcome);
     shared.tasks.spawn(task);
     Ok(switching_protocols(&websocket_key, selected.spelling.as_deref()))

@@ -228,6 +228,8 @@ reasons! {
         TlsFailed = "tls_failed",
         /// What it sent is no HTTP, or too long a head.
         NoHttp = "no_http",
+        /// A trusted proxy sent no valid header of the PROXY protocol.
+        NoProxyHeader = "no_proxy_header",
     }
 }
 

@@ -60,6 +60,7 @@ mod origins;
 mod payloads;
 mod permissions;
 mod process;
+mod proxied;
 mod raw;
 mod recovery;
 mod requests;

@@ -1,5 +1,8 @@
 //! A gateway that goes away tells its clients so.
 
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
 use tokio::net::TcpStream;
 
 use crate::support::*;
@@ -30,6 +33,39 @@ async fn what_was_acknowledged_before_goes_out_before_the_close() {
         subscriber.expect_close(1001).await;
     };
     tokio::join!(gateway.begin_shut_down(), reading, publisher.expect_close(1001));
+}
+
+#[tokio::test]
+async fn a_publish_in_flight_gets_its_ack_before_the_close() {
+    let store = HeldStore::default();
+    let gateway = Gateway::with_store(Arc::new(store.clone()), |_| {}).await;
+    let (mut publisher, idle) = (gateway.reliable("p").await, gateway.reliable("i").await);
+    store.hold();
+    publisher.send(publish("g", 1, "x")).await;
+    store.holds(1).await;
+    let began = Instant::now();
+    let stopped = gateway.begin_shut_down();
+    idle.expect_close(1001).await;
+    store.release();
+    match publisher.next_bare_or_close().await {
+        Ok(Bare::Text(ack)) => {
+            assert_eq!(serde_json::from_str::<serde_json::Value>(&ack).unwrap(), success(1));
+            publisher.expect_close(1001).await;
+        }
+        // Only right if this machine stood still for as long as a drain waits.
+        other => assert!(began.elapsed() >= Duration::from_secs(2), "{other:?}"),
+    }
+    stopped.await;
+}
+
+#[tokio::test]
+async fn during_the_drain_delay_only_the_health_check_fails() {
+    let (served, _file) = Served::with_settings("drain_delay_seconds = 300").await;
+    let mut before = served.reliable("a").await.unwrap();
+    served.signal("TERM");
+    soon(async { while Ask::new(served.address, "GET", "/api/health").send().await.status != 503 {} }).await;
+    served.reliable("b").await.unwrap().done(join("g", 1)).await;
+    before.done(join("g", 1)).await;
 }
 
 #[tokio::test]

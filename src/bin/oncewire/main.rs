@@ -15,10 +15,12 @@ mod manuals;
 mod nats_log;
 mod progress;
 mod record_kinds;
+mod resolver;
 mod running;
 mod serve_command;
 mod signals;
 mod supervisor;
+mod systemd;
 mod token_command;
 
 use std::io::Write as _;
@@ -34,6 +36,7 @@ fn main() -> ExitCode {
         let _ = writeln!(std::io::stderr(), "{}", cli::FIRST_STEPS);
         return ExitCode::from(2);
     }
+    resolver::avoid_plugins();
     let result = match Cli::from_process().command {
         Command::Serve(arguments) => serve_command::run(&arguments),
         Command::Dev(arguments) => dev_command::run(&arguments),

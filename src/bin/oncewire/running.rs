@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::Context as _;
-use oncewire::config::{Config, Overrides, Scheme};
+use oncewire::config::{Config, Overrides, Scheme, Store};
 use oncewire::edge::TlsError;
 use oncewire::engine::Fatal;
 use oncewire::gateway::{self, Gateway, GatewayError};
@@ -17,6 +17,7 @@ use crate::cli::Logging;
 use crate::failure::{Failure, runtime_failure, usage};
 use crate::progress::Watched;
 use crate::signals::{HangUps, Signals};
+use crate::systemd;
 
 /// Binds, and serves until a signal comes; `greet` is called once the gateway takes work. Whoever tells it once more to end
 /// does not want to wait for clients to go away. A hang-up has files read again. `file` is where the configuration comes from, and what was laid over it;
@@ -44,6 +45,9 @@ pub fn run(
             biased;
             opened = Gateway::open(config.clone()) => opened.map_err(failure_of)?,
             _ = signals.next() => return Ok(()),
+            error = listeners.answer_probes(&config), if config.store == Store::Nats => {
+                return Err(runtime_failure(error));
+            }
         };
         let gateway = gateway.supervised(is_supervised);
         let gateway = match file {
@@ -66,6 +70,7 @@ pub fn run(
             readiness.reached().await;
             drop(progress);
             tracing::info!("ready");
+            systemd::ready();
             match greet(&addresses, &config) {
                 Ok(()) => std::future::pending().await,
                 Err(failure) => failure,
@@ -74,6 +79,7 @@ pub fn run(
         let impatience = async {
             signals.next().await;
             stop.notify_one();
+            systemd::stopping(&config);
             signals.next().await;
         };
         tokio::select! {
