@@ -81,8 +81,9 @@ impl Sockets {
             state.open.keys().collect()
         };
         let began = Instant::now();
-        let turn = |index: usize| began + drain.mul_f64(index as f64 / keys.len() as f64);
-        let mut waiting = keys.iter().enumerate().map(|(index, key)| (turn(index), *key)).peekable();
+        let count = keys.len();
+        let turns = (0..count).map(|index| began + drain.mul_f64(index as f64 / count as f64));
+        let mut waiting = turns.zip(keys).peekable();
         let mut due = Vec::new();
         loop {
             let now = Instant::now();

@@ -10,6 +10,7 @@ mod dev_command;
 mod failure;
 mod fold_check;
 mod greeting;
+mod health_command;
 mod log_command;
 mod manuals;
 mod nats_log;
@@ -47,6 +48,7 @@ fn main() -> ExitCode {
         Command::Man { directory } => manuals::man_pages(&directory),
         Command::Token(arguments) => token_command::run(&arguments),
         Command::Config(command) => config_command::run(&command),
+        Command::Health(arguments) => health_command::run(&arguments),
         Command::Cluster(command) => cluster_command::run(&command),
         Command::Log(command) => log_command::run(&command),
     };

@@ -1,0 +1,59 @@
+//! `oncewire health`: a health check for images that have no curl.
+
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::time::Duration;
+
+use anyhow::Context as _;
+use oncewire::admin::{HEALTH_PATH, LIVE_PATH};
+use oncewire::config::listen_address;
+use oncewire::http::{HttpClient, Limits};
+
+use crate::failure::{Failure, print, runtime_failure};
+
+/// The body may name a hundred damaged hubs. Docker waits 30 s for a check.
+const LIMITS: Limits = Limits { timeout: Duration::from_secs(20), body_bytes_max: 64 * 1024 };
+
+/// Which gateway to ask, and what.
+#[derive(Debug, clap::Args)]
+pub struct Health {
+    /// Address and port of the gateway's admin listener, or of its plain http listener
+    #[arg(env = "ONCEWIRE_ADMIN_LISTEN", default_value = "127.0.0.1:7081", value_parser = listen_address)]
+    address: SocketAddr,
+
+    /// Only ask whether the process is alive
+    #[arg(long)]
+    live: bool,
+}
+
+/// Fails, with the gateway's reason, unless it answers 200.
+pub fn run(arguments: &Health) -> Result<(), Failure> {
+    let (path, state) = if arguments.live { (LIVE_PATH, "alive") } else { (HEALTH_PATH, "ready") };
+    let runtime =
+        tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(runtime_failure)?;
+    let asked = runtime.block_on(ask(to_dial(arguments.address), path));
+    asked.with_context(|| format!("not {state}")).map_err(Failure::Runtime)?;
+    print(state)
+}
+
+async fn ask(address: SocketAddr, path: &str) -> anyhow::Result<()> {
+    let url = format!("http://{address}{path}").parse()?;
+    let answer = HttpClient::new(false, None)?.get(&url, LIMITS).await;
+    let answer =
+        answer.with_context(|| format!("no answer from {address} (is that the gateway's admin_listen?)"))?;
+    anyhow::ensure!(
+        answer.status().is_success(),
+        "{} {}",
+        answer.status(),
+        String::from_utf8_lossy(answer.body())
+    );
+    Ok(())
+}
+
+/// A listener on all addresses is reached over loopback.
+fn to_dial(listening: SocketAddr) -> SocketAddr {
+    match listening {
+        _ if !listening.ip().is_unspecified() => listening,
+        SocketAddr::V4(_) => (Ipv4Addr::LOCALHOST, listening.port()).into(),
+        SocketAddr::V6(_) => (Ipv6Addr::LOCALHOST, listening.port()).into(),
+    }
+}
