@@ -84,10 +84,9 @@ pub enum Command {
     /// Check or show the configuration, or print a sample.
     #[command(subcommand)]
     Config(Configuration),
-    /// Inspect, verify, back up or remove stored hubs.
     /// Ask a gateway whether it is ready. The exit code is 0 if it is, and 1 if not.
     Health(crate::health_command::Health),
-    /// Inspect, verify or change the logs in a data directory or in NATS; copy a data directory.
+    /// Inspect, verify, back up or remove stored hubs.
     #[command(subcommand)]
     Log(Box<Log>),
     /// Look at a cluster of gateways over NATS.

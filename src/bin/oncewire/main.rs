@@ -33,11 +33,11 @@ use crate::cli::{Cli, Command};
 
 fn main() -> ExitCode {
     allocator::shorten_purge_delay();
+    resolver::avoid_plugins();
     if std::env::args_os().len() == 1 {
         let _ = writeln!(std::io::stderr(), "{}", cli::FIRST_STEPS);
         return ExitCode::from(2);
     }
-    resolver::avoid_plugins();
     let result = match Cli::from_process().command {
         Command::Serve(arguments) => serve_command::run(&arguments),
         Command::Dev(arguments) => dev_command::run(&arguments),
