@@ -21,6 +21,7 @@ use crate::demo::{self, Demo};
 use crate::edge::{self, Edge, Faults, Gate, Operations, Tls, TlsError};
 use crate::engine::{Engine, Fatal};
 use crate::events::{Events, EventsError};
+use crate::identity::{Identity, IdentityError};
 use crate::reload::Watch;
 use crate::rest::{self, Rest};
 use crate::store::{EmbeddedStore, StoreError};
@@ -58,6 +59,9 @@ pub enum GatewayError {
     /// An event handler can't be used.
     #[error(transparent)]
     Events(#[from] EventsError),
+    /// An identity provider can't be used.
+    #[error(transparent)]
+    Identity(#[from] IdentityError),
     /// The store can't be used.
     #[error(transparent)]
     Store(#[from] StoreError),
@@ -134,6 +138,7 @@ fn listen_for_orders(config: &Config, store: &Arc<EmbeddedStore>) -> Option<Cont
 pub struct Gateway {
     config: Arc<Config>,
     access_keys: AccessKeys,
+    identity: Identity,
     tls: Option<Tls>,
     storage: Storage,
     boot: BootId,
@@ -176,6 +181,10 @@ impl Gateway {
             }
             _ => None,
         };
+        let asking =
+            |tls: Tls| tls.asking_clients(config.tls_client_certificates, config.tls_client_ca.as_deref());
+        let tls = tls.map(asking).transpose()?;
+        let identity = Identity::new(&config, access_keys.clone(), &storage.reconnection_secret)?;
         let counters = Arc::<Counters>::default();
         let events = Events::new(&config, access_keys.clone(), Arc::clone(&counters))?;
         let handlers = Arc::new(events.clone());
@@ -184,6 +193,7 @@ impl Gateway {
         Ok(Self {
             config,
             access_keys,
+            identity,
             tls,
             storage,
             boot,
@@ -250,6 +260,8 @@ impl Gateway {
             edge::serve_operator(Arc::clone(&self.config), Arc::clone(&gate), listener, operations, counters)
         });
         let _operator = operator.map(|serving| AbortOnDropHandle::new(tokio::spawn(serving)));
+        let fetching = self.identity.clone().fetch_keys(Arc::clone(engine.counters()));
+        let _issuers = AbortOnDropHandle::new(tokio::spawn(fetching));
         let kept_hubs = engine.start_kept_hubs().await?;
         let _cluster =
             AbortOnDropHandle::new(tokio::spawn(engine.clone().take_part(move || health.status())));
@@ -260,7 +272,7 @@ impl Gateway {
         let _watch = watch.map(|watch| AbortOnDropHandle::new(tokio::spawn(watch)));
         let api = rest::router(Rest {
             config: Arc::clone(&self.config),
-            access_keys: self.access_keys.clone(),
+            identity: self.identity.clone(),
             continuation_tokens: ContinuationTokens::new(self.storage.reconnection_secret),
             engine: self.engine.clone(),
         });
@@ -273,7 +285,7 @@ impl Gateway {
         let demo = faults.as_ref().map(|faults| {
             demo::router(Demo {
                 config: Arc::clone(&self.config),
-                access_keys: self.access_keys.clone(),
+                access_keys: self.identity.own_keys().clone(),
                 boot: self.boot,
                 is_supervised: self.is_supervised,
                 faults: Arc::clone(faults),
@@ -282,7 +294,7 @@ impl Gateway {
         let operations = Operations { probes, api, demo: demo.unwrap_or_default() };
         let edge = Edge {
             config: self.config,
-            access_keys: self.access_keys,
+            identity: self.identity,
             reconnection_tokens: ReconnectionTokens::new(self.storage.reconnection_secret),
             engine: self.engine,
             faults,

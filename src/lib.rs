@@ -15,6 +15,7 @@
 //! | [`rest`] | the data-plane REST API: its HTTP shapes and error table | shards' insides, sockets |
 //! | [`events`] | event handlers (CloudEvents webhooks): routes, requests and answers, attempts | shards, sockets, records |
 //! | [`admin`] | the health operation, whether the gateway takes work, which hubs are damaged, metrics, the socket over which a copy is asked for | sessions, tokens |
+//! | [`identity`] | who brings a token: trusted issuers, their keys, a caller's rights | signatures, sessions, which operation needs which right |
 //! | [`auth`] | keys and tokens | what a permission is used for |
 //! | [`config`] | every key with its unit, default, cost and danger; which keys reload; where secrets are kept | what a setting does to the part that takes it |
 //! | [`telemetry`] | the log's filter, formats and writer, episodes, the names of counters | what is logged |
@@ -39,7 +40,8 @@
 //!
 //! Imports run one way only: `bin -> demo -> {edge, rest, events, admin} -> engine -> store ->
 //! oncewire_protocol`. `auth`, `config`, `http`, `query`, `telemetry` and `reload` are leaves: they import no other room, but that
-//! `auth` tells of tokens by `telemetry`. [`gateway`] puts the rooms together.
+//! `auth` tells of tokens by `telemetry`. `edge` and `rest` ask `identity`, which imports only leaves.
+//! [`gateway`] puts the rooms together.
 
 pub mod admin;
 pub mod auth;
@@ -50,6 +52,7 @@ pub mod engine;
 pub mod events;
 pub mod gateway;
 pub mod http;
+pub mod identity;
 pub mod query;
 pub mod reload;
 pub mod rest;

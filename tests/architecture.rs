@@ -22,7 +22,7 @@ const GATEWAY_IMPORTS: &[(&str, &[&str])] = &[
     ("auth", &["telemetry"]),
     ("config", &[]),
     ("demo", &["auth", "config", "edge", "engine", "telemetry"]),
-    ("edge", &["admin", "auth", "config", "engine", "query", "reload", "telemetry"]),
+    ("edge", &["admin", "auth", "config", "engine", "identity", "query", "reload", "telemetry"]),
     ("engine", &["config", "store", "telemetry"]),
     ("events", &["auth", "config", "engine", "http", "reload", "telemetry"]),
     (
@@ -35,6 +35,7 @@ const GATEWAY_IMPORTS: &[(&str, &[&str])] = &[
             "edge",
             "engine",
             "events",
+            "identity",
             "reload",
             "rest",
             "store",
@@ -42,9 +43,10 @@ const GATEWAY_IMPORTS: &[(&str, &[&str])] = &[
         ],
     ),
     ("http", &[]),
+    ("identity", &["auth", "config", "http", "telemetry"]),
     ("query", &[]),
     ("reload", &[]),
-    ("rest", &["admin", "auth", "config", "engine", "query", "telemetry"]),
+    ("rest", &["admin", "auth", "config", "engine", "identity", "query", "telemetry"]),
     ("store", &["config", "telemetry"]),
     ("telemetry", &[]),
 ];

@@ -121,7 +121,7 @@ function tableOf({ type }) {
 /** The public fields of a struct that the file can set. Other types have none. */
 function fields(struct) {
   const [, , body = ""] = new RegExp(`^( *)pub struct ${struct} \\{\\n(.*?)^\\1\\}`, "ms").exec(source) ?? [];
-  return [...body.matchAll(/(.*?)^ *pub (\w+): ([^\n]+),\n/gms)]
+  return [...body.matchAll(/(.*?)^ *pub (?:r#)?(\w+): ([^\n]+),\n/gms)]
     .filter(([, above]) => !above.includes("#[serde(skip)]"))
     .map(([, above, name, type]) => {
       assert.doesNotMatch(above, /#\[serde\([^\]]*(rename|flatten)/, `this script can't tell the key of ${struct}::${name}`);

@@ -1,7 +1,7 @@
 //! Access tokens, of clients and of applications: JSON web tokens, signed with an access key by HMAC-SHA256 (`HS256`).
 
+use jsonwebtoken::Algorithm;
 use jsonwebtoken::errors::ErrorKind;
-use jsonwebtoken::{Algorithm, Validation};
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
@@ -10,7 +10,7 @@ use url::Url;
 use super::jwt;
 use super::url_parts::client_endpoint;
 use super::wanted::Wanted;
-use super::{AccessKeys, AudienceContext, RestAudience};
+use super::{AccessKeys, AudienceContext, KeyName, RestAudience};
 
 /// How far the clocks of the signer and of this gateway may differ, in seconds. A token is good up to this long after
 /// its `exp` and from this long before its `nbf`.
@@ -28,7 +28,7 @@ pub struct ClientClaims {
     pub groups: Vec<String>,
 }
 
-/// Why a client token was refused; the answer is 401 for each. Never holds the token.
+/// Why an access token was refused. The answer is 401 unless another is named. Never holds the token.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
     /// Not a JSON web token, or a claim has the wrong type.
@@ -55,6 +55,30 @@ pub enum TokenError {
     /// `aud` is absent or names another endpoint.
     #[error("the access token is for another audience: its aud names another URL; wanted: {0}")]
     WrongAudience(Wanted),
+    /// It needs an access key, and `local_auth` is off.
+    #[error("this gateway accepts no token that is signed with an access key: local_auth is off")]
+    LocalAuthOff,
+    /// Like [`Self::UnsupportedAlgorithm`], where issuers are trusted too.
+    #[error("the access token is not signed with RS256, ES256, EdDSA or HS256")]
+    UnsupportedIssuerAlgorithm,
+    /// `iss` is absent, or names no issuer that is trusted for this use.
+    #[error("the access token's iss is not an issuer that this gateway trusts for this endpoint")]
+    UnknownIssuer,
+    /// The issuer does not list the key, or the signature is wrong.
+    #[error("the access token is not signed with a current key of its issuer")]
+    NotSignedByIssuer,
+    /// `aud` is absent, or none of the issuer's configured audiences.
+    #[error("the access token is for another audience; wanted: {0}")]
+    WrongIssuerAudience(Wanted),
+    /// The claim of this name should name the user.
+    #[error("the access token names no user in its claim {0}")]
+    NoUser(Box<str>),
+    /// A client's token is valid for other hubs only. The answer is 403.
+    #[error("the access token does not list this hub")]
+    OtherHub,
+    /// The token may be valid. The answer is 503, so that its bearer tries again.
+    #[error("the keys of the access token's issuer can't be fetched now")]
+    IssuerUnavailable,
 }
 
 /// What a new client token is to say.
@@ -101,7 +125,7 @@ impl AccessKeys {
         now_unix_seconds: u64,
     ) -> Result<ClientClaims, TokenError> {
         let accepts = |aud: &str| audience.accepts(aud);
-        let claims = self.verify_claims(token, accepts, || audience.wanted(), now_unix_seconds)?;
+        let (claims, _) = self.verify_claims(token, accepts, || audience.wanted(), now_unix_seconds)?;
         let named = |user: &String| !user.is_empty();
         let user_id = claims.sub.filter(named).or(claims.name_identifier.filter(named));
         if user_id.as_deref().is_some_and(is_bad_user) {
@@ -153,7 +177,7 @@ impl AccessKeys {
     }
 
     /// Checks a token of the application for one request of the data-plane REST API. What it says beside its audience and
-    /// its time counts for nothing: whoever has an access key may do everything.
+    /// its time counts for nothing: whoever has an access key may do everything. Returns the key that signed it.
     ///
     /// # Errors
     /// As for a client token.
@@ -162,9 +186,9 @@ impl AccessKeys {
         token: &str,
         audience: &RestAudience<'_>,
         now_unix_seconds: u64,
-    ) -> Result<(), TokenError> {
+    ) -> Result<KeyName, TokenError> {
         let accepts = |aud: &str| audience.accepts(aud);
-        self.verify_claims(token, accepts, || audience.wanted(), now_unix_seconds).map(drop)
+        self.verify_claims(token, accepts, || audience.wanted(), now_unix_seconds).map(|(_, key)| key)
     }
 
     fn verify_claims(
@@ -173,39 +197,23 @@ impl AccessKeys {
         accepts: impl Fn(&str) -> bool,
         wanted: impl FnOnce() -> Wanted,
         now_unix_seconds: u64,
-    ) -> Result<ReceivedClaims, TokenError> {
-        let mut claims = self.verify_signature(token)?;
-        // Both times may be fractional; below 2^53 the conversion is exact.
-        let now = now_unix_seconds as f64;
-        let skew = CLOCK_SKEW_SECONDS as f64;
-        match claims.exp {
-            None => return Err(TokenError::NoExpiry),
-            Some(exp) if now > exp + skew => return Err(TokenError::Expired),
-            Some(_) => {}
-        }
-        if claims.nbf.is_some_and(|nbf| nbf > now + skew) {
-            return Err(TokenError::NotYetValid);
-        }
+    ) -> Result<(ReceivedClaims, KeyName), TokenError> {
+        let (mut claims, key) = self.verify_signature(token)?;
+        check_times(claims.exp, claims.nbf, now_unix_seconds)?;
         if !OneOrMany::list(claims.aud.take()).iter().any(|aud| accepts(aud)) {
             return Err(TokenError::WrongAudience(wanted()));
         }
-        Ok(claims)
+        Ok((claims, key))
     }
 
-    fn verify_signature(&self, token: &str) -> Result<ReceivedClaims, TokenError> {
-        let mut validation = Validation::new(Algorithm::HS256);
-        // Times are checked against the caller's clock, and an audience is compared as a URL, not as text.
-        validation.required_spec_claims.clear();
-        validation.validate_exp = false;
-        validation.validate_nbf = false;
-        validation.validate_aud = false;
+    fn verify_signature(&self, token: &str) -> Result<(ReceivedClaims, KeyName), TokenError> {
         let mut refused = TokenError::BadSignature;
-        for key in self.current().verifying() {
-            match jwt::decode::<ReceivedClaims>(token, key, &validation) {
+        for (key, name) in self.current().verifying().zip([KeyName::Primary, KeyName::Secondary]) {
+            match jwt::decode::<ReceivedClaims>(token, key, Algorithm::HS256) {
                 Ok(verified) if verified.header.crit.is_some() => {
                     return Err(TokenError::UnsupportedAlgorithm);
                 }
-                Ok(verified) => return Ok(verified.claims),
+                Ok(verified) => return Ok((verified.claims, name)),
                 Err(error) => refused = refusal(error.kind(), token),
             }
             if refused != TokenError::BadSignature {
@@ -224,6 +232,26 @@ impl ClientGrant<'_> {
         }
         client_endpoint(self.endpoint, self.hub).ok_or(SignError::BadEndpoint)
     }
+}
+
+/// Checks `exp` and `nbf`.
+pub(super) fn check_times(
+    exp: Option<f64>,
+    nbf: Option<f64>,
+    now_unix_seconds: u64,
+) -> Result<(), TokenError> {
+    // Both times may be fractional; below 2^53 the conversion is exact.
+    let now = now_unix_seconds as f64;
+    let skew = CLOCK_SKEW_SECONDS as f64;
+    match exp {
+        None => return Err(TokenError::NoExpiry),
+        Some(exp) if now > exp + skew => return Err(TokenError::Expired),
+        Some(_) => {}
+    }
+    if nbf.is_some_and(|nbf| nbf > now + skew) {
+        return Err(TokenError::NotYetValid);
+    }
+    Ok(())
 }
 
 fn refusal(kind: &ErrorKind, token: &str) -> TokenError {
@@ -261,7 +289,7 @@ fn text_or_number<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<S
     serde_json::from_str(text).map_err(|_| D::Error::custom("neither a text nor a number"))
 }
 
-fn is_bad_user(user: &str) -> bool {
+pub(super) fn is_bad_user(user: &str) -> bool {
     user.contains(char::is_control)
 }
 

@@ -19,14 +19,20 @@ pub(super) fn encode(claims: &impl Serialize, key: &EncodingKey) -> Result<Strin
     jsonwebtoken::encode(&Header::new(Algorithm::HS256), claims, key)
 }
 
-/// Verifies HS256, RS256, ES256 or EdDSA, whichever `validation` allows.
+/// Verifies the signature with `algorithm`: HS256, RS256, ES256 or EdDSA. The caller checks the claims, against its own
+/// clock and by its own rules for audiences.
 pub(super) fn decode<T: DeserializeOwned>(
     token: &str,
     key: &DecodingKey,
-    validation: &Validation,
+    algorithm: Algorithm,
 ) -> Result<TokenData<T>> {
     use_ring();
-    jsonwebtoken::decode(token, key, validation)
+    let mut validation = Validation::new(algorithm);
+    validation.required_spec_claims.clear();
+    validation.validate_exp = false;
+    validation.validate_nbf = false;
+    validation.validate_aud = false;
+    jsonwebtoken::decode(token, key, &validation)
 }
 
 fn use_ring() {

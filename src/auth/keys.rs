@@ -79,6 +79,15 @@ impl AccessKeys {
         *self.0.write() = keys;
     }
 
+    /// A key that only those have who know this secret. It tells nothing about the secret.
+    ///
+    /// # Errors
+    /// As for [`AccessKeys::new`].
+    pub fn derived(secret: &[u8; 32]) -> Result<Self, AccessKeyError> {
+        let secret = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, secret);
+        Self::new(&HEXLOWER.encode(ring::hmac::sign(&secret, b"oncewire client token key").as_ref()), None)
+    }
+
     /// Signs what event handlers are told about a session (`ce-signature`): the HMAC-SHA256 of its name under each of the
     /// keys, in hexadecimal. It tells who sends, not what is sent.
     pub fn event_signature(&self, connection_id: &str) -> String {

@@ -48,13 +48,18 @@ impl From<&TokenError> for TokenRefusal {
     fn from(error: &TokenError) -> Self {
         match error {
             TokenError::Malformed => Self::Malformed,
-            TokenError::UnsupportedAlgorithm => Self::Algorithm,
-            TokenError::BadSignature => Self::WrongKey,
+            TokenError::UnsupportedAlgorithm | TokenError::UnsupportedIssuerAlgorithm => Self::Algorithm,
+            TokenError::BadSignature | TokenError::NotSignedByIssuer => Self::WrongKey,
             TokenError::NoExpiry => Self::NoExpiry,
             TokenError::Expired => Self::Expired,
             TokenError::NotYetValid => Self::NotYetValid,
-            TokenError::BadUser => Self::BadUser,
-            TokenError::WrongAudience(_) => Self::WrongAudience,
+            TokenError::BadUser | TokenError::NoUser(_) => Self::BadUser,
+            TokenError::WrongAudience(_) | TokenError::WrongIssuerAudience(_) | TokenError::OtherHub => {
+                Self::WrongAudience
+            }
+            TokenError::LocalAuthOff => Self::LocalAuthOff,
+            TokenError::UnknownIssuer => Self::UnknownIssuer,
+            TokenError::IssuerUnavailable => Self::IssuerUnavailable,
         }
     }
 }

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use oncewire_protocol::wire::NameError;
 
-use super::{ClusterConfigError, Listener};
+use super::{ClusterConfigError, IdentityConfigError, Listener};
 
 /// Why a configuration was refused. Each message names the key.
 #[derive(Debug, thiserror::Error)]
@@ -85,6 +85,9 @@ pub enum ConfigError {
         "client_address_from needs trusted_proxies: list the addresses of your proxies, such as [\"127.0.0.1\"]"
     )]
     NoTrustedProxies,
+    /// The keys for identity providers or client certificates are wrong.
+    #[error(transparent)]
+    Identity(#[from] IdentityConfigError),
     /// Two listeners want the same port.
     #[error("{}", same_port(.0))]
     SamePort(Box<[(Listener, SocketAddr); 2]>),
@@ -124,6 +127,11 @@ pub enum ConfigWarning {
          --tls-key, or --tls-self-signed)"
     )]
     HttpsWithoutCertificate,
+    /// Plain http is served beside https that requires certificates.
+    #[error(
+        "tls_client_certificates is \"required\", but listen serves plain http, where no client needs a certificate"
+    )]
+    WayAroundCertificates,
     /// Official clients try to resume for 30 seconds.
     #[error("{key} is below 30: a client that is still trying to resume may find its session gone")]
     ShortRetention {

@@ -208,6 +208,7 @@ impl Config {
             (Some(_), Some(_)) if self.tls_self_signed => return Err(ConfigError::TwoTlsCertificates),
             (None, None) | (Some(_), Some(_)) => {}
         }
+        self.check_identity()?;
         self.check_listeners()?;
         if self.client_address_from != ClientAddressFrom::Connection && self.trusted_proxies.is_empty() {
             return Err(ConfigError::NoTrustedProxies);
@@ -296,6 +297,7 @@ pub(super) fn warnings(config: &Config) -> Vec<ConfigWarning> {
     warnings.extend(config.demo.then_some(ConfigWarning::DemoForEverybody));
     let asks_for_https = config.tls_listen != Config::default().tls_listen && !config.is_tls_on();
     warnings.extend(asks_for_https.then_some(ConfigWarning::HttpsWithoutCertificate));
+    warnings.extend(config.has_way_around_certificates().then_some(ConfigWarning::WayAroundCertificates));
     let mut look = |prefix: &str, own: &HubOverrides| {
         let key = |name: &str| format!("{prefix}{name}");
         if own.session_retention_seconds.is_some_and(|seconds| seconds < 30) {

@@ -14,6 +14,7 @@ mod current;
 mod error;
 mod event_handlers;
 mod hub;
+mod identity;
 mod load;
 mod origin;
 mod proxies;
@@ -38,6 +39,7 @@ pub use current::{Current, Reload};
 pub use error::{ConfigError, ConfigWarning};
 pub use event_handlers::{BadUserEventPattern, EventFailure, EventHandler, SystemEvent, UserEventPattern};
 pub use hub::{HubOverrides, HubSettings};
+pub use identity::{ClientCertificates, IdentityConfigError, Oidc, TokenUse};
 pub use load::Overrides;
 pub use origin::{AllowedOrigin, BadOrigin};
 pub use proxies::ClientAddressFrom;
@@ -86,6 +88,17 @@ pub struct Config {
     /// Address and port for https. Default `127.0.0.1:8443`; port 0 picks a free one. Of no effect unless TLS is on.
     #[serde(deserialize_with = "addresses::listen")]
     pub tls_listen: SocketAddr,
+
+    /// Whether https asks for a client certificate: `off`, `optional` or `required`. Default `off`. The `connect` handler
+    /// gets the certificate. It does not replace the access token. Cost: TLS sessions are not resumed.
+    pub tls_client_certificates: ClientCertificates,
+
+    /// A PEM file with the authorities of client certificates, read again when it changes. No default; `required` needs it.
+    /// Danger: without it any certificate is accepted, and the `connect` handler must check it. Example: `"clients-ca.pem"`.
+    pub tls_client_ca: Option<PathBuf>,
+
+    /// Whether tokens that are signed with an access key are accepted. Default `true`. `false` needs [`Config::oidc`].
+    pub local_auth: bool,
 
     /// The access key, at least 32 bytes; no default, and nothing is served without one. Whoever has it may do
     /// everything. Keep it in a file of its own: a command line is visible to every local user.
@@ -364,6 +377,9 @@ pub struct Config {
     #[serde(skip)]
     pub is_key_public: bool,
 
+    /// The OpenID Connect providers whose tokens are accepted: up to 16 `[[oidc]]` sections. Default none.
+    pub oidc: Vec<Oidc>,
+
     /// Settings of single hubs, by the hub's name in lower case: `[hubs."name"]` in the file.
     pub hubs: BTreeMap<String, HubOverrides>,
 }
@@ -436,6 +452,10 @@ impl Default for Config {
             tls_key: None,
             tls_self_signed: false,
             tls_listen: SocketAddr::from((Ipv4Addr::LOCALHOST, 8443)),
+            tls_client_certificates: ClientCertificates::Off,
+            tls_client_ca: None,
+            local_auth: true,
+            oidc: Vec::new(),
             access_key: None,
             secondary_access_key: None,
             public_urls: Vec::new(),

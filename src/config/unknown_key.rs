@@ -7,6 +7,7 @@ const FROM_AZURE: &[(&str, &str)] = &[
     ("primaryKey", "access_key"),
     ("secondaryKey", "secondary_access_key"),
     ("webSocketKeepAliveIntervalInSeconds", "websocket_ping_seconds"),
+    ("clientCertEnabled", "tls_client_certificates"),
     ("hubSettings", "hubs"),
 ];
 
@@ -14,8 +15,8 @@ const FROM_AZURE: &[(&str, &str)] = &[
 const NOT_NEEDED: &[(&str, &str)] = &[
     ("auth", "put what the handler is to be sent into bearer_token"),
     ("managedIdentity", "put what the handler is to be sent into bearer_token"),
-    ("disableLocalAuth", "access tokens are always signed with an access key"),
-    ("disableAadAuth", "access tokens are always signed with an access key"),
+    ("disableLocalAuth", "set local_auth = false"),
+    ("disableAadAuth", "only the providers under [[oidc]] are trusted"),
     ("networkACLs", "listen decides who can reach the gateway"),
     ("publicNetworkAccess", "listen decides who can reach the gateway"),
     ("liveTraceConfiguration", "ONCEWIRE_LOG sets what is logged"),

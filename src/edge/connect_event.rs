@@ -5,6 +5,7 @@ use axum::http::request;
 use oncewire_protocol::wire::{ConnectionId, Subprotocol};
 
 use super::query::Query;
+use super::tls::ClientCertificate;
 use super::upgrade_request::{Begin, Selected, access_token, offer};
 use crate::auth::all_claims;
 use crate::engine::Connecting;
@@ -30,6 +31,7 @@ pub(super) fn describe(request: &request::Parts, begin: &Begin, connection_id: C
         roles: begin.roles.clone(),
         groups: begin.groups.clone(),
         claims,
+        certificate: request.extensions.get().map(|ClientCertificate(der)| der.to_vec()),
         query: parameters(query),
         headers: headers(request),
         subprotocols: names(&offer(&request.headers)).map(str::to_owned).collect(),

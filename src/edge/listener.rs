@@ -35,7 +35,7 @@ use super::patient::{OverTcp, Patience, Patient};
 use super::pool::{Guest, Pool, Stage};
 use super::proxied;
 use super::query::Query;
-use super::tls::Acceptor;
+use super::tls::{Acceptor, ClientCertificate};
 use super::turned_away::TurnedAway;
 use crate::config::{Config, Scheme};
 use crate::telemetry::Episode;
@@ -236,7 +236,7 @@ impl Visit {
 
     async fn serve(self, stream: TcpStream) {
         match stream.set_nodelay(true) {
-            Ok(()) => self.serve_http(stream, Scheme::Http).await,
+            Ok(()) => self.serve_http(stream, Scheme::Http, None).await,
             Err(error) => tracing::debug!(%error, "connection lost"),
         }
     }
@@ -258,7 +258,9 @@ impl Visit {
         match self.connections.is_stopping.run_until_cancelled(handshake).await {
             None => {}
             Some(None) => self.tell_given_up(),
-            Some(Some(Ok(stream))) => self.serve_http(stream, Scheme::Https).await,
+            Some(Some(Ok((stream, certificate)))) => {
+                self.serve_http(stream, Scheme::Https, certificate).await
+            }
             Some(Some(Err(error))) if error.kind() == io::ErrorKind::TimedOut => {
                 self.tell(TurnedAway::HeadTooSlow);
             }
@@ -269,12 +271,17 @@ impl Visit {
         }
     }
 
-    async fn serve_http<S>(self, stream: S, scheme: Scheme)
+    async fn serve_http<S>(self, stream: S, scheme: Scheme, certificate: Option<ClientCertificate>)
     where
         S: AsyncRead + AsyncWrite + OverTcp + Unpin + Send + 'static,
     {
         let stream = Patient::new(stream, Arc::clone(&self.guest), Patience::new(&self.connections.config));
-        let service = service_fn(|request| self.answer(request, scheme));
+        let service = service_fn(|mut request: Request<Incoming>| {
+            if let Some(certificate) = &certificate {
+                request.extensions_mut().insert(certificate.clone());
+            }
+            self.answer(request, scheme)
+        });
         let mut builder = http1::Builder::new();
         // How long clients may take is the stream's own affair.
         builder.header_read_timeout(None).max_buf_size(HTTP_HEAD_BYTES_MAX);

@@ -71,9 +71,10 @@ pub use routes::Operations;
 pub use stand_in::stand_in;
 pub use tls::{CertificateError, SELF_SIGNED_CERTIFICATE_FILE, Tls, TlsError};
 
-use crate::auth::{AccessKeys, ReconnectionTokens};
+use crate::auth::ReconnectionTokens;
 use crate::config::Config;
 use crate::engine::Engine;
+use crate::identity::Identity;
 use crate::telemetry::{Counters, RequestShed};
 use all_sockets::Sockets;
 use listener::{Connections, Front, Purpose};
@@ -90,7 +91,7 @@ pub struct Edge {
     /// The settings.
     pub config: Arc<Config>,
     /// What client tokens are verified with.
-    pub access_keys: AccessKeys,
+    pub identity: Identity,
     /// What reconnection tokens are issued and verified with.
     pub reconnection_tokens: ReconnectionTokens,
     /// Where sessions live.
@@ -151,10 +152,8 @@ pub async fn serve(
     let router = routes::router(&shared, operations);
     let http = listeners.http.map(|listener| (listener, None));
     let https = listeners.https.map(|(listener, tls)| {
-        let (acceptor, watch) = tls.into_parts();
-        if let Some(watch) = watch {
-            shared.tasks.spawn(shared.is_stopping.clone().run_until_cancelled_owned(watch.run()));
-        }
+        let (acceptor, reloading) = tls.into_parts();
+        shared.tasks.spawn(shared.is_stopping.clone().run_until_cancelled_owned(reloading));
         (listener, Some(acceptor))
     });
     let mut accepting = JoinSet::new();
@@ -236,6 +235,7 @@ mod tests {
     use tokio::time::Instant;
 
     use super::*;
+    use crate::auth::AccessKeys;
     use crate::store::MemoryStore;
 
     #[tokio::test(start_paused = true)]
@@ -243,7 +243,7 @@ mod tests {
         let config = Arc::new(Config { request_timeout_seconds: 3600, ..Config::default() });
         let edge = Edge {
             config: Arc::clone(&config),
-            access_keys: AccessKeys::new("a key of at least thirty-two bytes", None).unwrap(),
+            identity: AccessKeys::new("a key of at least thirty-two bytes", None).unwrap().into(),
             reconnection_tokens: ReconnectionTokens::new([1; 32]),
             engine: Engine::new(config, Arc::new(MemoryStore::default()), BootId(1)),
             faults: None,

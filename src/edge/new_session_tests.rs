@@ -84,7 +84,7 @@ fn edge(mut config: Config) -> (Edge, Heard) {
     );
     let edge = Edge {
         config,
-        access_keys: AccessKeys::new("a key of at least thirty-two bytes", None).unwrap(),
+        identity: AccessKeys::new("a key of at least thirty-two bytes", None).unwrap().into(),
         reconnection_tokens: ReconnectionTokens::new([1; 32]),
         engine,
         faults: None,

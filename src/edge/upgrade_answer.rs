@@ -26,7 +26,7 @@ use super::patient::Patient;
 use super::pool::Upgrading;
 use super::refusals::Asked;
 use super::upgrade_request::{Purpose, Recover, Refusal, Selected, UpgradeRequest, decide};
-use super::{Edge, Shared, socket, tls};
+use super::{Shared, socket, tls};
 use crate::engine;
 use crate::telemetry::{RecoveryRefusal, RecoveryResult};
 
@@ -73,12 +73,13 @@ async fn upgrade(
     request: Request,
     asked: &Asked,
 ) -> Result<Response, Refusal> {
-    let Edge { access_keys, .. } = &shared.edge;
+    let identity = &shared.edge.identity;
     let config = &shared.edge.engine.current().get();
     let limit = Duration::from_secs(config.handshake_timeout_seconds);
     let mut deadline = Instant::now() + limit;
     let (mut parts, _) = request.into_parts();
-    let handshake = decide(&parts, path_hub, access_keys, config, engine::wall_clock().unix_seconds())?;
+    let now = engine::wall_clock().unix_seconds();
+    let handshake = by(deadline, decide(&parts, path_hub, identity, config, now)).await?;
     let on_upgrade = parts.extensions.remove::<OnUpgrade>().ok_or(Refusal::NotAnUpgrade)?;
     if shared.sockets.is_closing() {
         return Err(Refusal::Unavailable);

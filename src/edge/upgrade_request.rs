@@ -1,4 +1,4 @@
-//! What an upgrade request asks for: a plain function from its parts to a decision.
+//! What an upgrade request asks for: from its parts to a decision. It waits for nothing but an issuer's keys.
 //!
 //! The checks come in the order of the Web PubSub emulator, since clients tell failures apart by their status.
 
@@ -14,8 +14,9 @@ use oncewire_protocol::wire::{ConnectionId, GroupName, HubName, Subprotocol, Use
 
 use super::origin::may_upgrade;
 use super::query::{InvalidMode, NotUtf8, Query};
-use crate::auth::{AccessKeys, AudienceContext, TokenError, bearer_token};
+use crate::auth::{AudienceContext, TokenError, bearer_token};
 use crate::config::Config;
+use crate::identity::Identity;
 
 /// A client's key is a nonce of this size, in base64 (RFC 6455, section 4.2.1).
 const WEBSOCKET_KEY_BYTES: usize = 16;
@@ -125,6 +126,8 @@ impl Refusal {
             | Self::BadGroup
             | Self::TooManyGroups
             | Self::BadMode => StatusCode::BAD_REQUEST,
+            Self::BadToken(TokenError::OtherHub) => StatusCode::FORBIDDEN,
+            Self::BadToken(TokenError::IssuerUnavailable) => StatusCode::SERVICE_UNAVAILABLE,
             Self::NoToken | Self::BadToken(_) => StatusCode::UNAUTHORIZED,
             Self::ForeignOrigin => StatusCode::FORBIDDEN,
             // A handler can't make it a success, or leave the client waiting for more.
@@ -143,10 +146,10 @@ impl Refusal {
 
 /// Decides what becomes of an upgrade request. `path_hub` is the hub that the path names, decoded; it wins over the
 /// query's.
-pub(super) fn decide(
+pub(super) async fn decide(
     request: &request::Parts,
     path_hub: Option<&str>,
-    keys: &AccessKeys,
+    identity: &Identity,
     config: &Config,
     now_unix_seconds: u64,
 ) -> Result<UpgradeRequest, Refusal> {
@@ -165,7 +168,7 @@ pub(super) fn decide(
     let purpose = if is_recovery {
         recovery(hub, &query, selected.subprotocol)
     } else {
-        Purpose::Begin(begin(request, hub, &query, keys, config, now_unix_seconds)?)
+        Purpose::Begin(begin(request, hub, &query, identity, config, now_unix_seconds).await?)
     };
     Ok(UpgradeRequest { websocket_key, selected, purpose })
 }
@@ -221,11 +224,11 @@ fn recovery(hub: &str, query: &Query<'_>, subprotocol: Subprotocol) -> Purpose {
     })
 }
 
-fn begin(
+async fn begin(
     request: &request::Parts,
     spelled_hub: &str,
     query: &Query<'_>,
-    keys: &AccessKeys,
+    identity: &Identity,
     config: &Config,
     now_unix_seconds: u64,
 ) -> Result<Begin, Refusal> {
@@ -235,7 +238,7 @@ fn begin(
             let dialled = request.headers.get(HOST).and_then(|host| host.to_str().ok());
             let audience =
                 AudienceContext { public_urls: &config.public_urls, host: dialled, hub: spelled_hub };
-            keys.verify_client_token(token, &audience, now_unix_seconds)?
+            identity.client(token, &audience, now_unix_seconds).await?
         }
         None if config.hub(hub.as_str()).anonymous => {
             if !may_upgrade(&request.headers, config, false) {

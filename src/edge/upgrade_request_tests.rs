@@ -1,7 +1,8 @@
 use axum::http::Request;
+use futures_util::FutureExt;
 
 use super::*;
-use crate::auth::ClientGrant;
+use crate::auth::{AccessKeys, ClientGrant};
 use crate::config::{HubOverrides, Secret};
 
 const KEY: &str = "0123456789abcdef0123456789abcdef";
@@ -61,7 +62,8 @@ impl Asking {
             request = request.header(*name, value);
         }
         let (parts, ()) = request.body(()).unwrap().into_parts();
-        decide(&parts, self.path_hub, &AccessKeys::new(KEY, None).unwrap(), &self.config, NOW)
+        let identity = AccessKeys::new(KEY, None).unwrap().into();
+        decide(&parts, self.path_hub, &identity, &self.config, NOW).now_or_never().unwrap()
     }
 
     fn refusal(&self) -> Option<Refusal> {

@@ -51,18 +51,31 @@ pub struct Connecting {
     pub headers: Vec<(String, Vec<String>)>,
     /// What the client offers, in its order.
     pub subprotocols: Vec<String>,
+    /// The TLS certificate whose key the client owns, in DER.
+    pub certificate: Option<Vec<u8>>,
 }
 
 impl Connecting {
     /// What is in it, in bytes.
     pub fn bytes(&self) -> usize {
-        let Self { hub, connection_id, user_id, roles, groups, claims, query, headers, subprotocols } = self;
+        let Self {
+            hub,
+            connection_id,
+            user_id,
+            roles,
+            groups,
+            claims,
+            query,
+            headers,
+            subprotocols,
+            certificate,
+        } = self;
         let named = claims.iter().chain(query).chain(headers);
         let texts = named.flat_map(|(name, values)| [name].into_iter().chain(values));
         let texts = texts.chain(roles).chain(subprotocols).map(String::len);
         let names = [hub.as_str(), connection_id.as_str(), user_id.as_ref().map_or("", |user| user.as_str())];
         let names = names.into_iter().chain(groups.iter().map(|group| group.as_str()));
-        texts.chain(names.map(str::len)).sum()
+        texts.chain(names.map(str::len)).chain(certificate.iter().map(Vec::len)).sum()
     }
 }
 

@@ -3,8 +3,10 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use data_encoding::{BASE64, HEXUPPER};
 use oncewire_protocol::log::HandlerState;
 use oncewire_protocol::wire::{GroupName, UserId};
+use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use serde::{Deserialize, Serialize};
 
 use super::answer::{self, BadAnswer};
@@ -19,8 +21,28 @@ struct Client<'a> {
     query: BTreeMap<&'a str, &'a [String]>,
     headers: BTreeMap<&'a str, &'a [String]>,
     subprotocols: &'a [String],
-    /// The gateway asks clients for none.
-    client_certificates: [(); 0],
+    client_certificates: Vec<Certificate>,
+}
+
+#[derive(Serialize)]
+struct Certificate {
+    /// SHA-1, because Azure's handlers expect it.
+    thumbprint: String,
+    /// PEM.
+    content: String,
+}
+
+impl Certificate {
+    /// A line of PEM has 64 characters.
+    const LINE_BYTES: usize = 48;
+
+    fn of(der: &[u8]) -> Self {
+        let lines: Vec<_> = der.chunks(Self::LINE_BYTES).map(|line| BASE64.encode(line)).collect();
+        Self {
+            thumbprint: HEXUPPER.encode(digest(&SHA1_FOR_LEGACY_USE_ONLY, der).as_ref()),
+            content: format!("-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----", lines.join("\n")),
+        }
+    }
 }
 
 /// What a handler may say. Unknown names are ignored, and `null` says nothing.
@@ -43,7 +65,7 @@ pub(super) fn body(connecting: &Connecting) -> Result<Bytes, serde_json::Error> 
         query: map(&connecting.query),
         headers: map(&connecting.headers),
         subprotocols: &connecting.subprotocols,
-        client_certificates: [],
+        client_certificates: connecting.certificate.iter().map(|der| Certificate::of(der)).collect(),
     };
     serde_json::to_vec(&client).map(Bytes::from)
 }
@@ -118,6 +140,7 @@ mod tests {
             claims: vec![("sub".to_owned(), values(&["ann"])), ("role".to_owned(), values(&["a", "b"]))],
             query: vec![("room".to_owned(), values(&["7"]))],
             headers: vec![("User-Agent".to_owned(), values(&["demo"]))],
+            certificate: None,
             subprotocols: values(&["json.webpubsub.azure.v1"]),
         }
     }

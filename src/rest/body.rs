@@ -270,7 +270,9 @@ impl Bulk {
         let Media::Json(charset) = media else { return Err(RestError::unsupported_media_type()) };
         let body = json(charset, body)?;
         serde_json::from_slice::<IgnoredAny>(&body).map_err(|_| not_json())?;
-        let BulkBody { groups, filter } = serde_json::from_slice(&body).map_err(|_| {
+        // An array would be taken for the values in their order.
+        let object = serde_json::from_slice(&body).ok().filter(|_| body.trim_ascii_start().starts_with(b"{"));
+        let BulkBody { groups, filter } = object.ok_or_else(|| {
             let message =
                 "The request body is no object with a list of texts `groups` and perhaps a text `filter`.";
             RestError::bad_request("Request", message)
@@ -313,6 +315,12 @@ mod tests {
         ] {
             assert_eq!(media(content_type), expected, "{content_type}");
         }
+    }
+
+    #[test]
+    fn an_array_was_taken_for_a_bulk_body() {
+        assert!(Bulk::of(Media::Json(UTF_8), Bytes::from(r#"[["a"], null]"#)).is_err());
+        assert!(Bulk::of(Media::Json(UTF_8), Bytes::from(r#" {"groups": ["a"]}"#)).is_ok());
     }
 
     #[test]

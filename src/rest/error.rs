@@ -11,6 +11,7 @@ use serde::Serialize;
 use super::{CLIENT_REQUEST_ID, FIRST_SENT, REJECTED, RESULT};
 use crate::auth::TokenError;
 use crate::engine::{CommandError, HubUnavailable, MEMBERSHIPS_PER_REQUEST_MAX, TOO_MANY_HUBS_RETRY_SECONDS};
+use crate::identity::Forbidden;
 
 /// A refusal. Its body is the API's `ErrorDetail`, and its code also stands in a header, for answers without a body.
 #[derive(Debug)]
@@ -65,7 +66,10 @@ impl RestError {
     }
 
     /// Says why the token was refused, as the client endpoint does; without an error there was none.
-    pub(super) fn unauthorized(error: Option<TokenError>) -> Self {
+    pub(super) fn of_token(error: Option<TokenError>) -> Self {
+        if let Some(error @ TokenError::IssuerUnavailable) = &error {
+            return Self { target: "Authorization", message: sentence(error).into(), ..Self::unavailable() };
+        }
         let message = error.map_or_else(|| "An access token is needed.".to_owned(), |error| sentence(&error));
         let status = StatusCode::UNAUTHORIZED;
         let error = Self::new(status, "Error.Unauthorized", "Authorization", message);
@@ -135,8 +139,18 @@ fn sentence(error: &TokenError) -> String {
     let text = error.to_string();
     let mut letters = text.chars();
     // A full stop would be taken for a part of the URL.
-    let end = if matches!(error, TokenError::WrongAudience(_)) { "" } else { "." };
+    let end = if matches!(error, TokenError::WrongAudience(_) | TokenError::WrongIssuerAudience(_)) {
+        ""
+    } else {
+        "."
+    };
     letters.next().map_or(String::new(), |first| format!("{}{}{end}", first.to_uppercase(), letters.as_str()))
+}
+
+impl From<Forbidden> for RestError {
+    fn from(error: Forbidden) -> Self {
+        Self::new(StatusCode::FORBIDDEN, "Error.Forbidden", "Authorization", error.to_string())
+    }
 }
 
 impl From<HubUnavailable> for RestError {

@@ -4,13 +4,14 @@
 //! errors. Does not know: shards' insides, sockets, how anything is stored.
 //!
 //! ```text
-//! request -> operation (route.rs) -> version and names -> token -> repetition -> parameters -> body -> engine -> status
+//! request -> operation (route.rs) -> version and names -> token -> right -> repetition -> parameters -> body -> engine -> status
 //! ```
 //! Checks come in this order, so that what is wrong first is told.
 //!
 //! | file | holds |
 //! |---|---|
-//! | `route.rs` | the table of operations: method and path |
+//! | `route.rs` | the table of operations: method, path, right, status, parameters |
+//! | `openapi.yaml` | the same for tools, written by hand. `tests/sdk/python/test/test_openapi.py` compares the two |
 //! | `query.rs` | the query, each parameter checked |
 //! | `body.rs` | content types, bodies and metadata |
 //! | `repetition.rs` | by what a request is recognised when it comes again |
@@ -33,16 +34,17 @@ use std::time::Instant;
 
 use axum::Router;
 use axum::extract::{self, State};
-use axum::http::header::{HOST, HeaderName};
+use axum::http::header::{CONTENT_TYPE, HOST, HeaderName};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, request};
 use axum::response::{IntoResponse, Response};
-use axum::routing::any;
+use axum::routing::{any, get};
 use url::Url;
 
 use crate::admin::API_SUPPORTED_VERSIONS;
-use crate::auth::{AccessKeys, ContinuationTokens, RestAudience, TokenError, TokenRefusals, bearer_token};
+use crate::auth::{ContinuationTokens, RestAudience, TokenError, TokenRefusals, bearer_token};
 use crate::config::{Config, Scheme};
 use crate::engine::{self, Engine};
+use crate::identity::{Caller, Identity};
 use crate::telemetry::RestRefusal;
 use error::{Refused, RestError};
 use query::Query;
@@ -65,7 +67,7 @@ pub struct Rest {
     /// The settings.
     pub config: Arc<Config>,
     /// What tokens are verified and signed with.
-    pub access_keys: AccessKeys,
+    pub identity: Identity,
     /// For lists in pages.
     pub continuation_tokens: ContinuationTokens,
     /// Where sessions live.
@@ -76,7 +78,8 @@ pub struct Rest {
 pub fn router(rest: Rest) -> Router {
     let refusals = TokenRefusals::new("the REST API", Arc::clone(rest.engine.counters()));
     let door = Arc::new(Door { rest, refusals });
-    Router::new().route("/api/{*path}", any(serve)).with_state(door)
+    let openapi = get(async || ([(CONTENT_TYPE, "application/yaml")], include_str!("openapi.yaml")));
+    Router::new().route("/api/openapi.yaml", openapi).route("/api/{*path}", any(serve)).with_state(door)
 }
 
 /// A request whose operation is known.
@@ -138,10 +141,12 @@ impl Door {
         let query = Query::parse(head.uri.query().unwrap_or_default())?;
         let version = query.api_version()?;
         let call = found.read()?;
-        self.rest.authenticate(&head, &call.names_at).map_err(|error| {
+        let query = query.only(call.operation.parameters);
+        let caller = self.rest.authenticate(&head, &call.names_at).await.map_err(|error| {
             self.refusals.tell(error.as_ref(), &call.hub);
-            RestError::unauthorized(error)
+            RestError::of_token(error)
         })?;
+        caller.authorize(call.operation.right, call.hub.as_str())?;
         let window_seconds = self.rest.config.hub(call.hub.as_str()).idempotency_window_seconds;
         let repeatable = Repeatable::of(&head.headers, window_seconds, engine::wall_clock().unix_seconds())?;
         let request = Request { head, query, version, call, repeatable };
@@ -156,7 +161,11 @@ impl Door {
 
 impl Rest {
     /// The error is none where there is no token.
-    fn authenticate(&self, head: &request::Parts, names_at: &[usize]) -> Result<(), Option<TokenError>> {
+    async fn authenticate(
+        &self,
+        head: &request::Parts,
+        names_at: &[usize],
+    ) -> Result<Caller, Option<TokenError>> {
         let token = bearer_token(&head.headers).ok_or(None)?;
         let audience = RestAudience {
             public_urls: &self.config.public_urls,
@@ -164,8 +173,7 @@ impl Rest {
             path: head.uri.path(),
             names_at,
         };
-        let verified =
-            self.access_keys.verify_rest_token(token, &audience, engine::wall_clock().unix_seconds());
+        let verified = self.identity.caller(token, &audience, engine::wall_clock().unix_seconds()).await;
         verified.map_err(|error| {
             tracing::debug!(path = head.uri.path(), %error, "token refused");
             Some(error)

@@ -1,4 +1,4 @@
-//! What each operation asks the engine for, and the status that says it was done.
+//! What each operation asks the engine for.
 
 use axum::body::Body;
 use axum::http::{HeaderValue, StatusCode};
@@ -19,28 +19,24 @@ pub(super) async fn run(rest: &Rest, request: &Request, body: Body) -> Result<Re
     match call.kind {
         Kind::Send => send(rest, request, body).await,
         Kind::Close => {
-            let excluded = match call.audience() {
-                Audience::Connection(_) => Vec::new(),
-                _ => query.excluded(),
-            };
-            let selection = Selection { excluded, ..Selection::whole(call.audience()) };
+            let selection = Selection { excluded: query.excluded(), ..Selection::whole(call.audience()) };
             let reason = query.one("reason")?.unwrap_or_default().to_owned();
-            ask(rest, request, Action::Close { selection, reason }, &[], StatusCode::NO_CONTENT).await
+            ask(rest, request, Action::Close { selection, reason }, &[]).await
         }
         Kind::Exists => exists(rest, call).await,
         Kind::Add => {
             let action =
                 Action::Add { selection: Selection::whole(call.audience()), groups: vec![call.group()?] };
-            ask(rest, request, action, &[], StatusCode::OK).await
+            ask(rest, request, action, &[]).await
         }
         Kind::Remove => {
             let action =
                 Action::Remove { selection: Selection::whole(call.audience()), groups: vec![call.group()?] };
-            ask(rest, request, action, &[], StatusCode::NO_CONTENT).await
+            ask(rest, request, action, &[]).await
         }
         Kind::RemoveFromAll => {
             let action = Action::Remove { selection: Selection::whole(call.audience()), groups: Vec::new() };
-            ask(rest, request, action, &[], StatusCode::NO_CONTENT).await
+            ask(rest, request, action, &[]).await
         }
         Kind::AddSelected | Kind::RemoveSelected => change_selected(rest, request, body).await,
         Kind::Grant => change_rule(rest, request, true).await,
@@ -53,14 +49,8 @@ pub(super) async fn run(rest: &Rest, request: &Request, body: Body) -> Result<Re
 
 async fn send(rest: &Rest, request: &Request, body: Body) -> Result<Response, RestError> {
     let Request { call, query, head, .. } = request;
-    let audience = call.audience();
-    let is_narrowed = !matches!(audience, Audience::Connection(_));
-    let may_exclude = is_narrowed && !matches!(audience, Audience::User(_));
-    let selection = Selection {
-        audience,
-        excluded: if may_exclude { query.excluded() } else { Vec::new() },
-        filter: if is_narrowed { query.filter()? } else { None },
-    };
+    let selection =
+        Selection { audience: call.audience(), excluded: query.excluded(), filter: query.filter()? };
     let _counted = count(rest, &selection)?;
     let ttl_seconds = query.ttl_seconds()?;
     let media = Media::of(&head.headers)?;
@@ -69,7 +59,7 @@ async fn send(rest: &Rest, request: &Request, body: Body) -> Result<Response, Re
     let payload = media.payload(body.bytes.clone())?;
     let metadata = body::metadata(&head.headers)?;
     let action = Action::Send(Sent { selection, ttl_seconds, payload, metadata });
-    ask(rest, request, action, &body.bytes, StatusCode::ACCEPTED).await
+    ask(rest, request, action, &body.bytes).await
 }
 
 async fn change_selected(rest: &Rest, request: &Request, body: Body) -> Result<Response, RestError> {
@@ -87,7 +77,7 @@ async fn change_selected(rest: &Rest, request: &Request, body: Body) -> Result<R
         Kind::AddSelected => Action::Add { selection, groups },
         _ => Action::Remove { selection, groups },
     };
-    ask(rest, request, action, &body.bytes, StatusCode::OK).await
+    ask(rest, request, action, &body.bytes).await
 }
 
 /// Counts a selection like a body, until its request is answered: a compiled filter is many times larger than its text.
@@ -109,7 +99,7 @@ async fn exists(rest: &Rest, call: &Call) -> Result<Response, RestError> {
         Some(hub) => hub.has(audience).await?,
         None => false,
     };
-    if exists { Ok(StatusCode::OK.into_response()) } else { Err(RestError::not_found(code, target)) }
+    if exists { Ok(call.operation.done.into_response()) } else { Err(RestError::not_found(code, target)) }
 }
 
 /// The group that a permission is about.
@@ -125,14 +115,13 @@ async fn change_rule(rest: &Rest, request: &Request, allow: bool) -> Result<Resp
         group: target_name(query)?,
         allow,
     };
-    let done = if allow { StatusCode::OK } else { StatusCode::NO_CONTENT };
     match carry_out(rest, request, action, &[]).await? {
         // What nobody has need not be taken away.
-        Err(CommandError::UnknownConnection) if !allow => Ok(done.into_response()),
+        Err(CommandError::UnknownConnection) if !allow => Ok(call.operation.done.into_response()),
         Err(CommandError::UnknownConnection) => {
             Err(RestError::not_found("Info.Connection.NotExisted", "Connection"))
         }
-        outcome => answer(request, outcome, done),
+        outcome => answer(request, outcome),
     }
 }
 
@@ -144,19 +133,13 @@ async fn check(rest: &Rest, call: &Call, query: &Query) -> Result<Response, Rest
         None => false,
     };
     let refused = || RestError::not_found("Info.Connection.NotExisted", "Connection");
-    if allows { Ok(StatusCode::OK.into_response()) } else { Err(refused()) }
+    if allows { Ok(call.operation.done.into_response()) } else { Err(refused()) }
 }
 
 /// Asks the engine for something that changes state.
-async fn ask(
-    rest: &Rest,
-    request: &Request,
-    action: Action,
-    body: &[u8],
-    done: StatusCode,
-) -> Result<Response, RestError> {
+async fn ask(rest: &Rest, request: &Request, action: Action, body: &[u8]) -> Result<Response, RestError> {
     let outcome = carry_out(rest, request, action, body).await?;
-    answer(request, outcome, done)
+    answer(request, outcome)
 }
 
 async fn carry_out(
@@ -174,11 +157,7 @@ async fn carry_out(
     Ok(rest.engine.hub_to_command(hub).await?.ask(action, key).await)
 }
 
-fn answer(
-    request: &Request,
-    outcome: Result<Done, CommandError>,
-    done: StatusCode,
-) -> Result<Response, RestError> {
+fn answer(request: &Request, outcome: Result<Done, CommandError>) -> Result<Response, RestError> {
     let is_repeatable = request.repeatable.is_some();
     let outcome = outcome.map_err(|error| match error {
         CommandError::OtherRequest if is_repeatable => RestError::rejected(
@@ -188,7 +167,7 @@ fn answer(
         ),
         error => error.into(),
     })?;
-    let mut response = done.into_response();
+    let mut response = request.call.operation.done.into_response();
     // A repeatable request is answered letter by letter as the first time.
     if outcome == Done::Repeated && !is_repeatable {
         response.headers_mut().insert(DUPLICATE, HeaderValue::from_static("true"));

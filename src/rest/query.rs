@@ -25,6 +25,12 @@ impl Query {
         Ok(Self(pairs.collect::<Result<_, RestError>>()?))
     }
 
+    /// Drops all other parameters. So an operation can't read one that its row in the table does not list.
+    pub(super) fn only(mut self, names: &[&str]) -> Self {
+        self.0.retain(|(name, _)| names.iter().any(|known| known.eq_ignore_ascii_case(name)));
+        self
+    }
+
     /// All values of a parameter, in their order.
     pub(super) fn all(&self, name: &str) -> impl Iterator<Item = &str> {
         self.0.iter().filter(move |(known, _)| known.eq_ignore_ascii_case(name)).map(|(_, value)| &**value)

@@ -4,12 +4,13 @@
 
 use std::borrow::Cow;
 
-use axum::http::Method;
+use axum::http::{Method, StatusCode};
 use oncewire_protocol::log::{Audience, Permission};
 use oncewire_protocol::wire::{ConnectionId, GroupName, HubName, UserId};
 use percent_encoding::percent_decode_str;
 
 use super::error::RestError;
+use crate::identity::Right;
 
 /// What an operation does. To whom is said by the names in its path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,33 +30,62 @@ pub(super) enum Kind {
     GenerateToken,
 }
 
-/// All operations below a hub; a name in braces stands for any segment that is not empty.
-const OPERATIONS: &[(Method, &str, Kind)] = &[
-    (Method::POST, ":send", Kind::Send),
-    (Method::POST, "groups/{group}/:send", Kind::Send),
-    (Method::POST, "users/{user}/:send", Kind::Send),
-    (Method::POST, "connections/{connection}/:send", Kind::Send),
-    (Method::POST, ":closeConnections", Kind::Close),
-    (Method::POST, "groups/{group}/:closeConnections", Kind::Close),
-    (Method::POST, "users/{user}/:closeConnections", Kind::Close),
-    (Method::DELETE, "connections/{connection}", Kind::Close),
-    (Method::HEAD, "connections/{connection}", Kind::Exists),
-    (Method::HEAD, "users/{user}", Kind::Exists),
-    (Method::HEAD, "groups/{group}", Kind::Exists),
-    (Method::PUT, "groups/{group}/connections/{connection}", Kind::Add),
-    (Method::DELETE, "groups/{group}/connections/{connection}", Kind::Remove),
-    (Method::PUT, "users/{user}/groups/{group}", Kind::Add),
-    (Method::DELETE, "users/{user}/groups/{group}", Kind::Remove),
-    (Method::DELETE, "users/{user}/groups", Kind::RemoveFromAll),
-    (Method::DELETE, "connections/{connection}/groups", Kind::RemoveFromAll),
-    (Method::POST, ":addToGroups", Kind::AddSelected),
-    (Method::POST, ":removeFromGroups", Kind::RemoveSelected),
-    (Method::PUT, "permissions/{permission}/connections/{connection}", Kind::Grant),
-    (Method::DELETE, "permissions/{permission}/connections/{connection}", Kind::Revoke),
-    (Method::HEAD, "permissions/{permission}/connections/{connection}", Kind::Check),
-    (Method::GET, "groups/{group}/connections", Kind::List),
-    (Method::POST, ":generateToken", Kind::GenerateToken),
-];
+/// A row of the table.
+#[derive(Debug)]
+pub(super) struct Operation {
+    method: Method,
+    /// The path below the hub. A name in braces stands for any segment that is not empty.
+    pattern: &'static str,
+    kind: Kind,
+    /// What its caller needs.
+    pub(super) right: Right,
+    /// The status of success.
+    pub(super) done: StatusCode,
+    /// What it reads of the query, beside `api-version`.
+    pub(super) parameters: &'static [&'static str],
+}
+
+/// Keeps each row of the table short.
+macro_rules! operations {
+    ($($method:ident $pattern:literal $kind:ident $right:ident $done:ident $parameters:expr;)*) => {
+        [$(Operation {
+            method: Method::$method,
+            pattern: $pattern,
+            kind: Kind::$kind,
+            right: Right::$right,
+            done: StatusCode::$done,
+            parameters: &$parameters,
+        }),*]
+    };
+}
+
+/// All operations below a hub.
+const OPERATIONS: &[Operation] = &operations! {
+    POST   ":send"                                             Send           HubSend         ACCEPTED   ["excluded", "filter", "messageTtlSeconds"];
+    POST   "groups/{group}/:send"                              Send           GroupSend       ACCEPTED   ["excluded", "filter", "messageTtlSeconds"];
+    POST   "users/{user}/:send"                                Send           UserSend        ACCEPTED   ["filter", "messageTtlSeconds"];
+    POST   "connections/{connection}/:send"                    Send           ConnectionSend  ACCEPTED   ["messageTtlSeconds"];
+    POST   ":closeConnections"                                 Close          ConnectionWrite NO_CONTENT ["excluded", "reason"];
+    POST   "groups/{group}/:closeConnections"                  Close          ConnectionWrite NO_CONTENT ["excluded", "reason"];
+    POST   "users/{user}/:closeConnections"                    Close          ConnectionWrite NO_CONTENT ["excluded", "reason"];
+    DELETE "connections/{connection}"                          Close          ConnectionWrite NO_CONTENT ["reason"];
+    HEAD   "connections/{connection}"                          Exists         ConnectionRead  OK         [];
+    HEAD   "users/{user}"                                      Exists         UserRead        OK         [];
+    HEAD   "groups/{group}"                                    Exists         GroupRead       OK         [];
+    PUT    "groups/{group}/connections/{connection}"           Add            GroupWrite      OK         [];
+    DELETE "groups/{group}/connections/{connection}"           Remove         GroupWrite      NO_CONTENT [];
+    PUT    "users/{user}/groups/{group}"                       Add            GroupWrite      OK         [];
+    DELETE "users/{user}/groups/{group}"                       Remove         GroupWrite      NO_CONTENT [];
+    DELETE "users/{user}/groups"                               RemoveFromAll  GroupWrite      NO_CONTENT [];
+    DELETE "connections/{connection}/groups"                   RemoveFromAll  GroupWrite      NO_CONTENT [];
+    POST   ":addToGroups"                                      AddSelected    GroupWrite      OK         [];
+    POST   ":removeFromGroups"                                 RemoveSelected GroupWrite      OK         [];
+    PUT    "permissions/{permission}/connections/{connection}" Grant          ConnectionWrite OK         ["targetName"];
+    DELETE "permissions/{permission}/connections/{connection}" Revoke         ConnectionWrite NO_CONTENT ["targetName"];
+    HEAD   "permissions/{permission}/connections/{connection}" Check          ConnectionRead  OK         ["targetName"];
+    GET    "groups/{group}/connections"                        List           GroupRead       OK         ["maxpagesize", "top", "continuationToken"];
+    POST   ":generateToken"                                    GenerateToken  GenerateToken   OK         ["userId", "role", "group", "minutesToExpire", "clientType"];
+};
 
 /// Segments before those of an operation: `api`, `hubs` and the hub.
 const SEGMENTS_BEFORE: usize = 3;
@@ -63,7 +93,7 @@ const SEGMENTS_BEFORE: usize = 3;
 /// An operation whose names are not read yet.
 #[derive(Debug)]
 pub(super) struct Found<'a> {
-    kind: Kind,
+    operation: &'static Operation,
     hub: &'a str,
     names: Vec<Name<'a>>,
 }
@@ -81,6 +111,7 @@ struct Name<'a> {
 /// An operation and the names in its path.
 #[derive(Debug)]
 pub(super) struct Call {
+    pub(super) operation: &'static Operation,
     pub(super) kind: Kind,
     pub(super) hub: HubName,
     /// The hub as the application spells it.
@@ -106,12 +137,12 @@ pub(super) fn find<'a>(method: &Method, path: &'a str) -> Result<Found<'a>, Rest
         return Err(RestError::no_such_operation());
     }
     let mut allowed = Vec::new();
-    for (known, pattern, kind) in OPERATIONS {
-        let Some(names) = names(pattern, rest) else { continue };
-        if known == method {
-            return Ok(Found { kind: *kind, hub, names });
+    for operation in OPERATIONS {
+        let Some(names) = names(operation.pattern, rest) else { continue };
+        if operation.method == *method {
+            return Ok(Found { operation, hub, names });
         }
-        allowed.push(known.as_str());
+        allowed.push(operation.method.as_str());
     }
     if allowed.is_empty() {
         return Err(RestError::no_such_operation());
@@ -152,11 +183,12 @@ fn decoded(segment: &str) -> Result<Cow<'_, str>, RestError> {
 impl Found<'_> {
     /// Reads the names.
     pub(super) fn read(self) -> Result<Call, RestError> {
-        let Self { kind, hub, names } = self;
+        let Self { operation, hub, names } = self;
         let spelled_hub = decoded(hub)?.into_owned();
         let hub = HubName::new(&spelled_hub);
         let mut call = Call {
-            kind,
+            operation,
+            kind: operation.kind,
             hub: hub.map_err(|_| RestError::bad_request("Request", "Invalid hub name."))?,
             spelled_hub,
             group: None,
@@ -225,8 +257,6 @@ impl Call {
 
 #[cfg(test)]
 mod tests {
-    use axum::http::StatusCode;
-
     use super::*;
 
     fn read(method: Method, path: &str) -> Result<Call, StatusCode> {
@@ -247,7 +277,7 @@ mod tests {
 
     #[test]
     fn every_operation_is_found_with_its_method_alone() {
-        for (method, pattern, kind) in OPERATIONS {
+        for Operation { method, pattern, kind, .. } in OPERATIONS {
             let path = pattern.replace("{permission}", "sendToGroup").replace(['{', '}'], "");
             let path = format!("/api/hubs/chat/{path}");
             assert_eq!(read(method.clone(), &path).unwrap().kind, *kind, "{path}");

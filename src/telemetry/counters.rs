@@ -268,6 +268,22 @@ reasons! {
         BadUser = "bad_user",
         /// It is for another URL.
         WrongAudience = "wrong_audience",
+        /// It needs an access key, and those are switched off.
+        LocalAuthOff = "local_auth_off",
+        /// Its issuer is not trusted.
+        UnknownIssuer = "unknown_issuer",
+        /// Its issuer's keys can't be fetched now.
+        IssuerUnavailable = "issuer_unavailable",
+    }
+}
+
+reasons! {
+    /// How a fetch of an issuer's keys ended.
+    KeyFetch {
+        /// The keys are fresh.
+        Done = "done",
+        /// The old keys stay.
+        Failed = "failed",
     }
 }
 
@@ -403,6 +419,8 @@ counters! {
     http_requests_shed: RequestShed = "HTTP requests that were answered 503 without having been finished",
     /// Access tokens that were refused.
     tokens_refused: TokenRefusal = "Access tokens that were refused, of clients and of the application",
+    /// Fetches of the keys of OpenID Connect providers.
+    issuer_key_fetches: KeyFetch = "Fetches of the keys of OpenID Connect providers",
     /// Requests of the REST API that were refused.
     rest_requests_refused: RestRefusal = "Requests of the REST API that were refused",
     /// Events that were not handled.

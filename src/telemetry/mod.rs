@@ -25,9 +25,9 @@ use tracing_subscriber::{Layer, Registry, fmt, reload};
 
 pub use audit::{Audit, shortened};
 pub use counters::{
-    AckResult, AppendFailure, Counted, Counters, EventFailure, Family, NodeSuspicion, Reason, RecoveryDelay,
-    RecoveryRefusal, RecoveryResult, RequestShed, RestRefusal, SessionEnd, SocketEnd, StrangerRefusal,
-    TokenRefusal, UpgradeRefusal,
+    AckResult, AppendFailure, Counted, Counters, EventFailure, Family, KeyFetch, NodeSuspicion, Reason,
+    RecoveryDelay, RecoveryRefusal, RecoveryResult, RequestShed, RestRefusal, SessionEnd, SocketEnd,
+    StrangerRefusal, TokenRefusal, UpgradeRefusal,
 };
 pub use episode::{Episode, Episodes};
 pub use lossy::LOG_BYTES_MAX;

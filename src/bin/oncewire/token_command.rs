@@ -16,6 +16,11 @@ use crate::failure::{Failure, print, runtime_failure, usage};
 /// Makes a token of what flags, environment and file say.
 pub fn run(arguments: &Token) -> Result<(), Failure> {
     let config = Config::load_for_tokens(arguments.config.as_deref(), overrides(arguments)).map_err(usage)?;
+    if !config.local_auth {
+        let advice =
+            "local_auth is off, so the gateway would refuse this token: use :generateToken of the REST API";
+        return Err(Failure::Usage(advice.to_owned()));
+    }
     let access_key = config
         .access_key
         .clone()

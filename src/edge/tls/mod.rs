@@ -4,11 +4,15 @@
 //!
 //! | file | holds |
 //! |---|---|
+//! | `acceptor.rs` | the settings of a handshake |
+//! | `clients.rs` | which client certificates are accepted |
 //! | `certificate.rs` | a certificate and its key, read and checked |
 //! | `reload.rs` | the same again when its files change |
 //! | `self_signed.rs` | those that the gateway makes and keeps |
 
+mod acceptor;
 mod certificate;
+mod clients;
 mod reload;
 mod self_signed;
 
@@ -17,24 +21,21 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use futures_util::future::{OptionFuture, join};
 use tokio::net::TcpStream;
-use tokio_rustls::TlsAcceptor;
-use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
-use tokio_rustls::rustls::version::{TLS12, TLS13};
-use tokio_rustls::rustls::{Error, ServerConfig, ServerConnection};
+use tokio_rustls::rustls::Error;
+use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::server::TlsStream;
 use url::Url;
 
+pub(super) use acceptor::Acceptor;
+use acceptor::Authorities;
 pub use certificate::CertificateError;
+pub(super) use clients::ClientCertificate;
 use reload::{Files, Pair, Shown, Watch};
 pub use self_signed::CERTIFICATE_FILE as SELF_SIGNED_CERTIFICATE_FILE;
 
-/// What each connection speaks inside TLS: an upgrade to WebSocket is one of HTTP/1.1.
-const ALPN_HTTP_1_1: &[u8] = b"http/1.1";
-
-/// Bytes that a connection takes before it has passed on those before them: one record. A socket that is stuck holds so
-/// much and no more.
-const UNSENT_BYTES_MAX: usize = 16 * 1024;
+use crate::config::ClientCertificates;
 
 /// Why TLS can't be served.
 #[derive(Debug, thiserror::Error)]
@@ -42,6 +43,9 @@ pub enum TlsError {
     /// The certificate or its key can't be used.
     #[error(transparent)]
     Certificate(#[from] CertificateError),
+    /// The authorities of client certificates can't be used.
+    #[error("tls_client_ca: {0}")]
+    ClientAuthorities(CertificateError),
     /// A self-signed certificate can't be made.
     #[error("can't make a certificate: {0}")]
     SelfSigned(rcgen::Error),
@@ -63,7 +67,8 @@ pub(super) type Stream = TlsStream<TcpStream>;
 
 /// Takes connections into TLS.
 pub struct Tls {
-    acceptor: TlsAcceptor,
+    acceptor: Acceptor,
+    authorities: Option<crate::reload::Watch<Authorities>>,
     watch: Option<Watch>,
 }
 
@@ -79,7 +84,7 @@ impl Tls {
         let files = Files { certificate: certificate.to_owned(), key: key.to_owned() };
         let pair = Pair { files, shown: Arc::clone(&shown), provider: Arc::clone(&provider) };
         let watch = Watch::new(pair, Some(contents));
-        Ok(Self { acceptor: acceptor(shown, provider)?, watch: Some(watch) })
+        Ok(Self { acceptor: Acceptor::new(shown, provider)?, authorities: None, watch: Some(watch) })
     }
 
     /// With a certificate of the gateway's own making, for this machine's names and the hosts of `public_urls`. It is
@@ -90,38 +95,37 @@ impl Tls {
     pub fn self_signed(directory: Option<&Path>, public_urls: &[Url]) -> Result<Self, TlsError> {
         let provider = Arc::new(ring::default_provider());
         let shown = self_signed::keep(directory, public_urls, SystemTime::now(), &provider)?;
-        Ok(Self { acceptor: acceptor(Arc::new(Shown::new(shown)), provider)?, watch: None })
+        Ok(Self {
+            acceptor: Acceptor::new(Arc::new(Shown::new(shown)), provider)?,
+            authorities: None,
+            watch: None,
+        })
     }
 
-    /// Takes it apart: what shakes hands, and what has to run so that a changed certificate is shown.
-    pub(super) fn into_parts(self) -> (Acceptor, Option<Watch>) {
-        (Acceptor(self.acceptor), self.watch)
-    }
-}
-
-/// Shakes hands. Copies share certificate and tickets.
-#[derive(Clone)]
-pub(super) struct Acceptor(TlsAcceptor);
-
-impl Acceptor {
-    /// Takes a connection into TLS.
+    /// Asks clients for certificates of the authorities in this file. `Optional` without a file accepts any certificate.
     ///
     /// # Errors
-    /// When the client is gone, or no agreement is reached.
-    pub(super) async fn accept(&self, stream: TcpStream) -> io::Result<Stream> {
-        let bounded = |session: &mut ServerConnection| session.set_buffer_limit(Some(UNSENT_BYTES_MAX));
-        self.0.accept_with(stream, bounded).await
+    /// When the file is needed and can't be used.
+    pub fn asking_clients(
+        mut self,
+        mode: ClientCertificates,
+        authorities: Option<&Path>,
+    ) -> Result<Self, TlsError> {
+        match (mode, authorities) {
+            (ClientCertificates::Off, _) => {}
+            (ClientCertificates::Optional, None) => self.acceptor.ask_anybody()?,
+            (_, file) => {
+                let file = file.map(Path::to_owned).unwrap_or_default();
+                self.authorities = Some(self.acceptor.ask_for(file, mode == ClientCertificates::Required)?);
+            }
+        }
+        Ok(self)
     }
-}
 
-fn acceptor(shown: Arc<Shown>, provider: Arc<CryptoProvider>) -> Result<TlsAcceptor, TlsError> {
-    let mut config = ServerConfig::builder_with_provider(provider)
-        .with_protocol_versions(&[&TLS13, &TLS12])
-        .map_err(TlsError::Setup)?
-        .with_no_client_auth()
-        .with_cert_resolver(shown);
-    config.alpn_protocols = vec![ALPN_HTTP_1_1.to_vec()];
-    // A client that comes back brings its session with it: the gateway keeps none.
-    config.ticketer = ring::Ticketer::new().map_err(TlsError::Setup)?;
-    Ok(Arc::new(config).into())
+    /// Takes it apart: what shakes hands, and what has to run so that changed files are used.
+    pub(super) fn into_parts(self) -> (Acceptor, impl Future<Output: Send> + Send) {
+        let certificate = OptionFuture::from(self.watch.map(Watch::run));
+        let authorities = OptionFuture::from(self.authorities.map(|watch| watch.run()));
+        (self.acceptor, join(certificate, authorities))
+    }
 }

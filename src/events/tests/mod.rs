@@ -175,6 +175,7 @@ fn disconnected(id: &str) -> Disconnected {
 
 fn connecting(id: &str) -> Connecting {
     Connecting {
+        certificate: None,
         hub: hub(),
         connection_id: ConnectionId::new(id),
         user_id: Some(UserId::new("ann")),

@@ -10,7 +10,9 @@ import { promisify } from "node:util";
 
 import { WebPubSubServiceClient } from "@azure/web-pubsub";
 
+import { keysFetched } from "../support/bearer.js";
 import { Gateway } from "../support/gateway.js";
+import { Issuer } from "../support/issuer.js";
 import { page, pages } from "../support/pages.js";
 import { repositoryFile } from "../support/processes.js";
 import { dev, Reader } from "../support/reader.js";
@@ -254,6 +256,17 @@ test("the sample configuration is checked and shown as the page says", async (t)
   const configuration = page("docs/operations/configuration.md");
   const lines = await (await Reader.start(t)).run(configuration.block("sh", "config sample")).done();
   for (const line of configuration.block("text", "# default").trim().split("\n")) assert.ok(lines.includes(line), line);
+});
+
+test("a server sends with the token of an identity provider", async (t) => {
+  const [reader, issuer] = [await Reader.start(t), await Issuer.start()];
+  const gateway = await Gateway.start(t, { toml: issuer.toml(), secured: true });
+  await keysFetched(gateway, issuer);
+  await reader.paste("server.mjs", page("docs/operations/identity.md").block("js", "getToken"));
+  await reader.paste("trusted.pem", issuer.authority.cert + (await readFile(gateway.trust.SSL_CERT_FILE)));
+  const env = { GATEWAY_URL: gateway.endpoint, TOKEN_URL: `${issuer.url}/token`, CLIENT_ID: "owner", CLIENT_SECRET: "secret" };
+  const [url] = await reader.run("npm install @azure/web-pubsub; NODE_EXTRA_CA_CERTS=trusted.pem node server.mjs", { env }).done();
+  assert.match(url, /^wss:.*access_token=ey/);
 });
 
 test("a request with the two headers is executed once", async (t) => {

@@ -1,0 +1,122 @@
+//! Tokens of an identity provider: signed with RS256, ES256 or EdDSA.
+//!
+//! Before its signature is verified, a token only selects among the configured issuers and their keys. A key or a URL in
+//! its header (`jwk`, `jku`, `x5u`, `x5c`) is never used.
+
+use jsonwebtoken::errors::ErrorKind;
+use jsonwebtoken::{Algorithm, Header, dangerous};
+use serde::Deserialize;
+use serde_json::Value;
+
+use super::client_token::{TokenError, check_times, is_bad_user};
+use super::jwt;
+use super::public_keys::{PublicKey, PublicKeys};
+use super::wanted::Wanted;
+
+/// A token that is not verified yet.
+pub struct IssuedToken<'a> {
+    text: &'a str,
+    header: Header,
+    issuer: Option<String>,
+}
+
+impl<'a> IssuedToken<'a> {
+    /// Reads the header and the issuer. Gives none for HS256, which belongs to the access keys.
+    ///
+    /// # Errors
+    /// When it is no token, or has another algorithm.
+    pub fn read(text: &'a str) -> Result<Option<Self>, TokenError> {
+        #[derive(Deserialize)]
+        struct Named {
+            iss: Option<String>,
+        }
+
+        let header = jsonwebtoken::decode_header(text).map_err(|_| TokenError::Malformed)?;
+        match header.alg {
+            Algorithm::HS256 => return Ok(None),
+            Algorithm::RS256 | Algorithm::ES256 | Algorithm::EdDSA if header.crit.is_none() => {}
+            _ => return Err(TokenError::UnsupportedIssuerAlgorithm),
+        }
+        let Named { iss } = dangerous::insecure_decode_claims(text).map_err(|_| TokenError::Malformed)?;
+        Ok(Some(Self { text, header, issuer: iss }))
+    }
+
+    /// Whether its `iss` is exactly this.
+    pub fn names_issuer(&self, issuer: &str) -> bool {
+        self.issuer.as_deref() == Some(issuer)
+    }
+
+    /// The key that it names, if that is among these.
+    pub fn key_in(&self, keys: &PublicKeys) -> Option<PublicKey> {
+        keys.find(self.header.alg, self.header.kid.as_deref()).cloned()
+    }
+
+    /// Verifies it with a key of the issuer that it names.
+    ///
+    /// # Errors
+    /// For the signature first, then for the times, then for the audience.
+    pub fn verify(
+        &self,
+        key: &PublicKey,
+        audiences: &[String],
+        now_unix_seconds: u64,
+    ) -> Result<IssuedClaims, TokenError> {
+        let verified =
+            jwt::decode(self.text, &key.key, key.algorithm).map_err(|error| match error.kind() {
+                ErrorKind::InvalidSignature => TokenError::NotSignedByIssuer,
+                _ => TokenError::Malformed,
+            })?;
+        let claims = IssuedClaims(verified.claims);
+        check_times(claims.time("exp")?, claims.time("nbf")?, now_unix_seconds)?;
+        let is_ours = |aud: &String| audiences.iter().any(|ours| without_slash(ours) == without_slash(aud));
+        if !claims.list("aud").iter().any(is_ours) {
+            return Err(TokenError::WrongIssuerAudience(Wanted::one_of(audiences.iter().cloned())));
+        }
+        Ok(claims)
+    }
+}
+
+fn without_slash(audience: &str) -> &str {
+    audience.strip_suffix('/').unwrap_or(audience)
+}
+
+/// The claims of a verified token.
+pub struct IssuedClaims(Value);
+
+impl IssuedClaims {
+    /// The strings of a claim, which may be one string or an array. Values of other types give none.
+    pub fn list(&self, name: &str) -> Vec<String> {
+        match self.get(name) {
+            // Only scopes are split: the role "product owner" must not give the right "owner".
+            Some(Value::String(scopes)) if matches!(name, "scope" | "scp") => {
+                scopes.split_ascii_whitespace().map(str::to_owned).collect()
+            }
+            Some(Value::String(one)) => vec![one.clone()],
+            Some(Value::Array(many)) => many.iter().filter_map(Value::as_str).map(str::to_owned).collect(),
+            _ => Vec::new(),
+        }
+    }
+
+    /// The user that a claim names, by a string or an integer.
+    ///
+    /// # Errors
+    /// When it names none, or the name has control characters.
+    pub fn user(&self, name: &str) -> Result<String, TokenError> {
+        match self.get(name) {
+            Some(Value::String(user)) if is_bad_user(user) => Err(TokenError::BadUser),
+            Some(Value::String(user)) if !user.is_empty() => Ok(user.clone()),
+            // Rounding could give two users one name.
+            Some(Value::Number(number)) if !number.is_f64() => Ok(number.to_string()),
+            _ => Err(TokenError::NoUser(name.into())),
+        }
+    }
+
+    fn time(&self, name: &str) -> Result<Option<f64>, TokenError> {
+        self.get(name).map(|time| time.as_f64().ok_or(TokenError::Malformed)).transpose()
+    }
+
+    /// The claim of this name, or else the nested one that its dots lead to.
+    fn get(&self, name: &str) -> Option<&Value> {
+        self.0.get(name).or_else(|| name.split('.').try_fold(&self.0, |outer, part| outer.get(part)))
+    }
+}

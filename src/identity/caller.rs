@@ -1,0 +1,138 @@
+//! A caller of the REST API, and what it may do.
+
+use std::fmt;
+
+use crate::auth::{IssuedClaims, KeyName, TokenError};
+use crate::config::Oidc;
+
+/// Azure writes this before the name of a right. A token may do so too.
+const AZURE_PREFIX: &str = "Microsoft.SignalRService/WebPubSub/";
+
+/// What an operation needs. These are the data actions of Azure Web PubSub.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Right {
+    /// To send to all.
+    HubSend,
+    /// To send to a group.
+    GroupSend,
+    /// To ask about a group and its members.
+    GroupRead,
+    /// To change who is in a group.
+    GroupWrite,
+    /// To send to a user.
+    UserSend,
+    /// To ask whether a user is connected.
+    UserRead,
+    /// To send to a connection.
+    ConnectionSend,
+    /// To ask about a connection and its permissions.
+    ConnectionRead,
+    /// To close connections and change their permissions.
+    ConnectionWrite,
+    /// To make client tokens.
+    GenerateToken,
+}
+
+impl Right {
+    /// Its name in a token.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::HubSend => "hub/send/action",
+            Self::GroupSend => "group/send/action",
+            Self::GroupRead => "group/read",
+            Self::GroupWrite => "group/write",
+            Self::UserSend => "user/send/action",
+            Self::UserRead => "user/read",
+            Self::ConnectionSend => "clientConnection/send/action",
+            Self::ConnectionRead => "clientConnection/read",
+            Self::ConnectionWrite => "clientConnection/write",
+            Self::GenerateToken => "clientConnection/generateToken/action",
+        }
+    }
+
+    fn is_given_by(self, claimed: &str) -> bool {
+        match claimed {
+            "owner" => true,
+            "reader" => matches!(self, Self::GroupRead | Self::UserRead | Self::ConnectionRead),
+            _ => claimed.strip_prefix(AZURE_PREFIX).unwrap_or(claimed) == self.name(),
+        }
+    }
+}
+
+/// Why a caller with a valid token may not do something.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum Forbidden {
+    /// Its token does not list the hub.
+    #[error("The access token does not list this hub.")]
+    Hub,
+    /// Its token does not give the right.
+    #[error("The access token needs the right {} or owner.", .0.name())]
+    Right(Right),
+}
+
+/// Who has made a request. It is displayed as `key:primary`, `key:secondary` or `oidc:<user>@<issuer>`.
+#[derive(Debug)]
+pub struct Caller(Proof);
+
+#[derive(Debug)]
+enum Proof {
+    Key(KeyName),
+    Issued { user: String, issuer: String, rights: Vec<String>, hubs: Hubs },
+}
+
+impl Caller {
+    pub(super) fn of_key(key: KeyName) -> Self {
+        Self(Proof::Key(key))
+    }
+
+    pub(super) fn of_issuer(settings: &Oidc, claims: &IssuedClaims) -> Result<Self, TokenError> {
+        Ok(Self(Proof::Issued {
+            user: claims.user(&settings.user_claim)?,
+            issuer: settings.issuer.clone(),
+            rights: claims.list(&settings.rights_claim),
+            hubs: Hubs::of(settings, claims),
+        }))
+    }
+
+    /// Checks that it has a right in a hub. An access key has all of them.
+    ///
+    /// # Errors
+    /// When it does not.
+    pub fn authorize(&self, right: Right, hub: &str) -> Result<(), Forbidden> {
+        match &self.0 {
+            Proof::Key(_) => Ok(()),
+            Proof::Issued { hubs, .. } if !hubs.include(hub) => Err(Forbidden::Hub),
+            Proof::Issued { rights, .. } if rights.iter().any(|claimed| right.is_given_by(claimed)) => Ok(()),
+            Proof::Issued { .. } => Err(Forbidden::Right(right)),
+        }
+    }
+}
+
+impl fmt::Display for Caller {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.0 {
+            Proof::Key(key) => write!(f, "key:{key}"),
+            Proof::Issued { user, issuer, .. } => write!(f, "oidc:{user}@{issuer}"),
+        }
+    }
+}
+
+/// The hubs that a token opens.
+#[derive(Debug)]
+pub(super) enum Hubs {
+    All,
+    Listed(Vec<String>),
+}
+
+impl Hubs {
+    pub(super) fn of(settings: &Oidc, claims: &IssuedClaims) -> Self {
+        settings.hubs_claim.as_ref().map_or(Self::All, |name| Self::Listed(claims.list(name)))
+    }
+
+    pub(super) fn include(&self, hub: &str) -> bool {
+        match self {
+            Self::All => true,
+            Self::Listed(hubs) => hubs.iter().any(|listed| listed == "*" || listed.eq_ignore_ascii_case(hub)),
+        }
+    }
+}

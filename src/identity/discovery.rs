@@ -1,0 +1,78 @@
+//! One fetch of an issuer's keys: its discovery document, then the key set that this names.
+
+use std::time::Duration;
+
+use axum::http::header::{ACCEPT, USER_AGENT};
+use axum::http::{Request, StatusCode};
+use bytes::Bytes;
+use serde::Deserialize;
+use url::Url;
+
+use crate::auth::PublicKeys;
+use crate::config::is_loopback;
+use crate::http::{FetchError, HttpClient, Limits};
+
+/// For each of the two documents.
+const LIMITS: Limits = Limits { timeout: Duration::from_secs(10), body_bytes_max: 256 * 1024 };
+
+/// Why there are no new keys.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum DiscoveryError {
+    #[error("its {0}: {1}")]
+    Fetch(&'static str, FetchError),
+    #[error("its {0}: status {1}")]
+    Status(&'static str, StatusCode),
+    #[error("its discovery document is not JSON with issuer and jwks_uri")]
+    BadDocument,
+    #[error("it calls itself {0:.256}: issuer must be exactly the same")]
+    OtherIssuer(String),
+    #[error("its jwks_uri must be https")]
+    KeysInTheClear,
+    #[error("its key set is not JSON with a list of keys")]
+    BadKeySet,
+}
+
+/// Where an issuer's keys are found.
+pub(super) struct Discovery {
+    pub client: HttpClient,
+    pub url: Url,
+    pub issuer: String,
+}
+
+#[derive(Deserialize)]
+struct Document {
+    issuer: String,
+    jwks_uri: Url,
+}
+
+impl Discovery {
+    /// Reads both documents each time, because a provider may move its keys.
+    pub(super) async fn fetch(&self) -> Result<PublicKeys, DiscoveryError> {
+        let document = self.get("discovery document", &self.url).await?;
+        let Document { issuer, jwks_uri } =
+            serde_json::from_slice(&document).map_err(|_| DiscoveryError::BadDocument)?;
+        if issuer != self.issuer {
+            return Err(DiscoveryError::OtherIssuer(issuer.escape_debug().to_string()));
+        }
+        let is_local = self.url.scheme() == "http" && is_loopback(&jwks_uri);
+        if jwks_uri.scheme() != "https" && !is_local {
+            return Err(DiscoveryError::KeysInTheClear);
+        }
+        PublicKeys::parse(&self.get("key set", &jwks_uri).await?).ok_or(DiscoveryError::BadKeySet)
+    }
+
+    async fn get(&self, what: &'static str, url: &Url) -> Result<Bytes, DiscoveryError> {
+        let failed = |error| DiscoveryError::Fetch(what, error);
+        let request = Request::get(url.as_str())
+            .header(ACCEPT, "application/json, application/jwk-set+json")
+            // Firewalls in front of providers often refuse requests without it.
+            .header(USER_AGENT, "oncewire")
+            .body(Bytes::new())
+            .map_err(|_| failed(FetchError::BadUrl))?;
+        let response = self.client.fetch(request, LIMITS).await.map_err(failed)?;
+        match response.status() {
+            StatusCode::OK => Ok(response.into_body()),
+            status => Err(DiscoveryError::Status(what, status)),
+        }
+    }
+}

@@ -1,0 +1,895 @@
+openapi: 3.0.3
+info:
+  title: Oncewire REST API
+  version: "2024-12-01"
+  license: { name: Apache-2.0 }
+  description: |
+    Your server uses this API to publish and to manage connections. It is compatible with Azure Web PubSub.
+
+    A 2xx answer means that the change is in the hub's log and has taken effect. The gateway ignores query parameters that an
+    operation does not list. `x-right` names the right that the token of an OpenID Connect provider needs.
+servers:
+  - url: /
+    description: The gateway that serves this file. Behind a proxy with a path prefix, use the public URL instead.
+security:
+  - token: []
+
+paths:
+  /api/health:
+    head:
+      operationId: getServiceStatus
+      summary: Ask whether the gateway takes work
+      security: []
+      responses:
+        "200": { description: It takes work. }
+        "503": { description: It takes no work. }
+    get:
+      operationId: getHealth
+      summary: Ask whether the gateway takes work, and why not
+      security: []
+      responses:
+        "200": { description: It takes work. }
+        "503": { $ref: "#/components/responses/Unhealthy" }
+
+  /api/hubs/{hub}/:send:
+    parameters:
+      - $ref: "#/components/parameters/hub"
+      - $ref: "#/components/parameters/apiVersion"
+      - $ref: "#/components/parameters/requestId"
+      - $ref: "#/components/parameters/repeatabilityId"
+      - $ref: "#/components/parameters/firstSent"
+      - $ref: "#/components/parameters/repeatabilityClient"
+    post:
+      operationId: sendToAll
+      summary: Send to all connections
+      x-right: hub/send/action
+      parameters:
+        - $ref: "#/components/parameters/excluded"
+        - $ref: "#/components/parameters/filter"
+        - $ref: "#/components/parameters/messageTtlSeconds"
+      requestBody: { $ref: "#/components/requestBodies/Message" }
+      responses:
+        "202": { $ref: "#/components/responses/Done" }
+        "400": { $ref: "#/components/responses/BadRequest" }
+        "401": { $ref: "#/components/responses/Unauthorized" }
+        "403": { $ref: "#/components/responses/Forbidden" }
+        "409": { $ref: "#/components/responses/Conflict" }
+        "412": { $ref: "#/components/responses/TooOld" }
+        "413": { $ref: "#/components/responses/TooLarge" }
+        "415": { $ref: "#/components/responses/UnsupportedType" }
+        "429": { $ref: "#/components/responses/TooMany" }
+        "503": { $ref: "#/components/responses/Unavailable" }
+
+  /api/hubs/{hub}/groups/{group}/:send:
+    parameters:
+      - $ref: "#/components/parameters/hub"
+      - $ref: "#/components/parameters/group"
+      - $ref: "#/components/parameters/apiVersion"
+      - $ref: "#/components/parameters/requestId"
+      - $ref: "#/components/parameters/repeatabilityId"
+      - $ref: "#/components/parameters/firstSent"
+      - $ref: "#/components/parameters/repeatabilityClient"
+    post:
+      operationId: sendToGroup
+      summary: Send to a group
+      x-right: group/send/action
+      parameters:
+        - $ref: "#/components/parameters/excluded"
+        - $ref: "#/components/parameters/filter"
+        - $ref: "#/components/parameters/messageTtlSeconds"
+      requestBody: { $ref: "#/components/requestBodies/Message" }
+      responses:
+        "202": { $ref: "#/components/responses/Done" }
+        "400": { $ref: "#/components/responses/BadRequest" }
+        "401": { $ref: "#/components/responses/Unauthorized" }
+        "403": { $ref: "#/components/responses/Forbidden" }
+        "409": { $ref: "#/components/responses/Conflict" }
+        "412": { $ref: "#/components/responses/TooOld" }
+        "413": { $ref: "#/components/responses/TooLarge" }
+        "415": { $ref: "#/components/responses/UnsupportedType" }
+        "429": { $ref: "#/components/responses/TooMany" }
+        "503": { $ref: "#/components/responses/Unavailable" }
+
+  /api/hubs/{hub}/users/{userId}/:send:
+    parameters:
+      - $ref: "#/components/parameters/hub"
+      - $ref: "#/components/parameters/userId"
+      - $ref: "#/components/parameters/apiVersion"
+      - $ref: "#/components/parameters/requestId"
+      - $ref: "#/components/parameters/repeatabilityId"
+      - $ref: "#/components/parameters/firstSent"
+      - $ref: "#/components/parameters/repeatabilityClient"
+    post:
+      operationId: sendToUser
+      summary: Send to a user
+      x-right: user/send/action
+      parameters:
+        - $ref: "#/components/parameters/filter"
+        - $ref: "#/components/parameters/messageTtlSeconds"
+      requestBody: { $ref: "#/components/requestBodies/Message" }
+      responses:
+        "202": { $ref: "#/components/responses/Done" }
+        "400": { $ref: "#/components/responses/BadRequest" }
+        "401": { $ref: "#/components/responses/Unauthorized" }
+        "403": { $ref: "#/components/responses/Forbidden" }
+        "409": { $ref: "#/components/responses/Conflict" }
+        "412": { $ref: "#/components/responses/TooOld" }
+        "413": { $ref: "#/components/responses/TooLarge" }
+        "415": { $ref: "#/components/responses/UnsupportedType" }
+        "429": { $ref: "#/components/responses/TooMany" }
+        "503": { $ref: "#/components/responses/Unavailable" }
+
+  /api/hubs/{hub}/connections/{connectionId}/:send:
+    parameters:
+      - $ref: "#/components/parameters/hub"
+      - $ref: "#/components/parameters/connectionId"
+      - $ref: "#/components/parameters/apiVersion"
+      - $ref: "#/components/parameters/requestId"
+      - $ref: "#/components/parameters/repeatabilityId"
+      - $ref: "#/components/parameters/firstSent"
+      - $ref: "#/components/parameters/repeatabilityClient"
+    post:
+      operationId: sendToConnection
+      summary: Send to a connection
+      x-right: clientConnection/send/action
+      parameters:
+        - $ref: "#/components/parameters/messageTtlSeconds"
+      requestBody: { $ref: "#/components/requestBodies/Message" }
+      responses:
+        "202": { $ref: "#/components/responses/Done" }
+        "400": { $ref: "#/components/responses/BadRequest" }
+        "401": { $ref: "#/components/responses/Unauthorized" }
+        "403": { $ref: "#/components/responses/Forbidden" }
+        "409": { $ref: "#/components/responses/Conflict" }
+        "412": { $ref: "#/components/responses/TooOld" }
+        "413": { $ref: "#/components/responses/TooLarge" }
+        "415": { $ref: "#/components/responses/UnsupportedType" }
+        "429": { $ref: "#/components/responses/TooMany" }
+        "503": { $ref: "#/components/responses/Unavailable" }
+
+  /api/hubs/{hub}/:closeConnections:
+    parameters:
+      - $ref: "#/components/parameters/hub"
+      - $ref: "#/components/parameters/apiVersion"
+      - $ref: "#/components/parameters/requestId"
+      - $ref: "#/components/parameters/repeatabilityId"
+      - $ref: "#/components/parameters/firstSent"
+      - $ref: "#/components/parameters/repeatabilityClient"
+    post:
+      operationId: closeAllConnections
+      summary: Close all connections
+      x-right: clientConnection/write
+      parameters:
+        - $ref: "#/components/parameters/excluded"
+        - $ref: "#/components/parameters/reason"
+      responses:
+        "204": { $ref: "#/components/responses/Done" }
+        "400": { $ref: "#/components/responses/BadRequest" }
+        "401": { $ref: "#/components/responses/Unauthorized" }
+        "403": { $ref: "#/components/responses/Forbidden" }
+        "412": { $ref: "#/components/responses/TooOld" }
+        "429": { $ref: "#/components/responses/TooMany" }
+        "503": { $ref: "#/components/responses/Unavailable" }
+
+  /api/hubs/{hub}/groups/{group}/:closeConnections:
+    parameters:
+      - $ref: "#/components/parameters/hub"
+      - $ref: "#/components/parameters/group"
+      - $ref: "#/components/parameters/apiVersion"
+      - $ref: "#/components/parameters/requestId"
+      - $ref: "#/components/parameters/repeatabilityId"
+      - $ref: "#/components/parameters/firstSent"
+      - $ref: "#/components/parameters/repeatabilityClient"
+    post:
+      operationId: closeGroupConnections
+      summary: Close a group's connections
+      x-right: clientConnection/write
+      parameters:
+        - $ref: "#/components/parameters/excluded"
+        - $ref: "#/components/parameters/reason"
+      responses:
+        "204": { $ref: "#/components/responses/Done" }
+        "400": { $ref: "#/components/responses/BadRequest" }
+        "401": { $ref: "#/components/responses/Unauthorized" }
+        "403": { $ref: "#/components/responses/Forbidden" }
+        "412": { $ref: "#/components/responses/TooOld" }
+        "429": { $ref: "#/components/responses/TooMany" }
+        "503": { $ref: "#/components/responses/Unavailable" }
+
+  /api/hubs/{hub}/users/{userId}/:closeConnections:
+    parameters:
+      - $ref: "#/components/parameters/hub"
+      - $ref: "#/components/parameters/userId"
+      - $ref: "#/components/parameters/apiVersion"
+      - $ref: "#/components/parameters/requestId"
+      - $ref: "#/components/parameters/repeatabilityId"
+      - $ref: "#/components/parameters/firstSent"
+      - $ref: "#/components/parameters/repeatabilityClient"
+    post:
+      operationId: closeUserConnections
+      summary: Close a user's connections
+      x-right: clientConnection/write
+      parameters:
+        - $ref: "#/components/parameters/excluded"
+        - $ref: "#/components/parameters/reason"
+      responses:
+        "204": { $ref: "#/components/responses/Done" }
+        "400": { $ref: "#/components/responses/BadRequest" }
+        "401": { $ref: "#/components/responses/Unauthorized" }
+        "403": { $ref: "#/components/responses/Forbidden" }
+        "412": { $ref: "#/components/responses/TooOld" }
+        "429": { $ref: "#/components/responses/TooMany" }
+        "503": { $ref: "#/components/responses/Unavailable" }
+
+  /api/hubs/{hub}/connections/{connectionId}:
+    parameters:
+      - $ref: "#/components/parameters/hub"
+      - $ref: "#/components/parameters/connectionId"
+      - $ref: "#/components/parameters/apiVersion"
+      - $ref: "#/components/parameters/requestId"
+      - $ref: "#/components/parameters/repeatabilityId"
+      - $ref: "#/components/parameters/firstSent"
+      - $ref: "#/components/parameters/repeatabilityClient"
+    delete:
+      operationId: closeConnection
+      summary: Close a connection
+      x-right: clientConnection/write
+      parameters:
+        - $ref: "#/components/parameters/reason"
+      responses:
+        "204": { $ref: "#/components/responses/Done" }
+        "400": { $ref: "#/components/responses/BadRequest" }
+        "401": { $ref: "#/components/responses/Unauthorized" }
+        "403": { $ref: "#/components/responses/Forbidden" }
+        "412": { $ref: "#/components/responses/TooOld" }
+        "429": { $ref: "#/components/responses/TooMany" }
+        "503": { $ref: "#/components/responses/Unavailable" }
+    head:
+      operationId: connectionExists
+      summary: Ask whether a connection exists
+      x-right: clientConnection/read
+      responses:
+        "200": { $ref: "#/components/responses/Found" }
+        "400": { $ref: "#/components/responses/HeadRefused" }
+        "401": { $ref: "#/components/responses/HeadRefused" }
+        "403": { $ref: "#/components/responses/HeadRefused" }
+        "404": { $ref: "#/components/responses/Absent" }
+        "412": { $ref: "#/components/responses/HeadRefused" }
+        "429": { $ref: "#/components/responses/HeadRefused" }
+        "503": { $ref: "#/components/responses/HeadRefused" }
+
+  /api/hubs/{hub}/users/{userId}:
+    parameters:
+      - $ref: "#/components/parameters/hub"
+      - $ref: "#/components/parameters/userId"
+      - $ref: "#/components/parameters/apiVersion"
+      - $ref: "#/components/parameters/requestId"
+      - $ref: "#/components/parameters/repeatabilityId"
+      - $ref: "#/components/parameters/firstSent"
+      - $ref: "#/components/parameters/repeatabilityClient"
+    head:
+      operationId: userExists
+      summary: Ask whether a user has a connection
+      x-right: user/read
+      responses:
+        "200": { $ref: "#/components/responses/Found" }
+        "400": { $ref: "#/components/responses/HeadRefused" }
+        "401": { $ref: "#/components/responses/HeadRefused" }
+        "403": { $ref: "#/components/responses/HeadRefused" }
+        "404": { $ref: "#/components/responses/Absent" }
+        "412": { $ref: "#/components/responses/HeadRefused" }
+        "429": { $ref: "#/components/responses/HeadRefused" }
+        "503": { $ref: "#/components/responses/HeadRefused" }
+
+  /api/hubs/{hub}/groups/{group}:
+    parameters:
+      - $ref: "#/components/parameters/hub"
+      - $ref: "#/components/parameters/group"
+      - $ref: "#/components/parameters/apiVersion"
+      - $ref: "#/components/parameters/requestId"
+      - $ref: "#/components/parameters/repeatabilityId"
+      - $ref: "#/components/parameters/firstSent"
+      - $ref: "#/components/parameters/repeatabilityClient"
+    head:
+      operationId: groupExists
+      summary: Ask whether a group has a member
+      x-right: group/read
+      responses:
+        "200": { $ref: "#/components/responses/Found" }
+        "400": { $ref: "#/components/responses/HeadRefused" }
+        "401": { $ref: "#/components/responses/HeadRefused" }
+        "403": { $ref: "#/components/responses/HeadRefused" }
+        "404": { $ref: "#/components/responses/Absent" }
+        "412": { $ref: "#/components/responses/HeadRefused" }
+        "429": { $ref: "#/components/responses/HeadRefused" }
+        "503": { $ref: "#/components/responses/HeadRefused" }
+
+  /api/hubs/{hub}/groups/{group}/connections/{connectionId}:
+    parameters:
+      - $ref: "#/components/parameters/hub"
+      - $ref: "#/components/parameters/group"
+      - $ref: "#/components/parameters/connectionId"
+      - $ref: "#/components/parameters/apiVersion"
+      - $ref: "#/components/parameters/requestId"
+      - $ref: "#/components/parameters/repeatabilityId"
+      - $ref: "#/components/parameters/firstSent"
+      - $ref: "#/components/parameters/repeatabilityClient"
+    put:
+      operationId: addConnectionToGroup
+      summary: Add a connection to a group
+      x-right: group/write
+      responses:
+        "200": { $ref: "#/components/responses/Done" }
+        "400": { $ref: "#/components/responses/BadRequest" }
+        "401": { $ref: "#/components/responses/Unauthorized" }
+        "403": { $ref: "#/components/responses/Forbidden" }
+        "404": { $ref: "#/components/responses/NotFound" }
+        "409": { $ref: "#/components/responses/Conflict" }
+        "412": { $ref: "#/components/responses/TooOld" }
+        "429": { $ref: "#/components/responses/TooMany" }
+        "503": { $ref: "#/components/responses/Unavailable" }
+    delete:
+      operationId: removeConnectionFromGroup
+      summary: Remove a connection from a group
+      x-right: group/write
+      responses:
+        "204": { $ref: "#/components/responses/Done" }
+        "400": { $ref: "#/components/responses/BadRequest" }
+        "401": { $ref: "#/components/responses/Unauthorized" }
+        "403": { $ref: "#/components/responses/Forbidden" }
+        "412": { $ref: "#/components/responses/TooOld" }
+        "429": { $ref: "#/components/responses/TooMany" }
+        "503": { $ref: "#/components/responses/Unavailable" }
+
+  /api/hubs/{hub}/users/{userId}/groups/{group}:
+    parameters:
+      - $ref: "#/components/parameters/hub"
+      - $ref: "#/components/parameters/userId"
+      - $ref: "#/components/parameters/group"
+      - $ref: "#/components/parameters/apiVersion"
+      - $ref: "#/components/parameters/requestId"
+      - $ref: "#/components/parameters/repeatabilityId"
+      - $ref: "#/components/parameters/firstSent"
+      - $ref: "#/components/parameters/repeatabilityClient"
+    put:
+      operationId: addUserToGroup
+      summary: Add a user's connections to a group
+      x-right: group/write
+      responses:
+        "200": { $ref: "#/components/responses/Done" }
+        "400": { $ref: "#/components/responses/BadRequest" }
+        "401": { $ref: "#/components/responses/Unauthorized" }
+        "403": { $ref: "#/components/responses/Forbidden" }
+        "404": { $ref: "#/components/responses/NotFound" }
+        "409": { $ref: "#/components/responses/Conflict" }
+        "412": { $ref: "#/components/responses/TooOld" }
+        "429": { $ref: "#/components/responses/TooMany" }
+        "503": { $ref: "#/components/responses/Unavailable" }
+    delete:
+      operationId: removeUserFromGroup
+      summary: Remove a user's connections from a group
+      x-right: group/write
+      responses:
+        "204": { $ref: "#/components/responses/Done" }
+        "400": { $ref: "#/components/responses/BadRequest" }
+        "401": { $ref: "#/components/responses/Unauthorized" }
+        "403": { $ref: "#/components/responses/Forbidden" }
+        "412": { $ref: "#/components/responses/TooOld" }
+        "429": { $ref: "#/components/responses/TooMany" }
+        "503": { $ref: "#/components/responses/Unavailable" }
+
+  /api/hubs/{hub}/users/{userId}/groups:
+    parameters:
+      - $ref: "#/components/parameters/hub"
+      - $ref: "#/components/parameters/userId"
+      - $ref: "#/components/parameters/apiVersion"
+      - $ref: "#/components/parameters/requestId"
+      - $ref: "#/components/parameters/repeatabilityId"
+      - $ref: "#/components/parameters/firstSent"
+      - $ref: "#/components/parameters/repeatabilityClient"
+    delete:
+      operationId: removeUserFromAllGroups
+      summary: Remove a user's connections from all groups
+      x-right: group/write
+      responses:
+        "204": { $ref: "#/components/responses/Done" }
+        "400": { $ref: "#/components/responses/BadRequest" }
+        "401": { $ref: "#/components/responses/Unauthorized" }
+        "403": { $ref: "#/components/responses/Forbidden" }
+        "412": { $ref: "#/components/responses/TooOld" }
+        "429": { $ref: "#/components/responses/TooMany" }
+        "503": { $ref: "#/components/responses/Unavailable" }
+
+  /api/hubs/{hub}/connections/{connectionId}/groups:
+    parameters:
+      - $ref: "#/components/parameters/hub"
+      - $ref: "#/components/parameters/connectionId"
+      - $ref: "#/components/parameters/apiVersion"
+      - $ref: "#/components/parameters/requestId"
+      - $ref: "#/components/parameters/repeatabilityId"
+      - $ref: "#/components/parameters/firstSent"
+      - $ref: "#/components/parameters/repeatabilityClient"
+    delete:
+      operationId: removeConnectionFromAllGroups
+      summary: Remove a connection from all groups
+      x-right: group/write
+      responses:
+        "204": { $ref: "#/components/responses/Done" }
+        "400": { $ref: "#/components/responses/BadRequest" }
+        "401": { $ref: "#/components/responses/Unauthorized" }
+        "403": { $ref: "#/components/responses/Forbidden" }
+        "412": { $ref: "#/components/responses/TooOld" }
+        "429": { $ref: "#/components/responses/TooMany" }
+        "503": { $ref: "#/components/responses/Unavailable" }
+
+  /api/hubs/{hub}/:addToGroups:
+    parameters:
+      - $ref: "#/components/parameters/hub"
+      - $ref: "#/components/parameters/apiVersion"
+      - $ref: "#/components/parameters/requestId"
+      - $ref: "#/components/parameters/repeatabilityId"
+      - $ref: "#/components/parameters/firstSent"
+      - $ref: "#/components/parameters/repeatabilityClient"
+    post:
+      operationId: addConnectionsToGroups
+      summary: Add the connections that a filter selects to groups
+      x-right: group/write
+      requestBody: { $ref: "#/components/requestBodies/Selection" }
+      responses:
+        "200": { $ref: "#/components/responses/Done" }
+        "400": { $ref: "#/components/responses/BadRequest" }
+        "401": { $ref: "#/components/responses/Unauthorized" }
+        "403": { $ref: "#/components/responses/Forbidden" }
+        "409": { $ref: "#/components/responses/Conflict" }
+        "412": { $ref: "#/components/responses/TooOld" }
+        "413": { $ref: "#/components/responses/TooLarge" }
+        "415": { $ref: "#/components/responses/UnsupportedType" }
+        "429": { $ref: "#/components/responses/TooMany" }
+        "503": { $ref: "#/components/responses/Unavailable" }
+
+  /api/hubs/{hub}/:removeFromGroups:
+    parameters:
+      - $ref: "#/components/parameters/hub"
+      - $ref: "#/components/parameters/apiVersion"
+      - $ref: "#/components/parameters/requestId"
+      - $ref: "#/components/parameters/repeatabilityId"
+      - $ref: "#/components/parameters/firstSent"
+      - $ref: "#/components/parameters/repeatabilityClient"
+    post:
+      operationId: removeConnectionsFromGroups
+      summary: Remove the connections that a filter selects from groups
+      x-right: group/write
+      requestBody: { $ref: "#/components/requestBodies/Selection" }
+      responses:
+        "200": { $ref: "#/components/responses/Done" }
+        "400": { $ref: "#/components/responses/BadRequest" }
+        "401": { $ref: "#/components/responses/Unauthorized" }
+        "403": { $ref: "#/components/responses/Forbidden" }
+        "412": { $ref: "#/components/responses/TooOld" }
+        "413": { $ref: "#/components/responses/TooLarge" }
+        "415": { $ref: "#/components/responses/UnsupportedType" }
+        "429": { $ref: "#/components/responses/TooMany" }
+        "503": { $ref: "#/components/responses/Unavailable" }
+
+  /api/hubs/{hub}/permissions/{permission}/connections/{connectionId}:
+    parameters:
+      - $ref: "#/components/parameters/hub"
+      - $ref: "#/components/parameters/permission"
+      - $ref: "#/components/parameters/connectionId"
+      - $ref: "#/components/parameters/apiVersion"
+      - $ref: "#/components/parameters/requestId"
+      - $ref: "#/components/parameters/repeatabilityId"
+      - $ref: "#/components/parameters/firstSent"
+      - $ref: "#/components/parameters/repeatabilityClient"
+    put:
+      operationId: grantPermission
+      summary: Give a connection a permission for a group
+      x-right: clientConnection/write
+      parameters:
+        - $ref: "#/components/parameters/targetName"
+      responses:
+        "200": { $ref: "#/components/responses/Done" }
+        "400": { $ref: "#/components/responses/BadRequest" }
+        "401": { $ref: "#/components/responses/Unauthorized" }
+        "403": { $ref: "#/components/responses/Forbidden" }
+        "404": { $ref: "#/components/responses/NotFound" }
+        "409": { $ref: "#/components/responses/Conflict" }
+        "412": { $ref: "#/components/responses/TooOld" }
+        "429": { $ref: "#/components/responses/TooMany" }
+        "503": { $ref: "#/components/responses/Unavailable" }
+    delete:
+      operationId: revokePermission
+      summary: Take a permission for a group from a connection
+      x-right: clientConnection/write
+      parameters:
+        - $ref: "#/components/parameters/targetName"
+      responses:
+        "204": { $ref: "#/components/responses/Done" }
+        "400": { $ref: "#/components/responses/BadRequest" }
+        "401": { $ref: "#/components/responses/Unauthorized" }
+        "403": { $ref: "#/components/responses/Forbidden" }
+        "409": { $ref: "#/components/responses/Conflict" }
+        "412": { $ref: "#/components/responses/TooOld" }
+        "429": { $ref: "#/components/responses/TooMany" }
+        "503": { $ref: "#/components/responses/Unavailable" }
+    head:
+      operationId: checkPermission
+      summary: Ask whether a connection has a permission for a group
+      x-right: clientConnection/read
+      parameters:
+        - $ref: "#/components/parameters/targetName"
+      responses:
+        "200": { $ref: "#/components/responses/Found" }
+        "400": { $ref: "#/components/responses/HeadRefused" }
+        "401": { $ref: "#/components/responses/HeadRefused" }
+        "403": { $ref: "#/components/responses/HeadRefused" }
+        "404": { $ref: "#/components/responses/Absent" }
+        "412": { $ref: "#/components/responses/HeadRefused" }
+        "429": { $ref: "#/components/responses/HeadRefused" }
+        "503": { $ref: "#/components/responses/HeadRefused" }
+
+  /api/hubs/{hub}/groups/{group}/connections:
+    parameters:
+      - $ref: "#/components/parameters/hub"
+      - $ref: "#/components/parameters/group"
+      - $ref: "#/components/parameters/apiVersion"
+      - $ref: "#/components/parameters/requestId"
+      - $ref: "#/components/parameters/repeatabilityId"
+      - $ref: "#/components/parameters/firstSent"
+      - $ref: "#/components/parameters/repeatabilityClient"
+    get:
+      operationId: listConnectionsInGroup
+      summary: List a group's connections
+      x-right: group/read
+      parameters:
+        - $ref: "#/components/parameters/maxpagesize"
+        - $ref: "#/components/parameters/top"
+        - $ref: "#/components/parameters/continuationToken"
+      responses:
+        "200": { $ref: "#/components/responses/Page" }
+        "400": { $ref: "#/components/responses/BadRequest" }
+        "401": { $ref: "#/components/responses/Unauthorized" }
+        "403": { $ref: "#/components/responses/Forbidden" }
+        "412": { $ref: "#/components/responses/TooOld" }
+        "429": { $ref: "#/components/responses/TooMany" }
+        "503": { $ref: "#/components/responses/Unavailable" }
+
+  /api/hubs/{hub}/:generateToken:
+    parameters:
+      - $ref: "#/components/parameters/hub"
+      - $ref: "#/components/parameters/apiVersion"
+      - $ref: "#/components/parameters/requestId"
+      - $ref: "#/components/parameters/repeatabilityId"
+      - $ref: "#/components/parameters/firstSent"
+      - $ref: "#/components/parameters/repeatabilityClient"
+    post:
+      operationId: generateClientToken
+      summary: Make an access token for a client
+      x-right: clientConnection/generateToken/action
+      parameters:
+        - $ref: "#/components/parameters/tokenUser"
+        - $ref: "#/components/parameters/tokenRoles"
+        - $ref: "#/components/parameters/tokenGroups"
+        - $ref: "#/components/parameters/minutesToExpire"
+        - $ref: "#/components/parameters/clientType"
+      responses:
+        "200": { $ref: "#/components/responses/Token" }
+        "400": { $ref: "#/components/responses/BadRequest" }
+        "401": { $ref: "#/components/responses/Unauthorized" }
+        "403": { $ref: "#/components/responses/Forbidden" }
+        "412": { $ref: "#/components/responses/TooOld" }
+        "429": { $ref: "#/components/responses/TooMany" }
+        "501": { $ref: "#/components/responses/NotImplemented" }
+        "503": { $ref: "#/components/responses/Unavailable" }
+
+components:
+  securitySchemes:
+    token:
+      type: http
+      scheme: bearer
+      bearerFormat: JWT
+      description: >
+        A token of a configured OpenID Connect provider, or one that is signed with an access key (HS256) and has the URL of
+        the request as its `aud`.
+
+  parameters:
+    hub:
+      name: hub
+      in: path
+      required: true
+      description: The hub. Case does not matter.
+      schema: { type: string, pattern: '^[A-Za-z][A-Za-z0-9_`,.\[\]]{0,127}$' }
+    group:
+      name: group
+      in: path
+      required: true
+      description: The group.
+      schema: { $ref: "#/components/schemas/Group" }
+    userId:
+      name: userId
+      in: path
+      required: true
+      description: The user.
+      schema: { $ref: "#/components/schemas/Id" }
+    connectionId:
+      name: connectionId
+      in: path
+      required: true
+      description: The connection.
+      schema: { $ref: "#/components/schemas/Id" }
+    permission:
+      name: permission
+      in: path
+      required: true
+      description: The permission.
+      schema: { type: string, enum: [sendToGroup, joinLeaveGroup] }
+    apiVersion:
+      name: api-version
+      in: query
+      description: All versions behave the same.
+      schema: { type: string, enum: ["2024-12-01", "2024-01-01", "2023-07-01", "2022-11-01", "2021-10-01"] }
+    excluded:
+      name: excluded
+      in: query
+      description: Connections to leave out.
+      schema: { type: array, items: { type: string } }
+    filter:
+      name: filter
+      in: query
+      description: Only the connections that it selects get the message.
+      schema: { $ref: "#/components/schemas/Filter" }
+    messageTtlSeconds:
+      name: messageTtlSeconds
+      in: query
+      description: The message is not delivered after this many seconds. 0 means no limit.
+      schema: { type: integer, minimum: 0, maximum: 300, default: 0 }
+    reason:
+      name: reason
+      in: query
+      description: What the clients are told.
+      schema: { type: string }
+    targetName:
+      name: targetName
+      in: query
+      required: true
+      description: The group that the permission is for.
+      schema: { $ref: "#/components/schemas/Group" }
+    maxpagesize:
+      name: maxpagesize
+      in: query
+      description: The most connections on one page.
+      schema: { type: integer, minimum: 1, maximum: 200, default: 200 }
+    top:
+      name: top
+      in: query
+      description: The most connections on all pages together.
+      schema: { type: integer, minimum: 1, maximum: 2147483647 }
+    continuationToken:
+      name: continuationToken
+      in: query
+      description: Where the page begins. Take it from `nextLink`.
+      schema: { type: string, format: continuation-token }
+    tokenUser:
+      name: userId
+      in: query
+      description: The client's user, without control characters.
+      schema: { type: string, pattern: '^[^\x00-\x1F\x7F-\x9F]*$' }
+    tokenRoles:
+      name: role
+      in: query
+      description: The client's roles, such as `webpubsub.sendToGroup`.
+      schema: { type: array, items: { type: string } }
+    tokenGroups:
+      name: group
+      in: query
+      description: The groups that the client joins when it connects.
+      schema: { type: array, items: { $ref: "#/components/schemas/Group" } }
+    minutesToExpire:
+      name: minutesToExpire
+      in: query
+      description: How long the token is valid.
+      schema: { type: integer, minimum: 1, maximum: 2147483647, default: 60 }
+    clientType:
+      name: clientType
+      in: query
+      description: Azure's other type, `MQTT`, gets 501.
+      schema: { type: string, enum: [Default] }
+    requestId:
+      name: x-ms-client-request-id
+      in: header
+      description: Up to 256 ASCII characters. A send that is retried with the same id is executed once.
+      schema: { type: string }
+    repeatabilityId:
+      name: Repeatability-Request-ID
+      in: header
+      description: Up to 256 ASCII characters. Any change that is retried with it is executed once. Needs `Repeatability-First-Sent`.
+      schema: { type: string }
+    firstSent:
+      name: Repeatability-First-Sent
+      in: header
+      description: The time of the first attempt, as an HTTP date. Needs `Repeatability-Request-ID`.
+      schema: { type: string }
+    repeatabilityClient:
+      name: Repeatability-Client-ID
+      in: header
+      description: Keeps this caller's request ids apart from those of others. Needs both other headers.
+      schema: { type: string }
+
+  requestBodies:
+    Message:
+      description: The message, by default up to 1 MiB. Each header `x-webpubsub-metadata-NAME` adds metadata.
+      content:
+        text/plain:
+          schema: { type: string }
+        application/json:
+          schema: {}
+        application/octet-stream:
+          schema: { type: string, format: binary }
+    Selection:
+      required: true
+      content:
+        application/json:
+          schema:
+            type: object
+            required: [groups]
+            properties:
+              groups: { type: array, minItems: 1, maxItems: 20000, items: { $ref: "#/components/schemas/Group" } }
+              filter: { type: string, format: filter, nullable: true, description: Without it all connections are selected. }
+
+  responses:
+    Done:
+      description: It has taken effect.
+      headers:
+        x-oncewire-duplicate:
+          description: The request was executed earlier, and not again.
+          schema: { type: string, enum: ["true"] }
+        Repeatability-Result:
+          description: Each retry gets this answer.
+          schema: { type: string, enum: [accepted] }
+    Found:
+      description: The answer is yes.
+    Absent:
+      description: The answer is no.
+    HeadRefused:
+      description: The status means the same as for other methods. There is no body.
+      headers:
+        x-ms-error-code: { $ref: "#/components/headers/ErrorCode" }
+    Page:
+      description: One page, ordered by connection id.
+      content:
+        application/json:
+          schema:
+            type: object
+            required: [value]
+            properties:
+              value:
+                type: array
+                items:
+                  type: object
+                  required: [connectionId]
+                  properties:
+                    connectionId: { type: string }
+                    userId: { type: string }
+              nextLink: { type: string, description: The URL of the next page. The last page has none. }
+    Token:
+      description: The token.
+      content:
+        application/json:
+          schema:
+            type: object
+            required: [token]
+            properties:
+              token: { type: string }
+    Unhealthy:
+      description: It takes no work.
+      content:
+        application/json:
+          schema:
+            type: object
+            required: [status]
+            properties:
+              status: { type: string, example: starting }
+              damagedHubs: { type: array, items: { type: string } }
+              damagedHubCount: { type: integer }
+    BadRequest:
+      description: A name, parameter, header or body is invalid.
+      headers:
+        x-ms-error-code: { $ref: "#/components/headers/ErrorCode" }
+      content:
+        application/json:
+          schema: { $ref: "#/components/schemas/Error" }
+    Unauthorized:
+      description: The token is missing or refused.
+      headers:
+        x-ms-error-code: { $ref: "#/components/headers/ErrorCode" }
+      content:
+        application/json:
+          schema: { $ref: "#/components/schemas/Error" }
+    Forbidden:
+      description: The token lacks the right, or does not list the hub.
+      headers:
+        x-ms-error-code: { $ref: "#/components/headers/ErrorCode" }
+      content:
+        application/json:
+          schema: { $ref: "#/components/schemas/Error" }
+    NotFound:
+      description: The connection or the user does not exist.
+      headers:
+        x-ms-error-code: { $ref: "#/components/headers/ErrorCode" }
+      content:
+        application/json:
+          schema: { $ref: "#/components/schemas/Error" }
+    Conflict:
+      description: A connection would have too many groups or permissions, or another send had this id in `strict` mode.
+      headers:
+        x-ms-error-code: { $ref: "#/components/headers/ErrorCode" }
+      content:
+        application/json:
+          schema: { $ref: "#/components/schemas/Error" }
+    TooOld:
+      description: The time of the first attempt is outside the window that the hub remembers.
+      headers:
+        x-ms-error-code: { $ref: "#/components/headers/ErrorCode" }
+      content:
+        application/json:
+          schema: { $ref: "#/components/schemas/Error" }
+    TooLarge:
+      description: The body is larger than `http_body_bytes_max`.
+      headers:
+        x-ms-error-code: { $ref: "#/components/headers/ErrorCode" }
+      content:
+        application/json:
+          schema: { $ref: "#/components/schemas/Error" }
+    UnsupportedType:
+      description: The content type, charset or encoding is not supported.
+      headers:
+        x-ms-error-code: { $ref: "#/components/headers/ErrorCode" }
+      content:
+        application/json:
+          schema: { $ref: "#/components/schemas/Error" }
+    NotImplemented:
+      description: MQTT clients are not supported.
+      headers:
+        x-ms-error-code: { $ref: "#/components/headers/ErrorCode" }
+      content:
+        application/json:
+          schema: { $ref: "#/components/schemas/Error" }
+    TooMany:
+      description: The caller's address, as a proxy reports it, has reached `connections_per_address_max`.
+    Unavailable:
+      description: The gateway, the hub or the token's issuer is not available now. Retry with the same request id.
+      headers:
+        Retry-After:
+          description: Seconds to wait.
+          schema: { type: integer }
+
+  headers:
+    ErrorCode:
+      description: The `code` of the error.
+      schema: { type: string }
+
+  schemas:
+    Id:
+      description: Any text that is not all white space.
+      type: string
+      minLength: 1
+      pattern: '[^\x09-\x0D\x20\x85\xA0\u1680\u2000-\u200A\u2028\u2029\u202F\u205F\u3000]'
+    Group:
+      description: Any text that is not all white space. Its length counts in UTF-16 units.
+      type: string
+      minLength: 1
+      maxLength: 1024
+      pattern: '[^\x09-\x0D\x20\x85\xA0\u1680\u2000-\u200A\u2028\u2029\u202F\u205F\u3000]'
+    Filter:
+      description: An OData expression over `userId`, `connectionId` and `groups`, up to 16 KiB.
+      type: string
+      format: filter
+      example: userId ne 'bob' and 'lobby' in groups
+    Error:
+      type: object
+      required: [code, message, target]
+      properties:
+        code: { type: string, example: Error.BadRequest }
+        message: { type: string, description: For people. It may change. }
+        target: { type: string, description: What the error is about. }
+        details: { type: array, items: { type: object } }

@@ -1,0 +1,223 @@
+/**
+ * Tokens of an OpenID Connect provider: which are accepted, and what they allow.
+ */
+import assert from "node:assert/strict";
+import { createPublicKey, sign } from "node:crypto";
+import { readFileSync } from "node:fs";
+import { after, test } from "node:test";
+
+import { WebPubSubServiceClient } from "@azure/web-pubsub";
+import WebSocket from "ws";
+
+import { call, clientStatus, keysFetched, logged, restStatus, upgradeStatus, urlWith } from "../support/bearer.js";
+import { Client, NO_RETRIES, clientUrl } from "../support/client.js";
+import { Gateway, SECONDARY_ACCESS_KEY } from "../support/gateway.js";
+import { AUDIENCE, Issuer, newKey, now, publicPart } from "../support/issuer.js";
+import { page } from "../support/pages.js";
+import { serviceOf } from "../support/service.js";
+import { until } from "../support/waiting.js";
+
+const [rsa, ec, ed] = ["RS256", "ES256", "EdDSA"].map((alg) => newKey(alg));
+const [issuer, restOnly, custom] = await Promise.all([Issuer.start([rsa, ec, ed]), Issuer.start(), Issuer.start()]);
+const toml = `
+  ${issuer.toml('for = ["rest", "clients"]')}
+  ${restOnly.toml('rights_claim = "scope"')}
+  ${custom.toml('audiences = ["api"]\nrights_claim = "realm.roles"\nhubs_claim = "hubs"')}
+  ${custom.toml('audiences = ["app"]\nfor = ["clients"]\nhubs_claim = "hubs"\nuser_claim = "id"\nroles_claim = "may"\ngroups_claim = "teams"')}
+  [hubs.chat]
+  anonymous = true`;
+const gateway = await Gateway.start({ after }, { toml });
+await keysFetched(gateway, issuer, restOnly, custom);
+
+const encode = (part) => Buffer.from(JSON.stringify(part)).toString("base64url");
+
+/** Each operation of the SDK by the right that it needs, in an order in which all succeed on connection `id` of ann. */
+function operations(service, id) {
+  const [group, target] = [service.group("g"), { targetName: "g" }];
+  const yes = async (answer) => assert.equal(await answer, true);
+  return [
+    ["group/write", () => group.addConnection(id)],
+    ["group/write", () => group.addUser("ann")],
+    ["group/write", () => service.addConnectionsToGroups(["g"], "userId eq 'ann'")],
+    ["hub/send/action", () => service.sendToAll("all")],
+    ["group/send/action", () => group.sendToAll("group")],
+    ["user/send/action", () => service.sendToUser("ann", "user")],
+    ["clientConnection/send/action", () => service.sendToConnection(id, "connection")],
+    ["clientConnection/write", () => service.grantPermission(id, "sendToGroup", target)],
+    ["clientConnection/read", () => yes(service.hasPermission(id, "sendToGroup", target))],
+    ["clientConnection/read", () => yes(service.connectionExists(id))],
+    ["user/read", () => yes(service.userExists("ann"))],
+    ["group/read", () => yes(service.groupExists("g"))],
+    ["group/read", async () => assert.equal((await (await group.listConnections()).next()).value.connectionId, id)],
+    ["clientConnection/write", () => service.revokePermission(id, "sendToGroup", target)],
+    ["group/write", () => group.removeConnection(id)],
+    ["group/write", () => group.removeUser("ann")],
+    ["group/write", () => service.removeConnectionFromAllGroups(id)],
+    ["group/write", () => service.removeUserFromAllGroups("ann")],
+    ["group/write", () => service.removeConnectionsFromGroups(["g"], "userId eq 'ann'")],
+    ["clientConnection/generateToken/action", () => service.getClientAccessToken()],
+    ["clientConnection/write", () => group.closeAllConnections()],
+    ["clientConnection/write", () => service.closeConnection(id)],
+    ["clientConnection/write", () => service.closeUserConnections("ann")],
+    ["clientConnection/write", () => service.closeAllConnections()],
+  ];
+}
+
+test("the server SDK with a token credential over TLS: an owner does everything, a reader reads, each right opens its own", async (t) => {
+  const secured = await Gateway.start(t, { toml: issuer.toml(), secured: true });
+  await keysFetched(secured, issuer);
+  const tlsOptions = { ca: readFileSync(secured.trust.SSL_CERT_FILE) };
+  const service = (credential) => new WebPubSubServiceClient(secured.endpoint, credential, "chat", { tlsOptions });
+  const having = (roles) => service({ getToken: async () => ({ token: await issuer.sign({ roles }), expiresOnTimestamp: Infinity }) });
+  const [owner, reader] = ["owner", "reader"].map((client) => service(issuer.credential(client)));
+  const connect = async () => {
+    const socket = new WebSocket((await owner.getClientAccessToken({ userId: "ann" })).url, "json.webpubsub.azure.v1", tlsOptions);
+    const heard = [];
+    socket.on("message", (data) => heard.push(JSON.parse(data)));
+    return { heard, id: await until("connected", () => heard[0]?.connectionId) };
+  };
+
+  const { id, heard } = await connect();
+  const rights = operations(owner).map(([right]) => right);
+  for (const [index, right] of rights.entries()) {
+    const by = (who) => operations(who, id)[index][1]();
+    if (right.endsWith("/read")) await by(reader);
+    else await assert.rejects(by(reader), { statusCode: 403, code: "Error.Forbidden" }, `${index}: ${right}`);
+    await assert.rejects(by(having(rights.filter((other) => other !== right))), { statusCode: 403 }, `${index}: ${right}`);
+    await by(owner);
+    if (right === "clientConnection/send/action") await until("the messages", () => heard.at(-1).data === "connection");
+  }
+  await until("the close", () => heard.at(-1).event === "disconnected");
+  assert.deepEqual(heard.slice(1, -1).map(({ data }) => data), ["all", "group", "user", "connection"]);
+
+  const second = await connect();
+  for (const [index, right] of rights.entries()) await operations(having(right), second.id)[index][1]();
+  for (const right of rights) assert.ok(page("docs/operations/identity.md").prose.includes(`\`${right}\``), right);
+});
+
+test("the provider's own tokens are accepted with RS256, ES256 and EdDSA, and not once they are changed", async () => {
+  for (const keys of [[ed, rsa, ec], [ec, ed, rsa], [rsa, ec, ed]]) {
+    await issuer.setKeys(keys);
+    const token = await issuer.token();
+    assert.equal(JSON.parse(Buffer.from(token.split(".")[0], "base64url")).alg, keys[0].alg);
+    assert.deepEqual([await restStatus(gateway, token), await clientStatus(gateway, token)], [202, 101]);
+    const promoted = (await issuer.token("reader")).split(".").with(1, token.split(".")[1]).join(".");
+    assert.equal(await restStatus(gateway, promoted), 401);
+  }
+});
+
+test("each wrong token gets 401 and the reason, also on an anonymous hub", async () => {
+  const [header, claims] = (await issuer.sign({}, { key: ec })).split(".");
+  const stranger = newKey();
+  const pem = createPublicKey({ key: rsa, format: "jwk" }).export({ type: "spki", format: "pem" });
+  const wrong = {
+    "no token": ["a.b", /malformed/],
+    "alg none": [`${encode({ alg: "none", kid: ec.kid })}.${claims}.`, /malformed/],
+    "no signature": [`${header}.${claims}.`, /current key/],
+    "a signature of zeros": [`${header}.${claims}.${Buffer.alloc(64).toString("base64url")}`, /current key/],
+    "the RSA key as an HMAC secret": [issuer.sign({}, { alg: "HS256", secret: Buffer.from(pem) }), /access key/],
+    "the Ed25519 key as an HMAC secret": [issuer.sign({}, { key: ed, alg: "HS256", secret: Buffer.from(ed.x, "base64url") }), /access key/],
+    "the id of a key of another kind": [issuer.sign({}, { key: ec, kid: rsa.kid }), /current key/],
+    PS256: [issuer.sign({}, { alg: "PS256" }), /RS256, ES256, EdDSA/],
+    RS512: [issuer.sign({}, { alg: "RS512" }), /RS256, ES256, EdDSA/],
+    "a critical extension": [issuer.sign({}, { crit: ["b64"], b64: true }), /RS256, ES256, EdDSA/],
+    "a key in the header": [issuer.sign({}, { key: stranger, kid: undefined, jwk: publicPart(stranger) }), /current key/],
+    "the key of another trusted issuer": [issuer.sign({}, { key: custom.keys[0], jku: `${custom.url}/jwks` }), /current key/],
+    "no iss": [issuer.sign({ iss: undefined }), /not an issuer/],
+    "another iss": [issuer.sign({ iss: `${issuer.url}/` }), /not an issuer/],
+    "no aud": [issuer.sign({ aud: undefined }), /another audience/],
+    "a longer aud": [issuer.sign({ aud: `${AUDIENCE}.example.com` }), /another audience/],
+    "no exp": [issuer.sign({ exp: undefined }), /no expiry/],
+    "a text for nbf": [issuer.sign({ nbf: "later" }), /malformed/],
+    expired: [issuer.sign({ exp: now() - 310 }), /expired/],
+    early: [issuer.sign({ nbf: now() + 900 }), /not valid yet/],
+    "no user": [issuer.sign({ sub: undefined }), /no user in its claim sub/],
+    "a line feed in the user": [issuer.sign({ sub: "a\nb" }), /control characters/],
+  };
+  for (const [name, [token, reason]] of Object.entries(wrong)) {
+    const { status, headers, body } = await call(gateway, token);
+    assert.deepEqual([status, headers.get("www-authenticate"), await clientStatus(gateway, token)], [401, "Bearer", 401], name);
+    assert.match(body, reason, name);
+  }
+});
+
+test("a skewed clock, a list of audiences and a missing kid are accepted, and so are access keys", async () => {
+  for (const claims of [{ exp: now() - 10 }, { nbf: now() + 290 }, { aud: ["other", `${AUDIENCE}/`] }]) {
+    assert.equal(await restStatus(gateway, issuer.sign(claims)), 202, JSON.stringify(claims));
+  }
+  assert.equal(await restStatus(gateway, issuer.sign({}, { kid: undefined })), 202);
+  await serviceOf(gateway).sendToAll("by key");
+  assert.equal(await upgradeStatus(await clientUrl(gateway.endpoint)), 101);
+});
+
+test("a modulus with a leading zero works; weak keys and keys for other uses do not", async (t) => {
+  const [odd, weak, secret] = [await Issuer.start([rsa]), newKey("RS256", 1024), Buffer.alloc(32, 7)];
+  const n = Buffer.concat([Buffer.alloc(1), Buffer.from(rsa.n, "base64url")]).toString("base64url");
+  const variants = { zero: { n }, padded: { n: `${rsa.n}==` }, enc: { use: "enc" }, wrap: { key_ops: ["wrapKey"] }, pss: { alg: "PS256" } };
+  const keys = [null, { kty: "RSA" }, { kty: "oct", kid: "oct", k: secret.toString("base64url") }];
+  keys.push(...Object.entries(variants).map(([kid, more]) => ({ ...publicPart(rsa), kid, ...more })), publicPart(weak));
+  await odd.setFaults({ "/jwks": { body: JSON.stringify({ keys }) } });
+  const own = await Gateway.start(t, { toml: odd.toml() });
+  await keysFetched(own, odd);
+  for (const kid of ["zero", "padded"]) assert.equal(await restStatus(own, odd.sign({}, { kid })), 202, kid);
+  for (const kid of ["enc", "wrap", "pss", undefined]) assert.equal(await restStatus(own, odd.sign({}, { kid })), 401, kid);
+  assert.equal(await restStatus(own, odd.sign({}, { kid: "oct", alg: "HS256", secret })), 401);
+  // jose refuses to sign with such a key.
+  const unsigned = `${encode({ alg: "RS256", kid: weak.kid })}.${(await odd.sign()).split(".")[1]}`;
+  const signature = sign("sha256", Buffer.from(unsigned), { key: weak, format: "jwk" }).toString("base64url");
+  assert.match((await call(own, `${unsigned}.${signature}`)).body, /current key/);
+});
+
+test("rights and hubs come from the configured claims alone", async () => {
+  const nested = { aud: "api", realm: { roles: ["owner"] } };
+  for (const [from, claims, status] of [
+    [issuer, { roles: undefined }, 403],
+    [issuer, { roles: "product owner" }, 403],
+    [issuer, { roles: "Microsoft.SignalRService/WebPubSub/hub/send/action" }, 202],
+    [restOnly, { scope: "openid hub/send/action" }, 202],
+    [restOnly, { scope: "openid" }, 403],
+    [custom, { ...nested, hubs: ["other", "Chat"] }, 202],
+    [custom, { ...nested, hubs: "*" }, 202],
+    [custom, { ...nested, hubs: ["chats"] }, 403],
+    [custom, nested, 403],
+    [custom, { ...nested, hubs: "*", aud: "app" }, 401],
+  ]) {
+    assert.equal(await restStatus(gateway, from.sign(claims)), status, JSON.stringify(claims));
+  }
+});
+
+test("a client connects with its login token, and gets its user, roles and groups from it", async (t) => {
+  const claims = { aud: "app", hubs: "chat", id: 42, may: ["webpubsub.sendToGroup.red"], teams: ["red"] };
+  const client = await Client.connect(t, gateway, { url: urlWith(gateway, await custom.sign(claims)), ...NO_RETRIES });
+  await client.sdk.sendToGroup("red", "hello", "text");
+  const { fromUserId, data } = await until("its own message", () => client.messages[0]);
+  assert.deepEqual([fromUserId, data], ["42", "hello"]);
+  await assert.rejects(client.sdk.sendToGroup("blue", "hello", "text"), (error) => error.errorDetail.name === "Forbidden");
+  assert.equal(await clientStatus(gateway, custom.sign(claims), "other"), 403);
+  assert.equal(await clientStatus(gateway, custom.sign({ ...claims, aud: "api" })), 401);
+  assert.equal(await clientStatus(gateway, restOnly.token()), 401);
+});
+
+test("without local_auth the access key opens nothing, and generated client tokens outlast a restart", async (t) => {
+  const own = await Gateway.start(t, { toml: `local_auth = false\n${issuer.toml()}`, disk: true });
+  await keysFetched(own, issuer);
+  await assert.rejects(serviceOf(own).sendToAll("by key"), { statusCode: 401, message: /local_auth is off/ });
+  assert.equal(await upgradeStatus(await clientUrl(own.endpoint)), 401);
+  const { token } = JSON.parse((await call(own, issuer.token(), { path: "/:generateToken" })).body);
+  await own.stop();
+  await own.launch();
+  assert.deepEqual([await clientStatus(own, token), await clientStatus(own, token, "other"), await restStatus(own, token)], [101, 401, 401]);
+});
+
+test("the audit log names the caller, also one who lacks the right, and no line holds a token", async (t) => {
+  const own = await Gateway.start(t, { toml: issuer.toml(), env: { ONCEWIRE_LOG: "info,oncewire=trace" } });
+  await keysFetched(own, issuer);
+  for (const [client, status] of [["owner", 204], ["reader", 403]]) {
+    const token = await issuer.token(client);
+    assert.equal(await restStatus(own, token, { path: "/:closeConnections" }), status);
+    await logged(own, "audit", `oidc:${client}@${issuer.url}`);
+    for (const part of token.split(".")) assert.ok(!own.lines.join().includes(part));
+  }
+  await serviceOf(own, { key: SECONDARY_ACCESS_KEY }).closeAllConnections();
+  await logged(own, "audit", "key:secondary");
+});

@@ -1,0 +1,28 @@
+"""What schemathesis can't learn from the OpenAPI description: how to sign, and which values are valid."""
+
+from email.utils import formatdate
+from itertools import count
+
+import schemathesis
+from hypothesis import strategies
+
+from .signing import Signed
+
+schemathesis.auth.set_from_requests(Signed())
+
+quoted = strategies.text(max_size=20).map(lambda text: "'" + text.replace("'", "''") + "'")
+forms = strategies.sampled_from(["userId eq {}", "connectionId ne {}", "not ({} in groups)", "startswith(userId, {})"])
+schemathesis.openapi.format("filter", strategies.builds(str.format, forms, quoted))
+
+request_numbers = count()
+
+
+@schemathesis.hook
+def before_call(context, case, kwargs):
+    # The headers of a repeatable request come together, with an unused id and a recent time.
+    if any(name.startswith("Repeatability") and value for name, value in case.headers.items()):
+        case.headers["Repeatability-Request-ID"] = str(next(request_numbers))
+        case.headers["Repeatability-First-Sent"] = formatdate(usegmt=True)
+    # Only the gateway can make one.
+    if case.meta.generation.mode.is_positive:
+        case.query.pop("continuationToken", None)

@@ -1,0 +1,101 @@
+"""The OpenAPI description that the gateway serves agrees with its table of operations, and with what it does."""
+
+import json
+import os
+import re
+import subprocess
+import sys
+from http import HTTPStatus
+from pathlib import Path
+
+import requests
+import websocket
+import yaml
+
+from support.clients import client_url
+from support.signing import Signed
+
+SUITE = Path(__file__).parents[1]
+SOURCE = SUITE.parents[2] / "src"
+
+# Any operation can get these. The tests of OpenID Connect, proxies and limits cause them.
+CAUSED_ELSEWHERE = {403, 429, 503}
+
+
+def described(gateway):
+    """The operations below a hub by method and path, each with the names of its parameters by their place."""
+    answer = requests.get(f"{gateway.endpoint}/api/openapi.yaml")
+    assert answer.headers["content-type"] == "application/yaml"
+    document = yaml.safe_load(answer.text)
+    operations = {}
+    del document["paths"]["/api/health"]
+    for path, item in document["paths"].items():
+        shared = item.pop("parameters")
+        for method, operation in item.items():
+            for reference in shared + operation.get("parameters", []):
+                parameter = document["components"]["parameters"][reference["$ref"].split("/")[-1]]
+                operation.setdefault(parameter["in"], []).append(parameter["name"])
+            operations[method.upper(), path] = operation
+    return operations
+
+
+def test_the_description_equals_the_table_of_operations(gateway):
+    rows = re.search(r"= &operations! \{\n(.*?)\n\};", (SOURCE / "rest/route.rs").read_text(), re.S)[1]
+    rights = dict(re.findall(r'Self::(\w+) => "(.*)"', (SOURCE / "identity/caller.rs").read_text()))
+    table = {}
+    for row in rows.splitlines():
+        method, pattern, _, right, done, parameters = row.rstrip(";").split(maxsplit=5)
+        path = "/api/hubs/{hub}/" + re.sub(r"\{(user|connection)\}", r"{\1Id}", json.loads(pattern))
+        query = ["api-version", *json.loads(parameters)]
+        table[method, path] = (re.findall(r"\{(\w+)\}", path), query, rights[right], HTTPStatus[done])
+    assert table == {
+        key: (operation["path"], operation["query"], operation["x-right"], int(min(operation["responses"])))
+        for key, operation in described(gateway).items()
+    }
+
+
+def test_each_operation_gives_exactly_the_statuses_that_are_described(start_gateway):
+    gateway = start_gateway(toml='idempotency = "strict"\nhttp_body_bytes_max = 100\ngroups_per_session_max = 1')
+    # One less than the most rules that a permission can have.
+    roles = [f"webpubsub.sendToGroup.{group}" for group in ["a", *range(998)]]
+    too_old = {"Repeatability-Request-ID": "r", "Repeatability-First-Sent": "Sat, 01 Jan 2000 00:00:00 GMT"}
+    attempts = [
+        # The same id each time, and more groups than a connection can have.
+        *({"group": group, "headers": {"x-ms-client-request-id": "same"}} for group in "abcd"),
+        {"group": "none", "userId": "nobody", "connectionId": "none"},
+        {"query": {"api-version": "1"}},
+        {"query": {"clientType": "MQTT"}},
+        {"auth": None},
+        {"headers": too_old},
+        {"headers": {"content-type": "image/png"}},
+        {"group": "long" * 30},
+    ]
+    for (method, path), operation in described(gateway).items():
+        hub = operation["operationId"]
+        # A revocation needs a rule only where a wider role allows the group.
+        wider = ["webpubsub.sendToGroup"] if method == "DELETE" else []
+        url = client_url(gateway.endpoint, hub, user_id="ann", groups=["a"], roles=roles + wider)
+        socket = websocket.create_connection(url, subprotocols=["json.webpubsub.azure.v1"])
+        usual = json.loads(socket.recv()) | {"hub": hub, "group": "a", "permission": "sendToGroup", "auth": Signed()}
+        statuses = set()
+        for attempt in (usual | changed for changed in attempts):
+            answer = requests.request(
+                method,
+                gateway.endpoint + path.format(**attempt),
+                params={"targetName": attempt["group"], **attempt.get("query", {})},
+                json={"groups": [attempt["group"]]} if "requestBody" in operation else None,
+                headers=attempt.get("headers"),
+                auth=attempt["auth"],
+            )
+            statuses.add(answer.status_code)
+        socket.shutdown()
+        assert statuses | CAUSED_ELSEWHERE == set(map(int, operation["responses"])), hub
+
+
+def test_schemathesis_finds_nothing(gateway, tmp_path):
+    """ONCEWIRE_SCHEMATHESIS adds arguments, such as `--max-examples 500` for a longer search."""
+    command = [Path(sys.executable).with_name("schemathesis"), "--config-file", SUITE / "schemathesis.toml", "run"]
+    command += [f"{gateway.endpoint}/api/openapi.yaml", "--url", gateway.endpoint]
+    command += os.environ.get("ONCEWIRE_SCHEMATHESIS", "").split()
+    environment = os.environ | {"PYTHONPATH": str(SUITE), "PYTHONHASHSEED": "0"}
+    subprocess.run(command, cwd=tmp_path, env=environment, check=True)
