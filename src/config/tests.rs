@@ -228,6 +228,7 @@ fn overrides_win_over_the_file_and_the_file_over_the_defaults() {
         demo: Some(true),
         start_with_damaged_hubs: Some(true),
         cluster: ClusterOverrides::default(),
+        log: None,
     };
     let config = Config::from_toml(file, overrides).unwrap();
     assert_eq!(config.http_address(), Some("127.0.0.1:2".parse().unwrap()));
