@@ -1,10 +1,12 @@
-//! Addresses and URLs as people write them, on the command line and in the file alike.
+//! Addresses and URLs as people write them, and where a configuration listens and is reached.
 
-use std::net::{Ipv4Addr, SocketAddr, ToSocketAddrs};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
 
 use serde::de::Error;
 use serde::{Deserialize, Deserializer};
 use url::{Host, Url};
+
+use super::{Config, Scheme};
 
 /// One of the places to listen at, as people know it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -22,6 +24,68 @@ impl Listener {
     pub const HTTPS: Self = Self { key: "tls_listen", flag: "--tls-listen" };
     /// The operator's own.
     pub const ADMIN: Self = Self { key: "admin_listen", flag: "--admin-listen" };
+}
+
+impl Config {
+    /// Whether https is served.
+    pub fn is_tls_on(&self) -> bool {
+        self.tls_cert.is_some() || self.tls_self_signed
+    }
+
+    /// Where plain http is served, if at all.
+    pub fn http_address(&self) -> Option<SocketAddr> {
+        self.listen.or((!self.is_tls_on()).then_some(self.default_listen))
+    }
+
+    /// Where https is served, if at all.
+    pub fn https_address(&self) -> Option<SocketAddr> {
+        self.is_tls_on().then_some(self.tls_listen)
+    }
+
+    /// The listeners for http, https and the operator, each with its address, if it is there.
+    pub fn listeners(&self) -> [(Listener, Option<SocketAddr>); 3] {
+        [
+            (Listener::HTTP, self.http_address()),
+            (Listener::HTTPS, self.https_address()),
+            (Listener::ADMIN, self.admin_listen),
+        ]
+    }
+
+    /// The URL under which this gateway is told to clients: the first public URL; else, given an address that it listens on
+    /// and what it serves there, that address, with a wildcard address loopback.
+    pub fn endpoint(&self, scheme: Scheme, local: SocketAddr) -> String {
+        match self.public_urls.first() {
+            Some(url) => trimmed(url),
+            None => format!("{scheme}://{}", SocketAddr::new(reachable(local.ip()), local.port())),
+        }
+    }
+
+    /// The host under which clients know this gateway, without a port: that of the first public URL, or else of the address
+    /// that it listens on; with a wildcard address loopback.
+    pub fn public_host(&self) -> String {
+        if let Some(host) = self.public_urls.first().and_then(Url::host_str) {
+            return host.to_owned();
+        }
+        let address = self.http_address().or(self.https_address()).unwrap_or(self.tls_listen);
+        match reachable(address.ip()) {
+            IpAddr::V4(ip) => ip.to_string(),
+            IpAddr::V6(ip) => format!("[{ip}]"),
+        }
+    }
+}
+
+/// The address at which the machine itself finds what listens on this one.
+fn reachable(ip: IpAddr) -> IpAddr {
+    match ip {
+        IpAddr::V4(any) if any.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
+        IpAddr::V6(any) if any.is_unspecified() => Ipv6Addr::LOCALHOST.into(),
+        one => one,
+    }
+}
+
+/// A base URL without its trailing slash, as connection strings have it.
+fn trimmed(url: &Url) -> String {
+    url.as_str().trim_end_matches('/').to_owned()
 }
 
 /// Whether not both can be listened on, since one takes what the other wants.
@@ -84,7 +148,7 @@ pub fn listen_address(text: &str) -> Result<SocketAddr, BadListenAddress> {
     known.ok_or_else(|| BadListenAddress::UnknownName(name.to_owned()))
 }
 
-/// Reads a public URL as far as its scheme; [`Config::from_toml`](super::Config::from_toml) checks the rest of it.
+/// Reads a public URL as far as its scheme; [`Config::from_toml`] checks the rest of it.
 ///
 /// # Errors
 /// When it is no `http` or `https` URL; says what is missing.

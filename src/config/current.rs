@@ -21,6 +21,11 @@ impl Current {
         Arc::clone(&self.0.borrow())
     }
 
+    /// Tells of each reload.
+    pub fn subscribe(&self) -> watch::Receiver<Arc<Config>> {
+        self.0.subscribe()
+    }
+
     /// Puts [`Reload::config`] in force.
     pub fn set(&self, config: Config) {
         self.0.send_replace(Arc::new(config));
@@ -54,10 +59,12 @@ reloaded_keys!(Config:
     secondary_access_key,
     allowed_origins,
     log,
+    rates,
 );
 reloaded_keys!(HubOverrides:
     anonymous,
     event_handlers,
+    rates,
 );
 
 impl Config {

@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 use serde::{Deserialize, Serialize};
 
 use super::event_handlers::{EventFailure, EventHandler};
-use super::{Config, Durability, Idempotency, Store};
+use super::{Config, Durability, Idempotency, Rates, Store};
 
 const GIB: u64 = 1024 * 1024 * 1024;
 
@@ -30,6 +30,8 @@ macro_rules! hub_settings {
             /// to the first that takes it, in the file's order. When they change, an event under way stays
             /// with the handler that it began with.
             pub event_handlers: Vec<EventHandler>,
+            /// The hub's own rates: `[hubs."name".rates]`, with the keys of [`Config::rates`]. Each key overrides the general one.
+            pub rates: Rates,
             /// See [`Config::durability`].
             pub durability: Option<Durability>,
             $(#[doc = concat!("See [`Config::", stringify!($name), "`].")] pub $name: Option<$type>,)*
@@ -50,12 +52,12 @@ macro_rules! hub_settings {
         impl HubOverrides {
             /// The general keys, as those of a hub.
             pub(super) fn general(config: &Config) -> Self {
-                Self { durability: config.durability, $($name: Some(config.$name),)* ..Self::default() }
+                Self { durability: config.durability, rates: config.rates, $($name: Some(config.$name),)* ..Self::default() }
             }
 
             /// Every number that is set, with its key and its range.
             pub(super) fn numbers(&self, prefix: &str, $config: &Config) -> Vec<(String, u64, RangeInclusive<u64>)> {
-                let mut numbers = Vec::new();
+                let mut numbers: Vec<_> = self.rates.numbers(prefix).collect();
                 $($(
                     let key = || format!("{prefix}{}", stringify!($name));
                     numbers.extend(self.$name.map(|value| (key(), value as u64, $range)));

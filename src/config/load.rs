@@ -13,6 +13,7 @@ use super::cluster::ISOLATION_CLOSE_SECONDS_MIN;
 use super::event_handlers;
 use super::hub::{HubOverrides, HubSettings};
 use super::proxies::ClientAddressFrom;
+use super::rates::DEFAULT_BURST_SECONDS;
 use super::unknown_key::advice;
 use super::{AllowedOrigin, ClusterOverrides, Config, ConfigError, ConfigWarning, Durability, Secret, Store};
 
@@ -114,6 +115,7 @@ impl Config {
     pub fn with_derived_defaults(mut self) -> Self {
         self.listen = self.http_address();
         self.drain_seconds = Some(self.drain().as_secs());
+        self.rates.burst_seconds.get_or_insert(DEFAULT_BURST_SECONDS);
         match self.node() {
             Some(node) => {
                 self.node_name = Some(node.to_string());

@@ -18,6 +18,7 @@ mod identity;
 mod load;
 mod origin;
 mod proxies;
+mod rates;
 mod reference;
 mod secret;
 mod settings;
@@ -26,7 +27,7 @@ mod url_template;
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
@@ -43,6 +44,7 @@ pub use identity::{ClientCertificates, IdentityConfigError, Oidc, TokenUse};
 pub use load::Overrides;
 pub use origin::{AllowedOrigin, BadOrigin};
 pub use proxies::ClientAddressFrom;
+pub use rates::Rates;
 pub use reference::{BadSecret, SECRET_BYTES_MAX, read_secret_file};
 pub use secret::Secret;
 pub use settings::Settings;
@@ -380,6 +382,10 @@ pub struct Config {
     /// The OpenID Connect providers whose tokens are accepted: up to 16 `[[oidc]]` sections. Default none.
     pub oidc: Vec<Oidc>,
 
+    /// How fast clients may send: `[rates]` in the file. Default: no limits. Requests above a rate wait, in order. Danger: a
+    /// client that gets too far ahead loses its session with close code 1008.
+    pub rates: Rates,
+
     /// Settings of single hubs, by the hub's name in lower case: `[hubs."name"]` in the file.
     pub hubs: BTreeMap<String, HubOverrides>,
 }
@@ -514,6 +520,7 @@ impl Default for Config {
             metrics: false,
             start_with_damaged_hubs: false,
             is_key_public: false,
+            rates: Rates::default(),
             hubs: BTreeMap::new(),
         }
     }
@@ -531,70 +538,10 @@ impl Config {
         HubSettings::resolve(self, own)
     }
 
-    /// Whether https is served.
-    pub fn is_tls_on(&self) -> bool {
-        self.tls_cert.is_some() || self.tls_self_signed
-    }
-
-    /// Where plain http is served, if at all.
-    pub fn http_address(&self) -> Option<SocketAddr> {
-        self.listen.or((!self.is_tls_on()).then_some(self.default_listen))
-    }
-
-    /// Where https is served, if at all.
-    pub fn https_address(&self) -> Option<SocketAddr> {
-        self.is_tls_on().then_some(self.tls_listen)
-    }
-
-    /// The listeners for http, https and the operator, each with its address, if it is there.
-    pub fn listeners(&self) -> [(Listener, Option<SocketAddr>); 3] {
-        [
-            (Listener::HTTP, self.http_address()),
-            (Listener::HTTPS, self.https_address()),
-            (Listener::ADMIN, self.admin_listen),
-        ]
-    }
-
-    /// The URL under which this gateway is told to clients: the first public URL; else, given an address that it listens on
-    /// and what it serves there, that address, with a wildcard address loopback.
-    pub fn endpoint(&self, scheme: Scheme, local: SocketAddr) -> String {
-        match self.public_urls.first() {
-            Some(url) => trimmed(url),
-            None => format!("{scheme}://{}", SocketAddr::new(reachable(local.ip()), local.port())),
-        }
-    }
-
-    /// The host under which clients know this gateway, without a port: that of the first public URL, or else of the address
-    /// that it listens on; with a wildcard address loopback.
-    pub fn public_host(&self) -> String {
-        if let Some(host) = self.public_urls.first().and_then(Url::host_str) {
-            return host.to_owned();
-        }
-        let address = self.http_address().or(self.https_address()).unwrap_or(self.tls_listen);
-        match reachable(address.ip()) {
-            IpAddr::V4(ip) => ip.to_string(),
-            IpAddr::V6(ip) => format!("[{ip}]"),
-        }
-    }
-
     /// What deserves an operator's attention without being wrong.
     pub fn warnings(&self) -> Vec<ConfigWarning> {
         load::warnings(self)
     }
-}
-
-/// The address at which the machine itself finds what listens on this one.
-fn reachable(ip: IpAddr) -> IpAddr {
-    match ip {
-        IpAddr::V4(any) if any.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
-        IpAddr::V6(any) if any.is_unspecified() => Ipv6Addr::LOCALHOST.into(),
-        one => one,
-    }
-}
-
-/// A base URL without its trailing slash, as connection strings have it.
-fn trimmed(url: &Url) -> String {
-    url.as_str().trim_end_matches('/').to_owned()
 }
 
 #[cfg(test)]

@@ -160,6 +160,7 @@ fn every_key_can_be_set() {
                 anonymous: true,
                 on_event_failure: EventFailure::Close,
                 event_handlers: Vec::new(),
+                rates: Rates::default(),
                 durability: Some(Durability::Memory),
                 session_retention_seconds: Some(90),
                 outbox_messages_max: Some(91),

@@ -53,6 +53,9 @@ pub(super) fn advice(unknown: &str, message: &str) -> Option<String> {
     if is_known(&ours) {
         return Some(format!("it is called {ours} here"));
     }
+    if is_known("rates") && (ours.ends_with("_per_second") || ours == "burst_seconds") {
+        return Some("rates stand under [rates] or [hubs.\"name\".rates]".to_owned());
+    }
     let is_of_hubs = |(key, _): &&(&str, &str)| *key == ours && is_known("hubs");
     if let Some((_, place)) = OF_HUBS.iter().find(is_of_hubs) {
         return Some((*place).to_owned());

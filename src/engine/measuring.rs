@@ -52,7 +52,16 @@ impl ShardMeter {
         if tally == Tally::default() {
             return;
         }
-        let Tally { incoming, outgoing, redelivered, marks, acks_succeeded, acks_failed } = tally;
+        let Tally {
+            incoming,
+            outgoing,
+            redelivered,
+            marks,
+            throttled,
+            too_fast,
+            acks_succeeded,
+            acks_failed,
+        } = tally;
         let Counters { measures, acks, .. } = &*self.counters;
         self.hub.add_messages(incoming.messages, outgoing.messages);
         measures.messages_in.inc_by(incoming.messages);
@@ -61,6 +70,8 @@ impl ShardMeter {
         measures.bytes_out.inc_by(outgoing.bytes);
         measures.redelivered.inc_by(redelivered);
         measures.marks.inc_by(marks);
+        measures.throttled.inc_by(throttled);
+        measures.too_fast.inc_by(too_fast);
         acks.add(AckResult::Success, acks_succeeded);
         for (error, count) in acks_failed {
             acks.add(ack_result(error), count);
@@ -73,6 +84,7 @@ fn ack_result(error: ErrorName) -> AckResult {
         ErrorName::Duplicate => AckResult::Duplicate,
         ErrorName::PayloadMismatch => AckResult::PayloadMismatch,
         ErrorName::Forbidden => AckResult::Forbidden,
+        ErrorName::TooManyRequests => AckResult::TooManyRequests,
         ErrorName::BadRequest => AckResult::BadRequest,
         ErrorName::InternalServerError => AckResult::InternalServerError,
     }

@@ -21,6 +21,7 @@ mod hubs;
 mod kept;
 mod measuring;
 mod meter;
+mod rates;
 mod recent_ends;
 mod replay;
 mod restart;
@@ -271,6 +272,7 @@ pub fn hub_settings(config: &Config, name: &HubName) -> HubSettings {
         sessions: SessionLimits {
             sessions_max: config.sessions_max.unwrap_or(usize::MAX),
             per_user: config.sessions_per_user_max.map(UserSessions::new),
+            user_rates: Arc::default(),
         },
         groups_per_session_max: config.groups_per_session_max,
         closes_on_event_failure: own.on_event_failure == EventFailure::Close,

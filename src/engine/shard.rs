@@ -26,6 +26,7 @@ use super::calls::Calls;
 use super::counts::LiveCounts;
 use super::ends::Ends;
 use super::measuring::{ShardMeter, TimedAppend};
+use super::rates::RateChanges;
 use super::replay::Replay;
 use super::upkeep::Upkeep;
 use super::{Failures, Fatal, HubClock};
@@ -107,6 +108,7 @@ pub(super) struct ShardTask {
     driver: ShardDriver,
     start: Start,
     calls: Calls,
+    rates: RateChanges,
     log: Arc<dyn Log>,
     tail: Tail,
     inbox: mpsc::Receiver<Command>,
@@ -140,6 +142,7 @@ impl ShardTask {
         (from, end): (Offset, Offset),
         start: Start,
         calls: Calls,
+        rates: RateChanges,
         log: Arc<dyn Log>,
         inbox: mpsc::Receiver<Command>,
         upkeep: Arc<Upkeep>,
@@ -150,6 +153,7 @@ impl ShardTask {
             driver: ShardDriver::new(shard, from, end, log.outlives_process()),
             start,
             calls,
+            rates,
             tail: log.tail(from),
             log,
             inbox,
@@ -228,6 +232,9 @@ impl ShardTask {
                 && let Ok(command) = self.inbox.try_recv()
             {
                 commands.push(command);
+            }
+            if let Some(rates) = self.rates.take() {
+                self.driver.handle(self.clock.now(), rates);
             }
             commands.drain(..).for_each(|command| self.take(command));
             self.take_changed();

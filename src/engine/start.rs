@@ -14,6 +14,7 @@ use super::calls::Calls;
 use super::counts::LiveCounts;
 use super::ends::Ends;
 use super::measuring::ShardMeter;
+use super::rates::RateChanges;
 use super::shard::{self, Command, Restarted, ShardTask};
 use super::upkeep::Upkeep;
 use super::{
@@ -169,6 +170,7 @@ impl Engine {
             let (inbox, inputs) = mpsc::channel(INBOX_INPUTS_MAX);
             let ((folded, is_folded), (live, is_live)) = (oneshot::channel(), oneshot::channel());
             let (log, upkeep) = (Arc::clone(log), Arc::clone(&upkeep));
+            let rates = RateChanges::new(name.clone(), self.current());
             let calls = Calls::new(name.clone(), Arc::clone(&self.0.event_handlers));
             let telling = shard::Telling {
                 ends: Arc::clone(&ends),
@@ -181,7 +183,8 @@ impl Engine {
             let replay = self.0.replays.begin(from, end);
             let start = shard::Start { folded: Some(folded), live: Some(live), too_late, replay };
             let (bounds, failures) = ((from, end), failures.clone());
-            let task = ShardTask::new(shard, bounds, start, calls, log, inputs, upkeep, failures, telling);
+            let task =
+                ShardTask::new(shard, bounds, start, calls, rates, log, inputs, upkeep, failures, telling);
             tokio::spawn(task.run());
             starting.inboxes.push(inbox);
             folding.push(is_folded);

@@ -8,7 +8,7 @@ use crate::auth::{AccessKeyError, AccessKeys, DEVELOPMENT_KEY};
 use crate::config::{Config, ConfigError, Current, Overrides, Reload, Secret, read_secret_file};
 use crate::events::{Events, EventsError};
 use crate::reload::Reloaded;
-use crate::telemetry::{LogFilter, TelemetryError};
+use crate::telemetry::{Audit, LogFilter, TelemetryError};
 
 /// How long the files must stay the same before they are used. Half of a file can be valid, and so can one old and one new
 /// key that were read on both sides of a swap.
@@ -88,7 +88,7 @@ impl ConfigFile {
     }
 
     /// Changes everything or nothing.
-    fn put_in_force(&self, config: Config) -> Result<(), ConfigFileError> {
+    fn put_in_force(&self, config: Config, changed: &[String]) -> Result<(), ConfigFileError> {
         let primary = config.access_key.as_ref().ok_or(ConfigFileError::NoAccessKey)?.expose();
         let secondary = config.secondary_access_key.as_ref().map(Secret::expose);
         if !config.is_key_public && [Some(primary), secondary].contains(&Some(DEVELOPMENT_KEY)) {
@@ -99,6 +99,8 @@ impl ConfigFile {
         // This is the last step that can fail, and the first that changes something.
         self.events.replace(&config)?;
         self.access_keys.replace(&access_keys);
+        // Before the filter changes: a reload that turns the audit log off must be in it.
+        Audit::begin("configuration file", None, "reload", changed.join(", ")).done();
         filter.put_in_force();
         let known = self.current.get().warnings();
         for warning in config.warnings().iter().filter(|warning| !known.contains(warning)) {
@@ -136,7 +138,7 @@ impl Reloaded for ConfigFile {
             if self.load(&self.text()?)? != wanted {
                 return Err(ConfigFileError::Changing);
             }
-            self.put_in_force(config)?;
+            self.put_in_force(config, &changed)?;
         }
         if !need_restart.is_empty() && (need_restart != self.need_restart || !changed.is_empty()) {
             tracing::warn!(keys = need_restart.join(", "), "these changes need a restart");

@@ -90,6 +90,8 @@ reasons! {
         Forbidden = "forbidden",
         /// It is not offered, or breaks a limit.
         BadRequest = "bad_request",
+        /// Its client was too far ahead of a rate.
+        TooManyRequests = "too_many_requests",
         /// It failed, and may be sent again.
         InternalServerError = "internal_server_error",
     }

@@ -56,6 +56,10 @@ measures! {
     bytes_out: Counter = Counter::default() => "messages_out_bytes",
     /// Messages that were unacknowledged when their session was recovered.
     redelivered: Counter = Counter::default() => "messages_redelivered",
+    /// Requests of clients that had to wait for a rate limit.
+    throttled: Counter = Counter::default() => "requests_throttled",
+    /// Sessions that were ended for being too far ahead of a rate limit.
+    too_fast: Counter = Counter::default() => "sessions_too_fast",
     /// Sequence acks that were written to a log as marks.
     marks: Counter = Counter::default() => "marks",
     /// Time from an append to a log until its hub has seen the outcome.

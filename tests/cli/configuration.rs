@@ -90,6 +90,7 @@ fn the_sample_has_every_key_with_a_value_of_the_right_kind() {
     let (_, shown, _) = finish(&mut oncewire(&["config", "show"]));
     assert!(shown.lines().count() > 50, "{shown}");
     for key in shown.lines().filter_map(|line| line.trim_start_matches("# ").split(' ').next()) {
+        let key = key.rsplit('.').next().unwrap();
         assert!(
             sample.contains(&format!("\n#{key} = ")) || sample.contains(&format!("\n#[[{key}]]")),
             "{key}"
@@ -177,6 +178,7 @@ fn a_reload_changes_origins_and_the_log_and_names_what_needs_a_restart() {
     gateway.reload(
         "access_key = '{file:key}'\nallowed_origins = ['https://b.example']\nlog = 'debug'\nhub_shards = 2",
     );
+    gateway.logs(&["oncewire::audit", "reload", "allowed_origins, log"]);
     gateway.logs(&["WARN", "need a restart", "\"hub_shards\""]);
     gateway.logs(&["configuration reloaded", "\"allowed_origins, log\""]);
     assert_eq!((gateway.upgrade(KEY).as_str(), may_read()), ("403", true));

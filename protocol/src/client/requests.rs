@@ -247,6 +247,7 @@ impl Client {
                 ErrorName::InternalServerError
                 | ErrorName::Forbidden
                 | ErrorName::PayloadMismatch
+                | ErrorName::TooManyRequests
                 | ErrorName::BadRequest => Outcome::Refused { error, may_have_happened },
             },
         };

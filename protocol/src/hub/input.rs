@@ -7,7 +7,7 @@ use super::{CallId, Command, Connected, Done, EventError, Handled, SessionKey, U
 use crate::log::{
     BootId, Certainty, Disconnected, EndReason, HandlerState, Offset, Record, Refusal, SessionIdentity,
 };
-use crate::session::{AttachEpoch, PermissionError, Request, SharedOutbox};
+use crate::session::{AttachEpoch, PermissionError, RateLimits, Request, SharedOutbox};
 use crate::wire::{Close, ConnectionId, GroupName, ReconnectionToken, Subprotocol, Upstream, UserId};
 
 /// The driver's name for a socket that waits to be attached.
@@ -157,6 +157,8 @@ pub enum Input {
     Told(Vec<ConnectionId>),
     /// Whether a handler of the application takes `disconnected` events from now on.
     TakesDisconnected(bool),
+    /// How fast clients may send from now on.
+    Rates(Box<RateLimits>),
     /// [`Shard::poll_acknowledged`](super::Shard::poll_acknowledged) has completed.
     Acknowledged,
     /// The process is about to end, and the log with it: every session is over.

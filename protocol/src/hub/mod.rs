@@ -19,6 +19,7 @@
 //! | `messages.rs` | from a record to the messages that it makes |
 //! | `settling.rs` | what a shard's own records have come to, for those who wait for them |
 //! | `owner.rs` | what the live owner alone decides: opening, closing, expiry, retries |
+//! | `throttling.rs` | requests that wait for a rate |
 //! | `shedding.rs` | sessions that end for memory |
 //! | `commands.rs` | what the application asks the owner for |
 //! | `marks.rs` | sequence acks on their way into the log |
@@ -70,6 +71,7 @@ mod survey;
 mod tally;
 #[cfg(test)]
 mod tests;
+mod throttling;
 mod timer;
 
 pub use checkpointer::{CheckpointBounds, Checkpointer, Step};
@@ -97,7 +99,9 @@ use indexmap::IndexMap;
 use slotmap::{SlotMap, new_key_type};
 
 use crate::log::{BootId, Offset, Proposer, Record, RequestName, Time, chunk_of};
-use crate::session::{MemoryBudget, OutboxLimits, RequestBounds, Session, SessionLimits, SharedOutbox};
+use crate::session::{
+    MemoryBudget, OutboxLimits, RateLimits, RequestBounds, Session, SessionLimits, SharedOutbox,
+};
 use crate::wire::{ConnectionId, GroupName, UserId};
 use attaching::Attaching;
 use checkpoint::Covered;
@@ -170,6 +174,7 @@ type Members = IndexMap<SessionKey, SharedOutbox, BuildHasherDefault<DefaultHash
 #[derive(Debug)]
 pub struct Shard {
     settings: HubSettings,
+    rates: RateLimits,
     id: ShardId,
     budget: Arc<MemoryBudget>,
     proposer: Proposer,
@@ -215,6 +220,7 @@ impl Shard {
     pub fn new(settings: HubSettings, id: ShardId, boot: BootId, budget: Arc<MemoryBudget>) -> Self {
         Self {
             settings,
+            rates: RateLimits::default(),
             id,
             budget: budget.part(),
             proposer: Proposer::new(boot, id.index),
@@ -280,6 +286,7 @@ impl Shard {
             Input::Called { call, answer } => self.called(now, call, answer),
             Input::Told(connection_ids) => self.told(now, connection_ids),
             Input::TakesDisconnected(takes_disconnected) => self.takes_disconnected = takes_disconnected,
+            Input::Rates(rates) => self.rates = *rates,
             Input::Acknowledged => self.acknowledged(now),
             Input::Stop => self.stop(now),
             Input::Leave => self.mark_all(now),

@@ -119,7 +119,7 @@ impl Shard {
 
     /// Takes a place for a new session, unless a bound on sessions or the memory budget has been reached.
     fn reserve(&self, opened: &Opened) -> Option<Reserved> {
-        let SessionLimits { sessions_max, per_user } = &self.settings.sessions;
+        let SessionLimits { sessions_max, per_user, .. } = &self.settings.sessions;
         if self.budget.sessions() >= *sessions_max || self.budget.is_full() {
             return None;
         }
@@ -210,6 +210,7 @@ impl Shard {
     }
 
     fn socket_over(&mut self, now: Time, key: SessionKey, is_closed_by_client: bool) {
+        self.drop_throttled(key);
         let session = &mut self.sessions[key];
         let first = session.outbox.lock().first_unacknowledged().map(|(id, _)| id);
         session.recoveries.over(now, is_closed_by_client, first);
@@ -226,9 +227,10 @@ impl Shard {
             let bytes = requests.iter().map(|request| request.bytes).sum();
             return session.outbox.lock().settle_requests(requests.len(), bytes);
         }
-        requests.into_iter().for_each(|request| session.requests.push(request));
+        self.queue(now, from.key, requests);
         self.append_next_batch(now, from.key);
-        if self.sessions.get(from.key).is_some_and(|session| session.requests.has_waiting()) {
+        let waits = |session: &Session| session.requests.has_waiting() || session.throttled() > 0;
+        if self.sessions.get(from.key).is_some_and(waits) {
             // While the log stands still nothing else comes that asks for it.
             self.shed_messages(now);
         }
@@ -299,7 +301,9 @@ impl Shard {
             return;
         }
         if session.requests.is_empty() {
-            if let Phase::Finishing(reason) = session.phase {
+            if session.throttled() > 0 {
+                self.serve_throttled(now, key);
+            } else if let Phase::Finishing(reason) = session.phase {
                 self.end(now, key, reason, None);
             }
             return;
@@ -361,6 +365,7 @@ impl Shard {
     }
 
     pub(super) fn drop_waiting(&mut self, key: SessionKey) {
+        self.drop_throttled(key);
         let Some(session) = self.sessions.get_mut(key) else { return };
         let mut outbox = session.outbox.lock();
         for request in session.requests.drop_waiting() {
@@ -514,6 +519,7 @@ impl Shard {
                 Timer::Retry(append) => self.retry(append),
                 Timer::Marks => self.marks_due(now),
                 Timer::Budget => self.take_back_budget(now),
+                Timer::Rate(key) => self.rate_due(now, key),
                 Timer::Pause(key) => {
                     let Some(session) = self.sessions.get_mut(key) else { continue };
                     session.requests.end_pause();

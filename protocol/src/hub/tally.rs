@@ -32,6 +32,10 @@ pub struct Tally {
     pub redelivered: u64,
     /// Sequence acks that this shard wrote into records of marks.
     pub marks: u64,
+    /// Requests that had to wait for a rate.
+    pub throttled: u64,
+    /// Sessions that were ended for being too far ahead of a rate.
+    pub too_fast: u64,
     /// Requests that were acknowledged with success.
     pub acks_succeeded: u64,
     /// The other acks, with one entry for each error that occurred.

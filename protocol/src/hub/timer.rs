@@ -18,6 +18,8 @@ pub enum Timer {
     Budget,
     /// A session whose requests took long to judge may go on.
     Pause(SessionKey),
+    /// A request that waited for a rate may go on.
+    Rate(SessionKey),
 }
 
 /// How long a failed append waits before it is tried again, in milliseconds.

@@ -13,6 +13,7 @@ mod memory_budget;
 mod outbox;
 mod pattern;
 mod permissions;
+mod rates;
 mod recoveries;
 mod reply;
 mod requests;
@@ -22,6 +23,7 @@ mod session;
 mod shared_message;
 #[cfg(test)]
 pub(crate) mod testing;
+mod throttle;
 mod user_sessions;
 
 pub use ack_window::{AckWindow, Seen};
@@ -35,9 +37,11 @@ pub use outbox::{
     AttachEpoch, Closing, DeliveryObserver, OBSERVED_DELIVERIES_MAX, Outbox, Progress, SentItem, SharedOutbox,
 };
 pub use permissions::{PermissionError, Permissions, rule_bytes};
+pub use rates::{PerSecond, RateLimits, UserRates};
 pub use recoveries::Recoveries;
 pub use requests::{Begun, Outcome, Request, Requests, Settled, Slot};
 pub use sequence_ids::SequenceIds;
 pub use session::{GroupRoom, NextBatch, Phase, Session};
 pub use shared_message::SharedMessage;
+pub use throttle::{Backlog, RATE_WAIT_MS_MAX, Throttle};
 pub use user_sessions::{SessionLimits, UserPlace, UserSessions};

@@ -10,7 +10,7 @@ use super::requests::known_ack_error;
 use super::{
     AckWindow, AttachEpoch, Begun, Memberships, MemoryBudget, Outbox, OutboxLimits, Outcome, Permissions,
     Recoveries, RequestBounds, Requests, Reservation, Seen, SessionCharge, SharedMessage, SharedOutbox, Slot,
-    UserPlace, membership_bytes,
+    Throttle, UserPlace, membership_bytes,
 };
 use crate::log::{
     AckKey, Body, EndReason, Fingerprint, Hold, Offset, Opened, Permission, Proposer, Published, Record,
@@ -55,6 +55,8 @@ pub struct Session {
     pub recoveries: Recoveries,
     /// Among those of its user, where they are bounded.
     pub user_place: Option<UserPlace>,
+    /// Its buckets and what waits for them, from its first request under a rate on.
+    pub throttle: Option<Box<Throttle>>,
     charge: SessionCharge,
 }
 
@@ -101,6 +103,7 @@ impl Session {
             events: SessionEvents { state: opened.state.clone(), ..SessionEvents::default() },
             recoveries: Recoveries::default(),
             user_place: None,
+            throttle: None,
             charge: SessionCharge::new(budget),
         };
         session.charge_state();
@@ -189,10 +192,16 @@ impl Session {
             events: SessionEvents { state: stored.state, boots: stored.boots, counted: 0 },
             recoveries: Recoveries::default(),
             user_place: None,
+            throttle: None,
             charge: SessionCharge::new(budget),
         };
         session.charge_state();
         session
+    }
+
+    /// How many requests wait for a rate.
+    pub fn throttled(&self) -> usize {
+        self.throttle.as_ref().map_or(0, |throttle| throttle.held())
     }
 
     /// Whether this socket is the attached one.

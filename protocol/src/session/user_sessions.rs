@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
+use super::UserRates;
 use crate::wire::UserId;
 
 /// Bounds on how many sessions there may be, those without a socket included. They refuse new sessions; one that exists is
@@ -15,11 +16,13 @@ pub struct SessionLimits {
     pub sessions_max: usize,
     /// Of each user in a hub, if that is bounded. All shards of the hub share it.
     pub per_user: Option<Arc<UserSessions>>,
+    /// What each user has used of the rates. All shards of the hub share it.
+    pub user_rates: Arc<UserRates>,
 }
 
 impl Default for SessionLimits {
     fn default() -> Self {
-        Self { sessions_max: usize::MAX, per_user: None }
+        Self { sessions_max: usize::MAX, per_user: None, user_rates: Arc::default() }
     }
 }
 

@@ -16,7 +16,7 @@ pub enum CloseCode {
     WrongFrameType = 1003,
     /// Not a valid message of the subprotocol.
     InvalidMessage = 1007,
-    /// Recovery refused, outbox overflow, raw publish without permission.
+    /// Recovery refused, outbox overflow, raw publish without permission, a rate exceeded.
     PolicyViolation = 1008,
     /// A message over the size limit.
     MessageTooLarge = 1009,
@@ -76,6 +76,8 @@ impl Close {
     /// The session held most of what the gateway's memory is short of.
     pub const SHORT_OF_MEMORY: Self =
         Self::new(CloseCode::PolicyViolation, "The gateway is short of memory.");
+    /// A client that is too far ahead of its rate.
+    pub const TOO_FAST: Self = Self::new(CloseCode::PolicyViolation, "The client sends faster than it may.");
     /// A raw client that may not publish to its group.
     pub const RAW_SEND_FORBIDDEN: Self =
         Self::new(CloseCode::PolicyViolation, "The connection is not authorized for raw sendToGroup mode.");

@@ -16,6 +16,8 @@ pub enum ErrorName {
     PayloadMismatch,
     /// A request that the gateway does not offer, or that breaks a limit.
     BadRequest,
+    /// The client is too far ahead of its rate, and its session ends. Our own addition.
+    TooManyRequests,
 }
 
 impl ErrorName {
@@ -27,13 +29,14 @@ impl ErrorName {
             Self::InternalServerError => "InternalServerError",
             Self::PayloadMismatch => "PayloadMismatch",
             Self::BadRequest => "BadRequest",
+            Self::TooManyRequests => "TooManyRequests",
         }
     }
 
     /// Reads the spelling on the wire. A name that this version does not know counts as a failure that may pass, as it
     /// does to the official clients.
     pub fn from_wire(name: &str) -> Self {
-        [Self::Duplicate, Self::Forbidden, Self::PayloadMismatch, Self::BadRequest]
+        [Self::Duplicate, Self::Forbidden, Self::PayloadMismatch, Self::BadRequest, Self::TooManyRequests]
             .into_iter()
             .find(|known| known.as_str() == name)
             .unwrap_or(Self::InternalServerError)

@@ -54,7 +54,7 @@ fn show(arguments: &AsServed) -> Result<(), Failure> {
     let settings = config.with_derived_defaults().settings().map_err(usage)?;
     let (in_file, overridden) = (Settings::keys_in(&text), sources_of_flags());
     let mut shown: Vec<_> = settings.shown().collect();
-    shown.sort_by_key(|(key, _)| key.contains('.'));
+    shown.sort_by_key(|(key, _)| key.starts_with("hubs."));
     for (key, value) in shown {
         let source = match overridden.get(key) {
             Some(source) => source,
@@ -64,7 +64,7 @@ fn show(arguments: &AsServed) -> Result<(), Failure> {
         match value {
             Some(value) => print(&format!("{:<59} # {source}", format!("{key} = {value}")))?,
             // A hub takes these from the general keys.
-            None if key.contains('.') => {}
+            None if key.starts_with("hubs.") => {}
             None => print(&format!("# {key} is not set"))?,
         }
     }

@@ -214,7 +214,7 @@ impl Honest {
                         Some(Upstream::Event { .. }) => Path::EventNotHandled,
                         _ => Path::NotStored,
                     },
-                    Some(ErrorName::BadRequest) => Path::NoRoom,
+                    Some(ErrorName::BadRequest | ErrorName::TooManyRequests) => Path::NoRoom,
                 });
                 world.record(acked(&session, ack_id, error.as_ref()));
             }

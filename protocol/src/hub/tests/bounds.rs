@@ -280,7 +280,7 @@ fn a_session_with_next_to_nothing_was_ended_for_what_waited_from_others() {
 
 #[test]
 fn there_are_as_many_sessions_as_there_may_be_and_those_are_recovered() {
-    let sessions = SessionLimits { sessions_max: 2, per_user: None };
+    let sessions = SessionLimits { sessions_max: 2, ..SessionLimits::default() };
     let mut world = World::with(HubSettings { sessions, ..settings() }, usize::MAX);
     let alice = world.open("alice");
     let bob = world.open("bob");
@@ -297,7 +297,7 @@ fn there_are_as_many_sessions_as_there_may_be_and_those_are_recovered() {
 
 #[test]
 fn one_that_is_being_opened_has_its_place_already() {
-    let sessions = SessionLimits { sessions_max: 1, per_user: None };
+    let sessions = SessionLimits { sessions_max: 1, ..SessionLimits::default() };
     let mut world = World::with(HubSettings { sessions, ..settings() }, usize::MAX);
     let first = world.ask(opening("alice"));
     let second = world.ask(opening("bob"));

@@ -17,6 +17,7 @@ mod nodes;
 mod nodes_random;
 mod pauses;
 mod random_log;
+mod rates;
 mod raw;
 mod requests;
 mod reservations;

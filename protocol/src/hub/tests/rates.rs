@@ -1,0 +1,281 @@
+//! Rates of sessions and users. In these tests each frame has 10 bytes.
+
+use std::ops::RangeInclusive;
+
+use proptest::prelude::*;
+
+use super::cluster::*;
+use super::harness::*;
+use crate::hub::{HubSettings, Input, SocketEnd};
+use crate::session::{PerSecond, RATE_WAIT_MS_MAX, RateLimits, RequestBounds};
+use crate::wire::{Subprotocol, Upstream};
+
+const NONE: PerSecond = PerSecond { messages: 0, bytes: 0, joins: 0 };
+const ONE_MESSAGE: PerSecond = PerSecond { messages: 1, ..NONE };
+const NOTHING: [&str; 0] = [];
+
+fn rates(session: PerSecond, user: PerSecond) -> Input {
+    Input::Rates(Box::new(RateLimits { session, user, burst_seconds: 2 }))
+}
+
+fn limited(session: PerSecond, user: PerSecond) -> World {
+    let mut world = World::new();
+    world.handle(rates(session, user));
+    world
+}
+
+fn of_user(world: &mut World, id: &str, user: &str) -> Client {
+    let client = world.open_with(opening_on(id, Subprotocol::JsonReliable, user));
+    world.reads(&client);
+    client
+}
+
+fn message(n: u64) -> Upstream {
+    publish(n, "g", &n.to_string())
+}
+
+fn acks(ids: RangeInclusive<u64>, error: &str) -> Vec<String> {
+    ids.map(|n| format!("ack {n} {error}").trim_end().to_owned()).collect()
+}
+
+fn after(world: &mut World, ms: u64, client: &Client) -> Vec<String> {
+    world.wait_ms(ms);
+    world.settle();
+    world.reads(client)
+}
+
+fn published(world: &World) -> Vec<u64> {
+    world.bodies().iter().filter_map(|body| body.split_once(" published ")?.1.parse().ok()).collect()
+}
+
+#[test]
+fn each_rate_lets_its_burst_through_and_then_one_request_at_a_time() {
+    let churn = |n: u64| if n < 4 { leave(n, "h") } else { join(n, "h") };
+    let kinds = [
+        (PerSecond { messages: 2, ..NONE }, message as fn(u64) -> Upstream),
+        (PerSecond { bytes: 20, ..NONE }, message),
+        (PerSecond { joins: 2, ..NONE }, churn),
+    ];
+    for (rate, request) in kinds {
+        for mut world in [limited(rate, NONE), limited(NONE, rate)] {
+            let (ann, bob) = (of_user(&mut world, "a", "ann"), of_user(&mut world, "b", "bob"));
+            world.send(&ann, (1..=6).map(request));
+            assert_eq!(after(&mut world, 0, &ann), acks(1..=4, ""), "{rate:?}");
+            assert_eq!(world.shard.take_tally().throttled, 2);
+            assert_eq!(world.ask_for(&bob, request(1)), ["ack 1"]);
+            assert_eq!(after(&mut world, 499, &ann), NOTHING);
+            assert_eq!(after(&mut world, 1, &ann), ["ack 5"]);
+            assert_eq!(after(&mut world, 500, &ann), ["ack 6"]);
+            world.wait_ms(3_600_000);
+            world.send(&ann, (7..=11).map(request));
+            assert_eq!(after(&mut world, 0, &ann), acks(7..=10, ""), "a long rest saves up one burst");
+        }
+    }
+}
+
+#[test]
+fn only_pings_and_sequence_acks_overtake_a_request_that_waits() {
+    let mut world = limited(ONE_MESSAGE, NONE);
+    let ann = world.open_in("ann", &["g"]);
+    world.send(&ann, [message(1), message(2), join(3, "h"), message(4), leave(5, "g")]);
+    assert_eq!(after(&mut world, 0, &ann), ["1 1", "ack 1", "2 2", "ack 2", "ack 3"]);
+    world.send(&ann, [Upstream::Ping, acknowledge(2)]);
+    assert_eq!(world.reads(&ann), ["pong"]);
+    assert!(ann.attachment.outbox.lock().first_unacknowledged().is_none());
+    assert_eq!(after(&mut world, 1_000, &ann), ["3 4", "ack 4", "ack 5"]);
+}
+
+#[test]
+fn a_request_larger_than_the_burst_passes_and_the_next_waits_for_its_debt() {
+    let mut world = limited(PerSecond { bytes: 2, ..NONE }, NONE);
+    let ann = world.open("ann");
+    world.send(&ann, (1..=2).map(message));
+    assert_eq!(after(&mut world, 4_999, &ann), ["ack 1"]);
+    assert_eq!(after(&mut world, 1, &ann), ["ack 2"]);
+}
+
+#[test]
+fn the_request_that_would_wait_too_long_ends_the_session_and_a_duplicate_is_still_told() {
+    let last = 2 + RATE_WAIT_MS_MAX / 1_000;
+    let mut world = limited(ONE_MESSAGE, NONE);
+    let ann = world.open("ann");
+    world.send(&ann, (1..=last + 1).map(message).chain([message(last), join(99, "h")]));
+    let read: Vec<_> = (0..last).flat_map(|_| after(&mut world, 1_000, &ann)).collect();
+    let refused = ["ack 13 TooManyRequests", "ack 12 Duplicate", "ack 99 TooManyRequests", "close 1008"];
+    assert_eq!(read[..12], acks(1..=last, ""));
+    assert_eq!(read[12..16], refused);
+    assert_eq!(published(&world), Vec::from_iter(1..=last));
+    assert_eq!((world.shard.sessions(), world.shard.take_tally().too_fast), (0, 1));
+}
+
+#[test]
+fn half_of_the_pending_bounds_may_wait_and_one_more_ends_the_session() {
+    let usual = settings().requests;
+    for requests in
+        [RequestBounds { requests_max: 8, ..usual }, RequestBounds { request_bytes_max: 80, ..usual }]
+    {
+        let mut world = World::with(HubSettings { requests, ..settings() }, usize::MAX);
+        world.handle(rates(ONE_MESSAGE, NONE));
+        let ann = world.open("ann");
+        world.send(&ann, (1..=6).map(message));
+        assert_eq!(after(&mut world, 0, &ann), acks(1..=2, ""));
+        let refused = [acks(3..=7, "TooManyRequests"), vec!["close 1008".to_owned()]];
+        assert_eq!(world.ask_for(&ann, message(7)), refused.concat());
+        assert_eq!(published(&world), [1, 2]);
+    }
+}
+
+#[test]
+fn a_raw_client_that_is_too_fast_is_closed() {
+    let mut world = limited(ONE_MESSAGE, NONE);
+    let ann = world.open_with(opening_on("a", Subprotocol::Raw, "ann"));
+    world.send(&ann, (1..=600).map(|n| publish(None, "g", &n.to_string())));
+    assert_eq!(after(&mut world, 1_000, &ann), ["close 1008"]);
+    assert_eq!(published(&world), [1, 2]);
+}
+
+#[test]
+fn a_recovery_refills_nothing_and_its_duplicates_are_free() {
+    let mut world = limited(ONE_MESSAGE, NONE);
+    let ann = world.open("ann");
+    world.send(&ann, (1..=2).map(message));
+    world.lose(&ann);
+    world.settle();
+    let ann = world.resume(&ann);
+    world.send(&ann, (1..=3).map(message));
+    assert_eq!(after(&mut world, 999, &ann), acks(1..=2, "Duplicate"));
+    assert_eq!(after(&mut world, 1, &ann), ["ack 3"]);
+}
+
+#[test]
+fn what_waited_is_not_executed_twice_when_a_new_socket_sends_it_under_a_new_ack_id() {
+    let mut world = limited(ONE_MESSAGE, NONE);
+    let ann = world.open("ann");
+    world.send(&ann, (1..=3).map(message));
+    world.settle();
+    let ann = world.resume(&ann);
+    world.send(&ann, [publish(4, "g", "3")]);
+    assert_eq!(after(&mut world, 5_000, &ann), ["ack 4"]);
+    assert_eq!(published(&world), [1, 2, 3]);
+}
+
+#[test]
+fn an_ack_id_that_is_about_to_leave_the_window_is_not_free() {
+    let mut world = World::with(HubSettings { ack_window_ids: 1, ..settings() }, usize::MAX);
+    world.handle(rates(ONE_MESSAGE, NONE));
+    let ann = world.open("ann");
+    world.ask_for(&ann, message(1));
+    world.send(&ann, [message(2)]);
+    assert_eq!(world.ask_for(&ann, message(1)), ["ack 2"]);
+}
+
+#[test]
+fn the_sessions_of_a_user_take_turns_and_a_new_one_refills_nothing() {
+    let mut world = limited(NONE, ONE_MESSAGE);
+    let first = of_user(&mut world, "a", "ann");
+    world.send(&first, (1..=2).map(message));
+    world.leave(&first);
+    let (second, third) = (of_user(&mut world, "b", "ann"), of_user(&mut world, "c", "ann"));
+    world.send(&second, [3, 5].map(message));
+    world.send(&third, [4, 6].map(message));
+    for last in 3..=6 {
+        after(&mut world, 1_000, &second);
+        assert_eq!(published(&world), Vec::from_iter(1..=last));
+    }
+    let nobody = world.open("without a user");
+    world.send(&nobody, (1..=9).map(message));
+    assert_eq!(after(&mut world, 0, &nobody), acks(1..=9, ""));
+}
+
+#[test]
+fn what_waits_is_executed_at_the_rate_after_its_client_has_said_goodbye() {
+    let mut world = limited(ONE_MESSAGE, NONE);
+    let ann = world.open("ann");
+    world.send(&ann, (1..=3).map(message));
+    world.close(&ann, SocketEnd::ClosedForGood);
+    after(&mut world, 999, &ann);
+    assert_eq!(published(&world), [1, 2]);
+    after(&mut world, 1, &ann);
+    assert_eq!((published(&world), world.shard.sessions()), (vec![1, 2, 3], 0));
+}
+
+#[test]
+fn a_log_that_stands_still_is_not_held_against_a_client() {
+    let mut world = limited(ONE_MESSAGE, NONE);
+    let ann = world.open("ann");
+    for n in 1..=30 {
+        world.send(&ann, [message(n)]);
+        world.wait_ms(1_000);
+    }
+    assert_eq!(after(&mut world, 0, &ann), acks(1..=30, ""));
+}
+
+#[test]
+fn rates_change_for_sessions_that_exist_and_keep_no_state_while_off() {
+    let mut world = World::new();
+    let ann = world.open("ann");
+    world.ask_for(&ann, message(0));
+    assert!(world.shard.sessions.values().all(|session| session.throttle.is_none()));
+    world.handle(rates(ONE_MESSAGE, NONE));
+    world.send(&ann, (1..=4).map(message));
+    world.handle(rates(NONE, NONE));
+    assert_eq!(world.ask_for(&ann, message(5)), acks(1..=2, ""));
+    assert_eq!(after(&mut world, 1_000, &ann), acks(3..=5, ""));
+}
+
+#[test]
+fn gateways_with_different_rates_fold_alike_and_a_move_leaves_nothing_behind() {
+    let mut cluster = Cluster::new(2);
+    cluster[A].handle(rates(ONE_MESSAGE, NONE));
+    let ann = cluster.open(A, "ann");
+    cluster[A].send(&ann, (1..=4).map(message));
+    cluster.settle();
+    let ann = cluster.move_to(B, &ann);
+    cluster[B].send(&ann, (2..=6).map(message));
+    cluster.settle();
+    let ann = cluster.move_to(A, &ann);
+    assert_eq!(ann.attachment.outbox.lock().pending_requests(), 0);
+    cluster[A].send(&ann, (7..=600).map(message));
+    cluster.settle();
+    assert_eq!(cluster[A].reads(&ann).last().unwrap(), "close 1008");
+    assert_eq!((published(&cluster[B]), cluster[B].shard.sessions()), (Vec::from_iter(1..=6), 0));
+    cluster.expect_equal_folds();
+}
+
+proptest! {
+    /// The client sends what has no ack again after each recovery.
+    #[test]
+    fn the_log_has_a_prefix_of_the_requests_within_the_rate_and_the_acks_tell_which(
+        steps in prop::collection::vec((0..5_u8, 1..8_u64), 0..60),
+    ) {
+        let mut world = limited(ONE_MESSAGE, NONE);
+        let mut ann = world.open("ann");
+        let (mut sent, mut acked, mut is_closed) = (0, 0, false);
+        for (step, amount) in steps.into_iter().chain([(2, 5), (3, 0)].repeat(20)) {
+            match step {
+                0 | 1 => {
+                    world.send(&ann, (sent + 1..=sent + amount).map(message));
+                    sent += amount;
+                }
+                2 => world.wait_ms(amount * 300),
+                3 => world.settle(),
+                _ if is_closed => {}
+                _ => {
+                    ann = world.resume_after_wait(&ann);
+                    world.send(&ann, (acked + 1..=sent).map(message));
+                }
+            }
+            for read in world.reads(&ann) {
+                match read.split(' ').collect::<Vec<_>>()[..] {
+                    ["ack", n] | ["ack", n, "Duplicate"] => acked = n.parse::<u64>().unwrap().max(acked),
+                    ["ack", n, "TooManyRequests"] => prop_assert!(n.parse::<u64>().unwrap() > acked),
+                    _ => is_closed = true,
+                }
+            }
+            prop_assert!(published(&world).len() as u64 <= 2 + (world.now.0 - START.0) / 1_000);
+        }
+        prop_assert_eq!(published(&world), Vec::from_iter(1..=acked));
+        prop_assert!(is_closed || acked == sent);
+        prop_assert!(is_closed || ann.attachment.outbox.lock().pending_requests() == 0);
+    }
+}

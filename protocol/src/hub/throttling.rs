@@ -1,0 +1,81 @@
+//! Rates: requests wait for them before anything is judged or appended (R4), and a session that is too far ahead ends.
+
+use super::timer::Timer;
+use super::{SessionKey, Shard};
+use crate::log::Time;
+use crate::session::{Backlog, Closing, Request, Session, Throttle};
+use crate::wire::Close;
+
+impl Shard {
+    /// Queues requests for a session's next batch, or behind those that wait for a rate.
+    pub(super) fn queue(&mut self, now: Time, key: SessionKey, requests: Vec<Request>) {
+        let session = &mut self.sessions[key];
+        if self.rates.is_off() && session.throttled() == 0 {
+            return requests.into_iter().for_each(|request| session.requests.push(request));
+        }
+        let (count, user) = (requests.len(), &session.identity.user_id);
+        let throttle = session.throttle.get_or_insert_with(|| Box::new(Throttle::new(user.clone())));
+        requests.into_iter().for_each(|request| throttle.hold(now, request));
+        self.release_throttled(now, key);
+        let delayed = self.sessions[key].throttled().min(count);
+        self.tally.throttled += delayed as u64;
+    }
+
+    pub(super) fn rate_due(&mut self, now: Time, key: SessionKey) {
+        self.release_throttled(now, key);
+        self.append_next_batch(now, key);
+    }
+
+    /// Goes on with a session whose only requests are those that wait for a rate. It is ended only here, when all earlier
+    /// requests have their acks and the window knows every ack id that was executed.
+    pub(super) fn serve_throttled(&mut self, now: Time, key: SessionKey) {
+        let backlog = self.release_throttled(now, key);
+        if self.sessions[key].requests.is_empty() {
+            if backlog != Backlog::TooLong {
+                return;
+            }
+            self.refuse_throttled(key);
+        }
+        self.append_next_batch(now, key);
+    }
+
+    /// Forgets what waits for a rate, as if it had been lost with the socket. Official clients send it again, some under a
+    /// new ack id: keeping it would execute it twice.
+    pub(super) fn drop_throttled(&mut self, key: SessionKey) {
+        let Some(Session { throttle: Some(throttle), outbox, .. }) = self.sessions.get_mut(key) else {
+            return;
+        };
+        while let Some(request) = throttle.pop() {
+            outbox.lock().settle_requests(1, request.bytes);
+        }
+    }
+
+    fn release_throttled(&mut self, now: Time, key: SessionKey) -> Backlog {
+        let Some(Session { throttle: Some(throttle), window, requests, .. }) = self.sessions.get_mut(key)
+        else {
+            return Backlog::Empty;
+        };
+        let rates = (&self.rates, &*self.settings.sessions.user_rates);
+        let backlog = throttle.release(now, rates, self.settings.requests, window, requests);
+        if let Backlog::Until(due) = backlog {
+            self.timers.set(due, Timer::Rate(key));
+        }
+        backlog
+    }
+
+    fn refuse_throttled(&mut self, key: SessionKey) {
+        let Session { throttle: Some(throttle), window, outbox, .. } = &mut self.sessions[key] else {
+            return;
+        };
+        while let Some(request) = throttle.pop() {
+            let mut outbox = outbox.lock();
+            outbox.settle_requests(1, request.bytes);
+            if let Some(answer) = Throttle::refusal(&request, window) {
+                self.tally.answered(&answer);
+                self.woken.extend(outbox.reply(answer));
+            }
+        }
+        self.tally.too_fast += 1;
+        self.close_for_refusal(key, Closing::AfterFlush(Close::TOO_FAST));
+    }
+}

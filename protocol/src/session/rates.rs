@@ -1,0 +1,200 @@
+//! Token buckets for the requests of a session and of a user.
+//!
+//! Knows: what a request costs, and from when on it is within the rates. Does not know: what becomes of it until then.
+//! Buckets are not in the log or in checkpoints, so the fold never depends on them (R5).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use parking_lot::Mutex;
+
+use super::Request;
+use crate::log::Time;
+use crate::wire::{Upstream, UserId};
+
+/// Memory for the buckets of a hub's users, in bytes. Beyond it, those that would be full again first are forgotten.
+const USERS_BYTES_MAX: usize = 16 << 20;
+/// What a user's buckets take beside the name, in bytes, about.
+const USER_BYTES: usize = 192;
+/// Full buckets that one request clears away. It adds at most one (R15).
+const SWEPT_PER_REQUEST: usize = 2;
+
+const NS_PER_MS: u64 = 1_000_000;
+const NS_PER_SECOND: u64 = 1_000 * NS_PER_MS;
+
+/// How much is allowed each second. 0 means no limit.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct PerSecond {
+    /// Requests other than joins and leaves.
+    pub messages: u64,
+    /// Bytes of all requests on the wire.
+    pub bytes: u64,
+    /// Joins and leaves.
+    pub joins: u64,
+}
+
+/// The rates of a hub. The default limits nothing.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct RateLimits {
+    /// Of each session.
+    pub session: PerSecond,
+    /// Of all sessions of a user together.
+    pub user: PerSecond,
+    /// How many seconds of its rate a bucket holds.
+    pub burst_seconds: u64,
+}
+
+impl RateLimits {
+    /// Whether nothing is limited.
+    pub fn is_off(&self) -> bool {
+        self.session == PerSecond::default() && self.user == PerSecond::default()
+    }
+}
+
+/// A bucket is kept as the time at which it is full again, so nothing has to refill it.
+#[derive(Debug, Clone, Copy, Default)]
+struct Bucket {
+    full_at_ns: u64,
+    per_second: u64,
+}
+
+impl Bucket {
+    /// Takes an amount, and tells when the bucket has it. An amount larger than the bucket needs a full one, and leaves a debt.
+    fn take(&mut self, now: Time, amount: u64, per_second: u64, burst_seconds: u64) -> Time {
+        if self.per_second != per_second {
+            *self = Self { full_at_ns: 0, per_second };
+        }
+        if amount == 0 || per_second == 0 {
+            return now;
+        }
+        let cost_ns = amount.saturating_mul(NS_PER_SECOND) / per_second;
+        let spare_ns = burst_seconds.saturating_mul(NS_PER_SECOND).saturating_sub(cost_ns);
+        let due_ns = self.full_at_ns.saturating_sub(spare_ns);
+        self.full_at_ns = self.full_at_ns.max(now.0.saturating_mul(NS_PER_MS)).saturating_add(cost_ns);
+        now.max(Time(due_ns.div_ceil(NS_PER_MS)))
+    }
+}
+
+/// The three buckets of a session or of a user.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Buckets {
+    messages: Bucket,
+    bytes: Bucket,
+    joins: Bucket,
+}
+
+impl Buckets {
+    fn take(&mut self, now: Time, request: &Request, rates: PerSecond, burst_seconds: u64) -> Time {
+        let is_join = matches!(request.message, Upstream::JoinGroup { .. } | Upstream::LeaveGroup { .. });
+        let messages = self.messages.take(now, u64::from(!is_join), rates.messages, burst_seconds);
+        let joins = self.joins.take(now, u64::from(is_join), rates.joins, burst_seconds);
+        self.bytes.take(now, request.bytes as u64, rates.bytes, burst_seconds).max(messages).max(joins)
+    }
+
+    fn full_at(&self) -> Time {
+        Time(
+            self.messages
+                .full_at_ns
+                .max(self.bytes.full_at_ns)
+                .max(self.joins.full_at_ns)
+                .div_ceil(NS_PER_MS),
+        )
+    }
+}
+
+/// The buckets of a hub's users, shared by its shards. They outlive sessions, so a new session does not refill them.
+#[derive(Debug, Default)]
+pub struct UserRates(Mutex<Users>);
+
+#[derive(Debug, Default)]
+struct Users {
+    buckets: BTreeMap<UserId, Buckets>,
+    by_full_at: BTreeSet<(Time, UserId)>,
+    bytes: usize,
+}
+
+impl Users {
+    fn keep(&mut self, now: Time, user: &UserId, buckets: Buckets) {
+        // Both maps must hold the same copy of the name.
+        match self.buckets.remove_entry(user) {
+            Some((user, before)) => {
+                self.by_full_at.remove(&(before.full_at(), user));
+            }
+            None => self.bytes += USER_BYTES + user.as_str().len(),
+        }
+        self.buckets.insert(user.clone(), buckets);
+        self.by_full_at.insert((buckets.full_at(), user.clone()));
+        let mut swept = 0;
+        while let Some((full_at, user)) = self.by_full_at.first()
+            && (self.bytes > USERS_BYTES_MAX || (*full_at <= now && swept < SWEPT_PER_REQUEST))
+        {
+            self.bytes -= USER_BYTES + user.as_str().len();
+            self.buckets.remove(user);
+            self.by_full_at.pop_first();
+            swept += 1;
+        }
+    }
+}
+
+/// The rates that apply to one session.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Allowance<'a> {
+    pub limits: &'a RateLimits,
+    pub users: &'a UserRates,
+    pub user: Option<&'a UserId>,
+}
+
+impl Allowance<'_> {
+    /// Pays for a request from the session's buckets and the user's, and tells when it may go on. If that is after `latest`,
+    /// nothing is paid. Paying ahead makes the sessions of a user take turns.
+    pub(super) fn pay(&self, own: &mut Buckets, now: Time, request: &Request, latest: Time) -> Option<Time> {
+        let RateLimits { session, user: of_user, burst_seconds } = *self.limits;
+        let in_time = |due: Time| (due <= latest).then_some(due);
+        let mut after = *own;
+        let mut due = in_time(after.take(now, request, session, burst_seconds))?;
+        if let Some(user) = self.user.filter(|_| of_user != PerSecond::default()) {
+            let mut users = self.users.0.lock();
+            let mut shared = users.buckets.get(user).copied().unwrap_or_default();
+            due = due.max(in_time(shared.take(now, request, of_user, burst_seconds))?);
+            users.keep(now, user, shared);
+        }
+        *own = after;
+        Some(due)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn full_at(ms: u64) -> Buckets {
+        Buckets { bytes: Bucket { full_at_ns: ms * NS_PER_MS, per_second: 1 }, ..Buckets::default() }
+    }
+
+    #[test]
+    fn users_are_bounded_and_a_crowd_does_not_push_out_the_one_who_owes_most() {
+        let name = |n: usize| UserId::new(&format!("{n:0>width$}", width = 16_384 - USER_BYTES));
+        let (mut users, room) = (Users::default(), USERS_BYTES_MAX / 16_384);
+        users.keep(Time(0), &name(0), full_at(9));
+        for n in 1..room + 10 {
+            users.keep(Time(0), &name(n), full_at(5));
+            assert_eq!(users.buckets.len(), room.min(n + 1));
+        }
+        assert!(users.buckets.contains_key(&name(0)));
+        for n in 1..=room / SWEPT_PER_REQUEST {
+            users.keep(Time(5), &name(0), full_at(9 + n as u64));
+            assert_eq!(users.buckets.len(), (room - n * SWEPT_PER_REQUEST).max(1));
+        }
+        assert_eq!((users.by_full_at.len(), users.bytes), (1, 16_384));
+    }
+
+    #[test]
+    fn a_rate_that_does_not_divide_a_second_is_kept_exactly() {
+        for rate in [3, 7, 1_500] {
+            let mut bucket = Bucket::default();
+            let due: Vec<_> =
+                (0..rate * 12).map(|_| bucket.take(Time(50_000), 1, rate, 2).0 - 50_000).collect();
+            assert_eq!(due.iter().filter(|ms| **ms == 0).count() as u64, rate * 2);
+            assert_eq!(due.last(), Some(&10_000));
+        }
+    }
+}

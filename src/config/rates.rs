@@ -1,0 +1,111 @@
+//! The keys that limit how fast clients may send.
+
+use std::ops::RangeInclusive;
+
+use oncewire_protocol::session::{PerSecond, RateLimits};
+use serde::{Deserialize, Serialize};
+
+use super::Config;
+
+pub(super) const DEFAULT_BURST_SECONDS: u64 = 5;
+const REQUESTS: RangeInclusive<u64> = 0..=1_000_000;
+const BYTES: RangeInclusive<u64> = 0..=1 << 30;
+
+/// `[rates]`, or `[hubs."name".rates]`. The field names are the keys.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Rates {
+    /// How many messages and events a session may send each second. Default 0, which is no limit; up to 1,000,000.
+    pub session_messages_per_second: Option<u64>,
+
+    /// How many bytes of requests a session may send each second. Default 0, which is no limit; up to 1 GiB. Danger: after
+    /// a message that takes much more than 10 seconds of this rate, the next one ends the session.
+    pub session_bytes_per_second: Option<u64>,
+
+    /// How many groups a session may join or leave each second. Default 0, which is no limit; up to 1,000,000. Danger:
+    /// official clients join all their groups at once in a new session.
+    pub session_joins_per_second: Option<u64>,
+
+    /// Like [`Rates::session_messages_per_second`], for all sessions of a user in one hub of one gateway. Default 0.
+    pub user_messages_per_second: Option<u64>,
+
+    /// Like [`Rates::session_bytes_per_second`], for all sessions of a user in one hub of one gateway. Default 0.
+    pub user_bytes_per_second: Option<u64>,
+
+    /// Like [`Rates::session_joins_per_second`], for all sessions of a user in one hub of one gateway. Default 0.
+    pub user_joins_per_second: Option<u64>,
+
+    /// How many seconds of each rate a quiet client saves up and may then use at once. Default 5, 1 to 60.
+    pub burst_seconds: Option<u64>,
+}
+
+impl Rates {
+    /// Every number that is set, with its key and its range. `prefix` is the hub's.
+    pub(super) fn numbers(&self, prefix: &str) -> impl Iterator<Item = (String, u64, RangeInclusive<u64>)> {
+        let all = [
+            ("session_messages_per_second", self.session_messages_per_second, REQUESTS),
+            ("session_bytes_per_second", self.session_bytes_per_second, BYTES),
+            ("session_joins_per_second", self.session_joins_per_second, REQUESTS),
+            ("user_messages_per_second", self.user_messages_per_second, REQUESTS),
+            ("user_bytes_per_second", self.user_bytes_per_second, BYTES),
+            ("user_joins_per_second", self.user_joins_per_second, REQUESTS),
+            ("burst_seconds", self.burst_seconds, 1..=60),
+        ];
+        all.into_iter()
+            .filter_map(move |(key, value, range)| Some((format!("{prefix}rates.{key}"), value?, range)))
+    }
+}
+
+impl Config {
+    /// The rates of a hub: each is its own where it has one, else the general one.
+    pub fn rate_limits(&self, hub: &str) -> RateLimits {
+        let own = self.hubs.get(&hub.to_ascii_lowercase()).map(|own| own.rates).unwrap_or_default();
+        let rate = |key: fn(Rates) -> Option<u64>| key(own).or(key(self.rates)).unwrap_or(0);
+        RateLimits {
+            session: PerSecond {
+                messages: rate(|rates| rates.session_messages_per_second),
+                bytes: rate(|rates| rates.session_bytes_per_second),
+                joins: rate(|rates| rates.session_joins_per_second),
+            },
+            user: PerSecond {
+                messages: rate(|rates| rates.user_messages_per_second),
+                bytes: rate(|rates| rates.user_bytes_per_second),
+                joins: rate(|rates| rates.user_joins_per_second),
+            },
+            burst_seconds: own.burst_seconds.or(self.rates.burst_seconds).unwrap_or(DEFAULT_BURST_SECONDS),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::Overrides;
+
+    #[test]
+    fn a_hub_overrides_single_rates() {
+        let text = "[rates]\nsession_messages_per_second = 1\nsession_bytes_per_second = 2\nsession_joins_per_second = 3\n\
+                    user_messages_per_second = 4\nuser_bytes_per_second = 5\nuser_joins_per_second = 6\n\
+                    [hubs.Game.rates]\nsession_joins_per_second = 0\nburst_seconds = 60";
+        let config = Config::from_toml(text, Overrides::default()).unwrap();
+        let (session, user) =
+            (PerSecond { messages: 1, bytes: 2, joins: 3 }, PerSecond { messages: 4, bytes: 5, joins: 6 });
+        assert_eq!(config.rate_limits("chat"), RateLimits { session, user, burst_seconds: 5 });
+        let session = PerSecond { joins: 0, ..session };
+        assert_eq!(config.rate_limits("GAME"), RateLimits { session, user, burst_seconds: 60 });
+        assert!(Config::default().rate_limits("chat").is_off());
+    }
+
+    #[test]
+    fn what_is_wrong_is_refused_by_key() {
+        for (text, part) in [
+            ("rates.burst_seconds = 0", "rates.burst_seconds = 0 is out of range: 1 to 60"),
+            ("hubs.a.rates.user_joins_per_second = 1000001", "hubs.\"a\".rates.user_joins_per_second"),
+            ("rates.session_bytes_per_second = 1073741825", "0 to 1073741824"),
+            ("user_joins_per_second = 1", "[rates]"),
+        ] {
+            let message = Config::from_toml(text, Overrides::default()).unwrap_err().to_string();
+            assert!(message.contains(part), "{message}");
+        }
+    }
+}

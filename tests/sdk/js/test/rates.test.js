@@ -1,0 +1,60 @@
+/**
+ * Rate limits as the official client meets them. protocol/src/hub/tests/rates.rs tests the exact limits with a clock of its own.
+ */
+import assert from "node:assert/strict";
+import { rename, writeFile } from "node:fs/promises";
+import path from "node:path";
+import { test } from "node:test";
+
+import { Client, NO_RETRIES } from "../support/client.js";
+import { Gateway } from "../support/gateway.js";
+import { until } from "../support/waiting.js";
+
+async function counter(gateway, name) {
+  const metrics = await (await fetch(`${gateway.endpoint}/metrics`)).text();
+  return Number(new RegExp(`^oncewire_${name}_total (\\d+)`, "m").exec(metrics)[1]);
+}
+
+test("a client that sends above its rate keeps its session, and all arrives once and in order", async (t) => {
+  const gateway = await Gateway.start(t, { toml: "metrics = true\n[rates]\nsession_messages_per_second = 50\nburst_seconds = 1" });
+  const client = await Client.connect(t, gateway, { token: { groups: ["g"] } });
+  const sent = [];
+  await until("a request that had to wait", async () => {
+    const texts = Array.from({ length: 80 }, (_, n) => `${sent.length + n}`);
+    sent.push(...texts);
+    await Promise.all(texts.map((text) => client.send("g", text)));
+    return (await counter(gateway, "requests_throttled")) > 0;
+  });
+  assert.deepEqual(await client.received("g", sent.length), sent);
+  assert.equal(client.connections.length, 1);
+});
+
+test("a reloaded user rate binds open and new sessions in all shards, until it is lifted", async (t) => {
+  const toml = "metrics = true\nhub_shards = 4\n";
+  const gateway = await Gateway.start(t, { toml });
+  const reloads = () => gateway.lines.filter((line) => line.includes("configuration reloaded")).length;
+  const reload = async (rates) => {
+    const [file, before] = [path.join(gateway.folder, "oncewire.toml"), reloads()];
+    await writeFile(`${file}.new`, toml + rates);
+    await rename(`${file}.new`, file);
+    gateway.process.child.kill("SIGHUP");
+    await until("the reload", () => reloads() > before);
+  };
+  const ann = await Client.connect(t, gateway, { token: { userId: "ann" }, ...NO_RETRIES });
+  const bob = await Client.connect(t, gateway, { token: { userId: "bob", groups: ["g"] } });
+  await reload("[hubs.chat.rates]\nuser_bytes_per_second = 1");
+
+  // This takes more than a day of the rate, so the outcome does not depend on the speed of the machine.
+  const large = "x".repeat(100_000);
+  await ann.send("g", large, { ackId: 1_000 });
+  assert.ok((await ann.send("g", large, { ackId: 1_000 })).isDuplicated);
+  for (let session = 2; session <= 6; session++) {
+    await assert.rejects(ann.send("g", "refused"), (error) => error.errorDetail?.name === "TooManyRequests");
+    await ann.connected(session);
+  }
+  await bob.send("g", "bob");
+  await reload("");
+  await ann.send("g", "ann");
+  assert.deepEqual(await bob.received("g", 3), [large, "bob", "ann"]);
+  await until("the count of ended sessions", async () => (await counter(gateway, "sessions_too_fast")) === 5);
+});
