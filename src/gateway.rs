@@ -252,10 +252,12 @@ impl Gateway {
             start_with_damaged_hubs: self.config.start_with_damaged_hubs,
         };
         let probes = admin::router(health.clone());
+        let metrics =
+            admin::metrics::router(self.engine.clone(), &self.config, self.storage.directory.clone());
         let has_admin = listeners.admin.is_some();
         // First of all: it answers whatever the store takes its time for.
         let operator = listeners.admin.map(|listener| {
-            let operations = probes.clone().merge(admin::metrics::router(self.engine.clone()));
+            let operations = probes.clone().merge(metrics.clone());
             let counters = Arc::clone(self.engine.counters());
             edge::serve_operator(Arc::clone(&self.config), Arc::clone(&gate), listener, operations, counters)
         });
@@ -276,11 +278,7 @@ impl Gateway {
             continuation_tokens: ContinuationTokens::new(self.storage.reconnection_secret),
             engine: self.engine.clone(),
         });
-        let api = if self.config.metrics && !has_admin {
-            api.merge(admin::metrics::router(self.engine.clone()))
-        } else {
-            api
-        };
+        let api = if self.config.metrics && !has_admin { api.merge(metrics) } else { api };
         let faults = self.config.demo.then(|| Faults::new(demo::HUB));
         let demo = faults.as_ref().map(|faults| {
             demo::router(Demo {

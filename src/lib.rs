@@ -19,6 +19,7 @@
 //! | [`auth`] | keys and tokens | what a permission is used for |
 //! | [`config`] | every key with its unit, default, cost and danger; which keys reload; where secrets are kept | what a setting does to the part that takes it |
 //! | [`telemetry`] | the log's filter, formats and writer, episodes, the names of counters | what is logged |
+//! | [`traces`] | sampling, the spans of a message, `traceparent`, OTLP | sockets, stores, what a request means |
 //! | [`reload`] | when files have changed | what is in them |
 //! | [`http`] | the HTTP client: connections, TLS, the limits of a response | what a request is for |
 //! | [`query`] | how the query of a request is written | what a parameter means |
@@ -40,7 +41,7 @@
 //!
 //! Imports run one way only: `bin -> demo -> {edge, rest, events, admin} -> engine -> store ->
 //! oncewire_protocol`. `auth`, `config`, `http`, `query`, `telemetry` and `reload` are leaves: they import no other room, but that
-//! `auth` tells of tokens by `telemetry`. `edge` and `rest` ask `identity`, which imports only leaves.
+//! `auth` tells of tokens by `telemetry`. `edge` and `rest` ask `identity`, which imports only leaves, as `traces` does.
 //! [`gateway`] puts the rooms together.
 
 pub mod admin;
@@ -58,3 +59,4 @@ pub mod reload;
 pub mod rest;
 pub mod store;
 pub mod telemetry;
+pub mod traces;

@@ -23,8 +23,8 @@ const GATEWAY_IMPORTS: &[(&str, &[&str])] = &[
     ("config", &[]),
     ("demo", &["auth", "config", "edge", "engine", "telemetry"]),
     ("edge", &["admin", "auth", "config", "engine", "identity", "query", "reload", "telemetry"]),
-    ("engine", &["config", "store", "telemetry"]),
-    ("events", &["auth", "config", "engine", "http", "reload", "telemetry"]),
+    ("engine", &["config", "store", "telemetry", "traces"]),
+    ("events", &["auth", "config", "engine", "http", "reload", "telemetry", "traces"]),
     (
         "gateway",
         &[
@@ -46,9 +46,10 @@ const GATEWAY_IMPORTS: &[(&str, &[&str])] = &[
     ("identity", &["auth", "config", "http", "telemetry"]),
     ("query", &[]),
     ("reload", &[]),
-    ("rest", &["admin", "auth", "config", "engine", "identity", "query", "telemetry"]),
+    ("rest", &["admin", "auth", "config", "engine", "identity", "query", "telemetry", "traces"]),
     ("store", &["config", "telemetry"]),
     ("telemetry", &[]),
+    ("traces", &["config", "http", "telemetry"]),
 ];
 
 /// What each room of the protocol crate may import of the others.

@@ -66,6 +66,11 @@ pub enum ConfigError {
          such as https://chat.example.com/prefix"
     )]
     BadPublicUrl,
+    /// The collector's URL can't be used.
+    #[error(
+        "traces_url must be an http or https URL without user, query and fragment, such as http://127.0.0.1:4318"
+    )]
+    BadTracesUrl,
     /// There is a certificate without its key.
     #[error("tls_cert is set and tls_key is not: TLS needs both (--tls-cert and --tls-key)")]
     NoTlsKey,

@@ -216,6 +216,9 @@ impl Config {
             return Err(ConfigError::NoTrustedProxies);
         }
         self.check_cluster()?;
+        if !self.traces_url.as_ref().is_none_or(is_base_url) {
+            return Err(ConfigError::BadTracesUrl);
+        }
         for hub in self.hubs.keys() {
             HubName::new(hub).map_err(|error| ConfigError::BadHubName { hub: hub.clone(), error })?;
         }

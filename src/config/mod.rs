@@ -366,6 +366,21 @@ pub struct Config {
     /// in front can restrict that path.
     pub metrics: bool,
 
+    /// The collector that traces go to, by OTLP over HTTP. A URL without a path gets `/v1/traces`. No default: traces are
+    /// off. Example: `"http://127.0.0.1:4318"`.
+    pub traces_url: Option<Url>,
+
+    /// One in so many publishes, REST requests and handler calls is traced; 0 is none. Default 1000. A REST request with a
+    /// `traceparent` header decides for itself. Give all gateways of a cluster the same value.
+    pub traces_sample_one_in: u64,
+
+    /// The `Authorization` header for the collector. No default. Example: `"{env:TRACES_AUTHORIZATION}"`.
+    pub traces_authorization: Option<Secret>,
+
+    /// A PEM file with the authorities for an https collector, in place of the system's. No default. Example:
+    /// `"/etc/oncewire/collector-ca.pem"`.
+    pub traces_tls_ca: Option<PathBuf>,
+
     /// Whether the gateway counts as healthy although hubs could not be started because what is stored of them is damaged.
     /// Default `false`: then the health operation answers 503 as long as there are such hubs. In either case the other
     /// hubs are served, a damaged one is answered 503 and stays as it is on the disk, and its name stands in the log, in
@@ -518,6 +533,10 @@ impl Default for Config {
             hub_shards: 1,
             demo: false,
             metrics: false,
+            traces_url: None,
+            traces_sample_one_in: 1000,
+            traces_authorization: None,
+            traces_tls_ca: None,
             start_with_damaged_hubs: false,
             is_key_public: false,
             rates: Rates::default(),

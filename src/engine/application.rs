@@ -15,6 +15,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::HubHandle;
 use super::shard::{Command, Look};
+use crate::traces::Parent;
 
 /// A command is costly if its filter computes more values of each session than this ...
 pub(super) const CHEAP_FILTER_VALUES_MAX: usize = 8;
@@ -48,10 +49,10 @@ impl HubHandle {
         let turn = Arc::clone(&self.0.costly).lock_owned().await;
         let hub = self.clone();
         // In a task, so that a caller who hangs up does not end the turn early.
-        let carrying_out = tokio::spawn(async move {
+        let carrying_out = tokio::spawn(Parent::scope(Parent::current(), async move {
             let _turn = turn;
             hub.carry_out(action, request).await
-        });
+        }));
         carrying_out.await.map_err(|_| CommandError::Unavailable)?
     }
 
@@ -78,7 +79,10 @@ impl HubHandle {
         let command = CommandId(self.next_id());
         let (reply, asked) = oneshot::channel();
         let command = hub::Command { command, request, action };
-        shard.send(Command::Ask(command, reply)).await.map_err(|_| CommandError::Unavailable)?;
+        shard
+            .send(Command::Ask(Box::new(command), Parent::current(), reply))
+            .await
+            .map_err(|_| CommandError::Unavailable)?;
         let (outcome, applied) = asked.await.map_err(|_| CommandError::Unavailable)?;
         if let Some(Offset(applied)) = applied {
             self.0.answered.fetch_max(applied, Ordering::AcqRel);

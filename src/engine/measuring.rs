@@ -1,20 +1,22 @@
-//! Publishes what one shard does as metrics: once for each turn, append or portion of the log, and never for a delivery.
+//! Publishes what one shard does as metrics and traces: once for each turn, append or portion of the log, and never for a delivery.
 
 use std::sync::Arc;
 use std::time::Instant;
 
-use oncewire_protocol::hub::Tally;
-use oncewire_protocol::log::Time;
+use oncewire_protocol::hub::{CommandId, Shard, Tally};
+use oncewire_protocol::log::{BootKey, Certainty, Record, Time};
 use oncewire_protocol::wire::ErrorName;
 
 use super::counts::LiveCounts;
 use crate::store::Portion;
 use crate::telemetry::{AckResult, Counters};
+use crate::traces::{MessageTraces, Parent};
 
 /// See the module.
 pub(super) struct ShardMeter {
     counters: Arc<Counters>,
     hub: Arc<LiveCounts>,
+    traces: Option<MessageTraces>,
     /// Records in the appends that are under way.
     queued_records: usize,
 }
@@ -23,20 +25,34 @@ pub(super) struct ShardMeter {
 pub(super) struct TimedAppend {
     begun: Instant,
     records: usize,
+    sampled: Vec<BootKey>,
 }
 
 impl ShardMeter {
-    pub(super) fn new(counters: Arc<Counters>, hub: Arc<LiveCounts>) -> Self {
-        Self { counters, hub, queued_records: 0 }
+    pub(super) fn new(counters: Arc<Counters>, hub: Arc<LiveCounts>, traces: Option<MessageTraces>) -> Self {
+        Self { counters, hub, traces, queued_records: 0 }
     }
 
-    pub(super) fn append_begins(&mut self, records: usize) -> TimedAppend {
-        self.queued_records += records;
+    /// The shard has just handled a command of the request with this span.
+    pub(super) fn commanded(&self, shard: &Shard, command: CommandId, span: Option<Parent>) {
+        if let Some((traces, span)) = self.traces.as_ref().zip(span)
+            && let Some(key) = shard.just_proposed(command)
+        {
+            traces.requested(&key, span);
+        }
+    }
+
+    pub(super) fn append_begins(&mut self, records: &[Arc<Record>]) -> TimedAppend {
+        self.queued_records += records.len();
         self.counters.measures.append_queue.observe(self.queued_records as f64);
-        TimedAppend { begun: Instant::now(), records }
+        let sampled = self.traces.as_ref().map(|traces| traces.append_begins(records)).unwrap_or_default();
+        TimedAppend { begun: Instant::now(), records: records.len(), sampled }
     }
 
-    pub(super) fn append_ended(&mut self, append: TimedAppend) {
+    pub(super) fn append_ended(&mut self, append: TimedAppend, outcome: Result<(), Certainty>) {
+        if let (Some(traces), Err(certainty)) = (&self.traces, outcome) {
+            traces.append_failed(&append.sampled, certainty);
+        }
         self.queued_records -= append.records;
         self.counters.measures.append_seconds.observe(append.begun.elapsed().as_secs_f64());
     }

@@ -32,6 +32,7 @@ use super::upkeep::Upkeep;
 use super::{Failures, Fatal, HubClock};
 use crate::store::{Log, Portion, StoreError, Tail};
 use crate::telemetry::{AppendFailure, Episode};
+use crate::traces::Parent;
 
 /// Inputs taken from the inbox in one turn, before writers are woken.
 pub(super) const TURN_INPUTS_MAX: usize = 256;
@@ -40,7 +41,8 @@ pub(super) const TURN_INPUTS_MAX: usize = 256;
 pub(super) enum Command {
     Input(Input),
     Open(OpenId, Input, oneshot::Sender<Result<Attached, OpenError>>),
-    Ask(hub::Command, oneshot::Sender<Asked>),
+    /// With the span of its request, if that is sampled.
+    Ask(Box<hub::Command>, Option<Parent>, oneshot::Sender<Asked>),
     Look(Look),
     /// Whether nobody is there and nothing is under way, behind all that came before.
     IsIdle(oneshot::Sender<bool>),
@@ -310,9 +312,11 @@ impl ShardTask {
                 self.opening.insert(open, reply);
                 input
             }
-            Command::Ask(command, reply) => {
-                self.commands.insert(command.command, reply);
-                Input::Command(Box::new(command))
+            Command::Ask(command, span, reply) => {
+                let id = command.command;
+                self.commands.insert(id, reply);
+                self.driver.handle(self.clock.now(), Input::Command(command));
+                return self.telling.meter.commanded(self.driver.shard(), id, span);
             }
             Command::Look(look) => return self.looks.push(look),
             Command::IsIdle(reply) => {
@@ -382,7 +386,7 @@ impl ShardTask {
     }
 
     fn append(&mut self, appending: Appending, records: Vec<Arc<Record>>) -> Result<(), StoreError> {
-        let timed = self.telling.meter.append_begins(records.len());
+        let timed = self.telling.meter.append_begins(&records);
         let mut append = self.log.append(records);
         match append.as_mut().now_or_never() {
             Some(outcome) => self.append_done((appending, timed, outcome)),
@@ -429,11 +433,11 @@ impl ShardTask {
     }
 
     fn append_done(&mut self, (appending, timed, outcome): AppendDone) {
-        self.telling.meter.append_ended(timed);
         if let Err(error) = &outcome {
             self.tell_append_failed(error);
         }
         let outcome = outcome.map_err(|error| error.certainty);
+        self.telling.meter.append_ended(timed, outcome);
         self.driver.append_done(self.clock.now(), appending, outcome);
     }
 

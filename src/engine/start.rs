@@ -23,6 +23,7 @@ use super::{
 };
 use crate::store::{Log, StoreError, StoreErrorCause};
 use crate::telemetry::Episode;
+use crate::traces::{self, MessageTraces};
 
 /// How often a shared log is restored and folded. Its leader may replace the checkpoints, and trim the log, meanwhile.
 const SHARED_ATTEMPTS_MAX: usize = 5;
@@ -166,7 +167,11 @@ impl Engine {
         let mut too_late = Some(too_late);
         let mut starting = Starting { inboxes: Vec::new(), counts: Arc::default(), live: Vec::new(), seen };
         let mut folding = Vec::new();
-        for shard in shards {
+        let traces = traces::tracer().map(|tracer| MessageTraces::new(tracer, name));
+        for mut shard in shards {
+            if let Some(traces) = &traces {
+                shard.observe(Box::new(traces.clone()));
+            }
             let (inbox, inputs) = mpsc::channel(INBOX_INPUTS_MAX);
             let ((folded, is_folded), (live, is_live)) = (oneshot::channel(), oneshot::channel());
             let (log, upkeep) = (Arc::clone(log), Arc::clone(&upkeep));
@@ -176,7 +181,7 @@ impl Engine {
                 ends: Arc::clone(&ends),
                 counts: Arc::clone(&starting.counts),
                 append_failures: append_failures.clone(),
-                meter: ShardMeter::new(Arc::clone(counters), Arc::clone(&starting.counts)),
+                meter: ShardMeter::new(Arc::clone(counters), Arc::clone(&starting.counts), traces.clone()),
             };
             // All shards judge a start alike, so the first one is listened to.
             let too_late = too_late.take().unwrap_or_default();

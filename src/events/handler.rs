@@ -17,12 +17,14 @@ use super::attempts::{attempts, may_change};
 use super::cookies::Jars;
 use super::decoding::decoded;
 use super::exchange::{self, Answer, ExchangeError};
+use super::measuring::Measuring;
 use super::memory::EventRoom;
 use super::request::{BadHeader, Event, Sender};
 use super::validation::{Gate, Question};
 use crate::config::{EventHandler, EventUrl, Secret, SystemEvent};
 use crate::http::{Clients, HttpClient};
 use crate::telemetry::{Episode, EventFailure};
+use crate::traces::Parent;
 
 /// What takes the place of the event's name when a handler is asked for leave to send.
 const VALIDATE: &str = "validate";
@@ -244,8 +246,9 @@ impl Handler {
             None => Uri::try_from(self.url.of_event(event.kind.name())).map_err(|_| Failure::BadUrl)?,
         };
         let owner = (event.hub.clone(), event.connection_id.clone());
+        let measuring = Measuring::begin(event);
         let send = || {
-            let request = self.request(event, uri.clone(), jars.header(&owner, &uri));
+            let request = self.request(event, uri.clone(), jars.header(&owner, &uri), measuring.as_parent());
             async {
                 let begun = Instant::now();
                 let outcome = exchange::send(&self.client, request?, self.sender.memory.answer()).await;
@@ -261,9 +264,11 @@ impl Handler {
             }
             Ok(decoded(attempts(delays, send).await?).await?)
         };
-        let answer = tokio::time::timeout(self.timeout, whole)
-            .await
-            .map_err(|_| Failure::TimedOut(self.timeout))??;
+        let outcome =
+            tokio::time::timeout(self.timeout, whole).await.unwrap_or(Err(Failure::TimedOut(self.timeout)));
+        let status = outcome.as_ref().map(|answer| answer.status).map_err(Failure::cause);
+        measuring.end(&self.sender.counters.measures, status);
+        let answer = outcome?;
         if answer.status.is_success() {
             jars.keep(&owner, &uri, &answer.headers);
         }
@@ -289,6 +294,7 @@ impl Handler {
         event: &Event<'_>,
         uri: Uri,
         cookie: Option<HeaderValue>,
+        span: Option<Parent>,
     ) -> Result<Request<Full<Bytes>>, BadHeader> {
         let mut headers = event.headers(&self.sender)?;
         if let Some(authorization) = &self.authorization {
@@ -296,6 +302,9 @@ impl Handler {
         }
         if let Some(cookie) = cookie {
             headers.insert(COOKIE, cookie);
+        }
+        if let Some(span) = span {
+            span.write(&mut headers);
         }
         let mut request = Request::new(Full::new(event.body.clone()));
         *request.method_mut() = Method::POST;

@@ -18,6 +18,7 @@
 //! | `connect.rs` | both for `connect` |
 //! | `cookies.rs` | the cookies that handlers give to sessions |
 //! | `exchange.rs` | one request and its answer |
+//! | `measuring.rs` | the metrics and the span of a call |
 //! | `memory.rs` | how much memory all that is under way may take |
 //! | `decoding.rs` | the content encoding of an answer |
 //!
@@ -30,6 +31,7 @@ mod cookies;
 mod decoding;
 mod exchange;
 mod handler;
+mod measuring;
 mod memory;
 mod request;
 mod routes;

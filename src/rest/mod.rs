@@ -18,11 +18,13 @@
 //! | `operations.rs` | what each operation asks the engine for |
 //! | `listing.rs` | lists in pages |
 //! | `tokens.rs` | client access tokens |
+//! | `measuring.rs` | the metrics and the span of a request |
 //! | `error.rs` | why a request is refused |
 
 mod body;
 mod error;
 mod listing;
+mod measuring;
 mod operations;
 mod query;
 mod repetition;
@@ -46,7 +48,9 @@ use crate::config::{Config, Scheme};
 use crate::engine::{self, Engine};
 use crate::identity::{Caller, Identity};
 use crate::telemetry::RestRefusal;
+use crate::traces::Parent;
 use error::{Refused, RestError};
+use measuring::Measuring;
 use query::Query;
 use repetition::Repeatable;
 use route::Call;
@@ -102,7 +106,9 @@ async fn serve(State(door): State<Arc<Door>>, request: extract::Request) -> Resp
     let begun = Instant::now();
     let is_told = tracing::enabled!(tracing::Level::DEBUG);
     let asked = is_told.then(|| (request.method().clone(), request.uri().path().to_owned()));
-    let mut response = door.answer(request).await.unwrap_or_else(RestError::into_response);
+    let mut measuring = Measuring::default();
+    let mut response = door.answer(request, &mut measuring).await.unwrap_or_else(RestError::into_response);
+    measuring.answered(&door.rest.engine.counters().measures, response.status(), begun.elapsed());
     let refused = response.extensions().get::<Refused>().copied();
     if refused.is_some() {
         door.rest.engine.counters().rest_requests_refused.count(counted(response.status()));
@@ -135,9 +141,14 @@ fn counted(status: StatusCode) -> RestRefusal {
 }
 
 impl Door {
-    async fn answer(&self, request: extract::Request) -> Result<Response, RestError> {
+    async fn answer(
+        &self,
+        request: extract::Request,
+        measuring: &mut Measuring,
+    ) -> Result<Response, RestError> {
         let (head, body) = request.into_parts();
         let found = route::find(&head.method, head.uri.path())?;
+        measuring.kind = Some(found.operation.kind);
         let query = Query::parse(head.uri.query().unwrap_or_default())?;
         let version = query.api_version()?;
         let call = found.read()?;
@@ -147,11 +158,13 @@ impl Door {
             RestError::of_token(error)
         })?;
         caller.authorize(call.operation.right, call.hub.as_str())?;
+        let span = measuring.trace(&head, &call);
         let window_seconds = self.rest.config.hub(call.hub.as_str()).idempotency_window_seconds;
         let repeatable = Repeatable::of(&head.headers, window_seconds, engine::wall_clock().unix_seconds())?;
         let request = Request { head, query, version, call, repeatable };
-        let mut response =
-            operations::run(&self.rest, &request, body).await.unwrap_or_else(RestError::into_response);
+        let mut response = Parent::scope(span, operations::run(&self.rest, &request, body))
+            .await
+            .unwrap_or_else(RestError::into_response);
         if request.repeatable.is_some() {
             repetition::tell_result(&mut response);
         }

@@ -36,7 +36,7 @@ pub(super) struct Operation {
     method: Method,
     /// The path below the hub. A name in braces stands for any segment that is not empty.
     pattern: &'static str,
-    kind: Kind,
+    pub(super) kind: Kind,
     /// What its caller needs.
     pub(super) right: Right,
     /// The status of success.
@@ -93,7 +93,7 @@ const SEGMENTS_BEFORE: usize = 3;
 /// An operation whose names are not read yet.
 #[derive(Debug)]
 pub(super) struct Found<'a> {
-    operation: &'static Operation,
+    pub(super) operation: &'static Operation,
     hub: &'a str,
     names: Vec<Name<'a>>,
 }

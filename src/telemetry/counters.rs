@@ -110,6 +110,18 @@ reasons! {
 }
 
 reasons! {
+    /// What became of a span.
+    SpanResult by "result" {
+        /// The collector took it.
+        Exported = "exported",
+        /// The collector could not be reached, or refused it.
+        ExportFailed = "export_failed",
+        /// Too many were waiting for the collector.
+        QueueFull = "queue_full",
+    }
+}
+
+reasons! {
     /// Why a session ended.
     SessionEnd {
         /// Its client closed it, or the socket of a session that can't be resumed went away.
@@ -405,6 +417,8 @@ counters! {
     acks: AckResult = "Requests of clients that were answered with an ack",
     /// Attempts to recover a session.
     recoveries: RecoveryResult = "Attempts of clients to recover their session",
+    /// Spans of traces.
+    spans: SpanResult = "Spans of traces that ended",
     /// Sessions that ended.
     sessions_ended: SessionEnd = "Sessions that ended",
     /// Sockets that ended.

@@ -27,7 +27,7 @@ pub use audit::{Audit, shortened};
 pub use counters::{
     AckResult, AppendFailure, Counted, Counters, EventFailure, Family, KeyFetch, NodeSuspicion, Reason,
     RecoveryDelay, RecoveryRefusal, RecoveryResult, RequestShed, RestRefusal, SessionEnd, SocketEnd,
-    StrangerRefusal, TokenRefusal, UpgradeRefusal,
+    SpanResult, StrangerRefusal, TokenRefusal, UpgradeRefusal,
 };
 pub use episode::{Episode, Episodes};
 pub use lossy::LOG_BYTES_MAX;

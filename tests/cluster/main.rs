@@ -9,6 +9,7 @@
 //! | `events` | what the event handler hears at moves, deaths and restarts |
 //! | `rest` | the REST API at any gateway |
 //! | `log` | `oncewire log` |
+//! | `watching` | metrics and traces across gateways |
 //! | `status` | `oncewire cluster status` |
 //!
 //! With `ONCEWIRE_TEST_FULL=1` three NATS servers stand in for one in the scenarios that repeat something. They then take their
@@ -29,3 +30,4 @@ mod nodes;
 mod rest;
 mod starting;
 mod status;
+mod watching;

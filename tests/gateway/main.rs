@@ -27,6 +27,7 @@
 //! | `hubs` | what brings a hub into being and what does not, and how many there may be |
 //! | `rest` | the data-plane REST API, with clients connected |
 //! | `process` | the binary: logs, descriptors, signals |
+//! | `metrics`, `traces` | what is counted of a dialogue, and the spans that a collector gets |
 //! | `telling` | what its log and its metrics say of ends, refusals, floods and the application's faults |
 
 // A failed expectation is how a test ends here, in helpers too.
@@ -55,6 +56,7 @@ mod hubs;
 mod limits;
 mod marks;
 mod memory;
+mod metrics;
 mod ordering;
 mod origins;
 mod payloads;
@@ -73,6 +75,7 @@ mod strangers;
 mod takeover;
 mod telling;
 mod tls;
+mod traces;
 #[cfg(target_os = "linux")]
 mod turned_away;
 mod wire_limits;

@@ -45,7 +45,7 @@ impl Told {
         Self::start_by(config, async |arguments| Served::start(descriptors_max, arguments).await).await
     }
 
-    async fn start_by(config: &str, start: impl AsyncFnOnce(&[&str]) -> Served) -> Self {
+    pub async fn start_by(config: &str, start: impl AsyncFnOnce(&[&str]) -> Served) -> Self {
         let directory = TempDir::new().unwrap();
         let file = directory.path().join("oncewire.toml");
         std::fs::write(&file, format!("metrics = true\n{config}")).unwrap();

@@ -10,7 +10,7 @@ use oncewire::edge::TlsError;
 use oncewire::engine::Fatal;
 use oncewire::gateway::{self, Gateway, GatewayError};
 use oncewire::store::StoreErrorCause;
-use oncewire::telemetry;
+use oncewire::{telemetry, traces};
 use tokio::sync::Notify;
 
 use crate::cli::Logging;
@@ -49,6 +49,7 @@ pub fn run(
                 return Err(runtime_failure(error));
             }
         };
+        traces::start(&config, gateway.engine().counters()).map_err(usage)?;
         let gateway = gateway.supervised(is_supervised);
         let gateway = match file {
             Some((file, overrides)) => gateway.reloading(file, overrides),
@@ -88,6 +89,7 @@ pub fn run(
             () = impatience => return Err(Failure::Runtime(anyhow::anyhow!("stopped at once, because a second signal came"))),
             () = hang_ups.reload() => {}
         }
+        traces::finish().await;
         tracing::info!("stopped");
         Ok(())
     });

@@ -30,8 +30,13 @@ fn call(gateway: &Gateway, method: &'static str, path: &str) -> Ask {
 
 /// A request to a whole target, with a token for it.
 fn signed(gateway: &Gateway, method: &'static str, target: &str) -> Ask {
-    let token = Token::bare().sign(&format!("http://{}{target}", gateway.address()));
-    Ask::new(gateway.address(), method, target)
+    signed_at(gateway.address(), method, target)
+}
+
+/// The same for the gateway at an address.
+pub fn signed_at(address: std::net::SocketAddr, method: &'static str, target: &str) -> Ask {
+    let token = Token::bare().sign(&format!("http://{address}{target}"));
+    Ask::new(address, method, target)
         .header("authorization", &format!("Bearer {token}"))
         .header("content-length", "0")
 }

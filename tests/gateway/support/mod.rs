@@ -1,5 +1,6 @@
 //! What all scenarios share.
 
+mod collector;
 mod connector;
 mod driver;
 mod gateway;
@@ -11,6 +12,7 @@ mod socket;
 mod tls;
 mod token;
 
+pub use collector::Collector;
 pub use connector::{Connector, Refused};
 pub use driver::Driver;
 pub use gateway::Gateway;

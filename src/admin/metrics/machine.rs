@@ -1,0 +1,109 @@
+//! What the operating system says of the process and of the data directory. What it does not tell is left out: most of the
+//! process needs Linux. Reading it blocks.
+
+use std::fs;
+use std::path::Path;
+
+use prometheus_client::metrics::counter::ConstCounter;
+use prometheus_client::metrics::gauge::ConstGauge;
+use prometheus_client::registry::Registry;
+use rustix::param::{clock_ticks_per_second, page_size};
+use rustix::process::{Resource, getrlimit};
+
+/// A hub's files are so deep in the data directory.
+const DEPTH_MAX: usize = 3;
+
+/// One reading.
+#[derive(Debug, Default)]
+pub(super) struct Machine {
+    cpu_seconds: Option<f64>,
+    /// Each with its whole name and its help text.
+    gauges: Vec<(&'static str, &'static str, u64)>,
+}
+
+impl Machine {
+    pub(super) fn read(data_dir: Option<&Path>) -> Self {
+        let mut machine = Self::default();
+        machine.read_process();
+        if let Some(data_dir) = data_dir {
+            machine.read_disk(data_dir);
+        }
+        machine
+    }
+
+    /// The registry must have no prefix: the process has the names that all Prometheus clients use.
+    pub(super) fn register(&self, registry: &mut Registry) {
+        if let Some(seconds) = self.cpu_seconds {
+            registry.register(
+                "process_cpu_seconds",
+                "Processor time, user and system",
+                ConstCounter::new(seconds),
+            );
+        }
+        for (name, help, value) in &self.gauges {
+            registry.register(*name, *help, ConstGauge::new(i64::try_from(*value).unwrap_or(i64::MAX)));
+        }
+    }
+
+    fn read_process(&mut self) {
+        let stat = fs::read_to_string("/proc/self/stat").unwrap_or_default();
+        // Numbered as in proc(5). The second field is the program's name in brackets, which may hold spaces.
+        let field =
+            |number: usize| stat.rsplit_once(')')?.1.split_whitespace().nth(number - 3)?.parse::<u64>().ok();
+        let ticks = clock_ticks_per_second();
+        self.cpu_seconds =
+            field(14).zip(field(15)).map(|(user, system)| (user + system) as f64 / ticks as f64);
+        let started = boot_time().zip(field(22)).map(|(boot, since_boot)| boot + since_boot / ticks);
+        self.add("process_start_time_seconds", "When the process started, since 1970", started);
+        self.add("process_threads", "Threads", field(20));
+        self.add("process_virtual_memory_bytes", "Address space", field(23));
+        let resident = field(24).map(|pages| pages * page_size() as u64);
+        self.add("process_resident_memory_bytes", "Memory that the process really holds", resident);
+        self.add("process_open_fds", "Open descriptors", open_descriptors());
+        self.add("process_max_fds", "The limit of open descriptors", getrlimit(Resource::Nofile).current);
+    }
+
+    fn read_disk(&mut self, data_dir: &Path) {
+        self.add(
+            "oncewire_data_bytes",
+            "Size of the files in the data directory",
+            size_of_files(data_dir, DEPTH_MAX),
+        );
+        let Ok(disk) = rustix::fs::statvfs(data_dir) else { return };
+        let bytes = |blocks: u64| blocks.checked_mul(disk.f_frsize);
+        self.add(
+            "oncewire_disk_size_bytes",
+            "Size of the data directory's file system",
+            bytes(disk.f_blocks),
+        );
+        self.add(
+            "oncewire_disk_available_bytes",
+            "Free space on the data directory's file system",
+            bytes(disk.f_bavail),
+        );
+    }
+
+    fn add(&mut self, name: &'static str, help: &'static str, value: Option<u64>) {
+        self.gauges.extend(value.map(|value| (name, help, value)));
+    }
+}
+
+fn boot_time() -> Option<u64> {
+    fs::read_to_string("/proc/stat").ok()?.lines().find_map(|line| line.strip_prefix("btime ")?.parse().ok())
+}
+
+fn open_descriptors() -> Option<u64> {
+    const LIST: &str = "/proc/self/fd";
+    // Since Linux 6.2 the size is the count, which saves listing every socket.
+    let size = fs::metadata(LIST).ok()?.len();
+    if size > 0 { Some(size) } else { Some(fs::read_dir(LIST).ok()?.count() as u64) }
+}
+
+fn size_of_files(directory: &Path, depth_max: usize) -> Option<u64> {
+    let below = depth_max.checked_sub(1)?;
+    let sizes = fs::read_dir(directory).ok()?.flatten().filter_map(|entry| {
+        let metadata = entry.metadata().ok()?;
+        if metadata.is_dir() { size_of_files(&entry.path(), below) } else { Some(metadata.len()) }
+    });
+    Some(sizes.sum())
+}

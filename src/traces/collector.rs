@@ -1,0 +1,122 @@
+//! Posts spans to a collector by OTLP over HTTP, in protobuf. Each batch gets one attempt: the spans are only a sample, and
+//! newer ones are waiting.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use axum::http::header::{AUTHORIZATION, CONTENT_TYPE};
+use axum::http::{Request, StatusCode};
+use bytes::Bytes;
+use opentelemetry::KeyValue;
+use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;
+use opentelemetry_proto::transform::common::tonic::ResourceAttributesWithSchema;
+use opentelemetry_proto::transform::trace::tonic::group_spans_by_resource_and_scope;
+use opentelemetry_sdk::Resource;
+use opentelemetry_sdk::error::{OTelSdkError, OTelSdkResult};
+use opentelemetry_sdk::resource::EnvResourceDetector;
+use opentelemetry_sdk::trace::{SpanData, SpanExporter};
+use prost::Message as _;
+use tokio::runtime::Handle;
+use url::Url;
+
+use crate::config::Config;
+use crate::http::{ClientError, FetchError, HttpClient, Limits};
+use crate::telemetry::{Counters, Episode, SpanResult};
+
+const EXPORT_LIMITS: Limits = Limits { timeout: Duration::from_secs(10), body_bytes_max: 64 * 1024 };
+
+/// Why no request to the collector can be made.
+#[derive(Debug, thiserror::Error)]
+pub enum CollectorError {
+    /// TLS can't be set up.
+    #[error("traces_url can't be used with this traces_tls_ca: {0}")]
+    Client(#[from] ClientError),
+    /// The URL or the header is not valid in HTTP.
+    #[error("traces_url or traces_authorization has a character that an HTTP request can't hold")]
+    BadRequest,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum ExportError {
+    #[error(transparent)]
+    Fetch(#[from] FetchError),
+    #[error("the collector answered {0}")]
+    Status(StatusCode),
+    #[error("the gateway stops")]
+    Stopping,
+}
+
+/// See the module.
+pub(super) struct Collector {
+    client: HttpClient,
+    /// Each request but for its body.
+    request: Request<()>,
+    resource: ResourceAttributesWithSchema,
+    /// Exports begin on a thread of the SDK, which has no runtime.
+    runtime: Handle,
+    counters: Arc<Counters>,
+    failures: Episode,
+}
+
+impl Collector {
+    pub(super) fn new(url: &Url, config: &Config, counters: Arc<Counters>) -> Result<Self, CollectorError> {
+        let mut url = url.clone();
+        if url.path() == "/" {
+            url.set_path("/v1/traces");
+        }
+        let mut request = Request::post(url.as_str()).header(CONTENT_TYPE, "application/x-protobuf");
+        if let Some(authorization) = &config.traces_authorization {
+            request = request.header(AUTHORIZATION, authorization.expose());
+        }
+        Ok(Self {
+            client: HttpClient::new(url.scheme() == "https", config.traces_tls_ca.as_deref())?,
+            request: request.body(()).map_err(|_| CollectorError::BadRequest)?,
+            resource: (&resource(config)).into(),
+            runtime: Handle::current(),
+            counters,
+            failures: Episode::new("spans could not be exported", ""),
+        })
+    }
+
+    async fn post(&self, batch: Vec<SpanData>) -> Result<(), ExportError> {
+        let resource_spans = group_spans_by_resource_and_scope(batch, &self.resource);
+        let body = Bytes::from(ExportTraceServiceRequest { resource_spans }.encode_to_vec());
+        let (client, request) = (self.client.clone(), self.request.clone().map(|()| body));
+        let fetch = self.runtime.spawn(async move { client.fetch(request, EXPORT_LIMITS).await });
+        let status = fetch.await.map_err(|_| ExportError::Stopping)??.status();
+        if status.is_success() { Ok(()) } else { Err(ExportError::Status(status)) }
+    }
+}
+
+impl SpanExporter for Collector {
+    async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
+        let spans = batch.len() as u64;
+        let Err(error) = self.post(batch).await else {
+            self.counters.spans.add(SpanResult::Exported, spans);
+            return Ok(());
+        };
+        self.counters.spans.add(SpanResult::ExportFailed, spans);
+        if self.failures.is_news(Instant::now()) {
+            tracing::warn!(%error, "spans are dropped: check traces_url (OTLP over HTTP, usually port 4318) and traces_authorization");
+        }
+        Err(OTelSdkError::InternalFailure(error.to_string()))
+    }
+}
+
+/// Its request holds a secret.
+impl fmt::Debug for Collector {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Collector").finish_non_exhaustive()
+    }
+}
+
+/// Who sends the spans. `OTEL_RESOURCE_ATTRIBUTES` adds to it and wins.
+fn resource(config: &Config) -> Resource {
+    Resource::builder_empty()
+        .with_service_name("oncewire")
+        .with_attribute(KeyValue::new("service.version", env!("CARGO_PKG_VERSION")))
+        .with_attributes(config.node().map(|node| KeyValue::new("service.instance.id", node.to_string())))
+        .with_detector(Box::new(EnvResourceDetector::new()))
+        .build()
+}

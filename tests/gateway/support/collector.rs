@@ -1,0 +1,96 @@
+//! A collector of traces, which decodes OTLP by OpenTelemetry's own schema. It is also an event handler, at `/events`.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use axum::Router;
+use axum::http::{HeaderMap, StatusCode};
+use axum::routing::post;
+use bytes::Bytes;
+use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;
+use opentelemetry_proto::tonic::trace::v1::Span;
+use parking_lot::Mutex;
+use prost::Message as _;
+use tokio::net::TcpListener;
+
+use super::{a_while, soon};
+
+const AUTHORIZATION: &str = "Bearer s3cret";
+
+pub struct Collector {
+    pub address: SocketAddr,
+    /// The body of each export.
+    pub exports: Arc<Mutex<Vec<Bytes>>>,
+    /// The headers of each event.
+    pub events: Arc<Mutex<Vec<HeaderMap>>>,
+}
+
+impl Collector {
+    pub async fn start() -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let collector =
+            Self { address: listener.local_addr().unwrap(), exports: Arc::default(), events: Arc::default() };
+        let (exports, events) = (Arc::clone(&collector.exports), Arc::clone(&collector.events));
+        let export = move |headers: HeaderMap, body: Bytes| async move {
+            assert_eq!(headers["content-type"], "application/x-protobuf");
+            if headers["authorization"] != AUTHORIZATION {
+                return StatusCode::UNAUTHORIZED;
+            }
+            exports.lock().push(body);
+            StatusCode::OK
+        };
+        let event = move |headers: HeaderMap, _: Bytes| async move { events.lock().push(headers) };
+        let router = Router::new().route("/v1/traces", post(export)).route("/events", post(event));
+        tokio::spawn(axum::serve(listener, router).into_future());
+        collector
+    }
+
+    /// The lines of a configuration that sends its traces here.
+    pub fn settings(&self, one_in: u64) -> String {
+        format!(
+            "traces_url = 'http://{}'\ntraces_sample_one_in = {one_in}\ntraces_authorization = '{AUTHORIZATION}'\n",
+            self.address
+        )
+    }
+
+    /// The spans of this name so far.
+    pub fn named(&self, name: &str) -> Vec<Span> {
+        let exports = self.exports.lock().clone();
+        let resources = exports
+            .into_iter()
+            .flat_map(|body| ExportTraceServiceRequest::decode(body).unwrap().resource_spans);
+        let spans = resources.flat_map(|resource| resource.scope_spans).flat_map(|scope| scope.spans);
+        spans.filter(|span| span.name == name).collect()
+    }
+
+    /// Waits for at least so many spans of this name.
+    pub async fn wait_for(&self, count: usize, name: &str) -> Vec<Span> {
+        soon(async {
+            while self.named(name).len() < count {
+                a_while().await;
+            }
+        })
+        .await;
+        self.named(name)
+    }
+
+    /// Waits for spans of these names without an error, each a child of the next. Returns the last one.
+    pub async fn chain(&self, names: &[&str]) -> Span {
+        let is_good = |span: &Span| span.status.as_ref().is_none_or(|status| status.code == 0);
+        let parent = |child: Span, name: &&str| {
+            let is_parent =
+                |span: &Span| span.trace_id == child.trace_id && span.span_id == child.parent_span_id;
+            self.named(name).into_iter().filter(is_good).find(is_parent)
+        };
+        soon(async {
+            loop {
+                let mut leaves = self.named(names[0]).into_iter().filter(is_good);
+                match leaves.find_map(|leaf| names[1..].iter().try_fold(leaf, parent)) {
+                    Some(root) => return root,
+                    None => a_while().await,
+                }
+            }
+        })
+        .await
+    }
+}
