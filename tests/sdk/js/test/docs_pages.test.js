@@ -92,6 +92,6 @@ test("the table of errors has each error name and close code", () => {
 test("each metric that a gateway serves is documented", async (t) => {
   const gateway = await Gateway.start(t, { toml: "metrics = true" });
   const metrics = await (await fetch(`${gateway.endpoint}/metrics`)).text();
-  const names = [...metrics.matchAll(/^# TYPE (\w+) (\w+)/gm)].map(([, name, type]) => (type === "counter" ? `${name}_total` : name));
+  const names = [...metrics.matchAll(/^# TYPE (\w+) (\w+)/gm)].map(([, name, type]) => name + ({ counter: "_total", info: "_info" }[type] ?? ""));
   assertNamed(pages.map(({ prose }) => prose).join("\n"), names, "docs/operations/monitoring.md");
 });

@@ -1,0 +1,127 @@
+# Alert rules for Prometheus. A test makes the cause of each one and sees it fire.
+groups:
+  - name: oncewire
+    rules:
+      - alert: OncewireDown
+        expr: up{job="oncewire"} == 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: The gateway does not answer
+          description: Check the process and its log, and that Prometheus can reach admin_listen.
+
+      - alert: OncewireHubDamaged
+        expr: oncewire_hub_damaged == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: Hub {{ $labels.hub }} is damaged
+          description: Its clients get 503. Run oncewire log verify, then restore a backup or give the hub up.
+
+      - alert: OncewireAppendsFailing
+        expr: sum without (reason) (increase(oncewire_appends_failed_total[5m])) > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: Writes to the log fail
+          description: Publishers get errors. The gateway's log says why. Check the disk, or NATS.
+
+      - alert: OncewireAppendsSlow
+        expr: histogram_quantile(0.99, rate(oncewire_append_duration_seconds_bucket[5m])) > 0.5
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: Over 1 % of writes to the log take more than half a second
+          description: Every publish waits for its write. Check the disk or NATS, and the processor.
+
+      - alert: OncewireDiskAlmostFull
+        expr: oncewire_disk_available_bytes / oncewire_disk_size_bytes < 0.1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: Less than 10 % of the data disk is free
+          description: Make room. A full disk refuses publishes and new sessions.
+
+      - alert: OncewireMemoryAlmostFull
+        expr: sum without (kind) (oncewire_memory_charged_bytes) / oncewire_memory_limit_bytes > 0.8
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: Over 80 % of message_memory_bytes_max is used
+          description: At the limit the largest sessions are ended. Find the slow clients, or raise the limit.
+
+      - alert: OncewireDescriptorsShort
+        expr: process_open_fds{job="oncewire"} / process_max_fds > 0.8
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: Over 80 % of the file descriptors are used
+          description: Each client takes one. Raise the limit of the process, or add a gateway.
+
+      - alert: OncewireSessionsDropped
+        expr: increase(oncewire_sessions_ended_total{reason=~"outbox_full|shed"}[5m]) > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: Sessions were ended with messages waiting ({{ $labels.reason }})
+          description: Their clients were too slow or away for too long. The gateway's log names the limit.
+
+      - alert: OncewireClientsRefused
+        expr: increase(oncewire_upgrades_refused_total{reason=~"connections_max|no_room|hubs_max"}[5m]) > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: New clients are refused by a limit ({{ $labels.reason }})
+          description: The gateway's log names the limit. Raise it, or add a gateway.
+
+      - alert: OncewireAckIdsReused
+        expr: increase(oncewire_acks_total{result="payload_mismatch"}[5m]) > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: A client uses one ack id for different requests
+          description: Those requests are not executed. This is a bug in the client.
+
+      - alert: OncewireHandlersFailing
+        expr: |
+          sum without (reason) (rate(oncewire_events_failed_total{reason!="no_handler"}[5m]))
+            > 0.05 * sum without (event, result) (rate(oncewire_handler_call_duration_seconds_count[5m]))
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: Over 5 % of events fail at their handler
+          description: The gateway's log names the handler and the failure.
+
+      - alert: OncewireRestFailing
+        expr: |
+          sum without (operation, status) (rate(oncewire_rest_requests_total{status=~"5.."}[5m]))
+            > 0.05 * sum without (operation, status) (rate(oncewire_rest_requests_total[5m]))
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: Over 5 % of REST requests get a server error
+          description: Look for a damaged hub, failed writes or full memory.
+
+      - alert: OncewireIsolated
+        expr: oncewire_isolated == 1
+        for: 30s
+        labels: { severity: critical }
+        annotations:
+          summary: The gateway is cut off from its cluster
+          description: Run oncewire cluster status. Check NATS and the network to it.
+
+      - alert: OncewireNodeGone
+        expr: increase(oncewire_nodes_suspected_total[5m]) > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: The gateway declared another one gone ({{ $labels.reason }})
+          description: Its clients resume on the others. Find out why it crashed or hung.
+
+      - alert: OncewireClockSkew
+        expr: abs(oncewire_clock_skew_seconds) > 2
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: The clock is more than 2 s off that of NATS
+          description: Run NTP on all gateways and NATS servers. At 10 s the gateway is not ready.

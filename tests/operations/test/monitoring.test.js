@@ -1,0 +1,243 @@
+/**
+ * A real Prometheus with the files of docs/deploy/monitoring. Each alert gets its real cause, on gateways that run at the
+ * same time. Only the targets, the intervals and `for` are changed.
+ */
+import assert from "node:assert/strict";
+import { existsSync, readFileSync, readdirSync } from "node:fs";
+import { mkdir, writeFile } from "node:fs/promises";
+import http from "node:http";
+import { test } from "node:test";
+
+import { ACCESS_KEY } from "../../sdk/js/support/gateway.js";
+import { JsonClient, refusal } from "../../sdk/js/support/json_client.js";
+import { binary, repositoryFile } from "../../sdk/js/support/processes.js";
+import { serviceOf } from "../../sdk/js/support/service.js";
+import { sleep, until } from "../../sdk/js/support/waiting.js";
+import { Daemon, defer, needs, ownAddress, run, temporaryFolder } from "../support/programs.js";
+
+const sample = (name) => readFileSync(repositoryFile(`docs/deploy/monitoring/${name}`), "utf8");
+const NATS_SERVER = process.env.ONCEWIRE_NATS_SERVER ?? repositoryFile("tests/nats/.venv/bin/nats-server");
+const LIBFAKETIME = readdirSync("/usr/lib").map((name) => `/usr/lib/${name}/faketime/libfaketime.so.1`).find(existsSync);
+
+/** Like `until`, with a rest between the attempts. `until` counts each as 100 ms, so there are 300. */
+const poll = (what, condition) => until(what, async () => (await condition()) || sleep(500), 30_000);
+
+/** Starts a program that is killed after the test: most of these are in no state to stop in good order. */
+function startDoomed(t, [name, ...args], env) {
+  const daemon = new Daemon(t, name, args, { env });
+  defer(t, () => daemon.stop("SIGKILL"));
+  return daemon;
+}
+
+/** `inside` is a command that runs the gateway's own. */
+async function startGateway(t, toml, { inside = [], env } = {}) {
+  const [host, config] = [ownAddress(), `${await temporaryFolder(t)}/oncewire.toml`];
+  const instance = `${host}:7081`;
+  await writeFile(config, `listen = "${host}:7080"\nadmin_listen = "${instance}"\naccess_key = "${ACCESS_KEY}"\n${toml}`);
+  const daemon = startDoomed(t, [...inside, binary("oncewire"), "serve", "--config", config], env);
+  await daemon.says(/ready:/);
+  const service = () => serviceOf({ endpoint: `http://${host}:7080` }, { retryOptions: { maxRetries: 0 } });
+  const url = async (groups) => (await service().getClientAccessToken({ roles: ["webpubsub.sendToGroup"], groups })).url;
+  return { daemon, instance, service, url, connect: async (groups) => JsonClient.connect(t, await url(groups)) };
+}
+
+async function startNats(t) {
+  const [address, folder] = [`${ownAddress()}:4222`, await temporaryFolder(t)];
+  await writeFile(`${folder}/nats.conf`, `listen: "${address}"\nmax_payload: 8MB\njetstream { store_dir: "${folder}" }`);
+  const daemon = startDoomed(t, [NATS_SERVER, "-c", `${folder}/nats.conf`]);
+  await daemon.says(/Server is ready/);
+  const node = (name) => `store = "nats"\nnode_name = "${name}"\nnats_urls = ["nats://${address}"]\nnats_replicas = 1
+    allow_single_replica = true\nhub_log_bytes_max = 268435456`;
+  return { daemon, node };
+}
+
+/** The settings of an event handler that always answers with this status. */
+async function startHandler(t, status) {
+  const server = http.createServer((_, response) => response.writeHead(status).end());
+  await new Promise((resolve) => server.listen(0, "127.0.0.1", resolve));
+  defer(t, () => server.close().closeAllConnections());
+  return `[[hubs.chat.event_handlers]]\nurl_template = "http://127.0.0.1:${server.address().port}/"
+    user_event_pattern = "*"\nabuse_protection = false\nretry_after_seconds = []`;
+}
+
+/** Returns a function that asks it a query. */
+async function startPrometheus(t, instances) {
+  const [address, folder] = [`${ownAddress()}:9090`, await temporaryFolder(t)];
+  const config = sample("prometheus.yml").replace('["127.0.0.1:7081"]', JSON.stringify(instances));
+  await writeFile(`${folder}/prometheus.yml`, config.replaceAll("15s", "2s"));
+  await writeFile(`${folder}/alerts.yml`, sample("alerts.yml").replaceAll(/for: \w+/g, "for: 0s"));
+  const args = [`--config.file=${folder}/prometheus.yml`, `--storage.tsdb.path=${folder}/data`, `--web.listen-address=${address}`];
+  await startDoomed(t, ["prometheus", ...args]).says(/Server is ready/);
+  return async (query) => {
+    const answer = await (await fetch(`http://${address}/api/v1/query?${new URLSearchParams({ query })}`)).json();
+    assert.equal(answer.status, "success", `${query}: ${answer.error}`);
+    return answer.data.result;
+  };
+}
+
+const isNumber = ({ value }) => Number.isFinite(Number(value[1]));
+
+let lastAckId = 0;
+const publish = (data, ackId = ++lastAckId) => ({ type: "sendToGroup", group: "g", dataType: "text", data, ackId });
+const event = () => ({ type: "event", event: "e", dataType: "text", data: "x", ackId: ++lastAckId });
+
+/** Sends a request and waits for its ack. */
+function ask(client, request) {
+  client.send(request);
+  return client.ack(request.ackId);
+}
+
+/**
+ * Each sets a gateway up and returns it with the causes of alerts. A cause runs again and again from the first scrape until
+ * its alert fires. A text in its place says why it is skipped.
+ */
+const TROUBLES = {
+  // First, because an isolation takes longest to show.
+  async deadNats(t) {
+    const nats = await startNats(t);
+    const gateway = await startGateway(t, nats.node("a"));
+    await nats.daemon.stop("SIGKILL");
+    return [gateway, { Isolated() {} }];
+  },
+
+  async badClientsAndHandler(t) {
+    const gateway = await startGateway(t, `store = "memory"\noutbox_messages_max = 10\n${await startHandler(t, 500)}`);
+    const client = await gateway.connect();
+    return [gateway, {
+      HandlersFailing: () => ask(client, event()),
+      AckIdsReused: () => client.send(publish("one"), publish("another", lastAckId)),
+      async SessionsDropped() {
+        await gateway.connect(["g"]);
+        client.send(...Array.from({ length: 11 }, () => publish("never acknowledged")));
+      },
+    }];
+  },
+
+  async limits(t) {
+    const gateway = await startGateway(t, 'store = "memory"\nconnections_max = 60\nmessage_memory_bytes_max = 4000000');
+    const hoarder = await gateway.connect(["g"]);
+    for (let more = 0; more < 59; more++) await gateway.connect();
+    // Each is held twice: as it came, and as JSON.
+    for (let sent = 0; sent < 34; sent++) await ask(hoarder, publish("x".repeat(50_000)));
+    const { pid } = gateway.daemon.child;
+    await run("prlimit", [`--pid=${pid}`, `--nofile=${readdirSync(`/proc/${pid}/fd`).length + 10}`]);
+    return [gateway, { MemoryAlmostFull() {}, DescriptorsShort() {}, ClientsRefused: async () => refusal(await gateway.url()) }];
+  },
+
+  async damage(t) {
+    const data = await temporaryFolder(t);
+    await (await startGateway(t, `data_dir = "${data}"`)).daemon.stop();
+    await mkdir(`${data}/hubs/chat`, { recursive: true });
+    await writeFile(`${data}/hubs/chat/meta.redb`, "garbage".repeat(1000));
+    const gateway = await startGateway(t, `data_dir = "${data}"`);
+    return [gateway, { HubDamaged() {}, RestFailing: () => assert.rejects(gateway.service().sendToAll("x"), { statusCode: 503 }) }];
+  },
+
+  async fullDisk(t) {
+    const data = await temporaryFolder(t);
+    // The mount is only in the gateway's namespace, so it goes with the process.
+    const unshare = [process.getuid() === 0 ? "-m" : "-rm", "sh", "-c", 'mount -t tmpfs -o size=16m tmpfs "$0" && exec "$@"', data];
+    if ((await run("unshare", [...unshare, "true"], { check: false })).code !== 0) {
+      const why = "this user can't mount a small file system";
+      return [undefined, { DiskAlmostFull: why, AppendsFailing: why }];
+    }
+    const gateway = await startGateway(t, `data_dir = "${data}/data"`, { inside: ["unshare", ...unshare] });
+    const client = await gateway.connect();
+    const ballast = `/proc/${gateway.daemon.child.pid}/root${data}/ballast`;
+    await assert.rejects(writeFile(ballast, Buffer.alloc(16 << 20)), { code: "ENOSPC" });
+    return [gateway, { DiskAlmostFull() {}, AppendsFailing: () => ask(client, publish("x".repeat(1_000_000))) }];
+  },
+
+  async crash(t) {
+    const gateway = await startGateway(t, 'store = "memory"');
+    return [gateway, { Down: () => gateway.daemon.stop("SIGKILL") }];
+  },
+
+  async wrongClockAndDeadPeer(t) {
+    const nats = await startNats(t);
+    const env = LIBFAKETIME && { LD_PRELOAD: LIBFAKETIME, FAKETIME: "+4", FAKETIME_DONT_FAKE_MONOTONIC: "1" };
+    const [gateway, peer] = [await startGateway(t, nats.node("a"), { env }), await startGateway(t, nats.node("b"))];
+    await gateway.connect();
+    await peer.connect();
+    return [gateway, { ClockSkew: env ? () => {} : "not installed: libfaketime", NodeGone: () => peer.daemon.stop("SIGKILL") }];
+  },
+
+  async stutteringNats(t) {
+    const nats = await startNats(t);
+    const gateway = await startGateway(t, nats.node("a"));
+    const client = await gateway.connect();
+    return [gateway, {
+      async AppendsSlow() {
+        nats.daemon.child.kill("SIGSTOP");
+        await Promise.all([ask(client, publish("x")), sleep(1000).then(() => nats.daemon.child.kill("SIGCONT"))]);
+      },
+    }];
+  },
+};
+
+/** A gateway without trouble, and one round of its load. */
+async function startHealthy(t) {
+  const gateway = await startGateway(t, `data_dir = "${await temporaryFolder(t)}"\n${await startHandler(t, 204)}`);
+  const client = await gateway.connect(["g"]);
+  return [gateway, async () => {
+    client.send(...Array.from({ length: 50 }, () => publish("load")));
+    await ask(client, event());
+    await gateway.service().sendToAll("load");
+    client.send({ type: "sequenceAck", sequenceId: client.of("message").at(-1).sequenceId });
+  }];
+}
+
+test("Prometheus with the samples", needs("prometheus", "promtool", "prlimit", "unshare", NATS_SERVER), async (t) => {
+  const [healthy, load] = await startHealthy(t);
+  const troubles = [];
+  for (const start of Object.values(TROUBLES)) troubles.push(await start(t));
+  const instances = [healthy, ...troubles.map(([gateway]) => gateway)].flatMap((gateway) => gateway?.instance ?? []);
+  const query = await startPrometheus(t, instances);
+  const fired = async ({ instance }) => {
+    const alerts = await query(`max_over_time(ALERTS{alertstate="firing",instance="${instance}"}[1h])`);
+    return alerts.map(({ metric }) => metric.alertname.replace("Oncewire", ""));
+  };
+  await poll("the first scrapes", async () => {
+    await load();
+    return (await query("max_over_time(up[1h]) == 1")).length === instances.length;
+  });
+
+  await t.test("each alert fires by its cause", { concurrency: true }, async (t) => {
+    const causes = troubles.flatMap(([gateway, causes]) => Object.entries(causes).map((cause) => [...cause, gateway]));
+    assert.deepEqual(causes.map(([name]) => name).sort(), sample("alerts.yml").match(/(?<=alert: Oncewire)\w+/g).sort());
+    await Promise.all(causes.map(([name, cause, gateway]) =>
+      t.test(name, { skip: typeof cause === "string" && cause }, () => poll(name, async () => {
+        await cause();
+        return (await fired(gateway)).includes(name);
+      }))));
+  });
+
+  await t.test("a healthy gateway fires none", async () => {
+    const ofThisMachine = ["Down", "AppendsSlow", "DiskAlmostFull"];
+    assert.deepEqual((await fired(healthy)).filter((name) => !ofThisMachine.includes(name)), []);
+  });
+
+  await t.test("each query of each panel returns a number", async () => {
+    for (const { title, targets } of JSON.parse(sample("dashboard.json")).panels.filter(({ type }) => type !== "row")) {
+      for (const { expr, legendFormat } of targets) {
+        const filled = expr.replaceAll("$instance", ".+").replaceAll("$__rate_interval", "10m");
+        const { metric } = await poll(`${title}: ${filled}`, async () => (await query(filled)).find(isNumber) ?? load());
+        for (const [, label] of legendFormat.matchAll(/{{(\w+)}}/g)) assert.ok(metric[label], `${title} has no ${label}`);
+      }
+    }
+  });
+
+  await t.test("each metric is documented and follows the naming rules", async () => {
+    const docs = ["operations/monitoring.md", "cluster.md"].map((page) => readFileSync(repositoryFile(`docs/${page}`))).join();
+    for (const { metric } of await query('group by (__name__) ({__name__=~"(oncewire|process)_.*"})')) {
+      const name = metric.__name__.replace(/_(bucket|sum|count)$/, "");
+      assert.ok(new RegExp(`\`${name}[\`{]`).test(docs), `${name} is not documented`);
+    }
+    // promtool reads the older text format, in which a family's name includes its suffix and an info is a gauge.
+    const text = await (await fetch(`http://${healthy.instance}/metrics`)).text();
+    const input = text
+      .replaceAll(/# HELP (\w+) (.*)\n# TYPE \1 counter/g, "# HELP $1_total $2\n# TYPE $1_total counter")
+      .replaceAll(/# HELP (\w+) (.*)\n# TYPE \1 info/g, "# HELP $1_info $2\n# TYPE $1_info gauge");
+    await run("promtool", ["check", "metrics"], { input });
+  });
+});
