@@ -54,6 +54,14 @@ pub fn start(config: &Config, counters: &Arc<Counters>) -> Result<(), CollectorE
     Ok(())
 }
 
+/// Tells whether [`start`] would succeed, and starts nothing. Call it inside a runtime.
+///
+/// # Errors
+/// Those of [`start`].
+pub fn check(config: &Config) -> Result<(), CollectorError> {
+    config.traces_url.iter().try_for_each(|url| Collector::new(url, config, Arc::default()).map(drop))
+}
+
 /// The tracer of this process; none while traces are off.
 pub fn tracer() -> Option<&'static Tracer> {
     TRACER.get()

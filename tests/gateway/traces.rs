@@ -159,3 +159,20 @@ async fn a_collector_that_refuses_is_one_warning_and_is_counted() {
         "the collector answered 401 Unauthorized"
     );
 }
+
+#[test]
+fn settings_that_can_never_work_are_refused_by_name() {
+    for (settings, named) in [
+        ("traces_url = 'collector:4318'", "traces_url must be"),
+        ("traces_url = 'https://ann:s3cret@collector'", "traces_url must be"),
+        ("traces_url = 'https://collector'\ntraces_tls_ca = 'missing.pem'", "traces_tls_ca"),
+        ("traces_url = 'http://collector'\ntraces_authorization = \"s3cret\\nx\"", "traces_authorization"),
+    ] {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, format!("access_key = '{ACCESS_KEY}'\n{settings}")).unwrap();
+        let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_oncewire"));
+        let output = command.args(["config", "check"]).arg(file.path()).output().unwrap();
+        let said = String::from_utf8(output.stderr).unwrap();
+        assert!(!output.status.success() && said.contains(named) && !said.contains("s3cret"), "{said}");
+    }
+}

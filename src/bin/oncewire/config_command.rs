@@ -9,6 +9,7 @@ use oncewire::config::{Config, Settings, Store};
 use oncewire::gateway::{Gateway, Storage};
 use oncewire::store::MemoryStore;
 use oncewire::telemetry::LogFilter;
+use oncewire::traces;
 
 use crate::cli::{AsServed, Cli, Configuration};
 use crate::failure::{Failure, print, runtime_failure, usage};
@@ -40,6 +41,7 @@ fn check(arguments: &AsServed) -> Result<(), Failure> {
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(runtime_failure)?;
     let _inside = runtime.enter();
+    traces::check(&config).map_err(usage)?;
     Gateway::new(Config { store: Store::Memory, ..config }, Storage::new(Arc::new(MemoryStore::default())))
         .map_err(usage)?;
     for warning in warnings {

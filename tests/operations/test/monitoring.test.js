@@ -12,15 +12,22 @@ import { ACCESS_KEY } from "../../sdk/js/support/gateway.js";
 import { JsonClient, refusal } from "../../sdk/js/support/json_client.js";
 import { binary, repositoryFile } from "../../sdk/js/support/processes.js";
 import { serviceOf } from "../../sdk/js/support/service.js";
-import { sleep, until } from "../../sdk/js/support/waiting.js";
+import { sleep } from "../../sdk/js/support/waiting.js";
 import { Daemon, defer, needs, ownAddress, run, temporaryFolder } from "../support/programs.js";
 
 const sample = (name) => readFileSync(repositoryFile(`docs/deploy/monitoring/${name}`), "utf8");
 const NATS_SERVER = process.env.ONCEWIRE_NATS_SERVER ?? repositoryFile("tests/nats/.venv/bin/nats-server");
 const LIBFAKETIME = readdirSync("/usr/lib").map((name) => `/usr/lib/${name}/faketime/libfaketime.so.1`).find(existsSync);
 
-/** Like `until`, with a rest between the attempts. `until` counts each as 100 ms, so there are 300. */
-const poll = (what, condition) => until(what, async () => (await condition()) || sleep(500), 30_000);
+/** Waits until `condition()` is truthy, and returns its value. It asks seldom, because each attempt is work. */
+async function poll(what, condition) {
+  for (let attempts = 0; attempts < 300; attempts++) {
+    const value = await condition();
+    if (value) return value;
+    await sleep(500);
+  }
+  assert.fail(`timed out: ${what}`);
+}
 
 /** Starts a program that is killed after the test: most of these are in no state to stop in good order. */
 function startDoomed(t, [name, ...args], env) {
