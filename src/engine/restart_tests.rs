@@ -127,6 +127,22 @@ async fn sessions_go_on_in_the_next_process_in_any_number_of_shards() {
 }
 
 #[tokio::test]
+async fn checkpoints_are_counted() {
+    let directory = TempDir::new().unwrap();
+    let engine = engine(directory.path(), 1, 1).await;
+    let publisher = open(&engine.hub_to_join(&hub_name()).await.unwrap(), "publisher", &[]).await;
+    publish_many(&publisher, 0..100).await;
+    let measures = &engine.counters().measures;
+    let counted = async {
+        while measures.checkpoints.get() == 0 {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    tokio::time::timeout(PATIENCE, counted).await.expect("no checkpoint is counted");
+    assert_eq!(measures.checkpoint_failures.get(), 0);
+}
+
+#[tokio::test]
 async fn a_hub_that_cannot_be_restored_is_not_served_and_not_unknown() {
     let directory = TempDir::new().unwrap();
     let log = store(directory.path()).await.open(&hub_name()).await.unwrap();

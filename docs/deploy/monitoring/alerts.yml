@@ -102,6 +102,14 @@ groups:
           summary: Over 5 % of REST requests get a server error
           description: Look for a damaged hub, failed writes or full memory.
 
+      - alert: OncewireIssuerUnreachable
+        expr: increase(oncewire_issuer_key_fetches_total{reason="failed"}[10m]) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: The keys of an identity provider can't be fetched
+          description: Known keys work for 24 hours, or until a restart. The gateway's log names the provider.
+
       - alert: OncewireIsolated
         expr: oncewire_isolated == 1
         for: 30s

@@ -155,6 +155,11 @@ const TROUBLES = {
     return [gateway, { DiskAlmostFull() {}, AppendsFailing: () => ask(client, publish("x".repeat(1_000_000))) }];
   },
 
+  async noIssuer(t) {
+    const oidc = `[[oidc]]\nissuer = "http://${ownAddress()}:8080"\nkeys_cooldown_seconds = 1`;
+    return [await startGateway(t, `store = "memory"\n${oidc}`), { IssuerUnreachable() {} }];
+  },
+
   async crash(t) {
     const gateway = await startGateway(t, 'store = "memory"');
     return [gateway, { Down: () => gateway.daemon.stop("SIGKILL") }];
