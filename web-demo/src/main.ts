@@ -3,6 +3,7 @@
  */
 import "./styles/base.css";
 import "./styles/lab.css";
+import "./styles/tour.css";
 import "./styles/chat.css";
 
 import { ChatView } from "./chat/chat_view.js";
@@ -41,7 +42,7 @@ const toggle = document.querySelector("#theme") as HTMLButtonElement;
 function showTheme(): void {
   applyTheme();
   toggle.dataset.chosen = theme();
-  setText(toggle.querySelector("span") as Element, `Theme: ${theme()}`);
+  setText(toggle.lastElementChild as Element, theme());
 }
 
 onClick(toggle, () => {
@@ -51,7 +52,7 @@ onClick(toggle, () => {
 
 onClick(document.querySelector(".skip") as HTMLElement, () => main.focus());
 if (!("locks" in navigator)) {
-  main.before(h("p", { class: "notice" }, "This browser keeps no sessions across a reload: it has no Web Locks here."));
+  main.before(h("p", { class: "notice" }, "Sessions will not survive a reload. That needs https or localhost, and a browser with Web Locks."));
 }
 showTheme();
 addEventListener("hashchange", route);

@@ -57,9 +57,9 @@ export class LabPage {
     return this.page.getAttribute("#gateway", "data-boot");
   }
 
-  /** The words on what happened last. */
+  /** All that the page says about the latest fault. */
   async story() {
-    return (await this.page.textContent(".story")).replaceAll("\u00a0", " ");
+    return (await this.page.textContent(".incidents li")).replaceAll("\u00a0", " ");
   }
 
   /** Chooses whose socket the next fault hits. */
@@ -69,6 +69,12 @@ export class LabPage {
 
   async press(button) {
     await this.page.click(`#fault-${button}:not([disabled])`);
+  }
+
+  /** Presses a step of the tour, and returns how it ended. */
+  async tour(step) {
+    await this.page.click(`#tour-${step}[aria-disabled="false"]`);
+    return this.page.getAttribute(`#tour-${step}:not([data-state="new"], [data-state="running"])`, "data-state");
   }
 
   setRate(perSecond) {

@@ -1,7 +1,10 @@
 /**
- * Takes the README's pictures of the page: `npm run screenshots`. It wants what the tests want.
+ * Takes pictures of the demo page against a real gateway: `npm run screenshots`. It needs what the tests need.
+ *
+ * The README's two pictures go to web-demo/screenshots. Each state, on desktop and phone, light and dark, goes to
+ * target/screenshots: look at them after you change the page.
  */
-import { mkdir, rm, writeFile } from "node:fs/promises";
+import { mkdir, writeFile } from "node:fs/promises";
 
 import { repositoryFile } from "../../sdk/js/support/processes.js";
 import { until } from "../../sdk/js/support/waiting.js";
@@ -9,70 +12,95 @@ import { Browser } from "./browser.js";
 import { DevGateway } from "./gateway.js";
 import { LabPage } from "./lab_page.js";
 
-const FOLDER = repositoryFile("web-demo/screenshots");
-const SIZES = { desktop: { width: 1280, height: 1060 }, phone: { width: 390, height: 844 } };
-const QUALITY = 82;
+const STATES = repositoryFile("target/screenshots");
+const SIZES = { desktop: { width: 1280, height: 800 }, phone: { width: 390, height: 844 } };
+const SCHEMES = ["light", "dark"];
 
-/** What to do at the end, the latest first: stands in for a test. */
-const cleanups = [];
-const t = { after: (clean) => cleanups.unshift(clean) };
+/** Runs `act` with a gateway and a browser of its own. */
+async function scene(size, gatewayOptions, act) {
+  const cleanups = [];
+  try {
+    const gateway = await DevGateway.start({ after: (clean) => cleanups.unshift(clean) }, gatewayOptions);
+    await act(await Browser.launch(gateway, { viewport: SIZES[size], breaksConnections: true }), gateway);
+  } finally {
+    for (const clean of cleanups) await clean();
+  }
+}
 
+/** Saves what the page shows as `NAME-light.webp` and `NAME-dark.webp`. */
 async function picture(page, name) {
   const session = await page.context().newCDPSession(page);
-  const { data } = await session.send("Page.captureScreenshot", { format: "webp", quality: QUALITY });
-  await writeFile(`${FOLDER}/${name}.webp`, Buffer.from(data, "base64"));
-}
-
-async function lab(gateway, colorScheme, size) {
-  const browser = await Browser.launch(gateway, { colorScheme, viewport: SIZES[size] });
-  const shown = await LabPage.open(browser, gateway.origin, `lab-${colorScheme}-${size}`);
-  const published = async (count) =>
-    until("messages to be seen", async () => (await shown.counter("P1", "sent")) >= count);
-  await published(8);
-  await shown.press("cut");
-  await shown.judged();
-  await published(36);
-  await shown.aim("P2");
-  await shown.press("lose-ack");
-  await shown.judged();
-  await published(44);
-  if (size === "phone") await shown.page.evaluate(() => document.querySelector(".verdict").scrollIntoView());
-  await picture(shown.page, `lab-${size}-${colorScheme}`);
-}
-
-async function chat(gateway, colorScheme, size) {
-  const browser = await Browser.launch(gateway, { colorScheme, viewport: SIZES[size] });
-  const enter = async (user) => {
-    const page = await browser.page();
-    await page.goto(`${gateway.origin}/#chat`);
-    await page.fill("#chat-user", user);
-    await page.fill("#chat-room", `${colorScheme}-${size}`);
-    await page.click("#chat-enter");
-    await page.waitForSelector('.room-state[data-open="true"]');
-    return page;
-  };
-  const say = async (page, text) => {
-    await page.fill("#chat-text", text);
-    await page.press("#chat-text", "Enter");
-    await page.locator(".mine", { hasText: text }).locator("text=received by").waitFor();
-  };
-  const [ada, grace] = [await enter("Ada"), await enter("Grace")];
-  await say(grace, "The train went through a tunnel. Did I miss anything?");
-  await say(ada, "Three messages. They are in your session.");
-  await say(grace, "Here they are. Each once.");
-  await picture(grace, `chat-${size}-${colorScheme}`);
-}
-
-await rm(FOLDER, { recursive: true, force: true });
-await mkdir(FOLDER, { recursive: true });
-try {
-  const gateway = await DevGateway.start(t);
-  for (const colorScheme of ["light", "dark"]) {
-    for (const size of Object.keys(SIZES)) {
-      await lab(gateway, colorScheme, size);
-      await chat(gateway, colorScheme, size);
-    }
+  for (const colorScheme of SCHEMES) {
+    await page.emulateMedia({ colorScheme });
+    await page.waitForSelector(`html[data-theme="${colorScheme}"]`);
+    const { data } = await session.send("Page.captureScreenshot", { format: "webp", quality: 90 });
+    await writeFile(`${name}-${colorScheme}.webp`, Buffer.from(data, "base64"));
   }
-} finally {
-  for (const clean of cleanups) await clean();
+}
+
+async function letFlow(lab, messages) {
+  const goal = (await lab.counter("P1", "acked")) + messages;
+  await until("more messages", async () => (await lab.counter("P1", "acked")) >= goal);
+}
+
+async function forReadme(browser, gateway) {
+  const lab = await LabPage.open(browser, gateway.origin, "lab-readme");
+  await letFlow(lab, 8);
+  for (const step of [1, 2, 3]) {
+    await lab.tour(step);
+    await letFlow(lab, 2);
+  }
+  await lab.page.mouse.move(0, 0);
+  await picture(lab.page, repositoryFile("web-demo/screenshots/lab"));
+}
+
+async function labStates(browser, gateway, size) {
+  const lab = await LabPage.open(browser, gateway.origin, "lab-states");
+  const take = (state) => picture(lab.page, `${STATES}/${size}-lab-${state}`);
+  await letFlow(lab, 4);
+  await take("1-start");
+  await Promise.all([lab.tour(1), gateway.fault("stall").then(() => take("2-frozen"))]);
+  await take("3-caught-up");
+  await lab.tour(2);
+  await take("4-cut-off");
+  await lab.tour(3);
+  await take("5-sessions-lost");
+  await lab.press("reload");
+  await lab.page.locator(".reload:not([hidden])").scrollIntoViewIfNeeded();
+  await take("6-reloaded");
+  await lab.page.click(".how summary");
+  await lab.page.locator("footer").scrollIntoViewIfNeeded();
+  await take("7-details");
+  await lab.page.close();
+}
+
+async function chatStates(browser, gateway, size) {
+  const page = await browser.page();
+  const take = (state) => picture(page, `${STATES}/${size}-chat-${state}`);
+  const say = async (tab, text) => {
+    await tab.fill("#chat-text", text);
+    await tab.click('.say [type="submit"]');
+  };
+  await page.goto(`${gateway.origin}/#chat`);
+  await take("1-start");
+  await page.click("#chat-enter");
+  await page.waitForSelector('.room-state[data-open="true"]');
+  await take("2-empty");
+  const [other] = await Promise.all([page.waitForEvent("popup"), page.click("#chat-invite")]);
+  await say(other, "Where are you?");
+  await say(page, "On the train. Here comes a tunnel.");
+  await page.waitForSelector("text=received by");
+  await Promise.all([page.waitForResponse("**/stall"), page.click("#chat-tunnel")]);
+  await say(page, "Can you still hear me?");
+  await take("3-tunnel");
+}
+
+await mkdir(STATES, { recursive: true });
+await scene("desktop", {}, forReadme);
+for (const size of Object.keys(SIZES)) {
+  // Without a disk the kill ends the sessions, so the pictures show a bad outcome too.
+  await scene(size, { store: "memory" }, async (browser, gateway) => {
+    await labStates(browser, gateway, size);
+    await chatStates(browser, gateway, size);
+  });
 }

@@ -84,7 +84,8 @@ test("the keyboard alone", async (t) => {
   await page.keyboard.press("Space");
   await page.keyboard.press("Space");
   assert.equal(await theme(), "dark");
-  await tabTo("Pause the drawing");
+  await tabTo("tour-1");
+  await tabTo("Pause");
   await page.keyboard.press("Space");
   await page.waitForSelector('button[aria-pressed="true"]');
   await tabTo("target");
@@ -94,11 +95,11 @@ test("the keyboard alone", async (t) => {
   await page.keyboard.press("Enter");
   await gateway.fault("cut");
   await page.waitForSelector('.story-box[data-state="good"]');
-  assert.match(await page.textContent('.story[aria-live="polite"]'), /^Socket of P2\scut/);
+  assert.match(await page.textContent('.story-box[role="status"]'), /^Publisher 2 was cut off/);
   await tabTo("fault-lose-ack");
   await page.keyboard.press("Space");
   await gateway.fault("lose-next-ack");
-  for (const id of ["fault-flood", "fault-reload", "rate"]) await tabTo(id);
+  for (const id of ["rate", "fault-flood", "fault-reload"]) await tabTo(id);
 
   await page.keyboard.press("Shift+Tab");
   await until("the way back to the views", async () => {

@@ -46,6 +46,22 @@ test("ticks go from acknowledged to received when somebody else has the message"
   assert.equal(await ada.locator(".sayings .theirs span").textContent(), "I am.");
 });
 
+test("a second tab enters under another name, and gets what was written in a tunnel", async (t) => {
+  const gateway = await DevGateway.start(t);
+  const browser = await Browser.launch(gateway);
+  const zoe = await enter(browser, gateway, "Zoe", "train");
+  const [other] = await Promise.all([zoe.waitForEvent("popup"), zoe.click("#chat-invite")]);
+  assert.match(await other.textContent('.room-state[data-open="true"]'), /^You are (?!Zoe).* in train/);
+  await zoe.click("#chat-tunnel");
+  await gateway.fault("stall");
+  await say(zoe, "It is dark here");
+  await ticks(zoe, "It is dark here").locator("text=received by").waitFor();
+  assert.deepEqual(await other.locator(".sayings .theirs span").allTextContents(), ["It is dark here"]);
+  await zoe.waitForSelector("#chat-tunnel:enabled");
+  await zoe.click("#chat-leave");
+  await zoe.waitForSelector("#chat-user:focus");
+});
+
 test("rooms are separate", async (t) => {
   const gateway = await DevGateway.start(t);
   const browser = await Browser.launch(gateway);

@@ -48,8 +48,8 @@ test("a session moves to another gateway when its own is killed, and the page na
     await until("the page's verdict", async () => (await lab.page.locator('.incidents [data-state="good"]').count()) === kills);
     const [story, to] = [await lab.story(), await lab.node("S1")];
     hasMoved = to !== from;
-    assert.match(story, new RegExp(`^Gateway ${from} killed .* 0 lost · 0 duplicated$`));
-    assert.equal(story.includes(`S1 moved from ${from} to ${to}`), hasMoved, story);
+    assert.match(story, new RegExp(`^Gateway ${from} was killed .* 0 lost · 0 duplicated$`));
+    assert.equal(story.includes(`Subscriber 1 moved from ${from} to ${to}`), hasMoved, story);
   }
   assert.equal(await lab.connectionId("S1"), session);
   await lab.settle();

@@ -42,7 +42,7 @@ for (const target of [...PUBLISHERS, ...SUBSCRIBERS]) {
     await lab.aim(target);
     await lab.press("cut");
     assert.equal((await gateway.fault("cut", connectionId)).effect, "dropped without a close frame");
-    assert.match(await lab.judged(), new RegExp(`^Socket of ${target} cut .* resumed in \\d+ ms .* 0 lost · 0 duplicated$`));
+    assert.match(await lab.judged(), new RegExp(`^${target[0]}\\w+ ${target[1]} was cut off .* resumed in \\d+ ms .* 0 lost · 0 duplicated$`));
     assert.equal(await lab.counter(target, "resumed"), 1);
     assert.equal(await lab.connectionId(target), connectionId);
     await assertAgreement(lab, observer);
@@ -81,10 +81,26 @@ for (const target of PUBLISHERS) {
   });
 }
 
+test("the tour is three presses of Enter, and fits the first screen of a phone", async (t) => {
+  const { gateway, observer, lab } = await scene(t, { breaksConnections: true });
+  await lab.page.setViewportSize({ width: 375, height: 667 });
+  await lab.page.focus("#tour-1");
+  for (const [index, fault] of ["stall", "lose-next-ack", "restart"].entries()) {
+    await lab.page.waitForSelector(`#tour-${index + 1}.primary[aria-disabled="false"]:focus`);
+    await lab.page.keyboard.press("Enter");
+    await gateway.fault(fault);
+    await lab.page.waitForSelector(`#tour-${index + 1}[data-state="good"]`);
+  }
+  await lab.judged();
+  assert.match(await lab.page.textContent(".story"), /had their sessions back .* Every message arrived once\.$/);
+  assert.ok(await lab.page.evaluate(() => document.querySelector(".story").getBoundingClientRect().bottom + scrollY <= innerHeight));
+  await assertAgreement(lab, observer);
+});
+
 test("a flood", async (t) => {
   const { observer, lab } = await scene(t);
   await lab.press("flood");
-  assert.match(await lab.judged(), /^Flood of 2,000 messages .* 0 lost · 0 duplicated$/);
+  assert.match(await lab.judged(), /^2,000 messages were sent .* 0 lost · 0 duplicated$/);
   await assertAgreement(lab, observer);
 });
 
@@ -96,7 +112,7 @@ test("the gateway is killed and started again while everybody sends", async (t) 
   await lab.setRate(100);
   await lab.press("kill");
   await gateway.fault("restart");
-  assert.match(await lab.judged(), /^Gateway killed with SIGKILL .* 4 sessions resumed .* 0 lost · 0 duplicated$/);
+  assert.match(await lab.judged(), /^The gateway was killed .* 4 sessions resumed .* 0 lost · 0 duplicated$/);
   assert.notEqual(await lab.boot(), boot, "another process serves");
   assert.deepEqual(await Promise.all(participants.map((name) => lab.connectionId(name))), before);
   await assertAgreement(lab, observer);
@@ -120,6 +136,7 @@ test("the page says so when a gateway that keeps nothing was killed", async (t) 
   await lab.press("kill");
   await gateway.fault("restart");
   assert.match(await lab.judged(), /· 4 sessions lost and replaced ·/);
+  assert.equal(await lab.page.getAttribute(".story-box", "data-state"), "bad", "lost sessions were shown in green");
   for (const [index, name] of participants.entries()) {
     assert.notEqual(await lab.connectionId(name), before[index], `${name} has a new session`);
   }

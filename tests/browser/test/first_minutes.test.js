@@ -49,10 +49,10 @@ test("a disabled button did not say why", async (t) => {
   const lab = await LabPage.open(browser, gateway.origin, "lab-buttons");
   await lab.aim("S1");
   const robbed = lab.page.locator("#fault-lose-ack");
-  await until("the reason", async () => /choose P1 or P2/.test(await robbed.textContent()));
+  await until("the reason", async () => /choose a publisher/.test(await robbed.textContent()));
   assert.ok(await robbed.isDisabled());
   await lab.aim("P1");
-  await until("what it does", async () => /stored, but you never hear/.test(await robbed.textContent()));
+  await until("what it does", async () => /it has to send again/.test(await robbed.textContent()));
   assert.ok(await robbed.isEnabled());
 });
 

@@ -1,7 +1,7 @@
 /**
  * The chat as it looks: a name, a room, what was said, and a tick for each step of a message.
  */
-import { h, setText } from "../dom.js";
+import { h, onClick, setText } from "../dom.js";
 import { TabOwnership } from "../protobuf-client/tab_ownership.js";
 import { Room, type Saying } from "./room.js";
 import { NAME_CHARACTERS_MAX, TEXT_CHARACTERS_MAX } from "./wire.js";
@@ -9,6 +9,7 @@ import { NAME_CHARACTERS_MAX, TEXT_CHARACTERS_MAX } from "./wire.js";
 const USER_KEY = "oncewire/chat-user";
 /** The room that the tab is in. */
 const ROOM_KEY = "oncewire/chat-room";
+const TUNNEL_MS = 6_000;
 const NAMES = ["Ada", "Grace", "Edsger", "Barbara", "Leslie", "Radia", "Ken", "Lynn"];
 
 export class ChatView {
@@ -21,6 +22,9 @@ export class ChatView {
   readonly #text = h("input", { id: "chat-text", maxlength: TEXT_CHARACTERS_MAX, autocomplete: "off", placeholder: "Write a message" });
   readonly #send = h("button", { type: "submit", class: "primary", disabled: true }, "Send");
   readonly #state = h("p", { class: "room-state", role: "status" });
+  readonly #tunnel = h("button", { type: "button", id: "chat-tunnel" }, "Enter a tunnel");
+  readonly #door: HTMLElement;
+  readonly #talk: HTMLElement;
   readonly #items = new Map<string, HTMLElement>();
   /** Of the name. */
   readonly #ownership = new TabOwnership(navigator.locks);
@@ -32,7 +36,7 @@ export class ChatView {
     this.#user.value = kept.user ?? names[0] ?? "";
     this.#room.value = kept.room ?? "lobby";
     const rooms = h("datalist", { id: "chat-rooms" }, ...["lobby", "kitchen", "workshop"].map((value) => h("option", { value })));
-    const enter = h(
+    this.#door = h(
       "form",
       { class: "enter panel" },
       field("chat-user", "Your name", this.#user),
@@ -47,7 +51,7 @@ export class ChatView {
       this.#text,
       this.#send,
     );
-    enter.addEventListener("submit", (event) => {
+    this.#door.addEventListener("submit", (event) => {
       event.preventDefault();
       void this.#enter();
     });
@@ -55,19 +59,22 @@ export class ChatView {
       event.preventDefault();
       this.#say();
     });
-    this.element = h(
-      "div",
-      { class: "chat" },
-      h(
-        "section",
-        { class: "lead" },
-        h("h1", {}, "Chat, with a tick for each step"),
-        h("p", {}, "Open this page in a second tab and enter the same room under another name. What you send while the connection is down waits here, and goes out once when it is back."),
-      ),
-      enter,
-      h("section", { class: "panel talk", "aria-label": "Room" }, this.#state, this.#log, say, tickLegend()),
+    const invite = h("button", { type: "button", id: "chat-invite" }, "Open a second tab");
+    const leave = h("button", { type: "button", id: "chat-leave", class: "quiet" }, "Leave");
+    // The new tab gets a copy of this tab's storage, so it enters the same room.
+    onClick(invite, () => window.open(location.href));
+    onClick(leave, () => this.#leave());
+    onClick(this.#tunnel, () => void this.#goThroughTunnel());
+    this.#talk = h(
+      "section",
+      { class: "panel talk", "aria-label": "Room", hidden: true },
+      h("div", { class: "panel-head" }, this.#state, leave),
+      this.#log,
+      say,
+      h("div", { class: "tries" }, invite, this.#tunnel),
     );
-    this.#tellState("Enter a room to talk.");
+    const lead = h("h1", {}, "A chat that ", h("em", {}, "misses nothing"), ", even in a tunnel.");
+    this.element = h("div", { class: "chat" }, lead, this.#door, this.#talk);
     void this.#comeBack(kept.user === null ? names : [kept.user, ...names], kept.room !== null);
   }
 
@@ -99,6 +106,9 @@ export class ChatView {
     if (user === "" || name === "") return;
     sessionStorage.setItem(USER_KEY, user);
     sessionStorage.setItem(ROOM_KEY, name);
+    // A second tab must not take a name that was typed here.
+    void this.#freeName([user]);
+    [this.#door.hidden, this.#talk.hidden] = [true, false];
     this.#current?.leave();
     this.#items.clear();
     this.#list.replaceChildren();
@@ -108,15 +118,35 @@ export class ChatView {
       onChange: (saying) => this.#current === room && this.#show(saying),
       onSocket: (isOpen) => {
         if (this.#current !== room || this.#send.disabled) return;
-        this.#tellState(isOpen ? `You are ${user} in ${name}.` : "The connection is down. What you send waits.", isOpen);
+        this.#tellState(isOpen ? `You are ${user} in ${name}.` : "You are offline. Your messages will wait.", isOpen);
       },
     });
     this.#current = room;
-    await room.enter();
+    const hasEntered = await room.enter().then(() => true, () => false);
     if (this.#current !== room) return;
+    if (!hasEntered) return this.#tellState("The gateway does not answer. Start it, and reload this page.");
     this.#send.disabled = false;
     this.#tellState(`You are ${user} in ${name}.`, true);
     this.#text.focus();
+  }
+
+  #leave(): void {
+    this.#current?.leave();
+    this.#current = undefined;
+    sessionStorage.removeItem(ROOM_KEY);
+    [this.#door.hidden, this.#talk.hidden] = [false, true];
+    this.#user.focus();
+  }
+
+  async #goThroughTunnel(): Promise<void> {
+    const room = this.#current;
+    if (room === undefined) return;
+    const notice = `No signal for ${TUNNEL_MS / 1000} s. Keep writing.`;
+    this.#text.focus();
+    this.#tellState(notice);
+    // It fails if the connection has dropped, and `onSocket` reports that.
+    await room.freeze(TUNNEL_MS).catch(() => {});
+    if (this.#current === room && this.#state.textContent === notice) this.#tellState(`You are ${room.user} in ${room.name}.`, true);
   }
 
   #say(): void {
@@ -151,6 +181,7 @@ export class ChatView {
   #tellState(text: string, isOpen = false): void {
     setText(this.#state, text);
     this.#state.dataset.open = String(isOpen);
+    this.#tunnel.disabled = !isOpen;
   }
 }
 
@@ -162,8 +193,8 @@ type Step = "waiting" | "sent" | "acknowledged" | "received";
 
 const STEPS: Record<Step, { sign: string; text: string }> = {
   waiting: { sign: "○", text: "waiting" },
-  sent: { sign: "✓", text: "sent" },
-  acknowledged: { sign: "✓✓", text: "acknowledged" },
+  sent: { sign: "○", text: "sending" },
+  acknowledged: { sign: "✓", text: "stored by the gateway" },
   received: { sign: "✓✓", text: "received" },
 };
 
@@ -175,16 +206,4 @@ function stepOf({ isSent, isAcked, receivedBy }: Saying): Step {
 
 function field(id: string, label: string, input: HTMLInputElement): HTMLElement {
   return h("p", { class: "field" }, h("label", { for: id }, label), input);
-}
-
-function tickLegend(): HTMLElement {
-  const meanings: [Step, string][] = [
-    ["sent", "sent: handed to the socket"],
-    ["acknowledged", "acknowledged: the gateway has it and will deliver it"],
-    ["received", "received: another page has shown it and said so"],
-  ];
-  const items = meanings.map(([step, text]) =>
-    h("li", { "data-step": step }, h("span", { "aria-hidden": "true" }, STEPS[step].sign), text),
-  );
-  return h("ul", { class: "tick-legend" }, ...items);
 }

@@ -1,7 +1,7 @@
 /**
  * One visit to a chat room: says, hears, and sends receipts. Knows the messages, not how they look.
  */
-import { negotiate } from "../gateway.js";
+import { negotiate, strike } from "../gateway.js";
 import { OfficialLink } from "../links/index.js";
 import { randomId } from "../random.js";
 import { asWire, RECEIPT_IDS_MAX, type Wire } from "./wire.js";
@@ -60,6 +60,12 @@ export class Room {
   async enter(): Promise<void> {
     await this.#link.start();
     await this.#link.join(this.#group);
+  }
+
+  /** Has the gateway pass nothing on this connection for a while. Resolves when that is over. */
+  async freeze(milliseconds: number): Promise<void> {
+    await strike("stall", this.#link.connectionId ?? "", milliseconds);
+    await new Promise((resolve) => setTimeout(resolve, milliseconds));
   }
 
   leave(): void {

@@ -29,7 +29,7 @@ export class Card {
     this.element = h(
       "article",
       { class: `card ${participant.label.toLowerCase()}`, "data-participant": participant.label },
-      h("h3", {}, h("span", { class: "label" }, participant.label), participant.name, this.#state),
+      h("h3", {}, participant.name, this.#state),
       h("p", { class: "kind" }, `${client} · session `, this.#session, this.#node),
       list,
     );
@@ -37,7 +37,7 @@ export class Card {
 
   refresh(): void {
     const { socket, connectionId, node } = this.#participant;
-    const texts = { connecting: "connecting", open: "connected", down: "no socket" };
+    const texts = { connecting: "connecting", open: "connected", down: "offline" };
     setText(this.#state, texts[socket]);
     this.#state.dataset.socket = socket;
     if (this.#participant.role === "publisher") this.element.dataset.publisher = (this.#participant as Publisher).id;

@@ -25,26 +25,24 @@ export class Controls {
       const target = lab.participants[this.#target];
       if (target !== undefined) void lab.strike(fault, target);
     };
-    const cut = this.#button("cut", "Cut my socket", "dropped without a goodbye", strike("cut"));
-    cut.classList.add("primary");
-    const stall = this.#button("stall", "Stall it", `nothing passes for ${STALL_MS / 1000} s`, strike("stall"));
+    const cut = this.#button("cut", "Cut it off", "in the middle of a burst", strike("cut"));
+    const stall = this.#button("stall", "Freeze it", `no signal for ${STALL_MS / 1000} s`, strike("stall"));
     const isPublisher = () => lab.participants[this.#target]?.role === "publisher";
-    const robAck = this.#button("lose-ack", "Lose the next ack", "stored, but you never hear", strike("lose-next-ack"), () =>
-      isPublisher() ? undefined : "choose P1 or P2: only a publisher waits for acks",
+    const robAck = this.#button("lose-ack", "Lose an ack", "it has to send again", strike("lose-next-ack"), () =>
+      isPublisher() ? undefined : "choose a publisher",
     );
     const kill = this.#killButton();
     const flood = this.#button("flood", "Flood", `${FLOOD_MESSAGES.toLocaleString("en")} messages at once`, () => void lab.flood());
-    const reload = this.#button("reload", "Reload this page", "in the middle of a burst", () => lab.reloadPage());
+    const reload = this.#button("reload", "Reload the page", "in the middle of a burst", () => lab.reloadPage());
     const everywhere = h("div", { class: "buttons" }, kill, flood, reload);
     this.element = h(
       "section",
       { class: "panel controls", "aria-labelledby": "controls-title" },
-      h("h2", { id: "controls-title" }, "Break something"),
+      h("h2", { id: "controls-title" }, "More ways to break it"),
       this.#targets(),
       h("div", { class: "buttons" }, cut, stall, robAck),
-      h("p", { class: "group-title" }, "Everything at once"),
-      everywhere,
       this.#rate(),
+      everywhere,
     );
   }
 
@@ -59,14 +57,13 @@ export class Controls {
   #killButton(): HTMLButtonElement {
     const lab = this.#lab;
     const target = () => lab.participants[this.#target] ?? lab.subscribers[0];
-    const does = () => (lab.isCluster ? `SIGKILL for ${target().node}, where ${target().label} is` : "SIGKILL, then a new process");
-    const kill = () => void (lab.isCluster ? lab.killGatewayOf(target()) : lab.killGateway());
+    const does = () => (lab.isCluster ? `${target().node}, which serves ${target().name}` : "it restarts by itself");
+    const kill = () => void lab.kill(target());
     return this.#button("kill", "Kill the gateway", does, kill, () => {
       if (lab.status?.canRestart === false) {
-        return lab.isCluster ? "start the gateways with --demo-kill" : "nobody would start it again: use oncewire dev";
+        return lab.isCluster ? "start the gateways with --demo-kill" : "this needs oncewire dev";
       }
-      const isSearching = lab.isCluster && lab.participants.some(({ node }) => node === undefined);
-      return isSearching ? "asking where the sessions are" : undefined;
+      return lab.knowsGateways ? undefined : "looking for the gateway";
     });
   }
 
@@ -79,18 +76,18 @@ export class Controls {
   }
 
   #targets(): HTMLElement {
-    const choices = this.#lab.participants.map(({ label, name, role }, index) => {
+    const choices = this.#lab.participants.map(({ label, name }, index) => {
       const radio = h("input", { type: "radio", name: "target", value: label, checked: index === this.#target });
       radio.addEventListener("change", () => {
         this.#target = index;
         this.refresh();
       });
-      return h("label", { class: `choice ${label.toLowerCase()}`, title: `${name}, ${role}` }, radio, h("span", {}, label));
+      return h("label", { class: `choice ${label.toLowerCase()}` }, radio, h("span", {}, name));
     });
     return h(
       "fieldset",
       { class: "targets" },
-      h("legend", {}, "Whose socket? P publishes, S subscribes"),
+      h("legend", { class: "visually-hidden" }, "Choose a client"),
       h("div", { class: "choices" }, ...choices),
     );
   }

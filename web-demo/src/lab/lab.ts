@@ -5,7 +5,7 @@
 import { gatewayStatus, type GatewayStatus, restartGateway, strike, type SocketFault } from "../gateway.js";
 import { SessionLostError, type TraceEvent } from "../protobuf-client/index.js";
 import { randomId } from "../random.js";
-import { Incident, plural } from "./incident.js";
+import { counted, Incident } from "./incident.js";
 import type { Judge } from "./judge.js";
 import { asNumbered, type Numbered, type Participant, Publisher, Subscriber } from "./participants.js";
 import { Timeline } from "./timeline.js";
@@ -130,34 +130,44 @@ export class Lab {
     }
   }
 
-  /** Drops, stalls or robs the socket of a participant. */
-  async strike(fault: SocketFault, target: Participant): Promise<void> {
+  /** Cuts or stalls the socket of a participant, or loses its next ack. */
+  async strike(fault: SocketFault, target: Participant): Promise<Incident> {
     const titles: Record<SocketFault, string> = {
-      cut: `Socket of ${target.label} cut in the middle of a burst`,
-      stall: `Socket of ${target.label} stalled for ${STALL_MS / 1000} s`,
-      "lose-next-ack": `Ack of ${target.label}’s next publish lost, and its socket with it`,
+      cut: `${target.name} was cut off`,
+      stall: `${target.name} was frozen for ${STALL_MS / 1000} s`,
+      "lose-next-ack": `${target.name} was cut off before its ack`,
     };
     const incident = this.#open(titles[fault], [target], fault !== "stall");
-    this.#mark(target, fault === "cut" ? "cut" : fault === "stall" ? "stall" : "ack lost");
+    this.#mark(target, fault === "stall" ? "frozen" : "cut off");
     const droppedBefore = target.drops;
-    await this.#settle(incident, async () => {
+    return this.#settle(incident, async () => {
       if (fault === "cut") this.#publish(CUT_BURST_MESSAGES);
       await strike(fault, target.connectionId ?? "", fault === "stall" ? STALL_MS : undefined);
       if (fault === "cut") this.#publish(CUT_BURST_MESSAGES);
       // Somebody has to ask for the ack that is to be lost.
       if (fault === "lose-next-ack") (target as Publisher).publish(1);
-      if (fault === "stall") await this.#stallIsOver();
+      if (fault === "stall") await this.#stall(target);
       else await this.#until(() => target.drops > droppedBefore && target.socket === "open");
     });
   }
 
+  /** Kills the gateway that serves a participant. Wait for {@link knowsGateways}. */
+  kill(target: Participant): Promise<Incident> {
+    return this.isCluster ? this.#killGatewayOf(target) : this.#killGateway();
+  }
+
+  /** Whether it is known which gateway serves each participant. */
+  get knowsGateways(): boolean {
+    return this.isCluster ? this.participants.every(({ node }) => node !== undefined) : this.status !== undefined;
+  }
+
   /** Kills the gateway's process and waits for the next one. */
-  async killGateway(): Promise<void> {
-    const incident = this.#open("Gateway killed with SIGKILL", this.participants, true);
+  async #killGateway(): Promise<Incident> {
+    const incident = this.#open("The gateway was killed", this.participants, true);
     this.#mark(undefined, "gateway killed");
     const boot = this.status?.boot;
     const before = this.participants.map(({ drops }) => drops);
-    await this.#settle(incident, async () => {
+    return this.#settle(incident, async () => {
       await restartGateway();
       const isBack = (participant: Participant, index: number) =>
         participant.drops > (before[index] ?? 0) && participant.socket === "open";
@@ -166,16 +176,16 @@ export class Lab {
   }
 
   /** In a cluster: kills the gateway that has a participant's socket, and tells where its sessions go. */
-  async killGatewayOf({ node, connectionId }: Participant): Promise<void> {
+  async #killGatewayOf({ node, connectionId }: Participant): Promise<Incident> {
     const hit = this.participants.filter((participant) => participant.node === node);
-    const incident = this.#open(`Gateway ${node} killed with SIGKILL`, hit, true);
+    const incident = this.#open(`Gateway ${node} was killed`, hit, true);
     this.#mark(undefined, `${node} killed`);
     const before = hit.map(({ drops }) => drops);
-    await this.#settle(incident, async () => {
+    return this.#settle(incident, async () => {
       await restartGateway(connectionId);
       await this.#until(() => hit.every((now, index) => now.drops > (before[index] ?? 0) && now.node !== undefined));
       incident.moves = hit.map((now) =>
-        now.node === node ? `${now.label} came back to ${node}` : `${now.label} moved from ${node} to ${now.node}`,
+        now.node === node ? `${now.name} came back to ${node}` : `${now.name} moved from ${node} to ${now.node}`,
       );
     });
   }
@@ -185,10 +195,10 @@ export class Lab {
   }
 
   /** Publishes many messages at once. */
-  async flood(): Promise<void> {
-    const incident = this.#open(`Flood of ${FLOOD_MESSAGES.toLocaleString("en")} messages`, this.publishers, false);
+  async flood(): Promise<Incident> {
+    const incident = this.#open(`${FLOOD_MESSAGES.toLocaleString("en")} messages were sent at once`, this.publishers, false);
     this.#mark(undefined, "flood");
-    await this.#settle(incident, async () => {
+    return this.#settle(incident, async () => {
       this.#publish(FLOOD_MESSAGES / this.publishers.length);
     });
   }
@@ -206,7 +216,7 @@ export class Lab {
     return incident;
   }
 
-  async #settle(incident: Incident, act: () => Promise<void>): Promise<void> {
+  async #settle(incident: Incident, act: () => Promise<void>): Promise<Incident> {
     const timer = setInterval(() => incident.watch(), TICK_MS / 2);
     try {
       await act();
@@ -217,6 +227,7 @@ export class Lab {
     } finally {
       clearInterval(timer);
     }
+    return incident;
   }
 
   /**
@@ -254,8 +265,12 @@ export class Lab {
     for (const publisher of this.publishers) publisher.publish(count);
   }
 
-  #stallIsOver(): Promise<void> {
-    return new Promise((resolve) => setTimeout(resolve, STALL_MS));
+  /** Waits for a stall to end, and draws it meanwhile. */
+  async #stall(target: Participant): Promise<void> {
+    const lane = this.participants.indexOf(target);
+    this.timeline.down(lane, performance.now());
+    await new Promise((resolve) => setTimeout(resolve, STALL_MS));
+    if (target.socket === "open") this.timeline.up(lane, performance.now());
   }
 
   async #until(condition: () => boolean): Promise<void> {
@@ -364,9 +379,9 @@ export class Lab {
   }
 
   async #reportReload(legacy: Legacy, publisherResumed: boolean, subscriberResumed: boolean): Promise<void> {
-    const incident = this.#open("Page reloaded", [], false);
+    const incident = this.#open("The page was reloaded", [], false);
     await this.#settle(incident, async () => {});
-    if (incident.hasFailed) return;
+    if (incident.state === "failed") return;
     const { acked } = await this.publishers[1].earlier();
     // Publishers that ended with the page have no fence; all of theirs came before those of the others.
     for (const { judge } of this.subscribers) judge.settleAll();
@@ -388,9 +403,10 @@ export class Lab {
       },
     };
     const { missed, duplicated, uncertain, isSameSession } = this.reload.protobuf;
-    const unknown = uncertain > 0 ? `, nobody knows what became of ${uncertain}` : "";
+    const unknown = uncertain > 0 ? `, ${uncertain} in doubt` : "";
     const officialMissed = this.reload.official.missed;
-    incident.text = `Page reloaded · protobuf client: ${isSameSession ? "same session" : "new session"}, ${sentAgain} sent again${unknown}, ${missed} lost, ${duplicated} duplicated · official client: new session, ${officialMissed} ${plural(officialMissed, "message")} missed`;
+    incident.summary = `Our protobuf client ${isSameSession ? "kept" : "lost"} its session and missed ${counted(missed, "message")}. The official client needed a new session and missed ${officialMissed}.`;
+    incident.text = `Page reloaded · protobuf client: ${isSameSession ? "same session" : "new session"}, ${sentAgain} sent again${unknown}, ${missed} lost, ${duplicated} duplicated · official client: new session, ${counted(officialMissed, "message")} missed`;
   }
 
   #subscriberSide(

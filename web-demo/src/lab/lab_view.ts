@@ -1,14 +1,14 @@
 /**
  * The reliability lab as it looks. Everything is read from the lab several times a second.
  */
-import { h, setText } from "../dom.js";
+import { h, onClick, setText } from "../dom.js";
 import { Card } from "./cards.js";
 import { Controls } from "./controls.js";
-import type { Incident } from "./incident.js";
 import { waitingFor } from "./incident.js";
 import { Lab, type ReloadReport } from "./lab.js";
 import { Plot } from "./plots.js";
 import { TimelineView } from "./timeline_view.js";
+import { Tour } from "./tour.js";
 
 const DEFAULT_RATE = 2;
 const REFRESH_MS = 200;
@@ -21,8 +21,10 @@ export class LabView {
   readonly #cards: Card[];
   readonly #controls: Controls;
   readonly #totals: { output: HTMLElement; value: () => number; isBad: boolean }[] = [];
-  readonly #story = h("p", { class: "story", role: "status", "aria-live": "polite" });
-  readonly #storyBox = h("div", { class: "story-box" }, this.#story);
+  readonly #tour = new Tour(this.#lab);
+  readonly #headline = h("b");
+  readonly #story = h("p", { class: "story" });
+  readonly #storyBox = h("div", { class: "story-box", role: "status" }, this.#headline, this.#story);
   readonly #log = h("ol", { class: "incidents" });
   readonly #reload = h("section", { class: "panel reload", "aria-labelledby": "reload-title", hidden: true });
   readonly #gateway = h("p", { class: "gateway", id: "gateway" });
@@ -38,21 +40,23 @@ export class LabView {
     const lab = this.#lab;
     this.#cards = lab.participants.map((participant) => new Card(participant, lab.publishers));
     this.#controls = new Controls(lab);
-    const labels = lab.participants.map(({ label }) => label);
-    this.#throughput = new Plot("Delivered a second", [
-      { label: "S1", color: "s1" },
-      { label: "S2", color: "s2" },
+    const names = lab.participants.map(({ name }) => name);
+    this.#throughput = new Plot("Delivered per second", [
+      { label: "Subscriber 1", color: "s1" },
+      { label: "Subscriber 2", color: "s2" },
     ]);
     this.#waiting = new Plot("Waiting", [
-      { label: "for an ack (P1 and P2)", color: "p1" },
-      { label: "at the gateway (S1 and S2)", color: "s1" },
+      { label: "for an ack", color: "p1" },
+      { label: "at the gateway", color: "s1" },
     ]);
     this.element = h(
       "div",
       { class: "lab" },
-      lead(),
+      h("h1", {}, "Break these live connections, and every message still arrives ", h("em", {}, "exactly\u00a0once"), "."),
+      this.#tour.element,
       h("section", { class: "verdict panel", "aria-label": "Verdict" }, this.#totalsList(), this.#storyBox),
-      h("div", { class: "stage" }, new TimelineView(lab.timeline, labels).element, this.#controls.element),
+      new TimelineView(lab.timeline, names).element,
+      this.#controls.element,
       this.#reload,
       h("section", { class: "cards", "aria-label": "Publishers and subscribers" }, ...this.#cards.map(({ element }) => element)),
       h(
@@ -65,6 +69,7 @@ export class LabView {
       this.#gateway,
     );
     this.element.dataset.group = lab.group;
+    onClick(this.element, () => this.#refresh());
     setInterval(() => this.#refresh(), REFRESH_MS);
     setInterval(() => this.#plot(), 1_000);
     void lab.start();
@@ -94,6 +99,7 @@ export class LabView {
     if (!this.element.isConnected) return;
     this.element.dataset.ready = String(this.#lab.isReady);
     for (const card of this.#cards) card.refresh();
+    this.#tour.refresh();
     this.#controls.refresh();
     for (const { output, value, isBad } of this.#totals) {
       const now = value();
@@ -111,11 +117,14 @@ export class LabView {
 
   #tellStory(): void {
     const [latest] = this.#lab.incidents;
-    const idle = this.#lab.isReady
-      ? "All is well. Choose a socket and cut it: what is published meanwhile waits, and then comes once."
-      : "Connecting two publishers and two subscribers …";
-    setText(this.#story, unbroken(latest?.text ?? idle));
-    this.#storyBox.dataset.state = stateOf(latest);
+    const isOnline = this.#lab.isReady && this.#lab.participants.every(({ socket }) => socket === "open");
+    const idle = isOnline
+      ? { title: "Four clients in this page are connected", summary: "Two publish and two subscribe. Start with step 1.", state: "idle" }
+      : { title: "Connecting …", summary: "If this takes long, check that the gateway is running.", state: "running" };
+    const { title, summary, state } = (isOnline || latest?.state !== "good" ? latest : undefined) ?? idle;
+    setText(this.#headline, state === "failed" ? "That did not work" : title);
+    setText(this.#story, unbroken(summary));
+    this.#storyBox.dataset.state = state;
   }
 
   #tellLog(): void {
@@ -123,7 +132,7 @@ export class LabView {
     const text = shown.map((incident) => incident.text).join("\n");
     if (text === this.#shownLog && this.#log.childElementCount > 0) return;
     this.#shownLog = text;
-    const items = shown.map((incident) => h("li", { "data-state": stateOf(incident) }, unbroken(incident.text)));
+    const items = shown.map((incident) => h("li", { "data-state": incident.state }, unbroken(incident.text)));
     this.#log.replaceChildren(...(items.length > 0 ? items : [h("li", { class: "none" }, "Nothing yet.")]));
   }
 
@@ -167,31 +176,11 @@ function unbroken(text: string): string {
   return text.replaceAll(" · ", "\u00a0· ").replaceAll(/(\d) (?=\S)/g, "$1\u00a0");
 }
 
-function stateOf(incident: Incident | undefined): string {
-  if (incident === undefined) return "idle";
-  if (incident.verdict === undefined) return incident.hasFailed ? "failed" : "running";
-  const { lost, duplicated, outOfOrder } = incident.verdict;
-  return lost + duplicated + outOfOrder === 0 ? "good" : "bad";
-}
-
-function lead(): HTMLElement {
-  return h(
-    "section",
-    { class: "lead" },
-    h("h1", {}, "Break the connection. Each message still arrives exactly once."),
-    h(
-      "p",
-      {},
-      "Two publishers send numbered messages through this gateway to two subscribers: four clients in this page, each with a WebSocket of its own. Cut one, lose an acknowledgement, kill the gateway. A session outlives its sockets, so what was sent meanwhile waits, comes once, and in order.",
-    ),
-  );
-}
-
 function howItWorks(): HTMLElement {
   const steps = [
-    ["Publishing", "Each message has an ack id. The client sends it again under the same id until the gateway acknowledges it, and the gateway executes it once: a repeat is answered “Duplicate”."],
-    ["Delivering", "The gateway numbers what a session gets with sequence ids, and keeps it until the client acknowledges the id."],
-    ["Coming back", "After a drop the client returns with its connection id and a token. The gateway redelivers what was not acknowledged, under the same ids, and the client drops those that it has passed."],
+    ["Publishing", "Each message has an ack id. The client sends it again under the same id until the gateway acknowledges it, and the gateway executes it once: it answers a repeat with “Duplicate”."],
+    ["Delivering", "The gateway numbers the messages of each session, and keeps them until the client confirms them."],
+    ["Coming back", "After a drop the client returns with its connection id and a token. The gateway redelivers what was not acknowledged, under the same ids, and the client drops those that it already has."],
     ["Surviving a kill", "Sessions and messages are in a log on the disk before they are acknowledged. The next process reads it and goes on. In a cluster every gateway reads that log, so another one goes on at once."],
   ];
   return h(
@@ -226,7 +215,7 @@ function reloadTable({ official, protobuf }: ReloadReport): Node[] {
   );
   return [
     h("h2", { id: "reload-title" }, "What the reload did"),
-    h("p", {}, "The official client’s session ends with its page. The protobuf client keeps its session in the tab and takes it up again."),
+    h("p", {}, "The official client’s session ends with its page. The protobuf client keeps its session in the tab and resumes it."),
     h("div", { class: "table-box" }, h("table", {}, h("thead", {}, head), h("tbody", {}, ...body))),
   ];
 }

@@ -6,13 +6,14 @@ import { cssValue, h, isMotionReduced, onClick } from "../dom.js";
 import { onThemeChange } from "../theme.js";
 import type { Entry, Timeline } from "./timeline.js";
 
-const HEIGHT = 380;
-const GUTTER = 44;
+const HEIGHT = 280;
+/** Room for the names of the lanes. */
+const GUTTER = 92;
 const MARGIN = 14;
 /** Where each lane is: two publishers, two subscribers. */
-const LANES_Y = [50, 126, 262, 340];
+const LANES_Y = [42, 94, 196, 250];
 /** The gateway between them. */
-const BAND_Y = 184;
+const BAND_Y = 130;
 const BAND_HEIGHT = 20;
 /** More entries than this are drawn without lines and numbers. */
 const DENSE_ENTRIES = 1_200;
@@ -44,8 +45,8 @@ export class TimelineView {
   constructor(timeline: Timeline, labels: readonly string[]) {
     this.#timeline = timeline;
     this.#labels = labels;
-    this.#details = h("details", { class: "as-text" }, h("summary", {}, "Latest events as text"), this.#list);
-    const pause = h("button", { type: "button", class: "quiet", "aria-pressed": "false" }, "Pause the drawing");
+    this.#details = h("details", { class: "as-text" }, h("summary", {}, "Legend and latest events"), legend(), this.#list);
+    const pause = h("button", { type: "button", class: "quiet", "aria-pressed": "false" }, "Pause");
     onClick(pause, () => {
       this.#pausedAt = this.#pausedAt === undefined ? performance.now() : undefined;
       pause.setAttribute("aria-pressed", String(this.#pausedAt !== undefined));
@@ -53,9 +54,8 @@ export class TimelineView {
     this.element = h(
       "section",
       { class: "panel timeline", "aria-labelledby": "timeline-title" },
-      h("div", { class: "panel-head" }, h("h2", { id: "timeline-title" }, "As it happens"), pause),
+      h("div", { class: "panel-head" }, h("h2", { id: "timeline-title" }, "Each dot is a message"), pause),
       h("div", { class: "canvas-box" }, this.#canvas),
-      legend(),
       this.#details,
     );
     onThemeChange(() => (this.#palette = undefined));
@@ -85,7 +85,7 @@ export class TimelineView {
     context.clearRect(0, 0, width, HEIGHT);
     this.#palette ??= readPalette();
     const now = this.#now();
-    const span = width < 560 ? 6_000 : 12_000;
+    const span = width < 560 ? 4_500 : 12_000;
     const x = (at: number) => width - MARGIN - ((now - at) / span) * (width - MARGIN - GUTTER);
     const begin = now - span;
     const visible = this.#timeline.entries.filter(({ at }) => at >= begin && at <= now);
@@ -114,7 +114,7 @@ export class TimelineView {
       case "ack":
         return `${lane} got the ack of #${entry.number}${entry.duplicate ? ": Duplicate" : ""}`;
       case "deliver":
-        return `${lane} was delivered ${of}`;
+        return `${lane} received ${of}`;
       case "suppressed":
         return `${lane} dropped ${of}, which came again`;
       case "sequenceAck":
@@ -154,10 +154,6 @@ class Drawing {
     for (const y of LANES_Y) line(context, GUTTER, y, width - MARGIN, y);
     context.fillStyle = palette.band;
     context.fillRect(GUTTER, BAND_Y, width - MARGIN - GUTTER, BAND_HEIGHT);
-    context.fillStyle = palette.muted;
-    context.font = "600 11px system-ui, sans-serif";
-    context.textAlign = "left";
-    context.fillText("gateway", GUTTER + 8, BAND_Y + 14);
   }
 
   #outages(begin: number, now: number): void {
@@ -181,7 +177,7 @@ class Drawing {
     const { context } = this;
     const hasWaited = entry.at - entry.publishedAt > WAITED_MS;
     context.strokeStyle = this.palette.publishers[entry.publisher] ?? "";
-    context.globalAlpha = hasWaited ? 0.75 : 0.28;
+    context.globalAlpha = hasWaited ? 0.7 : 0.16;
     context.lineWidth = hasWaited ? 1.4 : 1;
     const from = Math.max(GUTTER, this.x(entry.publishedAt));
     line(context, from, LANES_Y[entry.publisher] ?? 0, this.x(entry.at), LANES_Y[entry.lane] ?? 0);
@@ -230,13 +226,15 @@ class Drawing {
     context.lineWidth = 2;
     line(context, x, top, x, bottom);
     context.fillStyle = palette.warn;
-    context.font = "600 11px system-ui, sans-serif";
-    context.textAlign = x > this.width - 70 ? "right" : "left";
-    context.fillText(entry.label, x > this.width - 70 ? x - 5 : x + 5, entry.lane === undefined ? 13 : top + 2);
+    context.font = "700 13px system-ui, sans-serif";
+    context.textAlign = x > this.width - 120 ? "right" : "left";
+    context.fillText(entry.label, x > this.width - 120 ? x - 5 : x + 5, entry.lane === undefined ? 13 : top);
   }
 
   /** A message's number, where there is room for it. */
   #number(entry: Entry & { kind: "publish" | "deliver" }, x: number, y: number): void {
+    // On a subscriber's lane, the numbers of both publishers together would look out of order.
+    if (entry.kind === "deliver" && entry.publisher !== 0) return;
     const key = `${entry.kind}${entry.lane}`;
     const last = this.#lastNumberX.get(key) ?? -Infinity;
     if (x - last < 24) return;
@@ -252,9 +250,11 @@ class Drawing {
     context.textAlign = "left";
     for (const [lane, y] of LANES_Y.entries()) {
       context.fillStyle = palette.publishers[lane] ?? palette.text;
-      context.font = "700 13px system-ui, sans-serif";
-      context.fillText(this.labels[lane] ?? "", 8, y + 4);
+      context.font = "600 12px system-ui, sans-serif";
+      context.fillText(this.labels[lane] ?? "", 0, y + 4);
     }
+    context.fillStyle = palette.muted;
+    context.fillText("Gateway", 0, BAND_Y + 14);
   }
 }
 
@@ -296,7 +296,7 @@ function legend(): HTMLElement {
     });
     list.append(h("li", {}, canvas, text));
   }
-  list.append(h("li", {}, h("span", { class: "swatch-down", "aria-hidden": "true" }), "no socket"));
+  list.append(h("li", {}, h("span", { class: "swatch-down", "aria-hidden": "true" }), "offline"));
   const paintAll = () => canvases.forEach((paint) => paint());
   onThemeChange(paintAll);
   requestAnimationFrame(paintAll);
