@@ -13,7 +13,7 @@ import { DevGateway } from "./gateway.js";
 import { LabPage } from "./lab_page.js";
 
 const STATES = repositoryFile("target/screenshots");
-const SIZES = { desktop: { width: 1280, height: 800 }, phone: { width: 390, height: 844 } };
+const SIZES = { desktop: { width: 1280, height: 810 }, phone: { width: 390, height: 844 } };
 const SCHEMES = ["light", "dark"];
 
 /** Runs `act` with a gateway and a browser of its own. */
@@ -98,8 +98,8 @@ async function chatStates(browser, gateway, size) {
 await mkdir(STATES, { recursive: true });
 await scene("desktop", {}, forReadme);
 for (const size of Object.keys(SIZES)) {
-  // Without a disk the kill ends the sessions, so the pictures show a bad outcome too.
-  await scene(size, { store: "memory" }, async (browser, gateway) => {
+  // Without durability the kill ends the sessions, so the pictures show a bad outcome too.
+  await scene(size, { durability: "memory" }, async (browser, gateway) => {
     await labStates(browser, gateway, size);
     await chatStates(browser, gateway, size);
   });

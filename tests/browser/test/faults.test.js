@@ -92,7 +92,7 @@ test("the tour is three presses of Enter, and fits the first screen of a phone",
     await lab.page.waitForSelector(`#tour-${index + 1}[data-state="good"]`);
   }
   await lab.judged();
-  assert.match(await lab.page.textContent(".story"), /had their sessions back .* Every message arrived once\.$/);
+  assert.match(await lab.page.textContent(".story"), /had their sessions back .*\sEvery message arrived once\.$/);
   assert.ok(await lab.page.evaluate(() => document.querySelector(".story").getBoundingClientRect().bottom + scrollY <= innerHeight));
   await assertAgreement(lab, observer);
 });

@@ -91,7 +91,7 @@ export class Incident {
     } else if (this.state === "bad") {
       this.summary = `${counted(lost, "message")} lost, ${duplicated} duplicated, ${outOfOrder} out of order.`;
     } else {
-      this.summary = `${this.#rescue(resumed, duplicates, outage)} Every message arrived once.`;
+      this.summary = `${this.#rescue(resumed, duplicates, outage)}\nEvery message arrived once.`;
     }
   }
 

@@ -45,7 +45,7 @@ export class TimelineView {
   constructor(timeline: Timeline, labels: readonly string[]) {
     this.#timeline = timeline;
     this.#labels = labels;
-    this.#details = h("details", { class: "as-text" }, h("summary", {}, "Legend and latest events"), legend(), this.#list);
+    this.#details = h("details", { class: "as-text" }, h("summary", {}, "Show numbers, acks and events"), legend(), this.#list);
     const pause = h("button", { type: "button", class: "quiet", "aria-pressed": "false" }, "Pause");
     onClick(pause, () => {
       this.#pausedAt = this.#pausedAt === undefined ? performance.now() : undefined;
@@ -89,7 +89,7 @@ export class TimelineView {
     const x = (at: number) => width - MARGIN - ((now - at) / span) * (width - MARGIN - GUTTER);
     const begin = now - span;
     const visible = this.#timeline.entries.filter(({ at }) => at >= begin && at <= now);
-    new Drawing(context, this.#palette, width, x, this.#timeline, this.#labels).draw(visible, begin, now);
+    new Drawing(context, this.#palette, width, x, this.#timeline, this.#labels).draw(visible, begin, now, this.#details.open);
     this.#tell(visible);
   }
 
@@ -138,12 +138,14 @@ class Drawing {
     private readonly labels: readonly string[],
   ) {}
 
-  draw(visible: readonly Entry[], begin: number, now: number): void {
+  /** Marks that need the legend are drawn only while it is shown. */
+  draw(visible: readonly Entry[], begin: number, now: number, hasLegend: boolean): void {
     this.#outages(begin, now);
     this.#lanes();
     const isDense = visible.length > DENSE_ENTRIES;
     if (!isDense) for (const entry of visible) if (entry.kind === "deliver") this.#wire(entry);
-    for (const entry of visible) this.#mark(entry, isDense);
+    const marks = hasLegend ? visible : visible.filter(({ kind }) => kind === "publish" || kind === "deliver" || kind === "fault");
+    for (const entry of marks) this.#mark(entry, isDense || !hasLegend);
     this.#gutter();
   }
 
@@ -167,7 +169,6 @@ class Drawing {
       context.fillStyle = palette.warn;
       context.fillRect(left, y - 17, Math.max(3, right - left), 34);
       context.globalAlpha = 1;
-      context.fillRect(left, y - 17, 2, 34);
     }
   }
 
@@ -184,7 +185,7 @@ class Drawing {
     context.globalAlpha = 1;
   }
 
-  #mark(entry: Entry, isDense: boolean): void {
+  #mark(entry: Entry, isPlain: boolean): void {
     const { context, palette } = this;
     const x = this.x(entry.at);
     if (x < GUTTER) return;
@@ -194,17 +195,17 @@ class Drawing {
         const color = palette.publishers[entry.publisher] ?? "";
         if (entry.again) ring(context, x, y, 8, palette.warn);
         dot(context, x, y, 4.5, this.timeline.isAcked(entry.publisher, entry.number) ? color : palette.surface, color);
-        if (!isDense) this.#number(entry, x, y - 10);
+        if (!isPlain) this.#number(entry, x, y - 10);
         break;
       }
       case "ack":
         if (entry.duplicate) diamond(context, x, y + 13, palette.warn);
-        else if (!isDense) tick(context, x, y + 12, palette.publishers[entry.publisher] ?? "");
+        else if (!isPlain) tick(context, x, y + 12, palette.publishers[entry.publisher] ?? "");
         break;
       case "deliver": {
         const color = palette.publishers[entry.publisher] ?? "";
         dot(context, x, y, 4.5, color, color);
-        if (!isDense) this.#number(entry, x, y + 18);
+        if (!isPlain) this.#number(entry, x, y + 18);
         break;
       }
       case "suppressed":

@@ -20,7 +20,7 @@ function all(pattern, text) {
 
 /** The links of a page that stay in the repository. */
 function links({ file, prose }) {
-  const relative = all(/\]\(([^)]+)\)/g, prose).filter((link) => !/^https?:/.test(link));
+  const relative = all(/(?:\]\(| src(?:set)?=")([^)"]+)/g, prose).filter((link) => !/^https?:/.test(link));
   return relative.map((link) => {
     const [name, anchor] = link.split("#");
     return { link, anchor, target: name ? path.join(path.dirname(file), name) : file };
