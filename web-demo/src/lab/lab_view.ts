@@ -52,7 +52,7 @@ export class LabView {
     this.element = h(
       "div",
       { class: "lab" },
-      h("h1", {}, "Break these live connections, and every message still arrives ", h("em", {}, "exactly\u00a0once"), "."),
+      h("h1", {}, "Break these live connections, and every message still arrives ", h("em", {}, "exactly once"), "."),
       this.#tour.element,
       h("section", { class: "verdict panel", "aria-label": "Verdict" }, this.#totalsList(), this.#storyBox),
       new TimelineView(lab.timeline, names).element,
@@ -119,7 +119,7 @@ export class LabView {
     const [latest] = this.#lab.incidents;
     const isOnline = this.#lab.isReady && this.#lab.participants.every(({ socket }) => socket === "open");
     const idle = isOnline
-      ? { title: "Four clients in this page are connected", summary: "Two publish and two subscribe. Start with step 1.", state: "idle" }
+      ? { title: "Four clients in this page are connected", summary: "Two publish and two subscribe. Start\u00a0with\u00a0step\u00a01.", state: "idle" }
       : { title: "Connecting …", summary: "If this takes long, check that the gateway is running.", state: "running" };
     const { title, summary, state } = (isOnline || latest?.state !== "good" ? latest : undefined) ?? idle;
     setText(this.#headline, state === "failed" ? "That did not work" : title);
@@ -148,7 +148,7 @@ export class LabView {
     const { status } = this.#lab;
     if (status === undefined) return;
     const keeps =
-      status.store === "memory"
+      status.store === "memory" || status.durability === "memory"
         ? "keeps sessions in memory: a kill ends them"
         : `keeps sessions on disk (durability ${status.durability})`;
     const who = this.#lab.isCluster
