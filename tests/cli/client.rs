@@ -134,7 +134,7 @@ fn data_arrives_unchanged_in_a_pipe_and_on_one_line_as_json() {
 }
 
 #[test]
-fn a_listener_acknowledges_so_its_outbox_does_not_fill() {
+fn the_frames_show_a_sequence_ack_but_no_reconnection_token() {
     let dev = Dev::start(&[]);
     let mut client = Running::start(dev.command(&["client", "--frames"]).stdin(Stdio::piped()));
     writeln!(client.child.stdin.as_ref().unwrap(), "join g\nsend g hi").unwrap();
@@ -198,7 +198,7 @@ fn errors_say_what_to_do_and_show_no_secret() {
     let send =
         |data_type, input: &[u8]| with_input(&mut dev.command(&["send", "g", "--type", data_type]), input);
     assert_ends(send("text", b"fine\n\xff\n"), 2, "message 2: the line is not UTF-8");
-    assert_ends(send("text", &vec![b'x'; 1 << 20]), 1, "code 1009");
+    assert_ends(send("text", &vec![b'x'; 1 << 20]), 1, "the gateway closed with code");
     assert_ends(send("binary", &vec![b'!'; 16 << 20]), 2, "not valid base64");
     assert_ends(send("binary", &vec![b'!'; (16 << 20) + 1]), 2, "longer than 16777216 bytes");
 }

@@ -106,7 +106,9 @@ fn progress_bars_and_colours_appear_only_on_a_terminal() {
         assert_eq!(terminal.running.end().0, Some(0));
     }
     for (variable, has_colours) in [("", true), ("NO_COLOR=1", false)] {
-        let line = format!("exec env {variable} oncewire serve --listen 127.0.0.1:0 --access-key {KEY}");
+        let line = format!(
+            "exec env {variable} setpriv --pdeathsig KILL oncewire serve --listen 127.0.0.1:0 --access-key {KEY}"
+        );
         let mut terminal = Terminal::run(directory.path(), &line);
         terminal.shows("connection string");
         terminal.press("\x03");

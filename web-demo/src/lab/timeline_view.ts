@@ -19,6 +19,8 @@ const BAND_HEIGHT = 20;
 const DENSE_ENTRIES = 1_200;
 /** A delivery that took longer waited at the gateway. */
 const WAITED_MS = 250;
+/** The pause after a picture, for each entry in it. A busy drawing must leave time for the clients. */
+const REST_MS_PER_ENTRY = 0.15;
 const TEXT_ENTRIES = 14;
 
 interface Palette {
@@ -41,6 +43,7 @@ export class TimelineView {
   #pausedAt: number | undefined;
   #palette: Palette | undefined;
   #lastLabel = 0;
+  #restsUntil = 0;
 
   constructor(timeline: Timeline, labels: readonly string[]) {
     this.#timeline = timeline;
@@ -60,7 +63,7 @@ export class TimelineView {
     );
     onThemeChange(() => (this.#palette = undefined));
     const draw = () => {
-      if (this.element.isConnected && !document.hidden) this.#draw();
+      if (this.element.isConnected && !document.hidden && performance.now() >= this.#restsUntil) this.#draw();
       requestAnimationFrame(draw);
     };
     requestAnimationFrame(draw);
@@ -91,6 +94,7 @@ export class TimelineView {
     const visible = this.#timeline.entries.filter(({ at }) => at >= begin && at <= now);
     new Drawing(context, this.#palette, width, x, this.#timeline, this.#labels).draw(visible, begin, now, this.#details.open);
     this.#tell(visible);
+    this.#restsUntil = performance.now() + visible.length * REST_MS_PER_ENTRY;
   }
 
   #tell(visible: readonly Entry[]): void {
