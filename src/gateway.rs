@@ -9,6 +9,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 
+use futures_util::future::join;
 use oncewire_protocol::log::BootId;
 use tokio::net::TcpListener;
 use tokio_util::task::AbortOnDropHandle;
@@ -259,7 +260,9 @@ impl Gateway {
         let operator = listeners.admin.map(|listener| {
             let operations = probes.clone().merge(metrics.clone());
             let counters = Arc::clone(self.engine.counters());
-            edge::serve_operator(Arc::clone(&self.config), Arc::clone(&gate), listener, operations, counters)
+            let (api, sampling) = admin::api::router(health.clone());
+            let (config, gate) = (Arc::clone(&self.config), Arc::clone(&gate));
+            join(edge::serve_operator(config, gate, listener, operations.merge(api), counters), sampling)
         });
         let _operator = operator.map(|serving| AbortOnDropHandle::new(tokio::spawn(serving)));
         let fetching = self.identity.clone().fetch_keys(Arc::clone(engine.counters()));

@@ -14,12 +14,12 @@
 //! | [`demo`] | the demo page, who may use it, what its buttons do | sessions, stores, how a fault is made on a socket |
 //! | [`rest`] | the data-plane REST API: its HTTP shapes and error table | shards' insides, sockets |
 //! | [`events`] | event handlers (CloudEvents webhooks): routes, requests and answers, attempts | shards, sockets, records |
-//! | [`admin`] | the health operation, whether the gateway takes work, which hubs are damaged, metrics, the socket over which a copy is asked for | sessions, tokens |
 //! | [`identity`] | who brings a token: trusted issuers, their keys, a caller's rights | signatures, sessions, which operation needs which right |
+//! | [`admin`] | the health operation, whether the gateway takes work, which hubs are damaged, metrics, the socket over which a copy is asked for, the admin API and page | shards' insides, tokens |
 //! | [`auth`] | keys and tokens | what a permission is used for |
 //! | [`config`] | every key with its unit, default, cost and danger; which keys reload; where secrets are kept | what a setting does to the part that takes it |
-//! | [`telemetry`] | the log's filter, formats and writer, episodes, the names of counters | what is logged |
 //! | [`traces`] | sampling, the spans of a message, `traceparent`, OTLP | sockets, stores, what a request means |
+//! | [`telemetry`] | the log's filter, formats and writer, audit lines, episodes, the names of counters | what is logged |
 //! | [`reload`] | when files have changed | what is in them |
 //! | [`http`] | the HTTP client: connections, TLS, the limits of a response | what a request is for |
 //! | [`query`] | how the query of a request is written | what a parameter means |

@@ -18,7 +18,7 @@ const LONG_FILES: &[(&str, &str)] = &[];
 
 /// What each room of the gateway may import of the others.
 const GATEWAY_IMPORTS: &[(&str, &[&str])] = &[
-    ("admin", &["config", "engine", "store", "telemetry"]),
+    ("admin", &["auth", "config", "engine", "query", "store", "telemetry"]),
     ("auth", &["telemetry"]),
     ("config", &[]),
     ("demo", &["auth", "config", "edge", "engine", "telemetry"]),

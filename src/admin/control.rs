@@ -31,6 +31,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::store::{CONTROL_SOCKET, EmbeddedStore, HubCopied, StoreError};
+use crate::telemetry::Audit;
 use crate::telemetry::Episode;
 
 /// Connections that are served at once; further ones wait.
@@ -152,10 +153,21 @@ impl Drop for Control {
 }
 
 async fn serve_one(stream: UnixStream, store: Arc<EmbeddedStore>) {
+    let who =
+        stream.peer_cred().map_or_else(|_| "uid:unknown".to_owned(), |peer| format!("uid:{}", peer.uid()));
     let (reader, mut writer) = stream.into_split();
     let mut reader = BufReader::new(reader);
     let answer = match timeout(REQUEST_WAIT, request(&mut reader)).await {
-        Ok(Ok(Request { copy_to })) => copy(&copy_to, store, &mut reader, &mut writer).await,
+        Ok(Ok(Request { copy_to })) => {
+            let audit = Audit::begin(who, None, "copy", &copy_to);
+            let answer = copy(&copy_to, store, &mut reader, &mut writer).await;
+            match &answer {
+                Some(Answer::Error { error }) => audit.failed(error),
+                Some(_) => audit.done(),
+                None => {}
+            }
+            answer
+        }
         Ok(Err(text)) => Some(Answer::Error { error: text }),
         Err(_) => None,
     };

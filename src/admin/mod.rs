@@ -1,9 +1,10 @@
 //! What an operator's machinery asks: is this gateway healthy, how much is there, and a copy of it, please?
 //!
 //! Knows: the health operation of the data-plane REST API, whether the gateway takes work, which hubs can't be served, the
-//! format of metrics, and the socket in the data directory. Does not know: what sessions are, tokens. Its HTTP operations are
-//! open to everybody.
+//! format of metrics, and the socket in the data directory. Does not know: shards' insides, tokens. Health and metrics are
+//! open to everybody; the [`api`] and its page need the admin key.
 
+pub mod api;
 pub mod control;
 pub mod metrics;
 

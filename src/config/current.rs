@@ -57,6 +57,7 @@ macro_rules! reloaded_keys {
 reloaded_keys!(Config:
     access_key,
     secondary_access_key,
+    admin_key,
     allowed_origins,
     log,
     rates,

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use oncewire_protocol::wire::NameError;
 
-use super::{ClusterConfigError, IdentityConfigError, Listener};
+use super::{AdminKeyError, ClusterConfigError, IdentityConfigError, Listener};
 
 /// Why a configuration was refused. Each message names the key.
 #[derive(Debug, thiserror::Error)]
@@ -71,6 +71,9 @@ pub enum ConfigError {
         "traces_url must be an http or https URL without user, query and fragment, such as http://127.0.0.1:4318"
     )]
     BadTracesUrl,
+    /// The admin key can't be used.
+    #[error(transparent)]
+    AdminKey(#[from] AdminKeyError),
     /// There is a certificate without its key.
     #[error("tls_cert is set and tls_key is not: TLS needs both (--tls-cert and --tls-key)")]
     NoTlsKey,

@@ -26,6 +26,8 @@ pub struct Overrides {
     pub default_listen: Option<SocketAddr>,
     /// See [`Config::admin_listen`].
     pub admin_listen: Option<SocketAddr>,
+    /// See [`Config::admin_key`].
+    pub admin_key: Option<Secret>,
     /// See [`Config::tls_cert`].
     pub tls_cert: Option<PathBuf>,
     /// See [`Config::tls_key`].
@@ -64,6 +66,7 @@ impl Overrides {
         let secrets = [
             &mut self.access_key,
             &mut self.secondary_access_key,
+            &mut self.admin_key,
             &mut self.cluster.nats_password,
             &mut self.cluster.reconnection_secret,
         ];
@@ -95,6 +98,17 @@ impl Config {
         config.apply(overrides);
         config.settings()?.check_secrets(|key| key == "access_key")?;
         config.check_public_urls()?;
+        Ok(config)
+    }
+
+    /// The same for calling the admin API: of the secrets, only the admin key must be readable.
+    ///
+    /// # Errors
+    /// When the file or that key can't be read.
+    pub fn load_for_admin(file: Option<&Path>, overrides: Overrides) -> Result<Self, ConfigError> {
+        let mut config = parse(&file.map(Self::read_file).transpose()?.unwrap_or_default())?;
+        config.apply(overrides);
+        config.settings()?.check_secrets(|key| key == "admin_key")?;
         Ok(config)
     }
 
@@ -154,6 +168,7 @@ impl Config {
             listen,
             default_listen,
             admin_listen,
+            admin_key,
             tls_cert,
             tls_key,
             tls_self_signed,
@@ -174,6 +189,7 @@ impl Config {
         self.listen = listen.or(self.listen);
         self.default_listen = default_listen.unwrap_or(self.default_listen);
         self.admin_listen = admin_listen.or(self.admin_listen);
+        self.admin_key = admin_key.or(self.admin_key.take());
         self.tls_cert = tls_cert.or(self.tls_cert.take());
         self.tls_key = tls_key.or(self.tls_key.take());
         self.tls_self_signed = tls_self_signed.unwrap_or(self.tls_self_signed);
@@ -215,6 +231,7 @@ impl Config {
         if self.client_address_from != ClientAddressFrom::Connection && self.trusted_proxies.is_empty() {
             return Err(ConfigError::NoTrustedProxies);
         }
+        self.check_admin_key()?;
         self.check_cluster()?;
         if !self.traces_url.as_ref().is_none_or(is_base_url) {
             return Err(ConfigError::BadTracesUrl);

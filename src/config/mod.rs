@@ -9,6 +9,7 @@
 
 mod address_range;
 mod addresses;
+mod admin;
 mod cluster;
 mod current;
 mod error;
@@ -35,6 +36,7 @@ use url::Url;
 
 pub use address_range::{AddressRange, BadAddressRange};
 pub use addresses::{BadListenAddress, BadPublicUrl, Listener, is_loopback, listen_address, public_url};
+pub use admin::{AdminKeyError, DEVELOPMENT_ADMIN_KEY, DEVELOPMENT_ADMIN_PORT};
 pub use cluster::{ClusterConfigError, ClusterOverrides};
 pub use current::{Current, Reload};
 pub use error::{ConfigError, ConfigWarning};
@@ -69,8 +71,13 @@ pub struct Config {
 
     /// Address and port of a separate plain http listener for `/api/health`, `/livez` and `/metrics`. No default. Port 0
     /// picks a free one. It keeps answering when the other listeners are flooded. Health and `/livez` stay on those too;
-    /// for metrics see [`Config::metrics`]. Danger: it is open to everybody who reaches the address. Example: `"127.0.0.1:7081"`.
+    /// for metrics see [`Config::metrics`]. Danger: these three are open to everybody who reaches the address. Example: `"127.0.0.1:7081"`.
     pub admin_listen: Option<SocketAddr>,
+
+    /// Turns on the admin page and its API at `/admin/` of [`Config::admin_listen`]. At least 32 bytes, and not an access
+    /// key. No default. Danger: whoever has it sees user and group names and can close connections, and it travels over
+    /// plain http. Example: `"{file:/etc/oncewire/admin-key}"`.
+    pub admin_key: Option<Secret>,
 
     /// PEM file with the TLS certificate, followed by its intermediate certificates. It turns TLS on. No default. The
     /// file is read again when it changes, and so is [`Config::tls_key`].
@@ -469,6 +476,7 @@ impl Default for Config {
             listen: None,
             default_listen: SocketAddr::from((Ipv4Addr::LOCALHOST, 7080)),
             admin_listen: None,
+            admin_key: None,
             tls_cert: None,
             tls_key: None,
             tls_self_signed: false,

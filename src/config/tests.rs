@@ -41,6 +41,7 @@ fn every_key_can_be_set() {
         listen = "0.0.0.0:9000"
         default_listen = "0.0.0.0:9001"
         admin_listen = "127.0.0.1:9001"
+        admin_key = "an-admin-key-of-thirty-two-bytes"
         tls_cert = "/etc/oncewire/cert.pem"
         tls_key = "/etc/oncewire/key.pem"
         tls_self_signed = false
@@ -111,6 +112,7 @@ fn every_key_can_be_set() {
         listen: Some("0.0.0.0:9000".parse().unwrap()),
         default_listen: "0.0.0.0:9001".parse().unwrap(),
         admin_listen: Some("127.0.0.1:9001".parse().unwrap()),
+        admin_key: Some(Secret::new("an-admin-key-of-thirty-two-bytes")),
         tls_cert: Some("/etc/oncewire/cert.pem".into()),
         tls_key: Some("/etc/oncewire/key.pem".into()),
         tls_self_signed: false,
@@ -223,6 +225,7 @@ fn overrides_win_over_the_file_and_the_file_over_the_defaults() {
         listen: Some("127.0.0.1:2".parse().unwrap()),
         default_listen: Some("127.0.0.1:5".parse().unwrap()),
         admin_listen: Some("127.0.0.1:5".parse().unwrap()),
+        admin_key: Some(Secret::new("an-admin-key-of-thirty-two-bytes")),
         tls_cert: None,
         tls_key: Some("/flag/key.pem".into()),
         tls_self_signed: None,

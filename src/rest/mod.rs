@@ -19,8 +19,10 @@
 //! | `listing.rs` | lists in pages |
 //! | `tokens.rs` | client access tokens |
 //! | `measuring.rs` | the metrics and the span of a request |
+//! | `audit.rs` | what the audit log says about a request |
 //! | `error.rs` | why a request is refused |
 
+mod audit;
 mod body;
 mod error;
 mod listing;
@@ -107,7 +109,10 @@ async fn serve(State(door): State<Arc<Door>>, request: extract::Request) -> Resp
     let is_told = tracing::enabled!(tracing::Level::DEBUG);
     let asked = is_told.then(|| (request.method().clone(), request.uri().path().to_owned()));
     let mut measuring = Measuring::default();
-    let mut response = door.answer(request, &mut measuring).await.unwrap_or_else(RestError::into_response);
+    let mut audit = audit::Line::default();
+    let mut response =
+        door.answer(request, &mut audit, &mut measuring).await.unwrap_or_else(RestError::into_response);
+    audit.end(response.status());
     measuring.answered(&door.rest.engine.counters().measures, response.status(), begun.elapsed());
     let refused = response.extensions().get::<Refused>().copied();
     if refused.is_some() {
@@ -144,6 +149,7 @@ impl Door {
     async fn answer(
         &self,
         request: extract::Request,
+        audit: &mut audit::Line,
         measuring: &mut Measuring,
     ) -> Result<Response, RestError> {
         let (head, body) = request.into_parts();
@@ -157,12 +163,13 @@ impl Door {
             self.refusals.tell(error.as_ref(), &call.hub);
             RestError::of_token(error)
         })?;
+        audit.begin(&caller, &head, call.kind, &query);
         caller.authorize(call.operation.right, call.hub.as_str())?;
         let span = measuring.trace(&head, &call);
         let window_seconds = self.rest.config.hub(call.hub.as_str()).idempotency_window_seconds;
         let repeatable = Repeatable::of(&head.headers, window_seconds, engine::wall_clock().unix_seconds())?;
         let request = Request { head, query, version, call, repeatable };
-        let mut response = Parent::scope(span, operations::run(&self.rest, &request, body))
+        let mut response = Parent::scope(span, operations::run(&self.rest, &request, body, audit))
             .await
             .unwrap_or_else(RestError::into_response);
         if request.repeatable.is_some() {

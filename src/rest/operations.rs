@@ -10,11 +10,16 @@ use super::body::{self, Bulk, Media};
 use super::error::RestError;
 use super::query::Query;
 use super::route::{self, Call, Kind};
-use super::{DUPLICATE, REPEATABLE_ID, Request, Rest, listing, repetition, tokens};
+use super::{DUPLICATE, REPEATABLE_ID, Request, Rest, audit, listing, repetition, tokens};
 use crate::engine::{Action, CommandError, Done};
 
 /// Carries out an operation.
-pub(super) async fn run(rest: &Rest, request: &Request, body: Body) -> Result<Response, RestError> {
+pub(super) async fn run(
+    rest: &Rest,
+    request: &Request,
+    body: Body,
+    audit: &mut audit::Line,
+) -> Result<Response, RestError> {
     let Request { call, query, .. } = request;
     match call.kind {
         Kind::Send => send(rest, request, body).await,
@@ -38,7 +43,7 @@ pub(super) async fn run(rest: &Rest, request: &Request, body: Body) -> Result<Re
             let action = Action::Remove { selection: Selection::whole(call.audience()), groups: Vec::new() };
             ask(rest, request, action, &[]).await
         }
-        Kind::AddSelected | Kind::RemoveSelected => change_selected(rest, request, body).await,
+        Kind::AddSelected | Kind::RemoveSelected => change_selected(rest, request, body, audit).await,
         Kind::Grant => change_rule(rest, request, true).await,
         Kind::Revoke => change_rule(rest, request, false).await,
         Kind::Check => check(rest, call, query).await,
@@ -62,7 +67,12 @@ async fn send(rest: &Rest, request: &Request, body: Body) -> Result<Response, Re
     ask(rest, request, action, &body.bytes).await
 }
 
-async fn change_selected(rest: &Rest, request: &Request, body: Body) -> Result<Response, RestError> {
+async fn change_selected(
+    rest: &Rest,
+    request: &Request,
+    body: Body,
+    audit: &mut audit::Line,
+) -> Result<Response, RestError> {
     let media = Media::of(&request.head.headers)?;
     if !matches!(media, Media::Json(_)) {
         return Err(RestError::unsupported_media_type());
@@ -70,7 +80,9 @@ async fn change_selected(rest: &Rest, request: &Request, body: Body) -> Result<R
     let mut body =
         body::read(&request.head.headers, body, rest.config.http_body_bytes_max, rest.engine.memory_budget())
             .await?;
-    let Bulk { groups, filter } = Bulk::read(media, &mut body)?;
+    let bulk = Bulk::read(media, &mut body)?;
+    audit.add_bulk(&bulk);
+    let Bulk { groups, filter } = bulk;
     let selection = Selection { filter, ..Selection::whole(Audience::All) };
     let _counted = count(rest, &selection)?;
     let action = match request.call.kind {

@@ -230,6 +230,10 @@ pub struct Serve {
     #[arg(long, value_name = "ADDRESS:PORT", env = "ONCEWIRE_ADMIN_LISTEN")]
     admin_listen: Option<SocketAddr>,
 
+    /// Key that turns on the admin page at --admin-listen, at least 32 bytes. Prefer the variable
+    #[arg(long, value_name = "KEY", env = "ONCEWIRE_ADMIN_KEY", hide_env_values = true, value_parser = secret)]
+    admin_key: Option<Secret>,
+
     /// Access key, at least 32 bytes, or {file:PATH}. A command line is visible to every local user
     #[arg(long, value_name = "KEY", env = "ONCEWIRE_ACCESS_KEY", hide_env_values = true, value_parser = secret)]
     access_key: Option<Secret>,
@@ -297,6 +301,7 @@ impl Serve {
             listen: self.listen,
             default_listen: self.default_listen,
             admin_listen: self.admin_listen,
+            admin_key: self.admin_key.clone(),
             tls_cert: self.tls.tls_cert.clone(),
             tls_key: self.tls.tls_key.clone(),
             tls_self_signed: self.tls.tls_self_signed.then_some(true),
@@ -365,6 +370,10 @@ pub struct Dev {
         value_parser = listen_address
     )]
     pub tls_listen: SocketAddr,
+
+    /// Loopback address and port of the admin page [default: 127.0.0.1:7081; a free port with another --listen]
+    #[arg(long, value_name = "ADDRESS:PORT", value_parser = listen_address)]
+    pub admin_listen: Option<SocketAddr>,
 
     /// Where sessions and messages are kept.
     #[command(flatten)]

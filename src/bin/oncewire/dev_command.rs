@@ -1,10 +1,10 @@
 //! `oncewire dev`: the gateway on loopback with a key that everybody knows, started again when it is killed.
 
 use anyhow::Context as _;
-use oncewire::config::{Config, Overrides, Secret, Store};
+use oncewire::config::{Config, DEVELOPMENT_ADMIN_KEY, DEVELOPMENT_ADMIN_PORT, Overrides, Secret, Store};
 
 use crate::access::DEVELOPMENT_KEY;
-use crate::cli::Dev;
+use crate::cli::{DEV_ADDRESS, Dev};
 use crate::failure::{Failure, print, usage};
 use crate::running::start_logging;
 use crate::{greeting, running, supervisor};
@@ -17,12 +17,16 @@ pub fn run(arguments: &Dev) -> Result<(), Failure> {
         ));
     }
     let access_key = Secret::new(DEVELOPMENT_KEY);
+    // A second `dev` needs only another --listen.
+    let admin_port = if arguments.listen.to_string() == DEV_ADDRESS { DEVELOPMENT_ADMIN_PORT } else { 0 };
     let overrides = Overrides {
         listen: Some(arguments.listen),
         tls_self_signed: arguments.tls_self_signed.then_some(true),
         tls_listen: Some(arguments.tls_listen),
         access_key: Some(access_key.clone()),
         log: arguments.log.filter.clone(),
+        admin_listen: arguments.admin_listen.or(Some((arguments.listen.ip(), admin_port).into())),
+        admin_key: Some(Secret::new(DEVELOPMENT_ADMIN_KEY)),
         demo: Some(true),
         ..arguments.storage.overrides()
     };
@@ -50,13 +54,15 @@ fn dev_with(mut config: Config, arguments: &Dev, access_key: &Secret) -> Result<
         match place.split_once('=') {
             Some(("http", address)) => config.listen = Some(address.parse().map_err(usage)?),
             Some(("https", address)) => config.tls_listen = address.parse().map_err(usage)?,
+            Some(("admin", address)) => config.admin_listen = Some(address.parse().map_err(usage)?),
             _ => {}
         }
     }
     start_logging(&arguments.log, &config)?;
     running::run(config, None, true, |addresses, config| {
-        let places: Vec<_> =
+        let mut places: Vec<_> =
             addresses.iter().map(|(scheme, address)| format!("{scheme}={address}")).collect();
+        places.extend(config.admin_listen.map(|address| format!("admin={address}")));
         // Before anybody is told which process to kill.
         lifeline.ready(&places).context("the supervisor is gone").map_err(Failure::Runtime)?;
         if arguments.again.is_empty() {

@@ -28,6 +28,9 @@ pub fn development(
     let mut greeting = format!("demo page: {page}\n{}\n", connection_string(&endpoint, access_key));
     // Writing into a string does not fail.
     let _ = writeln!(greeting, "client URL: {url}");
+    if let Some(address) = config.admin_listen {
+        let _ = writeln!(greeting, "admin page: {}", style(format!("http://{address}/admin/")).cyan());
+    }
     if base.scheme() == "http" {
         greeting.push_str(
             "\nFor plain http, the JavaScript server SDK needs { allowInsecureConnection: true }. For https, add --tls.\n",

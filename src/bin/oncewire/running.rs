@@ -72,7 +72,7 @@ pub fn run(
             drop(progress);
             tracing::info!("ready");
             systemd::ready();
-            match greet(&addresses, &config) {
+            match greet(&addresses, &Config { admin_listen: admin_address, ..config.clone() }) {
                 Ok(()) => std::future::pending().await,
                 Err(failure) => failure,
             }

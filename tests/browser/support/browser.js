@@ -32,10 +32,12 @@ export function chromiumPath() {
 
 export class Browser {
   /** A browser that trusts the key of `gateway`'s certificate, and no other; closed before the gateway is stopped. */
-  static async launch(gateway, { breaksConnections = false, ...contextOptions } = {}) {
+  static async launch(gateway, { breaksConnections = false, refusals = [], ...contextOptions } = {}) {
     const browser = new Browser();
     browser.errors = [];
     browser.breaksConnections = breaksConnections;
+    // HTTP statuses that the test provokes. Chromium logs each as an error.
+    browser.refusals = refusals;
     browser.isCluster = gateway.isCluster;
     const args = gateway.keyHash ? [...FLAGS, `--ignore-certificate-errors-spki-list=${gateway.keyHash}`] : FLAGS;
     browser.chromium = await chromium.launch({ executablePath: chromiumPath(), args });
@@ -55,6 +57,7 @@ export class Browser {
       if (!["error", "warning"].includes(message.type())) return;
       const text = message.text();
       if (this.breaksConnections && BROKEN_CONNECTION.test(text)) return;
+      if (this.refusals.some((status) => text.includes(`responded with a status of ${status}`))) return;
       if (this.isCluster && OTHER_GATEWAY.test(text) && message.location().url.includes("/demo/")) return;
       this.errors.push(text.replace(/(access_token|awps_reconnection_token)=[^&' ]*/g, "$1=…"));
     });

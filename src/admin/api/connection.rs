@@ -1,0 +1,96 @@
+//! One connection: show it, or close it.
+
+use std::net::SocketAddr;
+
+use axum::Json;
+use axum::extract::{ConnectInfo, Path, State};
+use axum::http::{StatusCode, Uri};
+use oncewire_protocol::hub::{Presence, SessionSummary};
+use oncewire_protocol::log::{Audience, Selection};
+use oncewire_protocol::wire::{ConnectionId, HubName};
+
+use super::answers::{Connection, ConnectionDetails};
+use super::error::AdminError;
+use crate::engine::{Action, Engine, HubHandle, USER_BYTES_SHOWN_MAX};
+use crate::telemetry::{Audit, shortened};
+
+/// What the client and the `disconnected` handler are told.
+const CLOSE_REASON: &str = "Closed by an operator.";
+
+pub(super) async fn show(
+    State(engine): State<Engine>,
+    Path((hub, id)): Path<(String, String)>,
+) -> Result<Json<ConnectionDetails>, AdminError> {
+    let name = hub_name(&hub)?;
+    let found = find_hub(&engine, &name).await?.survey_session(ConnectionId::new(&id)).await;
+    let (session, groups) =
+        found.map_err(|_| AdminError::Unavailable)?.ok_or(AdminError::NoSuchConnection)?;
+    let group_names = groups.iter().map(ToString::to_string).collect();
+    Ok(Json(ConnectionDetails { connection: row(&name, &session), group_names }))
+}
+
+pub(super) async fn close(
+    State(engine): State<Engine>,
+    ConnectInfo(from): ConnectInfo<SocketAddr>,
+    Path((hub, id)): Path<(String, String)>,
+    uri: Uri,
+) -> Result<StatusCode, AdminError> {
+    let audit = Audit::begin("key:admin", Some(from.ip()), "close", uri.path());
+    let outcome = close_session(&engine, &hub, ConnectionId::new(&id)).await;
+    match &outcome {
+        Ok(()) => audit.done(),
+        Err(error) => audit.failed(error.code().0),
+    }
+    outcome.map(|()| StatusCode::NO_CONTENT)
+}
+
+/// Closes it as the REST API does: through the log, so it works on any gateway of a cluster.
+async fn close_session(engine: &Engine, hub: &str, id: ConnectionId) -> Result<(), AdminError> {
+    let hub = find_hub(engine, &hub_name(hub)?).await?;
+    if engine.is_isolated() {
+        return Err(AdminError::Unavailable);
+    }
+    let audience = Audience::Connection(id);
+    if !hub.has(audience.clone()).await.map_err(|_| AdminError::Unavailable)? {
+        return Err(AdminError::NoSuchConnection);
+    }
+    let close = Action::Close { selection: Selection::whole(audience), reason: CLOSE_REASON.to_owned() };
+    hub.ask(close, None).await.map(drop).map_err(|_| AdminError::Unavailable)
+}
+
+async fn find_hub(engine: &Engine, name: &HubName) -> Result<HubHandle, AdminError> {
+    engine
+        .hub_with_sessions(name)
+        .await
+        .map_err(|_| AdminError::Unavailable)?
+        .ok_or(AdminError::NoSuchConnection)
+}
+
+pub(super) fn hub_name(name: &str) -> Result<HubName, AdminError> {
+    HubName::new(name).map_err(|error| AdminError::BadRequest(format!("The hub's name is wrong: {error}.")))
+}
+
+pub(super) fn shown_user(session: &SessionSummary) -> Option<String> {
+    session.user_id.as_ref().map(|user| shortened(user.as_str(), USER_BYTES_SHOWN_MAX))
+}
+
+pub(super) fn row(hub: &HubName, session: &SessionSummary) -> Connection {
+    let state = match session.presence {
+        Presence::Connected => "connected",
+        Presence::Away => "away",
+        Presence::Elsewhere => "elsewhere",
+        Presence::Ending => "ending",
+    };
+    Connection {
+        hub: hub.to_string(),
+        id: session.connection_id.to_string(),
+        user: shown_user(session),
+        subprotocol: session.subprotocol.name().map(str::to_owned),
+        state: state.to_owned(),
+        node: session.node.as_ref().map(ToString::to_string),
+        groups: session.groups,
+        outbox_messages: session.outbox_messages,
+        outbox_bytes: session.outbox_bytes,
+        outbox_percent: session.outbox_millionths as f64 / 10_000.0,
+    }
+}

@@ -1,0 +1,57 @@
+//! Why a request to the admin API is refused, and how that looks on the wire.
+
+use axum::Json;
+use axum::http::header::WWW_AUTHENTICATE;
+use axum::http::{HeaderValue, StatusCode};
+use axum::response::{IntoResponse, Response};
+
+use super::answers::Refusal;
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum AdminError {
+    #[error("The admin API is off. Set admin_key in the gateway's configuration, or ONCEWIRE_ADMIN_KEY.")]
+    Off,
+    #[error("The admin key is missing or wrong. Send it in the header Authorization: Bearer KEY.")]
+    Unauthorized,
+    #[error("Pages of other origins may not use the admin API.")]
+    ForeignPage,
+    #[error("In development mode the admin API answers only at localhost or a loopback address.")]
+    ForeignHost,
+    #[error("{0}")]
+    BadRequest(String),
+    #[error("There is no such operation. Try /admin/api/overview.")]
+    NoSuchOperation,
+    #[error("This hub has no such connection. It may have ended.")]
+    NoSuchConnection,
+    #[error("Too many admin requests are under way. Try again in a moment.")]
+    Busy,
+    #[error("The hub is not available now. Look at /api/health and the log, and try again.")]
+    Unavailable,
+}
+
+impl AdminError {
+    /// The status, and a stable name.
+    pub(super) fn code(&self) -> (StatusCode, &'static str) {
+        match self {
+            Self::Off => (StatusCode::NOT_FOUND, "off"),
+            Self::Unauthorized => (StatusCode::UNAUTHORIZED, "unauthorized"),
+            Self::ForeignPage | Self::ForeignHost => (StatusCode::FORBIDDEN, "forbidden"),
+            Self::BadRequest(_) => (StatusCode::BAD_REQUEST, "bad_request"),
+            Self::NoSuchOperation | Self::NoSuchConnection => (StatusCode::NOT_FOUND, "not_found"),
+            Self::Busy => (StatusCode::SERVICE_UNAVAILABLE, "busy"),
+            Self::Unavailable => (StatusCode::SERVICE_UNAVAILABLE, "unavailable"),
+        }
+    }
+}
+
+impl IntoResponse for AdminError {
+    fn into_response(self) -> Response {
+        let (status, code) = self.code();
+        let mut response =
+            (status, Json(Refusal { code: code.to_owned(), message: self.to_string() })).into_response();
+        if status == StatusCode::UNAUTHORIZED {
+            response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
+        }
+        response
+    }
+}

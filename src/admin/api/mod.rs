@@ -1,0 +1,54 @@
+//! The admin API and its page, on the admin listener: an operator looks at sessions, and closes one.
+//!
+//! Knows: its paths and JSON, the admin key, how much one request may cost. Does not know: shards, sockets, payloads.
+//!
+//! | file | holds |
+//! |---|---|
+//! | `answers.rs` | the JSON, which `oncewire top` reads too |
+//! | `access.rs` | who is let in |
+//! | `overview.rs` | totals, hubs, gateways, and the last minutes |
+//! | `lists.rs` | connections, groups and ends |
+//! | `connection.rs` | one connection: show it, close it |
+//! | `page.rs` | the files of `web-admin`, and the headers that protect them |
+//! | `error.rs` | why a request is refused |
+
+mod access;
+pub mod answers;
+mod connection;
+mod error;
+mod lists;
+mod overview;
+mod page;
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+
+use axum::Router;
+use axum::middleware::{from_fn_with_state, map_response};
+use axum::routing::{any, get};
+
+use super::Health;
+use access::Access;
+use error::AdminError;
+use lists::Lists;
+use overview::Observer;
+
+/// The page and the API, and a task that has to run beside them: it notes the throughput each second.
+pub fn router(health: Health) -> (Router, impl Future<Output = ()>) {
+    let engine = health.engine.clone();
+    let access = Arc::new(Access::new(engine.current().clone()));
+    let lists = Arc::new(Lists::new(engine.clone()));
+    let observer = Arc::new(Observer::new(health));
+    let one = get(connection::show).delete(connection::close).with_state(engine);
+    let api = Router::new()
+        .route("/admin/api/overview", get(overview::answer).with_state(Arc::clone(&observer)))
+        .route("/admin/api/connections", get(lists::connections))
+        .route("/admin/api/groups", get(lists::groups))
+        .route("/admin/api/ends", get(lists::ends))
+        .route("/admin/api/hubs/{hub}/connections/{id}", one)
+        .route("/admin/api/{*other}", any(async || AdminError::NoSuchOperation))
+        .route_layer(from_fn_with_state(access, access::guard))
+        .with_state(lists);
+    (api.merge(page::router()).route_layer(map_response(page::protect)), observer.run())
+}

@@ -1,0 +1,42 @@
+//! The files of `web-admin`, which are part of the program. They hold no data, so they need no key.
+
+use axum::Router;
+use axum::http::HeaderValue;
+use axum::http::header::CONTENT_TYPE;
+use axum::response::{Redirect, Response};
+use axum::routing::get;
+use rust_embed::Embed;
+
+#[derive(Embed)]
+#[folder = "web-admin"]
+struct Files;
+
+/// Only the page's own files may run, and no script can turn a text into markup: clients choose the names that it shows.
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
+                      base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'";
+
+/// The page at `/admin/`. All its links are relative, so a proxy may put a prefix in front.
+pub(super) fn router() -> Router {
+    let to_page = get(async || Redirect::temporary("admin/"));
+    let mut router = Router::new().route("/", to_page.clone()).route("/admin", to_page);
+    for (file, name) in Files::iter().filter_map(|name| Some((Files::get(&name)?, name))) {
+        let content_type = format!("{}; charset=utf-8", file.metadata.mimetype());
+        let path = format!("/admin/{}", name.trim_end_matches("index.html"));
+        router = router.route(&path, get(([(CONTENT_TYPE, content_type)], file.data)));
+    }
+    router
+}
+
+/// Adds the headers that every answer has, of the page and of the API.
+pub(super) async fn protect(mut response: Response) -> Response {
+    for (name, value) in [
+        ("content-security-policy", POLICY),
+        ("cache-control", "no-store"),
+        ("cross-origin-resource-policy", "same-origin"),
+        ("referrer-policy", "no-referrer"),
+        ("x-content-type-options", "nosniff"),
+    ] {
+        response.headers_mut().insert(name, HeaderValue::from_static(value));
+    }
+    response
+}

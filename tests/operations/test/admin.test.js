@@ -1,0 +1,121 @@
+/**
+ * The admin API of real gateways: who is let in, what it shows, and closing a connection.
+ */
+import assert from "node:assert/strict";
+import { writeFile } from "node:fs/promises";
+import http from "node:http";
+import { test } from "node:test";
+
+import { ACCESS_KEY } from "../../sdk/js/support/gateway.js";
+import { binary } from "../../sdk/js/support/processes.js";
+import { until } from "../../sdk/js/support/waiting.js";
+import { ADMIN_KEY, AdminGateway, HOSTILE, publish } from "../support/admin.js";
+import { Daemon, run } from "../support/programs.js";
+
+const bearer = (key) => ({ authorization: `Bearer ${key}` });
+
+test("only the admin key in its header opens the API, and only on the admin listener", async (t) => {
+  const gateway = await AdminGateway.start(t, { toml: 'allowed_origins = ["*"]\nlog = "trace"' });
+  const ada = await gateway.client("ada");
+  const one = `hubs/chat/connections/${ada.id}`;
+  const wrong = [{}, { cookie: `admin_key=${ADMIN_KEY}` }, ...[ACCESS_KEY, ADMIN_KEY.slice(0, -1), `${ADMIN_KEY}x`].map(bearer)];
+  for (const [operation, method] of [["overview"], ["connections"], ["groups"], ["ends"], [one], [one, "DELETE"], [one, "OPTIONS"]]) {
+    for (const headers of wrong) {
+      const response = await gateway.ask(`${operation}?access_token=${ADMIN_KEY}`, { method, headers: { ...headers, origin: "http://other.example" } });
+      assert.deepEqual([response.status, response.headers.get("access-control-allow-origin")], [401, null], operation);
+    }
+    assert.equal((await gateway.ask(operation, { method, headers: { ...bearer(ADMIN_KEY), "sec-fetch-site": "same-site" } })).status, 403);
+  }
+  assert.equal((await gateway.get(one)).state, "connected");
+  assert.equal((await fetch(`${gateway.endpoint}/admin/api/overview`, { headers: bearer(ADMIN_KEY) })).status, 404);
+  assert.equal((await fetch(`${gateway.admin}/api/health`)).status, 200);
+  await gateway.daemon.stop();
+  assert.equal(gateway.daemon.lines.filter((line) => /is called with a wrong key from=127.0.0.1/.test(line)).length, 1);
+  assert.doesNotMatch(gateway.daemon.lines.join("\n"), /0123456789abcde/);
+});
+
+test("a new key in its file replaces the old one without a restart", async (t) => {
+  const gateway = await AdminGateway.start(t);
+  const shortest = "k".repeat(32);
+  await writeFile(gateway.keyFile, shortest);
+  gateway.daemon.child.kill("SIGHUP");
+  await until("the new key", async () => (await gateway.ask("overview", { headers: bearer(shortest) })).ok);
+  assert.equal((await gateway.ask("overview")).status, 401);
+});
+
+test("a key that protects nothing is refused at the start", async () => {
+  const serve = ["serve", "--store", "memory", "--listen", "127.0.0.1:0", "--access-key", ACCESS_KEY, "--admin-key"];
+  for (const [args, said] of [
+    [[...serve, "k".repeat(31), "--admin-listen", "127.0.0.1:0"], /at least 32/],
+    [[...serve, ACCESS_KEY, "--admin-listen", "127.0.0.1:0"], /same as an access key/],
+    [[...serve, ADMIN_KEY], /admin_listen is not/],
+    [["dev", "--store", "memory", "--admin-listen", "0.0.0.0:0"], /loopback/],
+  ]) {
+    const { code, stderr } = await run(binary("oncewire"), args, { check: false });
+    assert.equal(code, 2);
+    assert.match(stderr, said);
+  }
+});
+
+test("dev asks for no key, refuses a name that somebody points at loopback, and keeps its port over a kill", async (t) => {
+  const dev = new Daemon(t, binary("oncewire"), ["dev", "--listen", "127.0.0.1:0", "--store", "memory"]);
+  const [, page] = await dev.says(/^admin page: +(\S+)/);
+  const status = (host) => new Promise((resolve, reject) => {
+    http.get(`${page}api/overview`, { headers: { host }, agent: false }, (response) => resolve(response.resume().statusCode)).on("error", reject);
+  });
+  assert.deepEqual(await Promise.all(["localhost:1", "127.0.0.1", "localhost.example.com"].map(status)), [200, 200, 403]);
+  process.kill(Number((await dev.says(/kill -9 (\d+)/))[1]), "SIGKILL");
+  await dev.until("the next process", () => dev.lines.filter((line) => /operator's machinery/.test(line)).length === 2);
+  assert.equal(await status("localhost"), 200);
+});
+
+test("it shows hubs, connections, groups, outboxes, throughput and ends", async (t) => {
+  const gateway = await AdminGateway.start(t, { toml: "outbox_messages_max = 10\nhub_shards = 3\nsession_retention_seconds = 3600" });
+  const [ada, zoe] = [await gateway.client("Ada L", ["lobby"]), await gateway.client("zoe", ["lobby", HOSTILE])];
+  await gateway.client("x".repeat(257), [], "other");
+  await publish(ada, HOSTILE, 4);
+  await zoe.lose();
+  await until("zoe to be away", async () => (await gateway.get(`hubs/chat/connections/${zoe.id}`)).state === "away");
+  const users = async (query) => (await gateway.get(`connections?${new URLSearchParams(query)}`)).rows.map((row) => row.user);
+  assert.deepEqual(await users({}), ["Ada L", `${"x".repeat(256)}…`, "zoe"]);
+  assert.deepEqual(await users({ hub: "Chat" }), ["Ada L", "zoe"]);
+  assert.deepEqual(await users({ search: "DA l" }), ["Ada L"]);
+  assert.deepEqual(await users({ search: zoe.id }), ["zoe"]);
+  assert.deepEqual(await users({ group: HOSTILE }), ["zoe"]);
+  assert.deepEqual(await users({ hub: "unknown" }), []);
+  const slowest = { hub: "chat", id: zoe.id, user: "zoe", subprotocol: zoe.offer[0], state: "away", node: null, groups: 2 };
+  const rows = [{ ...slowest, outboxMessages: 4, outboxBytes: 20, outboxPercent: 40 }];
+  assert.deepEqual(await gateway.get("connections?order=outbox&limit=1"), { total: 3, isComplete: true, rows });
+  assert.deepEqual((await gateway.get("groups")).rows.map(({ name, members }) => [name, members]), [["lobby", 2], [HOSTILE, 1]]);
+  assert.deepEqual((await gateway.get("overview")).hubs.rows.map(({ name, sessions }) => [name, sessions]), [["chat", 2], ["other", 1]]);
+  for (const query of ["connections?limit=501", "connections?order=x", "groups?order=user", "ends?reason=x", "ends?hub=-"]) {
+    assert.equal((await gateway.ask(query)).status, 400, query);
+  }
+
+  await publish(ada, HOSTILE, 7);
+  const end = await until("zoe's end", async () => (await gateway.get("ends")).rows[0]);
+  assert.deepEqual([end.id, end.reason], [zoe.id, "outbox_full"]);
+  await until("throughput", async () => {
+    await publish(ada, "nobody", 5);
+    const { now, hubs } = await gateway.get("overview");
+    return now.inPerSecond > 0 && now.outPerSecond === 0 && hubs.rows[0].now.inPerSecond > 0 && hubs.rows[1].now.inPerSecond === 0;
+  });
+});
+
+test("any gateway of a cluster shows all of it, and closes a connection of another one", async (t) => {
+  const [one, two] = await AdminGateway.cluster(t, ["one", "two"]);
+  const ada = await two.client("ada", ["lobby"]);
+  await until("the other gateway's figures", async () => {
+    await publish(ada, "lobby");
+    const { now, nodes } = await one.get("overview");
+    return now.sockets === 1 && now.outPerSecond > 0 && nodes[0].now.sockets === 0 && nodes[1]?.now.inPerSecond > 0;
+  });
+  const seen = await until("its session", async () => (await one.get("connections")).rows[0]);
+  assert.deepEqual([seen.id, seen.state, seen.node], [ada.id, "elsewhere", "two"]);
+
+  const close = async () => (await one.ask(`hubs/chat/connections/${ada.id}`, { method: "DELETE" })).status;
+  assert.deepEqual([await close(), await close(), await ada.closed()], [204, 404, 1000]);
+  assert.match(ada.of("system").at(-1).message, /Closed by an operator/);
+  await two.daemon.stop("SIGKILL");
+  await until("its silence", async () => (await one.get("overview")).nodes[1].health === "silent");
+});

@@ -1,0 +1,73 @@
+/**
+ * The audit log of a real gateway.
+ */
+import assert from "node:assert/strict";
+import http from "node:http";
+import { test } from "node:test";
+
+import { SECONDARY_ACCESS_KEY } from "../../sdk/js/support/gateway.js";
+import { serviceOf } from "../../sdk/js/support/service.js";
+import { ADMIN_KEY, AdminGateway, HOSTILE } from "../support/admin.js";
+
+const JSON_LOG = ["--store", "memory", "--log-format", "json"];
+
+/** Stops the gateway, and returns the fields of its audit lines. */
+async function audited({ daemon }) {
+  await daemon.stop();
+  const lines = daemon.lines.filter((line) => line.startsWith("{")).map((line) => JSON.parse(line));
+  return lines.filter(({ target }) => target === "oncewire::audit").map(({ fields }) => fields);
+}
+
+/** The header with which the server SDK would call an operation. Nothing is sent. */
+async function authorizationOf(gateway, call) {
+  let authorization;
+  const sendRequest = async ({ headers }) => assert.fail((authorization = headers.get("authorization")));
+  await assert.rejects(call(serviceOf(gateway, { httpClient: { sendRequest }, retryOptions: { maxRetries: 0 } })));
+  return authorization;
+}
+
+test("each change has a line with who, from where, what and the outcome; questions, sends and strangers have none", async (t) => {
+  const gateway = await AdminGateway.start(t, { args: [...JSON_LOG, "--secondary-key", SECONDARY_ACCESS_KEY] });
+  const [service, { id }] = [serviceOf(gateway), await gateway.client("ada")];
+  await service.group("lobby").addUser("ada");
+  await assert.rejects(service.group("lobby").addConnection("nobody"));
+  await service.removeConnectionsFromGroups(["a&group=b", "x".repeat(257)], "userId eq 'ada'");
+  await serviceOf(gateway, { key: SECONDARY_ACCESS_KEY }).grantPermission(id, "sendToGroup", { targetName: "news" });
+  await service.userExists("ada");
+  await service.sendToAll("a payload");
+  await assert.rejects(serviceOf(gateway, { key: ADMIN_KEY }).closeAllConnections());
+  await gateway.get("connections");
+  await gateway.ask(`hubs/chat/connections/${id}`, { method: "DELETE" });
+  const line = (action, what, more) => ({ message: "audit", who: "key:primary", from: "127.0.0.1", action, what, outcome: "done", ...more });
+  assert.deepEqual(await audited(gateway), [
+    line("add_to_group", "/api/hubs/chat/users/ada/groups/lobby"),
+    line("add_to_group", "/api/hubs/chat/groups/lobby/connections/nobody", { outcome: "failed", why: "404 Not Found" }),
+    line("remove_from_group", "/api/hubs/chat/:removeFromGroups", { details: `filter=userId eq 'ada'&group=a%26group=b&group=${"x".repeat(256)}…` }),
+    line("grant", `/api/hubs/chat/permissions/sendToGroup/connections/${id}`, { who: "key:secondary", details: "targetName=news" }),
+    line("close", `/admin/api/hubs/chat/connections/${id}`, { who: "key:admin" }),
+  ]);
+});
+
+test("sends are logged on request, no line has a payload or a token, and no name forges a line", async (t) => {
+  const gateway = await AdminGateway.start(t, { toml: 'log = "info,oncewire::audit=debug"' });
+  const service = serviceOf(gateway);
+  await service.sendToAll("a secret payload");
+  await service.closeAllConnections({ reason: "a secret reason" });
+  await service.addConnectionsToGroups([HOSTILE], "userId eq 'ada'");
+  const authorization = await authorizationOf(gateway, ({ client }) => client.webPubSub.generateClientToken("chat"));
+  const url = `${gateway.endpoint}/api/hubs/chat/:generateToken?userId=ada&role=r&access_token=a+secret`;
+  assert.match((await (await fetch(url, { method: "POST", headers: { authorization } })).json()).token, /^eyJ/);
+  await gateway.daemon.stop();
+  const lines = gateway.daemon.lines.filter((line) => line.includes("oncewire::audit"));
+  assert.deepEqual(lines.map((line) => /action="(\w+)".* outcome="done"$/.exec(line)?.[1]), ["send", "close", "add_to_group", "generate_token"]);
+  assert.match(lines[3], / details="userId=ada&role=r" /);
+  assert.doesNotMatch(lines.join(""), /secret|eyJ|[\p{Cc}\p{Cf}]/u);
+});
+
+test("a request that is given up half way leaves a line too", async (t) => {
+  const gateway = await AdminGateway.start(t, { toml: "request_timeout_seconds = 1", args: JSON_LOG });
+  const authorization = await authorizationOf(gateway, (service) => service.addConnectionsToGroups(["g"], "userId eq 'ada'"));
+  const options = { method: "POST", headers: { authorization, "content-type": "application/json" }, agent: false };
+  await new Promise((resolve) => http.request(`${gateway.endpoint}/api/hubs/chat/:addToGroups`, options, resolve).on("error", resolve).write("{"));
+  assert.deepEqual((await audited(gateway)).map(({ action, outcome }) => [action, outcome]), [["add_to_group", "unknown"]]);
+});
