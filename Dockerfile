@@ -1,43 +1,40 @@
-# Built from the repository's root: docker build -t oncewire .
+# Build it in the repository's root: docker build -t oncewire .
+# scripts/package makes the same image without a container engine.
 
-# What decides which dependencies there are, and nothing else: each package with a target that is empty.
-FROM debian:bookworm-slim AS manifests
+# Only what decides the dependencies: each package's manifest, with empty sources.
+FROM rust:1-slim-bookworm AS manifests
 WORKDIR /repository
 COPY . .
-RUN find . -name Cargo.toml -exec sh -c 'mkdir -p "/manifests/${1%/*}/src" && cp "$1" "/manifests/$1" && touch "/manifests/${1%/*}/src/lib.rs" && echo "fn main() {}" > "/manifests/${1%/*}/src/main.rs"' sh {} \; \
+RUN for folder in $(find . -name Cargo.toml -printf '%h\n'); do \
+        install -D "$folder/Cargo.toml" "/manifests/$folder/Cargo.toml" \
+        && install -D /dev/null "/manifests/$folder/src/lib.rs" \
+        && echo 'fn main() {}' > "/manifests/$folder/src/main.rs"; \
+    done \
     && cp Cargo.lock /manifests/
 
 FROM rust:1-slim-bookworm AS build
-RUN apt-get update \
-    && apt-get install --yes --no-install-recommends gcc libc6-dev \
-    && rm -rf /var/lib/apt/lists/*
 WORKDIR /source
-# Traces of panics need neither in a container.
-ENV CARGO_PROFILE_RELEASE_STRIP=symbols CARGO_PROFILE_RELEASE_DEBUG=none
-# The dependencies, in a layer of their own: it is built again only when they change.
+# The dependencies get a layer of their own, which is built again only when they change.
 COPY --from=manifests /manifests .
-RUN cargo build --release --locked --package oncewire \
-    && cargo clean --release --package oncewire --package oncewire-protocol \
+RUN cargo build --locked --profile dist --package oncewire --lib \
+    && cargo clean --profile dist --package oncewire --package oncewire-protocol \
     && find . -name '*.rs' -not -path './target/*' -delete
 COPY . .
-RUN cargo build --release --locked --package oncewire
+RUN cargo rustc --locked --profile dist --package oncewire --bin oncewire -- -C target-feature=+crt-static \
+    && install -D --strip target/dist/oncewire /image/usr/bin/oncewire \
+    && install -D --mode 644 /etc/ssl/certs/ca-certificates.crt /image/etc/ssl/certs/ca-certificates.crt \
+    && mkdir /empty
 
-FROM debian:bookworm-slim
-RUN apt-get update \
-    && apt-get install --yes --no-install-recommends ca-certificates curl \
-    && rm -rf /var/lib/apt/lists/* \
-    && useradd --system --uid 10001 --no-create-home oncewire \
-    && install --directory --owner oncewire --mode 0700 /data
-COPY --from=build /source/target/release/oncewire /usr/local/bin/oncewire
-USER oncewire
+FROM scratch
+COPY --from=build /image /
+COPY --from=build --chown=10001:10001 /empty /data
+USER 10001:10001
 EXPOSE 7080 8443
-# Sessions and messages. Without a volume of its own they go with the container.
+# Sessions and messages. The gateway writes nowhere else, so the root can be read-only.
 VOLUME /data
-# The access key comes in as ONCEWIRE_ACCESS_KEY, at least 32 bytes. Where TLS is on, plain http is served only if
-# ONCEWIRE_LISTEN asks for it.
-ENV ONCEWIRE_DEFAULT_LISTEN=0.0.0.0:7080 ONCEWIRE_TLS_LISTEN=0.0.0.0:8443 ONCEWIRE_DATA_DIR=/data
-# A start that has much to read from the disk takes its time, and is not ill.
-HEALTHCHECK --start-period=10m --interval=10s --timeout=3s \
-    CMD curl --fail --silent --head http://127.0.0.1:7080/api/health || curl --fail --silent --head --insecure https://127.0.0.1:8443/api/health
-ENTRYPOINT ["oncewire"]
+# With TLS on, plain http is served only if ONCEWIRE_LISTEN asks for it.
+ENV ONCEWIRE_DEFAULT_LISTEN=0.0.0.0:7080 ONCEWIRE_TLS_LISTEN=0.0.0.0:8443 ONCEWIRE_ADMIN_LISTEN=0.0.0.0:7081 ONCEWIRE_DATA_DIR=/data
+# A start that has much to read from the disk takes its time.
+HEALTHCHECK --start-period=10m --interval=10s CMD ["/usr/bin/oncewire", "health"]
+ENTRYPOINT ["/usr/bin/oncewire"]
 CMD ["serve"]

@@ -317,7 +317,10 @@ impl Config {
 pub(super) fn warnings(config: &Config) -> Vec<ConfigWarning> {
     let mut warnings = Vec::new();
     warnings.extend(config.demo.then_some(ConfigWarning::DemoForEverybody));
-    let asks_for_https = config.tls_listen != Config::default().tls_listen && !config.is_tls_on();
+    // The container image moves both listeners to one address, whether or not it gets a certificate.
+    let usual = Config::default().tls_listen;
+    let moved = SocketAddr::new(config.default_listen.ip(), usual.port());
+    let asks_for_https = ![usual, moved].contains(&config.tls_listen) && !config.is_tls_on();
     warnings.extend(asks_for_https.then_some(ConfigWarning::HttpsWithoutCertificate));
     warnings.extend(config.has_way_around_certificates().then_some(ConfigWarning::WayAroundCertificates));
     let mut look = |prefix: &str, own: &HubOverrides| {

@@ -19,17 +19,19 @@ x-nats: &nats
 # A gateway's name in the cluster is its host name.
 x-gateway: &gateway
   build: ../../..
-  command: [serve, --store, nats, --demo, --demo-kill]
+  command: [serve, --config, /oncewire.toml, --demo, --demo-kill]
+  configs: [oncewire.toml]
+  read_only: true
+  cap_drop: [ALL]
+  security_opt: ["no-new-privileges:true"]
   environment:
     ONCEWIRE_ACCESS_KEY: ${ONCEWIRE_ACCESS_KEY:?make one with openssl rand -base64 48}
-    ONCEWIRE_NATS_URL: nats://nats-1:4222,nats://nats-2:4222,nats://nats-3:4222
-    ONCEWIRE_NATS_MONITOR_URL: http://nats-1:8222,http://nats-2:8222,http://nats-3:8222
   # A gateway ends when the cluster has gone on without it, and must then be started again.
   restart: unless-stopped
   # The first process of a container can't kill itself, as the demo page asks it to.
   init: true
-  # A gateway sends its clients away over 20 s.
-  stop_grace_period: 40s
+  # The drain of oncewire.toml, and 40 s more.
+  stop_grace_period: 63s
   depends_on:
     nats-1: { condition: service_healthy }
     nats-2: { condition: service_healthy }
@@ -51,6 +53,7 @@ services:
     depends_on: [gw-1, gw-2, gw-3]
 
 configs:
+  oncewire.toml: { file: oncewire.toml }
   nats.conf: { file: nats.conf }
   haproxy.cfg: { file: haproxy.cfg }
 

@@ -11,8 +11,8 @@ import path from "node:path";
 import { repositoryFile, startCommand } from "../../sdk/js/support/processes.js";
 import { until, within } from "../../sdk/js/support/waiting.js";
 
-/** Debian puts servers into sbin, which is not on a user's path. `tests/run` fills `.tools`. */
-const FOLDERS = [...process.env.PATH.split(path.delimiter), "/usr/sbin", repositoryFile("tests/operations/.tools/bin")];
+/** Debian puts servers into sbin, which is not on a user's path. `tests/run` fills the last folder. */
+const FOLDERS = [...process.env.PATH.split(path.delimiter), "/usr/sbin", repositoryFile("target/operations/tools/bin")];
 
 /** The path of a program, or undefined if it is not installed. */
 export function program(name) {

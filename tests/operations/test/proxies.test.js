@@ -1,11 +1,78 @@
 /**
  * The proxy samples of docs/deploy, with the real proxies.
  */
-import { test } from "node:test";
+import assert from "node:assert/strict";
+import https from "node:https";
+import { describe, test } from "node:test";
 
-import { repositoryFile } from "../../sdk/js/support/processes.js";
-import { needs, run } from "../support/programs.js";
+import { clientUrl } from "../../sdk/js/support/client.js";
+import { serviceOf } from "../../sdk/js/support/service.js";
+import { until } from "../../sdk/js/support/waiting.js";
+import { GatewayContainer, singleNats } from "../support/container.js";
+import { rollingRestart } from "../support/crowd.js";
+import { defer, needs, ownAddress } from "../support/programs.js";
+import { PROXIES, SampleProxy } from "../support/proxies.js";
 
-test("haproxy accepts the cluster's sample", needs("haproxy"), async () => {
-  await run("haproxy", ["-c", "-f", repositoryFile("docs/deploy/cluster/haproxy.cfg")]);
+/** Opens a WebSocket from `localAddress` that claims to come from somewhere else. Returns the status. */
+async function upgrade(t, proxy, localAddress) {
+  const url = (await clientUrl(proxy.endpoint)).replace("wss:", "https:");
+  const headers = {
+    connection: "upgrade",
+    upgrade: "websocket",
+    "sec-websocket-version": 13,
+    "sec-websocket-key": "AAAAAAAAAAAAAAAAAAAAAA==",
+    "x-forwarded-for": "192.0.2.66",
+    forwarded: "for=192.0.2.66",
+  };
+  return new Promise((resolve) => {
+    const answered = ({ statusCode }) => resolve(statusCode);
+    const request = https.get(url, { headers, localAddress, agent: false }, answered).on("error", ({ code }) => resolve(code));
+    request.on("upgrade", answered).on("socket", (socket) => socket.on("error", () => {}));
+    defer(t, () => request.socket.destroy());
+  });
+}
+
+const withForwarded = (text) => text.replace('"x-forwarded-for"', '"forwarded"').replace(/X-Forwarded-For .*/, `Forwarded 'for="$remote_addr"';`);
+const VARIANTS = [
+  ...PROXIES.map((name) => [name, "as in its sample"]),
+  ["nginx", "with Forwarded", withForwarded],
+  ["haproxy", "with PROXY protocol 1", (text) => text.replace("send-proxy-v2", "send-proxy")],
+];
+
+describe("behind a proxy", { concurrency: true }, () => {
+  for (const [name, variant, change] of VARIANTS) {
+    test(`${name} ${variant}: the gateway gets the real address, and the proxy logs no token`, needs(name), async (t) => {
+      const proxy = await SampleProxy.create(t, name, change);
+      const gateway = await GatewayContainer.configured(t, `${proxy.gatewayToml}connections_per_address_max = 1`);
+      await gateway.start().ready();
+      await proxy.start([gateway]);
+      const [ann, bob, application] = [ownAddress(), ownAddress(), ownAddress()];
+      assert.equal(await upgrade(t, proxy, ann), 101);
+      assert.equal(await upgrade(t, proxy, bob), 101);
+      assert.notEqual(await upgrade(t, proxy, ann), 101);
+      await gateway.daemon.says(new RegExp(`connections_per_address_max.* peer=${ann}:`));
+
+      await serviceOf(proxy, { agent: new https.Agent({ localAddress: application }) }).closeUserConnections("nobody");
+      await gateway.daemon.says(new RegExp(`audit.* from="?${application}\\b`));
+
+      await gateway.daemon.stop("SIGKILL");
+      assert.ok((await upgrade(t, proxy, bob)) >= 500);
+      await until("the request in the proxy's log", async () => (await proxy.log()).includes("/client/hubs/chat"));
+      assert.doesNotMatch(await proxy.log(), /access_token/);
+    });
+  }
+
+  for (const name of PROXIES) {
+    test(`${name}: a rolling restart of two gateways loses nothing`, needs(name), async (t) => {
+      const proxy = await SampleProxy.create(t, name);
+      const { nats, toml } = await singleNats(t);
+      await nats.start().daemon.says(/Server is ready/);
+      const settings = `${toml}${proxy.gatewayToml}drain_delay_seconds = 1\ndrain_seconds = 1`;
+      const gateways = await Promise.all(["a", "b"].map((hostname) => GatewayContainer.configured(t, settings, { hostname })));
+      await Promise.all(gateways.map((gateway) => gateway.start().ready()));
+      await proxy.start(gateways);
+      await rollingRestart(t, proxy, gateways);
+      await Promise.all(gateways.map(({ daemon }) => daemon.stop("SIGKILL")));
+    });
+  }
 });

@@ -1,0 +1,23 @@
+# Point your ingress at this one.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ .Release.Name }}
+  labels: {{ include "oncewire.labels" . }}
+spec:
+  selector: {{ include "oncewire.labels" . }}
+  ports:
+    - { name: http, port: 7080, targetPort: http }
+---
+# Each gateway by name, for metrics and the admin page. Keep it inside the cluster.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ .Release.Name }}-admin
+  labels: {{ include "oncewire.labels" . }}
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true
+  selector: {{ include "oncewire.labels" . }}
+  ports:
+    - { name: admin, port: 7081, targetPort: admin }

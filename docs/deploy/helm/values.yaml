@@ -1,0 +1,42 @@
+# Required. There is no public image: build it, and push it to your registry.
+image: ""
+imagePullSecrets: []
+
+# Required. What your clients dial, such as https://chat.example.com.
+publicUrl: ""
+
+# A Secret that you create, with the entries access-key, secondary-key and admin-key.
+# All its entries appear in /run/secrets/oncewire.
+secretName: oncewire
+
+# With NATS servers, the gateways form a cluster and need no volume. Without them there is one gateway.
+nats:
+  urls: []
+  monitorUrls: []
+replicas: 1
+
+# How a gateway of a cluster stops: it waits until the ingress has noticed, then spreads its closes.
+drain:
+  delaySeconds: 5
+  seconds: 20
+
+# The volume of a single gateway. An empty class means the default one.
+storage:
+  size: 10Gi
+  className: ""
+
+# More lines for oncewire.toml. For example:
+#   trusted_proxies = ["10.244.0.0/16"]
+#   client_address_from = "x-forwarded-for"
+#   nats_credentials = "/run/secrets/oncewire/nats.creds"
+config: ""
+
+# See docs/operations/sizing.md before you set a memory limit.
+resources:
+  requests: { cpu: 500m, memory: 1Gi }
+
+podAnnotations:
+  prometheus.io/scrape: "true"
+  prometheus.io/port: "7081"
+nodeSelector: {}
+tolerations: []

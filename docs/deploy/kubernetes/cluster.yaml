@@ -1,0 +1,128 @@
+# Generated from the chart by ./generate. Copy this file, then set the image and the URLs.
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: oncewire
+  labels: { app.kubernetes.io/name: oncewire, app.kubernetes.io/instance: "oncewire" }
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: { app.kubernetes.io/name: oncewire, app.kubernetes.io/instance: "oncewire" }
+---
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: oncewire
+  labels: { app.kubernetes.io/name: oncewire, app.kubernetes.io/instance: "oncewire" }
+data:
+  oncewire.toml: |
+    public_urls = ["https://chat.example.com"]
+    access_key = "{file:/run/secrets/oncewire/access-key}"
+    secondary_access_key = "{file:/run/secrets/oncewire/secondary-key}"
+    admin_key = "{file:/run/secrets/oncewire/admin-key}"
+    store = "nats"
+    nats_urls = ["nats://nats-1:4222","nats://nats-2:4222","nats://nats-3:4222"]
+    nats_monitor_urls = ["http://nats-1:8222","http://nats-2:8222","http://nats-3:8222"]
+    drain_delay_seconds = 5
+    drain_seconds = 20
+---
+# Point your ingress at this one.
+apiVersion: v1
+kind: Service
+metadata:
+  name: oncewire
+  labels: { app.kubernetes.io/name: oncewire, app.kubernetes.io/instance: "oncewire" }
+spec:
+  selector: { app.kubernetes.io/name: oncewire, app.kubernetes.io/instance: "oncewire" }
+  ports:
+    - { name: http, port: 7080, targetPort: http }
+---
+# Each gateway by name, for metrics and the admin page. Keep it inside the cluster.
+apiVersion: v1
+kind: Service
+metadata:
+  name: oncewire-admin
+  labels: { app.kubernetes.io/name: oncewire, app.kubernetes.io/instance: "oncewire" }
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true
+  selector: { app.kubernetes.io/name: oncewire, app.kubernetes.io/instance: "oncewire" }
+  ports:
+    - { name: admin, port: 7081, targetPort: admin }
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: oncewire
+  labels: { app.kubernetes.io/name: oncewire, app.kubernetes.io/instance: "oncewire" }
+spec:
+  serviceName: oncewire-admin
+  replicas: 3
+  # Pods start together. An update still replaces one at a time.
+  podManagementPolicy: Parallel
+  minReadySeconds: 5
+  selector:
+    matchLabels: { app.kubernetes.io/name: oncewire, app.kubernetes.io/instance: "oncewire" }
+  template:
+    metadata:
+      labels: { app.kubernetes.io/name: oncewire, app.kubernetes.io/instance: "oncewire" }
+      annotations:
+        # Some keys need a restart, so a new configuration replaces the pods.
+        checksum/config: "bdf1779569b3ca6c14605afa083d85aaaa9661bbdb28ebc3218090dee1f4e049"
+        prometheus.io/port: "7081"
+        prometheus.io/scrape: "true"
+    spec:
+      # The drain, and 40 s more.
+      terminationGracePeriodSeconds: 65
+      automountServiceAccountToken: false
+      # Service links would add variables that begin with ONCEWIRE_.
+      enableServiceLinks: false
+      imagePullSecrets: []
+      nodeSelector: {}
+      tolerations: []
+      topologySpreadConstraints:
+        - topologyKey: kubernetes.io/hostname
+          maxSkew: 1
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: { app.kubernetes.io/name: oncewire, app.kubernetes.io/instance: "oncewire" }
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        runAsGroup: 10001
+        fsGroup: 10001
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile: { type: RuntimeDefault }
+      containers:
+        - name: oncewire
+          image: "registry.example.com/oncewire:0.1.0"
+          args: [serve, --config, /etc/oncewire/oncewire.toml]
+          ports:
+            - { name: http, containerPort: 7080 }
+            - { name: admin, containerPort: 7081 }
+          # /livez also answers during a long start, so there is no startup probe.
+          livenessProbe:
+            httpGet: { path: /livez, port: admin }
+            timeoutSeconds: 5
+            failureThreshold: 6
+          readinessProbe:
+            httpGet: { path: /api/health, port: admin }
+            periodSeconds: 2
+            timeoutSeconds: 2
+          resources:
+            requests:
+              cpu: 500m
+              memory: 1Gi
+          securityContext:
+            readOnlyRootFilesystem: true
+            allowPrivilegeEscalation: false
+            capabilities: { drop: [ALL] }
+          volumeMounts:
+            - { name: config, mountPath: /etc/oncewire, readOnly: true }
+            - { name: keys, mountPath: /run/secrets/oncewire, readOnly: true }
+      volumes:
+        - name: config
+          configMap: { name: oncewire }
+        - name: keys
+          secret: { secretName: oncewire }

@@ -1,0 +1,15 @@
+/**
+ * The Dockerfile without a container engine. Its stages stay in target/operations/dockerfile.
+ */
+import { rm } from "node:fs/promises";
+import { test } from "node:test";
+
+import { repositoryFile } from "../../sdk/js/support/processes.js";
+import { assertImageWorks } from "../support/chroot.js";
+import { build } from "../support/dockerfile.js";
+
+test("the Dockerfile's steps make an image that works", async (t) => {
+  const folder = repositoryFile("target/operations/dockerfile");
+  await rm(folder, { recursive: true, force: true });
+  await assertImageWorks(t, await build(t, folder));
+});
