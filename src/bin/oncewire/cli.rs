@@ -226,7 +226,7 @@ pub struct Serve {
     #[command(flatten)]
     tls: Tls,
 
-    /// Address and port of a listener of its own for health, /livez and metrics; port 0 picks a free one [default: none]
+    /// Address and port of a separate listener for health, /livez and metrics; port 0 picks a free one [default: none]
     #[arg(long, value_name = "ADDRESS:PORT", env = "ONCEWIRE_ADMIN_LISTEN")]
     admin_listen: Option<SocketAddr>,
 

@@ -39,7 +39,8 @@ impl Watched {
                 while dropped.recv_timeout(MEASURE_EVERY) == Err(RecvTimeoutError::Timeout) {
                     let (done, total) = measure();
                     bar.set_length(total.max(1));
-                    bar.set_position(done);
+                    // An estimate may shrink, but work that is done stays done.
+                    bar.set_position(done.max(bar.position()));
                 }
             });
         }

@@ -59,7 +59,7 @@ pub fn run(
             tracing::info!(%scheme, %address, process = std::process::id(), "listening");
         }
         if let Some(address) = admin_address {
-            tracing::info!(%address, "listening for the operator's machinery");
+            tracing::info!(%address, "listening for health checks, metrics and the admin API");
         }
         let stop = Arc::new(Notify::new());
         let stopped = Arc::clone(&stop).notified_owned();

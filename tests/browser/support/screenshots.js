@@ -59,7 +59,7 @@ async function labStates(browser, gateway, size) {
   const take = (state) => picture(lab.page, `${STATES}/${size}-lab-${state}`);
   await letFlow(lab, 4);
   await take("1-start");
-  await Promise.all([lab.tour(1), gateway.fault("stall").then(() => take("2-frozen"))]);
+  await Promise.all([lab.tour(1), lab.page.waitForResponse("**/stall").then(() => take("2-frozen"))]);
   await take("3-caught-up");
   await lab.tour(2);
   await take("4-cut-off");

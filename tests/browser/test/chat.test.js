@@ -52,9 +52,10 @@ test("a second tab enters under another name, and gets what was written in a tun
   const zoe = await enter(browser, gateway, "Zoe", "train");
   const [other] = await Promise.all([zoe.waitForEvent("popup"), zoe.click("#chat-invite")]);
   assert.match(await other.textContent('.room-state[data-open="true"]'), /^You are (?!Zoe).* in train/);
-  await zoe.click("#chat-tunnel");
-  await gateway.fault("stall");
+  await Promise.all([zoe.waitForResponse("**/stall"), zoe.click("#chat-tunnel")]);
   await say(zoe, "It is dark here");
+  // The gateway logs a stall when it is over.
+  await gateway.fault("stall");
   await ticks(zoe, "It is dark here").locator("text=received by").waitFor();
   assert.deepEqual(await other.locator(".sayings .theirs span").allTextContents(), ["It is dark here"]);
   await zoe.waitForSelector("#chat-tunnel:enabled");

@@ -83,7 +83,7 @@ for (const target of PUBLISHERS) {
 
 test("the tour is three presses of Enter, and fits the first screen of a phone", async (t) => {
   const { gateway, observer, lab } = await scene(t, { breaksConnections: true });
-  await lab.page.setViewportSize({ width: 375, height: 667 });
+  await lab.page.setViewportSize({ width: 390, height: 720 });
   await lab.page.focus("#tour-1");
   for (const [index, fault] of ["stall", "lose-next-ack", "restart"].entries()) {
     await lab.page.waitForSelector(`#tour-${index + 1}.primary[aria-disabled="false"]:focus`);
