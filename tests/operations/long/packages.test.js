@@ -135,6 +135,12 @@ test("an operator follows the guide with the Debian package", async (t) => {
     assert.doesNotMatch(await sh("journalctl --unit oncewire"), /\bERROR\b/);
   });
 
+  await t.test("a wrong configuration fails a reload, and does not leave an upgrade half done", async () => {
+    await sh("echo no_such_key = 1 >> /etc/oncewire/oncewire.toml");
+    await assert.rejects(sh("systemctl reload oncewire"));
+    await sh("oncewire health; dpkg --install oncewire_*.deb");
+  });
+
   await t.test("a purge stops it and keeps the data", async () => {
     await sh("dpkg --purge oncewire; test -d /var/lib/oncewire/data; test ! -e /etc/oncewire; ! pgrep --euid oncewire");
   });
