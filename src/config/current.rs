@@ -72,7 +72,7 @@ impl Config {
     /// Takes from `wanted` what a gateway that runs with this configuration can change.
     ///
     /// # Errors
-    /// When a path is not UTF-8.
+    /// When the new values do not go with the old ones that stay.
     pub fn reload(&self, mut wanted: Self) -> Result<Reload, ConfigError> {
         // A hub without a section is compared as one with an empty section.
         let mut before = self.clone();
@@ -93,6 +93,10 @@ impl Config {
         config.hubs.retain(|_, own| *own != HubOverrides::default());
         let (changed, need_restart) =
             (after.differences(&before.settings()?), after.differences(&wanted.settings()?));
+        config.check().map_err(|error| ConfigError::NeedsRestart {
+            keys: need_restart.join(", "),
+            error: Box::new(error),
+        })?;
         Ok(Reload { config, changed, need_restart })
     }
 }

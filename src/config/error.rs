@@ -45,6 +45,14 @@ pub enum ConfigError {
         /// Why not.
         problem: String,
     },
+    /// The keys that reload do not go with the old values of those that don't.
+    #[error("restart the gateway to change {keys}; without that change: {error}")]
+    NeedsRestart {
+        /// The changed keys that don't reload.
+        keys: String,
+        /// What would be wrong.
+        error: Box<Self>,
+    },
     /// A flag or a variable names a path that the file could not hold.
     #[error("a path in a flag or a variable is not UTF-8: rename it")]
     PathNotUtf8,

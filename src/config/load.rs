@@ -218,7 +218,7 @@ impl Config {
         if self.public_urls.iter().all(is_base_url) { Ok(()) } else { Err(ConfigError::BadPublicUrl) }
     }
 
-    fn check(&self) -> Result<(), ConfigError> {
+    pub(super) fn check(&self) -> Result<(), ConfigError> {
         self.check_public_urls()?;
         match (&self.tls_cert, &self.tls_key) {
             (Some(_), None) => return Err(ConfigError::NoTlsKey),

@@ -1,7 +1,7 @@
 use std::fs;
 
 use super::*;
-use crate::config::{Overrides, SECRET_BYTES_MAX, Secret};
+use crate::config::{DEVELOPMENT_ADMIN_KEY, Overrides, SECRET_BYTES_MAX, Secret};
 
 fn read(text: &str) -> Result<Config, String> {
     Config::from_toml(text, Overrides::default()).map_err(|error| error.to_string())
@@ -98,4 +98,13 @@ fn a_reload_takes_what_it_can_and_names_the_rest() {
     assert_eq!((again.changed.len(), again.need_restart), (0, reload.need_restart));
     let back = config.reload(running.clone()).unwrap();
     assert_eq!((back.config, back.need_restart.len()), (running, 0));
+}
+
+#[test]
+fn a_reload_put_the_public_admin_key_on_a_listener_that_had_not_moved_to_loopback_yet() {
+    let running = read("admin_listen = '0.0.0.0:1'").unwrap();
+    let wanted =
+        read(&format!("admin_listen = '127.0.0.1:1'\nadmin_key = '{DEVELOPMENT_ADMIN_KEY}'")).unwrap();
+    let message = running.reload(wanted).unwrap_err().to_string();
+    assert!(message.starts_with("restart the gateway to change admin_listen"), "{message}");
 }
