@@ -119,16 +119,17 @@ impl<R: Reloaded> Watch<R> {
             };
             let looked = tokio::task::spawn_blocking(move || {
                 let outcome = if is_ordered { self.look_as_ordered() } else { self.look() };
-                (self, outcome)
+                // Here, so that a change just before a stop is logged too.
+                match outcome {
+                    Outcome::Nothing => {}
+                    Outcome::Taken => self.reloaded.log_taken(),
+                    Outcome::Refused(error) => self.reloaded.log_refused(&error),
+                }
+                self
             });
             // Only the end of the process keeps such a task from its own end.
-            let Ok((watch, outcome)) = looked.await else { return };
+            let Ok(watch) = looked.await else { return };
             self = watch;
-            match outcome {
-                Outcome::Nothing => {}
-                Outcome::Taken => self.reloaded.log_taken(),
-                Outcome::Refused(error) => self.reloaded.log_refused(&error),
-            }
         }
     }
 
