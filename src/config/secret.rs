@@ -1,7 +1,7 @@
 //! A text that must not be shown.
 
 use std::fmt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -57,7 +57,11 @@ impl Secret {
 
 /// Otherwise `{flie:/run/secrets/oncewire-access-key}` would be a valid key that anybody can guess.
 fn looks_like_reference(written: &str) -> bool {
-    let inside = written.trim_start_matches(['$', '"', '\'', ' ']).strip_prefix('{');
+    let is_path = written.starts_with('/') && Path::new(written).is_file();
+    if is_path || ["file:", "env:", "credential:", "${"].iter().any(|start| written.starts_with(start)) {
+        return true;
+    }
+    let inside = written.trim_start_matches(['"', '\'', ' ']).strip_prefix('{');
     let kind = inside.and_then(|inside| inside.split_once(':')).map(|(kind, _)| kind.trim());
     kind.is_some_and(|kind| kind.len() >= 3 && kind.bytes().all(|byte| byte.is_ascii_alphabetic()))
 }

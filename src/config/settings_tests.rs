@@ -49,7 +49,16 @@ fn a_secret_that_cannot_be_read_is_refused_by_its_key() {
 
 #[test]
 fn a_misspelt_reference_is_not_taken_for_the_secret() {
-    for written in ["{flie:/run/key}", "{file:/run/key", "${env:KEY}", "\"{file:/run/key}\"", "{env:}"] {
+    for written in [
+        "{flie:/run/key}",
+        "{file:/run/key",
+        "${env:KEY}",
+        "\"{file:/run/key}\"",
+        "{env:}",
+        "file:/run/key",
+        "${KEY}",
+        "/etc/passwd",
+    ] {
         assert!(Secret::read(written).problem().is_some(), "{written}");
     }
     for written in ["{x7:Q}", "a{file:b}", "{}"] {
@@ -107,4 +116,17 @@ fn a_reload_put_the_public_admin_key_on_a_listener_that_had_not_moved_to_loopbac
         read(&format!("admin_listen = '127.0.0.1:1'\nadmin_key = '{DEVELOPMENT_ADMIN_KEY}'")).unwrap();
     let message = running.reload(wanted).unwrap_err().to_string();
     assert!(message.starts_with("restart the gateway to change admin_listen"), "{message}");
+}
+
+#[test]
+fn a_secret_in_the_url_of_a_handler_kept_tokens_from_being_made() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let text = "[[hubs.chat.event_handlers]]\nurl_template = 'http://a/?code={env:NONE}'";
+    fs::write(&file, text).unwrap();
+    assert!(Config::load_for_tokens(Some(file.path()), Overrides::default()).is_ok());
+    let message = read(text).unwrap_err();
+    assert!(
+        message.contains("event_handlers[0].url_template: the environment variable NONE is not set"),
+        "{message}"
+    );
 }

@@ -19,6 +19,8 @@ pub struct UrlTemplate {
     parts: Vec<Part>,
     shown: String,
     secret_files: Vec<PathBuf>,
+    /// Kept for later, as a `Secret` keeps it: most commands don't need the handlers.
+    problem: Option<BadSecret>,
 }
 
 #[derive(Clone, PartialEq, Eq)]
@@ -50,9 +52,6 @@ pub enum BadUrlTemplate {
          any other brace is written as %7B or %7D"
     )]
     UnknownPlaceholder,
-    /// A secret that can't be read.
-    #[error(transparent)]
-    Secret(#[from] BadSecret),
 }
 
 /// A template with the hub filled in. `Debug` shows nothing of it.
@@ -80,12 +79,15 @@ impl UrlTemplate {
             return Err(BadUrlTemplate::InHost);
         }
         let shown = text.split('?').next().unwrap_or_default().to_owned();
-        let mut secret_files = Vec::new();
+        let (mut secret_files, mut problem) = (Vec::new(), None);
         let parts = parts(text, |reference| {
             secret_files.extend(reference.file());
-            secret(reference)
+            secret(reference).unwrap_or_else(|error| {
+                problem = Some(error);
+                String::new()
+            })
         })?;
-        let template = Self { parts, shown, secret_files };
+        let template = Self { parts, shown, secret_files, problem };
         template.url("hub", "event")?;
         template.of_hub("hub")?;
         Ok(template)
@@ -192,14 +194,13 @@ impl Serialize for UrlTemplate {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let url = self.url("{hub}", "{event}").map_err(serde::ser::Error::custom)?;
         let shown = if url.query().is_some() { format!("{}?{MASK}", self.shown) } else { self.shown.clone() };
-        Masked::new(shown, url.as_str(), self.secret_files.clone()).serialize(serializer)
+        let problem = self.problem.as_ref().map(ToString::to_string);
+        Masked { problem, ..Masked::new(shown, url.as_str(), self.secret_files.clone()) }
+            .serialize(serializer)
     }
 }
 
-fn parts(
-    text: &str,
-    mut secret: impl FnMut(&Reference) -> Result<String, BadSecret>,
-) -> Result<Vec<Part>, BadUrlTemplate> {
+fn parts(text: &str, mut secret: impl FnMut(&Reference) -> String) -> Result<Vec<Part>, BadUrlTemplate> {
     let mut parts = Vec::new();
     let mut rest = text;
     while let Some(at) = rest.find(['{', '}']) {
@@ -211,7 +212,7 @@ fn parts(
             "hub" => Part::Hub,
             "event" => Part::Event,
             _ => {
-                let value = secret(&Reference::parse(name).ok_or(BadUrlTemplate::UnknownPlaceholder)?)?;
+                let value = secret(&Reference::parse(name).ok_or(BadUrlTemplate::UnknownPlaceholder)?);
                 Part::Text(utf8_percent_encode(&value, ESCAPED).to_string())
             }
         });
@@ -288,7 +289,6 @@ mod tests {
             ("http://a.example/{env:}", BadUrlTemplate::UnknownPlaceholder),
             ("http://a.example/{{event}}", BadUrlTemplate::UnknownPlaceholder),
             ("http://a.example/?c={@Microsoft.KeyVault(SecretUri=x)}", BadUrlTemplate::UnknownPlaceholder),
-            ("http://a.example/{env:NONE}", BadSecret::NoVariable("NONE".to_owned()).into()),
         ] {
             assert_eq!(parse(text).err(), Some(error), "{text}");
         }

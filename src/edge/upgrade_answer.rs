@@ -89,11 +89,18 @@ async fn upgrade(
     let UpgradeRequest { websocket_key, mut selected, purpose } = handshake;
     let outcome = match purpose {
         Purpose::Begin(begin) => {
+            let anonymous_hub = config.hub(begin.hub.as_str()).anonymous.then(|| begin.hub.clone());
             let mut newcomer = by(deadline, Newcomer::new(&shared, begin, selected)).await?;
             if newcomer.needs_leave() {
                 drop(pending.take());
                 newcomer = newcomer.ask(&parts).await?;
                 deadline = Instant::now() + limit;
+            }
+            // A reload may have closed the hub meanwhile, and removed the handler that guarded it.
+            if anonymous_hub
+                .is_some_and(|hub| !shared.edge.engine.current().get().hub(hub.as_str()).anonymous)
+            {
+                return Err(Refusal::Unavailable);
             }
             let attached = by(deadline, newcomer.open()).await?;
             selected = attached.selected.clone();

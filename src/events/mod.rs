@@ -158,13 +158,24 @@ impl Events {
     /// # Errors
     /// When one of them can't be used: then those before stay.
     pub fn replace(&self, config: &Config) -> Result<bool, EventsError> {
+        self.replace_and(config, || ())
+    }
+
+    /// The same, and calls `also` while nobody can look at the handlers, so that both changes are seen together.
+    ///
+    /// # Errors
+    /// As above. Then `also` is not called.
+    pub fn replace_and(&self, config: &Config, also: impl FnOnce()) -> Result<bool, EventsError> {
         let _one_at_a_time = self.0.replacing.lock();
         let before = self.0.routes();
         let routes = Routes::build(config, &self.0.sender, &before)?;
+        let mut in_force = self.0.routes.write();
+        also();
         if routes.is_same(&before) {
             return Ok(false);
         }
-        *self.0.routes.write() = Arc::new(routes);
+        *in_force = Arc::new(routes);
+        drop(in_force);
         self.0.changes.send_modify(|number| *number += 1);
         Ok(true)
     }

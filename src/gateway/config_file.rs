@@ -96,17 +96,16 @@ impl ConfigFile {
         }
         let access_keys = AccessKeys::new(primary, secondary)?;
         let filter = LogFilter::parse(&config.log)?;
+        let known = self.current.get().warnings();
         // This is the last step that can fail, and the first that changes something.
-        self.events.replace(&config)?;
+        self.events.replace_and(&config, || self.current.set(config.clone()))?;
         self.access_keys.replace(&access_keys);
         // Before the filter changes: a reload that turns the audit log off must be in it.
         Audit::begin("configuration file", None, "reload", changed.join(", ")).done();
         filter.put_in_force();
-        let known = self.current.get().warnings();
         for warning in config.warnings().iter().filter(|warning| !known.contains(warning)) {
             tracing::warn!("{warning}");
         }
-        self.current.set(config);
         Ok(())
     }
 }

@@ -111,6 +111,10 @@ impl LogFilter {
     /// # Errors
     /// When it can't be understood.
     pub fn parse(filter: &str) -> Result<Self, TelemetryError> {
+        // The library would log nothing, not even errors.
+        if filter.trim().is_empty() {
+            return Err(TelemetryError::NoLevel(filter.to_owned()));
+        }
         check_words(filter)?;
         Ok(Self(EnvFilter::builder().parse(filter)?))
     }
@@ -187,18 +191,12 @@ mod tests {
 
     #[test]
     fn a_misspelt_level_switched_the_log_off() {
-        for bad in ["warning", "verbose", "info,debg", "info;debug", "hyper"] {
+        for bad in ["", "warning", "verbose", "info,debg", "info;debug", "hyper"] {
             assert!(matches!(init(LogFormat::Text, bad), Err(TelemetryError::NoLevel(_))), "{bad}");
         }
-        for good in [
-            "",
-            "off",
-            "WARN",
-            "info,oncewire::edge=debug",
-            "oncewire",
-            "info, hyper=warn",
-            "error,[x]=debug",
-        ] {
+        for good in
+            ["off", "WARN", "info,oncewire::edge=debug", "oncewire", "info, hyper=warn", "error,[x]=debug"]
+        {
             assert!(check_words(good).is_ok(), "{good}");
         }
     }

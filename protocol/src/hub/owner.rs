@@ -210,7 +210,7 @@ impl Shard {
     }
 
     fn socket_over(&mut self, now: Time, key: SessionKey, is_closed_by_client: bool) {
-        self.drop_throttled(key);
+        self.drop_resendable(now, key);
         let session = &mut self.sessions[key];
         let first = session.outbox.lock().first_unacknowledged().map(|(id, _)| id);
         session.recoveries.over(now, is_closed_by_client, first);

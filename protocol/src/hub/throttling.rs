@@ -39,8 +39,19 @@ impl Shard {
         self.append_next_batch(now, key);
     }
 
-    /// Forgets what waits for a rate, as if it had been lost with the socket. Official clients send it again, some under a
-    /// new ack id: keeping it would execute it twice.
+    /// The socket is gone. Official clients send the requests with an ack id again, some under a new one, so keeping them would
+    /// execute them twice. Nobody sends the others again: they stay, as far as that leaves no gap.
+    pub(super) fn drop_resendable(&mut self, now: Time, key: SessionKey) {
+        let Session { throttle: Some(throttle), outbox, .. } = &mut self.sessions[key] else { return };
+        for request in throttle.take_from_first_ack_id() {
+            outbox.lock().settle_requests(1, request.bytes);
+        }
+        if throttle.held() > 0 {
+            self.timers.set(now, Timer::Rate(key));
+        }
+    }
+
+    /// Forgets all that waits for a rate.
     pub(super) fn drop_throttled(&mut self, key: SessionKey) {
         let Some(Session { throttle: Some(throttle), outbox, .. }) = self.sessions.get_mut(key) else {
             return;

@@ -29,6 +29,8 @@ pub struct Throttle {
     due: Option<Time>,
     /// Whether too much waited at the last look. Then nothing more goes on, so that the session comes to rest and can be ended.
     was_overfull: bool,
+    /// Duplicates that passed for free. Each request that is paid for makes up for one.
+    free_duplicates: usize,
 }
 
 /// What is left after [`Throttle::release`].
@@ -52,6 +54,7 @@ impl Throttle {
             held_bytes: 0,
             due: None,
             was_overfull: false,
+            free_duplicates: 0,
         }
     }
 
@@ -75,11 +78,15 @@ impl Throttle {
         window: &AckWindow,
         requests: &mut Requests,
     ) -> Backlog {
-        // A repeated ack id is free, but only if nothing in front of it can push it out of the window.
+        // A duplicate is free, but only if nothing in front of it can push it out of the window.
         let mut is_free = requests.is_empty();
         while let Some((came, request)) = self.held.front() {
-            is_free = is_free && seen(request, window) != Seen::New;
-            if !is_free {
+            is_free = is_free
+                && self.free_duplicates < bounds.requests_max
+                && seen(request, window) == Seen::Duplicate;
+            if is_free {
+                self.free_duplicates += 1;
+            } else {
                 if self.was_overfull && self.is_overfull(bounds) {
                     return Backlog::TooLong;
                 }
@@ -91,6 +98,7 @@ impl Throttle {
                     self.was_overfull = self.is_overfull(bounds);
                     return if self.was_overfull { Backlog::TooLong } else { Backlog::Until(due) };
                 }
+                self.free_duplicates = self.free_duplicates.saturating_sub(1);
             }
             if let Some(request) = self.pop() {
                 requests.push(request);
@@ -107,6 +115,18 @@ impl Throttle {
         self.was_overfull &= !self.held.is_empty();
         shrink_if_empty(&mut self.held);
         Some(request)
+    }
+
+    /// Takes out the first request that wants an ack, and all behind it.
+    pub fn take_from_first_ack_id(&mut self) -> Vec<Request> {
+        let kept = self.held.iter().take_while(|(_, request)| request.message.ack_id().is_none()).count();
+        let taken: Vec<_> = self.held.drain(kept..).map(|(_, request)| request).collect();
+        self.held_bytes -= taken.iter().map(|request| request.bytes).sum::<usize>();
+        if kept == 0 {
+            (self.due, self.was_overfull) = (None, false);
+            shrink_if_empty(&mut self.held);
+        }
+        taken
     }
 
     /// The ack for a request that is given up, if it wants one. One that was executed before is still told so.

@@ -242,6 +242,31 @@ fn gateways_with_different_rates_fold_alike_and_a_move_leaves_nothing_behind() {
     cluster.expect_equal_folds();
 }
 
+#[test]
+fn requests_without_an_ack_id_were_lost_when_the_javascript_client_stopped() {
+    let mut world = limited(ONE_MESSAGE, NONE);
+    let ann = world.open("ann");
+    world.send(&ann, (1..=6).map(|n| publish((n == 5).then_some(n), "g", &n.to_string())));
+    world.close(&ann, SocketEnd::Closed);
+    for _ in 0..5 {
+        after(&mut world, 1_000, &ann);
+    }
+    assert_eq!(published(&world), [1, 2, 3, 4]);
+}
+
+#[test]
+fn one_executed_ack_id_let_a_client_send_without_limit() {
+    for (text, free) in [("1", settings().requests.requests_max), ("another", 0)] {
+        let mut world = limited(ONE_MESSAGE, NONE);
+        let ann = world.open("ann");
+        world.send(&ann, (1..=2).map(message));
+        after(&mut world, 0, &ann);
+        world.send(&ann, (0..=free).map(|_| publish(1, "g", text)));
+        assert_eq!(after(&mut world, 0, &ann).len(), free);
+        assert_eq!(after(&mut world, 1_000, &ann).len(), 1);
+    }
+}
+
 proptest! {
     /// The client sends what has no ack again after each recovery.
     #[test]
