@@ -7,10 +7,12 @@ mod about;
 pub mod client;
 mod cluster;
 mod config;
+mod top;
 
 pub use about::FIRST_STEPS;
 pub use cluster::Cluster;
 pub use config::{AsServed, Configuration};
+pub use top::Top;
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -81,6 +83,8 @@ pub enum Command {
     /// Print a client URL with an access token.
     #[command(after_help = TOKEN_EXAMPLES)]
     Token(Token),
+    /// Watch a gateway or a cluster live: throughput, hubs, slow clients, ends.
+    Top(Top),
     /// Check or show the configuration, or print a sample.
     #[command(subcommand)]
     Config(Configuration),

@@ -23,6 +23,7 @@ mod signals;
 mod supervisor;
 mod systemd;
 mod token_command;
+mod top;
 
 use std::io::Write as _;
 use std::process::ExitCode;
@@ -49,6 +50,7 @@ fn main() -> ExitCode {
         Command::Token(arguments) => token_command::run(&arguments),
         Command::Config(command) => config_command::run(&command),
         Command::Health(arguments) => health_command::run(&arguments),
+        Command::Top(arguments) => top::run(&arguments),
         Command::Cluster(command) => cluster_command::run(&command),
         Command::Log(command) => log_command::run(&command),
     };

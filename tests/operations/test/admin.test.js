@@ -112,6 +112,8 @@ test("any gateway of a cluster shows all of it, and closes a connection of anoth
   });
   const seen = await until("its session", async () => (await one.get("connections")).rows[0]);
   assert.deepEqual([seen.id, seen.state, seen.node], [ada.id, "elsewhere", "two"]);
+  const { stdout } = await run(binary("oncewire"), ["top", "--url", one.admin, "--config", one.config]);
+  assert.match(stdout, /^GATEWAYS \(2\).*\none .*\ntwo [^]*^ada +chat +on two/m);
 
   const close = async () => (await one.ask(`hubs/chat/connections/${ada.id}`, { method: "DELETE" })).status;
   assert.deepEqual([await close(), await close(), await ada.closed()], [204, 404, 1000]);

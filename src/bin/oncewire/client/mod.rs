@@ -13,3 +13,5 @@ pub mod send;
 mod session;
 mod socket;
 mod target;
+
+pub use output::escaped;

@@ -1,0 +1,97 @@
+//! Asks the admin API.
+
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::time::Duration;
+
+use anyhow::anyhow;
+use axum::http::Request;
+use axum::http::header::AUTHORIZATION;
+use bytes::Bytes;
+use oncewire::admin::api::answers::{Connection, End, Group, List, Overview, Refusal};
+use oncewire::config::{Config, DEVELOPMENT_ADMIN_PORT, Overrides, Secret};
+use oncewire::http::{HttpClient, Limits};
+use oncewire_protocol::wire::HubName;
+use serde::de::DeserializeOwned;
+use url::Url;
+
+use crate::cli::Top;
+use crate::client::escaped;
+use crate::failure::{Failure, usage};
+
+const LIMITS: Limits = Limits { timeout: Duration::from_secs(15), body_bytes_max: 4 << 20 };
+
+/// All that one screen shows.
+pub struct Snapshot {
+    pub overview: Overview,
+    pub connections: List<Connection>,
+    pub groups: List<Group>,
+    pub ends: List<End>,
+}
+
+pub struct Source {
+    client: HttpClient,
+    url: Url,
+    key: Option<Secret>,
+    hub: Option<HubName>,
+}
+
+impl Source {
+    pub fn new(arguments: &Top) -> Result<Self, Failure> {
+        let (admin_key, admin_listen) = (arguments.admin_key.clone(), arguments.admin_listen);
+        let overrides = Overrides { admin_key, admin_listen, ..Overrides::default() };
+        let config = Config::load_for_admin(arguments.config.as_deref(), overrides).map_err(usage)?;
+        let url = match &arguments.url {
+            Some(url) => url.clone(),
+            None => format!("http://{}", reachable(config.admin_listen)).parse().map_err(usage)?,
+        };
+        let client = HttpClient::new(url.scheme() == "https", arguments.tls_ca.as_deref()).map_err(usage)?;
+        Ok(Self { client, url, key: config.admin_key, hub: arguments.hub.clone() })
+    }
+
+    pub async fn snapshot(&self) -> Result<Snapshot, Failure> {
+        let hub = self.hub.as_ref().map(|hub| ("hub", hub.as_str()));
+        let list: Vec<_> = hub.into_iter().chain([("limit", "100")]).collect();
+        Ok(Snapshot {
+            overview: self.get("overview", &[]).await?,
+            connections: self.get("connections", &[&list[..], &[("order", "outbox")]].concat()).await?,
+            groups: self.get("groups", &list).await?,
+            ends: self.get("ends", &list).await?,
+        })
+    }
+
+    async fn get<T: DeserializeOwned>(&self, operation: &str, query: &[(&str, &str)]) -> Result<T, Failure> {
+        // The address of the page works too.
+        let prefix = self.url.path().trim_end_matches('/');
+        let prefix = prefix.strip_suffix("/admin").unwrap_or(prefix);
+        let origin = self.url.origin().ascii_serialization();
+        let url = Url::parse_with_params(&format!("{origin}{prefix}/admin/api/{operation}"), query)
+            .map_err(usage)?;
+        let mut request = Request::get(url.as_str());
+        if let Some(key) = &self.key {
+            request = request.header(AUTHORIZATION, format!("Bearer {}", key.expose()));
+        }
+        let answer = self.client.fetch(request.body(Bytes::new()).map_err(usage)?, LIMITS).await.map_err(|error| {
+            Failure::Runtime(anyhow!("no answer from {origin}: {error}. Start the gateway, or name its admin listener with --url"))
+        })?;
+        serde_json::from_slice(answer.body()).map_err(|_| match serde_json::from_slice(answer.body()) {
+            Ok(Refusal { code, .. }) if code == "unauthorized" => Failure::Usage(
+                "the admin key is missing or wrong: set ONCEWIRE_ADMIN_KEY, or give the gateway's file with --config".to_owned(),
+            ),
+            Ok(Refusal { message, .. }) => Failure::Runtime(anyhow!("{origin} says: {}", escaped(&message))),
+            Err(_) => Failure::Runtime(anyhow!(
+                "{origin} answers {}, but not as the admin API does: --url needs the address of admin_listen, not that for clients",
+                answer.status()
+            )),
+        })
+    }
+}
+
+/// Where this machine reaches a listener.
+fn reachable(listen: Option<SocketAddr>) -> SocketAddr {
+    match listen {
+        None => (Ipv4Addr::LOCALHOST, DEVELOPMENT_ADMIN_PORT).into(),
+        Some(address) if !address.ip().is_unspecified() => address,
+        Some(SocketAddr::V4(address)) => (Ipv4Addr::LOCALHOST, address.port()).into(),
+        Some(SocketAddr::V6(address)) => (Ipv6Addr::LOCALHOST, address.port()).into(),
+    }
+}

@@ -1,0 +1,73 @@
+//! The terminal while `top` has it. Dropping it puts everything back.
+
+use std::io::{self, Read as _, Write as _, stdin, stdout};
+
+use console::{Term, truncate_str};
+use rustix::termios::{OptionalActions, Termios, tcgetattr, tcsetattr};
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::sync::mpsc;
+
+/// The alternate screen, no cursor, no wrapping of lines.
+const ENTER: &str = "\x1b[?1049h\x1b[?25l\x1b[?7l";
+const LEAVE: &str = "\x1b[?7h\x1b[?25h\x1b[?1049l";
+
+pub struct Terminal {
+    /// `console` can read keys too, but it can't restore the modes when a signal comes meanwhile.
+    modes: Termios,
+    keys: mpsc::Receiver<u8>,
+    resizes: Signal,
+}
+
+impl Terminal {
+    pub fn take() -> io::Result<Self> {
+        let (pressed, keys) = mpsc::channel(1);
+        let terminal =
+            Self { modes: tcgetattr(stdin())?, keys, resizes: signal(SignalKind::window_change())? };
+        let mut raw = terminal.modes.clone();
+        raw.make_raw();
+        tcsetattr(stdin(), OptionalActions::Now, &raw)?;
+        write(ENTER)?;
+        let read = move || {
+            stdin().lock().bytes().map_while(Result::ok).try_for_each(|key| pressed.blocking_send(key))
+        };
+        std::thread::Builder::new().name("keys".to_owned()).spawn(read)?;
+        Ok(terminal)
+    }
+
+    /// Lines and columns.
+    pub fn size(&self) -> (usize, usize) {
+        let (height, width) = Term::stdout().size();
+        (height.into(), width.into())
+    }
+
+    /// The next key, or none when the size changes. The end of the input counts as `q`.
+    pub async fn key_or_resize(&mut self) -> Option<u8> {
+        tokio::select! {
+            key = self.keys.recv() => key.or(Some(b'q')),
+            _ = self.resizes.recv() => None,
+        }
+    }
+
+    /// Replaces the screen with one write, so that it does not flicker.
+    pub fn draw(&self, lines: &[String], footer: &str) -> io::Result<()> {
+        let (height, width) = self.size();
+        let lines = lines.iter().map(String::as_str).chain(std::iter::repeat(""));
+        let lines = lines.take(height.saturating_sub(1)).chain([footer]).zip(1..);
+        let placed =
+            lines.map(|(line, number)| format!("\x1b[{number};1H\x1b[K{}", truncate_str(line, width, "")));
+        write(&placed.collect::<Vec<_>>().concat())
+    }
+}
+
+impl Drop for Terminal {
+    fn drop(&mut self) {
+        // These fail only if the terminal is gone.
+        let _ = write(LEAVE);
+        let _ = tcsetattr(stdin(), OptionalActions::Flush, &self.modes);
+    }
+}
+
+fn write(text: &str) -> io::Result<()> {
+    stdout().write_all(text.as_bytes())?;
+    stdout().flush()
+}
