@@ -64,7 +64,7 @@ test("pictures of the admin page", async (t) => {
   await gateways[0].client(`<b>mallory</b>\u202e${"w".repeat(80)}`, ["lobby", HOSTILE]);
   await page.getByRole("link", { name: "lobby" }).first().click();
   await pictures("connections", "text=mallory");
-  await page.getByText("mallory").click();
+  await page.getByRole("button", { name: "mallory" }).click();
   await page.getByText("Close connection…").click();
   await pictures("closing", "dialog .chips");
   await page.goto(`${gateways[0].admin}/admin/#/ends`);

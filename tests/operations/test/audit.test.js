@@ -6,8 +6,10 @@ import http from "node:http";
 import { test } from "node:test";
 
 import { SECONDARY_ACCESS_KEY } from "../../sdk/js/support/gateway.js";
+import { binary } from "../../sdk/js/support/processes.js";
 import { serviceOf } from "../../sdk/js/support/service.js";
 import { ADMIN_KEY, AdminGateway, HOSTILE } from "../support/admin.js";
+import { run, temporaryFolder } from "../support/programs.js";
 
 const JSON_LOG = ["--store", "memory", "--log-format", "json"];
 
@@ -70,4 +72,12 @@ test("a request that is given up half way leaves a line too", async (t) => {
   const options = { method: "POST", headers: { authorization, "content-type": "application/json" }, agent: false };
   await new Promise((resolve) => http.request(`${gateway.endpoint}/api/hubs/chat/:addToGroups`, options, resolve).on("error", resolve).write("{"));
   assert.deepEqual((await audited(gateway)).map(({ action, outcome }) => [action, outcome]), [["add_to_group", "unknown"]]);
+});
+
+test("a copy of the data names the local user who asked for it", async (t) => {
+  const folder = await temporaryFolder(t);
+  const [data, copy] = [["--data-dir", `${folder}/data`], `${folder}/copy`];
+  const gateway = await AdminGateway.start(t, { args: [...data, "--log-format", "json"] });
+  await run(binary("oncewire"), ["log", "copy", ...data, "--to", copy]);
+  assert.deepEqual(await audited(gateway), [{ message: "audit", who: `uid:${process.getuid()}`, action: "copy", what: copy, outcome: "done" }]);
 });
