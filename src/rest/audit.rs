@@ -9,10 +9,7 @@ use axum::http::{StatusCode, request};
 use super::body::Bulk;
 use super::query::Query;
 use super::route::Kind;
-use crate::telemetry::{Audit, shortened};
-
-/// A longer value is cut, so that it does not push the others out of the line; in bytes.
-const VALUE_BYTES_MAX: usize = 256;
+use crate::telemetry::Audit;
 
 /// The audit line of one request; none if the request changes nothing.
 #[derive(Default)]
@@ -51,10 +48,10 @@ impl Line {
         }
     }
 
-    /// Written like a query, with only those signs encoded by which a value could pass for another parameter.
+    /// Written like a query. Only `&` is encoded, so the text is never longer than the query that it came from.
     fn set_details<'a>(&mut self, pairs: impl Iterator<Item = (&'a str, &'a str)>) {
-        let encoded = |value| shortened(value, VALUE_BYTES_MAX).replace('%', "%25").replace('&', "%26");
-        let pairs: Vec<_> = pairs.map(|(name, value)| format!("{name}={}", encoded(value))).collect();
+        let pairs: Vec<_> =
+            pairs.map(|(name, value)| format!("{name}={}", value.replace('&', "%26"))).collect();
         if let Some(audit) = self.0.as_mut().filter(|_| !pairs.is_empty()) {
             audit.set_details(pairs.join("&"));
         }

@@ -10,8 +10,8 @@ use tracing::Level;
 
 /// The log target of audit lines.
 const TARGET: &str = "oncewire::audit";
-/// A longer field is cut, in bytes.
-const FIELD_BYTES_MAX: usize = 2048;
+/// A longer field is cut, in bytes. Any URL fits, so padding can't push a part of it out of the line.
+const FIELD_BYTES_MAX: usize = 64 * 1024;
 
 /// A change that is under way. Its line is written when this is dropped.
 ///

@@ -8,10 +8,9 @@ import path from "node:path";
 import { clientUrl } from "../../sdk/js/support/client.js";
 import { ACCESS_KEY } from "../../sdk/js/support/gateway.js";
 import { JsonClient } from "../../sdk/js/support/json_client.js";
-import { binary, repositoryFile } from "../../sdk/js/support/processes.js";
+import { binary } from "../../sdk/js/support/processes.js";
+import { NATS_SERVER } from "./container.js";
 import { Daemon, defer, temporaryFolder } from "./programs.js";
-
-const NATS_SERVER = process.env.ONCEWIRE_NATS_SERVER ?? repositoryFile("tests/nats/.venv/bin/nats-server");
 
 export const ADMIN_KEY = "admin-tests-admin-key-0123456789abcdef";
 

@@ -33,7 +33,7 @@ test("each change has a line with who, from where, what and the outcome; questio
   const [service, { id }] = [serviceOf(gateway), await gateway.client("ada")];
   await service.group("lobby").addUser("ada");
   await assert.rejects(service.group("lobby").addConnection("nobody"));
-  await service.removeConnectionsFromGroups(["a&group=b", "x".repeat(257)], "userId eq 'ada'");
+  await service.removeConnectionsFromGroups(["a&group=b", "c"], "userId eq 'ada'");
   await serviceOf(gateway, { key: SECONDARY_ACCESS_KEY }).grantPermission(id, "sendToGroup", { targetName: "news" });
   await service.userExists("ada");
   await service.sendToAll("a payload");
@@ -44,7 +44,7 @@ test("each change has a line with who, from where, what and the outcome; questio
   assert.deepEqual(await audited(gateway), [
     line("add_to_group", "/api/hubs/chat/users/ada/groups/lobby"),
     line("add_to_group", "/api/hubs/chat/groups/lobby/connections/nobody", { outcome: "failed", why: "404 Not Found" }),
-    line("remove_from_group", "/api/hubs/chat/:removeFromGroups", { details: `filter=userId eq 'ada'&group=a%26group=b&group=${"x".repeat(256)}…` }),
+    line("remove_from_group", "/api/hubs/chat/:removeFromGroups", { details: `filter=userId eq 'ada'&group=a%26group=b&group=c` }),
     line("grant", `/api/hubs/chat/permissions/sendToGroup/connections/${id}`, { who: "key:secondary", details: "targetName=news" }),
     line("close", `/admin/api/hubs/chat/connections/${id}`, { who: "key:admin" }),
   ]);
@@ -80,4 +80,12 @@ test("a copy of the data names the local user who asked for it", async (t) => {
   const gateway = await AdminGateway.start(t, { args: [...data, "--log-format", "json"] });
   await run(binary("oncewire"), ["log", "copy", ...data, "--to", copy]);
   assert.deepEqual(await audited(gateway), [{ message: "audit", who: `uid:${process.getuid()}`, action: "copy", what: copy, outcome: "done" }]);
+});
+
+test("padding pushed a token's real roles out of the line", async (t) => {
+  const gateway = await AdminGateway.start(t, { args: JSON_LOG });
+  const authorization = await authorizationOf(gateway, ({ client }) => client.webPubSub.generateClientToken("chat"));
+  const query = `${`role=${"x".repeat(1000)}&`.repeat(60)}role=webpubsub.sendToGroup&group=board`;
+  await (await fetch(`${gateway.endpoint}/api/hubs/chat/:generateToken?${query}`, { method: "POST", headers: { authorization } })).text();
+  assert.equal((await audited(gateway))[0].details, query);
 });
