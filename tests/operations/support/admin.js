@@ -27,7 +27,7 @@ export class AdminGateway {
     const listen = ["--listen", "127.0.0.1:0", "--admin-listen", "127.0.0.1:0"];
     const daemon = new Daemon(t, binary("oncewire"), ["serve", "--config", config, ...listen, ...args]);
     const [, endpoint] = await daemon.says(/^ready: (\S+)/);
-    const [, address] = await daemon.says(/operator's machinery.*?(127\.0\.0\.1:\d+)/);
+    const [, address] = await daemon.says(/listening for health checks.*?(127\.0\.0\.1:\d+)/);
     return Object.assign(new AdminGateway(), { t, daemon, config, keyFile, endpoint, admin: `http://${address}` });
   }
 

@@ -65,7 +65,7 @@ test("dev asks for no key, refuses a name that somebody points at loopback, and 
   });
   assert.deepEqual(await Promise.all(["localhost:1", "127.0.0.1", "localhost.example.com"].map(status)), [200, 200, 403]);
   process.kill(Number((await dev.says(/kill -9 (\d+)/))[1]), "SIGKILL");
-  await dev.until("the next process", () => dev.lines.filter((line) => /operator's machinery/.test(line)).length === 2);
+  await dev.until("the next process", () => dev.lines.filter((line) => /listening for health checks/.test(line)).length === 2);
   assert.equal(await status("localhost"), 200);
 });
 
