@@ -5,6 +5,7 @@ use oncewire_proxy::{Action, Direction, Proxy};
 
 use super::*;
 use crate::store::nats::layout::live_subject;
+use crate::store::nats::stream::Info;
 
 /// Sends a group again as soon as a real gateway does.
 const RESENDING: Patience = Patience { resend: Duration::from_secs(1), ..PATIENT };
@@ -73,6 +74,50 @@ async fn what_was_stored_while_a_gateway_was_cut_off_reaches_its_tail() {
     }
     proxy.refuse(0);
     expect(&mut tail, 0..count).await;
+}
+
+#[tokio::test]
+async fn the_end_of_the_log_includes_what_no_live_message_has_brought() {
+    let nats = Nats::start(1).unwrap();
+    let (writer, reader) = (gateway(settings(&nats)).await, gateway(settings(&nats)).await);
+    reconfigure(&nats, json!({ "republish": null }));
+    for n in 0..5 {
+        writer.append(records(n..n + 1)).await.unwrap();
+        assert_eq!(reader.end_now().await.unwrap(), writer.bounds().await.unwrap().end);
+    }
+}
+
+#[tokio::test]
+async fn a_server_whose_disk_was_wiped_is_rebuilt_and_then_stands_in_for_another() {
+    let mut nats = Nats::start(3).unwrap();
+    let log = gateway_with(settings(&nats), RESENDING).await;
+    log.append(records(0..100)).await.unwrap();
+    let wiped = (nats.leader_of(STREAM).unwrap() + 1) % 3;
+    nats.wipe(wiped).unwrap();
+    log.append(records(100..200)).await.unwrap();
+    nats.restart(wiped).unwrap();
+    nats.wait_until_healthy().unwrap();
+    log.append(records(200..300)).await.unwrap();
+    let is_rebuilt =
+        |info: &Info| info.cluster.replicas.iter().all(|replica| replica.current && replica.lag == 0);
+    eventually(async || log.feed.source.stream.info().await.ok()?.filter(is_rebuilt)).await;
+    nats.kill((wiped + 1) % 3);
+    log.append(records(300..400)).await.unwrap();
+    assert_eq!(first_copies(&log).await, Vec::from_iter(0..400));
+}
+
+#[tokio::test]
+async fn questions_about_unknown_hubs_wait_at_their_limit_and_appends_go_on() {
+    let nats = Nats::start(1).unwrap();
+    let store = connect(settings(&nats)).await;
+    let unknown = HubName::new("unknown").unwrap();
+    let mut questions = Vec::from_iter((0..=LOOKUPS_MAX).map(|_| store.exists(&unknown)));
+    for (asked, question) in questions.iter_mut().enumerate() {
+        assert_eq!(store.lookups.available_permits(), LOOKUPS_MAX - asked);
+        assert!(question.now_or_never().is_none());
+    }
+    open(&store).await.append(records(0..1)).await.unwrap();
+    assert_eq!(try_join_all(questions).await.unwrap(), [false; LOOKUPS_MAX + 1]);
 }
 
 #[tokio::test]
@@ -175,7 +220,7 @@ fn only_a_leader_that_hears_a_majority_is_believed() {
     let is_believed = |leader: Option<&str>, silent_seconds: [u64; 2]| {
         let replicas = silent_seconds.map(|seconds| json!({ "active": seconds * 1_000_000_000 }));
         let info = json!({ "config": { "num_replicas": 3 }, "state": {}, "cluster": { "leader": leader, "replicas": replicas } });
-        serde_json::from_value::<stream::Info>(info).unwrap().is_from_leader()
+        serde_json::from_value::<Info>(info).unwrap().is_from_leader()
     };
     assert!(is_believed(Some("n0"), [2, 60]));
     assert!(!is_believed(Some("n0"), [3, 60]));

@@ -37,7 +37,8 @@ const SESSIONS_AT_ONCE: usize = 500;
 /// is published to the same stream, with one in flight for each gateway. `ratio` is the first rate divided by the second.
 ///
 /// CPU: one gateway has all clients, and another only reads. Each figure is all the CPU time of its process divided by the
-/// publishes or deliveries, so the proposer's includes its sockets.
+/// publishes or deliveries, so the proposer's includes its sockets. `alone, in memory` is the same load on a gateway without
+/// NATS, and shows what the sockets and the fold cost anyway.
 ///
 /// Sessions: they are opened at one gateway and left without sockets. The other gateway's resident memory is read before and
 /// after. A fresh gateway is started at once, and another when the leader has written checkpoints.
@@ -176,6 +177,8 @@ impl Bench<'_> {
 
     /// Applies a load to one of two gateways, and notes what each process spends on an operation.
     fn cost(&mut self, about: &str, load: impl Fn(&Self, &Running) -> Result<Measurement>) -> Result<()> {
+        let alone = load(self, &self.args.gateway.server(&["--store=memory".to_owned()]).start(None)?)?;
+        self.note(about, &[("alone, in memory", alone.cpu_ns_per_operation() / 1e3)]);
         let gateways = self.new_cluster(2)?;
         let pids =
             [gateways[1].pid()].into_iter().chain((0..SERVERS).filter_map(|index| self.nats.pid(index)));
