@@ -1,14 +1,16 @@
 //! Puts the rooms together: from a configuration and a listener to a running gateway.
+//!
+//! The large futures are boxed here. Otherwise each program and test that awaits them would compile them again.
 
 mod config_file;
 mod storage;
 
-use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 
+use futures_util::future::BoxFuture;
 use futures_util::future::join;
 use oncewire_protocol::log::BootId;
 use tokio::net::TcpListener;
@@ -108,9 +110,9 @@ impl Listeners {
     }
 
     /// Answers probes until it is dropped, for the time in which a gateway waits for NATS. Returns only if that fails.
-    pub async fn answer_probes(&self, config: &Config) -> io::Error {
+    pub fn answer_probes(&self, config: &Config) -> BoxFuture<'_, io::Error> {
         let config = Arc::new(config.clone());
-        edge::stand_in(config, self.http.as_ref(), self.admin.as_ref(), admin::starting_router()).await
+        Box::pin(edge::stand_in(config, self.http.as_ref(), self.admin.as_ref(), admin::starting_router()))
     }
 }
 
@@ -156,11 +158,13 @@ impl Gateway {
     /// # Errors
     /// When the configuration has no access key, or one that can't be used, and the same for TLS and event handlers; or the
     /// storage can't be opened.
-    pub async fn open(config: Config) -> Result<Self, GatewayError> {
-        let config = Arc::new(config);
-        let boot = BootId(rand::random());
-        let storage = Storage::open(&config, boot).await?;
-        Self::with(config, storage, boot)
+    pub fn open(config: Config) -> BoxFuture<'static, Result<Self, GatewayError>> {
+        Box::pin(async {
+            let config = Arc::new(config);
+            let boot = BootId(rand::random());
+            let storage = Storage::open(&config, boot).await?;
+            Self::with(config, storage, boot)
+        })
     }
 
     /// A gateway with a storage of its own.
@@ -239,11 +243,15 @@ impl Gateway {
     ///
     /// # Errors
     /// When the store can't tell which hubs it has, or can't go on: what is on the disk can only be told by the next start.
-    pub async fn serve(
+    pub fn serve(
         self,
         listeners: Listeners,
-        shutdown: impl Future<Output = ()>,
-    ) -> Result<(), GatewayError> {
+        shutdown: BoxFuture<'static, ()>,
+    ) -> BoxFuture<'static, Result<(), GatewayError>> {
+        Box::pin(self.run(listeners, shutdown))
+    }
+
+    async fn run(self, listeners: Listeners, shutdown: BoxFuture<'static, ()>) -> Result<(), GatewayError> {
         let engine = self.engine.clone();
         let readiness = self.readiness;
         let gate = Gate::new(&self.config, Arc::clone(engine.counters()));

@@ -66,7 +66,7 @@ pub fn run(
         let readiness = gateway.readiness();
         let replays = gateway.engine().replays();
         let progress = Watched::new("restoring hubs", move || replays.progress());
-        let serving = gateway.serve(listeners, stopped);
+        let serving = gateway.serve(listeners, Box::pin(stopped));
         let greeting = async {
             readiness.reached().await;
             drop(progress);

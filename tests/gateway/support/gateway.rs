@@ -71,11 +71,14 @@ impl Gateway {
         let (stop, stopped) = oneshot::channel();
         let served = tokio::spawn(async move {
             gateway
-                .serve(listeners, async {
-                    if stopped.await.is_err() {
-                        std::future::pending::<()>().await;
-                    }
-                })
+                .serve(
+                    listeners,
+                    Box::pin(async {
+                        if stopped.await.is_err() {
+                            std::future::pending::<()>().await;
+                        }
+                    }),
+                )
                 .await
                 .unwrap();
         });
