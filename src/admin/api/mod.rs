@@ -9,7 +9,7 @@
 //! | `overview.rs` | totals, hubs, gateways, and the last minutes |
 //! | `lists.rs` | connections, groups and ends |
 //! | `connection.rs` | one connection: show it, close it |
-//! | `page.rs` | the files of `web-admin`, and the headers that protect them |
+//! | `page.rs` | the files of `src/admin/page`, and the headers that protect them |
 //! | `error.rs` | why a request is refused |
 
 mod access;

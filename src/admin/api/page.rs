@@ -1,4 +1,4 @@
-//! The files of `web-admin`, which are part of the program. They hold no data, so they need no key.
+//! The files of `src/admin/page`, which are part of the program. They hold no data, so they need no key.
 
 use axum::Router;
 use axum::http::HeaderValue;
@@ -8,7 +8,7 @@ use axum::routing::get;
 use rust_embed::Embed;
 
 #[derive(Embed)]
-#[folder = "web-admin"]
+#[folder = "src/admin/page"]
 struct Files;
 
 /// Only the page's own files may run, and no script can turn a text into markup: clients choose the names that it shows.
