@@ -35,7 +35,9 @@ use serde::{Deserialize, Serialize};
 use url::Url;
 
 pub use address_range::{AddressRange, BadAddressRange};
-pub use addresses::{BadListenAddress, BadPublicUrl, Listener, is_loopback, listen_address, public_url};
+pub use addresses::{
+    BadListenAddress, BadPublicUrl, Listener, is_loopback, listen_address, public_url, reachable,
+};
 pub use admin::{AdminKeyError, DEVELOPMENT_ADMIN_KEY, DEVELOPMENT_ADMIN_PORT};
 pub use cluster::{ClusterConfigError, ClusterOverrides};
 pub use current::{Current, Reload};

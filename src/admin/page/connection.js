@@ -13,7 +13,9 @@ const FACTS = {
   Groups: ({ hub, groups, groupNames }) => {
     if (!groupNames?.length) return count(groups);
     const links = groupNames.map((group) => link("connections", { hub, group }, name(group)));
-    return h("div", { class: "chips" }, links, groups > links.length && `and ${count(groups - links.length)} more`);
+    // The link may lead to the page that is open already.
+    const click = ({ target }) => target.closest("a")?.closest("dialog").close();
+    return h("div", { class: "chips", click }, links, groups > links.length && `and ${count(groups - links.length)} more`);
   },
 };
 

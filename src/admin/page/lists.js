@@ -47,7 +47,10 @@ function list({ noun, title, about, hint, choice, columns, empty }) {
       polling?.abort();
       polling = new AbortController();
       fill(chips, ["hub", "group"].filter((key) => filters.has(key)).map(chip));
-      const refused = (error) => table.show([], error.message);
+      const refused = (error) => {
+        table.show([], error.message);
+        fill(total);
+      };
       poll(`${view}?${filters}&limit=${ROWS}`, show, { signal: AbortSignal.any([signal, polling.signal]), refused });
     }
 

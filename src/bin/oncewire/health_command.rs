@@ -1,6 +1,6 @@
 //! `oncewire health`: a health check for images that have no curl.
 
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -51,9 +51,5 @@ async fn ask(address: SocketAddr, path: &str) -> anyhow::Result<()> {
 
 /// A listener on all addresses is reached over loopback.
 fn to_dial(listening: SocketAddr) -> SocketAddr {
-    match listening {
-        _ if !listening.ip().is_unspecified() => listening,
-        SocketAddr::V4(_) => (Ipv4Addr::LOCALHOST, listening.port()).into(),
-        SocketAddr::V6(_) => (Ipv6Addr::LOCALHOST, listening.port()).into(),
-    }
+    SocketAddr::new(oncewire::config::reachable(listening.ip()), listening.port())
 }

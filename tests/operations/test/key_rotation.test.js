@@ -15,6 +15,7 @@ import { page } from "../../sdk/js/support/pages.js";
 import { binary, repositoryFile } from "../../sdk/js/support/processes.js";
 import { serviceOf } from "../../sdk/js/support/service.js";
 import { until } from "../../sdk/js/support/waiting.js";
+import { NATS_SERVER } from "../support/container.js";
 import { Daemon, defer, temporaryFolder } from "../support/programs.js";
 
 const OLD = "the-old-key-0123456789abcdef-0123456789";
@@ -156,10 +157,9 @@ async function mountSecret(folder, [primary, secondary]) {
 
 test("a cluster rotates its key from a Kubernetes Secret, one gateway after the other", async (t) => {
   const application = await startApplication(t);
-  const server = process.env.ONCEWIRE_NATS_SERVER ?? repositoryFile("tests/nats/.venv/bin/nats-server");
   const natsFolder = await temporaryFolder(t);
   await writeFile(path.join(natsFolder, "nats.conf"), `listen: "127.0.0.1:-1"\nmax_payload: 8MB\njetstream { store_dir: "${natsFolder}" }`);
-  const nats = new Daemon(t, server, ["-c", path.join(natsFolder, "nats.conf")]);
+  const nats = new Daemon(t, NATS_SERVER, ["-c", path.join(natsFolder, "nats.conf")]);
   const [, address] = await nats.says(/client connections on (\S+)/);
   await nats.says(/Server is ready/);
   const gateways = [];

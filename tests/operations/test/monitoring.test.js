@@ -13,10 +13,10 @@ import { JsonClient, refusal } from "../../sdk/js/support/json_client.js";
 import { binary, repositoryFile } from "../../sdk/js/support/processes.js";
 import { serviceOf } from "../../sdk/js/support/service.js";
 import { sleep } from "../../sdk/js/support/waiting.js";
+import { NATS_SERVER } from "../support/container.js";
 import { Daemon, defer, needs, ownAddress, run, temporaryFolder } from "../support/programs.js";
 
 const sample = (name) => readFileSync(repositoryFile(`docs/deploy/monitoring/${name}`), "utf8");
-const NATS_SERVER = process.env.ONCEWIRE_NATS_SERVER ?? repositoryFile("tests/nats/.venv/bin/nats-server");
 const LIBFAKETIME = readdirSync("/usr/lib").map((name) => `/usr/lib/${name}/faketime/libfaketime.so.1`).find(existsSync);
 
 /** Waits until `condition()` is truthy, and returns its value. It asks seldom, because each attempt is work. */
@@ -39,17 +39,17 @@ function startDoomed(t, [name, ...args], env) {
 /** `inside` is a command that runs the gateway's own. */
 async function startGateway(t, toml, { inside = [], env } = {}) {
   const [host, config] = [ownAddress(), `${await temporaryFolder(t)}/oncewire.toml`];
-  const instance = `${host}:61081`;
-  await writeFile(config, `listen = "${host}:61080"\nadmin_listen = "${instance}"\naccess_key = "${ACCESS_KEY}"\n${toml}`);
+  const instance = `${host}:31081`;
+  await writeFile(config, `listen = "${host}:31080"\nadmin_listen = "${instance}"\naccess_key = "${ACCESS_KEY}"\n${toml}`);
   const daemon = startDoomed(t, [...inside, binary("oncewire"), "serve", "--config", config], env);
   await daemon.says(/ready:/);
-  const service = () => serviceOf({ endpoint: `http://${host}:61080` }, { retryOptions: { maxRetries: 0 } });
+  const service = () => serviceOf({ endpoint: `http://${host}:31080` }, { retryOptions: { maxRetries: 0 } });
   const url = async (groups) => (await service().getClientAccessToken({ roles: ["webpubsub.sendToGroup"], groups })).url;
   return { daemon, instance, service, url, connect: async (groups) => JsonClient.connect(t, await url(groups)) };
 }
 
 async function startNats(t) {
-  const [address, folder] = [`${ownAddress()}:61222`, await temporaryFolder(t)];
+  const [address, folder] = [`${ownAddress()}:31222`, await temporaryFolder(t)];
   await writeFile(`${folder}/nats.conf`, `listen: "${address}"\nmax_payload: 8MB\njetstream { store_dir: "${folder}" }`);
   const daemon = startDoomed(t, [NATS_SERVER, "-c", `${folder}/nats.conf`]);
   await daemon.says(/Server is ready/);
@@ -69,7 +69,7 @@ async function startHandler(t, status) {
 
 /** Returns a function that asks it a query. */
 async function startPrometheus(t, instances) {
-  const [address, folder] = [`${ownAddress()}:61090`, await temporaryFolder(t)];
+  const [address, folder] = [`${ownAddress()}:31090`, await temporaryFolder(t)];
   const config = sample("prometheus.yml").replace('["127.0.0.1:7081"]', JSON.stringify(instances));
   await writeFile(`${folder}/prometheus.yml`, config.replaceAll("15s", "2s"));
   await writeFile(`${folder}/alerts.yml`, sample("alerts.yml").replaceAll(/for: \w+/g, "for: 0s"));
@@ -156,7 +156,7 @@ const TROUBLES = {
   },
 
   async noIssuer(t) {
-    const oidc = `[[oidc]]\nissuer = "http://${ownAddress()}:61088"\nkeys_cooldown_seconds = 1`;
+    const oidc = `[[oidc]]\nissuer = "http://${ownAddress()}:31088"\nkeys_cooldown_seconds = 1`;
     return [await startGateway(t, `store = "memory"\n${oidc}`), { IssuerUnreachable() {} }];
   },
 

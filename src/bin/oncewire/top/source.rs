@@ -1,6 +1,6 @@
 //! Asks the admin API.
 
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use anyhow::anyhow;
@@ -90,8 +90,6 @@ impl Source {
 fn reachable(listen: Option<SocketAddr>) -> SocketAddr {
     match listen {
         None => (Ipv4Addr::LOCALHOST, DEVELOPMENT_ADMIN_PORT).into(),
-        Some(address) if !address.ip().is_unspecified() => address,
-        Some(SocketAddr::V4(address)) => (Ipv4Addr::LOCALHOST, address.port()).into(),
-        Some(SocketAddr::V6(address)) => (Ipv6Addr::LOCALHOST, address.port()).into(),
+        Some(address) => (oncewire::config::reachable(address.ip()), address.port()).into(),
     }
 }
