@@ -12,7 +12,7 @@ import { test } from "node:test";
 import { clientUrl } from "../../sdk/js/support/client.js";
 import { JsonClient, refusal } from "../../sdk/js/support/json_client.js";
 import { page } from "../../sdk/js/support/pages.js";
-import { binary, repositoryFile } from "../../sdk/js/support/processes.js";
+import { binary } from "../../sdk/js/support/processes.js";
 import { serviceOf } from "../../sdk/js/support/service.js";
 import { until } from "../../sdk/js/support/waiting.js";
 import { NATS_SERVER } from "../support/container.js";
