@@ -118,9 +118,13 @@ impl<R: Reloaded> Watch<R> {
                 Ok(()) = orders.changed() => true,
             };
             let looked = tokio::task::spawn_blocking(move || {
+                let was_refused = self.suspect.as_ref().is_some_and(|(_, looks)| *looks >= 2);
                 let outcome = if is_ordered { self.look_as_ordered() } else { self.look() };
                 // Here, so that a change just before a stop is logged too.
                 match outcome {
+                    Outcome::Nothing if was_refused && self.suspect.is_none() => {
+                        tracing::info!("the files are valid again; nothing has changed");
+                    }
                     Outcome::Nothing => {}
                     Outcome::Taken => self.reloaded.log_taken(),
                     Outcome::Refused(error) => self.reloaded.log_refused(&error),

@@ -15,10 +15,15 @@ pub struct AddressRange {
 
 /// That a text is neither an address nor a network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("this is an address or a network, such as 192.0.2.1, 10.0.0.0/8 or 2001:db8::/32")]
+#[error("it must be an address or a network, such as 192.0.2.1, 10.0.0.0/8 or 2001:db8::/32")]
 pub struct BadAddressRange;
 
 impl AddressRange {
+    /// Whether it holds every address of its family.
+    pub fn is_everybody(&self) -> bool {
+        self.prefix_bits == 0
+    }
+
     /// Whether an address is among them.
     pub fn contains(&self, address: IpAddr) -> bool {
         let common_bits = match (self.network, address.to_canonical()) {
@@ -69,6 +74,15 @@ impl TryFrom<String> for AddressRange {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn trusting_everybody_gave_no_warning() {
+        for (range, warnings) in [("0.0.0.0/0", 1), ("::/0", 1), ("10.0.0.0/8", 0)] {
+            let text = format!("trusted_proxies = [\"{range}\"]");
+            let config = crate::config::Config::from_toml(&text, Default::default()).unwrap();
+            assert_eq!(config.warnings().len(), warnings, "{range}");
+        }
+    }
 
     #[test]
     fn a_range_holds_the_addresses_that_begin_as_it_does() {

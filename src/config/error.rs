@@ -148,6 +148,11 @@ pub enum ConfigWarning {
         "tls_client_certificates is \"required\", but listen serves plain http, where no client needs a certificate"
     )]
     WayAroundCertificates,
+    /// `trusted_proxies` holds every address.
+    #[error(
+        "trusted_proxies holds every address, so any client can claim to be another: name only your proxies"
+    )]
+    EverybodyTrusted,
     /// Official clients try to resume for 30 seconds.
     #[error("{key} is below 30: a client that is still trying to resume may find its session gone")]
     ShortRetention {

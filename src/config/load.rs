@@ -323,6 +323,8 @@ pub(super) fn warnings(config: &Config) -> Vec<ConfigWarning> {
     let asks_for_https = ![usual, moved].contains(&config.tls_listen) && !config.is_tls_on();
     warnings.extend(asks_for_https.then_some(ConfigWarning::HttpsWithoutCertificate));
     warnings.extend(config.has_way_around_certificates().then_some(ConfigWarning::WayAroundCertificates));
+    let trusts_all = config.trusted_proxies.iter().any(|range| range.is_everybody());
+    warnings.extend(trusts_all.then_some(ConfigWarning::EverybodyTrusted));
     let mut look = |prefix: &str, own: &HubOverrides| {
         let key = |name: &str| format!("{prefix}{name}");
         if own.session_retention_seconds.is_some_and(|seconds| seconds < 30) {
@@ -397,7 +399,7 @@ fn in_plain_words(key: &str, message: &str) -> String {
         "a string" | "path string" => format!("it wants a text in quotes: {name} = \"…\""),
         "a sequence" => format!("it wants a list: {name} = [\"…\"]"),
         _ if expected.starts_with("struct ") || expected == "a map" => {
-            "it is a section, with keys of its own".to_owned()
+            "it must be a section, with keys of its own".to_owned()
         }
         _ => message.to_owned(),
     }

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 
 use axum::Json;
+use axum::extract::rejection::PathRejection;
 use axum::extract::{ConnectInfo, Path, State};
 use axum::http::{StatusCode, Uri};
 use oncewire_protocol::hub::{Presence, SessionSummary};
@@ -19,8 +20,9 @@ const CLOSE_REASON: &str = "Closed by an operator.";
 
 pub(super) async fn show(
     State(engine): State<Engine>,
-    Path((hub, id)): Path<(String, String)>,
+    path: Result<Path<(String, String)>, PathRejection>,
 ) -> Result<Json<ConnectionDetails>, AdminError> {
+    let Path((hub, id)) = path.map_err(|_| AdminError::NoSuchConnection)?;
     let name = hub_name(&hub)?;
     let found = find_hub(&engine, &name).await?.survey_session(ConnectionId::new(&id)).await;
     let (session, groups) =
@@ -32,9 +34,10 @@ pub(super) async fn show(
 pub(super) async fn close(
     State(engine): State<Engine>,
     ConnectInfo(from): ConnectInfo<SocketAddr>,
-    Path((hub, id)): Path<(String, String)>,
+    path: Result<Path<(String, String)>, PathRejection>,
     uri: Uri,
 ) -> Result<StatusCode, AdminError> {
+    let Path((hub, id)) = path.map_err(|_| AdminError::NoSuchConnection)?;
     let audit = Audit::begin("key:admin", Some(from.ip()), "close", uri.path());
     let outcome = close_session(&engine, &hub, ConnectionId::new(&id)).await;
     match &outcome {

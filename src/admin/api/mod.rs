@@ -48,6 +48,7 @@ pub fn router(health: Health) -> (Router, impl Future<Output = ()>) {
         .route("/admin/api/ends", get(lists::ends))
         .route("/admin/api/hubs/{hub}/connections/{id}", one)
         .route("/admin/api/{*other}", any(async || AdminError::NoSuchOperation))
+        .method_not_allowed_fallback(async || AdminError::NoSuchOperation)
         .route_layer(from_fn_with_state(access, access::guard))
         .with_state(lists);
     (api.merge(page::router()).route_layer(map_response(page::protect)), observer.run())

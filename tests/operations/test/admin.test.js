@@ -27,6 +27,9 @@ test("only the admin key in its header opens the API, and only on the admin list
     assert.equal((await gateway.ask(operation, { method, headers: { ...bearer(ADMIN_KEY), "sec-fetch-site": "same-site" } })).status, 403);
   }
   assert.equal((await gateway.get(one)).state, "connected");
+  for (const [operation, method] of [["hubs/chat/connections/%ff", "GET"], ["overview", "POST"]]) {
+    assert.equal((await (await gateway.ask(operation, { method })).json()).code, "not_found");
+  }
   assert.equal((await fetch(`${gateway.endpoint}/admin/api/overview`, { headers: bearer(ADMIN_KEY) })).status, 404);
   assert.equal((await fetch(`${gateway.admin}/api/health`)).status, 200);
   await gateway.daemon.stop();

@@ -314,7 +314,9 @@ impl Session {
             }
             (DialError::Network(_), true) => ". Start `oncewire dev`, or name another gateway with --connect",
             (DialError::Network(_), false) => ". Check the address, and that the gateway is running",
-            (DialError::Tls(_), _) => ". To trust a private certificate, use --tls-ca",
+            (DialError::Tls(_), _) => {
+                ". To trust a private certificate, use --tls-ca. A self-signed one needs CA:FALSE"
+            }
             (DialError::Handshake(_), _) => ". Check the port, and whether it needs TLS",
             (DialError::Refused(..), _) => "",
         })
