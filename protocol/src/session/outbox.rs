@@ -235,9 +235,12 @@ impl Outbox {
 
     /// Whether more waits than the limits allow.
     pub fn is_over_limits(&self) -> bool {
-        let times = if self.restored_up_to.is_some() { 2 } else { 1 };
-        self.entries.len() > self.limits.messages_max.saturating_mul(times)
-            || self.content_bytes > self.limits.bytes_max.saturating_mul(times)
+        let is_over = |times| {
+            self.entries.len() > self.limits.messages_max.saturating_mul(times)
+                || self.content_bytes > self.limits.bytes_max.saturating_mul(times)
+        };
+        // Each delivery asks twice, so the usual answer comes first.
+        is_over(1) && (self.restored_up_to.is_none() || is_over(2))
     }
 
     /// Payload and metadata that wait, in bytes.
