@@ -157,12 +157,16 @@ pub fn run(args: &RestartArgs) -> Result<()> {
     writeln!(
         io::stderr(),
         "{} sessions after a kill: open in {open_seconds:.2} s, {:.0} MB resident; disk {:.0} MB when killed, {:.0} MB \
-         at rest, {:.2} of what is kept",
+         at rest{}",
         load.sessions,
         open_resident_bytes as f64 / 1e6,
         killed_disk_bytes as f64 / 1e6,
         rest_disk_bytes as f64 / 1e6,
-        report.rest_disk_to_kept
+        if kept_bytes == 0 {
+            String::new()
+        } else {
+            format!(", {:.2} of what is kept", report.rest_disk_to_kept)
+        }
     )?;
     report::print_json(&report)
 }
