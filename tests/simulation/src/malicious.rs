@@ -38,6 +38,8 @@ pub struct Malicious {
     is_test: bool,
     /// The socket that the newest one took the session from.
     stale: Option<u64>,
+    /// Whether that socket belongs to a session that it has given up since.
+    is_stale_given_up: bool,
     largest: SequenceId,
     next_ack_id: AckId,
     asked: Vec<Upstream>,
@@ -58,6 +60,7 @@ impl Malicious {
             is_open: false,
             is_test: false,
             stale: None,
+            is_stale_given_up: false,
             largest: 0,
             next_ack_id: 0,
             asked: Vec::new(),
@@ -128,6 +131,7 @@ impl Malicious {
 
     fn give_up(&mut self, world: &mut World, code: Option<u16>, by: ClosedBy) {
         let Some(session) = self.session.take() else { return };
+        self.is_stale_given_up = true;
         world.record(closed(&session, code, by));
         self.over.extend(self.token.take().map(|token| (session, token)));
     }
@@ -348,6 +352,7 @@ impl Malicious {
     /// Resumes its own session over a second socket and keeps the first one.
     fn take_over(&mut self, world: &mut World, conn: u64) {
         let (Some(session), Some(token)) = (self.session.clone(), self.token.clone()) else { return };
+        self.is_stale_given_up = false;
         if let Some(stale) = self.stale.replace(conn) {
             world.client_closes(stale, None);
         }
@@ -360,8 +365,9 @@ impl Malicious {
     /// and whatever comes of it is a message that nobody published.
     fn write_to_stale(&mut self, world: &mut World) {
         let node_of = |conn: Option<u64>| Some(world.conns.get(&conn?)?.at.node);
-        if world.weather.is_cluster && node_of(self.stale) != node_of(self.conn) {
-            // The other gateway speaks for the session until it has read of the new socket.
+        if world.weather.is_cluster && (self.is_stale_given_up || node_of(self.stale) != node_of(self.conn)) {
+            // A gateway speaks for the session until it has read of the new socket. Only a newer socket of the same session
+            // at the same gateway shows that it has.
             return;
         }
         let Some(stale) = self.stale else { return };

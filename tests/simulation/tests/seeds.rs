@@ -37,6 +37,14 @@ fn worlds_pass_and_everything_happens_in_some() {
     assert!(idle.is_empty(), "the checker never came to judge these: {idle:?}");
 }
 
+#[test]
+fn a_socket_of_another_session_was_taken_as_proof_of_a_takeover() {
+    for seed in [48_223, 71_968, 76_128] {
+        let failure = run(CLUSTER_SEEDS_FROM + seed, Trace::default()).failure;
+        assert_eq!(failure.map(|failure| failure.to_string()), None, "{seed}");
+    }
+}
+
 fn work(next: &AtomicU64, total: &Mutex<Total>) {
     loop {
         let seed = next.fetch_add(1, Ordering::Relaxed);
