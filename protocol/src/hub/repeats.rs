@@ -1,8 +1,8 @@
 //! Which appends were applied already, so that the second copy of a retried one is passed over (R8).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use crate::log::{AppliedAppends, BootId, BootKey};
+use crate::log::{AppliedAppends, BootId, BootKey, CounterSet};
 
 /// Applied counters for each boot and shard. What is remembered is bounded by the appends in flight: each key says
 /// below which counter nothing new can come.
@@ -14,7 +14,7 @@ pub struct Repeats {
 #[derive(Debug, Default)]
 struct Applied {
     settled_below: u64,
-    counters: BTreeSet<u64>,
+    counters: CounterSet,
 }
 
 impl Repeats {
@@ -24,7 +24,7 @@ impl Repeats {
             boot: *boot,
             shard: *shard,
             settled_below: applied.settled_below,
-            counters: applied.counters.iter().copied().collect(),
+            counters: applied.counters.iter().collect(),
         });
         proposers.collect()
     }
@@ -47,7 +47,7 @@ impl Repeats {
         }
         if key.settled_below > applied.settled_below {
             applied.settled_below = key.settled_below;
-            applied.counters = applied.counters.split_off(&key.settled_below);
+            applied.counters.remove_below(key.settled_below);
         }
         true
     }
@@ -98,6 +98,6 @@ mod tests {
         for counter in 1..10_000 {
             assert!(repeats.insert(&key(counter, counter.saturating_sub(3).max(1))));
         }
-        assert!(repeats.proposers.values().all(|applied| applied.counters.len() <= 4));
+        assert!(repeats.proposers.values().all(|applied| applied.counters.iter().count() <= 4));
     }
 }

@@ -20,7 +20,7 @@
 //! | `Added`, `Removed` | 3, 4 | as `Joined` |
 //! | bodies | 40 to 53 | invocations, streams, transactions, subscriptions, readers |
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use prost::Message as _;
 
 use super::application_encoding::{StoredIdempotencyKey, StoredRefused, StoredSelection};
@@ -67,11 +67,17 @@ pub enum RecordError {
 impl Record {
     /// The record's bytes in the log.
     pub fn encode(&self) -> Bytes {
+        let mut out = Vec::new();
+        self.encode_to(&mut out);
+        out.into()
+    }
+
+    /// Adds the same bytes to a buffer.
+    pub fn encode_to(&self, out: &mut Vec<u8>) {
         let message = StoredRecord::from(self);
-        let mut out = BytesMut::with_capacity(1 + message.encoded_len());
-        out.put_u8(self.version());
-        message.encode_raw(&mut out);
-        out.freeze()
+        out.reserve(1 + message.encoded_len());
+        out.push(self.version());
+        message.encode_raw(out);
     }
 
     /// The earliest version that has all of what is in it.
@@ -83,13 +89,13 @@ impl Record {
         }
     }
 
-    /// Reads a record; payload bytes are shared with `stored`, not copied.
-    pub fn decode(stored: Bytes) -> Result<Self, RecordError> {
+    /// Reads a record. Its payload is a copy, so a message that a session keeps does not keep the bytes around it.
+    pub fn decode(stored: &[u8]) -> Result<Self, RecordError> {
         let version = *stored.first().ok_or(RecordError::Empty)?;
         if !(1..=RECORD_VERSION).contains(&version) {
             return Err(RecordError::UnknownVersion(version));
         }
-        let message = StoredRecord::decode(stored.slice(1..));
+        let message = StoredRecord::decode(&stored[1..]);
         message.map_err(|error| RecordError::Damaged(error.to_string()))?.try_into()
     }
 }

@@ -21,16 +21,14 @@ mod fixtures;
 proptest! {
     #[test]
     fn records_come_back(record in record()) {
-        prop_assert_eq!(Record::decode(record.encode()), Ok(record));
+        prop_assert_eq!(Record::decode(&record.encode()), Ok(record));
     }
 
     #[test]
-    fn a_payload_is_shared_with_the_stored_bytes(published in published(), key in key()) {
-        let body = Body::Published(published);
-        let stored = Record { key, time: Time(1), sequence_ack: None, body }.encode();
-        let Body::Published(read) = Record::decode(stored.clone()).unwrap().body else { panic!("another body") };
-        let payload = read.payload.bytes;
-        prop_assert!(payload.is_empty() || stored.as_ptr_range().contains(&payload.as_ptr()));
+    fn a_record_is_added_behind_what_a_buffer_holds(first in record(), second in record()) {
+        let mut both = first.encode().to_vec();
+        second.encode_to(&mut both);
+        prop_assert_eq!(both, [first.encode(), second.encode()].concat());
     }
 
     #[test]
@@ -44,7 +42,7 @@ proptest! {
     fn no_part_of_a_record_is_a_record(record in record()) {
         let stored = record.encode();
         for bytes in 0..stored.len() {
-            prop_assert!(Record::decode(stored.slice(..bytes)).is_err(), "{} of {} bytes", bytes, stored.len());
+            prop_assert!(Record::decode(&stored[..bytes]).is_err(), "{} of {} bytes", bytes, stored.len());
         }
     }
 
@@ -53,8 +51,8 @@ proptest! {
         if let Some(version) = bytes.first_mut().filter(|_| is_known) {
             *version = 1;
         }
-        if let Ok(record) = Record::decode(bytes.into()) {
-            prop_assert_eq!(Record::decode(record.encode()), Ok(record));
+        if let Ok(record) = Record::decode(&bytes) {
+            prop_assert_eq!(Record::decode(&record.encode()), Ok(record));
         }
     }
 
@@ -67,14 +65,14 @@ proptest! {
         let mut stored = record.encode().to_vec();
         let at = at.index(stored.len());
         stored[at] ^= flipped;
-        let read = Record::decode(stored.into());
+        let read = Record::decode(&stored);
         if at == 0 {
             let version = record.version() ^ flipped;
             if !(1..=RECORD_VERSION).contains(&version) {
                 prop_assert_eq!(read, Err(RecordError::UnknownVersion(version)));
             }
         } else if let Ok(read) = read {
-            prop_assert_eq!(Record::decode(read.encode()), Ok(read));
+            prop_assert_eq!(Record::decode(&read.encode()), Ok(read));
         }
     }
 }
@@ -83,7 +81,7 @@ proptest! {
 fn each_version_is_read_for_ever() {
     for (name, record) in fixtures::all() {
         let stored = fixture(record.version(), name);
-        assert_eq!(Record::decode(stored.clone()), Ok(record.clone()), "{name}");
+        assert_eq!(Record::decode(&stored), Ok(record.clone()), "{name}");
         assert_eq!(record.encode(), stored, "{name}");
     }
 }
@@ -137,7 +135,7 @@ fn stored_numbers_never_change() {
 
 #[test]
 fn no_bytes_are_no_record() {
-    assert_eq!(Record::decode(Bytes::new()), Err(RecordError::Empty));
+    assert_eq!(Record::decode(&[]), Err(RecordError::Empty));
 }
 
 #[test]
@@ -145,7 +143,7 @@ fn another_version_is_refused_by_its_number() {
     for version in (0..=u8::MAX).filter(|version| !(1..=RECORD_VERSION).contains(version)) {
         let mut stored = fixture(1, "booted").to_vec();
         stored[0] = version;
-        assert_eq!(Record::decode(stored.into()), Err(RecordError::UnknownVersion(version)));
+        assert_eq!(Record::decode(&stored), Err(RecordError::UnknownVersion(version)));
     }
 }
 
@@ -229,7 +227,7 @@ fn what_is_missing_or_unknown_is_named() {
     ];
     for (part, boot_key, body) in bodies {
         let record = StoredRecord { boot_key, body, ..StoredRecord::default() };
-        assert_eq!(Record::decode(stored(&record)), Err(RecordError::Invalid(part)), "{record:?}");
+        assert_eq!(Record::decode(&stored(&record)), Err(RecordError::Invalid(part)), "{record:?}");
     }
 }
 
@@ -239,19 +237,19 @@ fn a_body_of_a_later_build_is_refused() {
     let later_body = [0xE2, 0x03, 0x00]; // field 60
     bytes.truncate(bytes.len() - 2);
     bytes.extend_from_slice(&later_body);
-    assert_eq!(Record::decode(bytes.into()), Err(RecordError::Invalid("body")));
+    assert_eq!(Record::decode(&bytes), Err(RecordError::Invalid("body")));
 }
 
 #[test]
 fn bytes_that_are_no_message_are_damaged() {
     for damaged in [&[1, 0xFF][..], &[1, 0x0A], &[1, 0x08], &[1, 0x22, 0x7F, 0x00], &[1, 0x52, 0x01]] {
-        let read = Record::decode(Bytes::copy_from_slice(damaged));
+        let read = Record::decode(damaged);
         assert!(matches!(read, Err(RecordError::Damaged(_))), "{damaged:?}: {read:?}");
     }
     let mut not_utf8 = fixture(1, "ended").to_vec();
     let id = not_utf8.windows(3).position(|bytes| bytes == b"c-1").unwrap();
     not_utf8[id] = 0xFF;
-    assert!(matches!(Record::decode(not_utf8.into()), Err(RecordError::Damaged(_))));
+    assert!(matches!(Record::decode(&not_utf8), Err(RecordError::Damaged(_))));
 }
 
 #[test]
@@ -259,7 +257,7 @@ fn an_error_shows_nothing_of_a_payload() {
     let mut bytes = fixture(1, "published").to_vec();
     let user = bytes.windows(3).position(|bytes| bytes == b"ada").unwrap();
     bytes[user] = 0xFF;
-    let error = Record::decode(bytes.into()).unwrap_err();
+    let error = Record::decode(&bytes).unwrap_err();
     let shown = format!("{error} {error:?}");
     assert!(!shown.contains("1.0") && !shown.contains("trace"), "{shown}");
 }

@@ -7,6 +7,7 @@ mod application_encoding;
 mod beat;
 mod checkpoint;
 mod checkpoint_encoding;
+mod counter_set;
 mod encoding;
 mod fingerprint;
 mod handler;
@@ -32,6 +33,7 @@ pub use checkpoint::{
     chunk_of,
 };
 pub use checkpoint_encoding::{CHECKPOINT_VERSION, CheckpointError};
+pub(crate) use counter_set::CounterSet;
 pub use encoding::{RECORD_VERSION, RecordError};
 pub use fingerprint::Fingerprint;
 pub use handler::{Disconnected, EventId, EventSubject, HandlerReply, HandlerState};

@@ -1,8 +1,6 @@
 //! Keys and times for the records that one shard proposes in one boot.
 
-use std::collections::BTreeSet;
-
-use super::{AckKey, BootId, BootKey, Key, Time};
+use super::{AckKey, BootId, BootKey, CounterSet, Key, Time};
 
 /// Hands out keys that are never used twice and times that never decrease.
 #[derive(Debug)]
@@ -11,14 +9,14 @@ pub struct Proposer {
     shard: u16,
     next_counter: u64,
     /// Counters whose append has no known outcome yet.
-    unsettled: BTreeSet<u64>,
+    unsettled: CounterSet,
     last_time: Time,
 }
 
 impl Proposer {
     /// The proposer of a shard in a boot. Counter 0 of a boot is the record that begins it.
     pub fn new(boot: BootId, shard: u16) -> Self {
-        Self { boot, shard, next_counter: 1, unsettled: BTreeSet::new(), last_time: Time(0) }
+        Self { boot, shard, next_counter: 1, unsettled: CounterSet::default(), last_time: Time(0) }
     }
 
     /// The key of the record that begins a boot.
@@ -36,7 +34,7 @@ impl Proposer {
         let counter = self.next_counter;
         self.next_counter += 1;
         self.unsettled.insert(counter);
-        let settled_below = self.unsettled.first().copied().unwrap_or(counter);
+        let settled_below = self.unsettled.iter().next().unwrap_or(counter);
         self.observe(now);
         let boot = BootKey { boot: self.boot, shard: self.shard, counter, settled_below };
         (Key { boot, ack, request: None }, self.last_time)
@@ -54,7 +52,7 @@ impl Proposer {
 
     /// Takes note that the outcome of a record is known.
     pub fn settle(&mut self, counter: u64) {
-        self.unsettled.remove(&counter);
+        self.unsettled.remove(counter);
     }
 
     /// Whether this is the key of the record that begins its boot.

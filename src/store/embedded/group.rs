@@ -120,7 +120,7 @@ pub(super) fn decode(first: Offset, stored: &[u8], from: Offset) -> Result<Porti
 
 /// Reads a record of a group.
 pub(super) fn decode_record(offset: Offset, bytes: &[u8]) -> Result<Record, GroupError> {
-    let record = Record::decode(Bytes::copy_from_slice(bytes));
+    let record = Record::decode(bytes);
     record.map_err(|error| GroupError::Record(format!("offset {}: {error}", offset.0)))
 }
 

@@ -87,8 +87,7 @@ impl Group {
         while records.len() < GROUP_RECORDS_MAX {
             let length = rest.try_get_u32_le().map_err(|_| malformed())? as usize;
             let encoded = rest.split_off(..length).ok_or_else(malformed)?;
-            // Copied, so that a message that a session keeps does not keep its whole group.
-            let record = Record::decode(Bytes::copy_from_slice(encoded)).map_err(|error| match error {
+            let record = Record::decode(encoded).map_err(|error| match error {
                 RecordError::UnknownVersion(found) => definite(StoreErrorCause::UnknownVersion {
                     place: format!("NATS stream {stream}, message {sequence}"),
                     found: found.into(),

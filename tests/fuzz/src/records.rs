@@ -14,10 +14,10 @@ use crate::hub::{BOOT, outcome, settings};
 
 /// One stored record.
 pub fn record(data: &[u8]) {
-    let Ok(record) = Record::decode(Bytes::copy_from_slice(data)) else { return };
+    let Ok(record) = Record::decode(data) else { return };
     let stored = record.encode();
-    assert_eq!(Record::decode(stored.clone()).as_ref(), Ok(&record));
-    assert_eq!(Record::decode(stored.clone()).map(|again| again.encode()), Ok(stored));
+    assert_eq!(Record::decode(&stored).as_ref(), Ok(&record));
+    assert_eq!(Record::decode(&stored).map(|again| again.encode()), Ok(stored));
 }
 
 /// The text of a filter: what is read as one says the same when it is read again, and selects without harm.
@@ -93,7 +93,7 @@ pub fn log(data: &[u8]) {
     while let [high, low, rest @ ..] = data {
         let length = (usize::from(*high) << 8 | usize::from(*low)).min(rest.len());
         let (stored, behind) = rest.split_at(length);
-        if let Ok(record) = Record::decode(Bytes::copy_from_slice(stored))
+        if let Ok(record) = Record::decode(stored)
             && is_publishable(&record)
         {
             log.push((Offset(2 * log.len() as u64), Arc::new(record)));

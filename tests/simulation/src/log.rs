@@ -222,7 +222,7 @@ impl Log {
     /// A record does not decode.
     pub fn reopen(&mut self) -> Result<(), RecordError> {
         for stored in &mut self.stored {
-            let read = Record::decode(stored.bytes.clone())?;
+            let read = Record::decode(&stored.bytes)?;
             if read != *stored.record {
                 return Err(RecordError::Damaged("it reads back as another one".to_owned()));
             }

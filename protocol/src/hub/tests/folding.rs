@@ -116,7 +116,7 @@ fn a_filter_in_the_log_that_is_over_the_bound_selects_whom_it_did() {
     let (_, records) = world.store();
     let stored: Vec<_> = records.iter().map(|record| record.encode()).collect();
     let last = world.log.len() - 1;
-    world.log[last] = Arc::new(Record::decode(stored[0].clone()).unwrap());
+    world.log[last] = Arc::new(Record::decode(&stored[0]).unwrap());
     world.apply();
     let got: Vec<bool> = clients.iter().map(|client| world.reads(client) == ["1 m"]).collect();
     assert_eq!(got.iter().filter(|has| **has).count(), FILTER_VALUES_MAX + 1);

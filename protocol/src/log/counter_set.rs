@@ -1,0 +1,77 @@
+//! A set for the counters of appends. They come and go nearly in order, so a sorted ring is cheaper than a tree.
+
+use std::collections::VecDeque;
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(crate) struct CounterSet(VecDeque<u64>);
+
+impl CounterSet {
+    /// Tells whether the counter is new.
+    pub fn insert(&mut self, counter: u64) -> bool {
+        if self.0.back().is_none_or(|last| *last < counter) {
+            self.0.push_back(counter);
+            return true;
+        }
+        let Err(at) = self.0.binary_search(&counter) else { return false };
+        self.0.insert(at, counter);
+        true
+    }
+
+    pub fn remove(&mut self, counter: u64) {
+        if self.0.front() == Some(&counter) {
+            self.0.pop_front();
+        } else if let Ok(at) = self.0.binary_search(&counter) {
+            self.0.remove(at);
+        }
+    }
+
+    pub fn remove_below(&mut self, floor: u64) {
+        self.0.drain(..self.0.partition_point(|counter| *counter < floor));
+    }
+
+    /// The smallest comes first.
+    pub fn iter(&self) -> impl Iterator<Item = u64> {
+        self.0.iter().copied()
+    }
+}
+
+impl FromIterator<u64> for CounterSet {
+    fn from_iter<T: IntoIterator<Item = u64>>(counters: T) -> Self {
+        let mut counters = Vec::from_iter(counters);
+        counters.sort_unstable();
+        counters.dedup();
+        Self(counters.into())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn it_behaves_like_a_tree_in_any_order(first in vec(0..30_u64, 0..9), steps in vec((0..9, 0..30_u64), 0..99)) {
+            let (mut set, mut tree) = (CounterSet::from_iter(first.clone()), BTreeSet::from_iter(first));
+            for (kind, counter) in steps {
+                match kind {
+                    0 => {
+                        set.remove_below(counter);
+                        tree.retain(|kept| *kept >= counter);
+                    }
+                    1..4 => {
+                        set.remove(counter);
+                        tree.remove(&counter);
+                    }
+                    _ => prop_assert_eq!(set.insert(counter), tree.insert(counter)),
+                }
+                prop_assert!(set.iter().eq(tree.iter().copied()));
+            }
+        }
+    }
+}
