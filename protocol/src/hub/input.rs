@@ -180,6 +180,9 @@ pub enum Input {
     /// Propose that a boot is gone: another one that is suspected, or this one when it stops. No effect if it is not live, or if
     /// that is being proposed already.
     Gone(BootId),
+    /// Whether the gateway is cut off from its cluster. No session expires meanwhile, since its client may be trying in vain.
+    /// Afterwards each retention starts anew.
+    Isolated(bool),
     /// The time of [`Shard::poll_timeout`](super::Shard::poll_timeout) has come.
     Timeout,
 }

@@ -18,7 +18,8 @@
 //! | `members.rs` | by what sessions are found |
 //! | `messages.rs` | from a record to the messages that it makes |
 //! | `settling.rs` | what a shard's own records have come to, for those who wait for them |
-//! | `owner.rs` | what the live owner alone decides: opening, closing, expiry, retries |
+//! | `owner.rs` | what the live owner alone decides: opening, closing, retries |
+//! | `expiry.rs` | how long a session waits for its client |
 //! | `throttling.rs` | requests that wait for a rate |
 //! | `shedding.rs` | sessions that end for memory |
 //! | `commands.rs` | what the application asks the owner for |
@@ -46,6 +47,7 @@ mod checkpointer;
 mod choosing;
 mod commands;
 mod effect;
+mod expiry;
 mod folding;
 mod handling;
 mod holding;
@@ -105,12 +107,13 @@ use crate::session::{
 use crate::wire::{ConnectionId, GroupName, UserId};
 use attaching::Attaching;
 use checkpoint::Covered;
+use expiry::Expired;
 use folding::Folding;
 use handling::Untold;
 use holding::Moving;
 use holds::HoldCounts;
 use marks::Marks;
-use owner::{Expired, Proposal};
+use owner::Proposal;
 use shedding::ShedLooks;
 use state::HubState;
 use timer::Timers;
@@ -292,6 +295,7 @@ impl Shard {
             Input::Leave => self.mark_all(now),
             Input::AppendFailed { append, certainty } => self.append_failed(now, append, certainty),
             Input::Gone(boot) => self.declare_gone(now, boot),
+            Input::Isolated(is_isolated) => self.set_isolated(now, is_isolated),
             Input::Timeout => self.fire_timers(now),
         }
         self.propose_releases(now);

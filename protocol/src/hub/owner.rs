@@ -1,6 +1,6 @@
 //! What the live owner of a shard decides: who is attached, what is proposed, who has to go.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::timer::{APPEND_RETRY_MS, Timer};
@@ -14,37 +14,6 @@ use crate::session::{
     SessionLimits, UserPlace, may_be_in,
 };
 use crate::wire::{Close, ConnectionId, Encoding, GroupName, ReconnectionToken};
-
-/// Groups that sessions which are being ended, since their clients did not come back, may be in all together; others are
-/// ended when these are. Taking a session out of its groups takes a microsecond for each, and until then nobody else is
-/// served.
-const EXPIRING_GROUPS_MAX: usize = 10_000;
-/// Sessions whose retention is over.
-#[derive(Debug, Default)]
-pub struct Expired {
-    /// To be ended, in this order.
-    waiting: VecDeque<SessionKey>,
-    /// Being ended, with the groups that they were in then.
-    ending: BTreeMap<SessionKey, usize>,
-    /// Groups of all that are being ended.
-    groups: usize,
-}
-
-impl Expired {
-    fn has_room(&self, groups: usize) -> bool {
-        self.ending.is_empty() || self.groups + groups <= EXPIRING_GROUPS_MAX
-    }
-
-    fn end(&mut self, key: SessionKey, groups: usize) {
-        self.groups += groups;
-        self.ending.insert(key, groups);
-    }
-
-    /// The session is gone, or its client has come back before its end.
-    pub(super) fn removed(&mut self, key: SessionKey) {
-        self.groups -= self.ending.remove(&key).unwrap_or_default();
-    }
-}
 
 /// A record beside the sessions' batches whose append has no known outcome.
 #[derive(Debug)]
@@ -395,7 +364,6 @@ impl Shard {
         self.drop_waiting(key);
         let Some(session) = self.sessions.get_mut(key) else { return };
         let mut outbox = session.outbox.lock();
-        let is_told = outbox.is_attached() || is_by_client(reason);
         self.woken.extend(match (close, self.state.is_shared()) {
             (None, false) => outbox.end(),
             (None, true) => outbox.close(Closing::Cut),
@@ -408,8 +376,10 @@ impl Shard {
             }
         });
         drop(outbox);
-        let attached = session.hold.attached;
-        self.propose_end(now, key, reason, Some(attached).filter(|_| self.state.is_shared() && !is_told));
+        // A socket here proves nothing: this gateway may lag, and the client be well at another.
+        let is_conditional = self.state.is_shared() && !is_by_client(reason);
+        let attached = is_conditional.then_some(session.hold.attached);
+        self.propose_end(now, key, reason, attached);
     }
 
     pub(super) fn stop(&mut self, now: Time) {
@@ -525,36 +495,6 @@ impl Shard {
                     session.requests.end_pause();
                     self.append_next_batch(now, key);
                 }
-            }
-        }
-    }
-
-    fn expire(&mut self, now: Time, key: SessionKey) {
-        let Some(session) = self.sessions.get_mut(key) else { return };
-        session.expires_at = None;
-        if !self.decides_for(key) {
-            return;
-        }
-        self.expired.waiting.push_back(key);
-        self.end_expired(now);
-    }
-
-    /// Ends sessions whose clients did not come back in time, as many at once as others can wait for.
-    pub(super) fn end_expired(&mut self, now: Time) {
-        while let Some(&key) = self.expired.waiting.front() {
-            let has_no_client = |session: &&Session| {
-                let is_detached = session.expires_at.is_none() && !session.outbox.lock().is_attached();
-                session.phase == Phase::Live && is_detached
-            };
-            let session = self.sessions.get(key).filter(|_| self.decides_for(key));
-            let groups = session.filter(has_no_client).map(|session| session.groups.len());
-            if groups.is_some_and(|groups| !self.expired.has_room(groups)) {
-                return;
-            }
-            self.expired.waiting.pop_front();
-            if let Some(groups) = groups {
-                self.expired.end(key, groups);
-                self.end(now, key, EndReason::Expired, None);
             }
         }
     }

@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use super::owner::{Proposal, Purpose};
 use super::state::{PassedOver, Verdict};
-use super::timer::Timer;
 use super::{
     Attachment, CommandError, Connected, Done, OpenError, OpenId, Output, SessionHandle, SessionKey, Shard,
 };
@@ -118,25 +117,5 @@ impl Shard {
         let epoch = outbox.attach();
         self.tally.attached(outbox.messages(), outbox.content_bytes());
         Attachment { session: SessionHandle { key, epoch }, outbox: Arc::clone(&session.outbox) }
-    }
-
-    /// A session waits for its client no longer, or not here.
-    pub(super) fn cancel_expiry(&mut self, key: SessionKey) {
-        if let Some(at) = self.sessions[key].expires_at.take() {
-            self.timers.cancel(at, Timer::Expire(key));
-        }
-    }
-
-    /// Starts a detached session's retention. Where another start of a gateway decides about the session, no time runs here.
-    pub(super) fn wait_for_client(&mut self, key: SessionKey, since: Time) {
-        let decides = self.decides_for(key);
-        let session = &mut self.sessions[key];
-        let at = decides.then(|| since.plus_seconds(u64::from(session.retention_seconds)));
-        if let Some(earlier) = std::mem::replace(&mut session.expires_at, at) {
-            self.timers.cancel(earlier, Timer::Expire(key));
-        }
-        if let Some(at) = at {
-            self.timers.set(at, Timer::Expire(key));
-        }
     }
 }

@@ -58,6 +58,9 @@ pub struct NodeStatus {
     /// Messages that it has sent to clients since its start.
     #[prost(uint64, tag = "13")]
     pub messages_out: u64,
+    /// The same on gateways that take each other's reconnection tokens.
+    #[prost(fixed64, optional, tag = "14")]
+    pub secret_fingerprint: Option<u64>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]

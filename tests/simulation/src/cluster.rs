@@ -86,7 +86,8 @@ impl World {
         }
     }
 
-    /// A gateway looks at the others. It suspects those that are dead, often those that are held up, and sometimes any.
+    /// A gateway looks at the others. It suspects those that are dead, often those that are held up, and sometimes any. It is
+    /// isolated while it can't read the log.
     pub(crate) fn watch(&mut self, at: At) {
         let own = self.nodes[at].boot();
         for other in self.nodes[at].shards[0].shard().nodes() {
@@ -100,6 +101,10 @@ impl World {
             if other.is_live && other.boot != own && self.random.permille(often) {
                 self.send(at, 0, Input::Gone(other.boot), None);
             }
+        }
+        let is_isolated = self.nodes[at.node].deaf_until > self.now_us;
+        for shard in 0..self.nodes[at].shards.len() {
+            self.send(at, shard, Input::Isolated(is_isolated), None);
         }
         self.schedule_for(at, (500, 1_500), HubEvent::Watch);
     }

@@ -264,24 +264,15 @@ fn a_client_that_comes_back_before_the_end_of_its_retention_has_landed_keeps_its
 }
 
 #[test]
-fn an_end_that_the_client_was_told_of_counts_whoever_holds_the_session() {
-    let limits = OutboxLimits { messages_max: 2, bytes_max: 1 << 20 };
-    let mut cluster = Cluster::with(2, HubSettings { outbox: limits, ..settings() });
+fn an_end_that_the_client_has_made_counts_whoever_holds_the_session() {
+    let mut cluster = Cluster::new(2);
     let alice = cluster.open(A, "alice");
-    let bob = cluster.open(B, "bob");
-    for n in 1..=3 {
-        cluster[B].send(&bob, [publish(n, "g", "x")]);
-        cluster.land(B);
-        cluster.read(B);
-        cluster[B].send(&bob, [acknowledge(n)]);
-    }
-    cluster.read(A);
-    assert_eq!(cluster[A].reads(&alice).last().map(String::as_str), Some("close 1008"));
+    cluster[A].close(&alice, crate::hub::SocketEnd::ClosedForGood);
     let open = cluster.come(B, &alice);
     cluster.land(B);
     cluster.settle();
     assert!(cluster[B].opened.remove(&open).unwrap().is_ok(), "it was there when B attached it");
-    assert_eq!(cluster[B].shard.sessions(), 1, "and is over all the same");
+    assert_eq!(cluster[B].shard.sessions(), 0, "and is over all the same");
 }
 
 #[test]

@@ -117,6 +117,49 @@ fn an_outbox_that_passed_its_bound_before_the_release_grew_for_ever() {
 }
 
 #[test]
+fn a_gateway_that_lagged_ended_a_session_that_was_well_at_another() {
+    for (messages_max, budget, reason) in
+        [(2, usize::MAX, EndReason::OutboxFull), (9, 25_000, EndReason::Shed)]
+    {
+        let outbox = OutboxLimits { messages_max, bytes_max: 1 << 20 };
+        let mut cluster = Cluster::within(2, HubSettings { outbox, ..settings() }, budget);
+        let alice = cluster.open(A, "alice");
+        for _ in 0..3 {
+            cluster[B].command(to_all(&"x".repeat(10_000)));
+            cluster.land(B);
+        }
+        cluster.read(A);
+        let moved = move_unnoticed(&mut cluster, &alice);
+        assert_eq!(cluster[B].reads(&moved).len(), 3);
+        cluster[B].send(&moved, [acknowledge(3)]);
+        assert_eq!(cluster.land(A), [ended("alice", reason)]);
+        cluster[B].send(&moved, [publish(1, "g", "well")]);
+        cluster.settle();
+        assert_eq!(cluster[B].reads(&moved), ["4 well", "ack 1"]);
+        let back = cluster.move_to(A, &moved);
+        assert_eq!(cluster[A].reads(&back), ["4 well"]);
+    }
+}
+
+#[test]
+fn sessions_expired_while_no_gateway_could_take_their_clients() {
+    for isolated_ms in [RETENTION_MS - 1, 3 * RETENTION_MS] {
+        let mut cluster = Cluster::new(2);
+        let (away, _stays, _orphan) =
+            (cluster.open(A, "away"), cluster.open(A, "stays"), cluster.open(B, "orphan"));
+        cluster.declare_gone(A, B);
+        cluster.settle();
+        cluster[A].lose(&away);
+        for (is_isolated, ms, left) in [(true, isolated_ms, 3), (false, RETENTION_MS - 1, 3), (false, 1, 1)] {
+            cluster[A].handle(Input::Isolated(is_isolated));
+            cluster[A].wait_ms(ms);
+            cluster.settle();
+            assert_eq!(cluster[A].shard.sessions(), left);
+        }
+    }
+}
+
+#[test]
 fn many_sessions_are_released_in_records_of_bounded_size() {
     let mut cluster = Cluster::new(2);
     let names: Vec<_> = (0..=RELEASES_PER_RECORD_MAX).map(|n| format!("c{n}")).collect();

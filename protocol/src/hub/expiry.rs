@@ -1,0 +1,107 @@
+//! Retention: how long a session without a socket waits for its client, and its end when nobody comes.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use super::timer::Timer;
+use super::{SessionKey, Shard};
+use crate::log::{EndReason, Time};
+use crate::session::{Phase, Session};
+
+/// Groups that sessions which are being ended, since their clients did not come back, may be in all together; others are
+/// ended when these are. Taking a session out of its groups takes a microsecond for each, and until then nobody else is
+/// served.
+const EXPIRING_GROUPS_MAX: usize = 10_000;
+
+/// Sessions whose retention is over.
+#[derive(Debug, Default)]
+pub struct Expired {
+    /// To be ended, in this order.
+    waiting: VecDeque<SessionKey>,
+    /// Being ended, with the groups that they were in then.
+    ending: BTreeMap<SessionKey, usize>,
+    /// Groups of all that are being ended.
+    groups: usize,
+    /// None is ended while the gateway is isolated.
+    is_paused: bool,
+}
+
+impl Expired {
+    fn has_room(&self, groups: usize) -> bool {
+        self.ending.is_empty() || self.groups + groups <= EXPIRING_GROUPS_MAX
+    }
+
+    fn end(&mut self, key: SessionKey, groups: usize) {
+        self.groups += groups;
+        self.ending.insert(key, groups);
+    }
+
+    /// The session is gone, or its client has come back before its end.
+    pub(super) fn removed(&mut self, key: SessionKey) {
+        self.groups -= self.ending.remove(&key).unwrap_or_default();
+    }
+}
+
+impl Shard {
+    /// A session waits for its client no longer, or not here.
+    pub(super) fn cancel_expiry(&mut self, key: SessionKey) {
+        if let Some(at) = self.sessions[key].expires_at.take() {
+            self.timers.cancel(at, Timer::Expire(key));
+        }
+    }
+
+    /// Starts a detached session's retention. Where another start of a gateway decides about the session, no time runs here.
+    pub(super) fn wait_for_client(&mut self, key: SessionKey, since: Time) {
+        let decides = self.decides_for(key);
+        let session = &mut self.sessions[key];
+        let at = decides.then(|| since.plus_seconds(u64::from(session.retention_seconds)));
+        if let Some(earlier) = std::mem::replace(&mut session.expires_at, at) {
+            self.timers.cancel(earlier, Timer::Expire(key));
+        }
+        if let Some(at) = at {
+            self.timers.set(at, Timer::Expire(key));
+        }
+    }
+
+    pub(super) fn set_isolated(&mut self, now: Time, is_isolated: bool) {
+        let was_isolated = std::mem::replace(&mut self.expired.is_paused, is_isolated);
+        if was_isolated && !is_isolated {
+            self.expired.waiting.clear();
+            let detached = self.sessions.iter().filter(|(_, session)| !session.outbox.lock().is_attached());
+            for key in detached.map(|(key, _)| key).collect::<Vec<_>>() {
+                self.wait_for_client(key, now);
+            }
+        }
+    }
+
+    pub(super) fn expire(&mut self, now: Time, key: SessionKey) {
+        let Some(session) = self.sessions.get_mut(key) else { return };
+        session.expires_at = None;
+        if !self.decides_for(key) {
+            return;
+        }
+        self.expired.waiting.push_back(key);
+        self.end_expired(now);
+    }
+
+    /// Ends sessions whose clients did not come back in time, as many at once as others can wait for.
+    pub(super) fn end_expired(&mut self, now: Time) {
+        while !self.expired.is_paused
+            && let Some(&key) = self.expired.waiting.front()
+        {
+            let has_no_client = |session: &&Session| {
+                let is_detached = session.expires_at.is_none() && !session.outbox.lock().is_attached();
+                session.phase == Phase::Live && is_detached
+            };
+            let session = self.sessions.get(key).filter(|_| self.decides_for(key));
+            let groups = session.filter(has_no_client).map(|session| session.groups.len());
+            if groups.is_some_and(|groups| !self.expired.has_room(groups)) {
+                return;
+            }
+            self.expired.waiting.pop_front();
+            if let Some(groups) = groups {
+                self.expired.end(key, groups);
+                self.end(now, key, EndReason::Expired, None);
+            }
+        }
+    }
+}
