@@ -376,9 +376,10 @@ impl Shard {
             }
         });
         drop(outbox);
-        // A socket here proves nothing: this gateway may lag, and the client be well at another.
-        let is_conditional = self.state.is_shared() && !is_by_client(reason);
-        let attached = is_conditional.then_some(session.hold.attached);
+        // This gateway may lag, and the client may have resumed at another. But an end for memory gives way only once:
+        // otherwise a client that keeps moving could hold any amount.
+        let gives_way = reason == EndReason::Expired || !(is_by_client(reason) || session.was_spared);
+        let attached = (self.state.is_shared() && gives_way).then_some(session.hold.attached);
         self.propose_end(now, key, reason, attached);
     }
 
@@ -456,7 +457,7 @@ impl Shard {
         let Some(proposal) = self.proposals.get_mut(&counter) else { return true };
         proposal.may_have_happened |= certainty == Certainty::Indefinite;
         let proposal = &self.proposals[&counter];
-        // What the client was told stands, so an end, or a socket that is served, has to be stored some time.
+        // The session waits for its end, or for the confirmation of its socket. So these are tried until they are stored.
         let is_doomed = match &proposal.purpose {
             Purpose::End(key) => self.sessions.contains_key(*key),
             Purpose::Attach(connection_id) => self.held_here(connection_id).is_some(),

@@ -7,7 +7,7 @@ use super::state::{PassedOver, Verdict};
 use super::{
     Attachment, CommandError, Connected, Done, OpenError, OpenId, Output, SessionHandle, SessionKey, Shard,
 };
-use crate::log::{Body, EventId, Record, Refusal, Time};
+use crate::log::{Body, EndReason, EventId, Record, Refusal, Time};
 use crate::session::{Outcome, Phase};
 use crate::wire::{ConnectionId, Downstream, ReconnectionToken};
 
@@ -65,6 +65,7 @@ impl Shard {
             Purpose::End(key) if verdict == Verdict::PassedOver(PassedOver::Condition) => {
                 // Its client has come back before the end.
                 if let Some(session) = self.sessions.get_mut(key) {
+                    session.was_spared |= session.phase != Phase::Ending(EndReason::Expired);
                     session.phase = Phase::Live;
                     self.expired.removed(key);
                     self.shedding.take_if(|shed| *shed == key);

@@ -107,7 +107,7 @@ pub enum Body {
         reason: EndReason,
         /// The number of its `disconnected` event, when the application is to be told.
         disconnected: Option<u64>,
-        /// Of an end that the client did not cause, in a log that several share: the session's last attachment. It counts only
+        /// Of an end that a resume may overtake, in a log that several share: the session's last attachment. It counts only
         /// while that is the last one.
         attached: Option<Offset>,
     },

@@ -47,6 +47,8 @@ pub struct Session {
     pub retention_seconds: u32,
     /// When it expires; set while it is detached.
     pub expires_at: Option<Time>,
+    /// Whether a resume has overtaken an end for memory that this gateway had proposed.
+    pub was_spared: bool,
     /// Where it stands between its first and its last record.
     pub phase: Phase,
     /// What its event handlers are told and have noted.
@@ -99,6 +101,7 @@ impl Session {
             outbox: Arc::new(Mutex::new(outbox)),
             retention_seconds: opened.retention_seconds,
             expires_at: None,
+            was_spared: false,
             phase: Phase::Live,
             events: SessionEvents { state: opened.state.clone(), ..SessionEvents::default() },
             recoveries: Recoveries::default(),
@@ -188,6 +191,7 @@ impl Session {
             outbox: Arc::new(Mutex::new(outbox)),
             retention_seconds,
             expires_at: None,
+            was_spared: false,
             phase: stored.ending.map_or(Phase::Live, Phase::Ending),
             events: SessionEvents { state: stored.state, boots: stored.boots, counted: 0 },
             recoveries: Recoveries::default(),

@@ -73,11 +73,11 @@ impl Observer {
                 if leader != Some(boot) && attachments.keys().all(|(holder, _)| *holder != boot) {
                     return Err("a session was ended by a boot that never held it and does not lead");
                 }
-                let is_by_client = matches!(reason, EndReason::ClientClosed | EndReason::ProtocolViolation);
-                if !is_by_client && attachments.values().max() != attached.as_ref() {
+                let is_expired = *reason == EndReason::Expired;
+                if (is_expired || attached.is_some()) && attachments.values().max() != attached.as_ref() {
                     return Err("a gateway ended a session although its client had come back");
                 }
-                (*reason == EndReason::Expired && is_orphan).then_some(Path::OrphanExpired)
+                (is_expired && is_orphan).then_some(Path::OrphanExpired)
             }
             _ => None,
         })

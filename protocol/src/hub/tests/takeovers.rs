@@ -117,7 +117,7 @@ fn an_outbox_that_passed_its_bound_before_the_release_grew_for_ever() {
 }
 
 #[test]
-fn a_gateway_that_lagged_ended_a_session_that_was_well_at_another() {
+fn a_gateway_that_lagged_ended_a_session_that_had_moved() {
     for (messages_max, budget, reason) in
         [(2, usize::MAX, EndReason::OutboxFull), (9, 25_000, EndReason::Shed)]
     {
@@ -139,6 +139,29 @@ fn a_gateway_that_lagged_ended_a_session_that_was_well_at_another() {
         let back = cluster.move_to(A, &moved);
         assert_eq!(cluster[A].reads(&back), ["4 well"]);
     }
+}
+
+#[test]
+fn a_client_that_kept_moving_escaped_the_bound_of_its_outbox() {
+    let outbox = OutboxLimits { messages_max: 1, bytes_max: 1 << 20 };
+    let mut cluster = Cluster::with(2, HubSettings { outbox, ..settings() });
+    let alice = cluster.open(A, "alice");
+    cluster[A].lose(&alice);
+    for _ in 0..3 {
+        cluster[B].command(to_all("never acknowledged"));
+        cluster.land(B);
+    }
+    cluster.read_all();
+    for (from, to) in [(A, B), (B, A), (A, B)] {
+        assert_eq!(cluster[to].shard.sessions(), 1);
+        cluster.come(to, &alice);
+        cluster.land(to);
+        while cluster[from].waiting() > 0 {
+            cluster.land(from);
+            cluster.read_all();
+        }
+    }
+    assert_eq!(cluster[B].shard.sessions(), 0);
 }
 
 #[test]
