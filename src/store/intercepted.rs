@@ -1,4 +1,4 @@
-//! A log whose appends and tails go through other hands: injected faults, and tests that hold appends back.
+//! A log whose appends, tails and trims go through other hands: injected faults, and tests that hold appends back.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use tokio::sync::watch;
 
 use super::{Bounds, CheckpointChange, Checkpoints, Log, LogHealth, StoreError, Tail};
 
-/// What becomes of appends and tails on their way to a log.
+/// What becomes of appends, tails and trims on their way to a log.
 pub trait Interception: Send + Sync + 'static {
     /// In place of [`Log::append`] of the log.
     fn append(
@@ -21,9 +21,14 @@ pub trait Interception: Send + Sync + 'static {
     fn tail(&self, log: &Arc<dyn Log>, from: Offset) -> Tail {
         log.tail(from)
     }
+
+    /// In place of [`Log::trim`] of the log.
+    fn trim(&self, log: &Arc<dyn Log>, before: Offset) -> BoxFuture<'static, Result<(), StoreError>> {
+        log.trim(before)
+    }
 }
 
-/// The same log, whose appends and tails go through `interception`.
+/// The same log, whose appends, tails and trims go through `interception`.
 pub fn intercept(log: Arc<dyn Log>, interception: impl Interception) -> Arc<dyn Log> {
     Arc::new(Intercepted { log, interception })
 }
@@ -59,7 +64,7 @@ impl<I: Interception> Log for Intercepted<I> {
     }
 
     fn trim(&self, before: Offset) -> BoxFuture<'static, Result<(), StoreError>> {
-        self.log.trim(before)
+        self.interception.trim(&self.log, before)
     }
 
     fn checkpoint(

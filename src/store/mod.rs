@@ -230,6 +230,11 @@ impl StoreError {
     pub fn is_fatal(&self) -> bool {
         matches!(self.cause, StoreErrorCause::Fatal(_))
     }
+
+    /// Whether the store was out of reach, so that another attempt may succeed.
+    pub fn may_pass(&self) -> bool {
+        matches!(self.cause, StoreErrorCause::Unreachable(_))
+    }
 }
 
 /// What went wrong in a store.

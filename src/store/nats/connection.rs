@@ -15,7 +15,7 @@ use serde_json::Value;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use super::errors::{Result, definite, in_doubt, may_pass, unfit, unreachable};
+use super::errors::{Result, definite, in_doubt, unfit, unreachable};
 use super::settings::{NatsSettings, Patience};
 use crate::store::{StoreError, StoreErrorCause};
 
@@ -228,7 +228,7 @@ async fn retry<T, F: Future<Output = Result<T>>>(
     let began = Instant::now();
     loop {
         match attempt().await {
-            Err(error) if may_pass(&error) && began.elapsed() < limit => sleep(RETRY_PAUSE).await,
+            Err(error) if error.may_pass() && began.elapsed() < limit => sleep(RETRY_PAUSE).await,
             outcome => return outcome,
         }
     }

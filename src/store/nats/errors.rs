@@ -19,10 +19,6 @@ pub(super) fn unreachable(what: impl ToString) -> StoreError {
     definite(StoreErrorCause::Unreachable(what.to_string()))
 }
 
-pub(super) fn may_pass(error: &StoreError) -> bool {
-    matches!(error.cause, StoreErrorCause::Unreachable(_))
-}
-
 /// A failure that lasts until somebody changes a setting. The text says which.
 pub(super) fn unfit(what: impl ToString) -> StoreError {
     definite(StoreErrorCause::Unfit(what.to_string()))

@@ -18,7 +18,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::sleep;
 
 use super::connection::RETRY_PAUSE;
-use super::errors::{Result, definite, history_lost, may_pass};
+use super::errors::{Result, definite, history_lost, unreachable};
 use super::group::{Group, Header, offset_of};
 use super::source::Source;
 use super::stream::{Info, READ_BYTES, Stored};
@@ -187,12 +187,26 @@ impl Feed {
     }
 
     async fn watch_over(&self) -> Result<Infallible> {
-        let mut losses = 0;
+        let (stream, mut losses, mut stuck) = (&self.source.stream, 0, Duration::ZERO);
         loop {
+            let missed = self.missing();
             sleep(CHECK_INTERVAL).await;
-            match self.ask_leader().await {
+            let answer = self.ask_leader().await;
+            // Beats use another stream, so nothing else would move this gateway's clients to one that can read.
+            if missed.is_none() || missed != self.missing() {
+                stuck = Duration::ZERO;
+            } else if answer.is_ok() {
+                stuck += CHECK_INTERVAL;
+            }
+            match answer {
                 Ok(Err(loss)) if losses + 1 == LOSS_ANSWERS => return Err(loss),
                 Ok(Err(_)) => losses += 1,
+                _ if stuck > 2 * stream.connection.patience.give_up => {
+                    return Err(unreachable(format!(
+                        "stream {} has a leader, but its next message can't be read: check the link and the permissions",
+                        stream.name
+                    )));
+                }
                 _ => losses = 0,
             }
             self.tidy();
@@ -221,7 +235,7 @@ impl Feed {
                 () = sleep(wait) => silence = SILENCE_MAX.min(silence * 2),
             }
             match self.catch_up().await {
-                Err(error) if !may_pass(&error) => return Err(error),
+                Err(error) if !error.may_pass() => return Err(error),
                 _ => {}
             }
         }

@@ -9,7 +9,7 @@ use serde_json::Value;
 use tokio::time::timeout;
 
 use super::connection::{ANSWER_WAIT, Connection};
-use super::errors::{Result, may_pass, unfit, unreachable};
+use super::errors::{Result, unfit, unreachable};
 use super::settings::NatsSettings;
 use crate::store::StoreError;
 
@@ -33,7 +33,7 @@ pub(super) fn check_replicas(settings: &NatsSettings) -> Result<()> {
 pub(super) async fn check_servers(connection: &Connection) -> Result<()> {
     let monitors = connection.settings.monitor_urls.len();
     let problems = problems(connection).await;
-    let lasting = problems.iter().find(|problem| !may_pass(problem));
+    let lasting = problems.iter().find(|problem| !problem.may_pass());
     if let Some(problem) = lasting.or(problems.first().filter(|_| problems.len() == monitors)) {
         return Err(problem.clone());
     }

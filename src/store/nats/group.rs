@@ -24,7 +24,7 @@ const FORMAT: u8 = 1;
 pub(super) const GROUP_RECORDS_MAX: usize = 4096;
 pub(super) const HEADER_BYTES: usize = 33;
 /// What stands in front of each record, in bytes.
-pub(super) const LENGTH_BYTES: usize = 4;
+const LENGTH_BYTES: usize = 4;
 /// How many lanes a reader remembers. Beyond that it begins anew.
 pub(super) const LANES_MAX: usize = 4096;
 
@@ -54,19 +54,50 @@ impl Header {
         })
     }
 
-    /// The message of a group with these encoded records.
-    pub fn encode(self, records: &[Bytes]) -> Bytes {
-        let bytes: usize = records.iter().map(|record| LENGTH_BYTES + record.len()).sum();
-        let mut out = Vec::with_capacity(HEADER_BYTES + bytes);
+    /// The message of a group. Its records come in runs of [`EncodedRecords`].
+    pub fn encode(self, runs: &[&[u8]]) -> Bytes {
+        let mut out = Vec::with_capacity(HEADER_BYTES + runs.iter().map(|run| run.len()).sum::<usize>());
         out.put_u8(FORMAT);
         out.put_u128_le(self.lane);
         out.put_u64_le(self.number);
         out.put_u64_le(self.previous);
-        for record in records {
-            out.put_u32_le(record.len() as u32);
-            out.put_slice(record);
-        }
+        runs.iter().for_each(|run| out.put_slice(run));
         out.into()
+    }
+}
+
+/// Records as they stand in a group: each behind its length.
+pub(super) struct EncodedRecords(Vec<u8>);
+
+impl EncodedRecords {
+    pub fn of(records: &[Arc<Record>]) -> Self {
+        let estimate = |record: &Arc<Record>| 2 * LENGTH_BYTES + record.encoded_bytes();
+        let mut out = Vec::with_capacity(records.iter().map(estimate).sum());
+        for record in records {
+            out.put_u32_le(0);
+            let start = out.len();
+            record.encode_to(&mut out);
+            let length = (out.len() - start) as u32;
+            out[start - LENGTH_BYTES..start].copy_from_slice(&length.to_le_bytes());
+        }
+        Self(out)
+    }
+
+    pub fn memory_bytes(&self) -> usize {
+        self.0.capacity()
+    }
+
+    /// The bytes that each record takes with its length, beginning with the one at this position.
+    pub fn sizes_from(&self, mut at: usize) -> impl Iterator<Item = usize> {
+        std::iter::from_fn(move || {
+            let size = LENGTH_BYTES + u32::from_le_bytes(*self.0[at..].first_chunk()?) as usize;
+            at += size;
+            Some(size)
+        })
+    }
+
+    pub fn as_bytes(&self) -> &[u8] {
+        &self.0
     }
 }
 

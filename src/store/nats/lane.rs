@@ -21,18 +21,18 @@ use tokio::time::{sleep, timeout};
 use super::connection::{Connection, RETRY_PAUSE};
 use super::errors::{Result, definite, history_lost, in_doubt, unreachable};
 use super::feed::Feed;
-use super::group::{GROUP_RECORDS_MAX, HEADER_BYTES, Header, LENGTH_BYTES};
+use super::group::{EncodedRecords, GROUP_RECORDS_MAX, HEADER_BYTES, Header};
 use crate::store::{StoreError, StoreErrorCause};
 
-/// No append is taken while so many bytes of memory wait.
+/// The queue is full when so many bytes of memory wait.
 pub(super) const QUEUE_BYTES_MAX: usize = 64 << 20;
 /// The most bytes in a group. A larger record goes alone.
 const GROUP_BYTES: usize = 256 << 10;
-/// How many bytes a full log still takes of records that move or end sessions.
+/// How many bytes a full log or queue still takes of records that move or end sessions.
 pub(super) const RESERVE_BYTES: u64 = 64 << 20;
 
-/// Whether a full log takes a record when it is `excess` bytes over its limit.
-pub(super) fn fits_full_log(body: &Body, excess: u64) -> bool {
+/// Whether a full log or queue takes a record when it is `excess` bytes over its limit.
+pub(super) fn fits_reserve(body: &Body, excess: u64) -> bool {
     match body {
         // Without these there might never be a leader again who trims the log.
         Body::NodeStarted(_) | Body::NodeGone(_) => true,
@@ -62,45 +62,59 @@ struct Queue {
 }
 
 struct Append {
-    records: Vec<(Arc<Record>, Bytes)>,
-    /// How many of them are stored.
-    stored: usize,
-    /// How many more are in the group in flight.
-    in_flight: usize,
+    records: Vec<Arc<Record>>,
+    encoded: EncodedRecords,
+    /// How much of it is stored.
+    stored: Position,
+    /// How much is stored or in the group in flight.
+    sent: Position,
     bytes: usize,
     since: Instant,
     done: oneshot::Sender<Result<()>>,
 }
 
+#[derive(Default, Clone, Copy)]
+struct Position {
+    records: usize,
+    bytes: usize,
+}
+
 impl Append {
     fn is_untouched(&self) -> bool {
-        self.stored + self.in_flight == 0
+        self.sent.records == 0
+    }
+
+    fn fits_reserve(&self, excess: u64) -> bool {
+        self.records.iter().all(|record| fits_reserve(&record.body, excess))
     }
 }
 
 impl Queue {
-    /// Takes the records of the next group.
-    fn form(&mut self, bytes_max: usize) -> (Vec<Arc<Record>>, Vec<Bytes>) {
-        let (mut records, mut encodings, mut bytes) = (Vec::new(), Vec::new(), HEADER_BYTES);
-        for append in &mut self.appends {
-            for (record, encoded) in &append.records[append.stored..] {
-                bytes += LENGTH_BYTES + encoded.len();
+    /// The records of the next group and its message, unless nothing waits.
+    fn form(&mut self, header: Header, bytes_max: usize) -> Option<(Vec<Arc<Record>>, Bytes)> {
+        let (mut records, mut runs, mut bytes) = (Vec::new(), Vec::new(), HEADER_BYTES);
+        for Append { records: all, encoded, stored, sent, .. } in &mut self.appends {
+            for (record, size) in all[stored.records..].iter().zip(encoded.sizes_from(stored.bytes)) {
+                bytes += size;
                 if records.len() == GROUP_RECORDS_MAX || (bytes > bytes_max && !records.is_empty()) {
-                    return (records, encodings);
+                    break;
                 }
                 records.push(Arc::clone(record));
-                encodings.push(encoded.clone());
-                append.in_flight += 1;
+                *sent = Position { records: sent.records + 1, bytes: sent.bytes + size };
+            }
+            runs.push(&encoded.as_bytes()[stored.bytes..sent.bytes]);
+            if sent.records < all.len() {
+                break;
             }
         }
-        (records, encodings)
+        (!records.is_empty()).then(|| (records, header.encode(&runs)))
     }
 
     /// The group in flight is stored.
     fn settle(&mut self) {
         while let Some(mut append) = self.appends.pop_front() {
-            append.stored += std::mem::take(&mut append.in_flight);
-            if append.stored < append.records.len() {
+            append.stored = append.sent;
+            if append.stored.records < append.records.len() {
                 return self.appends.push_front(append);
             }
             self.answer(append, Ok(()));
@@ -133,29 +147,26 @@ impl Lane {
 
     /// Queues records behind those of all earlier calls. The receiver gets the outcome.
     pub fn push(&self, records: Vec<Arc<Record>>) -> Result<oneshot::Receiver<Result<()>>> {
-        let records: Vec<_> = records.iter().map(|record| (Arc::clone(record), record.encode())).collect();
-        let largest = records.iter().map(|(_, encoded)| encoded.len()).max().unwrap_or(0);
-        if HEADER_BYTES + LENGTH_BYTES + largest > self.connection().payload_bytes_max() {
+        let encoded = EncodedRecords::of(&records);
+        let largest = encoded.sizes_from(0).max().unwrap_or(0);
+        if HEADER_BYTES + largest > self.connection().payload_bytes_max() {
             return Err(definite(StoreErrorCause::TooLarge { bytes: largest }));
         }
-        let bytes = records.iter().map(|(record, encoded)| record.memory_bytes() + encoded.len()).sum();
+        let bytes =
+            encoded.memory_bytes() + records.iter().map(|record| record.memory_bytes()).sum::<usize>();
+        let ((done, outcome), start) = (oneshot::channel(), Position::default());
+        let append =
+            Append { records, encoded, stored: start, sent: start, bytes, since: Instant::now(), done };
         let mut queue = self.queue.lock();
         if let Some(refusal) = &queue.refusal {
             return Err(refusal.clone());
         }
-        if queue.bytes >= QUEUE_BYTES_MAX {
+        if queue.bytes.checked_sub(QUEUE_BYTES_MAX).is_some_and(|excess| !append.fits_reserve(excess as u64))
+        {
             return Err(definite(StoreErrorCause::Overloaded));
         }
-        let (done, outcome) = oneshot::channel();
         queue.bytes += bytes;
-        queue.appends.push_back(Append {
-            records,
-            stored: 0,
-            in_flight: 0,
-            bytes,
-            since: Instant::now(),
-            done,
-        });
+        queue.appends.push_back(append);
         self.filled.notify_one();
         Ok(outcome)
     }
@@ -178,7 +189,7 @@ impl Lane {
     async fn send_all(&self) -> Result<Infallible> {
         let mut header = Header { lane: rand::random(), number: 1, previous: 0 };
         loop {
-            let (records, encodings) = self.next_group().await?;
+            let (records, message) = self.next_group(header).await?;
             self.feed.announce(header, records.into());
             let refusal = tokio::select! {
                 biased;
@@ -187,20 +198,21 @@ impl Lane {
                     self.queue.lock().settle();
                     continue;
                 }
-                refusal = self.publish(header.encode(&encodings)) => refusal?,
+                refusal = self.publish(message) => refusal?,
             };
-            self.queue.lock().appends.iter_mut().for_each(|append| append.in_flight = 0);
+            self.queue.lock().appends.iter_mut().for_each(|append| append.sent = append.stored);
             self.pause(&refusal).await;
         }
     }
 
-    async fn next_group(&self) -> Result<(Vec<Arc<Record>>, Vec<Bytes>)> {
+    async fn next_group(&self, header: Header) -> Result<(Vec<Arc<Record>>, Bytes)> {
         loop {
             {
                 let mut queue = self.queue.lock();
                 self.refuse_if_full(&mut queue);
-                let group = queue.form(GROUP_BYTES.min(self.connection().payload_bytes_max()));
-                if !group.0.is_empty() {
+                if let Some(group) =
+                    queue.form(header, GROUP_BYTES.min(self.connection().payload_bytes_max()))
+                {
                     return Ok(group);
                 }
                 // Appends without records.
@@ -218,8 +230,7 @@ impl Lane {
         let Some(bytes_max) = self.bytes_max else { return };
         let Some(excess) = self.feed.state.lock().stream_bytes.checked_sub(bytes_max) else { return };
         queue.fail(&definite(StoreErrorCause::LogFull { bytes_max }), |append| {
-            append.is_untouched()
-                && !append.records.iter().all(|(record, _)| fits_full_log(&record.body, excess))
+            append.is_untouched() && !append.fits_reserve(excess)
         });
     }
 

@@ -1,9 +1,9 @@
-//! A [`Log`] on a stream: a lane, a feed, and their two tasks.
+//! A [`Log`] on a stream: a lane, a feed, and their task.
 
 use std::sync::Arc;
 use std::time::Instant;
 
-use futures_util::future::{BoxFuture, FutureExt, TryFutureExt, ready};
+use futures_util::future::{BoxFuture, FutureExt, TryFutureExt, join, ready};
 use futures_util::stream::StreamExt;
 use oncewire_protocol::log::{LogEpoch, Offset, Record};
 use tokio::sync::{Mutex, watch};
@@ -40,19 +40,19 @@ impl NatsLog {
         let live = connection.subscribe(live_subject(settings, epoch)).await?;
         let feed = Arc::new(Feed::at_end(source, info).await?);
         let lane = Arc::new(Lane::new(Arc::clone(&feed), kind.bytes_max(settings)));
-        tokio::spawn(Arc::clone(&feed).run(live));
-        tokio::spawn(Arc::clone(&lane).run());
+        // One task, so that the lane sends its next group before the shards fold the last one.
+        tokio::spawn(join(Arc::clone(&feed).run(live), Arc::clone(&lane).run()));
         let sets = format!("{}.{:032x}", kind.sets_subject(settings), epoch.0);
         let sets = Arc::new(Sets::new(Kind::Checkpoints.stream(connection), sets));
         Ok(Arc::new(Self { feed, lane, sets, last_end: Arc::default() }))
     }
 
-    /// Ends the tasks at once.
+    /// Ends the task at once.
     pub fn abandon(&self) {
         self.feed.fail(definite(StoreErrorCause::Closed));
     }
 
-    /// Settles what was appended, and ends the tasks. Fails if NATS does not settle it in time.
+    /// Settles what was appended, and ends the task. Fails if NATS does not settle it in time.
     pub async fn close(&self) -> Result<()> {
         self.lane.close();
         let limit = self.feed.source.stream.connection.patience.give_up;

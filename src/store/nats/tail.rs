@@ -11,7 +11,7 @@ use oncewire_protocol::log::Offset;
 use tokio::time::sleep;
 
 use super::connection::RETRY_PAUSE;
-use super::errors::{Result, may_pass};
+use super::errors::Result;
 use super::feed::Feed;
 use super::group::{Continuity, Group, sequence_of};
 use super::stream::Stored;
@@ -82,7 +82,7 @@ impl Reader {
         });
         if !is_kept.await? {
             match self.feed.source.read(next).await {
-                Err(error) if may_pass(&error) => sleep(RETRY_PAUSE).await,
+                Err(error) if error.may_pass() => sleep(RETRY_PAUSE).await,
                 read => self.read = read?.into(),
             }
             // Only the feed reads at the end, because it checks that the history is still the same.

@@ -151,6 +151,16 @@ async fn neither_a_gap_in_the_live_messages_nor_a_replica_that_lacks_some_makes_
 }
 
 #[tokio::test]
+async fn a_feed_that_could_not_fill_a_gap_waited_for_ever() {
+    let nats = Nats::start(1).unwrap();
+    let log = gateway_with(settings(&nats), Patience { give_up: Duration::from_secs(1), ..RESENDING }).await;
+    reconfigure(&nats, json!({ "republish": null, "subjects": [log.feed.source.subject, "other"] }));
+    nats.request("other", "no read returns this").unwrap();
+    let read = timeout(PATIENT.give_up, log.tail(Offset(0)).next()).await.unwrap().unwrap();
+    assert!(read.as_ref().is_err_and(StoreError::is_fatal) && says(read, "next message can't be read"));
+}
+
+#[tokio::test]
 async fn appends_keep_their_order_while_one_leader_is_killed_and_the_next_is_frozen() {
     let mut nats = Nats::start(3).unwrap();
     let (writer, reader) = (gateway_with(settings(&nats), RESENDING).await, gateway(settings(&nats)).await);

@@ -5,7 +5,7 @@ use oncewire_protocol::log::NodeGone;
 use super::*;
 use crate::store::conformance::{OneByOne, delete, save};
 use crate::store::nats::checkpoints::SLACK_BYTES;
-use crate::store::nats::lane::{RESERVE_BYTES, fits_full_log};
+use crate::store::nats::lane::{RESERVE_BYTES, fits_reserve};
 use crate::store::nats::set::{PIECE_BYTES, Set, pieces};
 
 fn checkpoints_state(nats: &Nats) -> Value {
@@ -122,6 +122,6 @@ async fn a_full_log_takes_only_what_moves_or_ends_sessions_until_another_gateway
     expect(&mut fresh.tail(fresh.bounds().await.unwrap().first), 2..4).await;
 
     let gone = Body::NodeGone(NodeGone { boot: BootId(1), is_stopped: false, takes_disconnected: false });
-    assert!(fits_full_log(&told, RESERVE_BYTES - 1) && !fits_full_log(&told, RESERVE_BYTES));
-    assert!(fits_full_log(&gone, u64::MAX));
+    assert!(fits_reserve(&told, RESERVE_BYTES - 1) && !fits_reserve(&told, RESERVE_BYTES));
+    assert!(fits_reserve(&gone, u64::MAX));
 }

@@ -135,15 +135,19 @@ async fn a_stream_that_was_wiped_restored_or_replaced_ends_a_running_gateway_and
 
 #[tokio::test]
 async fn an_append_to_a_restored_stream_is_never_confirmed() {
-    let nats = Nats::start(1).unwrap();
-    let (writer, reader) = (gateway(settings(&nats)).await, gateway(settings(&nats)).await);
-    let mut tail = reader.tail(Offset(0));
-    writer.append(records(0..1)).await.unwrap();
-    expect(&mut tail, 0..1).await;
-    empty_again(&nats, on_stream(&nats, "INFO", "")["config"].take());
-    assert!(says(writer.append(records(1..2)).await, "history is lost"));
-    // The stream is as long as it was, so only its content tells.
-    assert!(says(timeout(PATIENT.give_up, tail.next()).await.unwrap().unwrap(), "history is lost"));
+    // Without live messages, the server's answer comes before the feed can notice anything.
+    for changes in [json!({}), json!({ "republish": null })] {
+        let nats = Nats::start(1).unwrap();
+        let (writer, reader) = (gateway(settings(&nats)).await, gateway(settings(&nats)).await);
+        let mut tail = reader.tail(Offset(0));
+        writer.append(records(0..1)).await.unwrap();
+        expect(&mut tail, 0..1).await;
+        reconfigure(&nats, changes);
+        empty_again(&nats, on_stream(&nats, "INFO", "")["config"].take());
+        assert!(says(writer.append(records(1..2)).await, "history is lost"));
+        // The stream is as long as it was, so only its content tells.
+        assert!(says(timeout(PATIENT.give_up, tail.next()).await.unwrap().unwrap(), "history is lost"));
+    }
 }
 
 #[tokio::test]

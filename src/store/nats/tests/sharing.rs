@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::store::nats::feed::KEPT_BYTES_MAX;
-use crate::store::nats::group::{Continuity, GROUP_RECORDS_MAX, Group, Header, LANES_MAX};
+use crate::store::nats::group::{Continuity, EncodedRecords, GROUP_RECORDS_MAX, Group, Header, LANES_MAX};
 use crate::store::nats::lane::QUEUE_BYTES_MAX;
 use crate::store::nats::stream::Stored;
 
@@ -81,6 +81,16 @@ async fn the_lane_and_the_feed_stay_within_their_memory_and_a_slow_tail_misses_n
 }
 
 #[tokio::test]
+async fn publishers_that_filled_the_lane_kept_sessions_from_moving() {
+    let nats = Nats::start(1).unwrap();
+    let log = gateway(settings(&nats)).await;
+    let flood = log.append(vec![record(0, 1 << 20); QUEUE_BYTES_MAX / (2 << 20)]);
+    let release = Record { body: Body::Released { releases: Vec::new() }, ..Record::clone(&record(1, 0)) };
+    let outcomes = join_all([flood, log.append(records(0..1)), log.append(vec![release.into()])]).await;
+    assert_eq!(outcomes, [Ok(()), Err(definite(StoreErrorCause::Overloaded)), Ok(())]);
+}
+
+#[tokio::test]
 async fn closing_settles_what_was_appended_and_refuses_the_rest() {
     let nats = Nats::start(1).unwrap();
     let store = connect(settings(&nats)).await;
@@ -95,7 +105,8 @@ async fn closing_settles_what_was_appended_and_refuses_the_rest() {
 #[test]
 fn a_group_has_the_documented_bytes_and_a_cut_one_is_refused() {
     let encoded = record(5, 8).encode();
-    let bytes = Header { lane: 2, number: 3, previous: 4 }.encode(std::slice::from_ref(&encoded));
+    let bytes =
+        Header { lane: 2, number: 3, previous: 4 }.encode(&[EncodedRecords::of(&[record(5, 8)]).as_bytes()]);
     let mut head = [0; 37];
     (head[0], head[1], head[17], head[25], head[33]) = (1, 2, 3, 4, encoded.len() as u8);
     assert_eq!(bytes, [&head[..], &encoded].concat());
