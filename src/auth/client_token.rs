@@ -74,7 +74,7 @@ pub enum TokenError {
     #[error("the access token names no user in its claim {0}")]
     NoUser(Box<str>),
     /// A client's token is valid for other hubs only. The answer is 403.
-    #[error("the access token does not list this hub")]
+    #[error("the access token does not open this hub")]
     OtherHub,
     /// The token may be valid. The answer is 503, so that its bearer tries again.
     #[error("the keys of the access token's issuer can't be fetched now")]

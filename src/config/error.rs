@@ -153,6 +153,11 @@ pub enum ConfigWarning {
         "trusted_proxies holds every address, so any client can claim to be another: name only your proxies"
     )]
     EverybodyTrusted,
+    /// Users choose the names of hubs, and a cluster never removes one.
+    #[error(
+        "oidc lets every user create hubs, and in a cluster they stay: set hubs or hubs_claim in the [[oidc]] section"
+    )]
+    UsersCreateHubs,
     /// Official clients try to resume for 30 seconds.
     #[error("{key} is below 30: a client that is still trying to resume may find its session gone")]
     ShortRetention {

@@ -2,11 +2,12 @@
 
 use std::path::PathBuf;
 
+use oncewire_protocol::wire::HubName;
 use serde::{Deserialize, Serialize};
 use url::Url;
 
-use super::Config;
 use super::addresses::is_loopback;
+use super::{Config, Store};
 
 /// How many `[[oidc]]` sections there may be.
 const OIDC_SECTIONS_MAX: usize = 16;
@@ -33,8 +34,12 @@ pub struct Oidc {
     /// into nested claims, here and in the other names of claims.
     pub rights_claim: String,
 
+    /// The hubs that its tokens can open; `*` stands for all. Default `["*"]`. Danger: with `*`, a client can create hubs
+    /// until `hubs_max` is reached.
+    pub hubs: Vec<String>,
+
     /// The claim that lists the hubs which a token opens; `*` stands for all. A token without the claim opens none. No
-    /// default: every token opens all hubs. Example: `"hubs"`.
+    /// default: every token opens all of `hubs`. Example: `"hubs"`.
     pub hubs_claim: Option<String>,
 
     /// The claim that names the user of a client, and the caller in the audit log. Default `sub`. A token without it is
@@ -120,6 +125,7 @@ impl Default for Oidc {
             audiences: vec!["https://webpubsub.azure.com".to_owned()],
             r#for: vec![TokenUse::Rest],
             rights_claim: "roles".to_owned(),
+            hubs: vec!["*".to_owned()],
             hubs_claim: None,
             user_claim: "sub".to_owned(),
             roles_claim: "role".to_owned(),
@@ -155,6 +161,9 @@ impl Oidc {
             ("audiences", "needs at least one audience, and no empty one")
         } else if self.r#for.is_empty() {
             ("for", "needs \"rest\", \"clients\" or both")
+        } else if self.hubs.is_empty() || self.hubs.iter().any(|hub| hub != "*" && HubName::new(hub).is_err())
+        {
+            ("hubs", "needs whole names of hubs, or \"*\" for all")
         } else if is_out_of_range(self.keys_refresh_seconds) {
             ("keys_refresh_seconds", "is out of range: 1 to 3600")
         } else if is_out_of_range(self.keys_cooldown_seconds) {
@@ -185,6 +194,16 @@ impl Config {
             (ClientCertificates::Required, None) => Err(IdentityConfigError::NoClientCa),
             _ => Ok(()),
         }
+    }
+
+    pub(super) fn lets_users_create_lasting_hubs(&self) -> bool {
+        let opens_all =
+            |section: &Oidc| section.hubs_claim.is_none() && section.hubs.iter().any(|hub| hub == "*");
+        self.store == Store::Nats
+            && self
+                .oidc
+                .iter()
+                .any(|section| section.r#for.contains(&TokenUse::Clients) && opens_all(section))
     }
 
     /// Whether certificates are required, and plain http lets clients in without one.
@@ -221,6 +240,8 @@ mod tests {
             (section("https://a", "audiences = []"), "oidc[0].audiences"),
             (section("https://a", "audience = 'a'"), "did you mean audiences"),
             (section("https://a", "for = []"), "oidc[0].for"),
+            (section("https://a", "hubs = []"), "oidc[0].hubs"),
+            (section("https://a", "hubs = ['chat*']"), "oidc[0].hubs"),
             (section("https://a", "keys_refresh_seconds = 3601"), "oidc[0].keys_refresh_seconds"),
             (section("https://a", "keys_cooldown_seconds = 0"), "oidc[0].keys_cooldown_seconds"),
             (sections(OIDC_SECTIONS_MAX + 1), "at most 16"),
@@ -243,6 +264,16 @@ mod tests {
         load(&section("http://localhost:1/", "keys_refresh_seconds = 3600\nkeys_cooldown_seconds = 1"))
             .unwrap();
         load(&(section("https://a", "") + &section("https://a", "for = ['clients']"))).unwrap();
+    }
+
+    #[test]
+    fn a_cluster_whose_users_can_create_hubs_gets_a_warning() {
+        for (limit, warnings) in [("", 1), ("hubs = ['chat']", 0), ("hubs_claim = 'hubs'", 0)] {
+            let clients = section("https://a", &format!("for = ['clients']\n{limit}"));
+            let cluster =
+                load(&format!("store = 'nats'\nnode_name = 'a'\nnats_urls = ['nats://n:1']\n{clients}"));
+            assert_eq!(cluster.unwrap().warnings(), vec![ConfigWarning::UsersCreateHubs; warnings]);
+        }
     }
 
     #[test]

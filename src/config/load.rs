@@ -325,6 +325,7 @@ pub(super) fn warnings(config: &Config) -> Vec<ConfigWarning> {
     warnings.extend(config.has_way_around_certificates().then_some(ConfigWarning::WayAroundCertificates));
     let trusts_all = config.trusted_proxies.iter().any(|range| range.is_everybody());
     warnings.extend(trusts_all.then_some(ConfigWarning::EverybodyTrusted));
+    warnings.extend(config.lets_users_create_lasting_hubs().then_some(ConfigWarning::UsersCreateHubs));
     let mut look = |prefix: &str, own: &HubOverrides| {
         let key = |name: &str| format!("{prefix}{name}");
         if own.session_retention_seconds.is_some_and(|seconds| seconds < 30) {

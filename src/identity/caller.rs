@@ -62,8 +62,8 @@ impl Right {
 /// Why a caller with a valid token may not do something.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Forbidden {
-    /// Its token does not list the hub.
-    #[error("The access token does not list this hub.")]
+    /// Its token does not open the hub.
+    #[error("The access token does not open this hub.")]
     Hub,
     /// Its token does not give the right.
     #[error("The access token needs the right {} or owner.", .0.name())]
@@ -119,20 +119,22 @@ impl fmt::Display for Caller {
 
 /// The hubs that a token opens.
 #[derive(Debug)]
-pub(super) enum Hubs {
-    All,
-    Listed(Vec<String>),
+pub(super) struct Hubs {
+    configured: Vec<String>,
+    claimed: Option<Vec<String>>,
 }
 
 impl Hubs {
     pub(super) fn of(settings: &Oidc, claims: &IssuedClaims) -> Self {
-        settings.hubs_claim.as_ref().map_or(Self::All, |name| Self::Listed(claims.list(name)))
+        Self {
+            configured: settings.hubs.clone(),
+            claimed: settings.hubs_claim.as_ref().map(|name| claims.list(name)),
+        }
     }
 
     pub(super) fn include(&self, hub: &str) -> bool {
-        match self {
-            Self::All => true,
-            Self::Listed(hubs) => hubs.iter().any(|listed| listed == "*" || listed.eq_ignore_ascii_case(hub)),
-        }
+        let lists =
+            |hubs: &[String]| hubs.iter().any(|listed| listed == "*" || listed.eq_ignore_ascii_case(hub));
+        lists(&self.configured) && self.claimed.as_deref().is_none_or(lists)
     }
 }

@@ -806,7 +806,7 @@ components:
         application/json:
           schema: { $ref: "#/components/schemas/Error" }
     Forbidden:
-      description: The token lacks the right, or does not list the hub.
+      description: The token lacks the right, or does not open the hub.
       headers:
         x-ms-error-code: { $ref: "#/components/headers/ErrorCode" }
       content:

@@ -13,7 +13,7 @@ import { run } from "../support/programs.js";
 
 test("without local_auth, each gateway accepts the tokens of the other, and a session outlasts the key that opened it", async (t) => {
   const issuer = await Issuer.start();
-  const gateways = await AdminGateway.cluster(t, ["a", "b"], `local_auth = false\n${issuer.toml('for = ["rest", "clients"]')}`);
+  const gateways = await AdminGateway.cluster(t, ["a", "b"], `local_auth = false\n${issuer.toml('for = ["rest", "clients"]\nhubs = ["Chat"]')}`);
   for (const { daemon } of gateways) await keysFetched(daemon, issuer);
   const [a, b] = gateways;
 
@@ -23,6 +23,7 @@ test("without local_auth, each gateway accepts the tokens of the other, and a se
   assert.equal((await bob.connected()).userId, "bob");
 
   const login = await issuer.sign();
+  assert.equal(await clientStatus(a, login, "invented"), 403);
   const ann = await JsonClient.connect(t, urlWith(a, login));
   await ann.connected();
   await ann.lose();
