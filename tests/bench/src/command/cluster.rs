@@ -28,6 +28,8 @@ const PAYLOAD_BYTES: usize = 128;
 const SAMPLE_GROUPS: usize = 200;
 /// What stands before the records of a group, in bytes; see `src/store/nats/group.rs`.
 const GROUP_HEADER_BYTES: usize = 33;
+/// Before a rate is measured. The raw publishers come second, and find the stream and its servers warm already.
+const RATE_WARMUP: Duration = Duration::from_millis(500);
 /// Sessions that are opened before their sockets are dropped. They share a group.
 const SESSIONS_AT_ONCE: usize = 500;
 
@@ -37,8 +39,8 @@ const SESSIONS_AT_ONCE: usize = 500;
 /// is published to the same stream, with one in flight for each gateway. `ratio` is the first rate divided by the second.
 ///
 /// CPU: one gateway has all clients, and another only reads. Each figure is all the CPU time of its process divided by the
-/// publishes or deliveries, so the proposer's includes its sockets. `alone, in memory` is the same load on a gateway without
-/// NATS, and shows what the sockets and the fold cost anyway.
+/// publishes or deliveries, so the proposer's includes its sockets. `alone` is the same load on a gateway with the memory
+/// store, and shows what the sockets and the fold cost anyway.
 ///
 /// Sessions: they are opened at one gateway and left without sockets. The other gateway's resident memory is read before and
 /// after. A fresh gateway is started at once, and another when the leader has written checkpoints.
@@ -49,7 +51,7 @@ pub struct ClusterArgs {
     #[command(flatten)]
     gateway: GatewayArgs,
     /// How many times rates and CPU times are measured, with fresh gateways each time.
-    #[arg(long, default_value_t = 3)]
+    #[arg(long, default_value_t = 7)]
     rounds: u32,
     /// Seconds of each load.
     #[arg(long, default_value = "2", value_parser = parse_seconds, value_name = "SECONDS")]
@@ -128,8 +130,9 @@ struct Bench<'a> {
 impl Bench<'_> {
     fn rate(&mut self, count: usize, burst: u32) -> Result<()> {
         let gateways = self.new_cluster(count)?;
+        let window = Window { warmup: RATE_WARMUP, ..self.window() };
         let rate = sum_in_parallel(count, |index| {
-            Ok(self.publish(&gateways[index], burst)?.operations_per_second())
+            Ok(self.publish(&gateways[index], burst, window)?.operations_per_second())
         })?;
         drop(gateways);
         let (subject, groups) = self.sample_groups()?;
@@ -157,7 +160,7 @@ impl Bench<'_> {
 
     fn record_cost(&mut self, burst: u32) -> Result<()> {
         self.cost(&format!("CPU us per record, burst {burst}"), |bench, gateway| {
-            bench.publish(gateway, burst)
+            bench.publish(gateway, burst, bench.window())
         })
     }
 
@@ -178,7 +181,7 @@ impl Bench<'_> {
     /// Applies a load to one of two gateways, and notes what each process spends on an operation.
     fn cost(&mut self, about: &str, load: impl Fn(&Self, &Running) -> Result<Measurement>) -> Result<()> {
         let alone = load(self, &self.args.gateway.server(&["--store=memory".to_owned()]).start(None)?)?;
-        self.note(about, &[("alone, in memory", alone.cpu_ns_per_operation() / 1e3)]);
+        let alone = alone.cpu_ns_per_operation() / 1e3;
         let gateways = self.new_cluster(2)?;
         let pids =
             [gateways[1].pid()].into_iter().chain((0..SERVERS).filter_map(|index| self.nats.pid(index)));
@@ -192,7 +195,14 @@ impl Bench<'_> {
         let proposer = measurement.cpu_ns_per_operation() / 1e3;
         self.note(
             about,
-            &[("proposer", proposer), ("reader", used[0]), ("NATS, all 3", used[1..].iter().sum())],
+            &[
+                ("alone", alone),
+                ("proposer", proposer),
+                ("proposer-alone", proposer - alone),
+                ("proposer-reader", proposer - used[0]),
+                ("reader", used[0]),
+                ("NATS, all 3", used[1..].iter().sum()),
+            ],
         );
         Ok(())
     }
@@ -259,13 +269,9 @@ impl Bench<'_> {
         Ok(gateway)
     }
 
-    fn publish(&self, gateway: &Running, burst: u32) -> Result<Measurement> {
-        let plan = InboundPlan {
-            publishers: self.args.publishers,
-            burst,
-            payload_bytes: PAYLOAD_BYTES,
-            window: self.window(),
-        };
+    fn publish(&self, gateway: &Running, burst: u32, window: Window) -> Result<Measurement> {
+        let plan =
+            InboundPlan { publishers: self.args.publishers, burst, payload_bytes: PAYLOAD_BYTES, window };
         inbound::run(&subject(gateway), &plan)
     }
 
