@@ -38,8 +38,7 @@ fn check(arguments: &AsServed) -> Result<(), Failure> {
     }
     let warnings = serve_command::warnings(&config);
     // A gateway that never serves reads the same files as a real one.
-    let runtime =
-        tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(runtime_failure)?;
+    let runtime = crate::runtime::on_this_thread().map_err(runtime_failure)?;
     let _inside = runtime.enter();
     traces::check(&config).map_err(usage)?;
     Gateway::new(Config { store: Store::Memory, ..config }, Storage::new(Arc::new(MemoryStore::default())))

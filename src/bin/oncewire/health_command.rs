@@ -28,8 +28,7 @@ pub struct Health {
 /// Fails, with the gateway's reason, unless it answers 200.
 pub fn run(arguments: &Health) -> Result<(), Failure> {
     let (path, state) = if arguments.live { (LIVE_PATH, "alive") } else { (HEALTH_PATH, "ready") };
-    let runtime =
-        tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(runtime_failure)?;
+    let runtime = crate::runtime::on_this_thread().map_err(runtime_failure)?;
     let asked = runtime.block_on(ask(to_dial(arguments.address), path));
     asked.with_context(|| format!("not {state}")).map_err(Failure::Runtime)?;
     print(state)

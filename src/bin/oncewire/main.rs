@@ -18,6 +18,7 @@ mod progress;
 mod record_kinds;
 mod resolver;
 mod running;
+mod runtime;
 mod serve_command;
 mod signals;
 mod supervisor;

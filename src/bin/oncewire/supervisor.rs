@@ -37,7 +37,7 @@ const STARTS_IN_VAIN_MAX: u32 = 5;
 /// # Errors
 /// When a process can't be started, or ended by another signal than SIGKILL, or is killed each time before it serves.
 pub fn supervise(command: impl Fn(&[String]) -> Command) -> Result<u8> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let runtime = crate::runtime::on_this_thread()?;
     runtime.block_on(async {
         let mut signals = Signals::listen().context("can't listen for signals")?;
         let mut places = Vec::new();

@@ -25,8 +25,7 @@ const CTRL_C: u8 = 3;
 
 /// Shows the gateway until the user quits, or prints it once.
 pub fn run(arguments: &Top) -> Result<(), Failure> {
-    let runtime =
-        tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(runtime_failure)?;
+    let runtime = crate::runtime::on_this_thread().map_err(runtime_failure)?;
     runtime.block_on(async {
         let source = Source::new(arguments)?;
         let snapshot = source.snapshot().await?;
