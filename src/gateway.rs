@@ -276,8 +276,10 @@ impl Gateway {
         let fetching = self.identity.clone().fetch_keys(Arc::clone(engine.counters()));
         let _issuers = AbortOnDropHandle::new(tokio::spawn(fetching));
         let kept_hubs = engine.start_kept_hubs().await?;
-        let _cluster =
-            AbortOnDropHandle::new(tokio::spawn(engine.clone().take_part(move || health.status())));
+        let reconnection_tokens = ReconnectionTokens::new(self.storage.reconnection_secret);
+        let taking_part =
+            engine.clone().take_part(reconnection_tokens.fingerprint(), move || health.status());
+        let _cluster = AbortOnDropHandle::new(tokio::spawn(taking_part));
         let _hubs = AbortOnDropHandle::new(tokio::spawn(engine.clone().look_after_hubs()));
         let control = self.storage.on_disk.as_ref().and_then(|store| listen_for_orders(&self.config, store));
         let control = control.map(|control| AbortOnDropHandle::new(tokio::spawn(control.serve())));
@@ -304,7 +306,7 @@ impl Gateway {
         let edge = Edge {
             config: self.config,
             identity: self.identity,
-            reconnection_tokens: ReconnectionTokens::new(self.storage.reconnection_secret),
+            reconnection_tokens,
             engine: self.engine,
             faults,
         };

@@ -41,7 +41,7 @@ pub struct ReconnectionTokens {
 ///
 /// Every variant is a definite refusal, which no later attempt with the same token can change: the client gets 101
 /// and then close code 1008. What can't be decided yet (a log whose epoch is still unknown) must be answered with 503
-/// before a token is verified at all.
+/// before a token is verified at all. So must a mismatch while the gateways of a cluster have different secrets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ReconnectionError {
     /// Not a token of a format that this gateway has ever issued.
@@ -62,6 +62,12 @@ impl ReconnectionTokens {
         let mut block = hmac::digest::Key::<Hmac<Sha256>>::default();
         block[..secret.len()].copy_from_slice(&secret);
         Self { keyed: hmac::digest::KeyInit::new(&block) }
+    }
+
+    /// Tells secrets apart. It gives away no more than a token does.
+    pub fn fingerprint(&self) -> u64 {
+        let code = self.keyed.clone().chain_update(b"oncewire fingerprint").finalize().into_bytes();
+        u64::from_be_bytes(std::array::from_fn(|at| code[at]))
     }
 
     /// A token for the session `connection_id` of `hub`, whose log has the epoch `log_epoch`.

@@ -27,6 +27,7 @@ use super::pool::Upgrading;
 use super::refusals::Asked;
 use super::upgrade_request::{Purpose, Recover, Refusal, Selected, UpgradeRequest, decide};
 use super::{Shared, socket, tls};
+use crate::auth::ReconnectionError;
 use crate::engine;
 use crate::telemetry::{RecoveryRefusal, RecoveryResult};
 
@@ -189,8 +190,10 @@ async fn recover_session(
         handle.epoch().0,
         engine::wall_clock().unix_seconds(),
     );
-    if verified.is_err() {
-        return refused(RecoveryRefusal::Token);
+    match verified {
+        Ok(()) => {}
+        Err(ReconnectionError::Mismatch) if edge.engine.secrets_differ() => return Err(Refusal::Unavailable),
+        Err(_) => return refused(RecoveryRefusal::Token),
     }
     if edge.engine.is_isolated() && !handle.holds(connection_id.clone()).await {
         return Err(Refusal::Unavailable);

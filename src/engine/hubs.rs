@@ -188,7 +188,11 @@ impl Engine {
     /// # Errors
     /// When it cannot be used now, or the store can't tell whether it exists.
     pub async fn hub_to_recover(&self, name: &HubName) -> Result<Option<HubHandle>, HubUnavailable> {
-        if self.0.node.is_some() { self.hub_with_sessions(name).await } else { self.hub_at_once(name) }
+        let Some(node) = &self.0.node else { return self.hub_at_once(name) };
+        let is_unknown = !self.0.hubs.lock().entries.contains_key(name);
+        let permit = is_unknown.then(|| node.unknown_hub_recoveries.try_acquire());
+        let _permit = permit.transpose().map_err(|_| HubUnavailable::TooManyLookups)?;
+        self.hub_with_sessions(name).await
     }
 
     /// A hub that has sessions, or may have, among those that are known here. It does not wait.
@@ -494,24 +498,23 @@ impl Engine {
         }
     }
 
-    /// Begins nothing more, waits for what is under way, and returns the hubs that are live.
-    pub(super) async fn close_hubs(&self) -> Vec<HubHandle> {
-        let works: Vec<_> = {
+    /// Begins nothing more, and drains each hub when what is under way in it is done. No hub waits for another.
+    pub(super) async fn drain_hubs(&self) {
+        let names: Vec<_> = {
             let mut hubs = self.0.hubs.lock();
             hubs.is_closed = true;
-            let works = hubs.entries.values().filter_map(|entry| match &entry.phase {
-                Phase::Busy(work) => Some(work.clone()),
-                _ => None,
-            });
-            works.collect()
+            hubs.entries.keys().cloned().collect()
         };
-        join_all(works).await;
-        let hubs = self.0.hubs.lock();
-        let live = hubs.entries.values().filter_map(|entry| match &entry.phase {
-            Phase::Live(handle) => Some(handle.clone()),
-            _ => None,
+        let drains = names.iter().map(|name| async {
+            if let Ok(Found::Busy(work)) = self.look(name, Want::Sessions) {
+                // It has told what went wrong.
+                let _ = work.await;
+            }
+            if let Ok(Found::Live(handle)) = self.look(name, Want::Sessions) {
+                handle.drain(self.0.boot).await;
+            }
         });
-        live.collect()
+        join_all(drains).await;
     }
 
     /// How many hubs are known to exist.

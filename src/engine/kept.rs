@@ -35,7 +35,7 @@ impl HubUnavailable {
                     | StoreErrorCause::UnknownVersion { .. }
                     | StoreErrorCause::Trimmed { .. }
             ),
-            Self::Starting | Self::Isolated | Self::TooMany(_) => false,
+            Self::Starting | Self::Isolated | Self::TooManyLookups | Self::TooMany(_) => false,
         }
     }
 

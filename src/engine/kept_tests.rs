@@ -1,8 +1,35 @@
-//! Hubs from before that can't be started.
+//! Hubs that can't be started or trimmed.
+
+use tokio::time::Instant;
 
 use super::*;
 
-/// A store with a hub from before, which can't be opened so many times.
+const OUTAGE: Duration = Duration::from_secs(30);
+
+/// Trims fail until this moment.
+struct FailingTrims(Instant);
+
+impl Interception for FailingTrims {
+    fn append(
+        &self,
+        log: &Arc<dyn Log>,
+        records: Vec<Arc<Record>>,
+    ) -> BoxFuture<'static, Result<(), StoreError>> {
+        log.append(records)
+    }
+
+    fn trim(&self, log: &Arc<dyn Log>, before: Offset) -> BoxFuture<'static, Result<(), StoreError>> {
+        if Instant::now() >= self.0 {
+            return log.trim(before);
+        }
+        let cause = StoreErrorCause::Unreachable("an election".to_owned());
+        // A store on the network never answers at once.
+        tokio::task::yield_now().map(|()| Err(StoreError { certainty: Certainty::Definite, cause })).boxed()
+    }
+}
+
+/// A store with a hub from before, which can't be opened so many times. The hub `slow` never opens, and the trims
+/// of the hub `untrimmed` fail for a while.
 struct Ill {
     inner: MemoryStore,
     failures: AtomicU64,
@@ -16,7 +43,15 @@ impl Store for Ill {
             let error = StoreError { certainty: Certainty::Definite, cause: self.cause.clone() };
             return std::future::ready(Err(error)).boxed();
         }
-        self.inner.open(hub)
+        match hub.as_str() {
+            "slow" => std::future::pending().boxed(),
+            "untrimmed" => self
+                .inner
+                .open(hub)
+                .map(|log| Ok(intercept(log?, FailingTrims(Instant::now() + OUTAGE))))
+                .boxed(),
+            _ => self.inner.open(hub),
+        }
     }
 
     fn hubs(&self) -> BoxFuture<'_, Result<Vec<HubName>, StoreError>> {
@@ -47,7 +82,7 @@ async fn what_may_pass_is_tried_again_until_the_hub_is_there() {
     engine.start_kept_hubs().await.unwrap().started().await;
     assert_eq!(engine.damaged_hubs(), [hub_name()]);
     assert_eq!(engine.hub_at_once(&hub_name()).map(|_| ()), Err(HubUnavailable::Starting), "it exists");
-    let began = tokio::time::Instant::now();
+    let began = Instant::now();
     while engine.hub_at_once(&hub_name()).is_err() {
         tokio::time::sleep(Duration::from_secs(1)).await;
         assert!(began.elapsed() < Duration::from_secs(60), "by the paused clock");
@@ -86,4 +121,24 @@ async fn a_log_that_cannot_be_read_at_a_start_does_not_end_the_process() {
     world.control.is_unreadable.store(false, Ordering::Relaxed);
     let hub = world.hub().await;
     open(&hub, "alice", &["room"]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_hub_that_did_not_start_kept_the_others_from_stopping_in_order() {
+    let engine = engine(0, StoreErrorCause::Injected);
+    let _socket = open(&engine.hub_to_join(&hub_name()).await.unwrap(), "alice", &[]).await;
+    assert!(engine.hub_to_join(&HubName::new("slow").unwrap()).now_or_never().is_none());
+    engine.close().await.unwrap();
+    assert_eq!(engine.recent_ends().len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_trim_that_did_not_reach_the_store_was_never_repeated() {
+    let (engine, untrimmed) = (engine(0, StoreErrorCause::Injected), HubName::new("untrimmed").unwrap());
+    let _socket = open(&engine.hub_to_join(&untrimmed).await.unwrap(), "alice", &[]).await;
+    let log = engine.0.store.open(&untrimmed).await.unwrap();
+    for is_trimmed in [false, true] {
+        tokio::time::sleep(OUTAGE * 2 / 3).await;
+        assert_eq!(log.bounds().await.unwrap().first > Offset(0), is_trimmed);
+    }
 }

@@ -125,6 +125,9 @@ pub enum HubUnavailable {
     /// The gateway is cut off from its cluster.
     #[error("the gateway is cut off from its cluster")]
     Isolated,
+    /// Too many recoveries wait to learn whether their hubs exist.
+    #[error("too many unknown hubs are being looked for")]
+    TooManyLookups,
 }
 
 impl Engine {
@@ -242,12 +245,8 @@ impl Engine {
     /// # Errors
     /// When one can't be closed in good order; a later start finds everything that was acknowledged all the same.
     pub async fn close(&self) -> Result<(), StoreError> {
-        let drained = async {
-            let hubs = self.close_hubs().await;
-            join_all(hubs.iter().map(|hub| hub.drain(self.0.boot))).await;
-        };
         let wait = if self.0.node.is_some() { CLUSTER_DRAIN_WAIT } else { DRAIN_WAIT };
-        if tokio::time::timeout(wait, drained).await.is_err() {
+        if tokio::time::timeout(wait, self.drain_hubs()).await.is_err() {
             tracing::warn!(
                 "not everything that was asked for last could be written, or ends told to the application"
             );

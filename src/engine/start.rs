@@ -96,6 +96,7 @@ impl Engine {
         }));
         if self.0.node.is_some() {
             tokio::spawn(self.clone().watch_peers(name.clone(), handle.clone()));
+            tokio::spawn(self.clone().tell_isolation(handle.clone()));
         }
         Ok((handle, empty_since))
     }

@@ -4,7 +4,7 @@
 //! they still need.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use futures_util::future::FutureExt;
 use oncewire_protocol::hub::{Checkpointer, Shard, Step};
@@ -16,6 +16,9 @@ use tokio::sync::watch;
 use super::{Failures, HubClock};
 use crate::store::{Log, StoreError};
 use crate::telemetry::{Counters, Episode};
+
+/// The pause before retrying a trim that did not reach the store.
+const TRIM_RETRY: Duration = Duration::from_secs(1);
 
 /// Shared by a hub's shards.
 pub(super) struct Upkeep {
@@ -182,11 +185,17 @@ impl Upkeep {
             let (records, sets) = (self.log.trim(before), self.log.forget_sets_before(term));
             let mut trim = async move { records.await.and(sets.await) }.boxed();
             match trim.as_mut().now_or_never() {
-                Some(outcome) => self.trimmed(outcome),
+                Some(outcome) => self.trimmed(&outcome),
                 None => {
                     let upkeep = Arc::clone(self);
                     tokio::spawn(async move {
-                        upkeep.trimmed(trim.await);
+                        let outcome = trim.await;
+                        upkeep.trimmed(&outcome);
+                        // A full log takes too few records for another round, so no later trim would come.
+                        if outcome.is_err_and(|error| error.may_pass()) {
+                            tokio::time::sleep(TRIM_RETRY).await;
+                            upkeep.trims.lock().wanted.get_or_insert(before);
+                        }
                         upkeep.trim_all();
                     });
                     return;
@@ -195,12 +204,12 @@ impl Upkeep {
         }
     }
 
-    fn trimmed(&self, outcome: Result<(), StoreError>) {
+    fn trimmed(&self, outcome: &Result<(), StoreError>) {
         if let Err(error) = outcome {
             if self.trim_failures.is_news(Instant::now()) {
                 tracing::warn!(%error, "a hub's log could not be trimmed");
             }
-            self.failures.report(&error);
+            self.failures.report(error);
         }
     }
 }

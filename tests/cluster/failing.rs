@@ -103,6 +103,23 @@ async fn when_all_of_nats_was_away_all_gateways_go_on_with_their_sockets() {
 }
 
 #[tokio::test]
+async fn sessions_expired_while_all_of_nats_was_away() {
+    let mut cluster = Cluster::with("isolation_close_seconds = 12\nsession_retention_seconds = 20");
+    let (a, b) = cluster.pair().await;
+    let (mut socket, _bob) = (a.reliable("ann").await, b.reliable("bob").await);
+    let ann = socket.identity();
+    socket.done(say(1, "before")).await;
+    cluster.nats.kill(0);
+    socket.expect_close(1001).await;
+    tokio::time::sleep(Duration::from_secs(21)).await;
+    cluster.nats.restart(0).unwrap();
+    // Whatever a has proposed meanwhile is in the log before this session.
+    until(async || a.newcomer("cy", RELIABLE).status().await == 101).await;
+    until(async || b.recovery(&ann).status().await == 101).await;
+    b.recover(&ann).await.refused(say(1, "before"), "Duplicate").await;
+}
+
+#[tokio::test]
 async fn everything_waits_for_an_election_and_nothing_fails() {
     let mut cluster = Cluster::on(Nats::start(3).unwrap(), "");
     let (a, b) = cluster.pair().await;

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use futures_util::future::{FutureExt, try_join_all};
 use oncewire::engine::{Action, Engine};
 use oncewire::gateway::nats_settings;
 use oncewire::store::NatsStore;
@@ -146,7 +147,7 @@ async fn a_new_gateway_starts_from_checkpoints_when_the_log_was_trimmed() {
         ..CheckpointBounds::default()
     };
     let leader = engine_in_this_process(&cluster, often).await;
-    tokio::spawn(leader.clone().take_part(|| "ready"));
+    tokio::spawn(leader.clone().take_part(0, || "ready"));
     let hub = soon(leader.hub_to_join(&HubName::new(HUB).unwrap())).await.unwrap();
     until(async || {
         let selection = Selection::whole(Audience::User(UserId::new("nobody")));
@@ -182,7 +183,13 @@ async fn a_configured_reconnection_secret_replaces_the_one_in_nats() {
         async |name| Node::start(cluster.serve(name).env("ONCEWIRE_RECONNECTION_SECRET", secret)).await;
     let (a, b, without) = tokio::join!(with_secret("a"), with_secret("b"), cluster.node("c"));
     let ann = a.reliable("ann").await.identity();
-    without.recover(&ann).await.expect_close(1008).await;
+    until(async || without.log().contains("different reconnection secrets")).await;
+    assert_eq!(without.recovery(&ann).status().await, 503, "1008 would make the client give its session up");
+    until(async || {
+        let status = cluster.command(&["cluster", "status"]).output().await.unwrap();
+        String::from_utf8_lossy(&status.stdout).contains("sessions can't move between (a, b) and (c)")
+    })
+    .await;
     b.recover(&ann).await.done(say(1, "here")).await;
 }
 
@@ -197,7 +204,7 @@ async fn a_start_that_came_too_late_is_repeated() {
         let a = cluster.node("a").await;
         a.reliable("ann").await;
         a.stop().await;
-        tokio::spawn(late.clone().take_part(|| "ready"));
+        tokio::spawn(late.clone().take_part(0, || "ready"));
     });
     assert_eq!(hub.unwrap().has(Audience::User(UserId::new("ann"))).await, Ok(true));
 }
@@ -206,4 +213,20 @@ async fn a_start_that_came_too_late_is_repeated() {
 async fn making_a_token_asked_for_the_password_of_nats() {
     let cluster = Cluster::with("nats_user = 'ann'");
     expect_output(&mut cluster.command(&["token", "--hub", "chat"]), 0, &["/client/hubs/chat"]).await;
+}
+
+#[tokio::test]
+async fn recoveries_for_invented_hubs_took_all_places_for_handshakes() {
+    let cluster = Cluster::start();
+    let engine = engine_in_this_process(&cluster, CheckpointBounds::default()).await;
+    tokio::spawn(engine.clone().take_part(0, || "ready"));
+    let [known, invented] = [HUB, "invented"].map(|name| HubName::new(name).unwrap());
+    engine.hub_to_join(&known).await.unwrap();
+    // Nothing is answered until this task waits.
+    let mut waiting = Vec::from_iter((0..64).map(|_| engine.hub_to_recover(&invented).boxed()));
+    assert!(waiting.iter_mut().all(|recovery| recovery.now_or_never().is_none()));
+    assert!(matches!(engine.hub_to_recover(&invented).now_or_never(), Some(Err(_))));
+    assert!(matches!(engine.hub_to_recover(&known).now_or_never(), Some(Ok(Some(_)))));
+    assert!(try_join_all(waiting).await.unwrap().iter().all(Option::is_none));
+    assert!(matches!(engine.hub_to_recover(&invented).await, Ok(None)));
 }

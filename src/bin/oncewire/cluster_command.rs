@@ -27,8 +27,7 @@ type Gateways = BTreeMap<NodeName, NodeStatus>;
 /// Prints the status. Fails if something is wrong.
 pub fn run(Cluster::Status(access): &Cluster) -> Result<(), Failure> {
     let config = access.config().map_err(usage)?;
-    let runtime =
-        tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(runtime_failure)?;
+    let runtime = crate::runtime::on_this_thread().map_err(runtime_failure)?;
     let (gateways, report) = runtime.block_on(observe(&config)).map_err(Failure::Runtime)?;
     let problems = [report.problems.clone(), problems_of(&gateways)].concat();
     print(&text(&config.nats_prefix, &gateways, &report, &problems))?;
@@ -65,6 +64,18 @@ fn problems_of(gateways: &Gateways) -> Vec<String> {
     for name in missed {
         problems.push(format!(
             "gateway {name} has stopped answering, and is about to be declared gone: check its machine and its link to NATS"
+        ));
+    }
+    let mut by_secret = BTreeMap::<_, Vec<_>>::new();
+    for (name, status) in gateways.iter().filter(|(_, status)| status.secret_fingerprint.is_some()) {
+        by_secret.entry(status.secret_fingerprint).or_default().push(name.as_str());
+    }
+    if by_secret.len() > 1 {
+        let mut sides: Vec<_> = by_secret.values().map(|names| names.join(", ")).collect();
+        sides.sort_unstable();
+        problems.push(format!(
+            "sessions can't move between ({}): give all gateways the same reconnection_secret, or none, and restart them",
+            sides.join(") and (")
         ));
     }
     for (name, status) in gateways {

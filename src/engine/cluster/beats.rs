@@ -12,7 +12,7 @@ use tokio::time::{sleep, timeout};
 
 use super::{CLOCK_SKEW_MS_MAX, CLOCK_SKEW_MS_WARNING, Node, Standing};
 use crate::engine::{Engine, Fatal, HubCounts, wall_clock};
-use crate::store::{Probe, StoreErrorCause, Tail};
+use crate::store::{Probe, Tail};
 use crate::telemetry::Episode;
 
 /// How often the task looks at what is due.
@@ -24,11 +24,12 @@ const HUB_SEARCH_PAUSE_MIN: Duration = Duration::from_secs(2);
 
 impl Engine {
     /// Takes part in the cluster until this is dropped, or reports why it can't to [`Engine::failed`]. No hub of a cluster
-    /// starts without it. `health` tells what the health operation says. Returns at once if the gateway is alone.
-    pub async fn take_part(self, health: impl Fn() -> &'static str) {
+    /// starts without it. `health` tells what the health operation says, and the fingerprint is that of the reconnection secret.
+    /// Returns at once if the gateway is alone.
+    pub async fn take_part(self, secret_fingerprint: u64, health: impl Fn() -> &'static str) {
         let Some(node) = &self.0.node else { return };
         let _guard = self.0.failures.panic_guard();
-        let Err(fatal) = Task { engine: &self, node }.run(health).await;
+        let Err(fatal) = Task { engine: &self, node, secret_fingerprint }.run(health).await;
         self.0.failures.end(fatal);
     }
 }
@@ -37,6 +38,7 @@ impl Engine {
 struct Task<'a> {
     engine: &'a Engine,
     node: &'a Node,
+    secret_fingerprint: u64,
 }
 
 impl Task<'_> {
@@ -44,7 +46,7 @@ impl Task<'_> {
         let log = self.node.cluster.log();
         let end = loop {
             match log.end_now().await {
-                Err(error) if matches!(error.cause, StoreErrorCause::Unreachable(_)) => {
+                Err(error) if error.may_pass() => {
                     tracing::warn!(%error, "still waiting to join the cluster");
                     sleep(TICK).await;
                 }
@@ -66,6 +68,7 @@ impl Task<'_> {
             let due = liveness.lock().poll_beat(clock.now());
             if let Some(number) = due {
                 let status = status(&self.engine.counts(), health(), self.node.clock_skew_ms());
+                let status = NodeStatus { secret_fingerprint: Some(self.secret_fingerprint), ..status };
                 let body = Body::Beat(Box::new(Beat {
                     node: name.clone(),
                     record_version: RECORD_VERSION,
@@ -96,7 +99,7 @@ impl Task<'_> {
     }
 
     async fn take_beat(self, boot: BootId, beat: &Beat) -> Result<(), Fatal> {
-        let Self { engine, node } = self;
+        let Self { engine, node, .. } = self;
         node.liveness.lock().fold(engine.0.clock.now(), boot, beat.number);
         let hubs = engine.known_hubs();
         if beat.status.hubs > hubs as u64 {
@@ -124,10 +127,11 @@ impl Task<'_> {
     }
 
     async fn judge_standing(self) -> Result<Infallible, Fatal> {
-        let Self { engine, node } = self;
+        let Self { engine, node, .. } = self;
         let (close_seconds, retention_seconds) = engine.0.config.evacuation_seconds();
         let mut evacuation = Evacuation::new(close_seconds, retention_seconds);
         let drift = Episode::new("the clock is apart from that of NATS", "");
+        let other_secret = Episode::new("gateways have different reconnection secrets", "");
         while node.liveness.lock().beats() == 0 {
             sleep(TICK).await;
         }
@@ -146,6 +150,11 @@ impl Task<'_> {
             if skew_ms.unsigned_abs() > CLOCK_SKEW_MS_WARNING && drift.is_news(Instant::now()) {
                 tracing::warn!("{}", Fatal::ClockApart(skew_ms));
             }
+            if engine.secrets_differ() && other_secret.is_news(Instant::now()) {
+                tracing::warn!(
+                    "sessions can't move: gateways have different reconnection secrets. Look at `oncewire cluster status`"
+                );
+            }
             if let Some(order) = evacuation.poll(now, isolated_since) {
                 if order == SendAway::All {
                     tracing::warn!(
@@ -160,8 +169,10 @@ impl Task<'_> {
 
     fn set_standing(self, standing: Standing) {
         let (node, config) = (&self.node.name, &self.engine.0.config);
+        if *self.node.standing.borrow() == standing {
+            return;
+        }
         match (self.node.standing.send_replace(standing), standing) {
-            (before, now) if before == now => {}
             (_, Standing::Isolated) => tracing::warn!(
                 "isolated, and not ready: NATS can't be reached, or has no quorum. Look at `oncewire cluster status`"
             ),

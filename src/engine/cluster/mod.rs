@@ -16,7 +16,7 @@ use std::sync::Arc;
 use oncewire_protocol::cluster::{Liveness, SendAway};
 use oncewire_protocol::log::{BootId, NodeCheckpoint, NodeName};
 use parking_lot::Mutex;
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, Semaphore, watch};
 
 use super::{Engine, Fatal};
 use crate::store::{Cluster, Probe};
@@ -26,6 +26,9 @@ use roster::Roster;
 pub const CLOCK_SKEW_MS_WARNING: u64 = 2_000;
 /// With a clock that is further from the store's, a gateway does not start and is not ready; in milliseconds.
 const CLOCK_SKEW_MS_MAX: u64 = 10_000;
+/// Recoveries that may wait to learn whether their hub exists; more get 503. Anybody can send one, without a token, and each
+/// holds a place among the handshakes.
+const UNKNOWN_HUB_RECOVERIES_MAX: usize = 64;
 
 /// How a gateway stands in its cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -65,6 +68,7 @@ pub(super) struct Node {
     send_away: watch::Sender<SendAway>,
     /// Another gateway serves more hubs than this one.
     more_hubs: Notify,
+    pub(super) unknown_hub_recoveries: Semaphore,
 }
 
 impl Node {
@@ -78,6 +82,7 @@ impl Node {
             probed: watch::Sender::new(()),
             send_away: watch::Sender::new(SendAway::All),
             more_hubs: Notify::new(),
+            unknown_hub_recoveries: Semaphore::new(UNKNOWN_HUB_RECOVERIES_MAX),
         }
     }
 
@@ -110,6 +115,11 @@ impl Engine {
     /// Whether it is cut off from its cluster: whatever needs the log would wait in vain.
     pub fn is_isolated(&self) -> bool {
         self.standing() == Some(Standing::Isolated)
+    }
+
+    /// Whether a gateway with another reconnection secret runs. Then a token that is refused here may be good there.
+    pub fn secrets_differ(&self) -> bool {
+        self.0.node.as_ref().is_some_and(|node| node.roster.lock().secrets_differ())
     }
 
     /// Completes when the gateway has joined its cluster, with a clock that is right; at once if it is alone.

@@ -1,4 +1,4 @@
-//! The task that watches the other gateways of one hub, and this gateway's own leave from it.
+//! One hub in the cluster: the watch over its other gateways, and this gateway's own isolation and leave.
 
 use futures_util::future::join_all;
 use oncewire_protocol::cluster::{HubWatch, Suspicion};
@@ -6,6 +6,7 @@ use oncewire_protocol::hub::{CommandError, Holds, Input, Shard};
 use oncewire_protocol::log::{BootId, NodeCheckpoint, Offset};
 use oncewire_protocol::wire::HubName;
 
+use super::Standing;
 use crate::engine::shard::Command;
 use crate::engine::{Engine, HubHandle, HubShare};
 use crate::store::LogHealth;
@@ -48,6 +49,23 @@ impl Engine {
                 lag_records,
                 is_connected,
             });
+        }
+    }
+
+    /// Tells a hub whether the gateway is isolated, until its shards have ended.
+    pub(in crate::engine) async fn tell_isolation(self, hub: HubHandle) {
+        let Some(node) = &self.0.node else { return };
+        let mut standing = node.standing.subscribe();
+        loop {
+            let is_isolated = *standing.borrow_and_update() == Standing::Isolated;
+            for shard in &hub.0.shards {
+                // A shard that has ended has no sessions.
+                let _ = shard.send(Command::Input(Input::Isolated(is_isolated))).await;
+            }
+            tokio::select! {
+                Ok(()) = standing.changed() => {}
+                () = hub.0.shards[0].closed() => return,
+            }
         }
     }
 }

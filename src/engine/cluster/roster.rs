@@ -1,4 +1,4 @@
-//! What each gateway of the cluster said in its last beat, for an operator. Nothing is decided by it.
+//! What each gateway of the cluster said in its last beat. It does not decide who is gone.
 
 use std::collections::BTreeMap;
 
@@ -9,6 +9,8 @@ use crate::engine::meter::{Meter, Throughput};
 
 /// A gateway counts as silent after so long without a beat, in milliseconds.
 const SILENT_MS: u64 = 4 * BEAT_MS;
+/// Its secret counts for so long, in milliseconds.
+const SECRET_MS: u64 = 15 * BEAT_MS;
 /// It is forgotten after so long, in milliseconds.
 const FORGET_MS: u64 = 5 * 60 * 1000;
 
@@ -26,11 +28,18 @@ pub struct NodeReport {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Roster(BTreeMap<NodeName, Heard>);
+pub(super) struct Roster {
+    nodes: BTreeMap<NodeName, Heard>,
+    /// When the newest beat came.
+    last: Time,
+    /// For how long beats have been coming, in milliseconds. An outage of NATS does not count.
+    listened_ms: u64,
+}
 
 #[derive(Debug)]
 struct Heard {
     at: Time,
+    listened_ms: u64,
     status: NodeStatus,
     meter: Meter,
     throughput: Throughput,
@@ -39,14 +48,25 @@ struct Heard {
 impl Roster {
     /// `now` is by this gateway's clock, `sent` by the sender's.
     pub(super) fn hear(&mut self, now: Time, sent: Time, Beat { node, status, .. }: &Beat) {
-        self.0.retain(|_, heard| now < heard.at.plus_ms(FORGET_MS));
-        let mut meter = self.0.get(node).map(|heard| heard.meter).unwrap_or_default();
+        self.listened_ms += now.0.saturating_sub(self.last.0).min(BEAT_MS);
+        self.last = now;
+        self.nodes.retain(|_, heard| self.listened_ms < heard.listened_ms + FORGET_MS);
+        let mut meter = self.nodes.get(node).map(|heard| heard.meter).unwrap_or_default();
         let throughput = meter.read(sent, status.messages_in, status.messages_out);
-        self.0.insert(node.clone(), Heard { at: now, status: status.clone(), meter, throughput });
+        self.nodes.insert(
+            node.clone(),
+            Heard { at: now, listened_ms: self.listened_ms, status: status.clone(), meter, throughput },
+        );
+    }
+
+    pub(super) fn secrets_differ(&self) -> bool {
+        let recent = self.nodes.values().filter(|heard| self.listened_ms < heard.listened_ms + SECRET_MS);
+        let mut secrets = recent.filter_map(|heard| heard.status.secret_fingerprint);
+        secrets.next().is_some_and(|first| secrets.any(|other| other != first))
     }
 
     pub(super) fn reports(&self, now: Time) -> Vec<NodeReport> {
-        let reports = self.0.iter().map(|(name, heard)| NodeReport {
+        let reports = self.nodes.iter().map(|(name, heard)| NodeReport {
             name: name.clone(),
             status: heard.status.clone(),
             throughput: heard.throughput,
@@ -60,18 +80,31 @@ impl Roster {
 mod tests {
     use super::*;
 
+    fn hear(roster: &mut Roster, name: &str, secret_fingerprint: Option<u64>, now: u64) {
+        let (node, status) =
+            (NodeName::new(name).unwrap(), NodeStatus { secret_fingerprint, ..NodeStatus::default() });
+        roster.hear(Time(now), Time(now), &Beat { node, record_version: 1, number: 1, status });
+    }
+
     #[test]
-    fn a_gateway_without_beats_is_first_silent_and_then_forgotten() {
+    fn a_gateway_without_beats_is_first_silent_then_its_secret_counts_no_more_then_it_is_forgotten() {
         let mut roster = Roster::default();
-        let mut silent_after = |name, now| {
-            let (node, status) = (NodeName::new(name).unwrap(), NodeStatus::default());
-            roster.hear(Time(now), Time(now), &Beat { node, record_version: 1, number: 1, status });
-            roster.reports(Time(now)).iter().map(|node| node.is_silent).collect::<Vec<_>>()
-        };
-        assert_eq!(silent_after("a", 0), [false]);
-        assert_eq!(silent_after("b", SILENT_MS - 1), [false, false]);
-        assert_eq!(silent_after("b", SILENT_MS), [true, false]);
-        assert_eq!(silent_after("b", FORGET_MS - 1), [true, false]);
-        assert_eq!(silent_after("b", FORGET_MS), [false]);
+        hear(&mut roster, "a", Some(1), 0);
+        for now in (0..=FORGET_MS).step_by(BEAT_MS as usize) {
+            hear(&mut roster, "b", Some(2), now);
+            let silent = Vec::from_iter(roster.reports(Time(now)).iter().map(|node| node.is_silent));
+            assert_eq!(silent, if now < FORGET_MS { vec![now >= SILENT_MS, false] } else { vec![false] });
+            assert_eq!(roster.secrets_differ(), now < SECRET_MS);
+        }
+    }
+
+    #[test]
+    fn a_secret_counts_across_an_outage_and_an_unknown_one_never() {
+        let mut roster = Roster::default();
+        hear(&mut roster, "a", Some(1), 0);
+        hear(&mut roster, "old", None, 0);
+        assert!(!roster.secrets_differ());
+        hear(&mut roster, "b", Some(2), FORGET_MS);
+        assert!(roster.secrets_differ());
     }
 }
