@@ -183,11 +183,18 @@ impl Engine {
     }
 
     /// The hub in which a session is to be recovered; none if there is certainly no session. A token alone brings no hub into
-    /// being.
+    /// being. A hub that has lost history has no sessions, so its clients are closed with 1008 (R10).
     ///
     /// # Errors
     /// When it cannot be used now, or the store can't tell whether it exists.
     pub async fn hub_to_recover(&self, name: &HubName) -> Result<Option<HubHandle>, HubUnavailable> {
+        match self.find_for_recovery(name).await {
+            Err(error) if self.ends_sessions(&error) => Ok(None),
+            found => found,
+        }
+    }
+
+    async fn find_for_recovery(&self, name: &HubName) -> Result<Option<HubHandle>, HubUnavailable> {
         let Some(node) = &self.0.node else { return self.hub_at_once(name) };
         let is_unknown = !self.0.hubs.lock().entries.contains_key(name);
         let permit = is_unknown.then(|| node.unknown_hub_recoveries.try_acquire());
@@ -558,7 +565,7 @@ impl Entry {
     fn note_failure(&mut self, hub: &HubName, error: &HubUnavailable) {
         if self.failure.replace(error.clone()).is_none() {
             let advice = if error.is_lasting() { DAMAGED_HUB_ADVICE } else { "it is tried again" };
-            tracing::error!(%hub, %error, "a hub can't be started, and its clients are answered 503: {advice}");
+            tracing::error!(%hub, %error, "a hub can't be started, and its clients are refused: {advice}");
         } else {
             tracing::debug!(%hub, %error, "a hub still can't be started");
         }

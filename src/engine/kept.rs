@@ -32,6 +32,7 @@ impl HubUnavailable {
             Self::Log(error) => matches!(
                 error.cause,
                 StoreErrorCause::Damaged { .. }
+                    | StoreErrorCause::Lost { .. }
                     | StoreErrorCause::UnknownVersion { .. }
                     | StoreErrorCause::Trimmed { .. }
             ),
@@ -59,6 +60,14 @@ impl HubUnavailable {
 }
 
 impl Engine {
+    /// Returns true if no gateway can resume the sessions of a hub that failed with `error`.
+    ///
+    /// In a cluster, other gateways may still serve a hub that this one can't read. A single gateway has the only copy.
+    pub(super) fn ends_sessions(&self, error: &HubUnavailable) -> bool {
+        matches!(error, HubUnavailable::Log(StoreError { cause: StoreErrorCause::Lost { .. }, .. }))
+            || self.0.node.is_none() && error.is_lasting() && !error.is_of_later_version()
+    }
+
     /// Starts the hubs that the store has from before, in the background. Call it before sockets come: from when it
     /// has returned these hubs are known to exist.
     ///

@@ -264,6 +264,15 @@ pub enum StoreErrorCause {
         /// What is wrong there.
         what: String,
     },
+    /// The log has gone back in time: data that was acknowledged is no longer stored. The hub's sessions are over, and
+    /// opening the hub keeps failing until an operator starts a new epoch.
+    #[error("{place}: history is lost: {what}")]
+    Lost {
+        /// The directory or stream that holds the log.
+        place: String,
+        /// The evidence of the loss.
+        what: String,
+    },
     /// Stored by a version that this build does not read.
     #[error("{place}: format version {found} is unknown; this build reads version {known}")]
     UnknownVersion {
