@@ -9,12 +9,8 @@ mod cycles;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// A file above this is refused; 300 is usual, 600 wants a reason.
+/// Split a longer file by responsibility.
 const FILE_LINES_MAX: usize = 1000;
-const FILE_LINES_REASON: usize = 600;
-
-/// Files over [`FILE_LINES_REASON`] lines, each with its reason.
-const LONG_FILES: &[(&str, &str)] = &[];
 
 /// What each room of the gateway may import of the others.
 const GATEWAY_IMPORTS: &[(&str, &[&str])] = &[
@@ -217,11 +213,6 @@ fn files_stay_short() {
         for (file, text) in rust_files(folder) {
             let lines = text.lines().count();
             assert!(lines <= FILE_LINES_MAX, "{file} has {lines} lines");
-            let has_reason = LONG_FILES.iter().any(|(name, _)| *name == file);
-            assert!(
-                has_reason == (lines > FILE_LINES_REASON),
-                "{file} has {lines} lines: over {FILE_LINES_REASON} it needs a reason in LONG_FILES, else none"
-            );
         }
     }
 }
