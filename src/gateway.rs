@@ -281,6 +281,7 @@ impl Gateway {
             engine.clone().take_part(reconnection_tokens.fingerprint(), move || health.status());
         let _cluster = AbortOnDropHandle::new(tokio::spawn(taking_part));
         let _hubs = AbortOnDropHandle::new(tokio::spawn(engine.clone().look_after_hubs()));
+        let _storage = AbortOnDropHandle::new(tokio::spawn(engine.clone().monitor_storage()));
         let control = self.storage.on_disk.as_ref().and_then(|store| listen_for_orders(&self.config, store));
         let control = control.map(|control| AbortOnDropHandle::new(tokio::spawn(control.serve())));
         let watch = self.config_file.map(|file| Watch::new(file, None).run());

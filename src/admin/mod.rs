@@ -103,7 +103,13 @@ impl Health {
 
     fn judge(&self) -> (StatusCode, Option<Report>) {
         let Self { readiness, engine, start_with_damaged_hubs } = self;
-        judge(readiness.stage(), engine.standing(), &engine.damaged_hubs(), *start_with_damaged_hubs)
+        let (code, report) =
+            judge(readiness.stage(), engine.standing(), &engine.damaged_hubs(), *start_with_damaged_hubs);
+        if code == StatusCode::OK && engine.is_storage_full() {
+            // Still 200: a balancer must let clients resume, because their acks are what frees the space.
+            return (code, Some(Report { status: "full", ..report.unwrap_or_default() }));
+        }
+        (code, report)
     }
 }
 
@@ -138,7 +144,7 @@ fn respond((status, report): (StatusCode, Option<Report>)) -> Response {
 }
 
 /// What the body says.
-#[derive(Debug, PartialEq, Eq, Serialize)]
+#[derive(Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Report {
     status: &'static str,

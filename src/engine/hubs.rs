@@ -41,6 +41,8 @@ const DAMAGED_HUB_ADVICE: &str = "look at it with `oncewire log verify`, put a c
 const ROUND: Duration = Duration::from_secs(15);
 /// How many of them are closed or removed in one round; the others have their turn in the next.
 pub const HUBS_PER_ROUND_MAX: usize = 256;
+/// The most closed hubs that one storage check reopens to trim their logs.
+const REOPENED_HUBS_MAX: usize = 8;
 /// After how many seconds it may be tried again to begin a hub, when there are as many as there may be.
 pub const TOO_MANY_HUBS_RETRY_SECONDS: u64 = 60;
 
@@ -73,6 +75,8 @@ struct Entry {
     boot: BootId,
     /// When it was last used or had a session, as far as is known.
     used: Instant,
+    /// The last time that it was reopened to trim its log.
+    reopened_at: Option<Instant>,
     /// Whether the store has had it: a start that fails leaves nothing of one that it has not.
     is_new: bool,
     /// Requests of the application that came again and were not executed again.
@@ -367,11 +371,36 @@ impl Engine {
     pub fn damaged_hubs(&self) -> Vec<HubName> {
         let hubs = self.0.hubs.lock();
         // A stream that has no leader for a while would take all gateways of a cluster out of the balancer at once.
-        let counts = |failure: &HubUnavailable| self.0.node.is_none() || failure.is_lasting();
+        let counts = |failure: &HubUnavailable| {
+            (self.0.node.is_none() && !failure.is_storage_full()) || failure.is_lasting()
+        };
         let damaged = hubs.entries.iter().filter(|(_, entry)| entry.failure.as_ref().is_some_and(counts));
         let mut names: Vec<_> = damaged.map(|(name, _)| name.clone()).collect();
         names.sort_unstable();
         names
+    }
+
+    /// Returns true if a hub could not be started for lack of storage space.
+    pub(super) fn has_hub_waiting_for_space(&self) -> bool {
+        self.0.hubs.lock().entries.values().any(Entry::is_waiting_for_space)
+    }
+
+    /// Starts some hubs that are closed or had no space to start, because only an open hub can trim its log. A closed hub is
+    /// reopened once after each use.
+    pub(super) fn reopen_hubs_to_trim(&self) {
+        let mut hubs = self.0.hubs.lock();
+        if hubs.is_closed {
+            return;
+        }
+        let due = hubs.entries.iter_mut().filter(|(_, entry)| match entry.phase {
+            Phase::Closed => entry.reopened_at.is_none_or(|at| at < entry.used),
+            Phase::Failed => entry.is_waiting_for_space(),
+            Phase::Busy(_) | Phase::Live(_) => false,
+        });
+        for (name, entry) in due.take(REOPENED_HUBS_MAX) {
+            entry.reopened_at = Some(Instant::now());
+            drop(self.begin(name, entry, |engine, name| engine.start_hub(name, false)));
+        }
     }
 
     /// Looks after the hubs for ever: closes those that are idle and empty, and removes those that have long been so.
@@ -550,10 +579,15 @@ impl Entry {
             phase: Phase::Closed,
             boot,
             used: Instant::now(),
+            reopened_at: None,
             is_new,
             repeated: Arc::default(),
             failure: None,
         }
+    }
+
+    fn is_waiting_for_space(&self) -> bool {
+        self.failure.as_ref().is_some_and(HubUnavailable::is_storage_full)
     }
 
     /// Why no attempt to start it can succeed in this process, if so.

@@ -40,6 +40,11 @@ impl HubUnavailable {
         }
     }
 
+    /// Returns true if the hub only lacks storage space.
+    pub(super) fn is_storage_full(&self) -> bool {
+        matches!(self, Self::Log(error) if error.is_full())
+    }
+
     /// Whether it is so because the process ends.
     pub(super) fn is_of_stop(&self) -> bool {
         matches!(self, Self::Log(error) if error.cause == StoreErrorCause::Closed)

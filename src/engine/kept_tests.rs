@@ -112,6 +112,18 @@ async fn a_hub_that_was_not_there_before_is_not_damaged_when_it_cannot_be_made()
     engine.hub_to_join(&hub_name()).await.unwrap();
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_hub_without_space_to_start_is_reported_as_full_and_not_as_damaged() {
+    let engine = engine(20, StoreErrorCause::Full("no space".to_owned()));
+    engine.start_kept_hubs().await.unwrap().started().await;
+    tokio::spawn(engine.clone().monitor_storage());
+    for is_full in [true, false] {
+        tokio::time::sleep(Duration::from_secs(15)).await;
+        assert_eq!((engine.is_storage_full(), engine.damaged_hubs()), (is_full, vec![]));
+    }
+    assert!(engine.hub_at_once(&hub_name()).unwrap().is_some());
+}
+
 #[tokio::test]
 async fn a_log_that_cannot_be_read_at_a_start_does_not_end_the_process() {
     let world = World::new(2);

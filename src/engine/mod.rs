@@ -27,6 +27,7 @@ mod replay;
 mod restart;
 mod shard;
 mod start;
+mod storage_monitor;
 mod survey;
 mod upkeep;
 
@@ -72,6 +73,7 @@ use failures::Failures;
 use hubs::Hubs;
 use recent_ends::RecentEnds;
 use shard::Command;
+use storage_monitor::StorageMonitor;
 
 /// Inputs that wait for a shard; at the bound their senders wait.
 const INBOX_INPUTS_MAX: usize = 1024;
@@ -97,6 +99,7 @@ struct EngineState {
     hub_bounds: HubBounds,
     hubs: Mutex<Hubs>,
     replays: Arc<Replays>,
+    storage: Arc<StorageMonitor>,
     failures: Failures,
     event_handlers: Arc<dyn EventHandlers>,
     counters: Arc<Counters>,
@@ -196,6 +199,7 @@ impl Engine {
             hub_bounds,
             hubs: Mutex::default(),
             replays: Arc::default(),
+            storage: Arc::default(),
             failures: Failures::default(),
             event_handlers,
             counters,

@@ -443,6 +443,7 @@ impl ShardTask {
 
     fn tell_append_failed(&self, error: &StoreError) {
         self.failures.report(error);
+        self.upkeep.write_failed(error);
         let certainty = error.certainty;
         self.telling.ends.counters().appends_failed.count(match certainty {
             Certainty::Definite => AppendFailure::Definite,

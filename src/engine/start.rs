@@ -148,15 +148,7 @@ impl Engine {
         let first = if log.is_shared() { Offset(0) } else { log.bounds().await?.first };
         let end = log.end_now().await?;
         let from = applied.map_or(first, |applied| Offset(applied.0 + 1));
-        let upkeep = Upkeep::new(
-            Arc::clone(log),
-            checkpointer,
-            count,
-            failures.clone(),
-            clock.clone(),
-            name,
-            Arc::clone(counters),
-        );
+        let upkeep = Upkeep::new(Arc::clone(log), checkpointer, count, clock.clone(), name, &self.0);
         let ends = Arc::new(Ends::new(
             name.clone(),
             Arc::clone(&self.0.counters),

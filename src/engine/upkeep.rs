@@ -7,13 +7,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::FutureExt;
-use oncewire_protocol::hub::{Checkpointer, Shard, Step};
+use oncewire_protocol::hub::{Checkpointer, Shard, Step, StoragePressure};
 use oncewire_protocol::log::{CheckpointChange, CheckpointKey, Offset, Time};
 use oncewire_protocol::wire::HubName;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::{Failures, HubClock};
+use super::storage_monitor::StorageMonitor;
+use super::{EngineState, Failures, HubClock};
 use crate::store::{Log, StoreError};
 use crate::telemetry::{Counters, Episode};
 
@@ -32,6 +33,7 @@ pub(super) struct Upkeep {
     write_failures: Episode,
     trim_failures: Episode,
     counters: Arc<Counters>,
+    storage: Arc<StorageMonitor>,
 }
 
 enum Kind {
@@ -57,10 +59,9 @@ impl Upkeep {
         log: Arc<dyn Log>,
         checkpointer: Checkpointer,
         shards: u16,
-        failures: Failures,
         clock: HubClock,
         hub: &HubName,
-        counters: Arc<Counters>,
+        engine: &EngineState,
     ) -> Arc<Self> {
         let kind = if log.outlives_process() {
             Kind::Checkpoints(Box::new(checkpointer))
@@ -72,7 +73,34 @@ impl Upkeep {
         let write_failures = Episode::new("checkpoints could not be written", of());
         let trim_failures = Episode::new("the log could not be trimmed", of());
         let trims = Mutex::default();
-        Arc::new(Self { log, kind, trims, rounds, failures, clock, write_failures, trim_failures, counters })
+        let upkeep = Arc::new(Self {
+            log,
+            kind,
+            trims,
+            rounds,
+            failures: engine.failures.clone(),
+            clock,
+            write_failures,
+            trim_failures,
+            counters: Arc::clone(&engine.counters),
+            storage: Arc::clone(&engine.storage),
+        });
+        engine.storage.register(&upkeep);
+        upkeep
+    }
+
+    /// Sets the storage pressure, and wakes the shards if it changed.
+    pub(super) fn set_pressure(&self, pressure: StoragePressure) {
+        if let Kind::Checkpoints(checkpointer) = &self.kind
+            && checkpointer.set_pressure(pressure)
+        {
+            self.rounds.send_modify(|rounds| *rounds += 1);
+        }
+    }
+
+    /// Reports a failed append or checkpoint write, so that a lack of space leads to a trim.
+    pub(super) fn write_failed(&self, error: &StoreError) {
+        self.storage.write_failed(self, error);
     }
 
     /// The hub's clock.
@@ -122,6 +150,7 @@ impl Upkeep {
         measures.checkpoint_seconds.observe(begun.elapsed().as_secs_f64());
         if let Err(error) = &outcome {
             measures.checkpoint_failures.inc();
+            self.write_failed(error);
             if self.write_failures.is_news(Instant::now()) {
                 tracing::warn!(%error, "a hub's checkpoint could not be written");
             }

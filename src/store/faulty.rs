@@ -6,6 +6,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use futures_util::future::{BoxFuture, FutureExt, ready};
+use oncewire_protocol::hub::StoragePressure;
 use oncewire_protocol::log::{Body, Certainty, Record, Time};
 use oncewire_protocol::wire::HubName;
 use parking_lot::Mutex;
@@ -74,6 +75,10 @@ impl Store for FaultyStore {
 
     fn secret(&self) -> BoxFuture<'_, Result<[u8; 32], StoreError>> {
         self.inner.secret()
+    }
+
+    fn check_space(&self) -> BoxFuture<'_, StoragePressure> {
+        self.inner.check_space()
     }
 
     fn cluster(&self) -> Option<Arc<dyn Cluster>> {

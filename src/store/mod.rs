@@ -29,6 +29,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt, ready};
 use futures_util::stream::BoxStream;
+use oncewire_protocol::hub::StoragePressure;
 use oncewire_protocol::log::{Certainty, LogEpoch, Offset, Record, Time};
 use oncewire_protocol::wire::HubName;
 use tokio::sync::watch;
@@ -65,6 +66,12 @@ pub trait Store: Send + Sync + 'static {
     /// The hubs whose logs were kept from an earlier start, or made by other gateways.
     fn hubs(&self) -> BoxFuture<'_, Result<Vec<HubName>, StoreError>> {
         ready(Ok(Vec::new())).boxed()
+    }
+
+    /// Returns how short of space the store is. The engine calls this about once a second, so a store may also use it to
+    /// release space. A store that cannot tell returns `Normal`, and counts as full only while it refuses writes.
+    fn check_space(&self) -> BoxFuture<'_, StoragePressure> {
+        ready(StoragePressure::Normal).boxed()
     }
 
     /// Closes all logs in good order: what was appended before is settled first, what comes later is refused. A store
@@ -229,6 +236,11 @@ impl StoreError {
     /// start that reads it again. After any other failure the store goes on working.
     pub fn is_fatal(&self) -> bool {
         matches!(self.cause, StoreErrorCause::Fatal(_))
+    }
+
+    /// Returns true if the store or the hub's log had no space for the write.
+    pub fn is_full(&self) -> bool {
+        matches!(self.cause, StoreErrorCause::Full(_) | StoreErrorCause::LogFull { .. })
     }
 
     /// Whether the store was out of reach, so that another attempt may succeed.

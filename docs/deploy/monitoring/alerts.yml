@@ -26,6 +26,14 @@ groups:
           summary: Writes to the log fail
           description: Publishers get errors. The gateway's log says why. Check the disk, or NATS.
 
+      - alert: OncewireStorageFull
+        expr: oncewire_storage_full == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: Storage is full, and trimming the logs does not free enough
+          description: Publishes and new sessions are refused. Add space, or close the sessions with the largest outboxes.
+
       - alert: OncewireAppendsSlow
         expr: histogram_quantile(0.99, rate(oncewire_append_duration_seconds_bucket[5m])) > 0.5
         for: 10m

@@ -47,6 +47,7 @@
 //! neither trim what the new set needs, nor write into it. No record has to allow a trim.
 //!
 //! Rounds are [`CheckpointBounds::shared_pause_ms`] apart, so a record is trimmed only when others have had that long to read it.
+//! While storage is full the pause is a third of that.
 //!
 //! # What shards share
 //!
@@ -113,6 +114,18 @@ impl Default for CheckpointBounds {
     }
 }
 
+/// How short of space the store is. Under pressure, rounds start earlier than [`CheckpointBounds`] says.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum StoragePressure {
+    /// There is enough space.
+    #[default]
+    Normal,
+    /// Space is running out. A log that is larger than its checkpoint is trimmed without the usual delay.
+    Low,
+    /// Publishes are refused. Every record that can be trimmed is trimmed.
+    Full,
+}
+
 /// What a shard has to do.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Step {
@@ -140,6 +153,8 @@ struct Part {
     chunks: Vec<StoredChunk>,
     /// [`Shard::applied_bytes`] when the current or last round began, and the one before it.
     began_at_bytes: [u64; 2],
+    /// [`Rounds::completed`] when the current or last round began.
+    completed_rounds: u64,
     progress: Progress,
     write: Option<Writing>,
 }
@@ -217,8 +232,11 @@ impl Checkpointer {
         if rounds.number() != part.progress.round {
             rounds.take_state(shard);
             part.progress = Progress { round: rounds.number(), ..Progress::default() };
-            let [this, _] = part.began_at_bytes;
-            part.began_at_bytes = [shard.applied_bytes(), this];
+            // A failed round trimmed nothing, so its retry takes its place.
+            let is_retry = part.completed_rounds == rounds.completed();
+            part.completed_rounds = rounds.completed();
+            let [last, before] = part.began_at_bytes;
+            part.began_at_bytes = [shard.applied_bytes(), if is_retry { before } else { last }];
         }
         if part.progress.is_done {
             let next = rounds.next(index, self.bounds.write_bytes);
@@ -266,6 +284,11 @@ impl Checkpointer {
             Writing::Hub(applied) if is_stored => rounds.done(now, applied),
             Writing::Hub(_) => None,
         }
+    }
+
+    /// Sets the storage pressure. Returns true if it changed, in which case every shard should take a step.
+    pub fn set_pressure(&self, pressure: StoragePressure) -> bool {
+        self.rounds.lock().set_pressure(pressure)
     }
 
     /// Whether a round is under way, in which every shard has its part.

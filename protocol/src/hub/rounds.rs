@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::request_pages::RequestPages;
 use super::stored::Stored;
-use super::{CheckpointBounds, Shard};
+use super::{CheckpointBounds, Shard, StoragePressure};
 use crate::log::{
     CHUNKS, ExecutedRequest, HubCheckpoint, MessageRef, Offset, RequestKind, RequestPage, Time,
 };
@@ -18,6 +18,10 @@ const LOOK_COPIES: usize = 4096;
 const DELETE_PAGES: usize = 4096;
 /// What a request takes in a page, in bytes, about.
 const REQUEST_BYTES: usize = 36;
+/// The longest delay between rounds under storage pressure, in milliseconds.
+const PRESSURE_DELAY_MS: u64 = 1000;
+/// The pause of a shared log is divided by this while storage is full: no publishes arrive, so readers catch up sooner.
+const FULL_PAUSE_DIVISOR: u64 = 3;
 
 /// The rounds of a hub.
 #[derive(Debug)]
@@ -41,8 +45,12 @@ pub(super) struct Rounds {
     shards: usize,
     /// When the last round was done, or the first step was taken.
     rests_since: Option<Time>,
-    /// No round begins before: after a failure, or in the pause of a shared log.
-    not_before: Option<Time>,
+    /// The start of the current pause of a shared log.
+    paused_at: Option<Time>,
+    /// The time of the last failure, until a round completes.
+    failed_at: Option<Time>,
+    completed: u64,
+    pressure: StoragePressure,
     /// Whether the log may hold records of rounds before this start.
     has_old_log: bool,
     /// Whether this boot has come to lead a shared log.
@@ -103,7 +111,10 @@ impl Rounds {
             writing: BTreeSet::new(),
             shards,
             rests_since: None,
-            not_before: None,
+            paused_at: None,
+            failed_at: None,
+            completed: 0,
+            pressure: StoragePressure::Normal,
             has_old_log: applied.is_some(),
             leads: false,
         }
@@ -123,6 +134,16 @@ impl Rounds {
         self.number
     }
 
+    /// Returns the number of rounds that have completed.
+    pub fn completed(&self) -> u64 {
+        self.completed
+    }
+
+    /// Returns true if the pressure changed.
+    pub fn set_pressure(&mut self, pressure: StoragePressure) -> bool {
+        std::mem::replace(&mut self.pressure, pressure) != pressure
+    }
+
     pub fn has_been_stepped(&mut self, now: Time) {
         self.rests_since.get_or_insert(now);
     }
@@ -136,7 +157,18 @@ impl Rounds {
     }
 
     fn pause(&mut self, now: Time) {
-        self.not_before = self.leads.then(|| now.plus_ms(self.bounds.shared_pause_ms));
+        self.paused_at = self.leads.then_some(now);
+    }
+
+    /// Returns the earliest start of the next round, after a failure or in the pause of a shared log.
+    fn not_before(&self) -> Option<Time> {
+        let divisor = if self.pressure == StoragePressure::Full { FULL_PAUSE_DIVISOR } else { 1 };
+        let retry = self.failed_at.map(|at| at.plus_ms(self.delay_ms(self.bounds.retry_ms)));
+        retry.max(self.paused_at.map(|at| at.plus_ms(self.bounds.shared_pause_ms / divisor)))
+    }
+
+    fn delay_ms(&self, normal_ms: u64) -> u64 {
+        if self.pressure == StoragePressure::Normal { normal_ms } else { normal_ms.min(PRESSURE_DELAY_MS) }
     }
 
     pub fn begin(&mut self) {
@@ -251,7 +283,7 @@ impl Rounds {
     /// A write has failed, surely or perhaps.
     pub fn fail(&mut self, now: Time) {
         self.round = None;
-        self.not_before = Some(now.plus_ms(self.bounds.retry_ms));
+        self.failed_at = Some(now);
     }
 
     pub fn chunk_changed(&mut self, from_bytes: u64, to_bytes: u64) {
@@ -284,6 +316,8 @@ impl Rounds {
         if let Some(round) = self.round.take() {
             self.pages_from = round.pages_from;
         }
+        self.completed += 1;
+        self.failed_at = None;
         self.rests_since = Some(now);
         self.pause(now);
         self.has_old_log = false;
@@ -292,7 +326,7 @@ impl Rounds {
 
     /// `began_at_bytes` is what a shard had applied when the last round began, and the one before it.
     pub fn is_due(&self, now: Time, applied_bytes: u64, began_at_bytes: [u64; 2]) -> bool {
-        if self.not_before.is_some_and(|at| now < at) {
+        if self.not_before().is_some_and(|at| now < at) {
             return false;
         }
         let [last, _] = began_at_bytes;
@@ -301,27 +335,33 @@ impl Rounds {
         let whole = self.chunk_bytes.saturating_mul(self.bounds.log_bytes_per_state_byte);
         let has_grown =
             applied_bytes - last >= self.bounds.log_bytes_min.max(whole).min(self.bounds.log_bytes_max / 4);
-        has_grown || (has_rested && self.holds_much(applied_bytes, began_at_bytes))
+        self.failed_at.is_some()
+            || has_grown
+            || (has_rested && self.holds_much(applied_bytes, began_at_bytes))
     }
 
     /// Until when the log may hold what it holds; none if that is not too much.
     pub fn rests_until(&self, applied_bytes: u64, began_at_bytes: [u64; 2]) -> Option<Time> {
+        if self.failed_at.is_some() {
+            return self.not_before();
+        }
         let since = self.rests_since.filter(|_| self.holds_much(applied_bytes, began_at_bytes))?;
         let at = since.plus_ms(self.rest_ms(applied_bytes, began_at_bytes[0]));
-        Some(self.not_before.map_or(at, |not_before| not_before.max(at)))
+        Some(self.not_before().map_or(at, |not_before| not_before.max(at)))
     }
 
     /// How long after a round the next one waits when the log holds too much. If nothing has come since that one began, not
     /// at all: it costs little, and lets go of everything before.
     fn rest_ms(&self, applied_bytes: u64, last: u64) -> u64 {
         let is_at_rest = last > 0 && applied_bytes == last;
-        if is_at_rest { 0 } else { self.bounds.rest_ms }
+        if is_at_rest { 0 } else { self.delay_ms(self.bounds.rest_ms) }
     }
 
     /// Whether the log holds more than a hub at rest should.
     fn holds_much(&self, applied_bytes: u64, [_, before]: [u64; 2]) -> bool {
         let held = applied_bytes - before;
         self.has_old_log
+            || (self.pressure == StoragePressure::Full && held > 0)
             || held > self.bounds.rest_log_bytes_min.max(self.chunk_bytes).min(self.bounds.log_bytes_max / 4)
     }
 }

@@ -106,6 +106,8 @@ impl Metrics {
             census.register(registry);
         }
         register_hubs(registry, engine.counts(), &engine.damaged_hubs());
+        let is_full = ConstGauge::new(i64::from(engine.is_storage_full()));
+        registry.register("storage_full", "1 while publishes are refused for lack of storage space", is_full);
         register_counters(registry, engine.counters());
         register_memory(registry, engine.memory_budget(), self.memory_bytes_max);
         if self.data_dir.is_some() {

@@ -20,6 +20,7 @@ const ADVICE = {
   stopping: "The gateway is shutting down.",
   isolated: "This gateway can't reach NATS, so its view is out of date. Run oncewire cluster status.",
   "clock-apart": "This gateway's clock is too far from that of NATS. Run NTP on both.",
+  full: "Storage is full, so publishes and new sessions are refused. If this lasts, add space or close the slowest sessions.",
   damaged: "A hub can't be served. Run oncewire log verify.",
 };
 

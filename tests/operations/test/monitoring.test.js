@@ -146,13 +146,13 @@ const TROUBLES = {
     const unshare = [process.getuid() === 0 ? "-m" : "-rm", "sh", "-c", 'mount -t tmpfs -o size=16m tmpfs "$0" && exec "$@"', data];
     if ((await run("unshare", [...unshare, "true"], { check: false })).code !== 0) {
       const why = "this user can't mount a small file system";
-      return [undefined, { DiskAlmostFull: why, AppendsFailing: why }];
+      return [undefined, { DiskAlmostFull: why, StorageFull: why, AppendsFailing: why }];
     }
     const gateway = await startGateway(t, `data_dir = "${data}/data"`, { inside: ["unshare", ...unshare] });
     const client = await gateway.connect();
     const ballast = `/proc/${gateway.daemon.child.pid}/root${data}/ballast`;
     await assert.rejects(writeFile(ballast, Buffer.alloc(16 << 20)), { code: "ENOSPC" });
-    return [gateway, { DiskAlmostFull() {}, AppendsFailing: () => ask(client, publish("x".repeat(1_000_000))) }];
+    return [gateway, { DiskAlmostFull() {}, StorageFull() {}, AppendsFailing: () => ask(client, publish("x".repeat(1_000_000))) }];
   },
 
   async noIssuer(t) {

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::harness::*;
 use crate::hub::checkpointer::Step;
 use crate::hub::stored::Stored;
-use crate::hub::{CheckpointBounds, Checkpointer, HubSettings, OpenError, Restoring};
+use crate::hub::{CheckpointBounds, Checkpointer, HubSettings, OpenError, Restoring, StoragePressure};
 use crate::log::{BootId, CheckpointChange, CheckpointKey, EndReason, Offset, Time};
 use crate::session::OutboxLimits;
 
@@ -148,6 +148,35 @@ fn after_a_failure_a_round_begins_anew_after_a_while() {
         (vec![1, 1], None),
         "what the failed write was about is written again"
     );
+}
+
+#[test]
+fn failed_rounds_are_retried_without_new_records_until_the_log_is_trimmed() {
+    let mut world = World::new();
+    let alice = world.open("alice");
+    let bounds = CheckpointBounds { rest_log_bytes_min: REST_LOG_BYTES, ..BOUNDS };
+    let mut checkpointer = Checkpointer::new(1, bounds, None, Stored::nothing());
+    grow(&mut world, &alice, BOUNDS.log_bytes_min);
+    for _ in 0..5 {
+        while checkpointer.step(world.now, &world.shard) == Step::More {}
+        checkpointer.written(world.now, 0, false);
+        world.now = checkpointer.poll_timeout(&world.shard).expect("a retry is scheduled");
+    }
+    assert_eq!(round(&world, &mut checkpointer).1, Some(Offset(world.log.len() as u64)));
+}
+
+#[test]
+fn full_storage_trims_even_a_short_log_and_then_stops() {
+    let mut world = World::new();
+    world.open("alice");
+    let mut checkpointer = checkpointer();
+    checkpointer.set_pressure(StoragePressure::Low);
+    assert_eq!(round(&world, &mut checkpointer), (vec![], None));
+    assert_eq!(checkpointer.poll_timeout(&world.shard), None);
+    checkpointer.set_pressure(StoragePressure::Full);
+    world.now = world.now.plus_ms(1000);
+    assert_eq!(round(&world, &mut checkpointer).1, Some(Offset(world.log.len() as u64)));
+    assert_eq!(checkpointer.poll_timeout(&world.shard), None);
 }
 
 #[test]
