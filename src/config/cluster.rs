@@ -41,6 +41,8 @@ pub struct ClusterOverrides {
     pub nats_prefix: Option<String>,
     /// See [`Config::nats_monitor_urls`].
     pub nats_monitor_urls: Vec<String>,
+    /// See [`Config::allow_unchecked_sync`].
+    pub allow_unchecked_sync: Option<bool>,
     /// See [`Config::reconnection_secret`].
     pub reconnection_secret: Option<Secret>,
     /// See [`Config::drain_seconds`].
@@ -80,6 +82,13 @@ pub enum ClusterConfigError {
          allow_single_replica = true (--allow-single-replica)"
     )]
     SingleReplica,
+    /// A server's `sync_interval` cannot be checked, and the operator has not opted out.
+    #[error(
+        "NATS loses acknowledged messages in a power failure unless it runs with `sync_interval: always`. To have that \
+         checked, list the monitoring port of every server in nats_monitor_urls (--nats-monitor-url), such as \
+         http://n1:8222. To skip the check, set allow_unchecked_sync = true (--allow-unchecked-sync)"
+    )]
+    UncheckedSync,
     /// The prefix can't be part of subjects and stream names.
     #[error("nats_prefix must be 1 to {PREFIX_BYTES_MAX} of the letters a to z and the digits 0 to 9")]
     BadPrefix,
@@ -107,6 +116,7 @@ impl ClusterOverrides {
         config.nats_tls_ca = self.nats_tls_ca.or(config.nats_tls_ca.take());
         config.nats_replicas = self.nats_replicas.unwrap_or(config.nats_replicas);
         config.allow_single_replica = self.allow_single_replica.unwrap_or(config.allow_single_replica);
+        config.allow_unchecked_sync = self.allow_unchecked_sync.unwrap_or(config.allow_unchecked_sync);
         config.reconnection_secret = self.reconnection_secret.or(config.reconnection_secret.take());
         config.drain_seconds = self.drain_seconds.or(config.drain_seconds);
         if let Some(prefix) = self.nats_prefix {
@@ -175,7 +185,10 @@ impl Config {
         require(self.durability.is_none(), Error::Durability("durability".to_owned()))?;
         match self.hubs.iter().find(|(_, own)| own.durability.is_some()) {
             Some((hub, _)) => Err(Error::Durability(format!("hubs.{hub:?}.durability"))),
-            None => Ok(()),
+            None => {
+                let is_checked = self.nats_monitor_urls.len() >= self.nats_urls.len();
+                require(is_checked || self.allow_unchecked_sync, Error::UncheckedSync)
+            }
         }
     }
 }
@@ -199,7 +212,7 @@ mod tests {
     use super::*;
     use crate::config::Overrides;
 
-    const NATS: &str = "store = 'nats'\nnats_urls = ['nats://n1:4222']\n";
+    const NATS: &str = "store = 'nats'\nnats_urls = ['nats://n1:4222']\nallow_unchecked_sync = true\n";
 
     fn read(more: &str) -> Config {
         Config::from_toml(&format!("{NATS}{more}"), Overrides::default()).unwrap()

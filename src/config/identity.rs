@@ -270,8 +270,9 @@ mod tests {
     fn a_cluster_whose_users_can_create_hubs_gets_a_warning() {
         for (limit, warnings) in [("", 1), ("hubs = ['chat']", 0), ("hubs_claim = 'hubs'", 0)] {
             let clients = section("https://a", &format!("for = ['clients']\n{limit}"));
-            let cluster =
-                load(&format!("store = 'nats'\nnode_name = 'a'\nnats_urls = ['nats://n:1']\n{clients}"));
+            let cluster = load(&format!(
+                "store = 'nats'\nnode_name = 'a'\nnats_urls = ['nats://n:1']\nallow_unchecked_sync = true\n{clients}"
+            ));
             assert_eq!(cluster.unwrap().warnings(), vec![ConfigWarning::UsersCreateHubs; warnings]);
         }
     }

@@ -120,6 +120,8 @@ impl Config {
         let mut config = parse(&file.map(Self::read_file).transpose()?.unwrap_or_default())?;
         config.apply(overrides);
         config.reconnection_secret = None;
+        // Tools acknowledge no messages.
+        config.allow_unchecked_sync = true;
         config.settings()?.check_secrets(|key| key.starts_with("nats_"))?;
         config.check_cluster()?;
         Ok(config)

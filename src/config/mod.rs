@@ -190,9 +190,13 @@ pub struct Config {
     pub nats_prefix: String,
 
     /// The monitoring ports of the NATS servers, such as `http://n1:8222`. A start checks there that they run with
-    /// `sync_interval: always`. Default none: then it warns. Danger: servers that don't sync lose acknowledged messages
-    /// when the power fails.
+    /// `sync_interval: always`. Default none. A gateway needs one for each of [`Config::nats_urls`], unless
+    /// [`Config::allow_unchecked_sync`] is set.
     pub nats_monitor_urls: Vec<String>,
+
+    /// Lets a gateway start without [`Config::nats_monitor_urls`]. Default `false`. Danger: NATS servers without
+    /// `sync_interval: always` lose acknowledged messages when the power fails.
+    pub allow_unchecked_sync: bool,
 
     /// How large a hub's stream in NATS may grow, in bytes. Default 8 GiB, 1 MiB to 1 TiB. At the bound publishes are refused
     /// until a checkpoint has freed room. Cost: each hub may take this much of each replica's disk.
@@ -505,6 +509,7 @@ impl Default for Config {
             allow_single_replica: false,
             nats_prefix: "ow".to_owned(),
             nats_monitor_urls: Vec::new(),
+            allow_unchecked_sync: false,
             hub_log_bytes_max: 8 * 1024 * MIB as u64,
             reconnection_secret: None,
             drain_seconds: None,

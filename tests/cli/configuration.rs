@@ -18,9 +18,10 @@ fn directory_with(text: &str) -> tempfile::TempDir {
 fn check_opens_no_port_and_no_store_and_prints_the_warnings() {
     let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let listen = taken.local_addr().unwrap();
-    for store in
-        ["tls_self_signed = true", "store = 'nats'\nnode_name = 'a'\nnats_urls = ['nats://127.0.0.1:1']"]
-    {
+    for store in [
+        "tls_self_signed = true",
+        "store = 'nats'\nnode_name = 'a'\nnats_urls = ['nats://127.0.0.1:1']\nallow_unchecked_sync = true",
+    ] {
         let directory = directory_with(&format!(
             "access_key = '{{credential:key}}'\nlisten = '{listen}'\nsession_retention_seconds = 5\n{store}"
         ));
@@ -45,7 +46,7 @@ fn check_refuses_what_a_start_refuses() {
         ("tls_cert = 'none.pem'\ntls_key = 'none.pem'", "none.pem"),
         ("[[hubs.chat.event_handlers]]\nurl_template = 'https://a/'\ntls_ca = 'none.pem'", "none.pem"),
         (
-            "store = 'nats'\nnode_name = 'a'\nnats_urls = ['nats://n:1']\nnats_credentials = 'none.creds'",
+            "store = 'nats'\nnode_name = 'a'\nnats_urls = ['nats://n:1']\nallow_unchecked_sync = true\nnats_credentials = 'none.creds'",
             "none.creds",
         ),
     ] {

@@ -167,6 +167,8 @@ async fn what_does_not_go_with_nats_is_refused_before_it_is_dialled() {
     let nats = "--store nats --nats-url nats://127.0.0.1:1";
     for (arguments, said) in [
         (format!("serve {nats} --nats-replicas 1"), "--allow-single-replica"),
+        (format!("serve {nats}"), "--allow-unchecked-sync"),
+        (format!("serve {nats},nats://127.0.0.1:2 --nats-monitor-url http://127.0.0.1:3"), "of every server"),
         (format!("serve {nats} --durability os"), "durability does not go with the nats store"),
         ("dev --store nats".to_owned(), "use serve --store nats"),
     ] {

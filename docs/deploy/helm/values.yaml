@@ -12,7 +12,10 @@ secretName: oncewire
 # With NATS servers, the gateways form a cluster and need no volume. Without them there is one gateway.
 nats:
   urls: []
+  # One for each server, such as http://nats-1:8222. A gateway checks there that NATS runs with `sync_interval: always`.
   monitorUrls: []
+  # Start without that check.
+  allowUncheckedSync: false
 replicas: 1
 
 # How a gateway of a cluster stops: it waits until the ingress has noticed, then spreads its closes.

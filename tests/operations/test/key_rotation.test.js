@@ -173,6 +173,7 @@ test("a cluster rotates its key from a Kubernetes Secret, one gateway after the 
       nats_urls = ["nats://${address}"]
       nats_replicas = 1
       allow_single_replica = true
+      allow_unchecked_sync = true
       hub_log_bytes_max = 67108864
       drain_seconds = 0
       ${application.toml}`);

@@ -78,7 +78,12 @@ async function runPod(t, { StatefulSet, ConfigMap }) {
 
 test("the chart passes helm's lint, and says which values are wrong", needs("helm"), async () => {
   await run("helm", ["lint", "--strict", CHART, ...REQUIRED]);
-  for (const [value, advice] of [["image=", /set image/], ["publicUrl=", /set publicUrl/], ["replicas=2", /set nats.urls/]]) {
+  for (const [value, advice] of [
+    ["image=", /set image/],
+    ["publicUrl=", /set publicUrl/],
+    ["replicas=2", /set nats.urls/],
+    ["nats.urls={nats://n1:4222}", /set nats.monitorUrls/],
+  ]) {
     await assert.rejects(run("helm", ["template", CHART, ...REQUIRED, "--set", value]), advice);
   }
 });
@@ -101,7 +106,7 @@ test("an API server accepts all objects as restricted, and the pods get ready", 
   const { nats } = await singleNats(t);
   await nats.start().daemon.says(/Server is ready/);
   const input = JSON.stringify({
-    nats: { urls: [`nats://${nats.address}:4222`] },
+    nats: { urls: [`nats://${nats.address}:4222`], allowUncheckedSync: true },
     drain: { seconds: 100 },
     config: "nats_replicas = 1\nallow_single_replica = true",
     imagePullSecrets: [{ name: "registry" }],

@@ -54,7 +54,7 @@ async function startNats(t) {
   const daemon = startDoomed(t, [NATS_SERVER, "-c", `${folder}/nats.conf`]);
   await daemon.says(/Server is ready/);
   const node = (name) => `store = "nats"\nnode_name = "${name}"\nnats_urls = ["nats://${address}"]\nnats_replicas = 1
-    allow_single_replica = true\nhub_log_bytes_max = 268435456`;
+    allow_single_replica = true\nallow_unchecked_sync = true\nhub_log_bytes_max = 268435456`;
   return { daemon, node };
 }
 

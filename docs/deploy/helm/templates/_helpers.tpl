@@ -11,6 +11,11 @@ admin_key = "{file:/run/secrets/oncewire/admin-key}"
 store = "nats"
 nats_urls = {{ toJson .Values.nats.urls }}
 nats_monitor_urls = {{ toJson .Values.nats.monitorUrls }}
+{{- if .Values.nats.allowUncheckedSync }}
+allow_unchecked_sync = true
+{{- else if lt (len .Values.nats.monitorUrls) (len .Values.nats.urls) }}
+{{- fail "set nats.monitorUrls to the monitoring port of every NATS server, or skip the check of sync_interval with nats.allowUncheckedSync" }}
+{{- end }}
 drain_delay_seconds = {{ .Values.drain.delaySeconds }}
 drain_seconds = {{ .Values.drain.seconds }}
 {{- end }}

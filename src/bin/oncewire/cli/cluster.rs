@@ -117,6 +117,10 @@ pub struct Node {
     #[command(flatten)]
     nats: Nats,
 
+    /// Start without --nats-monitor-url. A NATS server that does not sync then goes unnoticed
+    #[arg(long, env = "ONCEWIRE_ALLOW_UNCHECKED_SYNC", value_parser = BoolishValueParser::new())]
+    allow_unchecked_sync: bool,
+
     /// Secret for reconnection tokens, the same on all gateways [default: a random one, kept in the store]
     #[arg(long, value_name = "SECRET", env = "ONCEWIRE_RECONNECTION_SECRET", hide_env_values = true, value_parser = secret)]
     reconnection_secret: Option<Secret>,
@@ -131,6 +135,7 @@ impl Node {
     pub fn overrides(&self) -> ClusterOverrides {
         ClusterOverrides {
             node_name: self.node_name.clone(),
+            allow_unchecked_sync: self.allow_unchecked_sync.then_some(true),
             reconnection_secret: self.reconnection_secret.clone(),
             drain_seconds: self.drain_seconds,
             ..self.nats.overrides()

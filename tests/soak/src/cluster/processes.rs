@@ -87,6 +87,12 @@ impl Cluster {
             fs::write(&file, own + &setup.configuration)?;
             let mut command = setup.command.clone();
             command.arguments.extend(["--config".to_owned(), file.display().to_string()]);
+            command.arguments.push(if setup.has_namespaces {
+                // The monitoring ports are outside the gateway's network namespace.
+                "--allow-unchecked-sync".to_owned()
+            } else {
+                format!("--nats-monitor-url={}", nats.monitor_urls().join(","))
+            });
             let link = Link::new(&servers, setup.has_namespaces.then_some(number)).await?;
             let node = Arc::new(Node::new(name, command, link, &setup.directory)?);
             tasks.spawn(Arc::clone(&node).supervise());
