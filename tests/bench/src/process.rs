@@ -39,6 +39,14 @@ impl Server {
     /// # Errors
     /// It cannot be started, ends early, or says nothing within 30 seconds.
     pub fn start(&self, core: Option<usize>) -> Result<Running> {
+        self.start_limited(core, None)
+    }
+
+    /// Like [`Server::start`], with a hard limit on a gateway's open files.
+    ///
+    /// # Errors
+    /// See [`Server::start`].
+    pub fn start_limited(&self, core: Option<usize>, descriptors_max: Option<u32>) -> Result<Running> {
         let mut command = match self {
             Self::Floor => {
                 let mut command = Command::new(std::env::current_exe()?);
@@ -47,6 +55,10 @@ impl Server {
             }
             Self::Gateway { binary, arguments } => {
                 let mut command = Command::new(binary);
+                if let Some(max) = descriptors_max {
+                    command = Command::new("sh");
+                    command.args(["-c", &format!(r#"ulimit -n {max} && exec "$0" "$@""#)]).arg(binary);
+                }
                 // An argument can ask for another store.
                 command.arg("serve").args(arguments).env("ONCEWIRE_STORE", "memory");
                 command.env("ONCEWIRE_PRINT_CONNECTION_STRING", "true");

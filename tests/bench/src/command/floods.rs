@@ -13,6 +13,7 @@ use crate::compare::{GatewayArgs, parse_seconds};
 use crate::endpoint::{Endpoint, Purpose};
 use crate::generator::clients::Clients;
 use crate::generator::flood::kind::{Bound, Kind};
+use crate::generator::flood::newcomers::{Newcomers, Visits};
 use crate::generator::flood::{Flood, Load};
 use crate::generator::steady::{SteadyLoad, SteadyPlan};
 use crate::message::{HUB, RELIABLE_JSON};
@@ -23,15 +24,20 @@ use crate::stats::Latency;
 
 /// Publishes of the bystander in a second.
 const RATE: u32 = 200;
+/// No bystander's connect or publish should take longer, in milliseconds.
+const TARGET_MS: f64 = 250.0;
 const MIB: f64 = 1024.0 * 1024.0;
 /// Memory that no bound counts.
 const BESIDE_BYTES: u64 = 100 * 1024 * 1024;
 
 /// Resident memory under floods beside the bounds that are there for them, and what a bystander's publishes wait.
 ///
-/// For each kind of flood a gateway is started with the memory store and small bounds. A bystander in the same hub
+/// For each kind of flood a gateway is started with the memory store and small bounds, unless the kind says otherwise.
+/// A bystander in the same hub
 /// publishes 200 times a second; its time from publish to ack is taken before the flood and while it goes on. A publish
-/// without an ack counts with the time that it has waited by then.
+/// without an ack counts with the time that it has waited by then. During the flood another bystander connects every
+/// 50 ms, each fifth time to a new hub, and publishes once. The last line of each flood says if a bystander's session
+/// ended, gives the slowest connect and publish, and compares them with the target of 250 ms.
 ///
 /// How to read the table: "idle" is the resident memory before the flood, "peak" the most there ever was (VmHWM), "bounds" the
 /// sum of the configured bounds that this kind counts against, and "limit" twice that and 100 MiB, which the peak has to
@@ -88,8 +94,60 @@ struct Row {
     /// How long the flood went on, from its beginning.
     seconds: f64,
     load: Load,
-    /// Why the bystander could not go on, if it could not.
-    bystander_failure: Option<String>,
+    bystanders: Bystanders,
+}
+
+/// The effect of one flood on the other clients.
+#[derive(Serialize)]
+struct Bystanders {
+    /// The error that stopped a bystander that was connected before the flood.
+    session_ended: Option<String>,
+    /// Connects during the flood, including those that failed.
+    connect: Latency,
+    /// The slowest publish of any bystander during the flood.
+    publish_maximum_ms: f64,
+    newcomers_failed: usize,
+    first_newcomer_failure: Option<String>,
+    is_within_target: bool,
+}
+
+impl Bystanders {
+    fn new(session_ended: Option<String>, steady: Latency, visits: Visits) -> Result<Self> {
+        let connect = Latency::of(visits.connects).context("no bystander tried to connect")?;
+        let publishes_ms = visits.publishes.iter().map(|wait| wait.as_secs_f64() * 1e3);
+        let publish_maximum_ms = publishes_ms.fold(steady.maximum_ms, f64::max);
+        let is_fast = connect.maximum_ms.max(publish_maximum_ms) < TARGET_MS;
+        Ok(Self {
+            is_within_target: is_fast && session_ended.is_none() && visits.failures.is_empty(),
+            session_ended,
+            connect,
+            publish_maximum_ms,
+            newcomers_failed: visits.failures.len(),
+            first_newcomer_failure: visits.failures.into_iter().next(),
+        })
+    }
+
+    fn have_failed(&self) -> bool {
+        self.session_ended.is_some() || self.newcomers_failed > 0
+    }
+
+    fn write(&self, out: &mut impl Write) -> Result<()> {
+        let Self { connect, publish_maximum_ms, newcomers_failed, .. } = self;
+        write!(out, "{:<52}", "")?;
+        write_latency(out, "connect", *connect)?;
+        writeln!(out, "  {} newcomers, {newcomers_failed} failed", connect.count)?;
+        for failure in self.session_ended.iter().chain(&self.first_newcomer_failure) {
+            writeln!(out, "{:<15}a bystander failed: {failure}", "")?;
+        }
+        Ok(writeln!(
+            out,
+            "{:<15}bystanders: session ended {}, connect {:.0} ms, publish {publish_maximum_ms:.0} ms, within target {}",
+            "",
+            if self.session_ended.is_some() { "YES" } else { "no" },
+            connect.maximum_ms,
+            if self.is_within_target { "yes" } else { "NO" },
+        )?)
+    }
 }
 
 /// Runs the command.
@@ -111,7 +169,7 @@ pub fn run(args: &FloodsArgs) -> Result<()> {
     for row in &floods {
         row.write(&mut out)?;
     }
-    let failed = floods.iter().filter(|row| row.bystander_failure.is_some()).count();
+    let failed = floods.iter().filter(|row| row.bystanders.have_failed()).count();
     report::print_json(&Report {
         benchmark: "floods",
         command: report::command_line(),
@@ -130,12 +188,17 @@ fn measure(args: &FloodsArgs, kind: Kind) -> Result<Row> {
     let config = scratch.path().join("gateway.toml");
     fs::write(&config, kind.configuration())?;
     let config = config.into_os_string().into_string().ok().context("a path that is no UTF-8")?;
-    let arguments = ["--config".to_owned(), config];
-    let running = args.gateway.server(&arguments).start(Some(args.server_core))?;
+    let mut arguments = vec!["--config".to_owned(), config];
+    if kind.is_on_disk() {
+        let data = scratch.path().join("data");
+        arguments.extend(["--store=disk".to_owned(), format!("--data-dir={}", data.display())]);
+    }
+    let running =
+        args.gateway.server(&arguments).start_limited(Some(args.server_core), kind.descriptors_max())?;
     let mut idle = idle_sessions(&running.endpoint, kind.idle_sessions())?;
 
     let plan = SteadyPlan { hub: HUB, rate: RATE, payload_bytes: 128 };
-    let bystander = SteadyLoad::begin(&running.endpoint, plan)?;
+    let bystander = SteadyLoad::begin_as(&running.endpoint, plan, Some("bystander"))?;
     // Its handshake, and the first publishes of a fresh process.
     pass(&mut idle, Duration::from_secs(1))?;
     bystander.take_waits();
@@ -145,12 +208,15 @@ fn measure(args: &FloodsArgs, kind: Kind) -> Result<Row> {
 
     let began = Instant::now();
     let flood = Flood::begin(&running.endpoint, kind);
+    let newcomers = Newcomers::begin(&running.endpoint);
     pass(&mut idle, args.during)?;
+    let visits = newcomers.stop()?;
     let waits = bystander.take_waits();
     let load = flood.stop()?;
     let seconds = began.elapsed().as_secs_f64();
     let peak_bytes = resident_bytes_max(running.pid()).context("the gateway ended")?;
     let during = Latency::of(waits).context("no publish of the bystander was under way")?;
+    let session_ended = bystander.stop().err().map(|error| format!("{error:#}"));
     let bounds = kind.bounds();
     let bounds_bytes = bounds.iter().map(|bound| bound.bytes).sum();
     Ok(Row {
@@ -164,7 +230,7 @@ fn measure(args: &FloodsArgs, kind: Kind) -> Result<Row> {
         during,
         seconds,
         load,
-        bystander_failure: bystander.stop().err().map(|error| format!("{error:#}")),
+        bystanders: Bystanders::new(session_ended, during, visits)?,
     })
 }
 
@@ -228,10 +294,7 @@ impl Row {
         )?;
         let [p50, p99, max] = self.ratios();
         writeln!(out, "{:<52}{:<7}{p50:>9.1}{p99:>9.1}{max:>9.1}  answers {answers:?}", "", "ratio")?;
-        match &self.bystander_failure {
-            Some(failure) => Ok(writeln!(out, "{:<52}the bystander failed: {failure}", "")?),
-            None => Ok(()),
-        }
+        self.bystanders.write(out)
     }
 
     fn ratios(&self) -> [f64; 3] {
@@ -250,6 +313,21 @@ fn write_latency(out: &mut impl Write, name: &str, latency: Latency) -> Result<(
 mod tests {
     use super::*;
 
+    fn visits(connect_ms: u64) -> Visits {
+        Visits { connects: vec![Duration::from_millis(connect_ms)], ..Visits::default() }
+    }
+
+    #[test]
+    fn an_ended_session_a_failure_or_a_long_wait_misses_the_target() {
+        let steady = Latency { count: 1, median_ms: 1.0, p99_ms: 1.0, maximum_ms: 1.0 };
+        let meets = |ended, visits| Bystanders::new(ended, steady, visits).unwrap().is_within_target;
+        assert!(meets(None, visits(249)));
+        assert!(!meets(None, visits(251)));
+        assert!(!meets(Some("1008".to_owned()), visits(1)));
+        assert!(!meets(None, Visits { failures: vec!["503".to_owned()], ..visits(1) }));
+        assert!(!meets(None, Visits { publishes: vec![Duration::from_secs(1)], ..visits(1) }));
+    }
+
     #[test]
     fn a_row_sets_during_against_before_and_the_peak_against_its_limit() {
         let latency = |median_ms| Latency { count: 1, median_ms, p99_ms: 4.0, maximum_ms: 10.0 };
@@ -264,7 +342,7 @@ mod tests {
             during: latency(1.0),
             seconds: 2.0,
             load: Load { parts: 10, bytes: 4_000_000, ..Load::default() },
-            bystander_failure: None,
+            bystanders: Bystanders::new(None, latency(1.0), visits(249)).unwrap(),
         };
         assert_eq!(limit(row.bounds_bytes), 200 << 20);
         assert_eq!(row.ratios(), [2.0, 1.0, 1.0]);

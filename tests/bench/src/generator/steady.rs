@@ -66,7 +66,15 @@ impl SteadyLoad {
     /// # Errors
     /// The clock stands before 1970.
     pub fn begin(endpoint: &Endpoint, plan: SteadyPlan) -> Result<Self> {
-        let target = endpoint.client_target_in(plan.hub, Purpose::Publish, None)?;
+        Self::begin_as(endpoint, plan, None)
+    }
+
+    /// Like [`SteadyLoad::begin`], for a user.
+    ///
+    /// # Errors
+    /// The clock stands before 1970.
+    pub fn begin_as(endpoint: &Endpoint, plan: SteadyPlan, user: Option<&str>) -> Result<Self> {
+        let target = endpoint.client_target_in(plan.hub, Purpose::Publish, user)?;
         let acknowledged = Arc::new(AtomicU64::new(0));
         let is_stopped = Arc::new(AtomicBool::new(false));
         let waits: Arc<Mutex<Waits>> = Arc::default();

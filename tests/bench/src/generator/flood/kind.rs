@@ -23,7 +23,12 @@ const MIB: u64 = 1024 * KIB;
 /// What a connection's request head may take by the gateway's reference.
 const HEAD_BYTES: u64 = 64 * KIB;
 
-/// The gateway's bounds in all floods, as its configuration names them.
+/// The memory of an open hub by the gateway's reference.
+const HUB_BYTES: u64 = 450 * KIB;
+const INVENTED_HUBS: usize = 250;
+const DEFAULT_HANDSHAKES_PENDING_MAX: u64 = 4096;
+
+/// The gateway's bounds in floods without default settings, as its configuration names them.
 const HANDSHAKES_PENDING_MAX: u64 = 256;
 const HTTP_CONNECTIONS_MAX: u64 = 128;
 const HTTP_BODY_BYTES_MAX: u64 = MIB;
@@ -52,6 +57,10 @@ pub enum Kind {
     Metrics,
     /// 64 connections that ask for an upgrade with a token that is none.
     Refused,
+    /// 4,500 resumes without a token, whose sockets ignore the close frame and stay for 4 s. Default settings.
+    RefusedResumes,
+    /// One user connects to 250 invented hubs. Default settings, the disk store, and `ulimit -n 1024`.
+    InventedHubs,
 }
 
 /// A bound that is there for a kind of flood.
@@ -63,8 +72,26 @@ pub struct Bound {
 }
 
 impl Kind {
+    /// Returns true if the gateway runs with its default limits.
+    pub fn has_default_settings(self) -> bool {
+        matches!(self, Self::RefusedResumes | Self::InventedHubs)
+    }
+
+    /// Returns true if the gateway uses the disk store.
+    pub fn is_on_disk(self) -> bool {
+        self == Self::InventedHubs
+    }
+
+    /// The gateway's limit on open files, if it is lower than the generator's.
+    pub fn descriptors_max(self) -> Option<u32> {
+        (self == Self::InventedHubs).then_some(1024)
+    }
+
     /// Settings of the gateway.
     pub fn configuration(self) -> String {
+        if self.has_default_settings() {
+            return String::new();
+        }
         format!(
             "message_memory_bytes_max = {}\nhandshakes_pending_max = {HANDSHAKES_PENDING_MAX}\n\
              http_connections_max = {HTTP_CONNECTIONS_MAX}\nhttp_body_bytes_max = {HTTP_BODY_BYTES_MAX}\n\
@@ -92,6 +119,12 @@ impl Kind {
             Self::UnreadAnswers | Self::Metrics => vec![http],
             Self::SlowBodies => vec![http, bodies],
             Self::Filter => vec![memory, http],
+            Self::RefusedResumes => {
+                vec![Bound { bytes: DEFAULT_HANDSHAKES_PENDING_MAX * HEAD_BYTES, ..handshakes }]
+            }
+            Self::InventedHubs => {
+                vec![Bound { name: "hubs x 450 KiB", bytes: INVENTED_HUBS as u64 * HUB_BYTES }]
+            }
         }
     }
 
@@ -105,7 +138,7 @@ impl Kind {
         match self {
             Self::HalfSent => "halves",
             Self::Unread | Self::Metadata => "publishes",
-            Self::IdleTcp => "parts",
+            Self::IdleTcp | Self::RefusedResumes | Self::InventedHubs => "parts",
             Self::SlowBodies => "pieces",
             Self::Joins => "joins+leaves",
             Self::UnreadAnswers | Self::Filter | Self::Metrics | Self::Refused => "requests",
@@ -144,6 +177,8 @@ impl Kind {
                 let upgrade = handshake::request(&endpoint.address.to_string(), &target, RELIABLE_JSON);
                 Script { sockets: 64, ..http(Some(upgrade.into_bytes())) }
             }
+            Self::RefusedResumes => refused_resumes(endpoint),
+            Self::InventedHubs => invented_hubs(endpoint)?,
         })
     }
 }
@@ -172,6 +207,33 @@ fn text_frame(text: &[u8]) -> Vec<u8> {
     let mut frame = Vec::new();
     frame::push_client_frame(Opcode::Text, text, &mut frame);
     frame
+}
+
+fn refused_resumes(endpoint: &Endpoint) -> Script {
+    let upgrade =
+        upgrade(endpoint, &format!("/client/hubs/{HUB}?awps_connection_id=x&awps_reconnection_token=x"));
+    Script {
+        sockets: 4_500,
+        upgrade: Box::new(move |_| Some(upgrade.clone())),
+        reads: |_| false,
+        lifetime: Some(Duration::from_secs(4)),
+        ..http(None)
+    }
+}
+
+/// One user with a token for each hub is the same principal as one with an OIDC token for all hubs.
+fn invented_hubs(endpoint: &Endpoint) -> Result<Script> {
+    let upgrades = (0..INVENTED_HUBS).map(|number| {
+        let target =
+            endpoint.client_target_in(&format!("invented{number}"), Purpose::Publish, Some("inventor"))?;
+        Ok(upgrade(endpoint, &target))
+    });
+    let upgrades = upgrades.collect::<Result<Vec<_>>>()?;
+    Ok(Script {
+        sockets: INVENTED_HUBS,
+        upgrade: Box::new(move |index| upgrades.get(index).cloned()),
+        ..http(None)
+    })
 }
 
 fn half_sent(endpoint: &Endpoint) -> Result<Script> {
@@ -339,6 +401,6 @@ mod tests {
             assert!(kind.script(&endpoint).unwrap().sockets > 0, "{kind:?}");
         }
         let names: BTreeSet<_> = Kind::value_variants().iter().collect();
-        assert_eq!(names.len(), 10);
+        assert_eq!(names.len(), 12);
     }
 }

@@ -4,6 +4,7 @@
 //! failure here when the server answers with an error or hangs up: that is counted.
 
 pub mod kind;
+pub mod newcomers;
 pub mod swarm;
 
 use std::collections::BTreeMap;

@@ -136,7 +136,7 @@ fn open(address: SocketAddr, script: &Script, index: usize, load: &mut Load) -> 
     SockRef::from(&socket).set_send_buffer_size(SEND_BUFFER_BYTES)?;
     let upgrade = (script.upgrade)(index);
     let now = Instant::now();
-    Ok(Slot::Present(Peer {
+    let mut peer = Peer {
         socket,
         opened_at: now,
         is_upgrading: upgrade.is_some(),
@@ -145,7 +145,12 @@ fn open(address: SocketAddr, script: &Script, index: usize, load: &mut Load) -> 
         not_before: now,
         written: 0,
         number: 0,
-    }))
+    };
+    if peer.is_upgrading {
+        // Or a large swarm would be a flood of idle connections first. The next turn notices an error.
+        let _ = peer.write(index, script, load);
+    }
+    Ok(Slot::Present(peer))
 }
 
 impl Peer {
