@@ -144,8 +144,8 @@ impl Engine {
         let count = config.hub_shards;
         let Restored { shards, checkpointer, applied } =
             restart::restore(&**log, &hub_settings(config, name), count, boot, budget, bounds).await?;
-        // A shared log whose checkpoints were lost must fail as trimmed, and not be folded from the middle.
-        let first = if log.is_shared() { Offset(0) } else { log.bounds().await?.first };
+        // A log whose checkpoints or oldest records were lost must fail as trimmed, and not be folded from the middle.
+        let first = if log.outlives_process() { Offset(0) } else { log.bounds().await?.first };
         let end = log.end_now().await?;
         let from = applied.map_or(first, |applied| Offset(applied.0 + 1));
         let upkeep = Upkeep::new(Arc::clone(log), checkpointer, count, clock.clone(), name, &self.0);

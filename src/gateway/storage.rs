@@ -38,6 +38,10 @@ impl Storage {
                 let hubs = Arc::clone(config);
                 let durability = move |hub: &HubName| hubs.hub(hub.as_str()).durability;
                 let store = Arc::new(EmbeddedStore::open(&config.data_dir, durability)?);
+                // No hub has the empty name, so it gets the default.
+                for hub in config.hubs.keys().map(String::as_str).chain([""]) {
+                    store.check_durability(config.hub(hub).durability)?;
+                }
                 (store.clone(), Some(store))
             }
             ConfiguredStore::Nats => (Arc::new(NatsStore::connect(nats_settings(config), boot).await?), None),

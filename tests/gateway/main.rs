@@ -11,7 +11,7 @@
 //! | `requests`, `acks`, `permissions`, `payloads` | what clients ask for |
 //! | `raw`, `conversions` | clients without a subprotocol; from each kind of client to each |
 //! | `delivery`, `ordering`, `recovery`, `takeover` | what they can rely on |
-//! | `crashes`, `marks`, `soak` | the binary killed or stopped and started again over its data |
+//! | `crashes`, `lost_history`, `marks`, `soak` | the binary killed or stopped and started again over its data |
 //! | `closing`, `limits`, `wire_limits`, `shutdown` | how it ends |
 //! | `memory` | what messages take, beside what they may take |
 //! | `appends` | failing and slow logs |
@@ -54,6 +54,7 @@ mod full_disk;
 mod handshake;
 mod hubs;
 mod limits;
+mod lost_history;
 mod marks;
 mod memory;
 mod metrics;

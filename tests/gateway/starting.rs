@@ -116,7 +116,7 @@ async fn a_damaged_hub_does_not_stop_the_start_and_makes_health_503() {
     let (status, answer) = health(&gateway).await;
     let named = json!({"status": "damaged", "damagedHubs": [DAMAGED], "damagedHubCount": 1});
     assert_eq!((status, answer.json()), (503, named));
-    assert_eq!(recovery(&gateway, DAMAGED).await, 503, "its sessions are not lost yet");
+    assert_eq!(recovery(&gateway, DAMAGED).await, 101, "its sessions are over: with 1008");
     let newcomer = gateway.connector().hub(DAMAGED).token(&Token::user("n")).offer(RELIABLE);
     assert_eq!(newcomer.status().await, 503);
     gateway.reliable("a").await.done(join("g", 1)).await;
@@ -151,7 +151,7 @@ fn damage(data: &Path, hub: &str) {
 }
 
 /// The program over a directory, its greeting read.
-async fn serve(data: &Path, arguments: &[&str]) -> (Child, std::net::SocketAddr) {
+pub async fn serve(data: &Path, arguments: &[&str]) -> (Child, std::net::SocketAddr) {
     let mut child = Command::new(env!("CARGO_BIN_EXE_oncewire"))
         .args(["serve", "--listen", "127.0.0.1:0", "--data-dir"])
         .arg(data)
@@ -171,7 +171,7 @@ async fn serve(data: &Path, arguments: &[&str]) -> (Child, std::net::SocketAddr)
     (child, endpoint.split(';').next().unwrap().parse().unwrap())
 }
 
-async fn said(child: Child) -> String {
+pub async fn said(child: Child) -> String {
     let id = child.id().unwrap().to_string();
     assert!(std::process::Command::new("kill").args(["-s", "TERM", &id]).status().unwrap().success());
     let output = soon(child.wait_with_output()).await.unwrap();
@@ -203,7 +203,7 @@ async fn a_hub_that_is_damaged_on_the_disk_is_named_once_and_the_others_are_serv
     assert_eq!((answer.status, &answer.json()["damagedHubs"]), (503, &json!(["lost"])));
     for _ in 0..3 {
         let recovery = Connector::new(address).hub("lost").recover(&lost).offer(RELIABLE);
-        assert_eq!(recovery.status().await, 503);
+        recovery.open().await.unwrap().settle_until_close(1008).await;
     }
     let mut socket = Connector::new(address).recover(&kept).offer(RELIABLE).open().await.unwrap();
     socket.done(publish("g", 21, "on")).await;

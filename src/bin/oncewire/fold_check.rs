@@ -1,5 +1,6 @@
 //! Restores a hub from its checkpoints and folds its log, as a start of the gateway does, without serving it.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use indicatif::ProgressBar;
@@ -14,17 +15,18 @@ use oncewire_protocol::wire::HubName;
 /// How often [`sessions_after_fold`] reads the files of a hub. It adds their bytes to the bar each time.
 pub const FOLD_READS: u64 = 2;
 
-/// Returns how many sessions there are after the fold. `end` is the end of the log.
+/// Returns how many sessions there are after the fold. `log` is the range of offsets that is stored.
 ///
 /// # Errors
-/// When a start could not use the checkpoints: one can't be read, or a message that a session keeps is neither in the log
-/// nor in a copy.
+/// When a start could not use the checkpoints: one can't be read, the log begins after them, or a message that a session
+/// keeps is neither in the log nor in a copy.
 pub fn sessions_after_fold(
     store: &OfflineStore,
     name: &HubName,
-    end: Offset,
+    log: Range<Offset>,
     progress: &ProgressBar,
-) -> Result<usize, CheckpointError> {
+) -> anyhow::Result<usize> {
+    let Range { start: first, end } = log;
     let mut parts = Parts::Loading(Box::default());
     let mut outcome = Ok(());
     store.read(name, |found| {
@@ -39,6 +41,8 @@ pub fn sessions_after_fold(
     });
     outcome?;
     let Restored { shards, applied, .. } = parts.resolving(name, end)?.finish(CheckpointBounds::default())?;
+    let from = applied.map_or(0, |applied| applied.0 + 1);
+    anyhow::ensure!(first.0 <= from, "they need the log from offset {from}, but it begins at {}", first.0);
     let mut shards = shards;
     store.read(name, |found| match found {
         Found::Record(offset, record) if Some(offset) > applied => {

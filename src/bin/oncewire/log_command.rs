@@ -90,8 +90,9 @@ fn verify(
     if !report.damages.is_empty() {
         return (format!("{read}: {}", verdict(report)), None);
     }
+    let first = report.segments.first().map_or(Offset(0), |segment| segment.first);
     let end = report.segments.last().map_or(Offset(0), |segment| segment.end);
-    match sessions_after_fold(store, hub, end, progress) {
+    match sessions_after_fold(store, hub, first..end, progress) {
         Ok(sessions) => {
             (format!("{read}, {} sessions: {}", HumanCount(sessions as u64), verdict(report)), None)
         }

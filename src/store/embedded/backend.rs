@@ -46,6 +46,14 @@ impl FailureCell {
     }
 }
 
+/// The size of redb's pages, in bytes.
+const REDB_PAGE_BYTES: u64 = 4096;
+
+/// Returns a file's length without a trailing partial page. redb never writes one, and refuses a file that has one.
+pub(super) fn database_len(file: &dyn DiskFile) -> io::Result<u64> {
+    Ok(file.len()? / REDB_PAGE_BYTES * REDB_PAGE_BYTES)
+}
+
 /// A file that redb writes.
 #[derive(Debug)]
 pub(super) struct FileBackend {
@@ -68,11 +76,15 @@ impl FileBackend {
 
 impl StorageBackend for FileBackend {
     fn len(&self) -> io::Result<u64> {
-        self.failure.note(self.file.len())
+        self.failure.note(database_len(&*self.file))
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        self.failure.note(self.file.read(offset, out))
+        match self.file.read(offset, out) {
+            // A truncated file is damaged. It is no failure of the disk that may pass.
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Err(error),
+            outcome => self.failure.note(outcome),
+        }
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
@@ -111,7 +123,7 @@ impl OverlayBackend {
     /// # Errors
     /// The file has no length.
     pub(super) fn new(file: Arc<dyn DiskFile>) -> io::Result<Self> {
-        let len = file.len()?;
+        let len = database_len(&*file)?;
         Ok(Self { file, state: Mutex::new(Overlay { len, file_len: len, pages: HashMap::new() }) })
     }
 
@@ -207,7 +219,7 @@ mod tests {
     fn an_overlay_reads_what_was_written_to_it_and_leaves_the_file_alone() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("file");
-        let before: Vec<u8> = (0..10_000).map(|n| (n % 251) as u8).collect();
+        let before: Vec<u8> = (0..12_288).map(|n| (n % 251) as u8).collect();
         std::fs::write(&path, &before).unwrap();
         let overlay = OverlayBackend::new(SystemDisk.open_read_only(&path).unwrap()).unwrap();
         let mut expected = before.clone();

@@ -8,6 +8,7 @@ use oncewire_protocol::log::Offset;
 use tokio::sync::oneshot;
 
 use super::committer::Queue;
+use super::high_water::HighWater;
 use super::meta::Meta;
 use super::on_demand::{Next, OnDemand, Worker};
 use super::redb_file::definite;
@@ -80,6 +81,7 @@ pub(super) struct CheckpointThread {
     queue: Arc<Queue>,
     segments: Arc<Segments>,
     meta: Arc<Meta>,
+    high_water: Arc<HighWater>,
     order: Option<Order>,
 }
 
@@ -131,8 +133,13 @@ impl Worker for CheckpointThread {
 }
 
 impl CheckpointThread {
-    pub(super) fn new(queue: Arc<Queue>, segments: Arc<Segments>, meta: Arc<Meta>) -> Self {
-        Self { queue, segments, meta, order: None }
+    pub(super) fn new(
+        queue: Arc<Queue>,
+        segments: Arc<Segments>,
+        meta: Arc<Meta>,
+        high_water: Arc<HighWater>,
+    ) -> Self {
+        Self { queue, segments, meta, high_water, order: None }
     }
 
     fn change(&self, changes: &[CheckpointChange]) -> Result<(), StoreError> {
@@ -140,7 +147,8 @@ impl CheckpointThread {
     }
 
     fn begin_epoch(&self) -> Result<(), StoreError> {
-        self.checked(self.queue.check_not_failed().and_then(|()| self.meta.begin_epoch()))
+        self.queue.check_not_failed()?;
+        self.checked(self.high_water.change_epoch(|| self.meta.begin_epoch()))
     }
 
     /// After a failure that leaves nothing certain the log takes nothing more.

@@ -1,7 +1,7 @@
 //! What appends to a hub's log, on one thread at a time.
 //!
 //! ```text
-//! append() --queue--> encode --group--> one commit, one sync --> tails, replies
+//! append() --queue--> encode --group--> one commit, one sync --> high-water mark --> tails, replies
 //! ```
 //! Everything that waits when a commit begins is part of it, up to a bound: so one sync serves many.
 
@@ -13,6 +13,7 @@ use oncewire_protocol::log::{Certainty, Offset, Record};
 use tokio::sync::oneshot;
 
 use super::group;
+use super::high_water::HighWater;
 use super::on_demand::{Next, OnDemand, Worker};
 use super::redb_file::definite;
 use super::segments::Segments;
@@ -212,6 +213,7 @@ impl Append {
 /// What appends.
 pub(super) struct Committer {
     segments: Arc<Segments>,
+    high_water: Arc<HighWater>,
     /// Called when there may be segments to remove.
     rolled: Box<dyn Fn() + Send>,
     /// Another segment is to be begun at this offset.
@@ -222,8 +224,12 @@ pub(super) struct Committer {
 }
 
 impl Committer {
-    pub(super) fn new(segments: Arc<Segments>, rolled: Box<dyn Fn() + Send>) -> Self {
-        Self { segments, rolled, roll: None, appends: VecDeque::new(), encoded: None }
+    pub(super) fn new(
+        segments: Arc<Segments>,
+        high_water: Arc<HighWater>,
+        rolled: Box<dyn Fn() + Send>,
+    ) -> Self {
+        Self { segments, high_water, rolled, roll: None, appends: VecDeque::new(), encoded: None }
     }
 
     fn roll(&self, queue: &Queue, end: Offset) {
@@ -262,7 +268,11 @@ impl Committer {
         let first = queue.unread(|unread| unread.end());
         let groups = group::build(first, &encodings);
         match self.segments.commit(&groups) {
-            Ok(()) => self.committed(queue, counts, bytes as u64),
+            Ok(()) => {
+                let last_group = groups.last().and_then(|(_, stored)| group::checksum(stored));
+                self.high_water.advance(Offset(first.0 + encodings.len() as u64), last_group);
+                self.committed(queue, counts, bytes as u64);
+            }
             Err(error) => self.failed(queue, counts.len(), error),
         }
     }

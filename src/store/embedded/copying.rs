@@ -26,6 +26,7 @@ use super::directory::{
     segment_bases,
 };
 use super::disk::{Disk, io_cause, write_aside};
+use super::high_water::{LogState, Mark};
 use super::log::EmbeddedLog;
 use super::meta::{META_FILE, MetaContents};
 use super::redb_file::{damaged, definite, open_overlay};
@@ -90,7 +91,10 @@ impl Copy<'_> {
                 Ok(Some(records)) => told(&name, HubCopied::Whole(records)),
                 Ok(None) => {}
                 Err(StoreError {
-                    cause: cause @ (StoreErrorCause::Damaged { .. } | StoreErrorCause::UnknownVersion { .. }),
+                    cause:
+                        cause @ (StoreErrorCause::Damaged { .. }
+                        | StoreErrorCause::Lost { .. }
+                        | StoreErrorCause::UnknownVersion { .. }),
                     ..
                 }) => {
                     let path = self.hub_path(&name);
@@ -152,8 +156,15 @@ impl Copy<'_> {
             return Ok(Some(0));
         };
         let open = |base| SealedSegment::open(self.disk, &path, base, true);
-        let end = open(last)?.contents().end()?.unwrap_or(last);
-        let segment = Cell::new(None);
+        let newest = open(last)?;
+        let end = newest.contents().end()?.unwrap_or(last);
+        if let Some(mark) = Mark::read(self.source, name)?
+            && !meta.is_copy()?
+        {
+            let checksum_at = |offset| newest.contents().checksum_at(offset);
+            mark.check(self.source, name, LogState { epoch: meta.epoch()?, end, checksum_at })?;
+        }
+        let segment = Cell::new(Some((newest, last)));
         let read = |base, from, until| {
             let opened = match segment.take() {
                 Some((opened, of)) if of == base => opened,

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use oncewire_protocol::log::Offset;
 use oncewire_protocol::wire::HubName;
+use sha2::{Digest as _, Sha256};
 
 use super::disk::{ASIDE_SUFFIX, Disk, aside, io_cause, write_aside};
 use super::meta::META_FILE;
@@ -19,7 +20,12 @@ use crate::store::{StoreError, StoreErrorCause};
 const LOCK_FILE: &str = "lock";
 const FORMAT_FILE: &str = "format";
 const SECRET_FILE: &str = "reconnection-secret";
+/// Holds a digest of the secret, so that a lost or changed secret is noticed.
+const SECRET_DIGEST_FILE: &str = "reconnection-secret.sha256";
 pub(super) const HUBS_DIRECTORY: &str = "hubs";
+const MARKS_DIRECTORY: &str = "high-water";
+/// Hub names may end in `.tmp`. With this suffix no mark has the name of another one's unfinished file.
+const MARK_SUFFIX: &str = ".mark";
 /// There while a copy is being made in the directory.
 const COPYING_FILE: &str = "copying";
 /// The socket that a running gateway is asked over for a copy, in its data directory.
@@ -67,7 +73,7 @@ impl DataDirectory {
         directory.check_format(true)?;
         create_directory(&path.join(HUBS_DIRECTORY)).map_err(wrong)?;
         // Its own only: the directory may hold other things as well.
-        let unfinished = [FORMAT_FILE, SECRET_FILE].map(|file| aside(&path.join(file)));
+        let unfinished = [FORMAT_FILE, SECRET_FILE, SECRET_DIGEST_FILE].map(|file| aside(&path.join(file)));
         for leftover in unfinished.into_iter().chain([path.join(COPYING_FILE)]) {
             if leftover.exists() {
                 directory.disk.remove(&leftover).map_err(wrong)?;
@@ -139,9 +145,31 @@ impl DataDirectory {
 
     /// The secret that it keeps, made at random if there is none. Only the owner may read the file.
     pub(super) fn secret(&self) -> Result<[u8; SECRET_BYTES], StoreError> {
+        let secret = self.read_or_create_secret()?;
+        let (path, digest) = (self.path.join(SECRET_DIGEST_FILE), Sha256::digest(secret));
+        match fs::read(&path) {
+            Ok(stored) if stored == digest[..] => return Ok(secret),
+            Ok(_) => tracing::warn!(
+                path = %self.path.join(SECRET_FILE).display(),
+                "the reconnection secret does not match its stored digest. If the secret was deleted or changed, no earlier \
+                 session can be resumed"
+            ),
+            Err(_) => {}
+        }
+        if let Err(error) = write_aside(&*self.disk, &path, &digest) {
+            tracing::warn!(%error, "the digest of the reconnection secret could not be written");
+        }
+        Ok(secret)
+    }
+
+    fn read_or_create_secret(&self) -> Result<[u8; SECRET_BYTES], StoreError> {
         let path = self.path.join(SECRET_FILE);
         match fs::read(&path) {
-            Ok(bytes) => bytes.try_into().map_err(|_| definite(damaged(&path, "not a secret of 32 bytes"))),
+            Ok(bytes) => bytes.try_into().map_err(|_| {
+                let what =
+                    "not a secret of 32 bytes: restore the file, or delete it and thereby end all sessions";
+                definite(damaged(&path, what))
+            }),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 let secret: [u8; SECRET_BYTES] = rand::random();
                 let written = write_aside(&*self.disk, &path, &secret);
@@ -162,7 +190,16 @@ impl DataDirectory {
                 hubs.push(hub);
             }
         }
+        let marks = self.path.join(MARKS_DIRECTORY);
+        for (name, _) in if marks.is_dir() { entries(&marks)? } else { Vec::new() } {
+            if let Some(Ok(hub)) = name.strip_suffix(MARK_SUFFIX).map(HubName::new)
+                && self.has_mark(&hub)
+            {
+                hubs.push(hub);
+            }
+        }
         hubs.sort();
+        hubs.dedup();
         Ok(hubs)
     }
 
@@ -184,8 +221,16 @@ impl DataDirectory {
     pub(super) fn warn_of_strays(&self) -> Result<(), StoreError> {
         let warn = |path: &Path| tracing::warn!(path = %path.display(), "what is no part of the store is passed over");
         for (name, path) in entries(&self.path)? {
-            let of_store =
-                [LOCK_FILE, FORMAT_FILE, SECRET_FILE, HUBS_DIRECTORY, COPYING_FILE, CONTROL_SOCKET];
+            let of_store = [
+                LOCK_FILE,
+                FORMAT_FILE,
+                SECRET_FILE,
+                SECRET_DIGEST_FILE,
+                HUBS_DIRECTORY,
+                MARKS_DIRECTORY,
+                COPYING_FILE,
+                CONTROL_SOCKET,
+            ];
             let whole = name.strip_suffix(ASIDE_SUFFIX).unwrap_or(&name);
             if !of_store.contains(&whole) && !name.starts_with(CERTIFICATE_FILES_BEGIN) {
                 warn(&path);
@@ -211,6 +256,11 @@ impl DataDirectory {
         &self.path
     }
 
+    /// Returns the disk that it is on.
+    pub(super) fn disk(&self) -> &Arc<dyn Disk> {
+        &self.disk
+    }
+
     /// The files of a self-signed certificate.
     pub(super) fn certificate_files(&self) -> Result<Vec<(String, PathBuf)>, StoreError> {
         let mut files = entries(&self.path)?;
@@ -229,8 +279,12 @@ impl DataDirectory {
     /// hub as it was, or gone: the next start, or use, removes the rest. It needs no room.
     pub(super) fn remove_hub(&self, hub: &HubName) -> Result<(), StoreError> {
         let path = self.hub_path(hub);
-        if !self.has(hub)? {
-            return if path.join(REMOVED_FILE).exists() { self.finish_removal(&path) } else { Ok(()) };
+        if !(path.is_dir() && is_hub(&path)?) {
+            return if path.join(REMOVED_FILE).exists() {
+                self.finish_removal(hub)
+            } else {
+                self.remove_mark(hub)
+            };
         }
         let (meta, removed) = (path.join(META_FILE), path.join(REMOVED_FILE));
         let marked = match self.disk.rename(&meta, &removed) {
@@ -239,14 +293,16 @@ impl DataDirectory {
         };
         let marked = marked.and_then(|()| self.disk.sync_directory(&path));
         marked.map_err(|error| definite(io_cause(&path, &error)))?;
-        self.finish_removal(&path)
+        self.finish_removal(hub)
     }
 
     /// Goes on with removals that were interrupted.
     fn finish_removals(&self) -> Result<(), StoreError> {
         for (name, path) in self.hub_entries()? {
-            if hub_of(&name, &path).is_some() && path.join(REMOVED_FILE).exists() {
-                self.finish_removal(&path)?;
+            if let Some(hub) = hub_of(&name, &path)
+                && path.join(REMOVED_FILE).exists()
+            {
+                self.finish_removal(&hub)?;
             }
         }
         Ok(())
@@ -255,10 +311,33 @@ impl DataDirectory {
     /// Whether a hub is there.
     pub(super) fn has(&self, hub: &HubName) -> Result<bool, StoreError> {
         let path = self.hub_path(hub);
-        if path.is_dir() { is_hub(&path) } else { Ok(false) }
+        Ok(self.has_mark(hub) || path.is_dir() && is_hub(&path)?)
     }
 
-    fn finish_removal(&self, path: &Path) -> Result<(), StoreError> {
+    /// A hub that has only its mark left still exists, so that its loss is reported.
+    fn has_mark(&self, hub: &HubName) -> bool {
+        self.mark_path(hub).exists() && !self.hub_path(hub).join(REMOVED_FILE).exists()
+    }
+
+    /// Returns the file of a hub's high-water mark. It is outside the hub's directory, so that it outlives that.
+    pub(super) fn mark_path(&self, hub: &HubName) -> PathBuf {
+        self.path.join(MARKS_DIRECTORY).join(format!("{}{MARK_SUFFIX}", hub.as_str()))
+    }
+
+    /// Removes a hub's high-water mark durably, if it has one.
+    pub(super) fn remove_mark(&self, hub: &HubName) -> Result<(), StoreError> {
+        let path = self.mark_path(hub);
+        if !path.exists() {
+            return Ok(());
+        }
+        let removed =
+            self.disk.remove(&path).and_then(|()| self.disk.sync_directory(&self.path.join(MARKS_DIRECTORY)));
+        removed.map_err(|error| definite(io_cause(&path, &error)))
+    }
+
+    fn finish_removal(&self, hub: &HubName) -> Result<(), StoreError> {
+        self.remove_mark(hub)?;
+        let path = &self.hub_path(hub);
         let wrong = |path: &Path, error: &io::Error| definite(io_cause(path, error));
         for (name, file) in entries(path)? {
             if name != REMOVED_FILE && (is_own(&name) || is_unfinished(&name)) {
@@ -288,7 +367,7 @@ impl DataDirectory {
     pub(super) fn create_hub(&self, hub: &HubName) -> Result<PathBuf, StoreError> {
         let path = self.hub_path(hub);
         if path.join(REMOVED_FILE).exists() {
-            self.finish_removal(&path)?;
+            self.finish_removal(hub)?;
         }
         let hubs = self.path.join(HUBS_DIRECTORY);
         let created = create_directory(&path).and_then(|()| self.disk.sync_directory(&hubs));
@@ -358,6 +437,9 @@ fn is_unfinished(name: &str) -> bool {
 /// without it, or the log would end too early.
 pub(super) fn segment_bases(directory: &Path) -> Result<BTreeSet<Offset>, StoreError> {
     let mut bases = BTreeSet::new();
+    if matches!(directory.try_exists(), Ok(false)) {
+        return Ok(bases);
+    }
     for (name, path) in entries(directory)? {
         match segment::base_of(&name) {
             Some(base) => drop(bases.insert(base)),

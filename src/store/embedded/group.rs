@@ -124,6 +124,11 @@ pub(super) fn decode_record(offset: Offset, bytes: &[u8]) -> Result<Record, Grou
     record.map_err(|error| GroupError::Record(format!("offset {}: {error}", offset.0)))
 }
 
+/// Returns the checksum that a group is stored with.
+pub(super) fn checksum(stored: &[u8]) -> Option<u64> {
+    stored.get(1..HEAD_BYTES)?.try_into().ok().map(u64::from_le_bytes)
+}
+
 /// How many records a group holds.
 pub(super) fn count(first: Offset, stored: &[u8]) -> Result<u64, GroupError> {
     Ok(split(first, stored)?.len() as u64)

@@ -1,6 +1,5 @@
 //! One hub's log on the disk: puts its committer, its checkpoint thread and its readers together.
 
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -8,6 +7,7 @@ use std::time::Duration;
 use futures_util::future::{BoxFuture, FutureExt, ready};
 use futures_util::stream::{self, StreamExt};
 use oncewire_protocol::log::{Certainty, LogEpoch, Offset, Record, Time};
+use oncewire_protocol::wire::HubName;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
 
@@ -15,6 +15,7 @@ use super::checkpoint_thread::{self, CheckpointThread, Order, Orders};
 use super::committer::{self, Committer, Queue, SegmentLimits};
 use super::directory::{DataDirectory, segment_bases};
 use super::disk::{Disk, io_cause, with_directory};
+use super::high_water::{HighWater, LogState, Mark, lost};
 use super::meta::{META_FILE, Meta};
 use super::redb_file::{damaged, definite};
 use super::segment;
@@ -30,8 +31,6 @@ const PORTION_BYTES_MAX: usize = 1024 * 1024;
 /// Portions that are read ahead.
 const PORTIONS_AHEAD: usize = 2;
 
-/// What is written while the kernel does not say which boot this is. No later start takes it for its own.
-const UNKNOWN_BOOT: &str = "unknown";
 /// Stands where a boot id would, of which no kernel has one like it, while a log is being removed.
 const ABANDONED: &str = "abandoned";
 
@@ -44,7 +43,7 @@ pub(super) struct LogOptions {
     pub(super) limits: SegmentLimits,
     /// After how long without work a thread ends.
     pub(super) thread_rest: Duration,
-    /// Names this boot of the kernel, if that is known.
+    /// Names this boot of the kernel. Only a log that syncs can do without it.
     pub(super) boot_id: Option<String>,
 }
 
@@ -53,6 +52,7 @@ pub(super) struct EmbeddedLog {
     queue: Arc<Queue>,
     segments: Arc<Segments>,
     meta: Arc<Meta>,
+    high_water: Arc<HighWater>,
     orders: Arc<Orders>,
     syncs: bool,
     is_copy: Arc<AtomicBool>,
@@ -67,12 +67,13 @@ impl EmbeddedLog {
     /// Opens the log in a hub's directory.
     pub(super) fn open(
         directory: Arc<DataDirectory>,
-        disk: Arc<dyn Disk>,
-        path: &Path,
+        hub: &HubName,
         options: LogOptions,
     ) -> Result<Self, StoreError> {
+        let path = &directory.create_hub(hub)?;
         directory.remove_unfinished(path)?;
-        let disk = with_directory(disk, path).map_err(|error| definite(io_cause(path, &error)))?;
+        let disk = with_directory(Arc::clone(directory.disk()), path);
+        let disk = disk.map_err(|error| definite(io_cause(path, &error)))?;
         let LogOptions { syncs, limits, thread_rest, boot_id } = options;
         if !path.join(META_FILE).exists() && !segment_bases(path)?.is_empty() {
             // A new one would begin another epoch over records of this one.
@@ -80,6 +81,9 @@ impl EmbeddedLog {
                 &path.join(META_FILE),
                 "the file is missing, and there are segments",
             )));
+        }
+        if !path.join(META_FILE).exists() && directory.mark_path(hub).exists() {
+            return Err(lost(&directory, hub, "all files of the hub are missing"));
         }
         let mut meta = Meta::open(Arc::clone(&disk), path)?;
         let unsynced_boot = meta.read(|contents| contents.unsynced_boot())?;
@@ -89,7 +93,7 @@ impl EmbeddedLog {
                 hub = %path.display(),
                 "the machine has stopped since the log was written without syncs: it begins anew"
             );
-            meta = start_anew(Arc::clone(&disk), path)?;
+            meta = start_anew(&directory, Arc::clone(&disk), hub)?;
         }
         let bases = segment_bases(path)?;
         let has_segments = meta.read(|contents| contents.has_segments())?;
@@ -97,14 +101,22 @@ impl EmbeddedLog {
             let what = "all segments of the log are missing".to_owned();
             return Err(definite(StoreErrorCause::Damaged { place: path.display().to_string(), what }));
         }
-        if !syncs {
+        if !syncs && unsynced_boot != boot_id {
             // Before anything is opened for writing: opening may write already.
-            let boot_id = boot_id.as_deref().unwrap_or(UNKNOWN_BOOT);
-            if is_lost || unsynced_boot.as_deref() != Some(boot_id) {
-                meta.set_unsynced_boot(Some(boot_id))?;
-            }
+            meta.set_unsynced_boot(boot_id.as_deref())?;
         }
         let (segments, end) = Segments::open(Arc::clone(&disk), path.to_owned(), bases, syncs)?;
+        let mut mark = Mark::read(&directory, hub)?;
+        let state = LogState { epoch: meta.epoch(), end, checksum_at: |offset| segments.checksum_at(offset) };
+        if let Some(Err(error)) = mark.map(|mark| mark.check(&directory, hub, state)) {
+            if !meta.read(|contents| contents.is_copy())? {
+                return Err(error);
+            }
+            // A copy ends its sessions and begins a new epoch, so it may be older than the log that it replaces.
+            tracing::warn!(%hub, "the hub has been set back to an earlier state: its sessions are ended");
+            mark = None;
+        }
+        let high_water = HighWater::open(&directory, hub, mark, meta.epoch(), end);
         if !has_segments {
             meta.set_has_segments()?;
         }
@@ -113,7 +125,7 @@ impl EmbeddedLog {
             meta.set_unsynced_boot(None)?;
         }
         let queue = Queue::new(committer::Waiting::new(&segments, end, limits), thread_rest);
-        Self::start(directory, segments, queue, meta, syncs, thread_rest)
+        Self::start(directory, segments, queue, meta, high_water, syncs, thread_rest)
     }
 
     fn start(
@@ -121,20 +133,28 @@ impl EmbeddedLog {
         segments: Segments,
         queue: Arc<Queue>,
         meta: Meta,
+        high_water: HighWater,
         syncs: bool,
         thread_rest: Duration,
     ) -> Result<Self, StoreError> {
-        let (segments, meta) = (Arc::new(segments), Arc::new(meta));
+        let (segments, meta, high_water) = (Arc::new(segments), Arc::new(meta), Arc::new(high_water));
         let is_copy = Arc::new(AtomicBool::new(meta.read(|contents| contents.is_copy())?));
         let end = queue.unread(|unread| unread.end());
         let empty_since = meta.read(|contents| contents.empty_since(end))?;
         let orders = Orders::new(checkpoint_thread::Waiting::default(), thread_rest);
-        orders.begin(CheckpointThread::new(Arc::clone(&queue), Arc::clone(&segments), Arc::clone(&meta)))?;
+        orders.begin(CheckpointThread::new(
+            Arc::clone(&queue),
+            Arc::clone(&segments),
+            Arc::clone(&meta),
+            Arc::clone(&high_water),
+        ))?;
         let rolled = {
             let orders = Arc::clone(&orders);
             Box::new(move || orders.trim_again())
         };
-        if let Err(error) = queue.begin(Committer::new(Arc::clone(&segments), rolled)) {
+        if let Err(error) =
+            queue.begin(Committer::new(Arc::clone(&segments), Arc::clone(&high_water), rolled))
+        {
             // Or its files would stay open, and the next start could not have them.
             orders.close();
             return Err(error);
@@ -143,6 +163,7 @@ impl EmbeddedLog {
             queue,
             segments,
             meta,
+            high_water,
             orders,
             syncs,
             is_copy,
@@ -169,6 +190,7 @@ impl EmbeddedLog {
             return Ok(());
         }
         let ended = self.queue.close() & self.orders.close();
+        self.high_water.close();
         self.queue.check_not_failed()?;
         if !ended {
             return Err(definite(StoreErrorCause::Fatal("a thread of the log has panicked".to_owned())));
@@ -229,8 +251,8 @@ impl Drop for EmbeddedLog {
 }
 
 /// Makes a log a copy, as which its next start takes it.
-pub(super) fn make_copy(disk: Arc<dyn Disk>, path: &Path) -> Result<(), StoreError> {
-    let meta = Meta::open(disk, path)?;
+pub(super) fn make_copy(directory: &DataDirectory, hub: &HubName) -> Result<(), StoreError> {
+    let meta = Meta::open(Arc::clone(directory.disk()), &directory.create_hub(hub)?)?;
     meta.set_copy()?;
     meta.close();
     Ok(())
@@ -238,17 +260,20 @@ pub(super) fn make_copy(disk: Arc<dyn Disk>, path: &Path) -> Result<(), StoreErr
 
 /// Removes a hub's log and checkpoints and begins another epoch, whatever state they are in. Interrupted anywhere, it leaves
 /// things as they were or what makes the next start begin it again.
-pub(super) fn abandon(disk: Arc<dyn Disk>, path: &Path) -> Result<(), StoreError> {
+pub(super) fn abandon(directory: &DataDirectory, hub: &HubName) -> Result<(), StoreError> {
+    let (disk, path) = (Arc::clone(directory.disk()), &directory.create_hub(hub)?);
     // What can't be opened is not served either.
     if let Ok(meta) = Meta::open(Arc::clone(&disk), path) {
         meta.set_unsynced_boot(Some(ABANDONED))?;
         meta.close();
     }
-    start_anew(disk, path).map(drop)
+    start_anew(directory, disk, hub).map(drop)
 }
 
 /// The same where the epoch is marked as over already.
-fn start_anew(disk: Arc<dyn Disk>, path: &Path) -> Result<Meta, StoreError> {
+fn start_anew(directory: &DataDirectory, disk: Arc<dyn Disk>, hub: &HubName) -> Result<Meta, StoreError> {
+    directory.remove_mark(hub)?;
+    let path = &directory.hub_path(hub);
     for base in segment_bases(path)? {
         let segment = segment::path(path, base);
         disk.remove(&segment).map_err(|error| definite(io_cause(&segment, &error)))?;

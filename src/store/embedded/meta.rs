@@ -120,7 +120,7 @@ impl Meta {
     }
 
     /// Begins another epoch, in which the log is a copy no more.
-    pub(super) fn begin_epoch(&self) -> Result<(), StoreError> {
+    pub(super) fn begin_epoch(&self) -> Result<LogEpoch, StoreError> {
         let epoch: u128 = rand::random();
         self.commit(|transaction| {
             let mut state = transaction.open_table(STATE)?;
@@ -129,7 +129,7 @@ impl Meta {
             Ok(0)
         })?;
         *self.epoch.lock() = LogEpoch(epoch);
-        Ok(())
+        Ok(LogEpoch(epoch))
     }
 
     /// Says that the log is a copy.

@@ -12,6 +12,8 @@
 //!   control                       the socket that a running gateway is asked over
 //!   self-signed*.pem              the gateway's own certificate, of which this store only knows that it is to be copied
 //!   reconnection-secret           32 random bytes, for its owner only
+//!   reconnection-secret.sha256    its digest, 32 bytes
+//!   high-water/HUB.mark           how far the hub's log has come, drawn in `high_water.rs`
 //!   hubs/HUB/                     a directory for each hub, by its name in lower case
 //!     meta.redb                   epoch and checkpoints; `removed.redb` while the hub is being removed
 //!     00000000000000000000.redb   the segment from offset 0 on
@@ -42,6 +44,7 @@
 //! |---|---|
 //! | the process is killed | redb takes back a commit that was not finished; nothing that was acknowledged is touched |
 //! | the power fails | the same with `sync`. With `os` the boot id differs: the hub starts empty, in another epoch (R12) |
+//! | the log is behind its high-water mark | the hub does not open ([`StoreErrorCause::Lost`]) until it is removed or gets a new epoch |
 //! | the disk is full | what has no room is refused for certain; reading goes on, and writing when there is room |
 //! | a commit fails otherwise | its segment is read back and sealed, so that the outcome is certain |
 //! | a sync fails | nobody knows what is on the disk; the store takes nothing more ([`StoreError::is_fatal`]) |
@@ -54,6 +57,7 @@ mod copying;
 mod directory;
 mod disk;
 mod group;
+mod high_water;
 mod log;
 mod meta;
 mod offline;
@@ -178,6 +182,19 @@ impl EmbeddedStore {
         })
     }
 
+    /// Checks that this system supports a durability.
+    ///
+    /// # Errors
+    /// It is [`Durability::Os`], and the kernel has no boot id to tell a killed process from a power failure.
+    pub fn check_durability(&self, durability: Durability) -> Result<(), StoreError> {
+        if durability == Durability::Os && self.environment.boot_id.is_none() {
+            let what = "durability = \"os\" needs the kernel's boot id to tell a crash from a power failure, and this system \
+                        has none. Use durability = \"sync\"";
+            return Err(definite(StoreErrorCause::Unfit(what.to_owned())));
+        }
+        Ok(())
+    }
+
     /// The secret that the data directory keeps, 32 bytes, made at random the first time. It does not depend on any
     /// access key.
     ///
@@ -237,6 +254,7 @@ impl EmbeddedStore {
             return Ok(log);
         }
         let durability = (self.durability)(hub);
+        self.check_durability(durability)?;
         let directory = Arc::clone(&self.directory);
         let environment = self.environment.clone();
         let is_closed = Arc::clone(&self.is_closed);
@@ -247,20 +265,18 @@ impl EmbeddedStore {
             if is_closed.load(Ordering::SeqCst) {
                 return Err(definite(StoreErrorCause::Closed));
             }
-            let Environment { disk, boot_id, limits, thread_rest } = environment;
+            let Environment { boot_id, limits, thread_rest, .. } = environment;
             let log = match in_memory {
                 Some(log) => {
-                    let path = directory.hub_path(&hub);
-                    if path.exists() {
-                        log::abandon(disk, &path)?;
+                    if directory.has(&hub)? {
+                        log::abandon(&directory, &hub)?;
                     }
                     OpenLog::Memory(log)
                 }
                 None => {
-                    let path = directory.create_hub(&hub)?;
                     let syncs = durability == Durability::Sync;
                     let options = LogOptions { syncs, limits, thread_rest, boot_id };
-                    OpenLog::Disk(Arc::new(EmbeddedLog::open(directory, disk, &path, options)?))
+                    OpenLog::Disk(Arc::new(EmbeddedLog::open(directory, &hub, options)?))
                 }
             };
             *slot.log.lock() = Some(log.clone());

@@ -11,6 +11,7 @@ use oncewire_protocol::wire::HubName;
 use super::copying::{HubCopied, copy_closed};
 use super::directory::{DataDirectory, segment_bases};
 use super::disk::{Disk, SystemDisk};
+use super::high_water::{LogState, Mark, lost};
 use super::log::{abandon, make_copy};
 use super::meta::{META_FILE, MetaContents};
 use super::redb_file::{damaged, open_overlay};
@@ -32,7 +33,7 @@ pub fn new_epoch(path: &Path, only: Option<&HubName>, keep: bool) -> Result<Vec<
     let hubs = directory.hubs_meant(only)?;
     let renew = if keep { make_copy } else { abandon };
     for hub in &hubs {
-        renew(Arc::clone(&disk), &directory.hub_path(hub))?;
+        renew(&directory, hub)?;
     }
     Ok(hubs)
 }
@@ -111,6 +112,14 @@ pub enum Found<'a> {
     Progress(u64),
 }
 
+/// The conditions that `meta.redb` puts on its log.
+#[derive(Default)]
+struct Expected {
+    has_segments: bool,
+    /// False if the next start begins a new epoch anyway.
+    reaches_mark: bool,
+}
+
 impl OfflineStore {
     /// Opens a directory that is there.
     ///
@@ -163,9 +172,13 @@ impl OfflineStore {
             meta_file_bytes: file_bytes(&path.join(META_FILE)),
             damages: Vec::new(),
         };
-        let has_segments = self.read_meta(&path, &mut report, &mut visit).unwrap_or_else(|error| {
+        if !path.exists() && self.directory.mark_path(hub).exists() {
+            report.damages.push(lost(&self.directory, hub, "all files of the hub are missing").cause);
+            return report;
+        }
+        let expected = self.read_meta(&path, &mut report, &mut visit).unwrap_or_else(|error| {
             report.damages.push(error.cause);
-            false
+            Expected::default()
         });
         visit(Found::Progress(report.meta_file_bytes));
         let bases = match segment_bases(&path) {
@@ -175,7 +188,7 @@ impl OfflineStore {
                 return report;
             }
         };
-        if bases.is_empty() && has_segments {
+        if bases.is_empty() && expected.has_segments {
             report.damages.push(damaged(&path, "all segments of the log are missing"));
         }
         let mut end = None;
@@ -198,21 +211,39 @@ impl OfflineStore {
                 }
             };
         }
+        if expected.reaches_mark
+            && report.damages.is_empty()
+            && let Err(error) = self.check_mark(hub, &report)
+        {
+            report.damages.push(error.cause);
+        }
         report
     }
 
-    /// Returns whether there have to be segments.
+    fn check_mark(&self, hub: &HubName, report: &HubReport) -> Result<(), StoreError> {
+        let (Some(mark), Some(epoch)) = (Mark::read(&self.directory, hub)?, report.epoch) else {
+            return Ok(());
+        };
+        let (base, end) = report.segments.last().map(|last| (last.first, last.end)).unwrap_or_default();
+        let checksum_at = |offset| {
+            let segment = SealedSegment::open(&*self.disk, &self.directory.hub_path(hub), base, false)?;
+            segment.contents().checksum_at(offset)
+        };
+        mark.check(&self.directory, hub, LogState { epoch, end, checksum_at })
+    }
+
     fn read_meta(
         &self,
         directory: &Path,
         report: &mut HubReport,
         visit: &mut impl FnMut(Found<'_>),
-    ) -> Result<bool, StoreError> {
+    ) -> Result<Expected, StoreError> {
         let path = directory.join(META_FILE);
         let database = open_overlay(&*self.disk, &path, CHECK_CACHE_BYTES, true)?;
         let contents = MetaContents::new(&path, &database);
         report.epoch = Some(contents.epoch()?);
-        report.is_unsynced = contents.unsynced_boot()?.is_some();
+        let unsynced_boot = contents.unsynced_boot()?;
+        report.is_unsynced = unsynced_boot.is_some();
         report.is_copy = contents.is_copy()?;
         contents.scan_checkpoints("", |key, stored| {
             report.checkpoints += 1;
@@ -223,7 +254,11 @@ impl OfflineStore {
             }
             Ok(true)
         })?;
-        contents.has_segments()
+        let starts_empty = unsynced_boot.is_some() && unsynced_boot != kernel_boot_id();
+        Ok(Expected {
+            has_segments: contents.has_segments()?,
+            reaches_mark: !report.is_copy && !starts_empty,
+        })
     }
 
     fn read_segment(

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use oncewire_protocol::log::Certainty;
 use redb::{Builder, Database, ReadableDatabase as _, TableDefinition, TableError};
 
-use super::backend::{Failure, FailureCell, FileBackend, OverlayBackend};
+use super::backend::{Failure, FailureCell, FileBackend, OverlayBackend, database_len};
 use super::disk::{Disk, DiskFile, aside, io_cause, publish_aside};
 use crate::store::{StoreError, StoreErrorCause};
 
@@ -153,8 +153,8 @@ fn builder(cache_bytes: usize) -> Builder {
 
 /// redb would make a new database of an empty file.
 fn refuse_empty(path: &Path, file: &dyn DiskFile) -> Result<(), StoreErrorCause> {
-    match file.len() {
-        Ok(0) => Err(damaged(path, "the file is empty")),
+    match database_len(file) {
+        Ok(0) => Err(damaged(path, "the file is empty or truncated")),
         Ok(_) => Ok(()),
         Err(error) => Err(io_cause(path, &error)),
     }
@@ -208,11 +208,8 @@ pub(super) fn redb_cause(
     }
     match error.into() {
         redb::Error::Corrupted(detail) => damaged(path, detail),
-        redb::Error::UpgradeRequired(version) => StoreErrorCause::UnknownVersion {
-            place: path.display().to_string(),
-            found: version.into(),
-            known: REDB_FILE_VERSION,
-        },
+        // No data directory of this version was ever written with an older redb format.
+        error @ redb::Error::UpgradeRequired(_) => damaged(path, error),
         redb::Error::Io(error) => match error.kind() {
             std::io::ErrorKind::InvalidData | std::io::ErrorKind::UnexpectedEof => damaged(path, error),
             _ => io_cause(path, &error),
@@ -220,6 +217,3 @@ pub(super) fn redb_cause(
         error => StoreErrorCause::Io(text(&error.to_string())),
     }
 }
-
-/// The version of redb's own file format that it writes.
-const REDB_FILE_VERSION: u64 = 3;

@@ -206,6 +206,17 @@ impl Contents<'_> {
         Ok(found)
     }
 
+    /// Returns the checksum of the group with an offset, or `None` if the offset is before this segment.
+    pub(super) fn checksum_at(&self, offset: Offset) -> Result<Option<u64>, StoreError> {
+        let mut checksum = None;
+        self.scan(|table| {
+            let found = table.range(..=offset.0)?.next_back().transpose()?;
+            checksum = found.and_then(|(_, stored)| group::checksum(stored.value()));
+            Ok(())
+        })?;
+        Ok(checksum)
+    }
+
     /// Records from one on and before another, about as many as `records_max` and not many more bytes than
     /// `bytes_max`.
     pub(super) fn read(

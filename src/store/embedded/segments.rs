@@ -16,7 +16,7 @@ use oncewire_protocol::log::{Certainty, Offset};
 use parking_lot::{Mutex, RwLock};
 
 use super::disk::{Disk, io_cause};
-use super::redb_file::definite;
+use super::redb_file::{damaged, definite};
 use super::segment::{self, ActiveSegment, Groups, SealedSegment};
 use crate::store::{Portion, StoreError, StoreErrorCause};
 use crate::telemetry::Episode;
@@ -38,6 +38,8 @@ pub(super) struct Segments {
     /// None after a failure, until the next commit.
     active: RwLock<Option<ActiveSegment>>,
     open_sealed: Mutex<Vec<(Offset, Arc<SealedSegment>)>>,
+    /// Segments of an earlier start that have not been checked for damage. The first read checks them.
+    unchecked: Mutex<BTreeSet<Offset>>,
     /// While it is not zero, no segment is removed.
     pins: Mutex<usize>,
     commit_failures: Episode,
@@ -65,6 +67,7 @@ impl Segments {
             disk,
             directory,
             syncs,
+            unchecked: Mutex::new(bases.clone()),
             bases: Mutex::new(bases),
             active: RwLock::new(None),
             open_sealed: Mutex::default(),
@@ -79,6 +82,7 @@ impl Segments {
         match ActiveSegment::open(&*segments.disk, &segments.directory, last, syncs) {
             Ok(active) => {
                 let end = active.contents().end()?.unwrap_or(last);
+                segments.unchecked.get_mut().remove(&last);
                 *segments.active.get_mut() = Some(active);
                 Ok((segments, end))
             }
@@ -107,6 +111,14 @@ impl Segments {
         let base = self.active_base();
         let file = self.disk.open_read_only(&segment::path(&self.directory, base));
         (base, file.and_then(|file| file.len()).unwrap_or(0))
+    }
+
+    /// Returns the checksum of the group with an offset, if that is in the last segment.
+    pub(super) fn checksum_at(&self, offset: Offset) -> Result<Option<u64>, StoreError> {
+        if let Some(active) = &*self.active.read() {
+            return active.contents().checksum_at(offset);
+        }
+        self.sealed(self.active_base())?.contents().checksum_at(offset)
     }
 
     /// Adds groups, the first at the log's end, in one commit. A failure is certain, or fatal.
@@ -263,7 +275,16 @@ impl Segments {
         if let Some((_, segment)) = open.iter().find(|(known, _)| *known == base) {
             return Ok(Arc::clone(segment));
         }
-        let segment = Arc::new(SealedSegment::open(&*self.disk, &self.directory, base, false)?);
+        let checks = self.unchecked.lock().contains(&base);
+        let segment = Arc::new(SealedSegment::open(&*self.disk, &self.directory, base, checks)?);
+        if checks {
+            let next = self.bases.lock().range(Offset(base.0 + 1)..).next().copied();
+            if next.is_some() && segment.contents().end()? > next {
+                let path = segment::path(&self.directory, base);
+                return Err(definite(damaged(&path, "it overlaps the next segment")));
+            }
+            self.unchecked.lock().remove(&base);
+        }
         if open.len() == OPEN_SEALED_MAX {
             open.remove(0);
         }

@@ -62,12 +62,12 @@ async fn unsynced_history_survives_a_kill_and_not_a_reboot() {
         (Os, false, Some("one"), Sync, true),
         (Os, false, Some("two"), Os, false),
         (Os, false, Some("two"), Sync, false),
-        (Os, false, None, Os, false),
+        (Os, false, None, Sync, false),
         (Os, true, Some("two"), Os, true),
         (Os, true, None, Sync, true),
         (Sync, false, Some("two"), Sync, true),
         (Sync, false, Some("two"), Os, true),
-        (Sync, true, None, Os, true),
+        (Sync, true, None, Sync, true),
     ];
     for case in cases {
         let (before, is_closed, boot_id, after, expected) = case;
@@ -79,12 +79,9 @@ async fn unsynced_history_survives_a_kill_and_not_a_reboot() {
 }
 
 #[tokio::test]
-async fn a_kernel_that_does_not_say_its_boot_is_trusted_only_after_a_close() {
-    for (is_closed, expected) in [(true, true), (false, false)] {
-        let bench = bench(None, Durability::Os);
-        let epoch = write(&bench, is_closed).await;
-        assert_eq!(is_kept(&bench, epoch).await, expected);
-    }
+async fn os_durability_is_refused_without_a_boot_id() {
+    let error = bench(None, Durability::Os).open().await.err().unwrap();
+    assert!(matches!(&error.cause, StoreErrorCause::Unfit(what) if what.contains("boot id")), "{error}");
 }
 
 #[tokio::test]

@@ -218,7 +218,7 @@ async fn a_removal_that_is_interrupted_leaves_the_hub_as_it_was_or_gone() {
         assert_eq!(records, if steps == 0 { 5 } else { 0 }, "after {steps} steps");
         assert!(!bench.hub_path().join("removed.redb").exists());
         if is_removed {
-            assert_eq!(steps, 3, "one file is renamed, two are removed");
+            assert_eq!(steps, 4, "one file is renamed, three are removed");
             return;
         }
     }

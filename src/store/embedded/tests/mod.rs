@@ -8,6 +8,7 @@ mod full_disk;
 mod hubs;
 mod kill;
 mod limits;
+mod loss;
 mod power;
 
 use std::path::PathBuf;

@@ -105,6 +105,8 @@ async fn a_damaged_unacknowledged_tail_costs_nothing_that_was_acknowledged() {
     }
     let path = bench.segments()[0].clone();
     let acknowledged = std::fs::read(&path).unwrap();
+    let mark_path = bench.path().join("high-water/chat.mark");
+    let mark = std::fs::read(&mark_path).unwrap();
     opened.append(60..75, 1500).await.unwrap();
     let newer = std::fs::read(&path).unwrap();
     disk.cut_power();
@@ -130,6 +132,8 @@ async fn a_damaged_unacknowledged_tail_costs_nothing_that_was_acknowledged() {
             }
         }
         overwrite(&path, &damaged);
+        // The mark moves only after a commit has been synced.
+        overwrite(&mark_path, &mark);
         bench.environment.disk = Arc::new(FaultyDisk::default());
         let opened = bench.open().await.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
         let numbers = opened.numbers().await;

@@ -1,0 +1,145 @@
+//! The program over a data directory in which a file was damaged after a kill.
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+
+use serde_json::json;
+use tempfile::TempDir;
+
+use crate::starting::{said, serve};
+use crate::support::*;
+
+const OTHER: &str = "other";
+const LAST_MESSAGE: &str = "the second message";
+
+/// A data directory of a killed gateway. In each of two hubs, one session has two messages waiting.
+struct Killed {
+    directory: TempDir,
+    subscriber: Identity,
+    bystander: Identity,
+}
+
+impl Killed {
+    async fn new() -> Self {
+        let directory = tempfile::tempdir().unwrap();
+        let (mut child, address) = serve(directory.path(), &[]).await;
+        let (bystander, _publisher) = publish_two(address, OTHER).await;
+        let (subscriber, _publisher) = publish_two(address, HUB).await;
+        child.kill().await.unwrap();
+        Self { directory, subscriber, bystander }
+    }
+
+    fn path(&self) -> &Path {
+        self.directory.path()
+    }
+
+    fn segment(&self) -> PathBuf {
+        self.path().join("hubs").join(HUB).join("00000000000000000000.redb")
+    }
+
+    fn log_command(&self, arguments: &[&str]) -> bool {
+        let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_oncewire"));
+        command.arg("log").args(arguments).arg("--data-dir").arg(self.path());
+        command.output().unwrap().status.success()
+    }
+}
+
+async fn connect(address: SocketAddr, hub: &str, token: Token) -> Socket {
+    let mut socket = Connector::new(address).hub(hub).token(&token).offer(RELIABLE).open().await.unwrap();
+    socket.read_connected().await;
+    socket
+}
+
+async fn publish_two(address: SocketAddr, hub: &str) -> (Identity, [Socket; 2]) {
+    let subscriber = connect(address, hub, Token::user("s").group("g")).await;
+    let mut publisher = connect(address, hub, Token::user("p")).await;
+    publisher.done(publish("g", 1, "one")).await;
+    publisher.done(publish("g", 2, LAST_MESSAGE)).await;
+    (subscriber.identity(), [subscriber, publisher])
+}
+
+async fn resume(address: SocketAddr, hub: &str, identity: &Identity) -> Socket {
+    Connector::new(address).hub(hub).recover(identity).offer(RELIABLE).open().await.unwrap()
+}
+
+async fn expect_both_messages(address: SocketAddr, hub: &str, identity: &Identity) {
+    let heard = resume(address, hub, identity).await.settle().await;
+    let data: Vec<_> = heard.iter().filter_map(|message| message["data"].as_str()).collect();
+    assert_eq!(data, ["one", LAST_MESSAGE]);
+}
+
+#[tokio::test]
+async fn a_flipped_bit_in_the_last_commit_stops_that_hub_until_it_gets_a_new_epoch() {
+    let killed = Killed::new().await;
+    let mut bytes = std::fs::read(killed.segment()).unwrap();
+    for at in 0..bytes.len() {
+        if bytes[at..].starts_with(LAST_MESSAGE.as_bytes()) {
+            bytes[at] ^= 1;
+        }
+    }
+    std::fs::write(killed.segment(), bytes).unwrap();
+    for _ in 0..2 {
+        assert!(!killed.log_command(&["verify"]));
+        let (child, address) = serve(killed.path(), &[]).await;
+        resume(address, HUB, &killed.subscriber).await.settle_until_close(1008).await;
+        expect_both_messages(address, OTHER, &killed.bystander).await;
+        let health = Ask::new(address, "GET", "/api/health").send().await;
+        assert_eq!((health.status, &health.json()["damagedHubs"]), (503, &json!([HUB])));
+        let log = said(child).await;
+        assert!(log.contains("history is lost") && log.contains("oncewire log new-epoch"), "{log}");
+    }
+    assert!(killed.log_command(&["new-epoch", "--hub", HUB]) && killed.log_command(&["verify"]));
+    let (_child, address) = serve(killed.path(), &[]).await;
+    resume(address, HUB, &killed.subscriber).await.settle_until_close(1008).await;
+    publish_two(address, HUB).await;
+}
+
+#[tokio::test]
+async fn garbage_after_the_newest_segment_is_ignored() {
+    let killed = Killed::new().await;
+    let bytes = [std::fs::read(killed.segment()).unwrap(), b"garbage".to_vec()].concat();
+    std::fs::write(killed.segment(), bytes).unwrap();
+    assert!(killed.log_command(&["verify"]));
+    let (_child, address) = serve(killed.path(), &[]).await;
+    expect_both_messages(address, HUB, &killed.subscriber).await;
+}
+
+#[tokio::test]
+async fn a_log_without_its_beginning_is_not_replayed_from_the_middle() {
+    let killed = Killed::new().await;
+    // An empty segment at the log's end, as after a roll: the one that `new-epoch` leaves has no records.
+    let end = u64::from_le_bytes(
+        std::fs::read(killed.path().join(format!("high-water/{HUB}.mark"))).unwrap()[16..24]
+            .try_into()
+            .unwrap(),
+    );
+    assert!(killed.log_command(&["new-epoch", "--hub", OTHER]));
+    let store =
+        oncewire::store::EmbeddedStore::open(killed.path(), |_| oncewire::config::Durability::Sync).unwrap();
+    oncewire::store::Store::open(&store, &oncewire_protocol::wire::HubName::new(OTHER).unwrap())
+        .await
+        .unwrap();
+    drop(store);
+    let empty = killed.path().join("hubs").join(OTHER).join("00000000000000000000.redb");
+    std::fs::copy(empty, killed.segment().with_file_name(format!("{end:020}.redb"))).unwrap();
+    assert!(killed.log_command(&["verify"]));
+
+    std::fs::remove_file(killed.segment()).unwrap();
+    assert!(!killed.log_command(&["verify"]));
+    let (_child, address) = serve(killed.path(), &[]).await;
+    let health = Ask::new(address, "GET", "/api/health").send().await;
+    assert_eq!((health.status, &health.json()["damagedHubs"]), (503, &json!([HUB])));
+}
+
+#[tokio::test]
+async fn a_deleted_or_changed_secret_is_reported() {
+    for is_deleted in [true, false] {
+        let killed = Killed::new().await;
+        let path = killed.path().join("reconnection-secret");
+        if is_deleted { std::fs::remove_file(path) } else { std::fs::write(path, [1; 32]) }.unwrap();
+        let (child, address) = serve(killed.path(), &[]).await;
+        resume(address, HUB, &killed.subscriber).await.settle_until_close(1008).await;
+        let log = said(child).await;
+        assert!(log.contains("the reconnection secret does not match"), "{log}");
+    }
+}
