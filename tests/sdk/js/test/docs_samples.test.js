@@ -11,13 +11,15 @@ import { promisify } from "node:util";
 import { WebPubSubServiceClient } from "@azure/web-pubsub";
 
 import { keysFetched } from "../support/bearer.js";
+import { clientUrl } from "../support/client.js";
 import { Gateway } from "../support/gateway.js";
 import { Issuer } from "../support/issuer.js";
 import { page, pages } from "../support/pages.js";
 import { repositoryFile } from "../support/processes.js";
+import { ProxyProcess, UP } from "../support/proxy.js";
 import { dev, Reader } from "../support/reader.js";
 import { serviceOf } from "../support/service.js";
-import { until, within } from "../support/waiting.js";
+import { sleep, until, within } from "../support/waiting.js";
 
 const LINES = Array.from({ length: 40 }, (_, number) => `line ${number}`);
 
@@ -128,6 +130,26 @@ for (const [language, command] of Object.entries(CLIENTS)) {
     assert.equal(await within("the client's end", client.ended), 0, client.errors.join("\n"));
   });
 }
+
+test("calls of the JavaScript guide's publish() that overlap keep their order over dropped sockets", async (t) => {
+  const reader = await Reader.start(t);
+  await reader.run(JAVASCRIPT.block("sh", "npm install")).done();
+  const program = JAVASCRIPT.block("js", "new WebPubSubClient");
+  assert.ok(program.includes("await publish("));
+  await reader.paste("client.mjs", program.replace("await publish(", "publish("));
+  const proxy = await ProxyProcess.start(t).open(await Gateway.start(t));
+  const client = reader.run(`node client.mjs "${await clientUrl(proxy.endpoint)}"`);
+  client.child.stdin.write("first\n");
+  await client.printed(/^lobby first$/);
+  const lines = Array.from({ length: 100 }, (_, number) => `line ${number}`);
+  for (const [number, line] of lines.entries()) {
+    if (number % 40 === 10) await proxy.faultAfter(UP, 1, "cut_rst");
+    client.child.stdin.write(`${line}\n`);
+    await sleep(5);
+  }
+  await until("all lines", () => client.lines.length > lines.length);
+  assert.deepEqual(client.lines, ["first", ...lines].map((text) => `lobby ${text}`));
+});
 
 test("the commands that dev prints go on when the gateway is killed, and nothing is missing or comes twice", async (t) => {
   const reader = await Reader.start(t);
