@@ -310,8 +310,8 @@ pub struct Config {
     /// more with groups and with ack ids that are remembered. Example: `100000`.
     pub sessions_max: Option<usize>,
 
-    /// How many sessions each user may have in a hub, those without a socket included. No default. 1 to 1,000,000. Further
-    /// ones are answered 503. Example: `20`.
+    /// How many sessions each user may have in a hub, those without a socket included. No default. 1 to 1,000,000. At the
+    /// limit, a new session ends the user's oldest one without a socket. If all have a socket, it is answered 503. Example: `20`.
     pub sessions_per_user_max: Option<usize>,
 
     /// How many hubs there may be, those without sessions that are still kept included. No default: a session in a new hub

@@ -176,7 +176,7 @@ impl Newcomer {
         };
         let socket = opened.map_err(|error| match error {
             OpenError::TooManyGroups => too_many_groups,
-            OpenError::Full => Refusal::NoRoom,
+            OpenError::Full | OpenError::UserFull => Refusal::NoRoom,
             OpenError::Refused | OpenError::TooEarly { .. } | OpenError::Unavailable => Refusal::Unavailable,
         })?;
         let publishes_to = publishes_to.filter(|_| selected.subprotocol == Subprotocol::Raw);

@@ -216,7 +216,7 @@ async fn recover_session(
             Ok(Recovered::TooEarly(Duration::from_millis(ms)))
         }
         // No bound refuses a recovery.
-        Err(OpenError::Unavailable | OpenError::Full) => Err(Refusal::Unavailable),
+        Err(OpenError::Unavailable | OpenError::Full | OpenError::UserFull) => Err(Refusal::Unavailable),
         Err(OpenError::Refused | OpenError::TooManyGroups) => refused(RecoveryRefusal::UnknownSession),
     }
 }

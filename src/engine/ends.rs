@@ -16,6 +16,7 @@ pub(super) struct Ends {
     hub: HubName,
     counters: Arc<Counters>,
     overflow: Episode,
+    rollback: Episode,
     /// That of the whole process, whose memory it is.
     shedding: Episode,
     recent: RecentEnds,
@@ -24,7 +25,8 @@ pub(super) struct Ends {
 impl Ends {
     pub(super) fn new(hub: HubName, counters: Arc<Counters>, shedding: Episode, recent: RecentEnds) -> Self {
         let overflow = Episode::new("sessions ended since their outbox was full", format!("hub {hub}"));
-        Self { hub, counters, overflow, shedding, recent }
+        let rollback = Episode::new("sessions ended for an unknown sequence id", format!("hub {hub}"));
+        Self { hub, counters, overflow, rollback, shedding, recent }
     }
 
     pub(super) fn hub(&self) -> &HubName {
@@ -33,6 +35,17 @@ impl Ends {
 
     pub(super) fn counters(&self) -> &Counters {
         &self.counters
+    }
+
+    /// Only a warning: any client can cause it, so it must not affect the hub.
+    pub(super) fn warn_of_rollback(&self) {
+        if self.rollback.is_news(Instant::now()) {
+            tracing::warn!(
+                hub = %self.hub,
+                "a session is ended: its client acknowledged a sequence id that the log never gave. Either the storage was \
+                 rolled back and acknowledged messages are lost, or the client is faulty"
+            );
+        }
     }
 
     pub(super) fn tell(&self, ended: &SessionEnded) {

@@ -75,6 +75,7 @@ impl ShardMeter {
             marks,
             throttled,
             too_fast,
+            rolled_back,
             acks_succeeded,
             acks_failed,
         } = tally;
@@ -88,6 +89,7 @@ impl ShardMeter {
         measures.marks.inc_by(marks);
         measures.throttled.inc_by(throttled);
         measures.too_fast.inc_by(too_fast);
+        measures.rolled_back.inc_by(rolled_back);
         acks.add(AckResult::Success, acks_succeeded);
         for (error, count) in acks_failed {
             acks.add(ack_result(error), count);

@@ -59,7 +59,7 @@ use oncewire_protocol::hub::{
 };
 use oncewire_protocol::log::{BootId, CheckpointError, LogEpoch, Time};
 use oncewire_protocol::session::{MemoryBudget, OutboxLimits, RequestBounds, SessionLimits, UserSessions};
-use oncewire_protocol::wire::{ConnectionId, HubName, Subprotocol};
+use oncewire_protocol::wire::{ConnectionId, HubName, Subprotocol, UserId};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
@@ -77,6 +77,10 @@ use storage_monitor::StorageMonitor;
 
 /// Inputs that wait for a shard; at the bound their senders wait.
 const INBOX_INPUTS_MAX: usize = 1024;
+/// How often a new session tries to evict another one of its user. Concurrent ones compete for the places that come free.
+const EVICTION_ROUNDS_MAX: usize = 5;
+/// The pause after a round that found none. A page that reloads may connect before the loss of its old socket is known here.
+const EVICTION_PAUSE: Duration = Duration::from_millis(50);
 /// How long what was asked for last may take when the engine is closed.
 const DRAIN_WAIT: Duration = Duration::from_secs(5);
 /// The same in a cluster, where an election may come between.
@@ -310,8 +314,36 @@ impl HubHandle {
         self.0.epoch
     }
 
-    /// Begins a session with a socket attached. Returns when the session is in the log.
+    /// Begins a session with a socket attached. Returns when the session is in the log. If its user has
+    /// `sessions_per_user_max` sessions, the oldest one without a socket is ended first.
     pub async fn open(&self, session: NewSession) -> Result<AttachedSocket, OpenError> {
+        if let Some(user_id) = &session.identity.user_id {
+            for _ in 0..EVICTION_ROUNDS_MAX {
+                match self.try_open(session.clone()).await {
+                    Err(OpenError::UserFull) => {}
+                    outcome => return outcome,
+                }
+                if !self.evict_oldest(user_id).await? {
+                    tokio::time::sleep(EVICTION_PAUSE).await;
+                }
+            }
+        }
+        self.try_open(session).await
+    }
+
+    /// Returns false if all sessions of the user have a socket.
+    async fn evict_oldest(&self, user_id: &UserId) -> Result<bool, OpenError> {
+        let user_id = user_id.clone();
+        let found = self.look_everywhere(move |shard| shard.oldest_evictable(&user_id)).await;
+        let oldest = found.map_err(|_| OpenError::Unavailable)?.into_iter().flatten().min();
+        let Some((_, connection_id)) = oldest else { return Ok(false) };
+        let shard = self.shard_of(&connection_id);
+        shard.send(Command::Input(Input::Evict(connection_id))).await.map_err(|_| OpenError::Unavailable)?;
+        // The new session may belong to another shard, which must find the place free.
+        self.look(shard, |_| true).await.map_err(|_| OpenError::Unavailable)
+    }
+
+    async fn try_open(&self, session: NewSession) -> Result<AttachedSocket, OpenError> {
         let shard = self.shard_of(&session.identity.connection_id);
         let open = OpenId(self.next_id());
         attach(shard, &self.0, open, Input::from(Opening { open, session })).await

@@ -247,7 +247,11 @@ impl ShardTask {
             self.carry_out()?;
             self.answer_looks();
             self.driver.end_turn();
-            self.telling.meter.turn_ended(self.driver.take_tally());
+            let tally = self.driver.take_tally();
+            if tally.rolled_back > 0 {
+                self.telling.ends.warn_of_rollback();
+            }
+            self.telling.meter.turn_ended(tally);
             self.step_checkpoint();
             if self.driver.is_drained() {
                 for drained in self.draining.drain(..) {

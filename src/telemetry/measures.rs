@@ -60,6 +60,8 @@ measures! {
     throttled: Counter = Counter::default() => "requests_throttled",
     /// Sessions that were ended for being too far ahead of a rate limit.
     too_fast: Counter = Counter::default() => "sessions_too_fast",
+    /// Sessions that were ended because their client acknowledged a sequence id that the log never gave.
+    rolled_back: Counter = Counter::default() => "sessions_rolled_back",
     /// Sequence acks that were written to a log as marks.
     marks: Counter = Counter::default() => "marks",
     /// Time from an append to a log until its hub has seen the outcome.

@@ -27,6 +27,27 @@ async fn a_session_moves_with_its_groups_its_messages_and_its_ack_ids() {
 }
 
 #[tokio::test]
+async fn a_user_at_its_limit_loses_its_oldest_session_without_a_socket_at_any_gateway() {
+    let cluster = Cluster::with("hub_shards = 3\nsessions_per_user_max = 3");
+    let (a, b) = cluster.pair().await;
+    let mut kept = a.reliable("ann").await;
+    let mut reloaded = Vec::new();
+    for node in [&a, &a, &b, &a, &b, &b] {
+        let tab = node.reliable("ann").await;
+        reloaded.push(tab.identity());
+        tab.cut();
+    }
+    for identity in &reloaded[..4] {
+        a.recover(identity).await.expect_close(1008).await;
+    }
+    let (mut first, mut second) = (a.recover(&reloaded[4]).await, a.recover(&reloaded[5]).await);
+    for socket in [&mut first, &mut second, &mut kept] {
+        socket.done(join("other", 1)).await;
+    }
+    assert_eq!(a.newcomer("ann", RELIABLE).status().await, 503);
+}
+
+#[tokio::test]
 async fn a_gateway_finds_a_hub_that_another_one_has_just_made() {
     let cluster = Cluster::start();
     let ((a, b), c) = tokio::join!(cluster.pair(), cluster.node("c"));

@@ -48,6 +48,18 @@ async fn connected_is_not_said_before_the_session_is_in_the_log() {
 }
 
 #[tokio::test]
+async fn a_publish_sent_before_the_failure_was_read_does_not_overtake_the_retry() {
+    let (gateway, store) = gateway().await;
+    let (mut publisher, mut subscriber) = scene(&gateway).await;
+    store.fail_next(Failure::Definite);
+    publisher.refused(publish("g", 1, "one"), "InternalServerError").await;
+    publisher.refused(publish("g", 2, "two"), "InternalServerError").await;
+    publisher.done(publish("g", 1, "one")).await;
+    publisher.done(publish("g", 2, "two")).await;
+    assert_eq!(subscriber.settle().await, [message(1, "g", "p", "one"), message(2, "g", "p", "two")]);
+}
+
+#[tokio::test]
 async fn a_definite_failure_is_answered_and_the_same_ack_id_succeeds_later() {
     let (gateway, store) = gateway().await;
     let (mut publisher, mut subscriber) = scene(&gateway).await;

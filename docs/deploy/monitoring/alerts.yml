@@ -82,6 +82,15 @@ groups:
           summary: New clients are refused by a limit ({{ $labels.reason }})
           description: The gateway's log names the limit. Raise it, or add a gateway.
 
+      - alert: OncewireSessionsRolledBack
+        # Not increase(): the count rises right after a start, often before the first scrape.
+        expr: oncewire_sessions_rolled_back_total > 0 unless oncewire_sessions_rolled_back_total == oncewire_sessions_rolled_back_total offset 15m
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: Clients have seen messages that the log does not have
+          description: If an older copy of the storage was put back, acknowledged messages are lost. Otherwise a client is faulty.
+
       - alert: OncewireAckIdsReused
         expr: increase(oncewire_acks_total{result="payload_mismatch"}[5m]) > 0
         for: 1m

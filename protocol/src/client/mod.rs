@@ -132,7 +132,7 @@ impl Client {
         // A chosen id never meets a counted one that comes later.
         self.next_ack_id = self.next_ack_id.max(ack_id.wrapping_add(1));
         let order = self.requests.push(Pending::new(ack_id, frame, membership, false));
-        if self.can_send() {
+        if self.can_send() && !self.requests.is_pausing() {
             self.send_pending(now, order);
         }
         Ok(())

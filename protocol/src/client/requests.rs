@@ -78,6 +78,8 @@ pub(super) struct Requests {
     line: BTreeMap<Order, Pending>,
     by_ack_id: BTreeMap<AckId, Order>,
     due: BTreeSet<(ClientTime, Order)>,
+    /// The end of the pause after a failure. All failed requests are sent again then, in order, and new ones wait until then.
+    retry_at: Option<ClientTime>,
     bytes: usize,
 }
 
@@ -150,7 +152,12 @@ impl Requests {
 
     /// The next timer.
     pub(super) fn next_due(&self) -> Option<ClientTime> {
-        self.due.first().map(|(due, _)| *due)
+        self.due.first().map(|(due, _)| *due).into_iter().chain(self.retry_at).min()
+    }
+
+    /// Returns true while a new request would overtake a failed one.
+    pub(super) fn is_pausing(&self) -> bool {
+        self.retry_at.is_some()
     }
 
     /// Those whose timer has run out, the earliest first.
@@ -171,6 +178,7 @@ impl Requests {
     /// The socket is gone: nothing is waited for until there is another.
     pub(super) fn stop_timers(&mut self) {
         self.due.clear();
+        self.retry_at = None;
         self.line.values_mut().for_each(|pending| pending.due = None);
     }
 
@@ -178,6 +186,7 @@ impl Requests {
     pub(super) fn drain(&mut self) -> Vec<Pending> {
         self.by_ack_id.clear();
         self.due.clear();
+        self.retry_at = None;
         self.bytes = 0;
         std::mem::take(&mut self.line).into_values().collect()
     }
@@ -241,7 +250,9 @@ impl Client {
                 ErrorName::Duplicate => Outcome::Duplicate,
                 ErrorName::InternalServerError if pending.may_retry(self.settings.request_retries_max) => {
                     pending.awaiting = Awaiting::Retry;
-                    self.requests.set_due(order, Some(now.plus_ms(self.settings.request_retry_ms)));
+                    let at =
+                        *self.requests.retry_at.get_or_insert(now.plus_ms(self.settings.request_retry_ms));
+                    self.requests.set_due(order, Some(at));
                     return;
                 }
                 ErrorName::InternalServerError
@@ -289,6 +300,9 @@ impl Client {
             } else {
                 self.settle(order, Outcome::Unknown);
             }
+        }
+        if self.requests.retry_at.take_if(|at| *at <= now).is_some() && self.can_send() {
+            self.send_unsent_requests(now);
         }
     }
 

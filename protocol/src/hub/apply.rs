@@ -57,6 +57,9 @@ impl Shard {
             let _observer = self.observe_fold(record, session, &chosen);
             self.take_effect(offset, record, session, &chosen);
         }
+        if self.is_live && self.state.is_shared() && verdict == Verdict::TakesEffect {
+            self.moving.contemporaries.insert(record.key.boot.boot);
+        }
         if matches!(record.body, Body::NodeStarted(_)) && self.proposer.made_first(&record.key.boot) {
             self.begun(verdict == Verdict::TakesEffect);
         }
@@ -188,6 +191,9 @@ impl Shard {
             if let Some(id) = record.sequence_ack {
                 session.outbox.lock().acknowledge(id);
             }
+            if record.key.ack.is_some() || matches!(record.body, Body::Published(_)) {
+                session.active_at = record.time;
+            }
             session.charge_state();
         }
     }
@@ -219,7 +225,7 @@ impl Shard {
     fn take_over(&mut self, key: SessionKey, hold: Hold) {
         self.change_hold(key, |old| *old = hold);
         self.sessions[key].events.live_on();
-        self.lose_socket(key);
+        self.lose_socket(key, true);
         self.wait_for_client(key, self.state.time());
     }
 
@@ -238,6 +244,7 @@ impl Shard {
         let (outbox, requests) = (self.settings.outbox, self.settings.requests);
         let hold = Hold::new(record.key.boot.boot, offset);
         let key = self.insert(Session::new(opened, hold, outbox, requests, &self.budget));
+        self.sessions[key].active_at = record.time;
         self.wait_for_client(key, self.state.time());
     }
 

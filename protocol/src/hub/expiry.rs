@@ -1,11 +1,14 @@
-//! Retention: how long a session without a socket waits for its client, and its end when nobody comes.
+//! Retention: how long a session without a socket waits for its client, and its end when nobody comes or when its user
+//! needs the place for a new session.
 
 use std::collections::{BTreeMap, VecDeque};
 
+use super::owner::Purpose;
 use super::timer::Timer;
 use super::{SessionKey, Shard};
-use crate::log::{EndReason, Time};
+use crate::log::{Body, EndReason, Offset, Time};
 use crate::session::{Phase, Session};
+use crate::wire::{ConnectionId, UserId};
 
 /// Groups that sessions which are being ended, since their clients did not come back, may be in all together; others are
 /// ended when these are. Taking a session out of its groups takes a microsecond for each, and until then nobody else is
@@ -81,6 +84,56 @@ impl Shard {
         }
         self.expired.waiting.push_back(key);
         self.end_expired(now);
+    }
+
+    /// The user's oldest session in this shard that [`Input::Evict`](super::Input::Evict) would end, with the offset at which it
+    /// was opened.
+    pub fn oldest_evictable(&self, user_id: &UserId) -> Option<(Offset, ConnectionId)> {
+        let sessions = self.users.get(user_id)?.iter().map(|key| &self.sessions[*key]);
+        let oldest =
+            sessions.filter(|session| self.is_evictable(session)).min_by_key(|session| session.number)?;
+        Some((oldest.number, oldest.identity.connection_id.clone()))
+    }
+
+    /// Ends a session's retention early. Its place among those of its user is free at once.
+    pub(super) fn evict(&mut self, now: Time, connection_id: &ConnectionId) {
+        let Some(&key) = self.by_connection_id.get(connection_id) else { return };
+        if !self.is_live || !self.is_evictable(&self.sessions[key]) {
+            return;
+        }
+        self.sessions[key].user_place = None;
+        if self.decides_for(key) {
+            return self.end(now, key, EndReason::Expired, None);
+        }
+        // The record is ignored if the client resumes first.
+        let attached = Some(self.sessions[key].hold.attached);
+        let (connection_id, disconnected) = (connection_id.clone(), self.end_number(key));
+        let body = Body::Ended { connection_id, reason: EndReason::Expired, disconnected, attached };
+        self.propose(now, body, None, Purpose::Told);
+    }
+
+    fn is_evictable(&self, session: &Session) -> bool {
+        let has_socket = match session.hold.holder {
+            Some(holder) if holder == self.proposer.boot() => session.outbox.lock().is_attached(),
+            Some(_) => session.lost_attachment != Some(session.hold.attached),
+            None => false,
+        };
+        !has_socket
+            && session.user_place.is_some()
+            && !matches!(session.phase, Phase::Finishing(_))
+            && !self.attaching.contains_key(&session.identity.connection_id)
+    }
+
+    /// Lets the other gateways know that a session held here has no socket, so that they can evict it. For that the holder
+    /// releases its own attachment, which leaves the hold as it is.
+    pub(super) fn report_lost_socket(&mut self, key: SessionKey) {
+        let Some(session) = self.sessions.get(key).filter(|_| self.state.is_shared()) else { return };
+        if session.hold.is_held_by(self.proposer.boot())
+            && session.lost_attachment != Some(session.hold.attached)
+            && self.is_evictable(session)
+        {
+            self.release(key);
+        }
     }
 
     /// Ends sessions whose clients did not come back in time, as many at once as others can wait for.

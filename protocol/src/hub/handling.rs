@@ -230,9 +230,9 @@ impl Shard {
         let is_told = self.takes_disconnected && self.untold.has_room();
         let session = self.sessions.get_mut(key).filter(|_| is_told)?;
         Some(match session.hold.holder {
-            Some(_) => session.events.next_number(),
-            // Nobody knows how far its last holder had counted.
-            None => EventId::last_number(session.events.boots),
+            Some(holder) if holder == self.proposer.boot() => session.events.next_number(),
+            // Only its last holder knows how far it had counted.
+            Some(_) | None => EventId::last_number(session.events.boots),
         })
     }
 

@@ -6,7 +6,7 @@
 //! ```
 //! Who holds and who speaks is in [`Hold`](crate::log::Hold), a part of the fold; here is what follows from it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::handling::LOST_WITH_GATEWAY;
 use super::owner::Purpose;
@@ -29,6 +29,8 @@ pub(super) struct Moving {
     to_release: Vec<(SessionKey, Offset)>,
     /// Released in a record that is being appended.
     releasing: BTreeMap<SessionKey, Offset>,
+    /// Live boots that have written since this one began. The log can't have been rolled back between their time and ours.
+    pub(super) contemporaries: BTreeSet<BootId>,
     /// Whether the record that begins this boot has taken effect.
     has_begun: bool,
     /// From which record on this boot leads. It does so until it is gone.
@@ -68,6 +70,9 @@ impl Shard {
         if takes_effect {
             self.is_live = true;
             self.moving.has_begun = true;
+            // A checkpoint may have brought them, so that the end of their holder was not applied here.
+            let orphans = self.sessions.values().filter(|session| session.hold.holder.is_none());
+            orphans.for_each(|session| session.outbox.lock().begin_resume_check(true));
         } else if !self.moving.has_begun {
             self.outputs.push_back(Output::StartTooLate);
         }
@@ -90,6 +95,16 @@ impl Shard {
     }
 
     pub(super) fn apply_attached(&mut self, offset: Offset, boot: BootId, key: SessionKey) {
+        let session = &mut self.sessions[key];
+        // It may have overtaken its eviction.
+        session.count_for_user(&self.settings.sessions);
+        match session.hold.holder {
+            _ if boot != self.proposer.boot() => session.outbox.lock().cancel_resume_check(),
+            Some(former) if former != boot => {
+                session.outbox.lock().begin_resume_check(!self.moving.contemporaries.contains(&former));
+            }
+            Some(_) | None => {}
+        }
         let is_here = boot == self.proposer.boot();
         if !self.change_hold(key, |hold| hold.attach(boot, offset)) {
             return;
@@ -110,6 +125,10 @@ impl Shard {
     pub(super) fn apply_released(&mut self, offset: Offset, boot: BootId, releases: &[Release]) {
         for Release { connection_id, attached } in releases {
             let Some(&key) = self.by_connection_id.get(connection_id) else { continue };
+            let session = &mut self.sessions[key];
+            if session.hold.is_held_by(boot) && session.hold.attached == *attached {
+                session.lost_attachment = Some(*attached);
+            }
             if !self.is_covered(key, offset)
                 && self.change_hold(key, |hold| hold.release(boot, *attached, offset))
             {
@@ -140,6 +159,7 @@ impl Shard {
 
     /// A boot is gone: its sessions that are not reliable are over, the others wait for their clients anew.
     fn apply_gone(&mut self, offset: Offset, gone: BootId, takes_disconnected: bool) {
+        let is_contemporary = self.moving.contemporaries.remove(&gone);
         for key in self.sessions.keys().collect::<Vec<_>>() {
             if self.is_covered(key, offset) {
                 continue;
@@ -153,18 +173,20 @@ impl Shard {
                 continue;
             }
             if was_held {
-                self.lose_socket(key);
+                self.lose_socket(key, !is_contemporary);
             }
             self.moving.changed.push(key);
         }
     }
 
     /// The gateway that had a session's socket is gone. Its client may have acknowledged more than the log says.
-    pub(super) fn lose_socket(&mut self, key: SessionKey) {
+    pub(super) fn lose_socket(&mut self, key: SessionKey, may_be_rolled_back: bool) {
         let mut outbox = self.sessions[key].outbox.lock();
         outbox.let_go_of_socket();
         outbox.restored();
         self.overflowed.extend(outbox.is_over_limits().then_some(key));
+        outbox.cancel_resume_check();
+        outbox.begin_resume_check(may_be_rolled_back);
     }
 
     /// Ends a session that can't go on without its gateway, which is gone. `tells` is whether this boot tells of it.
@@ -194,6 +216,7 @@ impl Shard {
             if let Phase::Finishing(_) = session.phase {
                 session.phase = Phase::Live;
             }
+            session.on_detach(now);
             self.drop_waiting(key);
             self.drop_call(key);
         }
@@ -207,6 +230,7 @@ impl Shard {
             }
         }
         self.answer_settled(now, key);
+        self.report_lost_socket(key);
     }
 
     /// Lets go of a handler's call: its answer changes nothing any more, and the client's next attempt has the same id.

@@ -54,7 +54,7 @@ pub struct Attachment {
 
 impl Attachment {
     /// Handles at once what needs no log: pings and sequence acks. Gives everything else back for
-    /// [`Input::Requests`].
+    /// [`Input::Requests`], and also a sequence ack for which the session has to end.
     pub fn receive(&self, message: Upstream) -> Option<Upstream> {
         match message {
             Upstream::Ping => {
@@ -65,7 +65,11 @@ impl Attachment {
                 None
             }
             Upstream::SequenceAck { sequence_id } => {
-                self.outbox.lock().sequence_ack(self.session.epoch, sequence_id);
+                let mut outbox = self.outbox.lock();
+                if !outbox.check_sequence_ack(self.session.epoch, sequence_id) {
+                    return Some(message);
+                }
+                outbox.sequence_ack(self.session.epoch, sequence_id);
                 None
             }
             request => Some(request),
@@ -83,7 +87,7 @@ pub struct Opening {
 }
 
 /// What a socket brings that begins a session.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct NewSession {
     /// Who it is.
     pub identity: SessionIdentity,
@@ -153,6 +157,8 @@ pub enum Input {
         /// The answer.
         answer: Result<Handled, EventError>,
     },
+    /// End a session that has no socket, to make room for a new one of its user. No effect if it has a socket by now.
+    Evict(ConnectionId),
     /// The application has been told that these sessions are over.
     Told(Vec<ConnectionId>),
     /// Whether a handler of the application takes `disconnected` events from now on.
@@ -199,6 +205,9 @@ pub enum OpenError {
     /// There are as many sessions as there may be, or they fill the memory that they may; a client may try again.
     #[error("there is no room for another session")]
     Full,
+    /// The user has as many sessions as it may have. [`Input::Evict`] makes room.
+    #[error("there is no room for another session of the user")]
+    UserFull,
     /// The client has come back in vain several times in a row: it has to wait, and is to be asked for again then.
     #[error("the client has to wait for {ms} ms")]
     TooEarly {

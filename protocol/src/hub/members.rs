@@ -11,9 +11,7 @@ use crate::wire::GroupName;
 impl Shard {
     /// Takes a session into everything.
     pub(super) fn insert(&mut self, mut session: Session) -> SessionKey {
-        if let (Some(users), Some(user_id)) = (&self.settings.sessions.per_user, &session.identity.user_id) {
-            session.user_place = Some(users.take(user_id));
-        }
+        session.count_for_user(&self.settings.sessions);
         let (id, number, chunk) = (session.identity.connection_id.clone(), session.number, session.chunk);
         if session.identity.subprotocol.is_reliable() {
             let marking = Marking::new(number, Arc::clone(&self.marks.unmarked));

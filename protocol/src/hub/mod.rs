@@ -19,7 +19,7 @@
 //! | `messages.rs` | from a record to the messages that it makes |
 //! | `settling.rs` | what a shard's own records have come to, for those who wait for them |
 //! | `owner.rs` | what the live owner alone decides: opening, closing, retries |
-//! | `expiry.rs` | how long a session waits for its client |
+//! | `expiry.rs` | how long a session waits for its client, and its eviction for a newer one |
 //! | `throttling.rs` | requests that wait for a rate |
 //! | `shedding.rs` | sessions that end for memory |
 //! | `commands.rs` | what the application asks the owner for |
@@ -287,6 +287,7 @@ impl Shard {
             Input::Records(records) => self.take_records(now, records),
             Input::GoOn => self.fold(now),
             Input::Called { call, answer } => self.called(now, call, answer),
+            Input::Evict(connection_id) => self.evict(now, &connection_id),
             Input::Told(connection_ids) => self.told(now, connection_ids),
             Input::TakesDisconnected(takes_disconnected) => self.takes_disconnected = takes_disconnected,
             Input::Rates(rates) => self.rates = *rates,

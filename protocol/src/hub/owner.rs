@@ -80,7 +80,9 @@ impl Shard {
             state,
         };
         let Some(reserved) = self.reserve(&opened) else {
-            return self.refuse(open, OpenError::Full);
+            let per_user = self.settings.sessions.per_user.as_ref().zip(opened.identity.user_id.as_ref());
+            let is_user_full = per_user.is_some_and(|(users, user_id)| users.is_full(user_id));
+            return self.refuse(open, if is_user_full { OpenError::UserFull } else { OpenError::Full });
         };
         let body = Body::Opened(opened);
         self.propose(now, body, None, Purpose::Open { open, reconnection_token, _reserved: reserved });
@@ -162,6 +164,7 @@ impl Shard {
         let session = &mut self.sessions[key];
         let first = session.outbox.lock().first_unacknowledged().map(|(id, _)| id);
         session.recoveries.recovered(now, first);
+        session.on_resume(now, &self.rates);
         self.outputs.push_back(Output::Opened { open, outcome: Ok(attachment) });
     }
 
@@ -183,6 +186,7 @@ impl Shard {
         let session = &mut self.sessions[key];
         let first = session.outbox.lock().first_unacknowledged().map(|(id, _)| id);
         session.recoveries.over(now, is_closed_by_client, first);
+        session.on_detach(now);
     }
 
     pub(super) fn refuse(&mut self, open: OpenId, error: OpenError) {
@@ -226,6 +230,7 @@ impl Shard {
         let reason = match end {
             SocketEnd::Lost | SocketEnd::Closed if session.identity.subprotocol.is_reliable() => {
                 self.socket_over(now, from.key, end == SocketEnd::Closed);
+                self.report_lost_socket(from.key);
                 return self.wait_for_client(from.key, now);
             }
             SocketEnd::Lost | SocketEnd::Closed | SocketEnd::ClosedForGood => EndReason::ClientClosed,
@@ -295,6 +300,7 @@ impl Shard {
             self.end_behind_call(now, key);
         }
         if let Some(close) = close {
+            self.tally.rolled_back += u64::from(close == Close::UNKNOWN_SEQUENCE_ID);
             self.close_for_refusal(key, Closing::Now(close));
         }
         // Those at the front that need no record wait for none.
@@ -438,6 +444,7 @@ impl Shard {
         if session.requests.unsettled().any(|record| record.sequence_ack.is_some()) {
             session.outbox.lock().mark_lost();
         }
+        session.expect_retries(now);
         let failed: Vec<_> = session.requests.unsettled().map(|record| record.key).collect();
         for key in failed {
             session.requests.note(&key.boot, Outcome::Failed);

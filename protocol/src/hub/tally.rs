@@ -36,6 +36,8 @@ pub struct Tally {
     pub throttled: u64,
     /// Sessions that were ended for being too far ahead of a rate.
     pub too_fast: u64,
+    /// Sessions that were ended because their client acknowledged a sequence id that the log never gave.
+    pub rolled_back: u64,
     /// Requests that were acknowledged with success.
     pub acks_succeeded: u64,
     /// The other acks, with one entry for each error that occurred.

@@ -66,7 +66,8 @@ impl Shard {
         else {
             return Backlog::Empty;
         };
-        let rates = (&self.rates, &*self.settings.sessions.user_rates);
+        let retention_ms = u64::from(self.settings.session_retention_seconds) * 1_000;
+        let rates = (&self.rates, &*self.settings.sessions.user_rates, retention_ms);
         let backlog = throttle.release(now, rates, self.settings.requests, window, requests);
         if let Backlog::Until(due) = backlog {
             self.timers.set(due, Timer::Rate(key));

@@ -17,6 +17,8 @@ mod rates;
 mod recoveries;
 mod reply;
 mod requests;
+mod resume_check;
+mod retry_order;
 mod sequence_ids;
 #[expect(clippy::module_inception, reason = "the room is named after its one main type")]
 mod session;
@@ -40,6 +42,8 @@ pub use permissions::{PermissionError, Permissions, rule_bytes};
 pub use rates::{PerSecond, RateLimits, UserRates};
 pub use recoveries::Recoveries;
 pub use requests::{Begun, Outcome, Request, Requests, Settled, Slot};
+pub use resume_check::FIRST_ACK_WAIT_MS;
+pub use retry_order::{RETRIES_MAX, RETRY_WAIT_MS};
 pub use sequence_ids::SequenceIds;
 pub use session::{GroupRoom, NextBatch, Phase, Session};
 pub use shared_message::SharedMessage;

@@ -20,6 +20,7 @@ use parking_lot::Mutex;
 
 use super::kept_capacity::shrink_if_empty;
 use super::reply::Reply;
+use super::resume_check::ResumeCheck;
 use super::{Charge, Marking, MemoryBudget, OutboxLimits, RequestBounds, SequenceIds, SharedMessage};
 use crate::log::SequenceIdsCheckpoint;
 use crate::wire::{Close, Downstream, Encoding, SequenceId, Subprotocol};
@@ -93,6 +94,7 @@ pub struct Outbox {
     blocked_writer: Option<Waker>,
     charge: Charge,
     observed: Option<Box<observed::Observed>>,
+    resume_check: Option<Box<ResumeCheck>>,
 }
 
 impl Outbox {
@@ -124,6 +126,7 @@ impl Outbox {
             blocked_writer: None,
             charge: Charge::default(),
             observed: None,
+            resume_check: None,
         }
     }
 
@@ -198,6 +201,17 @@ impl Outbox {
         self.ids.to_checkpoint()
     }
 
+    /// No other gateway or earlier process sends to the client from here on. So its next sequence ack can't exceed the ids given
+    /// so far and those sent here. With `withholds`, new messages wait for that ack. A check that has begun stays as it is.
+    pub fn begin_resume_check(&mut self, withholds: bool) {
+        self.resume_check.get_or_insert_with(|| Box::new(ResumeCheck::new(self.ids.last(), withholds)));
+    }
+
+    /// Another gateway or process may have sent to the client.
+    pub fn cancel_resume_check(&mut self) {
+        self.resume_check = None;
+    }
+
     /// The messages that wait, oldest first. Those whose time-to-live was over when they should have been sent are not
     /// among them.
     pub fn unacknowledged(&self) -> impl Iterator<Item = (SequenceId, &Arc<SharedMessage>)> {
@@ -267,6 +281,9 @@ impl Outbox {
     /// Attaches a new socket; one that was attached is cut. Transmission starts again at the first unacknowledged
     /// message, and replies that were not written are lost.
     pub fn attach(&mut self) -> AttachEpoch {
+        if let Some(check) = &mut self.resume_check {
+            check.on_attach();
+        }
         self.let_go_of_socket();
         self.epoch.0 += 1;
         self.is_attached = true;
@@ -369,6 +386,21 @@ impl Outbox {
     }
 
     // For the socket.
+
+    /// Checks a sequence ack from this socket before it is handled. Returns false if it is the first after a restart or a move,
+    /// and names an id that the client can't have got from this log.
+    pub fn check_sequence_ack(&mut self, epoch: AttachEpoch, id: SequenceId) -> bool {
+        let is_current = self.is_current(epoch);
+        let Some(check) = self.resume_check.as_mut().filter(|_| is_current) else { return true };
+        if !check.accepts(id) {
+            return false;
+        }
+        self.resume_check = None;
+        if let Some(writer) = self.writer.take() {
+            writer.wake();
+        }
+        true
+    }
 
     /// Handles a sequence ack from this socket.
     pub fn sequence_ack(&mut self, epoch: AttachEpoch, id: SequenceId) {

@@ -2,6 +2,9 @@
 //!
 //! Knows: what a request costs, and from when on it is within the rates. Does not know: what becomes of it until then.
 //! Buckets are not in the log or in checkpoints, so the fold never depends on them (R5).
+//!
+//! A client that was offline sends all of that time's requests at once when it resumes. So the allowance that a full bucket
+//! can't hold is saved, and only the requests after a resume may spend it. Nobody gets more than the rate over time.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +17,7 @@ use crate::wire::{Upstream, UserId};
 /// Memory for the buckets of a hub's users, in bytes. Beyond it, those that would be full again first are forgotten.
 const USERS_BYTES_MAX: usize = 16 << 20;
 /// What a user's buckets take beside the name, in bytes, about.
-const USER_BYTES: usize = 192;
+const USER_BYTES: usize = 216;
 /// Full buckets that one request clears away. It adds at most one (R15).
 const SWEPT_PER_REQUEST: usize = 2;
 
@@ -55,21 +58,43 @@ impl RateLimits {
 struct Bucket {
     full_at_ns: u64,
     per_second: u64,
+    /// Time for which the bucket was full, and which has not been spent.
+    saved_ns: u64,
+}
+
+/// The terms on which a request is paid for.
+#[derive(Debug, Clone, Copy, Default)]
+struct Terms {
+    burst_seconds: u64,
+    saved_ms_max: u64,
+    /// Set for a request after a resume: how long its session has been silent.
+    outage_ms: Option<u64>,
 }
 
 impl Bucket {
     /// Takes an amount, and tells when the bucket has it. An amount larger than the bucket needs a full one, and leaves a debt.
-    fn take(&mut self, now: Time, amount: u64, per_second: u64, burst_seconds: u64) -> Time {
+    fn take(&mut self, now: Time, amount: u64, per_second: u64, terms: Terms) -> Time {
+        let Terms { burst_seconds, saved_ms_max, outage_ms } = terms;
+        let ns = |ms: u64| ms.saturating_mul(NS_PER_MS);
         if self.per_second != per_second {
-            *self = Self { full_at_ns: 0, per_second };
+            let full_since = now.0.saturating_sub(outage_ms.unwrap_or(0));
+            *self = Self { full_at_ns: ns(full_since), per_second, saved_ns: 0 };
         }
+        // Beyond the outage, the client may have been using the allowance of another gateway.
+        let unused_ns = ns(now.0).saturating_sub(self.full_at_ns).min(outage_ms.map_or(u64::MAX, ns));
+        self.saved_ns = self.saved_ns.saturating_add(unused_ns).min(ns(saved_ms_max));
+        self.full_at_ns = self.full_at_ns.max(ns(now.0));
         if amount == 0 || per_second == 0 {
             return now;
         }
         let cost_ns = amount.saturating_mul(NS_PER_SECOND) / per_second;
+        if outage_ms.is_some() && self.saved_ns >= cost_ns {
+            self.saved_ns -= cost_ns;
+            return now;
+        }
         let spare_ns = burst_seconds.saturating_mul(NS_PER_SECOND).saturating_sub(cost_ns);
         let due_ns = self.full_at_ns.saturating_sub(spare_ns);
-        self.full_at_ns = self.full_at_ns.max(now.0.saturating_mul(NS_PER_MS)).saturating_add(cost_ns);
+        self.full_at_ns = self.full_at_ns.saturating_add(cost_ns);
         now.max(Time(due_ns.div_ceil(NS_PER_MS)))
     }
 }
@@ -83,11 +108,17 @@ pub(super) struct Buckets {
 }
 
 impl Buckets {
-    fn take(&mut self, now: Time, request: &Request, rates: PerSecond, burst_seconds: u64) -> Time {
+    fn take(&mut self, now: Time, request: &Request, rates: PerSecond, terms: Terms) -> Time {
         let is_join = matches!(request.message, Upstream::JoinGroup { .. } | Upstream::LeaveGroup { .. });
-        let messages = self.messages.take(now, u64::from(!is_join), rates.messages, burst_seconds);
-        let joins = self.joins.take(now, u64::from(is_join), rates.joins, burst_seconds);
-        self.bytes.take(now, request.bytes as u64, rates.bytes, burst_seconds).max(messages).max(joins)
+        let messages = self.messages.take(now, u64::from(!is_join), rates.messages, terms);
+        let joins = self.joins.take(now, u64::from(is_join), rates.joins, terms);
+        self.bytes.take(now, request.bytes as u64, rates.bytes, terms).max(messages).max(joins)
+    }
+
+    fn forfeit_savings(&mut self) {
+        for bucket in [&mut self.messages, &mut self.bytes, &mut self.joins] {
+            bucket.saved_ns = 0;
+        }
     }
 
     fn full_at(&self) -> Time {
@@ -113,7 +144,8 @@ struct Users {
 }
 
 impl Users {
-    fn keep(&mut self, now: Time, user: &UserId, buckets: Buckets) {
+    /// Stores a user's buckets, and forgets some that were full by `full_by`.
+    fn keep(&mut self, full_by: Time, user: &UserId, buckets: Buckets) {
         // Both maps must hold the same copy of the name.
         match self.buckets.remove_entry(user) {
             Some((user, before)) => {
@@ -125,7 +157,7 @@ impl Users {
         self.by_full_at.insert((buckets.full_at(), user.clone()));
         let mut swept = 0;
         while let Some((full_at, user)) = self.by_full_at.first()
-            && (self.bytes > USERS_BYTES_MAX || (*full_at <= now && swept < SWEPT_PER_REQUEST))
+            && (self.bytes > USERS_BYTES_MAX || (*full_at <= full_by && swept < SWEPT_PER_REQUEST))
         {
             self.bytes -= USER_BYTES + user.as_str().len();
             self.buckets.remove(user);
@@ -141,6 +173,10 @@ pub(super) struct Allowance<'a> {
     pub limits: &'a RateLimits,
     pub users: &'a UserRates,
     pub user: Option<&'a UserId>,
+    /// The longest outage that a session survives, in milliseconds.
+    pub retention_ms: u64,
+    /// Set for a request after a resume: how long its session has been silent, in milliseconds.
+    pub outage_ms: Option<u64>,
 }
 
 impl Allowance<'_> {
@@ -149,13 +185,19 @@ impl Allowance<'_> {
     pub(super) fn pay(&self, own: &mut Buckets, now: Time, request: &Request, latest: Time) -> Option<Time> {
         let RateLimits { session, user: of_user, burst_seconds } = *self.limits;
         let in_time = |due: Time| (due <= latest).then_some(due);
+        let terms = Terms { burst_seconds, saved_ms_max: self.retention_ms, outage_ms: self.outage_ms };
         let mut after = *own;
-        let mut due = in_time(after.take(now, request, session, burst_seconds))?;
+        let mut due = in_time(after.take(now, request, session, terms))?;
+        if self.outage_ms.is_none() {
+            // The client is online, so it has nothing to catch up on. Another session of the user may.
+            after.forfeit_savings();
+        }
         if let Some(user) = self.user.filter(|_| of_user != PerSecond::default()) {
             let mut users = self.users.0.lock();
             let mut shared = users.buckets.get(user).copied().unwrap_or_default();
-            due = due.max(in_time(shared.take(now, request, of_user, burst_seconds))?);
-            users.keep(now, user, shared);
+            due = due.max(in_time(shared.take(now, request, of_user, terms))?);
+            // If full buckets were forgotten earlier, each session of the user could claim the same savings.
+            users.keep(Time(now.0.saturating_sub(self.retention_ms)), user, shared);
         }
         *own = after;
         Some(due)
@@ -167,7 +209,10 @@ mod tests {
     use super::*;
 
     fn full_at(ms: u64) -> Buckets {
-        Buckets { bytes: Bucket { full_at_ns: ms * NS_PER_MS, per_second: 1 }, ..Buckets::default() }
+        Buckets {
+            bytes: Bucket { full_at_ns: ms * NS_PER_MS, per_second: 1, saved_ns: 0 },
+            ..Buckets::default()
+        }
     }
 
     #[test]
@@ -190,9 +235,9 @@ mod tests {
     #[test]
     fn a_rate_that_does_not_divide_a_second_is_kept_exactly() {
         for rate in [3, 7, 1_500] {
-            let mut bucket = Bucket::default();
+            let (mut bucket, terms) = (Bucket::default(), Terms { burst_seconds: 2, ..Terms::default() });
             let due: Vec<_> =
-                (0..rate * 12).map(|_| bucket.take(Time(50_000), 1, rate, 2).0 - 50_000).collect();
+                (0..rate * 12).map(|_| bucket.take(Time(50_000), 1, rate, terms).0 - 50_000).collect();
             assert_eq!(due.iter().filter(|ms| **ms == 0).count() as u64, rate * 2);
             assert_eq!(due.last(), Some(&10_000));
         }

@@ -7,10 +7,11 @@ use parking_lot::Mutex;
 
 use super::events::{EventCall, SessionEvents};
 use super::requests::known_ack_error;
+use super::retry_order::{Attempt, RetryOrder};
 use super::{
     AckWindow, AttachEpoch, Begun, Memberships, MemoryBudget, Outbox, OutboxLimits, Outcome, Permissions,
-    Recoveries, RequestBounds, Requests, Reservation, Seen, SessionCharge, SharedMessage, SharedOutbox, Slot,
-    Throttle, UserPlace, membership_bytes,
+    RateLimits, Recoveries, RequestBounds, Requests, Reservation, Seen, SessionCharge, SessionLimits,
+    SharedMessage, SharedOutbox, Slot, Throttle, UserPlace, membership_bytes,
 };
 use crate::log::{
     AckKey, Body, EndReason, Fingerprint, Hold, Offset, Opened, Permission, Proposer, Published, Record,
@@ -59,6 +60,12 @@ pub struct Session {
     pub user_place: Option<UserPlace>,
     /// Its buckets and what waits for them, from its first request under a rate on.
     pub throttle: Option<Box<Throttle>>,
+    /// When it was opened or last had a request executed. Checkpoints don't keep it.
+    pub active_at: Time,
+    /// The attachment whose socket its holder has reported lost. Checkpoints don't keep it.
+    pub lost_attachment: Option<Offset>,
+    /// Set while failed publishes are expected again.
+    retry_order: Option<Box<RetryOrder>>,
     charge: SessionCharge,
 }
 
@@ -107,6 +114,9 @@ impl Session {
             recoveries: Recoveries::default(),
             user_place: None,
             throttle: None,
+            active_at: Time(0),
+            lost_attachment: None,
+            retry_order: None,
             charge: SessionCharge::new(budget),
         };
         session.charge_state();
@@ -119,6 +129,7 @@ impl Session {
         let bytes = self.groups.memory_bytes()
             + self.permissions.memory_bytes()
             + self.window.memory_bytes()
+            + self.retry_order.as_ref().map_or(0, |order| order.memory_bytes())
             + self.identity.user_id.as_ref().map_or(0, |user_id| user_id.as_str().len())
             + state;
         self.charge.set(bytes);
@@ -197,10 +208,20 @@ impl Session {
             recoveries: Recoveries::default(),
             user_place: None,
             throttle: None,
+            active_at: Time(0),
+            lost_attachment: None,
+            retry_order: None,
             charge: SessionCharge::new(budget),
         };
         session.charge_state();
         session
+    }
+
+    /// Counts it among the sessions of its user, whatever the bound, unless it is counted already.
+    pub fn count_for_user(&mut self, limits: &SessionLimits) {
+        if let (Some(users), Some(user_id)) = (&limits.per_user, &self.identity.user_id) {
+            self.user_place.get_or_insert_with(|| users.take(user_id));
+        }
     }
 
     /// How many requests wait for a rate.
@@ -213,12 +234,51 @@ impl Session {
         self.outbox.lock().is_current(epoch)
     }
 
+    /// The batch's unsettled records are certainly not in the log. Later publishes are refused until these have come back.
+    pub fn expect_retries(&mut self, now: Time) {
+        let batch = self.requests.batch_number();
+        let attempt = |record: &Arc<Record>| match (&record.body, record.key.ack) {
+            (Body::Published(published), Some(ack)) => Some(Attempt::new(ack.ack_id, published, batch)),
+            _ => None,
+        };
+        let attempts: Vec<_> = self.requests.unsettled().filter_map(attempt).collect();
+        if attempts.is_empty() {
+            return;
+        }
+        let is_attached = self.outbox.lock().is_attached();
+        let order = self.retry_order.get_or_insert_with(|| Box::new(RetryOrder::new(now, is_attached)));
+        order.failed(now, attempts);
+        self.charge_state();
+    }
+
+    /// A socket has resumed the session.
+    pub fn on_resume(&mut self, now: Time, rates: &RateLimits) {
+        if let Some(order) = &mut self.retry_order {
+            order.on_attach(now);
+        }
+        if !rates.is_off() {
+            let user = &self.identity.user_id;
+            let throttle = self.throttle.get_or_insert_with(|| Box::new(Throttle::new(user.clone())));
+            throttle.on_resume(now, self.active_at);
+        }
+    }
+
+    /// The session's socket is gone.
+    pub fn on_detach(&mut self, now: Time) {
+        if let Some(order) = &mut self.retry_order {
+            order.on_detach(now);
+        }
+    }
+
     /// Turns the waiting requests into the next batch and returns its records. Every refusal is decided here, before
     /// the append, against applied state and the batch itself (R4).
     pub fn next_batch(&mut self, now: Time, proposer: &mut Proposer, room: GroupRoom<'_>) -> NextBatch {
         let is_raw = self.identity.subprotocol.encoding() == Encoding::Raw;
         let mut close = None;
-        let Self { requests, identity, permissions, groups, window, outbox, .. } = self;
+        let expected_retries = self.retry_order.is_some();
+        self.retry_order.take_if(|order| order.is_over(now));
+        let Self { requests, identity, permissions, groups, window, outbox, retry_order, .. } = self;
+        let batch = requests.batch_number() + 1;
         let mut unmarked = Some(outbox);
         let judge = Judge {
             connection_id: &identity.connection_id,
@@ -230,6 +290,12 @@ impl Session {
         let steps = |message: &Upstream| judge.permissions.steps_for(message);
         let Begun { records, call } = requests.next_batch(steps, |message, ack_ids_in_batch| {
             if close.is_some() {
+                return Slot::Answer(None);
+            }
+            if matches!(message, Upstream::SequenceAck { .. }) {
+                // Only one that failed its check becomes a request. As such it has waited until this gateway is known to be
+                // the session's owner, so a gateway that lags behind a move never gets here.
+                close = Some(Close::UNKNOWN_SEQUENCE_ID);
                 return Slot::Answer(None);
             }
             let fingerprinted = |ack_id| AckKey { ack_id, fingerprint: Fingerprint::of(message) };
@@ -257,12 +323,20 @@ impl Session {
                 Upstream::LeaveGroup { group, .. } => pending.leave(group),
                 _ => {}
             }
+            if let (Some(order), Some(ack), Body::Published(published)) = (&mut *retry_order, ack, &body)
+                && !order.admit(now, Attempt::new(ack.ack_id, published, batch))
+            {
+                return Slot::Answer(judge.refusal(message, out_of_turn()));
+            }
             let (key, time) = proposer.next(now, ack);
             let sequence_ack = unmarked.take().and_then(|outbox| outbox.lock().take_mark());
             let record = Arc::new(Record { key, time, sequence_ack, body });
             Slot::Append { record, outcome: Outcome::Pending }
         });
         requests.reservation = pending.reservation;
+        if expected_retries {
+            self.charge_state();
+        }
         let call = call.and_then(|message| self.events.call_of(message));
         NextBatch { records, call, close }
     }
@@ -284,7 +358,7 @@ pub struct NextBatch {
     pub records: Vec<Arc<Record>>,
     /// The event whose handler is to be called.
     pub call: Option<EventCall>,
-    /// How to close a raw client of which a frame was refused. Nothing that it sent after that frame is in the batch.
+    /// How to close a client of which a frame was refused that has no ack. Nothing that it sent after that frame is in the batch.
     pub close: Option<Close>,
 }
 
@@ -438,6 +512,12 @@ fn not_offered(what: &str) -> AckError {
 /// The client may try again under the same ack id.
 fn short_of_memory() -> AckError {
     let message = "The gateway is short of memory: no group can be joined now.".to_owned();
+    AckError { name: ErrorName::InternalServerError, message }
+}
+
+fn out_of_turn() -> AckError {
+    let message =
+        "An earlier message could not be stored. Send that one again first, then this one.".to_owned();
     AckError { name: ErrorName::InternalServerError, message }
 }
 

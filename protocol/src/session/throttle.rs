@@ -17,6 +17,10 @@ use crate::wire::{AckError, Downstream, ErrorName, UserId};
 /// client sends it again under a new ack id.
 pub const RATE_WAIT_MS_MAX: u64 = 10_000;
 
+/// For how long after a resume requests may spend the allowance that went unused before, in milliseconds. The official clients
+/// send again after a pause of up to 6.4 s.
+const CATCH_UP_MS: u64 = 10_000;
+
 /// See the module. It outlives the socket, so a recovery refills nothing.
 #[derive(Debug)]
 pub struct Throttle {
@@ -31,6 +35,14 @@ pub struct Throttle {
     was_overfull: bool,
     /// Duplicates that passed for free. Each request that is paid for makes up for one.
     free_duplicates: usize,
+    outage: Option<Outage>,
+}
+
+/// The silence before the last resume. It counts from the last request, since a dead socket is often noticed late or never.
+#[derive(Debug, Clone, Copy)]
+struct Outage {
+    since: Time,
+    resumed_at: Time,
 }
 
 /// What is left after [`Throttle::release`].
@@ -55,7 +67,13 @@ impl Throttle {
             due: None,
             was_overfull: false,
             free_duplicates: 0,
+            outage: None,
         }
+    }
+
+    /// A socket has resumed the session, whose last request was executed at `active_at`.
+    pub fn on_resume(&mut self, now: Time, active_at: Time) {
+        self.outage = Some(Outage { since: active_at, resumed_at: now });
     }
 
     /// Adds a request behind all others.
@@ -73,7 +91,7 @@ impl Throttle {
     pub fn release(
         &mut self,
         now: Time,
-        (limits, users): (&RateLimits, &UserRates),
+        (limits, users, retention_ms): (&RateLimits, &UserRates, u64),
         bounds: RequestBounds,
         window: &AckWindow,
         requests: &mut Requests,
@@ -90,7 +108,10 @@ impl Throttle {
                 if self.was_overfull && self.is_overfull(bounds) {
                     return Backlog::TooLong;
                 }
-                let allowance = Allowance { limits, users, user: self.user.as_ref() };
+                let outage = self.outage.filter(|outage| *came <= outage.resumed_at.plus_ms(CATCH_UP_MS));
+                let outage_ms = outage.map(|outage| now.0.saturating_sub(outage.since.0));
+                let allowance =
+                    Allowance { limits, users, user: self.user.as_ref(), retention_ms, outage_ms };
                 let latest = came.plus_ms(RATE_WAIT_MS_MAX).max(now);
                 self.due = self.due.or_else(|| allowance.pay(&mut self.buckets, now, request, latest));
                 let Some(due) = self.due else { return Backlog::TooLong };

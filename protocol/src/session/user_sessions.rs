@@ -39,6 +39,11 @@ impl UserSessions {
         Arc::new(Self { max, counts: Mutex::default() })
     }
 
+    /// Returns true if the user is at the bound.
+    pub fn is_full(&self, user_id: &UserId) -> bool {
+        self.counts.lock().get(user_id).is_some_and(|count| *count >= self.max)
+    }
+
     /// A place for one more session of the user; none at the bound.
     pub fn reserve(self: &Arc<Self>, user_id: &UserId) -> Option<UserPlace> {
         let mut counts = self.counts.lock();

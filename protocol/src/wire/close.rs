@@ -67,6 +67,9 @@ impl Close {
     /// A recovery that can never succeed.
     pub const RECOVERY_REFUSED: Self =
         Self::new(CloseCode::PolicyViolation, "The connection could not be recovered.");
+    /// A resumed client has seen messages that the log does not have.
+    pub const UNKNOWN_SEQUENCE_ID: Self =
+        Self::new(CloseCode::PolicyViolation, "The acknowledged sequence id was never sent.");
     /// Too much is waiting for the client's sequence acks.
     pub const OUTBOX_FULL: Self =
         Self::new(CloseCode::PolicyViolation, "The reliable message buffer is full.");

@@ -25,6 +25,8 @@ pub(super) struct Writer<W> {
     driver: SocketWriter,
     clock: HubClock,
     ping_interval: Duration,
+    /// Wakes the task at the driver's timeout. Boxed, since few sockets ever have one.
+    timer: Option<Pin<Box<Sleep>>>,
 }
 
 /// A connection of the runtime's.
@@ -54,7 +56,7 @@ impl<W: AsyncWrite + Unpin> Connection for Io<W> {
 
 impl<W: AsyncWrite + Unpin> Writer<W> {
     pub(super) fn new(io: W, driver: SocketWriter, clock: HubClock, ping_interval: Duration) -> Self {
-        Self { io: Io(io), driver, clock, ping_interval }
+        Self { io: Io(io), driver, clock, ping_interval, timer: None }
     }
 
     /// Runs until the socket is closed. `place` is kept as long.
@@ -86,7 +88,13 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
             }
         }
         let now = self.clock.now();
-        SCRATCH.with_borrow_mut(|scratch| self.driver.poll(now, &mut self.io, scratch, context))
+        let ending = SCRATCH.with_borrow_mut(|scratch| self.driver.poll(now, &mut self.io, scratch, context));
+        let wait = self.driver.poll_timeout().filter(|at| *at > now).map(|at| at.0 - now.0);
+        self.timer = wait.map(|ms| Box::pin(tokio::time::sleep(Duration::from_millis(ms))));
+        if self.timer.as_mut().is_some_and(|timer| timer.as_mut().poll(context).is_ready()) {
+            context.waker().wake_by_ref();
+        }
+        ending
     }
 }
 

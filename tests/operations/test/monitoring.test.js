@@ -140,6 +140,18 @@ const TROUBLES = {
     return [gateway, { HubDamaged() {}, RestFailing: () => assert.rejects(gateway.service().sendToAll("x"), { statusCode: 503 }) }];
   },
 
+  async rollback(t) {
+    const settings = `data_dir = "${await temporaryFolder(t)}"`;
+    const before = await startGateway(t, settings);
+    const { connectionId, reconnectionToken } = await (await before.connect()).connected();
+    await before.daemon.stop("SIGKILL");
+    const gateway = await startGateway(t, settings);
+    const resume = new URLSearchParams({ awps_connection_id: connectionId, awps_reconnection_token: reconnectionToken });
+    const client = await poll("the resume", async () => JsonClient.connect(t, `${await gateway.url()}&${resume}`).catch(() => {}));
+    client.send({ type: "sequenceAck", sequenceId: 20 });
+    return [gateway, { SessionsRolledBack() {} }];
+  },
+
   async fullDisk(t) {
     const data = await temporaryFolder(t);
     // The mount is only in the gateway's namespace, so it goes with the process.

@@ -132,6 +132,7 @@ impl World {
             Err(
                 OpenError::Unavailable
                 | OpenError::Full
+                | OpenError::UserFull
                 | OpenError::TooEarly { .. }
                 | OpenError::TooManyGroups,
             ) => {

@@ -10,6 +10,7 @@ use oncewire_protocol::driver::socket::{
     SocketReader, SocketWriter, Telling, WriterGuard, submit,
 };
 use oncewire_protocol::hub::{Attachment, Input, SocketEnd};
+use oncewire_protocol::log::Time;
 use oncewire_protocol::wire::raw::RawTarget;
 use oncewire_protocol::wire::{Close, CloseCode, ConnectionId, FrameKind, Opcode, Subprotocol};
 
@@ -37,6 +38,8 @@ pub struct Serving {
     writer_waker: Waker,
     writing: Writing,
     is_write_scheduled: bool,
+    /// The writer's timeout for which an event is scheduled.
+    write_timeout: Option<Time>,
     /// What the network has not taken of a message that it has taken the beginning of.
     rest: BytesMut,
     /// The gateway's machine has found out that the connection is dead.
@@ -87,6 +90,7 @@ impl Serving {
             writer_waker,
             writing: Writing::On(Box::new(writer), link.writer_guard()),
             is_write_scheduled: false,
+            write_timeout: None,
             rest: BytesMut::new(),
             is_broken: false,
             link,
@@ -100,7 +104,8 @@ impl Serving {
 
     /// Whether there is nothing to write.
     pub fn is_quiet(&self) -> bool {
-        !self.is_write_scheduled && !matches!(&self.writing, Writing::On(writer, _) if writer.is_blocked())
+        let is_waiting = |writer: &SocketWriter| writer.is_blocked() || writer.poll_timeout().is_some();
+        !self.is_write_scheduled && !matches!(&self.writing, Writing::On(writer, _) if is_waiting(writer))
     }
 }
 
@@ -228,6 +233,13 @@ impl World {
             && !std::mem::replace(&mut serving.is_write_scheduled, true)
         {
             self.schedule_in((0, 1), Event::Write { conn });
+        }
+    }
+
+    pub(crate) fn write_timeout(&mut self, conn: u64) {
+        if let Some(serving) = self.serving(conn) {
+            serving.write_timeout = None;
+            self.schedule_write(conn);
         }
     }
 
@@ -368,6 +380,7 @@ impl World {
         let mut was_blocked = false;
         let mut ending = None;
         let mut is_done = false;
+        let mut timeout = None;
         match &mut serving.writing {
             Writing::On(writer, _) => {
                 was_blocked = writer.is_blocked();
@@ -376,11 +389,16 @@ impl World {
                 if let Poll::Ready(ended) = writer.poll(now, &mut wire, &mut scratch, &mut context) {
                     ending = Some(ended);
                 }
+                timeout = writer.poll_timeout().filter(|at| *at > now && serving.write_timeout != Some(*at));
+                serving.write_timeout = timeout.or(serving.write_timeout);
             }
             Writing::Goodbye { goodbye, .. } => is_done = goodbye.poll(&mut wire, &mut context).is_ready(),
             Writing::Done => {}
         }
         let Seen { has_written, is_partial, is_rewound, is_other } = wire.seen;
+        if let Some(at) = timeout {
+            self.schedule_in((at.0 - now.0, at.0 - now.0), Event::WriteTimeout { conn });
+        }
         if is_other {
             self.fail(Failure::Driver("the rest of a frame is another than what was left of it".to_owned()));
         }

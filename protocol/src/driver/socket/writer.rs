@@ -98,6 +98,7 @@ pub struct SocketWriter {
     is_new_task: bool,
     /// Who is registered with the link and the tick: the task, always the same one.
     registered: Option<Waker>,
+    timeout: Option<Time>,
 }
 
 /// How writing ended.
@@ -133,6 +134,7 @@ impl SocketWriter {
             silent_intervals: 0,
             is_new_task: true,
             registered: None,
+            timeout: None,
         }
     }
 
@@ -144,6 +146,11 @@ impl SocketWriter {
     /// Whether the connection has taken nothing when it was last asked.
     pub fn is_blocked(&self) -> bool {
         self.is_blocked
+    }
+
+    /// When [`SocketWriter::poll`] is due even if the task is not woken.
+    pub fn poll_timeout(&self) -> Option<Time> {
+        self.timeout
     }
 
     /// Takes note of the task that runs the writer. Tells whether it is another one than before, which has to register
@@ -273,8 +280,10 @@ impl SocketWriter {
         }
         self.pongs.write(out);
         let control_bytes = out.len();
-        let transmitted =
-            self.outbox.lock().transmit(self.epoch, now, *write_bytes_max, out, sent, context.waker());
+        let mut outbox = self.outbox.lock();
+        let transmitted = outbox.transmit(self.epoch, now, *write_bytes_max, out, sent, context.waker());
+        self.timeout = outbox.withheld_until();
+        drop(outbox);
         match transmitted {
             Progress::Frames | Progress::LastFrames => {}
             Progress::Idle => return self.poll_rest(io, context),

@@ -314,7 +314,7 @@ fn a_user_has_as_many_sessions_as_it_may_have() {
     let of = |id: &str, user: &str| opening_on(id, Subprotocol::JsonReliable, user);
     let first = world.try_open(of("a1", "ada")).unwrap();
     assert!(world.try_open(of("a2", "ada")).is_ok());
-    assert_eq!(world.try_open(of("a3", "ada")).map(|_| ()), Err(OpenError::Full));
+    assert_eq!(world.try_open(of("a3", "ada")).map(|_| ()), Err(OpenError::UserFull));
     assert!(world.try_open(of("b1", "bob")).is_ok());
     world.leave(&first);
     assert!(world.try_open(of("a3", "ada")).is_ok());

@@ -65,6 +65,7 @@ fn outcome(shards: &[Shard]) -> Outcome {
     let mut outcome = Outcome::new();
     for session in shards.iter().flat_map(|hub| hub.sessions.values()) {
         let mut outbox = session.outbox.lock();
+        outbox.cancel_resume_check();
         let epoch = outbox.attach();
         let deliveries = read(&mut outbox, epoch, Time(0));
         let may_publish = session.permissions.allows(Permission::SendToGroup, &group(GROUPS[0]));

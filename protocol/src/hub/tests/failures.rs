@@ -40,14 +40,17 @@ fn r7_after_an_indefinite_failure_nothing_later_is_appended_before_it_is_settled
 }
 
 #[test]
-fn r7_after_a_definite_failure_what_waited_is_appended() {
+fn r7_after_a_definite_failure_what_waited_does_not_overtake() {
     let mut world = World::new();
     let alice = world.open_in("alice", &["g"]);
     world.send(&alice, [publish(1, "g", "a")]);
     world.send(&alice, [publish(2, "g", "b")]);
     world.fail(Definite);
     world.settle();
-    assert_eq!(world.reads(&alice), ["ack 1 InternalServerError", "1 b", "ack 2"]);
+    assert_eq!(world.reads(&alice), ["ack 1 InternalServerError", "ack 2 InternalServerError"]);
+    world.send(&alice, [publish(1, "g", "a"), publish(2, "g", "b")]);
+    world.settle();
+    assert_eq!(world.reads(&alice), ["1 a", "ack 1", "2 b", "ack 2"]);
 }
 
 #[test]

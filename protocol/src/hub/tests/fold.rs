@@ -156,7 +156,7 @@ fn what_a_crash_kept_from_the_log_may_be_sent_again_and_what_it_did_not_is_a_dup
     world.log.pop();
     world.restart();
     let alice = world.resume(&alice);
-    world.send(&alice, [publish(1, "g", "stored"), publish(2, "g", "lost")]);
+    world.send(&alice, [acknowledge(0), publish(1, "g", "stored"), publish(2, "g", "lost")]);
     world.settle();
     assert_eq!(world.reads(&alice), ["1 stored", "ack 1 Duplicate", "2 lost", "ack 2"]);
 }
@@ -204,6 +204,7 @@ fn records_that_were_applied_already_are_passed_over() {
     }
     assert!(world.shard.is_live());
     assert_eq!((world.reads(&alice), world.shard.sessions()), (vec![], 1));
+    world.send(&alice, [acknowledge(1)]);
     assert_eq!(world.ask_for(&alice, publish(1, "g", "ho")), ["2 ho", "ack 1"]);
 }
 

@@ -148,6 +148,62 @@ fn a_recovery_refills_nothing_and_its_duplicates_are_free() {
 }
 
 #[test]
+fn the_resends_of_a_client_that_was_offline_pass_however_its_socket_ended() {
+    let rate = PerSecond { messages: 20, bytes: 200, ..NONE };
+    for (session, user) in [(rate, NONE), (NONE, rate), (rate, rate)] {
+        for end in ["lost", "unnoticed", "restart"] {
+            let mut world = limited(session, user);
+            let (ann, other) = (of_user(&mut world, "a", "ann"), of_user(&mut world, "b", "ann"));
+            world.ask_for(&ann, message(0));
+            if end == "lost" {
+                world.lose(&ann);
+            }
+            for _ in 0..50 {
+                world.wait_ms(1_000);
+                world.ask_for(&other, publish(None, "g", "another tab"));
+            }
+            if end == "restart" {
+                world.restart();
+                world.handle(rates(session, user));
+            }
+            let ann = world.resume(&ann);
+            world.send(&ann, (1..=750).map(message));
+            assert_eq!(after(&mut world, 0, &ann), acks(1..=750, ""), "{end} {session:?} {user:?}");
+        }
+    }
+}
+
+#[test]
+fn a_resume_gives_only_the_allowance_that_went_unused_and_the_sessions_of_a_user_share_it() {
+    for (session, user, sessions) in [(ONE_MESSAGE, NONE, 1), (NONE, ONE_MESSAGE, 3)] {
+        for (silent_seconds, passed) in [(25, 2 + 25), (3_600, 2 + RETENTION_MS / 1_000)] {
+            let mut world = limited(session, user);
+            let clients: Vec<_> = (0..sessions).map(|n| of_user(&mut world, &n.to_string(), "ann")).collect();
+            world.wait_ms(silent_seconds * 1_000);
+            for (round, client) in (0..6).zip(clients.iter().cycle()) {
+                let client = world.resume(client);
+                world.send(&client, (round * 100..round * 100 + 100).map(message));
+                world.settle();
+            }
+            assert_eq!(published(&world).len() as u64, passed);
+        }
+    }
+}
+
+#[test]
+fn a_client_that_was_online_saves_nothing_for_a_resume() {
+    let mut world = limited(ONE_MESSAGE, NONE);
+    let ann = world.open("ann");
+    for n in 1..=2 {
+        world.wait_ms(30_000);
+        world.ask_for(&ann, message(n));
+    }
+    let ann = world.resume(&ann);
+    world.send(&ann, (3..=9).map(message));
+    assert_eq!(after(&mut world, 0, &ann), ["ack 3"]);
+}
+
+#[test]
 fn what_waited_is_not_executed_twice_when_a_new_socket_sends_it_under_a_new_ack_id() {
     let mut world = limited(ONE_MESSAGE, NONE);
     let ann = world.open("ann");

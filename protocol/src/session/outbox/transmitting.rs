@@ -70,6 +70,9 @@ impl Outbox {
                 sent.push(SentItem { end: out.len(), item: Item::Reply });
                 continue;
             }
+            if self.resume_check.is_some() && self.withholds_next(now) {
+                break;
+            }
             let position = self.position();
             let Some(entry) = self.entries.get_mut(self.cursor) else { break };
             let is_reliable = self.subprotocol.is_reliable();
@@ -104,6 +107,24 @@ impl Outbox {
             None => self.writer = Some(waker.clone()),
         }
         if out.is_empty() { Progress::Idle } else { Progress::LastFrames }
+    }
+
+    /// When the writer has to call [`Outbox::transmit`] although nobody wakes it: messages are withheld until then.
+    pub fn withheld_until(&self) -> Option<Time> {
+        self.resume_check.as_ref()?.deadline().filter(|_| self.cursor < self.entries.len())
+    }
+
+    /// Returns true if the next message has to wait for the client's first ack. The wait must not overflow the outbox, or drop
+    /// what is to be flushed before a close.
+    fn withholds_next(&mut self, now: Time) -> bool {
+        let (Some(check), Some(entry)) = (&mut self.resume_check, self.entries.get(self.cursor)) else {
+            return false;
+        };
+        let is_urgent = self.closing.is_some()
+            || self.entries.len() > self.limits.messages_max / 2
+            || self.content_bytes > self.limits.bytes_max / 2;
+        let is_sendable = entry.message.as_ref().is_some_and(|message| !message.is_expired(now));
+        is_sendable && !check.try_send(now, entry.id, is_urgent)
     }
 
     /// Whether a write that is under way should be given up: the socket is to be closed now or is no longer the

@@ -10,6 +10,7 @@ import { test } from "node:test";
 import { Client, NO_RETRIES } from "../support/client.js";
 import { Gateway } from "../support/gateway.js";
 import { History, Recorder } from "../support/history.js";
+import { until } from "../support/waiting.js";
 
 const SENDS = 12;
 
@@ -59,6 +60,15 @@ test("the SDK repeats by itself under an ack id that the application gave (22 #6
   }
   await publisher.client.send("g", "end");
   assert.deepEqual(await subscriber.client.received("g", SENDS + 1), [...expected, "end"]);
+});
+
+test("the SDK's own retries, under new ack ids, keep the order of overlapping sends", async (t) => {
+  const gateway = await Gateway.start(t, { env: { ONCEWIRE_TEST_FAIL_APPENDS: "definite:1" } });
+  const client = await Client.connect(t, gateway, { token: { groups: ["g"] } });
+  const first = client.send("g", "1");
+  await until("the failure", () => gateway.lines.some((line) => line.includes("appends fail")));
+  await Promise.all([first, client.send("g", "2"), client.send("g", "3")]);
+  assert.deepEqual(await client.received("g", 3), ["1", "2", "3"]);
 });
 
 test("many publishes in flight: the failed ones are repeated, each arrives once", async (t) => {

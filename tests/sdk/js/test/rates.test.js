@@ -8,7 +8,8 @@ import { test } from "node:test";
 
 import { Client, NO_RETRIES } from "../support/client.js";
 import { Gateway } from "../support/gateway.js";
-import { until } from "../support/waiting.js";
+import { ProxyProcess } from "../support/proxy.js";
+import { sleep, until } from "../support/waiting.js";
 
 async function counter(gateway, name) {
   const metrics = await (await fetch(`${gateway.endpoint}/metrics`)).text();
@@ -27,6 +28,30 @@ test("a client that sends above its rate keeps its session, and all arrives once
   });
   assert.deepEqual(await client.received("g", sent.length), sent);
   assert.equal(client.connections.length, 1);
+});
+
+test("the resends after an outage end no session, although more of them come at once than may wait", async (t) => {
+  const toml = "pending_requests_max = 64\n[rates]\nsession_messages_per_second = 100\nburst_seconds = 1";
+  const proxy = await ProxyProcess.start(t).open(await Gateway.start(t, { toml }));
+  const client = await Client.connect(t, proxy, { token: { groups: ["g"] }, ...NO_RETRIES });
+  await proxy.refuse();
+  await proxy.strike("cut_rst");
+  await sleep(2_500);
+  await proxy.refuse(0);
+  await client.sendUntilDone("g", "back", 1_000);
+  const texts = Array.from({ length: 200 }, (_, n) => `${n}`);
+  await Promise.all(texts.map((text) => client.send("g", text)));
+  assert.deepEqual(await client.received("g", 201), ["back", ...texts]);
+  assert.equal(client.connections.length, 1);
+});
+
+test("a user at sessions_per_user_max can reload a page again and again", async (t) => {
+  const gateway = await Gateway.start(t, { toml: "sessions_per_user_max = 3\nhub_shards = 4" });
+  const token = { userId: "ann", groups: ["g"] };
+  const kept = await Client.connect(t, gateway, { token });
+  for (let reloads = 0; reloads < 8; reloads++) (await Client.connect(t, gateway, { token })).stop();
+  await kept.send("g", "still here");
+  assert.equal(kept.connections.length, 1);
 });
 
 test("a reloaded user rate binds open and new sessions in all shards, until it is lifted", async (t) => {

@@ -1,0 +1,84 @@
+//! The order of a session's publishes after one of them could not be stored.
+
+use super::harness::*;
+use crate::log::Certainty::Definite;
+use crate::session::{RETRIES_MAX, RETRY_WAIT_MS};
+use crate::wire::Upstream;
+
+/// A publisher whose requests have failed, and a subscriber.
+fn failed(requests: impl IntoIterator<Item = Upstream>) -> (World, Client, Client) {
+    let mut world = World::new();
+    let (ann, bob) = (world.open("ann"), world.open_in("bob", &["g"]));
+    world.send(&ann, requests);
+    world.fail(Definite);
+    world.reads(&ann);
+    (world, ann, bob)
+}
+
+fn is_refused(world: &mut World, client: &Client, ack_id: u64, text: &str) -> bool {
+    world.ask_for(client, publish(ack_id, "g", text)) == [format!("ack {ack_id} InternalServerError")]
+}
+
+#[test]
+fn failed_and_refused_publishes_return_in_their_order_under_any_ack_id() {
+    let (mut world, ann, bob) = failed([without_echo(publish(1, "g", "a")), publish(2, "g", "b")]);
+    for (ack_id, text, refused) in [
+        (3, "c", true),
+        (4, "b", true),
+        (5, "a", false),
+        (3, "c", true),
+        (6, "d", true),
+        (2, "b", false),
+        (7, "c", false),
+        (6, "d", false),
+        (8, "e", false),
+    ] {
+        assert_eq!(is_refused(&mut world, &ann, ack_id, text), refused, "{ack_id} {text}");
+    }
+    assert_eq!(world.reads(&bob), ["1 a", "2 b", "3 c", "4 d", "5 e"]);
+}
+
+#[test]
+fn a_retry_that_fails_again_stays_first_and_equal_messages_each_keep_a_place() {
+    let (mut world, ann, bob) = failed([publish(1, "g", "a")]);
+    world.send(&ann, [publish(2, "g", "b"), publish(3, "g", "b"), publish(1, "g", "a")]);
+    world.fail(Definite);
+    world.reads(&ann);
+    assert!(is_refused(&mut world, &ann, 2, "b"));
+    world.send(&ann, [publish(1, "g", "a"), publish(2, "g", "b"), publish(4, "g", "c")]);
+    world.send(&ann, [publish(3, "g", "b"), publish(4, "g", "c")]);
+    world.settle();
+    assert_eq!(world.reads(&bob), ["1 a", "2 b", "3 b", "4 c"]);
+}
+
+#[test]
+fn a_client_that_never_retries_is_blocked_only_until_the_timeout() {
+    let (mut world, ann, _) = failed([publish(1, "g", "a")]);
+    assert_eq!(world.ask_for(&ann, join(2, "h")), ["ack 2"]);
+    world.wait_ms(RETRY_WAIT_MS - 1);
+    assert!(is_refused(&mut world, &ann, 3, "b"));
+    world.wait_ms(1);
+    assert!(!is_refused(&mut world, &ann, 4, "c"));
+}
+
+#[test]
+fn the_timeout_stands_still_without_a_socket() {
+    let (mut world, ann, _) = failed([publish(1, "g", "a")]);
+    world.wait_ms(RETRY_WAIT_MS - 1);
+    world.lose(&ann);
+    world.wait_ms(25_000);
+    let ann = world.resume(&ann);
+    assert!(is_refused(&mut world, &ann, 2, "b"));
+    world.wait_ms(1);
+    assert!(!is_refused(&mut world, &ann, 2, "b"));
+}
+
+#[test]
+fn no_more_than_the_limit_are_expected_again() {
+    let all = |count: usize| (0..count as u64).map(|n| publish(n, "g", &n.to_string()));
+    let (mut world, ann, bob) = failed(all(RETRIES_MAX + 1));
+    assert!(is_refused(&mut world, &ann, 10_000, "beyond"));
+    world.send(&ann, all(RETRIES_MAX).chain([publish(10_001, "g", "new")]));
+    world.settle();
+    assert_eq!(world.reads(&bob).len(), RETRIES_MAX + 1);
+}

@@ -1,0 +1,80 @@
+//! Checks the first sequence ack of a session that has outlived its gateway or moved to another one.
+//!
+//! If all storage was rolled back together, the log gives out sequence ids a second time, and the client drops the new messages
+//! as duplicates. The only evidence is the client's ack: it names an id that the log had not given before and that this gateway
+//! has not sent since.
+//!
+//! The official clients acknowledge their highest id once a second, and only after a message has arrived. A burst of new
+//! messages would pass that id first and destroy the evidence. So where a rollback is possible, new messages are withheld from
+//! the moment the socket has something to acknowledge until its ack arrives.
+
+use crate::log::Time;
+use crate::wire::SequenceId;
+
+/// How long new messages wait for the first ack, in milliseconds. The JavaScript and Python clients need one second.
+pub const FIRST_ACK_WAIT_MS: u64 = 1_500;
+
+/// See the module.
+#[derive(Debug)]
+pub(super) struct ResumeCheck {
+    /// The highest id that an honest client can have seen.
+    known: SequenceId,
+    state: State,
+}
+
+/// ```text
+/// Unsent --a message is sent--> Waiting --timeout, or the outbox fills up--> Passive
+/// any --an ack above `known`--> Failed;   Waiting, Failed --a new socket--> Unsent
+/// ```
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum State {
+    /// The socket has nothing to acknowledge yet.
+    Unsent,
+    /// New messages are withheld until this time.
+    Waiting(Time),
+    /// Nothing is withheld, but the first ack is still checked.
+    Passive,
+    /// The session is about to end.
+    Failed,
+}
+
+impl ResumeCheck {
+    /// `known` is the last id given so far. `withholds` is false where the log can't have been rolled back unnoticed.
+    pub(super) fn new(known: SequenceId, withholds: bool) -> Self {
+        Self { known, state: if withholds { State::Unsent } else { State::Passive } }
+    }
+
+    pub(super) fn on_attach(&mut self) {
+        if self.state != State::Passive {
+            self.state = State::Unsent;
+        }
+    }
+
+    /// Returns true if the message may be sent now, and then counts it as sent. `is_urgent` ends the wait.
+    pub(super) fn try_send(&mut self, now: Time, id: SequenceId, is_urgent: bool) -> bool {
+        match self.state {
+            State::Unsent => self.state = State::Waiting(now.plus_ms(FIRST_ACK_WAIT_MS)),
+            State::Waiting(until) if is_urgent || now >= until => self.state = State::Passive,
+            State::Waiting(_) | State::Failed if id > self.known => return false,
+            State::Waiting(_) | State::Failed | State::Passive => {}
+        }
+        self.known = self.known.max(id);
+        true
+    }
+
+    /// When withheld messages are sent without an ack.
+    pub(super) fn deadline(&self) -> Option<Time> {
+        match self.state {
+            State::Waiting(until) => Some(until),
+            State::Unsent | State::Passive | State::Failed => None,
+        }
+    }
+
+    /// Returns false if the client can't have got this id from this log.
+    pub(super) fn accepts(&mut self, id: SequenceId) -> bool {
+        if id > self.known {
+            self.state = State::Failed;
+        }
+        self.state != State::Failed
+    }
+}
