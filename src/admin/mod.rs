@@ -105,6 +105,10 @@ impl Health {
         let Self { readiness, engine, start_with_damaged_hubs } = self;
         let (code, report) =
             judge(readiness.stage(), engine.standing(), &engine.damaged_hubs(), *start_with_damaged_hubs);
+        if report.as_ref().is_some_and(|report| report.status == "damaged") && engine.is_damage_shared() {
+            // All gateways would fail their checks together, and the balancer would take the healthy hubs offline too.
+            return (StatusCode::OK, report);
+        }
         if code == StatusCode::OK && engine.is_storage_full() {
             // Still 200: a balancer must let clients resume, because their acks are what frees the space.
             return (code, Some(Report { status: "full", ..report.unwrap_or_default() }));

@@ -23,7 +23,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use futures_util::future::{BoxFuture, FutureExt, Shared, join_all};
+use futures_util::future::{BoxFuture, FutureExt, OptionFuture, Shared, join_all};
 use oncewire_protocol::hub::{Action, CommandError, Done};
 use oncewire_protocol::log::{Audience, BootId, IdempotencyKey, Time};
 use oncewire_protocol::session::may_be_in;
@@ -378,6 +378,46 @@ impl Engine {
         let mut names: Vec<_> = damaged.map(|(name, _)| name.clone()).collect();
         names.sort_unstable();
         names
+    }
+
+    /// Returns true if the gateway has damaged hubs, but no other gateway of its cluster serves any of them.
+    pub fn is_damage_shared(&self) -> bool {
+        let hubs = self.0.hubs.lock();
+        let failures: Vec<_> = hubs.entries.values().filter_map(Entry::lasting_failure).collect();
+        drop(hubs);
+        self.0.node.is_some()
+            && !failures.is_empty()
+            && failures.iter().all(|error| self.ends_sessions(error))
+    }
+
+    /// Takes a running hub out of service. `counts` identifies the start of the hub that found the loss.
+    pub(super) async fn hub_lost(&self, name: &HubName, counts: &Arc<LiveCounts>, loss: StoreError) {
+        let starting = match self.0.hubs.lock().entries.get(name).map(|entry| &entry.phase) {
+            Some(Phase::Busy(work)) => Some(work.clone()),
+            _ => None,
+        };
+        OptionFuture::from(starting).await;
+        if let Some(entry) = self.0.hubs.lock().entries.get_mut(name)
+            && matches!(&entry.phase, Phase::Live(handle) if Arc::ptr_eq(&handle.0.counts, counts))
+        {
+            tracing::error!(hub = %name, error = %loss, "a hub is out of service, and its sessions are closed");
+            (entry.phase, entry.failure) = (Phase::Failed, Some(loss.into()));
+        }
+    }
+
+    /// Returns the hubs that are out of service because their logs have lost history.
+    pub(super) fn lost_hubs(&self) -> Vec<HubName> {
+        let hubs = self.0.hubs.lock();
+        let lost = hubs
+            .entries
+            .iter()
+            .filter(|(_, entry)| entry.failure.as_ref().is_some_and(HubUnavailable::is_lost));
+        lost.map(|(name, _)| name.clone()).collect()
+    }
+
+    /// Forgets one of [`Engine::lost_hubs`], whose log has been removed.
+    pub(super) fn forget_lost_hub(&self, name: &HubName) {
+        self.0.hubs.lock().entries.remove(name);
     }
 
     /// Returns true if a hub could not be started for lack of storage space.

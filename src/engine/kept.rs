@@ -40,6 +40,11 @@ impl HubUnavailable {
         }
     }
 
+    /// Returns true if the hub's log has lost history.
+    pub(super) fn is_lost(&self) -> bool {
+        matches!(self, Self::Log(error) if error.is_lost())
+    }
+
     /// Returns true if the hub only lacks storage space.
     pub(super) fn is_storage_full(&self) -> bool {
         matches!(self, Self::Log(error) if error.is_full())
@@ -69,8 +74,9 @@ impl Engine {
     ///
     /// In a cluster, other gateways may still serve a hub that this one can't read. A single gateway has the only copy.
     pub(super) fn ends_sessions(&self, error: &HubUnavailable) -> bool {
-        matches!(error, HubUnavailable::Log(StoreError { cause: StoreErrorCause::Lost { .. }, .. }))
-            || self.0.node.is_none() && error.is_lasting() && !error.is_of_later_version()
+        let is_served_elsewhere =
+            || self.0.node.as_ref().is_some_and(|node| node.may_lack_hubs(self.0.clock.now()));
+        error.is_lost() || error.is_lasting() && !error.is_of_later_version() && !is_served_elsewhere()
     }
 
     /// Starts the hubs that the store has from before, in the background. Call it before sockets come: from when it
@@ -96,7 +102,7 @@ impl Engine {
     }
 
     /// None if the hub is known already.
-    fn start_kept(&self, hub: HubName) -> Option<oneshot::Receiver<()>> {
+    pub(super) fn start_kept(&self, hub: HubName) -> Option<oneshot::Receiver<()>> {
         if !self.begin_kept(&hub) {
             return None;
         }

@@ -245,7 +245,11 @@ impl Engine {
 
     /// Completes when the process has to end at once.
     pub async fn failed(&self) -> Fatal {
-        self.0.failures.first().await
+        let fatal = self.0.failures.first().await;
+        if let (Fatal::Gone(_), Some(node)) = (&fatal, &self.0.node) {
+            node.check_history().await;
+        }
+        fatal
     }
 
     /// Settles what was asked for before, and closes the logs. What comes later is refused.

@@ -179,15 +179,19 @@ impl ShardTask {
 
     /// Runs until the hub is closed, all senders to the inbox are gone, or the log fails for good. Those who wait for the
     /// start are told how it goes; whoever asked for it says so if it fails.
-    pub(super) async fn run(mut self) {
+    ///
+    /// Returns the error if the log of a running hub has lost history. That ends this hub only.
+    pub(super) async fn run(mut self) -> Option<StoreError> {
         let _guard = self.failures.panic_guard();
-        if let Err(error) = self.drive().await
-            && !self.start.fail(&error)
-        {
-            tracing::error!(%error, "a hub's log cannot be read any more");
-            // Its sessions are gone with it, and only a start brings them back.
-            self.failures.end(error);
+        let error = self.drive().await.err().filter(|error| !self.start.fail(error))?;
+        if error.is_lost() {
+            self.driver.abandon();
+            return Some(error);
         }
+        tracing::error!(%error, "a hub's log cannot be read any more");
+        // Its sessions are gone with it, and only a start brings them back.
+        self.failures.end(error);
+        None
     }
 
     async fn drive(&mut self) -> Result<(), StoreError> {

@@ -117,10 +117,14 @@ impl Engine {
         log: &Arc<dyn Log>,
         clock: &HubClock,
     ) -> Result<(Starting, Vec<Restarted>), HubUnavailable> {
-        for _ in 1..SHARED_ATTEMPTS_MAX {
+        for attempt in 1..SHARED_ATTEMPTS_MAX {
             match self.fold(name, boot, log, clock).await {
                 Err(error) if log.is_shared() && may_be_outdated(&error) => {
                     tracing::debug!(%error, "a hub's checkpoints are read again");
+                    // A single failure is usually a race with the leader's trim.
+                    if attempt > 1 {
+                        log.switch_replicas().await;
+                    }
                 }
                 outcome => return outcome,
             }
@@ -183,7 +187,13 @@ impl Engine {
             let (bounds, failures) = ((from, end), failures.clone());
             let task =
                 ShardTask::new(shard, bounds, start, calls, rates, log, inputs, upkeep, failures, telling);
-            tokio::spawn(task.run());
+            let (engine, name, counts) =
+                (Arc::downgrade(&self.0), name.clone(), Arc::clone(&starting.counts));
+            tokio::spawn(async move {
+                if let Some((loss, engine)) = task.run().await.zip(engine.upgrade()) {
+                    Engine(engine).hub_lost(&name, &counts, loss).await;
+                }
+            });
             starting.inboxes.push(inbox);
             folding.push(is_folded);
             starting.live.push(is_live);
@@ -214,7 +224,9 @@ impl Engine {
                 break Err(error.into());
             }
         };
-        if let Err(HubUnavailable::Log(error)) = &joined {
+        if let Err(HubUnavailable::Log(error)) = &joined
+            && !error.is_lost()
+        {
             // The others may count on this boot by now, and it can't begin a second time.
             self.0.failures.end(error.clone());
         }
@@ -224,7 +236,9 @@ impl Engine {
 
 fn may_be_outdated(error: &HubUnavailable) -> bool {
     match error {
-        HubUnavailable::Log(error) => matches!(error.cause, StoreErrorCause::Trimmed { .. }),
+        HubUnavailable::Log(error) => {
+            matches!(error.cause, StoreErrorCause::Trimmed { .. } | StoreErrorCause::Damaged { .. })
+        }
         other => matches!(other, HubUnavailable::Checkpoint(_)),
     }
 }

@@ -83,6 +83,10 @@ impl<I: Interception> Log for Intercepted<I> {
         self.log.load_all(prefix)
     }
 
+    fn switch_replicas(&self) -> BoxFuture<'static, ()> {
+        self.log.switch_replicas()
+    }
+
     fn outlives_process(&self) -> bool {
         self.log.outlives_process()
     }

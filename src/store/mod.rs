@@ -138,6 +138,12 @@ pub trait Log: Send + Sync + 'static {
     /// A shared log reads the set with the highest term that has a hub part, and nothing if none has one.
     fn load_all(&self, prefix: &str) -> Checkpoints;
 
+    /// Has other servers answer for the log and its checkpoints, because the copies read so far may be damaged. Does nothing
+    /// if there is only one copy.
+    fn switch_replicas(&self) -> BoxFuture<'static, ()> {
+        ready(()).boxed()
+    }
+
     /// Whether the log outlives the process. If not, checkpoints of it are of no use.
     fn outlives_process(&self) -> bool;
 
@@ -241,6 +247,11 @@ impl StoreError {
     /// Returns true if the store or the hub's log had no space for the write.
     pub fn is_full(&self) -> bool {
         matches!(self.cause, StoreErrorCause::Full(_) | StoreErrorCause::LogFull { .. })
+    }
+
+    /// Returns true if the log has lost history.
+    pub fn is_lost(&self) -> bool {
+        matches!(self.cause, StoreErrorCause::Lost { .. })
     }
 
     /// Whether the store was out of reach, so that another attempt may succeed.

@@ -6,6 +6,7 @@
 //! | `moving` | sessions that go from one gateway to another |
 //! | `starting` | what a start refuses, and what it finds |
 //! | `failing` | gateways and servers that are killed, frozen or cut off |
+//! | `losses` | streams that are deleted or rolled back |
 //! | `events` | what the event handler hears at moves, deaths and restarts |
 //! | `rest` | the REST API at any gateway |
 //! | `log` | `oncewire log` |
@@ -25,6 +26,7 @@ mod support;
 mod events;
 mod failing;
 mod log;
+mod losses;
 mod moving;
 mod nodes;
 mod rest;

@@ -114,21 +114,6 @@ async fn a_gateway_that_can_not_read_the_log_does_not_start() {
         .await;
 }
 
-#[tokio::test]
-async fn a_wiped_stream_ends_its_gateway_and_no_session_from_before_is_resumed() {
-    let cluster = Cluster::start();
-    let a = cluster.node("a").await;
-    let socket = a.reliable("ann").await;
-    let ann = socket.identity();
-    cluster.nats.request("$JS.API.STREAM.DELETE.OW_H_chat", "").unwrap();
-    socket.expect_cut().await;
-    assert!(a.expect_exit(1).await.contains("new-epoch"));
-
-    let a = cluster.node("a").await;
-    a.shows("/api/health", r#"{"status":"damaged","damagedHubs":["chat"],"damagedHubCount":1}"#).await;
-    assert_eq!(a.recovery(&ann).status().await, 503);
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_gateway_starts_from_checkpoints_when_the_log_was_trimmed() {
     let cluster = Cluster::start();

@@ -181,6 +181,11 @@ impl ShardDriver {
         self.shard.handle(now, if self.outlives_process { Input::Leave } else { Input::Stop });
     }
 
+    /// The log has lost history: closes all sockets with 1008 (R12).
+    pub fn abandon(mut self) {
+        self.shard.abandon();
+    }
+
     /// Behind a turn's inputs: sees to what would wait for ever while the log and the others always bring something.
     pub fn serve(&mut self, now: Time) {
         if self.shard.poll_timeout().is_some_and(|at| at <= now) {

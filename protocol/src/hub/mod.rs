@@ -102,9 +102,9 @@ use slotmap::{SlotMap, new_key_type};
 
 use crate::log::{BootId, Offset, Proposer, Record, RequestName, Time, chunk_of};
 use crate::session::{
-    MemoryBudget, OutboxLimits, RateLimits, RequestBounds, Session, SessionLimits, SharedOutbox,
+    Closing, MemoryBudget, OutboxLimits, RateLimits, RequestBounds, Session, SessionLimits, SharedOutbox,
 };
-use crate::wire::{ConnectionId, GroupName, UserId};
+use crate::wire::{Close, ConnectionId, GroupName, UserId};
 use attaching::Attaching;
 use checkpoint::Covered;
 use expiry::Expired;
@@ -316,6 +316,16 @@ impl Shard {
     /// messages make one wake.
     pub fn wake_writers(&mut self) {
         self.woken.drain(..).for_each(Waker::wake);
+    }
+
+    /// Closes all sockets without writing to the log, because the log has lost history. The shard must not be used afterwards.
+    pub fn abandon(&mut self) {
+        for session in self.sessions.values() {
+            let mut outbox = session.outbox.lock();
+            outbox.free();
+            self.woken.extend(outbox.close(Closing::Now(Close::RECOVERY_REFUSED)));
+        }
+        self.wake_writers();
     }
 
     /// Which shard this is.

@@ -57,7 +57,7 @@ async fn listen(log: &dyn Log) -> Result<Gateways, StoreError> {
 
 fn problems_of(gateways: &Gateways) -> Vec<String> {
     let mut problems = Vec::new();
-    if !gateways.values().any(|status| status.health == "ready") {
+    if !gateways.values().any(|status| ["ready", "damaged"].contains(&status.health.as_str())) {
         problems.push("no gateway is ready: start one, or look at the logs of those that run. Without a quorum of NATS servers none can be heard".to_owned());
     }
     let missed: BTreeSet<_> = gateways.values().flat_map(|status| &status.misses).collect();

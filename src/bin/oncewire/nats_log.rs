@@ -1,4 +1,4 @@
-//! `oncewire log` on a cluster. Looking works while gateways run; changing does not.
+//! `oncewire log` on a cluster. Looking works while gateways run. Changing does not, unless the hub has lost history.
 
 use std::sync::Arc;
 
@@ -45,8 +45,8 @@ pub async fn run(config: &Config, only: Option<&HubName>, work: Work) -> Result<
             |hub| refuse(format!("there is no hub {hub} in NATS")),
         );
     }
-    if matches!(work, Work::Remove(_)) && store.has_gateways().await {
-        return refuse("a gateway is connected to this cluster: stop all gateways first".to_owned());
+    if matches!(work, Work::Remove(_)) && store.has_gateways().await && !are_lost(&store, &hubs).await {
+        return refuse("a gateway is connected to this cluster: stop all gateways first, or name a hub that has lost history with --hub".to_owned());
     }
     let mut failures = 0;
     for hub in &hubs {
@@ -60,6 +60,16 @@ pub async fn run(config: &Config, only: Option<&HubName>, work: Work) -> Result<
         store.close_hub(hub, Default::default()).await.map_err(runtime_failure)?;
     }
     if failures > 0 { refuse(format!("hubs that failed: {failures}")) } else { Ok(()) }
+}
+
+/// Returns true if all these hubs have lost history, so that no gateway can serve them.
+async fn are_lost(store: &NatsStore, hubs: &[HubName]) -> bool {
+    for hub in hubs {
+        if !store.open(hub).await.is_err_and(|error| error.is_lost()) {
+            return false;
+        }
+    }
+    true
 }
 
 async fn inspect(store: &NatsStore, hub: &HubName) -> anyhow::Result<String> {

@@ -10,6 +10,7 @@ use oncewire_protocol::cluster::{Evacuation, PROBE_MS, SendAway};
 use oncewire_protocol::log::{Beat, Body, BootId, NodeStatus, Proposer, RECORD_VERSION, Record};
 use tokio::time::{sleep, timeout};
 
+use super::losses::restart_lost_hubs;
 use super::{CLOCK_SKEW_MS_MAX, CLOCK_SKEW_MS_WARNING, Node, Standing};
 use crate::engine::{Engine, Fatal, HubCounts, wall_clock};
 use crate::store::{Probe, Tail};
@@ -59,6 +60,7 @@ impl Task<'_> {
             never = self.write_beats(health) => Ok(never),
             never = self.probe() => Ok(never),
             never = self.find_hubs() => Ok(never),
+            never = restart_lost_hubs(self.engine) => Ok(never),
         }
     }
 

@@ -6,15 +6,17 @@
 //! ```
 
 mod beats;
+mod losses;
 mod peers;
 mod roster;
 
 pub use roster::NodeReport;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use oncewire_protocol::cluster::{Liveness, SendAway};
-use oncewire_protocol::log::{BootId, NodeCheckpoint, NodeName};
+use oncewire_protocol::log::{BootId, NodeCheckpoint, NodeName, Time};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, watch};
 
@@ -29,6 +31,11 @@ const CLOCK_SKEW_MS_MAX: u64 = 10_000;
 /// Recoveries that may wait to learn whether their hub exists; more get 503. Anybody can send one, without a token, and each
 /// holds a place among the handshakes.
 const UNKNOWN_HUB_RECOVERIES_MAX: usize = 64;
+
+/// After so many of its own beats, a gateway has heard all others that run.
+const BEATS_TO_HEAR_ALL: u64 = 3;
+/// How long a gateway that was declared gone checks the cluster's log before it exits.
+const LAST_CHECK_WAIT: Duration = Duration::from_secs(10);
 
 /// How a gateway stands in its cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -92,6 +99,19 @@ impl Node {
             Some(namesake) => self.check_namesake(namesake.boot).await,
             None => Ok(()),
         }
+    }
+
+    /// Returns true if another gateway may serve a hub that this one does not.
+    pub(super) fn may_lack_hubs(&self, now: Time) -> bool {
+        let has_heard_all = self.liveness.lock().beats() >= BEATS_TO_HEAR_ALL;
+        !has_heard_all || self.roster.lock().others_serve_more(now, &self.name)
+    }
+
+    /// Reads the cluster's log to its end, so that the store finds and records a rollback. The others may have declared this
+    /// gateway gone in a rolled-back log, and then it has the only evidence.
+    pub(super) async fn check_history(&self) {
+        // The store has logged a loss, and other errors don't matter now.
+        let _ = tokio::time::timeout(LAST_CHECK_WAIT, self.cluster.log().end_now()).await;
     }
 
     async fn check_namesake(&self, boot: BootId) -> Result<(), Fatal> {

@@ -65,6 +65,12 @@ impl Roster {
         secrets.next().is_some_and(|first| secrets.any(|other| other != first))
     }
 
+    /// Returns true if a gateway that is not silent serves more hubs than the named one.
+    pub(super) fn others_serve_more(&self, now: Time, name: &NodeName) -> bool {
+        let own = self.nodes.get(name).map_or(0, |heard| heard.status.hubs);
+        self.nodes.values().any(|heard| heard.status.hubs > own && now < heard.at.plus_ms(SILENT_MS))
+    }
+
     pub(super) fn reports(&self, now: Time) -> Vec<NodeReport> {
         let reports = self.nodes.iter().map(|(name, heard)| NodeReport {
             name: name.clone(),

@@ -14,6 +14,7 @@ use super::errors::Result;
 use super::fitness;
 use super::layout::Kind;
 use super::log::NatsLog;
+use super::losses::Losses;
 use super::stream::{Info, Stream};
 use crate::store::{
     Cluster, ClusterReport, Log, Probe, ReplicaReport, StoreError, StoreErrorCause, StreamReport,
@@ -27,6 +28,7 @@ const REPORT_STREAMS_AT_ONCE: usize = 32;
 pub(super) struct NatsCluster {
     pub connection: Arc<Connection>,
     pub beats: Arc<NatsLog>,
+    pub losses: Arc<Losses>,
 }
 
 impl NatsCluster {
@@ -84,7 +86,15 @@ impl Cluster for NatsCluster {
     }
 
     fn report(&self) -> BoxFuture<'static, Result<ClusterReport>> {
-        report(Arc::clone(&self.connection)).boxed()
+        let (connection, losses) = (Arc::clone(&self.connection), Arc::clone(&self.losses));
+        async move {
+            let (report, lost) = tokio::join!(report(connection), losses.problems());
+            let mut report = report?;
+            let unread = |error| vec![format!("the record of lost hubs can't be read: {error}")];
+            report.problems.extend(lost.unwrap_or_else(unread));
+            Ok(report)
+        }
+        .boxed()
     }
 }
 
@@ -110,9 +120,10 @@ async fn report(connection: Arc<Connection>) -> Result<ClusterReport> {
     for (kind, info, stream) in asked.buffered(REPORT_STREAMS_AT_ONCE).collect::<Vec<_>>().await {
         match info {
             Ok(Some(info)) => add_stream(&mut report, &stream, kind, info),
-            Ok(None) => report
-                .problems
-                .push(format!("stream {} is gone: restart the gateways one by one", stream.name)),
+            Ok(None) => report.problems.push(format!(
+                "stream {} is gone: restart one gateway, then run `oncewire log verify`",
+                stream.name
+            )),
             Err(error) => {
                 report.problems.push(format!("stream {}: {error}; check the NATS servers", stream.name))
             }

@@ -105,6 +105,11 @@ impl Connection {
         self.client.connection_state() == State::Connected
     }
 
+    /// Counts the connections made. It changes before anything is received over a new one.
+    pub fn number(&self) -> u64 {
+        self.client.statistics().connects.load(std::sync::atomic::Ordering::Relaxed)
+    }
+
     /// The most bytes that one message may carry.
     pub fn payload_bytes_max(&self) -> usize {
         self.client.max_payload().saturating_sub(HEADERS_BYTES)

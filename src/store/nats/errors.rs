@@ -4,6 +4,9 @@ use oncewire_protocol::log::Certainty;
 
 use crate::store::{StoreError, StoreErrorCause};
 
+const LOSS_ADVICE: &str = ". Run `oncewire log new-epoch --hub NAME` for each lost hub. It gives up the hub's sessions \
+                           and messages. The gateways may keep running";
+
 pub(super) type Result<T, E = StoreError> = std::result::Result<T, E>;
 
 pub(super) fn definite(cause: StoreErrorCause) -> StoreError {
@@ -30,7 +33,11 @@ pub(super) fn damaged(stream: &str, what: impl ToString) -> StoreError {
 
 /// A stream no longer has what it acknowledged (R12).
 pub(super) fn history_lost(stream: &str, evidence: &str) -> StoreError {
-    let advice = "It was wiped or restored, or NATS lost data. If its hub does not start again, stop all gateways and run \
-                  `oncewire log new-epoch`";
-    damaged(stream, format!("history is lost: {evidence}. {advice}"))
+    let (place, what) = (format!("NATS stream {stream}"), format!("{evidence}{LOSS_ADVICE}"));
+    definite(StoreErrorCause::Lost { place, what })
+}
+
+/// The text of a loss without the advice.
+pub(super) fn evidence_of(what: &str) -> &str {
+    what.trim_end_matches(LOSS_ADVICE)
 }

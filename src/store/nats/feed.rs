@@ -3,6 +3,9 @@
 //! NATS republishes each message that it has stored, but does not promise that it arrives. So the feed takes only the
 //! message right after its last one, and reads from the stream after a gap or a silence. It never waits for a tail: a tail
 //! that falls behind what the feed keeps reads from the stream itself.
+//!
+//! A stream that was rolled back may have grown again, so its length proves nothing. After each reconnect, and after any other
+//! sign of a different history, the feed takes nothing until the leader has shown it the last message that it took.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -11,13 +14,13 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use async_nats::Subscriber;
-use futures_util::StreamExt;
+use futures_util::{FutureExt, StreamExt};
 use oncewire_protocol::log::{Offset, Record};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::sleep;
 
-use super::connection::RETRY_PAUSE;
+use super::connection::{RETRY_PAUSE, SUBSCRIPTION_MESSAGES_MAX};
 use super::errors::{Result, definite, history_lost, unreachable};
 use super::group::{Group, Header, offset_of};
 use super::source::Source;
@@ -31,8 +34,6 @@ const SILENCE_MIN: Duration = Duration::from_millis(250);
 const SILENCE_MAX: Duration = Duration::from_secs(4);
 /// How often the leader is asked about the stream.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// So many answers in a row must show a loss. A single one may come from a server that has just lost the lead.
-pub(super) const LOSS_ANSWERS: usize = 3;
 
 pub(super) struct Feed {
     pub source: Source,
@@ -63,6 +64,10 @@ pub(super) struct State {
     pub own_sequence: Option<u64>,
     pub kept_bytes: usize,
     pub failure: Option<StoreError>,
+    /// A loss that was found outside the feed. It becomes the failure once it is recorded.
+    loss: Option<StoreError>,
+    /// The number of the connection over which the stream is known to continue this history.
+    verified: Option<u64>,
     /// The lane's group in flight. It need not be decoded.
     own: Option<(Header, Arc<[Arc<Record>]>)>,
     /// The header and the size of the last message taken.
@@ -108,6 +113,7 @@ impl Feed {
     /// A feed that stands at the end of its stream.
     pub async fn at_end(source: Source, info: &Info) -> Result<Self> {
         let mut state = State { last: info.state.last_seq, ..State::default() };
+        state.verified = Some(source.stream.connection.number());
         state.learn(info);
         if let Some(stored) = source.stream.last(&source.subject).await? {
             let group = Group::decode(&source.stream.name, &stored)?;
@@ -121,15 +127,31 @@ impl Feed {
         Ok(Self { source, state: Mutex::new(state), health, changed: Notify::new(), behind: Notify::new() })
     }
 
-    /// Follows the stream until the log is closed or fails.
-    pub async fn run(self: Arc<Self>, live: Subscriber) {
+    /// Follows the stream until the log is closed or fails. Returns the error to pass to [`Feed::fail`].
+    pub async fn run(&self, live: Subscriber) -> StoreError {
         let Err(error) = tokio::select! {
             ended = self.follow(live) => ended,
             ended = self.watch_over() => ended,
-            ended = self.until(|_| None) => ended,
+            ended = self.until(|state| state.loss.clone()) => ended.and_then(Err),
         };
-        // Tails have folded what the stream no longer continues. Only a new start can tell what holds.
-        self.fail(definite(StoreErrorCause::Fatal(error.to_string())));
+        // After any other failure, only a new start can tell what the stream holds.
+        if error.is_lost() { error } else { definite(StoreErrorCause::Fatal(error.to_string())) }
+    }
+
+    /// Stops the feed because the log has lost history. The feed fails once the loss is recorded.
+    pub fn report_loss(&self, loss: StoreError) {
+        self.state.lock().loss.get_or_insert(loss);
+        self.changed.notify_waiters();
+    }
+
+    /// Returns true if the stream is known to continue the history that the feed has taken.
+    pub fn is_verified(&self) -> bool {
+        self.state.lock().verified == Some(self.source.stream.connection.number())
+    }
+
+    /// Returns the feed's failure if it is a loss.
+    pub fn loss(&self) -> Option<StoreError> {
+        self.state.lock().failure.clone().filter(StoreError::is_lost)
     }
 
     /// Ends the feed, the lane and the tails. The first failure counts.
@@ -177,6 +199,7 @@ impl Feed {
 
     /// Asks the leader once for the stream's last sequence. The inner error says that the answer shows a loss.
     pub async fn ask_leader(&self) -> Result<Result<u64>> {
+        self.loss().map_or(Ok(()), Err)?;
         let known = self.state.lock().known;
         let info = self.source.stream.info().await?;
         Ok(self.source.check(info.as_ref(), known).map(|info| {
@@ -187,7 +210,7 @@ impl Feed {
     }
 
     async fn watch_over(&self) -> Result<Infallible> {
-        let (stream, mut losses, mut stuck) = (&self.source.stream, 0, Duration::ZERO);
+        let (stream, mut stuck) = (&self.source.stream, Duration::ZERO);
         loop {
             let missed = self.missing();
             sleep(CHECK_INTERVAL).await;
@@ -199,17 +222,29 @@ impl Feed {
                 stuck += CHECK_INTERVAL;
             }
             match answer {
-                Ok(Err(loss)) if losses + 1 == LOSS_ANSWERS => return Err(loss),
-                Ok(Err(_)) => losses += 1,
+                Ok(Err(_)) => self.confirm_loss().await?,
                 _ if stuck > 2 * stream.connection.patience.give_up => {
                     return Err(unreachable(format!(
                         "stream {} has a leader, but its next message can't be read: check the link and the permissions",
                         stream.name
                     )));
                 }
-                _ => losses = 0,
+                _ => {}
             }
             self.tidy();
+        }
+    }
+
+    /// Fails if the loss that an answer showed is real.
+    async fn confirm_loss(&self) -> Result<()> {
+        let known = {
+            let mut state = self.state.lock();
+            state.verified = None;
+            state.known
+        };
+        match self.source.confirm(known).await {
+            Err(error) if error.is_lost() => Err(error),
+            _ => Ok(()),
         }
     }
 
@@ -234,7 +269,7 @@ impl Feed {
                 Ok(()) = changes.changed() => silence = SILENCE_MIN,
                 () = sleep(wait) => silence = SILENCE_MAX.min(silence * 2),
             }
-            match self.catch_up().await {
+            match self.catch_up(&mut live).await {
                 Err(error) if !error.may_pass() => return Err(error),
                 _ => {}
             }
@@ -242,7 +277,8 @@ impl Feed {
     }
 
     /// Reads once, and then on up to what is known to be stored.
-    async fn catch_up(&self) -> Result<()> {
+    async fn catch_up(&self, live: &mut Subscriber) -> Result<()> {
+        self.verify(live).await?;
         let (last, last_bytes, known) = {
             let state = self.state.lock();
             (state.last, state.last_message.map_or(0, |(_, bytes)| bytes), state.known)
@@ -252,11 +288,37 @@ impl Feed {
         for stored in stream.read_direct(subject, last.max(1), last_bytes + READ_BYTES).await? {
             self.take(&stored)?;
         }
+        self.verify(live).await?;
         while let Some(next) = self.missing().filter(|next| *next <= known) {
+            self.verify(live).await?;
             for stored in self.source.read(next).await? {
                 self.take(&stored)?;
             }
         }
+        Ok(())
+    }
+
+    /// Checks that the leader has the last message taken, unless that was done over this connection already.
+    async fn verify(&self, live: &mut Subscriber) -> Result<()> {
+        let Source { stream, subject, .. } = &self.source;
+        let connection = Some(stream.connection.number());
+        let (last, last_message) = match &*self.state.lock() {
+            state if state.verified == connection => return Ok(()),
+            state => (state.last, state.last_message),
+        };
+        // These may belong to the history before a rollback.
+        for _ in 0..SUBSCRIPTION_MESSAGES_MAX {
+            live.next().now_or_never();
+        }
+        if let Some((header, _)) = last_message {
+            let short = || unreachable(format!("stream {} does not reach message {last}", stream.name));
+            // A later message means that this one was trimmed.
+            let stored = stream.next(subject, last).await?.ok_or_else(short)?;
+            if stored.sequence == last && Header::of(&stored.bytes) != Some(header) {
+                return Err(history_lost(&stream.name, &format!("message {last} is not what it was")));
+            }
+        }
+        self.state.lock().verified = connection;
         Ok(())
     }
 
@@ -266,13 +328,17 @@ impl Feed {
         (state.known > state.last).then_some(state.last + 1)
     }
 
-    /// Takes a message if it is the next one. Returns false if there is a gap before it.
+    /// Takes a message if it is the next one. Returns false if there is a gap before it, or the history must be verified.
     fn take(&self, stored: &Stored) -> Result<bool> {
         let (name, sequence, header) = (&self.source.stream.name, stored.sequence, Header::of(&stored.bytes));
         let mut state = self.state.lock();
         state.known = state.known.max(sequence);
         if sequence == state.last && state.last_message.is_some_and(|(last, _)| Some(last) != header) {
-            return Err(history_lost(name, &format!("message {sequence} is not what it was")));
+            // Any replica may have sent it, so the leader decides.
+            state.verified = None;
+        }
+        if state.verified != Some(self.source.stream.connection.number()) {
+            return Ok(false);
         }
         if sequence != state.last + 1 {
             return Ok(sequence <= state.last);

@@ -1,6 +1,6 @@
-//! The stream of small values: the secret, and a note for each hub of how far its log has come.
+//! The stream of small values: the secret, a note for each log of how far it has come, and the entries of `losses.rs`.
 //!
-//! The note lets a start find a hub's stream that was wiped or restored while no gateway ran. It is the epoch as u128 and a
+//! The note lets a start find a stream that was wiped or restored while no gateway ran. It is the epoch as u128 and a
 //! sequence as u64, both little-endian. It can't show that all streams were restored together.
 
 use std::sync::Arc;
@@ -20,6 +20,8 @@ use super::stream::Stream;
 
 /// How often the note of a hub is renewed while its log grows.
 const NOTE_INTERVAL: Duration = Duration::from_secs(10);
+/// How many leaders in turn are asked for a secret that should be there.
+const SECRET_LEADERS_MAX: usize = 3;
 
 #[derive(Clone)]
 pub(super) struct Keys(Stream);
@@ -32,10 +34,28 @@ impl Keys {
     /// One attempt to read the secret, or to be the first who makes it.
     pub async fn secret(&self) -> Result<[u8; 32]> {
         let subject = self.0.connection.settings.subject("keys.reconnection");
-        if let Some(stored) = self.0.last(&subject).await? {
+        let mut stored = self.0.last(&subject).await?;
+        let is_missing = stored.is_none() && self.0.info().await?.is_some_and(|info| info.state.last_seq > 0);
+        if is_missing {
+            // Another gateway has just made it, or only this leader lacks it.
+            for _ in 0..SECRET_LEADERS_MAX {
+                stored = self.0.last(&subject).await?;
+                if stored.is_some() {
+                    break;
+                }
+                self.0.step_down().await;
+            }
+        }
+        if let Some(stored) = stored {
             return stored.bytes[..]
                 .try_into()
                 .map_err(|_| damaged(&self.0.name, "the secret is not 32 bytes long"));
+        }
+        if is_missing {
+            tracing::warn!(
+                stream = self.0.name,
+                "the reconnection secret is missing: sessions that used it are lost"
+            );
         }
         let (secret, mut only_first) = (rand::random::<[u8; 32]>(), HeaderMap::new());
         only_first.insert(header::NATS_EXPECTED_LAST_SUBJECT_SEQUENCE, "0");
@@ -48,45 +68,69 @@ impl Keys {
 
     /// The hubs that have a note.
     pub async fn hubs(&self) -> Result<Vec<HubName>> {
-        let tokens = self.0.tokens_below(&self.0.connection.settings.subject("keys.hub")).await?;
+        self.hubs_below("hub").await
+    }
+
+    /// The hubs that have a key `<parent>.<hub>`.
+    pub async fn hubs_below(&self, parent: &str) -> Result<Vec<HubName>> {
+        let tokens = self.0.tokens_below(&self.subject(parent)).await?;
         Ok(tokens.iter().filter_map(|(token, _)| hub_of_token(token)).collect())
     }
 
-    /// A hub's epoch, and a sequence that its stream has had.
-    pub async fn note(&self, hub: &HubName) -> Result<Option<(LogEpoch, u64)>> {
-        let Some(mut stored) = self.0.last(&self.subject(hub)).await? else { return Ok(None) };
-        let note = stored.bytes.try_get_u128_le().map(LogEpoch).ok().zip(stored.bytes.try_get_u64_le().ok());
-        note.map(Some).ok_or_else(|| damaged(&self.0.name, format!("the note of hub {hub} is too short")))
+    /// One attempt to read a value from the leader.
+    pub async fn get(&self, key: &str) -> Result<Option<Bytes>> {
+        Ok(self.0.last(&self.subject(key)).await?.map(|stored| stored.bytes))
+    }
+
+    /// One attempt to store a value.
+    pub async fn put(&self, key: &str, value: Vec<u8>) -> Result<()> {
+        self.0.connection.publish(&self.subject(key), None, value.into(), ANSWER_WAIT).await.map(drop)
+    }
+
+    pub async fn delete(&self, key: &str) -> Result<()> {
+        self.0.purge(Some(&self.subject(key)), None).await
+    }
+
+    /// A log's epoch, and a sequence that its stream has had.
+    pub async fn note(&self, kind: &Kind) -> Result<Option<(LogEpoch, u64)>> {
+        let key = note_key(kind);
+        let Some(mut bytes) = self.get(&key).await? else { return Ok(None) };
+        let note = bytes.try_get_u128_le().map(LogEpoch).ok().zip(bytes.try_get_u64_le().ok());
+        note.map(Some).ok_or_else(|| damaged(&self.0.name, format!("the note {key} is too short")))
     }
 
     /// One attempt to note where a feed stands.
-    pub async fn write_note(&self, hub: &HubName, feed: &Feed) -> Result<()> {
+    pub async fn write_note(&self, kind: &Kind, feed: &Feed) -> Result<()> {
         let note = [&feed.source.epoch.0.to_le_bytes()[..], &feed.state.lock().last.to_le_bytes()].concat();
-        self.0.connection.publish(&self.subject(hub), None, note.into(), ANSWER_WAIT).await.map(drop)
+        self.put(&note_key(kind), note).await
     }
 
-    /// Renews a hub's note until its feed ends.
-    pub async fn keep_note(self, hub: HubName, feed: Arc<Feed>) {
+    /// Renews a log's note until its feed ends.
+    pub async fn keep_note(self, kind: Kind, feed: Arc<Feed>) {
         let mut noted = 0;
         while tokio::time::timeout(NOTE_INTERVAL, feed.until(|_| None::<()>)).await.is_err() {
             let last = feed.state.lock().last;
-            if last > noted && self.renew_note(&hub, &feed).await.is_ok() {
+            if last > noted && self.renew_note(&kind, &feed).await.is_ok() {
                 noted = last;
             }
         }
     }
 
     /// Asks the leader first, so that a gateway that wakes up late does not bring back the note of a removed hub.
-    pub async fn renew_note(&self, hub: &HubName, feed: &Feed) -> Result<()> {
+    pub async fn renew_note(&self, kind: &Kind, feed: &Feed) -> Result<()> {
         feed.ask_leader().await??;
-        self.write_note(hub, feed).await
+        self.write_note(kind, feed).await
     }
 
-    pub async fn delete_note(&self, hub: &HubName) -> Result<()> {
-        self.0.purge(Some(&self.subject(hub)), None).await
+    pub async fn delete_note(&self, kind: &Kind) -> Result<()> {
+        self.delete(&note_key(kind)).await
     }
 
-    fn subject(&self, hub: &HubName) -> String {
-        self.0.connection.settings.subject(&format!("keys.hub.{}", token(hub)))
+    fn subject(&self, key: &str) -> String {
+        self.0.connection.settings.subject(&format!("keys.{key}"))
     }
+}
+
+fn note_key(kind: &Kind) -> String {
+    if let Kind::Hub(hub) = kind { format!("hub.{}", token(hub)) } else { "cluster".to_owned() }
 }

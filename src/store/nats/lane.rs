@@ -260,7 +260,8 @@ impl Lane {
                     &source.stream.name,
                     &format!("two messages were stored as message {sequence}"),
                 );
-                return Err(definite(StoreErrorCause::Fatal(loss.to_string())));
+                self.feed.report_loss(loss);
+                return self.feed.until(|_| None).await;
             }
             self.pause(&unreachable(format!("stream {} can't be read", source.stream.name))).await;
         }

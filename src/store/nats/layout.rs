@@ -98,10 +98,21 @@ impl Kind {
 
     /// Creates the stream in a new epoch, unless it is there, and checks it.
     pub async fn ensure(&self, connection: &Arc<Connection>) -> Result<Info> {
+        self.ensure_in(connection, 0).await
+    }
+
+    /// The same for a hub, whose stream keeps the generation (`losses.rs`) in which it was created.
+    pub async fn ensure_in(&self, connection: &Arc<Connection>, generation: u64) -> Result<Info> {
         let stream = self.stream(connection);
         let info = match stream.info().await? {
             Some(info) => info,
-            None => stream.create(&self.config(&connection.settings, LogEpoch(rand::random()))).await?,
+            None => {
+                let mut config = self.config(&connection.settings, LogEpoch(rand::random()));
+                if generation > 0 {
+                    config["metadata"]["generation"] = json!(generation.to_string());
+                }
+                stream.create(&config).await?
+            }
         };
         self.check(&connection.settings, &info).map(|()| info)
     }
@@ -137,6 +148,11 @@ impl Kind {
 /// Where NATS republishes what a log has stored.
 pub(super) fn live_subject(settings: &NatsSettings, LogEpoch(epoch): LogEpoch) -> String {
     settings.subject(&format!("live.{epoch:032x}"))
+}
+
+/// The generation in which a stream was created.
+pub(super) fn generation_of(info: &Info) -> u64 {
+    info.config["metadata"]["generation"].as_str().and_then(|text| text.parse().ok()).unwrap_or(0)
 }
 
 /// The epoch of a stream. Fails if the stream is not one of this layout.

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use async_nats::Subscriber;
 use futures_util::future::{BoxFuture, FutureExt, TryFutureExt, join, ready};
 use futures_util::stream::StreamExt;
 use oncewire_protocol::log::{LogEpoch, Offset, Record};
@@ -16,6 +17,7 @@ use super::feed::Feed;
 use super::group::{offset_of, sequence_of};
 use super::lane::Lane;
 use super::layout::{Kind, epoch_of, live_subject};
+use super::losses::Losses;
 use super::source::Source;
 use super::stream::Info;
 use super::tail::tail;
@@ -33,15 +35,23 @@ pub(super) struct NatsLog {
 }
 
 impl NatsLog {
-    pub async fn open(connection: &Arc<Connection>, kind: &Kind, info: &Info) -> Result<Arc<Self>> {
+    pub async fn open(
+        connection: &Arc<Connection>,
+        kind: &Kind,
+        info: &Info,
+        losses: &Arc<Losses>,
+    ) -> Result<Arc<Self>> {
         let (settings, epoch) = (&connection.settings, epoch_of(info)?);
         let source = Source::new(connection, kind, epoch);
-        source.check(Some(info), 0)?;
         let live = connection.subscribe(live_subject(settings, epoch)).await?;
         let feed = Arc::new(Feed::at_end(source, info).await?);
         let lane = Arc::new(Lane::new(Arc::clone(&feed), kind.bytes_max(settings)));
+        if let Kind::Hub(hub) = kind {
+            losses.watch(hub, &feed, info);
+        }
+        let following = follow(Arc::clone(&feed), live, kind.clone(), Arc::clone(losses));
         // One task, so that the lane sends its next group before the shards fold the last one.
-        tokio::spawn(join(Arc::clone(&feed).run(live), Arc::clone(&lane).run()));
+        tokio::spawn(join(following, Arc::clone(&lane).run()));
         let sets = format!("{}.{:032x}", kind.sets_subject(settings), epoch.0);
         let sets = Arc::new(Sets::new(Kind::Checkpoints.stream(connection), sets));
         Ok(Arc::new(Self { feed, lane, sets, last_end: Arc::default() }))
@@ -60,6 +70,13 @@ impl NatsLog {
         self.abandon();
         ended.map(drop).map_err(|_| in_doubt(unreachable("the last append was not acknowledged")))
     }
+}
+
+/// Runs a feed. A loss is recorded before the log's users learn of it, so that a restart can't forget what was reported.
+async fn follow(feed: Arc<Feed>, live: Subscriber, kind: Kind, losses: Arc<Losses>) {
+    let error = feed.run(live).await;
+    losses.record(&kind, &feed, &error).await;
+    feed.fail(error);
 }
 
 /// Asks the leader where the stream ends, and waits out an election.
@@ -153,6 +170,12 @@ impl Log for NatsLog {
             Ok(futures_util::stream::iter(parts).chunks(PORTION_PARTS).map(Ok))
         };
         load.try_flatten_stream().boxed()
+    }
+
+    fn switch_replicas(&self) -> BoxFuture<'static, ()> {
+        let log = self.feed.source.stream.clone();
+        let checkpoints = Kind::Checkpoints.stream(&log.connection);
+        async move { join(log.step_down(), checkpoints.step_down()).map(drop).await }.boxed()
     }
 
     fn outlives_process(&self) -> bool {

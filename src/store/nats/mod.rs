@@ -8,7 +8,7 @@
 //! | `OW_H_<hub>` | `ow.log.<hub>.<epoch>` | a hub's log, in groups (`group.rs`) |
 //! | `OW_CLUSTER` | `ow.cluster.<epoch>` | the log of beats, for an hour |
 //! | `OW_CHECKPOINTS` | `ow.cp.<hub>.<epoch>.<term>` | sets of checkpoints (`set.rs`) |
-//! | `OW_KEYS` | `ow.keys.reconnection`, `ow.keys.hub.<hub>` | the secret, and how far each log has come (`keys.rs`) |
+//! | `OW_KEYS` | `ow.keys.reconnection`, `ow.keys.hub.<hub>`, ... | the secret, how far each log has come (`keys.rs`), and losses (`losses.rs`) |
 //!
 //! NATS republishes each log to `ow.live.<epoch>`. Probes go to `ow.node.<boot>`.
 //!
@@ -28,6 +28,7 @@ mod keys;
 mod lane;
 mod layout;
 mod log;
+mod losses;
 mod set;
 mod settings;
 mod source;
@@ -40,9 +41,8 @@ pub use settings::NatsSettings;
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
-use std::time::Duration;
 
-use futures_util::future::{BoxFuture, FutureExt, join_all};
+use futures_util::future::{BoxFuture, FutureExt, OptionFuture, join_all};
 use oncewire_protocol::log::{BootId, Time};
 use oncewire_protocol::wire::HubName;
 use parking_lot::Mutex;
@@ -51,16 +51,13 @@ use super::{Cluster, Log, Probe, Store, StoreError, StoreErrorCause};
 use cluster::NatsCluster;
 use connection::Connection;
 use errors::{Result, definite, unfit, unreachable};
-use feed::LOSS_ANSWERS;
 use keys::Keys;
 use layout::Kind;
 use log::NatsLog;
+use losses::Losses;
 use settings::Patience;
-use source::Source;
 use stream::{Info, Stream};
 
-/// The pause before a leader is asked again whose answer showed a loss.
-const LOSS_PAUSE: Duration = Duration::from_secs(1);
 /// Questions whether a hub exists that are under way at once; more wait. Anybody can cause one, without a token.
 const LOOKUPS_MAX: usize = 4;
 
@@ -69,6 +66,7 @@ pub struct NatsStore {
     connection: Arc<Connection>,
     cluster: Arc<NatsCluster>,
     keys: Keys,
+    losses: Arc<Losses>,
     /// False for a tool, which creates nothing.
     is_gateway: bool,
     /// The open logs; none once the store is closed.
@@ -98,7 +96,8 @@ impl NatsStore {
             unfit(format!("NATS has no stream {}: start a gateway first, or check nats_prefix", stream.name))
         };
         let beats = connection.patiently(|| stream.info()).await?.ok_or_else(unused)?;
-        Self::new(connection, &beats, false).await
+        let losses = Losses::new(&connection, false);
+        Self::new(connection, &beats, losses, false).await
     }
 
     /// Whether a gateway may be connected to these streams.
@@ -116,20 +115,35 @@ impl NatsStore {
         fitness::check_replicas(&settings)?;
         let connection = Arc::new(Connection::open(settings, patience).await?);
         connection.patiently(|| fitness::check_servers(&connection)).await?;
-        let (beats, ..) = tokio::try_join!(
-            connection.patiently(|| Kind::Beats.ensure(&connection)),
+        tokio::try_join!(
             connection.patiently(|| Kind::Keys.ensure(&connection)),
             connection.patiently(|| Kind::Checkpoints.ensure(&connection)),
         )?;
-        let store = Self::new(connection, &beats, true).await?;
+        let losses = Losses::new(&connection, true);
+        connection.patiently(|| losses.check_cluster()).await?;
+        let beats = connection.patiently(|| Kind::Beats.ensure(&connection)).await?;
+        let store = Self::new(connection, &beats, Arc::clone(&losses), true).await?;
+        let beats = &store.cluster.beats.feed;
+        tokio::spawn(store.keys.clone().keep_note(Kind::Beats, Arc::clone(beats)));
+        tokio::spawn(losses.keep_in_sync(Arc::clone(beats)));
         store.connection.patiently(|| store.cluster.answer_probes(boot)).await?;
         Ok(store)
     }
 
-    async fn new(connection: Arc<Connection>, beats: &Info, is_gateway: bool) -> Result<Self> {
-        let beats = connection.patiently(|| NatsLog::open(&connection, &Kind::Beats, beats)).await?;
+    async fn new(
+        connection: Arc<Connection>,
+        beats: &Info,
+        losses: Arc<Losses>,
+        is_gateway: bool,
+    ) -> Result<Self> {
+        let beats = connection.patiently(|| NatsLog::open(&connection, &Kind::Beats, beats, &losses)).await?;
         Ok(Self {
-            cluster: Arc::new(NatsCluster { connection: Arc::clone(&connection), beats }),
+            cluster: Arc::new(NatsCluster {
+                connection: Arc::clone(&connection),
+                beats,
+                losses: Arc::clone(&losses),
+            }),
+            losses,
             keys: Keys::new(&connection),
             connection,
             is_gateway,
@@ -140,7 +154,12 @@ impl NatsStore {
     }
 
     async fn open_log(&self, hub: HubName) -> Result<Arc<NatsLog>> {
-        if let Some(log) = self.with_logs(|logs| logs.get(&hub).cloned())? {
+        let cached = self.with_logs(|logs| {
+            // The hub may have a new log by now.
+            logs.retain(|other, log| *other != hub || log.feed.loss().is_none());
+            logs.get(&hub).cloned()
+        })?;
+        if let Some(log) = cached {
             return Ok(log);
         }
         let log = self.connection.patiently(|| self.try_open(&hub)).await?;
@@ -149,7 +168,7 @@ impl NatsStore {
 
     async fn try_open(&self, hub: &HubName) -> Result<Arc<NatsLog>> {
         let kind = Kind::Hub(hub.clone());
-        let info = match self.find(hub).await? {
+        let info = match self.losses.check_hub(hub).await? {
             Some(info) => info,
             None if self.is_gateway => self.create(hub).await?,
             None => {
@@ -159,31 +178,13 @@ impl NatsStore {
                 }));
             }
         };
-        let log = NatsLog::open(&self.connection, &kind, &info).await?;
+        let log = NatsLog::open(&self.connection, &kind, &info, &self.losses).await?;
         if self.is_gateway {
             kind.check(&self.connection.settings, &info)?;
-            self.keys.write_note(hub, &log.feed).await?;
-            tokio::spawn(self.keys.clone().keep_note(hub.clone(), Arc::clone(&log.feed)));
+            self.keys.write_note(&kind, &log.feed).await?;
+            tokio::spawn(self.keys.clone().keep_note(kind, Arc::clone(&log.feed)));
         }
         Ok(log)
-    }
-
-    /// A hub's stream, if it has one. Fails if the stream has less than the hub's note says.
-    async fn find(&self, hub: &HubName) -> Result<Option<Info>> {
-        let (kind, mut losses) = (Kind::Hub(hub.clone()), 0);
-        loop {
-            // The note first: whoever wrote it had seen the stream before.
-            let note = self.keys.note(hub).await?;
-            let info = kind.stream(&self.connection).info().await?;
-            let Some((epoch, known)) = note else { return Ok(info) };
-            // A newer format is no loss.
-            info.as_ref().map(layout::epoch_of).transpose()?;
-            match Source::new(&self.connection, &kind, epoch).check(info.as_ref(), known) {
-                Err(_) if losses + 1 < LOSS_ANSWERS => losses += 1,
-                outcome => return outcome.map(drop).map(|()| info),
-            }
-            tokio::time::sleep(LOSS_PAUSE).await;
-        }
     }
 
     async fn create(&self, hub: &HubName) -> Result<Info> {
@@ -192,14 +193,14 @@ impl NatsStore {
         if hubs.len() >= hubs_max && !hubs.contains(hub) {
             return Err(definite(StoreErrorCause::TooManyHubs(hubs_max)));
         }
-        Kind::Hub(hub.clone()).ensure(&self.connection).await
+        Kind::Hub(hub.clone()).ensure_in(&self.connection, self.losses.generation().await?).await
     }
 
     async fn close_log(&self, hub: &HubName, log: &NatsLog) -> Result<()> {
         log.close().await?;
         if self.is_gateway {
             // An older note is true as well.
-            let _ = self.keys.renew_note(hub, &log.feed).await;
+            let _ = self.keys.renew_note(&Kind::Hub(hub.clone()), &log.feed).await;
         }
         Ok(())
     }
@@ -227,12 +228,15 @@ impl Store for NatsStore {
         let hub = hub.clone();
         async move {
             self.close_hub(&hub, Time::default()).await?;
-            // The note first: without its stream it would look like a loss.
-            self.keys.delete_note(&hub).await?;
-            let kind = Kind::Hub(hub);
-            kind.stream(&self.connection).delete().await?;
-            let sets = format!("{}.>", kind.sets_subject(&self.connection.settings));
-            Kind::Checkpoints.stream(&self.connection).purge(Some(&sets), None).await
+            let (connection, kind) = (&self.connection, Kind::Hub(hub.clone()));
+            let stream = kind.stream(connection);
+            let info = connection.patiently(|| stream.info_of_anybody()).await?;
+            let epoch = info.and_then(|info| layout::epoch_of(&info).ok());
+            stream.delete().await?;
+            let sets = format!("{}.>", kind.sets_subject(&connection.settings));
+            Kind::Checkpoints.stream(connection).purge(Some(&sets), None).await?;
+            // Last, so that no gateway creates the hub before. An interrupted removal leaves the hub lost.
+            connection.patiently(|| self.losses.retire(&hub, epoch)).await
         }
         .boxed()
     }
@@ -242,7 +246,9 @@ impl Store for NatsStore {
         async move {
             let _turn = self.lookups.acquire().await;
             let ask = || async {
-                Ok(stream.info_of_anybody().await?.is_some() || self.keys.note(&hub).await?.is_some())
+                Ok(stream.info_of_anybody().await?.is_some()
+                    || self.keys.note(&Kind::Hub(hub.clone())).await?.is_some()
+                    || self.losses.sync_hub(&hub).await?.is_some())
             };
             self.connection.patiently(ask).await
         }
@@ -251,8 +257,9 @@ impl Store for NatsStore {
 
     fn hubs(&self) -> BoxFuture<'_, Result<Vec<HubName>>> {
         async move {
-            let (streams, noted) = tokio::try_join!(Stream::hubs(&self.connection), self.keys.hubs())?;
-            Ok(BTreeSet::from_iter(streams.into_iter().chain(noted)).into_iter().collect())
+            let (streams, noted, lost) =
+                tokio::try_join!(Stream::hubs(&self.connection), self.keys.hubs(), self.losses.hubs())?;
+            Ok(BTreeSet::from_iter(streams.into_iter().chain(noted).chain(lost)).into_iter().collect())
         }
         .boxed()
     }
@@ -268,7 +275,11 @@ impl Store for NatsStore {
     fn close(&self) -> BoxFuture<'_, Result<()>> {
         let logs = self.logs.lock().take().unwrap_or_default();
         async move {
-            let closed = join_all(logs.iter().map(|(hub, log)| self.close_log(hub, log))).await;
+            let closing = join_all(logs.iter().map(|(hub, log)| self.close_log(hub, log)));
+            let noting =
+                self.is_gateway.then(|| self.keys.renew_note(&Kind::Beats, &self.cluster.beats.feed));
+            // An older note is true as well.
+            let (closed, _) = tokio::join!(closing, OptionFuture::from(noting));
             // Last, because the probes end with it. A beat that is still on its way is of no use.
             self.cluster.beats.abandon();
             closed.into_iter().collect()

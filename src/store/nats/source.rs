@@ -1,6 +1,8 @@
 //! A log's stream in one epoch, read without gaps. It keeps nothing in memory.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use oncewire_protocol::log::LogEpoch;
 
@@ -10,6 +12,13 @@ use super::group::offset_of;
 use super::layout::{Kind, epoch_of};
 use super::stream::{Info, READ_BYTES, Stored, Stream};
 use crate::store::StoreErrorCause;
+
+/// So many answers in a row must show a loss. A single one may come from a server that has just lost the lead.
+const LOSS_ANSWERS_MIN: usize = 3;
+/// After so many answers a loss is believed although no second server has taken the lead.
+const LOSS_ANSWERS_MAX: usize = 10;
+/// The pause between two of these answers.
+const LOSS_PAUSE: Duration = Duration::from_secs(1);
 
 pub(super) struct Source {
     pub stream: Stream,
@@ -41,6 +50,46 @@ impl Source {
         }
     }
 
+    /// Repeats a failed [`Source::check`] until it passes or the loss is certain.
+    ///
+    /// One server with a damaged disk must not end a hub. So a leader that shows a loss is asked to step down, and a stream
+    /// is not gone while any replica serves it.
+    pub async fn confirm(&self, known: u64) -> Result<Info> {
+        let (mut leaders, mut answers) = (BTreeSet::<String>::new(), 0);
+        loop {
+            let info = self.stream.connection.patiently(|| self.stream.info()).await?;
+            let Err(loss) = self.check(info.as_ref(), known) else {
+                let info = info.ok_or_else(|| unreachable("the stream has no leader"))?;
+                for server in leaders.iter().filter(|server| info.cluster.leader.as_ref() != Some(server)) {
+                    tracing::warn!(
+                        server,
+                        stream = self.stream.name,
+                        "a NATS server lacks messages that another has: if this repeats, empty its store_dir and restart it"
+                    );
+                }
+                return Ok(info);
+            };
+            match info {
+                Some(Info { cluster, .. }) => {
+                    leaders.extend(cluster.leader.filter(|_| !cluster.replicas.is_empty()));
+                }
+                None if self.stream.read_direct(&self.subject, 1, 1).await?.is_empty() => {}
+                None => {
+                    return Err(unreachable(format!("the servers disagree on stream {}", self.stream.name)));
+                }
+            }
+            answers += 1;
+            let needs_second_leader = leaders.len() == 1;
+            if answers >= if needs_second_leader { LOSS_ANSWERS_MAX } else { LOSS_ANSWERS_MIN } {
+                return Err(loss);
+            }
+            if needs_second_leader {
+                self.stream.step_down().await;
+            }
+            tokio::time::sleep(LOSS_PAUSE).await;
+        }
+    }
+
     /// Checks that the leader has this log, up to a sequence that was known before it was asked.
     pub fn check<'a>(&self, info: Option<&'a Info>, known: u64) -> Result<&'a Info> {
         let evidence = match info {
@@ -49,13 +98,13 @@ impl Source {
             Some(Info { state, .. }) if state.last_seq < known => {
                 format!("the stream ends at message {}, but it had message {known}", state.last_seq)
             }
+            // Old beats are never read, so they may be missing.
+            Some(info) if info.config["max_age"] != 0 => return Ok(info),
             Some(Info { state, .. }) if state.num_deleted > 0 => {
                 format!("{} messages are missing inside the stream", state.num_deleted)
             }
             // A trim always leaves the last message.
-            Some(Info { state, config, .. })
-                if state.messages == 0 && state.last_seq > 0 && config["max_age"] == 0 =>
-            {
+            Some(Info { state, .. }) if state.messages == 0 && state.last_seq > 0 => {
                 "the stream was purged".to_owned()
             }
             Some(info) => return Ok(info),

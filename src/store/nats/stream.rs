@@ -29,6 +29,8 @@ pub(super) const READ_BYTES: usize = 2 << 20;
 const ASK_AFTER: [Duration; 3] = [Duration::ZERO, Duration::from_millis(200), Duration::from_millis(600)];
 /// A leader is believed only if it has heard a majority within this time. An election begins after 4 s at the earliest.
 const LEADER_LEASE: Duration = Duration::from_secs(3);
+/// How long a leader takes to hand over.
+const STEP_DOWN_WAIT: Duration = Duration::from_millis(600);
 
 #[derive(Clone)]
 pub(super) struct Stream {
@@ -191,6 +193,18 @@ impl Stream {
             .patiently(|| self.call::<IgnoredAny>("DELETE", &Value::Null, code::NO_STREAM))
             .await
             .map(drop)
+    }
+
+    /// Asks the leader to hand over to another replica, if there is one. NATS does not repair a replica whose files were
+    /// damaged while it was stopped, and lets it lead.
+    pub async fn step_down(&self) {
+        if self.connection.settings.replicas == 1 {
+            return;
+        }
+        match self.call::<IgnoredAny>("LEADER.STEPDOWN", &Value::Null, code::NO_STREAM).await {
+            Ok(_) => sleep(STEP_DOWN_WAIT).await,
+            Err(error) => tracing::debug!(%error, stream = self.name, "a leader did not step down"),
+        }
     }
 
     /// Deletes messages: those of some subjects or of all, before a sequence or up to the end. Waits out an election.

@@ -13,7 +13,7 @@ use tokio::time::sleep;
 use super::connection::RETRY_PAUSE;
 use super::errors::Result;
 use super::feed::Feed;
-use super::group::{Continuity, Group, sequence_of};
+use super::group::{Continuity, Group, offset_of, sequence_of};
 use super::stream::Stored;
 use crate::store::{Portion, StoreErrorCause, Tail};
 
@@ -27,7 +27,8 @@ pub(super) fn tail(feed: Arc<Feed>, from: Offset) -> Tail {
         next: feed.cursor(first),
         feed,
         from,
-        continuity: Continuity::since(first),
+        // A group that begins before `from` is not checked: a loss that it shows was found by an earlier reader.
+        continuity: Continuity::since(first + u64::from(offset_of(first) < from)),
         read: VecDeque::new(),
     };
     try_unfold(reader, |mut reader| async move {
@@ -54,7 +55,13 @@ impl Reader {
         while portion.len() < PORTION_RECORDS {
             match self.at_hand()? {
                 Some(group) => {
-                    self.continuity.check(&self.feed.source.stream.name, group.sequence, group.header)?;
+                    let stream = &self.feed.source.stream.name;
+                    if offset_of(group.sequence) >= self.from
+                        && let Err(loss) = self.continuity.check(stream, group.sequence, group.header)
+                    {
+                        self.feed.report_loss(loss);
+                        return self.feed.until(|_| None).await;
+                    }
                     group.copy_to(&mut portion, self.from);
                     self.next.store(group.sequence + 1, Ordering::Relaxed);
                 }

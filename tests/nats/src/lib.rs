@@ -97,6 +97,15 @@ impl Nats {
         self.servers[index].process = None;
     }
 
+    /// Ends a server with SIGTERM, and waits until it has written its state.
+    ///
+    /// # Errors
+    /// It does not run.
+    pub fn stop(&mut self, index: usize) -> io::Result<()> {
+        self.signal(index, Signal::TERM)?;
+        self.servers[index].process.take().map_or(Ok(()), |mut process| process.server.wait().map(drop))
+    }
+
     /// Stops a server with SIGSTOP. Its sockets stay open.
     ///
     /// # Errors
@@ -141,6 +150,31 @@ impl Nats {
         fs::remove_dir_all(self.data_directory(index))
     }
 
+    /// Kills all servers and copies their data. [`Nats::restart_all`] brings them back.
+    ///
+    /// # Errors
+    /// The data can't be copied.
+    pub fn back_up(&mut self) -> io::Result<()> {
+        self.copy_data("data", "backup")
+    }
+
+    /// Kills all servers and replaces their data with the copy that [`Nats::back_up`] made.
+    ///
+    /// # Errors
+    /// The data can't be copied.
+    pub fn roll_back(&mut self) -> io::Result<()> {
+        self.copy_data("backup", "data")
+    }
+
+    /// Restarts all servers, and waits until they are healthy.
+    ///
+    /// # Errors
+    /// As [`Nats::start`].
+    pub fn restart_all(&mut self) -> io::Result<()> {
+        (0..self.servers.len()).try_for_each(|index| self.restart(index))?;
+        self.wait_until_healthy()
+    }
+
     /// Waits until each server that is neither killed nor frozen says that all its streams are current.
     ///
     /// # Errors
@@ -175,6 +209,20 @@ impl Nats {
     pub fn request(&self, subject: &str, body: &str) -> io::Result<Value> {
         let index = self.awake().next().ok_or_else(|| io::Error::other("no NATS server runs"))?;
         eventually(|| Client::connect(self.address(index), ANSWER_WAIT)?.request(subject, body.as_bytes()))
+    }
+
+    fn copy_data(&mut self, from: &str, to: &str) -> io::Result<()> {
+        (0..self.servers.len()).for_each(|index| self.kill(index));
+        for index in 0..self.servers.len() {
+            let (from, to) = (self.path(index, from), self.path(index, to));
+            if to.exists() {
+                fs::remove_dir_all(&to)?;
+            }
+            if !Command::new("cp").arg("-R").args([&from, &to]).status()?.success() {
+                return Err(io::Error::other(format!("{} can't be copied", from.display())));
+            }
+        }
+        Ok(())
     }
 
     fn awake(&self) -> impl Iterator<Item = usize> {

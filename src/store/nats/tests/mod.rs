@@ -1,6 +1,7 @@
 //! The NATS store against real servers.
 
 mod faults;
+mod losses;
 mod sets;
 mod setup;
 mod sharing;

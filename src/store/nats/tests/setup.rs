@@ -105,14 +105,14 @@ async fn expect_loss(evidence: &str, damage: impl FnOnce(&Nats, Value)) {
 
     let (read, opened) = tokio::join!(timeout(PATIENT.give_up, tail.next()), store.open(&hub()));
     let (running_error, starting_error) = (read.unwrap().unwrap().unwrap_err(), opened.err().unwrap());
-    assert!(running_error.is_fatal() && matches!(starting_error.cause, StoreErrorCause::Damaged { .. }));
+    assert!(running_error.is_lost() && starting_error.is_lost());
     for text in [running_error.to_string(), starting_error.to_string()] {
         assert!(text.contains(evidence) && text.contains("oncewire log new-epoch"), "{text}");
     }
     assert!(store.exists(&hub()).await.unwrap() && store.hubs().await.unwrap() == [hub()]);
     store.remove(&hub()).await.unwrap();
     assert_ne!(open(&store).await.epoch().await, running.epoch().await);
-    assert!(running.append(records(2..3)).await.unwrap_err().is_fatal());
+    assert!(running.append(records(2..3)).await.unwrap_err().is_lost());
 }
 
 fn empty_again(nats: &Nats, config: Value) {
@@ -121,7 +121,7 @@ fn empty_again(nats: &Nats, config: Value) {
 }
 
 #[tokio::test]
-async fn a_stream_that_was_wiped_restored_or_replaced_ends_a_running_gateway_and_is_refused_at_a_start() {
+async fn a_stream_that_was_wiped_restored_or_replaced_ends_an_open_log_and_is_refused_at_a_start() {
     tokio::join!(
         expect_loss("the stream is gone", |nats, _| drop(on_stream(nats, "DELETE", ""))),
         expect_loss("the stream was purged", |nats, _| drop(on_stream(nats, "PURGE", ""))),
