@@ -1,5 +1,8 @@
 //! Sessions that go from one gateway to another.
 
+use std::path::Path;
+use std::process::Command;
+
 use rustix::process::Signal;
 
 use crate::nodes::*;
@@ -45,6 +48,40 @@ async fn a_user_at_its_limit_loses_its_oldest_session_without_a_socket_at_any_ga
         socket.done(join("other", 1)).await;
     }
     assert_eq!(a.newcomer("ann", RELIABLE).status().await, 503);
+}
+
+#[tokio::test]
+async fn a_client_that_has_seen_more_than_the_rolled_back_stores_is_closed_and_the_hub_goes_on() {
+    let mut cluster = Cluster::start();
+    let (a, b) = cluster.pair().await;
+    let (ann, mut bob) = (a.reliable("ann").await, b.reliable("bob").await);
+    let (data, folder) = (cluster.nats.data_directory(0), tempfile::tempdir().unwrap());
+    let copy = |from: &Path, to: &Path| {
+        assert!(Command::new("cp").arg("-R").args([from, to]).status().unwrap().success())
+    };
+    cluster.nats.freeze(0).unwrap();
+    copy(&data, &folder.path().join("copy"));
+    cluster.nats.thaw(0).unwrap();
+    for n in 1..=20 {
+        bob.done(say(n, "lost")).await;
+    }
+    tokio::join!(a.kill(), b.kill());
+    cluster.nats.wipe(0).unwrap();
+    copy(&folder.path().join("copy"), &data);
+    cluster.nats.restart(0).unwrap();
+    cluster.nats.wait_until_healthy().unwrap();
+
+    let (_a, b) = cluster.pair().await;
+    let mut cy = b.reliable("cy").await;
+    for n in 1..=25 {
+        cy.done(say(n, "new")).await;
+    }
+    let mut ann = b.recover(&ann.identity()).await;
+    ann.expect(message(1, "room", "cy", "new")).await;
+    ann.send(sequence_ack(20)).await;
+    ann.expect_close(1008).await;
+    b.shows("/metrics", "oncewire_sessions_rolled_back_total 1").await;
+    cy.done(say(26, "on")).await;
 }
 
 #[tokio::test]

@@ -54,6 +54,20 @@ fn a_passing_failure_is_tried_three_more_times_under_the_same_ack_id() {
 }
 
 #[test]
+fn failed_requests_are_sent_again_together_and_a_new_one_waits_for_them() {
+    let mut scene = Scene::connected();
+    scene.asks(publish("a", 1));
+    scene.asks(publish("b", 2));
+    scene.gets(&failure(1, "InternalServerError"));
+    scene.wait_ms(500);
+    scene.gets(&failure(2, "InternalServerError"));
+    scene.asks(publish("c", 3));
+    scene.expect(&[&sent("a", 1), &sent("b", 2)]);
+    scene.wait_ms(500);
+    scene.expect(&[&sent("a", 1), &sent("b", 2), &sent("c", 3)]);
+}
+
+#[test]
 fn a_request_without_an_answer_is_sent_again_under_the_same_ack_id() {
     let mut scene = Scene::connected();
     scene.asks(publish("a", 7));

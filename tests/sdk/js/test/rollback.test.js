@@ -5,8 +5,9 @@ import assert from "node:assert/strict";
 import { cp, rename, rm } from "node:fs/promises";
 import { test } from "node:test";
 
-import { Client } from "../support/client.js";
+import { Client, clientUrl } from "../support/client.js";
 import { Gateway } from "../support/gateway.js";
+import { JsonClient } from "../support/json_client.js";
 import { ProxyProcess } from "../support/proxy.js";
 import { serviceOf } from "../support/service.js";
 import { sleep, until } from "../support/waiting.js";
@@ -45,3 +46,14 @@ test("a rolled-back data directory", { concurrency: true }, (t) =>
     const metrics = async () => (await fetch(`${gateway.endpoint}/metrics`)).text();
     await until("the count", async () => /^oncewire_sessions_rolled_back_total 1$/m.test(await metrics()));
   }))));
+
+test("after a restart, a client that never acknowledges still gets every new message", async (t) => {
+  const gateway = await Gateway.start(t, { disk: true });
+  const client = await JsonClient.connect(t, await clientUrl(gateway.endpoint, { groups: ["g"] }));
+  await client.connected();
+  await gateway.kill();
+  await gateway.launch();
+  await client.recover();
+  await publish(gateway, "new", 3);
+  assert.deepEqual((await client.received("message", 3)).map(({ data }) => data), ["new 0", "new 1", "new 2"]);
+});
