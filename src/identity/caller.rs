@@ -94,6 +94,16 @@ impl Caller {
         }))
     }
 
+    /// Prefixes a request id so that it differs from the same id of any other caller. The result stays the same when a token
+    /// is renewed or a key is rotated, so all holders of access keys are one caller. `id` must not contain a line feed, which
+    /// no header value does.
+    pub fn scoped(&self, id: &str) -> String {
+        match &self.0 {
+            Proof::Key(_) => id.to_owned(),
+            Proof::Issued { user, issuer, .. } => format!("{issuer}\n{user}\n{id}"),
+        }
+    }
+
     /// Checks that it has a right in a hub. An access key has all of them.
     ///
     /// # Errors

@@ -94,6 +94,7 @@ struct Request {
     query: Query,
     version: Option<String>,
     call: Call,
+    caller: Caller,
     /// What it says of its repetitions.
     repeatable: Option<Repeatable>,
 }
@@ -168,7 +169,7 @@ impl Door {
         let span = measuring.trace(&head, &call);
         let window_seconds = self.rest.config.hub(call.hub.as_str()).idempotency_window_seconds;
         let repeatable = Repeatable::of(&head.headers, window_seconds, engine::wall_clock().unix_seconds())?;
-        let request = Request { head, query, version, call, repeatable };
+        let request = Request { head, query, version, call, caller, repeatable };
         let mut response = Parent::scope(span, operations::run(&self.rest, &request, body, audit))
             .await
             .unwrap_or_else(RestError::into_response);

@@ -98,27 +98,29 @@ fn seconds_of(date: &str) -> Option<u64> {
     (httpdate::fmt_http_date(UNIX_EPOCH + Duration::from_secs(seconds)) == date).then_some(seconds)
 }
 
-/// By what a request is recognised when it comes again; nothing if it shall not be.
+/// By what a request is recognised when it comes again; nothing if it shall not be. Each caller has its own ids.
 pub(super) fn key(
     request: &Request,
     settings: &HubSettings,
     body: &[u8],
 ) -> Result<Option<IdempotencyKey>, RestError> {
-    let Request { head, call, repeatable, .. } = request;
+    let Request { head, call, caller, repeatable, .. } = request;
     let headers = telling_headers(&head.headers);
-    let parts = |id, client_id| RequestParts {
-        id,
-        client_id,
-        method: head.method.as_str(),
-        target: head.uri.path_and_query().map_or("", |target| target.as_str()),
-        headers: &headers,
-        body,
+    let name = |id: &str, client_id| {
+        RequestName::of(RequestParts {
+            id: &caller.scoped(id),
+            client_id,
+            method: head.method.as_str(),
+            target: head.uri.path_and_query().map_or("", |target| target.as_str()),
+            headers: &headers,
+            body,
+        })
     };
     let bound = |number: u64| u32::try_from(number).unwrap_or(u32::MAX);
     let window_requests = bound(settings.idempotency_requests_max as u64);
     if let Some(Repeatable { id, client_id, first_sent }) = repeatable {
         let key = IdempotencyKey {
-            name: RequestName::of(parts(id, client_id.as_deref())),
+            name: name(id, client_id.as_deref()),
             // From first sending on, which may be ahead.
             window_seconds: bound(settings.idempotency_window_seconds.saturating_add(AHEAD_SECONDS_MAX)),
             window_requests,
@@ -140,7 +142,7 @@ pub(super) fn key(
         RestError::bad_request(CLIENT_REQUEST_ID, message)
     })?;
     let key = IdempotencyKey {
-        name: RequestName::of(parts(id, None)),
+        name: name(id, None),
         window_seconds: bound(settings.idempotency_window_seconds),
         window_requests,
         first_sent: None,

@@ -7,11 +7,12 @@ import { readFileSync } from "node:fs";
 import { after, test } from "node:test";
 
 import { WebPubSubServiceClient } from "@azure/web-pubsub";
+import { SignJWT } from "jose";
 import WebSocket from "ws";
 
 import { call, clientStatus, keysFetched, logged, restStatus, upgradeStatus, urlWith } from "../support/bearer.js";
 import { Client, NO_RETRIES, clientUrl } from "../support/client.js";
-import { Gateway, SECONDARY_ACCESS_KEY } from "../support/gateway.js";
+import { ACCESS_KEY, Gateway, SECONDARY_ACCESS_KEY } from "../support/gateway.js";
 import { AUDIENCE, Issuer, newKey, now, publicPart } from "../support/issuer.js";
 import { page } from "../support/pages.js";
 import { serviceOf } from "../support/service.js";
@@ -196,6 +197,35 @@ test("a client connects with its login token, and gets its user, roles and group
   assert.equal(await clientStatus(gateway, custom.sign(claims), "other"), 403);
   assert.equal(await clientStatus(gateway, custom.sign({ ...claims, aud: "api" })), 401);
   assert.equal(await clientStatus(gateway, restOnly.token()), 401);
+});
+
+test("each caller has its own request ids, which outlast its token and the keys", async (t) => {
+  const [first, second] = await Promise.all([Issuer.start([ec, ed]), Issuer.start()]);
+  const own = await Gateway.start(t, { toml: first.toml() + second.toml() });
+  await keysFetched(own, first, second);
+  const client = await Client.connect(t, own);
+  const url = `${own.endpoint}/api/hubs/chat/:send`;
+  const byKey = (key) => new SignJWT({}).setProtectedHeader({ alg: "HS256" }).setAudience(url).setExpirationTime("1h").sign(Buffer.from(key));
+  const repeatable = { "repeatability-request-id": "1", "repeatability-first-sent": new Date().toUTCString() };
+  const expected = [];
+  for (const ids of [{ "x-ms-client-request-id": "1" }, repeatable, { ...repeatable, "repeatability-client-id": "c" }]) {
+    const body = Object.keys(ids).join();
+    for (const [token, isDuplicate] of [
+      [first.sign(), false],
+      [first.sign({ sub: "bob" }), false],
+      [second.sign(), false],
+      [byKey(ACCESS_KEY), false],
+      [first.sign({ exp: now() + 7200, jti: "renewed" }, { key: ed }), true],
+      [byKey(SECONDARY_ACCESS_KEY), true],
+    ]) {
+      const headers = { ...ids, authorization: `Bearer ${await token}`, "content-type": "text/plain" };
+      assert.equal((await fetch(url, { method: "POST", headers, body })).status, 202);
+      if (!isDuplicate) expected.push(body);
+    }
+  }
+  await serviceOf(own).sendToAll("end");
+  await until("the messages", () => client.serverMessages.at(-1)?.data === "end");
+  assert.deepEqual(client.serverMessages.map(({ data }) => data), [...expected, "end"]);
 });
 
 test("without local_auth the access key opens nothing, and generated client tokens outlast a restart", async (t) => {
