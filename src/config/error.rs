@@ -6,13 +6,14 @@ use std::path::PathBuf;
 
 use oncewire_protocol::wire::NameError;
 
+use super::redaction::redacted;
 use super::{AdminKeyError, ClusterConfigError, IdentityConfigError, Listener};
 
 /// Why a configuration was refused. Each message names the key.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     /// The file can't be read.
-    #[error("can't read the configuration file {}: {source}", path.display())]
+    #[error("can't read the configuration file {}: {source}", redacted(&path.to_string_lossy()))]
     Unreadable {
         /// The file.
         path: PathBuf,
@@ -44,6 +45,15 @@ pub enum ConfigError {
         key: String,
         /// Why not.
         problem: String,
+    },
+    /// A setting that is not meant for secrets seems to hold one.
+    #[error(
+        "{key} must not hold a secret: remove the user, password, query or key from it. A setting for a file takes the \
+         path, not the contents"
+    )]
+    Credentials {
+        /// The key.
+        key: String,
     },
     /// The keys that reload do not go with the old values of those that don't.
     #[error("restart the gateway to change {keys}; without that change: {error}")]
@@ -108,13 +118,13 @@ pub enum ConfigError {
     #[error("{}", same_port(.0))]
     SamePort(Box<[(Listener, SocketAddr); 2]>),
     /// Two sections name the same hub: hubs are told apart without regard to case.
-    #[error("hubs.{hub:?} is there twice: hub names are compared without regard to case")]
+    #[error("hubs.{:?} is there twice: hub names are compared without regard to case", redacted(hub))]
     HubTwice {
         /// The hub, in lower case.
         hub: String,
     },
     /// A section names no hub.
-    #[error("hubs.{hub:?}: {error}")]
+    #[error("hubs.{:?}: {error}", redacted(hub))]
     BadHubName {
         /// The hub.
         hub: String,

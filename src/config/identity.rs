@@ -35,7 +35,7 @@ pub struct Oidc {
     pub rights_claim: String,
 
     /// The hubs that its tokens can open; `*` stands for all. Default `["*"]`. Danger: with `*`, a client can create hubs
-    /// until `hubs_max` is reached.
+    /// up to its share of the limit.
     pub hubs: Vec<String>,
 
     /// The claim that lists the hubs which a token opens; `*` stands for all. A token without the claim opens none. No

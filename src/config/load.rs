@@ -14,6 +14,7 @@ use super::event_handlers;
 use super::hub::{HubOverrides, HubSettings};
 use super::proxies::ClientAddressFrom;
 use super::rates::DEFAULT_BURST_SECONDS;
+use super::redaction::{has_credentials, redacted, without_value};
 use super::unknown_key::advice;
 use super::{AllowedOrigin, ClusterOverrides, Config, ConfigError, ConfigWarning, Durability, Secret, Store};
 
@@ -124,6 +125,7 @@ impl Config {
         config.allow_unchecked_sync = true;
         config.settings()?.check_secrets(|key| key.starts_with("nats_"))?;
         config.check_cluster()?;
+        config.settings()?.check_credentials(|key| key.starts_with("nats_"))?;
         Ok(config)
     }
 
@@ -160,8 +162,11 @@ impl Config {
         let mut config = parse(text)?;
         config.hubs = fold_names(config.hubs)?;
         config.apply(overrides);
-        config.settings()?.check_secrets(|_| true)?;
+        let settings = config.settings()?;
+        settings.check_secrets(|_| true)?;
         config.check()?;
+        // Other stores do not use the keys of NATS, and `config show` masks them.
+        settings.check_credentials(|key| config.store == Store::Nats || !key.starts_with("nats_"))?;
         Ok(config)
     }
 
@@ -365,7 +370,7 @@ fn parse(text: &str) -> Result<Config, ConfigError> {
 }
 
 /// The library's own rendering of an error quotes the line, which may hold an access key: only its message, the
-/// key's path and the line number are used.
+/// key's path and the line number are used, and the message without any value of the file.
 fn refusal(error: &toml::de::Error, key: &str, text: &str) -> ConfigError {
     let start = error.span().map_or(0, |span| span.start);
     let line = text.bytes().take(start).filter(|byte| *byte == b'\n').count() + 1;
@@ -373,13 +378,44 @@ fn refusal(error: &toml::de::Error, key: &str, text: &str) -> ConfigError {
     if message.starts_with("unknown field") {
         let unknown = key.rsplit('.').next().unwrap_or_default();
         let advice = advice(unknown, message);
-        return ConfigError::UnknownKey { line, key: key.to_owned(), advice };
+        return ConfigError::UnknownKey { line, key: redacted(key).to_owned(), advice };
     }
     let message = match key {
         "" | "." => message.to_owned(),
-        key => format!("{key}: {}", in_plain_words(key, message)),
+        key => {
+            let (key, rejected) = (redacted(key), error.span().and_then(|span| text.get(span)));
+            let mut values = Vec::new();
+            collect_strings(rejected.and_then(|value| value.parse().ok()), &mut values);
+            if values.is_empty() {
+                // The span is not always that of a value.
+                collect_strings(text.parse().ok().map(toml::Value::Table), &mut values);
+            }
+            // A value may be a part of a longer one.
+            values.sort_by_key(|value| std::cmp::Reverse(value.len()));
+            let message = values
+                .iter()
+                .fold(in_plain_words(key, message), |message, value| without_value(&message, value));
+            format!("{key}: {message}")
+        }
     };
     ConfigError::Malformed { line, message }
+}
+
+fn collect_strings(value: Option<toml::Value>, strings: &mut Vec<String>) {
+    match value {
+        Some(toml::Value::String(text)) => strings.push(text),
+        Some(toml::Value::Array(items)) => {
+            items.into_iter().for_each(|item| collect_strings(Some(item), strings))
+        }
+        Some(toml::Value::Table(table)) => {
+            for (key, item) in table {
+                // A table in place of a word is read as a variant with that name.
+                strings.extend(has_credentials(&key).then_some(key));
+                collect_strings(Some(item), strings);
+            }
+        }
+        _ => {}
+    }
 }
 
 /// What the reader says of a value of the wrong kind, as somebody says it who does not know how it is read. The value is not
@@ -404,7 +440,7 @@ fn in_plain_words(key: &str, message: &str) -> String {
         _ if expected.starts_with("struct ") || expected == "a map" => {
             "it must be a section, with keys of its own".to_owned()
         }
-        _ => message.to_owned(),
+        _ => format!("it wants {expected}"),
     }
 }
 

@@ -6,6 +6,7 @@
 //! Does not know: how flags are spelled, and what the settings do to the parts that take them.
 //!
 //! No error, warning or `Debug` output holds an access key, the query of an event handler's URL or any other secret.
+//! `redaction.rs` extends that to secrets in settings that are not meant for them.
 
 mod address_range;
 mod addresses;
@@ -20,6 +21,7 @@ mod load;
 mod origin;
 mod proxies;
 mod rates;
+mod redaction;
 mod reference;
 mod secret;
 mod settings;
@@ -49,6 +51,7 @@ pub use load::Overrides;
 pub use origin::{AllowedOrigin, BadOrigin};
 pub use proxies::ClientAddressFrom;
 pub use rates::Rates;
+pub use redaction::{has_credentials, without_value};
 pub use reference::{BadSecret, SECRET_BYTES_MAX, read_secret_file};
 pub use secret::Secret;
 pub use settings::Settings;
@@ -255,13 +258,14 @@ pub struct Config {
     pub websocket_read_buffer_bytes: usize,
 
     /// How many connections per listener may be waiting to finish their request head or upgrade. Default 4,096, 1 to
-    /// 1,000,000. At the limit, the one that has waited longest for its client is closed. If all are waiting for the
-    /// gateway, the new one waits. Cost: a read buffer of up to 64 KiB each. Danger: if it is too low, slow clients are
+    /// 1,000,000. Refused resumes count until they close. At the limit, the address with the most connections that wait for
+    /// their client loses its oldest. If all are waiting for the gateway, the new one waits. Cost: a read buffer of up to 64 KiB each. Danger: if it is too low, slow clients are
     /// dropped in the rush after a restart.
     pub handshakes_pending_max: usize,
 
     /// How many HTTP connections each listener may have, including idle ones. WebSockets don't count. Default 2,048, 1 to
-    /// 1,000,000. At the limit, the one that has been idle longest is closed. If all are busy, the new one gets 503 with
+    /// 1,000,000. At the limit, the address with the most idle ones loses its oldest.
+    /// If all are busy, the new one gets 503 with
     /// `Retry-After`. Cost: a read buffer of up to 64 KiB each, and 128 KiB of kernel memory for each client that does
     /// not read its answer.
     pub http_connections_max: usize,
@@ -301,8 +305,9 @@ pub struct Config {
     /// The largest HTTP request body, in bytes. Default 1 MiB, 0 to 64 MiB; a larger one is answered 413.
     pub http_body_bytes_max: usize,
 
-    /// How many client sockets there may be at once. No default: the operating system's limit on descriptors is then
-    /// the only one. 1 to 10,000,000. Further clients are answered 503, but for those that recover a session. Example: `50000`.
+    /// How many client sockets there may be at once. No default: the limit on open files is then the only one. 1 to
+    /// 10,000,000. At the limit, a client replaces a socket of the user or address that has the most. If its own has the
+    /// most, it is answered 503, unless it recovers a session. Example: `50000`.
     pub connections_max: Option<usize>,
 
     /// How many sessions there may be at once, those without a socket included. No default. 1 to 100,000,000. Further ones
@@ -315,9 +320,10 @@ pub struct Config {
     pub sessions_per_user_max: Option<usize>,
 
     /// How many hubs there may be, those without sessions that are still kept included. No default: a session in a new hub
-    /// brings it into being. 1 to 1,000,000. At the bound such a session is answered 503, and hubs that exist go on.
-    /// Danger without it: whoever has an access key, or a client of an application that lets its users name hubs, can
-    /// fill the disk with hubs, and memory: one that is open takes about 0.3 MiB and four descriptors, and 0.45 MiB and two threads
+    /// brings it into being. 1 to 1,000,000. At the bound such a session is answered 503, and hubs that exist go on. One user
+    /// or address can create eight ninths of them. The number of open hubs is also limited by the limit on open files and,
+    /// without this key, by memory. Danger without it: a client that can name hubs can slowly fill the disk with empty ones.
+    /// Cost: an open hub takes about 0.3 MiB and up to six descriptors, and 0.45 MiB and two threads
     /// while it is written to, beside what is in it, which [`Config::message_memory_bytes_max`] does not count. With the nats
     /// store it counts the hubs of the whole cluster, each of which is a stream, and the default is 256. Example: `100`.
     pub hubs_max: Option<usize>,

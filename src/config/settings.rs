@@ -9,6 +9,7 @@ use serde::Deserialize as _;
 use serde_json::Value;
 use url::Url;
 
+use super::redaction::{has_credentials, redacted};
 use super::secret::{MASK, Masked};
 use super::{Config, ConfigError};
 
@@ -74,8 +75,25 @@ impl Settings {
     /// Refuses the first secret that is needed and could not be read.
     pub(super) fn check_secrets(&self, is_needed: impl Fn(&str) -> bool) -> Result<(), ConfigError> {
         let mut needed = self.secrets().filter(|(key, _)| is_needed(key));
-        match needed.find_map(|(key, secret)| Some((key.to_owned(), secret.problem?))) {
-            Some((key, problem)) => Err(ConfigError::Secret { key, problem }),
+        let Some((key, shown, problem)) =
+            needed.find_map(|(key, secret)| Some((key, secret.shown, secret.problem?)))
+        else {
+            return Ok(());
+        };
+        let key = redacted(key).to_owned();
+        // The problem quotes the name of the file or variable.
+        let is_secret = has_credentials(&problem) && (has_credentials(&shown) || shown.ends_with(MASK));
+        Err(if is_secret { ConfigError::Credentials { key } } else { ConfigError::Secret { key, problem } })
+    }
+
+    /// Refuses the first value that is needed and would show credentials if it were logged.
+    pub(super) fn check_credentials(&self, is_needed: impl Fn(&str) -> bool) -> Result<(), ConfigError> {
+        let shows_credentials = |item: &Value| match masked(item) {
+            Some(secret) => has_credentials(secret.shown.trim_end_matches(MASK).trim_end_matches('?')),
+            None => item.as_str().is_some_and(has_credentials),
+        };
+        match self.items().find(|(key, item)| is_needed(key) && shows_credentials(item)) {
+            Some((key, _)) => Err(ConfigError::Credentials { key: key.to_owned() }),
             None => Ok(()),
         }
     }
@@ -93,9 +111,14 @@ impl Settings {
     }
 
     fn secrets(&self) -> impl Iterator<Item = (&str, Masked)> {
+        self.items().filter_map(|(key, item)| Some((key, masked(item)?)))
+    }
+
+    /// Each value, or each item of a list, with its key.
+    fn items(&self) -> impl Iterator<Item = (&str, &Value)> {
         self.0.iter().flat_map(|(key, value)| {
             let items = value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);
-            items.iter().filter_map(|item| Some((key.as_str(), masked(item)?)))
+            items.iter().map(|item| (key.as_str(), item))
         })
     }
 }
@@ -116,10 +139,12 @@ fn shown(value: &Value) -> String {
 }
 
 fn without_credentials(text: &str) -> String {
-    let Some(mut url) = Url::parse(text).ok().filter(Url::has_host) else { return text.to_owned() };
+    // A password with `/` or `#` in it ends up in the path or the fragment.
+    let is_plain = |url: &Url| url.has_host() && url.fragment().is_none() && !url.path().contains('@');
+    let Some(mut url) = Url::parse(text).ok().filter(is_plain) else { return redacted(text).to_owned() };
     let has_login = !url.username().is_empty() || url.password().is_some();
     if !has_login && url.query().is_none() {
-        return text.to_owned();
+        return redacted(text).to_owned();
     }
     if has_login && url.set_username(MASK).and(url.set_password(None)).is_err() {
         return MASK.to_owned();

@@ -1,4 +1,7 @@
 //! All client sockets of the process: how many there may be, and how they end together.
+//!
+//! One principal may take all places. At the limit, a newcomer takes the place of the largest principal's oldest socket, if
+//! that principal has more sockets than the newcomer's would have. So principals with one socket are never evicted.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,9 +11,14 @@ use oncewire_protocol::session::{Closing, SharedOutbox};
 use oncewire_protocol::wire::Close;
 use parking_lot::Mutex;
 use slotmap::{DefaultKey, SlotMap};
+use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep};
 
+use super::gate::{Occupants, SocketBudget};
 use super::listener::Present;
+use super::shares::Shares;
+use crate::engine::Principal;
+use crate::telemetry::{Counters, Episode, Eviction};
 
 /// How long a drain keeps a socket open beyond its turn, so that its requests in flight get their acks.
 const IN_FLIGHT_WAIT: Duration = Duration::from_secs(2);
@@ -20,15 +28,32 @@ const DRAIN_TICK: Duration = Duration::from_millis(10);
 /// The sockets that are open or about to be.
 pub(super) struct Sockets {
     sockets_max: usize,
+    budget: Option<SocketBudget>,
     state: Mutex<State>,
+    counters: Arc<Counters>,
+    evictions: Episode,
 }
 
 #[derive(Default)]
 struct State {
     /// Taken places, also of sockets that are still shaking hands.
-    places: usize,
-    open: SlotMap<DefaultKey, OpenSocket>,
+    places: SlotMap<DefaultKey, Entry>,
+    shares: Shares<Principal, DefaultKey>,
+    /// The places that were evicted and are not free yet.
+    leaving: usize,
+    next_number: u64,
     is_closing: bool,
+}
+
+#[derive(Default)]
+struct Entry {
+    /// Its key in [`State::shares`].
+    share: Option<(Principal, u64)>,
+    /// It was reserved beyond the limit, so another socket has to be evicted for it.
+    is_overdrawn: bool,
+    is_evicted: bool,
+    open: Option<OpenSocket>,
+    writer: Option<AbortHandle>,
 }
 
 /// A socket that is open.
@@ -43,32 +68,77 @@ struct OpenSocket {
 /// A socket's place among the others; dropping it frees it.
 pub(super) struct Place {
     sockets: Arc<Sockets>,
-    key: Option<DefaultKey>,
+    key: DefaultKey,
+}
+
+impl State {
+    fn used(&self) -> usize {
+        self.places.len() - self.leaving
+    }
+
+    /// Counts a place for this principal, or for none.
+    fn charge(&mut self, key: DefaultKey, principal: Option<Principal>) {
+        let Some(entry) = self.places.get_mut(key) else { return };
+        self.next_number += 1;
+        let share = principal.filter(|_| !entry.is_evicted).map(|principal| (principal, self.next_number));
+        if let Some((principal, number)) = std::mem::replace(&mut entry.share, share) {
+            self.shares.remove(principal, number);
+        }
+        if let Some((principal, number)) = share {
+            self.shares.insert(principal, number, key);
+        }
+    }
 }
 
 impl Sockets {
+    #[cfg(test)]
     pub(super) fn new(sockets_max: Option<usize>) -> Arc<Self> {
-        Arc::new(Self { sockets_max: sockets_max.unwrap_or(usize::MAX), state: Mutex::default() })
+        Self::with_budget(sockets_max, None, Arc::default())
     }
 
-    /// A place for one more socket, if there may be one.
-    pub(super) fn reserve(self: &Arc<Self>) -> Option<Place> {
-        self.reserve_up_to(self.sockets_max)
+    pub(super) fn with_budget(
+        sockets_max: Option<usize>,
+        budget: Option<SocketBudget>,
+        counters: Arc<Counters>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            sockets_max: sockets_max.unwrap_or(usize::MAX),
+            budget,
+            state: Mutex::default(),
+            counters,
+            evictions: Episode::new("sockets are evicted to make room for other users", ""),
+        })
+    }
+
+    /// A place for one more socket, if one is free or can be taken from a larger principal. Nobody is evicted before
+    /// [`Place::confirm`], because the application may still refuse the client.
+    pub(super) fn reserve(self: &Arc<Self>, principal: Principal) -> Option<Place> {
+        let max = self.sockets_max.min(self.descriptors_max());
+        let mut state = self.state.lock();
+        let is_overdrawn = state.used() >= max;
+        let own = state.shares.count(principal) + 1;
+        let can_evict = || state.shares.largest().is_some_and(|(count, _)| count > own);
+        if state.is_closing || is_overdrawn && !can_evict() {
+            return None;
+        }
+        let key = state.places.insert(Entry { is_overdrawn, ..Entry::default() });
+        state.charge(key, Some(principal));
+        Some(Place { sockets: Arc::clone(self), key })
     }
 
     /// A place for a socket that takes a session over, also when all are taken: that of the socket before it may not
     /// be free yet, and this must not keep the client from its session.
     pub(super) fn reserve_for_recovery(self: &Arc<Self>) -> Option<Place> {
-        self.reserve_up_to(usize::MAX)
+        let mut state = self.state.lock();
+        let key = (!state.is_closing).then(|| state.places.insert(Entry::default()))?;
+        Some(Place { sockets: Arc::clone(self), key })
     }
 
-    fn reserve_up_to(self: &Arc<Self>, sockets_max: usize) -> Option<Place> {
-        let mut state = self.state.lock();
-        if state.places >= sockets_max || state.is_closing {
-            return None;
-        }
-        state.places += 1;
-        Some(Place { sockets: Arc::clone(self), key: None })
+    /// The number of sockets that there are descriptors for.
+    fn descriptors_max(&self) -> usize {
+        self.budget
+            .as_ref()
+            .map_or(usize::MAX, |budget| budget.descriptors.saturating_sub(self.hub_descriptors()))
     }
 
     /// Tells every client to go away, once what waits for it has been written; from now on nobody gets a place. The clients are
@@ -78,7 +148,7 @@ impl Sockets {
         let keys: Vec<_> = {
             let mut state = self.state.lock();
             state.is_closing = true;
-            state.open.keys().collect()
+            state.places.iter().filter(|(_, entry)| entry.open.is_some()).map(|(key, _)| key).collect()
         };
         let began = Instant::now();
         let count = keys.len();
@@ -98,7 +168,12 @@ impl Sockets {
 
     /// Sends a client away, unless it waits for an ack and is not overdue. Returns false if it stays.
     fn try_to_close(&self, key: DefaultKey, is_overdue: bool) -> bool {
-        let outbox = self.state.lock().open.get(key).map(|socket| Arc::clone(&socket.outbox));
+        let outbox = self
+            .state
+            .lock()
+            .places
+            .get(key)
+            .and_then(|entry| Some(Arc::clone(&entry.open.as_ref()?.outbox)));
         let Some(outbox) = outbox else { return true };
         let may_close = is_overdue || outbox.lock().pending_requests() == 0;
         if may_close {
@@ -118,29 +193,104 @@ impl Sockets {
             let is_due = std::mem::replace(&mut socket.has_seen_order, true) || order == SendAway::All;
             is_due.then(|| Arc::clone(&socket.outbox))
         };
-        let outboxes: Vec<_> = self.state.lock().open.values_mut().filter_map(due).collect();
+        let outboxes: Vec<_> =
+            self.state.lock().places.values_mut().filter_map(|entry| due(entry.open.as_mut()?)).collect();
         outboxes.iter().for_each(send_away);
     }
 
     /// How many places are taken.
     pub(super) fn count(&self) -> usize {
-        self.state.lock().places
+        self.state.lock().places.len()
+    }
+}
+
+impl Occupants for Sockets {
+    fn hub_descriptors(&self) -> usize {
+        self.budget.as_ref().map_or(0, |budget| (budget.of_hubs)())
+    }
+
+    fn evict_above(&self, count: usize) -> bool {
+        let mut state = self.state.lock();
+        let Some((sockets, key)) = state.shares.largest().filter(|(largest, _)| *largest > count) else {
+            return false;
+        };
+        state.charge(key, None);
+        state.leaving += 1;
+        let writer = state.places.get_mut(key).and_then(|entry| {
+            entry.is_evicted = true;
+            entry.writer.take()
+        });
+        drop(state);
+        // A close frame would leave it to the client when the descriptor is free.
+        writer.iter().for_each(AbortHandle::abort);
+        self.counters.evictions.count(Eviction::Socket);
+        if self.evictions.is_news(std::time::Instant::now()) {
+            tracing::warn!(
+                sockets,
+                "sockets are evicted: connections_max or the limit of open files (ulimit -n) is reached, and one user or \
+                 address holds the most"
+            );
+        }
+        true
+    }
+
+    fn leaving(&self) -> usize {
+        self.state.lock().leaving
     }
 }
 
 impl Place {
+    /// Charges the place of a new session to its principal, and evicts sockets of larger principals if the place or the
+    /// `hub_descriptors` that its hub is about to take exceed the limits. Returns false if that is not possible.
+    pub(super) fn confirm(&mut self, principal: Principal, hub_descriptors: usize) -> bool {
+        let Some((own, used, is_overdrawn)) = self.charge(principal) else { return false };
+        let beyond_descriptors = (used + hub_descriptors).saturating_sub(self.sockets.descriptors_max());
+        let beyond_sockets = used.saturating_sub(self.sockets.sockets_max);
+        // It does not pay for what others have taken beyond the limits.
+        let own_place = usize::from(is_overdrawn);
+        let missing = beyond_descriptors.min(own_place + hub_descriptors).max(beyond_sockets.min(own_place));
+        (0..missing).all(|_| self.sockets.evict_above(own + hub_descriptors))
+    }
+
+    /// Like [`Place::confirm`], for a resume. Only descriptors limit it.
+    pub(super) fn confirm_recovery(&mut self, principal: Principal) -> bool {
+        let Some((own, used, _)) = self.charge(principal) else { return false };
+        let spare = self.sockets.budget.as_ref().map_or(0, |budget| budget.for_recoveries);
+        used <= self.sockets.descriptors_max().saturating_add(spare) || self.sockets.evict_above(own)
+    }
+
+    /// Returns the principal's places, all places, and [`Entry::is_overdrawn`]; none if this place was evicted.
+    fn charge(&self, principal: Principal) -> Option<(usize, usize, bool)> {
+        let mut state = self.sockets.state.lock();
+        let is_overdrawn = state.places.get(self.key).filter(|entry| !entry.is_evicted)?.is_overdrawn;
+        state.charge(self.key, Some(principal));
+        Some((state.shares.count(principal), state.used(), is_overdrawn))
+    }
+
     /// Makes the socket known under which this outbox is written, with what counts its connection.
     pub(super) fn fill(&mut self, outbox: &SharedOutbox, presence: Option<Present>) {
         let mut state = self.sockets.state.lock();
-        self.key = Some(state.open.insert(OpenSocket {
-            outbox: Arc::clone(outbox),
-            has_seen_order: false,
-            _presence: presence,
-        }));
+        if let Some(entry) = state.places.get_mut(self.key) {
+            entry.open =
+                Some(OpenSocket { outbox: Arc::clone(outbox), has_seen_order: false, _presence: presence });
+        }
         let is_closing = state.is_closing;
         drop(state);
         if is_closing {
             send_away(outbox);
+        }
+    }
+
+    /// Hands the place to the task that `spawn` starts. An eviction aborts that task.
+    pub(super) fn spawn_writer(self, spawn: impl FnOnce(Self) -> AbortHandle) {
+        let (sockets, key) = (Arc::clone(&self.sockets), self.key);
+        let writer = spawn(self);
+        let mut state = sockets.state.lock();
+        if let Some(entry) = state.places.get_mut(key).filter(|entry| !entry.is_evicted) {
+            entry.writer = Some(writer);
+        } else {
+            drop(state);
+            writer.abort();
         }
     }
 }
@@ -148,9 +298,9 @@ impl Place {
 impl Drop for Place {
     fn drop(&mut self) {
         let mut state = self.sockets.state.lock();
-        state.places -= 1;
-        if let Some(key) = self.key {
-            state.open.remove(key);
+        state.charge(self.key, None);
+        if state.places.remove(self.key).is_some_and(|entry| entry.is_evicted) {
+            state.leaving -= 1;
         }
     }
 }
@@ -170,7 +320,7 @@ mod tests {
     use futures_util::FutureExt;
     use oncewire_protocol::log::Time;
     use oncewire_protocol::session::{AttachEpoch, Outbox, OutboxLimits, Progress, RequestBounds};
-    use oncewire_protocol::wire::Subprotocol;
+    use oncewire_protocol::wire::{Subprotocol, UserId};
 
     use super::*;
 
@@ -182,6 +332,50 @@ mod tests {
         (Arc::new(Mutex::new(outbox)), epoch)
     }
 
+    fn user(name: &str) -> Principal {
+        Principal::new(Some(&UserId::new(name)), None)
+    }
+
+    fn enter(sockets: &Arc<Sockets>, name: &str, hub_descriptors: usize) -> Option<Place> {
+        let mut place = sockets.reserve(user(name))?;
+        place.confirm(user(name), hub_descriptors).then_some(place)
+    }
+
+    fn fill_up(sockets: &Arc<Sockets>, name: &str) -> Vec<Place> {
+        std::iter::from_fn(|| enter(sockets, name, 0)).collect()
+    }
+
+    #[test]
+    fn principals_take_places_from_the_largest_until_their_shares_are_equal() {
+        let sockets = Sockets::new(Some(10));
+        let first = fill_up(&sockets, "a");
+        drop(sockets.reserve(user("refused by the application")).unwrap());
+        assert_eq!((first.len(), sockets.leaving()), (10, 0));
+        let second = fill_up(&sockets, "b");
+        assert_eq!((second.len(), sockets.leaving()), (5, 5));
+        let singles: Vec<_> = (0..20).filter_map(|number| enter(&sockets, &number.to_string(), 0)).collect();
+        assert_eq!(singles.len(), 8, "everybody keeps one");
+        drop((first, second, singles));
+        assert_eq!((sockets.count(), sockets.leaving(), sockets.state.lock().shares.len()), (0, 0, 0));
+    }
+
+    #[test]
+    fn hubs_and_resumes_count_against_the_descriptors() {
+        let budget = SocketBudget { descriptors: 25, for_recoveries: 2, of_hubs: Box::new(|| 5) };
+        let sockets = Sockets::with_budget(None, Some(budget), Arc::default());
+        let places = fill_up(&sockets, "a");
+        let resume = |name| {
+            let mut place = sockets.reserve_for_recovery()?;
+            place.confirm_recovery(user(name)).then_some(place)
+        };
+        let resumed: Vec<_> = std::iter::from_fn(|| resume("a")).collect();
+        assert_eq!((places.len(), resumed.len(), sockets.leaving()), (20, 2, 0));
+        let _other = resume("b").unwrap();
+        assert_eq!(sockets.leaving(), 1);
+        let _with_hub = enter(&sockets, "c", 5).unwrap();
+        assert_eq!(sockets.leaving(), 7);
+    }
+
     fn progress(outbox: &SharedOutbox, epoch: AttachEpoch) -> Progress {
         let (mut out, mut sent) = (BytesMut::new(), Vec::new());
         outbox.lock().transmit(epoch, Time(0), 1, &mut out, &mut sent, Waker::noop())
@@ -190,12 +384,12 @@ mod tests {
     #[test]
     fn there_are_as_many_places_as_configured_and_a_freed_one_is_used_again() {
         let sockets = Sockets::new(Some(2));
-        let first = sockets.reserve();
-        let second = sockets.reserve();
+        let first = sockets.reserve(user("a"));
+        let second = sockets.reserve(user("a"));
         assert!(first.is_some() && second.is_some());
-        assert!(sockets.reserve().is_none());
+        assert!(sockets.reserve(user("a")).is_none());
         drop(first);
-        assert!(sockets.reserve().is_some());
+        assert!(sockets.reserve(user("a")).is_some());
         drop(second);
         assert_eq!(sockets.count(), 0);
     }
@@ -203,19 +397,19 @@ mod tests {
     #[test]
     fn a_full_gateway_still_has_a_place_for_whoever_takes_a_session_over() {
         let sockets = Sockets::new(Some(1));
-        let half_open = sockets.reserve();
-        assert!(half_open.is_some() && sockets.reserve().is_none());
+        let half_open = sockets.reserve(user("a"));
+        assert!(half_open.is_some() && sockets.reserve(user("a")).is_none());
         let taking_over = sockets.reserve_for_recovery();
         assert!(taking_over.is_some());
         drop(half_open);
-        assert!(sockets.reserve().is_none(), "the place is taken still");
+        assert!(sockets.reserve(user("a")).is_none(), "the place is taken still");
         sockets.close_all(Duration::ZERO).now_or_never().unwrap();
         assert!(sockets.reserve_for_recovery().is_none());
     }
 
     /// Opens a socket; the function tells whether it has been sent away.
     fn open(sockets: &Arc<Sockets>) -> (Place, impl Fn() -> bool + use<>) {
-        let ((outbox, epoch), mut place) = (outbox(), sockets.reserve().unwrap());
+        let ((outbox, epoch), mut place) = (outbox(), sockets.reserve(user("a")).unwrap());
         place.fill(&outbox, None);
         (place, move || progress(&outbox, epoch) != Progress::Idle)
     }
@@ -236,7 +430,7 @@ mod tests {
     async fn a_drain_waits_for_requests_in_flight_but_not_for_ever() {
         let sockets = Sockets::new(None);
         let all = [1, 1, 0].map(|requests| {
-            let ((outbox, epoch), mut place) = (outbox(), sockets.reserve().unwrap());
+            let ((outbox, epoch), mut place) = (outbox(), sockets.reserve(user("a")).unwrap());
             outbox.lock().add_requests(requests, 0);
             place.fill(&outbox, None);
             (outbox, epoch, place)
@@ -271,14 +465,14 @@ mod tests {
         let sockets = Sockets::new(None);
         let (open, open_epoch) = outbox();
         let (late, late_epoch) = outbox();
-        let mut open_place = sockets.reserve().unwrap();
-        let mut late_place = sockets.reserve().unwrap();
+        let mut open_place = sockets.reserve(user("a")).unwrap();
+        let mut late_place = sockets.reserve(user("a")).unwrap();
         open_place.fill(&open, None);
         assert_eq!(progress(&open, open_epoch), Progress::Idle);
         sockets.close_all(Duration::ZERO).now_or_never().unwrap();
         late_place.fill(&late, None);
         assert_eq!(progress(&open, open_epoch), Progress::Close(Close::GOING_AWAY));
         assert_eq!(progress(&late, late_epoch), Progress::Close(Close::GOING_AWAY));
-        assert!(sockets.reserve().is_none());
+        assert!(sockets.reserve(user("a")).is_none());
     }
 }

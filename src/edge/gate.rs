@@ -6,18 +6,22 @@
 //! ```text
 //! 0 ------------------------------ everybody ------------------------------ 95 % -- recoveries -- 98 % -- nobody -- limit
 //! ```
+//! Sockets and open hubs stop a little below 95 % ([`SocketBudget`]). The rest is for connections that have not said yet who
+//! they are, so that probes are answered and a newcomer can be told from the principal that holds all sockets.
 
 use std::collections::HashMap;
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 
 use super::pool::Pool;
 use super::turned_away::Strangers;
 use crate::config::{AddressRange, Config};
+use crate::engine::{client_network, descriptor_limit};
 use crate::telemetry::Counters;
 
 /// In this part of the descriptors, in percent, only recoveries are let in.
@@ -27,6 +31,11 @@ const RESERVED_PERCENT: u64 = 2;
 /// The same in descriptors, where the limit is so low that a part of it is next to nothing.
 const RECOVERIES_MIN: u64 = 16;
 const RESERVED_MIN: u64 = 8;
+/// Descriptors of the process itself: standard streams, listeners, the runtime, the store's lock.
+const PROCESS_DESCRIPTORS: u64 = 16;
+/// Sockets leave a sixteenth of the descriptors to HTTP requests and handshakes, within this range.
+const ARRIVALS_MIN: u64 = 16;
+const ARRIVALS_MAX: u64 = 512;
 
 /// How old the count of descriptors that are no connections may be while there are plenty.
 const COUNT_AGE_MAX: Duration = Duration::from_secs(1);
@@ -54,7 +63,32 @@ pub struct Gate {
     addresses: Option<Addresses>,
     /// Where silent connections are to be found, should descriptors run short.
     pools: Mutex<Vec<Weak<Pool>>>,
+    /// Evicted from if no connection is silent.
+    sockets: OnceLock<Weak<dyn Occupants>>,
+    /// Notified when a connection ends.
+    freed: Notify,
     strangers: Strangers,
+}
+
+/// The descriptors that sockets and open hubs may take together.
+pub(super) struct SocketBudget {
+    pub descriptors: usize,
+    /// Resumes may exceed `descriptors` by so many: the socket that one replaces may still be open.
+    pub for_recoveries: usize,
+    /// Returns how many the hubs take now.
+    pub of_hubs: Box<dyn Fn() -> usize + Send + Sync>,
+}
+
+/// The sockets and hubs of the process, as far as the gate needs them.
+pub(super) trait Occupants: Send + Sync {
+    /// The descriptors that are set aside for the open hubs.
+    fn hub_descriptors(&self) -> usize;
+
+    /// Cuts the oldest socket of the largest principal, if that has more than `count`. To its session it is a lost socket.
+    fn evict_above(&self, count: usize) -> bool;
+
+    /// The number of evicted sockets that still have their descriptors.
+    fn leaving(&self) -> usize;
 }
 
 /// How many connections each address has.
@@ -76,9 +110,7 @@ pub(super) struct AddressCount {
 impl Gate {
     /// With the limit that the process has now. Whoever is turned away is counted there.
     pub fn new(config: &Config, counters: Arc<Counters>) -> Arc<Self> {
-        let descriptors_max = rlimit::Resource::NOFILE.get_soft().ok();
-        let descriptors_max = descriptors_max.filter(|max| *max != rlimit::INFINITY);
-        Arc::new(Self::with(config, descriptors_max, counters))
+        Arc::new(Self::with(config, descriptor_limit(), counters))
     }
 
     fn with(config: &Config, descriptors_max: Option<u64>, counters: Arc<Counters>) -> Self {
@@ -94,6 +126,8 @@ impl Gate {
             counted_at: Mutex::default(),
             addresses,
             pools: Mutex::default(),
+            sockets: OnceLock::new(),
+            freed: Notify::new(),
             strangers: Strangers::new(counters),
         }
     }
@@ -106,6 +140,31 @@ impl Gate {
     /// Makes a listener's pool known.
     pub(super) fn add(&self, pool: &Arc<Pool>) {
         self.pools.lock().push(Arc::downgrade(pool));
+    }
+
+    /// Registers the sockets of the process.
+    pub(super) fn add_sockets(&self, sockets: Weak<impl Occupants + 'static>) {
+        self.sockets.get_or_init(|| sockets);
+    }
+
+    /// The descriptors that sockets share with hubs. `of_hubs` returns how many the hubs take now.
+    pub(super) fn socket_budget(
+        &self,
+        of_hubs: impl Fn() -> usize + Send + Sync + 'static,
+    ) -> Option<SocketBudget> {
+        let max = self.descriptors_max?;
+        let arrivals = (max / 16).clamp(ARRIVALS_MIN, ARRIVALS_MAX);
+        let kept = reserve(max, RECOVERIES_PERCENT, RECOVERIES_MIN) + PROCESS_DESCRIPTORS + arrivals;
+        Some(SocketBudget {
+            descriptors: usize::try_from(max.saturating_sub(kept).max(max / 4)).unwrap_or(usize::MAX),
+            for_recoveries: arrivals as usize / 2,
+            of_hubs: Box::new(of_hubs),
+        })
+    }
+
+    /// Completes when a connection has ended, also if that was just before the call.
+    pub(super) async fn freed(&self) {
+        self.freed.notified().await;
     }
 
     /// Counts an accepted connection. None if its address has as many as it may have; `is_bounded` says whether that
@@ -138,15 +197,22 @@ impl Gate {
         }
     }
 
-    /// Closes silent connections, of whatever listener, until there is room for everybody or no such one is left. Tells
-    /// whether there is room then: once they have gone, which takes a moment.
+    /// Closes silent connections, of whatever listener, until there is room for everybody. If there are none, it evicts
+    /// sockets of a principal that holds more than an eighth of all descriptors. Tells whether there is room then: once they
+    /// have gone, which takes a moment.
     pub(super) fn make_room(&self) -> bool {
         let Some(max) = self.descriptors_max else { return true };
         let left = max.saturating_sub(self.used(max)) + self.leaving();
         let wanted = (reserve(max, RECOVERIES_PERCENT, RECOVERIES_MIN) + 1).saturating_sub(left);
         let mut pools = self.pools();
         pools.sort_by_key(|pool| std::cmp::Reverse(pool.silent()));
-        (0..wanted).all(|_| pools.iter().any(|pool| pool.dismiss_oldest()))
+        let share = usize::try_from(max / 8).unwrap_or(usize::MAX);
+        let evict = || self.sockets().is_some_and(|sockets| sockets.evict_above(share));
+        (0..wanted).all(|_| pools.iter().any(|pool| pool.dismiss_oldest()) || evict())
+    }
+
+    fn sockets(&self) -> Option<Arc<dyn Occupants>> {
+        self.sockets.get()?.upgrade()
     }
 
     fn pools(&self) -> Vec<Arc<Pool>> {
@@ -155,12 +221,19 @@ impl Gate {
 
     /// Connections that will have given their descriptors back in a moment.
     fn leaving(&self) -> u64 {
-        self.pools().iter().map(|pool| pool.leaving()).sum()
+        let evicted = self.sockets().map_or(0, |sockets| sockets.leaving());
+        self.pools().iter().map(|pool| pool.leaving()).sum::<u64>() + evicted as u64
+    }
+
+    /// The descriptors that are in use, or set aside for hubs that are about to open their files.
+    fn used(&self, max: u64) -> u64 {
+        let of_hubs = self.sockets().map_or(0, |sockets| sockets.hub_descriptors());
+        self.open(max).max(self.connections.load(Ordering::Relaxed) + of_hubs as u64)
     }
 
     /// How many descriptors are in use. Connections are known; all others are counted now and then, and each time where
     /// it may matter.
-    fn used(&self, max: u64) -> u64 {
+    fn open(&self, max: u64) -> u64 {
         let connections = self.connections.load(Ordering::Relaxed);
         let known = connections + self.others.load(Ordering::Relaxed);
         let mut counted_at = self.counted_at.lock();
@@ -219,7 +292,7 @@ impl Addresses {
         if self.trusted.iter().any(|range| range.contains(peer)) {
             return Some(None);
         }
-        let address = counted_as(peer);
+        let address = client_network(peer);
         let mut connections = self.connections.lock();
         let count = connections.entry(address).or_default();
         if *count >= self.connections_max {
@@ -240,20 +313,16 @@ impl Addresses {
     }
 }
 
-/// Whoever has one address of IPv6 has the 64 bits behind its network.
-fn counted_as(address: IpAddr) -> IpAddr {
-    match address {
-        IpAddr::V4(_) => address,
-        IpAddr::V6(address) => {
-            let [a, b, c, d, ..] = address.segments();
-            Ipv6Addr::new(a, b, c, d, 0, 0, 0, 0).into()
-        }
+impl Presence {
+    pub(super) fn strangers(&self) -> &Strangers {
+        self.0.gate.strangers()
     }
 }
 
 impl Drop for Presence {
     fn drop(&mut self) {
         self.0.gate.connections.fetch_sub(1, Ordering::Relaxed);
+        self.0.gate.freed.notify_one();
     }
 }
 

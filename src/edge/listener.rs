@@ -38,6 +38,7 @@ use super::query::Query;
 use super::tls::{Acceptor, ClientCertificate};
 use super::turned_away::TurnedAway;
 use crate::config::{Config, Scheme};
+use crate::engine::client_network;
 use crate::telemetry::Episode;
 
 /// Connections that the kernel keeps ready for [`Front::accept`].
@@ -56,6 +57,13 @@ pub(super) struct Present {
     connection: Arc<Presence>,
     /// Counts the client that a proxy has named.
     _client: Option<Arc<AddressCount>>,
+}
+
+impl Present {
+    /// Logs and counts that the connection was turned away.
+    pub(super) fn tell(&self, reason: TurnedAway, peer: SocketAddr) {
+        self.connection.strangers().tell(reason, peer);
+    }
 }
 
 /// Binds and listens with a backlog that takes a storm of reconnecting clients.
@@ -166,13 +174,14 @@ impl Connections {
                 Room::Nobody => {
                     complain(&"nearly all descriptors are in use");
                     self.gate.make_room();
-                    tokio::time::sleep(ACCEPT_RETRY).await;
+                    // Those that were dismissed are gone in microseconds. A fixed pause would let a flood fill the backlog.
+                    let _ = timeout(ACCEPT_RETRY, self.gate.freed()).await;
                 }
                 Room::Recoveries if self.gate.make_room() => break Room::Everybody,
                 room => break room,
             }
         };
-        let guest = self.pool.enter().await;
+        let guest = self.pool.enter(client_network(peer.ip())).await;
         Some(Visit {
             connections: self.clone(),
             peer,

@@ -27,7 +27,8 @@
 //! | `origin.rs` | which pages of other sites may come |
 //! | `upgrade_answer.rs`, `refusals.rs` | carries out what was decided, and what is told of refusals |
 //! | `faults.rs` | who orders faults, and on whose sockets they may be made |
-//! | `all_sockets.rs` | all sockets: how many, and their common end |
+//! | `all_sockets.rs` | all sockets: how many, which are evicted, and their common end |
+//! | `shares.rs` | the ranking of addresses and principals by the connections that they hold |
 //! | `socket/` | one socket's two tasks |
 //!
 //! The edge does not know the store, groups, or what a message says.
@@ -46,6 +47,7 @@ mod proxied;
 mod query;
 mod refusals;
 mod routes;
+mod shares;
 mod socket;
 mod stand_in;
 mod tls;
@@ -116,6 +118,7 @@ const OPERATOR_CONNECTIONS_MAX: usize = 64;
 /// What all connections share.
 struct Shared {
     edge: Edge,
+    gate: Arc<Gate>,
     /// How many more handlers may be told at once that a session is over which never began.
     farewells: Arc<Semaphore>,
     sockets: Arc<Sockets>,
@@ -126,9 +129,15 @@ struct Shared {
 }
 
 impl Shared {
-    fn new(edge: Edge) -> Arc<Self> {
+    fn new(edge: Edge, gate: Arc<Gate>) -> Arc<Self> {
+        let engine = edge.engine.clone();
+        let budget = gate.socket_budget(move || engine.hub_descriptors());
+        let sockets =
+            Sockets::with_budget(edge.config.connections_max, budget, Arc::clone(edge.engine.counters()));
+        gate.add_sockets(Arc::downgrade(&sockets));
         Arc::new(Self {
-            sockets: Sockets::new(edge.config.connections_max),
+            gate,
+            sockets,
             half_messages: HalfMessages::new(Arc::clone(edge.engine.memory_budget())),
             farewells: Arc::new(Semaphore::new(new_session::FAREWELLS_MAX)),
             refusals: Refusals::new(edge.engine.counters()),
@@ -148,7 +157,7 @@ pub async fn serve(
     operations: Operations,
     shutdown: impl Future<Output = ()>,
 ) {
-    let shared = Shared::new(edge);
+    let shared = Shared::new(edge, Arc::clone(&listeners.gate));
     let router = routes::router(&shared, operations);
     let http = listeners.http.map(|listener| (listener, None));
     let https = listeners.https.map(|(listener, tls)| {

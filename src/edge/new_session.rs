@@ -6,6 +6,7 @@
 //! Whoever waits for the handler holds nobody else up: how many there may be, and for how long, is the handler's own
 //! affair, so neither the places of connections on their way to an upgrade nor the time limit of a handshake count.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,7 +23,7 @@ use super::Shared;
 use super::all_sockets::Place;
 use super::connect_event::{NotOffered, choose, describe};
 use super::upgrade_request::{Begin, Refusal, Selected, offer};
-use crate::engine::{self, Accepted, AttachedSocket, ConnectRefused, HubUnavailable, NewSession};
+use crate::engine::{self, Accepted, AttachedSocket, ConnectRefused, HubUnavailable, NewSession, Principal};
 
 /// Handlers that are being told at once of sessions which they accepted and which never began; beyond it they are not
 /// told.
@@ -54,6 +55,7 @@ pub(super) struct Newcomer {
     begin: Begin,
     connection_id: ConnectionId,
     selected: Selected,
+    peer: Option<SocketAddr>,
     place: Place,
     acceptance: Option<Acceptance>,
 }
@@ -67,14 +69,20 @@ struct Acceptance {
 }
 
 impl Newcomer {
-    pub(super) async fn new(shared: &Arc<Shared>, begin: Begin, selected: Selected) -> Result<Self, Refusal> {
-        let place = shared.sockets.reserve().ok_or(Refusal::Full)?;
+    pub(super) async fn new(
+        shared: &Arc<Shared>,
+        begin: Begin,
+        selected: Selected,
+        peer: Option<SocketAddr>,
+    ) -> Result<Self, Refusal> {
+        let principal = Principal::new(begin.user_id.as_ref(), peer);
+        let place = shared.sockets.reserve(principal).ok_or(Refusal::Full)?;
         // The hub comes into being with the session: who is refused leaves none behind.
         shared.edge.engine.admits(&begin.hub).await?;
         let connection_id =
             ConnectionId::new(Uuid::new_v4().simple().encode_lower(&mut Uuid::encode_buffer()));
         let shared = Arc::clone(shared);
-        Ok(Self { shared, begin, connection_id, selected, place, acceptance: None })
+        Ok(Self { shared, begin, connection_id, selected, peer, place, acceptance: None })
     }
 
     /// Whether there is a handler to be asked.
@@ -133,14 +141,24 @@ impl Newcomer {
 
     /// Begins the session. Returns when it is in the log.
     pub(super) async fn open(self) -> Result<Attached, Refusal> {
-        let Self { shared, begin, connection_id, selected, place, acceptance } = self;
+        let Self { shared, begin, connection_id, selected, peer, mut place, acceptance } = self;
         let Begin { hub, user_id, roles, groups, publishes_to } = begin;
         let has_own_groups = acceptance.as_ref().is_some_and(|acceptance| acceptance.has_own_groups);
         let too_many_groups = if has_own_groups { Refusal::HandlerFailed } else { Refusal::TooManyGroups };
         if !shared.edge.engine.takes_groups(&groups) {
             return Err(too_many_groups);
         }
-        let handle = shared.edge.engine.hub_to_join(&hub).await?;
+        // The handler may have named another user.
+        let principal = Principal::new(user_id.as_ref(), peer);
+        let hub_descriptors = shared.edge.engine.make_room_for_hub(&hub, principal).await?;
+        if !place.confirm(principal, hub_descriptors) {
+            return Err(Refusal::Full);
+        }
+        if hub_descriptors > 0 {
+            // Silent connections may hold the descriptors that are set aside for hubs.
+            shared.gate.make_room();
+        }
+        let handle = shared.edge.engine.hub_for(&hub, principal).await?;
         let reconnection_token = selected.subprotocol.is_reliable().then(|| {
             let token = shared.edge.reconnection_tokens.issue(
                 hub.as_str(),

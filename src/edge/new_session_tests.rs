@@ -274,6 +274,11 @@ async fn a_stopping_gateway_waits_for_no_handler() {
 }
 
 /// A client of the hub that is asked, before it asks.
+fn shared(edge: Edge) -> Arc<Shared> {
+    let gate = crate::edge::Gate::new(&edge.config, Arc::default());
+    Shared::new(edge, gate)
+}
+
 async fn newcomer(shared: &Arc<Shared>) -> Newcomer {
     let begin = Begin {
         hub: HubName::new("asked").unwrap(),
@@ -283,7 +288,7 @@ async fn newcomer(shared: &Arc<Shared>) -> Newcomer {
         publishes_to: None,
     };
     let selected = Selected { subprotocol: Subprotocol::JsonReliable, spelling: None };
-    Newcomer::new(shared, begin, selected).await.unwrap()
+    Newcomer::new(shared, begin, selected, None).await.unwrap()
 }
 
 fn request() -> request::Parts {
@@ -306,7 +311,7 @@ async fn fail_after_leave(shared: &Arc<Shared>, heard: &mut Heard) -> (Connectin
 #[tokio::test]
 async fn who_was_accepted_and_left_meanwhile_is_over_for_the_handler() {
     let (edge, mut heard) = edge(Config::default());
-    let shared = Shared::new(edge);
+    let shared = shared(edge);
     let (newcomer, request) = (newcomer(&shared).await, request());
     let asking = newcomer.ask(&request);
     let (connecting, reply) = tokio::select! {
@@ -325,24 +330,24 @@ async fn who_was_accepted_and_left_meanwhile_is_over_for_the_handler() {
 #[tokio::test(start_paused = true)]
 async fn clients_that_had_left_kept_their_places_until_the_handler_gave_up() {
     let (edge, mut heard) = edge(Config { connections_max: Some(1), ..Config::default() });
-    let shared = Shared::new(edge);
+    let shared = shared(edge);
     let (newcomer, request) = (newcomer(&shared).await, request());
     let asking = newcomer.ask(&request);
     let (_, mut reply) = tokio::select! {
         call = heard.call() => call,
         _ = asking => unreachable!("nobody has answered"),
     };
-    assert!(shared.sockets.reserve().is_none(), "the handler may still answer");
+    assert!(shared.sockets.reserve(Principal::new(None, None)).is_none(), "the handler may still answer");
     reply.closed().await;
     shared.tasks.close();
     shared.tasks.wait().await;
-    assert!(shared.sockets.reserve().is_some());
+    assert!(shared.sockets.reserve(Principal::new(None, None)).is_some());
 }
 
 #[tokio::test]
 async fn who_was_accepted_and_could_not_be_let_in_is_over_for_the_handler() {
     let (edge, mut heard) = edge(Config { groups_per_session_max: 1, ..Config::default() });
-    let shared = Shared::new(edge);
+    let shared = shared(edge);
     let (connecting, refusal) = fail_after_leave(&shared, &mut heard).await;
     assert_eq!(refusal, Some(Refusal::HandlerFailed), "the groups were the handler's, not the token's");
     assert_eq!(heard.told.recv().await.unwrap().subject.identity.connection_id, connecting.connection_id);
@@ -351,7 +356,7 @@ async fn who_was_accepted_and_could_not_be_let_in_is_over_for_the_handler() {
 #[tokio::test]
 async fn handlers_that_never_answer_are_told_of_so_many_ends_at_once() {
     let (edge, mut heard) = edge(Config { groups_per_session_max: 1, ..Config::default() });
-    let shared = Shared::new(edge);
+    let shared = shared(edge);
     for _ in 0..FAREWELLS_MAX {
         fail_after_leave(&shared, &mut heard).await;
         heard.told.recv().await.unwrap();
@@ -371,7 +376,7 @@ async fn handlers_that_never_answer_are_told_of_so_many_ends_at_once() {
 async fn who_is_not_let_in_leaves_no_hub() {
     let (edge, mut heard) = edge(Config { groups_per_session_max: 1, ..Config::default() });
     let engine = edge.engine.clone();
-    let shared = Shared::new(edge);
+    let shared = shared(edge);
     let (newcomer, request) = (newcomer(&shared).await, request());
     let refusing = async {
         let (_, reply) = heard.call().await;

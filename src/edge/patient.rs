@@ -46,7 +46,7 @@ impl Patience {
         match stage {
             Stage::Arriving | Stage::Reading => Some((self.head, TurnedAway::HeadTooSlow)),
             Stage::Idle => Some((self.idle, TurnedAway::Idle)),
-            Stage::Upgrading | Stage::Unbound | Stage::Asking => None,
+            Stage::Upgrading | Stage::Unbound | Stage::Asking | Stage::Stalled | Stage::Closing => None,
         }
     }
 }
@@ -86,9 +86,9 @@ impl<S> Patient<S> {
         Self { stream, guest, patience, reading: None, writing: None, has_small_buffer: false }
     }
 
-    /// The connection alone.
-    pub(super) fn into_inner(self) -> S {
-        self.stream
+    /// The bare connection, and its place in the pool.
+    pub(super) fn into_parts(self) -> (S, Arc<Guest>) {
+        (self.stream, self.guest)
     }
 
     /// Nothing has come.
@@ -112,6 +112,7 @@ impl<S> Patient<S> {
         context: &mut Context<'_>,
         written: Poll<io::Result<T>>,
     ) -> Poll<io::Result<T>> {
+        self.guest.set_stalled(written.is_pending());
         if written.is_ready() {
             self.writing = None;
             return written;

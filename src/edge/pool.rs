@@ -13,11 +13,14 @@
 //!    | answered              a first byte         |
 //!    +-----------> Idle -----------------------> Reading
 //! ```
-//! Arriving and Upgrading are bounded together, and so are Asking, Idle and Reading. Arriving, Idle and Reading are silent:
-//! they wait for their client, and the one that has done so for longest goes when there are too many. All others wait
-//! for the gateway, and never go; where there are only such, newcomers wait.
+//! Two more stages branch off: a refused resume is Closing until its client closes too, and Asking is Stalled while the
+//! client does not read.
+//!
+//! Arriving, Upgrading and Closing are bounded together, and so are Asking, Stalled, Idle and Reading. Every stage that waits
+//! for the client is silent. When there are too many connections, the address with the most silent ones loses its oldest.
+//! All others wait for the gateway, and never go; where there are only such, newcomers wait.
 
-use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::task::Waker;
@@ -27,6 +30,7 @@ use parking_lot::Mutex;
 use slotmap::{DefaultKey, SlotMap};
 use tokio::sync::Notify;
 
+use super::shares::Shares;
 use super::turned_away::TurnedAway;
 
 /// Where a connection is.
@@ -44,6 +48,10 @@ pub(super) enum Stage {
     Idle,
     /// That has begun to come.
     Reading,
+    /// Its client does not read what it is sent.
+    Stalled,
+    /// Its resume was refused with a close frame, and its client has not closed yet.
+    Closing,
 }
 
 /// What is bounded together.
@@ -54,20 +62,28 @@ enum Class {
 }
 
 impl Stage {
-    const ALL: [Self; 6] =
-        [Self::Arriving, Self::Upgrading, Self::Unbound, Self::Asking, Self::Idle, Self::Reading];
+    const ALL: [Self; 8] = [
+        Self::Arriving,
+        Self::Upgrading,
+        Self::Unbound,
+        Self::Asking,
+        Self::Idle,
+        Self::Reading,
+        Self::Stalled,
+        Self::Closing,
+    ];
 
     fn class(self) -> Option<Class> {
         match self {
-            Self::Arriving | Self::Upgrading => Some(Class::Arriving),
+            Self::Arriving | Self::Upgrading | Self::Closing => Some(Class::Arriving),
             Self::Unbound => None,
-            Self::Asking | Self::Idle | Self::Reading => Some(Class::Kept),
+            Self::Asking | Self::Idle | Self::Reading | Self::Stalled => Some(Class::Kept),
         }
     }
 
     /// Whether it waits for its client.
     fn is_silent(self) -> bool {
-        matches!(self, Self::Arriving | Self::Idle | Self::Reading)
+        !matches!(self, Self::Upgrading | Self::Unbound | Self::Asking)
     }
 }
 
@@ -94,11 +110,12 @@ struct State {
 #[derive(Default)]
 struct Places {
     taken: usize,
-    /// Those that are silent, by when they became so.
-    silent: BTreeMap<u64, DefaultKey>,
+    /// Those that are silent, by their address and by when they became so.
+    silent: Shares<IpAddr, DefaultKey>,
 }
 
 struct Entry {
+    address: IpAddr,
     stage: Stage,
     /// When it came to this stage, as a number that grows.
     since: u64,
@@ -140,20 +157,20 @@ impl State {
         }
     }
 
-    fn leave(&mut self, stage: Stage, since: u64) {
+    fn leave(&mut self, address: IpAddr, stage: Stage, since: u64) {
         if let Some(class) = stage.class() {
             let places = self.places(class);
             places.taken -= 1;
-            places.silent.remove(&since);
+            places.silent.remove(address, since);
         }
     }
 
-    fn come(&mut self, key: DefaultKey, stage: Stage, since: u64) {
+    fn come(&mut self, key: DefaultKey, address: IpAddr, stage: Stage, since: u64) {
         if let Some(class) = stage.class() {
             let places = self.places(class);
             places.taken += 1;
             if stage.is_silent() {
-                places.silent.insert(since, key);
+                places.silent.insert(address, since, key);
             }
         }
     }
@@ -163,14 +180,13 @@ impl State {
         self.next
     }
 
-    /// Sends the connection of a class away that has been silent for longest; false if none is silent.
+    /// Dismisses the oldest silent connection of the address that has the most in a class; false if none is silent.
     fn dismiss_oldest(&mut self, class: Class, reason: TurnedAway) -> bool {
-        let Some((_, key)) = self.places(class).silent.first_key_value().map(|(since, key)| (*since, *key))
-        else {
+        let Some((_, key)) = self.places(class).silent.largest() else {
             return false;
         };
         if let Some(entry) = self.guests.remove(key) {
-            self.leave(entry.stage, entry.since);
+            self.leave(entry.address, entry.stage, entry.since);
             entry.signals.given_up.get_or_init(|| reason);
             entry.signals.dismissed.notify_one();
         }
@@ -190,9 +206,9 @@ impl Pool {
     }
 
     /// A place for a connection that has been accepted, once there is one.
-    pub(super) async fn enter(self: &Arc<Self>) -> Arc<Guest> {
+    pub(super) async fn enter(self: &Arc<Self>, address: IpAddr) -> Arc<Guest> {
         loop {
-            if let Some(guest) = self.try_enter() {
+            if let Some(guest) = self.try_enter(address) {
                 return guest;
             }
             // One that was told before it is waited for is kept.
@@ -200,7 +216,7 @@ impl Pool {
         }
     }
 
-    fn try_enter(self: &Arc<Self>) -> Option<Arc<Guest>> {
+    fn try_enter(self: &Arc<Self>, address: IpAddr) -> Option<Arc<Guest>> {
         let mut state = self.state.lock();
         if !self.has_room(&mut state, Class::Arriving) {
             return None;
@@ -213,9 +229,9 @@ impl Pool {
             reader: AtomicWaker::new(),
             given_up: OnceLock::new(),
         });
-        let entry = Entry { stage: Stage::Arriving, since, signals: Arc::clone(&signals) };
+        let entry = Entry { address, stage: Stage::Arriving, since, signals: Arc::clone(&signals) };
         let key = state.guests.insert(entry);
-        state.come(key, Stage::Arriving, since);
+        state.come(key, address, Stage::Arriving, since);
         Some(Arc::new(Guest { pool: Arc::clone(self), key, signals }))
     }
 
@@ -309,10 +325,24 @@ impl Guest {
 
     /// The answer is out.
     pub(super) fn rests(&self) {
-        if self.turn().stage() == Stage::Asking {
+        if matches!(self.turn().stage(), Stage::Asking | Stage::Stalled) {
             self.change(Stage::Idle);
             self.signals.reader.wake();
         }
+    }
+
+    /// Records that a write to its client has to wait, or has gone on.
+    pub(super) fn set_stalled(&self, is_stalled: bool) {
+        let (from, to) =
+            if is_stalled { (Stage::Asking, Stage::Stalled) } else { (Stage::Stalled, Stage::Asking) };
+        if self.turn().stage() == from {
+            self.change(to);
+        }
+    }
+
+    /// Waits for the client of a refused resume to close. Returns false if there is no room for that.
+    pub(super) fn lingers(&self) -> bool {
+        self.change(Stage::Closing)
     }
 
     /// Has whoever reads from its client woken when the client's turn comes: nothing need come from the client for that.
@@ -343,8 +373,9 @@ impl Guest {
         let Some(entry) = state.guests.get_mut(self.key) else { return false };
         let before = std::mem::replace(&mut entry.since, since);
         entry.stage = to;
-        state.leave(from, before);
-        state.come(self.key, to, since);
+        let address = entry.address;
+        state.leave(address, from, before);
+        state.come(self.key, address, to, since);
         self.signals.turn.store(Turn::new(to, since).0, Ordering::Relaxed);
         drop(state);
         self.tell_freed(from, Some(to));
@@ -353,7 +384,8 @@ impl Guest {
 
     fn tell_freed(&self, from: Stage, to: Option<Stage>) {
         let is_arriving = |stage: Stage| stage.class() == Some(Class::Arriving);
-        if is_arriving(from) && !to.is_some_and(is_arriving) {
+        // A silent connection can be dismissed, which is as good as a free place.
+        if is_arriving(from) && !to.is_some_and(|to| is_arriving(to) && !to.is_silent()) {
             self.pool.freed.notify_one();
         }
     }
@@ -367,7 +399,7 @@ impl Drop for Guest {
             self.pool.leaving.fetch_sub(1, Ordering::Relaxed);
             return;
         };
-        state.leave(entry.stage, entry.since);
+        state.leave(entry.address, entry.stage, entry.since);
         drop(state);
         self.tell_freed(entry.stage, None);
     }
@@ -387,8 +419,10 @@ mod tests {
 
     use super::*;
 
+    const ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
+
     fn enter(pool: &Arc<Pool>) -> Option<Arc<Guest>> {
-        pool.enter().now_or_never()
+        pool.enter(ADDRESS).now_or_never()
     }
 
     fn is_dismissed(guest: &Guest) -> bool {
@@ -418,7 +452,7 @@ mod tests {
         assert!(is_dismissed(&second) && !is_dismissed(&first));
         drop(second);
         let other = third.upgrades().unwrap();
-        let mut waiting = Box::pin(pool.enter());
+        let mut waiting = Box::pin(pool.enter(ADDRESS));
         assert!(waiting.as_mut().now_or_never().is_none());
         drop(upgrading);
         assert!(waiting.now_or_never().is_some(), "the application is asked: that takes no place");
@@ -454,6 +488,37 @@ mod tests {
         first.rests();
         assert!(first.upgrades().is_none(), "it has its place already");
         assert_eq!(first.turn().stage(), Stage::Asking);
+    }
+
+    #[test]
+    fn a_flood_from_one_address_does_not_displace_a_slow_client_of_another() {
+        let pool = Pool::new(3, 1);
+        let slow = pool.enter([192, 0, 2, 1].into()).now_or_never().unwrap();
+        let flood: Vec<_> = (0..10).map(|_| enter(&pool).unwrap()).collect();
+        assert!(!is_dismissed(&slow) && is_dismissed(&flood[7]) && !is_dismissed(&flood[8]));
+    }
+
+    #[test]
+    fn a_newcomer_that_waits_displaces_a_resume_once_that_is_refused() {
+        let pool = Pool::new(1, 1);
+        let refused = enter(&pool).unwrap();
+        let _upgrading = refused.upgrades();
+        let mut waiting = Box::pin(pool.enter(ADDRESS));
+        assert!(waiting.as_mut().now_or_never().is_none());
+        assert!(refused.lingers());
+        assert!(waiting.now_or_never().is_some() && is_dismissed(&refused));
+    }
+
+    #[test]
+    fn a_client_that_does_not_read_its_answer_can_be_displaced() {
+        let pool = Pool::new(10, 1);
+        let [deaf, other] = std::array::from_fn(|_| enter(&pool).unwrap());
+        assert!(deaf.asks());
+        deaf.set_stalled(true);
+        deaf.set_stalled(false);
+        assert!(!other.asks(), "it reads again");
+        deaf.set_stalled(true);
+        assert!(other.asks() && is_dismissed(&deaf));
     }
 
     #[test]

@@ -35,6 +35,11 @@ impl Asked {
         }
         Self { hub, peer: request.extensions().get().map(|ConnectInfo(peer)| *peer) }
     }
+
+    /// The client's address, also behind a trusted proxy.
+    pub(super) fn peer(&self) -> Option<SocketAddr> {
+        self.peer
+    }
 }
 
 /// See the module.
@@ -77,7 +82,9 @@ impl Refusals {
             Refusal::NoToken => self.tokens.tell(None, &hub.escape_debug()),
             Refusal::BadToken(error) => self.tokens.tell(Some(error), &hub.escape_debug()),
             Refusal::Full if self.connections_max.is_news(now) => {
-                tracing::warn!("clients are refused: there are as many sockets as connections_max allows");
+                tracing::warn!(
+                    "clients are refused: there are as many sockets as connections_max or the limit of open files (ulimit -n) allows"
+                );
             }
             Refusal::NoRoom if self.no_room.is_news(now) => tracing::warn!(
                 hub,
@@ -85,7 +92,10 @@ impl Refusals {
                  fill message_memory_bytes_max"
             ),
             Refusal::TooManyHubs if self.hubs_max.is_news(now) => {
-                tracing::warn!(hub, "clients are refused: there are as many hubs as hubs_max allows");
+                tracing::warn!(
+                    hub,
+                    "clients are refused: there are as many hubs as hubs_max, memory or the limit of open files (ulimit -n) allows"
+                );
             }
             _ => {}
         }

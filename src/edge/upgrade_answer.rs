@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
-use axum::extract::{ConnectInfo, Path, Request, State};
+use axum::extract::{Path, Request, State};
 use axum::http::header::{
     CONNECTION, RETRY_AFTER, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_PROTOCOL, SEC_WEBSOCKET_VERSION, UPGRADE,
     WWW_AUTHENTICATE,
@@ -23,12 +23,12 @@ use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
 use super::listener::Present;
 use super::new_session::{Attached, Newcomer};
 use super::patient::Patient;
-use super::pool::Upgrading;
+use super::pool::{Guest, Upgrading};
 use super::refusals::Asked;
 use super::upgrade_request::{Purpose, Recover, Refusal, Selected, UpgradeRequest, decide};
 use super::{Shared, socket, tls};
 use crate::auth::ReconnectionError;
-use crate::engine;
+use crate::engine::{self, Principal};
 use crate::telemetry::{RecoveryRefusal, RecoveryResult};
 
 /// After how many seconds a client that was refused for lack of room may try again.
@@ -87,11 +87,12 @@ async fn upgrade(
     }
     let mut pending = parts.extensions.remove::<Arc<Upgrading>>();
     let presence = parts.extensions.remove::<Present>();
+    let peer = asked.peer();
     let UpgradeRequest { websocket_key, mut selected, purpose } = handshake;
     let outcome = match purpose {
         Purpose::Begin(begin) => {
             let anonymous_hub = config.hub(begin.hub.as_str()).anonymous.then(|| begin.hub.clone());
-            let mut newcomer = by(deadline, Newcomer::new(&shared, begin, selected)).await?;
+            let mut newcomer = by(deadline, Newcomer::new(&shared, begin, selected, peer)).await?;
             if newcomer.needs_leave() {
                 drop(pending.take());
                 newcomer = newcomer.ask(&parts).await?;
@@ -123,7 +124,6 @@ async fn upgrade(
             Outcome::RecoveryRefused
         }
     };
-    let peer = parts.extensions.get().map(|ConnectInfo(peer)| *peer);
     let task = hand_over(Arc::clone(&shared), on_upgrade, deadline, pending, presence, peer, outcome);
     shared.tasks.spawn(task);
     Ok(switching_protocols(&websocket_key, selected.spelling.as_deref()))
@@ -198,7 +198,7 @@ async fn recover_session(
     if edge.engine.is_isolated() && !handle.holds(connection_id.clone()).await {
         return Err(Refusal::Unavailable);
     }
-    let place = shared.sockets.reserve_for_recovery().ok_or(Refusal::Full)?;
+    let mut place = shared.sockets.reserve_for_recovery().ok_or(Refusal::Full)?;
     let id = connection_id.clone();
     let resumed = if has_waited {
         handle.resume_after_wait(id, selected.subprotocol).await
@@ -207,6 +207,11 @@ async fn recover_session(
     };
     match resumed {
         Ok(socket) => {
+            let principal = Principal::new(socket.user_id(), asked.peer());
+            if !place.confirm_recovery(principal) {
+                return Err(Refusal::Full);
+            }
+            edge.engine.charge_hub(&hub, principal);
             let connection_id = connection_id.clone();
             let attached = Attached { hub, connection_id, selected, publishes_to: None, socket, place };
             Ok(Recovered::Attached(Box::new(attached)))
@@ -215,7 +220,7 @@ async fn recover_session(
             shared.refusals.tell_delay(&hub, &connection_id, ms, first_message_bytes);
             Ok(Recovered::TooEarly(Duration::from_millis(ms)))
         }
-        // No bound refuses a recovery.
+        // No bound of the hub refuses a recovery.
         Err(OpenError::Unavailable | OpenError::Full | OpenError::UserFull) => Err(Refusal::Unavailable),
         Err(OpenError::Refused | OpenError::TooManyGroups) => refused(RecoveryRefusal::UnknownSession),
     }
@@ -236,13 +241,13 @@ async fn hand_over(
         tracing::debug!("an upgrade was not completed");
         return;
     };
-    let Some((stream, read_ahead)) = bare(upgraded) else {
+    let Some((stream, guest, read_ahead)) = bare(upgraded) else {
         tracing::error!("an upgraded connection is of another kind than the accepted one");
         return;
     };
     match outcome {
         Outcome::Attached(attached) => {
-            drop(pending);
+            drop((pending, guest));
             let Attached { hub, connection_id, selected, publishes_to, socket, place } = *attached;
             let config = &shared.edge.config;
             let settings = socket::Settings {
@@ -260,22 +265,27 @@ async fn hand_over(
             socket::start(&shared.tasks, stream, &read_ahead, socket, place, name, settings);
         }
         Outcome::RecoveryRefused => {
-            socket::refuse_recovery(stream).await;
-            drop((pending, presence));
+            socket::refuse_recovery(stream, &guest).await;
+            if let (Some(reason), Some(presence), Some(peer)) = (guest.given_up(), &presence, peer) {
+                presence.tell(reason, peer);
+            }
+            drop((pending, guest, presence));
         }
     }
 }
 
-/// The connection without HTTP, and what has been read ahead from it.
-fn bare(upgraded: Upgraded) -> Option<(socket::Stream, Bytes)> {
+/// The connection without HTTP, its place in the pool, and what has been read ahead from it.
+fn bare(upgraded: Upgraded) -> Option<(socket::Stream, Arc<Guest>, Bytes)> {
     let upgraded = match upgraded.downcast::<TokioIo<Patient<TcpStream>>>() {
         Ok(plain) => {
-            return Some((socket::Stream::Plain(plain.io.into_inner().into_inner()), plain.read_buf));
+            let (stream, guest) = plain.io.into_inner().into_parts();
+            return Some((socket::Stream::Plain(stream), guest, plain.read_buf));
         }
         Err(upgraded) => upgraded,
     };
     let secured = upgraded.downcast::<TokioIo<Patient<tls::Stream>>>().ok()?;
-    Some((socket::Stream::Tls(Box::new(secured.io.into_inner().into_inner())), secured.read_buf))
+    let (stream, guest) = secured.io.into_inner().into_parts();
+    Some((socket::Stream::Tls(Box::new(stream)), guest, secured.read_buf))
 }
 
 /// Extensions are declined by leaving them out.

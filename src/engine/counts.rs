@@ -77,6 +77,10 @@ impl LiveCounts {
         (self.sessions.load(Ordering::Relaxed), self.sockets.load(Ordering::Relaxed))
     }
 
+    pub(super) fn has_sessions(&self) -> bool {
+        self.sessions.load(Ordering::Relaxed) > 0
+    }
+
     fn messages(&self) -> (u64, u64) {
         (self.messages_in.load(Ordering::Relaxed), self.messages_out.load(Ordering::Relaxed))
     }

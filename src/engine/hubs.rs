@@ -15,6 +15,8 @@
 //!
 //! A closed hub has no session: a recovery is refused for certain, and a question is answered as for one that is not there.
 //!
+//! The number of open hubs is limited (`open_hubs.rs`). At the limit a hub is closed early to make room for another.
+//!
 //! In a cluster no hub is closed or removed, since another gateway may be about to write to it. And a hub that is not known
 //! here may exist all the same: the store is asked.
 
@@ -25,13 +27,16 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::{BoxFuture, FutureExt, OptionFuture, Shared, join_all};
 use oncewire_protocol::hub::{Action, CommandError, Done};
-use oncewire_protocol::log::{Audience, BootId, IdempotencyKey, Time};
+use oncewire_protocol::log::{Audience, BootId, IdempotencyKey, Selection, Time};
 use oncewire_protocol::session::may_be_in;
 use oncewire_protocol::wire::{GroupName, HubName};
 
 use super::counts::LiveCounts;
-use super::{Engine, HubHandle, HubUnavailable};
+use super::open_hubs::{Candidate, OpenHubs, descriptor_limit, leaves_room};
+use super::{Engine, HubHandle, HubUnavailable, Principal};
+use crate::config::Config;
 use crate::store::StoreError;
+use crate::telemetry::{Episode, Eviction};
 
 /// What can be done about a hub whose start can't succeed.
 const DAMAGED_HUB_ADVICE: &str = "look at it with `oncewire log verify`, put a copy of it back, or give up what is in it with \
@@ -45,6 +50,12 @@ pub const HUBS_PER_ROUND_MAX: usize = 256;
 const REOPENED_HUBS_MAX: usize = 8;
 /// After how many seconds it may be tried again to begin a hub, when there are as many as there may be.
 pub const TOO_MANY_HUBS_RETRY_SECONDS: u64 = 60;
+/// The most hubs that one client tries to evict before it is refused.
+const EVICTIONS_MAX: usize = 8;
+/// How long the sessions of an evicted hub may take to end. After that the hub stays open.
+const EVICTION_TIMEOUT: Duration = Duration::from_secs(1);
+/// The reason that the clients of an evicted hub are given.
+const EVICTION_REASON: &str = "The gateway has too many open hubs.";
 
 /// How long hubs are kept that nobody uses.
 #[derive(Debug, Clone, Copy)]
@@ -62,15 +73,55 @@ impl Default for HubBounds {
 }
 
 /// All hubs that exist.
-#[derive(Default)]
 pub(super) struct Hubs {
     entries: HashMap<HubName, Entry>,
+    open: OpenHubs,
+    /// The queue of hubs that start without a client, and wait for room.
+    start_queue: Arc<tokio::sync::Mutex<()>>,
+    evictions: Episode,
     /// Nothing is begun any more.
     is_closed: bool,
 }
 
+impl Hubs {
+    pub(super) fn new(config: &Config) -> Self {
+        Self {
+            entries: HashMap::new(),
+            open: OpenHubs::new(config, descriptor_limit()),
+            start_queue: Arc::default(),
+            evictions: Episode::new("hubs are evicted to make room for other users", ""),
+            is_closed: false,
+        }
+    }
+
+    fn charge(&mut self, name: &HubName, principal: Principal) {
+        self.open.charge(name, principal);
+        if let Some(entry) = self.entries.get_mut(name) {
+            entry.creator.get_or_insert(principal);
+        }
+    }
+
+    /// Returns true if a session in this hub would have to open it first.
+    fn is_shut(&self, name: &HubName) -> bool {
+        self.entries.get(name).is_none_or(|entry| match entry.phase {
+            Phase::Closed | Phase::Failed => entry.lasting_failure().is_none(),
+            Phase::Busy(_) | Phase::Live(_) => false,
+        })
+    }
+
+    /// The work on some open hub. When that is done, there may be room, or a hub that can be closed.
+    fn any_work(&self) -> Option<Work> {
+        self.open.names().find_map(|name| match &self.entries.get(name)?.phase {
+            Phase::Busy(work) => Some(work.clone()),
+            Phase::Live(_) | Phase::Closed | Phase::Failed => None,
+        })
+    }
+}
+
 struct Entry {
     phase: Phase,
+    /// The first principal that is known to have used it.
+    creator: Option<Principal>,
     /// Names the next start in the hub's log: keys of an earlier one must not come again (R8).
     boot: BootId,
     /// When it was last used or had a session, as far as is known.
@@ -165,6 +216,151 @@ impl Engine {
                 Found::Empty => return Err(HubUnavailable::Starting),
             }
         }
+    }
+
+    /// Like [`Engine::hub_to_join`], and charges the hub to `principal`. Call [`Engine::make_room_for_hub`] just before.
+    ///
+    /// # Errors
+    /// See [`Engine::hub_to_join`].
+    pub async fn hub_for(&self, name: &HubName, principal: Principal) -> Result<HubHandle, HubUnavailable> {
+        // A hub counts from the beginning of its start, or one burst could take all.
+        self.look(name, Want::Any)?;
+        self.charge_hub(name, principal);
+        let handle = self.hub_to_join(name).await?;
+        // It may have been closing the first time. It can't be evicted while the handle exists.
+        self.charge_hub(name, principal);
+        Ok(handle)
+    }
+
+    /// Records that `principal` has a session in a hub. The caller must hold a handle of the hub.
+    pub fn charge_hub(&self, name: &HubName, principal: Principal) {
+        self.0.hubs.lock().charge(name, principal);
+    }
+
+    /// The number of descriptors that is set aside for the open hubs.
+    pub fn hub_descriptors(&self) -> usize {
+        self.0.hubs.lock().open.descriptors()
+    }
+
+    /// Checks that `principal` may open a hub, and closes another hub if that is needed and fair. Returns the number of
+    /// descriptors that opening it will take, which is 0 if it is open.
+    ///
+    /// # Errors
+    /// [`HubUnavailable::TooMany`] if the remaining room is for smaller principals, or no hub can be closed.
+    pub async fn make_room_for_hub(
+        &self,
+        name: &HubName,
+        principal: Principal,
+    ) -> Result<usize, HubUnavailable> {
+        let mut evictions = 0..EVICTIONS_MAX;
+        loop {
+            let eviction = {
+                let mut hubs = self.0.hubs.lock();
+                if !hubs.is_shut(name) {
+                    return Ok(0);
+                }
+                if !hubs.entries.contains_key(name) {
+                    self.check_share(&hubs, principal)?;
+                }
+                if hubs.open.has_room(Some(principal)) {
+                    return Ok(hubs.open.descriptors_each());
+                }
+                let eviction = evictions.next().and_then(|_| self.begin_eviction(&mut hubs, Some(principal)));
+                eviction.ok_or(HubUnavailable::TooMany(hubs.open.max()))?
+            };
+            eviction.await?;
+        }
+    }
+
+    /// Keeps the last of `hubs_max` from a principal that has created many hubs. No eviction could free those.
+    fn check_share(&self, hubs: &Hubs, principal: Principal) -> Result<(), HubUnavailable> {
+        let config = &self.0.config;
+        let max = if self.0.node.is_some() { Some(config.cluster_hubs_max()) } else { config.hubs_max };
+        let Some(max) = max else { return Ok(()) };
+        let free = max.saturating_sub(hubs.entries.len());
+        let created = || hubs.entries.values().filter(|entry| entry.creator == Some(principal)).count();
+        // At the limit itself the store decides, because a cluster may have this hub already.
+        let is_allowed = free == 0 || leaves_room(hubs.entries.len(), free) || leaves_room(created(), free);
+        if is_allowed { self.check_room(hubs) } else { Err(HubUnavailable::TooMany(max)) }
+    }
+
+    /// Waits for room for a hub that exists and that no client is opening, as at the start of the gateway. If all open hubs
+    /// have sessions it exceeds the limit, because this hub may have sessions too.
+    async fn wait_for_room(&self, name: &HubName) {
+        let queue = {
+            let hubs = self.0.hubs.lock();
+            if hubs.open.contains(name) {
+                return;
+            }
+            Arc::clone(&hubs.start_queue)
+        };
+        let _turn = queue.lock().await;
+        let mut evictions = 0..EVICTIONS_MAX;
+        loop {
+            let work = {
+                let mut hubs = self.0.hubs.lock();
+                let must_wait = !hubs.open.has_room(None) && !hubs.is_closed && !evictions.is_empty();
+                let eviction = must_wait.then(|| self.begin_eviction(&mut hubs, None)).flatten();
+                let eviction = eviction.inspect(|_| evictions.start += 1);
+                match eviction.or_else(|| must_wait.then(|| hubs.any_work()).flatten()) {
+                    Some(work) => work,
+                    None => return hubs.open.insert(name),
+                }
+            };
+            // It has told what went wrong.
+            let _ = work.await;
+        }
+    }
+
+    fn begin_eviction(&self, hubs: &mut Hubs, principal: Option<Principal>) -> Option<Work> {
+        if hubs.is_closed || self.0.node.is_some() {
+            return None;
+        }
+        let (name, Candidate { is_empty, .. }) = hubs.open.victim(principal, |name| {
+            let entry = hubs.entries.get(name)?;
+            let Phase::Live(handle) = &entry.phase else { return None };
+            handle
+                .is_alone()
+                .then(|| Candidate { is_empty: !handle.0.counts.has_sessions(), used: entry.used })
+        })?;
+        let entry = hubs.entries.get_mut(&name)?;
+        let Phase::Live(handle) = &entry.phase else { return None };
+        let handle = handle.clone();
+        if !is_empty {
+            self.0.counters.evictions.count(Eviction::Hub);
+            if hubs.evictions.is_news(Instant::now()) {
+                tracing::warn!(hub = %name, "a hub is evicted: too many hubs are open, and its users have the most");
+            }
+        }
+        Some(self.begin(&name, entry, |engine, name| engine.evict_hub(name, handle, !is_empty)))
+    }
+
+    /// Closes a hub of which nobody else has a handle, without waiting for it to be idle for long.
+    async fn evict_hub(
+        self,
+        name: HubName,
+        handle: HubHandle,
+        ends_sessions: bool,
+    ) -> Result<(), HubUnavailable> {
+        let emptying = async {
+            let close = Action::Close {
+                selection: Selection::whole(Audience::All),
+                reason: EVICTION_REASON.to_owned(),
+            };
+            (!ends_sessions || handle.ask(close, None).await.is_ok()) && handle.becomes_empty().await
+        };
+        let is_empty = tokio::time::timeout(EVICTION_TIMEOUT, emptying).await.unwrap_or(false);
+        if let Some(entry) = self.0.hubs.lock().entries.get_mut(&name).filter(|_| ends_sessions || !is_empty)
+        {
+            // Also if it stays open: the next eviction then tries another hub.
+            entry.used = Instant::now();
+        }
+        if is_empty {
+            let is_in_memory = !handle.outlives_process();
+            return self.close_empty_hub(name, handle, is_in_memory).await;
+        }
+        self.set_phase(&name, Phase::Live(handle));
+        Ok(())
     }
 
     /// A hub that has sessions, or may have; none if there is none.
@@ -274,6 +470,9 @@ impl Engine {
                 if let Some(error) = entry.lasting_failure() {
                     return Err(error);
                 }
+                if want == Want::Any {
+                    hubs.open.insert(name);
+                }
                 let is_used = want != Want::Sessions;
                 Ok(Found::Busy(self.begin(name, entry, |engine, name| engine.start_hub(name, is_used))))
             }
@@ -309,6 +508,7 @@ impl Engine {
 
     /// `is_used` is whether that is a use of it.
     async fn start_hub(self, name: HubName, is_used: bool) -> Result<(), HubUnavailable> {
+        self.wait_for_room(&name).await;
         let start = {
             let hubs = self.0.hubs.lock();
             hubs.entries.get(&name).map(|entry| (entry.boot, Arc::clone(&entry.repeated)))
@@ -316,7 +516,16 @@ impl Engine {
         let (boot, repeated) = start.ok_or(HubUnavailable::Starting)?;
         let started =
             self.start(&name, boot, repeated).await.inspect_err(|error| self.report_start(&name, error));
+        let principals = match &started {
+            Ok((handle, _)) => handle.principals().await,
+            Err(_) => None,
+        };
         let mut hubs = self.0.hubs.lock();
+        match principals {
+            Some(principals) => principals.into_iter().for_each(|principal| hubs.charge(&name, principal)),
+            None if started.is_ok() => hubs.open.charge_nobody(&name),
+            None => hubs.open.remove(&name),
+        }
         let Some(entry) = hubs.entries.get_mut(&name) else { return Err(HubUnavailable::Starting) };
         match started {
             Ok((handle, empty_since)) => {
@@ -522,6 +731,16 @@ impl Engine {
             self.set_phase(&name, Phase::Live(handle));
             return Ok(());
         }
+        self.close_empty_hub(name, handle, is_to_be_removed).await
+    }
+
+    async fn close_empty_hub(
+        self,
+        name: HubName,
+        handle: HubHandle,
+        is_to_be_removed: bool,
+    ) -> Result<(), HubUnavailable> {
+        let unused = self.0.hubs.lock().entries.get(&name).map(|entry| entry.used.elapsed());
         let now = handle.time();
         handle.quit().await;
         if is_to_be_removed {
@@ -545,7 +764,9 @@ impl Engine {
         match self.0.store.remove(&name).await {
             Ok(()) => {
                 tracing::info!(hub = %name, "hub removed: it has had no session for long");
-                self.0.hubs.lock().entries.remove(&name);
+                let mut hubs = self.0.hubs.lock();
+                hubs.open.remove(&name);
+                hubs.entries.remove(&name);
             }
             Err(error) => {
                 self.report(&name, &error, "a hub could not be removed");
@@ -563,8 +784,10 @@ impl Engine {
 
     /// The phase after one that was busy. The next start is another boot.
     fn set_phase(&self, name: &HubName, phase: Phase) {
-        if let Some(entry) = self.0.hubs.lock().entries.get_mut(name) {
+        let hubs = &mut *self.0.hubs.lock();
+        if let Some(entry) = hubs.entries.get_mut(name) {
             if !matches!(phase, Phase::Live(_)) {
+                hubs.open.remove(name);
                 entry.boot = BootId(rand::random());
             }
             if matches!(phase, Phase::Closed) && entry.used.elapsed() >= self.kept(name) {
@@ -617,6 +840,7 @@ impl Entry {
     fn new(boot: BootId, is_new: bool) -> Self {
         Self {
             phase: Phase::Closed,
+            creator: None,
             boot,
             used: Instant::now(),
             reopened_at: None,

@@ -21,6 +21,8 @@ mod hubs;
 mod kept;
 mod measuring;
 mod meter;
+mod open_hubs;
+mod principal;
 mod rates;
 mod recent_ends;
 mod replay;
@@ -44,6 +46,8 @@ pub use oncewire_protocol::hub::{
     Action, CommandError, Connected, Done, EventError, Handled, MEMBERSHIPS_PER_REQUEST_MAX, Member,
     NewSession, UserEvent,
 };
+pub use open_hubs::descriptor_limit;
+pub use principal::{Principal, client_network};
 pub use recent_ends::{RecentEnd, USER_BYTES_SHOWN_MAX};
 pub use replay::Replays;
 pub use restart::restore;
@@ -55,7 +59,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use oncewire_protocol::hub::{
-    CheckpointBounds, HubSettings, Input, OpenError, OpenId, Opening, Resuming, ShardId,
+    CheckpointBounds, HubSettings, Input, OpenError, OpenId, Opening, Resuming, Shard, ShardId,
 };
 use oncewire_protocol::log::{BootId, CheckpointError, LogEpoch, Time};
 use oncewire_protocol::session::{MemoryBudget, OutboxLimits, RequestBounds, SessionLimits, UserSessions};
@@ -85,6 +89,8 @@ const EVICTION_PAUSE: Duration = Duration::from_millis(50);
 const DRAIN_WAIT: Duration = Duration::from_secs(5);
 /// The same in a cluster, where an election may come between.
 const CLUSTER_DRAIN_WAIT: Duration = Duration::from_secs(15);
+/// How often a hub that is being evicted is asked if its sessions have ended.
+const EMPTY_POLL: Duration = Duration::from_millis(5);
 
 /// All hubs of a process. Cheap to clone.
 #[derive(Clone)]
@@ -194,6 +200,7 @@ impl Engine {
         Self(Arc::new(EngineState {
             node: config.node().zip(store.cluster()).map(|(name, cluster)| Node::new(name, cluster, boot)),
             current: Current::new(Arc::clone(&config)),
+            hubs: Mutex::new(Hubs::new(&config)),
             config,
             store,
             boot,
@@ -201,7 +208,6 @@ impl Engine {
             budget,
             checkpoints,
             hub_bounds,
-            hubs: Mutex::default(),
             replays: Arc::default(),
             storage: Arc::default(),
             failures: Failures::default(),
@@ -410,6 +416,32 @@ impl HubHandle {
             shard.send(Command::IsIdle(reply)).await.is_ok() && is_idle.await.unwrap_or(false)
         });
         join_all(asks).await.into_iter().all(|is_idle| is_idle)
+    }
+
+    /// Returns true once no shard has a session or a record under way. Unlike [`HubHandle::is_idle`], it does not wait for a
+    /// checkpoint that is due.
+    async fn becomes_empty(&self) -> bool {
+        while let Ok(shards) = self.look_everywhere(Shard::is_idle).await {
+            if !shards.contains(&false) {
+                return true;
+            }
+            tokio::time::sleep(EMPTY_POLL).await;
+        }
+        false
+    }
+
+    /// The principals of all sessions; none if there are many sessions, or anonymous ones, whose address is not stored.
+    async fn principals(&self) -> Option<Vec<Principal>> {
+        let of_shard = |shard: &Shard| -> Option<Vec<_>> {
+            let portion = shard.survey_sessions(None, None);
+            let users = portion
+                .rows
+                .iter()
+                .map(|session| Some(Principal::new(Some(session.user_id.as_ref()?), None)));
+            portion.more_behind.is_none().then(|| users.collect())?
+        };
+        let shards: Option<Vec<_>> = self.look_everywhere(of_shard).await.ok()?.into_iter().collect();
+        Some(shards?.concat())
     }
 
     /// Settles all that was asked for. In a cluster it then tells the others that this boot is over.

@@ -194,6 +194,16 @@ reasons! {
 }
 
 reasons! {
+    /// A resource that was taken from the principal with the most, to make room for another.
+    Eviction {
+        /// A socket was cut. A reliable session can resume.
+        Socket = "socket",
+        /// The sessions of a hub were ended, and the hub was closed.
+        Hub = "hub",
+    }
+}
+
+reasons! {
     /// Why a session can never be recovered.
     RecoveryRefusal {
         /// The request is no recovery that could succeed.
@@ -425,6 +435,8 @@ counters! {
     sockets_ended: SocketEnd = "Sockets that ended",
     /// Upgrades that were refused.
     upgrades_refused: UpgradeRefusal = "Upgrades that were refused",
+    /// Sockets and hubs that were evicted.
+    evictions: Eviction = "Sockets and open hubs that were taken from the user or address with the most",
     /// Recoveries that were refused for good.
     recoveries_refused: RecoveryRefusal = "Recoveries that were refused for good",
     /// Recoveries that had to wait.

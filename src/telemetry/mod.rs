@@ -25,8 +25,8 @@ use tracing_subscriber::{Layer, Registry, fmt, reload};
 
 pub use audit::{Audit, shortened};
 pub use counters::{
-    AckResult, AppendFailure, Counted, Counters, EventFailure, Family, KeyFetch, NodeSuspicion, Reason,
-    RecoveryDelay, RecoveryRefusal, RecoveryResult, RequestShed, RestRefusal, SessionEnd, SocketEnd,
+    AckResult, AppendFailure, Counted, Counters, EventFailure, Eviction, Family, KeyFetch, NodeSuspicion,
+    Reason, RecoveryDelay, RecoveryRefusal, RecoveryResult, RequestShed, RestRefusal, SessionEnd, SocketEnd,
     SpanResult, StrangerRefusal, TokenRefusal, UpgradeRefusal,
 };
 pub use episode::{Episode, Episodes};

@@ -8,6 +8,7 @@ mod configuration;
 mod event_handlers;
 mod first_minutes;
 mod log;
+mod secrets;
 mod terminal;
 mod tls;
 

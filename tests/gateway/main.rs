@@ -24,6 +24,7 @@
 //! | `client` | the protocol's own client through a proxy that cuts |
 //! | `floods` | too much of everything, with the memory of the process held to a bound |
 //! | `strangers` | what connections cost before anybody has looked at who they are, and who goes when there are too many |
+//! | `sharing` | one client that takes all connections or hubs, and the others |
 //! | `hubs` | what brings a hub into being and what does not, and how many there may be |
 //! | `rest` | the data-plane REST API, with clients connected |
 //! | `process` | the binary: logs, descriptors, signals |
@@ -68,6 +69,8 @@ mod raw;
 mod recovery;
 mod requests;
 mod rest;
+#[cfg(target_os = "linux")]
+mod sharing;
 mod shutdown;
 mod soak;
 mod starting;

@@ -41,18 +41,27 @@ async fn clients_that_were_refused_for_want_of_descriptors_were_in_no_line() {
     const REFUSED: usize = 18;
     let told = Told::start_with(Some(128), "").await;
     let (mut inside, mut refused) = (Vec::new(), 0);
+    // Sockets never take the last descriptors. Requests whose bodies are still to come do.
+    let (address, target) = (told.address(), "/api/hubs/chat/:send?api-version=2024-12-01");
+    let head = format!(
+        "POST {target} HTTP/1.1\r\nHost: {address}\r\nAuthorization: Bearer {}\r\nContent-Type: text/plain\r\n\
+         Content-Length: 1\r\nExpect: 100-continue\r\n\r\n",
+        Token::bare().sign(&format!("http://{address}{target}"))
+    );
     while refused < REFUSED {
-        let connector = Connector::new(told.address()).token(&Token::user("u")).offer(RELIABLE);
-        match connector.open().await {
-            Ok(socket) => inside.push(socket),
-            Err(Refused(status)) => {
-                assert_eq!(status, 503);
-                refused += 1;
-            }
+        let mut stream = TcpStream::connect(address).await.unwrap();
+        stream.write_all(head.as_bytes()).await.unwrap();
+        let mut status = [0; 12];
+        soon(stream.read_exact(&mut status)).await.unwrap();
+        if &status == b"HTTP/1.1 100" {
+            inside.push(stream);
+        } else {
+            assert_eq!(&status, b"HTTP/1.1 503");
+            refused += 1;
         }
-        assert!(inside.len() < 128, "more sockets than descriptors");
+        assert!(inside.len() < 128, "more connections than descriptors");
     }
-    inside.into_iter().for_each(Socket::cut);
+    drop(inside);
     // Until the gateway has closed them too, whoever asks is refused, and counted.
     while Ask::new(told.address(), "GET", "/livez").send().await.status == 503 {
         refused += 1;

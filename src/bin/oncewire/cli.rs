@@ -15,12 +15,17 @@ pub use config::{AsServed, Configuration};
 pub use top::Top;
 
 use std::convert::Infallible;
+use std::io::Write as _;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use clap::builder::BoolishValueParser;
+use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Arg, Args, CommandFactory, FromArgMatches, Parser, Subcommand};
-use oncewire::config::{AllowedOrigin, Durability, Overrides, Secret, Store, listen_address, public_url};
+use oncewire::config::{
+    AllowedOrigin, Durability, Overrides, Secret, Store, has_credentials, listen_address, public_url,
+    without_value,
+};
 use oncewire::telemetry::LogFormat;
 use oncewire_protocol::wire::{HubName, NameError};
 use url::Url;
@@ -38,7 +43,8 @@ impl Cli {
     /// Takes the command line and the environment; on wrong usage, or when help is asked for, it says so and ends the
     /// process.
     pub fn from_process() -> Self {
-        let matches = Self::definition().get_matches();
+        let matches =
+            Self::definition().try_get_matches().unwrap_or_else(|error| exit_without_secrets(&error));
         Self::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())
     }
 
@@ -48,8 +54,43 @@ impl Cli {
     }
 }
 
+/// Like [`clap::Error::exit`], but masks the rejected text, which may be a secret.
+fn exit_without_secrets(error: &clap::Error) -> ! {
+    let context = match error.kind() {
+        ErrorKind::UnknownArgument => ContextKind::InvalidArg,
+        ErrorKind::InvalidSubcommand => ContextKind::InvalidSubcommand,
+        _ => ContextKind::InvalidValue,
+    };
+    let Some(ContextValue::String(rejected)) = error.get(context) else { error.exit() };
+    let is_name = |byte: u8| byte.is_ascii_lowercase() || byte == b'-';
+    let is_misspelt = match context {
+        ContextKind::InvalidArg => rejected.starts_with('-') && !has_credentials(rejected),
+        ContextKind::InvalidSubcommand => rejected.bytes().all(is_name),
+        _ => false,
+    };
+    if is_misspelt {
+        error.exit();
+    }
+    // Without colours: they would stand between the value and its quotes.
+    let message = without_value(&error.render().to_string(), rejected);
+    let _ = std::io::stderr().write_all(message.as_bytes());
+    std::process::exit(error.exit_code())
+}
+
+/// The help shows the values of variables.
+fn hiding_credentials(argument: Arg) -> Arg {
+    let value = argument.get_env().and_then(std::env::var_os);
+    if value.is_some_and(|value| has_credentials(&value.to_string_lossy())) {
+        argument.hide_env_values(true)
+    } else {
+        argument
+    }
+}
+
 fn without_empty_variables(command: clap::Command) -> clap::Command {
-    command.mut_args(unless_empty).mut_subcommands(without_empty_variables)
+    command
+        .mut_args(|argument| hiding_credentials(unless_empty(argument)))
+        .mut_subcommands(without_empty_variables)
 }
 
 /// A variable that is set to nothing counts as not set: that is how compose files pass what they don't have.

@@ -35,6 +35,7 @@ use tokio_util::task::TaskTracker;
 use super::all_sockets::Place;
 use super::faults::Faults;
 use super::listener::Present;
+use super::pool::Guest;
 use super::tls;
 use crate::engine;
 use crate::telemetry::Counters;
@@ -150,27 +151,38 @@ impl Start<'_> {
         let ping_interval = Duration::from_secs(settings.ping_seconds);
         let driver = SocketWriter::new(socket.attachment().clone(), link.clone());
         let writer = Writer::new(write_half, driver, socket.clock().clone(), ping_interval);
-        tasks.spawn(writer.run(place));
+        place.spawn_writer(|place| tasks.spawn(writer.run(place)).abort_handle());
         tasks.spawn(Reader::new(read_half, read_ahead, socket, link, name, settings).run());
     }
 }
 
-/// Tells a client on a fresh connection that its session can't be recovered.
-pub(super) async fn refuse_recovery(stream: Stream) {
+/// Tells a client on a fresh connection that its session can't be recovered. The client has proven nothing, so the wait for
+/// its close ends as soon as the pool needs the room.
+pub(super) async fn refuse_recovery(stream: Stream, guest: &Guest) {
     match stream {
-        Stream::Plain(stream) => refuse_recovery_on(stream).await,
-        Stream::Tls(stream) => refuse_recovery_on(*stream).await,
+        Stream::Plain(stream) => refuse_recovery_on(stream, guest).await,
+        Stream::Tls(stream) => refuse_recovery_on(*stream, guest).await,
     }
 }
 
-async fn refuse_recovery_on(mut stream: impl AsyncRead + AsyncWrite + Unpin) {
+async fn refuse_recovery_on(mut stream: impl AsyncRead + AsyncWrite + Unpin, guest: &Guest) {
     let goodbye = async {
         stream.write_all(&frames::close(&Close::RECOVERY_REFUSED)).await?;
         stream.shutdown().await?;
         inbound::drain(&mut stream).await
     };
-    // A client that is gone, or stays too long, is of no interest any more.
-    let _ = timeout(CLOSE_WAIT, goodbye).await;
+    let dismissed = async {
+        if guest.lingers() {
+            guest.dismissed().await;
+        }
+    };
+    tokio::select! {
+        // The close frame goes out first, even if there is no room to wait.
+        biased;
+        // A client that is gone, or stays too long, is of no interest any more.
+        _ = timeout(CLOSE_WAIT, goodbye) => {}
+        () = dismissed => {}
+    }
 }
 
 /// Waits for something, but not longer than the writer is there, nor beyond an order to give up. No async fn, which has room
@@ -248,7 +260,7 @@ mod tests {
         let link = Link::new();
         let driver = SocketWriter::new(socket.attachment().clone(), link.clone());
         let writer = Writer::new(WriteHalf(write_half), driver, socket.clock().clone(), CLOSE_WAIT);
-        let place = Sockets::new(None).reserve().unwrap();
+        let place = Sockets::new(None).reserve_for_recovery().unwrap();
         let half_messages = HalfMessages::new(Arc::clone(engine.memory_budget()));
         let name = Box::new(Name { hub, connection_id, peer: None, counters: Arc::default(), half_messages });
         let reader = Reader::new(read_half, &[], socket, link, name, settings);

@@ -134,7 +134,7 @@ mod tests {
     }
 
     fn place() -> Place {
-        Sockets::new(None).reserve().unwrap()
+        Sockets::new(None).reserve_for_recovery().unwrap()
     }
 
     #[tokio::test(start_paused = true)]

@@ -1,0 +1,97 @@
+//! Keeps secrets that were written in the wrong place out of all output.
+//!
+//! Settings that are meant for secrets have types that never show them. For all others there are two rules:
+//!
+//! - A value that looks like credentials ([`has_credentials`]) is refused when the configuration is loaded. So the rest of
+//!   the gateway may log any plain setting.
+//! - An error about a value that can't be parsed goes through [`without_value`], because parsers quote their input.
+
+use std::net::SocketAddr;
+
+use super::secret::MASK;
+
+/// Parts of connection strings, PEM files (also in base64) and JSON Web Tokens, in lower case.
+const MARKERS: [&str; 5] = ["accesskey=", "-----begin", "ls0tls1crudj", "eyjhbgci", "eyj0exai"];
+/// The length of a NATS seed.
+const SEED_BYTES: usize = 58;
+/// A longer value is never taken for an address.
+const ADDRESS_BYTES_MAX: usize = 64;
+/// A shorter value is masked only where it stands in quotes: it could be a word of the message.
+const UNQUOTED_BYTES_MIN: usize = 12;
+
+/// Returns true if `value` has the user, query or fragment of a URL, or looks like a key. The URL need not be valid.
+pub fn has_credentials(value: &str) -> bool {
+    let behind = |sign: &str| value.split_once(sign).map_or("", |(_, rest)| rest);
+    // Not `ann@example.com`, `/run/oncewire@1` or `https://example.com/@app`.
+    let has_user = behind(":").replace("/@", "").contains('@');
+    let has_query = behind("://").contains(['?', '#']) || behind("?").contains('=');
+    let is_seed = value.len() == SEED_BYTES
+        && value.starts_with('S')
+        && value.bytes().all(|byte| byte.is_ascii_uppercase() || byte.is_ascii_digit());
+    let lower = value.to_ascii_lowercase();
+    has_user || has_query || is_seed || MARKERS.iter().any(|marker| lower.contains(marker))
+}
+
+/// Masks `value` in an error message. An address stays, because the advice on it is of little use without it.
+pub fn without_value(message: &str, value: &str) -> String {
+    if value.is_empty() || is_address(value) {
+        return message.to_owned();
+    }
+    let mut message = message.replace(&format!("{value:?}"), &format!("{MASK:?}"));
+    for quote in ['\'', '`'] {
+        message = message.replace(&format!("{quote}{value}{quote}"), &format!("{quote}{MASK}{quote}"));
+    }
+    if value.len() >= UNQUOTED_BYTES_MIN {
+        message.replace(value, MASK)
+    } else {
+        message.replace(&format!("://{value}"), &format!("://{MASK}"))
+    }
+}
+
+/// `text`, or a mask if it has credentials.
+pub(super) fn redacted(text: &str) -> &str {
+    if has_credentials(text) { MASK } else { text }
+}
+
+/// Returns true for a host name with a dot, `localhost` or an IP address, with or without a port and a path.
+fn is_address(value: &str) -> bool {
+    let is_plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b".-/".contains(&byte);
+    let (authority, path) = value.split_once('/').unwrap_or((value, ""));
+    let host = authority.split_once(':').filter(|(_, port)| port.parse::<u32>().is_ok());
+    let host = host.map_or(authority, |(host, _)| host);
+    let is_host = host.contains('.') || host == "localhost";
+    value.parse::<SocketAddr>().is_ok()
+        || value.len() <= ADDRESS_BYTES_MAX && is_host && host.bytes().chain(path.bytes()).all(is_plain)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ordinary_values_are_not_taken_for_credentials() {
+        for value in [
+            "ann@example.com",
+            "/var/lib/oncewire@1",
+            "https://example.com:8443/@app",
+            "api://5c1e/.default",
+            "info,oncewire::edge=debug",
+            "{file:/run/secrets/key}",
+        ] {
+            assert!(!has_credentials(value), "{value}");
+        }
+    }
+
+    #[test]
+    fn a_value_is_masked_and_the_rest_of_the_message_stays() {
+        assert_eq!(
+            without_value("unknown variant `a`, expected a store", "a"),
+            "unknown variant `***`, expected a store"
+        );
+        assert_eq!(without_value(r#"bad port: "a:\"b@c""#, "a:\"b@c"), r#"bad port: "***""#);
+        assert_eq!(
+            without_value("write https://example.com:1/a", "example.com:1/a"),
+            "write https://example.com:1/a"
+        );
+    }
+}

@@ -1,0 +1,216 @@
+//! The limit on open hubs, the principals that use each, and the choice of the hub that has to close for another.
+//!
+//! A principal may open a hub while more than an eighth of what it has stays free ([`leaves_room`]). So one principal can
+//! use eight ninths of the limit, and others usually find room without waiting. Beyond that, a hub has to close first: an
+//! empty one, or one whose users all have more hubs than the newcomer would have.
+
+use std::cmp::Reverse;
+use std::collections::HashMap;
+use std::time::Instant;
+
+use oncewire_protocol::wire::HubName;
+
+use super::Principal;
+use crate::config::{Config, Store};
+
+/// The descriptors of an open hub on disk: its directory, metadata, high-water mark and active segment, and two for sealed
+/// segments and files that are being created.
+const DISK_HUB_DESCRIPTORS: usize = 6;
+/// Descriptors that hubs never count on, however low the limit is.
+const PROCESS_DESCRIPTORS: u64 = 64;
+/// The memory of an open hub without its sessions, roughly. The default limit lets hubs take as much as messages.
+const HUB_BYTES: u64 = 256 * 1024;
+/// Memory never lowers the limit below this.
+const OPEN_HUBS_MIN: usize = 256;
+/// A hub with more principals than this is charged to nobody, and is not evicted while it has sessions.
+const USERS_MAX: usize = 4;
+/// A principal must leave one hub free for so many that it has.
+const HUBS_PER_FREE_HUB: usize = 8;
+
+/// The limit on the open files of this process; none if there is none.
+pub fn descriptor_limit() -> Option<u64> {
+    rlimit::Resource::NOFILE.get_soft().ok().filter(|max| *max != rlimit::INFINITY)
+}
+
+/// Returns true if a principal that has `held` hubs may take one of the `free` ones.
+pub(super) fn leaves_room(held: usize, free: usize) -> bool {
+    free > held / HUBS_PER_FREE_HUB
+}
+
+/// The hubs that are open or starting.
+pub(super) struct OpenHubs {
+    max: usize,
+    descriptors_each: usize,
+    /// None for a hub that is charged to nobody.
+    users: HashMap<HubName, Option<Vec<Principal>>>,
+    held: HashMap<Principal, usize>,
+}
+
+/// The state of an open hub that could be closed now.
+pub(super) struct Candidate {
+    pub is_empty: bool,
+    pub used: Instant,
+}
+
+impl OpenHubs {
+    /// Hubs may take two thirds of what the process leaves of `descriptors_max`, so that their sockets fit too.
+    pub(super) fn new(config: &Config, descriptors_max: Option<u64>) -> Self {
+        let descriptors_each = if config.store == Store::Disk { DISK_HUB_DESCRIPTORS } else { 0 };
+        let number = |number: u64| usize::try_from(number).unwrap_or(usize::MAX);
+        let by_descriptors = descriptors_max.and_then(|max| {
+            number(max.saturating_sub(PROCESS_DESCRIPTORS) / 3 * 2).checked_div(descriptors_each)
+        });
+        let by_memory = number(config.message_memory_bytes_max / HUB_BYTES).max(OPEN_HUBS_MIN);
+        // A cluster never closes a hub, and an operator who sets `hubs_max` has allowed for the memory.
+        let by_memory = (config.store != Store::Nats && config.hubs_max.is_none()).then_some(by_memory);
+        let max = by_descriptors.into_iter().chain(by_memory).min().unwrap_or(usize::MAX).max(1);
+        Self { max, descriptors_each, users: HashMap::new(), held: HashMap::new() }
+    }
+
+    pub(super) fn max(&self) -> usize {
+        self.max
+    }
+
+    pub(super) fn descriptors_each(&self) -> usize {
+        self.descriptors_each
+    }
+
+    /// Stored hubs with sessions can exceed the limit after a restart. They must leave descriptors for those sessions.
+    pub(super) fn descriptors(&self) -> usize {
+        self.users.len().min(self.max) * self.descriptors_each
+    }
+
+    pub(super) fn contains(&self, hub: &HubName) -> bool {
+        self.users.contains_key(hub)
+    }
+
+    pub(super) fn names(&self) -> impl Iterator<Item = &HubName> {
+        self.users.keys()
+    }
+
+    pub(super) fn insert(&mut self, hub: &HubName) {
+        self.users.entry(hub.clone()).or_insert(Some(Vec::new()));
+    }
+
+    pub(super) fn remove(&mut self, hub: &HubName) {
+        self.charge_nobody(hub);
+        self.users.remove(hub);
+    }
+
+    /// Records that a principal uses an open hub. That counts until the hub is closed.
+    pub(super) fn charge(&mut self, hub: &HubName, principal: Principal) {
+        match self.users.get_mut(hub) {
+            Some(Some(users)) if users.contains(&principal) => {}
+            Some(Some(users)) if users.len() < USERS_MAX => {
+                users.push(principal);
+                *self.held.entry(principal).or_default() += 1;
+            }
+            _ => self.charge_nobody(hub),
+        }
+    }
+
+    /// Records that an open hub has many users, or unknown ones.
+    pub(super) fn charge_nobody(&mut self, hub: &HubName) {
+        for principal in self.users.get_mut(hub).and_then(Option::take).unwrap_or_default() {
+            match self.held.get_mut(&principal) {
+                Some(held @ 2..) => *held -= 1,
+                _ => drop(self.held.remove(&principal)),
+            }
+        }
+    }
+
+    /// Returns true if a hub can be opened without closing another. Without a principal, the gateway itself opens it.
+    pub(super) fn has_room(&self, principal: Option<Principal>) -> bool {
+        leaves_room(self.held_by(principal), self.max.saturating_sub(self.users.len()))
+    }
+
+    /// The hub to close so that `principal` can open one, and its state. Without a principal, only an empty hub is chosen.
+    pub(super) fn victim(
+        &self,
+        principal: Option<Principal>,
+        candidate: impl Fn(&HubName) -> Option<Candidate>,
+    ) -> Option<(HubName, Candidate)> {
+        let own = self.held_by(principal);
+        // Spares the search for each attempt of a flood.
+        if own >= HUBS_PER_FREE_HUB && 2 * own >= self.max {
+            return None;
+        }
+        let victims = self.users.iter().filter_map(|(hub, users)| {
+            let smallest = users.iter().flatten().map(|user| self.held_by(Some(*user))).min().unwrap_or(0);
+            let is_larger = principal.is_some() && smallest > own + 1;
+            // A large principal must not get new hubs by closing its own, or it could fill the disk with them.
+            let candidate =
+                candidate(hub).filter(|hub| is_larger || hub.is_empty && own < HUBS_PER_FREE_HUB)?;
+            Some(((candidate.is_empty, smallest, Reverse(candidate.used)), hub, candidate))
+        });
+        victims.max_by_key(|(rank, ..)| *rank).map(|(_, hub, candidate)| (hub.clone(), candidate))
+    }
+
+    fn held_by(&self, principal: Option<Principal>) -> usize {
+        principal.and_then(|principal| self.held.get(&principal)).copied().unwrap_or(0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use oncewire_protocol::wire::UserId;
+
+    use super::*;
+
+    fn user(name: &str) -> Principal {
+        Principal::new(Some(&UserId::new(name)), None)
+    }
+
+    fn hub(name: &str, number: usize) -> HubName {
+        HubName::new(&format!("{name}{number}")).unwrap()
+    }
+
+    /// Opens hubs for a user while there is room, and returns their number.
+    fn fill_up(hubs: &mut OpenHubs, name: &str) -> usize {
+        let mut count = 0;
+        while hubs.has_room(Some(user(name))) {
+            hubs.insert(&hub(name, count));
+            hubs.charge(&hub(name, count), user(name));
+            count += 1;
+        }
+        count
+    }
+
+    #[test]
+    fn the_limit_follows_descriptors_and_memory() {
+        let disk = Config { message_memory_bytes_max: 512 << 20, ..Config::default() };
+        let max = |config: Config, descriptors| OpenHubs::new(&config, Some(descriptors)).max();
+        assert_eq!(max(disk.clone(), 1024), 106);
+        assert_eq!(max(disk.clone(), 1 << 20), 2048);
+        assert_eq!(max(Config { hubs_max: Some(5000), ..disk.clone() }, 90_064), 10_000);
+        assert_eq!(max(Config { store: Store::Memory, ..disk.clone() }, 1024), 2048);
+        assert_eq!(max(Config { store: Store::Nats, ..disk }, 1024), usize::MAX);
+    }
+
+    #[test]
+    fn only_a_hub_that_no_small_principal_uses_is_evicted() {
+        let mut hubs = OpenHubs::new(&Config::default(), Some(226));
+        assert_eq!([fill_up(&mut hubs, "a"), fill_up(&mut hubs, "b")], [16, 2]);
+        let used = Instant::now();
+        let victim = |hubs: &OpenHubs, principal, empty: Option<HubName>| {
+            let candidate = |hub: &HubName| Some(Candidate { is_empty: Some(hub) == empty.as_ref(), used });
+            hubs.victim(principal, candidate).map(|(hub, _)| hub)
+        };
+        for number in 0..14 {
+            hubs.charge(&hub("a", number), user(&format!("bystander{number}")));
+        }
+        for number in 0..USERS_MAX {
+            hubs.charge(&hub("a", 14), user(&format!("crowd{number}")));
+        }
+        assert_eq!(victim(&hubs, Some(user("c")), None), Some(hub("a", 15)));
+        assert_eq!(victim(&hubs, Some(user("c")), Some(hub("a", 14))), Some(hub("a", 14)));
+        assert_eq!(victim(&hubs, Some(user("a")), Some(hub("a", 15))), None);
+        assert_eq!(victim(&hubs, None, None), None);
+        hubs.remove(&hub("a", 15));
+        assert_eq!(victim(&hubs, Some(user("b")), None), None);
+        for hub in hubs.names().cloned().collect::<Vec<_>>() {
+            hubs.remove(&hub);
+        }
+        assert!(hubs.held.is_empty() && hubs.descriptors() == 0);
+    }
+}

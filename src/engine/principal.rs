@@ -1,0 +1,33 @@
+//! The party that sockets and open hubs are charged to.
+
+use std::hash::{BuildHasher as _, RandomState};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::sync::LazyLock;
+
+use oncewire_protocol::wire::UserId;
+
+/// A user, or the address of a client without one. A user is the same principal in all hubs.
+///
+/// It is a hash with a random key, so it is small and nobody can choose a name that collides with another.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Principal(u64);
+
+impl Principal {
+    /// The principal of a client. `peer` counts only if there is no `user`.
+    pub fn new(user: Option<&UserId>, peer: Option<SocketAddr>) -> Self {
+        static HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
+        let network = peer.filter(|_| user.is_none()).map(|peer| client_network(peer.ip()));
+        Self(HASHER.hash_one((user.map(UserId::as_str), network)))
+    }
+}
+
+/// The address that a client counts as: for IPv6 its /64 network, because a client can choose the rest.
+pub fn client_network(address: IpAddr) -> IpAddr {
+    match address.to_canonical() {
+        IpAddr::V4(address) => address.into(),
+        IpAddr::V6(address) => {
+            let [a, b, c, d, ..] = address.segments();
+            Ipv6Addr::new(a, b, c, d, 0, 0, 0, 0).into()
+        }
+    }
+}

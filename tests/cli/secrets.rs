@@ -1,0 +1,151 @@
+//! No setting shows a secret, whatever it is set to and wherever it comes from.
+
+use std::fs;
+
+use oncewire::config::{Config, Overrides};
+
+use super::*;
+
+/// Part of every secret here, in either case. A host name may be shown, so it has no dot.
+const CANARY: &str = "hunter2";
+
+/// Values with credentials, well-formed and malformed.
+const VALUES: [&str; 14] = [
+    "http://ann:hunter2@127.0.0.1:99999",
+    "https://example.com/a?token=hunter2",
+    "-----BEGIN PRIVATE KEY-----\nhunter2\n-----END PRIVATE KEY-----",
+    "nats://hunter2@127.0.0.1:1",
+    "nats://127.0.0.1:1?hunter2",
+    "https://ann:hunter2@example.com",
+    "https://ann:1/hunter2@example.com",
+    "https://ann:a#b hunter2\\\"'`@[::1",
+    "ann:hunter2@example.com:1",
+    "example.com/?token=hunter2",
+    "https://example.com/#hunter2",
+    "Endpoint=https://example.com;AccessKey=hunter2;Version=1.0;",
+    "{env:https://ann:hunter2@example.com}",
+    "{file:https://example.com/?token=hunter2}",
+];
+
+fn assert_hidden(output: &str, input: &str) {
+    assert!(!output.to_ascii_lowercase().contains(CANARY), "{input}\nshows\n{output}");
+}
+
+/// Every key of the sample file, with the lines that have to stand before it.
+fn every_setting() -> Vec<(String, String)> {
+    let (_, sample, _) = finish(&mut oncewire(&["config", "sample"]));
+    let lines = sample.lines().filter_map(|line| line.strip_prefix('#'));
+    let mut section = "";
+    let mut settings = Vec::new();
+    for line in lines.filter(|line| !line.is_empty() && !line.starts_with(' ')) {
+        let Some((key, _)) = line.split_once(" = ") else {
+            section = line;
+            continue;
+        };
+        let needed: &[&str] = match section {
+            "[[oidc]]" => &["issuer = 'https://example.com'"],
+            _ if section.contains("event_handlers") => &["url_template = 'https://example.com'"],
+            _ if key.starts_with("nats_") => &[
+                "store = 'nats'",
+                "node_name = 'a'",
+                "nats_urls = ['nats://n:1']",
+                "allow_unchecked_sync = true",
+            ],
+            _ => &[],
+        };
+        let needed: Vec<_> =
+            needed.iter().copied().filter(|line| !line.starts_with(&format!("{key} "))).collect();
+        settings.push((format!("{section}\n{}\n", needed.join("\n")), key.to_owned()));
+    }
+    assert!(settings.len() > 100, "{}", settings.len());
+    settings
+}
+
+/// The error for a file, or else all that the rest of the gateway could log or show of it.
+fn visible(text: &str) -> Result<String, String> {
+    let config = Config::from_toml(text, Overrides::default()).map_err(|error| error.to_string())?;
+    let settings = config.settings().unwrap();
+    Ok(format!("{config:?} {:?} {:?}", config.warnings(), settings.shown().collect::<Vec<_>>()))
+}
+
+#[test]
+fn no_key_of_the_file_shows_credentials() {
+    for (before, key) in every_setting() {
+        for value in VALUES {
+            let quoted = serde_json::to_string(value).unwrap();
+            for line in [
+                format!("{key} = {quoted}"),
+                format!("{key} = [{quoted}]"),
+                format!("{key} = {{ a = {quoted} }}"),
+                format!("{key} = {{ {quoted} = 1 }}"),
+                format!("{key} = {value}"),
+                format!("{key} = {}", &quoted[..quoted.len() - 1]),
+            ] {
+                let text = format!("{before}{line}");
+                assert_hidden(&visible(&text).unwrap_or_else(|error| error), &text);
+            }
+        }
+    }
+    for value in VALUES {
+        let quoted = serde_json::to_string(value).unwrap();
+        for text in
+            [format!("{quoted} = 1"), format!("[hubs.{quoted}]"), format!("[hubs.{quoted}]\nanonymous = 1")]
+        {
+            assert_hidden(&visible(&text).unwrap_or_else(|error| error), &text);
+        }
+    }
+}
+
+#[test]
+fn no_error_of_the_file_repeats_a_bare_password() {
+    for (before, key) in every_setting() {
+        for value in ["'hunter2'", "['hunter2']", "hunter2", "'hunter2", "'ann:hunter2'"] {
+            let text = format!("{before}{key} = {value}");
+            assert_hidden(&visible(&text).err().unwrap_or_default(), &text);
+        }
+    }
+}
+
+#[test]
+fn no_flag_and_no_variable_shows_credentials() {
+    let output = |command: &mut Command| {
+        let (_, stdout, stderr) = finish(command);
+        stdout + &stderr
+    };
+    let help = output(&mut oncewire(&["serve", "--help"]));
+    let words = || help.split([' ', '\n', '=', ']', ',']);
+    let flags: std::collections::BTreeSet<_> = words().filter(|word| word.starts_with("--")).collect();
+    let variables: Vec<_> = words().filter(|word| word.starts_with("ONCEWIRE_")).collect();
+    assert!(flags.len() > 30 && variables.len() > 30, "{help}");
+    let show = || oncewire(&["config", "show"]);
+    for value in &VALUES[..3] {
+        for flag in &flags {
+            assert_hidden(&output(show().arg(format!("{flag}={value}"))), flag);
+        }
+        for variable in &variables {
+            assert_hidden(&output(show().env(variable, value)), variable);
+        }
+        let all = variables.iter().map(|variable| (variable, value));
+        assert_hidden(&output(oncewire(&["serve", "--help"]).envs(all)), "the help");
+    }
+    for value in VALUES.into_iter().chain([CANARY]) {
+        assert_hidden(&output(&mut oncewire(&["serve", "--nats-user", "ann", value])), "a stray argument");
+        assert_hidden(&output(&mut oncewire(&["serve", "--listen", value])), "--listen");
+    }
+}
+
+#[test]
+fn a_reload_with_a_malformed_url_does_not_log_its_password() {
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("oncewire.toml");
+    fs::write(&file, "traces_url = 'http://127.0.0.1:1'\ntraces_authorization = 'hunter2'").unwrap();
+    let arguments = ["serve", "--listen=127.0.0.1:0", "--log=trace", "--access-key", KEY, "--config"];
+    let mut gateway = Running::start(oncewire(&arguments).arg(&file));
+    gateway.line();
+    fs::write(file.with_extension("new"), format!("traces_url = '{}'", VALUES[0])).unwrap();
+    fs::rename(file.with_extension("new"), &file).unwrap();
+    gateway.signal("HUP");
+    let log = BufReader::new(gateway.child.stderr.take().unwrap()).lines().map(Result::unwrap);
+    let mut log = log.inspect(|line| assert_hidden(line, "a reload"));
+    assert!(log.any(|line| line.contains("the old one stays") && line.contains("traces_url")));
+}
