@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use oncewire_soak::storage::{self, Outcome, Target};
 use oncewire_soak::{Fast, Gateway, GatewayCommand, Patient, Round, judge, run};
 
 fn in_memory() -> GatewayCommand {
@@ -86,4 +87,15 @@ async fn bounds_below_what_such_a_client_leaves_unacknowledged_show_in_its_repor
         .unwrap();
     assert!(!report.is_ok() && report.failure.is_some() && report.counts.closed > 0, "{report}");
     gateway.stop().await.unwrap();
+}
+
+#[tokio::test]
+async fn damage_to_any_one_stored_file_is_survived_or_reported() {
+    let binary = PathBuf::from(env!("CARGO_BIN_EXE_oncewire"));
+    let mut cases = Vec::new();
+    // These seeds cover a kill and a stop.
+    let summary =
+        storage::run(&binary, Target::Disk, 25..75, |case| cases.push(case.to_owned())).await.unwrap();
+    assert_eq!(summary.failed, 0, "{}", cases.join("\n"));
+    assert!(summary.count(Outcome::Survived) > 0 && summary.count(Outcome::SessionsEnded) > 0, "{summary}");
 }

@@ -1,5 +1,6 @@
 //! The gateway as a process that is killed and started again on the same address and the same data.
 
+use std::fs::File;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -29,6 +30,7 @@ pub struct Gateway {
     command: GatewayCommand,
     address: SocketAddr,
     child: Option<Child>,
+    log: Option<PathBuf>,
 }
 
 /// Whom an access token is for.
@@ -48,9 +50,14 @@ impl Gateway {
     /// # Errors
     /// When it does not get so far.
     pub async fn start(command: GatewayCommand) -> Result<Self> {
+        Self::start_with_log(command, None).await
+    }
+
+    /// Like [`Gateway::start`], but appends the standard error of every start to `log`.
+    pub(crate) async fn start_with_log(command: GatewayCommand, log: Option<PathBuf>) -> Result<Self> {
         // The port stays the same over all starts, so that clients find it again.
         let address = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?;
-        let mut gateway = Self { command, address, child: None };
+        let mut gateway = Self { command, address, child: None, log };
         gateway.restart().await?;
         Ok(gateway)
     }
@@ -127,6 +134,12 @@ impl Gateway {
         Ok(())
     }
 
+    /// Waits for a process that ends by itself. Returns `None` if a signal ended it.
+    pub(crate) async fn exit_code(&mut self) -> Result<Option<i32>> {
+        let Some(mut child) = self.child.take() else { bail!("the gateway is not running") };
+        Ok(timeout(START_WAIT, child.wait()).await.context("the gateway does not end")??.code())
+    }
+
     /// A client URL, made by the gateway's own command.
     ///
     /// # Errors
@@ -136,6 +149,10 @@ impl Gateway {
     }
 
     fn spawn(&mut self) -> Result<BufReader<tokio::process::ChildStdout>> {
+        let stderr = match &self.log {
+            Some(log) => File::options().create(true).append(true).open(log)?.into(),
+            None => Stdio::inherit(),
+        };
         let mut child = Command::new(&self.command.binary)
             .args(["serve", "--log", "warn", "--listen", &self.address.to_string()])
             .args(&self.command.arguments)
@@ -143,6 +160,7 @@ impl Gateway {
             .env("ONCEWIRE_ACCESS_KEY", ACCESS_KEY)
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
+            .stderr(stderr)
             .kill_on_drop(true)
             .spawn()
             .with_context(|| format!("cannot start {}", self.command.binary.display()))?;

@@ -13,8 +13,10 @@
 //! | `line.rs` | what is common to all clients: the state machine, its socket, its history |
 //! | `gateway.rs` | the process |
 //! | `cluster/` | the same with three gateways over three NATS servers, and many more kinds of faults |
+//! | `storage/` | the storage-fault campaign, which damages stored files |
 
 pub mod cluster;
+pub mod storage;
 
 mod fast;
 mod gateway;

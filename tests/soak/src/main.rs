@@ -9,6 +9,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use clap::{Parser, Subcommand};
 use indicatif::{ProgressBar, ProgressStyle};
+use oncewire_soak::storage::{self, Target};
 use oncewire_soak::{Counts, Fast, Gateway, GatewayCommand, Patient, Redelivered, Report, Round, judge, run};
 
 /// How much longer than asked the publishes of `patient` may take, as a factor.
@@ -95,6 +96,24 @@ enum Command {
         #[command(flatten)]
         program: ProgramArguments,
     },
+    /// Damages one stored file after a kill or a stop, many times, and checks that no message is lost silently
+    ///
+    /// A file is deleted, truncated, extended, bit-flipped or replaced by an older copy. In each case the sessions must get
+    /// all their messages, or the gateway must refuse them and log why.
+    StorageFaults {
+        /// The number of cases on the disk store
+        #[arg(long, default_value_t = 1000)]
+        disk_cases: u64,
+        /// The number of cases on the store of one of three NATS servers
+        #[arg(long, default_value_t = 30)]
+        nats_cases: u64,
+        /// The seed of the first case; the others count up from it
+        #[arg(long, default_value_t = 0)]
+        seed: u32,
+        /// The gateway's program [default: oncewire beside this one]
+        #[arg(long)]
+        gateway: Option<PathBuf>,
+    },
     /// Runs three NATS servers, three gateways and a balancer with the demo page, until Ctrl-C
     ///
     /// Makes no faults. A gateway that ends is started again. All data is removed at the end.
@@ -127,6 +146,10 @@ async fn main() -> Result<()> {
     let arguments = Arguments::parse();
     match &arguments.command {
         Some(Command::Patient { program }) => patient(program).await,
+        Some(Command::StorageFaults { disk_cases, nats_cases, seed, gateway }) => {
+            let cases = [(Target::Disk, *disk_cases), (Target::Nats, *nats_cases)];
+            storage_faults(&binary(gateway.as_deref())?, cases, u64::from(*seed)).await
+        }
         Some(Command::LocalCluster { port, gateway }) => {
             cluster_command::serve(binary(gateway.as_deref())?, *port).await
         }
@@ -139,6 +162,18 @@ async fn main() -> Result<()> {
         }
         None => soak(&arguments).await,
     }
+}
+
+async fn storage_faults(binary: &Path, cases: [(Target, u64); 2], seed: u64) -> Result<()> {
+    let mut failed = 0;
+    for (target, count) in cases.into_iter().filter(|(_, count)| *count > 0) {
+        let print = |line: &str| drop(writeln!(std::io::stdout(), "{line}"));
+        let summary = storage::run(binary, target, seed..seed.saturating_add(count), print).await?;
+        writeln!(std::io::stdout(), "{target:?}:\n{summary}")?;
+        failed += summary.failed;
+    }
+    ensure!(failed == 0, "{failed} cases failed");
+    Ok(())
 }
 
 async fn patient(program: &ProgramArguments) -> Result<()> {

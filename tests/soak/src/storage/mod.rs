@@ -1,0 +1,447 @@
+//! The storage-fault campaign: damages one stored file after a kill or a stop, and checks that no message is lost silently.
+//!
+//! A *scenario* fills two hubs over several restarts, and takes backups on the way. Each hub has a publisher, a subscriber that
+//! reads, and a subscriber that stays away. A *case* damages one file, starts the gateway, resumes all sessions and publishes more.
+//! The subscribers send no sequence acks after the damage, so the gateway has to detect a loss without their help.
+//!
+//! A case passes if the checker accepts the history, and either all sessions go on or the gateway logs why they don't. A session
+//! that has ended must stay ended after another restart, and damage to one hub must not affect the other.
+
+mod client;
+mod damage;
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use std::{fmt, fs};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use oncewire_checker::{Event, History, check};
+use oncewire_recorder::quiesced;
+use oncewire_test_nats::Nats;
+use rand::rngs::SmallRng;
+use rand::seq::IndexedRandom as _;
+use rand::{Rng as _, SeedableRng as _};
+use tempfile::TempDir;
+use tokio::time::{sleep, timeout};
+
+use crate::gateway::{Gateway, GatewayCommand, Grant};
+use client::{Client, GROUP, Interrupted};
+pub use damage::Damage;
+use damage::{copy_directory, files};
+
+const HUBS: [&str; 2] = ["alpha", "bravo"];
+/// On disk, this many cases start from copies of one scenario. On NATS each case has its own.
+const DISK_CASES_PER_SCENARIO: u64 = 25;
+/// Every so many scenarios on disk, one writes enough for checkpoints, a trim and a second segment.
+const LONG_SCENARIO_INTERVAL: u64 = 4;
+/// The size of a long scenario's log, in messages of [`PADDING_BYTES`].
+const PADDING_MESSAGES: u64 = 150;
+const PADDING_BYTES: usize = 1_000_000;
+const NATS_SERVERS: usize = 3;
+/// A hub that has neither served nor ended its sessions after this long is unavailable.
+const HUB_TIMEOUT: Duration = Duration::from_secs(90);
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
+
+/// The store whose files are damaged.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Target {
+    /// The gateway's data directory.
+    Disk,
+    /// The store of one of three NATS servers.
+    Nats,
+}
+
+/// How a case ended without a silent loss.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Outcome {
+    /// Every session got every message.
+    Survived,
+    /// Sessions were closed with 1008, and the gateway logged the reason.
+    SessionsEnded,
+    /// On NATS only: a hub was not served within the timeout, and the gateway logged the reason.
+    Unavailable,
+    /// The gateway exited with an error instead of starting.
+    StartRefused,
+}
+
+/// The results of a campaign.
+#[derive(Debug, Default)]
+pub struct Summary {
+    /// The number of cases that passed.
+    pub passed: BTreeMap<(Damage, Outcome), u64>,
+    /// The number of cases that failed.
+    pub failed: u64,
+}
+
+impl Summary {
+    /// Returns the number of cases with this outcome.
+    pub fn count(&self, outcome: Outcome) -> u64 {
+        self.passed.iter().filter(|((_, other), _)| *other == outcome).map(|(_, count)| count).sum()
+    }
+}
+
+impl fmt::Display for Summary {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for ((damage, outcome), count) in &self.passed {
+            writeln!(f, "{count:>6}  {damage:?}: {outcome:?}")?;
+        }
+        write!(f, "{} passed, {} failed", self.passed.values().sum::<u64>(), self.failed)
+    }
+}
+
+/// Runs the cases with the given seeds, and calls `report` with a description of each.
+///
+/// A seed decides the scenario, the file and the damage. It does not decide the file's bytes, so a case may not repeat exactly.
+///
+/// # Errors
+/// A scenario can't be set up. A case that fails is counted in the summary instead.
+pub async fn run(
+    binary: &Path,
+    target: Target,
+    seeds: std::ops::Range<u64>,
+    mut report: impl FnMut(&str),
+) -> Result<Summary> {
+    let cases_per_scenario = if target == Target::Disk { DISK_CASES_PER_SCENARIO } else { 1 };
+    let (mut summary, mut current) = (Summary::default(), None);
+    for seed in seeds {
+        let number = seed / cases_per_scenario;
+        let mut scenario = match current.take().filter(|scenario: &Scenario| scenario.number == number) {
+            Some(scenario) => scenario,
+            None => {
+                Scenario::prepare(binary, target, number).await.with_context(|| format!("seed {seed}"))?
+            }
+        };
+        let damage = Damage::ALL[seed as usize % Damage::ALL.len()];
+        let mut random = SmallRng::seed_from_u64(seed);
+        let (file, description) = scenario.damage(damage, &mut random)?;
+        let case = format!("seed {seed}: {} {description} after {}", file.display(), scenario.ending);
+        match scenario.judge(&file, &mut random).await {
+            Ok(outcome) => {
+                *summary.passed.entry((damage, outcome)).or_default() += 1;
+                let alarm = scenario.alarm().map(|line| format!("\n    {line}")).unwrap_or_default();
+                report(&format!("{case}: {outcome:?}{alarm}"));
+            }
+            Err(error) => {
+                summary.failed += 1;
+                report(&format!("{case}: FAILED: {error:#}\nthe gateway's log:\n{}", scenario.log()));
+            }
+        }
+        current = Some(scenario);
+    }
+    Ok(summary)
+}
+
+/// Stored data, and the clients that depend on it.
+struct Scenario {
+    number: u64,
+    gateway: Gateway,
+    /// The servers, and the index of the one whose store is damaged.
+    nats: Option<(Nats, usize)>,
+    /// The directory that is damaged.
+    store: PathBuf,
+    /// Copies of `store`, oldest first. The last one is its final state.
+    backups: Vec<PathBuf>,
+    hubs: Vec<Hub>,
+    events: Vec<Event>,
+    ending: String,
+    directory: TempDir,
+}
+
+impl Scenario {
+    async fn prepare(binary: &Path, target: Target, number: u64) -> Result<Self> {
+        let mut random = SmallRng::seed_from_u64(!number);
+        let mut scenario = Self::start(binary, target, number, &mut random).await?;
+        let is_long = target == Target::Disk && number % LONG_SCENARIO_INTERVAL == LONG_SCENARIO_INTERVAL - 1;
+        for run in 0..random.random_range(1..=3) {
+            if run > 0 {
+                scenario.end_gateway(random.random()).await?;
+                scenario.back_up()?;
+                scenario.gateway.restart().await?;
+            }
+            scenario.publish(&mut random).await?;
+            scenario.back_up()?;
+            if is_long && run == 0 {
+                for index in 0..PADDING_MESSAGES {
+                    scenario.hubs[0].publisher.pad_log(u64::from(u32::MAX) + index, PADDING_BYTES).await?;
+                }
+                scenario.publish(&mut random).await?;
+                scenario.back_up()?;
+            }
+            scenario.publish(&mut random).await?;
+        }
+        scenario.end().await?;
+        scenario.back_up()?;
+        Ok(scenario)
+    }
+
+    async fn start(binary: &Path, target: Target, number: u64, random: &mut SmallRng) -> Result<Self> {
+        let directory = TempDir::with_prefix("oncewire-storage-")?;
+        let mut store = directory.path().join("data");
+        let mut command = GatewayCommand::on_disk(binary, &store, "sync");
+        let mut nats = None;
+        if target == Target::Nats {
+            let (servers, victim) = (Nats::start(NATS_SERVERS)?, random.random_range(0..NATS_SERVERS));
+            command.arguments = vec![
+                "--store=nats".to_owned(),
+                "--node-name=gateway".to_owned(),
+                format!("--nats-url={}", servers.urls().join(",")),
+                format!("--nats-monitor-url={}", servers.monitor_urls().join(",")),
+            ];
+            store = servers.data_directory(victim);
+            nats = Some((servers, victim));
+        }
+        // The absent subscribers must not expire on a slow machine.
+        let configuration = directory.path().join("oncewire.toml");
+        fs::write(&configuration, "session_retention_seconds = 3600\n")?;
+        command.arguments.push(format!("--config={}", configuration.display()));
+        let gateway = Gateway::start_with_log(command, Some(directory.path().join("log"))).await?;
+        let (mut hubs, mut events) = (Vec::new(), Vec::new());
+        for name in HUBS {
+            hubs.push(Hub::open(&gateway, name, &mut events).await?);
+        }
+        let (backups, ending) = (Vec::new(), String::new());
+        Ok(Self { number, gateway, nats, store, backups, hubs, events, ending, directory })
+    }
+
+    async fn publish(&mut self, random: &mut SmallRng) -> Result<()> {
+        for hub in &mut self.hubs {
+            let count = random.random_range(1..12);
+            let outcome = hub.exchange(&self.gateway, count, false, &mut self.events).await?;
+            ensure!(outcome == Outcome::Survived, "{outcome:?} without any damage");
+            if random.random() {
+                hub.reader.acknowledge(&mut self.events).await;
+            }
+        }
+        Ok(())
+    }
+
+    fn back_up(&mut self) -> Result<()> {
+        let backup = self.directory.path().join(format!("backup-{}", self.backups.len()));
+        copy_directory(&self.store, &backup)?;
+        self.backups.push(backup);
+        Ok(())
+    }
+
+    async fn end_gateway(&mut self, is_kill: bool) -> Result<()> {
+        if is_kill {
+            self.gateway.kill().await?;
+        }
+        // A gateway that stops waits for the close frames of its clients.
+        self.hubs.iter_mut().flat_map(Hub::clients).for_each(|client| client.disconnect(&mut self.events));
+        if is_kill { Ok(()) } else { self.gateway.stop().await }
+    }
+
+    /// Ends the process that owns the store. On NATS, half of the scenarios also end the gateway and the other servers.
+    async fn end(&mut self) -> Result<()> {
+        // Together with the five kinds of damage, 30 cases on NATS cover every combination.
+        let is_kill = self.number % 3 != 2;
+        let ends_all = self.nats.is_none() || self.number.is_multiple_of(2);
+        if ends_all {
+            self.end_gateway(is_kill).await?;
+        }
+        if let Some((nats, victim)) = &mut self.nats {
+            for index in (0..NATS_SERVERS).filter(|index| ends_all || index == victim) {
+                if is_kill { nats.kill(index) } else { nats.stop(index)? }
+            }
+        }
+        let scope = if ends_all { "" } else { " of that server alone" };
+        self.ending = format!("a {}{scope}", if is_kill { "kill" } else { "stop" });
+        Ok(())
+    }
+
+    /// Puts the store into its final state, and damages one file. Returns the file and a description.
+    fn damage(&self, damage: Damage, random: &mut SmallRng) -> Result<(PathBuf, String)> {
+        if self.nats.is_none() {
+            copy_directory(self.backups.last().context("no backup")?, &self.store)?;
+        }
+        let all = files(&self.store)?;
+        let of_hubs: Vec<_> = all.iter().filter(|file| hub_of(file).is_some()).cloned().collect();
+        for _ in 0..1000 {
+            let file = if random.random() { &of_hubs } else { &all }.choose(random).context("no files")?;
+            if let Some(description) = damage.apply(&self.store, file, &self.backups, random)? {
+                return Ok((file.clone(), description));
+            }
+        }
+        bail!("no file can be {damage:?}")
+    }
+
+    /// Starts what was ended, and judges the case.
+    async fn judge(&mut self, file: &Path, random: &mut SmallRng) -> Result<Outcome> {
+        fs::write(self.directory.path().join("log"), "")?;
+        self.restart_nats(random)?;
+        let outcome = self.continue_history(file).await;
+        if self.gateway.process_id().is_some() {
+            self.gateway.kill().await?;
+        }
+        let outcome = outcome?;
+        ensure!(!self.log().contains("panicked"), "the gateway panicked");
+        // A single gateway has the only copy, so its clients must not be left retrying.
+        ensure!(
+            outcome != Outcome::Unavailable || self.nats.is_some(),
+            "a hub neither serves nor ends its sessions"
+        );
+        let is_silent = outcome != Outcome::Survived && self.alarm().is_none();
+        ensure!(!is_silent, "{outcome:?}, and the operator was not told");
+        Ok(outcome)
+    }
+
+    fn restart_nats(&mut self, random: &mut SmallRng) -> Result<()> {
+        let Some((nats, victim)) = &mut self.nats else { return Ok(()) };
+        for index in 0..NATS_SERVERS {
+            if nats.pid(index).is_none() {
+                nats.restart(index)?;
+            }
+        }
+        // A damaged follower is harmless until it leads, so most cases ask for that. NATS may refuse.
+        let moves_leaders = random.random_ratio(3, 4);
+        for stream in ["OW_CLUSTER", "OW_KEYS", "OW_CHECKPOINTS", "OW_H_alpha", "OW_H_bravo"] {
+            if nats.leader_of(stream)? != *victim && moves_leaders {
+                let placement = format!(r#"{{"placement":{{"preferred":"n{victim}"}}}}"#);
+                nats.request(&format!("$JS.API.STREAM.LEADER.STEPDOWN.{stream}"), &placement)?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn continue_history(&mut self, file: &Path) -> Result<Outcome> {
+        let mut events = self.events.clone();
+        // Forks have no sockets, so a gateway that kept running sees the originals drop theirs.
+        self.hubs.iter_mut().flat_map(Hub::clients).for_each(|client| client.disconnect(&mut events));
+        let mut hubs: Vec<_> = self.hubs.iter().map(Hub::fork).collect();
+        if self.gateway.process_id().is_none() && self.gateway.restart().await.is_err() {
+            let code = self.gateway.exit_code().await?;
+            ensure!(matches!(code, Some(1 | 2)), "the gateway ended with exit code {code:?}");
+            return Ok(Outcome::StartRefused);
+        }
+        let (mut worst, mut ended) = (Outcome::Survived, Vec::new());
+        for (index, hub) in hubs.iter_mut().enumerate() {
+            let outcome = hub.exchange(&self.gateway, 3, true, &mut events).await?;
+            let is_bystander = hub_of(file).is_some_and(|damaged| damaged != hub.name);
+            ensure!(
+                outcome == Outcome::Survived || !is_bystander,
+                "{outcome:?} in the intact hub {}",
+                hub.name
+            );
+            if outcome != Outcome::Survived {
+                hub.clients().for_each(|client| client.disconnect(&mut events));
+            }
+            ended.extend((outcome == Outcome::SessionsEnded).then_some(index));
+            worst = worst.max(outcome);
+        }
+        events.push(quiesced(None));
+        judge_history(events, worst)?;
+        if !ended.is_empty() {
+            self.gateway.kill().await?;
+            self.gateway.restart().await?;
+        }
+        for index in ended {
+            let outcome = self.hubs[index].fork().exchange(&self.gateway, 1, true, &mut Vec::new()).await?;
+            ensure!(
+                outcome == Outcome::SessionsEnded,
+                "sessions had ended, but after a restart: {outcome:?}"
+            );
+        }
+        Ok(worst)
+    }
+
+    /// Returns the gateway's last error of this case, or else its last warning.
+    fn alarm(&self) -> Option<String> {
+        let log = self.log();
+        let find = |sign: &str| log.lines().rfind(|line| line.contains(sign)).map(str::to_owned);
+        ["ERROR", "WARN"].into_iter().find_map(find).or_else(|| find("oncewire: "))
+    }
+
+    fn log(&self) -> String {
+        fs::read_to_string(self.directory.path().join("log")).unwrap_or_default()
+    }
+}
+
+fn judge_history(events: Vec<Event>, outcome: Outcome) -> Result<()> {
+    let mut history = History::new();
+    let recorder = history.recorder("campaign");
+    for event in events {
+        history.push(recorder, event);
+    }
+    let verdict = check(&history);
+    if let Some(violation) = verdict.violations.first() {
+        bail!("{:?}, first {violation}", verdict.violation_counts);
+    }
+    ensure!(verdict.is_ok(), "{verdict}");
+    ensure!(outcome != Outcome::Survived || verdict.statistics.must_arrive > 0, "nothing had to arrive");
+    Ok(())
+}
+
+/// Returns the hub that a stored file belongs to.
+fn hub_of(file: &Path) -> Option<&'static str> {
+    HUBS.into_iter().find(|hub| file.to_string_lossy().contains(hub))
+}
+
+/// The clients of one hub.
+struct Hub {
+    name: &'static str,
+    publisher: Client,
+    reader: Client,
+    absent: Client,
+    /// The number of the last message that was acknowledged.
+    published: u64,
+}
+
+impl Hub {
+    async fn open(gateway: &Gateway, name: &'static str, events: &mut Vec<Event>) -> Result<Self> {
+        let mut open = async |user, groups: &[&str]| {
+            let url = gateway.client_url(Grant { hub: name, user, groups }).await?;
+            Client::open(gateway.address(), name, url, !groups.is_empty(), events).await
+        };
+        let publisher = open("publisher", &[]).await?;
+        let reader = open("reader", &[GROUP]).await?;
+        let mut absent = open("absent", &[GROUP]).await?;
+        absent.disconnect(events);
+        Ok(Self { name, publisher, reader, absent, published: 0 })
+    }
+
+    fn fork(&self) -> Self {
+        let [publisher, reader, absent] = [&self.publisher, &self.reader, &self.absent].map(Client::fork);
+        Self { publisher, reader, absent, ..*self }
+    }
+
+    fn clients(&mut self) -> impl Iterator<Item = &mut Client> {
+        [&mut self.publisher, &mut self.reader, &mut self.absent].into_iter()
+    }
+
+    /// Repeats the last publish, publishes `count` more, and reads them. Retries until the sessions end or time runs out.
+    async fn exchange(
+        &mut self,
+        gateway: &Gateway,
+        count: u64,
+        includes_absent: bool,
+        events: &mut Vec<Event>,
+    ) -> Result<Outcome> {
+        let (address, last) = (gateway.address(), self.published + count);
+        let mut attempt = async || {
+            self.publisher.resume(address, events).await?;
+            self.reader.resume(address, events).await?;
+            for number in self.published.max(1)..=last {
+                self.publisher.publish(number, events).await?;
+                self.published = number;
+            }
+            self.reader.receive_until(last, events).await?;
+            if includes_absent {
+                self.absent.resume(address, events).await?;
+                self.absent.receive_until(last, events).await?;
+            }
+            anyhow::Ok(())
+        };
+        let retried = async {
+            loop {
+                match attempt().await.map_err(anyhow::Error::downcast) {
+                    Ok(()) => return Ok(Outcome::Survived),
+                    Err(Ok(Interrupted::Ended)) => return Ok(Outcome::SessionsEnded),
+                    Err(Ok(Interrupted::Retry(_))) => sleep(RETRY_PAUSE).await,
+                    Err(Err(error)) => return Err(error),
+                }
+            }
+        };
+        timeout(HUB_TIMEOUT, retried).await.unwrap_or(Ok(Outcome::Unavailable))
+    }
+}
