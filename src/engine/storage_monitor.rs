@@ -11,7 +11,6 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::Engine;
-use super::upkeep::Upkeep;
 use crate::store::{StoreError, StoreErrorCause};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -19,6 +18,12 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const REPORT_FOR: Duration = Duration::from_secs(5);
 /// Hubs trim early for this long after the last sign. It covers two checkpoint rounds of a shared log.
 const TRIM_FOR: Duration = Duration::from_secs(25);
+
+/// Trims the log of one hub.
+pub(super) trait Trimmer: Send + Sync {
+    /// Sets the storage pressure, which decides how early the log is trimmed.
+    fn set_pressure(&self, pressure: StoragePressure);
+}
 
 /// The "full" state of a gateway, shared by all its hubs.
 #[derive(Default)]
@@ -37,23 +42,23 @@ struct State {
 }
 
 struct Hub {
-    upkeep: Weak<Upkeep>,
+    trimmer: Weak<dyn Trimmer>,
     /// The last time that its log was at its own size limit.
     log_full_at: Option<Instant>,
 }
 
 impl StorageMonitor {
     /// Passes storage pressure on to a hub for as long as the hub is open.
-    pub(super) fn register(&self, upkeep: &Arc<Upkeep>) {
+    pub(super) fn register(&self, trimmer: &Arc<dyn Trimmer>) {
         let mut state = self.state.lock();
         if is_within(state.store_full_at, TRIM_FOR) {
-            upkeep.set_pressure(StoragePressure::Full);
+            trimmer.set_pressure(StoragePressure::Full);
         }
-        state.hubs.push(Hub { upkeep: Arc::downgrade(upkeep), log_full_at: None });
+        state.hubs.push(Hub { trimmer: Arc::downgrade(trimmer), log_full_at: None });
     }
 
     /// Records a failed write of a hub. Errors other than a lack of space are ignored.
-    pub(super) fn write_failed(&self, upkeep: &Upkeep, error: &StoreError) {
+    pub(super) fn write_failed(&self, trimmer: &dyn Trimmer, error: &StoreError) {
         if !error.is_full() {
             return;
         }
@@ -61,10 +66,12 @@ impl StorageMonitor {
         self.report_full(&mut state, error);
         if matches!(error.cause, StoreErrorCause::LogFull { .. }) {
             // Trimming other hubs would not help this one.
-            if let Some(hub) = state.hubs.iter_mut().find(|hub| std::ptr::eq(hub.upkeep.as_ptr(), upkeep)) {
+            if let Some(hub) =
+                state.hubs.iter_mut().find(|hub| std::ptr::addr_eq(hub.trimmer.as_ptr(), trimmer))
+            {
                 hub.log_full_at = Some(now);
             }
-            upkeep.set_pressure(StoragePressure::Full);
+            trimmer.set_pressure(StoragePressure::Full);
         } else if !is_within(state.store_full_at.replace(now), TRIM_FOR) {
             state.notify_hubs(StoragePressure::Full);
         }
@@ -100,9 +107,9 @@ impl State {
     /// Sets the pressure of all open hubs, and forgets closed ones.
     fn notify_hubs(&mut self, pressure: StoragePressure) {
         self.hubs.retain(|hub| {
-            let Some(upkeep) = hub.upkeep.upgrade() else { return false };
+            let Some(trimmer) = hub.trimmer.upgrade() else { return false };
             let is_log_full = is_within(hub.log_full_at, TRIM_FOR);
-            upkeep.set_pressure(if is_log_full { StoragePressure::Full } else { pressure });
+            trimmer.set_pressure(if is_log_full { StoragePressure::Full } else { pressure });
             true
         });
     }

@@ -13,7 +13,7 @@ use oncewire_protocol::wire::HubName;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::storage_monitor::StorageMonitor;
+use super::storage_monitor::{StorageMonitor, Trimmer};
 use super::{EngineState, Failures, HubClock};
 use crate::store::{Log, StoreError};
 use crate::telemetry::{Counters, Episode};
@@ -54,6 +54,17 @@ struct Trims {
     term: Offset,
 }
 
+impl Trimmer for Upkeep {
+    fn set_pressure(&self, pressure: StoragePressure) {
+        if let Kind::Checkpoints(checkpointer) = &self.kind
+            && checkpointer.set_pressure(pressure)
+        {
+            // Wakes the shards.
+            self.rounds.send_modify(|rounds| *rounds += 1);
+        }
+    }
+}
+
 impl Upkeep {
     pub(super) fn new(
         log: Arc<dyn Log>,
@@ -85,17 +96,8 @@ impl Upkeep {
             counters: Arc::clone(&engine.counters),
             storage: Arc::clone(&engine.storage),
         });
-        engine.storage.register(&upkeep);
+        engine.storage.register(&(upkeep.clone() as Arc<dyn Trimmer>));
         upkeep
-    }
-
-    /// Sets the storage pressure, and wakes the shards if it changed.
-    pub(super) fn set_pressure(&self, pressure: StoragePressure) {
-        if let Kind::Checkpoints(checkpointer) = &self.kind
-            && checkpointer.set_pressure(pressure)
-        {
-            self.rounds.send_modify(|rounds| *rounds += 1);
-        }
     }
 
     /// Reports a failed append or checkpoint write, so that a lack of space leads to a trim.
