@@ -57,7 +57,6 @@ fn is_from(message: &Value, ack_id: u64) -> bool {
 #[tokio::test]
 async fn on_a_full_disk_publishes_are_refused_and_everything_else_goes_on() {
     let Some(disk) = SmallDisk::mount() else { return };
-    std::fs::write(disk.ballast(), vec![1; 6 << 20]).unwrap();
     let data_dir = disk.0.path().join("data");
     let command = GatewayCommand::on_disk(&PathBuf::from(env!("CARGO_BIN_EXE_oncewire")), &data_dir, "sync");
     let mut gateway = oncewire_soak::Gateway::start(command).await.unwrap();
@@ -85,6 +84,10 @@ async fn on_a_full_disk_publishes_are_refused_and_everything_else_goes_on() {
         assert!(is_from(&message, ack_id), "message {ack_id} comes in its turn");
         sequence_id = message["sequenceId"].as_u64().unwrap();
         subscriber.send(sequence_ack(sequence_id)).await;
+        if ack_id == 1 {
+            // Space that the log had taken would come back by itself.
+            std::fs::write(disk.ballast(), vec![1; 16 << 20]).unwrap_err();
+        }
     }
     let full_at = full_at.expect("a disk of 16 MiB is full at some time");
     assert!(full_at > 1);
@@ -115,4 +118,60 @@ async fn on_a_full_disk_publishes_are_refused_and_everything_else_goes_on() {
     assert!(heard.last().is_some_and(|last| is_from(last, full_at)), "{} messages", heard.len());
     let ids: Vec<_> = heard.iter().map(|message| message["sequenceId"].as_u64()).collect();
     assert!(ids.is_sorted_by(|a, b| a < b), "{ids:?}");
+}
+
+/// Publishes until the answer is as wanted. Returns the last ack id.
+async fn publish_until(publisher: &mut Socket, mut ack_id: u64, is_accepted: bool) -> u64 {
+    loop {
+        let ack = publisher.ask(large(ack_id)).await;
+        if ack["success"] == is_accepted {
+            return ack_id;
+        }
+        if is_accepted {
+            tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+        } else {
+            ack_id += 1;
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_full_disk_heals_by_itself_also_after_a_restart() {
+    let Some(disk) = SmallDisk::mount() else { return };
+    let data_dir = disk.0.path().join("data");
+    let command = GatewayCommand::on_disk(&PathBuf::from(env!("CARGO_BIN_EXE_oncewire")), &data_dir, "sync");
+    let mut gateway = oncewire_soak::Gateway::start(command).await.unwrap();
+    let address = gateway.address();
+    let open = async |token: Token| {
+        let token = token.key(oncewire_soak::ACCESS_KEY);
+        let mut socket = Connector::new(address).token(&token).offer(RELIABLE).open().await.unwrap();
+        socket.read_connected().await;
+        socket
+    };
+    let mut idle = Vec::new();
+    for session in 0..100 {
+        let groups = (0..20).map(|group| format!("group-{session}-{group}"));
+        idle.push(open(groups.fold(Token::user("idle"), |token, group| token.group(&group))).await);
+    }
+    // It keeps the disk full until it acknowledges.
+    let mut subscriber = open(Token::user("s").group("g")).await;
+    let mut publisher = open(Token::user("p")).await;
+    let refused = publish_until(&mut publisher, 1, false).await;
+    let health = || async { Ask::new(address, "GET", "/api/health").send().await };
+    assert_eq!(health().await.json()["status"], "full");
+
+    // Somebody else takes the rest, so the write fails.
+    gateway.kill().await.unwrap();
+    std::fs::write(disk.ballast(), vec![1; 16 << 20]).unwrap_err();
+    gateway.restart().await.unwrap();
+    assert_eq!(health().await.status, 200);
+    resume(address, &idle[0].identity()).await;
+    subscriber = resume(address, &subscriber.identity()).await;
+    for _ in 1..refused {
+        let sequence_id = subscriber.read().await["sequenceId"].as_u64().unwrap();
+        subscriber.send(sequence_ack(sequence_id)).await;
+    }
+    publisher = resume(address, &publisher.identity()).await;
+    let healed = publish_until(&mut publisher, refused, true);
+    tokio::time::timeout(std::time::Duration::from_secs(120), healed).await.expect("the log is trimmed");
 }

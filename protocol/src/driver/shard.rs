@@ -43,6 +43,7 @@ struct Gathered {
     ids: Vec<AppendId>,
     records: Vec<Arc<Record>>,
     takes_more: bool,
+    is_essential: bool,
 }
 
 /// What is left of a start: all that was in the log before is folded; then the record that begins this boot comes back, and
@@ -222,19 +223,24 @@ impl ShardDriver {
         self.starting.poll(&self.shard)
     }
 
-    /// A gateway that is alone makes one append of a turn. A shared log refuses some records and takes others: when it is full
-    /// it still takes releases, and a handler's reply may be too large for it. So there only clients' requests go together.
+    /// A gateway that is alone makes one append of a turn, but keeps essential records apart: a full disk takes only those.
+    /// A shared log refuses some records and takes others: when it is full it still takes releases, and a handler's reply may
+    /// be too large for it. So there only clients' requests go together.
     fn gather(&mut self, append: AppendId, records: Vec<Arc<Record>>) {
         let is_request = |record: &Arc<Record>| {
             matches!(record.body, Body::Published(_) | Body::Joined { .. } | Body::Left { .. })
         };
         let takes_more = !self.shard.is_shared() || records.iter().all(is_request);
-        match self.gathered.back_mut().filter(|last| last.takes_more && takes_more) {
+        let is_essential = records.iter().all(|record| record.body.is_essential());
+        let fits = |last: &&mut Gathered| last.takes_more && takes_more && last.is_essential == is_essential;
+        match self.gathered.back_mut().filter(fits) {
             Some(last) => {
                 last.ids.push(append);
                 last.records.extend(records);
             }
-            None => self.gathered.push_back(Gathered { ids: vec![append], records, takes_more }),
+            None => {
+                self.gathered.push_back(Gathered { ids: vec![append], records, takes_more, is_essential })
+            }
         }
     }
 

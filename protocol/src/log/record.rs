@@ -274,6 +274,20 @@ impl Body {
         }
     }
 
+    /// Returns true for the records that a full disk must still take: those that start a gateway, or that end sessions,
+    /// withdraw permissions or let go of messages.
+    pub fn is_essential(&self) -> bool {
+        matches!(
+            self,
+            Self::Booted { .. }
+                | Self::Ended { .. }
+                | Self::Closed { .. }
+                | Self::Revoked { .. }
+                | Self::Acked { .. }
+                | Self::Told { .. }
+        )
+    }
+
     /// Why a request was refused, where the record says so.
     pub fn refusal(&self) -> Option<Refusal> {
         match self {

@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use oncewire_protocol::log::Offset;
+use oncewire_protocol::log::{CheckpointKey, Offset};
 use tokio::sync::oneshot;
 
 use super::committer::Queue;
@@ -13,6 +13,7 @@ use super::meta::Meta;
 use super::on_demand::{Next, OnDemand, Worker};
 use super::redb_file::definite;
 use super::segments::Segments;
+use super::space::{Priority, Space};
 use crate::store::{CheckpointChange, StoreError, StoreErrorCause};
 
 /// Orders that may wait for the checkpoint thread.
@@ -82,6 +83,7 @@ pub(super) struct CheckpointThread {
     segments: Arc<Segments>,
     meta: Arc<Meta>,
     high_water: Arc<HighWater>,
+    space: Arc<Space>,
     order: Option<Order>,
 }
 
@@ -117,7 +119,7 @@ impl Worker for CheckpointThread {
         if self.queue.check_not_failed().is_err() {
             return true;
         }
-        let shrunk = self.meta.shrink_at_rest();
+        let shrunk = self.meta.shrink_at_rest(&self.space);
         let is_done = *shrunk.as_ref().unwrap_or(&true);
         if let Err(error) = self.checked(shrunk.map(drop)) {
             tracing::warn!(%error, "room that checkpoints do not need could not be given back");
@@ -138,12 +140,26 @@ impl CheckpointThread {
         segments: Arc<Segments>,
         meta: Arc<Meta>,
         high_water: Arc<HighWater>,
+        space: Arc<Space>,
     ) -> Self {
-        Self { queue, segments, meta, high_water, order: None }
+        Self { queue, segments, meta, high_water, space, order: None }
     }
 
     fn change(&self, changes: &[CheckpointChange]) -> Result<(), StoreError> {
-        self.checked(self.queue.check_not_failed().and_then(|()| self.meta.change(changes)))
+        self.queue.check_not_failed()?;
+        let (mut priority, mut total_bytes) = (Priority::Essential, 0);
+        for change in changes {
+            if let CheckpointChange::Save { key, bytes, .. } = change {
+                let is_message = matches!(CheckpointKey::parse(key), Some(CheckpointKey::Message(_)));
+                priority =
+                    priority.min(if is_message { Priority::MessageCopy } else { Priority::Checkpoint });
+                total_bytes += (key.len() + bytes.len()) as u64;
+            }
+        }
+        let _claim = self.space.claim(priority, total_bytes)?;
+        self.checked(
+            self.meta.change(changes, &self.space).inspect_err(|error| self.space.write_failed(error)),
+        )
     }
 
     fn begin_epoch(&self) -> Result<(), StoreError> {

@@ -17,6 +17,7 @@ use super::high_water::HighWater;
 use super::on_demand::{Next, OnDemand, Worker};
 use super::redb_file::definite;
 use super::segments::Segments;
+use super::space::{Claim, Priority, Space};
 use super::unread::Unread;
 use crate::store::{StoreError, StoreErrorCause};
 
@@ -30,6 +31,9 @@ const RECORD_BYTES_MAX: usize = 1024 * 1024 * 1024;
 
 /// What one commit takes, in bytes; one record of any size may be a commit alone.
 pub(super) const COMMIT_BYTES_MAX: usize = 1024 * 1024;
+
+/// While space is short, a segment of this many bytes is sealed as soon as any of it is trimmed.
+const SHORT_SEGMENT_BYTES_MIN: u64 = 128 * 1024;
 
 /// When segments are sealed.
 #[derive(Debug, Clone, Copy)]
@@ -52,6 +56,7 @@ pub(super) type Queue = OnDemand<Committer>;
 /// What waits for the committer, and what those who tail wait for.
 pub(super) struct Waiting {
     limits: SegmentLimits,
+    space: Arc<Space>,
     appends: VecDeque<Append>,
     bytes: usize,
     records: usize,
@@ -76,16 +81,19 @@ type Reply = oneshot::Sender<Result<(), StoreError>>;
 /// One call to append.
 struct Append {
     records: Vec<Arc<Record>>,
+    /// Their size in memory, which is about that on the disk.
+    bytes: u64,
     /// How many of them are committed.
     committed: usize,
     reply: Reply,
 }
 
 impl Waiting {
-    pub(super) fn new(segments: &Segments, end: Offset, limits: SegmentLimits) -> Self {
+    pub(super) fn new(segments: &Segments, end: Offset, limits: SegmentLimits, space: Arc<Space>) -> Self {
         let (base, bytes) = segments.active_size();
         Self {
             limits,
+            space,
             appends: VecDeque::new(),
             bytes: 0,
             records: 0,
@@ -123,7 +131,7 @@ impl Queue {
             }
             waiting.bytes += bytes;
             waiting.records += records.len();
-            waiting.appends.push_back(Append { records, committed: 0, reply });
+            waiting.appends.push_back(Append { records, bytes: bytes as u64, committed: 0, reply });
             Ok(outcome)
         })
     }
@@ -196,7 +204,8 @@ impl Waiting {
         records > 0
             && (self.active.bytes >= limits.bytes_max
                 || self.active.bytes >= limits.trimmed_bytes_min && trimmed >= records / 2
-                || self.active.bytes >= limits.trimmed_bytes_min / 8 && trimmed == records)
+                || self.active.bytes >= limits.trimmed_bytes_min / 8 && trimmed == records
+                || self.active.bytes >= SHORT_SEGMENT_BYTES_MIN && trimmed > 0 && self.space.is_short())
     }
 }
 
@@ -214,6 +223,7 @@ impl Append {
 pub(super) struct Committer {
     segments: Arc<Segments>,
     high_water: Arc<HighWater>,
+    space: Arc<Space>,
     /// Called when there may be segments to remove.
     rolled: Box<dyn Fn() + Send>,
     /// Another segment is to be begun at this offset.
@@ -227,9 +237,10 @@ impl Committer {
     pub(super) fn new(
         segments: Arc<Segments>,
         high_water: Arc<HighWater>,
+        space: Arc<Space>,
         rolled: Box<dyn Fn() + Send>,
     ) -> Self {
-        Self { segments, high_water, rolled, roll: None, appends: VecDeque::new(), encoded: None }
+        Self { segments, high_water, space, rolled, roll: None, appends: VecDeque::new(), encoded: None }
     }
 
     fn roll(&self, queue: &Queue, end: Offset) {
@@ -241,8 +252,31 @@ impl Committer {
             }
             Err(error) if error.is_fatal() => queue.fail(error.cause),
             // The old one goes on growing; the next commit tries again.
+            Err(error) if error.is_full() => self.space.write_failed(&error),
             Err(error) => tracing::warn!(%error, "a new segment of the log could not be begun"),
         }
+    }
+
+    /// Claims the space for the appends that wait, and refuses those that do not get any.
+    fn admit<'a>(&mut self, space: &'a Space) -> Vec<Claim<'a>> {
+        let bytes = self.appends.iter().map(|append| append.bytes).sum();
+        if let Ok(claim) = space.claim(Priority::Publish, bytes) {
+            return vec![claim];
+        }
+        let mut claims = Vec::new();
+        for append in std::mem::take(&mut self.appends) {
+            let is_essential = append.records.iter().all(|record| record.body.is_essential());
+            match space
+                .claim(if is_essential { Priority::Essential } else { Priority::Publish }, append.bytes)
+            {
+                Ok(claim) => {
+                    claims.push(claim);
+                    self.appends.push_back(append);
+                }
+                Err(error) => append.refuse(error),
+            }
+        }
+        claims
     }
 
     /// Commits as much of what waits as one commit takes.
@@ -308,6 +342,7 @@ impl Committer {
     /// The first appends were part of a commit that failed.
     fn failed(&mut self, queue: &Queue, appends: usize, error: StoreError) {
         self.encoded = None;
+        self.space.write_failed(&error);
         self.appends.drain(..appends).for_each(|append| append.refuse(error.clone()));
         if error.is_fatal() {
             self.appends.drain(..).for_each(|append| append.refuse(definite(error.cause.clone())));
@@ -339,8 +374,10 @@ impl Worker for Committer {
 
     fn work(&mut self, queue: &Queue) {
         if let Some(end) = self.roll.take() {
-            self.roll(queue, end);
+            return self.roll(queue, end);
         }
+        let space = Arc::clone(&self.space);
+        let _claims = self.admit(&space);
         while !self.appends.is_empty() {
             self.commit(queue);
         }

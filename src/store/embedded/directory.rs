@@ -15,6 +15,7 @@ use super::disk::{ASIDE_SUFFIX, Disk, aside, io_cause, write_aside};
 use super::meta::META_FILE;
 use super::redb_file::{damaged, definite};
 use super::segment;
+use super::space::BALLAST_FILE;
 use crate::store::{StoreError, StoreErrorCause};
 
 const LOCK_FILE: &str = "lock";
@@ -228,6 +229,7 @@ impl DataDirectory {
                 SECRET_DIGEST_FILE,
                 HUBS_DIRECTORY,
                 MARKS_DIRECTORY,
+                BALLAST_FILE,
                 COPYING_FILE,
                 CONTROL_SOCKET,
             ];

@@ -12,11 +12,14 @@ use std::sync::{Arc, LazyLock};
 use std::time::Instant;
 
 use prometheus_client::metrics::histogram::Histogram;
-use rustix::fs::FallocateFlags;
+use rustix::fs::{FallocateFlags, StatVfs};
 use rustix::io::Errno;
 
 use crate::store::StoreErrorCause;
 use crate::telemetry;
+
+/// A file that grows takes at most this fraction of the free space in advance.
+const PREALLOCATION_DIVISOR: u64 = 16;
 
 /// How long each sync of a file has taken in this process, in seconds.
 pub fn sync_times() -> &'static Histogram {
@@ -42,6 +45,32 @@ pub(super) trait Disk: Debug + Send + Sync + 'static {
     fn sync_directory(&self, path: &Path) -> io::Result<()> {
         self.open_directory(path)?.sync()
     }
+    /// Measures the file system that a path is on.
+    fn volume(&self, path: &Path) -> io::Result<Volume> {
+        Ok(Volume::from(rustix::fs::statvfs(path)?))
+    }
+}
+
+/// The size of a file system and its free space, in bytes.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Volume {
+    pub(super) size: u64,
+    pub(super) available: u64,
+}
+
+impl Volume {
+    /// Stands for a file system that does not report its size.
+    pub(super) const UNLIMITED: Self = Self { size: u64::MAX, available: u64::MAX };
+}
+
+impl From<StatVfs> for Volume {
+    fn from(stat: StatVfs) -> Self {
+        let bytes = |blocks: u64| blocks.saturating_mul(stat.f_frsize);
+        if stat.f_blocks == 0 {
+            return Self::UNLIMITED;
+        }
+        Self { size: bytes(stat.f_blocks), available: bytes(stat.f_bavail) }
+    }
 }
 
 /// An open directory.
@@ -58,7 +87,7 @@ pub(super) trait DiskFile: Debug + Send + Sync + 'static {
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()>;
     /// Writes at an offset within the file.
     fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()>;
-    /// Cuts it, or makes it longer: with zeros, and with the room on the disk that they need.
+    /// Cuts it, or makes it longer: with zeros. Their space is allocated at once if there is plenty.
     fn set_len(&self, len: u64) -> io::Result<()>;
     /// Makes its content durable.
     fn sync(&self) -> io::Result<()>;
@@ -164,7 +193,9 @@ impl DiskFile for SystemFile {
 
     fn set_len(&self, len: u64) -> io::Result<()> {
         let before = self.len()?;
-        if len <= before {
+        // redb doubles its files. On a small volume that would take the space that is reserved for other writes.
+        let free = || rustix::fs::fstatvfs(&self.0).map_or(Volume::UNLIMITED, Volume::from).available;
+        if len <= before || len - before > free() / PREALLOCATION_DIVISOR {
             return self.0.set_len(len);
         }
         loop {

@@ -20,6 +20,7 @@ use super::meta::{META_FILE, Meta};
 use super::redb_file::{damaged, definite};
 use super::segment;
 use super::segments::Segments;
+use super::space::{Priority, Space};
 use super::tail::EmbeddedTail;
 use crate::store::{
     Bounds, CheckpointChange, Checkpoints, Log, LogHealth, StoreError, StoreErrorCause, Tail,
@@ -30,6 +31,9 @@ const PORTION_CHECKPOINTS_MAX: usize = 1024;
 const PORTION_BYTES_MAX: usize = 1024 * 1024;
 /// Portions that are read ahead.
 const PORTIONS_AHEAD: usize = 2;
+
+/// The most data that opening or creating a log writes, in bytes.
+pub(super) const OPEN_BYTES: u64 = 128 * 1024;
 
 /// Stands where a boot id would, of which no kernel has one like it, while a log is being removed.
 const ABANDONED: &str = "abandoned";
@@ -45,6 +49,8 @@ pub(super) struct LogOptions {
     pub(super) thread_rest: Duration,
     /// Names this boot of the kernel. Only a log that syncs can do without it.
     pub(super) boot_id: Option<String>,
+    /// The free space of the data directory.
+    pub(super) space: Arc<Space>,
 }
 
 /// One hub's log on the disk.
@@ -70,11 +76,13 @@ impl EmbeddedLog {
         hub: &HubName,
         options: LogOptions,
     ) -> Result<Self, StoreError> {
+        let LogOptions { syncs, limits, thread_rest, boot_id, space } = options.clone();
+        let priority = if directory.has(hub)? { Priority::Essential } else { Priority::Publish };
+        let _claim = space.claim(priority, OPEN_BYTES)?;
         let path = &directory.create_hub(hub)?;
         directory.remove_unfinished(path)?;
         let disk = with_directory(Arc::clone(directory.disk()), path);
         let disk = disk.map_err(|error| definite(io_cause(path, &error)))?;
-        let LogOptions { syncs, limits, thread_rest, boot_id } = options;
         if !path.join(META_FILE).exists() && !segment_bases(path)?.is_empty() {
             // A new one would begin another epoch over records of this one.
             return Err(definite(damaged(
@@ -124,8 +132,9 @@ impl EmbeddedLog {
             segments.sync_all()?;
             meta.set_unsynced_boot(None)?;
         }
-        let queue = Queue::new(committer::Waiting::new(&segments, end, limits), thread_rest);
-        Self::start(directory, segments, queue, meta, high_water, syncs, thread_rest)
+        let queue =
+            Queue::new(committer::Waiting::new(&segments, end, limits, Arc::clone(&space)), thread_rest);
+        Self::start(directory, segments, queue, meta, high_water, options)
     }
 
     fn start(
@@ -134,9 +143,9 @@ impl EmbeddedLog {
         queue: Arc<Queue>,
         meta: Meta,
         high_water: HighWater,
-        syncs: bool,
-        thread_rest: Duration,
+        options: LogOptions,
     ) -> Result<Self, StoreError> {
+        let LogOptions { syncs, thread_rest, space, .. } = options;
         let (segments, meta, high_water) = (Arc::new(segments), Arc::new(meta), Arc::new(high_water));
         let is_copy = Arc::new(AtomicBool::new(meta.read(|contents| contents.is_copy())?));
         let end = queue.unread(|unread| unread.end());
@@ -147,13 +156,14 @@ impl EmbeddedLog {
             Arc::clone(&segments),
             Arc::clone(&meta),
             Arc::clone(&high_water),
+            Arc::clone(&space),
         ))?;
         let rolled = {
             let orders = Arc::clone(&orders);
             Box::new(move || orders.trim_again())
         };
         if let Err(error) =
-            queue.begin(Committer::new(Arc::clone(&segments), Arc::clone(&high_water), rolled))
+            queue.begin(Committer::new(Arc::clone(&segments), Arc::clone(&high_water), space, rolled))
         {
             // Or its files would stay open, and the next start could not have them.
             orders.close();
@@ -222,6 +232,11 @@ impl EmbeddedLog {
     /// Removes what could not be removed while it was being copied.
     pub(super) fn trim_again(&self) {
         self.orders.trim_again();
+    }
+
+    /// Gives back the space of trimmed records that were too few to be worth a new segment before space ran short.
+    pub(super) fn release_trimmed(&self) {
+        self.queue.trimmed(Offset(0));
     }
 
     /// Waits for the checkpoint thread's answer. One that never comes to an order which was given while the log was being closed was

@@ -17,6 +17,7 @@ use super::backend::FailureCell;
 use super::checkpoints::{self, CHECKPOINT_VERSION, CHECKPOINTS, CheckpointError};
 use super::disk::{Disk, DiskFile};
 use super::redb_file::{OpenOptions, RedbFile, STATE, damaged, definite, open_overlay, overlay, redb_cause};
+use super::space::{Priority, Space};
 use crate::store::{Checkpoint, CheckpointChange, StoreError, StoreErrorCause};
 
 /// The file's name in its hub's directory.
@@ -41,6 +42,9 @@ const TOO_LARGE_IN_USE: TooLarge = TooLarge { file_bytes_min: 16 * 1024 * 1024, 
 /// While nothing is written. One that has just been written anew in the order of its keys is smaller, as far as what
 /// remains of each page, or of the power of two of pages that a large part takes, is a third on average.
 const TOO_LARGE_AT_REST: TooLarge = TooLarge { file_bytes_min: 4 * 1024 * 1024, content_percent: 150 };
+
+/// Replaces [`TooLarge::file_bytes_min`] while space is short.
+const SHORT_FILE_BYTES_MIN: u64 = 1024 * 1024;
 
 /// The log's epoch: 16 bytes, u128 LE.
 const EPOCH_KEY: &str = "epoch";
@@ -189,7 +193,7 @@ impl Meta {
     }
 
     /// Makes changes, all or none.
-    pub(super) fn change(&self, changes: &[CheckpointChange]) -> Result<(), StoreError> {
+    pub(super) fn change(&self, changes: &[CheckpointChange], space: &Space) -> Result<(), StoreError> {
         if changes.is_empty() {
             return Ok(());
         }
@@ -212,13 +216,13 @@ impl Meta {
             Ok(grown_bytes)
         })?;
         // While somebody reads, it waits for the next change.
-        self.rewrite_if(TOO_LARGE_IN_USE).map(drop)
+        self.rewrite_if(TOO_LARGE_IN_USE, space).map(drop)
     }
 
     /// Gives back room that the content does not need: for when nothing is written.
     /// False if somebody reads meanwhile, and nothing was done.
-    pub(super) fn shrink_at_rest(&self) -> Result<bool, StoreError> {
-        self.rewrite_if(TOO_LARGE_AT_REST)
+    pub(super) fn shrink_at_rest(&self, space: &Space) -> Result<bool, StoreError> {
+        self.rewrite_if(TOO_LARGE_AT_REST, space)
     }
 
     /// `fill` says by how many bytes the content has grown.
@@ -296,15 +300,17 @@ impl Meta {
 
     /// Writes the file anew when most of it is unused. A failure leaves it as it is, but for one after which nobody knows
     /// which of both has the name.
-    fn rewrite_if(&self, too_large: TooLarge) -> Result<bool, StoreError> {
+    fn rewrite_if(&self, too_large: TooLarge, space: &Space) -> Result<bool, StoreError> {
         // Somebody who reads all checkpoints may take his time.
         let Some(mut guard) = self.file.try_write() else { return Ok(false) };
         let Some(file) = &*guard else { return Ok(true) };
         let file_bytes = file.file.len().unwrap_or(0);
-        let enough_bytes = self.sizes.lock().content_bytes.saturating_mul(too_large.content_percent) / 100;
-        if file_bytes < too_large.file_bytes_min.max(enough_bytes) {
+        let content_bytes = self.sizes.lock().content_bytes;
+        let file_bytes_min = if space.is_short() { SHORT_FILE_BYTES_MIN } else { too_large.file_bytes_min };
+        if file_bytes < file_bytes_min.max(content_bytes.saturating_mul(too_large.content_percent) / 100) {
             return Ok(true);
         }
+        let Ok(_claim) = space.claim(Priority::Checkpoint, content_bytes) else { return Ok(true) };
         let rewritten = RedbFile::create_compact(&*self.disk, &self.path, OPTIONS, |transaction| {
             let reading = file.database.begin_read()?;
             let mut state = transaction.open_table(STATE)?;

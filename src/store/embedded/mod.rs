@@ -13,6 +13,7 @@
 //!   self-signed*.pem              the gateway's own certificate, of which this store only knows that it is to be copied
 //!   reconnection-secret           32 random bytes, for its owner only
 //!   reconnection-secret.sha256    its digest, 32 bytes
+//!   ballast                       zeros; deleted when the volume is full, see `space.rs`
 //!   high-water/HUB.mark           how far the hub's log has come, drawn in `high_water.rs`
 //!   hubs/HUB/                     a directory for each hub, by its name in lower case
 //!     meta.redb                   epoch and checkpoints; `removed.redb` while the hub is being removed
@@ -45,7 +46,7 @@
 //! | the process is killed | redb takes back a commit that was not finished; nothing that was acknowledged is touched |
 //! | the power fails | the same with `sync`. With `os` the boot id differs: the hub starts empty, in another epoch (R12) |
 //! | the log is behind its high-water mark | the hub does not open ([`StoreErrorCause::Lost`]) until it is removed or gets a new epoch |
-//! | the disk is full | what has no room is refused for certain; reading goes on, and writing when there is room |
+//! | the disk is full | publishes are refused for certain while checkpoints, acks and ends still fit; reading goes on |
 //! | a commit fails otherwise | its segment is read back and sealed, so that the outcome is certain |
 //! | a sync fails | nobody knows what is on the disk; the store takes nothing more ([`StoreError::is_fatal`]) |
 
@@ -65,6 +66,7 @@ mod on_demand;
 mod redb_file;
 mod segment;
 mod segments;
+mod space;
 mod tail;
 mod unread;
 
@@ -80,6 +82,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, FutureExt};
+use oncewire_protocol::hub::StoragePressure;
 use oncewire_protocol::log::Time;
 use oncewire_protocol::wire::HubName;
 use parking_lot::Mutex;
@@ -92,6 +95,7 @@ use directory::DataDirectory;
 use disk::{Disk, SystemDisk};
 use log::{EmbeddedLog, LogOptions};
 use redb_file::definite;
+use space::Space;
 
 /// What redb may keep in memory of a file that is checked, in bytes.
 const CHECK_CACHE_BYTES: usize = 16 * 1024 * 1024;
@@ -101,6 +105,7 @@ const THREAD_REST: Duration = Duration::from_secs(10);
 /// Logs in a data directory.
 pub struct EmbeddedStore {
     directory: Arc<DataDirectory>,
+    space: Arc<Space>,
     environment: Environment,
     durability: Box<dyn Fn(&HubName) -> Durability + Send + Sync>,
     memory: MemoryStore,
@@ -173,6 +178,7 @@ impl EmbeddedStore {
         directory.warn_of_strays()?;
         Ok(Self {
             directory,
+            space: Arc::new(Space::new(Arc::clone(&environment.disk), path)),
             environment,
             durability: Box::new(durability),
             memory: MemoryStore::default(),
@@ -240,6 +246,15 @@ impl EmbeddedStore {
         Arc::clone(self.slots.lock().entry(hub.clone()).or_default())
     }
 
+    fn open_logs(&self) -> Vec<Arc<EmbeddedLog>> {
+        let slots: Vec<_> = self.slots.lock().values().cloned().collect();
+        let logs = slots.into_iter().filter_map(|slot| match &*slot.log.lock() {
+            Some(OpenLog::Disk(log)) => Some(Arc::clone(log)),
+            _ => None,
+        });
+        logs.collect()
+    }
+
     /// Forgets the slot of a hub that is not open, unless somebody has it.
     fn forget_slot(&self, hub: &HubName, slot: Arc<Slot>) {
         let mut slots = self.slots.lock();
@@ -256,7 +271,7 @@ impl EmbeddedStore {
         let durability = (self.durability)(hub);
         self.check_durability(durability)?;
         let directory = Arc::clone(&self.directory);
-        let environment = self.environment.clone();
+        let (environment, space) = (self.environment.clone(), Arc::clone(&self.space));
         let is_closed = Arc::clone(&self.is_closed);
         let in_memory =
             if durability == Durability::Memory { Some(self.memory.open(hub).await?) } else { None };
@@ -275,7 +290,7 @@ impl EmbeddedStore {
                 }
                 None => {
                     let syncs = durability == Durability::Sync;
-                    let options = LogOptions { syncs, limits, thread_rest, boot_id };
+                    let options = LogOptions { syncs, limits, thread_rest, boot_id, space };
                     OpenLog::Disk(Arc::new(EmbeddedLog::open(directory, &hub, options)?))
                 }
             };
@@ -374,14 +389,21 @@ impl Store for EmbeddedStore {
         blocking(move || directory.hubs()).boxed()
     }
 
+    fn check_space(&self) -> BoxFuture<'_, StoragePressure> {
+        let space = Arc::clone(&self.space);
+        async move {
+            let pressure = blocking(move || Ok(space.check())).await.unwrap_or_default();
+            if pressure != StoragePressure::Normal {
+                self.open_logs().iter().for_each(|log| log.release_trimmed());
+            }
+            pressure
+        }
+        .boxed()
+    }
+
     fn close(&self) -> BoxFuture<'_, Result<(), StoreError>> {
         self.is_closed.store(true, Ordering::SeqCst);
-        let slots: Vec<_> = self.slots.lock().values().cloned().collect();
-        let logs = slots.into_iter().filter_map(|slot| match &*slot.log.lock() {
-            Some(OpenLog::Disk(log)) => Some(Arc::clone(log)),
-            _ => None,
-        });
-        let logs: Vec<_> = logs.collect();
+        let logs = self.open_logs();
         blocking(move || logs.iter().map(|log| log.close()).fold(Ok(()), Result::and)).boxed()
     }
 }

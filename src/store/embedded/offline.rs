@@ -12,10 +12,11 @@ use super::copying::{HubCopied, copy_closed};
 use super::directory::{DataDirectory, segment_bases};
 use super::disk::{Disk, SystemDisk};
 use super::high_water::{LogState, Mark, lost};
-use super::log::{abandon, make_copy};
+use super::log::{OPEN_BYTES, abandon, make_copy};
 use super::meta::{META_FILE, MetaContents};
 use super::redb_file::{damaged, open_overlay};
 use super::segment::{self, SealedSegment};
+use super::space::{Priority, Space};
 use super::{CHECK_CACHE_BYTES, group, kernel_boot_id};
 use crate::store::{Checkpoint, StoreError, StoreErrorCause};
 
@@ -32,7 +33,9 @@ pub fn new_epoch(path: &Path, only: Option<&HubName>, keep: bool) -> Result<Vec<
     let directory = open_to_change(path, &disk)?;
     let hubs = directory.hubs_meant(only)?;
     let renew = if keep { make_copy } else { abandon };
+    let space = Space::new(disk, path);
     for hub in &hubs {
+        let _claim = space.claim(Priority::Essential, OPEN_BYTES)?;
         renew(&directory, hub)?;
     }
     Ok(hubs)

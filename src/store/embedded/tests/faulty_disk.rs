@@ -15,7 +15,8 @@ use parking_lot::{Condvar, Mutex};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
-use super::super::disk::{Disk, DiskDirectory, DiskFile, SystemDisk};
+use super::super::disk::{Disk, DiskDirectory, DiskFile, SystemDisk, Volume};
+use super::super::space::allocated_below;
 
 const PAGE_BYTES: u64 = 4096;
 /// The process has as many open files as it may have.
@@ -51,6 +52,8 @@ pub(super) struct Faults {
     pub(super) power_fails_after_syncs: Option<u64>,
     /// So many bytes fit.
     pub(super) bytes_max: Option<u64>,
+    /// The volume seems to have this size, and others seem to use this much of it. Writes do not fail because of it.
+    pub(super) volume_bytes: Option<(u64, u64)>,
     /// So many files and directories can be opened, then the process has no descriptor left.
     pub(super) opens_left: Option<u64>,
     /// Syncs of files fail.
@@ -292,6 +295,13 @@ impl Disk for FaultyDisk {
         self.take_descriptor()?;
         Ok(Arc::new(FaultyDirectory { disk: self.clone(), path: path.to_owned() }))
     }
+
+    fn volume(&self, path: &Path) -> io::Result<Volume> {
+        let Some((size, foreign)) = self.0.state.lock().faults.volume_bytes else {
+            return SystemDisk.volume(path);
+        };
+        Ok(Volume { size, available: size.saturating_sub(foreign + allocated_below(path, 3)) })
+    }
 }
 
 #[derive(Debug)]
@@ -394,6 +404,10 @@ impl DiskFile for FaultyFile {
                 return Err(io::ErrorKind::StorageFull.into());
             }
             state.used_bytes = used;
+            if len > before && state.faults.volume_bytes.is_some() {
+                // Files on a small volume grow without allocating their space in advance.
+                return self.file.write(len - 1, &[0]);
+            }
         }
         self.file.set_len(len)
     }

@@ -10,6 +10,7 @@ mod kill;
 mod limits;
 mod loss;
 mod power;
+mod reserve;
 
 use std::path::PathBuf;
 

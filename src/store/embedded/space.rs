@@ -1,0 +1,266 @@
+//! Shares the free space of the data directory's volume, so that a log which fills it can still be trimmed.
+//!
+//! Only a checkpoint lets a log be trimmed, and only acks and ends let go of messages. So every write claims its space first,
+//! and must leave a floor that depends on its [`Priority`]:
+//!
+//! ```text
+//! free space   3 reserves      1 reserve           1/4 reserve        up to 1 MiB        0
+//!              trim early      no publishes        no message copies  no checkpoints     no acks or ends
+//! ```
+//! Another process may take all free space. For that case a *ballast* file holds some, and is deleted when a checkpoint or an
+//! essential record needs it. Publishes and message copies never get that space.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use oncewire_protocol::hub::StoragePressure;
+use parking_lot::Mutex;
+use rustix::fs::FallocateFlags;
+
+use super::disk::{Disk, Volume};
+use super::redb_file::definite;
+use crate::store::{StoreError, StoreErrorCause};
+
+/// The ballast's name in the data directory.
+pub(super) const BALLAST_FILE: &str = "ballast";
+
+const MIB: u64 = 1024 * 1024;
+/// The reserve is this fraction of the capacity, within the limits below.
+const RESERVE_DIVISOR: u64 = 4;
+const RESERVE_BYTES_MIN: u64 = MIB;
+const RESERVE_BYTES_MAX: u64 = 256 * MIB;
+/// The ballast is this fraction of the volume, up to the limit below.
+const BALLAST_DIVISOR: u64 = 16;
+const BALLAST_BYTES_MAX: u64 = 4 * MIB;
+/// The pages that a commit writes besides its data, in bytes.
+const COMMIT_OVERHEAD_BYTES: u64 = 64 * 1024;
+/// The free space is measured again after claims of this many bytes at most, which keeps that off most commits.
+const UNMEASURED_BYTES_MAX: u64 = 32 * MIB;
+/// Adding up the store's files is slow with many hubs, so it is done this rarely.
+const COUNT_INTERVAL: Duration = Duration::from_secs(5);
+/// The levels of the data directory that hold the store's files.
+const DEPTH_MAX: usize = 3;
+/// Space counts as short for this long after a write found none, because the free space does not show a quota.
+const SHORT_FOR: Duration = Duration::from_secs(30);
+
+/// The kinds of writes. Earlier ones are refused first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Priority {
+    /// Publishes, new sessions, new hubs, and all other records that are not essential.
+    Publish,
+    /// Messages that a checkpoint takes over from the log. They may be too many to fit.
+    MessageCopy,
+    /// The rest of a checkpoint.
+    Checkpoint,
+    /// Acks, ends, starts and deletions. They are never refused here.
+    Essential,
+}
+
+/// The free space of a data directory, shared by all its hubs.
+#[derive(Debug)]
+pub(super) struct Space {
+    disk: Arc<dyn Disk>,
+    path: PathBuf,
+    state: Mutex<State>,
+    is_short: AtomicBool,
+}
+
+#[derive(Debug)]
+struct State {
+    /// The last measurement.
+    volume: Volume,
+    /// The free space plus the store's own files, in bytes. Others' files make a large volume a small one.
+    capacity: u64,
+    counted_at: Option<Instant>,
+    /// Bytes claimed that the last measurement may not show.
+    unmeasured: u64,
+    /// Bytes claimed by writes that are under way.
+    in_flight: u64,
+    /// The size of the ballast file, in bytes.
+    ballast: u64,
+    /// The last time that a write found no space.
+    failed_at: Option<Instant>,
+    /// The last time that the ballast was deleted or could not be made.
+    ballast_lost_at: Option<Instant>,
+}
+
+/// Space for a write that is under way.
+#[must_use]
+pub(super) struct Claim<'a> {
+    space: &'a Space,
+    bytes: u64,
+}
+
+impl Drop for Claim<'_> {
+    fn drop(&mut self) {
+        self.space.state.lock().in_flight -= self.bytes;
+    }
+}
+
+impl Space {
+    pub(super) fn new(disk: Arc<dyn Disk>, path: &Path) -> Self {
+        let state = State {
+            volume: Volume::UNLIMITED,
+            capacity: 0,
+            counted_at: None,
+            unmeasured: 0,
+            in_flight: 0,
+            ballast: fs::metadata(path.join(BALLAST_FILE)).map_or(0, |file| file.len().min(allocated(&file))),
+            failed_at: None,
+            ballast_lost_at: None,
+        };
+        let space =
+            Self { disk, path: path.to_owned(), state: Mutex::new(state), is_short: AtomicBool::new(false) };
+        space.measure_capacity();
+        space
+    }
+
+    /// Claims the space for a write of `data_bytes`. Fails with [`StoreErrorCause::Full`] if too little would be left.
+    pub(super) fn claim(&self, priority: Priority, data_bytes: u64) -> Result<Claim<'_>, StoreError> {
+        // redb rounds a value up to a power of two.
+        let bytes = 2 * data_bytes + COMMIT_OVERHEAD_BYTES;
+        let mut state = self.state.lock();
+        if state.unmeasured + bytes > UNMEASURED_BYTES_MAX || !state.fits(Priority::Publish, bytes) {
+            self.measure(&mut state);
+        }
+        if priority >= Priority::Checkpoint && !state.fits(Priority::Checkpoint, bytes) {
+            self.release_ballast(&mut state);
+        }
+        if priority != Priority::Essential && !state.fits(priority, bytes) {
+            let (path, free) = (self.path.display(), state.volume.available);
+            let what = format!(
+                "{path}: the {free} bytes left are reserved for checkpoints, acks and ends of sessions"
+            );
+            return Err(definite(StoreErrorCause::Full(what)));
+        }
+        state.unmeasured += bytes;
+        state.in_flight += bytes;
+        Ok(Claim { space: self, bytes })
+    }
+
+    /// Records a write that failed although it had a claim. Errors other than a lack of space are ignored.
+    pub(super) fn write_failed(&self, error: &StoreError) {
+        if error.is_full() {
+            let mut state = self.state.lock();
+            state.failed_at = Some(Instant::now());
+            self.release_ballast(&mut state);
+            self.measure(&mut state);
+        }
+    }
+
+    /// Returns true if files should be shrunk early.
+    pub(super) fn is_short(&self) -> bool {
+        self.is_short.load(Ordering::Relaxed)
+    }
+
+    /// Measures the volume, and makes the ballast if it is missing and there is space. Blocks.
+    pub(super) fn check(&self) -> StoragePressure {
+        self.measure_capacity();
+        let mut state = self.state.lock();
+        let has_space = state.fits(Priority::Publish, COMMIT_OVERHEAD_BYTES);
+        if has_space && state.missing_ballast() > 0 && !is_within(state.ballast_lost_at, SHORT_FOR) {
+            self.make_ballast(&mut state);
+        }
+        match (has_space, self.is_short()) {
+            (false, _) => StoragePressure::Full,
+            (true, true) => StoragePressure::Low,
+            (true, false) => StoragePressure::Normal,
+        }
+    }
+
+    fn measure_capacity(&self) {
+        let mut state = self.state.lock();
+        self.measure(&mut state);
+        // With more free space the reserve is at its limit anyway.
+        if state.volume.available < RESERVE_DIVISOR * RESERVE_BYTES_MAX
+            && !is_within(state.counted_at, COUNT_INTERVAL)
+        {
+            drop(state);
+            let used = allocated_below(&self.path, DEPTH_MAX);
+            state = self.state.lock();
+            (state.capacity, state.counted_at) = (state.volume.available + used, Some(Instant::now()));
+            self.measure(&mut state);
+        }
+    }
+
+    fn measure(&self, state: &mut State) {
+        state.volume = self.disk.volume(&self.path).unwrap_or(Volume::UNLIMITED);
+        state.unmeasured = state.in_flight;
+        state.capacity = state.capacity.max(state.volume.available);
+        let is_short =
+            !state.fits(Priority::Publish, 2 * state.reserve()) || is_within(state.failed_at, SHORT_FOR);
+        self.is_short.store(is_short, Ordering::Relaxed);
+    }
+
+    fn make_ballast(&self, state: &mut State) {
+        let (path, bytes) = (self.path.join(BALLAST_FILE), state.full_ballast());
+        let make = || -> io::Result<()> {
+            Ok(rustix::fs::fallocate(File::create(&path)?, FallocateFlags::empty(), 0, bytes)?)
+        };
+        match make() {
+            Ok(()) => state.ballast = bytes,
+            Err(error) => {
+                tracing::debug!(path = %path.display(), %error, "the ballast could not be made");
+                let _ = fs::remove_file(&path);
+                (state.ballast, state.ballast_lost_at) = (0, Some(Instant::now()));
+            }
+        }
+        self.measure(state);
+    }
+
+    fn release_ballast(&self, state: &mut State) {
+        if state.ballast > 0 {
+            // It only fails if the file is gone already, or nothing can be written.
+            let _ = fs::remove_file(self.path.join(BALLAST_FILE));
+            (state.ballast, state.ballast_lost_at) = (0, Some(Instant::now()));
+            self.measure(state);
+        }
+    }
+}
+
+impl State {
+    fn fits(&self, priority: Priority, bytes: u64) -> bool {
+        let floor = match priority {
+            Priority::Publish => self.reserve() + self.missing_ballast(),
+            Priority::MessageCopy => self.reserve() / 4 + self.missing_ballast(),
+            Priority::Checkpoint => self.full_ballast().min(self.reserve() / 2) / 4,
+            Priority::Essential => 0,
+        };
+        self.unmeasured + bytes + floor <= self.volume.available
+    }
+
+    fn reserve(&self) -> u64 {
+        (self.capacity / RESERVE_DIVISOR).clamp(RESERVE_BYTES_MIN, RESERVE_BYTES_MAX)
+    }
+
+    fn full_ballast(&self) -> u64 {
+        (self.volume.size / BALLAST_DIVISOR).min(BALLAST_BYTES_MAX)
+    }
+
+    fn missing_ballast(&self) -> u64 {
+        self.full_ballast().saturating_sub(self.ballast)
+    }
+}
+
+fn is_within(time: Option<Instant>, period: Duration) -> bool {
+    time.is_some_and(|time| time.elapsed() < period)
+}
+
+fn allocated(file: &fs::Metadata) -> u64 {
+    file.blocks() * 512
+}
+
+/// Returns the bytes allocated to the files in a directory and `depth - 1` levels below it.
+pub(super) fn allocated_below(directory: &Path, depth: usize) -> u64 {
+    let Some(below) = depth.checked_sub(1) else { return 0 };
+    let sizes = fs::read_dir(directory).into_iter().flatten().flatten().filter_map(|entry| {
+        let file = entry.metadata().ok()?;
+        Some(if file.is_dir() { allocated_below(&entry.path(), below) } else { allocated(&file) })
+    });
+    sizes.sum()
+}
