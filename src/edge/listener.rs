@@ -48,6 +48,9 @@ const LISTEN_BACKLOG: i32 = 4096;
 const HTTP_HEAD_BYTES_MAX: usize = 64 * 1024;
 /// How long accepting waits when the process or the machine has run out of something.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
+/// Connections that are accepted before the runtime polls for I/O. A connection counts as silent until its request has been
+/// read, so a loop that ran far ahead would dismiss honest clients whose requests have arrived.
+const ACCEPT_BATCH: usize = 8;
 /// When whoever is answered 503 may try again, in seconds, where nobody has said something else.
 const RETRY_SECONDS: HeaderValue = HeaderValue::from_static("5");
 
@@ -122,7 +125,12 @@ impl Front {
             }
         };
         let is_stopping = connections.is_stopping.clone();
+        let mut batch = 0;
         while let Some(accepted) = is_stopping.run_until_cancelled(listener.accept()).await {
+            batch = (batch + 1) % ACCEPT_BATCH;
+            if batch == 0 {
+                tokio::task::yield_now().await;
+            }
             match accepted {
                 Ok((stream, peer)) => {
                     tracing::debug!(%peer, "connection accepted");

@@ -84,6 +84,20 @@ async fn refused_resumes_that_never_close_are_displaced() {
 }
 
 #[tokio::test]
+async fn a_request_in_the_backlog_is_read_before_the_idle_connections_behind_it_displace_it() {
+    let gateway = Gateway::with(|config| config.handshakes_pending_max = 32).await;
+    // These calls block the thread of the gateway, so all connections wait in its backlog.
+    let dial = || std::net::TcpStream::connect(gateway.address()).unwrap();
+    let mut honest = dial();
+    std::io::Write::write_all(&mut honest, HEALTH.as_bytes()).unwrap();
+    let _flood: Vec<_> = (0..100).map(|_| dial()).collect();
+    honest.set_nonblocking(true).unwrap();
+    let mut status = [0; 12];
+    soon(TcpStream::from_std(honest).unwrap().read_exact(&mut status)).await.unwrap();
+    assert_eq!(&status, b"HTTP/1.1 200");
+}
+
+#[tokio::test]
 async fn one_user_with_all_descriptors_locks_nobody_out_also_by_resuming() {
     let data = TempDir::new().unwrap();
     let served = on_disk(200, &data).await;
