@@ -49,7 +49,8 @@
 //! * **R8** *Every record has a key.* An append that may or may not have happened is retried under the same key, and
 //!   the fold passes over the second copy.
 //! * **R9** *Bounded.* An outbox that overflows ends its session (a record, close code 1008); it never drops one
-//!   message. A process budget counts each shared body once. A session whose `Ended` cannot be appended is *doomed*:
+//!   message. A process budget counts each shared body once; beyond it the largest principal
+//!   is refused and evicted first, in whichever hub or shard it is. A session whose `Ended` cannot be appended is *doomed*:
 //!   socket closed, outbox freed, resumes undecided, `Ended` retried. Pending requests and replies per socket are
 //!   bounded; at the bound reading stops.
 //! * **R10** *Certainty.* A recovery that is definitely refused gets 101 and then close 1008; one that cannot be

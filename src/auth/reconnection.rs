@@ -1,6 +1,7 @@
 //! Reconnection tokens: the proof that a socket may resume a session.
 
 use std::fmt;
+use std::net::IpAddr;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -68,6 +69,18 @@ impl ReconnectionTokens {
     pub fn fingerprint(&self) -> u64 {
         let code = self.keyed.clone().chain_update(b"oncewire fingerprint").finalize().into_bytes();
         u64::from_be_bytes(std::array::from_fn(|at| code[at]))
+    }
+
+    /// A keyed hash of a client address. All gateways that share the secret compute the same, and it does not reveal the
+    /// address.
+    pub fn address_tag(&self, address: IpAddr) -> u32 {
+        let address = match address {
+            IpAddr::V4(address) => address.to_ipv6_mapped(),
+            IpAddr::V6(address) => address,
+        };
+        let code = self.keyed.clone().chain_update(b"oncewire address").chain_update(address.octets());
+        let code = code.finalize().into_bytes();
+        u32::from_be_bytes(std::array::from_fn(|at| code[at]))
     }
 
     /// A token for the session `connection_id` of `hub`, whose log has the epoch `log_epoch`.

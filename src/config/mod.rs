@@ -18,6 +18,7 @@ mod event_handlers;
 mod hub;
 mod identity;
 mod load;
+mod memory;
 mod origin;
 mod proxies;
 mod rates;
@@ -48,6 +49,7 @@ pub use event_handlers::{BadUserEventPattern, EventFailure, EventHandler, System
 pub use hub::{HubOverrides, HubSettings};
 pub use identity::{ClientCertificates, IdentityConfigError, Oidc, TokenUse};
 pub use load::Overrides;
+pub use memory::machine_memory_bytes;
 pub use origin::{AllowedOrigin, BadOrigin};
 pub use proxies::ClientAddressFrom;
 pub use rates::Rates;
@@ -328,12 +330,13 @@ pub struct Config {
     /// store it counts the hubs of the whole cluster, each of which is a stream, and the default is 256. Example: `100`.
     pub hubs_max: Option<usize>,
 
-    /// How many bytes of memory all sessions together may fill. Default 512 MiB, 1 MiB to 1 TiB. It counts messages (a
-    /// shared one once per shard), outbox entries, waiting requests, and the sessions' state: groups, permissions and
-    /// executed ack ids. That state always leaves half of the limit to the rest. While an idle hub holds most of it, the
-    /// other hubs may take as much again. Cost: on top of it, events on their way to handlers may take an eighth (at
-    /// least 4 MiB), their answers a quarter (at least 64 MiB), and undelivered `disconnected` events a quarter (at least
-    /// 4 MiB). Danger: above the limit new sessions get 503, and the sessions that hold the most are ended.
+    /// How many bytes of memory all sessions together may fill, 1 MiB to 1 TiB. The default is a quarter of the cgroup's
+    /// memory limit or of the physical memory, whichever is less; 512 MiB on systems other than Linux. It counts messages (a
+    /// shared one once per shard), outbox entries, waiting requests, partial messages, and the sessions' state: groups,
+    /// permissions and executed ack ids. That state may exceed the limit by a quarter. Cost: on top of it, events on their
+    /// way to handlers may take an eighth (at least 4 MiB), their answers a quarter (at least 64 MiB), and undelivered
+    /// `disconnected` events a quarter (at least 4 MiB). Danger: at the limit, the user, address or hub that holds the
+    /// most is refused and its sessions are ended. Example: `536870912`.
     pub message_memory_bytes_max: u64,
 
     /// How many requests of one socket may wait for the log; then no more is read from it. Default 1,024,
@@ -543,7 +546,7 @@ impl Default for Config {
             sessions_max: None,
             sessions_per_user_max: None,
             hubs_max: None,
-            message_memory_bytes_max: 512 * MIB as u64,
+            message_memory_bytes_max: memory::default_budget_bytes(),
             pending_requests_max: 1024,
             pending_request_bytes_max: 4 * MIB,
             pending_reply_bytes_max: 64 * 1024,

@@ -13,6 +13,7 @@ use std::time::Duration;
 use axum::http::request;
 use oncewire_protocol::hub::OpenError;
 use oncewire_protocol::log::{Disconnected, EventSubject, HandlerState, SessionIdentity};
+use oncewire_protocol::session::tagged_connection_id;
 use oncewire_protocol::wire::raw::RawTarget;
 use oncewire_protocol::wire::{ConnectionId, HubName, ReconnectionToken, Subprotocol};
 use tokio::time::timeout;
@@ -23,7 +24,9 @@ use super::Shared;
 use super::all_sockets::Place;
 use super::connect_event::{NotOffered, choose, describe};
 use super::upgrade_request::{Begin, Refusal, Selected, offer};
-use crate::engine::{self, Accepted, AttachedSocket, ConnectRefused, HubUnavailable, NewSession, Principal};
+use crate::engine::{
+    self, Accepted, AttachedSocket, ConnectRefused, HubUnavailable, NewSession, Principal, client_network,
+};
 
 /// Handlers that are being told at once of sessions which they accepted and which never began; beyond it they are not
 /// told.
@@ -79,8 +82,15 @@ impl Newcomer {
         let place = shared.sockets.reserve(principal).ok_or(Refusal::Full)?;
         // The hub comes into being with the session: who is refused leaves none behind.
         shared.edge.engine.admits(&begin.hub).await?;
-        let connection_id =
-            ConnectionId::new(Uuid::new_v4().simple().encode_lower(&mut Uuid::encode_buffer()));
+        let random = Uuid::new_v4();
+        let connection_id = match peer.filter(|_| begin.user_id.is_none()) {
+            // Without a user, the session's memory is accounted to its address.
+            Some(peer) => {
+                let tag = shared.edge.reconnection_tokens.address_tag(client_network(peer.ip()));
+                tagged_connection_id(random.as_u128(), tag)
+            }
+            None => ConnectionId::new(random.simple().encode_lower(&mut Uuid::encode_buffer())),
+        };
         let shared = Arc::clone(shared);
         Ok(Self { shared, begin, connection_id, selected, peer, place, acceptance: None })
     }

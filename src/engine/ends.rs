@@ -65,7 +65,7 @@ impl Ends {
             ),
             SessionEnd::Shed if self.shedding.is_news(now) => tracing::warn!(
                 %hub, %connection_id, user,
-                "a session is ended: message_memory_bytes_max is reached, and it holds most"
+                "a session is ended: message_memory_bytes_max is reached, and its user, address or hub holds the most"
             ),
             _ => {}
         }

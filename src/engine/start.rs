@@ -7,6 +7,7 @@ use std::time::Instant;
 
 use oncewire_protocol::hub::{Restored, Shard, UNTOLD_MAX};
 use oncewire_protocol::log::{BootId, Offset, Record, Time};
+use oncewire_protocol::session::HubId;
 use oncewire_protocol::wire::HubName;
 use tokio::sync::{mpsc, oneshot, watch};
 
@@ -146,6 +147,7 @@ impl Engine {
             bounds.log_bytes_max = config.hub_log_bytes_max;
         }
         let count = config.hub_shards;
+        let budget = &budget.for_hub(HubId::of(name));
         let Restored { shards, checkpointer, applied } =
             restart::restore(&**log, &hub_settings(config, name), count, boot, budget, bounds).await?;
         // A log whose checkpoints or oldest records were lost must fail as trimmed, and not be folded from the middle.

@@ -13,8 +13,8 @@ use http_body_util::{BodyExt, LengthLimitError, Limited};
 use hyper::body::Body as _;
 use mime::Mime;
 use oncewire_protocol::filter::Filter;
-use oncewire_protocol::session::MemoryBudget;
-use oncewire_protocol::wire::{GroupName, Metadata, MetadataBuilder, Payload, PayloadKind};
+use oncewire_protocol::session::{Account, HubId, MemoryBudget, PartialCharge};
+use oncewire_protocol::wire::{GroupName, HubName, Metadata, MetadataBuilder, Payload, PayloadKind};
 use serde::de::{IgnoredAny, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 
@@ -113,11 +113,10 @@ pub(super) async fn read(
     headers: &HeaderMap,
     body: Body,
     bytes_max: usize,
-    budget: &Arc<MemoryBudget>,
+    mut counted: Counted,
 ) -> Result<CountedBody, RestError> {
     check_not_encoded(headers)?;
     let mut body = Limited::new(body, bytes_max);
-    let mut counted = Counted::new(budget);
     let mut collected = BytesMut::new();
     while let Some(frame) = body.frame().await {
         let frame = frame.map_err(|error| unreadable(&*error, bytes_max))?;
@@ -161,15 +160,12 @@ fn unreadable(error: &(dyn Error + 'static), bytes_max: usize) -> RestError {
 const SMALL_BODY_BYTES: usize = 64 << 10;
 
 /// What a body takes, among the half messages, until this is dropped.
-pub(super) struct Counted {
-    budget: Arc<MemoryBudget>,
-    bytes: usize,
-}
+pub(super) struct Counted(PartialCharge);
 
 impl Counted {
-    /// Nothing yet.
-    pub(super) fn new(budget: &Arc<MemoryBudget>) -> Self {
-        Self { budget: Arc::clone(budget), bytes: 0 }
+    /// Nothing yet. It is charged to the hub's application.
+    pub(super) fn new(budget: &Arc<MemoryBudget>, hub: &HubName) -> Self {
+        Self(PartialCharge::new(budget, Account::application(HubId::of(hub)), None))
     }
 
     /// Says how much it takes now.
@@ -177,16 +173,11 @@ impl Counted {
     /// # Errors
     /// When there is no room for that; it counts all the same until it is dropped.
     pub(super) fn grow_to(&mut self, bytes: usize) -> Result<(), RestError> {
-        self.budget.change_half_message(self.bytes, bytes);
-        self.bytes = bytes;
-        let is_too_much = bytes > SMALL_BODY_BYTES && self.budget.has_too_much_in_halves();
-        if is_too_much { Err(RestError::short_of_memory()) } else { Ok(()) }
-    }
-}
-
-impl Drop for Counted {
-    fn drop(&mut self) {
-        self.budget.change_half_message(self.bytes, 0);
+        if self.0.set(bytes) || bytes <= SMALL_BODY_BYTES {
+            Ok(())
+        } else {
+            Err(RestError::short_of_memory())
+        }
     }
 }
 

@@ -1,12 +1,9 @@
 //! The connections in a group, in pages.
 
-use std::sync::Arc;
-
 use axum::http::HeaderValue;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
-use oncewire_protocol::session::MemoryBudget;
 use oncewire_protocol::wire::ConnectionId;
 use serde::Serialize;
 use url::Url;
@@ -79,7 +76,7 @@ pub(super) async fn list(rest: &Rest, request: &Request) -> Result<Response, Res
         user_id: user_id.map(|user_id| user_id.to_string()),
     };
     let page = Page { value: members.into_iter().map(row).collect(), next_link };
-    answer(&page, rest.engine.memory_budget())
+    answer(&page, Counted::new(rest.engine.memory_budget(), &call.hub))
 }
 
 /// How many members make a page.
@@ -94,7 +91,7 @@ fn rows_that_fit(members: &[Member]) -> usize {
 }
 
 /// A page on its way to a client that may read it slowly, or never: it counts until it is gone.
-fn answer(page: &Page, budget: &Arc<MemoryBudget>) -> Result<Response, RestError> {
+fn answer(page: &Page, mut counted: Counted) -> Result<Response, RestError> {
     struct Kept {
         json: Vec<u8>,
         _counted: Counted,
@@ -107,7 +104,6 @@ fn answer(page: &Page, budget: &Arc<MemoryBudget>) -> Result<Response, RestError
     }
 
     let json = serde_json::to_vec(page).map_err(|_| RestError::unavailable())?;
-    let mut counted = Counted::new(budget);
     counted.grow_to(json.capacity())?;
     let json = Bytes::from_owner(Kept { json, _counted: counted });
     Ok(([(CONTENT_TYPE, HeaderValue::from_static("application/json"))], json).into_response())

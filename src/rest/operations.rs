@@ -56,11 +56,11 @@ async fn send(rest: &Rest, request: &Request, body: Body) -> Result<Response, Re
     let Request { call, query, head, .. } = request;
     let selection =
         Selection { audience: call.audience(), excluded: query.excluded(), filter: query.filter()? };
-    let _counted = count(rest, &selection)?;
+    let _counted = count(rest, request, &selection)?;
     let ttl_seconds = query.ttl_seconds()?;
     let media = Media::of(&head.headers)?;
     let body =
-        body::read(&head.headers, body, rest.config.http_body_bytes_max, rest.engine.memory_budget()).await?;
+        body::read(&head.headers, body, rest.config.http_body_bytes_max, counted(rest, request)).await?;
     let payload = media.payload(body.bytes.clone())?;
     let metadata = body::metadata(&head.headers)?;
     let action = Action::Send(Sent { selection, ttl_seconds, payload, metadata });
@@ -78,13 +78,13 @@ async fn change_selected(
         return Err(RestError::unsupported_media_type());
     }
     let mut body =
-        body::read(&request.head.headers, body, rest.config.http_body_bytes_max, rest.engine.memory_budget())
+        body::read(&request.head.headers, body, rest.config.http_body_bytes_max, counted(rest, request))
             .await?;
     let bulk = Bulk::read(media, &mut body)?;
     audit.add_bulk(&bulk);
     let Bulk { groups, filter } = bulk;
     let selection = Selection { filter, ..Selection::whole(Audience::All) };
-    let _counted = count(rest, &selection)?;
+    let _counted = count(rest, request, &selection)?;
     let action = match request.call.kind {
         Kind::AddSelected => Action::Add { selection, groups },
         _ => Action::Remove { selection, groups },
@@ -93,10 +93,14 @@ async fn change_selected(
 }
 
 /// Counts a selection like a body, until its request is answered: a compiled filter is many times larger than its text.
-fn count(rest: &Rest, selection: &Selection) -> Result<body::Counted, RestError> {
-    let mut counted = body::Counted::new(rest.engine.memory_budget());
+fn count(rest: &Rest, request: &Request, selection: &Selection) -> Result<body::Counted, RestError> {
+    let mut counted = counted(rest, request);
     counted.grow_to(selection.memory_bytes())?;
     Ok(counted)
+}
+
+fn counted(rest: &Rest, request: &Request) -> body::Counted {
+    body::Counted::new(rest.engine.memory_budget(), &request.call.hub)
 }
 
 async fn exists(rest: &Rest, call: &Call) -> Result<Response, RestError> {

@@ -48,6 +48,7 @@ mod delivery;
 mod demo;
 #[cfg(target_os = "linux")]
 mod dev;
+mod fairness;
 mod faults;
 #[cfg(target_os = "linux")]
 mod floods;

@@ -161,7 +161,8 @@ impl ShardDriver {
         self.shard.handle(now, input);
     }
 
-    /// Completes when clients have acknowledged something that [`Input::Acknowledged`] has to be handled for.
+    /// Completes when clients have acknowledged something that [`Input::Acknowledged`] has to be handled for, and when an
+    /// eviction round has orders for this shard.
     pub fn poll_acknowledged(&self, context: &mut Context<'_>) -> Poll<()> {
         self.shard.poll_acknowledged(context)
     }

@@ -10,7 +10,9 @@ use super::owner::Purpose;
 use super::request_window::{Known, of_id};
 use super::{CommandError, CommandId, Output, SessionKey, Shard};
 use crate::log::{Audience, Body, IdempotencyKey, Permission, Refusal, Selection, Sent, Time};
-use crate::session::{PermissionError, Reservation, group_name_bytes, membership_bytes, rule_bytes};
+use crate::session::{
+    Account, PermissionError, Principal, Reservation, group_name_bytes, membership_bytes, rule_bytes,
+};
 use crate::wire::limits::GROUP_NAMES_BYTES_MAX;
 use crate::wire::{ConnectionId, GroupName};
 
@@ -122,12 +124,25 @@ impl Shard {
 
     /// Reserves the memory for what an action makes sessions keep. A revocation is never refused for memory.
     fn reserve_for(&self, action: &Action) -> Result<Option<Reservation>, CommandError> {
-        let bytes = match action {
-            Action::Add { selection, groups } => self.check_memberships(selection, groups)?,
-            Action::ChangeRule { group, allow: true, .. } => rule_bytes(group),
+        let (account, bytes) = match action {
+            Action::Add { selection, groups } => {
+                (self.account_for(&selection.audience), self.check_memberships(selection, groups)?)
+            }
+            Action::ChangeRule { connection_id, group, allow: true, .. } => {
+                (self.account_for(&Audience::Connection(connection_id.clone())), rule_bytes(group))
+            }
             _ => return Ok(None),
         };
-        self.budget.reserve(bytes).map(Some).ok_or(CommandError::Unavailable)
+        self.budget.reserve(account, bytes).map(Some).ok_or(CommandError::Unavailable)
+    }
+
+    /// The account that a command's reservation is charged to: the audience's, if that is a single principal.
+    fn account_for(&self, audience: &Audience) -> Account {
+        self.budget.account(match audience {
+            Audience::Connection(id) => self.live_session(id).map(|key| self.sessions[key].principal()),
+            Audience::User(user_id) => Some(Principal::user(user_id)),
+            Audience::Group(_) | Audience::All => None,
+        })
     }
 
     /// Settles a command whose record has taken effect or is certainly not in the log, and the repetitions that wait
@@ -220,12 +235,13 @@ impl Shard {
             Audience::Connection(_) => 0,
             _ => self.budget.own_sessions().saturating_sub(self.sessions.len()),
         };
+        let account = self.account_for(&selection.audience);
         let check = |sessions: usize| {
             if sessions.saturating_mul(groups.len() * shards) > MEMBERSHIPS_PER_REQUEST_MAX {
                 return Err(CommandError::TooManyMemberships);
             }
             let bytes = bytes_each.saturating_mul(sessions + opening);
-            if self.budget.has_room_for_state(bytes) { Ok(bytes) } else { Err(CommandError::Unavailable) }
+            if self.budget.admits(account, bytes) { Ok(bytes) } else { Err(CommandError::Unavailable) }
         };
         // The filter is run only when room is short: a generous guess must not take the last of it from others.
         match check(self.count_candidates(selection)) {

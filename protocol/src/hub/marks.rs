@@ -39,7 +39,7 @@ struct InFlight {
 
 impl Shard {
     /// Completes when clients have acknowledged something that [`Input::Acknowledged`](super::Input::Acknowledged) has to
-    /// be handled for.
+    /// be handled for, and when an eviction round has orders for this shard.
     pub fn poll_acknowledged(&self, context: &mut Context<'_>) -> Poll<()> {
         self.marks.unmarked.poll_news(context)
     }

@@ -114,7 +114,7 @@ use holding::Moving;
 use holds::HoldCounts;
 use marks::Marks;
 use owner::Proposal;
-use shedding::ShedLooks;
+use shedding::Shedding;
 use state::HubState;
 use timer::Timers;
 
@@ -207,9 +207,7 @@ pub struct Shard {
     moving: Moving,
     attaching: BTreeMap<ConnectionId, Attaching>,
     hold_counts: HoldCounts,
-    /// The session that was ended last since memory was short; none is ended while it is still there.
-    shedding: Option<SessionKey>,
-    shed_looks: ShedLooks,
+    shedding: Shedding,
     /// Sessions whose outbox went over its limits.
     overflowed: Vec<SessionKey>,
     outputs: VecDeque<Output>,
@@ -247,8 +245,7 @@ impl Shard {
             moving: Moving::default(),
             attaching: BTreeMap::new(),
             hold_counts: HoldCounts::default(),
-            shedding: None,
-            shed_looks: ShedLooks::default(),
+            shedding: Shedding::default(),
             overflowed: Vec::new(),
             outputs: VecDeque::new(),
             woken: Vec::new(),
@@ -299,6 +296,7 @@ impl Shard {
             Input::Isolated(is_isolated) => self.set_isolated(now, is_isolated),
             Input::Timeout => self.fire_timers(now),
         }
+        self.serve_eviction_round(now);
         self.propose_releases(now);
     }
 

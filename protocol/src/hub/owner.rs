@@ -91,15 +91,20 @@ impl Shard {
     /// Takes a place for a new session, unless a bound on sessions or the memory budget has been reached.
     fn reserve(&self, opened: &Opened) -> Option<Reserved> {
         let SessionLimits { sessions_max, per_user, .. } = &self.settings.sessions;
-        if self.budget.sessions() >= *sessions_max || self.budget.is_full() {
+        if self.budget.sessions() >= *sessions_max {
             return None;
         }
-        let memory = self.budget.reserve(Session::state_bytes_of(opened))?;
+        let principal = Session::principal_of(&opened.identity);
+        let memory = self.budget.reserve_session(principal, Session::state_bytes_of(opened))?;
         let user_place = match per_user.as_ref().zip(opened.identity.user_id.as_ref()) {
             Some((users, user_id)) => Some(users.reserve(user_id)?),
             None => None,
         };
-        Some(Reserved { _charge: SessionCharge::new(&self.budget), _memory: memory, _user_place: user_place })
+        Some(Reserved {
+            _charge: SessionCharge::new(&self.budget, principal),
+            _memory: memory,
+            _user_place: user_place,
+        })
     }
 
     /// A resume waits for no append where this boot holds the session already.
@@ -205,7 +210,7 @@ impl Shard {
         let waits = |session: &Session| session.requests.has_waiting() || session.throttled() > 0;
         if self.sessions.get(from.key).is_some_and(waits) {
             // While the log stands still nothing else comes that asks for it.
-            self.shed_messages(now);
+            self.check_pressure();
         }
     }
 
@@ -286,7 +291,7 @@ impl Shard {
             return;
         }
         let groups_max = self.settings.groups_per_session_max;
-        let room = GroupRoom { groups_max, budget: &self.budget };
+        let room = GroupRoom { groups_max, budget: &self.budget, principal: session.principal() };
         let NextBatch { records, call, close } = session.next_batch(now, &mut self.proposer, room);
         if session.requests.is_paused() {
             self.timers.set_pause(now, key);
@@ -497,6 +502,8 @@ impl Shard {
                 Timer::Retry(append) => self.retry(append),
                 Timer::Marks => self.marks_due(now),
                 Timer::Budget => self.take_back_budget(now),
+                Timer::Census => self.continue_census(now),
+                Timer::EvictionPause => self.end_eviction_pause(),
                 Timer::Rate(key) => self.rate_due(now, key),
                 Timer::Pause(key) => {
                     let Some(session) = self.sessions.get_mut(key) else { continue };

@@ -68,7 +68,6 @@ impl Shard {
                     session.was_spared |= session.phase != Phase::Ending(EndReason::Expired);
                     session.phase = Phase::Live;
                     self.expired.removed(key);
-                    self.shedding.take_if(|shed| *shed == key);
                     self.moving.changed.push(key);
                 }
             }

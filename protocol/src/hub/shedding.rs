@@ -1,33 +1,32 @@
-//! Sessions that end for memory: what waits for their clients is more than it may be, or the process is short of it (R9).
+//! Sessions that end for memory (R9): an outbox is over its limits, or an eviction round has selected them.
+//!
+//! The rounds span all shards of the process; see [`Participant`]. This is one shard's part in them.
 
 use std::cmp::Reverse;
+use std::ops::Bound;
+
+use slotmap::{Key as _, KeyData};
 
 use super::timer::Timer;
 use super::{SessionKey, Shard};
 use crate::log::{EndReason, Time};
-use crate::session::{Phase, Session};
-use crate::wire::Close;
+use crate::session::{Candidate, Census, Orders, Participant, Phase, Usage};
+use crate::wire::{Close, ConnectionId};
 
-/// Sessions that are ended at once since memory is short; more when the next record or request comes.
-const SHED_AT_ONCE_MAX: usize = 16;
-/// In a shared log memory may stay short until another gateway acts. So all sessions are looked at only this often, in
-/// milliseconds (R15).
-const SHARED_LOOK_MS: u64 = 20;
+/// Steps in one batch of a census, about 4 ms (R15). An outbox entry takes one step.
+pub(super) const CENSUS_STEPS_MAX: usize = 200_000;
+/// Steps that a session takes in a census, apart from its outbox entries.
+const SESSION_STEPS: usize = 20;
+/// The pause after a round without victims, in milliseconds. The pressure may last until another gateway acts.
+const EVICTION_PAUSE_MS: u64 = 200;
 
-/// When all sessions may be looked at again.
+/// A shard's state in the eviction rounds.
 #[derive(Debug, Default)]
-pub(super) struct ShedLooks {
-    messages: Time,
-    state: Time,
-}
-
-/// Whether a look is due; if so, sets the next one.
-fn take_look(next: &mut Time, now: Time) -> bool {
-    let is_due = now >= *next;
-    if is_due {
-        *next = now.plus_ms(SHARED_LOOK_MS);
-    }
-    is_due
+pub(super) struct Shedding {
+    /// Set once the shard is live.
+    participant: Option<Participant>,
+    /// A census in progress, and the position of its next batch.
+    census: Option<(Census, Bound<ConnectionId>)>,
 }
 
 impl Shard {
@@ -57,92 +56,89 @@ impl Shard {
             }
         }
         self.overflowed = overflowed;
-        self.shed_messages(now);
-        self.shed_state(now);
+        if self.is_live && self.shedding.participant.is_none() {
+            self.shedding.participant = Some(self.budget.participate(self.marks.unmarked.clone()));
+        }
+        self.check_pressure();
     }
 
-    /// Ends the sessions that hold most of what waits for clients and from them, until memory is no longer short or
-    /// [`SHED_AT_ONCE_MAX`] have been ended. What a session holds is free at once, unless others hold it too; what it has in
-    /// flight is free when it is gone, and is not asked of others meanwhile.
-    pub(super) fn shed_messages(&mut self, now: Time) {
-        if !self.is_live || !self.budget.is_exceeded() {
-            return;
-        }
-        if self.state.is_shared() && !take_look(&mut self.shed_looks.messages, now) {
-            return;
-        }
-        let is_ending = |session: &&Session| matches!(session.phase, Phase::Ending(_));
-        let ending = self.sessions.values().filter(is_ending);
-        let mut leaving: usize = ending.map(|session| session.outbox.lock().held_bytes()).sum();
-        if !self.budget.is_exceeded_without(leaving) {
-            return;
-        }
-        // Each receiver's encoding goes with the message that it is of.
-        let bytes = self.budget.used_bytes_before_encoding();
-        let mut most =
-            self.that_hold_most(SHED_AT_ONCE_MAX, bytes, |session| session.outbox.lock().held_bytes());
-        // Among these few the encodings count too.
-        most.sort_by_cached_key(|key| Reverse(self.sessions[*key].outbox.lock().held_bytes_with_encodings()));
-        if let Some(largest) = most.first() {
-            // Their gateways see the same messages, and end these. Where they don't, own sessions go at 1.5 times the budget.
-            let elsewhere = self.larger_elsewhere(*largest, |session| session.outbox.lock().held_bytes());
-            leaving += elsewhere.min(self.budget.used_bytes() / 3);
-        }
-        for key in most {
-            if !self.budget.is_exceeded_without(leaving) {
-                return;
-            }
-            self.end_for_memory(now, key, EndReason::Shed);
-            leaving += self.sessions.get(key).map_or(0, |session| session.outbox.lock().held_bytes());
-        }
-    }
-
-    /// Ends the session that keeps most for as long as it lives. One at a time: what it keeps is free when it is gone.
-    fn shed_state(&mut self, now: Time) {
-        let is_waiting = self.shedding.is_some_and(|key| self.sessions.contains_key(key));
-        if !self.is_live || is_waiting || !self.budget.must_free_state() {
-            return;
-        }
-        if self.state.is_shared() && !take_look(&mut self.shed_looks.state, now) {
-            return;
-        }
-        if let Some(key) = self.that_hold_most(1, self.budget.state_bytes(), Session::state_bytes).pop()
-            && self.larger_elsewhere(key, Session::state_bytes) == 0
+    /// Carries out this shard's orders, if an eviction round has any. Called after every input, so that no kind of load
+    /// can delay a round.
+    pub(super) fn serve_eviction_round(&mut self, now: Time) {
+        if let Some(census) = self.follow_orders(now)
+            && self.shedding.census.is_none()
         {
-            self.shedding = Some(key);
-            self.end_for_memory(now, key, EndReason::Shed);
+            self.shedding.census = Some((census, Bound::Unbounded));
+            self.continue_census(now);
         }
     }
 
-    /// What those sessions hold together that other gateways decide about, and that each hold more than this one.
-    fn larger_elsewhere(&self, than: SessionKey, held: impl Fn(&Session) -> usize) -> usize {
-        if !self.state.is_shared() {
-            return 0;
+    /// Counts the next batch of sessions, and submits the census after the last.
+    pub(super) fn continue_census(&mut self, now: Time) {
+        let Some((mut census, from)) = self.shedding.census.take() else { return };
+        if let Some(next) = self.count_batch(&mut census, from) {
+            self.shedding.census = Some((census, Bound::Included(next)));
+            return self.timers.set(now.plus_ms(1), Timer::Census);
         }
-        let own = held(&self.sessions[than]);
-        let foreign = self.sessions.iter().filter(|(key, _)| !self.decides_for(*key));
-        foreign.map(|(_, session)| held(session)).filter(|held| *held > own).sum()
+        let Some(participant) = &self.shedding.participant else { return };
+        if self.budget.submit(participant, census) {
+            self.timers.set(now.plus_ms(EVICTION_PAUSE_MS), Timer::EvictionPause);
+        }
+        if let Some(census) = self.follow_orders(now) {
+            // Another shard has started the next round already.
+            self.shedding.census = Some((census, Bound::Unbounded));
+            self.timers.set(now.plus_ms(1), Timer::Census);
+        }
+        self.check_pressure();
     }
 
-    /// So many sessions at most that hold most of so many bytes. Where one holds less than half of what sessions here hold on
-    /// average, the memory is not with the sessions, and ending it would free nothing.
-    fn that_hold_most(
-        &self,
-        count_max: usize,
-        bytes: usize,
-        held: impl Fn(&Session) -> usize,
-    ) -> Vec<SessionKey> {
-        let own = self.sessions.iter().filter(|(key, _)| self.decides_for(*key));
-        let live = own.filter(|(_, session)| !matches!(session.phase, Phase::Ending(_)));
-        let much = live.map(|(key, session)| (Reverse(held(session)), key));
-        let mut much: Vec<_> =
-            much.filter(|(held, _)| held.0.saturating_mul(2 * self.sessions.len()) > bytes).collect();
-        if much.len() > count_max {
-            much.select_nth_unstable(count_max - 1);
-            much.truncate(count_max);
+    pub(super) fn end_eviction_pause(&self) {
+        if let Some(participant) = &self.shedding.participant {
+            participant.end_pause();
         }
-        much.sort_unstable();
-        much.into_iter().map(|(_, key)| key).collect()
+    }
+
+    /// Starts an eviction round if the process is over its budget.
+    pub(super) fn check_pressure(&self) {
+        if let Some(participant) = &self.shedding.participant {
+            self.budget.check_pressure(participant);
+        }
+    }
+
+    /// Ends this shard's victims. Returns the census to fill, if a round asks for one.
+    fn follow_orders(&mut self, now: Time) -> Option<Census> {
+        let Orders { victims, census } = self.shedding.participant.as_ref()?.take_orders()?;
+        for victim in victims {
+            let key = SessionKey::from(KeyData::from_ffi(victim));
+            // It may have moved to another gateway since the census.
+            if self.decides_for(key) {
+                self.end_for_memory(now, key, EndReason::Shed);
+            }
+        }
+        census
+    }
+
+    /// Adds sessions to a census. Returns the first one that did not fit into this batch.
+    fn count_batch(&self, census: &mut Census, from: Bound<ConnectionId>) -> Option<ConnectionId> {
+        let mut steps = 0;
+        for (id, &key) in self.by_connection_id.range((from, Bound::Unbounded)) {
+            if steps >= CENSUS_STEPS_MAX {
+                return Some(id.clone());
+            }
+            steps += SESSION_STEPS;
+            let session = &self.sessions[key];
+            if matches!(session.phase, Phase::Ending(_)) {
+                continue;
+            }
+            let (outbox, state_bytes) = (session.outbox.lock(), session.state_bytes());
+            steps += outbox.messages();
+            let mut usage = outbox.usage();
+            usage += Usage::exclusive(state_bytes);
+            let is_local = self.decides_for(key);
+            let candidate = Candidate { usage, session: Reverse(key.data().as_ffi()), state_bytes, is_local };
+            census.add(session.principal(), candidate);
+        }
+        None
     }
 
     /// Ends a session because of what waits for its client.

@@ -16,6 +16,10 @@ pub enum Timer {
     Marks,
     /// What this boot has brought back counts against the memory budget again.
     Budget,
+    /// The next batch of a census of memory is due.
+    Census,
+    /// The pause after an eviction round without victims is over.
+    EvictionPause,
     /// A session whose requests took long to judge may go on.
     Pause(SessionKey),
     /// A request that waited for a rate may go on.

@@ -43,6 +43,15 @@ impl Unmarked {
         Poll::Pending
     }
 
+    /// Completes [`Unmarked::poll_news`] without noting a session.
+    pub fn notify(&self) {
+        let mut state = self.0.lock();
+        state.is_news = true;
+        if let Some(shard) = state.shard.take() {
+            shard.wake();
+        }
+    }
+
     /// Takes up to `most` sessions, those noted first before others.
     pub fn take(&self, most: usize) -> Vec<Offset> {
         let mut state = self.0.lock();

@@ -1,18 +1,26 @@
-//! Memory that a process lets its clients fill, and who has filled how much of it.
+//! The memory that a process lets its clients fill.
 //!
-//! Three kinds are counted. What can be given up: messages, each once however many sessions hold it, the places for them in
-//! outboxes, what waits for the log. Half messages: what clients have sent the beginning of. And what a session keeps for as
-//! long as it lives: its groups, its permissions, the ack ids that it has executed. Over the budget the first is shed, the
-//! second is given up as soon as it has more than its share, and no session is begun.
+//! Three kinds are counted: messages (each body once, plus outbox entries, replies and pending requests), session state
+//! (groups, permissions, executed ack ids) and partial messages. One tenant may use the whole budget. Beyond it, the largest
+//! account pays: its joins and new sessions are refused, its partial messages are aborted, and its sessions are evicted.
 //!
 //! A record in the log always takes effect (R4). So whoever proposes one that makes sessions keep more takes a
 //! [`Reservation`] first. Otherwise all who ask while the log is slow would see the same room.
 
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
-/// The part of the budget that half messages have for themselves, as a divisor: what they hold beyond it makes no session
-/// end and keeps none from beginning, and it is they that are given up.
+use parking_lot::Mutex;
+
+use super::account::{Account, HubId, Principal};
+use super::eviction::{Census, Participant, Rounds, Thresholds};
+use super::marking::Unmarked;
+use super::partial_messages::{Abort, PartialKey, PartialMessages};
+
+/// The part of the budget that partial messages may always use, as a divisor. Beyond it they cause no eviction, because
+/// aborting one loses nothing.
 const HALF_MESSAGES_SHARE: usize = 4;
 
 /// The part of the budget that sessions may take which are over and of which the application is still to be told, as a
@@ -21,50 +29,85 @@ const UNTOLD_SHARE: usize = 4;
 /// The least that they may take, in bytes.
 const UNTOLD_BYTES_MIN: usize = 4 * 1024 * 1024;
 
+/// The least that a new session reserves, in bytes, unless the budget is tiny: more than the largest membership.
+const SESSION_RESERVATION_BYTES_MIN: usize = 4096;
+
 /// See the module. Shared by all hubs of a process; each shard charges its own part of it.
 #[derive(Debug)]
 pub struct MemoryBudget {
-    /// What can be given up: messages, places for them, what is pending.
+    /// Messages, outbox entries, replies and pending requests.
     used_bytes: AtomicUsize,
-    /// The part of that which messages take for their encodings, and which goes when they go.
-    encoded_bytes: AtomicUsize,
-    /// What clients have sent the beginning of.
-    half_message_bytes: AtomicUsize,
     /// What sessions keep for as long as they live.
     state_bytes: AtomicUsize,
-    /// What records on their way into the log will add to that. Only the whole counts it.
-    reserved_bytes: AtomicUsize,
     /// What is kept of sessions that are over and of which the application is still to be told.
     untold_bytes: AtomicUsize,
     sessions: AtomicUsize,
     bytes_max: usize,
     /// What may be used beyond that for a while; counted up to the budget itself.
     lent_bytes: AtomicUsize,
-    /// Parts that are in use.
-    parts: AtomicUsize,
+    hub: HubId,
+    process: Arc<Process>,
     whole: Option<Arc<MemoryBudget>>,
+}
+
+/// The state that exists once per process, not in each part.
+#[derive(Debug, Default)]
+struct Process {
+    /// State that records on their way into the log will add, in bytes.
+    reserved_bytes: AtomicUsize,
+    state_accounts: Mutex<StateAccounts>,
+    partial_bytes: AtomicUsize,
+    partial_messages: Mutex<PartialMessages>,
+    last_partial_number: AtomicU64,
+    rounds: Arc<Rounds>,
+}
+
+/// Bytes of session state, reservations included. The application's account holds the sum of its hub.
+#[derive(Debug, Default)]
+struct StateAccounts(BTreeMap<Account, usize>);
+
+impl StateAccounts {
+    fn get(&self, account: Account) -> usize {
+        self.0.get(&account).copied().unwrap_or_default()
+    }
+
+    fn change(&mut self, account: Account, from: usize, to: usize) {
+        let application = Account::application(account.hub);
+        for account in std::iter::once(account).chain((account != application).then_some(application)) {
+            let bytes = self.0.entry(account).or_default();
+            *bytes = (*bytes + to).saturating_sub(from);
+            if *bytes == 0 {
+                self.0.remove(&account);
+            }
+        }
+    }
 }
 
 impl MemoryBudget {
     /// A budget of this many bytes.
     pub fn new(bytes_max: usize) -> Self {
-        Self::within(bytes_max, None)
+        Self::within(bytes_max, HubId::default(), None)
+    }
+
+    /// The budget to give to the shards of one hub, so that their memory is accounted to that hub.
+    pub fn for_hub(self: &Arc<Self>, hub: HubId) -> Arc<Self> {
+        let whole = self.whole.as_ref().unwrap_or(self);
+        Arc::new(Self::within(self.bytes_max, hub, Some(Arc::clone(whole))))
     }
 
     /// A part for one shard. What is charged to it is charged to the whole too.
     pub fn part(self: &Arc<Self>) -> Arc<Self> {
-        self.parts.fetch_add(1, Ordering::Relaxed);
-        Arc::new(Self::within(self.bytes_max, Some(Arc::clone(self))))
+        self.for_hub(self.hub)
+    }
+
+    /// A principal's account in this part's hub, or the application's if there is no principal.
+    pub fn account(&self, principal: Option<Principal>) -> Account {
+        principal.map_or(Account::application(self.hub), |principal| Account { hub: self.hub, principal })
     }
 
     /// Bytes that are in use now and that can be given up.
     pub fn used_bytes(&self) -> usize {
         self.used_bytes.load(Ordering::Relaxed)
-    }
-
-    /// The same without the encodings of messages: what is known of a message before anybody is sent it.
-    pub fn used_bytes_before_encoding(&self) -> usize {
-        self.used_bytes().saturating_sub(self.encoded_bytes.load(Ordering::Relaxed))
     }
 
     /// Bytes of the sessions' own state, which stays as long as they live.
@@ -74,12 +117,12 @@ impl MemoryBudget {
 
     /// Bytes of messages of which only the beginning has come.
     pub fn half_message_bytes(&self) -> usize {
-        self.half_message_bytes.load(Ordering::Relaxed)
+        self.process.partial_bytes.load(Ordering::Relaxed)
     }
 
     /// Sessions of the whole process, those without a socket and those that are being opened included.
     pub fn sessions(&self) -> usize {
-        self.whole.as_deref().unwrap_or(self).own_sessions()
+        self.whole().own_sessions()
     }
 
     /// Whether the application is told of one more session that is over, should it have to wait for it.
@@ -99,20 +142,48 @@ impl MemoryBudget {
         self.whole.iter().for_each(|whole| whole.change_untold(by));
     }
 
-    /// Whether sessions may come to keep so many bytes more, beside all that is reserved.
+    /// Returns true if this many more bytes of session state fit into the budget, beside all that is reserved.
     pub fn has_room_for_state(&self, bytes: usize) -> bool {
-        let whole = self.whole.as_deref().unwrap_or(self);
-        let taken = whole.state_bytes() + whole.reserved_bytes.load(Ordering::Relaxed);
+        let whole = self.whole();
+        let taken = whole.state_bytes() + self.process.reserved_bytes.load(Ordering::Relaxed);
         taken.saturating_add(bytes) <= whole.allowed_bytes()
     }
 
-    /// Reserves so many bytes for what sessions will keep. None if there is no room.
-    pub fn reserve(self: &Arc<Self>, bytes: usize) -> Option<Reservation> {
-        let whole = self.whole.as_ref().unwrap_or(self);
-        let room = whole.allowed_bytes().checked_sub(whole.state_bytes())?;
-        let add = |reserved: usize| reserved.checked_add(bytes).filter(|sum| *sum <= room);
-        whole.reserved_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).ok()?;
-        Some(Reservation { whole: Arc::clone(whole), bytes })
+    /// Returns true if [`MemoryBudget::reserve`] would succeed now.
+    pub fn admits(&self, account: Account, bytes: usize) -> bool {
+        self.admits_with(&self.process.state_accounts.lock(), account, bytes)
+    }
+
+    /// Reserves bytes of session state for an account. Returns `None` if the budget is full and the account is large.
+    pub fn reserve(&self, account: Account, bytes: usize) -> Option<Reservation> {
+        let mut accounts = self.process.state_accounts.lock();
+        if !self.admits_with(&accounts, account, bytes) {
+            return None;
+        }
+        accounts.change(account, 0, bytes);
+        self.process.reserved_bytes.fetch_add(bytes, Ordering::Relaxed);
+        Some(Reservation { process: Arc::clone(&self.process), account, bytes })
+    }
+
+    /// Reserves the state of a new session. An account that has no room for a join has none for a session either.
+    pub fn reserve_session(&self, principal: Principal, bytes: usize) -> Option<Reservation> {
+        let bytes_min = SESSION_RESERVATION_BYTES_MIN.min(self.bytes_max / 256);
+        self.reserve(self.account(Some(principal)), bytes.max(bytes_min))
+    }
+
+    /// Above the budget, an account must leave more of the space below the hard limit free the larger it and its hub are.
+    /// So the largest are refused first and cannot take the space that a smaller one needs. Evictions restore that space.
+    fn admits_with(&self, accounts: &StateAccounts, account: Account, bytes: usize) -> bool {
+        let (whole, thresholds) = (self.whole(), self.thresholds());
+        let reserved = self.process.reserved_bytes.load(Ordering::Relaxed);
+        let taken = whole.used_bytes() + whole.state_bytes() + thresholds.partial_bytes + reserved;
+        let Some(free) = thresholds.hard_limit().checked_sub(taken.saturating_add(bytes)) else {
+            return false;
+        };
+        self.has_room_for_state(bytes) || {
+            let (own, hub) = (accounts.get(account) + bytes, accounts.get(Account::application(account.hub)));
+            own.saturating_mul(2).saturating_add(hub / 8) <= free
+        }
     }
 
     /// Sessions of this part alone, those that are being opened included.
@@ -120,21 +191,24 @@ impl MemoryBudget {
         self.sessions.load(Ordering::Relaxed)
     }
 
-    /// Whether the process has no room for one more session.
-    pub fn is_full(&self) -> bool {
-        match &self.whole {
-            Some(whole) => whole.is_full(),
-            None => self.pressing_bytes() + self.state_bytes() > self.allowed_bytes(),
+    /// Makes a live shard take part in eviction rounds. `news` wakes it when it has orders.
+    pub fn participate(&self, news: Arc<Unmarked>) -> Participant {
+        Participant::new(&self.process.rounds, self.hub, news)
+    }
+
+    /// Starts an eviction round if the process is over its budget.
+    pub fn check_pressure(&self, participant: &Participant) {
+        let thresholds = self.thresholds();
+        let pressure = self.pressure(thresholds);
+        if pressure > thresholds.budget_bytes {
+            participant.request(pressure);
         }
     }
 
-    /// Whether a part has to end a session for what sessions keep: they have come to a quarter more than all of the budget,
-    /// as they can by what is not refused, and the part has its share of it.
-    pub fn must_free_state(&self) -> bool {
-        let Some(whole) = &self.whole else { return false };
-        let allowed = whole.allowed_bytes();
-        whole.state_bytes() > allowed.saturating_add(allowed / 4)
-            && self.state_bytes() > whole.share_of(allowed)
+    /// Hands in a shard's census. Returns true if the rounds are now paused; the caller must end the pause later.
+    pub fn submit(&self, participant: &Participant, census: Census) -> bool {
+        let thresholds = self.thresholds();
+        participant.submit(census, self.pressure(thresholds), thresholds)
     }
 
     /// Lets a part use more for a while: what it has brought back from its log, and which was allowed before.
@@ -156,71 +230,42 @@ impl MemoryBudget {
         self.bytes_max.saturating_add(self.lent_bytes.load(Ordering::Relaxed).min(self.bytes_max))
     }
 
-    /// What the sessions' own state leaves of it.
-    fn keepable_bytes(&self) -> usize {
-        let allowed = self.allowed_bytes();
-        allowed.saturating_sub(self.state_bytes()).max(allowed / 2)
+    fn whole(&self) -> &Self {
+        self.whole.as_deref().unwrap_or(self)
     }
 
-    /// Whether more has to be given up than the budget allows to keep. The sessions' own state can't be given up: it leaves
-    /// at least half of the budget to the rest, or each message would be the one too many. A part has to answer for it only
-    /// while it uses more than an equal share: otherwise a shard at rest that holds everything would make the busy ones end
-    /// all their sessions, and free nothing. So the process may come to use up to twice its budget.
-    pub fn is_exceeded(&self) -> bool {
-        self.is_exceeded_without(0)
+    fn thresholds(&self) -> Thresholds {
+        let partial_bytes = self.half_message_bytes().min(self.half_messages_share());
+        Thresholds { budget_bytes: self.whole().allowed_bytes(), partial_bytes }
     }
 
-    /// The same, were so many bytes of it gone.
-    pub fn is_exceeded_without(&self, bytes: usize) -> bool {
-        let is_more = |used: usize, than: usize| used.saturating_sub(bytes) > than;
-        match &self.whole {
-            None => is_more(self.pressing_bytes(), self.keepable_bytes()),
-            Some(whole) => {
-                whole.is_exceeded_without(bytes)
-                    && is_more(self.used_bytes(), whole.share_of(whole.keepable_bytes()))
-            }
-        }
+    fn pressure(&self, thresholds: Thresholds) -> usize {
+        let whole = self.whole();
+        let state_bytes = whole.state_bytes();
+        thresholds.pressure(whole.used_bytes() + state_bytes, state_bytes)
     }
 
-    /// Whether a half message has to be given up: they have more than their share, and the budget has no room for it. Nothing
-    /// is lost by it but time, so that no session ends for what half messages hold beyond their share.
-    pub fn has_too_much_in_halves(&self) -> bool {
-        let half_messages = self.half_message_bytes();
-        half_messages > self.half_messages_share()
-            && self.used_bytes() + half_messages > self.keepable_bytes()
-    }
-
-    /// Says that a half message of so many bytes has become one of so many.
-    pub fn change_half_message(&self, from: usize, to: usize) {
-        self.half_message_bytes.fetch_add(to.wrapping_sub(from), Ordering::Relaxed);
-    }
-
-    /// What each part that is in use has of so many bytes.
-    fn share_of(&self, bytes: usize) -> usize {
-        bytes / self.parts.load(Ordering::Relaxed).max(1)
-    }
-
-    /// What is in use, without what can be had at once by giving half messages up.
-    fn pressing_bytes(&self) -> usize {
-        self.used_bytes() + self.half_message_bytes().min(self.half_messages_share())
+    /// Bytes by which partial messages exceed both their share and the room that the budget has left.
+    fn partial_excess(&self) -> usize {
+        let thresholds = Thresholds { partial_bytes: 0, ..self.thresholds() };
+        let room = thresholds.budget_bytes.saturating_sub(self.pressure(thresholds));
+        self.half_message_bytes().saturating_sub(room.max(self.half_messages_share()))
     }
 
     fn half_messages_share(&self) -> usize {
         self.bytes_max / HALF_MESSAGES_SHARE
     }
 
-    fn within(bytes_max: usize, whole: Option<Arc<Self>>) -> Self {
+    fn within(bytes_max: usize, hub: HubId, whole: Option<Arc<Self>>) -> Self {
         Self {
             used_bytes: AtomicUsize::new(0),
-            encoded_bytes: AtomicUsize::new(0),
-            half_message_bytes: AtomicUsize::new(0),
             state_bytes: AtomicUsize::new(0),
-            reserved_bytes: AtomicUsize::new(0),
             untold_bytes: AtomicUsize::new(0),
             sessions: AtomicUsize::new(0),
             bytes_max,
             lent_bytes: AtomicUsize::new(0),
-            parts: AtomicUsize::new(0),
+            hub,
+            process: whole.as_ref().map(|whole| Arc::clone(&whole.process)).unwrap_or_default(),
             whole,
         }
     }
@@ -233,16 +278,6 @@ impl MemoryBudget {
     pub(super) fn give_back(&self, bytes: usize) {
         self.used_bytes.fetch_sub(bytes, Ordering::Relaxed);
         self.whole.iter().for_each(|whole| whole.give_back(bytes));
-    }
-
-    pub(super) fn charge_encoding(&self, bytes: usize) {
-        self.encoded_bytes.fetch_add(bytes, Ordering::Relaxed);
-        self.charge(bytes);
-    }
-
-    pub(super) fn give_back_encodings(&self, bytes: usize) {
-        self.encoded_bytes.fetch_sub(bytes, Ordering::Relaxed);
-        self.give_back(bytes);
     }
 
     fn change_state(&self, from: usize, to: usize) {
@@ -259,21 +294,19 @@ impl MemoryBudget {
 impl Drop for MemoryBudget {
     fn drop(&mut self) {
         self.take_back();
-        if let Some(whole) = &self.whole {
-            whole.parts.fetch_sub(1, Ordering::Relaxed);
-        }
     }
 }
 
 /// Room for what a record will make sessions keep. It is dropped when the record has taken effect or has failed.
 #[derive(Debug)]
 pub struct Reservation {
-    whole: Arc<MemoryBudget>,
+    process: Arc<Process>,
+    account: Account,
     bytes: usize,
 }
 
 impl Reservation {
-    /// Takes over another reservation of the same budget, if there is one.
+    /// Takes over another reservation of the same account, if there is one.
     pub(super) fn and(mut self, other: Option<Self>) -> Self {
         self.bytes += other.map_or(0, |mut other| std::mem::take(&mut other.bytes));
         self
@@ -282,7 +315,10 @@ impl Reservation {
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        self.whole.reserved_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+        if self.bytes > 0 {
+            self.process.state_accounts.lock().change(self.account, self.bytes, 0);
+            self.process.reserved_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+        }
     }
 }
 
@@ -301,6 +337,11 @@ impl Charge {
     /// Nothing yet.
     pub fn new(budget: &Arc<MemoryBudget>) -> Self {
         Self { budget: Some(Arc::clone(budget)), bytes: 0 }
+    }
+
+    /// The bytes that are charged.
+    pub fn bytes(&self) -> usize {
+        self.bytes
     }
 
     /// Says how much the holder has now.
@@ -330,14 +371,20 @@ impl Drop for Charge {
 #[derive(Debug)]
 pub struct SessionCharge {
     budget: Arc<MemoryBudget>,
+    principal: Principal,
     bytes: usize,
 }
 
 impl SessionCharge {
     /// One more session.
-    pub fn new(budget: &Arc<MemoryBudget>) -> Self {
+    pub fn new(budget: &Arc<MemoryBudget>, principal: Principal) -> Self {
         budget.change_sessions(1);
-        Self { budget: Arc::clone(budget), bytes: 0 }
+        Self { budget: Arc::clone(budget), principal, bytes: 0 }
+    }
+
+    /// The principal that pays for the session.
+    pub fn principal(&self) -> Principal {
+        self.principal
     }
 
     /// How much the session keeps, about.
@@ -348,21 +395,81 @@ impl SessionCharge {
     /// Says how much the session keeps now.
     pub fn set(&mut self, bytes: usize) {
         if bytes.abs_diff(self.bytes) >= CHARGE_STEP_BYTES {
-            self.budget.change_state(self.bytes, bytes);
-            self.bytes = bytes;
+            self.change_to(bytes);
+        }
+    }
+
+    fn change_to(&mut self, bytes: usize) {
+        let before = std::mem::replace(&mut self.bytes, bytes);
+        if before != bytes {
+            let account = self.budget.account(Some(self.principal));
+            self.budget.process.state_accounts.lock().change(account, before, bytes);
+            self.budget.change_state(before, bytes);
         }
     }
 }
 
 impl Drop for SessionCharge {
     fn drop(&mut self) {
-        self.budget.change_state(self.bytes, 0);
+        self.change_to(0);
         self.budget.change_sessions(-1);
+    }
+}
+
+/// The memory of one partial message or request body, charged until this is dropped.
+#[derive(Debug)]
+pub struct PartialCharge {
+    budget: Arc<MemoryBudget>,
+    key: PartialKey,
+    abort: Option<Arc<dyn Abort>>,
+}
+
+impl PartialCharge {
+    /// An empty message. Without `abort` it is never aborted to make room for others; it can only be refused growth.
+    pub fn new(budget: &Arc<MemoryBudget>, account: Account, abort: Option<Arc<dyn Abort>>) -> Self {
+        let number = Reverse(budget.process.last_partial_number.fetch_add(1, Ordering::Relaxed));
+        Self { budget: Arc::clone(budget), key: PartialKey { account, bytes: 0, number }, abort }
+    }
+
+    /// Sets the size in bytes, and aborts messages of the largest accounts until there is room; possibly this one.
+    /// Returns false if no room could be made. The caller must then drop the message, which is charged until then.
+    #[must_use]
+    pub fn set(&mut self, bytes: usize) -> bool {
+        let Self { budget, key, abort } = self;
+        let before = PartialKey { bytes: std::mem::replace(&mut key.bytes, bytes), ..*key };
+        if before.bytes == 0 && bytes == 0 {
+            return true;
+        }
+        let Process { partial_messages, partial_bytes, .. } = &*budget.process;
+        let mut messages = partial_messages.lock();
+        if !messages.resize(before, bytes, abort.as_ref()) {
+            return true;
+        }
+        partial_bytes.fetch_add(bytes.wrapping_sub(before.bytes), Ordering::Relaxed);
+        while bytes > before.bytes
+            && budget.partial_excess() > 0
+            && let Some(largest) = messages.largest()
+        {
+            let Some(freed) = messages.abort_largest(largest) else {
+                // The largest account is refused when it next grows. Until then the others may use a second share.
+                return largest != key.account && budget.partial_excess() <= budget.half_messages_share();
+            };
+            partial_bytes.fetch_sub(freed, Ordering::Relaxed);
+        }
+        true
+    }
+}
+
+impl Drop for PartialCharge {
+    fn drop(&mut self) {
+        let _ = self.set(0);
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::AtomicBool;
+
     use bytes::Bytes;
 
     use super::*;
@@ -376,18 +483,34 @@ mod tests {
         SharedMessage::new(MessageRef::default(), message, None, budget)
     }
 
-    #[test]
-    fn a_shard_at_rest_that_holds_the_whole_budget_does_not_make_others_shed() {
-        let whole = Arc::new(MemoryBudget::new(10_000));
-        let [at_rest, busy] = [whole.part(), whole.part()];
-        let held = message(11_000, &at_rest);
-        let small = message(100, &busy);
-        assert!(whole.is_exceeded() && at_rest.is_exceeded());
-        assert!(!busy.is_exceeded(), "freeing what it holds would be of no use");
-        let large = message(5_000, &busy);
-        assert!(busy.is_exceeded(), "more than an equal share");
-        drop((held, large, small));
-        assert_eq!([whole.used_bytes(), at_rest.used_bytes(), busy.used_bytes()], [0; 3]);
+    fn is_exceeded(budget: &MemoryBudget) -> bool {
+        let thresholds = budget.thresholds();
+        budget.pressure(thresholds) > thresholds.budget_bytes
+    }
+
+    fn account(hub: u64, principal: u64) -> Account {
+        Account { hub: HubId(hub), principal: Principal(principal) }
+    }
+
+    #[derive(Debug, Default)]
+    struct Aborted(AtomicBool);
+
+    impl Abort for Aborted {
+        fn abort(&self) {
+            self.0.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// An abortable partial message, and a function that returns true once it is aborted.
+    fn partial(
+        budget: &Arc<MemoryBudget>,
+        account: Account,
+        bytes: usize,
+    ) -> (PartialCharge, impl Fn() -> bool + use<>) {
+        let aborted = Arc::new(Aborted::default());
+        let mut charge = PartialCharge::new(budget, account, Some(aborted.clone()));
+        assert!(charge.set(bytes));
+        (charge, move || aborted.0.load(Ordering::Relaxed))
     }
 
     #[test]
@@ -397,10 +520,11 @@ mod tests {
         let held = message(9_000, &part);
         part.lend(part.used_bytes());
         let more = message(9_000, &part);
-        assert!(!part.is_exceeded());
+        assert!(!is_exceeded(&part));
         part.take_back();
-        assert!(part.is_exceeded());
+        assert!(is_exceeded(&part));
         drop((held, more));
+        assert_eq!([whole.used_bytes(), part.used_bytes()], [0; 2]);
     }
 
     #[test]
@@ -409,65 +533,80 @@ mod tests {
         let [one, other] = [whole.part(), whole.part()];
         one.lend(90_000);
         let held = message(21_000, &one);
-        assert!(one.is_exceeded(), "twice the budget is the most");
+        assert!(is_exceeded(&one), "twice the budget is the most");
         drop(one);
         let other_held = message(1_000, &other);
         drop(held);
-        assert!(!whole.is_exceeded());
+        assert!(!is_exceeded(&whole));
         drop(other_held);
         let too_much = message(10_000, &other);
-        assert!(whole.is_exceeded(), "a part that is gone has nothing lent to it");
+        assert!(is_exceeded(&whole), "a part that is gone has nothing lent to it");
         drop(too_much);
     }
 
     #[test]
-    fn parts_that_are_gone_have_no_share() {
-        let whole = Arc::new(MemoryBudget::new(10_000));
-        let part = whole.part();
-        drop(whole.part());
-        let held = message(9_000, &part);
-        assert!(!part.is_exceeded());
-        let more = message(2_000, &part);
-        assert!(part.is_exceeded());
-        drop((held, more));
+    fn state_is_refused_at_the_budget_and_evicted_a_quarter_above_it() {
+        let whole = Arc::new(MemoryBudget::new(1_000_000));
+        let mut session = SessionCharge::new(&whole.part(), Principal(1));
+        for (bytes, expected) in [
+            (998_000, (true, false)),
+            (1_000_000, (false, false)),
+            (1_250_000, (false, false)),
+            (1_252_000, (false, true)),
+        ] {
+            session.set(bytes);
+            assert_eq!((whole.admits(account(0, 1), 1), is_exceeded(&whole)), expected, "{bytes}");
+            assert!(whole.admits(account(0, 2), 10_000) && whole.admits(account(1, 1), 10_000));
+        }
+        drop(session);
+        assert_eq!((whole.state_bytes(), whole.sessions()), (0, 0));
+        assert!(whole.process.state_accounts.lock().0.is_empty());
     }
 
     #[test]
-    fn the_sessions_own_state_leaves_half_of_the_budget_to_messages() {
-        let whole = Arc::new(MemoryBudget::new(10_000));
-        let part = whole.part();
-        let mut session = SessionCharge::new(&part);
-        session.set(9_000);
-        assert_eq!((whole.state_bytes(), part.sessions()), (9_000, 1));
-        let held = message(4_000, &part);
-        assert!(part.is_full() && whole.is_full(), "there is no room for one more session");
-        assert!(!part.is_exceeded());
-        let more = message(2_000, &part);
-        assert!(part.is_exceeded());
-        drop((session, more));
-        assert!(!part.is_full() && !part.is_exceeded());
-        assert_eq!((whole.state_bytes(), whole.sessions(), part.state_bytes()), (0, 0, 0));
+    fn many_names_in_one_hub_cannot_reserve_the_space_that_other_hubs_need() {
+        let whole = MemoryBudget::new(1_000_000);
+        let held: Vec<_> = (1..20_000).filter_map(|name| whole.reserve(account(0, name), 100)).collect();
+        assert!((10_000..15_000).contains(&held.len()), "{}", held.len());
+        assert!(whole.admits(account(1, 1), 50_000) && whole.admits(Account::application(HubId(1)), 50_000));
         drop(held);
+        assert!(whole.process.state_accounts.lock().0.is_empty());
     }
 
     #[test]
-    fn half_messages_end_no_session_and_are_given_up_beyond_their_share_alone() {
+    fn partial_messages_evict_no_session_and_are_aborted_only_beyond_their_share() {
         let whole = Arc::new(MemoryBudget::new(10_000));
-        let part = whole.part();
-        whole.change_half_message(0, 9_000);
-        let held = message(500, &part);
-        assert!(!whole.has_too_much_in_halves(), "there is room");
-        let more = message(2_000, &part);
-        assert!(whole.has_too_much_in_halves());
-        assert!(!part.is_exceeded() && !part.is_full(), "whoever sent half messages must not stop others");
-        whole.change_half_message(9_000, 2_500);
-        let much = message(8_000, &part);
-        assert!(!whole.has_too_much_in_halves(), "no more than their share");
-        assert!(part.is_exceeded());
-        drop((held, more, much));
-        whole.change_half_message(2_500, 0);
+        let (large, is_aborted) = partial(&whole, account(0, 1), 9_000);
+        let held = message(2_000, &whole);
+        assert!(!is_aborted() && !is_exceeded(&whole) && whole.admits(account(0, 2), 100));
+        let (small, is_small_aborted) = partial(&whole, account(0, 2), 2_000);
+        assert!(is_aborted());
+        let much = message(8_000, &whole);
+        let (last, is_last_aborted) = partial(&whole, account(0, 2), 500);
+        assert!(!is_small_aborted() && !is_last_aborted() && is_exceeded(&whole));
+        drop((held, much, large, small, last));
         assert_eq!(whole.half_message_bytes(), 0);
-        assert!(!part.is_exceeded() && !whole.is_full());
+    }
+
+    #[test]
+    fn many_small_partial_messages_give_way_to_a_large_one_of_another_principal() {
+        let whole = Arc::new(MemoryBudget::new(10_000));
+        let flood: Vec<_> = (0..100).map(|_| partial(&whole, account(0, 1), 100)).collect();
+        let (_socket, is_aborted) = partial(&whole, account(0, 2), 2_000);
+        let mut body = PartialCharge::new(&whole, Account::application(HubId(0)), None);
+        assert!(body.set(2_000) && !is_aborted());
+        assert_eq!(flood.iter().filter(|(_, is_aborted)| is_aborted()).count(), 40);
+    }
+
+    #[test]
+    fn request_bodies_of_one_hub_are_refused_before_those_of_others() {
+        let whole = Arc::new(MemoryBudget::new(10_000));
+        let [mut flood, mut other] =
+            [1, 2].map(|hub| PartialCharge::new(&whole, Account::application(HubId(hub)), None));
+        assert!(flood.set(10_000) && other.set(2_500));
+        assert!(!other.set(2_501), "a second share is the limit");
+        drop(other);
+        assert!(!flood.set(10_001));
     }
 
     #[test]

@@ -2,15 +2,19 @@
 //!
 //! A session does not know other sessions, sockets' bytes or the wall clock.
 
+mod account;
 mod ack_window;
 mod calls;
 mod events;
+mod eviction;
 mod kept_capacity;
+mod ledger;
 mod limits;
 mod marking;
 mod memberships;
 mod memory_budget;
 mod outbox;
+mod partial_messages;
 mod pattern;
 mod permissions;
 mod rates;
@@ -28,16 +32,20 @@ pub(crate) mod testing;
 mod throttle;
 mod user_sessions;
 
+pub use account::{Account, HubId, Principal, tagged_connection_id};
 pub use ack_window::{AckWindow, Seen};
 pub use calls::CallAnswered;
 pub use events::{EventCall, SessionEvents};
+pub use eviction::{Candidate, Census, Orders, Participant};
+pub use ledger::Usage;
 pub use limits::{OutboxLimits, RequestBounds};
 pub use marking::{Marking, Unmarked};
 pub use memberships::{Memberships, group_name_bytes, may_be_in, membership_bytes};
-pub use memory_budget::{Charge, MemoryBudget, Reservation, SessionCharge};
+pub use memory_budget::{Charge, MemoryBudget, PartialCharge, Reservation, SessionCharge};
 pub use outbox::{
     AttachEpoch, Closing, DeliveryObserver, OBSERVED_DELIVERIES_MAX, Outbox, Progress, SentItem, SharedOutbox,
 };
+pub use partial_messages::Abort;
 pub use permissions::{PermissionError, Permissions, rule_bytes};
 pub use rates::{PerSecond, RateLimits, UserRates};
 pub use recoveries::Recoveries;

@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 use super::kept_capacity::shrink_if_empty;
 use super::reply::Reply;
 use super::resume_check::ResumeCheck;
-use super::{Charge, Marking, MemoryBudget, OutboxLimits, RequestBounds, SequenceIds, SharedMessage};
+use super::{Charge, Marking, MemoryBudget, OutboxLimits, RequestBounds, SequenceIds, SharedMessage, Usage};
 use crate::log::SequenceIdsCheckpoint;
 use crate::wire::{Close, Downstream, Encoding, SequenceId, Subprotocol};
 
@@ -49,6 +49,9 @@ pub enum Closing {
 /// What a request that waits takes in memory beside its frame, in bytes, about.
 const REQUEST_BYTES: usize = 256;
 
+/// The largest divisor for the weight of a shared message. Without a limit, sessions could hide memory by sharing it.
+const SHARED_DISCOUNT_MAX: usize = 16;
+
 /// 16 bytes for each unacknowledged message.
 #[derive(Debug)]
 struct Entry {
@@ -67,8 +70,6 @@ pub struct Outbox {
     /// Messages delivered in all: the position of the next one.
     delivered: u64,
     content_bytes: usize,
-    /// What the messages take in memory, each counted as if it were held here alone.
-    message_bytes: usize,
     writer: Option<Waker>,
     limits: OutboxLimits,
     /// Twice the limits hold until the client has acknowledged up to here: all that a restart has brought back.
@@ -109,7 +110,6 @@ impl Outbox {
             marking: Marking::default(),
             entries: VecDeque::new(),
             content_bytes: 0,
-            message_bytes: 0,
             delivered: 0,
             cursor: 0,
             replies: VecDeque::new(),
@@ -141,11 +141,7 @@ impl Outbox {
         let mut outbox = Self::new(subprotocol, limits, bounds);
         outbox.ids = SequenceIds::restore(ids);
         outbox.entries = unacknowledged.map(|(id, message)| Entry { id, message: Some(message) }).collect();
-        let messages = || outbox.entries.iter().filter_map(|entry| entry.message.as_ref());
-        (outbox.content_bytes, outbox.message_bytes) = (
-            messages().map(|message| message.content_bytes()).sum(),
-            messages().map(|message| message.message_bytes()).sum(),
-        );
+        outbox.content_bytes = outbox.unacknowledged().map(|(_, message)| message.content_bytes()).sum();
         outbox.delivered = outbox.entries.len() as u64;
         outbox
     }
@@ -232,7 +228,6 @@ impl Outbox {
             return None;
         }
         self.content_bytes += message.content_bytes();
-        self.message_bytes += message.message_bytes();
         let places = self.entries.capacity();
         self.entries.push_back(Entry { id, message: Some(Arc::clone(message)) });
         if self.entries.capacity() != places {
@@ -262,15 +257,15 @@ impl Outbox {
         self.content_bytes
     }
 
-    /// All that waits for the client, or for the shard from it, in bytes: messages, replies, requests, and their places.
-    pub fn held_bytes(&self) -> usize {
-        self.message_bytes + self.places_bytes() + self.reply_bytes + self.request_bytes
-    }
-
-    /// The same with what the messages' encodings take. It looks at each message.
-    pub fn held_bytes_with_encodings(&self) -> usize {
-        let encodings = self.unacknowledged().map(|(_, message)| message.encoded_bytes());
-        self.held_bytes() + encodings.sum::<usize>()
+    /// This outbox's share of the memory budget. It looks at each message, so it is only called under pressure.
+    pub fn usage(&self) -> Usage {
+        let mut usage = Usage::exclusive(self.charge.bytes());
+        for (_, message) in self.unacknowledged() {
+            let holders = Arc::strong_count(message);
+            let bytes = (message.message_bytes() + message.encoded_bytes()).div_ceil(holders);
+            usage += Usage { bytes, weight: bytes.div_ceil(holders.min(SHARED_DISCOUNT_MAX)) };
+        }
+        usage
     }
 
     /// Messages that wait.
@@ -339,7 +334,6 @@ impl Outbox {
         self.is_freed = true;
         self.entries = VecDeque::new();
         self.content_bytes = 0;
-        self.message_bytes = 0;
         self.cursor = 0;
         self.update_charge();
     }
@@ -473,7 +467,6 @@ impl Outbox {
 
     fn let_go_of(&mut self, message: &SharedMessage) {
         self.content_bytes -= message.content_bytes();
-        self.message_bytes -= message.message_bytes();
     }
 
     fn is_within_bounds(&self) -> bool {

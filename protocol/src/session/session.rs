@@ -10,8 +10,8 @@ use super::requests::known_ack_error;
 use super::retry_order::{Attempt, RetryOrder};
 use super::{
     AckWindow, AttachEpoch, Begun, Memberships, MemoryBudget, Outbox, OutboxLimits, Outcome, Permissions,
-    RateLimits, Recoveries, RequestBounds, Requests, Reservation, Seen, SessionCharge, SessionLimits,
-    SharedMessage, SharedOutbox, Slot, Throttle, UserPlace, membership_bytes,
+    Principal, RateLimits, Recoveries, RequestBounds, Requests, Reservation, Seen, SessionCharge,
+    SessionLimits, SharedMessage, SharedOutbox, Slot, Throttle, UserPlace, membership_bytes,
 };
 use crate::log::{
     AckKey, Body, EndReason, Fingerprint, Hold, Offset, Opened, Permission, Proposer, Published, Record,
@@ -117,7 +117,7 @@ impl Session {
             active_at: Time(0),
             lost_attachment: None,
             retry_order: None,
-            charge: SessionCharge::new(budget),
+            charge: SessionCharge::new(budget, Self::principal_of(&opened.identity)),
         };
         session.charge_state();
         session
@@ -141,6 +141,16 @@ impl Session {
             + Permissions::from_roles(&opened.roles).memory_bytes()
             + opened.identity.user_id.as_ref().map_or(0, |user_id| user_id.as_str().len())
             + opened.state.as_ref().map_or(0, |state| state.0.len())
+    }
+
+    /// The principal that pays for the session with this identity.
+    pub fn principal_of(identity: &SessionIdentity) -> Principal {
+        Principal::of(identity.user_id.as_ref(), &identity.connection_id)
+    }
+
+    /// The principal that pays for this session.
+    pub fn principal(&self) -> Principal {
+        self.charge.principal()
     }
 
     /// What it keeps for as long as it lives, in bytes, about.
@@ -184,6 +194,7 @@ impl Session {
         budget: &Arc<MemoryBudget>,
     ) -> Self {
         let SessionCheckpoint { identity, groups, retention_seconds, .. } = stored;
+        let principal = Self::principal_of(&identity);
         let mut outbox =
             Outbox::restore(identity.subprotocol, limits, bounds, stored.sequence_ids, unacknowledged);
         outbox.charge_to(budget);
@@ -211,7 +222,7 @@ impl Session {
             active_at: Time(0),
             lost_attachment: None,
             retry_order: None,
-            charge: SessionCharge::new(budget),
+            charge: SessionCharge::new(budget, principal),
         };
         session.charge_state();
         session
@@ -349,6 +360,8 @@ pub struct GroupRoom<'a> {
     pub groups_max: usize,
     /// Where the memory for each new membership is reserved.
     pub budget: &'a Arc<MemoryBudget>,
+    /// The principal that pays for it.
+    pub principal: Principal,
 }
 
 /// What [`Session::next_batch`] came to.
@@ -388,7 +401,7 @@ impl<'a> PendingGroups<'a> {
 
     /// Takes a group in, if there is room or none is needed.
     fn join(&mut self, group: &GroupName, room: GroupRoom<'_>) -> Result<(), AckError> {
-        let GroupRoom { groups_max, budget } = room;
+        let GroupRoom { groups_max, budget, principal } = room;
         if self.contains(group) {
             return Ok(());
         }
@@ -399,7 +412,9 @@ impl<'a> PendingGroups<'a> {
         if bytes > GROUP_NAMES_BYTES_MAX {
             return Err(group_names_too_long());
         }
-        let more = budget.reserve(membership_bytes(group)).ok_or_else(short_of_memory)?;
+        let more = budget
+            .reserve(budget.account(Some(principal)), membership_bytes(group))
+            .ok_or_else(short_of_memory)?;
         self.reservation = Some(more.and(self.reservation.take()));
         self.changes.insert(group.clone(), true);
         self.len += 1;

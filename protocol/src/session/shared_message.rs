@@ -77,7 +77,7 @@ impl SharedMessage {
         };
         cell.get_or_init(|| {
             let body = encode_message(encoding, &self.message);
-            self.budget.charge_encoding(own_bytes(encoding, &body));
+            self.budget.charge(own_bytes(encoding, &body));
             body
         })
     }
@@ -116,7 +116,6 @@ fn own_bytes(encoding: Encoding, body: &SharedBody) -> usize {
 
 impl Drop for SharedMessage {
     fn drop(&mut self) {
-        self.budget.give_back_encodings(self.encoded_bytes());
-        self.budget.give_back(self.message_bytes);
+        self.budget.give_back(self.message_bytes + self.encoded_bytes());
     }
 }

@@ -55,6 +55,11 @@ pub fn run(
             Some((file, overrides)) => gateway.reloading(file, overrides),
             None => gateway,
         };
+        tracing::info!(
+            message_memory_bytes_max = config.message_memory_bytes_max,
+            machine_memory_bytes = oncewire::config::machine_memory_bytes(),
+            "memory budget"
+        );
         for (scheme, address) in &addresses {
             tracing::info!(%scheme, %address, process = std::process::id(), "listening");
         }

@@ -8,6 +8,7 @@ use std::task::{Context, Poll};
 use bytes::Bytes;
 use futures_util::FutureExt;
 use oncewire_protocol::driver::socket::{Batch, End, Link, PeerClose, SocketReader, Telling};
+use oncewire_protocol::session::PartialCharge;
 use oncewire_protocol::wire::{Close, DecodeError, FrameKind};
 use tokio::io::AsyncRead;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
@@ -16,7 +17,7 @@ use tokio_tungstenite::tungstenite::{Error, Message, WebSocket};
 
 use super::boundary::Boundary;
 use super::ends;
-use super::half_messages::{HALF_MESSAGE_BYTES_MIN, HalfMessage};
+use super::half_messages::HALF_MESSAGE_BYTES_MIN;
 use super::inbound::{Inbound, drain, frame_reader};
 use super::{Name, Settings, unless_cut};
 use crate::engine;
@@ -35,7 +36,7 @@ pub(super) struct Reader<R> {
     /// Tells when the frame reader has nothing left in it.
     boundary: Boundary,
     /// Counted, while there is enough of it.
-    half_message: Option<Box<HalfMessage>>,
+    half_message: Option<Box<PartialCharge>>,
     /// Set when the last read had more messages than are taken in a turn.
     has_more_frames: bool,
 }
@@ -160,8 +161,10 @@ impl<R: AsyncRead + Unpin> Reader<R> {
             self.half_message = None;
             return;
         }
-        let (all, link) = (&self.name.half_messages, &self.link);
-        self.half_message.get_or_insert_with(|| Box::new(all.begin(link))).set(bytes);
+        let begin = || Box::new(self.name.half_messages.begin(&self.name, self.socket.user_id(), &self.link));
+        if !self.half_message.get_or_insert_with(begin).set(bytes) {
+            self.link.give_up();
+        }
     }
 
     /// Waits until the bounds on what is pending allow another read; false when the writer is gone.

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::frames::Pongs;
+use crate::session::Abort;
 
 /// That the client has sent a close frame, and the code in it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -207,6 +208,14 @@ impl WeakLink {
     /// The link, if anybody else still has it.
     pub fn upgrade(&self) -> Option<Link> {
         self.0.upgrade().map(Link)
+    }
+}
+
+impl Abort for WeakLink {
+    fn abort(&self) {
+        if let Some(link) = self.upgrade() {
+            link.give_up();
+        }
     }
 }
 

@@ -7,6 +7,7 @@ mod commands;
 mod determinism;
 mod ends;
 mod events;
+mod eviction;
 mod failures;
 mod fold;
 mod folding;

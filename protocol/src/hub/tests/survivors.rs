@@ -1,14 +1,12 @@
 //! Behaviour that `tests/mutants` could change without any test failing.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 
 use super::events::event;
 use super::harness::*;
 use crate::hub::{Handled, HubSettings, Input, MARK_MS, NewSession};
 use crate::log::{Audience, HandlerReply, Permission, Selection};
-use crate::session::{MemoryBudget, OutboxLimits, Permissions, SessionCharge};
+use crate::session::{OutboxLimits, Permissions};
 use crate::wire::{Metadata, Payload, PayloadKind, Upstream, UserId};
 
 #[test]
@@ -60,18 +58,6 @@ fn a_reply_whose_metadata_would_overflow_the_outbox_is_not_appended() {
     let (call, _) = world.calls.pop_front().unwrap();
     world.handle(Input::Called { call, answer: Ok(Handled { reply, state: None }) });
     assert_eq!(world.waiting(), 0);
-}
-
-#[test]
-fn the_state_of_sessions_fills_the_budget_and_is_shed_a_quarter_above_it() {
-    let part = Arc::new(MemoryBudget::new(1_000_000)).part();
-    let mut charge = SessionCharge::new(&part);
-    for (bytes, expected) in
-        [(1_000_000, (false, false)), (1_250_000, (true, false)), (1_300_000, (true, true))]
-    {
-        charge.set(bytes);
-        assert_eq!((part.is_full(), part.must_free_state()), expected, "{bytes}");
-    }
 }
 
 #[test]

@@ -1,0 +1,90 @@
+//! The accounts that memory is charged to: one for each principal in each hub.
+
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::wire::{ConnectionId, HubName, UserId};
+
+/// Length of the connection ids that a gateway makes, in hexadecimal digits.
+const CONNECTION_ID_DIGITS: usize = 32;
+/// The digits at the end of such an id that hold the address tag.
+const ADDRESS_TAG_DIGITS: usize = 8;
+
+/// A principal's account in one hub.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Account {
+    /// The hub.
+    pub hub: HubId,
+    /// The principal, which may have accounts in other hubs too.
+    pub principal: Principal,
+}
+
+impl Account {
+    /// The account of a hub's application, which calls the REST API.
+    pub fn application(hub: HubId) -> Self {
+        Self { hub, principal: Principal(hub.0) }
+    }
+}
+
+/// A hash of a hub's name.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct HubId(pub(super) u64);
+
+impl HubId {
+    /// The id of the hub with this name.
+    pub fn of(name: &HubName) -> Self {
+        Self(!xxh3_64(name.as_str().as_bytes()))
+    }
+}
+
+/// The party that pays for a session's memory: its user, or else the address that it was opened from.
+///
+/// The address is represented by a tag in the connection id (see [`tagged_connection_id`]). The principal is therefore a
+/// function of the log: it is the same after a restart, after a resume from elsewhere, and on every gateway of a cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Principal(pub(super) u64);
+
+impl Principal {
+    /// Shared by all sessions that have neither a user nor an address tag.
+    const UNKNOWN: Self = Self(u64::MAX);
+
+    /// The principal of a session.
+    pub fn of(user_id: Option<&UserId>, connection_id: &ConnectionId) -> Self {
+        match user_id {
+            Some(user_id) => Self::user(user_id),
+            None => address_tag(connection_id).map_or(Self::UNKNOWN, |tag| Self(tag.into())),
+        }
+    }
+
+    /// The principal of all sessions of a user, in any hub.
+    pub fn user(user_id: &UserId) -> Self {
+        Self(xxh3_64(user_id.as_str().as_bytes()))
+    }
+}
+
+/// A connection id made of the upper 96 bits of `random` and a tag that stands for the client's address.
+pub fn tagged_connection_id(random: u128, address_tag: u32) -> ConnectionId {
+    let id = (random & !u128::from(u32::MAX)) | u128::from(address_tag);
+    ConnectionId::new(&format!("{id:0CONNECTION_ID_DIGITS$x}"))
+}
+
+fn address_tag(connection_id: &ConnectionId) -> Option<u32> {
+    let id = Some(connection_id.as_str()).filter(|id| id.len() == CONNECTION_ID_DIGITS)?;
+    u32::from_str_radix(id.get(CONNECTION_ID_DIGITS - ADDRESS_TAG_DIGITS..)?, 16).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_principal_is_the_user_or_else_the_address() {
+        let [one, two, other] = [(1 << 40, 7), (u128::MAX, 7), (1 << 40, 8)]
+            .map(|(random, tag)| tagged_connection_id(random, tag));
+        assert_ne!(one, two);
+        assert_eq!(Principal::of(None, &one), Principal::of(None, &two));
+        assert_ne!(Principal::of(None, &one), Principal::of(None, &other));
+        let ada = UserId::new("ada");
+        assert_eq!(Principal::of(Some(&ada), &one), Principal::of(Some(&ada), &other));
+        assert_eq!(Principal::of(None, &ConnectionId::new("short")), Principal::UNKNOWN);
+    }
+}

@@ -1,0 +1,142 @@
+//! Memory usage by hub and by principal, and the rule that selects the account that has to give memory back.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::AddAssign;
+
+use super::account::{Account, HubId, Principal};
+
+/// A principal is selected before the largest hub if this multiple of its usage is more than that hub's.
+const PRINCIPAL_FACTOR: usize = 2;
+
+/// An amount of memory.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Usage {
+    /// The same as `bytes`, but with a discount on shared messages, which a single eviction does not free.
+    pub weight: usize,
+    /// Bytes, with each shared message divided evenly among its holders.
+    pub bytes: usize,
+}
+
+impl Usage {
+    /// Memory that is not shared.
+    pub fn exclusive(bytes: usize) -> Self {
+        Self { weight: bytes, bytes }
+    }
+}
+
+impl AddAssign for Usage {
+    fn add_assign(&mut self, other: Self) {
+        self.weight += other.weight;
+        self.bytes += other.bytes;
+    }
+}
+
+/// Ranks accounts. Each operation takes logarithmic time.
+#[derive(Debug, Default)]
+pub(super) struct Ledger {
+    hubs: Ranking<()>,
+    principals: Ranking<()>,
+    principals_in_hub: Ranking<HubId>,
+    hubs_of_principal: Ranking<Principal>,
+}
+
+impl Ledger {
+    /// Replaces one part of an account's usage with another.
+    pub fn change(&mut self, account: Account, from: Usage, to: Usage) {
+        let Account { hub, principal } = account;
+        self.hubs.change((), hub.0, from.bytes, to.bytes);
+        self.principals.change((), principal.0, from.bytes, to.bytes);
+        self.principals_in_hub.change(hub, principal.0, from.weight, to.weight);
+        self.hubs_of_principal.change(principal, hub.0, from.bytes, to.bytes);
+    }
+
+    /// Adds bytes that count towards a hub, but belong to principals too small to be listed.
+    pub fn add_unlisted(&mut self, hub: HubId, bytes: usize) {
+        self.hubs.change((), hub.0, 0, bytes);
+    }
+
+    /// The account that pays next.
+    ///
+    /// A dominant principal pays first, even if it is spread over many hubs. Otherwise the largest principal of the largest
+    /// hub pays, so that many small principals in one hub cannot push the cost onto another hub.
+    pub fn largest(&self) -> Option<Account> {
+        let (hub_bytes, hub) = self.hubs.largest(())?;
+        let (principal_bytes, principal) = self.principals.largest(())?;
+        let (hub, principal) = if principal_bytes.saturating_mul(PRINCIPAL_FACTOR) > hub_bytes {
+            (self.hubs_of_principal.largest(Principal(principal))?.1, principal)
+        } else {
+            (hub, self.principals_in_hub.largest(HubId(hub))?.1)
+        };
+        Some(Account { hub: HubId(hub), principal: Principal(principal) })
+    }
+}
+
+/// Sums by group and key, ordered by size within each group. Sums of zero are not stored.
+#[derive(Debug)]
+struct Ranking<G> {
+    sums: BTreeMap<(G, u64), usize>,
+    order: BTreeSet<(G, usize, u64)>,
+}
+
+impl<G> Default for Ranking<G> {
+    fn default() -> Self {
+        Self { sums: BTreeMap::new(), order: BTreeSet::new() }
+    }
+}
+
+impl<G: Copy + Ord> Ranking<G> {
+    fn change(&mut self, group: G, key: u64, from: usize, to: usize) {
+        let before = self.sums.remove(&(group, key)).unwrap_or_default();
+        self.order.remove(&(group, before, key));
+        let after = (before + to).saturating_sub(from);
+        if after > 0 {
+            self.sums.insert((group, key), after);
+            self.order.insert((group, after, key));
+        }
+    }
+
+    /// The largest sum of a group, and its key.
+    fn largest(&self, group: G) -> Option<(usize, u64)> {
+        let (_, sum, key) = self.order.range((group, 0, 0)..=(group, usize::MAX, u64::MAX)).next_back()?;
+        Some((*sum, *key))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The selected hub and principal, given each account's hub, principal and bytes.
+    fn largest(accounts: impl IntoIterator<Item = (u64, u64, usize)>) -> (u64, u64) {
+        let mut ledger = Ledger::default();
+        for (hub, principal, bytes) in accounts {
+            let account = Account { hub: HubId(hub), principal: Principal(principal) };
+            ledger.change(account, Usage::default(), Usage::exclusive(bytes));
+        }
+        let Account { hub, principal } = ledger.largest().unwrap();
+        (hub.0, principal.0)
+    }
+
+    #[test]
+    fn many_names_in_one_hub_pay_before_a_larger_principal_of_another_hub() {
+        assert_eq!(largest((0..90).map(|name| (1, name, 10)).chain([(2, 500, 100)])).0, 1);
+    }
+
+    #[test]
+    fn one_name_in_many_hubs_pays_before_the_largest_hub() {
+        assert_eq!(largest((0..90).map(|hub| (hub, 1, 10)).chain([(500, 2, 100)])).1, 1);
+    }
+
+    #[test]
+    fn a_dominant_principal_pays_before_a_larger_hub_of_small_ones() {
+        assert_eq!(largest((0..60).map(|name| (1, name, 10)).chain([(2, 500, 400)])), (2, 500));
+    }
+
+    #[test]
+    fn an_empty_account_leaves_nothing_behind() {
+        let (mut ledger, account) = (Ledger::default(), Account::application(HubId(1)));
+        ledger.change(account, Usage::default(), Usage::exclusive(5));
+        ledger.change(account, Usage::exclusive(5), Usage::default());
+        assert_eq!(format!("{ledger:?}"), format!("{:?}", Ledger::default()));
+    }
+}

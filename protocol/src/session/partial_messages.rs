@@ -1,0 +1,59 @@
+//! The table of messages and request bodies that have arrived in part, by account.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+
+use super::account::Account;
+use super::ledger::{Ledger, Usage};
+
+/// Makes the receiver of a partial message drop it.
+pub trait Abort: fmt::Debug + Send + Sync {
+    /// Must neither block nor use the memory budget.
+    fn abort(&self);
+}
+
+/// A partial message's entry. Within an account the largest sorts last, and among equals the oldest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct PartialKey {
+    pub account: Account,
+    pub bytes: usize,
+    pub number: Reverse<u64>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct PartialMessages {
+    ledger: Ledger,
+    abortable: BTreeMap<PartialKey, Arc<dyn Abort>>,
+}
+
+impl PartialMessages {
+    /// Records a new size. Returns false, and changes nothing, if the message was aborted before.
+    pub fn resize(&mut self, key: PartialKey, bytes: usize, abort: Option<&Arc<dyn Abort>>) -> bool {
+        if let Some(abort) = abort {
+            if key.bytes > 0 && self.abortable.remove(&key).is_none() {
+                return false;
+            }
+            if bytes > 0 {
+                self.abortable.insert(PartialKey { bytes, ..key }, Arc::clone(abort));
+            }
+        }
+        self.ledger.change(key.account, Usage::exclusive(key.bytes), Usage::exclusive(bytes));
+        true
+    }
+
+    /// The account that pays next.
+    pub fn largest(&self) -> Option<Account> {
+        self.ledger.largest()
+    }
+
+    /// Aborts an account's largest message and returns its bytes, or `None` if it has no abortable message.
+    pub fn abort_largest(&mut self, account: Account) -> Option<usize> {
+        let last = PartialKey { account, bytes: usize::MAX, number: Reverse(0) };
+        let key = *self.abortable.range(..=last).next_back().filter(|(key, _)| key.account == account)?.0;
+        self.abortable.remove(&key)?.abort();
+        self.ledger.change(account, Usage::exclusive(key.bytes), Usage::default());
+        Some(key.bytes)
+    }
+}

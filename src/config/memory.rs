@@ -1,0 +1,93 @@
+//! The default memory budget, derived from the memory that the process may use.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
+
+const MIB: u64 = 1 << 20;
+/// The budget's part of the machine's memory, as a divisor. The rest is for the event handlers' shares, sockets, the store
+/// and the allocator.
+const BUDGET_SHARE: u64 = 4;
+/// The budget on a system whose memory is unknown.
+const FALLBACK_BUDGET_BYTES: u64 = 512 * MIB;
+
+/// The memory that this process may use, in bytes: the lowest limit of its cgroups (v1 or v2), or the physical memory if
+/// that is less. Read once. `None` on systems without `/proc`.
+pub fn machine_memory_bytes() -> Option<u64> {
+    static BYTES: LazyLock<Option<u64>> =
+        LazyLock::new(|| memory_bytes(|path| fs::read_to_string(path).ok()));
+    *BYTES
+}
+
+pub(super) fn default_budget_bytes() -> u64 {
+    budget_bytes(machine_memory_bytes())
+}
+
+fn budget_bytes(memory_bytes: Option<u64>) -> u64 {
+    memory_bytes.map_or(FALLBACK_BUDGET_BYTES, |bytes| (bytes / BUDGET_SHARE / MIB).clamp(1, 1 << 20) * MIB)
+}
+
+fn memory_bytes(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
+    let physical = read(Path::new("/proc/meminfo")).and_then(|text| {
+        let line = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
+        line.split_whitespace().next()?.parse::<u64>().ok()?.checked_mul(1024)
+    });
+    let cgroups = read(Path::new("/proc/self/cgroup")).unwrap_or_default();
+    // No limit is written as "max" in v2, and as a huge number in v1.
+    let limits = cgroups.lines().flat_map(limit_files).filter_map(|file| read(&file)?.trim().parse().ok());
+    limits.chain(physical).min()
+}
+
+/// The files that may hold a limit, for one line of `/proc/self/cgroup`. The limits of all ancestors apply too. A container
+/// may have its own cgroup mounted as the root, which the last ancestor covers.
+fn limit_files(line: &str) -> Vec<PathBuf> {
+    let mut fields = line.splitn(3, ':').skip(1);
+    let (Some(controllers), Some(path)) = (fields.next(), fields.next()) else { return Vec::new() };
+    let names: &[&str] = match controllers {
+        "" => &["memory.max", "memory.high"],
+        _ if controllers.split(',').any(|name| name == "memory") => &["memory.limit_in_bytes"],
+        _ => &[],
+    };
+    let mount = Path::new("/sys/fs/cgroup").join(controllers);
+    let directories = Path::new(path.trim_start_matches('/')).ancestors().map(|path| mount.join(path));
+    directories.flat_map(|directory| names.iter().map(move |name| directory.join(name))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The budget in MiB on a machine with 8 GiB, these cgroups, and these files below `/sys/fs/cgroup`.
+    fn budget_mib(cgroups: &str, limits: &[(&str, &str)]) -> u64 {
+        let files = [
+            ("/proc/meminfo", "MemTotal:        8388608 kB\nMemFree: 1 kB\n"),
+            ("/proc/self/cgroup", cgroups),
+        ];
+        let read = |path: &Path| {
+            let mut files = files.iter().chain(limits);
+            files
+                .find(|(name, _)| Path::new("/sys/fs/cgroup").join(name) == path)
+                .map(|(_, text)| (*text).to_owned())
+        };
+        budget_bytes(memory_bytes(read)) / MIB
+    }
+
+    #[test]
+    fn the_budget_is_a_quarter_of_the_lowest_limit() {
+        const GIB: &str = "1073741824\n";
+        assert_eq!(budget_mib("0::/\n", &[("memory.max", "max\n")]), 2048);
+        assert_eq!(budget_mib("0::/\n", &[("memory.max", GIB)]), 256);
+        assert_eq!(budget_mib("0::/a/b\n", &[("a/b/memory.max", "max\n"), ("a/memory.max", GIB)]), 256);
+        assert_eq!(budget_mib("0::/a\n", &[("a/memory.high", GIB)]), 256);
+        let v1 = "5:cpu:/x\n4:memory:/docker/c\n0::/\n";
+        assert_eq!(budget_mib(v1, &[("memory/docker/c/memory.limit_in_bytes", GIB)]), 256);
+        assert_eq!(budget_mib(v1, &[("memory/memory.limit_in_bytes", GIB)]), 256);
+        assert_eq!(budget_mib(v1, &[("memory/memory.limit_in_bytes", "9223372036854771712\n")]), 2048);
+    }
+
+    #[test]
+    fn the_budget_is_always_a_valid_setting() {
+        assert_eq!(budget_bytes(memory_bytes(|_| None)), FALLBACK_BUDGET_BYTES);
+        assert_eq!([0, u64::MAX].map(|bytes| budget_bytes(Some(bytes))), [MIB, 1 << 40]);
+    }
+}
