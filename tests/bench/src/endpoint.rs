@@ -56,9 +56,17 @@ impl Endpoint {
     /// # Errors
     /// The clock stands before 1970.
     pub fn target_with(&self, roles: &[&str], groups: &[&str]) -> Result<String> {
+        self.target_as(None, roles, groups)
+    }
+
+    /// Like [`Endpoint::target_with`], for a user.
+    ///
+    /// # Errors
+    /// The clock stands before 1970.
+    pub fn target_as(&self, user: Option<&str>, roles: &[&str], groups: &[&str]) -> Result<String> {
         let path = format!("/client/hubs/{HUB}");
         let owned = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
-        let token = self.token(&path, None, owned(roles), owned(groups))?;
+        let token = self.token(&path, user, owned(roles), owned(groups))?;
         Ok(format!("{path}?access_token={token}"))
     }
 

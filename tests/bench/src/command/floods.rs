@@ -14,6 +14,7 @@ use crate::endpoint::{Endpoint, Purpose};
 use crate::generator::clients::Clients;
 use crate::generator::flood::kind::{Bound, Kind};
 use crate::generator::flood::newcomers::{Newcomers, Visits};
+use crate::generator::flood::subscribers::Subscribers;
 use crate::generator::flood::{Flood, Load};
 use crate::generator::steady::{SteadyLoad, SteadyPlan};
 use crate::message::{HUB, RELIABLE_JSON};
@@ -199,6 +200,7 @@ fn measure(args: &FloodsArgs, kind: Kind) -> Result<Row> {
 
     let plan = SteadyPlan { hub: HUB, rate: RATE, payload_bytes: 128 };
     let bystander = SteadyLoad::begin_as(&running.endpoint, plan, Some("bystander"))?;
+    let subscribers = kind.fills_budget().then(|| Subscribers::begin(&running.endpoint));
     // Its handshake, and the first publishes of a fresh process.
     pass(&mut idle, Duration::from_secs(1))?;
     bystander.take_waits();
@@ -209,14 +211,18 @@ fn measure(args: &FloodsArgs, kind: Kind) -> Result<Row> {
     let began = Instant::now();
     let flood = Flood::begin(&running.endpoint, kind);
     let newcomers = Newcomers::begin(&running.endpoint);
-    pass(&mut idle, args.during)?;
+    pass(&mut idle, args.during.max(kind.duration_min()))?;
     let visits = newcomers.stop()?;
     let waits = bystander.take_waits();
     let load = flood.stop()?;
     let seconds = began.elapsed().as_secs_f64();
     let peak_bytes = resident_bytes_max(running.pid()).context("the gateway ended")?;
     let during = Latency::of(waits).context("no publish of the bystander was under way")?;
-    let session_ended = bystander.stop().err().map(|error| format!("{error:#}"));
+    let session_ended = bystander
+        .stop()
+        .and(subscribers.map_or(Ok(()), Subscribers::stop))
+        .err()
+        .map(|error| format!("{error:#}"));
     let bounds = kind.bounds();
     let bounds_bytes = bounds.iter().map(|bound| bound.bytes).sum();
     Ok(Row {

@@ -1,5 +1,6 @@
 //! The kinds of floods: what each does, and which of the server's bounds are there for it.
 
+use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -61,6 +62,11 @@ pub enum Kind {
     RefusedResumes,
     /// One user connects to 250 invented hubs. Default settings, the disk store, and `ulimit -n 1024`.
     InventedHubs,
+    /// One user drops session after session, each in its own group with 250 KB waiting, while 20 subscribers keep up with
+    /// 1 MB/s. Default settings of a machine with 2 GiB. At least 15 s.
+    DroppedSessions,
+    /// One token: 166 sockets join 9,990 groups each. Subscribers, settings and duration are those of dropped-sessions.
+    ManyGroups,
 }
 
 /// A bound that is there for a kind of flood.
@@ -77,6 +83,16 @@ impl Kind {
         matches!(self, Self::RefusedResumes | Self::InventedHubs)
     }
 
+    /// Returns true if one principal fills a memory budget of 512 MiB, with subscribers among the bystanders.
+    pub fn fills_budget(self) -> bool {
+        matches!(self, Self::DroppedSessions | Self::ManyGroups)
+    }
+
+    /// The time that the flood needs to reach the limit it is aimed at, and to stay there for a while.
+    pub fn duration_min(self) -> Duration {
+        Duration::from_secs(if self.fills_budget() { 15 } else { 0 })
+    }
+
     /// Returns true if the gateway uses the disk store.
     pub fn is_on_disk(self) -> bool {
         self == Self::InventedHubs
@@ -91,6 +107,10 @@ impl Kind {
     pub fn configuration(self) -> String {
         if self.has_default_settings() {
             return String::new();
+        }
+        if self.fills_budget() {
+            // The default depends on the machine, and a large one would never be filled.
+            return format!("message_memory_bytes_max = {}\n", self.message_memory_bytes());
         }
         format!(
             "message_memory_bytes_max = {}\nhandshakes_pending_max = {HANDSHAKES_PENDING_MAX}\n\
@@ -115,6 +135,7 @@ impl Kind {
         };
         match self {
             Self::HalfSent | Self::Unread | Self::Metadata | Self::Joins => vec![memory],
+            Self::DroppedSessions | Self::ManyGroups => vec![memory],
             Self::IdleTcp | Self::Refused => vec![handshakes],
             Self::UnreadAnswers | Self::Metrics => vec![http],
             Self::SlowBodies => vec![http, bodies],
@@ -140,14 +161,20 @@ impl Kind {
             Self::Unread | Self::Metadata => "publishes",
             Self::IdleTcp | Self::RefusedResumes | Self::InventedHubs => "parts",
             Self::SlowBodies => "pieces",
+            Self::DroppedSessions => "sessions",
+            Self::ManyGroups => "x 90 joins",
             Self::Joins => "joins+leaves",
             Self::UnreadAnswers | Self::Filter | Self::Metrics | Self::Refused => "requests",
         }
     }
 
     fn message_memory_bytes(self) -> u64 {
-        // Room for the sessions that a filter looks at.
-        if self == Self::Filter { 256 * MIB } else { 64 * MIB }
+        match self {
+            // Room for the sessions that a filter looks at.
+            Self::Filter => 256 * MIB,
+            Self::DroppedSessions | Self::ManyGroups => 512 * MIB,
+            _ => 64 * MIB,
+        }
     }
 
     /// What its sockets do.
@@ -179,6 +206,8 @@ impl Kind {
             }
             Self::RefusedResumes => refused_resumes(endpoint),
             Self::InventedHubs => invented_hubs(endpoint)?,
+            Self::DroppedSessions => dropped_sessions(endpoint)?,
+            Self::ManyGroups => many_groups(endpoint)?,
         })
     }
 }
@@ -232,6 +261,47 @@ fn invented_hubs(endpoint: &Endpoint) -> Result<Script> {
     Ok(Script {
         sockets: INVENTED_HUBS,
         upgrade: Box::new(move |index| upgrades.get(index).cloned()),
+        ..http(None)
+    })
+}
+
+fn hoarder_upgrade(endpoint: &Endpoint) -> Result<String> {
+    let roles = ["webpubsub.joinLeaveGroup", "webpubsub.sendToGroup"];
+    Ok(upgrade(endpoint, &endpoint.target_as(Some("hoarder"), &roles, &[])?))
+}
+
+fn dropped_sessions(endpoint: &Endpoint) -> Result<Script> {
+    let (upgrade, data, groups) = (hoarder_upgrade(endpoint)?, "x".repeat(250_000), Cell::new(0));
+    let join_and_publish = move || {
+        let group = format!("own{}", groups.replace(groups.get() + 1));
+        let publish =
+            format!(r#"{{"type":"sendToGroup","group":"{group}","dataType":"text","data":"{data}"}}"#);
+        [message::membership("joinGroup", &group, 1), publish]
+            .map(|text| text_frame(text.as_bytes()))
+            .concat()
+    };
+    Ok(Script {
+        sockets: 64,
+        upgrade: Box::new(move |_| Some(upgrade.clone())),
+        part: Box::new(move |_, number| (number == 0).then(|| Part::now(join_and_publish()))),
+        reads: |_| false,
+        lifetime: Some(Duration::from_millis(200)),
+    })
+}
+
+fn many_groups(endpoint: &Endpoint) -> Result<Script> {
+    const JOINS_PER_PART: u64 = 90;
+    let upgrade = hoarder_upgrade(endpoint)?;
+    // Names of this length make the memberships exceed the budget.
+    let join = |number| {
+        text_frame(message::membership("joinGroup", &format!("{number:0>120}"), number + 1).as_bytes())
+    };
+    let part = |part| (part * JOINS_PER_PART..(part + 1) * JOINS_PER_PART).flat_map(join).collect();
+    let parts: Vec<Rc<[u8]>> = (0..9_990 / JOINS_PER_PART).map(part).collect();
+    Ok(Script {
+        sockets: 166,
+        upgrade: Box::new(move |_| Some(upgrade.clone())),
+        part: Box::new(move |_, number| parts.get(number as usize).cloned().map(Part::now)),
         ..http(None)
     })
 }
@@ -401,6 +471,6 @@ mod tests {
             assert!(kind.script(&endpoint).unwrap().sockets > 0, "{kind:?}");
         }
         let names: BTreeSet<_> = Kind::value_variants().iter().collect();
-        assert_eq!(names.len(), 12);
+        assert_eq!(names.len(), 14);
     }
 }

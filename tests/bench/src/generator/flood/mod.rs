@@ -5,6 +5,7 @@
 
 pub mod kind;
 pub mod newcomers;
+pub mod subscribers;
 pub mod swarm;
 
 use std::collections::BTreeMap;
