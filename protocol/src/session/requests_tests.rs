@@ -135,10 +135,15 @@ fn a_batch_that_was_in_doubt_once_never_fails_for_certain_and_the_next_begins_wi
 fn memory_of_a_burst_is_given_back() {
     let mut requests = Requests::default();
     push(&mut requests, (0..1_000).map(Some));
-    for record in requests.next_batch(|_| 0, append_all()).records {
-        requests.note(&record.key.boot, Outcome::Applied);
+    let mut answers = 0;
+    while requests.has_waiting() {
+        for record in requests.next_batch(|_| 0, append_all()).records {
+            requests.note(&record.key.boot, Outcome::Applied);
+        }
+        answers += settled(&mut requests).len();
+        requests.end_pause();
     }
-    assert_eq!(settled(&mut requests).len(), 1_000);
+    assert_eq!(answers, 1_000);
     assert!(requests.queue.capacity() <= KEPT_CAPACITY && requests.batch.capacity() <= KEPT_CAPACITY);
 }
 

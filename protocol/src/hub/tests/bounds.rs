@@ -466,8 +466,9 @@ fn the_names_of_a_sessions_groups_are_bounded_together() {
     let filler = "f".repeat(GROUP_NAMES_BYTES_MAX - count * longest_bytes);
     assert!((1..=1024).contains(&filler.len()));
     let alice = world.open("alice");
-    world.send(&alice, (0..count).map(|n| join(None, &longest(n))));
-    world.settle();
+    for n in 0..count {
+        world.ask_for(&alice, join(None, &longest(n)));
+    }
     assert_eq!(world.ask_for(&alice, join(1, &filler)), ["ack 1"], "at the limit");
     assert_eq!(world.ask_for(&alice, join(2, "x")), ["ack 2 BadRequest"]);
     assert_eq!(world.ask_for(&alice, join(3, &longest(0))), ["ack 3"], "it is in that group already");

@@ -55,3 +55,18 @@ fn usual_wildcard_roles_never_pause() {
         assert_eq!(world.reads(&client).len() < 100, pauses);
     }
 }
+
+#[test]
+fn pipelined_joins_pause_and_single_ones_never_do() {
+    let mut world = World::new();
+    let [bulk, single] = ["bulk", "single"].map(|id| world.open(id));
+    world.send(&bulk, (1..=600).map(|n| join(n, "g")));
+    for n in 1..=600 {
+        assert_eq!(world.ask_for(&single, join(n, "g")), [format!("ack {n}")]);
+    }
+    for answered in [250, 250, 100] {
+        world.settle();
+        assert_eq!(world.reads(&bulk).len(), answered);
+        world.wait_ms(PAUSE_MS);
+    }
+}

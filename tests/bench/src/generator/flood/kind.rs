@@ -65,7 +65,7 @@ pub enum Kind {
     /// One user drops session after session, each in its own group with 250 KB waiting, while 20 subscribers keep up with
     /// 1 MB/s. Default settings of a machine with 2 GiB. At least 15 s.
     DroppedSessions,
-    /// One token: 166 sockets join 9,990 groups each. Subscribers, settings and duration are those of dropped-sessions.
+    /// One token: 166 sockets join 9,990 groups each. Subscribers and settings as in dropped-sessions. At least 35 s.
     ManyGroups,
 }
 
@@ -90,7 +90,11 @@ impl Kind {
 
     /// The time that the flood needs to reach the limit it is aimed at, and to stay there for a while.
     pub fn duration_min(self) -> Duration {
-        Duration::from_secs(if self.fills_budget() { 15 } else { 0 })
+        Duration::from_secs(match self {
+            Self::DroppedSessions => 15,
+            Self::ManyGroups => 35,
+            _ => 0,
+        })
     }
 
     /// Returns true if the gateway uses the disk store.
