@@ -91,6 +91,8 @@ impl Client {
         let url = format!("{url}&awps_connection_id={id}&awps_reconnection_token={token}");
         self.socket = Some(dial(address, &url).await?);
         events.push(resumed(id));
+        // After a restart the gateway holds new messages back until the first ack. This one gives it no evidence of a loss.
+        self.send(json!({ "type": "sequenceAck", "sequenceId": 0 })).await;
         // A refused resume is closed at once, so the write may fail before the close code has been read.
         self.send(json!({ "type": "ping" })).await;
         while self.read(events).await?["type"] != "pong" {}

@@ -2,7 +2,7 @@
 //!
 //! A *scenario* fills two hubs over several restarts, and takes backups on the way. Each hub has a publisher, a subscriber that
 //! reads, and a subscriber that stays away. A *case* damages one file, starts the gateway, resumes all sessions and publishes more.
-//! The subscribers send no sequence acks after the damage, so the gateway has to detect a loss without their help.
+//! The subscribers acknowledge no message after the damage, so the gateway has to detect a loss without their help.
 //!
 //! A case passes if the checker accepts the history, and either all sessions go on or the gateway logs why they don't. A session
 //! that has ended must stay ended after another restart, and damage to one hub must not affect the other.
