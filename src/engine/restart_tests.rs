@@ -177,7 +177,7 @@ async fn a_store_that_cannot_go_on_is_reported() {
     assert!(world.engine.failed().now_or_never().is_none(), "other failures are no reason to end");
     world.control.is_fatal.store(true, Ordering::Relaxed);
     world.fail_next_publish(Certainty::Indefinite);
-    submit(&publisher, publish("ho", 2)).await;
+    submit(&publisher, publish("hi", 1)).await;
     let error = tokio::time::timeout(PATIENCE, world.engine.failed()).await.expect("a report");
     assert!(matches!(error, crate::engine::Fatal::Store(error) if error.is_fatal()));
 }

@@ -348,7 +348,9 @@ impl Scenario {
     /// Returns the gateway's last error of this case, or else its last warning.
     fn alarm(&self) -> Option<String> {
         let log = self.log();
-        let find = |sign: &str| log.lines().rfind(|line| line.contains(sign)).map(str::to_owned);
+        // Any restart of a NATS server causes that warning, so it says nothing about the damage.
+        let lines = log.lines().filter(|line| !line.contains("reconnecting"));
+        let find = |sign: &str| lines.clone().rfind(|line| line.contains(sign)).map(str::to_owned);
         ["ERROR", "WARN"].into_iter().find_map(find).or_else(|| find("oncewire: "))
     }
 
