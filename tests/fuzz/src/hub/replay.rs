@@ -9,7 +9,7 @@ use oncewire_protocol::hub::{Input, OpenId, Output, Resuming, Shard, ShardId};
 use oncewire_protocol::log::{Body, BootId, BootKey, Certainty, Key, Offset, Published, Record, Time};
 use oncewire_protocol::session::{MemoryBudget, Progress};
 use oncewire_protocol::wire::{
-    ConnectionId, GroupName, Metadata, Payload, PayloadKind, SequenceId, Subprotocol,
+    ConnectionId, GroupName, Metadata, Payload, PayloadKind, SequenceId, Subprotocol, Upstream,
 };
 
 use super::settings;
@@ -133,6 +133,8 @@ pub fn outcome(hub: &mut Shard, names: &[(String, Subprotocol)]) -> Outcome {
             }
         }
         let Some(attachment) = attachment else { continue };
+        // After a restart, new messages wait for the first ack.
+        attachment.receive(Upstream::SequenceAck { sequence_id: 0 });
         let mut read = Vec::new();
         loop {
             let mut out = BytesMut::new();
