@@ -12,7 +12,8 @@ use super::secret::{MASK, Masked};
 
 /// An absolute `http` or `https` URL. `{hub}` stands for the hub, `{event}` for the event's name, and `{file:PATH}`,
 /// `{env:NAME}` or `{credential:NAME}` for a secret, which is filled in here. `Display`, `Debug` and `Serialize` show neither
-/// the secrets nor the query.
+/// the secrets nor the query. `Display` and `Debug` are for logs, and also mask the literal segments of the path, since many
+/// webhook URLs have a token there.
 #[derive(Clone, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
 pub struct UrlTemplate {
@@ -172,13 +173,22 @@ impl fmt::Debug for EventUrl {
 
 impl fmt::Display for UrlTemplate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.shown)
+        let (scheme, rest) = self.shown.split_once("://").unwrap_or_default();
+        // A URL parser skips further slashes here.
+        let rest = rest.trim_start_matches(['/', '\\']);
+        let (host, path) = rest.split_at(rest.find(['/', '\\']).unwrap_or(rest.len()));
+        write!(f, "{scheme}://{host}")?;
+        path.split(['/', '\\']).skip(1).try_for_each(|segment| {
+            let name = segment.strip_prefix('{').and_then(|rest| rest.strip_suffix('}'));
+            let is_placeholder = name.is_some_and(|name| !name.contains('}'));
+            write!(f, "/{}", if is_placeholder || segment.is_empty() { segment } else { MASK })
+        })
     }
 }
 
 impl fmt::Debug for UrlTemplate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "UrlTemplate({})", self.shown)
+        write!(f, "UrlTemplate({self})")
     }
 }
 
@@ -301,6 +311,17 @@ mod tests {
         let url = template.of_hub("h").unwrap();
         let shown = format!("{template:?} {url:?}");
         assert!(!shown.contains("hidden") && !shown.contains("s3"), "{shown}");
+    }
+
+    #[test]
+    fn literal_segments_of_the_path_are_masked() {
+        for (text, expected) in [
+            ("http://a.example:1", "http://a.example:1"),
+            ("http://a.example/hidden/{hub}/", "http://a.example/***/{hub}/"),
+            ("http://a.example\\hidden/{hub}hidden{event}", "http://a.example/***/***"),
+        ] {
+            assert_eq!(parse(text).unwrap().to_string(), expected);
+        }
     }
 
     #[test]

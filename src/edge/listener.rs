@@ -29,6 +29,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tower::ServiceExt;
 
+use super::awaited_body;
 use super::gate::{AddressCount, Gate, Presence, Room};
 use super::origin;
 use super::patient::{OverTcp, Patience, Patient};
@@ -394,6 +395,12 @@ impl Visit {
             self.tell(TurnedAway::HttpFull);
             return refusal(TurnedAway::HttpFull);
         }
+        // Requests open hubs, which take descriptors although no connection is accepted.
+        if self.connections.gate.room() != Room::Everybody {
+            self.connections.gate.make_room();
+        }
+        let guest = Arc::clone(&self.guest);
+        let request = request.map(|body| awaited_body::watch(Body::new(body), move || guest.receives()));
         match self.connections.router.clone().oneshot(request).await {
             Ok(response) => response,
             Err(never) => match never {},

@@ -19,6 +19,7 @@
 //! | `stand_in.rs` | answers probes before there is a gateway |
 //! | `pool.rs` | a listener's connections that are no sockets, and who goes when there are too many |
 //! | `patient.rs` | how long a client may take before it is upgraded |
+//! | `awaited_body.rs` | the time in which a request waits for its body |
 //! | `turned_away.rs` | why strangers are turned away, and where that is told |
 //! | `tls/` | certificates, and TLS handshakes |
 //! | `routes.rs`, `absent.rs` | paths, the limits of the HTTP side, and what is said where nothing is |
@@ -35,6 +36,7 @@
 
 mod absent;
 mod all_sockets;
+mod awaited_body;
 mod connect_event;
 mod faults;
 mod gate;

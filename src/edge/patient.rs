@@ -46,7 +46,12 @@ impl Patience {
         match stage {
             Stage::Arriving | Stage::Reading => Some((self.head, TurnedAway::HeadTooSlow)),
             Stage::Idle => Some((self.idle, TurnedAway::Idle)),
-            Stage::Upgrading | Stage::Unbound | Stage::Asking | Stage::Stalled | Stage::Closing => None,
+            Stage::Upgrading
+            | Stage::Unbound
+            | Stage::Asking
+            | Stage::Receiving
+            | Stage::Stalled
+            | Stage::Closing => None,
         }
     }
 }

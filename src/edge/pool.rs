@@ -13,10 +13,10 @@
 //!    | answered              a first byte         |
 //!    +-----------> Idle -----------------------> Reading
 //! ```
-//! Two more stages branch off: a refused resume is Closing until its client closes too, and Asking is Stalled while the
-//! client does not read.
+//! Three more stages branch off: a refused resume is Closing until its client closes too, and Asking is Receiving while it waits
+//! for the request's body, and Stalled while the client does not read.
 //!
-//! Arriving, Upgrading and Closing are bounded together, and so are Asking, Stalled, Idle and Reading. Every stage that waits
+//! Arriving, Upgrading and Closing are bounded together, and so are all others but Unbound. Every stage that waits
 //! for the client is silent. When there are too many connections, the address with the most silent ones loses its oldest.
 //! All others wait for the gateway, and never go; where there are only such, newcomers wait.
 
@@ -52,6 +52,8 @@ pub(super) enum Stage {
     Stalled,
     /// Its resume was refused with a close frame, and its client has not closed yet.
     Closing,
+    /// The body of its request has not arrived in full.
+    Receiving,
 }
 
 /// What is bounded together.
@@ -62,7 +64,7 @@ enum Class {
 }
 
 impl Stage {
-    const ALL: [Self; 8] = [
+    const ALL: [Self; 9] = [
         Self::Arriving,
         Self::Upgrading,
         Self::Unbound,
@@ -71,13 +73,14 @@ impl Stage {
         Self::Reading,
         Self::Stalled,
         Self::Closing,
+        Self::Receiving,
     ];
 
     fn class(self) -> Option<Class> {
         match self {
             Self::Arriving | Self::Upgrading | Self::Closing => Some(Class::Arriving),
             Self::Unbound => None,
-            Self::Asking | Self::Idle | Self::Reading | Self::Stalled => Some(Class::Kept),
+            Self::Asking | Self::Idle | Self::Reading | Self::Stalled | Self::Receiving => Some(Class::Kept),
         }
     }
 
@@ -263,16 +266,20 @@ impl Pool {
         state.arriving.silent.len() + state.kept.silent.len()
     }
 
-    /// Since descriptors are short, sends the connection away that has been silent for longest, those first that have never
-    /// asked for anything; false if none is silent.
+    /// Dismisses a silent connection because descriptors are short; false if none is silent. It comes from the class in which
+    /// one address has the most, or else a flood of kept connections would make newcomers displace each other.
     pub(super) fn dismiss_oldest(&self) -> bool {
         let reason = TurnedAway::SilentWhileShort;
         let mut state = self.state.lock();
+        let largest = |places: &Places| places.silent.largest().map(|(count, _)| count);
+        if largest(&state.kept) > largest(&state.arriving) {
+            return self.dismiss_oldest_of(&mut state, Class::Kept, reason);
+        }
         let is_dismissed = self.dismiss_oldest_of(&mut state, Class::Arriving, reason);
         if is_dismissed {
             self.freed.notify_one();
         }
-        is_dismissed || self.dismiss_oldest_of(&mut state, Class::Kept, reason)
+        is_dismissed
     }
 }
 
@@ -285,6 +292,9 @@ pub(super) struct Guest {
 
 /// A connection that is on its way to an upgrade. Once this is dropped, it takes no place any more.
 pub(super) struct Upgrading(Arc<Guest>);
+
+/// A connection that waits for the body of its request, until this is dropped.
+pub(super) struct Receiving(Arc<Guest>);
 
 impl Guest {
     /// Where it is.
@@ -316,6 +326,14 @@ impl Guest {
         }
         self.asks();
         None
+    }
+
+    /// Its request has to wait for its body.
+    pub(super) fn receives(self: Arc<Self>) -> Receiving {
+        if self.turn().stage() == Stage::Asking {
+            self.change(Stage::Receiving);
+        }
+        Receiving(self)
     }
 
     /// It has its answer, which is no upgrade. False if it can't be kept for another request.
@@ -402,6 +420,14 @@ impl Drop for Guest {
         state.leave(entry.address, entry.stage, entry.since);
         drop(state);
         self.tell_freed(entry.stage, None);
+    }
+}
+
+impl Drop for Receiving {
+    fn drop(&mut self) {
+        if self.0.turn().stage() == Stage::Receiving {
+            self.0.change(Stage::Asking);
+        }
     }
 }
 
@@ -519,6 +545,17 @@ mod tests {
         assert!(!other.asks(), "it reads again");
         deaf.set_stalled(true);
         assert!(other.asks() && is_dismissed(&deaf));
+    }
+
+    #[test]
+    fn a_request_can_be_displaced_only_while_it_waits_for_its_body() {
+        let pool = Pool::new(10, 1);
+        let [slow, other] = std::array::from_fn(|_| enter(&pool).unwrap());
+        assert!(slow.asks());
+        drop(Arc::clone(&slow).receives());
+        assert!(!other.asks());
+        let _receiving = Arc::clone(&slow).receives();
+        assert!(other.asks() && is_dismissed(&slow));
     }
 
     #[test]

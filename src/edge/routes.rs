@@ -2,26 +2,24 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicIsize, Ordering};
 use std::time::{Duration, Instant};
 
-use axum::error_handling::HandleErrorLayer;
+use axum::Router;
 use axum::extract::{Request, State};
 use axum::http::{HeaderValue, Method, StatusCode, Uri, request};
 use axum::middleware::{Next, from_fn, from_fn_with_state, map_response};
 use axum::response::{IntoResponse, Response};
 use axum::routing::any;
-use axum::{BoxError, Router};
-use tower::limit::GlobalConcurrencyLimitLayer;
-use tower::load_shed::LoadShedLayer;
 use tower::{Layer as _, ServiceBuilder, ServiceExt as _};
 use tower_http::cors::{AllowHeaders, AllowOrigin, CorsLayer};
 use url::Url;
 
-use super::{Shared, absent, upgrade_answer};
+use super::{Shared, absent, awaited_body, upgrade_answer};
 use crate::config::Current;
 use crate::telemetry::{Counters, Episode, Reason as _, RequestShed};
 
-/// Requests of the API that are worked on at once; further ones are answered 503.
+/// Requests of the API that are worked on at once, without those that wait for their bodies; further ones are answered 503.
 const API_REQUESTS_MAX: usize = 1024;
 /// The same of the demo, whose requests need no token.
 const DEMO_REQUESTS_MAX: usize = 64;
@@ -81,24 +79,42 @@ pub(super) fn limited(
         full: Episode::new("HTTP requests are refused: too many at once", too_many.text()),
         slow: Episode::new("HTTP requests are given up: they took too long", too_many.text()),
     });
-    let slow = Arc::clone(&shedding);
-    let within = move |request: Request, next: Next| {
-        let slow = Arc::clone(&slow);
+    let working = Arc::new(AtomicIsize::new(0));
+    let within = move |mut request: Request, next: Next| {
+        let (shedding, working) = (Arc::clone(&shedding), Arc::clone(&working));
         async move {
+            let (_place, before) = Adjustment::add(Arc::clone(&working), 1);
+            if usize::try_from(before).is_ok_and(|before| before >= requests_max) {
+                return shedding.full();
+            }
+            // The API reads a body only after it has checked the token. Until the body is there, the request is limited like
+            // any silent connection, and can be displaced.
+            if matches!(too_many, RequestShed::Api) {
+                request =
+                    request.map(|body| awaited_body::watch(body, move || Adjustment::add(working, -1).0));
+            }
             let answer = tokio::time::timeout(timeout, next.run(request)).await;
-            answer.unwrap_or_else(|_| slow.timed_out())
+            answer.unwrap_or_else(|_| shedding.timed_out())
         }
     };
-    let full = move |_: BoxError| {
-        let shedding = Arc::clone(&shedding);
-        async move { shedding.full() }
-    };
-    let layers = ServiceBuilder::new()
-        .layer(HandleErrorLayer::new(full))
-        .layer(LoadShedLayer::new())
-        .layer(GlobalConcurrencyLimitLayer::new(requests_max))
-        .layer(from_fn(within));
-    operations.layer(layers)
+    operations.layer(from_fn(within))
+}
+
+/// A change of a counter that is undone when this is dropped.
+struct Adjustment(Arc<AtomicIsize>, isize);
+
+impl Adjustment {
+    /// Also returns the value before the change.
+    fn add(counter: Arc<AtomicIsize>, amount: isize) -> (Self, isize) {
+        let before = counter.fetch_add(amount, Ordering::Relaxed);
+        (Self(counter, amount), before)
+    }
+}
+
+impl Drop for Adjustment {
+    fn drop(&mut self) {
+        self.0.fetch_sub(self.1, Ordering::Relaxed);
+    }
 }
 
 /// Lets pages of the listed origins read answers. A token comes in a header that a page sets by itself, so no cookie or

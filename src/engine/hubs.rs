@@ -284,13 +284,13 @@ impl Engine {
         if is_allowed { self.check_room(hubs) } else { Err(HubUnavailable::TooMany(max)) }
     }
 
-    /// Waits for room for a hub that exists and that no client is opening, as at the start of the gateway. If all open hubs
-    /// have sessions it exceeds the limit, because this hub may have sessions too.
-    async fn wait_for_room(&self, name: &HubName) {
+    /// Waits for room for a hub that exists and that no client is opening, as at the start of the gateway, and counts it as
+    /// open. If no hub can be closed, one that `may_have_sessions` exceeds the limit, and any other is refused.
+    async fn wait_for_room(&self, name: &HubName, may_have_sessions: bool) -> Result<(), HubUnavailable> {
         let queue = {
             let hubs = self.0.hubs.lock();
             if hubs.open.contains(name) {
-                return;
+                return Ok(());
             }
             Arc::clone(&hubs.start_queue)
         };
@@ -304,7 +304,11 @@ impl Engine {
                 let eviction = eviction.inspect(|_| evictions.start += 1);
                 match eviction.or_else(|| must_wait.then(|| hubs.any_work()).flatten()) {
                     Some(work) => work,
-                    None => return hubs.open.insert(name),
+                    None if may_have_sessions || hubs.open.has_room(None) => {
+                        hubs.open.insert(name);
+                        return Ok(());
+                    }
+                    None => return Err(HubUnavailable::TooMany(hubs.open.max())),
                 }
             };
             // It has told what went wrong.
@@ -473,6 +477,9 @@ impl Engine {
                 if want == Want::Any {
                     hubs.open.insert(name);
                 }
+                if want == Want::Existing && matches!(entry.phase, Phase::Closed) {
+                    return Ok(Found::Busy(self.begin(name, entry, Engine::reopen_hub)));
+                }
                 let is_used = want != Want::Sessions;
                 Ok(Found::Busy(self.begin(name, entry, |engine, name| engine.start_hub(name, is_used))))
             }
@@ -506,9 +513,15 @@ impl Engine {
         work
     }
 
+    /// Starts a closed hub for a command of the application, within the limit on open hubs.
+    async fn reopen_hub(self, name: HubName) -> Result<(), HubUnavailable> {
+        self.wait_for_room(&name, false).await.inspect_err(|_| self.set_phase(&name, Phase::Closed))?;
+        self.start_hub(name, true).await
+    }
+
     /// `is_used` is whether that is a use of it.
     async fn start_hub(self, name: HubName, is_used: bool) -> Result<(), HubUnavailable> {
-        self.wait_for_room(&name).await;
+        self.wait_for_room(&name, true).await?;
         let start = {
             let hubs = self.0.hubs.lock();
             hubs.entries.get(&name).map(|entry| (entry.boot, Arc::clone(&entry.repeated)))

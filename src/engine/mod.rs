@@ -79,6 +79,9 @@ use recent_ends::RecentEnds;
 use shard::Command;
 use storage_monitor::StorageMonitor;
 
+/// The memory of a session that has no socket, groups or messages, roughly.
+const SESSION_OVERHEAD_BYTES: usize = 2048;
+
 /// Inputs that wait for a shard; at the bound their senders wait.
 const INBOX_INPUTS_MAX: usize = 1024;
 /// How often a new session tries to evict another one of its user. Concurrent ones compete for the places that come free.
@@ -196,7 +199,7 @@ impl Engine {
         counters: Arc<Counters>,
     ) -> Self {
         let bytes_max = usize::try_from(config.message_memory_bytes_max).unwrap_or(usize::MAX);
-        let budget = Arc::new(MemoryBudget::new(bytes_max));
+        let budget = Arc::new(MemoryBudget::with_session_overhead(bytes_max, SESSION_OVERHEAD_BYTES));
         Self(Arc::new(EngineState {
             node: config.node().zip(store.cluster()).map(|(name, cluster)| Node::new(name, cluster, boot)),
             current: Current::new(Arc::clone(&config)),

@@ -4,14 +4,14 @@ use axum::body::Body;
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use oncewire_protocol::log::{Audience, Selection, Sent};
-use oncewire_protocol::wire::GroupName;
+use oncewire_protocol::wire::{GroupName, UserId};
 
 use super::body::{self, Bulk, Media};
 use super::error::RestError;
 use super::query::Query;
 use super::route::{self, Call, Kind};
 use super::{DUPLICATE, REPEATABLE_ID, Request, Rest, audit, listing, repetition, tokens};
-use crate::engine::{Action, CommandError, Done};
+use crate::engine::{Action, CommandError, Commanded, Done, Principal};
 
 /// Carries out an operation.
 pub(super) async fn run(
@@ -166,11 +166,14 @@ async fn carry_out(
 ) -> Result<Result<Done, CommandError>, RestError> {
     let hub = &request.call.hub;
     let key = repetition::key(request, &rest.config.hub(hub.as_str()), body)?;
+    let commanded = rest.engine.hub_to_command(hub).await?;
     // What a repeatable request came to is remembered in its hub, also where nobody is.
-    if request.repeatable.is_some() {
-        return Ok(rest.engine.hub_to_join(hub).await?.ask(action, key).await);
+    if request.repeatable.is_some() && matches!(commanded, Commanded::Nobody) {
+        let principal = Principal::new(request.caller.user().map(UserId::new).as_ref(), None);
+        rest.engine.make_room_for_hub(hub, principal).await?;
+        return Ok(rest.engine.hub_for(hub, principal).await?.ask(action, key).await);
     }
-    Ok(rest.engine.hub_to_command(hub).await?.ask(action, key).await)
+    Ok(commanded.ask(action, key).await)
 }
 
 fn answer(request: &Request, outcome: Result<Done, CommandError>) -> Result<Response, RestError> {

@@ -55,7 +55,7 @@ fn handlers_change_with_the_file_while_the_gateway_runs_and_a_wrong_file_changes
         std::fs::write(&file, text).unwrap();
     };
     let (first, second) = (application("402 Payment Required"), application("403 Forbidden"));
-    handler(&format!("http://{first}/{{event}}?code={{env:HOOK_CODE}}&more=s3cret"));
+    handler(&format!("http://{first}/hook-s3cret/{{event}}?code={{env:HOOK_CODE}}&more=s3cret"));
     let arguments = ["serve", "--access-key", KEY, "--listen", "127.0.0.1:0", "--config"];
     let mut command = oncewire(&arguments);
     command.arg(&file).args(["--log", "debug"]).env("HOOK_CODE", "of-the-env");

@@ -131,6 +131,19 @@ async fn one_token_in_many_groups_made_connects_and_joins_fail_for_everybody() {
 }
 
 #[tokio::test]
+async fn dropped_sessions_that_hold_nothing_count_against_the_budget() {
+    let (served, _file) = Served::with_settings("message_memory_bytes_max = 1048576").await;
+    let mut sessions = 0;
+    while let Some(socket) = served.reliable("mallory").await {
+        socket.cut();
+        sessions += 1;
+        assert!(sessions < 1_000, "the attacker is never refused");
+    }
+    assert!(sessions > 400, "one tenant may use the whole budget");
+    served.reliable("bystander").await.unwrap().done(join("g", 1)).await;
+}
+
+#[tokio::test]
 async fn many_small_partial_messages_kept_large_messages_of_others_out() {
     let (served, _file) = served().await;
     // The first 100,000 bytes of a masked text frame of 110,000.

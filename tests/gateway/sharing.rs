@@ -1,6 +1,7 @@
 //! Connections and open hubs are shared fairly: one client that takes all it can locks nobody out.
 
 use std::net::SocketAddr;
+use std::time::SystemTime;
 
 use futures_util::future::join_all;
 use tempfile::TempDir;
@@ -60,6 +61,18 @@ async fn expect_served(address: SocketAddr, hub: &str, user: &str) -> Socket {
     socket.done(publish("g", 1, "hello")).await;
     assert_eq!(Ask::new(address, "GET", "/livez").send().await.status, 200);
     socket
+}
+
+fn send_path(hub: &str) -> String {
+    format!("/api/hubs/{hub}/:send")
+}
+
+fn bearer(address: SocketAddr, hub: &str) -> String {
+    format!("Bearer {}", Token::bare().sign(&format!("http://{address}{}", send_path(hub))))
+}
+
+fn send_to_all(address: SocketAddr, hub: &str) -> Ask {
+    Ask::new(address, "POST", &send_path(hub)).header("authorization", &bearer(address, hub))
 }
 
 #[tokio::test]
@@ -193,4 +206,94 @@ async fn one_user_leaves_some_of_hubs_max_to_others() {
     let held = take_all(gateway.address(), "inventor", |number| format!("invented{number}")).await;
     assert_eq!(held.len(), 16);
     expect_served(gateway.address(), "new", "bystander").await;
+}
+
+#[tokio::test]
+async fn slow_request_bodies_lock_nobody_out() {
+    // More bodies than the API works on at once, and more than there are descriptors.
+    for (descriptors_max, bodies) in [(2048, 1100), (200, 250)] {
+        rlimit::increase_nofile_limit(u64::MAX).unwrap();
+        let data = TempDir::new().unwrap();
+        let served = on_disk(descriptors_max, &data).await;
+        let address = served.address;
+        let head = format!(
+            "POST {} HTTP/1.1\r\nHost: {address}\r\nAuthorization: {}\r\nContent-Length: 9\r\nExpect: 100-continue\r\n\r\n",
+            send_path("flooded"),
+            bearer(address, "flooded"),
+        );
+        let mut flood = Vec::new();
+        for _ in 0..bodies {
+            let mut stream = TcpStream::connect(address).await.unwrap();
+            stream.write_all(head.as_bytes()).await.unwrap();
+            // The interim answer shows that the gateway waits for the body.
+            soon(stream.read_exact(&mut [0; 12])).await.unwrap();
+            flood.push(stream);
+        }
+        assert_eq!(send_to_all(address, HUB).body("hello").send().await.status, 202);
+        expect_served(address, HUB, "bystander").await;
+    }
+}
+
+#[tokio::test]
+async fn idle_connections_that_hold_all_descriptors_are_displaced_before_newcomers() {
+    let data = TempDir::new().unwrap();
+    let served = on_disk(200, &data).await;
+    let ask = async |stream: &mut TcpStream| {
+        stream.write_all(HEALTH.as_bytes()).await.unwrap();
+        let mut status = [0; 12];
+        soon(stream.read_exact(&mut status)).await.unwrap();
+        assert_eq!(&status, b"HTTP/1.1 200");
+    };
+    let mut flood = Vec::new();
+    let mut slow_newcomer = None;
+    for number in 0..230 {
+        let mut stream = TcpStream::connect(served.address).await.unwrap();
+        if number == 220 {
+            slow_newcomer = Some(stream);
+        } else {
+            ask(&mut stream).await;
+            flood.push(stream);
+        }
+    }
+    ask(&mut slow_newcomer.unwrap()).await;
+}
+
+#[tokio::test]
+async fn repeatable_requests_to_invented_hubs_lock_nobody_out() {
+    let data = TempDir::new().unwrap();
+    let served = on_disk(256, &data).await;
+    let address = served.address;
+    let first_sent = httpdate::fmt_http_date(SystemTime::now());
+    let mut created = 0;
+    for number in 0..60 {
+        let send = send_to_all(address, &format!("invented{number}")).header("repeatability-request-id", "1");
+        created +=
+            usize::from(send.header("repeatability-first-sent", &first_sent).send().await.status == 202);
+    }
+    assert!((16..=20).contains(&created), "one caller alone got {created} hubs");
+    let mut bystanders = Vec::new();
+    for number in 0..8 {
+        bystanders.push(expect_served(address, &format!("new{number}"), &format!("bystander{number}")).await);
+    }
+}
+
+#[tokio::test]
+async fn requests_reopen_closed_hubs_only_within_the_limit() {
+    let data = TempDir::new().unwrap();
+    let served = on_disk(100, &data).await;
+    let address = served.address;
+    connect(address, "closed", "a").await.unwrap().close(1000).await;
+    // All four hubs that may be open.
+    let mut held = Vec::new();
+    soon(async {
+        while held.len() < 4 {
+            held.extend(
+                connect(address, &format!("hub{}", held.len()), &format!("user{}", held.len())).await,
+            );
+        }
+    })
+    .await;
+    assert_eq!(send_to_all(address, "closed").send().await.status, 503);
+    held.remove(0).close(1000).await;
+    soon(async { while send_to_all(address, "closed").send().await.status != 202 {} }).await;
 }

@@ -3,10 +3,11 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
+use tokio::net::{TcpListener, TcpStream};
 
 use crate::support::*;
 use crate::telling::{Lines, Told, metric_at};
@@ -30,6 +31,29 @@ async fn connections(told: &Told, count: usize) -> Vec<TcpStream> {
     connections
 }
 
+/// A `connect` handler of the hub `guarded` that never answers, and its settings.
+async fn silent_handler() -> (TcpListener, String) {
+    let handler = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let settings = format!(
+        "[[hubs.guarded.event_handlers]]\nurl_template = 'http://{}/'\nsystem_events = ['connect']\n\
+         abuse_protection = false\nretry_after_seconds = []\n",
+        handler.local_addr().unwrap()
+    );
+    (handler, settings)
+}
+
+/// Asks for an upgrade in the hub `guarded`, and returns the gateway's connection to the handler.
+async fn wait_for_handler(stream: &mut TcpStream, handler: &TcpListener, user: &str) -> TcpStream {
+    let address = stream.peer_addr().unwrap();
+    let token = Token::user(user).sign(&format!("http://{address}/client/hubs/guarded"));
+    let head = format!(
+        "GET /client/hubs/guarded?access_token={token} HTTP/1.1\r\nHost: {address}\r\nConnection: Upgrade\r\n\
+         Upgrade: websocket\r\nSec-WebSocket-Version: 13\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n"
+    );
+    stream.write_all(head.as_bytes()).await.unwrap();
+    soon(handler.accept()).await.unwrap().0
+}
+
 async fn closed(stream: &mut TcpStream) {
     let mut said = Vec::new();
     let _ = soon(stream.read_to_end(&mut said)).await;
@@ -39,29 +63,29 @@ async fn closed(stream: &mut TcpStream) {
 #[tokio::test]
 async fn clients_that_were_refused_for_want_of_descriptors_were_in_no_line() {
     const REFUSED: usize = 18;
-    let told = Told::start_with(Some(128), "").await;
+    let (handler, settings) = silent_handler().await;
+    let told = Told::start_with(Some(128), &settings).await;
+    let address = told.address();
+    // Sockets alone never take the last descriptors. A client that waits for a handler takes two.
+    let mut waiting = Vec::new();
+    for (number, mut stream) in connections(&told, 40).await.into_iter().enumerate() {
+        waiting.push(wait_for_handler(&mut stream, &handler, &format!("waiting{number}")).await);
+        waiting.push(stream);
+    }
+    // On some systems the gateway counts its descriptors only once a second.
+    tokio::time::sleep(Duration::from_secs(1)).await;
     let (mut inside, mut refused) = (Vec::new(), 0);
-    // Sockets never take the last descriptors. Requests whose bodies are still to come do.
-    let (address, target) = (told.address(), "/api/hubs/chat/:send?api-version=2024-12-01");
-    let head = format!(
-        "POST {target} HTTP/1.1\r\nHost: {address}\r\nAuthorization: Bearer {}\r\nContent-Type: text/plain\r\n\
-         Content-Length: 1\r\nExpect: 100-continue\r\n\r\n",
-        Token::bare().sign(&format!("http://{address}{target}"))
-    );
     while refused < REFUSED {
-        let mut stream = TcpStream::connect(address).await.unwrap();
-        stream.write_all(head.as_bytes()).await.unwrap();
-        let mut status = [0; 12];
-        soon(stream.read_exact(&mut status)).await.unwrap();
-        if &status == b"HTTP/1.1 100" {
-            inside.push(stream);
-        } else {
-            assert_eq!(&status, b"HTTP/1.1 503");
-            refused += 1;
+        match Connector::new(address).token(&Token::user(&format!("user{}", inside.len()))).open().await {
+            Ok(socket) => inside.push(socket),
+            Err(refusal) => {
+                assert_eq!(refusal, Refused(503));
+                refused += 1;
+            }
         }
         assert!(inside.len() < 128, "more connections than descriptors");
     }
-    drop(inside);
+    drop((inside, waiting));
     // Until the gateway has closed them too, whoever asks is refused, and counted.
     while Ask::new(told.address(), "GET", "/livez").send().await.status == 503 {
         refused += 1;
@@ -107,17 +131,16 @@ async fn silent_connections_that_go_for_others_were_in_no_line() {
 #[tokio::test]
 async fn requests_beyond_the_connections_that_are_being_answered_were_in_no_line() {
     let operator = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-    let config = format!("http_connections_max = 2\ndemo = true\nadmin_listen = \"{operator}\"");
-    let told = Told::start(&config).await;
+    let (handler, settings) = silent_handler().await;
+    let told =
+        Told::start(&format!("http_connections_max = 2\nadmin_listen = \"{operator}\"\n{settings}")).await;
     let address = told.address();
-    let mut slow = connections(&told, 2).await;
-    for stream in &mut slow {
-        let head = demo_request_head(address).replace("\r\n\r\n", "\r\nExpect: 100-continue\r\n\r\n");
-        stream.write_all(head.as_bytes()).await.unwrap();
-        // From then on it is being answered.
-        let mut begun = [0; 12];
-        soon(stream.read_exact(&mut begun)).await.unwrap();
-        assert_eq!(&begun, b"HTTP/1.1 100");
+    let mut slow = Vec::new();
+    for mut stream in connections(&told, 2).await {
+        // An upgrade that follows another request keeps the place of that one.
+        stream.write_all(b"HEAD /api/health HTTP/1.1\r\nHost: h\r\n\r\n").await.unwrap();
+        slow.push(wait_for_handler(&mut stream, &handler, "ann").await);
+        slow.push(stream);
     }
     for _ in 0..3 {
         let answer = Ask::new(address, "GET", "/api/health").send().await;

@@ -55,6 +55,8 @@ pub struct MemoryBudget {
 struct Process {
     /// State that records on their way into the log will add, in bytes.
     reserved_bytes: AtomicUsize,
+    /// Charged for each session on top of its state.
+    session_overhead_bytes: usize,
     state_accounts: Mutex<StateAccounts>,
     partial_bytes: AtomicUsize,
     partial_messages: Mutex<PartialMessages>,
@@ -87,6 +89,13 @@ impl MemoryBudget {
     /// A budget of this many bytes.
     pub fn new(bytes_max: usize) -> Self {
         Self::within(bytes_max, HubId::default(), None)
+    }
+
+    /// A budget that also charges `overhead_bytes` for each session, so that empty sessions cannot pile up without limit.
+    pub fn with_session_overhead(bytes_max: usize, overhead_bytes: usize) -> Self {
+        let mut budget = Self::new(bytes_max);
+        budget.process = Arc::new(Process { session_overhead_bytes: overhead_bytes, ..Process::default() });
+        budget
     }
 
     /// The budget to give to the shards of one hub, so that their memory is accounted to that hub.
@@ -394,6 +403,7 @@ impl SessionCharge {
 
     /// Says how much the session keeps now.
     pub fn set(&mut self, bytes: usize) {
+        let bytes = bytes + self.budget.process.session_overhead_bytes;
         if bytes.abs_diff(self.bytes) >= CHARGE_STEP_BYTES {
             self.change_to(bytes);
         }
