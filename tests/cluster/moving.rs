@@ -3,6 +3,9 @@
 use std::path::Path;
 use std::process::Command;
 
+use std::time::Duration;
+
+use futures_util::future::join_all;
 use rustix::process::Signal;
 
 use crate::nodes::*;
@@ -144,4 +147,33 @@ async fn a_frozen_gateway_whose_name_was_taken_ends_when_it_wakes() {
     ann.expect_cut().await;
     assert!(frozen.expect_exit(3).await.contains("the cluster went on without this gateway"));
     bob.expect_quiet().await;
+}
+
+#[tokio::test]
+async fn of_simultaneous_resumes_at_three_gateways_exactly_one_lives() {
+    let cluster = Cluster::start();
+    let ((a, b), c) = tokio::join!(cluster.pair(), cluster.node("c"));
+    let identity = a.reliable("ann").await.identity();
+    for round in 1..=count(30, 200) as u64 {
+        let sockets = join_all([&a, &b, &c].map(|node| node.recover(&identity))).await;
+        // A socket may answer before the last resume is in the log, so only the second request counts.
+        let sockets = those_that_answer(sockets, 2 * round).await;
+        assert_eq!(those_that_answer(sockets, 2 * round + 1).await.len(), 1, "round {round}");
+    }
+}
+
+/// Sends a request on each socket, and returns the sockets that answer it. The others must have been cut.
+async fn those_that_answer(sockets: Vec<Socket>, ack_id: u64) -> Vec<Socket> {
+    let mut alive = Vec::new();
+    for mut socket in sockets {
+        socket.try_send(say(ack_id, "alive").to_string().into(), Duration::from_secs(60)).await;
+        loop {
+            match socket.next().await {
+                Event::Message(ack) if ack["ackId"] == ack_id => break alive.push(socket),
+                Event::Message(_) => {}
+                other => break assert_eq!(other, Event::Dropped),
+            }
+        }
+    }
+    alive
 }

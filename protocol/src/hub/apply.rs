@@ -48,6 +48,9 @@ impl Shard {
             verdict = Verdict::PassedOver(PassedOver::Condition);
         }
         if verdict == Verdict::TakesEffect {
+            if let Some(key) = session {
+                self.cut_if_overtaken(record, key);
+            }
             // Those that were restored with the record's effect have it.
             chosen.retain(|key| !self.is_covered(*key, offset));
             if let Some(effect) = Effect::of(record, before, &mut chosen) {

@@ -7,12 +7,15 @@
 //! A gateway may lag behind the log, and not know that the client has been elsewhere meanwhile. What it sends is true all the
 //! same. But requests of the other gateway's older socket would be executed after those of this one. So requests and acks
 //! wait for an `Attached` that was proposed after their socket came.
+//!
+//! If another gateway's `Attached` is applied during that wait, the socket stays: its own record comes later in the log and will
+//! cut the other socket. It is cut only if that record fails, or if a request of the other socket is executed first.
 
 use std::collections::btree_map::Entry;
 
 use super::owner::Purpose;
 use super::{OpenError, Resuming, SessionKey, Shard};
-use crate::log::{Body, Time};
+use crate::log::{Body, Record, Time};
 use crate::wire::{ConnectionId, Subprotocol};
 
 /// An `Attached` record on its way. A session has one at most.
@@ -66,6 +69,11 @@ impl Shard {
     ) {
         let Some(Attaching { waiting, has_newer }) = self.attaching.remove(connection_id) else { return };
         let key = self.held_here(connection_id);
+        if key.is_none()
+            && let Some(&lost) = self.by_connection_id.get(connection_id)
+        {
+            self.give_up_socket(lost);
+        }
         match (waiting, outcome) {
             // The record may have named another subprotocol than the newer socket does.
             (Some(waiting), Ok(()) | Err(OpenError::Refused)) if has_newer => self.resume(now, waiting),
@@ -80,12 +88,40 @@ impl Shard {
         self.moving.changed.extend(key);
     }
 
-    /// Whether a session is held here, and the log has yet to say that its socket is the newest.
+    /// Returns true if the session is held here or has a socket here, and the log has yet to confirm that socket as the newest.
     pub(super) fn is_unconfirmed(&self, key: SessionKey) -> bool {
         self.sessions.get(key).is_some_and(|session| {
             self.attaching.contains_key(&session.identity.connection_id)
-                && session.hold.is_held_by(self.proposer.boot())
+                && (session.hold.is_held_by(self.proposer.boot()) || session.outbox.lock().is_attached())
         })
+    }
+
+    /// Cuts an unconfirmed socket when the session's new holder executes a request. The requests that wait here may be older.
+    pub(super) fn cut_if_overtaken(&mut self, record: &Record, key: SessionKey) {
+        let (session, author) = (&self.sessions[key], record.key.boot.boot);
+        if author != self.proposer.boot()
+            && self.attaching.contains_key(&session.identity.connection_id)
+            && session.hold.is_all_of(author)
+            && !matches!(record.body, Body::Attached { .. })
+        {
+            self.give_up_socket(key);
+        }
+    }
+
+    /// While another gateway holds the session, that one acknowledges the batch. An unconfirmed socket must not hear it again.
+    pub(super) fn discard_answers_given_elsewhere(&mut self, key: SessionKey) {
+        let session = &mut self.sessions[key];
+        if !session.hold.is_held_by(self.proposer.boot()) {
+            while let Some(settled) = session.requests.settle_next(&session.window) {
+                session.outbox.lock().settle_requests(1, settled.bytes);
+            }
+        }
+    }
+
+    fn give_up_socket(&mut self, key: SessionKey) {
+        self.sessions[key].outbox.lock().let_go_of_socket();
+        self.drop_waiting(key);
+        self.moving.changed.push(key);
     }
 
     /// The session, if this boot holds it.

@@ -105,7 +105,7 @@ impl Shard {
             }
             Some(_) | None => {}
         }
-        let is_here = boot == self.proposer.boot();
+        let keeps_socket = boot == self.proposer.boot() || self.is_unconfirmed(key);
         if !self.change_hold(key, |hold| hold.attach(boot, offset)) {
             return;
         }
@@ -114,7 +114,7 @@ impl Shard {
         let mut outbox = session.outbox.lock();
         // Its client may have acknowledged more than the log says.
         outbox.restored();
-        if !is_here {
+        if !keeps_socket {
             outbox.let_go_of_socket();
         }
         drop(outbox);
@@ -209,9 +209,9 @@ impl Shard {
     }
 
     fn follow_hold(&mut self, now: Time, key: SessionKey) {
-        let me = self.proposer.boot();
+        let (me, is_unconfirmed) = (self.proposer.boot(), self.is_unconfirmed(key));
         let Some(session) = self.sessions.get_mut(key).filter(|_| self.is_live) else { return };
-        if !session.hold.is_held_by(me) {
+        if !session.hold.is_held_by(me) && !is_unconfirmed {
             // An end that is decided may still count: its record says.
             if let Phase::Finishing(_) = session.phase {
                 session.phase = Phase::Live;

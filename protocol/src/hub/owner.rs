@@ -316,7 +316,7 @@ impl Shard {
     /// was the last.
     pub(super) fn answer_settled(&mut self, now: Time, key: SessionKey) {
         if self.is_unconfirmed(key) {
-            return;
+            return self.discard_answers_given_elsewhere(key);
         }
         let Some(session) = self.sessions.get_mut(key) else { return };
         let mut outbox = session.outbox.lock();
@@ -486,6 +486,7 @@ impl Shard {
             }
             Some(Proposal { purpose: Purpose::Attach(connection_id), .. }) => {
                 self.attaching_settled(now, &connection_id, Err(OpenError::Unavailable));
+                self.follow_holds(now);
             }
             Some(Proposal { purpose: Purpose::Command { command, .. }, record, .. }) => {
                 self.command_settled(command, record.key.request, Err(CommandError::Unavailable));

@@ -396,6 +396,11 @@ impl Outbox {
         true
     }
 
+    /// Returns true if an ack that failed [`Outbox::check_sequence_ack`] still fails it.
+    pub fn rejects_sequence_ack(&mut self, id: SequenceId) -> bool {
+        self.resume_check.as_mut().is_some_and(|check| !check.accepts(id))
+    }
+
     /// Handles a sequence ack from this socket.
     pub fn sequence_ack(&mut self, epoch: AttachEpoch, id: SequenceId) {
         if !self.is_current(epoch) {

@@ -290,6 +290,7 @@ impl Session {
         self.retry_order.take_if(|order| order.is_over(now));
         let Self { requests, identity, permissions, groups, window, outbox, retry_order, .. } = self;
         let batch = requests.batch_number() + 1;
+        let outbox = &*outbox;
         let mut unmarked = Some(outbox);
         let judge = Judge {
             connection_id: &identity.connection_id,
@@ -303,10 +304,11 @@ impl Session {
             if close.is_some() {
                 return Slot::Answer(None);
             }
-            if matches!(message, Upstream::SequenceAck { .. }) {
+            if let Upstream::SequenceAck { sequence_id } = message {
                 // Only one that failed its check becomes a request. As such it has waited until this gateway is known to be
-                // the session's owner, so a gateway that lags behind a move never gets here.
-                close = Some(Close::UNKNOWN_SEQUENCE_ID);
+                // the session's owner. The check is repeated, because the gateway may have lagged behind a move.
+                close =
+                    outbox.lock().rejects_sequence_ack(*sequence_id).then_some(Close::UNKNOWN_SEQUENCE_ID);
                 return Slot::Answer(None);
             }
             let fingerprinted = |ack_id| AckKey { ack_id, fingerprint: Fingerprint::of(message) };

@@ -4,7 +4,7 @@ use super::cluster::*;
 use super::harness::*;
 use crate::hub::holding::RELEASES_PER_RECORD_MAX;
 use crate::hub::{Action, CommandError, Done, Holds, HubSettings, Input};
-use crate::log::{Audience, Body, EndReason, IdempotencyKey, RequestName, Selection};
+use crate::log::{Audience, Body, Certainty, EndReason, IdempotencyKey, RequestName, Selection};
 use crate::session::OutboxLimits;
 
 fn with_handlers(nodes: usize) -> Cluster {
@@ -34,8 +34,92 @@ fn a_gateway_that_lagged_let_a_request_overtake_one_of_an_older_socket() {
     let back = cluster[A].resume(&alice);
     cluster[A].send(&back, [publish(2, "g", "second")]);
     cluster.settle();
-    assert_eq!(cluster[A].reads(&back), ["cut"]);
-    assert_eq!(cluster[B].reads(&bob), [""; 0], "neither is executed: the client sends both again");
+    assert_eq!(cluster[B].reads(&at_b), ["cut"]);
+    assert_eq!(cluster[A].reads(&back), ["1 second", "ack 2"]);
+    assert_eq!(cluster[B].reads(&bob), ["1 second"], "the request of the older socket is not executed");
+}
+
+#[test]
+fn simultaneous_resumes_leave_exactly_one_socket_in_any_order() {
+    const RESUMES: usize = 4;
+    for seed in 0..2_000 {
+        let mut rolls = (0_u64..).map(|n| xxhash_rust::xxh3::xxh3_64_with_seed(&n.to_le_bytes(), seed));
+        let mut below = |bound: u64| (rolls.next().unwrap() % bound) as usize;
+        let mut cluster = Cluster::new(3);
+        let alice = cluster.open(A, "alice");
+        let mut opens = Vec::new();
+        while opens.len() < RESUMES {
+            match (below(3), below(4)) {
+                (node, 0) => opens.push((node, cluster.come(node, &alice))),
+                (node, 1) if cluster[node].waiting() > 0 => drop(cluster.land(node)),
+                (node, _) => cluster.read(node),
+            }
+        }
+        cluster.settle();
+        let mut alive = 0;
+        for (node, open) in opens {
+            let Ok(attachment) = cluster[node].opened.remove(&open).unwrap() else { continue };
+            let socket = Client { id: alice.id.clone(), attachment };
+            if cluster[node].reads(&socket) != ["cut"] {
+                alive += 1;
+                cluster[node].send(&socket, [publish(1, "g", "alive")]);
+                cluster.settle();
+                assert_eq!(cluster[node].reads(&socket), ["1 alive", "ack 1"], "seed {seed}");
+            }
+        }
+        assert_eq!(alive, 1, "seed {seed}");
+    }
+}
+
+#[test]
+fn an_unconfirmed_socket_does_not_repeat_an_ack_that_another_gateway_gave() {
+    let mut cluster = Cluster::new(2);
+    let alice = cluster.open(A, "alice");
+    cluster[A].send(&alice, [publish(1, "other", "once")]);
+    let at_b = move_unnoticed(&mut cluster, &alice);
+    cluster.land(A);
+    cluster.read(B);
+    assert_eq!(cluster[B].reads(&at_b), ["ack 1"]);
+    let back = cluster[A].resume(&alice);
+    cluster[A].send(&back, [publish(2, "other", "next")]);
+    cluster.settle();
+    assert_eq!(cluster[A].reads(&back), ["ack 2"]);
+}
+
+#[test]
+fn an_unconfirmed_socket_is_cut_if_its_record_fails() {
+    let mut cluster = Cluster::new(2);
+    let alice = cluster.open(A, "alice");
+    let at_a = cluster[A].resume(&alice);
+    cluster[A].send(&at_a, [publish(1, "g", "dropped")]);
+    let at_b = move_unnoticed(&mut cluster, &alice);
+    cluster.read(A);
+    cluster[A].fail(Certainty::Definite);
+    cluster[B].send(&at_b, [publish(2, "g", "here")]);
+    cluster.settle();
+    assert_eq!(cluster[A].reads(&at_a), ["cut"]);
+    assert_eq!(cluster[B].reads(&at_b), ["1 here", "ack 2"]);
+}
+
+#[test]
+fn an_unconfirmed_socket_is_cut_if_a_later_request_was_executed_elsewhere() {
+    let mut cluster = Cluster::new(3);
+    let (alice, bob) = (cluster.open(C, "alice"), cluster.open(C, "bob"));
+    cluster.come(A, &alice);
+    cluster.land(A);
+    cluster.read(A);
+    let at_a = cluster[A].resume(&alice);
+    cluster[A].send(&at_a, [publish(1, "g", "earlier")]);
+    let at_b = move_unnoticed(&mut cluster, &alice);
+    cluster[B].send(&at_b, [publish(2, "g", "later")]);
+    cluster.read(C);
+    for node in [C, B] {
+        cluster.land(node);
+        cluster.read_all();
+    }
+    cluster.settle();
+    assert_eq!(cluster[A].reads(&at_a), ["cut"]);
+    assert_eq!(cluster[C].reads(&bob), ["1 later"]);
 }
 
 #[test]
