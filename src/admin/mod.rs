@@ -113,6 +113,9 @@ impl Health {
             // Still 200: a balancer must let clients resume, because their acks are what frees the space.
             return (code, Some(Report { status: "full", ..report.unwrap_or_default() }));
         }
+        if engine.is_isolated_by_full_storage() {
+            return (code, report.map(|report| Report { status: "full", ..report }));
+        }
         (code, report)
     }
 }

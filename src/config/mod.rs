@@ -195,12 +195,13 @@ pub struct Config {
     pub nats_prefix: String,
 
     /// The monitoring ports of the NATS servers, such as `http://n1:8222`. A start checks there that they run with
-    /// `sync_interval: always`. Default none. A gateway needs one for each of [`Config::nats_urls`], unless
-    /// [`Config::allow_unchecked_sync`] is set.
+    /// `sync_interval: always`, and a running gateway watches their free storage. Default none. A gateway needs one for each of
+    /// [`Config::nats_urls`], unless [`Config::allow_unchecked_sync`] is set.
     pub nats_monitor_urls: Vec<String>,
 
     /// Lets a gateway start without [`Config::nats_monitor_urls`]. Default `false`. Danger: NATS servers without
-    /// `sync_interval: always` lose acknowledged messages when the power fails.
+    /// `sync_interval: always` lose acknowledged messages when the power fails, and servers that reach their `max_file_store`
+    /// stall until it is raised.
     pub allow_unchecked_sync: bool,
 
     /// How large a hub's stream in NATS may grow, in bytes. Default 8 GiB, 1 MiB to 1 TiB. At the bound publishes are refused

@@ -21,6 +21,9 @@ pub trait Cluster: Send + Sync + 'static {
     /// answer never makes it larger.
     fn clock_skew_ms(&self) -> Option<i64>;
 
+    /// Returns true if the store has no space left even for heartbeats. That affects all gateways alike.
+    fn is_out_of_space(&self) -> bool;
+
     /// The state of the servers and streams, for people.
     fn report(&self) -> BoxFuture<'static, Result<ClusterReport, StoreError>>;
 }
@@ -45,6 +48,8 @@ pub struct ClusterReport {
     pub version: String,
     /// The streams that answered.
     pub streams: Vec<StreamReport>,
+    /// The storage limit that makes gateways refuse publishes, if there is one.
+    pub full: Option<String>,
     /// What is wrong. Each text says what to do.
     pub problems: Vec<String>,
 }

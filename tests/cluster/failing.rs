@@ -146,3 +146,42 @@ async fn everything_waits_for_an_election_and_nothing_fails() {
     assert_eq!(bob.settle().await, [message(1, "room", "ann", "during")]);
     assert!(!(a.log() + &b.log()).contains("declared gone"));
 }
+
+#[tokio::test]
+async fn a_gateway_leaves_a_nats_server_that_has_lost_its_routes() {
+    let mut cluster = Cluster::on(Nats::start(3).unwrap(), "");
+    let a = cluster.node("a").await;
+    let mut ann = a.reliable("ann").await;
+    let has_gateway =
+        |index| cluster.nats.monitor_page(index, "connz").is_ok_and(|page| page.contains("\"oncewire\""));
+    let cut = (0..3).cycle().take(300).find(|index| has_gateway(*index)).unwrap();
+    let b = Node::start(cluster.serve("b").args(["--nats-url", &cluster.nats.urls()[(cut + 1) % 3]])).await;
+    let mut bob = b.reliable("bob").await;
+    // An election would hide the fault, because nobody is suspected while it lasts.
+    for stream in ["OW_CLUSTER", "OW_H_chat"] {
+        while cluster.nats.leader_of(stream).unwrap() == cut {
+            cluster.nats.request(&format!("$JS.API.STREAM.LEADER.STEPDOWN.{stream}"), "").unwrap();
+        }
+    }
+    cluster.nats.cut_routes(cut).unwrap();
+    until(async || {
+        cluster.nats.monitor_page(cut, "routez").is_ok_and(|page| page.contains("\"num_routes\": 0"))
+    })
+    .await;
+
+    until(async || ann.ask(say(1, "still here")).await == success(1)).await;
+    bob.expect(message(1, "room", "ann", "still here")).await;
+    // Each starts at a random server.
+    let is_named = format!("NATS server n{cut} does not answer");
+    let status = async || {
+        let output = soon(cluster.command(&["cluster", "status"]).output()).await.unwrap();
+        assert!(!output.stdout.is_empty(), "{}", String::from_utf8_lossy(&output.stderr));
+        String::from_utf8(output.stdout).unwrap()
+    };
+    until(async || status().await.contains(&is_named)).await;
+    for text in futures_util::future::join_all((0..6).map(|_| status())).await {
+        assert!(!text.contains(&format!("seen through NATS server n{cut}")), "{text}");
+    }
+    ann.done(say(2, "and later")).await;
+    assert!(!(a.log() + &b.log()).contains("declared gone"));
+}

@@ -7,6 +7,7 @@
 //! | `starting` | what a start refuses, and what it finds |
 //! | `failing` | gateways and servers that are killed, frozen or cut off |
 //! | `losses` | streams that are deleted or rolled back |
+//! | `full` | NATS storage that runs full |
 //! | `events` | what the event handler hears at moves, deaths and restarts |
 //! | `rest` | the REST API at any gateway |
 //! | `log` | `oncewire log` |
@@ -25,6 +26,7 @@ mod support;
 
 mod events;
 mod failing;
+mod full;
 mod log;
 mod losses;
 mod moving;

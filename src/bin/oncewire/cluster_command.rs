@@ -29,7 +29,7 @@ pub fn run(Cluster::Status(access): &Cluster) -> Result<(), Failure> {
     let config = access.config().map_err(usage)?;
     let runtime = crate::runtime::on_this_thread().map_err(runtime_failure)?;
     let (gateways, report) = runtime.block_on(observe(&config)).map_err(Failure::Runtime)?;
-    let problems = [report.problems.clone(), problems_of(&gateways)].concat();
+    let problems = [report.problems.clone(), problems_of(&gateways, report.full.as_deref())].concat();
     print(&text(&config.nats_prefix, &gateways, &report, &problems))?;
     if problems.is_empty() { Ok(()) } else { Err(Failure::Said(1)) }
 }
@@ -55,9 +55,14 @@ async fn listen(log: &dyn Log) -> Result<Gateways, StoreError> {
     Ok(gateways)
 }
 
-fn problems_of(gateways: &Gateways) -> Vec<String> {
+/// `full` names the limit of NATS that is reached, if any.
+fn problems_of(gateways: &Gateways, full: Option<&str>) -> Vec<String> {
     let mut problems = Vec::new();
-    if !gateways.values().any(|status| ["ready", "damaged"].contains(&status.health.as_str())) {
+    let reported = gateways.values().any(|status| status.health == "full");
+    if let Some(limit) = full.or(reported.then_some("the gateways' logs name the limit")) {
+        problems
+            .push(format!("storage is full, and publishes are refused until the logs are trimmed: {limit}"));
+    } else if !gateways.values().any(|status| ["ready", "damaged"].contains(&status.health.as_str())) {
         problems.push("no gateway is ready: start one, or look at the logs of those that run. Without a quorum of NATS servers none can be heard".to_owned());
     }
     let missed: BTreeSet<_> = gateways.values().flat_map(|status| &status.misses).collect();
@@ -183,6 +188,7 @@ mod tests {
         let with = |health: &str| NodeStatus { health: health.to_owned(), ..NodeStatus::default() };
         for (status, said) in [
             (with("stopping"), None),
+            (with("full"), Some("storage is full")),
             (with("damaged"), Some("b can't start a hub")),
             (NodeStatus { clock_skew_ms: -2_000, lag_records: LAG_RECORDS_MAX, ..with("starting") }, None),
             (NodeStatus { clock_skew_ms: -2_100, ..with("ready") }, Some("b is -2.1 s off")),
@@ -191,7 +197,7 @@ mod tests {
         ] {
             let gateways = [("a", with("ready")), ("b", status)]
                 .map(|(name, status)| (NodeName::new(name).unwrap(), status));
-            let problems = problems_of(&gateways.into());
+            let problems = problems_of(&gateways.into(), None);
             assert_eq!(problems.len(), said.iter().len(), "{problems:?}");
             assert!(said.is_none_or(|said| problems[0].contains(said)), "{problems:?}");
         }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use futures_util::stream::StreamExt;
 use oncewire_protocol::cluster::{Evacuation, PROBE_MS, SendAway};
-use oncewire_protocol::log::{Beat, Body, BootId, NodeStatus, Proposer, RECORD_VERSION, Record};
+use oncewire_protocol::log::{Beat, Body, BootId, NodeStatus, Proposer, RECORD_VERSION, Record, Time};
 use tokio::time::{sleep, timeout};
 
 use super::losses::restart_lost_hubs;
@@ -141,6 +141,7 @@ impl Task<'_> {
         if skew_ms.unsigned_abs() > CLOCK_SKEW_MS_MAX {
             return Err(Fatal::ClockApart(skew_ms));
         }
+        let mut out_of_space_at = Time::default();
         loop {
             let (now, skew_ms) = (engine.0.clock.now(), node.clock_skew_ms());
             let isolated_since = node.liveness.lock().isolated_since(now);
@@ -157,7 +158,12 @@ impl Task<'_> {
                     "sessions can't move: gateways have different reconnection secrets. Look at `oncewire cluster status`"
                 );
             }
-            if let Some(order) = evacuation.poll(now, isolated_since) {
+            // No other gateway can take the clients while NATS is out of space, so that time does not count.
+            if node.cluster.is_out_of_space() {
+                out_of_space_at = now;
+            }
+            if let Some(order) = evacuation.poll(now, isolated_since.map(|since| since.max(out_of_space_at)))
+            {
                 if order == SendAway::All {
                     tracing::warn!(
                         "still isolated: closing all sockets, so that their clients try another gateway"
@@ -175,6 +181,9 @@ impl Task<'_> {
             return;
         }
         match (self.node.standing.send_replace(standing), standing) {
+            (_, Standing::Isolated) if self.node.cluster.is_out_of_space() => tracing::warn!(
+                "not ready: the storage of NATS is so full that heartbeats fail. Look at `oncewire cluster status`"
+            ),
             (_, Standing::Isolated) => tracing::warn!(
                 "isolated, and not ready: NATS can't be reached, or has no quorum. Look at `oncewire cluster status`"
             ),

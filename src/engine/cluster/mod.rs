@@ -137,6 +137,11 @@ impl Engine {
         self.standing() == Some(Standing::Isolated)
     }
 
+    /// Returns true if the gateway is isolated because the store has no space for its heartbeats.
+    pub fn is_isolated_by_full_storage(&self) -> bool {
+        self.is_isolated() && self.0.node.as_ref().is_some_and(|node| node.cluster.is_out_of_space())
+    }
+
     /// Whether a gateway with another reconnection secret runs. Then a token that is refused here may be good there.
     pub fn secrets_differ(&self) -> bool {
         self.0.node.as_ref().is_some_and(|node| node.roster.lock().secrets_differ())

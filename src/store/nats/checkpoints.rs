@@ -13,11 +13,16 @@ use tokio::sync::Mutex;
 use super::connection::ANSWER_WAIT;
 use super::errors::{Result, damaged, definite, in_doubt};
 use super::set::{PART_HEADER_BYTES, PIECE_BYTES, PIECE_HEADER_BYTES, Set, pieces};
+use super::space::Write;
 use super::stream::{READ_BYTES, Stream};
 use crate::store::{Checkpoint, CheckpointChange, StoreError};
 
 /// A set is not rewritten before that saves so many bytes.
 pub(super) const SLACK_BYTES: usize = 4 << 20;
+/// In a small store the slack is this fraction of its capacity instead, so that the sets of many hubs can't fill it.
+const SLACK_DIVISOR: u64 = 1024;
+/// Copies up to this size count as an ordinary checkpoint write, so that one idle session can't block the trim of a full store.
+const FEW_COPIES_BYTES: usize = 64 << 10;
 /// Pieces in flight. Few, because the lanes share the connection.
 const PIECES_IN_FLIGHT: usize = 4;
 /// How often the sets are read before a missing write counts as damage. It may have been purged during the reading.
@@ -83,6 +88,10 @@ impl Sets {
             other => other.insert(self.writer_of(term).await?),
         };
         self.prepare(writer).await.map_err(|error| definite(error.cause))?;
+        let (space, (write, bytes)) = (&self.stream.connection.space, classify(&changes));
+        space.measure_if_due().await;
+        space.check(write, bytes)?;
+        let reservation = space.reserve(bytes);
         let (hub, mut ends_round) = (CheckpointKey::Hub.to_string(), false);
         for change in &changes {
             match change {
@@ -95,6 +104,8 @@ impl Sets {
         }
         self.begin_write(writer, false, changes);
         self.finish_write(writer).await.map_err(in_doubt)?;
+        space.note_stored(write, bytes);
+        drop(reservation);
         // The caller trims the log after a round, so the earlier writes must still be there.
         if ends_round && self.terms().await.map_err(in_doubt)?.get(&term) < Some(&writer.messages) {
             return Err(in_doubt(self.damage()));
@@ -123,9 +134,15 @@ impl Sets {
     /// Finishes a write that failed, and rewrites the set if it has grown too much.
     async fn prepare(&self, writer: &mut Writer) -> Result<()> {
         self.finish_write(writer).await?;
-        if writer.stored_bytes <= 2 * writer.live_bytes + SLACK_BYTES {
+        let space = &self.stream.connection.space;
+        let slack = (space.capacity() / SLACK_DIVISOR).min(SLACK_BYTES as u64) as usize;
+        // A rewrite that does not fit can wait: the deletes that shrink the set must still get through.
+        if writer.stored_bytes <= 2 * writer.live_bytes + slack
+            || space.check(Write::Checkpoint, writer.live_bytes).is_err()
+        {
             return Ok(());
         }
+        let _reservation = space.reserve(writer.live_bytes);
         let set = self.read(writer.term).await?.filter(|set| set.number == writer.number);
         let parts = set.ok_or_else(|| self.damage())?.parts.into_iter();
         (writer.stored_bytes, writer.messages) = (0, 0);
@@ -213,4 +230,20 @@ impl Sets {
             format!("checkpoints under {} are missing or damaged. {advice}", self.subject),
         )
     }
+}
+
+/// Returns the kind and the approximate size of a write.
+fn classify(changes: &[CheckpointChange]) -> (Write, usize) {
+    let (mut copied, mut size) = (0, 0);
+    for change in changes {
+        let (CheckpointChange::Save { key, .. } | CheckpointChange::Delete { key }) = change;
+        size += PART_HEADER_BYTES + key.len();
+        if let CheckpointChange::Save { bytes, .. } = change {
+            size += bytes.len();
+            if matches!(CheckpointKey::parse(key), Some(CheckpointKey::Message(_))) {
+                copied += bytes.len();
+            }
+        }
+    }
+    (if copied > FEW_COPIES_BYTES { Write::Copies } else { Write::Checkpoint }, size)
 }

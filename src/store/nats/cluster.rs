@@ -3,18 +3,19 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_nats::Request;
+use async_nats::{Client, Request};
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt};
 use futures_util::stream::{self, StreamExt};
 use oncewire_protocol::log::BootId;
 
 use super::connection::Connection;
-use super::errors::Result;
+use super::errors::{Result, unreachable};
 use super::fitness;
 use super::layout::Kind;
 use super::log::NatsLog;
 use super::losses::Losses;
+use super::space::Write;
 use super::stream::{Info, Stream};
 use crate::store::{
     Cluster, ClusterReport, Log, Probe, ReplicaReport, StoreError, StoreErrorCause, StreamReport,
@@ -34,9 +35,17 @@ pub(super) struct NatsCluster {
 impl NatsCluster {
     /// Answers the probes for a boot, and those for any gateway, until the log of beats is closed.
     pub async fn answer_probes(&self, boot: BootId) -> Result<()> {
-        let own = self.connection.subscribe(self.probe_subject(Some(boot))).await?;
-        let any = self.connection.subscribe(self.probe_subject(None)).await?;
-        let (client, feed) = (self.connection.client.clone(), Arc::clone(&self.beats.feed));
+        self.answer_probes_on(&self.connection.client, boot).await?;
+        for standby in &self.connection.standbys {
+            self.answer_probes_on(&standby.client, boot).await?;
+        }
+        Ok(())
+    }
+
+    async fn answer_probes_on(&self, client: &Client, boot: BootId) -> Result<()> {
+        let own = client.subscribe(self.probe_subject(Some(boot))).await.map_err(unreachable)?;
+        let any = client.subscribe(self.probe_subject(None)).await.map_err(unreachable)?;
+        let (client, feed) = (client.clone(), Arc::clone(&self.beats.feed));
         let mut probes =
             stream::select(own, any).take_until(async move { feed.until(|_| None::<()>).await }.boxed());
         tokio::spawn(async move {
@@ -85,6 +94,10 @@ impl Cluster for NatsCluster {
         self.beats.feed.state.lock().clock_skew_ms
     }
 
+    fn is_out_of_space(&self) -> bool {
+        self.connection.space.is_exhausted()
+    }
+
     fn report(&self) -> BoxFuture<'static, Result<ClusterReport>> {
         let (connection, losses) = (Arc::clone(&self.connection), Arc::clone(&self.losses));
         async move {
@@ -107,8 +120,18 @@ async fn report(connection: Arc<Connection>) -> Result<ClusterReport> {
         other => other.to_string(),
     };
     let problems = fitness::problems(&connection).await.into_iter().map(text).collect();
-    let mut report =
-        ClusterReport { server: server.server_name, version: server.version, streams: Vec::new(), problems };
+    connection.space.measure_all().await;
+    let full = connection.space.check(Write::Publish, 0).err().map(|error| match error.cause {
+        StoreErrorCause::Full(what) => what,
+        other => other.to_string(),
+    });
+    let mut report = ClusterReport {
+        server: server.server_name,
+        version: server.version,
+        streams: Vec::new(),
+        full,
+        problems,
+    };
     let kinds: Vec<_> = [Kind::Beats, Kind::Keys, Kind::Checkpoints]
         .into_iter()
         .chain(hubs.into_iter().map(Kind::Hub))
@@ -136,13 +159,18 @@ fn add_stream(report: &mut ClusterReport, Stream { connection, name }: &Stream, 
     let problems = &mut report.problems;
     problems.extend(kind.check_settings(&connection.settings, &info).err().map(|error| error.to_string()));
     let is_led = info.is_from_leader();
-    if !is_led {
+    // A server that is out of space stops replicating, which looks as if it were down.
+    let is_explained = connection.space.is_exhausted();
+    if !is_led && !is_explained {
         problems.push(format!(
             "stream {name} has no leader: if this lasts over 10 s, start the NATS servers that are down"
         ));
     }
-    for replica in
-        info.cluster.replicas.iter().filter(|replica| is_led && (replica.offline || !replica.is_heard()))
+    for replica in info
+        .cluster
+        .replicas
+        .iter()
+        .filter(|replica| is_led && (replica.offline || !(replica.is_heard() || is_explained)))
     {
         let problem = format!(
             "NATS server {} does not answer: bring it back, and stop no other until then",

@@ -1,11 +1,12 @@
-//! The one connection to NATS: requests, and which of their failures are certain. It knows no particular stream.
+//! The main connection to NATS: requests, and which of their failures are certain. It knows no particular stream.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use async_nats::connection::State;
 use async_nats::{
-    Client, ConnectErrorKind, ConnectOptions, Event, HeaderMap, Message, Request, RequestErrorKind,
-    Subscriber,
+    Client, ConnectErrorKind, ConnectOptions, Event, HeaderMap, Message, ReconnectToServer, Request,
+    RequestErrorKind, ServerAddr, Subscriber,
 };
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -17,6 +18,7 @@ use tokio::time::{sleep, timeout};
 
 use super::errors::{Result, definite, in_doubt, unfit, unreachable};
 use super::settings::{NatsSettings, Patience};
+use super::space::Space;
 use crate::store::{StoreError, StoreErrorCause};
 
 /// Messages that may wait in one subscription. The client drops further ones, and the feed reads them again.
@@ -27,8 +29,8 @@ pub(super) const ANSWER_WAIT: Duration = Duration::from_secs(2);
 pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(40);
 /// The client leaves a server that is silent for three of these.
 const PING_INTERVAL: Duration = Duration::from_secs(1);
-/// A server that answers pings may still be cut off from the others. It is left when nothing has worked for so long.
-const USELESS_SERVER_WAIT: Duration = Duration::from_secs(5);
+/// The pause before a standby dials its server again.
+const STANDBY_RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// The part of `max_payload` that is left for headers, in bytes.
 const HEADERS_BYTES: usize = 1024;
 
@@ -84,21 +86,57 @@ impl From<Refusal> for StoreError {
     }
 }
 
+/// An idle connection to one URL (see `failover.rs`).
+#[derive(Clone)]
+pub(super) struct Standby {
+    pub address: ServerAddr,
+    pub client: Client,
+}
+
+/// The server that the main connection dials next. Without one, the client picks at random.
+#[derive(Clone, Default)]
+pub(super) struct NextServer(Arc<Mutex<Option<ServerAddr>>>);
+
+impl NextServer {
+    pub fn set(&self, address: ServerAddr) {
+        *self.0.lock() = Some(address);
+    }
+
+    fn install(&self, options: ConnectOptions) -> ConnectOptions {
+        let next = self.clone();
+        options.reconnect_to_server_callback(move |pool, _| {
+            let chosen = next.0.lock().take().and_then(|next| {
+                pool.into_iter()
+                    .find(|server| (server.addr.host(), server.addr.port()) == (next.host(), next.port()))
+            });
+            std::future::ready(chosen.map(|server| ReconnectToServer { addr: server.addr, delay: None }))
+        })
+    }
+}
+
 pub(super) struct Connection {
     pub client: Client,
     pub settings: NatsSettings,
     pub patience: Patience,
     /// Changes when the connection is lost or made.
     pub changes: watch::Receiver<()>,
-    failing_since: Mutex<Option<Instant>>,
+    pub standbys: Vec<Standby>,
+    pub space: Arc<Space>,
+    pub next_server: NextServer,
+    /// Changes when a leader was not reached. It names that leader's stream, if the request had one.
+    pub failures: watch::Sender<Option<String>>,
 }
 
 impl Connection {
     /// Connects. From then on the client reconnects by itself, for ever.
     pub async fn open(settings: NatsSettings, patience: Patience) -> Result<Self> {
         let (changed, changes) = watch::channel(());
-        let client = retry(patience.give_up, || dial(&settings, changed.clone())).await?;
-        Ok(Self { client, settings, patience, changes, failing_since: Mutex::default() })
+        let next_server = NextServer::default();
+        let client = retry(patience.give_up, || dial(&settings, &next_server, changed.clone())).await?;
+        let (standbys, failures) = (dial_standbys(&settings).await?, watch::Sender::default());
+        let space = Arc::new(Space::new(client.clone(), &settings));
+        space.measure().await;
+        Ok(Self { client, settings, patience, changes, standbys, space, next_server, failures })
     }
 
     pub fn is_connected(&self) -> bool {
@@ -117,7 +155,7 @@ impl Connection {
 
     /// Repeats an operation while its failure may pass, for longer than an election takes.
     pub async fn patiently<T, F: Future<Output = Result<T>>>(&self, attempt: impl FnMut() -> F) -> Result<T> {
-        retry(self.patience.give_up, attempt).await
+        retry(self.patience.give_up, attempt).await.map_err(|error| self.space.explain(error))
     }
 
     pub async fn subscribe(&self, subject: String) -> Result<Subscriber> {
@@ -148,14 +186,17 @@ impl Connection {
         expected: u32,
     ) -> Result<Option<T>> {
         let body = if body.is_null() { Bytes::new() } else { body.to_string().into() };
-        match self.exchange(&format!("$JS.API.{operation}"), Request::new().payload(body), ANSWER_WAIT).await
+        let outcome = match self
+            .exchange(&format!("$JS.API.{operation}"), Request::new().payload(body), ANSWER_WAIT)
+            .await
         {
             Ok(Ok(answer)) => Ok(Some(answer)),
             Ok(Err(refusal)) if refusal.code == expected => Ok(None),
             // Each call may be repeated, so doubt does not matter.
             Ok(Err(refusal)) => Err(definite(StoreError::from(refusal).cause)),
             Err(error) => Err(definite(error.cause)),
-        }
+        };
+        outcome.inspect_err(|error| self.note_failure(None, error))
     }
 
     /// Makes one attempt to store a message, and returns its sequence. A definite failure has stored nothing.
@@ -171,26 +212,17 @@ impl Connection {
             seq: u64,
         }
         let request = headers.into_iter().fold(Request::new().payload(bytes), Request::headers);
-        let ack: Ack = self.exchange(subject, request, wait).await??;
-        self.note_success();
-        Ok(ack.seq)
+        let outcome = self.exchange::<Ack>(subject, request, wait).await?.map_err(StoreError::from);
+        if outcome.as_ref().err().is_none_or(StoreError::is_full) {
+            self.space.set_rejecting(outcome.is_err());
+        }
+        outcome.map(|ack| ack.seq)
     }
 
-    /// A leader was heard through this server.
-    pub fn note_success(&self) {
-        *self.failing_since.lock() = None;
-    }
-
-    /// A leader was not heard. If that has lasted too long, another server is tried.
-    pub async fn note_failure(&self) {
-        let is_useless = {
-            let mut since = self.failing_since.lock();
-            *since = since.or(Some(Instant::now())).filter(|_| self.is_connected());
-            since.take_if(|since| since.elapsed() >= USELESS_SERVER_WAIT).is_some()
-        };
-        if is_useless && self.settings.replicas > 1 {
-            // If this fails, the client is reconnecting already.
-            let _ = timeout(RETRY_PAUSE, self.client.force_reconnect()).await;
+    /// Reports a failed request to a stream's leader. If another server reaches that leader, the connection moves there.
+    pub fn note_failure(&self, stream: Option<&str>, error: &StoreError) {
+        if error.may_pass() {
+            self.failures.send_replace(stream.map(str::to_owned));
         }
     }
 
@@ -207,11 +239,7 @@ impl Connection {
         let nobody = || {
             unreachable(format!("no server answers {subject}: are most of the servers up, with JetStream?"))
         };
-        let answer = self.request(subject, request, wait).await.and_then(|answer| answer.ok_or_else(nobody));
-        if answer.is_err() {
-            self.note_failure().await;
-        }
-        let answer = answer?.payload;
+        let answer = self.request(subject, request, wait).await?.ok_or_else(nobody)?.payload;
         let unreadable =
             |error| in_doubt(unreachable(format!("the answer to {subject} can't be read: {error}")));
         match serde_json::from_slice::<Outcome>(&answer).map_err(unreadable)?.error {
@@ -239,14 +267,55 @@ async fn retry<T, F: Future<Output = Result<T>>>(
     }
 }
 
-async fn dial(settings: &NatsSettings, changed: watch::Sender<()>) -> Result<Client> {
+/// The options that the main connection and the standbys share.
+async fn options(settings: &NatsSettings) -> Result<ConnectOptions> {
     let mut options = ConnectOptions::new()
         .name("oncewire")
         // What servers advertise may bypass a proxy, or be out of reach.
         .ignore_discovered_servers()
         .ping_interval(PING_INTERVAL)
         .connection_timeout(ANSWER_WAIT)
-        .max_reconnects(None)
+        .max_reconnects(None);
+    if let Some(path) = &settings.credentials {
+        let unusable = |error| unfit(format!("nats_credentials {} can't be used: {error}", path.display()));
+        options = options.credentials_file(path).await.map_err(unusable)?;
+    }
+    if let Some((user, password)) = settings.user_and_password.clone() {
+        options = options.user_and_password(user, password);
+    }
+    if let Some(path) = settings.tls_ca.clone() {
+        options = options.add_root_certificates(path).require_tls(true);
+    }
+    Ok(options)
+}
+
+/// Starts to connect to each URL in the background, unless there is only one server.
+async fn dial_standbys(settings: &NatsSettings) -> Result<Vec<Standby>> {
+    let mut standbys = Vec::new();
+    if settings.replicas == 1 && settings.urls.len() == 1 {
+        return Ok(standbys);
+    }
+    for address in settings.urls.iter().filter_map(|url| url.parse::<ServerAddr>().ok()) {
+        let options = options(settings)
+            .await?
+            .name("oncewire standby")
+            .retry_on_initial_connect()
+            .reconnect_delay_callback(|attempts| STANDBY_RETRY_PAUSE * u32::from(attempts > 1));
+        // Only a bad setting fails here, and the main connection has reported that.
+        if let Ok(client) = options.connect(address.clone()).await {
+            standbys.push(Standby { address, client });
+        }
+    }
+    Ok(standbys)
+}
+
+async fn dial(
+    settings: &NatsSettings,
+    next_server: &NextServer,
+    changed: watch::Sender<()>,
+) -> Result<Client> {
+    let options = next_server
+        .install(options(settings).await?)
         .reconnect_delay_callback(|attempts| RETRY_PAUSE * attempts.saturating_sub(1).min(5) as u32)
         .subscription_capacity(SUBSCRIPTION_MESSAGES_MAX)
         .event_callback(move |event| {
@@ -259,16 +328,6 @@ async fn dial(settings: &NatsSettings, changed: watch::Sender<()>) -> Result<Cli
             changed.send_if_modified(|()| matches!(event, Event::Connected | Event::Disconnected));
             std::future::ready(())
         });
-    if let Some(path) = &settings.credentials {
-        let unusable = |error| unfit(format!("nats_credentials {} can't be used: {error}", path.display()));
-        options = options.credentials_file(path).await.map_err(unusable)?;
-    }
-    if let Some((user, password)) = settings.user_and_password.clone() {
-        options = options.user_and_password(user, password);
-    }
-    if let Some(path) = settings.tls_ca.clone() {
-        options = options.add_root_certificates(path).require_tls(true);
-    }
     options.connect(&settings.urls).await.map_err(|error| match error.kind() {
         ConnectErrorKind::Authentication | ConnectErrorKind::AuthorizationViolation => {
             unfit("NATS refuses the login: check nats_credentials, or nats_user and nats_password")

@@ -24,6 +24,7 @@ use super::connection::{RETRY_PAUSE, SUBSCRIPTION_MESSAGES_MAX};
 use super::errors::{Result, definite, history_lost, unreachable};
 use super::group::{Group, Header, offset_of};
 use super::source::Source;
+use super::space::Write;
 use super::stream::{Info, READ_BYTES, Stored};
 use crate::store::{LogHealth, StoreError, StoreErrorCause};
 
@@ -258,7 +259,6 @@ impl Feed {
             tokio::select! {
                 biased;
                 Some(message) = live.next() => {
-                    connection.note_success();
                     silence = SILENCE_MIN;
                     let Some(stored) = Stored::of(message) else { continue };
                     if self.take(&stored)? {
@@ -356,6 +356,7 @@ impl Feed {
         state.last_message = Some((group.header, stored.bytes.len()));
         if sequence > state.counted {
             state.stream_bytes += stored.bytes.len() as u64;
+            self.source.stream.connection.space.note_stored(Write::Publish, stored.bytes.len());
         }
         state.kept_bytes += bytes;
         state.kept.push_back((group, bytes));

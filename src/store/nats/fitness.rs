@@ -1,15 +1,11 @@
 //! Whether the NATS servers are set up so that the gateway can keep its promises. Each refusal says what to change.
 
-use bytes::Bytes;
 use futures_util::future::join_all;
-use http_body_util::{BodyExt, Empty, Limited};
-use hyper_util::client::legacy::Client;
-use hyper_util::rt::TokioExecutor;
-use serde_json::Value;
 use tokio::time::timeout;
 
 use super::connection::{ANSWER_WAIT, Connection};
 use super::errors::{Result, unfit, unreachable};
+use super::query::monitor_page;
 use super::settings::NatsSettings;
 use crate::store::StoreError;
 
@@ -17,8 +13,6 @@ use crate::store::StoreError;
 pub const NATS_VERSION_MIN: [u32; 2] = [2, 15];
 /// What a record may take beside its message, in bytes.
 const RECORD_OVERHEAD_BYTES: usize = 64 << 10;
-/// The largest answer of a monitoring port, in bytes.
-const MONITOR_ANSWER_BYTES_MAX: usize = 1 << 20;
 
 pub(super) fn check_replicas(settings: &NatsSettings) -> Result<()> {
     if settings.replicas == 1 && !settings.allow_single_replica {
@@ -42,7 +36,8 @@ pub(super) async fn check_servers(connection: &Connection) -> Result<()> {
         .for_each(|error| tracing::warn!(%error, "the settings of a NATS server were not checked"));
     if monitors == 0 {
         tracing::warn!(
-            "NATS must run with `sync_interval: always`; set nats_monitor_urls to have that checked"
+            "NATS must run with `sync_interval: always` and must never reach its max_file_store; set nats_monitor_urls to \
+             have that checked"
         );
     }
     Ok(())
@@ -85,7 +80,7 @@ async fn check_monitored(settings: &NatsSettings, url: &str) -> Result<()> {
             "{url} does not answer as a monitoring port: start that server, or correct nats_monitor_urls"
         ))
     };
-    let server = timeout(ANSWER_WAIT, variables(url)).await.ok().flatten().ok_or_else(silent)?;
+    let server = timeout(ANSWER_WAIT, monitor_page(url, "varz")).await.ok().flatten().ok_or_else(silent)?;
     let (name, version) =
         server["server_name"].as_str().zip(server["version"].as_str()).ok_or_else(silent)?;
     check_server(settings, name, version, server["max_payload"].as_u64().ok_or_else(silent)? as usize)?;
@@ -97,11 +92,4 @@ async fn check_monitored(settings: &NatsSettings, url: &str) -> Result<()> {
         )));
     }
     Ok(())
-}
-
-async fn variables(url: &str) -> Option<Value> {
-    let client = Client::builder(TokioExecutor::new()).build_http::<Empty<Bytes>>();
-    let answer = client.get(format!("{}/varz", url.trim_end_matches('/')).parse().ok()?).await.ok()?;
-    let body = Limited::new(answer.into_body(), MONITOR_ANSWER_BYTES_MAX).collect().await.ok()?;
-    serde_json::from_slice(&body.to_bytes()).ok()
 }

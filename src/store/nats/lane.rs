@@ -10,7 +10,7 @@
 use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use oncewire_protocol::log::{Body, Certainty, Record};
@@ -22,6 +22,7 @@ use super::connection::{Connection, RETRY_PAUSE};
 use super::errors::{Result, definite, history_lost, in_doubt, unreachable};
 use super::feed::Feed;
 use super::group::{EncodedRecords, GROUP_RECORDS_MAX, HEADER_BYTES, Header};
+use super::space::{Space, Write};
 use crate::store::{StoreError, StoreErrorCause};
 
 /// The queue is full when so many bytes of memory wait.
@@ -87,6 +88,14 @@ impl Append {
     fn fits_reserve(&self, excess: u64) -> bool {
         self.records.iter().all(|record| fits_reserve(&record.body, excess))
     }
+
+    fn check_space(&self, space: &Space) -> Result<()> {
+        if !self.is_untouched() || self.fits_reserve(u64::MAX) {
+            return Ok(());
+        }
+        let write = if self.fits_reserve(0) { Write::Session } else { Write::Publish };
+        space.check(write, self.encoded.as_bytes().len())
+    }
 }
 
 impl Queue {
@@ -108,6 +117,13 @@ impl Queue {
             }
         }
         (!records.is_empty()).then(|| (records, header.encode(&runs)))
+    }
+
+    /// Returns the bytes that can't be refused any more: the unstored rest of all appends that were partly sent.
+    fn committed_bytes(&self) -> usize {
+        let touched =
+            self.appends.iter().take_while(|append| !append.is_untouched() || append.records.is_empty());
+        touched.map(|append| append.encoded.as_bytes().len() - append.stored.bytes).sum()
     }
 
     /// The group in flight is stored.
@@ -188,8 +204,11 @@ impl Lane {
 
     async fn send_all(&self) -> Result<Infallible> {
         let mut header = Header { lane: rand::random(), number: 1, previous: 0 };
+        let mut reservation = self.connection().space.reserve(0);
         loop {
+            reservation.resize(self.queue.lock().committed_bytes());
             let (records, message) = self.next_group(header).await?;
+            reservation.resize(self.queue.lock().committed_bytes());
             self.feed.announce(header, records.into());
             let refusal = tokio::select! {
                 biased;
@@ -207,6 +226,9 @@ impl Lane {
 
     async fn next_group(&self, header: Header) -> Result<(Vec<Arc<Record>>, Bytes)> {
         loop {
+            if self.bytes_max.is_some() {
+                self.connection().space.measure_if_due().await;
+            }
             {
                 let mut queue = self.queue.lock();
                 self.refuse_if_full(&mut queue);
@@ -228,6 +250,10 @@ impl Lane {
 
     fn refuse_if_full(&self, queue: &mut Queue) {
         let Some(bytes_max) = self.bytes_max else { return };
+        let space = &self.connection().space;
+        if let Err(full) = space.check(Write::Publish, queue.bytes) {
+            queue.fail(&full, |append| append.check_space(space).is_err());
+        }
         let Some(excess) = self.feed.state.lock().stream_bytes.checked_sub(bytes_max) else { return };
         queue.fail(&definite(StoreErrorCause::LogFull { bytes_max }), |append| {
             append.is_untouched() && !append.fits_reserve(excess)
@@ -269,8 +295,12 @@ impl Lane {
 
     /// Between two attempts: fails the appends that have waited too long and were certainly not stored.
     async fn pause(&self, error: &StoreError) {
-        let limit = self.connection().patience.give_up;
-        self.queue.lock().fail(error, |append| append.is_untouched() && append.since.elapsed() >= limit);
+        let connection = self.connection();
+        connection.note_failure(Some(&self.feed.source.stream.name), error);
+        // Space does not come back as soon as a leader does.
+        let limit = if error.is_full() { Duration::ZERO } else { connection.patience.give_up };
+        let error = connection.space.explain(error.clone());
+        self.queue.lock().fail(&error, |append| append.is_untouched() && append.since.elapsed() >= limit);
         sleep(RETRY_PAUSE).await;
     }
 

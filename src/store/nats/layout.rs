@@ -31,7 +31,7 @@ impl Kind {
         Stream { connection: Arc::clone(connection), name: self.name(&connection.settings) }
     }
 
-    fn name(&self, settings: &NatsSettings) -> String {
+    pub fn name(&self, settings: &NatsSettings) -> String {
         match self {
             Self::Hub(hub) => settings.hub_stream(hub),
             Self::Beats => settings.stream("CLUSTER"),

@@ -123,7 +123,10 @@ impl Log for NatsLog {
             // Only the group itself tells how many records it has.
             feed.until(|state| (state.last >= sequence).then_some(state.end)).await
         }));
-        let late = |_| unreachable("no leader has told where the log ends: are most of the servers up?");
+        let space = Arc::clone(&self.feed.source.stream.connection.space);
+        let late = move |_| {
+            space.explain(unreachable("no leader has told where the log ends: are most of the servers up?"))
+        };
         async move { task.await.map_err(unreachable)?.map_err(late)? }.boxed()
     }
 

@@ -21,6 +21,7 @@ mod checkpoints;
 mod cluster;
 mod connection;
 mod errors;
+mod failover;
 mod feed;
 mod fitness;
 mod group;
@@ -29,9 +30,11 @@ mod lane;
 mod layout;
 mod log;
 mod losses;
+mod query;
 mod set;
 mod settings;
 mod source;
+mod space;
 mod stream;
 mod tail;
 
@@ -43,6 +46,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use futures_util::future::{BoxFuture, FutureExt, OptionFuture, join_all};
+use oncewire_protocol::hub::StoragePressure;
 use oncewire_protocol::log::{BootId, Time};
 use oncewire_protocol::wire::HubName;
 use parking_lot::Mutex;
@@ -91,6 +95,7 @@ impl NatsStore {
     /// `Unreachable` if NATS does not answer within 15 s. `Unfit` if the login fails or no gateway has used the prefix.
     pub async fn observe(settings: NatsSettings) -> Result<Self, StoreError> {
         let connection = Arc::new(Connection::open(settings, Patience::default()).await?);
+        failover::spawn(&connection);
         let stream = Kind::Beats.stream(&connection);
         let unused = || {
             unfit(format!("NATS has no stream {}: start a gateway first, or check nats_prefix", stream.name))
@@ -114,6 +119,7 @@ impl NatsStore {
     async fn connect_with(settings: NatsSettings, boot: BootId, patience: Patience) -> Result<Self> {
         fitness::check_replicas(&settings)?;
         let connection = Arc::new(Connection::open(settings, patience).await?);
+        failover::spawn(&connection);
         connection.patiently(|| fitness::check_servers(&connection)).await?;
         tokio::try_join!(
             connection.patiently(|| Kind::Keys.ensure(&connection)),
@@ -266,6 +272,11 @@ impl Store for NatsStore {
 
     fn secret(&self) -> BoxFuture<'_, Result<[u8; 32]>> {
         self.connection.patiently(|| self.keys.secret()).boxed()
+    }
+
+    fn check_space(&self) -> BoxFuture<'_, StoragePressure> {
+        let space = &self.connection.space;
+        space.measure().map(|()| space.pressure()).boxed()
     }
 
     fn cluster(&self) -> Option<Arc<dyn Cluster>> {

@@ -26,7 +26,7 @@ pub struct NatsSettings {
     pub allow_single_replica: bool,
     /// The beginning of all subjects and, in upper case, of all stream names.
     pub prefix: String,
-    /// The servers' monitoring ports, where `sync_interval` is checked.
+    /// The servers' monitoring ports, where `sync_interval` and the free storage are checked.
     pub monitor_urls: Vec<String>,
     /// From this size on, in bytes, a hub's log refuses new work until it is trimmed.
     pub hub_log_bytes_max: u64,

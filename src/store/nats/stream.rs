@@ -100,7 +100,11 @@ pub(super) struct Replica {
 
 impl Replica {
     pub fn is_heard(&self) -> bool {
-        (self.current || self.active != 0) && self.active < LEADER_LEASE.as_nanos() as i64
+        self.is_heard_within(LEADER_LEASE)
+    }
+
+    fn is_heard_within(&self, period: Duration) -> bool {
+        (self.current || self.active != 0) && self.active < period.min(LEADER_LEASE).as_nanos() as i64
     }
 }
 
@@ -118,7 +122,13 @@ fn now() -> OffsetDateTime {
 impl Info {
     /// During an election any replica answers, and a leader that is cut off goes on answering for a while.
     pub fn is_from_leader(&self) -> bool {
-        let heard = 1 + self.cluster.replicas.iter().filter(|replica| replica.is_heard()).count() as u64;
+        self.has_majority_within(LEADER_LEASE)
+    }
+
+    /// Returns true if this is from a leader that has heard a majority within `period`, and within its lease.
+    pub fn has_majority_within(&self, period: Duration) -> bool {
+        let heard =
+            1 + self.cluster.replicas.iter().filter(|replica| replica.is_heard_within(period)).count() as u64;
         let replicas = self.config["num_replicas"].as_u64().unwrap_or(1);
         replicas == 1 || (self.cluster.leader.is_some() && heard > replicas / 2)
     }
@@ -171,13 +181,11 @@ impl Stream {
         let asked = now();
         let info: Option<Info> = self.call("INFO", query, code::NO_STREAM).await?;
         if !info.as_ref().is_none_or(Info::is_from_leader) {
-            self.connection.note_failure().await;
-            return Err(unreachable(format!(
-                "stream {} has no leader: are most of the servers up?",
-                self.name
-            )));
+            let error =
+                unreachable(format!("stream {} has no leader: are most of the servers up?", self.name));
+            self.connection.note_failure(Some(&self.name), &error);
+            return Err(error);
         }
-        self.connection.note_success();
         Ok(info.map(|info| Info { clock_skew_ms: clock_skew_ms(asked, &info.ts, now()), ..info }))
     }
 
@@ -282,6 +290,8 @@ impl Stream {
         body: &Value,
         expected: u32,
     ) -> Result<Option<T>> {
-        self.connection.call(&format!("STREAM.{operation}.{}", self.name), body, expected).await
+        let outcome =
+            self.connection.call(&format!("STREAM.{operation}.{}", self.name), body, expected).await;
+        outcome.inspect_err(|error| self.connection.note_failure(Some(&self.name), error))
     }
 }

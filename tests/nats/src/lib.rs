@@ -122,6 +122,19 @@ impl Nats {
         self.signal(index, Signal::CONT)
     }
 
+    /// Makes a server lose its routes for good, by a password that the others lack. It still accepts clients.
+    ///
+    /// # Errors
+    /// It does not run.
+    pub fn cut_routes(&mut self, index: usize) -> io::Result<()> {
+        let path = self.path(index, "conf");
+        fs::write(
+            &path,
+            fs::read_to_string(&path)?.replace("routes:", "authorization { user: a, password: b } #"),
+        )?;
+        self.signal(index, Signal::HUP)
+    }
+
     /// Kills a server if it runs, and starts it again. Does not wait for it.
     ///
     /// # Errors
@@ -225,6 +238,19 @@ impl Nats {
         Ok(())
     }
 
+    /// Fetches a page of a server's monitoring port, with its HTTP head.
+    ///
+    /// # Errors
+    /// The server does not answer with status 200.
+    pub fn monitor_page(&self, index: usize, page: &str) -> io::Result<String> {
+        let mut socket = TcpStream::connect(self.servers[index].monitor.address)?;
+        socket.set_read_timeout(Some(ANSWER_WAIT))?;
+        socket.write_all(format!("GET /{page} HTTP/1.0\r\n\r\n").as_bytes())?;
+        let mut answer = String::new();
+        socket.read_to_string(&mut answer)?;
+        if answer.starts_with("HTTP/1.0 200") { Ok(answer) } else { Err(io::Error::other(answer)) }
+    }
+
     fn awake(&self) -> impl Iterator<Item = usize> {
         (0..self.servers.len())
             .filter(|index| self.servers[*index].process.as_ref().is_some_and(|process| !process.is_frozen))
@@ -238,12 +264,7 @@ impl Nats {
     }
 
     fn check_health(&self, index: usize) -> io::Result<()> {
-        let mut socket = TcpStream::connect(self.servers[index].monitor.address)?;
-        socket.set_read_timeout(Some(ANSWER_WAIT))?;
-        socket.write_all(b"GET /healthz HTTP/1.0\r\n\r\n")?;
-        let mut answer = String::new();
-        socket.read_to_string(&mut answer)?;
-        if answer.starts_with("HTTP/1.0 200") { Ok(()) } else { Err(io::Error::other(answer)) }
+        self.monitor_page(index, "healthz").map(drop)
     }
 
     fn path(&self, index: usize, kind: &str) -> PathBuf {

@@ -125,3 +125,30 @@ async fn a_full_log_takes_only_what_moves_or_ends_sessions_until_another_gateway
     assert!(fits_reserve(&told, RESERVE_BYTES - 1) && !fits_reserve(&told, RESERVE_BYTES));
     assert!(fits_reserve(&gone, u64::MAX));
 }
+
+#[tokio::test]
+async fn copies_that_do_not_fit_are_refused_and_their_space_comes_back() {
+    let nats = Nats::start_with(1, "jetstream { sync_interval: always, max_file_store: 6MB }").unwrap();
+    let store = connect(NatsSettings { monitor_urls: nats.monitor_urls(), ..settings(&nats) }).await;
+    let (log, text) = (open(&store).await, "x".repeat(250_000));
+    store.connection.space.measure_all().await;
+    let key = |number| format!("message/{number:020}.0");
+    let mut copies = 0;
+    let refusal = loop {
+        match log.checkpoint(Offset(1), vec![save(&key(copies), 0, &text)]).await {
+            Ok(()) => copies += 1,
+            Err(error) => break error,
+        }
+    };
+    assert!(refusal.is_full() && refusal.certainty == Certainty::Definite, "{refusal}");
+    assert_eq!(store.check_space().await, StoragePressure::Full);
+    assert!(log.append(records(0..1)).await.unwrap_err().is_full());
+    let release = Record { body: Body::Released { releases: Vec::new() }, ..Record::clone(&record(1, 0)) };
+    log.append(vec![release.into()]).await.unwrap();
+
+    log.checkpoint(Offset(1), vec![save(&key(copies), 0, "of an idle session")]).await.unwrap();
+    log.checkpoint(Offset(1), (0..copies).map(|number| delete(&key(number))).collect()).await.unwrap();
+    log.checkpoint(Offset(1), vec![save("hub", 0, "")]).await.unwrap();
+    eventually(async || (store.check_space().await == StoragePressure::Normal).then_some(())).await;
+    log.append(records(2..3)).await.unwrap();
+}

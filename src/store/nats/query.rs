@@ -1,0 +1,34 @@
+//! Single questions about the state of NATS, whose failure needs no reason and is not retried.
+
+use std::time::Duration;
+
+use async_nats::connection::State;
+use async_nats::{Client, Request};
+use bytes::Bytes;
+use http_body_util::{BodyExt, Empty, Limited};
+use hyper_util::client::legacy::Client as HttpClient;
+use hyper_util::rt::TokioExecutor;
+use serde_json::Value;
+use tokio::time::timeout;
+
+/// The largest answer of a monitoring port, in bytes.
+const MONITOR_ANSWER_BYTES_MAX: usize = 1 << 20;
+
+/// Makes one request without a body to the JetStream API. Returns none if it fails, is refused or is not answered in time.
+pub(super) async fn query(client: &Client, subject: String, wait: Duration) -> Option<Value> {
+    if client.connection_state() != State::Connected {
+        return None;
+    }
+    // With an inbox of its own, because the client never forgets an unanswered request to the shared one.
+    let request = Request::new().inbox(client.new_inbox());
+    let answer = timeout(wait, client.send_request(subject, request)).await.ok()?.ok()?;
+    serde_json::from_slice(&answer.payload).ok().filter(|answer: &Value| answer.get("error").is_none())
+}
+
+/// Fetches a page of a server's monitoring port.
+pub(super) async fn monitor_page(url: &str, page: &str) -> Option<Value> {
+    let client = HttpClient::builder(TokioExecutor::new()).build_http::<Empty<Bytes>>();
+    let answer = client.get(format!("{}/{page}", url.trim_end_matches('/')).parse().ok()?).await.ok()?;
+    let body = Limited::new(answer.into_body(), MONITOR_ANSWER_BYTES_MAX).collect().await.ok()?;
+    serde_json::from_slice(&body.to_bytes()).ok()
+}

@@ -1,0 +1,374 @@
+//! Tracks the free file storage of NATS, and refuses writes before it runs out.
+//!
+//! NATS does not recover from a full store. A server over its `max_file_store` stops replicating, purges included. An account at
+//! its limit rejects the checkpoint that would allow a trim. So the end of each limit is a reserve, which each kind of
+//! [`Write`] may use to a different depth. Heartbeats and records about gateways are never refused here.
+//!
+//! The limits and their usage come from `$JS.API.INFO` and from each server's `/jsz`. Between two measurements, the bytes that this
+//! gateway sees being stored are added. All sizes are in bytes of one replica.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use async_nats::Client;
+use async_nats::connection::State as ConnectionState;
+use futures_util::future::{join, join_all};
+use oncewire_protocol::hub::StoragePressure;
+use parking_lot::Mutex;
+use serde_json::Value;
+use tokio::time::timeout;
+
+use super::errors::{Result, definite, unreachable};
+use super::query::{monitor_page, query};
+use super::settings::NatsSettings;
+use crate::store::{StoreError, StoreErrorCause};
+
+/// The reserve is a third of a limit, but at most this.
+const RESERVE_BYTES_MAX: u64 = 1 << 30;
+/// NATS stores about this much with each message: its subject, a header and a checksum.
+const MESSAGE_OVERHEAD_BYTES: u64 = 128;
+/// With less than this left, not even heartbeats are stored for long.
+const EXHAUSTED_BYTES: u64 = 4 << 10;
+/// A gateway measures again after writing this fraction of the free space, because it can't see all other writers.
+const MEASURE_DIVISOR: u64 = 32;
+/// The timeout of each request of a measurement.
+const MEASURE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Writers wait this long for a measurement, so that a silent server does not stall them.
+const MEASURE_WAIT: Duration = Duration::from_millis(500);
+/// A measurement may lack writes up to this age. Servers exchange the usage of an account every 1.5 s.
+const REPORT_LAG: Duration = Duration::from_secs(2);
+/// A limit is forgotten when it could not be measured for this long.
+const FORGET_AFTER: Duration = Duration::from_secs(10);
+/// Large writes that other gateways can't see yet count this many times, since those gateways may be doing the same.
+const CONCURRENT_GATEWAYS: u64 = 4;
+
+/// The kinds of writes, in the order in which they are refused.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Write {
+    /// Publishes, new sessions and other new work.
+    Publish,
+    /// A checkpoint write with many copies of unacknowledged messages.
+    Copies,
+    /// Records that move, acknowledge or end sessions.
+    Session,
+    /// Any other checkpoint write.
+    Checkpoint,
+}
+
+/// The free space of NATS as one gateway knows it.
+pub(super) struct Space {
+    client: Client,
+    monitor_urls: Vec<String>,
+    replicas: u8,
+    state: Mutex<State>,
+    /// Held by the writer that waits for a measurement. Other writers queue behind it.
+    measuring: tokio::sync::Mutex<()>,
+}
+
+#[derive(Default)]
+struct State {
+    limits: BTreeMap<Scope, Limit>,
+    in_flight: u64,
+    /// Bytes reserved since the last measurement began.
+    unmeasured: u64,
+    /// Set from a write that NATS rejected for lack of space until one succeeds.
+    is_rejecting: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum Scope {
+    Account,
+    /// Holds the host and port of its monitoring URL.
+    Server(String),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Usage {
+    used: u64,
+    capacity: u64,
+}
+
+struct Limit {
+    reported: Usage,
+    measured_at: Instant,
+    /// Stored bytes that `reported` may lack.
+    unreported: u64,
+    /// Bytes stored since `rotated_at`, and in the period before. They bound `unreported`, so that trims show.
+    recent: [u64; 2],
+    rotated_at: Instant,
+}
+
+/// Space for bytes that are on their way to NATS. Dropping it releases them.
+pub(super) struct Reservation<'a> {
+    space: &'a Space,
+    bytes: u64,
+}
+
+impl Space {
+    pub fn new(client: Client, settings: &NatsSettings) -> Self {
+        let (monitor_urls, replicas) = (settings.monitor_urls.clone(), settings.replicas);
+        Self { client, monitor_urls, replicas, state: Mutex::default(), measuring: Default::default() }
+    }
+
+    /// Asks NATS for all limits. Answers that come after [`MEASURE_WAIT`] are recorded in the background.
+    pub async fn measure(self: &Arc<Self>) {
+        let space = Arc::clone(self);
+        let _ = timeout(MEASURE_WAIT, tokio::spawn(async move { space.measure_all().await })).await;
+    }
+
+    /// Asks NATS for all limits, and waits for each answer or its timeout.
+    pub async fn measure_all(&self) {
+        self.state.lock().unmeasured = 0;
+        let account = async {
+            let Some(info) = query(&self.client, "$JS.API.INFO".to_owned(), MEASURE_TIMEOUT).await else {
+                return;
+            };
+            self.record(Scope::Account, account_usage(&info, self.replicas));
+        };
+        let servers = self.monitor_urls.iter().map(|url| async move {
+            let Ok(Some(page)) = timeout(MEASURE_TIMEOUT, monitor_page(url, "jsz")).await else { return };
+            // Only the host and port, because a URL may hold a password.
+            let address = url.rsplit(['@', '/']).find(|part| !part.is_empty()).unwrap_or_default();
+            self.record(Scope::Server(address.to_owned()), server_usage(&page));
+        });
+        join(account, join_all(servers)).await;
+        self.state.lock().limits.retain(|_, limit| limit.measured_at.elapsed() < FORGET_AFTER);
+    }
+
+    /// Measures if this gateway has written much since the last measurement. Call it before a write.
+    pub async fn measure_if_due(self: &Arc<Self>) {
+        while self.state.lock().is_measurement_due() {
+            let _turn = self.measuring.lock().await;
+            if self.state.lock().is_measurement_due() {
+                self.measure().await;
+            }
+        }
+    }
+
+    /// Fails with `Full` if a write of this kind and size must be refused.
+    pub fn check(&self, write: Write, bytes: usize) -> Result<()> {
+        let state = self.state.lock();
+        match state.limits.iter().find(|(_, limit)| !limit.admits(write, bytes as u64, state.in_flight)) {
+            Some((scope, limit)) => Err(definite(StoreErrorCause::Full(describe(scope, limit)))),
+            None => Ok(()),
+        }
+    }
+
+    pub fn reserve(&self, bytes: usize) -> Reservation<'_> {
+        let mut reservation = Reservation { space: self, bytes: 0 };
+        reservation.resize(bytes);
+        reservation
+    }
+
+    /// Counts a write, by any gateway, that NATS has stored.
+    pub fn note_stored(&self, write: Write, bytes: usize) {
+        for (scope, limit) in &mut self.state.lock().limits {
+            // No feed shows checkpoints, and the usage of an account is reported late.
+            let is_hidden = write == Write::Copies && *scope == Scope::Account;
+            limit.add(
+                (bytes as u64 + MESSAGE_OVERHEAD_BYTES) * if is_hidden { CONCURRENT_GATEWAYS } else { 1 },
+            );
+        }
+    }
+
+    /// Records that NATS accepted a write, or rejected it for lack of space.
+    pub fn set_rejecting(&self, is_rejecting: bool) {
+        self.state.lock().is_rejecting = is_rejecting;
+    }
+
+    /// Returns the smallest limit, or `u64::MAX` if none is known.
+    pub fn capacity(&self) -> u64 {
+        self.state.lock().limits.values().map(|limit| limit.reported.capacity).min().unwrap_or(u64::MAX)
+    }
+
+    pub fn pressure(&self) -> StoragePressure {
+        if self.is_exhausted() || self.check(Write::Publish, 0).is_err() {
+            StoragePressure::Full
+        } else if self.state.lock().limits.values().any(|limit| limit.free() < 2 * limit.reserve()) {
+            StoragePressure::Low
+        } else {
+            StoragePressure::Normal
+        }
+    }
+
+    /// Returns true if the reserve is gone too, so that NATS itself rejects writes or stalls.
+    pub fn is_exhausted(&self) -> bool {
+        self.exhaustion().is_some()
+    }
+
+    /// Replaces the reason of a timeout or a missing leader if a lack of space is the likely cause.
+    pub fn explain(&self, error: StoreError) -> StoreError {
+        match self.exhaustion().filter(|_| error.may_pass()) {
+            Some(what) => StoreError {
+                certainty: error.certainty,
+                ..unreachable(format!("its storage is full: {what}"))
+            },
+            None => error,
+        }
+    }
+
+    fn exhaustion(&self) -> Option<String> {
+        if self.client.connection_state() != ConnectionState::Connected {
+            return None;
+        }
+        let state = self.state.lock();
+        let is_exhausted = |Usage { used, capacity }| used + EXHAUSTED_BYTES > capacity;
+        match state.limits.iter().find(|(_, limit)| is_exhausted(limit.reported)) {
+            Some((scope, limit)) => Some(describe(scope, limit)),
+            None => state.is_rejecting.then(|| "raise max_file_store, or the account's max_file".to_owned()),
+        }
+    }
+
+    fn record(&self, scope: Scope, usage: Option<Usage>) {
+        let (limits, now) = (&mut self.state.lock().limits, Instant::now());
+        match usage {
+            Some(usage) => limits.entry(scope).or_insert_with(|| Limit::new(usage, now)).update(usage, now),
+            None => drop(limits.remove(&scope)),
+        }
+    }
+}
+
+impl State {
+    fn is_measurement_due(&self) -> bool {
+        self.limits
+            .values()
+            .any(|limit| self.unmeasured > limit.free().max(limit.reserve()) / MEASURE_DIVISOR)
+    }
+}
+
+impl Limit {
+    fn new(reported: Usage, now: Instant) -> Self {
+        Self { reported, measured_at: now, unreported: 0, recent: [0; 2], rotated_at: now }
+    }
+
+    fn add(&mut self, bytes: u64) {
+        self.unreported += bytes;
+        self.recent[0] += bytes;
+    }
+
+    fn update(&mut self, usage: Usage, now: Instant) {
+        if now >= self.rotated_at + REPORT_LAG {
+            (self.recent, self.rotated_at) = ([0, self.recent[0]], now);
+        }
+        self.unreported = self.used().saturating_sub(usage.used).min(self.recent.iter().sum());
+        (self.reported, self.measured_at) = (usage, now);
+    }
+
+    fn used(&self) -> u64 {
+        self.reported.used.saturating_add(self.unreported)
+    }
+
+    fn free(&self) -> u64 {
+        self.reported.capacity.saturating_sub(self.used())
+    }
+
+    fn reserve(&self) -> u64 {
+        RESERVE_BYTES_MAX.min(self.reported.capacity / 3)
+    }
+
+    fn admits(&self, write: Write, bytes: u64, in_flight: u64) -> bool {
+        let reserve = self.reserve();
+        let needed = match write {
+            // A publish may end inside the reserve. Then all gateways measure "full", including the one that trims.
+            Write::Publish => CONCURRENT_GATEWAYS * in_flight + reserve.max(bytes + reserve / 2),
+            Write::Copies => CONCURRENT_GATEWAYS * in_flight + bytes + reserve / 2,
+            Write::Session => in_flight + bytes + reserve / 4,
+            Write::Checkpoint => in_flight + bytes + reserve / 8,
+        };
+        self.free() >= needed
+    }
+}
+
+impl Reservation<'_> {
+    pub fn resize(&mut self, bytes: usize) {
+        let (mut state, bytes) = (self.space.state.lock(), bytes as u64);
+        state.unmeasured += bytes.saturating_sub(self.bytes);
+        state.in_flight = state.in_flight - self.bytes + bytes;
+        self.bytes = bytes;
+    }
+}
+
+impl Drop for Reservation<'_> {
+    fn drop(&mut self) {
+        self.resize(0);
+    }
+}
+
+fn describe(scope: &Scope, limit: &Limit) -> String {
+    let percent = limit.used().saturating_mul(100) / limit.reported.capacity.max(1);
+    let (owner, setting) = match scope {
+        Scope::Account => ("the NATS account".to_owned(), "max_file"),
+        Scope::Server(address) => (format!("the NATS server at {address}"), "max_file_store"),
+    };
+    format!("{owner} has used {percent} % of its {setting}: raise that limit if this lasts")
+}
+
+/// Reads an answer of `$JS.API.INFO`. Usage counts all replicas. A tier's limit is for one replica, a plain limit for all.
+fn account_usage(info: &Value, replicas: u8) -> Option<Usage> {
+    let replicas = u64::from(replicas.max(1));
+    let (tier, divisor) = match info["tiers"].get(format!("R{replicas}")) {
+        Some(tier) => (tier, 1),
+        None => (info, replicas),
+    };
+    let capacity = tier["limits"]["max_storage"].as_u64().filter(|bytes| *bytes > 0)? / divisor;
+    Some(Usage { used: stored_bytes(tier)? / replicas, capacity })
+}
+
+fn server_usage(page: &Value) -> Option<Usage> {
+    let capacity = page["config"]["max_storage"].as_u64().filter(|bytes| *bytes > 0)?;
+    Some(Usage { used: stored_bytes(page)?, capacity })
+}
+
+/// A counter of NATS can drift below zero for a moment, and is then reported as a huge unsigned number.
+fn stored_bytes(usage: &Value) -> Option<u64> {
+    usage["storage"].as_u64().map(|bytes| bytes.cast_signed().max(0).cast_unsigned())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn account_limits_are_converted_to_one_replica() {
+        let tier = |storage: i64, max: i64| json!({ "storage": storage, "limits": { "max_storage": max } });
+        assert_eq!(account_usage(&tier(30, 96), 3), Some(Usage { used: 10, capacity: 32 }));
+        assert_eq!(account_usage(&tier(30, -1), 3), None);
+        let mut tiered = tier(35, 0);
+        tiered["tiers"] = json!({ "R1": tier(5, 7), "R3": tier(30, 96) });
+        assert_eq!(account_usage(&tiered, 3), Some(Usage { used: 10, capacity: 96 }));
+        assert_eq!(account_usage(&tiered, 5), None);
+        assert_eq!(stored_bytes(&json!({ "storage": u64::MAX })), Some(0));
+    }
+
+    #[test]
+    fn each_kind_of_write_stops_at_its_depth_of_the_reserve() {
+        for (capacity, reserve) in [(2_400, 800), (1 << 40, RESERVE_BYTES_MAX)] {
+            let with_free = |free| Limit::new(Usage { used: capacity - free, capacity }, Instant::now());
+            for (write, free) in [
+                (Write::Publish, reserve),
+                (Write::Copies, reserve / 2 + 10),
+                (Write::Session, reserve / 4 + 10),
+                (Write::Checkpoint, reserve / 8 + 10),
+            ] {
+                assert!(with_free(free).admits(write, 10, 0), "{write:?}");
+                assert!(!with_free(free - 1).admits(write, 10, 0), "{write:?}");
+                assert!(!with_free(free).admits(write, 10, 1), "{write:?}");
+            }
+            assert!(!with_free(reserve).admits(Write::Publish, reserve / 2 + 1, 0));
+        }
+    }
+
+    #[test]
+    fn a_late_report_hides_no_write_and_a_trim_shows() {
+        let (usage, start) = (|used| Usage { used, capacity: 1_000 }, Instant::now());
+        let mut limit = Limit::new(usage(100), start);
+        limit.add(300);
+        for (periods, reported, used) in [(0, 200, 400), (1, 400, 400), (2, 50, 50), (2, 700, 700)] {
+            limit.update(usage(reported), start + REPORT_LAG * periods);
+            assert_eq!(limit.used(), used);
+        }
+    }
+}
