@@ -46,8 +46,12 @@ async fn a_rolled_back_log_that_has_grown_again_is_lost_for_all_even_if_the_reco
     }
     assert_eq!(witness.bounds().await.unwrap().end, end, "it took nothing of the other history");
     nats.request("$JS.API.STREAM.DELETE.OW_KEYS", "").unwrap();
-    let tool = NatsStore::observe(settings(&nats)).await.unwrap();
-    eventually(async || tool.open(&hub()).await.err().filter(StoreError::is_lost)).await;
+    // A new tool each time, because one that opens the hub before the loss is recorded again keeps that log.
+    eventually(async || {
+        let tool = NatsStore::observe(settings(&nats)).await.unwrap();
+        tool.open(&hub()).await.err().filter(StoreError::is_lost)
+    })
+    .await;
     assert!(is_lost(settings(&nats)).await);
 }
 
