@@ -329,6 +329,7 @@ impl Shard {
         }
         drop(outbox);
         if !session.requests.has_batch() {
+            session.on_answered(now);
             self.append_next_batch(now, key);
         }
     }

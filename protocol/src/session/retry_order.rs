@@ -17,6 +17,9 @@ use crate::wire::AckId;
 pub const RETRY_WAIT_MS: u64 = 4_000;
 /// Refused publishes whose order is remembered. Further ones are refused as well, and follow in the order of their retries.
 pub const RETRIES_MAX: usize = 4_096;
+/// Early retries under new ack ids, for each expected publish. The official clients make no more. A client that exceeds this
+/// merely repeats its messages, and would stay blocked if each match counted as progress.
+const EARLY_RETRIES_MAX: i64 = 3;
 
 /// See the module.
 #[derive(Debug)]
@@ -25,6 +28,10 @@ pub(super) struct RetryOrder {
     deadline: Time,
     /// Set while the session has no socket. The client can't retry then, so the timeout stands still.
     paused_at: Option<Time>,
+    /// What remains of [`EARLY_RETRIES_MAX`] for all publishes together, since the last failure.
+    early_retries_left: i64,
+    /// Set while a retry is being stored. That time does not count against the client.
+    is_storing: bool,
 }
 
 /// A publish that wants an ack.
@@ -51,7 +58,8 @@ impl Attempt {
 
 impl RetryOrder {
     pub(super) fn new(now: Time, is_attached: bool) -> Self {
-        Self { expected: VecDeque::new(), deadline: now, paused_at: (!is_attached).then_some(now) }
+        let paused_at = (!is_attached).then_some(now);
+        Self { expected: VecDeque::new(), deadline: now, paused_at, early_retries_left: 0, is_storing: false }
     }
 
     /// Records publishes that were admitted and could not be stored. They precede all that were refused behind them.
@@ -59,21 +67,34 @@ impl RetryOrder {
         attempts.into_iter().rev().for_each(|attempt| self.expected.push_front(attempt));
         self.expected.truncate(RETRIES_MAX);
         self.expected.shrink_to(RETRIES_MAX);
+        self.early_retries_left = EARLY_RETRIES_MAX * self.expected.len() as i64;
         self.extend_deadline(now);
     }
 
     /// Returns true if it is this publish's turn. Otherwise it is expected again, behind the others.
-    pub(super) fn admit(&mut self, now: Time, attempt: Attempt) -> bool {
+    pub(super) fn admit(&mut self, attempt: Attempt) -> bool {
         let Some(first) = self.expected.front() else { return true };
         if attempt.repeats(first) {
+            self.is_storing |= attempt.ack_id == first.ack_id || self.early_retries_left >= 0;
             self.expected.pop_front();
-            self.extend_deadline(now);
             return true;
         }
-        if self.expected.len() < RETRIES_MAX && !self.expected.iter().any(|known| attempt.repeats(known)) {
-            self.expected.push_back(attempt);
+        match self.expected.iter().find(|known| attempt.repeats(known)) {
+            Some(known) => self.early_retries_left -= i64::from(known.ack_id != attempt.ack_id),
+            None if self.expected.len() < RETRIES_MAX => {
+                self.expected.push_back(attempt);
+                self.early_retries_left += EARLY_RETRIES_MAX;
+            }
+            None => {}
         }
         false
+    }
+
+    /// The session's batch is answered. If it held a retry, the timeout begins again.
+    pub(super) fn on_answered(&mut self, now: Time) {
+        if std::mem::take(&mut self.is_storing) {
+            self.extend_deadline(now);
+        }
     }
 
     /// Returns true if no retry is expected any more.

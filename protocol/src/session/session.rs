@@ -262,6 +262,13 @@ impl Session {
         self.charge_state();
     }
 
+    /// All requests of the batch are answered.
+    pub fn on_answered(&mut self, now: Time) {
+        if let Some(order) = &mut self.retry_order {
+            order.on_answered(now);
+        }
+    }
+
     /// A socket has resumed the session.
     pub fn on_resume(&mut self, now: Time, rates: &RateLimits) {
         if let Some(order) = &mut self.retry_order {
@@ -337,7 +344,7 @@ impl Session {
                 _ => {}
             }
             if let (Some(order), Some(ack), Body::Published(published)) = (&mut *retry_order, ack, &body)
-                && !order.admit(now, Attempt::new(ack.ack_id, published, batch))
+                && !order.admit(Attempt::new(ack.ack_id, published, batch))
             {
                 return Slot::Answer(judge.refusal(message, out_of_turn()));
             }

@@ -62,6 +62,47 @@ fn a_client_that_never_retries_is_blocked_only_until_the_timeout() {
 }
 
 #[test]
+fn a_client_that_never_retries_and_repeats_a_few_texts_does_not_stay_blocked() {
+    let (mut world, ann, _) = failed([publish(0, "g", "0")]);
+    let step_ms = 20;
+    let refusals: Vec<_> = (1..1_000_u64)
+        .map(|ack_id| {
+            world.wait_ms(step_ms);
+            let text = xxhash_rust::xxh3::xxh3_64(&ack_id.to_le_bytes()) % 12;
+            is_refused(&mut world, &ann, ack_id, &text.to_string())
+        })
+        .collect();
+    assert!(!refusals[(2 * RETRY_WAIT_MS / step_ms) as usize..].contains(&true));
+}
+
+#[test]
+fn a_client_that_keeps_retrying_under_new_ack_ids_keeps_its_order() {
+    let (mut world, ann, bob) = failed([publish(0, "g", "0")]);
+    let mut ack_ids = 1..;
+    let mut is_refused =
+        |world: &mut World, text: u64| is_refused(world, &ann, ack_ids.next().unwrap(), &text.to_string());
+    for text in 0..20 {
+        // The first attempt, and as many retries as the official clients make.
+        assert!((0..4).all(|_| is_refused(&mut world, text + 1)));
+        world.wait_ms(RETRY_WAIT_MS - 1);
+        assert!(!is_refused(&mut world, text));
+    }
+    assert_eq!(world.reads(&bob).len(), 20);
+}
+
+#[test]
+fn the_timeout_begins_again_when_a_slow_retry_is_stored() {
+    let (mut world, ann, bob) = failed([publish(1, "g", "a"), publish(2, "g", "b")]);
+    world.send(&ann, [publish(1, "g", "a")]);
+    world.now = world.now.plus_ms(2 * RETRY_WAIT_MS);
+    world.settle();
+    assert_eq!(world.reads(&ann), ["ack 1"]);
+    assert!(is_refused(&mut world, &ann, 3, "c"));
+    assert!(!is_refused(&mut world, &ann, 2, "b"));
+    assert_eq!(world.reads(&bob), ["1 a", "2 b"]);
+}
+
+#[test]
 fn the_timeout_stands_still_without_a_socket() {
     let (mut world, ann, _) = failed([publish(1, "g", "a")]);
     world.wait_ms(RETRY_WAIT_MS - 1);
