@@ -98,6 +98,7 @@ impl Engine {
         if self.0.node.is_some() {
             tokio::spawn(self.clone().watch_peers(name.clone(), handle.clone()));
             tokio::spawn(self.clone().tell_isolation(handle.clone()));
+            self.wait_for_absent_peers(&handle).await;
         }
         Ok((handle, empty_since))
     }

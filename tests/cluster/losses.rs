@@ -140,6 +140,29 @@ async fn a_client_shows_a_rollback_that_no_gateway_saw_and_only_its_session_ends
 }
 
 #[tokio::test]
+async fn a_client_shows_a_rollback_although_its_gateway_does_not_return_and_publishing_begins_at_once() {
+    let mut cluster = Cluster::start();
+    let a = cluster.node("a").await;
+    let (mut ann, mut bob) = (a.reliable("ann").await, a.reliable("bob").await);
+    cluster.nats.back_up().and_then(|()| cluster.nats.restart_all()).unwrap();
+    for id in 1..=2 {
+        ann.done(say(id, "lost")).await;
+        bob.expect(message(id, "room", "ann", "lost")).await;
+    }
+    a.kill().await;
+    cluster.nats.roll_back().and_then(|()| cluster.nats.restart_all()).unwrap();
+
+    let b = cluster.node("b").await;
+    let mut cy = b.reliable("cy").await;
+    for id in 1..=3 {
+        cy.done(say(id, "under a used id")).await;
+    }
+    let mut bob = b.recover(&bob.identity()).await;
+    bob.send(sequence_ack(2)).await;
+    bob.settle_until_close(1008).await;
+}
+
+#[tokio::test]
 async fn sessions_end_when_no_gateway_can_restore_their_hub() {
     let cluster = Cluster::start();
     let a = cluster.node("a").await;

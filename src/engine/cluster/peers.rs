@@ -1,5 +1,7 @@
 //! One hub in the cluster: the watch over its other gateways, and this gateway's own isolation and leave.
 
+use std::time::Duration;
+
 use futures_util::future::join_all;
 use oncewire_protocol::cluster::{HubWatch, Suspicion};
 use oncewire_protocol::hub::{CommandError, Holds, Input, Shard};
@@ -9,8 +11,13 @@ use oncewire_protocol::wire::HubName;
 use super::Standing;
 use crate::engine::shard::Command;
 use crate::engine::{Engine, HubHandle, HubShare};
-use crate::store::LogHealth;
+use crate::store::{LogHealth, Probe};
 use crate::telemetry::{NodeSuspicion, Reason as _};
+
+/// The longest that a hub's start waits for absent gateways to be declared gone. That usually takes four seconds.
+const ABSENT_PEERS_WAIT: Duration = Duration::from_secs(10);
+/// The pause between two probes during that wait.
+const ABSENT_PEERS_PAUSE: Duration = Duration::from_millis(200);
 
 /// What a hub's shards know of its gateways.
 struct Peers {
@@ -50,6 +57,28 @@ impl Engine {
                 is_connected,
             });
         }
+    }
+
+    /// Waits while other gateways hold sessions of a hub, and one of them is absent but not declared gone yet.
+    ///
+    /// The log may have been rolled back since that gateway ran. Its sessions' first acks are checked against the ids given up
+    /// to its end, so messages that were published before that would hide the loss.
+    pub(in crate::engine) async fn wait_for_absent_peers(&self, hub: &HubHandle) {
+        let Some(node) = &self.0.node else { return };
+        let waiting = async {
+            while let Ok(Peers { live, holds, .. }) = hub.peers().await
+                && holds.elsewhere > 0
+            {
+                let others = live.iter().filter(|peer| peer.boot != self.0.boot);
+                let probes = join_all(others.map(|peer| node.cluster.probe(peer.boot))).await;
+                if !probes.iter().any(|probe| matches!(probe, Probe::NobodyThere)) {
+                    break;
+                }
+                tokio::time::sleep(ABSENT_PEERS_PAUSE).await;
+            }
+        };
+        // Serving the hub matters more than this check.
+        let _ = tokio::time::timeout(ABSENT_PEERS_WAIT, waiting).await;
     }
 
     /// Tells a hub whether the gateway is isolated, until its shards have ended.
