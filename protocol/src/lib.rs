@@ -42,23 +42,24 @@
 //!   What an older socket still says changes nothing; a record it had already appended counts, and its ack goes to
 //!   the new socket. Between gateways the last `Attached` in the log is the newest, and a socket's requests wait for its own.
 //! * **R7** *One batch in flight per session.* Requests are appended in order; those that arrive meanwhile form the
-//!   next batch. After a failure nothing later is appended before the failed batch is settled, and later publishes are
-//!   refused until those that failed have been retried or given up. A duplicate waits for
-//!   its original's outcome; the pending set outlives the socket. At any offset one gateway speaks for a session: it
-//!   releases the session only when its batch is settled, and the next speaks only after that, or when it is gone.
+//!   next batch. After a failure nothing later is appended before the failed batch is settled, and later
+//!   publishes are refused until those that failed have been retried or have timed out. A duplicate waits for
+//!   its original's outcome; the pending set outlives the socket. At any offset one gateway speaks for a
+//!   session: it releases the session only when its batch is settled, and the next speaks only after that, or
+//!   when it is gone.
 //! * **R8** *Every record has a key.* An append that may or may not have happened is retried under the same key, and
 //!   the fold passes over the second copy.
 //! * **R9** *Bounded.* An outbox that overflows ends its session (a record, close code 1008); it never drops one
-//!   message. A process budget counts each shared body once; beyond it the largest principal
-//!   is refused and evicted first, in whichever hub or shard it is. A session whose `Ended` cannot be appended is *doomed*:
-//!   socket closed, outbox freed, resumes undecided, `Ended` retried. Pending requests and replies per socket are
-//!   bounded; at the bound reading stops.
+//!   message. A process budget counts each shared body once; above it, the principal that uses the most is
+//!   refused and evicted first, across all hubs and shards. A session whose `Ended` cannot be appended is
+//!   *doomed*: socket closed, outbox freed, resumes undecided, `Ended` retried. Pending requests and replies
+//!   per socket are bounded; at the bound reading stops.
 //! * **R10** *Certainty.* A recovery that is definitely refused gets 101 and then close 1008; one that cannot be
 //!   decided now gets HTTP 503, so that the client keeps trying.
 //! * **R11** *One fold.* Live, resume, restart and takeover use the same apply; the checker in the tests never does.
 //! * **R12** *Epoch.* A log has an epoch and a reconnection token names it. When history may have been lost the epoch
-//!   changes and old tokens are refused with 1008. A session also ends with 1008 when its client, after a restart or a move,
-//!   acknowledges an id that the log never gave.
+//!   changes and old tokens are refused with 1008. A session also ends with 1008 when its client, after a
+//!   restart or a move, acknowledges a sequence id that the log never assigned.
 //! * **R13** *Trim answers for it.* The log is never trimmed past what a live session still needs; the few messages that an
 //!   idle session still needs are copied into the checkpoint, so that it can't pin the log.
 //! * **R14** *Positions move by records.* A stored position moves in the same record as its effect where the effect is in

@@ -106,7 +106,8 @@ impl Health {
         let (code, report) =
             judge(readiness.stage(), engine.standing(), &engine.damaged_hubs(), *start_with_damaged_hubs);
         if report.as_ref().is_some_and(|report| report.status == "damaged") && engine.is_damage_shared() {
-            // All gateways would fail their checks together, and the balancer would take the healthy hubs offline too.
+            // All gateways would fail their checks together, and the balancer would take the healthy hubs
+            // offline too.
             return (StatusCode::OK, report);
         }
         if code == StatusCode::OK && engine.is_storage_full() {

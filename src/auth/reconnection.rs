@@ -71,8 +71,8 @@ impl ReconnectionTokens {
         u64::from_be_bytes(std::array::from_fn(|at| code[at]))
     }
 
-    /// A keyed hash of a client address. All gateways that share the secret compute the same, and it does not reveal the
-    /// address.
+    /// Returns a keyed hash of a client address. It is the same on all gateways that share the secret, and
+    /// does not reveal the address.
     pub fn address_tag(&self, address: IpAddr) -> u32 {
         let address = match address {
             IpAddr::V4(address) => address.to_ipv6_mapped(),

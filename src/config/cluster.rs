@@ -84,9 +84,10 @@ pub enum ClusterConfigError {
     SingleReplica,
     /// A server's `sync_interval` cannot be checked, and the operator has not opted out.
     #[error(
-        "NATS loses acknowledged messages in a power failure unless it runs with `sync_interval: always`. To have that \
-         checked, list the monitoring port of every server in nats_monitor_urls (--nats-monitor-url), such as \
-         http://n1:8222. To skip the check, set allow_unchecked_sync = true (--allow-unchecked-sync)"
+        "NATS loses acknowledged messages in a power failure unless it runs with `sync_interval: always`. To \
+         have that checked, list the monitoring port of every server in nats_monitor_urls \
+         (--nats-monitor-url), such as http://n1:8222. To skip the check, set allow_unchecked_sync = true \
+         (--allow-unchecked-sync)"
     )]
     UncheckedSync,
     /// The prefix can't be part of subjects and stream names.

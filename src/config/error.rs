@@ -48,8 +48,8 @@ pub enum ConfigError {
     },
     /// A setting that is not meant for secrets seems to hold one.
     #[error(
-        "{key} must not hold a secret: remove the user, password, query or key from it. A setting for a file takes the \
-         path, not the contents"
+        "{key} must not hold a secret: remove the user, password, query or key from it. A setting for a file \
+         takes the path, not the contents"
     )]
     Credentials {
         /// The key.

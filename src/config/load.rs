@@ -121,7 +121,7 @@ impl Config {
         let mut config = parse(&file.map(Self::read_file).transpose()?.unwrap_or_default())?;
         config.apply(overrides);
         config.reconnection_secret = None;
-        // Tools acknowledge no messages.
+        // The sync check is not needed, because tools acknowledge no messages.
         config.allow_unchecked_sync = true;
         config.settings()?.check_secrets(|key| key.starts_with("nats_"))?;
         config.check_cluster()?;
@@ -165,7 +165,7 @@ impl Config {
         let settings = config.settings()?;
         settings.check_secrets(|_| true)?;
         config.check()?;
-        // Other stores do not use the keys of NATS, and `config show` masks them.
+        // Other stores ignore the `nats_*` keys, and `config show` masks them.
         settings.check_credentials(|key| config.store == Store::Nats || !key.starts_with("nats_"))?;
         Ok(config)
     }
@@ -370,7 +370,7 @@ fn parse(text: &str) -> Result<Config, ConfigError> {
 }
 
 /// The library's own rendering of an error quotes the line, which may hold an access key: only its message, the
-/// key's path and the line number are used, and the message without any value of the file.
+/// key's path and the line number are used. Values from the file are masked in the message.
 fn refusal(error: &toml::de::Error, key: &str, text: &str) -> ConfigError {
     let start = error.span().map_or(0, |span| span.start);
     let line = text.bytes().take(start).filter(|byte| *byte == b'\n').count() + 1;
@@ -390,7 +390,7 @@ fn refusal(error: &toml::de::Error, key: &str, text: &str) -> ConfigError {
                 // The span is not always that of a value.
                 collect_strings(text.parse().ok().map(toml::Value::Table), &mut values);
             }
-            // A value may be a part of a longer one.
+            // Mask longer values first, because they may contain shorter ones.
             values.sort_by_key(|value| std::cmp::Reverse(value.len()));
             let message = values
                 .iter()
@@ -409,7 +409,7 @@ fn collect_strings(value: Option<toml::Value>, strings: &mut Vec<String>) {
         }
         Some(toml::Value::Table(table)) => {
             for (key, item) in table {
-                // A table in place of a word is read as a variant with that name.
+                // If a table is given for an enum, the error quotes its key as the variant.
                 strings.extend(has_credentials(&key).then_some(key));
                 collect_strings(Some(item), strings);
             }

@@ -5,14 +5,14 @@ use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
 const MIB: u64 = 1 << 20;
-/// The budget's part of the machine's memory, as a divisor. The rest is for the event handlers' shares, sockets, the store
-/// and the allocator.
+/// The budget's part of the machine's memory, as a divisor. The rest is for the event handlers' shares,
+/// sockets, the store and the allocator.
 const BUDGET_SHARE: u64 = 4;
 /// The budget on a system whose memory is unknown.
 const FALLBACK_BUDGET_BYTES: u64 = 512 * MIB;
 
-/// The memory that this process may use, in bytes: the lowest limit of its cgroups (v1 or v2), or the physical memory if
-/// that is less. Read once. `None` on systems without `/proc`.
+/// Returns the memory that this process may use, in bytes: the lowest limit of its cgroups (v1 or v2), or the
+/// physical memory if that is less. The value is read once, and is `None` on systems without `/proc`.
 pub fn machine_memory_bytes() -> Option<u64> {
     static BYTES: LazyLock<Option<u64>> =
         LazyLock::new(|| memory_bytes(|path| fs::read_to_string(path).ok()));
@@ -38,8 +38,8 @@ fn memory_bytes(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
     limits.chain(physical).min()
 }
 
-/// The files that may hold a limit, for one line of `/proc/self/cgroup`. The limits of all ancestors apply too. A container
-/// may have its own cgroup mounted as the root, which the last ancestor covers.
+/// Returns the files that may hold a limit, for one line of `/proc/self/cgroup`. The limits of all ancestors
+/// apply too. A container may have its own cgroup mounted as the root, which the last ancestor covers.
 fn limit_files(line: &str) -> Vec<PathBuf> {
     let mut fields = line.splitn(3, ':').skip(1);
     let (Some(controllers), Some(path)) = (fields.next(), fields.next()) else { return Vec::new() };

@@ -195,13 +195,13 @@ pub struct Config {
     pub nats_prefix: String,
 
     /// The monitoring ports of the NATS servers, such as `http://n1:8222`. A start checks there that they run with
-    /// `sync_interval: always`, and a running gateway watches their free storage. Default none. A gateway needs one for each of
-    /// [`Config::nats_urls`], unless [`Config::allow_unchecked_sync`] is set.
+    /// `sync_interval: always`, and a running gateway watches their free storage. Default none. A gateway
+    /// needs one for each of [`Config::nats_urls`], unless [`Config::allow_unchecked_sync`] is set.
     pub nats_monitor_urls: Vec<String>,
 
-    /// Lets a gateway start without [`Config::nats_monitor_urls`]. Default `false`. Danger: NATS servers without
-    /// `sync_interval: always` lose acknowledged messages when the power fails, and servers that reach their `max_file_store`
-    /// stall until it is raised.
+    /// Lets a gateway start without [`Config::nats_monitor_urls`]. Default `false`. Danger: NATS servers
+    /// without `sync_interval: always` lose acknowledged messages when the power fails, and servers that
+    /// reach their `max_file_store` stall until it is raised.
     pub allow_unchecked_sync: bool,
 
     /// How large a hub's stream in NATS may grow, in bytes. Default 8 GiB, 1 MiB to 1 TiB. At the bound publishes are refused
@@ -261,16 +261,16 @@ pub struct Config {
     pub websocket_read_buffer_bytes: usize,
 
     /// How many connections per listener may be waiting to finish their request head or upgrade. Default 4,096, 1 to
-    /// 1,000,000. Refused resumes count until they close. At the limit, the address with the most connections that wait for
-    /// their client loses its oldest. If all are waiting for the gateway, the new one waits. Cost: a read buffer of up to 64 KiB each. Danger: if it is too low, slow clients are
-    /// dropped in the rush after a restart.
+    /// 1,000,000. Refused resumes count until they close. At the limit, the address with the most connections
+    /// that wait for their client loses its oldest. If all are waiting for the gateway, the new one waits.
+    /// Cost: a read buffer of up to 64 KiB each. Danger: if it is too low, slow clients are dropped in the
+    /// rush after a restart.
     pub handshakes_pending_max: usize,
 
     /// How many HTTP connections each listener may have, including idle ones. WebSockets don't count. Default 2,048, 1 to
-    /// 1,000,000. At the limit, the address with the most idle ones loses its oldest.
-    /// If all are busy, the new one gets 503 with
-    /// `Retry-After`. Cost: a read buffer of up to 64 KiB each, and 128 KiB of kernel memory for each client that does
-    /// not read its answer.
+    /// 1,000,000. At the limit, the address with the most idle ones loses its oldest. If all are busy, the
+    /// new one gets 503 with `Retry-After`. Cost: a read buffer of up to 64 KiB each, and 128 KiB of kernel
+    /// memory for each client that does not read its answer.
     pub http_connections_max: usize,
 
     /// How long a connection is kept for another HTTP request, in seconds. Default 75, 1 to 3,600. Danger: below the time
@@ -308,9 +308,9 @@ pub struct Config {
     /// The largest HTTP request body, in bytes. Default 1 MiB, 0 to 64 MiB; a larger one is answered 413.
     pub http_body_bytes_max: usize,
 
-    /// How many client sockets there may be at once. No default: the limit on open files is then the only one. 1 to
-    /// 10,000,000. At the limit, a client replaces a socket of the user or address that has the most. If its own has the
-    /// most, it is answered 503, unless it recovers a session. Example: `50000`.
+    /// How many client sockets there may be at once. No default: the limit on open files is then the only
+    /// one. 1 to 10,000,000. At the limit, a client replaces a socket of the user or address that has the
+    /// most. If its own has the most, it is answered 503, unless it recovers a session. Example: `50000`.
     pub connections_max: Option<usize>,
 
     /// How many sessions there may be at once, those without a socket included. No default. 1 to 100,000,000. Further ones
@@ -318,26 +318,29 @@ pub struct Config {
     /// more with groups and with ack ids that are remembered. Example: `100000`.
     pub sessions_max: Option<usize>,
 
-    /// How many sessions each user may have in a hub, those without a socket included. No default. 1 to 1,000,000. At the
-    /// limit, a new session ends the user's oldest one without a socket. If all have a socket, it is answered 503. Example: `20`.
+    /// How many sessions each user may have in a hub, those without a socket included. No default. 1 to
+    /// 1,000,000. At the limit, a new session ends the user's oldest one without a socket. If all have a
+    /// socket, it is answered 503. Example: `20`.
     pub sessions_per_user_max: Option<usize>,
 
     /// How many hubs there may be, those without sessions that are still kept included. No default: a session in a new hub
-    /// brings it into being. 1 to 1,000,000. At the bound such a session is answered 503, and hubs that exist go on. One user
-    /// or address can create eight ninths of them. The number of open hubs is also limited by the limit on open files and,
-    /// without this key, by memory. Danger without it: a client that can name hubs can slowly fill the disk with empty ones.
-    /// Cost: an open hub takes about 0.3 MiB and up to six descriptors, and 0.45 MiB and two threads
-    /// while it is written to, beside what is in it, which [`Config::message_memory_bytes_max`] does not count. With the nats
-    /// store it counts the hubs of the whole cluster, each of which is a stream, and the default is 256. Example: `100`.
+    /// brings it into being. 1 to 1,000,000. At the bound such a session is answered 503, and hubs that exist
+    /// go on. One user or address can create eight ninths of them. The number of open hubs is also limited by
+    /// the limit on open files and, without this key, by memory. Danger without it: a client that can name
+    /// hubs can slowly fill the disk with empty ones. Cost: an open hub takes about 0.3 MiB and up to six
+    /// descriptors, and 0.45 MiB and two threads while it is written to, beside what is in it, which
+    /// [`Config::message_memory_bytes_max`] does not count. With the nats store it counts the hubs of the
+    /// whole cluster, each of which is a stream, and the default is 256. Example: `100`.
     pub hubs_max: Option<usize>,
 
-    /// How many bytes of memory all sessions together may fill, 1 MiB to 1 TiB. The default is a quarter of the cgroup's
-    /// memory limit or of the physical memory, whichever is less; 512 MiB on systems other than Linux. It counts messages (a
-    /// shared one once per shard), outbox entries, waiting requests, partial messages, and the sessions' state: groups,
-    /// permissions and executed ack ids. That state may exceed the limit by a quarter. Cost: on top of it, events on their
-    /// way to handlers may take an eighth (at least 4 MiB), their answers a quarter (at least 64 MiB), and undelivered
-    /// `disconnected` events a quarter (at least 4 MiB). Danger: at the limit, the user, address or hub that holds the
-    /// most is refused and its sessions are ended. Example: `536870912`.
+    /// How many bytes of memory all sessions together may fill, 1 MiB to 1 TiB. The default is a quarter of
+    /// the cgroup's memory limit or of the physical memory, whichever is less; 512 MiB on systems other than
+    /// Linux. It counts messages (a shared one once per shard), outbox entries, waiting requests, partial
+    /// messages, and the sessions' state: groups, permissions and executed ack ids. That state may exceed the
+    /// limit by a quarter. Cost: on top of it, events on their way to handlers may take an eighth (at least 4
+    /// MiB), their answers a quarter (at least 64 MiB), and undelivered `disconnected` events a quarter (at
+    /// least 4 MiB). Danger: at the limit, the user, address or hub that holds the most is refused and its
+    /// sessions are ended. Example: `536870912`.
     pub message_memory_bytes_max: u64,
 
     /// How many requests of one socket may wait for the log; then no more is read from it. Default 1,024,

@@ -2,9 +2,10 @@
 //!
 //! Settings that are meant for secrets have types that never show them. For all others there are two rules:
 //!
-//! - A value that looks like credentials ([`has_credentials`]) is refused when the configuration is loaded. So the rest of
-//!   the gateway may log any plain setting.
-//! - An error about a value that can't be parsed goes through [`without_value`], because parsers quote their input.
+//! - A value that looks like credentials ([`has_credentials`]) is refused when the configuration is loaded.
+//!   So the rest of the gateway may log any plain setting.
+//! - An error about a value that can't be parsed goes through [`without_value`], because parsers quote their
+//!   input.
 
 use std::net::SocketAddr;
 
@@ -14,17 +15,18 @@ use super::secret::MASK;
 const MARKERS: [&str; 5] = ["accesskey=", "-----begin", "ls0tls1crudj", "eyjhbgci", "eyj0exai"];
 /// The length of a NATS seed.
 const SEED_BYTES: usize = 58;
-/// A longer value is never taken for an address.
+/// A longer value is never treated as an address.
 const ADDRESS_BYTES_MAX: usize = 64;
-/// A shorter value is masked only where it stands in quotes: it could be a word of the message.
+/// A shorter value is masked only inside quotes, because it could also be a word of the message.
 const UNQUOTED_BYTES_MIN: usize = 12;
 
-/// Returns true if `value` has the user, query or fragment of a URL, or looks like a key. The URL need not be valid.
+/// Returns true if `value` has the user, query or fragment of a URL, or looks like a key. The URL need not be
+/// valid.
 pub fn has_credentials(value: &str) -> bool {
-    let behind = |sign: &str| value.split_once(sign).map_or("", |(_, rest)| rest);
+    let after = |delimiter: &str| value.split_once(delimiter).map_or("", |(_, rest)| rest);
     // Not `ann@example.com`, `/run/oncewire@1` or `https://example.com/@app`.
-    let has_user = behind(":").replace("/@", "").contains('@');
-    let has_query = behind("://").contains(['?', '#']) || behind("?").contains('=');
+    let has_user = after(":").replace("/@", "").contains('@');
+    let has_query = after("://").contains(['?', '#']) || after("?").contains('=');
     let is_seed = value.len() == SEED_BYTES
         && value.starts_with('S')
         && value.bytes().all(|byte| byte.is_ascii_uppercase() || byte.is_ascii_digit());
@@ -32,7 +34,7 @@ pub fn has_credentials(value: &str) -> bool {
     has_user || has_query || is_seed || MARKERS.iter().any(|marker| lower.contains(marker))
 }
 
-/// Masks `value` in an error message. An address stays, because the advice on it is of little use without it.
+/// Masks `value` in an error message. A plain address is not masked, because the error's advice refers to it.
 pub fn without_value(message: &str, value: &str) -> String {
     if value.is_empty() || is_address(value) {
         return message.to_owned();
@@ -48,7 +50,7 @@ pub fn without_value(message: &str, value: &str) -> String {
     }
 }
 
-/// `text`, or a mask if it has credentials.
+/// Returns `text`, or a mask if it has credentials.
 pub(super) fn redacted(text: &str) -> &str {
     if has_credentials(text) { MASK } else { text }
 }

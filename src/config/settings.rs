@@ -114,7 +114,7 @@ impl Settings {
         self.items().filter_map(|(key, item)| Some((key, masked(item)?)))
     }
 
-    /// Each value, or each item of a list, with its key.
+    /// Iterates over each value, or each item of a list, with its key.
     fn items(&self) -> impl Iterator<Item = (&str, &Value)> {
         self.0.iter().flat_map(|(key, value)| {
             let items = value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);

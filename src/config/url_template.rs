@@ -12,8 +12,8 @@ use super::secret::{MASK, Masked};
 
 /// An absolute `http` or `https` URL. `{hub}` stands for the hub, `{event}` for the event's name, and `{file:PATH}`,
 /// `{env:NAME}` or `{credential:NAME}` for a secret, which is filled in here. `Display`, `Debug` and `Serialize` show neither
-/// the secrets nor the query. `Display` and `Debug` are for logs, and also mask the literal segments of the path, since many
-/// webhook URLs have a token there.
+/// the secrets nor the query. `Display` and `Debug` are for logs, and also mask the literal segments of the
+/// path, since many webhook URLs have a token there.
 #[derive(Clone, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
 pub struct UrlTemplate {

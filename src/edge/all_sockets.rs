@@ -1,7 +1,8 @@
 //! All client sockets of the process: how many there may be, and how they end together.
 //!
-//! One principal may take all places. At the limit, a newcomer takes the place of the largest principal's oldest socket, if
-//! that principal has more sockets than the newcomer's would have. So principals with one socket are never evicted.
+//! One principal may use all places. At the limit, a new socket evicts the oldest socket of the principal
+//! that has the most, provided that this is more than the new socket's principal would have. So a principal's
+//! only socket is never evicted.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,7 +40,7 @@ struct State {
     /// Taken places, also of sockets that are still shaking hands.
     places: SlotMap<DefaultKey, Entry>,
     shares: Shares<Principal, DefaultKey>,
-    /// The places that were evicted and are not free yet.
+    /// The number of evicted sockets that have not closed yet.
     leaving: usize,
     next_number: u64,
     is_closing: bool,
@@ -49,8 +50,8 @@ struct State {
 struct Entry {
     /// Its key in [`State::shares`].
     share: Option<(Principal, u64)>,
-    /// It was reserved beyond the limit, so another socket has to be evicted for it.
-    is_overdrawn: bool,
+    /// True if it was reserved above the limit, so that another socket must be evicted for it.
+    is_over_limit: bool,
     is_evicted: bool,
     open: Option<OpenSocket>,
     writer: Option<AbortHandle>,
@@ -76,7 +77,7 @@ impl State {
         self.places.len() - self.leaving
     }
 
-    /// Counts a place for this principal, or for none.
+    /// Charges a place to `principal`, and removes any earlier charge.
     fn charge(&mut self, key: DefaultKey, principal: Option<Principal>) {
         let Some(entry) = self.places.get_mut(key) else { return };
         self.next_number += 1;
@@ -110,18 +111,18 @@ impl Sockets {
         })
     }
 
-    /// A place for one more socket, if one is free or can be taken from a larger principal. Nobody is evicted before
-    /// [`Place::confirm`], because the application may still refuse the client.
+    /// Reserves a place for one more socket, if one is free or can be taken from a larger principal. No
+    /// socket is evicted before [`Place::confirm`], because the application may still refuse the client.
     pub(super) fn reserve(self: &Arc<Self>, principal: Principal) -> Option<Place> {
         let max = self.sockets_max.min(self.descriptors_max());
         let mut state = self.state.lock();
-        let is_overdrawn = state.used() >= max;
+        let is_over_limit = state.used() >= max;
         let own = state.shares.count(principal) + 1;
         let can_evict = || state.shares.largest().is_some_and(|(count, _)| count > own);
-        if state.is_closing || is_overdrawn && !can_evict() {
+        if state.is_closing || is_over_limit && !can_evict() {
             return None;
         }
-        let key = state.places.insert(Entry { is_overdrawn, ..Entry::default() });
+        let key = state.places.insert(Entry { is_over_limit, ..Entry::default() });
         state.charge(key, Some(principal));
         Some(Place { sockets: Arc::clone(self), key })
     }
@@ -134,7 +135,7 @@ impl Sockets {
         Some(Place { sockets: Arc::clone(self), key })
     }
 
-    /// The number of sockets that there are descriptors for.
+    /// Returns the number of sockets that the file descriptor limit allows.
     fn descriptors_max(&self) -> usize {
         self.budget
             .as_ref()
@@ -221,14 +222,15 @@ impl Occupants for Sockets {
             entry.writer.take()
         });
         drop(state);
-        // A close frame would leave it to the client when the descriptor is free.
+        // Abort the socket, because a close handshake would let the client decide when the descriptor is
+        // freed.
         writer.iter().for_each(AbortHandle::abort);
         self.counters.evictions.count(Eviction::Socket);
         if self.evictions.is_news(std::time::Instant::now()) {
             tracing::warn!(
                 sockets,
-                "sockets are evicted: connections_max or the limit of open files (ulimit -n) is reached, and one user or \
-                 address holds the most"
+                "sockets are evicted: connections_max or the limit of open files (ulimit -n) is reached, and \
+                 one user or address holds the most"
             );
         }
         true
@@ -240,14 +242,15 @@ impl Occupants for Sockets {
 }
 
 impl Place {
-    /// Charges the place of a new session to its principal, and evicts sockets of larger principals if the place or the
-    /// `hub_descriptors` that its hub is about to take exceed the limits. Returns false if that is not possible.
+    /// Charges the place of a new session to its principal, and evicts sockets of larger principals if the
+    /// place or the `hub_descriptors` that its hub is about to take exceed the limits. Returns false if that
+    /// is not possible.
     pub(super) fn confirm(&mut self, principal: Principal, hub_descriptors: usize) -> bool {
-        let Some((own, used, is_overdrawn)) = self.charge(principal) else { return false };
+        let Some((own, used, is_over_limit)) = self.charge(principal) else { return false };
         let beyond_descriptors = (used + hub_descriptors).saturating_sub(self.sockets.descriptors_max());
         let beyond_sockets = used.saturating_sub(self.sockets.sockets_max);
-        // It does not pay for what others have taken beyond the limits.
-        let own_place = usize::from(is_overdrawn);
+        // Evict only as many sockets as this session needs, even if others have exceeded the limits.
+        let own_place = usize::from(is_over_limit);
         let missing = beyond_descriptors.min(own_place + hub_descriptors).max(beyond_sockets.min(own_place));
         (0..missing).all(|_| self.sockets.evict_above(own + hub_descriptors))
     }
@@ -259,12 +262,13 @@ impl Place {
         used <= self.sockets.descriptors_max().saturating_add(spare) || self.sockets.evict_above(own)
     }
 
-    /// Returns the principal's places, all places, and [`Entry::is_overdrawn`]; none if this place was evicted.
+    /// Charges this place to `principal`. Returns the principal's number of places, the total number, and
+    /// [`Entry::is_over_limit`], or `None` if this place was evicted.
     fn charge(&self, principal: Principal) -> Option<(usize, usize, bool)> {
         let mut state = self.sockets.state.lock();
-        let is_overdrawn = state.places.get(self.key).filter(|entry| !entry.is_evicted)?.is_overdrawn;
+        let is_over_limit = state.places.get(self.key).filter(|entry| !entry.is_evicted)?.is_over_limit;
         state.charge(self.key, Some(principal));
-        Some((state.shares.count(principal), state.used(), is_overdrawn))
+        Some((state.shares.count(principal), state.used(), is_over_limit))
     }
 
     /// Makes the socket known under which this outbox is written, with what counts its connection.

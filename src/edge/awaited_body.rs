@@ -1,4 +1,5 @@
-//! Tracks the time in which a request waits for its own client, so that a slow body does not count as work of the gateway.
+//! Tracks the time in which a request waits for its own client, so that a slow body does not count as work of
+//! the gateway.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -7,8 +8,8 @@ use axum::body::Body;
 use bytes::Bytes;
 use hyper::body::{Body as _, Frame, SizeHint};
 
-/// Wraps `body`. `on_wait` is called when its reader first has to wait. The guard that it returns is dropped when the body
-/// has ended or is dropped.
+/// Wraps `body`. `on_wait` is called when its reader first has to wait. The guard that it returns is dropped
+/// when the body has ended or is dropped.
 pub(super) fn watch<F, G>(body: Body, on_wait: F) -> Body
 where
     F: FnOnce() -> G + Send + Unpin + 'static,

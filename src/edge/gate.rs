@@ -6,8 +6,9 @@
 //! ```text
 //! 0 ------------------------------ everybody ------------------------------ 95 % -- recoveries -- 98 % -- nobody -- limit
 //! ```
-//! Sockets and open hubs stop a little below 95 % ([`SocketBudget`]). The rest is for connections that have not said yet who
-//! they are, so that probes are answered and a newcomer can be told from the principal that holds all sockets.
+//! Sockets and open hubs stop a little below 95 % ([`SocketBudget`]). The rest is for connections that are
+//! not authenticated yet, so that health checks are answered and a new client can be distinguished from a
+//! principal that holds all sockets.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -63,7 +64,7 @@ pub struct Gate {
     addresses: Option<Addresses>,
     /// Where silent connections are to be found, should descriptors run short.
     pools: Mutex<Vec<Weak<Pool>>>,
-    /// Evicted from if no connection is silent.
+    /// The sockets to evict from if no connection is silent.
     sockets: OnceLock<Weak<dyn Occupants>>,
     /// Notified when a connection ends.
     freed: Notify,
@@ -73,21 +74,23 @@ pub struct Gate {
 /// The descriptors that sockets and open hubs may take together.
 pub(super) struct SocketBudget {
     pub descriptors: usize,
-    /// Resumes may exceed `descriptors` by so many: the socket that one replaces may still be open.
+    /// Resumes may exceed `descriptors` by this many, because the sockets that they replace may still be
+    /// open.
     pub for_recoveries: usize,
-    /// Returns how many the hubs take now.
+    /// Returns the number of descriptors that are set aside for the open hubs.
     pub of_hubs: Box<dyn Fn() -> usize + Send + Sync>,
 }
 
-/// The sockets and hubs of the process, as far as the gate needs them.
+/// The gate's view of the sockets and hubs of the process.
 pub(super) trait Occupants: Send + Sync {
-    /// The descriptors that are set aside for the open hubs.
+    /// Returns the number of descriptors that are set aside for the open hubs.
     fn hub_descriptors(&self) -> usize;
 
-    /// Cuts the oldest socket of the largest principal, if that has more than `count`. To its session it is a lost socket.
+    /// Evicts the oldest socket of the largest principal if that principal has more than `count` sockets, and
+    /// returns true if it did. The session treats the socket as lost.
     fn evict_above(&self, count: usize) -> bool;
 
-    /// The number of evicted sockets that still have their descriptors.
+    /// Returns the number of evicted sockets that still have their descriptors.
     fn leaving(&self) -> usize;
 }
 
@@ -147,7 +150,8 @@ impl Gate {
         self.sockets.get_or_init(|| sockets);
     }
 
-    /// The descriptors that sockets share with hubs. `of_hubs` returns how many the hubs take now.
+    /// Returns the descriptors that sockets share with hubs, or `None` if there is no limit. `of_hubs`
+    /// returns the number that the hubs currently take.
     pub(super) fn socket_budget(
         &self,
         of_hubs: impl Fn() -> usize + Send + Sync + 'static,
@@ -162,7 +166,7 @@ impl Gate {
         })
     }
 
-    /// Completes when a connection has ended, also if that was just before the call.
+    /// Completes when a connection has ended, including one that ended just before the call.
     pub(super) async fn freed(&self) {
         self.freed.notified().await;
     }
@@ -197,9 +201,9 @@ impl Gate {
         }
     }
 
-    /// Closes silent connections, of whatever listener, until there is room for everybody. If there are none, it evicts
-    /// sockets of a principal that holds more than an eighth of all descriptors. Tells whether there is room then: once they
-    /// have gone, which takes a moment.
+    /// Closes silent connections, of whatever listener, until all clients can be admitted. If there are none,
+    /// it evicts sockets of a principal that holds more than an eighth of all descriptors. Returns true if
+    /// enough descriptors will be free once these connections have closed.
     pub(super) fn make_room(&self) -> bool {
         let Some(max) = self.descriptors_max else { return true };
         let left = max.saturating_sub(self.used(max)) + self.leaving();
@@ -225,7 +229,8 @@ impl Gate {
         self.pools().iter().map(|pool| pool.leaving()).sum::<u64>() + evicted as u64
     }
 
-    /// The descriptors that are in use, or set aside for hubs that are about to open their files.
+    /// Returns the number of descriptors that are in use, or set aside for hubs that are about to open their
+    /// files.
     fn used(&self, max: u64) -> u64 {
         let of_hubs = self.sockets().map_or(0, |sockets| sockets.hub_descriptors());
         self.open(max).max(self.connections.load(Ordering::Relaxed) + of_hubs as u64)

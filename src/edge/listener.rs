@@ -49,8 +49,9 @@ const LISTEN_BACKLOG: i32 = 4096;
 const HTTP_HEAD_BYTES_MAX: usize = 64 * 1024;
 /// How long accepting waits when the process or the machine has run out of something.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
-/// Connections that are accepted before the runtime polls for I/O. A connection counts as silent until its request has been
-/// read, so a loop that ran far ahead would dismiss honest clients whose requests have arrived.
+/// The number of connections to accept before yielding, so that the runtime polls for I/O. A connection
+/// counts as silent until its request has been read, so a loop that ran far ahead would dismiss honest
+/// clients whose requests have arrived.
 const ACCEPT_BATCH: usize = 8;
 /// When whoever is answered 503 may try again, in seconds, where nobody has said something else.
 const RETRY_SECONDS: HeaderValue = HeaderValue::from_static("5");
@@ -64,8 +65,8 @@ pub(super) struct Present {
 }
 
 impl Present {
-    /// Logs and counts that the connection was turned away.
-    pub(super) fn tell(&self, reason: TurnedAway, peer: SocketAddr) {
+    /// Logs and counts the rejection of this connection.
+    pub(super) fn log_rejection(&self, reason: TurnedAway, peer: SocketAddr) {
         self.connection.strangers().tell(reason, peer);
     }
 }
@@ -183,7 +184,8 @@ impl Connections {
                 Room::Nobody => {
                     complain(&"nearly all descriptors are in use");
                     self.gate.make_room();
-                    // Those that were dismissed are gone in microseconds. A fixed pause would let a flood fill the backlog.
+                    // Dismissed connections close within microseconds. A fixed pause would let a flood fill
+                    // the backlog.
                     let _ = timeout(ACCEPT_RETRY, self.gate.freed()).await;
                 }
                 Room::Recoveries if self.gate.make_room() => break Room::Everybody,

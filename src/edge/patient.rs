@@ -91,7 +91,7 @@ impl<S> Patient<S> {
         Self { stream, guest, patience, reading: None, writing: None, has_small_buffer: false }
     }
 
-    /// The bare connection, and its place in the pool.
+    /// Returns the underlying stream and its place in the pool.
     pub(super) fn into_parts(self) -> (S, Arc<Guest>) {
         (self.stream, self.guest)
     }

@@ -13,12 +13,13 @@
 //!    | answered              a first byte         |
 //!    +-----------> Idle -----------------------> Reading
 //! ```
-//! Three more stages branch off: a refused resume is Closing until its client closes too, and Asking is Receiving while it waits
-//! for the request's body, and Stalled while the client does not read.
+//! There are three more stages. A refused resume is Closing until its client closes too. Asking becomes
+//! Receiving while it waits for the request's body, and Stalled while the client does not read.
 //!
-//! Arriving, Upgrading and Closing are bounded together, and so are all others but Unbound. Every stage that waits
-//! for the client is silent. When there are too many connections, the address with the most silent ones loses its oldest.
-//! All others wait for the gateway, and never go; where there are only such, newcomers wait.
+//! Arriving, Upgrading and Closing are bounded together, and so are all others but Unbound. Every stage that
+//! waits for the client is silent. When there are too many connections, the address with the most silent ones
+//! loses its oldest. All others wait for the gateway, and never go; where there are only such, newcomers
+//! wait.
 
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -48,7 +49,7 @@ pub(super) enum Stage {
     Idle,
     /// That has begun to come.
     Reading,
-    /// Its client does not read what it is sent.
+    /// Its client is not reading the response.
     Stalled,
     /// Its resume was refused with a close frame, and its client has not closed yet.
     Closing,
@@ -113,7 +114,7 @@ struct State {
 #[derive(Default)]
 struct Places {
     taken: usize,
-    /// Those that are silent, by their address and by when they became so.
+    /// The silent connections, by address and in the order in which they became silent.
     silent: Shares<IpAddr, DefaultKey>,
 }
 
@@ -183,7 +184,8 @@ impl State {
         self.next
     }
 
-    /// Dismisses the oldest silent connection of the address that has the most in a class; false if none is silent.
+    /// Dismisses the oldest silent connection of the address that has the most in a class. Returns false if
+    /// none is silent.
     fn dismiss_oldest(&mut self, class: Class, reason: TurnedAway) -> bool {
         let Some((_, key)) = self.places(class).silent.largest() else {
             return false;
@@ -266,8 +268,9 @@ impl Pool {
         state.arriving.silent.len() + state.kept.silent.len()
     }
 
-    /// Dismisses a silent connection because descriptors are short; false if none is silent. It comes from the class in which
-    /// one address has the most, or else a flood of kept connections would make newcomers displace each other.
+    /// Dismisses a silent connection because descriptors are short. Returns false if none is silent. It comes
+    /// from the class in which one address has the most, or else a flood of kept connections would make
+    /// newcomers displace each other.
     pub(super) fn dismiss_oldest(&self) -> bool {
         let reason = TurnedAway::SilentWhileShort;
         let mut state = self.state.lock();
@@ -328,7 +331,7 @@ impl Guest {
         None
     }
 
-    /// Its request has to wait for its body.
+    /// Records that the request is waiting for its body.
     pub(super) fn receives(self: Arc<Self>) -> Receiving {
         if self.turn().stage() == Stage::Asking {
             self.change(Stage::Receiving);
@@ -349,7 +352,7 @@ impl Guest {
         }
     }
 
-    /// Records that a write to its client has to wait, or has gone on.
+    /// Records that a write to the client has blocked, or is no longer blocked.
     pub(super) fn set_stalled(&self, is_stalled: bool) {
         let (from, to) =
             if is_stalled { (Stage::Asking, Stage::Stalled) } else { (Stage::Stalled, Stage::Asking) };
@@ -358,8 +361,8 @@ impl Guest {
         }
     }
 
-    /// Waits for the client of a refused resume to close. Returns false if there is no room for that.
-    pub(super) fn lingers(&self) -> bool {
+    /// Moves a refused resume to [`Stage::Closing`]. Returns false if the pool is at capacity.
+    pub(super) fn begin_closing(&self) -> bool {
         self.change(Stage::Closing)
     }
 
@@ -531,7 +534,7 @@ mod tests {
         let _upgrading = refused.upgrades();
         let mut waiting = Box::pin(pool.enter(ADDRESS));
         assert!(waiting.as_mut().now_or_never().is_none());
-        assert!(refused.lingers());
+        assert!(refused.begin_closing());
         assert!(waiting.now_or_never().is_some() && is_dismissed(&refused));
     }
 

@@ -36,7 +36,7 @@ impl Asked {
         Self { hub, peer: request.extensions().get().map(|ConnectInfo(peer)| *peer) }
     }
 
-    /// The client's address, also behind a trusted proxy.
+    /// Returns the client's address, even behind a trusted proxy.
     pub(super) fn peer(&self) -> Option<SocketAddr> {
         self.peer
     }
@@ -83,7 +83,8 @@ impl Refusals {
             Refusal::BadToken(error) => self.tokens.tell(Some(error), &hub.escape_debug()),
             Refusal::Full if self.connections_max.is_news(now) => {
                 tracing::warn!(
-                    "clients are refused: there are as many sockets as connections_max or the limit of open files (ulimit -n) allows"
+                    "clients are refused: there are as many sockets as connections_max or the limit of open \
+                     files (ulimit -n) allows"
                 );
             }
             Refusal::NoRoom if self.no_room.is_news(now) => tracing::warn!(
@@ -94,7 +95,8 @@ impl Refusals {
             Refusal::TooManyHubs if self.hubs_max.is_news(now) => {
                 tracing::warn!(
                     hub,
-                    "clients are refused: there are as many hubs as hubs_max, memory or the limit of open files (ulimit -n) allows"
+                    "clients are refused: there are as many hubs as hubs_max, memory or the limit of open \
+                     files (ulimit -n) allows"
                 );
             }
             _ => {}

@@ -19,7 +19,8 @@ use super::{Shared, absent, awaited_body, upgrade_answer};
 use crate::config::Current;
 use crate::telemetry::{Counters, Episode, Reason as _, RequestShed};
 
-/// Requests of the API that are worked on at once, without those that wait for their bodies; further ones are answered 503.
+/// Requests of the API that are worked on at once, without those that wait for their bodies; further ones are
+/// answered 503.
 const API_REQUESTS_MAX: usize = 1024;
 /// The same of the demo, whose requests need no token.
 const DEMO_REQUESTS_MAX: usize = 64;
@@ -87,8 +88,8 @@ pub(super) fn limited(
             if usize::try_from(before).is_ok_and(|before| before >= requests_max) {
                 return shedding.full();
             }
-            // The API reads a body only after it has checked the token. Until the body is there, the request is limited like
-            // any silent connection, and can be displaced.
+            // The API reads a body only after it has checked the token. Until the body is there, the request
+            // is limited like any silent connection, and can be displaced.
             if matches!(too_many, RequestShed::Api) {
                 request =
                     request.map(|body| awaited_body::watch(body, move || Adjustment::add(working, -1).0));

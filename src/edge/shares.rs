@@ -1,13 +1,14 @@
-//! Items grouped by their owner, so that the owner with the most items can be made to give one up.
+//! Groups items by key, such as an address or a principal, to find the key that has the most.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-/// A set of items, each with an owner `K` and a sequence number that is unique in the set. All operations are logarithmic.
+/// A set of items, each with a key `K` and a sequence number that is unique in the set. All operations are
+/// logarithmic.
 pub(super) struct Shares<K, V> {
     items: BTreeMap<(K, u64), V>,
     counts: BTreeMap<K, usize>,
-    /// The owners by their number of items. Among equals, the one with the oldest item comes last.
+    /// The keys, ordered by their number of items. Among equals, the one with the oldest item comes last.
     ranking: BTreeMap<(usize, Reverse<u64>), K>,
 }
 
@@ -18,18 +19,18 @@ impl<K, V> Default for Shares<K, V> {
 }
 
 impl<K: Ord + Copy, V: Copy> Shares<K, V> {
-    pub(super) fn insert(&mut self, owner: K, number: u64, item: V) {
-        let count = self.unrank(owner);
-        let is_new = self.items.insert((owner, number), item).is_none();
-        self.rank(owner, count + usize::from(is_new));
+    pub(super) fn insert(&mut self, key: K, number: u64, item: V) {
+        let count = self.unrank(key);
+        let is_new = self.items.insert((key, number), item).is_none();
+        self.rank(key, count + usize::from(is_new));
     }
 
     /// Does nothing if there is no such item.
-    pub(super) fn remove(&mut self, owner: K, number: u64) {
-        if self.items.contains_key(&(owner, number)) {
-            let count = self.unrank(owner);
-            self.items.remove(&(owner, number));
-            self.rank(owner, count - 1);
+    pub(super) fn remove(&mut self, key: K, number: u64) {
+        if self.items.contains_key(&(key, number)) {
+            let count = self.unrank(key);
+            self.items.remove(&(key, number));
+            self.rank(key, count - 1);
         }
     }
 
@@ -37,32 +38,32 @@ impl<K: Ord + Copy, V: Copy> Shares<K, V> {
         self.items.len()
     }
 
-    pub(super) fn count(&self, owner: K) -> usize {
-        self.counts.get(&owner).copied().unwrap_or(0)
+    pub(super) fn count(&self, key: K) -> usize {
+        self.counts.get(&key).copied().unwrap_or(0)
     }
 
-    /// The largest number of items that one owner has, and that owner's oldest item.
+    /// Returns the largest number of items that one key has, and that key's oldest item.
     pub(super) fn largest(&self) -> Option<(usize, V)> {
-        let (&(count, Reverse(oldest)), &owner) = self.ranking.last_key_value()?;
-        Some((count, *self.items.get(&(owner, oldest))?))
+        let (&(count, Reverse(oldest)), &key) = self.ranking.last_key_value()?;
+        Some((count, *self.items.get(&(key, oldest))?))
     }
 
-    fn oldest(&self, owner: K) -> Option<u64> {
-        self.items.range((owner, 0)..=(owner, u64::MAX)).next().map(|((_, number), _)| *number)
+    fn oldest(&self, key: K) -> Option<u64> {
+        self.items.range((key, 0)..=(key, u64::MAX)).next().map(|((_, number), _)| *number)
     }
 
-    fn unrank(&mut self, owner: K) -> usize {
-        let count = self.counts.remove(&owner).unwrap_or(0);
-        if let Some(oldest) = self.oldest(owner) {
+    fn unrank(&mut self, key: K) -> usize {
+        let count = self.counts.remove(&key).unwrap_or(0);
+        if let Some(oldest) = self.oldest(key) {
             self.ranking.remove(&(count, Reverse(oldest)));
         }
         count
     }
 
-    fn rank(&mut self, owner: K, count: usize) {
-        if let Some(oldest) = self.oldest(owner) {
-            self.counts.insert(owner, count);
-            self.ranking.insert((count, Reverse(oldest)), owner);
+    fn rank(&mut self, key: K, count: usize) {
+        if let Some(oldest) = self.oldest(key) {
+            self.counts.insert(key, count);
+            self.ranking.insert((count, Reverse(oldest)), key);
         }
     }
 }
@@ -72,16 +73,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_largest_owner_comes_first_and_among_equals_the_oldest_item() {
+    fn the_largest_key_comes_first_and_among_equals_the_oldest_item() {
         let mut shares = Shares::default();
-        for (number, owner) in [(1, 'a'), (2, 'b'), (3, 'b'), (4, 'c')] {
-            shares.insert(owner, number, (owner, number));
+        for (number, key) in [(1, 'a'), (2, 'b'), (3, 'b'), (4, 'c')] {
+            shares.insert(key, number, (key, number));
         }
         shares.remove('a', 2);
         let mut order = Vec::new();
-        while let Some((count, (owner, number))) = shares.largest() {
-            assert_eq!(shares.count(owner), count);
-            shares.remove(owner, number);
+        while let Some((count, (key, number))) = shares.largest() {
+            assert_eq!(shares.count(key), count);
+            shares.remove(key, number);
             order.push(number);
         }
         assert_eq!(order, [2, 1, 3, 4]);

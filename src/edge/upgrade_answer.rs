@@ -220,7 +220,7 @@ async fn recover_session(
             shared.refusals.tell_delay(&hub, &connection_id, ms, first_message_bytes);
             Ok(Recovered::TooEarly(Duration::from_millis(ms)))
         }
-        // No bound of the hub refuses a recovery.
+        // A hub's limits never apply to a resume.
         Err(OpenError::Unavailable | OpenError::Full | OpenError::UserFull) => Err(Refusal::Unavailable),
         Err(OpenError::Refused | OpenError::TooManyGroups) => refused(RecoveryRefusal::UnknownSession),
     }
@@ -267,14 +267,14 @@ async fn hand_over(
         Outcome::RecoveryRefused => {
             socket::refuse_recovery(stream, &guest).await;
             if let (Some(reason), Some(presence), Some(peer)) = (guest.given_up(), &presence, peer) {
-                presence.tell(reason, peer);
+                presence.log_rejection(reason, peer);
             }
             drop((pending, guest, presence));
         }
     }
 }
 
-/// The connection without HTTP, its place in the pool, and what has been read ahead from it.
+/// Returns the underlying stream, its place in the pool, and the bytes that were read ahead from it.
 fn bare(upgraded: Upgraded) -> Option<(socket::Stream, Arc<Guest>, Bytes)> {
     let upgraded = match upgraded.downcast::<TokioIo<Patient<TcpStream>>>() {
         Ok(plain) => {

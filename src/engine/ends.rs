@@ -37,13 +37,14 @@ impl Ends {
         &self.counters
     }
 
-    /// Only a warning: any client can cause it, so it must not affect the hub.
+    /// Logs a failed resume check. Any client can cause one, so it must not affect the hub.
     pub(super) fn warn_of_rollback(&self) {
         if self.rollback.is_news(Instant::now()) {
             tracing::warn!(
                 hub = %self.hub,
-                "a session is ended: its client acknowledged a sequence id that the log never gave. Either the storage was \
-                 rolled back and acknowledged messages are lost, or the client is faulty"
+                "a session is ended: its client acknowledged a sequence id that the log never assigned. \
+                 Either the storage was rolled back and acknowledged messages are lost, or the client is \
+                 faulty"
             );
         }
     }
@@ -65,7 +66,8 @@ impl Ends {
             ),
             SessionEnd::Shed if self.shedding.is_news(now) => tracing::warn!(
                 %hub, %connection_id, user,
-                "a session is ended: message_memory_bytes_max is reached, and its user, address or hub holds the most"
+                "a session is ended: message_memory_bytes_max is reached, and its user, address or hub holds \
+                 the most"
             ),
             _ => {}
         }

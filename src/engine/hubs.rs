@@ -15,7 +15,8 @@
 //!
 //! A closed hub has no session: a recovery is refused for certain, and a question is answered as for one that is not there.
 //!
-//! The number of open hubs is limited (`open_hubs.rs`). At the limit a hub is closed early to make room for another.
+//! The number of open hubs is limited (`open_hubs.rs`). At the limit, a hub is closed early so that another
+//! can open.
 //!
 //! In a cluster no hub is closed or removed, since another gateway may be about to write to it. And a hub that is not known
 //! here may exist all the same: the store is asked.
@@ -76,7 +77,7 @@ impl Default for HubBounds {
 pub(super) struct Hubs {
     entries: HashMap<HubName, Entry>,
     open: OpenHubs,
-    /// The queue of hubs that start without a client, and wait for room.
+    /// Queues the hubs that wait for capacity and that no client is opening.
     start_queue: Arc<tokio::sync::Mutex<()>>,
     evictions: Episode,
     /// Nothing is begun any more.
@@ -102,14 +103,15 @@ impl Hubs {
     }
 
     /// Returns true if a session in this hub would have to open it first.
-    fn is_shut(&self, name: &HubName) -> bool {
+    fn needs_opening(&self, name: &HubName) -> bool {
         self.entries.get(name).is_none_or(|entry| match entry.phase {
             Phase::Closed | Phase::Failed => entry.lasting_failure().is_none(),
             Phase::Busy(_) | Phase::Live(_) => false,
         })
     }
 
-    /// The work on some open hub. When that is done, there may be room, or a hub that can be closed.
+    /// Returns the pending work of any open hub. When it completes, there may be capacity, or a hub that can
+    /// be closed.
     fn any_work(&self) -> Option<Work> {
         self.open.names().find_map(|name| match &self.entries.get(name)?.phase {
             Phase::Busy(work) => Some(work.clone()),
@@ -218,16 +220,17 @@ impl Engine {
         }
     }
 
-    /// Like [`Engine::hub_to_join`], and charges the hub to `principal`. Call [`Engine::make_room_for_hub`] just before.
+    /// Like [`Engine::hub_to_join`], and charges the hub to `principal`. Call [`Engine::make_room_for_hub`]
+    /// just before.
     ///
     /// # Errors
     /// See [`Engine::hub_to_join`].
     pub async fn hub_for(&self, name: &HubName, principal: Principal) -> Result<HubHandle, HubUnavailable> {
-        // A hub counts from the beginning of its start, or one burst could take all.
+        // Charge the hub before it has started. Otherwise one burst could take all capacity.
         self.look(name, Want::Any)?;
         self.charge_hub(name, principal);
         let handle = self.hub_to_join(name).await?;
-        // It may have been closing the first time. It can't be evicted while the handle exists.
+        // Charge it again, in case it was closing above. It can't be evicted while the handle exists.
         self.charge_hub(name, principal);
         Ok(handle)
     }
@@ -237,16 +240,17 @@ impl Engine {
         self.0.hubs.lock().charge(name, principal);
     }
 
-    /// The number of descriptors that is set aside for the open hubs.
+    /// Returns the number of descriptors that are set aside for the open hubs.
     pub fn hub_descriptors(&self) -> usize {
         self.0.hubs.lock().open.descriptors()
     }
 
-    /// Checks that `principal` may open a hub, and closes another hub if that is needed and fair. Returns the number of
-    /// descriptors that opening it will take, which is 0 if it is open.
+    /// Checks that `principal` may open a hub, and closes another hub if that is needed and fair. Returns the
+    /// number of descriptors that opening it will take, which is 0 if it is open.
     ///
     /// # Errors
-    /// [`HubUnavailable::TooMany`] if the remaining room is for smaller principals, or no hub can be closed.
+    /// [`HubUnavailable::TooMany`] if the remaining capacity is reserved for smaller principals, or no hub
+    /// can be closed.
     pub async fn make_room_for_hub(
         &self,
         name: &HubName,
@@ -256,7 +260,7 @@ impl Engine {
         loop {
             let eviction = {
                 let mut hubs = self.0.hubs.lock();
-                if !hubs.is_shut(name) {
+                if !hubs.needs_opening(name) {
                     return Ok(0);
                 }
                 if !hubs.entries.contains_key(name) {
@@ -272,7 +276,8 @@ impl Engine {
         }
     }
 
-    /// Keeps the last of `hubs_max` from a principal that has created many hubs. No eviction could free those.
+    /// Refuses a principal that has created many hubs when `hubs_max` is nearly reached. An evicted hub still
+    /// exists, so eviction can't free this capacity.
     fn check_share(&self, hubs: &Hubs, principal: Principal) -> Result<(), HubUnavailable> {
         let config = &self.0.config;
         let max = if self.0.node.is_some() { Some(config.cluster_hubs_max()) } else { config.hubs_max };
@@ -284,8 +289,9 @@ impl Engine {
         if is_allowed { self.check_room(hubs) } else { Err(HubUnavailable::TooMany(max)) }
     }
 
-    /// Waits for room for a hub that exists and that no client is opening, as at the start of the gateway, and counts it as
-    /// open. If no hub can be closed, one that `may_have_sessions` exceeds the limit, and any other is refused.
+    /// Waits for capacity to open a stored hub that no client is opening, such as at startup, and counts it
+    /// as open. If no hub can be closed, one that `may_have_sessions` exceeds the limit, and any other is
+    /// refused.
     async fn wait_for_room(&self, name: &HubName, may_have_sessions: bool) -> Result<(), HubUnavailable> {
         let queue = {
             let hubs = self.0.hubs.lock();
@@ -311,7 +317,7 @@ impl Engine {
                     None => return Err(HubUnavailable::TooMany(hubs.open.max())),
                 }
             };
-            // It has told what went wrong.
+            // The work logs its own errors.
             let _ = work.await;
         }
     }
@@ -333,13 +339,17 @@ impl Engine {
         if !is_empty {
             self.0.counters.evictions.count(Eviction::Hub);
             if hubs.evictions.is_news(Instant::now()) {
-                tracing::warn!(hub = %name, "a hub is evicted: too many hubs are open, and its users have the most");
+                tracing::warn!(
+                    hub = %name,
+                    "a hub is evicted: too many hubs are open, and its users hold the most hubs"
+                );
             }
         }
         Some(self.begin(&name, entry, |engine, name| engine.evict_hub(name, handle, !is_empty)))
     }
 
-    /// Closes a hub of which nobody else has a handle, without waiting for it to be idle for long.
+    /// Closes a hub that has no other handle, without the usual idle period. The hub stays open if it does
+    /// not become empty in time.
     async fn evict_hub(
         self,
         name: HubName,
@@ -356,7 +366,7 @@ impl Engine {
         let is_empty = tokio::time::timeout(EVICTION_TIMEOUT, emptying).await.unwrap_or(false);
         if let Some(entry) = self.0.hubs.lock().entries.get_mut(&name).filter(|_| ends_sessions || !is_empty)
         {
-            // Also if it stays open: the next eviction then tries another hub.
+            // If the hub stays open, this makes the next eviction try another one.
             entry.used = Instant::now();
         }
         if is_empty {
@@ -622,7 +632,10 @@ impl Engine {
         if let Some(entry) = self.0.hubs.lock().entries.get_mut(name)
             && matches!(&entry.phase, Phase::Live(handle) if Arc::ptr_eq(&handle.0.counts, counts))
         {
-            tracing::error!(hub = %name, error = %loss, "a hub is out of service, and its sessions are closed");
+            tracing::error!(
+                hub = %name, error = %loss,
+                "a hub is out of service, and its sessions are closed"
+            );
             (entry.phase, entry.failure) = (Phase::Failed, Some(loss.into()));
         }
     }
@@ -647,8 +660,8 @@ impl Engine {
         self.0.hubs.lock().entries.values().any(Entry::is_waiting_for_space)
     }
 
-    /// Starts some hubs that are closed or had no space to start, because only an open hub can trim its log. A closed hub is
-    /// reopened once after each use.
+    /// Starts some hubs that are closed or had no space to start, because only an open hub can trim its log.
+    /// A closed hub is reopened once after each use.
     pub(super) fn reopen_hubs_to_trim(&self) {
         let mut hubs = self.0.hubs.lock();
         if hubs.is_closed {

@@ -72,7 +72,8 @@ impl HubUnavailable {
 impl Engine {
     /// Returns true if no gateway can resume the sessions of a hub that failed with `error`.
     ///
-    /// In a cluster, other gateways may still serve a hub that this one can't read. A single gateway has the only copy.
+    /// In a cluster, other gateways may still serve a hub that this one can't read. A single gateway has no
+    /// such peers.
     pub(super) fn ends_sessions(&self, error: &HubUnavailable) -> bool {
         let is_served_elsewhere =
             || self.0.node.as_ref().is_some_and(|node| node.may_lack_hubs(self.0.clock.now()));

@@ -84,16 +84,18 @@ const SESSION_OVERHEAD_BYTES: usize = 2048;
 
 /// Inputs that wait for a shard; at the bound their senders wait.
 const INBOX_INPUTS_MAX: usize = 1024;
-/// How often a new session tries to evict another one of its user. Concurrent ones compete for the places that come free.
-const EVICTION_ROUNDS_MAX: usize = 5;
-/// The pause after a round that found none. A page that reloads may connect before the loss of its old socket is known here.
-const EVICTION_PAUSE: Duration = Duration::from_millis(50);
+/// The number of times that a new session tries to evict an older one of its user. Concurrent new sessions
+/// compete for the freed places.
+const SESSION_EVICTION_ATTEMPTS_MAX: usize = 5;
+/// The pause after an attempt that found no session to evict. A page that reloads may connect before the loss
+/// of its old socket is known here.
+const SESSION_EVICTION_PAUSE: Duration = Duration::from_millis(50);
 /// How long what was asked for last may take when the engine is closed.
 const DRAIN_WAIT: Duration = Duration::from_secs(5);
 /// The same in a cluster, where an election may come between.
 const CLUSTER_DRAIN_WAIT: Duration = Duration::from_secs(15);
-/// How often a hub that is being evicted is asked if its sessions have ended.
-const EMPTY_POLL: Duration = Duration::from_millis(5);
+/// The interval at which an evicted hub is polled until its sessions have ended.
+const EMPTY_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// All hubs of a process. Cheap to clone.
 #[derive(Clone)]
@@ -331,20 +333,20 @@ impl HubHandle {
     /// `sessions_per_user_max` sessions, the oldest one without a socket is ended first.
     pub async fn open(&self, session: NewSession) -> Result<AttachedSocket, OpenError> {
         if let Some(user_id) = &session.identity.user_id {
-            for _ in 0..EVICTION_ROUNDS_MAX {
+            for _ in 0..SESSION_EVICTION_ATTEMPTS_MAX {
                 match self.try_open(session.clone()).await {
                     Err(OpenError::UserFull) => {}
                     outcome => return outcome,
                 }
                 if !self.evict_oldest(user_id).await? {
-                    tokio::time::sleep(EVICTION_PAUSE).await;
+                    tokio::time::sleep(SESSION_EVICTION_PAUSE).await;
                 }
             }
         }
         self.try_open(session).await
     }
 
-    /// Returns false if all sessions of the user have a socket.
+    /// Ends the user's oldest session without a socket. Returns false if there is none.
     async fn evict_oldest(&self, user_id: &UserId) -> Result<bool, OpenError> {
         let user_id = user_id.clone();
         let found = self.look_everywhere(move |shard| shard.oldest_evictable(&user_id)).await;
@@ -352,7 +354,7 @@ impl HubHandle {
         let Some((_, connection_id)) = oldest else { return Ok(false) };
         let shard = self.shard_of(&connection_id);
         shard.send(Command::Input(Input::Evict(connection_id))).await.map_err(|_| OpenError::Unavailable)?;
-        // The new session may belong to another shard, which must find the place free.
+        // Wait until the eviction is handled, because the new session may belong to another shard.
         self.look(shard, |_| true).await.map_err(|_| OpenError::Unavailable)
     }
 
@@ -421,19 +423,20 @@ impl HubHandle {
         join_all(asks).await.into_iter().all(|is_idle| is_idle)
     }
 
-    /// Returns true once no shard has a session or a record under way. Unlike [`HubHandle::is_idle`], it does not wait for a
-    /// checkpoint that is due.
+    /// Returns true once no shard has a session or a record under way. Unlike [`HubHandle::is_idle`], it does
+    /// not wait for a checkpoint that is due.
     async fn becomes_empty(&self) -> bool {
         while let Ok(shards) = self.look_everywhere(Shard::is_idle).await {
             if !shards.contains(&false) {
                 return true;
             }
-            tokio::time::sleep(EMPTY_POLL).await;
+            tokio::time::sleep(EMPTY_POLL_INTERVAL).await;
         }
         false
     }
 
-    /// The principals of all sessions; none if there are many sessions, or anonymous ones, whose address is not stored.
+    /// Returns the principals of all sessions. Returns `None` if a shard has more than one page of sessions,
+    /// or if one is anonymous, because its address is not stored.
     async fn principals(&self) -> Option<Vec<Principal>> {
         let of_shard = |shard: &Shard| -> Option<Vec<_>> {
             let portion = shard.survey_sessions(None, None);

@@ -1,8 +1,10 @@
-//! The limit on open hubs, the principals that use each, and the choice of the hub that has to close for another.
+//! Limits the number of open hubs, tracks the principals that use each, and selects a hub to close at the
+//! limit.
 //!
-//! A principal may open a hub while more than an eighth of what it has stays free ([`leaves_room`]). So one principal can
-//! use eight ninths of the limit, and others usually find room without waiting. Beyond that, a hub has to close first: an
-//! empty one, or one whose users all have more hubs than the newcomer would have.
+//! A principal may open a hub if the number of free slots is more than an eighth of the hubs that it holds
+//! ([`leaves_room`]). So one principal can use eight ninths of the limit, and others usually find a slot
+//! without waiting. Otherwise a hub has to close first: an empty one, or one whose principals all hold more
+//! hubs than the new one would.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -13,21 +15,22 @@ use oncewire_protocol::wire::HubName;
 use super::Principal;
 use crate::config::{Config, Store};
 
-/// The descriptors of an open hub on disk: its directory, metadata, high-water mark and active segment, and two for sealed
-/// segments and files that are being created.
+/// The descriptors of an open hub on disk: its directory, metadata, high-water mark and active segment, and
+/// two for sealed segments and files that are being created.
 const DISK_HUB_DESCRIPTORS: usize = 6;
-/// Descriptors that hubs never count on, however low the limit is.
-const PROCESS_DESCRIPTORS: u64 = 64;
-/// The memory of an open hub without its sessions, roughly. The default limit lets hubs take as much as messages.
+/// Descriptors that are never available to hubs, however low the limit is.
+const NON_HUB_DESCRIPTORS: u64 = 64;
+/// The memory of an open hub without its sessions, roughly. The default limit lets hubs take as much as
+/// messages.
 const HUB_BYTES: u64 = 256 * 1024;
 /// Memory never lowers the limit below this.
 const OPEN_HUBS_MIN: usize = 256;
 /// A hub with more principals than this is charged to nobody, and is not evicted while it has sessions.
-const USERS_MAX: usize = 4;
-/// A principal must leave one hub free for so many that it has.
+const PRINCIPALS_PER_HUB_MAX: usize = 4;
+/// A principal must leave one slot free for every this many hubs that it holds.
 const HUBS_PER_FREE_HUB: usize = 8;
 
-/// The limit on the open files of this process; none if there is none.
+/// Returns the process's limit on open files, or `None` if it is unlimited.
 pub fn descriptor_limit() -> Option<u64> {
     rlimit::Resource::NOFILE.get_soft().ok().filter(|max| *max != rlimit::INFINITY)
 }
@@ -41,8 +44,8 @@ pub(super) fn leaves_room(held: usize, free: usize) -> bool {
 pub(super) struct OpenHubs {
     max: usize,
     descriptors_each: usize,
-    /// None for a hub that is charged to nobody.
-    users: HashMap<HubName, Option<Vec<Principal>>>,
+    /// The principals that use each hub, or `None` for a hub that is charged to nobody.
+    principals: HashMap<HubName, Option<Vec<Principal>>>,
     held: HashMap<Principal, usize>,
 }
 
@@ -53,18 +56,19 @@ pub(super) struct Candidate {
 }
 
 impl OpenHubs {
-    /// Hubs may take two thirds of what the process leaves of `descriptors_max`, so that their sockets fit too.
+    /// Derives the limit. Hubs may take two thirds of the available descriptors, so that their sockets fit
+    /// too.
     pub(super) fn new(config: &Config, descriptors_max: Option<u64>) -> Self {
         let descriptors_each = if config.store == Store::Disk { DISK_HUB_DESCRIPTORS } else { 0 };
         let number = |number: u64| usize::try_from(number).unwrap_or(usize::MAX);
         let by_descriptors = descriptors_max.and_then(|max| {
-            number(max.saturating_sub(PROCESS_DESCRIPTORS) / 3 * 2).checked_div(descriptors_each)
+            number(max.saturating_sub(NON_HUB_DESCRIPTORS) / 3 * 2).checked_div(descriptors_each)
         });
         let by_memory = number(config.message_memory_bytes_max / HUB_BYTES).max(OPEN_HUBS_MIN);
         // A cluster never closes a hub, and an operator who sets `hubs_max` has allowed for the memory.
         let by_memory = (config.store != Store::Nats && config.hubs_max.is_none()).then_some(by_memory);
         let max = by_descriptors.into_iter().chain(by_memory).min().unwrap_or(usize::MAX).max(1);
-        Self { max, descriptors_each, users: HashMap::new(), held: HashMap::new() }
+        Self { max, descriptors_each, principals: HashMap::new(), held: HashMap::new() }
     }
 
     pub(super) fn max(&self) -> usize {
@@ -75,43 +79,44 @@ impl OpenHubs {
         self.descriptors_each
     }
 
-    /// Stored hubs with sessions can exceed the limit after a restart. They must leave descriptors for those sessions.
+    /// Returns the descriptors to set aside for hubs. Stored hubs can exceed the limit after a restart, so
+    /// the result is capped to leave descriptors for their sockets.
     pub(super) fn descriptors(&self) -> usize {
-        self.users.len().min(self.max) * self.descriptors_each
+        self.principals.len().min(self.max) * self.descriptors_each
     }
 
     pub(super) fn contains(&self, hub: &HubName) -> bool {
-        self.users.contains_key(hub)
+        self.principals.contains_key(hub)
     }
 
     pub(super) fn names(&self) -> impl Iterator<Item = &HubName> {
-        self.users.keys()
+        self.principals.keys()
     }
 
     pub(super) fn insert(&mut self, hub: &HubName) {
-        self.users.entry(hub.clone()).or_insert(Some(Vec::new()));
+        self.principals.entry(hub.clone()).or_insert(Some(Vec::new()));
     }
 
     pub(super) fn remove(&mut self, hub: &HubName) {
         self.charge_nobody(hub);
-        self.users.remove(hub);
+        self.principals.remove(hub);
     }
 
     /// Records that a principal uses an open hub. That counts until the hub is closed.
     pub(super) fn charge(&mut self, hub: &HubName, principal: Principal) {
-        match self.users.get_mut(hub) {
-            Some(Some(users)) if users.contains(&principal) => {}
-            Some(Some(users)) if users.len() < USERS_MAX => {
-                users.push(principal);
+        match self.principals.get_mut(hub) {
+            Some(Some(principals)) if principals.contains(&principal) => {}
+            Some(Some(principals)) if principals.len() < PRINCIPALS_PER_HUB_MAX => {
+                principals.push(principal);
                 *self.held.entry(principal).or_default() += 1;
             }
             _ => self.charge_nobody(hub),
         }
     }
 
-    /// Records that an open hub has many users, or unknown ones.
+    /// Records that an open hub has many principals, or unknown ones.
     pub(super) fn charge_nobody(&mut self, hub: &HubName) {
-        for principal in self.users.get_mut(hub).and_then(Option::take).unwrap_or_default() {
+        for principal in self.principals.get_mut(hub).and_then(Option::take).unwrap_or_default() {
             match self.held.get_mut(&principal) {
                 Some(held @ 2..) => *held -= 1,
                 _ => drop(self.held.remove(&principal)),
@@ -119,26 +124,30 @@ impl OpenHubs {
         }
     }
 
-    /// Returns true if a hub can be opened without closing another. Without a principal, the gateway itself opens it.
+    /// Returns true if a hub can be opened without closing another. Without a principal, the gateway itself
+    /// opens it.
     pub(super) fn has_room(&self, principal: Option<Principal>) -> bool {
-        leaves_room(self.held_by(principal), self.max.saturating_sub(self.users.len()))
+        leaves_room(self.held_by(principal), self.max.saturating_sub(self.principals.len()))
     }
 
-    /// The hub to close so that `principal` can open one, and its state. Without a principal, only an empty hub is chosen.
+    /// Returns the hub to close so that `principal` can open one, and its state. Without a principal, only an
+    /// empty hub is chosen.
     pub(super) fn victim(
         &self,
         principal: Option<Principal>,
         candidate: impl Fn(&HubName) -> Option<Candidate>,
     ) -> Option<(HubName, Candidate)> {
         let own = self.held_by(principal);
-        // Spares the search for each attempt of a flood.
+        // Skip the search for a principal that holds half of all hubs, to keep a flood cheap.
         if own >= HUBS_PER_FREE_HUB && 2 * own >= self.max {
             return None;
         }
-        let victims = self.users.iter().filter_map(|(hub, users)| {
-            let smallest = users.iter().flatten().map(|user| self.held_by(Some(*user))).min().unwrap_or(0);
+        let victims = self.principals.iter().filter_map(|(hub, principals)| {
+            let smallest =
+                principals.iter().flatten().map(|user| self.held_by(Some(*user))).min().unwrap_or(0);
             let is_larger = principal.is_some() && smallest > own + 1;
-            // A large principal must not get new hubs by closing its own, or it could fill the disk with them.
+            // A large principal must not get new hubs by closing its own, or it could fill the disk with
+            // them.
             let candidate =
                 candidate(hub).filter(|hub| is_larger || hub.is_empty && own < HUBS_PER_FREE_HUB)?;
             Some(((candidate.is_empty, smallest, Reverse(candidate.used)), hub, candidate))
@@ -199,7 +208,7 @@ mod tests {
         for number in 0..14 {
             hubs.charge(&hub("a", number), user(&format!("bystander{number}")));
         }
-        for number in 0..USERS_MAX {
+        for number in 0..PRINCIPALS_PER_HUB_MAX {
             hubs.charge(&hub("a", 14), user(&format!("crowd{number}")));
         }
         assert_eq!(victim(&hubs, Some(user("c")), None), Some(hub("a", 15)));

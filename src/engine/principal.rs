@@ -9,11 +9,13 @@ use oncewire_protocol::wire::UserId;
 /// A user, or the address of a client without one. A user is the same principal in all hubs.
 ///
 /// It is a hash with a random key, so it is small and nobody can choose a name that collides with another.
+/// Memory is charged to [`oncewire_protocol::session::Principal`] instead, which must be the same on every
+/// gateway and after a restart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Principal(u64);
 
 impl Principal {
-    /// The principal of a client. `peer` counts only if there is no `user`.
+    /// Returns the principal of a client. `peer` counts only if there is no `user`.
     pub fn new(user: Option<&UserId>, peer: Option<SocketAddr>) -> Self {
         static HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
         let network = peer.filter(|_| user.is_none()).map(|peer| client_network(peer.ip()));
@@ -21,7 +23,8 @@ impl Principal {
     }
 }
 
-/// The address that a client counts as: for IPv6 its /64 network, because a client can choose the rest.
+/// Returns the address under which a client is counted. For IPv6 that is its /64 network, because a client
+/// can choose the rest.
 pub fn client_network(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V4(address) => address.into(),

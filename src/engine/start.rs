@@ -151,7 +151,8 @@ impl Engine {
         let budget = &budget.for_hub(HubId::of(name));
         let Restored { shards, checkpointer, applied } =
             restart::restore(&**log, &hub_settings(config, name), count, boot, budget, bounds).await?;
-        // A log whose checkpoints or oldest records were lost must fail as trimmed, and not be folded from the middle.
+        // A log whose checkpoints or oldest records were lost must fail with `Trimmed` instead of being
+        // folded from the middle.
         let first = if log.outlives_process() { Offset(0) } else { log.bounds().await?.first };
         let end = log.end_now().await?;
         let from = applied.map_or(first, |applied| Offset(applied.0 + 1));

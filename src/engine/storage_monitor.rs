@@ -1,6 +1,7 @@
 //! Detects that storage is full, reports it, and makes the hubs trim their logs early.
 //!
-//! There are two sources: writes that were refused for lack of space, and [`Store::check_space`](crate::store::Store::check_space).
+//! There are two sources: writes that were refused for lack of space, and
+//! [`Store::check_space`](crate::store::Store::check_space).
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -14,9 +15,10 @@ use super::Engine;
 use crate::store::{StoreError, StoreErrorCause};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Storage is reported as full for this long after the last sign of it, so that the state does not flap.
+/// Storage is reported as full for this long after it was last found full, so that the state does not flap.
 const REPORT_FOR: Duration = Duration::from_secs(5);
-/// Hubs trim early for this long after the last sign. It covers two checkpoint rounds of a shared log.
+/// Hubs trim early for this long after storage was last found full. This covers two checkpoint rounds of a
+/// shared log.
 const TRIM_FOR: Duration = Duration::from_secs(25);
 
 /// Trims the log of one hub.
@@ -97,7 +99,8 @@ impl StorageMonitor {
         if !self.is_full.swap(true, Ordering::Relaxed) {
             tracing::warn!(
                 %cause,
-                "storage is full: publishes and new sessions are refused until logs are trimmed or space is added"
+                "storage is full: publishes and new sessions are refused until logs are trimmed or space is \
+                 added"
             );
         }
     }

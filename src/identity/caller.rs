@@ -94,7 +94,7 @@ impl Caller {
         }))
     }
 
-    /// The user that its token names; none for the holder of an access key.
+    /// Returns the user that the token names, or `None` for the holder of an access key.
     pub fn user(&self) -> Option<&str> {
         match &self.0 {
             Proof::Key(_) => None,
@@ -102,9 +102,9 @@ impl Caller {
         }
     }
 
-    /// Prefixes a request id so that it differs from the same id of any other caller. The result stays the same when a token
-    /// is renewed or a key is rotated, so all holders of access keys are one caller. `id` must not contain a line feed, which
-    /// no header value does.
+    /// Prefixes a request id so that it differs from the same id of any other caller. The result stays the
+    /// same when a token is renewed or a key is rotated, so all holders of access keys are one caller. `id`
+    /// must not contain a line feed. Header values never do.
     pub fn scoped(&self, id: &str) -> String {
         match &self.0 {
             Proof::Key(_) => id.to_owned(),

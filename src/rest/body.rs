@@ -163,7 +163,7 @@ const SMALL_BODY_BYTES: usize = 64 << 10;
 pub(super) struct Counted(PartialCharge);
 
 impl Counted {
-    /// Nothing yet. It is charged to the hub's application.
+    /// Returns an empty charge to the account of the hub's application.
     pub(super) fn new(budget: &Arc<MemoryBudget>, hub: &HubName) -> Self {
         Self(PartialCharge::new(budget, Account::application(HubId::of(hub)), None))
     }

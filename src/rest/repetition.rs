@@ -98,7 +98,8 @@ fn seconds_of(date: &str) -> Option<u64> {
     (httpdate::fmt_http_date(UNIX_EPOCH + Duration::from_secs(seconds)) == date).then_some(seconds)
 }
 
-/// By what a request is recognised when it comes again; nothing if it shall not be. Each caller has its own ids.
+/// Returns the key that identifies duplicates of a request, or `None` if it is not deduplicated. Each caller
+/// has its own ids.
 pub(super) fn key(
     request: &Request,
     settings: &HubSettings,

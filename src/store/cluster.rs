@@ -48,7 +48,7 @@ pub struct ClusterReport {
     pub version: String,
     /// The streams that answered.
     pub streams: Vec<StreamReport>,
-    /// The storage limit that makes gateways refuse publishes, if there is one.
+    /// Describes the storage limit that makes gateways refuse publishes, if one is reached.
     pub full: Option<String>,
     /// What is wrong. Each text says what to do.
     pub problems: Vec<String>,

@@ -68,8 +68,9 @@ pub trait Store: Send + Sync + 'static {
         ready(Ok(Vec::new())).boxed()
     }
 
-    /// Returns how short of space the store is. The engine calls this about once a second, so a store may also use it to
-    /// release space. A store that cannot tell returns `Normal`, and counts as full only while it refuses writes.
+    /// Returns how short of space the store is. The engine calls this about once a second, so a store may
+    /// also use it to release space. A store that cannot tell returns `Normal`, and counts as full only while
+    /// it refuses writes.
     fn check_space(&self) -> BoxFuture<'_, StoragePressure> {
         ready(StoragePressure::Normal).boxed()
     }
@@ -138,8 +139,8 @@ pub trait Log: Send + Sync + 'static {
     /// A shared log reads the set with the highest term that has a hub part, and nothing if none has one.
     fn load_all(&self, prefix: &str) -> Checkpoints;
 
-    /// Has other servers answer for the log and its checkpoints, because the copies read so far may be damaged. Does nothing
-    /// if there is only one copy.
+    /// Switches the log and its checkpoints to other replicas, because those read so far may be damaged. Does
+    /// nothing if there is only one replica.
     fn switch_replicas(&self) -> BoxFuture<'static, ()> {
         ready(()).boxed()
     }
@@ -287,8 +288,8 @@ pub enum StoreErrorCause {
         /// What is wrong there.
         what: String,
     },
-    /// The log has gone back in time: data that was acknowledged is no longer stored. The hub's sessions are over, and
-    /// opening the hub keeps failing until an operator starts a new epoch.
+    /// The log has gone back in time: data that was acknowledged is no longer stored. The hub's sessions are
+    /// over, and opening the hub keeps failing until an operator starts a new epoch.
     #[error("{place}: history is lost: {what}")]
     Lost {
         /// The directory or stream that holds the log.

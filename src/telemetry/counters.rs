@@ -194,9 +194,9 @@ reasons! {
 }
 
 reasons! {
-    /// A resource that was taken from the principal with the most, to make room for another.
+    /// A resource that was taken from the principal with the most, so that another could have it.
     Eviction {
-        /// A socket was cut. A reliable session can resume.
+        /// A socket was aborted. A reliable session can resume.
         Socket = "socket",
         /// The sessions of a hub were ended, and the hub was closed.
         Hub = "hub",

@@ -60,7 +60,7 @@ measures! {
     throttled: Counter = Counter::default() => "requests_throttled",
     /// Sessions that were ended for being too far ahead of a rate limit.
     too_fast: Counter = Counter::default() => "sessions_too_fast",
-    /// Sessions that were ended because their client acknowledged a sequence id that the log never gave.
+    /// Sessions that were ended because their client acknowledged a sequence id that the log never assigned.
     rolled_back: Counter = Counter::default() => "sessions_rolled_back",
     /// Sequence acks that were written to a log as marks.
     marks: Counter = Counter::default() => "marks",

@@ -73,7 +73,7 @@ async fn a_rollback_under_a_running_gateway_stays_detected_in_every_hub_across_r
     ann.done(say(1, "lost")).await;
     wait_for_beats(&a, 2).await;
     cluster.nats.roll_back().and_then(|()| cluster.nats.restart_all()).unwrap();
-    assert!(a.expect_exit(1).await.contains("every hub is in doubt"));
+    assert!(a.expect_exit(1).await.contains("every hub may have lost history"));
 
     for name in ["a", "a", "later"] {
         let node = cluster.node(name).await;
@@ -134,7 +134,7 @@ async fn a_client_shows_a_rollback_that_no_gateway_saw_and_only_its_session_ends
     let mut bob = a.recover(&bob.identity()).await;
     bob.send(sequence_ack(3)).await;
     bob.settle_until_close(1008).await;
-    until(async || a.log().contains("a sequence id that the log never gave")).await;
+    until(async || a.log().contains("a sequence id that the log never assigned")).await;
     a.shows("/metrics", "oncewire_sessions_rolled_back_total 1").await;
     cy.done(say(2, "the hub goes on")).await;
 }

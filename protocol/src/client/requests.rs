@@ -78,7 +78,8 @@ pub(super) struct Requests {
     line: BTreeMap<Order, Pending>,
     by_ack_id: BTreeMap<AckId, Order>,
     due: BTreeSet<(ClientTime, Order)>,
-    /// The end of the pause after a failure. All failed requests are sent again then, in order, and new ones wait until then.
+    /// The end of the pause after a failure. The failed requests are then resent in order, before any new
+    /// one.
     retry_at: Option<ClientTime>,
     bytes: usize,
 }

@@ -161,8 +161,8 @@ impl ShardDriver {
         self.shard.handle(now, input);
     }
 
-    /// Completes when clients have acknowledged something that [`Input::Acknowledged`] has to be handled for, and when an
-    /// eviction round has orders for this shard.
+    /// Completes when clients have acknowledged something that [`Input::Acknowledged`] has to be handled for,
+    /// and when an eviction round has orders for this shard.
     pub fn poll_acknowledged(&self, context: &mut Context<'_>) -> Poll<()> {
         self.shard.poll_acknowledged(context)
     }
@@ -183,7 +183,7 @@ impl ShardDriver {
         self.shard.handle(now, if self.outlives_process { Input::Leave } else { Input::Stop });
     }
 
-    /// The log has lost history: closes all sockets with 1008 (R12).
+    /// Closes all sockets with 1008, because the log has lost history (R12).
     pub fn abandon(mut self) {
         self.shard.abandon();
     }
@@ -224,9 +224,10 @@ impl ShardDriver {
         self.starting.poll(&self.shard)
     }
 
-    /// A gateway that is alone makes one append of a turn, but keeps essential records apart: a full disk takes only those.
-    /// A shared log refuses some records and takes others: when it is full it still takes releases, and a handler's reply may
-    /// be too large for it. So there only clients' requests go together.
+    /// A single gateway batches a turn's records into one append, but keeps essential records apart, because
+    /// a full disk accepts only those. A shared log refuses some records and takes others: when it is full it
+    /// still takes releases, and a handler's reply may be too large for it. So there only clients' requests
+    /// go together.
     fn gather(&mut self, append: AppendId, records: Vec<Arc<Record>>) {
         let is_request = |record: &Arc<Record>| {
             matches!(record.body, Body::Published(_) | Body::Joined { .. } | Body::Left { .. })

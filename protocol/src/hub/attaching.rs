@@ -8,8 +8,9 @@
 //! same. But requests of the other gateway's older socket would be executed after those of this one. So requests and acks
 //! wait for an `Attached` that was proposed after their socket came.
 //!
-//! If another gateway's `Attached` is applied during that wait, the socket stays: its own record comes later in the log and will
-//! cut the other socket. It is cut only if that record fails, or if a request of the other socket is executed first.
+//! If another gateway's `Attached` is applied during that wait, the socket stays: its own record comes later
+//! in the log and will close the other socket. This socket is closed only if that record fails, or if a
+//! request of the other socket is executed first.
 
 use std::collections::btree_map::Entry;
 
@@ -88,7 +89,8 @@ impl Shard {
         self.moving.changed.extend(key);
     }
 
-    /// Returns true if the session is held here or has a socket here, and the log has yet to confirm that socket as the newest.
+    /// Returns true if the session is held here or has a socket here, and the log has yet to confirm that
+    /// socket as the newest.
     pub(super) fn is_unconfirmed(&self, key: SessionKey) -> bool {
         self.sessions.get(key).is_some_and(|session| {
             self.attaching.contains_key(&session.identity.connection_id)
@@ -96,7 +98,8 @@ impl Shard {
         })
     }
 
-    /// Cuts an unconfirmed socket when the session's new holder executes a request. The requests that wait here may be older.
+    /// Closes an unconfirmed socket when the session's new holder executes a request, because the requests
+    /// that wait here may be older.
     pub(super) fn cut_if_overtaken(&mut self, record: &Record, key: SessionKey) {
         let (session, author) = (&self.sessions[key], record.key.boot.boot);
         if author != self.proposer.boot()
@@ -108,7 +111,8 @@ impl Shard {
         }
     }
 
-    /// While another gateway holds the session, that one acknowledges the batch. An unconfirmed socket must not hear it again.
+    /// Discards the batch's acks while another gateway holds the session. That gateway sends them, and an
+    /// unconfirmed socket must not receive them again.
     pub(super) fn discard_answers_given_elsewhere(&mut self, key: SessionKey) {
         let session = &mut self.sessions[key];
         if !session.hold.is_held_by(self.proposer.boot()) {

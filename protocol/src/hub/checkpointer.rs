@@ -114,7 +114,7 @@ impl Default for CheckpointBounds {
     }
 }
 
-/// How short of space the store is. Under pressure, rounds start earlier than [`CheckpointBounds`] says.
+/// The store's shortage of space. Under pressure, rounds start earlier than [`CheckpointBounds`] specifies.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum StoragePressure {
     /// There is enough space.
@@ -232,7 +232,7 @@ impl Checkpointer {
         if rounds.number() != part.progress.round {
             rounds.take_state(shard);
             part.progress = Progress { round: rounds.number(), ..Progress::default() };
-            // A failed round trimmed nothing, so its retry takes its place.
+            // A failed round trimmed nothing, so the retry replaces it in `began_at_bytes`.
             let is_retry = part.completed_rounds == rounds.completed();
             part.completed_rounds = rounds.completed();
             let [last, before] = part.began_at_bytes;

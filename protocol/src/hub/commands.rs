@@ -136,7 +136,8 @@ impl Shard {
         self.budget.reserve(account, bytes).map(Some).ok_or(CommandError::Unavailable)
     }
 
-    /// The account that a command's reservation is charged to: the audience's, if that is a single principal.
+    /// Returns the account that pays for a command: the audience's if that is a single principal, or else the
+    /// application's.
     fn account_for(&self, audience: &Audience) -> Account {
         self.budget.account(match audience {
             Audience::Connection(id) => self.live_session(id).map(|key| self.sessions[key].principal()),

@@ -1,5 +1,5 @@
-//! Retention: how long a session without a socket waits for its client, and its end when nobody comes or when its user
-//! needs the place for a new session.
+//! Retention: ends a session without a socket when its client does not resume in time, or when its user is at
+//! the session limit and opens a new one.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -86,8 +86,8 @@ impl Shard {
         self.end_expired(now);
     }
 
-    /// The user's oldest session in this shard that [`Input::Evict`](super::Input::Evict) would end, with the offset at which it
-    /// was opened.
+    /// Returns the opening offset and the id of the user's oldest session in this shard that
+    /// [`Input::Evict`](super::Input::Evict) would end.
     pub fn oldest_evictable(&self, user_id: &UserId) -> Option<(Offset, ConnectionId)> {
         let sessions = self.users.get(user_id)?.iter().map(|key| &self.sessions[*key]);
         let oldest =
@@ -95,7 +95,7 @@ impl Shard {
         Some((oldest.number, oldest.identity.connection_id.clone()))
     }
 
-    /// Ends a session's retention early. Its place among those of its user is free at once.
+    /// Ends a session's retention early. It stops counting against its user's limit at once.
     pub(super) fn evict(&mut self, now: Time, connection_id: &ConnectionId) {
         let Some(&key) = self.by_connection_id.get(connection_id) else { return };
         if !self.is_live || !self.is_evictable(&self.sessions[key]) {
@@ -124,8 +124,8 @@ impl Shard {
             && !self.attaching.contains_key(&session.identity.connection_id)
     }
 
-    /// Lets the other gateways know that a session held here has no socket, so that they can evict it. For that the holder
-    /// releases its own attachment, which leaves the hold as it is.
+    /// Notifies the other gateways that a session held here has no socket, so that they can evict it. The
+    /// holder does this by releasing its own attachment, which does not change the session's ownership.
     pub(super) fn report_lost_socket(&mut self, key: SessionKey) {
         let Some(session) = self.sessions.get(key).filter(|_| self.state.is_shared()) else { return };
         if session.hold.is_held_by(self.proposer.boot())

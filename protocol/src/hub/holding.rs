@@ -29,7 +29,8 @@ pub(super) struct Moving {
     to_release: Vec<(SessionKey, Offset)>,
     /// Released in a record that is being appended.
     releasing: BTreeMap<SessionKey, Offset>,
-    /// Live boots that have written since this one began. The log can't have been rolled back between their time and ours.
+    /// Live boots that have appended since this boot started. The log can't have been rolled back between
+    /// their records and ours.
     pub(super) contemporaries: BTreeSet<BootId>,
     /// Whether the record that begins this boot has taken effect.
     has_begun: bool,
@@ -70,7 +71,8 @@ impl Shard {
         if takes_effect {
             self.is_live = true;
             self.moving.has_begun = true;
-            // A checkpoint may have brought them, so that the end of their holder was not applied here.
+            // Sessions without a holder may come from a checkpoint, in which case `apply_gone` has not
+            // started their resume check.
             let orphans = self.sessions.values().filter(|session| session.hold.holder.is_none());
             orphans.for_each(|session| session.outbox.lock().begin_resume_check(true));
         } else if !self.moving.has_begun {
@@ -96,7 +98,7 @@ impl Shard {
 
     pub(super) fn apply_attached(&mut self, offset: Offset, boot: BootId, key: SessionKey) {
         let session = &mut self.sessions[key];
-        // It may have overtaken its eviction.
+        // The resume may have won a race with an eviction, which has already uncounted the session.
         session.count_for_user(&self.settings.sessions);
         match session.hold.holder {
             _ if boot != self.proposer.boot() => session.outbox.lock().cancel_resume_check(),

@@ -54,7 +54,7 @@ pub struct Attachment {
 
 impl Attachment {
     /// Handles at once what needs no log: pings and sequence acks. Gives everything else back for
-    /// [`Input::Requests`], and also a sequence ack for which the session has to end.
+    /// [`Input::Requests`], including a sequence ack that fails the resume check.
     pub fn receive(&self, message: Upstream) -> Option<Upstream> {
         match message {
             Upstream::Ping => {
@@ -157,7 +157,8 @@ pub enum Input {
         /// The answer.
         answer: Result<Handled, EventError>,
     },
-    /// End a session that has no socket, to make room for a new one of its user. No effect if it has a socket by now.
+    /// End a session without a socket, so that its user can open a new one. Ignored if the session has
+    /// resumed meanwhile.
     Evict(ConnectionId),
     /// The application has been told that these sessions are over.
     Told(Vec<ConnectionId>),
@@ -205,8 +206,8 @@ pub enum OpenError {
     /// There are as many sessions as there may be, or they fill the memory that they may; a client may try again.
     #[error("there is no room for another session")]
     Full,
-    /// The user has as many sessions as it may have. [`Input::Evict`] makes room.
-    #[error("there is no room for another session of the user")]
+    /// The user is at the session limit. [`Input::Evict`] can end an older session.
+    #[error("the user has reached the session limit")]
     UserFull,
     /// The client has come back in vain several times in a row: it has to wait, and is to be asked for again then.
     #[error("the client has to wait for {ms} ms")]

@@ -316,7 +316,8 @@ impl Shard {
         self.woken.drain(..).for_each(Waker::wake);
     }
 
-    /// Closes all sockets without writing to the log, because the log has lost history. The shard must not be used afterwards.
+    /// Closes all sockets without writing to the log, because the log has lost history. The shard must not be
+    /// used afterwards.
     pub fn abandon(&mut self) {
         for session in self.sessions.values() {
             let mut outbox = session.outbox.lock();

@@ -20,7 +20,8 @@ const DELETE_PAGES: usize = 4096;
 const REQUEST_BYTES: usize = 36;
 /// The longest delay between rounds under storage pressure, in milliseconds.
 const PRESSURE_DELAY_MS: u64 = 1000;
-/// The pause of a shared log is divided by this while storage is full: no publishes arrive, so readers catch up sooner.
+/// Divides the pause of a shared log while storage is full. No publishes arrive then, so readers catch up
+/// sooner.
 const FULL_PAUSE_DIVISOR: u64 = 3;
 
 /// The rounds of a hub.

@@ -1,6 +1,7 @@
-//! Sessions that end for memory (R9): an outbox is over its limits, or an eviction round has selected them.
+//! Ends sessions to free memory (R9): those whose outbox is over its limits, and the victims of eviction
+//! rounds.
 //!
-//! The rounds span all shards of the process; see [`Participant`]. This is one shard's part in them.
+//! A round spans all shards of the process (see [`Participant`]). This module is one shard's part in it.
 
 use std::cmp::Reverse;
 use std::ops::Bound;
@@ -13,11 +14,12 @@ use crate::log::{EndReason, Time};
 use crate::session::{Candidate, Census, Orders, Participant, Phase, Usage};
 use crate::wire::{Close, ConnectionId};
 
-/// Steps in one batch of a census, about 4 ms (R15). An outbox entry takes one step.
+/// The work limit for one batch of a census, about 4 ms (R15). An outbox entry costs one step.
 pub(super) const CENSUS_STEPS_MAX: usize = 200_000;
-/// Steps that a session takes in a census, apart from its outbox entries.
+/// The steps that a session costs in a census, apart from its outbox entries.
 const SESSION_STEPS: usize = 20;
-/// The pause after a round without victims, in milliseconds. The pressure may last until another gateway acts.
+/// The pause after a round without victims, in milliseconds. The pressure may last until another gateway
+/// acts.
 const EVICTION_PAUSE_MS: u64 = 200;
 
 /// A shard's state in the eviction rounds.
@@ -62,8 +64,8 @@ impl Shard {
         self.check_pressure();
     }
 
-    /// Carries out this shard's orders, if an eviction round has any. Called after every input, so that no kind of load
-    /// can delay a round.
+    /// Carries out this shard's orders, if an eviction round has any. Called after every input, so that no
+    /// kind of load can delay a round.
     pub(super) fn serve_eviction_round(&mut self, now: Time) {
         if let Some(census) = self.follow_orders(now)
             && self.shedding.census.is_none()

@@ -36,7 +36,7 @@ pub struct Tally {
     pub throttled: u64,
     /// Sessions that were ended for being too far ahead of a rate.
     pub too_fast: u64,
-    /// Sessions that were ended because their client acknowledged a sequence id that the log never gave.
+    /// Sessions that were ended because their client acknowledged a sequence id that the log never assigned.
     pub rolled_back: u64,
     /// Requests that were acknowledged with success.
     pub acks_succeeded: u64,

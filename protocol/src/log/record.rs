@@ -274,8 +274,8 @@ impl Body {
         }
     }
 
-    /// Returns true for the records that a full disk must still take: those that start a gateway, or that end sessions,
-    /// withdraw permissions or let go of messages.
+    /// Returns true for the records that a full disk must still accept: those that start a gateway, end
+    /// sessions, revoke permissions or free messages.
     pub fn is_essential(&self) -> bool {
         matches!(
             self,

@@ -4,9 +4,9 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::wire::{ConnectionId, HubName, UserId};
 
-/// Length of the connection ids that a gateway makes, in hexadecimal digits.
+/// The length of the connection ids that a gateway generates, in hexadecimal digits.
 const CONNECTION_ID_DIGITS: usize = 32;
-/// The digits at the end of such an id that hold the address tag.
+/// The number of digits at the end of such an id that hold the address tag.
 const ADDRESS_TAG_DIGITS: usize = 8;
 
 /// A principal's account in one hub.
@@ -19,7 +19,7 @@ pub struct Account {
 }
 
 impl Account {
-    /// The account of a hub's application, which calls the REST API.
+    /// Returns the account of a hub's application, which calls the REST API.
     pub fn application(hub: HubId) -> Self {
         Self { hub, principal: Principal(hub.0) }
     }
@@ -30,7 +30,7 @@ impl Account {
 pub struct HubId(pub(super) u64);
 
 impl HubId {
-    /// The id of the hub with this name.
+    /// Returns the id of the hub with this name.
     pub fn of(name: &HubName) -> Self {
         Self(!xxh3_64(name.as_str().as_bytes()))
     }
@@ -38,8 +38,9 @@ impl HubId {
 
 /// The party that pays for a session's memory: its user, or else the address that it was opened from.
 ///
-/// The address is represented by a tag in the connection id (see [`tagged_connection_id`]). The principal is therefore a
-/// function of the log: it is the same after a restart, after a resume from elsewhere, and on every gateway of a cluster.
+/// The address is represented by a tag in the connection id (see [`tagged_connection_id`]). The principal is
+/// therefore a function of the log: it is the same after a restart, after a resume from elsewhere, and on
+/// every gateway of a cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Principal(pub(super) u64);
 
@@ -47,7 +48,7 @@ impl Principal {
     /// Shared by all sessions that have neither a user nor an address tag.
     const UNKNOWN: Self = Self(u64::MAX);
 
-    /// The principal of a session.
+    /// Returns the principal of a session.
     pub fn of(user_id: Option<&UserId>, connection_id: &ConnectionId) -> Self {
         match user_id {
             Some(user_id) => Self::user(user_id),
@@ -55,13 +56,13 @@ impl Principal {
         }
     }
 
-    /// The principal of all sessions of a user, in any hub.
+    /// Returns the principal of all sessions of a user, in any hub.
     pub fn user(user_id: &UserId) -> Self {
         Self(xxh3_64(user_id.as_str().as_bytes()))
     }
 }
 
-/// A connection id made of the upper 96 bits of `random` and a tag that stands for the client's address.
+/// Builds a connection id from the upper 96 bits of `random` and a tag that identifies the client's address.
 pub fn tagged_connection_id(random: u128, address_tag: u32) -> ConnectionId {
     let id = (random & !u128::from(u32::MAX)) | u128::from(address_tag);
     ConnectionId::new(&format!("{id:0CONNECTION_ID_DIGITS$x}"))

@@ -1,12 +1,13 @@
 //! Selects the sessions to end when the process is over its memory budget, across all hubs and shards.
 //!
-//! Deliveries do no accounting by principal. Instead, a shard that finds the budget exceeded starts a round:
+//! To keep deliveries cheap, they are not accounted by principal. Instead, a shard that finds the budget
+//! exceeded starts a round, in which every shard counts the memory of its sessions (a *census*):
 //!
 //! ```text
-//! request --wakes all shards--> each takes a Census --the last one plans--> victims --wakes their shards--> ended
+//! request --> every shard submits a Census --> the last one selects victims --> their shards end them
 //! ```
-//! The plan uses only memory that a census has attributed to live sessions. Memory that is about to be freed, or that
-//! belongs to a hub which is still starting, therefore never causes an eviction.
+//! The plan uses only memory that a census has attributed to live sessions. Memory that is about to be freed,
+//! or that belongs to a hub which is still starting, therefore never causes an eviction.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -19,12 +20,13 @@ use super::account::{Account, HubId, Principal};
 use super::ledger::{Ledger, Usage};
 use super::marking::Unmarked;
 
-/// Sessions that one round selects at most. If they are not enough, another round follows.
+/// The most sessions that one round selects. If they are not enough, another round follows.
 const VICTIMS_MAX: usize = 1024;
-/// A round selects no more sessions once their state adds up to this, in bytes: removing a session from its groups stalls
-/// its hub for about 5 ms per MiB.
+/// A round selects no more sessions once their state adds up to this, in bytes: removing a session from its
+/// groups stalls its hub for about 5 ms per MiB.
 const VICTIM_STATE_BYTES_MAX: usize = 4 << 20;
-/// Principals that every shard may list. Shards share another [`VICTIMS_MAX`] in proportion to their memory.
+/// The number of principals that every census may list. Another [`VICTIMS_MAX`] entries are divided among the
+/// shards in proportion to their memory.
 const LISTED_PRINCIPALS_MIN: usize = 16;
 
 /// The thresholds that follow from the budget.
@@ -36,38 +38,41 @@ pub(super) struct Thresholds {
 }
 
 impl Thresholds {
-    /// The bytes that are compared with the budget. A quarter of the budget in session state is exempt: a principal that
-    /// fills the budget with state is refused more before it is evicted, and messages still flow.
+    /// Returns the bytes to compare with the budget. Session state up to a quarter of the budget is exempt,
+    /// so a principal that fills the budget with state is refused before it is evicted, and messages still
+    /// flow.
     pub fn pressure(self, bytes: usize, state_bytes: usize) -> usize {
         (bytes + self.partial_bytes).saturating_sub(state_bytes.min(self.budget_bytes / 4))
     }
 
-    /// Nobody is admitted above this, and a gateway stops waiting for other gateways to evict.
+    /// Returns the usage above which all reservations fail and a gateway stops waiting for other gateways to
+    /// evict.
     pub fn hard_limit(self) -> usize {
         self.budget_bytes.saturating_add(self.budget_bytes / 2)
     }
 
-    /// A round frees a little more than it must, so that the next message does not start another one.
+    /// Returns the usage that a round aims for. It is below the budget, so that the next message does not
+    /// start another round.
     fn target(self) -> usize {
         self.budget_bytes - self.budget_bytes / 16
     }
 
-    /// Growth that ends the pause after a round without victims.
+    /// Returns the growth in bytes that ends the pause after a round without victims.
     fn growth(self) -> usize {
         self.budget_bytes / 64
     }
 }
 
-/// A session as a census sees it.
+/// A session's entry in a census.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Candidate {
-    /// All of its memory.
+    /// The session's total memory.
     pub usage: Usage,
-    /// Its key in its shard. Among equals the lowest is evicted first.
+    /// The session's key in its shard. On a tie, the lowest key is evicted first.
     pub session: Reverse<u64>,
     /// The part of `usage` that is session state, in bytes.
     pub state_bytes: usize,
-    /// False if only another gateway may end it.
+    /// False if only another gateway may end the session.
     pub is_local: bool,
 }
 
@@ -79,15 +84,15 @@ pub struct Census {
     sessions: usize,
     bytes: usize,
     state_bytes: usize,
-    holdings: BTreeMap<Principal, Holding>,
-    /// Beyond this many victims, a principal that is not listed might be the largest.
+    principals: BTreeMap<Principal, PrincipalUsage>,
+    /// The most victims to take from this shard. After that, an unlisted principal might be the largest.
     victims_max: usize,
 }
 
 #[derive(Debug, Default)]
-struct Holding {
+struct PrincipalUsage {
     usage: Usage,
-    /// Each with its shard.
+    /// The principal's sessions, each with its shard.
     candidates: BinaryHeap<(Candidate, u64)>,
 }
 
@@ -100,31 +105,32 @@ impl Census {
         }
         self.bytes += candidate.usage.bytes;
         self.state_bytes += candidate.state_bytes;
-        let holding = self.holdings.entry(principal).or_default();
-        holding.usage += candidate.usage;
-        holding.candidates.push((candidate, self.shard));
+        let entry = self.principals.entry(principal).or_default();
+        entry.usage += candidate.usage;
+        entry.candidates.push((candidate, self.shard));
     }
 
     /// Keeps only the largest principals, which bounds the time that the plan takes.
     fn truncate(&mut self, process_bytes: usize) {
         let count =
             LISTED_PRINCIPALS_MIN + self.bytes / process_bytes.max(self.bytes).div_ceil(VICTIMS_MAX).max(1);
-        if self.holdings.len() > count {
-            let mut holdings: Vec<_> = std::mem::take(&mut self.holdings).into_iter().collect();
-            holdings.select_nth_unstable_by_key(count, |(principal, holding)| {
-                (Reverse(holding.usage.bytes), *principal)
+        if self.principals.len() > count {
+            let mut principals: Vec<_> = std::mem::take(&mut self.principals).into_iter().collect();
+            principals.select_nth_unstable_by_key(count, |(principal, entry)| {
+                (Reverse(entry.usage.bytes), *principal)
             });
-            self.holdings = holdings.into_iter().take(count).collect();
+            self.principals = principals.into_iter().take(count).collect();
             self.victims_max = count;
         }
     }
 }
 
-/// Coordinates the rounds of a process.
+/// Coordinates the eviction rounds of a process.
 #[derive(Debug, Default)]
-pub(super) struct Rounds {
+pub(super) struct Coordinator {
     state: Mutex<State>,
-    /// A round starts only above this pressure: `usize::MAX` during a round, and raised after one without victims.
+    /// A round starts only above this pressure: `usize::MAX` during a round, and raised after one without
+    /// victims.
     starts_above: AtomicUsize,
 }
 
@@ -132,7 +138,7 @@ pub(super) struct Rounds {
 struct State {
     members: BTreeMap<u64, Member>,
     last_shard: u64,
-    /// Shards whose census is missing. Zero between rounds.
+    /// The number of shards that have not submitted their census. Zero between rounds.
     awaited: usize,
     censuses: Vec<Census>,
     pressure_at_start: usize,
@@ -148,14 +154,14 @@ struct Member {
 #[derive(Debug)]
 struct Signal {
     is_raised: AtomicBool,
-    /// The shard's driver polls this already, so a round adds nothing to the cost of a turn.
-    news: Arc<Unmarked>,
+    /// Wakes the shard. Its driver polls this anyway, so eviction adds nothing to the cost of a turn.
+    wakeup: Arc<Unmarked>,
 }
 
 impl Signal {
     fn raise(&self) {
         self.is_raised.store(true, Ordering::Release);
-        self.news.notify();
+        self.wakeup.notify();
     }
 }
 
@@ -164,42 +170,43 @@ impl Signal {
 pub struct Orders {
     /// Keys of the sessions to end.
     pub victims: Vec<u64>,
-    /// An empty census, if the round still lacks this shard's. It is filled after the victims have been ended.
+    /// An empty census, if the round still lacks this shard's. It is filled after the victims have been
+    /// ended.
     pub census: Option<Census>,
 }
 
 /// A live shard's membership in the rounds. Every round waits for all members.
 #[derive(Debug)]
 pub struct Participant {
-    rounds: Arc<Rounds>,
+    coordinator: Arc<Coordinator>,
     shard: u64,
     hub: HubId,
     signal: Arc<Signal>,
 }
 
 impl Participant {
-    pub(super) fn new(rounds: &Arc<Rounds>, hub: HubId, news: Arc<Unmarked>) -> Self {
-        let signal = Arc::new(Signal { is_raised: AtomicBool::new(false), news });
-        let mut state = rounds.state.lock();
+    pub(super) fn new(coordinator: &Arc<Coordinator>, hub: HubId, wakeup: Arc<Unmarked>) -> Self {
+        let signal = Arc::new(Signal { is_raised: AtomicBool::new(false), wakeup });
+        let mut state = coordinator.state.lock();
         state.last_shard += 1;
         let shard = state.last_shard;
         state
             .members
             .insert(shard, Member { signal: Arc::clone(&signal), is_awaited: false, victims: Vec::new() });
-        Self { rounds: Arc::clone(rounds), shard, hub, signal }
+        Self { coordinator: Arc::clone(coordinator), shard, hub, signal }
     }
 
     /// Starts a round, unless one is running or the rounds are paused.
     pub(super) fn request(&self, pressure: usize) {
-        let is_due = || pressure > self.rounds.starts_above.load(Ordering::Relaxed);
+        let is_due = || pressure > self.coordinator.starts_above.load(Ordering::Relaxed);
         if !is_due() {
             return;
         }
-        let mut state = self.rounds.state.lock();
+        let mut state = self.coordinator.state.lock();
         if !is_due() {
             return;
         }
-        self.rounds.starts_above.store(usize::MAX, Ordering::Relaxed);
+        self.coordinator.starts_above.store(usize::MAX, Ordering::Relaxed);
         state.pressure_at_start = pressure;
         state.awaited = state.members.len();
         for member in state.members.values_mut() {
@@ -214,7 +221,7 @@ impl Participant {
         if !is_raised.load(Ordering::Relaxed) || !is_raised.swap(false, Ordering::Acquire) {
             return None;
         }
-        let mut state = self.rounds.state.lock();
+        let mut state = self.coordinator.state.lock();
         let member = state.members.get_mut(&self.shard)?;
         let census = member.is_awaited.then(|| Census {
             shard: self.shard,
@@ -222,17 +229,17 @@ impl Participant {
             sessions: 0,
             bytes: 0,
             state_bytes: 0,
-            holdings: BTreeMap::new(),
+            principals: BTreeMap::new(),
             victims_max: VICTIMS_MAX,
         });
         Some(Orders { victims: std::mem::take(&mut member.victims), census })
     }
 
-    /// Hands in a census; the last one completes the round. Returns true if the round had no victims. Rounds are then
-    /// paused until the pressure grows or the caller calls [`Participant::end_pause`].
+    /// Submits a census; the last one completes the round. Returns true if the round had no victims.
+    /// Coordinator are then paused until the pressure grows or the caller calls [`Participant::end_pause`].
     pub(super) fn submit(&self, mut census: Census, pressure: usize, thresholds: Thresholds) -> bool {
         census.truncate(pressure);
-        let mut state = self.rounds.state.lock();
+        let mut state = self.coordinator.state.lock();
         let member = state.members.get_mut(&self.shard);
         if !member.is_some_and(|member| std::mem::take(&mut member.is_awaited)) {
             return false;
@@ -250,34 +257,36 @@ impl Participant {
             }
         }
         let starts_above = if victims.is_empty() { state.pressure_at_start + thresholds.growth() } else { 0 };
-        self.rounds.starts_above.store(starts_above, Ordering::Relaxed);
+        self.coordinator.starts_above.store(starts_above, Ordering::Relaxed);
         victims.is_empty()
     }
 
     /// Ends the pause after a round without victims.
     pub fn end_pause(&self) {
-        let state = self.rounds.state.lock();
+        let state = self.coordinator.state.lock();
         if state.awaited == 0 {
-            self.rounds.starts_above.store(0, Ordering::Relaxed);
+            self.coordinator.starts_above.store(0, Ordering::Relaxed);
         }
     }
 }
 
 impl Drop for Participant {
     fn drop(&mut self) {
-        let mut state = self.rounds.state.lock();
+        let mut state = self.coordinator.state.lock();
         let was_awaited = state.members.remove(&self.shard).is_some_and(|member| member.is_awaited);
         state.awaited -= usize::from(was_awaited);
         state.censuses.retain(|census| census.shard != self.shard);
         if state.awaited == 0 {
-            // Nobody is left to complete the round or to end the pause. The next request starts afresh.
+            // No shard may be left to complete the round or to end the pause, so the next request starts a
+            // new round.
             state.censuses.clear();
-            self.rounds.starts_above.store(0, Ordering::Relaxed);
+            self.coordinator.starts_above.store(0, Ordering::Relaxed);
         }
     }
 }
 
-/// Selects victims, as shard and session: again and again the largest session of the account that pays next.
+/// Returns the victims as (shard, session) pairs. Repeatedly takes the largest session of the account that
+/// [`Ledger::largest`] selects.
 fn plan(censuses: Vec<Census>, thresholds: Thresholds) -> Vec<(u64, u64)> {
     let sum = |field: fn(&Census) -> usize| censuses.iter().map(field).sum::<usize>();
     let (bytes, sessions) = (sum(|census| census.bytes), sum(|census| census.sessions));
@@ -287,7 +296,8 @@ fn plan(censuses: Vec<Census>, thresholds: Thresholds) -> Vec<(u64, u64)> {
     }
     let mut ranking = Candidates::new(censuses);
     let mut excess = pressure - thresholds.target();
-    // Other gateways hold the same messages and come to the same plan, so their victims count as freed, up to a point.
+    // Other gateways hold the same messages and compute the same plan, so their victims count as freed, up to
+    // the hard limit.
     let mut remote_credit = thresholds.hard_limit() - thresholds.target();
     let (mut victims, mut state_bytes) = (Vec::new(), 0);
     for _ in 0..VICTIMS_MAX {
@@ -297,7 +307,7 @@ fn plan(censuses: Vec<Census>, thresholds: Thresholds) -> Vec<(u64, u64)> {
             freed = freed.min(remote_credit);
             remote_credit -= freed;
         } else if remote_credit == 0 && freed.saturating_mul(2 * sessions) <= bytes {
-            // The memory is with other gateways' sessions. Ending a small one here would not help.
+            // Sessions of other gateways hold the memory. Ending a small one here would not help.
             continue;
         } else {
             victims.push((shard, candidate.session.0));
@@ -322,12 +332,12 @@ struct Candidates {
 impl Candidates {
     fn new(censuses: Vec<Census>) -> Self {
         let mut all = Self::default();
-        for Census { shard, hub, mut bytes, holdings, victims_max, .. } in censuses {
-            for (principal, mut holding) in holdings {
+        for Census { shard, hub, mut bytes, principals, victims_max, .. } in censuses {
+            for (principal, mut entry) in principals {
                 let account = Account { hub, principal };
-                all.ledger.change(account, Usage::default(), holding.usage);
-                all.by_account.entry(account).or_default().append(&mut holding.candidates);
-                bytes -= holding.usage.bytes;
+                all.ledger.change(account, Usage::default(), entry.usage);
+                all.by_account.entry(account).or_default().append(&mut entry.candidates);
+                bytes -= entry.usage.bytes;
             }
             all.ledger.add_unlisted(hub, bytes);
             all.victims_left.insert(shard, victims_max);
@@ -335,7 +345,7 @@ impl Candidates {
         all
     }
 
-    /// The next session and its shard, or `None` if the censuses do not show which one is next.
+    /// Returns the next session and its shard, or `None` if the censuses do not list enough to determine it.
     fn pop(&mut self) -> Option<(Candidate, u64)> {
         let account = self.ledger.largest()?;
         let (candidate, shard) = self.by_account.get_mut(&account)?.pop()?;
@@ -356,11 +366,12 @@ mod tests {
     const THRESHOLDS: Thresholds = Thresholds { budget_bytes: 1_000, partial_bytes: 0 };
 
     fn participants<const N: usize>() -> [Participant; N] {
-        let rounds = Arc::default();
-        std::array::from_fn(|hub| Participant::new(&rounds, HubId(hub as u64), Arc::default()))
+        let coordinator = Arc::default();
+        std::array::from_fn(|hub| Participant::new(&coordinator, HubId(hub as u64), Arc::default()))
     }
 
-    /// Submits sessions, each given as principal, bytes and state bytes. Returns true if the rounds are paused.
+    /// Submits sessions, each given as principal, bytes and state bytes. Returns true if the rounds are
+    /// paused.
     fn submit(shard: &Participant, sessions: impl IntoIterator<Item = (u64, usize, usize)>) -> bool {
         let mut census = shard.take_orders().unwrap().census.unwrap();
         for ((principal, bytes, state_bytes), key) in sessions.into_iter().zip(0..) {

@@ -5,7 +5,7 @@ use std::ops::AddAssign;
 
 use super::account::{Account, HubId, Principal};
 
-/// A principal is selected before the largest hub if this multiple of its usage is more than that hub's.
+/// A principal is dominant if its usage times this factor exceeds that of the largest hub.
 const PRINCIPAL_FACTOR: usize = 2;
 
 /// An amount of memory.
@@ -18,7 +18,7 @@ pub struct Usage {
 }
 
 impl Usage {
-    /// Memory that is not shared.
+    /// Returns the usage of memory that is not shared.
     pub fn exclusive(bytes: usize) -> Self {
         Self { weight: bytes, bytes }
     }
@@ -55,10 +55,11 @@ impl Ledger {
         self.hubs.change((), hub.0, 0, bytes);
     }
 
-    /// The account that pays next.
+    /// Returns the account that must give memory back next.
     ///
-    /// A dominant principal pays first, even if it is spread over many hubs. Otherwise the largest principal of the largest
-    /// hub pays, so that many small principals in one hub cannot push the cost onto another hub.
+    /// A dominant principal is selected first, even if it is spread over many hubs. Otherwise it is the
+    /// largest principal of the largest hub, so that many small principals in one hub cannot push the cost
+    /// onto another hub.
     pub fn largest(&self) -> Option<Account> {
         let (hub_bytes, hub) = self.hubs.largest(())?;
         let (principal_bytes, principal) = self.principals.largest(())?;
@@ -95,7 +96,7 @@ impl<G: Copy + Ord> Ranking<G> {
         }
     }
 
-    /// The largest sum of a group, and its key.
+    /// Returns the largest sum of a group, and its key.
     fn largest(&self, group: G) -> Option<(usize, u64)> {
         let (_, sum, key) = self.order.range((group, 0, 0)..=(group, usize::MAX, u64::MAX)).next_back()?;
         Some((*sum, *key))

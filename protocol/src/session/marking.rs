@@ -43,7 +43,7 @@ impl Unmarked {
         Poll::Pending
     }
 
-    /// Completes [`Unmarked::poll_news`] without noting a session.
+    /// Wakes the shard through [`Unmarked::poll_news`] without adding a session.
     pub fn notify(&self) {
         let mut state = self.0.lock();
         state.is_news = true;

@@ -1,8 +1,9 @@
 //! The memory that a process lets its clients fill.
 //!
-//! Three kinds are counted: messages (each body once, plus outbox entries, replies and pending requests), session state
-//! (groups, permissions, executed ack ids) and partial messages. One tenant may use the whole budget. Beyond it, the largest
-//! account pays: its joins and new sessions are refused, its partial messages are aborted, and its sessions are evicted.
+//! Three kinds are counted: messages (each body once, plus outbox entries, replies and pending requests),
+//! session state (groups, permissions, executed ack ids) and partial messages. One account may use the whole
+//! budget. Above it, the largest account is limited first: its joins and new sessions are refused, its
+//! partial messages are aborted, and its sessions are evicted.
 //!
 //! A record in the log always takes effect (R4). So whoever proposes one that makes sessions keep more takes a
 //! [`Reservation`] first. Otherwise all who ask while the log is slow would see the same room.
@@ -15,12 +16,12 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use parking_lot::Mutex;
 
 use super::account::{Account, HubId, Principal};
-use super::eviction::{Census, Participant, Rounds, Thresholds};
+use super::eviction::{Census, Coordinator, Participant, Thresholds};
 use super::marking::Unmarked;
 use super::partial_messages::{Abort, PartialKey, PartialMessages};
 
-/// The part of the budget that partial messages may always use, as a divisor. Beyond it they cause no eviction, because
-/// aborting one loses nothing.
+/// The part of the budget that partial messages may always use, as a divisor. Above that share they are
+/// aborted instead of causing evictions, because an abort loses nothing.
 const HALF_MESSAGES_SHARE: usize = 4;
 
 /// The part of the budget that sessions may take which are over and of which the application is still to be told, as a
@@ -29,7 +30,8 @@ const UNTOLD_SHARE: usize = 4;
 /// The least that they may take, in bytes.
 const UNTOLD_BYTES_MIN: usize = 4 * 1024 * 1024;
 
-/// The least that a new session reserves, in bytes, unless the budget is tiny: more than the largest membership.
+/// The minimum reservation of a new session, in bytes, unless the budget is tiny. It exceeds the largest
+/// membership.
 const SESSION_RESERVATION_BYTES_MIN: usize = 4096;
 
 /// See the module. Shared by all hubs of a process; each shard charges its own part of it.
@@ -61,7 +63,7 @@ struct Process {
     partial_bytes: AtomicUsize,
     partial_messages: Mutex<PartialMessages>,
     last_partial_number: AtomicU64,
-    rounds: Arc<Rounds>,
+    coordinator: Arc<Coordinator>,
 }
 
 /// Bytes of session state, reservations included. The application's account holds the sum of its hub.
@@ -91,14 +93,15 @@ impl MemoryBudget {
         Self::within(bytes_max, HubId::default(), None)
     }
 
-    /// A budget that also charges `overhead_bytes` for each session, so that empty sessions cannot pile up without limit.
+    /// Creates a budget that also charges `overhead_bytes` for each session, so that empty sessions cannot
+    /// pile up without limit.
     pub fn with_session_overhead(bytes_max: usize, overhead_bytes: usize) -> Self {
         let mut budget = Self::new(bytes_max);
         budget.process = Arc::new(Process { session_overhead_bytes: overhead_bytes, ..Process::default() });
         budget
     }
 
-    /// The budget to give to the shards of one hub, so that their memory is accounted to that hub.
+    /// Returns the budget for the shards of one hub, which charges their memory to that hub.
     pub fn for_hub(self: &Arc<Self>, hub: HubId) -> Arc<Self> {
         let whole = self.whole.as_ref().unwrap_or(self);
         Arc::new(Self::within(self.bytes_max, hub, Some(Arc::clone(whole))))
@@ -109,7 +112,7 @@ impl MemoryBudget {
         self.for_hub(self.hub)
     }
 
-    /// A principal's account in this part's hub, or the application's if there is no principal.
+    /// Returns a principal's account in this part's hub, or the application's if there is no principal.
     pub fn account(&self, principal: Option<Principal>) -> Account {
         principal.map_or(Account::application(self.hub), |principal| Account { hub: self.hub, principal })
     }
@@ -151,7 +154,8 @@ impl MemoryBudget {
         self.whole.iter().for_each(|whole| whole.change_untold(by));
     }
 
-    /// Returns true if this many more bytes of session state fit into the budget, beside all that is reserved.
+    /// Returns true if this many more bytes of session state fit into the budget, in addition to all
+    /// reservations.
     pub fn has_room_for_state(&self, bytes: usize) -> bool {
         let whole = self.whole();
         let taken = whole.state_bytes() + self.process.reserved_bytes.load(Ordering::Relaxed);
@@ -163,7 +167,8 @@ impl MemoryBudget {
         self.admits_with(&self.process.state_accounts.lock(), account, bytes)
     }
 
-    /// Reserves bytes of session state for an account. Returns `None` if the budget is full and the account is large.
+    /// Reserves bytes of session state for an account. Returns `None` above the hard limit, or if the budget
+    /// is full and the account is large.
     pub fn reserve(&self, account: Account, bytes: usize) -> Option<Reservation> {
         let mut accounts = self.process.state_accounts.lock();
         if !self.admits_with(&accounts, account, bytes) {
@@ -174,14 +179,15 @@ impl MemoryBudget {
         Some(Reservation { process: Arc::clone(&self.process), account, bytes })
     }
 
-    /// Reserves the state of a new session. An account that has no room for a join has none for a session either.
+    /// Reserves the state of a new session. An account that would be refused a join is refused a session too.
     pub fn reserve_session(&self, principal: Principal, bytes: usize) -> Option<Reservation> {
         let bytes_min = SESSION_RESERVATION_BYTES_MIN.min(self.bytes_max / 256);
         self.reserve(self.account(Some(principal)), bytes.max(bytes_min))
     }
 
-    /// Above the budget, an account must leave more of the space below the hard limit free the larger it and its hub are.
-    /// So the largest are refused first and cannot take the space that a smaller one needs. Evictions restore that space.
+    /// Between the budget and the hard limit, an account must leave free twice its own state plus an eighth
+    /// of its hub's. So the largest accounts are refused first and cannot take the space that smaller ones
+    /// need. Evictions restore that space.
     fn admits_with(&self, accounts: &StateAccounts, account: Account, bytes: usize) -> bool {
         let (whole, thresholds) = (self.whole(), self.thresholds());
         let reserved = self.process.reserved_bytes.load(Ordering::Relaxed);
@@ -200,9 +206,9 @@ impl MemoryBudget {
         self.sessions.load(Ordering::Relaxed)
     }
 
-    /// Makes a live shard take part in eviction rounds. `news` wakes it when it has orders.
-    pub fn participate(&self, news: Arc<Unmarked>) -> Participant {
-        Participant::new(&self.process.rounds, self.hub, news)
+    /// Makes a live shard take part in eviction rounds. `wakeup` wakes it when it has orders.
+    pub fn participate(&self, wakeup: Arc<Unmarked>) -> Participant {
+        Participant::new(&self.process.coordinator, self.hub, wakeup)
     }
 
     /// Starts an eviction round if the process is over its budget.
@@ -214,7 +220,8 @@ impl MemoryBudget {
         }
     }
 
-    /// Hands in a shard's census. Returns true if the rounds are now paused; the caller must end the pause later.
+    /// Submits a shard's census. Returns true if the rounds are now paused; the caller must end the pause
+    /// later.
     pub fn submit(&self, participant: &Participant, census: Census) -> bool {
         let thresholds = self.thresholds();
         participant.submit(census, self.pressure(thresholds), thresholds)
@@ -254,7 +261,7 @@ impl MemoryBudget {
         thresholds.pressure(whole.used_bytes() + state_bytes, state_bytes)
     }
 
-    /// Bytes by which partial messages exceed both their share and the room that the budget has left.
+    /// Returns the bytes by which partial messages exceed both their share and the unused part of the budget.
     fn partial_excess(&self) -> usize {
         let thresholds = Thresholds { partial_bytes: 0, ..self.thresholds() };
         let room = thresholds.budget_bytes.saturating_sub(self.pressure(thresholds));
@@ -348,7 +355,7 @@ impl Charge {
         Self { budget: Some(Arc::clone(budget)), bytes: 0 }
     }
 
-    /// The bytes that are charged.
+    /// Returns the bytes that are charged.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
@@ -391,7 +398,7 @@ impl SessionCharge {
         Self { budget: Arc::clone(budget), principal, bytes: 0 }
     }
 
-    /// The principal that pays for the session.
+    /// Returns the principal that pays for the session.
     pub fn principal(&self) -> Principal {
         self.principal
     }
@@ -435,14 +442,16 @@ pub struct PartialCharge {
 }
 
 impl PartialCharge {
-    /// An empty message. Without `abort` it is never aborted to make room for others; it can only be refused growth.
+    /// Creates the charge for an empty message. Without `abort`, the message is never aborted for others, but
+    /// it may be refused when it grows.
     pub fn new(budget: &Arc<MemoryBudget>, account: Account, abort: Option<Arc<dyn Abort>>) -> Self {
         let number = Reverse(budget.process.last_partial_number.fetch_add(1, Ordering::Relaxed));
         Self { budget: Arc::clone(budget), key: PartialKey { account, bytes: 0, number }, abort }
     }
 
-    /// Sets the size in bytes, and aborts messages of the largest accounts until there is room; possibly this one.
-    /// Returns false if no room could be made. The caller must then drop the message, which is charged until then.
+    /// Sets the size in bytes, and aborts messages of the largest accounts, possibly this one, until the rest
+    /// fit. Returns false if not enough could be freed. The caller must then drop the message, which stays
+    /// charged until it does.
     #[must_use]
     pub fn set(&mut self, bytes: usize) -> bool {
         let Self { budget, key, abort } = self;
@@ -461,7 +470,8 @@ impl PartialCharge {
             && let Some(largest) = messages.largest()
         {
             let Some(freed) = messages.abort_largest(largest) else {
-                // The largest account is refused when it next grows. Until then the others may use a second share.
+                // The largest account has nothing to abort, so it is refused when it next grows. Until then
+                // the others may use a second share.
                 return largest != key.account && budget.partial_excess() <= budget.half_messages_share();
             };
             partial_bytes.fetch_sub(freed, Ordering::Relaxed);

@@ -49,7 +49,8 @@ pub enum Closing {
 /// What a request that waits takes in memory beside its frame, in bytes, about.
 const REQUEST_BYTES: usize = 256;
 
-/// The largest divisor for the weight of a shared message. Without a limit, sessions could hide memory by sharing it.
+/// The largest divisor for the weight of a shared message. Without a limit, sessions could hide memory by
+/// sharing it.
 const SHARED_DISCOUNT_MAX: usize = 16;
 
 /// 16 bytes for each unacknowledged message.
@@ -197,13 +198,16 @@ impl Outbox {
         self.ids.to_checkpoint()
     }
 
-    /// No other gateway or earlier process sends to the client from here on. So its next sequence ack can't exceed the ids given
-    /// so far and those sent here. With `withholds`, new messages wait for that ack. A check that has begun stays as it is.
+    /// Starts checking the client's next sequence ack, unless a check is running already.
+    ///
+    /// Call this once no other gateway or earlier process can send to the client. The ack then can't exceed
+    /// the ids that are assigned so far or sent from here. If `withholds` is true, new messages wait for that
+    /// ack.
     pub fn begin_resume_check(&mut self, withholds: bool) {
         self.resume_check.get_or_insert_with(|| Box::new(ResumeCheck::new(self.ids.last(), withholds)));
     }
 
-    /// Another gateway or process may have sent to the client.
+    /// Cancels the resume check, because another gateway or process may have sent messages to the client.
     pub fn cancel_resume_check(&mut self) {
         self.resume_check = None;
     }
@@ -257,7 +261,8 @@ impl Outbox {
         self.content_bytes
     }
 
-    /// This outbox's share of the memory budget. It looks at each message, so it is only called under pressure.
+    /// Returns this outbox's share of the memory in use. It visits every message, so call it only under
+    /// pressure.
     pub fn usage(&self) -> Usage {
         let mut usage = Usage::exclusive(self.charge.bytes());
         for (_, message) in self.unacknowledged() {
@@ -381,8 +386,8 @@ impl Outbox {
 
     // For the socket.
 
-    /// Checks a sequence ack from this socket before it is handled. Returns false if it is the first after a restart or a move,
-    /// and names an id that the client can't have got from this log.
+    /// Checks a sequence ack from this socket before it is handled. Returns false if it is the first after a
+    /// restart or a move, and has an id that the client can't have received from this log.
     pub fn check_sequence_ack(&mut self, epoch: AttachEpoch, id: SequenceId) -> bool {
         let is_current = self.is_current(epoch);
         let Some(check) = self.resume_check.as_mut().filter(|_| is_current) else { return true };

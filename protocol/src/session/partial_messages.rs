@@ -1,4 +1,4 @@
-//! The table of messages and request bodies that have arrived in part, by account.
+//! Tracks partially received messages and request bodies by account.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -10,7 +10,7 @@ use super::ledger::{Ledger, Usage};
 
 /// Makes the receiver of a partial message drop it.
 pub trait Abort: fmt::Debug + Send + Sync {
-    /// Must neither block nor use the memory budget.
+    /// Aborts the message. Must neither block nor use the memory budget.
     fn abort(&self);
 }
 
@@ -43,7 +43,7 @@ impl PartialMessages {
         true
     }
 
-    /// The account that pays next.
+    /// Returns the account that must give memory back next.
     pub fn largest(&self) -> Option<Account> {
         self.ledger.largest()
     }

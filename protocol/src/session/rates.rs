@@ -3,8 +3,9 @@
 //! Knows: what a request costs, and from when on it is within the rates. Does not know: what becomes of it until then.
 //! Buckets are not in the log or in checkpoints, so the fold never depends on them (R5).
 //!
-//! A client that was offline sends all of that time's requests at once when it resumes. So the allowance that a full bucket
-//! can't hold is saved, and only the requests after a resume may spend it. Nobody gets more than the rate over time.
+//! A client that was offline sends its queued requests at once when it resumes. So the allowance that
+//! overflows a full bucket is saved, and only requests after a resume may spend it. The long-term rate is
+//! never exceeded.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -58,13 +59,13 @@ impl RateLimits {
 struct Bucket {
     full_at_ns: u64,
     per_second: u64,
-    /// Time for which the bucket was full, and which has not been spent.
+    /// The saved allowance: the time for which the bucket was full, less what resumed clients have spent.
     saved_ns: u64,
 }
 
-/// The terms on which a request is paid for.
+/// The limits on bursts and saved allowance that apply to one request.
 #[derive(Debug, Clone, Copy, Default)]
-struct Terms {
+struct BurstPolicy {
     burst_seconds: u64,
     saved_ms_max: u64,
     /// Set for a request after a resume: how long its session has been silent.
@@ -73,14 +74,15 @@ struct Terms {
 
 impl Bucket {
     /// Takes an amount, and tells when the bucket has it. An amount larger than the bucket needs a full one, and leaves a debt.
-    fn take(&mut self, now: Time, amount: u64, per_second: u64, terms: Terms) -> Time {
-        let Terms { burst_seconds, saved_ms_max, outage_ms } = terms;
+    fn take(&mut self, now: Time, amount: u64, per_second: u64, policy: BurstPolicy) -> Time {
+        let BurstPolicy { burst_seconds, saved_ms_max, outage_ms } = policy;
         let ns = |ms: u64| ms.saturating_mul(NS_PER_MS);
         if self.per_second != per_second {
             let full_since = now.0.saturating_sub(outage_ms.unwrap_or(0));
             *self = Self { full_at_ns: ns(full_since), per_second, saved_ns: 0 };
         }
-        // Beyond the outage, the client may have been using the allowance of another gateway.
+        // Only the outage counts, because before it the client may have used the allowance of another
+        // gateway.
         let unused_ns = ns(now.0).saturating_sub(self.full_at_ns).min(outage_ms.map_or(u64::MAX, ns));
         self.saved_ns = self.saved_ns.saturating_add(unused_ns).min(ns(saved_ms_max));
         self.full_at_ns = self.full_at_ns.max(ns(now.0));
@@ -108,11 +110,11 @@ pub(super) struct Buckets {
 }
 
 impl Buckets {
-    fn take(&mut self, now: Time, request: &Request, rates: PerSecond, terms: Terms) -> Time {
+    fn take(&mut self, now: Time, request: &Request, rates: PerSecond, policy: BurstPolicy) -> Time {
         let is_join = matches!(request.message, Upstream::JoinGroup { .. } | Upstream::LeaveGroup { .. });
-        let messages = self.messages.take(now, u64::from(!is_join), rates.messages, terms);
-        let joins = self.joins.take(now, u64::from(is_join), rates.joins, terms);
-        self.bytes.take(now, request.bytes as u64, rates.bytes, terms).max(messages).max(joins)
+        let messages = self.messages.take(now, u64::from(!is_join), rates.messages, policy);
+        let joins = self.joins.take(now, u64::from(is_join), rates.joins, policy);
+        self.bytes.take(now, request.bytes as u64, rates.bytes, policy).max(messages).max(joins)
     }
 
     fn forfeit_savings(&mut self) {
@@ -185,17 +187,19 @@ impl Allowance<'_> {
     pub(super) fn pay(&self, own: &mut Buckets, now: Time, request: &Request, latest: Time) -> Option<Time> {
         let RateLimits { session, user: of_user, burst_seconds } = *self.limits;
         let in_time = |due: Time| (due <= latest).then_some(due);
-        let terms = Terms { burst_seconds, saved_ms_max: self.retention_ms, outage_ms: self.outage_ms };
+        let policy =
+            BurstPolicy { burst_seconds, saved_ms_max: self.retention_ms, outage_ms: self.outage_ms };
         let mut after = *own;
-        let mut due = in_time(after.take(now, request, session, terms))?;
+        let mut due = in_time(after.take(now, request, session, policy))?;
         if self.outage_ms.is_none() {
-            // The client is online, so it has nothing to catch up on. Another session of the user may.
+            // The client is online, so it has no backlog. The user's savings stay, because another session
+            // may have one.
             after.forfeit_savings();
         }
         if let Some(user) = self.user.filter(|_| of_user != PerSecond::default()) {
             let mut users = self.users.0.lock();
             let mut shared = users.buckets.get(user).copied().unwrap_or_default();
-            due = due.max(in_time(shared.take(now, request, of_user, terms))?);
+            due = due.max(in_time(shared.take(now, request, of_user, policy))?);
             // If full buckets were forgotten earlier, each session of the user could claim the same savings.
             users.keep(Time(now.0.saturating_sub(self.retention_ms)), user, shared);
         }
@@ -235,9 +239,10 @@ mod tests {
     #[test]
     fn a_rate_that_does_not_divide_a_second_is_kept_exactly() {
         for rate in [3, 7, 1_500] {
-            let (mut bucket, terms) = (Bucket::default(), Terms { burst_seconds: 2, ..Terms::default() });
+            let (mut bucket, policy) =
+                (Bucket::default(), BurstPolicy { burst_seconds: 2, ..BurstPolicy::default() });
             let due: Vec<_> =
-                (0..rate * 12).map(|_| bucket.take(Time(50_000), 1, rate, terms).0 - 50_000).collect();
+                (0..rate * 12).map(|_| bucket.take(Time(50_000), 1, rate, policy).0 - 50_000).collect();
             assert_eq!(due.iter().filter(|ms| **ms == 0).count() as u64, rate * 2);
             assert_eq!(due.last(), Some(&10_000));
         }

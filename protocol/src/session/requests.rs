@@ -24,10 +24,11 @@ use crate::wire::{AckError, AckId, Downstream, ErrorName, Upstream};
 const CHEAP_STEPS_MAX: usize = 4_000;
 /// Steps of costly requests after which a session pauses, so that others are served (R15): about a millisecond.
 const STEPS_BEFORE_PAUSE: u32 = 200_000;
-/// Joins and leaves count as costly while more requests than this are queued. Otherwise many sessions that pipeline them
-/// would put seconds of work ahead of every other request in the shard.
+/// Joins and leaves count as costly while more requests than this are queued. Otherwise many sessions that
+/// pipeline them would put seconds of work ahead of every other request in the shard.
 const BULK_QUEUE_LEN: usize = 16;
-/// Steps of such a join or leave, including its record and its ack: a session pauses after 250 of them.
+/// The steps that such a join or leave costs, including its record and its ack. A session pauses after 250 of
+/// them.
 const MEMBERSHIP_STEPS: u32 = 800;
 
 /// One request and its size on the wire.

@@ -1,20 +1,21 @@
 //! Checks the first sequence ack of a session that has outlived its gateway or moved to another one.
 //!
-//! If all storage was rolled back together, the log gives out sequence ids a second time, and the client drops the new messages
-//! as duplicates. The only evidence is the client's ack: it names an id that the log had not given before and that this gateway
-//! has not sent since.
+//! If all storage was rolled back together, the log assigns sequence ids a second time, and the client drops
+//! the new messages as duplicates. The only evidence is the client's ack: it has an id that the log had not
+//! assigned before the resume, and that this gateway has not sent since.
 //!
-//! The official clients acknowledge their highest id once a second, and only after a message has arrived. A burst of new
-//! messages would pass that id first and destroy the evidence. So where a rollback is possible, new messages are withheld from
-//! the moment the socket has something to acknowledge until its ack arrives.
+//! The official clients acknowledge their highest id once a second, and only after a message has arrived. A
+//! burst of new messages would pass that id first and destroy the evidence. So where a rollback is possible,
+//! new messages are withheld from the moment the socket has something to acknowledge until its ack arrives.
 
 use crate::log::Time;
 use crate::wire::SequenceId;
 
-/// How long new messages wait for the first ack, in milliseconds. The JavaScript and Python clients need one second.
+/// How long new messages wait for the first ack, in milliseconds. The JavaScript and Python clients need one
+/// second.
 pub const FIRST_ACK_WAIT_MS: u64 = 1_500;
 
-/// See the module.
+/// Validates a session's first sequence ack after a resume, and withholds new messages until it arrives.
 #[derive(Debug)]
 pub(super) struct ResumeCheck {
     /// The highest id that an honest client can have seen.
@@ -39,7 +40,8 @@ enum State {
 }
 
 impl ResumeCheck {
-    /// `known` is the last id given so far. `withholds` is false where the log can't have been rolled back unnoticed.
+    /// `known` is the last id assigned so far. `withholds` is false where the log can't have been rolled back
+    /// unnoticed.
     pub(super) fn new(known: SequenceId, withholds: bool) -> Self {
         Self { known, state: if withholds { State::Unsent } else { State::Passive } }
     }
@@ -62,7 +64,7 @@ impl ResumeCheck {
         true
     }
 
-    /// When withheld messages are sent without an ack.
+    /// Returns the time at which withheld messages are sent even without an ack.
     pub(super) fn deadline(&self) -> Option<Time> {
         match self.state {
             State::Waiting(until) => Some(until),
@@ -70,7 +72,7 @@ impl ResumeCheck {
         }
     }
 
-    /// Returns false if the client can't have got this id from this log.
+    /// Returns false if the client can't have received this id from this log.
     pub(super) fn accepts(&mut self, id: SequenceId) -> bool {
         if id > self.known {
             self.state = State::Failed;

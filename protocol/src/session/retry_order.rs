@@ -1,10 +1,11 @@
 //! Keeps a session's publishes in order after one of them has failed.
 //!
-//! The client has usually sent more before it reads the error. Those publishes are refused too, and all of them are then
-//! admitted only in their original order. A retry is recognised by its ack id, or by its content, since the official clients
-//! retry under new ids. If the first one does not come back in time, the client is taken not to retry, and all are forgotten.
+//! The client has usually sent more before it reads the error. Those publishes are refused too, and all of
+//! them are then admitted only in their original order. A retry is recognised by its ack id, or by its
+//! content, since the official clients retry under new ids. If the first one is not retried in time, the
+//! client is assumed not to retry, and the order is forgotten.
 //!
-//! This state is not in the log, which could not be written when it arose.
+//! This state is kept in memory only, because it arises when the log can't be written.
 
 use std::collections::VecDeque;
 
@@ -13,20 +14,22 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 use crate::log::{Published, Time};
 use crate::wire::AckId;
 
-/// How long later publishes are refused without progress, in milliseconds. The Python client pauses up to 3.2 s between retries.
+/// How long later publishes are refused without progress, in milliseconds. The Python client pauses up to
+/// 3.2 s between retries.
 pub const RETRY_WAIT_MS: u64 = 4_000;
-/// Refused publishes whose order is remembered. Further ones are refused as well, and follow in the order of their retries.
+/// The most refused publishes whose order is remembered. Further ones are refused as well, and follow in the
+/// order of their retries.
 pub const RETRIES_MAX: usize = 4_096;
-/// Early retries under new ack ids, for each expected publish. The official clients make no more. A client that exceeds this
-/// merely repeats its messages, and would stay blocked if each match counted as progress.
+/// Early retries under new ack ids, for each expected publish. The official clients make no more. A client
+/// that exceeds this merely repeats its messages, and would stay blocked if each match counted as progress.
 const EARLY_RETRIES_MAX: i64 = 3;
 
-/// See the module.
+/// The publishes that a session is expected to retry, in their original order.
 #[derive(Debug)]
 pub(super) struct RetryOrder {
     expected: VecDeque<Attempt>,
     deadline: Time,
-    /// Set while the session has no socket. The client can't retry then, so the timeout stands still.
+    /// Set while the session has no socket. The client can't retry then, so the timeout is paused.
     paused_at: Option<Time>,
     /// What remains of [`EARLY_RETRIES_MAX`] for all publishes together, since the last failure.
     early_retries_left: i64,
@@ -34,11 +37,12 @@ pub(super) struct RetryOrder {
     is_storing: bool,
 }
 
-/// A publish that wants an ack.
+/// A publish that has an ack id.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Attempt {
     ack_id: AckId,
-    /// Hash of group and payload. Not the fingerprint: the Python client drops `noEcho` from a retry.
+    /// A hash of group and payload. The fingerprint can't be used, because the Python client drops `noEcho`
+    /// from a retry.
     content: u64,
     /// The batch that it was part of.
     batch: u64,
@@ -50,8 +54,9 @@ impl Attempt {
         Self { ack_id, content: xxh3_64_with_seed(&published.payload.bytes, group), batch }
     }
 
-    /// Equal messages in one batch were sent before either was answered, so one is no retry of the other.
-    fn repeats(&self, earlier: &Self) -> bool {
+    /// Returns true if this is a retry of `earlier`. Equal messages in one batch are not retries, because
+    /// both were sent before either was answered.
+    fn is_retry_of(&self, earlier: &Self) -> bool {
         self.ack_id == earlier.ack_id || (self.content == earlier.content && self.batch != earlier.batch)
     }
 }
@@ -62,7 +67,8 @@ impl RetryOrder {
         Self { expected: VecDeque::new(), deadline: now, paused_at, early_retries_left: 0, is_storing: false }
     }
 
-    /// Records publishes that were admitted and could not be stored. They precede all that were refused behind them.
+    /// Records publishes that were admitted and could not be stored. They precede all publishes that were
+    /// refused after them.
     pub(super) fn failed(&mut self, now: Time, attempts: Vec<Attempt>) {
         attempts.into_iter().rev().for_each(|attempt| self.expected.push_front(attempt));
         self.expected.truncate(RETRIES_MAX);
@@ -71,15 +77,15 @@ impl RetryOrder {
         self.extend_deadline(now);
     }
 
-    /// Returns true if it is this publish's turn. Otherwise it is expected again, behind the others.
+    /// Returns true if this publish is next in order. Otherwise its retry is expected after the others.
     pub(super) fn admit(&mut self, attempt: Attempt) -> bool {
         let Some(first) = self.expected.front() else { return true };
-        if attempt.repeats(first) {
+        if attempt.is_retry_of(first) {
             self.is_storing |= attempt.ack_id == first.ack_id || self.early_retries_left >= 0;
             self.expected.pop_front();
             return true;
         }
-        match self.expected.iter().find(|known| attempt.repeats(known)) {
+        match self.expected.iter().find(|known| attempt.is_retry_of(known)) {
             Some(known) => self.early_retries_left -= i64::from(known.ack_id != attempt.ack_id),
             None if self.expected.len() < RETRIES_MAX => {
                 self.expected.push_back(attempt);

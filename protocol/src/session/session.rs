@@ -60,11 +60,11 @@ pub struct Session {
     pub user_place: Option<UserPlace>,
     /// Its buckets and what waits for them, from its first request under a rate on.
     pub throttle: Option<Box<Throttle>>,
-    /// When it was opened or last had a request executed. Checkpoints don't keep it.
+    /// The time at which it was opened or last had a request executed. Checkpoints don't keep it.
     pub active_at: Time,
     /// The attachment whose socket its holder has reported lost. Checkpoints don't keep it.
     pub lost_attachment: Option<Offset>,
-    /// Set while failed publishes are expected again.
+    /// Set while retries of failed publishes are expected.
     retry_order: Option<Box<RetryOrder>>,
     charge: SessionCharge,
 }
@@ -143,12 +143,12 @@ impl Session {
             + opened.state.as_ref().map_or(0, |state| state.0.len())
     }
 
-    /// The principal that pays for the session with this identity.
+    /// Returns the principal that pays for the session with this identity.
     pub fn principal_of(identity: &SessionIdentity) -> Principal {
         Principal::of(identity.user_id.as_ref(), &identity.connection_id)
     }
 
-    /// The principal that pays for this session.
+    /// Returns the principal that pays for this session.
     pub fn principal(&self) -> Principal {
         self.charge.principal()
     }
@@ -228,7 +228,8 @@ impl Session {
         session
     }
 
-    /// Counts it among the sessions of its user, whatever the bound, unless it is counted already.
+    /// Counts the session against its user's limit, even if that exceeds the limit. Does nothing if it is
+    /// counted already.
     pub fn count_for_user(&mut self, limits: &SessionLimits) {
         if let (Some(users), Some(user_id)) = (&limits.per_user, &self.identity.user_id) {
             self.user_place.get_or_insert_with(|| users.take(user_id));
@@ -245,7 +246,8 @@ impl Session {
         self.outbox.lock().is_current(epoch)
     }
 
-    /// The batch's unsettled records are certainly not in the log. Later publishes are refused until these have come back.
+    /// Refuses later publishes until those of the current batch are retried. Call it when the batch's append
+    /// has definitely failed.
     pub fn expect_retries(&mut self, now: Time) {
         let batch = self.requests.batch_number();
         let attempt = |record: &Arc<Record>| match (&record.body, record.key.ack) {
@@ -262,14 +264,14 @@ impl Session {
         self.charge_state();
     }
 
-    /// All requests of the batch are answered.
+    /// Records that all requests of the batch are answered.
     pub fn on_answered(&mut self, now: Time) {
         if let Some(order) = &mut self.retry_order {
             order.on_answered(now);
         }
     }
 
-    /// A socket has resumed the session.
+    /// Records that a socket has resumed the session.
     pub fn on_resume(&mut self, now: Time, rates: &RateLimits) {
         if let Some(order) = &mut self.retry_order {
             order.on_attach(now);
@@ -281,7 +283,7 @@ impl Session {
         }
     }
 
-    /// The session's socket is gone.
+    /// Records that the session has lost its socket.
     pub fn on_detach(&mut self, now: Time) {
         if let Some(order) = &mut self.retry_order {
             order.on_detach(now);
@@ -293,7 +295,7 @@ impl Session {
     pub fn next_batch(&mut self, now: Time, proposer: &mut Proposer, room: GroupRoom<'_>) -> NextBatch {
         let is_raw = self.identity.subprotocol.encoding() == Encoding::Raw;
         let mut close = None;
-        let expected_retries = self.retry_order.is_some();
+        let had_retry_order = self.retry_order.is_some();
         self.retry_order.take_if(|order| order.is_over(now));
         let Self { requests, identity, permissions, groups, window, outbox, retry_order, .. } = self;
         let batch = requests.batch_number() + 1;
@@ -312,8 +314,9 @@ impl Session {
                 return Slot::Answer(None);
             }
             if let Upstream::SequenceAck { sequence_id } = message {
-                // Only one that failed its check becomes a request. As such it has waited until this gateway is known to be
-                // the session's owner. The check is repeated, because the gateway may have lagged behind a move.
+                // A sequence ack gets here only if it failed the resume check. Like any request, it has
+                // waited until this gateway owns the session. The check is repeated, because the gateway may
+                // have lagged behind a move.
                 close =
                     outbox.lock().rejects_sequence_ack(*sequence_id).then_some(Close::UNKNOWN_SEQUENCE_ID);
                 return Slot::Answer(None);
@@ -346,7 +349,7 @@ impl Session {
             if let (Some(order), Some(ack), Body::Published(published)) = (&mut *retry_order, ack, &body)
                 && !order.admit(Attempt::new(ack.ack_id, published, batch))
             {
-                return Slot::Answer(judge.refusal(message, out_of_turn()));
+                return Slot::Answer(judge.refusal(message, out_of_order()));
             }
             let (key, time) = proposer.next(now, ack);
             let sequence_ack = unmarked.take().and_then(|outbox| outbox.lock().take_mark());
@@ -354,7 +357,7 @@ impl Session {
             Slot::Append { record, outcome: Outcome::Pending }
         });
         requests.reservation = pending.reservation;
-        if expected_retries {
+        if had_retry_order {
             self.charge_state();
         }
         let call = call.and_then(|message| self.events.call_of(message));
@@ -380,7 +383,8 @@ pub struct NextBatch {
     pub records: Vec<Arc<Record>>,
     /// The event whose handler is to be called.
     pub call: Option<EventCall>,
-    /// How to close a client of which a frame was refused that has no ack. Nothing that it sent after that frame is in the batch.
+    /// Set if a frame was refused and no ack can report that, so the socket must be closed. The batch
+    /// contains nothing that the client sent after that frame.
     pub close: Option<Close>,
 }
 
@@ -539,7 +543,7 @@ fn short_of_memory() -> AckError {
     AckError { name: ErrorName::InternalServerError, message }
 }
 
-fn out_of_turn() -> AckError {
+fn out_of_order() -> AckError {
     let message =
         "An earlier message could not be stored. Send that one again first, then this one.".to_owned();
     AckError { name: ErrorName::InternalServerError, message }

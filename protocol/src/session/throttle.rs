@@ -17,8 +17,8 @@ use crate::wire::{AckError, Downstream, ErrorName, UserId};
 /// client sends it again under a new ack id.
 pub const RATE_WAIT_MS_MAX: u64 = 10_000;
 
-/// For how long after a resume requests may spend the allowance that went unused before, in milliseconds. The official clients
-/// send again after a pause of up to 6.4 s.
+/// The period after a resume in which requests may spend saved allowance, in milliseconds. The official
+/// clients resend after a pause of up to 6.4 s.
 const CATCH_UP_MS: u64 = 10_000;
 
 /// See the module. It outlives the socket, so a recovery refills nothing.
@@ -38,7 +38,8 @@ pub struct Throttle {
     outage: Option<Outage>,
 }
 
-/// The silence before the last resume. It counts from the last request, since a dead socket is often noticed late or never.
+/// The gap before the last resume. It starts at the last request, since a dead socket is often noticed late
+/// or never.
 #[derive(Debug, Clone, Copy)]
 struct Outage {
     since: Time,
@@ -71,7 +72,7 @@ impl Throttle {
         }
     }
 
-    /// A socket has resumed the session, whose last request was executed at `active_at`.
+    /// Records that a socket has resumed the session, whose last request was executed at `active_at`.
     pub fn on_resume(&mut self, now: Time, active_at: Time) {
         self.outage = Some(Outage { since: active_at, resumed_at: now });
     }

@@ -39,7 +39,7 @@ impl UserSessions {
         Arc::new(Self { max, counts: Mutex::default() })
     }
 
-    /// Returns true if the user is at the bound.
+    /// Returns true if the user is at the limit.
     pub fn is_full(&self, user_id: &UserId) -> bool {
         self.counts.lock().get(user_id).is_some_and(|count| *count >= self.max)
     }

@@ -71,14 +71,14 @@ fn exit_without_secrets(error: &clap::Error) -> ! {
     if is_misspelt {
         error.exit();
     }
-    // Without colours: they would stand between the value and its quotes.
+    // Render without colours, because escape codes would separate the value from its quotes.
     let message = without_value(&error.render().to_string(), rejected);
     let _ = std::io::stderr().write_all(message.as_bytes());
     std::process::exit(error.exit_code())
 }
 
-/// The help shows the values of variables.
-fn hiding_credentials(argument: Arg) -> Arg {
+/// Hides the value of an argument's environment variable from `--help` if it looks like credentials.
+fn hide_credentials(argument: Arg) -> Arg {
     let value = argument.get_env().and_then(std::env::var_os);
     if value.is_some_and(|value| has_credentials(&value.to_string_lossy())) {
         argument.hide_env_values(true)
@@ -89,7 +89,7 @@ fn hiding_credentials(argument: Arg) -> Arg {
 
 fn without_empty_variables(command: clap::Command) -> clap::Command {
     command
-        .mut_args(|argument| hiding_credentials(unless_empty(argument)))
+        .mut_args(|argument| hide_credentials(unless_empty(argument)))
         .mut_subcommands(without_empty_variables)
 }
 

@@ -18,8 +18,8 @@ pub const FOLD_READS: u64 = 2;
 /// Returns how many sessions there are after the fold. `log` is the range of offsets that is stored.
 ///
 /// # Errors
-/// When a start could not use the checkpoints: one can't be read, the log begins after them, or a message that a session
-/// keeps is neither in the log nor in a copy.
+/// When a start could not use the checkpoints: one can't be read, the log begins after them, or a message
+/// that a session keeps is neither in the log nor in a copy.
 pub fn sessions_after_fold(
     store: &OfflineStore,
     name: &HubName,

@@ -1,4 +1,5 @@
-//! `oncewire log` on a cluster. Looking works while gateways run. Changing does not, unless the hub has lost history.
+//! `oncewire log` on a cluster. Logs can be read while gateways run, but changed only if the hub has lost
+//! history.
 
 use std::sync::Arc;
 
@@ -46,7 +47,9 @@ pub async fn run(config: &Config, only: Option<&HubName>, work: Work) -> Result<
         );
     }
     if matches!(work, Work::Remove(_)) && store.has_gateways().await && !are_lost(&store, &hubs).await {
-        return refuse("a gateway is connected to this cluster: stop all gateways first, or name a hub that has lost history with --hub".to_owned());
+        let message = "a gateway is connected to this cluster: stop all gateways first, or name a hub that \
+                       has lost history with --hub";
+        return refuse(message.to_owned());
     }
     let mut failures = 0;
     for hub in &hubs {

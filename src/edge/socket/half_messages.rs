@@ -1,6 +1,7 @@
-//! Charges partial messages to the memory budget, which aborts those of the largest account when memory is short.
+//! Charges partial messages to the memory budget, which aborts those of the largest account when memory is
+//! short.
 //!
-//! The socket is then closed with 1013, and its session stays: the client comes back and sends the message again, so that
+//! The socket is then closed with 1013, and its session stays. The client resumes and resends the message, so
 //! nothing is lost. Reading never waits for memory.
 
 use std::sync::Arc;
@@ -29,7 +30,7 @@ impl HalfMessages {
         Arc::new(Self { budget, giving_up })
     }
 
-    /// One more, of which nothing is counted yet.
+    /// Returns an empty charge for a socket's partial message.
     pub(super) fn begin(&self, name: &Name, user_id: Option<&UserId>, link: &Link) -> PartialCharge {
         let account =
             Account { hub: HubId::of(&name.hub), principal: Principal::of(user_id, &name.connection_id) };
@@ -42,8 +43,8 @@ impl HalfMessages {
             let Name { hub, connection_id, .. } = name;
             tracing::warn!(
                 %hub, %connection_id, user,
-                "a socket is closed with 1013: message_memory_bytes_max is reached, and its user or hub has the most \
-                 memory in partial messages"
+                "a socket is closed with 1013: message_memory_bytes_max is reached, and its user or hub has \
+                 the most memory in partial messages"
             );
         }
     }

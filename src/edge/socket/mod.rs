@@ -156,8 +156,8 @@ impl Start<'_> {
     }
 }
 
-/// Tells a client on a fresh connection that its session can't be recovered. The client has proven nothing, so the wait for
-/// its close ends as soon as the pool needs the room.
+/// Notifies a client on a new connection that its session can't be resumed. The client is not authenticated,
+/// so the wait for its close ends as soon as the pool needs the capacity.
 pub(super) async fn refuse_recovery(stream: Stream, guest: &Guest) {
     match stream {
         Stream::Plain(stream) => refuse_recovery_on(stream, guest).await,
@@ -172,12 +172,12 @@ async fn refuse_recovery_on(mut stream: impl AsyncRead + AsyncWrite + Unpin, gue
         inbound::drain(&mut stream).await
     };
     let dismissed = async {
-        if guest.lingers() {
+        if guest.begin_closing() {
             guest.dismissed().await;
         }
     };
     tokio::select! {
-        // The close frame goes out first, even if there is no room to wait.
+        // Send the close frame first, even if the pool is at capacity.
         biased;
         // A client that is gone, or stays too long, is of no interest any more.
         _ = timeout(CLOSE_WAIT, goodbye) => {}

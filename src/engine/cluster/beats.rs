@@ -158,7 +158,8 @@ impl Task<'_> {
                     "sessions can't move: gateways have different reconnection secrets. Look at `oncewire cluster status`"
                 );
             }
-            // No other gateway can take the clients while NATS is out of space, so that time does not count.
+            // No other gateway can take the clients while NATS is out of space, so that time does not count
+            // as isolation.
             if node.cluster.is_out_of_space() {
                 out_of_space_at = now;
             }
@@ -182,7 +183,8 @@ impl Task<'_> {
         }
         match (self.node.standing.send_replace(standing), standing) {
             (_, Standing::Isolated) if self.node.cluster.is_out_of_space() => tracing::warn!(
-                "not ready: the storage of NATS is so full that heartbeats fail. Look at `oncewire cluster status`"
+                "not ready: the storage of NATS is so full that heartbeats fail. Look at \
+                 `oncewire cluster status`"
             ),
             (_, Standing::Isolated) => tracing::warn!(
                 "isolated, and not ready: NATS can't be reached, or has no quorum. Look at `oncewire cluster status`"

@@ -8,10 +8,10 @@ use oncewire_protocol::wire::HubName;
 use crate::engine::Engine;
 use crate::store::StoreError;
 
-/// How often the store is asked about lost hubs.
+/// The interval between checks of the lost hubs.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Runs until it is dropped.
+/// Periodically restarts the lost hubs whose logs have been removed. Never returns.
 pub(super) async fn restart_lost_hubs(engine: &Engine) -> Infallible {
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
@@ -32,7 +32,7 @@ async fn restart(engine: &Engine, hub: &HubName) -> Result<(), StoreError> {
     }
     store.close_hub(hub, Default::default()).await?;
     engine.forget_lost_hub(hub);
-    tracing::info!(%hub, "the hub's lost log was removed: it takes new sessions again");
+    tracing::info!(%hub, "the lost log was removed: the hub accepts new sessions again");
     if exists {
         engine.start_kept(hub.clone());
     }

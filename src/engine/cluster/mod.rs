@@ -32,9 +32,10 @@ const CLOCK_SKEW_MS_MAX: u64 = 10_000;
 /// holds a place among the handshakes.
 const UNKNOWN_HUB_RECOVERIES_MAX: usize = 64;
 
-/// After so many of its own beats, a gateway has heard all others that run.
-const BEATS_TO_HEAR_ALL: u64 = 3;
-/// How long a gateway that was declared gone checks the cluster's log before it exits.
+/// After this many of its own heartbeats, a gateway has received one from every other running gateway.
+const DISCOVERY_HEARTBEATS: u64 = 3;
+/// The timeout for the check of the cluster's log that a gateway makes before it exits after being declared
+/// gone.
 const LAST_CHECK_WAIT: Duration = Duration::from_secs(10);
 
 /// How a gateway stands in its cluster.
@@ -103,12 +104,12 @@ impl Node {
 
     /// Returns true if another gateway may serve a hub that this one does not.
     pub(super) fn may_lack_hubs(&self, now: Time) -> bool {
-        let has_heard_all = self.liveness.lock().beats() >= BEATS_TO_HEAR_ALL;
-        !has_heard_all || self.roster.lock().others_serve_more(now, &self.name)
+        let knows_all_peers = self.liveness.lock().beats() >= DISCOVERY_HEARTBEATS;
+        !knows_all_peers || self.roster.lock().others_serve_more(now, &self.name)
     }
 
-    /// Reads the cluster's log to its end, so that the store finds and records a rollback. The others may have declared this
-    /// gateway gone in a rolled-back log, and then it has the only evidence.
+    /// Reads the cluster's log to its end, so that the store finds and records a rollback. The others may
+    /// have declared this gateway gone in a rolled-back log, and then it has the only evidence.
     pub(super) async fn check_history(&self) {
         // The store has logged a loss, and other errors don't matter now.
         let _ = tokio::time::timeout(LAST_CHECK_WAIT, self.cluster.log().end_now()).await;

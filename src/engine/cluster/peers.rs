@@ -14,7 +14,8 @@ use crate::engine::{Engine, HubHandle, HubShare};
 use crate::store::{LogHealth, Probe};
 use crate::telemetry::{NodeSuspicion, Reason as _};
 
-/// The longest that a hub's start waits for absent gateways to be declared gone. That usually takes four seconds.
+/// The longest that a hub's start waits for absent gateways to be declared gone. That usually takes four
+/// seconds.
 const ABSENT_PEERS_WAIT: Duration = Duration::from_secs(10);
 /// The pause between two probes during that wait.
 const ABSENT_PEERS_PAUSE: Duration = Duration::from_millis(200);
@@ -59,10 +60,11 @@ impl Engine {
         }
     }
 
-    /// Waits while other gateways hold sessions of a hub, and one of them is absent but not declared gone yet.
+    /// Waits while other gateways hold sessions of a hub, and one of them is absent but not declared gone
+    /// yet.
     ///
-    /// The log may have been rolled back since that gateway ran. Its sessions' first acks are checked against the ids given up
-    /// to its end, so messages that were published before that would hide the loss.
+    /// The log may have been rolled back since that gateway ran. Its sessions' first acks are checked against
+    /// the ids given up to its end, so messages that were published before that would hide the loss.
     pub(in crate::engine) async fn wait_for_absent_peers(&self, hub: &HubHandle) {
         let Some(node) = &self.0.node else { return };
         let waiting = async {

@@ -49,7 +49,8 @@ impl FailureCell {
 /// The size of redb's pages, in bytes.
 const REDB_PAGE_BYTES: u64 = 4096;
 
-/// Returns a file's length without a trailing partial page. redb never writes one, and refuses a file that has one.
+/// Returns a file's length without a trailing partial page. redb never writes one, and refuses a file that
+/// has one.
 pub(super) fn database_len(file: &dyn DiskFile) -> io::Result<u64> {
     Ok(file.len()? / REDB_PAGE_BYTES * REDB_PAGE_BYTES)
 }
@@ -81,7 +82,7 @@ impl StorageBackend for FileBackend {
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
         match self.file.read(offset, out) {
-            // A truncated file is damaged. It is no failure of the disk that may pass.
+            // A truncated file is damage, not a transient disk failure.
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Err(error),
             outcome => self.failure.note(outcome),
         }

@@ -32,7 +32,7 @@ const RECORD_BYTES_MAX: usize = 1024 * 1024 * 1024;
 /// What one commit takes, in bytes; one record of any size may be a commit alone.
 pub(super) const COMMIT_BYTES_MAX: usize = 1024 * 1024;
 
-/// While space is short, a segment of this many bytes is sealed as soon as any of it is trimmed.
+/// While space is short, a segment of at least this many bytes is sealed as soon as any of it is trimmed.
 const SHORT_SEGMENT_BYTES_MIN: u64 = 128 * 1024;
 
 /// When segments are sealed.
@@ -81,7 +81,7 @@ type Reply = oneshot::Sender<Result<(), StoreError>>;
 /// One call to append.
 struct Append {
     records: Vec<Arc<Record>>,
-    /// Their size in memory, which is about that on the disk.
+    /// The records' size in memory, which approximates their size on disk.
     bytes: u64,
     /// How many of them are committed.
     committed: usize,
@@ -257,7 +257,7 @@ impl Committer {
         }
     }
 
-    /// Claims the space for the appends that wait, and refuses those that do not get any.
+    /// Claims space for the queued appends, and refuses those that do not fit.
     fn admit<'a>(&mut self, space: &'a Space) -> Vec<Claim<'a>> {
         let bytes = self.appends.iter().map(|append| append.bytes).sum();
         if let Ok(claim) = space.claim(Priority::Publish, bytes) {
@@ -303,8 +303,8 @@ impl Committer {
         let groups = group::build(first, &encodings);
         match self.segments.commit(&groups) {
             Ok(()) => {
-                let last_group = groups.last().and_then(|(_, stored)| group::checksum(stored));
-                self.high_water.advance(Offset(first.0 + encodings.len() as u64), last_group);
+                let last_batch = groups.last().and_then(|(_, stored)| group::checksum(stored));
+                self.high_water.advance(Offset(first.0 + encodings.len() as u64), last_batch);
                 self.committed(queue, counts, bytes as u64);
             }
             Err(error) => self.failed(queue, counts.len(), error),

@@ -25,7 +25,8 @@ const SECRET_FILE: &str = "reconnection-secret";
 const SECRET_DIGEST_FILE: &str = "reconnection-secret.sha256";
 pub(super) const HUBS_DIRECTORY: &str = "hubs";
 const MARKS_DIRECTORY: &str = "high-water";
-/// Hub names may end in `.tmp`. With this suffix no mark has the name of another one's unfinished file.
+/// Hub names may end in `.tmp`. This suffix keeps one hub's mark from colliding with another hub's temporary
+/// file.
 const MARK_SUFFIX: &str = ".mark";
 /// There while a copy is being made in the directory.
 const COPYING_FILE: &str = "copying";
@@ -152,8 +153,8 @@ impl DataDirectory {
             Ok(stored) if stored == digest[..] => return Ok(secret),
             Ok(_) => tracing::warn!(
                 path = %self.path.join(SECRET_FILE).display(),
-                "the reconnection secret does not match its stored digest. If the secret was deleted or changed, no earlier \
-                 session can be resumed"
+                "the reconnection secret does not match its stored digest. If the secret was deleted or \
+                 changed, no earlier session can be resumed"
             ),
             Err(_) => {}
         }
@@ -258,7 +259,7 @@ impl DataDirectory {
         &self.path
     }
 
-    /// Returns the disk that it is on.
+    /// Returns the disk that the directory is on.
     pub(super) fn disk(&self) -> &Arc<dyn Disk> {
         &self.disk
     }
@@ -316,12 +317,14 @@ impl DataDirectory {
         Ok(self.has_mark(hub) || path.is_dir() && is_hub(&path)?)
     }
 
-    /// A hub that has only its mark left still exists, so that its loss is reported.
+    /// Returns true if a hub has a high-water mark. Such a hub exists even if its files are gone, so that the
+    /// loss is reported.
     fn has_mark(&self, hub: &HubName) -> bool {
         self.mark_path(hub).exists() && !self.hub_path(hub).join(REMOVED_FILE).exists()
     }
 
-    /// Returns the file of a hub's high-water mark. It is outside the hub's directory, so that it outlives that.
+    /// Returns the file of a hub's high-water mark. It is outside the hub's directory, so that it survives
+    /// the loss of that directory.
     pub(super) fn mark_path(&self, hub: &HubName) -> PathBuf {
         self.path.join(MARKS_DIRECTORY).join(format!("{}{MARK_SUFFIX}", hub.as_str()))
     }

@@ -18,7 +18,7 @@ use rustix::io::Errno;
 use crate::store::StoreErrorCause;
 use crate::telemetry;
 
-/// A file that grows takes at most this fraction of the free space in advance.
+/// A growing file preallocates at most the free space divided by this.
 const PREALLOCATION_DIVISOR: u64 = 16;
 
 /// How long each sync of a file has taken in this process, in seconds.
@@ -59,7 +59,7 @@ pub(super) struct Volume {
 }
 
 impl Volume {
-    /// Stands for a file system that does not report its size.
+    /// Represents a file system that does not report its size.
     pub(super) const UNLIMITED: Self = Self { size: u64::MAX, available: u64::MAX };
 }
 
@@ -87,7 +87,7 @@ pub(super) trait DiskFile: Debug + Send + Sync + 'static {
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()>;
     /// Writes at an offset within the file.
     fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()>;
-    /// Cuts it, or makes it longer: with zeros. Their space is allocated at once if there is plenty.
+    /// Truncates the file or extends it with zeros. The new space is preallocated if plenty is free.
     fn set_len(&self, len: u64) -> io::Result<()>;
     /// Makes its content durable.
     fn sync(&self) -> io::Result<()>;
@@ -193,7 +193,8 @@ impl DiskFile for SystemFile {
 
     fn set_len(&self, len: u64) -> io::Result<()> {
         let before = self.len()?;
-        // redb doubles its files. On a small volume that would take the space that is reserved for other writes.
+        // redb doubles its files. On a small volume that would take the space that is reserved for other
+        // writes.
         let free = || rustix::fs::fstatvfs(&self.0).map_or(Volume::UNLIMITED, Volume::from).available;
         if len <= before || len - before > free() / PREALLOCATION_DIVISOR {
             return self.0.set_len(len);

@@ -124,7 +124,7 @@ pub(super) fn decode_record(offset: Offset, bytes: &[u8]) -> Result<Record, Grou
     record.map_err(|error| GroupError::Record(format!("offset {}: {error}", offset.0)))
 }
 
-/// Returns the checksum that a group is stored with.
+/// Returns the checksum of a stored record batch.
 pub(super) fn checksum(stored: &[u8]) -> Option<u64> {
     stored.get(1..HEAD_BYTES)?.try_into().ok().map(u64::from_le_bytes)
 }

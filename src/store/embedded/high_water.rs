@@ -1,14 +1,14 @@
 //! The high-water mark of a hub's log, which detects a log that has gone back in time.
 //!
-//! redb takes a damaged last commit for an unfinished one and rolls it back, and a deleted or replaced segment leaves no
-//! trace in the others. So the end of the log is also kept in a file outside the hub's directory. It is overwritten after
-//! each commit, before any ack or delivery, and is not synced: a mark may be behind its log, but never ahead of it. A mark
-//! that is missing or unreadable proves nothing, and is written again.
+//! redb treats a damaged last commit as unfinished and rolls it back, and a deleted or replaced segment
+//! leaves no trace in the others. So the end of the log is also kept in a file outside the hub's directory.
+//! It is overwritten after each commit, before any ack or delivery, and is not synced: a mark may be behind
+//! its log, but never ahead of it. A mark that is missing or unreadable proves nothing, and is written again.
 //!
 //! ```text
 //! byte 0..16    the log's epoch, u128 LE; 0 while it changes
 //! byte 16..24   the offset after the last committed record, u64 LE
-//! byte 24..32   the checksum of the group with that record, u64 LE; 0 if unknown
+//! byte 24..32   the checksum of the batch with that record, u64 LE; 0 if unknown
 //! byte 32..40   XXH3 of the bytes before, u64 LE
 //! ```
 
@@ -36,14 +36,14 @@ const MARK_BYTES: usize = 40;
 pub(super) struct Mark {
     epoch: Option<LogEpoch>,
     end: Offset,
-    last_group: Option<u64>,
+    last_batch: Option<u64>,
 }
 
 /// The state in which a log was found.
 pub(super) struct LogState<F> {
     pub(super) epoch: LogEpoch,
     pub(super) end: Offset,
-    /// Returns the checksum of the group with an offset, if that is in the newest segment.
+    /// Returns the checksum of the record batch that contains an offset, if that is in the newest segment.
     pub(super) checksum_at: F,
 }
 
@@ -59,7 +59,10 @@ impl Mark {
             Err(error) => return Err(definite(io_cause(&path, &error))),
         };
         if mark.is_none() {
-            tracing::warn!(path = %path.display(), "a high-water mark is damaged, so its log cannot be checked against it");
+            tracing::warn!(
+                path = %path.display(),
+                "a high-water mark is damaged, so its log cannot be checked against it"
+            );
         }
         Ok(mark)
     }
@@ -78,7 +81,7 @@ impl Mark {
             let what = format!("the log ends at offset {}, but it had reached {}", log.end.0, self.end.0);
             return Err(lost(directory, hub, &what));
         }
-        if let (Some(expected), Some(last)) = (self.last_group, self.end.0.checked_sub(1))
+        if let (Some(expected), Some(last)) = (self.last_batch, self.end.0.checked_sub(1))
             && (log.checksum_at)(Offset(last))?.is_some_and(|found| found != expected)
         {
             let what = format!("the record at offset {last} is not the one that was committed");
@@ -93,7 +96,7 @@ impl Mark {
         let mut rest = &mut *content;
         rest.put_u128_le(self.epoch.map_or(0, |epoch| epoch.0));
         rest.put_u64_le(self.end.0);
-        rest.put_u64_le(self.last_group.unwrap_or(0));
+        rest.put_u64_le(self.last_batch.unwrap_or(0));
         checksum.copy_from_slice(&xxh3_64(content).to_le_bytes());
         bytes
     }
@@ -103,7 +106,7 @@ impl Mark {
         (xxh3_64(content) == u64::from_le_bytes(*checksum)).then(|| Self {
             epoch: Some(content.get_u128_le()).filter(|epoch| *epoch != 0).map(LogEpoch),
             end: Offset(content.get_u64_le()),
-            last_group: Some(content.get_u64_le()).filter(|checksum| *checksum != 0),
+            last_batch: Some(content.get_u64_le()).filter(|checksum| *checksum != 0),
         })
     }
 }
@@ -111,7 +114,8 @@ impl Mark {
 /// Returns the error for a hub that has lost history. It names the remedy.
 pub(super) fn lost(directory: &DataDirectory, hub: &HubName, evidence: &str) -> StoreError {
     let what = format!(
-        "{evidence}. To go on with an empty hub, stop the gateway and run `oncewire log new-epoch --data-dir {} --hub {hub}`",
+        "{evidence}. To go on with an empty hub, stop the gateway and run \
+         `oncewire log new-epoch --data-dir {} --hub {hub}`",
         directory.path().display()
     );
     definite(StoreErrorCause::Lost { place: directory.hub_path(hub).display().to_string(), what })
@@ -127,7 +131,7 @@ pub(super) struct HighWater {
 
 struct State {
     mark: Mark,
-    /// `None` until the file could be opened, and after the log is closed.
+    /// `None` until the file has been opened, and after the log is closed.
     file: Option<Arc<dyn DiskFile>>,
 }
 
@@ -140,7 +144,7 @@ impl HighWater {
         epoch: LogEpoch,
         end: Offset,
     ) -> Self {
-        let mark = checked.unwrap_or(Mark { epoch: None, end, last_group: None });
+        let mark = checked.unwrap_or(Mark { epoch: None, end, last_batch: None });
         let high_water = Self {
             disk: Arc::clone(directory.disk()),
             path: directory.mark_path(hub),
@@ -151,12 +155,13 @@ impl HighWater {
         high_water
     }
 
-    /// Records a commit that ends at `end` with a group of this checksum.
-    pub(super) fn advance(&self, end: Offset, last_group: Option<u64>) {
-        self.update(|mark| (mark.end, mark.last_group) = (end, last_group));
+    /// Records a commit that ends at `end` with a record batch that has this checksum.
+    pub(super) fn advance(&self, end: Offset, last_batch: Option<u64>) {
+        self.update(|mark| (mark.end, mark.last_batch) = (end, last_batch));
     }
 
-    /// Runs `change`, which stores and returns a new epoch. A crash at any point leaves a mark that fits the log.
+    /// Runs `change`, which stores and returns a new epoch. A crash at any point leaves a mark that fits the
+    /// log.
     pub(super) fn change_epoch(
         &self,
         change: impl FnOnce() -> Result<LogEpoch, StoreError>,
@@ -176,14 +181,18 @@ impl HighWater {
         self.state.lock().file = None;
     }
 
-    /// A failure only leaves the mark behind its log. That is no reason to fail a commit that is already durable.
+    /// Changes the mark and writes it. A failure is only logged: it leaves the mark behind its log, and the
+    /// commit is already durable.
     fn update(&self, change: impl FnOnce(&mut Mark)) {
         let mut state = self.state.lock();
         change(&mut state.mark);
         if let Err(error) = self.write(&mut state)
             && self.failures.is_news(Instant::now())
         {
-            tracing::warn!(%error, "a high-water mark cannot be written, so a loss of the newest records would go unnoticed");
+            tracing::warn!(
+                %error,
+                "a high-water mark cannot be written, so a loss of the newest records would go unnoticed"
+            );
         }
     }
 
@@ -216,7 +225,7 @@ mod tests {
 
     #[test]
     fn a_mark_has_a_fixed_layout_and_any_flipped_bit_is_noticed() {
-        let mark = Mark { epoch: Some(LogEpoch(7)), end: Offset(8), last_group: Some(9) };
+        let mark = Mark { epoch: Some(LogEpoch(7)), end: Offset(8), last_batch: Some(9) };
         let stored = mark.encode();
         assert_eq!((stored[0], stored[16], stored[24], Mark::decode(&stored)), (7, 8, 9, Some(mark)));
         for bit in 0..MARK_BYTES * 8 {

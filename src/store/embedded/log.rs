@@ -47,7 +47,7 @@ pub(super) struct LogOptions {
     pub(super) limits: SegmentLimits,
     /// After how long without work a thread ends.
     pub(super) thread_rest: Duration,
-    /// Names this boot of the kernel. Only a log that syncs can do without it.
+    /// The kernel's boot id. It is required unless `syncs` is true.
     pub(super) boot_id: Option<String>,
     /// The free space of the data directory.
     pub(super) space: Arc<Space>,
@@ -120,7 +120,8 @@ impl EmbeddedLog {
             if !meta.read(|contents| contents.is_copy())? {
                 return Err(error);
             }
-            // A copy ends its sessions and begins a new epoch, so it may be older than the log that it replaces.
+            // A restored backup ends its sessions and begins a new epoch, so it may be older than the log
+            // that it replaces.
             tracing::warn!(%hub, "the hub has been set back to an earlier state: its sessions are ended");
             mark = None;
         }
@@ -234,7 +235,8 @@ impl EmbeddedLog {
         self.orders.trim_again();
     }
 
-    /// Gives back the space of trimmed records that were too few to be worth a new segment before space ran short.
+    /// Frees the space of trimmed records in the active segment. While space is short, even a few justify a
+    /// new segment.
     pub(super) fn release_trimmed(&self) {
         self.queue.trimmed(Offset(0));
     }

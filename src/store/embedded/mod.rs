@@ -14,7 +14,7 @@
 //!   reconnection-secret           32 random bytes, for its owner only
 //!   reconnection-secret.sha256    its digest, 32 bytes
 //!   ballast                       zeros; deleted when the volume is full, see `space.rs`
-//!   high-water/HUB.mark           how far the hub's log has come, drawn in `high_water.rs`
+//!   high-water/HUB.mark           the end of the hub's log; the layout is in `high_water.rs`
 //!   hubs/HUB/                     a directory for each hub, by its name in lower case
 //!     meta.redb                   epoch and checkpoints; `removed.redb` while the hub is being removed
 //!     00000000000000000000.redb   the segment from offset 0 on
@@ -45,8 +45,8 @@
 //! |---|---|
 //! | the process is killed | redb takes back a commit that was not finished; nothing that was acknowledged is touched |
 //! | the power fails | the same with `sync`. With `os` the boot id differs: the hub starts empty, in another epoch (R12) |
-//! | the log is behind its high-water mark | the hub does not open ([`StoreErrorCause::Lost`]) until it is removed or gets a new epoch |
-//! | the disk is full | publishes are refused for certain while checkpoints, acks and ends still fit; reading goes on |
+//! | the log is behind its high-water mark | [`StoreErrorCause::Lost`], until a removal or a new epoch |
+//! | the disk is full | publishes fail definitely; reads, checkpoints, acks and session ends continue |
 //! | a commit fails otherwise | its segment is read back and sealed, so that the outcome is certain |
 //! | a sync fails | nobody knows what is on the disk; the store takes nothing more ([`StoreError::is_fatal`]) |
 
@@ -191,11 +191,12 @@ impl EmbeddedStore {
     /// Checks that this system supports a durability.
     ///
     /// # Errors
-    /// It is [`Durability::Os`], and the kernel has no boot id to tell a killed process from a power failure.
+    /// Fails for [`Durability::Os`] if the kernel has no boot id to distinguish a killed process from a power
+    /// failure.
     pub fn check_durability(&self, durability: Durability) -> Result<(), StoreError> {
         if durability == Durability::Os && self.environment.boot_id.is_none() {
-            let what = "durability = \"os\" needs the kernel's boot id to tell a crash from a power failure, and this system \
-                        has none. Use durability = \"sync\"";
+            let what = "durability = \"os\" needs the kernel's boot id to tell a crash from a power \
+                        failure, and this system has none. Use durability = \"sync\"";
             return Err(definite(StoreErrorCause::Unfit(what.to_owned())));
         }
         Ok(())

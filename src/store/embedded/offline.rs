@@ -115,11 +115,11 @@ pub enum Found<'a> {
     Progress(u64),
 }
 
-/// The conditions that `meta.redb` puts on its log.
+/// The requirements that `meta.redb` places on its log.
 #[derive(Default)]
 struct Expected {
     has_segments: bool,
-    /// False if the next start begins a new epoch anyway.
+    /// True if the log must reach its high-water mark. False if the next start begins a new epoch anyway.
     reaches_mark: bool,
 }
 

@@ -206,7 +206,8 @@ impl Contents<'_> {
         Ok(found)
     }
 
-    /// Returns the checksum of the group with an offset, or `None` if the offset is before this segment.
+    /// Returns the checksum of the record batch that contains `offset`, or `None` if the offset is before
+    /// this segment.
     pub(super) fn checksum_at(&self, offset: Offset) -> Result<Option<u64>, StoreError> {
         let mut checksum = None;
         self.scan(|table| {

@@ -113,7 +113,7 @@ impl Segments {
         (base, file.and_then(|file| file.len()).unwrap_or(0))
     }
 
-    /// Returns the checksum of the group with an offset, if that is in the last segment.
+    /// Returns the checksum of the record batch that contains `offset`, if that is in the last segment.
     pub(super) fn checksum_at(&self, offset: Offset) -> Result<Option<u64>, StoreError> {
         if let Some(active) = &*self.active.read() {
             return active.contents().checksum_at(offset);

@@ -1,14 +1,14 @@
 //! Shares the free space of the data directory's volume, so that a log which fills it can still be trimmed.
 //!
-//! Only a checkpoint lets a log be trimmed, and only acks and ends let go of messages. So every write claims its space first,
-//! and must leave a floor that depends on its [`Priority`]:
+//! Only a checkpoint lets a log be trimmed, and only acks and ends of sessions free messages. So every write
+//! claims its space first, and must leave an amount free that depends on its [`Priority`]:
 //!
 //! ```text
 //! free space   3 reserves      1 reserve           1/4 reserve        up to 1 MiB        0
 //!              trim early      no publishes        no message copies  no checkpoints     no acks or ends
 //! ```
-//! Another process may take all free space. For that case a *ballast* file holds some, and is deleted when a checkpoint or an
-//! essential record needs it. Publishes and message copies never get that space.
+//! Another process may take all free space. For that case a *ballast* file holds some, and is deleted when a
+//! checkpoint or an essential record needs it. Publishes and message copies never get that space.
 
 use std::fs::{self, File};
 use std::io;
@@ -30,22 +30,24 @@ use crate::store::{StoreError, StoreErrorCause};
 pub(super) const BALLAST_FILE: &str = "ballast";
 
 const MIB: u64 = 1024 * 1024;
-/// The reserve is this fraction of the capacity, within the limits below.
+/// The reserve is the capacity divided by this, within the limits below.
 const RESERVE_DIVISOR: u64 = 4;
 const RESERVE_BYTES_MIN: u64 = MIB;
 const RESERVE_BYTES_MAX: u64 = 256 * MIB;
-/// The ballast is this fraction of the volume, up to the limit below.
+/// The ballast is the volume's size divided by this, up to the limit below.
 const BALLAST_DIVISOR: u64 = 16;
 const BALLAST_BYTES_MAX: u64 = 4 * MIB;
 /// The pages that a commit writes besides its data, in bytes.
 const COMMIT_OVERHEAD_BYTES: u64 = 64 * 1024;
-/// The free space is measured again after claims of this many bytes at most, which keeps that off most commits.
+/// The free space is measured again after at most this many bytes have been claimed, so most commits need no
+/// measurement.
 const UNMEASURED_BYTES_MAX: u64 = 32 * MIB;
-/// Adding up the store's files is slow with many hubs, so it is done this rarely.
+/// The minimum interval between scans of the store's files, which are slow with many hubs.
 const COUNT_INTERVAL: Duration = Duration::from_secs(5);
 /// The levels of the data directory that hold the store's files.
 const DEPTH_MAX: usize = 3;
-/// Space counts as short for this long after a write found none, because the free space does not show a quota.
+/// Space counts as short for this long after a write found none, because the free space does not show a
+/// quota.
 const SHORT_FOR: Duration = Duration::from_secs(30);
 
 /// The kinds of writes. Earlier ones are refused first.
@@ -53,11 +55,11 @@ const SHORT_FOR: Duration = Duration::from_secs(30);
 pub(super) enum Priority {
     /// Publishes, new sessions, new hubs, and all other records that are not essential.
     Publish,
-    /// Messages that a checkpoint takes over from the log. They may be too many to fit.
+    /// Messages that a checkpoint copies from the log. There may be too many to fit.
     MessageCopy,
     /// The rest of a checkpoint.
     Checkpoint,
-    /// Acks, ends, starts and deletions. They are never refused here.
+    /// Acks, ends of sessions, gateway starts and deletions. They are never refused here.
     Essential,
 }
 
@@ -74,7 +76,7 @@ pub(super) struct Space {
 struct State {
     /// The last measurement.
     volume: Volume,
-    /// The free space plus the store's own files, in bytes. Others' files make a large volume a small one.
+    /// The free space plus the store's own files, in bytes. Files of other programs do not count.
     capacity: u64,
     counted_at: Option<Instant>,
     /// Bytes claimed that the last measurement may not show.
@@ -85,7 +87,7 @@ struct State {
     ballast: u64,
     /// The last time that a write found no space.
     failed_at: Option<Instant>,
-    /// The last time that the ballast was deleted or could not be made.
+    /// The last time that the ballast was deleted or could not be created.
     ballast_lost_at: Option<Instant>,
 }
 
@@ -120,7 +122,8 @@ impl Space {
         space
     }
 
-    /// Claims the space for a write of `data_bytes`. Fails with [`StoreErrorCause::Full`] if too little would be left.
+    /// Claims the space for a write of `data_bytes`. Fails with [`StoreErrorCause::Full`] if too little would
+    /// be left.
     pub(super) fn claim(&self, priority: Priority, data_bytes: u64) -> Result<Claim<'_>, StoreError> {
         // redb rounds a value up to a power of two.
         let bytes = 2 * data_bytes + COMMIT_OVERHEAD_BYTES;
@@ -158,7 +161,8 @@ impl Space {
         self.is_short.load(Ordering::Relaxed)
     }
 
-    /// Measures the volume, and makes the ballast if it is missing and there is space. Blocks.
+    /// Measures the volume, creates the ballast if it is missing and there is space, and returns the
+    /// pressure. This call blocks.
     pub(super) fn check(&self) -> StoragePressure {
         self.measure_capacity();
         let mut state = self.state.lock();
@@ -205,7 +209,7 @@ impl Space {
         match make() {
             Ok(()) => state.ballast = bytes,
             Err(error) => {
-                tracing::debug!(path = %path.display(), %error, "the ballast could not be made");
+                tracing::debug!(path = %path.display(), %error, "the ballast file could not be created");
                 let _ = fs::remove_file(&path);
                 (state.ballast, state.ballast_lost_at) = (0, Some(Instant::now()));
             }
@@ -225,13 +229,13 @@ impl Space {
 
 impl State {
     fn fits(&self, priority: Priority, bytes: u64) -> bool {
-        let floor = match priority {
+        let min_free = match priority {
             Priority::Publish => self.reserve() + self.missing_ballast(),
             Priority::MessageCopy => self.reserve() / 4 + self.missing_ballast(),
             Priority::Checkpoint => self.full_ballast().min(self.reserve() / 2) / 4,
             Priority::Essential => 0,
         };
-        self.unmeasured + bytes + floor <= self.volume.available
+        self.unmeasured + bytes + min_free <= self.volume.available
     }
 
     fn reserve(&self) -> u64 {

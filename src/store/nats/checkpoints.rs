@@ -13,15 +13,17 @@ use tokio::sync::Mutex;
 use super::connection::ANSWER_WAIT;
 use super::errors::{Result, damaged, definite, in_doubt};
 use super::set::{PART_HEADER_BYTES, PIECE_BYTES, PIECE_HEADER_BYTES, Set, pieces};
-use super::space::Write;
+use super::space::Priority;
 use super::stream::{READ_BYTES, Stream};
 use crate::store::{Checkpoint, CheckpointChange, StoreError};
 
 /// A set is not rewritten before that saves so many bytes.
 pub(super) const SLACK_BYTES: usize = 4 << 20;
-/// In a small store the slack is this fraction of its capacity instead, so that the sets of many hubs can't fill it.
+/// In a small store the slack is its capacity divided by this instead, so that the sets of many hubs can't
+/// fill it.
 const SLACK_DIVISOR: u64 = 1024;
-/// Copies up to this size count as an ordinary checkpoint write, so that one idle session can't block the trim of a full store.
+/// Message copies up to this size count as an ordinary checkpoint write, so that one idle session can't block
+/// the trim of a full store.
 const FEW_COPIES_BYTES: usize = 64 << 10;
 /// Pieces in flight. Few, because the lanes share the connection.
 const PIECES_IN_FLIGHT: usize = 4;
@@ -88,10 +90,10 @@ impl Sets {
             other => other.insert(self.writer_of(term).await?),
         };
         self.prepare(writer).await.map_err(|error| definite(error.cause))?;
-        let (space, (write, bytes)) = (&self.stream.connection.space, classify(&changes));
+        let (space, (priority, bytes)) = (&self.stream.connection.space, classify(&changes));
         space.measure_if_due().await;
-        space.check(write, bytes)?;
-        let reservation = space.reserve(bytes);
+        space.check(priority, bytes)?;
+        let claim = space.claim(bytes);
         let (hub, mut ends_round) = (CheckpointKey::Hub.to_string(), false);
         for change in &changes {
             match change {
@@ -104,8 +106,8 @@ impl Sets {
         }
         self.begin_write(writer, false, changes);
         self.finish_write(writer).await.map_err(in_doubt)?;
-        space.note_stored(write, bytes);
-        drop(reservation);
+        space.note_stored(priority, bytes);
+        drop(claim);
         // The caller trims the log after a round, so the earlier writes must still be there.
         if ends_round && self.terms().await.map_err(in_doubt)?.get(&term) < Some(&writer.messages) {
             return Err(in_doubt(self.damage()));
@@ -138,11 +140,11 @@ impl Sets {
         let slack = (space.capacity() / SLACK_DIVISOR).min(SLACK_BYTES as u64) as usize;
         // A rewrite that does not fit can wait: the deletes that shrink the set must still get through.
         if writer.stored_bytes <= 2 * writer.live_bytes + slack
-            || space.check(Write::Checkpoint, writer.live_bytes).is_err()
+            || space.check(Priority::Checkpoint, writer.live_bytes).is_err()
         {
             return Ok(());
         }
-        let _reservation = space.reserve(writer.live_bytes);
+        let _claim = space.claim(writer.live_bytes);
         let set = self.read(writer.term).await?.filter(|set| set.number == writer.number);
         let parts = set.ok_or_else(|| self.damage())?.parts.into_iter();
         (writer.stored_bytes, writer.messages) = (0, 0);
@@ -232,8 +234,8 @@ impl Sets {
     }
 }
 
-/// Returns the kind and the approximate size of a write.
-fn classify(changes: &[CheckpointChange]) -> (Write, usize) {
+/// Returns the priority and the approximate size of a write.
+fn classify(changes: &[CheckpointChange]) -> (Priority, usize) {
     let (mut copied, mut size) = (0, 0);
     for change in changes {
         let (CheckpointChange::Save { key, .. } | CheckpointChange::Delete { key }) = change;
@@ -245,5 +247,5 @@ fn classify(changes: &[CheckpointChange]) -> (Write, usize) {
             }
         }
     }
-    (if copied > FEW_COPIES_BYTES { Write::Copies } else { Write::Checkpoint }, size)
+    (if copied > FEW_COPIES_BYTES { Priority::MessageCopy } else { Priority::Checkpoint }, size)
 }

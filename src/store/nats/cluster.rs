@@ -15,7 +15,7 @@ use super::fitness;
 use super::layout::Kind;
 use super::log::NatsLog;
 use super::losses::Losses;
-use super::space::Write;
+use super::space::Priority;
 use super::stream::{Info, Stream};
 use crate::store::{
     Cluster, ClusterReport, Log, Probe, ReplicaReport, StoreError, StoreErrorCause, StreamReport,
@@ -121,7 +121,7 @@ async fn report(connection: Arc<Connection>) -> Result<ClusterReport> {
     };
     let problems = fitness::problems(&connection).await.into_iter().map(text).collect();
     connection.space.measure_all().await;
-    let full = connection.space.check(Write::Publish, 0).err().map(|error| match error.cause {
+    let full = connection.space.check(Priority::Publish, 0).err().map(|error| match error.cause {
         StoreErrorCause::Full(what) => what,
         other => other.to_string(),
     });
@@ -160,8 +160,8 @@ fn add_stream(report: &mut ClusterReport, Stream { connection, name }: &Stream, 
     problems.extend(kind.check_settings(&connection.settings, &info).err().map(|error| error.to_string()));
     let is_led = info.is_from_leader();
     // A server that is out of space stops replicating, which looks as if it were down.
-    let is_explained = connection.space.is_exhausted();
-    if !is_led && !is_explained {
+    let is_out_of_space = connection.space.is_exhausted();
+    if !is_led && !is_out_of_space {
         problems.push(format!(
             "stream {name} has no leader: if this lasts over 10 s, start the NATS servers that are down"
         ));
@@ -170,7 +170,7 @@ fn add_stream(report: &mut ClusterReport, Stream { connection, name }: &Stream, 
         .cluster
         .replicas
         .iter()
-        .filter(|replica| is_led && (replica.offline || !(replica.is_heard() || is_explained)))
+        .filter(|replica| is_led && (replica.offline || !(replica.is_heard() || is_out_of_space)))
     {
         let problem = format!(
             "NATS server {} does not answer: bring it back, and stop no other until then",

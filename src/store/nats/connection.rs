@@ -1,4 +1,5 @@
-//! The main connection to NATS: requests, and which of their failures are certain. It knows no particular stream.
+//! The main connection to NATS: requests, and which of their failures are certain. It knows no particular
+//! stream.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -123,7 +124,7 @@ pub(super) struct Connection {
     pub standbys: Vec<Standby>,
     pub space: Arc<Space>,
     pub next_server: NextServer,
-    /// Changes when a leader was not reached. It names that leader's stream, if the request had one.
+    /// Changes when a leader was not reached. The value is that leader's stream, if the request had one.
     pub failures: watch::Sender<Option<String>>,
 }
 
@@ -143,7 +144,7 @@ impl Connection {
         self.client.connection_state() == State::Connected
     }
 
-    /// Counts the connections made. It changes before anything is received over a new one.
+    /// Returns the number of connections made so far. It changes before anything is received over a new one.
     pub fn number(&self) -> u64 {
         self.client.statistics().connects.load(std::sync::atomic::Ordering::Relaxed)
     }
@@ -219,7 +220,8 @@ impl Connection {
         outcome.map(|ack| ack.seq)
     }
 
-    /// Reports a failed request to a stream's leader. If another server reaches that leader, the connection moves there.
+    /// Reports a failed request to a stream's leader. If another server reaches that leader, the connection
+    /// moves there.
     pub fn note_failure(&self, stream: Option<&str>, error: &StoreError) {
         if error.may_pass() {
             self.failures.send_replace(stream.map(str::to_owned));
@@ -267,7 +269,7 @@ async fn retry<T, F: Future<Output = Result<T>>>(
     }
 }
 
-/// The options that the main connection and the standbys share.
+/// Returns the options that the main connection and the standbys share.
 async fn options(settings: &NatsSettings) -> Result<ConnectOptions> {
     let mut options = ConnectOptions::new()
         .name("oncewire")

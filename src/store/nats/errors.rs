@@ -4,8 +4,8 @@ use oncewire_protocol::log::Certainty;
 
 use crate::store::{StoreError, StoreErrorCause};
 
-const LOSS_ADVICE: &str = ". Run `oncewire log new-epoch --hub NAME` for each lost hub. It gives up the hub's sessions \
-                           and messages. The gateways may keep running";
+const LOSS_ADVICE: &str = ". Run `oncewire log new-epoch --hub NAME` for each lost hub. It discards the \
+                           hub's sessions and messages. The gateways may keep running";
 
 pub(super) type Result<T, E = StoreError> = std::result::Result<T, E>;
 
@@ -37,7 +37,7 @@ pub(super) fn history_lost(stream: &str, evidence: &str) -> StoreError {
     definite(StoreErrorCause::Lost { place, what })
 }
 
-/// The text of a loss without the advice.
+/// Returns the description of a loss without the advice.
 pub(super) fn evidence_of(what: &str) -> &str {
     what.trim_end_matches(LOSS_ADVICE)
 }

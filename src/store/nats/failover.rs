@@ -1,8 +1,9 @@
 //! Moves the connection away from a NATS server that accepts clients but has lost its routes.
 //!
-//! Through one server, that looks the same as an election. So a process keeps an idle *standby* connection to each URL. When a
-//! stream's leader can't be reached, it asks through all of them, and moves only to a server that does reach the leader.
-//! Gateways also answer probes on their standbys, so the others do not take them for killed in the meantime.
+//! From a single connection, that is indistinguishable from an election. So a process keeps an idle *standby*
+//! connection to each URL. When a stream's leader can't be reached, it asks through all of them, and moves
+//! only to a server that does reach the leader. Gateways also answer probes on their standbys, so that other
+//! gateways do not declare them gone in the meantime.
 
 use std::time::{Duration, Instant};
 
@@ -18,7 +19,7 @@ use super::query::query;
 use super::stream::Info;
 
 /// The timeout of one comparison of the servers.
-const COMPARE_WAIT: Duration = Duration::from_secs(1);
+const COMPARE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause between two comparisons.
 const COMPARE_PAUSE: Duration = Duration::from_millis(250);
 /// The most comparisons for one failure. They outlast an election.
@@ -42,7 +43,8 @@ struct Failover {
     main: Client,
     next_server: NextServer,
     standbys: Vec<Standby>,
-    /// The stream of heartbeats. It is part of every comparison, because a gateway that can't reach it is declared gone.
+    /// The stream of heartbeats. It is part of every comparison, because a gateway that can't reach it is
+    /// declared gone.
     heartbeats: String,
 }
 
@@ -62,14 +64,16 @@ impl Failover {
         }
     }
 
-    /// Moves if a standby reaches more of the leaders. Returns false while no server does better and some leader is missing.
+    /// Moves the main connection if a standby reaches more of the leaders. Returns false if a leader is
+    /// unreachable and no server does better.
     async fn compare(&self, streams: &[String], failing_for: Duration) -> bool {
         if self.main.connection_state() != State::Connected {
             // The client is choosing a server already.
             return true;
         }
         let current = self.main.server_info();
-        // A leader that is cut off keeps answering, so only one that heard its followers after the failure is worth a move.
+        // A leader that is cut off keeps answering, so only one that heard its followers after the failure is
+        // worth a move.
         let others =
             self.standbys.iter().map(|standby| leaders_reached(&standby.client, streams, failing_for));
         let (own, others) = join(leaders_reached(&self.main, streams, Duration::MAX), join_all(others)).await;
@@ -106,7 +110,7 @@ impl Failover {
 /// Counts the streams whose leader answers through `client` and has heard a majority within `heard_within`.
 async fn leaders_reached(client: &Client, streams: &[String], heard_within: Duration) -> usize {
     let answers =
-        streams.iter().map(|name| query(client, format!("$JS.API.STREAM.INFO.{name}"), COMPARE_WAIT));
+        streams.iter().map(|name| query(client, format!("$JS.API.STREAM.INFO.{name}"), COMPARE_TIMEOUT));
     let infos = join_all(answers).await.into_iter().filter_map(|answer| serde_json::from_value(answer?).ok());
     infos.filter(|info: &Info| info.has_majority_within(heard_within)).count()
 }

@@ -4,8 +4,9 @@
 //! message right after its last one, and reads from the stream after a gap or a silence. It never waits for a tail: a tail
 //! that falls behind what the feed keeps reads from the stream itself.
 //!
-//! A stream that was rolled back may have grown again, so its length proves nothing. After each reconnect, and after any other
-//! sign of a different history, the feed takes nothing until the leader has shown it the last message that it took.
+//! A stream that was rolled back may have grown again, so its length proves nothing. After each reconnect,
+//! and after any other sign of a different history, the feed accepts no messages until it has verified its
+//! last one against the leader.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -24,7 +25,7 @@ use super::connection::{RETRY_PAUSE, SUBSCRIPTION_MESSAGES_MAX};
 use super::errors::{Result, definite, history_lost, unreachable};
 use super::group::{Group, Header, offset_of};
 use super::source::Source;
-use super::space::Write;
+use super::space::Priority;
 use super::stream::{Info, READ_BYTES, Stored};
 use crate::store::{LogHealth, StoreError, StoreErrorCause};
 
@@ -65,7 +66,7 @@ pub(super) struct State {
     pub own_sequence: Option<u64>,
     pub kept_bytes: usize,
     pub failure: Option<StoreError>,
-    /// A loss that was found outside the feed. It becomes the failure once it is recorded.
+    /// A loss that was found outside the feed. It becomes `failure` once it is recorded in NATS.
     loss: Option<StoreError>,
     /// The number of the connection over which the stream is known to continue this history.
     verified: Option<u64>,
@@ -236,7 +237,7 @@ impl Feed {
         }
     }
 
-    /// Fails if the loss that an answer showed is real.
+    /// Fails if a suspected loss is confirmed.
     async fn confirm_loss(&self) -> Result<()> {
         let known = {
             let mut state = self.state.lock();
@@ -298,7 +299,7 @@ impl Feed {
         Ok(())
     }
 
-    /// Checks that the leader has the last message taken, unless that was done over this connection already.
+    /// Checks that the leader has the feed's last message, unless that was done over this connection already.
     async fn verify(&self, live: &mut Subscriber) -> Result<()> {
         let Source { stream, subject, .. } = &self.source;
         let connection = Some(stream.connection.number());
@@ -306,7 +307,7 @@ impl Feed {
             state if state.verified == connection => return Ok(()),
             state => (state.last, state.last_message),
         };
-        // These may belong to the history before a rollback.
+        // Discard the buffered messages, which may predate a rollback.
         for _ in 0..SUBSCRIPTION_MESSAGES_MAX {
             live.next().now_or_never();
         }
@@ -328,7 +329,8 @@ impl Feed {
         (state.known > state.last).then_some(state.last + 1)
     }
 
-    /// Takes a message if it is the next one. Returns false if there is a gap before it, or the history must be verified.
+    /// Takes a message if it is the next one. Returns false if there is a gap before it, or the history must
+    /// be verified.
     fn take(&self, stored: &Stored) -> Result<bool> {
         let (name, sequence, header) = (&self.source.stream.name, stored.sequence, Header::of(&stored.bytes));
         let mut state = self.state.lock();
@@ -356,7 +358,7 @@ impl Feed {
         state.last_message = Some((group.header, stored.bytes.len()));
         if sequence > state.counted {
             state.stream_bytes += stored.bytes.len() as u64;
-            self.source.stream.connection.space.note_stored(Write::Publish, stored.bytes.len());
+            self.source.stream.connection.space.note_stored(Priority::Publish, stored.bytes.len());
         }
         state.kept_bytes += bytes;
         state.kept.push_back((group, bytes));

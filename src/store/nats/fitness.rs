@@ -36,8 +36,8 @@ pub(super) async fn check_servers(connection: &Connection) -> Result<()> {
         .for_each(|error| tracing::warn!(%error, "the settings of a NATS server were not checked"));
     if monitors == 0 {
         tracing::warn!(
-            "NATS must run with `sync_interval: always` and must never reach its max_file_store; set nats_monitor_urls to \
-             have that checked"
+            "NATS must run with `sync_interval: always` and must never reach its max_file_store; set \
+             nats_monitor_urls to have that checked"
         );
     }
     Ok(())

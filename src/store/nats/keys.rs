@@ -1,7 +1,8 @@
-//! The stream of small values: the secret, a note for each log of how far it has come, and the entries of `losses.rs`.
+//! The stream of small values: the secret, a note with each log's high-water mark, and the entries of
+//! `losses.rs`.
 //!
-//! The note lets a start find a stream that was wiped or restored while no gateway ran. It is the epoch as u128 and a
-//! sequence as u64, both little-endian. It can't show that all streams were restored together.
+//! The note lets a start find a stream that was wiped or restored while no gateway ran. It is the epoch as
+//! u128 and a sequence as u64, both little-endian. It can't show that all streams were restored together.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +21,7 @@ use super::stream::Stream;
 
 /// How often the note of a hub is renewed while its log grows.
 const NOTE_INTERVAL: Duration = Duration::from_secs(10);
-/// How many leaders in turn are asked for a secret that should be there.
+/// The number of successive leaders to ask before the secret is considered lost.
 const SECRET_LEADERS_MAX: usize = 3;
 
 #[derive(Clone)]
@@ -37,7 +38,7 @@ impl Keys {
         let mut stored = self.0.last(&subject).await?;
         let is_missing = stored.is_none() && self.0.info().await?.is_some_and(|info| info.state.last_seq > 0);
         if is_missing {
-            // Another gateway has just made it, or only this leader lacks it.
+            // Another gateway may have just created it, or only this leader may lack it.
             for _ in 0..SECRET_LEADERS_MAX {
                 stored = self.0.last(&subject).await?;
                 if stored.is_some() {
@@ -71,18 +72,18 @@ impl Keys {
         self.hubs_below("hub").await
     }
 
-    /// The hubs that have a key `<parent>.<hub>`.
+    /// Returns the hubs that have a key `<parent>.<hub>`.
     pub async fn hubs_below(&self, parent: &str) -> Result<Vec<HubName>> {
         let tokens = self.0.tokens_below(&self.subject(parent)).await?;
         Ok(tokens.iter().filter_map(|(token, _)| hub_of_token(token)).collect())
     }
 
-    /// One attempt to read a value from the leader.
+    /// Reads a value from the leader, without retrying.
     pub async fn get(&self, key: &str) -> Result<Option<Bytes>> {
         Ok(self.0.last(&self.subject(key)).await?.map(|stored| stored.bytes))
     }
 
-    /// One attempt to store a value.
+    /// Stores a value, without retrying.
     pub async fn put(&self, key: &str, value: Vec<u8>) -> Result<()> {
         self.0.connection.publish(&self.subject(key), None, value.into(), ANSWER_WAIT).await.map(drop)
     }
@@ -91,7 +92,7 @@ impl Keys {
         self.0.purge(Some(&self.subject(key)), None).await
     }
 
-    /// A log's epoch, and a sequence that its stream has had.
+    /// Returns a log's epoch and a sequence that its stream has reached.
     pub async fn note(&self, kind: &Kind) -> Result<Option<(LogEpoch, u64)>> {
         let key = note_key(kind);
         let Some(mut bytes) = self.get(&key).await? else { return Ok(None) };

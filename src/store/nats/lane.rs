@@ -22,7 +22,7 @@ use super::connection::{Connection, RETRY_PAUSE};
 use super::errors::{Result, definite, history_lost, in_doubt, unreachable};
 use super::feed::Feed;
 use super::group::{EncodedRecords, GROUP_RECORDS_MAX, HEADER_BYTES, Header};
-use super::space::{Space, Write};
+use super::space::{Priority, Space};
 use crate::store::{StoreError, StoreErrorCause};
 
 /// The queue is full when so many bytes of memory wait.
@@ -93,8 +93,8 @@ impl Append {
         if !self.is_untouched() || self.fits_reserve(u64::MAX) {
             return Ok(());
         }
-        let write = if self.fits_reserve(0) { Write::Session } else { Write::Publish };
-        space.check(write, self.encoded.as_bytes().len())
+        let priority = if self.fits_reserve(0) { Priority::Session } else { Priority::Publish };
+        space.check(priority, self.encoded.as_bytes().len())
     }
 }
 
@@ -119,8 +119,9 @@ impl Queue {
         (!records.is_empty()).then(|| (records, header.encode(&runs)))
     }
 
-    /// Returns the bytes that can't be refused any more: the unstored rest of all appends that were partly sent.
-    fn committed_bytes(&self) -> usize {
+    /// Returns the bytes that can't be refused any more: the unstored rest of all appends that were partly
+    /// sent.
+    fn unrefusable_bytes(&self) -> usize {
         let touched =
             self.appends.iter().take_while(|append| !append.is_untouched() || append.records.is_empty());
         touched.map(|append| append.encoded.as_bytes().len() - append.stored.bytes).sum()
@@ -204,11 +205,11 @@ impl Lane {
 
     async fn send_all(&self) -> Result<Infallible> {
         let mut header = Header { lane: rand::random(), number: 1, previous: 0 };
-        let mut reservation = self.connection().space.reserve(0);
+        let mut claim = self.connection().space.claim(0);
         loop {
-            reservation.resize(self.queue.lock().committed_bytes());
+            claim.resize(self.queue.lock().unrefusable_bytes());
             let (records, message) = self.next_group(header).await?;
-            reservation.resize(self.queue.lock().committed_bytes());
+            claim.resize(self.queue.lock().unrefusable_bytes());
             self.feed.announce(header, records.into());
             let refusal = tokio::select! {
                 biased;
@@ -251,7 +252,7 @@ impl Lane {
     fn refuse_if_full(&self, queue: &mut Queue) {
         let Some(bytes_max) = self.bytes_max else { return };
         let space = &self.connection().space;
-        if let Err(full) = space.check(Write::Publish, queue.bytes) {
+        if let Err(full) = space.check(Priority::Publish, queue.bytes) {
             queue.fail(&full, |append| append.check_space(space).is_err());
         }
         let Some(excess) = self.feed.state.lock().stream_bytes.checked_sub(bytes_max) else { return };
@@ -297,7 +298,7 @@ impl Lane {
     async fn pause(&self, error: &StoreError) {
         let connection = self.connection();
         connection.note_failure(Some(&self.feed.source.stream.name), error);
-        // Space does not come back as soon as a leader does.
+        // Fail at once if the store is full, because that lasts longer than an election.
         let limit = if error.is_full() { Duration::ZERO } else { connection.patience.give_up };
         let error = connection.space.explain(error.clone());
         self.queue.lock().fail(&error, |append| append.is_untouched() && append.since.elapsed() >= limit);

@@ -101,7 +101,7 @@ impl Kind {
         self.ensure_in(connection, 0).await
     }
 
-    /// The same for a hub, whose stream keeps the generation (`losses.rs`) in which it was created.
+    /// Like [`Kind::ensure`], but stores `generation` (see `losses.rs`) in the metadata of a new stream.
     pub async fn ensure_in(&self, connection: &Arc<Connection>, generation: u64) -> Result<Info> {
         let stream = self.stream(connection);
         let info = match stream.info().await? {
@@ -150,7 +150,7 @@ pub(super) fn live_subject(settings: &NatsSettings, LogEpoch(epoch): LogEpoch) -
     settings.subject(&format!("live.{epoch:032x}"))
 }
 
-/// The generation in which a stream was created.
+/// Returns the generation in which a stream was created.
 pub(super) fn generation_of(info: &Info) -> u64 {
     info.config["metadata"]["generation"].as_str().and_then(|text| text.parse().ok()).unwrap_or(0)
 }

@@ -72,7 +72,8 @@ impl NatsLog {
     }
 }
 
-/// Runs a feed. A loss is recorded before the log's users learn of it, so that a restart can't forget what was reported.
+/// Runs a feed. A loss is recorded before the log's users learn of it, so that a restart can't forget what
+/// was reported.
 async fn follow(feed: Arc<Feed>, live: Subscriber, kind: Kind, losses: Arc<Losses>) {
     let error = feed.run(live).await;
     losses.record(&kind, &feed, &error).await;

@@ -1,12 +1,14 @@
-//! Records lost history in NATS, so that a hub stays out of service on all gateways until an operator removes it.
+//! Records lost history in NATS, so that a hub stays out of service on all gateways until an operator removes
+//! it.
 //!
 //! | subject below `ow.keys` | content, little-endian | meaning |
 //! |---|---|---|
 //! | `lost.<hub>` | epoch u128, text | The hub's log went back in time. The text is the evidence. |
-//! | `generation` | u64 | Raised when the cluster stream goes back in time. Hubs created in a lower generation are lost. |
+//! | `generation` | u64 | Raised when the cluster stream is rolled back. Hubs of a lower one are lost. |
 //! | `retired.<epoch>` | nothing | An operator removed the log of this epoch, so its absence is not a loss. |
 //!
-//! A rollback may take these entries with it. Each gateway therefore remembers them and writes them again if they vanish.
+//! A rollback may delete these entries too. Each gateway therefore remembers them and writes them again if
+//! they vanish.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -35,7 +37,7 @@ const SYNC_INTERVAL: Duration = Duration::from_secs(2);
 const GENERATION: &str = "generation";
 const IN_DOUBT: &str = "the cluster stream went back in time, so this log may have too";
 
-/// The losses of one cluster.
+/// Detects, records and shares the losses of history in one cluster.
 pub(super) struct Losses {
     connection: Arc<Connection>,
     keys: Keys,
@@ -43,9 +45,10 @@ pub(super) struct Losses {
     is_gateway: bool,
     /// The highest generation seen.
     generation: AtomicU64,
-    /// The generation when the cluster stream was last known to be intact. A higher one accounts for a loss found since.
+    /// The generation when the cluster stream was last known to be intact. If the stored one is higher,
+    /// another gateway has already recorded the loss.
     intact_generation: AtomicU64,
-    /// At most one entry for each hub.
+    /// The losses that this process has found or read.
     known: Mutex<BTreeMap<HubName, Loss>>,
     /// The feed of each open hub, and the generation of its stream.
     open: Mutex<BTreeMap<HubName, (Weak<Feed>, u64)>>,
@@ -91,7 +94,7 @@ impl Losses {
     pub async fn check_cluster(&self) -> Result<()> {
         let generation = self.generation().await?;
         if let Err((_, error)) = self.check_note(&Kind::Beats).await? {
-            tracing::error!(%error, "every hub is in doubt");
+            tracing::error!(%error, "every hub may have lost history");
             self.raise_generation(generation).await?;
         }
         self.intact_generation.store(self.generation.load(Ordering::Relaxed), Ordering::Relaxed);
@@ -115,12 +118,12 @@ impl Losses {
     }
 
     /// Exchanges losses with NATS until the feed of the cluster stream ends.
-    pub async fn keep_in_sync(self: Arc<Self>, beats: Arc<Feed>) {
-        while timeout(SYNC_INTERVAL, beats.until(|_| None::<()>)).await.is_err() {
+    pub async fn keep_in_sync(self: Arc<Self>, heartbeats: Arc<Feed>) {
+        while timeout(SYNC_INTERVAL, heartbeats.until(|_| None::<()>)).await.is_err() {
             if let Err(error) = self.sync().await {
                 tracing::debug!(%error, "the recorded losses could not be read");
             }
-            if beats.is_verified() {
+            if heartbeats.is_verified() {
                 self.intact_generation.store(self.generation.load(Ordering::Relaxed), Ordering::Relaxed);
             }
         }
@@ -160,7 +163,8 @@ impl Losses {
         Ok(losses.iter().map(|(hub, loss)| format!("hub {hub}: {loss}")).collect())
     }
 
-    /// Clears the loss of a hub whose stream an operator has deleted. `deleted` is the epoch that the stream had.
+    /// Clears the loss of a hub whose stream an operator has deleted. `deleted` is the epoch that the stream
+    /// had.
     pub async fn retire(&self, hub: &HubName, deleted: Option<LogEpoch>) -> Result<()> {
         let kind = Kind::Hub(hub.clone());
         let noted = self.keys.note(&kind).await?.map(|(epoch, _)| epoch);
@@ -204,7 +208,7 @@ impl Losses {
             feed.report_loss(self.in_doubt(&hub));
         }
         for hub in self.hubs().await? {
-            // Taken first: a feed that is opened later may belong to the hub's next epoch.
+            // Get the feed first, because one that is opened later may belong to the hub's next epoch.
             let feed = self.open.lock().get(&hub).and_then(|(feed, _)| feed.upgrade());
             if let Some((loss, feed)) = self.sync_hub(&hub).await?.zip(feed) {
                 feed.report_loss(loss);
@@ -215,7 +219,7 @@ impl Losses {
 
     /// Compares a stream with its note. The inner error is a loss, with the epoch that it happened in.
     async fn check_note(&self, kind: &Kind) -> Result<Result<Option<Info>, (LogEpoch, StoreError)>> {
-        // The note first: whoever wrote it had seen the stream before.
+        // Read the note first, so that the stream's state is at least as recent as the note.
         let note = self.keys.note(kind).await?;
         let info = kind.stream(&self.connection).info().await?;
         // A stream of another format is not a loss.
@@ -231,7 +235,7 @@ impl Losses {
         }
     }
 
-    /// If NATS does not take the entry now, the next sync stores it.
+    /// Records a hub's loss. If NATS does not accept the entry now, the next sync stores it.
     async fn record_hub(&self, hub: &HubName, epoch: LogEpoch, error: &StoreError) {
         let StoreErrorCause::Lost { what, .. } = &error.cause else { return };
         let what = evidence_of(what).to_owned();
@@ -241,9 +245,10 @@ impl Losses {
         }
     }
 
-    /// Returns only when the loss is stored, because the gateway exits afterwards.
+    /// Records a loss in the cluster stream. Returns only when it is stored, because the gateway exits
+    /// afterwards.
     async fn record_cluster(&self, error: &StoreError) {
-        tracing::error!(%error, "every hub is in doubt");
+        tracing::error!(%error, "every hub may have lost history");
         let (generation, feeds) = (self.intact_generation.load(Ordering::Relaxed), self.open_feeds());
         for (hub, feed, _) in &feeds {
             feed.report_loss(self.in_doubt(hub));
@@ -286,7 +291,9 @@ impl Losses {
 
     fn open_feeds(&self) -> Vec<(HubName, Arc<Feed>, u64)> {
         let open = self.open.lock();
-        open.iter().filter_map(|(hub, (feed, born))| Some((hub.clone(), feed.upgrade()?, *born))).collect()
+        open.iter()
+            .filter_map(|(hub, (feed, generation))| Some((hub.clone(), feed.upgrade()?, *generation)))
+            .collect()
     }
 
     fn stream_of(&self, hub: &HubName) -> Stream {

@@ -8,7 +8,7 @@
 //! | `OW_H_<hub>` | `ow.log.<hub>.<epoch>` | a hub's log, in groups (`group.rs`) |
 //! | `OW_CLUSTER` | `ow.cluster.<epoch>` | the log of beats, for an hour |
 //! | `OW_CHECKPOINTS` | `ow.cp.<hub>.<epoch>.<term>` | sets of checkpoints (`set.rs`) |
-//! | `OW_KEYS` | `ow.keys.reconnection`, `ow.keys.hub.<hub>`, ... | the secret, how far each log has come (`keys.rs`), and losses (`losses.rs`) |
+//! | `OW_KEYS` | `ow.keys.reconnection`, `ow.keys.hub.<hub>`, ... | see `keys.rs` and `losses.rs` |
 //!
 //! NATS republishes each log to `ow.live.<epoch>`. Probes go to `ow.node.<boot>`.
 //!
@@ -241,7 +241,8 @@ impl Store for NatsStore {
             stream.delete().await?;
             let sets = format!("{}.>", kind.sets_subject(&connection.settings));
             Kind::Checkpoints.stream(connection).purge(Some(&sets), None).await?;
-            // Last, so that no gateway creates the hub before. An interrupted removal leaves the hub lost.
+            // Clear the loss last, so that no gateway recreates the hub too early. An interrupted removal
+            // leaves the hub lost.
             connection.patiently(|| self.losses.retire(&hub, epoch)).await
         }
         .boxed()

@@ -1,4 +1,4 @@
-//! Single questions about the state of NATS, whose failure needs no reason and is not retried.
+//! Best-effort queries about the state of NATS. They are not retried, and return `None` on any failure.
 
 use std::time::Duration;
 
@@ -14,12 +14,13 @@ use tokio::time::timeout;
 /// The largest answer of a monitoring port, in bytes.
 const MONITOR_ANSWER_BYTES_MAX: usize = 1 << 20;
 
-/// Makes one request without a body to the JetStream API. Returns none if it fails, is refused or is not answered in time.
+/// Makes one request without a body to the JetStream API. Returns `None` if it fails, is refused or is not
+/// answered in time.
 pub(super) async fn query(client: &Client, subject: String, wait: Duration) -> Option<Value> {
     if client.connection_state() != State::Connected {
         return None;
     }
-    // With an inbox of its own, because the client never forgets an unanswered request to the shared one.
+    // Use a separate inbox, because the client never forgets an unanswered request to the shared one.
     let request = Request::new().inbox(client.new_inbox());
     let answer = timeout(wait, client.send_request(subject, request)).await.ok()?.ok()?;
     serde_json::from_slice(&answer.payload).ok().filter(|answer: &Value| answer.get("error").is_none())

@@ -13,9 +13,9 @@ use super::layout::{Kind, epoch_of};
 use super::stream::{Info, READ_BYTES, Stored, Stream};
 use crate::store::StoreErrorCause;
 
-/// So many answers in a row must show a loss. A single one may come from a server that has just lost the lead.
+/// The number of consecutive answers that must show a loss. A single one may come from a deposed leader.
 const LOSS_ANSWERS_MIN: usize = 3;
-/// After so many answers a loss is believed although no second server has taken the lead.
+/// After this many answers, a loss is accepted even if no other server has become the leader.
 const LOSS_ANSWERS_MAX: usize = 10;
 /// The pause between two of these answers.
 const LOSS_PAUSE: Duration = Duration::from_secs(1);
@@ -52,8 +52,8 @@ impl Source {
 
     /// Repeats a failed [`Source::check`] until it passes or the loss is certain.
     ///
-    /// One server with a damaged disk must not end a hub. So a leader that shows a loss is asked to step down, and a stream
-    /// is not gone while any replica serves it.
+    /// One server with a damaged disk must not end a hub. So a leader that shows a loss is asked to step
+    /// down, and a stream is not gone while any replica serves it.
     pub async fn confirm(&self, known: u64) -> Result<Info> {
         let (mut leaders, mut answers) = (BTreeSet::<String>::new(), 0);
         loop {
@@ -64,7 +64,8 @@ impl Source {
                     tracing::warn!(
                         server,
                         stream = self.stream.name,
-                        "a NATS server lacks messages that another has: if this repeats, empty its store_dir and restart it"
+                        "a NATS server lacks messages that another has: if this repeats, empty its store_dir \
+                         and restart it"
                     );
                 }
                 return Ok(info);
@@ -98,7 +99,7 @@ impl Source {
             Some(Info { state, .. }) if state.last_seq < known => {
                 format!("the stream ends at message {}, but it had message {known}", state.last_seq)
             }
-            // Old beats are never read, so they may be missing.
+            // Old heartbeats are never read, so they may be missing.
             Some(info) if info.config["max_age"] != 0 => return Ok(info),
             Some(Info { state, .. }) if state.num_deleted > 0 => {
                 format!("{} messages are missing inside the stream", state.num_deleted)

@@ -1,11 +1,12 @@
 //! Tracks the free file storage of NATS, and refuses writes before it runs out.
 //!
-//! NATS does not recover from a full store. A server over its `max_file_store` stops replicating, purges included. An account at
-//! its limit rejects the checkpoint that would allow a trim. So the end of each limit is a reserve, which each kind of
-//! [`Write`] may use to a different depth. Heartbeats and records about gateways are never refused here.
+//! NATS does not recover from a full store. A server over its `max_file_store` stops replicating, purges
+//! included. An account at its limit rejects the checkpoint that would allow a trim. So the last part of each
+//! limit is a reserve, and a write's [`Priority`] decides how much of it the write may use. Heartbeats and
+//! records about gateways are never refused here.
 //!
-//! The limits and their usage come from `$JS.API.INFO` and from each server's `/jsz`. Between two measurements, the bytes that this
-//! gateway sees being stored are added. All sizes are in bytes of one replica.
+//! The limits and their usage come from `$JS.API.INFO` and from each server's `/jsz`. Between two
+//! measurements, this gateway adds the writes that it sees. All sizes are in bytes of one replica.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,33 +31,35 @@ const RESERVE_BYTES_MAX: u64 = 1 << 30;
 const MESSAGE_OVERHEAD_BYTES: u64 = 128;
 /// With less than this left, not even heartbeats are stored for long.
 const EXHAUSTED_BYTES: u64 = 4 << 10;
-/// A gateway measures again after writing this fraction of the free space, because it can't see all other writers.
+/// A gateway measures again after writing the free space divided by this, because it can't see all other
+/// writers.
 const MEASURE_DIVISOR: u64 = 32;
 /// The timeout of each request of a measurement.
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Writers wait this long for a measurement, so that a silent server does not stall them.
-const MEASURE_WAIT: Duration = Duration::from_millis(500);
-/// A measurement may lack writes up to this age. Servers exchange the usage of an account every 1.5 s.
+const WRITER_WAIT: Duration = Duration::from_millis(500);
+/// A measurement may not include writes up to this age. Servers exchange the usage of an account every 1.5 s.
 const REPORT_LAG: Duration = Duration::from_secs(2);
 /// A limit is forgotten when it could not be measured for this long.
 const FORGET_AFTER: Duration = Duration::from_secs(10);
-/// Large writes that other gateways can't see yet count this many times, since those gateways may be doing the same.
+/// Large writes that other gateways can't see yet count this many times, since those gateways may be doing
+/// the same.
 const CONCURRENT_GATEWAYS: u64 = 4;
 
 /// The kinds of writes, in the order in which they are refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Write {
+pub(super) enum Priority {
     /// Publishes, new sessions and other new work.
     Publish,
     /// A checkpoint write with many copies of unacknowledged messages.
-    Copies,
+    MessageCopy,
     /// Records that move, acknowledge or end sessions.
     Session,
     /// Any other checkpoint write.
     Checkpoint,
 }
 
-/// The free space of NATS as one gateway knows it.
+/// One gateway's estimate of the free space in NATS.
 pub(super) struct Space {
     client: Client,
     monitor_urls: Vec<String>,
@@ -70,9 +73,9 @@ pub(super) struct Space {
 struct State {
     limits: BTreeMap<Scope, Limit>,
     in_flight: u64,
-    /// Bytes reserved since the last measurement began.
+    /// Bytes claimed since the last measurement began.
     unmeasured: u64,
-    /// Set from a write that NATS rejected for lack of space until one succeeds.
+    /// Set when NATS rejects a write for lack of space, and cleared when a write succeeds.
     is_rejecting: bool,
 }
 
@@ -92,15 +95,16 @@ struct Usage {
 struct Limit {
     reported: Usage,
     measured_at: Instant,
-    /// Stored bytes that `reported` may lack.
+    /// Stored bytes that `reported` may not include yet.
     unreported: u64,
-    /// Bytes stored since `rotated_at`, and in the period before. They bound `unreported`, so that trims show.
+    /// Bytes stored since `rotated_at`, and in the period before. They bound `unreported`, so that space
+    /// freed by trims becomes visible.
     recent: [u64; 2],
     rotated_at: Instant,
 }
 
 /// Space for bytes that are on their way to NATS. Dropping it releases them.
-pub(super) struct Reservation<'a> {
+pub(super) struct Claim<'a> {
     space: &'a Space,
     bytes: u64,
 }
@@ -111,10 +115,10 @@ impl Space {
         Self { client, monitor_urls, replicas, state: Mutex::default(), measuring: Default::default() }
     }
 
-    /// Asks NATS for all limits. Answers that come after [`MEASURE_WAIT`] are recorded in the background.
+    /// Asks NATS for all limits. Answers that come after [`WRITER_WAIT`] are recorded in the background.
     pub async fn measure(self: &Arc<Self>) {
         let space = Arc::clone(self);
-        let _ = timeout(MEASURE_WAIT, tokio::spawn(async move { space.measure_all().await })).await;
+        let _ = timeout(WRITER_WAIT, tokio::spawn(async move { space.measure_all().await })).await;
     }
 
     /// Asks NATS for all limits, and waits for each answer or its timeout.
@@ -147,25 +151,26 @@ impl Space {
     }
 
     /// Fails with `Full` if a write of this kind and size must be refused.
-    pub fn check(&self, write: Write, bytes: usize) -> Result<()> {
+    pub fn check(&self, priority: Priority, bytes: usize) -> Result<()> {
         let state = self.state.lock();
-        match state.limits.iter().find(|(_, limit)| !limit.admits(write, bytes as u64, state.in_flight)) {
+        match state.limits.iter().find(|(_, limit)| !limit.admits(priority, bytes as u64, state.in_flight)) {
             Some((scope, limit)) => Err(definite(StoreErrorCause::Full(describe(scope, limit)))),
             None => Ok(()),
         }
     }
 
-    pub fn reserve(&self, bytes: usize) -> Reservation<'_> {
-        let mut reservation = Reservation { space: self, bytes: 0 };
-        reservation.resize(bytes);
-        reservation
+    /// Claims space for a write until the result is dropped. Call [`Space::check`] first.
+    pub fn claim(&self, bytes: usize) -> Claim<'_> {
+        let mut claim = Claim { space: self, bytes: 0 };
+        claim.resize(bytes);
+        claim
     }
 
     /// Counts a write, by any gateway, that NATS has stored.
-    pub fn note_stored(&self, write: Write, bytes: usize) {
+    pub fn note_stored(&self, priority: Priority, bytes: usize) {
         for (scope, limit) in &mut self.state.lock().limits {
-            // No feed shows checkpoints, and the usage of an account is reported late.
-            let is_hidden = write == Write::Copies && *scope == Scope::Account;
+            // Other gateways can't see checkpoint writes, and the usage of an account is reported late.
+            let is_hidden = priority == Priority::MessageCopy && *scope == Scope::Account;
             limit.add(
                 (bytes as u64 + MESSAGE_OVERHEAD_BYTES) * if is_hidden { CONCURRENT_GATEWAYS } else { 1 },
             );
@@ -183,7 +188,7 @@ impl Space {
     }
 
     pub fn pressure(&self) -> StoragePressure {
-        if self.is_exhausted() || self.check(Write::Publish, 0).is_err() {
+        if self.is_exhausted() || self.check(Priority::Publish, 0).is_err() {
             StoragePressure::Full
         } else if self.state.lock().limits.values().any(|limit| limit.free() < 2 * limit.reserve()) {
             StoragePressure::Low
@@ -267,20 +272,21 @@ impl Limit {
         RESERVE_BYTES_MAX.min(self.reported.capacity / 3)
     }
 
-    fn admits(&self, write: Write, bytes: u64, in_flight: u64) -> bool {
+    fn admits(&self, priority: Priority, bytes: u64, in_flight: u64) -> bool {
         let reserve = self.reserve();
-        let needed = match write {
-            // A publish may end inside the reserve. Then all gateways measure "full", including the one that trims.
-            Write::Publish => CONCURRENT_GATEWAYS * in_flight + reserve.max(bytes + reserve / 2),
-            Write::Copies => CONCURRENT_GATEWAYS * in_flight + bytes + reserve / 2,
-            Write::Session => in_flight + bytes + reserve / 4,
-            Write::Checkpoint => in_flight + bytes + reserve / 8,
+        let needed = match priority {
+            // A publish may extend into the reserve, so that all gateways then find the store full, including
+            // the one that trims.
+            Priority::Publish => CONCURRENT_GATEWAYS * in_flight + reserve.max(bytes + reserve / 2),
+            Priority::MessageCopy => CONCURRENT_GATEWAYS * in_flight + bytes + reserve / 2,
+            Priority::Session => in_flight + bytes + reserve / 4,
+            Priority::Checkpoint => in_flight + bytes + reserve / 8,
         };
         self.free() >= needed
     }
 }
 
-impl Reservation<'_> {
+impl Claim<'_> {
     pub fn resize(&mut self, bytes: usize) {
         let (mut state, bytes) = (self.space.state.lock(), bytes as u64);
         state.unmeasured += bytes.saturating_sub(self.bytes);
@@ -289,7 +295,7 @@ impl Reservation<'_> {
     }
 }
 
-impl Drop for Reservation<'_> {
+impl Drop for Claim<'_> {
     fn drop(&mut self) {
         self.resize(0);
     }
@@ -304,7 +310,8 @@ fn describe(scope: &Scope, limit: &Limit) -> String {
     format!("{owner} has used {percent} % of its {setting}: raise that limit if this lasts")
 }
 
-/// Reads an answer of `$JS.API.INFO`. Usage counts all replicas. A tier's limit is for one replica, a plain limit for all.
+/// Reads an answer of `$JS.API.INFO`. Usage counts all replicas. A tier's limit is for one replica, a plain
+/// limit for all.
 fn account_usage(info: &Value, replicas: u8) -> Option<Usage> {
     let replicas = u64::from(replicas.max(1));
     let (tier, divisor) = match info["tiers"].get(format!("R{replicas}")) {
@@ -348,16 +355,16 @@ mod tests {
         for (capacity, reserve) in [(2_400, 800), (1 << 40, RESERVE_BYTES_MAX)] {
             let with_free = |free| Limit::new(Usage { used: capacity - free, capacity }, Instant::now());
             for (write, free) in [
-                (Write::Publish, reserve),
-                (Write::Copies, reserve / 2 + 10),
-                (Write::Session, reserve / 4 + 10),
-                (Write::Checkpoint, reserve / 8 + 10),
+                (Priority::Publish, reserve),
+                (Priority::MessageCopy, reserve / 2 + 10),
+                (Priority::Session, reserve / 4 + 10),
+                (Priority::Checkpoint, reserve / 8 + 10),
             ] {
                 assert!(with_free(free).admits(write, 10, 0), "{write:?}");
                 assert!(!with_free(free - 1).admits(write, 10, 0), "{write:?}");
                 assert!(!with_free(free).admits(write, 10, 1), "{write:?}");
             }
-            assert!(!with_free(reserve).admits(Write::Publish, reserve / 2 + 1, 0));
+            assert!(!with_free(reserve).admits(Priority::Publish, reserve / 2 + 1, 0));
         }
     }
 

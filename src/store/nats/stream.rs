@@ -29,7 +29,7 @@ pub(super) const READ_BYTES: usize = 2 << 20;
 const ASK_AFTER: [Duration; 3] = [Duration::ZERO, Duration::from_millis(200), Duration::from_millis(600)];
 /// A leader is believed only if it has heard a majority within this time. An election begins after 4 s at the earliest.
 const LEADER_LEASE: Duration = Duration::from_secs(3);
-/// How long a leader takes to hand over.
+/// The time to wait for a new leader after a step-down.
 const STEP_DOWN_WAIT: Duration = Duration::from_millis(600);
 
 #[derive(Clone)]
@@ -125,7 +125,8 @@ impl Info {
         self.has_majority_within(LEADER_LEASE)
     }
 
-    /// Returns true if this is from a leader that has heard a majority within `period`, and within its lease.
+    /// Returns true if this answer is from a leader that has heard from a majority within `period`, and
+    /// within its lease.
     pub fn has_majority_within(&self, period: Duration) -> bool {
         let heard =
             1 + self.cluster.replicas.iter().filter(|replica| replica.is_heard_within(period)).count() as u64;
@@ -203,8 +204,8 @@ impl Stream {
             .map(drop)
     }
 
-    /// Asks the leader to hand over to another replica, if there is one. NATS does not repair a replica whose files were
-    /// damaged while it was stopped, and lets it lead.
+    /// Asks the leader to hand over to another replica, if there is one. NATS does not repair a replica whose
+    /// files were damaged while it was stopped, and lets it lead.
     pub async fn step_down(&self) {
         if self.connection.settings.replicas == 1 {
             return;

@@ -27,7 +27,7 @@ pub(super) fn tail(feed: Arc<Feed>, from: Offset) -> Tail {
         next: feed.cursor(first),
         feed,
         from,
-        // A group that begins before `from` is not checked: a loss that it shows was found by an earlier reader.
+        // A record batch that begins before `from` is not checked, because an earlier reader has done that.
         continuity: Continuity::since(first + u64::from(offset_of(first) < from)),
         read: VecDeque::new(),
     };

@@ -148,7 +148,7 @@ impl SocketWriter {
         self.is_blocked
     }
 
-    /// When [`SocketWriter::poll`] is due even if the task is not woken.
+    /// Returns the time at which [`SocketWriter::poll`] must be called even if the task is not woken.
     pub fn poll_timeout(&self) -> Option<Time> {
         self.timeout
     }

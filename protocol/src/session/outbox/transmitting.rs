@@ -109,13 +109,14 @@ impl Outbox {
         if out.is_empty() { Progress::Idle } else { Progress::LastFrames }
     }
 
-    /// When the writer has to call [`Outbox::transmit`] although nobody wakes it: messages are withheld until then.
+    /// Returns the time until which messages are withheld. The writer must call [`Outbox::transmit`] then,
+    /// even if it is not woken.
     pub fn withheld_until(&self) -> Option<Time> {
         self.resume_check.as_ref()?.deadline().filter(|_| self.cursor < self.entries.len())
     }
 
-    /// Returns true if the next message has to wait for the client's first ack. The wait must not overflow the outbox, or drop
-    /// what is to be flushed before a close.
+    /// Returns true if the next message has to wait for the client's first ack. The wait must not overflow
+    /// the outbox, or drop messages that must be flushed before a close.
     fn withholds_next(&mut self, now: Time) -> bool {
         let (Some(check), Some(entry)) = (&mut self.resume_check, self.entries.get(self.cursor)) else {
             return false;

@@ -42,7 +42,7 @@ test("a rolled-back data directory", { concurrency: true }, (t) =>
 
     await until("the end of the session", () => client.disconnections > 0 || client.texts("g").includes("new 24"));
     assert.deepEqual(client.texts("g").slice(20), []);
-    await until("the warning", () => gateway.lines.some((line) => /WARN.*the log never gave/.test(line)));
+    await until("the warning", () => gateway.lines.some((line) => /WARN.*the log never assigned/.test(line)));
     const metrics = async () => (await fetch(`${gateway.endpoint}/metrics`)).text();
     await until("the count", async () => /^oncewire_sessions_rolled_back_total 1$/m.test(await metrics()));
   }))));

@@ -18,7 +18,7 @@ pub const GROUP: &str = "news";
 /// The start of every payload that the checker follows.
 pub const MARKER_PREFIX: &str = "message-";
 
-/// Why an operation did not complete.
+/// The reason that an operation did not complete.
 #[derive(Debug, thiserror::Error)]
 pub enum Interrupted {
     /// The session was closed with 1008.
@@ -29,7 +29,8 @@ pub enum Interrupted {
     Retry(String),
 }
 
-/// One session. Like the official clients, it drops a message whose sequence id is not above the largest one so far.
+/// One session. Like the official clients, it drops a message whose sequence id is not above the largest one
+/// so far.
 #[derive(Default)]
 pub struct Client {
     state: State,
@@ -91,7 +92,8 @@ impl Client {
         let url = format!("{url}&awps_connection_id={id}&awps_reconnection_token={token}");
         self.socket = Some(dial(address, &url).await?);
         events.push(resumed(id));
-        // After a restart the gateway holds new messages back until the first ack. This one gives it no evidence of a loss.
+        // After a restart the gateway holds new messages back until the first ack. This one gives it no
+        // evidence of a loss.
         self.send(json!({ "type": "sequenceAck", "sequenceId": 0 })).await;
         // A refused resume is closed at once, so the write may fail before the close code has been read.
         self.send(json!({ "type": "ping" })).await;
@@ -153,7 +155,9 @@ impl Client {
         data: &str,
         events: &mut Vec<Event>,
     ) -> Result<Option<String>> {
-        let request = json!({ "type": "sendToGroup", "group": group, "ackId": ack_id, "dataType": "text", "data": data });
+        let request = json!({
+            "type": "sendToGroup", "group": group, "ackId": ack_id, "dataType": "text", "data": data
+        });
         self.send(request).await;
         loop {
             let frame = self.read(events).await?;

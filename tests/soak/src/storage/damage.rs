@@ -30,7 +30,8 @@ impl Damage {
     pub const ALL: [Self; 5] =
         [Self::Deleted, Self::Truncated, Self::Extended, Self::BitFlipped, Self::OlderCopy];
 
-    /// Damages `file`, a path below `root`, and returns a description. `backups` are earlier copies of `root`.
+    /// Damages `file`, a path below `root`, and returns a description. `backups` are earlier copies of
+    /// `root`.
     ///
     /// Returns `None` if this kind of damage would not change the file.
     pub(super) fn apply(
@@ -84,8 +85,8 @@ impl Damage {
     }
 }
 
-/// Picks a position in a file that is not empty. Most of a database file is unused, so this prefers the header, stored messages
-/// and other bytes that are not zero.
+/// Picks a position in a file that is not empty. Most of a database file is unused, so this prefers the
+/// header, stored messages and other bytes that are not zero.
 fn position(bytes: &[u8], random: &mut SmallRng) -> usize {
     let anywhere = random.random_range(0..bytes.len());
     let preferred = match random.random_range(0..4) {

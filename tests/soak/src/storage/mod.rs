@@ -1,11 +1,14 @@
-//! The storage-fault campaign: damages one stored file after a kill or a stop, and checks that no message is lost silently.
+//! The storage-fault campaign: damages one stored file after a kill or a stop, and checks that no message is
+//! lost silently.
 //!
-//! A *scenario* fills two hubs over several restarts, and takes backups on the way. Each hub has a publisher, a subscriber that
-//! reads, and a subscriber that stays away. A *case* damages one file, starts the gateway, resumes all sessions and publishes more.
-//! The subscribers acknowledge no message after the damage, so the gateway has to detect a loss without their help.
+//! A *scenario* fills two hubs over several restarts, and takes backups on the way. Each hub has a publisher,
+//! a subscriber that reads, and a subscriber that stays away. A *case* damages one file, starts the gateway,
+//! resumes all sessions and publishes more. The subscribers acknowledge no message after the damage, so the
+//! gateway has to detect a loss without their help.
 //!
-//! A case passes if the checker accepts the history, and either all sessions go on or the gateway logs why they don't. A session
-//! that has ended must stay ended after another restart, and damage to one hub must not affect the other.
+//! A case passes if the checker accepts the history, and either all sessions go on or the gateway logs why
+//! they don't. A session that has ended must stay ended after another restart, and damage to one hub must not
+//! affect the other.
 
 mod client;
 mod damage;
@@ -33,7 +36,7 @@ use damage::{copy_directory, files};
 const HUBS: [&str; 2] = ["alpha", "bravo"];
 /// On disk, this many cases start from copies of one scenario. On NATS each case has its own.
 const DISK_CASES_PER_SCENARIO: u64 = 25;
-/// Every so many scenarios on disk, one writes enough for checkpoints, a trim and a second segment.
+/// On disk, one in this many scenarios writes enough for checkpoints, a trim and a second segment.
 const LONG_SCENARIO_INTERVAL: u64 = 4;
 /// The size of a long scenario's log, in messages of [`PADDING_BYTES`].
 const PADDING_MESSAGES: u64 = 150;
@@ -52,7 +55,7 @@ pub enum Target {
     Nats,
 }
 
-/// How a case ended without a silent loss.
+/// The result of a case that passed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Outcome {
     /// Every session got every message.
@@ -92,7 +95,8 @@ impl fmt::Display for Summary {
 
 /// Runs the cases with the given seeds, and calls `report` with a description of each.
 ///
-/// A seed decides the scenario, the file and the damage. It does not decide the file's bytes, so a case may not repeat exactly.
+/// A seed decides the scenario, the file and the damage. It does not decide the file's bytes, so a case may
+/// not repeat exactly.
 ///
 /// # Errors
 /// A scenario can't be set up. A case that fails is counted in the summary instead.
@@ -116,7 +120,7 @@ pub async fn run(
         let mut random = SmallRng::seed_from_u64(seed);
         let (file, description) = scenario.damage(damage, &mut random)?;
         let case = format!("seed {seed}: {} {description} after {}", file.display(), scenario.ending);
-        match scenario.judge(&file, &mut random).await {
+        match scenario.run_case(&file, &mut random).await {
             Ok(outcome) => {
                 *summary.passed.entry((damage, outcome)).or_default() += 1;
                 let alarm = scenario.alarm().map(|line| format!("\n    {line}")).unwrap_or_default();
@@ -232,7 +236,8 @@ impl Scenario {
         if is_kill { Ok(()) } else { self.gateway.stop().await }
     }
 
-    /// Ends the process that owns the store. On NATS, half of the scenarios also end the gateway and the other servers.
+    /// Ends the process that owns the store. On NATS, half of the scenarios also end the gateway and the
+    /// other servers.
     async fn end(&mut self) -> Result<()> {
         // Together with the five kinds of damage, 30 cases on NATS cover every combination.
         let is_kill = self.number % 3 != 2;
@@ -266,8 +271,8 @@ impl Scenario {
         bail!("no file can be {damage:?}")
     }
 
-    /// Starts what was ended, and judges the case.
-    async fn judge(&mut self, file: &Path, random: &mut SmallRng) -> Result<Outcome> {
+    /// Restarts the stopped processes, runs the case, and validates the result.
+    async fn run_case(&mut self, file: &Path, random: &mut SmallRng) -> Result<Outcome> {
         fs::write(self.directory.path().join("log"), "")?;
         self.restart_nats(random)?;
         let outcome = self.continue_history(file).await;
@@ -330,7 +335,7 @@ impl Scenario {
             worst = worst.max(outcome);
         }
         events.push(quiesced(None));
-        judge_history(events, worst)?;
+        validate_history(events, worst)?;
         if !ended.is_empty() {
             self.gateway.kill().await?;
             self.gateway.restart().await?;
@@ -359,7 +364,7 @@ impl Scenario {
     }
 }
 
-fn judge_history(events: Vec<Event>, outcome: Outcome) -> Result<()> {
+fn validate_history(events: Vec<Event>, outcome: Outcome) -> Result<()> {
     let mut history = History::new();
     let recorder = history.recorder("campaign");
     for event in events {
@@ -411,7 +416,8 @@ impl Hub {
         [&mut self.publisher, &mut self.reader, &mut self.absent].into_iter()
     }
 
-    /// Repeats the last publish, publishes `count` more, and reads them. Retries until the sessions end or time runs out.
+    /// Repeats the last publish, publishes `count` more, and reads them. Retries until the sessions end or
+    /// time runs out.
     async fn exchange(
         &mut self,
         gateway: &Gateway,
