@@ -160,6 +160,7 @@ impl Newcomer {
         }
         // The handler may have named another user.
         let principal = Principal::new(user_id.as_ref(), peer);
+        let start_permit = shared.edge.engine.start_permit(&hub, principal).await?;
         let hub_descriptors = shared.edge.engine.make_room_for_hub(&hub, principal).await?;
         if !place.confirm(principal, hub_descriptors) {
             return Err(Refusal::Full);
@@ -169,6 +170,7 @@ impl Newcomer {
             shared.gate.make_room();
         }
         let handle = shared.edge.engine.hub_for(&hub, principal).await?;
+        drop(start_permit);
         let reconnection_token = selected.subprotocol.is_reliable().then(|| {
             let token = shared.edge.reconnection_tokens.issue(
                 hub.as_str(),

@@ -31,9 +31,11 @@ use oncewire_protocol::hub::{Action, CommandError, Done};
 use oncewire_protocol::log::{Audience, BootId, IdempotencyKey, Selection, Time};
 use oncewire_protocol::session::may_be_in;
 use oncewire_protocol::wire::{GroupName, HubName};
+use tokio::sync::OwnedSemaphorePermit;
 
 use super::counts::LiveCounts;
 use super::open_hubs::{Candidate, OpenHubs, descriptor_limit, leaves_room};
+use super::start_permits::StartPermits;
 use super::{Engine, HubHandle, HubUnavailable, Principal};
 use crate::config::Config;
 use crate::store::StoreError;
@@ -79,6 +81,7 @@ pub(super) struct Hubs {
     open: OpenHubs,
     /// Queues the hubs that wait for capacity and that no client is opening.
     start_queue: Arc<tokio::sync::Mutex<()>>,
+    start_permits: StartPermits,
     evictions: Episode,
     /// Nothing is begun any more.
     is_closed: bool,
@@ -90,6 +93,7 @@ impl Hubs {
             entries: HashMap::new(),
             open: OpenHubs::new(config, descriptor_limit()),
             start_queue: Arc::default(),
+            start_permits: StartPermits::default(),
             evictions: Episode::new("hubs are evicted to make room for other users", ""),
             is_closed: false,
         }
@@ -218,6 +222,23 @@ impl Engine {
                 Found::Empty => return Err(HubUnavailable::Starting),
             }
         }
+    }
+
+    /// Waits until `principal` may start another hub. Returns `None` if the hub is open already. Hold the
+    /// permit until [`Engine::hub_for`] has returned.
+    ///
+    /// # Errors
+    /// [`HubUnavailable::Starting`] if too many clients of the principal are waiting.
+    pub async fn start_permit(
+        &self,
+        name: &HubName,
+        principal: Principal,
+    ) -> Result<Option<OwnedSemaphorePermit>, HubUnavailable> {
+        let semaphore = match &mut *self.0.hubs.lock() {
+            hubs if hubs.is_shut(name) => hubs.start_permits.of(principal).ok_or(HubUnavailable::Starting)?,
+            _ => return Ok(None),
+        };
+        Ok(semaphore.acquire_owned().await.ok())
     }
 
     /// Like [`Engine::hub_to_join`], and charges the hub to `principal`. Call [`Engine::make_room_for_hub`]

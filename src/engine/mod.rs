@@ -29,6 +29,7 @@ mod replay;
 mod restart;
 mod shard;
 mod start;
+mod start_permits;
 mod storage_monitor;
 mod survey;
 mod upkeep;

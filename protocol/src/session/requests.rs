@@ -30,6 +30,9 @@ const BULK_QUEUE_LEN: usize = 16;
 /// The steps that such a join or leave costs, including its record and its ack. A session pauses after 250 of
 /// them.
 const MEMBERSHIP_STEPS: u32 = 800;
+/// The same before a session's first pause, which comes after 32 of them. Only pauses are spread out over time, so many new
+/// sessions can all do this much at once.
+const FIRST_MEMBERSHIP_STEPS: u32 = STEPS_BEFORE_PAUSE / 32;
 
 /// One request and its size on the wire.
 #[derive(Debug)]
@@ -99,6 +102,7 @@ pub struct Requests {
     may_have_happened: bool,
     /// What costly requests have taken since the last pause.
     steps: u32,
+    has_paused: bool,
 }
 
 impl Requests {
@@ -155,7 +159,7 @@ impl Requests {
             if self.queue.len() > BULK_QUEUE_LEN
                 && matches!(message, Upstream::JoinGroup { .. } | Upstream::LeaveGroup { .. })
             {
-                self.steps += MEMBERSHIP_STEPS;
+                self.steps += if self.has_paused { MEMBERSHIP_STEPS } else { FIRST_MEMBERSHIP_STEPS };
             }
             let slot = classify(message, &ack_ids);
             let is_call = matches!(slot, Slot::Call(_));
@@ -185,6 +189,7 @@ impl Requests {
     /// Others have had their turn.
     pub fn end_pause(&mut self) {
         self.steps = 0;
+        self.has_paused = true;
     }
 
     /// Whether an event handler is at work for the batch.

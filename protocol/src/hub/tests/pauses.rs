@@ -64,7 +64,7 @@ fn pipelined_joins_pause_and_single_ones_never_do() {
     for n in 1..=600 {
         assert_eq!(world.ask_for(&single, join(n, "g")), [format!("ack {n}")]);
     }
-    for answered in [250, 250, 100] {
+    for answered in [32, 250, 250, 68] {
         world.settle();
         assert_eq!(world.reads(&bulk).len(), answered);
         world.wait_ms(PAUSE_MS);

@@ -1,0 +1,53 @@
+//! Limits the hubs that one principal starts at the same time.
+//!
+//! A start takes milliseconds of CPU and several syncs. A hundred at once would stall every other client.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Weak};
+
+use tokio::sync::Semaphore;
+
+use super::Principal;
+
+/// The most hubs that one principal starts at the same time.
+const STARTS_MAX: usize = 4;
+/// The most clients of one principal that hold or wait for a permit. Each occupies one of the listener's pending handshakes.
+const CLIENTS_MAX: usize = 512;
+
+/// One semaphore for each principal that is starting a hub.
+#[derive(Default)]
+pub(super) struct StartPermits(HashMap<Principal, Weak<Semaphore>>);
+
+impl StartPermits {
+    /// Returns the principal's semaphore, or `None` if too many of its clients are waiting.
+    pub(super) fn of(&mut self, principal: Principal) -> Option<Arc<Semaphore>> {
+        if let Some(semaphore) = self.0.get(&principal).and_then(Weak::upgrade) {
+            return (Arc::strong_count(&semaphore) <= CLIENTS_MAX).then_some(semaphore);
+        }
+        self.0.retain(|_, semaphore| semaphore.strong_count() > 0);
+        let semaphore = Arc::new(Semaphore::new(STARTS_MAX));
+        self.0.insert(principal, Arc::downgrade(&semaphore));
+        Some(semaphore)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use oncewire_protocol::wire::UserId;
+
+    use super::*;
+
+    #[test]
+    fn a_principal_at_its_limits_does_not_delay_another() {
+        let [first, second] = ["a", "b"].map(|name| Principal::new(Some(&UserId::new(name)), None));
+        let mut permits = StartPermits::default();
+        let clients: Vec<_> = std::iter::from_fn(|| permits.of(first)).collect();
+        let starts: Vec<_> = clients.iter().filter_map(|client| client.try_acquire().ok()).collect();
+        assert_eq!((clients.len(), starts.len()), (CLIENTS_MAX, STARTS_MAX));
+        assert!(permits.of(second).unwrap().try_acquire().is_ok());
+        drop(starts);
+        drop(clients);
+        assert!(permits.of(first).is_some());
+        assert_eq!(permits.0.len(), 1, "idle principals are forgotten");
+    }
+}
