@@ -274,7 +274,7 @@ impl Body {
         }
     }
 
-    /// Returns true for the records that a full disk must still accept: those that start a gateway, end
+    /// Returns true for the records that a full store must still accept: those that start a gateway, end
     /// sessions, revoke permissions or free messages.
     pub fn is_essential(&self) -> bool {
         matches!(

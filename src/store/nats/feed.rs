@@ -307,9 +307,9 @@ impl Feed {
             state if state.verified == connection => return Ok(()),
             state => (state.last, state.last_message),
         };
-        // Discard the buffered messages, which may predate a rollback.
+        // Discard the buffered messages, which may predate a rollback. The task's budget must not end that early.
         for _ in 0..SUBSCRIPTION_MESSAGES_MAX {
-            live.next().now_or_never();
+            tokio::task::unconstrained(live.next()).now_or_never();
         }
         if let Some((header, _)) = last_message {
             let short = || unreachable(format!("stream {} does not reach message {last}", stream.name));

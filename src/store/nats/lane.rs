@@ -37,12 +37,8 @@ pub(super) fn fits_reserve(body: &Body, excess: u64) -> bool {
     match body {
         // Without these there might never be a leader again who trims the log.
         Body::NodeStarted(_) | Body::NodeGone(_) => true,
-        Body::Attached { .. }
-        | Body::Released { .. }
-        | Body::Ended { .. }
-        | Body::Told { .. }
-        | Body::Acked { .. } => excess < RESERVE_BYTES,
-        _ => false,
+        Body::Attached { .. } | Body::Released { .. } => excess < RESERVE_BYTES,
+        other => other.is_essential() && excess < RESERVE_BYTES,
     }
 }
 
