@@ -42,8 +42,8 @@ use crate::store::StoreError;
 use crate::telemetry::{Episode, Eviction};
 
 /// What can be done about a hub whose start can't succeed.
-const DAMAGED_HUB_ADVICE: &str = "look at it with `oncewire log verify`, put a copy of it back, or give up what is in it with \
-                                  `oncewire log new-epoch` or `oncewire log remove`";
+const DAMAGED_HUB_ADVICE: &str = "check it with `oncewire log verify`. Then restore it from a backup, or empty \
+                                  it with `oncewire log new-epoch --hub NAME`";
 
 /// How often hubs are looked at that may be closed or removed.
 const ROUND: Duration = Duration::from_secs(15);
@@ -235,7 +235,9 @@ impl Engine {
         principal: Principal,
     ) -> Result<Option<OwnedSemaphorePermit>, HubUnavailable> {
         let semaphore = match &mut *self.0.hubs.lock() {
-            hubs if hubs.is_shut(name) => hubs.start_permits.of(principal).ok_or(HubUnavailable::Starting)?,
+            hubs if hubs.needs_opening(name) => {
+                hubs.start_permits.of(principal).ok_or(HubUnavailable::Starting)?
+            }
             _ => return Ok(None),
         };
         Ok(semaphore.acquire_owned().await.ok())
@@ -909,7 +911,11 @@ impl Entry {
     /// Takes note of why it could not be started, and says so once.
     fn note_failure(&mut self, hub: &HubName, error: &HubUnavailable) {
         if self.failure.replace(error.clone()).is_none() {
-            let advice = if error.is_lasting() { DAMAGED_HUB_ADVICE } else { "it is tried again" };
+            let advice = match error {
+                _ if error.is_lost() => "the error names the remedy",
+                _ if error.is_lasting() => DAMAGED_HUB_ADVICE,
+                _ => "it is tried again",
+            };
             tracing::error!(%hub, %error, "a hub can't be started, and its clients are refused: {advice}");
         } else {
             tracing::debug!(%hub, %error, "a hub still can't be started");

@@ -170,8 +170,11 @@ async fn carry_out(
     // What a repeatable request came to is remembered in its hub, also where nobody is.
     if request.repeatable.is_some() && matches!(commanded, Commanded::Nobody) {
         let principal = Principal::new(request.caller.user().map(UserId::new).as_ref(), None);
+        let start_permit = rest.engine.start_permit(hub, principal).await?;
         rest.engine.make_room_for_hub(hub, principal).await?;
-        return Ok(rest.engine.hub_for(hub, principal).await?.ask(action, key).await);
+        let handle = rest.engine.hub_for(hub, principal).await?;
+        drop(start_permit);
+        return Ok(handle.ask(action, key).await);
     }
     Ok(commanded.ask(action, key).await)
 }

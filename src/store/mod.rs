@@ -271,7 +271,7 @@ pub enum StoreErrorCause {
         first: u64,
     },
     /// There is no room on the disk. Nothing has changed; it works again when there is room.
-    #[error("the disk is full: {0}")]
+    #[error("storage is full: {0}")]
     Full(String),
     /// The operating system refused something and nothing has changed.
     #[error("{0}")]
@@ -345,7 +345,9 @@ pub enum StoreErrorCause {
     #[error("the copy was given up")]
     CopyGivenUp,
     /// Another process uses the data directory.
-    #[error("{0} is in use by another process; oncewire log copy makes a copy of it that can be looked at")]
+    #[error(
+        "{0} is in use by another process: stop that gateway first, or inspect a backup from `oncewire log copy`"
+    )]
     Locked(String),
     /// The data directory cannot be written to.
     #[error("{0} cannot be written to")]

@@ -136,9 +136,7 @@ impl Space {
         }
         if priority != Priority::Essential && !state.fits(priority, bytes) {
             let (path, free) = (self.path.display(), state.volume.available);
-            let what = format!(
-                "{path}: the {free} bytes left are reserved for checkpoints, acks and ends of sessions"
-            );
+            let what = format!("{path}: only {free} bytes are free, and they are reserved");
             return Err(definite(StoreErrorCause::Full(what)));
         }
         state.unmeasured += bytes;

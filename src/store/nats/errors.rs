@@ -4,8 +4,8 @@ use oncewire_protocol::log::Certainty;
 
 use crate::store::{StoreError, StoreErrorCause};
 
-const LOSS_ADVICE: &str = ". Run `oncewire log new-epoch --hub NAME` for each lost hub. It discards the \
-                           hub's sessions and messages. The gateways may keep running";
+const LOSS_ADVICE: &str = ". Run `oncewire log new-epoch --hub NAME --config FILE` for each lost hub. It \
+                           discards the hub's sessions and messages. The gateways may keep running";
 
 pub(super) type Result<T, E = StoreError> = std::result::Result<T, E>;
 

@@ -307,7 +307,8 @@ fn describe(scope: &Scope, limit: &Limit) -> String {
         Scope::Account => ("the NATS account".to_owned(), "max_file"),
         Scope::Server(address) => (format!("the NATS server at {address}"), "max_file_store"),
     };
-    format!("{owner} has used {percent} % of its {setting}: raise that limit if this lasts")
+    let rest = if percent < 100 { ", and the rest is reserved" } else { "" };
+    format!("{owner} has used {percent} % of its {setting}{rest}: raise that limit if this lasts")
 }
 
 /// Reads an answer of `$JS.API.INFO`. Usage counts all replicas. A tier's limit is for one replica, a plain

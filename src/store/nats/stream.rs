@@ -182,8 +182,10 @@ impl Stream {
         let asked = now();
         let info: Option<Info> = self.call("INFO", query, code::NO_STREAM).await?;
         if !info.as_ref().is_none_or(Info::is_from_leader) {
-            let error =
-                unreachable(format!("stream {} has no leader: are most of the servers up?", self.name));
+            let error = unreachable(format!(
+                "stream {} has no leader: are most of the servers up, and below their max_file_store?",
+                self.name
+            ));
             self.connection.note_failure(Some(&self.name), &error);
             return Err(error);
         }
