@@ -240,6 +240,8 @@ impl World {
             self.resume(name.clone(), subprotocol);
             assert_eq!(self.sockets.len() > sockets, is_there, "{name} can be resumed");
             if is_there {
+                // After a restart, new messages wait for the first ack.
+                self.sockets[sockets].attachment.receive(Upstream::SequenceAck { sequence_id: 0 });
                 self.read_all(sockets);
                 let latest = self.latest;
                 let missed = self.truth.sessions[&name].owed().find(|delivery| {
