@@ -188,7 +188,7 @@ fn scenario_3_a_leave_under_the_ack_id_of_a_join_is_not_executed() {
     let mut world = World::new();
     let alice = world.open("alice");
     assert_eq!(world.ask_for(&alice, join(5, "g")), ["ack 5"]);
-    // Another request under a known id: where the reference says `Duplicate`, the gateway tells the difference.
+    // A different request under a known ack id is a mismatch, not a duplicate.
     assert_eq!(world.ask_for(&alice, leave(5, "g")), ["ack 5 PayloadMismatch"]);
     assert_eq!(world.ask_for(&alice, publish(6, "g", "still a member")), ["1 still a member", "ack 6"]);
 }

@@ -34,7 +34,7 @@ test("tokens of the server SDK are accepted, signed with either key", async (t) 
   await Client.connect(t, gateway, { token: { key: SECONDARY_ACCESS_KEY } });
 });
 
-test("the audience is the host that the client dialled, or with a public URL that one (22 #20)", async (t) => {
+test("the audience is the host that the client dialled, or with a public URL that one", async (t) => {
   const proxies = ProxyProcess.start(t);
   const dialled = await Gateway.start(t);
   await Client.connect(t, dialled);
@@ -74,7 +74,7 @@ test("bad tokens get a 401", async (t) => {
   }
 });
 
-test("expiry and not-before are kept with 5 minutes of skew (22 #20)", async (t) => {
+test("expiry and not-before are kept with 5 minutes of skew", async (t) => {
   const gateway = await Gateway.start(t);
   await Client.connect(t, gateway, { url: urlWith(gateway, { exp: now() - 240 }) });
   await Client.connect(t, gateway, { url: urlWith(gateway, { nbf: now() + 240 }) });

@@ -32,7 +32,7 @@ async function setUp(t, options) {
 
 const expected = Array.from({ length: SENDS }, (_, number) => `m${number}`);
 
-test("the application repeats under the same ack id (22 #6, #7)", async (t) => {
+test("the application repeats under the same ack id", async (t) => {
   const { history, publisher, subscriber } = await setUp(t, NO_RETRIES);
   const results = [];
   for (const [number, text] of expected.entries()) {
@@ -53,7 +53,7 @@ test("the application repeats under the same ack id (22 #6, #7)", async (t) => {
   assert.equal((await history.judge()).must_arrive, 2 * SENDS);
 });
 
-test("the SDK repeats by itself under an ack id that the application gave (22 #6)", async (t) => {
+test("the SDK repeats by itself under an ack id that the application gave", async (t) => {
   const { publisher, subscriber } = await setUp(t, { messageRetryOptions: { maxRetries: 3, retryDelayInMs: 10 } });
   for (const [number, text] of expected.entries()) {
     await publisher.client.send("g", text, { ackId: 100 + number });

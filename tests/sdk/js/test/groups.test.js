@@ -23,7 +23,7 @@ function refusedWith(name) {
 }
 
 for (const [kind, protocol] of Object.entries(PROTOCOLS)) {
-  test(`${kind}: join, send, echo, noEcho, leave (22 #5, #8, #13, #16, #18; 22.1 #19)`, async (t) => {
+  test(`${kind}: join, send, echo, noEcho, leave`, async (t) => {
     const gateway = await Gateway.start(t);
     const token = { userId: "ada" };
     const first = await Client.connect(t, gateway, { protocol, token });
@@ -57,7 +57,7 @@ for (const [kind, protocol] of Object.entries(PROTOCOLS)) {
     assert.equal(second.texts("lobby").length, 4);
   });
 
-  test(`${kind}: every data type arrives as it was sent (22 #12, #15; 22.1 #18)`, async (t) => {
+  test(`${kind}: every data type arrives as it was sent`, async (t) => {
     const gateway = await Gateway.start(t);
     const sender = await Client.connect(t, gateway, { protocol });
     const receiver = await Client.connect(t, gateway, { protocol, token: { groups: ["types"] } });
@@ -138,7 +138,7 @@ test("group names are any text, and case counts", async (t) => {
   );
 });
 
-test("plural roles are patterns, singular ones are literal (22 #17; 22.1 #20, #21)", async (t) => {
+test("plural roles are patterns, singular ones are literal", async (t) => {
   const gateway = await Gateway.start(t);
   const literal = await Client.connect(t, gateway, {
     token: { roles: ["webpubsub.sendToGroup.*", "webpubsub.joinLeaveGroup.a.b"] },
@@ -163,7 +163,7 @@ test("plural roles are patterns, singular ones are literal (22 #17; 22.1 #20, #2
   assert.equal(pattern.disconnections, 0);
 });
 
-test("an ack id is executed once (22 #6, #7; 22.1 #1)", async (t) => {
+test("an ack id is executed once", async (t) => {
   const gateway = await Gateway.start(t);
   const sender = await Client.connect(t, gateway, NO_RETRIES);
   const receiver = await Client.connect(t, gateway, { token: { groups: ["g"] } });
@@ -177,7 +177,7 @@ test("an ack id is executed once (22 #6, #7; 22.1 #1)", async (t) => {
   assert.deepEqual(await receiver.received("g", 3), ["once", "zero", "end"]);
 });
 
-test("a join and a leave share the space of ack ids (22 #6; 22.1 #3)", async (t) => {
+test("a join and a leave share the space of ack ids", async (t) => {
   const gateway = await Gateway.start(t);
   const client = await Client.connect(t, gateway, NO_RETRIES);
   await client.join("g", { ackId: 5 });
@@ -188,14 +188,14 @@ test("a join and a leave share the space of ack ids (22 #6; 22.1 #3)", async (t)
   assert.deepEqual(await client.received("g", 1), ["still a member"]);
 });
 
-test("a refused request does not use up its ack id (22 #6)", async (t) => {
+test("a refused request does not use up its ack id", async (t) => {
   const gateway = await Gateway.start(t);
   const client = await Client.connect(t, gateway, { token: { roles: ["webpubsub.joinLeaveGroup.a"] }, ...NO_RETRIES });
   await assert.rejects(client.join("b", { ackId: 7 }), refusedWith("Forbidden"));
   assert.deepEqual(await client.join("a", { ackId: 7 }), { ackId: 7, isDuplicated: false });
 });
 
-test("requests that are not served yet are answered, and cost nothing (22 #11)", async (t) => {
+test("requests that are not served yet are answered, and cost nothing", async (t) => {
   const gateway = await Gateway.start(t);
   const client = await Client.connect(t, gateway, NO_RETRIES);
   await assert.rejects(client.sdk.sendEvent("checkout", { cart: 7 }, "json"), refusedWith("InternalServerError"));
@@ -209,7 +209,7 @@ test("requests that are not served yet are answered, and cost nothing (22 #11)",
   assert.equal(client.disconnections, 0);
 });
 
-test("requests sent before connected was read are served in order (22 #18)", async (t) => {
+test("requests sent before connected was read are served in order", async (t) => {
   const gateway = await Gateway.start(t);
   const client = Client.create(t, gateway);
   await client.sdk.start();
@@ -222,7 +222,7 @@ test("requests sent before connected was read are served in order (22 #18)", asy
   );
 });
 
-test("a message of 1 MiB is accepted, one byte more ends the session (22 #10; 22.1 #17)", async (t) => {
+test("a message of 1 MiB is accepted, one byte more ends the session", async (t) => {
   const gateway = await Gateway.start(t);
   const client = await Client.connect(t, gateway, { ...NO_RETRIES, token: { groups: ["g"] } });
   const frameLength = (text, ackId) =>
@@ -239,7 +239,7 @@ test("a message of 1 MiB is accepted, one byte more ends the session (22 #10; 22
   assert.equal(client.disconnections, 1);
 });
 
-test("an idle client is kept alive by its own pings (22 #1)", async (t) => {
+test("an idle client is kept alive by its own pings", async (t) => {
   const gateway = await Gateway.start(t);
   // Without pongs the client would close after the timeout; it looks every 100 ms.
   const client = await Client.connect(t, gateway, { keepAliveIntervalInMs: 20, keepAliveTimeoutInMs: 300 });
@@ -251,7 +251,7 @@ test("an idle client is kept alive by its own pings (22 #1)", async (t) => {
   assert.equal(client.connections.length, 1);
 });
 
-test("silent clients are pinged by the gateway and stay connected (22 #1)", async (t) => {
+test("silent clients are pinged by the gateway and stay connected", async (t) => {
   const gateway = await Gateway.start(t, { toml: "websocket_ping_seconds = 1\n" });
   const silent = { keepAliveIntervalInMs: 0, keepAliveTimeoutInMs: 0, token: { groups: ["g"] } };
   const client = await Client.connect(t, gateway, silent);

@@ -171,7 +171,7 @@ test("a reliable protobuf client gets what it missed, once and under the same id
   assert.equal((await subscriber.received(5))[4].sequenceId, 5);
 });
 
-test("a raw client that may not publish is closed with 1008 (22.1 #24)", async (t) => {
+test("a raw client that may not publish is closed with 1008", async (t) => {
   const gateway = await Gateway.start(t);
   const publisher = await Client.connect(t, gateway);
   const client = await RawClient.connect(t, gateway, GROUP, { roles: [], groups: [GROUP] });

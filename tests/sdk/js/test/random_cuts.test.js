@@ -18,7 +18,7 @@ const SEEDS = process.env.ONCEWIRE_SEED ? [Number(process.env.ONCEWIRE_SEED)] : 
 
 for (const seed of SEEDS) {
   for (const lanes of [1, 5]) {
-    test(`500 sends under random cuts, seed ${seed}, ${lanes} at a time (22 #6, #9; 22.1 #4, #22)`, async (t) => {
+    test(`500 sends under random cuts, seed ${seed}, ${lanes} at a time`, async (t) => {
       const gateway = await Gateway.start(t);
       const proxies = ProxyProcess.start(t);
       const history = new History();
@@ -70,7 +70,7 @@ for (const seed of SEEDS) {
   }
 }
 
-test("20,000 messages in flight to a subscriber that is cut all the time (22 #4; 22.1 #5, #6)", async (t) => {
+test("20,000 messages in flight to a subscriber that is cut all the time", async (t) => {
   const messages = 20_000;
   const ahead = 2_000;
   const gateway = await Gateway.start(t);

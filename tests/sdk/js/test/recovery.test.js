@@ -26,7 +26,7 @@ async function setUp(t, options) {
 const socketOf = (client) => client.sdk._wsClient._socket;
 
 for (const cut of CUTS) {
-  test(`${cut}: what was published meanwhile arrives after the recovery, once and in order (22 #4, #9; 22.1 #5, #6, #12)`, async (t) => {
+  test(`${cut}: what was published meanwhile arrives after the recovery, once and in order`, async (t) => {
     const { gateway, proxy } = await setUp(t);
     const sender = await Client.connect(t, gateway);
     const client = await Client.connect(t, proxy, IN_G);
@@ -50,7 +50,7 @@ for (const cut of CUTS) {
   });
 }
 
-test("an ack id that was executed before the drop is a duplicate after it (22 #6; 22.1 #4)", async (t) => {
+test("an ack id that was executed before the drop is a duplicate after it", async (t) => {
   const { gateway, proxy } = await setUp(t);
   const receiver = await Client.connect(t, gateway, IN_G);
   const client = await Client.connect(t, proxy, NO_RETRIES);
@@ -64,7 +64,7 @@ test("an ack id that was executed before the drop is a duplicate after it (22 #6
   assert.equal(client.connections.length, 1);
 });
 
-test("memberships and permissions survive a recovery (22 #9)", async (t) => {
+test("memberships and permissions survive a recovery", async (t) => {
   const { gateway, proxy } = await setUp(t);
   const sender = await Client.connect(t, gateway);
   const client = await Client.connect(t, proxy, { token: { roles: ["webpubsub.joinLeaveGroup.a"] }, ...NO_RETRIES });
@@ -82,7 +82,7 @@ test("memberships and permissions survive a recovery (22 #9)", async (t) => {
   assert.deepEqual(await client.received("a", 2), ["1", "3"]);
 });
 
-test("a recovery takes over a socket that looks alive, and the old one is cut (22 #3; 22.1 #6)", async (t) => {
+test("a recovery takes over a socket that looks alive, and the old one is cut", async (t) => {
   const { gateway, proxy } = await setUp(t);
   const sender = await Client.connect(t, gateway);
   const client = await Client.connect(t, proxy, IN_G);
@@ -95,7 +95,7 @@ test("a recovery takes over a socket that looks alive, and the old one is cut (2
   assert.equal(client.disconnections, 0);
 });
 
-test("a client whose server side died silently finds out by its keepalive, and recovers (22 #1; 22.1 #12)", async (t) => {
+test("a client whose server side died silently finds out by its keepalive, and recovers", async (t) => {
   const { gateway, proxy } = await setUp(t);
   const sender = await Client.connect(t, gateway);
   const client = await Client.connect(t, proxy, { ...IN_G, keepAliveIntervalInMs: 100, keepAliveTimeoutInMs: 1_000 });
@@ -125,7 +125,7 @@ for (const direction of [UP, DOWN]) {
   });
 }
 
-test("a cut while a request is stalled is survived: the same ack id is executed once (22 #7)", async (t) => {
+test("a cut while a request is stalled is survived: the same ack id is executed once", async (t) => {
   const { gateway, proxy } = await setUp(t);
   const receiver = await Client.connect(t, gateway, IN_G);
   const client = await Client.connect(t, proxy, NO_RETRIES);
@@ -142,7 +142,7 @@ test("a cut while a request is stalled is survived: the same ack id is executed 
   assert.deepEqual(await receiver.received("g", 3), [UP, DOWN, "end"]);
 });
 
-test("recovery works with an access token that has expired (22 #2; 22.1 #8)", async (t) => {
+test("recovery works with an access token that has expired", async (t) => {
   const { gateway, proxy } = await setUp(t);
   const aud = `${proxy.endpoint}/client/hubs/chat`;
   // Valid for two more seconds, thanks to the skew of 5 minutes.
@@ -166,7 +166,7 @@ test("recovery works with an access token that has expired (22 #2; 22.1 #8)", as
   assert.equal(client.connections.length, 1);
 });
 
-test("a recovery with another connection's token is refused, and the session lives (22 #2; 22.1 #9)", async (t) => {
+test("a recovery with another connection's token is refused, and the session lives", async (t) => {
   const { gateway, proxy } = await setUp(t);
   const victim = await Client.connect(t, gateway, IN_G);
   const victimId = victim.connectionId;
@@ -182,7 +182,7 @@ test("a recovery with another connection's token is refused, and the session liv
   assert.equal(victim.disconnections, 0);
 });
 
-test("after the retention a recovery is refused: the client opens a new session and rejoins (22 #2; 22.1 #10)", async (t) => {
+test("after the retention a recovery is refused: the client opens a new session and rejoins", async (t) => {
   const { gateway, proxy } = await setUp(t, { toml: "session_retention_seconds = 1\n" });
   const sender = await Client.connect(t, gateway);
   const client = await Client.connect(t, proxy);
@@ -249,7 +249,7 @@ test("SIGTERM closes every socket with 1001, and clients come back to the restar
   }
 });
 
-test("a killed gateway with the memory store loses its sessions, and clients start anew (22 #2)", async (t) => {
+test("a killed gateway with the memory store loses its sessions, and clients start anew", async (t) => {
   const gateway = await Gateway.start(t);
   const client = await Client.connect(t, gateway);
   await client.join("g");

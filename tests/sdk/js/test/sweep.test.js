@@ -68,7 +68,7 @@ function bytes(report, connection, direction) {
   return report.connections[connection - 1][`${direction}_bytes`];
 }
 
-test("a cut at every byte of a publish and its ack (22.1 #22)", async (t) => {
+test("a cut at every byte of a publish and its ack", async (t) => {
   const sweep = await Sweep.start(t);
 
   // Once without a fault, to learn how long the exchange is.
@@ -110,7 +110,7 @@ test("a cut at every byte of a publish and its ack (22.1 #22)", async (t) => {
   assert.ok(seen.repeated > seen.duplicates, "a sweep without repetitions has not cut any publishes");
 });
 
-test("a cut at every byte of a recovery (22 #4; 22.1 #5, #22)", async (t) => {
+test("a cut at every byte of a recovery", async (t) => {
   const sweep = await Sweep.start(t);
   const expected = ["one", "two", "three", "once"];
 

@@ -56,15 +56,15 @@ async function stream(t, { toml, ahead, unacked = Infinity }) {
   assert.equal((await proxy.report()).accepted, 1, "the subscriber's first socket must have lasted");
 }
 
-test("30,000 messages to one client, 5,000 ahead (22 #5)", (t) => stream(t, { ahead: 5_000 }));
+test("30,000 messages to one client, 5,000 ahead", (t) => stream(t, { ahead: 5_000 }));
 
 // The SDK handles hundreds of messages in one turn of its event loop, and what it sends in that turn travels over two
 // sockets: were all its publishes to overtake its sequence acks, 500 ahead plus as many again would be above 1,000. The
 // bound on unacknowledged publishes keeps the sum below it, whichever socket the gateway reads first.
-test("30,000 messages to one client with an outbox of 1,000, 500 ahead (22 #5; 22.1 #13)", (t) =>
+test("30,000 messages to one client with an outbox of 1,000, 500 ahead", (t) =>
   stream(t, { toml: "outbox_messages_max = 1000\n", ahead: 500, unacked: 200 }));
 
-test("a client that does not take its messages is cut off at the bound with 1008, and starts anew (22.1 #13)", async (t) => {
+test("a client that does not take its messages is cut off at the bound with 1008, and starts anew", async (t) => {
   const gateway = await Gateway.start(t, { toml: "outbox_messages_max = 1000\n" });
   const proxy = await ProxyProcess.start(t).open(gateway);
   const publisher = await Client.connect(t, gateway);
@@ -84,7 +84,7 @@ test("a client that does not take its messages is cut off at the bound with 1008
   assert.deepEqual(await subscriber.received("g", 1), ["after"]);
 });
 
-test("exactly the bound is kept for a client that is away (22.1 #13)", async (t) => {
+test("exactly the bound is kept for a client that is away", async (t) => {
   const gateway = await Gateway.start(t, { toml: "outbox_messages_max = 1000\n" });
   const proxy = await ProxyProcess.start(t).open(gateway);
   const publisher = await Client.connect(t, gateway);

@@ -18,7 +18,6 @@ def url_with(gateway, key=ACCESS_KEY, **claims):
 
 
 async def test_a_token_names_the_host_that_was_dialled_or_the_public_url(start_gateway, proxies, connect):
-    """22 #20"""
     await connect(proxies.open(start_gateway()))
     proxy = proxies.open(start_gateway(toml='public_urls = ["https://chat.example.com"]\n'))
     url = client_url("https://chat.example.com")
@@ -26,7 +25,7 @@ async def test_a_token_names_the_host_that_was_dialled_or_the_public_url(start_g
 
 
 async def test_bad_tokens_do_not_get_in(gateway, create):
-    """22 #20: signature, audience and expiry, the last with 5 minutes of skew."""
+    """Signature, audience and expiry, the last with 5 minutes of skew."""
     now = int(time.time())
     bad = [
         f"{gateway.endpoint.replace('http', 'ws')}/client/hubs/chat",

@@ -11,7 +11,6 @@ SENDS = 12
 
 
 async def test_the_application_repeats_under_the_same_ack_id(start_gateway, create, tmp_path):
-    """22 #6, #7"""
     gateway = start_gateway(environment={"ONCEWIRE_TEST_FAIL_APPENDS": "definite:3,indefinite:7"})
     history = History(tmp_path)
 

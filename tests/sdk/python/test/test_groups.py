@@ -13,7 +13,6 @@ PROTOCOLS = [WebPubSubProtocolType.JSON_RELIABLE, WebPubSubProtocolType.JSON]
 
 @pytest.mark.parametrize("protocol", PROTOCOLS)
 async def test_join_send_echo_no_echo_leave(gateway, connect, protocol):
-    """22 #5, #13, #16; 22.1 #19"""
     first = await connect(gateway, protocol_type=protocol, token={"user_id": "ada"})
     second = await connect(gateway, protocol_type=protocol, token={"user_id": "ada"})
     assert first.connections[0].user_id == "ada"
@@ -42,7 +41,6 @@ async def test_join_send_echo_no_echo_leave(gateway, connect, protocol):
 
 @pytest.mark.parametrize("protocol", PROTOCOLS)
 async def test_every_data_type_arrives_as_it_was_sent(gateway, connect, protocol):
-    """22 #12, #15; 22.1 #18"""
     sender = await connect(gateway, protocol_type=protocol)
     receiver = await connect(gateway, protocol_type=protocol, token={"groups": ["types"]})
     octets = bytes(range(256))
@@ -62,7 +60,6 @@ async def test_every_data_type_arrives_as_it_was_sent(gateway, connect, protocol
 
 
 async def test_requests_without_permission_are_refused(gateway, connect):
-    """22 #11"""
     member = await connect(gateway, token={"roles": ["webpubsub.sendToGroups.a.*"], "groups": ["g"]}, **NO_RETRIES)
     for request in (member.join("a.b"), member.leave("a.b"), member.send("a.b.c", "no"), member.send("g", "no")):
         with pytest.raises(SendMessageError) as refusal:
@@ -73,7 +70,6 @@ async def test_requests_without_permission_are_refused(gateway, connect):
 
 
 async def test_an_ack_id_is_executed_once(gateway, connect):
-    """22 #6; 22.1 #1"""
     sender = await connect(gateway, **NO_RETRIES)
     receiver = await connect(gateway, token={"groups": ["g"]})
     for _ in range(3):
@@ -83,7 +79,7 @@ async def test_an_ack_id_is_executed_once(gateway, connect):
 
 
 async def test_fire_and_forget_arrives(gateway, connect):
-    """22 #11: nothing answers a request without an ack id."""
+    """Nothing answers a request without an ack id."""
     sender = await connect(gateway)
     receiver = await connect(gateway, token={"groups": ["g"]})
     for number in range(100):
@@ -92,7 +88,6 @@ async def test_fire_and_forget_arrives(gateway, connect):
 
 
 async def test_an_event_without_a_handler_is_answered(gateway, connect):
-    """22 #11"""
     client = await connect(gateway, **NO_RETRIES)
     with pytest.raises(SendMessageError) as refusal:
         await client.send_event("checkout", "7")
@@ -102,7 +97,7 @@ async def test_an_event_without_a_handler_is_answered(gateway, connect):
 
 
 async def test_close_ends_the_session(gateway, connect):
-    """22 #9; 22.1 #11: the client closes with 1000 and does not come back."""
+    """The client closes with 1000 and does not come back."""
     client = await connect(gateway)
     await client.close()
     await until("stopped", lambda: client.stopped)

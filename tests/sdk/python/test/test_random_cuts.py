@@ -23,7 +23,6 @@ SEEDS = [int(os.environ["ONCEWIRE_SEED"])] if "ONCEWIRE_SEED" in os.environ else
 
 @pytest.mark.parametrize("seed", SEEDS)
 async def test_500_sends_under_random_cuts(gateway, proxies, create, kind, seed, tmp_path):
-    """22 #6, #9; 22.1 #4, #22"""
     history = History(tmp_path)
 
     async def connect(offset):

@@ -24,7 +24,6 @@ def counting(first, last):
 
 @pytest.mark.parametrize("cut", CUTS)
 async def test_what_was_published_meanwhile_arrives_once_and_in_order(gateway, proxy, connect, cut):
-    """22 #3, #4, #9; 22.1 #5, #6, #12"""
     sender = await connect(gateway)
     client = await connect(proxy, **IN_G)
     for text in counting(1, 10):
@@ -45,7 +44,6 @@ async def test_what_was_published_meanwhile_arrives_once_and_in_order(gateway, p
 
 
 async def test_an_ack_id_that_was_executed_before_the_drop_is_a_duplicate_after_it(gateway, proxy, connect):
-    """22 #6; 22.1 #4"""
     receiver = await connect(gateway, **IN_G)
     client = await connect(proxy, **NO_RETRIES)
     await client.send_until_done("g", "once", 5)
@@ -58,7 +56,6 @@ async def test_an_ack_id_that_was_executed_before_the_drop_is_a_duplicate_after_
 
 
 async def test_recovery_works_with_an_access_token_that_has_expired(gateway, proxy, create, connect):
-    """22 #2; 22.1 #8"""
     audience = f"{proxy.endpoint}/client/hubs/chat"
     # Valid for some more seconds, thanks to the skew of 5 minutes.
     claims = {"aud": audience, "exp": int(time.time()) - 297, "webpubsub.group": ["g"]}
@@ -80,7 +77,7 @@ async def test_recovery_works_with_an_access_token_that_has_expired(gateway, pro
 
 
 async def test_a_refused_recovery_leads_to_a_new_session(start_gateway, proxies, connect):
-    """22 #2; 22.1 #10: 1008 tells the client to connect anew, and it joins its groups again."""
+    """1008 tells the client to connect anew, and it joins its groups again."""
     gateway = start_gateway(toml="session_retention_seconds = 1\n")
     proxy = proxies.open(gateway)
     sender = await connect(gateway)

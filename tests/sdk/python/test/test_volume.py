@@ -10,7 +10,6 @@ AHEAD = 5_000
 
 
 async def test_30000_messages_to_one_client(gateway, proxy, connect):
-    """22 #5"""
     publisher = await connect(gateway, of_kind="async")
     subscriber = await connect(proxy, token={"groups": ["g"]})
     sends = []
