@@ -1,6 +1,9 @@
-//! Puts the rooms together: from a configuration and a listener to a running gateway.
+//! Assembles the other modules into a running gateway.
 //!
-//! The large futures are boxed here. Otherwise each program and test that awaits them would compile them again.
+//! Call `bind` to open the listeners, `Gateway::open` to open the storage, and then `Gateway::serve`.
+//!
+//! Large futures are boxed here so that they are not compiled again in every binary and test that awaits
+//! them.
 
 mod config_file;
 mod storage;
@@ -43,20 +46,20 @@ fn advice_on_listening(flag: &str, address: SocketAddr, error: &io::Error) -> St
     }
 }
 
-/// Why the gateway could not start.
+/// An error that prevents the gateway from starting or continuing.
 #[derive(Debug, thiserror::Error)]
 pub enum GatewayError {
-    /// The address can't be listened on.
+    /// A listen address could not be bound.
     #[error("can't listen on {address}, which {flag} sets{}", advice_on_listening(flag, *address, source))]
     Listen {
-        /// What says so on the command line.
+        /// The command-line flag that sets the address.
         flag: &'static str,
         /// The address.
         address: SocketAddr,
-        /// Why not.
+        /// The operating system's error.
         source: io::Error,
     },
-    /// TLS can't be served as it is configured.
+    /// The TLS configuration is unusable.
     #[error(transparent)]
     Tls(#[from] TlsError),
     /// An event handler can't be used.
@@ -68,22 +71,22 @@ pub enum GatewayError {
     /// The store can't be used.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The gateway can't go on.
+    /// A fatal error stopped the gateway.
     #[error(transparent)]
     Fatal(#[from] Fatal),
-    /// There is no access key.
+    /// No access key is configured.
     #[error("no access key")]
     NoAccessKey,
     /// An access key can't be used.
     #[error(transparent)]
     BadAccessKey(#[from] AccessKeyError),
-    /// What is to fail in a test can't be understood.
+    /// The fault-injection plan in `ONCEWIRE_TEST_FAIL_APPENDS` is invalid.
     #[cfg(feature = "fault-injection")]
     #[error("ONCEWIRE_TEST_FAIL_APPENDS: {0}")]
     BadFaultPlan(#[from] crate::store::FaultPlanError),
 }
 
-/// Where a gateway listens.
+/// The bound TCP listeners of a gateway.
 pub struct Listeners {
     http: Option<TcpListener>,
     https: Option<TcpListener>,
@@ -91,35 +94,36 @@ pub struct Listeners {
 }
 
 impl Listeners {
-    /// What is served to clients at which address, https first.
+    /// Returns the scheme and address of each client listener, HTTPS first.
     ///
     /// # Errors
-    /// When the operating system does not tell.
+    /// Fails if a listener's local address cannot be read.
     pub fn addresses(&self) -> io::Result<Vec<(Scheme, SocketAddr)>> {
         let listeners = [(Scheme::Https, &self.https), (Scheme::Http, &self.http)];
         let open = listeners.into_iter().filter_map(|(scheme, listener)| Some((scheme, listener.as_ref()?)));
         open.map(|(scheme, listener)| Ok((scheme, listener.local_addr()?))).collect()
     }
 
-    /// Where the operator's machinery is served, if it has an address of its own.
+    /// Returns the address of the admin listener, if there is one.
     ///
     /// # Errors
-    /// When the operating system does not tell.
+    /// Fails if the listener's local address cannot be read.
     pub fn admin_address(&self) -> io::Result<Option<SocketAddr>> {
         self.admin.as_ref().map(TcpListener::local_addr).transpose()
     }
 
-    /// Answers probes until it is dropped, for the time in which a gateway waits for NATS. Returns only if that fails.
+    /// Answers health probes while the gateway waits for NATS. Runs until dropped, and completes only on
+    /// error.
     pub fn answer_probes(&self, config: &Config) -> BoxFuture<'_, io::Error> {
         let config = Arc::new(config.clone());
         Box::pin(edge::stand_in(config, self.http.as_ref(), self.admin.as_ref(), admin::starting_router()))
     }
 }
 
-/// Listens on the configured addresses. Clients may dial from now on; they are answered once a gateway runs.
+/// Binds the configured addresses. Clients can connect at once, but are not served until a gateway runs.
 ///
 /// # Errors
-/// When an address can't be listened on.
+/// Fails if an address cannot be bound.
 pub async fn bind(config: &Config) -> Result<Listeners, GatewayError> {
     let [http, https, admin] = config.listeners().map(|(Listener { flag, .. }, address)| {
         let listen =
@@ -129,7 +133,7 @@ pub async fn bind(config: &Config) -> Result<Listeners, GatewayError> {
     Ok(Listeners { http: http?, https: https?, admin: admin? })
 }
 
-/// The socket for orders. Without it everything else goes on.
+/// Opens the control socket for backup requests. A failure is logged, and the gateway runs without it.
 fn listen_for_orders(config: &Config, store: &Arc<EmbeddedStore>) -> Option<Control> {
     let control = Control::listen(&config.data_dir, Arc::clone(store));
     control
@@ -153,11 +157,10 @@ pub struct Gateway {
 }
 
 impl Gateway {
-    /// A gateway with the storage that its configuration asks for.
+    /// Opens the configured storage and creates a gateway on it.
     ///
     /// # Errors
-    /// When the configuration has no access key, or one that can't be used, and the same for TLS and event handlers; or the
-    /// storage can't be opened.
+    /// Fails if the storage cannot be opened, or for any reason that `Gateway::new` does.
     pub fn open(config: Config) -> BoxFuture<'static, Result<Self, GatewayError>> {
         Box::pin(async {
             let config = Arc::new(config);
@@ -167,10 +170,11 @@ impl Gateway {
         })
     }
 
-    /// A gateway with a storage of its own.
+    /// Creates a gateway on the given storage.
     ///
     /// # Errors
-    /// When the configuration has no access key, or one that can't be used, and the same for TLS and event handlers.
+    /// Fails if the access key is missing, or if an access key, the TLS settings, an identity provider or an
+    /// event handler is unusable.
     pub fn new(config: Config, storage: Storage) -> Result<Self, GatewayError> {
         Self::with(Arc::new(config), storage, BootId(rand::random()))
     }
@@ -210,13 +214,13 @@ impl Gateway {
         })
     }
 
-    /// Tells whether another process starts this one again when it is killed.
+    /// Sets whether a supervisor restarts this process when it is killed.
     pub fn supervised(self, is_supervised: bool) -> Self {
         Self { is_supervised, ..self }
     }
 
-    /// Names the file that the configuration was read from, if any, and what was laid over it. The gateway reloads when that
-    /// file or the file of a secret changes.
+    /// Enables reloading when the configuration file or a secret file changes. `file` and `overrides` are the
+    /// sources that the current configuration was built from.
     pub fn reloading(self, file: Option<&Path>, overrides: Overrides) -> Self {
         // A pipe can't be read twice.
         if file.is_some_and(|file| file.exists() && !file.is_file()) {
@@ -227,22 +231,25 @@ impl Gateway {
         Self { config_file: Some(file), ..self }
     }
 
-    /// Where the sessions live.
+    /// Returns the engine, which runs the hubs and their sessions.
     pub fn engine(&self) -> &Engine {
         &self.engine
     }
 
-    /// Tells when it takes work. Copies share the state.
+    /// Returns a shared handle to the gateway's readiness state.
     pub fn readiness(&self) -> Readiness {
         self.readiness.clone()
     }
 
-    /// Serves until `shutdown` completes, and then until the sockets are closed, or for some seconds. It takes work
-    /// ([`Gateway::readiness`]) once each hub that it had before is live or known to be damaged. Until then a hub that is
-    /// live already is served, the others are answered 503, and so is the health operation.
+    /// Serves until `shutdown` completes, then waits up to a few seconds for the sockets to close.
+    ///
+    /// The gateway becomes ready ([`Gateway::readiness`]) once every stored hub is live or known to be
+    /// damaged. Until then it serves the hubs that are already live, and responds with 503 for the other hubs
+    /// and the health check.
     ///
     /// # Errors
-    /// When the store can't tell which hubs it has, or can't go on: what is on the disk can only be told by the next start.
+    /// Fails if the store cannot list its hubs or has a fatal error. After a fatal error, the state on disk
+    /// is unknown until the next start.
     pub fn serve(
         self,
         listeners: Listeners,
@@ -264,7 +271,7 @@ impl Gateway {
         let metrics =
             admin::metrics::router(self.engine.clone(), &self.config, self.storage.directory.clone());
         let has_admin = listeners.admin.is_some();
-        // First of all: it answers whatever the store takes its time for.
+        // Start the admin listener first, so that it responds even while the store is slow.
         let operator = listeners.admin.map(|listener| {
             let operations = probes.clone().merge(metrics.clone());
             let counters = Arc::clone(self.engine.counters());
@@ -328,7 +335,7 @@ impl Gateway {
             () = edge::serve(edge, listeners, operations, stop) => {}
             () = started => {}
         }
-        // A copy that is being made would hold up the close.
+        // A backup in progress would delay closing the store.
         drop(control);
         Ok(engine.close().await?)
     }

@@ -1,7 +1,7 @@
 //! The HTTP client for every request that Oncewire makes.
 //!
-//! Knows: connections, TLS, which version of HTTP is spoken, how large the headers of a response may be. Does not know:
-//! what a request is for, or whether to try it again. It follows no redirect. No error holds a URL, a header or a body.
+//! It handles connection pooling, TLS, HTTP version negotiation and response size limits. It does not follow
+//! redirects, and retries are left to the caller. Errors never contain a URL, a header or a body.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -23,31 +23,31 @@ use tokio_rustls::rustls::version::{TLS12, TLS13};
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 use url::Url;
 
-/// All headers of an answer together, in bytes.
+/// Maximum total size of a response's headers, in bytes.
 const HEADERS_BYTES_MAX: u32 = 32 * 1024;
-/// Headers of an answer.
+/// Maximum number of headers in an HTTP/1 response.
 const HEADERS_MAX: usize = 200;
 
-/// How long a connection may take to be made, an address of the host after the other.
+/// Timeout for connecting, shared among all addresses of the host.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a connection is kept without a request. Node.js ends such a one after 5 seconds, and what is sent at that moment
-/// is lost and has to be sent again.
+/// Time for which an idle connection stays in the pool. Node.js closes idle connections after 5 seconds, and
+/// a request sent at that moment is lost and must be retried.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
-/// After so long without a sign of life from the other side a connection is given up: what runs on it can be tried again.
+/// Time after which a connection to an unresponsive peer is closed, so that its requests can be retried.
 const SILENCE_MAX: Duration = Duration::from_secs(20);
 
-/// Why a client can't be set up.
+/// An error creating an HTTP client.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
-    /// The file with the authorities can't be read.
+    /// The CA file is unreadable or has no valid certificates.
     #[error("tls_ca: no certificate can be read from {}: it must be in PEM", .0.display())]
     BadAuthorities(PathBuf),
-    /// There is nobody to vouch for a server.
+    /// The system has no trusted CA certificates.
     #[error(
         "the system trusts no authority for https: install its certificates (ca-certificates), or set tls_ca"
     )]
     NoAuthorities,
-    /// The cryptography can't be set up.
+    /// rustls rejected the TLS configuration.
     #[error("can't set up TLS: {0}")]
     Setup(#[from] tokio_rustls::rustls::Error),
 }
@@ -58,7 +58,7 @@ pub enum ClientError {
 pub struct NetworkError(String);
 
 impl NetworkError {
-    /// Keeps the innermost cause, which says it best.
+    /// Creates an error from the innermost source of `cause`, which is the most specific.
     pub fn new(mut cause: &(dyn std::error::Error + 'static)) -> Self {
         while let Some(source) = cause.source() {
             cause = source;
@@ -67,13 +67,13 @@ impl NetworkError {
     }
 }
 
-/// Why there is no whole response.
+/// An error fetching a complete response.
 #[derive(Debug, thiserror::Error)]
 pub enum FetchError {
-    /// No request can be made for the URL.
+    /// The URL is not valid for a request.
     #[error("the URL is not valid")]
     BadUrl,
-    /// See [`NetworkError`].
+    /// The connection failed or was lost.
     #[error(transparent)]
     Network(#[from] NetworkError),
     /// [`Limits::timeout`] has passed.
@@ -84,25 +84,25 @@ pub enum FetchError {
     TooLarge(usize),
 }
 
-/// What one request may cost.
+/// Time and size limits for one request.
 #[derive(Debug, Clone, Copy)]
 pub struct Limits {
-    /// From dialling to the last byte of the response.
+    /// The time allowed from connecting to the last byte of the response.
     pub timeout: Duration,
-    /// The largest body of a response, in bytes.
+    /// The maximum size of the response body, in bytes.
     pub body_bytes_max: usize,
 }
 
-/// Makes connections and keeps them for the next request. Copies share them.
+/// An HTTP client with a connection pool. Clones share the pool.
 #[derive(Clone)]
 pub struct HttpClient(Client<HttpsConnector<HttpConnector>, Full<Bytes>>);
 
 impl HttpClient {
-    /// A client that trusts the authorities in the PEM file `tls_ca`, or else the system's. Without `is_https` it trusts
-    /// nobody, so it also works on a system without authorities.
+    /// Creates a client that trusts the CAs in the PEM file `tls_ca`, or else the system's. If `is_https` is
+    /// false, no CAs are loaded, so the client also works on a system that has none.
     ///
     /// # Errors
-    /// When there are no authorities.
+    /// Fails if `is_https` is true and no CA certificates can be loaded.
     pub fn new(is_https: bool, tls_ca: Option<&Path>) -> Result<Self, ClientError> {
         let tls = if is_https { tls_config(tls_ca)? } else { trusting(RootCertStore::empty())? };
         let mut tcp = HttpConnector::new();
@@ -140,7 +140,7 @@ impl HttpClient {
     /// Sends a request once and reads the whole response, whatever its status.
     ///
     /// # Errors
-    /// When the network fails or a limit is exceeded.
+    /// Fails on a network error or if a limit is exceeded.
     pub async fn fetch(
         &self,
         request: Request<Bytes>,
@@ -159,21 +159,22 @@ impl HttpClient {
         tokio::time::timeout(limits.timeout, whole).await.map_err(|_| FetchError::TimedOut(limits.timeout))?
     }
 
-    /// Sends a request once and waits for the head of the response. The caller limits the time and the body.
+    /// Sends a request once and waits for the response head. The caller must enforce a timeout and a body
+    /// limit.
     ///
     /// # Errors
-    /// When the network fails.
+    /// Fails on a network error.
     pub async fn send(&self, request: Request<Full<Bytes>>) -> Result<Response<Incoming>, NetworkError> {
         self.0.request(request).await.map_err(|error| NetworkError::new(&error))
     }
 }
 
-/// One client for all servers with the same authorities, so that they share connections.
+/// A cache of clients, one per set of trusted CAs, so that their users share connections.
 #[derive(Default)]
 pub struct Clients(HashMap<(bool, Option<PathBuf>), HttpClient>);
 
 impl Clients {
-    /// Like [`HttpClient::new`], but reuses a client that it has made before.
+    /// Like [`HttpClient::new`], but reuses a cached client with the same arguments.
     pub fn client(&mut self, is_https: bool, tls_ca: Option<&Path>) -> Result<HttpClient, ClientError> {
         let key = (is_https, tls_ca.map(Path::to_owned));
         if let Some(client) = self.0.get(&key) {
@@ -185,10 +186,10 @@ impl Clients {
     }
 }
 
-/// The TLS settings of a client that trusts the authorities in the PEM file `tls_ca`, or else the system's.
+/// Returns client TLS settings that trust the CAs in the PEM file `tls_ca`, or else the system's.
 ///
 /// # Errors
-/// When there are no authorities.
+/// Fails if no CA certificates can be loaded.
 pub fn tls_config(tls_ca: Option<&Path>) -> Result<ClientConfig, ClientError> {
     trusting(authorities(tls_ca)?)
 }
@@ -204,7 +205,7 @@ fn authorities(tls_ca: Option<&Path>) -> Result<RootCertStore, ClientError> {
             if store.is_empty() { Err(bad()) } else { Ok(store) }
         }
         None => {
-            // What a system has collected over the years need not be all well-formed.
+            // System trust stores can contain malformed certificates. Skip those.
             store.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
             if store.is_empty() { Err(ClientError::NoAuthorities) } else { Ok(store) }
         }
@@ -227,7 +228,7 @@ mod tests {
 
     const LIMITS: Limits = Limits { timeout: Duration::from_secs(120), body_bytes_max: 4 };
 
-    /// Asks a server that writes `response` and leaves the connection open.
+    /// Sends a `GET` to a server that writes `response` and leaves the connection open.
     async fn get(response: &'static str, limits: Limits) -> Result<Response<Bytes>, FetchError> {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = Url::parse(&format!("http://{}/", listener.local_addr().unwrap())).unwrap();

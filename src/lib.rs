@@ -1,48 +1,70 @@
-//! The Oncewire gateway: a self-hosted publish/subscribe gateway that speaks the Azure Web PubSub protocols, with
-//! exactly-once sessions.
+//! Oncewire is a self-hosted WebSocket publish/subscribe gateway. It is compatible with the Azure Web PubSub
+//! protocols and adds exactly-once sessions.
 //!
-//! A message that was acknowledged to its publisher reaches every subscribing session exactly once and in order,
-//! also across dropped sockets. **Each hub is one ordered log, and a session is a fold over that log**; what that
-//! means, and the rules that follow from it, stand at the top of `oncewire_protocol`, which holds everything that is
-//! true without I/O. This crate adds the sockets, the stores and the clock.
+//! Once a message has been acknowledged to its publisher, every subscribed session that uses a reliable
+//! subprotocol receives it exactly once and in order, even if its connection drops and is resumed.
 //!
-//! | room | knows | does not know |
-//! |---|---|---|
-//! | [`edge`] | upgrade, sockets, pings, writing what a session has pending | store, groups, other sockets |
-//! | [`engine`] | tasks and channels around shards; who owns what | WebSocket frames, HTTP types, file formats |
-//! | [`store`] | append, tail, trim, checkpoint, durability | sessions, groups, JSON, sockets |
-//! | [`demo`] | the demo page, who may use it, what its buttons do | sessions, stores, how a fault is made on a socket |
-//! | [`rest`] | the data-plane REST API: its HTTP shapes and error table | shards' insides, sockets |
-//! | [`events`] | event handlers (CloudEvents webhooks): routes, requests and answers, attempts | shards, sockets, records |
-//! | [`identity`] | who brings a token: trusted issuers, their keys, a caller's rights | signatures, sessions, which operation needs which right |
-//! | [`admin`] | the health operation, whether the gateway takes work, which hubs are damaged, metrics, the socket over which a copy is asked for, the admin API and page | shards' insides, tokens |
-//! | [`auth`] | keys and tokens | what a permission is used for |
-//! | [`config`] | every key with its unit, default, cost and danger; which keys reload; where secrets are kept | what a setting does to the part that takes it |
-//! | [`traces`] | sampling, the spans of a message, `traceparent`, OTLP | sockets, stores, what a request means |
-//! | [`telemetry`] | the log's filter, formats and writer, audit lines, episodes, the names of counters | what is logged |
-//! | [`reload`] | when files have changed | what is in them |
-//! | [`http`] | the HTTP client: connections, TLS, the limits of a response | what a request is for |
-//! | [`query`] | how the query of a request is written | what a parameter means |
+//! # Design
 //!
-//! # What happens to a `sendToGroup`
+//! A *hub* is an independent namespace of clients and groups. A *session* is the state of one client, which
+//! can outlive its connection. **Each hub is one ordered log, and a session is a fold over that log**: a
+//! change is first appended as a record, and the session's state results from applying the records in order.
+//! A hub's sessions are divided among *shards*, each of which reads the whole log.
+//!
+//! The `oncewire_protocol` crate implements this logic without I/O. Its front page lists the invariants R1 to
+//! R15, which comments cite by number. This crate adds networking, storage and the clock. To run a gateway,
+//! start with the [`gateway`] module.
+//!
+//! # Modules
+//!
+//! | Module | Responsibility |
+//! |---|---|
+//! | [`gateway`] | Assembles the other modules into a running gateway. |
+//! | [`edge`] | Accepts connections, upgrades them to WebSocket, and reads and writes frames. |
+//! | [`engine`] | Starts and stops hubs, runs each shard as a task, and connects it to the store and the sockets. |
+//! | [`store`] | Stores each hub's log and checkpoints in memory, on local disk or in NATS JetStream. |
+//! | [`rest`] | Serves the REST API that applications use to send messages and manage connections and groups. |
+//! | [`events`] | Sends events to the application's event handlers (CloudEvents webhooks), with retries. |
+//! | [`admin`] | Serves health checks, metrics, backup requests, and the admin API and page. |
+//! | [`demo`] | Serves the demo page and the operations that it calls. |
+//! | [`identity`] | Authenticates clients and REST callers by access key or OpenID Connect, and checks callers' rights. |
+//! | [`auth`] | Signs and verifies tokens. |
+//! | [`config`] | Defines, loads and validates the settings, including secrets. |
+//! | [`reload`] | Watches files and reloads them when their contents change. |
+//! | [`telemetry`] | Provides logging, the audit log and metric counters. |
+//! | [`traces`] | Samples OpenTelemetry traces and exports them over OTLP. |
+//! | [`http`] | Provides the HTTP client for outgoing requests. |
+//! | [`query`] | Parses URL query strings. |
+//!
+//! Dependencies run in one direction:
 //!
 //! ```text
-//! socket   edge::socket::reader     bytes to frames; driver::socket::reader makes requests of them
-//!   |      engine::AttachedSocket           hands them to the shard's inbox, counted until they are settled
-//! shard    driver::ShardDriver      one turn: inputs in, outputs out, one append for all of them
-//!   |      hub, session             permission, ack id, bounds: refused here (R4), or a record is proposed
-//! log      store                    durable before anybody hears of it (R3), then read back in order by every shard
-//!   |
-//! shard    hub::state               judges the record: it takes effect, or is passed over (R8)
-//!   |      hub::apply               one message for all members; each outbox gives it the session's next sequence id
-//!   |      hub::settling            told the verdict, answers the publisher: the ack
-//! socket   edge::socket::writer     driver::socket::writer writes what the outbox holds, until the client acknowledges it
+//! bin -> demo -> {edge, rest, events, admin} -> engine -> store -> oncewire_protocol
 //! ```
 //!
-//! Imports run one way only: `bin -> demo -> {edge, rest, events, admin} -> engine -> store ->
-//! oncewire_protocol`. `auth`, `config`, `http`, `query`, `telemetry` and `reload` are leaves: they import no other room, but that
-//! `auth` tells of tokens by `telemetry`. `edge` and `rest` ask `identity`, which imports only leaves, as `traces` does.
-//! [`gateway`] puts the rooms together.
+//! `auth`, `config`, `http`, `query`, `reload` and `telemetry` are leaves: they import no other module of
+//! this crate, except that `auth` uses `telemetry` to report refused tokens. `identity` and `traces` import
+//! only leaves. `edge` and `rest` use `identity` to authenticate requests.
+//!
+//! # The path of a message
+//!
+//! A client's `sendToGroup` request goes through these steps. The `driver`, `hub` and `session` modules are
+//! in `oncewire_protocol`.
+//!
+//! 1. `edge::socket::reader` reads WebSocket frames, and `driver::socket::reader` decodes them into requests.
+//! 2. `engine::AttachedSocket` queues the request for the session's shard. The request counts against the
+//!    socket's limit on pending requests until it is resolved.
+//! 3. `hub` and `session` check the permission, the ack id and the limits. They either refuse the request
+//!    (R4) or propose a record.
+//! 4. `driver::ShardDriver` combines the records proposed in one iteration of its loop into a single append.
+//! 5. `store` appends the record, durably if the store is durable. Nothing is delivered or acknowledged
+//!    before that (R3). Every shard then reads the record back in log order.
+//! 6. `hub::state` validates the record. A duplicate left by a retried append is ignored (R8).
+//! 7. `hub::apply` adds the message to the *outbox* (the queue of outgoing messages) of each group member.
+//!    The members share one copy, and each outbox assigns its session's next sequence id.
+//! 8. `hub::settling` sends the ack to the publisher.
+//! 9. `edge::socket::writer` and `driver::socket::writer` write each outbox to its socket. A reliable session
+//!    keeps the message until its client acknowledges it.
 
 pub mod admin;
 pub mod auth;

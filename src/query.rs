@@ -1,27 +1,28 @@
-//! The query of a request: split at its separators, each name and value decoded once.
+//! Parses URL query strings (`application/x-www-form-urlencoded`).
 //!
-//! Knows: how `application/x-www-form-urlencoded` is written. Does not know: what a parameter means.
+//! The query is split at its separators first, and then each name and value is decoded once.
 
 use std::borrow::Cow;
 
 use percent_encoding::percent_decode_str;
 use url::form_urlencoded;
 
-/// A parameter as it stands in the query.
+/// A decoded query parameter.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Parameter<'a> {
-    /// What stands before the first `=`, or all if there is none.
+    /// The text before the first `=`, or the whole parameter if it has no `=`.
     pub name: Cow<'a, str>,
-    /// What stands behind it.
+    /// The text after the first `=`, or empty if there is none.
     pub value: Cow<'a, str>,
-    /// Whether both are UTF-8. What is not was replaced by U+FFFD: it can be told, but means nothing.
+    /// True if both name and value are valid UTF-8. Otherwise invalid bytes were replaced by U+FFFD, and the
+    /// text is only suitable for diagnostics.
     pub is_utf8: bool,
 }
 
-/// The parameters of a query in their order. Empty ones are passed over.
+/// Returns the parameters of `query` in order, skipping empty ones.
 pub fn parameters(query: &str) -> impl Iterator<Item = Parameter<'_>> {
     query.split('&').flat_map(|pair| {
-        // A character that is none can't be mended by what stands on the other side of `=`.
+        // Checking the whole pair is enough: an invalid UTF-8 sequence cannot be completed across the `=`.
         let is_utf8 = percent_decode_str(pair).decode_utf8().is_ok();
         let decoded = form_urlencoded::parse(pair.as_bytes());
         decoded.map(move |(name, value)| Parameter { name, value, is_utf8 })

@@ -1,9 +1,8 @@
-//! Using files again when they change.
+//! Watches files and reloads them when they change.
 //!
-//! The files are read every few seconds and compared by what is in them: whichever way they are replaced (written over,
-//! renamed, a link that points elsewhere, on a network's file system), that finds it. What can't be used changes nothing.
-//!
-//! Does not know: what is in the files, and what uses it.
+//! Files are polled every few seconds and compared by content. This detects every kind of replacement: an
+//! overwrite, a rename, a changed symlink, or a change on a network file system. Invalid contents are
+//! refused, and the previous contents stay in use.
 
 use std::fmt::Display;
 use std::sync::LazyLock;
@@ -12,52 +11,52 @@ use std::time::Duration;
 use sha2::{Digest as _, Sha256};
 use tokio::sync::watch;
 
-/// How often the files are read.
+/// The polling interval.
 const INTERVAL: Duration = Duration::from_secs(2);
 
-/// Orders to look at once: of the whole process, as the signal is that stands for them.
+/// Counts requests for an immediate poll. It is process-wide, like the signal that it represents.
 static ORDERS: LazyLock<watch::Sender<u64>> = LazyLock::new(|| watch::Sender::new(0));
 
-/// Has all files looked at now; tells how many watches there are that do so.
+/// Makes every running `Watch` poll its files now. Returns the number of watches notified.
 pub fn look_now() -> usize {
     ORDERS.send_modify(|orders| *orders += 1);
     ORDERS.receiver_count()
 }
 
-/// What is made of files, and can be made of them again.
+/// A value that is loaded from files and can be reloaded.
 pub trait Reloaded: Send + 'static {
-    /// What is in the files.
+    /// The contents of the files.
     type Contents: Send;
-    /// Why that can't be used.
+    /// An error reading or applying the contents.
     type Error: Display + Send;
 
     /// Reads the files.
     ///
     /// # Errors
-    /// When that is not possible.
+    /// Fails if a file cannot be read.
     fn read(&self) -> Result<Self::Contents, Self::Error>;
 
-    /// The bytes of each file.
+    /// Returns the bytes of each file, for change detection.
     fn bytes(contents: &Self::Contents) -> Vec<&[u8]>;
 
-    /// Uses this from now on. Tells whether it makes a difference.
+    /// Applies new contents. Returns true if that changed anything.
     ///
     /// # Errors
-    /// When it can't be used: then what was used before still is.
+    /// Fails if the contents are invalid. The previous contents then stay in use.
     fn take(&mut self, contents: Self::Contents) -> Result<bool, Self::Error>;
 
-    /// Logs that something else is used from now on.
+    /// Logs a successful reload.
     fn log_taken(&self);
 
-    /// Logs why what is in the files now is not used.
+    /// Logs a refused reload.
     fn log_refused(&self, error: &Self::Error);
 }
 
-/// What was found in files, without keeping it.
+/// A fingerprint of one read of the files: a digest of their contents, or the error.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Found {
     Contents([u8; 32]),
-    /// They could not be read; why not.
+    /// The message of the read error.
     Unreadable(String),
 }
 
@@ -67,7 +66,7 @@ impl Found {
             Ok(contents) => {
                 let mut digest = Sha256::new();
                 for file in R::bytes(contents) {
-                    // The length divides them.
+                    // The length prefix keeps the boundaries between files unambiguous.
                     digest.update((file.len() as u64).to_be_bytes());
                     digest.update(file);
                 }
@@ -78,38 +77,38 @@ impl Found {
     }
 }
 
-/// What came of a look at the files.
+/// The result of one poll.
 #[derive(Debug)]
 pub enum Outcome<E> {
-    /// Nothing to speak of.
+    /// Nothing changed, or a failure is not yet confirmed or was already reported.
     Nothing,
-    /// There is something else, and it is used.
+    /// New contents were applied.
     Taken,
-    /// What is there now can't be used.
+    /// The files were unreadable or invalid in two consecutive polls.
     Refused(E),
 }
 
-/// Looks at the files now and then.
+/// Polls the files of a `Reloaded` value and applies changes.
 pub struct Watch<R> {
     reloaded: R,
     current: Option<Found>,
-    /// What can't be used, and how many looks in a row have found it.
+    /// The fingerprint of unusable contents, and the number of consecutive polls that found it.
     suspect: Option<(Found, u8)>,
 }
 
 impl<R: Reloaded> Watch<R> {
-    /// `contents` is what is used so far, as far as that is known.
+    /// Creates a watch. `contents` is the version currently in use, if known.
     pub fn new(reloaded: R, contents: Option<R::Contents>) -> Self {
         let current = contents.map(|contents| Found::of::<R>(&Ok(contents)));
         Self { reloaded, current, suspect: None }
     }
 
-    /// What is made of the files.
+    /// Returns the watched value.
     pub fn reloaded(&self) -> &R {
         &self.reloaded
     }
 
-    /// Looks until it is dropped.
+    /// Polls until dropped.
     pub async fn run(mut self) {
         let mut orders = ORDERS.subscribe();
         loop {
@@ -120,7 +119,7 @@ impl<R: Reloaded> Watch<R> {
             let looked = tokio::task::spawn_blocking(move || {
                 let was_refused = self.suspect.as_ref().is_some_and(|(_, looks)| *looks >= 2);
                 let outcome = if is_ordered { self.look_as_ordered() } else { self.look() };
-                // Here, so that a change just before a stop is logged too.
+                // Log inside the blocking task, so that a change just before shutdown is logged too.
                 match outcome {
                     Outcome::Nothing if was_refused && self.suspect.is_none() => {
                         tracing::info!("the files are valid again; nothing has changed");
@@ -131,21 +130,21 @@ impl<R: Reloaded> Watch<R> {
                 }
                 self
             });
-            // Only the end of the process keeps such a task from its own end.
+            // The task fails only if it panics or the runtime shuts down.
             let Ok(watch) = looked.await else { return };
             self = watch;
         }
     }
 
-    /// Whoever gives an order has finished writing, and is told at once what is wrong.
+    /// Polls on request. The requester has finished writing, so a failure is confirmed and reported at once.
     fn look_as_ordered(&mut self) -> Outcome<R::Error> {
         self.suspect = None;
         let outcome = self.look();
         if self.suspect.is_some() { self.look() } else { outcome }
     }
 
-    /// Looks once. Files can't be replaced all at once, nor one be written so: what can't be used counts only when it is
-    /// still there at the next look.
+    /// Polls once. Files are not always written or replaced atomically, so a failure is reported only if the
+    /// next poll finds the same contents.
     pub fn look(&mut self) -> Outcome<R::Error> {
         let read = self.reloaded.read();
         let found = Found::of::<R>(&read);
@@ -178,7 +177,7 @@ mod tests {
 
     use super::*;
 
-    /// A file with another number at each look.
+    /// A fake file whose contents change at every poll.
     struct Counting {
         looks: u64,
         taken: mpsc::UnboundedSender<Duration>,

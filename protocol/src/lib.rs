@@ -1,74 +1,166 @@
-//! Everything of Oncewire that is true without I/O.
+//! The core of Oncewire: all protocol logic, without I/O.
 //!
-//! The one idea: **each hub is one ordered log, and a session is a fold over that log.** Whatever changes shared
-//! state is first appended to the hub's log as a record and takes effect only when the record comes back with its
-//! offset. Live delivery, redelivery after a reconnect and recovery after a restart are the same function over the
-//! same records.
+//! **Each hub is one ordered log, and a session is a fold over that log.** Every change to shared state is
+//! first appended to the hub's log as a record. The change takes effect only when the record is read back
+//! with its offset. Live delivery, redelivery after a reconnect and recovery after a restart all run the same
+//! function over the same records.
 //!
-//! This crate knows no async runtime, sockets, files, clock or randomness: time and ids come in as arguments, and
-//! iteration order is deterministic, so the whole of it can be simulated with plain calls.
+//! This crate uses no async runtime, sockets, files, clock or randomness. Time and ids are passed in as
+//! arguments, and iteration order is deterministic, so the whole crate can be simulated with plain function
+//! calls.
 //!
-//! | module | knows | does not know |
-//! |---|---|---|
-//! | [`wire`] | bytes to typed messages and back, limits, error names, close codes | sessions, who is connected |
-//! | [`filter`] | the filter language, over one connection | sessions, hubs, who asks |
-//! | [`log`] | what a record is and its stable encoding | where it is stored |
-//! | [`session`] | one session's state | other sessions, sockets' bytes, the wall clock |
-//! | [`hub`] | a shard's sessions, the group and user index, timers | async, threads, stores, HTTP |
-//! | [`driver`] | what happens around a shard and at its sockets, in which order | async, threads, stores, HTTP, the clock |
-//! | [`cluster`] | which gateways are alive, and whether this one is isolated | sessions, sockets, how beats travel |
-//! | [`client`] | the client's half: recovery, sequence acks, resend | sockets, hubs |
+//! # Modules
 //!
-//! Imports run one way: `driver -> hub -> session -> log -> {filter, wire}`, `cluster -> log`, `client -> wire`.
+//! * [`wire`]: encodes and decodes client messages; defines limits, error names and close codes.
+//! * [`filter`]: the filter language, evaluated against one connection.
+//! * [`log`]: records, checkpoints and their stable encoding, independent of where they are stored.
+//! * [`session`]: the state of one session.
+//! * [`hub`]: one shard of a hub, with its sessions, group and user indexes, and timers.
+//! * [`driver`]: orders the work around a shard and on its sockets.
+//! * [`cluster`]: detects which gateways are alive, and whether this gateway is isolated.
+//! * [`client`]: the client side of the protocol: resume, sequence acks and resending.
 //!
-//! # Rules that never bend
+//! Imports run one way: `driver -> hub -> session -> log -> {filter, wire}`, `cluster -> log`,
+//! `client -> wire`.
 //!
-//! Code and tests name them by number.
+//! # Terms
 //!
-//! * **R1** *Ids stick.* Within a session a sequence id, once sent, names the same message for ever.
-//! * **R2** *Ids are a pure function* of the records delivered to the session so far: strictly increasing, from 1,
-//!   below 2^53. They jump by 301 after 128 deliveries or 4 MiB of payload, so that clients with a quick ack
-//!   acknowledge there and then.
-//! * **R3** *Log first.* Nothing is sent or acknowledged before its record is in the log, durable where the store is.
-//! * **R4** *Refuse before, never inside.* Every refusal (format, permission, fencing, limits, duplicates) happens
-//!   before the append, against applied state plus the session's own pending records. A record in the log always
-//!   takes effect; applying passes over only a repeated key, an ended session, and in a log that several gateways share
-//!   what a gateway wrote that is gone, and what says of itself when it does not count any more. Such a condition looks
-//!   at the whole hub or at the record's own session only, so that all shards and gateways agree.
-//! * **R5** *Apply is blind to time and bounds.* Applying reads no clock and enforces no limit: it uses the latest time
-//!   that records so far were stamped with. Overflow, expiry and shedding are decided by whoever decides for the session
-//!   alone, who appends `Ended`: its holder once it speaks, of a session that nobody holds the leader. Time-to-live is judged when transmitting.
-//! * **R6** *One socket.* A session is attached to at most one socket; the newest valid attachment wins at once.
-//!   What an older socket still says changes nothing; a record it had already appended counts, and its ack goes to
-//!   the new socket. Between gateways the last `Attached` in the log is the newest, and a socket's requests wait for its own.
-//! * **R7** *One batch in flight per session.* Requests are appended in order; those that arrive meanwhile form the
-//!   next batch. After a failure nothing later is appended before the failed batch is settled, and later
-//!   publishes are refused until those that failed have been retried or have timed out. A duplicate waits for
-//!   its original's outcome; the pending set outlives the socket. At any offset one gateway speaks for a
-//!   session: it releases the session only when its batch is settled, and the next speaks only after that, or
-//!   when it is gone.
-//! * **R8** *Every record has a key.* An append that may or may not have happened is retried under the same key, and
-//!   the fold passes over the second copy.
-//! * **R9** *Bounded.* An outbox that overflows ends its session (a record, close code 1008); it never drops one
-//!   message. A process budget counts each shared body once; above it, the principal that uses the most is
-//!   refused and evicted first, across all hubs and shards. A session whose `Ended` cannot be appended is
-//!   *doomed*: socket closed, outbox freed, resumes undecided, `Ended` retried. Pending requests and replies
-//!   per socket are bounded; at the bound reading stops.
-//! * **R10** *Certainty.* A recovery that is definitely refused gets 101 and then close 1008; one that cannot be
-//!   decided now gets HTTP 503, so that the client keeps trying.
-//! * **R11** *One fold.* Live, resume, restart and takeover use the same apply; the checker in the tests never does.
-//! * **R12** *Epoch.* A log has an epoch and a reconnection token names it. When history may have been lost the epoch
-//!   changes and old tokens are refused with 1008. A session also ends with 1008 when its client, after a
-//!   restart or a move, acknowledges a sequence id that the log never assigned.
-//! * **R13** *Trim answers for it.* The log is never trimmed past what a live session still needs; the few messages that an
-//!   idle session still needs are copied into the checkpoint, so that it can't pin the log.
-//! * **R14** *Positions move by records.* A stored position moves in the same record as its effect where the effect is in
-//!   the hub, else behind it. So sequence acks go into the log as marks: at most a second later, at once when a session
-//!   has acknowledged a quarter of its bound, all of them at a stop. A crash may bring back what was acknowledged since
-//!   the last mark; so that it makes no session too large, twice its bounds hold until its client has acknowledged all
-//!   that was brought back, and for one retention the process budget is larger by it, at most twice itself.
-//! * **R15** *The cost of a request does not grow with what it does not touch*: not with the session's groups, the hub's
-//!   sessions or hubs, or what is kept; where many must be looked at, in portions between which others are served.
+//! * A *hub* is a namespace of sessions and groups, with its own log. A *shard* is a partition of a hub's
+//!   sessions. Every shard reads the whole log.
+//! * The *fold* computes state by applying the log's records in order. A *checkpoint* is a stored snapshot of
+//!   that state.
+//! * A *session* is the server-side state of one client. A reliable session outlives its socket: the client
+//!   can *resume* it on a new socket with a reconnection token, within the session's *retention* period.
+//! * A *sequence id* numbers a message within the session that receives it. The client confirms receipt with
+//!   a *sequence ack*. Until then the message stays in the session's *outbox*.
+//! * An append is *resolved* once its outcome is known: its records were read back, or were definitely not
+//!   stored.
+//! * A *boot* is one run of a gateway process. In a cluster, several gateways write one *shared log*. A boot
+//!   is *gone* once that log records its end. The *leader* is the live boot that joined the log first.
+//! * A session's *holder* is the gateway that has its socket, or waits for its client to resume. Its *owner*
+//!   is the gateway that may append its records. The two differ only while the session moves between
+//!   gateways.
+//!
+//! # Rules
+//!
+//! These invariants always hold. Code and tests refer to them by number.
+//!
+//! ## R1: Sequence ids are stable
+//!
+//! Once a sequence id has been sent to a client, it identifies the same message in that session forever.
+//!
+//! ## R2: Sequence ids are deterministic
+//!
+//! A session's sequence ids are a pure function of the records delivered to it so far. They start at 1,
+//! strictly increase, and stay below 2^53. After 128 deliveries or 4 MiB of payload, the next id jumps
+//! by 301. Some clients, such as the official JavaScript client, acknowledge immediately when they see a gap
+//! that large.
+//!
+//! ## R3: Write to the log first
+//!
+//! Nothing is sent or acknowledged before its record is in the log. If the store is durable, the record must
+//! be durable first.
+//!
+//! ## R4: Refuse requests before the append
+//!
+//! Every refusal (for format, permission, fencing, limits or duplicates) happens before the append. The check
+//! uses the applied state plus the session's own pending records. A record that is in the log always takes
+//! effect, except that the fold ignores it in these cases:
+//!
+//! * Its key is a duplicate (R8).
+//! * Its session has ended.
+//! * In a shared log, the gateway that wrote it is gone.
+//! * In a shared log, the record carries a condition that no longer holds.
+//!
+//! Such a condition may depend only on hub-wide state or on the record's own session, so that all shards and
+//! gateways reach the same result.
+//!
+//! ## R5: Applying a record reads no clock and enforces no limit
+//!
+//! The fold's current time is the latest timestamp of the records so far. Exactly one gateway decides that a
+//! session must end because of overflow, expiry or eviction, and that gateway appends an `Ended` record. It
+//! is the session's holder, once the holder is also the owner. If the session has no holder, it is the
+//! leader. A message's time-to-live is checked when the message is transmitted.
+//!
+//! ## R6: A session has at most one socket
+//!
+//! The newest valid attachment of a socket takes over immediately. Further input from an older socket changes
+//! nothing. A record that was already appended for the older socket still counts, and its ack goes to the new
+//! socket. Across gateways, the newest attachment is the last `Attached` record in the log, and a socket's
+//! requests wait for that socket's own `Attached` record.
+//!
+//! ## R7: A session has at most one batch in flight
+//!
+//! A session's requests are appended in order, in batches. Requests that arrive while a batch is in flight
+//! form the next batch. After an append fails, nothing later is appended until the failed batch is resolved.
+//! Later publishes are refused until the failed publishes have been retried or have timed out. A duplicate
+//! request waits for the outcome of the original. The set of pending requests outlives the socket.
+//!
+//! At any offset, a session has only one owner. The owner releases the session only when its batch is
+//! resolved. The next gateway becomes the owner only after that release, or once the previous owner is gone.
+//!
+//! ## R8: Every record has a key
+//!
+//! If it is unknown whether an append succeeded, the append is retried with the same key. The fold ignores
+//! the second copy.
+//!
+//! ## R9: Memory is bounded
+//!
+//! When an outbox overflows, its session ends, with a record and close code 1008. An outbox never drops an
+//! individual message to make space.
+//!
+//! The process has a memory budget, in which a message body shared by several sessions counts once. Memory is
+//! charged to a *principal*: the session's user, or else the client's address. Above the budget, the
+//! principal that uses the most is refused and evicted first, across all hubs and shards.
+//!
+//! A session whose `Ended` record cannot be appended is *doomed*. Its socket is closed, its outbox is freed,
+//! attempts to resume it are left undecided (R10), and the append is retried.
+//!
+//! Pending requests and replies are limited per socket. At the limit, the gateway stops reading from the
+//! socket.
+//!
+//! ## R10: Refuse a resume only when certain
+//!
+//! A resume that is definitely refused gets HTTP 101 (the WebSocket upgrade) and then close code 1008. A
+//! resume that cannot be decided now gets HTTP 503, so that the client keeps trying.
+//!
+//! ## R11: There is only one fold
+//!
+//! Live delivery, resume, restart and takeover by another gateway all apply records with the same code. The
+//! checker in the tests never uses that code.
+//!
+//! ## R12: Lost history is detected
+//!
+//! Each log has an *epoch*, an id of its history, and each reconnection token contains that epoch. When
+//! history may have been lost, the epoch changes, and old tokens are refused with close code 1008. A session
+//! also ends with 1008 if, after a restart or a move to another gateway, its client acknowledges a sequence
+//! id that the log never assigned.
+//!
+//! ## R13: Trimming keeps what sessions need
+//!
+//! The log is never trimmed past data that a live session still needs. The few messages that an idle session
+//! still needs are copied into the checkpoint, so that the session cannot block trimming.
+//!
+//! ## R14: Stored positions advance only through records
+//!
+//! A stored position records how far a consumer has got. If the effect of advancing it is inside the hub, the
+//! position advances in the same record as that effect. Otherwise it advances after the effect.
+//!
+//! Sequence acks therefore go into the log, as *ack floors*: the sequence id up to which a client has
+//! acknowledged everything. An ack floor is appended at most one second after the ack, or immediately once
+//! the session has acknowledged a quarter of its outbox limit. All ack floors are appended when the gateway
+//! stops.
+//!
+//! A crash may restore messages that were acknowledged after the last ack floor. Two allowances keep those
+//! messages from making a session too large. The session's outbox limits are doubled until its client has
+//! acknowledged everything that was restored. And for one retention period, the process's memory budget grows
+//! by the restored amount, to at most twice its normal size.
+//!
+//! ## R15: A request's cost does not depend on unrelated state
+//!
+//! The cost of a request does not grow with state that the request does not touch, such as the session's
+//! other groups, the number of sessions or hubs, or the amount of retained data. Work that must visit many
+//! items runs in batches, and other requests are served between the batches.
 
 pub mod client;
 pub mod cluster;

@@ -1,7 +1,7 @@
-//! The socket in the data directory over which a running gateway is asked for a copy of it.
+//! The control socket: a Unix socket in the data directory for requesting a backup from a running gateway.
 //!
-//! Only whoever owns the gateway's process may connect: that is the file's mode. A connection carries one request and its
-//! answer, in lines of JSON:
+//! The socket's file mode admits only the user that runs the gateway. Each connection carries one request and
+//! its response, as JSON lines:
 //!
 //! ```text
 //! > {"copy_to":"/backups/monday"}
@@ -9,7 +9,7 @@
 //! < {"hub":"old","left_out":"... is damaged"}
 //! < {"done":true}                              or {"error":"..."}
 //! ```
-//! A client that goes away gives the copy up.
+//! The backup is cancelled if the client disconnects.
 
 use std::fs::{self, Permissions};
 use std::io::{self, BufRead as _, Write as _};
@@ -34,47 +34,47 @@ use crate::store::{CONTROL_SOCKET, EmbeddedStore, HubCopied, StoreError};
 use crate::telemetry::Audit;
 use crate::telemetry::Episode;
 
-/// Connections that are served at once; further ones wait.
+/// Maximum number of connections served at once. Further connections wait.
 pub const CONNECTIONS_MAX: usize = 4;
-/// A request, in bytes.
+/// Maximum size of a request, in bytes.
 pub const REQUEST_BYTES_MAX: u64 = 16 * 1024;
-/// How long a client may take to send its request.
+/// Timeout for receiving the request.
 const REQUEST_WAIT: Duration = Duration::from_secs(10);
-/// Answers that wait for the client to take them; then the copy waits.
+/// Maximum number of response lines queued for the client. The backup pauses while the queue is full.
 const ANSWERS_MAX: usize = 64;
-/// What fits into a socket's address, in bytes, with some room to spare. The way to a longer path leads over its directory.
+/// Longest socket path used directly, in bytes, a little below the system's limit. See `with_address`.
 const ADDRESS_BYTES_MAX: usize = 100;
 
-/// Why a running gateway made no copy.
+/// An error from requesting a backup from a running gateway.
 #[derive(Debug, thiserror::Error)]
 pub enum ControlError {
-    /// It can't be asked.
+    /// Connecting to the control socket or sending the request failed.
     #[error("the process that uses {directory} can't be asked for a copy: {source}")]
     Unreachable {
         /// The data directory.
         directory: String,
-        /// Why not.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// The path can't be sent.
+    /// The destination path is not valid UTF-8.
     #[error("the path of the copy is no text")]
     NoText,
-    /// It went away before the copy was finished.
+    /// The connection ended before the backup finished.
     #[error("the gateway ended before the copy was finished")]
     Ended,
-    /// It tried and failed, or did not want to.
+    /// The gateway refused the request, failed to write the backup, or sent an unknown response.
     #[error("{0}")]
     Refused(String),
 }
 
-/// What a client asks for.
+/// A backup request.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Request {
     copy_to: String,
 }
 
-/// A line of the answer.
+/// One line of the response.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(untagged)]
 enum Answer {
@@ -84,16 +84,16 @@ enum Answer {
     Error { error: String },
 }
 
-/// What has become of a hub in a copy, as it is told.
+/// The result of backing up one hub.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Told {
-    /// It is there, with so many records of its log.
+    /// The hub was backed up. Contains the number of log records.
     Copied(u64),
-    /// It is not, and why.
+    /// The hub was left out of the backup. Contains the reason.
     LeftOut(String),
 }
 
-/// The socket, until it is dropped.
+/// The listening control socket. Dropping it removes the socket file.
 pub struct Control {
     listener: UnixListener,
     path: PathBuf,
@@ -101,11 +101,12 @@ pub struct Control {
 }
 
 impl Control {
-    /// Listens in a data directory, which this process has for itself: what is left of another socket is removed. Has to be
-    /// called on a runtime.
+    /// Binds the control socket in `directory`, replacing any stale socket file.
+    ///
+    /// This process must have exclusive use of the directory. Must be called within a Tokio runtime.
     ///
     /// # Errors
-    /// The file system has no sockets, or there is no permission.
+    /// Fails if the file system does not support sockets, or permission is denied.
     pub fn listen(directory: &Path, store: Arc<EmbeddedStore>) -> io::Result<Self> {
         let path = directory.join(CONTROL_SOCKET);
         match fs::remove_file(&path) {
@@ -114,7 +115,7 @@ impl Control {
         }
         let socket = socket2::Socket::new(Domain::UNIX, Type::STREAM, None)?;
         with_address(directory, |address| socket.bind(address))?;
-        // Nobody can connect before it listens.
+        // No race with `bind`: clients cannot connect until `listen` is called.
         fs::set_permissions(&path, Permissions::from_mode(0o600))?;
         socket.listen(CONNECTIONS_MAX as i32)?;
         socket.set_nonblocking(true)?;
@@ -124,7 +125,7 @@ impl Control {
         Ok(Self { listener, path, store })
     }
 
-    /// Serves for ever. Dropped, it gives up what is under way.
+    /// Serves connections forever. Dropping the future cancels any backups in progress.
     pub async fn serve(self) {
         let mut connections = JoinSet::new();
         let failures = Episode::new("the control socket can't be used", "");
@@ -147,7 +148,7 @@ impl Control {
 
 impl Drop for Control {
     fn drop(&mut self) {
-        // Nobody listens; the next start would remove it as well.
+        // A failure is harmless: the next start removes the stale file.
         let _ = fs::remove_file(&self.path);
     }
 }
@@ -172,7 +173,7 @@ async fn serve_one(stream: UnixStream, store: Arc<EmbeddedStore>) {
         Err(_) => None,
     };
     if let Some(answer) = answer {
-        // It may have gone.
+        // The client may have disconnected.
         let _ = write(&mut writer, &answer).await;
     }
 }
@@ -187,7 +188,7 @@ async fn request(reader: &mut BufReader<OwnedReadHalf>) -> Result<Request, Strin
     serde_json::from_slice(&line).map_err(|error| format!("the request can't be understood: {error}"))
 }
 
-/// Sets it when the answer is not waited for any more.
+/// A guard that sets the backup's cancellation flag when dropped.
 struct GivesUp(Arc<AtomicBool>);
 
 impl Drop for GivesUp {
@@ -196,7 +197,8 @@ impl Drop for GivesUp {
     }
 }
 
-/// Makes a copy; returns the last line of the answer, if there is somebody to read it.
+/// Runs a backup and streams the result for each hub. Returns the final response line, or `None` if there is
+/// none to send, as when the client has disconnected.
 async fn copy(
     to: &str,
     store: Arc<EmbeddedStore>,
@@ -219,7 +221,7 @@ async fn copy(
                 HubCopied::Whole(records) => Answer::Copied { hub, records },
                 HubCopied::LeftOut(cause) => Answer::LeftOut { hub, left_out: cause.to_string() },
             };
-            // Whoever asked may have gone.
+            // The client may have disconnected.
             let _ = answers.blocking_send(answer);
         })
     });
@@ -232,7 +234,7 @@ async fn copy(
     };
     let copied: Result<(), StoreError> = tokio::select! {
         told = telling => told.ok()?.ok()?,
-        // Nothing more is expected: the client has gone.
+        // The client sends nothing after its request, so a completed read means it disconnected.
         _ = reader.read(&mut rest) => return None,
     };
     match copied {
@@ -253,11 +255,13 @@ async fn write(writer: &mut OwnedWriteHalf, answer: &Answer) -> io::Result<()> {
     writer.write_all(&line).await
 }
 
-/// Asks the gateway that uses a data directory for a copy of it, and waits until it is made. `told` is told what has become
-/// of each hub. The path is the gateway's: it has to be absolute.
+/// Requests a backup from the gateway that uses `directory`, and blocks until it finishes.
+///
+/// Calls `told` with the result for each hub. The gateway process writes to `to`, so that path must be
+/// absolute.
 ///
 /// # Errors
-/// Nobody answers, or no copy was made; what was made of it can't be used.
+/// Fails if the gateway is unreachable or does not complete the backup. A partial backup is unusable.
 pub fn ask_for_copy(
     directory: &Path,
     to: &Path,
@@ -290,7 +294,8 @@ pub fn ask_for_copy(
     Err(ControlError::Ended)
 }
 
-/// The socket's address in a directory. A path that is too long for one is named by the open directory.
+/// Calls `use_it` with the address of the control socket in `directory`. If the path is too long for a socket
+/// address, it opens the directory and goes through `/proc/self/fd`.
 fn with_address<T>(directory: &Path, use_it: impl FnOnce(&SockAddr) -> io::Result<T>) -> io::Result<T> {
     let path = directory.join(CONTROL_SOCKET);
     if path.as_os_str().len() <= ADDRESS_BYTES_MAX {
@@ -322,7 +327,7 @@ mod tests {
         }
     }
 
-    /// A directory that is asked over its socket, below so many characters more.
+    /// Serves the control socket of a new data directory whose path is lengthened by about `more` characters.
     fn serve(more: usize) -> Served {
         let place = TempDir::new().unwrap();
         let mut directory = place.path().join("data");
@@ -338,11 +343,11 @@ mod tests {
         ClientStream::connect(served.directory.join(CONTROL_SOCKET)).unwrap()
     }
 
-    /// What is answered to a line.
+    /// Sends a request line and returns the whole response.
     async fn answer(served: &Served, line: Vec<u8>) -> String {
         let mut stream = connect(served);
         let answered = tokio::task::spawn_blocking(move || {
-            // It may stop reading before the end.
+            // The server may stop reading before the end of the line.
             let _ = stream.write_all(&line);
             let mut answer = String::new();
             let _ = stream.read_to_string(&mut answer);

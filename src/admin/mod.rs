@@ -1,8 +1,7 @@
-//! What an operator's machinery asks: is this gateway healthy, how much is there, and a copy of it, please?
+//! Health checks, metrics, backups and the admin API.
 //!
-//! Knows: the health operation of the data-plane REST API, whether the gateway takes work, which hubs can't be served, the
-//! format of metrics, and the socket in the data directory. Does not know: shards' insides, tokens. Health and metrics are
-//! open to everybody; the [`api`] and its page need the admin key.
+//! Health checks and metrics need no authentication. The [`api`] needs the admin key. Backups are requested
+//! over a Unix socket in the data directory.
 
 pub mod api;
 pub mod control;
@@ -22,25 +21,27 @@ use tokio::sync::watch;
 
 use crate::engine::{Engine, Standing};
 
-/// The path of the health operation.
+/// The path of the health check, as in the data-plane REST API.
 pub const HEALTH_PATH: &str = "/api/health";
 
-/// The path that tells whether the process lives: `GET` and `HEAD` are answered 200, whatever the store and the hubs do.
+/// The path of the liveness check. `GET` and `HEAD` return 200 regardless of the state of the store and the
+/// hubs.
 pub const LIVE_PATH: &str = "/livez";
 
-/// The versions of the data-plane REST API that are understood, as every answer under `/api` lists them in the header
-/// `api-supported-versions`.
+/// The supported versions of the data-plane REST API. Every response under `/api` lists them in the
+/// `api-supported-versions` header.
 pub const API_SUPPORTED_VERSIONS: &str = "2021-10-01, 2022-11-01, 2023-07-01, 2024-01-01, 2024-12-01";
 
-/// So many damaged hubs the health operation names; the others it counts.
+/// Maximum number of damaged hubs named in a health response. The count includes all of them.
 const DAMAGED_NAMED_MAX: usize = 100;
 
-/// Whether the gateway takes work: not before all hubs that it had before are live or known to be damaged, and no longer
-/// once it shuts down. Copies share the state.
+/// The gateway's readiness to accept work. Clones share the state.
+///
+/// The gateway is ready once every stored hub is live or known to be damaged, and until shutdown starts.
 #[derive(Debug, Clone)]
 pub struct Readiness(Arc<watch::Sender<Stage>>);
 
-/// Where the gateway is between start and end.
+/// The gateway's lifecycle stage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
     Starting,
@@ -55,7 +56,7 @@ impl Default for Readiness {
 }
 
 impl Readiness {
-    /// The gateway takes work from now on, unless it has been told to stop.
+    /// Marks the gateway as ready, unless it is already stopping.
     pub fn started(&self) {
         self.0.send_if_modified(|stage| {
             let is_news = *stage == Stage::Starting;
@@ -66,12 +67,12 @@ impl Readiness {
         });
     }
 
-    /// The gateway takes no more work.
+    /// Marks the gateway as stopping.
     pub fn stopping(&self) {
         self.0.send_replace(Stage::Stopping);
     }
 
-    /// Completes when the gateway takes work; never, if it stops before.
+    /// Waits until the gateway is ready. Never completes if it starts stopping first.
     pub async fn reached(&self) {
         let mut stages = self.0.subscribe();
         if stages.wait_for(|stage| *stage == Stage::Ready).await.is_err() {
@@ -84,19 +85,19 @@ impl Readiness {
     }
 }
 
-/// What the health operation looks at.
+/// The inputs of the health check.
 #[derive(Clone)]
 pub struct Health {
-    /// Whether the gateway takes work.
+    /// The gateway's readiness to accept work.
     pub readiness: Readiness,
-    /// Has the hubs.
+    /// The engine, which reports the state of the hubs, the storage and the cluster.
     pub engine: Engine,
     /// See [`Config::start_with_damaged_hubs`](crate::config::Config::start_with_damaged_hubs).
     pub start_with_damaged_hubs: bool,
 }
 
 impl Health {
-    /// The health operation's answer in one word.
+    /// Returns the health status as one word, such as `ready` or `damaged`.
     pub fn status(&self) -> &'static str {
         self.judge().1.map_or("ready", |report| report.status)
     }
@@ -121,13 +122,19 @@ impl Health {
     }
 }
 
-/// `HEAD` and `GET` of [`HEALTH_PATH`]: 200 while the gateway takes work, stands well in its cluster if it has one, and no hub is
-/// damaged; else 503. The body says why, and names damaged hubs also where they are borne; there is none when all is well. And [`LIVE_PATH`].
+/// Returns the router for `GET` and `HEAD` on [`HEALTH_PATH`] and [`LIVE_PATH`].
+///
+/// The health check returns 503 while the gateway is starting, stopping, isolated from its cluster, or has
+/// too much clock skew. A damaged hub also causes 503, unless `start_with_damaged_hubs` is set or the damage
+/// affects all gateways. Otherwise it returns 200.
+///
+/// The body gives the status and names any damaged hubs. It is empty when nothing is wrong.
 pub fn router(health: Health) -> Router {
     Router::new().route(HEALTH_PATH, get(answer)).route(LIVE_PATH, get(live)).with_state(health)
 }
 
-/// For a gateway that has no store yet: [`LIVE_PATH`] is 200, and everything else is answered like a health check at a start.
+/// Returns the router used before the store is open. [`LIVE_PATH`] returns 200, and every other path returns
+/// 503 with the status `starting`.
 pub fn starting_router() -> Router {
     Router::new()
         .route(LIVE_PATH, get(live))
@@ -151,7 +158,7 @@ fn respond((status, report): (StatusCode, Option<Report>)) -> Response {
     (status, headers.map(|(name, value)| (name, HeaderValue::from_static(value))), body).into_response()
 }
 
-/// What the body says.
+/// The JSON body of a health response.
 #[derive(Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Report {

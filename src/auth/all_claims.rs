@@ -1,4 +1,4 @@
-//! What an access token says, word for word, for whoever gives its claims a meaning of his own.
+//! Extracts an access token's raw claims, for callers that interpret them on their own.
 
 use std::collections::BTreeMap;
 
@@ -6,8 +6,10 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde_json::value::RawValue;
 
-/// All claims of a token that has been verified, by name, each with all its values as text: those of a list one by one,
-/// and the JSON text of whatever is not a string. Empty if this is no token.
+/// Returns the name and values of every claim in an already verified token.
+///
+/// An array yields one value per element. Values other than strings are returned as JSON text. The result is
+/// empty if the token is malformed.
 pub fn all_claims(verified_token: &str) -> Vec<(String, Vec<String>)> {
     let payload = verified_token.split('.').nth(1).unwrap_or_default();
     let payload = URL_SAFE_NO_PAD.decode(payload).unwrap_or_default();

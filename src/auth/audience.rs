@@ -5,29 +5,28 @@ use url::Url;
 use super::url_parts::{client_endpoint, dialled, segments};
 use super::wanted::{Wanted, bases};
 
-/// What a client token's `aud` is compared with: where the client is and which hub it asks for.
+/// The request details that a client token's `aud` claim is checked against.
 #[derive(Debug, Clone, Copy)]
 pub struct AudienceContext<'a> {
-    /// The gateway's public base URLs (`http` or `https`), each perhaps with a path prefix.
+    /// The gateway's public base URLs (`http` or `https`), each with an optional path prefix.
     pub public_urls: &'a [Url],
-    /// The `Host` header: host and perhaps port, as the client dialled them. It counts only where there are no public
-    /// URLs.
+    /// The request's `Host` header, with an optional port. Used only if `public_urls` is empty.
     pub host: Option<&'a str>,
-    /// The hub that the client asks for, decoded, in the client's own spelling.
+    /// The requested hub name, percent-decoded, with its case preserved.
     pub hub: &'a str,
 }
 
 impl AudienceContext<'_> {
-    /// Whether a token for this audience may be used here.
+    /// Returns true if a token with this audience is valid for the request.
     ///
-    /// The audience is the client endpoint, `http(s)://host[:port][/prefix]/client/hubs/{hub}`, on one of the public
-    /// URLs, or else, where there are none, on the host that the client dialled; `ws` and `wss` stand for `http` and `https`, as
-    /// in the URL that the client dials. Behind a proxy that ends TLS this gateway can't see the scheme that was dialled, so
-    /// with the dialled host both are accepted and the scheme only tells the default port.
+    /// The audience must be the client endpoint, `http(s)://host[:port][/prefix]/client/hubs/{hub}`, under
+    /// one of the public URLs. `ws` and `wss` count as `http` and `https`. Without public URLs, the `Host`
+    /// header is used instead. Any of these schemes then matches and only selects the default port, because a
+    /// proxy that terminates TLS hides the client's scheme.
     ///
-    /// Compared without regard to case, with default ports and percent-encoding normalised; the query, the fragment
-    /// and a trailing slash count for nothing. (SDKs differ in all of these: one lower-cases the endpoint, one
-    /// drops the default port, and all keep the caller's spelling of the hub.)
+    /// The comparison ignores case, the query, the fragment and a trailing slash, and normalises default
+    /// ports and percent-encoding. SDKs differ here: one lower-cases the endpoint, one drops the default
+    /// port, and all keep the caller's spelling of the hub.
     pub(super) fn accepts(&self, audience: &str) -> bool {
         let Some(audience) = in_http(audience) else { return false };
         let Some(path) = segments_of(&audience) else { return false };
@@ -38,7 +37,8 @@ impl AudienceContext<'_> {
         public || self.public_urls.is_empty() && self.accepts_dialled_host(&audience, &path)
     }
 
-    /// The client endpoints that are accepted. Of a dialled host both schemes are: http stands for them.
+    /// Returns the accepted client endpoints, for error messages. An endpoint taken from the `Host` header is
+    /// shown with `http`, although `https` is accepted too.
     pub(super) fn wanted(&self) -> Wanted {
         let dialled = || self.host.and_then(|host| dialled("http", host));
         let endpoints = bases(self.public_urls, dialled).filter_map(|base| client_endpoint(&base, self.hub));
@@ -57,7 +57,8 @@ impl AudienceContext<'_> {
     }
 }
 
-/// The URL with `http` or `https` as its scheme; none if it has another one, or a user.
+/// Parses a URL, mapping `ws` to `http` and `wss` to `https`. Returns `None` if the URL has any other scheme
+/// or contains credentials.
 fn in_http(audience: &str) -> Option<Url> {
     let mut url = Url::parse(audience).ok()?;
     let scheme = match url.scheme() {

@@ -1,4 +1,4 @@
-//! Access tokens, of clients and of applications: JSON web tokens, signed with an access key by HMAC-SHA256 (`HS256`).
+//! Access tokens for clients and applications: JWTs signed with an access key using HMAC-SHA256 (`HS256`).
 
 use jsonwebtoken::Algorithm;
 use jsonwebtoken::errors::ErrorKind;
@@ -12,99 +12,104 @@ use super::url_parts::client_endpoint;
 use super::wanted::Wanted;
 use super::{AccessKeys, AudienceContext, KeyName, RestAudience};
 
-/// How far the clocks of the signer and of this gateway may differ, in seconds. A token is good up to this long after
-/// its `exp` and from this long before its `nbf`.
+/// Allowed clock skew between the signer and this gateway, in seconds. A token is accepted for this long
+/// before its `nbf` and after its `exp`.
 pub const CLOCK_SKEW_SECONDS: u64 = 300;
 
-/// What a verified client token says about its bearer. Other claims are not kept; [`all_claims`](super::all_claims) has them.
+/// The claims of a verified client token that the gateway uses. [`all_claims`](super::all_claims) returns the
+/// others too.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ClientClaims {
-    /// `sub`, or the long name-identifier claim type when `sub` is absent or empty; a number is taken as its text. Never
-    /// empty, without control characters.
+    /// The `sub` claim, or the `nameidentifier` claim if `sub` is absent or empty. A number is converted to
+    /// text. Never empty, and never contains control characters.
     pub user_id: Option<String>,
-    /// `role`, in the token's order, unchecked: what is not a known role has no effect.
+    /// The `role` claim, in token order. Not validated: unknown roles have no effect.
     pub roles: Vec<String>,
-    /// `webpubsub.group`: the groups that the session joins as it opens. Unchecked names.
+    /// The `webpubsub.group` claim: the groups that the session joins when it opens. The names are not
+    /// validated.
     pub groups: Vec<String>,
 }
 
-/// Why an access token was refused. The answer is 401 unless another is named. Never holds the token.
+/// The reason an access token was refused. Never contains the token.
+///
+/// The HTTP status is 401 unless the variant says otherwise.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
-    /// Not a JSON web token, or a claim has the wrong type.
+    /// The token is not a JWT, or a claim has the wrong type.
     #[error("the access token is malformed")]
     Malformed,
-    /// Another algorithm than `HS256`, `none` included, or a header extension that must be understood.
+    /// The algorithm is not `HS256` (this includes `none`), or the header has a `crit` parameter.
     #[error("the access token is not signed with HS256")]
     UnsupportedAlgorithm,
-    /// None of the access keys made the signature.
+    /// The signature matches none of the access keys.
     #[error("the access token is not signed with this gateway's access key")]
     BadSignature,
     /// There is no `exp` claim.
     #[error("the access token has no expiry")]
     NoExpiry,
-    /// `exp` lies more than the clock skew in the past.
+    /// `exp` is further in the past than the allowed clock skew.
     #[error("the access token has expired")]
     Expired,
-    /// `nbf` lies more than the clock skew in the future.
+    /// `nbf` is further in the future than the allowed clock skew.
     #[error("the access token is not valid yet")]
     NotYetValid,
-    /// The user's name has control characters, which the application could take for the end of a header.
+    /// The user id contains control characters, which the application could mistake for the end of a header.
     #[error("the access token names a user with control characters")]
     BadUser,
     /// `aud` is absent or names another endpoint.
     #[error("the access token is for another audience: its aud names another URL; wanted: {0}")]
     WrongAudience(Wanted),
-    /// It needs an access key, and `local_auth` is off.
+    /// The token must be verified with an access key, but `local_auth` is off.
     #[error("this gateway accepts no token that is signed with an access key: local_auth is off")]
     LocalAuthOff,
-    /// Like [`Self::UnsupportedAlgorithm`], where issuers are trusted too.
+    /// Like [`Self::UnsupportedAlgorithm`], on an endpoint that also trusts identity providers.
     #[error("the access token is not signed with RS256, ES256, EdDSA or HS256")]
     UnsupportedIssuerAlgorithm,
     /// `iss` is absent, or names no issuer that is trusted for this use.
     #[error("the access token's iss is not an issuer that this gateway trusts for this endpoint")]
     UnknownIssuer,
-    /// The issuer does not list the key, or the signature is wrong.
+    /// The issuer does not publish the signing key, or the signature is wrong.
     #[error("the access token is not signed with a current key of its issuer")]
     NotSignedByIssuer,
-    /// `aud` is absent, or none of the issuer's configured audiences.
+    /// `aud` is absent, or matches none of the audiences configured for the issuer.
     #[error("the access token is for another audience; wanted: {0}")]
     WrongIssuerAudience(Wanted),
-    /// The claim of this name should name the user.
+    /// The user claim is missing or holds no user id. Contains the name of the claim.
     #[error("the access token names no user in its claim {0}")]
     NoUser(Box<str>),
-    /// A client's token is valid for other hubs only. The answer is 403.
+    /// The client token is valid only for other hubs. The status is 403.
     #[error("the access token does not open this hub")]
     OtherHub,
-    /// The token may be valid. The answer is 503, so that its bearer tries again.
+    /// The issuer's keys cannot be fetched. The token may be valid, so the status is 503 and the caller can
+    /// retry.
     #[error("the keys of the access token's issuer can't be fetched now")]
     IssuerUnavailable,
 }
 
-/// What a new client token is to say.
+/// The parameters of a new client token.
 #[derive(Debug, Clone)]
 pub struct ClientGrant<'a> {
-    /// The public base URL of the gateway (`http` or `https`), perhaps with a path prefix.
+    /// The gateway's public base URL (`http` or `https`), with an optional path prefix.
     pub endpoint: &'a Url,
-    /// The hub that the token opens.
+    /// The hub that the token is valid for.
     pub hub: &'a str,
-    /// The user, if any.
+    /// The user id, if any.
     pub user_id: Option<&'a str>,
-    /// The roles.
+    /// The roles to grant.
     pub roles: &'a [String],
-    /// The groups that the session joins as it opens.
+    /// The groups that the session joins when it opens.
     pub groups: &'a [String],
     /// Lifetime in seconds.
     pub validity_seconds: u64,
 }
 
-/// Why a client token could not be made.
+/// An error from creating a client token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SignError {
     /// The endpoint is not an `http` or `https` URL.
     #[error("the endpoint is not an http or https URL")]
     BadEndpoint,
-    /// The user's name has control characters: this gateway would refuse the token.
+    /// The user id contains control characters, so the gateway would refuse the token.
     #[error("the user's name has control characters")]
     BadUser,
     /// The claims could not be encoded or signed.
@@ -113,11 +118,11 @@ pub enum SignError {
 }
 
 impl AccessKeys {
-    /// Checks a client token and returns its claims.
+    /// Verifies a client token and returns its claims.
     ///
     /// # Errors
-    /// Signature first, then the claims: nothing that an unsigned token says decides anything but its algorithm's
-    /// refusal.
+    /// Fails if the token is invalid. The algorithm and signature are checked before the claims, so an
+    /// unverified claim never affects the result.
     pub fn verify_client_token(
         &self,
         token: &str,
@@ -138,10 +143,10 @@ impl AccessKeys {
         })
     }
 
-    /// Makes a client token, signed with the primary key.
+    /// Creates a client token, signed with the primary key.
     ///
     /// # Errors
-    /// When the endpoint is not an `http` or `https` URL, or the user's name has control characters.
+    /// Fails if the endpoint is not an `http` or `https` URL, or the user id contains control characters.
     pub fn sign_client_token(
         &self,
         grant: &ClientGrant<'_>,
@@ -162,11 +167,11 @@ impl AccessKeys {
         jwt::encode(&claims, self.current().signing()).map_err(|_| SignError::Failed)
     }
 
-    /// Makes a client token and the URL that a client opens with it:
+    /// Creates a client token and returns the URL to connect with:
     /// `ws(s)://host[:port][/prefix]/client/hubs/{hub}?access_token=…`.
     ///
     /// # Errors
-    /// As for the token.
+    /// Same as `sign_client_token`.
     pub fn client_url(&self, grant: &ClientGrant<'_>, now_unix_seconds: u64) -> Result<Url, SignError> {
         let token = self.sign_client_token(grant, now_unix_seconds)?;
         let mut url = grant.client_endpoint()?;
@@ -176,11 +181,12 @@ impl AccessKeys {
         Ok(url)
     }
 
-    /// Checks a token of the application for one request of the data-plane REST API. What it says beside its audience and
-    /// its time counts for nothing: whoever has an access key may do everything. Returns the key that signed it.
+    /// Verifies an application's token for one data-plane REST request, and returns the key that signed it.
+    ///
+    /// Only the audience and the validity period matter, because an access key grants every operation.
     ///
     /// # Errors
-    /// As for a client token.
+    /// Fails if the token is malformed, wrongly signed, outside its validity period, or for another URL.
     pub fn verify_rest_token(
         &self,
         token: &str,
@@ -225,7 +231,7 @@ impl AccessKeys {
 }
 
 impl ClientGrant<'_> {
-    /// The URL that names the hub to clients; also the token's audience.
+    /// Returns the hub's client endpoint, which is also the token's audience.
     fn client_endpoint(&self) -> Result<Url, SignError> {
         if !matches!(self.endpoint.scheme(), "http" | "https") {
             return Err(SignError::BadEndpoint);
@@ -240,7 +246,7 @@ pub(super) fn check_times(
     nbf: Option<f64>,
     now_unix_seconds: u64,
 ) -> Result<(), TokenError> {
-    // Both times may be fractional; below 2^53 the conversion is exact.
+    // Both claims may be fractional. The conversion is exact below 2^53.
     let now = now_unix_seconds as f64;
     let skew = CLOCK_SKEW_SECONDS as f64;
     match exp {
@@ -258,7 +264,7 @@ fn refusal(kind: &ErrorKind, token: &str) -> TokenError {
     match kind {
         ErrorKind::InvalidSignature => TokenError::BadSignature,
         ErrorKind::InvalidAlgorithm | ErrorKind::UnsupportedAlgorithm => TokenError::UnsupportedAlgorithm,
-        // An algorithm that the library has no name for, `none` above all, fails as unreadable JSON.
+        // An algorithm unknown to the library, notably `none`, is reported as a JSON error.
         ErrorKind::Json(_) if jsonwebtoken::decode_header(token).is_err() => TokenError::UnsupportedAlgorithm,
         _ => TokenError::Malformed,
     }
@@ -279,7 +285,7 @@ struct ReceivedClaims {
     group: Option<OneOrMany>,
 }
 
-/// Applications that number their users sign the number; it is taken as it is written.
+/// Deserializes a string, or a number exactly as written. Some applications use numeric user ids.
 fn text_or_number<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<String>, D::Error> {
     let Some(claim) = Option::<Box<RawValue>>::deserialize(deserializer)? else { return Ok(None) };
     let text = claim.get();

@@ -1,18 +1,18 @@
-//! Continuation tokens: where the next page of a list begins.
+//! Continuation tokens, which identify the start of the next page of a list.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use hmac::{Hmac, Mac};
 use sha2::Sha256;
 
-/// A token that is longer is none of this gateway's.
+/// Longer tokens are refused without being decoded.
 const TOKEN_CHARS_MAX: usize = 2048;
-/// Keeps these codes apart from anything else that is keyed with the same secret.
+/// Domain separator, to distinguish these MACs from others that use the same secret.
 const DOMAIN: &[u8] = b"oncewire continuation token";
 const MAC_BYTES: usize = 32;
 
-/// Issues and verifies continuation tokens: a token is bound to its hub and group, so that it says nothing elsewhere.
-/// `Debug` shows no secret.
+/// Issues and verifies continuation tokens. A token is valid only for the hub and group it was issued for.
+/// `Debug` output omits the secret.
 ///
 /// ```text
 /// token (base64, URL-safe, unpadded):  code 32 bytes | connection id
@@ -24,21 +24,22 @@ pub struct ContinuationTokens {
 }
 
 impl ContinuationTokens {
-    /// Takes the secret, which must be random.
+    /// Creates an issuer from `secret`, which must be random.
     pub fn new(secret: [u8; 32]) -> Self {
-        // A key no longer than the hash's block is padded with zeros by HMAC itself.
+        // HMAC pads a short key with zeros to the block size, so padding it here changes nothing.
         let mut block = hmac::digest::Key::<Hmac<Sha256>>::default();
         block[..secret.len()].copy_from_slice(&secret);
         Self { keyed: hmac::digest::KeyInit::new(&block) }
     }
 
-    /// The token for what comes behind a connection.
+    /// Returns a token for the page that starts after `connection_id`.
     pub fn issue(&self, hub: &str, group: &str, connection_id: &str) -> String {
         let code = self.code(hub, group, connection_id).finalize().into_bytes();
         URL_SAFE_NO_PAD.encode([&code[..], connection_id.as_bytes()].concat())
     }
 
-    /// The connection behind which the list goes on; none when the token was not issued for this group.
+    /// Returns the connection id after which the list continues, or `None` if the token was not issued for
+    /// this hub and group.
     pub fn verify(&self, token: &str, hub: &str, group: &str) -> Option<String> {
         let bytes = Some(token).filter(|token| token.len() <= TOKEN_CHARS_MAX)?;
         let bytes = URL_SAFE_NO_PAD.decode(bytes).ok()?;

@@ -1,7 +1,7 @@
-//! Tokens of an identity provider: signed with RS256, ES256 or EdDSA.
+//! Tokens issued by an identity provider, signed with RS256, ES256 or EdDSA.
 //!
-//! Before its signature is verified, a token only selects among the configured issuers and their keys. A key or a URL in
-//! its header (`jwk`, `jku`, `x5u`, `x5c`) is never used.
+//! An unverified token can only select among the configured issuers and their keys. Keys and URLs in its
+//! header (`jwk`, `jku`, `x5u`, `x5c`) are never used.
 
 use jsonwebtoken::errors::ErrorKind;
 use jsonwebtoken::{Algorithm, Header, dangerous};
@@ -13,7 +13,7 @@ use super::jwt;
 use super::public_keys::{PublicKey, PublicKeys};
 use super::wanted::Wanted;
 
-/// A token that is not verified yet.
+/// A parsed but unverified token from an identity provider.
 pub struct IssuedToken<'a> {
     text: &'a str,
     header: Header,
@@ -21,10 +21,11 @@ pub struct IssuedToken<'a> {
 }
 
 impl<'a> IssuedToken<'a> {
-    /// Reads the header and the issuer. Gives none for HS256, which belongs to the access keys.
+    /// Parses the header and the issuer. Returns `None` for an HS256 token, which needs an access key
+    /// instead.
     ///
     /// # Errors
-    /// When it is no token, or has another algorithm.
+    /// Fails if the token is malformed, uses an unsupported algorithm, or has a `crit` header parameter.
     pub fn read(text: &'a str) -> Result<Option<Self>, TokenError> {
         #[derive(Deserialize)]
         struct Named {
@@ -41,20 +42,20 @@ impl<'a> IssuedToken<'a> {
         Ok(Some(Self { text, header, issuer: iss }))
     }
 
-    /// Whether its `iss` is exactly this.
+    /// Returns true if the `iss` claim equals `issuer`.
     pub fn names_issuer(&self, issuer: &str) -> bool {
         self.issuer.as_deref() == Some(issuer)
     }
 
-    /// The key that it names, if that is among these.
+    /// Returns the key in `keys` that matches the token's `alg` and `kid`, if any.
     pub fn key_in(&self, keys: &PublicKeys) -> Option<PublicKey> {
         keys.find(self.header.alg, self.header.kid.as_deref()).cloned()
     }
 
-    /// Verifies it with a key of the issuer that it names.
+    /// Verifies the token and returns its claims. `key` must belong to the issuer that the token names.
     ///
     /// # Errors
-    /// For the signature first, then for the times, then for the audience.
+    /// Fails if the signature, the validity period or the audience is wrong, checked in that order.
     pub fn verify(
         &self,
         key: &PublicKey,
@@ -84,7 +85,8 @@ fn without_slash(audience: &str) -> &str {
 pub struct IssuedClaims(Value);
 
 impl IssuedClaims {
-    /// The strings of a claim, which may be one string or an array. Values of other types give none.
+    /// Returns the strings in a claim, which may be a string or an array. Other types are ignored. A `scope`
+    /// or `scp` string is split at whitespace.
     pub fn list(&self, name: &str) -> Vec<String> {
         match self.get(name) {
             // Only scopes are split: the role "product owner" must not give the right "owner".
@@ -97,15 +99,15 @@ impl IssuedClaims {
         }
     }
 
-    /// The user that a claim names, by a string or an integer.
+    /// Returns the user id in the claim `name`, which may be a string or an integer.
     ///
     /// # Errors
-    /// When it names none, or the name has control characters.
+    /// Fails if the claim is missing, empty or of another type, or contains control characters.
     pub fn user(&self, name: &str) -> Result<String, TokenError> {
         match self.get(name) {
             Some(Value::String(user)) if is_bad_user(user) => Err(TokenError::BadUser),
             Some(Value::String(user)) if !user.is_empty() => Ok(user.clone()),
-            // Rounding could give two users one name.
+            // Floats are refused, because rounding could give two users the same id.
             Some(Value::Number(number)) if !number.is_f64() => Ok(number.to_string()),
             _ => Err(TokenError::NoUser(name.into())),
         }
@@ -115,7 +117,7 @@ impl IssuedClaims {
         self.get(name).map(|time| time.as_f64().ok_or(TokenError::Malformed)).transpose()
     }
 
-    /// The claim of this name, or else the nested one that its dots lead to.
+    /// Returns the claim `name`. If there is none, treats `name` as a dotted path into nested claims.
     fn get(&self, name: &str) -> Option<&Value> {
         self.0.get(name).or_else(|| name.split('.').try_fold(&self.0, |outer, part| outer.get(part)))
     }

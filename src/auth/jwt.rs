@@ -19,8 +19,8 @@ pub(super) fn encode(claims: &impl Serialize, key: &EncodingKey) -> Result<Strin
     jsonwebtoken::encode(&Header::new(Algorithm::HS256), claims, key)
 }
 
-/// Verifies the signature with `algorithm`: HS256, RS256, ES256 or EdDSA. The caller checks the claims, against its own
-/// clock and by its own rules for audiences.
+/// Verifies the signature with `algorithm` (HS256, RS256, ES256 or EdDSA) and decodes the claims. The caller
+/// must check the validity period and the audience.
 pub(super) fn decode<T: DeserializeOwned>(
     token: &str,
     key: &DecodingKey,
@@ -41,7 +41,7 @@ fn use_ring() {
         verifier_factory: verifier,
         key_utils: KeyUtils::new_unimplemented(),
     };
-    // Fails from the second call on, when it is installed already.
+    // Fails harmlessly if the provider is already installed.
     let _ = RING.install_default();
 }
 

@@ -9,53 +9,54 @@ use jsonwebtoken::{DecodingKey, EncodingKey};
 use parking_lot::RwLock;
 use sha2::Sha256;
 
-/// The fewest bytes that an access key may have: the output size of SHA-256, below which HMAC-SHA256 is weakened.
+/// Minimum length of an access key, in bytes. A key shorter than the SHA-256 output weakens HMAC-SHA256.
 pub const ACCESS_KEY_BYTES_MIN: usize = 32;
 
-/// What `dev` serves with. Everybody knows it, so it is good on loopback only.
+/// The access key of `oncewire dev`. It is publicly known, so it is allowed only on loopback.
 pub const DEVELOPMENT_KEY: &str = "oncewire-development-key-for-loopback-only";
 
-/// The keys that sign and verify access tokens. Copies share them, also after [`AccessKeys::replace`].
+/// The keys that sign and verify access tokens. Clones share the keys, even after [`AccessKeys::replace`].
 ///
-/// The HMAC key is the UTF-8 text of the key as it stands, also where it looks like base64: that is how the official
-/// server SDKs sign. Tokens name no key, so each active key is tried. `Debug` shows no key.
+/// As in the official server SDKs, the HMAC key is the key's UTF-8 text, even if it looks like base64. Tokens
+/// do not identify their key, so each key is tried. `Debug` output omits the keys.
 #[derive(Clone)]
 pub struct AccessKeys(Arc<RwLock<Arc<KeySet>>>);
 
-/// The keys of one moment.
+/// An immutable snapshot of the keys.
 pub(super) struct KeySet {
     signing: EncodingKey,
     primary: DecodingKey,
     secondary: Option<DecodingKey>,
-    /// Both keys, as they sign events.
+    /// One HMAC per key, for signing events.
     events: Vec<Hmac<Sha256>>,
 }
 
-/// Which of the two keys.
+/// Identifies the primary or the secondary access key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KeyName {
     /// The key that signs and verifies.
     Primary,
-    /// The other key while rotating: it verifies only.
+    /// The additional key during rotation. It verifies tokens but does not sign them.
     Secondary,
 }
 
-/// Why a text can't serve as an access key. Never holds the text.
+/// The reason a string is not a valid access key. Never contains the string.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum AccessKeyError {
-    /// Fewer than [`ACCESS_KEY_BYTES_MIN`] bytes.
+    /// The key is shorter than [`ACCESS_KEY_BYTES_MIN`] bytes.
     #[error("the {0} access key is too short: it needs at least {ACCESS_KEY_BYTES_MIN} bytes")]
     TooShort(KeyName),
-    /// A control character, a `;` or an outer blank: a connection string could not carry the key.
+    /// The key has a control character, a `;`, or leading or trailing whitespace, which a connection string
+    /// cannot carry.
     #[error("the {0} access key holds a control character, a semicolon or an outer blank")]
     BadCharacter(KeyName),
 }
 
 impl AccessKeys {
-    /// Takes the text of the primary and, while rotating, of the secondary key.
+    /// Creates the keys from a primary key and, during rotation, a secondary key.
     ///
     /// # Errors
-    /// When a key is too short or could not be written into a connection string.
+    /// Fails if a key is too short or cannot be written in a connection string.
     pub fn new(primary: &str, secondary: Option<&str>) -> Result<Self, AccessKeyError> {
         check(primary, KeyName::Primary)?;
         if let Some(secondary) = secondary {
@@ -64,7 +65,7 @@ impl AccessKeys {
         let keyed = |key: &str| Hmac::new_from_slice(key.as_bytes());
         let keys = std::iter::once(primary).chain(secondary);
         let keys = KeySet {
-            // A key of any length can be used.
+            // Never fails: HMAC accepts keys of any length.
             events: keys.filter_map(|key| keyed(key).ok()).collect(),
             signing: EncodingKey::from_secret(primary.as_bytes()),
             primary: DecodingKey::from_secret(primary.as_bytes()),
@@ -73,23 +74,23 @@ impl AccessKeys {
         Ok(Self(Arc::new(RwLock::new(Arc::new(keys)))))
     }
 
-    /// From now on all copies use the keys of `other`. Both change in one step.
+    /// Atomically replaces both keys with those of `other`, in all clones.
     pub fn replace(&self, other: &Self) {
         let keys = other.current();
         *self.0.write() = keys;
     }
 
-    /// A key that only those have who know this secret. It tells nothing about the secret.
+    /// Derives an access key from `secret`. The key reveals nothing about the secret.
     ///
     /// # Errors
-    /// As for [`AccessKeys::new`].
+    /// Same as [`AccessKeys::new`].
     pub fn derived(secret: &[u8; 32]) -> Result<Self, AccessKeyError> {
         let secret = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, secret);
         Self::new(&HEXLOWER.encode(ring::hmac::sign(&secret, b"oncewire client token key").as_ref()), None)
     }
 
-    /// Signs what event handlers are told about a session (`ce-signature`): the HMAC-SHA256 of its name under each of the
-    /// keys, in hexadecimal. It tells who sends, not what is sent.
+    /// Returns the `ce-signature` header for event handlers: the HMAC-SHA256 of the connection id under each
+    /// key, in hexadecimal. It authenticates the sender, not the event's content.
     pub fn event_signature(&self, connection_id: &str) -> String {
         let keys = self.current();
         let mut signature = String::with_capacity(keys.events.len() * 72);

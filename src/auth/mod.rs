@@ -1,12 +1,10 @@
-//! Keys and tokens: who may connect, and who may resume.
+//! Keys and tokens for authenticating clients and applications, and for resuming sessions.
 //!
-//! Knows: the access keys, the public keys of issuers, JSON web tokens (signing and checking them), the audience that
-//! such a token must name, and the reconnection tokens that this gateway hands to its reliable sessions.
+//! This module holds the access keys and the public keys of identity providers. It signs and verifies JWTs,
+//! checks their audience, and issues reconnection and continuation tokens. It does not interpret roles or
+//! groups. Callers pass in settings, and the time in seconds since the Unix epoch.
 //!
-//! Does not know: what a role or a group is used for, HTTP, configuration, the clock. Time comes in as seconds since
-//! the Unix epoch, settings as plain arguments.
-//!
-//! No error and no `Debug` output of this module holds a key or a token.
+//! Errors and `Debug` output from this module never contain a key or a token.
 
 mod all_claims;
 mod audience;

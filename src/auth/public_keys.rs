@@ -6,10 +6,10 @@ use jsonwebtoken::{Algorithm, DecodingKey};
 use serde::Deserialize;
 use serde_json::Value;
 
-/// The keys of a set that can verify RS256, ES256 or EdDSA.
+/// The keys in a JSON web key set that can verify RS256, ES256 or EdDSA.
 pub struct PublicKeys(Vec<PublicKey>);
 
-/// One key. It verifies one algorithm, whatever a token says.
+/// A public key, bound to one algorithm regardless of what a token's header says.
 #[derive(Clone)]
 pub struct PublicKey {
     id: Option<String>,
@@ -18,21 +18,23 @@ pub struct PublicKey {
 }
 
 impl PublicKeys {
-    /// Reads a key set; none if this is not one. Skips keys of other kinds or for other uses, and broken ones.
+    /// Parses a JSON web key set, or returns `None` if `json` is not one. Skips keys that are malformed, of
+    /// an unsupported type, or not meant for verifying signatures.
     pub fn parse(json: &[u8]) -> Option<Self> {
         let set: Value = serde_json::from_slice(json).ok()?;
         let keys = set.get("keys")?.as_array()?;
         Some(Self(keys.iter().filter_map(|key| Jwk::deserialize(key).ok()?.usable()).collect()))
     }
 
-    /// The `kid` of each key, sorted. It is empty for a key that has none.
+    /// Returns the `kid` of each key, sorted. A key without a `kid` yields an empty string.
     pub fn ids(&self) -> Vec<&str> {
         let mut ids: Vec<_> = self.0.iter().map(|key| key.id.as_deref().unwrap_or_default()).collect();
         ids.sort_unstable();
         ids
     }
 
-    /// Without an id only one key may fit, so that no token costs more than one verification.
+    /// Returns the key with this algorithm and id. Without an id, exactly one key must have the algorithm, so
+    /// that a token never costs more than one verification.
     pub(super) fn find(&self, algorithm: Algorithm, id: Option<&str>) -> Option<&PublicKey> {
         let mut fitting = self.0.iter().filter(|key| key.algorithm == algorithm);
         match id {
@@ -76,7 +78,8 @@ impl Jwk {
     }
 }
 
-/// Some providers pad the text, or put a zero byte first as Java does. `ring` refuses a leading zero.
+/// Decodes a base64url integer. Strips the padding and the leading zero bytes that some providers add (Java
+/// does the latter), because `ring` rejects leading zeros.
 fn number(base64: &str) -> Option<Vec<u8>> {
     let bytes = URL_SAFE_NO_PAD.decode(base64.trim_end_matches('=')).ok()?;
     Some(bytes.into_iter().skip_while(|byte| *byte == 0).collect())

@@ -1,4 +1,4 @@
-//! Reconnection tokens: the proof that a socket may resume a session.
+//! Reconnection tokens, which prove that a client may resume a session.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -8,15 +8,15 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use hmac::{Hmac, Mac};
 use sha2::Sha256;
 
-/// How long a reconnection token is good: 365 days.
+/// Lifetime of a reconnection token, in seconds: 365 days.
 ///
-/// A session gets its token once, when it opens, so this bounds how long a session may live and still resume after a
-/// drop; the protocol asks for a week. A longer time costs nothing: the token is worthless once its session has
-/// ended or its log has got another epoch.
+/// A session gets its token once, when it opens, so an older session cannot resume. The protocol requires a
+/// week. A longer lifetime is harmless, because the token is useless once its session ends or the log's epoch
+/// changes.
 pub const RECONNECTION_TOKEN_VALIDITY_SECONDS: u64 = 365 * 24 * 60 * 60;
 
 const VERSION: u8 = 1;
-/// Keeps these codes apart from anything else that might ever be keyed with the same secret.
+/// Domain separator, to distinguish these MACs from others that use the same secret.
 const DOMAIN: &[u8] = b"oncewire reconnection token";
 const EXPIRY_BYTES: usize = 8;
 const MAC_BYTES: usize = 32;
@@ -24,28 +24,30 @@ const TOKEN_BYTES: usize = 1 + EXPIRY_BYTES + MAC_BYTES;
 
 /// Issues and verifies reconnection tokens.
 ///
-/// A token is bound to its hub, its session and the epoch of the hub's log. It may be used any number of times. The
-/// secret must be random, must not be one of the access keys, and must live as long as the log: rotating an access
-/// key then cuts nobody off, and a restart over a durable log keeps the tokens good. `Debug` shows no secret.
+/// A token is bound to its hub, its session and the epoch of the hub's log, and may be used any number of
+/// times. The secret must be random, differ from the access keys, and last as long as the log. Tokens then
+/// stay valid across key rotation, and across restarts with a durable log. `Debug` output omits the secret.
 ///
 /// ```text
 /// token (base64, URL-safe, unpadded):  version u8 | expiry u64, Unix seconds | code 32 bytes
 /// code = HMAC-SHA256(secret, domain | version | expiry | epoch u128 | hub length u64 | hub | connection id)
 /// ```
-/// Integers are big-endian; every part but the last has a fixed or a written length, so no two inputs share a code.
+/// Integers are big-endian. Every part except the last has a fixed or explicit length, so the MAC input is
+/// unambiguous.
 #[derive(Clone)]
 pub struct ReconnectionTokens {
     keyed: Hmac<Sha256>,
 }
 
-/// Why a reconnection token was refused.
+/// The reason a reconnection token was refused.
 ///
-/// Every variant is a definite refusal, which no later attempt with the same token can change: the client gets 101
-/// and then close code 1008. What can't be decided yet (a log whose epoch is still unknown) must be answered with 503
-/// before a token is verified at all. So must a mismatch while the gateways of a cluster have different secrets.
+/// Every variant is final: the client gets HTTP 101 and then close code 1008. If the outcome cannot be
+/// decided yet, as when the log's epoch is still unknown, the caller must respond with 503 without verifying
+/// the token. It must also respond with 503 to a mismatch while the gateways of a cluster have different
+/// secrets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ReconnectionError {
-    /// Not a token of a format that this gateway has ever issued.
+    /// The token is not in a format that this gateway has ever issued.
     #[error("the reconnection token is malformed")]
     Malformed,
     /// Forged, or issued for another hub, session or log epoch, or under another secret.
@@ -57,15 +59,15 @@ pub enum ReconnectionError {
 }
 
 impl ReconnectionTokens {
-    /// Takes the secret, which must be random.
+    /// Creates an issuer from `secret`, which must be random.
     pub fn new(secret: [u8; 32]) -> Self {
-        // A key no longer than the hash's block (64 bytes for SHA-256) is padded with zeros by HMAC itself.
+        // HMAC pads a short key with zeros to the block size (64 bytes), so padding it here changes nothing.
         let mut block = hmac::digest::Key::<Hmac<Sha256>>::default();
         block[..secret.len()].copy_from_slice(&secret);
         Self { keyed: hmac::digest::KeyInit::new(&block) }
     }
 
-    /// Tells secrets apart. It gives away no more than a token does.
+    /// Returns a fingerprint for comparing secrets. It reveals no more about the secret than a token does.
     pub fn fingerprint(&self) -> u64 {
         let code = self.keyed.clone().chain_update(b"oncewire fingerprint").finalize().into_bytes();
         u64::from_be_bytes(std::array::from_fn(|at| code[at]))
@@ -83,7 +85,7 @@ impl ReconnectionTokens {
         u32::from_be_bytes(std::array::from_fn(|at| code[at]))
     }
 
-    /// A token for the session `connection_id` of `hub`, whose log has the epoch `log_epoch`.
+    /// Issues a token for the session `connection_id` in `hub`, whose log has the epoch `log_epoch`.
     pub fn issue(&self, hub: &str, connection_id: &str, log_epoch: u128, now_unix_seconds: u64) -> String {
         let expiry = now_unix_seconds.saturating_add(RECONNECTION_TOKEN_VALIDITY_SECONDS);
         let mut token = Vec::with_capacity(TOKEN_BYTES);
@@ -93,10 +95,10 @@ impl ReconnectionTokens {
         URL_SAFE_NO_PAD.encode(token)
     }
 
-    /// Checks that `token` was issued for this session, in constant time as far as the secret is concerned.
+    /// Verifies that `token` was issued for this session. The MAC is compared in constant time.
     ///
     /// # Errors
-    /// Each is definite, see [`ReconnectionError`].
+    /// Fails if the token is malformed, mismatched or expired. All are final; see [`ReconnectionError`].
     pub fn verify(
         &self,
         token: &str,
@@ -240,8 +242,8 @@ mod tests {
         assert!(token.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'_'), "{token}");
     }
 
-    /// Sessions outlive the process and its version: what was once issued must stay good. (The value was computed
-    /// from the layout with another HMAC implementation.)
+    /// Sessions survive restarts and upgrades, so issued tokens must stay valid. The expected value was
+    /// computed from the documented layout with another HMAC implementation.
     #[test]
     fn the_encoding_is_fixed() {
         let secret: [u8; 32] = std::array::from_fn(|i| i as u8);

@@ -1,5 +1,5 @@
-//! What is told of access tokens that are refused: a count for each, and a warning for each episode that is likely a fault
-//! of the deployment rather than of one client.
+//! Counts refused access tokens, and logs a throttled warning if the likely cause is a misconfigured
+//! deployment rather than a single client.
 
 use std::fmt::Display;
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use std::time::Instant;
 use super::TokenError;
 use crate::telemetry::{Counters, Episode, TokenRefusal};
 
-/// The refusals at one door: that of clients, or that of the application.
+/// Reports the tokens refused at one endpoint: the client endpoint or the REST API.
 pub struct TokenRefusals {
     counters: Arc<Counters>,
     door: &'static str,
@@ -17,15 +17,15 @@ pub struct TokenRefusals {
 }
 
 impl TokenRefusals {
-    /// None yet. `door` is what the tokens are for.
+    /// Creates a reporter. `door` names the endpoint in log lines.
     pub fn new(door: &'static str, counters: Arc<Counters>) -> Self {
         let other_key = Episode::new("access tokens are signed with another access key", door);
         let other_audience = Episode::new("access tokens are for another URL", door);
         Self { counters, door, other_key, other_audience }
     }
 
-    /// Takes note of a refusal; without an error there was no token. `of` says what was asked for. The caller writes the line
-    /// of the request itself.
+    /// Records a refusal. `error` is `None` if the request had no token, and `of` describes the request in
+    /// warnings. The caller logs the request itself.
     pub fn tell(&self, error: Option<&TokenError>, of: &dyn Display) {
         self.counters.tokens_refused.count(error.map_or(TokenRefusal::Missing, TokenRefusal::from));
         let (door, now) = (self.door, Instant::now());

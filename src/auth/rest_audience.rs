@@ -1,34 +1,35 @@
-//! The audience of an application's token: the URL of the one request that it was made for.
+//! The audience of an application's token: the URL of the REST request that it was created for.
 
 use url::Url;
 
 use super::url_parts::{dialled, segments};
 use super::wanted::{Wanted, bases};
 
-/// What the `aud` of a token for the data-plane REST API is compared with.
+/// The request details that the `aud` claim of a data-plane REST token is checked against.
 #[derive(Debug, Clone, Copy)]
 pub struct RestAudience<'a> {
-    /// The gateway's public base URLs, each perhaps with a path prefix. Their scheme counts for nothing: a proxy may have
-    /// another one than applications dial.
+    /// The gateway's public base URLs, each with an optional path prefix. The scheme is ignored, because a
+    /// proxy may use a different one than applications do.
     pub public_urls: &'a [Url],
-    /// The `Host` header: host and perhaps port, as the application dialled them. It counts only where there are no public
-    /// URLs.
+    /// The request's `Host` header, with an optional port. Used only if `public_urls` is empty.
     pub host: Option<&'a str>,
-    /// The path of the request as it was sent, without a public URL's prefix.
+    /// The request path as sent, without the public URL's prefix.
     pub path: &'a str,
-    /// Which of its segments, counted from 0, are names of groups, users and connections: their case counts.
+    /// Zero-based indexes of the path segments that are group, user or connection names. These are
+    /// case-sensitive.
     pub names_at: &'a [usize],
 }
 
 impl RestAudience<'_> {
-    /// Whether a token for this audience is good for the request: an `http`, `https`, `ws` or `wss` URL of this path on one
-    /// of the public hosts behind its prefix, or where there are none on the dialled one.
+    /// Returns true if a token with this audience is valid for the request.
     ///
-    /// SDKs and proxies encode differently what the token names and what they send, and differ in case and in default
-    /// ports. So hosts are compared with default ports left out, and paths by their segments, each decoded once, an empty
-    /// tail left out: names letter by letter, since a token for the group `A` must not open `a`, all others without
-    /// regard to case. A query and a fragment count for nothing. The path is not normalised further: a connection may be
-    /// named `..`.
+    /// The audience must be an `http`, `https`, `ws` or `wss` URL made of a public URL's host and prefix
+    /// followed by the request path. Without public URLs, the `Host` header is used instead.
+    ///
+    /// SDKs and proxies differ in percent-encoding, case and default ports. The comparison therefore decodes
+    /// each path segment once, and ignores default ports, a trailing slash, the query and the fragment. Names
+    /// are case-sensitive, because a token for group `A` must not grant access to group `a`; other segments
+    /// are not. The path is not normalised further, because a connection may be named `..`.
     pub(super) fn accepts(&self, audience: &str) -> bool {
         let Some((scheme, rest)) = audience.split_once("://") else { return false };
         let path_at = rest.find(['/', '?', '#']).unwrap_or(rest.len());
@@ -53,7 +54,7 @@ impl RestAudience<'_> {
         is_dialled && are_alike(&named, &asked, self.names_at)
     }
 
-    /// The URLs of this request that are accepted. Their scheme counts for nothing.
+    /// Returns the accepted URLs for this request, for error messages. Their scheme need not match.
     pub(super) fn wanted(&self) -> Wanted {
         let dialled = || self.host.and_then(|host| dialled("http", host));
         let base = |url: Url| url.as_str().trim_end_matches('/').to_owned();
@@ -61,7 +62,7 @@ impl RestAudience<'_> {
     }
 }
 
-/// Whether segments are the same but for the case of those that are no names.
+/// Returns true if the paths are equal, ignoring case except in the segments listed in `names_at`.
 fn are_alike(named: &[String], asked: &[String], names_at: &[usize]) -> bool {
     let is_alike = |(at, (named, asked)): (usize, (&String, &String))| {
         named == asked || !names_at.contains(&at) && named.to_lowercase() == asked.to_lowercase()

@@ -1,17 +1,17 @@
-//! Parts of URLs as tokens, headers and applications spell them.
+//! URL parsing helpers for audience checks.
 
 use percent_encoding::percent_decode_str;
 use url::Url;
 
-/// The URL of an authority alone, such as a `Host` header names it, with an `http`, `https`, `ws` or `wss` scheme; none if
-/// the authority is more than a host and perhaps a port.
+/// Builds a URL from a scheme and an authority, such as a `Host` header. Returns `None` unless the scheme is
+/// `http`, `https`, `ws` or `wss`, and the authority is just a host with an optional port.
 pub fn dialled(scheme: &str, authority: &str) -> Option<Url> {
     let is_known = ["http", "https", "ws", "wss"].iter().any(|known| scheme.eq_ignore_ascii_case(known));
     let is_plain = is_known && !authority.is_empty() && !authority.contains(['/', '?', '#', '@', '\\']);
     is_plain.then(|| Url::parse(&format!("{scheme}://{authority}/")).ok())?
 }
 
-/// The URL at which clients find a hub: `{base}/client/hubs/{hub}`; none if nothing can stand behind the base.
+/// Returns a hub's client endpoint, `{base}/client/hubs/{hub}`, or `None` if `base` cannot have a path.
 pub(super) fn client_endpoint(base: &Url, hub: &str) -> Option<Url> {
     let mut url = base.clone();
     url.set_query(None);
@@ -20,7 +20,8 @@ pub(super) fn client_endpoint(base: &Url, hub: &str) -> Option<Url> {
     Some(url)
 }
 
-/// The segments of a path without its first slash, each decoded once, without an empty tail; none for malformed UTF-8.
+/// Splits a path into percent-decoded segments, ignoring a trailing slash. `path` must not include the
+/// leading slash. Returns `None` for invalid UTF-8.
 pub(super) fn segments(path: &str) -> Option<Vec<String>> {
     let decode = |segment| Some(percent_decode_str(segment).decode_utf8().ok()?.into_owned());
     let mut segments: Vec<String> = path.split('/').map(decode).collect::<Option<_>>()?;

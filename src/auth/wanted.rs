@@ -1,19 +1,19 @@
-//! The URL that a token should have been for, as whoever brought another one is told.
+//! Formats the expected audience for the error about a token with the wrong `aud`.
 
 use std::fmt;
 
 use url::Url;
 
-/// So much of the URLs is told.
+/// Length at which the list of URLs is truncated.
 const CHARS_MAX: usize = 512;
 
-/// The URLs of which the `aud` of a token has to name one, with "or" between them: printable ASCII, at most so long that it
-/// can stand in a line of the log.
+/// The URLs accepted as a token's `aud`, joined with "or". The text is printable ASCII and short enough for a
+/// log line.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Wanted(Box<str>);
 
 impl Wanted {
-    /// None of the URLs may have a query or a user.
+    /// Joins, escapes and truncates `urls`. They must not contain a query or credentials.
     pub(super) fn one_of(urls: impl Iterator<Item = String>) -> Self {
         let mut text = String::new();
         for url in urls {
@@ -45,7 +45,7 @@ impl fmt::Display for Wanted {
     }
 }
 
-/// The bases at which a gateway is reached: its public URLs, or else, where there are none, the one that was dialled.
+/// Returns the gateway's base URLs: its public URLs or, if there are none, the URL from `dialled`.
 pub(super) fn bases<'a>(
     public_urls: &'a [Url],
     dialled: impl FnOnce() -> Option<Url>,

@@ -1,11 +1,11 @@
-//! Addresses that are named one by one or as a network.
+//! IP address ranges in CIDR notation.
 
 use std::net::IpAddr;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize, Serializer};
 
-/// One address, or all of a network.
+/// A single IP address or a network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
 pub struct AddressRange {
@@ -13,18 +13,18 @@ pub struct AddressRange {
     prefix_bits: u32,
 }
 
-/// That a text is neither an address nor a network.
+/// The error for a string that is neither an IP address nor a network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("it must be an address or a network, such as 192.0.2.1, 10.0.0.0/8 or 2001:db8::/32")]
 pub struct BadAddressRange;
 
 impl AddressRange {
-    /// Whether it holds every address of its family.
+    /// Returns true if the range contains every address of its family.
     pub fn is_everybody(&self) -> bool {
         self.prefix_bits == 0
     }
 
-    /// Whether an address is among them.
+    /// Returns true if the range contains `address`. An IPv4-mapped IPv6 address counts as IPv4.
     pub fn contains(&self, address: IpAddr) -> bool {
         let common_bits = match (self.network, address.to_canonical()) {
             (IpAddr::V4(network), IpAddr::V4(address)) => {

@@ -1,4 +1,4 @@
-//! Addresses and URLs as people write them, and where a configuration listens and is reached.
+//! Parses listen addresses and public URLs, and derives a gateway's addresses from its configuration.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
 
@@ -8,41 +8,41 @@ use url::{Host, Url};
 
 use super::{Config, Scheme};
 
-/// One of the places to listen at, as people know it.
+/// A listener's configuration key and flag, for use in messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Listener {
-    /// The key of its address.
+    /// The configuration key for the listener's address.
     pub key: &'static str,
     /// The flag that sets the key.
     pub flag: &'static str,
 }
 
 impl Listener {
-    /// Plain http.
+    /// The plain HTTP listener.
     pub const HTTP: Self = Self { key: "listen", flag: "--listen" };
-    /// https.
+    /// The HTTPS listener.
     pub const HTTPS: Self = Self { key: "tls_listen", flag: "--tls-listen" };
-    /// The operator's own.
+    /// The admin listener.
     pub const ADMIN: Self = Self { key: "admin_listen", flag: "--admin-listen" };
 }
 
 impl Config {
-    /// Whether https is served.
+    /// Returns true if HTTPS is enabled.
     pub fn is_tls_on(&self) -> bool {
         self.tls_cert.is_some() || self.tls_self_signed
     }
 
-    /// Where plain http is served, if at all.
+    /// Returns the address of the plain HTTP listener, if it is enabled.
     pub fn http_address(&self) -> Option<SocketAddr> {
         self.listen.or((!self.is_tls_on()).then_some(self.default_listen))
     }
 
-    /// Where https is served, if at all.
+    /// Returns the address of the HTTPS listener, if it is enabled.
     pub fn https_address(&self) -> Option<SocketAddr> {
         self.is_tls_on().then_some(self.tls_listen)
     }
 
-    /// The listeners for http, https and the operator, each with its address, if it is there.
+    /// Returns the HTTP, HTTPS and admin listeners, each with its address if it is enabled.
     pub fn listeners(&self) -> [(Listener, Option<SocketAddr>); 3] {
         [
             (Listener::HTTP, self.http_address()),
@@ -51,8 +51,8 @@ impl Config {
         ]
     }
 
-    /// The URL under which this gateway is told to clients: the first public URL; else, given an address that it listens on
-    /// and what it serves there, that address, with a wildcard address loopback.
+    /// Returns the URL to advertise to clients: the first public URL, or else one built from a listener's
+    /// `scheme` and `local` address. A wildcard address becomes loopback.
     pub fn endpoint(&self, scheme: Scheme, local: SocketAddr) -> String {
         match self.public_urls.first() {
             Some(url) => trimmed(url),
@@ -60,8 +60,8 @@ impl Config {
         }
     }
 
-    /// The host under which clients know this gateway, without a port: that of the first public URL, or else of the address
-    /// that it listens on; with a wildcard address loopback.
+    /// Returns the host that clients use, without a port: that of the first public URL, or else the listen
+    /// address. A wildcard address becomes loopback.
     pub fn public_host(&self) -> String {
         if let Some(host) = self.public_urls.first().and_then(Url::host_str) {
             return host.to_owned();
@@ -74,7 +74,8 @@ impl Config {
     }
 }
 
-/// The address at which the machine itself finds what listens on this one.
+/// Returns the address for reaching a listener on `ip` from this machine: loopback if `ip` is a wildcard, or
+/// else `ip` itself.
 pub fn reachable(ip: IpAddr) -> IpAddr {
     match ip {
         IpAddr::V4(any) if any.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
@@ -83,53 +84,53 @@ pub fn reachable(ip: IpAddr) -> IpAddr {
     }
 }
 
-/// A base URL without its trailing slash, as connection strings have it.
+/// Formats a base URL without its trailing slash, as in connection strings.
 fn trimmed(url: &Url) -> String {
     url.as_str().trim_end_matches('/').to_owned()
 }
 
-/// Whether not both can be listened on, since one takes what the other wants.
+/// Returns true if the two addresses cannot be bound at the same time.
 pub(super) fn are_in_conflict(a: SocketAddr, b: SocketAddr) -> bool {
     let has_all = a.ip().is_unspecified() || b.ip().is_unspecified();
     a.port() == b.port() && a.port() != 0 && (a.ip() == b.ip() || a.is_ipv4() == b.is_ipv4() && has_all)
 }
 
-/// Why nothing can be listened on.
+/// An error from parsing a listen address.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BadListenAddress {
-    /// No address and port.
+    /// The string is not of the form `host:port`.
     #[error(
         "{0:?} is no address with a port, such as 127.0.0.1:7080, localhost:7080, or 0.0.0.0:7080 for all of this machine"
     )]
     Malformed(String),
-    /// A name that nobody knows.
+    /// The host name does not resolve.
     #[error("{0:?} can't be listened on: no address is known for that name")]
     UnknownName(String),
 }
 
-/// Why a text is no public URL.
+/// An error from parsing a public URL.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BadPublicUrl {
-    /// A host without a scheme in front.
+    /// The string is a host without a scheme.
     #[error("{text:?} does not say http or https: write {scheme}://{text}")]
     NoScheme {
-        /// What was written.
+        /// The string as given.
         text: String,
-        /// Which one is likely meant: nobody needs TLS on one machine.
+        /// The suggested scheme: `http` for loopback, or else `https`.
         scheme: &'static str,
     },
-    /// The URL that clients dial, instead of the one that they are told.
+    /// The URL uses `ws` or `wss` instead of `http` or `https`.
     #[error("a public URL is told with http or https, not with ws or wss, such as https://chat.example.com")]
     OfWebSocket,
-    /// Nothing like it. The text is not shown: it may hold a password.
+    /// The string is not an HTTP URL. It is left out of the message, because it may contain a password.
     #[error("it is no http or https URL, such as https://chat.example.com")]
     Malformed,
 }
 
-/// Reads an address and a port. In place of the address a name may stand; `localhost` is 127.0.0.1.
+/// Parses `host:port`, where the host is an IP address or a name. `localhost` always means 127.0.0.1.
 ///
 /// # Errors
-/// When there is no port, or nobody knows the name.
+/// Fails if the string is malformed or the name does not resolve.
 pub fn listen_address(text: &str) -> Result<SocketAddr, BadListenAddress> {
     if let Ok(address) = text.parse() {
         return Ok(address);
@@ -148,15 +149,15 @@ pub fn listen_address(text: &str) -> Result<SocketAddr, BadListenAddress> {
     known.ok_or_else(|| BadListenAddress::UnknownName(name.to_owned()))
 }
 
-/// Reads a public URL as far as its scheme; [`Config::from_toml`] checks the rest of it.
+/// Parses a public URL and checks its scheme. [`Config::from_toml`] checks the rest.
 ///
 /// # Errors
-/// When it is no `http` or `https` URL; says what is missing.
+/// Fails if the string is not an `http` or `https` URL.
 pub fn public_url(text: &str) -> Result<Url, BadPublicUrl> {
     match Url::parse(text) {
         Ok(url) if matches!(url.scheme(), "http" | "https") => return Ok(url),
         Ok(url) if matches!(url.scheme(), "ws" | "wss") => return Err(BadPublicUrl::OfWebSocket),
-        // `chat.example.com:8443` looks like a URL of a scheme that is called so.
+        // `chat.example.com:8443` parses as a URL with the scheme `chat.example.com`.
         Ok(_) | Err(_) => {}
     }
     let completed = Url::parse(&format!("https://{text}"));
@@ -171,7 +172,7 @@ pub fn public_url(text: &str) -> Result<Url, BadPublicUrl> {
     }
 }
 
-/// Whether the host of the URL is this machine, whatever it is connected to.
+/// Returns true if the URL's host is a loopback address, `localhost`, or a subdomain of `localhost`.
 pub fn is_loopback(url: &Url) -> bool {
     match url.host() {
         Some(Host::Ipv4(ip)) => ip.is_loopback(),
@@ -181,19 +182,19 @@ pub fn is_loopback(url: &Url) -> bool {
     }
 }
 
-/// For a key that may be missing.
+/// Deserializes the listen address of an optional key.
 pub(super) fn optional_listen<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Option<SocketAddr>, D::Error> {
     listen(deserializer).map(Some)
 }
 
-/// For a key that has a default.
+/// Deserializes a listen address.
 pub(super) fn listen<'de, D: Deserializer<'de>>(deserializer: D) -> Result<SocketAddr, D::Error> {
     listen_address(&String::deserialize(deserializer)?).map_err(D::Error::custom)
 }
 
-/// For a list.
+/// Deserializes a list of public URLs.
 pub(super) fn public_urls<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Url>, D::Error> {
     let texts = Vec::<String>::deserialize(deserializer)?;
     texts.iter().map(|text| public_url(text).map_err(D::Error::custom)).collect()
@@ -232,7 +233,7 @@ mod tests {
             assert_eq!(error, BadListenAddress::Malformed(bad.to_owned()));
             assert!(error.to_string().contains("127.0.0.1:7080"), "{error}");
         }
-        // This ending is kept for names that nobody has.
+        // The `.invalid` domain is reserved and never resolves.
         let error = listen_address("nowhere.invalid:80").unwrap_err();
         assert!(
             matches!(&error, BadListenAddress::UnknownName(name) if name == "nowhere.invalid"),

@@ -1,32 +1,33 @@
-//! The rules for [`Config::admin_key`].
+//! Validation of [`Config::admin_key`].
 
 use super::Config;
 
-/// The admin key of `oncewire dev`. Everybody knows it, so the admin API does not ask for it, and answers on loopback only.
+/// The admin key of `oncewire dev`. It is publicly known, so with this key the admin API skips authentication
+/// and serves only on loopback.
 pub const DEVELOPMENT_ADMIN_KEY: &str = "oncewire-development-admin-key-for-loopback-only";
-/// Where `oncewire dev` serves the admin page, and `oncewire top` looks by default.
+/// The default admin port of `oncewire dev` and `oncewire top`.
 pub const DEVELOPMENT_ADMIN_PORT: u16 = 7081;
-/// A shorter key could be guessed, in bytes.
+/// Minimum length of the admin key, in bytes, so that it cannot be guessed.
 const ADMIN_KEY_BYTES_MIN: usize = 32;
 
-/// Why `admin_key` was refused.
+/// The reason `admin_key` was refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum AdminKeyError {
-    /// It is too short, or does not fit into an HTTP header.
+    /// The key is too short, or has characters other than visible ASCII.
     #[error(
         "admin_key needs at least {ADMIN_KEY_BYTES_MIN} ASCII letters, digits or signs, without blanks: make one with \
          openssl rand -base64 48"
     )]
     Malformed,
-    /// It travels in the clear, so it must not be able to sign tokens.
+    /// The key equals an access key. It is sent unencrypted, so it must not be able to sign tokens.
     #[error("admin_key is the same as an access key: make one of its own with openssl rand -base64 48")]
     IsAccessKey,
-    /// Nothing would use it.
+    /// `admin_listen` is not set, so the key would be unused.
     #[error(
         "admin_key is set and admin_listen is not: the admin page needs both (--admin-listen 127.0.0.1:7081)"
     )]
     NoListener,
-    /// It is [`DEVELOPMENT_ADMIN_KEY`], on an address that others can reach.
+    /// The key is [`DEVELOPMENT_ADMIN_KEY`], and the admin listener is not on loopback.
     #[error("admin_listen must be a loopback address: everybody knows the admin key of oncewire dev")]
     Public,
 }

@@ -1,4 +1,4 @@
-//! The keys of a gateway in a cluster: which go together, and their defaults. [`Config`] documents each of them.
+//! Validation and defaults for the cluster settings. [`Config`] documents each key.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -11,14 +11,16 @@ use super::{Config, Secret, Store};
 const RECONNECTION_SECRET_BYTES_MIN: usize = 32;
 const PREFIX_BYTES_MAX: usize = 32;
 const DEFAULT_DRAIN_SECONDS: u64 = 20;
-/// Before this a gateway can't tell an isolation from an election.
+/// In less time than this, a gateway cannot distinguish isolation from a NATS leader election.
 pub(super) const ISOLATION_CLOSE_SECONDS_MIN: u64 = 12;
-/// The part of the retention that the clients of an isolated gateway are left to find another one.
+/// The part of the session retention time reserved for an isolated gateway's clients to find another gateway.
 const DEFAULT_ESCAPE_SECONDS: u64 = 20;
-/// Hubs of a cluster, unless [`Config::hubs_max`] is set. Each is a stream with elections of its own, and is never closed.
+/// Default for [`Config::hubs_max`] in a cluster. Each hub is a NATS stream with its own leader elections,
+/// and is never closed.
 const DEFAULT_CLUSTER_HUBS_MAX: usize = 256;
 
-/// What the command line and the environment say about the cluster. A list that is not empty replaces the file's.
+/// Cluster settings from the command line and the environment. A non-empty list replaces the list in the
+/// file.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ClusterOverrides {
     /// See [`Config::node_name`].
@@ -49,34 +51,34 @@ pub struct ClusterOverrides {
     pub drain_seconds: Option<u64>,
 }
 
-/// Why the keys of a cluster were refused. No message repeats a URL: it may hold a password.
+/// An error in the cluster settings. Messages never quote a URL, because it may contain a password.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ClusterConfigError {
-    /// No server is named.
+    /// `nats_urls` is empty.
     #[error("the nats store needs nats_urls (--nats-url), such as nats://n1:4222: name every server")]
     NoServers,
-    /// Servers are named, and another store is used.
+    /// `nats_urls` is set, but the store is not `nats`.
     #[error(
         "nats_urls is set, but store is not \"nats\", so this gateway would share nothing: set store = \"nats\" \
          (--store nats), or remove nats_urls"
     )]
     OtherStore,
-    /// A server's URL can't be used.
+    /// A URL in `nats_urls` is invalid.
     #[error(
         "nats_urls: each must look like nats://host:4222 or tls://host:4222; a user and a password go into nats_user and \
          nats_password"
     )]
     BadServerUrl,
-    /// The URL of a server's monitoring port can't be used.
+    /// A URL in `nats_monitor_urls` is invalid.
     #[error("nats_monitor_urls: each must look like http://host:8222")]
     BadMonitorUrl,
-    /// The ways to log in are mixed, or one is incomplete.
+    /// A credentials file is combined with a user or password, or only one of user and password is set.
     #[error("log in to NATS either with nats_credentials, or with both nats_user and nats_password")]
     BadLogin,
-    /// An even number of replicas, or more than NATS keeps.
+    /// `nats_replicas` is not 1, 3 or 5.
     #[error("nats_replicas must be 3 or 5, or 1 with allow_single_replica")]
     BadReplicas,
-    /// One replica, without the operator's consent.
+    /// `nats_replicas` is 1 without `allow_single_replica`.
     #[error(
         "with nats_replicas = 1 the loss of one NATS server loses acknowledged messages: use 3, or accept that with \
          allow_single_replica = true (--allow-single-replica)"
@@ -90,18 +92,18 @@ pub enum ClusterConfigError {
          (--allow-unchecked-sync)"
     )]
     UncheckedSync,
-    /// The prefix can't be part of subjects and stream names.
+    /// `nats_prefix` is not valid in subjects and stream names.
     #[error("nats_prefix must be 1 to {PREFIX_BYTES_MAX} of the letters a to z and the digits 0 to 9")]
     BadPrefix,
-    /// The node's name, or the host's in its place, can't be used.
+    /// `node_name`, or the host name that is its default, is invalid.
     #[error("node_name (--node-name, by default the host's name): {0}")]
     BadNodeName(#[from] NodeNameError),
-    /// This key asks for a durability.
+    /// A durability is set, which the NATS store does not support. Contains the key.
     #[error(
         "{0} does not go with the nats store, where a majority of the servers syncs every record: remove it"
     )]
     Durability(String),
-    /// The secret could be guessed.
+    /// `reconnection_secret` is too short.
     #[error(
         "reconnection_secret must have at least {RECONNECTION_SECRET_BYTES_MIN} bytes: make one with openssl rand -base64 48"
     )]
@@ -133,19 +135,23 @@ impl ClusterOverrides {
 }
 
 impl Config {
-    /// This gateway's name in its cluster. None if it is in none, or the name is one that [`Config::load`] refuses.
+    /// Returns this gateway's node name, or `None` outside a cluster or if the name is invalid.
+    /// [`Config::load`] refuses invalid names.
     pub fn node(&self) -> Option<NodeName> {
         self.name_of_node().ok().filter(|_| self.store == Store::Nats)
     }
 
-    /// [`Config::drain_seconds`], or its default.
+    /// Returns [`Config::drain_seconds`] or its default.
     pub fn drain(&self) -> Duration {
         let default = if self.store == Store::Nats { DEFAULT_DRAIN_SECONDS } else { 0 };
         Duration::from_secs(self.drain_seconds.unwrap_or(default))
     }
 
-    /// From when until when an isolated gateway sends clients away, in seconds: [`Config::isolation_close_seconds`] or its
-    /// default, and the longest retention of any hub.
+    /// Returns the start and end of the period in which an isolated gateway disconnects its clients, in
+    /// seconds.
+    ///
+    /// The start is [`Config::isolation_close_seconds`] or its default. The end is the longest session
+    /// retention of any hub.
     pub fn evacuation_seconds(&self) -> (u64, u64) {
         let general = self.session_retention_seconds;
         let of_hubs = || self.hubs.values().filter_map(|own| own.session_retention_seconds);
@@ -154,7 +160,7 @@ impl Config {
         (close, of_hubs().fold(general, u64::max))
     }
 
-    /// [`Config::hubs_max`], or its default in a cluster.
+    /// Returns [`Config::hubs_max`] or its default for a cluster.
     pub fn cluster_hubs_max(&self) -> usize {
         self.hubs_max.unwrap_or(DEFAULT_CLUSTER_HUBS_MAX)
     }

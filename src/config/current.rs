@@ -1,4 +1,4 @@
-//! The configuration in force, and which keys a running gateway can change.
+//! The active configuration, and the keys that can be reloaded without a restart.
 
 use std::sync::Arc;
 
@@ -6,40 +6,41 @@ use tokio::sync::watch;
 
 use super::{Config, ConfigError, HubOverrides};
 
-/// The configuration in force: that of the start, with the newest values of the keys that reload. Copies share it.
+/// The active configuration: the startup configuration with the latest values of the reloadable keys. Clones
+/// share it.
 #[derive(Debug, Clone)]
 pub struct Current(watch::Sender<Arc<Config>>);
 
 impl Current {
-    /// Begins with the configuration of the start.
+    /// Creates a handle holding the startup configuration.
     pub fn new(config: Arc<Config>) -> Self {
         Self(watch::Sender::new(config))
     }
 
-    /// What is in force now. Take it anew for each request.
+    /// Returns the active configuration. Call this for each request instead of caching the result.
     pub fn get(&self) -> Arc<Config> {
         Arc::clone(&self.0.borrow())
     }
 
-    /// Tells of each reload.
+    /// Returns a receiver that is notified of each reload.
     pub fn subscribe(&self) -> watch::Receiver<Arc<Config>> {
         self.0.subscribe()
     }
 
-    /// Puts [`Reload::config`] in force.
+    /// Makes `config` the active configuration. It should come from [`Reload::config`].
     pub fn set(&self, config: Config) {
         self.0.send_replace(Arc::new(config));
     }
 }
 
-/// What a running gateway makes of a changed configuration.
+/// The result of applying a changed configuration to a running gateway.
 #[derive(Debug)]
 pub struct Reload {
-    /// What is in force afterwards.
+    /// The configuration to activate.
     pub config: Config,
-    /// The keys that change.
+    /// The changed keys that take effect now.
     pub changed: Vec<String>,
-    /// The keys that keep their old value until the next start.
+    /// The changed keys that keep their old value until a restart.
     pub need_restart: Vec<String>,
 }
 
@@ -53,7 +54,7 @@ macro_rules! reloaded_keys {
     };
 }
 
-// Whoever uses one of these keys must read it from `Current`. docs/reference/generate.mjs reads the lists.
+// Code that uses these keys must read them from `Current`. docs/reference/generate.mjs parses these lists.
 reloaded_keys!(Config:
     access_key,
     secondary_access_key,
@@ -69,10 +70,10 @@ reloaded_keys!(HubOverrides:
 );
 
 impl Config {
-    /// Takes from `wanted` what a gateway that runs with this configuration can change.
+    /// Combines this configuration with the reloadable keys of `wanted`, and lists the differences.
     ///
     /// # Errors
-    /// When the new values do not go with the old ones that stay.
+    /// Fails if the new values conflict with old values that only a restart can change.
     pub fn reload(&self, mut wanted: Self) -> Result<Reload, ConfigError> {
         // A hub without a section is compared as one with an empty section.
         let mut before = self.clone();
@@ -86,7 +87,7 @@ impl Config {
             config.hubs.entry(hub.clone()).or_default().take_reloaded_keys(own);
         }
         if self.is_key_public {
-            // With the development key the listeners check origins too, and they keep the list of the start.
+            // With the development key, the listeners also check origins, and they keep the startup list.
             config.allowed_origins.clone_from(&self.allowed_origins);
         }
         let after = config.settings()?;

@@ -1,4 +1,4 @@
-//! What can be wrong, or doubtful, with a configuration. No text here holds a secret.
+//! Configuration errors and warnings. Their messages never contain a secret.
 
 use std::io;
 use std::net::SocketAddr;
@@ -9,41 +9,41 @@ use oncewire_protocol::wire::NameError;
 use super::redaction::redacted;
 use super::{AdminKeyError, ClusterConfigError, IdentityConfigError, Listener};
 
-/// Why a configuration was refused. Each message names the key.
+/// The reason a configuration was refused. Each message names the key.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     /// The file can't be read.
     #[error("can't read the configuration file {}: {source}", redacted(&path.to_string_lossy()))]
     Unreadable {
-        /// The file.
+        /// The path of the file.
         path: PathBuf,
-        /// Why not.
+        /// The underlying I/O error.
         source: io::Error,
     },
     /// The file has a key that doesn't exist.
     #[error("configuration file, line {line}: unknown key {key}{}", hint(.advice))]
     UnknownKey {
-        /// The line, from 1.
+        /// The line number, starting at 1.
         line: usize,
         /// The key with its section.
         key: String,
-        /// Which key may be meant.
+        /// A hint about the key that was probably meant.
         advice: Option<String>,
     },
     /// The file is not TOML, or a key has the wrong type.
     #[error("configuration file, line {line}: {message}")]
     Malformed {
-        /// The line, from 1.
+        /// The line number, starting at 1.
         line: usize,
-        /// What is wrong, with the key.
+        /// The key and a description of the problem.
         message: String,
     },
-    /// A secret can't be read from where it is kept.
+    /// A secret cannot be read from its source.
     #[error("{key}: {problem}")]
     Secret {
         /// The key.
         key: String,
-        /// Why not.
+        /// A description of the problem.
         problem: String,
     },
     /// A setting that is not meant for secrets seems to hold one.
@@ -55,15 +55,15 @@ pub enum ConfigError {
         /// The key.
         key: String,
     },
-    /// The keys that reload do not go with the old values of those that don't.
+    /// The reloaded keys conflict with the old values of keys that need a restart.
     #[error("restart the gateway to change {keys}; without that change: {error}")]
     NeedsRestart {
-        /// The changed keys that don't reload.
+        /// The changed keys that need a restart, separated by commas.
         keys: String,
-        /// What would be wrong.
+        /// The error that a partial reload would cause.
         error: Box<Self>,
     },
-    /// A flag or a variable names a path that the file could not hold.
+    /// A path in a flag or an environment variable is not valid UTF-8.
     #[error("a path in a flag or a variable is not UTF-8: rename it")]
     PathNotUtf8,
     /// A number lies outside its range.
@@ -78,57 +78,57 @@ pub enum ConfigError {
         /// The largest number allowed.
         maximum: u64,
     },
-    /// A public URL is no `http` or `https` URL, or has a user, a query or a fragment.
+    /// A public URL is not `http` or `https`, or has credentials, a query or a fragment.
     #[error(
         "public_urls: each must be an http or https URL without user, query and fragment, \
          such as https://chat.example.com/prefix"
     )]
     BadPublicUrl,
-    /// The collector's URL can't be used.
+    /// `traces_url` is invalid.
     #[error(
         "traces_url must be an http or https URL without user, query and fragment, such as http://127.0.0.1:4318"
     )]
     BadTracesUrl,
-    /// The admin key can't be used.
+    /// `admin_key` is invalid.
     #[error(transparent)]
     AdminKey(#[from] AdminKeyError),
-    /// There is a certificate without its key.
+    /// `tls_cert` is set without `tls_key`.
     #[error("tls_cert is set and tls_key is not: TLS needs both (--tls-cert and --tls-key)")]
     NoTlsKey,
-    /// There is a key without its certificate.
+    /// `tls_key` is set without `tls_cert`.
     #[error("tls_key is set and tls_cert is not: TLS needs both (--tls-cert and --tls-key)")]
     NoTlsCertificate,
-    /// There is a certificate, and one is to be made.
+    /// Both `tls_cert` and `tls_self_signed` are set.
     #[error(
         "tls_cert and tls_self_signed are both set: TLS takes one certificate (--tls-cert or --tls-self-signed)"
     )]
     TwoTlsCertificates,
-    /// The keys of a cluster do not go together.
+    /// The cluster settings are invalid.
     #[error(transparent)]
     Cluster(#[from] ClusterConfigError),
-    /// Proxies are to name their clients, and none is trusted.
+    /// `client_address_from` relies on a proxy, but `trusted_proxies` is empty.
     #[error(
         "client_address_from needs trusted_proxies: list the addresses of your proxies, such as [\"127.0.0.1\"]"
     )]
     NoTrustedProxies,
-    /// The keys for identity providers or client certificates are wrong.
+    /// The settings for identity providers or client certificates are invalid.
     #[error(transparent)]
     Identity(#[from] IdentityConfigError),
-    /// Two listeners want the same port.
+    /// Two listeners use the same port.
     #[error("{}", same_port(.0))]
     SamePort(Box<[(Listener, SocketAddr); 2]>),
-    /// Two sections name the same hub: hubs are told apart without regard to case.
+    /// Two sections name the same hub. Hub names are case-insensitive.
     #[error("hubs.{:?} is there twice: hub names are compared without regard to case", redacted(hub))]
     HubTwice {
         /// The hub, in lower case.
         hub: String,
     },
-    /// A section names no hub.
+    /// A section has an invalid hub name.
     #[error("hubs.{:?}: {error}", redacted(hub))]
     BadHubName {
-        /// The hub.
+        /// The hub name.
         hub: String,
-        /// What is wrong with its name.
+        /// The reason the name is invalid.
         error: NameError,
     },
 }
@@ -144,54 +144,54 @@ fn hint(advice: &Option<String>) -> String {
     advice.as_ref().map_or_else(String::new, |advice| format!(": {advice}"))
 }
 
-/// What deserves attention without being wrong. Each message names the key.
+/// A setting that is valid but questionable. Each message names the key.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigWarning {
-    /// There is an address for https, and no certificate.
+    /// `tls_listen` is set, but there is no certificate.
     #[error(
         "tls_listen is set, and https is not served: it needs tls_cert and tls_key, or tls_self_signed (--tls-cert and \
          --tls-key, or --tls-self-signed)"
     )]
     HttpsWithoutCertificate,
-    /// Plain http is served beside https that requires certificates.
+    /// Client certificates are required, but the plain HTTP listener lets clients bypass them.
     #[error(
         "tls_client_certificates is \"required\", but listen serves plain http, where no client needs a certificate"
     )]
     WayAroundCertificates,
-    /// `trusted_proxies` holds every address.
+    /// `trusted_proxies` contains every address.
     #[error(
         "trusted_proxies holds every address, so any client can claim to be another: name only your proxies"
     )]
     EverybodyTrusted,
-    /// Users choose the names of hubs, and a cluster never removes one.
+    /// Any OIDC user can create hubs, and a cluster never removes them.
     #[error(
         "oidc lets every user create hubs, and in a cluster they stay: set hubs or hubs_claim in the [[oidc]] section"
     )]
     UsersCreateHubs,
-    /// Official clients try to resume for 30 seconds.
+    /// Session retention is below the 30 seconds for which the official clients try to resume.
     #[error("{key} is below 30: a client that is still trying to resume may find its session gone")]
     ShortRetention {
         /// The key.
         key: String,
     },
-    /// Web PubSub remembers 1,000 ack ids.
+    /// The ack window is below the 1,000 ack ids that Web PubSub remembers.
     #[error("{key} is below 1000: a request that a client repeats may be executed twice")]
     ShortAckWindow {
         /// The key.
         key: String,
     },
-    /// The demo is for everybody.
+    /// The demo is on, and it needs no authentication.
     #[error(
         "demo is on: everybody who reaches this gateway gets access tokens for the hub demo, and can cut its sockets"
     )]
     DemoForEverybody,
-    /// The memory store is as durable as memory.
+    /// Disk durability is set, which has no effect with the memory store.
     #[error("{key} has no effect with the memory store: nothing survives the process")]
     DurabilityOfMemory {
         /// The key.
         key: String,
     },
-    /// Requests go to whoever is at the URL.
+    /// Abuse protection is off, so events are sent without checking that the server wants them.
     #[error(
         "{key} is off: events are sent to whatever server the URL leads to, whether it wants them or not"
     )]
@@ -199,16 +199,16 @@ pub enum ConfigWarning {
         /// The key.
         key: String,
     },
-    /// The token can be read on the way.
+    /// An event handler's bearer token is sent unencrypted to another machine.
     #[error("{key} is sent over plain http to another machine: whoever reads it on the way can use it")]
     TokenInTheClear {
         /// The key.
         key: String,
     },
-    /// No event reaches the handler.
+    /// An event handler receives no events: it matches none, or earlier handlers take them all.
     #[error("{key} gets no event: it takes none, or none that those before it leave")]
     IdleEventHandler {
-        /// The handler.
+        /// The key of the handler's section.
         key: String,
     },
 }

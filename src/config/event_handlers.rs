@@ -1,4 +1,4 @@
-//! The settings of an event handler: the application's HTTP endpoint that is asked and told about sessions.
+//! Settings for event handlers: the application's HTTP endpoints that receive session and user events.
 
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
@@ -9,7 +9,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::{ConfigWarning, Secret, UrlTemplate};
 
-/// One `[[hubs."name".event_handlers]]`. The field names are the keys.
+/// One `[[hubs."name".event_handlers]]` section. The field names are the configuration keys.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct EventHandler {
@@ -66,7 +66,7 @@ pub struct EventHandler {
     pub tls_ca: Option<PathBuf>,
 }
 
-/// User events that a handler takes.
+/// The user events that a handler receives.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
 pub enum UserEventPattern {
@@ -76,7 +76,7 @@ pub enum UserEventPattern {
     Names(Vec<String>),
 }
 
-/// An event of a session's life.
+/// A session lifecycle event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum SystemEvent {
@@ -88,7 +88,7 @@ pub enum SystemEvent {
     Disconnected,
 }
 
-/// What becomes of a session whose user event was not handled.
+/// The effect on a session when its user event is not handled.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum EventFailure {
@@ -99,22 +99,22 @@ pub enum EventFailure {
     Close,
 }
 
-/// Why a text is no pattern.
+/// An error from parsing a `user_event_pattern`.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BadUserEventPattern {
-    /// There is nothing, or nothing between two commas.
+    /// The pattern or one of its comma-separated items is empty.
     #[error("an event's name is missing: for no user events leave the key out")]
     NoName,
-    /// A `*` beside other characters.
+    /// The pattern contains `?`, a backslash, or a `*` that does not stand alone.
     #[error("* stands for all user events and only alone: wildcards inside names are not supported")]
     Wildcard,
-    /// No event can have this name.
+    /// An item is not a valid event name.
     #[error("{0:?} is no event's name: a letter, then letters, digits, _, . or -")]
     BadName(String),
 }
 
 impl UserEventPattern {
-    /// Whether events of this name are among them.
+    /// Returns true if the pattern matches the event name, ignoring ASCII case.
     pub fn takes(&self, event: &str) -> bool {
         match self {
             Self::All => true,
@@ -153,7 +153,7 @@ impl TryFrom<String> for UserEventPattern {
     }
 }
 
-/// Every number of a handler, with its key and its range. `prefix` is the handler's own.
+/// Returns the key, value and allowed range of each numeric setting. `prefix` is the handler's key prefix.
 pub(super) fn numbers(
     prefix: &str,
     handler: &EventHandler,
@@ -168,7 +168,7 @@ pub(super) fn numbers(
     whole.into_iter().chain(each).map(move |(key, value, range)| (format!("{prefix}{key}"), value, range))
 }
 
-/// What deserves attention in a hub's handlers. `prefix` is the hub's.
+/// Returns the warnings for a hub's event handlers. `prefix` is the hub's key prefix.
 pub(super) fn warnings(prefix: &str, handlers: &[EventHandler]) -> Vec<ConfigWarning> {
     let mut warnings = Vec::new();
     for (index, handler) in handlers.iter().enumerate() {
@@ -191,7 +191,7 @@ pub(super) fn handler_prefix(hub_prefix: &str, index: usize) -> String {
     format!("{hub_prefix}event_handlers[{index}].")
 }
 
-/// Whether a handler takes an event that none of those before it takes.
+/// Returns true if `handler` matches an event that no handler in `before` matches.
 fn takes_any(handler: &EventHandler, before: &[EventHandler]) -> bool {
     let takes_system = |event: &SystemEvent| !before.iter().any(|other| other.system_events.contains(event));
     let patterns = || before.iter().filter_map(|other| other.user_event_pattern.as_ref());
@@ -239,7 +239,7 @@ mod tests {
         Config::from_toml(handlers, Overrides::default())
     }
 
-    /// A handler of the hub `chat` with these keys, and its settings.
+    /// Parses a handler section of the hub `chat` with these additional keys.
     fn handler(keys: &str) -> Result<EventHandler, String> {
         let text =
             format!("[[hubs.\"chat\".event_handlers]]\nurl_template = \"http://127.0.0.1:3000/\"\n{keys}");

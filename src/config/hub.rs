@@ -9,12 +9,15 @@ use super::{Config, Durability, Idempotency, Rates, Store};
 
 const GIB: u64 = 1024 * 1024 * 1024;
 
-/// Makes the types of a hub's settings, and lays a hub's own over the general ones. Each setting is named here once, with the
-/// range of a number; [`Config`] has its general key, its documentation and its default.
+/// Defines `HubOverrides` and `HubSettings`, and the code that applies a hub's overrides to the general
+/// settings.
+///
+/// Each setting is listed once, with its allowed range if it is a number. [`Config`] holds its general key,
+/// documentation and default.
 macro_rules! hub_settings {
     ($config:ident; $($(#[$doc:meta])* $name:ident: $type:ty $(, within $range:expr)?;)*) => {
-        /// What `[hubs."name"]` sets. What it leaves out is taken from the general key of the same name in [`Config`], which
-        /// also documents it.
+        /// One `[hubs."name"]` section. An unset key inherits the general key of the same name in [`Config`],
+        /// which also documents it.
         #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize, Serialize)]
         #[serde(default, deny_unknown_fields)]
         pub struct HubOverrides {
@@ -40,22 +43,22 @@ macro_rules! hub_settings {
         /// The settings of one hub, resolved. [`Config`] and [`HubOverrides`] document the fields.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         pub struct HubSettings {
-            /// Whether clients may connect without an access token.
+            /// If true, clients may connect without an access token.
             pub anonymous: bool,
-            /// What becomes of a session whose user event was not handled.
+            /// The effect on a session when its user event is not handled.
             pub on_event_failure: EventFailure,
-            /// What an acknowledgement is worth.
+            /// The durability of a message at the time it is acknowledged.
             pub durability: Durability,
             $($(#[$doc])* pub $name: $type,)*
         }
 
         impl HubOverrides {
-            /// The general keys, as those of a hub.
+            /// Returns the general settings in the form of a hub section.
             pub(super) fn general(config: &Config) -> Self {
                 Self { durability: config.durability, rates: config.rates, $($name: Some(config.$name),)* ..Self::default() }
             }
 
-            /// Every number that is set, with its key and its range.
+            /// Returns the key, value and allowed range of each numeric setting that is set.
             pub(super) fn numbers(&self, prefix: &str, $config: &Config) -> Vec<(String, u64, RangeInclusive<u64>)> {
                 let mut numbers: Vec<_> = self.rates.numbers(prefix).collect();
                 $($(
@@ -88,20 +91,21 @@ macro_rules! hub_settings {
 
 hub_settings! {
     config;
-    /// How long a session without a socket waits for its client, in seconds.
+    /// Time for which a disconnected session is kept, in seconds.
     session_retention_seconds: u64, within 1..=604_800;
-    /// How many unacknowledged messages a session may hold.
+    /// Maximum number of unacknowledged messages per session.
     outbox_messages_max: usize, within 1..=1_000_000;
-    /// How many bytes of unacknowledged messages a session may hold.
+    /// Maximum size of a session's unacknowledged messages, in bytes.
     outbox_bytes_max: usize, within 1..=GIB;
-    /// How many executed ack ids a session remembers. A request that waits behind its original must still find it.
+    /// Number of executed ack ids that a session remembers. At least `pending_requests_max`, so that a
+    /// duplicate queued after its original is still detected.
     ack_window_ids: usize, within config.pending_requests_max as u64..=1_000_000;
-    /// How often a WebSocket ping is sent, in seconds.
+    /// Interval between WebSocket pings, in seconds.
     websocket_ping_seconds: u64, within 1..=120;
-    /// Which repeated requests of the REST API are not executed again.
+    /// Selects the REST requests that are deduplicated.
     idempotency: Idempotency;
-    /// How long such requests are remembered, in seconds.
+    /// Time for which REST requests are remembered for deduplication, in seconds.
     idempotency_window_seconds: u64, within 60..=604_800;
-    /// How many of them are remembered.
+    /// Maximum number of REST requests remembered for deduplication.
     idempotency_requests_max: usize, within 1..=1_000_000;
 }

@@ -1,4 +1,4 @@
-//! The keys for identity providers and client certificates.
+//! Settings for identity providers and client certificates.
 
 use std::path::PathBuf;
 
@@ -9,9 +9,9 @@ use url::Url;
 use super::addresses::is_loopback;
 use super::{Config, Store};
 
-/// How many `[[oidc]]` sections there may be.
+/// Maximum number of `[[oidc]]` sections.
 const OIDC_SECTIONS_MAX: usize = 16;
-/// The longest time between two fetches of an issuer's keys, in seconds.
+/// Maximum for `keys_refresh_seconds` and `keys_cooldown_seconds`.
 const KEYS_SECONDS_MAX: u64 = 3600;
 
 /// An OpenID Connect provider whose tokens are accepted.
@@ -64,7 +64,7 @@ pub struct Oidc {
     pub tls_ca: Option<PathBuf>,
 }
 
-/// Where a token is presented.
+/// The endpoint at which a token is presented.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum TokenUse {
@@ -74,7 +74,7 @@ pub enum TokenUse {
     Clients,
 }
 
-/// Whether the https listener asks for a client certificate.
+/// The client certificate policy of the HTTPS listener.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ClientCertificates {
@@ -86,34 +86,34 @@ pub enum ClientCertificates {
     Required,
 }
 
-/// What is wrong with these keys.
+/// An error in the settings for identity providers or client certificates.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityConfigError {
-    /// A key of an `[[oidc]]` section can't be used.
+    /// A key in an `[[oidc]]` section is invalid.
     #[error("oidc[{index}].{key} {problem}")]
     Oidc {
-        /// The section, from 0.
+        /// The index of the section, starting at 0.
         index: usize,
         /// The key.
         key: &'static str,
-        /// What to do.
+        /// A description of the problem.
         problem: &'static str,
     },
-    /// There are too many sections.
+    /// There are too many `[[oidc]]` sections.
     #[error("oidc: there may be at most {OIDC_SECTIONS_MAX} sections")]
     TooManySections,
-    /// No token could be accepted.
+    /// `local_auth` is off and there is no `[[oidc]]` section, so no token could be accepted.
     #[error("local_auth = false needs an [[oidc]] section: without one, no token is accepted")]
     NoIssuer,
-    /// Certificates are asked for without TLS.
+    /// Client certificates are enabled without TLS.
     #[error("tls_client_certificates needs TLS: set tls_cert and tls_key, or tls_self_signed")]
     NoTls,
-    /// Anybody can make a certificate.
+    /// Client certificates are required without `tls_client_ca`, so any certificate would be accepted.
     #[error(
         "tls_client_certificates = \"required\" needs tls_client_ca: without it, any certificate would do"
     )]
     NoClientCa,
-    /// The operator may believe that certificates are checked.
+    /// `tls_client_ca` is set, but client certificates are off, so nothing is checked.
     #[error("tls_client_ca has no effect: set tls_client_certificates to \"optional\" or \"required\"")]
     UnusedClientCa,
 }
@@ -138,7 +138,8 @@ impl Default for Oidc {
 }
 
 impl Oidc {
-    /// Where the provider describes itself; none if `issuer` is no URL that keys may come from.
+    /// Returns the URL of the provider's discovery document. Returns `None` unless `issuer` is an `https` URL
+    /// (or `http` on loopback) without credentials, a query or a fragment.
     pub fn discovery_url(&self) -> Option<Url> {
         let url = format!("{}/.well-known/openid-configuration", self.issuer.trim_end_matches('/'));
         let url = Url::parse(&url).ok()?;
@@ -147,7 +148,7 @@ impl Oidc {
         (is_safe && !has_user && url.query().is_none() && url.fragment().is_none()).then_some(url)
     }
 
-    /// The first key that is wrong, and what to do about it.
+    /// Returns the first invalid key and a description of the problem.
     fn problem(&self, earlier: &[Self]) -> Option<(&'static str, &'static str)> {
         let overlaps = |other: &Self| {
             other.issuer == self.issuer && other.r#for.iter().any(|used| self.r#for.contains(used))
@@ -206,7 +207,7 @@ impl Config {
                 .any(|section| section.r#for.contains(&TokenUse::Clients) && opens_all(section))
     }
 
-    /// Whether certificates are required, and plain http lets clients in without one.
+    /// Returns true if client certificates are required, but plain HTTP admits clients without one.
     pub(super) fn has_way_around_certificates(&self) -> bool {
         self.tls_client_certificates == ClientCertificates::Required && self.http_address().is_some()
     }

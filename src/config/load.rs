@@ -1,4 +1,4 @@
-//! From file and overrides to a checked configuration.
+//! Loads and validates the configuration from a file and overrides.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -18,7 +18,7 @@ use super::redaction::{has_credentials, redacted, without_value};
 use super::unknown_key::advice;
 use super::{AllowedOrigin, ClusterOverrides, Config, ConfigError, ConfigWarning, Durability, Secret, Store};
 
-/// What the command line and the environment say. What is set here wins over the file.
+/// Settings from the command line and the environment. They take precedence over the file.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Overrides {
     /// See [`Config::listen`].
@@ -41,9 +41,9 @@ pub struct Overrides {
     pub access_key: Option<Secret>,
     /// See [`Config::secondary_access_key`].
     pub secondary_access_key: Option<Secret>,
-    /// See [`Config::public_urls`]; when not empty it replaces all of the file's.
+    /// See [`Config::public_urls`]. A non-empty list replaces the list in the file.
     pub public_urls: Vec<Url>,
-    /// See [`Config::allowed_origins`]; when not empty it replaces all of the file's.
+    /// See [`Config::allowed_origins`]. A non-empty list replaces the list in the file.
     pub allowed_origins: Vec<AllowedOrigin>,
     /// See [`Config::log`].
     pub log: Option<String>,
@@ -57,12 +57,12 @@ pub struct Overrides {
     pub demo: Option<bool>,
     /// See [`Config::start_with_damaged_hubs`].
     pub start_with_damaged_hubs: Option<bool>,
-    /// The keys of a cluster.
+    /// The cluster settings.
     pub cluster: ClusterOverrides,
 }
 
 impl Overrides {
-    /// The same, with what the files of its secrets hold now.
+    /// Rereads the secrets that come from files, and returns the updated overrides.
     pub fn with_secrets_read_again(mut self) -> Self {
         let secrets = [
             &mut self.access_key,
@@ -77,10 +77,10 @@ impl Overrides {
 }
 
 impl Config {
-    /// Reads the file, if there is one, lays `overrides` over it, fills in the defaults, and checks the whole.
+    /// Reads the file, if any, applies `overrides` and the defaults, and validates the result.
     ///
     /// # Errors
-    /// When the file can't be read or understood, or a value is not allowed.
+    /// Fails if the file cannot be read or parsed, or a value is invalid.
     pub fn load(file: Option<&Path>, overrides: Overrides) -> Result<Self, ConfigError> {
         let text = match file {
             None => String::new(),
@@ -89,11 +89,11 @@ impl Config {
         Self::from_toml(&text, overrides)
     }
 
-    /// The same for making tokens: only the URLs are checked. A gateway may get the rest, such as a password, from its own
-    /// environment.
+    /// Loads the configuration for creating tokens. Checks only the access key's source and the public URLs,
+    /// because other values, such as passwords, may exist only in the gateway's environment.
     ///
     /// # Errors
-    /// When the file can't be read or understood, or a public URL is not allowed.
+    /// Fails if the file cannot be read or parsed, the access key cannot be read, or a public URL is invalid.
     pub fn load_for_tokens(file: Option<&Path>, overrides: Overrides) -> Result<Self, ConfigError> {
         let mut config = parse(&file.map(Self::read_file).transpose()?.unwrap_or_default())?;
         config.apply(overrides);
@@ -102,10 +102,11 @@ impl Config {
         Ok(config)
     }
 
-    /// The same for calling the admin API: of the secrets, only the admin key must be readable.
+    /// Loads the configuration for calling the admin API. The admin key is the only secret that must be
+    /// readable.
     ///
     /// # Errors
-    /// When the file or that key can't be read.
+    /// Fails if the file cannot be read or parsed, or the admin key cannot be read.
     pub fn load_for_admin(file: Option<&Path>, overrides: Overrides) -> Result<Self, ConfigError> {
         let mut config = parse(&file.map(Self::read_file).transpose()?.unwrap_or_default())?;
         config.apply(overrides);
@@ -113,10 +114,10 @@ impl Config {
         Ok(config)
     }
 
-    /// The same for looking at a cluster: of the secrets, only those for NATS must be readable.
+    /// Loads the configuration for inspecting a cluster. Only the NATS secrets must be readable.
     ///
     /// # Errors
-    /// When the file can't be read or understood, or the keys of the cluster do not go together.
+    /// Fails if the file cannot be read or parsed, or the cluster settings are invalid.
     pub fn load_for_cluster(file: Option<&Path>, overrides: Overrides) -> Result<Self, ConfigError> {
         let mut config = parse(&file.map(Self::read_file).transpose()?.unwrap_or_default())?;
         config.apply(overrides);
@@ -129,7 +130,7 @@ impl Config {
         Ok(config)
     }
 
-    /// The same configuration, with the defaults filled in that depend on other keys.
+    /// Fills in the defaults that depend on other keys.
     pub fn with_derived_defaults(mut self) -> Self {
         self.listen = self.http_address();
         self.drain_seconds = Some(self.drain().as_secs());
@@ -145,19 +146,19 @@ impl Config {
         self
     }
 
-    /// The text of a file.
+    /// Reads a configuration file into a string.
     ///
     /// # Errors
-    /// When it can't be read.
+    /// Fails if the file cannot be read.
     pub fn read_file(path: &Path) -> Result<String, ConfigError> {
         std::fs::read_to_string(path)
             .map_err(|source| ConfigError::Unreadable { path: path.to_owned(), source })
     }
 
-    /// The same as [`Config::load`] for the text of a file.
+    /// Like [`Config::load`], but takes the contents of the file.
     ///
     /// # Errors
-    /// When the text can't be understood, or a value is not allowed.
+    /// Fails if `text` cannot be parsed, or a value is invalid.
     pub fn from_toml(text: &str, overrides: Overrides) -> Result<Self, ConfigError> {
         let mut config = parse(text)?;
         config.hubs = fold_names(config.hubs)?;
@@ -266,7 +267,7 @@ impl Config {
         Ok(())
     }
 
-    /// Every number that is set, with its key and its range.
+    /// Returns the key, value and allowed range of each numeric setting.
     fn numbers(&self) -> Vec<(String, u64, RangeInclusive<u64>)> {
         let whole = [
             ("websocket_message_bytes_max", self.websocket_message_bytes_max as u64, 1..=64 * MIB),
@@ -320,11 +321,11 @@ impl Config {
     }
 }
 
-/// What deserves attention in `config`.
+/// Returns the warnings for `config`.
 pub(super) fn warnings(config: &Config) -> Vec<ConfigWarning> {
     let mut warnings = Vec::new();
     warnings.extend(config.demo.then_some(ConfigWarning::DemoForEverybody));
-    // The container image moves both listeners to one address, whether or not it gets a certificate.
+    // The container image changes the IP address of both listeners, even without a certificate.
     let usual = Config::default().tls_listen;
     let moved = SocketAddr::new(config.default_listen.ip(), usual.port());
     let asks_for_https = ![usual, moved].contains(&config.tls_listen) && !config.is_tls_on();
@@ -369,8 +370,9 @@ fn parse(text: &str) -> Result<Config, ConfigError> {
         .map_err(|error| refusal(error.inner(), &error.path().to_string(), text))
 }
 
-/// The library's own rendering of an error quotes the line, which may hold an access key: only its message, the
-/// key's path and the line number are used. Values from the file are masked in the message.
+/// Converts a TOML error into a `ConfigError` with only the message, key path and line number. The library's
+/// own formatting quotes the line, which may contain an access key. Values from the file are masked in the
+/// message.
 fn refusal(error: &toml::de::Error, key: &str, text: &str) -> ConfigError {
     let start = error.span().map_or(0, |span| span.start);
     let line = text.bytes().take(start).filter(|byte| *byte == b'\n').count() + 1;
@@ -418,8 +420,8 @@ fn collect_strings(value: Option<toml::Value>, strings: &mut Vec<String>) {
     }
 }
 
-/// What the reader says of a value of the wrong kind, as somebody says it who does not know how it is read. The value is not
-/// repeated: it may be a secret.
+/// Rewrites serde's "invalid ..., expected ..." messages in the user's terms. Omits the value, which may be a
+/// secret.
 fn in_plain_words(key: &str, message: &str) -> String {
     let Some((found, expected)) =
         message.strip_prefix("invalid ").and_then(|rest| rest.rsplit_once(", expected "))

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
 const MIB: u64 = 1 << 20;
-/// The budget's part of the machine's memory, as a divisor. The rest is for the event handlers' shares,
+/// The default budget is the machine's memory divided by this number. The rest is left for event handlers,
 /// sockets, the store and the allocator.
 const BUDGET_SHARE: u64 = 4;
 /// The budget on a system whose memory is unknown.
@@ -57,7 +57,8 @@ fn limit_files(line: &str) -> Vec<PathBuf> {
 mod tests {
     use super::*;
 
-    /// The budget in MiB on a machine with 8 GiB, these cgroups, and these files below `/sys/fs/cgroup`.
+    /// Returns the budget in MiB for a machine with 8 GiB, the given cgroups, and the given limit files under
+    /// `/sys/fs/cgroup`.
     fn budget_mib(cgroups: &str, limits: &[(&str, &str)]) -> u64 {
         let files = [
             ("/proc/meminfo", "MemTotal:        8388608 kB\nMemFree: 1 kB\n"),

@@ -1,12 +1,10 @@
-//! The configuration: one flat TOML file, with the command line and the environment laid over it.
+//! The gateway's configuration, loaded from one TOML file, the environment and the command line.
 //!
-//! Knows: every key with its unit, default, range, cost and danger, and in which order sources override each other:
-//! flags, then environment, then file, then default.
+//! Flags take precedence over the environment, the environment over the file, and the file over the defaults.
+//! Each key is documented with its unit, default, range, cost and risks.
 //!
-//! Does not know: how flags are spelled, and what the settings do to the parts that take them.
-//!
-//! No error, warning or `Debug` output holds an access key, the query of an event handler's URL or any other secret.
-//! `redaction.rs` extends that to secrets in settings that are not meant for them.
+//! No error, warning or `Debug` output contains an access key, the query of an event handler's URL or any
+//! other secret. `redaction.rs` extends this to secrets that were put in the wrong setting by mistake.
 
 mod address_range;
 mod addresses;
@@ -60,7 +58,7 @@ pub use settings::Settings;
 pub use unknown_key::variable_advice;
 pub use url_template::{BadUrlTemplate, EventUrl, UrlTemplate};
 
-/// Everything that can be set. The field names are the keys of the TOML file.
+/// The complete configuration. The field names are the keys of the TOML file.
 #[derive(Debug, Clone, PartialEq, Deserialize, Serialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Config {
@@ -414,9 +412,11 @@ pub struct Config {
     /// messages are missing.
     pub start_with_damaged_hubs: bool,
 
-    /// Whether everybody knows the access key, as that of the command `dev`. Then only who dials a loopback host or one of
-    /// [`Config::public_urls`] is served, and of pages only those of such hosts and of [`Config::allowed_origins`]: else any
-    /// page that somebody visits could read and publish. No key of the file.
+    /// True if the access key is publicly known, as with the `dev` command. Not a key of the TOML file.
+    ///
+    /// Requests must then be addressed to a loopback host or a host in [`Config::public_urls`], and browser
+    /// requests must come from such a host or from [`Config::allowed_origins`]. Otherwise any web page that
+    /// the user visits could read and publish messages.
     #[serde(skip)]
     pub is_key_public: bool,
 
@@ -431,12 +431,12 @@ pub struct Config {
     pub hubs: BTreeMap<String, HubOverrides>,
 }
 
-/// How clients talk to a listener.
+/// The protocol that a listener serves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scheme {
-    /// In the clear.
+    /// Plain HTTP.
     Http,
-    /// Over TLS.
+    /// HTTP over TLS.
     Https,
 }
 
@@ -449,7 +449,7 @@ impl fmt::Display for Scheme {
     }
 }
 
-/// Where logs are kept.
+/// The storage backend for hub logs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, Serialize, clap::ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub enum Store {
@@ -461,7 +461,7 @@ pub enum Store {
     Nats,
 }
 
-/// What must have happened before a record counts as written.
+/// The point at which a record counts as written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, Serialize, clap::ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub enum Durability {
@@ -473,18 +473,18 @@ pub enum Durability {
     Memory,
 }
 
-/// Which repeated requests of the REST API are not executed again.
+/// The kinds of REST request that are deduplicated by their `x-ms-client-request-id`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Idempotency {
-    /// Those that send.
+    /// Requests that send a message.
     #[serde(alias = "on")]
     Sends,
-    /// All that change something.
+    /// All requests that change state.
     All,
-    /// Those that send; and another one under the same id is refused.
+    /// Like `Sends`, but a different send that reuses an id is refused.
     Strict,
-    /// None.
+    /// No deduplication by this header.
     Off,
 }
 
@@ -574,18 +574,18 @@ impl Default for Config {
 }
 
 impl Config {
-    /// Whether an address is among [`Config::trusted_proxies`].
+    /// Returns true if `address` is in [`Config::trusted_proxies`].
     pub fn is_trusted_proxy(&self, address: IpAddr) -> bool {
         self.trusted_proxies.iter().any(|range| range.contains(address))
     }
 
-    /// The settings of a hub, whatever the case of its name: its own where it has them, else the general ones.
+    /// Returns the general settings with the hub's overrides applied. `name` is case-insensitive.
     pub fn hub(&self, name: &str) -> HubSettings {
         let own = self.hubs.get(&name.to_ascii_lowercase());
         HubSettings::resolve(self, own)
     }
 
-    /// What deserves an operator's attention without being wrong.
+    /// Returns warnings about settings that are valid but deserve the operator's attention.
     pub fn warnings(&self) -> Vec<ConfigWarning> {
         load::warnings(self)
     }

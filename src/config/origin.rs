@@ -1,4 +1,4 @@
-//! Which pages may use the gateway.
+//! Parsing and matching of the entries of `allowed_origins`.
 
 use std::net::Ipv4Addr;
 use std::str::FromStr;
@@ -6,25 +6,25 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize, Serializer};
 use url::Url;
 
-/// Pages that may use the gateway.
+/// A pattern for the browser origins that may use the gateway.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
 pub enum AllowedOrigin {
-    /// All of them: `*`.
+    /// Any origin, written `*`.
     Any,
-    /// Those of one origin, as browsers spell it: scheme, host, and the port if it is not the scheme's own; or `null`, which
-    /// stands for pages that have none.
+    /// One origin as browsers serialize it: scheme, host, and the port unless it is the scheme's default.
+    /// `null` matches pages without an origin.
     One(String),
-    /// Those of all hosts below one.
+    /// All subdomains of a host, such as `https://*.example.com`.
     Below {
-        /// What stands before the host's own part: `https://`.
+        /// The text before the wildcard, such as `https://`.
         before: String,
-        /// What stands behind it: `.example.com`, and perhaps a port.
+        /// The text after the wildcard, such as `.example.com`, with the port if there is one.
         after: String,
     },
 }
 
-/// That a text is no origin.
+/// The error for a string that is not a valid origin pattern.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
     "an origin is a scheme with a host and perhaps a port, such as https://app.example.com or capacitor://localhost; \
@@ -32,13 +32,14 @@ pub enum AllowedOrigin {
 )]
 pub struct BadOrigin;
 
-/// What no page has the origin of: of the first two it is that of http and https.
+/// Schemes that never appear in a page's origin. Pages that use `ws` or `wss` have an `http` or `https`
+/// origin.
 const SCHEMES_OF_NO_PAGE: [&str; 4] = ["ws", "wss", "ftp", "file"];
 const NO_ORIGIN: &str = "null";
 const ANY_LABELS: &str = "*.";
 
 impl AllowedOrigin {
-    /// Whether a page of this origin is among them.
+    /// Returns true if `origin` matches this pattern.
     pub fn includes(&self, origin: &str) -> bool {
         match self {
             Self::Any => true,
@@ -79,7 +80,7 @@ impl FromStr for AllowedOrigin {
         let Some(parent) = host.strip_prefix(ANY_LABELS) else { return Ok(Self::One(spelled(text)?)) };
         let parent = spelled(&format!("{scheme}://{parent}"))?;
         let (scheme, parent) = parent.split_once("://").ok_or(BadOrigin)?;
-        // Nothing is below an address.
+        // An IP address has no subdomains.
         let is_name = parent.split(':').next().is_some_and(|host| host.parse::<Ipv4Addr>().is_err());
         if parent.starts_with('[') || !is_name {
             return Err(BadOrigin);
@@ -88,7 +89,7 @@ impl FromStr for AllowedOrigin {
     }
 }
 
-/// An origin as browsers spell it.
+/// Normalizes an origin to the form that browsers send.
 fn spelled(text: &str) -> Result<String, BadOrigin> {
     let url = Url::parse(text).map_err(|_| BadOrigin)?;
     let host = url.host_str().filter(|host| !host.is_empty()).ok_or(BadOrigin)?;
@@ -97,7 +98,7 @@ fn spelled(text: &str) -> Result<String, BadOrigin> {
         || url.fragment().is_some()
         || !url.username().is_empty()
         || url.password().is_some()
-        // It would match nothing, in silence.
+        // A wildcard in this position would silently match nothing.
         || host.contains('*');
     if has_more || SCHEMES_OF_NO_PAGE.contains(&url.scheme()) {
         return Err(BadOrigin);

@@ -1,8 +1,8 @@
-//! How trusted proxies pass on the address of a client.
+//! The setting that selects how trusted proxies pass on a client's address.
 
 use serde::{Deserialize, Serialize};
 
-/// Where the address of a client comes from when a trusted proxy connects for it.
+/// The source of the client's address on connections from a trusted proxy.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ClientAddressFrom {

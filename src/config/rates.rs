@@ -1,4 +1,4 @@
-//! The keys that limit how fast clients may send.
+//! Rate limit settings for clients.
 
 use std::ops::RangeInclusive;
 
@@ -11,7 +11,7 @@ pub(super) const DEFAULT_BURST_SECONDS: u64 = 5;
 const REQUESTS: RangeInclusive<u64> = 0..=1_000_000;
 const BYTES: RangeInclusive<u64> = 0..=1 << 30;
 
-/// `[rates]`, or `[hubs."name".rates]`. The field names are the keys.
+/// The `[rates]` or `[hubs."name".rates]` table. The field names are the keys.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Rates {
@@ -40,7 +40,8 @@ pub struct Rates {
 }
 
 impl Rates {
-    /// Every number that is set, with its key and its range. `prefix` is the hub's.
+    /// Returns the key, value and valid range of each field that is set. `prefix` is the key path of the hub,
+    /// if any.
     pub(super) fn numbers(&self, prefix: &str) -> impl Iterator<Item = (String, u64, RangeInclusive<u64>)> {
         let all = [
             ("session_messages_per_second", self.session_messages_per_second, REQUESTS),
@@ -57,7 +58,7 @@ impl Rates {
 }
 
 impl Config {
-    /// The rates of a hub: each is its own where it has one, else the general one.
+    /// Returns the general rate limits with the hub's overrides applied.
     pub fn rate_limits(&self, hub: &str) -> RateLimits {
         let own = self.hubs.get(&hub.to_ascii_lowercase()).map(|own| own.rates).unwrap_or_default();
         let rate = |key: fn(Rates) -> Option<u64>| key(own).or(key(self.rates)).unwrap_or(0);

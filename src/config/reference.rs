@@ -1,16 +1,17 @@
-//! Where a secret is kept: `{file:PATH}`, `{env:NAME}` or `{credential:NAME}`.
+//! References to secrets stored outside the configuration: `{file:PATH}`, `{env:NAME}` or
+//! `{credential:NAME}`.
 
 use std::fs::File;
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 
-/// The largest file that a secret is read from, in bytes.
+/// The maximum size of a secret file, in bytes.
 pub const SECRET_BYTES_MAX: usize = 16 * 1024;
 
 /// systemd names the directory of a service's credentials in this variable.
 const CREDENTIALS_VARIABLE: &str = "CREDENTIALS_DIRECTORY";
 
-/// A place that holds a secret.
+/// The location of a secret.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Reference {
     File(PathBuf),
@@ -18,33 +19,33 @@ pub(super) enum Reference {
     Credential(String),
 }
 
-/// Why a secret can't be read. Never holds the secret.
+/// An error from reading a secret. It never contains the secret.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BadSecret {
-    /// The text begins like a reference, and is none.
+    /// The text looks like a reference but is not a valid one.
     #[error("this looks like a misspelt reference: write {{file:PATH}}, {{env:NAME}} or {{credential:NAME}}")]
     Misspelt,
-    /// The variable is missing.
+    /// The environment variable is unset or empty.
     #[error("the environment variable {0} is not set, or empty")]
     NoVariable(String),
-    /// The process has no credentials.
+    /// A systemd credential is referenced, but `CREDENTIALS_DIRECTORY` is not set.
     #[error(
         "{CREDENTIALS_VARIABLE} is not set: add LoadCredential={0}:PATH to the systemd unit, or set the variable to \
          the directory that holds {0}"
     )]
     NoCredentials(String),
-    /// The file can't be used.
+    /// The file can't be read, or its content is not a valid secret.
     #[error("can't read a secret from {}: {reason}", path.display())]
     File {
-        /// The file.
+        /// The path of the file.
         path: PathBuf,
-        /// Why not.
+        /// A description of the failure.
         reason: String,
     },
 }
 
 impl Reference {
-    /// Reads what stands between the braces.
+    /// Parses the text between the braces of a reference.
     pub(super) fn parse(placeholder: &str) -> Option<Self> {
         let (kind, name) = placeholder.split_once(':')?;
         if name.is_empty() || name.contains(['{', '}']) {
@@ -58,7 +59,7 @@ impl Reference {
         }
     }
 
-    /// The file that holds the secret, if one does.
+    /// Returns the path of the file that contains the secret, if it is stored in a file.
     pub(super) fn file(&self) -> Option<PathBuf> {
         match self {
             Self::File(path) => Some(path.clone()),
@@ -67,7 +68,7 @@ impl Reference {
         }
     }
 
-    /// The secret as it is now.
+    /// Reads the current value of the secret.
     pub(super) fn read(&self) -> Result<String, BadSecret> {
         match self {
             Self::File(path) => read_secret_file(path),
@@ -79,10 +80,11 @@ impl Reference {
     }
 }
 
-/// The text of a file without the line ends at its end.
+/// Reads a secret from a file and strips trailing newlines.
 ///
 /// # Errors
-/// When it is no regular file, is empty, is not UTF-8, or has more than [`SECRET_BYTES_MAX`] bytes.
+/// Fails if the file is unreadable, not a regular file, empty, not UTF-8, or larger than [`SECRET_BYTES_MAX`]
+/// bytes.
 pub fn read_secret_file(path: &Path) -> Result<String, BadSecret> {
     let read = || {
         // A pipe would block, and can't be read twice.

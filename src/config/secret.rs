@@ -1,4 +1,4 @@
-//! A text that must not be shown.
+//! A string type that keeps secrets out of logs and other output.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -9,26 +9,27 @@ use sha2::{Digest as _, Sha256};
 
 use super::reference::{BadSecret, Reference};
 
-/// What is shown in place of a secret.
+/// The placeholder shown instead of a secret.
 pub(super) const MASK: &str = "***";
 
-/// A secret text. Neither `Debug`, nor `Serialize`, nor an error of reading it shows it.
+/// A secret string. It never appears in `Debug` output, serialized output or error messages.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret {
-    /// A failure is kept for later: a command that does not need this secret must work without it.
+    /// The value, or the error from reading it. The error is deferred so that commands that don't need this
+    /// secret still work.
     text: Result<String, BadSecret>,
-    /// Where it is kept, and how that was written.
+    /// The reference that the secret was read from, and its original spelling.
     kept: Option<(Reference, String)>,
 }
 
 impl Secret {
-    /// Takes the secret itself.
+    /// Wraps a literal secret.
     pub fn new(secret: impl Into<String>) -> Self {
         Self { text: Ok(secret.into()), kept: None }
     }
 
-    /// Takes what an operator wrote: the secret itself, `{file:PATH}`, `{env:NAME}` or `{credential:NAME}`.
-    /// [`Secret::problem`] tells whether it could be read.
+    /// Resolves a configured value: a literal secret, `{file:PATH}`, `{env:NAME}` or `{credential:NAME}`. If
+    /// that fails, [`Secret::problem`] returns the error.
     pub fn read(written: &str) -> Self {
         let inside = written.strip_prefix('{').and_then(|rest| rest.strip_suffix('}'));
         match inside.and_then(Reference::parse) {
@@ -38,12 +39,13 @@ impl Secret {
         }
     }
 
-    /// Why it could not be read. `Config::load` refuses a configuration with such a secret.
+    /// Returns the error if the secret could not be read. `Config::load` refuses a configuration that needs
+    /// such a secret.
     pub fn problem(&self) -> Option<&BadSecret> {
         self.text.as_ref().err()
     }
 
-    /// The secret itself, named so that each use of it is easy to find. Empty if it could not be read.
+    /// Returns the secret, or an empty string if it could not be read. The name makes each use easy to find.
     pub fn expose(&self) -> &str {
         self.text.as_deref().unwrap_or_default()
     }
@@ -55,7 +57,8 @@ impl Secret {
     }
 }
 
-/// Otherwise `{flie:/run/secrets/oncewire-access-key}` would be a valid key that anybody can guess.
+/// Returns true if `written` is probably a misspelt reference. Without this check,
+/// `{flie:/run/secrets/oncewire-access-key}` would be accepted as a literal key that anybody can guess.
 fn looks_like_reference(written: &str) -> bool {
     let is_path = written.starts_with('/') && Path::new(written).is_file();
     if is_path || ["file:", "env:", "credential:", "${"].iter().any(|start| written.starts_with(start)) {
@@ -66,16 +69,17 @@ fn looks_like_reference(written: &str) -> bool {
     kind.is_some_and(|kind| kind.len() >= 3 && kind.bytes().all(|byte| byte.is_ascii_alphabetic()))
 }
 
-/// How a value with a secret in it is serialized.
+/// The serialized form of a value that contains a secret.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Masked {
-    /// What people may see.
+    /// The text that is safe to display.
     pub shown: String,
-    /// Tells whether the value has changed. It is never shown: a weak password could be guessed from it.
+    /// SHA-256 of the value, to detect changes. Never displayed, because a weak password could be guessed
+    /// from it.
     pub digest: [u8; 32],
-    /// The files that it was read from.
+    /// The files that the value was read from.
     pub files: Vec<PathBuf>,
-    /// Why it could not be read.
+    /// The error message, if the value could not be read.
     pub problem: Option<String>,
 }
 
@@ -102,7 +106,7 @@ impl Serialize for Secret {
 
 impl<'de> Deserialize<'de> for Secret {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        // Any other type would be quoted with its value in serde's own message.
+        // Check the type here, because serde's own type error would quote the value.
         match toml::Value::deserialize(deserializer)? {
             toml::Value::String(written) => Ok(Self::read(&written)),
             _ => Err(D::Error::custom("expected a string in quotes")),

@@ -1,4 +1,4 @@
-//! The configuration as a flat list of keys and values: to show it, to compare two, and to find its secrets.
+//! The configuration as a flat list of keys and values, used to display it, compare it and find its secrets.
 //!
 //! The list is made from the serialized [`Config`], so a new key needs no code here.
 
@@ -13,14 +13,15 @@ use super::redaction::{has_credentials, redacted};
 use super::secret::{MASK, Masked};
 use super::{Config, ConfigError};
 
-/// Every key with its value. A key inside a section is named by its path: `hubs.chat.event_handlers[0].url_template`.
+/// All configuration keys and their values. Nested keys are named by their path, such as
+/// `hubs.chat.event_handlers[0].url_template`.
 pub struct Settings(BTreeMap<String, Value>);
 
 impl Config {
-    /// All of its keys.
+    /// Returns the configuration as a flat list of keys and values.
     ///
     /// # Errors
-    /// When a path is not UTF-8.
+    /// Fails if a path is not UTF-8.
     pub fn settings(&self) -> Result<Settings, ConfigError> {
         serde_json::to_value(self).map(Settings::of).map_err(|_| ConfigError::PathNotUtf8)
     }
@@ -38,7 +39,7 @@ impl Settings {
         match (is_section(&value), value) {
             (true, Value::Object(section)) => {
                 for (name, value) in section {
-                    // The file may spell a hub in any case.
+                    // Hub names in the file are case-insensitive.
                     let name = if key == "hubs" { name.to_ascii_lowercase() } else { name };
                     self.add(if key.is_empty() { name } else { format!("{key}.{name}") }, value);
                 }
@@ -54,25 +55,25 @@ impl Settings {
         }
     }
 
-    /// The keys that the text of a configuration file sets. Empty if it is not TOML.
+    /// Returns the keys that the configuration file `text` sets, or an empty set if it is not valid TOML.
     pub fn keys_in(text: &str) -> BTreeSet<String> {
         let tree =
             toml::from_str::<toml::Table>(text).ok().and_then(|table| serde_json::to_value(table).ok());
         tree.into_iter().flat_map(|tree| Self::of(tree).0.into_keys()).collect()
     }
 
-    /// Each key in alphabetical order, with its value as in TOML if it is set. Secrets are masked, and so are the user, the
-    /// password and the query of a URL.
+    /// Iterates over the keys in alphabetical order, each with its value in TOML syntax if it is set. Secrets
+    /// are masked, as are the user, password and query of URLs.
     pub fn shown(&self) -> impl Iterator<Item = (&str, Option<String>)> {
         self.0.iter().map(|(key, value)| (key.as_str(), (!value.is_null()).then(|| shown(value))))
     }
 
-    /// The files that secrets were read from.
+    /// Returns the files that secrets were read from.
     pub fn secret_files(&self) -> BTreeSet<PathBuf> {
         self.secrets().flat_map(|(_, secret)| secret.files).collect()
     }
 
-    /// Refuses the first secret that is needed and could not be read.
+    /// Returns an error for the first needed secret that could not be read.
     pub(super) fn check_secrets(&self, is_needed: impl Fn(&str) -> bool) -> Result<(), ConfigError> {
         let mut needed = self.secrets().filter(|(key, _)| is_needed(key));
         let Some((key, shown, problem)) =
@@ -81,12 +82,12 @@ impl Settings {
             return Ok(());
         };
         let key = redacted(key).to_owned();
-        // The problem quotes the name of the file or variable.
+        // The error message quotes the name of the file or variable, which may be a misplaced secret.
         let is_secret = has_credentials(&problem) && (has_credentials(&shown) || shown.ends_with(MASK));
         Err(if is_secret { ConfigError::Credentials { key } } else { ConfigError::Secret { key, problem } })
     }
 
-    /// Refuses the first value that is needed and would show credentials if it were logged.
+    /// Returns an error for the first needed value that would reveal credentials if it were logged.
     pub(super) fn check_credentials(&self, is_needed: impl Fn(&str) -> bool) -> Result<(), ConfigError> {
         let shows_credentials = |item: &Value| match masked(item) {
             Some(secret) => has_credentials(secret.shown.trim_end_matches(MASK).trim_end_matches('?')),
@@ -98,7 +99,7 @@ impl Settings {
         }
     }
 
-    /// The keys whose values differ. A list of sections is named as a whole.
+    /// Returns the keys whose values differ. An array of tables is reported as one key.
     pub(super) fn differences(&self, other: &Self) -> Vec<String> {
         let differs = |key: &&String| self.set_value(key) != other.set_value(key);
         let keys = self.0.keys().chain(other.0.keys()).filter(differs);

@@ -1,6 +1,6 @@
-//! What is said of a key that does not exist: which one may be meant.
+//! Suggestions for unknown configuration keys and misspelt environment variables.
 
-/// Keys of Azure's portal, its resource templates and its emulator, and ours.
+/// Maps keys of Azure's portal, resource templates and emulator to their Oncewire equivalents.
 const FROM_AZURE: &[(&str, &str)] = &[
     ("handlers", "event_handlers"),
     ("anonymousConnectPolicy", "anonymous"),
@@ -11,7 +11,7 @@ const FROM_AZURE: &[(&str, &str)] = &[
     ("hubSettings", "hubs"),
 ];
 
-/// Keys of Azure that need none here, and why.
+/// Azure keys without a direct equivalent, each with the advice to show.
 const NOT_NEEDED: &[(&str, &str)] = &[
     ("auth", "put what the handler is to be sent into bearer_token"),
     ("managedIdentity", "put what the handler is to be sent into bearer_token"),
@@ -30,23 +30,23 @@ const NOT_NEEDED: &[(&str, &str)] = &[
     ("eventListeners", "this version has no event listeners"),
 ];
 
-/// Keys that only hubs have, and where they stand.
+/// Keys that are valid only inside a hub's table, each with the advice to show.
 const OF_HUBS: &[(&str, &str)] = &[
     ("event_handlers", "they belong to a hub: [[hubs.\"name\".event_handlers]]"),
     ("anonymous", "it belongs to a hub: put it under [hubs.\"name\"]"),
     ("on_event_failure", "it belongs to a hub: put it under [hubs.\"name\"]"),
 ];
 
-/// What the names of the gateway's environment variables begin with.
+/// The prefix of the gateway's environment variables.
 const VARIABLE_PREFIX: &str = "ONCEWIRE_";
 
-/// How many letters may differ, as a part of the longer word.
+/// The minimum similarity for a suggestion: one minus the edit distance divided by the longer name's length.
 const LIKENESS_MIN: f64 = 0.6;
 
-/// What may help with the key `unknown`, if anything does. `message` is the reader's, which lists the keys that there are
-/// in that place.
+/// Returns advice for the key `unknown`, if there is any. `message` is the deserializer's error, which lists
+/// the keys that are valid in that table.
 pub(super) fn advice(unknown: &str, message: &str) -> Option<String> {
-    // What is unknown itself comes first.
+    // The first quoted name is the unknown key itself.
     let known: Vec<&str> = message.split('`').skip(1).step_by(2).skip(1).collect();
     let is_known = |key: &str| known.contains(&key);
     let ours = snake_case(unknown);
@@ -72,10 +72,11 @@ pub(super) fn advice(unknown: &str, message: &str) -> Option<String> {
     nearest.map(|nearest| format!("did you mean {nearest}?"))
 }
 
-/// Tells this project's tests where nats-server is. Their gateways inherit it.
+/// The variable that gives this project's tests the path of nats-server. Gateways that they start inherit it.
 const TESTS_VARIABLE: &str = "ONCEWIRE_NATS_SERVER";
 
-/// Of an environment variable that looks like one of the gateway's and is none: which one may be meant.
+/// Returns the known variable that `unknown` is probably a misspelling of. Only unknown names that start with
+/// `ONCEWIRE_` get a suggestion.
 pub fn variable_advice<'a>(unknown: &str, known: &[&'a str]) -> Option<&'a str> {
     if known.contains(&unknown) || unknown == TESTS_VARIABLE || !unknown.starts_with(VARIABLE_PREFIX) {
         return None;
@@ -91,7 +92,7 @@ fn nearest<'a>(unknown: &str, known: &[&'a str]) -> Option<&'a str> {
     (likeness(nearest) >= LIKENESS_MIN).then_some(*nearest)
 }
 
-/// `userEventPattern` and `user-event-pattern` as `user_event_pattern`.
+/// Converts `userEventPattern` or `user-event-pattern` to `user_event_pattern`.
 fn snake_case(key: &str) -> String {
     let mut snake = String::with_capacity(key.len() + 4);
     let mut was_lower = false;

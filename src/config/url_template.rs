@@ -1,4 +1,4 @@
-//! Where an event handler is: a URL with placeholders.
+//! URL templates for event handlers.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -10,17 +10,21 @@ use url::{Host, Url};
 use super::reference::{BadSecret, Reference};
 use super::secret::{MASK, Masked};
 
-/// An absolute `http` or `https` URL. `{hub}` stands for the hub, `{event}` for the event's name, and `{file:PATH}`,
-/// `{env:NAME}` or `{credential:NAME}` for a secret, which is filled in here. `Display`, `Debug` and `Serialize` show neither
-/// the secrets nor the query. `Display` and `Debug` are for logs, and also mask the literal segments of the
-/// path, since many webhook URLs have a token there.
+/// An absolute `http` or `https` URL with placeholders.
+///
+/// `{hub}` stands for the hub name and `{event}` for the event name. `{file:PATH}`, `{env:NAME}` and
+/// `{credential:NAME}` stand for secrets, which are read when the template is parsed.
+///
+/// `Display`, `Debug` and `Serialize` show neither the secrets nor the query. `Display` and `Debug` are for
+/// logs, and also mask the literal path segments, since many webhook URLs have a token there.
 #[derive(Clone, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
 pub struct UrlTemplate {
     parts: Vec<Part>,
     shown: String,
     secret_files: Vec<PathBuf>,
-    /// Kept for later, as a `Secret` keeps it: most commands don't need the handlers.
+    /// The error from reading a secret. Deferred as in `Secret`, because most commands don't need event
+    /// handlers.
     problem: Option<BadSecret>,
 }
 
@@ -31,23 +35,24 @@ enum Part {
     Event,
 }
 
-/// Why a text is no such template. Never holds the text.
+/// An error from parsing a URL template. It never contains the template.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BadUrlTemplate {
-    /// It is no URL, or of another kind.
+    /// The text is not an absolute `http` or `https` URL, has a user or fragment, or loses `{event}` when
+    /// normalized.
     #[error(
         "it must be an absolute http or https URL without user and fragment, such as http://127.0.0.1:3000/eventhandler"
     )]
     NoUrl,
-    /// The way in that Azure's samples need for a handler on one's own machine.
+    /// A `tunnel://` URL, which Azure's samples use to reach a handler on the developer's machine.
     #[error(
         "no tunnel is needed: the gateway reaches a handler on this machine by itself, such as http://127.0.0.1:3000/eventhandler"
     )]
     Tunnel,
-    /// A placeholder where none may be.
+    /// The host or port contains a placeholder.
     #[error("placeholders may stand in path and query, not in the host")]
     InHost,
-    /// A brace that begins or ends no placeholder.
+    /// A brace is unmatched, or encloses an unknown placeholder.
     #[error(
         "the placeholders are {{hub}}, {{event}}, {{file:PATH}}, {{env:NAME}} and {{credential:NAME}}; \
          any other brace is written as %7B or %7D"
@@ -55,18 +60,18 @@ pub enum BadUrlTemplate {
     UnknownPlaceholder,
 }
 
-/// A template with the hub filled in. `Debug` shows nothing of it.
+/// A URL template with the hub name filled in. `Debug` hides the URL.
 #[derive(Clone, PartialEq, Eq)]
 pub struct EventUrl {
-    /// What stands around the event's name, in order.
+    /// The parts of the URL before, between and after the `{event}` placeholders.
     pieces: Vec<String>,
 }
 
-/// What stays as it is when a value is filled in: what no URL gives a meaning.
+/// The characters that are percent-encoded in substituted values: all but the unreserved characters of URLs.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
 impl UrlTemplate {
-    /// Reads a template; `secret` looks secrets up.
+    /// Parses a template, calling `secret` to resolve each secret reference.
     fn parse(
         text: &str,
         secret: impl Fn(&Reference) -> Result<String, BadSecret>,
@@ -94,16 +99,16 @@ impl UrlTemplate {
         Ok(template)
     }
 
-    /// Fills in the hub.
+    /// Fills in the hub name.
     ///
     /// # Errors
-    /// When the event's name would not be in the URL: a `..` behind it takes it away.
+    /// Fails if normalizing the URL removes the event name, as in `/{event}/../x`.
     pub fn of_hub(&self, hub: &str) -> Result<EventUrl, BadUrlTemplate> {
         let holds = |name: &str| {
             self.parts.iter().any(|part| matches!(part, Part::Text(text) if text.contains(name)))
                 || hub.contains(name)
         };
-        // Stands in for the event while the URL is brought into its normal form.
+        // A unique marker stands in for the event name while the URL is normalized.
         let mut marker = "event".to_owned();
         while holds(&marker) {
             marker.push('x');
@@ -114,7 +119,7 @@ impl UrlTemplate {
         if pieces.len() == events + 1 { Ok(EventUrl { pieces }) } else { Err(BadUrlTemplate::NoUrl) }
     }
 
-    /// Whether what is sent there can be read on the way: it is not encrypted, and leaves the machine.
+    /// Returns true if requests to this URL leave the machine unencrypted.
     pub fn is_in_the_clear(&self) -> bool {
         let Ok(url) = self.url("hub", "event") else { return true };
         let is_loopback = match url.host() {
@@ -146,17 +151,17 @@ impl UrlTemplate {
 }
 
 impl EventUrl {
-    /// Whether it is the same for all events.
+    /// Returns true if the URL is the same for all events.
     pub fn is_fixed(&self) -> bool {
         self.pieces.len() == 1
     }
 
-    /// Whether it is one of `https`.
+    /// Returns true if the scheme is `https`.
     pub fn is_https(&self) -> bool {
         self.pieces.first().is_some_and(|piece| piece.starts_with("https:"))
     }
 
-    /// The URL for an event of this name.
+    /// Returns the URL for the given event name.
     pub fn of_event(&self, event: &str) -> String {
         match &*self.pieces {
             [whole] => whole.clone(),

@@ -1,4 +1,4 @@
-//! JSON from the page, checked.
+//! Extraction and validation of JSON request bodies.
 
 use axum::body::Bytes;
 use axum::extract::{FromRequest, Request};
@@ -9,7 +9,7 @@ use serde_json::{Map, Value};
 
 use super::refusal::Refusal;
 
-/// The body of a request, an object in JSON. `T` has to refuse fields that it does not know.
+/// An extractor for a request body that is a JSON object. `T` must deny unknown fields.
 pub(super) struct JsonBody<T>(pub T);
 
 impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for JsonBody<T> {
@@ -25,13 +25,13 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for JsonBody<T> {
                 _ => Refusal::Unreadable,
             }
         })?;
-        // An array would do for the fields of a struct in their order.
+        // Parse into a map first, because serde would also accept an array for a struct.
         let object: Map<String, Value> = serde_json::from_slice(&bytes).map_err(|_| Refusal::BadBody)?;
         T::deserialize(Value::Object(object)).map(Self).map_err(|_| Refusal::BadBody)
     }
 }
 
-/// Whether the body is called JSON; parameters such as the charset count for nothing.
+/// Returns true if the content type is `application/json`, ignoring parameters such as the charset.
 fn is_json(headers: &HeaderMap) -> bool {
     let content_type = headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
     let essence = content_type.and_then(|value| value.split(';').next());

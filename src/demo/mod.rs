@@ -1,18 +1,7 @@
-//! The demo: a page on which reliability can be seen, and what that page asks of the gateway.
+//! The demo page, which shows reliable delivery under injected faults, and the HTTP endpoints that it calls.
 //!
-//! Knows: the built page, under which hosts and origins it may be used, and the operations behind its buttons. Does not
-//! know: sessions, stores, tokens' insides, and how a fault is made on a socket.
-//!
-//! | file | holds |
-//! |---|---|
-//! | `page.rs` | the built files of `web-demo`, which are part of the program |
-//! | `site.rs` | by their `Host` and `Origin`: which requests come from the page itself |
-//! | `operations.rs` | what the page asks for |
-//! | `body.rs` | JSON from the page, checked |
-//! | `refusal.rs` | why it is refused, and with which status |
-//!
-//! All of it is for development. Whoever reaches the page gets access tokens for [`HUB`] alone, so it is off unless it is
-//! asked for, and pages of other sites can't use it.
+//! The demo is for development only and is off by default, because anyone who can reach the page gets access
+//! tokens for [`HUB`] (but no other hub). Pages of other sites can't call its endpoints.
 
 mod body;
 mod operations;
@@ -37,34 +26,35 @@ use site::Site;
 /// The hub that the page uses.
 pub const HUB: &str = "demo";
 
-/// The largest body that an operation takes, in bytes.
+/// The maximum size of a request body, in bytes.
 pub const BODY_BYTES_MAX: usize = 4096;
 
-/// The longest name of a user, in bytes.
+/// The maximum length of a user name, in bytes.
 const USER_BYTES_MAX: usize = 128;
 
-/// The longest stall, in milliseconds.
+/// The maximum duration of a stall fault, in milliseconds.
 const STALL_MILLISECONDS_MAX: u64 = 60_000;
 
-/// What the demo needs of the rest of the gateway.
+/// The demo's dependencies on the rest of the gateway.
 pub struct Demo {
-    /// The settings.
+    /// The gateway's configuration.
     pub config: Arc<Config>,
-    /// What the page's access tokens are signed with.
+    /// The keys that sign the page's access tokens.
     pub access_keys: AccessKeys,
-    /// Names this start of the process.
+    /// The id of this run of the process.
     pub boot: BootId,
-    /// Whether another process starts this one again when it is killed.
+    /// True if a supervisor restarts this process when it is killed.
     pub is_supervised: bool,
-    /// The sockets of [`HUB`].
+    /// The fault injector for the sockets of [`HUB`].
     pub faults: Arc<Faults>,
 }
 
-/// The page at `/`, and its operations under `/demo/`.
+/// Returns a router that serves the page at `/` and its endpoints under `/demo/`.
 pub fn router(demo: Demo) -> Router {
     let site = Site::new(&demo.config.public_urls);
-    // Only the gateway that has a socket can act on it. The page asks until its balancer has picked that one, and a balancer
-    // may pick only once for each connection.
+    // In a cluster, only the gateway that has a socket can inject faults into it. The page retries until the
+    // load balancer picks that gateway. Some balancers pick once per connection, so close it after each
+    // response.
     let close = demo.config.node().map(|_| [(header::CONNECTION, "close")]);
     let operations = Router::new()
         .route("/demo/negotiate", post(operations::negotiate))
@@ -78,6 +68,6 @@ pub fn router(demo: Demo) -> Router {
             std::future::ready((close.clone(), response))
         }))
         .with_state(Arc::new(demo));
-    // Of these routes only: whoever asks for a path that is not here is none of the page's business.
+    // `route_layer` limits the site check to these routes, so it does not affect requests for unknown paths.
     page::router().merge(operations).route_layer(middleware::from_fn_with_state(Arc::new(site), site::check))
 }

@@ -1,4 +1,4 @@
-//! What the page asks for.
+//! Handlers for the `/demo/` endpoints.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,10 +19,10 @@ use crate::edge::Fault;
 use crate::engine;
 use crate::telemetry;
 
-/// How long the page may connect with an access token, in seconds. It gets a new one for each new session.
+/// The lifetime of the page's access tokens, in seconds. The page gets a new token for each new session.
 const TOKEN_VALIDITY_SECONDS: u64 = 60 * 60;
 
-/// Whom an access token is for.
+/// The request body of `POST /demo/negotiate`.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Negotiate {
@@ -37,7 +37,7 @@ struct Negotiated {
     user_id: String,
 }
 
-/// `POST /demo/negotiate`: a URL with which the page may open a session in [`HUB`].
+/// `POST /demo/negotiate`: returns a URL with which the page can open a session in [`HUB`].
 pub(super) async fn negotiate(
     State(demo): State<Arc<Demo>>,
     Extension(Reached(base)): Extension<Reached>,
@@ -50,8 +50,10 @@ pub(super) async fn negotiate(
     Ok(answer(&Negotiated { url: url.into(), hub: HUB, user_id: user }))
 }
 
-/// A URL with a token for where the page was reached. That may be loopback, where a token for it is good only if there are
-/// no public URLs.
+/// Returns a client URL, including an access token, under the base URL `reached`.
+///
+/// If public URLs are configured, only tokens for those are valid. So if `reached` is not one of them, as
+/// with loopback, the token is signed for the first public URL.
 fn client_url(demo: &Demo, reached: &Url, user: &str) -> Result<Url, SignError> {
     let now_unix_seconds = engine::wall_clock().unix_seconds();
     let grant = ClientGrant {
@@ -83,18 +85,19 @@ struct Status {
     version: &'static str,
     /// This gateway's name, in a cluster.
     node: Option<String>,
-    /// Of the sessions that were asked about, those whose socket is here.
+    /// The requested connection ids whose sockets are on this gateway.
     sockets: Vec<String>,
 }
 
-/// Connection ids, with commas between them.
+/// The query of `GET /demo/status`: a comma-separated list of connection ids.
 #[derive(Deserialize)]
 pub(super) struct Sessions {
     #[serde(default)]
     sessions: String,
 }
 
-/// `GET /demo/status`: what survives here, which start of the process this is, and which sockets it has.
+/// `GET /demo/status`: reports the store, its durability, the boot id, and which of the requested sessions
+/// have a socket on this gateway.
 pub(super) async fn status(State(demo): State<Arc<Demo>>, Query(asked): Query<Sessions>) -> Response {
     answer(&Status {
         boot: format!("{:032x}", demo.boot.0),
@@ -121,14 +124,14 @@ pub(super) async fn status(State(demo): State<Arc<Demo>>, Query(asked): Query<Se
     })
 }
 
-/// On which socket.
+/// A request body that selects a socket by its connection id.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub(super) struct OnSocket {
     connection_id: String,
 }
 
-/// On which socket, and for how long.
+/// The request body of `POST /demo/faults/stall`.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub(super) struct Stall {
@@ -136,7 +139,7 @@ pub(super) struct Stall {
     milliseconds: u64,
 }
 
-/// `POST /demo/faults/cut`: the socket is dropped without a close frame.
+/// `POST /demo/faults/cut`: drops the socket without a close frame.
 pub(super) async fn cut(
     State(demo): State<Arc<Demo>>,
     JsonBody(OnSocket { connection_id }): JsonBody<OnSocket>,
@@ -144,7 +147,7 @@ pub(super) async fn cut(
     make(&demo, &connection_id, Fault::Cut)
 }
 
-/// `POST /demo/faults/stall`: nothing is read from the socket nor written to it for a while.
+/// `POST /demo/faults/stall`: suspends reads and writes on the socket for the given time.
 pub(super) async fn stall(
     State(demo): State<Arc<Demo>>,
     JsonBody(Stall { connection_id, milliseconds }): JsonBody<Stall>,
@@ -155,7 +158,8 @@ pub(super) async fn stall(
     make(&demo, &connection_id, Fault::Stall(Duration::from_millis(milliseconds)))
 }
 
-/// `POST /demo/faults/lose-next-ack`: the next publish is executed, and the socket dropped in place of its ack.
+/// `POST /demo/faults/lose-next-ack`: executes the next publish, then drops the socket instead of sending the
+/// ack.
 pub(super) async fn lose_next_ack(
     State(demo): State<Arc<Demo>>,
     JsonBody(OnSocket { connection_id }): JsonBody<OnSocket>,
@@ -167,10 +171,11 @@ fn make(demo: &Demo, connection_id: &str, fault: Fault) -> Result<StatusCode, Re
     if demo.faults.make(connection_id, fault) { Ok(StatusCode::NO_CONTENT) } else { Err(Refusal::NoSocket) }
 }
 
-/// How long a process lives on once it has agreed to be killed, so that its answer goes out.
+/// The delay between accepting a restart request and killing the process, so that the response can be sent.
 const LAST_ANSWER_WAIT: Duration = Duration::from_millis(100);
 
-/// Which gateway is meant: the one with this session's socket, or else any.
+/// The request body of `POST /demo/restart`. With a connection id, only the gateway that has that session's
+/// socket restarts.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub(super) struct Restart {
@@ -191,14 +196,14 @@ pub(super) async fn restart(
     tracing::info!(fault = "restart", effect = "this process is killed", "fault made");
     tokio::spawn(async {
         tokio::time::sleep(LAST_ANSWER_WAIT).await;
-        // Lines that wait would die with the process. No other task has to go on.
+        // Flush buffered log lines before the process dies. Blocking other tasks no longer matters.
         telemetry::flush();
         kill_this_process();
     });
     Ok(StatusCode::ACCEPTED)
 }
 
-/// As if by `kill -9`: nothing is written, said or closed any more.
+/// Sends SIGKILL to this process, so that no shutdown code runs.
 fn kill_this_process() {
     use rustix::process::{Signal, getpid, kill_process};
     if let Err(error) = kill_process(getpid(), Signal::KILL) {

@@ -1,4 +1,4 @@
-//! The built files of `web-demo`, which are part of the program.
+//! Serves the built files of `web-demo`, which are embedded in the binary.
 
 use axum::Router;
 use axum::extract::{Extension, OriginalUri};
@@ -16,16 +16,16 @@ use url::Url;
 
 use super::site::Reached;
 
-/// What the page is built into.
+/// The embedded build output of the page.
 #[derive(Embed)]
 #[folder = "web-demo/dist"]
 struct Files;
 
 const INDEX: &str = "index.html";
-/// Names in here change with what is in the files.
+/// The directory whose file names contain a content hash.
 const HASHED: &str = "assets/";
 
-/// Each file under its name, and the page itself at `/`.
+/// Returns a router that serves the page at `/` and every other file under its name.
 pub(super) fn router() -> Router {
     Files::iter().fold(Router::new(), |router, name| {
         let path = if name == INDEX { "/".to_owned() } else { format!("/{name}") };
@@ -33,7 +33,7 @@ pub(super) fn router() -> Router {
                                 OriginalUri(uri),
                                 headers: HeaderMap| {
             if name == INDEX && !uri.path().ends_with('/') {
-                // The page asks for everything else by names that begin where it is.
+                // The page uses relative URLs, so its own path must end with a slash.
                 return Redirect::permanent(&format!("{}/", uri.path())).into_response();
             }
             match Files::get(&name) {
@@ -64,7 +64,8 @@ fn respond(name: &str, file: EmbeddedFile, base: &Url, asked: &HeaderMap) -> Res
     }
 }
 
-/// All values come from the build and from URLs, which have no control characters.
+/// Converts a header value. This can't fail in practice: all values come from the build or from URLs, which
+/// have no control characters.
 fn header((name, value): (HeaderName, String)) -> Option<(HeaderName, HeaderValue)> {
     Some((name, HeaderValue::try_from(value).ok()?))
 }
@@ -77,7 +78,8 @@ fn cache_control(name: &str) -> &'static str {
     if name.starts_with(HASHED) { "public, max-age=31536000, immutable" } else { "no-cache" }
 }
 
-/// Nothing but the page's own files, and sockets to this gateway: not every browser counts those as its own origin.
+/// Returns a policy that allows only the page's own files and WebSockets to this gateway. The WebSocket URL
+/// is listed explicitly because not every browser includes it in `'self'`.
 fn content_security_policy(base: &Url) -> String {
     let scheme = if base.scheme() == "https" { "wss" } else { "ws" };
     let authority = &base[url::Position::BeforeHost..url::Position::AfterPort];

@@ -1,4 +1,4 @@
-//! Why a request is refused: the one place that says which status that is.
+//! The demo's errors and their HTTP status codes.
 
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
@@ -6,40 +6,40 @@ use serde_json::json;
 
 use super::{STALL_MILLISECONDS_MAX, USER_BYTES_MAX};
 
-/// Why a request is refused. The text is the answer's; it holds nothing of the request.
+/// The reason for refusing a request. The error message is sent to the client and never quotes the request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Refusal {
-    /// A page of another site may have had its own name resolve to this address.
+    /// The `Host` is not one of this gateway's, which may indicate DNS rebinding.
     #[error("this host is neither loopback nor one of public_urls")]
     ForeignHost,
-    /// A page of another site sent it, or something that is no page.
+    /// The request comes from another site, or not from a browser.
     #[error("the Origin header must be there and name this site")]
     ForeignOrigin,
-    /// The body is not called JSON, so that a form of another site could have sent it.
+    /// The content type is not JSON, so an HTML form on another site could have sent the request.
     #[error("the content type must be application/json")]
     NotJson,
-    /// The body can't be read.
+    /// Reading the body failed.
     #[error("the body can't be read")]
     Unreadable,
-    /// The body is too large.
+    /// The body exceeds `BODY_BYTES_MAX`.
     #[error("the body is too large")]
     TooLarge,
-    /// The body is no JSON, or has other fields than this operation.
+    /// The body is not JSON, or its fields don't match the endpoint.
     #[error("the body is not what this operation takes")]
     BadBody,
-    /// The user's name is blank or too long.
+    /// The user name is blank or too long.
     #[error("the user's name must not be blank, and have at most {USER_BYTES_MAX} bytes")]
     BadUser,
-    /// The session has no socket, or does not exist, or is one of another hub.
+    /// The session has no socket on this gateway, does not exist, or belongs to another hub.
     #[error("this connection has no socket here")]
     NoSocket,
-    /// A stall that is no stall, or too long.
+    /// The stall duration is zero or too long.
     #[error("a stall takes 1 to {STALL_MILLISECONDS_MAX} milliseconds")]
     BadStall,
-    /// Nobody would start the process again.
+    /// No supervisor would restart the process.
     #[error("this gateway has no supervisor that would start it again: use oncewire dev")]
     NoSupervisor,
-    /// The answer can't be made.
+    /// Signing the access token failed.
     #[error("no access token can be made")]
     NoToken,
 }

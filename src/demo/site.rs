@@ -1,9 +1,9 @@
-//! Which requests come from the page itself.
+//! Protects the demo against cross-site requests and DNS rebinding.
 //!
-//! A page of another site can make a browser send requests to this one. It can't set their `Host` and `Origin` as it
-//! likes: `Origin` names the page's own site, and a name that it has resolve to this gateway's address (DNS rebinding)
-//! stands in `Host`. So requests are answered under hosts that are known to be this gateway's, and those that change
-//! something only with this site's origin.
+//! A page of another site can make a browser send requests to the gateway, but can't forge their `Origin` or
+//! `Host`. `Origin` names the attacker's site, and with DNS rebinding `Host` contains the attacker's domain.
+//! So every request must name one of this gateway's hosts, and a request that changes state must also carry
+//! this site's origin.
 
 use std::sync::Arc;
 
@@ -18,18 +18,18 @@ use super::refusal::Refusal;
 use crate::auth;
 use crate::config::Scheme;
 
-/// Where the page may be reached.
+/// The URLs under which the demo is served: the public URLs and loopback.
 pub(super) struct Site {
     public_urls: Vec<Url>,
 }
 
-/// The URL under which the page was reached: scheme, host and perhaps a path before its own.
+/// The base URL that the browser used to reach the page: scheme, host and optional path prefix.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Reached(pub Url);
 
-/// Lets requests pass that come from the page, and tells them where it was [reached](Reached).
+/// Middleware that refuses foreign requests and adds the `Reached` extension to all others.
 pub(super) async fn check(State(site): State<Arc<Site>>, mut request: Request, next: Next) -> Response {
-    // The listener's word, not a header's. Those that are not there, in tests, would be in the clear.
+    // The scheme comes from the listener, never from a header. Tests without a listener get plain HTTP.
     let scheme = request.extensions().get::<Scheme>().copied().unwrap_or(Scheme::Http);
     match site.reached(scheme, request.method(), request.headers()) {
         Ok(reached) => {
@@ -63,9 +63,10 @@ impl Site {
         bases.find(is_ours).map(Reached).ok_or(Refusal::ForeignOrigin)
     }
 
-    /// The URLs that a client may have used that sends this host: a proxy may have ended TLS for a public one.
+    /// Returns the base URLs that match the `Host` header. A public URL matches whatever the listener's
+    /// scheme is, because a proxy may have terminated TLS.
     fn bases(&self, scheme: Scheme, host: &str) -> impl Iterator<Item = Url> {
-        // A URL also takes characters that no authority has, and drops them.
+        // Parse as an authority first, because the URL parser silently drops some invalid characters.
         let authority = host.parse::<Authority>().ok();
         let dialled = |scheme: &str| auth::dialled(scheme, authority.as_ref()?.as_str());
         let is_dialled =
@@ -85,7 +86,7 @@ fn is_loopback(url: &Url) -> bool {
     }
 }
 
-/// A header that is there once.
+/// Returns the value of a header that occurs exactly once.
 fn the_one<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Option<&'a str> {
     let mut values = headers.get_all(name).iter();
     let value = values.next()?.to_str().ok()?;

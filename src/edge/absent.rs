@@ -1,4 +1,4 @@
-//! What is said where nothing is: each refusal has a text, so that whoever reads it knows what to change.
+//! Explanatory bodies for 404 responses, and for other error responses that would be empty.
 
 use std::net::SocketAddr;
 
@@ -8,7 +8,7 @@ use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 
-/// So much of a path stands in the log.
+/// The maximum number of characters of a path to log.
 const PATH_CHARS_MAX: usize = 256;
 
 /// Answers a request for a path that has no route.
@@ -21,7 +21,8 @@ pub(super) async fn nothing_there(request: Request) -> Response {
     (StatusCode::NOT_FOUND, reason).into_response()
 }
 
-/// What is not there. Behind a public URL's path a proxy may have left that in front.
+/// Returns the 404 text for `path`. Matches substrings, because the path may start with a public URL's
+/// prefix.
 fn reason(path: &str) -> &'static str {
     let path = path.to_ascii_lowercase();
     match () {
@@ -44,7 +45,7 @@ fn reason(path: &str) -> &'static str {
     }
 }
 
-/// Gives an answer that tells of a failure a text, if it has none.
+/// Adds a plain-text body to an error response that has none.
 pub(super) async fn with_text(response: Response) -> Response {
     let status = response.status();
     let is_failure = status.is_client_error() || status.is_server_error();

@@ -1,8 +1,9 @@
-//! All client sockets of the process: how many there may be, and how they end together.
+//! The registry of all client sockets of the process. It enforces the socket limit and drains sockets at
+//! shutdown.
 //!
-//! One principal may use all places. At the limit, a new socket evicts the oldest socket of the principal
-//! that has the most, provided that this is more than the new socket's principal would have. So a principal's
-//! only socket is never evicted.
+//! A single principal (a user or an address) may use all slots. At the limit, a new socket evicts the oldest
+//! socket of the principal that has the most, provided that this is more than the new socket's principal
+//! would have. So a principal's only socket is never evicted.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,9 +22,9 @@ use super::shares::Shares;
 use crate::engine::Principal;
 use crate::telemetry::{Counters, Episode, Eviction};
 
-/// How long a drain keeps a socket open beyond its turn, so that its requests in flight get their acks.
+/// The time for which a drain may postpone closing a socket, so that its requests in flight get their acks.
 const IN_FLIGHT_WAIT: Duration = Duration::from_secs(2);
-/// How often a drain looks for sockets to close.
+/// The interval at which a drain checks for sockets to close.
 const DRAIN_TICK: Duration = Duration::from_millis(10);
 
 /// The sockets that are open or about to be.
@@ -37,7 +38,7 @@ pub(super) struct Sockets {
 
 #[derive(Default)]
 struct State {
-    /// Taken places, also of sockets that are still shaking hands.
+    /// The occupied slots, including those of sockets that are still in the handshake.
     places: SlotMap<DefaultKey, Entry>,
     shares: Shares<Principal, DefaultKey>,
     /// The number of evicted sockets that have not closed yet.
@@ -48,25 +49,25 @@ struct State {
 
 #[derive(Default)]
 struct Entry {
-    /// Its key in [`State::shares`].
+    /// The slot's key in [`State::shares`].
     share: Option<(Principal, u64)>,
-    /// True if it was reserved above the limit, so that another socket must be evicted for it.
+    /// True if the slot was reserved above the limit, so that another socket must be evicted for it.
     is_over_limit: bool,
     is_evicted: bool,
     open: Option<OpenSocket>,
     writer: Option<AbortHandle>,
 }
 
-/// A socket that is open.
+/// The state of a socket that has completed its upgrade.
 struct OpenSocket {
     outbox: SharedOutbox,
-    /// Whether it was open at an order to evacuate.
+    /// True if the socket was already open at an earlier call of `Sockets::evacuate`.
     has_seen_order: bool,
-    /// Counts its connection.
+    /// Keeps the connection counted by admission control.
     _presence: Option<Present>,
 }
 
-/// A socket's place among the others; dropping it frees it.
+/// A socket's slot in the registry. Dropping it frees the slot.
 pub(super) struct Place {
     sockets: Arc<Sockets>,
     key: DefaultKey,
@@ -77,7 +78,7 @@ impl State {
         self.places.len() - self.leaving
     }
 
-    /// Charges a place to `principal`, and removes any earlier charge.
+    /// Charges a slot to `principal`, and removes any earlier charge.
     fn charge(&mut self, key: DefaultKey, principal: Option<Principal>) {
         let Some(entry) = self.places.get_mut(key) else { return };
         self.next_number += 1;
@@ -111,8 +112,8 @@ impl Sockets {
         })
     }
 
-    /// Reserves a place for one more socket, if one is free or can be taken from a larger principal. No
-    /// socket is evicted before [`Place::confirm`], because the application may still refuse the client.
+    /// Reserves a slot for a new socket, if one is free or can be taken from a principal with more sockets.
+    /// No socket is evicted before [`Place::confirm`], because the application may still refuse the client.
     pub(super) fn reserve(self: &Arc<Self>, principal: Principal) -> Option<Place> {
         let max = self.sockets_max.min(self.descriptors_max());
         let mut state = self.state.lock();
@@ -127,8 +128,8 @@ impl Sockets {
         Some(Place { sockets: Arc::clone(self), key })
     }
 
-    /// A place for a socket that takes a session over, also when all are taken: that of the socket before it may not
-    /// be free yet, and this must not keep the client from its session.
+    /// Reserves a slot for a resume, even at the limit, because the session's previous socket may still hold
+    /// its slot. Returns `None` only during shutdown.
     pub(super) fn reserve_for_recovery(self: &Arc<Self>) -> Option<Place> {
         let mut state = self.state.lock();
         let key = (!state.is_closing).then(|| state.places.insert(Entry::default()))?;
@@ -142,9 +143,10 @@ impl Sockets {
             .map_or(usize::MAX, |budget| budget.descriptors.saturating_sub(self.hub_descriptors()))
     }
 
-    /// Tells every client to go away, once what waits for it has been written; from now on nobody gets a place. The clients are
-    /// spread evenly over `drain`, so that the other gateways do not get them all at once. It takes that long also without
-    /// clients: a balancer needs the time to notice.
+    /// Closes every socket with 1001 after flushing its pending output, and refuses all further reservations.
+    ///
+    /// The closes are spread evenly over `drain`, so that the other gateways don't get all clients at once.
+    /// The call takes that long even without clients, because a load balancer needs the time to notice.
     pub(super) async fn close_all(&self, drain: Duration) {
         let keys: Vec<_> = {
             let mut state = self.state.lock();
@@ -167,7 +169,7 @@ impl Sockets {
         }
     }
 
-    /// Sends a client away, unless it waits for an ack and is not overdue. Returns false if it stays.
+    /// Closes a socket, unless it has requests in flight and is not overdue. Returns false if it stays open.
     fn try_to_close(&self, key: DefaultKey, is_overdue: bool) -> bool {
         let outbox = self
             .state
@@ -183,12 +185,15 @@ impl Sockets {
         may_close
     }
 
-    /// Whether nobody gets a place any more.
+    /// Returns true once `close_all` has started.
     pub(super) fn is_closing(&self) -> bool {
         self.state.lock().is_closing
     }
 
-    /// Carries out an order of an isolated gateway. The clients may come back.
+    /// Closes sockets because this gateway is isolated from its cluster. Clients may reconnect.
+    ///
+    /// `SendAway::All` closes every socket. Any other order closes only those that were open at an earlier
+    /// order.
     pub(super) fn evacuate(&self, order: SendAway) {
         let due = |socket: &mut OpenSocket| {
             let is_due = std::mem::replace(&mut socket.has_seen_order, true) || order == SendAway::All;
@@ -199,7 +204,7 @@ impl Sockets {
         outboxes.iter().for_each(send_away);
     }
 
-    /// How many places are taken.
+    /// Returns the number of occupied slots.
     pub(super) fn count(&self) -> usize {
         self.state.lock().places.len()
     }
@@ -242,9 +247,9 @@ impl Occupants for Sockets {
 }
 
 impl Place {
-    /// Charges the place of a new session to its principal, and evicts sockets of larger principals if the
-    /// place or the `hub_descriptors` that its hub is about to take exceed the limits. Returns false if that
-    /// is not possible.
+    /// Charges a new session's slot to its principal. If the slot, or the `hub_descriptors` that its hub is
+    /// about to open, would exceed the limits, evicts sockets of principals that have more. Returns false if
+    /// that is not possible.
     pub(super) fn confirm(&mut self, principal: Principal, hub_descriptors: usize) -> bool {
         let Some((own, used, is_over_limit)) = self.charge(principal) else { return false };
         let beyond_descriptors = (used + hub_descriptors).saturating_sub(self.sockets.descriptors_max());
@@ -255,15 +260,15 @@ impl Place {
         (0..missing).all(|_| self.sockets.evict_above(own + hub_descriptors))
     }
 
-    /// Like [`Place::confirm`], for a resume. Only descriptors limit it.
+    /// Like [`Place::confirm`], for a resume. Only the file descriptor limit applies.
     pub(super) fn confirm_recovery(&mut self, principal: Principal) -> bool {
         let Some((own, used, _)) = self.charge(principal) else { return false };
         let spare = self.sockets.budget.as_ref().map_or(0, |budget| budget.for_recoveries);
         used <= self.sockets.descriptors_max().saturating_add(spare) || self.sockets.evict_above(own)
     }
 
-    /// Charges this place to `principal`. Returns the principal's number of places, the total number, and
-    /// [`Entry::is_over_limit`], or `None` if this place was evicted.
+    /// Charges this slot to `principal`. Returns the principal's number of slots, the total number, and
+    /// [`Entry::is_over_limit`], or `None` if this slot was evicted.
     fn charge(&self, principal: Principal) -> Option<(usize, usize, bool)> {
         let mut state = self.sockets.state.lock();
         let is_over_limit = state.places.get(self.key).filter(|entry| !entry.is_evicted)?.is_over_limit;
@@ -271,7 +276,8 @@ impl Place {
         Some((state.shares.count(principal), state.used(), is_over_limit))
     }
 
-    /// Makes the socket known under which this outbox is written, with what counts its connection.
+    /// Marks the socket as open, and stores its outbox and connection permit. Closes the socket at once if
+    /// shutdown has started.
     pub(super) fn fill(&mut self, outbox: &SharedOutbox, presence: Option<Present>) {
         let mut state = self.sockets.state.lock();
         if let Some(entry) = state.places.get_mut(self.key) {
@@ -285,7 +291,7 @@ impl Place {
         }
     }
 
-    /// Hands the place to the task that `spawn` starts. An eviction aborts that task.
+    /// Hands the slot to the task that `spawn` starts. An eviction aborts that task.
     pub(super) fn spawn_writer(self, spawn: impl FnOnce(Self) -> AbortHandle) {
         let (sockets, key) = (Arc::clone(&self.sockets), self.key);
         let writer = spawn(self);
@@ -411,7 +417,7 @@ mod tests {
         assert!(sockets.reserve_for_recovery().is_none());
     }
 
-    /// Opens a socket; the function tells whether it has been sent away.
+    /// Opens a socket. The returned closure returns true once the socket has been asked to close.
     fn open(sockets: &Arc<Sockets>) -> (Place, impl Fn() -> bool + use<>) {
         let ((outbox, epoch), mut place) = (outbox(), sockets.reserve(user("a")).unwrap());
         place.fill(&outbox, None);

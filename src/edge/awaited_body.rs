@@ -1,5 +1,5 @@
-//! Tracks the time in which a request waits for its own client, so that a slow body does not count as work of
-//! the gateway.
+//! Detects when a request is waiting for its body, so that a slow client does not count as work of the
+//! gateway.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};

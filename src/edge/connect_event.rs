@@ -1,4 +1,5 @@
-//! What the application's `connect` handler is told about an upgrade request, and what its choice of a subprotocol means.
+//! Builds the `connect` event from an upgrade request, and validates the subprotocol that the handler
+//! chooses.
 
 use axum::http::header::AUTHORIZATION;
 use axum::http::request;
@@ -11,15 +12,17 @@ use crate::auth::all_claims;
 use crate::engine::Connecting;
 use crate::query;
 
-/// Headers of the service's own front; an application must not take a client's for them.
+/// The prefix of the Azure service's internal headers. They are filtered out so that a client can't forge
+/// them.
 const INTERNAL_HEADERS: &str = "x-asrs-internal-";
 
-/// That the handler chose a subprotocol which the client did not offer: the client would have to hang up (RFC 6455,
-/// section 4.1).
+/// The error for a subprotocol that the handler chose but the client did not offer. The client would have to
+/// fail the connection (RFC 6455, section 4.1).
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct NotOffered;
 
-/// Describes a request. The access token is left out wherever it may stand; of its claims all are there.
+/// Builds the `connect` event. It includes all claims of the access token, but the token itself is removed
+/// from both the query and the headers.
 pub(super) fn describe(request: &request::Parts, begin: &Begin, connection_id: ConnectionId) -> Connecting {
     let query = request.uri.query().unwrap_or_default();
     let token = Query::parse(query).unwrap_or_default();
@@ -38,10 +41,11 @@ pub(super) fn describe(request: &request::Parts, begin: &Begin, connection_id: C
     }
 }
 
-/// What a socket speaks when its handler chose `name`: one that the gateway speaks, or a raw one under another name.
+/// Resolves the subprotocol `name` that the handler chose. A name that the gateway does not implement selects
+/// raw frames.
 ///
 /// # Errors
-/// When the client did not offer it.
+/// Fails if `name` is not in the client's `offer`.
 pub(super) fn choose(name: &str, offer: &str) -> Result<Selected, NotOffered> {
     let exact = names(offer).find(|offered| *offered == name);
     let spelling = exact.or_else(|| names(offer).find(|offered| offered.eq_ignore_ascii_case(name)));
@@ -54,13 +58,15 @@ fn names(offer: &str) -> impl Iterator<Item = &str> {
     offer.split(',').map(str::trim).filter(|name| !name.is_empty())
 }
 
-/// The query, decoded, in its order. What is not UTF-8 is told as far as it is.
+/// Returns the decoded query parameters in order, without the access token. Invalid UTF-8 is converted
+/// lossily.
 fn parameters(query: &str) -> Vec<(String, Vec<String>)> {
     let others = query::parameters(query).filter(|one| !one.name.eq_ignore_ascii_case("access_token"));
     gathered(others.map(|one| (one.name.into_owned(), one.value.into_owned())))
 }
 
-/// The headers, their names in lower case. A value that is not UTF-8 is told as far as it is.
+/// Returns the headers with lower-case names, without `Authorization` and internal headers. Invalid UTF-8 is
+/// converted lossily.
 fn headers(request: &request::Parts) -> Vec<(String, Vec<String>)> {
     let others = request
         .headers
@@ -71,7 +77,8 @@ fn headers(request: &request::Parts) -> Vec<(String, Vec<String>)> {
     }))
 }
 
-/// All values of a name, where it comes first. There are few names: the head of a request is bounded.
+/// Groups values by name, in order of first occurrence. A linear search is enough, because the size of a
+/// request head is limited.
 fn gathered(pairs: impl Iterator<Item = (String, String)>) -> Vec<(String, Vec<String>)> {
     let mut gathered: Vec<(String, Vec<String>)> = Vec::new();
     for (name, value) in pairs {

@@ -1,6 +1,6 @@
-//! Faults that are made on purpose on the sockets of one hub, to show what clients make of them.
+//! Fault injection on the sockets of one hub, to demonstrate how clients recover.
 //!
-//! Without a [`Faults`] no socket is known here, and none can be disturbed.
+//! Unless the gateway is given a [`Faults`], no socket is registered and no fault can be injected.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -10,25 +10,25 @@ use oncewire_protocol::session::AttachEpoch;
 use oncewire_protocol::wire::{ConnectionId, HubName};
 use parking_lot::Mutex;
 
-/// What happens to a socket.
+/// A fault to inject into a socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
-    /// It is dropped without a close frame.
+    /// Drops the socket without a close frame.
     Cut,
-    /// It is neither read nor written for so long, pings included, and then goes on. One more begins anew.
+    /// Suspends all reads and writes, including pings, for this duration. A second stall replaces the first.
     Stall(Duration),
-    /// The next publish with an ack id is executed, and the socket dropped in place of its ack. Refused publishes don't
-    /// count: their acks are written.
+    /// Executes the next publish that has an ack id, then drops the socket instead of sending the ack.
+    /// Refused publishes don't trigger the fault, and their acks are sent as usual.
     LoseNextAck,
 }
 
-/// What faults can be made on.
+/// A socket that faults can be injected into.
 pub(super) trait Victim: Send + Sync {
-    /// Makes a fault; false when it is too late.
+    /// Injects a fault. Returns false if the socket has already ended.
     fn suffer(&self, fault: Fault) -> bool;
 }
 
-/// The sockets on which faults can be made: those of one hub.
+/// The fault injector for the sockets of one hub.
 pub struct Faults {
     hub: &'static str,
     /// The newest socket of each session.
@@ -41,28 +41,28 @@ struct Known {
 }
 
 impl Faults {
-    /// For the sockets of this hub, named in lower case.
+    /// Creates a fault injector for `hub`, which must be in lower case.
     pub fn new(hub: &'static str) -> Arc<Self> {
         Arc::new(Self { hub, sockets: Mutex::default() })
     }
 
-    /// Makes a fault on a session's socket; false when there is none.
+    /// Injects a fault into a session's socket. Returns false if the session has no socket on this gateway.
     pub fn make(&self, connection_id: &str, fault: Fault) -> bool {
         let victim = self.sockets.lock().get(connection_id).map(|known| Arc::clone(&known.victim));
         victim.is_some_and(|victim| victim.suffer(fault))
     }
 
-    /// Whether this gateway has a socket of the session.
+    /// Returns true if the session has a socket on this gateway.
     pub fn has_socket(&self, connection_id: &str) -> bool {
         self.sockets.lock().contains_key(connection_id)
     }
 
-    /// Whether sockets of this hub are known here.
+    /// Returns true if this injector is for `hub`.
     pub(super) fn concern(&self, hub: &HubName) -> bool {
         self.hub == hub.as_str()
     }
 
-    /// Makes a socket known, as long as the guard is there and none of a higher epoch comes.
+    /// Registers a socket until the returned guard is dropped, or a socket with a higher epoch replaces it.
     pub(super) fn register(
         self: &Arc<Self>,
         connection_id: &ConnectionId,
@@ -70,7 +70,7 @@ impl Faults {
         victim: Arc<dyn Victim>,
     ) -> Registration {
         let mut sockets = self.sockets.lock();
-        // Sockets that were attached one after the other need not be handed over in this order.
+        // Sockets may register in a different order than they were attached in.
         if sockets.get(connection_id).is_none_or(|known| known.epoch < epoch) {
             sockets.insert(connection_id.clone(), Known { epoch, victim });
         }
@@ -79,7 +79,7 @@ impl Faults {
     }
 }
 
-/// That a socket is known; dropped, it no longer is.
+/// A guard that unregisters its socket when dropped.
 pub(super) struct Registration {
     faults: Arc<Faults>,
     connection_id: ConnectionId,
@@ -89,7 +89,7 @@ pub(super) struct Registration {
 impl Drop for Registration {
     fn drop(&mut self) {
         let mut sockets = self.faults.sockets.lock();
-        // A newer socket of the session may have taken the place.
+        // A newer socket of the session may have replaced this entry.
         if sockets.get(&self.connection_id).is_some_and(|known| known.epoch == self.epoch) {
             sockets.remove(&self.connection_id);
         }

@@ -1,10 +1,10 @@
-//! How many connections the whole process lets in: by its descriptors, and from one address.
+//! Admission control: limits connections by the process's file descriptors and by client address.
 //!
-//! A process that has no descriptor left can't begin a new file of its log, and can't take a client back either. So the
-//! last of them are not for everybody:
+//! A process without free descriptors can neither open a new log file nor accept a resuming client, so the
+//! last descriptors are reserved:
 //!
 //! ```text
-//! 0 ------------------------------ everybody ------------------------------ 95 % -- recoveries -- 98 % -- nobody -- limit
+//! 0 ------------ all clients ------------ 95 % -- resumes only -- 98 % -- nobody -- limit
 //! ```
 //! Sockets and open hubs stop a little below 95 % ([`SocketBudget`]). The rest is for connections that are
 //! not authenticated yet, so that health checks are answered and a new client can be distinguished from a
@@ -25,11 +25,11 @@ use crate::config::{AddressRange, Config};
 use crate::engine::{client_network, descriptor_limit};
 use crate::telemetry::Counters;
 
-/// In this part of the descriptors, in percent, only recoveries are let in.
+/// When no more than this percentage of descriptors is free, only resumes are admitted.
 const RECOVERIES_PERCENT: u64 = 5;
-/// In this part nobody is.
+/// When no more than this percentage of descriptors is free, no connection is admitted.
 const RESERVED_PERCENT: u64 = 2;
-/// The same in descriptors, where the limit is so low that a part of it is next to nothing.
+/// The minimum sizes of those two reserves, in descriptors, for processes with a very low limit.
 const RECOVERIES_MIN: u64 = 16;
 const RESERVED_MIN: u64 = 8;
 /// Descriptors of the process itself: standard streams, listeners, the runtime, the store's lock.
@@ -38,13 +38,13 @@ const PROCESS_DESCRIPTORS: u64 = 16;
 const ARRIVALS_MIN: u64 = 16;
 const ARRIVALS_MAX: u64 = 512;
 
-/// How old the count of descriptors that are no connections may be while there are plenty.
+/// The maximum age of the cached descriptor count while fewer than half of the descriptors are in use.
 const COUNT_AGE_MAX: Duration = Duration::from_secs(1);
 
-/// Where a process finds its descriptors: of Linux, and of others.
+/// The directories that list a process's descriptors, on Linux and on other systems.
 const DESCRIPTOR_DIRECTORIES: [&str; 2] = ["/proc/self/fd", "/dev/fd"];
 
-/// Whom there is room for.
+/// The connections that the remaining descriptors allow: all, only resumes, or none.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Room {
     Everybody,
@@ -52,17 +52,19 @@ pub(super) enum Room {
     Nobody,
 }
 
-/// What all listeners of a process share: its descriptors, and how many connections each address has.
+/// Admission control shared by all listeners of a process. Tracks file descriptors and connections per
+/// address.
 pub struct Gate {
-    /// How many descriptors there may be; none where there is no limit.
+    /// The file descriptor limit, or `None` if there is none.
     descriptors_max: Option<u64>,
-    /// Connections that are open.
+    /// The number of open connections.
     connections: AtomicU64,
-    /// Descriptors that are none, as last counted.
+    /// Open file descriptors other than connections, at the last count.
     others: AtomicU64,
     counted_at: Mutex<Option<Instant>>,
     addresses: Option<Addresses>,
-    /// Where silent connections are to be found, should descriptors run short.
+    /// The listeners' pools. When descriptors run short, their silent connections (those that are waiting for
+    /// the client) are closed.
     pools: Mutex<Vec<Weak<Pool>>>,
     /// The sockets to evict from if no connection is silent.
     sockets: OnceLock<Weak<dyn Occupants>>,
@@ -71,7 +73,7 @@ pub struct Gate {
     strangers: Strangers,
 }
 
-/// The descriptors that sockets and open hubs may take together.
+/// The descriptors that sockets and open hubs may use together.
 pub(super) struct SocketBudget {
     pub descriptors: usize,
     /// Resumes may exceed `descriptors` by this many, because the sockets that they replace may still be
@@ -81,7 +83,7 @@ pub(super) struct SocketBudget {
     pub of_hubs: Box<dyn Fn() -> usize + Send + Sync>,
 }
 
-/// The gate's view of the sockets and hubs of the process.
+/// The interface through which admission control inspects hubs and evicts sockets.
 pub(super) trait Occupants: Send + Sync {
     /// Returns the number of descriptors that are set aside for the open hubs.
     fn hub_descriptors(&self) -> usize;
@@ -94,24 +96,25 @@ pub(super) trait Occupants: Send + Sync {
     fn leaving(&self) -> usize;
 }
 
-/// How many connections each address has.
+/// The number of connections per client address, and its limit.
 struct Addresses {
     connections_max: usize,
     trusted: Vec<AddressRange>,
     connections: Mutex<HashMap<IpAddr, usize>>,
 }
 
-/// A connection, from accept to its end: it counts as long as this is there.
+/// A permit for one accepted connection. The connection is counted until the permit is dropped.
 pub(super) struct Presence(AddressCount);
 
-/// A connection or a forwarded request: it counts against its address as long as this is there.
+/// A guard that counts a connection or a forwarded request against its client's address until dropped.
 pub(super) struct AddressCount {
     gate: Arc<Gate>,
     address: Option<IpAddr>,
 }
 
 impl Gate {
-    /// With the limit that the process has now. Whoever is turned away is counted there.
+    /// Creates admission control for the process's current descriptor limit. Rejected connections are counted
+    /// in `counters`.
     pub fn new(config: &Config, counters: Arc<Counters>) -> Arc<Self> {
         Arc::new(Self::with(config, descriptor_limit(), counters))
     }
@@ -135,12 +138,12 @@ impl Gate {
         }
     }
 
-    /// Where it is told that somebody is turned away.
+    /// Returns the reporter that logs and counts rejected connections.
     pub(super) fn strangers(&self) -> &Strangers {
         &self.strangers
     }
 
-    /// Makes a listener's pool known.
+    /// Registers a listener's pool.
     pub(super) fn add(&self, pool: &Arc<Pool>) {
         self.pools.lock().push(Arc::downgrade(pool));
     }
@@ -171,8 +174,8 @@ impl Gate {
         self.freed.notified().await;
     }
 
-    /// Counts an accepted connection. None if its address has as many as it may have; `is_bounded` says whether that
-    /// counts.
+    /// Counts an accepted connection. Returns `None` if `is_bounded` is true and the peer's address is at its
+    /// connection limit.
     pub(super) fn enter(self: &Arc<Self>, peer: IpAddr, is_bounded: bool) -> Option<Presence> {
         let count = self.count_address(peer, is_bounded)?;
         self.connections.fetch_add(1, Ordering::Relaxed);
@@ -188,7 +191,7 @@ impl Gate {
         Some(AddressCount { gate: Arc::clone(self), address })
     }
 
-    /// Whom there is room for now.
+    /// Returns which connections can be admitted now.
     pub(super) fn room(&self) -> Room {
         let Some(max) = self.descriptors_max else { return Room::Everybody };
         let left = max.saturating_sub(self.used(max));
@@ -223,7 +226,7 @@ impl Gate {
         self.pools.lock().iter().filter_map(Weak::upgrade).collect()
     }
 
-    /// Connections that will have given their descriptors back in a moment.
+    /// Returns the number of dismissed or evicted connections that are about to release their descriptors.
     fn leaving(&self) -> u64 {
         let evicted = self.sockets().map_or(0, |sockets| sockets.leaving());
         self.pools().iter().map(|pool| pool.leaving()).sum::<u64>() + evicted as u64
@@ -236,8 +239,10 @@ impl Gate {
         self.open(max).max(self.connections.load(Ordering::Relaxed) + of_hubs as u64)
     }
 
-    /// How many descriptors are in use. Connections are known; all others are counted now and then, and each time where
-    /// it may matter.
+    /// Returns the number of open descriptors.
+    ///
+    /// Connections are tracked exactly. The others are recounted once per `COUNT_AGE_MAX`, and on every call
+    /// when half of the limit is in use and counting is cheap.
     fn open(&self, max: u64) -> u64 {
         let connections = self.connections.load(Ordering::Relaxed);
         let known = connections + self.others.load(Ordering::Relaxed);
@@ -258,21 +263,21 @@ impl Gate {
     }
 }
 
-/// So many descriptors are a part of all.
+/// Returns `percent` percent of `max`, but at least `min`.
 fn reserve(max: u64, percent: u64, min: u64) -> u64 {
     (max * percent / 100).max(min)
 }
 
-/// What the operating system says at once.
+/// The result of asking the operating system for the number of open descriptors.
 enum Counted {
-    /// The number.
+    /// The number is available directly.
     At(u64),
-    /// Only a directory to be read through.
+    /// The entries of this directory must be counted.
     Only(&'static str),
     Not,
 }
 
-/// Linux tells the number as the size of the directory, since 6.2.
+/// Looks up the number of open descriptors. Since 6.2, Linux reports it as the size of `/proc/self/fd`.
 fn open_descriptors() -> Counted {
     for directory in DESCRIPTOR_DIRECTORIES {
         match std::fs::metadata(directory) {
@@ -291,7 +296,8 @@ fn entries(directory: &str) -> u64 {
 }
 
 impl Addresses {
-    /// What the connection counts as; none if it does not count.
+    /// Counts a connection and returns the address that it is counted under. Returns `Some(None)` for a
+    /// trusted proxy, which is exempt, and `None` if the address is at its limit.
     fn enter(&self, peer: IpAddr) -> Option<Option<IpAddr>> {
         let peer = peer.to_canonical();
         if self.trusted.iter().any(|range| range.contains(peer)) {
@@ -359,7 +365,7 @@ mod tests {
             Counted::At(count) => count,
             _ => entries("/dev/fd"),
         };
-        // Other tests open and close some meanwhile.
+        // Other tests open and close descriptors concurrently.
         let slack = 1000;
         let with_left = |left: u64| gate(|_| {}, Some(open + left));
         assert_eq!(gate(|_| {}, None).room(), Room::Everybody);

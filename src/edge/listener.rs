@@ -42,25 +42,26 @@ use crate::config::{Config, Scheme};
 use crate::engine::client_network;
 use crate::telemetry::Episode;
 
-/// Connections that the kernel keeps ready for [`Front::accept`].
+/// The number of connections that the kernel queues for [`Front::accept`].
 const LISTEN_BACKLOG: i32 = 4096;
-/// How much of an HTTP head is kept while it is not complete; a longer one is answered 431. Access tokens that list
-/// many groups need room.
+/// The maximum size of an HTTP request head. A larger one is answered with 431. The limit is generous because
+/// access tokens can list many groups.
 const HTTP_HEAD_BYTES_MAX: usize = 64 * 1024;
-/// How long accepting waits when the process or the machine has run out of something.
+/// The delay before accepting again when the process or the machine has run out of a resource.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 /// The number of connections to accept before yielding, so that the runtime polls for I/O. A connection
 /// counts as silent until its request has been read, so a loop that ran far ahead would dismiss honest
 /// clients whose requests have arrived.
 const ACCEPT_BATCH: usize = 8;
-/// When whoever is answered 503 may try again, in seconds, where nobody has said something else.
+/// The default `Retry-After` of a 503 response, in seconds.
 const RETRY_SECONDS: HeaderValue = HeaderValue::from_static("5");
 
-/// A connection from accept to its end, as its request hands it on: the socket that it becomes keeps it.
+/// A shared permit for a connection. It is passed on as a request extension, so that an upgraded socket can
+/// keep the connection counted.
 #[derive(Clone)]
 pub(super) struct Present {
     connection: Arc<Presence>,
-    /// Counts the client that a proxy has named.
+    /// Counts the client against its own address, if a proxy forwarded one.
     _client: Option<Arc<AddressCount>>,
 }
 
@@ -71,13 +72,13 @@ impl Present {
     }
 }
 
-/// Binds and listens with a backlog that takes a storm of reconnecting clients.
+/// Binds a listener with a backlog large enough for a burst of reconnecting clients.
 ///
 /// # Errors
-/// When the address can't be listened on.
+/// Fails if the socket can't be created, bound to `address` or set to listen.
 pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
-    // On other systems the option lets two processes share the port.
+    // Allows rebinding right after a restart. On non-Unix systems, it would let two processes share the port.
     socket.set_reuse_address(true)?;
     socket.set_nonblocking(true)?;
     socket.bind(&address.into())?;
@@ -85,25 +86,25 @@ pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     TcpListener::from_std(socket.into())
 }
 
-/// For whom a listener is.
+/// The audience of a listener.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Purpose {
-    /// For clients and applications, that is for anybody.
+    /// Clients and applications. Anybody may connect.
     Anybody,
-    /// For the operator's machinery.
+    /// Health checks, metrics and the admin API.
     Operator,
 }
 
-/// A listener, and all that its connections take.
+/// A listener and the state that its connections need.
 pub(super) struct Front {
     pub listener: TcpListener,
-    /// What connections are taken into first.
+    /// The TLS acceptor, if this listener serves HTTPS.
     pub tls: Option<Acceptor>,
     pub purpose: Purpose,
     pub connections: Connections,
 }
 
-/// What each connection takes.
+/// The state shared by all connections of a listener.
 #[derive(Clone)]
 pub(super) struct Connections {
     pub config: Arc<Config>,
@@ -115,8 +116,10 @@ pub(super) struct Connections {
 }
 
 impl Front {
-    /// Accepts until the gateway stops. Where there are as many connections as there may be, one goes that has been silent
-    /// for long; a storm of clients that are not silent is worked off in order, and nobody is refused.
+    /// Accepts connections until the gateway stops.
+    ///
+    /// At the pool's limit, each new connection displaces one that is waiting for its client. If there is
+    /// none, new connections wait in order and are not refused.
     pub(super) async fn accept(self) {
         let Self { listener, tls, purpose, connections } = self;
         connections.gate.add(&connections.pool);
@@ -157,8 +160,8 @@ impl Front {
     }
 }
 
-/// Whether a failed accept says nothing about the next one. All others, running out of descriptors above all, are met
-/// by waiting: they pass, and the connections that exist go on meanwhile.
+/// Returns true if an accept error affects only that one connection. Other errors, above all running out of
+/// descriptors, are treated as temporary: the loop waits while existing connections continue.
 fn is_of_one_connection(error: &io::Error) -> bool {
     matches!(
         error.kind(),
@@ -167,7 +170,7 @@ fn is_of_one_connection(error: &io::Error) -> bool {
 }
 
 impl Connections {
-    /// Lets an accepted connection in, once there is room for it; none if it has to go.
+    /// Admits an accepted connection, waiting for capacity if necessary. Returns `None` if it is rejected.
     async fn let_in(
         &self,
         peer: SocketAddr,
@@ -204,7 +207,7 @@ impl Connections {
     }
 }
 
-/// A connection that has been let in.
+/// An admitted connection.
 struct Visit {
     connections: Connections,
     peer: SocketAddr,
@@ -246,7 +249,8 @@ impl Visit {
         }
     }
 
-    /// What counts this connection, and also the client if a proxy has named one.
+    /// Returns this connection's permit. If a proxy forwarded a `client` address, the permit also counts
+    /// against that address.
     fn presence_of(&self, client: Option<SocketAddr>) -> Result<Present, TurnedAway> {
         let Some(client) = client else { return Ok(self.presence.clone()) };
         let count = self.connections.gate.count_address(client.ip(), self.purpose == Purpose::Anybody);
@@ -261,7 +265,7 @@ impl Visit {
         }
     }
 
-    /// Takes the connection into TLS first.
+    /// Performs the TLS handshake, then serves HTTP.
     async fn serve_inside(self, tls: Acceptor, stream: TcpStream) {
         let limit = Duration::from_secs(self.connections.config.header_read_timeout_seconds);
         let handshake = async {
@@ -274,7 +278,7 @@ impl Visit {
                 () = self.guest.dismissed() => None,
             }
         };
-        // Nobody waits for an answer who has not asked yet.
+        // No request has arrived yet, so shutdown can cancel the handshake.
         match self.connections.is_stopping.run_until_cancelled(handshake).await {
             None => {}
             Some(None) => self.tell_given_up(),
@@ -303,7 +307,7 @@ impl Visit {
             self.answer(request, scheme)
         });
         let mut builder = http1::Builder::new();
-        // How long clients may take is the stream's own affair.
+        // `Patient` enforces the timeouts, so hyper's own is disabled.
         builder.header_read_timeout(None).max_buf_size(HTTP_HEAD_BYTES_MAX);
         let connection = builder.serve_connection(TokioIo::new(stream), service).with_upgrades();
         let mut connection = std::pin::pin!(connection);
@@ -312,7 +316,7 @@ impl Visit {
             () = self.guest.dismissed() => return self.tell_given_up(),
             () = self.connections.is_stopping.cancelled() => {
                 if self.guest.turn().stage() == Stage::Arriving {
-                    // Nobody waits for an answer: the first request has not even arrived.
+                    // The first request has not arrived, so no response is owed.
                     return;
                 }
                 connection.as_mut().graceful_shutdown();
@@ -339,7 +343,7 @@ impl Visit {
         self.tell(self.guest.given_up().unwrap_or(TurnedAway::SilentForLongest));
     }
 
-    /// Answers a request, and takes note of where its connection is meanwhile.
+    /// Handles one request and updates the connection's stage in the pool.
     async fn answer(
         &self,
         mut request: Request<Incoming>,
@@ -354,7 +358,7 @@ impl Visit {
             }
             Ok(presence) => {
                 request.extensions_mut().insert(ConnectInfo(client));
-                // A handler may drop its request early, and the client counts until it is answered.
+                // Keep a clone of the permit, because a handler may drop the request before it responds.
                 request.extensions_mut().insert(presence.clone());
                 self.routed(request, scheme).await
             }
@@ -368,7 +372,7 @@ impl Visit {
         Ok(response.map(|body| Answer { body, guest: Arc::clone(&self.guest) }))
     }
 
-    /// Whether anybody looks at a request.
+    /// Runs the checks that can reject a request before it is routed.
     fn admit(&self, request: &Request<Incoming>) -> Result<(), TurnedAway> {
         let headers = request.headers();
         if !names_one_host(headers, request.version()) {
@@ -410,7 +414,8 @@ impl Visit {
     }
 }
 
-/// A request of HTTP/1.1 names just one host, and an older one at most one (RFC 9112, section 3.2).
+/// Returns true if the request has exactly one valid `Host` header. Before HTTP/1.1 the header is optional
+/// (RFC 9112, section 3.2).
 fn names_one_host(headers: &HeaderMap, version: Version) -> bool {
     let mut hosts = headers.get_all(HOST).iter();
     match (hosts.next(), hosts.next()) {
@@ -420,13 +425,14 @@ fn names_one_host(headers: &HeaderMap, version: Version) -> bool {
     }
 }
 
-/// A host, with a port or without; no user stands before it.
+/// Returns true for a host with an optional port and without user information.
 fn is_host(host: &[u8]) -> bool {
     Authority::try_from(host).is_ok() && !host.contains(&b'@')
 }
 
-/// Whether it is clear where a body ends, and it is as it was sent (RFC 9112, section 6). Where a body is chunked the library
-/// takes no notice of a content length, and ends the connection behind the answer.
+/// Returns true if `Transfer-Encoding` is absent or just `chunked`, so that the body has a clear end and
+/// needs no further decoding (RFC 9112, section 6). If a chunked request also has a `Content-Length`, hyper
+/// ignores it and closes the connection after the response.
 fn has_one_length(headers: &HeaderMap) -> bool {
     let mut encodings = headers.get_all(TRANSFER_ENCODING).iter();
     let Some(encoding) = encodings.next() else { return true };
@@ -439,7 +445,7 @@ fn is_recovery<B>(request: &Request<B>) -> bool {
     request.headers().contains_key(UPGRADE) && query.is_ok_and(|query| query.connection_id.is_some())
 }
 
-/// What a request is answered that nobody looks at. The text holds nothing of it.
+/// Builds the response to a request that is rejected before routing. The body never quotes the request.
 fn refusal(reason: TurnedAway) -> Response {
     let status = match reason {
         TurnedAway::BadHost | TurnedAway::BadTransferEncoding => StatusCode::BAD_REQUEST,
@@ -453,7 +459,7 @@ fn refusal(reason: TurnedAway) -> Response {
     response
 }
 
-/// An answer's body. Once it is out, the connection waits for its client.
+/// A response body that marks its connection as idle when dropped.
 struct Answer {
     body: Body,
     guest: Arc<Guest>,

@@ -1,38 +1,18 @@
-//! Client sockets: from accept over the upgrade to the last byte.
+//! Client-facing networking: listeners, admission control, the WebSocket upgrade and socket I/O.
 //!
 //! ```text
-//! accept -> (TLS) -> HTTP head -> decide (handshake.rs) -> (application asked) -> engine attaches -> 101 -> two tasks
-//! for each socket:
+//! accept -> (TLS) -> HTTP head -> validate -> (connect handler) -> engine attaches -> 101
+//! Each socket then has two tasks:
 //!
 //!            read side --frames of one read--> reader task --requests--> engine
-//!   client                                        | link: pong, close, life
+//!   client                                        | link: pong, close, liveness
 //!            write side <--one write-- writer task <--pulls-- outbox <--pushes-- engine
 //! ```
-//! A session's outbox is the only queue: the writer pulls what waits whenever the socket takes more, so a slow socket
-//! makes the outbox grow to its bound and nothing else.
+//! A session's outbox is the only queue. The writer pulls from it whenever the socket accepts more data, so a
+//! slow socket only makes its own outbox grow, up to the limit.
 //!
-//! | file | holds |
-//! |---|---|
-//! | `listener.rs` | the accept loop and HTTP on a connection that is not upgraded yet |
-//! | `gate.rs` | how many connections the process lets in, and from one address |
-//! | `proxied/` | the address of a client behind a trusted proxy; requests carry it as `ConnectInfo<SocketAddr>` |
-//! | `stand_in.rs` | answers probes before there is a gateway |
-//! | `pool.rs` | a listener's connections that are no sockets, and who goes when there are too many |
-//! | `patient.rs` | how long a client may take before it is upgraded |
-//! | `awaited_body.rs` | the time in which a request waits for its body |
-//! | `turned_away.rs` | why strangers are turned away, and where that is told |
-//! | `tls/` | certificates, and TLS handshakes |
-//! | `routes.rs`, `absent.rs` | paths, the limits of the HTTP side, and what is said where nothing is |
-//! | `query.rs`, `upgrade_request.rs` | what an upgrade request asks for, without I/O |
-//! | `new_session.rs`, `connect_event.rs` | how a session begins, and what the application has to say to it |
-//! | `origin.rs` | which pages of other sites may come |
-//! | `upgrade_answer.rs`, `refusals.rs` | carries out what was decided, and what is told of refusals |
-//! | `faults.rs` | who orders faults, and on whose sockets they may be made |
-//! | `all_sockets.rs` | all sockets: how many, which are evicted, and their common end |
-//! | `shares.rs` | the ranking of addresses and principals by the connections that they hold |
-//! | `socket/` | one socket's two tasks |
-//!
-//! The edge does not know the store, groups, or what a message says.
+//! Requests carry the client's address as `ConnectInfo<SocketAddr>`, also behind a trusted proxy. This module
+//! does not deal with stores, groups or message contents.
 
 mod absent;
 mod all_sockets;
@@ -86,42 +66,42 @@ use pool::Pool;
 use refusals::Refusals;
 use socket::HalfMessages;
 
-/// How long clients may take to go away when the gateway shuts down. Sessions whose sockets are left then are detached
-/// as if those had been lost.
+/// The time that clients get to disconnect at shutdown. Sessions whose sockets are still open after that are
+/// detached as if the sockets had been lost.
 const SHUTDOWN_WAIT: Duration = Duration::from_secs(6);
 
-/// Everything that a socket needs of the rest of the gateway.
+/// The dependencies of client sockets on the rest of the gateway.
 pub struct Edge {
-    /// The settings.
+    /// The gateway's configuration.
     pub config: Arc<Config>,
-    /// What client tokens are verified with.
+    /// The verifier of client access tokens.
     pub identity: Identity,
-    /// What reconnection tokens are issued and verified with.
+    /// The issuer and verifier of reconnection tokens.
     pub reconnection_tokens: ReconnectionTokens,
-    /// Where sessions live.
+    /// The engine that runs the hubs and their sessions.
     pub engine: Engine,
-    /// The sockets that may be disturbed on purpose, if any.
+    /// The fault injector, if fault injection is enabled.
     pub faults: Option<Arc<Faults>>,
 }
 
-/// Where clients come in.
+/// The listeners for clients and applications.
 pub struct Listeners {
-    /// In the clear.
+    /// The plain HTTP listener.
     pub http: Option<TcpListener>,
-    /// Inside TLS.
+    /// The HTTPS listener and its TLS configuration.
     pub https: Option<(TcpListener, Tls)>,
-    /// What they share with all other listeners of the process.
+    /// Admission control, shared with all other listeners of the process.
     pub gate: Arc<Gate>,
 }
 
-/// HTTP connections of [`serve_operator`] that there may be at once.
+/// The maximum number of concurrent HTTP connections of [`serve_operator`].
 const OPERATOR_CONNECTIONS_MAX: usize = 64;
 
-/// What all connections share.
+/// The state shared by all connections.
 struct Shared {
     edge: Edge,
     gate: Arc<Gate>,
-    /// How many more handlers may be told at once that a session is over which never began.
+    /// Limits concurrent `disconnected` events for sessions that a handler accepted but that never opened.
     farewells: Arc<Semaphore>,
     sockets: Arc<Sockets>,
     half_messages: Arc<HalfMessages>,
@@ -150,9 +130,11 @@ impl Shared {
     }
 }
 
-/// Serves client sockets, and `operations` beside them, until `shutdown` completes and for [`Config::drain_delay_seconds`] more.
-/// Then it refuses upgrades, and closes all sockets with 1001 over [`Config::drain`]. After that it accepts nothing more, and
-/// returns when the sockets are gone, or after a few seconds.
+/// Serves client sockets and `operations` until `shutdown` completes, then shuts down gracefully.
+///
+/// Service continues as usual for [`Config::drain_delay_seconds`]. Then upgrades are refused, and all sockets
+/// are closed with 1001, spread over [`Config::drain`]. Finally the listeners close, and the function returns
+/// when all sockets have ended, or after a few seconds.
 pub async fn serve(
     edge: Edge,
     listeners: Listeners,
@@ -190,7 +172,7 @@ pub async fn serve(
     }
     shared.sockets.close_all(drain).await;
     shared.is_stopping.cancel();
-    // A listener is gone when its task is; a panic in it has been reported by the runtime.
+    // Each listener closes when its task ends. The runtime has already reported any panic.
     while accepting.join_next().await.is_some() {}
     shared.tasks.close();
     if tokio::time::timeout(SHUTDOWN_WAIT, shared.tasks.wait()).await.is_err() {
@@ -198,7 +180,7 @@ pub async fn serve(
     }
 }
 
-/// Sends clients away while the gateway is cut off from its cluster.
+/// Closes client sockets while the gateway is isolated from its cluster.
 async fn evacuate(shared: Arc<Shared>) {
     let Some(mut orders) = shared.edge.engine.orders_to_send_away() else { return };
     while orders.changed().await.is_ok() {
@@ -207,8 +189,8 @@ async fn evacuate(shared: Arc<Shared>) {
     }
 }
 
-/// Serves what an operator's machinery asks, on a listener of its own, until it is dropped: whatever strangers do to the
-/// others, this one answers.
+/// Serves `operations`, such as health checks and metrics, until the future is dropped. The listener has its
+/// own connection pool, so it keeps responding when the public listeners are flooded.
 pub async fn serve_operator(
     config: Arc<Config>,
     gate: Arc<Gate>,

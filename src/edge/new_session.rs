@@ -1,10 +1,10 @@
-//! Begins sessions: with the application's leave, where it has a `connect` handler.
+//! Opens new sessions, after asking the application's `connect` handler if the hub has one.
 //!
 //! ```text
-//! a place, the hub --(handler asked)--> what the session begins as --> opened in the hub
+//! reserve a slot, check the hub --(connect handler)--> initial session state --> open in the hub
 //! ```
-//! Whoever waits for the handler holds nobody else up: how many there may be, and for how long, is the handler's own
-//! affair, so neither the places of connections on their way to an upgrade nor the time limit of a handshake count.
+//! A client that waits for the handler does not block others. The handler has its own concurrency limit and
+//! timeout, so the wait counts against neither the limit on pending handshakes nor the handshake timeout.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -28,17 +28,18 @@ use crate::engine::{
     self, Accepted, AttachedSocket, ConnectRefused, HubUnavailable, NewSession, Principal, client_network,
 };
 
-/// Handlers that are being told at once of sessions which they accepted and which never began; beyond it they are not
-/// told.
+/// The maximum number of concurrent `disconnected` events for sessions that a handler accepted but that never
+/// opened. Further events are dropped.
 pub(super) const FAREWELLS_MAX: usize = 256;
-/// How long a handler may still say about a client that has left meanwhile whether it would have been let in. It takes a place
-/// of those who wait as long.
+/// The time to keep waiting for the `connect` handler after the client has disconnected. The call counts
+/// against the handler's concurrency limit meanwhile.
 const ANSWER_WITHOUT_CLIENT_MAX: Duration = Duration::from_secs(5);
-/// How long that is tried. Nothing is kept for later: as there is no session, there is no record of it.
+/// The time for which the `disconnected` event of a session that never opened is retried. The event is not
+/// persisted, because the log has no record of the session.
 const FAREWELL_WAIT: Duration = Duration::from_secs(60);
-/// How long after an attempt the next one is made.
+/// The delay between attempts to deliver such a `disconnected` event.
 const FAREWELL_PAUSE: Duration = Duration::from_secs(3);
-/// The number that `disconnected` has then: `connect` has 0, and nothing else happened.
+/// The event number of such a `disconnected` event. It directly follows `connect`, which is number 0.
 const FAREWELL_NUMBER: u64 = 1;
 
 /// A socket that the engine has attached and that is still to be upgraded.
@@ -46,13 +47,13 @@ pub(super) struct Attached {
     pub hub: HubName,
     pub connection_id: ConnectionId,
     pub selected: Selected,
-    /// Where the client's frames go, if it is raw and publishes.
+    /// The group that the client's frames are published to, for a raw client in `sendToGroup` mode.
     pub publishes_to: Option<RawTarget>,
     pub socket: AttachedSocket,
     pub place: Place,
 }
 
-/// A client that would begin a session, with all that it takes but the handler's leave.
+/// A client that has a socket slot and a connection id, but whose session is not open yet.
 pub(super) struct Newcomer {
     shared: Arc<Shared>,
     begin: Begin,
@@ -63,10 +64,10 @@ pub(super) struct Newcomer {
     acceptance: Option<Acceptance>,
 }
 
-/// That a handler has accepted a session.
+/// The result of a `connect` handler accepting a session.
 struct Acceptance {
     state: Option<HandlerState>,
-    /// It replaced the token's groups.
+    /// True if the handler replaced the token's groups.
     has_own_groups: bool,
     farewell: Farewell,
 }
@@ -80,7 +81,7 @@ impl Newcomer {
     ) -> Result<Self, Refusal> {
         let principal = Principal::new(begin.user_id.as_ref(), peer);
         let place = shared.sockets.reserve(principal).ok_or(Refusal::Full)?;
-        // The hub comes into being with the session: who is refused leaves none behind.
+        // Only check the hub here. It is created with the session, so a refused client leaves no empty hub.
         shared.edge.engine.admits(&begin.hub).await?;
         let random = Uuid::new_v4();
         let connection_id = match peer.filter(|_| begin.user_id.is_none()) {
@@ -95,12 +96,13 @@ impl Newcomer {
         Ok(Self { shared, begin, connection_id, selected, peer, place, acceptance: None })
     }
 
-    /// Whether there is a handler to be asked.
+    /// Returns true if the hub has a `connect` handler that must accept the client.
     pub(super) fn needs_leave(&self) -> bool {
         self.shared.edge.engine.event_handlers().takes_connect(&self.begin.hub)
     }
 
-    /// Asks the handler for leave, and takes on what it says the session begins as.
+    /// Calls the `connect` handler, and applies the user, roles, groups, subprotocol and state that it
+    /// returns.
     pub(super) async fn ask(self, request: &request::Parts) -> Result<Self, Refusal> {
         let shared = Arc::clone(&self.shared);
         let connecting = describe(request, &self.begin, self.connection_id.clone());
@@ -110,7 +112,8 @@ impl Newcomer {
         let client_leaves = CancellationToken::new();
         let client_left = client_leaves.clone();
         let _client = client_leaves.drop_guard();
-        // A task of its own: a client that leaves meanwhile may be accepted all the same, which is owed a farewell.
+        // Use a separate task: if the client disconnects and the handler still accepts it, the handler must
+        // get a `disconnected` event.
         let asking = shared.tasks.spawn(async move {
             let nobody_waits = async {
                 client_left.cancelled().await;
@@ -149,7 +152,7 @@ impl Newcomer {
         Ok(self)
     }
 
-    /// Begins the session. Returns when it is in the log.
+    /// Opens the session. Returns once it is recorded in the log.
     pub(super) async fn open(self) -> Result<Attached, Refusal> {
         let Self { shared, begin, connection_id, selected, peer, mut place, acceptance } = self;
         let Begin { hub, user_id, roles, groups, publishes_to } = begin;
@@ -195,7 +198,8 @@ impl Newcomer {
         let opened = match acceptance {
             None => handle.open(new).await,
             Some(Acceptance { farewell, .. }) => {
-                // A task of its own: a session that has been asked for has an end of its own, whoever waits for it.
+                // Use a separate task, so that the guard is disarmed even if the caller is cancelled. An
+                // opened session sends its own `disconnected` event.
                 let opening = shared.tasks.spawn(async move {
                     let socket = handle.open(new).await?;
                     farewell.waive();
@@ -214,7 +218,7 @@ impl Newcomer {
     }
 }
 
-/// Owed to a handler that has accepted a session: when it is dropped, the handler is told that the session is over.
+/// A guard for a session that a handler has accepted. Dropping it sends the handler a `disconnected` event.
 struct Farewell(Option<(Arc<Shared>, HubName, EventSubject)>);
 
 impl Farewell {
@@ -222,7 +226,7 @@ impl Farewell {
         Self(Some((Arc::clone(shared), hub.clone(), subject)))
     }
 
-    /// The session has begun, and its own end is told.
+    /// Disarms the guard. The session has opened and will send its own `disconnected` event.
     fn waive(mut self) {
         self.0 = None;
     }
@@ -248,7 +252,7 @@ impl Drop for Farewell {
         };
         let is_stopping = shared.is_stopping.clone();
         shared.tasks.spawn(async move {
-            // Told or not: nothing more can be done.
+            // Best effort: after the timeout or at shutdown, the event is dropped.
             let _ = is_stopping.run_until_cancelled(timeout(FAREWELL_WAIT, telling)).await;
             drop(permit);
         });

@@ -1,9 +1,11 @@
-//! Which pages a browser may bring along, by the `Origin` that it names; only browsers name one.
+//! Checks the `Origin` header, which browsers send, to decide which web pages may connect.
 //!
-//! An access token in the URL is no ambient authority: a page that has one was given it, so by default it may come from
-//! anywhere. Where a hub takes clients without a token, any page that somebody visits could connect from inside their
-//! network; by default only pages of the gateway's own origin may. A name that a page's owner has resolve to the gateway
-//! (DNS rebinding) makes no own origin: that takes an address, `localhost`, or a public URL.
+//! An access token is not ambient authority: a page only has one if it was given one. So by default, a
+//! request with a token may come from any origin.
+//!
+//! If a hub allows anonymous clients, any page that a user visits could connect from inside the user's
+//! network. So by default, a request without a token must come from the gateway's own origin. To prevent DNS
+//! rebinding, only an IP address, `localhost` or a public URL counts as the gateway's own.
 
 use axum::http::HeaderMap;
 use axum::http::header::{HOST, ORIGIN};
@@ -12,12 +14,12 @@ use url::{Host, Url};
 use crate::auth;
 use crate::config::{Config, is_loopback};
 
-/// Whether the caller may upgrade, as far as its page is concerned. `has_token` tells whether it proves with a secret that
-/// it may.
+/// Returns true if the request's origin is allowed to upgrade. `has_token` is true if the request
+/// authenticates with a token.
 pub(super) fn may_upgrade(headers: &HeaderMap, config: &Config, has_token: bool) -> bool {
     let mut origins = headers.get_all(ORIGIN).iter();
     let Some(first) = origins.next() else { return true };
-    // Browsers send one. Whatever else this is, it is nobody's.
+    // Browsers send exactly one `Origin`. Treat duplicate or unreadable headers as an empty origin.
     let origin = first.to_str().ok().filter(|_| origins.next().is_none()).unwrap_or_default();
     if !config.allowed_origins.is_empty() {
         return config.allowed_origins.iter().any(|allowed| allowed.includes(origin));
@@ -25,9 +27,11 @@ pub(super) fn may_upgrade(headers: &HeaderMap, config: &Config, has_token: bool)
     has_token || is_own(origin, headers, &config.public_urls)
 }
 
-/// Whether a request comes from this machine, where everybody knows the access key: any page that somebody visits has
-/// it too. So it has to be dialled by a loopback host or a public URL's, else the name may be one that a page's owner has
-/// resolve to loopback; and a page has to be of such a host, or of a listed origin.
+/// Returns true if a request is acceptable when the access key is publicly known, and so usable by any web
+/// page.
+///
+/// `Host` must be loopback or the host of a public URL, which prevents DNS rebinding. Any `Origin` must have
+/// such a host too, or be in `allowed_origins`.
 pub(super) fn is_local(headers: &HeaderMap, config: &Config) -> bool {
     let host = headers.get(HOST).and_then(|host| auth::dialled("http", host.to_str().ok()?));
     let is_public = |url: &Url| config.public_urls.iter().any(|public| public.host() == url.host());
@@ -46,7 +50,7 @@ fn is_own(origin: &str, headers: &HeaderMap, public_urls: &[Url]) -> bool {
         return true;
     }
     let Ok(page) = Url::parse(origin) else { return false };
-    // A proxy may have ended TLS: the scheme that was dialled can only be the page's.
+    // A proxy may have terminated TLS, so assume that the client used the page's scheme.
     let dialled = headers.get(HOST).and_then(|host| auth::dialled(page.scheme(), host.to_str().ok()?));
     let is_trusted = match page.host() {
         Some(Host::Domain(name)) => name == "localhost",
@@ -105,13 +109,13 @@ mod tests {
             ("[::1]:8080", "http://[::1]:8080", true),
             ("10.0.0.1", "https://10.0.0.1", true),
             ("chat.example", "https://chat.example", true),
-            // A proxy may have put another host in place.
+            // A proxy may have rewritten the `Host` header.
             ("inner:8080", "https://chat.example", true),
             ("127.0.0.1:8080", "http://127.0.0.1:3000", false),
             ("127.0.0.1:8080", "http://localhost:8080", false),
             ("chat.example", "http://chat.example", false),
             ("127.0.0.1:8080", "https://evil.example", false),
-            // A name that resolves to this gateway.
+            // DNS rebinding: a foreign name that resolves to this gateway.
             ("evil.example:8080", "http://evil.example:8080", false),
             ("127.0.0.1:8080", "null", false),
             ("127.0.0.1:8080", "", false),

@@ -1,4 +1,4 @@
-//! A connection whose client may take its time, but not for ever: until it is upgraded.
+//! Header, idle and write timeouts for a connection before its WebSocket upgrade.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -16,18 +16,19 @@ use super::tls;
 use super::turned_away::TurnedAway;
 use crate::config::Config;
 
-/// What the kernel keeps of answers that a client does not take, in bytes; it counts twice as much. One that is upgraded at
-/// its first request is not concerned.
+/// The kernel send buffer size for HTTP responses, in bytes, which limits the memory held for a client that
+/// does not read. The kernel doubles this value. It is not applied to a connection that upgrades on its first
+/// request.
 const SEND_BUFFER_BYTES: usize = 64 * 1024;
 
-/// How long a client may take for what.
+/// The timeouts of an HTTP connection.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Patience {
-    /// For a request head.
+    /// The time allowed for sending a request head.
     pub head: Duration,
-    /// Until the next request begins.
+    /// The time allowed between a response and the start of the next request.
     pub idle: Duration,
-    /// To take something of an answer.
+    /// The time for which a write of a response may stay blocked.
     pub answer: Duration,
 }
 
@@ -40,8 +41,8 @@ impl Patience {
         }
     }
 
-    /// How long nothing may come in a stage, and what it is when nothing has come; none while the client waits for the
-    /// gateway.
+    /// Returns the read timeout of a stage and the reason to report when it expires, or `None` if the stage
+    /// has no read timeout.
     fn of(&self, stage: Stage) -> Option<(Duration, TurnedAway)> {
         match stage {
             Stage::Arriving | Stage::Reading => Some((self.head, TurnedAway::HeadTooSlow)),
@@ -56,9 +57,9 @@ impl Patience {
     }
 }
 
-/// What is below it.
+/// A stream that runs over TCP.
 pub(super) trait OverTcp {
-    /// The TCP connection.
+    /// Returns the underlying TCP connection.
     fn tcp(&self) -> &TcpStream;
 }
 
@@ -74,14 +75,14 @@ impl OverTcp for tls::Stream {
     }
 }
 
-/// A connection, with the time that its client has. What takes too long is an error that says what it was.
+/// A stream wrapper that enforces the timeouts. An expired timeout yields a `TimedOut` error with the reason.
 pub(super) struct Patient<S> {
     stream: S,
     guest: Arc<Guest>,
     patience: Patience,
-    /// The turn for which something has to come by then.
+    /// The read deadline, and the visit to a stage (`Turn`) that it applies to.
     reading: Option<(Turn, Pin<Box<Sleep>>)>,
-    /// By when something of what is written has to be taken.
+    /// The deadline of the write that is currently blocked.
     writing: Option<Pin<Box<Sleep>>>,
     has_small_buffer: bool,
 }
@@ -91,14 +92,14 @@ impl<S> Patient<S> {
         Self { stream, guest, patience, reading: None, writing: None, has_small_buffer: false }
     }
 
-    /// Returns the underlying stream and its place in the pool.
+    /// Returns the underlying stream and its pool handle.
     pub(super) fn into_parts(self) -> (S, Arc<Guest>) {
         (self.stream, self.guest)
     }
 
-    /// Nothing has come.
+    /// Polls the read timeout after a read has returned `Pending`.
     fn poll_heard_nothing(&mut self, context: &mut Context<'_>) -> Poll<io::Error> {
-        // Also where it is not the gateway's turn yet: it may become so without another look here.
+        // Register even if this stage has no timeout: the connection may become idle without another read.
         self.guest.wake_at_rest(context.waker());
         let turn = self.guest.turn();
         let Some((limit, reason)) = self.patience.of(turn.stage()) else { return Poll::Pending };
@@ -111,7 +112,7 @@ impl<S> Patient<S> {
         sleep.as_mut().poll(context).map(|()| took_too_long(&self.guest, reason))
     }
 
-    /// Looks at what has come of writing.
+    /// Updates the stalled state and the write timeout from the result of a write.
     fn after_write<T>(
         &mut self,
         context: &mut Context<'_>,
@@ -129,7 +130,7 @@ impl<S> Patient<S> {
 }
 
 impl<S: OverTcp> Patient<S> {
-    /// Before something is written.
+    /// Shrinks the kernel send buffer before the first HTTP response is written.
     fn before_write(&mut self) {
         if !self.has_small_buffer && matches!(self.guest.turn().stage(), Stage::Asking | Stage::Idle) {
             self.has_small_buffer = true;
@@ -140,7 +141,8 @@ impl<S: OverTcp> Patient<S> {
     }
 }
 
-/// Leaves the reason with the guest: HTTP does not hand on every error of a connection.
+/// Returns a timeout error. Also stores the reason in `guest`, because hyper does not propagate every I/O
+/// error.
 fn took_too_long(guest: &Guest, reason: TurnedAway) -> io::Error {
     guest.give_up(reason);
     io::Error::new(io::ErrorKind::TimedOut, reason)

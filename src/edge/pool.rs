@@ -1,4 +1,4 @@
-//! The connections of one listener that are no sockets: how many there may be, and who goes when another one comes.
+//! Tracks and limits a listener's connections that are not WebSockets, and picks which to close at the limit.
 //!
 //! ```text
 //!            a head: upgrade                handed over
@@ -16,10 +16,13 @@
 //! There are three more stages. A refused resume is Closing until its client closes too. Asking becomes
 //! Receiving while it waits for the request's body, and Stalled while the client does not read.
 //!
-//! Arriving, Upgrading and Closing are bounded together, and so are all others but Unbound. Every stage that
-//! waits for the client is silent. When there are too many connections, the address with the most silent ones
-//! loses its oldest. All others wait for the gateway, and never go; where there are only such, newcomers
-//! wait.
+//! Arriving, Upgrading and Closing share the handshake limit. All other stages except Unbound share the HTTP
+//! connection limit.
+//!
+//! A connection is *silent* while it waits for its client. At a limit, the pool *dismisses* (closes) the
+//! oldest silent connection of the address that has the most. Connections that wait for the gateway are never
+//! dismissed. If none is silent, a new connection waits at the handshake limit, and a request gets 503 at the
+//! HTTP connection limit.
 
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -34,30 +37,31 @@ use tokio::sync::Notify;
 use super::shares::Shares;
 use super::turned_away::TurnedAway;
 
-/// Where a connection is.
+/// The state of a connection in the pool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Stage {
-    /// On its way to its first request head.
+    /// Waiting for the first request head.
     Arriving,
-    /// On its way from there to an upgrade.
+    /// The first request is an upgrade and is being processed.
     Upgrading,
-    /// It takes no place: it waits for the application, or for its answer after that.
+    /// An upgrade that counts against no limit: it waits for the `connect` handler, for the delay of a
+    /// throttled resume, or for its response.
     Unbound,
-    /// Its request is being answered.
+    /// A request is being handled.
     Asking,
-    /// It is kept for another request.
+    /// Kept alive for another request.
     Idle,
-    /// That has begun to come.
+    /// Part of the next request head has arrived.
     Reading,
-    /// Its client is not reading the response.
+    /// The client is not reading the response.
     Stalled,
-    /// Its resume was refused with a close frame, and its client has not closed yet.
+    /// A resume was refused with a close frame, and the client has not closed yet.
     Closing,
-    /// The body of its request has not arrived in full.
+    /// The request body has not fully arrived.
     Receiving,
 }
 
-/// What is bounded together.
+/// A set of stages that share a limit: pending handshakes (`Arriving`) or HTTP connections (`Kept`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Class {
     Arriving,
@@ -85,20 +89,20 @@ impl Stage {
         }
     }
 
-    /// Whether it waits for its client.
+    /// Returns true if a connection in this stage is waiting for its client.
     fn is_silent(self) -> bool {
         !matches!(self, Self::Upgrading | Self::Unbound | Self::Asking)
     }
 }
 
-/// A listener's connections.
+/// The connections of one listener that have not become WebSockets.
 pub(super) struct Pool {
     arriving_max: usize,
     kept_max: usize,
     state: Mutex<State>,
-    /// Told when a connection no longer counts as arriving.
+    /// Notified when a slot in the arriving class becomes free, or can be freed by a dismissal.
     freed: Notify,
-    /// Connections that have been sent away and have not gone yet.
+    /// The number of dismissed connections that have not closed yet.
     leaving: AtomicU64,
 }
 
@@ -110,7 +114,7 @@ struct State {
     next: u64,
 }
 
-/// The places of a class.
+/// The occupied slots of one class.
 #[derive(Default)]
 struct Places {
     taken: usize,
@@ -121,22 +125,22 @@ struct Places {
 struct Entry {
     address: IpAddr,
     stage: Stage,
-    /// When it came to this stage, as a number that grows.
+    /// The value of the pool's counter when the connection entered this stage.
     since: u64,
     signals: Arc<Signals>,
 }
 
-/// What a connection sees of its entry without asking the pool.
+/// The part of an entry that its connection can access without locking the pool.
 struct Signals {
-    /// Its turn.
+    /// The current `Turn`.
     turn: AtomicU64,
     dismissed: Notify,
-    /// Who reads from the client, and waits for the client's turn to come.
+    /// The reading task, woken when the connection becomes idle so that it starts the idle timeout.
     reader: AtomicWaker,
     given_up: OnceLock<TurnedAway>,
 }
 
-/// A stage, told from each earlier time that a connection was in it.
+/// A stage combined with a counter, which distinguishes separate visits to the same stage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Turn(u64);
 
@@ -147,7 +151,6 @@ impl Turn {
         Self(since * Self::STAGES + stage as u64)
     }
 
-    /// The stage.
     pub(super) fn stage(self) -> Stage {
         Stage::ALL[(self.0 % Self::STAGES) as usize]
     }
@@ -210,13 +213,13 @@ impl Pool {
         })
     }
 
-    /// A place for a connection that has been accepted, once there is one.
+    /// Adds an accepted connection to the pool, waiting for a slot if necessary.
     pub(super) async fn enter(self: &Arc<Self>, address: IpAddr) -> Arc<Guest> {
         loop {
             if let Some(guest) = self.try_enter(address) {
                 return guest;
             }
-            // One that was told before it is waited for is kept.
+            // `Notify` stores a permit, so a notification sent before this wait is not lost.
             self.freed.notified().await;
         }
     }
@@ -240,7 +243,7 @@ impl Pool {
         Some(Arc::new(Guest { pool: Arc::clone(self), key, signals }))
     }
 
-    /// Whether another one may be in a class; for it, one that is silent goes.
+    /// Returns true if `class` can take another connection. At the limit, dismisses a silent one if possible.
     fn has_room(&self, state: &mut State, class: Class) -> bool {
         let max = match class {
             Class::Arriving => self.arriving_max,
@@ -257,20 +260,21 @@ impl Pool {
         is_dismissed
     }
 
-    /// How many connections have been sent away and have not gone yet.
+    /// Returns the number of dismissed connections that have not closed yet.
     pub(super) fn leaving(&self) -> u64 {
         self.leaving.load(Ordering::Relaxed)
     }
 
-    /// How many connections are silent.
+    /// Returns the number of silent connections.
     pub(super) fn silent(&self) -> usize {
         let state = self.state.lock();
         state.arriving.silent.len() + state.kept.silent.len()
     }
 
-    /// Dismisses a silent connection because descriptors are short. Returns false if none is silent. It comes
-    /// from the class in which one address has the most, or else a flood of kept connections would make
-    /// newcomers displace each other.
+    /// Dismisses a silent connection because descriptors are short. Returns false if none is silent.
+    ///
+    /// Picks the class in which a single address has the most silent connections. Otherwise a flood of
+    /// keep-alive connections would make new connections displace each other.
     pub(super) fn dismiss_oldest(&self) -> bool {
         let reason = TurnedAway::SilentWhileShort;
         let mut state = self.state.lock();
@@ -286,43 +290,45 @@ impl Pool {
     }
 }
 
-/// A connection in a pool; it leaves when this is dropped.
+/// A connection's handle to its pool entry. Dropping it removes the entry.
 pub(super) struct Guest {
     pool: Arc<Pool>,
     key: DefaultKey,
     signals: Arc<Signals>,
 }
 
-/// A connection that is on its way to an upgrade. Once this is dropped, it takes no place any more.
+/// A guard for the `Upgrading` stage. Dropping it moves the connection to `Unbound`, which frees its slot.
 pub(super) struct Upgrading(Arc<Guest>);
 
-/// A connection that waits for the body of its request, until this is dropped.
+/// A guard for the `Receiving` stage. Dropping it moves the connection back to `Asking`.
 pub(super) struct Receiving(Arc<Guest>);
 
 impl Guest {
-    /// Where it is.
+    /// Returns the current turn, which includes the stage.
     pub(super) fn turn(&self) -> Turn {
         Turn(self.signals.turn.load(Ordering::Relaxed))
     }
 
-    /// Completes when it has been sent away.
+    /// Completes when the pool dismisses this connection.
     pub(super) async fn dismissed(&self) {
         self.signals.dismissed.notified().await;
     }
 
-    /// Something has come from its client.
+    /// Records that bytes have arrived from the client.
     pub(super) fn heard(&self) {
         if self.turn().stage() == Stage::Idle {
             self.change(Stage::Reading);
         }
     }
 
-    /// Its request is no upgrade. False if there is no place for it, or it has been sent away.
+    /// Records a request that is not an upgrade. Returns false if the pool is at capacity or has dismissed
+    /// this connection.
     pub(super) fn asks(&self) -> bool {
         self.change(Stage::Asking)
     }
 
-    /// Its request is an upgrade. One that was kept before stays among those.
+    /// Records an upgrade request. Returns a guard only for the first request: a reused connection still
+    /// counts as an HTTP connection.
     pub(super) fn upgrades(self: &Arc<Self>) -> Option<Upgrading> {
         if self.turn().stage() == Stage::Arriving {
             return self.change(Stage::Upgrading).then(|| Upgrading(Arc::clone(self)));
@@ -339,12 +345,12 @@ impl Guest {
         Receiving(self)
     }
 
-    /// It has its answer, which is no upgrade. False if it can't be kept for another request.
+    /// Records that a response other than 101 is ready. Returns false if the connection can't be kept alive.
     pub(super) fn answered(&self) -> bool {
         self.turn().stage() == Stage::Asking || self.change(Stage::Asking)
     }
 
-    /// The answer is out.
+    /// Marks the connection as idle after its response has been sent.
     pub(super) fn rests(&self) {
         if matches!(self.turn().stage(), Stage::Asking | Stage::Stalled) {
             self.change(Stage::Idle);
@@ -366,22 +372,22 @@ impl Guest {
         self.change(Stage::Closing)
     }
 
-    /// Has whoever reads from its client woken when the client's turn comes: nothing need come from the client for that.
+    /// Registers the reading task to be woken when the connection becomes idle, even if no data arrives.
     pub(super) fn wake_at_rest(&self, reader: &Waker) {
         self.signals.reader.register(reader);
     }
 
-    /// Its client took too long.
+    /// Records that the client timed out. Only the first reason is kept.
     pub(super) fn give_up(&self, reason: TurnedAway) {
         self.signals.given_up.get_or_init(|| reason);
     }
 
-    /// Why it has been sent away, or with what its client took too long, if so.
+    /// Returns the reason if the connection was dismissed or timed out.
     pub(super) fn given_up(&self) -> Option<TurnedAway> {
         self.signals.given_up.get().copied()
     }
 
-    /// Goes on to a stage, if there is room for one more in its class.
+    /// Moves to the stage `to`. Returns false if its class is at capacity or the connection was dismissed.
     fn change(&self, to: Stage) -> bool {
         let mut state = self.pool.state.lock();
         let Some(from) = state.guests.get(self.key).map(|entry| entry.stage) else { return false };
@@ -405,7 +411,7 @@ impl Guest {
 
     fn tell_freed(&self, from: Stage, to: Option<Stage>) {
         let is_arriving = |stage: Stage| stage.class() == Some(Class::Arriving);
-        // A silent connection can be dismissed, which is as good as a free place.
+        // A silent connection can be dismissed, which is as good as a free slot.
         if is_arriving(from) && !to.is_some_and(|to| is_arriving(to) && !to.is_silent()) {
             self.pool.freed.notify_one();
         }
@@ -416,7 +422,7 @@ impl Drop for Guest {
     fn drop(&mut self) {
         let mut state = self.pool.state.lock();
         let Some(entry) = state.guests.remove(self.key) else {
-            // One that was sent away has given its place up already.
+            // A dismissed connection has already released its slot.
             self.pool.leaving.fetch_sub(1, Ordering::Relaxed);
             return;
         };

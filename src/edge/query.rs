@@ -1,4 +1,4 @@
-//! The query of an upgrade request.
+//! Parses the query string of an upgrade request.
 
 use std::borrow::Cow;
 
@@ -7,36 +7,38 @@ use oncewire_protocol::wire::raw::RawTarget;
 
 use crate::query::{Parameter, parameters};
 
-/// The parameters that the Web PubSub client specification gives a meaning. Names count without regard to case, a
-/// parameter that is there several times has its last value, and one with an empty value is as good as absent.
+/// The query parameters that the Web PubSub client specification defines.
+///
+/// Names are case-insensitive. If a parameter occurs several times, the last value wins. An empty value
+/// counts as absent.
 #[derive(Default)]
 pub(super) struct Query<'a> {
     /// The client's access token.
     pub access_token: Option<Cow<'a, str>>,
-    /// The hub, where the path has none.
+    /// The hub name, used if the path has none.
     pub hub: Option<Cow<'a, str>>,
-    /// The session to recover; makes the request a recovery.
+    /// The id of the session to resume. Its presence makes the request a resume.
     pub connection_id: Option<Cow<'a, str>>,
-    /// Proof for the recovery.
+    /// The token that authorizes the resume.
     pub reconnection_token: Option<Cow<'a, str>>,
     mode: Option<Cow<'a, str>>,
     group: Option<Cow<'a, str>>,
     no_echo: Option<Cow<'a, str>>,
 }
 
-/// That a parameter that has a meaning is not UTF-8.
+/// The error for a known parameter whose value is not UTF-8.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct NotUtf8;
 
-/// That the parameters of raw clients make no sense.
+/// The error for an invalid `webpubsub_mode`, `group` or `noEcho` parameter.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct InvalidMode;
 
 impl<'a> Query<'a> {
-    /// Reads a query as it stands in the URL; what has no meaning is passed over.
+    /// Parses a percent-encoded query string, ignoring unknown parameters.
     ///
     /// # Errors
-    /// When what has one is not UTF-8.
+    /// Fails if the value of a known parameter is not UTF-8.
     pub(super) fn parse(query: &'a str) -> Result<Self, NotUtf8> {
         let mut parsed = Self::default();
         for Parameter { name, value, is_utf8 } in parameters(query) {
@@ -62,8 +64,8 @@ impl<'a> Query<'a> {
         })
     }
 
-    /// Where a raw client's frames go; `None` in the mode in which they are events. The group and the echo count only
-    /// in the mode that publishes to a group.
+    /// Returns the group that a raw client's frames are published to, or `None` if they are sent as events.
+    /// `group` and `noEcho` are validated only in `sendToGroup` mode.
     pub(super) fn raw_target(&self) -> Result<Option<RawTarget>, InvalidMode> {
         let is = |text: &str, known: &str| text.eq_ignore_ascii_case(known);
         match self.mode.as_deref() {

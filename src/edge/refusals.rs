@@ -1,5 +1,5 @@
-//! What is told of upgrades that are refused: a line and a count for each, and a warning for each episode in which a bound
-//! of the gateway turns clients away.
+//! Logs and counts refused upgrades. Each refusal gets a debug line and a count. Refusals caused by a gateway
+//! limit also get a throttled warning.
 
 use std::borrow::Cow;
 use std::net::SocketAddr;
@@ -16,17 +16,17 @@ use crate::telemetry::{
     Counters, Episode, Episodes, EventFailure, RecoveryDelay, RecoveryRefusal, UpgradeRefusal,
 };
 
-/// So much of what a client takes for a hub stands in the log.
+/// The maximum number of characters of a client-supplied hub name to log.
 const HUB_CHARS_MAX: usize = 128;
 
-/// What an upgrade asks for, as the log names it.
+/// The hub name and client address of an upgrade request, for logging.
 pub(super) struct Asked {
     hub: String,
     peer: Option<SocketAddr>,
 }
 
 impl Asked {
-    /// `path_hub` is the hub that the path names; else the query may.
+    /// Extracts the fields from `request`. Without `path_hub`, the hub name is taken from the query.
     pub(super) fn of(request: &Request, path_hub: Option<&str>) -> Self {
         let query = || Query::parse(request.uri().query().unwrap_or_default()).ok()?.hub.map(Cow::into_owned);
         let mut hub = path_hub.map(str::to_owned).or_else(query).unwrap_or_default();
@@ -42,17 +42,17 @@ impl Asked {
     }
 }
 
-/// See the module.
+/// The counters and log throttles for refused upgrades.
 pub(super) struct Refusals {
     counters: Arc<Counters>,
     tokens: TokenRefusals,
     connections_max: Episode,
     hubs_max: Episode,
     no_room: Episode,
-    /// Of recoveries that come to nothing.
+    /// Throttles warnings about clients that keep resuming without acknowledging anything.
     in_vain: Episodes<HubName>,
     farewells: Episode,
-    /// Of `connect` handlers that choose one which the client did not offer.
+    /// Throttles warnings about `connect` handlers that choose a subprotocol that the client did not offer.
     subprotocols: Episodes<HubName>,
 }
 
@@ -72,7 +72,7 @@ impl Refusals {
         }
     }
 
-    /// Tells of an upgrade that is answered by a status.
+    /// Logs and counts an upgrade that is refused with an HTTP status.
     pub(super) fn tell(&self, refusal: &Refusal, asked: &Asked) {
         let Asked { hub, peer } = asked;
         let (status, now) = (refusal.status().as_u16(), Instant::now());
@@ -103,8 +103,8 @@ impl Refusals {
         }
     }
 
-    /// Tells that the hub's `connect` handler is not told of a session that it accepted and that never began: too many are
-    /// being told.
+    /// Logs and counts a `disconnected` event that was dropped because too many are in flight. The event was
+    /// for a session that the handler accepted but that never opened.
     pub(super) fn tell_no_farewell(&self, hub: &HubName) {
         self.counters.events_failed.count(EventFailure::Busy);
         if self.farewells.is_news(Instant::now()) {
@@ -112,15 +112,15 @@ impl Refusals {
         }
     }
 
-    /// Tells that the hub's `connect` handler chose a subprotocol that the client did not offer.
+    /// Warns that the hub's `connect` handler chose a subprotocol that the client did not offer.
     pub(super) fn tell_subprotocol(&self, hub: &HubName) {
         if self.subprotocols.is_news(hub, Instant::now()) {
             tracing::warn!(%hub, "the connect handler chose a subprotocol that the client did not offer");
         }
     }
 
-    /// Tells of a recovery that has to wait so long, since those before it came to nothing. The first message that its client
-    /// has not acknowledged has so many bytes, of payload and metadata.
+    /// Logs and counts a resume that is delayed by `wait_ms` because earlier resumes made no progress.
+    /// `first_message_bytes` is the size of the first unacknowledged message, including metadata.
     pub(super) fn tell_delay(
         &self,
         hub: &HubName,
@@ -139,7 +139,7 @@ impl Refusals {
         }
     }
 
-    /// Tells of a recovery that can never succeed; its client is told by a close frame.
+    /// Logs and counts a resume that can never succeed. The caller notifies the client with a close frame.
     pub(super) fn tell_recovery(&self, refusal: RecoveryRefusal, connection_id: Option<&str>, asked: &Asked) {
         let Asked { hub, peer } = asked;
         let (peer, reason) = (peer.map(tracing::field::display), refusal_text(refusal));

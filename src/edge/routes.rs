@@ -1,4 +1,4 @@
-//! Paths, and the limits of the HTTP side.
+//! HTTP routing, CORS, and the concurrency and time limits of requests.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,30 +19,31 @@ use super::{Shared, absent, awaited_body, upgrade_answer};
 use crate::config::Current;
 use crate::telemetry::{Counters, Episode, Reason as _, RequestShed};
 
-/// Requests of the API that are worked on at once, without those that wait for their bodies; further ones are
-/// answered 503.
+/// The maximum number of concurrent API requests, not counting those that wait for their bodies. Further
+/// requests are answered with 503.
 const API_REQUESTS_MAX: usize = 1024;
-/// The same of the demo, whose requests need no token.
+/// The maximum number of concurrent demo requests, which need no token.
 const DEMO_REQUESTS_MAX: usize = 64;
-/// How long one of them may take, its body included.
+/// The timeout of a demo request, including reading its body.
 const DEMO_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a browser may remember that a page may use the operations.
+/// The time for which a browser may cache a CORS preflight response.
 const PREFLIGHT_MAX_AGE: Duration = Duration::from_secs(600);
 
-/// HTTP operations beside the client endpoint. What is done to one group keeps no other from being answered.
+/// The HTTP routes served next to the client endpoint. The groups are limited separately, so overloading one
+/// does not block the others.
 #[derive(Default)]
 pub struct Operations {
-    /// Answered at once, however much else there is to do: whether the gateway lives, and whether it is well.
+    /// Liveness and health checks, which have no concurrency limit.
     pub probes: Router,
-    /// What applications and monitoring systems ask for.
+    /// The routes for applications and monitoring systems.
     pub api: Router,
-    /// The demo.
+    /// The demo page and its endpoints.
     pub demo: Router,
 }
 
-/// All paths: the client endpoint and `operations`, at the root and behind the path of each public URL. A proxy may
-/// take that prefix away or leave it.
+/// Builds the router for the client endpoint and `operations`. Every route is served both at the root and
+/// under the path of each public URL, because a proxy may or may not strip that prefix.
 pub(super) fn router(shared: &Arc<Shared>, operations: Operations) -> Router {
     let config = &shared.edge.config;
     let endpoint = Router::new()
@@ -65,8 +66,10 @@ pub(super) fn router(shared: &Arc<Shared>, operations: Operations) -> Router {
     routes.fallback(absent::nothing_there).layer(map_response(absent::with_text))
 }
 
-/// Bounds in time and number; one too many is counted as this. Bodies are bounded by whoever reads them, who can say so in
-/// the API's own words.
+/// Adds a concurrency limit and a timeout to `operations`. Requests above the limit are counted as
+/// `too_many`.
+///
+/// Body sizes are limited by the handlers, which can report the error in their API's own format.
 pub(super) fn limited(
     operations: Router,
     requests_max: usize,
@@ -105,7 +108,7 @@ pub(super) fn limited(
 struct Adjustment(Arc<AtomicIsize>, isize);
 
 impl Adjustment {
-    /// Also returns the value before the change.
+    /// Adds `amount` to `counter`. Returns the guard and the previous value.
     fn add(counter: Arc<AtomicIsize>, amount: isize) -> (Self, isize) {
         let before = counter.fetch_add(amount, Ordering::Relaxed);
         (Self(counter, amount), before)
@@ -118,8 +121,8 @@ impl Drop for Adjustment {
     }
 }
 
-/// Lets pages of the listed origins read answers. A token comes in a header that a page sets by itself, so no cookie or
-/// the like has to be let through.
+/// CORS middleware for `allowed_origins`. Credentials such as cookies are not allowed, because pages send
+/// their token in an explicit header.
 async fn cross_origin(State(current): State<Current>, request: Request, next: Next) -> Response {
     let config = current.get();
     if config.allowed_origins.is_empty() {
@@ -139,7 +142,7 @@ async fn cross_origin(State(current): State<Current>, request: Request, next: Ne
     cors.layer(next).oneshot(request).await.into_response()
 }
 
-/// What is told of requests that are not finished.
+/// Logs, counts and answers requests that exceed the concurrency limit or the timeout.
 struct Shedding {
     counters: Arc<Counters>,
     too_many: RequestShed,
@@ -175,9 +178,10 @@ impl Shedding {
 fn with_prefixes(routes: Router, public_urls: &[Url]) -> Router {
     let prefixes: BTreeSet<_> = public_urls.iter().map(|url| url.path().trim_end_matches('/')).collect();
     prefixes.into_iter().filter(|prefix| !prefix.is_empty()).fold(routes.clone(), |router, prefix| {
-        // A segment may begin with a sign that older versions of the router gave a meaning.
+        // Allow segments that start with `:` or `*`, which were special in axum 0.7.
         let router = router.without_v07_checks().nest(prefix, routes.clone());
-        // The router takes the root of what is nested for the prefix without a slash, and for nothing else.
+        // `nest` serves the nested root only at the prefix without a trailing slash, so add the form with
+        // one.
         let at_root = ServiceBuilder::new().map_request(|mut request: Request| {
             *request.uri_mut() = Uri::from_static("/");
             request

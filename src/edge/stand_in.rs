@@ -1,4 +1,4 @@
-//! Answers on a listener before there is a gateway to serve it.
+//! A temporary HTTP server that answers on the listeners while the gateway is starting.
 
 use std::io;
 use std::os::fd::AsFd;
@@ -18,15 +18,15 @@ use super::listener::{Connections, Front, Purpose};
 use super::pool::Pool;
 use crate::config::Config;
 
-/// Serves `operations` on the plain and the admin listener until it is dropped. The listeners stay open for the gateway.
-/// Returns only if it can't use one of them.
+/// Serves `operations` on the plain HTTP and admin listeners until the future is dropped. The listeners stay
+/// open for the gateway. Returns only if a listener can't be used.
 pub async fn stand_in(
     config: Arc<Config>,
     http: Option<&TcpListener>,
     admin: Option<&TcpListener>,
     operations: Router,
 ) -> io::Error {
-    // A connection that stayed open would never reach the gateway.
+    // Disable keep-alive: a connection that stayed open would never reach the real gateway.
     let router =
         operations.layer(map_response(async |response: Response| ([(CONNECTION, "close")], response)));
     let gate = Gate::new(&config, Arc::default());

@@ -1,4 +1,4 @@
-//! Why a connection or a request of a stranger is turned away: the one place that tells it.
+//! Logs and counts connections and requests that are rejected before authentication.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -6,57 +6,58 @@ use std::time::Instant;
 
 use crate::telemetry::{Counters, Episode, StrangerRefusal};
 
-/// Why a connection is closed, or a request answered by a status, before anybody has looked at who it is.
+/// The reason for closing a connection or rejecting a request before the client is authenticated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(super) enum TurnedAway {
-    /// It was the connection of its listener that had been silent for longest when another one came.
+    /// The connection had been idle the longest on its listener, and was evicted for a new one.
     #[error("it was silent for longest when another connection came")]
     SilentForLongest,
-    /// The same of any listener, when descriptors were short.
+    /// The connection had been idle the longest on any listener, and file descriptors were running out.
     #[error("it was silent for longest when descriptors were short")]
     SilentWhileShort,
-    /// The address has as many connections as it may have.
+    /// The client's address has reached its connection limit.
     #[error("its address has as many connections as it may have")]
     AddressFull,
-    /// There are few descriptors left, and it is no recovery.
+    /// Few file descriptors are left, and the request does not resume a session.
     #[error("descriptors are short, and it recovers no session")]
     NoRecovery,
-    /// All places for HTTP connections are taken by such as are being answered.
+    /// The HTTP connection limit is reached, and all those connections are serving requests.
     #[error("there are as many HTTP connections as there may be")]
     HttpFull,
-    /// It did not send a whole request head in time.
+    /// The client did not send a complete request head in time.
     #[error("it sent no request head in time")]
     HeadTooSlow,
-    /// It was kept for another request, and none came.
+    /// A keep-alive connection received no further request.
     #[error("no further request came")]
     Idle,
-    /// It did not take its answer.
+    /// The client did not read the response.
     #[error("it did not take its answer")]
     AnswerUnread,
-    /// Its request has no `Host`, or more than one.
+    /// The request has no `Host` header, or more than one.
     #[error("its request has no Host header, or several")]
     BadHost,
-    /// The body of its request is encoded otherwise than by `chunked` alone, or says its length too.
+    /// The request has a transfer encoding other than just `chunked`, or also has a `Content-Length`.
     #[error("the transfer encoding of its body is not chunked alone")]
     BadTransferEncoding,
-    /// Everybody knows the access key, and it comes from a page of another site, or by a name that may be anybody's.
+    /// The publicly known development key is in use, and the request comes from a page of another site or
+    /// uses a host name that anybody could control.
     #[error(
         "with the development key only pages of this machine (localhost, 127.0.0.1, [::1]) may connect: set an access key of your own for others"
     )]
     ForeignPage,
-    /// It did not come through its TLS handshake.
+    /// The TLS handshake failed.
     #[error("its TLS handshake failed")]
     TlsFailed,
-    /// It speaks something else, or its request head is too long.
+    /// The client does not speak HTTP, or its request head is too long.
     #[error("it sent no request that can be read")]
     NoHttp,
-    /// It is a trusted proxy that must use the PROXY protocol, and did not.
+    /// A trusted proxy that must use the PROXY protocol sent no valid header.
     #[error("it sent no valid PROXY protocol header")]
     NoProxyHeader,
 }
 
-/// What is told of strangers: a line and a count for each, and a warning for each episode in which a bound of the gateway
-/// turns them away.
+/// Reports rejected connections. Each gets a debug line and is counted. Rejections caused by a gateway limit
+/// or a missing PROXY header also log a throttled warning.
 pub(super) struct Strangers {
     counters: Arc<Counters>,
     pool_full: Episode,
@@ -81,7 +82,7 @@ impl Strangers {
         }
     }
 
-    /// Takes note of one that is turned away.
+    /// Logs and counts one rejection.
     pub(super) fn tell(&self, reason: TurnedAway, peer: SocketAddr) {
         tracing::debug!(%peer, %reason, "turned away");
         self.counters.strangers_turned_away.count(counted(reason));

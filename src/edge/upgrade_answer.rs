@@ -1,4 +1,5 @@
-//! Carries out what the handshake decided: asks the engine, answers, and hands the socket over.
+//! Responds to a WebSocket upgrade request: opens or resumes the session in the engine, sends the response,
+//! and starts the socket's tasks.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -31,10 +32,10 @@ use crate::auth::ReconnectionError;
 use crate::engine::{self, Principal};
 use crate::telemetry::{RecoveryRefusal, RecoveryResult};
 
-/// After how many seconds a client that was refused for lack of room may try again.
+/// The `Retry-After` value, in seconds, for a client that is refused because the gateway is at capacity.
 const FULL_RETRY_SECONDS: u64 = 5;
 
-/// `/client/hubs/{hub}`, with a slash at the end or without
+/// Handles `/client/hubs/{hub}`, with or without a trailing slash.
 pub(super) async fn hub_in_path(
     State(shared): State<Arc<Shared>>,
     Path(hub): Path<String>,
@@ -43,20 +44,20 @@ pub(super) async fn hub_in_path(
     respond(shared, Some(&hub), request).await
 }
 
-/// `/client/hubs/`
+/// Handles `/client/hubs/`, where the hub name is missing.
 pub(super) async fn hub_left_out(State(shared): State<Arc<Shared>>, request: Request) -> Response {
     respond(shared, Some(""), request).await
 }
 
-/// `/client/?hub={hub}`
+/// Handles `/client/?hub={hub}`.
 pub(super) async fn hub_in_query(State(shared): State<Arc<Shared>>, request: Request) -> Response {
     respond(shared, None, request).await
 }
 
-/// What an accepted upgrade leads to.
+/// The result of an accepted upgrade.
 enum Outcome {
     Attached(Box<Attached>),
-    /// The client is to be told that its session can't be recovered.
+    /// The session can't be resumed. The socket is upgraded and then closed with 1008 (R10).
     RecoveryRefused,
 }
 
@@ -98,7 +99,7 @@ async fn upgrade(
                 newcomer = newcomer.ask(&parts).await?;
                 deadline = Instant::now() + limit;
             }
-            // A reload may have closed the hub meanwhile, and removed the handler that guarded it.
+            // A reload may have disabled anonymous access meanwhile, and removed the handler that guarded it.
             if anonymous_hub
                 .is_some_and(|hub| !shared.edge.engine.current().get().hub(hub.as_str()).anonymous)
             {
@@ -133,7 +134,8 @@ async fn by<T>(deadline: Instant, work: impl Future<Output = Result<T, Refusal>>
     timeout_at(deadline, work).await.unwrap_or(Err(Refusal::Unavailable))
 }
 
-/// Recovers a session. A client that has to wait first gives up its `pending` place, and gets a new `deadline` afterwards.
+/// Resumes a session. A client that must wait first releases its `pending` handshake slot, and gets a new
+/// `deadline` after the wait.
 async fn recover_patiently(
     shared: &Shared,
     recover: Recover,
@@ -158,16 +160,16 @@ async fn recover_patiently(
     }
 }
 
-/// What became of a recovery.
+/// The result of one attempt to resume a session.
 enum Recovered {
     Attached(Box<Attached>),
-    /// It can never succeed.
+    /// The session can never be resumed.
     Refused,
-    /// The client comes back in vain again and again: it has to wait so long.
+    /// The client is in a reconnect loop and must wait this long first.
     TooEarly(Duration),
 }
 
-/// An error when it can't be told now whether the session can be recovered.
+/// Makes one attempt to resume a session. Fails if the outcome can't be decided now (R10).
 async fn recover_session(
     shared: &Shared,
     recover: Recover,
@@ -226,8 +228,8 @@ async fn recover_session(
     }
 }
 
-/// Waits for the bare connection and starts the socket on it. Whatever goes wrong, the engine's socket is dropped and
-/// so counts as lost.
+/// Waits for the upgraded connection and starts the socket's tasks on it. On any failure the engine's
+/// `AttachedSocket` is dropped, which counts as a lost socket.
 async fn hand_over(
     shared: Arc<Shared>,
     on_upgrade: OnUpgrade,
@@ -274,7 +276,7 @@ async fn hand_over(
     }
 }
 
-/// Returns the underlying stream, its place in the pool, and the bytes that were read ahead from it.
+/// Returns the underlying stream, its slot in the connection pool, and the bytes already read from it.
 fn bare(upgraded: Upgraded) -> Option<(socket::Stream, Arc<Guest>, Bytes)> {
     let upgraded = match upgraded.downcast::<TokioIo<Patient<TcpStream>>>() {
         Ok(plain) => {
@@ -288,7 +290,7 @@ fn bare(upgraded: Upgraded) -> Option<(socket::Stream, Arc<Guest>, Bytes)> {
     Some((socket::Stream::Tls(Box::new(stream)), guest, secured.read_buf))
 }
 
-/// Extensions are declined by leaving them out.
+/// Builds the 101 response. It omits `Sec-WebSocket-Extensions`, which declines all extensions.
 fn switching_protocols(websocket_key: &str, spelling: Option<&str>) -> Response {
     let mut headers = HeaderMap::with_capacity(4);
     headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
@@ -296,7 +298,7 @@ fn switching_protocols(websocket_key: &str, spelling: Option<&str>) -> Response 
     let accept = derive_accept_key(websocket_key.as_bytes());
     let own = [(SEC_WEBSOCKET_ACCEPT, Some(accept.as_str())), (SEC_WEBSOCKET_PROTOCOL, spelling)];
     for (name, value) in own {
-        // Both come from texts that can stand in a header: base64, and a header of the request.
+        // Both are valid header values: one is base64, and the other comes from a request header.
         if let Some(value) = value.and_then(|value| HeaderValue::from_str(value).ok()) {
             headers.insert(name, value);
         }

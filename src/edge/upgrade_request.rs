@@ -1,6 +1,8 @@
-//! What an upgrade request asks for: from its parts to a decision. It waits for nothing but an issuer's keys.
+//! Parses, validates and authenticates a WebSocket upgrade request. The only I/O it may wait for is fetching
+//! a token issuer's keys.
 //!
-//! The checks come in the order of the Web PubSub emulator, since clients tell failures apart by their status.
+//! The checks run in the same order as in the Web PubSub emulator, because clients distinguish failures by
+//! their status.
 
 use axum::http::header::{
     CONNECTION, CONTENT_LENGTH, HOST, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_PROTOCOL, SEC_WEBSOCKET_VERSION,
@@ -18,55 +20,55 @@ use crate::auth::{AudienceContext, TokenError, bearer_token};
 use crate::config::Config;
 use crate::identity::Identity;
 
-/// A client's key is a nonce of this size, in base64 (RFC 6455, section 4.2.1).
+/// The size of the nonce in `Sec-WebSocket-Key`, before base64 encoding (RFC 6455, section 4.2.1).
 const WEBSOCKET_KEY_BYTES: usize = 16;
 
-/// What a client that may upgrade asks for.
+/// A valid upgrade request.
 pub(super) struct UpgradeRequest {
-    /// The client's key, from which the answer's is derived.
+    /// The client's `Sec-WebSocket-Key`, from which `Sec-WebSocket-Accept` is derived.
     pub websocket_key: String,
-    /// What was negotiated.
+    /// The negotiated subprotocol.
     pub selected: Selected,
-    /// New session or recovery.
+    /// A new session or a resume.
     pub purpose: Purpose,
 }
 
-/// What a socket speaks.
+/// The subprotocol selected for a socket.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Selected {
     pub subprotocol: Subprotocol,
-    /// Its name in the client's spelling, to be repeated in the answer.
+    /// The name as the client spelled it, which the response echoes.
     pub spelling: Option<String>,
 }
 
 impl Selected {
-    /// The name, where the gateway does not speak it.
+    /// Returns the name of the subprotocol if it is one that the gateway does not implement.
     pub(super) fn custom(&self) -> Option<String> {
         self.spelling.clone().filter(|_| self.subprotocol == Subprotocol::Raw)
     }
 }
 
-/// What a socket is for.
+/// The purpose of an upgrade request.
 pub(super) enum Purpose {
-    /// To begin a session.
+    /// Start a new session.
     Begin(Begin),
-    /// To recover a session.
+    /// Resume a session.
     Recover(Recover),
-    /// To be told that its session can't be recovered: nothing that could change would change that.
+    /// A resume that is malformed and can never succeed. The socket is upgraded only to be closed (R10).
     Unrecoverable,
 }
 
-/// A session to begin.
+/// The parameters of a new session.
 pub(super) struct Begin {
     pub hub: HubName,
     pub user_id: Option<UserId>,
     pub roles: Vec<String>,
     pub groups: Vec<GroupName>,
-    /// Where the client's frames go, if it turns out to be raw and publishes.
+    /// The destination of the client's frames, if it turns out to be a raw client that publishes.
     pub publishes_to: Option<RawTarget>,
 }
 
-/// A session to recover. The token is still to be verified, against the epoch of the hub's log.
+/// The parameters of a resume. The token has yet to be verified against the epoch of the hub's log.
 #[derive(Clone)]
 pub(super) struct Recover {
     pub hub: HubName,
@@ -74,8 +76,10 @@ pub(super) struct Recover {
     pub reconnection_token: String,
 }
 
-/// Why a request is answered by a status instead of an upgrade. The text is the body; it holds nothing of the request but,
-/// where a token is for another one, the URL that was dialled.
+/// The reason for responding with an error status instead of upgrading.
+///
+/// The message is the response body. It echoes nothing from the request, except the requested URL when a
+/// token was issued for a different one.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Refusal {
     #[error("this is no WebSocket upgrade of version 13")]
@@ -130,7 +134,7 @@ impl Refusal {
             Self::BadToken(TokenError::IssuerUnavailable) => StatusCode::SERVICE_UNAVAILABLE,
             Self::NoToken | Self::BadToken(_) => StatusCode::UNAUTHORIZED,
             Self::ForeignOrigin => StatusCode::FORBIDDEN,
-            // A handler can't make it a success, or leave the client waiting for more.
+            // A handler's 1xx or 2xx status is not passed on: the client would wait, or assume success.
             Self::ByHandler(status @ 300..) | Self::HandlerFailedWith(status @ 300..) => {
                 StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)
             }
@@ -144,8 +148,8 @@ impl Refusal {
     }
 }
 
-/// Decides what becomes of an upgrade request. `path_hub` is the hub that the path names, decoded; it wins over the
-/// query's.
+/// Validates an upgrade request. `path_hub` is the decoded hub name from the path, and takes precedence over
+/// the hub in the query.
 pub(super) async fn decide(
     request: &request::Parts,
     path_hub: Option<&str>,
@@ -173,17 +177,17 @@ pub(super) async fn decide(
     Ok(UpgradeRequest { websocket_key, selected, purpose })
 }
 
-/// The client's access token, wherever it stands.
+/// Returns the client's access token from the query, or else from the `Authorization` header.
 pub(super) fn access_token<'a>(request: &'a request::Parts, query: &'a Query<'_>) -> Option<&'a str> {
     query.access_token.as_deref().or_else(|| bearer_token(&request.headers))
 }
 
-/// The names of subprotocols that the client offers, with commas between them.
+/// Returns the subprotocols that the client offers, separated by commas.
 pub(super) fn offer(headers: &HeaderMap) -> String {
     list(headers, &SEC_WEBSOCKET_PROTOCOL)
 }
 
-/// The client's key, if this is an upgrade to WebSocket (RFC 6455, section 4.2.1).
+/// Returns `Sec-WebSocket-Key` if the request is a valid WebSocket upgrade (RFC 6455, section 4.2.1).
 fn websocket_key(request: &request::Parts) -> Option<String> {
     let headers = &request.headers;
     let has = |name: &HeaderName, token: &str| {
@@ -194,7 +198,7 @@ fn websocket_key(request: &request::Parts) -> Option<String> {
         && has(&CONNECTION, "upgrade")
         && has(&UPGRADE, "websocket")
         && headers.get(SEC_WEBSOCKET_VERSION).is_some_and(|version| version.as_bytes() == b"13");
-    // A body would be taken for frames.
+    // A request body would be misread as WebSocket frames.
     let has_body = headers.contains_key(TRANSFER_ENCODING)
         || headers.get(CONTENT_LENGTH).is_some_and(|length| length.as_bytes() != b"0");
     let mut keys = headers.get_all(SEC_WEBSOCKET_KEY).iter();
@@ -203,14 +207,14 @@ fn websocket_key(request: &request::Parts) -> Option<String> {
     (is_upgrade && !has_body && is_key && keys.next().is_none()).then(|| key.to_owned())
 }
 
-/// A header that is a list, however many lines it takes. Lines that are no text are passed over.
+/// Joins all lines of a list-valued header with commas. Skips lines that are not text.
 fn list(headers: &HeaderMap, name: &HeaderName) -> String {
     let lines: Vec<_> = headers.get_all(name).iter().filter_map(|line| line.to_str().ok()).collect();
     lines.join(",")
 }
 
-/// The access token counts for nothing here: official clients repeat the one of their first connection, which may have
-/// expired long ago.
+/// Parses a resume request. Ignores the access token: official clients resend the one from their first
+/// connection, which may have expired long ago.
 fn recovery(hub: &str, query: &Query<'_>, subprotocol: Subprotocol) -> Purpose {
     let (Ok(hub), Some(connection_id), Some(token), true) =
         (HubName::new(hub), &query.connection_id, &query.reconnection_token, subprotocol.is_reliable())

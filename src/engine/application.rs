@@ -1,8 +1,8 @@
-//! What the application asks a hub for: commands that go through the log, and questions.
+//! Commands and queries from the application. Commands go through the hub's log; queries read shard state.
 //!
-//! A question is answered from all shards that it concerns, each of which has then applied what was answered before: so
-//! an application that has been told that something was done sees it done. In a cluster another gateway may have told it so:
-//! there a question, and a command that the fold could refuse, first waits for the end of the log.
+//! Queries have read-your-writes consistency: each shard involved first applies the log up to the last
+//! command that was acknowledged. In a cluster another gateway may have acknowledged it, so queries, and
+//! commands that can be refused based on shard state, first catch up with the end of the log.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -17,16 +17,16 @@ use super::HubHandle;
 use super::shard::{Command, Look};
 use crate::traces::Parent;
 
-/// A command is costly if its filter computes more values of each session than this ...
+/// A command is costly if its filter evaluates more than this many values per session.
 pub(super) const CHEAP_FILTER_VALUES_MAX: usize = 8;
-/// ... or if it names more groups than this.
+/// A command is costly if it names more than this many groups.
 pub(super) const CHEAP_GROUPS_MAX: usize = 100;
 
 impl HubHandle {
-    /// Carries out a command of the application. Returns when it has taken effect, which a restart does not undo.
+    /// Executes an application command. Returns once it has taken effect, which a restart does not undo.
     ///
     /// # Errors
-    /// When it is refused, or cannot be stored.
+    /// Fails if the command is refused or can't be stored.
     pub async fn ask(&self, action: Action, request: Option<IdempotencyKey>) -> Result<Done, CommandError> {
         let outcome = if is_costly(&action) {
             self.carry_out_alone(action, request).await
@@ -39,8 +39,8 @@ impl HubHandle {
         outcome
     }
 
-    /// Every record waits for those before it in the log. So costly commands wait here, and go into the log one at a time:
-    /// a publish then waits for one of them, however many callers there are (R15).
+    /// Executes a costly command, one at a time per hub. Records are applied in log order, so this makes a
+    /// publish wait for at most one costly command, however many callers there are (R15).
     async fn carry_out_alone(
         &self,
         action: Action,
@@ -48,7 +48,7 @@ impl HubHandle {
     ) -> Result<Done, CommandError> {
         let turn = Arc::clone(&self.0.costly).lock_owned().await;
         let hub = self.clone();
-        // In a task, so that a caller who hangs up does not end the turn early.
+        // Use a task, so that a caller that disconnects does not release the lock early.
         let carrying_out = tokio::spawn(Parent::scope(Parent::current(), async move {
             let _turn = turn;
             hub.carry_out(action, request).await
@@ -65,10 +65,11 @@ impl HubHandle {
         let action = match &action {
             Action::Add { selection, groups } => match self.check_add(selection, groups).await {
                 Ok(None) => action,
-                // Its shard knows whether it is a repetition, which is answered as the first time.
+                // Let the shard refuse it. Only the shard can detect a duplicate, which gets the original
+                // response.
                 Ok(Some(refusal)) => Action::Refuse(refusal),
                 Err(error) => {
-                    // A repetition needs no room: the first time may have taken the last of it.
+                    // Limits must not fail a duplicate: the original request may have used up the capacity.
                     let key = request.ok_or(error)?;
                     let is_known = self.look(shard, move |shard| shard.knows(&key, shard.time())).await?;
                     is_known.then_some(action).ok_or(error)?
@@ -90,10 +91,10 @@ impl HubHandle {
         outcome
     }
 
-    /// Whether there is a session of this audience. One without a socket counts.
+    /// Returns true if any session matches `audience`, including sessions without a socket.
     ///
     /// # Errors
-    /// When the hub is not available.
+    /// Fails if the hub is unavailable.
     pub async fn has(&self, audience: Audience) -> Result<bool, CommandError> {
         self.catch_up().await?;
         self.finds(audience).await
@@ -112,10 +113,10 @@ impl HubHandle {
         Ok(answers.contains(&true))
     }
 
-    /// Whether a session may do this with a group.
+    /// Returns true if the session has `permission` for `group`.
     ///
     /// # Errors
-    /// When the hub is not available.
+    /// Fails if the hub is unavailable.
     pub async fn allows(
         &self,
         connection_id: ConnectionId,
@@ -127,10 +128,10 @@ impl HubHandle {
         self.look(shard, move |shard| shard.allows(&connection_id, permission, &group)).await
     }
 
-    /// The members of a group behind a connection id, in the order of their ids, so many at most.
+    /// Returns up to `count_max` members of a group in connection id order, starting after the id `behind`.
     ///
     /// # Errors
-    /// When the hub is not available.
+    /// Fails if the hub is unavailable.
     pub async fn members(
         &self,
         group: GroupName,
@@ -145,7 +146,7 @@ impl HubHandle {
         Ok(members)
     }
 
-    /// Makes later looks wait for everything that any gateway has answered so far.
+    /// Makes later queries wait until everything that any gateway has acknowledged so far is applied.
     pub(super) async fn catch_up(&self) -> Result<(), CommandError> {
         if let Some(log) = &self.0.shared_log {
             let Offset(end) = log.end_now().await.map_err(|_| CommandError::Unavailable)?;
@@ -154,7 +155,7 @@ impl HubHandle {
         Ok(())
     }
 
-    /// Why it is refused, where one shard alone can't tell.
+    /// Runs the checks of an `Add` command that need all shards. Returns the refusal, if any.
     async fn check_add(
         &self,
         selection: &Selection,
@@ -176,7 +177,8 @@ impl HubHandle {
         Ok(checked?.into_iter().flatten().next())
     }
 
-    /// The shard that proposes a command: the one that can check it, else the same for all repetitions of a request.
+    /// Returns the shard that proposes a command: the target connection's shard if there is one, and
+    /// otherwise a shard that is the same for all duplicates of the request.
     fn shard_for(&self, action: &Action, request: Option<&IdempotencyKey>) -> &mpsc::Sender<Command> {
         let connection_id = match action {
             Action::ChangeRule { connection_id, .. } => Some(connection_id),
@@ -190,7 +192,7 @@ impl HubHandle {
             return self.shard_of(connection_id);
         }
         let of_request = |key: &IdempotencyKey| {
-            // Requests that may not share an id have to meet in one shard.
+            // Requests with a strict key go by id, so that one shard sees any conflicting use of that id.
             let hash = if key.is_strict { key.name.id } else { key.name.fingerprint };
             (hash % self.0.shards.len() as u128) as usize
         };
@@ -219,7 +221,7 @@ impl HubHandle {
     }
 }
 
-/// Whether an action may take long for each of many sessions.
+/// Returns true if the action may take a long time for each of many sessions.
 fn is_costly(action: &Action) -> bool {
     let (selection, groups) = match action {
         Action::Send(sent) => (&sent.selection, 0),

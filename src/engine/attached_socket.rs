@@ -1,4 +1,4 @@
-//! One attached socket, as the edge holds it.
+//! The handle through which the edge connects a socket to its session.
 
 use std::future::{Future, poll_fn};
 use std::sync::Arc;
@@ -36,24 +36,24 @@ impl AttachedSocket {
         Self { attachment, shard, clock, user_id, is_closed: false, _counted }
     }
 
-    /// Whom its session acts for.
+    /// Returns the session's user id.
     pub fn user_id(&self) -> Option<&UserId> {
         self.user_id.as_ref()
     }
 
-    /// The session and its outbox.
+    /// Returns the session's handle and outbox.
     pub fn attachment(&self) -> &Attachment {
         &self.attachment
     }
 
-    /// The time of the session's hub, by which its outbox is to be transmitted.
+    /// Returns the hub's clock, which must be used when transmitting from the outbox.
     pub fn clock(&self) -> &HubClock {
         &self.clock
     }
 
-    /// Hands requests to the shard, in order; they count against the socket's bounds until they are settled.
+    /// Sends requests to the shard, in order. They count against the socket's limits until they are resolved.
     pub fn submit(&self, requests: Vec<Request>) -> impl Future<Output = ()> {
-        // Sent at once: the future has no room for the requests.
+        // Send outside the async block, so that the future does not have to store the requests.
         let sending = self.send(Command::Input(submit(&self.attachment, requests)));
         async move {
             if let Some(sending) = sending {
@@ -62,7 +62,8 @@ impl AttachedSocket {
         }
     }
 
-    /// Returns when so little is pending that the socket may be read on.
+    /// Waits until the pending requests and replies are below the socket's limits, so that reading can
+    /// continue.
     pub async fn ready_to_read(&self) {
         poll_fn(|context| {
             if self.attachment.outbox.lock().may_read(self.attachment.session.epoch, context.waker()) {
@@ -74,14 +75,15 @@ impl AttachedSocket {
         .await;
     }
 
-    /// Tells the shard how the socket ended.
+    /// Notifies the shard that the socket has ended.
     pub async fn close(mut self, end: SocketEnd) {
         self.is_closed = true;
         let _ = self.shard.send(Command::Input(self.closed(end))).await;
     }
 
-    /// Sends to the shard; while its inbox is full that takes a while. Boxed, since it is rare and every socket's task
-    /// would have to be larger for it. A shard that is gone takes its sockets with it.
+    /// Sends a command to the shard. If the inbox is full, returns a future that finishes the send; it is
+    /// boxed because this is rare and would enlarge every socket's task. A closed inbox is ignored, because a
+    /// shard's sockets end with it.
     fn send(&self, command: Command) -> Option<BoxFuture<'_, ()>> {
         match self.shard.try_send(command) {
             Ok(()) | Err(mpsc::error::TrySendError::Closed(_)) => None,

@@ -1,7 +1,7 @@
-//! A shard's dealings with the application's event handlers: calls under way, and ends that are still to be told.
+//! A shard's calls to the application's event handlers, and its queue of `disconnected` notifications.
 //!
-//! Each runs in a task of its own, so that no handler holds up the shard. An end that could not be told goes to the back of
-//! the line, so that it holds up no other, and the line rests for a while.
+//! Each call runs in its own task, so that no handler blocks the shard. A failed notification moves to the
+//! back of the queue, so that it does not block others, and the whole queue backs off.
 
 use std::collections::VecDeque;
 use std::panic::AssertUnwindSafe;
@@ -17,28 +17,28 @@ use tokio::time::Instant;
 
 use super::EventHandlers;
 
-/// Ends that are being told at a time; the others wait for their turn, without a task.
+/// The maximum number of `disconnected` notifications in flight. The rest are queued without a task.
 pub(super) const TELLING_MAX: usize = 256;
-/// How long nothing more is told after an attempt that failed; twice as long after each further one ...
+/// The backoff after a failed notification. It doubles with each further failure.
 const REST_MIN: Duration = Duration::from_secs(1);
-/// ... up to this.
+/// The maximum backoff.
 const REST_MAX: Duration = Duration::from_secs(60);
 
-/// See the module.
+/// The in-flight event handler calls and queued `disconnected` notifications of one shard.
 pub(super) struct Calls {
     hub: HubName,
     handlers: Arc<dyn EventHandlers>,
     changes: watch::Receiver<u64>,
     to_tell: VecDeque<Disconnected>,
     telling: usize,
-    /// Set after an attempt that failed: for how long nothing more is told, and until when.
+    /// The current backoff's length and end. Set after a failed notification.
     rest: Option<(Duration, Instant)>,
-    /// As many as there are tasks, at most.
+    /// Results of finished tasks. Each task sends one, which limits the channel's length.
     answers: mpsc::UnboundedReceiver<Answer>,
     answer_to: mpsc::UnboundedSender<Answer>,
 }
 
-/// What a task has come to.
+/// The result of a call's task.
 pub(super) enum Answer {
     Called(CallId, Result<Handled, EventError>),
     Told(ConnectionId),
@@ -49,12 +49,13 @@ impl Calls {
     pub(super) fn new(hub: HubName, handlers: Arc<dyn EventHandlers>) -> Self {
         let (answer_to, answers) = mpsc::unbounded_channel();
         let mut changes = handlers.changes();
-        // The configuration of the moment is news to the shard.
+        // Make the shard receive the initial configuration as a change.
         changes.mark_changed();
         Self { hub, handlers, changes, to_tell: VecDeque::new(), telling: 0, rest: None, answers, answer_to }
     }
 
-    /// Waits until something has to be put into the shard or told, and adds so many answers at most.
+    /// Waits for task results, a configuration change or the end of the backoff. Appends up to `count_max`
+    /// results to `answers`.
     pub(super) async fn next(&mut self, answers: &mut Vec<Answer>, count_max: usize) {
         let rests_until = self.rest.map(|(_, until)| until).filter(|_| !self.to_tell.is_empty());
         tokio::select! {
@@ -64,7 +65,7 @@ impl Calls {
         }
     }
 
-    /// What the shard has to know of a changed configuration.
+    /// Returns the input that updates the shard, if the handler configuration has changed.
     pub(super) fn changed(&mut self) -> Option<Input> {
         if !self.changes.has_changed().unwrap_or(false) {
             return None;
@@ -74,9 +75,9 @@ impl Calls {
         Some(Input::TakesDisconnected(self.handlers.takes_disconnected(&self.hub)))
     }
 
-    /// Turns answers, up to so many, into inputs, and goes on with what waited for them.
+    /// Converts up to `count_max` task results into shard inputs, and starts queued notifications.
     pub(super) fn take(&mut self, answers: &mut Vec<Answer>, count_max: usize) -> Vec<Input> {
-        // In each turn: while a shard's inbox never runs empty, answers do not get their own.
+        // Poll on every turn, or an inbox that is never empty would starve the results.
         while answers.len() < count_max
             && let Ok(answer) = self.answers.try_recv()
         {
@@ -106,7 +107,8 @@ impl Calls {
         inputs
     }
 
-    /// Attempts that were under way together count as one.
+    /// Starts or doubles the backoff. Failures during a backoff don't extend it, so concurrent attempts count
+    /// as one.
     fn rest_longer(&mut self) {
         let now = Instant::now();
         let rest = match self.rest {
@@ -121,7 +123,7 @@ impl Calls {
         let handled = AssertUnwindSafe(self.handlers.user_event(&self.hub, event)).catch_unwind();
         let answer_to = self.answer_to.clone();
         tokio::spawn(async move {
-            // A handler's fault must not leave its session waiting for ever.
+            // A panic in the handler call must not leave the session waiting forever.
             let answer = handled.await.unwrap_or(Err(EventError::Failed));
             let _ = answer_to.send(Answer::Called(call, answer));
         });

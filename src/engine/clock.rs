@@ -1,14 +1,14 @@
-//! The clocks: the wall clock, for what others read, and each hub's own time, for what it promises.
+//! The wall clock, for externally visible times, and each hub's monotonic time, for its deadlines.
 //!
 //! ```text
-//! wall clock   --read once--> boot's clock --as far ahead as the hub's log was--> hub's time
-//!                             (monotonic from there)
-//! tokens, certificates, dates                          retention, time-to-live, windows, checkpoints
+//! wall clock --read once--> boot clock --plus the lead of the hub's log, if any--> hub time
+//!                           (monotonic)
+//! tokens, certificates, dates                     retention, time-to-live, windows, checkpoints
 //! ```
-//! See [`HubTime`] for why. While the machine sleeps, a hub's time stands still.
+//! See [`HubTime`] for the rationale. Hub time does not advance while the machine is suspended.
 //!
-//! In a cluster a hub's time also follows its log. So all gateways go by the clock that is furthest ahead, and a time-to-live
-//! that one of them has stamped means the same on the others.
+//! In a cluster, hub time also follows the timestamps in the log. All gateways therefore use the clock that
+//! is furthest ahead, and a time-to-live stamped by one means the same on the others.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -20,19 +20,20 @@ use oncewire_protocol::wire::HubName;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// A log that is further ahead of the wall clock than this deserves a word, in milliseconds.
+/// A warning is logged if a log is ahead of the wall clock by more than this many milliseconds.
 const BEHIND_LOG_MS_MAX: u64 = 300_000;
-/// How far a hub's time may stay behind its log, in milliseconds. Without any slack, gateways would push each other ahead
-/// by their rounding.
+/// The maximum lag of hub time relative to the log, in milliseconds. Without this slack, rounding would make
+/// gateways push each other's clocks forward.
 const FOLLOW_SLACK_MS: u64 = 100;
 
-/// The wall clock: for tokens, certificates, and dates that others read. It may jump, in both directions.
+/// Returns the wall clock time, for tokens, certificates and externally visible dates. It may jump in either
+/// direction.
 pub fn wall_clock() -> Time {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     Time(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
 }
 
-/// A boot's clock: the wall clock at its start, and monotonic from there. Cheap to clone.
+/// A monotonic clock that starts at the wall clock time of the boot. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(super) struct BootClock(Arc<BootState>);
 
@@ -41,12 +42,12 @@ struct BootState {
     began: Time,
     began_at: Instant,
     has_warned: AtomicBool,
-    /// Hubs whose logs were ahead. One that is closed and opened again goes on as it was.
+    /// The time offsets of hubs whose logs were ahead of this clock. A reopened hub keeps its offset.
     ahead: Mutex<HashMap<HubName, HubTime>>,
 }
 
 impl BootClock {
-    /// The clock of a boot that begins now, when the wall clock says this.
+    /// Starts a boot clock at the wall clock time `wall`.
     pub(super) fn begin(wall: Time) -> Self {
         let state = BootState {
             began: wall,
@@ -72,7 +73,7 @@ impl BootClock {
         time
     }
 
-    /// The clock of a hub that is being opened. It is of no use before [`HubClock::begin`].
+    /// Creates the clock of a hub that is being opened. It is not valid until [`HubClock::begin`] is called.
     pub(super) fn hub(&self, hub: &HubName) -> HubClock {
         let state = HubState {
             hub: hub.clone(),
@@ -84,7 +85,7 @@ impl BootClock {
     }
 }
 
-/// A hub's time, which never goes backwards, and jumps only to follow another gateway. Cheap to clone.
+/// A hub's clock. It never goes backwards, and jumps forward only to follow another gateway. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct HubClock(Arc<HubState>);
 
@@ -93,18 +94,18 @@ struct HubState {
     hub: HubName,
     boot: BootClock,
     time: OnceLock<HubTime>,
-    /// How far other gateways' records have moved it ahead.
+    /// The milliseconds by which other gateways' records have advanced this clock.
     followed_ms: AtomicU64,
 }
 
 impl HubClock {
-    /// The hub's time now.
+    /// Returns the current hub time.
     pub fn now(&self) -> Time {
         let time = self.0.time.get().copied().unwrap_or_default();
         time.at(self.0.boot.now()).plus_ms(self.0.followed_ms.load(Ordering::Relaxed))
     }
 
-    /// Catches up with the latest time in a log that other gateways write too.
+    /// Advances the clock to `log`, the latest timestamp in a log that other gateways also write.
     pub(super) fn follow(&self, log: Time) {
         let Some(time) = self.0.time.get() else { return };
         let ahead_ms = log.0.saturating_sub(time.at(self.0.boot.now()).0);
@@ -113,13 +114,14 @@ impl HubClock {
         }
     }
 
-    /// One that stands beside no hub.
+    /// Returns a clock that belongs to no real hub.
     #[cfg(test)]
     pub(crate) fn for_test() -> Self {
         BootClock::begin(wall_clock()).hub(&HubName::new("test").unwrap_or_else(|_| unreachable!()))
     }
 
-    /// The hub's time begins, when all that was in its log has been folded. `last` is the latest time there.
+    /// Starts the clock once the existing log has been folded, and returns the current hub time. `last` is
+    /// the latest timestamp in the log.
     pub(super) fn begin(&self, last: Time) -> Time {
         self.0.time.get_or_init(|| {
             let HubState { hub, boot, .. } = &*self.0;
@@ -186,7 +188,7 @@ mod tests {
         assert_eq!(boot.hub(&hub()).begin(Time(1_000_000)), Time(1_000_000));
         tokio::time::advance(Duration::from_secs(60)).await;
         for expected in [1_060_000, 3_060_000] {
-            // Nothing was written to its log since.
+            // Nothing has been written to the hub's log in the meantime.
             assert_eq!(boot.hub(&hub()).begin(Time(1_000_000)), Time(expected));
             tokio::time::advance(Duration::from_secs(2_000)).await;
         }

@@ -1,4 +1,4 @@
-//! How much there is, for those who watch over the gateway. Kept up as things happen: whoever asks looks at no session and
+//! Per-hub statistics for monitoring. They are updated incrementally, so reading them scans no sessions and
 //! waits for no shard.
 
 use std::sync::Arc;
@@ -11,44 +11,44 @@ use parking_lot::Mutex;
 
 use super::Engine;
 
-/// What a hub has now.
+/// A snapshot of a hub's statistics.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HubCounts {
-    /// The hub.
+    /// The hub's name.
     pub hub: HubName,
-    /// Sessions, those without a socket included.
+    /// The number of sessions, including those without a socket.
     pub sessions: usize,
-    /// Sockets that have a session.
+    /// The number of sockets attached to a session.
     pub sockets: usize,
-    /// Requests of the application that came again and were not executed again, since the gateway was started.
+    /// The number of duplicate application requests that were not executed, since the gateway started.
     pub requests_repeated: u64,
-    /// Messages that were published through this gateway since the hub was opened.
+    /// The number of messages published through this gateway since the hub was opened.
     pub messages_in: u64,
-    /// Messages that were queued for this gateway's sockets since then.
+    /// The number of messages queued for this gateway's sockets since the hub was opened.
     pub messages_out: u64,
-    /// None if the gateway is alone.
+    /// The hub's cluster statistics, or `None` on a standalone gateway.
     pub share: Option<HubShare>,
 }
 
-/// A gateway's part in a hub of a cluster, as it was about a second ago.
+/// This gateway's view of a clustered hub, updated about once a second.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HubShare {
-    /// The hub's live gateways, this one included.
+    /// The number of the hub's live gateways, including this one.
     pub nodes: usize,
-    /// Those of them whose beats have stopped.
+    /// The live gateways whose heartbeats have stopped.
     pub misses: Vec<NodeName>,
-    /// Whether this one leads.
+    /// True if this gateway is the hub's leader.
     pub leads: bool,
-    /// Who holds the sessions.
+    /// Session counts by ownership.
     pub holds: Holds,
-    /// Records that this gateway has not read yet.
+    /// The number of records that this gateway has not read yet.
     pub lag_records: u64,
-    /// Whether this gateway is connected to a server that it can ask for the log.
+    /// True if this gateway is connected to a server from which it can read the log.
     pub is_connected: bool,
 }
 
 impl Engine {
-    /// The counts of all hubs that exist and can be used now, by their names; a closed one has no session.
+    /// Returns the statistics of all live and closed hubs, sorted by name. A closed hub has no sessions.
     pub fn counts(&self) -> Vec<HubCounts> {
         let mut hubs = self.all_hubs();
         hubs.sort_unstable_by(|(a, ..), (b, ..)| a.cmp(b));
@@ -62,7 +62,7 @@ impl Engine {
     }
 }
 
-/// What the parts of a live hub count together.
+/// The counters that the shards and sockets of a live hub share.
 #[derive(Debug, Default)]
 pub(super) struct LiveCounts {
     sessions: AtomicUsize,
@@ -94,7 +94,7 @@ impl LiveCounts {
         *self.share.lock() = Some(share);
     }
 
-    /// A shard that had so many sessions has so many now.
+    /// Records that one shard's session count changed from `before` to `now`.
     pub(super) fn sessions_changed(&self, before: usize, now: usize) {
         if now >= before {
             self.sessions.fetch_add(now - before, Ordering::Relaxed);
@@ -104,7 +104,7 @@ impl LiveCounts {
     }
 }
 
-/// A socket that counts as long as this lives.
+/// A guard that counts one socket until it is dropped.
 pub(super) struct CountedSocket(Arc<LiveCounts>);
 
 impl CountedSocket {

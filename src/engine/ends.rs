@@ -1,5 +1,4 @@
-//! What is told of the ends of a hub's sessions: a line and a count for each, and a warning for each episode in which
-//! clients do not keep up or memory is short.
+//! Logs and counts the ends of a hub's sessions, with throttled warnings for slow clients and evictions.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -11,13 +10,13 @@ use oncewire_protocol::wire::HubName;
 use super::recent_ends::RecentEnds;
 use crate::telemetry::{Counters, Episode, Reason as _, SessionEnd};
 
-/// Shared by a hub's shards.
+/// Reports ended sessions. Shared by a hub's shards.
 pub(super) struct Ends {
     hub: HubName,
     counters: Arc<Counters>,
     overflow: Episode,
     rollback: Episode,
-    /// That of the whole process, whose memory it is.
+    /// The log throttle for evictions. It is process-wide, like the memory budget.
     shedding: Episode,
     recent: RecentEnds,
 }
@@ -74,7 +73,7 @@ impl Ends {
     }
 }
 
-/// The reason, and who began it.
+/// Returns the metric label for an end reason, and the party that ended the session.
 fn cause(reason: Option<EndReason>) -> (SessionEnd, &'static str) {
     match reason {
         Some(EndReason::ClientClosed) => (SessionEnd::ClientClosed, "client"),

@@ -1,4 +1,4 @@
-//! What the rest of the gateway needs of the application's event handlers; room `events` has the real ones.
+//! The interface to the application's event handlers. The `events` module implements it with webhooks.
 
 use futures_util::future::{BoxFuture, FutureExt};
 use oncewire_protocol::hub::{Connected, EventError, Handled, UserEvent};
@@ -6,36 +6,37 @@ use oncewire_protocol::log::{Disconnected, HandlerState};
 use oncewire_protocol::wire::{ConnectionId, GroupName, HubName, UserId};
 use tokio::sync::watch;
 
-/// The application, as sessions see it. Hubs are looked up in the configuration of the moment.
+/// The application's event handlers. Each call looks up the hub in the current configuration.
 pub trait EventHandlers: Send + Sync + 'static {
-    /// Changes when another configuration holds.
+    /// Returns a receiver that changes when the handler configuration is replaced.
     fn changes(&self) -> watch::Receiver<u64>;
 
-    /// Whether a handler of the hub takes `connect` events.
+    /// Returns true if the hub has a handler for `connect` events.
     fn takes_connect(&self, hub: &HubName) -> bool;
 
-    /// Whether a handler of the hub takes `disconnected` events.
+    /// Returns true if the hub has a handler for `disconnected` events.
     fn takes_disconnected(&self, hub: &HubName) -> bool;
 
-    /// Asks whether a session may begin, and as what. Without a handler it may, as it is.
+    /// Asks the `connect` handler to accept a new session and to set its user, roles and groups. Without a
+    /// handler the session is accepted unchanged.
     fn connect(&self, connecting: Connecting) -> BoxFuture<'static, Result<Accepted, ConnectRefused>>;
 
-    /// Tells that a session has begun. Returns at once; whether it arrives is not known.
+    /// Sends a best-effort notification that a session has started. Returns immediately.
     fn connected(&self, hub: &HubName, connected: Connected);
 
-    /// Has a user event handled.
+    /// Sends a user event to its handler and returns the result.
     fn user_event(&self, hub: &HubName, event: UserEvent) -> BoxFuture<'static, Result<Handled, EventError>>;
 
-    /// Makes an attempt to tell that a session is over. False if it has to be made again.
+    /// Makes one attempt to notify the handler that a session has ended. Returns false if it must be retried.
     fn disconnected(&self, hub: &HubName, disconnected: Disconnected) -> BoxFuture<'static, bool>;
 }
 
-/// A client that would begin a session. Its access token has been verified.
+/// A client that is requesting a new session. Its access token has been verified.
 #[derive(Debug, Clone)]
 pub struct Connecting {
     /// The hub.
     pub hub: HubName,
-    /// The session's name to be.
+    /// The connection id that the session will have.
     pub connection_id: ConnectionId,
     /// The token's user.
     pub user_id: Option<UserId>,
@@ -49,14 +50,14 @@ pub struct Connecting {
     pub query: Vec<(String, Vec<String>)>,
     /// The headers of the upgrade request, without `Authorization`.
     pub headers: Vec<(String, Vec<String>)>,
-    /// What the client offers, in its order.
+    /// The subprotocols that the client offers, in its order.
     pub subprotocols: Vec<String>,
     /// The TLS certificate whose key the client owns, in DER.
     pub certificate: Option<Vec<u8>>,
 }
 
 impl Connecting {
-    /// What is in it, in bytes.
+    /// Returns the total size of the contents, in bytes.
     pub fn bytes(&self) -> usize {
         let Self {
             hub,
@@ -79,39 +80,39 @@ impl Connecting {
     }
 }
 
-/// As what a session begins.
+/// The initial settings of an accepted session.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Accepted {
-    /// Whom it acts for.
+    /// The session's user id.
     pub user_id: Option<UserId>,
-    /// Its roles.
+    /// The session's roles.
     pub roles: Vec<String>,
-    /// Groups to be in from the start.
+    /// The groups that the session joins at its start.
     pub groups: Vec<GroupName>,
-    /// The subprotocol that the handler chose, if it did.
+    /// The subprotocol that the handler chose, if any.
     pub subprotocol: Option<String>,
-    /// What the handler has noted.
+    /// The connection state that the handler set, if any.
     pub state: Option<HandlerState>,
 }
 
-/// Why a session may not begin.
+/// The reason that a `connect` event did not accept a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ConnectRefused {
-    /// The handler says so; its client is answered with the same HTTP status.
+    /// The handler refused the session with this HTTP status, which is passed on to the client.
     #[error("the event handler refused the connection with status {0}")]
     ByHandler(u16),
-    /// The handler could not be asked, or gave no valid answer.
+    /// The handler could not be reached, or its response was invalid.
     #[error("the event handler gave no valid answer")]
     Failed,
-    /// It failed by itself, and its client is answered with the same HTTP status.
+    /// The handler failed with this HTTP status, which is passed on to the client.
     #[error("the event handler failed with status {0}")]
     FailedWith(u16),
-    /// It has as many events under way as it may have.
+    /// The limit on events in flight has been reached.
     #[error("the event handler is busy")]
     Busy,
 }
 
-/// For a gateway whose application has no event handlers.
+/// The implementation for an application without event handlers.
 pub struct NoEventHandlers(watch::Sender<u64>);
 
 impl Default for NoEventHandlers {

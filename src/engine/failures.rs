@@ -1,4 +1,4 @@
-//! Failures after which the process has to end: the store's, those of a shard, and the loss of its place in a cluster.
+//! Fatal errors that end the process: store failures, shard failures, and the loss of cluster membership.
 
 use oncewire_protocol::log::{Certainty, NodeName};
 use oncewire_protocol::wire::HubName;
@@ -6,33 +6,33 @@ use tokio::sync::watch;
 
 use crate::store::{StoreError, StoreErrorCause};
 
-/// Why the process has to end.
+/// An error that ends the process.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Fatal {
-    /// The store can't go on. Only a start that reads it again can tell what it holds.
+    /// The store can't continue. Its contents are unknown until a restart reads it again.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The log of this hub says that this boot is over.
+    /// This hub's log declares this boot gone.
     #[error(
         "the cluster went on without this gateway (hub {0}): it did not answer for too long, or another one was started \
          under its node_name. Its clients resume on the other gateways. Start it again"
     )]
     Gone(HubName),
-    /// A gateway of this name is running.
+    /// Another gateway with this name is running.
     #[error(
         "a gateway named {0} is running in this cluster: give each its own node_name (--node-name), or wait until that \
          one has stopped"
     )]
     NameTaken(NodeName),
-    /// The clock is so many milliseconds ahead of the store's.
+    /// The clock is too far from the store's. The value is its lead in milliseconds, negative if it is slow.
     #[error("this machine's clock is {:+.1} s off that of NATS: run NTP on all gateways and NATS servers", *.0 as f64 / 1000.0)]
     ClockApart(i64),
-    /// A hub holds something of a later version, which the text names.
+    /// A hub contains data from a newer version of the gateway. The string describes the data.
     #[error("newer gateways have written to the hub {0}, and this one can't read that ({1}): upgrade it")]
     TooOld(HubName, String),
 }
 
-/// Where they are reported and waited for. Cheap to clone.
+/// Records the first fatal error and lets tasks wait for it. Cheap to clone.
 #[derive(Clone)]
 pub(super) struct Failures(watch::Sender<Option<Fatal>>);
 
@@ -43,14 +43,14 @@ impl Default for Failures {
 }
 
 impl Failures {
-    /// Reports a failure if it is of this kind. Only the first one counts.
+    /// Reports a store error if it is fatal.
     pub(super) fn report(&self, error: &StoreError) {
         if error.is_fatal() {
             self.end(error.clone());
         }
     }
 
-    /// Reports a failure of any kind that nobody can go on from.
+    /// Reports any error as fatal. Only the first report is kept.
     pub(super) fn end(&self, error: impl Into<Fatal>) {
         self.0.send_if_modified(|first| {
             let is_first = first.is_none();
@@ -59,12 +59,12 @@ impl Failures {
         });
     }
 
-    /// A guard that reports a panic of the task that holds it.
+    /// Returns a guard that reports a fatal error if the task holding it panics.
     pub(super) fn panic_guard(&self) -> PanicGuard {
         PanicGuard(self.clone())
     }
 
-    /// Completes at the first one.
+    /// Waits for the first fatal error.
     pub(super) async fn first(&self) -> Fatal {
         let mut reports = self.0.subscribe();
         loop {
@@ -78,7 +78,7 @@ impl Failures {
     }
 }
 
-/// See [`Failures::panic_guard`].
+/// Reports a fatal error if it is dropped during a panic.
 pub(super) struct PanicGuard(Failures);
 
 impl Drop for PanicGuard {

@@ -1,25 +1,24 @@
-//! Which hubs there are, and what becomes of each: started on use, closed when idle, removed when nothing is left.
+//! The hub registry and lifecycle: hubs start on first use, close when idle, and are eventually removed.
 //!
 //! ```text
-//!          a session wants it         started           idle and empty
-//! (none) --------------------> busy ----------> live ------------------> busy ------> closed
-//!    ^                         ^  | failed       ^                        | | not so    | a session or a
-//!    | of a new one            |  v              +------------------------|-+           | command wants it
-//!    +-------------------------|-failed          |                        |             v
-//!    ^                         +--- wanted again +------------------------|----------- busy
-//!    +---------------------------------------------- long so -------------+
+//! (none) --a session joins------> busy --> live, or failed (a new hub is usually forgotten instead)
+//! live   --idle and empty-------> busy --> closed, or live if it turns out to be in use
+//! closed --a session or command-> busy --> live or failed
+//! closed --unused for long------> busy --> (none)
+//! failed --needed again---------> busy --> live or failed
 //! ```
-//! One task at a time is at work on a hub, and whoever wants the hub waits for it and looks again: so no log ever has two
-//! writers. A hub is closed only while nobody has a handle of it, and its shards, asked then, have nobody and nothing under
-//! way: what was acknowledged is in its log, and a session that comes meanwhile is begun behind the close.
+//! At most one task starts, closes or removes a hub at a time. Callers wait for that task and then look the
+//! hub up again, so a log never has two writers. A hub is closed only if nobody else has a handle to it and
+//! its shards then report no sessions and nothing in flight. Everything acknowledged is therefore in its log,
+//! and a session that arrives meanwhile starts after the close.
 //!
-//! A closed hub has no session: a recovery is refused for certain, and a question is answered as for one that is not there.
+//! A closed hub has no sessions: a resume is definitely refused, and queries treat the hub as nonexistent.
 //!
 //! The number of open hubs is limited (`open_hubs.rs`). At the limit, a hub is closed early so that another
 //! can open.
 //!
-//! In a cluster no hub is closed or removed, since another gateway may be about to write to it. And a hub that is not known
-//! here may exist all the same: the store is asked.
+//! In a cluster no hub is closed or removed, because another gateway may be about to write to it. A hub that
+//! is unknown here may still exist, so the store is checked.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -41,31 +40,32 @@ use crate::config::Config;
 use crate::store::StoreError;
 use crate::telemetry::{Episode, Eviction};
 
-/// What can be done about a hub whose start can't succeed.
+/// The advice that is logged for a hub that can't start because it is damaged.
 const DAMAGED_HUB_ADVICE: &str = "check it with `oncewire log verify`. Then restore it from a backup, or empty \
                                   it with `oncewire log new-epoch --hub NAME`";
 
-/// How often hubs are looked at that may be closed or removed.
+/// The interval between sweeps for hubs to close or remove.
 const ROUND: Duration = Duration::from_secs(15);
-/// How many of them are closed or removed in one round; the others have their turn in the next.
+/// The maximum number of hubs that one sweep closes or removes. The rest wait for the next sweep.
 pub const HUBS_PER_ROUND_MAX: usize = 256;
 /// The most closed hubs that one storage check reopens to trim their logs.
 const REOPENED_HUBS_MAX: usize = 8;
-/// After how many seconds it may be tried again to begin a hub, when there are as many as there may be.
+/// The `Retry-After` value, in seconds, for a request that is refused because of a limit on hubs.
 pub const TOO_MANY_HUBS_RETRY_SECONDS: u64 = 60;
 /// The most hubs that one client tries to evict before it is refused.
 const EVICTIONS_MAX: usize = 8;
-/// How long the sessions of an evicted hub may take to end. After that the hub stays open.
+/// The time allowed for the sessions of an evicted hub to end. If it expires, the hub stays open.
 const EVICTION_TIMEOUT: Duration = Duration::from_secs(1);
 /// The reason that the clients of an evicted hub are given.
 const EVICTION_REASON: &str = "The gateway has too many open hubs.";
 
-/// How long hubs are kept that nobody uses.
+/// The retention periods of unused hubs.
 #[derive(Debug, Clone, Copy)]
 pub struct HubBounds {
-    /// For so long one without sessions stays open without being used.
+    /// The idle time after which a hub without sessions is closed.
     pub open: Duration,
-    /// For so long it is then kept, and never for less than requests of the application are remembered in it.
+    /// The idle time after which a hub without sessions is removed. If the hub's idempotency window is
+    /// longer, that applies instead.
     pub kept: Duration,
 }
 
@@ -75,7 +75,7 @@ impl Default for HubBounds {
     }
 }
 
-/// All hubs that exist.
+/// The registry of all known hubs.
 pub(super) struct Hubs {
     entries: HashMap<HubName, Entry>,
     open: OpenHubs,
@@ -83,7 +83,7 @@ pub(super) struct Hubs {
     start_queue: Arc<tokio::sync::Mutex<()>>,
     start_permits: StartPermits,
     evictions: Episode,
-    /// Nothing is begun any more.
+    /// Set at shutdown. No hub is started after that.
     is_closed: bool,
 }
 
@@ -128,46 +128,48 @@ struct Entry {
     phase: Phase,
     /// The first principal that is known to have used it.
     creator: Option<Principal>,
-    /// Names the next start in the hub's log: keys of an earlier one must not come again (R8).
+    /// The boot id for the hub's next start. It changes between starts, so that record keys are not reused
+    /// (R8).
     boot: BootId,
-    /// When it was last used or had a session, as far as is known.
+    /// The last known time that the hub was used or had a session.
     used: Instant,
     /// The last time that it was reopened to trim its log.
     reopened_at: Option<Instant>,
-    /// Whether the store has had it: a start that fails leaves nothing of one that it has not.
+    /// True until the hub is known to be in the store. A new hub is forgotten if its start fails transiently.
     is_new: bool,
-    /// Requests of the application that came again and were not executed again.
+    /// The number of duplicate application requests that were not executed.
     repeated: Arc<AtomicU64>,
-    /// Why it could not be started, if so. Its sessions, of which there may be some, are missing then.
+    /// The error that keeps the hub out of service, if any. Any sessions that it has are then unavailable.
     failure: Option<HubUnavailable>,
 }
 
 enum Phase {
-    /// A task is at work on it.
+    /// A task is starting, closing or removing the hub.
     Busy(Work),
     Live(HubHandle),
-    /// Its log is closed, and it has no session.
+    /// The hub's log is closed, and it has no sessions.
     Closed,
-    /// It could not be started; who wants it has that tried again, if it may succeed.
+    /// The hub could not be started, or has failed. The next use retries the start unless the error is
+    /// permanent.
     Failed,
 }
 
-/// Completes when the phase is another one, with the error if a start has failed.
+/// A future that completes when a hub leaves `Phase::Busy`. It returns the error of a failed start.
 type Work = Shared<BoxFuture<'static, Result<(), HubUnavailable>>>;
 
-/// A hub that a command is for.
+/// The target of an application command.
 pub enum Commanded {
-    /// It exists.
+    /// The hub exists.
     Hub(HubHandle),
-    /// It does not, and no command brings it into being: there is nobody whom it could concern.
+    /// The hub does not exist. A command does not create it, because there is no session to affect.
     Nobody,
 }
 
 impl Commanded {
-    /// Carries out a command of the application; see [`HubHandle::ask`].
+    /// Executes an application command; see [`HubHandle::ask`].
     ///
     /// # Errors
-    /// When it is refused, or cannot be stored.
+    /// Fails if the command is refused or can't be stored.
     pub async fn ask(&self, action: Action, request: Option<IdempotencyKey>) -> Result<Done, CommandError> {
         match self {
             Self::Hub(hub) => hub.ask(action, request).await,
@@ -176,7 +178,7 @@ impl Commanded {
     }
 }
 
-/// What a command comes to where no session is.
+/// Returns the result of a command on a hub without sessions.
 fn of_nobody(action: &Action) -> Result<Done, CommandError> {
     match action {
         Action::ChangeRule { .. } => Err(CommandError::UnknownConnection),
@@ -190,30 +192,30 @@ fn of_nobody(action: &Action) -> Result<Done, CommandError> {
     }
 }
 
-/// What a hub is looked for.
+/// The purpose of a hub lookup, which decides whether the hub is started or created.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Want {
-    /// To find sessions: one that has none need not be there.
+    /// Find existing sessions. A closed hub is not started.
     Sessions,
-    /// To be used, if it exists.
+    /// Use the hub if it exists, and start it if it is closed.
     Existing,
-    /// To be used in any case.
+    /// Use the hub, and create or start it if necessary.
     Any,
 }
 
-/// What a look at the hubs finds.
+/// The result of a hub lookup.
 enum Found {
     Live(HubHandle),
     Busy(Work),
-    /// There is no session in it.
+    /// The hub is unknown or closed, so it has no sessions here.
     Empty,
 }
 
 impl Engine {
-    /// A hub, brought into being and started if need be.
+    /// Returns a hub, creating and starting it if necessary.
     ///
     /// # Errors
-    /// When it can't be used now, or there are as many hubs as there may be and it is not one of them.
+    /// Fails if the hub is unavailable, or if it is new and the limit on hubs has been reached.
     pub async fn hub_to_join(&self, name: &HubName) -> Result<HubHandle, HubUnavailable> {
         loop {
             match self.look(name, Want::Any)? {
@@ -400,10 +402,10 @@ impl Engine {
         Ok(())
     }
 
-    /// A hub that has sessions, or may have; none if there is none.
+    /// Returns a hub that may have sessions, or `None` if it is closed or does not exist.
     ///
     /// # Errors
-    /// When it exists and cannot be used now.
+    /// Fails if the hub exists but is unavailable.
     pub async fn hub_with_sessions(&self, name: &HubName) -> Result<Option<HubHandle>, HubUnavailable> {
         self.wanted_hub(name, Want::Sessions).await
     }
@@ -419,11 +421,13 @@ impl Engine {
         }
     }
 
-    /// The hub in which a session is to be recovered; none if there is certainly no session. A token alone brings no hub into
-    /// being. A hub that has lost history has no sessions, so its clients are closed with 1008 (R10).
+    /// Returns the hub in which to resume a session, or `None` if the session definitely does not exist.
+    ///
+    /// A resume never creates a hub. A hub that has lost history has no sessions, so its clients are closed
+    /// with 1008 (R10).
     ///
     /// # Errors
-    /// When it cannot be used now, or the store can't tell whether it exists.
+    /// Fails if the hub is unavailable, or the store can't determine whether it exists.
     pub async fn hub_to_recover(&self, name: &HubName) -> Result<Option<HubHandle>, HubUnavailable> {
         match self.find_for_recovery(name).await {
             Err(error) if self.ends_sessions(&error) => Ok(None),
@@ -439,10 +443,11 @@ impl Engine {
         self.hub_with_sessions(name).await
     }
 
-    /// A hub that has sessions, or may have, among those that are known here. It does not wait.
+    /// Returns a locally known hub that may have sessions, without waiting. Returns `None` if it is closed or
+    /// unknown.
     ///
     /// # Errors
-    /// When it exists and is not in use yet. It is being started then.
+    /// Fails if the hub exists but is not live yet. A start that failed is retried in the background.
     pub fn hub_at_once(&self, name: &HubName) -> Result<Option<HubHandle>, HubUnavailable> {
         match self.look(name, Want::Sessions)? {
             Found::Live(handle) => Ok(Some(handle)),
@@ -451,20 +456,20 @@ impl Engine {
         }
     }
 
-    /// The hub that a command of the application is for. One that exists is started, since it may know the command; none is
-    /// brought into being.
+    /// Returns the target of an application command. Never creates a hub, but starts a closed one, because
+    /// the command may be a duplicate that its log remembers.
     ///
     /// # Errors
-    /// When it exists and cannot be used now.
+    /// Fails if the hub exists but is unavailable.
     pub async fn hub_to_command(&self, name: &HubName) -> Result<Commanded, HubUnavailable> {
         let hub = self.wanted_hub(name, Want::Existing).await?;
         Ok(hub.map_or(Commanded::Nobody, Commanded::Hub))
     }
 
-    /// Whether a session could begin in a hub. Nothing comes into being.
+    /// Checks that a session could start in a hub, without creating the hub.
     ///
     /// # Errors
-    /// When it can't be used now, or there are as many hubs as there may be and it is not one of them.
+    /// Fails if the hub is unavailable, or if it is new and the limit on hubs has been reached.
     pub async fn admits(&self, name: &HubName) -> Result<(), HubUnavailable> {
         if self.is_isolated() {
             return Err(HubUnavailable::Isolated);
@@ -476,13 +481,13 @@ impl Engine {
         if hubs.entries.contains_key(name) { Ok(()) } else { self.check_room(&hubs) }
     }
 
-    /// Whether a session may be in so many groups.
+    /// Returns true if one session may be a member of all these groups.
     pub fn takes_groups(&self, groups: &[GroupName]) -> bool {
         let groups: std::collections::BTreeSet<_> = groups.iter().collect();
         may_be_in(groups.into_iter(), self.0.config.groups_per_session_max)
     }
 
-    /// Looks at a hub. One that is wanted and closed is started, and one that could not be started is tried again.
+    /// Looks up a hub. Depending on `want`, creates it or starts it if it is closed. Retries a failed start.
     fn look(&self, name: &HubName, want: Want) -> Result<Found, HubUnavailable> {
         let mut hubs = self.0.hubs.lock();
         let hubs = &mut *hubs;
@@ -527,7 +532,8 @@ impl Engine {
         if hubs.entries.len() < hubs_max { Ok(()) } else { Err(HubUnavailable::TooMany(hubs_max)) }
     }
 
-    /// Sets a task of its own to work on a hub: whoever waits may go away, and nothing must be left half done.
+    /// Marks a hub as busy and runs `work` in its own task, so that the work finishes even if the caller is
+    /// cancelled.
     fn begin<F: Future<Output = Result<(), HubUnavailable>> + Send + 'static>(
         &self,
         name: &HubName,
@@ -537,7 +543,7 @@ impl Engine {
         let failures = self.0.failures.clone();
         let work = work(self.clone(), name.clone());
         let task = tokio::spawn(async move {
-            // A hub that nobody is at work on any more would be busy for ever.
+            // A panic is fatal, because it would leave the hub busy forever.
             let _guard = failures.panic_guard();
             work.await
         });
@@ -552,7 +558,8 @@ impl Engine {
         self.start_hub(name, true).await
     }
 
-    /// `is_used` is whether that is a use of it.
+    /// Starts a hub and records the outcome in its entry. If `is_used` is true, the start resets its idle
+    /// time.
     async fn start_hub(self, name: HubName, is_used: bool) -> Result<(), HubUnavailable> {
         self.wait_for_room(&name, true).await?;
         let start = {
@@ -600,8 +607,8 @@ impl Engine {
         }
     }
 
-    /// Starts a hub that the store has from before, in the background. It is known to exist when this has returned. Tells
-    /// whether it was unknown so far.
+    /// Registers a hub that is already in the store, and starts it in the background. Returns false if the
+    /// hub was already known.
     pub(super) fn begin_kept(&self, name: &HubName) -> bool {
         let mut hubs = self.0.hubs.lock();
         if hubs.entries.contains_key(name) {
@@ -617,15 +624,17 @@ impl Engine {
         true
     }
 
-    /// Tries to start a hub that exists and could not be started. That is no use of it.
+    /// Retries the start of a hub that failed to start. This does not reset its idle time.
     pub(super) async fn try_again(&self, name: &HubName) -> Result<(), HubUnavailable> {
         self.wanted_hub(name, Want::Sessions).await.map(drop)
     }
 
-    /// Hubs whose sessions can't be served because what is stored of them is damaged or could not be read, by their names.
+    /// Returns the sorted names of the hubs that are out of service because their stored data is damaged or
+    /// unreadable.
     pub fn damaged_hubs(&self) -> Vec<HubName> {
         let hubs = self.0.hubs.lock();
-        // A stream that has no leader for a while would take all gateways of a cluster out of the balancer at once.
+        // A cluster counts only permanent failures. Otherwise a stream that briefly has no leader would take
+        // all gateways out of the load balancer at once.
         let counts = |failure: &HubUnavailable| {
             (self.0.node.is_none() && !failure.is_storage_full()) || failure.is_lasting()
         };
@@ -701,7 +710,7 @@ impl Engine {
         }
     }
 
-    /// Looks after the hubs for ever: closes those that are idle and empty, and removes those that have long been so.
+    /// Periodically closes idle, empty hubs and removes those that have long been unused. Never returns.
     pub async fn look_after_hubs(self) {
         loop {
             tokio::time::sleep(ROUND).await;
@@ -709,7 +718,8 @@ impl Engine {
         }
     }
 
-    /// One round of this, for so many hubs at most. Those that are in use are not held up.
+    /// Runs one sweep, which closes or removes up to `HUBS_PER_ROUND_MAX` hubs. It does not block hubs in
+    /// use.
     pub async fn look_at_hubs(&self) {
         let bounds = self.0.hub_bounds;
         let mut to_close = Vec::new();
@@ -725,7 +735,8 @@ impl Engine {
                 }
                 let unused = entry.used.elapsed();
                 match &entry.phase {
-                    // The log of one in memory goes with its shards, so that it can only be removed.
+                    // An in-memory log is dropped with its shards, so such a hub can only be removed, not
+                    // closed.
                     Phase::Live(handle) if !handle.outlives_process() && unused < self.kept(name) => {}
                     Phase::Live(handle) if unused >= bounds.open && handle.is_alone() => {
                         to_close.push((name.clone(), handle.clone(), entry.used));
@@ -742,14 +753,14 @@ impl Engine {
         join_all(removals).await;
     }
 
-    /// How long a hub is kept without being used. Whatever its application's requests are remembered for is over then.
+    /// Returns the idle time after which a hub is removed. It is at least the hub's idempotency window.
     fn kept(&self, name: &HubName) -> Duration {
         let window = self.0.config.hub(name.as_str()).idempotency_window_seconds;
         self.0.hub_bounds.kept.max(Duration::from_secs(window))
     }
 
     async fn close_if_idle(&self, name: HubName, handle: HubHandle, used: Instant) {
-        // Asked in its ordinary life first: most hubs that are asked are not idle, and nobody shall wait for them.
+        // Check before marking the hub busy: most candidates are not idle, and their callers should not wait.
         let is_idle = handle.is_idle().await;
         drop(handle);
         let work = {
@@ -768,11 +779,11 @@ impl Engine {
                 _ => return,
             }
         };
-        // It has told what went wrong.
+        // The work logs its own errors.
         let _ = work.await;
     }
 
-    /// Closes a hub of which nobody else has a handle, and removes it if it has long been empty.
+    /// Closes a hub that has no other handle if it is still idle, and removes it if it has long been empty.
     async fn close_hub(self, name: HubName, handle: HubHandle) -> Result<(), HubUnavailable> {
         let unused = self.0.hubs.lock().entries.get(&name).map(|entry| entry.used.elapsed());
         let is_to_be_removed = unused.is_some_and(|unused| unused >= self.kept(&name));
@@ -819,7 +830,7 @@ impl Engine {
             }
             Err(error) => {
                 self.report(&name, &error, "a hub could not be removed");
-                // It has its turn again when it has been kept for as long once more.
+                // The removal is retried after another full retention period.
                 self.set_phase(&name, Phase::Closed);
             }
         }
@@ -831,7 +842,7 @@ impl Engine {
         self.0.failures.report(error);
     }
 
-    /// The phase after one that was busy. The next start is another boot.
+    /// Sets the phase of a hub that was busy. Unless the hub stays live, its next start gets a new boot id.
     fn set_phase(&self, name: &HubName, phase: Phase) {
         let hubs = &mut *self.0.hubs.lock();
         if let Some(entry) = hubs.entries.get_mut(name) {
@@ -846,7 +857,8 @@ impl Engine {
         }
     }
 
-    /// Begins nothing more, and drains each hub when what is under way in it is done. No hub waits for another.
+    /// Stops starting hubs, and drains each hub once any start or close in progress has finished. Hubs drain
+    /// concurrently.
     pub(super) async fn drain_hubs(&self) {
         let names: Vec<_> = {
             let mut hubs = self.0.hubs.lock();
@@ -855,7 +867,7 @@ impl Engine {
         };
         let drains = names.iter().map(|name| async {
             if let Ok(Found::Busy(work)) = self.look(name, Want::Sessions) {
-                // It has told what went wrong.
+                // The work logs its own errors.
                 let _ = work.await;
             }
             if let Ok(Found::Live(handle)) = self.look(name, Want::Sessions) {
@@ -865,12 +877,12 @@ impl Engine {
         join_all(drains).await;
     }
 
-    /// How many hubs are known to exist.
+    /// Returns the number of hubs that are known to exist.
     pub(super) fn known_hubs(&self) -> usize {
         self.0.hubs.lock().entries.len()
     }
 
-    /// All hubs that are live, with their counts, or closed, and the requests that were repeated in each.
+    /// Returns each live or closed hub with its counters (if live) and its number of duplicate requests.
     pub(super) fn all_hubs(&self) -> Vec<(HubName, Option<Arc<LiveCounts>>, u64)> {
         let hubs = self.0.hubs.lock();
         let all = hubs.entries.iter().filter_map(|(name, entry)| {
@@ -903,12 +915,12 @@ impl Entry {
         self.failure.as_ref().is_some_and(HubUnavailable::is_storage_full)
     }
 
-    /// Why no attempt to start it can succeed in this process, if so.
+    /// Returns the hub's error if it is permanent, so that retrying the start is pointless.
     fn lasting_failure(&self) -> Option<HubUnavailable> {
         self.failure.clone().filter(HubUnavailable::is_lasting)
     }
 
-    /// Takes note of why it could not be started, and says so once.
+    /// Records a failed start. Only the first of consecutive failures is logged as an error.
     fn note_failure(&mut self, hub: &HubName, error: &HubUnavailable) {
         if self.failure.replace(error.clone()).is_none() {
             let advice = match error {
@@ -923,10 +935,10 @@ impl Entry {
     }
 }
 
-/// The moment at which it was `since`, by a clock that goes evenly.
+/// Converts the hub time `since` to an `Instant`, given the current hub time `now`. `None` means now.
 fn before(now: Time, since: Option<Time>) -> Instant {
     let elapsed = Duration::from_millis(since.map_or(0, |since| now.0.saturating_sub(since.0)));
     let this = Instant::now();
-    // None, where the machine has not been running for so long.
+    // The subtraction can fail if the machine's uptime is shorter than `elapsed`.
     this.checked_sub(elapsed).unwrap_or(this)
 }

@@ -1,4 +1,5 @@
-//! Hubs that are kept from an earlier start: each is live, or named as damaged, before the gateway is ready.
+//! Starts the hubs that are already in the store. Each is live or reported as damaged before the gateway is
+//! ready.
 
 use std::time::Duration;
 
@@ -10,22 +11,22 @@ use tokio::sync::oneshot;
 use super::{Engine, HubUnavailable};
 use crate::store::{StoreError, StoreErrorCause};
 
-/// How long a kept hub waits that could not be started, for a reason that may pass.
+/// The delay before retrying a stored hub whose start failed with a transient error.
 const START_RETRY: Duration = Duration::from_secs(10);
 
-/// Kept hubs that are being started.
+/// The stored hubs that are being started.
 pub struct KeptHubs(Vec<oneshot::Receiver<()>>);
 
 impl KeptHubs {
-    /// Completes when each of them is live, or has failed to start.
+    /// Waits until each hub is live or has failed to start.
     pub async fn started(self) {
-        // One whose task is gone counts too.
+        // Each task signals by dropping its sender, so the results don't matter.
         join_all(self.0).await;
     }
 }
 
 impl HubUnavailable {
-    /// Whether a later attempt fails too, as long as nobody repairs what is stored.
+    /// Returns true if the error is permanent: retries fail until the stored data is repaired.
     pub fn is_lasting(&self) -> bool {
         match self {
             Self::Checkpoint(_) => true,
@@ -50,12 +51,12 @@ impl HubUnavailable {
         matches!(self, Self::Log(error) if error.is_full())
     }
 
-    /// Whether it is so because the process ends.
+    /// Returns true if the error is caused by the process shutting down.
     pub(super) fn is_of_stop(&self) -> bool {
         matches!(self, Self::Log(error) if error.cause == StoreErrorCause::Closed)
     }
 
-    /// Whether a later version of the gateway has written what can't be read.
+    /// Returns true if the hub contains data from a newer version of the gateway that this one can't read.
     pub(super) fn is_of_later_version(&self) -> bool {
         match self {
             Self::Log(error) => matches!(error.cause, StoreErrorCause::UnknownVersion { .. }),
@@ -80,17 +81,18 @@ impl Engine {
         error.is_lost() || error.is_lasting() && !error.is_of_later_version() && !is_served_elsewhere()
     }
 
-    /// Starts the hubs that the store has from before, in the background. Call it before sockets come: from when it
-    /// has returned these hubs are known to exist.
+    /// Starts all stored hubs in the background. Call it before accepting sockets, because these hubs are
+    /// known to exist only once it has returned.
     ///
     /// # Errors
-    /// When the store can't tell which hubs there are.
+    /// Fails if the store can't list its hubs.
     pub async fn start_kept_hubs(&self) -> Result<KeptHubs, StoreError> {
         let hubs = self.0.store.hubs().await?;
         Ok(KeptHubs(hubs.into_iter().filter_map(|hub| self.start_kept(hub)).collect()))
     }
 
-    /// Whether another gateway has made a hub that was not known here. If so, it is known now, and being started.
+    /// Returns true if another gateway has created this locally unknown hub. In that case, also registers and
+    /// starts it.
     pub(super) async fn find_in_cluster(&self, hub: &HubName) -> Result<bool, HubUnavailable> {
         if self.is_isolated() {
             return Err(HubUnavailable::Isolated);
@@ -102,7 +104,8 @@ impl Engine {
         Ok(true)
     }
 
-    /// None if the hub is known already.
+    /// Starts a stored hub in the background, retrying after transient errors. Returns a receiver that
+    /// completes after the first attempt, or `None` if the hub is already known.
     pub(super) fn start_kept(&self, hub: HubName) -> Option<oneshot::Receiver<()>> {
         if !self.begin_kept(&hub) {
             return None;

@@ -1,4 +1,5 @@
-//! Publishes what one shard does as metrics and traces: once for each turn, append or portion of the log, and never for a delivery.
+//! Publishes a shard's metrics and traces. Updates happen once per turn, append or batch of records, never
+//! per delivery.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -12,16 +13,16 @@ use crate::store::Portion;
 use crate::telemetry::{AckResult, Counters};
 use crate::traces::{MessageTraces, Parent};
 
-/// See the module.
+/// Records the metrics and traces of one shard.
 pub(super) struct ShardMeter {
     counters: Arc<Counters>,
     hub: Arc<LiveCounts>,
     traces: Option<MessageTraces>,
-    /// Records in the appends that are under way.
+    /// The number of records in the appends that are in flight.
     queued_records: usize,
 }
 
-/// An append that is under way.
+/// The measurement of an append in flight.
 pub(super) struct TimedAppend {
     begun: Instant,
     records: usize,
@@ -33,7 +34,7 @@ impl ShardMeter {
         Self { counters, hub, traces, queued_records: 0 }
     }
 
-    /// The shard has just handled a command of the request with this span.
+    /// Links the record that the shard just proposed for `command` to the span of its request.
     pub(super) fn commanded(&self, shard: &Shard, command: CommandId, span: Option<Parent>) {
         if let Some((traces, span)) = self.traces.as_ref().zip(span)
             && let Some(key) = shard.just_proposed(command)

@@ -1,22 +1,23 @@
-//! From running totals of messages to messages a second.
+//! Converts running message totals to rates.
 
 use oncewire_protocol::log::Time;
 
-/// Messages a second.
+/// Message rates, in messages per second.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Throughput {
-    /// Published by clients and by the application.
+    /// Messages published per second, by clients and by the application.
     pub messages_in: f64,
-    /// Sent to clients.
+    /// Messages sent to clients per second.
     pub messages_out: f64,
 }
 
-/// Remembers the last reading.
+/// Computes rates from successive readings of the totals.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Meter(Option<(Time, u64, u64)>);
 
 impl Meter {
-    /// The throughput since the last reading. It is 0 at the first one, and when the time or a total has gone back.
+    /// Returns the rates since the last reading. A rate is 0 at the first reading, if the time has not
+    /// advanced, or if its total has decreased.
     pub fn read(&mut self, at: Time, messages_in: u64, messages_out: u64) -> Throughput {
         let last = self.0.replace((at, messages_in, messages_out)).filter(|(before, ..)| *before < at);
         let Some((before, last_in, last_out)) = last else { return Throughput::default() };

@@ -1,12 +1,13 @@
-//! Drives hub shards: appends what they propose, feeds them what the log brings, fires their timers, wakes writers.
+//! Runs hub shards: appends the records they propose, feeds them the log, fires their timers and wakes socket
+//! writers.
 //!
-//! One task owns one shard (`shard.rs`); what happens in it in which order is up to the protocol crate's
-//! [`ShardDriver`](oncewire_protocol::driver::ShardDriver), and the task moves bytes and time. Everybody else talks to it
-//! through its inbox. The only other state that is
-//! shared is each session's outbox, which its socket's writer pulls from. `hubs.rs` knows which hubs there are, and starts,
-//! closes and removes them. `cluster/` is what a gateway does about the others that share its store.
+//! Each shard is owned by one task (`shard.rs`). The protocol crate's
+//! [`ShardDriver`](oncewire_protocol::driver::ShardDriver) decides what happens and in which order, and the
+//! task provides I/O and timers. Other tasks reach a shard through its inbox. The only other shared state is
+//! each session's outbox, which its socket's writer reads from.
 //!
-//! The engine does not know WebSocket frames, HTTP types or file formats.
+//! `hubs.rs` starts, closes and removes hubs. `cluster/` coordinates with the other gateways that share the
+//! store. The engine does not depend on WebSocket frames, HTTP types or file formats.
 
 mod application;
 mod attached_socket;
@@ -80,10 +81,10 @@ use recent_ends::RecentEnds;
 use shard::Command;
 use storage_monitor::StorageMonitor;
 
-/// The memory of a session that has no socket, groups or messages, roughly.
+/// The approximate memory use of a session that has no socket, groups or messages.
 const SESSION_OVERHEAD_BYTES: usize = 2048;
 
-/// Inputs that wait for a shard; at the bound their senders wait.
+/// The capacity of a shard's inbox. Senders wait while it is full.
 const INBOX_INPUTS_MAX: usize = 1024;
 /// The number of times that a new session tries to evict an older one of its user. Concurrent new sessions
 /// compete for the freed places.
@@ -91,14 +92,14 @@ const SESSION_EVICTION_ATTEMPTS_MAX: usize = 5;
 /// The pause after an attempt that found no session to evict. A page that reloads may connect before the loss
 /// of its old socket is known here.
 const SESSION_EVICTION_PAUSE: Duration = Duration::from_millis(50);
-/// How long what was asked for last may take when the engine is closed.
+/// The timeout for finishing pending work when the engine is closed.
 const DRAIN_WAIT: Duration = Duration::from_secs(5);
-/// The same in a cluster, where an election may come between.
+/// The drain timeout in a cluster, which is longer to allow for an election.
 const CLUSTER_DRAIN_WAIT: Duration = Duration::from_secs(15);
 /// The interval at which an evicted hub is polled until its sessions have ended.
 const EMPTY_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// All hubs of a process. Cheap to clone.
+/// Owns and runs all hubs of a process. Cheap to clone.
 #[derive(Clone)]
 pub struct Engine(Arc<EngineState>);
 
@@ -107,7 +108,7 @@ struct EngineState {
     current: Current,
     store: Arc<dyn Store>,
     boot: BootId,
-    /// Set in a cluster.
+    /// `None` on a standalone gateway.
     node: Option<Node>,
     clock: BootClock,
     budget: Arc<MemoryBudget>,
@@ -119,43 +120,44 @@ struct EngineState {
     failures: Failures,
     event_handlers: Arc<dyn EventHandlers>,
     counters: Arc<Counters>,
-    /// Of sessions that end since memory is short.
+    /// The log throttle for sessions that are evicted to free memory.
     shedding: Episode,
-    /// Of new hubs that can't be started.
+    /// The log throttle for new hubs that fail to start.
     start_failures: Episode,
     recent_ends: RecentEnds,
 }
 
-/// A hub cannot be used now; the same request may be tried again.
+/// The reason that a hub can't be used now. The request may be retried.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum HubUnavailable {
-    /// Its log cannot be used.
+    /// The hub's log can't be used.
     #[error("the hub's log is not available: {0}")]
     Log(#[from] StoreError),
-    /// Its checkpoints cannot be used.
+    /// The hub's checkpoints can't be used.
     #[error("the hub cannot be restored: {0}")]
     Checkpoint(#[from] CheckpointError),
-    /// It does not exist, and there are as many as there may be.
+    /// The hub can't be created or opened, because this limit on hubs has been reached.
     #[error("there are {0} hubs, as many as there may be")]
     TooMany(usize),
-    /// It exists, and its sessions are not there yet.
+    /// The hub exists, but its sessions have not been restored yet.
     #[error("the hub is starting")]
     Starting,
     /// The gateway is cut off from its cluster.
     #[error("the gateway is cut off from its cluster")]
     Isolated,
-    /// Too many recoveries wait to learn whether their hubs exist.
+    /// Too many resumes are waiting to learn whether their hubs exist.
     #[error("too many unknown hubs are being looked for")]
     TooManyLookups,
 }
 
 impl Engine {
-    /// An engine without hubs; they come into being on first use. `boot` names this start of the process.
+    /// Creates an engine without hubs. They are created on first use. `boot` identifies this run of the
+    /// process.
     pub fn new(config: Arc<Config>, store: Arc<dyn Store>, boot: BootId) -> Self {
         Self::with_checkpoints(config, store, boot, CheckpointBounds::default())
     }
 
-    /// One whose application has event handlers, and that counts here.
+    /// Creates an engine that calls `event_handlers` and records its metrics in `counters`.
     pub fn with_event_handlers(
         config: Arc<Config>,
         store: Arc<dyn Store>,
@@ -167,7 +169,7 @@ impl Engine {
         Self::with_all(config, store, boot, wall_clock(), checkpoints, bounds, event_handlers, counters)
     }
 
-    /// One whose hubs make checkpoints within these bounds.
+    /// Creates an engine with custom checkpoint limits.
     pub fn with_checkpoints(
         config: Arc<Config>,
         store: Arc<dyn Store>,
@@ -177,7 +179,7 @@ impl Engine {
         Self::with_bounds(config, store, boot, checkpoints, HubBounds::default())
     }
 
-    /// The same, and whose hubs are kept within these bounds.
+    /// Creates an engine with custom checkpoint limits and retention periods for unused hubs.
     pub fn with_bounds(
         config: Arc<Config>,
         store: Arc<dyn Store>,
@@ -189,7 +191,7 @@ impl Engine {
         Self::with_all(config, store, boot, wall_clock(), checkpoints, hub_bounds, handlers, counters)
     }
 
-    /// `clock` is what the wall clock says at this start.
+    /// Creates an engine from all its parts. `clock` is the wall clock time at this start.
     #[expect(clippy::too_many_arguments, reason = "all that an engine is made of, for tests")]
     fn with_all(
         config: Arc<Config>,
@@ -225,37 +227,37 @@ impl Engine {
         }))
     }
 
-    /// The configuration in force, for the engine and all around it.
+    /// Returns the current configuration, which the whole gateway shares.
     pub fn current(&self) -> &Current {
         &self.0.current
     }
 
-    /// What is counted, by the engine and by all around it.
+    /// Returns the metric counters, which the whole gateway shares.
     pub fn counters(&self) -> &Arc<Counters> {
         &self.0.counters
     }
 
-    /// How far starting hubs have replayed their logs.
+    /// Returns the log replay progress of starting hubs.
     pub fn replays(&self) -> Arc<Replays> {
         Arc::clone(&self.0.replays)
     }
 
-    /// What clients let the process hold, all hubs together.
+    /// Returns the budget for memory that is held on behalf of clients, shared by all hubs.
     pub fn memory_budget(&self) -> &Arc<MemoryBudget> {
         &self.0.budget
     }
 
-    /// The last sessions that ended on this gateway: for each reason, the newest first.
+    /// Returns the sessions that ended most recently on this gateway, grouped by reason, newest first.
     pub fn recent_ends(&self) -> Vec<RecentEnd> {
         self.0.recent_ends.all()
     }
 
-    /// The application's event handlers.
+    /// Returns the application's event handlers.
     pub fn event_handlers(&self) -> &Arc<dyn EventHandlers> {
         &self.0.event_handlers
     }
 
-    /// Completes when the process has to end at once.
+    /// Waits for a fatal error, after which the process must exit immediately.
     pub async fn failed(&self) -> Fatal {
         let fatal = self.0.failures.first().await;
         if let (Fatal::Gone(_), Some(node)) = (&fatal, &self.0.node) {
@@ -264,10 +266,10 @@ impl Engine {
         fatal
     }
 
-    /// Settles what was asked for before, and closes the logs. What comes later is refused.
+    /// Finishes pending requests, up to a timeout, and closes the logs. Later requests are refused.
     ///
     /// # Errors
-    /// When one can't be closed in good order; a later start finds everything that was acknowledged all the same.
+    /// Fails if a log can't be closed cleanly. The next start still finds everything that was acknowledged.
     pub async fn close(&self) -> Result<(), StoreError> {
         let wait = if self.0.node.is_some() { CLUSTER_DRAIN_WAIT } else { DRAIN_WAIT };
         if tokio::time::timeout(wait, self.drain_hubs()).await.is_err() {
@@ -279,7 +281,7 @@ impl Engine {
     }
 }
 
-/// What the core needs to know of a hub's configuration.
+/// Returns the part of a hub's configuration that the protocol crate needs.
 pub fn hub_settings(config: &Config, name: &HubName) -> HubSettings {
     let own = config.hub(name.as_str());
     let u32_of = |number: u64| u32::try_from(number).unwrap_or(u32::MAX);
@@ -302,35 +304,36 @@ pub fn hub_settings(config: &Config, name: &HubName) -> HubSettings {
     }
 }
 
-/// One hub. Cheap to clone.
+/// A handle to a live hub. Cheap to clone.
 #[derive(Clone)]
 pub struct HubHandle(Arc<HubState>);
 
 struct HubState {
     epoch: LogEpoch,
     clock: HubClock,
-    /// Whether its log does.
+    /// True if the hub's log survives a restart of the process.
     outlives_process: bool,
-    /// Its log, if other gateways write it too.
+    /// The hub's log, if other gateways also write to it.
     shared_log: Option<Arc<dyn Log>>,
     shards: Vec<mpsc::Sender<Command>>,
     next_id: AtomicU64,
-    /// The application may have been told of what happened up to here in the log.
+    /// The highest log offset that the application may have seen acknowledged. Queries wait until it is
+    /// applied.
     answered: AtomicU64,
-    /// Held while a costly command of the application is under way.
+    /// Held while a costly application command is in flight.
     costly: Arc<tokio::sync::Mutex<()>>,
-    /// Requests of the application that came again and were not executed again.
+    /// The number of duplicate application requests that were not executed.
     requests_repeated: Arc<AtomicU64>,
     counts: Arc<LiveCounts>,
 }
 
 impl HubHandle {
-    /// The epoch of the hub's log, which reconnection tokens name.
+    /// Returns the epoch of the hub's log. Reconnection tokens are tied to it.
     pub fn epoch(&self) -> LogEpoch {
         self.0.epoch
     }
 
-    /// Begins a session with a socket attached. Returns when the session is in the log. If its user has
+    /// Starts a session with a socket attached. Returns once the session is in the log. If its user has
     /// `sessions_per_user_max` sessions, the oldest one without a socket is ended first.
     pub async fn open(&self, session: NewSession) -> Result<AttachedSocket, OpenError> {
         if let Some(user_id) = &session.identity.user_id {
@@ -365,7 +368,8 @@ impl HubHandle {
         attach(shard, &self.0, open, Input::from(Opening { open, session })).await
     }
 
-    /// Attaches a socket to a session; one that is attached is cut. The caller has verified the reconnection token.
+    /// Attaches a socket to an existing session, disconnecting any previous socket (R6). The caller must have
+    /// verified the reconnection token.
     pub async fn resume(
         &self,
         connection_id: ConnectionId,
@@ -374,7 +378,7 @@ impl HubHandle {
         self.resume_with(connection_id, subprotocol, false).await
     }
 
-    /// The same for a socket that has waited as [`OpenError::TooEarly`] told it to.
+    /// Like `resume`, for a client that has waited for the delay given in [`OpenError::TooEarly`].
     pub async fn resume_after_wait(
         &self,
         connection_id: ConnectionId,
@@ -395,18 +399,18 @@ impl HubHandle {
         attach(shard, &self.0, open, Input::Resume(resuming)).await
     }
 
-    /// Whether this gateway holds a session, by its own fold.
+    /// Returns true if this gateway is the session's holder, according to the records it has applied so far.
     pub async fn holds(&self, connection_id: ConnectionId) -> bool {
         let shard = self.shard_of(&connection_id);
         self.look(shard, move |shard| shard.is_holder_of(&connection_id)).await.unwrap_or(false)
     }
 
-    /// The hub's time now.
+    /// Returns the current hub time.
     fn time(&self) -> Time {
         self.0.clock.now()
     }
 
-    /// Whether nobody else has a handle.
+    /// Returns true if this is the only handle to the hub.
     fn is_alone(&self) -> bool {
         Arc::strong_count(&self.0) == 1
     }
@@ -415,7 +419,8 @@ impl HubHandle {
         self.0.outlives_process
     }
 
-    /// Whether nobody is there and nothing is under way. It may be over when this returns, unless nobody has a handle.
+    /// Returns true if the hub has no sessions and nothing in flight. The result may be stale unless this is
+    /// the only handle.
     async fn is_idle(&self) -> bool {
         let asks = self.0.shards.iter().map(|shard| async move {
             let (reply, is_idle) = oneshot::channel();
@@ -424,7 +429,7 @@ impl HubHandle {
         join_all(asks).await.into_iter().all(|is_idle| is_idle)
     }
 
-    /// Returns true once no shard has a session or a record under way. Unlike [`HubHandle::is_idle`], it does
+    /// Returns true once no shard has a session or a record in flight. Unlike [`HubHandle::is_idle`], it does
     /// not wait for a checkpoint that is due.
     async fn becomes_empty(&self) -> bool {
         while let Ok(shards) = self.look_everywhere(Shard::is_idle).await {
@@ -451,7 +456,8 @@ impl HubHandle {
         Some(shards?.concat())
     }
 
-    /// Settles all that was asked for. In a cluster it then tells the others that this boot is over.
+    /// Finishes all pending requests. In a cluster it then notifies the other gateways that this boot has
+    /// ended.
     async fn drain(&self, boot: BootId) {
         let drains = self.0.shards.iter().map(|shard| async move {
             let (drained, is_drained) = oneshot::channel();
@@ -465,13 +471,13 @@ impl HubHandle {
         }
     }
 
-    /// Ends the shards of a hub that is idle, and of which nobody else has a handle. Nothing of them uses the log when it
-    /// returns.
+    /// Stops the shards of a hub that is idle and has no other handle. When this returns, they no longer use
+    /// the log.
     async fn quit(self) {
         let quits = self.0.shards.iter().map(|shard| async move {
             let (quitting, has_quit) = oneshot::channel();
             if shard.send(Command::Quit(quitting)).await.is_ok() {
-                // It is dropped with the shard.
+                // The sender is dropped with the shard.
                 let _ = has_quit.await;
             }
         });
@@ -501,8 +507,8 @@ async fn attach(
     Ok(AttachedSocket::new(attached, shard.clone(), hub.clock.clone(), &hub.counts))
 }
 
-/// A caller that waits for its socket. One that stops waiting may have been answered already: that socket is lost,
-/// and its session must not stay attached to nobody.
+/// A guard for a pending attach. If the caller is cancelled after the shard has replied, it reports the
+/// socket as lost, so that the session does not stay attached to a socket that doesn't exist.
 struct Waiting<'a> {
     outcome: oneshot::Receiver<Result<shard::Attached, OpenError>>,
     shard: &'a mpsc::Sender<Command>,

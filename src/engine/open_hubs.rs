@@ -174,7 +174,7 @@ mod tests {
         HubName::new(&format!("{name}{number}")).unwrap()
     }
 
-    /// Opens hubs for a user while there is room, and returns their number.
+    /// Opens hubs for a user while there is capacity, and returns their number.
     fn fill_up(hubs: &mut OpenHubs, name: &str) -> usize {
         let mut count = 0;
         while hubs.has_room(Some(user(name))) {

@@ -1,4 +1,4 @@
-//! Tells a shard its hub's rates: at its start, and after each reload.
+//! Passes a hub's rate limits to a shard at its start and after each configuration reload.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use tokio::sync::watch;
 
 use crate::config::{Config, Current};
 
-/// See the module.
+/// Watches the configuration for changes to a hub's rate limits.
 pub(super) struct RateChanges {
     hub: HubName,
     config: watch::Receiver<Arc<Config>>,
@@ -21,7 +21,8 @@ impl RateChanges {
         Self { hub, config }
     }
 
-    /// The rates, if the shard may not know them. It wakes nobody: they matter only when a request comes or is due.
+    /// Returns the rate limits if they may have changed since the last call. A change does not wake the
+    /// shard, because the limits matter only when a request arrives or becomes due.
     pub(super) fn take(&mut self) -> Option<Input> {
         let has_changed = self.config.has_changed().unwrap_or(false);
         has_changed

@@ -1,4 +1,4 @@
-//! The last sessions that ended on this gateway, kept in memory for an operator.
+//! An in-memory history of the sessions that ended most recently on this gateway, for operators.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -11,27 +11,27 @@ use parking_lot::Mutex;
 use super::clock::wall_clock;
 use crate::telemetry::{Reason as _, SessionEnd, shortened};
 
-/// Ends that are kept for each reason. So ordinary ends do not push out rare ones.
+/// The number of entries kept per reason, so that common reasons do not push out rare ones.
 const ENDS_PER_REASON_MAX: usize = 100;
-/// An operator is shown so many bytes of a user id, which has no limit of its own.
+/// User ids, which have no length limit of their own, are truncated to this many bytes for display.
 pub const USER_BYTES_SHOWN_MAX: usize = 256;
 
 /// A session that has ended.
 #[derive(Debug, Clone)]
 pub struct RecentEnd {
-    /// When, by the wall clock.
+    /// The wall clock time at which the session ended.
     pub at: Time,
-    /// Its hub.
+    /// The session's hub.
     pub hub: HubName,
-    /// Its id.
+    /// The session's connection id.
     pub connection_id: ConnectionId,
-    /// Its user, cut after [`USER_BYTES_SHOWN_MAX`].
+    /// The session's user id, truncated to [`USER_BYTES_SHOWN_MAX`].
     pub user: Option<String>,
-    /// Why it ended.
+    /// The reason that the session ended.
     pub reason: SessionEnd,
 }
 
-/// Copies share the ends.
+/// Recently ended sessions, by reason. Clones share the history.
 #[derive(Debug, Clone, Default)]
 pub(super) struct RecentEnds(Arc<Mutex<BTreeMap<usize, VecDeque<RecentEnd>>>>);
 

@@ -1,4 +1,4 @@
-//! How far starting hubs have replayed their logs. A progress bar shows it.
+//! Tracks the log replay of starting hubs, for a progress bar.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use oncewire_protocol::log::Offset;
 
-/// The replays of all shards since the process started.
+/// The combined replay progress of all shards since the process started.
 #[derive(Debug, Default)]
 pub struct Replays {
     done: AtomicU64,
@@ -15,12 +15,12 @@ pub struct Replays {
 }
 
 impl Replays {
-    /// How many offsets are replayed, and of how many. A hub counts once its checkpoints are loaded.
+    /// Returns the number of offsets replayed, and the total. A hub counts once its checkpoints are loaded.
     pub fn progress(&self) -> (u64, u64) {
         (self.done.load(Relaxed), self.total.load(Relaxed))
     }
 
-    /// Adds a shard that replays its log from `from` to before `end`.
+    /// Registers a shard that replays the offsets `from..end`.
     pub(super) fn begin(self: &Arc<Self>, from: Offset, end: Offset) -> Replay {
         self.total.fetch_add(end.0.saturating_sub(from.0), Relaxed);
         Replay { all: Arc::clone(self), left: from.0..end.0 }
@@ -34,7 +34,7 @@ pub(super) struct Replay {
 }
 
 impl Replay {
-    /// The shard has read its log up to and including `last`.
+    /// Records that the shard has read its log up to and including `last`.
     pub(super) fn reach(&mut self, last: Offset) {
         let next = self.left.end.min(last.0 + 1);
         if next > self.left.start {

@@ -1,4 +1,4 @@
-//! From a hub's log and its checkpoints to shards that fold the rest.
+//! Restores a hub's shards from its checkpoints, ready to fold the rest of its log.
 
 use std::sync::Arc;
 
@@ -10,11 +10,11 @@ use oncewire_protocol::session::MemoryBudget;
 use super::HubUnavailable;
 use crate::store::Log;
 
-/// Restores a hub's shards. What the checkpoints hold is as good as folded; messages that sessions keep are read from the
-/// log.
+/// Restores a hub's shards to the state in its checkpoints. The messages that sessions still hold are read
+/// from the log.
 ///
 /// # Errors
-/// The log can't be read, or its checkpoints do not fit it.
+/// Fails if the log can't be read or the checkpoints do not match it.
 pub async fn restore(
     log: &dyn Log,
     settings: &HubSettings,
@@ -41,7 +41,7 @@ pub async fn restore(
             portion.iter().for_each(|(offset, record)| resolving.read(*offset, record));
             let is_passed = portion.last().is_some_and(|(last, _)| *last >= missing);
             if is_passed && resolving.next() == Some(missing) {
-                // Nothing further on can be it.
+                // The read has passed the missing record, so reading further can't find it.
                 break;
             }
         }
@@ -49,7 +49,7 @@ pub async fn restore(
     off_the_runtime(move || resolving.finish(bounds)).await
 }
 
-/// With many sessions this takes seconds, in which others have to be answered.
+/// Runs `work` on the blocking pool. With many sessions it takes seconds, which would stall other tasks.
 async fn off_the_runtime<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, CheckpointError> + Send + 'static,
 ) -> Result<T, HubUnavailable> {

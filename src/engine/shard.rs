@@ -34,56 +34,57 @@ use crate::store::{Log, Portion, StoreError, Tail};
 use crate::telemetry::{AppendFailure, Episode};
 use crate::traces::Parent;
 
-/// Inputs taken from the inbox in one turn, before writers are woken.
+/// The maximum number of inputs taken from the inbox in one turn, before writers are woken.
 pub(super) const TURN_INPUTS_MAX: usize = 256;
 
-/// What others send to a shard.
+/// A message in a shard's inbox.
 pub(super) enum Command {
     Input(Input),
     Open(OpenId, Input, oneshot::Sender<Result<Attached, OpenError>>),
-    /// With the span of its request, if that is sampled.
+    /// An application command, with the span of its request if that is sampled.
     Ask(Box<hub::Command>, Option<Parent>, oneshot::Sender<Asked>),
     Look(Look),
-    /// Whether nobody is there and nothing is under way, behind all that came before.
+    /// Asks if the shard has no sessions and nothing in flight, after all earlier commands are handled.
     IsIdle(oneshot::Sender<bool>),
-    /// The hub is closed: it is idle, and nobody has a handle of it. What is sent is dropped when the shard is gone.
+    /// Stops the shard of an idle hub that has no other handle. The sender is dropped with the shard.
     Quit(oneshot::Sender<Infallible>),
-    /// The process ends. Answered when all that came before is settled.
+    /// Drains the shard for shutdown. The reply is sent once all earlier requests are resolved.
     Drain(oneshot::Sender<()>),
 }
 
-/// A socket that was attached, and whom its session acts for.
+/// A socket's attachment and the user id of its session.
 pub(super) struct Attached {
     pub(super) attachment: Attachment,
     pub(super) user_id: Option<UserId>,
 }
 
-/// How a command ended, and up to which offset the shard had applied the log by then.
+/// The result of a command, and the offset up to which the shard had applied the log by then.
 pub(super) type Asked = (Result<Done, CommandError>, Option<Offset>);
 
-/// A look at a shard that has applied the log up to an offset.
+/// A read-only query that runs once the shard has applied the log up to `not_before`.
 pub(super) struct Look {
     pub(super) not_before: Option<Offset>,
     pub(super) look: Box<dyn FnOnce(&Shard) + Send>,
 }
 
-/// What a shard has found in the log from before, and the gateways that it names.
+/// A shard's summary of the existing log, and the gateways named in that log.
 pub(super) type Restarted = (Folded, Vec<NodeCheckpoint>);
 
-/// Those who wait for a shard's start, until they are told.
+/// The channels through which a shard reports the progress of its start.
 pub(super) struct Start {
-    /// Told once what was in the log before is folded, or why it can't be.
+    /// Notified once the existing log is folded, or of the error that prevents it.
     pub(super) folded: Option<oneshot::Sender<Result<Restarted, StoreError>>>,
-    /// Told when the shard takes sockets, and how many sessions it has then, or why it never will.
+    /// Notified of the session count once the shard accepts sockets, or of the error that prevents it.
     pub(super) live: Option<oneshot::Sender<Result<usize, StoreError>>>,
-    /// Told how far the log is folded whenever a `NodeStarted` of this boot came too late and none has counted.
+    /// Receives the next offset to fold whenever a `NodeStarted` of this boot was ignored as stale and none
+    /// has taken effect yet.
     pub(super) too_late: watch::Sender<Offset>,
-    /// Told how far the log is read.
+    /// Tracks the replay progress.
     pub(super) replay: Replay,
 }
 
 impl Start {
-    /// Tells why the start fails; false when it was over.
+    /// Reports `error` to the task that waits for the start. Returns false if the start had already finished.
     fn fail(&mut self, error: &StoreError) -> bool {
         let Some(live) = self.live.take() else { return false };
         let _ = match self.folded.take() {
@@ -94,10 +95,10 @@ impl Start {
     }
 }
 
-/// Who was in an append, and how it ended.
+/// A finished append: the driver's handle for it, its measurement and its result.
 type AppendDone = (Appending, TimedAppend, Result<(), StoreError>);
 
-/// Where a shard reports what happens in it.
+/// The logging and metrics sinks of a shard.
 pub(super) struct Telling {
     pub(super) ends: Arc<Ends>,
     pub(super) counts: Arc<LiveCounts>,
@@ -105,7 +106,7 @@ pub(super) struct Telling {
     pub(super) meter: ShardMeter,
 }
 
-/// The task of one shard: the driver decides, the task moves bytes and time.
+/// The task of one shard. The driver makes the decisions, and the task provides I/O and timers.
 pub(super) struct ShardTask {
     driver: ShardDriver,
     start: Start,
@@ -116,28 +117,30 @@ pub(super) struct ShardTask {
     inbox: mpsc::Receiver<Command>,
     upkeep: Arc<Upkeep>,
     clock: HubClock,
-    /// Checkpoints of this shard that are being written.
+    /// The checkpoint write in flight, if any.
     write: Option<BoxFuture<'static, ()>>,
     rounds: watch::Receiver<u64>,
     failures: Failures,
     telling: Telling,
-    /// Sessions that are among the hub's counts.
+    /// This shard's current contribution to the hub's session count.
     sessions_counted: usize,
     untold_full: Episode,
     appends: FuturesUnordered<BoxFuture<'static, AppendDone>>,
     opening: HashMap<OpenId, oneshot::Sender<Result<Attached, OpenError>>>,
     commands: HashMap<CommandId, oneshot::Sender<Asked>>,
-    /// Looks that have come too early.
+    /// Queries that wait for more of the log to be applied.
     looks: Vec<Look>,
     draining: Vec<oneshot::Sender<()>>,
-    /// Whether the log has said that this boot is over.
+    /// True once the log has declared this boot gone.
     is_gone: bool,
-    /// Set when the hub is closed. The last field: dropped when the log has been let go of.
+    /// Set when the hub is closing. It must be the last field, so that it is dropped after the log is
+    /// released.
     quitting: Option<oneshot::Sender<Infallible>>,
 }
 
 impl ShardTask {
-    /// For a shard that folds the log from `from` on; all records from before are in front of `end`.
+    /// Creates the task of a shard that folds the log starting at `from`. All existing records are before
+    /// `end`.
     #[expect(clippy::too_many_arguments, reason = "each is a part of the shard")]
     pub(super) fn new(
         shard: Shard,
@@ -177,8 +180,8 @@ impl ShardTask {
         }
     }
 
-    /// Runs until the hub is closed, all senders to the inbox are gone, or the log fails for good. Those who wait for the
-    /// start are told how it goes; whoever asked for it says so if it fails.
+    /// Runs until the hub is closed, all inbox senders are dropped, or the log fails permanently. An error
+    /// during the start is sent to the task that waits for it, which reports it.
     ///
     /// Returns the error if the log of a running hub has lost history. That ends this hub only.
     pub(super) async fn run(mut self) -> Option<StoreError> {
@@ -189,7 +192,7 @@ impl ShardTask {
             return Some(error);
         }
         tracing::error!(%error, "a hub's log cannot be read any more");
-        // Its sessions are gone with it, and only a start brings them back.
+        // The shard's sessions are lost with it, and only a restart restores them.
         self.failures.end(error);
         None
     }
@@ -227,13 +230,13 @@ impl ShardTask {
                 }
                 Ok(()) = self.rounds.changed() => {}
                 () = tokio::time::sleep(timeout.unwrap_or_default()), if timeout.is_some() && !wants_turn => {}
-                // Only when there is nothing else to do.
+                // Last branch, so it runs only when nothing else is ready.
                 () = tokio::task::yield_now(), if wants_turn => {}
             }
             if self.log.is_shared() {
                 self.clock.follow(self.driver.shard().time());
             }
-            // In each turn: while the log never runs empty, the inbox does not get its own.
+            // Poll on every turn, or a log that always has new records would starve the inbox.
             while commands.len() < TURN_INPUTS_MAX
                 && let Ok(command) = self.inbox.try_recv()
             {
@@ -273,23 +276,24 @@ impl ShardTask {
             self.start.replay.reach(*last);
         }
         let now = self.clock.now();
-        // What a start reads again is old, but not late.
+        // Records replayed during a start are old, and must not count as lag.
         if self.driver.shard().is_live() {
             self.telling.meter.folds(now, &portion);
         }
         self.driver.handle(now, Input::Records(portion));
     }
 
-    /// Tells the hub of a changed configuration; of the first one before it decides anything.
+    /// Passes a changed event handler configuration to the shard. The initial one must arrive before any
+    /// other input.
     fn take_changed(&mut self) {
         if let Some(changed) = self.calls.changed() {
             self.driver.handle(self.clock.now(), changed);
         }
     }
 
-    /// Takes a step of a round of checkpoints, if one is under way or due.
+    /// Advances the checkpoint round, if one is in progress or due.
     fn step_checkpoint(&mut self) {
-        // While the log never runs empty, a write does not get a turn of its own.
+        // Poll here too, or a log that always has new records would starve the write.
         if self.write.as_mut().is_some_and(|write| write.now_or_never().is_some()) {
             self.written();
         }
@@ -304,7 +308,7 @@ impl ShardTask {
         self.driver.written();
     }
 
-    /// Lets those look that have waited for enough of the log to be applied.
+    /// Runs the queries whose required offset has been applied.
     fn answer_looks(&mut self) {
         let driver = &self.driver;
         let is_due = |look: &mut Look| driver.has_applied(look.not_before);
@@ -328,7 +332,7 @@ impl ShardTask {
             }
             Command::Look(look) => return self.looks.push(look),
             Command::IsIdle(reply) => {
-                // A log that holds more than it needs is made shorter first: nobody would do it later.
+                // Finish compaction first, because a closed hub does not trim its log.
                 let is_idle = self.driver.is_idle() && self.upkeep.is_at_rest(self.driver.shard());
                 let _ = reply.send(is_idle);
                 return;
@@ -345,10 +349,10 @@ impl ShardTask {
         self.driver.handle(self.clock.now(), input);
     }
 
-    /// Does what the driver asks for, until it asks for nothing more.
+    /// Executes the driver's outputs until none are left.
     fn carry_out(&mut self) -> Result<(), StoreError> {
         loop {
-            // Before anybody is answered who could ask.
+            // Update the count before replying to a caller that might then read it.
             self.count_sessions();
             let Some(output) = self.driver.poll_output() else { return Ok(()) };
             match output {
@@ -387,7 +391,8 @@ impl ShardTask {
         }
     }
 
-    /// A gateway that stops expects this, and does not wait for failures any more.
+    /// Reports that the log has declared this boot gone. A gateway that is shutting down expects this, and no
+    /// longer listens for fatal errors.
     fn gone(&mut self) {
         self.is_gone = true;
         self.failures.end(Fatal::Gone(self.telling.ends.hub().clone()));
@@ -434,7 +439,7 @@ impl ShardTask {
             Attached { attachment, user_id }
         });
         if let Err(Ok(Attached { attachment, .. })) = reply.send(outcome) {
-            // Whoever asked has gone meanwhile.
+            // The caller was cancelled in the meantime.
             let lost = Input::SocketClosed { session: attachment.session, end: SocketEnd::Lost };
             self.driver.handle(self.clock.now(), lost);
         }

@@ -1,4 +1,5 @@
-//! The start of a hub: restore its shards, fold the rest of its log, and append the record that begins this boot.
+//! Starts a hub: restores its shards, folds the rest of its log, and appends the record that starts this
+//! boot.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -26,24 +27,27 @@ use crate::store::{Log, StoreError, StoreErrorCause};
 use crate::telemetry::Episode;
 use crate::traces::{self, MessageTraces};
 
-/// How often a shared log is restored and folded. Its leader may replace the checkpoints, and trim the log, meanwhile.
+/// The maximum number of attempts to restore and fold a shared log. Its leader may replace the checkpoints
+/// and trim the log during an attempt.
 const SHARED_ATTEMPTS_MAX: usize = 5;
 
-/// One answer from each shard.
+/// One pending reply from each shard.
 type Answers<T> = Vec<oneshot::Receiver<Result<T, StoreError>>>;
 
-/// The tasks of a hub's shards, on their way to being live. They end when this is dropped.
+/// The shard tasks of a hub that is not live yet. They end when this is dropped.
 struct Starting {
     inboxes: Vec<mpsc::Sender<Command>>,
     counts: Arc<LiveCounts>,
-    /// With the number of sessions.
+    /// Each shard replies with its session count once it is live.
     live: Answers<usize>,
-    /// How much of the log a `NodeStarted` may say that it has seen. It changes when one came too late.
+    /// The log position that the next `NodeStarted` reports as seen. It advances when one is ignored as
+    /// stale.
     seen: watch::Receiver<Offset>,
 }
 
 impl Engine {
-    /// Starts a hub; also returns since when it has been empty, if that is known. `boot` names this start in its log.
+    /// Starts a hub. Also returns the time since which it has been empty, if known. `boot` identifies this
+    /// start in the hub's log.
     pub(super) async fn start(
         &self,
         name: &HubName,
@@ -68,7 +72,7 @@ impl Engine {
                 self.joined().await;
                 if let Err(fatal) = node.check_name(&nodes[0]).await {
                     self.0.failures.end(fatal);
-                    // The process ends. A failure would be told as a damaged hub.
+                    // The process is exiting. Returning an error would report the hub as damaged.
                     return std::future::pending().await;
                 }
                 let started = |seen| {
@@ -103,7 +107,7 @@ impl Engine {
         Ok((handle, empty_since))
     }
 
-    /// Ends the process if a start has failed for a reason that concerns more than its hub.
+    /// Reports a failed start as fatal if its cause affects more than this hub.
     pub(super) fn report_start(&self, name: &HubName, error: &HubUnavailable) {
         if self.0.node.is_some() && error.is_of_later_version() {
             self.0.failures.end(Fatal::TooOld(name.clone(), error.to_string()));
@@ -134,7 +138,7 @@ impl Engine {
         self.fold(name, boot, log, clock).await
     }
 
-    /// Restores the shards, and returns when their tasks have folded what was in the log before.
+    /// Restores the shards, spawns their tasks, and waits until they have folded the existing log.
     async fn fold(
         &self,
         name: &HubName,
@@ -184,7 +188,7 @@ impl Engine {
                 append_failures: append_failures.clone(),
                 meter: ShardMeter::new(Arc::clone(counters), Arc::clone(&starting.counts), traces.clone()),
             };
-            // All shards judge a start alike, so the first one is listened to.
+            // All shards validate a `NodeStarted` identically, so only the first shard needs to report.
             let too_late = too_late.take().unwrap_or_default();
             let replay = self.0.replays.begin(from, end);
             let start = shard::Start { folded: Some(folded), live: Some(live), too_late, replay };
@@ -205,7 +209,8 @@ impl Engine {
         Ok((starting, all(folding).await?))
     }
 
-    /// Appends `NodeStarted` until one counts. Each names an offset at which this boot was not live, so only one can.
+    /// Appends `NodeStarted` records until one takes effect. Each names an offset at which this boot was not
+    /// live, so at most one can.
     async fn join(
         &self,
         log: &dyn Log,
@@ -231,7 +236,7 @@ impl Engine {
         if let Err(HubUnavailable::Log(error)) = &joined
             && !error.is_lost()
         {
-            // The others may count on this boot by now, and it can't begin a second time.
+            // Other gateways may already rely on this boot, and it can't start a second time.
             self.0.failures.end(error.clone());
         }
         joined
@@ -247,7 +252,7 @@ fn may_be_outdated(error: &HubUnavailable) -> bool {
     }
 }
 
-/// Begins a boot in a log that no other gateway writes.
+/// Appends the record that starts a boot in a log that no other gateway writes.
 async fn boot_alone(
     name: &HubName,
     log: &dyn Log,
@@ -258,7 +263,8 @@ async fn boot_alone(
     let booted = if log.is_copy() { Shard::booted_from_copy } else { Shard::booted };
     log.append(vec![Arc::new(booted(boot, now, takes_disconnected))]).await?;
     if log.is_copy() {
-        // Behind the end of its sessions: interrupted in between, the next start ends them again.
+        // The log comes from a backup. Change the epoch only after its sessions are ended, so that a crash in
+        // between makes the next start end them again.
         log.begin_epoch().await?;
         tracing::info!(hub = %name, "a copy: its sessions are over, and another epoch has begun");
     }

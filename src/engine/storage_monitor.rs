@@ -45,7 +45,7 @@ struct State {
 
 struct Hub {
     trimmer: Weak<dyn Trimmer>,
-    /// The last time that its log was at its own size limit.
+    /// The last time that this hub's log was at its own size limit.
     log_full_at: Option<Instant>,
 }
 

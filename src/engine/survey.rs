@@ -1,5 +1,5 @@
-//! Walks over all sessions or groups of a hub for an operator. A shard hands out one portion at a time, and the walk rests
-//! between portions: looking is slow, so that clients are not.
+//! Scans a hub's sessions or groups for an operator. Shards return one page at a time, and the scan pauses
+//! between pages so that it does not slow down clients.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,12 +9,12 @@ use oncewire_protocol::wire::{ConnectionId, GroupName};
 
 use super::HubHandle;
 
-/// The rest after each full portion.
+/// The pause after each full page.
 const REST: Duration = Duration::from_millis(1);
-/// Asking a shard counts as at least so many rows.
+/// For pacing, each shard query counts as at least this many rows.
 const LOOK_ROWS_MIN: usize = 32;
 
-/// The pace of one walk, which may go over many hubs.
+/// Throttles one scan, which may cover many hubs.
 #[derive(Debug, Default)]
 pub struct Pace {
     rows_since_rest: usize,
@@ -31,11 +31,11 @@ impl Pace {
 }
 
 impl HubHandle {
-    /// Visits each session, or each member of a group. In a cluster it does not wait for the log, so it also works on an
-    /// isolated gateway.
+    /// Visits each session, or each member of `group`. In a cluster it does not wait for the log, so it also
+    /// works on an isolated gateway.
     ///
     /// # Errors
-    /// When the hub is not available.
+    /// Fails if the hub is unavailable.
     pub async fn survey_sessions(
         &self,
         pace: &mut Pace,
@@ -59,10 +59,10 @@ impl HubHandle {
         Ok(())
     }
 
-    /// Visits each group once, with the number of its members in all shards.
+    /// Visits each group once, with its member count across all shards.
     ///
     /// # Errors
-    /// When the hub is not available.
+    /// Fails if the hub is unavailable.
     pub async fn survey_groups(
         &self,
         pace: &mut Pace,
@@ -80,7 +80,8 @@ impl HubHandle {
                     *members.entry(group).or_default() += count;
                 }
             }
-            // A sum is whole only up to the name that every shard has reached. The others come again.
+            // Sums are complete only up to the name that every shard has reached. Later groups are read
+            // again.
             behind = ends.into_iter().min();
             let whole =
                 members.into_iter().take_while(|(group, _)| behind.as_ref().is_none_or(|end| group <= end));
@@ -91,10 +92,10 @@ impl HubHandle {
         }
     }
 
-    /// One session and its first groups; none if there is no such session.
+    /// Returns a session's summary and its first groups, or `None` if there is no such session.
     ///
     /// # Errors
-    /// When the hub is not available.
+    /// Fails if the hub is unavailable.
     pub async fn survey_session(
         &self,
         connection_id: ConnectionId,

@@ -1,7 +1,7 @@
-//! Keeps a hub's log as short as its sessions allow: rounds of checkpoints, and trims.
+//! Log compaction: writes rounds of checkpoints, and trims a hub's log as far as its sessions allow.
 //!
-//! A log that dies with the process needs no checkpoints: all that its shards have read can go, since sessions hold what
-//! they still need.
+//! An in-memory log needs no checkpoints. Everything that all shards have read can be trimmed, because
+//! sessions hold the messages that they still need.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -21,12 +21,12 @@ use crate::telemetry::{Counters, Episode};
 /// The pause before retrying a trim that did not reach the store.
 const TRIM_RETRY: Duration = Duration::from_secs(1);
 
-/// Shared by a hub's shards.
+/// The compactor of a hub's log. Shared by the hub's shards.
 pub(super) struct Upkeep {
     log: Arc<dyn Log>,
     kind: Kind,
     trims: Mutex<Trims>,
-    /// Counts rounds, for shards that have nothing else to do when one begins.
+    /// Incremented to wake idle shards, such as when a checkpoint round starts.
     rounds: watch::Sender<u64>,
     failures: Failures,
     clock: HubClock,
@@ -37,20 +37,20 @@ pub(super) struct Upkeep {
 }
 
 enum Kind {
-    /// For a log that outlives the process.
+    /// A persistent log, which is trimmed after checkpoints.
     Checkpoints(Box<Checkpointer>),
-    /// For one that does not: how far each shard has read.
+    /// An in-memory log, with the last offset that each shard has applied.
     Read(Mutex<Vec<Option<Offset>>>),
 }
 
-/// One trim at a time.
+/// The state that lets only one trim run at a time.
 #[derive(Default)]
 struct Trims {
     is_under_way: bool,
     wanted: Option<Offset>,
-    /// As far as was asked for so far.
+    /// The highest trim offset requested so far.
     last: Option<Offset>,
-    /// The term of the last round that was done. Older sets of checkpoints go with the next trim.
+    /// The term of the last completed round. The next trim deletes the checkpoint sets of older terms.
     term: Offset,
 }
 
@@ -105,20 +105,20 @@ impl Upkeep {
         self.storage.write_failed(self, error);
     }
 
-    /// The hub's clock.
+    /// Returns the hub's clock.
     pub(super) fn clock(&self) -> &HubClock {
         &self.clock
     }
 
-    /// Changes when a round begins.
+    /// Returns a receiver that changes when shards must call `step`, such as when a round starts.
     pub(super) fn rounds(&self) -> watch::Receiver<u64> {
         self.rounds.subscribe()
     }
 
-    /// After each turn of a shard: what it has to do for the log.
+    /// Returns the shard's next compaction step. Call it after each turn of the shard.
     pub(super) fn step(self: &Arc<Self>, shard: &Shard) -> Step {
         match &self.kind {
-            // The hub's time has not begun yet.
+            // The hub's clock has not started yet.
             Kind::Checkpoints(_) if !shard.is_live() => Step::Idle,
             Kind::Checkpoints(checkpointer) => {
                 let was_in_round = checkpointer.is_in_round();
@@ -141,7 +141,7 @@ impl Upkeep {
         }
     }
 
-    /// Stores what a step wants written.
+    /// Writes the checkpoint changes of a step, and trims the log if that is now possible.
     pub(super) async fn write(self: Arc<Self>, shard: u16, term: Offset, changes: Vec<CheckpointChange>) {
         let ends_round = changes
             .iter()
@@ -163,7 +163,7 @@ impl Upkeep {
         let Kind::Checkpoints(checkpointer) = &self.kind else { return };
         let trim = checkpointer.written(self.clock.now(), shard, outcome.is_ok());
         if outcome.is_err() {
-            // The others let go of what they were about to write.
+            // Wake the other shards, so that they drop the changes they were about to write.
             self.rounds.send_modify(|rounds| *rounds += 1);
         }
         if let Some(before) = trim {
@@ -172,7 +172,7 @@ impl Upkeep {
         }
     }
 
-    /// When a step is due although nothing happens.
+    /// Returns the time at which the next step is due if nothing else happens.
     pub(super) fn poll_timeout(&self, shard: &Shard) -> Option<Time> {
         match &self.kind {
             Kind::Checkpoints(checkpointer) => checkpointer.poll_timeout(shard),
@@ -180,7 +180,7 @@ impl Upkeep {
         }
     }
 
-    /// Whether the log is as short as it is made, as far as is known, and no trim is under way.
+    /// Returns true if no checkpoint round is running or scheduled, and no trim is in flight.
     pub(super) fn is_at_rest(&self, shard: &Shard) -> bool {
         let is_trimmed = !self.trims.lock().is_under_way;
         let has_no_round = match &self.kind {
@@ -203,7 +203,7 @@ impl Upkeep {
         }
     }
 
-    /// Trims until nothing further is wanted.
+    /// Runs trims until no further one is requested.
     fn trim_all(self: &Arc<Self>) {
         loop {
             let mut trims = self.trims.lock();
@@ -222,7 +222,8 @@ impl Upkeep {
                     tokio::spawn(async move {
                         let outcome = trim.await;
                         upkeep.trimmed(&outcome);
-                        // A full log takes too few records for another round, so no later trim would come.
+                        // Retry, because a full log accepts too few records to trigger another round and its
+                        // trim.
                         if outcome.is_err_and(|error| error.may_pass()) {
                             tokio::time::sleep(TRIM_RETRY).await;
                             upkeep.trims.lock().wanted.get_or_insert(before);

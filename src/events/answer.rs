@@ -1,4 +1,4 @@
-//! What a handler makes of a user event, and what it notes about the session.
+//! Parses a handler's response to a user event, and the connection state that a response sets.
 
 use axum::http::HeaderMap;
 use axum::http::header::CONTENT_TYPE;
@@ -10,39 +10,39 @@ use oncewire_protocol::wire::{Metadata, MetadataBuilder, MetadataError, Payload,
 use super::exchange::Answer;
 use super::request::{CONNECTION_STATE, METADATA_PREFIX};
 
-/// What a handler may note about a session, in bytes.
+/// The maximum size of the connection state that a handler may set, in bytes.
 const STATE_BYTES_MAX: usize = 8 * 1024;
 
-/// Why an answer of success is none that can be used. No text holds anything of it.
+/// The reason that a 2xx response can't be used. Messages never quote the response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(super) enum BadAnswer {
-    /// The body of a reply is of a type that no message has.
+    /// The body's content type is not supported for messages.
     #[error("the answer's content type is none of text/plain, application/json and application/octet-stream")]
     ContentType,
-    /// The body is not what its type says.
+    /// The body does not match its content type.
     #[error("the answer's body is not what its content type says")]
     Body,
-    /// Metadata that no message can have.
+    /// The metadata headers are invalid.
     #[error("{METADATA_PREFIX}: {0}")]
     Metadata(#[from] MetadataError),
-    /// The state is too large.
+    /// The connection state is too large.
     #[error("ce-connectionState is larger than {STATE_BYTES_MAX} bytes")]
     State,
-    /// The body of an answer to `connect` can't be understood.
+    /// The body of a `connect` response can't be parsed.
     #[error("the answer to connect is not JSON, or not of the right shape")]
     Connect,
-    /// A user can't be called so.
+    /// The user id is invalid.
     #[error("the answer to connect names a user with a control character, or with more than 64 KiB")]
     UserId,
-    /// A group can't be called so.
+    /// A group name is invalid.
     #[error("the answer to connect names a group as none can be called")]
     Group,
-    /// A subprotocol can't be called so.
+    /// The subprotocol name is invalid.
     #[error("the answer to connect names a subprotocol as none can be called")]
     Subprotocol,
 }
 
-/// What an answer of success to a user event means.
+/// Parses a 2xx response to a user event.
 pub(super) fn handled(answer: Answer) -> Result<Handled, BadAnswer> {
     let Answer { headers, body, .. } = answer;
     let metadata = metadata(&headers)?;
@@ -55,7 +55,7 @@ pub(super) fn handled(answer: Answer) -> Result<Handled, BadAnswer> {
     Ok(Handled { reply, state: state(&headers)? })
 }
 
-/// What the handler has noted, if it says so; the last line counts.
+/// Returns the connection state that the response sets, if any. If the header is repeated, the last one wins.
 pub(super) fn state(headers: &HeaderMap) -> Result<Option<HandlerState>, BadAnswer> {
     let Some(last) = headers.get_all(CONNECTION_STATE).iter().next_back() else { return Ok(None) };
     if last.len() > STATE_BYTES_MAX {
@@ -64,7 +64,7 @@ pub(super) fn state(headers: &HeaderMap) -> Result<Option<HandlerState>, BadAnsw
     Ok(Some(HandlerState(Bytes::copy_from_slice(last.as_bytes()))))
 }
 
-/// Commas are part of a value; of repeated lines the last counts.
+/// Parses the metadata headers. Values are not split at commas. If a header is repeated, the last one wins.
 fn metadata(headers: &HeaderMap) -> Result<Metadata, BadAnswer> {
     let mut metadata = MetadataBuilder::default();
     for name in headers.keys() {
@@ -76,7 +76,7 @@ fn metadata(headers: &HeaderMap) -> Result<Metadata, BadAnswer> {
 }
 
 fn payload(headers: &HeaderMap, body: Bytes) -> Result<Payload, BadAnswer> {
-    // An empty header is none.
+    // Treat an empty header as absent.
     let value = headers.get(CONTENT_TYPE).filter(|value| !value.as_bytes().trim_ascii().is_empty());
     let Some(value) = value else {
         return Ok(Payload { kind: PayloadKind::Binary, bytes: body });
@@ -99,7 +99,7 @@ fn payload(headers: &HeaderMap, body: Bytes) -> Result<Payload, BadAnswer> {
     Err(BadAnswer::ContentType)
 }
 
-/// JSON without the mark of byte order that some applications begin texts with.
+/// Strips the UTF-8 byte order mark that some applications put before their JSON.
 pub(super) fn without_mark(text: Bytes) -> Bytes {
     const MARK: &[u8] = "\u{FEFF}".as_bytes();
     if text.starts_with(MARK) { text.slice(MARK.len()..) } else { text }
@@ -126,7 +126,7 @@ mod tests {
         })
     }
 
-    /// Kind and bytes of the reply.
+    /// Returns the kind and bytes of the reply.
     fn reply(content_type: &str, body: &[u8]) -> Result<(PayloadKind, Bytes), BadAnswer> {
         let handled = answered(&[("content-type", content_type)], body)?;
         let payload = handled.reply.unwrap().payload;

@@ -1,4 +1,4 @@
-//! Trying again.
+//! Retries of requests to event handlers.
 
 use std::time::Duration;
 
@@ -6,13 +6,13 @@ use axum::http::StatusCode;
 
 use super::exchange::{Answer, ExchangeError};
 
-/// Whether another attempt may bring another answer than one of this status.
+/// Returns true if a request that got this status is worth retrying.
 pub(super) fn may_change(status: StatusCode) -> bool {
     status == StatusCode::REQUEST_TIMEOUT || status.is_server_error()
 }
 
-/// Has a request sent, and again after each of the delays as long as another attempt may change the result; the last
-/// result counts.
+/// Sends a request, and retries after each of `delays` while it fails with a network error or a retryable
+/// status. Returns the last result.
 pub(super) async fn attempts<F: Future<Output = Result<Answer, ExchangeError>>>(
     delays: &[Duration],
     mut send: impl FnMut() -> F,
@@ -41,7 +41,8 @@ mod tests {
 
     const SECONDS: [Duration; 3] = [Duration::from_secs(1), Duration::from_secs(3), Duration::from_secs(5)];
 
-    /// Sends with these results in turn, none being a network error; gives the last, and when each was asked for.
+    /// Runs attempts with these results in turn, where `None` is a network error. Returns the last result and
+    /// the time of each attempt, in seconds.
     async fn run(delays: &[Duration], results: &[Option<u16>]) -> (Option<u16>, Vec<u64>) {
         let start = Instant::now();
         let (mut at, mut left) = (Vec::new(), results.iter());

@@ -1,4 +1,4 @@
-//! What a handler is told about a client that would begin a session, and what it makes of it.
+//! The `connect` event: builds the request body for a new client, and parses the handler's response.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use super::answer::{self, BadAnswer};
 use super::exchange::Answer;
 use crate::engine::{Accepted, Connecting};
 
-/// The body of the request: always all of it, arrays also for single values.
+/// The request body. All fields are always present, and single values are also sent as arrays.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Client<'a> {
@@ -28,12 +28,12 @@ struct Client<'a> {
 struct Certificate {
     /// SHA-1, because Azure's handlers expect it.
     thumbprint: String,
-    /// PEM.
+    /// The certificate in PEM.
     content: String,
 }
 
 impl Certificate {
-    /// A line of PEM has 64 characters.
+    /// The number of bytes that encode to one PEM line of 64 characters.
     const LINE_BYTES: usize = 48;
 
     fn of(der: &[u8]) -> Self {
@@ -45,7 +45,7 @@ impl Certificate {
     }
 }
 
-/// What a handler may say. Unknown names are ignored, and `null` says nothing.
+/// The response body. Unknown fields are ignored, and `null` is treated as absent.
 #[derive(Default, Deserialize)]
 struct Wishes {
     #[serde(rename = "userId")]
@@ -55,7 +55,7 @@ struct Wishes {
     subprotocol: Option<String>,
 }
 
-/// The body of the request.
+/// Serializes the request body.
 pub(super) fn body(connecting: &Connecting) -> Result<Bytes, serde_json::Error> {
     fn map(pairs: &[(String, Vec<String>)]) -> BTreeMap<&str, &[String]> {
         pairs.iter().map(|(name, values)| (name.as_str(), values.as_slice())).collect()
@@ -70,10 +70,10 @@ pub(super) fn body(connecting: &Connecting) -> Result<Bytes, serde_json::Error> 
     serde_json::to_vec(&client).map(Bytes::from)
 }
 
-/// What a user's name may take, in bytes: as much as a token can name.
+/// The maximum size of a user id, in bytes. It matches the most that a token can carry.
 const USER_ID_BYTES_MAX: usize = 64 << 10;
 
-/// As what the session begins after an answer of success.
+/// Returns the session's initial settings, given the handler's 2xx response.
 pub(super) fn accepted(connecting: Connecting, answer: &Answer) -> Result<Accepted, BadAnswer> {
     let wishes = wishes(&answer::without_mark(answer.body.clone()))?;
     let state: Option<HandlerState> = answer::state(&answer.headers)?;
@@ -81,7 +81,7 @@ pub(super) fn accepted(connecting: Connecting, answer: &Answer) -> Result<Accept
         None => connecting.user_id,
         Some(user_id) if user_id.is_empty() => None,
         Some(user_id) => {
-            // Each later event names the user in a header.
+            // The user id must fit in a header, because every later event sends it in one.
             if user_id.contains(char::is_control) || user_id.len() > USER_ID_BYTES_MAX {
                 return Err(BadAnswer::UserId);
             }
@@ -107,7 +107,7 @@ fn wishes(body: &[u8]) -> Result<Wishes, BadAnswer> {
     let body = body.trim_ascii();
     match body.first() {
         None => Ok(Wishes::default()),
-        // An array would be taken for the values in their order.
+        // Serde would accept an array as the struct's fields in order.
         Some(b'[') => Err(BadAnswer::Connect),
         Some(_) => {
             let wishes: Option<Wishes> = serde_json::from_slice(body).map_err(|_| BadAnswer::Connect)?;
@@ -116,7 +116,7 @@ fn wishes(body: &[u8]) -> Result<Wishes, BadAnswer> {
     }
 }
 
-/// What may stand in `Sec-WebSocket-Protocol`.
+/// Returns true if `text` has only HTTP token characters, as `Sec-WebSocket-Protocol` requires.
 fn is_token(text: &str) -> bool {
     text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&byte))
 }

@@ -1,6 +1,7 @@
-//! The cookies that handlers give to sessions, so that a balancer in front of them finds the same one again.
+//! Per-session cookies set by handlers, so that a load balancer can route a session's events to the same
+//! handler instance.
 //!
-//! They are kept in memory alone: after a restart of the gateway the balancer chooses anew.
+//! Cookies are kept only in memory. After a restart of the gateway, the load balancer chooses again.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -13,30 +14,31 @@ use oncewire_protocol::wire::{ConnectionId, HubName};
 use parking_lot::Mutex;
 use url::Url;
 
-/// How many sessions may have cookies; one more, and the one that has not used its own for longest loses them.
+/// The maximum number of sessions with cookies. Above it, the least recently used jar is evicted.
 const JARS_MAX: usize = 50_000;
-/// A `Set-Cookie` line that is longer is ignored, as by browsers. In bytes.
+/// The maximum size of a `Set-Cookie` header, in bytes. Longer ones are ignored, as in browsers.
 const COOKIE_BYTES_MAX: usize = 4096;
-/// The cookies of one session, with their attributes and what keeps them, in bytes; above it all of them are lost.
+/// The maximum size of one session's cookies, including attributes and overhead, in bytes. Above it, all of
+/// that session's cookies are dropped.
 const JAR_BYTES_MAX: usize = 8 * 1024;
-/// What a cookie takes beside its text, in bytes, about: its attributes are kept apart, some of them twice.
+/// The approximate overhead of a cookie, in bytes. Its attributes are stored separately, some of them twice.
 const COOKIE_ENTRY_BYTES: usize = 512;
-/// The cookies of all sessions, in bytes; above it those lose theirs that have not used them for longest.
+/// The maximum total size of all cookies, in bytes. Above it, the least recently used jars are evicted.
 const JARS_BYTES_MAX: usize = 32 * 1024 * 1024;
 
-/// Whose cookies.
+/// The session that a cookie jar belongs to.
 pub(super) type Owner = (HubName, ConnectionId);
 
 /// The cookies of all sessions.
 pub(super) struct Jars {
-    /// Most applications set no cookie: then there is nothing to look up.
+    /// Set once any handler sets a cookie. Most applications never do, and then lookups skip the lock.
     is_used: AtomicBool,
     kept: Mutex<Kept>,
 }
 
 struct Kept {
     by_owner: LruCache<Owner, Jar>,
-    /// Of all jars together.
+    /// The total size of all jars.
     bytes: usize,
 }
 
@@ -48,14 +50,14 @@ struct Jar {
 
 impl Default for Jars {
     fn default() -> Self {
-        // With a capacity it would reserve room for all of them at once.
+        // A cache with a fixed capacity would allocate all of it up front.
         let kept = Kept { by_owner: LruCache::unbounded(), bytes: 0 };
         Self { is_used: AtomicBool::default(), kept: Mutex::new(kept) }
     }
 }
 
 impl Jars {
-    /// What to send to this URL as `Cookie`.
+    /// Returns the `Cookie` header for a session's request to `uri`, if any.
     pub(super) fn header(&self, owner: &Owner, uri: &Uri) -> Option<HeaderValue> {
         if !self.is_used.load(Ordering::Relaxed) {
             return None;
@@ -71,7 +73,7 @@ impl Jars {
         if text.is_empty() { None } else { HeaderValue::from_maybe_shared(Bytes::from(text)).ok() }
     }
 
-    /// Keeps what an answer from this URL sets.
+    /// Stores the cookies that a response from `uri` sets.
     pub(super) fn keep(&self, owner: &Owner, uri: &Uri, headers: &HeaderMap) {
         if !headers.contains_key(SET_COOKIE) {
             return;
@@ -82,7 +84,7 @@ impl Jars {
         let jar = kept.by_owner.get_or_insert_mut_ref(owner, Jar::default);
         for line in headers.get_all(SET_COOKIE).iter().filter(|line| line.len() <= COOKIE_BYTES_MAX) {
             if let Ok(line) = std::str::from_utf8(line.as_bytes()) {
-                // A cookie that is not for this URL, or can't be understood, is ignored.
+                // Cookies that are malformed or not valid for this URL are ignored.
                 let _ = jar.cookies.parse(line, &url);
             }
         }
@@ -100,7 +102,7 @@ impl Jars {
         }
     }
 
-    /// The session is over.
+    /// Drops the cookies of a session that has ended.
     pub(super) fn forget(&self, owner: &Owner) {
         if self.is_used.load(Ordering::Relaxed) {
             let mut kept = self.kept.lock();

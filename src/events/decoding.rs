@@ -1,4 +1,4 @@
-//! The content encoding of an answer. None is asked for, and some handlers compress all that they say nevertheless.
+//! Decompresses handler responses. The gateway does not ask for compression, but some handlers always use it.
 
 use std::io::Read as _;
 
@@ -10,22 +10,23 @@ use flate2::read::MultiGzDecoder;
 use super::exchange::{Answer, ExchangeError};
 use super::memory::{ANSWER_BYTES_MAX, AnswerRoom};
 
-/// After so many bytes of what is unzipped its room is looked at.
+/// The number of bytes decompressed between checks of the size limit and the memory budget.
 const PIECE_BYTES: u64 = 64 * 1024;
 
-/// The answer with its body as it was before it was encoded: what is still encoded is never taken for a message.
+/// Returns the response with its body decompressed. Fails on an unknown encoding, so that encoded bytes are
+/// never delivered as a message.
 pub(super) async fn decoded(answer: Answer) -> Result<Answer, ExchangeError> {
     if answer.body.is_empty() || !is_encoded(&answer.headers)? {
         return Ok(answer);
     }
     let Answer { status, headers, body, mut room } = answer;
-    // Up to 16 MiB of it: not beside the sockets.
+    // The output can reach 16 MiB, so keep this work off the threads that serve sockets.
     let unzipping = tokio::task::spawn_blocking(move || unzip(&body, &mut room).map(|body| (body, room)));
     let (body, room) = unzipping.await.unwrap_or(Err(ExchangeError::BadEncoding))?;
     Ok(Answer { status, headers, body, room })
 }
 
-/// Whether it is encoded, and by gzip alone.
+/// Returns true if the body is gzipped, and false if it is not encoded. Fails for any other encoding.
 fn is_encoded(headers: &HeaderMap) -> Result<bool, ExchangeError> {
     let lines = headers.get_all(CONTENT_ENCODING).iter().map(HeaderValue::as_bytes);
     let names = lines.flat_map(|line| line.split(|byte| *byte == b',')).map(<[u8]>::trim_ascii);
@@ -39,7 +40,7 @@ fn is_encoded(headers: &HeaderMap) -> Result<bool, ExchangeError> {
     }
 }
 
-/// A small body can stand for a huge one, so no more is unpacked than may be.
+/// Decompresses in pieces and stops at the size limit, because a small body can expand to a huge one.
 fn unzip(body: &[u8], room: &mut AnswerRoom) -> Result<Bytes, ExchangeError> {
     let mut unzipped = Vec::new();
     let mut reader = MultiGzDecoder::new(body);
@@ -53,7 +54,7 @@ fn unzip(body: &[u8], room: &mut AnswerRoom) -> Result<Bytes, ExchangeError> {
         if unzipped.len() == before {
             return Ok(unzipped.into());
         }
-        // What it was unzipped from is there as well.
+        // The compressed body is still in memory too.
         room.grow_to(body.len() + unzipped.len())?;
     }
 }

@@ -1,6 +1,5 @@
-//! One request to an event handler, and its answer.
-//!
-//! Knows: how large an answer may be. Does not know: connections, events, attempts, timeouts of whole events.
+//! A single HTTP request to an event handler, with a size limit on the response. Retries and timeouts are up
+//! to the caller.
 
 use axum::http::{HeaderMap, Request, StatusCode};
 use bytes::{Bytes, BytesMut};
@@ -11,42 +10,42 @@ use super::memory::{ANSWER_BYTES_MAX, AnswerRoom, NoRoom};
 use super::request::BadHeader;
 use crate::http::{HttpClient, NetworkError};
 
-/// The largest body that is read although nobody wants it, so that the connection can be used again.
+/// The most bytes of a non-2xx body that are read and discarded, so that the connection can be reused.
 const UNWANTED_BYTES_MAX: usize = 16 * 1024;
 
-/// Why there is no answer. No text holds anything of the exchange.
+/// The reason that a request produced no usable response. Messages never quote the request or the response.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ExchangeError {
-    /// The other side can't be reached, or was lost on the way; another attempt may succeed.
+    /// The handler can't be reached, or the connection was lost. A retry may succeed.
     #[error(transparent)]
     Network(#[from] NetworkError),
-    /// No request can be made of it.
+    /// The request can't be built, because a header value is invalid.
     #[error(transparent)]
     Unsendable(#[from] BadHeader),
-    /// Answers to other events take all the room that there is.
+    /// The memory budget for responses is exhausted.
     #[error(transparent)]
     NoRoom(#[from] NoRoom),
-    /// The answer is larger than it may be.
+    /// The response body exceeds the size limit.
     #[error("the answer is larger than {ANSWER_BYTES_MAX} bytes")]
     TooLarge,
-    /// It is encoded in a way that this gateway does not read.
+    /// The response has an unsupported content encoding.
     #[error("the answer's content encoding is not gzip, or not gzip alone")]
     UnknownEncoding,
-    /// It can't be decoded.
+    /// The response body can't be decompressed.
     #[error("the answer is not what its content encoding says")]
     BadEncoding,
 }
 
-/// What a handler answered. The body is there if the status tells of success.
+/// A handler's response. The body is empty unless the status is 2xx.
 pub(super) struct Answer {
     pub status: StatusCode,
     pub headers: HeaderMap,
     pub body: Bytes,
-    /// What the body takes.
+    /// The memory reserved for the body.
     pub room: AnswerRoom,
 }
 
-/// Sends a request once and reads the answer into its room. Redirects are not followed.
+/// Sends a request once and reads the response, charging its body to `room`. Redirects are not followed.
 pub(super) async fn send(
     client: &HttpClient,
     request: Request<Full<Bytes>>,
@@ -57,7 +56,7 @@ pub(super) async fn send(
     let body = if parts.status.is_success() {
         read(body, &mut room).await?
     } else {
-        // Whatever comes of it, the status has been read.
+        // Ignore errors here, because only the status matters.
         let _ = Limited::new(body, UNWANTED_BYTES_MAX).collect().await;
         Bytes::new()
     };

@@ -1,4 +1,4 @@
-//! One event handler: what may be under way to it, and how an event is brought to it.
+//! Delivers events to one event handler, with concurrency limits, retries and a timeout.
 
 use std::fmt;
 use std::sync::Arc;
@@ -26,23 +26,23 @@ use crate::http::{Clients, HttpClient};
 use crate::telemetry::{Episode, EventFailure};
 use crate::traces::Parent;
 
-/// What takes the place of the event's name when a handler is asked for leave to send.
+/// The event name in the URL of the validation request, which asks a handler for permission to send events.
 const VALIDATE: &str = "validate";
-/// Sessions of whose beginning a handler is being told at once, and the same for their ends: neither holds up the events
-/// that clients wait for.
+/// The maximum number of `connected` notifications in flight per handler, and likewise of `disconnected`
+/// ones. They have their own limits so that they don't delay events that clients wait for.
 const TELLING_MAX: usize = 128;
-/// Sessions whose beginning waits to be told; the handler is not told of further ones.
+/// The maximum number of pending `connected` notifications. Further ones are dropped.
 const CONNECTED_WAITING_MAX: usize = 10_000;
 
-/// What an event has until it is dropped.
+/// The concurrency permit and memory reservation of an event. Both are released on drop.
 pub(super) type Place = (OwnedSemaphorePermit, EventRoom);
 
-/// See the module.
+/// The client for one configured event handler of a hub.
 pub(super) struct Handler {
     settings: EventHandler,
     hub: HubName,
     url: EventUrl,
-    /// The URL of all events, if they have the same.
+    /// The URL for all events, if it does not depend on the event name.
     fixed: Option<Uri>,
     client: HttpClient,
     sender: Arc<Sender>,
@@ -50,7 +50,7 @@ pub(super) struct Handler {
     gate: Option<Gate>,
     delays: Vec<Duration>,
     timeout: Duration,
-    /// Events that clients wait for.
+    /// Limits the in-flight events that clients wait for: `connect` and user events.
     waited_for: Arc<Semaphore>,
     connected_places: Arc<Semaphore>,
     connected: Semaphore,
@@ -58,16 +58,16 @@ pub(super) struct Handler {
     failures: Episode,
 }
 
-/// Why an event did not get an answer.
+/// The reason that an event got no response.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Failure {
-    /// The handler has not given leave to send.
+    /// The handler has not given permission to send events (abuse protection).
     #[error("the event handler does not allow requests of this gateway")]
     NotAllowed,
-    /// No URL can be made for it.
+    /// No valid URL can be built for the event.
     #[error("the event's URL is too long")]
     BadUrl,
-    /// It took too long, with all attempts.
+    /// The timeout, which covers all attempts, expired.
     #[error("no answer in {} s", .0.as_secs())]
     TimedOut(Duration),
     /// The last attempt failed.
@@ -76,7 +76,7 @@ pub(super) enum Failure {
 }
 
 impl Failure {
-    /// As it is counted.
+    /// Returns the metric label for this failure.
     pub(super) fn cause(&self) -> EventFailure {
         match self {
             Self::NotAllowed => EventFailure::NotAllowed,
@@ -90,7 +90,7 @@ impl Failure {
         }
     }
 
-    /// Whether no later attempt can bring anything else.
+    /// Returns true if a retry can't succeed.
     fn is_final(&self) -> bool {
         match self {
             Self::BadUrl
@@ -108,7 +108,8 @@ impl Failure {
 }
 
 impl Handler {
-    /// A handler that nothing has been sent to. `key` is its section of the configuration.
+    /// Creates a handler client without contacting the handler. `key` names its configuration section in
+    /// errors.
     pub(super) fn new(
         settings: &EventHandler,
         hub: &HubName,
@@ -151,27 +152,29 @@ impl Handler {
         })
     }
 
-    /// Whether it is the one that these settings ask for.
+    /// Returns true if the handler was created with these settings.
     pub(super) fn has_settings(&self, settings: &EventHandler) -> bool {
         self.settings == *settings
     }
 
-    /// Whether it takes user events of this name.
+    /// Returns true if the handler accepts user events with this name.
     pub(super) fn takes_user_event(&self, name: &str) -> bool {
         self.settings.user_event_pattern.as_ref().is_some_and(|pattern| pattern.takes(name))
     }
 
-    /// Whether it takes this event of sessions.
+    /// Returns true if the handler accepts this system event.
     pub(super) fn takes_system_event(&self, event: SystemEvent) -> bool {
         self.settings.system_events.contains(&event)
     }
 
-    /// A place for an event of so many bytes that a client waits for, if there is one.
+    /// Reserves capacity for an event of size `bytes` that a client waits for. Reports a failure and returns
+    /// `None` if there is no capacity.
     pub(super) fn place(&self, event: &str, bytes: usize) -> Option<Place> {
         self.place_among(&self.waited_for, event, bytes, "requests_max events are under way")
     }
 
-    /// A place in the line of those that tell of a session's beginning, if there is one.
+    /// Reserves capacity for a `connected` notification. Reports a failure and returns `None` if there is
+    /// none.
     pub(super) fn place_to_tell_connected(&self, bytes: usize) -> Option<Place> {
         let event = SystemEvent::Connected.name();
         self.place_among(&self.connected_places, event, bytes, "too many sessions begin")
@@ -194,14 +197,14 @@ impl Handler {
         Some((place, room))
     }
 
-    /// Brings an event to the handler, in as many attempts as the settings allow.
+    /// Sends an event to the handler, with the configured retries.
     pub(super) async fn ask(&self, event: &Event<'_>, jars: &Jars) -> Result<Answer, Failure> {
         self.exchange(event, jars, &self.delays).await
     }
 
-    /// Tells that a session has begun; it may have to wait for others of these.
+    /// Sends a `connected` notification, after waiting for a concurrency permit.
     pub(super) async fn tell_connected(&self, event: &Event<'_>, jars: &Jars) {
-        // It is never closed.
+        // The semaphore is never closed.
         let _turn = self.connected.acquire().await;
         match self.ask(event, jars).await {
             Ok(answer) if answer.status.is_success() => {}
@@ -210,8 +213,8 @@ impl Handler {
         }
     }
 
-    /// Makes one attempt to tell that a session is over; it may have to wait for others of these. Tells whether no other
-    /// is necessary.
+    /// Makes one attempt to send a `disconnected` notification, after waiting for a concurrency permit.
+    /// Returns false if it must be retried.
     pub(super) async fn tell_disconnected(&self, event: &Event<'_>, jars: &Jars) -> bool {
         let _turn = self.disconnected.acquire().await;
         match self.exchange(event, jars, &[]).await {
@@ -227,7 +230,7 @@ impl Handler {
         }
     }
 
-    /// Logs that an event of this name failed; those that follow closely are not worth a warning each.
+    /// Counts and logs a failed event. Warnings are throttled, and the rest are logged at debug level.
     pub(super) fn report(&self, event: &str, cause: EventFailure, failure: &dyn fmt::Display) {
         self.sender.counters.events_failed.count(cause);
         let (hub, handler) = (&self.hub, &self.settings.url_template);
@@ -238,8 +241,8 @@ impl Handler {
         }
     }
 
-    /// Within the time for one event: waits for leave to send, sends it, and again after each of the delays as long as that
-    /// may help.
+    /// Waits for the handler's permission, sends the event, and retries after each of `delays` while the
+    /// failure is retryable. One timeout covers all of this.
     async fn exchange(&self, event: &Event<'_>, jars: &Jars, delays: &[Duration]) -> Result<Answer, Failure> {
         let uri = match &self.fixed {
             Some(uri) => uri.clone(),
@@ -314,14 +317,14 @@ impl Handler {
     }
 }
 
-/// The token has been checked for what a header can't hold.
+/// Builds the `Authorization` header. The token has already been checked for invalid header characters.
 fn authorization(bearer_token: &Secret) -> Option<HeaderValue> {
     let mut value = HeaderValue::try_from(format!("Bearer {}", bearer_token.expose())).ok()?;
     value.set_sensitive(true);
     Some(value)
 }
 
-/// Asks for leave to send, and logs why there is none.
+/// Creates the abuse protection check, which sends the validation request and logs refusals.
 fn gate(question: Question, sender: Arc<Sender>, hub: HubName, handler: String) -> Gate {
     let of = format!("hub {hub}, handler {handler}");
     let refusals = Episode::new("an event handler gives no leave to send it events", of);

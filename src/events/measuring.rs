@@ -8,9 +8,9 @@ use super::request::{Event, Kind};
 use crate::telemetry::{EventFailure, Measures, Reason as _};
 use crate::traces::{self, Parent, Span, SpanKind};
 
-/// A call that is under way.
+/// The measurement of a handler call in flight.
 pub(super) struct Measuring {
-    /// Clients choose the names of user events, so these share one label.
+    /// The metric label. All user events share one, because clients choose their names.
     event: &'static str,
     begun: Instant,
     span: Option<Box<Span>>,
@@ -33,7 +33,7 @@ impl Measuring {
         Self { event: label, begun: Instant::now(), span }
     }
 
-    /// None unless the call is sampled.
+    /// Returns the call's span as a parent, or `None` if the call is not sampled.
     pub(super) fn as_parent(&self) -> Option<Parent> {
         self.span.as_deref().map(Span::as_parent)
     }

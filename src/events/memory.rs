@@ -1,50 +1,48 @@
-//! How much memory events and the answers to them may take while they are under way, in all hubs together.
-//!
-//! Knows: how many bytes are taken. Does not know: what is in them, or what becomes of an event for which there is no room.
+//! Process-wide memory budgets for in-flight events and for their responses.
 
 use std::sync::Arc;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// The largest body of an answer that is used; a larger one is a failure.
+/// The maximum size of a response body, in bytes. A larger one fails the event.
 pub(super) const ANSWER_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// The part of `message_memory_bytes_max` that events under way may take, as a divisor.
+/// The budget for events is `message_memory_bytes_max` divided by this.
 const EVENTS_SHARE: u64 = 8;
-/// The least that they may take, in bytes.
+/// The minimum budget for events, in bytes.
 const EVENTS_BYTES_MIN: u64 = 4 * 1024 * 1024;
-/// The part of `message_memory_bytes_max` that answers may take, as a divisor.
+/// The budget for responses is `message_memory_bytes_max` divided by this.
 const ANSWERS_SHARE: u64 = 4;
-/// The least that they may take, in bytes: room for the largest, also while it is decoded.
+/// The minimum budget for responses, in bytes. It fits the largest response, even during decompression.
 const ANSWERS_BYTES_MIN: u64 = 4 * ANSWER_BYTES_MAX as u64;
-/// An answer of up to so many bytes takes no room: there are no more of these than events under way.
+/// Responses of up to this many bytes are not charged. Their number is limited by the events in flight.
 const SMALL_ANSWER_BYTES: usize = 16 * 1024;
 
-/// What an event takes while it is under way beside what is in it, in bytes, about: its task, its request, its place on a
-/// connection.
+/// The approximate overhead of an event in flight, in bytes: its task, request and share of a connection.
 const EVENT_BYTES: usize = 4 * 1024;
-/// How often what is in an event is held: as the session has it, in the request, and on its way to the connection.
+/// The number of copies of an event's contents: in the session, in the request, and on the way to the
+/// connection.
 const COPIES: usize = 3;
 
-/// Bytes that one permit stands for: a semaphore counts 32 bits of them.
+/// The bytes per semaphore permit. Permit counts are 32 bits, too few to count single bytes.
 const UNIT_BYTES: usize = 1024;
 
-/// See the module.
+/// The memory budgets for events and responses.
 pub(super) struct EventMemory {
     events: Arc<Semaphore>,
     events_units: u32,
     answers: Arc<Semaphore>,
 }
 
-/// There is no room for an answer.
+/// The memory budget for responses is exhausted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("answers of event handlers take up all the memory that they may; this one is dropped")]
 pub(super) struct NoRoom;
 
-/// Room that an event takes until this is dropped.
+/// The memory reservation of an event. It is released on drop.
 pub(super) struct EventRoom(#[expect(dead_code, reason = "held")] OwnedSemaphorePermit);
 
 impl EventMemory {
-    /// Of a gateway with this `message_memory_bytes_max`.
+    /// Derives both budgets from `message_memory_bytes_max`.
     pub(super) fn new(message_memory_bytes_max: u64) -> Self {
         let units = |bytes: u64| u32::try_from(bytes / UNIT_BYTES as u64).unwrap_or(u32::MAX);
         let events_units = units((message_memory_bytes_max / EVENTS_SHARE).max(EVENTS_BYTES_MIN));
@@ -53,34 +51,35 @@ impl EventMemory {
         Self { events: semaphore(events_units), events_units, answers: semaphore(answers_units) }
     }
 
-    /// Room for an event of so many bytes, if there is some. One that is larger than all of it waits for nobody else.
+    /// Reserves memory for an event of size `bytes`, or returns `None` if too little is free. An event that
+    /// exceeds the whole budget reserves all of it, so it is admitted only when no other is in flight.
     pub(super) fn room(&self, bytes: usize) -> Option<EventRoom> {
         let units = units_of(EVENT_BYTES.saturating_add(bytes.saturating_mul(COPIES))).min(self.events_units);
         Arc::clone(&self.events).try_acquire_many_owned(units).ok().map(EventRoom)
     }
 
-    /// Room for an answer that is about to come.
+    /// Returns an empty reservation for a response.
     pub(super) fn answer(&self) -> AnswerRoom {
         AnswerRoom { memory: Arc::clone(&self.answers), taken: None }
     }
 }
 
-/// Room that an answer takes until this is dropped.
+/// The memory reservation of a response. It is released on drop.
 pub(super) struct AnswerRoom {
     memory: Arc<Semaphore>,
     taken: Option<OwnedSemaphorePermit>,
 }
 
 impl AnswerRoom {
-    /// Says that the answer has come to so many bytes.
+    /// Grows the reservation to cover a response of size `bytes`.
     ///
     /// # Errors
-    /// When there is no room for it now.
+    /// Fails if too little of the budget is free.
     pub(super) fn grow_to(&mut self, bytes: usize) -> Result<(), NoRoom> {
         if bytes <= SMALL_ANSWER_BYTES {
             return Ok(());
         }
-        // What grows piece by piece has twice the room that it needs.
+        // A buffer that grows incrementally can have twice the capacity that it needs.
         let units = units_of(bytes.saturating_mul(2));
         let taken = self.taken.as_ref().map_or(0, OwnedSemaphorePermit::num_permits);
         let more = units.saturating_sub(u32::try_from(taken).unwrap_or(u32::MAX));
@@ -97,7 +96,7 @@ fn units_of(bytes: usize) -> u32 {
     u32::try_from(bytes.div_ceil(UNIT_BYTES)).unwrap_or(u32::MAX)
 }
 
-/// Room for one answer, of memory that nobody else uses.
+/// Returns a reservation for one response from a fresh budget.
 #[cfg(test)]
 pub(super) fn room() -> AnswerRoom {
     EventMemory::new(1 << 30).answer()

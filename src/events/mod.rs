@@ -1,28 +1,13 @@
-//! The application's event handlers: HTTP endpoints that are asked and told about sessions (CloudEvents webhooks).
+//! Calls the application's event handlers: HTTP endpoints that receive session events as CloudEvents
+//! webhooks.
 //!
-//! Knows: which handler takes which event, what stands in requests and answers, how often and how long something is tried,
-//! whether a handler wants events at all.
+//! This module routes events to handlers, builds requests, parses responses, and implements retries, timeouts
+//! and abuse protection. It has no access to shards, sockets or records: each event carries all its data, and
+//! the result is returned to the caller. The protocol crate ensures that a result takes effect only once. A
+//! handler may receive an event more than once, always with the same `ce-id`.
 //!
-//! Does not know: shards, sockets, records. What an event is about comes in with it, and what the handler makes of it goes
-//! back; that it takes effect once is the core's business. A handler may get an event more than once, each time under the
-//! same `ce-id`.
-//!
-//! | file | holds |
-//! |---|---|
-//! | `routes.rs` | which handler takes which event, at one moment |
-//! | `handler.rs` | one handler: what may be under way to it, and how an event is brought to it |
-//! | `validation.rs` | asking it whether it wants events |
-//! | `attempts.rs` | trying again |
-//! | `request.rs` | the headers of an event |
-//! | `answer.rs` | the answer to a user event, and what is noted about a session |
-//! | `connect.rs` | both for `connect` |
-//! | `cookies.rs` | the cookies that handlers give to sessions |
-//! | `exchange.rs` | one request and its answer |
-//! | `measuring.rs` | the metrics and the span of a call |
-//! | `memory.rs` | how much memory all that is under way may take |
-//! | `decoding.rs` | the content encoding of an answer |
-//!
-//! No log line and no error of this room holds the query of a handler's URL, a token, a payload, a cookie or a state.
+//! Logs and errors from this module never contain the query of a handler's URL, a token, a payload, a cookie
+//! or a connection state.
 
 mod answer;
 mod attempts;
@@ -66,30 +51,30 @@ use memory::EventMemory;
 use request::{Event, Kind, Sender};
 use routes::Routes;
 
-/// Why the handlers that the configuration asks for can't be used. No text holds a secret.
+/// An error in setting up the configured event handlers. Messages never contain secrets.
 #[derive(Debug, thiserror::Error)]
 pub enum EventsError {
-    /// The gateway's own host can't be told to handlers.
+    /// The gateway's public host is not a valid header value, so it can't be sent to handlers.
     #[error("public_urls: the host can't stand in a header")]
     BadOrigin,
-    /// A section names no hub.
+    /// A configuration section has an invalid hub name.
     #[error("hubs.{hub:?} names no hub")]
     BadHub {
-        /// The hub.
+        /// The invalid name.
         hub: String,
     },
-    /// No URL can be made of a template.
+    /// A URL template does not produce a valid URL.
     #[error("{key}.url_template: no URL can be made of it")]
     BadUrl {
-        /// The handler's section.
+        /// The handler's configuration section.
         key: String,
     },
-    /// A handler can't be spoken to.
+    /// The HTTP client for a handler can't be created.
     #[error("{key}: {source}")]
     Client {
-        /// The handler's section.
+        /// The handler's configuration section.
         key: String,
-        /// Why not.
+        /// The underlying error.
         source: ClientError,
     },
 }
@@ -106,11 +91,11 @@ struct Shared {
     changes: watch::Sender<u64>,
     jars: Jars,
     counters: Arc<Counters>,
-    /// Of events that no handler takes, by their hub.
+    /// Per-hub log throttles for events that match no handler.
     untaken: Episodes<HubName>,
 }
 
-/// Why no handler takes a user event.
+/// The reason that a user event matches no handler.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Untaken {
     NoHandlers,
@@ -127,10 +112,10 @@ impl fmt::Display for Untaken {
 }
 
 impl Events {
-    /// The handlers that the configuration asks for. None of them is spoken to before it has an event to take.
+    /// Sets up the configured handlers. None is contacted before its first event.
     ///
     /// # Errors
-    /// When one of them can't be used.
+    /// Fails if a handler's settings can't be used.
     pub fn new(
         config: &Config,
         access_keys: AccessKeys,
@@ -151,20 +136,23 @@ impl Events {
         })))
     }
 
-    /// From now on the handlers of this configuration are used; everything else in it is passed over. An event that is
-    /// under way stays with its handler; the end of a session that could not be told yet is told to the new one, if there
-    /// is one. Tells whether anything is different.
+    /// Replaces the handlers with those in `config`, ignoring its other settings. Returns true if they
+    /// changed.
+    ///
+    /// Events in flight stay with their old handler. Pending `disconnected` notifications go to the new
+    /// handler, if there is one.
     ///
     /// # Errors
-    /// When one of them can't be used: then those before stay.
+    /// Fails if a handler's settings can't be used. The old handlers then stay in place.
     pub fn replace(&self, config: &Config) -> Result<bool, EventsError> {
         self.replace_and(config, || ())
     }
 
-    /// The same, and calls `also` while nobody can look at the handlers, so that both changes are seen together.
+    /// Like `replace`, and calls `also` while the handlers are locked, so that both changes become visible
+    /// together.
     ///
     /// # Errors
-    /// As above. Then `also` is not called.
+    /// Fails like `replace`, without calling `also`.
     pub fn replace_and(&self, config: &Config, also: impl FnOnce()) -> Result<bool, EventsError> {
         let _one_at_a_time = self.0.replacing.lock();
         let before = self.0.routes();
@@ -298,7 +286,7 @@ impl Shared {
         Err(failed.unwrap_or(ConnectRefused::Failed))
     }
 
-    /// That nobody takes an event is a fault of the configuration or of the client, and told as such.
+    /// Counts and logs a user event that matches no handler, which is a configuration or client error.
     fn report_untaken(&self, hub: &HubName, event: &str) {
         self.counters.events_failed.count(EventFailure::NoHandler);
         let reason = if self.routes().has_handlers(hub) { Untaken::NoPattern } else { Untaken::NoHandlers };
@@ -331,7 +319,8 @@ impl Shared {
         answer::handled(answer).map_err(|bad| failed(EventFailure::BadAnswer, &bad))
     }
 
-    /// To the handler of the moment; without one there is nothing left to tell.
+    /// Sends a `disconnected` notification to the current handler, if any. Returns false if it must be
+    /// retried.
     async fn tell_disconnected(&self, hub: &HubName, disconnected: &Disconnected) -> bool {
         let Some(handler) = self.system_event(hub, SystemEvent::Disconnected) else { return true };
         let Disconnected { subject, time, reason, .. } = disconnected;
@@ -343,7 +332,8 @@ impl Shared {
     }
 }
 
-/// A status of `connect` that tells of a fault rather than of a decision: the handler failed, or there is none at its URL.
+/// Returns the status of a `connect` response if it indicates a fault rather than a deliberate refusal: the
+/// handler failed, or there is none at its URL.
 fn report_status(status: StatusCode) -> Option<StatusCode> {
     let is_decision = status.is_client_error()
         && ![StatusCode::NOT_FOUND, StatusCode::METHOD_NOT_ALLOWED, StatusCode::REQUEST_TIMEOUT]

@@ -1,7 +1,7 @@
-//! What stands in the request for an event.
+//! Builds the HTTP headers of an event request.
 //!
-//! The headers are those of the public reference "CloudEvents extension for Azure Web PubSub": CloudEvents 1.0 in binary
-//! content mode.
+//! The headers follow the public reference "CloudEvents extension for Azure Web PubSub": CloudEvents 1.0 in
+//! binary content mode.
 
 use std::sync::Arc;
 
@@ -19,14 +19,14 @@ use crate::auth::AccessKeys;
 use crate::config::SystemEvent;
 use crate::telemetry::Counters;
 
-/// Names the gateway to whom it asks for leave to send, and then in each request.
+/// Identifies the gateway, in the validation request and in every event.
 pub(super) const REQUEST_ORIGIN: HeaderName = HeaderName::from_static("webhook-request-origin");
-/// The version of the events; official middleware ignores requests without it.
+/// The version of the event format. The official middleware ignores requests without it.
 pub(super) const AWPS_VERSION: HeaderName = HeaderName::from_static("ce-awpsversion");
 pub(super) const VERSION: HeaderValue = HeaderValue::from_static("1.0");
-/// What handlers have noted about a session, both ways.
+/// The connection state that handlers set for a session. Used in both requests and responses.
 pub(super) const CONNECTION_STATE: HeaderName = HeaderName::from_static("ce-connectionstate");
-/// Headers that carry metadata begin so; the rest of the name is the key.
+/// The prefix of headers that carry metadata. The rest of the name is the key.
 pub(super) const METADATA_PREFIX: &str = "x-webpubsub-metadata-";
 
 const SPEC_VERSION: HeaderName = HeaderName::from_static("ce-specversion");
@@ -42,23 +42,23 @@ const SUBPROTOCOL: HeaderName = HeaderName::from_static("ce-subprotocol");
 const SIGNATURE: HeaderName = HeaderName::from_static("ce-signature");
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-ms-client-request-id");
 
-/// Room for what most events have.
+/// The initial capacity of the header map, which is enough for most events.
 const HEADERS_USUAL: usize = 24;
 
-/// Types of bodies.
+/// Content types of request bodies.
 pub(super) const JSON: &str = "application/json";
 pub(super) const TEXT: &str = "text/plain; charset=utf-8";
 pub(super) const BINARY: &str = "application/octet-stream";
 pub(super) const PROTOBUF: &str = "application/x-protobuf";
 
-/// What happened.
+/// The kind and name of an event.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) enum Kind<'a> {
     System(SystemEvent),
     User(&'a EventName),
 }
 
-/// An event, as the request for it needs it.
+/// The data needed to build the request for an event.
 #[derive(Debug, Clone)]
 pub(super) struct Event<'a> {
     pub kind: Kind<'a>,
@@ -74,18 +74,18 @@ pub(super) struct Event<'a> {
     pub body: Bytes,
 }
 
-/// Who sends.
+/// The gateway's identity and resources, shared by all handlers.
 pub(super) struct Sender {
-    /// The host under which clients know the gateway.
+    /// The gateway's public host.
     pub origin: HeaderValue,
     pub access_keys: AccessKeys,
-    /// Where failures are counted.
+    /// The metric counters.
     pub counters: Arc<Counters>,
-    /// What all that is sent and comes back takes.
+    /// The memory budgets for events and responses.
     pub memory: EventMemory,
 }
 
-/// A header can't hold what it should: no attempt would change that. Names the header.
+/// The named header has an invalid value. A retry can't succeed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the header {0} can't hold its value")]
 pub(super) struct BadHeader(&'static str);
@@ -101,7 +101,7 @@ impl SystemEvent {
 }
 
 impl<'a> Kind<'a> {
-    /// The event's name without what tells its kind.
+    /// Returns the event's name without the `azure.webpubsub.sys.` or `azure.webpubsub.user.` prefix.
     pub(super) fn name(self) -> &'a str {
         match self {
             Self::System(event) => event.name(),
@@ -111,7 +111,7 @@ impl<'a> Kind<'a> {
 }
 
 impl<'a> Event<'a> {
-    /// An event of a session.
+    /// Creates an event for an existing session.
     pub(super) fn of_session(
         kind: Kind<'a>,
         hub: &'a HubName,
@@ -136,7 +136,7 @@ impl<'a> Event<'a> {
         }
     }
 
-    /// The headers of a request for it; the same for each attempt.
+    /// Returns the request headers, which are the same for every attempt.
     pub(super) fn headers(&self, sender: &Sender) -> Result<HeaderMap, BadHeader> {
         let connection_id = self.connection_id.as_str();
         let kind = match self.kind {
@@ -158,7 +158,7 @@ impl<'a> Event<'a> {
         headers.insert(REQUEST_ID, ascii("x-ms-client-request-id", self.request_id())?);
         headers.insert(CONTENT_TYPE, HeaderValue::from_static(self.content_type));
         if let Some(user_id) = self.user_id.filter(|user_id| !user_id.as_str().is_empty()) {
-            // Handlers take it for UTF-8, as it stands.
+            // Send the raw UTF-8 bytes, which is how handlers read this header.
             let value = HeaderValue::from_bytes(user_id.as_str().as_bytes());
             headers.insert(USER_ID, value.map_err(|_| BadHeader("ce-userId"))?);
         }
@@ -178,7 +178,8 @@ impl<'a> Event<'a> {
         Ok(headers)
     }
 
-    /// Follows from which event it is: so it is the same for each attempt, also one of another boot.
+    /// Derives the request id from the event's identity, so that it is the same for every attempt, even after
+    /// a restart.
     fn request_id(&self) -> String {
         let mut hash = Xxh3::new();
         for part in [self.hub.as_str(), self.connection_id.as_str()] {
@@ -195,7 +196,7 @@ impl<'a> Event<'a> {
     }
 }
 
-/// The type of a body with such a payload.
+/// Returns the content type for a payload kind.
 pub(super) fn content_type(kind: PayloadKind) -> &'static str {
     match kind {
         PayloadKind::Text => TEXT,
@@ -213,7 +214,7 @@ fn ascii(name: &'static str, value: impl Into<String>) -> Result<HeaderValue, Ba
     HeaderValue::try_from(value).map_err(|_| BadHeader(name))
 }
 
-/// UTC in whole seconds, as RFC 3339 spells it.
+/// Formats a time as RFC 3339, in UTC and whole seconds.
 fn timestamp(time: Time) -> Option<String> {
     let utc = OffsetDateTime::from_unix_timestamp(i64::try_from(time.unix_seconds()).ok()?).ok()?;
     let (date, (hour, minute, second)) = (utc.date(), utc.to_hms());
@@ -248,7 +249,7 @@ mod tests {
         }
     }
 
-    /// The headers of a user event of this session.
+    /// Returns the headers of a user event from this session.
     fn headers(subject: &EventSubject, metadata: &[(&str, &str)]) -> Result<HeaderMap, BadHeader> {
         let (hub, name) = (HubName::new("Lobby").unwrap(), EventName::new("Chat.say").unwrap());
         let all = Metadata::new(metadata.iter().copied()).unwrap();

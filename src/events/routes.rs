@@ -1,4 +1,4 @@
-//! Which handler takes which event: the configuration of one moment.
+//! Routes each event to its handler, according to one version of the configuration.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -11,13 +11,13 @@ use super::request::Sender;
 use crate::config::{Config, EventHandler, SystemEvent};
 use crate::http::Clients;
 
-/// The handlers of all hubs, in their order. It never changes: another configuration makes others.
+/// The handlers of each hub, in configuration order. Immutable: a reload builds a new table.
 #[derive(Default)]
 pub(super) struct Routes(HashMap<HubName, Vec<Arc<Handler>>>);
 
 impl Routes {
-    /// What the configuration asks for. A handler whose settings were the same `before` is the same, with what is under way
-    /// to it and what it has been asked.
+    /// Builds the routes for `config`. A handler whose settings are unchanged is reused from `before`, so it
+    /// keeps its in-flight requests and its validation result.
     pub(super) fn build(config: &Config, sender: &Arc<Sender>, before: &Self) -> Result<Self, EventsError> {
         let mut clients = Clients::default();
         let mut hubs = HashMap::new();
@@ -41,7 +41,7 @@ impl Routes {
         Ok(Self(hubs))
     }
 
-    /// Whether these are the same handlers in the same order.
+    /// Returns true if both tables have the same handler instances in the same order.
     pub(super) fn is_same(&self, other: &Self) -> bool {
         self.0.len() == other.0.len()
             && self.0.iter().all(|(hub, handlers)| {
@@ -51,17 +51,17 @@ impl Routes {
             })
     }
 
-    /// The handler for a user event of this name.
+    /// Returns the first handler that accepts the user event `name`.
     pub(super) fn user_event(&self, hub: &HubName, name: &str) -> Option<&Arc<Handler>> {
         self.of(hub).iter().find(|handler| handler.takes_user_event(name))
     }
 
-    /// The handler for this event of sessions.
+    /// Returns the first handler that accepts this system event.
     pub(super) fn system_event(&self, hub: &HubName, event: SystemEvent) -> Option<&Arc<Handler>> {
         self.of(hub).iter().find(|handler| handler.takes_system_event(event))
     }
 
-    /// Whether there is any handler of the hub.
+    /// Returns true if the hub has at least one handler.
     pub(super) fn has_handlers(&self, hub: &HubName) -> bool {
         !self.of(hub).is_empty()
     }

@@ -1,7 +1,8 @@
-//! Asking a handler whether it wants events of this gateway, before it is sent any: the validation of "HTTP 1.1 Web Hooks
-//! for Event Delivery" (CloudEvents), without its rates and callbacks.
+//! Webhook validation: checks that a handler accepts events from this gateway before any are sent. It follows
+//! CloudEvents' "HTTP 1.1 Web Hooks for Event Delivery", without rate negotiation and callbacks.
 //!
-//! No timer drives it: events do. The first asks, and those that come meanwhile wait for the same answer.
+//! Events trigger validation; there is no timer. The first event starts it, and events that arrive meanwhile
+//! wait for the same result.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,32 +20,33 @@ use super::exchange::{self, Answer};
 use super::request::{AWPS_VERSION, REQUEST_ORIGIN, Sender, VERSION};
 use crate::http::HttpClient;
 
-/// How long a handler's leave is relied on without asking again.
+/// Time for which a successful validation is cached.
 const FRESH: Duration = Duration::from_secs(60);
-/// After a refusal nothing is asked for so long at the most.
+/// Maximum backoff after a failed validation, in seconds.
 const BACKOFF_SECONDS_MAX: u64 = 60;
-/// How long one question may take, with its further attempts.
+/// Timeout for one validation request, including its retries.
 const ASKING_MAX: Duration = Duration::from_secs(10);
 
 const ALLOWED_ORIGIN: HeaderName = HeaderName::from_static("webhook-allowed-origin");
 
-/// Why a handler is sent nothing. The texts begin with the names under which operators of Web PubSub know the causes.
+/// The reason a validation failed. Each message starts with the name that Azure Web PubSub uses for that
+/// cause.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Refusal {
-    /// It names other origins, or none.
+    /// The response does not list this gateway in `WebHook-Allowed-Origin`.
     #[error(
         "AbuseProtectionResponseMissingAllowedOrigin: the answer ({1}) has no WebHook-Allowed-Origin that names {0}"
     )]
     MissingAllowedOrigin(String, StatusCode),
-    /// It does not answer with success.
+    /// The response status is not 2xx.
     #[error("AbuseProtectionResponseInvalidStatusCode: {0}")]
     InvalidStatusCode(StatusCode),
-    /// It does not answer.
+    /// The request failed or timed out.
     #[error("AbuseProtectionResponseFailed: {0}")]
     Failed(String),
 }
 
-/// Puts the question to a handler.
+/// The validation request for one handler.
 pub(super) struct Question {
     pub client: HttpClient,
     pub uri: Uri,
@@ -52,7 +54,7 @@ pub(super) struct Question {
 }
 
 impl Question {
-    /// Asks by `OPTIONS`, and where nothing is found for that, by `GET`. Returns the status of the leave.
+    /// Validates the handler with `OPTIONS`, falling back to `GET` on a 404. Returns the successful status.
     pub(super) async fn ask(&self, sender: &Sender) -> Result<StatusCode, Refusal> {
         let mut answer = self.answer(Method::OPTIONS, sender).await?;
         if answer.status == StatusCode::NOT_FOUND {
@@ -85,8 +87,8 @@ impl Question {
     }
 }
 
-/// Whether one of the origins that are named is this host, with a port or without, or all are meant. Intermediaries may
-/// have joined lines by commas, which no origin holds.
+/// Returns true if `WebHook-Allowed-Origin` lists `*` or `host`, with or without a port. Values are split at
+/// commas, because proxies may join header lines and an origin never contains a comma.
 fn allows(headers: &HeaderMap, host: &str) -> bool {
     let lines = headers.get_all(ALLOWED_ORIGIN).iter().filter_map(|line| line.to_str().ok());
     let is_host = |origin: &str| {
@@ -103,7 +105,7 @@ fn is_port(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
 }
 
-/// Lets events through to a handler that wants them.
+/// Caches a handler's validation result, and admits events only while the handler accepts them.
 pub(super) struct Gate {
     ask: Box<dyn Fn() -> BoxFuture<'static, bool> + Send + Sync>,
     state: Arc<Mutex<State>>,
@@ -112,9 +114,9 @@ pub(super) struct Gate {
 #[derive(Default)]
 struct State {
     last: Option<Outcome>,
-    /// Gets the outcome of the question that is under way.
+    /// Receives the result of the validation in flight, if any.
     asking: Option<watch::Receiver<Option<bool>>>,
-    /// How long to wait after the next refusal.
+    /// The current backoff, in seconds. Each failure doubles it, and a success resets it.
     backoff_seconds: u64,
 }
 
@@ -125,13 +127,15 @@ enum Outcome {
 }
 
 impl Gate {
-    /// A gate that asks in this way.
+    /// Creates a gate that calls `ask` to validate the handler.
     pub(super) fn new(ask: impl Fn() -> BoxFuture<'static, bool> + Send + Sync + 'static) -> Self {
         Self { ask: Box::new(ask), state: Arc::default() }
     }
 
-    /// Whether an event may be sent. A leave that is no longer fresh counts once more, and is asked for again meanwhile;
-    /// after a refusal it takes some time until the next event asks, and waits for the answer.
+    /// Returns true if an event may be sent.
+    ///
+    /// An expired success still admits events while revalidation runs in the background. After a failure,
+    /// events are refused until the backoff ends. The next event then revalidates and waits for the result.
     pub(super) async fn is_open(&self) -> bool {
         let mut asking = {
             let mut state = self.state.lock();
@@ -147,11 +151,11 @@ impl Gate {
                 Some(Outcome::Refused { .. }) | None => self.asking(&mut state),
             }
         };
-        // The question is gone without an outcome only when the process ends.
+        // The sender is dropped without a result only when the process exits.
         asking.wait_for(Option::is_some).await.is_ok_and(|outcome| *outcome == Some(true))
     }
 
-    /// The question that is under way, or a new one. It goes on when nobody waits for it any more.
+    /// Joins the validation in flight, or starts one. It runs to completion even if all waiters are dropped.
     fn asking(&self, state: &mut State) -> watch::Receiver<Option<bool>> {
         if let Some(asking) = &state.asking {
             return asking.clone();
@@ -193,7 +197,7 @@ mod tests {
 
     use super::*;
 
-    /// A handler that answers after a second.
+    /// A gate whose handler responds after one second.
     struct Bench {
         gate: Gate,
         questions: Arc<AtomicUsize>,
@@ -220,7 +224,7 @@ mod tests {
             self.questions.load(Ordering::SeqCst)
         }
 
-        /// What an event finds, and how many milliseconds it waited.
+        /// Returns the gate's decision for one event and the time it took, in milliseconds.
         async fn event(&self) -> (bool, u128) {
             let start = Instant::now();
             (self.gate.is_open().await, start.elapsed().as_millis())
@@ -276,13 +280,13 @@ mod tests {
             assert_eq!(bench.event().await, (false, 0), "{seconds}");
             assert_eq!(bench.questions(), index + 1);
             pass(1).await;
-            // This one asks, and waits for the answer.
+            // The backoff has ended, so this event revalidates and waits for the result.
             assert_eq!(bench.event().await, (false, 1000), "{seconds}");
         }
         pass(60_000).await;
         bench.allows.store(true, Ordering::SeqCst);
         assert_eq!(bench.event().await, (true, 1000));
-        // It begins anew.
+        // The success has reset the backoff.
         bench.allows.store(false, Ordering::SeqCst);
         pass(60_000).await;
         assert_eq!(bench.event().await, (true, 0));

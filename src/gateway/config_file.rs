@@ -10,11 +10,11 @@ use crate::events::{Events, EventsError};
 use crate::reload::Reloaded;
 use crate::telemetry::{Audit, LogFilter, TelemetryError};
 
-/// How long the files must stay the same before they are used. Half of a file can be valid, and so can one old and one new
-/// key that were read on both sides of a swap.
+/// Time for which the files must stay unchanged before they are applied. A partly written file can be valid,
+/// and so can an old and a new key that were read before and after a swap.
 const SETTLE: Duration = Duration::from_millis(200);
 
-/// The configuration file of a running gateway, if it has one, and the files of its secrets.
+/// Reloads a running gateway from its configuration file, if it has one, and its secret files.
 pub struct ConfigFile {
     path: Option<PathBuf>,
     overrides: Overrides,
@@ -28,13 +28,13 @@ pub struct ConfigFile {
     need_restart: Vec<String>,
 }
 
-/// Why the files can't be used.
+/// The reason a reload was refused.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigFileError {
-    /// The configuration is wrong.
+    /// The configuration is unreadable or invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),
-    /// The handlers that it asks for can't be used.
+    /// A configured event handler can't be used.
     #[error(transparent)]
     Events(#[from] EventsError),
     /// An access key can't be used.
@@ -46,7 +46,7 @@ pub enum ConfigFileError {
     /// The access key was removed.
     #[error("access_key is missing")]
     NoAccessKey,
-    /// Only a start sets up the protections that this key needs.
+    /// A key was changed to the public development key, whose safeguards are set up only at startup.
     #[error("everybody knows the key of oncewire dev: use another one")]
     DevelopmentKey,
     /// The file was emptied, probably by a program that failed to write it.
@@ -58,7 +58,8 @@ pub enum ConfigFileError {
 }
 
 impl ConfigFile {
-    /// `path` and `overrides` are what the configuration was made from. A reload changes the other three.
+    /// Creates a reloader. `path` and `overrides` are the sources of the configuration. A reload updates
+    /// `current`, `access_keys` and `events`.
     pub fn new(
         path: Option<PathBuf>,
         overrides: Overrides,
@@ -87,7 +88,7 @@ impl ConfigFile {
         Config::from_toml(text, self.overrides.clone().with_secrets_read_again())
     }
 
-    /// Changes everything or nothing.
+    /// Applies `config`. On error, nothing changes.
     fn put_in_force(&self, config: Config, changed: &[String]) -> Result<(), ConfigFileError> {
         let primary = config.access_key.as_ref().ok_or(ConfigFileError::NoAccessKey)?.expose();
         let secondary = config.secondary_access_key.as_ref().map(Secret::expose);
@@ -100,7 +101,7 @@ impl ConfigFile {
         // This is the last step that can fail, and the first that changes something.
         self.events.replace_and(&config, || self.current.set(config.clone()))?;
         self.access_keys.replace(&access_keys);
-        // Before the filter changes: a reload that turns the audit log off must be in it.
+        // Log this before the filter changes, so that a reload that disables the audit log is still audited.
         Audit::begin("configuration file", None, "reload", changed.join(", ")).done();
         filter.put_in_force();
         for warning in config.warnings().iter().filter(|warning| !known.contains(warning)) {

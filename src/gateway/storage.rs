@@ -1,4 +1,4 @@
-//! From the configuration to the store that it asks for, and the secret that goes with it.
+//! Opens the configured store and obtains the secret for reconnection tokens.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -11,26 +11,27 @@ use super::GatewayError;
 use crate::config::{Config, Store as ConfiguredStore};
 use crate::store::{EmbeddedStore, MemoryStore, NatsSettings, NatsStore, Store};
 
-/// Where a gateway keeps what outlives its sockets.
+/// A gateway's store, with the secret and the directory that belong to it.
 #[derive(Clone)]
 pub struct Storage {
     /// The hubs' logs.
     pub(super) store: Arc<dyn Store>,
-    /// What reconnection tokens are made with. It lives as long as the logs.
+    /// The key for reconnection tokens. It must be kept for as long as the logs are.
     pub(super) reconnection_secret: [u8; 32],
-    /// Where files may be kept beside the logs.
+    /// The data directory, if the store is on local disk.
     pub(super) directory: Option<PathBuf>,
-    /// What can be copied while it is in use.
+    /// The same store as `store`, if it is on local disk. Used for online backups.
     pub(super) on_disk: Option<Arc<EmbeddedStore>>,
 }
 
 impl Storage {
-    /// A store whose sessions can be resumed as long as this process, or a clone of this, is there.
+    /// Wraps `store` with a random reconnection secret. Sessions can be resumed only on gateways that use
+    /// this value or a clone of it.
     pub fn new(store: Arc<dyn Store>) -> Self {
         Self { store, reconnection_secret: rand::random(), directory: None, on_disk: None }
     }
 
-    /// The storage that the configuration asks for.
+    /// Opens the configured store.
     pub(super) async fn open(config: &Arc<Config>, boot: BootId) -> Result<Self, GatewayError> {
         let (store, on_disk): (Arc<dyn Store>, _) = match config.store {
             ConfiguredStore::Memory => (Arc::new(MemoryStore::default()), None),
@@ -59,7 +60,7 @@ impl Storage {
         Ok(self)
     }
 
-    /// In such a build appends fail as `ONCEWIRE_TEST_FAIL_APPENDS` says.
+    /// Wraps the store so that appends fail according to `ONCEWIRE_TEST_FAIL_APPENDS`, if that is set.
     #[cfg(feature = "fault-injection")]
     fn with_faults(self) -> Result<Self, GatewayError> {
         match std::env::var("ONCEWIRE_TEST_FAIL_APPENDS") {
@@ -72,7 +73,7 @@ impl Storage {
     }
 }
 
-/// What the NATS store needs to know of a configuration.
+/// Extracts the settings of the NATS store from a configuration.
 pub fn nats_settings(config: &Config) -> NatsSettings {
     let password = config.nats_password.as_ref().map(|password| password.expose().to_owned());
     NatsSettings {

@@ -1,40 +1,40 @@
-//! A caller of the REST API, and what it may do.
+//! REST API callers and their rights.
 
 use std::fmt;
 
 use crate::auth::{IssuedClaims, KeyName, TokenError};
 use crate::config::Oidc;
 
-/// Azure writes this before the name of a right. A token may do so too.
+/// The prefix of Azure's names for rights. It is optional in tokens.
 const AZURE_PREFIX: &str = "Microsoft.SignalRService/WebPubSub/";
 
-/// What an operation needs. These are the data actions of Azure Web PubSub.
+/// The right that a REST operation requires. Rights correspond to the data actions of Azure Web PubSub.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Right {
-    /// To send to all.
+    /// Send to all connections of a hub.
     HubSend,
-    /// To send to a group.
+    /// Send to a group.
     GroupSend,
-    /// To ask about a group and its members.
+    /// Check that a group exists, and list its members.
     GroupRead,
-    /// To change who is in a group.
+    /// Add and remove group members.
     GroupWrite,
-    /// To send to a user.
+    /// Send to a user.
     UserSend,
-    /// To ask whether a user is connected.
+    /// Check that a user is connected.
     UserRead,
-    /// To send to a connection.
+    /// Send to a connection.
     ConnectionSend,
-    /// To ask about a connection and its permissions.
+    /// Check that a connection exists or has a permission.
     ConnectionRead,
-    /// To close connections and change their permissions.
+    /// Close connections and change their permissions.
     ConnectionWrite,
-    /// To make client tokens.
+    /// Generate client access tokens.
     GenerateToken,
 }
 
 impl Right {
-    /// Its name in a token.
+    /// Returns the name of the right as it appears in tokens, without Azure's prefix.
     pub fn name(self) -> &'static str {
         match self {
             Self::HubSend => "hub/send/action",
@@ -59,18 +59,19 @@ impl Right {
     }
 }
 
-/// Why a caller with a valid token may not do something.
+/// The reason an authenticated caller is denied an operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Forbidden {
-    /// Its token does not open the hub.
+    /// The token is not valid for this hub.
     #[error("The access token does not open this hub.")]
     Hub,
-    /// Its token does not give the right.
+    /// The token does not grant this right.
     #[error("The access token needs the right {} or owner.", .0.name())]
     Right(Right),
 }
 
-/// Who has made a request. It is displayed as `key:primary`, `key:secondary` or `oidc:<user>@<issuer>`.
+/// The authenticated caller of a REST request. Displays as `key:primary`, `key:secondary` or
+/// `oidc:<user>@<issuer>`.
 #[derive(Debug)]
 pub struct Caller(Proof);
 
@@ -112,10 +113,10 @@ impl Caller {
         }
     }
 
-    /// Checks that it has a right in a hub. An access key has all of them.
+    /// Checks that the caller has `right` in `hub`. An access key grants all rights.
     ///
     /// # Errors
-    /// When it does not.
+    /// Fails if the caller's token does not cover the hub or does not grant the right.
     pub fn authorize(&self, right: Right, hub: &str) -> Result<(), Forbidden> {
         match &self.0 {
             Proof::Key(_) => Ok(()),
@@ -135,7 +136,8 @@ impl fmt::Display for Caller {
     }
 }
 
-/// The hubs that a token opens.
+/// The hubs that a token is valid for: those configured for its issuer, narrowed by the hubs claim if one is
+/// configured.
 #[derive(Debug)]
 pub(super) struct Hubs {
     configured: Vec<String>,

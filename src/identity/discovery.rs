@@ -1,4 +1,5 @@
-//! One fetch of an issuer's keys: its discovery document, then the key set that this names.
+//! Fetches an issuer's keys through OpenID Connect discovery: first the discovery document, then the key set
+//! at its `jwks_uri`.
 
 use std::time::Duration;
 
@@ -12,10 +13,10 @@ use crate::auth::PublicKeys;
 use crate::config::is_loopback;
 use crate::http::{FetchError, HttpClient, Limits};
 
-/// For each of the two documents.
+/// Limits for each of the two requests.
 const LIMITS: Limits = Limits { timeout: Duration::from_secs(10), body_bytes_max: 256 * 1024 };
 
-/// Why there are no new keys.
+/// An error fetching an issuer's keys.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum DiscoveryError {
     #[error("its {0}: {1}")]
@@ -32,7 +33,7 @@ pub(super) enum DiscoveryError {
     BadKeySet,
 }
 
-/// Where an issuer's keys are found.
+/// The discovery endpoint of one issuer.
 pub(super) struct Discovery {
     pub client: HttpClient,
     pub url: Url,
@@ -46,7 +47,7 @@ struct Document {
 }
 
 impl Discovery {
-    /// Reads both documents each time, because a provider may move its keys.
+    /// Fetches the keys. The discovery document is read every time, because a provider may move its key set.
     pub(super) async fn fetch(&self) -> Result<PublicKeys, DiscoveryError> {
         let document = self.get("discovery document", &self.url).await?;
         let Document { issuer, jwks_uri } =

@@ -1,13 +1,14 @@
-//! The keys of one issuer: when they are fetched, and who waits for them.
+//! Caches and refreshes the public keys of one issuer.
 //!
-//! One loop does all fetching, so a request that is dropped cancels nothing. A request finds one of these cases:
+//! A single background loop does all fetching, so dropping a request never cancels a fetch. Requests are
+//! handled as follows:
 //!
-//! | the token's key | the last fetch | the request |
+//! | Token's key | Last fetch | Request |
 //! |---|---|---|
-//! | is known | any | goes on at once |
-//! | is unknown | failed | gets "unavailable" at once; the loop retries by itself |
-//! | is unknown | worked | asks for a fetch and waits for it, or joins those who wait |
-//! | is unknown | worked, and a request asked within the cooldown | is refused at once |
+//! | known | any | proceeds at once |
+//! | unknown | failed | fails at once as "unavailable"; the loop keeps retrying |
+//! | unknown | succeeded | triggers a fetch, or joins the pending one, and waits for it |
+//! | unknown | succeeded, and a request triggered a fetch within the cooldown | is refused at once |
 
 use std::fmt::Display;
 use std::time::Duration;
@@ -19,12 +20,13 @@ use crate::auth::{PublicKeys, TokenError};
 use crate::config::Oidc;
 use crate::telemetry::{Counters, KeyFetch};
 
-/// How long keys are used while the issuer fails. Whoever blocks the way to it can't keep a stolen key alive for ever.
+/// Maximum age of cached keys while fetches fail. Without it, an attacker who blocks access to the issuer
+/// could keep a stolen key valid indefinitely.
 const KEYS_AGE_MAX: Duration = Duration::from_secs(24 * 3600);
-/// The pause after a failed fetch. It doubles up to the cooldown.
+/// Initial delay after a failed fetch. It doubles up to the cooldown.
 const RETRY_FIRST: Duration = Duration::from_secs(1);
 
-/// See the module.
+/// The cached public keys of one issuer.
 pub(super) struct KeyCache {
     issuer: String,
     refresh: Duration,
@@ -36,13 +38,13 @@ pub(super) struct KeyCache {
 struct State {
     keys: Option<(PublicKeys, Instant)>,
     fetch: Fetch,
-    /// When a request last asked for a fetch.
+    /// The last time that a request triggered a fetch.
     asked_at: Option<Instant>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Fetch {
-    /// Requests wait for it.
+    /// A fetch is needed or in flight, and requests for unknown keys wait for it.
     Wanted,
     Done,
     Failed,
@@ -58,7 +60,7 @@ impl State {
 }
 
 impl KeyCache {
-    /// An empty cache. The first requests wait for the first fetch.
+    /// Creates an empty cache. Up to `waiting_max` requests may wait for a fetch, including the first fetch.
     pub(super) fn new(settings: &Oidc, waiting_max: usize) -> Self {
         Self {
             issuer: settings.issuer.clone(),
@@ -69,7 +71,7 @@ impl KeyCache {
         }
     }
 
-    /// The key that `pick` finds, now or after a fetch.
+    /// Returns the key that `pick` selects, waiting for a fetch if necessary.
     pub(super) async fn find<K>(&self, pick: impl Fn(&PublicKeys) -> Option<K>) -> Result<K, TokenError> {
         if let Some(key) = self.state.borrow().usable_keys().and_then(&pick) {
             return Ok(key);
@@ -92,7 +94,7 @@ impl KeyCache {
         })
     }
 
-    /// Fetches until it is dropped. `fetch` must limit its own time.
+    /// Runs the fetch loop until dropped. `fetch` must enforce its own timeout.
     pub(super) async fn keep_fresh<F, E>(&self, fetch: impl Fn() -> F, counters: &Counters)
     where
         F: Future<Output = Result<PublicKeys, E>>,
@@ -107,7 +109,7 @@ impl KeyCache {
                     self.take(keys, before);
                     counters.issuer_key_fetches.count(KeyFetch::Done);
                     retry = RETRY_FIRST;
-                    // Either is a reason to fetch.
+                    // Fetch again after the refresh interval, or earlier if a request needs it.
                     let _ =
                         timeout(self.refresh, states.wait_for(|state| state.fetch == Fetch::Wanted)).await;
                 }
@@ -121,14 +123,14 @@ impl KeyCache {
         }
     }
 
-    /// Replaces all keys, also with none: the issuer has withdrawn what it does not list.
+    /// Replaces the cached keys, even with an empty set: a key that is no longer listed has been revoked.
     fn take(&self, keys: PublicKeys, before: Fetch) {
         let (issuer, ids) = (&self.issuer, keys.ids());
         let count = ids.len();
         let is_same = self.state.borrow().keys.as_ref().is_some_and(|(old, _)| old.ids() == ids);
         self.state.send_modify(|state| {
             state.keys = Some((keys, Instant::now()));
-            // Who asked during this fetch may have a newer key, and gets a fetch of their own.
+            // A request that arrived during this fetch may need a newer key, so leave `Wanted` set for it.
             if state.fetch == before {
                 state.fetch = Fetch::Done;
             }

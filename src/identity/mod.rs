@@ -1,13 +1,8 @@
-//! Who brings an access token: somebody with an access key, or somebody whom an OpenID Connect provider vouches for.
+//! Authenticates clients and REST callers. Their tokens are either signed with an access key or issued by a
+//! trusted OpenID Connect provider.
 //!
-//! Knows: which issuers are trusted for what, how their keys are fetched and how long they are kept, which claim says
-//! what. Does not know: signatures (they are `auth`'s), sessions, which operation needs which right.
-//!
-//! | file | holds |
-//! |---|---|
-//! | `caller.rs` | a caller of the REST API, and its rights |
-//! | `discovery.rs` | one fetch of an issuer's keys |
-//! | `key_cache.rs` | when keys are fetched, and who waits for them |
+//! This module selects the issuer, fetches and caches its keys, and maps claims to users, roles and rights.
+//! Signatures are verified by `auth`, and `rest` defines the right that each operation requires.
 
 mod caller;
 mod discovery;
@@ -29,25 +24,25 @@ pub use caller::{Caller, Forbidden, Right};
 use discovery::Discovery;
 use key_cache::KeyCache;
 
-/// Requests that may wait for keys, divided evenly among the issuers. It is half of what the REST API works on at once, so
-/// an issuer that hangs leaves room for all others.
+/// Maximum number of requests waiting for keys, divided evenly among the issuers. This is half of the REST
+/// API's concurrency limit, so a hung issuer cannot block all other requests.
 const WAITING_MAX: usize = 512;
 
-/// Why tokens can't be verified as the configuration asks.
+/// An error setting up token verification.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
-    /// The section with this number names no issuer that can be asked.
+    /// The `oidc` section at this index has an invalid issuer URL.
     #[error("oidc[{0}].issuer must be an https URL")]
     BadIssuer(usize),
-    /// TLS can't be set up for the section with this number.
+    /// TLS can't be set up for the `oidc` section at this index.
     #[error("oidc[{0}]: {1}")]
     Client(usize, ClientError),
-    /// The key for the gateway's own tokens can't be made.
+    /// The key for the gateway's own tokens can't be derived.
     #[error(transparent)]
     Key(#[from] AccessKeyError),
 }
 
-/// Verifies the access tokens of clients and of the REST API. Copies share the keys.
+/// Verifies the access tokens of clients and REST callers. Clones share the keys.
 #[derive(Clone)]
 pub struct Identity {
     own_keys: AccessKeys,
@@ -69,11 +64,15 @@ impl From<AccessKeys> for Identity {
 }
 
 impl Identity {
-    /// Trusts the configured issuers, once [`Identity::fetch_keys`] runs. Without `local_auth`, a key that is derived from
-    /// `store_secret` replaces the access keys. So all gateways of a cluster accept the client tokens that one has made.
+    /// Creates a verifier for the configured issuers. Their tokens are accepted only once
+    /// [`Identity::fetch_keys`] is running.
+    ///
+    /// If `local_auth` is off, a key derived from `store_secret` replaces the access keys, so that all
+    /// gateways in a cluster accept each other's client tokens.
     ///
     /// # Errors
-    /// When an issuer can't be asked, such as for a missing `tls_ca`.
+    /// Fails if an issuer's URL is invalid or its CA certificates cannot be loaded, or if the key cannot be
+    /// derived.
     pub fn new(
         config: &Config,
         access_keys: AccessKeys,
@@ -95,7 +94,7 @@ impl Identity {
         Ok(Self { own_keys, local_auth: config.local_auth, issuers: issuers.into() })
     }
 
-    /// Keeps the keys of all issuers fresh, until it is dropped.
+    /// Fetches and refreshes the keys of all issuers until dropped.
     pub async fn fetch_keys(self, counters: Arc<Counters>) {
         let mut loops = Vec::new();
         for Issuer { discovery, keys, .. } in self.issuers.iter() {
@@ -104,15 +103,15 @@ impl Identity {
         join_all(loops).await;
     }
 
-    /// The keys that the gateway signs client tokens with.
+    /// Returns the keys that the gateway signs client tokens with.
     pub fn own_keys(&self) -> &AccessKeys {
         &self.own_keys
     }
 
-    /// Verifies the token of a REST request. It waits only if the token names a key that is being fetched.
+    /// Verifies the token of a REST request. Waits only if the token's key has to be fetched.
     ///
     /// # Errors
-    /// When the token is refused, or can't be judged now.
+    /// Fails if the token is refused or its issuer's keys are unavailable.
     pub async fn caller(
         &self,
         token: &str,
@@ -126,10 +125,11 @@ impl Identity {
         }
     }
 
-    /// The same for the token of a client.
+    /// Verifies the token of a client and returns its claims. Waits only if the token's key has to be
+    /// fetched.
     ///
     /// # Errors
-    /// When the token is refused, or can't be judged now.
+    /// Fails if the token is refused or its issuer's keys are unavailable.
     pub async fn client(
         &self,
         token: &str,
@@ -153,7 +153,8 @@ impl Identity {
         })
     }
 
-    /// The verified claims of an issuer's token; none if the gateway's own keys have to judge it.
+    /// Verifies a token from an issuer. Returns `None` if the token must be verified with the gateway's own
+    /// keys instead.
     async fn issued(
         &self,
         token: &str,

@@ -1,4 +1,4 @@
-//! What the audit log says about a request whose caller is known.
+//! Audit log entries for authenticated REST requests.
 
 use std::fmt::Display;
 use std::net::SocketAddr;
@@ -11,12 +11,12 @@ use super::query::Query;
 use super::route::Kind;
 use crate::telemetry::Audit;
 
-/// The audit line of one request; none if the request changes nothing.
+/// The audit entry of one request. Empty if the request is not audited, such as a read.
 #[derive(Default)]
 pub(super) struct Line(Option<Audit>);
 
 impl Line {
-    /// Only the parameters named here are logged: any other may hold a secret.
+    /// Starts the entry. Only the parameters listed here are logged, because others may contain secrets.
     pub(super) fn begin(&mut self, who: impl Display, head: &request::Parts, kind: Kind, query: &Query) {
         let (action, parameters): (_, &[&str]) = match kind {
             Kind::Send if Audit::wants_routine() => ("send", &["filter", "excluded"]),
@@ -34,7 +34,7 @@ impl Line {
         self.set_details(parameters.iter().flat_map(|name| query.all(name).map(|value| (*name, value))));
     }
 
-    /// Adds what a body says about groups.
+    /// Adds the filter and the groups of a bulk request.
     pub(super) fn add_bulk(&mut self, Bulk { groups, filter }: &Bulk) {
         let filter = filter.iter().map(|filter| ("filter", filter.as_str()));
         self.set_details(filter.chain(groups.iter().map(|group| ("group", group.as_str()))));
@@ -48,7 +48,8 @@ impl Line {
         }
     }
 
-    /// Written like a query. Only `&` is encoded, so the text is never longer than the query that it came from.
+    /// Sets the details, formatted as a query string. Only `&` is escaped, so the text is never longer than
+    /// the original query.
     fn set_details<'a>(&mut self, pairs: impl Iterator<Item = (&'a str, &'a str)>) {
         let pairs: Vec<_> =
             pairs.map(|(name, value)| format!("{name}={}", value.replace('&', "%26"))).collect();

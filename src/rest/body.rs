@@ -1,4 +1,4 @@
-//! What stands in bodies: content types, payloads, metadata.
+//! Reads and validates request bodies, content types and metadata headers.
 
 use std::error::Error;
 use std::fmt;
@@ -21,13 +21,13 @@ use serde::{Deserialize, Deserializer};
 use super::error::RestError;
 use super::{query, route};
 
-/// Headers that carry metadata begin so; the rest of the name is the key.
+/// The prefix of metadata headers. The rest of the header name is the key.
 pub(super) const METADATA_PREFIX: &str = "x-webpubsub-metadata-";
 
-/// What a text in UTF-8 may begin with.
+/// The UTF-8 byte order mark.
 const BYTE_ORDER_MARK: &[u8] = "\u{FEFF}".as_bytes();
 
-/// How a body is to be read.
+/// The media type of a body, with its charset.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Media {
     Text(&'static Encoding),
@@ -36,7 +36,8 @@ pub(super) enum Media {
 }
 
 impl Media {
-    /// What the content type says; binary without one. An empty one, as the server SDK of Java sends it, is none.
+    /// Parses `Content-Type`. A missing header means binary, and so does an empty one, which the Java server
+    /// SDK sends.
     pub(super) fn of(headers: &HeaderMap) -> Result<Self, RestError> {
         let mut values = headers.get_all(CONTENT_TYPE).iter().filter(|value| !is_blank(value));
         let value = match (values.next(), values.next()) {
@@ -59,7 +60,7 @@ impl Media {
         }
     }
 
-    /// A body as what is sent.
+    /// Validates a body and converts it to a message payload. Text and JSON are transcoded to UTF-8.
     pub(super) fn payload(self, body: Bytes) -> Result<Payload, RestError> {
         let not_text =
             || RestError::bad_request("Request", "The request body is not valid text of its charset.");
@@ -75,12 +76,12 @@ fn not_json() -> RestError {
     RestError::bad_request("Request", "The request body is not a valid JSON.")
 }
 
-/// Whether a header says nothing.
+/// Returns true if a header value is empty or only whitespace.
 pub(super) fn is_blank(value: &HeaderValue) -> bool {
     value.as_bytes().trim_ascii().is_empty()
 }
 
-/// JSON as a message can hold it: without the mark of byte order that some applications begin texts with.
+/// Transcodes a JSON body to UTF-8 and strips the byte order mark that some applications add.
 fn json(charset: &'static Encoding, body: Bytes) -> Result<Bytes, RestError> {
     let text = in_utf8(charset, body)?;
     Ok(if text.starts_with(BYTE_ORDER_MARK) { text.slice(BYTE_ORDER_MARK.len()..) } else { text })
@@ -97,7 +98,7 @@ fn in_utf8(charset: &'static Encoding, body: Bytes) -> Result<Bytes, RestError> 
     Ok(text.into_owned().into())
 }
 
-/// Refuses a body that is encoded: it would be taken as it stands.
+/// Refuses any `Content-Encoding` other than `identity`, because bodies are not decoded.
 fn check_not_encoded(headers: &HeaderMap) -> Result<(), RestError> {
     let is_none = |value: &HeaderValue| {
         let value = value.as_bytes().trim_ascii();
@@ -107,8 +108,8 @@ fn check_not_encoded(headers: &HeaderMap) -> Result<(), RestError> {
     if is_plain { Ok(()) } else { Err(RestError::unsupported_content_encoding()) }
 }
 
-/// Reads a body up to a limit, whether its length is said before or not. It counts among the half messages until the request
-/// is answered.
+/// Reads a body of at most `bytes_max` bytes, with or without `Content-Length`. It is charged to the memory
+/// budget for partial messages until the result is dropped.
 pub(super) async fn read(
     headers: &HeaderMap,
     body: Body,
@@ -122,7 +123,7 @@ pub(super) async fn read(
         let frame = frame.map_err(|error| unreadable(&*error, bytes_max))?;
         let Ok(data) = frame.into_data() else { continue };
         if collected.is_empty() && body.is_end_stream() {
-            // Most come at once, and need no copy.
+            // Most bodies arrive in one frame and need no copy.
             counted.grow_to(data.len())?;
             return Ok(CountedBody { bytes: data, counted });
         }
@@ -132,14 +133,14 @@ pub(super) async fn read(
     Ok(CountedBody { bytes: collected.freeze(), counted })
 }
 
-/// A body of a request that is not answered yet.
+/// A request body and its charge to the memory budget.
 pub(super) struct CountedBody {
     pub(super) bytes: Bytes,
     counted: Counted,
 }
 
 impl CountedBody {
-    /// Counts what is made of it too, which takes so many times as much.
+    /// Also charges for the parsed form of the body, estimated at `times` times the body's size.
     pub(super) fn count_times(&mut self, times: usize) -> Result<(), RestError> {
         self.counted.grow_to(self.bytes.len().saturating_mul(1 + times))
     }
@@ -156,10 +157,10 @@ fn unreadable(error: &(dyn Error + 'static), bytes_max: usize) -> RestError {
     RestError::bad_request("Request", "The request body could not be read.")
 }
 
-/// A body that takes no more than this is read however much of others has come.
+/// Bodies up to this size are accepted even when the budget for partial messages is exhausted.
 const SMALL_BODY_BYTES: usize = 64 << 10;
 
-/// What a body takes, among the half messages, until this is dropped.
+/// A charge to the memory budget for partial messages, released on drop.
 pub(super) struct Counted(PartialCharge);
 
 impl Counted {
@@ -168,10 +169,11 @@ impl Counted {
         Self(PartialCharge::new(budget, Account::application(HubId::of(hub)), None))
     }
 
-    /// Says how much it takes now.
+    /// Sets the charge to `bytes`.
     ///
     /// # Errors
-    /// When there is no room for that; it counts all the same until it is dropped.
+    /// Fails if the budget is exhausted and `bytes` exceeds `SMALL_BODY_BYTES`. The charge stays until it is
+    /// dropped.
     pub(super) fn grow_to(&mut self, bytes: usize) -> Result<(), RestError> {
         if self.0.set(bytes) || bytes <= SMALL_BODY_BYTES {
             Ok(())
@@ -181,7 +183,8 @@ impl Counted {
     }
 }
 
-/// Metadata from headers: of several of one key the last counts, and of a list its last part.
+/// Extracts message metadata from headers. The last header for a key wins, and so does the last item of a
+/// comma-separated value.
 pub(super) fn metadata(headers: &HeaderMap) -> Result<Metadata, RestError> {
     let refused =
         |what: &str| RestError::bad_request("Request", format!("Invalid message metadata: {what}."));
@@ -197,16 +200,16 @@ pub(super) fn metadata(headers: &HeaderMap) -> Result<Metadata, RestError> {
     Ok(metadata.build())
 }
 
-/// Which connections to put into groups, or to take out.
+/// The body of `:addToGroups` or `:removeFromGroups`: the groups, and a filter that selects connections.
 #[derive(Debug)]
 pub(super) struct Bulk {
     pub(super) groups: Vec<GroupName>,
     pub(super) filter: Option<Filter>,
 }
 
-/// Groups that one request may name. A session can't be in more by the default settings.
+/// Maximum number of groups in one request. With default settings, a session cannot be in more.
 const GROUPS_PER_REQUEST_MAX: usize = 20_000;
-/// How many times a bulk body's size what is made of it takes, about: names of few letters are kept in 32 bytes each.
+/// Estimated ratio of a parsed bulk body's size to its raw size. Even a very short name takes 32 bytes.
 const BULK_TIMES: usize = 8;
 
 #[derive(Deserialize)]
@@ -215,7 +218,7 @@ struct BulkBody {
     filter: Option<String>,
 }
 
-/// Names of groups, of which those beyond the bound are counted and not kept.
+/// A list of group names. Names beyond `GROUPS_PER_REQUEST_MAX` are counted but not stored.
 struct Names {
     kept: Vec<String>,
     count: usize,
@@ -251,7 +254,7 @@ impl<'de> Deserialize<'de> for Names {
 }
 
 impl Bulk {
-    /// Reads the body of a bulk operation. It has to be called JSON.
+    /// Parses the body of a bulk operation. The content type must be JSON.
     pub(super) fn read(media: Media, body: &mut CountedBody) -> Result<Self, RestError> {
         body.count_times(BULK_TIMES)?;
         Self::of(media, body.bytes.clone())
@@ -261,7 +264,7 @@ impl Bulk {
         let Media::Json(charset) = media else { return Err(RestError::unsupported_media_type()) };
         let body = json(charset, body)?;
         serde_json::from_slice::<IgnoredAny>(&body).map_err(|_| not_json())?;
-        // An array would be taken for the values in their order.
+        // Require an object: serde would also accept an array of the field values.
         let object = serde_json::from_slice(&body).ok().filter(|_| body.trim_ascii_start().starts_with(b"{"));
         let BulkBody { groups, filter } = object.ok_or_else(|| {
             let message =
@@ -342,7 +345,7 @@ mod tests {
         }
         let bulk = "\u{FEFF}{\"groups\":[\"g\"]}".as_bytes();
         assert_eq!(Bulk::of(Media::Json(UTF_8), Bytes::from_static(bulk)).unwrap().groups.len(), 1);
-        // A text is sent as it is.
+        // Plain text keeps its byte order mark.
         let text = Media::Text(UTF_8).payload(Bytes::from_static("\u{FEFF}hi".as_bytes())).unwrap();
         assert_eq!(text.bytes, "\u{FEFF}hi");
     }

@@ -1,4 +1,4 @@
-//! Why a request is refused: one table from causes to statuses and bodies.
+//! REST errors, and their mapping to HTTP statuses and response bodies.
 
 use std::borrow::Cow;
 
@@ -13,7 +13,8 @@ use crate::auth::TokenError;
 use crate::engine::{CommandError, HubUnavailable, MEMBERSHIPS_PER_REQUEST_MAX, TOO_MANY_HUBS_RETRY_SECONDS};
 use crate::identity::Forbidden;
 
-/// A refusal. Its body is the API's `ErrorDetail`, and its code also stands in a header, for answers without a body.
+/// An error response. The body is the API's `ErrorDetail`. The code is repeated in `x-ms-error-code` for
+/// responses without a body.
 #[derive(Debug)]
 pub(super) struct RestError {
     pub(super) status: StatusCode,
@@ -23,7 +24,8 @@ pub(super) struct RestError {
     header: Option<Box<(HeaderName, HeaderValue)>>,
 }
 
-/// Why a request was refused, as the log says it: its message may hold what an application has sent.
+/// The parts of an error that are safe to log. The message is omitted because it may contain application
+/// data.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Refused {
     pub(super) code: &'static str,
@@ -65,7 +67,8 @@ impl RestError {
         }
     }
 
-    /// Says why the token was refused, as the client endpoint does; without an error there was none.
+    /// Creates the response to a refused token, with the same reasons as the client endpoint. `None` means
+    /// that the request had no token.
     pub(super) fn of_token(error: Option<TokenError>) -> Self {
         if let Some(error @ TokenError::IssuerUnavailable) = &error {
             return Self { target: "Authorization", message: sentence(error).into(), ..Self::unavailable() };
@@ -103,7 +106,7 @@ impl RestError {
         Self::new(status, "Error.ServiceUnavailable", "Hub", message)
     }
 
-    /// Much has come of many requests, and of none the end.
+    /// Creates the 503 response for an exhausted partial-message budget.
     pub(super) fn short_of_memory() -> Self {
         let message = "The gateway is short of memory.";
         let error =
@@ -111,12 +114,13 @@ impl RestError {
         Self { header: Some(Box::new((RETRY_AFTER, HeaderValue::from_static("1")))), ..error }
     }
 
-    /// Nothing is there to be found. The code tells of what, where there is no body.
+    /// Creates a 404 response. `code` identifies the missing resource even in a response without a body.
     pub(super) fn not_found(code: &'static str, target: &'static str) -> Self {
         Self::new(StatusCode::NOT_FOUND, code, target, format!("{target} is not found."))
     }
 
-    /// The request can't be had under what it says of its repetitions.
+    /// Creates a response with `Repeatability-Result: rejected`, for a request whose repeatability headers
+    /// cannot be honored.
     pub(super) fn rejected(
         status: StatusCode,
         target: &'static str,
@@ -138,7 +142,7 @@ impl RestError {
 fn sentence(error: &TokenError) -> String {
     let text = error.to_string();
     let mut letters = text.chars();
-    // A full stop would be taken for a part of the URL.
+    // These messages end with a URL, and a full stop would look like part of it.
     let end = if matches!(error, TokenError::WrongAudience(_) | TokenError::WrongIssuerAudience(_)) {
         ""
     } else {

@@ -1,4 +1,4 @@
-//! The connections in a group, in pages.
+//! Paginated listing of the connections in a group.
 
 use axum::http::HeaderValue;
 use axum::http::header::CONTENT_TYPE;
@@ -13,9 +13,9 @@ use super::error::RestError;
 use super::{Request, Rest};
 use crate::engine::Member;
 
-/// Rows of a page.
+/// Maximum number of rows in a page.
 const PAGE_ROWS_MAX: u32 = 200;
-/// Names in a page, in bytes; one row is there however long its names are.
+/// Maximum total size of the ids in a page, in bytes. A single row may exceed it.
 const PAGE_NAMES_BYTES_MAX: usize = 256 * 1024;
 
 #[derive(Serialize)]
@@ -34,7 +34,8 @@ struct Row {
     user_id: Option<String>,
 }
 
-/// One page. The next one begins behind its last connection, whoever comes and goes meanwhile.
+/// Returns one page. The next page starts after this page's last connection, even if members join or leave in
+/// between.
 pub(super) async fn list(rest: &Rest, request: &Request) -> Result<Response, RestError> {
     let Request { call, query, .. } = request;
     let rows_max = query.number("maxpagesize", 1..=PAGE_ROWS_MAX)?;
@@ -51,7 +52,7 @@ pub(super) async fn list(rest: &Rest, request: &Request) -> Result<Response, Res
     };
     let rows = rows_max.unwrap_or(PAGE_ROWS_MAX).min(top.unwrap_or(u32::MAX));
     let mut members = match rest.engine.hub_with_sessions(&call.hub).await? {
-        // One more shows whether there is another page.
+        // Fetch one extra row to find out whether there is another page.
         Some(hub) => hub.members(group.clone(), behind, rows as usize + 1).await?,
         None => Vec::new(),
     };
@@ -79,7 +80,7 @@ pub(super) async fn list(rest: &Rest, request: &Request) -> Result<Response, Res
     answer(&page, Counted::new(rest.engine.memory_budget(), &call.hub))
 }
 
-/// How many members make a page.
+/// Returns the number of members that fit in `PAGE_NAMES_BYTES_MAX`, but at least 1.
 fn rows_that_fit(members: &[Member]) -> usize {
     let mut bytes = 0;
     let fits = |member: &&Member| {
@@ -90,7 +91,8 @@ fn rows_that_fit(members: &[Member]) -> usize {
     members.iter().take_while(fits).count().max(1)
 }
 
-/// A page on its way to a client that may read it slowly, or never: it counts until it is gone.
+/// Serializes a page. It stays charged to the memory budget until the response body is dropped, because the
+/// client may read it slowly or not at all.
 fn answer(page: &Page, mut counted: Counted) -> Result<Response, RestError> {
     struct Kept {
         json: Vec<u8>,
@@ -109,7 +111,7 @@ fn answer(page: &Page, mut counted: Counted) -> Result<Response, RestError> {
     Ok(([(CONTENT_TYPE, HeaderValue::from_static("application/json"))], json).into_response())
 }
 
-/// The URL of the next page. Its path is the one of this request, letter by letter.
+/// Builds the URL of the next page, reusing this request's path unchanged.
 fn next_link(
     rest: &Rest,
     request: &Request,

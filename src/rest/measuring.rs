@@ -1,4 +1,4 @@
-//! The metrics and the span of one request.
+//! Metrics and tracing for REST requests.
 
 use std::time::Duration;
 
@@ -8,17 +8,17 @@ use super::route::{Call, Kind};
 use crate::telemetry::Measures;
 use crate::traces::{self, Parent, Span};
 
-/// What is known of a request so far.
+/// The operation and trace span of a request in progress.
 #[derive(Default)]
 pub(super) struct Measuring {
-    /// None for a path or method that is no operation.
+    /// `None` if the method and path match no operation.
     pub(super) kind: Option<Kind>,
     span: Option<Span>,
 }
 
 impl Measuring {
-    /// Begins the span of a request if it is sampled. The request must be authenticated, or strangers could flood the
-    /// collector.
+    /// Starts the request's span if it is sampled. Call this only after authentication, or anyone could flood
+    /// the trace collector.
     pub(super) fn trace(&mut self, head: &request::Parts, call: &Call) -> Option<Parent> {
         let span = traces::tracer()?.serve(&head.headers, || format!("rest {}", operation(call.kind)))?;
         let span = self.span.insert(span);

@@ -1,26 +1,15 @@
-//! The data-plane REST API, by which applications send, manage groups, close, and ask.
+//! The data-plane REST API, which applications use to send messages, manage groups and permissions, and query
+//! or close connections.
 //!
-//! Knows: the API's HTTP shapes as Azure Web PubSub's specification of version 2024-12-01 has them, and its table of
-//! errors. Does not know: shards' insides, sockets, how anything is stored.
+//! Requests, responses and errors follow version 2024-12-01 of the Azure Web PubSub specification. A request
+//! is checked in this order, and the first failure is returned:
 //!
 //! ```text
-//! request -> operation (route.rs) -> version and names -> token -> right -> repetition -> parameters -> body -> engine -> status
+//! route -> API version and names -> token -> right -> repeatability -> parameters -> body -> engine
 //! ```
-//! Checks come in this order, so that what is wrong first is told.
 //!
-//! | file | holds |
-//! |---|---|
-//! | `route.rs` | the table of operations: method, path, right, status, parameters |
-//! | `openapi.yaml` | the same for tools, written by hand. `tests/sdk/python/test/test_openapi.py` compares the two |
-//! | `query.rs` | the query, each parameter checked |
-//! | `body.rs` | content types, bodies and metadata |
-//! | `repetition.rs` | by what a request is recognised when it comes again |
-//! | `operations.rs` | what each operation asks the engine for |
-//! | `listing.rs` | lists in pages |
-//! | `tokens.rs` | client access tokens |
-//! | `measuring.rs` | the metrics and the span of a request |
-//! | `audit.rs` | what the audit log says about a request |
-//! | `error.rs` | why a request is refused |
+//! The operations are defined in `route.rs`. `openapi.yaml` describes them for tools and is written by hand;
+//! `tests/sdk/python/test/test_openapi.py` checks that the two agree.
 
 mod audit;
 mod body;
@@ -57,30 +46,30 @@ use query::Query;
 use repetition::Repeatable;
 use route::Call;
 
-/// Set to `true` where a request was executed before and only its outcome is told again.
+/// Response header set to `true` if the request was a duplicate and the original outcome is returned.
 const DUPLICATE: HeaderName = HeaderName::from_static("x-oncewire-duplicate");
-/// The application's own name for a request.
+/// Request header with the application's id for the request.
 const CLIENT_REQUEST_ID: &str = "x-ms-client-request-id";
 const REPEATABLE_ID: &str = "repeatability-request-id";
 const FIRST_SENT: &str = "repeatability-first-sent";
-/// Set to `accepted` or `rejected` in answers to repeatable requests.
+/// Response header set to `accepted` or `rejected` for repeatable requests.
 const RESULT: HeaderName = HeaderName::from_static("repeatability-result");
-/// That nothing is promised of repetitions.
+/// The value of `RESULT` that gives no guarantee about retries.
 const REJECTED: HeaderValue = HeaderValue::from_static("rejected");
 
-/// Everything that the operations need of the rest of the gateway.
+/// The parts of the gateway that the REST API uses.
 pub struct Rest {
     /// The settings.
     pub config: Arc<Config>,
-    /// What tokens are verified and signed with.
+    /// Verifies and signs access tokens.
     pub identity: Identity,
-    /// For lists in pages.
+    /// Issues and verifies pagination tokens.
     pub continuation_tokens: ContinuationTokens,
-    /// Where sessions live.
+    /// The engine that executes the operations.
     pub engine: Engine,
 }
 
-/// Everything below `/api` that has no route of its own.
+/// Returns the router for all paths under `/api` that no more specific route handles.
 pub fn router(rest: Rest) -> Router {
     let refusals = TokenRefusals::new("the REST API", Arc::clone(rest.engine.counters()));
     let door = Arc::new(Door { rest, refusals });
@@ -88,18 +77,18 @@ pub fn router(rest: Rest) -> Router {
     Router::new().route("/api/openapi.yaml", openapi).route("/api/{*path}", any(serve)).with_state(door)
 }
 
-/// A request whose operation is known.
+/// A routed, authenticated and authorized request.
 struct Request {
     head: request::Parts,
     query: Query,
     version: Option<String>,
     call: Call,
     caller: Caller,
-    /// What it says of its repetitions.
+    /// The repeatability headers, if present.
     repeatable: Option<Repeatable>,
 }
 
-/// The operations, and what is told of their tokens.
+/// The router's state: the API's dependencies and the reporter of refused tokens.
 struct Door {
     rest: Rest,
     refusals: TokenRefusals,
@@ -181,7 +170,7 @@ impl Door {
 }
 
 impl Rest {
-    /// The error is none where there is no token.
+    /// Verifies the bearer token. Returns `Err(None)` if the request has none.
     async fn authenticate(
         &self,
         head: &request::Parts,
@@ -201,8 +190,8 @@ impl Rest {
         })
     }
 
-    /// The base URL under which the application reaches this gateway: the first public one, or where there is none the
-    /// dialled host.
+    /// Returns the gateway's base URL: the first configured public URL, or else one built from the `Host`
+    /// header.
     fn base_url(&self, head: &request::Parts) -> Result<Url, RestError> {
         let scheme = head.extensions.get::<Scheme>().copied().unwrap_or(Scheme::Http);
         let dialled = host(&head.headers).and_then(|host| Url::parse(&format!("{scheme}://{host}/")).ok());

@@ -1,4 +1,4 @@
-//! What each operation asks the engine for.
+//! Executes REST operations by translating them into engine calls.
 
 use axum::body::Body;
 use axum::http::{HeaderValue, StatusCode};
@@ -13,7 +13,7 @@ use super::route::{self, Call, Kind};
 use super::{DUPLICATE, REPEATABLE_ID, Request, Rest, audit, listing, repetition, tokens};
 use crate::engine::{Action, CommandError, Commanded, Done, Principal};
 
-/// Carries out an operation.
+/// Executes the operation of a request.
 pub(super) async fn run(
     rest: &Rest,
     request: &Request,
@@ -92,7 +92,8 @@ async fn change_selected(
     ask(rest, request, action, &body.bytes).await
 }
 
-/// Counts a selection like a body, until its request is answered: a compiled filter is many times larger than its text.
+/// Charges a selection to the memory budget, like a body, because a compiled filter is many times larger than
+/// its text.
 fn count(rest: &Rest, request: &Request, selection: &Selection) -> Result<body::Counted, RestError> {
     let mut counted = counted(rest, request);
     counted.grow_to(selection.memory_bytes())?;
@@ -118,7 +119,7 @@ async fn exists(rest: &Rest, call: &Call) -> Result<Response, RestError> {
     if exists { Ok(call.operation.done.into_response()) } else { Err(RestError::not_found(code, target)) }
 }
 
-/// The group that a permission is about.
+/// Returns the group that a permission applies to, from the `targetName` parameter.
 fn target_name(query: &Query) -> Result<GroupName, RestError> {
     route::group_name("targetName", query.one("targetName")?.unwrap_or_default())
 }
@@ -132,7 +133,7 @@ async fn change_rule(rest: &Rest, request: &Request, allow: bool) -> Result<Resp
         allow,
     };
     match carry_out(rest, request, action, &[]).await? {
-        // What nobody has need not be taken away.
+        // Revoking a permission from an unknown connection succeeds.
         Err(CommandError::UnknownConnection) if !allow => Ok(call.operation.done.into_response()),
         Err(CommandError::UnknownConnection) => {
             Err(RestError::not_found("Info.Connection.NotExisted", "Connection"))
@@ -152,7 +153,7 @@ async fn check(rest: &Rest, call: &Call, query: &Query) -> Result<Response, Rest
     if allows { Ok(call.operation.done.into_response()) } else { Err(refused()) }
 }
 
-/// Asks the engine for something that changes state.
+/// Executes an action that changes state, and builds the response.
 async fn ask(rest: &Rest, request: &Request, action: Action, body: &[u8]) -> Result<Response, RestError> {
     let outcome = carry_out(rest, request, action, body).await?;
     answer(request, outcome)
@@ -167,7 +168,7 @@ async fn carry_out(
     let hub = &request.call.hub;
     let key = repetition::key(request, &rest.config.hub(hub.as_str()), body)?;
     let commanded = rest.engine.hub_to_command(hub).await?;
-    // What a repeatable request came to is remembered in its hub, also where nobody is.
+    // The outcome of a repeatable request is stored in its hub, so start the hub even if it has no sessions.
     if request.repeatable.is_some() && matches!(commanded, Commanded::Nobody) {
         let principal = Principal::new(request.caller.user().map(UserId::new).as_ref(), None);
         let start_permit = rest.engine.start_permit(hub, principal).await?;
@@ -190,7 +191,7 @@ fn answer(request: &Request, outcome: Result<Done, CommandError>) -> Result<Resp
         error => error.into(),
     })?;
     let mut response = request.call.operation.done.into_response();
-    // A repeatable request is answered letter by letter as the first time.
+    // A retry of a repeatable request must get exactly the original response, so it gets no extra header.
     if outcome == Done::Repeated && !is_repeatable {
         response.headers_mut().insert(DUPLICATE, HeaderValue::from_static("true"));
     }

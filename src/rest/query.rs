@@ -1,4 +1,5 @@
-//! The query of a request. Names count without regard to case; a parameter that means one thing stands once.
+//! Validates query parameters. Names are case-insensitive, and a single-valued parameter may appear only
+//! once.
 
 use std::ops::RangeInclusive;
 
@@ -10,12 +11,12 @@ use super::error::RestError;
 use crate::admin::API_SUPPORTED_VERSIONS;
 use crate::query::{Parameter, parameters};
 
-/// Decoded parameters in their order.
+/// The decoded query parameters, in order.
 #[derive(Debug)]
 pub(super) struct Query(Vec<(String, String)>);
 
 impl Query {
-    /// Reads a query as it stands in the URL.
+    /// Parses a raw query string. Fails if it does not decode to UTF-8.
     pub(super) fn parse(query: &str) -> Result<Self, RestError> {
         let pairs = parameters(query).map(|Parameter { name, value, is_utf8 }| {
             let pair = (name.into_owned(), value.into_owned());
@@ -25,18 +26,19 @@ impl Query {
         Ok(Self(pairs.collect::<Result<_, RestError>>()?))
     }
 
-    /// Drops all other parameters. So an operation can't read one that its row in the table does not list.
+    /// Keeps only the parameters in `names`, so that an operation cannot read one that its route does not
+    /// declare.
     pub(super) fn only(mut self, names: &[&str]) -> Self {
         self.0.retain(|(name, _)| names.iter().any(|known| known.eq_ignore_ascii_case(name)));
         self
     }
 
-    /// All values of a parameter, in their order.
+    /// Returns all values of a parameter, in order.
     pub(super) fn all(&self, name: &str) -> impl Iterator<Item = &str> {
         self.0.iter().filter(move |(known, _)| known.eq_ignore_ascii_case(name)).map(|(_, value)| &**value)
     }
 
-    /// The one value of a parameter, if it is there.
+    /// Returns the value of a parameter, if present. Fails if it appears more than once.
     pub(super) fn one(&self, name: &'static str) -> Result<Option<&str>, RestError> {
         let mut values = self.all(name);
         match (values.next(), values.next()) {
@@ -45,7 +47,7 @@ impl Query {
         }
     }
 
-    /// An integer, if the parameter is there.
+    /// Returns an integer parameter, if present. Fails unless it consists of digits and is within `range`.
     pub(super) fn number(
         &self,
         name: &'static str,
@@ -59,7 +61,7 @@ impl Query {
         number.map(Some).ok_or_else(refusal)
     }
 
-    /// The version of the API that is asked for: a known one, or none at all.
+    /// Returns the requested API version, if any. Fails if it is not supported.
     pub(super) fn api_version(&self) -> Result<Option<String>, RestError> {
         let refused = || RestError::bad_request("api-version", "The specified API version is not supported.");
         let Some(version) = self.one("api-version").map_err(|_| refused())? else { return Ok(None) };
@@ -67,24 +69,24 @@ impl Query {
         if is_known { Ok(Some(version.to_owned())) } else { Err(refused()) }
     }
 
-    /// Connections to leave out.
+    /// Returns the ids of the connections to exclude.
     pub(super) fn excluded(&self) -> Vec<ConnectionId> {
         self.all("excluded").map(ConnectionId::new).collect()
     }
 
-    /// The filter; an empty one selects all.
+    /// Returns the filter, or `None` if it is missing or empty, which selects all connections.
     pub(super) fn filter(&self) -> Result<Option<Filter>, RestError> {
         self.one("filter")?.filter(|text| !text.is_empty()).map(filter).transpose()
     }
 
-    /// How long a message need be delivered, in seconds; 0 is for ever.
+    /// Returns the message's time to live, in seconds. 0 means that it never expires.
     pub(super) fn ttl_seconds(&self) -> Result<u16, RestError> {
         let seconds = self.number("messageTtlSeconds", 0..=TTL_SECONDS_MAX)?;
         Ok(seconds.and_then(|seconds| u16::try_from(seconds).ok()).unwrap_or(0))
     }
 }
 
-/// A filter from its text.
+/// Parses a filter expression.
 pub(super) fn filter(text: &str) -> Result<Filter, RestError> {
     Filter::parse(text).map_err(|error| RestError::bad_request("Request", error.to_string()))
 }

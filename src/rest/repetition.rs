@@ -1,22 +1,22 @@
-//! Requests that come again: by what one is recognised, and what its answer says of that.
+//! Deduplication of retried REST requests.
 //!
-//! An application says in two ways that a request may come again. By `x-ms-client-request-id`, which SDKs send with every
-//! request: hubs are configured as to what that means. And by the headers of OASIS Repeatable Requests 1.0, which mean one
-//! thing everywhere:
+//! An application can identify a request in two ways. The SDKs send `x-ms-client-request-id` with every
+//! request, and its effect depends on the hub's `idempotency` setting. The headers of OASIS Repeatable
+//! Requests 1.0 behave the same in every hub:
 //!
-//! | request | status | `Repeatability-Result` |
+//! | Request | Status | `Repeatability-Result` |
 //! |---|---|---|
-//! | one of the two headers alone, twice, or with a value that is none | 400 | rejected |
-//! | `Repeatability-First-Sent` older than the window, or more than [`AHEAD_SECONDS_MAX`] ahead | 412 | rejected |
-//! | so old that it may have been executed and forgotten, since too many came after it | 412 | rejected |
-//! | another request had its id | 400 | rejected |
-//! | was not executed, for the hub's or the gateway's sake | 5xx | rejected |
-//! | any other, for the first time and again | that of the operation | accepted |
+//! | a required header is missing, or a header is repeated or invalid | 400 | rejected |
+//! | `Repeatability-First-Sent` is older than the window, or more than [`AHEAD_SECONDS_MAX`] in the future | 412 | rejected |
+//! | it may have been executed, but newer requests have evicted its entry | 412 | rejected |
+//! | a different request used the same id | 400 | rejected |
+//! | it was not executed because of a problem in the hub or the gateway | 5xx | rejected |
+//! | any other first attempt or retry | the operation's | accepted |
 //!
-//! What changes something, or is refused for what is or is not there, is in the log with its outcome: its repetition gets
-//! the first answer, also after a crash. What is wrong with a request by itself is wrong again. A client token is made
-//! from the time of first sending, so it is the same token. Only what asks (`HEAD`, `GET`) is answered anew: it changes
-//! nothing, and what it was told the first time may be true no more.
+//! A request that changes state, or that is refused because of the hub's state, is recorded in the log with
+//! its outcome. A retry gets the original response, even after a crash. An invalid request simply fails
+//! validation again. A client token is derived from the first-sent time, so a retry gets the same token. Only
+//! reads (`HEAD`, `GET`) are evaluated again: they change nothing, and the first response may be stale.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -33,23 +33,23 @@ use crate::config::{HubSettings, Idempotency};
 
 const REPEATABLE_CLIENT_ID: &str = "repeatability-client-id";
 const ACCEPTED: HeaderValue = HeaderValue::from_static("accepted");
-/// Any name of a request, in bytes.
+/// Maximum length of a request id or client id, in bytes.
 const REQUEST_ID_BYTES_MAX: usize = 256;
 /// How far the application's clock may be ahead of the gateway's, in seconds.
 const AHEAD_SECONDS_MAX: u64 = 300;
 
-/// What the application says of a request whose repetitions shall have one answer.
+/// The repeatability headers of a request.
 #[derive(Debug)]
 pub(super) struct Repeatable {
     id: String,
     client_id: Option<String>,
-    /// In seconds since 1970-01-01 UTC.
+    /// The time of the first attempt, in seconds since the Unix epoch.
     pub(super) first_sent: u64,
 }
 
 impl Repeatable {
-    /// Reads the headers, if they are there. The window is the hub's; `now` is that of the wall clock, in seconds since
-    /// 1970-01-01 UTC, as the application's is.
+    /// Parses the headers, or returns `None` if they are absent. `window_seconds` is the hub's deduplication
+    /// window, and `now` is the wall-clock time in seconds since the Unix epoch.
     pub(super) fn of(headers: &HeaderMap, window_seconds: u64, now: u64) -> Result<Option<Self>, RestError> {
         let says = |name: &str| headers.get_all(name).iter().any(|value| !is_blank(value));
         if ![REPEATABLE_ID, REPEATABLE_CLIENT_ID, FIRST_SENT].iter().any(|name| says(name)) {
@@ -71,7 +71,7 @@ impl Repeatable {
     }
 }
 
-/// The value of a header that may stand once; an empty one is none.
+/// Returns the value of a header that may appear only once. Blank values are ignored.
 fn one<'a>(headers: &'a HeaderMap, name: &'static str) -> Result<Option<&'a str>, RestError> {
     let mut values = headers.get_all(name).iter().filter(|value| !is_blank(value));
     let value = match (values.next(), values.next()) {
@@ -91,7 +91,7 @@ fn malformed(name: &'static str) -> RestError {
     RestError::rejected(StatusCode::BAD_REQUEST, name, message)
 }
 
-/// Reads a date in the one form that senders may use.
+/// Parses an HTTP date into Unix seconds. Accepts only IMF-fixdate, the one format that senders may use.
 fn seconds_of(date: &str) -> Option<u64> {
     let time = httpdate::parse_http_date(date).ok()?;
     let seconds = time.duration_since(UNIX_EPOCH).ok()?.as_secs();
@@ -122,7 +122,7 @@ pub(super) fn key(
     if let Some(Repeatable { id, client_id, first_sent }) = repeatable {
         let key = IdempotencyKey {
             name: name(id, client_id.as_deref()),
-            // From first sending on, which may be ahead.
+            // The window starts at the first-sent time, which may be in the future.
             window_seconds: bound(settings.idempotency_window_seconds.saturating_add(AHEAD_SECONDS_MAX)),
             window_requests,
             first_sent: Some(*first_sent),
@@ -152,12 +152,12 @@ pub(super) fn key(
     Ok(Some(key))
 }
 
-/// The headers that say what a request is, beside its method, target and body; sorted by name, those of one name in their
-/// order.
+/// Returns the headers that identify a request together with its method, target and body. They are sorted by
+/// name, and values of the same name keep their order.
 fn telling_headers(headers: &HeaderMap) -> Vec<(&str, &[u8])> {
     let tells =
         |name: &str| name == CONTENT_TYPE.as_str() || name == FIRST_SENT || name.starts_with(METADATA_PREFIX);
-    // An empty content type is none; an empty value of metadata is one.
+    // An empty content type counts as absent, but an empty metadata value is significant.
     let is_there = |name: &HeaderName, value: &HeaderValue| name != CONTENT_TYPE || !is_blank(value);
     let telling = headers.iter().filter(|(name, value)| tells(name.as_str()) && is_there(name, value));
     let mut telling: Vec<_> = telling.map(|(name, value)| (name.as_str(), value.as_bytes())).collect();
@@ -165,7 +165,7 @@ fn telling_headers(headers: &HeaderMap) -> Vec<(&str, &[u8])> {
     telling
 }
 
-/// Says in the answer to a repeatable request whether it is the one that every repetition gets.
+/// Sets `Repeatability-Result` unless it is already set: `rejected` for a 5xx response, otherwise `accepted`.
 pub(super) fn tell_result(response: &mut Response) {
     let result = if response.status().is_server_error() { REJECTED } else { ACCEPTED };
     response.headers_mut().entry(RESULT).or_insert(result);

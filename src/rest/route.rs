@@ -1,6 +1,7 @@
-//! The table of operations, and how a request finds its own.
+//! The table of REST operations, and request routing.
 //!
-//! The raw path is divided at its slashes, and each segment then decoded once: an encoded slash is part of a name.
+//! The raw path is split at slashes before each segment is decoded once, so a name can contain an encoded
+//! slash.
 
 use std::borrow::Cow;
 
@@ -12,7 +13,7 @@ use percent_encoding::percent_decode_str;
 use super::error::RestError;
 use crate::identity::Right;
 
-/// What an operation does. To whom is said by the names in its path.
+/// The action of an operation. The names in the path select its target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
     Send,
@@ -30,22 +31,22 @@ pub(super) enum Kind {
     GenerateToken,
 }
 
-/// A row of the table.
+/// One REST operation: a row of `OPERATIONS`.
 #[derive(Debug)]
 pub(super) struct Operation {
     method: Method,
-    /// The path below the hub. A name in braces stands for any segment that is not empty.
+    /// The path after `/api/hubs/{hub}/`. A placeholder in braces matches any non-empty segment.
     pattern: &'static str,
     pub(super) kind: Kind,
-    /// What its caller needs.
+    /// The right that the caller needs.
     pub(super) right: Right,
-    /// The status of success.
+    /// The response status on success.
     pub(super) done: StatusCode,
-    /// What it reads of the query, beside `api-version`.
+    /// The query parameters that the operation reads, besides `api-version`.
     pub(super) parameters: &'static [&'static str],
 }
 
-/// Keeps each row of the table short.
+/// Builds an array of `Operation` from one compact row each.
 macro_rules! operations {
     ($($method:ident $pattern:literal $kind:ident $right:ident $done:ident $parameters:expr;)*) => {
         [$(Operation {
@@ -59,7 +60,7 @@ macro_rules! operations {
     };
 }
 
-/// All operations below a hub.
+/// All operations under `/api/hubs/{hub}/`.
 const OPERATIONS: &[Operation] = &operations! {
     POST   ":send"                                             Send           HubSend         ACCEPTED   ["excluded", "filter", "messageTtlSeconds"];
     POST   "groups/{group}/:send"                              Send           GroupSend       ACCEPTED   ["excluded", "filter", "messageTtlSeconds"];
@@ -87,10 +88,10 @@ const OPERATIONS: &[Operation] = &operations! {
     POST   ":generateToken"                                    GenerateToken  GenerateToken   OK         ["userId", "role", "group", "minutesToExpire", "clientType"];
 };
 
-/// Segments before those of an operation: `api`, `hubs` and the hub.
+/// Number of path segments before an operation's pattern: `api`, `hubs` and the hub name.
 const SEGMENTS_BEFORE: usize = 3;
 
-/// An operation whose names are not read yet.
+/// A matched operation whose path parameters are not yet decoded or validated.
 #[derive(Debug)]
 pub(super) struct Found<'a> {
     pub(super) operation: &'static Operation,
@@ -98,33 +99,33 @@ pub(super) struct Found<'a> {
     names: Vec<Name<'a>>,
 }
 
-/// A segment that is a name.
+/// A path parameter: a segment that matched a placeholder.
 #[derive(Debug)]
 struct Name<'a> {
-    /// What it names.
+    /// The placeholder's name, such as `group`.
     of: &'static str,
-    /// Its place behind the hub, from 0.
+    /// The segment's index, counted from 0 after the hub name.
     at: usize,
     segment: &'a str,
 }
 
-/// An operation and the names in its path.
+/// An operation with its validated path parameters.
 #[derive(Debug)]
 pub(super) struct Call {
     pub(super) operation: &'static Operation,
     pub(super) kind: Kind,
     pub(super) hub: HubName,
-    /// The hub as the application spells it.
+    /// The hub name in the request's original letter case.
     pub(super) spelled_hub: String,
     pub(super) group: Option<GroupName>,
     user_id: Option<UserId>,
     connection_id: Option<ConnectionId>,
     permission: Option<Permission>,
-    /// Which segments of the path, counted from 0, name groups, users and connections.
+    /// The zero-based indices of the path segments that name a group, a user or a connection.
     pub(super) names_at: Vec<usize>,
 }
 
-/// Finds the operation of a method and a raw path.
+/// Finds the operation for a method and a raw path. Fails with 404 or 405.
 pub(super) fn find<'a>(method: &Method, path: &'a str) -> Result<Found<'a>, RestError> {
     let mut segments: Vec<&str> = path.split('/').skip(1).collect();
     if segments.last() == Some(&"") {
@@ -150,7 +151,7 @@ pub(super) fn find<'a>(method: &Method, path: &'a str) -> Result<Found<'a>, Rest
     Err(RestError::method_not_allowed(&allowed.join(", ")))
 }
 
-/// The segments that a pattern's names stand for; none if the path is another one.
+/// Matches `path` against `pattern` and returns the path parameters, or `None` if it does not match.
 fn names<'a>(pattern: &'static str, path: &[&'a str]) -> Option<Vec<Name<'a>>> {
     let mut names = Vec::new();
     let mut path = path.iter();
@@ -165,7 +166,7 @@ fn names<'a>(pattern: &'static str, path: &[&'a str]) -> Option<Vec<Name<'a>>> {
     path.next().is_none().then_some(names)
 }
 
-/// A fixed segment counts without regard to case, and encoded or not.
+/// Returns true if `segment` equals the literal `word`, ignoring case and percent-encoding.
 fn is_word(segment: &str, word: &str) -> bool {
     decoded(segment).is_ok_and(|segment| segment.eq_ignore_ascii_case(word))
 }
@@ -181,7 +182,7 @@ fn decoded(segment: &str) -> Result<Cow<'_, str>, RestError> {
 }
 
 impl Found<'_> {
-    /// Reads the names.
+    /// Decodes and validates the hub name and the path parameters.
     pub(super) fn read(self) -> Result<Call, RestError> {
         let Self { operation, hub, names } = self;
         let spelled_hub = decoded(hub)?.into_owned();
@@ -215,7 +216,7 @@ impl Found<'_> {
     }
 }
 
-/// A group's name, checked.
+/// Validates a group name. `target` is reported as the location of the error.
 pub(super) fn group_name(target: &'static str, name: &str) -> Result<GroupName, RestError> {
     GroupName::new(name).map_err(|_| RestError::bad_request(target, "Invalid group name."))
 }
@@ -229,7 +230,7 @@ fn permission(name: &str) -> Result<Permission, RestError> {
 }
 
 impl Call {
-    /// The sessions that the path names: a connection or a user before a group.
+    /// Returns the sessions that the path addresses. A connection or a user takes precedence over a group.
     pub(super) fn audience(&self) -> Audience {
         match (&self.connection_id, &self.user_id, &self.group) {
             (Some(id), _, _) => Audience::Connection(id.clone()),
@@ -239,17 +240,17 @@ impl Call {
         }
     }
 
-    /// The group in the path. Each operation that asks for it has one.
+    /// Returns the group in the path. Only for operations whose pattern has `{group}`.
     pub(super) fn group(&self) -> Result<GroupName, RestError> {
         self.group.clone().ok_or_else(RestError::no_such_operation)
     }
 
-    /// The connection in the path. Each operation that asks for it has one.
+    /// Returns the connection id in the path. Only for operations whose pattern has `{connection}`.
     pub(super) fn connection_id(&self) -> Result<ConnectionId, RestError> {
         self.connection_id.clone().ok_or_else(RestError::no_such_operation)
     }
 
-    /// The permission in the path. Each operation that asks for it has one.
+    /// Returns the permission in the path. Only for operations whose pattern has `{permission}`.
     pub(super) fn permission(&self) -> Result<Permission, RestError> {
         self.permission.ok_or_else(RestError::no_such_operation)
     }

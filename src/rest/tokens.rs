@@ -1,4 +1,4 @@
-//! Client access tokens for applications that don't sign themselves.
+//! Generates client access tokens for applications that do not sign their own.
 
 use axum::Json;
 use axum::response::{IntoResponse, Response};
@@ -9,7 +9,7 @@ use super::{Request, Rest, route};
 use crate::auth::{ClientGrant, SignError};
 use crate::engine;
 
-/// How long a token is good for when nothing is said, in minutes.
+/// Default token lifetime, in minutes.
 const MINUTES: u32 = 60;
 
 #[derive(Serialize)]
@@ -17,7 +17,7 @@ struct Generated {
     token: String,
 }
 
-/// Makes a token for the hub.
+/// Handles `:generateToken`: signs a client token for the hub.
 pub(super) fn generate(rest: &Rest, request: &Request) -> Result<Response, RestError> {
     let Request { call, query, head, repeatable, .. } = request;
     match query.one("clientType")? {
@@ -43,7 +43,7 @@ pub(super) fn generate(rest: &Rest, request: &Request) -> Result<Response, RestE
         groups: &groups,
         validity_seconds: u64::from(minutes) * 60,
     };
-    // A repetition gets the same token: it is made from nothing that passes.
+    // Use the first-sent time instead of the clock, so that a retry gets the same token.
     let issued_at =
         repeatable.as_ref().map_or_else(|| engine::wall_clock().unix_seconds(), |first| first.first_sent);
     let token = rest.identity.own_keys().sign_client_token(&grant, issued_at);

@@ -1,4 +1,4 @@
-//! What a store offers when several gateways share it.
+//! The additional interface of a store that several gateways share.
 
 use std::sync::Arc;
 
@@ -8,23 +8,24 @@ use oncewire_protocol::wire::HubName;
 
 use super::{Log, StoreError};
 
-/// How the gateways of one store learn about each other.
+/// Heartbeats, liveness probes and status reports for the gateways that share a store.
 pub trait Cluster: Send + Sync + 'static {
-    /// The log of beats. Read it from [`Log::end_now`] on: it forgets old records by itself.
+    /// Returns the heartbeat log. Read it from [`Log::end_now`], because old records expire automatically.
     fn log(&self) -> Arc<dyn Log>;
 
-    /// Asks whether a boot is connected to the store. Takes a second at most. The store answers for its own boot until it
-    /// is closed.
+    /// Checks whether the gateway process `boot` is connected to the store. Takes at most one second. A store
+    /// answers probes for its own boot until it is closed.
     fn probe(&self, boot: BootId) -> BoxFuture<'static, Probe>;
 
-    /// By at least how many milliseconds this machine's clock is ahead of the store's; negative if it is behind. A slow
-    /// answer never makes it larger.
+    /// Returns how far the local clock is ahead of the store's, in milliseconds, or `None` if unknown.
+    /// Negative if the local clock is behind. The magnitude is a lower bound: a slow response never increases
+    /// it.
     fn clock_skew_ms(&self) -> Option<i64>;
 
     /// Returns true if the store has no space left even for heartbeats. That affects all gateways alike.
     fn is_out_of_space(&self) -> bool;
 
-    /// The state of the servers and streams, for people.
+    /// Returns the state of the servers and streams, for display to operators.
     fn report(&self) -> BoxFuture<'static, Result<ClusterReport, StoreError>>;
 }
 
@@ -33,7 +34,7 @@ pub trait Cluster: Send + Sync + 'static {
 pub enum Probe {
     /// The boot answered.
     Alive,
-    /// The server knows no connection of that boot.
+    /// The server has no connection from that boot.
     NobodyThere,
     /// No answer came, or this gateway is not connected.
     Unknown,
@@ -44,32 +45,32 @@ pub enum Probe {
 pub struct ClusterReport {
     /// The server that this process is connected to.
     pub server: String,
-    /// Its version.
+    /// The server's version.
     pub version: String,
-    /// The streams that answered.
+    /// The streams that responded.
     pub streams: Vec<StreamReport>,
     /// Describes the storage limit that makes gateways refuse publishes, if one is reached.
     pub full: Option<String>,
-    /// What is wrong. Each text says what to do.
+    /// Descriptions of the problems found, each with a remedy.
     pub problems: Vec<String>,
 }
 
 /// The state of one stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StreamReport {
-    /// Its name in NATS.
+    /// The stream's name in NATS.
     pub name: String,
-    /// The hub whose log it is.
+    /// The hub whose log the stream stores, if any.
     pub hub: Option<HubName>,
-    /// The server that leads it; none during an election.
+    /// The stream's leader, or `None` during an election.
     pub leader: Option<String>,
-    /// The other servers that hold it.
+    /// The other servers that replicate the stream.
     pub replicas: Vec<ReplicaReport>,
-    /// How many messages it holds.
+    /// The number of stored messages.
     pub messages: u64,
-    /// How many bytes it holds.
+    /// The stream's size, in bytes.
     pub bytes: u64,
-    /// At how many bytes it is full.
+    /// The stream's size limit, in bytes, if it has one.
     pub bytes_max: Option<u64>,
 }
 
@@ -78,10 +79,10 @@ pub struct StreamReport {
 pub struct ReplicaReport {
     /// The server's name.
     pub name: String,
-    /// Whether it has all that the leader has.
+    /// True if the replica has caught up with the leader.
     pub is_current: bool,
-    /// Whether it is known to be down.
+    /// True if the server is known to be down.
     pub is_offline: bool,
-    /// How many operations it is behind.
+    /// The number of operations by which the replica lags the leader.
     pub lag: u64,
 }

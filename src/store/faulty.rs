@@ -1,5 +1,5 @@
-//! A store whose appends fail as a test asks, behind a real gateway. Only in builds with the feature
-//! `fault-injection`.
+//! A store wrapper that fails selected appends, for tests against a real gateway. Requires the
+//! `fault-injection` feature.
 
 use std::collections::BTreeMap;
 use std::str::FromStr;
@@ -13,12 +13,14 @@ use parking_lot::Mutex;
 
 use super::{Cluster, Interception, Log, Store, StoreError, StoreErrorCause, intercept};
 
-/// Which appends fail, counted over those that hold a client's publish, from 1: `definite:3,indefinite:7`. A
-/// definite one stores nothing; an indefinite one stores everything and fails all the same.
+/// The appends that should fail, written as `definite:3,indefinite:7`.
+///
+/// Appends are numbered from 1, and only those that contain a client's publish count. A definite failure
+/// stores nothing. An indefinite failure stores all records but still returns an error.
 #[derive(Debug, Clone, Default)]
 pub struct FaultPlan(BTreeMap<u64, Certainty>);
 
-/// A plan that cannot be read.
+/// The error from parsing an invalid `FaultPlan`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("expected `definite:N` or `indefinite:N`, separated by commas")]
 pub struct FaultPlanError;
@@ -52,7 +54,7 @@ struct Plan {
 }
 
 impl FaultyStore {
-    /// Counts over all hubs of `inner`.
+    /// Wraps `inner`. Appends are counted across all hubs.
     pub fn new(inner: Arc<dyn Store>, faults: FaultPlan) -> Self {
         Self { inner, plan: Arc::new(Mutex::new(Plan { appends: 0, faults })) }
     }

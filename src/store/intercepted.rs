@@ -1,4 +1,5 @@
-//! A log whose appends, tails and trims go through other hands: injected faults, and tests that hold appends back.
+//! A log wrapper that intercepts appends, tails and trims, for fault injection and for tests that delay
+//! appends.
 
 use std::sync::Arc;
 
@@ -8,27 +9,27 @@ use tokio::sync::watch;
 
 use super::{Bounds, CheckpointChange, Checkpoints, Log, LogHealth, StoreError, Tail};
 
-/// What becomes of appends, tails and trims on their way to a log.
+/// Hooks that replace a log's append, tail and trim operations.
 pub trait Interception: Send + Sync + 'static {
-    /// In place of [`Log::append`] of the log.
+    /// Called instead of [`Log::append`] on `log`.
     fn append(
         &self,
         log: &Arc<dyn Log>,
         records: Vec<Arc<Record>>,
     ) -> BoxFuture<'static, Result<(), StoreError>>;
 
-    /// In place of [`Log::tail`] of the log.
+    /// Called instead of [`Log::tail`] on `log`.
     fn tail(&self, log: &Arc<dyn Log>, from: Offset) -> Tail {
         log.tail(from)
     }
 
-    /// In place of [`Log::trim`] of the log.
+    /// Called instead of [`Log::trim`] on `log`.
     fn trim(&self, log: &Arc<dyn Log>, before: Offset) -> BoxFuture<'static, Result<(), StoreError>> {
         log.trim(before)
     }
 }
 
-/// The same log, whose appends, tails and trims go through `interception`.
+/// Wraps `log` so that its appends, tails and trims go through `interception`.
 pub fn intercept(log: Arc<dyn Log>, interception: impl Interception) -> Arc<dyn Log> {
     Arc::new(Intercepted { log, interception })
 }

@@ -1,4 +1,4 @@
-//! The log in memory: nothing survives the process.
+//! An in-memory store. Its data is lost when the process exits.
 //!
 //! Appending completes within the call, so that a hub on this store never waits for a task switch.
 
@@ -19,10 +19,10 @@ use super::{
     StoreErrorCause, Tail,
 };
 
-/// Records that a tail hands out at once.
+/// The maximum number of records that a tail yields at once.
 const TAIL_PORTION_RECORDS: usize = 1024;
 
-/// A log in memory for each hub.
+/// A store that keeps each hub's log in memory.
 #[derive(Default)]
 pub struct MemoryStore {
     logs: Mutex<HashMap<HubName, Arc<MemoryLog>>>,
@@ -66,7 +66,7 @@ struct State {
     /// Offset of the first record that is kept.
     first: u64,
     checkpoints: BTreeMap<String, Checkpoint>,
-    /// Tails that have read everything.
+    /// The wakers of the tails that have caught up.
     waiting: Vec<Waker>,
 }
 

@@ -1,7 +1,7 @@
-//! The log of each hub: append, tail, trim, checkpoints, durability.
+//! Storage for each hub's log and checkpoints.
 //!
-//! A store knows records and offsets. It does not know sessions, groups, JSON or sockets. All implementations pass
-//! one conformance suite (`conformance.rs`); the doc comments of [`Log`] are the contract that it tests.
+//! A store deals only in records and offsets, and does not interpret them. The doc comments of [`Log`] are
+//! the contract, and one conformance suite (`conformance.rs`) tests all implementations against it.
 
 mod cluster;
 #[cfg(test)]
@@ -34,36 +34,42 @@ use oncewire_protocol::log::{Certainty, LogEpoch, Offset, Record, Time};
 use oncewire_protocol::wire::HubName;
 use tokio::sync::watch;
 
-/// Where the logs of all hubs are.
+/// A storage backend that holds the logs of all hubs.
 pub trait Store: Send + Sync + 'static {
-    /// Opens a hub's log, made anew if there is none. Asked again for the same hub, it gives the same log.
+    /// Opens a hub's log, creating it if needed. Further calls for the same hub return the same log.
     fn open(&self, hub: &HubName) -> BoxFuture<'_, Result<Arc<dyn Log>, StoreError>>;
 
-    /// Closes a hub's log in good order, of which no use is made any more: it takes no thread and no descriptor then, and
-    /// opening it again reads it again. What was appended before is settled first; what comes later is refused.
-    /// `empty_since` tells since when the hub has had no session and no use, for [`Log::empty_since`]. A log that
-    /// goes with the process stays as it is.
+    /// Closes an unused hub's log and releases its threads and file descriptors. The next `open` reloads it.
+    ///
+    /// Earlier appends are resolved first, and later ones are refused. `empty_since` is the time since which
+    /// the hub has had no sessions and no activity; see [`Log::empty_since`]. Does nothing for an in-memory
+    /// log.
     fn close_hub(&self, hub: &HubName, empty_since: Time) -> BoxFuture<'_, Result<(), StoreError>> {
         let _ = (hub, empty_since);
         ready(Ok(())).boxed()
     }
 
-    /// Removes a hub's log and checkpoints, of which no use is made any more. One that is not there is no error. After a
-    /// failure or a crash the hub is there as it was or gone, and never comes back by itself once this has returned `Ok`.
+    /// Removes an unused hub's log and checkpoints. Succeeds if the hub does not exist.
+    ///
+    /// After an error or a crash, the hub is either unchanged or gone. After `Ok`, it never reappears by
+    /// itself.
     fn remove(&self, hub: &HubName) -> BoxFuture<'_, Result<(), StoreError>>;
 
-    /// Whether a hub has a log. It never makes one. A wrong `false` ends sessions, so a store in doubt fails (R10).
+    /// Returns true if the hub has a log. Never creates one.
+    ///
+    /// A wrong `false` ends sessions, so a store that is not certain must return an error (R10).
     fn exists(&self, hub: &HubName) -> BoxFuture<'_, Result<bool, StoreError>>;
 
-    /// The secret of reconnection tokens. It is random, lives as long as the logs, and is the same for all who share them.
+    /// Returns the secret for reconnection tokens. It is random, lasts as long as the logs, and is the same
+    /// for all gateways that share the store.
     fn secret(&self) -> BoxFuture<'_, Result<[u8; 32], StoreError>>;
 
-    /// The way to the other gateways; none if this one has the store to itself.
+    /// Returns the interface to the other gateways, or `None` if the store is not shared.
     fn cluster(&self) -> Option<Arc<dyn Cluster>> {
         None
     }
 
-    /// The hubs whose logs were kept from an earlier start, or made by other gateways.
+    /// Lists the stored hubs, including those from earlier runs and those created by other gateways.
     fn hubs(&self) -> BoxFuture<'_, Result<Vec<HubName>, StoreError>> {
         ready(Ok(Vec::new())).boxed()
     }
@@ -75,8 +81,10 @@ pub trait Store: Send + Sync + 'static {
         ready(StoragePressure::Normal).boxed()
     }
 
-    /// Closes all logs in good order: what was appended before is settled first, what comes later is refused. A store
-    /// that is dropped, or whose process is killed, loses nothing that it promised either.
+    /// Closes all logs cleanly. Earlier appends are resolved first, and later ones are refused.
+    ///
+    /// Durability does not depend on this call: it also holds if the store is dropped or the process is
+    /// killed.
     fn close(&self) -> BoxFuture<'_, Result<(), StoreError>> {
         ready(Ok(())).boxed()
     }
@@ -84,59 +92,67 @@ pub trait Store: Send + Sync + 'static {
 
 /// One hub's log: a totally ordered sequence of records.
 pub trait Log: Send + Sync + 'static {
-    /// Appends records in the order given, after those of all earlier calls. A tail tells their offsets, which increase
-    /// strictly but may have gaps; other writers' records may fall between.
+    /// Appends records in the given order, after those of all earlier calls.
     ///
-    /// When it returns `Ok`, the records are as durable as this log ever makes them. A failure says whether they may be in
-    /// the log all the same ([`StoreError::certainty`]); a crash may leave any prefix of them. A log that is shared answers
-    /// `Ok`, or `Definite` when no attempt can have happened: it repeats an attempt in doubt until its fate is known.
+    /// Their offsets are reported by `tail`. Offsets increase strictly but may have gaps, and other writers'
+    /// records may be interleaved. On `Ok`, the records are as durable as this log can make them. A crash
+    /// during the call may leave any prefix of them.
     ///
-    /// A wrong `Ok` loses acknowledged messages; a wrong `Definite` lets a retry publish twice.
+    /// # Errors
+    /// [`StoreError::certainty`] says whether the records may have been stored anyway. A shared log retries
+    /// an uncertain attempt until it knows the outcome, so unless the log itself is closed or fails, it
+    /// returns `Ok`, or `Definite` if no attempt can have succeeded.
+    ///
+    /// A wrong `Ok` loses acknowledged messages. A wrong `Definite` lets a retry publish twice.
     fn append(&self, records: Vec<Arc<Record>>) -> BoxFuture<'static, Result<(), StoreError>>;
 
-    /// All records from an offset on, in order, none left out, then those appended later as they become durable;
-    /// in portions of at least one. It fails when the offset has been trimmed.
+    /// Streams every record from `from` on, in order and in non-empty batches. New records follow as they
+    /// become durable, and are visible no later than when their append returns.
     ///
-    /// Records become visible here no later than their append returns.
+    /// The stream yields an error if `from` has been trimmed.
     fn tail(&self, from: Offset) -> Tail;
 
-    /// Where the log begins and ends, as far as this process knows.
+    /// Returns the log's first and end offsets, as far as this process knows them.
     fn bounds(&self) -> BoxFuture<'static, Result<Bounds, StoreError>>;
 
-    /// Where the log ends now: everything that anybody was told of before the call, by whichever writer, is before it.
+    /// Returns an up-to-date end offset. Every record that any process saw or had acknowledged before this
+    /// call lies before it.
     fn end_now(&self) -> BoxFuture<'static, Result<Offset, StoreError>>;
 
-    /// Whether other processes append to it too.
+    /// Returns true if other processes also append to this log.
     fn is_shared(&self) -> bool;
 
-    /// How well the log can be reached, now and whenever it changes.
+    /// Returns a receiver for the log's current health and its changes.
     fn health(&self) -> watch::Receiver<LogHealth>;
 
-    /// Lets the log forget records before an offset; one past the end lets it forget all. It may keep some, and a
-    /// tail from where [`Log::bounds`] says that the log begins finds them.
+    /// Allows the log to discard the records before `before`. An offset past the end covers all records.
+    ///
+    /// The log may keep some of them. A tail from the first offset of [`Log::bounds`] still returns those.
     fn trim(&self, before: Offset) -> BoxFuture<'static, Result<(), StoreError>>;
 
-    /// Changes checkpoints, in the order given and all or none: when it returns `Ok`, all changes are as durable as
-    /// this log ever makes them; after a failure or a crash none or all of them are there.
+    /// Applies changes to the checkpoints, in order and atomically. On `Ok`, they are as durable as this log
+    /// can make them. After an error or a crash, either all or none are stored.
     ///
-    /// They go into the set of `term`. Only one process may ever write a term. A log that is not shared has one set, and
-    /// ignores the term.
+    /// The changes go into the checkpoint set of `term`, which only one process may ever write. A log that is
+    /// not shared has a single set and ignores `term`.
     fn checkpoint(
         &self,
         term: Offset,
         changes: Vec<CheckpointChange>,
     ) -> BoxFuture<'static, Result<(), StoreError>>;
 
-    /// Deletes the sets of lower terms. Call it only when the set of `term` has its hub part.
+    /// Deletes the checkpoint sets of lower terms. Call it only after the set of `term` has its hub part
+    /// (`CheckpointKey::Hub`).
     fn forget_sets_before(&self, term: Offset) -> BoxFuture<'static, Result<(), StoreError>> {
         let _ = term;
         ready(Ok(())).boxed()
     }
 
-    /// The checkpoints whose keys begin with a prefix, sorted by key, all as they were at one moment during the call;
-    /// in portions of at least one. Made for reading hundreds of thousands of them.
+    /// Streams the checkpoints whose keys start with `prefix`, sorted by key and in non-empty batches. The
+    /// result is a consistent snapshot taken during the call. Designed for hundreds of thousands of entries.
     ///
-    /// A shared log reads the set with the highest term that has a hub part, and nothing if none has one.
+    /// A shared log reads the set with the highest term that has a hub part, or nothing if there is no such
+    /// set.
     fn load_all(&self, prefix: &str) -> Checkpoints;
 
     /// Switches the log and its checkpoints to other replicas, because those read so far may be damaged. Does
@@ -145,64 +161,64 @@ pub trait Log: Send + Sync + 'static {
         ready(()).boxed()
     }
 
-    /// Whether the log outlives the process. If not, checkpoints of it are of no use.
+    /// Returns true if the log survives a process restart. Otherwise checkpoints are pointless.
     fn outlives_process(&self) -> bool;
 
-    /// The log's epoch: another one whenever history may have been lost (R12).
+    /// Returns the log's epoch, which changes whenever history may have been lost (R12).
     fn epoch(&self) -> BoxFuture<'static, Result<LogEpoch, StoreError>>;
 
-    /// Whether the log was copied from another one, which may have gone on since: before anything else its sessions have to
-    /// be ended, and then [`Log::begin_epoch`] called.
+    /// Returns true if the log is a backup, whose original may have advanced since. The caller must end its
+    /// sessions and then call [`Log::begin_epoch`] before any other use.
     fn is_copy(&self) -> bool {
         false
     }
 
-    /// Begins another epoch, and lets the log be a copy no more, both or neither. To be called before the epoch has been
-    /// told to anybody.
+    /// Atomically starts a new epoch and clears the backup flag. Call it before the epoch is given to any
+    /// client.
     fn begin_epoch(&self) -> BoxFuture<'static, Result<(), StoreError>> {
         ready(Ok(())).boxed()
     }
 
-    /// Since when the hub has had no session and no use, as [`Store::close_hub`] was told; none if anything was appended
+    /// Returns the `empty_since` time passed to [`Store::close_hub`], or `None` if records were appended
     /// since.
     fn empty_since(&self) -> Option<Time> {
         None
     }
 }
 
-/// Records from a log, in portions of at least one.
+/// A stream of a log's records, in non-empty batches.
 pub type Tail = BoxStream<'static, Result<Portion, StoreError>>;
 
-/// Records that follow one another in a log, each at its offset.
+/// A batch of consecutive records of a log, each with its offset.
 pub type Portion = Vec<(Offset, Arc<Record>)>;
 
-/// Checkpoints with their keys, in portions of at least one.
+/// A stream of checkpoints with their keys, in non-empty batches.
 pub type Checkpoints = BoxStream<'static, Result<Vec<(String, Checkpoint)>, StoreError>>;
 
-/// Where a log begins and ends; equal for an empty one.
+/// The offset range of a log. `first` equals `end` if the log is empty.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Bounds {
-    /// No record before it is kept.
+    /// The start of the log. No earlier record is kept.
     pub first: Offset,
-    /// Right behind the last record that there is or was, trimmed ones included: a start has folded everything once it has
-    /// folded the one before it.
+    /// The offset directly after the last record, even if that was trimmed. A starting hub has caught up once
+    /// it has folded the record before this offset.
     pub end: Offset,
 }
 
-/// How well a log can be reached.
+/// The connectivity and read lag of a log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LogHealth {
-    /// Whether it can be asked at all.
+    /// True if the log's storage is connected.
     pub is_connected: bool,
-    /// Records that it has and this process has not read yet, as far as is known.
+    /// The number of stored records that this process has not read yet, as far as it knows.
     pub lag_records: u64,
 }
 
 impl LogHealth {
-    /// That of a log in this process: nothing is between.
+    /// The health of an in-process log: connected and without lag.
     pub const LOCAL: Self = Self { is_connected: true, lag_records: 0 };
 
-    /// The same, as [`Log::health`] tells it. It never changes.
+    /// Returns a receiver that always holds `LOCAL`, for implementing [`Log::health`].
     pub fn local() -> watch::Receiver<Self> {
         watch::channel(Self::LOCAL).1
     }
@@ -211,26 +227,26 @@ impl LogHealth {
 /// An opaque summary of the log up to an offset.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Checkpoint {
-    /// The last offset that it covers.
+    /// The last offset that the checkpoint covers.
     pub covers: Offset,
-    /// Its content.
+    /// The encoded content.
     pub bytes: Bytes,
 }
 
-/// One change of a log's checkpoints, under the keys that [`Log::load_all`] finds them by.
+/// A change to a log's checkpoints, with the same string keys that [`Log::load_all`] uses.
 pub type CheckpointChange = oncewire_protocol::log::CheckpointChange<String>;
 
-/// Why a store did not do what it was asked.
+/// The error of a store operation.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{cause}{}", doubt(.certainty))]
 pub struct StoreError {
-    /// Whether it may have happened all the same.
+    /// Indicates whether the operation may have taken effect anyway.
     pub certainty: Certainty,
-    /// What went wrong.
+    /// The underlying cause.
     pub cause: StoreErrorCause,
 }
 
-/// A failure that changed nothing needs no word of it.
+/// Returns the suffix of the error message, which is empty for a definite failure.
 fn doubt(certainty: &Certainty) -> &'static str {
     match certainty {
         Certainty::Definite => "",
@@ -239,8 +255,8 @@ fn doubt(certainty: &Certainty) -> &'static str {
 }
 
 impl StoreError {
-    /// Whether the store is of no use any more and the process has to end: what is on the disk can only be told by a
-    /// start that reads it again. After any other failure the store goes on working.
+    /// Returns true if the store is unusable and the process must exit: only a restart can determine what is
+    /// stored. After any other error the store keeps working.
     pub fn is_fatal(&self) -> bool {
         matches!(self.cause, StoreErrorCause::Fatal(_))
     }
@@ -255,37 +271,36 @@ impl StoreError {
         matches!(self.cause, StoreErrorCause::Lost { .. })
     }
 
-    /// Whether the store was out of reach, so that another attempt may succeed.
+    /// Returns true if the error is transient: the store was unreachable, so a retry may succeed.
     pub fn may_pass(&self) -> bool {
         matches!(self.cause, StoreErrorCause::Unreachable(_))
     }
 }
 
-/// What went wrong in a store.
+/// The cause of a `StoreError`.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum StoreErrorCause {
-    /// A tail from an offset that is no longer kept.
+    /// A tail asked for an offset that has been trimmed.
     #[error("the log begins at offset {first}")]
     Trimmed {
-        /// Where the log begins now.
+        /// The log's current first offset.
         first: u64,
     },
-    /// There is no room on the disk. Nothing has changed; it works again when there is room.
+    /// The storage is full. Nothing has changed, and writes succeed again once there is space.
     #[error("storage is full: {0}")]
     Full(String),
-    /// The operating system refused something and nothing has changed.
+    /// An I/O operation failed. Nothing has changed.
     #[error("{0}")]
     Io(String),
-    /// The operating system failed in a way that leaves open what is on the disk, or the store found itself in a
-    /// state that it cannot have.
+    /// An I/O failure left the stored state unknown, or the store found an internal inconsistency.
     #[error("the store cannot go on: {0}")]
     Fatal(String),
-    /// Stored bytes are not what was written.
+    /// Stored data is corrupt.
     #[error("{place}: {what}")]
     Damaged {
-        /// The file, and the place in it where it is known.
+        /// The file or stream, and the position in it if known.
         place: String,
-        /// What is wrong there.
+        /// A description of the damage.
         what: String,
     },
     /// The log has gone back in time: data that was acknowledged is no longer stored. The hub's sessions are
@@ -297,51 +312,51 @@ pub enum StoreErrorCause {
         /// The evidence of the loss.
         what: String,
     },
-    /// Stored by a version that this build does not read.
+    /// The data has a format version that this build can't read.
     #[error("{place}: format version {found} is unknown; this build reads version {known}")]
     UnknownVersion {
-        /// The file.
+        /// The file or stream that holds the data.
         place: String,
-        /// The version that it says.
+        /// The version of the stored data.
         found: u64,
         /// The version that this build reads.
         known: u64,
     },
-    /// There is no hub of this name.
+    /// The hub does not exist.
     #[error("there is no hub {hub} in {directory}")]
     NoSuchHub {
-        /// The name.
+        /// The hub's name.
         hub: String,
         /// The data directory.
         directory: String,
     },
-    /// There is nothing that could be looked at.
+    /// The data directory does not exist.
     #[error("there is no data directory {0}: it is what --data-dir of a gateway names")]
     NoDirectory(String),
-    /// There is a directory, which no gateway has used.
+    /// The directory exists, but no gateway has initialized it as a data directory.
     #[error(
         "{0} is there, but it is no data directory, since no gateway has begun one in it: a data directory is what \
          --data-dir of a gateway names"
     )]
     NoDataInDirectory(String),
-    /// A file stands where the data directory should be.
+    /// The path of the data directory refers to a file.
     #[error("the data directory {0} is a file")]
     DirectoryIsFile(String),
-    /// A copy that was not finished.
+    /// The directory holds an incomplete backup.
     #[error("{0} is a copy that was not finished: it can't be used. Remove it, and make it again")]
     UnfinishedCopy(String),
-    /// A place that no copy can be made in.
+    /// The destination can't be used for a backup.
     #[error("no copy can be made in {place}: {what}")]
     BadTarget {
-        /// The place.
+        /// The destination path.
         place: String,
-        /// Why not.
+        /// The reason why it can't be used.
         what: String,
     },
-    /// Another copy is being made.
+    /// Another backup is in progress.
     #[error("another copy is being made")]
     CopyUnderWay,
-    /// Whoever asked for a copy has gone, or the gateway stops.
+    /// The backup was cancelled because its requester went away or the gateway is stopping.
     #[error("the copy was given up")]
     CopyGivenUp,
     /// Another process uses the data directory.
@@ -352,13 +367,13 @@ pub enum StoreErrorCause {
     /// The data directory cannot be written to.
     #[error("{0} cannot be written to")]
     ReadOnly(String),
-    /// More is waiting than the store takes. Nothing has changed.
+    /// The queue of pending appends is full. Nothing has changed.
     #[error("too much is waiting to be stored")]
     Overloaded,
-    /// One record is larger than the store takes. Nothing has changed.
+    /// A record exceeds the store's size limit. Nothing has changed.
     #[error("a record of {bytes} bytes is too large")]
     TooLarge {
-        /// Its encoded size.
+        /// The record's encoded size, in bytes.
         bytes: usize,
     },
     /// NATS did not answer, or has no leader. It may work later.
@@ -370,16 +385,16 @@ pub enum StoreErrorCause {
     /// A shared log has reached its limit. Nothing has changed; it works again after the next trim.
     #[error("the hub's log is full at {bytes_max} bytes until it is trimmed: raise hub_log_bytes_max")]
     LogFull {
-        /// The limit.
+        /// The limit, in bytes.
         bytes_max: u64,
     },
-    /// The cluster has as many hubs as it may have.
+    /// The cluster has reached `hubs_max`.
     #[error("the cluster has {0} hubs already: raise hubs_max, or remove one with `oncewire log remove`")]
     TooManyHubs(usize),
     /// The store has been closed.
     #[error("the store has been closed")]
     Closed,
-    /// A fault that a test asked for.
+    /// A test injected this fault.
     #[error("a fault was injected")]
     Injected,
 }

@@ -1,7 +1,6 @@
-//! The audit log: one line for each change that somebody asks for, under a log target of its own.
+//! The audit log: one line for each requested change, under its own log target.
 //!
-//! Knows: the fields of a line. Does not know: what a change is, or how a caller proves who they are. Callers pass names only,
-//! never a payload, a token or a key.
+//! Callers must pass only names, never a payload, a token or a key.
 
 use std::fmt::Display;
 use std::net::IpAddr;
@@ -10,13 +9,14 @@ use tracing::Level;
 
 /// The log target of audit lines.
 const TARGET: &str = "oncewire::audit";
-/// A longer field is cut, in bytes. Any URL fits, so padding can't push a part of it out of the line.
+/// The length in bytes at which a field is truncated. Any URL fits, so an attacker can't use padding to push
+/// part of one out of the line.
 const FIELD_BYTES_MAX: usize = 64 * 1024;
 
-/// A change that is under way. Its line is written when this is dropped.
+/// The audit entry of a change in progress. The line is logged when this value is dropped.
 ///
-/// Without [`Audit::done`] or [`Audit::failed`] the outcome is `unknown`. So a caller who hangs up before the answer still
-/// leaves a line: the change may take effect all the same.
+/// Without [`Audit::done`] or [`Audit::failed`], the outcome is `unknown`. So a client that disconnects
+/// before the response still leaves a line, because its change may take effect anyway.
 #[derive(Debug)]
 #[must_use = "say how it ended"]
 pub struct Audit {
@@ -31,34 +31,35 @@ pub struct Audit {
 }
 
 impl Audit {
-    /// `who` asks `from` this address for an `action` on `what`. The line has the level INFO.
+    /// Starts an INFO-level entry: the caller `who`, at address `from`, requests `action` on the object
+    /// `what`.
     pub fn begin(who: impl Display, from: Option<IpAddr>, action: &'static str, what: impl Display) -> Self {
         let (who, what) = (field(who), field(what));
         Self { who, from, action, what, details: None, is_routine: false, outcome: "unknown", why: None }
     }
 
-    /// Whether lines of [`Audit::routine`] are written.
+    /// Returns true if entries marked with [`Audit::routine`] are logged.
     pub fn wants_routine() -> bool {
         tracing::enabled!(target: TARGET, Level::DEBUG)
     }
 
-    /// Lowers the level to DEBUG, for what happens thousands of times a second.
+    /// Lowers the level to DEBUG, for actions that can happen thousands of times a second.
     pub fn routine(mut self) -> Self {
         self.is_routine = true;
         self
     }
 
-    /// Says more about the change.
+    /// Sets the entry's `details` field.
     pub fn set_details(&mut self, details: impl Display) {
         self.details = Some(field(details));
     }
 
-    /// The change has taken effect.
+    /// Logs that the change took effect.
     pub fn done(mut self) {
         self.outcome = "done";
     }
 
-    /// The caller got an error.
+    /// Logs that the change failed with the error `why`.
     pub fn failed(mut self, why: impl Display) {
         (self.outcome, self.why) = ("failed", Some(field(why)));
     }
@@ -81,7 +82,7 @@ fn field(value: impl Display) -> String {
     shortened(&value.to_string(), FIELD_BYTES_MAX)
 }
 
-/// At most so many bytes of a text, followed by `…` if there were more.
+/// Truncates `text` to at most `bytes_max` bytes at a character boundary, and appends `…` if it was cut.
 pub fn shortened(text: &str, bytes_max: usize) -> String {
     if text.len() <= bytes_max {
         return text.to_owned();

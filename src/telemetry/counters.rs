@@ -1,28 +1,29 @@
-//! What is counted, by reason or result, since the process was started. The names are stable: `oncewire_<what>_total{reason}`.
+//! Event counters since process start, labelled by reason or result. The metric names are stable:
+//! `oncewire_<what>_total{reason}`.
 //!
-//! A count is one addition to a number of its own: nothing is looked up for it.
+//! Counting is one atomic addition in an array, with no label lookup.
 
 use std::marker::PhantomData;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::measures::Measures;
 
-/// The reasons of one family of counters.
+/// The label values of one counter family.
 pub trait Reason: Copy + 'static {
-    /// The name of their label.
+    /// The label's name.
     const LABEL: &'static str = "reason";
 
-    /// All of them, in the order of their places.
+    /// All values, in index order.
     const ALL: &'static [Self];
 
-    /// As the label says it.
+    /// Returns the label value as it is exported.
     fn text(self) -> &'static str;
 
-    /// Its place, from 0.
+    /// Returns this value's index in `ALL`.
     fn place(self) -> usize;
 }
 
-/// One family of counters.
+/// A counter family, with one counter for each value of `R`.
 #[derive(Debug)]
 pub struct Counted<R> {
     counts: Box<[AtomicU64]>,
@@ -36,17 +37,17 @@ impl<R: Reason> Default for Counted<R> {
 }
 
 impl<R: Reason> Counted<R> {
-    /// Counts one.
+    /// Increments the counter for `reason`.
     pub fn count(&self, reason: R) {
         self.add(reason, 1);
     }
 
-    /// Counts several.
+    /// Adds `count` to the counter for `reason`.
     pub fn add(&self, reason: R, count: u64) {
         self.counts[reason.place()].fetch_add(count, Ordering::Relaxed);
     }
 
-    /// All counts, those that are 0 included.
+    /// Returns each label value with its count, including counts of 0.
     pub fn all(&self) -> impl Iterator<Item = (&'static str, u64)> {
         R::ALL.iter().zip(&self.counts).map(|(reason, count)| (reason.text(), count.load(Ordering::Relaxed)))
     }
@@ -78,117 +79,118 @@ macro_rules! reasons {
 }
 
 reasons! {
-    /// How a client's request was acknowledged.
+    /// The result in the ack of a client's request.
     AckResult by "result" {
-        /// It was executed.
+        /// The request was executed.
         Success = "success",
-        /// It was executed before.
+        /// The request had already been executed.
         Duplicate = "duplicate",
-        /// Its ack id was used for another request.
+        /// The ack id was already used for a different request.
         PayloadMismatch = "payload_mismatch",
-        /// A permission is missing.
+        /// The client lacks a permission.
         Forbidden = "forbidden",
-        /// It is not offered, or breaks a limit.
+        /// The request is unsupported or exceeds a limit.
         BadRequest = "bad_request",
-        /// Its client was too far ahead of a rate.
+        /// The client exceeded a rate limit by too much.
         TooManyRequests = "too_many_requests",
-        /// It failed, and may be sent again.
+        /// The request failed and may be retried.
         InternalServerError = "internal_server_error",
     }
 }
 
 reasons! {
-    /// How an attempt to recover a session ended.
+    /// The result of an attempt to resume a session.
     RecoveryResult by "result" {
-        /// The client has its session again.
+        /// The session was resumed.
         Recovered = "recovered",
-        /// It can never succeed.
+        /// The attempt was refused permanently.
         Refused = "refused",
-        /// It could not be decided, and the client may try again.
+        /// The attempt could not be decided now. The client may retry.
         Unavailable = "unavailable",
     }
 }
 
 reasons! {
-    /// What became of a span.
+    /// The export result of a span.
     SpanResult by "result" {
-        /// The collector took it.
+        /// The collector accepted the span.
         Exported = "exported",
-        /// The collector could not be reached, or refused it.
+        /// The collector was unreachable or rejected the span.
         ExportFailed = "export_failed",
-        /// Too many were waiting for the collector.
+        /// The span was dropped because the export queue was full.
         QueueFull = "queue_full",
     }
 }
 
 reasons! {
-    /// Why a session ended.
+    /// The reason why a session ended.
     SessionEnd {
-        /// Its client closed it, or the socket of a session that can't be resumed went away.
+        /// The client closed the session, or a session that can't be resumed lost its socket.
         ClientClosed = "client_closed",
-        /// Its client broke the protocol, or something of its was refused that it can only be told by closing.
+        /// The client violated the protocol, or a request was refused and closing was the only way to report
+        /// it.
         ProtocolViolation = "protocol_violation",
-        /// Too much was waiting for its client.
+        /// The session's outbox overflowed.
         OutboxFull = "outbox_full",
-        /// Its client did not come back in time.
+        /// The client did not resume in time.
         Expired = "expired",
-        /// The process was short of memory, and this session held most.
+        /// The session was evicted as the largest user of memory when memory was short.
         Shed = "shed",
-        /// The application closed it.
+        /// The application closed the session.
         ClosedByApplication = "closed_by_application",
-        /// The gateway was stopped, and its log went with it.
+        /// The gateway stopped, and its log was not persistent.
         Stopped = "stopped",
-        /// The gateway was started again, and the session is of a kind that can't be resumed.
+        /// The gateway restarted, and the session was not resumable.
         Restarted = "restarted",
     }
 }
 
 reasons! {
-    /// How a socket ended.
+    /// The reason why a socket ended.
     SocketEnd {
         /// The client sent a close frame.
         ClientClosed = "client_closed",
         /// The connection was lost.
         Lost = "lost",
-        /// Nothing was heard from the client for three ping intervals.
+        /// Nothing was received from the client for three ping intervals.
         Silent = "silent",
-        /// The client broke the protocol.
+        /// The client violated the protocol.
         ProtocolViolation = "protocol_violation",
-        /// Memory was short, and it held much of a message that had not come in whole.
+        /// Memory was short, and the socket held a large partial message.
         HalfMessageGivenUp = "half_message_given_up",
-        /// The gateway sent a close frame: its session is over, or the gateway stops.
+        /// The gateway sent a close frame, because the session ended or the gateway is stopping.
         ClosedByGateway = "closed_by_gateway",
-        /// Its session let go of it without a close frame: another socket took over.
+        /// Another socket took over the session. No close frame was sent.
         LetGo = "let_go",
     }
 }
 
 reasons! {
-    /// Why an upgrade was refused.
+    /// The reason why a WebSocket upgrade was refused.
     UpgradeRefusal {
-        /// It is no WebSocket upgrade.
+        /// The request is not a WebSocket upgrade.
         NotAnUpgrade = "not_an_upgrade",
-        /// The page is of an origin that may not connect.
+        /// The request's origin is not allowed.
         Origin = "origin",
-        /// The hub is missing or can't be called so.
+        /// The hub name is missing or invalid.
         Hub = "hub",
         /// The access token is missing or refused; `oncewire_tokens_refused_total` has the reason.
         Token = "token",
-        /// Something in the request or the token can't be used.
+        /// The request or the token has an invalid value.
         BadRequest = "bad_request",
-        /// The application refused it.
+        /// The application refused the connection.
         Application = "application",
         /// The application's event handler failed.
         HandlerFailed = "handler_failed",
-        /// The application's event handler has as many events under way as it may have.
+        /// The application's event handler has reached its limit of events in flight.
         HandlerBusy = "handler_busy",
-        /// There are as many sockets as there may be.
+        /// The limit on sockets is reached.
         ConnectionsMax = "connections_max",
-        /// There are as many sessions as there may be, or they fill the memory that they may.
+        /// The limit on sessions or on their memory is reached.
         NoRoom = "no_room",
-        /// There are as many hubs as there may be.
+        /// The limit on hubs is reached.
         HubsMax = "hubs_max",
-        /// The hub can't be used now.
+        /// The hub is currently unavailable.
         Unavailable = "unavailable",
     }
 }
@@ -204,115 +206,116 @@ reasons! {
 }
 
 reasons! {
-    /// Why a session can never be recovered.
+    /// The reason why an attempt to resume a session was refused permanently.
     RecoveryRefusal {
-        /// The request is no recovery that could succeed.
+        /// The request is not a valid resume request.
         Malformed = "malformed",
-        /// The reconnection token does not prove it.
+        /// The reconnection token is not valid for the session.
         Token = "token",
-        /// There is no such session, or not any more.
+        /// The session does not exist or has ended.
         UnknownSession = "unknown_session",
     }
 }
 
 reasons! {
-    /// Why a recovery had to wait.
+    /// The reason why an attempt to resume a session was delayed.
     RecoveryDelay {
-        /// Those before it came to nothing: the client closed its socket soon, again and again, and acknowledged nothing.
+        /// The client is in a reconnect loop: it repeatedly closed its socket soon without acknowledging
+        /// anything.
         InVain = "in_vain",
     }
 }
 
 reasons! {
-    /// Why a connection was closed, or its request refused, before anybody had looked at who it is.
+    /// The reason why a connection or its request was rejected before authentication.
     StrangerRefusal {
-        /// It was silent for longest when another connection came, and there were as many as there may be.
+        /// The connection had been silent the longest when a new one arrived at the connection limit.
         SilentForLongest = "silent_for_longest",
-        /// It was silent for longest when descriptors were short.
+        /// The connection had been silent the longest when file descriptors ran short.
         SilentWhileShort = "silent_while_descriptors_short",
-        /// Its address has as many connections as it may have.
+        /// The client's address has reached its connection limit.
         AddressFull = "connections_per_address_max",
-        /// Descriptors are short, and it recovers no session.
+        /// File descriptors are short, and the request does not resume a session.
         DescriptorsShort = "descriptors_short",
-        /// There are as many HTTP connections as there may be.
+        /// The limit on HTTP connections is reached.
         HttpFull = "http_connections_max",
-        /// It did not send a whole request head in time, or did not finish its TLS handshake.
+        /// The client did not complete its request head or TLS handshake in time.
         HeadTooSlow = "head_too_slow",
-        /// It was kept for another request, and none came.
+        /// A keep-alive connection timed out waiting for the next request.
         Idle = "idle",
-        /// It did not take its answer.
+        /// The client did not read the response.
         AnswerUnread = "answer_unread",
-        /// Its request has no `Host`, or several.
+        /// The request has no `Host` header, or several.
         BadHost = "bad_host",
-        /// Its body is encoded in a way that is not offered, or has two lengths.
+        /// The request body has an unsupported transfer encoding or two lengths.
         BadTransferEncoding = "bad_transfer_encoding",
-        /// It is a page of another site, where everybody knows the access key.
+        /// The gateway uses the public development key, and the request's origin or host is not local.
         ForeignPage = "foreign_page",
-        /// Its TLS handshake failed.
+        /// The TLS handshake failed.
         TlsFailed = "tls_failed",
-        /// What it sent is no HTTP, or too long a head.
+        /// The client sent invalid HTTP or an oversized request head.
         NoHttp = "no_http",
-        /// A trusted proxy sent no valid header of the PROXY protocol.
+        /// A trusted proxy sent no valid PROXY protocol header.
         NoProxyHeader = "no_proxy_header",
     }
 }
 
 reasons! {
-    /// Why a request was answered 503 without having been finished.
+    /// The reason why an HTTP request was aborted with status 503.
     RequestShed {
-        /// As many requests of the API as there may be were worked on.
+        /// The limit on concurrent API requests is reached.
         Api = "api_requests_max",
-        /// The same of the demo.
+        /// The limit on concurrent demo requests is reached.
         Demo = "demo_requests_max",
-        /// The same of the operator's listener.
+        /// The limit on concurrent requests to the operator's listener is reached.
         Operator = "operator_requests_max",
-        /// It took too long, its body included.
+        /// The request timed out. Reading its body counts toward the timeout.
         TimedOut = "timed_out",
     }
 }
 
 reasons! {
-    /// Why an access token was refused, of a client or of the application.
+    /// The reason why an access token of a client or the application was refused.
     TokenRefusal {
-        /// There is none.
+        /// The request has no token.
         Missing = "missing",
-        /// It is none.
+        /// The token can't be parsed.
         Malformed = "malformed",
-        /// It is signed in another way than is asked for.
+        /// The token's signature algorithm is not accepted.
         Algorithm = "algorithm",
-        /// It is signed with another access key.
+        /// The token is signed with a different access key.
         WrongKey = "wrong_key",
-        /// It does not say how long it is good.
+        /// The token has no expiry time.
         NoExpiry = "no_expiry",
-        /// It was good once.
+        /// The token has expired.
         Expired = "expired",
-        /// It is not good yet.
+        /// The token is not valid yet.
         NotYetValid = "not_yet_valid",
-        /// A user can't be called so.
+        /// The token's user id is invalid.
         BadUser = "bad_user",
-        /// It is for another URL.
+        /// The token's audience is a different URL.
         WrongAudience = "wrong_audience",
-        /// It needs an access key, and those are switched off.
+        /// The token needs an access key, but authentication by access key is disabled.
         LocalAuthOff = "local_auth_off",
-        /// Its issuer is not trusted.
+        /// The token's issuer is not trusted.
         UnknownIssuer = "unknown_issuer",
-        /// Its issuer's keys can't be fetched now.
+        /// The issuer's keys can't be fetched at the moment.
         IssuerUnavailable = "issuer_unavailable",
     }
 }
 
 reasons! {
-    /// How a fetch of an issuer's keys ended.
+    /// The result of fetching an issuer's keys.
     KeyFetch {
-        /// The keys are fresh.
+        /// The keys were refreshed.
         Done = "done",
-        /// The old keys stay.
+        /// The fetch failed, and the previous keys stay in use.
         Failed = "failed",
     }
 }
 
 reasons! {
-    /// Why a request of the REST API was refused, by its status.
+    /// The HTTP status with which a REST API request was refused.
     RestRefusal {
         /// 400
         BadRequest = "bad_request",
@@ -336,80 +339,80 @@ reasons! {
         NotImplemented = "not_implemented",
         /// 503
         Unavailable = "unavailable",
-        /// Any other.
+        /// Any other status.
         Other = "other",
     }
 }
 
 reasons! {
-    /// Why an event did not come to its handler, or what it answered can't be used.
+    /// The reason why a call to an event handler failed.
     EventFailure {
-        /// No handler takes it.
+        /// No handler is configured for the event.
         NoHandler = "no_handler",
-        /// The handler has as many events under way as it may have.
+        /// The handler has reached its limit of events in flight.
         Busy = "busy",
-        /// The handler gave no leave to send it events.
+        /// The handler has not allowed this gateway to send it events.
         NotAllowed = "not_allowed",
-        /// No answer came in time.
+        /// The handler did not respond in time.
         TimedOut = "timed_out",
-        /// It could not be reached, or was lost on the way.
+        /// The handler was unreachable, or the connection was lost.
         Network = "network",
-        /// It answered with a status that is no success.
+        /// The handler responded with a non-success status.
         Status = "status",
-        /// It answered something that can't be used.
+        /// The handler's response is invalid.
         BadAnswer = "bad_answer",
-        /// No request could be made of the event.
+        /// The event could not be encoded as an HTTP request.
         Unsendable = "unsendable",
     }
 }
 
 reasons! {
-    /// How an append to a log failed.
+    /// The kind of failure of an append to a log.
     AppendFailure {
-        /// It did not happen.
+        /// Nothing was stored.
         Definite = "definite",
-        /// It may have happened, and is tried again.
+        /// The records may have been stored, and the append is retried.
         Indefinite = "indefinite",
     }
 }
 
 reasons! {
-    /// Why this gateway declared another one gone.
+    /// The reason why this gateway declared another one gone.
     NodeSuspicion {
-        /// Its beats stopped, and NATS had no connection of it.
+        /// The gateway's heartbeats stopped, and it was not connected to NATS.
         Absent = "absent",
-        /// Its beats stopped.
+        /// The gateway's heartbeats stopped.
         Silent = "silent",
-        /// It did not release a session.
+        /// The gateway did not release a session.
         Stuck = "stuck",
     }
 }
 
-/// A family of counters at one moment.
+/// A snapshot of a counter family.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Family {
-    /// Its name without `oncewire_` and `_total`.
+    /// The metric's name, without `oncewire_` and `_total`.
     pub name: &'static str,
-    /// What it counts.
+    /// The metric's help text.
     pub help: &'static str,
-    /// The name of its label.
+    /// The label's name.
     pub label: &'static str,
-    /// All counts by their reasons.
+    /// Each label value with its count.
     pub counts: Vec<(&'static str, u64)>,
 }
 
 macro_rules! counters {
     ($($(#[$doc:meta])* $name:ident: $reason:ty = $help:literal,)*) => {
-        /// All families.
+        /// All counter families of the gateway.
         #[derive(Debug, Default)]
         pub struct Counters {
             $($(#[$doc])* pub $name: Counted<$reason>,)*
-            /// Traffic and times.
+            /// Traffic and latency metrics.
             pub measures: Measures,
         }
 
         impl Counters {
-            /// Each family.
+            /// Returns a snapshot of every counter family.
             pub fn families(&self) -> Vec<Family> {
                 vec![$(Family {
                     name: stringify!($name),
@@ -425,7 +428,7 @@ macro_rules! counters {
 counters! {
     /// Acks of clients' requests.
     acks: AckResult = "Requests of clients that were answered with an ack",
-    /// Attempts to recover a session.
+    /// Attempts to resume a session.
     recoveries: RecoveryResult = "Attempts of clients to recover their session",
     /// Spans of traces.
     spans: SpanResult = "Spans of traces that ended",
@@ -437,13 +440,13 @@ counters! {
     upgrades_refused: UpgradeRefusal = "Upgrades that were refused",
     /// Sockets and hubs that were evicted.
     evictions: Eviction = "Sockets and open hubs that were taken from the user or address with the most",
-    /// Recoveries that were refused for good.
+    /// Attempts to resume that were refused permanently.
     recoveries_refused: RecoveryRefusal = "Recoveries that were refused for good",
-    /// Recoveries that had to wait.
+    /// Attempts to resume that were delayed.
     recoveries_delayed: RecoveryDelay = "Recoveries that had to wait before they were let in",
-    /// Strangers that were turned away.
+    /// Connections rejected before authentication.
     strangers_turned_away: StrangerRefusal = "Connections that were closed, or whose request was refused, before anybody looked at who it is",
-    /// HTTP requests that were shed.
+    /// HTTP requests aborted with status 503.
     http_requests_shed: RequestShed = "HTTP requests that were answered 503 without having been finished",
     /// Access tokens that were refused.
     tokens_refused: TokenRefusal = "Access tokens that were refused, of clients and of the application",

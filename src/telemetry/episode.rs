@@ -1,11 +1,13 @@
-//! What goes wrong again and again: told when it begins, counted while it goes on, and told again when it is over.
+//! Log throttling for repeated failures. An *episode* is a run of occurrences that ends after a minute
+//! without one.
 //!
 //! ```text
-//! first occurrence: WARN at once, by whoever saw it
-//! further ones:     counted
-//! a quiet minute:   WARN with how many there were and for how long they went on
+//! first occurrence: the caller logs a warning
+//! further ones:     only counted
+//! a quiet minute:   a warning with the count and the duration
 //! ```
-//! The thread that writes the log looks each second whether an episode is over; a process that stops tells the rest.
+//! The log's writer thread checks at least once a second for episodes that have ended. Episodes that are
+//! still active are logged at shutdown.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -14,15 +16,15 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-/// After so long without another occurrence an episode is over.
+/// An episode ends after this long without an occurrence.
 const QUIET: Duration = Duration::from_secs(60);
-/// Episodes of one kind that are told apart; further ones are told together.
+/// The maximum number of keys that `Episodes` throttles separately. Further keys share one throttle.
 const KEYS_MAX: usize = 256;
 
-/// Those that are going on, of the whole process, as the log is.
+/// The throttles with an active episode. The list is global, like the log.
 static GOING_ON: Mutex<Vec<Arc<Mutex<State>>>> = Mutex::new(Vec::new());
 
-/// See the module. Copies are the same episode.
+/// A log throttle for one kind of repeated failure. Clones share their state.
 #[derive(Debug, Clone)]
 pub struct Episode(Arc<Mutex<State>>);
 
@@ -31,18 +33,20 @@ struct State {
     what: &'static str,
     of: String,
     course: Course,
-    /// Whether it stands among those that are going on.
+    /// True while this state is in `GOING_ON`.
     is_listed: bool,
 }
 
 impl Episode {
-    /// One that has not begun. `what` goes wrong, and `of` says for whom, without secrets.
+    /// Creates a throttle. `what` describes the failure and `of` names its subject. Both are logged, so they
+    /// must not contain secrets.
     pub fn new(what: &'static str, of: impl Into<String>) -> Self {
         let state = State { what, of: of.into(), course: Course::default(), is_listed: false };
         Self(Arc::new(Mutex::new(state)))
     }
 
-    /// Takes note of an occurrence; tells whether it is the first one of an episode, which is worth a warning.
+    /// Counts an occurrence. Returns true if it starts an episode, in which case the caller should log a
+    /// warning.
     pub fn is_news(&self, now: Instant) -> bool {
         let mut state = self.0.lock();
         let Noted { is_first, over } = state.course.note(now);
@@ -63,7 +67,7 @@ impl Episode {
     }
 }
 
-/// Episodes of one kind, told apart by whom they concern.
+/// Log throttles for one kind of failure, with a separate throttle for each key.
 #[derive(Debug)]
 pub struct Episodes<K> {
     what: &'static str,
@@ -72,12 +76,12 @@ pub struct Episodes<K> {
 }
 
 impl<K: Clone + Eq + Hash + std::fmt::Display> Episodes<K> {
-    /// None has begun. `what` goes wrong.
+    /// Creates an empty set of throttles. `what` describes the failure.
     pub fn new(what: &'static str) -> Self {
         Self { what, by_key: Mutex::default(), others: Episode::new(what, "several") }
     }
 
-    /// As [`Episode::is_news`], for the episode of this key.
+    /// Like [`Episode::is_news`], using the throttle for `key`.
     pub fn is_news(&self, key: &K, now: Instant) -> bool {
         let episode = {
             let mut by_key = self.by_key.lock();
@@ -98,12 +102,12 @@ impl<K: Clone + Eq + Hash + std::fmt::Display> Episodes<K> {
     }
 }
 
-/// Tells of all episodes that are over by now.
+/// Logs a summary of each episode that has ended by `now`.
 pub(super) fn tell_ends(now: Instant) {
     take_ends(|course| course.end(now)).iter().for_each(|end| end.tell("over"));
 }
 
-/// Tells of all that are going on: the process stops.
+/// Ends all active episodes and logs their summaries. Called at shutdown.
 pub(super) fn tell_all() {
     take_ends(Course::stop).iter().for_each(|end| end.tell("until the stop"));
 }
@@ -120,7 +124,7 @@ fn take_ends(mut end: impl FnMut(&mut Course) -> Option<Summary>) -> Vec<End> {
     ends
 }
 
-/// What is told at an end.
+/// The log entry for the end of an episode.
 struct End {
     what: &'static str,
     of: String,
@@ -143,7 +147,7 @@ impl End {
     }
 }
 
-/// The course of an episode, by given times.
+/// A throttle's state machine: the active episode, if any. The caller supplies the time.
 #[derive(Debug, Default)]
 struct Course(Option<GoingOn>);
 
@@ -154,19 +158,19 @@ struct GoingOn {
     count: u64,
 }
 
-/// What an occurrence comes to.
+/// The result of counting an occurrence.
 #[derive(Debug, PartialEq, Eq)]
 struct Noted {
     is_first: bool,
-    /// The episode before it, which nobody has looked at since it was over.
+    /// The previous episode, if it has ended but was not logged yet.
     over: Option<Summary>,
 }
 
-/// An episode in two numbers.
+/// The number of occurrences and the duration of an episode.
 #[derive(Debug, PartialEq, Eq)]
 struct Summary {
     count: u64,
-    /// From the first occurrence to the last.
+    /// The time from the first occurrence to the last.
     lasted: Duration,
 }
 
@@ -186,7 +190,7 @@ impl Course {
         }
     }
 
-    /// Ends it if it has been quiet for long enough.
+    /// Ends the episode and returns its summary, if it has been quiet for `QUIET`.
     fn end(&mut self, now: Instant) -> Option<Summary> {
         let is_quiet = |going_on: &GoingOn| now.saturating_duration_since(going_on.last) >= QUIET;
         if self.0.as_ref().is_some_and(is_quiet) { self.stop() } else { None }
@@ -240,7 +244,7 @@ mod tests {
         assert_eq!(course.end(start + QUIET * 2), Some(Summary { count: 2, lasted: Duration::ZERO }));
     }
 
-    /// One test for both, since what is going on is known to the whole process.
+    /// Both cases share one test, because the list of active episodes is global.
     #[test]
     fn copies_are_one_episode_that_outlives_its_owner_and_too_many_keys_are_told_together() {
         let start = Instant::now();

@@ -1,5 +1,5 @@
-//! The log's lines on their way to standard error: a thread of their own writes them, so that nobody else waits when the
-//! reader of standard error stops. What does not fit meanwhile is dropped and counted.
+//! A non-blocking log writer. A dedicated thread writes the lines to standard error, so a stalled reader
+//! blocks no other thread. Lines that don't fit in the buffer are dropped and counted.
 
 use std::io;
 use std::sync::Arc;
@@ -9,38 +9,38 @@ use parking_lot::{Condvar, Mutex};
 
 use super::episode;
 
-/// Lines that wait to be written, in bytes; as many again may be on their way to standard error.
+/// The size limit of the log's buffer, in bytes. The writer thread may hold the same amount again.
 pub const LOG_BYTES_MAX: usize = 1024 * 1024;
-/// How often the thread looks whether an episode is over.
+/// The interval at which an idle writer thread checks for log throttle episodes that have ended.
 const TICK: Duration = Duration::from_secs(1);
 
-/// Takes lines, and never waits. Copies share the lines.
+/// A bounded buffer of log lines that drops lines instead of blocking. Clones share the buffer.
 #[derive(Clone, Default)]
 pub(super) struct Lossy(Arc<Shared>);
 
 #[derive(Default)]
 struct Shared {
     waiting: Mutex<Waiting>,
-    /// There is something to write.
+    /// Notified when a line is pushed.
     filled: Condvar,
-    /// Something was written.
+    /// Notified when a write has finished.
     drained: Condvar,
 }
 
 #[derive(Default)]
 struct Waiting {
     lines: Vec<u8>,
-    /// Whether more is on its way to standard error.
+    /// True while the thread is writing lines that it took from the buffer.
     is_writing: bool,
-    /// Lines that did not fit, and those of them that have been told.
+    /// The number of lines that did not fit. `told` counts those already reported in a warning.
     dropped: u64,
     told: u64,
-    /// Lines that standard error did not take.
+    /// The number of lines lost to write errors.
     refused: u64,
 }
 
 impl Lossy {
-    /// Adds a line, if it fits.
+    /// Buffers a line, or drops it if the buffer is full.
     fn push(&self, line: &[u8]) {
         let mut waiting = self.0.waiting.lock();
         if waiting.lines.len() + line.len() > LOG_BYTES_MAX {
@@ -52,13 +52,13 @@ impl Lossy {
         self.0.filled.notify_one();
     }
 
-    /// Lines that were not written.
+    /// Returns the number of lines that were dropped or failed to be written.
     pub(super) fn dropped_lines(&self) -> u64 {
         let waiting = self.0.waiting.lock();
         waiting.dropped + waiting.refused
     }
 
-    /// Waits until all that came before is written, but no longer than this; tells whether it is.
+    /// Waits up to `limit` for all buffered lines to be written. Returns false on timeout.
     pub(super) fn flush(&self, limit: Duration) -> bool {
         let deadline = Instant::now() + limit;
         let mut waiting = self.0.waiting.lock();
@@ -70,7 +70,7 @@ impl Lossy {
         true
     }
 
-    /// Writes for ever.
+    /// Runs the writer thread. Never returns.
     pub(super) fn run(&self, mut out: impl io::Write) {
         let mut lines = Vec::new();
         loop {
@@ -79,7 +79,8 @@ impl Lossy {
         }
     }
 
-    /// Writes what waits, if anything comes within a tick. `lines` is empty before and after.
+    /// Writes the buffered lines, waiting up to `TICK` for some to arrive. `lines` is a reusable buffer that
+    /// is empty before and after the call.
     fn write_next(&self, lines: &mut Vec<u8>, out: &mut impl io::Write) {
         let mut waiting = self.0.waiting.lock();
         if waiting.lines.is_empty() {
@@ -95,7 +96,7 @@ impl Lossy {
         drop(waiting);
         let written = out.write_all(lines).and_then(|()| out.flush());
         if written.is_ok() && dropped > 0 {
-            // They would have stood behind these.
+            // Warn after the write, because the dropped lines came after those just written.
             tracing::warn!(lines = dropped, "log lines were dropped: standard error is not read fast enough");
         }
         let mut waiting = self.0.waiting.lock();
@@ -109,7 +110,7 @@ impl Lossy {
     }
 }
 
-/// Each call is one line.
+/// Each call to `write` must pass exactly one line.
 impl io::Write for Lossy {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         self.push(line);
@@ -128,7 +129,7 @@ mod tests {
 
     use super::*;
 
-    /// A standard error that takes what it is given when it is told to.
+    /// A fake standard error that blocks each write until the test releases it.
     struct Reader {
         begun: Sender<()>,
         goes_on: Receiver<()>,
@@ -178,7 +179,7 @@ mod tests {
         go_on.send(()).unwrap();
         assert!(log.flush(Duration::from_secs(60)));
         assert!(taken.lock().ends_with(b"again\n"));
-        // Whoever reads is gone.
+        // Simulate a reader that has exited.
         drop(go_on);
         log.write_all(b"to nobody\n").unwrap();
         assert!(log.flush(Duration::from_secs(60)));

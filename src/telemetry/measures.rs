@@ -1,30 +1,30 @@
-//! What is measured while it happens, beside the counts by reason: traffic, results and times. The names are stable. All
-//! label values come from the code, so no client can add a series.
+//! Prometheus metrics for traffic, results and latencies, which complement the counters by reason. The names
+//! are stable. All label values come from the code, so no client can add a series.
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
 
-/// Upper bounds of the buckets of all times, in seconds.
+/// The upper bounds of the buckets of all duration histograms, in seconds.
 const SECONDS: [f64; 14] =
     [0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0, 30.0];
 
 /// A label's name and value.
 type Label = (&'static str, &'static str);
-/// Histograms of times, by so many labels.
+/// A family of duration histograms with `LABELS` labels.
 type Times<const LABELS: usize> = Family<[Label; LABELS], Histogram>;
 /// The operation and the status of a REST request.
 type RestLabels = ([Label; 1], [(&'static str, u16); 1]);
 
-/// An empty histogram of times in seconds.
+/// Returns an empty histogram for durations in seconds.
 pub fn times() -> Histogram {
     Histogram::new(SECONDS)
 }
 
 macro_rules! measures {
     ($(#[doc = $help:literal] $field:ident: $type:ty = $new:expr => $name:literal,)*) => {
-        /// See the module. A field's comment is its help text.
+        /// The gateway's traffic and latency metrics. Each field's doc comment is also its help text.
         #[derive(Debug)]
         pub struct Measures {
             $(#[doc = $help] pub $field: $type,)*
@@ -37,7 +37,7 @@ macro_rules! measures {
         }
 
         impl Measures {
-            /// Adds them all to a registry.
+            /// Adds all metrics to `registry`.
             pub fn register(&self, registry: &mut Registry) {
                 $(registry.register($name, $help.trim().trim_end_matches('.'), self.$field.clone());)*
             }

@@ -1,10 +1,10 @@
-//! What the gateway tells those who run it: structured events on standard error, and counters.
+//! Logging and metrics: structured events on standard error, the audit log, and counters.
 //!
-//! Knows: the filter, the two formats, that no secret may get out, that nobody waits for the log, when something that goes
-//! wrong is worth a warning, and the names of counters. Does not know: what is logged, and who asks for the counters.
+//! Logging never blocks on standard error, and repeated warnings can be throttled with `Episode`.
 //!
-//! Levels: ERROR is broken and needs a person; WARN will need one; INFO is the life of the process; DEBUG is a
-//! connection; TRACE is a message. No level holds an access key, a token or a payload.
+//! ERROR means that something is broken and needs an operator, and WARN that it will need one. INFO covers
+//! the process lifecycle, DEBUG individual connections, and TRACE individual messages. No level may include
+//! an access key, a token or a payload.
 
 mod audit;
 mod counters;
@@ -35,13 +35,13 @@ use lossy::Lossy;
 pub use measures::{Measures, times};
 pub use terminal::progress_bar;
 
-/// How long the end of the process waits for standard error to take the last lines.
+/// The time that shutdown waits for the last lines to be written to standard error.
 const LAST_LINES_WAIT: Duration = Duration::from_secs(1);
 
-/// The log of this process, once there is one.
+/// The process's log buffer, set by `init`.
 static LOG: OnceLock<Lossy> = OnceLock::new();
 
-/// Changes the filter of that log.
+/// The handle for replacing the log filter at runtime.
 static FILTER: OnceLock<reload::Handle<EnvFilter, Registry>> = OnceLock::new();
 
 /// How log lines look.
@@ -54,32 +54,34 @@ pub enum LogFormat {
     Json,
 }
 
-/// Why logging could not be set up.
+/// An error from setting up logging.
 #[derive(Debug, thiserror::Error)]
 pub enum TelemetryError {
     /// The filter is not a list of `target=level`.
     #[error("the log filter can't be understood: {0}")]
     BadFilter(#[from] ParseError),
-    /// A word of the filter stands for nothing.
+    /// The filter is empty or contains a word that is not a level.
     #[error(
         "the log filter can't be understood: {0:?} is no level, which are off, error, warn, info, debug and trace; for a part \
          of the gateway a level is given with =, as in oncewire::edge=debug"
     )]
     NoLevel(String),
-    /// Logging has been set up before in this process.
+    /// Logging is already set up in this process.
     #[error(transparent)]
     TwiceInitialised(#[from] TryInitError),
-    /// There is no thread to write it.
+    /// The writer thread could not be spawned.
     #[error("the log has no thread: {0}")]
     NoThread(#[from] io::Error),
 }
 
 /// Starts logging to standard error for the whole process. `filter` is a level, or a list such as
-/// `info,oncewire::edge=trace`. A thread of its own writes the lines: up to [`LOG_BYTES_MAX`] of them wait for it, and further
-/// ones are dropped and counted.
+/// `info,oncewire::edge=trace`.
+///
+/// A dedicated thread writes the lines. Up to [`LOG_BYTES_MAX`] bytes are buffered for it, and further lines
+/// are dropped and counted.
 ///
 /// # Errors
-/// When the filter can't be understood, or logging has been set up before.
+/// Fails if the filter is invalid, logging is already set up, or the thread can't be spawned.
 pub fn init(format: LogFormat, filter: &str) -> Result<(), TelemetryError> {
     let (filter, handle) = reload::Layer::new(LogFilter::parse(filter)?.0);
     let filter = filter.and(ours_in_full());
@@ -96,22 +98,22 @@ pub fn init(format: LogFormat, filter: &str) -> Result<(), TelemetryError> {
     };
     tracing_subscriber::registry().with(layer).try_init()?;
     std::thread::Builder::new().name("log".to_owned()).spawn(move || writer.run(terminal::AboveBars))?;
-    // Nobody else sets it: logging is set up once.
+    // These can't fail, because `try_init` succeeds only once.
     let _ = LOG.set(log);
     let _ = FILTER.set(handle);
     Ok(())
 }
 
-/// Which lines are logged.
+/// A parsed filter that selects the lines to log.
 pub struct LogFilter(EnvFilter);
 
 impl LogFilter {
-    /// Reads a level, or a list such as `info,oncewire::edge=trace`.
+    /// Parses a level, or a list such as `info,oncewire::edge=trace`.
     ///
     /// # Errors
-    /// When it can't be understood.
+    /// Fails if the filter is empty or invalid.
     pub fn parse(filter: &str) -> Result<Self, TelemetryError> {
-        // The library would log nothing, not even errors.
+        // With an empty filter, `EnvFilter` would log nothing, not even errors.
         if filter.trim().is_empty() {
             return Err(TelemetryError::NoLevel(filter.to_owned()));
         }
@@ -119,17 +121,17 @@ impl LogFilter {
         Ok(Self(EnvFilter::builder().parse(filter)?))
     }
 
-    /// Replaces the filter of this process's log, if it has one.
+    /// Replaces the process's log filter. Does nothing if logging is not set up.
     pub fn put_in_force(self) {
         if let Some(filter) = FILTER.get() {
-            // This fails only when the log is gone.
+            // This fails only if the subscriber has been dropped.
             let _ = filter.reload(self.0);
         }
     }
 }
 
-/// The library takes a word that is no level for a part of the program, of which all is logged, and of the rest nothing: a
-/// misspelt level would switch the log off.
+/// Rejects bare words that are neither a level nor an `oncewire` target. `EnvFilter` would take such a word
+/// as the only target to log, so a misspelt level would turn logging off.
 fn check_words(filter: &str) -> Result<(), TelemetryError> {
     let words = filter.split(',').map(str::trim).filter(|word| !word.is_empty());
     let mut bare = words.filter(|word| !word.contains(['=', '[']));
@@ -140,26 +142,28 @@ fn check_words(filter: &str) -> Result<(), TelemetryError> {
     }
 }
 
-/// The process is about to end: tells what is going on still, and waits for the last lines to be written, for a second at
-/// most. False when standard error does not take them: whoever writes there now would wait for ever.
+/// Logs the summaries of active log throttles and waits up to a second for all lines to be written. Call it
+/// before the process exits.
+///
+/// Returns false if standard error is stalled, in which case a direct write to it could block forever.
 pub fn finish() -> bool {
     episode::tell_all();
     flush()
 }
 
-/// Waits for the lines so far to be written, for a second at most; tells whether they are.
+/// Waits up to a second for all buffered lines to be written. Returns false on timeout.
 pub fn flush() -> bool {
     LOG.get().is_none_or(|log| log.flush(LAST_LINES_WAIT))
 }
 
-/// Lines of the log that were not written: there was no room for them, or standard error did not take them.
+/// Returns the number of log lines lost because the buffer was full or a write failed.
 pub fn dropped_log_lines() -> u64 {
     LOG.get().map_or(0, Lossy::dropped_lines)
 }
 
-/// Lets libraries speak only at INFO and above, whatever the filter says: below that, HTTP and WebSocket libraries
-/// log whole frames and header lines, and with them payloads and tokens. The NATS client logs every attempt to connect at
-/// INFO; the store says that once.
+/// Limits libraries to INFO and above, regardless of the filter. At lower levels, HTTP and WebSocket
+/// libraries log whole frames and headers, including payloads and tokens. The NATS client is limited to WARN,
+/// because it logs every connection attempt at INFO and the store already reports connection changes.
 fn ours_in_full() -> Targets {
     Targets::new()
         .with_target("oncewire", Level::TRACE)

@@ -7,13 +7,13 @@ use indicatif::{MultiProgress, ProgressBar};
 
 static BARS: LazyLock<MultiProgress> = LazyLock::new(MultiProgress::new);
 
-/// A progress bar that stays below the log. It is hidden unless standard error is a terminal.
+/// Creates a progress bar that stays below the log. It is hidden unless standard error is a terminal.
 pub fn progress_bar() -> ProgressBar {
-    // The log's thread holds the lock of the bars while it waits for a full pipe.
+    // Avoid `BARS` otherwise: the log's writer thread holds its lock while blocked on a full pipe.
     if io::stderr().is_terminal() { BARS.add(ProgressBar::no_length()) } else { ProgressBar::hidden() }
 }
 
-/// Standard error, above the progress bars.
+/// A writer for standard error that prints above the progress bars.
 pub(super) struct AboveBars;
 
 impl io::Write for AboveBars {

@@ -1,5 +1,5 @@
-//! Posts spans to a collector by OTLP over HTTP, in protobuf. Each batch gets one attempt: the spans are only a sample, and
-//! newer ones are waiting.
+//! Exports spans to a collector with OTLP over HTTP, in protobuf. A failed batch is not retried, because the
+//! spans are only a sample and newer ones are waiting.
 
 use std::fmt;
 use std::sync::Arc;
@@ -26,7 +26,7 @@ use crate::telemetry::{Counters, Episode, SpanResult};
 
 const EXPORT_LIMITS: Limits = Limits { timeout: Duration::from_secs(10), body_bytes_max: 64 * 1024 };
 
-/// Why no request to the collector can be made.
+/// An error in the configuration of the trace collector.
 #[derive(Debug, thiserror::Error)]
 pub enum CollectorError {
     /// TLS can't be set up.
@@ -47,13 +47,13 @@ enum ExportError {
     Stopping,
 }
 
-/// See the module.
+/// A span exporter that posts to an OTLP collector.
 pub(super) struct Collector {
     client: HttpClient,
-    /// Each request but for its body.
+    /// The template for all requests, without a body.
     request: Request<()>,
     resource: ResourceAttributesWithSchema,
-    /// Exports begin on a thread of the SDK, which has no runtime.
+    /// The gateway's runtime. Exports start on an SDK thread, which has none.
     runtime: Handle,
     counters: Arc<Counters>,
     failures: Episode,
@@ -104,14 +104,15 @@ impl SpanExporter for Collector {
     }
 }
 
-/// Its request holds a secret.
+/// Omits the fields, because `request` may hold a secret.
 impl fmt::Debug for Collector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Collector").finish_non_exhaustive()
     }
 }
 
-/// Who sends the spans. `OTEL_RESOURCE_ATTRIBUTES` adds to it and wins.
+/// Returns the resource that identifies this gateway. `OTEL_RESOURCE_ATTRIBUTES` adds or overrides
+/// attributes.
 fn resource(config: &Config) -> Resource {
     Resource::builder_empty()
         .with_service_name("oncewire")

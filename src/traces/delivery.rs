@@ -1,5 +1,5 @@
-//! Follows a message from a session's outbox to its sequence ack. The outbox only notes two times. A task owns the spans,
-//! so that they also end when the client never answers.
+//! Traces a message from a session's outbox to its sequence ack. The outbox only reports two timestamps. A
+//! separate task owns the spans, so that they end even if the client never responds.
 
 use std::time::{Duration, SystemTime};
 
@@ -10,10 +10,10 @@ use tokio::sync::oneshot;
 use super::parent::Parent;
 use super::tracer::{Span, Tracer};
 
-/// How long a span waits for the socket's writer, and then for the sequence ack.
+/// The timeout of each step: the write to the socket, and then the sequence ack.
 pub(super) const STEP_WAIT: Duration = Duration::from_secs(30);
 
-/// None if as many deliveries are followed as may be.
+/// Starts tracing a delivery. Returns `None` if `DELIVERIES_MAX` deliveries are already being traced.
 pub(super) fn follow(
     tracer: &'static Tracer,
     fold: Parent,
@@ -36,7 +36,8 @@ pub(super) fn follow(
     Some(Box::new(Times { transmitted: Some(transmitted), acknowledged: Some(acknowledged) }))
 }
 
-/// Ends a span at the time that the outbox tells, or else with an error.
+/// Ends a span at the time that the outbox reports, and returns that time. Ends it with an error if no time
+/// arrives.
 async fn end(mut span: Span, at: oneshot::Receiver<SystemTime>) -> Option<SystemTime> {
     match tokio::time::timeout(STEP_WAIT, at).await {
         Ok(Ok(at)) => span.ended = Some(at),
@@ -64,7 +65,7 @@ impl DeliveryObserver for Times {
 
 fn note_time(task: &mut Option<oneshot::Sender<SystemTime>>) {
     if let Some(task) = task.take() {
-        // It may have stopped waiting.
+        // The task may have timed out.
         let _ = task.send(SystemTime::now());
     }
 }

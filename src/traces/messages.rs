@@ -1,8 +1,8 @@
-//! Follows the sampled records of one hub from their append through the fold.
+//! Traces the sampled records of one hub from their append through the fold.
 //!
-//! The log holds nothing about traces. The trace id of a client's publish is a hash of its record's key, so every shard of
-//! every gateway samples the same publishes and knows their ids. A REST request brings its own trace, which only its
-//! gateway knows.
+//! The log stores no trace data. The trace id of a client's publish is a hash of its record's key, so all
+//! shards and gateways sample the same publishes and derive the same ids. A REST request has its own trace,
+//! which only the receiving gateway knows.
 
 use std::num::NonZero;
 use std::sync::Arc;
@@ -20,18 +20,19 @@ use super::delivery;
 use super::parent::Parent;
 use super::tracer::{Span, Tracer};
 
-/// Sampled records that a hub remembers. The oldest one is forgotten, and its open spans end with an error.
+/// The maximum number of sampled records tracked per hub. Beyond that the oldest is evicted, and its open
+/// spans end with an error.
 pub(super) const RECORDS_MAX: usize = 1024;
 
-/// The error of a span until its record has come back from the log.
+/// The error that a span carries until its record is read back from the log.
 const NOT_BACK: Option<&str> = Some("the record was not seen to take effect");
 
-/// See the module. A hub's shards share it; cheap to clone.
+/// The message tracer of one hub, shared by its shards. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct MessageTraces {
     tracer: &'static Tracer,
     hub: HubName,
-    /// Hubs use the same keys, so each has its own hashes.
+    /// The hash seed, derived from the hub's name because different hubs use the same record keys.
     seed: u64,
     /// Sampled records of this gateway, by the hash of their key.
     records: Arc<Mutex<LruCache<u128, Followed>>>,
@@ -40,16 +41,16 @@ pub struct MessageTraces {
 #[derive(Debug)]
 struct Followed {
     parent: Parent,
-    /// That of a client's publish, until the publisher's shard has folded it.
+    /// The root span of a client's publish. Open until the publisher's shard has folded the record.
     publish: Option<Span>,
-    /// Until the first shard folds it.
+    /// The append span. Open until the first shard folds the record.
     append: Option<Span>,
 }
 
 impl MessageTraces {
-    /// For a hub that is starting.
+    /// Creates the message tracer for `hub`.
     pub fn new(tracer: &'static Tracer, hub: &HubName) -> Self {
-        // In this order, a hub allocates no table that it does not use.
+        // Unlike `LruCache::new`, this does not preallocate the table.
         let mut records = LruCache::unbounded();
         records.resize(NonZero::new(RECORDS_MAX).unwrap_or(NonZero::<usize>::MIN));
         Self {
@@ -60,12 +61,12 @@ impl MessageTraces {
         }
     }
 
-    /// A sampled REST request has become the record with this key.
+    /// Links the record with this key to the span of the sampled REST request that produced it.
     pub fn requested(&self, key: &BootKey, parent: Parent) {
         self.records.lock().put(self.hash(key), Followed { parent, publish: None, append: None });
     }
 
-    /// These records go to the log. Returns the keys of the sampled ones.
+    /// Starts the spans for records that are about to be appended. Returns the keys of the sampled ones.
     pub fn append_begins(&self, records: &[Arc<Record>]) -> Vec<BootKey> {
         let (mut all, mut sampled) = (self.records.lock(), Vec::new());
         for record in records {
@@ -83,7 +84,8 @@ impl MessageTraces {
         sampled
     }
 
-    /// The append of these sampled records has failed.
+    /// Ends the append spans of these records with an error, and their publish spans too if the failure is
+    /// definite.
     pub fn append_failed(&self, keys: &[BootKey], certainty: Certainty) {
         let mut all = self.records.lock();
         for key in keys {
@@ -130,7 +132,7 @@ impl Observer for MessageTraces {
     }
 }
 
-/// Takes an open span and sets its outcome. It ends unless the caller keeps it.
+/// Takes an open span and sets its outcome. The span ends when the caller drops it.
 fn take(open: &mut Option<Span>, error: Option<&'static str>) -> Option<Span> {
     open.as_mut()?.error = error;
     open.take()
@@ -139,7 +141,7 @@ fn take(open: &mut Option<Span>, error: Option<&'static str>) -> Option<Span> {
 struct Fold {
     tracer: &'static Tracer,
     span: Span,
-    /// Ends right after the fold.
+    /// Held so that the publish span ends right after the fold span.
     _publish: Option<Span>,
 }
 

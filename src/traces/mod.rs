@@ -1,7 +1,7 @@
-//! Traces by OpenTelemetry. Like the log, they are set up once for the process. They are off unless `traces_url` is set.
+//! OpenTelemetry tracing: sampling, the spans of a message, the `traceparent` header and OTLP export.
 //!
-//! Knows: what is sampled, the spans of a message, the `traceparent` header, OTLP. Does not know: sockets, stores, or what
-//! a request means. No span holds a token, a key, a payload, or the name of a user, group or event.
+//! Tracing is set up once per process, and is off unless `traces_url` is set. No span contains a token, a
+//! key, a payload, or the name of a user, group or event.
 //!
 //! ```text
 //! publish, or rest send
@@ -10,16 +10,8 @@
 //!    +- deliver         for a few receivers
 //!       +- sequence ack
 //! ```
-//! A message changes tasks and machines on its way, and shares each step with other messages. So spans get their parents
-//! and times explicitly, and not from the scopes of `tracing`.
-//!
-//! | file | holds |
-//! |---|---|
-//! | `tracer.rs` | sampling, spans, and their queue |
-//! | `parent.rs` | a span's ids, and `traceparent` |
-//! | `collector.rs` | the export by OTLP over HTTP |
-//! | `messages.rs` | a message from its append through the fold |
-//! | `delivery.rs` | a message from an outbox to its sequence ack |
+//! A message moves between tasks and machines, and each step handles it together with other messages. So
+//! spans get their parents and times explicitly, not from the scopes of `tracing`.
 
 mod collector;
 mod delivery;
@@ -43,10 +35,10 @@ use collector::Collector;
 
 static TRACER: OnceLock<Tracer> = OnceLock::new();
 
-/// Switches traces on if the configuration asks for them. Call it inside the runtime, before the gateway serves.
+/// Starts tracing if `traces_url` is set. Call it inside the runtime, before the gateway starts serving.
 ///
 /// # Errors
-/// When no request to the collector could be made. One that is not reachable is no error.
+/// Fails if the collector's settings are invalid. An unreachable collector is not an error.
 pub fn start(config: &Config, counters: &Arc<Counters>) -> Result<(), CollectorError> {
     let Some(url) = &config.traces_url else { return Ok(()) };
     let collector = Collector::new(url, config, Arc::clone(counters))?;
@@ -54,23 +46,23 @@ pub fn start(config: &Config, counters: &Arc<Counters>) -> Result<(), CollectorE
     Ok(())
 }
 
-/// Tells whether [`start`] would succeed, and starts nothing. Call it inside a runtime.
+/// Checks that [`start`] would succeed, without starting anything. Call it inside a runtime.
 ///
 /// # Errors
-/// Those of [`start`].
+/// The same as for [`start`].
 pub fn check(config: &Config) -> Result<(), CollectorError> {
     config.traces_url.iter().try_for_each(|url| Collector::new(url, config, Arc::default()).map(drop))
 }
 
-/// The tracer of this process; none while traces are off.
+/// Returns the process's tracer, or `None` if tracing is off.
 pub fn tracer() -> Option<&'static Tracer> {
     TRACER.get()
 }
 
-/// Exports the spans that have ended. It waits two seconds at most.
+/// Exports the finished spans and shuts the tracer down. Waits at most two seconds.
 pub async fn finish() {
     if let Some(tracer) = tracer() {
-        // The process ends either way.
+        // Ignore a failure, because the process is exiting.
         let _ = tokio::task::spawn_blocking(|| tracer.shut_down()).await;
     }
 }

@@ -1,4 +1,4 @@
-//! The ids by which a span becomes the parent of others, in this process or behind a `traceparent` header (W3C Trace Context).
+//! Span context, propagated within a task or through the `traceparent` header (W3C Trace Context).
 
 use axum::http::{HeaderMap, HeaderValue};
 
@@ -8,7 +8,7 @@ tokio::task_local! {
     static CURRENT: Option<Parent>;
 }
 
-/// The ids of a span.
+/// A span's trace id and span id, used to create child spans.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Parent {
     pub(super) trace: u128,
@@ -16,7 +16,8 @@ pub struct Parent {
 }
 
 impl Parent {
-    /// The caller's span, and whether it is sampled. None without a valid header.
+    /// Parses the `traceparent` header into the caller's span and its sampled flag. Returns `None` if the
+    /// header is missing or invalid.
     pub(super) fn read(headers: &HeaderMap) -> Option<(Self, bool)> {
         let mut fields = headers.get(HEADER)?.to_str().ok()?.split('-');
         let mut hex = |digits: usize| {
@@ -29,19 +30,19 @@ impl Parent {
         (is_known && trace != 0 && span != 0).then_some((Self { trace, span }, flags & 1 == 1))
     }
 
-    /// Names this span in the headers of a request.
+    /// Sets the `traceparent` header to this span, marked as sampled.
     pub fn write(self, headers: &mut HeaderMap) {
         if let Ok(value) = HeaderValue::try_from(format!("00-{:032x}-{:016x}-01", self.trace, self.span)) {
             headers.insert(HEADER, value);
         }
     }
 
-    /// Runs `work` with this answer of [`Parent::current`].
+    /// Runs `work` so that [`Parent::current`] returns `parent` inside it.
     pub fn scope<F: Future>(parent: Option<Self>, work: F) -> impl Future<Output = F::Output> {
         CURRENT.scope(parent, work)
     }
 
-    /// The span of the request that this task works on, if that is sampled.
+    /// Returns the span of the request that this task is handling, if it is sampled.
     pub fn current() -> Option<Self> {
         CURRENT.try_with(|parent| *parent).ok().flatten()
     }

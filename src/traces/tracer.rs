@@ -1,4 +1,5 @@
-//! Decides what is sampled, and queues the spans that have ended. Nobody ever waits for the collector.
+//! Makes sampling decisions and queues finished spans for export. Ending a span never waits for the
+//! collector.
 
 use std::borrow::Cow;
 use std::num::NonZero;
@@ -17,22 +18,22 @@ use tokio::sync::Semaphore;
 use super::parent::Parent;
 use crate::telemetry::{Counters, SpanResult};
 
-/// Spans that wait for their export. Further ones are dropped and counted.
+/// The maximum number of spans waiting for export. Further spans are dropped and counted.
 pub const QUEUED_SPANS_MAX: usize = 4096;
-/// Deliveries that are followed at a time. Further ones get no span.
+/// The maximum number of deliveries traced concurrently. Further deliveries get no span.
 pub(super) const DELIVERIES_MAX: usize = 4096;
-/// Spans in one request to the collector.
+/// The maximum number of spans in one request to the collector.
 const EXPORT_SPANS_MAX: usize = 512;
-/// How long fewer than that wait for more.
+/// The time after which a partial batch is exported.
 const EXPORT_DELAY: Duration = Duration::from_secs(1);
-/// How long the end of the process waits for the collector.
+/// The time that shutdown waits for the collector.
 const LAST_EXPORT_WAIT: Duration = Duration::from_secs(2);
 
-/// See the module.
+/// Creates sampled spans and exports them in the background.
 #[derive(Debug)]
 pub struct Tracer {
     processor: BatchSpanProcessor,
-    /// Free places in the processor's queue, which would drop spans without telling.
+    /// The free slots in the processor's queue. They are tracked here so that dropped spans can be counted.
     places: Arc<Semaphore>,
     pub(super) deliveries: Semaphore,
     sample_one_in: u64,
@@ -55,12 +56,13 @@ impl Tracer {
         Self { processor, places, deliveries: Semaphore::new(DELIVERIES_MAX), sample_one_in, counters }
     }
 
-    /// Begins a trace, if it is sampled.
+    /// Starts a new trace and returns its root span, or `None` if the trace is not sampled.
     pub fn begin(&'static self, kind: SpanKind, name: impl FnOnce() -> String) -> Option<Span> {
         self.sample(rand::random()).map(|ids| self.root(ids, kind, name()))
     }
 
-    /// Begins the span of a request. A `traceparent` decides whether it is sampled, so call this only for trusted callers.
+    /// Starts the server span of a request, if it is sampled. A `traceparent` header decides the sampling, so
+    /// use this only for trusted callers.
     pub fn serve(&'static self, headers: &HeaderMap, name: impl FnOnce() -> String) -> Option<Span> {
         let Some((caller, is_sampled)) = Parent::read(headers) else {
             return self.begin(SpanKind::Server, name);
@@ -72,7 +74,8 @@ impl Tracer {
         })
     }
 
-    /// The ids of the first span of a trace, if that is sampled. The same trace id always gives the same answer.
+    /// Returns the ids of a trace's root span, if the trace is sampled. The result depends only on the trace
+    /// id.
     pub(super) fn sample(&self, trace: u128) -> Option<Parent> {
         let is_sampled = (trace as u64).checked_rem(self.sample_one_in) == Some(0);
         is_sampled.then_some(Parent { trace, span: (trace >> 64) as u64 | 1 })
@@ -123,20 +126,20 @@ impl Tracer {
 pub struct Span {
     tracer: &'static Tracer,
     ids: Parent,
-    /// 0 for the first span of a trace.
+    /// The parent's span id, or 0 for a root span.
     parent_span: u64,
     kind: SpanKind,
     name: Cow<'static, str>,
     pub(super) begun: SystemTime,
-    /// Set if it ended earlier than it is dropped.
+    /// The end time, if it is earlier than the drop.
     pub(super) ended: Option<SystemTime>,
     attributes: Vec<KeyValue>,
-    /// Why it failed, if it did. A fixed text can hold no secret.
+    /// The error description, if the span failed. It is a static string, so that it can't leak a secret.
     pub error: Option<&'static str>,
 }
 
 impl Span {
-    /// Its ids, for its children.
+    /// Returns this span's ids, for creating child spans.
     pub fn as_parent(&self) -> Parent {
         self.ids
     }
@@ -178,7 +181,7 @@ impl Drop for Span {
     }
 }
 
-/// Gives back the places of spans when their export has ended.
+/// An exporter wrapper that frees the spans' queue slots when their export finishes.
 #[derive(Debug)]
 struct FreeingPlaces<E> {
     exporter: E,

@@ -1,17 +1,17 @@
-//! A client's sockets: attempts, recovery, keepalive, and what arrives on them.
+//! The client's connection state machine: connection attempts, session resume, keepalive and incoming frames.
 //!
 //! ```text
 //!                    +-------------- pause over ---------------+
 //!                    v                                         |
 //! Idle --Start--> Connecting --failed, timeout--> Waiting -----+
 //!                    |  ^                            ^
-//!                    |  +--lost, of use: at once--+  | lost, of no use
+//!                    |  +--lost, useful: at once--+  | lost, not useful
 //!                    |                            |  |
 //!                    +--opened--> Open -----------+--+
 //! ```
 //!
-//! An attempt recovers while there is a session, and opens a new one otherwise. A socket was of use if something
-//! arrived on it, or if it stayed open for as long as the pause between attempts.
+//! An attempt resumes the current session if there is one, and opens a new session otherwise. A socket counts
+//! as useful if a frame arrived on it, or if it stayed open for at least `connect_retry_ms`.
 
 use super::sequence::{Arrival, Sequence};
 use super::{Client, ClientTime, Frame, Output, Recovery, SocketId};
@@ -24,9 +24,9 @@ use crate::wire::{
 pub(super) enum State {
     /// Not started, or stopped.
     Idle,
-    /// Between attempts.
+    /// Pausing between connection attempts.
     Waiting { until: ClientTime },
-    /// An attempt is under way.
+    /// A connection attempt is in flight.
     Connecting { socket: SocketId, until: ClientTime },
     /// A socket is open.
     Open(Open),
@@ -36,11 +36,11 @@ pub(super) enum State {
 pub(super) struct Open {
     socket: SocketId,
     opened_at: ClientTime,
-    /// When something arrived last; the opening counts.
+    /// The time of the last incoming frame, initially the time the socket opened.
     heard_at: ClientTime,
     has_heard: bool,
     ping_at: Option<ClientTime>,
-    /// When the socket of a new session is given up because the session has got no name.
+    /// The deadline for the `connected` message of a new session. The socket is abandoned if it passes.
     connected_until: Option<ClientTime>,
 }
 
@@ -75,7 +75,7 @@ impl Client {
         }
     }
 
-    /// Whether a request can go out now.
+    /// Returns true if a request can be sent now.
     pub(super) fn can_send(&self) -> bool {
         self.open_socket().is_some() && (self.session.is_some() || self.settings.requests_before_connected)
     }
@@ -174,7 +174,7 @@ impl Client {
         }
     }
 
-    /// A socket or an attempt ends, and nothing of it counts any more.
+    /// Handles the loss of a socket or a failed attempt: reconnects, pauses, or abandons the session.
     fn lose_socket(&mut self, now: ClientTime, is_final: bool) {
         let retry_ms = self.settings.connect_retry_ms;
         let was_of_use = match &self.state {
@@ -201,7 +201,8 @@ impl Client {
         }
     }
 
-    /// Goes on to a new session: at once, unless this one was so short that another would be no better.
+    /// Abandons the session and opens a new one. Pauses first unless the session lasted at least
+    /// `connect_retry_ms`, to avoid a tight reconnect loop.
     fn lose_session(&mut self, now: ClientTime) {
         let retry_ms = self.settings.connect_retry_ms;
         self.recovery_until = None;
@@ -233,7 +234,7 @@ impl Client {
         reconnection_token: Option<ReconnectionToken>,
     ) {
         match &mut self.session {
-            // A gateway may send it again, with a token that replaces the old one.
+            // A gateway may send `connected` again, with a token that replaces the old one.
             Some(session) if session.connection_id == connection_id => {
                 session.reconnection_token = reconnection_token.or(session.reconnection_token.take());
                 return;
@@ -321,7 +322,7 @@ impl Client {
         self.send_message(&Upstream::Ping);
     }
 
-    /// Gives up a socket or an attempt that does not answer.
+    /// Closes an unresponsive socket, or cancels an attempt that has timed out.
     fn abandon_socket(&mut self, now: ClientTime) {
         if let Some(socket) = self.current_socket() {
             self.outputs.push_back(Output::CloseSocket { socket, code: None });

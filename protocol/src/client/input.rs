@@ -1,4 +1,4 @@
-//! What goes into a client and what comes out.
+//! Inputs and outputs of the client state machine.
 
 use bytes::Bytes;
 
@@ -7,27 +7,27 @@ use crate::wire::{
     ReconnectionToken, SequenceId, UserId,
 };
 
-/// Milliseconds on the client's own clock, from any start. The caller brings it in; it must not go backwards.
+/// Milliseconds on the caller's monotonic clock, from an arbitrary origin.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct ClientTime(pub u64);
 
 impl ClientTime {
-    /// The time this many milliseconds later.
+    /// Returns the time `ms` milliseconds later.
     pub fn plus_ms(self, ms: u64) -> Self {
         Self(self.0.saturating_add(ms))
     }
 }
 
-/// One of a client's sockets, by the attempt that made it. What comes from any but the newest is ignored.
+/// Identifies a connection attempt and its socket. Inputs for any socket but the newest are ignored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SocketId(pub u64);
 
-/// One data frame, whole. `Debug` shows the size, never the content.
+/// A complete data frame. `Debug` shows the size, never the content.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Frame {
     /// Text or binary.
     pub kind: FrameKind,
-    /// The message.
+    /// The encoded message.
     pub data: Bytes,
 }
 
@@ -37,163 +37,165 @@ impl std::fmt::Debug for Frame {
     }
 }
 
-/// What a recovery proves itself with: the query parameters `awps_connection_id` and `awps_reconnection_token`.
+/// Credentials for resuming a session, sent as the query parameters `awps_connection_id` and
+/// `awps_reconnection_token`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Recovery {
-    /// The session.
+    /// The session to resume.
     pub connection_id: ConnectionId,
-    /// Its newest token.
+    /// The session's newest reconnection token.
     pub reconnection_token: ReconnectionToken,
 }
 
-/// One thing that happens to a client.
+/// An event for the client to handle.
 #[derive(Debug, Clone)]
 pub enum Input {
-    /// The application wants to be connected. Changes nothing for a client that is, or tries to be.
+    /// Starts connecting. Ignored if the client is already started.
     Start,
-    /// The application wants to be so no longer. All requests without an outcome get one.
+    /// Stops the client. Every pending request gets its outcome.
     Stop,
     /// The WebSocket handshake succeeded.
     Opened {
-        /// Of which attempt.
+        /// The attempt that succeeded.
         socket: SocketId,
     },
-    /// The attempt failed before the socket was open. The HTTP status, if there was one, makes no difference: a
-    /// recovery that can never succeed is refused with close code 1008.
+    /// The attempt failed before the socket opened. The HTTP status is irrelevant, because a resume that can
+    /// never succeed is refused with close code 1008.
     ConnectFailed {
-        /// Which.
+        /// The attempt that failed.
         socket: SocketId,
     },
     /// A data frame arrived.
     Frame {
-        /// On which socket.
+        /// The socket that received the frame.
         socket: SocketId,
         /// The frame.
         frame: Frame,
     },
-    /// A data frame arrived that the caller has decoded.
+    /// A data frame arrived, and the caller has already decoded it.
     Received {
-        /// On which socket.
+        /// The socket that received the frame.
         socket: SocketId,
         /// The message.
         received: Received,
     },
-    /// The socket is gone.
+    /// The socket was closed or lost.
     Closed {
-        /// Which.
+        /// The closed socket.
         socket: SocketId,
-        /// The code of the gateway's close frame; `None` without a frame, or with a frame without a code.
+        /// The code in the gateway's close frame. `None` if there was no close frame, or it had no code.
         code: Option<u16>,
     },
-    /// The time of [`Client::poll_timeout`](super::Client::poll_timeout) has come.
+    /// The deadline from [`Client::poll_timeout`](super::Client::poll_timeout) has passed.
     Timeout,
 }
 
-/// One thing for the driver or the application to do or to know.
+/// An action for the driver, or an event for the application.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Output {
     /// Open a socket; answered by [`Input::Opened`] or [`Input::ConnectFailed`].
     Connect {
-        /// The attempt.
+        /// The id of the new attempt.
         socket: SocketId,
-        /// Which session to recover; `None` opens a new one.
+        /// The session to resume, or `None` to open a new one.
         recovery: Option<Recovery>,
     },
     /// Write a frame.
     Send {
-        /// To the open socket.
+        /// The socket to write to.
         socket: SocketId,
         /// The frame.
         frame: Frame,
     },
-    /// Close the socket, or give up its attempt. The client takes it as gone already.
+    /// Close the socket, or cancel its connection attempt. The client already treats it as closed.
     CloseSocket {
-        /// Which.
+        /// The socket to close.
         socket: SocketId,
         /// The code to send; `None` sends a close frame without a code.
         code: Option<u16>,
     },
-    /// A new session has begun.
+    /// A new session has started.
     Connected {
-        /// Its name.
+        /// The session's id.
         connection_id: ConnectionId,
-        /// Whom it acts for.
+        /// The session's user, or `None` if it is anonymous.
         user_id: Option<UserId>,
     },
-    /// The socket of a recovery is open and the requests without an outcome have been sent again. A gateway that
-    /// refuses the recovery closes this socket with 1008; then [`Output::SessionLost`] follows.
+    /// A socket for resuming the session has opened, and the pending requests have been resent. If the
+    /// gateway refuses the resume, it closes the socket with 1008 and [`Output::SessionLost`] follows.
     Recovered,
-    /// The session can't be recovered. Unless the client was stopped it goes on to open a new one.
+    /// The session cannot be resumed. The client opens a new one unless it was stopped.
     SessionLost {
-        /// Its name.
+        /// The id of the lost session.
         connection_id: ConnectionId,
     },
-    /// A message, for the first time.
+    /// A message for the application. Duplicates are filtered out.
     Deliver {
         /// The message.
         message: Message,
-        /// Its place in the session's deliveries; on reliable subprotocols only.
+        /// The message's sequence id. Set on reliable subprotocols only.
         sequence_id: Option<SequenceId>,
     },
-    /// What became of a request with an ack id. Each such request gets exactly one outcome.
+    /// The final result of a request with an ack id. Each such request gets exactly one.
     Outcome {
         /// The request's ack id.
         ack_id: AckId,
-        /// What became of it.
+        /// The request's result.
         outcome: Outcome,
     },
-    /// A group could not be joined again in a new session; it is not tried again.
+    /// Rejoining a group in a new session failed. The client does not retry.
     RejoinFailed {
         /// The group.
         group: GroupName,
-        /// Why; `None` when no answer came.
+        /// The gateway's error, or `None` if no ack arrived.
         error: Option<AckError>,
     },
-    /// The gateway announces that it closes on purpose.
+    /// The gateway announced that it is closing the connection.
     Disconnected {
-        /// Why, for people.
+        /// A human-readable reason.
         message: String,
     },
-    /// An answer that the client keeps no account of: to an invocation or about a stream.
+    /// A response about an invocation or a stream. The client does not track these and only forwards them.
     Answer(Downstream),
-    /// A frame that is no message of the subprotocol; it was passed over.
+    /// A frame could not be decoded in the subprotocol and was ignored.
     Undecodable(DecodeError),
 }
 
-/// What became of a request.
+/// The final result of a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
-    /// Executed.
+    /// The request was executed.
     Done,
-    /// Executed earlier, with the same ack id; a success.
+    /// A request with the same ack id was executed earlier. This counts as success.
     Duplicate,
-    /// Asking again in the same way is of no use, or has been tried often enough.
+    /// The gateway returned an error that is not retryable, or the retries are exhausted.
     Refused {
-        /// Why.
+        /// The gateway's error.
         error: AckError,
-        /// Whether it may have been executed all the same: it was sent more than once, and this answers only one of
-        /// the copies.
+        /// True if the request may have been executed anyway: it was sent more than once, and another copy is
+        /// still unacknowledged.
         may_have_happened: bool,
     },
-    /// Sent, but no answer came: it may have been executed, or may not.
+    /// The request was sent but never acknowledged. It may or may not have been executed.
     Unknown,
-    /// Given up before it was sent, or while it waited to be sent again after a failure; certainly not executed.
+    /// The request was abandoned before it was sent, or while waiting for a retry. It was definitely not
+    /// executed.
     NotExecuted,
 }
 
-/// Why a request was not taken.
+/// The reason why the client did not accept a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum RequestError {
-    /// Too many requests, or too many bytes of them, wait for their outcome.
+    /// The limit on the number or total size of pending requests is reached.
     #[error("too many requests are pending")]
     TooManyPending,
-    /// A request with this ack id waits for its outcome.
+    /// A request with the same ack id is pending.
     #[error("a request with this ack id is pending")]
     AckIdPending,
-    /// A request without an ack id can't wait for a session.
+    /// There is no session, and only requests with an ack id can be queued.
     #[error("there is no session to send to")]
     NotConnected,
-    /// More groups than the client remembers for joining them again.
+    /// The join would exceed `ClientSettings::rejoin_groups_max`.
     #[error("too many groups")]
     TooManyGroups,
 }

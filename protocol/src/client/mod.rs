@@ -1,24 +1,16 @@
-//! The client's half of the protocol: recovery, sequence acks, resend.
+//! The client side of the protocol: session resume, sequence acks and request retries.
 //!
-//! A state machine without sockets, clock or randomness: the driver calls [`Client::handle`] with one input or
-//! [`Client::request`] with one request, then drains [`Client::poll_output`], and calls back at
-//! [`Client::poll_timeout`]. It knows the messages of the wire; it does not know hubs, tokens' insides or URLs.
+//! This is a state machine without I/O, clock or randomness. The driver calls [`Client::handle`] with an
+//! input or [`Client::request`] with a request, drains [`Client::poll_output`], and sets a timer for
+//! [`Client::poll_timeout`]. URLs and access tokens are left to the driver.
 //!
-//! | file | holds |
-//! |---|---|
-//! | `input.rs` | what goes in and comes out |
-//! | `settings.rs` | settings, and the official clients' habits in terms of them |
-//! | `connection.rs` | sockets: attempts, recovery, keepalive, what arrives |
-//! | `requests.rs` | requests that wait for their outcome |
-//! | `sequence.rs` | which sequence ids have come, and when to acknowledge |
+//! With a gateway that follows rules R1 to R13, the client guarantees:
 //!
-//! What it promises, together with a gateway that keeps rules R1 to R13:
-//!
-//! * A message is delivered once, in the order of its sequence ids, within a session.
-//! * A request with an ack id gets exactly one [`Outcome`]. It is sent again under the same ack id after a timeout, a
-//!   passing failure and on the socket of a recovery, in the original order, so that the gateway executes it at most
-//!   once. It ends as [`Outcome::Unknown`] only when its session is lost, the client is stopped, or no answer comes
-//!   although its retries are used up ([`ClientSettings::request_retries_max`]).
+//! * Within a session, each message is delivered once, in sequence id order.
+//! * A request with an ack id gets exactly one [`Outcome`]. After a timeout, a transient failure or a resume,
+//!   requests are resent in their original order and with the same ack id, so the gateway executes each at
+//!   most once. The outcome is [`Outcome::Unknown`] only if the session is lost, the client is stopped, or
+//!   the retries ([`ClientSettings::request_retries_max`]) run out without an ack.
 
 mod connection;
 mod input;
@@ -40,14 +32,14 @@ use crate::wire::{
     AckId, ConnectionId, Encoding, FrameKind, GroupName, SequenceId, Upstream, encode_upstream,
 };
 
-/// One client. See the module.
+/// The protocol state machine of one client, across reconnects and sessions.
 #[derive(Debug)]
 pub struct Client {
     settings: ClientSettings,
     state: State,
     last_socket: u64,
     session: Option<Session>,
-    /// When recovery of the session is given up. Unset while its socket has proved to be of use.
+    /// The deadline for resuming the session. Cleared when a frame arrives.
     recovery_until: Option<ClientTime>,
     next_ack_id: AckId,
     requests: Requests,
@@ -57,7 +49,7 @@ pub struct Client {
 }
 
 impl Client {
-    /// A client that does nothing before [`Input::Start`].
+    /// Creates a client that stays idle until [`Input::Start`].
     pub fn new(settings: ClientSettings) -> Self {
         Self {
             settings,
@@ -72,7 +64,7 @@ impl Client {
         }
     }
 
-    /// Takes one input.
+    /// Handles one input.
     pub fn handle(&mut self, now: ClientTime, input: Input) {
         match input {
             Input::Start => self.start(now),
@@ -89,18 +81,19 @@ impl Client {
         }
     }
 
-    /// An ack id that no request of this client has used. Ids go on counting over sessions.
+    /// Returns an ack id that this client has not used. The counter continues across sessions.
     pub fn fresh_ack_id(&mut self) -> AckId {
         let ack_id = self.next_ack_id;
         self.next_ack_id = ack_id.wrapping_add(1);
         ack_id
     }
 
-    /// Takes one request. With an ack id it waits for a session if need be and ends in an [`Output::Outcome`];
-    /// without one it is sent now, and that is all.
+    /// Submits a request. A request with an ack id is queued until it can be sent, and results in an
+    /// [`Output::Outcome`]. A request without one is sent immediately and is not tracked.
     ///
     /// # Errors
-    /// The request was not taken and leaves no trace.
+    /// Fails if a limit is reached, the ack id is already pending, or a request without an ack id cannot be
+    /// sent now. The client's state is then unchanged.
     pub fn request(&mut self, now: ClientTime, request: Upstream) -> Result<(), RequestError> {
         let Some(ack_id) = request.ack_id() else {
             if !self.can_send() {
@@ -129,7 +122,7 @@ impl Client {
         {
             return Err(RequestError::TooManyGroups);
         }
-        // A chosen id never meets a counted one that comes later.
+        // Keep `fresh_ack_id` from later returning an id that the caller has chosen.
         self.next_ack_id = self.next_ack_id.max(ack_id.wrapping_add(1));
         let order = self.requests.push(Pending::new(ack_id, frame, membership, false));
         if self.can_send() && !self.requests.is_pausing() {
@@ -138,32 +131,32 @@ impl Client {
         Ok(())
     }
 
-    /// The next thing to do or to know.
+    /// Returns the next queued output.
     pub fn poll_output(&mut self) -> Option<Output> {
         self.outputs.pop_front()
     }
 
-    /// When [`Input::Timeout`] is due.
+    /// Returns the time at which [`Input::Timeout`] is due.
     pub fn poll_timeout(&self) -> Option<ClientTime> {
         [self.connection_timeout(), self.requests.next_due()].into_iter().flatten().min()
     }
 
-    /// The session at hand, attached or being recovered.
+    /// Returns the id of the current session, even while it is being resumed.
     pub fn connection_id(&self) -> Option<&ConnectionId> {
         self.session.as_ref().map(Session::connection_id)
     }
 
-    /// The largest sequence id that the session at hand has delivered; 0 before the first.
+    /// Returns the largest sequence id delivered in the current session, or 0 before the first.
     pub fn largest_sequence_id(&self) -> SequenceId {
         self.session.as_ref().map_or(0, Session::largest_sequence_id)
     }
 
-    /// Requests that wait for their outcome.
+    /// Returns the number of requests that have no outcome yet.
     pub fn pending_requests(&self) -> usize {
         self.requests.len()
     }
 
-    /// Whether there is room to remember a group. Those that are being joined take room already.
+    /// Returns true if `group` fits within `rejoin_groups_max`. Pending joins count towards the limit.
     fn may_remember(&self, group: &GroupName) -> bool {
         let groups: BTreeSet<&GroupName> = self.groups.iter().chain(self.requests.joining()).collect();
         groups.contains(group) || groups.len() < self.settings.rejoin_groups_max

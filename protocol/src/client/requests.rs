@@ -1,15 +1,15 @@
-//! Requests that wait for their outcome, in the order in which they are sent.
+//! The queue of pending requests, in send order, with their timeouts and retries.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Client, ClientTime, Frame, Outcome, Output};
 use crate::wire::{AckError, AckId, ErrorName, GroupName, Upstream};
 
-/// A request's place in the line; never used twice.
+/// A request's position in the queue. Never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Order(u64);
 
-/// What a request does to the groups that the client is in.
+/// A request's effect on the client's group memberships.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Membership {
     Unchanged,
@@ -17,10 +17,10 @@ pub(super) enum Membership {
     Leaves(GroupName),
 }
 
-/// What a request's timer means.
+/// The event that a pending request is waiting for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Awaiting {
-    /// An answer; the timer gives it up.
+    /// The gateway's ack. The request's timer is the ack timeout.
     Answer,
     /// The end of the pause after a failure.
     Retry,
@@ -31,12 +31,12 @@ pub(super) struct Pending {
     pub(super) ack_id: AckId,
     pub(super) frame: Frame,
     pub(super) membership: Membership,
-    /// Made by the client itself, to be back in a group.
+    /// True for a join that the client generated to restore a membership in a new session.
     pub(super) is_rejoin: bool,
-    /// Sent to the session at hand.
+    /// True once the request has been sent in the current session.
     pub(super) is_sent: bool,
     awaiting: Awaiting,
-    /// Copies of it, sent to the session at hand, whose answer has not come, and may never: it is in doubt.
+    /// Unacknowledged copies sent in the current session. While nonzero, the request may have been executed.
     unanswered: u32,
     retries: u32,
     due: Option<ClientTime>,
@@ -57,7 +57,7 @@ impl Pending {
         }
     }
 
-    /// Uses up one of the retries.
+    /// Consumes one retry. Returns false if none is left.
     fn may_retry(&mut self, retries_max: u32) -> bool {
         let may = self.retries < retries_max;
         self.retries += u32::from(may);
@@ -89,7 +89,7 @@ impl Requests {
         self.line.len()
     }
 
-    /// Bytes of all frames.
+    /// Returns the total size of the pending frames, in bytes.
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
@@ -98,7 +98,7 @@ impl Requests {
         self.by_ack_id.contains_key(&ack_id)
     }
 
-    /// Groups that pending requests join.
+    /// Returns the groups that pending requests would join.
     pub(super) fn joining(&self) -> impl Iterator<Item = &GroupName> {
         self.line.values().filter_map(|pending| match &pending.membership {
             Membership::Joins(group) => Some(group),
@@ -106,7 +106,7 @@ impl Requests {
         })
     }
 
-    /// Puts a request at the end of the line.
+    /// Appends a request to the queue.
     pub(super) fn push(&mut self, pending: Pending) -> Order {
         let order = Order(self.next_order);
         self.next_order += 1;
@@ -133,7 +133,7 @@ impl Requests {
         self.line.get_mut(&order)
     }
 
-    /// The request that an ack answers: one that was sent to the session at hand.
+    /// Finds the request with this ack id, provided it was sent in the current session.
     pub(super) fn sent_with(&self, ack_id: AckId) -> Option<Order> {
         let order = *self.by_ack_id.get(&ack_id)?;
         self.line.get(&order).is_some_and(|pending| pending.is_sent).then_some(order)
@@ -151,7 +151,7 @@ impl Requests {
         }
     }
 
-    /// The next timer.
+    /// Returns the earliest timer deadline.
     pub(super) fn next_due(&self) -> Option<ClientTime> {
         self.due.first().map(|(due, _)| *due).into_iter().chain(self.retry_at).min()
     }
@@ -161,29 +161,29 @@ impl Requests {
         self.retry_at.is_some()
     }
 
-    /// Those whose timer has run out, the earliest first.
+    /// Returns the requests whose timer has expired, earliest first.
     pub(super) fn due_by(&self, now: ClientTime) -> Vec<Order> {
         self.due.iter().take_while(|(due, _)| *due <= now).map(|(_, order)| *order).collect()
     }
 
-    /// All of the line.
+    /// Returns all pending requests, in queue order.
     pub(super) fn orders(&self) -> Vec<Order> {
         self.line.keys().copied().collect()
     }
 
-    /// Those not sent to the session at hand.
+    /// Returns the requests not yet sent in the current session.
     pub(super) fn unsent(&self) -> Vec<Order> {
         self.line.iter().filter(|(_, pending)| !pending.is_sent).map(|(order, _)| *order).collect()
     }
 
-    /// The socket is gone: nothing is waited for until there is another.
+    /// Cancels all timers after the socket is lost. They restart when the requests are resent.
     pub(super) fn stop_timers(&mut self) {
         self.due.clear();
         self.retry_at = None;
         self.line.values_mut().for_each(|pending| pending.due = None);
     }
 
-    /// Takes all requests out, in their order.
+    /// Removes and returns all requests, in queue order.
     pub(super) fn drain(&mut self) -> Vec<Pending> {
         self.by_ack_id.clear();
         self.due.clear();
@@ -194,7 +194,7 @@ impl Requests {
 }
 
 impl Client {
-    /// Sends one request and waits for its answer.
+    /// Sends a request and starts its ack timeout.
     pub(super) fn send_pending(&mut self, now: ClientTime, order: Order) {
         let Some(pending) = self.requests.get_mut(order) else { return };
         pending.is_sent = true;
@@ -206,7 +206,7 @@ impl Client {
         self.send(frame);
     }
 
-    /// All that has no outcome goes to the new socket of the same session, in the original order.
+    /// Resends all pending requests after a resume, in their original order.
     pub(super) fn resend_requests(&mut self, now: ClientTime) {
         for order in self.requests.orders() {
             self.send_pending(now, order);
@@ -219,7 +219,7 @@ impl Client {
         }
     }
 
-    /// Joins the client's groups in a new session, before anything that has not been sent yet.
+    /// Rejoins the client's groups in a new session, ahead of any unsent requests.
     pub(super) fn rejoin(&mut self, now: ClientTime) {
         if self.settings.auto_rejoin && !self.groups.is_empty() {
             let (sent, unsent): (Vec<_>, Vec<_>) =
@@ -307,8 +307,9 @@ impl Client {
         }
     }
 
-    /// The session that requests were sent to is gone, and its memory of ack ids with it. Those that it certainly
-    /// has not executed wait for the next one.
+    /// Handles the loss of the session, and with it the gateway's record of executed ack ids. Requests that
+    /// were definitely not executed stay queued. The others become `Unknown`, unless `resend_to_new_session`
+    /// allows a retry.
     pub(super) fn requests_lost_session(&mut self) {
         for mut pending in self.requests.drain() {
             if let Membership::Leaves(group) = &pending.membership {
@@ -328,7 +329,7 @@ impl Client {
         }
     }
 
-    /// The application stops: whatever waits gets its outcome.
+    /// Completes all pending requests when the client stops.
     pub(super) fn give_up_requests(&mut self) {
         for pending in self.requests.drain() {
             if !pending.is_rejoin {

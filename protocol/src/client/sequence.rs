@@ -1,19 +1,19 @@
-//! Which sequence ids a session has delivered, and when to say so.
+//! Detects duplicate messages by sequence id, and schedules sequence acks.
 
 use super::ClientTime;
 use super::settings::QUICK_ACK_JUMP;
 use crate::wire::SequenceId;
 
-/// What to do about a sequenced message.
+/// The classification of an incoming message by its sequence id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Arrival {
-    /// It came for the first time.
+    /// True unless the message is a duplicate.
     pub(super) is_new: bool,
-    /// It is so far above the one before that a quick ack is due.
+    /// True if the id exceeds the previous one by more than `QUICK_ACK_JUMP`.
     pub(super) is_jump: bool,
 }
 
-/// Starts anew with each session, goes on over sockets.
+/// The sequence state of one session. It survives reconnects.
 #[derive(Debug, Default)]
 pub(super) struct Sequence {
     largest: SequenceId,
@@ -21,12 +21,13 @@ pub(super) struct Sequence {
 }
 
 impl Sequence {
-    /// The largest id seen; 0 before the first.
+    /// Returns the largest id seen, or 0 before the first.
     pub(super) fn largest(&self) -> SequenceId {
         self.largest
     }
 
-    /// Takes note of a message. A repeated one is acknowledged too: it came because its ack did not arrive.
+    /// Records a message and schedules an ack. Duplicates are acknowledged too, because they mean that the
+    /// earlier ack did not arrive.
     pub(super) fn arrive(&mut self, now: ClientTime, id: SequenceId, ack_ms: u64) -> Arrival {
         let is_new = id > self.largest;
         let is_jump = is_new && id - self.largest > QUICK_ACK_JUMP;
@@ -35,19 +36,19 @@ impl Sequence {
         Arrival { is_new, is_jump }
     }
 
-    /// A new socket begins the wait anew.
+    /// Restarts the ack timer for a new socket, if an ack is pending.
     pub(super) fn wait_anew(&mut self, now: ClientTime, ack_ms: u64) {
         if self.due.is_some() {
             self.due = Some(now.plus_ms(ack_ms));
         }
     }
 
-    /// When an ack is due.
+    /// Returns the time at which the next ack is due.
     pub(super) fn due(&self) -> Option<ClientTime> {
         self.due
     }
 
-    /// Takes the id to acknowledge.
+    /// Clears the ack timer and returns the id to acknowledge.
     pub(super) fn take_ack(&mut self) -> SequenceId {
         self.due = None;
         self.largest

@@ -1,55 +1,55 @@
-//! A client's settings, and the habits of the official clients in terms of them.
+//! Client settings, with presets that imitate the official SDKs.
 
 use crate::wire::Subprotocol;
 
-/// How a client behaves. Times are in milliseconds.
+/// Timeouts, limits and retry behavior of a client. Durations are in milliseconds.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClientSettings {
-    /// What to offer; one that has an envelope, since bare payloads leave a client nothing to keep account of.
+    /// The subprotocol to offer. It must have an envelope, because raw payloads carry no ids to track.
     pub subprotocol: Subprotocol,
-    /// How long to go on trying to recover a session after its socket is lost.
+    /// The time allowed for resuming a session after its socket is lost.
     pub recovery_window_ms: u64,
-    /// Pause after a failed attempt to recover or to connect. The first attempt is made at once.
+    /// The pause after a failed attempt to connect or resume. The first attempt is immediate.
     pub connect_retry_ms: u64,
-    /// How long one attempt may take, the `connected` message of a new session included.
+    /// The timeout for one attempt, including the `connected` message of a new session.
     pub connect_timeout_ms: u64,
-    /// How long a sequence id may wait to be acknowledged.
+    /// The maximum delay before a sequence id is acknowledged.
     pub sequence_ack_ms: u64,
-    /// Whether a sequence id far above the one before is acknowledged at once; see [`QUICK_ACK_JUMP`].
+    /// If true, a jump in sequence ids is acknowledged immediately. See [`QUICK_ACK_JUMP`].
     pub quick_ack: bool,
-    /// Whether the wait for a sequence ack begins anew with each socket.
+    /// If true, the sequence ack timer restarts with each new socket.
     pub sequence_ack_anew: bool,
-    /// When a request without an answer is sent again under the same ack id; `None` waits for ever.
+    /// The timeout after which an unacknowledged request is resent with the same ack id. `None` waits
+    /// forever.
     pub ack_timeout_ms: Option<u64>,
     /// Pause before a request that failed with `InternalServerError` is sent again under the same ack id.
     pub request_retry_ms: u64,
-    /// How often a request is sent again because it failed or was not answered. Sending again on the socket of a
-    /// recovery does not count.
+    /// The maximum number of retries after a failure or timeout. Resending after a resume does not count.
     pub request_retries_max: u32,
-    /// Requests that may wait for their outcome.
+    /// The maximum number of pending requests.
     pub pending_requests_max: usize,
-    /// Bytes of their frames.
+    /// The maximum total size of the pending requests' frames, in bytes.
     pub pending_bytes_max: usize,
-    /// How often to ping; `None` never does.
+    /// The ping interval. `None` disables pings.
     pub ping_ms: Option<u64>,
-    /// How long nothing may arrive before the socket is given up; `None` waits for ever.
+    /// The idle timeout: the socket is abandoned if nothing arrives for this long. `None` disables it.
     pub silence_ms_max: Option<u64>,
-    /// Whether requests are sent as soon as the socket is open, or only after `connected`. Sent early, they are in
-    /// doubt when the socket is lost before the session has a name.
+    /// If true, requests are sent as soon as the socket opens, without waiting for `connected`. Their result
+    /// is then unknown if the socket is lost before the session id arrives.
     pub requests_before_connected: bool,
-    /// Whether a new session joins the groups that the client was in.
+    /// If true, a new session rejoins the client's groups.
     pub auto_rejoin: bool,
-    /// Groups to remember for that, those that are being joined included.
+    /// The maximum number of groups to remember for rejoining, including pending joins.
     pub rejoin_groups_max: usize,
-    /// What a new session, which knows nothing of earlier ack ids, does with requests that were sent to the lost one:
-    /// send them again, at the risk of executing them twice, or report them as
+    /// If true, unacknowledged requests of a lost session are resent in the next one. That session does not
+    /// know their ack ids, so they may execute twice. If false, they are reported as
     /// [`Unknown`](super::Outcome::Unknown).
     pub resend_to_new_session: bool,
-    /// The close code when stopped; `None` sends none. A gateway ends the session at once for 1000 only.
+    /// The close code sent on stop, if any. Only 1000 makes a gateway end the session immediately.
     pub stop_code: Option<u16>,
 }
 
-/// A quick ack is sent when a sequence id lies more than this above the largest seen before it.
+/// The largest gap between consecutive sequence ids that does not trigger a quick (immediate) ack.
 pub const QUICK_ACK_JUMP: u64 = 300;
 
 impl Default for ClientSettings {
@@ -79,12 +79,12 @@ impl Default for ClientSettings {
 }
 
 impl ClientSettings {
-    /// The official JavaScript client's habits: quick ack, pings, no ack timeout, stops without a close code.
+    /// Imitates the official JavaScript client: quick ack, pings, no ack timeout, no close code on stop.
     pub fn like_javascript() -> Self {
         Self { ack_timeout_ms: None, requests_before_connected: true, stop_code: None, ..Self::default() }
     }
 
-    /// The official Python client's habits: no quick ack and no pings.
+    /// Imitates the official Python client: no quick ack and no pings.
     pub fn like_python() -> Self {
         Self {
             quick_ack: false,
@@ -95,7 +95,7 @@ impl ClientSettings {
         }
     }
 
-    /// The official Java client's habits: a sequence ack every 5 s of a socket's life, no quick ack and no pings.
+    /// Imitates the official Java client: a sequence ack every 5 s per socket, no quick ack and no pings.
     pub fn like_java() -> Self {
         Self { sequence_ack_ms: 5_000, sequence_ack_anew: true, ..Self::like_python() }
     }

@@ -1,23 +1,24 @@
-//! When an isolated gateway sends its clients away.
+//! Decides when a gateway that is isolated from its cluster disconnects its clients.
 //!
-//! The other gateways may have declared it gone, and then its sessions' retention is running. Its clients must reach one of
-//! them in time. After one retention that is of no use, and a client is best off where it is.
+//! The other gateways may have declared this one gone, which starts the retention period of its sessions. The
+//! clients must reach another gateway before that period ends. After that, disconnecting them no longer
+//! helps, so they may stay.
 
 use crate::log::Time;
 
-/// The time between two orders, in milliseconds.
+/// The interval between two rounds of closing sockets, in milliseconds.
 const AGAIN_MS: u64 = 5_000;
 
-/// Which sockets are to be closed.
+/// The sockets to close in one round.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SendAway {
-    /// All of them.
+    /// All sockets.
     All,
-    /// Those that were open at the last order already. So a client that has come back stays for 5 to 10 s.
+    /// Sockets that were already open in the previous round. A client that reconnects stays for 5 to 10 s.
     Returned,
 }
 
-/// See the module.
+/// The schedule on which an isolated gateway closes its clients' sockets.
 #[derive(Debug)]
 pub struct Evacuation {
     close_seconds: u64,
@@ -26,12 +27,13 @@ pub struct Evacuation {
 }
 
 impl Evacuation {
-    /// One that begins `close_seconds` into an isolation, and ends `retention_seconds` into it.
+    /// Creates a schedule that runs from `close_seconds` to `retention_seconds` after isolation starts.
     pub fn new(close_seconds: u64, retention_seconds: u64) -> Self {
         Self { close_seconds, retention_seconds, last_order: None }
     }
 
-    /// The order that is due now, given [`Liveness::isolated_since`](super::Liveness::isolated_since).
+    /// Returns the sockets to close now, if any. `isolated_since` comes from
+    /// [`Liveness::isolated_since`](super::Liveness::isolated_since).
     pub fn poll(&mut self, now: Time, isolated_since: Option<Time>) -> Option<SendAway> {
         let since = isolated_since.filter(|since| now >= since.plus_seconds(self.close_seconds))?;
         let order = match self.last_order.filter(|last| *last > since) {

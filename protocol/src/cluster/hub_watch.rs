@@ -1,36 +1,39 @@
-//! Whom a gateway declares gone in one hub.
+//! Decides which other gateways to declare gone in one hub.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::liveness::{Liveness, Suspicion};
 use crate::log::{BootId, Offset};
 
-/// For each trusted gateway that began earlier, a gateway waits so many beats. So one record is enough as a rule.
+/// Heartbeats to wait before declaring a suspect gone, for each unsuspected gateway that started before this
+/// one. Staggering the gateways like this means that usually only one appends the record.
 const BEATS_PER_RANK: u64 = 2;
-/// A speaker that has not released a session after so many beats is stuck.
+/// Heartbeats after which an owner that has not released a moved session counts as stuck.
 pub(super) const STUCK_BEATS: u64 = 15;
 
-/// One gateway's watch over the others in one hub.
+/// One gateway's failure detector for the other gateways in one hub.
 #[derive(Debug, Default)]
 pub struct HubWatch {
-    /// Own beats at the last look.
+    /// This gateway's heartbeat count at the last check.
     beats: u64,
-    /// Suspects, with the own beats when they became so.
+    /// Suspected boots, each with the heartbeat count at which the suspicion started.
     suspects: BTreeMap<BootId, u64>,
-    /// Releases that are waited for, with the beats that were counted against each.
+    /// Outstanding releases, each with the number of heartbeats waited so far.
     awaited: BTreeMap<(BootId, Offset), u64>,
     declared: BTreeSet<BootId>,
 }
 
 impl HubWatch {
-    /// Whether the next look counts against a speaker. The caller then reads the hub's log to its end first: a log that stands
-    /// still, or a fold that lags, is not the speaker's fault.
+    /// Returns true if a release is outstanding. The caller must then read the hub's log to its end before
+    /// the next `look`, so that the owner is not blamed for a stalled log or a lagging fold.
     pub fn awaits_release(&self) -> bool {
         !self.awaited.is_empty()
     }
 
-    /// Looks at the hub, about once a second, and returns the boots to declare gone; each only once. `live` are its live
-    /// boots in the order in which they began. `awaited` are speakers that owe a release, each with the attachment.
+    /// Checks the hub and returns the boots to declare gone, each only once. Call it about once a second.
+    ///
+    /// `live` lists the hub's live boots in start order. `awaited` lists the owners that have yet to release
+    /// a session, each with the offset of the `Attached` record that moved it.
     pub fn look(
         &mut self,
         liveness: &mut Liveness,

@@ -1,78 +1,81 @@
-//! The fold of beats.
+//! Failure detection from heartbeats and probes.
 
 use std::collections::BTreeMap;
 
 use crate::log::{BootId, Time};
 
-/// How long after a beat has come back the next one is sent, in milliseconds.
+/// The delay between reading back a heartbeat and sending the next, in milliseconds.
 pub const BEAT_MS: u64 = 1_000;
-/// The least time between two probes of one boot, in milliseconds.
+/// The minimum interval between two probes of one boot, in milliseconds.
 pub const PROBE_MS: u64 = 1_000;
-/// A boot is suspect when so many own beats have come back since its last one.
+/// A peer is suspected when this many of our own heartbeats have been read back since its last one.
 const SILENT_BEATS: u64 = 10;
-/// After so many it is missed, which is not enough to suspect it ...
+/// A peer that is silent for this many of our heartbeats is suspected only if probes also find it absent.
 const MISSED_BEATS: u64 = 2;
-/// ... unless so many probes in a row have found nobody. They span three seconds.
+/// Consecutive probes that must find a peer absent. They span three seconds.
 const ABSENT_PROBES: u64 = 4;
-/// While an own beat has been out for longer than this, in milliseconds, probes prove nothing: the fault may be on this side.
+/// Probes are ignored while our own heartbeat has been in flight for longer than this, in milliseconds,
+/// because the fault may be local.
 const STALLED_MS: u64 = 1_000;
-/// A gateway whose beat has been out for so long is isolated, in milliseconds. An election takes at most 9 s.
+/// A gateway is isolated once its heartbeat has been in flight this long, in milliseconds. A leader election
+/// in the store takes at most 9 s.
 const ISOLATED_MS: u64 = 12_000;
-/// A boot that no hub has named for so many own beats is forgotten.
+/// A peer is forgotten after no hub has listed it as live for this many of our heartbeats.
 pub(super) const FORGET_BEATS: u64 = 30;
 
-/// Why a boot is taken for gone.
+/// The reason why a boot is suspected to be gone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Suspicion {
-    /// Its beats have stopped, and the store has no connection of it: it was killed.
+    /// Its heartbeats have stopped and it has no connection to the store: the process was killed.
     Absent,
-    /// Its beats have stopped: it is frozen or cut off.
+    /// Its heartbeats have stopped: the process is frozen or partitioned.
     Silent,
-    /// It does not release a session that has moved here.
+    /// It has not released a session that moved to this gateway.
     Stuck,
 }
 
-/// What one gateway knows of its own beats, and of the boots that are live in its hubs.
+/// One gateway's view of its own heartbeats and those of the live boots in its hubs.
 #[derive(Debug)]
 pub struct Liveness {
     me: BootId,
-    /// Own beats that have come back.
+    /// The number of our own heartbeats read back from the log.
     beats: u64,
-    /// When the next beat is sent; none while one is under way.
+    /// The time to send the next heartbeat. `None` while one is in flight.
     due: Option<Time>,
-    /// When the beat that has not come back was first sent.
+    /// The time at which the outstanding heartbeat was first sent.
     out_since: Option<Time>,
     peers: BTreeMap<BootId, Peer>,
 }
 
 #[derive(Debug)]
 struct Peer {
-    /// `beats` at its last beat, or when it was first expected.
+    /// The value of `beats` at the peer's last heartbeat, or when tracking started.
     heard: u64,
-    /// `beats` when it was last expected.
+    /// The value of `beats` when a hub last listed the peer as live.
     expected: u64,
     absent_probes: u64,
 }
 
 impl Liveness {
-    /// That of a boot that has not sent a beat yet.
+    /// Creates the state for boot `me`, with its first heartbeat due immediately.
     pub fn new(me: BootId) -> Self {
         Self { me, beats: 0, due: Some(Time(0)), out_since: None, peers: BTreeMap::new() }
     }
 
-    /// The number of the beat to append now, if one is due. One is under way at a time, so a stall can't end in a burst.
+    /// Returns the number of the heartbeat to append now, if one is due. Only one is in flight at a time, so
+    /// a stall is not followed by a burst.
     pub fn poll_beat(&mut self, now: Time) -> Option<u64> {
         self.due.take_if(|due| *due <= now)?;
         self.out_since.get_or_insert(now);
         Some(self.beats + 1)
     }
 
-    /// The append of a beat has failed.
+    /// Schedules an immediate retry after a heartbeat could not be appended.
     pub fn beat_failed(&mut self, now: Time) {
         self.due.get_or_insert(now);
     }
 
-    /// Takes the next beat of the cluster's log.
+    /// Applies the next heartbeat from the cluster's log.
     pub fn fold(&mut self, now: Time, boot: BootId, number: u64) {
         if boot == self.me && number > self.beats {
             (self.beats, self.due, self.out_since) = (number, Some(now.plus_ms(BEAT_MS)), None);
@@ -82,12 +85,13 @@ impl Liveness {
         }
     }
 
-    /// The boots to probe every [`PROBE_MS`].
+    /// Returns the boots to probe every [`PROBE_MS`].
     pub fn to_probe(&self) -> Vec<BootId> {
         self.peers.keys().copied().collect()
     }
 
-    /// Takes the outcome of a probe. `is_absent` means that the store said that nobody is there; no answer does not count.
+    /// Records a probe's result. Set `is_absent` only if the store reported the boot absent, not on a
+    /// timeout.
     pub fn probed(&mut self, now: Time, boot: BootId, is_absent: bool) {
         let counts = is_absent && self.out_since.is_none_or(|since| now <= since.plus_ms(STALLED_MS));
         if let Some(peer) = self.peers.get_mut(&boot) {
@@ -95,17 +99,19 @@ impl Liveness {
         }
     }
 
-    /// Own beats that have come back.
+    /// Returns the number of this gateway's heartbeats read back from the log.
     pub fn beats(&self) -> u64 {
         self.beats
     }
 
-    /// If this gateway is isolated: since when it has not reached the cluster.
+    /// Returns the time since which the cluster has been unreachable, or `None` if this gateway is not
+    /// isolated.
     pub fn isolated_since(&self, now: Time) -> Option<Time> {
         self.out_since.filter(|since| now >= since.plus_ms(ISOLATED_MS))
     }
 
-    /// Whether a boot's beats have stopped, by more than two unequal rhythms explain.
+    /// Returns true if `boot` has missed more heartbeats than timing differences between gateways can
+    /// explain.
     pub fn misses(&self, boot: BootId) -> bool {
         self.peers.get(&boot).is_some_and(|peer| self.beats - peer.heard > MISSED_BEATS)
     }
@@ -114,7 +120,8 @@ impl Liveness {
         self.me
     }
 
-    /// Judges a boot that is live in a hub. Its beats are expected from now on, also if there has never been one.
+    /// Returns the reason to suspect a live boot, if any. Starts tracking the boot if it is new, so one that
+    /// never sends a heartbeat is suspected too.
     pub(super) fn judge(&mut self, boot: BootId) -> Option<Suspicion> {
         let beats = self.beats;
         let peer = self.peers.entry(boot).or_insert(Peer { heard: beats, expected: beats, absent_probes: 0 });

@@ -1,16 +1,15 @@
-//! Which gateways of a cluster are alive, as one of them sees it.
+//! Failure detection between the gateways of a cluster.
 //!
-//! Every gateway writes a [`Beat`](crate::log::Beat) to the cluster's log about once a second, and reads them all. Silence is
-//! counted in *own beats that came back*, not in seconds. An election in the store holds up all beats alike, so it makes nobody
-//! suspect. A wrong suspicion costs a restart and loses nothing: `NodeGone` fences the boot in each hub's log.
+//! Every gateway appends a heartbeat ([`Beat`](crate::log::Beat)) to the cluster's log about once a second,
+//! and reads all heartbeats. It measures a peer's silence by counting its *own heartbeats read back*, not in
+//! seconds. A leader election in the store delays all heartbeats equally, so it causes no suspicion. A false
+//! suspicion costs a restart but loses no data, because `NodeGone` fences the boot in each hub's log.
 //!
-//! | part | decides |
-//! |---|---|
-//! | [`Liveness`] | when to beat, whom to probe, who is suspect, whether this gateway is isolated |
-//! | [`HubWatch`] | whom this gateway declares gone in one hub, and when |
-//! | [`Evacuation`] | when an isolated gateway sends its clients away |
+//! * [`Liveness`] schedules heartbeats and probes, suspects peers, and detects this gateway's isolation.
+//! * [`HubWatch`] decides when to declare a peer gone in one hub.
+//! * [`Evacuation`] decides when an isolated gateway disconnects its clients.
 //!
-//! This module does not know sessions, sockets, or how a beat or a probe travels. Times are those of a monotonic clock.
+//! The caller transports heartbeats and probes. All times come from a monotonic clock.
 
 mod evacuation;
 mod hub_watch;

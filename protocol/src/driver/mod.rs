@@ -1,15 +1,7 @@
-//! What happens around a shard and at its sockets, in plain calls: what goes in, what is to be done, and in which order.
+//! I/O-free drivers that order the work of a shard and of its sockets.
 //!
-//! Whoever runs a hub moves bytes and time, and makes these calls. The gateway does so with tasks and channels, the
-//! simulation with one loop, so both run the same driver.
-//!
-//! | file | holds |
-//! |---|---|
-//! | `shard.rs` | a shard's turns, its appends, its start and its end |
-//! | `socket/reader.rs` | from frames to requests, and what a socket's end means |
-//! | `socket/writer.rs` | from the outbox to the connection, pings, closing in good order |
-//! | `socket/link.rs` | what a socket's reader and writer tell each other |
-//! | `socket/frames.rs` | control frames |
+//! The caller supplies I/O and time. The gateway does that with tasks and channels and the simulation with a
+//! single loop, so both run the same driver code.
 
 mod shard;
 pub mod socket;

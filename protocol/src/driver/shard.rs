@@ -1,10 +1,10 @@
-//! Drives one shard, in turns.
+//! Drives one shard. A *turn* is one iteration of its event loop.
 //!
 //! ```text
-//! turn: what the log has brought, what others have sent --> serve
-//!           --> poll_output: outputs, then the turn's appends --> do it --> until there is none
-//!           --> end_turn: looks are answered before it, writers woken in it --> step of a checkpoint
-//! next: when something comes, at poll_timeout, or at once if wants_turn
+//! turn: handle (log records, then other inputs) --> serve
+//!           --> poll_output until None, performing each output (appends come last)
+//!           --> answer queries --> end_turn (wakes the writers) --> step (checkpointing)
+//! next: on new input, at poll_timeout, or immediately if wants_turn
 //! ```
 
 use std::collections::VecDeque;
@@ -17,21 +17,21 @@ use crate::hub::{
 };
 use crate::log::{Body, Certainty, CheckpointChange, Disconnected, Offset, Record, Time};
 
-/// Owns a shard and decides what happens to it when. See the module.
+/// Owns a shard and orders its inputs, appends, checkpoint steps, startup and shutdown.
 #[derive(Debug)]
 pub struct ShardDriver {
     shard: Shard,
     starting: Starting,
     outlives_process: bool,
-    /// Whether records waited when the turn began.
+    /// True if records were waiting to be applied when the turn started.
     waits: bool,
-    /// What the turn has appended so far.
+    /// Appends collected in this turn and not yet handed to the caller.
     gathered: VecDeque<Gathered>,
-    /// Appends under way.
+    /// The number of appends in flight.
     appends: usize,
-    /// Whether a round of checkpoints has more to do here.
+    /// True if the current checkpoint round has more work for this shard.
     has_more: bool,
-    /// Whether checkpoints of this shard are being written.
+    /// True while a checkpoint write of this shard is in flight.
     is_writing: bool,
     /// Set when the process is about to end.
     is_draining: bool,
@@ -46,8 +46,8 @@ struct Gathered {
     is_essential: bool,
 }
 
-/// What is left of a start: all that was in the log before is folded; then the record that begins this boot comes back, and
-/// with that the shard is live.
+/// Startup progress. The shard first replays the existing log, and becomes live when it applies this boot's
+/// start record.
 #[derive(Debug)]
 struct Starting {
     from: Offset,
@@ -57,7 +57,7 @@ struct Starting {
 }
 
 impl Starting {
-    /// What the shard has come to since the last look.
+    /// Returns the next startup milestone that the shard has reached, each only once.
     fn poll(&mut self, shard: &Shard) -> Option<ShardOutput> {
         if !self.is_folded {
             let next = shard.applied().map_or(self.from, |applied| Offset(applied.0 + 1));
@@ -73,60 +73,60 @@ impl Starting {
     }
 }
 
-/// Who is in an append that is under way.
+/// A handle for an append in flight.
 #[derive(Debug)]
 pub struct Appending(Vec<AppendId>);
 
 impl Appending {
-    /// What the append is made of.
+    /// Returns the ids of the shard's appends that were merged into this one.
     pub fn ids(&self) -> &[AppendId] {
         &self.0
     }
 }
 
-/// What folding the log from before has come to.
+/// The result of replaying the existing log at startup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Folded {
-    /// The latest time in it.
+    /// The latest timestamp in the log.
     pub time: Time,
-    /// Sessions of whose end the application has not been told.
+    /// The number of ended sessions whose `disconnected` notification is pending.
     pub untold: usize,
 }
 
-/// One thing to be done for a shard.
+/// An action or event for the code that runs a shard.
 #[derive(Debug)]
 pub enum ShardOutput {
-    /// All that was in the log before is folded. When that holds for all shards of the hub, the hub's time begins and
-    /// the record is appended that begins this boot.
+    /// The existing log has been replayed. Once all of the hub's shards report this, the caller starts the
+    /// hub's clock and appends this boot's start record.
     Folded(Folded),
-    /// The shard takes sockets.
+    /// The shard now accepts sockets.
     Live,
-    /// Append these records, in this order, after all earlier ones, and say with [`ShardDriver::append_done`] how that
-    /// has ended.
+    /// Append these records in order, after all earlier ones, and report the result with
+    /// [`ShardDriver::append_done`].
     Append(Appending, Vec<Arc<Record>>),
-    /// A socket was attached, or was not. If whoever asked has gone meanwhile, the shard is to be told that the socket is
-    /// lost.
+    /// The result of attaching a socket. If the requester has gone meanwhile, the caller must report the
+    /// socket to the shard as lost.
     Opened(OpenId, Result<Attachment, OpenError>),
-    /// A command was carried out, or was not.
+    /// The result of a command.
     CommandDone(CommandId, Result<Done, CommandError>),
-    /// Have a user event handled; answered by [`Input::Called`].
+    /// Send a user event to its handler, and report the result with [`Input::Called`].
     Call(CallId, Box<UserEvent>),
-    /// Tell the application that a session has begun.
+    /// Notify the application that a session has started.
     Connected(Box<Connected>),
-    /// Tell the application that a session is over; answered by [`Input::Told`], whenever that is.
+    /// Notify the application that a session has ended, and eventually confirm with [`Input::Told`].
     Disconnected(Box<Disconnected>),
-    /// Tell those who watch over the gateway that a session is over.
+    /// Report the end of a session to logs and metrics.
     Ended(Box<SessionEnded>),
-    /// The record that begins this boot has come to nothing; each shard of the hub says so. Another one is to be appended,
-    /// which has seen the log up to now.
+    /// This boot's start record had no effect. Every shard of the hub reports this. The caller must append a
+    /// new start record with an up-to-date `seen` offset.
     StartTooLate,
-    /// This boot is gone, by the log: the process has to end at once, and answers nobody any more.
+    /// The log has declared this boot gone. The process must exit immediately and send no more responses.
     Gone,
 }
 
 impl ShardDriver {
-    /// Drives a shard that is to fold the log from `from` on; all records from before its boot are in front of `end`.
-    /// `outlives_process` tells whether the log is there after the process.
+    /// Creates a driver for a shard that replays the log starting at `from`. All records from before this
+    /// boot have offsets below `end`. `outlives_process` is true if the log persists after the process exits.
     pub fn new(shard: Shard, from: Offset, end: Offset, outlives_process: bool) -> Self {
         Self {
             shard,
@@ -141,33 +141,36 @@ impl ShardDriver {
         }
     }
 
-    /// The shard as it is now.
+    /// Returns the shard.
     pub fn shard(&self) -> &Shard {
         &self.shard
     }
 
-    /// What the shard has done since the last call.
+    /// Returns the shard's stats since the last call.
     pub fn take_tally(&mut self) -> Tally {
         self.shard.take_tally()
     }
 
-    /// Whether it takes records now: none while others wait to be folded, which bounds what waits.
+    /// Returns true if the shard accepts more records. It accepts none while earlier ones wait to be applied,
+    /// which limits the backlog.
     pub fn takes_records(&self) -> bool {
         !self.shard.has_waiting()
     }
 
-    /// Takes an input. In each turn records go first: what the others are judged by should be as late as can be.
+    /// Handles one input. Pass log records first in each turn, so that the other inputs are validated against
+    /// the newest state.
     pub fn handle(&mut self, now: Time, input: Input) {
         self.shard.handle(now, input);
     }
 
-    /// Completes when clients have acknowledged something that [`Input::Acknowledged`] has to be handled for,
-    /// and when an eviction round has orders for this shard.
+    /// Completes when the shard needs an [`Input::Acknowledged`]: clients have sent sequence acks that it
+    /// must process, or an eviction round has work for it.
     pub fn poll_acknowledged(&self, context: &mut Context<'_>) -> Poll<()> {
         self.shard.poll_acknowledged(context)
     }
 
-    /// An append has ended. The records of one that has succeeded come back from the log.
+    /// Reports the result of an append. Success needs no action, because the records are read back from the
+    /// log.
     pub fn append_done(&mut self, now: Time, appending: Appending, outcome: Result<(), Certainty>) {
         self.appends -= 1;
         let Err(certainty) = outcome else { return };
@@ -176,8 +179,8 @@ impl ShardDriver {
         }
     }
 
-    /// The process is about to end, and everything that came before is to be settled. No step of a checkpoint is taken from
-    /// now on: a store that is closed refuses at once, and would be asked again and again.
+    /// Starts a graceful shutdown, in which outstanding work is completed. Checkpointing stops, because a
+    /// closed store fails immediately and would be retried in a busy loop.
     pub fn drain(&mut self, now: Time) {
         self.is_draining = true;
         self.shard.handle(now, if self.outlives_process { Input::Leave } else { Input::Stop });
@@ -188,7 +191,8 @@ impl ShardDriver {
         self.shard.abandon();
     }
 
-    /// Behind a turn's inputs: sees to what would wait for ever while the log and the others always bring something.
+    /// Fires due timers and continues applying waiting records. Call it after each turn's inputs, so that a
+    /// steady stream of inputs cannot starve this work.
     pub fn serve(&mut self, now: Time) {
         if self.shard.poll_timeout().is_some_and(|at| at <= now) {
             self.shard.handle(now, Input::Timeout);
@@ -198,8 +202,8 @@ impl ShardDriver {
         }
     }
 
-    /// The next thing to be done. The records that a turn makes are appended behind its other outputs; what
-    /// they bring at once, if they do, is handled, and makes further outputs.
+    /// Returns the next output. A turn's appends come after its other outputs. If an append completes
+    /// immediately, handling its result may produce further outputs.
     pub fn poll_output(&mut self) -> Option<ShardOutput> {
         while let Some(output) = self.shard.poll_output() {
             return Some(match output {
@@ -226,8 +230,8 @@ impl ShardDriver {
 
     /// A single gateway batches a turn's records into one append, but keeps essential records apart, because
     /// a full disk accepts only those. A shared log refuses some records and takes others: when it is full it
-    /// still takes releases, and a handler's reply may be too large for it. So there only clients' requests
-    /// go together.
+    /// still takes releases, and a handler's reply may be too large for it. In a shared log, therefore,
+    /// only client requests are batched.
     fn gather(&mut self, append: AppendId, records: Vec<Arc<Record>>) {
         let is_request = |record: &Arc<Record>| {
             matches!(record.body, Body::Published(_) | Body::Joined { .. } | Body::Left { .. })
@@ -246,21 +250,21 @@ impl ShardDriver {
         }
     }
 
-    /// Whether it shows itself to those who want to see the log applied up to an offset.
+    /// Returns true if the shard is live and has applied the log at least up to `not_before`.
     pub fn has_applied(&self, not_before: Option<Offset>) -> bool {
         let applied = self.shard.applied().filter(|_| self.shard.is_live());
         applied.is_some() && applied >= not_before
     }
 
-    /// The outputs are carried out, and looks are answered: wakes the writers of all sockets that have got something to
-    /// write, each once for all that the turn has brought.
+    /// Ends the turn by waking, once each, the writers that have new data. Call it after the outputs have
+    /// been handled and queries answered.
     pub fn end_turn(&mut self) {
         self.waits = self.shard.has_waiting();
         self.shard.wake_writers();
     }
 
-    /// Between two turns: has a step of a round of checkpoints taken, if it is time for one. Returns what is to be written;
-    /// [`ShardDriver::written`] is called once it is, or can't be.
+    /// Runs `step`, one step of checkpointing, between two turns. Does nothing while draining. Returns the
+    /// changes to store, if any. Call [`ShardDriver::written`] when that write succeeds or fails.
     pub fn step(&mut self, step: impl FnOnce(&Shard) -> Step) -> Option<Vec<CheckpointChange>> {
         self.has_more = false;
         if self.is_draining {
@@ -279,25 +283,25 @@ impl ShardDriver {
         }
     }
 
-    /// A write of checkpoints has ended.
+    /// Reports that a checkpoint write has succeeded or failed.
     pub fn written(&mut self) {
         self.is_writing = false;
     }
 
-    /// Whether the next turn begins at once, behind all others who have something to do.
+    /// Returns true if the next turn should start without waiting for input, after yielding to other tasks.
     pub fn wants_turn(&self) -> bool {
         self.has_more || self.shard.has_waiting()
     }
 
-    /// When the next turn is due although nothing comes; `step` is when a step of a checkpoint is.
+    /// Returns the time of the next turn if no input arrives. `step` is the time of the next checkpoint step.
     pub fn poll_timeout(&self, step: Option<Time>) -> Option<Time> {
         let step = step.filter(|_| !self.is_draining);
         [self.shard.poll_timeout(), step].into_iter().flatten().min()
     }
 
-    /// After [`ShardDriver::drain`]: whether all is settled, and the process may end.
+    /// Returns true once the work outstanding at [`ShardDriver::drain`] is complete and the process may exit.
     pub fn is_drained(&self) -> bool {
-        // What a log that goes with the process says of ends, no later start could tell.
+        // If the log does not persist, no later boot can send the pending `disconnected` notifications.
         let is_told = self.outlives_process || self.shard.untold() == 0;
         self.is_draining
             && self.appends == 0
@@ -306,7 +310,8 @@ impl ShardDriver {
             && is_told
     }
 
-    /// Whether nobody is there and nothing is under way: the hub may be closed, as far as this shard knows.
+    /// Returns true if the shard is idle, with no append or checkpoint work in flight. The hub may be closed
+    /// when this holds for all its shards.
     pub fn is_idle(&self) -> bool {
         self.shard.is_idle() && self.appends == 0 && !self.is_writing && !self.has_more
     }

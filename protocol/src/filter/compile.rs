@@ -1,5 +1,5 @@
-//! From an expression to a program: what is the same for all connections is computed once, what is asked twice becomes one
-//! question, and what a text is compared with becomes one search.
+//! Compiles an expression into a program. Constants are folded, equal subexpressions are merged, and all
+//! comparisons of one string with literals become a single search.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,7 +7,7 @@ use super::expression::{Comparison, Expression, Function, Identifier};
 use super::program::{Asked, Number, NumberId, Program, Text, TextId, Truth, TruthId};
 use super::text::{count, index_of, lower, substring, upper, utf16_len};
 
-/// Makes the program of a whole filter.
+/// Compiles a complete filter.
 pub fn compile(filter: &Expression) -> Program {
     let mut compiler = Compiler::default();
     let root = compiler.truth(filter);
@@ -20,7 +20,7 @@ pub fn compile(filter: &Expression) -> Program {
     program
 }
 
-/// What an expression is.
+/// A compiled subexpression, by type.
 #[derive(Clone, Copy)]
 enum Value {
     Null,
@@ -36,14 +36,14 @@ struct Compiler {
     texts: BTreeMap<Text, TextId>,
     numbers: BTreeMap<Number, NumberId>,
     truths: BTreeMap<Truth, TruthId>,
-    /// What each truth costs, all that it is made of included, in values of a connection.
+    /// The cost of each `Truth` node including its operands, in the unit of `FILTER_VALUES_MAX`.
     costs: Vec<usize>,
     asked: BTreeMap<TextId, usize>,
     values: BTreeMap<(usize, Option<Box<str>>), usize>,
     groups: BTreeMap<Box<str>, usize>,
 }
 
-/// The place of something in a list, each once.
+/// Interns `one`: returns its index in `list`, appending it if it is new.
 fn place<T: Clone + Ord>(places: &mut BTreeMap<T, usize>, list: &mut Vec<T>, one: T) -> usize {
     *places.entry(one).or_insert_with_key(|one| {
         list.push(one.clone());
@@ -96,7 +96,7 @@ impl Compiler {
         }
     }
 
-    /// What is no bool is not true.
+    /// Compiles a boolean expression. An expression of any other type is false.
     fn truth(&mut self, expression: &Expression) -> TruthId {
         match self.value(expression) {
             Value::Truth(truth) => truth,
@@ -135,7 +135,7 @@ impl Compiler {
         }
     }
 
-    // Truths.
+    // Boolean nodes.
 
     fn add(&mut self, truth: Truth) -> TruthId {
         let own = self.program.values_of(&truth);
@@ -181,7 +181,7 @@ impl Compiler {
         self.chain(operands, false)
     }
 
-    /// All or any of some; `neutral` is what changes nothing among them, and its opposite decides.
+    /// Builds a flattened `and` (`neutral` is true) or `or` (`neutral` is false), cheapest operand first.
     fn chain(&mut self, operands: Vec<TruthId>, neutral: bool) -> TruthId {
         let mut flat = BTreeSet::new();
         for operand in operands {
@@ -235,7 +235,7 @@ impl Compiler {
                 }
             }
             (Value::Text(a), Value::Text(b)) => self.equal_texts(a, b),
-            // A null is a null, whatever it stands for.
+            // A string and a number are equal only if both are null.
             (Value::Text(text), number @ Value::Number(_))
             | (number @ Value::Number(_), Value::Text(text)) => {
                 let both = vec![self.is(text, None), self.equal(number, Value::Null)];
@@ -267,10 +267,10 @@ impl Compiler {
         }
     }
 
-    /// Whether a text is this one, or null.
+    /// Builds the test that `text` equals `value`, where `None` means null.
     fn is(&mut self, text: TextId, value: Option<Box<str>>) -> TruthId {
         if self.text_literal(text).is_some() {
-            // A literal with another one has been compared.
+            // `equal_texts` handles two literals, so `value` is null here, and a literal is never null.
             return self.always(false);
         }
         let list = &mut self.program.asked;
@@ -347,7 +347,7 @@ impl Compiler {
             (Function::Contains | Function::StartsWith | Function::EndsWith, _) => {
                 Value::Truth(self.always(false))
             }
-            // A null gives null.
+            // A null argument makes the result null.
             _ => Value::Null,
         }
     }
@@ -359,7 +359,7 @@ impl Compiler {
         }
     }
 
-    /// What two literals give.
+    /// Evaluates `of` at compile time if both strings are literals.
     fn literals<T>(&self, a: TextId, b: TextId, of: impl Fn(&str, &str) -> T) -> Option<T> {
         Some(of(self.text_literal(a)?, self.text_literal(b)?))
     }
@@ -392,7 +392,7 @@ impl Compiler {
 }
 
 impl Comparison {
-    /// Whether it holds between two numbers, of which each may be null.
+    /// Returns true if the comparison holds. `None` means null.
     pub fn holds(self, left: Option<i64>, right: Option<i64>) -> bool {
         let both = left.zip(right);
         match self {
@@ -407,7 +407,7 @@ impl Comparison {
 }
 
 impl Number {
-    /// How many groups there are, as the language counts.
+    /// Converts a group count to the filter language's integer type.
     pub fn of_groups(groups: usize) -> i64 {
         count(groups)
     }

@@ -1,22 +1,22 @@
-//! Expressions and their types.
+//! The syntax tree and types of the filter language.
 
-/// What an expression can give. A null may stand for any of the first three.
+/// The static type of an expression.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Type {
-    /// Text or null.
+    /// A string or null.
     String,
     /// A number or null.
     Int,
     /// True or false.
     Bool,
-    /// The groups.
+    /// The connection's collection of groups.
     Groups,
     /// Only null.
     Null,
 }
 
 impl Type {
-    /// As errors name it.
+    /// Returns the type's name for error messages.
     pub fn name(self) -> &'static str {
         match self {
             Self::String => "string",
@@ -28,36 +28,36 @@ impl Type {
     }
 }
 
-/// An expression whose parts have the types that they need.
+/// A type-checked expression.
 #[derive(Debug, PartialEq)]
 pub enum Expression {
-    /// A literal.
+    /// A string literal.
     String(String),
-    /// A literal.
+    /// An integer literal.
     Int(i32),
-    /// A literal.
+    /// A boolean literal.
     Bool(bool),
     /// The literal `null`.
     Null,
-    /// What belongs to the connection.
+    /// A property of the connection.
     Identifier(Identifier),
-    /// A function of its arguments.
+    /// A function call.
     Call(Function, Vec<Expression>),
-    /// The opposite of a bool.
+    /// Logical negation.
     Not(Box<Expression>),
-    /// Two values compared.
+    /// A comparison of two values.
     Compare(Comparison, Box<[Expression; 2]>),
-    /// Whether a value equals one of a list.
+    /// True if the value equals an item of the list.
     InList(Box<Expression>, Vec<Expression>),
-    /// Whether a value is one of the groups.
+    /// True if the value names one of the connection's groups.
     InGroups(Box<Expression>),
-    /// Whether all are true; at least two.
+    /// Logical `and` of two or more operands.
     All(Vec<Expression>),
-    /// Whether one is true; at least two.
+    /// Logical `or` of two or more operands.
     Any(Vec<Expression>),
 }
 
-/// See [`Expression::Identifier`].
+/// A connection property that a filter can refer to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Identifier {
     /// A string.
@@ -71,7 +71,7 @@ pub enum Identifier {
 }
 
 impl Identifier {
-    /// By its name, in any case.
+    /// Looks up an identifier by name, ignoring ASCII case.
     pub fn named(name: &str) -> Option<Self> {
         let is = |known: &str| name.eq_ignore_ascii_case(known);
         Some(match () {
@@ -83,13 +83,13 @@ impl Identifier {
         })
     }
 
-    /// What it gives.
+    /// Returns the identifier's type.
     pub fn gives(self) -> Type {
         if self == Self::Groups { Type::Groups } else { Type::String }
     }
 }
 
-/// See [`Expression::Compare`].
+/// A comparison operator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Comparison {
     /// Equal; null equals null.
@@ -107,7 +107,7 @@ pub enum Comparison {
 }
 
 impl Comparison {
-    /// By its operator.
+    /// Looks up an operator by its keyword, such as `eq`.
     pub fn named(name: &str) -> Option<Self> {
         Some(match name {
             "eq" => Self::Equal,
@@ -120,13 +120,13 @@ impl Comparison {
         })
     }
 
-    /// Whether it is for numbers only.
+    /// Returns true for the ordering operators, which accept only numbers.
     pub fn orders(self) -> bool {
         !matches!(self, Self::Equal | Self::NotEqual)
     }
 }
 
-/// See [`Expression::Call`]; named as in the language.
+/// A built-in function, named as in the filter language.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Function {
     Length,
@@ -141,7 +141,7 @@ pub enum Function {
     EndsWith,
 }
 
-/// What an argument may be.
+/// The type of a function parameter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Parameter {
     /// A string.
@@ -153,7 +153,7 @@ pub enum Parameter {
 }
 
 impl Parameter {
-    /// Whether it takes this type. Every parameter takes a null.
+    /// Returns true if the parameter accepts this type. Every parameter accepts null.
     pub fn takes(self, actual: Type) -> bool {
         match self {
             Self::String => matches!(actual, Type::String | Type::Null),
@@ -162,7 +162,7 @@ impl Parameter {
         }
     }
 
-    /// As errors name it.
+    /// Returns the parameter type's name for error messages.
     pub fn name(self) -> &'static str {
         match self {
             Self::String => "string",
@@ -173,7 +173,7 @@ impl Parameter {
 }
 
 impl Function {
-    /// By its name.
+    /// Looks up a function by its lowercase name.
     pub fn named(name: &str) -> Option<Self> {
         Some(match name {
             "length" => Self::Length,
@@ -190,7 +190,7 @@ impl Function {
         })
     }
 
-    /// The parameters, and how many of them have to be given.
+    /// Returns the parameter types and the number of required parameters.
     pub fn parameters(self) -> (&'static [Parameter], usize) {
         use Parameter::{Int, String, StringOrGroups};
         match self {
@@ -203,7 +203,7 @@ impl Function {
         }
     }
 
-    /// What it gives.
+    /// Returns the function's result type.
     pub fn gives(self) -> Type {
         match self {
             Self::Length | Self::IndexOf => Type::Int,

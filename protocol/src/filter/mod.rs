@@ -1,30 +1,31 @@
-//! The filter language with which an application chooses connections: OData expressions over one connection.
+//! The filter language for selecting connections: OData expressions, evaluated per connection.
 //!
 //! ```text
-//! filter   = or                                       the whole has to be a bool
+//! filter   = or                                       must be a bool
 //! or       = and  { "or"  and }
 //! and      = compared { "and" compared }
 //! compared = negated { ("eq"|"ne"|"gt"|"ge"|"lt"|"le") negated }
 //! negated  = "not" negated | contained
 //! contained= primary [ "in" ( list | "groups" ) ]
-//! list     = "(" [ or ] { "," [ or ] } ")"            blank items are passed over
+//! list     = "(" [ or ] { "," [ or ] } ")"            empty items are ignored
 //! primary  = string | int32 | "true" | "false" | "null" | identifier | function "(" [ or { "," or } ] ")" | "(" or ")"
 //! ```
-//! Identifiers are `connectionId`, `userId`, `groups` and `protocol`, in any case; everything else is written as above.
-//! A string stands in single quotes, a quote in it twice. So `not userId eq 'a'` negates a string, and is refused.
+//! The identifiers `connectionId`, `userId`, `groups` and `protocol` are case-insensitive. Keywords and
+//! function names are lowercase. Strings use single quotes, and a quote inside a string is doubled. `not`
+//! binds tighter than a comparison, so `not userId eq 'a'` negates a string and is refused.
 //!
-//! Every expression has a type that is known before there is a connection, so that what is wrong is refused at once, with
-//! its position; evaluating cannot fail. Lengths and positions of strings count UTF-16 code units, and comparisons are
-//! ordinal, whatever the locale.
+//! Expressions are type-checked during parsing. Errors are reported there, with a position, and evaluation
+//! cannot fail. String lengths and positions count UTF-16 code units. Comparisons are ordinal and independent
+//! of the locale.
 //!
-//! A record holds a filter as its text, so the language is part of the record format: what a text selects never changes
-//! within a record version.
+//! Records store a filter as text, so the language is part of the record format: the meaning of a filter must
+//! not change within a record version.
 //!
-//! A filter is compiled when it is read and carried out for 64 connections at a time, so that a long one costs little more
-//! than a short one: see `program.rs`. What would not become cheap, texts that are computed of each connection, is bounded
-//! where a filter comes in; one that is in a record was let in once, and is taken as it is.
+//! A filter is compiled once and evaluated for 64 connections at a time, so a long filter costs little more
+//! than a short one (see `program.rs`). Strings computed per connection remain expensive, so their cost is
+//! limited in new filters. A filter read from a record was accepted earlier and is exempt from that limit.
 //!
-//! This module knows connections as [`Subject`]s. It does not know sessions, hubs or who asks.
+//! Filters access a connection only through the [`Subject`] trait.
 
 mod compile;
 mod expression;
@@ -42,29 +43,30 @@ use std::sync::Arc;
 use program::{Program, Text, Truth};
 pub use run::bits;
 
-/// A filter's text, in bytes.
+/// The maximum length of a filter, in bytes.
 pub const FILTER_BYTES_MAX: usize = 16 * 1024;
-/// Values that a filter computes of each connection: a function, a comparison of numbers or a comparison of two texts of
-/// which none is a literal counts for each `connectionId`, `userId` and `protocol` that it goes over, and for one at least.
-/// Equal ones count once. What a text is compared with counts once, however many literals these are, and the names of groups
-/// not at all.
+/// The maximum cost of a filter, measured in values computed per connection.
+///
+/// A function call, a numeric comparison, or a comparison of two non-literal strings costs one for each
+/// `connectionId`, `userId` and `protocol` that it processes, and at least one. Identical conditions count
+/// once. Comparing a string with any number of literals counts once. Tests for a literal group name are free.
 pub const FILTER_VALUES_MAX: usize = 100;
-/// Connections that [`Filter::select`] takes at once.
+/// The maximum number of connections that [`Filter::select`] evaluates at once.
 pub const SUBJECTS_MAX: usize = 64;
-/// How deep a filter's expressions may be nested: each bracket, call, list, `not` and chained comparison counts.
+/// The maximum nesting depth. Each parenthesis, call, list, `not` and chained comparison adds a level.
 pub const FILTER_DEPTH_MAX: usize = 64;
 
-/// What a filter may ask about a connection.
+/// The properties of a connection that a filter can test.
 pub trait Subject {
-    /// Its id.
+    /// Returns the connection id.
     fn connection_id(&self) -> &str;
-    /// Its user; none for an anonymous one.
+    /// Returns the user id, or `None` for an anonymous connection.
     fn user_id(&self) -> Option<&str>;
-    /// The subprotocol that was negotiated; none for a raw client.
+    /// Returns the negotiated subprotocol, or `None` for a raw client.
     fn protocol(&self) -> Option<&str>;
-    /// How many groups it is in.
+    /// Returns the number of groups that the connection is in.
     fn group_count(&self) -> usize;
-    /// Whether it is in a group.
+    /// Returns true if the connection is in `group`.
     fn is_in_group(&self, group: &str) -> bool;
 }
 
@@ -90,73 +92,73 @@ impl<S: Subject> Subject for &S {
     }
 }
 
-/// A filter that was checked. `Debug` shows its size, never its text, which names users.
+/// A validated, compiled filter. `Debug` shows only its size, because the text may contain user ids.
 #[derive(Clone)]
 pub struct Filter {
     text: Arc<str>,
     program: Arc<Program>,
 }
 
-/// Where all are found that a filter selects; see [`Filter::narrowed`].
+/// An index lookup that yields candidates for a filter. See [`Filter::narrowed`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Narrowed<'f> {
-    /// It is this connection.
+    /// The connection with this id.
     Connection(&'f str),
-    /// It is one of this user's.
+    /// The connections of this user.
     User(&'f str),
-    /// It is in this group.
+    /// The members of this group.
     Group(&'f str),
 }
 
-/// Why a text is no filter.
+/// An error from parsing a filter.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("Invalid filter at position {position}: {problem}.")]
 pub struct FilterError {
-    /// Where, in characters from 0.
+    /// The position of the error, in characters from 0.
     pub position: usize,
-    /// What is wrong there.
+    /// The kind of error.
     pub problem: FilterProblem,
 }
 
-/// What is wrong in a filter.
+/// The kind of a `FilterError`.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FilterProblem {
-    /// More than [`FILTER_BYTES_MAX`].
+    /// The length exceeds [`FILTER_BYTES_MAX`].
     #[error("the filter is longer than {FILTER_BYTES_MAX} bytes")]
     TooLong,
-    /// More than [`FILTER_DEPTH_MAX`].
+    /// The nesting exceeds [`FILTER_DEPTH_MAX`].
     #[error("expressions are nested deeper than {FILTER_DEPTH_MAX}")]
     TooDeep,
-    /// More than [`FILTER_VALUES_MAX`].
+    /// The cost exceeds [`FILTER_VALUES_MAX`].
     #[error("the filter computes more than {FILTER_VALUES_MAX} values of each connection")]
     TooCostly,
-    /// Something else has to stand here.
+    /// A syntax error, with a description of the expected token.
     #[error("{0} is expected")]
     Expected(&'static str),
-    /// No identifier, literal or function of the language.
+    /// An unknown identifier, literal or function.
     #[error("'{0}' is not supported")]
     Unsupported(String),
-    /// A number outside of 32 bits.
+    /// A number that does not fit in an `i32`.
     #[error("the number is not a 32-bit integer")]
     NotInt32,
     /// A function with too few or too many arguments.
     #[error("the function takes another number of arguments")]
     Arguments,
-    /// An expression of another type than is possible here.
+    /// A type mismatch.
     #[error("type '{actual}', expected '{expected}'")]
     Type {
-        /// What the expression is.
+        /// The expression's type.
         actual: &'static str,
-        /// What is possible.
+        /// The type required at this position.
         expected: &'static str,
     },
 }
 
 impl Filter {
-    /// Reads and checks a filter that comes in.
+    /// Parses and compiles a new filter, enforcing all limits.
     ///
     /// # Errors
-    /// When the text is no filter, or is over a bound.
+    /// Fails if the filter is invalid, too long, nested too deeply or too costly.
     pub fn parse(text: &str) -> Result<Self, FilterError> {
         let filter = Self::stored(text)?;
         if filter.values() > FILTER_VALUES_MAX {
@@ -165,55 +167,58 @@ impl Filter {
         Ok(filter)
     }
 
-    /// Reads a filter that was let in before, whatever it costs.
+    /// Parses and compiles a filter that was accepted earlier, without the cost limit.
     ///
     /// # Errors
-    /// When the text is no filter, is too long or nested too deep.
+    /// Fails if the filter is invalid, too long or nested too deeply.
     pub fn stored(text: &str) -> Result<Self, FilterError> {
         let program = Arc::new(compile::compile(&parse::parse(text)?));
         Ok(Self { text: text.into(), program })
     }
 
-    /// Values that it computes of each connection; see [`FILTER_VALUES_MAX`].
+    /// Returns the filter's cost in values computed per connection. See [`FILTER_VALUES_MAX`].
     pub fn values(&self) -> usize {
         self.program.values()
     }
 
-    /// About what it takes in memory beside its text, in bytes.
+    /// Returns the approximate memory use of the compiled form, in bytes, excluding the source text.
     pub fn compiled_bytes(&self) -> usize {
-        // Its literals are copies of parts of the text.
+        // The program's literals are copied from the text, so the text's length approximates their size.
         self.text.len() + self.program.memory_bytes()
     }
 
-    /// The text, letter by letter.
+    /// Returns the source text, unchanged.
     pub fn as_str(&self) -> &str {
         &self.text
     }
 
-    /// The groups that it asks for by name, each once.
+    /// Returns the distinct group names that the filter tests as literals.
     pub fn groups(&self) -> impl ExactSizeIterator<Item = &str> {
         self.program.groups.iter().map(|name| &**name)
     }
 
-    /// The group at this place among them.
+    /// Returns the name at index `at` of `groups`.
     pub(crate) fn group(&self, at: usize) -> Option<&str> {
         self.program.groups.get(at).map(|name| &**name)
     }
 
-    /// Which of some connections it selects, a bit for each, and how many steps that took, each some nanoseconds. Of more
-    /// than [`SUBJECTS_MAX`] those behind are not selected. `members` has for each of its groups who is in it.
+    /// Evaluates the filter for up to [`SUBJECTS_MAX`] connections. Any further ones are not selected.
+    ///
+    /// `members` has one bitmask per entry of `groups`, with the bits of that group's members set. Returns
+    /// the bitmask of selected subjects and the work done, in steps of a few nanoseconds.
     pub fn select(&self, subjects: &[impl Subject], members: &[u64]) -> (u64, usize) {
         let subjects = &subjects[..subjects.len().min(SUBJECTS_MAX)];
         run::Run::new(&self.program, subjects, members).selected()
     }
 
-    /// Whether it selects a connection.
+    /// Returns true if the filter selects this connection.
     pub fn selects(&self, subject: &impl Subject) -> bool {
         let members: Vec<u64> = self.groups().map(|group| u64::from(subject.is_in_group(group))).collect();
         self.select(&[subject], &members).0 != 0
     }
 
-    /// Where all are found that it selects, if they need not be looked for among all.
+    /// Returns index lookups that together contain every connection that the filter can select, or `None` if
+    /// all connections must be scanned.
     pub fn narrowed(&self) -> Option<Vec<Narrowed<'_>>> {
         let root = &self.program.truths[self.program.root];
         match root {

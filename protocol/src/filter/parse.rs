@@ -1,7 +1,7 @@
-//! From a filter's text to a typed expression.
+//! Parses a filter into a type-checked expression.
 //!
-//! The tokens are read with winnow. Each rule of the grammar is one function; an expression comes with its type and its
-//! position, so that whoever takes it can refuse it.
+//! This is a recursive descent parser with one function per grammar rule, using winnow for the tokens. Each
+//! rule returns the expression's type and position, so that its caller can report type errors.
 
 use winnow::Parser;
 use winnow::ascii::digit1;
@@ -13,11 +13,10 @@ use winnow::token::{take_till, take_while};
 use super::expression::{Comparison, Expression, Function, Identifier, Type};
 use super::{FILTER_BYTES_MAX, FILTER_DEPTH_MAX, FilterError, FilterProblem};
 
-/// The state is how deep expressions are nested.
+/// The parser input. Its state is the current nesting depth.
 type Input<'s> = Stateful<LocatingSlice<&'s str>, usize>;
 
-/// What went wrong, and at which byte. Rules look at what comes before they take it, so that none has to be tried
-/// twice and every error is final.
+/// A parse error and its byte offset. Rules use lookahead instead of backtracking, so every error is final.
 #[derive(Debug)]
 struct Failure {
     at: usize,
@@ -26,7 +25,7 @@ struct Failure {
 
 type Parsed<T> = Result<T, Failure>;
 
-/// An expression with what is known of it.
+/// An expression with its type and byte offset.
 struct Typed {
     expression: Expression,
     gives: Type,
@@ -45,7 +44,7 @@ impl ParserError<Input<'_>> for Failure {
     }
 }
 
-/// Reads a whole filter.
+/// Parses a complete filter.
 pub fn parse(text: &str) -> Result<Expression, FilterError> {
     let located = |Failure { at, problem }: Failure| {
         let position = text.get(..at).map_or(0, |before| before.chars().count());
@@ -74,7 +73,7 @@ fn all_of(input: &mut Input<'_>) -> Parsed<Typed> {
     chain(input, "and", compared, Expression::All)
 }
 
-/// Bools with an operator between them: flat, so that a long chain is not a deep one.
+/// Parses boolean operands joined by `operator` into a flat list, so that a long chain adds no depth.
 fn chain(
     input: &mut Input<'_>,
     operator: &str,
@@ -99,7 +98,7 @@ fn compared(input: &mut Input<'_>) -> Parsed<Typed> {
     let mut left = negated(input)?;
     while let Some(comparison) = Comparison::named(next_word(input)) {
         word(input)?;
-        // Each further one holds those before.
+        // Each chained comparison nests the previous ones.
         deepen(input)?;
         let right = negated(input)?;
         if comparison.orders() {
@@ -143,7 +142,7 @@ fn contained(input: &mut Input<'_>) -> Parsed<Typed> {
     Ok(Typed { expression, gives: Type::Bool, at })
 }
 
-/// What stands in a list's brackets, and the closing one.
+/// Parses the items of a list and its closing parenthesis.
 fn items(input: &mut Input<'_>) -> Parsed<Vec<Expression>> {
     let mut items = Vec::new();
     loop {
@@ -183,7 +182,7 @@ fn primary(input: &mut Input<'_>) -> Parsed<Typed> {
     Ok(Typed { expression, gives, at })
 }
 
-/// What begins with a word: a literal, an identifier or a call.
+/// Parses an expression that starts with a word: a literal, an identifier or a call.
 fn named(input: &mut Input<'_>, at: usize) -> Parsed<(Expression, Type)> {
     let name = word(input)?;
     if let Some(function) = Function::named(name).filter(|_| next_char(input) == Some('(')) {
@@ -252,7 +251,7 @@ fn deepen(input: &mut Input<'_>) -> Parsed<()> {
     Ok(())
 }
 
-// Tokens. Blanks before each are passed over.
+// Tokens. Leading whitespace is skipped.
 
 fn string(input: &mut Input<'_>) -> Parsed<String> {
     let at = position(input)?;
@@ -260,7 +259,7 @@ fn string(input: &mut Input<'_>) -> Parsed<String> {
     loop {
         let piece = delimited('\'', take_till(0.., '\''), '\'').parse_next(input);
         text.push_str(piece.map_err(|_: Failure| unclosed(at))?);
-        // A quote right behind the closing one is a part of the text.
+        // A doubled quote is an escaped quote.
         if next_char(input) != Some('\'') {
             return Ok(text);
         }
@@ -283,7 +282,7 @@ fn int(input: &mut Input<'_>) -> Parsed<i32> {
     number.parse().map_err(|_| failure(at, FilterProblem::NotInt32))
 }
 
-/// The word that comes next, which stays there; empty if none does.
+/// Returns the next word without consuming it, or an empty string if there is none.
 fn next_word<'s>(input: &mut Input<'s>) -> &'s str {
     let start = input.checkpoint();
     let word = word(input).unwrap_or("");
@@ -296,7 +295,7 @@ fn word<'s>(input: &mut Input<'s>) -> Parsed<&'s str> {
     let word = take_while::<_, _, Failure>(1.., is_word).parse_next(input);
     let word = word.map_err(|_| failure(at, FilterProblem::Expected("a word")))?;
     match next_char(input) {
-        // The language has no other literals than these, and no paths.
+        // Prefixed literals, a word directly followed by a quote, are not supported.
         Some('\'') => Err(failure(at, FilterProblem::Unsupported(format!("{}'", shown(word))))),
         _ => Ok(word),
     }
@@ -306,13 +305,13 @@ fn close(input: &mut Input<'_>) -> Parsed<()> {
     if take(input, ')') { Ok(()) } else { Err(here(input, FilterProblem::Expected("')'"))) }
 }
 
-/// Takes a sign, if it comes next.
+/// Consumes `sign` and returns true if it is the next token.
 fn take(input: &mut Input<'_>, sign: char) -> bool {
     let taken: Parsed<Option<char>> = opt(preceded(blank, sign)).parse_next(input);
     matches!(taken, Ok(Some(_)))
 }
 
-/// The character that comes next behind blanks, which stays there.
+/// Skips whitespace and returns the next character without consuming it.
 fn peek(input: &mut Input<'_>) -> Option<char> {
     let _ = blank(input);
     next_char(input)
@@ -326,7 +325,7 @@ fn blank(input: &mut Input<'_>) -> Parsed<()> {
     take_while(0.., char::is_whitespace).void().parse_next(input)
 }
 
-/// Where the next token begins, in bytes.
+/// Skips whitespace and returns the byte offset of the next token.
 fn position(input: &mut Input<'_>) -> Parsed<usize> {
     blank(input)?;
     Ok(input.current_token_start())
@@ -336,7 +335,7 @@ fn is_word(c: char) -> bool {
     c.is_ascii_alphanumeric() || c == '_'
 }
 
-/// What an error repeats of a name: it has no bound of its own.
+/// Truncates a name for an error message, because names have no length limit of their own.
 fn shown(name: &str) -> String {
     const SHOWN_CHARS_MAX: usize = 32;
     name.chars().take(SHOWN_CHARS_MAX).collect()

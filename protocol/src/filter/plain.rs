@@ -1,6 +1,6 @@
-//! What an expression gives for a connection, as it stands there: what tests hold the compiled form to.
+//! A simple tree-walking interpreter. Tests use it as the reference for compiled filters.
 //!
-//! Types were checked when the expression was read, so a value of another type than is needed is a null.
+//! The parser has already checked types, so a value of an unexpected type can only be null.
 
 use std::borrow::Cow;
 
@@ -18,7 +18,7 @@ enum Value<'a> {
     Groups,
 }
 
-/// Whether a whole filter selects a connection.
+/// Returns true if the filter selects this connection.
 pub fn is_true(expression: &Expression, subject: &impl Subject) -> bool {
     value(expression, subject) == Value::Bool(true)
 }

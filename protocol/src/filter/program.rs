@@ -1,143 +1,143 @@
-//! A filter as it is carried out: what it asks, each question once.
+//! The compiled form of a filter, in which each distinct subexpression appears once.
 //!
-//! [`compile`](super::compile) makes it, [`run`](super::run) carries it out for many connections at once.
+//! [`compile`](super::compile) builds it, and [`run`](super::run) evaluates it for many connections at once.
 
 use std::cmp::Ordering;
 
 use super::expression::Comparison;
 
-/// A text's place among [`Program::texts`].
+/// An index into [`Program::texts`].
 pub type TextId = usize;
-/// A number's place among [`Program::numbers`].
+/// An index into [`Program::numbers`].
 pub type NumberId = usize;
-/// A truth's place among [`Program::truths`].
+/// An index into [`Program::truths`].
 pub type TruthId = usize;
 
-/// See the module. What stands for a part has a smaller place than the whole.
+/// A compiled filter: a graph of nodes, with one list per type. Within a list, operands precede their users.
 #[derive(Debug, Default)]
 pub struct Program {
-    /// The filter.
+    /// The node for the whole filter.
     pub root: TruthId,
-    /// Whatever is true or false.
+    /// The boolean nodes.
     pub truths: Vec<Truth>,
-    /// Texts or null.
+    /// The string nodes.
     pub texts: Vec<Text>,
-    /// What each text costs.
+    /// The cost of each string node.
     pub text_costs: Vec<TextCost>,
-    /// Numbers or null.
+    /// The integer nodes.
     pub numbers: Vec<Number>,
-    /// Texts that are compared with literals.
+    /// The strings that are compared with literals.
     pub asked: Vec<Asked>,
-    /// Names of groups; a connection is asked about each at most once.
+    /// The distinct group names. Each membership is looked up at most once per connection.
     pub groups: Vec<Box<str>>,
 }
 
-/// A text or null.
+/// A node that evaluates to a string or null.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Text {
-    /// The same for all.
+    /// A constant.
     Literal(Box<str>),
-    /// Of a connection.
+    /// The connection's id.
     ConnectionId,
-    /// Of a connection.
+    /// The connection's user id.
     UserId,
-    /// Of a connection.
+    /// The connection's subprotocol.
     Protocol,
-    /// In lower case.
+    /// The operand in lowercase.
     Lower(TextId),
-    /// In upper case.
+    /// The operand in uppercase.
     Upper(TextId),
-    /// Without white space around it.
+    /// The operand without leading and trailing whitespace.
     Trim(TextId),
-    /// From a position on, and how much.
+    /// A substring, given by its start and optional length.
     Substring(TextId, NumberId, Option<NumberId>),
-    /// Null only when both are.
+    /// A concatenation. Null only if both operands are null.
     Concat(TextId, TextId),
 }
 
-/// What a text costs, in values of a connection.
+/// The cost of a string node, in the unit of `FILTER_VALUES_MAX`.
 #[derive(Debug, Clone, Copy)]
 pub struct TextCost {
-    /// What computing it costs, its parts included.
+    /// The cost of computing the string, including its operands.
     values: usize,
-    /// How long it may be.
+    /// The string's estimated length, where one connection property counts as 1.
     width: usize,
 }
 
-/// A number or null.
+/// A node that evaluates to an integer or null.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Number {
-    /// The same for all.
+    /// A constant.
     Literal(i64),
-    /// How many groups a connection is in.
+    /// The number of groups that the connection is in.
     GroupCount,
-    /// Null for a null.
+    /// The length of a string, or null if the string is null.
     Length(TextId),
-    /// -1 for a null.
+    /// The position of the second string in the first, or -1 if it is absent or either is null.
     IndexOf(TextId, TextId),
 }
 
-/// True or false, never null.
+/// A node that evaluates to true or false, never null.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Truth {
-    /// The same for all.
+    /// A constant.
     Always(bool),
-    /// The opposite.
+    /// Logical negation.
     Not(TruthId),
-    /// Whether all are true; at least two, those that cost least first.
+    /// Logical `and` of two or more operands, cheapest first.
     All(Vec<TruthId>),
-    /// Whether one is true; at least two, those that cost least first.
+    /// Logical `or` of two or more operands, cheapest first.
     Any(Vec<TruthId>),
-    /// Whether both are true or both false.
+    /// True if both operands have the same value.
     Same(TruthId, TruthId),
-    /// Whether a text of [`Program::asked`] is this one of its values.
+    /// True if a string equals a literal. Holds an index into [`Program::asked`] and one into its `values`.
     Is(usize, usize),
-    /// Whether two texts are the same, or both null.
+    /// True if two strings are equal or both null.
     SameText(TextId, TextId),
-    /// Two numbers compared.
+    /// A comparison of two numbers.
     Compare(Comparison, NumberId, NumberId),
-    /// Whether it is in this one of [`Program::groups`].
+    /// True if the connection is in the group at this index of [`Program::groups`].
     InGroup(usize),
-    /// Whether it is in the group of this name.
+    /// True if the connection is in the group with this computed name.
     InGroupNamed(TextId),
-    /// False for a null.
+    /// True if the first string contains the second. False if either is null.
     Contains(TextId, TextId),
-    /// False for a null.
+    /// True if the first string starts with the second. False if either is null.
     StartsWith(TextId, TextId),
-    /// False for a null.
+    /// True if the first string ends with the second. False if either is null.
     EndsWith(TextId, TextId),
 }
 
-/// A text that is compared with literals: one search among them answers all of the comparisons.
+/// A string and all literals that it is compared with. One binary search decides all these comparisons.
 #[derive(Debug)]
 pub struct Asked {
-    /// Which text.
+    /// The string being compared.
     pub text: TextId,
-    /// With what; none is null.
+    /// The literals. `None` means null.
     pub values: Vec<Option<Box<str>>>,
-    /// Places among the values, in the order of [`Asked::order`].
+    /// Indexes into `values`, sorted by [`Asked::order`].
     pub sorted: Vec<usize>,
 }
 
 impl Asked {
-    /// By length first, so that most comparisons are those of two numbers.
+    /// Orders by length first, so that most comparisons need not read the contents.
     pub fn order(a: Option<&str>, b: Option<&str>) -> Ordering {
         let key = |text: Option<&'_ str>| text.map(str::len);
         key(a).cmp(&key(b)).then_with(|| a.cmp(&b))
     }
 
-    /// Which value a text is.
+    /// Returns the index of `text` in `values`.
     pub fn find(&self, text: Option<&str>) -> Option<usize> {
         let at = self.sorted.binary_search_by(|at| Self::order(self.values[*at].as_deref(), text));
         Some(self.sorted[at.ok()?])
     }
 }
 
-/// So many bytes of a literal count like one value of a connection.
+/// This many bytes of a literal cost as much as one connection property.
 const LITERAL_BYTES_PER_VALUE: usize = 256;
 
 impl Program {
-    /// How many values of one connection are computed at most; see [`FILTER_VALUES_MAX`](super::FILTER_VALUES_MAX).
+    /// Returns the worst-case cost per connection. See [`FILTER_VALUES_MAX`](super::FILTER_VALUES_MAX).
     pub fn values(&self) -> usize {
         let mut is_needed = vec![false; self.truths.len()];
         is_needed[self.root] = true;
@@ -159,9 +159,9 @@ impl Program {
         values + self.asked.iter().zip(is_asked).filter(|(_, is)| *is).map(of_asked).sum::<usize>()
     }
 
-    /// About what it takes in memory without the letters of its literals, in bytes.
+    /// Returns the approximate memory use in bytes, excluding the contents of literals.
     pub fn memory_bytes(&self) -> usize {
-        /// Most items have a small allocation of their own, or a place in a list of operands.
+        /// Overhead per item: most have a small allocation of their own, or an entry in an operand list.
         const BESIDE_ITEM_BYTES: usize = 8;
 
         fn list<T>(items: &Vec<T>) -> usize {
@@ -173,7 +173,7 @@ impl Program {
         list(truths) + list(texts) + list(text_costs) + list(numbers) + list(asked) + list(groups) + values
     }
 
-    /// What computing one truth for a connection costs beside the truths that it is made of, in values.
+    /// Returns the cost per connection of a boolean node, excluding its boolean operands.
     pub fn values_of(&self, truth: &Truth) -> usize {
         match truth {
             Truth::Always(_)
@@ -200,7 +200,7 @@ impl Program {
         }
     }
 
-    /// What a text costs whose parts have their places already.
+    /// Returns the cost of a string node. Its operands must already be in the program.
     pub fn cost_of(&self, text: &Text) -> TextCost {
         let cost = |id: &TextId| self.text_costs[*id];
         let (parts, width) = match text {
@@ -218,7 +218,7 @@ impl Program {
         TextCost { values: parts + width, width }
     }
 
-    /// A text is computed anew for each that asks for it.
+    /// Returns the cost of one use of a string. Strings are not cached, so every use pays it.
     fn text_values(&self, id: TextId) -> usize {
         self.text_costs[id].values
     }

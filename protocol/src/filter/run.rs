@@ -1,7 +1,8 @@
-//! Carries a program out for up to 64 connections at once.
+//! Evaluates a program for up to 64 connections at once.
 //!
-//! A truth of all of them is one word, a bit for each, so that `and`, `or` and `not` cost the same for 64 as for one. What
-//! is asked of a connection is asked only if the answer may still decide, and once.
+//! A boolean node's results form a `u64` with one bit per connection, so `and`, `or` and `not` cost the same
+//! for 64 connections as for one. A node is evaluated at most once per connection, and only if it can still
+//! affect the result.
 
 use std::borrow::Cow;
 
@@ -9,27 +10,28 @@ use super::program::{Number, NumberId, Program, Text, TextId, Truth, TruthId};
 use super::text::{contains, index_of, lower, substring, upper, utf16_len};
 use super::{SUBJECTS_MAX, Subject};
 
-/// So many bytes of a text that is computed are a step.
+/// Processing this many bytes of a string counts as one step.
 const BYTES_PER_STEP: usize = 16;
 
-/// Answers for some connections.
+/// The state of one evaluation. Each `u64` is a bitmask over `subjects`.
 pub struct Run<'p, S> {
     program: &'p Program,
     subjects: &'p [S],
-    /// For each of the program's groups who is in it.
+    /// For each of the program's groups, its members.
     members: &'p [u64],
-    /// For each truth of whom it is known.
+    /// For each boolean node, the connections for which it has been evaluated.
     known: Vec<u64>,
-    /// For each truth of whom it is true, as far as it is known.
+    /// For each boolean node, the connections for which it evaluated to true.
     truths: Vec<u64>,
-    /// For each text that is compared with literals of whom it has been looked up, and who has which value.
+    /// For each entry of `Program::asked`, the connections already looked up. `holders` has the matches for
+    /// each literal.
     looked_up: Vec<u64>,
     holders: Vec<Vec<u64>>,
     steps: usize,
 }
 
 impl<'p, S: Subject> Run<'p, S> {
-    /// Nothing is known yet. Connections beyond [`SUBJECTS_MAX`] are passed over.
+    /// Prepares an evaluation. Connections beyond [`SUBJECTS_MAX`] are ignored.
     pub fn new(program: &'p Program, subjects: &'p [S], members: &'p [u64]) -> Self {
         let truths = program.truths.len();
         Self {
@@ -44,18 +46,18 @@ impl<'p, S: Subject> Run<'p, S> {
         }
     }
 
-    /// Whom the filter selects, a bit for each, and how many steps it took.
+    /// Returns the bitmask of selected connections and the number of steps taken.
     pub fn selected(mut self) -> (u64, usize) {
         let all = match self.subjects.len() {
             SUBJECTS_MAX.. => u64::MAX,
             count => (1 << count) - 1,
         };
         let selected = self.truth(self.program.root, all);
-        // What is set up for each truth is a step too, and what is looked at for each connection.
+        // Setup costs one step per boolean node and one per connection.
         (selected, self.steps + self.known.len() + self.subjects.len())
     }
 
-    /// Of which of the needed connections this is true.
+    /// Returns the connections in `need` for which node `id` is true, and caches the result.
     fn truth(&mut self, id: TruthId, need: u64) -> u64 {
         let unknown = need & !self.known[id];
         if unknown != 0 {
@@ -115,7 +117,7 @@ impl<'p, S: Subject> Run<'p, S> {
         let known = &self.program.asked[asked];
         for at in bits(need & !self.looked_up[asked]) {
             let text = self.text(known.text, at);
-            // A search among a thousand is ten comparisons.
+            // A binary search of a thousand literals takes ten comparisons.
             self.steps += 4;
             if let Some(value) = known.find(text.as_deref()) {
                 self.holders[asked][value] |= 1 << at;
@@ -125,7 +127,7 @@ impl<'p, S: Subject> Run<'p, S> {
         self.holders[asked][value] & need
     }
 
-    /// The answer of one connection to a question that is no other truth's.
+    /// Evaluates a leaf node for the connection at index `at`.
     fn answer(&mut self, leaf: &Truth, at: usize) -> bool {
         self.steps += 1;
         match leaf {
@@ -208,11 +210,11 @@ impl<'p, S: Subject> Run<'p, S> {
     }
 }
 
-/// The places of the bits that are set, from the lowest on.
+/// Returns the indexes of the set bits, lowest first.
 pub fn bits(mut word: u64) -> impl Iterator<Item = usize> {
     std::iter::from_fn(move || {
         let at = word.trailing_zeros();
-        // The lowest bit is taken away.
+        // Clear the lowest set bit.
         word &= word.checked_sub(1)?;
         Some(at as usize)
     })

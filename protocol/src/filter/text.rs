@@ -1,20 +1,20 @@
-//! Texts as the language counts and changes them: in UTF-16 code units, whatever the locale.
+//! The filter language's string functions. They count UTF-16 code units and ignore the locale.
 
 use std::ops::Bound::{Excluded, Included, Unbounded};
 
 use memchr::memmem;
 
-/// A length as the language has it.
+/// Converts a length to the filter language's integer type, saturating on overflow.
 pub fn count(number: usize) -> i64 {
     i64::try_from(number).unwrap_or(i64::MAX)
 }
 
-/// The length of a text.
+/// Returns the length in UTF-16 code units.
 pub fn utf16_len(text: &str) -> i64 {
     count(if text.is_ascii() { text.len() } else { text.encode_utf16().count() })
 }
 
-/// In lower case.
+/// Converts to lowercase.
 pub fn lower(text: &str) -> String {
     if text.is_ascii() {
         return text.to_ascii_lowercase();
@@ -22,7 +22,7 @@ pub fn lower(text: &str) -> String {
     each_char(text, char::to_lowercase)
 }
 
-/// In upper case.
+/// Converts to uppercase.
 pub fn upper(text: &str) -> String {
     if text.is_ascii() {
         return text.to_ascii_uppercase();
@@ -30,7 +30,7 @@ pub fn upper(text: &str) -> String {
     each_char(text, char::to_uppercase)
 }
 
-/// Maps characters one by one and leaves those alone that would become several: whatever the locale.
+/// Maps each character separately. A character that would expand to several is left unchanged.
 fn each_char<I: Iterator<Item = char>>(text: &str, map: fn(char) -> I) -> String {
     let mapped = |c: char| {
         let mut all = map(c);
@@ -42,8 +42,8 @@ fn each_char<I: Iterator<Item = char>>(text: &str, map: fn(char) -> I) -> String
     text.chars().map(mapped).collect()
 }
 
-/// From a position on, to the end or so many units. None when the part is not wholly inside. Half of a surrogate pair
-/// becomes a replacement character.
+/// Returns `length` code units from `start`, or the rest if `length` is `None`. Returns `None` if the range
+/// is out of bounds. A split surrogate pair yields a replacement character.
 pub fn substring(text: &str, start: i64, length: Option<i64>) -> Option<String> {
     let start = usize::try_from(start).ok()?;
     let end = match length {
@@ -57,12 +57,12 @@ pub fn substring(text: &str, start: i64, length: Option<i64>) -> Option<String> 
     units.get((Included(start), end)).map(String::from_utf16_lossy)
 }
 
-/// Whether a part is there. Takes time for each letter of the text once, however much alike the part is.
+/// Returns true if `text` contains `part`. Runs in linear time for any input.
 pub fn contains(text: &str, part: &str) -> bool {
     memmem::find(text.as_bytes(), part.as_bytes()).is_some()
 }
 
-/// Where a part begins; -1 when it is not there.
+/// Returns the position of `part` in UTF-16 code units, or -1 if it is absent.
 pub fn index_of(text: &str, part: &str) -> i64 {
     memmem::find(text.as_bytes(), part.as_bytes()).map_or(-1, |at| utf16_len(&text[..at]))
 }

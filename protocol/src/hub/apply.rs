@@ -1,7 +1,7 @@
-//! The one fold (R11): how a record from the log takes effect.
+//! Applies log records to a shard. Live delivery, replay and takeover all use this fold (R11).
 //!
-//! Nothing here reads a clock, enforces a bound or refuses (R4, R5); sessions that went over a bound are only noted.
-//! Time is the hub's own, which [`HubState`](super::state::HubState) keeps.
+//! Applying reads no clock, enforces no limit and refuses nothing (R4, R5). Sessions that exceed a limit are
+//! only noted for later. Time is log time, which [`HubState`](super::state::HubState) tracks.
 
 use std::sync::Arc;
 use std::task::Waker;
@@ -19,12 +19,12 @@ use crate::log::{
 use crate::session::{Closing, Session, SharedMessage, SharedOutbox};
 use crate::wire::{Close, Downstream};
 
-/// Outboxes that a fan-out loads into the processor's cache together.
+/// The number of outboxes that a fan-out prefetches into the CPU cache at a time.
 const PRELOADED_OUTBOXES: usize = 32;
 
 impl Shard {
-    /// Applies a record and settles what waited for it. `chosen` are the sessions of its selection, chosen before anything
-    /// changes for one of them.
+    /// Applies a record and answers any request waiting for it. `chosen` holds the sessions that the record
+    /// selects, determined before it changes any of them.
     pub(super) fn apply(
         &mut self,
         now: Time,
@@ -51,7 +51,7 @@ impl Shard {
             if let Some(key) = session {
                 self.cut_if_overtaken(record, key);
             }
-            // Those that were restored with the record's effect have it.
+            // Skip sessions whose checkpoint already includes this record.
             chosen.retain(|key| !self.is_covered(*key, offset));
             if let Some(effect) = Effect::of(record, before, &mut chosen) {
                 self.folding.effect = Some(Box::new(effect));
@@ -71,7 +71,7 @@ impl Shard {
         {
             self.nodes_changed(offset, ended, takes_disconnected);
         }
-        // Who is gone settles nothing: what became of it is for others to tell.
+        // A fenced boot must not answer its pending requests. The session's next owner does.
         if self.proposer.made(&record.key.boot) && verdict != Verdict::PassedOver(PassedOver::GoneBoot) {
             self.settle(now, record, session, verdict);
         }
@@ -80,23 +80,25 @@ impl Shard {
         }
     }
 
-    /// A record whose effect came in portions has taken effect.
+    /// Answers the request waiting for a bulk record, after the record's last batch has been applied.
     pub(super) fn finish(&mut self, now: Time, record: &Record) {
         if self.proposer.made(&record.key.boot) {
             self.settle(now, record, self.session_of(record), Verdict::TakesEffect);
         }
     }
 
-    /// Whether the record's session has executed its ack id before. One that was restored with the record's effect has it in
-    /// its window: that says nothing, and no log holds two executions, since the first is settled or remembered before
-    /// another is appended (R7).
+    /// Returns true if the record's session has already executed this ack id.
+    ///
+    /// Returns false if the session's checkpoint includes the record, because the id in its window then comes
+    /// from this same record. The log never holds two executions, since the first is resolved or remembered
+    /// before another is appended (R7).
     fn knows_ack_id(&self, offset: Offset, record: &Record, session: Option<SessionKey>) -> bool {
         let (Some(ack), Some(key)) = (record.key.ack, session) else { return false };
         !self.is_covered(key, offset) && self.sessions[key].window.contains(ack.ack_id)
     }
 
-    /// Whether what a record says about its session holds. In the shard that the session does not belong to, nothing depends
-    /// on the answer.
+    /// Returns true if the record's precondition on its session holds. The result matters only in the shard
+    /// that has the session.
     fn condition_holds(&self, body: &Body, session: Option<SessionKey>) -> bool {
         match body {
             Body::Attached { subprotocol, .. } => {
@@ -109,7 +111,7 @@ impl Shard {
         }
     }
 
-    /// Whether a session was restored with the effects of this offset.
+    /// Returns true if the session was restored from a checkpoint that already includes `offset`.
     pub(super) fn is_covered(&self, key: SessionKey, offset: Offset) -> bool {
         self.covered.as_ref().is_some_and(|covered| covered.has(self.sessions[key].chunk, offset))
     }
@@ -180,10 +182,11 @@ impl Shard {
             Body::Told { connection_ids } => self.forget_told(offset, connection_ids),
             Body::Refused(_) => {}
             Body::Sent(sent) => self.send(offset, record.time, sent, chosen),
-            // In portions: see `Effect`.
+            // Applied in batches: see `Effect`.
             Body::Added { .. } | Body::Removed { .. } | Body::Closed { .. } => {}
         }
-        // `Ended` has removed its session, `Opened` has none before it.
+        // There is no session here for `Ended`, which removed it, or for `Opened`, which only just created
+        // it.
         if let Some(session) = session.and_then(|key| self.sessions.get_mut(key)) {
             if let Some(ack) = record.key.ack {
                 session.window.insert(ack.ack_id, ack.fingerprint);
@@ -201,8 +204,9 @@ impl Shard {
         }
     }
 
-    /// A boot ends the sessions of earlier boots that are not reliable and takes over the others: their retention starts
-    /// anew. One from a copy ends all.
+    /// Applies the start of a single gateway. It takes over the reliable sessions of earlier boots,
+    /// restarting their retention, and ends the others. With `ends_all`, set after restoring a backup, it
+    /// ends them all.
     fn apply_booted(&mut self, offset: Offset, record: &Record, takes_disconnected: bool, ends_all: bool) {
         let boot = record.key.boot.boot;
         let was_live = self.is_live;
@@ -224,7 +228,8 @@ impl Shard {
         }
     }
 
-    /// A session whose holder is gone has another one, without a socket.
+    /// Gives a session whose holder is gone to a new holder. The session has no socket until its client
+    /// resumes.
     fn take_over(&mut self, key: SessionKey, hold: Hold) {
         self.change_hold(key, |old| *old = hold);
         self.sessions[key].events.live_on();
@@ -233,7 +238,7 @@ impl Shard {
     }
 
     fn apply_opened(&mut self, offset: Offset, record: &Record, opened: &Opened) {
-        // A session that is covered is there, or has ended already.
+        // If the checkpoint includes this record, the session either exists or has already ended.
         let is_covered = self
             .covered
             .as_ref()
@@ -291,8 +296,8 @@ impl Shard {
         }
     }
 
-    /// The handler's answer goes the way of any message, so that its ack comes behind it and a client that was away gets
-    /// it too.
+    /// Applies a handler's response. The reply is delivered like any other message, so the ack follows it and
+    /// a disconnected client receives it after resuming.
     fn apply_handled(
         &mut self,
         key: SessionKey,
@@ -308,7 +313,8 @@ impl Shard {
         }
     }
 
-    /// Takes out a session that the application closes. Its client is sent what was there before, and told why.
+    /// Removes a session that the application has closed. The client first receives its queued messages and
+    /// the reason.
     pub(super) fn close(&mut self, key: SessionKey, reason: &str, takes_disconnected: bool) {
         let reason = if reason.is_empty() { String::new() } else { format!(" Reason: {reason}") };
         let message = format!("Application server closed the connection.{reason}");
@@ -335,7 +341,8 @@ impl Shard {
     }
 }
 
-/// Whether a record about gateways tells the application of the sessions that end with it. None for other records.
+/// Returns the `takes_disconnected` flag of a `NodeStarted` or `NodeGone` record, and `None` for other
+/// records. The flag says whether the application is notified of the sessions that the record ends.
 fn takes_disconnected(body: &Body) -> Option<bool> {
     match body {
         Body::NodeStarted(started) => Some(started.takes_disconnected),
@@ -344,14 +351,15 @@ fn takes_disconnected(body: &Body) -> Option<bool> {
     }
 }
 
-/// What the boot that spoke for a session before had in flight was executed: the client, whose socket is here, is told (R6).
-/// Returns a writer to wake.
+/// Acknowledges a request that the session's previous owner appended, if this boot now holds the session
+/// (R6). Returns a writer to wake.
 fn ack_from_elsewhere(session: &Session, here: BootId, key: &Key) -> Option<Waker> {
     let ack = key.ack.filter(|_| key.boot.boot != here && session.hold.is_held_by(here))?;
     session.outbox.lock().reply(Downstream::Ack { ack_id: ack.ack_id, error: None })
 }
 
-/// Reads a byte of each of the next outboxes. The processor waits for these reads all at once, but for locks one by one.
+/// Prefetches the next outboxes by reading one byte of each. The CPU overlaps these cache misses, whereas
+/// taking the locks would incur them one at a time.
 fn preload<'a>(outboxes: impl Iterator<Item = &'a SharedOutbox>) {
     std::hint::black_box(outboxes.take(PRELOADED_OUTBOXES).filter(|outbox| outbox.is_locked()).count());
 }

@@ -1,12 +1,14 @@
-//! Resumes in a log that several gateways share. The order of `Attached` records says which socket is the newest (R6).
+//! Session resume in a log that several gateways share. The order of `Attached` records determines which
+//! socket is the newest (R6).
 //!
 //! ```text
-//! held elsewhere   resume --Attached--> back: the socket is served
-//! held here        resume: the socket is served at once --Attached--> back: its requests go on
+//! held elsewhere   resume --Attached--> applied: the socket is served
+//! held here        resume: the socket is served at once --Attached--> applied: its requests proceed
 //! ```
-//! A gateway may lag behind the log, and not know that the client has been elsewhere meanwhile. What it sends is true all the
-//! same. But requests of the other gateway's older socket would be executed after those of this one. So requests and acks
-//! wait for an `Attached` that was proposed after their socket came.
+//! A gateway may lag behind the log and not know that the client has connected elsewhere in the meantime. The
+//! messages it sends are still correct, but requests from the other gateway's older socket could execute
+//! after requests from the new one. Requests and acks therefore wait for an `Attached` record that was
+//! proposed after their socket arrived.
 //!
 //! If another gateway's `Attached` is applied during that wait, the socket stays: its own record comes later
 //! in the log and will close the other socket. This socket is closed only if that record fails, or if a
@@ -19,22 +21,23 @@ use super::{OpenError, Resuming, SessionKey, Shard};
 use crate::log::{Body, Record, Time};
 use crate::wire::{ConnectionId, Subprotocol};
 
-/// An `Attached` record on its way. A session has one at most.
+/// The state of an `Attached` record in flight. A session has at most one.
 #[derive(Debug)]
 pub(super) struct Attaching {
-    /// The newest socket, unless it is served already.
+    /// The newest socket, unless it is already being served.
     waiting: Option<Resuming>,
-    /// Whether a socket has come since the record was proposed.
+    /// True if another socket has arrived since the record was proposed.
     has_newer: bool,
 }
 
 impl Shard {
-    /// A socket waits for a session that is not held here, as far as this fold knows.
+    /// Starts a resume for a session that, in the applied state, this boot does not hold. The socket waits
+    /// for the `Attached` record.
     pub(super) fn attach_here(&mut self, now: Time, resuming: Resuming) {
         self.propose_attached(now, resuming.connection_id.clone(), resuming.subprotocol, Some(resuming));
     }
 
-    /// A session that is held here has a new socket.
+    /// Proposes an `Attached` record to confirm the new socket of a session that this boot already holds.
     pub(super) fn confirm_hold(&mut self, now: Time, key: SessionKey) {
         let identity = &self.sessions[key].identity;
         self.propose_attached(now, identity.connection_id.clone(), identity.subprotocol, None);
@@ -61,7 +64,8 @@ impl Shard {
         }
     }
 
-    /// The record has taken effect, has come back without effect, or is certainly not in the log.
+    /// Continues a resume after its `Attached` record was applied, was ignored, or definitely failed to
+    /// append.
     pub(super) fn attaching_settled(
         &mut self,
         now: Time,
@@ -76,7 +80,7 @@ impl Shard {
             self.give_up_socket(lost);
         }
         match (waiting, outcome) {
-            // The record may have named another subprotocol than the newer socket does.
+            // The record may name a different subprotocol than the newer socket uses.
             (Some(waiting), Ok(()) | Err(OpenError::Refused)) if has_newer => self.resume(now, waiting),
             (Some(waiting), Ok(())) => drop(self.serve_resume(now, waiting)),
             (Some(waiting), Err(error)) => self.refuse(waiting.open, error),
@@ -128,13 +132,13 @@ impl Shard {
         self.moving.changed.push(key);
     }
 
-    /// The session, if this boot holds it.
+    /// Returns the session's key if this boot holds it.
     pub(super) fn held_here(&self, connection_id: &ConnectionId) -> Option<SessionKey> {
         let key = *self.by_connection_id.get(connection_id)?;
         self.sessions[key].hold.is_held_by(self.proposer.boot()).then_some(key)
     }
 
-    /// Whether a session can be resumed by a socket that speaks this subprotocol.
+    /// Returns true if the session can be resumed by a socket with this subprotocol.
     pub(super) fn can_be_attached(&self, key: SessionKey, subprotocol: Subprotocol) -> bool {
         let own = self.sessions[key].identity.subprotocol;
         own.is_reliable() && own == subprotocol

@@ -1,60 +1,67 @@
-//! Rounds of checkpoints: what is written when, and how far the log may be trimmed.
+//! Schedules and writes checkpoints, and decides how far the log may be trimmed.
 //!
-//! A round takes the sessions of all shards, a few chunks at a time between their turns, and never stops them. The parts
-//! of one checkpoint therefore stand at different offsets:
+//! A checkpoint is written in a *round*. Each shard saves a few chunks of sessions at a time between its
+//! turns, and is never paused. The parts of one checkpoint are therefore taken at different offsets:
 //!
 //! ```text
 //! log          ... H(k-1) ................ H(k) ........ V(7) .... V(8) ........ end
-//!                  hub's part of the       hub's part of this round: the state that belongs to no session
-//!                  round before            | chunk 7 as it was at V(7), chunk 8 at V(8), ...
-//! kept         ----|  a message up to H(k-1) that a session keeps is copied; the round done, the log is trimmed to here
+//!                  hub part of the         hub part of this round
+//!                  previous round          | chunk 7 as it was at V(7), chunk 8 at V(8), ...
+//! trim         ----|  needed messages up to here are copied; after the round, the log is trimmed to here
 //! ```
-//! 1. The round begins: each shard takes its state beside the sessions; the one with the lowest offset, H(k), counts.
-//!    That state is the same function of the log in every shard. Its requests are in pages that it shares.
-//! 2. Each shard visits its chunks. It notes the offset of the visit, V, writes the chunk unless the store holds the
-//!    same bytes, and copies messages up to H(k-1) that its sessions keep and that have no copy yet.
-//! 3. When all of that is stored, copies that no session keeps are deleted, and pages of requests that the hub's part of the
-//!    round before has no use for. Pages that are new, or have grown, are written.
-//! 4. The hub's part is written: the state at H(k), and V of each chunk. Now the round is done, and the log is trimmed
-//!    up to H(k-1), the end of the round before: what does not wait for long is never copied.
+//! 1. Each shard snapshots the *hub part*, the state that belongs to no session. The snapshot with the lowest
+//!    offset, H(k), is used. This state is the same function of the log in every shard. Its request ids, kept
+//!    for deduplication, are in pages that the snapshot shares rather than copies.
+//! 2. Each shard visits its chunks. It records the offset V of the visit, and writes the chunk unless the
+//!    store already has the same bytes. It also copies into the checkpoint any message up to H(k-1) that its
+//!    sessions still need and that has no copy yet.
+//! 3. Once all that is stored, message copies that no session needs are deleted, as are request pages that
+//!    the previous round's hub part does not use. New and grown pages are written.
+//! 4. The hub part is written: the state at H(k), and each chunk's V. This completes the round. The log is
+//!    trimmed only up to H(k-1), so messages that are acknowledged promptly are never copied.
 //!
-//! # Why a crash between any two writes is safe
+//! # Crash safety
 //!
-//! The store replaces each part as a whole, and nothing else is asked of it. What is there after a crash is the hub's part
-//! of the last round that was done, of offset H, and of each chunk either what it was then or what a later visit wrote.
+//! The store only has to replace each part atomically. After a crash between any two writes, it holds the hub
+//! part of the last completed round, at offset H. Each chunk is either from that round or from a later visit.
 //!
-//! * *The fold.* It starts behind H, with the state at H that belongs to no session: so the second copy of an append is
-//!   recognised wherever its first one is. A chunk is changed only by records behind what it covers, which is at least H:
-//!   its own V if it was written since, else the V that the hub's part holds, for then the same bytes were the chunk's
-//!   state at that visit. Sessions of different chunks never depend on one another's state: a message goes to whoever is
-//!   in the group, and whether a publish is executed was decided before its append. So each chunk goes through the states
-//!   that it had before the crash.
-//! * *The messages.* What a stored chunk names is in the log or has a copy: everything up to H of the round before the
-//!   last was copied in the last round, and the log is trimmed only that far; what is behind is in the log still. A copy
-//!   is deleted when all chunks, as stored, were written or compared since its last session let go of it.
-//! * *The requests.* A page only grows. The stored hub's part says which of its requests counted at H: those that came later
-//!   are left out, and a page is deleted when no stored part has a use for it.
-//! * *The log.* It is trimmed to an offset that is before H, by a whole round.
+//! * *The fold.* Replay starts after H with the hub-wide state at H, so a duplicate append is recognized
+//!   wherever its original is. A chunk is changed only by records after the offset it covers, which is at
+//!   least H. That offset is the chunk's own V if it was written since. Otherwise it is the V in the hub
+//!   part, because the chunk had the same bytes at that visit. Sessions in different chunks never depend on
+//!   each other's state: a message goes to every member of its group, and a publish is validated before it is
+//!   appended. Each chunk therefore passes through the same states as before the crash.
+//! * *Messages.* Every message that a stored chunk refers to is in the log or has a copy. The last round
+//!   copied the needed messages up to the previous round's H, and the log is trimmed only that far. A copy is
+//!   deleted only when all stored chunks have been written or compared since the last session dropped the
+//!   message.
+//! * *Requests.* A page only grows. The stored hub part says which of a page's requests existed at H, and
+//!   later ones are ignored. A page is deleted only when no stored part uses it.
+//! * *The log.* The trim point is a whole round before H.
 //!
-//! A write that fails, surely or perhaps, ends the round without harm, since after any part of it the same holds. What
-//! the failed write was about counts as unknown and is written again in the next round.
+//! A write that fails, or whose result is unknown, aborts the round safely, because the above holds after any
+//! part of the write. The affected parts count as unknown and are written again in the next round.
 //!
 //! # Several gateways
 //!
-//! Only the leader makes rounds. It writes a set of its own under its *term*, the offset at which it came to lead; a start reads
-//! the finished set of the highest term. A new leader begins as if a round had ended at its term and nothing were stored. So
-//! its set needs no record before its term. A former leader that does not know of its end has folded less than that: it can
-//! neither trim what the new set needs, nor write into it. No record has to allow a trim.
+//! Only the leader runs rounds. It writes its own set of checkpoints under its *term*, the offset at which it
+//! became leader. A starting gateway reads the completed set with the highest term. A new leader acts as if a
+//! round had ended at its term with nothing stored, so its set needs no record before its term. A former
+//! leader that does not yet know it was replaced has not applied the log that far. It can neither trim
+//! records that the new set needs nor write into that set, so trimming needs no coordination through the log.
 //!
-//! Rounds are [`CheckpointBounds::shared_pause_ms`] apart, so a record is trimmed only when others have had that long to read it.
-//! While storage is full the pause is a third of that.
+//! Rounds are [`CheckpointBounds::shared_pause_ms`] apart, so other gateways have at least that long to read
+//! a record before it is trimmed. While storage is full, the pause is a third of that.
 //!
-//! # What shards share
+//! # Locking
 //!
-//! Each shard has its own part of the work, and encodes without a lock in common. The [`Rounds`] are locked only to note what
-//! was done.
+//! Each shard encodes its own chunks without holding a shared lock. [`Rounds`] is locked only to record
+//! progress.
 //!
-//! A session whose end was decided, but is not in the log, is kept as one that is ending: the next boot goes on with it.
+//! # Sessions that are ending
+//!
+//! In a single gateway's log, a session whose end is decided but not yet in the log is saved as ending, and
+//! the next boot completes the end.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -70,30 +77,33 @@ use crate::log::{
 };
 use crate::session::SharedMessage;
 
-/// When rounds begin and how much is done at a time.
+/// Thresholds that start a checkpoint round, and limits on the work per step.
 #[derive(Debug, Clone, Copy)]
 pub struct CheckpointBounds {
-    /// A round begins when the log has grown by so many bytes since the last one began ...
+    /// The minimum log growth since the last round started, in bytes, before a new round starts.
     pub log_bytes_min: u64,
-    /// ... and by so many times what a whole checkpoint takes, so that checkpoints never are most of what is written.
+    /// The log must also have grown by this multiple of a full checkpoint's size, so that checkpoints never
+    /// dominate writes.
     pub log_bytes_per_state_byte: u64,
-    /// The log refuses records from this size on, in bytes. A quarter of it is always enough for a round to begin.
+    /// The log size at which appends are refused, in bytes. Growth by a quarter of this always suffices to
+    /// start a round.
     pub log_bytes_max: u64,
-    /// Some time after a round another one begins if the log holds more than a whole checkpoint and than this, in bytes:
-    /// what a hub at rest takes on the disk comes down to what it needs. If nothing has come meanwhile, it begins at once.
+    /// The log size, in bytes, above which a quiet hub is checkpointed to reclaim disk space. The log must
+    /// also be larger than a full checkpoint. The round starts `rest_ms` after the previous one, or
+    /// immediately if nothing has been appended since.
     pub rest_log_bytes_min: u64,
-    /// How long after a round that is, in milliseconds.
+    /// The delay before a round triggered by `rest_log_bytes_min`, in milliseconds.
     pub rest_ms: u64,
-    /// How long after a write that failed no round begins, in milliseconds.
+    /// The delay before a new round after a failed write, in milliseconds.
     pub retry_ms: u64,
-    /// In a shared log: how long after a round, or after coming to lead, no round begins, in milliseconds. A gateway that lags
-    /// by more may find the log trimmed, and has to start again.
+    /// In a shared log, the minimum delay before a round after the previous round or after becoming leader,
+    /// in milliseconds. A gateway that lags further behind may find the log trimmed, and must restart.
     pub shared_pause_ms: u64,
-    /// A write takes no more chunks or copies once it has so many bytes.
+    /// The size at which buffered chunks and message copies are written, in bytes.
     pub write_bytes: usize,
-    /// Chunks that are visited in one step ...
+    /// The maximum number of chunks visited in one step.
     pub step_chunks: usize,
-    /// ... and about how many bytes of them and of copies are encoded, as long as nothing has to be written meanwhile.
+    /// The approximate limit on the chunks and message copies encoded in one step, in bytes.
     pub step_bytes: usize,
 }
 
@@ -126,51 +136,51 @@ pub enum StoragePressure {
     Full,
 }
 
-/// What a shard has to do.
+/// The result of a checkpoint step.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Nothing, until something else has happened.
+    /// There is nothing to do until something changes.
     Idle,
-    /// Take another step, at leisure.
+    /// More work remains. Take another step when convenient.
     More,
-    /// Write this and report to [`Checkpointer::written`].
+    /// Store these changes and report the result to [`Checkpointer::written`].
     Write(Vec<CheckpointChange>),
 }
 
-/// Leads a hub's shards through rounds. See the module.
+/// Coordinates checkpoint rounds across the shards of one hub.
 #[derive(Debug)]
 pub struct Checkpointer {
     bounds: CheckpointBounds,
     rounds: Mutex<Rounds>,
-    /// Locked by its shard alone.
+    /// Per-shard state. Only the shard itself locks its entry.
     parts: Vec<Mutex<Part>>,
 }
 
-/// One shard's part of the work.
+/// One shard's checkpointing state.
 #[derive(Debug, Default)]
 struct Part {
-    /// Its chunks as they are stored: the first is the one of its own index.
+    /// The stored state of the shard's chunks. Entry `i` is chunk `shard index + i * shard count`.
     chunks: Vec<StoredChunk>,
-    /// [`Shard::applied_bytes`] when the current or last round began, and the one before it.
+    /// [`Shard::applied_bytes`] at the start of the latest round, and of the round before it.
     began_at_bytes: [u64; 2],
-    /// [`Rounds::completed`] when the current or last round began.
+    /// [`Rounds::completed`] at the start of the latest round.
     completed_rounds: u64,
     progress: Progress,
     write: Option<Writing>,
 }
 
-/// How far a shard is in a round.
+/// A shard's progress in a round.
 #[derive(Debug, Default)]
 struct Progress {
     round: u64,
-    /// Chunks that were visited.
+    /// The number of chunks visited.
     visited: usize,
     to_copy: VecDeque<Arc<SharedMessage>>,
     buffer: Buffer,
     is_done: bool,
 }
 
-/// A write that is under way.
+/// A write in flight.
 #[derive(Debug)]
 enum Writing {
     Parts { chunks: Vec<(usize, StoredChunk)>, messages: Vec<MessageRef> },
@@ -179,12 +189,12 @@ enum Writing {
     Hub(Offset),
 }
 
-/// What the next write of a shard takes.
+/// The changes collected for a shard's next write.
 #[derive(Debug, Default)]
 struct Buffer {
     changes: Vec<CheckpointChange>,
     bytes: usize,
-    /// By their places among the shard's.
+    /// The buffered chunks, each with its index in `Part::chunks`.
     chunks: Vec<(usize, StoredChunk)>,
     messages: Vec<MessageRef>,
 }
@@ -205,8 +215,8 @@ impl Checkpointer {
         Self { bounds, rounds: Mutex::new(Rounds::new(count, bounds, applied, stored)), parts }
     }
 
-    /// Takes a step of a shard, between two of its turns. It does no more than the bounds say, but one chunk, message or
-    /// page is not divided.
+    /// Performs one checkpoint step for a shard, between two of its turns. The work stays within the
+    /// configured limits, except that a single chunk, message or page is never split.
     pub fn step(&self, now: Time, shard: &Shard) -> Step {
         let index = usize::from(shard.id().index);
         let Some(mut part) = self.parts.get(index).map(Mutex::lock) else { return Step::Idle };
@@ -217,7 +227,7 @@ impl Checkpointer {
             rounds.lead(now, term);
         }
         if !rounds.is_in_round() {
-            // One that has failed lets go of the messages that it was to copy.
+            // Drop the messages that a failed round had yet to copy.
             part.progress = Progress::default();
         }
         if !shard.makes_checkpoints() || part.write.is_some() {
@@ -251,8 +261,8 @@ impl Checkpointer {
         step
     }
 
-    /// A write of a shard has succeeded or failed. Returns how far the log may be trimmed, if further than before: records
-    /// before this offset are not needed any more.
+    /// Reports the result of a shard's write. Returns the new trim offset if it has advanced. Records before
+    /// that offset are no longer needed.
     pub fn written(&self, now: Time, shard: u16, is_stored: bool) -> Option<Offset> {
         let index = usize::from(shard);
         let mut part = self.parts.get(index)?.lock();
@@ -267,7 +277,7 @@ impl Checkpointer {
                 for (place, written) in chunks {
                     let known = &mut part.chunks[place];
                     rounds.chunk_changed(known.bytes, written.bytes);
-                    // Unknown after a failure.
+                    // After a failed write the stored content is unknown, so forget its hash.
                     *known = StoredChunk { hash: written.hash.filter(|_| is_stored), ..written };
                 }
                 rounds.copied(messages, is_stored);
@@ -291,12 +301,12 @@ impl Checkpointer {
         self.rounds.lock().set_pressure(pressure)
     }
 
-    /// Whether a round is under way, in which every shard has its part.
+    /// Returns true if a round is in progress. Every shard must take steps to complete it.
     pub fn is_in_round(&self) -> bool {
         self.rounds.lock().is_in_round()
     }
 
-    /// When a step may have something to do although nothing happened meanwhile.
+    /// Returns the time at which to take a step even if nothing else happens.
     pub fn poll_timeout(&self, shard: &Shard) -> Option<Time> {
         let part = self.parts.get(usize::from(shard.id().index))?.lock();
         let rounds = self.rounds.lock();
@@ -306,7 +316,7 @@ impl Checkpointer {
         rounds.rests_until(shard.applied_bytes(), part.began_at_bytes)
     }
 
-    /// Visits some chunks, or copies messages of those that were visited.
+    /// Encodes the next chunks, and copies the messages that visited chunks need.
     fn visit(&self, shard: &Shard, part: &mut Part, copied_up_to: Option<Offset>) -> Step {
         let Some(applied) = shard.applied() else { return Step::Idle };
         let Self { bounds, rounds, parts } = self;
@@ -358,7 +368,8 @@ impl Buffer {
     }
 }
 
-/// Everything of the sessions is stored.
+/// Runs the round's final steps, after this shard's chunks are stored: deletes, request pages and the hub
+/// part.
 fn finish(next: Next, part: &mut Part) -> Step {
     let (writing, changes) = match next {
         Next::Wait => return Step::Idle,

@@ -1,8 +1,8 @@
-//! Choosing whom a selection means, in portions.
+//! Finds the sessions that a record's selection matches, in batches.
 //!
-//! Which sessions a record is for is found before it takes effect, and found again by nobody: while it is being found the
-//! records behind it wait, so that nothing changes that a selection asks about. What is no record (sockets, timers,
-//! questions) is served between the portions; it sees the hub as it was before the record, which has not come yet.
+//! The search runs once, before the record is applied. Later records wait, so the state that the selection
+//! depends on cannot change. Sockets, timers and queries are served between batches, and see the hub as it
+//! was before the record.
 
 use std::collections::BTreeSet;
 use std::hash::{BuildHasherDefault, DefaultHasher};
@@ -14,35 +14,36 @@ use crate::filter::{Filter, Narrowed, SUBJECTS_MAX, bits};
 use crate::log::{Audience, Selection};
 use crate::session::Session;
 
-/// Sessions whose memberships are looked up together; a multiple of [`SUBJECTS_MAX`]. A group's members are gone through
-/// once for each, and of a filter that names a thousand groups each takes 128 bytes.
+/// The number of sessions whose group memberships are looked up together. A multiple of [`SUBJECTS_MAX`].
+/// Each group is scanned once per window. For a filter that names a thousand groups, a window takes 128 bytes
+/// per session.
 const WINDOW_SESSIONS: usize = 16 * 1024;
 
-/// See the module.
+/// An incremental search for the sessions that a selection matches.
 #[derive(Debug)]
 pub struct Choosing {
     filter: Option<Filter>,
     candidates: Vec<SessionKey>,
-    /// Candidates that have been looked at.
+    /// The number of candidates evaluated so far.
     looked_at: usize,
     window: Window,
     chosen: Vec<SessionKey>,
 }
 
-/// Some candidates, with the memberships that the filter asks for.
+/// A range of candidates, with their memberships in the groups that the filter names.
 #[derive(Debug, Default)]
 struct Window {
     end: usize,
-    /// Where in the window a candidate is.
+    /// Each candidate's index within the window.
     places: IndexMap<SessionKey, usize, BuildHasherDefault<DefaultHasher>>,
-    /// Groups that have been looked up.
+    /// The number of the filter's groups looked up so far.
     groups: usize,
-    /// Who is in which group: for each [`SUBJECTS_MAX`] candidates a word for each group.
+    /// Membership bitmasks: one per group for each block of [`SUBJECTS_MAX`] candidates.
     members: Vec<u64>,
 }
 
 impl Choosing {
-    /// Nobody has been looked at. Finding the candidates takes a step for each, all at once.
+    /// Collects all candidates at once, and deducts one step for each from `steps`.
     pub fn new(shard: &Shard, selection: &Selection, steps: &mut usize) -> Self {
         let filter = selection.filter.clone();
         let mut candidates = shard.candidates(&selection.audience, filter.as_ref());
@@ -55,7 +56,7 @@ impl Choosing {
         Self { filter, candidates, looked_at: 0, window: Window::default(), chosen: Vec::new() }
     }
 
-    /// Goes on until all have been looked at or no steps are left; tells whether all have been.
+    /// Evaluates candidates until `steps` runs out. Returns true when the search is complete.
     pub fn go_on(&mut self, shard: &Shard, steps: &mut usize) -> bool {
         let Some(filter) = &self.filter else {
             self.chosen = std::mem::take(&mut self.candidates);
@@ -87,7 +88,7 @@ impl Choosing {
         true
     }
 
-    /// Who was chosen, each once, in an order that is the same in every fold.
+    /// Returns the matching sessions, without duplicates and in a deterministic order.
     pub fn chosen(self) -> Vec<SessionKey> {
         self.chosen
     }
@@ -106,8 +107,8 @@ impl Window {
         }
     }
 
-    /// Looks up who is in the next group: goes through its members or through the candidates, whichever are fewer. Returns
-    /// the steps that it took.
+    /// Looks up the next group's memberships by scanning its members or the candidates, whichever are fewer.
+    /// Returns the steps taken.
     fn look_up(&mut self, shard: &Shard, group: &str, groups: usize) -> usize {
         let at = self.groups;
         self.groups += 1;
@@ -125,7 +126,7 @@ impl Window {
         1 + members.len().min(self.places.len())
     }
 
-    /// The words of the candidates from this one of all on.
+    /// Returns the membership bitmasks for the block that starts at candidate `looked_at`.
     fn members_of(&self, looked_at: usize, groups: usize) -> &[u64] {
         let begin = self.end.saturating_sub(self.places.len());
         let from = looked_at.saturating_sub(begin) / SUBJECTS_MAX * groups;
@@ -134,8 +135,8 @@ impl Window {
 }
 
 impl Shard {
-    /// The sessions of an audience, without those that a filter can't select where that is known beforehand: each once, in
-    /// an order that is the same in every fold.
+    /// Returns the audience's sessions, without duplicates and in a deterministic order. For `Audience::All`,
+    /// the filter narrows them through the indexes where possible.
     fn candidates(&self, audience: &Audience, filter: Option<&Filter>) -> Vec<SessionKey> {
         match audience {
             Audience::All => match filter.and_then(Filter::narrowed) {
@@ -150,7 +151,7 @@ impl Shard {
         }
     }
 
-    /// Those that are found there, each once.
+    /// Returns the union of the given index lookups.
     fn narrowed(&self, narrowed: &[Narrowed<'_>]) -> Vec<SessionKey> {
         let mut keys = Vec::new();
         for narrowed in narrowed {
@@ -162,7 +163,7 @@ impl Shard {
                 }
             }
             if keys.len() > self.sessions.len() {
-                // Some are there several times: going through all is no more.
+                // The lookups overlap so much that scanning all sessions is no more expensive.
                 return self.by_connection_id.values().copied().collect();
             }
         }
@@ -171,17 +172,17 @@ impl Shard {
         keys
     }
 
-    /// How many sessions a selection may select at most.
+    /// Returns an upper limit on the number of selected sessions, without evaluating the filter.
     pub(super) fn count_candidates(&self, selection: &Selection) -> usize {
         self.candidates(&selection.audience, selection.filter.as_ref()).len()
     }
 
-    /// How many sessions are selected.
+    /// Returns the exact number of selected sessions.
     pub(super) fn count_selected(&self, selection: &Selection) -> usize {
         self.selected_of(selection, |_| true).len()
     }
 
-    /// Whether some of the selected sessions are like this. The filter is asked only about those that are.
+    /// Returns true if any selected session satisfies `is_one`. The filter runs only on sessions that do.
     pub(super) fn has_selected(&self, selection: &Selection, is_one: impl Fn(SessionKey) -> bool) -> bool {
         !self.selected_of(selection, is_one).is_empty()
     }

@@ -1,8 +1,9 @@
-//! What the application asks for: checked, appended, and answered when it has taken effect.
+//! Commands from the application. Each is validated, appended, and answered once its record is applied.
 //!
-//! A request that has a key is executed once: what was executed is in the request window, what is being appended in
-//! the set of pending requests, and a repetition of the latter waits for its outcome (R7, R8). Of a repeatable request a
-//! refusal is appended too: an answer that was given once stays, whoever comes or goes meanwhile.
+//! A request with an idempotency key is executed once. Executed requests are in the request window, and those
+//! being appended are in the pending set. A duplicate of a pending request waits for its outcome (R7, R8).
+//! For a repeatable request, a refusal is appended too, so that retries get the same response even if
+//! sessions have changed.
 
 use std::collections::BTreeSet;
 
@@ -16,67 +17,68 @@ use crate::session::{
 use crate::wire::limits::GROUP_NAMES_BYTES_MAX;
 use crate::wire::{ConnectionId, GroupName};
 
-/// Memberships that one request may add: sessions times groups. It takes a second, in which all others of the hub wait.
+/// The maximum number of memberships (sessions times groups) that one request may add. Applying this many
+/// takes about a second, during which the hub's other records wait.
 pub const MEMBERSHIPS_PER_REQUEST_MAX: usize = 1_000_000;
 
-/// Something that the application asks for.
+/// A request from the application.
 #[derive(Debug)]
 pub struct Command {
-    /// The driver's name for it.
+    /// The id that the driver assigned to the command.
     pub command: CommandId,
-    /// By what a repetition is recognised; none makes it a request of its own.
+    /// The key for detecting duplicates. Without one, the command is always treated as new.
     pub request: Option<IdempotencyKey>,
-    /// What to do.
+    /// The operation to perform.
     pub action: Action,
 }
 
-/// What a command is about.
+/// The operation that a command performs.
 #[derive(Debug, Clone)]
 pub enum Action {
     /// Send a message.
     Send(Sent),
-    /// Put sessions into groups; an audience of one connection must exist.
+    /// Add sessions to groups. If the audience is a single connection, it must exist.
     Add {
         /// The sessions.
         selection: Selection,
-        /// At least one.
+        /// The groups to join. Not empty.
         groups: Vec<GroupName>,
     },
-    /// Take sessions out of groups.
+    /// Remove sessions from groups.
     Remove {
         /// The sessions.
         selection: Selection,
-        /// All that they are in when there is none.
+        /// The groups to leave. Empty means all groups.
         groups: Vec<GroupName>,
     },
     /// Close sessions.
     Close {
         /// The sessions.
         selection: Selection,
-        /// Why, for their clients.
+        /// The reason sent to the clients.
         reason: String,
     },
-    /// Grant or revoke.
+    /// Grant or revoke a permission.
     ChangeRule {
         /// The session.
         connection_id: ConnectionId,
-        /// What it may or may not do.
+        /// The permission to change.
         permission: Permission,
-        /// With which group, taken literally.
+        /// The group that the rule applies to, matched literally.
         group: GroupName,
-        /// Grant or revoke.
+        /// True to grant, false to revoke.
         allow: bool,
     },
-    /// Nothing: what was asked for is refused already, unless it is a repetition.
+    /// Refuse the request, as already decided by the caller. A duplicate still gets its original outcome.
     Refuse(Refusal),
 }
 
-/// That a command was carried out.
+/// The outcome of a successful command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Done {
-    /// Now.
+    /// The command was executed.
     Executed,
-    /// Before: it was a repetition, and changed nothing.
+    /// The command was a duplicate and changed nothing.
     Repeated,
 }
 
@@ -122,7 +124,8 @@ impl Shard {
         self.propose(now, body, request, Purpose::Command { command, _memory: memory });
     }
 
-    /// Reserves the memory for what an action makes sessions keep. A revocation is never refused for memory.
+    /// Reserves memory for the session state that an action adds. A revocation is never refused for lack of
+    /// memory.
     fn reserve_for(&self, action: &Action) -> Result<Option<Reservation>, CommandError> {
         let (account, bytes) = match action {
             Action::Add { selection, groups } => {
@@ -146,8 +149,8 @@ impl Shard {
         })
     }
 
-    /// Settles a command whose record has taken effect or is certainly not in the log, and the repetitions that wait
-    /// for it.
+    /// Answers a command, and any duplicates waiting for it, after its record was applied or definitely
+    /// failed to append.
     pub(super) fn command_settled(
         &mut self,
         command: CommandId,
@@ -165,7 +168,7 @@ impl Shard {
         self.outputs.push_back(Output::CommandDone { command, outcome });
     }
 
-    /// Refusals, against applied state (R4). Of what is selected in other shards nothing is known here.
+    /// Validates an action against the applied state (R4). Only this shard's sessions are considered.
     fn check(&self, action: &Action) -> Result<(), Refusal> {
         match action {
             Action::Add { selection, groups } => {
@@ -188,16 +191,17 @@ impl Shard {
         }
     }
 
-    /// Whether a request is remembered at this time.
+    /// Returns true if the request with this key is in the deduplication window at `now`.
     pub fn knows(&self, key: &IdempotencyKey, now: Time) -> bool {
         matches!(self.state.requests().look_up(key, now), Known::Repetition(_))
     }
 
-    /// Whether this shard's selected sessions have room for more groups. The application may put a session into as many again
-    /// as its client may enter, so that no client that is in many makes it fail.
+    /// Checks that the selected sessions in this shard can join `groups`. The application's limit is twice
+    /// the client's, so a client cannot make the request fail by joining many groups itself.
     ///
     /// # Errors
-    /// When one would be in more than it may be in, or in groups with longer names.
+    /// Returns `TooManyGroups` if a session would exceed the limit on its number of groups or on the total
+    /// length of their names.
     pub fn check_room(&self, selection: &Selection, groups: &[GroupName]) -> Result<(), Refusal> {
         let named: BTreeSet<&GroupName> = groups.iter().collect();
         let named_bytes = group_name_bytes(named.iter().copied());
@@ -219,11 +223,11 @@ impl Shard {
         if self.has_selected(selection, has_no_room) { Err(Refusal::TooManyGroups) } else { Ok(()) }
     }
 
-    /// Whether this shard's selected sessions may be put into so many groups by one request: others wait for it, and memory
-    /// has to be there. Of a hub in several shards each checks its part of both. Returns the bytes that it may take.
+    /// Checks that adding this shard's selected sessions to `groups` fits the per-request limit and the
+    /// memory budget. Each shard checks its own share of both. Returns the number of bytes to reserve.
     ///
     /// # Errors
-    /// When it is too much for one request, or for the memory that is left.
+    /// Returns `TooManyMemberships` if the request is too large, and `Unavailable` if memory is short.
     pub fn check_memberships(
         &self,
         selection: &Selection,
@@ -231,7 +235,7 @@ impl Shard {
     ) -> Result<usize, CommandError> {
         let shards = usize::from(self.id.count);
         let bytes_each = groups.iter().map(membership_bytes).sum::<usize>() * shards;
-        // Their records come first, so they may be selected too.
+        // Sessions that are still opening precede this record in the log, so it may select them too.
         let opening = match selection.audience {
             Audience::Connection(_) => 0,
             _ => self.budget.own_sessions().saturating_sub(self.sessions.len()),
@@ -244,7 +248,7 @@ impl Shard {
             let bytes = bytes_each.saturating_mul(sessions + opening);
             if self.budget.admits(account, bytes) { Ok(bytes) } else { Err(CommandError::Unavailable) }
         };
-        // The filter is run only when room is short: a generous guess must not take the last of it from others.
+        // Run the filter only near a limit, where an overestimate could take the last memory from others.
         match check(self.count_candidates(selection)) {
             Ok(bytes) if self.budget.has_room_for_state(bytes.saturating_mul(2)) => Ok(bytes),
             _ => check(self.count_selected(selection)),

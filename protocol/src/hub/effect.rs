@@ -1,7 +1,7 @@
-//! The effects of a record on one session after the other, in portions between which others are served (R15).
+//! Applies bulk records in batches, so that other work is served in between (R15).
 //!
-//! A record that puts many sessions into many groups, takes them out or closes them would hold up everybody else. Nothing
-//! else is folded meanwhile, and until its last portion it does not count as applied.
+//! Adding many sessions to groups, removing them or closing them in one go would block the shard. No other
+//! record is applied between batches, and the bulk record counts as applied only after its last batch.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,22 +11,22 @@ use super::{SessionKey, Shard};
 use crate::log::{Body, Offset, Record};
 use crate::wire::GroupName;
 
-/// A record of which some sessions have the effect, and others not yet.
+/// A partially applied bulk record.
 #[derive(Debug)]
 pub struct Effect {
     pub(super) record: Arc<Record>,
-    /// The last offset before it.
+    /// The last offset applied before this record.
     pub(super) before: Option<Offset>,
-    /// Sessions whose turn has not come.
+    /// The sessions not yet processed.
     chosen: std::vec::IntoIter<SessionKey>,
-    /// The session whose turn it is, and the groups that it has yet to enter or to leave.
+    /// The current session, and the groups that it has yet to join or leave.
     at: Option<(SessionKey, std::vec::IntoIter<GroupName>)>,
     /// The record's groups.
     groups: BTreeSet<GroupName>,
 }
 
 impl Effect {
-    /// None if the record is of another kind, whose effect is not divided.
+    /// Starts applying a bulk record, taking the sessions from `chosen`. Returns `None` for other records.
     pub(super) fn of(
         record: &Arc<Record>,
         before: Option<Offset>,
@@ -43,7 +43,7 @@ impl Effect {
 }
 
 impl Shard {
-    /// Goes on with an effect for so many steps; tells whether it is complete.
+    /// Continues applying a bulk record until `steps` runs out. Returns true when it is complete.
     pub(super) fn go_on_with(&mut self, effect: &mut Effect, steps: &mut usize) -> bool {
         let adds = matches!(effect.record.body, Body::Added { .. });
         loop {
@@ -79,7 +79,7 @@ impl Shard {
         }
     }
 
-    /// The groups that a session enters or leaves by the effect.
+    /// Returns the groups that the record makes this session join or leave.
     fn groups_to_change(&self, key: SessionKey, effect: &Effect, adds: bool) -> Vec<GroupName> {
         let Some(session) = self.sessions.get(key) else { return Vec::new() };
         let (its_own, named) = (&session.groups, &effect.groups);

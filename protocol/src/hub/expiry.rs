@@ -10,21 +10,20 @@ use crate::log::{Body, EndReason, Offset, Time};
 use crate::session::{Phase, Session};
 use crate::wire::{ConnectionId, UserId};
 
-/// Groups that sessions which are being ended, since their clients did not come back, may be in all together; others are
-/// ended when these are. Taking a session out of its groups takes a microsecond for each, and until then nobody else is
-/// served.
+/// The maximum total of group memberships among sessions that are being ended for expiry. Further expired
+/// sessions wait. Removing a membership blocks the shard for about a microsecond.
 const EXPIRING_GROUPS_MAX: usize = 10_000;
 
-/// Sessions whose retention is over.
+/// Sessions whose retention has expired.
 #[derive(Debug, Default)]
 pub struct Expired {
-    /// To be ended, in this order.
+    /// Sessions waiting to be ended, in order.
     waiting: VecDeque<SessionKey>,
-    /// Being ended, with the groups that they were in then.
+    /// Sessions being ended, each with its number of groups at that time.
     ending: BTreeMap<SessionKey, usize>,
-    /// Groups of all that are being ended.
+    /// The sum of the counts in `ending`.
     groups: usize,
-    /// None is ended while the gateway is isolated.
+    /// Set while the gateway is isolated. No session expires during that time.
     is_paused: bool,
 }
 
@@ -38,21 +37,22 @@ impl Expired {
         self.ending.insert(key, groups);
     }
 
-    /// The session is gone, or its client has come back before its end.
+    /// Stops tracking a session that was removed, or whose client resumed before it ended.
     pub(super) fn removed(&mut self, key: SessionKey) {
         self.groups -= self.ending.remove(&key).unwrap_or_default();
     }
 }
 
 impl Shard {
-    /// A session waits for its client no longer, or not here.
+    /// Cancels the session's retention timer.
     pub(super) fn cancel_expiry(&mut self, key: SessionKey) {
         if let Some(at) = self.sessions[key].expires_at.take() {
             self.timers.cancel(at, Timer::Expire(key));
         }
     }
 
-    /// Starts a detached session's retention. Where another start of a gateway decides about the session, no time runs here.
+    /// Starts or restarts a detached session's retention. No timer is set if another boot decides the
+    /// session's end.
     pub(super) fn wait_for_client(&mut self, key: SessionKey, since: Time) {
         let decides = self.decides_for(key);
         let session = &mut self.sessions[key];
@@ -136,7 +136,7 @@ impl Shard {
         }
     }
 
-    /// Ends sessions whose clients did not come back in time, as many at once as others can wait for.
+    /// Ends expired sessions, up to `EXPIRING_GROUPS_MAX` memberships at a time.
     pub(super) fn end_expired(&mut self, now: Time) {
         while !self.expired.is_paused
             && let Some(&key) = self.expired.waiting.front()

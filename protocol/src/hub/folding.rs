@@ -1,7 +1,7 @@
-//! Records one after the other, as many at once as others can wait for (R15).
+//! Applies records in order, with a limit on the work per batch (R15).
 //!
-//! A record takes effect as a whole and in its order; one that costs much lets those behind it wait, while sockets, timers
-//! and questions are served. See [`Shard::has_waiting`].
+//! An expensive record delays the records after it, but sockets, timers and queries are still served between
+//! batches. Work is measured in *steps*. See [`Shard::has_waiting`].
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -11,29 +11,29 @@ use super::choosing::Choosing;
 use super::effect::Effect;
 use crate::log::{Body, Offset, Record, Selection, Time};
 
-/// Steps of one portion, each some 20 nanoseconds: about 8 ms. A burst of 64 messages for 1,000 sessions fits into it, so that
-/// the writer of each is woken once for all of them.
+/// The work limit of one batch, in steps of about 20 ns: about 8 ms. A burst of 64 messages to 1,000 sessions
+/// fits in one batch, so each writer is woken once for the whole burst.
 pub const FOLD_STEPS_MAX: usize = 400_000;
-/// What it takes to apply a record that reaches nobody, in steps.
+/// The cost of applying a record with no recipients, in steps.
 const RECORD_STEPS: usize = 20;
-/// What it takes to put a session into a group or to take it out, about a microsecond, in steps.
+/// The cost of adding or removing a group membership, in steps. About a microsecond.
 pub(super) const INDEXING_STEPS: usize = 50;
-/// What it takes to look for a session's group, in steps.
+/// The cost of looking up one of a session's groups, in steps.
 pub(super) const LOOK_UP_STEPS: usize = 5;
-/// What it takes to hand a message to a session, in steps.
+/// The cost of delivering a message to one session, in steps.
 pub(super) const DELIVERY_STEPS: usize = 5;
 
-/// Records that have come and have not taken effect. The driver brings no more while there are some, so there is at most
-/// one portion of the log.
+/// Records received but not yet applied. The driver supplies no more until they are, so this holds at most
+/// one batch from the log.
 #[derive(Debug)]
 pub struct Folding {
     waiting: VecDeque<(Offset, Arc<Record>)>,
-    /// Whom the first of them is for, as far as it is found.
+    /// The unfinished search for the sessions that the first waiting record selects.
     choosing: Option<Choosing>,
-    /// The one before it, as far as it has taken effect.
+    /// The partially applied bulk record that precedes the waiting ones.
     pub(super) effect: Option<Box<Effect>>,
     steps_max: usize,
-    /// Steps that the effects of a record have taken.
+    /// Steps used by the current record and not yet deducted from the batch's limit.
     pub(super) spent: usize,
 }
 
@@ -44,15 +44,15 @@ impl Default for Folding {
 }
 
 impl Shard {
-    /// Whether records wait for their turn: what came is more than others can wait for. The driver calls
-    /// [`Shard::handle`] with [`Input::GoOn`](super::Input::GoOn) when it has served the others, and brings no records
+    /// Returns true if records are still waiting to be applied. The driver must then serve other work and
+    /// call [`Shard::handle`] with [`Input::GoOn`](super::Input::GoOn), and must supply no new records
     /// meanwhile.
     pub fn has_waiting(&self) -> bool {
         !self.folding.waiting.is_empty() || self.folding.effect.is_some()
     }
 
-    /// Folds in portions of so many steps instead of [`FOLD_STEPS_MAX`]. What comes of it is the same; tests make others be
-    /// served between any two steps.
+    /// Sets the work limit per batch, replacing [`FOLD_STEPS_MAX`]. The resulting state is the same. Tests
+    /// use this to interleave other work between any two steps.
     pub fn fold_in_portions_of(&mut self, steps_max: usize) {
         self.folding.steps_max = steps_max.max(1);
     }
@@ -62,7 +62,7 @@ impl Shard {
         self.fold(now);
     }
 
-    /// Goes on with the records that wait.
+    /// Applies one batch of the waiting records.
     pub(super) fn fold(&mut self, now: Time) {
         let was_live = self.is_live;
         let mut has_applied = false;
@@ -97,7 +97,7 @@ impl Shard {
             steps = steps.saturating_sub(RECORD_STEPS + std::mem::take(&mut self.folding.spent));
         }
         if !has_applied {
-            // Nothing has come about that asks for a decision.
+            // No record was fully applied, so there is nothing new to act on.
             return;
         }
         if self.is_live && !was_live {
@@ -109,7 +109,7 @@ impl Shard {
     }
 }
 
-/// Whom a record is for, where that has to be found.
+/// Returns the record's selection, if it has one.
 fn selection_of(body: &Body) -> Option<&Selection> {
     match body {
         Body::Sent(sent) => Some(&sent.selection),

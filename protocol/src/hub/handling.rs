@@ -1,11 +1,12 @@
-//! What goes between a shard and the application's event handlers.
+//! The shard's side of event handler (webhook) calls and notifications.
 //!
 //! ```text
-//! event --turn comes--> Output::Call --driver, handler--> Input::Called --record--> reply, state, ack
-//! end   --record------> Output::Disconnected --driver, handler--> Input::Told --record--> forgotten
+//! event --dequeued----> Output::Call --driver, handler--> Input::Called --record--> reply, state, ack
+//! end   --record------> Output::Disconnected --driver, handler--> Input::Told --record--> removed
 //! ```
-//! A call that a crash interrupts is made again when the client sends the event again, under the same id. That a session
-//! is over is kept in the fold until its handler has been told, however many boots that takes.
+//! If a crash interrupts a call, the call is repeated with the same event id when the client resends the
+//! event. A `disconnected` notification stays in the fold's state, across restarts, until the handler has
+//! been notified.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,72 +22,72 @@ use crate::wire::{
     AckError, Close, ConnectionId, Encoding, ErrorName, EventName, Metadata, Payload, allocated,
 };
 
-/// Sessions that are over and of which the application is still to be told, in one shard. When there are so many, or they take
-/// their part of the memory budget, the application is not told of those that end; what ends many at once, such as a stop,
-/// may bring more.
+/// The limit on pending `disconnected` notifications per shard. At this limit, or when they fill their share
+/// of the memory budget, further sessions end without a notification. Ending many sessions at once, as a
+/// shutdown does, can exceed the limit.
 pub const UNTOLD_MAX: usize = 100_000;
 
-/// Names a call of an event handler while it is under way.
+/// Identifies an event handler call in flight.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CallId {
-    /// The session whose event it is.
+    /// The session that sent the event.
     pub session: SessionKey,
-    /// The event's batch within the session.
+    /// The number of the event's batch within the session.
     pub batch: u64,
 }
 
-/// A user event on its way to its handler.
+/// A client event to send to its handler.
 #[derive(Debug, Clone, PartialEq)]
 pub struct UserEvent {
-    /// Whose it is.
+    /// The session that sent the event.
     pub subject: EventSubject,
-    /// The event's own, the same when the client sends it again under its ack id.
+    /// The event's id. It stays the same if the client resends the event with the same ack id.
     pub id: EventId,
-    /// When its turn came.
+    /// The time at which the shard issued the call.
     pub time: Time,
-    /// Its name, as the client spells it.
+    /// The event name, as the client sent it.
     pub event: EventName,
-    /// What it carries.
+    /// The event's data.
     pub payload: Payload,
-    /// Travels beside the payload.
+    /// The metadata sent with the payload.
     pub metadata: Metadata,
 }
 
-/// What a handler made of a user event.
+/// A handler's successful response to a user event.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Handled {
-    /// For the session, if anything.
+    /// The message to deliver to the session, if any.
     pub reply: Option<HandlerReply>,
-    /// What the handler has noted about the session from now on; none leaves it as it is.
+    /// The session's new handler state. `None` leaves it unchanged.
     pub state: Option<HandlerState>,
 }
 
-/// Why a user event was not handled. The client may send it again.
+/// The reason why a user event was not handled. The client may resend the event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum EventError {
-    /// No handler of the hub takes it.
+    /// None of the hub's handlers accepts the event.
     #[error("no event handler is configured for this event")]
     NoHandler,
-    /// The handler has as many events under way as it may have.
+    /// The handler has reached its limit of calls in flight.
     #[error("the event handler is busy")]
     Busy,
-    /// The handler refused it, gave no valid answer or none in time.
+    /// The handler refused the event, returned an invalid response or timed out.
     #[error("the event handler failed")]
     Failed,
 }
 
-/// That a session has begun, for its event handler.
+/// The `connected` notification for a new session's event handler.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Connected {
     /// The session.
     pub subject: EventSubject,
-    /// The event's own.
+    /// The event's id.
     pub id: EventId,
-    /// When it began.
+    /// The time at which the session started.
     pub time: Time,
 }
 
-/// Sessions that are over and of which the application is still to be told.
+/// The pending `disconnected` notifications of ended sessions.
 #[derive(Debug)]
 pub(super) struct Untold {
     by_chunk: BTreeMap<u16, BTreeMap<ConnectionId, UntoldEnd>>,
@@ -98,12 +99,13 @@ pub(super) struct Untold {
 #[derive(Debug)]
 struct UntoldEnd {
     disconnected: Disconnected,
-    /// Who tells it. Checkpoints don't keep this: whoever restores an end began after its teller, and so leads only when the
-    /// teller is gone.
+    /// The boot that sends the notification. Checkpoints omit it: a boot that restores the entry started
+    /// after the notifier, so it becomes leader only once the notifier is gone.
     teller: Option<BootId>,
 }
 
-/// What each takes in memory beside its names and its state, in bytes, about: here, and in the line of those to be told.
+/// The approximate memory per notification, in bytes, here and in the send queue. Excludes names and handler
+/// state.
 const UNTOLD_BYTES: usize = 3 * allocated(size_of::<Disconnected>());
 
 fn memory_bytes(end: &UntoldEnd) -> usize {
@@ -136,7 +138,7 @@ impl Untold {
         self.set_bytes(self.bytes - removed.as_ref().map_or(0, memory_bytes));
     }
 
-    /// Whether one more may have to wait until the application has been told of it.
+    /// Returns true if there is capacity for another notification.
     pub fn has_room(&self) -> bool {
         self.len < UNTOLD_MAX && self.budget.has_room_for_untold()
     }
@@ -146,12 +148,12 @@ impl Untold {
         self.bytes = bytes;
     }
 
-    /// Those of a chunk, in the order of their connection ids.
+    /// Returns a chunk's notifications, ordered by connection id.
     pub fn of_chunk(&self, chunk: u16) -> impl Iterator<Item = &Disconnected> {
         self.by_chunk.get(&chunk).into_iter().flat_map(BTreeMap::values).map(|end| &end.disconnected)
     }
 
-    /// The chunks that have any.
+    /// Returns the chunks that have pending notifications.
     pub fn chunks(&self) -> impl Iterator<Item = u16> {
         self.by_chunk.keys().copied()
     }
@@ -164,12 +166,12 @@ impl Drop for Untold {
 }
 
 impl Shard {
-    /// Sessions that are over and of which the application is still to be told.
+    /// Returns the number of pending `disconnected` notifications.
     pub fn untold(&self) -> usize {
         self.untold.len
     }
 
-    /// Whether the application is told of one more session that is over, should it have to wait for it.
+    /// Returns true if there is capacity for another `disconnected` notification.
     pub fn has_room_for_untold(&self) -> bool {
         self.untold.has_room()
     }
@@ -182,7 +184,7 @@ impl Shard {
         self.outputs.push_back(Output::Call { call, event: Box::new(event) });
     }
 
-    /// Takes a handler's answer. Of a session that is over, or whose end is decided, it changes nothing.
+    /// Handles the result of a handler call. It is ignored if the session has ended or is ending.
     pub(super) fn called(&mut self, now: Time, call: CallId, answer: Result<Handled, EventError>) {
         let CallId { session: key, batch } = call;
         let Some(session) = self.sessions.get_mut(key) else { return };
@@ -192,7 +194,7 @@ impl Shard {
         let bytes_max = self.settings.outbox.bytes_max;
         let fits = |reply: &HandlerReply| reply.payload.bytes.len() + reply.metadata.bytes() <= bytes_max;
         let answer = match answer {
-            // It would end the session (R4).
+            // The reply would overflow the outbox and end the session, so refuse it before the append (R4).
             Ok(Handled { reply: Some(reply), .. }) if !fits(&reply) => Err(EventError::Failed),
             other => other,
         };
@@ -214,9 +216,9 @@ impl Shard {
             self.close_for_refusal(key, Closing::Now(close));
             self.answer_settled(now, key);
         } else if self.settings.closes_on_event_failure {
-            // Or the answer would go on with what waits.
+            // Drop the queued requests first, or `answer_settled` would start them.
             self.drop_waiting(key);
-            // Nothing can be answered behind the order to close.
+            // Queue the ack now, because none can be sent after the close.
             self.answer_settled(now, key);
             self.close_for_refusal(key, Closing::AfterFlush(close));
             self.append_next_batch(now, key);
@@ -225,28 +227,29 @@ impl Shard {
         }
     }
 
-    /// The number of a session's last event, if the application is to be told of its end.
+    /// Returns the event number for the session's `disconnected` notification, or `None` if none will be
+    /// sent.
     pub(super) fn end_number(&mut self, key: SessionKey) -> Option<u64> {
         let is_told = self.takes_disconnected && self.untold.has_room();
         let session = self.sessions.get_mut(key).filter(|_| is_told)?;
         Some(match session.hold.holder {
             Some(holder) if holder == self.proposer.boot() => session.events.next_number(),
-            // Only its last holder knows how far it had counted.
+            // Only the last holder knows the session's event counter.
             Some(_) | None => EventId::last_number(session.events.boots),
         })
     }
 
-    /// Who tells of a session's end: its holder, or the leader if it has none.
+    /// Returns the boot that reports a session's end: its holder, or the leader if it has none.
     fn teller_of(&self, key: SessionKey) -> Option<BootId> {
         self.sessions[key].hold.holder.or(self.leader())
     }
 
-    /// Whether this boot tells of a session's end.
+    /// Returns true if this boot reports the session's end.
     pub(super) fn tells_of(&self, key: SessionKey) -> bool {
         self.is_live && self.teller_of(key) == Some(self.proposer.boot())
     }
 
-    /// Keeps that a session is over until the application has been told; tells it, if this boot is the teller.
+    /// Stores a session's `disconnected` notification as pending, and sends it if this boot is the notifier.
     pub(super) fn keep_untold(&mut self, key: SessionKey, number: u64, reason: String) {
         let Some(session) = self.sessions.get(key) else { return };
         let disconnected = session.disconnected(number, self.state.time(), reason);
@@ -256,7 +259,7 @@ impl Shard {
         self.untold.insert(disconnected, self.teller_of(key));
     }
 
-    /// Tells the ends whose tellers are gone.
+    /// Takes over and sends the notifications whose notifier is gone.
     pub(super) fn tell_left_behind(&mut self) {
         for end in self.untold.by_chunk.values_mut().flat_map(BTreeMap::values_mut) {
             if !end.teller.is_some_and(|teller| self.state.nodes().is_live(teller)) {
@@ -270,8 +273,8 @@ impl Shard {
         self.propose(now, Body::Told { connection_ids }, None, Purpose::Told);
     }
 
-    /// Forgets sessions of which the application was told. Like every record, this one changes no chunk that was restored
-    /// with it.
+    /// Removes completed notifications. Like every record, this skips chunks whose checkpoint already
+    /// includes it.
     pub(super) fn forget_told(&mut self, offset: Offset, connection_ids: &[ConnectionId]) {
         for id in connection_ids {
             if !self.covered.as_ref().is_some_and(|covered| covered.has(chunk_of(id), offset)) {
@@ -282,7 +285,7 @@ impl Shard {
 }
 
 impl EventError {
-    /// The client learns no more than that, as with Web PubSub.
+    /// Returns the ack error for the client. As in Azure Web PubSub, it reveals no details of the failure.
     fn for_client(self) -> AckError {
         let message = match self {
             Self::NoHandler => "No event handler is configured for this event.",
@@ -292,7 +295,7 @@ impl EventError {
         AckError { name: ErrorName::InternalServerError, message: message.to_owned() }
     }
 
-    /// The same for a client that is told by closing.
+    /// Returns the close frame for a client that is disconnected because of this error.
     fn close(self) -> Close {
         match self {
             Self::NoHandler => Close::EVENT_NOT_TAKEN,
@@ -302,7 +305,7 @@ impl EventError {
     }
 }
 
-/// What the application reads as the reason of an end.
+/// Returns the reason text for a `disconnected` notification.
 pub(super) fn reason_text(reason: EndReason) -> &'static str {
     match reason {
         EndReason::ClientClosed => "",
@@ -315,5 +318,5 @@ pub(super) fn reason_text(reason: EndReason) -> &'static str {
     }
 }
 
-/// What the application reads when the gateway has crashed under a session that can't be recovered.
+/// The `disconnected` reason for a session that cannot be resumed after its gateway crashed.
 pub(super) const LOST_WITH_GATEWAY: &str = "The gateway was restarted.";

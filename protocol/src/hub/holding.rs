@@ -1,10 +1,13 @@
-//! Sessions that move between gateways which share a log: who holds them, who speaks for them, who is gone.
+//! Hands sessions over between gateways that share a log.
+//!
+//! A session's *holder* is the gateway that its client last attached to, and sends its messages. Its *owner*
+//! is the gateway that may append its requests. The two differ during a handoff.
 //!
 //! ```text
-//! resume at B --Attached{B}--> B sends;  A cuts its socket, settles what it has in flight, --Released{A}--> B speaks
-//! NodeGone{A} --> A's sessions are orphans, or their next holder speaks;  those that are not reliable are over
+//! resume at B --Attached{B}--> B sends;  A drops its socket, resolves its appends --Released{A}--> B owns
+//! NodeGone{A} --> A's sessions become orphans, or their new holder owns them;  unreliable ones end
 //! ```
-//! Who holds and who speaks is in [`Hold`](crate::log::Hold), a part of the fold; here is what follows from it.
+//! [`Hold`](crate::log::Hold) records both as part of the fold. This module acts on changes to it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,39 +20,40 @@ use crate::log::{
 };
 use crate::session::Phase;
 
-/// Sessions that one record releases.
+/// The maximum number of sessions in one `Released` record.
 pub(super) const RELEASES_PER_RECORD_MAX: usize = 1_000;
 
-/// What this boot has to do about sessions that move.
+/// This boot's state for session handoffs and leadership.
 #[derive(Debug, Default)]
 pub(super) struct Moving {
-    /// Sessions whose hold has changed, with what is to be done about that still to do.
+    /// Sessions with an ownership change that `follow_holds` has yet to act on.
     pub(super) changed: Vec<SessionKey>,
-    /// To be released, with the attachment that is answered.
+    /// Sessions to release, each with the offset of the attachment that the release responds to.
     to_release: Vec<(SessionKey, Offset)>,
-    /// Released in a record that is being appended.
+    /// Releases that are queued or in flight.
     releasing: BTreeMap<SessionKey, Offset>,
     /// Live boots that have appended since this boot started. The log can't have been rolled back between
     /// their records and ours.
     pub(super) contemporaries: BTreeSet<BootId>,
-    /// Whether the record that begins this boot has taken effect.
+    /// True once this boot's start record has taken effect.
     has_begun: bool,
-    /// From which record on this boot leads. It does so until it is gone.
+    /// The offset at which this boot became leader. It stays leader until it is gone.
     pub(super) leads_since: Option<Offset>,
 }
 
 impl Moving {
-    /// The session is gone.
+    /// Forgets a removed session.
     pub(super) fn removed(&mut self, key: SessionKey) {
         self.releasing.remove(&key);
     }
 }
 
 impl Shard {
-    /// The record by which a boot takes part in a log that several gateways share. The driver appends it once for each hub,
-    /// when all shards have folded what was in the log before, and before any other input; `seen` is where the log ended
-    /// then, `now` the hub's time. When it comes to nothing ([`Output::StartTooLate`]), the driver appends another one that
-    /// has seen more.
+    /// Builds the record with which a boot joins a shared log.
+    ///
+    /// The driver appends it once per hub, after all shards have replayed the existing log and before any
+    /// other input. `seen` is the end of the log at that point, and `now` is the hub's time. If the record
+    /// has no effect ([`Output::StartTooLate`]), the driver appends another with a later `seen`.
     pub fn node_started(
         boot: BootId,
         node: NodeName,
@@ -66,7 +70,7 @@ impl Shard {
         }
     }
 
-    /// The record that begins this boot has come back.
+    /// Handles this boot's start record when it is read back from the log.
     pub(super) fn begun(&mut self, takes_effect: bool) {
         if takes_effect {
             self.is_live = true;
@@ -80,7 +84,8 @@ impl Shard {
         }
     }
 
-    /// Proposes that a boot is gone, whatever it does: none of its records counts from then on.
+    /// Proposes a `NodeGone` record, which fences `boot`: its later records are ignored even if it still
+    /// runs.
     pub(super) fn declare_gone(&mut self, now: Time, boot: BootId) {
         let mut proposed = self.proposals.values().map(|proposal| proposal.body());
         let is_proposed = proposed.any(|body| matches!(body, Body::NodeGone(gone) if gone.boot == boot));
@@ -91,7 +96,7 @@ impl Shard {
         }
     }
 
-    /// Whether this boot decides what is nobody else's to decide.
+    /// Returns true if this boot is the leader, which decides for sessions that have no holder.
     pub(super) fn leads(&self) -> bool {
         self.is_live && self.moving.leads_since.is_some()
     }
@@ -114,7 +119,7 @@ impl Shard {
         let session = &mut self.sessions[key];
         session.events.live_on();
         let mut outbox = session.outbox.lock();
-        // Its client may have acknowledged more than the log says.
+        // The client may have acknowledged more than the ack floor in the log.
         outbox.restored();
         if !keeps_socket {
             outbox.let_go_of_socket();
@@ -139,7 +144,7 @@ impl Shard {
         }
     }
 
-    /// A boot has begun, or one is gone, or both.
+    /// Updates leadership, sessions and notifications after a boot has started, has gone, or both.
     pub(super) fn nodes_changed(&mut self, offset: Offset, gone: Option<BootId>, takes_disconnected: bool) {
         let me = Some(self.proposer.boot());
         if gone == me {
@@ -159,7 +164,8 @@ impl Shard {
         }
     }
 
-    /// A boot is gone: its sessions that are not reliable are over, the others wait for their clients anew.
+    /// Handles the sessions of a boot that is gone. Unreliable ones end, and reliable ones restart their
+    /// retention.
     fn apply_gone(&mut self, offset: Offset, gone: BootId, takes_disconnected: bool) {
         let is_contemporary = self.moving.contemporaries.remove(&gone);
         for key in self.sessions.keys().collect::<Vec<_>>() {
@@ -181,7 +187,8 @@ impl Shard {
         }
     }
 
-    /// The gateway that had a session's socket is gone. Its client may have acknowledged more than the log says.
+    /// Detaches a session whose gateway is gone. The client may have acknowledged more than the ack floor in
+    /// the log.
     pub(super) fn lose_socket(&mut self, key: SessionKey, may_be_rolled_back: bool) {
         let mut outbox = self.sessions[key].outbox.lock();
         outbox.let_go_of_socket();
@@ -191,7 +198,7 @@ impl Shard {
         outbox.begin_resume_check(may_be_rolled_back);
     }
 
-    /// Ends a session that can't go on without its gateway, which is gone. `tells` is whether this boot tells of it.
+    /// Ends a session that cannot outlive its gateway. `tells` is true if this boot reports the end.
     pub(super) fn end_with_gateway(&mut self, key: SessionKey, takes_disconnected: bool, tells: bool) {
         if takes_disconnected {
             let number = EventId::last_number(self.sessions[key].events.boots);
@@ -203,7 +210,7 @@ impl Shard {
         self.remove(key);
     }
 
-    /// Does what follows from holds that have changed.
+    /// Acts on all pending ownership changes.
     pub(super) fn follow_holds(&mut self, now: Time) {
         for key in std::mem::take(&mut self.moving.changed) {
             self.follow_hold(now, key);
@@ -214,7 +221,7 @@ impl Shard {
         let (me, is_unconfirmed) = (self.proposer.boot(), self.is_unconfirmed(key));
         let Some(session) = self.sessions.get_mut(key).filter(|_| self.is_live) else { return };
         if !session.hold.is_held_by(me) && !is_unconfirmed {
-            // An end that is decided may still count: its record says.
+            // `Ending` is not undone, because its `Ended` record is in flight and may still take effect.
             if let Phase::Finishing(_) = session.phase {
                 session.phase = Phase::Live;
             }
@@ -223,11 +230,11 @@ impl Shard {
             self.drop_call(key);
         }
         if self.decides_for(key) {
-            // It may have passed a bound while somebody else had to decide.
+            // The session may have exceeded a limit while another boot was responsible for it.
             self.overflowed.push(key);
             let session = &self.sessions[key];
             if session.expires_at.is_none() && !session.outbox.lock().is_attached() {
-                // From now on, not from the record's time: the record may have waited long for the log.
+                // Count from now, not from the record's time, because the append may have taken long.
                 self.wait_for_client(key, now);
             }
         }
@@ -235,7 +242,8 @@ impl Shard {
         self.report_lost_socket(key);
     }
 
-    /// Lets go of a handler's call: its answer changes nothing any more, and the client's next attempt has the same id.
+    /// Abandons a handler call in flight. Its response is ignored, and the client's retry gets the same event
+    /// id.
     fn drop_call(&mut self, key: SessionKey) {
         let Some(session) = self.sessions.get_mut(key) else { return };
         if let Some(bytes) = session.requests.drop_call() {
@@ -243,7 +251,8 @@ impl Shard {
         }
     }
 
-    /// Releases a session that another boot holds, once nothing of it is in flight here.
+    /// Queues a release of the session's current attachment. For a session that has moved to another boot,
+    /// call this only once none of its records is in flight here.
     pub(super) fn release(&mut self, key: SessionKey) {
         let attached = self.sessions[key].hold.attached;
         if self.moving.releasing.get(&key) != Some(&attached) {
@@ -252,7 +261,7 @@ impl Shard {
         }
     }
 
-    /// Proposes the releases that have come together, as few records as can be.
+    /// Proposes the queued releases in as few records as possible.
     pub(super) fn propose_releases(&mut self, now: Time) {
         let all = std::mem::take(&mut self.moving.to_release);
         let releases = all.into_iter().filter_map(|(key, attached)| {
@@ -265,7 +274,7 @@ impl Shard {
         }
     }
 
-    /// A record of releases has come back.
+    /// Clears the in-flight state of releases whose record has been read back.
     pub(super) fn releases_settled(&mut self, releases: &[Release]) {
         for Release { connection_id, attached } in releases {
             if let Some(key) = self.by_connection_id.get(connection_id)

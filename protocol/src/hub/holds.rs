@@ -1,4 +1,5 @@
-//! Who holds a shard's sessions, counted as it changes: asking costs the same for any number of them (R15).
+//! Counts a shard's sessions by holder. The counts are updated incrementally, so reading them takes constant
+//! time (R15).
 
 use std::collections::BTreeMap;
 
@@ -6,29 +7,29 @@ use super::{SessionKey, Shard};
 use crate::log::{BootId, Hold, NodeCheckpoint, Offset};
 use crate::wire::ConnectionId;
 
-/// Sessions by who holds them.
+/// Session counts by holder.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Holds {
-    /// Held by this boot.
+    /// Sessions held by this boot.
     pub here: usize,
-    /// Held by another one.
+    /// Sessions held by another boot.
     pub elsewhere: usize,
-    /// Held by nobody: their gateway is gone.
+    /// Sessions without a holder, because their gateway is gone.
     pub orphans: usize,
-    /// Those of `here` whose requests wait until another boot releases them.
+    /// The sessions in `here` whose requests must wait for the previous owner's release.
     pub awaiting_release: usize,
 }
 
-/// Keeps [`Holds`].
+/// Maintains [`Holds`] and tracks outstanding releases.
 #[derive(Debug, Default)]
 pub(super) struct HoldCounts {
     holds: Holds,
-    /// Since which attachment each session waits, and for which speaker.
+    /// For each session awaiting a release, the attachment offset at which the wait started, and the owner.
     awaited: BTreeMap<SessionKey, (Offset, BootId)>,
 }
 
 impl HoldCounts {
-    /// A session's hold has changed. There is none before a session begins or after it ends.
+    /// Records an ownership change. `before` is `None` for a new session, and `after` for a removed one.
     pub fn changed(&mut self, me: BootId, key: SessionKey, before: Option<Hold>, after: Option<Hold>) {
         if let Some(hold) = before {
             *self.count_of(me, hold) -= 1;
@@ -55,37 +56,38 @@ impl HoldCounts {
 }
 
 impl Shard {
-    /// The gateways that share the log, those that are gone included.
+    /// Returns the gateways that share the log, including those that are gone.
     pub fn nodes(&self) -> Vec<NodeCheckpoint> {
         self.state.nodes().to_checkpoint()
     }
 
-    /// Whether several gateways may write the log.
+    /// Returns true if several gateways may write to the log.
     pub fn is_shared(&self) -> bool {
         self.state.is_shared()
     }
 
-    /// The live boot that began first. None in a log that only one gateway writes.
+    /// Returns the leader: the live boot that started first. `None` in a single gateway's log.
     pub fn leader(&self) -> Option<BootId> {
         self.state.nodes().leader()
     }
 
-    /// This shard's sessions by who holds them.
+    /// Returns this shard's session counts by holder.
     pub fn holds(&self) -> Holds {
         self.hold_counts.holds
     }
 
-    /// Whether this boot holds a session, so that a resume need not wait for the log.
+    /// Returns true if this boot holds the session, so that a resume need not wait for the log.
     pub fn is_holder_of(&self, connection_id: &ConnectionId) -> bool {
         self.held_here(connection_id).is_some()
     }
 
-    /// The speaker whose release this shard has waited for longest, and since which attachment.
+    /// Returns the owner whose release has been outstanding longest, and the attachment offset at which the
+    /// wait started.
     pub fn longest_awaited(&self) -> Option<(BootId, Offset)> {
         self.hold_counts.awaited.values().min().map(|(since, speaker)| (*speaker, *since))
     }
 
-    /// The one way to change a session's hold.
+    /// Changes a session's ownership. All changes must go through here to keep the counts correct.
     pub(super) fn change_hold<T>(&mut self, key: SessionKey, change: impl FnOnce(&mut Hold) -> T) -> T {
         let hold = &mut self.sessions[key].hold;
         let before = *hold;

@@ -1,4 +1,4 @@
-//! What goes into a shard and what comes out.
+//! Inputs and outputs of the shard state machine.
 
 use std::sync::Arc;
 
@@ -10,15 +10,15 @@ use crate::log::{
 use crate::session::{AttachEpoch, PermissionError, RateLimits, Request, SharedOutbox};
 use crate::wire::{Close, ConnectionId, GroupName, ReconnectionToken, Subprotocol, Upstream, UserId};
 
-/// The driver's name for a socket that waits to be attached.
+/// An id that the driver assigns to a socket waiting to be attached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct OpenId(pub u64);
 
-/// The driver's name for a command of the application.
+/// An id that the driver assigns to an application command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CommandId(pub u64);
 
-/// Names an append while its outcome is unknown.
+/// Identifies an append until it is resolved.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum AppendId {
     /// A session's batch of requests.
@@ -28,32 +28,32 @@ pub enum AppendId {
         /// The batch's number within the session.
         number: u64,
     },
-    /// A single record of the owner, by its counter.
+    /// A single record that the shard proposed, identified by its counter.
     Proposal(u64),
-    /// A record of marks, by its counter.
+    /// An ack floor record, identified by its counter.
     Marks(u64),
 }
 
-/// A session as one socket holds it. Once another socket is attached it means nothing any more (R6).
+/// A socket's handle to its session. It becomes stale once another socket is attached (R6).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SessionHandle {
     /// The session.
     pub key: SessionKey,
-    /// The socket's place in the line of the session's sockets.
+    /// The attachment's epoch, which distinguishes this socket from the session's earlier and later ones.
     pub epoch: AttachEpoch,
 }
 
-/// What a socket gets when it is attached.
+/// An attached socket's access to its session.
 #[derive(Debug, Clone)]
 pub struct Attachment {
-    /// For further inputs.
+    /// The handle to pass in later inputs.
     pub session: SessionHandle,
-    /// To pull from.
+    /// The outbox from which the socket's writer pulls frames.
     pub outbox: SharedOutbox,
 }
 
 impl Attachment {
-    /// Handles at once what needs no log: pings and sequence acks. Gives everything else back for
+    /// Handles pings and sequence acks immediately, since they need no append. Returns any other message for
     /// [`Input::Requests`], including a sequence ack that fails the resume check.
     pub fn receive(&self, message: Upstream) -> Option<Upstream> {
         match message {
@@ -77,178 +77,179 @@ impl Attachment {
     }
 }
 
-/// A socket that begins a session.
+/// A request to open a session for a new socket.
 #[derive(Debug)]
 pub struct Opening {
-    /// The driver's name for it.
+    /// The id that the driver assigned to the socket.
     pub open: OpenId,
-    /// The session.
+    /// The session to create.
     pub session: NewSession,
 }
 
-/// What a socket brings that begins a session.
+/// The initial state of a new session.
 #[derive(Debug, Clone)]
 pub struct NewSession {
-    /// Who it is.
+    /// The session's identity, including its connection id, user and subprotocol.
     pub identity: SessionIdentity,
-    /// Roles as the access token spells them.
+    /// The roles, as written in the access token.
     pub roles: Vec<String>,
-    /// Groups to be in from the start.
+    /// The groups to join initially.
     pub groups: Vec<GroupName>,
-    /// Proof for recoveries; for reliable subprotocols.
+    /// The token for resuming the session. Set on reliable subprotocols only.
     pub reconnection_token: Option<ReconnectionToken>,
-    /// What the application's `connect` handler has noted.
+    /// The state returned by the application's `connect` handler.
     pub state: Option<HandlerState>,
 }
 
-/// A socket that resumes a session. Its reconnection token has been verified.
+/// A request to resume a session on a new socket. The reconnection token has already been verified.
 #[derive(Debug)]
 pub struct Resuming {
-    /// The driver's name for it.
+    /// The id that the driver assigned to the socket.
     pub open: OpenId,
     /// The session.
     pub connection_id: ConnectionId,
-    /// What the socket would speak; must be the session's own.
+    /// The socket's subprotocol. It must match the session's.
     pub subprotocol: Subprotocol,
-    /// Whether it has waited as it was told to.
+    /// True if the socket has already waited out the delay from `OpenError::TooEarly`.
     pub has_waited: bool,
 }
 
-/// How a socket ended.
+/// The way in which a socket ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SocketEnd {
-    /// Dropped or silent: the client may come back.
+    /// The connection dropped or timed out. The client may resume.
     Lost,
-    /// Closed by the client with any code but 1000, or with none: it may come back.
+    /// The client closed with a code other than 1000, or with none. It may resume.
     Closed,
-    /// Closed by the client with code 1000.
+    /// The client closed with code 1000, which ends the session.
     ClosedForGood,
-    /// The client broke the protocol; the socket is to be closed in this way.
+    /// The client violated the protocol. The socket must be closed with this code and reason.
     Violation(Close),
 }
 
-/// One thing that happens to a shard.
+/// An event for a shard to handle.
 #[derive(Debug)]
 pub enum Input {
-    /// A socket begins a session; answered by [`Output::Opened`].
+    /// A socket opens a new session; answered by [`Output::Opened`].
     Open(Box<Opening>),
     /// A socket resumes a session; answered by [`Output::Opened`].
     Resume(Resuming),
     /// All requests of one read, in order.
     Requests {
-        /// From whom.
+        /// The session and socket that sent the requests.
         session: SessionHandle,
-        /// What [`Attachment::receive`] gave back.
+        /// The messages that [`Attachment::receive`] returned.
         requests: Vec<Request>,
     },
     /// A socket ended.
     SocketClosed {
-        /// Whose.
+        /// The session and socket concerned.
         session: SessionHandle,
-        /// How.
+        /// The way in which the socket ended.
         end: SocketEnd,
     },
-    /// The application asks for something; answered by [`Output::CommandDone`].
+    /// A command from the application; answered by [`Output::CommandDone`].
     Command(Box<Command>),
-    /// An event handler has answered, or failed.
+    /// An event handler call has completed or failed.
     Called {
-        /// What [`Output::Call`] named.
+        /// The id from [`Output::Call`].
         call: CallId,
-        /// The answer.
+        /// The call's result.
         answer: Result<Handled, EventError>,
     },
     /// End a session without a socket, so that its user can open a new one. Ignored if the session has
     /// resumed meanwhile.
     Evict(ConnectionId),
-    /// The application has been told that these sessions are over.
+    /// The `disconnected` notifications for these sessions are complete.
     Told(Vec<ConnectionId>),
-    /// Whether a handler of the application takes `disconnected` events from now on.
+    /// Sets whether the application has a handler for `disconnected` events.
     TakesDisconnected(bool),
-    /// How fast clients may send from now on.
+    /// Sets the clients' rate limits.
     Rates(Box<RateLimits>),
     /// [`Shard::poll_acknowledged`](super::Shard::poll_acknowledged) has completed.
     Acknowledged,
-    /// The process is about to end, and the log with it: every session is over.
+    /// The process is shutting down and the log does not persist, so every session ends.
     Stop,
-    /// The process is about to end, and the log outlives it: what clients have acknowledged is to be there.
+    /// The process is shutting down and the log persists, so pending ack floors must be appended.
     Leave,
-    /// Records from the log, in its order, none left out. They go behind those that wait. A driver brings none while some do
-    /// (see [`Shard::has_waiting`](super::Shard::has_waiting)): that bounds what waits.
+    /// The next records from the log, in order and without gaps. They queue after any waiting records. To
+    /// limit the backlog, a driver sends none while [`Shard::has_waiting`](super::Shard::has_waiting) is
+    /// true.
     Records(Vec<(Offset, Arc<Record>)>),
-    /// Others have been served: the records that wait may go on.
+    /// Continue applying the waiting records, now that other work has been served.
     GoOn,
-    /// An append failed. One that succeeds is not reported: its records come back.
+    /// An append failed. Success is not reported, because the records are read back from the log.
     AppendFailed {
-        /// Which.
+        /// The failed append.
         append: AppendId,
-        /// Whether it may have happened.
+        /// Says whether the records may have reached the log anyway.
         certainty: Certainty,
     },
-    /// Propose that a boot is gone: another one that is suspected, or this one when it stops. No effect if it is not live, or if
-    /// that is being proposed already.
+    /// Propose that a boot is gone: a suspected peer, or this boot when it stops. Ignored if the boot is not
+    /// live or the proposal is already in flight.
     Gone(BootId),
-    /// Whether the gateway is cut off from its cluster. No session expires meanwhile, since its client may be trying in vain.
-    /// Afterwards each retention starts anew.
+    /// Sets whether the gateway is isolated from its cluster. No session expires while it is, because clients
+    /// may be unable to resume. Afterwards every retention period restarts.
     Isolated(bool),
-    /// The time of [`Shard::poll_timeout`](super::Shard::poll_timeout) has come.
+    /// The deadline from [`Shard::poll_timeout`](super::Shard::poll_timeout) has passed.
     Timeout,
 }
 
-/// Why a socket was not attached.
+/// The reason why a socket was not attached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum OpenError {
-    /// The recovery can never succeed (R10).
+    /// The resume can never succeed (R10).
     #[error("the connection cannot be recovered")]
     Refused,
-    /// It cannot be decided or stored now; the client may try again.
+    /// The request cannot be decided or stored now. The client may retry.
     #[error("the hub is not available now")]
     Unavailable,
-    /// There are as many sessions as there may be, or they fill the memory that they may; a client may try again.
+    /// The limit on sessions or on their memory is reached. The client may retry.
     #[error("there is no room for another session")]
     Full,
     /// The user is at the session limit. [`Input::Evict`] can end an older session.
     #[error("the user has reached the session limit")]
     UserFull,
-    /// The client has come back in vain several times in a row: it has to wait, and is to be asked for again then.
+    /// The client is in a reconnect loop. The driver must wait and then submit the resume again.
     #[error("the client has to wait for {ms} ms")]
     TooEarly {
-        /// How long, in milliseconds. The session is kept by as much longer.
+        /// The delay in milliseconds. The session's retention is extended by the same amount.
         ms: u64,
-        /// Whether it is the first of this row that has to wait.
+        /// True for the first delayed resume of this loop.
         is_first: bool,
-        /// Payload and metadata of the first message that it has not acknowledged, in bytes.
+        /// The payload and metadata size of the first unacknowledged message, in bytes.
         first_message_bytes: usize,
     },
-    /// More groups than a session may be in, or longer names.
+    /// The initial groups exceed the limit on their number or on the total length of their names.
     #[error("too many groups")]
     TooManyGroups,
 }
 
-/// Why a command was not carried out.
+/// The reason why a command was not executed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum CommandError {
     /// No such session.
     #[error("no such connection")]
     UnknownConnection,
-    /// A user without a session.
+    /// The user has no session.
     #[error("no such user")]
     UnknownUser,
-    /// The session's rules are at their bound.
+    /// The session has reached its limit of permission rules.
     #[error(transparent)]
     Permission(#[from] PermissionError),
-    /// A session would be in more groups than it may be in, or in groups with longer names.
+    /// A session would exceed the limit on its number of groups or on the total length of their names.
     #[error("a connection would be in too many groups")]
     TooManyGroups,
-    /// It would put more sessions into more groups than one request may.
+    /// The request would add more than `MEMBERSHIPS_PER_REQUEST_MAX` memberships.
     #[error("more than {MEMBERSHIPS_PER_REQUEST_MAX} memberships by one request")]
     TooManyMemberships,
-    /// Another request was executed under the same id.
+    /// A different request has already used the same id.
     #[error("another request was executed under this id")]
     OtherRequest,
     /// The request was first sent so long ago that it may have been executed and forgotten.
     #[error("it may have been executed before, which is forgotten")]
     PerhapsForgotten,
-    /// It could not be stored; it may be tried again.
+    /// The command could not be stored, or memory is short. It may be retried.
     #[error("the hub is not available now")]
     Unavailable,
 }
@@ -264,55 +265,55 @@ impl From<Refusal> for CommandError {
     }
 }
 
-/// That a session of this shard is over, for those who watch over the gateway.
+/// The end of a session in this shard, reported for logs and metrics.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SessionEnded {
     /// The session.
     pub connection_id: ConnectionId,
-    /// Whom it acted for.
+    /// The session's user, or `None` if it was anonymous.
     pub user_id: Option<UserId>,
-    /// Why; none when this boot has found it as one that can't be resumed.
+    /// The reason for the end. `None` if the session ended because it could not outlive its gateway.
     pub reason: Option<EndReason>,
 }
 
-/// One thing for the driver to do.
+/// An action or event for the driver.
 #[derive(Debug)]
 pub enum Output {
     /// Append these records, in this order, after all earlier ones.
     Append {
-        /// For [`Input::AppendFailed`].
+        /// The id to report in [`Input::AppendFailed`].
         append: AppendId,
-        /// At least one.
+        /// The records. Not empty.
         records: Vec<Arc<Record>>,
     },
-    /// A socket was attached, or was not.
+    /// The result of attaching a socket.
     Opened {
-        /// The driver's name for it.
+        /// The id that the driver assigned to the socket.
         open: OpenId,
         /// The outcome.
         outcome: Result<Attachment, OpenError>,
     },
-    /// Have a user event handled; answered by [`Input::Called`].
+    /// Send a user event to its handler, and report the result with [`Input::Called`].
     Call {
-        /// Names the call.
+        /// The call's id.
         call: CallId,
         /// The event.
         event: Box<UserEvent>,
     },
-    /// Tell the application that a session has begun.
+    /// Notify the application that a session has started.
     Connected(Box<Connected>),
-    /// Tell the application that a session is over; answered by [`Input::Told`], whenever that is.
+    /// Notify the application that a session has ended, and eventually confirm with [`Input::Told`].
     Disconnected(Box<Disconnected>),
-    /// The record that begins this boot has come back without effect: somebody else has taken the node's name meanwhile, or
-    /// given it up. Another one has to be appended, which has seen that.
+    /// This boot's start record had no effect, because another boot took or gave up the node name in the
+    /// meantime. The driver must append a new one with a later `seen` offset.
     StartTooLate,
-    /// This boot is gone, by the log: nothing that it appends counts any more. The process has to end.
+    /// The log has declared this boot gone, so its later records are ignored. The process must exit.
     Gone,
-    /// Tell that a session is over. A log that is folded again does not tell it again.
+    /// Report the end of a session to logs and metrics. Replaying the log does not report it again.
     Ended(Box<SessionEnded>),
-    /// A command was carried out, or was not.
+    /// The result of a command.
     CommandDone {
-        /// The driver's name for it.
+        /// The id that the driver assigned to the command.
         command: CommandId,
         /// The outcome.
         outcome: Result<Done, CommandError>,

@@ -1,9 +1,12 @@
-//! Sequence acks go into the log as marks, so that a restart does not bring back what was acknowledged (R14).
+//! Writes ack floors to the log, so that a restart does not redeliver acknowledged messages (R14).
 //!
-//! Once a second, where clients have acknowledged anything, a record names the sessions whose first unacknowledged message
-//! has moved; at once when one of them has freed much. Nothing waits for it. A session that appends anyway has its mark
-//! in its own record. One record of marks is in flight at a time: many sessions are taken in portions, and what comes
-//! meanwhile between them. A record that fails is not tried again: the next one says more.
+//! A session's ack floor (a "mark" in identifiers) is the sequence id up to which its client has acknowledged
+//! everything. Once a second, one record lists the floors that have moved. The record is written immediately
+//! if a session has acknowledged a large part of its outbox limit. No request waits for it. A session that
+//! appends a record anyway carries its floor in that record.
+//!
+//! Only one such record is in flight at a time. Many sessions are split over several records, with other work
+//! in between. A failed record is not retried, because the next record supersedes it.
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -13,21 +16,21 @@ use super::{AppendId, Output, Shard};
 use crate::log::{Body, Offset, Record, SequenceMark, Time};
 use crate::session::{Phase, Unmarked};
 
-/// Sessions that one record names at most.
+/// The maximum number of ack floors in one record.
 pub const MARKS_PER_RECORD_MAX: usize = 4096;
-/// How long a sequence ack waits for its mark, in milliseconds.
+/// The delay before a sequence ack is written to the log, in milliseconds.
 pub const MARK_MS: u64 = 1_000;
 
-/// What becomes of sequence acks.
+/// A shard's state for writing ack floors.
 #[derive(Debug, Default)]
 pub(super) struct Marks {
     pub(super) unmarked: Arc<Unmarked>,
-    /// When the next marks are due.
+    /// The time at which the next round of ack floors is due.
     due: Option<Time>,
-    /// Sessions of this round that are still to be taken.
+    /// The number of sessions left in the current round.
     left: usize,
     in_flight: Option<InFlight>,
-    /// The process is about to end: nothing waits any more.
+    /// Set when the process is stopping. Ack floors are then written without delay.
     is_stopping: bool,
 }
 
@@ -38,13 +41,13 @@ struct InFlight {
 }
 
 impl Shard {
-    /// Completes when clients have acknowledged something that [`Input::Acknowledged`](super::Input::Acknowledged) has to
-    /// be handled for, and when an eviction round has orders for this shard.
+    /// Completes when the driver must pass [`Input::Acknowledged`](super::Input::Acknowledged): clients have
+    /// acknowledged messages, or an eviction round has orders for this shard.
     pub fn poll_acknowledged(&self, context: &mut Context<'_>) -> Poll<()> {
         self.marks.unmarked.poll_news(context)
     }
 
-    /// Whether the log says of all that clients have acknowledged, as far as it ever will.
+    /// Returns true if no ack floor update is queued or in flight.
     pub fn is_marked(&self) -> bool {
         self.marks.in_flight.is_none() && self.marks.unmarked.is_empty()
     }
@@ -55,8 +58,7 @@ impl Shard {
         }
     }
 
-    /// Everything that clients have acknowledged is to be in the log as soon as can be, and so is what they acknowledge from
-    /// now on.
+    /// Writes all pending and future ack floors without delay. Called when the process is stopping.
     pub(super) fn mark_all(&mut self, now: Time) {
         self.marks.is_stopping = true;
         self.acknowledged(now);
@@ -95,7 +97,8 @@ impl Shard {
         self.append_marks(now);
     }
 
-    /// Appends the next portion of this round; what was noted meanwhile waits for the next one.
+    /// Appends the next record of this round. Sessions queued since the round started wait for the next
+    /// round.
     fn append_marks(&mut self, now: Time) {
         while self.marks.left > 0 {
             let sessions = self.marks.unmarked.take(self.marks.left.min(MARKS_PER_RECORD_MAX));
@@ -117,7 +120,7 @@ impl Shard {
         self.mark_or_wait(now);
     }
 
-    /// The mark of a session that was taken from the list. One whose end is decided gets none.
+    /// Returns the ack floor of a session taken from the queue, or `None` if the session is ending.
     fn mark_of(&self, session: Offset) -> Option<SequenceMark> {
         let session_key = *self.by_number.get(&session)?;
         let found = self.sessions.get(session_key)?;
@@ -126,7 +129,8 @@ impl Shard {
         (!is_ending).then_some(SequenceMark { session, sequence_id })
     }
 
-    /// Tells whether the record was one of marks, which has come back.
+    /// Continues after the ack floor record with this counter was read back. Returns false if the counter
+    /// belongs to another record.
     pub(super) fn marks_settled(&mut self, now: Time, counter: u64) -> bool {
         if self.marks.in_flight.take_if(|marks| marks.counter == counter).is_none() {
             return false;
@@ -139,7 +143,8 @@ impl Shard {
         true
     }
 
-    /// The acks go into a later record. At the end of the process there is none: the next start sends their messages again.
+    /// Queues the floors of a failed append for a later record. If the process is stopping, they are dropped,
+    /// and the next boot redelivers the messages.
     pub(super) fn marks_failed(&mut self, now: Time, counter: u64) {
         let Some(failed) = self.marks.in_flight.take_if(|marks| marks.counter == counter) else { return };
         self.proposer.settle(counter);

@@ -1,4 +1,4 @@
-//! A shard's sessions by what they are found by: id, number, chunk, group, user.
+//! A shard's session indexes: by connection id, session number, chunk, group and user.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use crate::session::{Marking, Session};
 use crate::wire::GroupName;
 
 impl Shard {
-    /// Takes a session into everything.
+    /// Adds a session to the shard and to all indexes.
     pub(super) fn insert(&mut self, mut session: Session) -> SessionKey {
         session.count_for_user(&self.settings.sessions);
         let (id, number, chunk) = (session.identity.connection_id.clone(), session.number, session.chunk);
@@ -23,7 +23,8 @@ impl Shard {
         let key = self.sessions.insert(session);
         self.hold_counts.changed(self.proposer.boot(), key, None, Some(self.sessions[key].hold));
         if !is_reliable && !self.decides_for(key) {
-            // It ends with the start of a gateway that holds it.
+            // This shard never sends to the session: it is not reliable, so it ends with the boot that holds
+            // it.
             self.sessions[key].outbox.lock().free();
         }
         self.by_connection_id.insert(id, key);
@@ -68,7 +69,7 @@ impl Shard {
         }
     }
 
-    /// Takes a session out of everything. A socket that is still attached is closed.
+    /// Removes a session from the shard and from all indexes. Closes its socket, if it has one.
     pub(super) fn remove(&mut self, key: SessionKey) {
         let Some(session) = self.sessions.remove(key) else { return };
         self.expired.removed(key);
@@ -100,7 +101,7 @@ impl Shard {
             self.proposer.settle(record.key.boot.counter);
         }
         let mut outbox = session.outbox.lock();
-        // The socket may hold the outbox for a while.
+        // The socket may keep a reference to the outbox for a while.
         outbox.drop_requests();
         self.woken.extend(outbox.end());
     }

@@ -1,5 +1,7 @@
-//! The messages that a record makes. Each is a function of its record alone, so that it can be made again: a time-to-live
-//! counts from the record's own time.
+//! Builds messages from records.
+//!
+//! A message depends only on its record, so it can be rebuilt later. In particular, its time-to-live counts
+//! from the record's timestamp.
 
 use std::sync::Arc;
 
@@ -7,7 +9,7 @@ use crate::log::{Audience, Body, HandlerReply, MessageRef, Published, Record, Se
 use crate::session::{MemoryBudget, SharedMessage};
 use crate::wire::{GroupName, Message, Sender};
 
-/// The message of a publish to one of its groups.
+/// Builds the message that a publish delivers to one of its groups.
 pub(super) fn message_for(
     name: MessageRef,
     group: &GroupName,
@@ -23,7 +25,7 @@ pub(super) fn message_for(
     SharedMessage::new(name, message, expiry(time, published.ttl_seconds), budget)
 }
 
-/// The message of the application.
+/// Builds a message sent by the application.
 pub(super) fn message_sent(
     name: MessageRef,
     time: Time,
@@ -51,7 +53,7 @@ fn expiry(time: Time, ttl_seconds: u16) -> Option<Time> {
     (ttl_seconds > 0).then(|| time.plus_seconds(u64::from(ttl_seconds)))
 }
 
-/// The message that a checkpoint names, made from its record again; none if it is no message of this record.
+/// Rebuilds a message that a checkpoint refers to. Returns `None` if `record` contains no such message.
 pub(super) fn message_of(
     name: MessageRef,
     record: &Record,

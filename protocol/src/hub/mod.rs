@@ -1,44 +1,9 @@
-//! One shard of a hub: its sessions, the group index, timers, fan-out.
+//! One shard of a hub: its sessions, group index, timers and fan-out.
 //!
-//! A shard folds its hub's whole log but keeps only the sessions that it owns (see [`ShardId`]). It knows no async, no
-//! threads, no stores and no HTTP: the driver calls [`Shard::handle`] with one input, then drains
-//! [`Shard::poll_output`] and calls [`Shard::wake_writers`]. While [`Shard::has_waiting`], it brings [`Input::GoOn`] in each turn.
-//!
-//! | file | holds |
-//! |---|---|
-//! | `input.rs` | what goes in and comes out |
-//! | `apply.rs` | the one fold (R11) |
-//! | `folding.rs` | records one after the other, in portions between which others are served |
-//! | `effect.rs` | the effect of one record on many sessions, in portions |
-//! | `choosing.rs` | whom a selection means |
-//! | `selecting.rs` | what is asked about sessions |
-//! | `survey.rs` | what an operator sees of sessions and groups, in portions |
-//! | `nodes.rs` | the gateways that share the log, and who leads |
-//! | `state.rs` | what all shards of a hub know alike, and which records take effect |
-//! | `members.rs` | by what sessions are found |
-//! | `messages.rs` | from a record to the messages that it makes |
-//! | `settling.rs` | what a shard's own records have come to, for those who wait for them |
-//! | `owner.rs` | what the live owner alone decides: opening, closing, retries |
-//! | `expiry.rs` | how long a session waits for its client, and its eviction for a newer one |
-//! | `throttling.rs` | requests that wait for a rate |
-//! | `shedding.rs` | sessions that end for memory |
-//! | `commands.rs` | what the application asks the owner for |
-//! | `marks.rs` | sequence acks on their way into the log |
-//! | `handling.rs` | what goes to the application's event handlers, and comes back |
-//! | `holding.rs` | sessions that move between gateways which share the log |
-//! | `attaching.rs` | resumes where gateways share the log |
-//! | `holds.rs` | how many sessions each gateway holds |
-//! | `request_window.rs` | which requests of the application were executed already |
-//! | `request_pages.rs` | them in pages, which checkpoints store |
-//! | `tally.rs` | what is counted for metrics |
-//! | `observing.rs` | single messages that are followed for traces |
-//! | `timer.rs` | all timers |
-//! | `repeats.rs` | which appends were applied already |
-//! | `checkpoint.rs` | a shard's state as checkpoints hold it |
-//! | `checkpointer.rs` | rounds: what is written when, and how far the log may be trimmed |
-//! | `rounds.rs` | what shards know together of their rounds |
-//! | `stored.rs` | what a store holds of checkpoints |
-//! | `restoring.rs` | from checkpoints and a log back to shards |
+//! A shard folds its hub's whole log but keeps only its own sessions (see [`ShardId`]). It is a synchronous
+//! state machine without I/O. The driver calls [`Shard::handle`] with one input, drains
+//! [`Shard::poll_output`], and then calls [`Shard::wake_writers`]. While [`Shard::has_waiting`] returns true,
+//! the driver passes [`Input::GoOn`] in each turn of its loop.
 
 mod apply;
 mod attaching;
@@ -119,29 +84,29 @@ use state::HubState;
 use timer::Timers;
 
 new_key_type! {
-    /// A session's place in its shard, guarded against reuse.
+    /// A generational key for a session in its shard. A stale key never matches a later session.
     pub struct SessionKey;
 }
 
-/// Which of a hub's shards this is. A session belongs to the shard that its chunk belongs to.
+/// Identifies a shard of a hub. Sessions are hashed into chunks, and each chunk belongs to one shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ShardId {
-    /// From 0.
+    /// The shard's index, starting at 0.
     pub index: u16,
-    /// At least 1.
+    /// The number of shards in the hub, at least 1.
     pub count: u16,
 }
 
 impl ShardId {
-    /// A hub in one piece.
+    /// The only shard of an unsharded hub.
     pub const WHOLE: Self = Self { index: 0, count: 1 };
 
-    /// The index of the shard that a session belongs to.
+    /// Returns the index of the shard that a session belongs to, out of `count` shards.
     pub fn of(connection_id: &ConnectionId, count: u16) -> u16 {
         chunk_of(connection_id) % count.max(1)
     }
 
-    /// Whether the sessions of a chunk belong to this shard.
+    /// Returns true if the sessions of `chunk` belong to this shard.
     pub fn owns_chunk(self, chunk: u16) -> bool {
         chunk % self.count.max(1) == self.index
     }
@@ -154,26 +119,26 @@ impl ShardId {
 /// A hub's settings. Those that the fold depends on are copied into each session's `Opened` record.
 #[derive(Debug, Clone)]
 pub struct HubSettings {
-    /// Bounds on what waits for a client.
+    /// Limits on each session's outbox.
     pub outbox: OutboxLimits,
-    /// Bounds on what a socket may have pending.
+    /// Limits on each socket's pending requests and replies.
     pub requests: RequestBounds,
-    /// Executed ack ids that a new session remembers.
+    /// The number of executed ack ids that a new session remembers.
     pub ack_window_ids: u32,
-    /// How long a new session waits for its client while detached, in seconds.
+    /// The time that a new session waits for its client while detached, in seconds.
     pub session_retention_seconds: u32,
-    /// How many sessions there may be.
+    /// Limits on the number of sessions.
     pub sessions: SessionLimits,
-    /// Groups that a session may be in.
+    /// The maximum number of groups that a session may be in.
     pub groups_per_session_max: usize,
-    /// Whether a session ends when one of its user events is not handled. One of a raw client does in any case.
+    /// If true, a session ends when one of its user events fails. A raw client's session always does.
     pub closes_on_event_failure: bool,
 }
 
-/// Members in the order that fan-out visits them; the outbox is at hand without a look at the session.
+/// A group's members in fan-out order. Each entry has the outbox, so fan-out needs no session lookup.
 type Members = IndexMap<SessionKey, SharedOutbox, BuildHasherDefault<DefaultHasher>>;
 
-/// One shard of one hub. See the module.
+/// The state machine for one shard of a hub. Applies records to its sessions and proposes new records.
 #[derive(Debug)]
 pub struct Shard {
     settings: HubSettings,
@@ -181,11 +146,11 @@ pub struct Shard {
     id: ShardId,
     budget: Arc<MemoryBudget>,
     proposer: Proposer,
-    /// Set when the record that begins this boot has been applied, and as long as the boot is not gone: only then does the
-    /// shard decide anything (R5).
+    /// True from when this boot's first record is applied until the boot is gone. The shard makes decisions
+    /// only while it is live (R5).
     is_live: bool,
     state: HubState,
-    /// Set until what was restored from checkpoints is caught up with.
+    /// The offsets that the restored chunks already cover. Set until the fold has passed them.
     covered: Option<Covered>,
     sessions: SlotMap<SessionKey, Session>,
     by_connection_id: BTreeMap<ConnectionId, SessionKey>,
@@ -193,15 +158,15 @@ pub struct Shard {
     by_chunk: BTreeMap<u16, BTreeSet<SessionKey>>,
     groups: BTreeMap<GroupName, Members>,
     users: BTreeMap<UserId, BTreeSet<SessionKey>>,
-    /// Requests of the application that are being appended, with the commands that repeat them.
+    /// Application requests that are being appended, each with the duplicate commands that wait for it.
     pending_requests: BTreeMap<RequestName, Vec<CommandId>>,
-    /// Records beside the sessions' batches whose append has no known outcome.
+    /// Unresolved records that are not part of a session's batch, by append counter.
     proposals: BTreeMap<u64, Proposal>,
     expired: Expired,
     folding: Folding,
     timers: Timers,
     marks: Marks,
-    /// Whether a handler of the application takes `disconnected` events.
+    /// True if an event handler of the application subscribes to `disconnected` events.
     takes_disconnected: bool,
     untold: Untold,
     moving: Moving,
@@ -217,7 +182,7 @@ pub struct Shard {
 }
 
 impl Shard {
-    /// A shard that has folded nothing yet. It takes no socket before this boot's `Booted` record has come back.
+    /// Creates an empty shard. It accepts no sockets until this boot's `Booted` record has been applied.
     pub fn new(settings: HubSettings, id: ShardId, boot: BootId, budget: Arc<MemoryBudget>) -> Self {
         Self {
             settings,
@@ -254,9 +219,11 @@ impl Shard {
         }
     }
 
-    /// The record that begins a boot. The driver appends it once for each hub, when all shards have folded what was in
-    /// the log before, and before any other input; `now` is the hub's time (see [`HubTime`](crate::log::HubTime)).
-    /// `takes_disconnected` tells whether the application is told of the sessions that it ends.
+    /// Returns the `Booted` record that starts a boot.
+    ///
+    /// The driver appends it once per hub, after all shards have folded the existing log and before any other
+    /// input. `now` is the hub's time (see [`HubTime`](crate::log::HubTime)). If `takes_disconnected` is
+    /// true, the application is notified of the sessions that the record ends.
     pub fn booted(boot: BootId, now: Time, takes_disconnected: bool) -> Record {
         Record {
             key: Proposer::first_key(boot),
@@ -266,14 +233,16 @@ impl Shard {
         }
     }
 
-    /// The same for a log that is a copy: all sessions end.
+    /// Returns the `Booted` record for a log restored from a backup. The record ends all sessions.
     pub fn booted_from_copy(boot: BootId, now: Time, takes_disconnected: bool) -> Record {
         let body = crate::log::Body::Booted { takes_disconnected, ends_all: true };
         Record { body, ..Self::booted(boot, now, takes_disconnected) }
     }
 
-    /// Takes one input. From this boot's `Booted` record on `now` is the hub's time, which never goes backwards and is
-    /// never behind the log; before, it is of no effect.
+    /// Handles one input.
+    ///
+    /// From this boot's `Booted` record on, `now` must be the hub's time, which never decreases and is never
+    /// earlier than the log's timestamps. Before that record, `now` has no effect.
     pub fn handle(&mut self, now: Time, input: Input) {
         match input {
             Input::Open(opening) => self.open(now, *opening),
@@ -300,18 +269,18 @@ impl Shard {
         self.propose_releases(now);
     }
 
-    /// The next thing for the driver to do.
+    /// Returns the next action for the driver, if any.
     pub fn poll_output(&mut self) -> Option<Output> {
         self.outputs.pop_front()
     }
 
-    /// When [`Input::Timeout`] is due.
+    /// Returns the time at which [`Input::Timeout`] is due.
     pub fn poll_timeout(&self) -> Option<Time> {
         self.timers.next()
     }
 
-    /// Wakes the writers of all sockets that have got something to write. Called after the outputs, so that many
-    /// messages make one wake.
+    /// Wakes the writers of all sockets that have new data. Call it after draining the outputs, so that many
+    /// messages cause only one wakeup.
     pub fn wake_writers(&mut self) {
         self.woken.drain(..).for_each(Waker::wake);
     }
@@ -327,34 +296,34 @@ impl Shard {
         self.wake_writers();
     }
 
-    /// Which shard this is.
+    /// Returns this shard's id.
     pub fn id(&self) -> ShardId {
         self.id
     }
 
-    /// Whether the shard takes sockets.
+    /// Returns true if the shard accepts sockets.
     pub fn is_live(&self) -> bool {
         self.is_live
     }
 
-    /// The last offset that has taken effect.
+    /// Returns the offset of the last fully applied record.
     pub fn applied(&self) -> Option<Offset> {
-        // What has taken effect in part has not taken effect.
+        // A partly applied record does not count.
         self.folding.effect.as_ref().map_or(self.state.applied(), |effect| effect.before)
     }
 
-    /// The latest time in the log, as far as it has taken effect.
+    /// Returns the latest timestamp of the records applied so far.
     pub fn time(&self) -> Time {
         self.state.time()
     }
 
-    /// Bytes of the records that were applied since it began or was restored, about.
+    /// Returns the approximate bytes of the records applied since the shard was created or restored.
     pub fn applied_bytes(&self) -> u64 {
         self.state.applied_bytes()
     }
 
-    /// Whether this boot decides about a session: it has the socket, or waits for it, and proposes the session's records; or
-    /// nobody holds it, and this boot leads.
+    /// Returns true if this boot makes the decisions for a session (R5): it is both holder and owner, or the
+    /// session has no holder and this boot is the leader.
     fn decides_for(&self, key: SessionKey) -> bool {
         let Some(session) = self.sessions.get(key).filter(|_| self.is_live) else { return false };
         match session.hold.holder {
@@ -363,17 +332,18 @@ impl Shard {
         }
     }
 
-    /// Sessions, detached ones included.
+    /// Returns the number of sessions, including detached ones.
     pub fn sessions(&self) -> usize {
         self.sessions.len()
     }
 
-    /// Whom a session acts for that is there.
+    /// Returns a session's user id, or `None` if the session has no user or does not exist.
     pub fn user_of(&self, session: SessionHandle) -> Option<UserId> {
         self.sessions.get(session.key)?.identity.user_id.clone()
     }
 
-    /// Whether it takes sockets, and nobody is there and nothing is under way: it may be closed, and goes on from its log.
+    /// Returns true if the shard is live and has no sessions and no pending work. An idle shard may be closed
+    /// and later restored from its log.
     pub fn is_idle(&self) -> bool {
         self.is_live
             && self.sessions.is_empty()

@@ -1,19 +1,20 @@
-//! The gateways that share a hub's log: which of their starts are live, and who leads.
+//! Tracks the gateways that share a hub's log: which boots are live, and which boot is the leader.
 //!
-//! Part of what all shards know alike: it belongs to no session. A log that only one gateway writes has none.
+//! This state is hub-wide and identical in all shards. It is empty for a log that is not shared.
 
 use std::collections::BTreeMap;
 
 use crate::log::{BootId, NodeCheckpoint, NodeName, NodeStarted, Offset};
 
-/// Names that are remembered, those of gateways that are gone included. Of more, the one that was gone first is forgotten.
+/// The maximum number of gateway names to remember. Above it, the name that has been gone longest is dropped.
+/// Live names are never dropped.
 const NODES_MAX: usize = 1_000;
 
-/// See the module.
+/// The membership of a shared log: the latest boot of each gateway.
 #[derive(Debug, Default)]
 pub struct Nodes {
     by_name: BTreeMap<NodeName, Node>,
-    /// Live starts by where they began: the first leads.
+    /// Live boots by the offset at which they joined. The first is the leader.
     live: BTreeMap<Offset, BootId>,
 }
 
@@ -27,7 +28,7 @@ struct Node {
 }
 
 impl Nodes {
-    /// Goes on where a checkpoint was made.
+    /// Restores the membership from a checkpoint.
     pub fn restore(stored: &[NodeCheckpoint]) -> Self {
         let node = |node: &NodeCheckpoint| {
             let NodeCheckpoint { boot, since, changed, is_live, record_version, .. } = *node;
@@ -37,7 +38,7 @@ impl Nodes {
         Self { live: live.collect(), by_name: stored.iter().map(node).collect() }
     }
 
-    /// What a checkpoint keeps.
+    /// Returns the membership in checkpoint form.
     pub fn to_checkpoint(&self) -> Vec<NodeCheckpoint> {
         let node = |(name, node): (&NodeName, &Node)| NodeCheckpoint {
             name: name.clone(),
@@ -50,27 +51,28 @@ impl Nodes {
         self.by_name.iter().map(node).collect()
     }
 
-    /// Whether no gateway has ever taken part by name.
+    /// Returns true if no gateway has ever joined, which means that the log is not shared.
     pub fn is_empty(&self) -> bool {
         self.by_name.is_empty()
     }
 
-    /// Whether a start counts.
+    /// Returns true if `boot` has joined and is not gone.
     pub fn is_live(&self, boot: BootId) -> bool {
         self.live.values().any(|live| *live == boot)
     }
 
-    /// The start that decides what is nobody else's: the live one that began first.
+    /// Returns the leader: the live boot that joined first.
     pub fn leader(&self) -> Option<BootId> {
         self.live.values().next().copied()
     }
 
-    /// The live start of a name.
+    /// Returns the live boot of the gateway with this name.
     pub fn live_boot_of(&self, name: &NodeName) -> Option<BootId> {
         self.by_name.get(name).filter(|node| node.is_live).map(|node| node.boot)
     }
 
-    /// A start takes part from a record on, in place of an earlier one of its name. Tells whether it counts.
+    /// Adds `boot` at offset `at`, replacing any earlier boot of the same gateway. Returns false, and changes
+    /// nothing, if the record is stale or a duplicate.
     pub fn start(&mut self, at: Offset, boot: BootId, started: &NodeStarted) -> bool {
         let NodeStarted { node: name, seen, record_version, .. } = started;
         if let Some(node) = self.by_name.get(name) {
@@ -86,7 +88,7 @@ impl Nodes {
         true
     }
 
-    /// A start is over. Tells whether it was live.
+    /// Marks `boot` as gone at offset `at`. Returns true if it was live.
     pub fn end(&mut self, at: Offset, boot: BootId) -> bool {
         let Some(node) = self.by_name.values_mut().find(|node| node.is_live && node.boot == boot) else {
             return false;

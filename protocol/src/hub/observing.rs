@@ -1,5 +1,6 @@
-//! Lets a driver follow single messages through the fold and to some of their receivers. An observer is only told what
-//! happens: it can change nothing, and it reads its own clock.
+//! Hooks for tracing individual messages through the fold and to some of their receivers.
+//!
+//! An observer only receives notifications and cannot change state. It reads its own clock.
 
 use std::fmt::Debug;
 
@@ -8,37 +9,42 @@ use super::{CommandId, SessionKey, Shard};
 use crate::log::{Body, BootKey, Record, SessionIdentity};
 use crate::session::DeliveryObserver;
 
-/// Receivers of one message that a shard follows.
+/// The maximum number of receivers that a shard traces for one message.
 pub const OBSERVED_RECEIVERS_MAX: usize = 4;
-/// Receivers that it looks at to find them. In a cluster, other gateways hold most sessions.
+/// The maximum number of receivers examined to find those to trace. In a cluster, other gateways hold most
+/// sessions.
 const CANDIDATES_MAX: usize = 64;
 
-/// Chooses the messages to follow.
+/// Selects the messages to trace.
 pub trait Observer: Debug + Send + Sync {
-    /// A record is about to take effect in a live shard. `is_own` tells whether that shard proposed it.
+    /// Called before a record takes effect in a live shard. `is_own` is true if that shard proposed the
+    /// record. Returns an observer if the record is to be traced.
     fn folds(&self, record: &Record, is_own: bool) -> Option<Box<dyn FoldObserver>>;
 }
 
-/// Follows one record in one shard. It is dropped when the record has taken effect.
+/// Traces one record in one shard. Dropped when the record has taken effect.
 pub trait FoldObserver {
-    /// The message is about to be delivered to a session that this gateway holds.
+    /// Called before the message is delivered to a session that this gateway holds. Returns an observer if
+    /// the delivery is to be traced.
     fn delivers(&self, receiver: &SessionIdentity) -> Option<Box<dyn DeliveryObserver>>;
 }
 
 impl Shard {
-    /// Tells this observer of all records from now on.
+    /// Sets the observer that is notified of all later records.
     pub fn observe(&mut self, observer: Box<dyn Observer>) {
         self.observer = Some(observer);
     }
 
-    /// The key of the record that a command has just become. None if it was refused or is a repetition.
+    /// Returns the key of the record just proposed for a command, or `None` if the command was refused or is
+    /// a duplicate.
     pub fn just_proposed(&self, id: CommandId) -> Option<BootKey> {
         let (_, last) = self.proposals.last_key_value()?;
         matches!(last.purpose, Purpose::Command { command, .. } if command == id)
             .then_some(last.record.key.boot)
     }
 
-    /// Called before the fan-out: afterwards a writer on another thread may have taken the message already.
+    /// Notifies the observer of a record. Must run before the fan-out, because afterwards a writer on another
+    /// thread may already have taken the message.
     pub(super) fn observe_fold(
         &self,
         record: &Record,

@@ -1,4 +1,4 @@
-//! What the live owner of a shard decides: who is attached, what is proposed, who has to go.
+//! The decisions of a live shard: attaching sockets, proposing records, retrying appends and ending sessions.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,16 +15,17 @@ use crate::session::{
 };
 use crate::wire::{Close, ConnectionId, Encoding, GroupName, ReconnectionToken};
 
-/// A record beside the sessions' batches whose append has no known outcome.
+/// An unresolved record that is not part of a session's batch.
 #[derive(Debug)]
 pub struct Proposal {
     pub(super) record: Arc<Record>,
     pub(super) purpose: Purpose,
-    /// Set once an attempt has failed indefinitely: no later failure settles it.
+    /// Set once an attempt has failed with an unknown outcome. The record may then be in the log, so a later
+    /// definite failure does not resolve it.
     may_have_happened: bool,
 }
 
-/// The place of a session that is being opened.
+/// Capacity reserved for a session that is being opened. Released on drop.
 #[derive(Debug)]
 pub struct Reserved {
     _charge: SessionCharge,
@@ -32,25 +33,25 @@ pub struct Reserved {
     _user_place: Option<UserPlace>,
 }
 
-/// What becomes of a proposal when its outcome is known.
+/// The reason for a proposal, which determines what happens when it is resolved.
 #[derive(Debug)]
 pub enum Purpose {
-    /// A socket waits to be attached to the session that it opens.
+    /// Opens a session. A socket waits to be attached to it.
     Open {
-        /// The driver's name for the socket.
+        /// The driver's id for the socket.
         open: OpenId,
-        /// For the `connected` message.
+        /// The token to send in the `connected` message.
         reconnection_token: Option<ReconnectionToken>,
-        /// Counts as the session until there is one.
+        /// Counts against the limits until the session exists.
         _reserved: Reserved,
     },
-    /// The session is over as soon as it is applied; until then it is tried again and again.
+    /// Ends a session. Retried until it is applied.
     End(SessionKey),
-    /// A socket waits for the session to be held here.
+    /// Makes this gateway the session's holder. A socket waits for the outcome.
     Attach(ConnectionId),
-    /// A command waits for it, with room for what it makes sessions keep.
+    /// Executes a waiting command. `_memory` is reserved for the data that the command adds to sessions.
     Command { command: CommandId, _memory: Option<Reservation> },
-    /// Nobody waits, but it is tried until it is there.
+    /// A background record. No request waits for it, but it is retried until it is stored.
     Told,
 }
 
@@ -88,7 +89,7 @@ impl Shard {
         self.propose(now, body, None, Purpose::Open { open, reconnection_token, _reserved: reserved });
     }
 
-    /// Takes a place for a new session, unless a bound on sessions or the memory budget has been reached.
+    /// Reserves capacity for a new session. Returns `None` at a session limit or the memory budget.
     fn reserve(&self, opened: &Opened) -> Option<Reserved> {
         let SessionLimits { sessions_max, per_user, .. } = &self.settings.sessions;
         if self.budget.sessions() >= *sessions_max {
@@ -107,7 +108,8 @@ impl Shard {
         })
     }
 
-    /// A resume waits for no append where this boot holds the session already.
+    /// Resumes a session. If this boot already holds it, the socket is attached without waiting for an
+    /// append.
     pub(super) fn resume(&mut self, now: Time, resuming: Resuming) {
         if let Some(key) = self.serve_resume(now, resuming)
             && self.state.is_shared()
@@ -116,7 +118,7 @@ impl Shard {
         }
     }
 
-    /// Returns the session if the socket is attached to it now.
+    /// Attaches, refuses or defers a resume. Returns the session if the socket was attached immediately.
     pub(super) fn serve_resume(&mut self, now: Time, resuming: Resuming) -> Option<SessionKey> {
         match self.judge_resume(&resuming) {
             Ok(Some(key)) => {
@@ -129,13 +131,14 @@ impl Shard {
         None
     }
 
-    /// The session that a socket may have at once. None if the log has to decide.
+    /// Validates a resume. Returns the session if the socket can be attached immediately, or `Ok(None)` if an
+    /// `Attached` record must decide.
     fn judge_resume(&mut self, resuming: &Resuming) -> Result<Option<SessionKey>, OpenError> {
         if !self.is_live {
             return Err(OpenError::Unavailable);
         }
         let Some(&key) = self.by_connection_id.get(&resuming.connection_id) else {
-            // Others may have begun it already (R10).
+            // Another gateway may have opened the session in a record that is not applied here yet (R10).
             return if self.state.is_shared() { Ok(None) } else { Err(OpenError::Refused) };
         };
         if !self.can_be_attached(key, resuming.subprotocol) {
@@ -144,7 +147,8 @@ impl Shard {
         let session = &self.sessions[key];
         match session.phase {
             Phase::Live => {}
-            // The client itself made the end: whatever becomes of the record, it has nothing to come back to.
+            // The client caused the end, so the refusal is certain even if the `Ended` record is not stored
+            // yet.
             Phase::Finishing(reason) | Phase::Ending(reason) if is_by_client(reason) => {
                 return Err(OpenError::Refused);
             }
@@ -173,7 +177,8 @@ impl Shard {
         self.outputs.push_back(Output::Opened { open, outcome: Ok(attachment) });
     }
 
-    /// Whether a recovery has to wait since those before it came to nothing. Its retention does not run meanwhile.
+    /// Returns `TooEarly` if this resume must back off because earlier resumes made no progress. Extends the
+    /// session's retention by the delay.
     fn must_wait(&mut self, key: SessionKey) -> Option<OpenError> {
         let session = &mut self.sessions[key];
         let (ms, is_first) = session.recoveries.wait()?;
@@ -201,7 +206,7 @@ impl Shard {
     pub(super) fn take_requests(&mut self, now: Time, from: SessionHandle, requests: Vec<Request>) {
         let Some(session) = self.sessions.get_mut(from.key) else { return };
         if session.phase != Phase::Live || !session.is_attached_to(from.epoch) {
-            // They were counted when they were read, and the session's next socket has the same count.
+            // Remove the dropped requests from the pending count, which the next socket inherits.
             let bytes = requests.iter().map(|request| request.bytes).sum();
             return session.outbox.lock().settle_requests(requests.len(), bytes);
         }
@@ -209,7 +214,7 @@ impl Shard {
         self.append_next_batch(now, from.key);
         let waits = |session: &Session| session.requests.has_waiting() || session.throttled() > 0;
         if self.sessions.get(from.key).is_some_and(waits) {
-            // While the log stands still nothing else comes that asks for it.
+            // While the log is stalled, no applied record triggers this check.
             self.check_pressure();
         }
     }
@@ -263,7 +268,7 @@ impl Shard {
         self.outputs.push_back(Output::Append { append, records: vec![record] });
     }
 
-    /// Appends what the session has waiting, unless a batch of it is not settled yet (R7).
+    /// Appends the session's waiting requests, unless its previous batch is unresolved (R7).
     pub(super) fn append_next_batch(&mut self, now: Time, key: SessionKey) {
         if self.is_unconfirmed(key) {
             return;
@@ -308,12 +313,11 @@ impl Shard {
             self.tally.rolled_back += u64::from(close == Close::UNKNOWN_SEQUENCE_ID);
             self.close_for_refusal(key, Closing::Now(close));
         }
-        // Those at the front that need no record wait for none.
+        // Requests at the front of the batch that need no record can be answered now.
         self.answer_settled(now, key);
     }
 
-    /// Answers the requests at the front of the batch whose outcome is known; goes on with the next batch when that
-    /// was the last.
+    /// Answers the resolved requests at the front of the batch. Starts the next batch once all are answered.
     pub(super) fn answer_settled(&mut self, now: Time, key: SessionKey) {
         if self.is_unconfirmed(key) {
             return self.discard_answers_given_elsewhere(key);
@@ -334,8 +338,8 @@ impl Shard {
         }
     }
 
-    /// Tells a client by closing that a request of its was not executed, as a raw one has to be told: it has no acks. What
-    /// waits behind that request is not executed either.
+    /// Closes the socket to report that a request was not executed, and drops the requests queued after it.
+    /// Raw clients have no acks, so this is the only way to notify them.
     pub(super) fn close_for_refusal(&mut self, key: SessionKey, closing: Closing) {
         self.drop_waiting(key);
         let Some(session) = self.sessions.get_mut(key) else { return };
@@ -354,8 +358,8 @@ impl Shard {
         }
     }
 
-    /// A session whose client has gone does not wait for a handler, which may take long and can reach nobody any more: the
-    /// call runs to its end, and what waits behind it is not executed.
+    /// Ends a finishing session without waiting for its event handler call, which may be slow and whose reply
+    /// could not be delivered. The call runs to completion. Requests queued after it are not executed.
     fn end_behind_call(&mut self, now: Time, key: SessionKey) {
         let Some(session) = self.sessions.get(key) else { return };
         if let Phase::Finishing(reason) = session.phase
@@ -365,8 +369,9 @@ impl Shard {
         }
     }
 
-    /// Proposes a session's end. From now on it takes no socket and no request, and what waits is not executed; its outbox is freed at once, or when its
-    /// socket has been told to write what waits and then to close.
+    /// Proposes a session's end. From now on the session accepts no sockets or requests, and its queued
+    /// requests are dropped. Its outbox is freed immediately, unless the socket must flush it first or the
+    /// log is shared.
     pub(super) fn end(&mut self, now: Time, key: SessionKey, reason: EndReason, close: Option<Close>) {
         let Some(session) = self.sessions.get_mut(key) else { return };
         if matches!(session.phase, Phase::Ending(_)) {
@@ -380,7 +385,7 @@ impl Shard {
             (None, false) => outbox.end(),
             (None, true) => outbox.close(Closing::Cut),
             (Some(close), is_shared) => {
-                // Where others may bring the session back before its end, it has to be whole.
+                // In a shared log, a resume on another gateway may overtake the end, so keep the outbox.
                 if !is_shared {
                     outbox.free();
                 }
@@ -388,8 +393,8 @@ impl Shard {
             }
         });
         drop(outbox);
-        // This gateway may lag, and the client may have resumed at another. But an end for memory gives way only once:
-        // otherwise a client that keeps moving could hold any amount.
+        // This gateway may lag, and the client may have resumed on another. But a resume can cancel an end
+        // for memory only once: otherwise a client that keeps moving could hold unlimited memory.
         let gives_way = reason == EndReason::Expired || !(is_by_client(reason) || session.was_spared);
         let attached = (self.state.is_shared() && gives_way).then_some(session.hold.attached);
         self.propose_end(now, key, reason, attached);
@@ -404,7 +409,8 @@ impl Shard {
         }
     }
 
-    /// `attached` is the only attachment that it ends, should there be another one before the record.
+    /// Proposes an `Ended` record. If `attached` is set, the record takes effect only if that is still the
+    /// session's latest attachment.
     fn propose_end(&mut self, now: Time, key: SessionKey, reason: EndReason, attached: Option<Offset>) {
         let connection_id = self.sessions[key].identity.connection_id.clone();
         let disconnected = self.end_number(key);
@@ -412,7 +418,7 @@ impl Shard {
         self.propose(now, body, None, Purpose::End(key));
     }
 
-    /// Goes on with ends that an earlier boot had decided and that are not in the log.
+    /// Proposes the `Ended` records that an earlier boot decided on but did not get into the log.
     pub(super) fn end_restored(&mut self, now: Time) {
         let is_ending = |session: &Session| match session.phase {
             Phase::Ending(reason) => Some(reason),
@@ -438,7 +444,7 @@ impl Shard {
         }
     }
 
-    /// Settles a batch that is certainly not in the log; tells whether that, or its records, is the end of the matter.
+    /// Fails a batch if it is definitely not in the log. Returns false if the append must be retried.
     fn batch_failed(&mut self, now: Time, key: SessionKey, number: u64, certainty: Certainty) -> bool {
         let Some(session) = self.sessions.get_mut(key) else { return true };
         if session.requests.batch_number() != number {
@@ -457,20 +463,20 @@ impl Shard {
             self.proposer.settle(key.boot.counter);
         }
         if session.identity.subprotocol.encoding() == Encoding::Raw {
-            // What came after it must not arrive without it.
+            // Later messages must not be delivered without the failed one.
             self.close_for_refusal(key, Closing::Now(Close::NOT_STORED));
         }
         self.answer_settled(now, key);
         true
     }
 
-    /// Settles a proposal that is certainly not in the log; tells whether that, or its record, is the end of the
-    /// matter.
+    /// Fails a proposal if it is definitely not in the log and may be given up. Returns false if the append
+    /// must be retried.
     fn proposal_failed(&mut self, now: Time, counter: u64, certainty: Certainty) -> bool {
         let Some(proposal) = self.proposals.get_mut(&counter) else { return true };
         proposal.may_have_happened |= certainty == Certainty::Indefinite;
         let proposal = &self.proposals[&counter];
-        // The session waits for its end, or for the confirmation of its socket. So these are tried until they are stored.
+        // Retry until stored: background records, and the end or attachment that a session waits for.
         let is_doomed = match &proposal.purpose {
             Purpose::End(key) => self.sessions.contains_key(*key),
             Purpose::Attach(connection_id) => self.held_here(connection_id).is_some(),
@@ -516,7 +522,7 @@ impl Shard {
         }
     }
 
-    /// Appends under the same keys what has no known outcome yet.
+    /// Appends the unresolved records again, with the same keys (R8).
     fn retry(&mut self, append: AppendId) {
         let records: Vec<_> = match append {
             AppendId::Batch { session, number } => match self.sessions.get(session) {
@@ -539,7 +545,7 @@ impl Shard {
     }
 }
 
-/// Whether an end is the client's own doing, whatever becomes of its record.
+/// Returns true if the client itself caused the session's end.
 fn is_by_client(reason: EndReason) -> bool {
     matches!(reason, EndReason::ClientClosed | EndReason::ProtocolViolation)
 }

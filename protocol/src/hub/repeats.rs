@@ -1,11 +1,13 @@
-//! Which appends were applied already, so that the second copy of a retried one is passed over (R8).
+//! Deduplicates appends, so that the second copy of a retried record is ignored (R8).
 
 use std::collections::BTreeMap;
 
 use crate::log::{AppliedAppends, BootId, BootKey, CounterSet};
 
-/// Applied counters for each boot and shard. What is remembered is bounded by the appends in flight: each key says
-/// below which counter nothing new can come.
+/// The applied append counters of each boot and shard.
+///
+/// Memory is bounded by the appends in flight, because each key carries a counter below which all appends are
+/// resolved.
 #[derive(Debug, Default)]
 pub struct Repeats {
     proposers: BTreeMap<(BootId, u16), Applied>,
@@ -18,7 +20,7 @@ struct Applied {
 }
 
 impl Repeats {
-    /// What a checkpoint keeps.
+    /// Returns the state in checkpoint form.
     pub fn to_checkpoint(&self) -> Vec<AppliedAppends> {
         let proposers = self.proposers.iter().map(|((boot, shard), applied)| AppliedAppends {
             boot: *boot,
@@ -29,7 +31,7 @@ impl Repeats {
         proposers.collect()
     }
 
-    /// Knows again what a checkpoint kept.
+    /// Restores the state from a checkpoint.
     pub fn restore(stored: &[AppliedAppends]) -> Self {
         let proposers = stored.iter().map(|known| {
             let counters = known.counters.iter().copied().collect();
@@ -38,7 +40,7 @@ impl Repeats {
         Self { proposers: proposers.collect() }
     }
 
-    /// Notes a key; tells whether it is new.
+    /// Records a key. Returns false if it is a duplicate.
     pub fn insert(&mut self, key: &BootKey) -> bool {
         let applied = self.proposers.entry((key.boot, key.shard)).or_default();
         let is_late = key.counter < applied.settled_below;
@@ -52,12 +54,12 @@ impl Repeats {
         true
     }
 
-    /// Forgets a boot that is gone: whatever of its still arrives is passed over for that.
+    /// Forgets a boot that is gone. Its late records are ignored anyway, because the boot is not live.
     pub fn forget(&mut self, boot: BootId) {
         self.proposers.retain(|(known, _), _| *known != boot);
     }
 
-    /// Forgets earlier boots: nothing of theirs can still arrive.
+    /// Forgets all other boots. No record of theirs can still arrive.
     pub fn forget_all_but(&mut self, boot: BootId) {
         self.proposers.retain(|(known, _), _| *known == boot);
     }

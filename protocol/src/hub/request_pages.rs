@@ -1,23 +1,23 @@
-//! Requests of one kind in the order in which they were remembered, in pages.
+//! Paged storage for the remembered application requests of one kind, in insertion order.
 //!
-//! A request keeps its number for ever, so a full page never changes: a round of checkpoints holds on to the pages without a
-//! copy, and stores only those that are new. The last page grows; whoever holds on to it keeps it as it was.
+//! A request's number never changes, so a full page is immutable. A checkpoint round can therefore share the
+//! pages without copying, and store only the new ones. The last page still grows, and is copied on write.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
 use crate::log::{ExecutedRequest, REQUESTS_PER_PAGE, RequestNumbers};
 
-/// The pages. Cheap to clone.
+/// A queue of numbered requests, stored in shared pages. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub struct RequestPages {
-    /// The first one holds the first request, perhaps behind some that are forgotten.
+    /// The first page contains the oldest remembered request, possibly after some forgotten ones.
     pages: VecDeque<Arc<Vec<ExecutedRequest>>>,
     numbers: RequestNumbers,
 }
 
 impl RequestPages {
-    /// Knows again what a checkpoint kept. None if a page is missing, or too short.
+    /// Restores the pages from a checkpoint. Returns `None` if a page is missing or too short.
     pub fn restore(
         numbers: RequestNumbers,
         mut page: impl FnMut(u64) -> Option<Arc<Vec<ExecutedRequest>>>,
@@ -28,7 +28,7 @@ impl RequestPages {
             let mut requests = page(number)?;
             let len = usize::try_from(end.min(REQUESTS_PER_PAGE)).ok()?;
             if requests.len() > len {
-                // Stored again since, and longer.
+                // A later round stored a longer version of this page.
                 Arc::make_mut(&mut requests).truncate(len);
             }
             (requests.len() == len).then_some(requests)
@@ -40,29 +40,29 @@ impl RequestPages {
         Some(Self { pages, numbers })
     }
 
-    /// Which requests there are.
+    /// Returns the range of remembered request numbers.
     pub fn numbers(&self) -> RequestNumbers {
         self.numbers
     }
 
-    /// The requests of a page, some of which may be forgotten.
+    /// Returns the requests of a page, which may include forgotten ones.
     pub fn page(&self, number: u64) -> Option<&Arc<Vec<ExecutedRequest>>> {
         let place = number.checked_sub(self.numbers.first / REQUESTS_PER_PAGE)?;
         self.pages.get(usize::try_from(place).ok()?)
     }
 
-    /// A request by its number.
+    /// Returns the request with this number.
     pub fn get(&self, number: u64) -> Option<&ExecutedRequest> {
         let place = usize::try_from(number % REQUESTS_PER_PAGE).ok()?;
         self.page(number / REQUESTS_PER_PAGE)?.get(place)
     }
 
-    /// All, oldest first, with their numbers.
+    /// Iterates over the requests and their numbers, oldest first.
     pub fn iter(&self) -> impl Iterator<Item = (u64, &ExecutedRequest)> {
         (self.numbers.first..self.numbers.next).filter_map(|number| Some((number, self.get(number)?)))
     }
 
-    /// Takes one in and gives it the next number.
+    /// Appends a request and returns its number.
     pub fn push(&mut self, request: ExecutedRequest) -> u64 {
         let number = self.numbers.next;
         match self.pages.back_mut() {
@@ -73,7 +73,7 @@ impl RequestPages {
         number
     }
 
-    /// Takes the oldest out.
+    /// Removes and returns the oldest request, with its number.
     pub fn pop_first(&mut self) -> Option<(u64, ExecutedRequest)> {
         let number = self.numbers.first;
         let request = *self.get(number).filter(|_| number < self.numbers.next)?;
@@ -123,7 +123,7 @@ mod tests {
                 prop_assert!(held.iter().all(|(number, request)| request.name.id == u128::from(number)));
                 let numbers: Vec<u64> = pages.iter().map(|(number, _)| number).collect();
                 prop_assert_eq!(numbers, (first..next).collect::<Vec<_>>());
-                // A page that was stored again later brings the same back.
+                // Restoring from a later, longer version of a page gives the same requests.
                 let restored = RequestPages::restore(held.numbers(), |number| {
                     pages.page(number).or_else(|| held.page(number)).cloned()
                 });

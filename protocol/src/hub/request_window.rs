@@ -1,8 +1,9 @@
-//! Requests of the application that are remembered, so that a repetition is not executed again (R8).
+//! Remembers recent application requests, so that a duplicate is not executed again (R8).
 //!
-//! Repeatable ones are remembered apart from the others, so that neither kind makes the other forgotten. They carry the
-//! time at which they were first sent, and of those that are forgotten the latest such time stays: whether a request
-//! that is not remembered may have been executed is known from that alone, whatever clocks have done meanwhile.
+//! Repeatable requests are kept separately from plain ones, so that neither kind evicts the other. A
+//! repeatable request carries the time at which it was first sent, and the window keeps the latest such time
+//! of all that it has evicted. That value alone shows whether an unknown request may already have been
+//! executed, regardless of clock changes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,39 +13,41 @@ use crate::log::{
     ExecutedRequest, IdempotencyKey, Refusal, RequestKind, RequestName, RequestPage, RequestsCheckpoint, Time,
 };
 
-/// Remembered requests, as the fold sees them: the same in each shard of a hub. How long and how many are remembered is
-/// said by the last record with a request of the kind, so that no configuration changes what a log means.
+/// The deduplication window for application requests, identical in all shards of a hub.
+///
+/// Its age and size limits come from the latest record with a request of that kind, so a configuration change
+/// never changes the meaning of a log.
 #[derive(Debug, Default)]
 pub struct RequestWindow {
     plain: Remembered,
     repeatable: Remembered,
-    /// The latest time of first sending of a repeatable request that is forgotten.
+    /// The latest `first_sent` of any evicted repeatable request.
     forgotten_first_sent: Option<u64>,
 }
 
 /// Requests of one kind.
 #[derive(Debug, Default)]
 struct Remembered {
-    /// The number of each. One that was remembered anew has another than before.
+    /// The number of each request. A request that is inserted again gets a new number.
     known: BTreeMap<RequestName, u64>,
     pages: RequestPages,
 }
 
-/// What is known of a request that arrives.
+/// The result of looking up a request in the window.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Known {
-    /// Nothing: it is new.
+    /// The request is new.
     New,
-    /// It was executed, or refused for this reason.
+    /// A duplicate of a request that was executed (`None`) or refused for the given reason.
     Repetition(Option<Refusal>),
-    /// Another request has its id.
+    /// A different request has the same id.
     OtherRequest,
-    /// It is so old that it may have been executed and forgotten.
+    /// The request is so old that it may have been executed and then evicted.
     PerhapsForgotten,
 }
 
 impl RequestWindow {
-    /// What a checkpoint keeps, beside the pages.
+    /// Returns the state in checkpoint form, without the pages.
     pub fn to_checkpoint(&self) -> RequestsCheckpoint {
         RequestsCheckpoint {
             plain: self.plain.pages.numbers(),
@@ -53,7 +56,7 @@ impl RequestWindow {
         }
     }
 
-    /// The pages of a kind, as they are now. Cheap to clone.
+    /// Returns the current pages of one kind, which are cheap to clone.
     pub fn pages(&self, kind: RequestKind) -> &RequestPages {
         match kind {
             RequestKind::Plain => &self.plain.pages,
@@ -61,7 +64,7 @@ impl RequestWindow {
         }
     }
 
-    /// Knows again what a checkpoint kept. None if a page is missing, or too short.
+    /// Restores the window from a checkpoint. Returns `None` if a page is missing or too short.
     pub fn restore(
         stored: &RequestsCheckpoint,
         page: impl Fn(RequestPage) -> Option<Arc<Vec<ExecutedRequest>>>,
@@ -78,7 +81,7 @@ impl RequestWindow {
         })
     }
 
-    /// Compares a request of this time with what is remembered.
+    /// Looks up a request that arrives at `time`.
     pub fn look_up(&self, key: &IdempotencyKey, time: Time) -> Known {
         let kind = if key.is_repeatable() { &self.repeatable } else { &self.plain };
         let remembered = |number: &u64| {
@@ -97,7 +100,7 @@ impl RequestWindow {
         Known::New
     }
 
-    /// Remembers a request that is new, and forgets what its own key says need not be known any more.
+    /// Inserts a new request, and evicts those outside the age and size limits in `key`.
     pub fn insert(&mut self, key: &IdempotencyKey, time: Time, refusal: Option<Refusal>) {
         let request = ExecutedRequest { name: key.name, time, first_sent: key.first_sent, refusal };
         if key.is_repeatable() {
@@ -110,7 +113,7 @@ impl RequestWindow {
 }
 
 impl Remembered {
-    /// Returns the latest time of first sending of those that are forgotten.
+    /// Inserts a request and evicts old ones. Returns the latest `first_sent` of the evicted requests.
     fn insert(&mut self, key: &IdempotencyKey, request: ExecutedRequest) -> Option<u64> {
         let number = self.pages.push(request);
         self.known.insert(key.name, number);
@@ -132,7 +135,7 @@ impl Remembered {
     }
 }
 
-/// What is known of requests with this id, whatever else they are.
+/// Iterates over the entries with this request id, whatever their fingerprint.
 pub fn of_id<V>(known: &BTreeMap<RequestName, V>, id: u128) -> impl Iterator<Item = (&RequestName, &V)> {
     known.range(RequestName { id, fingerprint: 0 }..=RequestName { id, fingerprint: u128::MAX })
 }
@@ -207,7 +210,7 @@ mod tests {
         assert_eq!(look_up(&window, 1, 101), Known::PerhapsForgotten);
         assert_eq!(look_up(&window, 9, 101), Known::PerhapsForgotten, "it could be one of the forgotten");
         assert_eq!((look_up(&window, 2, 102), look_up(&window, 9, 102)), (REPEATED, Known::New));
-        // Their time is over, and they are there as long as nothing takes their place.
+        // Expired repeatable requests stay known until an insert evicts them.
         assert_eq!(window.look_up(&repeatable(2, 102), Time(1_000_000)), REPEATED);
         window.insert(&repeatable(5, 50), Time(1_000_000), None);
         assert_eq!(look_up(&window, 4, 104), Known::PerhapsForgotten);

@@ -1,12 +1,16 @@
-//! From checkpoints and a log back to shards.
+//! Restores a hub's shards from a checkpoint and the log.
 //!
 //! ```text
 //! log      first ................ applied | ............. covers .......... end
-//! read     names of messages are resolved, in one pass from the first that is missing
-//! folded                                  | by `apply`, as always; a chunk's sessions from what it covers on
+//! read     to rebuild referenced messages, in one pass from the first missing message
+//! folded                                  | by `apply`; a chunk's sessions only after the offset it covers
 //! ```
-//! First every part of the checkpoint is loaded, in any order; then records are read until every message that a session
-//! keeps is there; then the shards are ready to fold the rest. How many shards there are may have changed meanwhile.
+//!
+//! 1. `Restoring` loads every part of the checkpoint, in any order.
+//! 2. `Resolving` reads records until it has every message that a session's outbox refers to.
+//! 3. `Restored` contains the shards, ready to fold the rest of the log.
+//!
+//! The number of shards may differ from when the checkpoint was written.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -25,7 +29,7 @@ use crate::log::{
 };
 use crate::session::{MemoryBudget, Session, SharedMessage};
 
-/// Takes in the parts of a hub's checkpoint.
+/// The first stage of a restore: collects the parts of a hub's checkpoint.
 #[derive(Debug)]
 pub struct Restoring {
     hub: Option<(Offset, HubCheckpoint)>,
@@ -35,7 +39,7 @@ pub struct Restoring {
     stored: Stored,
 }
 
-/// Looks for the messages that sessions keep.
+/// The second stage of a restore: rebuilds the sessions' unacknowledged messages from the log.
 #[derive(Debug)]
 pub struct Resolving {
     shards: Vec<(Shard, Wanted)>,
@@ -45,14 +49,14 @@ pub struct Resolving {
     stored: Stored,
 }
 
-/// A hub as it was when its checkpoint was made.
+/// A hub in the state of its checkpoint.
 #[derive(Debug)]
 pub struct Restored {
-    /// In the order of their indexes.
+    /// The shards, in index order.
     pub shards: Vec<Shard>,
-    /// Knows what is stored.
+    /// The checkpointer, initialized with the parts that are already stored.
     pub checkpointer: Checkpointer,
-    /// The shards fold the log from behind this offset; all of it when there is none.
+    /// The shards must fold the log after this offset, or the whole log if it is `None`.
     pub applied: Option<Offset>,
 }
 
@@ -69,10 +73,10 @@ impl Default for Restoring {
 }
 
 impl Restoring {
-    /// Takes in one part.
+    /// Loads one part of the checkpoint.
     ///
     /// # Errors
-    /// When it cannot be read: the hub must not be used then.
+    /// Fails if the key or the part cannot be decoded. The hub must not be used then.
     pub fn load(&mut self, key: &str, covers: Offset, bytes: Bytes) -> Result<(), CheckpointError> {
         match CheckpointKey::parse(key).ok_or(CheckpointError::Invalid("key"))? {
             CheckpointKey::Hub => {
@@ -97,10 +101,12 @@ impl Restoring {
         Ok(())
     }
 
-    /// Everything is loaded. `end` is the end of the log: a checkpoint that covers more belongs to another one.
+    /// Moves to the next stage, once all parts are loaded. `end` is the end of the log. A checkpoint that
+    /// covers more belongs to a different log.
     ///
     /// # Errors
-    /// When a part cannot be read, or covers or names more than there is.
+    /// Fails if a part cannot be decoded, if a chunk is missing or stale, or if the checkpoint covers or
+    /// refers to an offset at or after `end`.
     pub fn resolve(
         self,
         settings: &HubSettings,
@@ -112,7 +118,7 @@ impl Restoring {
         self.check_chunks()?;
         let Self { hub, chunks, messages, requests, mut stored } = self;
         if hub.as_ref().is_some_and(|(_, hub)| !hub.nodes.is_empty()) {
-            // Should this boot come to lead, it writes a set of its own.
+            // In a shared log, this boot writes its own complete set of parts if it becomes the leader.
             stored = Stored::nothing();
         }
         if covered(hub.as_ref(), &chunks).last().is_some_and(|last| last >= end) {
@@ -135,8 +141,10 @@ impl Restoring {
         Ok(Resolving { shards, hub, chunks, requests, stored })
     }
 
-    /// The set of a shared log is read while its leader writes on, and from replicas that may lag. Each chunk has to be the one
-    /// that the hub's part means, or a later one. One that is missing would look empty.
+    /// Checks that each chunk is the version that the hub part refers to, or a later one.
+    ///
+    /// A shared log's checkpoint is read while the leader keeps writing it, and from replicas that may lag.
+    /// Without this check, a missing chunk would look empty.
     fn check_chunks(&self) -> Result<(), CheckpointError> {
         let Some((_, hub)) = &self.hub else { return Ok(()) };
         for ((chunk, hash), (visited, stored)) in
@@ -152,22 +160,22 @@ impl Restoring {
 }
 
 impl Resolving {
-    /// Where in the log the first message is that is missing; none when all are there.
+    /// Returns the offset of the first missing message, or `None` if all have been found.
     pub fn next(&self) -> Option<Offset> {
         self.shards.iter().filter_map(|(_, wanted)| wanted.first_missing()).map(|name| name.offset).min()
     }
 
-    /// Takes a record from the log, in its order.
+    /// Rebuilds the missing messages that `record` contains. Pass records in log order.
     pub fn read(&mut self, offset: Offset, record: &Record) {
         for (shard, wanted) in &mut self.shards {
             wanted.read(offset, record, &shard.budget);
         }
     }
 
-    /// All messages are there.
+    /// Builds the shards, once all messages have been found.
     ///
     /// # Errors
-    /// When one is not: the hub must not be used then.
+    /// Fails if a message or a page of requests is missing. The hub must not be used then.
     pub fn finish(self, bounds: CheckpointBounds) -> Result<Restored, CheckpointError> {
         if self.next().is_some() {
             return Err(CheckpointError::MissingMessage);
@@ -207,8 +215,8 @@ impl Resolving {
     }
 }
 
-/// Up to where each chunk covers the log. What the hub's part says of a chunk holds for the sessions that were stored
-/// then; those that were stored since say so themselves.
+/// Returns the offset up to which each chunk covers the log. The hub part lists an offset for every chunk. A
+/// chunk that was stored later carries its own offset.
 fn covered(
     hub: Option<&(Offset, HubCheckpoint)>,
     chunks: &BTreeMap<u16, (Offset, ChunkCheckpoint)>,
@@ -223,14 +231,14 @@ fn covered(
     covered
 }
 
-/// Messages that a shard's sessions keep.
+/// The messages that a shard's outboxes refer to.
 #[derive(Debug)]
 struct Wanted {
-    /// Sorted, each once.
+    /// Sorted, without duplicates.
     names: Vec<MessageRef>,
     places: Places,
     found: Vec<Option<Arc<SharedMessage>>>,
-    /// All before it are found.
+    /// The index of the first message that has not been found.
     next: usize,
 }
 
@@ -288,14 +296,17 @@ impl Wanted {
     }
 }
 
-/// Where to look for a name among sorted ones. Their offsets are divided into equal stretches, about as many as there are
-/// names: many sessions may keep the same messages, and a search through all names for each would be felt.
+/// A bucket index over sorted message references.
+///
+/// The offset range is divided into equal buckets ("stretches"), about one per reference. Many sessions may
+/// refer to the same messages, and a full binary search for each would be noticeably slow.
 #[derive(Debug)]
 struct Places {
     first: Offset,
-    /// A stretch has two to the power of this many offsets. Below 64: only several names span anything.
+    /// The base-2 logarithm of the bucket width. Below 64, because a nonzero span needs at least two
+    /// references.
     stretch_bits: u32,
-    /// Where the names of each stretch begin, and the end of the last one.
+    /// The start index of each bucket, followed by the end of the last bucket.
     begins: Vec<usize>,
 }
 

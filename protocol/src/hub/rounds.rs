@@ -1,4 +1,8 @@
-//! What the shards of a hub know together of its rounds of checkpoints: see [`checkpointer`](super::checkpointer).
+//! The state of checkpoint rounds that all shards of a hub share.
+//!
+//! See [`checkpointer`](super::checkpointer) for the algorithm. The *hub part* of a checkpoint is the state
+//! that belongs to no session. A *message copy* is a message stored in the checkpoint so that the log can be
+//! trimmed.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
@@ -12,11 +16,11 @@ use crate::log::{
 };
 use crate::session::SharedMessage;
 
-/// Copies that are looked at in one step, and perhaps deleted in one write.
+/// The maximum number of message copies examined in one step, and so deleted in one write.
 const LOOK_COPIES: usize = 4096;
-/// Pages of requests that are deleted in one write.
+/// The maximum number of request pages deleted in one write.
 const DELETE_PAGES: usize = 4096;
-/// What a request takes in a page, in bytes, about.
+/// The approximate size of a request in a page, in bytes.
 const REQUEST_BYTES: usize = 36;
 /// The longest delay between rounds under storage pressure, in milliseconds.
 const PRESSURE_DELAY_MS: u64 = 1000;
@@ -24,27 +28,27 @@ const PRESSURE_DELAY_MS: u64 = 1000;
 /// sooner.
 const FULL_PAUSE_DIVISOR: u64 = 3;
 
-/// The rounds of a hub.
+/// Schedules a hub's checkpoint rounds and tracks their progress.
 #[derive(Debug)]
 pub(super) struct Rounds {
     bounds: CheckpointBounds,
-    /// All chunks together, as stored.
+    /// The total stored size of all chunks, in bytes.
     chunk_bytes: u64,
-    /// Copies, and whether it is certain that they are there.
+    /// The message copies. The value is true if the copy is known to be stored.
     messages: BTreeMap<MessageRef, bool>,
-    /// How many requests are in each page; none if that is not certain.
+    /// The number of requests in each stored page, or `None` if unknown.
     pages: BTreeMap<RequestPage, Option<usize>>,
-    /// H of the last round that was done.
+    /// The offset of the hub part of the last completed round.
     applied: Option<Offset>,
-    /// The first page of each kind that the stored hub's part has a use for.
+    /// For each request kind, the first page that the stored hub part needs.
     pages_from: [u64; 2],
-    /// Rounds that have begun.
+    /// The number of rounds started.
     number: u64,
     round: Option<Round>,
-    /// Shards that have a write under way.
+    /// Shards with a write in flight.
     writing: BTreeSet<usize>,
     shards: usize,
-    /// When the last round was done, or the first step was taken.
+    /// The time at which the last round completed, or else the time of the first step.
     rests_since: Option<Time>,
     /// The start of the current pause of a shared log.
     paused_at: Option<Time>,
@@ -52,29 +56,29 @@ pub(super) struct Rounds {
     failed_at: Option<Time>,
     completed: u64,
     pressure: StoragePressure,
-    /// Whether the log may hold records of rounds before this start.
+    /// True if the log may still contain records that an earlier boot checkpointed.
     has_old_log: bool,
-    /// Whether this boot has come to lead a shared log.
+    /// True once this boot leads a shared log.
     leads: bool,
 }
 
 #[derive(Debug)]
 struct Round {
-    /// The state of the shard that had applied least when it began.
+    /// The hub-wide state of the shard with the lowest applied offset at the start of the round.
     hub: Option<HubAt>,
-    /// V of each chunk that was visited, and the hash of its bytes.
+    /// For each visited chunk, the offset of the visit and the hash of the chunk's bytes.
     visited: Vec<Option<(Offset, u64)>>,
-    /// Names up to the end of the round before that sessions keep.
+    /// The messages, up to the previous round's offset, that sessions still need.
     kept: BTreeSet<MessageRef>,
     /// Shards whose sessions are all stored.
     done: BTreeSet<usize>,
-    /// Copies up to here are kept or deleted.
+    /// Message copies up to this one have been either kept or deleted.
     looked_up_to: Option<MessageRef>,
-    /// The first page of each kind that the hub's part has a use for.
+    /// For each request kind, the first page that this round's hub part needs.
     pages_from: [u64; 2],
 }
 
-/// What belongs to no session, as of an offset.
+/// A snapshot of the hub-wide state at an offset.
 #[derive(Debug)]
 struct HubAt {
     applied: Offset,
@@ -82,11 +86,11 @@ struct HubAt {
     pages: [RequestPages; 2],
 }
 
-/// What is left to do once all sessions are stored.
+/// The next step of a round, once all sessions are stored.
 pub(super) enum Next {
-    /// Nothing for now.
+    /// There is nothing to do yet.
     Wait,
-    /// Look again.
+    /// Call `next` again.
     More,
     Delete {
         messages: Vec<MessageRef>,
@@ -121,7 +125,7 @@ impl Rounds {
         }
     }
 
-    /// H of the last round that was done.
+    /// Returns the offset of the hub part of the last completed round.
     pub fn applied(&self) -> Option<Offset> {
         self.applied
     }
@@ -130,7 +134,7 @@ impl Rounds {
         self.round.is_some()
     }
 
-    /// Which round is under way, or was last.
+    /// Returns the number of the current round, or else of the last one.
     pub fn number(&self) -> u64 {
         self.number
     }
@@ -149,7 +153,8 @@ impl Rounds {
         self.rests_since.get_or_insert(now);
     }
 
-    /// This boot leads a shared log from an offset on. Earlier leaders may still trim all that is before it.
+    /// Records that this boot leads a shared log from offset `term`. Earlier leaders may still trim
+    /// everything before that offset.
     pub fn lead(&mut self, now: Time, term: Offset) {
         if !std::mem::replace(&mut self.leads, true) {
             self.applied = Some(term);
@@ -184,7 +189,8 @@ impl Rounds {
         });
     }
 
-    /// Takes what belongs to no session from a shard that begins, if it has applied least.
+    /// Snapshots the hub-wide state of a shard that joins the round, if its applied offset is the lowest so
+    /// far.
     pub fn take_state(&mut self, shard: &Shard) {
         let (Some(round), Some(applied)) = (&mut self.round, shard.applied()) else { return };
         if round.hub.as_ref().is_none_or(|lowest| applied < lowest.applied) {
@@ -193,7 +199,8 @@ impl Rounds {
         }
     }
 
-    /// A chunk was visited at an offset, and had this hash. Messages that its sessions keep, and that have no copy yet, are to be copied.
+    /// Records a chunk's visit in round `number`. `at` is the offset of the visit and the chunk's hash. Adds
+    /// the messages in `kept` that have no stored copy to `to_copy`.
     pub fn visited(
         &mut self,
         number: u64,
@@ -202,7 +209,7 @@ impl Rounds {
         kept: Vec<Arc<SharedMessage>>,
         to_copy: &mut VecDeque<Arc<SharedMessage>>,
     ) {
-        // One that has failed meanwhile leaves nothing behind.
+        // Ignore a visit that belongs to a round that has failed since.
         let Some(round) = self.round.as_mut().filter(|_| number == self.number) else { return };
         round.visited[chunk] = Some(at);
         for message in kept {
@@ -215,7 +222,8 @@ impl Rounds {
         }
     }
 
-    /// A shard has visited chunks; all of them, perhaps, and it may have begun a write.
+    /// Records a shard's progress. `is_done` means that it has visited all its chunks, and `writes` that it
+    /// has started a write.
     pub fn visited_by(&mut self, number: u64, shard: usize, is_done: bool, writes: bool) {
         if writes {
             self.writing.insert(shard);
@@ -225,7 +233,8 @@ impl Rounds {
         }
     }
 
-    /// What a shard that has stored its sessions has to do next. It counts as writing from then on if it is to write.
+    /// Returns the next step for a shard that has stored its sessions. If the step is a write, the shard is
+    /// marked as writing.
     pub fn next(&mut self, shard: usize, write_bytes: usize) -> Next {
         let Some(round) = &mut self.round else { return Next::Wait };
         if !self.writing.is_empty() || round.done.len() < self.shards {
@@ -281,7 +290,7 @@ impl Rounds {
         self.writing.remove(&shard);
     }
 
-    /// A write has failed, surely or perhaps.
+    /// Abandons the round after a write has failed or has an unknown outcome.
     pub fn fail(&mut self, now: Time) {
         self.round = None;
         self.failed_at = Some(now);
@@ -312,7 +321,8 @@ impl Rounds {
         self.pages.extend(pages.into_iter().map(|(page, len)| (page, is_stored.then_some(len))));
     }
 
-    /// The hub's part is stored. Returns how far the log may be trimmed.
+    /// Completes the round after the hub part is stored. Returns the offset before which the log may be
+    /// trimmed.
     pub fn done(&mut self, now: Time, applied: Offset) -> Option<Offset> {
         if let Some(round) = self.round.take() {
             self.pages_from = round.pages_from;
@@ -325,7 +335,8 @@ impl Rounds {
         self.applied.replace(applied).map(|last| Offset(last.0 + 1))
     }
 
-    /// `began_at_bytes` is what a shard had applied when the last round began, and the one before it.
+    /// Returns true if a round should start. `began_at_bytes` is the shard's `applied_bytes` at the start of
+    /// the last round and of the round before it.
     pub fn is_due(&self, now: Time, applied_bytes: u64, began_at_bytes: [u64; 2]) -> bool {
         if self.not_before().is_some_and(|at| now < at) {
             return false;
@@ -341,7 +352,7 @@ impl Rounds {
             || (has_rested && self.holds_much(applied_bytes, began_at_bytes))
     }
 
-    /// Until when the log may hold what it holds; none if that is not too much.
+    /// Returns the time at which the next round is due even without new records, or `None` if none is needed.
     pub fn rests_until(&self, applied_bytes: u64, began_at_bytes: [u64; 2]) -> Option<Time> {
         if self.failed_at.is_some() {
             return self.not_before();
@@ -351,14 +362,14 @@ impl Rounds {
         Some(self.not_before().map_or(at, |not_before| not_before.max(at)))
     }
 
-    /// How long after a round the next one waits when the log holds too much. If nothing has come since that one began, not
-    /// at all: it costs little, and lets go of everything before.
+    /// Returns the delay between rounds when the log is too large. It is zero if no record has arrived since
+    /// the last round started: another round is then cheap, and allows trimming everything before it.
     fn rest_ms(&self, applied_bytes: u64, last: u64) -> u64 {
         let is_at_rest = last > 0 && applied_bytes == last;
         if is_at_rest { 0 } else { self.delay_ms(self.bounds.rest_ms) }
     }
 
-    /// Whether the log holds more than a hub at rest should.
+    /// Returns true if the log is larger than an idle hub's log should be.
     fn holds_much(&self, applied_bytes: u64, [_, before]: [u64; 2]) -> bool {
         let held = applied_bytes - before;
         self.has_old_log

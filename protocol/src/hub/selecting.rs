@@ -1,4 +1,4 @@
-//! What the application asks about sessions.
+//! Answers the application's queries about sessions: existence, permissions and group members.
 
 use super::{SessionKey, Shard};
 use crate::filter::Subject;
@@ -6,17 +6,17 @@ use crate::log::{Audience, Permission};
 use crate::session::{Phase, Session};
 use crate::wire::{ConnectionId, GroupName, UserId};
 
-/// A row of a list of connections.
+/// An entry in a list of group members.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
-    /// Its id.
+    /// The session's connection id.
     pub connection_id: ConnectionId,
-    /// Its user.
+    /// The session's user, if any.
     pub user_id: Option<UserId>,
 }
 
 impl Shard {
-    /// Whether there is a session of this audience that is not about to end. One without a socket counts.
+    /// Returns true if `audience` contains a session that is not ending. Detached sessions count.
     pub fn has(&self, audience: &Audience) -> bool {
         match audience {
             Audience::All => self.sessions.values().any(is_live),
@@ -30,13 +30,13 @@ impl Shard {
         }
     }
 
-    /// Whether a session may do this with a group now; no session may if it does not exist.
+    /// Returns true if the session exists, is not ending, and has `permission` for `group`.
     pub fn allows(&self, connection_id: &ConnectionId, permission: Permission, group: &GroupName) -> bool {
         let session = self.live_session(connection_id);
         session.is_some_and(|key| self.sessions[key].permissions.allows(permission, group))
     }
 
-    /// The members of a group behind this connection id, in the order of their ids, so many at most.
+    /// Returns up to `count_max` members of a group in connection id order, starting after the id `behind`.
     pub fn members(&self, group: &GroupName, behind: Option<&ConnectionId>, count_max: usize) -> Vec<Member> {
         let Some(members) = self.groups.get(group) else { return Vec::new() };
         let sessions = members.keys().map(|key| &self.sessions[*key]).filter(|session| is_live(session));
@@ -55,7 +55,7 @@ impl Shard {
         rows.into_iter().map(member).collect()
     }
 
-    /// A session that is not about to end.
+    /// Returns the session with this id, unless it is ending.
     pub(super) fn live_session(&self, connection_id: &ConnectionId) -> Option<SessionKey> {
         let key = self.by_connection_id.get(connection_id).copied()?;
         is_live(&self.sessions[key]).then_some(key)

@@ -1,4 +1,4 @@
-//! What a shard's own records have come to, for those who wait for them.
+//! Answers the waiting request when a record proposed by this shard is applied or ignored.
 
 use std::sync::Arc;
 
@@ -12,8 +12,8 @@ use crate::session::{Outcome, Phase};
 use crate::wire::{ConnectionId, Downstream, ReconnectionToken};
 
 impl Shard {
-    /// Settles what waited for a record of this shard, by the fold's verdict on it. `session` is the record's, which may be over
-    /// by now.
+    /// Resolves a record that this shard proposed, according to the fold's verdict. `session` is the record's
+    /// session, which may have ended by now.
     pub(super) fn settle(
         &mut self,
         now: Time,
@@ -27,7 +27,7 @@ impl Shard {
         }
         self.proposer.settle(counter);
         if verdict == Verdict::PassedOver(PassedOver::Repeated) {
-            // Its first copy has settled it.
+            // The first copy has already resolved the append.
             return;
         }
         if verdict == Verdict::TakesEffect {
@@ -39,7 +39,7 @@ impl Shard {
         if let Some(proposal) = self.proposals.remove(&counter) {
             return self.settle_proposal(now, proposal, record, verdict);
         }
-        // The ack of an id that was executed before is the same.
+        // A request whose ack id was already executed gets the same ack, so the verdict does not matter.
         if let Some(key) = session
             && let Some(session) = self.sessions.get_mut(key)
             && session.requests.note(&record.key.boot, Outcome::Applied)
@@ -58,12 +58,12 @@ impl Shard {
             },
             Purpose::Attach(connection_id) => {
                 let is_here = verdict == Verdict::TakesEffect;
-                // The log's order has decided: nothing that is still to come brings such a session back.
+                // The refusal is certain: no later record can revive the session.
                 let outcome = if is_here { Ok(()) } else { Err(OpenError::Refused) };
                 self.attaching_settled(now, &connection_id, outcome);
             }
             Purpose::End(key) if verdict == Verdict::PassedOver(PassedOver::Condition) => {
-                // Its client has come back before the end.
+                // The client resumed before the `Ended` record was appended.
                 if let Some(session) = self.sessions.get_mut(key) {
                     session.was_spared |= session.phase != Phase::Ending(EndReason::Expired);
                     session.phase = Phase::Live;
@@ -109,7 +109,7 @@ impl Shard {
         self.outputs.push_back(Output::Connected(Box::new(connected)));
     }
 
-    /// Attaches a new socket to a session and lets go of the old one.
+    /// Attaches a new socket to a session, replacing the old one.
     pub(super) fn attach(&mut self, key: SessionKey) -> Attachment {
         self.cancel_expiry(key);
         let session = &mut self.sessions[key];

@@ -32,8 +32,8 @@ pub(super) struct Shedding {
 }
 
 impl Shard {
-    /// What this boot has brought back was within the budget before: for one retention it does not count against it, so that
-    /// clients can come and acknowledge it.
+    /// Raises the memory budget by the restored bytes for one retention period (R14). That data was within
+    /// the budget before the restart, and clients need time to resume and acknowledge it.
     pub(super) fn lend_budget(&mut self, now: Time) {
         let restored_bytes = self.budget.used_bytes();
         if restored_bytes == 0 {
@@ -49,7 +49,7 @@ impl Shard {
         self.end_overflowed(now);
     }
 
-    /// Ends sessions that went over a bound since the last look, where this boot decides about them.
+    /// Ends the sessions whose outbox has overflowed since the last call, if this boot decides for them (R5).
     pub(super) fn end_overflowed(&mut self, now: Time) {
         let mut overflowed = std::mem::take(&mut self.overflowed);
         for key in overflowed.drain(..) {
@@ -143,7 +143,7 @@ impl Shard {
         None
     }
 
-    /// Ends a session because of what waits for its client.
+    /// Ends a session because of its memory use, with the close code that matches `reason`.
     fn end_for_memory(&mut self, now: Time, key: SessionKey, reason: EndReason) {
         let Some(session) = self.sessions.get(key) else { return };
         let close = match (reason, session.identity.subprotocol.is_reliable()) {

@@ -1,7 +1,7 @@
-//! What all shards of a hub know alike, and the judgement that comes before any record's effect.
+//! The hub-wide state of the fold, and the validation that precedes each record's effect.
 //!
-//! It is the same function of the log in every shard and wherever the log is folded. It knows no session: whether a record
-//! repeats an ack id is for the shard that owns the session to say.
+//! This state is the same function of the log in every shard and on every gateway. It contains no sessions,
+//! so duplicate ack ids are detected by the session's shard instead.
 
 use std::sync::Arc;
 
@@ -23,36 +23,36 @@ pub struct HubState {
     nodes: Nodes,
 }
 
-/// What the fold makes of a record.
+/// The result of validating a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
-    /// It takes effect.
+    /// The record takes effect.
     TakesEffect,
-    /// It changes nothing but the time.
+    /// The record is ignored. At most, it advances the hub's time.
     PassedOver(PassedOver),
 }
 
-/// Why a record is passed over.
+/// The reason for ignoring a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PassedOver {
-    /// It is a second copy of an append.
+    /// The record is a second copy of an append.
     Repeated,
-    /// The request of the application was executed before, or refused for this reason.
+    /// The application request was already executed (`None`) or refused for the given reason.
     KnownRequest(Option<Refusal>),
-    /// Another gateway has executed another request under its strict id first.
+    /// Another gateway has already executed a different request with the same strict id.
     OtherRequest,
-    /// Another gateway may have executed it, so long ago that it is forgotten.
+    /// Another gateway may have executed the request, too long ago to be remembered.
     PerhapsForgotten,
-    /// The session has executed another request under this ack id before, or the same one.
+    /// The session has already executed a request with this ack id.
     KnownAckId,
-    /// Its proposer is gone, or has not begun.
+    /// The boot that proposed the record is gone, or has not joined the log.
     GoneBoot,
-    /// What it says about itself does not hold any more: see [`Body`].
+    /// The record carries a condition that no longer holds. See [`Body`].
     Condition,
 }
 
 impl HubState {
-    /// Goes on where a checkpoint was made. None if a page of its requests is missing, or too short.
+    /// Restores the state from a checkpoint. Returns `None` if a page of requests is missing or too short.
     pub fn restore(
         applied: Offset,
         stored: &HubCheckpoint,
@@ -68,7 +68,7 @@ impl HubState {
         })
     }
 
-    /// What a checkpoint keeps, without the chunks' offsets and the pages of requests.
+    /// Returns the state in checkpoint form, without the chunk offsets, chunk hashes and request pages.
     pub fn to_checkpoint(&self) -> HubCheckpoint {
         HubCheckpoint {
             time: self.time,
@@ -80,37 +80,37 @@ impl HubState {
         }
     }
 
-    /// The last offset that was judged.
+    /// Returns the offset of the last validated record.
     pub fn applied(&self) -> Option<Offset> {
         self.applied
     }
 
-    /// Bytes of the records that were judged since it began or was restored, about.
+    /// Returns the approximate bytes of the records validated since this state was created or restored.
     pub fn applied_bytes(&self) -> u64 {
         self.applied_bytes
     }
 
-    /// The hub's time: the latest of all records so far. Clocks that differ never take it back.
+    /// Returns the hub's time: the latest record timestamp so far. It never decreases, even with clock skew.
     pub fn time(&self) -> Time {
         self.time
     }
 
-    /// Requests of the application that are remembered.
+    /// Returns the deduplication window for application requests.
     pub fn requests(&self) -> &RequestWindow {
         &self.requests
     }
 
-    /// The gateways that share the log.
+    /// Returns the gateways that share the log.
     pub fn nodes(&self) -> &Nodes {
         &self.nodes
     }
 
-    /// Whether several gateways may write the log.
+    /// Returns true if several gateways may write the log.
     pub fn is_shared(&self) -> bool {
         !self.nodes.is_empty()
     }
 
-    /// The live start that is gone with this record, should it take effect.
+    /// Returns the live boot that `record` ends if it takes effect.
     pub fn ended_by(&self, record: &Record) -> Option<BootId> {
         match &record.body {
             Body::NodeStarted(started) => self.nodes.live_boot_of(&started.node),
@@ -119,12 +119,12 @@ impl HubState {
         }
     }
 
-    /// Whether a record of this offset was judged already.
+    /// Returns true if the record at `offset` has already been validated.
     pub fn has_judged(&self, offset: Offset) -> bool {
         self.applied.is_some_and(|applied| offset <= applied)
     }
 
-    /// Judges the next record of the log, and takes note of what it says of time, appends and requests.
+    /// Validates the next record of the log, and updates the time, membership and deduplication state.
     pub fn judge(&mut self, offset: Offset, record: &Record) -> Verdict {
         self.applied = Some(offset);
         self.applied_bytes += record.encoded_bytes() as u64;
@@ -161,7 +161,7 @@ impl HubState {
     fn judge_request(&self, request: &IdempotencyKey) -> Option<PassedOver> {
         match self.requests.look_up(request, self.time) {
             Known::Repetition(refusal) => Some(PassedOver::KnownRequest(refusal)),
-            // A gateway that is alone has refused the others before the append.
+            // In an unshared log, the gateway has refused the remaining cases before the append.
             _ if !self.is_shared() => None,
             Known::OtherRequest if request.is_strict || request.is_repeatable() => {
                 Some(PassedOver::OtherRequest)
@@ -171,7 +171,8 @@ impl HubState {
         }
     }
 
-    /// Another start has taken the log over: no append of an earlier one can still arrive.
+    /// Forgets the appends of earlier boots after `boot` has taken over the log. None of them can still
+    /// arrive.
     pub fn forget_boots_before(&mut self, boot: BootId) {
         self.repeats.forget_all_but(boot);
     }

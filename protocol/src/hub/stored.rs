@@ -1,4 +1,4 @@
-//! What a store holds of a hub's checkpoints, as far as it is known.
+//! Tracks which parts of a hub's checkpoint are in the store.
 
 use std::collections::BTreeMap;
 
@@ -6,59 +6,59 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use crate::log::{CHUNKS, ChunkCheckpoint, MessageRef, RequestPage, RequestsCheckpoint};
 
-/// What is there.
+/// An inventory of the stored checkpoint parts.
 #[derive(Debug)]
 pub struct Stored {
     pub(super) chunks: Vec<StoredChunk>,
-    /// Copies, and whether it is certain that they are there.
+    /// The message copies. The value is true if the copy is known to be stored.
     pub(super) messages: BTreeMap<MessageRef, bool>,
-    /// How many requests are in each page; none if that is not certain.
+    /// The number of requests in each stored page, or `None` if unknown.
     pub(super) pages: BTreeMap<RequestPage, Option<usize>>,
-    /// The first page of each kind that the hub's part has a use for.
+    /// For each request kind, the first page that the stored hub part needs.
     pub(super) pages_from: [u64; 2],
 }
 
-/// A chunk that is there.
+/// The hash and size of a stored chunk.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct StoredChunk {
-    /// Unknown after a failure.
+    /// `None` after a failed write, when the stored content is unknown.
     pub hash: Option<u128>,
     pub bytes: u64,
 }
 
 impl Stored {
-    /// A store without a checkpoint: as good as one with empty chunks.
+    /// Returns the inventory of a store without a checkpoint, which is equivalent to having empty chunks.
     pub fn nothing() -> Self {
         let empty = StoredChunk::of(&ChunkCheckpoint::default().encode());
         let chunks = vec![empty; usize::from(CHUNKS)];
         Self { chunks, messages: BTreeMap::new(), pages: BTreeMap::new(), pages_from: [0; 2] }
     }
 
-    /// Takes note of a chunk that is there.
+    /// Records a stored chunk.
     pub fn note_chunk(&mut self, chunk: u16, bytes: &[u8]) {
         if let Some(known) = self.chunks.get_mut(usize::from(chunk)) {
             *known = StoredChunk::of(bytes);
         }
     }
 
-    /// Takes note of a copy that is there.
+    /// Records a stored message copy.
     pub fn note_message(&mut self, name: MessageRef) {
         self.messages.insert(name, true);
     }
 
-    /// Takes note of which requests the hub's part that is there counts.
+    /// Records which request pages the stored hub part needs.
     pub fn note_requests(&mut self, requests: &RequestsCheckpoint) {
         self.pages_from = [requests.plain, requests.repeatable].map(|numbers| numbers.pages().start);
     }
 
-    /// Takes note of a page that is there.
+    /// Records a stored page and the number of requests in it.
     pub fn note_page(&mut self, page: RequestPage, requests: usize) {
         self.pages.insert(page, Some(requests));
     }
 }
 
 impl StoredChunk {
-    /// What the hub's part keeps of it.
+    /// Returns the low 64 bits of the hash, as kept in the hub part.
     pub fn short_hash(&self) -> u64 {
         self.hash.unwrap_or_default() as u64
     }

@@ -1,5 +1,7 @@
-//! What an operator sees of a shard's sessions and groups. Each call looks at one portion, so that the shard can serve others
-//! in between (R15). Portions go by name: whatever is there from the first call to the last is seen exactly once.
+//! Paged listings of a shard's sessions and groups, for operators.
+//!
+//! Each call examines one page, so that the shard can serve other work in between (R15). Pages are ordered by
+//! name, so an entry that exists from the first call to the last is returned exactly once.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -9,56 +11,57 @@ use crate::log::{NodeCheckpoint, NodeName};
 use crate::session::{Phase, Session};
 use crate::wire::{ConnectionId, GroupName, Subprotocol, UserId};
 
-/// Sessions or groups that one call looks at.
+/// The maximum number of sessions or groups that one call examines.
 pub const SURVEY_PORTION_MAX: usize = 512;
 
-/// A part of a list.
+/// One page of a listing.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Portion<Row, Name> {
-    /// What was found, in the order of names.
+    /// The entries, sorted by name.
     pub rows: Vec<Row>,
-    /// The next portion begins behind this name. None at the end of the list.
+    /// The cursor: the next page starts after this name. `None` on the last page.
     pub more_behind: Option<Name>,
 }
 
-/// Where a session's client is.
+/// The connection state of a session's client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Presence {
-    /// It has a socket on this gateway.
+    /// The client has a socket on this gateway.
     Connected,
-    /// It has no socket, and the session waits for it.
+    /// The client has no socket, and the session waits for it to resume.
     Away,
-    /// Another gateway holds the session. Only that one knows whether it has a socket.
+    /// Another gateway holds the session. Only that gateway knows whether the client is connected.
     Elsewhere,
     /// The session is about to end.
     Ending,
 }
 
-/// One session at one moment.
+/// A snapshot of one session.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SessionSummary {
-    /// Its id.
+    /// The session's connection id.
     pub connection_id: ConnectionId,
-    /// Its user.
+    /// The session's user, if any.
     pub user_id: Option<UserId>,
-    /// What it speaks.
+    /// The session's subprotocol.
     pub subprotocol: Subprotocol,
-    /// Where its client is.
+    /// The client's connection state.
     pub presence: Presence,
-    /// The gateway that holds it, in a cluster.
+    /// The gateway that holds the session, in a cluster.
     pub node: Option<NodeName>,
-    /// How many groups it is in.
+    /// The number of groups that the session is in.
     pub groups: usize,
-    /// Messages that wait for its client.
+    /// The number of messages in the outbox.
     pub outbox_messages: usize,
-    /// Their payload and metadata, in bytes.
+    /// The payload and metadata in the outbox, in bytes.
     pub outbox_bytes: usize,
-    /// How full its outbox is by the nearer of its two limits, in millionths.
+    /// The outbox's fill level in millionths of its message limit or byte limit, whichever is fuller.
     pub outbox_millionths: u64,
 }
 
 impl Shard {
-    /// The next portion of sessions. With a `group`, only its members among them are returned.
+    /// Returns the page of sessions after the id `behind`. If `group` is set, the page is filtered to that
+    /// group's members.
     pub fn survey_sessions(
         &self,
         behind: Option<&ConnectionId>,
@@ -74,12 +77,12 @@ impl Shard {
         })
     }
 
-    /// The next portion of groups, each with the number of its members in this shard.
+    /// Returns the page of groups after the name `behind`, each with its number of members in this shard.
     pub fn survey_groups(&self, behind: Option<&GroupName>) -> Portion<(GroupName, usize), GroupName> {
         portion(&self.groups, behind, |group, members| Some((group.clone(), members.len())))
     }
 
-    /// One session, and the first portion of its groups.
+    /// Returns a session's summary and the first page of its groups.
     pub fn survey_session(&self, connection_id: &ConnectionId) -> Option<(SessionSummary, Vec<GroupName>)> {
         let session = &self.sessions[*self.by_connection_id.get(connection_id)?];
         let groups = session.groups.iter().take(SURVEY_PORTION_MAX).cloned().collect();

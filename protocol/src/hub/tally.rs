@@ -1,16 +1,18 @@
-//! What a shard has done since its driver last asked. These are plain numbers: the driver publishes them once a turn, so a
-//! delivery pays for no atomic. Nothing in the fold depends on them.
+//! A shard's statistics, for metrics.
+//!
+//! The counters are plain integers that the driver publishes once per turn, so a delivery needs no atomic
+//! operation. The fold does not depend on them.
 
 use super::Shard;
 use crate::log::{Body, Record};
 use crate::wire::{Downstream, ErrorName};
 
-/// Some messages and their size.
+/// A count of messages and their total size.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Traffic {
-    /// How many.
+    /// The number of messages.
     pub messages: u64,
-    /// Their payload and metadata, in bytes.
+    /// The total payload and metadata, in bytes.
     pub bytes: u64,
 }
 
@@ -21,7 +23,8 @@ impl Traffic {
     }
 }
 
-/// See the module. Each thing counts in one shard of one gateway, and a log that is folded again counts nothing.
+/// A shard's statistics since the last `take_tally`. Each event is counted by only one shard of one gateway,
+/// and replaying the log counts nothing.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Tally {
     /// Messages that were published through this shard and took effect.
@@ -30,17 +33,17 @@ pub struct Tally {
     pub outgoing: Traffic,
     /// Messages that were unacknowledged when their session got a new socket.
     pub redelivered: u64,
-    /// Sequence acks that this shard wrote into records of marks.
+    /// Ack floors that this shard wrote in `Acked` records.
     pub marks: u64,
-    /// Requests that had to wait for a rate.
+    /// Requests that were delayed by a rate limit.
     pub throttled: u64,
-    /// Sessions that were ended for being too far ahead of a rate.
+    /// Sessions that were ended for exceeding a rate limit by too much.
     pub too_fast: u64,
     /// Sessions that were ended because their client acknowledged a sequence id that the log never assigned.
     pub rolled_back: u64,
     /// Requests that were acknowledged with success.
     pub acks_succeeded: u64,
-    /// The other acks, with one entry for each error that occurred.
+    /// The number of failed acks for each error that occurred.
     pub acks_failed: Vec<(ErrorName, u64)>,
 }
 
@@ -66,7 +69,7 @@ impl Tally {
         }
     }
 
-    /// Counts what waits for a socket that has just been attached.
+    /// Counts the outbox contents that are redelivered to a newly attached socket.
     pub(super) fn attached(&mut self, messages: usize, bytes: usize) {
         self.redelivered += messages as u64;
         self.outgoing.add(messages, bytes);
@@ -74,7 +77,7 @@ impl Tally {
 }
 
 impl Shard {
-    /// What the shard has done since the last call.
+    /// Returns the statistics since the last call, and resets them.
     pub fn take_tally(&mut self) -> Tally {
         std::mem::take(&mut self.tally)
     }

@@ -1,4 +1,5 @@
-//! Rates: requests wait for them before anything is judged or appended (R4), and a session that is too far ahead ends.
+//! Rate limiting. Requests are delayed before they are validated or appended (R4). A session whose backlog
+//! grows too long is ended.
 
 use super::timer::Timer;
 use super::{SessionKey, Shard};
@@ -7,7 +8,7 @@ use crate::session::{Backlog, Closing, Request, Session, Throttle};
 use crate::wire::Close;
 
 impl Shard {
-    /// Queues requests for a session's next batch, or behind those that wait for a rate.
+    /// Queues requests for the session's next batch, subject to the rate limits and in order.
     pub(super) fn queue(&mut self, now: Time, key: SessionKey, requests: Vec<Request>) {
         let session = &mut self.sessions[key];
         if self.rates.is_off() && session.throttled() == 0 {
@@ -26,8 +27,8 @@ impl Shard {
         self.append_next_batch(now, key);
     }
 
-    /// Goes on with a session whose only requests are those that wait for a rate. It is ended only here, when all earlier
-    /// requests have their acks and the window knows every ack id that was executed.
+    /// Continues a session that has only throttled requests. A session is ended for its rate only here, when
+    /// all earlier requests have their acks and the ack window contains every executed ack id.
     pub(super) fn serve_throttled(&mut self, now: Time, key: SessionKey) {
         let backlog = self.release_throttled(now, key);
         if self.sessions[key].requests.is_empty() {
@@ -39,8 +40,11 @@ impl Shard {
         self.append_next_batch(now, key);
     }
 
-    /// The socket is gone. Official clients send the requests with an ack id again, some under a new one, so keeping them would
-    /// execute them twice. Nobody sends the others again: they stay, as far as that leaves no gap.
+    /// Drops throttled requests after the socket is lost, from the first one with an ack id onwards.
+    ///
+    /// Official clients resend requests that have an ack id, some with a new id, so keeping them would
+    /// execute them twice. Requests without an ack id are never resent, so they are kept as long as that
+    /// leaves no gap.
     pub(super) fn drop_resendable(&mut self, now: Time, key: SessionKey) {
         let Session { throttle: Some(throttle), outbox, .. } = &mut self.sessions[key] else { return };
         for request in throttle.take_from_first_ack_id() {
@@ -51,7 +55,7 @@ impl Shard {
         }
     }
 
-    /// Forgets all that waits for a rate.
+    /// Drops all of a session's throttled requests.
     pub(super) fn drop_throttled(&mut self, key: SessionKey) {
         let Some(Session { throttle: Some(throttle), outbox, .. }) = self.sessions.get_mut(key) else {
             return;

@@ -5,34 +5,34 @@ use std::collections::BTreeSet;
 use super::{AppendId, SessionKey};
 use crate::log::Time;
 
-/// What a timer is for.
+/// The event that a timer triggers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Timer {
-    /// A detached session's client has not come back.
+    /// A detached session's retention period has ended.
     Expire(SessionKey),
-    /// A failed append is to be tried again.
+    /// A failed append is due for a retry.
     Retry(AppendId),
-    /// What clients have acknowledged is to go into the log.
+    /// Ack floors are due to be written to the log.
     Marks,
-    /// What this boot has brought back counts against the memory budget again.
+    /// The data restored by this boot counts against the memory budget again.
     Budget,
     /// The next batch of a census of memory is due.
     Census,
     /// The pause after an eviction round without victims is over.
     EvictionPause,
-    /// A session whose requests took long to judge may go on.
+    /// A session that was paused because its requests were expensive to validate may continue.
     Pause(SessionKey),
-    /// A request that waited for a rate may go on.
+    /// A request delayed by a rate limit may continue.
     Rate(SessionKey),
 }
 
-/// How long a failed append waits before it is tried again, in milliseconds.
+/// The delay before a failed append is retried, in milliseconds.
 pub const APPEND_RETRY_MS: u64 = 100;
 
-/// The time between the ends of two pauses in a shard, in milliseconds.
+/// The minimum interval between the ends of two session pauses in a shard, in milliseconds.
 pub const PAUSE_MS: u64 = 4;
 
-/// Timers by time, then in a fixed order.
+/// A shard's timers, ordered by due time. Ties are broken deterministically.
 #[derive(Debug, Default)]
 pub struct Timers {
     set: BTreeSet<(Time, Timer)>,
@@ -40,7 +40,8 @@ pub struct Timers {
 }
 
 impl Timers {
-    /// Ends a session's pause after all others: costly requests get a fixed share of the time, however many send them.
+    /// Schedules the end of a session's pause after all other pauses. Expensive requests thus get a fixed
+    /// share of the shard's time, however many sessions send them.
     pub fn set_pause(&mut self, now: Time, session: SessionKey) {
         let at = self.last_pause_end.map_or(now, |last| last.max(now)).plus_ms(PAUSE_MS);
         self.last_pause_end = Some(at);

@@ -1,4 +1,4 @@
-//! How records store the requests of the application, and whom they select.
+//! The stored form of application requests: idempotency keys, refusals and selections.
 
 use super::{Audience, IdempotencyKey, RecordError, RequestName, Selection};
 use crate::filter::Filter;
@@ -20,19 +20,19 @@ pub(super) struct StoredIdempotencyKey {
     window_requests: u32,
     #[prost(uint64, optional, tag = "7")]
     first_sent: Option<u64>,
-    /// The fold looks at it in shared logs only, which begin with version 2.
+    /// The fold reads this field only in shared logs, which require record version 2.
     #[prost(bool, tag = "8")]
     is_strict: bool,
 }
 
-/// That a repeatable request was refused.
+/// The refusal of a repeatable request.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct StoredRefused {
     #[prost(uint32, tag = "1")]
     pub(super) refusal: u32,
 }
 
-/// Of group, user and connection at most one; all sessions when there is none.
+/// At most one of `group`, `user_id` and `connection_id` is set. If none is, the audience is all sessions.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct StoredSelection {
     #[prost(string, optional, tag = "1")]

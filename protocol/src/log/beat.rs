@@ -1,64 +1,65 @@
-//! The sign of life that each gateway writes to its cluster's log, and how it is stored.
+//! The heartbeat that each gateway writes to the cluster's log, and its encoding.
 
 use super::node_encoding::{node_name, record_version};
 use super::{Body, NodeName, RecordError};
 
-/// A sign of life. The record's key names the boot.
+/// A gateway's heartbeat. The record's key identifies the boot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Beat {
-    /// The gateway.
+    /// The gateway's name.
     pub node: NodeName,
-    /// The latest version of records that it reads.
+    /// The highest record version that the gateway can read.
     pub record_version: u8,
-    /// 1, 2, 3 ... in each boot.
+    /// The heartbeat's number, starting at 1 in each boot.
     pub number: u64,
-    /// How it is doing.
+    /// The gateway's current status.
     pub status: NodeStatus,
 }
 
-/// What a gateway says about itself, summed over its hubs. No fold depends on it, so a new field needs no new version.
+/// A gateway's self-reported status, summed over its hubs. No fold depends on it, so adding a field needs no
+/// new record version.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct NodeStatus {
-    /// The version of the program.
+    /// The gateway's software version.
     #[prost(string, tag = "1")]
     pub version: String,
-    /// The status that its health operation gives.
+    /// The status reported by the gateway's health check.
     #[prost(string, tag = "2")]
     pub health: String,
-    /// Hubs that it serves.
+    /// The number of hubs that the gateway serves.
     #[prost(uint64, tag = "3")]
     pub hubs: u64,
-    /// Hubs that it leads.
+    /// The number of hubs that the gateway leads.
     #[prost(uint64, tag = "4")]
     pub hubs_led: u64,
-    /// Its clients' sockets.
+    /// The number of client sockets.
     #[prost(uint64, tag = "5")]
     pub sockets: u64,
-    /// Sessions that it holds.
+    /// The number of sessions that the gateway holds.
     #[prost(uint64, tag = "6")]
     pub held: u64,
-    /// Those of them that another gateway has not released yet.
+    /// The number of held sessions that their previous owner has not released yet.
     #[prost(uint64, tag = "7")]
     pub awaiting_release: u64,
-    /// Sessions that nobody holds, in the hubs that it leads.
+    /// The number of sessions without a holder, in the hubs that the gateway leads.
     #[prost(uint64, tag = "8")]
     pub orphans: u64,
-    /// Records that it has not read yet.
+    /// The number of records that the gateway has not read yet.
     #[prost(uint64, tag = "9")]
     pub lag_records: u64,
-    /// How far its clock is ahead of the store's, in milliseconds.
+    /// The gateway's clock minus the store's clock, in milliseconds.
     #[prost(sint64, tag = "10")]
     pub clock_skew_ms: i64,
-    /// Gateways that are not gone, and whose beats it misses.
+    /// The gateways whose heartbeats this gateway is missing, and that are not declared gone.
     #[prost(string, repeated, tag = "11")]
     pub misses: Vec<String>,
-    /// Messages that were published through it since its start.
+    /// The number of messages published through the gateway since it started.
     #[prost(uint64, tag = "12")]
     pub messages_in: u64,
-    /// Messages that it has sent to clients since its start.
+    /// The number of messages sent to clients since the gateway started.
     #[prost(uint64, tag = "13")]
     pub messages_out: u64,
-    /// The same on gateways that take each other's reconnection tokens.
+    /// A fingerprint that is equal on gateways that accept each other's reconnection tokens.
     #[prost(fixed64, optional, tag = "14")]
     pub secret_fingerprint: Option<u64>,
 }

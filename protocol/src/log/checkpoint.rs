@@ -1,17 +1,17 @@
-//! What a checkpoint holds: a hub's state as plain data, in parts that are stored one by one.
+//! The contents of a checkpoint: a hub's state as plain data, in parts that are stored separately.
 //!
 //! ```text
-//! key                           holds
-//! hub                           what belongs to no session, at the offset that it covers; up to where each chunk
-//!                               covers the log
-//! chunk/0000 .. chunk/1023      the sessions whose connection ids hash to this chunk
-//! message/<offset>.<part>       a message that a session still needs and that the log may have forgotten; both numbers
-//!                               decimal, the offset with 20 digits
+//! key                        contents
+//! hub                        the "hub part": hub-wide state, and the offset that each chunk covers
+//! chunk/0000 .. chunk/1023   the sessions whose connection ids hash to this chunk
+//! requests/<kind>/<page>     a page of remembered application requests
+//! message/<offset>.<part>    a copy of a message that a session needs and that may be trimmed from the log;
+//!                            both numbers are decimal, the offset with 20 digits
 //! ```
-//! A session is in the same chunk for ever, whatever the number of shards. Messages that wait for a client are named,
-//! not held: they are in the log, or under a key of their own once the log may forget them.
 //!
-//! This module does not know when parts are written, nor how they come together again.
+//! A part *covers* an offset if it reflects all records up to that offset. A session never changes its chunk,
+//! whatever the number of shards. A chunk contains only references to unacknowledged messages. The messages
+//! themselves are in the log, or under their own key once the log may be trimmed.
 
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
@@ -22,45 +22,47 @@ use super::{
 };
 use crate::wire::{ConnectionId, GroupName, Message, SequenceId};
 
-/// How many chunks sessions are divided into; part of the checkpoints' format.
+/// The number of chunks that sessions are hashed into. Part of the checkpoint format.
 pub const CHUNKS: u16 = 1024;
 
-/// The chunk of a session.
+/// Returns the chunk that a session belongs to.
 pub fn chunk_of(connection_id: &ConnectionId) -> u16 {
     (xxh3_64(connection_id.as_str().as_bytes()) % u64::from(CHUNKS)) as u16
 }
 
-/// Names a message: its record, and its place among the record's messages.
+/// Identifies a message by its record and its index within that record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct MessageRef {
-    /// The record.
+    /// The record's offset.
     pub offset: Offset,
-    /// From 0. A record that publishes to several groups makes a message for each.
+    /// The index, starting at 0. A publish to several groups has one message per group.
     pub part: u32,
 }
 
-/// One change of the parts of a checkpoint that are stored. The changes of a write may be stored in any order, each as a
-/// whole. To a store `K` is a text that means nothing.
+/// A change to one stored checkpoint part.
+///
+/// Each change is atomic, but the changes of one write may be stored in any order. For a store, `K` is an
+/// opaque string.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CheckpointChange<K = CheckpointKey> {
-    /// Stores a part; an earlier one is replaced as a whole.
+    /// Stores a part, replacing any earlier version.
     Save {
-        /// Which.
+        /// The part's key.
         key: K,
-        /// The last offset that it covers.
+        /// The last offset that the part covers.
         covers: Offset,
-        /// Its bytes.
+        /// The encoded part.
         bytes: Bytes,
     },
-    /// Deletes a part, which need not be there.
+    /// Deletes a part, if it exists.
     Delete {
-        /// Which.
+        /// The part's key.
         key: K,
     },
 }
 
 impl CheckpointChange {
-    /// The same under the key's text.
+    /// Converts the key to its string form.
     pub fn with_text_key(self) -> CheckpointChange<String> {
         match self {
             Self::Save { key, covers, bytes } => {
@@ -71,21 +73,21 @@ impl CheckpointChange {
     }
 }
 
-/// Where a part of a checkpoint is stored.
+/// The key of a checkpoint part.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum CheckpointKey {
-    /// What belongs to no session.
+    /// The hub-wide state.
     Hub,
     /// A chunk of sessions.
     Chunk(u16),
     /// A page of requests.
     Requests(RequestPage),
-    /// A message.
+    /// A copy of a message.
     Message(MessageRef),
 }
 
 impl CheckpointKey {
-    /// Reads a key; none if it is not one of this format.
+    /// Parses a key. Returns `None` if it is malformed.
     pub fn parse(key: &str) -> Option<Self> {
         let number = |text: &str, digits: usize| {
             let is_decimal = text.len() >= digits && text.bytes().all(|b| b.is_ascii_digit());
@@ -128,113 +130,113 @@ impl std::fmt::Display for CheckpointKey {
     }
 }
 
-/// What belongs to no session.
+/// The hub part of a checkpoint: the state that belongs to no session.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HubCheckpoint {
-    /// The latest time of a record.
+    /// The latest record timestamp.
     pub time: Time,
-    /// Which appends were applied.
+    /// The applied appends of each boot and shard, for deduplication (R8).
     pub proposers: Vec<AppliedAppends>,
-    /// Requests of the application that are remembered.
+    /// The remembered application requests.
     pub requests: RequestsCheckpoint,
-    /// Up to where each chunk covers the log, in the order of chunks. One that is stored with a later offset covers
-    /// that much.
+    /// The offset that each chunk covers, in chunk order. A chunk stored with a later offset covers that
+    /// offset instead.
     pub covers: Vec<Offset>,
-    /// Of a shared log: the low 64 bits of XXH3-128 of each chunk's bytes, in the order of chunks. Else empty.
+    /// The low 64 bits of the XXH3-128 of each chunk's bytes, in chunk order. Empty unless the log is shared.
     pub hashes: Vec<u64>,
-    /// The gateways that share the log, sorted by name; none of a log that only one writes.
+    /// The gateways that share the log, sorted by name. Empty unless the log is shared.
     pub nodes: Vec<NodeCheckpoint>,
 }
 
-/// A gateway that shares the log, or did.
+/// A current or former member of a shared log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeCheckpoint {
-    /// Its name.
+    /// The gateway's name.
     pub name: NodeName,
-    /// Its last start.
+    /// The gateway's latest boot.
     pub boot: BootId,
-    /// Where that began.
+    /// The offset at which that boot joined.
     pub since: Offset,
-    /// The last record that changed something here.
+    /// The offset of the last record that changed this entry.
     pub changed: Offset,
-    /// Whether it is not gone.
+    /// False once the boot is gone.
     pub is_live: bool,
-    /// The latest version of records that it reads.
+    /// The highest record version that the gateway can read.
     pub record_version: u8,
 }
 
-/// Which appends of a shard in a boot were applied, as far as a copy of one may still come.
+/// The applied appends of one shard in one boot, as far as needed to detect late duplicates.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AppliedAppends {
     /// The boot.
     pub boot: BootId,
-    /// The shard.
+    /// The shard's index.
     pub shard: u16,
-    /// All counters below had their outcome.
+    /// All appends with a lower counter are resolved.
     pub settled_below: u64,
-    /// Counters from there on that were applied, in their order.
+    /// The applied counters from `settled_below` upwards, in ascending order.
     pub counters: Vec<u64>,
 }
 
 /// The sessions of a chunk.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct ChunkCheckpoint {
-    /// In the order of their connection ids.
+    /// The sessions, sorted by connection id.
     pub sessions: Vec<SessionCheckpoint>,
-    /// Those that are over, and of which the application is still to be told; in the same order.
+    /// The `disconnected` events not yet delivered to the application, sorted by connection id.
     pub untold: Vec<Disconnected>,
 }
 
-/// A session.
+/// The stored state of a session.
 #[derive(Debug, Clone, PartialEq)]
 pub struct SessionCheckpoint {
-    /// Who it is.
+    /// The session's identity.
     pub identity: SessionIdentity,
-    /// Which groups it may join and leave.
+    /// The rules for joining and leaving groups.
     pub join_leave: RulesCheckpoint,
-    /// Which groups it may publish to.
+    /// The rules for publishing to groups.
     pub send: RulesCheckpoint,
-    /// Groups that it is in, sorted.
+    /// The groups that the session is in, sorted.
     pub groups: Vec<GroupName>,
-    /// How many executed ack ids it remembers.
+    /// The maximum number of executed ack ids that the session remembers.
     pub ack_window_ids: u32,
-    /// Those it remembers, oldest first.
+    /// The remembered ack ids, oldest first.
     pub executed: Vec<AckKey>,
-    /// How long it waits for its client while detached, in seconds.
+    /// The time that the session waits for its client while detached, in seconds.
     pub retention_seconds: u32,
-    /// What the next sequence id follows from.
+    /// The state that determines the next sequence id.
     pub sequence_ids: SequenceIdsCheckpoint,
-    /// What its client has not acknowledged, oldest first.
+    /// The unacknowledged messages, oldest first.
     pub unacknowledged: Vec<(SequenceId, MessageRef)>,
-    /// Set when its end was decided but is not in the log.
+    /// Set if the session's end was decided but is not in the log yet.
     pub ending: Option<EndReason>,
-    /// What event handlers have noted about it.
+    /// The connection state set by event handlers.
     pub state: Option<HandlerState>,
-    /// How many boots it has lived through after its first.
+    /// The number of boots that the session has lived through after its first.
     pub boots: u32,
-    /// The session's number, which marks name it by: the offset of its `Opened` record.
+    /// The session's number: the offset of its `Opened` record. Ack floors refer to the session by it.
     pub number: Offset,
-    /// Who has its socket and who proposes for it.
+    /// The session's holder and owner.
     pub hold: Hold,
 }
 
-/// Rules of one permission.
+/// A session's rules for one permission.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RulesCheckpoint {
-    /// Whether a role allows all groups.
+    /// True if a role allows all groups.
     pub all: bool,
     /// Wildcard patterns of roles.
     pub patterns: Vec<String>,
-    /// Literal rules that allow.
+    /// Groups that are allowed by exact name.
     pub allowed: Vec<GroupName>,
-    /// Literal rules that forbid.
+    /// Groups that are denied by exact name.
     pub denied: Vec<GroupName>,
 }
 
-/// The largest sequence id given, and what was delivered since the last jump.
+/// The state of a session's sequence id generator (R2).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct SequenceIdsCheckpoint {
-    /// 0 before the first.
+    /// The last sequence id assigned, or 0 if there is none.
     pub last: SequenceId,
     /// Deliveries since the last jump.
     pub deliveries: u32,
@@ -242,12 +244,12 @@ pub struct SequenceIdsCheckpoint {
     pub payload_bytes: u64,
 }
 
-/// A message that waits for clients.
+/// A stored copy of an unacknowledged message.
 #[derive(Debug, Clone, PartialEq)]
 pub struct MessageCheckpoint {
     /// The message.
     pub message: Message,
-    /// When it need not be sent any more.
+    /// The time at which the message's time-to-live ends, if it has one.
     pub expires_at: Option<Time>,
 }
 

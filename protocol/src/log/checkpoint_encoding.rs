@@ -2,14 +2,15 @@
 //!
 //! ```text
 //! byte 0     format version
-//! byte 1..   one protobuf message: `StoredHub`, `StoredChunk` or `StoredMessage`, as the key says; field numbers are never reused
+//! byte 1..   one protobuf message, chosen by the key: `StoredHub`, `StoredChunk`, `StoredRequests` or
+//!            `StoredMessage`; field numbers are never reused
 //! ```
 //!
-//! Sequences of numbers hold the differences from one to the next: sequence ids, offsets and ack ids mostly grow by
-//! little, so that a waiting message takes two to five bytes.
+//! Lists of numbers are delta-encoded. Sequence ids, offsets and ack ids mostly grow in small steps, so an
+//! unacknowledged message takes two to five bytes.
 //!
-//! A reader refuses a version or an enumeration value that it does not know, and what does not fit together: a session
-//! that is restored in part would give sequence ids to other messages than before.
+//! Decoding fails on an unknown version, an unknown enum value or inconsistent data. A partly restored
+//! session would assign its sequence ids to different messages than before (R1).
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -27,37 +28,39 @@ use super::{
 };
 use crate::wire::{GroupName, Message, Payload, Sender, UserId};
 
-/// The latest version that this build knows. A part says the earliest that has all of what is in it: 2 has nodes.
+/// The highest checkpoint version that this build can read. Each part is written with the lowest version that
+/// can represent it. Version 2 adds nodes.
 pub const CHECKPOINT_VERSION: u8 = 2;
 
-/// Why stored bytes are not a checkpoint that this build knows.
+/// An error from decoding or restoring a checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CheckpointError {
-    /// Nothing at all.
+    /// The stored part has no bytes.
     #[error("an empty checkpoint")]
     Empty,
-    /// Written by another version.
+    /// The format version is unknown to this build.
     #[error("checkpoint version {0} is unknown; this build reads versions 1 to {CHECKPOINT_VERSION}")]
     UnknownVersion(u8),
-    /// The bytes are no checkpoint of their version.
+    /// The bytes are not a valid protobuf message of the expected type.
     #[error("a damaged checkpoint: {0}")]
     Damaged(String),
-    /// A required part is missing, has a value that this build does not know, or does not fit to another.
+    /// The named field is missing, has an unknown value, or is inconsistent with another field.
     #[error("a checkpoint without a valid {0}")]
     Invalid(&'static str),
-    /// It covers records that the log does not have: it belongs to another log, or the log has lost its end.
+    /// The checkpoint covers records that the log does not have. It belongs to another log, or the log has
+    /// lost its tail.
     #[error("a checkpoint that covers more than the log holds")]
     AheadOfLog,
-    /// A message that a session keeps is neither in the log nor in a copy.
+    /// An unacknowledged message is neither in the log nor copied into the checkpoint.
     #[error("a message that a checkpoint names is missing")]
     MissingMessage,
-    /// A chunk is missing, or older than the hub's part says.
+    /// A chunk is missing, or older than the version that the hub part refers to.
     #[error("a chunk of a checkpoint is missing or too old")]
     StaleChunk,
 }
 
 impl HubCheckpoint {
-    /// Its stored bytes; `applied` is the offset that it covers.
+    /// Encodes the hub part. `applied` is the offset that it covers.
     pub fn encode(&self, applied: Offset) -> Bytes {
         let proposers = self.proposers.iter().map(|proposer| StoredProposer {
             boot_high: (proposer.boot.0 >> 64) as u64,
@@ -75,7 +78,7 @@ impl HubCheckpoint {
             repeatable_first: repeatable.first,
             repeatable_next: repeatable.next,
             forgotten_first_sent,
-            // The chunks' offsets lie a little above the hub's, in no order.
+            // Chunk offsets are unordered but slightly above `applied`, so store them relative to it.
             covers: self.covers.iter().map(|covers| covers.0.wrapping_sub(applied.0)).collect(),
             hashes: self.hashes.clone(),
             nodes: self.nodes.iter().map(Into::into).collect(),
@@ -83,7 +86,10 @@ impl HubCheckpoint {
         encode_as(if self.nodes.is_empty() { 1 } else { 2 }, &hub)
     }
 
-    /// Reads one that covers the log up to `applied`.
+    /// Decodes a hub part that covers the log up to `applied`.
+    ///
+    /// # Errors
+    /// Fails if the bytes are empty, of an unknown version, damaged or inconsistent.
     pub fn decode(stored: Bytes, applied: Offset) -> Result<Self, CheckpointError> {
         let stored: StoredHub = decode(stored)?;
         let proposers = stored.proposers.iter().map(|proposer| {
@@ -111,7 +117,7 @@ impl HubCheckpoint {
 }
 
 impl ChunkCheckpoint {
-    /// Its stored bytes.
+    /// Encodes the chunk.
     pub fn encode(&self) -> Bytes {
         let mut boots = Boots::default();
         let chunk = StoredChunk {
@@ -122,7 +128,10 @@ impl ChunkCheckpoint {
         encode(&chunk)
     }
 
-    /// Reads one.
+    /// Decodes a chunk.
+    ///
+    /// # Errors
+    /// Fails if the bytes are empty, of an unknown version, damaged or inconsistent.
     pub fn decode(stored: Bytes) -> Result<Self, CheckpointError> {
         let stored: StoredChunk = decode(stored)?;
         let boots = Boots::read(&stored.boots)?;
@@ -133,7 +142,7 @@ impl ChunkCheckpoint {
 }
 
 impl MessageCheckpoint {
-    /// Its stored bytes.
+    /// Encodes the message.
     pub fn encode(&self) -> Bytes {
         let Message { sender, payload, metadata } = &self.message;
         let (group, user_id) = match sender {
@@ -151,7 +160,10 @@ impl MessageCheckpoint {
         encode(&message)
     }
 
-    /// Reads one; payload bytes are shared with `stored`, not copied.
+    /// Decodes a message. The payload shares its bytes with `stored`.
+    ///
+    /// # Errors
+    /// Fails if the bytes are empty, of an unknown version, damaged or contain an invalid value.
     pub fn decode(stored: Bytes) -> Result<Self, CheckpointError> {
         let stored: StoredMessage = decode(stored)?;
         let sender = match &stored.group {
@@ -198,7 +210,7 @@ impl From<RecordError> for CheckpointError {
     }
 }
 
-/// Each number as its difference from the one before, the first from 0; any sequence comes back.
+/// Delta-encodes numbers, starting from 0. The subtraction wraps, so `sums` can decode any sequence.
 pub(super) fn differences(numbers: impl Iterator<Item = u64>) -> Vec<u64> {
     let mut before = 0;
     numbers.map(|number| number.wrapping_sub(std::mem::replace(&mut before, number))).collect()
@@ -219,12 +231,12 @@ struct StoredHub {
     proposers: Vec<StoredProposer>,
     #[prost(uint64, repeated, tag = "3")]
     covers: Vec<u64>,
-    /// Requests that are not repeatable, by their numbers.
+    /// The range of plain request numbers, with `plain_next`.
     #[prost(uint64, tag = "4")]
     plain_first: u64,
     #[prost(uint64, tag = "5")]
     plain_next: u64,
-    /// Repeatable ones.
+    /// The range of repeatable request numbers, with `repeatable_next`.
     #[prost(uint64, tag = "6")]
     repeatable_first: u64,
     #[prost(uint64, tag = "7")]
@@ -267,20 +279,20 @@ struct StoredChunk {
     sessions: Vec<StoredSession>,
     #[prost(message, repeated, tag = "2")]
     untold: Vec<StoredDisconnected>,
-    /// 16 bytes each: those that sessions name by their places here.
+    /// Boot ids of 16 bytes each. Sessions refer to them by index.
     #[prost(bytes = "bytes", repeated, tag = "3")]
     boots: Vec<Bytes>,
 }
 
-/// Stands for nobody among the boots that sessions name.
+/// The boot id that encodes "no holder" or "no owner".
 const NOBODY: BootId = BootId(0);
 
-/// The boots that the sessions of a chunk name, in the order in which they come up.
+/// The boots that a chunk's sessions refer to, in order of first use.
 #[derive(Default)]
 struct Boots(Vec<BootId>);
 
 impl Boots {
-    /// The place of a boot, or of nobody.
+    /// Returns the index of a boot, adding it if necessary. `None` is stored as `NOBODY`.
     fn place(&mut self, boot: Option<BootId>) -> u32 {
         let boot = boot.unwrap_or(NOBODY);
         let known = self.0.iter().position(|known| *known == boot);
@@ -335,10 +347,10 @@ struct StoredSession {
     unacknowledged_ids: Vec<u64>,
     #[prost(uint64, repeated, tag = "15")]
     unacknowledged_offsets: Vec<u64>,
-    /// Empty when all are 0.
+    /// Empty if all parts are 0.
     #[prost(uint32, repeated, tag = "16")]
     unacknowledged_parts: Vec<u32>,
-    /// 0 for none.
+    /// The end reason, or 0 if the session is not ending.
     #[prost(uint32, tag = "17")]
     ending: u32,
     #[prost(bytes = "bytes", optional, tag = "18")]
@@ -374,7 +386,7 @@ struct StoredRules {
 
 #[derive(Clone, PartialEq, prost::Message)]
 struct StoredMessage {
-    /// The application sent it when there is none.
+    /// `None` for a message from the server.
     #[prost(string, optional, tag = "1")]
     group: Option<String>,
     #[prost(string, optional, tag = "2")]

@@ -1,13 +1,14 @@
-//! A set for the counters of appends. They come and go nearly in order, so a sorted ring is cheaper than a tree.
+//! A set of append counters.
 
 use std::collections::VecDeque;
 
-/// See the module.
+/// A sorted set of counters in a ring buffer. Counters are inserted and removed nearly in order, so this is
+/// cheaper than a tree.
 #[derive(Debug, Default)]
 pub(crate) struct CounterSet(VecDeque<u64>);
 
 impl CounterSet {
-    /// Tells whether the counter is new.
+    /// Inserts a counter. Returns true if it is new.
     pub fn insert(&mut self, counter: u64) -> bool {
         if self.0.back().is_none_or(|last| *last < counter) {
             self.0.push_back(counter);
@@ -30,7 +31,7 @@ impl CounterSet {
         self.0.drain(..self.0.partition_point(|counter| *counter < floor));
     }
 
-    /// The smallest comes first.
+    /// Iterates in ascending order.
     pub fn iter(&self) -> impl Iterator<Item = u64> {
         self.0.iter().copied()
     }

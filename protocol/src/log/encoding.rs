@@ -2,22 +2,23 @@
 //!
 //! ```text
 //! byte 0     format version
-//! byte 1..   one protobuf message, `StoredRecord`; its field numbers are below and are never reused
+//! byte 1..   one protobuf message, `StoredRecord`; field numbers are never reused
 //! ```
-//! A reader refuses a version, a body or an enumeration value that it does not know: a record that cannot be
-//! understood must not be passed over, since sequence ids depend on every record. Fields that it does not know it
-//! does pass over: a field that changes what a record means needs a new version.
 //!
-//! These numbers are taken for what is planned, so that nothing else gets them:
+//! Decoding fails on an unknown version, body or enum value. Such a record must not be skipped, because
+//! sequence ids depend on every record. Unknown fields are ignored, so a field that changes a record's
+//! meaning needs a new version.
+//!
+//! These field numbers are reserved for planned features:
 //!
 //! | message | number | field |
 //! |---|---|---|
-//! | record | 6 | the publisher's own id of a message, as the key of a request |
-//! | `Opened` | 10, 11 | from where on in the past a group is read; who is told of its members |
-//! | `Joined`, `Left` | 3, 4 | the same |
-//! | `Published` | 9 | how much of its group is kept |
-//! | `Sent` | 6, 7, 8 | how much of its group is kept; what it was read from; who is told |
-//! | `Added`, `Removed` | 3, 4 | as `Joined` |
+//! | record | 6 | the publisher's own message id, used as a request key |
+//! | `Opened` | 10, 11 | the position to read a group's history from; who is notified of its members |
+//! | `Joined`, `Left` | 3, 4 | same as for `Opened` |
+//! | `Published` | 9 | the amount of group history to keep |
+//! | `Sent` | 6, 7, 8 | the amount of group history to keep; the source it was read from; who is notified |
+//! | `Added`, `Removed` | 3, 4 | same as for `Joined` |
 //! | bodies | 40 to 53 | invocations, streams, transactions, subscriptions, readers |
 
 use bytes::Bytes;
@@ -38,41 +39,41 @@ use super::{
 };
 use crate::wire::{ConnectionId, GroupName, Metadata, Payload, UserId};
 
-/// The latest version that this build knows. A record says the earliest that has all of what is in it, so that others can
-/// read what they know.
+/// The highest record version that this build can read. Each record is written with the lowest version that
+/// can represent it, so that older builds can read as much as possible.
 ///
-/// | version | has |
+/// | version | adds |
 /// |---|---|
-/// | 1 | what one gateway writes |
-/// | 2 | nodes, beats, attachments, releases; an end that counts only while its attachment is the last |
+/// | 1 | the records of a single gateway |
+/// | 2 | nodes, heartbeats, attachments, releases, and an `Ended` that is conditional on an attachment |
 pub const RECORD_VERSION: u8 = 2;
 
-/// Why stored bytes are not a record of a version that this build knows.
+/// An error from decoding a record.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RecordError {
-    /// Nothing at all.
+    /// The stored record has no bytes.
     #[error("an empty record")]
     Empty,
-    /// Written by another version.
+    /// The format version is unknown to this build.
     #[error("record version {0} is unknown; this build reads versions 1 to {RECORD_VERSION}")]
     UnknownVersion(u8),
-    /// The bytes are no record of their version.
+    /// The bytes are not a valid protobuf message of the expected type.
     #[error("a damaged record: {0}")]
     Damaged(String),
-    /// A required part is missing or has a value that this build does not know.
+    /// The named field is missing or has a value that this build does not know.
     #[error("a record without a valid {0}")]
     Invalid(&'static str),
 }
 
 impl Record {
-    /// The record's bytes in the log.
+    /// Encodes the record as it is stored in the log.
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::new();
         self.encode_to(&mut out);
         out.into()
     }
 
-    /// Adds the same bytes to a buffer.
+    /// Appends the encoded record to `out`.
     pub fn encode_to(&self, out: &mut Vec<u8>) {
         let message = StoredRecord::from(self);
         out.reserve(1 + message.encoded_len());
@@ -80,7 +81,7 @@ impl Record {
         message.encode_raw(out);
     }
 
-    /// The earliest version that has all of what is in it.
+    /// Returns the lowest format version that can represent this record.
     pub fn version(&self) -> u8 {
         match &self.body {
             Body::NodeStarted(_) | Body::NodeGone(_) | Body::Attached { .. } | Body::Released { .. } => 2,
@@ -89,7 +90,10 @@ impl Record {
         }
     }
 
-    /// Reads a record. Its payload is a copy, so a message that a session keeps does not keep the bytes around it.
+    /// Decodes a record. The payload is copied, so a retained message does not keep the whole buffer alive.
+    ///
+    /// # Errors
+    /// Fails if the bytes are empty, of an unknown version, damaged or contain an invalid value.
     pub fn decode(stored: &[u8]) -> Result<Self, RecordError> {
         let version = *stored.first().ok_or(RecordError::Empty)?;
         if !(1..=RECORD_VERSION).contains(&version) {
@@ -307,7 +311,7 @@ struct StoredClosed {
     takes_disconnected: bool,
 }
 
-/// Who a stored session is; none when its subprotocol has no such number.
+/// Builds a session's identity from stored fields. Returns `None` if the subprotocol number is unknown.
 pub(super) fn identity_of(
     connection_id: &str,
     user_id: Option<&str>,

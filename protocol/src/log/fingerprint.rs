@@ -1,11 +1,11 @@
-//! Tells a resend of a request from another request under the same ack id.
+//! Distinguishes a resent request from a different request with the same ack id.
 //!
 //! ```text
 //! fingerprint  XXH3-64 of the payload's bytes, seeded with the XXH3-64 of the head
 //! join, leave  head: byte 1 or 2, group
 //! send         head: byte 3, group, number no echo, number ttl seconds, metadata, byte payload kind
 //! event        head: byte 4, name, metadata, byte payload kind
-//! others       heads that begin with 5, 6 or 7: never executed, so never stored
+//! others       heads that start with 5, 6 or 7: never executed, so never stored
 //! number       8 bytes, little-endian
 //! text         number of bytes, bytes
 //! metadata     number of entries, then key and value of each, sorted by key
@@ -15,13 +15,16 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::wire::{Metadata, Payload, PayloadKind, Upstream};
 
-/// XXH3-64 over everything that executing a request depends on; part of the record format, so it never changes
-/// within a record version. It can only be made from a request, so no ack id can be remembered without one.
+/// An XXH3-64 hash of all fields that affect a request's execution.
+///
+/// The hash is part of the record format, so it never changes within a record version. The only public
+/// constructor takes a request, so an ack id cannot be remembered without its request's fingerprint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Fingerprint(u64);
 
 impl Fingerprint {
-    /// The fingerprint of a request. The ack id is left out: it is what the fingerprint is compared under.
+    /// Returns the fingerprint of a request. The ack id is excluded, because fingerprints are only compared
+    /// between requests with the same ack id.
     pub fn of(request: &Upstream) -> Self {
         let mut head = Head(Vec::with_capacity(64));
         match request {
@@ -57,7 +60,8 @@ impl Fingerprint {
     }
 }
 
-/// Everything but the payload, each part with its length so that no two requests spell the same bytes.
+/// The hash input apart from the payload. Fields are length-prefixed, so different requests never produce the
+/// same bytes.
 struct Head(Vec<u8>);
 
 impl Head {

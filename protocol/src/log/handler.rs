@@ -1,4 +1,4 @@
-//! What records and checkpoints keep of the application's event handlers.
+//! The data about the application's event handlers that records and checkpoints store.
 
 use std::fmt;
 
@@ -7,8 +7,8 @@ use bytes::Bytes;
 use super::{SessionIdentity, Time};
 use crate::wire::{AckId, Metadata, Payload};
 
-/// Bytes that an event handler has noted about a session (`ce-connectionState`): opaque here, and such that they can stand
-/// in an HTTP header. `Debug` shows the size only.
+/// The connection state that an event handler has set for a session (`ce-connectionState`). The bytes are
+/// opaque and valid as an HTTP header value. `Debug` shows only the size.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct HandlerState(pub Bytes);
 
@@ -18,35 +18,37 @@ impl fmt::Debug for HandlerState {
     }
 }
 
-/// Names an event within its session (`ce-id`), the same for every attempt to deliver it. `Display` gives the decimal
-/// integer that handlers see; no two ids of a session look alike.
+/// The id of an event within its session (`ce-id`), the same for every delivery attempt. `Display` gives the
+/// decimal integer that handlers see, which is unique within the session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EventId {
-    /// Counted, below [`EventId::FIRST_OF_ACKS`]: 0 is `connect`.
+    /// An id from the session's counter, below [`EventId::FIRST_OF_ACKS`]. 0 is the `connect` event.
     Counted(u64),
-    /// Follows from the ack id under which the client sent the event, so that a resend has it too, also to another boot.
+    /// An id derived from the client's ack id, so a resent event has the same id, even in another boot.
     OfAck(AckId),
 }
 
 impl EventId {
-    /// The event before a session's first record.
+    /// The id of the `connect` event, which precedes the session's first record.
     pub const CONNECT: Self = Self::Counted(0);
     /// The id of the event with ack id 0.
     ///
-    /// Far below 2^53, so that handlers may take the ids of most ack ids for floating-point numbers.
+    /// It is far below 2^53, so handlers can parse the ids of most ack ids exactly as floating-point numbers.
     pub const FIRST_OF_ACKS: u64 = 1_000_000_000_000_000;
-    /// Boots that a session's life is counted in; from then on they count as one.
+    /// The maximum boot count of a session. Later boots share the last range of ids.
     pub const BOOTS_MAX: u32 = 999_999;
-    /// How many ids a boot of the gateway has for a session.
+    /// The number of ids that each boot has for one session.
     const OF_A_BOOT: u64 = 1_000_000_000;
 
-    /// The number of the event that is counted so in a boot, which has `boots_before` before it in the session's life:
-    /// what an earlier boot has counted is not in the log.
+    /// Returns the number of a session's event from its count within the current boot and the session's
+    /// number of earlier boots. Each boot has its own range, because the counts of earlier boots are not in
+    /// the log.
     pub fn number(boots_before: u32, counted: u64) -> u64 {
         u64::from(boots_before.min(Self::BOOTS_MAX)) * Self::OF_A_BOOT + counted.min(Self::OF_A_BOOT - 2)
     }
 
-    /// The last number of a boot: for an end that follows from a record which does not say one.
+    /// Returns the last number in a boot's range. It is used for the `disconnected` event when the record
+    /// that ends the session carries no event number.
     pub fn last_number(boots_before: u32) -> u64 {
         u64::from(boots_before.min(Self::BOOTS_MAX)) * Self::OF_A_BOOT + Self::OF_A_BOOT - 1
     }
@@ -61,17 +63,17 @@ impl fmt::Display for EventId {
     }
 }
 
-/// What an event handler is told about a session with each of its events.
+/// The session details that are sent to an event handler with each event.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EventSubject {
-    /// Who it is.
+    /// The session's identity.
     pub identity: SessionIdentity,
-    /// What handlers have noted so far.
+    /// The connection state set by event handlers.
     pub state: Option<HandlerState>,
 }
 
 impl EventSubject {
-    /// What is in it, in bytes.
+    /// Returns the total size of the variable-length fields, in bytes.
     pub fn bytes(&self) -> usize {
         let SessionIdentity { connection_id, user_id, custom_subprotocol, .. } = &self.identity;
         connection_id.as_str().len()
@@ -81,30 +83,30 @@ impl EventSubject {
     }
 }
 
-/// A message that an event handler gave back to the session whose event it was.
+/// An event handler's reply to the session that sent the event.
 #[derive(Debug, Clone, PartialEq)]
 pub struct HandlerReply {
-    /// What is sent.
+    /// The reply's payload.
     pub payload: Payload,
-    /// Travels beside the payload.
+    /// The metadata sent with the payload.
     pub metadata: Metadata,
 }
 
-/// That a session is over for ever, for its event handler.
+/// A `disconnected` event, which notifies the event handler that a session has ended permanently.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Disconnected {
-    /// The session as it was.
+    /// The session's details when it ended.
     pub subject: EventSubject,
-    /// The event's number, which makes its id.
+    /// The event's number, which determines its id.
     pub number: u64,
-    /// When it ended.
+    /// The time at which the session ended.
     pub time: Time,
-    /// Why, in words; may be empty.
+    /// A human-readable reason. May be empty.
     pub reason: String,
 }
 
 impl Disconnected {
-    /// The event's own, the same for every attempt.
+    /// Returns the event's id, which is the same for every delivery attempt.
     pub fn id(&self) -> EventId {
         EventId::Counted(self.number)
     }

@@ -1,4 +1,4 @@
-//! How records and checkpoints store what event handlers take part in.
+//! The stored form of event handler data in records and checkpoints.
 
 use bytes::Bytes;
 
@@ -33,7 +33,7 @@ pub(super) struct StoredTold {
     pub(super) connection_ids: Vec<String>,
 }
 
-/// A part of chunks.
+/// An undelivered `disconnected` event in a checkpoint chunk.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct StoredDisconnected {
     #[prost(string, tag = "1")]

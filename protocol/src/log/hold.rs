@@ -1,54 +1,57 @@
-//! Who has a session's socket, and who proposes records for it.
+//! Session ownership: which gateway has a session's socket, and which may propose its records.
 
 use super::{BootId, Offset};
 
-/// A session's holder and speaker, as the log says. The holder has the session's socket, or waits for it, and sends. The
-/// speaker alone proposes records for the session. Both are starts of a gateway.
+/// The ownership of a session, according to the log.
+///
+/// The *holder* has the session's socket, or waits for the client to resume, and sends messages. Only the
+/// *owner* (the `speaker` field) may propose records for the session. Both are identified by boot.
 ///
 /// ```text
-///                       attach(B)                      release(A), or forget(A)
-///  holder A, speaker A -----------> holder B, speaker A ------------------------> holder B, speaker B
-///           ^                                 |  attach(A): A goes on speaking
-///           '---------------------------------'
-///  forget(A) while A holds: no holder, and no speaker unless another one has yet to release.
-///  attach(B) without a speaker: B is both at once.
+///                      attach(B)                    release(A), or forget(A)
+///  holder A, owner A ------------> holder B, owner A ------------------------> holder B, owner B
+///           ^                               |  attach(A): A remains the owner
+///           '-------------------------------'
+///  forget(A) while A is holder: no holder, and no owner unless another boot has yet to release.
+///  attach(B) without an owner: B becomes holder and owner at once.
 /// ```
-/// A log that only one gateway writes knows the upper left corner alone.
+///
+/// In a log that is not shared, holder and owner are always the same boot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Hold {
-    /// The holder; none of an orphan, whose holder is gone.
+    /// The holder, or `None` if the holder is gone. Such a session is an *orphan*.
     pub holder: Option<BootId>,
-    /// Since which record it holds the session, or held it last.
+    /// The offset of the latest attachment.
     pub attached: Offset,
-    /// The speaker; none when it is gone and nobody holds the session.
+    /// The owner, or `None` if the owner is gone and the session has no holder.
     pub speaker: Option<BootId>,
-    /// Since which record it speaks, or nobody does.
+    /// The offset at which `speaker` was last set.
     pub speaks_since: Offset,
 }
 
 impl Hold {
-    /// A boot that is both from a record on.
+    /// Returns the ownership in which `boot` is holder and owner from offset `since`.
     pub fn new(boot: BootId, since: Offset) -> Self {
         Self { holder: Some(boot), attached: since, speaker: Some(boot), speaks_since: since }
     }
 
-    /// Whether a boot is both: only then does it propose anything for the session.
+    /// Returns true if `boot` is both holder and owner. Only then does it propose records for the session.
     pub fn is_all_of(&self, boot: BootId) -> bool {
         self.is_held_by(boot) && self.is_spoken_for_by(boot)
     }
 
-    /// Whether a boot is the holder.
+    /// Returns true if `boot` is the holder.
     pub fn is_held_by(&self, boot: BootId) -> bool {
         self.holder == Some(boot)
     }
 
-    /// Whether a boot is the speaker.
+    /// Returns true if `boot` is the owner.
     pub fn is_spoken_for_by(&self, boot: BootId) -> bool {
         self.speaker == Some(boot)
     }
 
-    /// A boot holds the session from a record on, and speaks for it unless another one has yet to release it. Tells whether
-    /// the holder is another one now.
+    /// Makes `boot` the holder from offset `at`. It also becomes the owner, unless another owner has yet to
+    /// release the session. Returns true if the holder changed.
     pub fn attach(&mut self, boot: BootId, at: Offset) -> bool {
         let has_changed = !self.is_held_by(boot);
         self.holder = Some(boot);
@@ -60,9 +63,10 @@ impl Hold {
         has_changed
     }
 
-    /// The speaker has nothing in flight and has read the attachment of another boot at `attached`: the holder speaks now.
-    /// It is of no effect when the speaker has come to hold the session again since, or is another one. Tells whether it
-    /// has an effect.
+    /// Passes ownership from `speaker` to the holder at offset `at`. Returns true if the release took effect.
+    ///
+    /// An owner releases a session once it has read another boot's attachment, at offset `attached`, and has
+    /// nothing in flight. The release is ignored if `speaker` is not the owner, or has attached again since.
     pub fn release(&mut self, speaker: BootId, attached: Offset, at: Offset) -> bool {
         let counts = self.is_spoken_for_by(speaker) && attached > self.speaks_since;
         if counts {
@@ -72,7 +76,7 @@ impl Hold {
         counts
     }
 
-    /// A boot is gone: it holds nothing and speaks for nothing. Tells whether that changes something here.
+    /// Removes a boot that is gone as holder and as owner. Returns true if it was either.
     pub fn forget(&mut self, gone: BootId, at: Offset) -> bool {
         let (held, spoke) = (self.is_held_by(gone), self.is_spoken_for_by(gone));
         if held {

@@ -1,33 +1,34 @@
-//! A hub's own time: what retention, time-to-live and windows of requests run on.
+//! A hub's clock, used for retention, time-to-live and request deduplication windows.
 //!
-//! ```text
-//! wall clock of the boot   read once, when the process starts, and monotonic from there
-//! hub's time               = that + how far the log was ahead when the hub was opened; so it never jumps, never goes
-//!                          backwards, and is never behind what the log says
-//! ```
-//! A wall clock that was wrong for a moment would otherwise hold everything up until it is as late as the log again, also
-//! after a restart. One that is ahead of the log can't be told from a process that was away for long.
+//! The boot's clock reads the wall clock once, at process start, and is monotonic from there. The hub's time
+//! is the boot's clock plus the amount by which the log was ahead when the hub was opened. It therefore never
+//! jumps, never goes backwards, and is never earlier than the log's timestamps.
+//!
+//! Without this offset, one timestamp from a wall clock that was briefly ahead would stall all timeouts until
+//! the clock caught up with the log, even after a restart. The opposite case is not corrected: a clock that
+//! is ahead of the log is indistinguishable from a long downtime.
 
 use super::Time;
 
-/// How a hub's time follows from the boot's clock. It holds as long as the boot.
+/// The offset from the boot's clock to a hub's time. It is fixed for the whole boot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct HubTime {
     ahead_ms: u64,
 }
 
 impl HubTime {
-    /// The hub's time begins at the later of the boot's clock, and the last time in its log, checkpoints included.
+    /// Starts the hub's time at the later of the boot's clock, `boot`, and the last timestamp in the log or
+    /// its checkpoint, `last`.
     pub fn begin(boot: Time, last: Time) -> Self {
         Self { ahead_ms: last.0.saturating_sub(boot.0) }
     }
 
-    /// The hub's time when the boot's clock says this.
+    /// Converts a reading of the boot's clock to the hub's time.
     pub fn at(self, boot: Time) -> Time {
         boot.plus_ms(self.ahead_ms)
     }
 
-    /// How far the log was ahead of the boot's clock, in milliseconds.
+    /// Returns the amount by which the log was ahead of the boot's clock, in milliseconds.
     pub fn ahead_ms(self) -> u64 {
         self.ahead_ms
     }

@@ -1,10 +1,10 @@
-//! Tells a repetition of an application's request from another request.
+//! Distinguishes a duplicate of an application request from a different request.
 //!
 //! ```text
-//! id           XXH3-128 of the request's id; of one that has a client's id too: number of bytes and bytes of that, then
-//!              the id
-//! fingerprint  XXH3-128 of: text id, method and target; number of headers; text name and value of each; then the body
-//! text         number of bytes, bytes
+//! id           XXH3-128 of the request id, preceded by the client id as text if there is one
+//! fingerprint  XXH3-128 of: id, method and target as text; the number of headers; each header's name and
+//!              value as text; the body
+//! text         the length as a number, then the bytes
 //! number       8 bytes, little-endian
 //! ```
 
@@ -12,133 +12,137 @@ use xxhash_rust::xxh3::{Xxh3, xxh3_128};
 
 use super::Time;
 
-/// A request of the application that has an id. Part of the record format, so its hashes never change within a record
-/// version. What the fold depends on is part of it too, so that a changed configuration never changes what an old log
-/// means.
+/// The deduplication key of an application request that has an id.
+///
+/// The key is part of the record format, so its hashes never change within a record version. It includes the
+/// window limits that the fold uses, so a configuration change never changes the meaning of an old log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct IdempotencyKey {
-    /// The request.
+    /// The hashes that identify the request.
     pub name: RequestName,
-    /// How long requests of its kind are remembered, in seconds.
+    /// The time for which requests of this kind are remembered, in seconds.
     pub window_seconds: u32,
-    /// How many requests of its kind are remembered, this one included.
+    /// The maximum number of remembered requests of this kind, including this one.
     pub window_requests: u32,
-    /// Of a repeatable request: when the application first sent it, in seconds since 1970-01-01 UTC by its own clock. It
-    /// stands in each repetition, so it tells of one that is not remembered any more whether it may have been there.
+    /// For a repeatable request, the time at which the application first sent it, in Unix seconds by the
+    /// application's clock. Every retry carries the same value, which shows whether an unknown request may
+    /// have been executed and then forgotten.
     pub first_sent: Option<u64>,
-    /// Whether it is refused when another request has its id. A repeatable one always is.
+    /// If true, the request is refused when a different request has the same id. A repeatable request is
+    /// always treated as strict.
     pub is_strict: bool,
 }
 
-/// What a request is recognised by.
+/// The hashes that identify an application request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RequestName {
-    /// Hash of the id alone.
+    /// The hash of the request id, and of the client id if there is one.
     pub id: u128,
-    /// Hash of everything that the request is.
+    /// The hash of the whole request.
     pub fingerprint: u128,
 }
 
-/// Everything that a request of the application is.
+/// The parts of an application request that are hashed.
 #[derive(Debug, Clone, Copy)]
 pub struct RequestParts<'a> {
-    /// What the application calls it.
+    /// The request id chosen by the application.
     pub id: &'a str,
-    /// What the id is unique within, where the application says so.
+    /// The scope within which the id is unique, if the application gives one.
     pub client_id: Option<&'a str>,
-    /// The method.
+    /// The HTTP method.
     pub method: &'a str,
     /// Path and query, as they were sent.
     pub target: &'a str,
-    /// Those headers that say what is asked for, in an order that is the same for a repetition.
+    /// The headers that affect the request's meaning, in an order that is the same for a retry.
     pub headers: &'a [(&'a str, &'a [u8])],
-    /// The body.
+    /// The request body.
     pub body: &'a [u8],
 }
 
-/// A request that was executed, or of a repeatable one perhaps refused.
+/// A remembered request: one that was executed, or a repeatable one that was refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ExecutedRequest {
-    /// The request.
+    /// The hashes that identify the request.
     pub name: RequestName,
-    /// Its record's time.
+    /// The hub's time when the request's record was applied.
     pub time: Time,
     /// See [`IdempotencyKey::first_sent`].
     pub first_sent: Option<u64>,
-    /// Why it was refused; none if it was executed.
+    /// The reason for the refusal, or `None` if the request was executed.
     pub refusal: Option<Refusal>,
 }
 
-/// Requests in a page of a checkpoint; part of its format. The tests of this crate have small ones, which fill and go.
+/// The number of requests in a checkpoint page. Part of the checkpoint format. This crate's tests use small
+/// pages, so that pages fill up and are deleted.
 pub const REQUESTS_PER_PAGE: u64 = if cfg!(test) { 4 } else { 1024 };
 
-/// Which requests of a kind are remembered: they are numbered in the order in which they came.
+/// The range of remembered requests of one kind. Requests are numbered in arrival order.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct RequestNumbers {
-    /// Of the oldest.
+    /// The number of the oldest request.
     pub first: u64,
-    /// Behind the newest.
+    /// The number that the next request will get.
     pub next: u64,
 }
 
 impl RequestNumbers {
-    /// The pages that they are in, from the one of the oldest to the one that the next number follows in.
+    /// Returns the range of pages that contain these requests.
     pub fn pages(self) -> std::ops::Range<u64> {
         self.first / REQUESTS_PER_PAGE..self.next.div_ceil(REQUESTS_PER_PAGE)
     }
 }
 
-/// The two kinds of requests that are remembered apart from one another.
+/// The kind of an application request. Each kind has its own deduplication window.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RequestKind {
-    /// The application has not asked for the same answer to every repetition.
+    /// A request that is not repeatable.
     Plain,
-    /// It has.
+    /// A request for which the application has asked that every retry get the same response.
     Repeatable,
 }
 
-/// Names a page of a checkpoint with requests.
+/// Identifies a page of requests in a checkpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RequestPage {
-    /// What is in it.
+    /// The kind of the requests in the page.
     pub kind: RequestKind,
-    /// Its place: the numbers of its requests by [`REQUESTS_PER_PAGE`].
+    /// The page number: a request's number divided by [`REQUESTS_PER_PAGE`].
     pub number: u64,
 }
 
-/// The requests of the application that a hub remembers. They themselves are in pages.
+/// The ranges of application requests that a hub remembers. The requests themselves are stored in pages.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct RequestsCheckpoint {
-    /// Those that are not repeatable.
+    /// The range of plain requests.
     pub plain: RequestNumbers,
-    /// Those that are.
+    /// The range of repeatable requests.
     pub repeatable: RequestNumbers,
-    /// The latest [`IdempotencyKey::first_sent`] of a repeatable request that is forgotten.
+    /// The latest [`IdempotencyKey::first_sent`] of any forgotten repeatable request.
     pub forgotten_first_sent: Option<u64>,
 }
 
-/// Why a repeatable request was refused, so that its repetition is too.
+/// The reason a repeatable request was refused. It is stored so that a retry gets the same refusal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Refusal {
-    /// No such session.
+    /// The session does not exist.
     UnknownConnection,
-    /// A user without a session.
+    /// The user has no session.
     UnknownUser,
-    /// The session has as many literal rules as it may have.
+    /// The session has reached its limit of permission rules for individual groups.
     TooManyRules,
-    /// A session would be in more groups than it may be in, or in groups with longer names.
+    /// A session would exceed its limit on the number of groups, or on the length of their names.
     TooManyGroups,
 }
 
 impl IdempotencyKey {
-    /// Whether the application has asked for the same answer to every repetition.
+    /// Returns true if the application has asked that every retry get the same response.
     pub fn is_repeatable(&self) -> bool {
         self.first_sent.is_some()
     }
 }
 
 impl RequestName {
-    /// The name of a request.
+    /// Hashes a request.
     pub fn of(parts: RequestParts<'_>) -> Self {
         let RequestParts { id, client_id, method, target, headers, body } = parts;
         let mut hash = Xxh3::new();

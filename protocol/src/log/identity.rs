@@ -1,16 +1,16 @@
-//! Who a session is.
+//! The identity of a session.
 
 use crate::wire::{ConnectionId, Subprotocol, UserId};
 
-/// What a session is from its beginning to its end. Records, checkpoints and event handlers tell of sessions by it.
+/// The attributes of a session that never change. Used in records, checkpoints and events.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SessionIdentity {
-    /// The session's name.
+    /// The session's id.
     pub connection_id: ConnectionId,
-    /// Whom it acts for.
+    /// The session's user, if any.
     pub user_id: Option<UserId>,
-    /// What its sockets speak.
+    /// The subprotocol of the session's sockets.
     pub subprotocol: Subprotocol,
-    /// The name that was negotiated, where the gateway does not speak it: the session is a raw one then.
+    /// The negotiated subprotocol name, if the gateway does not implement it. The session is then a raw one.
     pub custom_subprotocol: Option<String>,
 }

@@ -1,11 +1,11 @@
-//! How records store sequence acks.
+//! The stored form of ack floors (R14).
 
 use super::checkpoint_encoding::{differences, sums};
 use super::{Body, Offset, RecordError, SequenceMark};
 
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct StoredAcked {
-    /// Sessions' numbers, each as its difference from the one before.
+    /// Session numbers, delta-encoded.
     #[prost(uint64, repeated, tag = "1")]
     sessions: Vec<u64>,
     #[prost(uint64, repeated, tag = "2")]

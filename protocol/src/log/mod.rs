@@ -1,7 +1,7 @@
-//! What a record is, and its stable encoding.
+//! Records, checkpoints and their stable encoding.
 //!
-//! A hub's log is a sequence of [`Record`]s, each at an [`Offset`]. A checkpoint sums up what folding it gave so far.
-//! This module does not know where either is stored or who folds.
+//! A hub's log is a sequence of [`Record`]s, each at an [`Offset`]. A checkpoint is a snapshot of the state
+//! that results from folding the log. Storage and the fold itself are outside this module.
 
 mod application_encoding;
 mod beat;
@@ -58,28 +58,30 @@ use std::fmt;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Offset(pub u64);
 
-/// Milliseconds since 1970-01-01 UTC, by a wall clock or by a hub's own (see [`HubTime`]). The caller brings it in; nothing here reads a clock.
+/// Milliseconds since 1970-01-01 UTC, by a wall clock or by a hub's clock (see [`HubTime`]). Always supplied
+/// by the caller: this crate reads no clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Time(pub u64);
 
 impl Time {
-    /// Whole seconds since 1970-01-01 UTC, as tokens count.
+    /// Returns the whole seconds since 1970-01-01 UTC, the unit used in tokens.
     pub fn unix_seconds(self) -> u64 {
         self.0 / 1000
     }
 
-    /// The time this many milliseconds later.
+    /// Adds milliseconds, saturating on overflow.
     pub fn plus_ms(self, ms: u64) -> Self {
         Self(self.0.saturating_add(ms))
     }
 
-    /// The time this many seconds later.
+    /// Adds seconds, saturating on overflow.
     pub fn plus_seconds(self, seconds: u64) -> Self {
         self.plus_ms(seconds.saturating_mul(1000))
     }
 }
 
-/// Names one history of a log. It changes when history may have been lost, and reconnection tokens carry it (R12).
+/// Identifies one history of a log. It changes when history may have been lost. Reconnection tokens contain
+/// it (R12).
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct LogEpoch(pub u128);
 
@@ -89,7 +91,7 @@ impl fmt::Debug for LogEpoch {
     }
 }
 
-/// Names one start of the gateway, chosen at random.
+/// The random id of a boot: one run of a gateway process.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BootId(pub u128);
 
@@ -99,11 +101,11 @@ impl fmt::Debug for BootId {
     }
 }
 
-/// Whether an append that failed may have happened all the same.
+/// The certainty with which an append has failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Certainty {
-    /// None of its records is in the log, now or later.
+    /// None of the append's records is in the log, now or later.
     Definite,
-    /// Any prefix of its records may be, or may come to be.
+    /// The outcome is unknown. Any prefix of the records may be in the log, or may appear later.
     Indefinite,
 }

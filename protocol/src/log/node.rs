@@ -1,4 +1,4 @@
-//! Gateways that share a log, and what their records say.
+//! The names and records of gateways (nodes) that share a log.
 
 use std::fmt;
 use std::sync::Arc;
@@ -6,14 +6,14 @@ use std::sync::Arc;
 use super::{BootId, Offset};
 use crate::wire::ConnectionId;
 
-/// The name of a gateway among those that share a log: the same for all its starts.
+/// The name of a gateway in a cluster. It stays the same across boots.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NodeName(Arc<str>);
 
-/// Bytes of a node's name.
+/// The maximum length of a node name, in bytes.
 const NODE_NAME_BYTES_MAX: usize = 128;
 
-/// Why a text is no name of a node.
+/// The error for an invalid node name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
     "a node's name has 1 to {NODE_NAME_BYTES_MAX} of the letters a to z, A to Z, 0 to 9, '-', '_' and '.'"
@@ -21,17 +21,17 @@ const NODE_NAME_BYTES_MAX: usize = 128;
 pub struct NodeNameError;
 
 impl NodeName {
-    /// Takes a name.
+    /// Validates a node name.
     ///
     /// # Errors
-    /// When it is empty, too long, or has other letters than [`NodeNameError`] tells.
+    /// Fails unless the name has 1 to 128 characters, each an ASCII letter, a digit, `-`, `_` or `.`.
     pub fn new(name: &str) -> Result<Self, NodeNameError> {
         let is_letter = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
         let is_name = (1..=NODE_NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_letter);
         is_name.then(|| Self(name.into())).ok_or(NodeNameError)
     }
 
-    /// The name.
+    /// Returns the name as a string.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -49,37 +49,38 @@ impl fmt::Debug for NodeName {
     }
 }
 
-/// That a gateway takes part in a log from here on.
+/// The record with which a gateway's boot joins a shared log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeStarted {
-    /// Its name. An earlier start under this name is gone.
+    /// The gateway's name. Any earlier boot with this name is gone from this record on.
     pub node: NodeName,
-    /// The end of the log when it was proposed. It counts only if nothing has changed about this name since: else a late
-    /// copy would bring a start back that is gone.
+    /// The end of the log when the record was proposed. The record is ignored if this name's entry has
+    /// changed since. Otherwise a late duplicate could revive a boot that is gone.
     pub seen: Offset,
-    /// The latest version of records that it reads.
+    /// The highest record version that the gateway can read.
     pub record_version: u8,
-    /// Whether the application is to be told of the sessions that end with the earlier start.
+    /// If true, the application is notified of the sessions that end with the earlier boot.
     pub takes_disconnected: bool,
 }
 
-/// That a start of a gateway is over: none of its records counts from here on.
+/// The record that declares a boot gone. All later records of that boot are ignored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NodeGone {
-    /// Which.
+    /// The boot that is gone.
     pub boot: BootId,
-    /// Whether it has said so itself.
+    /// True if the boot announced its own stop.
     pub is_stopped: bool,
-    /// Whether the application is to be told of the sessions that end with it.
+    /// If true, the application is notified of the sessions that end with the boot.
     pub takes_disconnected: bool,
 }
 
-/// A session that its speaker has released.
+/// An owner's release of one session.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Release {
     /// The session.
     pub connection_id: ConnectionId,
-    /// The attachment that is answered: see [`Hold::release`](super::Hold::release).
+    /// The offset of the attachment that this release responds to. See
+    /// [`Hold::release`](super::Hold::release).
     pub attached: Offset,
 }
 

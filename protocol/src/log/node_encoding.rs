@@ -1,4 +1,4 @@
-//! How records store nodes, attachments and releases, and checkpoints nodes.
+//! The stored form of nodes, attachments and releases.
 
 use super::checkpoint_encoding::{differences, sums};
 use super::numbers::{subprotocol_number, subprotocol_of};
@@ -41,7 +41,7 @@ pub(super) struct StoredAttached {
 pub(super) struct StoredReleased {
     #[prost(string, repeated, tag = "1")]
     connection_ids: Vec<String>,
-    /// Offsets, each as its difference from the one before.
+    /// Attachment offsets, delta-encoded.
     #[prost(uint64, repeated, tag = "2")]
     attached: Vec<u64>,
 }

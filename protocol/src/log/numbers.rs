@@ -1,9 +1,10 @@
-//! The numbers that stored enumerations have.
+//! The numbers that represent enum values in stored data.
 
 use super::{EndReason, Permission, Refusal};
 use crate::wire::{PayloadKind, Subprotocol};
 
-/// Numbers of the stored enumerations: explicit, never reused, 0 never used.
+/// Defines the conversions between an enum and its stored numbers. Numbers are never reused, and 0 is never
+/// used.
 macro_rules! stored_numbers {
     ($to:ident, $from:ident, $type:ident { $($variant:ident = $number:literal),+ $(,)? }) => {
         pub(super) fn $to(value: $type) -> u32 {

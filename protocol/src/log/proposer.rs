@@ -1,35 +1,35 @@
-//! Keys and times for the records that one shard proposes in one boot.
+//! Generates keys and timestamps for the records that one shard proposes in one boot.
 
 use super::{AckKey, BootId, BootKey, CounterSet, Key, Time};
 
-/// Hands out keys that are never used twice and times that never decrease.
+/// Generates unique record keys and timestamps that never decrease.
 #[derive(Debug)]
 pub struct Proposer {
     boot: BootId,
     shard: u16,
     next_counter: u64,
-    /// Counters whose append has no known outcome yet.
+    /// The counters of unresolved appends.
     unsettled: CounterSet,
     last_time: Time,
 }
 
 impl Proposer {
-    /// The proposer of a shard in a boot. Counter 0 of a boot is the record that begins it.
+    /// Creates a shard's proposer. Counters start at 1, because 0 is reserved for the boot's first record.
     pub fn new(boot: BootId, shard: u16) -> Self {
         Self { boot, shard, next_counter: 1, unsettled: CounterSet::default(), last_time: Time(0) }
     }
 
-    /// The key of the record that begins a boot.
+    /// Returns the key of the record that starts a boot.
     pub fn first_key(boot: BootId) -> Key {
         Key { boot: BootKey { boot, shard: 0, counter: 0, settled_below: 0 }, ack: None, request: None }
     }
 
-    /// The boot that it proposes in.
+    /// Returns the proposer's boot.
     pub fn boot(&self) -> BootId {
         self.boot
     }
 
-    /// A new key and the time to stamp beside it.
+    /// Returns the key and timestamp for a new record. Its counter is unresolved until `settle` is called.
     pub fn next(&mut self, now: Time, ack: Option<AckKey>) -> (Key, Time) {
         let counter = self.next_counter;
         self.next_counter += 1;
@@ -40,27 +40,27 @@ impl Proposer {
         (Key { boot, ack, request: None }, self.last_time)
     }
 
-    /// Takes note that time has come this far, here or in the log.
+    /// Advances the proposer's time to at least `time`, which comes from the clock or from the log.
     pub fn observe(&mut self, time: Time) {
         self.last_time = self.last_time.max(time);
     }
 
-    /// The latest time that it has seen or stamped.
+    /// Returns the latest time observed or used as a timestamp.
     pub fn last_time(&self) -> Time {
         self.last_time
     }
 
-    /// Takes note that the outcome of a record is known.
+    /// Marks the append with this counter as resolved.
     pub fn settle(&mut self, counter: u64) {
         self.unsettled.remove(counter);
     }
 
-    /// Whether this is the key of the record that begins its boot.
+    /// Returns true if `key` belongs to the record that starts this boot.
     pub fn made_first(&self, key: &BootKey) -> bool {
         key.boot == self.boot && key.counter == 0
     }
 
-    /// Whether it made this key.
+    /// Returns true if `key` has this proposer's boot and shard.
     pub fn made(&self, key: &BootKey) -> bool {
         key.boot == self.boot && key.shard == self.shard
     }

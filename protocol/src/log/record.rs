@@ -6,266 +6,270 @@ use super::{
 };
 use crate::wire::{AckId, ConnectionId, GroupName, Metadata, Payload, SequenceId, Subprotocol, UserId};
 
-/// One change of shared state. It takes effect when it comes back from the log with its offset.
+/// One change to shared state. It takes effect when it is read back from the log with its offset.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Record {
-    /// Makes a repeated append recognisable (R8).
+    /// The key that identifies duplicates of this record (R8).
     pub key: Key,
-    /// Stamped by the proposer; among the records of one shard and boot it never decreases.
+    /// The proposer's timestamp. It never decreases among the records of one shard and boot.
     pub time: Time,
-    /// A mark for the session: its client needs no more of what was delivered up to this id.
+    /// An ack floor for the record's session: its client needs no message up to this sequence id (R14).
     pub sequence_ack: Option<SequenceId>,
-    /// What happened.
+    /// The change itself.
     pub body: Body,
 }
 
-/// Names a record, so that the fold passes over its second copy.
+/// Identifies a record, so that the fold can ignore duplicates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Key {
-    /// Names the append: a retry of it carries the same.
+    /// Identifies the append. A retried append has the same value.
     pub boot: BootKey,
-    /// Names the request that the record executes, when it had an ack id: a resend by the client carries the same.
+    /// Identifies the client's request, if it had an ack id. A resent request has the same value.
     pub ack: Option<AckKey>,
-    /// Names the request of the application that the record executes, when it had an id: a repetition carries the same.
+    /// Identifies the application's request, if it had an id. A retried request has the same value.
     pub request: Option<IdempotencyKey>,
 }
 
-/// A request with an ack id; unique within the body's session.
+/// Identifies a client request with an ack id. Unique within the record's session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AckKey {
-    /// The publisher's name for the request.
+    /// The id that the client gave the request.
     pub ack_id: AckId,
-    /// Tells a resend of the request from another request under the same id.
+    /// Distinguishes a resent request from a different request with the same id.
     pub fingerprint: Fingerprint,
 }
 
-/// A counter of one boot and shard.
+/// Identifies an append by boot, shard and counter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BootKey {
-    /// The gateway's start.
+    /// The proposing boot.
     pub boot: BootId,
     /// The proposing shard.
     pub shard: u16,
-    /// Never used twice by that shard in that boot.
+    /// A counter that is unique within that boot and shard.
     pub counter: u64,
-    /// When the record was proposed, the outcome of every smaller counter was known. It bounds what the fold has to
-    /// remember: a counter below is a late copy.
+    /// All lower counters were resolved when this record was proposed. A later record with a lower counter is
+    /// therefore a duplicate, which limits what the fold must remember.
     pub settled_below: u64,
 }
 
-/// What a record says.
+/// The change that a record describes.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Body {
     /// The gateway started. Ends the sessions of earlier boots that are not reliable and detaches the others.
     Booted {
-        /// Whether the application is to be told of each that ends.
+        /// If true, the application is notified of each session that ends.
         takes_disconnected: bool,
-        /// Whether all sessions end: the log is a copy, and they may have gone on elsewhere (R12).
+        /// If true, all sessions end: the log was restored from a backup, and they may have continued
+        /// elsewhere (R12).
         ends_all: bool,
     },
-    /// A session begins.
+    /// A session starts.
     Opened(Opened),
     /// A session joins groups.
     Joined {
         /// The session.
         connection_id: ConnectionId,
-        /// At least one.
+        /// The groups to join, at least one.
         groups: Vec<GroupName>,
     },
     /// A session leaves groups.
     Left {
         /// The session.
         connection_id: ConnectionId,
-        /// At least one.
+        /// The groups to leave, at least one.
         groups: Vec<GroupName>,
     },
     /// A message is published.
     Published(Published),
-    /// A session may do something with a group from now on.
+    /// A session is granted a permission for a group.
     Granted {
         /// The session.
         connection_id: ConnectionId,
-        /// What it may do.
+        /// The granted permission.
         permission: Permission,
-        /// With which group, taken literally.
+        /// The exact group name, not a pattern.
         group: GroupName,
     },
-    /// A session may no longer do something with a group.
+    /// A session loses a permission for a group.
     Revoked {
         /// The session.
         connection_id: ConnectionId,
-        /// What it may not do.
+        /// The revoked permission.
         permission: Permission,
-        /// With which group, taken literally.
+        /// The exact group name, not a pattern.
         group: GroupName,
     },
-    /// A session is over, for ever.
+    /// A session ends permanently.
     Ended {
         /// The session.
         connection_id: ConnectionId,
-        /// Why.
+        /// The reason for the end.
         reason: EndReason,
-        /// The number of its `disconnected` event, when the application is to be told.
+        /// The number of the `disconnected` event, if the application is to be notified.
         disconnected: Option<u64>,
-        /// Of an end that a resume may overtake, in a log that several share: the session's last attachment. It counts only
-        /// while that is the last one.
+        /// If set, the record takes effect only if the session's latest attachment is still at this offset.
+        /// Used in a shared log, where a resume on another gateway may overtake the end.
         attached: Option<Offset>,
     },
     /// The application sends a message.
     Sent(Sent),
-    /// The application puts sessions into groups.
+    /// The application adds sessions to groups.
     Added {
         /// The sessions.
         selection: Selection,
-        /// At least one.
+        /// The groups to join, at least one.
         groups: Vec<GroupName>,
     },
-    /// The application takes sessions out of groups.
+    /// The application removes sessions from groups.
     Removed {
         /// The sessions.
         selection: Selection,
-        /// All that they are in when there is none.
+        /// The groups to leave. Empty means all groups.
         groups: Vec<GroupName>,
     },
-    /// The application closes sessions: they are over, for ever.
+    /// The application ends sessions permanently.
     Closed {
         /// The sessions.
         selection: Selection,
-        /// Why, for their clients; may be empty.
+        /// The reason sent to the clients. May be empty.
         reason: String,
-        /// Whether the application is to be told of each.
+        /// If true, the application is notified of each session that ends.
         takes_disconnected: bool,
     },
     /// An event handler has handled a user event of a session.
     Handled {
         /// The session.
         connection_id: ConnectionId,
-        /// What it gave back to the session, if anything.
+        /// The handler's reply to the session, if any.
         reply: Option<HandlerReply>,
-        /// What it notes about the session from now on; none leaves it as it is.
+        /// The session's new connection state. `None` leaves it unchanged.
         state: Option<HandlerState>,
     },
-    /// What sessions' clients need no more of what was delivered to them.
+    /// The ack floors of sessions advance (R14).
     Acked {
-        /// At least one, sorted by session.
+        /// The new ack floors, at least one, sorted by session.
         marks: Vec<SequenceMark>,
     },
-    /// The application has been told that sessions are over.
+    /// The application has been notified that sessions have ended.
     Told {
         /// The sessions, at least one.
         connection_ids: Vec<ConnectionId>,
     },
-    /// A gateway takes part in the log from here on.
+    /// A gateway's boot joins the shared log.
     NodeStarted(NodeStarted),
-    /// A start of a gateway is over.
+    /// A gateway's boot is gone.
     NodeGone(NodeGone),
-    /// A gateway is alive. It stands in the cluster's log, never in a hub's.
+    /// A gateway's heartbeat. It appears only in the cluster's log, never in a hub's log.
     Beat(Box<Beat>),
-    /// The proposer holds a session from here on. Of no effect if there is none, or it can't be resumed so.
+    /// The proposer becomes a session's holder. Ignored if the session does not exist or cannot be resumed
+    /// with this subprotocol.
     Attached {
         /// The session.
         connection_id: ConnectionId,
-        /// What its socket speaks; must be the session's own.
+        /// The new socket's subprotocol, which must match the session's.
         subprotocol: Subprotocol,
     },
-    /// The proposer, who spoke for these sessions until here, has nothing in flight for them.
+    /// The proposer gives up ownership of sessions. It has nothing in flight for them.
     Released {
-        /// At least one.
+        /// The released sessions, at least one.
         releases: Vec<Release>,
     },
-    /// A repeatable request of the application was refused. Nothing changes but that its repetition is answered so too.
+    /// A repeatable application request was refused. The only effect is that a retry gets the same refusal.
     Refused(Refusal),
 }
 
-/// A sequence ack in the log: all that was delivered to a session up to this id was acknowledged, or expired unsent.
+/// A session's ack floor: every message up to this sequence id was acknowledged, or expired before it was
+/// sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SequenceMark {
     /// The session's number: the offset of its `Opened` record.
     pub session: Offset,
-    /// The id before its first unacknowledged message.
+    /// The sequence id just before the session's first unacknowledged message.
     pub sequence_id: SequenceId,
 }
 
-/// Everything a session starts with. Bounds that the fold depends on are part of it, so that a changed
-/// configuration never changes what an old log means.
+/// The initial state of a session. It includes the limits that the fold depends on, so that a configuration
+/// change never changes the meaning of an old log.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Opened {
-    /// Who it is.
+    /// The session's identity.
     pub identity: SessionIdentity,
-    /// Roles as the access token spells them.
+    /// The roles, as written in the access token.
     pub roles: Vec<String>,
-    /// Groups it is in from the start.
+    /// The session's initial groups.
     pub groups: Vec<GroupName>,
-    /// How many executed ack ids the session remembers.
+    /// The maximum number of executed ack ids that the session remembers.
     pub ack_window_ids: u32,
-    /// How long it waits for its client while detached, in seconds.
+    /// The time that the session waits for its client while detached, in seconds.
     pub retention_seconds: u32,
-    /// What the application's `connect` handler has noted about it.
+    /// The connection state set by the application's `connect` handler.
     pub state: Option<HandlerState>,
 }
 
-/// A message and whom it is for.
+/// A message published to groups.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Published {
     /// The publishing session; none when the application publishes.
     pub publisher: Option<ConnectionId>,
     /// The publisher's user.
     pub user_id: Option<UserId>,
-    /// Groups that receive it; a session in several of them receives it once for each.
+    /// The receiving groups. A session in several of them receives the message once per group.
     pub groups: Vec<GroupName>,
-    /// Whether the publishing session is left out.
+    /// If true, the publishing session does not receive the message.
     pub no_echo: bool,
-    /// From the record's time on, in seconds; 0 is no limit.
+    /// The time-to-live in seconds, counted from the record's timestamp. 0 means no limit.
     pub ttl_seconds: u16,
-    /// What is published.
+    /// The message's payload.
     pub payload: Payload,
-    /// Travels beside the payload.
+    /// The metadata sent with the payload.
     pub metadata: Metadata,
 }
 
-/// A message of the application.
+/// A message sent by the application.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Sent {
-    /// Who receives it.
+    /// The receiving sessions.
     pub selection: Selection,
-    /// From the record's time on, in seconds; 0 is no limit.
+    /// The time-to-live in seconds, counted from the record's timestamp. 0 means no limit.
     pub ttl_seconds: u16,
-    /// What is sent.
+    /// The message's payload.
     pub payload: Payload,
-    /// Travels beside the payload.
+    /// The metadata sent with the payload.
     pub metadata: Metadata,
 }
 
-/// What a session may do with a group.
+/// An operation that a session may be allowed to perform on a group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Permission {
-    /// Join and leave it.
+    /// Joining and leaving the group.
     JoinLeaveGroup,
-    /// Publish to it.
+    /// Publishing to the group.
     SendToGroup,
 }
 
-/// Why a session ended.
+/// The reason a session ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EndReason {
-    /// Its client closed for good, or the socket of a session that is not reliable went away.
+    /// The client closed the session, or a session that is not reliable lost its socket.
     ClientClosed,
-    /// Its client broke the protocol, or something of its was not executed that it can only be told by closing.
+    /// The client violated the protocol, or a request failed in a way that can only be reported by closing.
     ProtocolViolation,
-    /// Too much was waiting for its client.
+    /// The outbox exceeded its limits.
     OutboxFull,
-    /// Its client did not come back in time.
+    /// The client did not resume within the retention period.
     Expired,
-    /// The process had to free memory and this session held most of it.
+    /// The session was evicted because the process was over its memory budget (R9).
     Shed,
-    /// The application closed it.
+    /// The application closed the session.
     ClosedByApplication,
-    /// The gateway stopped, and its log with it.
+    /// The gateway stopped, and its log does not outlive the process.
     Stopped,
 }
 
 impl Body {
-    /// Payload and metadata of the message that a client or the application publishes, in bytes. None for other records.
+    /// Returns the bytes of payload and metadata of a `Published` or `Sent` record, or `None` for other
+    /// records.
     pub fn message_bytes(&self) -> Option<usize> {
         match self {
             Self::Published(Published { payload, metadata, .. })
@@ -288,7 +292,7 @@ impl Body {
         )
     }
 
-    /// Why a request was refused, where the record says so.
+    /// Returns the reason in a `Refused` record, or `None` for other records.
     pub fn refusal(&self) -> Option<Refusal> {
         match self {
             Self::Refused(refusal) => Some(*refusal),
@@ -296,7 +300,7 @@ impl Body {
         }
     }
 
-    /// The session that a record belongs to; none for what concerns the whole hub or a selection.
+    /// Returns the session that the record belongs to, or `None` if it concerns the hub or several sessions.
     pub fn connection_id(&self) -> Option<&ConnectionId> {
         match self {
             Self::Booted { .. }

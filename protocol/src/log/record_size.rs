@@ -1,33 +1,33 @@
-//! What a record takes, in the log and in memory.
+//! Estimates the size of a record in the log and in memory.
 
 use super::{
     Audience, Body, HandlerReply, HandlerState, Opened, Published, Record, Selection, Sent, SessionIdentity,
 };
 use crate::wire::{ConnectionId, GroupName, Metadata, Payload, allocated};
 
-/// What a record takes in the log beside what is in it, in bytes: key, time and the fields of fixed size.
+/// The encoded overhead of a record, in bytes: key, timestamp and fixed-size fields.
 const ENCODED_RECORD_BYTES: usize = 64;
-/// What a text or payload takes in the log beside itself, in bytes: its field and its length.
+/// The encoded overhead of a string or payload, in bytes: field tag and length.
 const ENCODED_PART_BYTES: usize = 4;
-/// What an entry of metadata takes in the log beside key and value, in bytes.
+/// The encoded overhead of a metadata entry, in bytes.
 const ENCODED_ENTRY_BYTES: usize = 6;
-/// What a mark takes in the log, in bytes, about.
+/// The approximate encoded size of an ack floor, in bytes.
 const ENCODED_MARK_BYTES: usize = 8;
 
 impl Record {
-    /// About what it takes in the log, in bytes: as much as its encoding and some bytes more or less.
+    /// Returns the approximate encoded size in bytes, without encoding the record.
     pub fn encoded_bytes(&self) -> usize {
         ENCODED_RECORD_BYTES + self.body.size().encoded
     }
 
-    /// About what it takes in memory, in bytes, were it the only holder of what is in it.
+    /// Returns the approximate size in memory, in bytes. Shared data is counted in full.
     pub fn memory_bytes(&self) -> usize {
         allocated(size_of::<Self>()) + self.body.size().memory
     }
 }
 
 impl Selection {
-    /// About what it takes in memory, in bytes.
+    /// Returns the approximate size in memory, in bytes.
     pub fn memory_bytes(&self) -> usize {
         Size::default().selection(self).memory
     }

@@ -1,4 +1,5 @@
-//! Stable encoding of the pages of requests in checkpoints: see [`checkpoint_encoding`](super::checkpoint_encoding).
+//! The stable encoding of request pages in checkpoints. See
+//! [`checkpoint_encoding`](super::checkpoint_encoding).
 
 use bytes::{Buf, BufMut, Bytes};
 
@@ -6,25 +7,25 @@ use super::checkpoint_encoding::{CheckpointError, decode, differences, encode, s
 use super::numbers::{refusal_number, refusal_of};
 use super::{ExecutedRequest, REQUESTS_PER_PAGE, RequestKind, RequestName, Time};
 
-/// What the name of a request takes.
+/// The encoded size of a `RequestName`, in bytes.
 const REQUEST_NAME_BYTES: usize = 32;
 
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct StoredRequests {
-    /// Id and fingerprint of each, 16 bytes each, big-endian.
+    /// The id and fingerprint of each request, 16 bytes each, big-endian.
     #[prost(bytes = "bytes", tag = "1")]
     pub names: Bytes,
     #[prost(uint64, repeated, tag = "2")]
     pub times: Vec<u64>,
-    /// Of repeatable ones.
+    /// Delta-encoded. Empty in a page of plain requests.
     #[prost(uint64, repeated, tag = "3")]
     pub first_sent: Vec<u64>,
-    /// 0 for one that was executed; empty when all are.
+    /// The refusal of each request, or 0 if it was executed. Empty if all were executed.
     #[prost(uint32, repeated, tag = "4")]
     pub refusals: Vec<u32>,
 }
 
-/// The stored bytes of a page.
+/// Encodes a page of requests.
 pub fn encode_requests(requests: &[ExecutedRequest]) -> Bytes {
     let mut names = Vec::with_capacity(requests.len() * REQUEST_NAME_BYTES);
     for ExecutedRequest { name, .. } in requests {
@@ -41,10 +42,10 @@ pub fn encode_requests(requests: &[ExecutedRequest]) -> Bytes {
     })
 }
 
-/// Reads a page.
+/// Decodes a page of requests.
 ///
 /// # Errors
-/// When it is not one of this kind.
+/// Fails if the bytes are not a valid page of this `kind`.
 pub fn decode_requests(kind: RequestKind, stored: Bytes) -> Result<Vec<ExecutedRequest>, CheckpointError> {
     let StoredRequests { mut names, times, first_sent, refusals } = decode(stored)?;
     let first_sents = if kind == RequestKind::Repeatable { times.len() } else { 0 };

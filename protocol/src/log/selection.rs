@@ -1,35 +1,35 @@
-//! Which sessions something of the application is for.
+//! Selects the sessions that an application request applies to.
 
 use crate::filter::Filter;
 use crate::wire::{ConnectionId, GroupName, UserId};
 
-/// Some of a hub's sessions, as they are when the record is applied: those of the audience that the filter selects,
-/// without the excluded ones.
+/// A set of sessions, evaluated when the record is applied: the members of the audience that match the filter
+/// and are not excluded.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Selection {
-    /// Among whom is selected.
+    /// The candidate sessions.
     pub audience: Audience,
-    /// Left out; ids of no session do no harm.
+    /// The sessions to leave out. Unknown ids are ignored.
     pub excluded: Vec<ConnectionId>,
-    /// Selects all when there is none.
+    /// The filter that sessions must match. `None` matches all.
     pub filter: Option<Filter>,
 }
 
-/// Among which sessions is selected.
+/// The candidate sessions of a selection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Audience {
-    /// All of the hub.
+    /// All sessions of the hub.
     All,
-    /// Those in a group.
+    /// The members of a group.
     Group(GroupName),
-    /// Those of a user.
+    /// The sessions of a user.
     User(UserId),
-    /// One, or none if it does not exist.
+    /// A single session, if it exists.
     Connection(ConnectionId),
 }
 
 impl Selection {
-    /// The whole audience.
+    /// Selects the whole audience, with no filter or exclusions.
     pub fn whole(audience: Audience) -> Self {
         Self { audience, excluded: Vec::new(), filter: None }
     }

@@ -1,45 +1,46 @@
-//! Ack ids that a session has executed.
+//! Remembers the ack ids that a session has executed, to detect duplicate requests.
 //!
-//! Clients count their ids up, so nearly all of them come in rising order: these are in a ring that is searched as it is,
-//! with 24 bytes for each. An id that comes late has a place in a second ring, and in an index to find it by.
+//! Clients increment their ack ids, so nearly all ids arrive in ascending order. These go into a sorted ring
+//! buffer, at 24 bytes each, and are found by binary search. An id that arrives out of order ("late") goes
+//! into a second ring buffer, which has an index.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use crate::log::{AckKey, Fingerprint};
 use crate::wire::AckId;
 
-/// What the window knows of an ack id.
+/// The result of looking up an ack id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Seen {
-    /// Never executed, or so long ago that it is forgotten.
+    /// The id was never executed, or has been evicted from the window.
     New,
     /// The same request was executed.
     Duplicate,
-    /// Another request was executed under this id.
+    /// A different request was executed with this id.
     Mismatch,
 }
 
-/// What an id that came late takes in memory beside its place, in bytes, about: an entry of a tree that is two thirds full.
+/// The approximate size of a late id's index entry, in bytes, assuming a B-tree that is two-thirds full.
 const LATE_BYTES: usize = 24;
 
-/// The last executed ack ids with their fingerprints, oldest insertion dropped first. Only successful requests are
-/// in it: a failed one may be tried again.
+/// The most recently executed ack ids and their fingerprints. The oldest insertion is evicted first. Only
+/// successful requests are included, so a failed request can be retried.
 #[derive(Debug)]
 pub struct AckWindow {
     capacity: usize,
-    /// Each with a larger id than those before it.
+    /// The ids that arrived in ascending order.
     rising: VecDeque<Executed>,
-    /// Most sessions have none.
+    /// The ids that arrived out of order. Most sessions have none.
     late: Option<Box<Late>>,
-    /// Executed in all: the turn of the next one.
+    /// The total number of insertions, which is also the insertion number (`turn`) of the next entry.
     turns: u64,
 }
 
-/// Those that had a larger one before them when they came.
+/// The ids that arrived after a larger id.
 #[derive(Debug, Default)]
 struct Late {
     executed: VecDeque<Executed>,
-    /// Which of them has an id, by its turn.
+    /// Maps each id to the insertion number of its entry.
     turns: BTreeMap<AckId, u64>,
 }
 
@@ -51,12 +52,12 @@ struct Executed {
 }
 
 impl AckWindow {
-    /// An empty window for this many ids.
+    /// Creates an empty window for up to `capacity` ids.
     pub fn new(capacity: usize) -> Self {
         Self { capacity, rising: VecDeque::new(), late: None, turns: 0 }
     }
 
-    /// A window that remembers these, oldest first.
+    /// Creates a window that contains `executed`, given oldest first.
     pub fn restore(capacity: usize, executed: &[AckKey]) -> Self {
         let mut window = Self::new(capacity);
         for AckKey { ack_id, fingerprint } in executed {
@@ -65,12 +66,12 @@ impl AckWindow {
         window
     }
 
-    /// How many ids it remembers at most.
+    /// Returns the maximum number of ids in the window.
     pub fn capacity(&self) -> usize {
         self.capacity
     }
 
-    /// About what it takes in memory, in bytes.
+    /// Returns the approximate size in memory, in bytes.
     pub fn memory_bytes(&self) -> usize {
         let of_late = |late: &Late| {
             let places = late.executed.capacity() * size_of::<Executed>();
@@ -79,7 +80,7 @@ impl AckWindow {
         self.rising.capacity() * size_of::<Executed>() + self.late.as_deref().map_or(0, of_late)
     }
 
-    /// What it remembers, oldest first.
+    /// Iterates over the entries, oldest first.
     pub fn executed(&self) -> impl Iterator<Item = AckKey> {
         let late = self.late.iter().flat_map(|late| &late.executed);
         let (mut rising, mut late) = (self.rising.iter().peekable(), late.peekable());
@@ -94,7 +95,7 @@ impl AckWindow {
         })
     }
 
-    /// Compares a request with what was executed under its id.
+    /// Compares a request with the one that was executed with the same ack id, if any.
     pub fn look_up(&self, ack_id: AckId, fingerprint: Fingerprint) -> Seen {
         match self.find(ack_id) {
             None => Seen::New,
@@ -103,7 +104,7 @@ impl AckWindow {
         }
     }
 
-    /// Whether anything was executed under the id.
+    /// Returns true if the window contains `ack_id`.
     pub fn contains(&self, ack_id: AckId) -> bool {
         self.find(ack_id).is_some()
     }
@@ -121,7 +122,7 @@ impl AckWindow {
         late.executed.get(at)
     }
 
-    /// Remembers an executed request. An id that is known keeps its place and its fingerprint.
+    /// Remembers an executed request. An id that is already known keeps its position and fingerprint.
     pub fn insert(&mut self, ack_id: AckId, fingerprint: Fingerprint) {
         if self.capacity == 0 || self.contains(ack_id) {
             return;
@@ -141,7 +142,7 @@ impl AckWindow {
             &mut self.rising
         };
         if ring.len() == ring.capacity() {
-            // Twice as many as before, but never more than it will come to.
+            // Double the allocation, but do not exceed the window's capacity.
             ring.reserve_exact(ring.len().max(4).min(room));
         }
         ring.push_back(executed);

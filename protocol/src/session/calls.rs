@@ -1,7 +1,7 @@
-//! A session and the application's event handlers: how they see it, and what becomes of their answers.
+//! A session's calls to the application's event handlers, and the processing of their responses.
 //!
-//! A handler is called between two batches of requests. What it answers becomes one record with the event's ack id: so an
-//! event that was handled is not handled again, and one that failed may be.
+//! A handler is called between two batches of requests. Its response becomes one record with the event's ack
+//! id. A handled event is therefore not handled again, while a failed event can be retried.
 
 use std::sync::Arc;
 
@@ -12,31 +12,32 @@ use crate::log::{
 };
 use crate::wire::{AckError, Downstream};
 
-/// What a handler's answer comes to.
+/// The result of processing an event handler's response.
 #[derive(Debug)]
 pub enum CallAnswered {
-    /// There is no such call any more.
+    /// The call is no longer pending.
     Unknown,
-    /// There is nothing to keep.
+    /// The call succeeded, and there is nothing to append.
     Settled,
-    /// To be appended.
+    /// The call succeeded, and this record must be appended.
     Append(Arc<Record>),
     /// The event was not handled.
     Failed,
 }
 
 impl Session {
-    /// The session as its handlers see it.
+    /// Returns the session details that are sent to event handlers.
     pub fn subject(&self) -> EventSubject {
         EventSubject { identity: self.identity.clone(), state: self.events.state.clone() }
     }
 
-    /// That the session is over, for its handler.
+    /// Builds the session's `disconnected` event.
     pub fn disconnected(&self, number: u64, time: Time, reason: String) -> Disconnected {
         Disconnected { subject: self.subject(), number, time, reason }
     }
 
-    /// Takes the answer to a batch's call; an error is for the client.
+    /// Processes the response to the handler call of `batch`. An error is reported to the client, if the
+    /// event had an ack id.
     pub fn answer_call(
         &mut self,
         now: Time,

@@ -1,48 +1,48 @@
-//! What a session keeps for the application's event handlers, and how its events are numbered.
+//! A session's state for the application's event handlers, and the numbering of its events.
 
 use crate::log::{EventId, HandlerState};
 use crate::wire::{EventName, Metadata, Payload, Upstream};
 
-/// What the event handlers of a session are told and have noted.
+/// A session's connection state and event counters.
 #[derive(Debug, Clone, Default)]
 pub struct SessionEvents {
-    /// What handlers have noted.
+    /// The connection state set by event handlers.
     pub state: Option<HandlerState>,
-    /// Boots that the session has lived through after its first.
+    /// The number of boots that the session has lived through after its first.
     pub boots: u32,
-    /// Events without an ack id that this boot has counted so far.
+    /// The number of events without an ack id in this boot.
     pub counted: u64,
 }
 
 impl SessionEvents {
-    /// The session goes on in another boot.
+    /// Records that the session continues in another boot.
     pub fn live_on(&mut self) {
         self.boots = (self.boots + 1).min(EventId::BOOTS_MAX);
     }
 
-    /// The call that a request asks for, if it is a user event.
+    /// Returns the handler call for a request, or `None` if the request is not a user event.
     pub(super) fn call_of(&mut self, message: Upstream) -> Option<EventCall> {
         let Upstream::Event { event, payload, metadata, ack_id } = message else { return None };
         let id = ack_id.map_or_else(|| EventId::Counted(self.next_number()), EventId::OfAck);
         Some(EventCall { id, event, payload, metadata })
     }
 
-    /// The number of the next event.
+    /// Allocates the next event number.
     pub fn next_number(&mut self) -> u64 {
         self.counted += 1;
         EventId::number(self.boots, self.counted)
     }
 }
 
-/// A user event on its way to its handler.
+/// A user event to be sent to its handler.
 #[derive(Debug, Clone, PartialEq)]
 pub struct EventCall {
-    /// The event's own.
+    /// The event's id.
     pub id: EventId,
-    /// Its name.
+    /// The event's name.
     pub event: EventName,
-    /// What it carries.
+    /// The event's payload.
     pub payload: Payload,
-    /// Travels beside the payload.
+    /// The metadata sent with the payload.
     pub metadata: Metadata,
 }

@@ -29,7 +29,7 @@ const VICTIM_STATE_BYTES_MAX: usize = 4 << 20;
 /// shards in proportion to their memory.
 const LISTED_PRINCIPALS_MIN: usize = 16;
 
-/// The thresholds that follow from the budget.
+/// The thresholds derived from the memory budget.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Thresholds {
     pub budget_bytes: usize,
@@ -235,8 +235,8 @@ impl Participant {
         Some(Orders { victims: std::mem::take(&mut member.victims), census })
     }
 
-    /// Submits a census; the last one completes the round. Returns true if the round had no victims.
-    /// Coordinator are then paused until the pressure grows or the caller calls [`Participant::end_pause`].
+    /// Submits a census; the last one completes the round. Returns true if the round had no victims. Rounds
+    /// are then paused until the pressure grows or the caller calls [`Participant::end_pause`].
     pub(super) fn submit(&self, mut census: Census, pressure: usize, thresholds: Thresholds) -> bool {
         census.truncate(pressure);
         let mut state = self.coordinator.state.lock();

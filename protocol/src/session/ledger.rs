@@ -107,7 +107,7 @@ impl<G: Copy + Ord> Ranking<G> {
 mod tests {
     use super::*;
 
-    /// The selected hub and principal, given each account's hub, principal and bytes.
+    /// Returns the selected hub and principal, given each account's hub, principal and bytes.
     fn largest(accounts: impl IntoIterator<Item = (u64, u64, usize)>) -> (u64, u64) {
         let mut ledger = Ledger::default();
         for (hub, principal, bytes) in accounts {

@@ -1,21 +1,21 @@
-//! How much may wait for a session's client, and from it.
+//! Limits on a session's queued messages, requests and replies.
 
-/// Bounds on what waits for a client.
+/// Limits on the messages queued for a client. Exceeding either ends the session (R9).
 #[derive(Debug, Clone, Copy)]
 pub struct OutboxLimits {
-    /// Unacknowledged messages; one more ends the session.
+    /// The maximum number of unacknowledged messages.
     pub messages_max: usize,
-    /// Their payload and metadata, in bytes; one more ends the session.
+    /// The maximum total size of their payloads and metadata, in bytes.
     pub bytes_max: usize,
 }
 
-/// Bounds on what a socket may have pending; at any of them its reading stops until some of it is settled.
+/// Limits on a socket's pending requests and replies. The socket is not read while any limit is reached (R9).
 #[derive(Debug, Clone, Copy)]
 pub struct RequestBounds {
-    /// Requests read and not settled.
+    /// The maximum number of requests that have been read but not resolved.
     pub requests_max: usize,
-    /// Their bytes.
+    /// The maximum total size of those requests, in bytes.
     pub request_bytes_max: usize,
-    /// Replies not written, in bytes of memory.
+    /// The maximum memory of unwritten replies, in bytes.
     pub reply_bytes_max: usize,
 }

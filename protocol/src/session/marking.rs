@@ -1,7 +1,8 @@
-//! What of a session's sequence acks is not in the log yet, and which sessions of a shard have such acks.
+//! Tracks the sessions whose ack floor has advanced but is not in the log yet (R14).
 //!
-//! Sockets acknowledge, and writers leave out what has expired, without asking the shard. Each outbox counts here what
-//! that has freed since its last mark, and puts its session on the shard's list once. The shard takes from the list.
+//! A session's ack floor (*mark* in identifiers) is the sequence id up to which it needs no redelivery.
+//! Sequence acks and expiry free messages without involving the shard. Each outbox counts the messages freed
+//! since its last ack floor update, and adds its session once to a queue that the shard drains.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -12,11 +13,12 @@ use parking_lot::Mutex;
 use super::OutboxLimits;
 use crate::log::Offset;
 
-/// One part in so many of an outbox bound may be freed without a mark; more is an urgent matter, since a restart brings it
-/// back.
+/// An ack floor update becomes urgent once more than `1 / UNMARKED_PART` of an outbox limit has been freed,
+/// because a restart would restore those messages.
 const UNMARKED_PART: usize = 4;
 
-/// Sessions of one shard that have freed messages since their last mark, by number. Outboxes note, the shard takes.
+/// The queue of a shard's sessions that need an ack floor update, by session number. Outboxes add to the
+/// queue and the shard drains it.
 #[derive(Debug, Default)]
 pub struct Unmarked(Mutex<UnmarkedState>);
 
@@ -24,13 +26,13 @@ pub struct Unmarked(Mutex<UnmarkedState>);
 struct UnmarkedState {
     sessions: VecDeque<Offset>,
     is_urgent: bool,
-    /// The shard is to be told that there are some, or that it is urgent.
+    /// True if the shard has a notification that it has not polled yet.
     is_news: bool,
     shard: Option<Waker>,
 }
 
 impl Unmarked {
-    /// Completes when the first session is noted, and when the matter becomes urgent.
+    /// Completes when the queue becomes non-empty, when an update becomes urgent, or after `notify`.
     pub fn poll_news(&self, context: &mut Context<'_>) -> Poll<()> {
         let mut state = self.0.lock();
         if std::mem::take(&mut state.is_news) {
@@ -52,7 +54,7 @@ impl Unmarked {
         }
     }
 
-    /// Takes up to `most` sessions, those noted first before others.
+    /// Removes and returns up to `most` sessions, oldest first, and clears the urgent flag.
     pub fn take(&self, most: usize) -> Vec<Offset> {
         let mut state = self.0.lock();
         state.is_urgent = false;
@@ -64,17 +66,17 @@ impl Unmarked {
         sessions
     }
 
-    /// How many there are.
+    /// Returns the number of queued sessions.
     pub fn len(&self) -> usize {
         self.0.lock().sessions.len()
     }
 
-    /// Whether there are none.
+    /// Returns true if no session is queued.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Whether a session has freed so much that its mark should not wait.
+    /// Returns true if a session has freed so much that its ack floor update should not be delayed.
     pub fn is_urgent(&self) -> bool {
         self.0.lock().is_urgent
     }
@@ -92,31 +94,31 @@ impl Unmarked {
     }
 }
 
-/// One session's part.
+/// Counts the messages that one session has freed since its last ack floor update.
 #[derive(Debug, Default)]
 pub struct Marking {
-    /// The session's number, and the list that it is noted in. None for a session whose acks need not be in the log.
+    /// The session's number and its shard's queue. `None` if the session's acks need not be in the log.
     list: Option<(Offset, Arc<Unmarked>)>,
     is_listed: bool,
     is_urgent: bool,
-    /// Messages freed since the last mark ...
+    /// The number of messages freed since the last update.
     messages: usize,
-    /// ... and their content, in bytes.
+    /// Their payload and metadata, in bytes.
     bytes: usize,
 }
 
 impl Marking {
-    /// That of a session with this number.
+    /// Creates the tracker for the session with this number, which will be added to `list` when needed.
     pub fn new(session: Offset, list: Arc<Unmarked>) -> Self {
         Self { list: Some((session, list)), ..Self::default() }
     }
 
-    /// Content that has expired, in bytes; its messages are freed later.
+    /// Counts the content bytes of an expired message. Its outbox entry is counted later, by `freed`.
     pub fn expired(&mut self, bytes: usize) {
         self.bytes += bytes;
     }
 
-    /// Messages were freed.
+    /// Counts freed messages and their content bytes, and queues the session for an ack floor update.
     pub fn freed(&mut self, messages: usize, bytes: usize, limits: &OutboxLimits) {
         if messages == 0 {
             return;
@@ -128,19 +130,19 @@ impl Marking {
         self.note(is_urgent);
     }
 
-    /// Whether something was freed since the last mark. It counts as marked from now on.
+    /// Resets the counters. Returns true if any message was freed since the last update.
     pub fn take(&mut self) -> bool {
         self.is_urgent = false;
         self.bytes = 0;
         std::mem::take(&mut self.messages) > 0
     }
 
-    /// The shard has taken the session from its list.
+    /// Records that the shard has removed the session from its queue.
     pub fn unlist(&mut self) {
         self.is_listed = false;
     }
 
-    /// The last mark is not in the log, or perhaps not.
+    /// Queues the session again, because its last ack floor update may not have reached the log.
     pub fn lost(&mut self) {
         self.messages += 1;
         self.note(false);

@@ -1,4 +1,4 @@
-//! The groups that a session is in, with what their names take.
+//! A session's group memberships and their memory use.
 
 use std::borrow::Borrow;
 use std::collections::BTreeSet;
@@ -6,23 +6,24 @@ use std::collections::BTreeSet;
 use crate::wire::limits::GROUP_NAMES_BYTES_MAX;
 use crate::wire::{GroupName, allocated};
 
-/// What a membership takes in memory beside the group's name, in bytes, about: the name's allocation, its place here and
-/// the session's place in the group. In a large group it is half of this. A group's only member takes half as much again,
-/// for the group itself.
+/// The approximate memory of a membership in bytes, excluding the name's text: the name's allocation, the
+/// entry here, and the session's entry in the group. The real cost is half of this in a large group, and 1.5
+/// times this for a group's only member, which also pays for the group.
 const MEMBERSHIP_BYTES: usize = allocated(192);
 
-/// See the module. The names' bytes are counted as they change: a look at all of them would cost a session in many groups
-/// more for each join than one in few (R15).
+/// The set of groups that a session is in. The total size of the names is updated on each change, so that the
+/// cost of a join does not grow with the number of groups (R15).
 #[derive(Debug, Clone, Default)]
 pub struct Memberships {
-    /// The smallest name. Many sessions are in one group, and the smallest tree takes 192 bytes.
+    /// The first name in sort order. It is stored inline because many sessions are in only one group, and the
+    /// smallest `BTreeSet` allocates 192 bytes.
     first: Option<GroupName>,
     others: BTreeSet<GroupName>,
     name_bytes: usize,
 }
 
 impl Memberships {
-    /// Joins a group; tells whether it is new.
+    /// Adds a group. Returns true if the session was not a member before.
     pub fn insert(&mut self, group: GroupName) -> bool {
         let bytes = group.as_str().len();
         let is_new = match &self.first {
@@ -36,7 +37,7 @@ impl Memberships {
         is_new
     }
 
-    /// Leaves a group; tells whether it was there.
+    /// Removes a group. Returns true if the session was a member.
     pub fn remove(&mut self, group: &GroupName) -> bool {
         if self.first.as_ref() == Some(group) {
             self.first = self.others.pop_first();
@@ -47,7 +48,7 @@ impl Memberships {
         true
     }
 
-    /// Whether the session is in this group.
+    /// Returns true if the session is in this group.
     pub fn contains<N: Ord + ?Sized>(&self, group: &N) -> bool
     where
         GroupName: Borrow<N>,
@@ -55,22 +56,22 @@ impl Memberships {
         self.first.as_ref().is_some_and(|first| first.borrow() == group) || self.others.contains(group)
     }
 
-    /// The groups, sorted by name.
+    /// Iterates over the groups, sorted by name.
     pub fn iter(&self) -> impl Iterator<Item = &GroupName> {
         self.first.iter().chain(&self.others)
     }
 
-    /// How many groups there are.
+    /// Returns the number of groups.
     pub fn len(&self) -> usize {
         usize::from(!self.is_empty()) + self.others.len()
     }
 
-    /// Whether there is no group.
+    /// Returns true if the session is in no group.
     pub fn is_empty(&self) -> bool {
         self.first.is_none()
     }
 
-    /// Those of its groups that are named. The shorter of both lists is looked through.
+    /// Returns the intersection with `named`. Iterates over the smaller of the two sets.
     pub fn among<'a, N: Borrow<GroupName> + Ord>(&'a self, named: &'a BTreeSet<N>) -> Vec<&'a GroupName> {
         if self.len() < named.len() {
             self.iter().filter(|group| named.contains::<GroupName>(group)).collect()
@@ -79,12 +80,12 @@ impl Memberships {
         }
     }
 
-    /// What the names take, in bytes.
+    /// Returns the total length of the group names, in bytes.
     pub fn name_bytes(&self) -> usize {
         self.name_bytes
     }
 
-    /// About what the memberships take in memory, in bytes, the hub's index of its groups included.
+    /// Returns the approximate memory of the memberships in bytes, including the hub's group index entries.
     pub fn memory_bytes(&self) -> usize {
         self.name_bytes + self.len() * MEMBERSHIP_BYTES
     }
@@ -100,17 +101,18 @@ impl FromIterator<GroupName> for Memberships {
     }
 }
 
-/// About what one session's membership in this group takes in memory, in bytes.
+/// Returns the approximate memory of one membership in this group, in bytes.
 pub fn membership_bytes(group: &GroupName) -> usize {
     MEMBERSHIP_BYTES + group.as_str().len()
 }
 
-/// Bytes of groups' names; at most [`GROUP_NAMES_BYTES_MAX`] for the groups of one session.
+/// Returns the total length of the names in bytes. A session's limit is [`GROUP_NAMES_BYTES_MAX`].
 pub fn group_name_bytes<'a>(groups: impl Iterator<Item = &'a GroupName>) -> usize {
     groups.map(|group| group.as_str().len()).sum()
 }
 
-/// Whether a session may be in these groups, of which each is there once.
+/// Returns true if these groups are within a session's limits on count and name bytes. `groups` must not
+/// contain duplicates.
 pub fn may_be_in<'a>(groups: impl ExactSizeIterator<Item = &'a GroupName>, groups_max: usize) -> bool {
     groups.len() <= groups_max && group_name_bytes(groups) <= GROUP_NAMES_BYTES_MAX
 }

@@ -1,12 +1,12 @@
-//! The memory that a process lets its clients fill.
+//! The process-wide limit on memory used on behalf of clients.
 //!
 //! Three kinds are counted: messages (each body once, plus outbox entries, replies and pending requests),
 //! session state (groups, permissions, executed ack ids) and partial messages. One account may use the whole
 //! budget. Above it, the largest account is limited first: its joins and new sessions are refused, its
 //! partial messages are aborted, and its sessions are evicted.
 //!
-//! A record in the log always takes effect (R4). So whoever proposes one that makes sessions keep more takes a
-//! [`Reservation`] first. Otherwise all who ask while the log is slow would see the same room.
+//! A record in the log always takes effect (R4), so a [`Reservation`] is taken before proposing a record that
+//! adds session state. Otherwise, while the log is slow, many requests would count on the same free memory.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -24,28 +24,29 @@ use super::partial_messages::{Abort, PartialKey, PartialMessages};
 /// aborted instead of causing evictions, because an abort loses nothing.
 const HALF_MESSAGES_SHARE: usize = 4;
 
-/// The part of the budget that sessions may take which are over and of which the application is still to be told, as a
-/// divisor: it is not told of further ones.
+/// The part of the budget for ended sessions whose notification to the application is pending, as a divisor.
+/// Above that share, further notifications are dropped.
 const UNTOLD_SHARE: usize = 4;
-/// The least that they may take, in bytes.
+/// The minimum size of that share, in bytes.
 const UNTOLD_BYTES_MIN: usize = 4 * 1024 * 1024;
 
 /// The minimum reservation of a new session, in bytes, unless the budget is tiny. It exceeds the largest
 /// membership.
 const SESSION_RESERVATION_BYTES_MIN: usize = 4096;
 
-/// See the module. Shared by all hubs of a process; each shard charges its own part of it.
+/// The memory budget that all hubs of a process share, or one shard's part of it. Each shard charges its own
+/// part, and every charge also counts towards the whole.
 #[derive(Debug)]
 pub struct MemoryBudget {
     /// Messages, outbox entries, replies and pending requests.
     used_bytes: AtomicUsize,
-    /// What sessions keep for as long as they live.
+    /// Session state, which is held until the session ends.
     state_bytes: AtomicUsize,
-    /// What is kept of sessions that are over and of which the application is still to be told.
+    /// Ended sessions whose notification to the application is pending.
     untold_bytes: AtomicUsize,
     sessions: AtomicUsize,
     bytes_max: usize,
-    /// What may be used beyond that for a while; counted up to the budget itself.
+    /// A temporary increase of the budget (see `lend`). At most `bytes_max` of it takes effect.
     lent_bytes: AtomicUsize,
     hub: HubId,
     process: Arc<Process>,
@@ -55,7 +56,7 @@ pub struct MemoryBudget {
 /// The state that exists once per process, not in each part.
 #[derive(Debug, Default)]
 struct Process {
-    /// State that records on their way into the log will add, in bytes.
+    /// Session state that in-flight records will add, in bytes.
     reserved_bytes: AtomicUsize,
     /// Charged for each session on top of its state.
     session_overhead_bytes: usize,
@@ -88,7 +89,7 @@ impl StateAccounts {
 }
 
 impl MemoryBudget {
-    /// A budget of this many bytes.
+    /// Creates a budget of `bytes_max` bytes.
     pub fn new(bytes_max: usize) -> Self {
         Self::within(bytes_max, HubId::default(), None)
     }
@@ -107,7 +108,7 @@ impl MemoryBudget {
         Arc::new(Self::within(self.bytes_max, hub, Some(Arc::clone(whole))))
     }
 
-    /// A part for one shard. What is charged to it is charged to the whole too.
+    /// Creates a part for one shard. Charges to the part also count towards the whole budget.
     pub fn part(self: &Arc<Self>) -> Arc<Self> {
         self.for_hub(self.hub)
     }
@@ -117,27 +118,27 @@ impl MemoryBudget {
         principal.map_or(Account::application(self.hub), |principal| Account { hub: self.hub, principal })
     }
 
-    /// Bytes that are in use now and that can be given up.
+    /// Returns the bytes used by messages, outbox entries, replies and pending requests.
     pub fn used_bytes(&self) -> usize {
         self.used_bytes.load(Ordering::Relaxed)
     }
 
-    /// Bytes of the sessions' own state, which stays as long as they live.
+    /// Returns the bytes of session state, which is held until the sessions end.
     pub fn state_bytes(&self) -> usize {
         self.state_bytes.load(Ordering::Relaxed)
     }
 
-    /// Bytes of messages of which only the beginning has come.
+    /// Returns the bytes of all partially received messages in the process.
     pub fn half_message_bytes(&self) -> usize {
         self.process.partial_bytes.load(Ordering::Relaxed)
     }
 
-    /// Sessions of the whole process, those without a socket and those that are being opened included.
+    /// Returns the number of sessions in the process, including detached ones and those being opened.
     pub fn sessions(&self) -> usize {
         self.whole().own_sessions()
     }
 
-    /// Whether the application is told of one more session that is over, should it have to wait for it.
+    /// Returns true if there is memory to queue the application's notification of one more ended session.
     pub fn has_room_for_untold(&self) -> bool {
         match &self.whole {
             Some(whole) => whole.has_room_for_untold(),
@@ -148,7 +149,7 @@ impl MemoryBudget {
         }
     }
 
-    /// Says that what is kept of sessions that are over has become so many bytes more, or less.
+    /// Adjusts the bytes held for ended sessions whose notification is pending.
     pub fn change_untold(&self, by: isize) {
         self.untold_bytes.fetch_add(by as usize, Ordering::Relaxed);
         self.whole.iter().for_each(|whole| whole.change_untold(by));
@@ -201,7 +202,7 @@ impl MemoryBudget {
         }
     }
 
-    /// Sessions of this part alone, those that are being opened included.
+    /// Returns the number of sessions in this part, including those being opened.
     pub fn own_sessions(&self) -> usize {
         self.sessions.load(Ordering::Relaxed)
     }
@@ -227,13 +228,14 @@ impl MemoryBudget {
         participant.submit(census, self.pressure(thresholds), thresholds)
     }
 
-    /// Lets a part use more for a while: what it has brought back from its log, and which was allowed before.
+    /// Raises the budget until `take_back` is called. This covers the data that a shard has restored from its
+    /// log, which was within the budget before the restart (R14).
     pub fn lend(&self, bytes: usize) {
         self.lent_bytes.fetch_add(bytes, Ordering::Relaxed);
         self.whole.iter().for_each(|whole| whole.lend(bytes));
     }
 
-    /// The while is over for a part.
+    /// Ends the temporary increase that `lend` gave this part.
     pub fn take_back(&self) {
         let lent = self.lent_bytes.swap(0, Ordering::Relaxed);
         if let Some(whole) = &self.whole {
@@ -241,7 +243,7 @@ impl MemoryBudget {
         }
     }
 
-    /// Bytes that may be used now.
+    /// Returns the current budget in bytes, including any temporary increase.
     fn allowed_bytes(&self) -> usize {
         self.bytes_max.saturating_add(self.lent_bytes.load(Ordering::Relaxed).min(self.bytes_max))
     }
@@ -313,7 +315,8 @@ impl Drop for MemoryBudget {
     }
 }
 
-/// Room for what a record will make sessions keep. It is dropped when the record has taken effect or has failed.
+/// Memory reserved for the session state that an in-flight record will add. Drop it once the record has been
+/// applied or has failed.
 #[derive(Debug)]
 pub struct Reservation {
     process: Arc<Process>,
@@ -322,7 +325,7 @@ pub struct Reservation {
 }
 
 impl Reservation {
-    /// Takes over another reservation of the same account, if there is one.
+    /// Merges another reservation of the same account, if any, into this one.
     pub(super) fn and(mut self, other: Option<Self>) -> Self {
         self.bytes += other.map_or(0, |mut other| std::mem::take(&mut other.bytes));
         self
@@ -338,11 +341,11 @@ impl Drop for Reservation {
     }
 }
 
-/// A change of less than this is not charged at once: most sessions hold little, and what they hold changes with each
-/// message.
+/// Smaller changes are not charged until they add up to this many bytes. Most sessions hold little memory,
+/// and the amount changes with every message.
 const CHARGE_STEP_BYTES: usize = 1024;
 
-/// What one holder has charged of what can be given up. Without a budget nothing is charged.
+/// Message memory charged to a budget until this is dropped. The default has no budget and charges nothing.
 #[derive(Debug, Default)]
 pub struct Charge {
     budget: Option<Arc<MemoryBudget>>,
@@ -350,7 +353,7 @@ pub struct Charge {
 }
 
 impl Charge {
-    /// Nothing yet.
+    /// Creates a charge of zero bytes.
     pub fn new(budget: &Arc<MemoryBudget>) -> Self {
         Self { budget: Some(Arc::clone(budget)), bytes: 0 }
     }
@@ -360,7 +363,7 @@ impl Charge {
         self.bytes
     }
 
-    /// Says how much the holder has now.
+    /// Sets the current usage in bytes. A change below `CHARGE_STEP_BYTES` is deferred, unless `bytes` is 0.
     pub fn set(&mut self, bytes: usize) {
         if bytes.abs_diff(self.bytes) >= CHARGE_STEP_BYTES || bytes == 0 {
             self.change_to(bytes);
@@ -383,7 +386,7 @@ impl Drop for Charge {
     }
 }
 
-/// That there is a session, or is to be one, and what it keeps for as long as it lives.
+/// Counts one session and its state against the budget until dropped. The session may still be opening.
 #[derive(Debug)]
 pub struct SessionCharge {
     budget: Arc<MemoryBudget>,
@@ -392,7 +395,7 @@ pub struct SessionCharge {
 }
 
 impl SessionCharge {
-    /// One more session.
+    /// Counts a new session, with no state yet.
     pub fn new(budget: &Arc<MemoryBudget>, principal: Principal) -> Self {
         budget.change_sessions(1);
         Self { budget: Arc::clone(budget), principal, bytes: 0 }
@@ -403,12 +406,12 @@ impl SessionCharge {
         self.principal
     }
 
-    /// How much the session keeps, about.
+    /// Returns the charged bytes, which approximate the session's state plus the per-session overhead.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Says how much the session keeps now.
+    /// Sets the size of the session's state in bytes. A change below `CHARGE_STEP_BYTES` is deferred.
     pub fn set(&mut self, bytes: usize) {
         let bytes = bytes + self.budget.process.session_overhead_bytes;
         if bytes.abs_diff(self.bytes) >= CHARGE_STEP_BYTES {
@@ -521,7 +524,7 @@ mod tests {
         }
     }
 
-    /// An abortable partial message, and a function that returns true once it is aborted.
+    /// Returns an abortable partial message, and a function that returns true once it is aborted.
     fn partial(
         budget: &Arc<MemoryBudget>,
         account: Account,

@@ -1,6 +1,7 @@
-//! One session's state: what it may do, what it has executed, what waits for its client.
+//! The state of one session: its permissions, groups, executed requests and outbox.
 //!
-//! A session does not know other sessions, sockets' bytes or the wall clock.
+//! This module also holds the limits that sessions share, such as the memory budget. It does no I/O and reads
+//! no clock.
 
 mod account;
 mod ack_window;

@@ -1,8 +1,8 @@
-//! What waits for a session's client: unacknowledged messages, replies, and how the socket is to close.
+//! A session's outgoing queue: unacknowledged messages, replies, and a pending close.
 //!
-//! The outbox is the only state that a shard, which pushes, and a socket's writer, which pulls, share. It is a
-//! session's only queue: a slow socket makes it grow to its bound, nothing else. After a drop the cursor goes back to
-//! the first unacknowledged entry, so redelivery needs no code of its own.
+//! The shard pushes and the socket's writer pulls; the outbox is the only state that they share. It is also
+//! the session's only outgoing queue, so a slow socket fills nothing else. When a socket is lost, the cursor
+//! returns to the first unacknowledged entry, so redelivery needs no separate code.
 //!
 //! ```text
 //! entries   | acknowledged: gone | sent, not acknowledged | not sent |
@@ -28,54 +28,58 @@ use crate::wire::{Close, Downstream, Encoding, SequenceId, Subprotocol};
 pub use observed::{DeliveryObserver, OBSERVED_DELIVERIES_MAX};
 pub use transmitting::{Progress, SentItem};
 
-/// An outbox as shard and writer share it: the one lock, short, never held over I/O.
+/// An outbox shared by a shard and a socket's writer. The lock is held briefly, and never across I/O.
 pub type SharedOutbox = Arc<Mutex<Outbox>>;
 
-/// Tells a session's sockets apart: each attach has a higher one, and what an older one says changes nothing (R6).
+/// Identifies one of a session's sockets. Each attach gets a higher epoch, and calls with an older one are
+/// ignored (R6).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct AttachEpoch(u64);
 
-/// How a socket is to close.
+/// The way in which a socket is to be closed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Closing {
-    /// After everything that waits has been written.
+    /// Sends this close frame after everything queued has been written.
     AfterFlush(Close),
-    /// Now, with a close frame.
+    /// Sends this close frame immediately.
     Now(Close),
-    /// Now, without a close frame, so that the client does not take it for the end of the session.
+    /// Drops the socket immediately without a close frame, so that the client does not assume that the
+    /// session has ended.
     Cut,
 }
 
-/// What a request that waits takes in memory beside its frame, in bytes, about.
+/// The approximate memory of a pending request in bytes, excluding its frame.
 const REQUEST_BYTES: usize = 256;
 
 /// The largest divisor for the weight of a shared message. Without a limit, sessions could hide memory by
 /// sharing it.
 const SHARED_DISCOUNT_MAX: usize = 16;
 
-/// 16 bytes for each unacknowledged message.
+/// An unacknowledged message. An entry takes 16 bytes.
 #[derive(Debug)]
 struct Entry {
     id: SequenceId,
-    /// None once its time-to-live was over when it should have been sent.
+    /// `None` if the message had expired when it was due to be sent.
     message: Option<Arc<SharedMessage>>,
 }
 
-/// See the module. The fields that a delivery touches come first, up to `is_freed`, and stay in this order: with many
-/// sessions a delivery mostly waits for lines of the processor's cache.
+/// The queue of messages and replies for one session's client.
+///
+/// The fields that a delivery touches come first, up to `is_freed`, and must stay in this order: with many
+/// sessions, cache misses dominate the cost of a delivery.
 #[derive(Debug)]
 #[repr(C)]
 pub struct Outbox {
     entries: VecDeque<Entry>,
     ids: SequenceIds,
-    /// Messages delivered in all: the position of the next one.
+    /// The total number of deliveries, which is also the position of the next one.
     delivered: u64,
     content_bytes: usize,
     writer: Option<Waker>,
     limits: OutboxLimits,
-    /// Twice the limits hold until the client has acknowledged up to here: all that a restart has brought back.
+    /// The last id restored by a restart. The limits are doubled until the client has acknowledged it (R14).
     restored_up_to: Option<SequenceId>,
-    /// Set when the session is over or doomed: ids go on, nothing is kept.
+    /// True once the session has ended or is ending. Ids are still assigned, but messages are not stored.
     is_freed: bool,
     is_attached: bool,
     subprotocol: Subprotocol,
@@ -84,7 +88,7 @@ pub struct Outbox {
     /// Index of the next entry to transmit.
     cursor: usize,
     replies: VecDeque<Reply>,
-    /// Replies at the front that are in the writer's hands.
+    /// The number of replies at the front that have been handed to the writer.
     replies_sent: usize,
     reply_bytes: usize,
     requests: usize,
@@ -92,7 +96,7 @@ pub struct Outbox {
     epoch: AttachEpoch,
     closing: Option<Closing>,
     reader: Option<Waker>,
-    /// A writer that is in the middle of a write.
+    /// The waker of a writer that is blocked in the middle of a write.
     blocked_writer: Option<Waker>,
     charge: Charge,
     observed: Option<Box<observed::Observed>>,
@@ -100,7 +104,7 @@ pub struct Outbox {
 }
 
 impl Outbox {
-    /// An empty outbox without a socket.
+    /// Creates an empty outbox with no socket attached.
     pub fn new(subprotocol: Subprotocol, limits: OutboxLimits, bounds: RequestBounds) -> Self {
         Self {
             subprotocol,
@@ -131,7 +135,8 @@ impl Outbox {
         }
     }
 
-    /// An outbox without a socket as a checkpoint kept it: ids go on from there, and these messages wait, oldest first.
+    /// Restores an outbox from a checkpoint, with no socket attached. `unacknowledged` is ordered oldest
+    /// first.
     pub fn restore(
         subprotocol: Subprotocol,
         limits: OutboxLimits,
@@ -147,15 +152,15 @@ impl Outbox {
         outbox
     }
 
-    // For the shard.
+    // Methods called by the shard.
 
-    /// Has what is pending charged to a budget.
+    /// Charges the outbox's memory to `budget` from now on.
     pub fn charge_to(&mut self, budget: &Arc<MemoryBudget>) {
         self.charge = Charge::new(budget);
         self.update_charge();
     }
 
-    /// The places for messages, replies and requests; the messages themselves are charged by whoever shares them.
+    /// Charges entries, replies and requests. Each `SharedMessage` charges its own content.
     fn update_charge(&mut self) {
         self.charge.set(self.places_bytes() + self.reply_bytes + self.request_bytes);
     }
@@ -164,36 +169,37 @@ impl Outbox {
         self.entries.capacity() * size_of::<Entry>() + self.requests * REQUEST_BYTES
     }
 
-    /// Has the shard told when acks are to be in the log.
+    /// Sets the tracker that notifies the shard when the ack floor needs to be written to the log.
     pub fn set_marking(&mut self, marking: Marking) {
         self.marking = marking;
     }
 
-    /// The id before the first unacknowledged message, if it has moved since the last mark. It counts as marked from now
-    /// on.
+    /// Returns the ack floor (the id before the first unacknowledged message) if it has advanced since the
+    /// last call. The caller must write it to the log.
     pub fn take_mark(&mut self) -> Option<SequenceId> {
         let has_moved = self.marking.take() && self.subprotocol.is_reliable() && !self.is_freed;
         let first = self.entries.iter().find(|entry| entry.message.is_some());
         has_moved.then(|| first.map_or(self.ids.last(), |first| first.id - 1))
     }
 
-    /// The same for a session that the shard has taken from its list.
+    /// Like `take_mark`, for a session that the shard has just removed from its `Unmarked` queue.
     pub fn take_listed_mark(&mut self) -> Option<SequenceId> {
         self.marking.unlist();
         self.take_mark()
     }
 
-    /// The last mark is not in the log, or perhaps not.
+    /// Requests another ack floor update, because the last one may not have reached the log.
     pub fn mark_lost(&mut self) {
         self.marking.lost();
     }
 
-    /// A boot has brought the session back. Its client may have acknowledged more of it than the log says.
+    /// Records that a boot has restored the session. The client may have acknowledged more than the log
+    /// shows, so the limits are doubled until it has acknowledged all restored messages (R14).
     pub fn restored(&mut self) {
         self.restored_up_to = Some(self.ids.last());
     }
 
-    /// What the next sequence id follows from, as a checkpoint keeps it.
+    /// Returns the state of the sequence id generator, for a checkpoint.
     pub fn sequence_ids(&self) -> SequenceIdsCheckpoint {
         self.ids.to_checkpoint()
     }
@@ -212,19 +218,19 @@ impl Outbox {
         self.resume_check = None;
     }
 
-    /// The messages that wait, oldest first. Those whose time-to-live was over when they should have been sent are not
-    /// among them.
+    /// Iterates over the unacknowledged messages, oldest first. Skips those that had expired when they were
+    /// due to be sent.
     pub fn unacknowledged(&self) -> impl Iterator<Item = (SequenceId, &Arc<SharedMessage>)> {
         self.entries.iter().filter_map(|entry| Some((entry.id, entry.message.as_ref()?)))
     }
 
-    /// The first message that waits, and its id.
+    /// Returns the oldest unacknowledged message and its id.
     pub fn first_unacknowledged(&self) -> Option<(SequenceId, &Arc<SharedMessage>)> {
         self.unacknowledged().next()
     }
 
-    /// Delivers a message: gives it the next sequence id and keeps it until the client has acknowledged it. Bounds
-    /// are not enforced here (R5). Returns a writer to wake.
+    /// Assigns the next sequence id to a message and queues it until the client acknowledges it. Limits are
+    /// not enforced here (R5). Returns the writer to wake, if any.
     pub fn deliver(&mut self, message: &Arc<SharedMessage>) -> Option<Waker> {
         let id = self.ids.next(message.payload_bytes());
         self.delivered += 1;
@@ -240,23 +246,23 @@ impl Outbox {
         self.writer.take()
     }
 
-    /// Sends a reply to the attached socket, after everything delivered so far; without a socket it is lost.
-    /// Returns a writer to wake.
+    /// Queues a reply after all messages delivered so far. The reply is dropped if no socket is attached, or
+    /// if the socket is closing or raw. Returns the writer to wake, if any.
     pub fn reply(&mut self, message: Downstream) -> Option<Waker> {
         self.insert_reply(self.replies.len(), self.delivered, message)
     }
 
-    /// Whether more waits than the limits allow.
+    /// Returns true if the queued messages exceed the limits, which are doubled for a while after a restart.
     pub fn is_over_limits(&self) -> bool {
         let is_over = |times| {
             self.entries.len() > self.limits.messages_max.saturating_mul(times)
                 || self.content_bytes > self.limits.bytes_max.saturating_mul(times)
         };
-        // Each delivery asks twice, so the usual answer comes first.
+        // This runs twice per delivery, so the common case is checked first.
         is_over(1) && (self.restored_up_to.is_none() || is_over(2))
     }
 
-    /// Payload and metadata that wait, in bytes.
+    /// Returns the payload and metadata of the queued messages, in bytes.
     pub fn content_bytes(&self) -> usize {
         self.content_bytes
     }
@@ -273,13 +279,13 @@ impl Outbox {
         usage
     }
 
-    /// Messages that wait.
+    /// Returns the number of queued messages.
     pub fn messages(&self) -> usize {
         self.entries.len()
     }
 
-    /// Attaches a new socket; one that was attached is cut. Transmission starts again at the first unacknowledged
-    /// message, and replies that were not written are lost.
+    /// Attaches a new socket and disconnects the previous one, if any. Transmission restarts at the first
+    /// unacknowledged message, and unwritten replies are dropped.
     pub fn attach(&mut self) -> AttachEpoch {
         if let Some(check) = &mut self.resume_check {
             check.on_attach();
@@ -290,7 +296,7 @@ impl Outbox {
         self.epoch
     }
 
-    /// Lets go of the socket if it is the attached one; tells whether it was.
+    /// Detaches the socket if it is the attached one, and returns true in that case.
     pub fn detach(&mut self, epoch: AttachEpoch) -> bool {
         let is_current = self.is_current(epoch);
         if is_current {
@@ -299,7 +305,7 @@ impl Outbox {
         is_current
     }
 
-    /// Lets go of whatever socket is attached.
+    /// Detaches the current socket, if any, drops its replies, and wakes its reader and writer.
     pub fn let_go_of_socket(&mut self) {
         self.is_attached = false;
         self.cursor = 0;
@@ -312,17 +318,18 @@ impl Outbox {
         wakers.into_iter().flatten().for_each(Waker::wake);
     }
 
-    /// Whether a socket is attached.
+    /// Returns true if a socket is attached.
     pub fn is_attached(&self) -> bool {
         self.is_attached
     }
 
-    /// Whether this socket is the attached one.
+    /// Returns true if the socket with this epoch is the attached one.
     pub fn is_current(&self, epoch: AttachEpoch) -> bool {
         self.is_attached && self.epoch == epoch
     }
 
-    /// Closes the attached socket; an earlier order to close stands. Returns a writer to wake.
+    /// Requests that the attached socket be closed. An earlier request takes precedence. Returns the writer
+    /// to wake, if any.
     pub fn close(&mut self, closing: Closing) -> Option<Waker> {
         if !self.is_attached {
             return None;
@@ -334,7 +341,7 @@ impl Outbox {
         self.writer.take()
     }
 
-    /// Drops all that waits, now and from now on; sequence ids go on.
+    /// Drops all queued messages and discards future ones. Sequence ids are still assigned.
     pub fn free(&mut self) {
         self.is_freed = true;
         self.entries = VecDeque::new();
@@ -343,8 +350,8 @@ impl Outbox {
         self.update_charge();
     }
 
-    /// The session is over. What waits is dropped and the socket cut, unless that has been told to write it and then to
-    /// close. Returns a writer to wake.
+    /// Handles the end of the session: drops the queued messages and disconnects the socket, unless it is
+    /// already flushing before a close. Returns the writer to wake, if any.
     pub fn end(&mut self) -> Option<Waker> {
         if self.is_attached && matches!(self.closing, Some(Closing::AfterFlush(_))) {
             return None;
@@ -353,7 +360,7 @@ impl Outbox {
         self.close(Closing::Cut)
     }
 
-    /// Takes settled requests off the socket's count.
+    /// Subtracts resolved requests from the pending counts, and wakes the reader if it may continue.
     pub fn settle_requests(&mut self, requests: usize, bytes: usize) {
         self.requests = self.requests.saturating_sub(requests);
         self.request_bytes = self.request_bytes.saturating_sub(bytes);
@@ -361,13 +368,13 @@ impl Outbox {
         self.wake_reader();
     }
 
-    /// No request of the session is there any more, settled or not.
+    /// Resets the pending counts after all of the session's requests have been dropped.
     pub fn drop_requests(&mut self) {
         self.settle_requests(self.requests, self.request_bytes);
     }
 
-    /// Frees all messages up to this id, as the log says. A lower or equal one than before has no effect; one that was never
-    /// given counts as the largest that was.
+    /// Frees all messages up to and including `id`, without requesting an ack floor update. An id that is
+    /// already acknowledged has no effect, and one above the last assigned id frees all messages.
     pub fn acknowledge(&mut self, id: SequenceId) {
         if !self.subprotocol.is_reliable() {
             return;
@@ -384,7 +391,7 @@ impl Outbox {
         }
     }
 
-    // For the socket.
+    // Methods called by the socket.
 
     /// Checks a sequence ack from this socket before it is handled. Returns false if it is the first after a
     /// restart or a move, and has an id that the client can't have received from this log.
@@ -417,7 +424,8 @@ impl Outbox {
         self.restored_up_to.take_if(|last| id >= *last);
     }
 
-    /// Answers a ping from this socket. A pong overtakes what waits, but not the first message of a session.
+    /// Queues a pong for this socket, ahead of queued messages but after the session's `Connected` message.
+    /// Returns the writer to wake, if any.
     pub fn pong(&mut self, epoch: AttachEpoch) -> Option<Waker> {
         if !self.is_current(epoch) {
             return None;
@@ -427,20 +435,20 @@ impl Outbox {
         self.insert_reply(at, 0, Downstream::Pong)
     }
 
-    /// Counts requests that this socket hands to the shard.
+    /// Adds requests that the socket passes to the shard to the pending counts.
     pub fn add_requests(&mut self, requests: usize, bytes: usize) {
         self.requests += requests;
         self.request_bytes += bytes;
         self.update_charge();
     }
 
-    /// Requests that were read and are not settled.
+    /// Returns the number of requests that have been read but not resolved.
     pub fn pending_requests(&self) -> usize {
         self.requests
     }
 
-    /// Whether this socket may read on; if not, the waker is woken when it may. One that is no longer attached may
-    /// not, and is not woken again.
+    /// Returns true if this socket may continue reading. At a limit, returns false and wakes `waker` when
+    /// reading may resume. For a socket that is no longer attached, returns false and never wakes `waker`.
     pub fn may_read(&mut self, epoch: AttachEpoch, waker: &Waker) -> bool {
         let is_current = self.is_current(epoch);
         if is_current && !self.is_within_bounds() {

@@ -1,24 +1,26 @@
-//! Wildcard patterns of roles, and which group names they match. This module does not know what a role allows.
+//! Matches group names against the wildcard patterns in roles.
 //!
-//! A client chooses the names, and its hub waits while they are matched. So a name is read once for all patterns,
-//! and [`Pattern::steps`] tells beforehand what a match may cost.
+//! Clients choose the names, and matching blocks their hub. So a name is indexed once for all patterns, and
+//! [`Pattern::steps`] estimates the cost of a match in advance.
 
 use std::collections::BTreeMap;
 
 use crate::wire::limits::{PATTERN_ASTERISKS_MAX, PATTERN_CHARS_MAX};
 
-/// Whether one of the patterns matches a name.
+/// Returns true if any of the patterns matches `name`.
 pub(super) fn any_matches(patterns: &[Pattern], name: &str) -> bool {
     let mut places = None;
     patterns.iter().any(|pattern| pattern.matches(places.get_or_insert_with(|| Places::of(name))))
 }
 
-/// A wildcard pattern over group names: `?` one character but a dot, `*` any number of them, `**` dots too, a
-/// backslash before `*`, `?` or itself for the literal character.
+/// A wildcard pattern for group names.
+///
+/// `?` matches one character other than a dot, `*` any number of such characters, and `**` any number of
+/// characters including dots. A backslash escapes `*`, `?` or another backslash.
 #[derive(Debug)]
 pub(super) struct Pattern {
     tokens: Box<[Token]>,
-    /// Tokens that stand for exactly one letter.
+    /// The number of tokens that match exactly one character.
     letters: usize,
 }
 
@@ -31,7 +33,7 @@ enum Token {
 }
 
 impl Pattern {
-    /// None if the text is no pattern, or is over a limit.
+    /// Parses a pattern. Returns `None` if it is empty, has an invalid escape, or exceeds a limit.
     pub(super) fn parse(text: &str) -> Option<Self> {
         if text.is_empty() || text.chars().count() > PATTERN_CHARS_MAX {
             return None;
@@ -59,18 +61,20 @@ impl Pattern {
         (asterisks <= PATTERN_ASTERISKS_MAX).then(|| Self { tokens: tokens.into(), letters })
     }
 
-    /// About what it takes in memory, in bytes.
+    /// Returns the approximate heap memory of the pattern, in bytes.
     pub(super) fn memory_bytes(&self) -> usize {
         size_of_val(&*self.tokens)
     }
 
-    /// What matching a name of so many bytes may take, in steps of about 5 nanoseconds.
+    /// Returns the worst-case cost of matching a name of `name_bytes` bytes, in steps of about 5 nanoseconds.
     pub(super) fn steps(&self, name_bytes: usize) -> usize {
         name_bytes.checked_sub(self.letters).map_or(0, |spare| self.tokens.len() * (5 + spare / 64))
     }
 
-    /// Follows all ways through the name at once. Bit `n` of `ways` says that the tokens so far can match with `n` letters
-    /// taken by asterisks. In the end the asterisks must have taken all letters that the other tokens leave.
+    /// Returns true if the pattern matches, tracking all alternatives in parallel as bits.
+    ///
+    /// Bit `n` of `ways` is set if the tokens so far can match with asterisks consuming `n` characters. At
+    /// the end, the asterisks must have consumed exactly the characters that the other tokens leave over.
     fn matches(&self, name: &Places) -> bool {
         let Some(spare) = name.letters.checked_sub(self.letters) else { return false };
         let mut ways = vec![0_u64; spare / 64 + 1];
@@ -96,7 +100,8 @@ impl Pattern {
     }
 }
 
-/// Lets each way go on over any number of fitting letters. An addition does that: its carry runs through a row of ones.
+/// Extends each alternative in `ways` over any number of matching characters. One addition does this, because
+/// its carry propagates through a run of one bits.
 fn run_on(ways: &mut [u64], fitting: impl Iterator<Item = u64>) {
     let mut carry = 0;
     for (ways, fits) in ways.iter_mut().zip(fitting) {
@@ -106,7 +111,8 @@ fn run_on(ways: &mut [u64], fitting: impl Iterator<Item = u64>) {
     }
 }
 
-/// Where each letter stands in a name: a row of bits for each letter. Row 0 is empty, for letters that are not there.
+/// An index of a name: one row of bits per distinct character, set at that character's positions. Row 0 is
+/// all zeros and stands for characters that do not occur.
 struct Places {
     letters: usize,
     row_words: usize,
@@ -118,7 +124,7 @@ struct Places {
 impl Places {
     fn of(name: &str) -> Self {
         let letters = name.chars().count();
-        // One word more than needed: words are read in pairs.
+        // One extra word, because words are read in pairs.
         let row_words = letters / 64 + 2;
         let (mut words, mut ascii_rows, mut other_rows) = (vec![0; row_words], [0; 128], BTreeMap::new());
         let mut rows = 0;
@@ -135,7 +141,7 @@ impl Places {
         Self { letters, row_words, words, ascii_rows, other_rows }
     }
 
-    /// Which letters fit a token, a bit for each, beginning with the letter at `from`.
+    /// Returns one bit per character of the name, starting at position `from`, set where `token` matches.
     fn fitting(&self, token: Token, from: usize) -> impl Iterator<Item = u64> {
         let (row, inverted) = match token {
             Token::Literal(letter) => (self.row_of(letter), 0),
@@ -174,9 +180,9 @@ mod tests {
 
     use super::*;
 
-    /// What a pattern means, letter by letter.
+    /// A simple reference matcher that works character by character.
     fn naively_matches(tokens: &[Token], name: &[char]) -> bool {
-        // Whether the tokens so far match the first so many letters.
+        // `matched[n]` is true if the tokens so far match the first `n` characters.
         let mut matched: Vec<bool> = (0..=name.len()).map(|length| length == 0).collect();
         for token in tokens {
             let mut next = vec![matched[0] && matches!(token, Token::Many | Token::ManyNotDot)];
@@ -207,12 +213,12 @@ mod tests {
             let Some(pattern) = Pattern::parse(&text.concat()) else { return Ok(()) };
             let letters: Vec<char> = name.chars().collect();
             prop_assert_eq!(pattern.matches(&Places::of(&name)), naively_matches(&pattern.tokens, &letters));
-            // One that fits by its making.
+            // A name that matches by construction.
             let fits = text.concat().replace("\\*", "\u{1}").replace('*', "b").replace('?', "a").replace('\u{1}', "*");
             prop_assert!(pattern.matches(&Places::of(&fits)));
         }
 
-        /// Long runs of one letter match in many ways, also across the borders of words.
+        /// Long runs of one character match in many ways, including across 64-bit word boundaries.
         #[test]
         fn names_that_nearly_fit_are_judged_letter_by_letter(
             parts in vec((0_usize..70, select(vec!["*", "**", "?", ".", "ü"]), 0_usize..140), 1..4),

@@ -1,7 +1,8 @@
-//! What a session may do with which group.
+//! A session's permissions to join, leave and send to groups.
 //!
-//! Roles come from the access token. Literal rules granted or revoked at run time decide first; then a literal role,
-//! a role for all groups or a wildcard pattern may allow.
+//! Roles come from the access token. A *literal* rule names one group, and comes from a role or from a grant
+//! or revocation at run time. Literal rules take precedence. Without one, a role for all groups or a matching
+//! wildcard pattern allows the request.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +12,7 @@ use crate::log::{Permission, RulesCheckpoint};
 use crate::wire::limits::{PERMISSION_LITERALS_MAX, PERMISSION_PATTERNS_MAX};
 use crate::wire::{GroupName, Upstream, allocated};
 
-/// Why a rule could not be changed.
+/// The error returned when a permission rule cannot be changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum PermissionError {
     /// The session already has [`PERMISSION_LITERALS_MAX`] literal rules for this permission.
@@ -19,7 +20,7 @@ pub enum PermissionError {
     TooManyRules,
 }
 
-/// A session's rules for both permissions.
+/// A session's rules for the two permissions: joining or leaving groups, and sending to groups.
 #[derive(Debug, Default)]
 pub struct Permissions {
     join_leave: Rules,
@@ -29,31 +30,31 @@ pub struct Permissions {
 #[derive(Debug, Default)]
 struct Rules {
     all: bool,
-    /// Most sessions have none of these.
+    /// Boxed, because most sessions have no such rules.
     of_groups: Option<Box<GroupRules>>,
 }
 
-/// Rules that are not for all groups.
+/// Rules that apply to specific groups.
 #[derive(Debug, Default)]
 struct GroupRules {
     patterns: Vec<Pattern>,
     /// `true` allows, `false` denies.
     literals: BTreeMap<GroupName, bool>,
-    /// Bytes of the names in them.
+    /// The total length of the names in `literals`, in bytes.
     name_bytes: usize,
 }
 
-/// What a literal rule takes in memory beside its group's name, in bytes, about.
+/// The approximate memory of a literal rule in bytes, excluding the text of its group's name.
 const LITERAL_BYTES: usize = allocated(2 * size_of::<(GroupName, bool)>());
 
-/// About what a literal rule for this group takes in memory, in bytes.
+/// Returns the approximate memory of a literal rule for this group, in bytes.
 pub fn rule_bytes(group: &GroupName) -> usize {
     LITERAL_BYTES + group.as_str().len()
 }
 
 impl Permissions {
-    /// Reads roles. Unknown roles, and patterns that are invalid or too many, grant nothing; the roles are taken in
-    /// sorted order so that the choice among too many does not depend on the token's.
+    /// Builds permissions from roles. Unknown roles, invalid patterns and rules beyond the limits are
+    /// ignored. Roles are sorted first, so their order in the token does not affect which ones are ignored.
     pub fn from_roles(roles: &[String]) -> Self {
         let mut permissions = Self::default();
         let mut sorted: Vec<&str> = roles.iter().map(String::as_str).collect();
@@ -69,14 +70,14 @@ impl Permissions {
         permissions
     }
 
-    /// Whether a role grants anything.
+    /// Returns true if `role` is a valid role that grants something.
     pub fn is_role(role: &str) -> bool {
         let Self { join_leave, send } = Self::from_roles(&[role.to_owned()]);
         let grants = |rules: &Rules| rules.all || rules.of_groups.is_some();
         grants(&join_leave) || grants(&send)
     }
 
-    /// The rules of one permission as a checkpoint keeps them.
+    /// Returns the rules of one permission, for a checkpoint.
     pub fn to_checkpoint(&self, permission: Permission) -> RulesCheckpoint {
         let rules = self.rules(permission);
         let literals = |allow: bool| {
@@ -91,17 +92,17 @@ impl Permissions {
         }
     }
 
-    /// The rules that a checkpoint kept. A pattern that is none grants nothing.
+    /// Restores the rules from a checkpoint. Invalid patterns are ignored.
     pub fn restore(join_leave: RulesCheckpoint, send: RulesCheckpoint) -> Self {
         Self { join_leave: Rules::restore(join_leave), send: Rules::restore(send) }
     }
 
-    /// Whether the session may do this with the group now.
+    /// Returns true if the session has `permission` for `group`.
     pub fn allows(&self, permission: Permission, group: &GroupName) -> bool {
         self.rules(permission).allow(group)
     }
 
-    /// What the wildcard patterns may take for a request, in steps of about 5 nanoseconds.
+    /// Returns the worst-case cost of pattern matching for a request, in steps of about 5 nanoseconds.
     pub(super) fn steps_for(&self, request: &Upstream) -> usize {
         let (rules, group) = match request {
             Upstream::JoinGroup { group, .. } | Upstream::LeaveGroup { group, .. } => {
@@ -113,8 +114,12 @@ impl Permissions {
         rules.patterns().iter().map(|pattern| pattern.steps(group.as_str().len())).sum()
     }
 
-    /// Whether a grant or revocation keeps within the bound on literal rules. Each of the pending changes of the
-    /// permission, those whose records are not applied yet, is taken to add a rule.
+    /// Checks that a grant or revocation stays within the limit on literal rules. `pending` is the number of
+    /// changes to this permission that are not applied yet; each is assumed to add a rule.
+    ///
+    /// # Errors
+    ///
+    /// Returns `PermissionError::TooManyRules` if the change would add a rule beyond the limit.
     pub fn check_change(
         &self,
         permission: Permission,
@@ -130,17 +135,17 @@ impl Permissions {
         Ok(())
     }
 
-    /// Allows a group: takes a denial away and, where that is not enough, adds a literal rule.
+    /// Allows a group: removes any denial, and adds a literal rule unless a role already allows the group.
     pub fn grant(&mut self, permission: Permission, group: &GroupName) {
         self.rules_mut(permission).set(group, true);
     }
 
-    /// Forbids a group: takes a literal rule away and, where a role still allows it, adds a denial.
+    /// Forbids a group: removes any literal rule, and adds a denial if a role still allows the group.
     pub fn revoke(&mut self, permission: Permission, group: &GroupName) {
         self.rules_mut(permission).set(group, false);
     }
 
-    /// About what the rules take in memory, in bytes.
+    /// Returns the approximate memory of the rules, in bytes.
     pub fn memory_bytes(&self) -> usize {
         self.join_leave.memory_bytes() + self.send.memory_bytes()
     }
@@ -194,7 +199,7 @@ impl Rules {
         self.of_groups.as_ref()?.literals.get(group).copied()
     }
 
-    /// Takes what follows `joinLeaveGroup` or `sendToGroup` in a role.
+    /// Adds a role, given the text after its `joinLeaveGroup` or `sendToGroup` prefix.
     fn add_role(&mut self, target: &str) {
         if target.is_empty() {
             self.all = true;

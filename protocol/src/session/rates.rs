@@ -1,7 +1,7 @@
 //! Token buckets for the requests of a session and of a user.
 //!
-//! Knows: what a request costs, and from when on it is within the rates. Does not know: what becomes of it until then.
-//! Buckets are not in the log or in checkpoints, so the fold never depends on them (R5).
+//! This module computes when a request is within the rate limits; `Throttle` holds the request until then.
+//! Buckets are not stored in the log or in checkpoints, so the fold never depends on them (R5).
 //!
 //! A client that was offline sends its queued requests at once when it resumes. So the allowance that
 //! overflows a full bucket is saved, and only requests after a resume may spend it. The long-term rate is
@@ -15,17 +15,18 @@ use super::Request;
 use crate::log::Time;
 use crate::wire::{Upstream, UserId};
 
-/// Memory for the buckets of a hub's users, in bytes. Beyond it, those that would be full again first are forgotten.
+/// The memory limit for the buckets of a hub's users, in bytes. Above it, the buckets that would refill
+/// soonest are dropped.
 const USERS_BYTES_MAX: usize = 16 << 20;
-/// What a user's buckets take beside the name, in bytes, about.
+/// The approximate memory of one user's buckets in bytes, excluding the user id.
 const USER_BYTES: usize = 216;
-/// Full buckets that one request clears away. It adds at most one (R15).
+/// The number of users with full buckets that one request may remove. A request adds at most one user (R15).
 const SWEPT_PER_REQUEST: usize = 2;
 
 const NS_PER_MS: u64 = 1_000_000;
 const NS_PER_SECOND: u64 = 1_000 * NS_PER_MS;
 
-/// How much is allowed each second. 0 means no limit.
+/// Rate limits per second. 0 means no limit.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct PerSecond {
     /// Requests other than joins and leaves.
@@ -36,25 +37,25 @@ pub struct PerSecond {
     pub joins: u64,
 }
 
-/// The rates of a hub. The default limits nothing.
+/// The rate limits of a hub. The default is unlimited.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct RateLimits {
-    /// Of each session.
+    /// The limits for each session.
     pub session: PerSecond,
-    /// Of all sessions of a user together.
+    /// The limits for all sessions of one user together.
     pub user: PerSecond,
-    /// How many seconds of its rate a bucket holds.
+    /// The capacity of a bucket, in seconds of its rate.
     pub burst_seconds: u64,
 }
 
 impl RateLimits {
-    /// Whether nothing is limited.
+    /// Returns true if no rate is limited.
     pub fn is_off(&self) -> bool {
         self.session == PerSecond::default() && self.user == PerSecond::default()
     }
 }
 
-/// A bucket is kept as the time at which it is full again, so nothing has to refill it.
+/// A token bucket, stored as the time at which it will be full again, so that it needs no periodic refill.
 #[derive(Debug, Clone, Copy, Default)]
 struct Bucket {
     full_at_ns: u64,
@@ -73,7 +74,8 @@ struct BurstPolicy {
 }
 
 impl Bucket {
-    /// Takes an amount, and tells when the bucket has it. An amount larger than the bucket needs a full one, and leaves a debt.
+    /// Takes `amount` tokens and returns the time at which they are available. An amount above the capacity
+    /// waits for a full bucket and leaves it in debt.
     fn take(&mut self, now: Time, amount: u64, per_second: u64, policy: BurstPolicy) -> Time {
         let BurstPolicy { burst_seconds, saved_ms_max, outage_ms } = policy;
         let ns = |ms: u64| ms.saturating_mul(NS_PER_MS);
@@ -182,8 +184,9 @@ pub(super) struct Allowance<'a> {
 }
 
 impl Allowance<'_> {
-    /// Pays for a request from the session's buckets and the user's, and tells when it may go on. If that is after `latest`,
-    /// nothing is paid. Paying ahead makes the sessions of a user take turns.
+    /// Charges a request to the session's and the user's buckets, and returns the time at which it may
+    /// proceed. Returns `None` and charges nothing if that is after `latest`. Charging in advance makes the
+    /// sessions of a user take turns.
     pub(super) fn pay(&self, own: &mut Buckets, now: Time, request: &Request, latest: Time) -> Option<Time> {
         let RateLimits { session, user: of_user, burst_seconds } = *self.limits;
         let in_time = |due: Time| (due <= latest).then_some(due);

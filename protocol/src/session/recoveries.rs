@@ -1,28 +1,31 @@
-//! Recoveries that come to nothing: a client that can't take what waits for it closes its socket, recovers its session and
-//! gets the same again, without end. Such a client is made to wait before it is let in. One whose network cuts it off is not:
-//! it never closed its socket, and it may have no time to lose.
+//! Slows down reconnect loops.
+//!
+//! A client that cannot handle a queued message may close its socket, resume its session and receive the same
+//! message again, forever. Such a client has to wait before each further resume. A client that loses its
+//! network is not delayed: it did not close the socket, and may need to resume quickly.
 
 use crate::log::Time;
 use crate::wire::SequenceId;
 
-/// Recoveries in a row that may come to nothing before the next one waits.
+/// The number of consecutive resumes without progress after which the next resume is delayed.
 const RECOVERIES_IN_VAIN_MAX: u32 = 4;
-/// How long the first of them waits, in milliseconds; each further one twice as long as the one before.
+/// The first delay, in milliseconds. It doubles with each further resume.
 const WAIT_MS_MIN: u64 = 500;
-/// How long one waits at most, in milliseconds.
+/// The maximum delay, in milliseconds.
 const RECOVERY_WAIT_MS_MAX: u64 = 5_000;
-/// A socket that has lived so long, in milliseconds, was not closed because of what it was sent first.
+/// A socket that lasted this many milliseconds is assumed not to have been closed because of its first
+/// message.
 const SOCKET_MS: u64 = 1_000;
 
-/// See the module.
+/// Detects a session's reconnect loop by counting consecutive resumes that made no progress.
 #[derive(Debug, Default)]
 pub struct Recoveries {
     in_vain: u32,
-    /// Most sessions have none.
+    /// Boxed, because it is `None` for most sessions.
     socket: Option<Box<Recovered>>,
 }
 
-/// A socket that has recovered the session while something was unacknowledged.
+/// A socket that resumed the session while messages were unacknowledged.
 #[derive(Debug)]
 struct Recovered {
     at: Time,
@@ -30,13 +33,14 @@ struct Recovered {
 }
 
 impl Recoveries {
-    /// A socket has recovered the session.
+    /// Records that a socket has resumed the session.
     pub fn recovered(&mut self, now: Time, first_unacknowledged: Option<SequenceId>) {
         let recovered = |first_unacknowledged| Box::new(Recovered { at: now, first_unacknowledged });
         self.socket = first_unacknowledged.map(recovered);
     }
 
-    /// The session's socket is gone; its client closed it, or it was lost.
+    /// Records that the socket was closed or lost. The resume counts as making no progress if the client
+    /// closed the socket within `SOCKET_MS` and the first unacknowledged message is still the same.
     pub fn over(&mut self, now: Time, is_closed_by_client: bool, first_unacknowledged: Option<SequenceId>) {
         let was_in_vain = self.socket.take().is_some_and(|socket| {
             is_closed_by_client
@@ -46,7 +50,8 @@ impl Recoveries {
         self.in_vain = if was_in_vain { self.in_vain.saturating_add(1) } else { 0 };
     }
 
-    /// How long the next recovery has to wait, in milliseconds, and whether it is the first of this row.
+    /// Returns the delay for the next resume in milliseconds, and true if it is the first delay of this loop.
+    /// Returns `None` if there is no delay.
     pub fn wait(&self) -> Option<(u64, bool)> {
         let beyond = self.in_vain.checked_sub(RECOVERIES_IN_VAIN_MAX)?;
         let ms = WAIT_MS_MIN.checked_shl(beyond.min(16)).unwrap_or(RECOVERY_WAIT_MS_MAX);
@@ -58,7 +63,7 @@ impl Recoveries {
 mod tests {
     use super::*;
 
-    /// A recovery at a time whose socket lives for so long.
+    /// Simulates a resume at time `at` whose socket the client closes after `ms` milliseconds.
     fn recover(recoveries: &mut Recoveries, at: u64, ms: u64, first: [Option<u64>; 2]) {
         recoveries.recovered(Time(at), first[0]);
         recoveries.over(Time(at + ms), true, first[1]);

@@ -1,17 +1,17 @@
-//! What is answered to a session's client: an ack, a pong, the first message of a session.
+//! Replies to a session's client, such as acks, pongs and the `Connected` message.
 
 use crate::wire::Downstream;
 
-/// A reply that waits to be written.
+/// A reply that is waiting to be written.
 #[derive(Debug)]
 pub(super) struct Reply {
-    /// Position among the deliveries that goes out before this reply.
+    /// The number of the session's deliveries that must be sent before this reply.
     pub(super) due: u64,
     pub(super) message: Downstream,
 }
 
 impl Reply {
-    /// What it takes in memory, in bytes.
+    /// Returns the memory of the reply, in bytes.
     pub(super) fn memory_bytes(&self) -> usize {
         let text_bytes = match &self.message {
             Downstream::Ack { error, .. } => error.as_ref().map_or(0, |error| error.message.len()),

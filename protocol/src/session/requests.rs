@@ -1,16 +1,17 @@
-//! A session's requests on their way into the log.
+//! Queues a session's requests and batches them for appending to the log.
 //!
-//! Requests wait in a queue; at most one batch of them is being appended (R7). A batch is a line of slots that are
-//! settled from the front, so that answers come in the order of the requests. All of it outlives the socket.
+//! At most one batch per session is in flight (R7). A batch has one slot per request. Slots are resolved from
+//! the front, so that responses follow the order of the requests. The queue and the batch outlive the socket.
 //!
 //! ```text
 //! queue --next_batch--> slots: [answer] [append] [repeat] [append] ...
 //!                              refused  record   same ack id as an earlier slot
 //!       --next_batch--> slots: [call]  --answer_call--> [append] or [answer]
-//!                              an event handler is at work
+//!                              waiting for the event handler
 //! ```
-//! A user event is a batch of its own: what came before it was executed before its handler is called, and what comes after
-//! it waits for the handler.
+//!
+//! A user event forms a batch of its own: earlier requests are executed before its handler is called, and
+//! later requests wait for the handler's response.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -20,9 +21,11 @@ use super::{AckWindow, Reservation, Seen};
 use crate::log::{AckKey, BootKey, Certainty, Record};
 use crate::wire::{AckError, AckId, Downstream, ErrorName, Upstream};
 
-/// A request that takes no more steps than this to judge is cheap, and does not count. A step is about 5 nanoseconds.
+/// A request that takes at most this many steps to validate does not count towards a pause. A step is about 5
+/// nanoseconds.
 const CHEAP_STEPS_MAX: usize = 4_000;
-/// Steps of costly requests after which a session pauses, so that others are served (R15): about a millisecond.
+/// A session pauses after this many steps of costly requests (about a millisecond), so that other sessions
+/// are served (R15).
 const STEPS_BEFORE_PAUSE: u32 = 200_000;
 /// Joins and leaves count as costly while more requests than this are queued. Otherwise many sessions that
 /// pipeline them would put seconds of work ahead of every other request in the shard.
@@ -30,115 +33,117 @@ const BULK_QUEUE_LEN: usize = 16;
 /// The steps that such a join or leave costs, including its record and its ack. A session pauses after 250 of
 /// them.
 const MEMBERSHIP_STEPS: u32 = 800;
-/// The same before a session's first pause, which comes after 32 of them. Only pauses are spread out over time, so many new
-/// sessions can all do this much at once.
+/// The steps that such a join or leave costs before the session's first pause, which comes after 32 of them.
+/// Only the work after a pause is spread over time, so many new sessions can all do this much at once.
 const FIRST_MEMBERSHIP_STEPS: u32 = STEPS_BEFORE_PAUSE / 32;
 
 /// One request and its size on the wire.
 #[derive(Debug)]
 pub struct Request {
-    /// What the client asks for.
+    /// The decoded request.
     pub message: Upstream,
-    /// Bytes of its frame, for the bound on pending requests.
+    /// The size of its frame in bytes, which counts towards the limit on pending requests.
     pub bytes: usize,
 }
 
-/// Where a request of the batch stands.
+/// The state of one request in a batch.
 #[derive(Debug)]
 pub enum Slot {
-    /// Needs no record; answered when its turn comes.
+    /// The request needs no record. Its response, if any, is sent once all earlier slots are resolved.
     Answer(Option<Downstream>),
-    /// Its record is being appended.
+    /// The request's record is being appended.
     Append {
         /// The record.
         record: Arc<Record>,
-        /// What is known of the append.
+        /// The outcome of the append so far.
         outcome: Outcome,
     },
-    /// An ack id that an earlier slot of the batch carries too; its outcome decides.
+    /// The request has the same ack id as an earlier slot, whose outcome determines the response.
     Repeat(AckKey),
-    /// Its event handler has been called and has not answered yet.
+    /// The request is an event whose handler has been called and has not responded yet.
     Call(Option<AckKey>),
 }
 
-/// What is known of an append.
+/// The outcome of an append.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
-    /// Nothing yet.
+    /// The outcome is not known yet.
     Pending,
-    /// The record came back from the log and has taken effect.
+    /// The record was read back from the log and has taken effect.
     Applied,
     /// The record is certainly not in the log.
     Failed,
 }
 
-/// A settled request: what to answer, and what it no longer takes up.
+/// A resolved request.
 #[derive(Debug)]
 pub struct Settled {
-    /// For the client, if it wanted an answer.
+    /// The response to send to the client, if any.
     pub answer: Option<Downstream>,
-    /// The request's size on the wire.
+    /// The request's size on the wire, in bytes.
     pub bytes: usize,
 }
 
-/// What a batch begins with.
+/// The work that a new batch requires: records to append, or an event handler to call.
 #[derive(Debug)]
 pub struct Begun {
-    /// To be appended.
+    /// The records to append.
     pub records: Vec<Arc<Record>>,
-    /// The user event whose handler is to be called; then there is no record.
+    /// The user event whose handler must be called. If set, `records` is empty.
     pub call: Option<Upstream>,
 }
 
-/// The queue and the batch.
+/// A session's queued requests and its batch in flight.
 #[derive(Debug, Default)]
 pub struct Requests {
     queue: VecDeque<Request>,
     batch: VecDeque<(Slot, usize)>,
     batch_number: u64,
-    /// Room for the groups that the batch joins.
+    /// Memory reserved for the batch's joins.
     pub(super) reservation: Option<Reservation>,
-    /// Set once an attempt to append the batch has failed indefinitely: no later failure settles it.
+    /// True once an attempt to append the batch has had an unknown outcome. A later failure then no longer
+    /// proves that the batch is not in the log.
     may_have_happened: bool,
-    /// What costly requests have taken since the last pause.
+    /// The steps spent on costly requests since the last pause.
     steps: u32,
     has_paused: bool,
 }
 
 impl Requests {
-    /// Adds a request behind all others.
+    /// Adds a request to the end of the queue.
     pub fn push(&mut self, request: Request) {
         self.queue.push_back(request);
     }
 
-    /// Takes out all requests that no batch has taken yet.
+    /// Removes and returns all requests that are not in a batch yet.
     pub fn drop_waiting(&mut self) -> VecDeque<Request> {
         std::mem::take(&mut self.queue)
     }
 
-    /// Whether a batch is not settled yet.
+    /// Returns true if a batch is in flight.
     pub fn has_batch(&self) -> bool {
         !self.batch.is_empty()
     }
 
-    /// Whether requests wait behind a batch that is not settled yet.
+    /// Returns true if requests are queued for a later batch.
     pub fn has_waiting(&self) -> bool {
         !self.queue.is_empty()
     }
 
-    /// Whether nothing waits and nothing is being appended.
+    /// Returns true if no request is queued or in flight.
     pub fn is_empty(&self) -> bool {
         self.queue.is_empty() && self.batch.is_empty()
     }
 
-    /// Number of the current or last batch, from 1.
+    /// Returns the number of the current or last batch. The first batch is 1.
     pub fn batch_number(&self) -> u64 {
         self.batch_number
     }
 
-    /// Turns the queue, up to the next user event, into the next batch: `classify` gives each request its slot, told
-    /// whether the batch already appends something under the same ack id. `steps` tells what that takes; the batch
-    /// ends where a pause begins. Returns what the batch begins with.
+    /// Moves queued requests into the next batch, stopping at a user event or when the session must pause.
+    ///
+    /// `steps` returns the cost of validating a request. `classify` returns a request's slot, given the ack
+    /// ids of the records that are already in the batch.
     pub fn next_batch(
         &mut self,
         steps: impl Fn(&Upstream) -> usize,
@@ -181,23 +186,23 @@ impl Requests {
         Begun { records, call }
     }
 
-    /// Whether the next batch has to wait for [`Requests::end_pause`].
+    /// Returns true if the next batch must wait for [`Requests::end_pause`].
     pub fn is_paused(&self) -> bool {
         self.steps >= STEPS_BEFORE_PAUSE
     }
 
-    /// Others have had their turn.
+    /// Ends the pause, after other sessions have been served.
     pub fn end_pause(&mut self) {
         self.steps = 0;
         self.has_paused = true;
     }
 
-    /// Whether an event handler is at work for the batch.
+    /// Returns true if the batch is waiting for an event handler.
     pub fn is_calling(&self) -> bool {
         matches!(self.batch.front(), Some((Slot::Call(_), _)))
     }
 
-    /// Gives up the batch's call, if an event handler is at work for it; returns the request's size on the wire.
+    /// Abandons the pending event handler call, if any. Returns the request's size on the wire, in bytes.
     pub fn drop_call(&mut self) -> Option<usize> {
         if !self.is_calling() {
             return None;
@@ -205,7 +210,8 @@ impl Requests {
         self.batch.pop_front().map(|(_, bytes)| bytes)
     }
 
-    /// Takes the answer to the batch's call, if it is still this one's: `settle` makes its slot.
+    /// Replaces the pending call's slot with the result of `settle`. Does nothing unless `batch` is the
+    /// current batch and is still waiting for its handler.
     pub fn answer_call(&mut self, batch: u64, settle: impl FnOnce(Option<AckKey>) -> Slot) {
         if self.batch_number != batch {
             return;
@@ -217,7 +223,7 @@ impl Requests {
         }
     }
 
-    /// Records of the batch whose append has no known outcome.
+    /// Iterates over the batch's records whose outcome is not known yet.
     pub fn unsettled(&self) -> impl Iterator<Item = &Arc<Record>> {
         self.batch.iter().filter_map(|(slot, _)| match slot {
             Slot::Append { record, outcome: Outcome::Pending } => Some(record),
@@ -225,14 +231,14 @@ impl Requests {
         })
     }
 
-    /// Notes that an attempt to append the batch failed; tells whether the batch is certainly not in the log. Once an
-    /// attempt may have happened, the definite failure of a later one says nothing about it.
+    /// Records a failed attempt to append the batch. Returns true if the batch is certainly not in the log,
+    /// which requires that every attempt so far has definitely failed.
     pub fn has_certainly_failed(&mut self, certainty: Certainty) -> bool {
         self.may_have_happened |= certainty == Certainty::Indefinite;
         !self.may_have_happened
     }
 
-    /// Notes the outcome of one record; tells whether the batch was waiting for it.
+    /// Sets the outcome of the record with this key. Returns true if the batch was waiting for that record.
     pub fn note(&mut self, key: &BootKey, known: Outcome) -> bool {
         for (slot, _) in &mut self.batch {
             if let Slot::Append { record, outcome: outcome @ Outcome::Pending } = slot
@@ -245,7 +251,7 @@ impl Requests {
         false
     }
 
-    /// Takes the next request whose turn has come and whose outcome is known.
+    /// Removes and returns the first request of the batch, if its outcome is known.
     pub fn settle_next(&mut self, window: &AckWindow) -> Option<Settled> {
         match self.batch.front() {
             Some((Slot::Append { outcome: Outcome::Pending, .. }, _)) => return None,
@@ -255,7 +261,7 @@ impl Requests {
         let (slot, bytes) = self.batch.pop_front()?;
         let answer = match slot {
             Slot::Answer(answer) => answer,
-            // Its turn comes once the answer has taken its place.
+            // Not reached: a pending call returns early above.
             Slot::Call(_) => None,
             Slot::Append { record, outcome } => record.key.ack.map(|AckKey { ack_id, .. }| Downstream::Ack {
                 ack_id,
@@ -274,7 +280,7 @@ impl Requests {
     }
 }
 
-/// The error for an ack id that was seen before; a request that failed may be tried again.
+/// Returns the error for a reused ack id. `Seen::New` means that the original failed and may be retried.
 pub(super) fn known_ack_error(ack_id: AckId, seen: Seen) -> AckError {
     match seen {
         Seen::Duplicate => AckError {

@@ -11,8 +11,8 @@
 use crate::log::Time;
 use crate::wire::SequenceId;
 
-/// How long new messages wait for the first ack, in milliseconds. The JavaScript and Python clients need one
-/// second.
+/// The longest time that new messages wait for the first ack, in milliseconds. The JavaScript and Python
+/// clients need one second.
 pub const FIRST_ACK_WAIT_MS: u64 = 1_500;
 
 /// Validates a session's first sequence ack after a resume, and withholds new messages until it arrives.
@@ -23,6 +23,8 @@ pub(super) struct ResumeCheck {
     state: State,
 }
 
+/// The progress of the check.
+///
 /// ```text
 /// Unsent --a message is sent--> Waiting --timeout, or the outbox fills up--> Passive
 /// any --an ack above `known`--> Failed;   Waiting, Failed --a new socket--> Unsent
@@ -40,8 +42,8 @@ enum State {
 }
 
 impl ResumeCheck {
-    /// `known` is the last id assigned so far. `withholds` is false where the log can't have been rolled back
-    /// unnoticed.
+    /// Starts a check. `known` is the last id assigned so far. `withholds` is false if the log can't have
+    /// been rolled back unnoticed.
     pub(super) fn new(known: SequenceId, withholds: bool) -> Self {
         Self { known, state: if withholds { State::Unsent } else { State::Passive } }
     }

@@ -14,14 +14,15 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 use crate::log::{Published, Time};
 use crate::wire::AckId;
 
-/// How long later publishes are refused without progress, in milliseconds. The Python client pauses up to
-/// 3.2 s between retries.
+/// The time for which later publishes are refused while no retry makes progress, in milliseconds. The Python
+/// client pauses up to 3.2 s between retries.
 pub const RETRY_WAIT_MS: u64 = 4_000;
 /// The most refused publishes whose order is remembered. Further ones are refused as well, and follow in the
 /// order of their retries.
 pub const RETRIES_MAX: usize = 4_096;
-/// Early retries under new ack ids, for each expected publish. The official clients make no more. A client
-/// that exceeds this merely repeats its messages, and would stay blocked if each match counted as progress.
+/// The allowed number of out-of-order retries under new ack ids, per expected publish. The official clients
+/// make no more. A client that exceeds this is just sending equal messages, and would stay blocked if each
+/// match counted as progress.
 const EARLY_RETRIES_MAX: i64 = 3;
 
 /// The publishes that a session is expected to retry, in their original order.
@@ -31,7 +32,7 @@ pub(super) struct RetryOrder {
     deadline: Time,
     /// Set while the session has no socket. The client can't retry then, so the timeout is paused.
     paused_at: Option<Time>,
-    /// What remains of [`EARLY_RETRIES_MAX`] for all publishes together, since the last failure.
+    /// The remaining allowance of [`EARLY_RETRIES_MAX`], summed over all publishes since the last failure.
     early_retries_left: i64,
     /// Set while a retry is being stored. That time does not count against the client.
     is_storing: bool,
@@ -44,7 +45,7 @@ pub(super) struct Attempt {
     /// A hash of group and payload. The fingerprint can't be used, because the Python client drops `noEcho`
     /// from a retry.
     content: u64,
-    /// The batch that it was part of.
+    /// The number of the batch that contained the publish.
     batch: u64,
 }
 
@@ -96,7 +97,8 @@ impl RetryOrder {
         false
     }
 
-    /// The session's batch is answered. If it held a retry, the timeout begins again.
+    /// Records that the session's batch has been answered. Restarts the timeout if the batch contained a
+    /// retry.
     pub(super) fn on_answered(&mut self, now: Time) {
         if std::mem::take(&mut self.is_storing) {
             self.extend_deadline(now);

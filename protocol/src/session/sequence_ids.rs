@@ -1,17 +1,19 @@
-//! Sequence ids as a pure function of what was delivered (R2).
+//! Assigns sequence ids as a pure function of the delivered messages (R2).
+//!
+//! The ids jump at intervals, to prompt the client to acknowledge immediately.
 
 use crate::log::SequenceIdsCheckpoint;
 use crate::wire::SequenceId;
 
-/// How far the id moves at a jump. The official JavaScript client acknowledges at once when a single id lies more
-/// than 300 above the largest it has seen; otherwise only once a second.
+/// The size of a jump. The official JavaScript client acknowledges immediately when an id is more than 300
+/// above the largest it has seen, and otherwise only once a second.
 pub const JUMP: u64 = 301;
-/// Deliveries from one jump to the next.
+/// The number of deliveries after which the id jumps.
 pub const JUMP_DELIVERIES: u32 = 128;
-/// Payload from one jump to the next, in bytes.
+/// The payload bytes after which the id jumps.
 pub const JUMP_PAYLOAD_BYTES: u64 = 4 * 1024 * 1024;
 
-/// The largest id given, and what was delivered since the last jump.
+/// A session's sequence id generator: the last assigned id, and the amount delivered since the last jump.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub struct SequenceIds {
     last: SequenceId,
@@ -20,7 +22,7 @@ pub struct SequenceIds {
 }
 
 impl SequenceIds {
-    /// The id of the next delivery, which carries this much payload.
+    /// Assigns and returns the id for a delivery with a payload of `payload_bytes` bytes.
     pub fn next(&mut self, payload_bytes: usize) -> SequenceId {
         if self.deliveries >= JUMP_DELIVERIES || self.payload_bytes >= JUMP_PAYLOAD_BYTES {
             *self = Self { last: self.last + JUMP, deliveries: 0, payload_bytes: 0 };
@@ -32,7 +34,7 @@ impl SequenceIds {
         self.last
     }
 
-    /// What a checkpoint keeps.
+    /// Returns the generator's state, for a checkpoint.
     pub fn to_checkpoint(&self) -> SequenceIdsCheckpoint {
         SequenceIdsCheckpoint {
             last: self.last,
@@ -41,12 +43,12 @@ impl SequenceIds {
         }
     }
 
-    /// Goes on where a checkpoint was made.
+    /// Restores the generator from a checkpoint.
     pub fn restore(stored: SequenceIdsCheckpoint) -> Self {
         Self { last: stored.last, deliveries: stored.deliveries, payload_bytes: stored.payload_bytes }
     }
 
-    /// The largest id given so far; 0 before the first.
+    /// Returns the last assigned id, or 0 if there is none yet.
     pub fn last(&self) -> SequenceId {
         self.last
     }

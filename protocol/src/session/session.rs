@@ -1,4 +1,4 @@
-//! One session: who it is, what it may do, what it has executed and what it waits for.
+//! The `Session` type, and the validation of its requests before they are appended.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,70 +23,74 @@ use crate::wire::{
     UserId,
 };
 
-/// Everything that belongs to a connection id.
+/// All state that belongs to one connection id.
 #[derive(Debug)]
 pub struct Session {
-    /// Who it is.
+    /// The session's connection id, user and subprotocol.
     pub identity: SessionIdentity,
-    /// The offset of its `Opened` record, which marks name it by.
+    /// The offset of the session's `Opened` record. Ack floor updates identify the session by this number.
     pub number: Offset,
-    /// Who has its socket and who proposes for it.
+    /// The session's ownership: the gateway that has its socket, and the gateway that proposes its records.
     pub hold: Hold,
-    /// The chunk of checkpoints that it is in.
+    /// The checkpoint chunk that stores the session.
     pub chunk: u16,
-    /// What it may do.
+    /// The session's group permissions.
     pub permissions: Permissions,
-    /// Groups that it is in.
+    /// The groups that the session is in.
     pub groups: Memberships,
-    /// What it has executed.
+    /// The ack ids of recently executed requests, for detecting duplicates.
     pub window: AckWindow,
-    /// Requests on their way into the log.
+    /// Requests that are queued or being appended.
     pub requests: Requests,
-    /// What waits for its client.
+    /// Messages and replies queued for the client.
     pub outbox: SharedOutbox,
-    /// How long it waits for its client while detached, in seconds.
+    /// The time for which the session survives without a socket, in seconds.
     pub retention_seconds: u32,
-    /// When it expires; set while it is detached.
+    /// The expiry time. Set while the session is detached.
     pub expires_at: Option<Time>,
-    /// Whether a resume has overtaken an end for memory that this gateway had proposed.
+    /// True if a resume has cancelled an end, other than expiry, that this gateway had proposed. This is
+    /// allowed only once, or a client that keeps moving between gateways could hold any amount of memory.
     pub was_spared: bool,
-    /// Where it stands between its first and its last record.
+    /// The session's lifecycle phase.
     pub phase: Phase,
-    /// What its event handlers are told and have noted.
+    /// The session's state for event handlers.
     pub events: SessionEvents,
-    /// Whether its client comes back in vain.
+    /// The detector for reconnect loops.
     pub recoveries: Recoveries,
-    /// Among those of its user, where they are bounded.
+    /// The session's slot in its user's session limit, if there is such a limit.
     pub user_place: Option<UserPlace>,
-    /// Its buckets and what waits for them, from its first request under a rate on.
+    /// The rate limiter and the requests that it delays. Created when a rate limit first applies.
     pub throttle: Option<Box<Throttle>>,
-    /// The time at which it was opened or last had a request executed. Checkpoints don't keep it.
+    /// The time at which the session was opened or last had a request executed. Not stored in checkpoints.
     pub active_at: Time,
-    /// The attachment whose socket its holder has reported lost. Checkpoints don't keep it.
+    /// The attachment whose socket the holder has reported as lost. Not stored in checkpoints.
     pub lost_attachment: Option<Offset>,
     /// Set while retries of failed publishes are expected.
     retry_order: Option<Box<RetryOrder>>,
     charge: SessionCharge,
 }
 
+/// The lifecycle phase of a session.
+///
 /// ```text
 /// Live --client closed, protocol violated, raw frame or event refused, socket of an unreliable session lost--> Finishing
-/// Finishing --requests settled, or an event called--> Ending
-/// Live, Finishing --overflow, shedding, expiry, stop--> Ending --`Ended` applied--> (gone)
+/// Finishing --requests resolved, or an event called--> Ending
+/// Live, Finishing --overflow, eviction, expiry, stop--> Ending --`Ended` applied--> (gone)
 /// ```
-/// A session whose `Ended` fails to be appended stays in `Ending`: it is doomed, and the append is retried.
+///
+/// If the `Ended` record cannot be appended, the session stays in `Ending` and the append is retried (R9).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Phase {
-    /// Open to requests and sockets.
+    /// The session accepts requests and sockets.
     Live,
-    /// Takes no more requests; ends when those it has are settled.
+    /// The session accepts no new requests, and ends once the pending ones are resolved.
     Finishing(EndReason),
-    /// Its end is being appended.
+    /// The session's `Ended` record is being appended.
     Ending(EndReason),
 }
 
 impl Session {
-    /// The session that an `Opened` record begins.
+    /// Creates a session from its `Opened` record.
     pub fn new(
         opened: &Opened,
         hold: Hold,
@@ -123,7 +127,8 @@ impl Session {
         session
     }
 
-    /// Charges what the session keeps for as long as it lives, which has changed perhaps.
+    /// Recomputes the size of the session's state and charges it to the memory budget. Call it after a
+    /// change.
     pub fn charge_state(&mut self) {
         let state = self.events.state.as_ref().map_or(0, |state| state.0.len());
         let bytes = self.groups.memory_bytes()
@@ -135,7 +140,7 @@ impl Session {
         self.charge.set(bytes);
     }
 
-    /// About what the session that this record begins will keep, in bytes.
+    /// Returns the approximate state size of the session that this record would open, in bytes.
     pub fn state_bytes_of(opened: &Opened) -> usize {
         opened.groups.iter().map(membership_bytes).sum::<usize>()
             + Permissions::from_roles(&opened.roles).memory_bytes()
@@ -153,13 +158,13 @@ impl Session {
         self.charge.principal()
     }
 
-    /// What it keeps for as long as it lives, in bytes, about.
+    /// Returns the approximate size of the session's state, in bytes.
     pub fn state_bytes(&self) -> usize {
         self.charge.bytes()
     }
 
-    /// The session as a checkpoint keeps it: what its records made of it. Of one that is not reliable the deliveries are
-    /// left out, since the next boot ends it.
+    /// Returns the state that results from the session's records, for a checkpoint. An unreliable session's
+    /// messages are omitted, because the next boot ends that session.
     pub fn to_checkpoint(&self) -> SessionCheckpoint {
         let is_reliable = self.identity.subprotocol.is_reliable();
         let outbox = self.outbox.lock();
@@ -185,7 +190,8 @@ impl Session {
         }
     }
 
-    /// The session that a checkpoint kept, without a socket. `unacknowledged` are the messages that it names.
+    /// Restores a session from a checkpoint, with no socket attached. `unacknowledged` yields the messages
+    /// that the checkpoint refers to.
     pub fn restore(
         stored: SessionCheckpoint,
         unacknowledged: impl Iterator<Item = (SequenceId, Arc<SharedMessage>)>,
@@ -236,12 +242,12 @@ impl Session {
         }
     }
 
-    /// How many requests wait for a rate.
+    /// Returns the number of requests delayed by a rate limit.
     pub fn throttled(&self) -> usize {
         self.throttle.as_ref().map_or(0, |throttle| throttle.held())
     }
 
-    /// Whether this socket is the attached one.
+    /// Returns true if the socket with this epoch is the attached one.
     pub fn is_attached_to(&self, epoch: AttachEpoch) -> bool {
         self.outbox.lock().is_current(epoch)
     }
@@ -365,18 +371,18 @@ impl Session {
     }
 }
 
-/// How many groups a session may be in.
+/// The limits that a session's joins are checked against.
 #[derive(Debug, Clone, Copy)]
 pub struct GroupRoom<'a> {
-    /// Groups, those included that the application has put it into.
+    /// The maximum number of groups, including those that the application added the session to.
     pub groups_max: usize,
-    /// Where the memory for each new membership is reserved.
+    /// The budget from which memory for each new membership is reserved.
     pub budget: &'a Arc<MemoryBudget>,
-    /// The principal that pays for it.
+    /// The principal that pays for that memory.
     pub principal: Principal,
 }
 
-/// What [`Session::next_batch`] came to.
+/// The result of [`Session::next_batch`].
 #[derive(Debug)]
 pub struct NextBatch {
     /// The records to append.
@@ -388,7 +394,7 @@ pub struct NextBatch {
     pub close: Option<Close>,
 }
 
-/// A raw client has no acks: that a frame was refused is shown by closing.
+/// Returns the close frame that reports a refused request to a raw client, which receives no acks.
 fn raw_refusal(message: &Upstream) -> Close {
     match message {
         Upstream::SendToGroup { .. } => Close::RAW_SEND_FORBIDDEN,
@@ -401,7 +407,7 @@ struct PendingGroups<'a> {
     applied: &'a Memberships,
     changes: BTreeMap<GroupName, bool>,
     len: usize,
-    /// Bytes of their names.
+    /// The total length of the group names, in bytes.
     name_bytes: usize,
     reservation: Option<Reservation>,
 }
@@ -412,7 +418,7 @@ impl<'a> PendingGroups<'a> {
         Self { applied, changes: BTreeMap::new(), len, name_bytes, reservation: None }
     }
 
-    /// Takes a group in, if there is room or none is needed.
+    /// Adds a group and reserves its memory, or fails at a limit. Joining a group again always succeeds.
     fn join(&mut self, group: &GroupName, room: GroupRoom<'_>) -> Result<(), AckError> {
         let GroupRoom { groups_max, budget, principal } = room;
         if self.contains(group) {
@@ -448,7 +454,7 @@ impl<'a> PendingGroups<'a> {
     }
 }
 
-/// Judges requests against a session's applied state.
+/// Validates requests against a session's applied state.
 struct Judge<'a> {
     connection_id: &'a ConnectionId,
     user_id: Option<&'a UserId>,
@@ -457,7 +463,7 @@ struct Judge<'a> {
 }
 
 impl Judge<'_> {
-    /// The slot of a request whose ack id was executed, or is about to be.
+    /// Returns the slot for a request whose ack id was already executed or is in this batch, else `None`.
     fn known_ack_id(&self, ack: AckKey, ack_ids_in_batch: &BTreeSet<AckId>) -> Option<Slot> {
         let AckKey { ack_id, fingerprint } = ack;
         match self.window.look_up(ack_id, fingerprint) {
@@ -470,7 +476,7 @@ impl Judge<'_> {
         }
     }
 
-    /// The record body of a request, or the answer to one that needs no record.
+    /// Returns the record body for a request, or as `Err` the response to a request that gets no record.
     fn body(&self, message: &Upstream) -> Result<Body, Option<Downstream>> {
         let connection_id = || self.connection_id.clone();
         match message {
@@ -499,13 +505,13 @@ impl Judge<'_> {
                 invocation_id: invocation_id.clone(),
                 error: not_offered("Invocations"),
             })),
-            // Its client waits for the ack that it asked for, and would do so for ever.
+            // The client asked for an ack, and would wait forever without one.
             Upstream::Stream { ack_id: Some(_), .. } => Err(self.refusal(message, not_offered("Streams"))),
             Upstream::Stream { stream_id, .. } => Err(Some(Downstream::StreamClosed {
                 stream_id: stream_id.clone(),
                 error: not_offered("Streams"),
             })),
-            // Events have been given to their handler.
+            // Events do not get here: `next_batch` passes them to their handler.
             Upstream::Event { .. }
             | Upstream::CancelInvocation { .. }
             | Upstream::SequenceAck { .. }
@@ -527,7 +533,7 @@ impl Judge<'_> {
         Err(self.refusal(message, AckError { name: ErrorName::Forbidden, message: message_text }))
     }
 
-    /// An ack with an error; silence when the client wants no ack.
+    /// Returns an ack with this error, or `None` if the request has no ack id.
     fn refusal(&self, message: &Upstream, error: AckError) -> Option<Downstream> {
         message.ack_id().map(|ack_id| Downstream::Ack { ack_id, error: Some(error) })
     }
@@ -537,7 +543,7 @@ fn not_offered(what: &str) -> AckError {
     AckError { name: ErrorName::BadRequest, message: format!("{what}: not offered by this gateway.") }
 }
 
-/// The client may try again under the same ack id.
+/// Returns the error for a join that the memory budget refuses. The client may retry with the same ack id.
 fn short_of_memory() -> AckError {
     let message = "The gateway is short of memory: no group can be joined now.".to_owned();
     AckError { name: ErrorName::InternalServerError, message }

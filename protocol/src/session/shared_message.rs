@@ -1,4 +1,4 @@
-//! A published message in memory: one body for all its receivers.
+//! A published message in memory, shared by all its receivers.
 
 use std::sync::{Arc, OnceLock};
 
@@ -6,13 +6,13 @@ use super::MemoryBudget;
 use crate::log::{MessageCheckpoint, MessageRef, Time};
 use crate::wire::{Encoding, Message, Sender, SharedBody, allocated, encode_message};
 
-/// A message, encoded lazily and once per encoding, with the time after which it need not be sent any more.
+/// A message and its expiry time. The message is encoded lazily, at most once per encoding.
 #[derive(Debug)]
 pub struct SharedMessage {
     name: MessageRef,
     message: Message,
     expires_at: Option<Time>,
-    /// What it takes in memory without its encodings.
+    /// The message's memory in bytes, excluding its encodings.
     message_bytes: usize,
     json: OnceLock<SharedBody>,
     protobuf: OnceLock<SharedBody>,
@@ -21,8 +21,8 @@ pub struct SharedMessage {
 }
 
 impl SharedMessage {
-    /// Takes a message into memory and charges it to the budget until the last holder lets go; so is each encoding
-    /// as it is made. `name` tells where in the log it is.
+    /// Creates a shared message. The message, and each encoding once created, is charged to `budget` until
+    /// the last reference is dropped. `name` is the message's location in the log.
     pub fn new(
         name: MessageRef,
         message: Message,
@@ -43,32 +43,32 @@ impl SharedMessage {
         shared
     }
 
-    /// Where in the log it is.
+    /// Returns the message's location in the log.
     pub fn name(&self) -> MessageRef {
         self.name
     }
 
-    /// What a checkpoint keeps.
+    /// Returns the message and its expiry time, for a checkpoint.
     pub fn to_checkpoint(&self) -> MessageCheckpoint {
         MessageCheckpoint { message: self.message.clone(), expires_at: self.expires_at }
     }
 
-    /// Payload and metadata, in bytes: what an outbox counts.
+    /// Returns the size of payload and metadata in bytes, which counts towards the outbox limit.
     pub fn content_bytes(&self) -> usize {
         self.message.payload.bytes.len() + self.message.metadata.bytes()
     }
 
-    /// The payload alone, in bytes: what moves the sequence ids.
+    /// Returns the size of the payload in bytes, which counts towards the next sequence id jump.
     pub fn payload_bytes(&self) -> usize {
         self.message.payload.bytes.len()
     }
 
-    /// Whether its time-to-live is over.
+    /// Returns true if the message's time-to-live has passed.
     pub fn is_expired(&self, now: Time) -> bool {
         self.expires_at.is_some_and(|at| now >= at)
     }
 
-    /// The part that all receivers of an encoding share.
+    /// Returns the encoded body that all receivers with this encoding share. Encodes it on first use.
     pub fn body(&self, encoding: Encoding) -> &SharedBody {
         let cell = match encoding {
             Encoding::Json => &self.json,
@@ -82,12 +82,12 @@ impl SharedMessage {
         })
     }
 
-    /// About what it takes in memory without its encodings, in bytes.
+    /// Returns the approximate memory of the message in bytes, excluding its encodings.
     pub fn message_bytes(&self) -> usize {
         self.message_bytes
     }
 
-    /// About what its encodings take now, in bytes.
+    /// Returns the approximate memory of the encodings created so far, in bytes.
     pub fn encoded_bytes(&self) -> usize {
         let encodings =
             [(Encoding::Json, &self.json), (Encoding::Protobuf, &self.protobuf), (Encoding::Raw, &self.raw)];
@@ -109,7 +109,8 @@ fn memory_bytes(message: &Message) -> usize {
     allocated(size_of::<SharedMessage>()) + names + allocated(payload.bytes.len()) + metadata.memory_bytes()
 }
 
-/// A raw body is the payload itself; the others are copies.
+/// Returns the extra memory of an encoded body. A raw body needs none, because it shares the payload's
+/// buffer.
 fn own_bytes(encoding: Encoding, body: &SharedBody) -> usize {
     if encoding == Encoding::Raw { 0 } else { allocated(body.len()) }
 }

@@ -1,8 +1,8 @@
-//! Requests that wait for a rate, in front of the session's [`Requests`].
+//! Delays requests that exceed a rate limit, before they enter the session's [`Requests`].
 //!
-//! A request over a rate waits, and so does everything behind it. Refusing it alone would break the order: official clients
-//! send a refused request again a second later or never, and its successors would pass meanwhile. So a client that is too far
-//! ahead is refused everything that waits, and its session ends.
+//! A request over the limit waits, and so do all later ones. Refusing only that request would break the
+//! order: the official clients resend it a second later or never, and later requests would overtake it. So if
+//! a client gets too far ahead, all its waiting requests are refused and its session ends.
 
 use std::collections::VecDeque;
 
@@ -13,27 +13,30 @@ use super::{AckWindow, RateLimits, Request, RequestBounds, Requests, Seen, UserR
 use crate::log::{Fingerprint, Time};
 use crate::wire::{AckError, Downstream, ErrorName, UserId};
 
-/// How long a request may wait for a rate, in milliseconds. It is well below the 30 seconds after which the official Python
-/// client sends it again under a new ack id.
+/// The longest time that a rate limit may delay a request, in milliseconds. It is well below the 30 seconds
+/// after which the official Python client resends the request under a new ack id.
 pub const RATE_WAIT_MS_MAX: u64 = 10_000;
 
 /// The period after a resume in which requests may spend saved allowance, in milliseconds. The official
 /// clients resend after a pause of up to 6.4 s.
 const CATCH_UP_MS: u64 = 10_000;
 
-/// See the module. It outlives the socket, so a recovery refills nothing.
+/// A session's token buckets and delayed requests. They outlive the socket, so a resume does not refill the
+/// buckets.
 #[derive(Debug)]
 pub struct Throttle {
     user: Option<UserId>,
     buckets: Buckets,
-    /// Each with the time at which it came.
+    /// The delayed requests, each with its arrival time.
     held: VecDeque<(Time, Request)>,
     held_bytes: usize,
-    /// When the first may go on, once it is paid for.
+    /// The time at which the first request may proceed. Set once that request has been charged to the
+    /// buckets.
     due: Option<Time>,
-    /// Whether too much waited at the last look. Then nothing more goes on, so that the session comes to rest and can be ended.
+    /// True if the backlog was too large at the last check. No more requests are then released, so that the
+    /// session becomes idle and can be ended.
     was_overfull: bool,
-    /// Duplicates that passed for free. Each request that is paid for makes up for one.
+    /// The number of duplicates released without charge. Each charged request reduces it by one.
     free_duplicates: usize,
     outage: Option<Outage>,
 }
@@ -46,19 +49,19 @@ struct Outage {
     resumed_at: Time,
 }
 
-/// What is left after [`Throttle::release`].
+/// The requests that remain after [`Throttle::release`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Backlog {
-    /// Nothing.
+    /// No requests remain.
     Empty,
-    /// Requests of which the first may go on at this time.
+    /// Requests remain, and the first may proceed at this time.
     Until(Time),
-    /// More than may wait, or a request that would wait too long.
+    /// Too many requests or bytes remain, or a request would have to wait too long.
     TooLong,
 }
 
 impl Throttle {
-    /// With full buckets, for a session of this user.
+    /// Creates a throttle with full buckets for a session of `user`.
     pub fn new(user: Option<UserId>) -> Self {
         Self {
             user,
@@ -77,18 +80,18 @@ impl Throttle {
         self.outage = Some(Outage { since: active_at, resumed_at: now });
     }
 
-    /// Adds a request behind all others.
+    /// Adds a request to the end of the queue.
     pub fn hold(&mut self, now: Time, request: Request) {
         self.held_bytes += request.bytes;
         self.held.push_back((now, request));
     }
 
-    /// How many requests wait.
+    /// Returns the number of delayed requests.
     pub fn held(&self) -> usize {
         self.held.len()
     }
 
-    /// Moves the requests that are within the rates by now to `requests`, in order.
+    /// Moves the requests that the rate limits now allow to `requests`, in order.
     pub fn release(
         &mut self,
         now: Time,
@@ -97,7 +100,7 @@ impl Throttle {
         window: &AckWindow,
         requests: &mut Requests,
     ) -> Backlog {
-        // A duplicate is free, but only if nothing in front of it can push it out of the window.
+        // A duplicate is not charged, but only if no earlier request could push its id out of the ack window.
         let mut is_free = requests.is_empty();
         while let Some((came, request)) = self.held.front() {
             is_free = is_free
@@ -129,7 +132,7 @@ impl Throttle {
         Backlog::Empty
     }
 
-    /// Takes out the first request that waits.
+    /// Removes and returns the first delayed request.
     pub fn pop(&mut self) -> Option<Request> {
         let (_, request) = self.held.pop_front()?;
         self.held_bytes -= request.bytes;
@@ -139,7 +142,7 @@ impl Throttle {
         Some(request)
     }
 
-    /// Takes out the first request that wants an ack, and all behind it.
+    /// Removes and returns the first request that has an ack id, and all requests after it.
     pub fn take_from_first_ack_id(&mut self) -> Vec<Request> {
         let kept = self.held.iter().take_while(|(_, request)| request.message.ack_id().is_none()).count();
         let taken: Vec<_> = self.held.drain(kept..).map(|(_, request)| request).collect();
@@ -151,7 +154,8 @@ impl Throttle {
         taken
     }
 
-    /// The ack for a request that is given up, if it wants one. One that was executed before is still told so.
+    /// Returns the error ack for an abandoned request, or `None` if it has no ack id. An ack id that was
+    /// already executed is still reported as a duplicate or mismatch.
     pub fn refusal(request: &Request, window: &AckWindow) -> Option<Downstream> {
         let ack_id = request.message.ack_id()?;
         let error = match seen(request, window) {
@@ -164,7 +168,8 @@ impl Throttle {
         Some(Downstream::Ack { ack_id, error: Some(error) })
     }
 
-    /// Half of a socket's bounds: at the bounds reading stops, and sequence acks and pings would wait for the rate too.
+    /// Returns true if several requests are delayed and they exceed half of a socket's limits. At the full
+    /// limits reading would stop, which would delay sequence acks and pings too.
     fn is_overfull(&self, bounds: RequestBounds) -> bool {
         let is_over =
             self.held.len() > bounds.requests_max / 2 || self.held_bytes > bounds.request_bytes_max / 2;

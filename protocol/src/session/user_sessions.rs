@@ -1,4 +1,4 @@
-//! How many sessions each user has in a hub, in all of its shards together.
+//! Counts each user's sessions across all shards of a hub.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,15 +8,15 @@ use parking_lot::Mutex;
 use super::UserRates;
 use crate::wire::UserId;
 
-/// Bounds on how many sessions there may be, those without a socket included. They refuse new sessions; one that exists is
-/// never refused its recovery, nor left out when a log is folded.
+/// Limits on the number of sessions, including detached ones. They apply only to new sessions, never to a
+/// resume or to a session restored from the log.
 #[derive(Debug, Clone)]
 pub struct SessionLimits {
-    /// In the whole process.
+    /// The maximum number of sessions in the process.
     pub sessions_max: usize,
-    /// Of each user in a hub, if that is bounded. All shards of the hub share it.
+    /// The limit per user, if any. Shared by all shards of the hub.
     pub per_user: Option<Arc<UserSessions>>,
-    /// What each user has used of the rates. All shards of the hub share it.
+    /// The users' rate limit buckets. Shared by all shards of the hub.
     pub user_rates: Arc<UserRates>,
 }
 
@@ -26,7 +26,7 @@ impl Default for SessionLimits {
     }
 }
 
-/// See the module.
+/// The number of sessions of each user in a hub, and the limit on that number.
 #[derive(Debug)]
 pub struct UserSessions {
     max: usize,
@@ -34,7 +34,7 @@ pub struct UserSessions {
 }
 
 impl UserSessions {
-    /// A bound on the sessions of each user.
+    /// Creates a counter that allows `max` sessions per user.
     pub fn new(max: usize) -> Arc<Self> {
         Arc::new(Self { max, counts: Mutex::default() })
     }
@@ -44,7 +44,7 @@ impl UserSessions {
         self.counts.lock().get(user_id).is_some_and(|count| *count >= self.max)
     }
 
-    /// A place for one more session of the user; none at the bound.
+    /// Reserves a slot for a new session of the user. Returns `None` if the user is at the limit.
     pub fn reserve(self: &Arc<Self>, user_id: &UserId) -> Option<UserPlace> {
         let mut counts = self.counts.lock();
         if counts.get(user_id).is_some_and(|count| *count >= self.max) {
@@ -54,7 +54,7 @@ impl UserSessions {
         Some(UserPlace { users: Arc::clone(self), user_id: user_id.clone() })
     }
 
-    /// The place of a session that exists, whatever the bound.
+    /// Takes a slot for an existing session, even if that exceeds the limit.
     pub fn take(self: &Arc<Self>, user_id: &UserId) -> UserPlace {
         *self.counts.lock().entry(user_id.clone()).or_default() += 1;
         UserPlace { users: Arc::clone(self), user_id: user_id.clone() }

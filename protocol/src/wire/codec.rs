@@ -1,4 +1,4 @@
-//! One place that picks the codec for an encoding.
+//! Encoding and decoding functions that dispatch to the codec of an `Encoding`.
 
 use bytes::{Bytes, BytesMut};
 
@@ -7,8 +7,12 @@ use super::{
     protobuf, raw, write_frame_header,
 };
 
-/// Decodes one message from a client. A raw client's frame is taken as an event; for those that publish instead see
-/// [`raw::decode_send_to_group`].
+/// Decodes one message from a client. A raw client's frame becomes an event; for raw clients that publish,
+/// use [`raw::decode_send_to_group`].
+///
+/// # Errors
+///
+/// Fails if the frame kind is wrong for the encoding, or if `data` is not a valid request.
 pub fn decode_upstream(encoding: Encoding, kind: FrameKind, data: &Bytes) -> Result<Upstream, DecodeError> {
     match (encoding, kind) {
         (Encoding::Json, FrameKind::Text) => json::decode_upstream(data),
@@ -19,8 +23,13 @@ pub fn decode_upstream(encoding: Encoding, kind: FrameKind, data: &Bytes) -> Res
     }
 }
 
-/// Decodes one message from the gateway, as clients do. Raw clients can't tell where a message comes from: to them
-/// all come from [`Sender::Server`](super::Sender::Server).
+/// Decodes one message from the gateway, for use in clients. Raw frames have no sender, so they are
+/// attributed to [`Sender::Server`](super::Sender::Server).
+///
+/// # Errors
+///
+/// Fails if the frame kind is wrong for the encoding, or if `data` is malformed. An unknown message type is
+/// not an error.
 pub fn decode_downstream(encoding: Encoding, kind: FrameKind, data: &Bytes) -> Result<Received, DecodeError> {
     match (encoding, kind) {
         (Encoding::Json, FrameKind::Text) => json::decode_downstream(data),
@@ -31,7 +40,7 @@ pub fn decode_downstream(encoding: Encoding, kind: FrameKind, data: &Bytes) -> R
     }
 }
 
-/// Encodes a request, as clients do. A raw client's frame is the payload alone, and empty for a request without.
+/// Encodes a request, for use in clients. The raw encoding is the bare payload, or empty if there is none.
 pub fn encode_upstream(encoding: Encoding, message: &Upstream) -> Bytes {
     match encoding {
         Encoding::Json => json::encode_upstream(message),
@@ -40,7 +49,8 @@ pub fn encode_upstream(encoding: Encoding, message: &Upstream) -> Bytes {
     }
 }
 
-/// Appends one whole frame with a message that has no sequence id. Raw clients get none: nothing is appended.
+/// Appends `message` to `out` as one complete frame. Appends nothing for the raw encoding, which has no
+/// control messages.
 pub fn encode_downstream(encoding: Encoding, message: &Downstream, out: &mut BytesMut) {
     let (opcode, payload) = match encoding {
         Encoding::Json => (Opcode::Text, json::encode_downstream(message)),
@@ -51,7 +61,7 @@ pub fn encode_downstream(encoding: Encoding, message: &Downstream, out: &mut Byt
     out.extend_from_slice(&payload);
 }
 
-/// Encodes the part of a message that all its receivers of one encoding share.
+/// Encodes the part of a message that is the same for all receivers with this encoding.
 pub fn encode_message(encoding: Encoding, message: &Message) -> SharedBody {
     match encoding {
         Encoding::Json => json::encode_message(message),

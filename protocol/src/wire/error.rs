@@ -1,27 +1,28 @@
-//! Error names on the wire, and what makes a frame undecodable.
+//! Errors sent to clients, and errors from decoding a frame.
 
 use super::{Close, Encoding, MetadataError, NameError};
 
-/// The `name` of an error towards a client. Clients treat `Duplicate` as success; they must not parse the text.
+/// The `name` of an error sent to a client. Clients treat `Duplicate` as success, and must not parse the
+/// error's message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum ErrorName {
     /// This ack id was already executed on this session.
     Duplicate,
-    /// A permission is missing.
+    /// The session lacks the required permission.
     Forbidden,
-    /// A failure that may pass: the same request with the same ack id may be tried again.
+    /// A temporary failure. The request may be retried with the same ack id.
     InternalServerError,
-    /// The ack id was used for another request; this one was not executed. Our own addition: a silent loss made
-    /// visible.
+    /// The ack id was already used for a different request, so this request was not executed. An Oncewire
+    /// extension that reports what would otherwise be a silent loss.
     PayloadMismatch,
-    /// A request that the gateway does not offer, or that breaks a limit.
+    /// The request is not supported, or exceeds a limit.
     BadRequest,
-    /// The client is too far ahead of its rate, and its session ends. Our own addition.
+    /// The client is too far ahead of its rate limit, and its session ends. An Oncewire extension.
     TooManyRequests,
 }
 
 impl ErrorName {
-    /// The spelling on the wire.
+    /// Returns the name as it appears on the wire.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Duplicate => "Duplicate",
@@ -33,8 +34,8 @@ impl ErrorName {
         }
     }
 
-    /// Reads the spelling on the wire. A name that this version does not know counts as a failure that may pass, as it
-    /// does to the official clients.
+    /// Parses a name from the wire. An unknown name is treated as a temporary failure
+    /// (`InternalServerError`), as in the official clients.
     pub fn from_wire(name: &str) -> Self {
         [Self::Duplicate, Self::Forbidden, Self::PayloadMismatch, Self::BadRequest, Self::TooManyRequests]
             .into_iter()
@@ -43,16 +44,17 @@ impl ErrorName {
     }
 }
 
-/// The error of an ack or an answer: a name for programs, a text for people.
+/// The error in an ack or another response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AckError {
-    /// For programs.
+    /// The machine-readable name.
     pub name: ErrorName,
-    /// For people.
+    /// A human-readable description.
     pub message: String,
 }
 
-/// Why a frame is not a message of its subprotocol. Each ends the session with [`DecodeError::close`].
+/// The reason why a frame is not a valid message of its subprotocol. Every such error ends the session with
+/// the frame from [`DecodeError::close`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     /// A binary frame on a JSON subprotocol.
@@ -61,25 +63,26 @@ pub enum DecodeError {
     /// A text frame on a protobuf subprotocol.
     #[error("the protobuf subprotocols take binary frames only")]
     ProtobufWantsBinary,
-    /// Bytes that are no message of the encoding: not protobuf, not UTF-8, or not a JSON object with a string `type`.
+    /// The bytes are malformed: not protobuf, not UTF-8, or not a JSON object with a string `type`.
     #[error("not a message of the subprotocol")]
     NotAMessage,
-    /// A `type` that the subprotocol does not have.
+    /// The message type is not part of the subprotocol.
     #[error("unknown message type")]
     UnknownType,
-    /// A property that is missing or of a wrong type; the name is the protocol's, never the client's text.
+    /// A property is missing or invalid. Holds the protocol's name for the property, never text from the
+    /// client.
     #[error("property `{0}` is missing or invalid")]
     Property(&'static str),
-    /// A group's or event's name.
+    /// A group or event name is invalid.
     #[error(transparent)]
     Name(#[from] NameError),
-    /// Metadata.
+    /// The metadata is invalid.
     #[error(transparent)]
     Metadata(#[from] MetadataError),
 }
 
 impl DecodeError {
-    /// The close frame that answers it: 1003 for a wrong frame kind, 1007 for everything else.
+    /// Returns the close frame for this error: code 1003 for a wrong frame kind, otherwise 1007.
     pub fn close(&self, encoding: Encoding) -> Close {
         match (self, encoding) {
             (Self::JsonWantsText, _) => Close::JSON_WANTS_TEXT,

@@ -2,7 +2,7 @@
 
 use bytes::BufMut;
 
-/// Set in the first byte of a message's last frame.
+/// The FIN bit, set in the first byte of a message's last frame.
 const FINAL: u8 = 0x80;
 
 /// The kind of a WebSocket data frame.
@@ -10,35 +10,35 @@ const FINAL: u8 = 0x80;
 pub enum FrameKind {
     /// UTF-8 text.
     Text,
-    /// Bytes.
+    /// Binary data.
     Binary,
 }
 
-/// What a frame carries.
+/// The opcode of a WebSocket frame (RFC 6455, section 5.2).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Opcode {
-    /// More of the message that the frame before has begun.
+    /// A further fragment of the message that an earlier frame started.
     Continuation = 0,
     /// UTF-8 text.
     Text = 1,
-    /// Bytes.
+    /// Binary data.
     Binary = 2,
     /// A close code and reason.
     Close = 8,
-    /// Answer with a pong.
+    /// A request for a pong.
     Ping = 9,
-    /// Answer to a ping.
+    /// The response to a ping.
     Pong = 10,
 }
 
-/// Appends the header of a whole message in one frame.
+/// Appends the header of an unfragmented message.
 pub fn write_frame_header(opcode: Opcode, payload_bytes: usize, out: &mut impl BufMut) {
     out.put_u8(FINAL | opcode as u8);
     write_length(payload_bytes, out);
 }
 
-/// Appends the header of one frame of a message that takes several. The first says what the message is, the others are
-/// continuations.
+/// Appends the header of one fragment. The first fragment has the message's opcode, and the others
+/// `Opcode::Continuation`.
 pub(super) fn write_fragment_header(
     opcode: Opcode,
     is_last: bool,
@@ -63,7 +63,7 @@ fn write_length(payload_bytes: usize, out: &mut impl BufMut) {
     }
 }
 
-/// How many bytes [`write_frame_header`] appends.
+/// Returns the number of bytes that [`write_frame_header`] appends.
 pub const fn frame_header_bytes(payload_bytes: usize) -> usize {
     match payload_bytes {
         0..=125 => 2,

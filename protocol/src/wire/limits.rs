@@ -1,38 +1,39 @@
-//! Limits of the wire, by name. Limits that an operator may change are configuration, not here.
+//! Fixed protocol limits. Limits that an operator can change are in the gateway's configuration.
 
-/// A group's name, in UTF-16 code units.
+/// The maximum length of a group name, in UTF-16 code units.
 pub const GROUP_NAME_UTF16_MAX: usize = 1024;
-/// Names of the groups that one session is in, all together, in bytes: they are kept as long as the session lives.
+/// The maximum total length of one session's group names, in bytes. They stay in memory with the session.
 pub const GROUP_NAMES_BYTES_MAX: usize = 1024 * 1024;
-/// A user event's name, in characters (all ASCII).
+/// The maximum length of a user event's name, in characters (all ASCII).
 pub const EVENT_NAME_CHARS_MAX: usize = 128;
-/// A hub's name, in characters (all ASCII).
+/// The maximum length of a hub name, in characters (all ASCII).
 pub const HUB_NAME_CHARS_MAX: usize = 128;
-/// A message's time-to-live, in seconds.
+/// The maximum time-to-live of a message, in seconds.
 pub const TTL_SECONDS_MAX: u32 = 300;
-/// One metadata key, in bytes.
+/// The maximum length of a metadata key, in bytes.
 pub const METADATA_KEY_BYTES_MAX: usize = 256;
-/// One metadata value, in bytes.
+/// The maximum length of a metadata value, in bytes.
 pub const METADATA_VALUE_BYTES_MAX: usize = 1024;
-/// The payload of one frame to a client, in bytes; a larger message takes several. Netty, which the Java client runs on,
-/// closes the connection at a larger one.
+/// The maximum payload of a frame sent to a client, in bytes. Larger messages are fragmented, because Netty,
+/// which the Java client uses, closes the connection on a larger frame.
 pub const FRAME_PAYLOAD_BYTES_MAX: usize = 65_536;
-/// All metadata keys and values of a message together, in bytes.
+/// The maximum total length of a message's metadata keys and values, in bytes.
 pub const METADATA_BYTES_MAX: usize = 8192;
-/// A client's name for an invocation or a stream, in bytes: it is repeated in answers, which are bounded.
+/// The maximum length of an invocation id or stream id, in bytes. Responses echo the id, so this limits their
+/// size.
 pub const CLIENT_OPERATION_ID_BYTES_MAX: usize = 1024;
-/// A message from a client after reassembly, in bytes; the default of a setting.
+/// The default for the configurable maximum size of a reassembled client message, in bytes.
 pub const WEBSOCKET_MESSAGE_BYTES_MAX: usize = 1024 * 1024;
-/// Nested arrays and objects in a JSON message, the message's own object included. The gateway itself would bear any
-/// depth; the JSON parsers of subscribers, which get a payload as it was published, would not.
+/// The maximum nesting depth of a JSON message, including the message object itself. The gateway could handle
+/// any depth, but subscribers receive payloads verbatim and their parsers could not.
 pub const JSON_DEPTH_MAX: usize = 128;
-/// The reason in a close frame, in bytes (RFC 6455: 125 less the code).
+/// The maximum length of a close reason, in bytes (RFC 6455: 125 minus 2 for the code).
 pub const CLOSE_REASON_BYTES_MAX: usize = 123;
-/// Literal permission rules of one session, per permission.
+/// The maximum number of literal permission rules, per session and permission.
 pub const PERMISSION_LITERALS_MAX: usize = 1000;
-/// Wildcard patterns of one session, per permission.
+/// The maximum number of wildcard patterns, per session and permission.
 pub const PERMISSION_PATTERNS_MAX: usize = 10;
-/// A wildcard pattern, in characters.
+/// The maximum length of a wildcard pattern, in characters.
 pub const PATTERN_CHARS_MAX: usize = 1024;
-/// Asterisks in a wildcard pattern, each one of a `**` counted.
+/// The maximum number of asterisks in a wildcard pattern. `**` counts as two.
 pub const PATTERN_ASTERISKS_MAX: usize = 5;

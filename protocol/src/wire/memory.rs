@@ -1,10 +1,10 @@
-//! What memory costs, for bounds that count what is allocated.
+//! Estimates the real size of heap allocations, for memory limits.
 
-/// What an allocation takes beside what was asked for, in bytes, about: the allocator's own head and what it rounds up to,
-/// and the counts of what is shared.
+/// The approximate overhead of an allocation in bytes: the allocator's header, rounding, and reference
+/// counts.
 const ALLOCATION_BYTES: usize = 32;
 
-/// About what an allocation for so many bytes takes, in bytes.
+/// Returns the approximate memory used by an allocation of `bytes` bytes, including overhead.
 pub const fn allocated(bytes: usize) -> usize {
     ALLOCATION_BYTES + bytes
 }

@@ -1,99 +1,100 @@
-//! The protocol's messages, the same for every encoding.
+//! The protocol's messages, independent of their encoding.
 
 use super::{AckError, ConnectionId, EventName, GroupName, Metadata, Payload, UserId};
 
-/// A publisher's name for one request; any `u64`, 0 included, unique within its session.
+/// The id that a client gives a request to get an ack. Any `u64`, including 0; unique within the session.
 pub type AckId = u64;
 
-/// Position of a message in one session's deliveries: from 1, strictly increasing, below 2^53.
+/// The id of a message among one session's deliveries: from 1, strictly increasing, below 2^53 (R2).
 pub type SequenceId = u64;
 
-/// What a client sends.
+/// A message from a client to the gateway.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Upstream {
-    /// Join a group.
+    /// Joins a group.
     JoinGroup {
-        /// The group.
+        /// The group to join.
         group: GroupName,
-        /// Present when an ack is wanted.
+        /// Set if the client wants an ack.
         ack_id: Option<AckId>,
     },
-    /// Leave a group.
+    /// Leaves a group.
     LeaveGroup {
-        /// The group.
+        /// The group to leave.
         group: GroupName,
-        /// Present when an ack is wanted.
+        /// Set if the client wants an ack.
         ack_id: Option<AckId>,
     },
-    /// Publish to a group.
+    /// Publishes a message to a group.
     SendToGroup {
-        /// The group.
+        /// The group to publish to.
         group: GroupName,
-        /// What to publish.
+        /// The message's content.
         payload: Payload,
-        /// Travels beside the payload.
+        /// Key-value pairs sent with the payload.
         metadata: Metadata,
-        /// Present when an ack is wanted.
+        /// Set if the client wants an ack.
         ack_id: Option<AckId>,
-        /// Leave out the sending session.
+        /// If true, the message is not delivered to the sending session.
         no_echo: bool,
-        /// Time-to-live for receivers that have not acknowledged it, 0 to 300 s; 0 is the service's default.
+        /// The time-to-live for receivers that have not acknowledged the message, in seconds, up to 300. With
+        /// the default of 0 the message does not expire.
         ttl_seconds: u16,
     },
     /// A user event for the application's event handler.
     Event {
         /// The event's name.
         event: EventName,
-        /// Its payload.
+        /// The event's content.
         payload: Payload,
-        /// Travels beside the payload.
+        /// Key-value pairs sent with the payload.
         metadata: Metadata,
-        /// Present when an ack is wanted.
+        /// Set if the client wants an ack.
         ack_id: Option<AckId>,
     },
-    /// All messages up to this id have arrived.
+    /// Acknowledges all messages up to and including a sequence id.
     SequenceAck {
-        /// The largest id seen.
+        /// The largest sequence id that the client has received.
         sequence_id: SequenceId,
     },
-    /// Ask for a pong.
+    /// Requests a pong.
     Ping,
-    /// Call the event handler and wait for its answer.
+    /// Calls the event handler and expects its response.
     Invoke {
-        /// The client's name for the call.
+        /// The client's id for the call.
         invocation_id: String,
         /// The event's name.
         event: EventName,
-        /// Its payload, when there is one.
+        /// The event's content, if any.
         payload: Option<Payload>,
-        /// Travels beside the payload.
+        /// Key-value pairs sent with the payload.
         metadata: Metadata,
     },
-    /// Give up waiting for an invocation.
+    /// Cancels an invocation.
     CancelInvocation {
-        /// The client's name for the call.
+        /// The client's id for the call.
         invocation_id: String,
     },
-    /// Start, feed or end a stream.
+    /// Starts, continues or ends a stream.
     Stream {
-        /// The client's name for the stream.
+        /// The client's id for the stream.
         stream_id: String,
-        /// Where it is published: named by its start only.
+        /// The group to publish to. Only the message that starts the stream can name one.
         group: Option<GroupName>,
-        /// Set when a start carried one.
+        /// Set if the message starts the stream and the client wants an ack.
         ack_id: Option<AckId>,
     },
-    /// Set, subscribe to or unsubscribe from a group's state.
+    /// Sets, subscribes to or unsubscribes from a group's state.
     GroupState {
         /// The group.
         group: GroupName,
-        /// Present when an ack is wanted.
+        /// Set if the client wants an ack.
         ack_id: Option<AckId>,
     },
 }
 
 impl Upstream {
-    /// The request's ack id, when it wants an ack.
+    /// Returns the request's ack id, if the client wants an ack.
     pub fn ack_id(&self) -> Option<AckId> {
         match self {
             Self::JoinGroup { ack_id, .. }
@@ -109,49 +110,49 @@ impl Upstream {
     }
 }
 
-/// What the gateway sends to one session beside its messages; none of these has a sequence id.
+/// A control message from the gateway to one client. Control messages have no sequence id.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Downstream {
-    /// First message of a new session.
+    /// The first message of a new session.
     Connected {
-        /// The session's name.
+        /// The session's id.
         connection_id: ConnectionId,
         /// The session's user.
         user_id: Option<UserId>,
-        /// Proof for a recovery; reliable subprotocols only.
+        /// The secret needed to resume the session. Set only on reliable subprotocols.
         reconnection_token: Option<ReconnectionToken>,
     },
-    /// The gateway is about to close on purpose.
+    /// Announces that the gateway is about to close the connection.
     Disconnected {
-        /// Why, for people.
+        /// A human-readable reason.
         message: String,
     },
-    /// Outcome of a request with an ack id.
+    /// The outcome of a request that has an ack id.
     Ack {
         /// The request's ack id.
         ack_id: AckId,
-        /// Absent on success.
+        /// The error, or `None` on success.
         error: Option<AckError>,
     },
-    /// Answer to a ping.
+    /// The response to a ping.
     Pong,
-    /// Answer to an invocation that failed.
+    /// The response to a failed invocation.
     InvokeFailed {
-        /// The client's name for the call.
+        /// The client's id for the call.
         invocation_id: String,
-        /// What went wrong.
+        /// The reason for the failure.
         error: AckError,
     },
-    /// A stream that is not, or no longer, open.
+    /// Reports that a stream was closed or never opened.
     StreamClosed {
-        /// The client's name for the stream.
+        /// The client's id for the stream.
         stream_id: String,
-        /// Why.
+        /// The reason why the stream is closed.
         error: AckError,
     },
 }
 
-/// A secret that travels to its client only: `Debug` does not show it.
+/// The secret with which a client resumes its session. It is sent only to that client, and `Debug` hides it.
 #[derive(Clone, PartialEq, Eq)]
 pub struct ReconnectionToken(pub String);
 
@@ -161,43 +162,43 @@ impl std::fmt::Debug for ReconnectionToken {
     }
 }
 
-/// Where a message comes from, as its receivers see it.
+/// The origin of a message, as its receivers see it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Sender {
     /// Published to a group.
     Group {
         /// The group.
         group: GroupName,
-        /// The publishing session's user; absent for a session without one and for the application.
+        /// The publisher's user. `None` if the publisher has no user or is the application.
         user_id: Option<UserId>,
     },
-    /// Sent by the application to everybody, a user or a connection.
+    /// Sent by the application to all connections, a user or one connection.
     Server,
 }
 
 /// A published message, the same for each of its receivers.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Message {
-    /// Where it comes from.
+    /// The message's origin.
     pub sender: Sender,
-    /// What it carries.
+    /// The message's content.
     pub payload: Payload,
-    /// Travels beside the payload.
+    /// Key-value pairs sent with the payload.
     pub metadata: Metadata,
 }
 
-/// What a client receives.
+/// A message from the gateway, as decoded by a client.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Received {
-    /// A message, with its sequence id on reliable subprotocols.
+    /// A published message.
     Message {
         /// The message.
         message: Message,
-        /// Its place in the session's deliveries.
+        /// The message's sequence id. Set only on reliable subprotocols.
         sequence_id: Option<SequenceId>,
     },
-    /// Anything else that this client knows.
+    /// A control message.
     Control(Downstream),
-    /// A type that this client does not know; to be ignored.
+    /// A message of an unknown type, which the client should ignore.
     Unknown,
 }

@@ -1,9 +1,9 @@
-//! Bytes to typed messages and back, limits, error names and close codes.
+//! The client wire protocol: message types, codecs, limits, error names and close codes.
 //!
-//! Messages are modelled once ([`Upstream`], [`Downstream`], [`Message`]); each encoding is a further codec over
-//! them. This module does not know sessions, or who is connected.
+//! Messages are modelled once ([`Upstream`], [`Downstream`], [`Message`]), and each encoding is a codec for
+//! those types. The codecs keep no session or connection state.
 //!
-//! Source of the facts: the Web PubSub client specification, its JSON and protobuf subprotocol references, and the
+//! Sources: the Web PubSub client specification, its JSON and protobuf subprotocol references, and the
 //! behaviour of the official clients.
 
 mod close;

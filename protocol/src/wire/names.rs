@@ -1,25 +1,25 @@
-//! The names that travel on the wire, each checked once, where it enters.
+//! Types for names and ids. Names are validated once, on construction.
 
 use std::fmt;
 use std::sync::Arc;
 
 use super::limits::{EVENT_NAME_CHARS_MAX, GROUP_NAME_UTF16_MAX, HUB_NAME_CHARS_MAX};
 
-/// Why a name was refused.
+/// The reason why a name is invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum NameError {
-    /// Nothing, or only white space.
+    /// The name is empty or only white space.
     #[error("the name is blank")]
     Blank,
-    /// More characters than the limit of its kind allows.
+    /// The name exceeds the length limit for its kind.
     #[error("the name is too long")]
     TooLong,
-    /// A character that its kind does not allow.
+    /// The name contains a character that is not allowed at that position.
     #[error("{character:?} is not allowed where it stands: the name has to be {allowed}")]
     BadCharacter {
-        /// The first one.
+        /// The first invalid character.
         character: char,
-        /// What the name may be, in words.
+        /// A human-readable description of valid names.
         allowed: &'static str,
     },
 }
@@ -29,7 +29,8 @@ thread_local! {
     static READ: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
 }
 
-/// How often this thread has read a name: what a test counts where the time that something takes is to stay the same.
+/// Returns the number of `as_str` calls on this thread. Tests use this count, instead of a clock, to check
+/// that a cost stays constant.
 #[cfg(test)]
 pub fn names_read() -> usize {
     READ.with(std::cell::Cell::get)
@@ -42,7 +43,7 @@ macro_rules! shared_name {
         pub struct $name(Arc<str>);
 
         impl $name {
-            /// The name as it stands on the wire.
+            /// Returns the name as a string.
             pub fn as_str(&self) -> &str {
                 #[cfg(test)]
                 READ.with(|read| read.set(read.get() + 1));
@@ -65,32 +66,38 @@ macro_rules! shared_name {
 }
 
 shared_name! {
-    /// A group: case-sensitive, any characters but not white space alone, at most [`GROUP_NAME_UTF16_MAX`] UTF-16 code
-    /// units. So says the service's WebSocket protocol; the pattern of its REST API, `^(?!\s+$).+$`, leaves line feeds
-    /// out. Here both take the same names: a group that clients can join must be within the application's reach.
+    /// A group name: case-sensitive, not blank, and at most [`GROUP_NAME_UTF16_MAX`] UTF-16 code units long.
+    ///
+    /// This follows the Azure service's WebSocket protocol. Its REST API's pattern, `^(?!\s+$).+$`, also
+    /// excludes line feeds. Oncewire accepts the same names in both, so that the application can address
+    /// every group that a client can join.
     GroupName
 }
 shared_name! {
-    /// A user event: a letter, then letters, digits, `_`, `.` or `-`.
+    /// The name of a user event: a letter, then letters, digits, `_`, `.` or `-`.
     EventName
 }
 shared_name! {
-    /// A hub, folded to lower case: hubs are looked up without regard to case.
+    /// A hub name, converted to lower case because hub names are case-insensitive.
     HubName
 }
 shared_name! {
-    /// The wire's name of a session: opaque to clients, unique within its hub.
+    /// A session's id on the wire: opaque to clients, and unique within its hub.
     ConnectionId
 }
 shared_name! {
-    /// The user that a session acts for; case-sensitive, no limit is documented.
+    /// The id of a session's user. It is case-sensitive, and the protocol documents no length limit.
     UserId
 }
 
 impl GroupName {
-    /// Checks a group's name.
+    /// Validates a group name.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the name is blank or too long.
     pub fn new(name: &str) -> Result<Self, NameError> {
-        // No UTF-8 text has more UTF-16 units than bytes, so most names need no count.
+        // A string never has more UTF-16 code units than UTF-8 bytes, so most names need no counting.
         if name.len() > GROUP_NAME_UTF16_MAX && name.encode_utf16().count() > GROUP_NAME_UTF16_MAX {
             return Err(NameError::TooLong);
         }
@@ -102,21 +109,29 @@ impl GroupName {
 }
 
 impl EventName {
-    /// Checks an event's name.
+    /// Validates an event name.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the name is blank, is too long, or has an invalid character.
     pub fn new(name: &str) -> Result<Self, NameError> {
         let allowed = "a letter (A to Z, a to z), then letters, digits, and _ . -";
         checked(name, EVENT_NAME_CHARS_MAX, "_.-", allowed)?;
         Ok(Self(name.into()))
     }
 
-    /// The event that a raw client's frames are.
+    /// Returns `message`, the event name for a raw client's frames.
     pub fn raw() -> Self {
         Self("message".into())
     }
 }
 
 impl HubName {
-    /// Checks a hub's name and folds it to lower case.
+    /// Validates a hub name and converts it to lower case.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the name is blank, is too long, or has an invalid character.
     pub fn new(name: &str) -> Result<Self, NameError> {
         let allowed = "a letter (A to Z, a to z), then letters, digits, and _ ` , . [ ]";
         checked(name, HUB_NAME_CHARS_MAX, "_`,.[]", allowed)?;
@@ -125,20 +140,21 @@ impl HubName {
 }
 
 impl ConnectionId {
-    /// Takes an id as it is: the gateway makes them, clients only repeat them.
+    /// Wraps an id without validation. The gateway generates connection ids, and clients only send them back.
     pub fn new(id: &str) -> Self {
         Self(id.into())
     }
 }
 
 impl UserId {
-    /// Takes an id as it is: access tokens and event handlers name users.
+    /// Wraps an id without validation. User ids come from access tokens and event handlers.
     pub fn new(id: &str) -> Self {
         Self(id.into())
     }
 }
 
-/// `allowed` says in words what is checked.
+/// Checks that `name` is an ASCII letter followed by letters, digits or characters from `signs`. `allowed`
+/// describes this rule for the error message.
 fn checked(name: &str, chars_max: usize, signs: &str, allowed: &'static str) -> Result<(), NameError> {
     let Some(first) = name.chars().next() else {
         return Err(NameError::Blank);

@@ -1,4 +1,4 @@
-//! What a message carries, in one form for all encodings.
+//! Message payloads and metadata, independent of the encoding.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -9,40 +9,42 @@ use bytes::Bytes;
 use super::allocated;
 use super::limits::{METADATA_BYTES_MAX, METADATA_KEY_BYTES_MAX, METADATA_VALUE_BYTES_MAX};
 
-/// How a payload is to be read.
+/// The data type of a payload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum PayloadKind {
     /// UTF-8 text.
     Text,
     /// JSON text, kept verbatim from the publisher.
     Json,
-    /// Any bytes.
+    /// Arbitrary bytes.
     Binary,
-    /// A serialised `google.protobuf.Any`; from a JSON client it is taken at its word.
+    /// A serialised `google.protobuf.Any`. It is not validated if it comes from a JSON client.
     Any,
 }
 
-/// A kind and its bytes. `Debug` shows the size, never the content.
+/// The content of a message and its data type. `Debug` shows the size, never the content.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Payload {
-    /// How to read the bytes.
+    /// The data type of `bytes`.
     pub kind: PayloadKind,
-    /// The content: valid UTF-8 for `Text`, valid JSON text for `Json`, which only the application may give as `null`.
+    /// The content: valid UTF-8 for `Text`, and valid JSON for `Json`. Only the application may send JSON
+    /// `null`.
     pub bytes: Bytes,
 }
 
 impl Payload {
-    /// JSON of the application, kept letter by letter; none if it is no JSON or nested too deep for a message.
+    /// Creates a JSON payload from the application's text, kept verbatim. Returns `None` if the text is not
+    /// JSON or is nested too deeply for a message.
     pub fn json(text: Bytes) -> Option<Self> {
         super::json::is_document(&text).then_some(Self { kind: PayloadKind::Json, bytes: text })
     }
 
-    /// Text of the application; none if it is not UTF-8.
+    /// Creates a text payload from the application's bytes. Returns `None` if they are not UTF-8.
     pub fn text(text: Bytes) -> Option<Self> {
         std::str::from_utf8(&text).is_ok().then_some(Self { kind: PayloadKind::Text, bytes: text })
     }
 
-    /// What a message carries whose publisher gave it metadata alone.
+    /// Returns the payload of a message that was published with metadata only.
     pub(super) const fn empty_text() -> Self {
         Self { kind: PayloadKind::Text, bytes: Bytes::new() }
     }
@@ -54,40 +56,42 @@ impl std::fmt::Debug for Payload {
     }
 }
 
-/// Payloads up to this size are copied out of their frame.
+/// Payloads up to this many bytes are copied out of their frame.
 const COPY_BYTES_MAX: usize = 4096;
 
-/// Whether a payload should share its frame's memory instead of being copied: not if it is small, and not if the frame
-/// holds more of something else. What waits in an outbox must not keep much more than itself alive.
+/// Returns true if a payload should share its frame's buffer instead of being copied. Payloads that are
+/// small, or less than half of the frame, are copied, so that a queued message does not keep a much larger
+/// buffer alive.
 pub(super) fn shares_frame(payload_bytes: usize, frame_bytes: usize) -> bool {
     payload_bytes > COPY_BYTES_MAX && payload_bytes >= frame_bytes / 2
 }
 
-/// Why metadata was refused.
+/// The reason why metadata is invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum MetadataError {
-    /// A key that is empty, too long or no HTTP token.
+    /// A key is empty, too long, or not an HTTP token.
     #[error("a metadata key is invalid")]
     Key,
-    /// A value that is too long or not ASCII.
+    /// A value is too long or not ASCII.
     #[error("a metadata value is invalid")]
     Value,
-    /// The same key twice.
+    /// A key occurs twice.
     #[error("a metadata key stands twice")]
     Repeated,
-    /// All keys and values together are over the limit.
+    /// The total size of the keys and values exceeds the limit.
     #[error("the metadata is too large")]
     TooLarge,
 }
 
-/// A flat map of strings that travels beside a payload; keys are case-sensitive. It is kept sorted by key, so that a
-/// resend whose client lists the same entries in another order is still the same request.
+/// A flat map of strings sent with a payload. Keys are case-sensitive. Entries are sorted by key, so that a
+/// resent request with the same entries in another order is still the same request.
 ///
-/// All copies share one block: a map of strings would take some 70 bytes for a key of two letters.
+/// The entries are packed into one block that all clones share. A map of `String`s would take about 70 bytes
+/// for a two-letter key.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Metadata(Option<Arc<Block>>);
 
-/// Keys and values one after the other, and where each of them ends.
+/// The concatenated keys and values, and the end offset of each.
 #[derive(PartialEq, Eq)]
 struct Block {
     text: Box<str>,
@@ -97,7 +101,11 @@ struct Block {
 const _: () = assert!(METADATA_BYTES_MAX <= u16::MAX as usize, "an end has room in a u16");
 
 impl Metadata {
-    /// Checks entries and takes them.
+    /// Validates `entries` and builds the metadata.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a key or value is invalid, a key occurs twice, or the total size exceeds the limit.
     pub fn new<K: AsRef<str>, V: AsRef<str>>(
         entries: impl IntoIterator<Item = (K, V)>,
     ) -> Result<Self, MetadataError> {
@@ -106,27 +114,27 @@ impl Metadata {
         Ok(metadata.build())
     }
 
-    /// Whether there is none.
+    /// Returns true if there are no entries.
     pub fn is_empty(&self) -> bool {
         self.0.is_none()
     }
 
-    /// Number of entries.
+    /// Returns the number of entries.
     pub fn len(&self) -> usize {
         self.0.as_ref().map_or(0, |block| block.ends.len() / 2)
     }
 
-    /// Keys and values, sorted by key.
+    /// Iterates over the entries, sorted by key.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
         self.0.iter().flat_map(|block| block.entries())
     }
 
-    /// Bytes of all keys and values.
+    /// Returns the total length of the keys and values, in bytes.
     pub fn bytes(&self) -> usize {
         self.0.as_ref().map_or(0, |block| block.text.len())
     }
 
-    /// What all copies together take in memory, in bytes.
+    /// Returns the memory of the block that all clones share, in bytes.
     pub fn memory_bytes(&self) -> usize {
         let block_bytes = |block: &Arc<Block>| {
             allocated(size_of::<Block>())
@@ -149,7 +157,7 @@ impl Block {
     }
 }
 
-/// Gathers entries for [`Metadata`], which come in any order.
+/// Builds [`Metadata`] from entries in any order.
 #[derive(Default)]
 pub struct MetadataBuilder {
     entries: BTreeMap<Box<str>, Box<str>>,
@@ -157,7 +165,12 @@ pub struct MetadataBuilder {
 }
 
 impl MetadataBuilder {
-    /// Checks and adds one entry.
+    /// Validates and adds one entry.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the key or value is invalid, the key is already present, or the total size would exceed the
+    /// limit.
     pub fn insert(&mut self, key: &str, value: &str) -> Result<(), MetadataError> {
         let is_tchar = |b: u8| b.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&b);
         if key.is_empty() || key.len() > METADATA_KEY_BYTES_MAX || !key.bytes().all(is_tchar) {
@@ -180,7 +193,7 @@ impl MetadataBuilder {
         }
     }
 
-    /// The entries as messages carry them.
+    /// Packs the entries into `Metadata`.
     pub fn build(self) -> Metadata {
         if self.entries.is_empty() {
             return Metadata::default();
@@ -189,7 +202,7 @@ impl MetadataBuilder {
         let mut ends = Vec::with_capacity(2 * self.entries.len());
         for part in self.entries.iter().flat_map(|(key, value)| [key, value]) {
             text.push_str(part);
-            // At most METADATA_BYTES_MAX.
+            // The cast is lossless: the length is at most `METADATA_BYTES_MAX`.
             ends.push(text.len() as u16);
         }
         Metadata(Some(Arc::new(Block { text: text.into(), ends: ends.into() })))

@@ -1,7 +1,7 @@
-//! Clients without a subprotocol: frames are bare payloads, with no envelope around them.
+//! The codec for *raw* clients, which use no subprotocol. Their frames are bare payloads.
 //!
-//! What a frame asks for is the socket's choice when it connects, not the frame's: an event named `message`, or a
-//! publish to one fixed group.
+//! A raw client chooses when it connects whether all its frames are events named `message`, or are published
+//! to one fixed group.
 
 use bytes::Bytes;
 
@@ -11,16 +11,20 @@ use super::{
     Sender, SharedBody, Upstream,
 };
 
-/// Where the frames of a raw client go that publishes; all to the same group.
+/// The destination of all frames from a raw client that publishes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RawTarget {
-    /// The group.
+    /// The group to publish to.
     pub group: GroupName,
-    /// Whether the client gets none of its own messages.
+    /// If true, the client does not receive its own messages.
     pub no_echo: bool,
 }
 
-/// Makes one frame of a raw client that sends events the event that it is.
+/// Decodes a raw client's frame as an event named `message`.
+///
+/// # Errors
+///
+/// Fails if a text frame is not UTF-8.
 pub fn decode_event(kind: FrameKind, data: &Bytes) -> Result<Upstream, DecodeError> {
     Ok(Upstream::Event {
         event: EventName::raw(),
@@ -30,7 +34,11 @@ pub fn decode_event(kind: FrameKind, data: &Bytes) -> Result<Upstream, DecodeErr
     })
 }
 
-/// Makes one frame of a raw client that publishes the publish that it is.
+/// Decodes a raw client's frame as a publish to `target`.
+///
+/// # Errors
+///
+/// Fails if a text frame is not UTF-8.
 pub fn decode_send_to_group(
     target: &RawTarget,
     kind: FrameKind,
@@ -46,14 +54,15 @@ pub fn decode_send_to_group(
     })
 }
 
-/// What a raw client makes of a frame: it can't tell the group, nor JSON from text.
+/// Decodes a frame that a raw client receives. The group is unknown, and JSON appears as text.
 pub(super) fn decode_downstream(kind: FrameKind, data: &Bytes) -> Result<Received, DecodeError> {
     let payload = payload(kind, data)?;
     let message = Message { sender: Sender::Server, payload, metadata: Metadata::default() };
     Ok(Received::Message { message, sequence_id: None })
 }
 
-/// The bare payload of a request; a raw client has no way to say anything else.
+/// Returns the request's bare payload. Requests other than publishes and events have no raw form, and yield
+/// no bytes.
 pub(super) fn encode_upstream(message: &Upstream) -> Bytes {
     match message {
         Upstream::SendToGroup { payload, .. } | Upstream::Event { payload, .. } => payload.bytes.clone(),
@@ -77,7 +86,7 @@ fn payload(kind: FrameKind, data: &Bytes) -> Result<Payload, DecodeError> {
         }
         FrameKind::Binary => PayloadKind::Binary,
     };
-    // A frame may be a part of a larger buffer.
+    // Small frames are copied, because a frame may be a slice of a larger buffer.
     let is_shared = shares_frame(data.len(), data.len());
     Ok(Payload { kind, bytes: if is_shared { data.clone() } else { Bytes::copy_from_slice(data) } })
 }

@@ -1,5 +1,4 @@
-//! The part of a published message that all its receivers of one encoding share, and what stands around it in each
-//! receiver's frames.
+//! Encoded message bodies that receivers share, and the framing that is added for each receiver.
 
 use std::collections::VecDeque;
 use std::io::IoSlice;
@@ -11,8 +10,8 @@ use super::frame::write_fragment_header;
 use super::limits::FRAME_PAYLOAD_BYTES_MAX;
 use super::{Opcode, SequenceId, frame_header_bytes, write_frame_header};
 
-/// A message encoded once for all its receivers of one encoding. Writing it for one of them is a frame header, at
-/// most a sequence id, and a copy. `Debug` shows the size, never the content.
+/// A message encoded once for all receivers with the same encoding. Writing it for one receiver takes only a
+/// frame header, an optional sequence id and a copy. `Debug` shows the size, never the content.
 #[derive(Clone, PartialEq, Eq)]
 pub struct SharedBody {
     form: Form,
@@ -21,21 +20,22 @@ pub struct SharedBody {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Form {
-    /// A whole JSON object that is not empty; a sequence id goes in as its first property.
+    /// A complete, non-empty JSON object. A sequence id is inserted as its first property.
     Json,
-    /// The fields of a protobuf data message; a sequence id goes in as its last field.
+    /// The fields of a protobuf data message. A sequence id is appended as its last field.
     Protobuf,
     /// A bare payload, which has no place for a sequence id.
     Raw(Opcode),
 }
 
 const JSON_SEQUENCE_ID: &[u8] = b"{\"sequenceId\":";
-/// Field 2 of a downstream message, with its length before it.
+/// The protobuf tag of a downstream message's field 2 (length-delimited).
 const PROTOBUF_DATA_MESSAGE: u8 = 0x12;
-/// Field 4 of a data message, a varint.
+/// The protobuf tag of a data message's field 4 (varint).
 const PROTOBUF_SEQUENCE_ID: u8 = 0x20;
 
-/// Bytes of a frame header, of [`JSON_SEQUENCE_ID`], of the longest number and of a comma.
+/// The longest prefix before the shared body, in bytes: a frame header, [`JSON_SEQUENCE_ID`], the longest
+/// `u64` and a comma.
 const FRONT_BYTES_MAX: usize = 10 + JSON_SEQUENCE_ID.len() + 20 + 1;
 
 impl SharedBody {
@@ -51,12 +51,12 @@ impl SharedBody {
         Self { form: Form::Raw(opcode), bytes: payload }
     }
 
-    /// Bytes that its receivers share: what it costs to keep.
+    /// Returns the size of the shared body, in bytes.
     pub fn len(&self) -> usize {
         self.bytes.len()
     }
 
-    /// Whether there is nothing to share, as in an empty frame for a raw client.
+    /// Returns true if the body is empty, which happens for an empty raw payload.
     pub fn is_empty(&self) -> bool {
         self.bytes.is_empty()
     }
@@ -72,7 +72,7 @@ impl SharedBody {
             pieces.iter().for_each(|piece| out.extend_from_slice(piece));
             return;
         }
-        // Put together beside the buffer, which looks at its room at each of the many small pieces.
+        // Build the prefix on the stack, because `out` would check its capacity for each small piece.
         let mut front = [0; FRONT_BYTES_MAX];
         let mut room = &mut front[..];
         write_frame_header(self.opcode(), payload_bytes, &mut room);
@@ -84,7 +84,8 @@ impl SharedBody {
         self.write_tail(sequence_id, out);
     }
 
-    /// The last `rest` bytes of what [`SharedBody::write_message`] appends, without a copy of what the receivers share.
+    /// Returns the last `rest` bytes of what [`SharedBody::write_message`] appends, without copying the
+    /// shared body.
     pub fn rest_of_message(&self, sequence_id: Option<SequenceId>, rest: usize) -> MessageRest {
         let mut message = MessageRest { pieces: self.pieces(sequence_id) };
         message.advance(message.remaining().saturating_sub(rest));
@@ -99,7 +100,8 @@ impl SharedBody {
         }
     }
 
-    /// The shared part as it stands in a message: of a JSON object's own brace a comma takes the place.
+    /// Returns the shared bytes to send. A JSON object's opening brace is omitted if there is a sequence id,
+    /// because the prefix already opens the object.
     fn shared(&self, sequence_id: Option<SequenceId>) -> &[u8] {
         &self.bytes[self.left_out(sequence_id)..]
     }
@@ -108,7 +110,7 @@ impl SharedBody {
         usize::from(self.form == Form::Json && sequence_id.is_some())
     }
 
-    /// Bytes of what [`SharedBody::write_front`] appends.
+    /// Returns the number of bytes that [`SharedBody::write_front`] appends.
     fn front_bytes(&self, sequence_id: Option<SequenceId>) -> usize {
         match (self.form, sequence_id) {
             (Form::Json, Some(id)) => JSON_SEQUENCE_ID.len() + decimal_digits(id) + 1,
@@ -117,7 +119,7 @@ impl SharedBody {
         }
     }
 
-    /// What stands before the shared part.
+    /// Appends the receiver's prefix, which precedes the shared body.
     fn write_front(&self, sequence_id: Option<SequenceId>, out: &mut impl BufMut) {
         match (self.form, sequence_id) {
             (Form::Json, Some(id)) => {
@@ -133,7 +135,7 @@ impl SharedBody {
         }
     }
 
-    /// Bytes of what [`SharedBody::write_tail`] appends.
+    /// Returns the number of bytes that [`SharedBody::write_tail`] appends.
     fn tail_bytes(&self, sequence_id: Option<SequenceId>) -> usize {
         match (self.form, sequence_id) {
             (Form::Protobuf, Some(id)) => 1 + encoded_len_varint(id),
@@ -141,7 +143,7 @@ impl SharedBody {
         }
     }
 
-    /// What stands behind the shared part.
+    /// Appends the receiver's suffix, which follows the shared body.
     fn write_tail(&self, sequence_id: Option<SequenceId>, out: &mut BytesMut) {
         if let (Form::Protobuf, Some(id)) = (self.form, sequence_id) {
             out.extend_from_slice(&[PROTOBUF_SEQUENCE_ID]);
@@ -149,12 +151,12 @@ impl SharedBody {
         }
     }
 
-    /// Bytes of the protobuf data message.
+    /// Returns the length of the protobuf data message including its sequence id, in bytes.
     fn data_bytes(&self, sequence_id: Option<SequenceId>) -> u64 {
         (self.bytes.len() + self.tail_bytes(sequence_id)) as u64
     }
 
-    /// The whole message, headers included, each piece of the shared part by reference.
+    /// Returns the whole framed message as a list of buffers, without copying the shared body.
     fn pieces(&self, sequence_id: Option<SequenceId>) -> VecDeque<Bytes> {
         let (mut front, mut tail) = (BytesMut::new(), BytesMut::new());
         self.write_front(sequence_id, &mut front);
@@ -178,15 +180,15 @@ impl SharedBody {
     }
 }
 
-/// What a connection has not taken of a message that it has taken the beginning of, or of control frames.
+/// The bytes that remain to be written after a partial write of a message or of control frames.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct MessageRest {
-    /// Those at the front may be empty.
+    /// The remaining buffers, in order. Some may be empty.
     pieces: VecDeque<Bytes>,
 }
 
 impl MessageRest {
-    /// Moves that many bytes from the front behind `pieces`.
+    /// Moves `bytes` bytes from the front of `self` to the end of `pieces`.
     fn move_to(&mut self, bytes: usize, pieces: &mut VecDeque<Bytes>) {
         let mut missing = bytes;
         while missing > 0
@@ -274,7 +276,7 @@ mod tests {
         ]
     }
 
-    /// The frames of a message: final or not, opcode, payload.
+    /// Splits a written message into frames, each as its FIN flag, opcode and payload.
     fn frames(mut written: &[u8]) -> Vec<(bool, u8, &[u8])> {
         let mut frames = Vec::new();
         while let [first, length, rest @ ..] = written {

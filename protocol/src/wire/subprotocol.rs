@@ -1,6 +1,6 @@
-//! Which subprotocol a socket speaks.
+//! The WebSocket subprotocols and their negotiation.
 
-/// How messages look on a socket.
+/// The format of the messages on a socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Encoding {
     /// JSON in text frames.
@@ -11,7 +11,7 @@ pub enum Encoding {
     Raw,
 }
 
-/// What was negotiated when a session was opened; a session keeps it for life.
+/// The subprotocol negotiated when a session is opened. It never changes afterwards.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Subprotocol {
     /// `json.webpubsub.azure.v1`
@@ -27,12 +27,13 @@ pub enum Subprotocol {
 }
 
 impl Subprotocol {
-    /// Whether sessions outlive sockets, messages have sequence ids and unacknowledged ones are redelivered.
+    /// Returns true if sessions outlive sockets, messages have sequence ids, and unacknowledged messages are
+    /// redelivered.
     pub const fn is_reliable(self) -> bool {
         matches!(self, Self::JsonReliable | Self::ProtobufReliable)
     }
 
-    /// How messages look.
+    /// Returns the subprotocol's message format.
     pub const fn encoding(self) -> Encoding {
         match self {
             Self::Json | Self::JsonReliable => Encoding::Json,
@@ -41,7 +42,7 @@ impl Subprotocol {
         }
     }
 
-    /// The name on the wire; `None` for raw.
+    /// Returns the name on the wire, or `None` for `Raw`.
     pub const fn name(self) -> Option<&'static str> {
         match self {
             Self::Json => Some("json.webpubsub.azure.v1"),
@@ -52,7 +53,7 @@ impl Subprotocol {
         }
     }
 
-    /// Finds a subprotocol by its name, without regard to case.
+    /// Finds a subprotocol by name, ignoring case.
     pub fn from_name(name: &str) -> Option<Self> {
         [Self::Json, Self::JsonReliable, Self::Protobuf, Self::ProtobufReliable]
             .into_iter()
@@ -60,9 +61,11 @@ impl Subprotocol {
     }
 }
 
-/// Chooses from a `Sec-WebSocket-Protocol` offer: the first known name in the client's order, or for a recovery, which
-/// can mean a reliable one only, the first of those. The answer has to repeat the client's own spelling, since browsers
-/// compare with regard to case. `None`: the client is raw.
+/// Selects the first known subprotocol in a `Sec-WebSocket-Protocol` header. A resume (`is_recovery`) needs a
+/// reliable subprotocol, so it prefers the first reliable one.
+///
+/// Also returns the client's spelling of the name, which the response must echo because browsers compare it
+/// case-sensitively. Returns `None` if no name is known; the client is then raw.
 pub fn negotiate(offer: &str, is_recovery: bool) -> Option<(Subprotocol, &str)> {
     let known =
         || offer.split(',').map(str::trim).filter_map(|name| Some((Subprotocol::from_name(name)?, name)));

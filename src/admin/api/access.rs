@@ -1,7 +1,8 @@
-//! Who may use the admin API, and how many at once.
+//! Authentication and the concurrency limit for the admin API.
 //!
-//! The key comes in a header, which a browser never adds by itself. So another site can't act for an operator (CSRF), also not
-//! under a name that it points at this machine (DNS rebinding). Development mode has no secret: there the host is checked.
+//! The key is sent in a header that browsers never add automatically. So another site cannot act for an
+//! operator, either by CSRF or by DNS rebinding. Development mode has no secret key, so it requires a
+//! loopback peer and `Host` instead.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -21,7 +22,8 @@ use crate::auth::{bearer_token, dialled};
 use crate::config::{Current, DEVELOPMENT_ADMIN_KEY, is_loopback};
 use crate::telemetry::Episode;
 
-/// Requests that are worked on at once. The listener's other places stay free for health checks and metrics.
+/// The maximum number of concurrent admin requests. It leaves the rest of the listener's capacity for health
+/// checks and metrics.
 pub(super) const REQUESTS_MAX: usize = 16;
 
 pub(super) struct Access {
@@ -68,7 +70,7 @@ impl Access {
     }
 }
 
-/// These compare in constant time, also for keys of different lengths.
+/// Hashes a key. Digests compare in constant time, even for keys of different lengths.
 fn digest(key: &str) -> CtOutput<Sha256> {
     CtOutput::new(Sha256::digest(key))
 }

@@ -1,30 +1,31 @@
-//! The JSON of the admin API. Clients choose user ids and group names: whoever shows them has to escape them.
+//! The JSON response bodies of the admin API. Clients choose user ids and group names, so these must be
+//! escaped before they are displayed.
 
 use serde::{Deserialize, Serialize};
 
-/// The answer of `GET /admin/api/overview`.
+/// The response to `GET /admin/api/overview`.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Overview {
     /// The program's version.
     pub version: String,
-    /// The name of the gateway that answers, in a cluster.
+    /// The name of the responding gateway, if it is in a cluster.
     pub node: Option<String>,
-    /// What its health operation says: `ready`, `starting` and so on.
+    /// The gateway's health status, such as `ready` or `starting`.
     pub health: String,
-    /// Since its start.
+    /// The time since the gateway started, in seconds.
     pub uptime_seconds: u64,
-    /// What counts against its `message_memory_bytes_max`.
+    /// The memory that counts against `message_memory_bytes_max`, in bytes.
     pub memory_bytes: u64,
-    /// That limit.
+    /// The value of `message_memory_bytes_max`.
     pub memory_bytes_max: u64,
     /// Sessions of all hubs, with or without a socket. In a cluster, those of all gateways.
     pub sessions: u64,
-    /// Sockets and throughput now. In a cluster, the sums of all gateways that are heard.
+    /// Current sockets and throughput. In a cluster, the sums over all gateways whose heartbeats arrive.
     pub now: Sample,
-    /// The same for each second of the last two minutes, oldest first.
+    /// One sample like `now` for each second of the last two minutes, oldest first.
     pub history: Vec<Sample>,
-    /// Damaged hubs first, then those with the most sessions.
+    /// The hubs: damaged ones first, then those with the most sessions.
     pub hubs: List<Hub>,
     /// The gateways of the cluster, by name. Empty without a cluster.
     pub nodes: Vec<Node>,
@@ -34,11 +35,11 @@ pub struct Overview {
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Sample {
-    /// Sockets that have a session.
+    /// The number of sockets that have a session.
     pub sockets: u64,
-    /// Messages that clients and the application publish.
+    /// Messages published by clients and the application, per second.
     pub in_per_second: f64,
-    /// Messages that are sent to clients.
+    /// Messages sent to clients, per second.
     pub out_per_second: f64,
 }
 
@@ -46,71 +47,73 @@ pub struct Sample {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct List<Row> {
-    /// How many rows match.
+    /// The number of matching rows.
     pub total: usize,
-    /// False if time ran out or a hub did not answer. Then rows may be missing, and `total` may be too low.
+    /// False if the listing timed out or a hub did not respond. Rows may then be missing, and `total` too
+    /// low.
     pub is_complete: bool,
-    /// The first ones.
+    /// The first matching rows.
     pub rows: Vec<Row>,
 }
 
-/// A hub.
+/// The summary of a hub.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Hub {
-    /// Its name.
+    /// The hub's name.
     pub name: String,
-    /// Its sessions. In a cluster, those of all gateways.
+    /// The number of sessions. In a cluster, those of all gateways.
     pub sessions: u64,
-    /// Its sockets and throughput on the gateway that answers.
+    /// The hub's sockets and throughput on the responding gateway.
     pub now: Sample,
-    /// Whether it can't be served.
+    /// True if the hub is damaged and cannot be served.
     pub is_damaged: bool,
 }
 
-/// A gateway of a cluster, by its last beat.
+/// A gateway of a cluster, as of its last heartbeat.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Node {
-    /// Its name.
+    /// The gateway's name.
     pub name: String,
-    /// What its health operation says. Without beats: `stopped` if it had said `stopping`, else `silent`.
+    /// The gateway's health status. Without heartbeats: `stopped` if it last reported `stopping`, else
+    /// `silent`.
     pub health: String,
-    /// Its program's version.
+    /// The gateway's version.
     pub version: String,
-    /// Sessions that it holds; 0 without beats.
+    /// The number of sessions that the gateway holds. 0 without heartbeats.
     pub sessions: u64,
-    /// Its own sockets and throughput; 0 without beats.
+    /// The gateway's sockets and throughput. 0 without heartbeats.
     pub now: Sample,
-    /// Records that it has not read yet.
+    /// The number of log records that the gateway has not read yet.
     pub lag_records: u64,
-    /// How far its clock is ahead of that of NATS.
+    /// The amount by which the gateway's clock is ahead of the NATS clock, in milliseconds.
     pub clock_skew_ms: i64,
 }
 
-/// A session.
+/// The summary of a session.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Connection {
-    /// Its hub.
+    /// The hub's name.
     pub hub: String,
-    /// Its connection id.
+    /// The connection id.
     pub id: String,
-    /// Its user. A long one is cut, and ends with `…`.
+    /// The user id. A long id is truncated and ends with `…`.
     pub user: Option<String>,
-    /// None for a raw client.
+    /// The subprotocol's name, or `None` for a raw client.
     pub subprotocol: Option<String>,
     /// `connected`, `away`, `elsewhere` (on another gateway) or `ending`.
     pub state: String,
-    /// The gateway that holds it, in a cluster.
+    /// The gateway that holds the session, in a cluster.
     pub node: Option<String>,
-    /// How many groups it is in.
+    /// The number of groups that the session is in.
     pub groups: usize,
-    /// Messages that wait to be sent or acknowledged.
+    /// The number of messages waiting to be sent or acknowledged.
     pub outbox_messages: usize,
-    /// Their payload and metadata.
+    /// The payload and metadata of those messages, in bytes.
     pub outbox_bytes: usize,
-    /// How full the outbox is, by the nearer of its two limits.
+    /// The outbox's fill level, as a percentage of whichever of its two limits is closer.
     pub outbox_percent: f64,
 }
 
@@ -121,7 +124,7 @@ pub struct ConnectionDetails {
     /// The session.
     #[serde(flatten)]
     pub connection: Connection,
-    /// Its first groups, by name.
+    /// The names of the session's first groups, in name order.
     pub group_names: Vec<String>,
 }
 
@@ -129,11 +132,11 @@ pub struct ConnectionDetails {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Group {
-    /// Its hub.
+    /// The hub's name.
     pub hub: String,
-    /// Its name.
+    /// The group's name.
     pub name: String,
-    /// Sessions in it.
+    /// The number of sessions in the group.
     pub members: usize,
 }
 
@@ -141,24 +144,24 @@ pub struct Group {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct End {
-    /// Its hub.
+    /// The hub's name.
     pub hub: String,
-    /// Its connection id.
+    /// The connection id.
     pub id: String,
-    /// As [`Connection::user`].
+    /// The user id, truncated like [`Connection::user`].
     pub user: Option<String>,
-    /// Why, in the words of the metric `oncewire_sessions_ended_total`.
+    /// The reason for the end, as labelled in the metric `oncewire_sessions_ended_total`.
     pub reason: String,
-    /// When.
+    /// The time since the session ended, in seconds.
     pub seconds_ago: u64,
 }
 
-/// The body of an error.
+/// The body of an error response.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Refusal {
-    /// A stable name.
+    /// A stable, machine-readable error code.
     pub code: String,
-    /// What to do.
+    /// A human-readable explanation, usually with a remedy.
     pub message: String,
 }

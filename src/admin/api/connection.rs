@@ -1,4 +1,4 @@
-//! One connection: show it, or close it.
+//! The admin API handlers that show or close one connection.
 
 use std::net::SocketAddr;
 
@@ -15,7 +15,7 @@ use super::error::AdminError;
 use crate::engine::{Action, Engine, HubHandle, USER_BYTES_SHOWN_MAX};
 use crate::telemetry::{Audit, shortened};
 
-/// What the client and the `disconnected` handler are told.
+/// The reason sent to the client and to the `disconnected` event handler.
 const CLOSE_REASON: &str = "Closed by an operator.";
 
 pub(super) async fn show(
@@ -47,7 +47,7 @@ pub(super) async fn close(
     outcome.map(|()| StatusCode::NO_CONTENT)
 }
 
-/// Closes it as the REST API does: through the log, so it works on any gateway of a cluster.
+/// Closes a session through the log, as the REST API does, so this works on any gateway of a cluster.
 async fn close_session(engine: &Engine, hub: &str, id: ConnectionId) -> Result<(), AdminError> {
     let hub = find_hub(engine, &hub_name(hub)?).await?;
     if engine.is_isolated() {

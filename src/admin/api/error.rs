@@ -1,4 +1,4 @@
-//! Why a request to the admin API is refused, and how that looks on the wire.
+//! The errors of the admin API and their HTTP responses.
 
 use axum::Json;
 use axum::http::header::WWW_AUTHENTICATE;
@@ -30,7 +30,7 @@ pub(super) enum AdminError {
 }
 
 impl AdminError {
-    /// The status, and a stable name.
+    /// Returns the HTTP status and the stable error code.
     pub(super) fn code(&self) -> (StatusCode, &'static str) {
         match self {
             Self::Off => (StatusCode::NOT_FOUND, "off"),

@@ -1,5 +1,7 @@
-//! Lists of connections, groups and ends. One list is made at a time, however many operators look. It keeps only its first
-//! rows, and gives up after a while.
+//! The admin API's lists of connections, groups and ended sessions.
+//!
+//! Only one scan of the hubs runs at a time, however many operators ask. A scan keeps only the first rows and
+//! has a timeout.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -20,16 +22,16 @@ use crate::engine::{Engine, HubHandle, Pace, wall_clock};
 use crate::query::{Parameter, parameters};
 use crate::telemetry::{Reason as _, SessionEnd};
 
-/// Rows in one answer.
+/// The maximum number of rows in a response.
 pub(super) const ROWS_MAX: usize = 500;
-/// The same where the request names no `limit`.
+/// The number of rows if the request has no `limit`.
 const ROWS: usize = 50;
-/// How long one list may take. Then it is answered as incomplete.
+/// The timeout for one scan. After it, the list is returned as incomplete.
 const WALK_TIME_MAX: Duration = Duration::from_secs(10);
 
 pub(super) struct Lists {
     engine: Engine,
-    /// Held for a whole walk.
+    /// Locked for a whole scan, so that scans run one at a time.
     pace: Mutex<Pace>,
 }
 
@@ -96,7 +98,7 @@ pub(super) async fn ends(State(lists): State<Arc<Lists>>, wanted: Wanted) -> Jso
     }))
 }
 
-/// Whether a walk came to its end.
+/// Runs a scan. Returns true if it succeeded within `WALK_TIME_MAX`.
 async fn in_time(walk: impl Future<Output = Option<()>>) -> bool {
     tokio::time::timeout(WALK_TIME_MAX, walk).await == Ok(Some(()))
 }
@@ -106,7 +108,7 @@ impl Lists {
         Self { engine, pace: Mutex::default() }
     }
 
-    /// Only hubs with sessions: looking must not start a hub, or keep an idle one open.
+    /// Returns the requested hubs that have sessions. Listing must not start a hub or keep an idle one open.
     fn hubs(&self, wanted: &Wanted) -> Vec<(HubName, HubHandle)> {
         let used = self
             .engine
@@ -118,13 +120,13 @@ impl Lists {
     }
 }
 
-/// What the query asks for.
+/// The filters, order and row limit from a request's query.
 #[derive(Default)]
 pub(super) struct Wanted {
     hub: Option<HubName>,
     group: Option<GroupName>,
     reason: Option<SessionEnd>,
-    /// In lower case.
+    /// The search text, in lower case.
     search: String,
     is_by_outbox: bool,
     limit: usize,
@@ -177,7 +179,8 @@ impl Wanted {
         self.search.is_empty() || name.to_lowercase().contains(&self.search)
     }
 
-    /// Only the start of an id counts: "ada" and "42" are somewhere in many ids.
+    /// Returns true if the search matches the user or the start of the connection id. Short strings such as
+    /// "ada" or "42" occur somewhere inside many ids.
     fn finds_session(&self, id: &ConnectionId, user: Option<&str>) -> bool {
         id.as_str().starts_with(&self.search) || user.is_some_and(|user| self.finds(user))
     }

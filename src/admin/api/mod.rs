@@ -1,16 +1,7 @@
-//! The admin API and its page, on the admin listener: an operator looks at sessions, and closes one.
+//! The admin API and the admin page, served on the admin listener. Operators use them to inspect and close
+//! sessions.
 //!
-//! Knows: its paths and JSON, the admin key, how much one request may cost. Does not know: shards, sockets, payloads.
-//!
-//! | file | holds |
-//! |---|---|
-//! | `answers.rs` | the JSON, which `oncewire top` reads too |
-//! | `access.rs` | who is let in |
-//! | `overview.rs` | totals, hubs, gateways, and the last minutes |
-//! | `lists.rs` | connections, groups and ends |
-//! | `connection.rs` | one connection: show it, close it |
-//! | `page.rs` | the files of `src/admin/page`, and the headers that protect them |
-//! | `error.rs` | why a request is refused |
+//! This module checks the admin key and limits the cost of each request. It never sees message payloads.
 
 mod access;
 pub mod answers;
@@ -34,7 +25,8 @@ use error::AdminError;
 use lists::Lists;
 use overview::Observer;
 
-/// The page and the API, and a task that has to run beside them: it notes the throughput each second.
+/// Returns the router for the admin page and API, and a future that samples throughput once a second. The
+/// caller must run that future alongside the router.
 pub fn router(health: Health) -> (Router, impl Future<Output = ()>) {
     let engine = health.engine.clone();
     let access = Arc::new(Access::new(engine.current().clone()));

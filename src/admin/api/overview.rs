@@ -1,4 +1,4 @@
-//! Totals, hubs and gateways. All of it is counted as things happen, so no shard is asked.
+//! The overview endpoint: totals, hubs and gateways. It reads running counters and queries no shard.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
@@ -16,7 +16,7 @@ use super::lists::ROWS_MAX;
 use crate::admin::Health;
 use crate::engine::{HubCounts, Meter, NodeReport, Throughput};
 
-/// Samples that are kept, one for each second.
+/// Number of throughput samples kept, one per second.
 const SAMPLES_MAX: usize = 120;
 
 pub(super) struct Observer {
@@ -35,7 +35,7 @@ impl Observer {
         Self { health, started: Instant::now(), history: Mutex::default(), by_hub: Mutex::default() }
     }
 
-    /// Takes a sample each second, while the API is on.
+    /// Takes a sample every second while an admin key is configured.
     pub(super) async fn run(self: Arc<Self>) {
         let mut meter = Meter::default();
         loop {
@@ -61,7 +61,7 @@ impl Observer {
         }
     }
 
-    /// Adds what the other gateways of a cluster say to this one's own figures.
+    /// Returns this gateway's figures plus those reported by the other gateways in the cluster.
     fn with_others(&self, hubs: &[HubCounts], own: Throughput) -> Sample {
         let mut sum = sample(hubs.iter().map(|hub| hub.sockets as u64).sum(), own);
         let name = self.name();

@@ -1,4 +1,4 @@
-//! The files of `src/admin/page`, which are part of the program. They hold no data, so they need no key.
+//! Serves the embedded files of `src/admin/page`. They contain no data, so they need no admin key.
 
 use axum::Router;
 use axum::http::HeaderValue;
@@ -11,11 +11,12 @@ use rust_embed::Embed;
 #[folder = "src/admin/page"]
 struct Files;
 
-/// Only the page's own files may run, and no script can turn a text into markup: clients choose the names that it shows.
+/// The content security policy. The page displays names chosen by clients, so only its own scripts may run,
+/// and they cannot turn strings into markup.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
                       base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'";
 
-/// The page at `/admin/`. All its links are relative, so a proxy may put a prefix in front.
+/// Returns the router for the page at `/admin/`. All links are relative, so a proxy may add a path prefix.
 pub(super) fn router() -> Router {
     let to_page = get(async || Redirect::temporary("admin/"));
     let mut router = Router::new().route("/", to_page.clone()).route("/admin", to_page);
@@ -27,7 +28,7 @@ pub(super) fn router() -> Router {
     router
 }
 
-/// Adds the headers that every answer has, of the page and of the API.
+/// Adds the security headers shared by all responses of the page and the API.
 pub(super) async fn protect(mut response: Response) -> Response {
     for (name, value) in [
         ("content-security-policy", POLICY),

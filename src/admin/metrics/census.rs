@@ -1,5 +1,6 @@
-//! Sessions by state and subprotocol, and what waits in their outboxes. Keeping these sums would cost every delivery, so a
-//! scrape walks over the sessions instead, in portions.
+//! Metrics for sessions by state and subprotocol, and for outbox sizes.
+//!
+//! Running totals would add cost to every delivery, so a scrape scans the sessions in batches instead.
 
 use oncewire_protocol::hub::{Presence, SessionSummary};
 use oncewire_protocol::wire::Subprotocol;
@@ -23,7 +24,7 @@ const SUBPROTOCOLS: [(Subprotocol, &str); 5] = [
     (Subprotocol::Raw, "raw"),
 ];
 
-/// The result of one walk over all hubs.
+/// The totals from one scan of all hubs.
 #[derive(Debug, Default)]
 pub(super) struct Census {
     sessions: [[i64; SUBPROTOCOLS.len()]; STATES.len()],
@@ -37,7 +38,7 @@ impl Census {
         let (mut census, mut pace) = (Self::default(), Pace::default());
         for counts in engine.counts().into_iter().filter(|counts| counts.sessions > 0) {
             if let Ok(Some(hub)) = engine.hub_at_once(&counts.hub) {
-                // A hub that has ended meanwhile has no sessions to count.
+                // A hub that has stopped in the meantime has no sessions to count.
                 let _ = hub.survey_sessions(&mut pace, None, |session| census.count(&session)).await;
             }
         }

@@ -1,5 +1,6 @@
-//! What the operating system says of the process and of the data directory. What it does not tell is left out: most of the
-//! process needs Linux. Reading it blocks.
+//! Operating system metrics for the process and the data directory.
+//!
+//! Unavailable values are omitted; most process metrics need Linux. Reading them does blocking I/O.
 
 use std::fs;
 use std::path::Path;
@@ -10,14 +11,14 @@ use prometheus_client::registry::Registry;
 use rustix::param::{clock_ticks_per_second, page_size};
 use rustix::process::{Resource, getrlimit};
 
-/// A hub's files are so deep in the data directory.
+/// Depth of a hub's files below the data directory.
 const DEPTH_MAX: usize = 3;
 
-/// One reading.
+/// A snapshot of the operating system metrics.
 #[derive(Debug, Default)]
 pub(super) struct Machine {
     cpu_seconds: Option<f64>,
-    /// Each with its whole name and its help text.
+    /// The full name, help text and value of each gauge.
     gauges: Vec<(&'static str, &'static str, u64)>,
 }
 
@@ -31,7 +32,8 @@ impl Machine {
         machine
     }
 
-    /// The registry must have no prefix: the process has the names that all Prometheus clients use.
+    /// Registers the metrics. `registry` must have no prefix, because the process metrics use the standard
+    /// Prometheus names.
     pub(super) fn register(&self, registry: &mut Registry) {
         if let Some(seconds) = self.cpu_seconds {
             registry.register(
@@ -47,7 +49,7 @@ impl Machine {
 
     fn read_process(&mut self) {
         let stat = fs::read_to_string("/proc/self/stat").unwrap_or_default();
-        // Numbered as in proc(5). The second field is the program's name in brackets, which may hold spaces.
+        // Fields are numbered as in proc(5). Field 2, the program name in parentheses, may contain spaces.
         let field =
             |number: usize| stat.rsplit_once(')')?.1.split_whitespace().nth(number - 3)?.parse::<u64>().ok();
         let ticks = clock_ticks_per_second();
@@ -94,7 +96,7 @@ fn boot_time() -> Option<u64> {
 
 fn open_descriptors() -> Option<u64> {
     const LIST: &str = "/proc/self/fd";
-    // Since Linux 6.2 the size is the count, which saves listing every socket.
+    // Since Linux 6.2 the directory's size is the descriptor count, so there is no need to list it.
     let size = fs::metadata(LIST).ok()?.len();
     if size > 0 { Some(size) } else { Some(fs::read_dir(LIST).ok()?.count() as u64) }
 }

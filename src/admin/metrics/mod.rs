@@ -1,7 +1,7 @@
-//! What a monitoring system asks: how much is there?
+//! The metrics endpoint, in the OpenMetrics text format that Prometheus reads.
 //!
-//! One answer in the text format of OpenMetrics, which Prometheus reads. It is put together at most once a second, however
-//! many ask. Most of it is counted as things happen; `census.rs` and `machine.rs` have what is looked up for the answer.
+//! The response is rebuilt at most once a second. Most values are running counters; `census` and `machine`
+//! collect the rest during a scrape.
 
 mod census;
 mod machine;
@@ -38,18 +38,21 @@ use census::Census;
 use machine::Machine;
 use reading::Reading;
 
-/// The path of the metrics.
+/// The path of the metrics endpoint.
 pub const METRICS_PATH: &str = "/metrics";
 
 const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-/// For so long an answer is given again.
+/// Time for which a response is cached.
 const FRESH: Duration = Duration::from_secs(1);
 
-/// Hubs that get series of their own: those with the most sessions.
+/// Maximum number of hubs with their own series. The hubs with the most sessions are chosen.
 const LABELLED_HUBS_MAX: usize = 1000;
 
-/// `GET` of [`METRICS_PATH`]. Open to everybody, hubs' names included. `data_dir` is none unless the store is on disk.
+/// Returns the router for `GET` [`METRICS_PATH`].
+///
+/// The endpoint needs no authentication, and it exposes hub names. `data_dir` is `None` unless the store is
+/// on disk.
 pub fn router(engine: Engine, config: &Config, data_dir: Option<PathBuf>) -> Router {
     let metrics = Arc::new(Mutex::new(Metrics::new(engine, config, data_dir)));
     Router::new().route(METRICS_PATH, get(answer)).with_state(metrics)
@@ -61,7 +64,7 @@ struct Metrics {
     data_dir: Option<PathBuf>,
     census: Reading<Census>,
     machine: Reading<Machine>,
-    /// The last answer, and when it was finished.
+    /// The cached response and the time it was built.
     last: Option<(Instant, Bytes)>,
 }
 

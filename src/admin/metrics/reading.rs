@@ -1,13 +1,13 @@
-//! A value that takes a while to find out. A scrape must answer also when a disk or a shard hangs: that is when it is needed.
+//! Caches a metric that is slow to collect, so that a scrape still succeeds while a disk or a shard hangs.
 
 use std::time::Duration;
 
 use tokio::task::JoinHandle;
 
-/// How long a scrape waits for a new value before it takes the last one.
+/// Time a scrape waits for a new value before it falls back to the previous one.
 const READING_WAIT: Duration = Duration::from_secs(1);
 
-/// See the module. At most one task is finding out the value.
+/// The last collected value, and the task collecting the next one. At most one task runs at a time.
 #[derive(Default)]
 pub(super) struct Reading<T> {
     last: Option<T>,
@@ -15,7 +15,8 @@ pub(super) struct Reading<T> {
 }
 
 impl<T> Reading<T> {
-    /// The newest value; none before the first task has ended.
+    /// Calls `begin` unless a task is already running, waits up to `READING_WAIT`, and returns the newest
+    /// value. Returns `None` if no task has finished yet, or the last one failed.
     pub(super) async fn get(&mut self, begin: impl FnOnce() -> JoinHandle<T>) -> Option<&T> {
         if let Some(late) = self.task.take_if(|task| task.is_finished()) {
             self.last = late.await.ok();

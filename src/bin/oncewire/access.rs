@@ -1,4 +1,4 @@
-//! The access keys that the command takes, and the strings in which clients are told of them.
+//! Validates access keys, and formats connection strings and client URLs.
 
 use std::net::SocketAddr;
 
@@ -10,7 +10,7 @@ use url::Url;
 
 use crate::failure::{Failure, usage};
 
-/// The URL that clients are told: the first of those that they can use.
+/// Returns the endpoint URL to advertise to clients: the first public URL, or else the first listener's.
 pub fn endpoint(addresses: &[(Scheme, SocketAddr)], config: &Config) -> Result<String, Failure> {
     match addresses {
         [(scheme, local), ..] => Ok(config.endpoint(*scheme, *local)),
@@ -18,7 +18,8 @@ pub fn endpoint(addresses: &[(Scheme, SocketAddr)], config: &Config) -> Result<S
     }
 }
 
-/// The one line that holds the access key: it goes to standard output, never into the log.
+/// Formats the connection string. It contains the access key, so print it to standard output and never log
+/// it.
 pub fn connection_string(endpoint: &str, access_key: &Secret) -> String {
     format!("connection string: Endpoint={endpoint};AccessKey={};Version=1.0;", access_key.expose())
 }
@@ -26,7 +27,7 @@ pub fn connection_string(endpoint: &str, access_key: &Secret) -> String {
 /// The hub that `dev` prints a URL for, and that clients use by default.
 pub const DEVELOPMENT_HUB: &str = "chat";
 
-/// A client URL that is valid for a day, and allows joining and sending to every group.
+/// Returns a client URL that is valid for a day, and allows joining and sending to every group.
 pub fn url_for_all_groups(
     keys: &AccessKeys,
     endpoint: &Url,
@@ -45,7 +46,8 @@ pub fn no_access_key(advice: &str) -> Failure {
     ))
 }
 
-/// The key of `dev` is for loopback: everybody knows it.
+/// Refuses the publicly known development key unless all client listeners are on loopback. Sets
+/// `is_key_public` if that key is in use.
 pub fn refuse_public_key(config: Config) -> Result<Config, Failure> {
     let is_public = |key: &Option<Secret>| key.as_ref().is_some_and(|key| key.expose() == DEVELOPMENT_KEY);
     if !is_public(&config.access_key) && !is_public(&config.secondary_access_key) {

@@ -1,20 +1,20 @@
-//! The allocator, and how soon it gives memory back.
+//! The global allocator and its purge delay.
 
-/// Many small objects that live as long as a session: the system's allocator would use more memory for them.
+/// mimalloc needs less memory than the system allocator for the many small, long-lived objects of sessions.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// `mi_option_purge_delay` in `mimalloc.h`; the library's crate has no name for it.
+/// `mi_option_purge_delay` in `mimalloc.h`. `libmimalloc_sys` has no constant for it.
 const PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;
 
-/// For so long the allocator keeps what was freed before the system gets it back, in milliseconds. With its usual second a
-/// flood of large messages that are given up takes some hundred MiB beyond all bounds.
+/// Delay before freed memory is returned to the system, in milliseconds. With the default of one second, a
+/// flood of large, discarded messages exceeds the memory limits by a few hundred MiB.
 const KEPT_FREE_MS: std::ffi::c_long = 100;
 
-/// Has the allocator give memory back sooner, unless `MIMALLOC_PURGE_DELAY` says when.
+/// Makes the allocator return memory to the system sooner, unless `MIMALLOC_PURGE_DELAY` is set.
 pub fn shorten_purge_delay() {
     #[expect(unsafe_code, reason = "there is no safe way to set an option of the allocator")]
-    // SAFETY: takes two numbers and checks the first; nothing else is touched.
+    // SAFETY: the function takes two integers and range-checks the first. It only sets that option.
     unsafe {
         libmimalloc_sys::mi_option_set_default(PURGE_DELAY, KEPT_FREE_MS);
     }

@@ -1,6 +1,6 @@
-//! `oncewire cluster status`: listens to the gateways' beats, asks NATS about its streams, and says what is wrong.
+//! `oncewire cluster status`: collects gateway heartbeats, queries the NATS streams, and reports problems.
 //!
-//! It talks to NATS only, and changes nothing there.
+//! It connects only to NATS, and is read-only.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,14 +17,14 @@ use oncewire_protocol::log::{Body, NodeName, NodeStatus};
 use crate::cli::Cluster;
 use crate::failure::{Failure, print, runtime_failure, usage};
 
-/// How long beats are listened to. Each gateway sends two in that time.
+/// Time spent collecting heartbeats. Each gateway sends at least two in this time.
 const LISTEN: Duration = Duration::from_millis(BEAT_MS * 5 / 2);
-/// A gateway with more unread records than this is named as a problem.
+/// A gateway with more unread records than this is reported as a problem.
 const LAG_RECORDS_MAX: u64 = 100_000;
 
 type Gateways = BTreeMap<NodeName, NodeStatus>;
 
-/// Prints the status. Fails if something is wrong.
+/// Prints the cluster's status. Fails if there are any problems.
 pub fn run(Cluster::Status(access): &Cluster) -> Result<(), Failure> {
     let config = access.config().map_err(usage)?;
     let runtime = crate::runtime::on_this_thread().map_err(runtime_failure)?;
@@ -41,7 +41,7 @@ async fn observe(config: &Config) -> anyhow::Result<(Gateways, ClusterReport)> {
     Ok(tokio::try_join!(listen(&*log), cluster.report())?)
 }
 
-/// What each gateway says last.
+/// Collects heartbeats for `LISTEN`, and returns each gateway's latest status.
 async fn listen(log: &dyn Log) -> Result<Gateways, StoreError> {
     let mut tail = log.tail(log.end_now().await?).take_until(Box::pin(tokio::time::sleep(LISTEN)));
     let mut gateways = Gateways::new();
@@ -55,7 +55,7 @@ async fn listen(log: &dyn Log) -> Result<Gateways, StoreError> {
     Ok(gateways)
 }
 
-/// `full` names the limit of NATS that is reached, if any.
+/// Returns the problems evident from the heartbeats. `full` names the NATS limit that was reached, if any.
 fn problems_of(gateways: &Gateways, full: Option<&str>) -> Vec<String> {
     let mut problems = Vec::new();
     let reported = gateways.values().any(|status| status.health == "full");

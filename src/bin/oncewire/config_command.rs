@@ -1,4 +1,4 @@
-//! `oncewire config`: checks and shows the configuration that `serve` would have.
+//! `oncewire config`: checks and shows the configuration that `serve` would use.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -15,10 +15,10 @@ use crate::cli::{AsServed, Cli, Configuration};
 use crate::failure::{Failure, print, runtime_failure, usage};
 use crate::serve_command;
 
-/// docs/reference/generate.mjs writes it from the doc comments of the keys.
+/// The sample configuration. `docs/reference/generate.mjs` generates it from the keys' doc comments.
 const SAMPLE: &str = include_str!("sample.toml");
 
-/// Runs one of the commands.
+/// Runs a `config` subcommand.
 pub fn run(command: &Configuration) -> Result<(), Failure> {
     match command {
         Configuration::Check(arguments) => check(arguments),
@@ -37,7 +37,7 @@ fn check(arguments: &AsServed) -> Result<(), Failure> {
             .map_err(|error| Failure::Usage(format!("{key}: can't read {}: {error}", path.display())))?;
     }
     let warnings = serve_command::warnings(&config);
-    // A gateway that never serves reads the same files as a real one.
+    // Build a gateway without serving, so that the same files are read as at a real start.
     let runtime = crate::runtime::on_this_thread().map_err(runtime_failure)?;
     let _inside = runtime.enter();
     traces::check(&config).map_err(usage)?;
@@ -64,7 +64,7 @@ fn show(arguments: &AsServed) -> Result<(), Failure> {
         };
         match value {
             Some(value) => print(&format!("{:<59} # {source}", format!("{key} = {value}")))?,
-            // A hub takes these from the general keys.
+            // A hub inherits unset keys from the general settings.
             None if key.starts_with("hubs.") => {}
             None => print(&format!("# {key} is not set"))?,
         }
@@ -72,7 +72,7 @@ fn show(arguments: &AsServed) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The flag or variable that sets each key. The id of an argument is the name of its key.
+/// Maps each overridden key to the flag or variable that sets it. Argument ids equal the key names.
 fn sources_of_flags() -> BTreeMap<String, String> {
     let mut root = Cli::definition();
     let all = root.get_matches_mut();
@@ -84,7 +84,7 @@ fn sources_of_flags() -> BTreeMap<String, String> {
     }
     let source = |argument: &clap::Arg| {
         let key = argument.get_id().as_str();
-        // A switch that is off leaves the key to the file.
+        // A boolean flag that is off does not override the file.
         if matches!(matches.try_get_one::<bool>(key), Ok(Some(false))) {
             return None;
         }

@@ -1,4 +1,4 @@
-//! `oncewire dev`: the gateway on loopback with a key that everybody knows, started again when it is killed.
+//! `oncewire dev`: runs a gateway on loopback with a publicly known key, and restarts it if it is killed.
 
 use anyhow::Context as _;
 use oncewire::config::{Config, DEVELOPMENT_ADMIN_KEY, DEVELOPMENT_ADMIN_PORT, Overrides, Secret, Store};
@@ -9,7 +9,7 @@ use crate::failure::{Failure, print, usage};
 use crate::running::start_logging;
 use crate::{greeting, running, supervisor};
 
-/// Serves with the key of development.
+/// Runs the gateway with the development key.
 pub fn run(arguments: &Dev) -> Result<(), Failure> {
     if !arguments.listen.ip().is_loopback() || !arguments.tls_listen.ip().is_loopback() {
         return Err(Failure::Usage(
@@ -17,7 +17,7 @@ pub fn run(arguments: &Dev) -> Result<(), Failure> {
         ));
     }
     let access_key = Secret::new(DEVELOPMENT_KEY);
-    // A second `dev` needs only another --listen.
+    // With a non-default --listen, pick any free admin port, so that a second `dev` needs no other flag.
     let admin_port = if arguments.listen.to_string() == DEV_ADDRESS { DEVELOPMENT_ADMIN_PORT } else { 0 };
     let overrides = Overrides {
         listen: Some(arguments.listen),
@@ -40,7 +40,7 @@ pub fn run(arguments: &Dev) -> Result<(), Failure> {
     dev_with(config, arguments, &access_key)
 }
 
-/// Serves in a process of its own, which is started again when it is killed.
+/// Runs the supervisor or, in the child process that it starts with `--supervised`, the gateway.
 fn dev_with(mut config: Config, arguments: &Dev, access_key: &Secret) -> Result<(), Failure> {
     if !arguments.supervised {
         let command = supervisor::this_program().map_err(Failure::Runtime)?;
@@ -63,7 +63,7 @@ fn dev_with(mut config: Config, arguments: &Dev, access_key: &Secret) -> Result<
         let mut places: Vec<_> =
             addresses.iter().map(|(scheme, address)| format!("{scheme}={address}")).collect();
         places.extend(config.admin_listen.map(|address| format!("admin={address}")));
-        // Before anybody is told which process to kill.
+        // Notify the supervisor before the greeting invites the user to kill this process.
         lifeline.ready(&places).context("the supervisor is gone").map_err(Failure::Runtime)?;
         if arguments.again.is_empty() {
             let process = std::process::id();

@@ -1,26 +1,26 @@
-//! Why the command ends without success: the exit code, and what is said.
+//! Command failures, with their exit codes and messages.
 
 use std::io::{ErrorKind, Write as _};
 
-/// What a shell shows of a command that SIGPIPE has ended, as it ends most of them when nobody reads on.
+/// The exit code that a shell reports for SIGPIPE, which ends most commands whose output pipe is closed.
 const NO_READER_EXIT_CODE: u8 = 128 + 13;
 
-/// Why the command ends without success.
+/// The reason a command failed.
 pub enum Failure {
     /// The user has to change the command or the configuration: exit code 2.
     Usage(String),
     /// Something failed while running: exit code 1.
     Runtime(anyhow::Error),
-    /// The cluster went on without this gateway, which should be started again: exit code 3.
+    /// The cluster declared this gateway gone, and it should be restarted: exit code 3.
     Gone(String),
-    /// Nobody reads what is printed any more, which is no news to whoever stopped.
+    /// The reader closed standard output: exit code 141, without a message.
     NoReader,
-    /// This exit code; the reason has been printed already.
+    /// Exit with this code. The reason has already been printed.
     Said(u8),
 }
 
 impl Failure {
-    /// The exit code, and the line for standard error where something is left to say.
+    /// Returns the exit code, and the message for standard error if there is one.
     pub fn outcome(self) -> (u8, Option<String>) {
         match self {
             Self::Usage(message) => (2, Some(message)),
@@ -32,12 +32,12 @@ impl Failure {
     }
 }
 
-/// An error that the user can put right.
+/// Wraps an error that the user can fix in the command or the configuration.
 pub fn usage(error: impl std::error::Error) -> Failure {
     Failure::Usage(error.to_string())
 }
 
-/// An error of a command that had begun its work.
+/// Wraps an error that occurred while the command was running.
 pub fn runtime_failure(error: impl std::error::Error + Send + Sync + 'static) -> Failure {
     Failure::Runtime(error.into())
 }
@@ -45,7 +45,7 @@ pub fn runtime_failure(error: impl std::error::Error + Send + Sync + 'static) ->
 /// Prints a line to standard output.
 ///
 /// # Errors
-/// When it can't be written there.
+/// Fails if the write fails. A broken pipe yields `Failure::NoReader`.
 pub fn print(text: &str) -> Result<(), Failure> {
     writeln!(std::io::stdout(), "{text}").map_err(|error| match error.kind() {
         ErrorKind::BrokenPipe => Failure::NoReader,

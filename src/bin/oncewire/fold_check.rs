@@ -1,4 +1,4 @@
-//! Restores a hub from its checkpoints and folds its log, as a start of the gateway does, without serving it.
+//! Restores a hub from its checkpoints and folds its log as at gateway startup, without serving the hub.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -12,14 +12,15 @@ use oncewire_protocol::log::{BootId, CheckpointError, Offset, Record};
 use oncewire_protocol::session::MemoryBudget;
 use oncewire_protocol::wire::HubName;
 
-/// How often [`sessions_after_fold`] reads the files of a hub. It adds their bytes to the bar each time.
+/// Number of times [`sessions_after_fold`] reads a hub's files. Each pass advances the progress bar by their
+/// size.
 pub const FOLD_READS: u64 = 2;
 
-/// Returns how many sessions there are after the fold. `log` is the range of offsets that is stored.
+/// Returns the number of sessions after the fold. `log` is the range of stored offsets.
 ///
 /// # Errors
-/// When a start could not use the checkpoints: one can't be read, the log begins after them, or a message
-/// that a session keeps is neither in the log nor in a copy.
+/// Fails if the gateway could not start from the checkpoints: one is unreadable, the log starts after them,
+/// or a message that a session needs is neither in the log nor copied into a checkpoint.
 pub fn sessions_after_fold(
     store: &OfflineStore,
     name: &HubName,
@@ -64,7 +65,8 @@ pub fn fold(shards: &mut [Shard], offset: Offset, record: &Arc<Record>) {
     }
 }
 
-/// Checkpoints come before records.
+/// The state of a restore. The store yields all checkpoints first (`Loading`), then the records
+/// (`Resolving`).
 enum Parts {
     Loading(Box<Restoring>),
     Resolving(Box<Resolving>),
@@ -102,7 +104,7 @@ impl Parts {
             Self::Loading(restoring) => *restoring,
             Self::Failed => Restoring::default(),
         };
-        // Bounds are for the living; a fold obeys none.
+        // The default settings suffice, because a fold enforces no limits (R5).
         let settings = hub_settings(&Config::default(), name);
         let budget = Arc::new(MemoryBudget::new(usize::MAX));
         restoring.resolve(&settings, 1, BootId(0), &budget, end)

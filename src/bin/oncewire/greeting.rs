@@ -1,4 +1,4 @@
-//! What `dev` prints when it is ready: where it is, and what to try first.
+//! The greeting that `dev` prints when it is ready.
 
 use std::fmt::Write as _;
 use std::net::SocketAddr;
@@ -13,8 +13,8 @@ use crate::access::{DEVELOPMENT_HUB, access_keys, connection_string, endpoint, u
 use crate::cli::DEV_ADDRESS;
 use crate::failure::{Failure, runtime_failure};
 
-/// The demo page, the connection string, a client URL, and commands to try. `to_kill` is the process that is started again
-/// when it is killed.
+/// Returns the greeting: the demo page's address, the connection string, a client URL, and commands to try.
+/// `to_kill` is the id of the supervised gateway process.
 pub fn development(
     addresses: &[(Scheme, SocketAddr)],
     config: &Config,
@@ -26,7 +26,7 @@ pub fn development(
     let url = url_for_all_groups(&access_keys(access_key, None)?, &base, DEVELOPMENT_HUB, Some("dev"))?;
     let page = style(&base).cyan().bold();
     let mut greeting = format!("demo page: {page}\n{}\n", connection_string(&endpoint, access_key));
-    // Writing into a string does not fail.
+    // Writing to a `String` cannot fail.
     let _ = writeln!(greeting, "client URL: {url}");
     if let Some(address) = config.admin_listen {
         let _ = writeln!(greeting, "admin page: {}", style(format!("http://{address}/admin/")).cyan());
@@ -68,7 +68,8 @@ pub fn development(
     Ok(greeting)
 }
 
-/// How a shell calls this program. After `cargo run` it is not on the `PATH`.
+/// Returns the shell command for this program: `oncewire` if the `PATH` leads to this executable, or else its
+/// quoted path, as after `cargo run`.
 fn command_name() -> String {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let installed =
@@ -81,7 +82,7 @@ fn command_name() -> String {
     }
 }
 
-/// What becomes of sessions and messages when the process is killed.
+/// Describes the effect of killing the process on sessions and messages.
 fn outcome_of_a_kill(store: Store, durability: Durability) -> &'static str {
     match (store, durability) {
         (Store::Memory, _) => "With --store memory everything is lost, and the clients say so",
@@ -94,7 +95,7 @@ fn outcome_of_a_kill(store: Store, durability: Durability) -> &'static str {
     }
 }
 
-/// The file with the certificate that clients have to trust, if there is one.
+/// Returns the path of the self-signed certificate that clients must trust, if it is stored on disk.
 fn certificate(config: &Config) -> Option<PathBuf> {
     let is_kept = config.tls_self_signed && config.store == Store::Disk;
     let file = is_kept.then(|| config.data_dir.join(SELF_SIGNED_CERTIFICATE_FILE))?;

@@ -10,7 +10,7 @@ use oncewire::http::{HttpClient, Limits};
 
 use crate::failure::{Failure, print, runtime_failure};
 
-/// The body may name a hundred damaged hubs. Docker waits 30 s for a check.
+/// Allows for a body that names 100 damaged hubs, and times out before Docker's 30 s health check timeout.
 const LIMITS: Limits = Limits { timeout: Duration::from_secs(20), body_bytes_max: 64 * 1024 };
 
 /// Which gateway to ask, and what.
@@ -25,7 +25,7 @@ pub struct Health {
     live: bool,
 }
 
-/// Fails, with the gateway's reason, unless it answers 200.
+/// Runs the health check. Fails with the gateway's reason unless the response has a success status.
 pub fn run(arguments: &Health) -> Result<(), Failure> {
     let (path, state) = if arguments.live { (LIVE_PATH, "alive") } else { (HEALTH_PATH, "ready") };
     let runtime = crate::runtime::on_this_thread().map_err(runtime_failure)?;
@@ -48,7 +48,7 @@ async fn ask(address: SocketAddr, path: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A listener on all addresses is reached over loopback.
+/// Returns the address to connect to. A wildcard address becomes loopback.
 fn to_dial(listening: SocketAddr) -> SocketAddr {
     SocketAddr::new(oncewire::config::reachable(listening.ip()), listening.port())
 }

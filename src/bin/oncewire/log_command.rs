@@ -1,6 +1,6 @@
-//! `oncewire log`: looks at a data directory that no gateway is using, or changes it. Logs in NATS go to `nats_log`.
+//! `oncewire log`: inspects, verifies, backs up and modifies stored logs.
 //!
-//! Knows: how what is stored is told to a person. Does not know: how it is stored.
+//! Except for backups, the data directory must not be in use by a gateway. `nats_log` handles logs in NATS.
 
 use std::fmt::Write as _;
 use std::path::Path;
@@ -24,15 +24,15 @@ use crate::record_kinds::Kinds;
 
 const EMPTIED: &str = "empty, in a new epoch; sessions from before are refused";
 
-/// Where the logs are.
+/// The location of the logs.
 enum Place<'a> {
     Disk(&'a Path),
     Nats(Box<Config>),
 }
 
-/// Runs one of the commands.
+/// Runs a `log` subcommand.
 pub fn run(command: &Log) -> Result<(), Failure> {
-    // What is passed over is told as the gateway tells it.
+    // Log the same warnings about skipped data as the gateway does.
     telemetry::init(LogFormat::Text, "warn").map_err(usage)?;
     match command {
         Log::Inspect(Hubs { location, only }) => match place(location)? {
@@ -76,7 +76,7 @@ fn place(location: &Location) -> Result<Place<'_>, Failure> {
     }
 }
 
-/// A line about a hub, and what is wrong with its fold.
+/// Folds a hub's log. Returns a summary line, and an error message if the fold failed.
 fn verify(
     store: &OfflineStore,
     hub: &HubName,
@@ -113,9 +113,9 @@ fn begin_epoch(directory: &Path, only: Option<&HubName>, keep: bool) -> Result<(
     if hubs.is_empty() { print("there is no hub") } else { Ok(()) }
 }
 
-/// Makes a copy, or has it made by whoever uses the directory.
+/// Backs up the data directory. If a running gateway has locked it, asks that gateway to write the backup.
 fn copy(directory: &Path, to: &Path) -> Result<(), Failure> {
-    // A gateway that makes it may have been started elsewhere.
+    // The gateway may have a different working directory.
     let to = std::path::absolute(to).map_err(runtime_failure)?;
     let progress = Watched::copy(directory, &to);
     let mut left_out = 0;
@@ -127,7 +127,7 @@ fn copy(directory: &Path, to: &Path) -> Result<(), Failure> {
                 format!("not in the copy: {why}")
             }
         };
-        // The copy is worth more than the words.
+        // A failure to print must not abort the backup.
         let _ = progress.bar.suspend(|| print(&format!("hub {hub}: {told}")));
     };
     match OfflineStore::open(directory) {
@@ -155,7 +155,9 @@ fn copy(directory: &Path, to: &Path) -> Result<(), Failure> {
     ))
 }
 
-/// Reads everything, and tells of each hub what `tell` makes of it. `tell` reads the hub `more_reads` times again.
+/// Reads each hub, and prints the summary and error that `tell` returns for it. Fails if any hub is damaged.
+///
+/// `more_reads` is the number of times `tell` rereads a hub's files, and sizes the progress bar.
 fn look(
     directory: &Path,
     only: Option<&HubName>,
@@ -194,7 +196,7 @@ fn look(
 
 fn summary(hub: &HubName, kinds: &Kinds, report: &HubReport) -> String {
     let mut text = format!("hub {hub}: {}", verdict(report));
-    // Writing into a string does not fail.
+    // Writing to a `String` cannot fail.
     if let Some(epoch) = report.epoch {
         let _ = write!(text, "\n  epoch {:032x}", epoch.0);
     }

@@ -1,4 +1,4 @@
-//! The `oncewire` command: which subcommand runs, and how the process ends.
+//! The `oncewire` executable: dispatches to a subcommand and sets the exit code.
 
 mod access;
 mod allocator;
@@ -61,7 +61,7 @@ fn main() -> ExitCode {
     };
     let (code, message) = failure.outcome();
     if let Some(message) = message.filter(|_| has_reader) {
-        // Nothing is left to do when standard error is gone, and whoever does not read it would be waited for.
+        // Ignore write errors. The message is skipped if standard error is not being read, as it would block.
         let _ = writeln!(
             std::io::stderr(),
             "{} {message}",

@@ -1,4 +1,4 @@
-//! `oncewire completions` and `oncewire man`. Both are made from the definitions that `--help` uses.
+//! `oncewire completions` and `oncewire man`. Both are generated from the same definitions as `--help`.
 
 use std::path::Path;
 
@@ -11,7 +11,7 @@ use crate::failure::{Failure, print};
 
 /// Prints the completion script for a shell.
 pub fn completions(shell: Shell) -> Result<(), Failure> {
-    // The library panics if it writes to a closed pipe itself.
+    // Buffer the script, because `clap_complete` panics when writing to a closed pipe.
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut Cli::command(), "oncewire", &mut script);
     print(String::from_utf8_lossy(&script).trim_end())

@@ -1,5 +1,5 @@
-//! `oncewire log` on a cluster. Logs can be read while gateways run, but changed only if the hub has lost
-//! history.
+//! `oncewire log` for a cluster. While gateways are running, logs can be read, but a hub's log can be changed
+//! only if it has lost history.
 
 use std::sync::Arc;
 
@@ -19,21 +19,21 @@ use crate::fold_check::fold;
 use crate::progress;
 use crate::record_kinds::Kinds;
 
-/// How long the next records are waited for. A tail itself waits for ever.
+/// Timeout for the next batch of records. `Log::tail` has no timeout of its own.
 const READ_WAIT: std::time::Duration = std::time::Duration::from_secs(60);
 
-/// What is done with each hub.
+/// The operation to run on each hub.
 #[derive(Clone, Copy)]
 pub enum Work {
-    /// Says what it holds.
+    /// Summarises the hub's contents.
     Inspect,
-    /// Folds it as a start does.
+    /// Folds the hub's log as at gateway startup.
     Verify,
-    /// Removes it, and then says this. Its next session creates it in a new epoch.
+    /// Removes the hub and prints this message. The next session recreates the hub in a new epoch.
     Remove(&'static str),
 }
 
-/// Does the work on one hub, or on all.
+/// Runs `work` on the hub `only`, or on all hubs.
 #[tokio::main(flavor = "current_thread")]
 pub async fn run(config: &Config, only: Option<&HubName>, work: Work) -> Result<(), Failure> {
     let refuse = |text: String| Err(Failure::Runtime(anyhow::anyhow!(text)));
@@ -96,7 +96,7 @@ async fn verify(store: &NatsStore, config: &Config, hub: &HubName) -> anyhow::Re
     let Restored { mut shards, applied, .. } =
         restore(&*log, &hub_settings(config, hub), 1, BootId(0), &budget, CheckpointBounds::default())
             .await?;
-    // All that is kept is read. If the fold needs more than that, the tail fails.
+    // Read all retained records. If the fold needs earlier ones, the tail fails.
     let needed = applied.map_or(Offset(0), |applied| Offset(applied.0 + 1));
     let (records, _) = read(&*log, needed.min(log.bounds().await?.first), |offset, record| {
         if offset >= needed {
@@ -108,7 +108,7 @@ async fn verify(store: &NatsStore, config: &Config, hub: &HubName) -> anyhow::Re
     Ok(format!("{} records, {} sessions: ok", HumanCount(records), HumanCount(sessions as u64)))
 }
 
-/// Reads at least up to where the log ends now. Returns how many records it read, and where it stopped.
+/// Reads from `from` to at least the current end of the log. Returns the record count and the next offset.
 async fn read(
     log: &dyn Log,
     from: Offset,

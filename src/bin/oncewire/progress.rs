@@ -1,4 +1,4 @@
-//! Progress bars for long work. They appear only on a terminal, and vanish when they are dropped.
+//! Progress bars. They appear only on a terminal, and are cleared when dropped.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
@@ -8,29 +8,29 @@ use std::time::Duration;
 use indicatif::{ProgressBar, ProgressStyle};
 use oncewire::telemetry;
 
-/// How often [`Watched`] measures.
+/// Polling interval of [`Watched`].
 const MEASURE_EVERY: Duration = Duration::from_millis(200);
 
-/// A bar for `total` units of work, which the caller moves.
+/// Creates a bar for `total` units of work. The caller advances it.
 pub fn bar(label: &'static str, total: u64) -> ProgressBar {
     let style = ProgressStyle::with_template("{msg} {bar:30.cyan} {percent}% {elapsed}")
         .unwrap_or_else(|_| ProgressStyle::default_bar());
     let bar = telemetry::progress_bar().with_style(style).with_message(label);
-    // An empty bar would look full.
+    // A bar of length zero would be drawn as full.
     bar.set_length(total.max(1));
     bar
 }
 
-/// A bar for work that happens elsewhere.
+/// A progress bar that a background thread updates by polling.
 pub struct Watched {
     /// The bar itself.
     pub bar: ProgressBar,
-    /// The thread that measures ends when this is dropped.
+    /// Dropping this stops the polling thread.
     _alive: mpsc::Sender<()>,
 }
 
 impl Watched {
-    /// `measure` returns how much is done, and of how much. Without a terminal it is never called.
+    /// Creates a bar that polls `measure` for `(done, total)`. Without a terminal, `measure` is never called.
     pub fn new(label: &'static str, measure: impl Fn() -> (u64, u64) + Send + 'static) -> Self {
         let (bar, (alive, dropped)) = (bar(label, 0), mpsc::channel());
         if !bar.is_hidden() {
@@ -39,7 +39,7 @@ impl Watched {
                 while dropped.recv_timeout(MEASURE_EVERY) == Err(RecvTimeoutError::Timeout) {
                     let (done, total) = measure();
                     bar.set_length(total.max(1));
-                    // An estimate may shrink, but work that is done stays done.
+                    // Never move the bar backwards, even if the estimate shrinks.
                     bar.set_position(done.max(bar.position()));
                 }
             });
@@ -47,7 +47,8 @@ impl Watched {
         Self { bar, _alive: alive }
     }
 
-    /// Estimates a copy from the disk space that it takes, because another process may be making it.
+    /// Creates a bar for a backup. Progress is estimated from disk usage, because another process may be
+    /// writing the backup.
     pub fn copy(from: &Path, to: &Path) -> Self {
         let (from, to) = (from.to_owned(), to.to_owned());
         Self::new("copying", move || (disk_blocks(&to), disk_blocks(&from)))
@@ -60,7 +61,8 @@ impl Drop for Watched {
     }
 }
 
-/// Follows no links. Files that vanish meanwhile count as empty.
+/// Returns the disk blocks used by the files under `directory`. Does not follow symbolic links, and skips
+/// files deleted during the scan.
 fn disk_blocks(directory: &Path) -> u64 {
     let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
     entries

@@ -6,7 +6,7 @@ use std::fmt;
 use indicatif::HumanCount;
 use oncewire_protocol::log::{Body, Record};
 
-/// How many records there are of each kind, and their bytes. It is shown as one indented line for each kind.
+/// The record count and total bytes for each kind of record. Displays as one indented line per kind.
 #[derive(Default)]
 pub struct Kinds(BTreeMap<&'static str, (u64, u64)>);
 

@@ -1,7 +1,9 @@
-//! How a static build looks up host names.
+//! Host name resolution in static builds.
 
-/// Makes a static glibc use only `/etc/hosts` and DNS, which are built into it. Otherwise it loads the plugins that
-/// `/etc/nsswitch.conf` names. Those belong to the machine's own glibc, and can crash a program that has another version.
+/// Restricts a statically linked glibc to its built-in `/etc/hosts` and DNS lookups.
+///
+/// Otherwise it loads the plugins listed in `/etc/nsswitch.conf`. Those are built for the host's glibc, and
+/// can crash a program linked against another version.
 pub fn avoid_plugins() {
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     #[expect(unsafe_code, reason = "there is no safe way to configure glibc's resolver")]

@@ -1,4 +1,4 @@
-//! Binds, serves, and listens to signals: what `serve` and `dev` share.
+//! Startup, signal handling and shutdown, shared by `serve` and `dev`.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -19,9 +19,11 @@ use crate::progress::Watched;
 use crate::signals::{HangUps, Signals};
 use crate::systemd;
 
-/// Binds, and serves until a signal comes; `greet` is called once the gateway takes work. Whoever tells it once more to end
-/// does not want to wait for clients to go away. A hang-up has files read again. `file` is where the configuration comes from, and what was laid over it;
-/// `is_supervised` tells that this process is started again when it is killed.
+/// Binds the listeners and serves until SIGTERM or SIGINT. A second signal stops at once, without waiting for
+/// clients to leave. SIGHUP reloads the configuration, secrets and certificates.
+///
+/// `file` holds the configuration file and the overrides to use for reloading. `is_supervised` is true if
+/// this process is restarted when killed. `greet` is called once the gateway is ready.
 pub fn run(
     config: Config,
     file: Option<(Option<&Path>, Overrides)>,
@@ -34,7 +36,7 @@ pub fn run(
         .context("can't start the runtime")
         .map_err(Failure::Runtime)?;
     let outcome = runtime.block_on(async {
-        // First of all: whoever starts this may send one at any time.
+        // Install the signal handlers first, because a signal may arrive at any time.
         let mut signals = Signals::listen().context("can't listen for signals").map_err(Failure::Runtime)?;
         let mut hang_ups = HangUps::listen().context("can't listen for signals").map_err(Failure::Runtime)?;
         raise_descriptor_limit();
@@ -99,7 +101,7 @@ pub fn run(
         Ok(())
     });
     if outcome.is_err() {
-        // Whatever still runs is not waited for.
+        // Do not wait for tasks that are still running.
         runtime.shutdown_background();
     }
     outcome
@@ -116,7 +118,8 @@ fn failure_of(error: GatewayError) -> Failure {
     }
 }
 
-/// Each client takes a descriptor, and the usual soft limit allows a thousand: takes as many as the operator allows.
+/// Raises the soft limit on open file descriptors to the hard limit. Each client needs a descriptor, and the
+/// usual soft limit is only about 1,000.
 fn raise_descriptor_limit() {
     match rlimit::increase_nofile_limit(u64::MAX) {
         Ok(descriptors) => tracing::debug!(descriptors, "limit of open descriptors"),
@@ -124,7 +127,7 @@ fn raise_descriptor_limit() {
     }
 }
 
-/// Where log lines go, and which.
+/// Initialises logging with the configured format and filter.
 pub fn start_logging(log: &Logging, config: &Config) -> Result<(), Failure> {
     telemetry::init(log.format, &config.log).map_err(usage)
 }

@@ -1,8 +1,8 @@
-//! The async runtime of commands that need only one thread.
+//! The async runtime for commands that need only one thread.
 
 use tokio::runtime::{Builder, Runtime};
 
-/// With timers and I/O.
+/// Builds a current-thread runtime with timers and I/O enabled.
 pub fn on_this_thread() -> std::io::Result<Runtime> {
     Builder::new_current_thread().enable_all().build()
 }

@@ -1,4 +1,4 @@
-//! `oncewire serve`: the gateway with the configuration of flags, environment and file.
+//! `oncewire serve`: runs the gateway, configured by flags, the environment and a file.
 
 use std::io::IsTerminal as _;
 use std::path::Path;
@@ -19,7 +19,7 @@ pub fn run(arguments: &Serve) -> Result<(), Failure> {
         tracing::warn!("{warning}");
     }
     let file = Some((arguments.config.as_deref(), arguments.overrides()));
-    // Whatever else standard output is, somebody keeps what is written there: a container's log, a file.
+    // By default, print the key only to a terminal. Other output, such as a container log, is usually stored.
     let shows_key = arguments.print_connection_string || std::io::stdout().is_terminal();
     running::run(config, file, arguments.demo_kill, |addresses, config| {
         let endpoint = endpoint(addresses, config)?;
@@ -29,7 +29,7 @@ pub fn run(arguments: &Serve) -> Result<(), Failure> {
     })
 }
 
-/// The checked configuration, and its access key.
+/// Loads and validates the configuration, and returns it with its access key.
 pub fn load(file: Option<&Path>, arguments: &Serve) -> Result<(Config, Secret), Failure> {
     let config = Config::load(file, arguments.overrides()).map_err(usage)?;
     let access_key = config
@@ -41,7 +41,7 @@ pub fn load(file: Option<&Path>, arguments: &Serve) -> Result<(Config, Secret), 
     Ok((config, access_key))
 }
 
-/// The warnings of the configuration, and one for each variable that looks misspelt.
+/// Returns the configuration's warnings, plus one for each environment variable that looks misspelt.
 pub fn warnings(config: &Config) -> Vec<String> {
     let mut warnings: Vec<_> = config.warnings().iter().map(ToString::to_string).collect();
     let command = Cli::command();

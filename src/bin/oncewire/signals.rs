@@ -1,4 +1,4 @@
-//! The signals that the gateway listens to.
+//! The signals that the gateway handles.
 
 use std::io;
 
@@ -6,28 +6,28 @@ use oncewire::reload;
 use rustix::process::Signal;
 use tokio::signal::unix::{self, SignalKind, signal};
 
-/// What comes when a file would grow beyond the limit of a process (`ulimit -f`), on Linux and macOS. Unless it is listened
-/// to, it ends the process; otherwise the write fails as on a full disk.
+/// SIGXFSZ on Linux and macOS, sent when a file would exceed the process's size limit (`ulimit -f`). It kills
+/// the process by default. With a handler installed, the write fails as on a full disk instead.
 const FILE_SIZE_SIGNAL: i32 = 25;
 
-/// The signals that end the gateway.
+/// A listener for the signals that stop the gateway: SIGTERM and SIGINT.
 pub struct Signals {
     terminate: unix::Signal,
     interrupt: unix::Signal,
 }
 
 impl Signals {
-    /// Begins to listen: from here on they do not end the process.
+    /// Installs the handlers, after which these signals no longer kill the process.
     ///
     /// # Errors
-    /// When the system refuses.
+    /// Fails if a handler cannot be installed.
     pub fn listen() -> io::Result<Self> {
-        // The handler stays when its listener is gone.
+        // Tokio keeps the handler installed after its listener is dropped.
         drop(signal(SignalKind::from_raw(FILE_SIZE_SIGNAL))?);
         Ok(Self { terminate: signal(SignalKind::terminate())?, interrupt: signal(SignalKind::interrupt())? })
     }
 
-    /// The next SIGTERM or SIGINT.
+    /// Waits for the next SIGTERM or SIGINT.
     pub async fn next(&mut self) -> Signal {
         tokio::select! {
             _ = self.terminate.recv() => Signal::TERM,
@@ -36,19 +36,19 @@ impl Signals {
     }
 }
 
-/// The signal that has files read again. Without this it would end the process.
+/// A listener for SIGHUP, which triggers a reload. Without it, SIGHUP would kill the process.
 pub struct HangUps(unix::Signal);
 
 impl HangUps {
-    /// Begins to listen.
+    /// Installs the SIGHUP handler.
     ///
     /// # Errors
-    /// When the system refuses.
+    /// Fails if the handler cannot be installed.
     pub fn listen() -> io::Result<Self> {
         Ok(Self(signal(SignalKind::hangup())?))
     }
 
-    /// For ever, at each SIGHUP.
+    /// Triggers a reload of the watched files on each SIGHUP. Never returns.
     pub async fn reload(&mut self) {
         while self.0.recv().await.is_some() {
             let watched = reload::look_now();

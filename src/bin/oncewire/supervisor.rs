@@ -1,14 +1,14 @@
-//! Starts this program again when it is killed.
+//! Runs this program as a child process, and restarts it when it is killed.
 //!
 //! ```text
-//! supervisor --starts, forwards signals--> process that serves
-//!            <--where it serves--- lifeline ---end of file when the supervisor is gone-->
+//! supervisor --starts, forwards signals--> child process
+//!            <--listen addresses--- lifeline ---end of file when the supervisor is gone-->
 //! ```
-//! Knows: processes, signals, and the lifeline between the two: a socket in the place of standard input. Does not know: what
-//! the other process does. Where that served is told back to its successor letter by letter.
+//! The lifeline is a Unix socket passed as the child's standard input. The child sends its listen addresses
+//! over it, and the supervisor passes them unchanged to the next child.
 //!
-//! Only a process that was killed (SIGKILL) is started again. One that ends by itself is not, and its exit code is the
-//! supervisor's. No process outlives its supervisor, however that ends.
+//! Only a child killed by SIGKILL is restarted. If the child exits, the supervisor exits with the same code.
+//! A child never outlives its supervisor, however the supervisor ends.
 
 use std::io::{self, Read as _, Write as _};
 use std::os::fd::{AsFd as _, OwnedFd};
@@ -26,16 +26,18 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::signals::Signals;
 
-/// Two starts are at least this far apart.
+/// Minimum interval between two starts.
 const STARTS_APART: Duration = Duration::from_millis(300);
-/// So many processes in a row that were killed before they served, and no other is started.
+/// The supervisor gives up after this many children in a row are killed before they are ready.
 const STARTS_IN_VAIN_MAX: u32 = 5;
 
-/// Runs a process until one ends by itself, and returns its exit code. `command` makes the command from where the process
-/// before served, if one did.
+/// Runs child processes until one exits, and returns its exit code.
+///
+/// `command` builds the command from the listen addresses of the last child that became ready, if any.
 ///
 /// # Errors
-/// When a process can't be started, or ended by another signal than SIGKILL, or is killed each time before it serves.
+/// Fails if a child cannot be started, dies of a signal other than SIGKILL, or is repeatedly killed before it
+/// is ready.
 pub fn supervise(command: impl Fn(&[String]) -> Command) -> Result<u8> {
     let runtime = crate::runtime::on_this_thread()?;
     runtime.block_on(async {
@@ -63,12 +65,13 @@ pub fn supervise(command: impl Fn(&[String]) -> Command) -> Result<u8> {
     })
 }
 
-/// Makes commands of this program with its own arguments, as the process that serves.
+/// Returns a function that builds the child's command: this executable with the same arguments, plus
+/// `--supervised` and one `--again` per listen address.
 ///
 /// # Errors
-/// When it can't be told which program this is.
+/// Fails if the path of this executable cannot be determined.
 pub fn this_program() -> Result<impl Fn(&[String]) -> Command> {
-    // Now: when the file has been replaced, by a build for example, its name can't be told any more.
+    // Look up the path now. It is unavailable once the file is replaced, for example by a rebuild.
     let program = std::env::current_exe().context("can't tell which program this is")?;
     Ok(move |places: &[String]| {
         let mut command = Command::new(&program);
@@ -80,10 +83,10 @@ pub fn this_program() -> Result<impl Fn(&[String]) -> Command> {
     })
 }
 
-/// How a process ended.
+/// The outcome of a child process.
 struct End {
     status: ExitStatus,
-    /// Whether a signal had been forwarded to it.
+    /// True if a signal was forwarded to the child.
     is_told_to: bool,
 }
 
@@ -96,14 +99,14 @@ impl End {
         let forwarded = [Signal::TERM, Signal::INT].map(|signal| Some(signal.as_raw()));
         match self.status.code() {
             Some(code) => Ok(u8::try_from(code).unwrap_or(1)),
-            // It was told to end before it could listen.
+            // The forwarded signal arrived before the child had installed its handlers.
             None if self.is_told_to && forwarded.contains(&self.status.signal()) => Ok(0),
             None => bail!("the process that served has ended: {}", self.status),
         }
     }
 }
 
-/// The process that serves, as its supervisor sees it. Dropped, it is killed.
+/// A handle to the child process. Dropping it kills the child.
 struct Served {
     process: Child,
     lifeline: Lines<AsyncBufReader<tokio::net::UnixStream>>,
@@ -115,7 +118,7 @@ impl Served {
         ours.set_nonblocking(true)?;
         let process = command
             .stdin(Stdio::from(OwnedFd::from(theirs)))
-            // Out of reach of the terminal, whose signals it gets from here, once.
+            // Use a new process group, so that terminal signals reach the child once, via the supervisor.
             .process_group(0)
             .kill_on_drop(true)
             .spawn()
@@ -124,12 +127,12 @@ impl Served {
         Ok(Self { process, lifeline })
     }
 
-    /// Waits for its end, and forwards signals. Tells also where it served, if it did.
+    /// Forwards signals until the child ends. Also returns its listen addresses if it became ready.
     async fn watch(&mut self, signals: &mut Signals, is_restart: bool) -> Result<(End, Option<Vec<String>>)> {
         let (mut is_told_to, mut ready, mut is_silent) = (false, None, false);
         let status = loop {
             tokio::select! {
-                // What it has said before its end counts.
+                // Read the lifeline first, so that a line sent just before the exit is not lost.
                 biased;
                 said = said(&mut self.lifeline), if !is_silent => {
                     is_silent = true;
@@ -150,11 +153,11 @@ impl Served {
 
     fn announce(&self) {
         let process = self.process.id().unwrap_or_default();
-        // Whoever does not read it any more does not miss it.
+        // Standard output may be closed.
         let _ = writeln!(io::stdout(), "killed and started again: process {process}");
     }
 
-    /// A process that has just ended needs no signal.
+    /// Sends `signal` to the child, unless it has already exited.
     fn forward(&self, signal: Signal) {
         let id = self.process.id().and_then(|id| Pid::from_raw(id.try_into().ok()?));
         if let Some(id) = id {
@@ -163,26 +166,27 @@ impl Served {
     }
 }
 
-/// The one line that a process says: where it serves. None when it ends before.
+/// Reads the child's listen addresses from the lifeline. Returns `None` if the child ends first.
 async fn said<R: AsyncRead + Unpin>(lifeline: &mut Lines<AsyncBufReader<R>>) -> Option<Vec<String>> {
     let line = lifeline.next_line().await.ok()??;
     Some(line.split(' ').map(str::to_owned).collect())
 }
 
-/// The lifeline, as the process that serves holds it.
+/// The child's end of the lifeline socket.
 pub struct Lifeline(UnixStream);
 
 impl Lifeline {
-    /// Takes it, and ends this process as soon as the supervisor is gone.
+    /// Takes the lifeline from standard input, and starts a thread that exits this process as soon as the
+    /// supervisor is gone.
     ///
     /// # Errors
-    /// When there is none.
+    /// Fails if standard input is not a connected Unix socket.
     pub fn hold() -> io::Result<Self> {
         let lifeline = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
         lifeline.peer_addr()?;
         let mut held = lifeline.try_clone()?;
         std::thread::Builder::new().name("lifeline".to_owned()).spawn(move || {
-            // Nothing is ever said in this direction.
+            // The supervisor never writes, so this returns only when its end is closed.
             let _ = held.read(&mut [0]);
             tracing::error!("the supervisor is gone");
             telemetry::finish();
@@ -191,10 +195,10 @@ impl Lifeline {
         Ok(Self(lifeline))
     }
 
-    /// Tells the supervisor where this process serves.
+    /// Sends this process's listen addresses to the supervisor.
     ///
     /// # Errors
-    /// When it is gone.
+    /// Fails if the supervisor is gone.
     pub fn ready(&self, places: &[String]) -> io::Result<()> {
         (&self.0).write_all(format!("{}\n", places.join(" ")).as_bytes())
     }
@@ -204,7 +208,7 @@ impl Lifeline {
 mod tests {
     use super::*;
 
-    /// A process that is a script, and what it leaves in a file: one line for each start.
+    /// Supervises a shell script. Returns the result, and one line for each time the script was started.
     fn supervise_script(script: &str) -> (Result<u8>, Vec<String>) {
         let directory = tempfile::tempdir().unwrap();
         let starts = directory.path().join("starts");
@@ -241,7 +245,7 @@ mod tests {
         let (result, starts) = supervise_script("kill -KILL $$");
         assert!(result.unwrap_err().to_string().contains("giving up"));
         assert_eq!(starts.len(), STARTS_IN_VAIN_MAX as usize);
-        // One start fewer in vain, and it goes on.
+        // With one failed start fewer, the supervisor keeps going.
         let killed = STARTS_IN_VAIN_MAX - 1;
         let script = format!("if [ \"$(wc -l < \"$0\")\" -le {killed} ]; then kill -KILL $$; fi; exit 3");
         let (result, starts) = supervise_script(&script);

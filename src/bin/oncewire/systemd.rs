@@ -1,19 +1,20 @@
-//! Tells systemd when the gateway is ready and when it stops. Without `NOTIFY_SOCKET` it does nothing.
+//! Notifies systemd of readiness and shutdown. Does nothing unless `NOTIFY_SOCKET` is set.
 
 use std::time::Duration;
 
 use oncewire::config::Config;
 use sd_notify::NotifyState;
 
-/// How long a stop may take after the drain: the last clients leave, and the logs are closed.
+/// Time allowed after the drain for the last clients to leave and the logs to close.
 const AFTER_DRAIN: Duration = Duration::from_secs(40);
 
-/// The gateway takes work: `systemctl start` returns now.
+/// Notifies systemd that the gateway is ready, which lets `systemctl start` return.
 pub fn ready() {
     notify(&[NotifyState::Ready]);
 }
 
-/// The drain begins. This asks for the time that it needs, so the unit need not repeat the configuration.
+/// Notifies systemd that the drain is starting, and extends the stop timeout to cover it. The unit file
+/// therefore need not repeat the configured drain time.
 pub fn stopping(config: &Config) {
     let needed = Duration::from_secs(config.drain_delay_seconds) + config.drain() + AFTER_DRAIN;
     let microseconds = u32::try_from(needed.as_micros()).unwrap_or(u32::MAX);

@@ -13,7 +13,7 @@ use crate::access::{DEVELOPMENT_KEY, access_keys, no_access_key};
 use crate::cli::Token;
 use crate::failure::{Failure, print, runtime_failure, usage};
 
-/// Makes a token of what flags, environment and file say.
+/// Prints a client URL with a token built from the flags, the environment and the configuration file.
 pub fn run(arguments: &Token) -> Result<(), Failure> {
     let config = Config::load_for_tokens(arguments.config.as_deref(), overrides(arguments)).map_err(usage)?;
     if !config.local_auth {
@@ -43,7 +43,7 @@ pub fn run(arguments: &Token) -> Result<(), Failure> {
     };
     let url = keys.client_url(&grant, engine::wall_clock().unix_seconds()).map_err(usage)?;
     for role in arguments.roles.iter().filter(|role| !Permissions::is_role(role)) {
-        // It may mean something to the application.
+        // Only warn, because the application may give the role its own meaning.
         let _ = writeln!(
             std::io::stderr(),
             "oncewire: warning: the role {role:?} allows nothing. Roles are webpubsub.joinLeaveGroup and \
@@ -61,11 +61,11 @@ fn overrides(arguments: &Token) -> Overrides {
     }
 }
 
-/// Where clients reach the gateway that this configuration is of.
+/// Returns the URL at which clients reach a gateway with this configuration.
 fn endpoint(config: &Config) -> Result<Url, Failure> {
     let http = config.http_address().map(|local| (Scheme::Http, local));
     let https = config.https_address().map(|local| (Scheme::Https, local));
-    // In the order in which a gateway tells them.
+    // Prefer https, as a running gateway does.
     let (scheme, local) = https.or(http).unwrap_or((Scheme::Https, config.tls_listen));
     config.endpoint(scheme, local).parse().map_err(runtime_failure)
 }

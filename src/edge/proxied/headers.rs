@@ -1,7 +1,7 @@
-//! `Forwarded` and `X-Forwarded-For`.
+//! Reads the client's address from the `Forwarded` or `X-Forwarded-For` header.
 //!
-//! Each proxy appends the address that connected to it, and the client may have written anything before that. So the list is
-//! read from its end, up to the first address that is no trusted proxy.
+//! Each proxy appends the address that connected to it, and the client can forge any earlier entry. So the
+//! list is read from its end, up to the first address that is not a trusted proxy.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -9,11 +9,13 @@ use axum::http::HeaderMap;
 
 use crate::config::{ClientAddressFrom, Config};
 
-/// How many entries of a list are read.
+/// The maximum number of list entries to read.
 const HOPS_MAX: usize = 16;
 
-/// The client for which `peer` sent these headers, with port 0 if they name none. None if `peer` is no trusted proxy or names
-/// no address. An entry without an address ends the search at the proxy that wrote it.
+/// Returns the client address that `peer` forwarded, with port 0 if the header has no port.
+///
+/// Returns `None` if `peer` is not a trusted proxy or forwarded no address. An entry without an address ends
+/// the search at the proxy that wrote it.
 pub fn forwarded_client(config: &Config, peer: SocketAddr, headers: &HeaderMap) -> Option<SocketAddr> {
     let (name, address_in): (_, fn(&[u8]) -> _) = match config.client_address_from {
         ClientAddressFrom::Forwarded => ("forwarded", for_parameter),
@@ -32,7 +34,8 @@ pub fn forwarded_client(config: &Config, peer: SocketAddr, headers: &HeaderMap) 
     client
 }
 
-/// Splits outside of quotes. It works from the end, so a quote that the client left open can't swallow the proxy's entry.
+/// Splits `text` at separators outside quotes. Works backwards, so that a quote left open by the client can't
+/// swallow the proxy's entry.
 fn from_the_end(text: &[u8], separator: u8) -> impl Iterator<Item = &[u8]> {
     let mut is_quoted = false;
     let parts = text.rsplit(move |&byte| {
@@ -42,7 +45,7 @@ fn from_the_end(text: &[u8], separator: u8) -> impl Iterator<Item = &[u8]> {
     parts.map(<[u8]>::trim_ascii)
 }
 
-/// The address in an entry such as `for="[2001:db8::1]:4711";proto=https`.
+/// Parses the address from an entry such as `for="[2001:db8::1]:4711";proto=https`.
 fn for_parameter(entry: &[u8]) -> Option<SocketAddr> {
     // An escaped quote would have misled the split. No address, host or scheme needs one.
     if entry.contains(&b'\\') {
@@ -52,7 +55,8 @@ fn for_parameter(entry: &[u8]) -> Option<SocketAddr> {
     node(pairs.find(|(name, _)| name.eq_ignore_ascii_case(b"for="))?.1)
 }
 
-/// An address, with or without quotes, brackets and port. A port that begins with `_` is hidden (RFC 7239, section 6.3).
+/// Parses an address with optional quotes, brackets and port. An obfuscated port, which starts with `_`, is
+/// ignored (RFC 7239, section 6.3).
 fn node(text: &[u8]) -> Option<SocketAddr> {
     let text = str::from_utf8(text).ok()?.trim_matches('"').split(":_").next()?;
     let without_port = || text.trim_matches(['[', ']']).parse().map(|ip: IpAddr| SocketAddr::new(ip, 0));
@@ -65,7 +69,7 @@ mod tests {
 
     use super::*;
 
-    /// What the trusted proxy 10.0.0.1 says with these lines of a header.
+    /// Returns the client address found when the trusted proxy 10.0.0.1 sends these header lines.
     fn client(name: &'static str, lines: &str) -> String {
         let config = Config {
             client_address_from: serde_json::from_value(name.into()).unwrap(),

@@ -1,8 +1,7 @@
-//! The real address of a client behind a trusted proxy.
+//! Finds the real address of a client behind a trusted proxy, from the PROXY protocol, `Forwarded` or
+//! `X-Forwarded-For`.
 //!
-//! Knows: the PROXY protocol, `Forwarded` and `X-Forwarded-For`. Does not know: what the address is used for.
-//!
-//! Only the configured source is read. A proxy passes the other headers on as the client wrote them.
+//! Only the configured source is read, because a proxy passes the other headers on as the client wrote them.
 
 mod headers;
 mod proxy_protocol;

@@ -1,4 +1,4 @@
-//! The header that a proxy sends before the client's first byte: the PROXY protocol, versions 1 (text) and 2 (binary).
+//! Reads the PROXY protocol header, version 1 (text) or 2 (binary), which precedes the client's first byte.
 
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
@@ -11,15 +11,17 @@ use crate::config::{ClientAddressFrom, Config};
 
 /// The longest text header, as the protocol defines it.
 const TEXT_BYTES_MAX: usize = 107;
-/// The longest binary header. The extensions of cloud balancers take a few hundred bytes.
+/// The maximum size of a binary header. The extensions of cloud load balancers take a few hundred bytes.
 const BINARY_BYTES_MAX: usize = 4096;
 
-/// Whether a connection from `peer` must begin with a header. Guessing would let a client behind a plain TCP proxy send its own.
+/// Returns true if a connection from `peer` must start with a PROXY header. Auto-detection would let a client
+/// behind a plain TCP proxy forge the header.
 pub fn is_header_due(config: &Config, peer: SocketAddr) -> bool {
     config.client_address_from == ClientAddressFrom::ProxyProtocol && config.is_trusted_proxy(peer.ip())
 }
 
-/// Reads the header and no byte more. Returns the client, or none if the proxy speaks for itself, as in a health check.
+/// Reads the header without consuming any further bytes. Returns the client's address, or `None` if the
+/// header has none, as in the proxy's own health checks.
 ///
 /// # Errors
 /// [`ErrorKind::InvalidData`] if there is no valid header. Any other kind means that the connection ended.

@@ -1,52 +1,55 @@
-//! Where messages end in what a client sends, and what the frame reader holds of one that has not ended.
+//! Tracks WebSocket message boundaries in a byte stream, and estimates the frame reader's memory for a
+//! partial message.
 
-/// The lengths that stand for one in the 2 or 8 bytes behind them (RFC 6455, section 5.2).
+/// Length values that mean that the real length is in the next 2 or 8 bytes (RFC 6455, section 5.2).
 const LENGTH_IN_2_BYTES: u8 = 126;
 const LENGTH_IN_8_BYTES: u8 = 127;
-/// The key with which a frame is masked.
+/// The size of a frame's masking key.
 const MASK_BYTES: u64 = 4;
 
 const FINAL: u8 = 0x80;
 const MASKED: u8 = 0x80;
-/// Opcodes from here on are of control frames, which may stand between the fragments of a message.
+/// The lowest opcode of a control frame. Control frames may appear between the fragments of a message.
 const CONTROL_OPCODE_MIN: u8 = 0x8;
 const OPCODE: u8 = 0x0F;
 
-/// Follows the frames in what a client sends, so far as to know when nothing of a message is left over: neither a part of a
-/// frame nor the first of several fragments. It looks at the heads of frames alone.
+/// A minimal frame parser that detects when the stream is between messages, with no partial frame or
+/// unfinished fragmented message. It inspects only frame headers.
 #[derive(Debug, Default)]
 pub(super) struct Boundary {
     part: Part,
-    /// What is left of the payload and its key, or so far known of it, in bytes.
+    /// The remaining bytes of the payload and masking key. While the length field is parsed, its value so
+    /// far.
     left: u64,
-    /// Whether a message has begun of which fragments are to come.
+    /// True if a message has started and more fragments will follow.
     is_in_message: bool,
-    /// Whether the frame is of a message, and not a control frame.
+    /// True if the current frame is a data frame rather than a control frame.
     is_data: bool,
-    /// What has come of the frame, if it is of a message, in bytes.
+    /// The bytes received of the current data frame, including its masking key.
     frame_bytes: u32,
-    /// The largest frame since the frame reader was made: it keeps that buffer. In bytes.
+    /// The size in bytes of the largest frame since the frame reader was created. The reader keeps that
+    /// buffer.
     largest_frame_bytes: u32,
-    /// Whole frames of the message that has not ended, in bytes.
+    /// The total size in bytes of the complete frames of the unfinished message.
     fragments_bytes: u32,
-    /// Whether a large message has been read since the frame reader was made.
+    /// True if a message above `KEPT_MESSAGE_BYTES_MAX` has been read since the frame reader was created.
     has_read_large: bool,
 }
 
-/// The frame reader keeps the buffer of its largest frame. After a message above this size it is made anew as soon as
-/// nothing is left in it, so that an idle socket is small again.
+/// The frame reader keeps the buffer of its largest frame. After a message above this size, the reader is
+/// recreated as soon as it is empty, so that an idle socket uses little memory again.
 const KEPT_MESSAGE_BYTES_MAX: usize = 16 * 1024;
 
-/// The frame reader puts fragments together in a text that doubles as it grows.
+/// The growth factor of the buffer in which the frame reader reassembles fragments.
 const GROWTH: usize = 2;
 
-/// What the next byte is.
+/// The part of the frame that the next byte belongs to.
 #[derive(Debug, Default, Clone, Copy)]
 enum Part {
     #[default]
     First,
     Second,
-    /// One of the length, of which so many are left.
+    /// The extended length field, of which `bytes_left` bytes remain.
     Length {
         bytes_left: u8,
         is_masked: bool,
@@ -55,7 +58,7 @@ enum Part {
 }
 
 impl Boundary {
-    /// Follows some more bytes.
+    /// Advances the parser over the next bytes of the stream.
     pub(super) fn follow(&mut self, mut bytes: &[u8]) {
         while let Some(&byte) = bytes.first() {
             if let Part::Payload = self.part {
@@ -129,8 +132,8 @@ impl Boundary {
             if self.is_in_message { self.fragments_bytes.saturating_add(frame_bytes) } else { 0 };
     }
 
-    /// What the frame reader holds for a message that has not ended, in bytes, masking keys included: none between two
-    /// messages.
+    /// Returns the estimated number of bytes that the frame reader holds for a partial message, including
+    /// masking keys. Returns 0 between messages.
     pub(super) fn held_bytes(&self) -> usize {
         if self.fragments_bytes == 0 && self.frame_bytes == 0 {
             return 0;
@@ -139,23 +142,23 @@ impl Boundary {
         buffer_bytes + GROWTH * self.fragments_bytes as usize
     }
 
-    /// To be told of each message that the frame reader gives, with its size in bytes.
+    /// Records a message's size in bytes. Must be called for each message that the frame reader returns.
     pub(super) fn note_message(&mut self, bytes: usize) {
         self.has_read_large |= bytes > KEPT_MESSAGE_BYTES_MAX;
     }
 
-    /// Whether the frame reader is to be made anew: it has grown, and nothing is left in it.
+    /// Returns true if the frame reader should be recreated, because its buffer has grown and is now empty.
     pub(super) fn is_end_of_large(&self) -> bool {
         self.has_read_large && self.is_at_end()
     }
 
-    /// To be told when the frame reader has been made anew.
+    /// Resets the buffer statistics. Must be called after the frame reader has been recreated.
     pub(super) fn forget_buffer(&mut self) {
         self.largest_frame_bytes = 0;
         self.has_read_large = false;
     }
 
-    /// Whether all that has come is whole messages.
+    /// Returns true if the bytes seen so far end at a message boundary.
     pub(super) fn is_at_end(&self) -> bool {
         matches!(self.part, Part::First) && !self.is_in_message
     }
@@ -182,7 +185,8 @@ mod tests {
         bytes
     }
 
-    /// Where messages end, as offsets.
+    /// Feeds `sent` in chunks of `portion` bytes. Returns the offsets at which a chunk ends on a message
+    /// boundary.
     fn ends(sent: &[u8], portion: usize) -> Vec<usize> {
         let mut boundary = Boundary::default();
         let mut ends = Vec::new();

@@ -1,16 +1,15 @@
-//! The two halves of a connection on which faults can be made.
+//! Read and write halves that inject faults into a connection.
 //!
-//! They lie between the socket's tasks and the connection, which need not know of them: to the tasks it looks as if the
-//! connection were broken or stuck. Only sockets of a hub in which faults are allowed have them.
+//! They wrap the real connection, so the socket's tasks just see a broken or blocked stream. Only the sockets
+//! of a hub with fault injection use them.
 //!
-//! | fault | what the connection does | in the log |
-//! |---|---|---|
-//! | cut | breaks | at once |
-//! | stall | takes nothing and gives nothing until the time is over; its client's own end is noticed only then, as behind a dead network | at its end |
-//! | lose-next-ack | goes on as usual up to the ack of a publish that was executed, and breaks before it | when it breaks |
+//! - `cut` breaks the connection, and is logged at once.
+//! - `stall` blocks reads and writes for its duration, and is logged when it ends. As on a dead network, a
+//!   disconnect by the client is noticed only afterwards.
+//! - `lose-next-ack` breaks the connection just before the ack of an executed publish, and is logged then.
 //!
-//! Each is one event with the fields `fault`, `connection_id` and `effect`, also where the socket ends of itself before the
-//! fault had its effect.
+//! Each fault is logged as one event with the fields `fault`, `connection_id` and `effect`, even if the
+//! socket ends before the fault takes effect.
 
 use std::future::Future as _;
 use std::io;
@@ -32,22 +31,23 @@ use crate::edge::faults::{Fault, Faults, Registration, Victim};
 type ReadHalf = Box<dyn AsyncRead + Unpin + Send + Sync>;
 type WriteHalf = Box<dyn AsyncWrite + Unpin + Send>;
 
-/// Whose connection it is.
+/// The details of a socket that fault injection needs.
 pub(super) struct DisturbedSocket {
-    /// The socket's session, as it is named by whoever makes faults.
+    /// The id by which fault requests address the socket.
     pub connection_id: ConnectionId,
-    /// What waits for its client.
+    /// The session's outbox, used to log the number of unacknowledged messages.
     pub outbox: SharedOutbox,
-    /// Where signs of life are noted.
+    /// The state shared by the socket's tasks, used to prevent a ping timeout during a stall.
     pub link: Link,
-    /// What its messages look like.
+    /// The encoding of the socket's messages.
     pub encoding: Encoding,
-    /// Largest message that its client may send.
+    /// The maximum size of a client message, in bytes.
     pub message_bytes_max: usize,
 }
 
 impl DisturbedSocket {
-    /// Puts the faults on top of a connection. `read_ahead` is what was read from it before.
+    /// Wraps the halves of a connection and registers them with `faults`. `read_ahead` contains the bytes
+    /// that were already read after the upgrade request.
     pub(super) fn halves(
         self,
         read_half: ReadHalf,
@@ -77,10 +77,10 @@ impl DisturbedSocket {
     }
 }
 
-/// What the halves share with each other and with whoever makes faults.
+/// The state shared by both halves and the fault injector.
 struct Shared {
     socket: DisturbedSocket,
-    /// Held while the connection is read or written, which takes no time: once a fault is made, nothing passes.
+    /// Locked during each non-blocking read or write, so that no byte passes after a fault is injected.
     state: Mutex<State>,
 }
 
@@ -88,11 +88,11 @@ struct Shared {
 struct State {
     cut: Cut,
     stall: Option<Stall>,
-    /// Set while an ack is to be lost.
+    /// Set while a `lose-next-ack` fault is pending.
     unacked: Option<Unacked>,
     reader: Option<Waker>,
     writer: Option<Waker>,
-    /// Set when nothing is written any more.
+    /// Set once the write half has been dropped.
     is_over: bool,
 }
 
@@ -110,7 +110,7 @@ struct Stall {
     end: Instant,
 }
 
-/// What wakes a half at the end of a stall.
+/// The timer that wakes a half at the end of a stall.
 type StallEnd = Option<Pin<Box<Sleep>>>;
 
 impl Victim for Shared {
@@ -134,7 +134,7 @@ impl Victim for Shared {
 }
 
 impl Shared {
-    /// Whether anything may pass now. A half that waits is woken when it may.
+    /// Returns `Ready(Ok)` if I/O may proceed, an error after a cut, and `Pending` until a stall ends.
     fn poll_passing(
         &self,
         state: &mut State,
@@ -153,7 +153,7 @@ impl Shared {
             *stall_end = None;
             return Poll::Ready(Ok(()));
         };
-        // It is the gateway that does not hear, whatever its client does.
+        // The gateway causes the silence, so it must not count towards the client's ping timeout.
         self.socket.link.heard();
         let end = stall_end.get_or_insert_with(|| Box::pin(sleep_until(stall.end)));
         if end.deadline() != stall.end {
@@ -201,7 +201,7 @@ impl Shared {
     }
 }
 
-/// What the reader reads from.
+/// The read half of a connection with fault injection.
 pub(super) struct DisturbedReadHalf {
     io: ReadHalf,
     shared: Arc<Shared>,
@@ -226,7 +226,7 @@ impl AsyncRead for DisturbedReadHalf {
     }
 }
 
-/// What the writer writes to. The faults end with it.
+/// The write half of a connection with fault injection. Dropping it unregisters the socket.
 pub(super) struct DisturbedWriteHalf {
     io: WriteHalf,
     shared: Arc<Shared>,
@@ -275,7 +275,7 @@ impl AsyncWrite for DisturbedWriteHalf {
 
 impl Drop for DisturbedWriteHalf {
     fn drop(&mut self) {
-        // First, so that nobody is promised a fault any more.
+        // Unregister first, so that no further fault is accepted.
         self.registration = None;
         self.shared.tell_end();
     }
@@ -351,7 +351,7 @@ mod tests {
             let (read, written) =
                 tokio::join!(bench.reading.read_exact(&mut up), bench.writing.write_all(b"down"));
             assert_eq!((read.unwrap(), written.unwrap(), &up), (2, (), b"up"));
-            // The clock stands still meanwhile, and a timer is at most a millisecond late.
+            // The clock is paused, and a timer fires at most a millisecond late.
             let late = begun.elapsed() - seconds * SECOND;
             assert!(late <= Duration::from_millis(1), "{late:?}");
             bench.client.read_exact(&mut down).await.unwrap();

@@ -1,4 +1,4 @@
-//! How sockets end, and what is told of it: one line, with who ended it, and one count.
+//! Logs and counts the end of each socket, including which side closed it.
 
 use oncewire_protocol::driver::socket::{End, GatewayEnd, PeerClose};
 use oncewire_protocol::wire::Close;
@@ -6,7 +6,8 @@ use oncewire_protocol::wire::Close;
 use super::Name;
 use crate::telemetry::{Reason as _, SocketEnd};
 
-/// Tells of an end as the reader has seen it; the gateway may have begun it before.
+/// Logs and counts the end of a socket. `end` is the end that the reader saw. `begun` is set if the gateway
+/// had already started to close the socket, and takes precedence.
 pub(super) fn tell(name: &Name, user: Option<&str>, end: End, begun: Option<GatewayEnd>) {
     let Told { end, closed_by, code, text } = told(end, begun.as_ref());
     name.counters.sockets_ended.count(end);
@@ -19,9 +20,9 @@ pub(super) fn tell(name: &Name, user: Option<&str>, end: End, begun: Option<Gate
 struct Told<'a> {
     end: SocketEnd,
     closed_by: &'static str,
-    /// In the close frame of whoever began the end.
+    /// The code in the close frame of the side that closed first.
     code: Option<u16>,
-    /// The gateway's; a client could say anything.
+    /// The reason in the gateway's close frame. A client's reason is untrusted and is not logged.
     text: Option<&'a str>,
 }
 
@@ -33,7 +34,7 @@ fn told(end: End, begun: Option<&GatewayEnd>) -> Told<'_> {
     };
     match (begun, end) {
         (Some(GatewayEnd::Closed(frame)), _) => {
-            // A close frame is short: two bytes of header, two of code, the text.
+            // A close frame has a two-byte header, a two-byte code, and then the reason.
             let code = frame.get(2..4).and_then(|code| code.try_into().ok()).map(u16::from_be_bytes);
             let text = frame.get(4..).and_then(|text| std::str::from_utf8(text).ok());
             Told { end: SocketEnd::ClosedByGateway, closed_by: "gateway", code, text }

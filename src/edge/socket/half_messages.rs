@@ -14,17 +14,17 @@ use oncewire_protocol::wire::UserId;
 use super::Name;
 use crate::telemetry::Episode;
 
-/// Smaller parts are not counted: most messages come with one read.
+/// Partial messages below this size are not charged. Most messages arrive in a single read.
 pub(super) const HALF_MESSAGE_BYTES_MIN: usize = 1024;
 
-/// Those of all sockets of the process.
+/// The memory accounting for the partial messages of all sockets of the process.
 pub(in crate::edge) struct HalfMessages {
     budget: Arc<MemoryBudget>,
     giving_up: Episode,
 }
 
 impl HalfMessages {
-    /// None yet; what comes is charged to this budget.
+    /// Creates the accounting, which charges partial messages to `budget`.
     pub(in crate::edge) fn new(budget: Arc<MemoryBudget>) -> Arc<Self> {
         let giving_up = Episode::new("sockets closed since memory was short for their half messages", "");
         Arc::new(Self { budget, giving_up })
@@ -37,7 +37,7 @@ impl HalfMessages {
         PartialCharge::new(&self.budget, account, Some(Arc::new(link.downgrade())))
     }
 
-    /// Tells that one was given up.
+    /// Logs a throttled warning that a socket's partial message was aborted.
     pub(super) fn tell(&self, name: &Name, user: Option<&str>) {
         if self.giving_up.is_news(Instant::now()) {
             let Name { hub, connection_id, .. } = name;

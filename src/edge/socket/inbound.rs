@@ -1,4 +1,4 @@
-//! Bytes from the connection to the frame reader.
+//! Buffers bytes between the async connection and the synchronous frame reader.
 
 use std::cell::Cell;
 use std::io;
@@ -9,18 +9,19 @@ use tokio::io::{AsyncRead, AsyncReadExt, ReadBuf};
 use tokio_tungstenite::tungstenite::WebSocket;
 use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
 
-/// How much one read takes from the connection, and so how much becomes one batch of requests.
+/// The maximum size of one read from the connection, which also limits the size of a batch of requests.
 const READ_BYTES: usize = 16 * 1024;
 
 thread_local! {
-    /// One large buffer for all sockets of a thread: none of them keeps it between two reads.
+    /// A read buffer shared by all sockets of a thread. A socket holds it only while it processes one read.
     static SCRATCH: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
 }
 
-/// What one read has brought, handed out to the frame reader in the portions that it asks for. Between two reads it
-/// is empty, and the frame reader holds no more than the beginning of a frame.
+/// The bytes of one read, which the frame reader consumes through `io::Read`. Between reads this buffer is
+/// empty, and the frame reader holds only incomplete data.
 ///
-/// Writes go nowhere: the frame reader would answer pings and closes by itself, but here the writer does.
+/// Writes are discarded: the frame reader would reply to pings and close frames itself, but the writer task
+/// does that.
 #[derive(Default)]
 pub(super) struct Inbound {
     bytes: Vec<u8>,
@@ -29,12 +30,12 @@ pub(super) struct Inbound {
 }
 
 impl Inbound {
-    /// Begins with what came behind the upgrade request.
+    /// Creates a buffer that contains `read_ahead`, the bytes received after the upgrade request.
     pub(super) fn new(read_ahead: &[u8]) -> Self {
         Self { bytes: read_ahead.to_vec(), at: 0, end: read_ahead.len() }
     }
 
-    /// Reads once from the connection; tells how many bytes came, none at its end.
+    /// Reads once from the connection. Returns the number of bytes read, which is 0 at the end of the stream.
     pub(super) fn poll_fill(
         &mut self,
         io: &mut (impl AsyncRead + Unpin),
@@ -52,12 +53,12 @@ impl Inbound {
         Poll::Ready(ready!(read))
     }
 
-    /// What was not handed out yet.
+    /// Returns the bytes that have not been consumed yet.
     pub(super) fn waiting(&self) -> &[u8] {
         &self.bytes[self.at..self.end]
     }
 
-    /// Gives the large buffer back. What was not handed out is forgotten.
+    /// Discards any unconsumed bytes and returns the shared buffer to the thread.
     pub(super) fn clear(&mut self) {
         let Self { bytes, .. } = std::mem::take(self);
         if bytes.capacity() >= READ_BYTES {
@@ -89,7 +90,8 @@ impl io::Write for Inbound {
     }
 }
 
-/// Reads the frames of a client. `read_ahead` is what has come before, `buffer_bytes` the first size of its buffer.
+/// Creates the frame reader for a client. `read_ahead` contains bytes that were already received, and
+/// `buffer_bytes` is the initial size of the reader's buffer.
 pub(super) fn frame_reader(
     read_ahead: &[u8],
     buffer_bytes: usize,
@@ -103,8 +105,8 @@ pub(super) fn frame_reader(
     WebSocket::from_raw_socket(Inbound::new(read_ahead), Role::Server, Some(config))
 }
 
-/// Reads to the end and forgets it: closing a connection with unread bytes would reset it, and the client might lose
-/// the close frame that it has not read yet.
+/// Reads and discards everything up to the end of the stream. Closing a connection with unread bytes would
+/// reset it, and the client might lose a close frame that it has not read yet.
 pub(super) async fn drain(io: &mut (impl AsyncRead + Unpin)) -> io::Result<()> {
     let mut forgotten = [0; 256];
     while io.read(&mut forgotten).await? > 0 {}
@@ -118,7 +120,7 @@ mod tests {
 
     use super::*;
 
-    /// Takes everything in portions of this size.
+    /// Reads all buffered bytes in chunks of `portion_bytes`.
     fn take(inbound: &mut Inbound, portion_bytes: usize) -> Vec<u8> {
         let mut taken = Vec::new();
         let mut portion = vec![0; portion_bytes];

@@ -1,8 +1,8 @@
-//! Finds the ack of the next publish in what passes over a connection.
+//! Finds the ack to drop for the `lose-next-ack` fault.
 //!
-//! Which publishes count is seen in what the client sends: those that begin behind the order. Which ack is theirs is seen
-//! in what the gateway writes. Frames are followed at all times, so that their beginning is known when the order comes, but
-//! looked into only then.
+//! The inbound stream is scanned for publishes that start after the fault was injected, and the outbound
+//! stream for their acks. Frame boundaries are always tracked, so that scanning can start at any time, but
+//! payloads are decoded only while the fault is pending.
 
 use std::io::{Cursor, ErrorKind};
 
@@ -17,15 +17,15 @@ use tokio_tungstenite::tungstenite::{Error, Message, WebSocket};
 use super::boundary::Boundary;
 use super::inbound::{Inbound, frame_reader};
 
-/// First size of the buffer of whoever looks for publishes.
+/// The initial buffer size of the frame reader that scans for publishes.
 const READ_BUFFER_BYTES: usize = 1024;
 
-/// The publishes that were read since the order and whose acks have not been written yet. The bounds on what a socket may
-/// have pending hold for them.
+/// The publishes read since the fault was injected whose acks have not been written yet. The socket's limits
+/// on pending requests also limit this list.
 #[derive(Default)]
 pub(super) struct Unacked {
     publishes: Vec<AckId>,
-    /// Acks that say of such a publish that it was not executed, in bytes that are being written: where they begin.
+    /// The offset and id of each error ack for these publishes in the bytes that are being written.
     refused: Vec<(usize, AckId)>,
 }
 
@@ -36,26 +36,26 @@ impl Unacked {
     }
 }
 
-/// What a client sends.
+/// Scans the client's bytes for publishes.
 pub(super) struct Publishes {
     boundary: Boundary,
-    /// Set while publishes are looked for.
+    /// The frame reader, created when scanning starts.
     frames: Option<Box<WebSocket<Inbound>>>,
-    /// Set when the client has closed, or broken the protocol: the socket reads what comes then, but as no frames.
+    /// Set once the client has closed or violated the protocol. Later bytes are not parsed as frames.
     is_over: bool,
     encoding: Encoding,
     message_bytes_max: usize,
 }
 
 impl Publishes {
-    /// `read_ahead` is what has come before.
+    /// Creates a scanner. `read_ahead` contains the bytes that were already received.
     pub(super) fn new(read_ahead: &[u8], encoding: Encoding, message_bytes_max: usize) -> Self {
         let mut boundary = Boundary::default();
         boundary.follow(read_ahead);
         Self { boundary, frames: None, is_over: false, encoding, message_bytes_max }
     }
 
-    /// Follows some more bytes, and notes the publishes that end in them.
+    /// Advances over the next bytes. If `unacked` is given, adds the publishes that end in them.
     pub(super) fn follow(&mut self, mut bytes: &[u8], unacked: Option<&mut Unacked>) {
         if self.is_over {
             return;
@@ -94,8 +94,8 @@ impl Publishes {
     }
 }
 
-/// What the gateway writes. The writer offers frames in whole, and once more in whole where the connection has not taken
-/// their beginning.
+/// Scans the gateway's output for acks. It relies on the writer passing whole frames, and passing a frame
+/// again in full if none of it was written.
 pub(super) struct Written {
     boundary: Boundary,
     encoding: Encoding,
@@ -106,10 +106,10 @@ impl Written {
         Self { boundary: Boundary::default(), encoding }
     }
 
-    /// How many of these bytes stand before the ack that is to be lost.
+    /// Returns the number of bytes that may be written before the ack to drop.
     ///
     /// # Errors
-    /// When it is the ack's turn. This is its id.
+    /// Returns the ack's id if `bytes` starts with that ack.
     pub(super) fn before_lost_ack(
         &self,
         bytes: &[u8],
@@ -135,7 +135,7 @@ impl Written {
         Ok(bytes.len())
     }
 
-    /// The connection has taken these bytes.
+    /// Records that `bytes` were written. Error acks that were not written become pending again.
     pub(super) fn follow(&mut self, bytes: &[u8], unacked: Option<&mut Unacked>) {
         self.boundary.follow(bytes);
         if let Some(Unacked { publishes, refused }) = unacked {
@@ -144,7 +144,7 @@ impl Written {
         }
     }
 
-    /// The ack in a frame, and whether it says that the request was executed; none in any other frame.
+    /// If the frame is an ack, returns its id and whether it reports success.
     fn ack_in(&self, kind: FrameKind, payload: &[u8]) -> Option<(AckId, bool)> {
         match decode_downstream(self.encoding, kind, &Bytes::copy_from_slice(payload)).ok()? {
             Received::Control(Downstream::Ack { ack_id, error }) => Some((ack_id, error.is_none())),
@@ -153,15 +153,15 @@ impl Written {
     }
 }
 
-/// A frame that is there in whole.
+/// A complete WebSocket frame.
 struct Frame<'a> {
-    /// Its length, its header included.
+    /// The length in bytes, including the header.
     bytes: usize,
-    /// What is in it; none of a control frame.
+    /// The kind and payload, or `None` for a control frame.
     message: Option<(FrameKind, &'a [u8])>,
 }
 
-/// The first frame; none when it is not there in whole.
+/// Parses the first frame of `bytes`. Returns `None` if it is incomplete or invalid.
 fn first_frame(bytes: &[u8]) -> Option<Frame<'_>> {
     let mut cursor = Cursor::new(bytes);
     let (header, payload_bytes) = FrameHeader::parse(&mut cursor).ok()??;
@@ -182,7 +182,7 @@ mod tests {
 
     use super::*;
 
-    /// A frame of a client. Its mask changes nothing.
+    /// Builds a client frame with an all-zero mask.
     fn sent(first: u8, payload: &str) -> Vec<u8> {
         assert!(payload.len() < 126);
         let mut frame = vec![first, 0x80 | payload.len() as u8, 0, 0, 0, 0];
@@ -194,7 +194,7 @@ mod tests {
         format!(r#"{{"type":"sendToGroup","group":"g","dataType":"text","data":"x","ackId":{ack_id}}}"#)
     }
 
-    /// What of a stream of messages, each several frames, is noted when the order comes behind so many bytes.
+    /// Returns the ack ids recorded when the fault is injected `ordered_at` bytes into `messages`.
     fn noted(messages: &[Vec<u8>], ordered_at: usize, portion: usize) -> Vec<AckId> {
         let bytes = messages.concat();
         let mut publishes = Publishes::new(&bytes[..ordered_at.min(3)], Encoding::Json, 1000);
@@ -258,7 +258,8 @@ mod tests {
         written(Opcode::Text, &format!(r#"{{"type":"ack","ackId":{ack_id},"success":{is_executed}{error}}}"#))
     }
 
-    /// Writes frames as the writer does, to a connection that takes so many bytes at a time, and now and then none.
+    /// Writes frames like the real writer, to a connection that alternately accepts no bytes and up to
+    /// `portion` bytes.
     fn write(frames: &[Vec<u8>], publishes: &[AckId], portion: usize) -> (Vec<u8>, Result<(), AckId>) {
         let mut unacked = Unacked { publishes: publishes.to_vec(), refused: Vec::new() };
         let mut written = Written::new(Encoding::Json);

@@ -1,10 +1,10 @@
-//! One socket: a task that reads and a task that writes, joined by a small shared state.
+//! Runs one WebSocket as a reader task and a writer task, which share a small `Link`.
 //!
-//! What they do is up to the protocol crate's [driver](oncewire_protocol::driver::socket); here are the connection, its
-//! frames, timers and what they hold of memory.
+//! The protocol logic is in the protocol crate's [driver](oncewire_protocol::driver::socket). This module
+//! adds the connection, framing, timers and memory accounting.
 //!
-//! Two tasks, since a writer that is woken must not look at the read side, and the other way round. Both are kept
-//! small: an idle session costs a read buffer, two tasks, and what the engine keeps of it.
+//! There are two tasks so that waking the writer does not poll the read side, and vice versa. Both are kept
+//! small: an idle session costs a read buffer, two tasks, and its state in the engine.
 
 mod boundary;
 mod disturbed;
@@ -45,48 +45,48 @@ use reader::Reader;
 use write_half::WriteHalf;
 use writer::Writer;
 
-/// How long a client may take to answer a close frame, and to take what stands before it.
+/// The time that a client gets to read the remaining output and reply to a close frame.
 const CLOSE_WAIT: Duration = Duration::from_millis(CLOSE_WAIT_MS);
 
-/// What one socket needs of the configuration.
+/// The settings of one socket.
 pub(super) struct Settings {
-    /// What its messages look like.
+    /// The encoding of the socket's messages.
     pub encoding: Encoding,
-    /// Where its messages go, if it is raw and publishes.
+    /// The group that the client's frames are published to, for a raw client in `sendToGroup` mode.
     pub publishes_to: Option<RawTarget>,
-    /// How often it is sent a ping.
+    /// The interval between pings, in seconds.
     pub ping_seconds: u64,
-    /// First size of its read buffer.
+    /// The initial size of the read buffer, in bytes.
     pub read_buffer_bytes: usize,
-    /// Largest message that it may send.
+    /// The maximum size of a client message, in bytes.
     pub message_bytes_max: usize,
-    /// Who may make faults on it.
+    /// The fault injector, if the hub has one.
     pub faults: Option<Arc<Faults>>,
-    /// Counts its connection.
+    /// The permit that keeps the connection counted by admission control.
     pub presence: Option<Present>,
 }
 
-/// What a socket is called in the log, and where it is counted.
+/// A socket's identity for logging, and its handles for metrics and memory accounting.
 pub(super) struct Name {
     pub hub: HubName,
     pub connection_id: ConnectionId,
-    /// Who has connected, if that is known.
+    /// The client's address, if known.
     pub peer: Option<SocketAddr>,
-    /// Where its end is counted.
+    /// The counters that record how the socket ends.
     pub counters: Arc<Counters>,
-    /// Where messages are counted that it has sent the beginning of.
+    /// The memory accounting for partial messages.
     pub half_messages: Arc<HalfMessages>,
 }
 
 /// An upgraded connection.
 pub(super) enum Stream {
-    /// In the clear.
+    /// A plain TCP connection.
     Plain(TcpStream),
-    /// Inside TLS.
+    /// A TLS connection.
     Tls(Box<tls::Stream>),
 }
 
-/// Starts the two tasks. `read_ahead` is what came behind the upgrade request.
+/// Spawns the reader and writer tasks. `read_ahead` contains the bytes received after the upgrade request.
 pub(super) fn start(
     tasks: &TaskTracker,
     stream: Stream,
@@ -109,7 +109,7 @@ pub(super) fn start(
     }
 }
 
-/// A socket that has all it needs but its connection.
+/// The arguments for starting a socket's tasks, except for the connection.
 struct Start<'a> {
     tasks: &'a TaskTracker,
     read_ahead: &'a [u8],
@@ -179,14 +179,15 @@ async fn refuse_recovery_on(mut stream: impl AsyncRead + AsyncWrite + Unpin, gue
     tokio::select! {
         // Send the close frame first, even if the pool is at capacity.
         biased;
-        // A client that is gone, or stays too long, is of no interest any more.
+        // Errors and timeouts don't matter, because the connection is dropped either way.
         _ = timeout(CLOSE_WAIT, goodbye) => {}
         () = dismissed => {}
     }
 }
 
-/// Waits for something, but not longer than the writer is there, nor beyond an order to give up. No async fn, which has room
-/// for its arguments twice, in each task.
+/// Awaits `future`, or returns `None` as soon as the writer ends or the socket's partial message is aborted.
+///
+/// This is not an `async fn`, which would store its arguments twice in every task.
 fn unless_cut<T>(
     link: &Link,
     mut future: impl Future<Output = T> + Unpin,
@@ -226,7 +227,7 @@ mod tests {
         assert_eq!(unless_cut(&link, std::future::ready(1)).await, None);
     }
 
-    /// Every idle session pays for these; a variable more that lives across an `await` shows here.
+    /// Every idle session pays for these futures. Another variable held across an `await` shows up here.
     #[tokio::test]
     async fn the_tasks_of_a_socket_are_small() {
         let engine = Engine::new(Arc::new(Config::default()), Arc::new(MemoryStore::default()), BootId(1));
@@ -265,7 +266,7 @@ mod tests {
         let name = Box::new(Name { hub, connection_id, peer: None, counters: Arc::default(), half_messages });
         let reader = Reader::new(read_half, &[], socket, link, name, settings);
         let (reader_bytes, writer_bytes) = (size_of_val(&reader.run()), size_of_val(&writer.run(place)));
-        // The writer's with the hub's clock, by which it judges what has expired.
+        // The writer's size includes the hub's clock, which it needs to check message expiry.
         assert!(reader_bytes <= 656 && writer_bytes <= 360, "{reader_bytes}, {writer_bytes}");
     }
 }

@@ -22,10 +22,10 @@ use super::inbound::{Inbound, drain, frame_reader};
 use super::{Name, Settings, unless_cut};
 use crate::engine;
 
-/// Messages that are taken from a socket before others have their turn.
+/// The maximum number of messages to take from a socket before yielding to other tasks.
 const TURN_MESSAGES_MAX: usize = 128;
 
-/// Reads frames, and hands the requests that the driver makes of each read to the engine.
+/// Reads frames, has the driver decode them into requests, and submits those to the engine in batches.
 pub(super) struct Reader<R> {
     io: R,
     websocket: WebSocket<Inbound>,
@@ -33,16 +33,16 @@ pub(super) struct Reader<R> {
     link: Link,
     name: Box<Name>,
     driver: SocketReader,
-    /// Tells when the frame reader has nothing left in it.
+    /// Detects when the frame reader holds no partial message.
     boundary: Boundary,
-    /// Counted, while there is enough of it.
+    /// The memory charge for a partial message of at least `HALF_MESSAGE_BYTES_MIN` bytes.
     half_message: Option<Box<PartialCharge>>,
-    /// Set when the last read had more messages than are taken in a turn.
+    /// Set if processing of the last read stopped at `TURN_MESSAGES_MAX` messages.
     has_more_frames: bool,
 }
 
 impl<R: AsyncRead + Unpin> Reader<R> {
-    /// `read_ahead` is what came behind the upgrade request.
+    /// Creates a reader. `read_ahead` contains the bytes received after the upgrade request.
     pub(super) fn new(
         io: R,
         read_ahead: &[u8],
@@ -65,7 +65,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         }
     }
 
-    /// Runs until the socket has ended and the engine knows how.
+    /// Runs until the socket has ended and the engine has been notified.
     #[expect(clippy::manual_async_fn, reason = "an async fn has room for its arguments twice, in each task")]
     pub(super) fn run(mut self) -> impl Future<Output = ()> {
         async move {
@@ -86,9 +86,9 @@ impl<R: AsyncRead + Unpin> Reader<R> {
                 return end;
             }
             if self.half_message.is_some() || self.has_more_frames {
-                // One that is told to give up holds its part until it is scheduled: that may take a turn of all sockets,
-                // and meanwhile each of them reads once, not all that there is. Nor does one that has sent many small frames
-                // hold up the others.
+                // An aborted partial message is freed only when its task next runs. Yielding limits every
+                // other socket to one read until then. It also keeps a client that sends many small frames
+                // from starving the others.
                 tokio::task::yield_now().await;
             }
             if !self.may_read().await {
@@ -102,12 +102,12 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         }
     }
 
-    /// The end when reading may not go on.
+    /// Returns the reason why reading was interrupted.
     fn stopped(&self) -> End {
         if self.link.take_giving_up() { End::GivenUp } else { End::Lost }
     }
 
-    /// Reads once, and takes all frames that are complete then.
+    /// Returns the next batch, from frames left over from the last read or else from one new read.
     fn poll_batch(&mut self, context: &mut Context<'_>) -> Poll<Batch> {
         if self.has_more_frames {
             return Poll::Ready(self.take_frames());
@@ -154,7 +154,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         batch
     }
 
-    /// Says how much has come of a message that has not come in whole.
+    /// Updates the memory charge for the partial message, and aborts the socket if the budget refuses it.
     fn count_half_message(&mut self) {
         let bytes = self.boundary.held_bytes();
         if bytes < HALF_MESSAGE_BYTES_MIN {
@@ -167,7 +167,8 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         }
     }
 
-    /// Waits until the bounds on what is pending allow another read; false when the writer is gone.
+    /// Waits until the limits on pending requests and replies allow another read. Returns false if the writer
+    /// ends or the partial message is aborted first.
     async fn may_read(&self) -> bool {
         let mut ready = pin!(self.socket.ready_to_read());
         if ready.as_mut().now_or_never().is_some() {
@@ -211,7 +212,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
     async fn finish(mut self, end: End) {
         let user = self.socket.user_id().map(|user| user.as_str());
         ends::tell(&self.name, user, end, self.link.gateway_end());
-        // Nothing is read any more, and an end can take its time.
+        // Free the read buffers now, because closing can take a while.
         self.half_message = None;
         self.websocket = WebSocket::from_raw_socket(Inbound::new(&[]), Role::Server, None);
         self.link.take_giving_up();
@@ -233,8 +234,8 @@ impl<R: AsyncRead + Unpin> Reader<R> {
     }
 }
 
-/// Whether this is not what the client sent but what the frame reader puts in place of a close frame with a code that
-/// must not be in one (RFC 6455, section 7.4). A client that says just this itself has no more to say either.
+/// Returns true for the frame that tungstenite substitutes for a close frame with a forbidden code (RFC 6455,
+/// section 7.4). A client could send the same frame itself, but is then closing anyway.
 fn is_stand_in(frame: &CloseFrame) -> bool {
     frame.code == CloseCode::Protocol && frame.reason == "Protocol violation"
 }

@@ -1,7 +1,7 @@
-//! The two halves of a connection inside TLS.
+//! Splits a TLS connection into a read half and a write half.
 //!
-//! They share its state under a lock, which is held while one of them asks the operating system, and never longer: both
-//! ask only what can be done at once. Each half's task is woken for its own direction.
+//! The halves share the TLS state behind a mutex, which is held only during non-blocking I/O calls. Each
+//! half's task is woken for its own direction.
 
 use std::io::{self, Read as _};
 use std::pin::Pin;
@@ -15,13 +15,13 @@ use crate::edge::tls::Stream;
 
 type Shared = Arc<Mutex<Stream>>;
 
-/// What reads.
+/// The read half of a TLS connection.
 pub(super) struct TlsReadHalf(Shared);
 
-/// What writes. It has bytes of its own to pass on after a write: whoever has nothing more to write has to flush.
+/// The write half of a TLS connection. TLS buffers output, so the caller must flush after its last write.
 pub(super) struct TlsWriteHalf(Shared);
 
-/// Takes a connection apart.
+/// Splits `stream` into its two halves.
 pub(super) fn split(stream: Stream) -> (TlsReadHalf, TlsWriteHalf) {
     let shared = Arc::new(Mutex::new(stream));
     (TlsReadHalf(Arc::clone(&shared)), TlsWriteHalf(shared))
@@ -35,8 +35,8 @@ impl AsyncRead for TlsReadHalf {
     ) -> Poll<io::Result<()>> {
         let mut stream = self.0.lock();
         ready!(Pin::new(&mut *stream).poll_read(context, buffer))?;
-        // One read brings a single record, and most clients send one for each message; whatever else has arrived with
-        // it becomes part of the same batch.
+        // One read returns a single TLS record, and most clients send one record per message. Also take any
+        // other records that have arrived, so that they join the same batch.
         let (_, session) = stream.get_mut();
         while let Ok(bytes @ 1..) = session.reader().read(buffer.initialize_unfilled()) {
             buffer.advance(bytes);

@@ -1,4 +1,4 @@
-//! A socket's write half that asks the operating system first.
+//! The write half of a TCP socket, with a fast path for writes that do not block.
 
 use std::io;
 use std::pin::Pin;
@@ -7,8 +7,8 @@ use std::task::{Context, Poll};
 use tokio::io::AsyncWrite;
 use tokio::net::tcp::OwnedWriteHalf;
 
-/// Writes at once, and registers the task only when the connection takes nothing: one that has room, as nearly all
-/// have at nearly all times, costs the system call and no more.
+/// Tries each write immediately, and registers the task's waker only if the write would block. The send
+/// buffer nearly always has space, so a write usually costs only the system call.
 pub(super) struct WriteHalf(pub OwnedWriteHalf);
 
 impl AsyncWrite for WriteHalf {

@@ -1,4 +1,4 @@
-//! The task that writes one socket: it moves what the driver writes, and its time.
+//! The writer task of a socket. It provides I/O and timers to the protocol crate's `SocketWriter`.
 
 use std::cell::RefCell;
 use std::future::{Future, poll_fn};
@@ -19,7 +19,7 @@ thread_local! {
     static SCRATCH: RefCell<Scratch> = RefCell::default();
 }
 
-/// Writes what waits for the client.
+/// Writes pending frames and pings to the client.
 pub(super) struct Writer<W> {
     io: Io<W>,
     driver: SocketWriter,
@@ -29,7 +29,7 @@ pub(super) struct Writer<W> {
     timer: Option<Pin<Box<Sleep>>>,
 }
 
-/// A connection of the runtime's.
+/// Adapts a tokio `AsyncWrite` to the driver's `Connection` trait.
 struct Io<W>(W);
 
 impl<W: AsyncWrite + Unpin> Connection for Io<W> {
@@ -59,7 +59,7 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
         Self { io: Io(io), driver, clock, ping_interval, timer: None }
     }
 
-    /// Runs until the socket is closed. `place` is kept as long.
+    /// Runs until the socket is closed, and holds `place` until then.
     #[expect(clippy::manual_async_fn, reason = "an async fn has room for its arguments twice, in each task")]
     pub(super) fn run(mut self, place: Place) -> impl Future<Output = ()> {
         async move {
@@ -73,7 +73,8 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
         }
     }
 
-    /// What is left to do. Boxed, since every socket's task would have to be larger for it.
+    /// Stops the writer and returns the future that closes the socket gracefully, if that is needed. The
+    /// future is boxed to keep every socket's task small.
     fn end(self, ending: Ending) -> Option<Pin<Box<impl Future<Output = ()>>>> {
         self.driver.end(ending).map(|goodbye| Box::pin(say_goodbye(goodbye, self.io)))
     }
@@ -98,7 +99,7 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
     }
 }
 
-/// Closes in good order. A client that is gone, or stays too long, is of no interest any more.
+/// Closes the socket gracefully. Ignores errors, and gives up after `CLOSE_WAIT`.
 async fn say_goodbye<W: AsyncWrite + Unpin>(mut goodbye: Goodbye, mut io: Io<W>) {
     let _ = timeout(CLOSE_WAIT, poll_fn(|context| goodbye.poll(&mut io, context))).await;
 }
@@ -119,7 +120,7 @@ mod tests {
 
     const PING_INTERVAL: Duration = Duration::from_secs(20);
 
-    /// A writer, and its session's side.
+    /// Returns a writer with its link and its session's outbox.
     fn writer<W: AsyncWrite + Unpin>(io: W) -> (Writer<W>, Link, SharedOutbox) {
         let limits = OutboxLimits { messages_max: 100, bytes_max: 1 << 20 };
         let bounds = RequestBounds { requests_max: 10, request_bytes_max: 1000, reply_bytes_max: 1000 };
@@ -144,7 +145,7 @@ mod tests {
         let _guard = link.reader_guard();
         let begin = Instant::now();
         writer.run(place()).await;
-        // The upgrade itself was a sign of life.
+        // The upgrade itself counts as client activity.
         assert_eq!(begin.elapsed(), 4 * PING_INTERVAL);
         let mut written = Vec::new();
         client.read_to_end(&mut written).await.unwrap();

@@ -1,4 +1,4 @@
-//! The settings of a handshake, and how they follow the file with the authorities of clients.
+//! TLS handshake settings, and reloading of the CA file for client certificates.
 
 use std::io;
 use std::path::PathBuf;
@@ -18,19 +18,19 @@ use super::clients::{self, ClientCertificate, OfAnybody};
 use super::{Stream, TlsError};
 use crate::reload::{Reloaded, Watch};
 
-/// What each connection speaks inside TLS: an upgrade to WebSocket is one of HTTP/1.1.
+/// The only ALPN protocol offered, because the WebSocket upgrade is an HTTP/1.1 feature.
 const ALPN_HTTP_1_1: &[u8] = b"http/1.1";
 
-/// Bytes that a connection takes before it has passed on those before them: one record. A socket that is stuck holds so
-/// much and no more.
+/// The limit on unsent bytes that rustls buffers per connection: one TLS record. A stalled socket holds no
+/// more than this.
 const UNSENT_BYTES_MAX: usize = 16 * 1024;
 
-/// Shakes hands. Copies share certificate, tickets and authorities.
+/// Performs TLS handshakes. Clones share the certificate, the ticket keys and the client CAs.
 #[derive(Clone)]
 pub(in crate::edge) struct Acceptor(Arc<RwLock<Arc<ServerConfig>>>);
 
 impl Acceptor {
-    /// One that asks for no client certificate.
+    /// Creates an acceptor that does not request client certificates.
     pub(super) fn new(
         shown: Arc<dyn ResolvesServerCert>,
         provider: Arc<CryptoProvider>,
@@ -38,10 +38,10 @@ impl Acceptor {
         Ok(Self(Arc::new(RwLock::new(settings(shown, provider, Arc::new(NoClientAuth))?))))
     }
 
-    /// Takes a connection into TLS.
+    /// Performs the handshake. Returns the TLS stream and the client's certificate, if it sent one.
     ///
     /// # Errors
-    /// When the client is gone, or no agreement is reached.
+    /// Fails if the client disconnects or the handshake fails.
     pub(in crate::edge) async fn accept(
         &self,
         stream: TcpStream,
@@ -54,12 +54,13 @@ impl Acceptor {
         Ok((stream, certificate))
     }
 
-    /// From now on it asks for a certificate, and accepts any.
+    /// Makes future handshakes request a client certificate and accept any issuer.
     pub(super) fn ask_anybody(&self) -> Result<(), TlsError> {
         self.ask(Arc::new(OfAnybody(self.provider().signature_verification_algorithms)))
     }
 
-    /// From now on it asks for a certificate of the authorities in this file.
+    /// Makes future handshakes request a client certificate issued by a CA in `file`. Returns the watcher
+    /// that reloads the file.
     pub(super) fn ask_for(&self, file: PathBuf, is_required: bool) -> Result<Watch<Authorities>, TlsError> {
         let mut authorities = Authorities { acceptor: self.clone(), file, is_required };
         let pem = authorities.read()?;
@@ -92,16 +93,17 @@ fn settings(
         .with_cert_resolver(shown);
     config.alpn_protocols = vec![ALPN_HTTP_1_1.to_vec()];
     if asks {
-        // A resumed session is not verified again, and gets a new ticket: its certificate would never expire.
+        // Disable resumption. A resumed session is not verified again and gets a new ticket, so its client
+        // certificate would never expire.
         config.session_storage = Arc::new(NoServerSessionStorage {});
     } else {
-        // A client that comes back brings its session with it: the gateway keeps none.
+        // Use session tickets, so that resumption needs no state in the gateway.
         config.ticketer = ring::Ticketer::new().map_err(TlsError::Setup)?;
     }
     Ok(Arc::new(config))
 }
 
-/// The file that `tls_client_ca` names.
+/// The reloadable CA file that `tls_client_ca` names.
 pub(super) struct Authorities {
     acceptor: Acceptor,
     file: PathBuf,

@@ -1,4 +1,4 @@
-//! A certificate and its key: read from files, and checked before anybody is shown it.
+//! Reads a certificate and its private key from files, and validates them before use.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -10,7 +10,7 @@ use tokio_rustls::rustls::server::ParsedCertificate;
 use tokio_rustls::rustls::sign::CertifiedKey;
 use tokio_rustls::rustls::{Error, InconsistentKeys};
 
-/// Why a certificate or its key can't be used. No text holds anything of the key.
+/// An error in loading a certificate or its key. Messages never contain key material.
 #[derive(Debug, thiserror::Error)]
 pub enum CertificateError {
     /// A file can't be read.
@@ -18,22 +18,22 @@ pub enum CertificateError {
     Unreadable {
         /// The file.
         path: PathBuf,
-        /// Why not.
+        /// The I/O error.
         source: io::Error,
     },
-    /// The certificate's file holds none.
+    /// The certificate file contains no PEM certificate.
     #[error("no certificate in {}: it must be in PEM", .0.display())]
     NoCertificate(PathBuf),
-    /// A certificate can't be understood.
+    /// A certificate can't be parsed.
     #[error("a certificate in {} can't be understood", .0.display())]
     BadCertificate(PathBuf),
-    /// The key's file holds none.
+    /// The key file contains no unencrypted PEM private key.
     #[error("no private key in {}: it must be in PEM and not encrypted", .0.display())]
     NoKey(PathBuf),
-    /// The key can't be understood, or is of a kind that is not supported.
+    /// The key can't be parsed, or its type is not supported.
     #[error("the private key in {} can't be used: it must be an RSA, ECDSA (P-256, P-384) or Ed25519 key", .0.display())]
     BadKey(PathBuf),
-    /// They don't belong together.
+    /// The key does not match the certificate.
     #[error("the private key in {} is not that of the certificate in {}", key.display(), certificate.display())]
     Mismatch {
         /// The certificate's file.
@@ -43,13 +43,13 @@ pub enum CertificateError {
     },
 }
 
-/// What is in the two files.
+/// The raw contents of the certificate file and the key file.
 pub(in crate::edge) struct Contents {
     pub certificate: Vec<u8>,
     pub key: Vec<u8>,
 }
 
-/// Reads the two files.
+/// Reads the certificate file and the key file.
 pub(super) fn contents(certificate: &Path, key: &Path) -> Result<Contents, CertificateError> {
     let read = |path: &Path| {
         std::fs::read(path).map_err(|source| CertificateError::Unreadable { path: path.to_owned(), source })
@@ -57,7 +57,7 @@ pub(super) fn contents(certificate: &Path, key: &Path) -> Result<Contents, Certi
     Ok(Contents { certificate: read(certificate)?, key: read(key)? })
 }
 
-/// A certificate with its chain and its key. The paths are for errors alone.
+/// Parses a certificate chain and its key. The paths are used only in errors.
 pub(super) fn parse(
     contents: &Contents,
     certificate: &Path,

@@ -1,4 +1,4 @@
-//! Client certificates: which ones a handshake accepts.
+//! Verifiers for TLS client certificates.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use super::certificate::CertificateError;
 #[derive(Clone)]
 pub(in crate::edge) struct ClientCertificate(pub Arc<[u8]>);
 
-/// Accepts certificates of the authorities in `pem`. The path is for errors alone.
+/// Returns a verifier that accepts certificates issued by the CAs in `pem`. `path` is used only in errors.
 pub(super) fn of_authorities(
     pem: &[u8],
     path: &Path,
@@ -37,7 +37,8 @@ pub(super) fn of_authorities(
     verifier.build().map_err(|_| CertificateError::NoCertificate(path.to_owned()))
 }
 
-/// Accepts no certificate, or any whose key the client owns. The `connect` handler judges it, as in Azure.
+/// A verifier that accepts clients without a certificate, and any certificate whose key the client owns.
+/// Validation is left to the `connect` event handler, as in Azure.
 #[derive(Debug)]
 pub(super) struct OfAnybody(pub WebPkiSupportedAlgorithms);
 

@@ -1,14 +1,4 @@
-//! TLS on the way in: how a connection is taken into it.
-//!
-//! Knows: versions, protocols, tickets. Does not know: what is said inside.
-//!
-//! | file | holds |
-//! |---|---|
-//! | `acceptor.rs` | the settings of a handshake |
-//! | `clients.rs` | which client certificates are accepted |
-//! | `certificate.rs` | a certificate and its key, read and checked |
-//! | `reload.rs` | the same again when its files change |
-//! | `self_signed.rs` | those that the gateway makes and keeps |
+//! TLS termination for incoming connections: handshakes, server and client certificates, and reloading.
 
 mod acceptor;
 mod certificate;
@@ -37,35 +27,35 @@ pub use self_signed::CERTIFICATE_FILE as SELF_SIGNED_CERTIFICATE_FILE;
 
 use crate::config::ClientCertificates;
 
-/// Why TLS can't be served.
+/// An error in setting up TLS.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
     /// The certificate or its key can't be used.
     #[error(transparent)]
     Certificate(#[from] CertificateError),
-    /// The authorities of client certificates can't be used.
+    /// The CA file for client certificates can't be used.
     #[error("tls_client_ca: {0}")]
     ClientAuthorities(CertificateError),
-    /// A self-signed certificate can't be made.
+    /// A self-signed certificate can't be generated.
     #[error("can't make a certificate: {0}")]
     SelfSigned(rcgen::Error),
-    /// A self-signed certificate can't be kept.
+    /// A self-signed certificate can't be saved.
     #[error("can't write {}: {source}", path.display())]
     Unwritable {
         /// The file.
         path: PathBuf,
-        /// Why not.
+        /// The I/O error.
         source: io::Error,
     },
-    /// The cryptography can't be set up.
+    /// The rustls configuration can't be built.
     #[error("can't set up TLS: {0}")]
     Setup(Error),
 }
 
-/// A connection inside TLS.
+/// A TLS connection.
 pub(super) type Stream = TlsStream<TcpStream>;
 
-/// Takes connections into TLS.
+/// The TLS setup of a listener: its acceptor and the watchers that reload its files.
 pub struct Tls {
     acceptor: Acceptor,
     authorities: Option<crate::reload::Watch<Authorities>>,
@@ -73,10 +63,10 @@ pub struct Tls {
 }
 
 impl Tls {
-    /// With a certificate and its key from files in PEM.
+    /// Loads a certificate and its key from PEM files.
     ///
     /// # Errors
-    /// When a file can't be read, or holds nothing that can be used.
+    /// Fails if a file can't be read or its contents are not usable.
     pub fn from_files(certificate: &Path, key: &Path) -> Result<Self, TlsError> {
         let provider = Arc::new(ring::default_provider());
         let contents = certificate::contents(certificate, key)?;
@@ -87,11 +77,11 @@ impl Tls {
         Ok(Self { acceptor: Acceptor::new(shown, provider)?, authorities: None, watch: Some(watch) })
     }
 
-    /// With a certificate of the gateway's own making, for this machine's names and the hosts of `public_urls`. It is
-    /// kept in the directory, if there is one, for the next start.
+    /// Uses a self-signed certificate for localhost and the hosts of `public_urls`. If `directory` is given,
+    /// the certificate is saved there and reused at the next start.
     ///
     /// # Errors
-    /// When it can't be made or kept.
+    /// Fails if the certificate can't be generated or saved.
     pub fn self_signed(directory: Option<&Path>, public_urls: &[Url]) -> Result<Self, TlsError> {
         let provider = Arc::new(ring::default_provider());
         let shown = self_signed::keep(directory, public_urls, SystemTime::now(), &provider)?;
@@ -102,10 +92,11 @@ impl Tls {
         })
     }
 
-    /// Asks clients for certificates of the authorities in this file. `Optional` without a file accepts any certificate.
+    /// Requests client certificates issued by the CAs in the file `authorities`. `Optional` without a file
+    /// accepts any certificate.
     ///
     /// # Errors
-    /// When the file is needed and can't be used.
+    /// Fails if the file is needed and can't be used.
     pub fn asking_clients(
         mut self,
         mode: ClientCertificates,
@@ -122,7 +113,7 @@ impl Tls {
         Ok(self)
     }
 
-    /// Takes it apart: what shakes hands, and what has to run so that changed files are used.
+    /// Returns the acceptor, and a future that must be polled for changed files to be reloaded.
     pub(super) fn into_parts(self) -> (Acceptor, impl Future<Output: Send> + Send) {
         let certificate = OptionFuture::from(self.watch.map(Watch::run));
         let authorities = OptionFuture::from(self.authorities.map(|watch| watch.run()));

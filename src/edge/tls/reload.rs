@@ -1,4 +1,4 @@
-//! Showing a new certificate when its files change.
+//! Reloads the server certificate when its files change.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use tokio_rustls::rustls::sign::CertifiedKey;
 use super::certificate::{self, CertificateError, Contents};
 use crate::reload::{self, Reloaded};
 
-/// The certificate that clients are shown from now on.
+/// The server certificate that new handshakes present.
 #[derive(Debug)]
 pub(super) struct Shown(RwLock<Arc<CertifiedKey>>);
 
@@ -27,17 +27,17 @@ impl ResolvesServerCert for Shown {
     }
 }
 
-/// Where a certificate and its key come from.
+/// The paths of a certificate and its key.
 #[derive(Debug, Clone)]
 pub(super) struct Files {
     pub certificate: PathBuf,
     pub key: PathBuf,
 }
 
-/// Looks at the files now and then.
+/// Polls the certificate and key files for changes.
 pub(in crate::edge) type Watch = reload::Watch<Pair>;
 
-/// A certificate and its key, as they come from files and are shown.
+/// A reloadable certificate and key: their files and the copy in use.
 pub(in crate::edge) struct Pair {
     pub(super) files: Files,
     pub(super) shown: Arc<Shown>,
@@ -83,7 +83,7 @@ mod tests {
     use super::*;
     use crate::reload::Outcome;
 
-    /// The certificate and its key, in PEM.
+    /// Returns a new certificate and its key, in PEM.
     fn pair() -> (String, String) {
         let made = generate_simple_self_signed(["localhost".to_owned()]).unwrap();
         (made.cert.pem(), made.signing_key.serialize_pem())
@@ -95,7 +95,8 @@ mod tests {
     }
 
     impl Bench {
-        /// Files behind links, as Kubernetes mounts them: `now` points to the directory of the current version.
+        /// Creates symlinked files, as Kubernetes mounts them: `now` points to the current version's
+        /// directory.
         fn new() -> Self {
             let directory = tempfile::tempdir().unwrap();
             publish(directory.path(), "1", &pair());
@@ -123,7 +124,7 @@ mod tests {
         }
     }
 
-    /// Writes a version and has `now` point to it.
+    /// Writes a version and points `now` to it.
     fn publish(directory: &Path, version: &str, (certificate, key): &(String, String)) {
         fs::create_dir(directory.join(version)).unwrap();
         fs::write(directory.join(version).join("cert.pem"), certificate).unwrap();
@@ -152,7 +153,7 @@ mod tests {
         assert_ne!(second, first);
         let (certificate, key) = pair();
         bench.write("cert.pem", &certificate);
-        // Between the two they don't match, which is nothing to speak of.
+        // The files don't match between the two writes. That must not be reported.
         assert!(matches!(bench.watch.look(), Outcome::Nothing));
         assert_eq!(bench.shown(), second);
         bench.write("key.pem", &key);

@@ -1,4 +1,4 @@
-//! A certificate that the gateway makes for itself: for development, and for whoever trusts just this one.
+//! Generates and stores a self-signed certificate, for development and for clients that trust it explicitly.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};
@@ -15,29 +15,30 @@ use url::{Host, Url};
 use super::TlsError;
 use super::certificate::{self, Contents};
 
-/// The certificate and its key, for the gateway alone.
+/// The file with the certificate and its private key. Only its owner can read it.
 const PAIR_FILE: &str = "self-signed.pem";
 /// A copy of the certificate in the data directory, for clients to trust.
 pub const CERTIFICATE_FILE: &str = "self-signed-certificate.pem";
-/// What is being written, until it is whole.
+/// The suffix of a file until it is completely written.
 const UNFINISHED_SUFFIX: &str = ".unfinished";
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
-/// How long a certificate is good.
+/// The validity period of a certificate.
 const VALIDITY: Duration = Duration::from_secs(365 * DAY.as_secs());
-/// One that is good no longer than this is replaced at the next start.
+/// A certificate with no more than this time left is replaced at the next start.
 const VALIDITY_LEFT_MIN: Duration = Duration::from_secs(30 * DAY.as_secs());
-/// Clocks of clients may be behind.
+/// Certificates are backdated by this much, because client clocks may be slow.
 const VALID_BEFORE: Duration = DAY;
 
-/// In which lines a pair's file says what it is for, before the key and the certificate.
+/// Prefixes of the two metadata lines at the top of `PAIR_FILE`, before the key and the certificate.
 const NAMES_LINE: &str = "names: ";
 const GOOD_UNTIL_LINE: &str = "good until (Unix seconds): ";
 
 const CERTIFICATE_BEGIN: &str = "-----BEGIN CERTIFICATE-----";
 
-/// The certificate that is kept in the directory, made anew where there is none, its names are others, or it is about to
-/// expire. Without a directory each call makes one. `public_urls` name the hosts beside this machine's own.
+/// Returns the certificate stored in `directory`. Generates a new one if it is missing, has different names
+/// or is about to expire, and on every call if there is no directory. It covers localhost and the hosts of
+/// `public_urls`.
 pub(super) fn keep(
     directory: Option<&Path>,
     public_urls: &[Url],
@@ -73,7 +74,7 @@ pub(super) fn keep(
     Ok(pair)
 }
 
-/// What clients call this gateway.
+/// Returns the host names and addresses that the certificate must cover.
 fn names(public_urls: &[Url]) -> Vec<String> {
     let machine = ["localhost".to_owned(), Ipv4Addr::LOCALHOST.to_string(), Ipv6Addr::LOCALHOST.to_string()];
     let public = public_urls.iter().filter_map(|url| {
@@ -92,7 +93,7 @@ fn names(public_urls: &[Url]) -> Vec<String> {
     names
 }
 
-/// A new key and its certificate, as they stand in a file.
+/// Generates a key and its certificate, and returns them as the contents of `PAIR_FILE`.
 fn make(names: &[String], now: SystemTime) -> Result<String, TlsError> {
     let good_until = now + VALIDITY;
     let key = KeyPair::generate().map_err(TlsError::SelfSigned)?;
@@ -112,7 +113,7 @@ fn make(names: &[String], now: SystemTime) -> Result<String, TlsError> {
     ))
 }
 
-/// Whether a pair's file is for these names, and for some time to come.
+/// Returns true if `pem` is for exactly these names and is valid for more than `VALIDITY_LEFT_MIN`.
 fn is_good(pem: &str, names: &[String], now: SystemTime) -> bool {
     let mut lines = pem.lines();
     let is_for_names =
@@ -122,13 +123,13 @@ fn is_good(pem: &str, names: &[String], now: SystemTime) -> bool {
     is_for_names && good_until.is_some_and(|until| unix_seconds(now + VALIDITY_LEFT_MIN) < until)
 }
 
-/// Writes a file so that under its name there is the whole of it or what was there before.
+/// Replaces a file atomically and durably.
 fn write(path: &Path, text: &str, mode: u32) -> Result<(), TlsError> {
     let mut unfinished = path.as_os_str().to_owned();
     unfinished.push(UNFINISHED_SUFFIX);
     let unfinished = PathBuf::from(unfinished);
     let write = || {
-        // One that a stop has left may have another mode.
+        // A temporary file left by an interrupted write may have different permissions.
         match fs::remove_file(&unfinished) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
@@ -166,7 +167,7 @@ mod tests {
             Self { directory: tempfile::tempdir().unwrap(), now: SystemTime::now() }
         }
 
-        /// The certificate of a start so many days later.
+        /// Returns the certificate that a start `days` days later would use.
         fn shown(&self, public_urls: &[&str], days: u32) -> Vec<u8> {
             let urls: Vec<Url> = public_urls.iter().map(|url| url.parse().unwrap()).collect();
             let now = self.now + days * DAY;
@@ -205,7 +206,7 @@ mod tests {
     #[test]
     fn the_key_is_the_owners_and_the_certificate_lies_beside_it_for_clients() {
         let bench = Bench::new();
-        // What a stop in the middle of writing has left.
+        // A file left by an interrupted write.
         fs::write(bench.path("self-signed.pem.unfinished"), "half").unwrap();
         let shown = bench.shown(&[], 0);
         let mode = |name: &str| fs::metadata(bench.path(name)).unwrap().permissions().mode() & 0o777;

@@ -1,4 +1,5 @@
-//! The cluster task: writes and reads beats, probes the others, judges how this gateway stands, and finds new hubs.
+//! The cluster task: writes and reads heartbeats, probes other gateways, tracks this gateway's membership
+//! state, and discovers new hubs.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -16,17 +17,19 @@ use crate::engine::{Engine, Fatal, HubCounts, wall_clock};
 use crate::store::{Probe, Tail};
 use crate::telemetry::Episode;
 
-/// How often the task looks at what is due.
+/// The polling interval of the task's loops.
 const TICK: Duration = Duration::from_millis(50);
-/// The longest time between two searches for hubs that others have made.
+/// The maximum interval between searches for hubs that other gateways have created.
 const HUB_SEARCH_PAUSE_MAX: Duration = Duration::from_secs(30);
-/// The shortest.
+/// The minimum interval between those searches.
 const HUB_SEARCH_PAUSE_MIN: Duration = Duration::from_secs(2);
 
 impl Engine {
-    /// Takes part in the cluster until this is dropped, or reports why it can't to [`Engine::failed`]. No hub of a cluster
-    /// starts without it. `health` tells what the health operation says, and the fingerprint is that of the reconnection secret.
-    /// Returns at once if the gateway is alone.
+    /// Runs this gateway's cluster membership until the future is dropped, or until a fatal error, which is
+    /// reported to [`Engine::failed`]. Returns immediately on a standalone gateway.
+    ///
+    /// In a cluster no hub can start unless this is running. `health` returns the health check's status, and
+    /// `secret_fingerprint` identifies the reconnection secret. Both are sent in heartbeats.
     pub async fn take_part(self, secret_fingerprint: u64, health: impl Fn() -> &'static str) {
         let Some(node) = &self.0.node else { return };
         let _guard = self.0.failures.panic_guard();
@@ -107,7 +110,7 @@ impl Task<'_> {
         if beat.status.hubs > hubs as u64 {
             node.more_hubs.notify_one();
         }
-        // A hub's log says who has a name. Before there is a hub, the younger of two namesakes gives way.
+        // Hub logs normally decide name conflicts. Without a hub, the younger of the two gateways exits.
         if hubs == 0 && beat.node == node.name && beat.number > node.liveness.lock().beats() {
             node.check_namesake(boot).await?;
         }
@@ -198,7 +201,8 @@ impl Task<'_> {
         }
     }
 
-    /// A hub must be folded here before its other gateways die: then its sessions resume at once, and its orphans expire.
+    /// Starts hubs that other gateways have created. A hub must be folded here before those gateways fail, so
+    /// that its sessions can resume immediately and its orphaned sessions expire.
     async fn find_hubs(self) -> Infallible {
         loop {
             sleep(HUB_SEARCH_PAUSE_MIN).await;

@@ -1,8 +1,9 @@
-//! This gateway as a member of a cluster. [`oncewire_protocol::cluster`] decides; the tasks here move beats, probes and time.
+//! Cluster membership. [`oncewire_protocol::cluster`] makes the decisions, and the tasks here provide
+//! heartbeats, probes and timers.
 //!
 //! ```text
-//! cluster's log <--beats--> beats.rs --> Liveness <-- peers.rs, one task for each hub --Input::Gone--> its first shard
-//!                              '--> Standing --> health, upgrades, starts of hubs
+//! cluster log <--heartbeats--> beats.rs --> Liveness <-- peers.rs (per hub) --Input::Gone--> first shard
+//!                                 '--> Standing --> health, upgrades, hub starts
 //! ```
 
 mod beats;
@@ -24,12 +25,12 @@ use super::{Engine, Fatal};
 use crate::store::{Cluster, Probe};
 use roster::Roster;
 
-/// A clock that is further from the store's deserves a warning, in milliseconds.
+/// The clock skew from the store above which a warning is logged, in milliseconds.
 pub const CLOCK_SKEW_MS_WARNING: u64 = 2_000;
-/// With a clock that is further from the store's, a gateway does not start and is not ready; in milliseconds.
+/// The clock skew from the store above which a gateway does not start or is not ready, in milliseconds.
 const CLOCK_SKEW_MS_MAX: u64 = 10_000;
-/// Recoveries that may wait to learn whether their hub exists; more get 503. Anybody can send one, without a token, and each
-/// holds a place among the handshakes.
+/// The maximum number of resumes waiting to learn whether their hub exists. Further ones get 503. Anybody can
+/// send one without a valid token, and each occupies a pending handshake slot.
 const UNKNOWN_HUB_RECOVERIES_MAX: usize = 64;
 
 /// After this many of its own heartbeats, a gateway has received one from every other running gateway.
@@ -38,33 +39,33 @@ const DISCOVERY_HEARTBEATS: u64 = 3;
 /// gone.
 const LAST_CHECK_WAIT: Duration = Duration::from_secs(10);
 
-/// How a gateway stands in its cluster.
+/// A gateway's membership state in its cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Standing {
-    /// Its first beat has not come back yet.
+    /// The gateway has not yet read its first heartbeat back from the cluster's log.
     Joining,
-    /// All is well.
+    /// The gateway is a healthy member.
     Member,
-    /// Its beats have not come back for longer than an election takes.
+    /// The gateway has not read its own heartbeats back for longer than an election takes.
     Isolated,
-    /// Its clock is too far from the store's.
+    /// The gateway's clock is too far from the store's.
     ClockApart,
 }
 
-/// What a gateway knows of its own place in the cluster.
+/// This gateway's own cluster statistics.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeCounts {
-    /// Its name.
+    /// The gateway's name.
     pub name: NodeName,
-    /// How it stands.
+    /// The membership state.
     pub standing: Standing,
-    /// Its beats that have come back.
+    /// The number of its own heartbeats that the gateway has read back.
     pub beats: u64,
-    /// How far its clock is ahead of the store's, in milliseconds.
+    /// The lead of the gateway's clock over the store's, in milliseconds.
     pub clock_skew_ms: i64,
 }
 
-/// What the tasks of the cluster share.
+/// State shared by the cluster tasks.
 pub(super) struct Node {
     pub(super) name: NodeName,
     cluster: Arc<dyn Cluster>,
@@ -74,7 +75,7 @@ pub(super) struct Node {
     /// Changes after each round of probes.
     probed: watch::Sender<()>,
     send_away: watch::Sender<SendAway>,
-    /// Another gateway serves more hubs than this one.
+    /// Notified when another gateway serves more hubs than this one.
     more_hubs: Notify,
     pub(super) unknown_hub_recoveries: Semaphore,
 }
@@ -94,7 +95,8 @@ impl Node {
         }
     }
 
-    /// Fails if the boot that has this gateway's name in a hub still answers. One that does not is succeeded.
+    /// Fails if the boot that has this gateway's name in a hub still responds to a probe. A boot that does
+    /// not respond is replaced by this one.
     pub(super) async fn check_name(&self, nodes: &[NodeCheckpoint]) -> Result<(), Fatal> {
         match nodes.iter().find(|node| node.is_live && node.name == self.name) {
             Some(namesake) => self.check_namesake(namesake.boot).await,
@@ -111,7 +113,7 @@ impl Node {
     /// Reads the cluster's log to its end, so that the store finds and records a rollback. The others may
     /// have declared this gateway gone in a rolled-back log, and then it has the only evidence.
     pub(super) async fn check_history(&self) {
-        // The store has logged a loss, and other errors don't matter now.
+        // The store logs a loss itself, and other errors don't matter now.
         let _ = tokio::time::timeout(LAST_CHECK_WAIT, self.cluster.log().end_now()).await;
     }
 
@@ -128,12 +130,12 @@ impl Node {
 }
 
 impl Engine {
-    /// How this gateway stands in its cluster; none if it is alone.
+    /// Returns the membership state, or `None` on a standalone gateway.
     pub fn standing(&self) -> Option<Standing> {
         self.0.node.as_ref().map(|node| *node.standing.borrow())
     }
 
-    /// Whether it is cut off from its cluster: whatever needs the log would wait in vain.
+    /// Returns true if the gateway is cut off from its cluster, so that operations on the log can't complete.
     pub fn is_isolated(&self) -> bool {
         self.standing() == Some(Standing::Isolated)
     }
@@ -143,12 +145,14 @@ impl Engine {
         self.is_isolated() && self.0.node.as_ref().is_some_and(|node| node.cluster.is_out_of_space())
     }
 
-    /// Whether a gateway with another reconnection secret runs. Then a token that is refused here may be good there.
+    /// Returns true if a running gateway has a different reconnection secret. A token that is refused here
+    /// may then be valid there.
     pub fn secrets_differ(&self) -> bool {
         self.0.node.as_ref().is_some_and(|node| node.roster.lock().secrets_differ())
     }
 
-    /// Completes when the gateway has joined its cluster, with a clock that is right; at once if it is alone.
+    /// Waits until the gateway has joined its cluster and passed the clock skew check. Returns immediately on
+    /// a standalone gateway.
     pub async fn joined(&self) {
         if let Some(node) = &self.0.node {
             // The sender lives as long as the engine.
@@ -156,17 +160,19 @@ impl Engine {
         }
     }
 
-    /// Changes whenever an isolated gateway has to send clients away. None if the gateway is alone.
+    /// Returns a receiver that changes whenever this gateway must disconnect clients because it is isolated,
+    /// or `None` on a standalone gateway.
     pub fn orders_to_send_away(&self) -> Option<watch::Receiver<SendAway>> {
         self.0.node.as_ref().map(|node| node.send_away.subscribe())
     }
 
-    /// The gateways that were heard lately, this one included, by name. Empty if the gateway is alone.
+    /// Returns the gateways with a recent heartbeat, including this one, sorted by name. Empty on a
+    /// standalone gateway.
     pub fn nodes(&self) -> Vec<NodeReport> {
         self.0.node.as_ref().map(|node| node.roster.lock().reports(self.0.clock.now())).unwrap_or_default()
     }
 
-    /// None if the gateway is alone.
+    /// Returns this gateway's cluster statistics, or `None` on a standalone gateway.
     pub fn node_counts(&self) -> Option<NodeCounts> {
         let (node, standing) = (self.0.node.as_ref()?, self.standing()?);
         let beats = node.liveness.lock().beats();

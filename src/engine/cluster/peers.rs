@@ -1,4 +1,4 @@
-//! One hub in the cluster: the watch over its other gateways, and this gateway's own isolation and leave.
+//! Per-hub cluster tasks: detecting failed peers, notifying shards of isolation, and leaving the hub.
 
 use std::time::Duration;
 
@@ -20,16 +20,16 @@ const ABSENT_PEERS_WAIT: Duration = Duration::from_secs(10);
 /// The pause between two probes during that wait.
 const ABSENT_PEERS_PAUSE: Duration = Duration::from_millis(200);
 
-/// What a hub's shards know of its gateways.
+/// A snapshot of a hub's gateways, collected from its shards.
 struct Peers {
-    /// In the order in which they began, so the first leads.
+    /// The live gateways in start order. The first is the leader.
     live: Vec<NodeCheckpoint>,
     awaited: Vec<(BootId, Offset)>,
     holds: Holds,
 }
 
 impl Engine {
-    /// Looks at a hub after each round of probes, until its shards have ended.
+    /// Checks a hub's peers after each round of probes and declares failed ones gone, until its shards end.
     pub(in crate::engine) async fn watch_peers(self, name: HubName, hub: HubHandle) {
         let (Some(node), Some(log)) = (&self.0.node, &hub.0.shared_log) else { return };
         let _guard = self.0.failures.panic_guard();
@@ -63,8 +63,9 @@ impl Engine {
     /// Waits while other gateways hold sessions of a hub, and one of them is absent but not declared gone
     /// yet.
     ///
-    /// The log may have been rolled back since that gateway ran. Its sessions' first acks are checked against
-    /// the ids given up to its end, so messages that were published before that would hide the loss.
+    /// The log may have been rolled back since that gateway ran. The first acks of its sessions are checked
+    /// against the sequence ids assigned until it is declared gone, so messages published before then would
+    /// hide the loss.
     pub(in crate::engine) async fn wait_for_absent_peers(&self, hub: &HubHandle) {
         let Some(node) = &self.0.node else { return };
         let waiting = async {
@@ -83,7 +84,7 @@ impl Engine {
         let _ = tokio::time::timeout(ABSENT_PEERS_WAIT, waiting).await;
     }
 
-    /// Tells a hub whether the gateway is isolated, until its shards have ended.
+    /// Notifies a hub's shards whenever the gateway's isolation may have changed, until they end.
     pub(in crate::engine) async fn tell_isolation(self, hub: HubHandle) {
         let Some(node) = &self.0.node else { return };
         let mut standing = node.standing.subscribe();
@@ -102,14 +103,15 @@ impl Engine {
 }
 
 impl HubHandle {
-    /// Appends the last record of this boot, whose shards are drained. They end when it has come back.
+    /// Appends this boot's last record and waits for the shards to end, which they do on reading it back. The
+    /// shards must be drained first.
     pub(in crate::engine) async fn leave(&self, boot: BootId) {
         self.declare_gone(boot).await;
         join_all(self.0.shards.iter().map(|shard| shard.closed())).await;
     }
 
     async fn declare_gone(&self, boot: BootId) {
-        // A shard that has ended has nothing more to say.
+        // The send fails only if the shard has ended, and then it can't append anything.
         let _ = self.0.shards[0].send(Command::Input(Input::Gone(boot))).await;
     }
 

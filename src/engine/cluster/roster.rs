@@ -1,4 +1,4 @@
-//! What each gateway of the cluster said in its last beat. It does not decide who is gone.
+//! The status from each gateway's latest heartbeat. Failure detection does not use it.
 
 use std::collections::BTreeMap;
 
@@ -7,32 +7,32 @@ use oncewire_protocol::log::{Beat, NodeName, NodeStatus, Time};
 
 use crate::engine::meter::{Meter, Throughput};
 
-/// A gateway counts as silent after so long without a beat, in milliseconds.
+/// A gateway is reported as silent after this many milliseconds without a heartbeat.
 const SILENT_MS: u64 = 4 * BEAT_MS;
-/// Its secret counts for so long, in milliseconds.
+/// A gateway's secret fingerprint is compared for this many milliseconds after its last heartbeat.
 const SECRET_MS: u64 = 15 * BEAT_MS;
-/// It is forgotten after so long, in milliseconds.
+/// A gateway is removed from the roster after this many milliseconds without a heartbeat.
 const FORGET_MS: u64 = 5 * 60 * 1000;
 
-/// One gateway of the cluster.
+/// The last known state of a gateway in the cluster.
 #[derive(Debug, Clone)]
 pub struct NodeReport {
-    /// Its name.
+    /// The gateway's name.
     pub name: NodeName,
-    /// What it said last.
+    /// The status in its latest heartbeat.
     pub status: NodeStatus,
-    /// Between its last two beats.
+    /// The message rates between its last two heartbeats.
     pub throughput: Throughput,
-    /// Whether its beats have stopped, so that the rest is out of date.
+    /// True if its heartbeats have stopped, so that the other fields are stale.
     pub is_silent: bool,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Roster {
     nodes: BTreeMap<NodeName, Heard>,
-    /// When the newest beat came.
+    /// The arrival time of the latest heartbeat.
     last: Time,
-    /// For how long beats have been coming, in milliseconds. An outage of NATS does not count.
+    /// The total time spent receiving heartbeats, in milliseconds. NATS outages do not count.
     listened_ms: u64,
 }
 
@@ -46,7 +46,7 @@ struct Heard {
 }
 
 impl Roster {
-    /// `now` is by this gateway's clock, `sent` by the sender's.
+    /// Records a heartbeat. `now` is from this gateway's clock, and `sent` from the sender's.
     pub(super) fn hear(&mut self, now: Time, sent: Time, Beat { node, status, .. }: &Beat) {
         self.listened_ms += now.0.saturating_sub(self.last.0).min(BEAT_MS);
         self.last = now;

@@ -1,4 +1,5 @@
-//! The files below redb: [`FileBackend`] writes, [`OverlayBackend`] only reads and keeps redb's writes to itself.
+//! Storage backends for redb. [`FileBackend`] reads and writes a file. [`OverlayBackend`] only reads it, and
+//! keeps redb's writes in memory.
 
 use std::collections::HashMap;
 use std::io;
@@ -9,23 +10,23 @@ use redb::StorageBackend;
 
 use super::disk::{DiskFile, is_full};
 
-/// The first failure of a file. After it redb touches the file no more.
+/// The first I/O failure on a file. redb stops using the file after it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Failure {
-    /// There was no room.
+    /// The disk is full.
     Full(String),
-    /// A sync failed: nobody knows what is on the disk, and syncing again does not tell.
+    /// A sync failed. The state on disk is unknown, and a second sync would not resolve that.
     Sync(String),
-    /// Anything else.
+    /// Any other I/O error.
     Other(String),
 }
 
-/// Where a backend leaves its first failure: redb's own errors do not say what failed.
+/// A shared record of a backend's first failure. redb's own errors do not identify the failed operation.
 #[derive(Debug, Clone, Default)]
 pub(super) struct FailureCell(Arc<Mutex<Option<Failure>>>);
 
 impl FailureCell {
-    /// The first failure, if there was one.
+    /// Returns the first failure, if any.
     pub(super) fn get(&self) -> Option<Failure> {
         self.0.lock().clone()
     }
@@ -55,7 +56,7 @@ pub(super) fn database_len(file: &dyn DiskFile) -> io::Result<u64> {
     Ok(file.len()? / REDB_PAGE_BYTES * REDB_PAGE_BYTES)
 }
 
-/// A file that redb writes.
+/// A read-write redb backend that records its first failure.
 #[derive(Debug)]
 pub(super) struct FileBackend {
     file: Arc<dyn DiskFile>,
@@ -64,12 +65,13 @@ pub(super) struct FileBackend {
 }
 
 impl FileBackend {
-    /// `syncs` is whether a commit waits for the disk; otherwise the operating system writes when it likes.
+    /// Creates a backend. If `syncs` is false, commits skip the sync and leave flushing to the operating
+    /// system.
     pub(super) fn new(file: Arc<dyn DiskFile>, syncs: bool) -> Self {
         Self { file, syncs, failure: FailureCell::default() }
     }
 
-    /// Where its first failure will be.
+    /// Returns a handle for reading the backend's first failure.
     pub(super) fn failure(&self) -> FailureCell {
         self.failure.clone()
     }
@@ -101,11 +103,11 @@ impl StorageBackend for FileBackend {
     }
 }
 
-/// What is kept of writes together, in bytes.
+/// The granularity at which the overlay stores writes, in bytes.
 const OVERLAY_PAGE_BYTES: usize = 4096;
 
-/// A file that is only read. What redb writes, when it repairs a file that was not closed, stays in memory and is
-/// gone with it.
+/// A redb backend that never modifies its file. Writes, such as redb's repair after an unclean shutdown, are
+/// kept in memory and discarded on drop.
 #[derive(Debug)]
 pub(super) struct OverlayBackend {
     file: Arc<dyn DiskFile>,
@@ -115,14 +117,16 @@ pub(super) struct OverlayBackend {
 #[derive(Debug)]
 struct Overlay {
     len: u64,
-    /// No byte of the file counts from here on: the overlay has been cut there.
+    /// The length of the file's visible prefix. Truncating the overlay hides the rest of the file.
     file_len: u64,
     pages: HashMap<u64, Box<[u8; OVERLAY_PAGE_BYTES]>>,
 }
 
 impl OverlayBackend {
+    /// Creates an empty overlay on `file`.
+    ///
     /// # Errors
-    /// The file has no length.
+    /// Fails if the file's length cannot be read.
     pub(super) fn new(file: Arc<dyn DiskFile>) -> io::Result<Self> {
         let len = database_len(&*file)?;
         Ok(Self { file, state: Mutex::new(Overlay { len, file_len: len, pages: HashMap::new() }) })
@@ -135,7 +139,7 @@ impl OverlayBackend {
     }
 }
 
-/// The parts of a range that lie in one page each: page number, begin in the page, length.
+/// Splits a byte range at page boundaries. Yields the page number, the offset in the page and the length.
 fn page_parts(offset: u64, len: usize) -> impl Iterator<Item = (u64, usize, usize)> {
     let page_bytes = OVERLAY_PAGE_BYTES as u64;
     let mut done = 0;

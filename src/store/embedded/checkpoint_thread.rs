@@ -1,5 +1,5 @@
-//! What writes checkpoints and removes segments, on a thread beside the committer's, which must not wait for either. When it
-//! has had nothing to do for a while, it gives back room that checkpoints do not need.
+//! The background thread that writes checkpoints and removes trimmed segments, so that the committer never
+//! waits for either. When idle, it shrinks the checkpoint file.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -16,34 +16,34 @@ use super::segments::Segments;
 use super::space::{Priority, Space};
 use crate::store::{CheckpointChange, StoreError, StoreErrorCause};
 
-/// Orders that may wait for the checkpoint thread.
+/// Maximum number of commands queued for the checkpoint thread.
 pub(super) const ORDERS_MAX: usize = 1024;
 
-/// Where an order is answered.
+/// The channel that returns the result of a command.
 pub(super) type Reply = oneshot::Sender<Result<(), StoreError>>;
 
-/// What the checkpoint thread does.
+/// A command for the checkpoint thread.
 pub(super) enum Order {
     Change(Vec<CheckpointChange>, Reply),
     Trim(Offset, Reply),
-    /// Begins another epoch.
+    /// Starts a new epoch.
     BeginEpoch(Reply),
-    /// Removes what the last trim could not.
+    /// Removes the segments that the last trim could not remove.
     TrimAgain,
 }
 
-/// Orders that wait.
+/// The queued commands.
 #[derive(Default)]
 pub(super) struct Waiting {
     orders: VecDeque<Order>,
     is_closed: bool,
 }
 
-/// Gives orders to the checkpoint thread.
+/// The handle for sending commands to the checkpoint thread.
 pub(super) type Orders = OnDemand<CheckpointThread>;
 
 impl Orders {
-    /// Gives an order that is answered.
+    /// Queues a command and returns the receiver for its result. Fails if the queue is closed or full.
     pub(super) fn give(
         self: &Arc<Self>,
         order: impl FnOnce(Reply) -> Order,
@@ -61,7 +61,7 @@ impl Orders {
         })
     }
 
-    /// Has the last trim repeated. When there is no room for the order, one is under way that does the same.
+    /// Queues a retry of the last trim. If the queue is full, the work is left to a later trim.
     pub(super) fn trim_again(self: &Arc<Self>) {
         let _ = self.put(|waiting| {
             if !waiting.is_closed && waiting.orders.len() < ORDERS_MAX {
@@ -71,13 +71,14 @@ impl Orders {
         });
     }
 
-    /// Takes no more orders, and waits until those that wait are carried out. False if the thread has panicked.
+    /// Stops accepting commands and waits for the queued ones to finish. Returns false if the thread
+    /// panicked.
     pub(super) fn close(&self) -> bool {
         self.end(|waiting| waiting.is_closed = true)
     }
 }
 
-/// What carries out orders.
+/// The worker that executes the commands.
 pub(super) struct CheckpointThread {
     queue: Arc<Queue>,
     segments: Arc<Segments>,
@@ -114,7 +115,7 @@ impl Worker for CheckpointThread {
         }
     }
 
-    /// Gives room back; false if somebody reads meanwhile, and it has to be tried again.
+    /// Shrinks the checkpoint file. Returns false if a reader prevented that and it must be retried.
     fn rest(&mut self) -> bool {
         if self.queue.check_not_failed().is_err() {
             return true;
@@ -128,7 +129,7 @@ impl Worker for CheckpointThread {
     }
 
     fn panicked(waiting: &mut Waiting) {
-        // Whoever waits for an answer gets none.
+        // Dropping the commands closes their reply channels, which wakes the callers.
         waiting.is_closed = true;
         waiting.orders.clear();
     }
@@ -167,7 +168,7 @@ impl CheckpointThread {
         self.checked(self.high_water.change_epoch(|| self.meta.begin_epoch()))
     }
 
-    /// After a failure that leaves nothing certain the log takes nothing more.
+    /// Passes `outcome` through. A fatal error also fails the log, so that it accepts no more writes.
     fn checked(&self, outcome: Result<(), StoreError>) -> Result<(), StoreError> {
         if let Err(error) = &outcome
             && error.is_fatal()

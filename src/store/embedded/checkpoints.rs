@@ -1,4 +1,4 @@
-//! How checkpoints lie in `meta.redb`.
+//! The format of checkpoints in `meta.redb`.
 //!
 //! ```text
 //! byte 0       format version, now 1
@@ -14,7 +14,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::store::Checkpoint;
 
-/// Checkpoints by their keys.
+/// The table that maps keys to encoded checkpoints.
 pub(super) const CHECKPOINTS: TableDefinition<&str, &[u8]> = TableDefinition::new("checkpoints");
 
 /// The version that this build writes.
@@ -23,14 +23,14 @@ pub(super) const CHECKPOINT_VERSION: u8 = 1;
 const CHECKSUM_END: usize = 9;
 const HEAD_BYTES: usize = 17;
 
-/// Why stored bytes are not a checkpoint of a version that this build reads.
+/// An error decoding a stored checkpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum CheckpointError {
     UnknownVersion(u8),
     Damaged,
 }
 
-/// The checkpoint as it is stored.
+/// Encodes a checkpoint for storage.
 pub(super) fn encode(key: &str, covers: Offset, bytes: &[u8]) -> Vec<u8> {
     let mut stored = Vec::with_capacity(HEAD_BYTES + bytes.len());
     stored.put_u8(CHECKPOINT_VERSION);
@@ -42,7 +42,7 @@ pub(super) fn encode(key: &str, covers: Offset, bytes: &[u8]) -> Vec<u8> {
     stored
 }
 
-/// Checks and reads a checkpoint as it is stored.
+/// Verifies and decodes a stored checkpoint.
 pub(super) fn decode(key: &str, stored: &[u8]) -> Result<Checkpoint, CheckpointError> {
     match stored.first() {
         Some(&CHECKPOINT_VERSION) => {}

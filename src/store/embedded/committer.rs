@@ -1,9 +1,10 @@
-//! What appends to a hub's log, on one thread at a time.
+//! The single writer of a hub's log.
 //!
 //! ```text
-//! append() --queue--> encode --group--> one commit, one sync --> high-water mark --> tails, replies
+//! append() -> queue -> encode into record batches -> commit and sync -> high-water mark -> tails, replies
 //! ```
-//! Everything that waits when a commit begins is part of it, up to a bound: so one sync serves many.
+//!
+//! A commit includes all appends that are queued when it starts, up to a size limit, so they share one sync.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -21,26 +22,26 @@ use super::space::{Claim, Priority, Space};
 use super::unread::Unread;
 use crate::store::{StoreError, StoreErrorCause};
 
-/// Bytes that may wait for the committer, about; one append of any size may wait alone.
+/// Approximate limit on queued bytes. An empty queue accepts an append of any size.
 pub(super) const QUEUE_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// Records that may wait for the committer.
+/// Limit on queued records. An empty queue accepts an append with any number of records.
 pub(super) const QUEUE_RECORDS_MAX: usize = 256 * 1024;
 
-/// The largest record that is taken, in bytes; a length in a group has 32 bits.
+/// Maximum size of a record, in bytes. Lengths in a record batch have 32 bits.
 const RECORD_BYTES_MAX: usize = 1024 * 1024 * 1024;
 
-/// What one commit takes, in bytes; one record of any size may be a commit alone.
+/// Maximum size of a commit, in bytes. A larger record is committed alone.
 pub(super) const COMMIT_BYTES_MAX: usize = 1024 * 1024;
 
 /// While space is short, a segment of at least this many bytes is sealed as soon as any of it is trimmed.
 const SHORT_SEGMENT_BYTES_MIN: u64 = 128 * 1024;
 
-/// When segments are sealed.
+/// The sizes at which the active segment is sealed and a new one started.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct SegmentLimits {
-    /// A segment with so many bytes is full.
+    /// The size at which a segment is full, in bytes.
     pub(super) bytes_max: u64,
-    /// From here on, in bytes, one that has mostly been trimmed is sealed, so that its room can be given back.
+    /// The size from which a mostly trimmed segment is sealed so that its space can be freed, in bytes.
     pub(super) trimmed_bytes_min: u64,
 }
 
@@ -50,10 +51,10 @@ impl Default for SegmentLimits {
     }
 }
 
-/// What the committer shares with those who append, trim and tail.
+/// The handle through which appends, trims and tails reach the committer.
 pub(super) type Queue = OnDemand<Committer>;
 
-/// What waits for the committer, and what those who tail wait for.
+/// The state shared with the committer: queued appends, and committed records that tails have not read yet.
 pub(super) struct Waiting {
     limits: SegmentLimits,
     space: Arc<Space>,
@@ -61,7 +62,7 @@ pub(super) struct Waiting {
     bytes: usize,
     records: usize,
     unread: Unread,
-    /// Nobody needs what is before it.
+    /// Records before this offset are no longer needed.
     trimmed: Offset,
     active: ActiveSize,
     roll: bool,
@@ -69,7 +70,7 @@ pub(super) struct Waiting {
     failed: Option<StoreErrorCause>,
 }
 
-/// The segment that is written, as far as sealing it goes.
+/// The first offset and the size of the active segment, used to decide when to seal it.
 #[derive(Debug, Clone, Copy)]
 struct ActiveSize {
     base: Offset,
@@ -78,12 +79,12 @@ struct ActiveSize {
 
 type Reply = oneshot::Sender<Result<(), StoreError>>;
 
-/// One call to append.
+/// One queued call to `append`.
 struct Append {
     records: Vec<Arc<Record>>,
     /// The records' size in memory, which approximates their size on disk.
     bytes: u64,
-    /// How many of them are committed.
+    /// The number of records already committed.
     committed: usize,
     reply: Reply,
 }
@@ -108,7 +109,7 @@ impl Waiting {
 }
 
 impl Queue {
-    /// Puts records at the end of the queue.
+    /// Queues records and returns the receiver for the result.
     pub(super) fn append(
         self: &Arc<Self>,
         records: Vec<Arc<Record>>,
@@ -136,19 +137,19 @@ impl Queue {
         })
     }
 
-    /// Works with what tails share.
+    /// Calls `work` with the state that tails share, under the queue's lock.
     pub(super) fn unread<T>(&self, work: impl FnOnce(&mut Unread) -> T) -> T {
         self.with(|waiting| work(&mut waiting.unread))
     }
 
-    /// Takes note that nobody needs what is before an offset.
+    /// Marks the records before `before` as no longer needed, which may seal the active segment.
     pub(super) fn trimmed(self: &Arc<Self>, before: Offset) {
         let wants_roll = self.with(|waiting| {
             waiting.trimmed = waiting.trimmed.max(before.min(waiting.unread.end()));
             !waiting.roll && waiting.wants_roll()
         });
         if wants_roll {
-            // Without a thread for it now, the next append or trim has it done.
+            // If no thread can be spawned now, the next append or trim seals the segment.
             let _ = self.put(|waiting| {
                 waiting.roll = true;
                 Ok(())
@@ -156,27 +157,29 @@ impl Queue {
         }
     }
 
-    /// Nobody needs what is before it.
+    /// Returns the offset before which records are no longer needed.
     pub(super) fn trimmed_to(&self) -> Offset {
         self.with(|waiting| waiting.trimmed)
     }
 
-    /// Whether the store can still go on.
+    /// Returns an error if the log has had a fatal failure.
     pub(super) fn check_not_failed(&self) -> Result<(), StoreError> {
         self.with(|waiting| waiting.check_not_failed())
     }
 
-    /// Whether it takes nothing more.
+    /// Returns true once `close` has been called.
     pub(super) fn is_closing(&self) -> bool {
         self.with(|waiting| waiting.is_closing)
     }
 
-    /// Takes nothing more, and waits until the committer has done what waits and has ended. False if it has panicked.
+    /// Stops accepting appends and waits for the committer to finish the queued ones. Returns false if it
+    /// panicked.
     pub(super) fn close(&self) -> bool {
         self.end(|waiting| waiting.is_closing = true)
     }
 
-    /// Takes nothing more since the store cannot go on. What waits has not been tried.
+    /// Stops accepting appends after a fatal error. Queued appends fail definitely, as they were never
+    /// attempted.
     pub(super) fn fail(&self, cause: StoreErrorCause) {
         self.with(|waiting| waiting.fail(cause));
     }
@@ -214,22 +217,22 @@ impl Append {
         if self.committed > 0 {
             error.certainty = Certainty::Indefinite;
         }
-        // Whoever appended may have gone.
+        // The caller may have dropped the receiver.
         let _ = self.reply.send(Err(error));
     }
 }
 
-/// What appends.
+/// The worker that commits queued appends and starts new segments.
 pub(super) struct Committer {
     segments: Arc<Segments>,
     high_water: Arc<HighWater>,
     space: Arc<Space>,
     /// Called when there may be segments to remove.
     rolled: Box<dyn Fn() + Send>,
-    /// Another segment is to be begun at this offset.
+    /// The offset at which to start a new segment, if one is due.
     roll: Option<Offset>,
     appends: VecDeque<Append>,
-    /// The next record in its encoding, when it did not fit into the last commit.
+    /// The encoding of the next record, kept if it did not fit into the previous commit.
     encoded: Option<Bytes>,
 }
 
@@ -251,7 +254,7 @@ impl Committer {
                 (self.rolled)();
             }
             Err(error) if error.is_fatal() => queue.fail(error.cause),
-            // The old one goes on growing; the next commit tries again.
+            // The current segment keeps growing, and the next commit tries again.
             Err(error) if error.is_full() => self.space.write_failed(&error),
             Err(error) => tracing::warn!(%error, "a new segment of the log could not be begun"),
         }
@@ -279,7 +282,7 @@ impl Committer {
         claims
     }
 
-    /// Commits as much of what waits as one commit takes.
+    /// Commits the next pending records, up to `COMMIT_BYTES_MAX`.
     fn commit(&mut self, queue: &Queue) {
         let mut encodings = Vec::new();
         let mut bytes = 0;
@@ -333,13 +336,13 @@ impl Committer {
                 return;
             }
             if let Some(append) = self.appends.pop_front() {
-                // Whoever appended may have gone.
+                // The caller may have dropped the receiver.
                 let _ = append.reply.send(Ok(()));
             }
         }
     }
 
-    /// The first appends were part of a commit that failed.
+    /// Fails the first `appends` appends, which were in a failed commit. A fatal error also fails all others.
     fn failed(&mut self, queue: &Queue, appends: usize, error: StoreError) {
         self.encoded = None;
         self.space.write_failed(&error);

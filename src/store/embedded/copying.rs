@@ -1,15 +1,20 @@
-//! Makes a copy of a data directory, also while hubs of it are written.
+//! Backs up a data directory, even while its hubs are being written.
 //!
-//! A copy is what a crash would have left at some moment, each hub at its own: the checkpoints of one moment, and all of the
-//! log up to a later one. It never goes on as the original, which may have given ids since that the copy would give again
-//! (R1): each hub's `meta.redb` is made with a stamp (`copy`), and the first start begins another epoch and ends the
-//! sessions.
+//! Each hub's backup is crash-consistent: it has the checkpoints from one point in time and the log up to a
+//! later one. Different hubs are captured at different times.
 //!
-//! ```text
-//! copying ... lock ... hubs/HUB/meta.redb, with the stamp ... segments ... certificate ... format | copying is removed
-//! ```
-//! Without `format` a directory with `copying` in it can't be used. The secret of reconnection tokens is not copied: no
-//! session of the original is a session of the copy.
+//! A backup never continues the original's sessions, because it could reuse sequence ids that the original
+//! has assigned since (R1). Each hub's `meta.redb` therefore gets a `copy` flag, which makes the first start
+//! begin a new epoch and end the sessions. The reconnection secret is not copied either.
+//!
+//! Files are written in this order:
+//!
+//! 1. `copying` and `lock`.
+//! 2. For each hub, `meta.redb` with the flag, and then the segments.
+//! 3. The self-signed certificate.
+//! 4. `format`, after which `copying` is removed.
+//!
+//! A directory that has `copying` but no `format` is an unfinished backup and cannot be opened.
 
 use std::cell::Cell;
 use std::fs;
@@ -34,34 +39,35 @@ use super::segment::{self, Groups, SealedSegment};
 use super::{CHECK_CACHE_BYTES, group};
 use crate::store::{StoreError, StoreErrorCause};
 
-/// What is read of a segment at a time, in bytes.
+/// Maximum size of one read from a segment, in bytes.
 const READ_BYTES_MAX: usize = 1024 * 1024;
 
-/// What has become of a hub in a copy.
+/// The result of backing up one hub.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum HubCopied {
-    /// It is in the copy, with so many records of its log.
+    /// The hub was backed up, with this number of log records.
     Whole(u64),
-    /// It is damaged, and not in the copy.
+    /// The hub is damaged and was omitted.
     LeftOut(StoreErrorCause),
 }
 
-/// A copy that is being made.
+/// A backup in progress.
 pub(super) struct Copy<'a> {
     pub(super) disk: &'a dyn Disk,
     pub(super) source: &'a DataDirectory,
     pub(super) to: PathBuf,
-    /// Set when nobody wants it any more.
+    /// Set to cancel the backup.
     pub(super) is_given_up: &'a AtomicBool,
-    /// Names this boot of the kernel.
+    /// The kernel's current boot id.
     pub(super) boot_id: Option<&'a str>,
 }
 
 impl Copy<'_> {
-    /// Makes the whole copy. `hub` makes that of one hub, with [`Copy::open_hub`] or [`Copy::closed_hub`].
+    /// Runs the backup. `hub` copies one hub, using [`Copy::open_hub`] or [`Copy::closed_hub`], and `told`
+    /// receives each hub's result.
     ///
     /// # Errors
-    /// Nothing of it is left then, as far as that is possible; what is left can't be used.
+    /// On failure, the partial backup is removed as far as possible. Any remainder cannot be opened.
     pub(super) fn make(
         &self,
         mut hub: impl FnMut(&Self, &HubName) -> Result<Option<u64>, StoreError>,
@@ -70,7 +76,7 @@ impl Copy<'_> {
         let is_new = self.check_target()?;
         let copied = self.fill(&mut hub, &mut told);
         if copied.is_err() {
-            // It would take room that the original may need.
+            // A partial backup would use disk space that the original may need.
             let removed = give_up_copy(self.disk, &self.to);
             let removed = removed.and_then(|()| if is_new { fs::remove_dir(&self.to) } else { Ok(()) });
             if let Err(error) = removed {
@@ -113,17 +119,17 @@ impl Copy<'_> {
         self.sync(&self.to)?;
         self.check_wanted()?;
         finish_copy(self.disk, &self.to)?;
-        // It need not be durable under its name before it is there.
+        // Last, make the backup's own directory entry durable. That is not needed until it is complete.
         self.to.parent().map_or(Ok(()), |parent| self.sync(parent))
     }
 
-    /// Copies a hub whose log is open.
+    /// Copies a hub whose log is open. Returns the number of records copied.
     pub(super) fn open_hub(&self, name: &HubName, log: &EmbeddedLog) -> Result<Option<u64>, StoreError> {
         let (meta, segments) = log.parts();
         let pinned = segments.pin();
         let directory = self.create_hub(name)?;
         meta.copy(self.disk, &directory)?;
-        // Behind the checkpoints: these cover no more than there is.
+        // Read the end after copying the checkpoints, so that the copied log includes all that they cover.
         let end = log.end();
         let read = |base, from, until| segments.groups(base, from, until);
         let copied =
@@ -133,7 +139,8 @@ impl Copy<'_> {
         copied.map(Some)
     }
 
-    /// Copies a hub whose files nobody has open; none if what it had is lost, so that it begins anew anyway.
+    /// Copies a hub whose log is closed. Returns the number of records copied, or `None` if unsynced data may
+    /// have been lost, in which case the hub would restart empty anyway.
     pub(super) fn closed_hub(&self, name: &HubName) -> Result<Option<u64>, StoreError> {
         let path = self.source.hub_path(name);
         let meta_path = path.join(META_FILE);
@@ -177,7 +184,7 @@ impl Copy<'_> {
         self.copy_segments(&directory, &bases, end, read).map(Some)
     }
 
-    /// Copies the log up to its end, each segment under the offset that it had.
+    /// Copies the log up to `end`, keeping each segment's base offset. Returns the number of records.
     fn copy_segments(
         &self,
         directory: &Path,
@@ -211,7 +218,7 @@ impl Copy<'_> {
         Ok(end.0 - first.0)
     }
 
-    /// Checks a group that has to begin at an offset; returns where the next one begins.
+    /// Verifies a record batch that must start at `expected`. Returns the offset after its last record.
     fn behind(
         &self,
         directory: &Path,
@@ -261,8 +268,8 @@ impl Copy<'_> {
         if is_given_up { Err(definite(StoreErrorCause::CopyGivenUp)) } else { Ok(()) }
     }
 
-    /// Whether it is a place for a copy: not there, or empty, and not within the original. Makes it if it is not there, and
-    /// tells whether it did.
+    /// Checks that the target is missing or empty, and outside the source directory. Creates it if it is
+    /// missing, and returns true in that case.
     fn check_target(&self) -> Result<bool, StoreError> {
         let bad = |what: &str| {
             let (place, what) = (self.to.display().to_string(), what.to_owned());
@@ -285,7 +292,7 @@ impl Copy<'_> {
     }
 }
 
-/// Where a path leads to, also one that is not there yet.
+/// Canonicalizes a path that may not exist yet.
 fn real_path(path: &Path) -> io::Result<PathBuf> {
     match fs::canonicalize(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => match (path.parent(), path.file_name()) {
@@ -299,7 +306,7 @@ fn real_path(path: &Path) -> io::Result<PathBuf> {
     }
 }
 
-/// Copies a directory that nobody uses but whoever holds it.
+/// Backs up a data directory that no gateway is using.
 pub(super) fn copy_closed(
     disk: &Arc<dyn Disk>,
     source: &DataDirectory,

@@ -1,4 +1,4 @@
-//! The data directory: who may use it, what version it is of, which hubs it has, and the secret it keeps.
+//! The data directory: its lock, format version, hubs and reconnection secret.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions, TryLockError};
@@ -28,32 +28,33 @@ const MARKS_DIRECTORY: &str = "high-water";
 /// Hub names may end in `.tmp`. This suffix keeps one hub's mark from colliding with another hub's temporary
 /// file.
 const MARK_SUFFIX: &str = ".mark";
-/// There while a copy is being made in the directory.
+/// Marker file that exists while a backup is being written to the directory.
 const COPYING_FILE: &str = "copying";
-/// The socket that a running gateway is asked over for a copy, in its data directory.
+/// The name of the Unix socket in the data directory on which a running gateway accepts backup requests.
 pub const CONTROL_SOCKET: &str = "control";
-/// What `meta.redb` is called while its hub is being removed.
+/// The name of `meta.redb` while its hub is being removed.
 const REMOVED_FILE: &str = "removed.redb";
-/// How the names of the self-signed certificate's files begin. They are the gateway's own and mean nothing here.
+/// The file name prefix of the gateway's self-signed certificate. The store only copies these files to
+/// backups.
 const CERTIFICATE_FILES_BEGIN: &str = "self-signed";
 
-/// The version of the directory that this build writes and reads: of its layout, and of what is in records and checkpoints
-/// as long as these have begun anew with it.
+/// The data directory version that this build reads and writes. It covers the layout, and the record and
+/// checkpoint formats as long as their own versions were reset with it.
 pub const DIRECTORY_VERSION: u64 = 3;
 
 const SECRET_BYTES: usize = 32;
 
-/// A data directory that this process has for itself until it drops it.
+/// A data directory, locked exclusively until this value is dropped.
 #[derive(Debug)]
 pub(super) struct DataDirectory {
     path: PathBuf,
     disk: Arc<dyn Disk>,
-    /// Locked; the operating system unlocks it when the process ends, in whatever way.
+    /// The lock file. The operating system releases the lock when the process exits, even after a crash.
     lock: File,
 }
 
 impl DataDirectory {
-    /// Takes a directory to write in, made if there is none.
+    /// Opens and locks a directory for writing, creating it if necessary.
     pub(super) fn open(path: &Path, disk: Arc<dyn Disk>) -> Result<Self, StoreError> {
         let wrong = |error: io::Error| definite(io_cause(path, &error));
         create_directory(path).map_err(|error| match error.kind() {
@@ -74,7 +75,7 @@ impl DataDirectory {
         let directory = Self { path: path.to_owned(), disk, lock };
         directory.check_format(true)?;
         create_directory(&path.join(HUBS_DIRECTORY)).map_err(wrong)?;
-        // Its own only: the directory may hold other things as well.
+        // Remove only the store's own temporary files. The directory may contain others.
         let unfinished = [FORMAT_FILE, SECRET_FILE, SECRET_DIGEST_FILE].map(|file| aside(&path.join(file)));
         for leftover in unfinished.into_iter().chain([path.join(COPYING_FILE)]) {
             if leftover.exists() {
@@ -86,11 +87,11 @@ impl DataDirectory {
         Ok(directory)
     }
 
-    /// Takes a directory that is there to read in it, while nobody writes.
+    /// Opens and locks an existing directory for reading.
     pub(super) fn open_read_only(path: &Path, disk: Arc<dyn Disk>) -> Result<Self, StoreError> {
         let lock_path = path.join(LOCK_FILE);
         let file = File::open(&lock_path).map_err(|error| match error.kind() {
-            // Each start makes the file first of all.
+            // Every start creates the lock file first, so this is not a data directory.
             io::ErrorKind::NotFound | io::ErrorKind::NotADirectory => {
                 let place = path.display().to_string();
                 definite(match fs::metadata(path) {
@@ -135,7 +136,7 @@ impl DataDirectory {
         }
     }
 
-    /// Removes files in a hub's directory that a stop left unfinished.
+    /// Removes leftover temporary files from a hub's directory.
     pub(super) fn remove_unfinished(&self, directory: &Path) -> Result<(), StoreError> {
         for (name, path) in entries(directory)? {
             if is_unfinished(&name) {
@@ -145,7 +146,8 @@ impl DataDirectory {
         Ok(())
     }
 
-    /// The secret that it keeps, made at random if there is none. Only the owner may read the file.
+    /// Returns the reconnection secret, generating a random one if there is none. Only the file's owner can
+    /// read it.
     pub(super) fn secret(&self) -> Result<[u8; SECRET_BYTES], StoreError> {
         let secret = self.read_or_create_secret()?;
         let (path, digest) = (self.path.join(SECRET_DIGEST_FILE), Sha256::digest(secret));
@@ -182,7 +184,7 @@ impl DataDirectory {
         }
     }
 
-    /// The hubs that are there, sorted.
+    /// Returns the names of the stored hubs, sorted.
     pub(super) fn hubs(&self) -> Result<Vec<HubName>, StoreError> {
         let mut hubs = Vec::new();
         for (name, path) in self.hub_entries()? {
@@ -205,10 +207,10 @@ impl DataDirectory {
         Ok(hubs)
     }
 
-    /// Those of the hubs that are meant: all, or the one that is named.
+    /// Returns the hub `only`, or all hubs if it is `None`.
     ///
     /// # Errors
-    /// There is none of this name.
+    /// Fails if the named hub does not exist or the directory cannot be read.
     pub(super) fn hubs_meant(&self, only: Option<&HubName>) -> Result<Vec<HubName>, StoreError> {
         let Some(only) = only else { return self.hubs() };
         if self.has(only)? {
@@ -218,8 +220,8 @@ impl DataDirectory {
         Err(definite(StoreErrorCause::NoSuchHub { hub: only.to_string(), directory }))
     }
 
-    /// Warns of what is no part of the store and is passed over. An operator may have put it there by mistake, or may take
-    /// it for something that counts.
+    /// Logs a warning for each file that is not part of the store. An operator may have put it there by
+    /// mistake, or may wrongly assume that it is used.
     pub(super) fn warn_of_strays(&self) -> Result<(), StoreError> {
         let warn = |path: &Path| tracing::warn!(path = %path.display(), "what is no part of the store is passed over");
         for (name, path) in entries(&self.path)? {
@@ -254,7 +256,6 @@ impl DataDirectory {
         Ok(())
     }
 
-    /// Where it is.
     pub(super) fn path(&self) -> &Path {
         &self.path
     }
@@ -264,7 +265,7 @@ impl DataDirectory {
         &self.disk
     }
 
-    /// The files of a self-signed certificate.
+    /// Returns the names and paths of the self-signed certificate's files.
     pub(super) fn certificate_files(&self) -> Result<Vec<(String, PathBuf)>, StoreError> {
         let mut files = entries(&self.path)?;
         files.retain(|(name, path)| {
@@ -278,8 +279,10 @@ impl DataDirectory {
         if path.exists() { entries(&path) } else { Ok(Vec::new()) }
     }
 
-    /// Removes a hub's log and checkpoints, whatever state they are in, if it is there. Interrupted anywhere, it leaves the
-    /// hub as it was, or gone: the next start, or use, removes the rest. It needs no room.
+    /// Removes a hub's log and checkpoints, even if they are damaged. Needs no free space.
+    ///
+    /// If interrupted, the hub is either intact or counts as removed. The next start, or the next use of the
+    /// hub, deletes the remaining files.
     pub(super) fn remove_hub(&self, hub: &HubName) -> Result<(), StoreError> {
         let path = self.hub_path(hub);
         if !(path.is_dir() && is_hub(&path)?) {
@@ -299,7 +302,7 @@ impl DataDirectory {
         self.finish_removal(hub)
     }
 
-    /// Goes on with removals that were interrupted.
+    /// Completes interrupted hub removals.
     fn finish_removals(&self) -> Result<(), StoreError> {
         for (name, path) in self.hub_entries()? {
             if let Some(hub) = hub_of(&name, &path)
@@ -311,7 +314,7 @@ impl DataDirectory {
         Ok(())
     }
 
-    /// Whether a hub is there.
+    /// Returns true if the hub exists.
     pub(super) fn has(&self, hub: &HubName) -> Result<bool, StoreError> {
         let path = self.hub_path(hub);
         Ok(self.has_mark(hub) || path.is_dir() && is_hub(&path)?)
@@ -362,13 +365,14 @@ impl DataDirectory {
         self.disk.sync_directory(&hubs).map_err(|error| wrong(&hubs, &error))
     }
 
-    /// A hub's directory. Its name is the hub's: lower case, of letters, digits and the signs `` _`,.[] ``, the first
-    /// one a letter, at most 128 in all. So it is a file name everywhere on Unix, and no two differ in case only.
+    /// Returns a hub's directory, which is named after the hub. Hub names are lower case, start with a
+    /// letter, and have at most 128 letters, digits and `` _`,.[] `` characters. So they are valid Unix file
+    /// names, and no two differ only in case.
     pub(super) fn hub_path(&self, hub: &HubName) -> PathBuf {
         self.path.join(HUBS_DIRECTORY).join(hub.as_str())
     }
 
-    /// A hub's directory, made if there is none.
+    /// Returns a hub's directory, creating it if necessary.
     pub(super) fn create_hub(&self, hub: &HubName) -> Result<PathBuf, StoreError> {
         let path = self.hub_path(hub);
         if path.join(REMOVED_FILE).exists() {
@@ -383,12 +387,13 @@ impl DataDirectory {
 
 impl Drop for DataDirectory {
     fn drop(&mut self) {
-        // A child process that is just being started has the file too, and would keep it locked for a moment.
+        // Unlock explicitly: a child process being spawned shares the descriptor and would briefly keep the
+        // lock.
         let _ = self.lock.unlock();
     }
 }
 
-/// Begins a directory for a copy, which nobody uses before it is finished.
+/// Prepares a directory for a backup. It cannot be opened until `finish_copy` is called.
 pub(super) fn begin_copy(disk: &dyn Disk, path: &Path) -> Result<(), StoreError> {
     write_aside(disk, &path.join(COPYING_FILE), b"").map_err(definite)?;
     write_aside(disk, &path.join(LOCK_FILE), b"").map_err(definite)?;
@@ -396,7 +401,7 @@ pub(super) fn begin_copy(disk: &dyn Disk, path: &Path) -> Result<(), StoreError>
     create_directory(&hubs).map_err(|error| definite(io_cause(&hubs, &error)))
 }
 
-/// Finishes it, once everything in it is synced.
+/// Marks a backup as complete. All of its files must already be synced.
 pub(super) fn finish_copy(disk: &dyn Disk, path: &Path) -> Result<(), StoreError> {
     write_aside(disk, &path.join(FORMAT_FILE), format!("{DIRECTORY_VERSION}\n").as_bytes())
         .map_err(definite)?;
@@ -404,7 +409,7 @@ pub(super) fn finish_copy(disk: &dyn Disk, path: &Path) -> Result<(), StoreError
     removed.map_err(|error| definite(io_cause(path, &error)))
 }
 
-/// Removes all of a copy that was not finished, and at last what says so.
+/// Removes an unfinished backup. The `copying` marker is removed last.
 pub(super) fn give_up_copy(disk: &dyn Disk, path: &Path) -> io::Result<()> {
     for (name, entry) in entries(path).map_err(io::Error::other)? {
         match name.as_str() {
@@ -416,30 +421,30 @@ pub(super) fn give_up_copy(disk: &dyn Disk, path: &Path) -> io::Result<()> {
     disk.remove(&path.join(COPYING_FILE))
 }
 
-/// The hub that an entry of the hubs' directory is named after.
+/// Returns the hub name for an entry of `hubs/`, if the entry is a directory with a canonical hub name.
 fn hub_of(name: &str, path: &Path) -> Option<HubName> {
     HubName::new(name).ok().filter(|hub| hub.as_str() == name && path.is_dir())
 }
 
-/// Whether a directory holds a hub, in whatever state.
+/// Returns true if a directory has hub files, even damaged ones, and the hub is not being removed.
 fn is_hub(directory: &Path) -> Result<bool, StoreError> {
     let entries = entries(directory)?;
     let is_removed = entries.iter().any(|(name, _)| name == REMOVED_FILE);
     Ok(!is_removed && entries.iter().any(|(name, _)| is_own(name)))
 }
 
-/// Whether a file of this name in a hub's directory belongs to the store.
+/// Returns true if `name` is one of the store's files in a hub's directory.
 fn is_own(name: &str) -> bool {
     name == META_FILE || name == REMOVED_FILE || segment::base_of(name).is_some()
 }
 
-/// Whether it is one that was not finished.
+/// Returns true if `name` is the temporary name of one of those files.
 fn is_unfinished(name: &str) -> bool {
     name.strip_suffix(ASIDE_SUFFIX).is_some_and(is_own)
 }
 
-/// Where the segments in a hub's directory begin. What has nearly the name of one is an error: if it is one, there is a gap
-/// without it, or the log would end too early.
+/// Returns the base offsets of a hub's segments. A file name that resembles a segment's is an error: ignoring
+/// a misnamed segment would leave a gap or cut the log short.
 pub(super) fn segment_bases(directory: &Path) -> Result<BTreeSet<Offset>, StoreError> {
     let mut bases = BTreeSet::new();
     if matches!(directory.try_exists(), Ok(false)) {

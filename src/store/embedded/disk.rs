@@ -1,7 +1,5 @@
-//! Files as the store uses them, with what a test has to be able to break: writes that a sync has not reached yet,
-//! growth on a full disk, a sync that fails.
-//!
-//! Does not know what is in the files.
+//! The store's file system interface. Tests replace it to simulate lost unsynced writes, a full disk and
+//! failed syncs.
 
 use std::fmt::Debug;
 use std::fs::{self, File, OpenOptions};
@@ -21,27 +19,28 @@ use crate::telemetry;
 /// A growing file preallocates at most the free space divided by this.
 const PREALLOCATION_DIVISOR: u64 = 16;
 
-/// How long each sync of a file has taken in this process, in seconds.
+/// Returns the process-wide histogram of file sync durations, in seconds.
 pub fn sync_times() -> &'static Histogram {
     static TIMES: LazyLock<Histogram> = LazyLock::new(telemetry::times);
     &TIMES
 }
 
-/// Where files are.
+/// A file system.
 pub(super) trait Disk: Debug + Send + Sync + 'static {
-    /// A new and empty file, for its owner only; one that is there is emptied.
+    /// Creates a file that only its owner can access, or truncates an existing file.
     fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>>;
-    /// A file that is there, for reading and writing.
+    /// Opens an existing file for reading and writing.
     fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>>;
-    /// A file that is there, for reading.
+    /// Opens an existing file for reading.
     fn open_read_only(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>>;
-    /// Gives a file another name. It is durable when the directory has been synced.
+    /// Renames a file. The change is durable once the directory is synced.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
-    /// Removes a file. It is durable when the directory has been synced.
+    /// Removes a file. The change is durable once the directory is synced.
     fn remove(&self, path: &Path) -> io::Result<()>;
-    /// A directory that is there. Whoever must not fail half-way for want of a descriptor opens it before he begins.
+    /// Opens an existing directory. Call this before an operation that must not run out of file descriptors
+    /// halfway.
     fn open_directory(&self, path: &Path) -> io::Result<Arc<dyn DiskDirectory>>;
-    /// Makes what has happened to the names in a directory durable.
+    /// Makes changes to a directory's entries durable.
     fn sync_directory(&self, path: &Path) -> io::Result<()> {
         self.open_directory(path)?.sync()
     }
@@ -75,25 +74,25 @@ impl From<StatVfs> for Volume {
 
 /// An open directory.
 pub(super) trait DiskDirectory: Debug + Send + Sync + 'static {
-    /// Makes what has happened to the names in it durable.
+    /// Makes changes to the directory's entries durable.
     fn sync(&self) -> io::Result<()>;
 }
 
 /// An open file.
 pub(super) trait DiskFile: Debug + Send + Sync + 'static {
-    /// Its length in bytes.
+    /// Returns the file's length, in bytes.
     fn len(&self) -> io::Result<u64>;
-    /// Fills `out` from an offset on; an error when the file is shorter.
+    /// Fills `out` with the bytes at `offset`. Fails if the file is too short.
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()>;
     /// Writes at an offset within the file.
     fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()>;
     /// Truncates the file or extends it with zeros. The new space is preallocated if plenty is free.
     fn set_len(&self, len: u64) -> io::Result<()>;
-    /// Makes its content durable.
+    /// Makes the file's contents durable.
     fn sync(&self) -> io::Result<()>;
 }
 
-/// The operating system's files.
+/// The real file system.
 #[derive(Debug)]
 pub(super) struct SystemDisk;
 
@@ -134,7 +133,7 @@ impl DiskDirectory for SystemDirectory {
     }
 }
 
-/// A disk of which one directory stays open: to make durable what happens to names in it takes no further descriptor.
+/// A `Disk` that keeps one directory open, so that syncing that directory needs no new file descriptor.
 #[derive(Debug)]
 struct WithDirectory {
     disk: Arc<dyn Disk>,
@@ -142,8 +141,8 @@ struct WithDirectory {
     directory: Arc<dyn DiskDirectory>,
 }
 
-/// Keeps a directory of a disk open for as long as the result is there. The directory must not be removed meanwhile: what
-/// is put in its place would be another one.
+/// Returns a disk that keeps `path` open until it is dropped. Do not remove the directory meanwhile: the
+/// descriptor would not refer to its replacement.
 pub(super) fn with_directory(disk: Arc<dyn Disk>, path: &Path) -> io::Result<Arc<dyn Disk>> {
     let directory = disk.open_directory(path)?;
     Ok(Arc::new(WithDirectory { disk, path: path.to_owned(), directory }))
@@ -203,10 +202,10 @@ impl DiskFile for SystemFile {
             match rustix::fs::fallocate(&self.0, FallocateFlags::empty(), before, len - before) {
                 Ok(()) => return Ok(()),
                 Err(Errno::INTR) => {}
-                // A file system without it; there a full disk is noticed when writing.
+                // The file system does not support `fallocate`. A full disk is then detected on write.
                 Err(Errno::OPNOTSUPP | Errno::NOSYS) => return self.0.set_len(len),
                 Err(error) => {
-                    // What has been allocated so far would lie behind the end of the file, or be a part of it.
+                    // Release any space that the failed call has already allocated.
                     let _ = self.0.set_len(before);
                     return Err(error.into());
                 }
@@ -222,7 +221,7 @@ impl DiskFile for SystemFile {
     }
 }
 
-/// The cause of an operating system's error.
+/// Converts an I/O error on `path` to a store error cause.
 pub(super) fn io_cause(path: &Path, error: &io::Error) -> StoreErrorCause {
     let text = format!("{}: {error}", path.display());
     match error.kind() {
@@ -234,7 +233,7 @@ pub(super) fn io_cause(path: &Path, error: &io::Error) -> StoreErrorCause {
     }
 }
 
-/// Whether an operation failed for want of room.
+/// Returns true if the error is a full disk, an exceeded quota or a file size limit.
 pub(super) fn is_full(error: &io::Error) -> bool {
     matches!(
         error.kind(),
@@ -242,17 +241,17 @@ pub(super) fn is_full(error: &io::Error) -> bool {
     )
 }
 
-/// The name under which a file is made before it gets its own.
+/// Returns the temporary path under which a file is written before it is renamed to `path`.
 pub(super) fn aside(path: &Path) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(ASIDE_SUFFIX);
     PathBuf::from(name)
 }
 
-/// Ends the names of files that a stop left unfinished.
+/// The suffix of temporary files.
 pub(super) const ASIDE_SUFFIX: &str = ".tmp";
 
-/// Writes a small file so that it is there as a whole or not at all.
+/// Writes a small file atomically and durably.
 pub(super) fn write_aside(disk: &dyn Disk, path: &Path, bytes: &[u8]) -> Result<(), StoreErrorCause> {
     let unfinished = aside(path);
     let write = || {
@@ -265,9 +264,10 @@ pub(super) fn write_aside(disk: &dyn Disk, path: &Path, bytes: &[u8]) -> Result<
     publish_aside(disk, path)
 }
 
-/// Gives a file that was made aside, and synced, its own name. Once it has that, a failure is fatal: nobody knows
-/// whether the name will still be there after a loss of power. So the directory is opened before: to have no descriptor
-/// for it is a failure after which nothing has changed.
+/// Renames a synced temporary file to `path` and syncs the directory.
+///
+/// A failure after the rename is fatal, because the new name may or may not survive a power failure. The
+/// directory is therefore opened first, so that running out of file descriptors changes nothing.
 pub(super) fn publish_aside(disk: &dyn Disk, path: &Path) -> Result<(), StoreErrorCause> {
     let Some(place) = path.parent() else {
         return disk.rename(&aside(path), path).map_err(|error| io_cause(path, &error));

@@ -1,8 +1,8 @@
-//! What commits add to a segment: groups of records.
+//! The format of record batches (called groups in the code), which commits add to a segment.
 //!
 //! ```text
 //! byte 0       format version, now 1
-//! byte 1..9    checksum, u64 LE: XXH3 of all that follows, with the group's first offset as its seed
+//! byte 1..9    checksum, u64 LE: XXH3 of all that follows, with the batch's first offset as its seed
 //! then, for each record:
 //!   4 bytes    its length, u32 LE
 //!   length     the record, in the encoding of `oncewire_protocol::log`
@@ -22,10 +22,10 @@ const LENGTH_BYTES: usize = 4;
 
 /// redb's smallest page.
 const PAGE_BYTES: usize = 4096;
-/// What redb needs of a page beside the group in it, with some room to spare.
+/// The space in a page that is reserved for redb's own use, including a margin.
 const PAGE_OVERHEAD_BYTES: usize = 64;
 
-/// Why stored bytes are not a group of a version that this build reads.
+/// An error decoding a stored record batch.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum GroupError {
     #[error("group version {0} is unknown; this build reads version {GROUP_VERSION}")]
@@ -38,10 +38,10 @@ pub(super) enum GroupError {
     Record(String),
 }
 
-/// The groups that hold encoded records, the first at an offset. There is at least one record.
+/// Packs encoded records into batches, starting at offset `first`. `records` must not be empty.
 ///
-/// redb gives a large value a page of 4 KiB times a power of two, and writes all of it. Several groups that fill their
-/// pages are less to write than one that fills half of its.
+/// redb stores a large value in a page of 4 KiB times a power of two, and writes the whole page. Several
+/// batches that fill their pages therefore cause less I/O than one that leaves half of its page empty.
 pub(super) fn build(first: Offset, records: &[Bytes]) -> Vec<(Offset, Vec<u8>)> {
     let mut groups = Vec::new();
     let mut bytes_left: usize = records.iter().map(stored_bytes).sum();
@@ -54,7 +54,7 @@ pub(super) fn build(first: Offset, records: &[Bytes]) -> Vec<(Offset, Vec<u8>)> 
         while let Some(record) = records.get(next)
             && (next == begin || group.len() + stored_bytes(record) <= bytes_max)
         {
-            // It fits, since the store takes no larger records.
+            // The length fits in a u32, because the committer refuses larger records.
             group.put_u32_le(record.len() as u32);
             group.extend_from_slice(record);
             bytes_left -= stored_bytes(record);
@@ -66,12 +66,12 @@ pub(super) fn build(first: Offset, records: &[Bytes]) -> Vec<(Offset, Vec<u8>)> 
     groups
 }
 
-/// What a record takes in a group, in bytes.
+/// Returns the size of a record in a batch, including its length prefix, in bytes.
 pub(super) fn stored_bytes(record: &Bytes) -> usize {
     LENGTH_BYTES + record.len()
 }
 
-/// How much of what is left shall go into the next group, in bytes.
+/// Returns the size limit for the next batch, in bytes, given the bytes left to pack.
 fn group_bytes_max(bytes_left: usize) -> usize {
     let page_bytes = |bytes: usize| (bytes + PAGE_OVERHEAD_BYTES).next_power_of_two().max(PAGE_BYTES);
     let page = page_bytes(bytes_left);
@@ -86,7 +86,7 @@ fn finish(first: Offset, mut group: Vec<u8>) -> Vec<u8> {
     group
 }
 
-/// Checks a group as it is stored, and finds its records.
+/// Verifies a stored batch and splits it into encoded records.
 pub(super) fn split(first: Offset, stored: &[u8]) -> Result<Vec<&[u8]>, GroupError> {
     match stored.first() {
         None => return Err(GroupError::Truncated),
@@ -109,7 +109,8 @@ pub(super) fn split(first: Offset, stored: &[u8]) -> Result<Vec<&[u8]>, GroupErr
     Ok(records)
 }
 
-/// Reads the records of a group from one on. Each has memory of its own: one that is kept does not keep the others.
+/// Decodes a batch's records from offset `from`. Each has its own allocation, so retaining one record does
+/// not retain the whole batch.
 pub(super) fn decode(first: Offset, stored: &[u8], from: Offset) -> Result<Portion, GroupError> {
     let records = split(first, stored)?;
     let numbered = records.into_iter().zip(first.0..).skip_while(|(_, offset)| *offset < from.0);
@@ -118,7 +119,7 @@ pub(super) fn decode(first: Offset, stored: &[u8], from: Offset) -> Result<Porti
         .collect()
 }
 
-/// Reads a record of a group.
+/// Decodes one record of a batch.
 pub(super) fn decode_record(offset: Offset, bytes: &[u8]) -> Result<Record, GroupError> {
     let record = Record::decode(bytes);
     record.map_err(|error| GroupError::Record(format!("offset {}: {error}", offset.0)))
@@ -129,7 +130,7 @@ pub(super) fn checksum(stored: &[u8]) -> Option<u64> {
     stored.get(1..HEAD_BYTES)?.try_into().ok().map(u64::from_le_bytes)
 }
 
-/// How many records a group holds.
+/// Verifies a stored batch and returns its number of records.
 pub(super) fn count(first: Offset, stored: &[u8]) -> Result<u64, GroupError> {
     Ok(split(first, stored)?.len() as u64)
 }
@@ -190,7 +191,7 @@ mod tests {
                 damaged[at] ^= 1 << bit;
                 assert!(split(Offset(7), &damaged).is_err(), "byte {at} bit {bit}");
             }
-            // Cut to nothing but its head, only the checksum of nothing could be right.
+            // Even a batch truncated to its header fails, because the checksum no longer matches.
             assert!(split(Offset(7), &stored[..at]).is_err(), "cut at {at}");
         }
         assert_eq!(split(Offset(8), &stored), Err(GroupError::Checksum), "a group at another's offset");

@@ -1,4 +1,4 @@
-//! One hub's log on the disk: puts its committer, its checkpoint thread and its readers together.
+//! One hub's log on disk, made up of the committer, the checkpoint thread and the readers.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -26,26 +26,27 @@ use crate::store::{
     Bounds, CheckpointChange, Checkpoints, Log, LogHealth, StoreError, StoreErrorCause, Tail,
 };
 
-/// What a portion of checkpoints holds, in checkpoints and in bytes, about.
+/// Limits for one page of loaded checkpoints: their number, and their approximate size in bytes.
 const PORTION_CHECKPOINTS_MAX: usize = 1024;
 const PORTION_BYTES_MAX: usize = 1024 * 1024;
-/// Portions that are read ahead.
+/// Number of checkpoint pages that are read ahead.
 const PORTIONS_AHEAD: usize = 2;
 
 /// The most data that opening or creating a log writes, in bytes.
 pub(super) const OPEN_BYTES: u64 = 128 * 1024;
 
-/// Stands where a boot id would, of which no kernel has one like it, while a log is being removed.
+/// A fake boot id, stored while a log is being discarded. It matches no real boot, so the next start discards
+/// the log if this attempt is interrupted.
 const ABANDONED: &str = "abandoned";
 
-/// How a log is opened.
+/// Options for opening a log.
 #[derive(Debug, Clone)]
 pub(super) struct LogOptions {
-    /// Whether an append waits for the disk, or only for the operating system.
+    /// True if appends are synced to disk, false if they are only handed to the operating system.
     pub(super) syncs: bool,
-    /// When segments are sealed.
+    /// The sizes at which segments are sealed.
     pub(super) limits: SegmentLimits,
-    /// After how long without work a thread ends.
+    /// The idle time after which a worker thread exits.
     pub(super) thread_rest: Duration,
     /// The kernel's boot id. It is required unless `syncs` is true.
     pub(super) boot_id: Option<String>,
@@ -63,9 +64,9 @@ pub(super) struct EmbeddedLog {
     syncs: bool,
     is_copy: Arc<AtomicBool>,
     empty_since: Option<Time>,
-    /// Locked by whoever closes it.
+    /// Locked for the whole duration of a close.
     is_closed: Mutex<bool>,
-    /// Nobody else may use the directory before the threads have ended.
+    /// Keeps the data directory locked until the threads have exited.
     _directory: Arc<DataDirectory>,
 }
 
@@ -84,7 +85,7 @@ impl EmbeddedLog {
         let disk = with_directory(Arc::clone(directory.disk()), path);
         let disk = disk.map_err(|error| definite(io_cause(path, &error)))?;
         if !path.join(META_FILE).exists() && !segment_bases(path)?.is_empty() {
-            // A new one would begin another epoch over records of this one.
+            // A new `meta.redb` would put the existing records under a different epoch.
             return Err(definite(damaged(
                 &path.join(META_FILE),
                 "the file is missing, and there are segments",
@@ -110,7 +111,7 @@ impl EmbeddedLog {
             return Err(definite(StoreErrorCause::Damaged { place: path.display().to_string(), what }));
         }
         if !syncs && unsynced_boot != boot_id {
-            // Before anything is opened for writing: opening may write already.
+            // Store the boot id before opening the segments, because opening may already write to them.
             meta.set_unsynced_boot(boot_id.as_deref())?;
         }
         let (segments, end) = Segments::open(Arc::clone(&disk), path.to_owned(), bases, syncs)?;
@@ -166,7 +167,7 @@ impl EmbeddedLog {
         if let Err(error) =
             queue.begin(Committer::new(Arc::clone(&segments), Arc::clone(&high_water), space, rolled))
         {
-            // Or its files would stay open, and the next start could not have them.
+            // Otherwise the checkpoint thread would keep the files open and block the next attempt.
             orders.close();
             return Err(error);
         }
@@ -185,12 +186,12 @@ impl EmbeddedLog {
         Ok(log)
     }
 
-    /// Finishes what waits and closes the files. Blocks.
+    /// Finishes queued work and closes the files. Blocks the calling thread.
     pub(super) fn close(&self) -> Result<(), StoreError> {
         self.close_with(None)
     }
 
-    /// The same for a hub without sessions; it is kept since when.
+    /// Like `close`, and records that the hub has had no sessions since `since`.
     pub(super) fn close_empty(&self, since: Time) -> Result<(), StoreError> {
         self.close_with(Some(since))
     }
@@ -213,24 +214,24 @@ impl EmbeddedLog {
         if let Some(since) = empty_since
             && let Err(error) = self.meta.set_empty(since, self.end())
         {
-            // The hub is kept for longer then.
+            // The only consequence is that the empty hub is retained for longer.
             tracing::warn!(%error, "since when a hub has been empty could not be written");
         }
         self.meta.close();
         Ok(())
     }
 
-    /// The offset after the last record that is durable.
+    /// Returns the offset after the last committed record.
     pub(super) fn end(&self) -> Offset {
         self.queue.unread(|unread| unread.end())
     }
 
-    /// What a copy is made of.
+    /// Returns the parts of the log that a backup reads.
     pub(super) fn parts(&self) -> (&Meta, &Segments) {
         (&self.meta, &self.segments)
     }
 
-    /// Removes what could not be removed while it was being copied.
+    /// Removes the trimmed segments that were pinned during a backup.
     pub(super) fn trim_again(&self) {
         self.orders.trim_again();
     }
@@ -241,8 +242,8 @@ impl EmbeddedLog {
         self.queue.trimmed(Offset(0));
     }
 
-    /// Waits for the checkpoint thread's answer. One that never comes to an order which was given while the log was being closed was
-    /// not carried out.
+    /// Sends a command to the checkpoint thread and waits for the result. A command that gets no reply while
+    /// the log is closing was not executed.
     fn kept(
         &self,
         order: impl FnOnce(checkpoint_thread::Reply) -> Order,
@@ -267,7 +268,7 @@ impl Drop for EmbeddedLog {
     }
 }
 
-/// Makes a log a copy, as which its next start takes it.
+/// Flags a hub's log as a backup, so that its next start begins a new epoch and ends the sessions.
 pub(super) fn make_copy(directory: &DataDirectory, hub: &HubName) -> Result<(), StoreError> {
     let meta = Meta::open(Arc::clone(directory.disk()), &directory.create_hub(hub)?)?;
     meta.set_copy()?;
@@ -275,11 +276,11 @@ pub(super) fn make_copy(directory: &DataDirectory, hub: &HubName) -> Result<(), 
     Ok(())
 }
 
-/// Removes a hub's log and checkpoints and begins another epoch, whatever state they are in. Interrupted anywhere, it leaves
-/// things as they were or what makes the next start begin it again.
+/// Discards a hub's log and checkpoints, even if they are damaged, and starts a new epoch. If interrupted,
+/// either nothing has changed or the next start finishes the job.
 pub(super) fn abandon(directory: &DataDirectory, hub: &HubName) -> Result<(), StoreError> {
     let (disk, path) = (Arc::clone(directory.disk()), &directory.create_hub(hub)?);
-    // What can't be opened is not served either.
+    // If `meta.redb` cannot be opened, the hub cannot be served, so it needs no marker.
     if let Ok(meta) = Meta::open(Arc::clone(&disk), path) {
         meta.set_unsynced_boot(Some(ABANDONED))?;
         meta.close();
@@ -287,7 +288,8 @@ pub(super) fn abandon(directory: &DataDirectory, hub: &HubName) -> Result<(), St
     start_anew(directory, disk, hub).map(drop)
 }
 
-/// The same where the epoch is marked as over already.
+/// Deletes a hub's segments and creates a new `meta.redb`. The old one must already be marked as lost or be
+/// unreadable.
 fn start_anew(directory: &DataDirectory, disk: Arc<dyn Disk>, hub: &HubName) -> Result<Meta, StoreError> {
     directory.remove_mark(hub)?;
     let path = &directory.hub_path(hub);
@@ -299,7 +301,7 @@ fn start_anew(directory: &DataDirectory, disk: Arc<dyn Disk>, hub: &HubName) -> 
     Meta::create(disk, path)
 }
 
-/// Waits for an answer. One that never comes leaves the outcome open.
+/// Waits for a worker's reply. If none comes, the outcome is indefinite.
 fn answered<T: Send + 'static>(
     asked: Result<oneshot::Receiver<Result<T, StoreError>>, StoreError>,
 ) -> BoxFuture<'static, Result<T, StoreError>> {
@@ -373,7 +375,7 @@ impl Log for EmbeddedLog {
                         return Ok(true);
                     }
                     bytes = 0;
-                    // Nobody waits for the rest when the stream is gone.
+                    // Stop scanning once the stream has been dropped.
                     Ok(sender.blocking_send(Ok(std::mem::take(&mut portion))).is_ok())
                 })
             });

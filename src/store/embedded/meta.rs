@@ -1,8 +1,8 @@
-//! `meta.redb`: what a hub keeps beside its log. Its epoch, whether history may be lost with the next loss of power,
-//! and its checkpoints.
+//! `meta.redb`, which stores a hub's epoch, its checkpoints, and whether its log may have unsynced data.
 //!
-//! It is always synced, whatever the hub's durability. Room that deleted checkpoints had is used again; a file that
-//! has become much larger than its content is written anew, and at rest one that is somewhat larger.
+//! The file is always synced, whatever the hub's durability. The space of deleted checkpoints is reused. The
+//! file is rewritten when it grows much larger than its content, with a lower threshold while the hub is
+//! idle.
 
 use std::cell::Cell;
 use std::ops::Bound;
@@ -23,24 +23,25 @@ use crate::store::{Checkpoint, CheckpointChange, StoreError, StoreErrorCause};
 /// The file's name in its hub's directory.
 pub(super) const META_FILE: &str = "meta.redb";
 
-/// What redb may keep of it in memory, in bytes.
+/// The size of redb's cache for this file, in bytes.
 const CACHE_BYTES: usize = 8 * 1024 * 1024;
 const OPTIONS: OpenOptions = OpenOptions { cache_bytes: CACHE_BYTES, syncs: true };
 
-/// A file that is larger than it should be.
+/// The threshold at which the file is rewritten. Both conditions must hold.
 #[derive(Debug, Clone, Copy)]
 struct TooLarge {
-    /// Up to this size it never is, in bytes.
+    /// The minimum file size, in bytes.
     file_bytes_min: u64,
-    /// How large it is at least, in percent of its content.
+    /// The minimum file size, as a percentage of the content size.
     content_percent: u64,
 }
 
-/// While checkpoints are being written. A redb page is up to twice its content, and a file up to twice its pages; and what
-/// a round replaces is used again in the next one.
+/// The threshold while checkpoints are being written. It is high because a redb page can be twice the size of
+/// its content, a file twice the size of its pages, and each checkpoint round reuses the space that the last
+/// one freed.
 const TOO_LARGE_IN_USE: TooLarge = TooLarge { file_bytes_min: 16 * 1024 * 1024, content_percent: 600 };
-/// While nothing is written. One that has just been written anew in the order of its keys is smaller, as far as what
-/// remains of each page, or of the power of two of pages that a large part takes, is a third on average.
+/// The threshold while idle. A file freshly rewritten in key order stays below it, provided that on average
+/// no more than a third of each page, or of each large value's power-of-two run of pages, is unused.
 const TOO_LARGE_AT_REST: TooLarge = TooLarge { file_bytes_min: 4 * 1024 * 1024, content_percent: 150 };
 
 /// Replaces [`TooLarge::file_bytes_min`] while space is short.
@@ -48,14 +49,15 @@ const SHORT_FILE_BYTES_MIN: u64 = 1024 * 1024;
 
 /// The log's epoch: 16 bytes, u128 LE.
 const EPOCH_KEY: &str = "epoch";
-/// The kernel's boot id under which the log may hold what no sync has reached; absent when there is no such thing.
+/// The kernel boot id under which the log may have unsynced writes. Absent if everything is synced.
 const UNSYNCED_BOOT_KEY: &str = "unsynced-boot";
-/// There while the log is a copy that has not begun its own epoch; empty.
+/// Present, with an empty value, while the log is a backup that has not started its own epoch.
 const COPY_KEY: &str = "copy";
 const SEGMENTS_KEY: &str = "segments";
-/// Since when the hub has had no session and no use, in ms, and where the log ended then; both u64 LE.
+/// The time since which the hub has been empty and unused, in ms, and the log's end at that time; both u64
+/// LE.
 const EMPTY_KEY: &str = "empty";
-/// How many changes of checkpoints there have been, u64 LE: tells whether one whose commit failed is in.
+/// The commit counter, u64 LE. It shows whether a commit that reported an error took effect.
 const CHANGES_KEY: &str = "changes";
 
 type StateTable<'a> = Table<'a, &'static str, &'static [u8]>;
@@ -65,20 +67,20 @@ pub(super) struct Meta {
     disk: Arc<dyn Disk>,
     path: PathBuf,
     epoch: Mutex<LogEpoch>,
-    /// None after a failure, until it can be opened again.
+    /// `None` after closing, and after a failure until the file is reopened.
     file: RwLock<Option<RedbFile>>,
     sizes: Mutex<Sizes>,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
 struct Sizes {
-    /// Bytes of all keys and checkpoints.
+    /// The total size of all keys and checkpoints, in bytes.
     content_bytes: u64,
     changes: u64,
 }
 
 impl Meta {
-    /// Opens a hub's, or makes it with a new epoch.
+    /// Opens a hub's `meta.redb`, or creates it with a new epoch.
     pub(super) fn open(disk: Arc<dyn Disk>, directory: &Path) -> Result<Self, StoreError> {
         let path = directory.join(META_FILE);
         if !path.exists() {
@@ -86,7 +88,7 @@ impl Meta {
         }
         match RedbFile::open(&*disk, &path, OPTIONS) {
             Ok(file) => Self::with(disk, path, Some(file)),
-            // A full disk must not keep anybody from reading.
+            // A full disk must not prevent reads.
             Err(StoreError { cause: StoreErrorCause::Full(text), .. }) => {
                 tracing::warn!(error = text, "checkpoints cannot be written");
                 Self::with(disk, path, None)
@@ -95,7 +97,7 @@ impl Meta {
         }
     }
 
-    /// Makes one with a new epoch, in place of one that is there.
+    /// Creates `meta.redb` with a new epoch, replacing any existing file.
     pub(super) fn create(disk: Arc<dyn Disk>, directory: &Path) -> Result<Self, StoreError> {
         let path = directory.join(META_FILE);
         let epoch: u128 = rand::random();
@@ -118,12 +120,12 @@ impl Meta {
         Ok(meta)
     }
 
-    /// The log's epoch.
+    /// Returns the log's epoch.
     pub(super) fn epoch(&self) -> LogEpoch {
         *self.epoch.lock()
     }
 
-    /// Begins another epoch, in which the log is a copy no more.
+    /// Starts a new epoch and clears the backup flag.
     pub(super) fn begin_epoch(&self) -> Result<LogEpoch, StoreError> {
         let epoch: u128 = rand::random();
         self.commit(|transaction| {
@@ -136,7 +138,7 @@ impl Meta {
         Ok(LogEpoch(epoch))
     }
 
-    /// Says that the log is a copy.
+    /// Flags the log as a backup.
     pub(super) fn set_copy(&self) -> Result<(), StoreError> {
         self.commit(|transaction| {
             transaction.open_table(STATE)?.insert(COPY_KEY, &[][..])?;
@@ -144,7 +146,7 @@ impl Meta {
         })
     }
 
-    /// Says that the log has segments, and will have one from now on.
+    /// Records that the log has a segment, so that the loss of all segments can be detected.
     pub(super) fn set_has_segments(&self) -> Result<(), StoreError> {
         self.commit(|transaction| {
             transaction.open_table(STATE)?.insert(SEGMENTS_KEY, &[][..])?;
@@ -152,7 +154,7 @@ impl Meta {
         })
     }
 
-    /// Says since when the hub has had no session and no use, and where the log ends.
+    /// Records the time since which the hub has been empty and unused, and the log's current end.
     pub(super) fn set_empty(&self, since: Time, end: Offset) -> Result<(), StoreError> {
         self.commit(|transaction| {
             let value = [since.0.to_le_bytes(), end.0.to_le_bytes()].concat();
@@ -161,12 +163,12 @@ impl Meta {
         })
     }
 
-    /// Makes a file with all that is in it at one moment, as that of a copy.
+    /// Writes a consistent snapshot of the file to `directory`, flagged as a backup.
     pub(super) fn copy(&self, disk: &dyn Disk, directory: &Path) -> Result<(), StoreError> {
         self.read(|contents| contents.copy(disk, directory))
     }
 
-    /// Reads it, also while it cannot be written.
+    /// Calls `read` with the file's contents. Works even while the file is closed or cannot be written.
     pub(super) fn read<T>(
         &self,
         read: impl FnOnce(&MetaContents<'_>) -> Result<T, StoreError>,
@@ -179,8 +181,8 @@ impl Meta {
         read(&MetaContents { path: &self.path, database: &database })
     }
 
-    /// Says from now on under which kernel's boot there is something that no sync has reached; none when there is
-    /// nothing.
+    /// Stores the kernel boot id under which the log may have unsynced writes. `None` means that all are
+    /// synced.
     pub(super) fn set_unsynced_boot(&self, boot_id: Option<&str>) -> Result<(), StoreError> {
         self.commit(|transaction| {
             let mut state = transaction.open_table(STATE)?;
@@ -192,7 +194,7 @@ impl Meta {
         })
     }
 
-    /// Makes changes, all or none.
+    /// Applies checkpoint changes atomically.
     pub(super) fn change(&self, changes: &[CheckpointChange], space: &Space) -> Result<(), StoreError> {
         if changes.is_empty() {
             return Ok(());
@@ -215,17 +217,16 @@ impl Meta {
             }
             Ok(grown_bytes)
         })?;
-        // While somebody reads, it waits for the next change.
+        // If a reader is active, the rewrite is postponed until the next change.
         self.rewrite_if(TOO_LARGE_IN_USE, space).map(drop)
     }
 
-    /// Gives back room that the content does not need: for when nothing is written.
-    /// False if somebody reads meanwhile, and nothing was done.
+    /// Shrinks the file if it exceeds the idle threshold. Returns false if a reader prevented the check.
     pub(super) fn shrink_at_rest(&self, space: &Space) -> Result<bool, StoreError> {
         self.rewrite_if(TOO_LARGE_AT_REST, space)
     }
 
-    /// `fill` says by how many bytes the content has grown.
+    /// Runs `fill` in a transaction and commits it. `fill` returns the change in content size, in bytes.
     fn commit(&self, fill: impl Fn(&WriteTransaction) -> Result<i64, redb::Error>) -> Result<(), StoreError> {
         self.reopen_after_failure()?;
         let changes = self.sizes.lock().changes + 1;
@@ -260,7 +261,7 @@ impl Meta {
         }
     }
 
-    /// Finds out whether a commit that failed is in all the same.
+    /// Determines whether a commit that reported an error took effect anyway, and returns `Ok` if it did.
     fn resolve(
         &self,
         cause: StoreErrorCause,
@@ -278,7 +279,7 @@ impl Meta {
                 self.path.display()
             ))));
         }
-        // By the file that was open: it takes no descriptor to find out.
+        // Reuse the open file, so that the check needs no new file descriptor.
         let stored = overlay(file, &self.path, CACHE_BYTES, false)
             .and_then(|database| MetaContents::new(&self.path, &database).changes());
         match stored {
@@ -298,10 +299,12 @@ impl Meta {
         Ok(())
     }
 
-    /// Writes the file anew when most of it is unused. A failure leaves it as it is, but for one after which nobody knows
-    /// which of both has the name.
+    /// Rewrites the file if it exceeds `too_large`. Returns false if a reader prevented the check.
+    ///
+    /// A failed rewrite keeps the old file and is only logged, unless it is unknown which of the two files
+    /// will survive. That is a fatal error.
     fn rewrite_if(&self, too_large: TooLarge, space: &Space) -> Result<bool, StoreError> {
-        // Somebody who reads all checkpoints may take his time.
+        // Do not wait for the lock: a scan of all checkpoints can take a long time.
         let Some(mut guard) = self.file.try_write() else { return Ok(false) };
         let Some(file) = &*guard else { return Ok(true) };
         let file_bytes = file.file.len().unwrap_or(0);
@@ -338,7 +341,7 @@ impl Meta {
         Ok(true)
     }
 
-    /// Closes it in good order; reading goes on.
+    /// Closes the file cleanly. Reads remain possible.
     pub(super) fn close(&self) {
         *self.file.write() = None;
     }
@@ -348,7 +351,7 @@ fn content_bytes(key: &str, stored_len: usize) -> u64 {
     (key.len() + stored_len) as u64
 }
 
-/// What is in a `meta.redb`.
+/// A read-only view of a `meta.redb`.
 pub(super) struct MetaContents<'a> {
     path: &'a Path,
     database: &'a Database,
@@ -365,30 +368,32 @@ impl<'a> MetaContents<'a> {
         epoch.ok_or_else(|| definite(damaged(self.path, "the epoch is missing")))
     }
 
-    /// Under which kernel's boot there is something that no sync has reached.
+    /// Returns the kernel boot id under which the log may have unsynced writes, if any.
     pub(super) fn unsynced_boot(&self) -> Result<Option<String>, StoreError> {
         let stored = self.state(UNSYNCED_BOOT_KEY)?;
         Ok(stored.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()))
     }
 
-    /// Whether the log is a copy that has not begun its own epoch.
+    /// Returns true if the log is a backup that has not started its own epoch.
     pub(super) fn is_copy(&self) -> Result<bool, StoreError> {
         Ok(self.state(COPY_KEY)?.is_some())
     }
 
-    /// Whether the log has had a segment: then it has one still.
+    /// Returns true if the log has ever had a segment, in which case it must still have one.
     pub(super) fn has_segments(&self) -> Result<bool, StoreError> {
         Ok(self.state(SEGMENTS_KEY)?.is_some())
     }
 
-    /// Since when the hub has had no session and no use, if the log still ends there.
+    /// Returns the time since which the hub has been empty and unused, if the log ended at `end` at that
+    /// time.
     pub(super) fn empty_since(&self, end: Offset) -> Result<Option<Time>, StoreError> {
         let Some(stored) = self.state(EMPTY_KEY)? else { return Ok(None) };
         let Some((since, ended)) = stored.split_first_chunk() else { return Ok(None) };
         Ok((ended == end.0.to_le_bytes()).then_some(Time(u64::from_le_bytes(*since))))
     }
 
-    /// Makes a file with all that is in it at one moment, as that of a copy. What it says of syncs does not hold there.
+    /// Writes a consistent snapshot to `directory`, flagged as a backup. The unsynced boot id does not apply
+    /// to the backup and is omitted.
     pub(super) fn copy(&self, disk: &dyn Disk, directory: &Path) -> Result<(), StoreError> {
         let wrong = Cell::new(None);
         let reading = self.database.begin_read().map_err(|error| self.failed(error.into()))?;
@@ -439,7 +444,7 @@ impl<'a> MetaContents<'a> {
         read().map_err(|error| self.failed(error))
     }
 
-    /// Visits the checkpoints whose keys begin with a prefix, in order, until `visit` says `false`.
+    /// Visits the checkpoints whose keys start with `prefix`, in key order, until `visit` returns false.
     pub(super) fn scan_checkpoints(
         &self,
         prefix: &str,

@@ -1,6 +1,6 @@
-//! The log on the local disk.
+//! The embedded store, which keeps each hub's log on local disk.
 //!
-//! Knows files, commits and what is durable. Does not know what records mean, beyond how large they are.
+//! It manages files, commits and durability. The meaning of records is left to `oncewire_protocol`.
 //!
 //! # Layout
 //!
@@ -8,47 +8,49 @@
 //! DATA-DIR/
 //!   lock                          empty; locked by the process that uses the directory
 //!   format                        text: the version of this layout, now `3`, and a line feed
-//!   copying                       there while a copy is being made here, which can't be used without `format`
-//!   control                       the socket that a running gateway is asked over
-//!   self-signed*.pem              the gateway's own certificate, of which this store only knows that it is to be copied
-//!   reconnection-secret           32 random bytes, for its owner only
-//!   reconnection-secret.sha256    its digest, 32 bytes
+//!   copying                       marks a backup in progress, which is unusable until `format` exists
+//!   control                       the control socket of a running gateway
+//!   self-signed*.pem              the gateway's own certificate; the store only copies it to backups
+//!   reconnection-secret           32 random bytes, readable only by the file's owner
+//!   reconnection-secret.sha256    the secret's digest, 32 bytes
 //!   ballast                       zeros; deleted when the volume is full, see `space.rs`
 //!   high-water/HUB.mark           the end of the hub's log; the layout is in `high_water.rs`
-//!   hubs/HUB/                     a directory for each hub, by its name in lower case
+//!   hubs/HUB/                     one directory per hub, named in lower case
 //!     meta.redb                   epoch and checkpoints; `removed.redb` while the hub is being removed
-//!     00000000000000000000.redb   the segment from offset 0 on
-//!     00000000000000070000.redb   the segment from offset 70,000 on
+//!     00000000000000000000.redb   the segment that starts at offset 0
+//!     00000000000000070000.redb   the segment that starts at offset 70,000
 //! ```
-//! One of these names with `.tmp` behind it was left unfinished by a stop and is removed: each file is made aside, synced,
-//! and then given its name. Whatever else there is, is no part of the store: it is passed over with a warning.
 //!
-//! The `.redb` files are redb databases of file format 3. In each the table `state` (`&str` to `&[u8]`) has under `layout`
-//! the version of what follows, u32 LE, now 1. Offsets are u64.
+//! Each file is created with a `.tmp` suffix, synced and then renamed. Leftover temporary files are removed.
+//! Files that are not part of the store are ignored with a warning.
 //!
-//! | file | table | key | value |
+//! The `.redb` files are redb databases in file format 3. Each has a `state` table (`&str` to `&[u8]`) whose
+//! `layout` key holds the version of the schema below, u32 LE, now 1. Offsets are u64.
+//!
+//! | File | Table | Key | Value |
 //! |---|---|---|---|
-//! | segment | `log` | `u64`: offset of the group's first record | a group, drawn in `group.rs` |
+//! | segment | `log` | `u64`: offset of the batch's first record | a record batch, see `group.rs` |
 //! | `meta.redb` | `state` | `epoch` | the log's epoch, u128 LE |
-//! | | | `changes` | how many changes of checkpoints there have been, u64 LE |
-//! | | | `unsynced-boot` | the kernel's boot id under which the log may hold what no sync has reached |
-//! | | | `copy` | nothing; there as long as the log is a copy that has not begun its own epoch |
-//! | | | `empty` | since when the hub has had no session and no use, ms, and where the log ended then; both u64 LE |
-//! | | `checkpoints` | `&str` | a checkpoint, drawn in `checkpoints.rs` |
+//! | | | `changes` | the commit counter, u64 LE |
+//! | | | `unsynced-boot` | the kernel boot id under which the log may have unsynced writes |
+//! | | | `copy` | empty; present while the log is a backup that has not started its own epoch |
+//! | | | `segments` | empty; present once the log has had a segment |
+//! | | | `empty` | the time since which the hub has been empty and unused, in ms, and the log's end at that time; both u64 LE |
+//! | | `checkpoints` | `&str` | a checkpoint, see `checkpoints.rs` |
 //!
-//! A commit adds one group, or some that fill their pages well. The records of a group have offsets that follow one
-//! another, and so have the groups.
+//! A commit adds one record batch, or several if that fills redb's pages better. Offsets are consecutive
+//! within and across batches.
 //!
-//! # What happens when
+//! # Failures
 //!
-//! | | |
+//! | Failure | Result |
 //! |---|---|
-//! | the process is killed | redb takes back a commit that was not finished; nothing that was acknowledged is touched |
-//! | the power fails | the same with `sync`. With `os` the boot id differs: the hub starts empty, in another epoch (R12) |
-//! | the log is behind its high-water mark | [`StoreErrorCause::Lost`], until a removal or a new epoch |
+//! | the process is killed | redb rolls back an unfinished commit; nothing that was acknowledged is lost |
+//! | the power fails | the same with durability `sync`. With `os`, the changed boot id is detected and the hub starts empty in a new epoch (R12) |
+//! | the log ends before its high-water mark | [`StoreErrorCause::Lost`], until the hub is removed or given a new epoch |
 //! | the disk is full | publishes fail definitely; reads, checkpoints, acks and session ends continue |
-//! | a commit fails otherwise | its segment is read back and sealed, so that the outcome is certain |
-//! | a sync fails | nobody knows what is on the disk; the store takes nothing more ([`StoreError::is_fatal`]) |
+//! | a commit fails for another reason | its segment is read back and sealed, so that the outcome is certain |
+//! | a sync fails | the state on disk is unknown, so the store accepts no more writes ([`StoreError::is_fatal`]) |
 
 mod backend;
 mod checkpoint_thread;
@@ -97,29 +99,29 @@ use log::{EmbeddedLog, LogOptions};
 use redb_file::definite;
 use space::Space;
 
-/// What redb may keep in memory of a file that is checked, in bytes.
+/// The size of redb's cache for a file that is being verified, in bytes.
 const CHECK_CACHE_BYTES: usize = 16 * 1024 * 1024;
-/// After how long without work a thread of a hub ends.
+/// The idle time after which a hub's worker thread exits.
 const THREAD_REST: Duration = Duration::from_secs(10);
 
-/// Logs in a data directory.
+/// A store that keeps the hubs' logs in a local data directory.
 pub struct EmbeddedStore {
     directory: Arc<DataDirectory>,
     space: Arc<Space>,
     environment: Environment,
     durability: Box<dyn Fn(&HubName) -> Durability + Send + Sync>,
     memory: MemoryStore,
-    /// Hubs that are open, and those that somebody is about to open, close, remove or copy.
+    /// The hubs that are open, or are about to be opened, closed, removed or backed up.
     slots: Mutex<HashMap<HubName, Arc<Slot>>>,
     is_closed: Arc<AtomicBool>,
-    /// Held while a copy is made.
+    /// Held during a backup, so that only one runs at a time.
     copying: Mutex<()>,
 }
 
 /// A hub's log, if it is open.
 #[derive(Default)]
 struct Slot {
-    /// Held by whoever opens, closes, removes or copies it.
+    /// Held while the hub is being opened, closed, removed or backed up.
     turn: Arc<tokio::sync::Mutex<()>>,
     log: Mutex<Option<OpenLog>>,
 }
@@ -130,7 +132,7 @@ enum OpenLog {
     Memory(Arc<dyn Log>),
 }
 
-/// What tests replace.
+/// The dependencies and limits that tests replace.
 #[derive(Debug, Clone)]
 struct Environment {
     disk: Arc<dyn Disk>,
@@ -150,18 +152,18 @@ impl Environment {
     }
 }
 
-/// Names this boot of the kernel; none where the kernel does not say.
+/// Returns the kernel's boot id, or `None` if the system does not provide one.
 fn kernel_boot_id() -> Option<String> {
     let text = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
     Some(text.trim().to_owned()).filter(|id| !id.is_empty())
 }
 
 impl EmbeddedStore {
-    /// Takes a data directory for this process alone, made if there is none. `durability` says what each hub's appends
-    /// wait for.
+    /// Opens and exclusively locks a data directory, creating it if necessary. `durability` returns the
+    /// durability setting of each hub.
     ///
     /// # Errors
-    /// The directory is in use by another process, cannot be written to, or is of an unknown version.
+    /// Fails if the directory is in use by another process, is not writable, or has an unknown version.
     pub fn open(
         path: &Path,
         durability: impl Fn(&HubName) -> Durability + Send + Sync + 'static,
@@ -202,21 +204,21 @@ impl EmbeddedStore {
         Ok(())
     }
 
-    /// The secret that the data directory keeps, 32 bytes, made at random the first time. It does not depend on any
-    /// access key.
+    /// Returns the secret for reconnection tokens, generating a random one on first use. It does not depend
+    /// on any access key.
     ///
     /// # Errors
-    /// It cannot be read or written.
+    /// Fails if the secret cannot be read or written, or is damaged.
     pub fn reconnection_secret(&self) -> Result<[u8; 32], StoreError> {
         self.directory.secret()
     }
 
-    /// Makes a copy of the directory, in one that is empty or not there, while its hubs are in use. `told` is told what has
-    /// become of each hub. Blocks; returns soon once `is_given_up` is set.
+    /// Backs up the data directory to `to` while its hubs are in use. `to` must be empty or not exist. `told`
+    /// receives each hub's result. Blocks the calling thread; set `is_given_up` to cancel.
     ///
     /// # Errors
-    /// Something can't be read or written, it is no place for a copy, or another one is being made. What was made is
-    /// removed again.
+    /// Fails on an I/O error, an unsuitable target or cancellation, or if another backup is running. The
+    /// partial backup is removed.
     pub fn copy(
         &self,
         to: &Path,
@@ -231,7 +233,7 @@ impl EmbeddedStore {
         let copy = Copy { disk: &**disk, source, to: to.to_owned(), is_given_up, boot_id };
         let copy_hub = |copy: &Copy<'_>, hub: &HubName| {
             let slot = self.slot(hub);
-            // Nobody opens, closes or removes it meanwhile.
+            // Keep the hub from being opened, closed or removed during its backup.
             let _turn = slot.turn.blocking_lock();
             let log = slot.log.lock().clone();
             match log {
@@ -256,7 +258,7 @@ impl EmbeddedStore {
         logs.collect()
     }
 
-    /// Forgets the slot of a hub that is not open, unless somebody has it.
+    /// Removes the slot of a hub that is not open, unless another task is using the slot.
     fn forget_slot(&self, hub: &HubName, slot: Arc<Slot>) {
         let mut slots = self.slots.lock();
         if slot.log.lock().is_none() && Arc::strong_count(&slot) == 2 {
@@ -296,12 +298,12 @@ impl EmbeddedStore {
                 }
             };
             *slot.log.lock() = Some(log.clone());
-            // Whoever closes the store has either seen it or been seen here.
+            // Check again after publishing the log: a concurrent `close` either sees the log or is seen here.
             if is_closed.load(Ordering::SeqCst) {
                 slot.close(EmbeddedLog::close)?;
                 return Err(definite(StoreErrorCause::Closed));
             }
-            // Held by the work itself: whoever waits for it may go away, and a second writer must not come.
+            // The blocking task owns the lock, so cancelling the caller cannot let a second writer in.
             drop(turn);
             Ok(log)
         };
@@ -310,7 +312,7 @@ impl EmbeddedStore {
 }
 
 impl Slot {
-    /// Closes the log, if it is open and on the disk.
+    /// Closes the log, if it is open and on disk.
     fn close(&self, close: impl FnOnce(&EmbeddedLog) -> Result<(), StoreError>) -> Result<(), StoreError> {
         let log = self.log.lock().take_if(|log| matches!(log, OpenLog::Disk(_)));
         match log {
@@ -409,7 +411,7 @@ impl Store for EmbeddedStore {
     }
 }
 
-/// Runs what waits for the disk off the runtime's own threads.
+/// Runs blocking disk I/O on tokio's blocking thread pool.
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, StoreError> + Send + 'static,
 ) -> Result<T, StoreError> {

@@ -1,4 +1,5 @@
-//! Looks at a data directory that no process uses, without changing it; and begins a new epoch in one.
+//! Offline operations on a data directory that no gateway is using: inspection, backup, hub removal and
+//! starting a new epoch.
 
 use std::fs;
 use std::ops::ControlFlow;
@@ -20,14 +21,16 @@ use super::space::{Priority, Space};
 use super::{CHECK_CACHE_BYTES, group, kernel_boot_id};
 use crate::store::{Checkpoint, StoreError, StoreErrorCause};
 
-/// Gives hubs of a data directory a new epoch: sessions from before are refused (R12). To be done after a backup has been
-/// restored that is no copy of this store's own making. Their logs are empty then, unless `keep` says that what belongs to
-/// the hub stays: the next start begins the epoch then, and ends the sessions. `only` names one hub; otherwise it is done to
-/// all. Returns the hubs.
+/// Gives the hub `only`, or all hubs, a new epoch, so that earlier sessions cannot be resumed (R12). Returns
+/// the affected hubs. Use this after restoring a backup that this store did not create, such as a disk
+/// snapshot.
+///
+/// If `keep` is false, the logs and checkpoints are discarded. If it is true, the hubs' data is kept, and the
+/// next start begins the new epoch and ends the sessions.
 ///
 /// # Errors
-/// The directory is in use, of an unknown version, or cannot be written to; or there is no such hub. Hubs may have been
-/// done by then; doing it again is right.
+/// Fails if the directory is in use, has an unknown version or is not writable, or if the hub does not exist.
+/// Some hubs may already have been processed. It is safe to retry.
 pub fn new_epoch(path: &Path, only: Option<&HubName>, keep: bool) -> Result<Vec<HubName>, StoreError> {
     let disk: Arc<dyn Disk> = Arc::new(SystemDisk);
     let directory = open_to_change(path, &disk)?;
@@ -41,17 +44,18 @@ pub fn new_epoch(path: &Path, only: Option<&HubName>, keep: bool) -> Result<Vec<
     Ok(hubs)
 }
 
-/// Removes a hub of a data directory, whatever state it is in: its sessions, its messages, and all that it remembers.
+/// Removes a hub with all its sessions, messages and other state, even if it is damaged.
 ///
 /// # Errors
-/// The directory is in use, of an unknown version, or cannot be written to; or there is no such hub.
+/// Fails if the directory is in use, has an unknown version or is not writable, or if the hub does not exist.
 pub fn remove_hub(path: &Path, hub: &HubName) -> Result<(), StoreError> {
     let directory = open_to_change(path, &(Arc::new(SystemDisk) as Arc<dyn Disk>))?;
     directory.hubs_meant(Some(hub))?;
     directory.remove_hub(hub)
 }
 
-/// Takes a directory that is there: one that was made by mistake has no hubs, and those that were meant stay as they are.
+/// Opens an existing data directory for writing. It must not create one, or a mistyped path would appear to
+/// succeed.
 fn open_to_change(path: &Path, disk: &Arc<dyn Disk>) -> Result<DataDirectory, StoreError> {
     drop(DataDirectory::open_read_only(path, Arc::clone(disk))?);
     let directory = DataDirectory::open(path, Arc::clone(disk))?;
@@ -59,59 +63,59 @@ fn open_to_change(path: &Path, disk: &Arc<dyn Disk>) -> Result<DataDirectory, St
     Ok(directory)
 }
 
-/// A data directory that is only read, locked meanwhile so that nobody writes in it.
+/// A read-only view of a data directory. It holds the directory's lock, which keeps writers out.
 #[derive(Debug)]
 pub struct OfflineStore {
     directory: DataDirectory,
     disk: Arc<dyn Disk>,
 }
 
-/// What there is of a hub.
+/// The result of reading and verifying a hub's files.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HubReport {
-    /// Its log's epoch; none if that cannot be read.
+    /// The log's epoch, or `None` if it cannot be read.
     pub epoch: Option<LogEpoch>,
-    /// Whether the log may hold what no sync has reached.
+    /// True if the log may have unsynced writes.
     pub is_unsynced: bool,
-    /// Whether it is a copy, whose first start begins another epoch.
+    /// True if the hub is a backup, whose first start begins a new epoch.
     pub is_copy: bool,
-    /// Its segments, in order, those that can be read.
+    /// The readable segments, in offset order.
     pub segments: Vec<SegmentReport>,
-    /// How many checkpoints it has.
+    /// The number of checkpoints.
     pub checkpoints: u64,
-    /// The bytes of their keys and of what is stored under them.
+    /// The total size of the checkpoints and their keys, in bytes.
     pub checkpoint_bytes: u64,
-    /// The size of the file that they are in.
+    /// The size of `meta.redb`, in bytes.
     pub meta_file_bytes: u64,
-    /// Everything that is wrong, each with its file and place.
+    /// All problems found, each with its file and location.
     pub damages: Vec<StoreErrorCause>,
 }
 
-/// What there is of a segment.
+/// Statistics of one segment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SegmentReport {
-    /// Its file.
+    /// The path of the segment's file.
     pub file: PathBuf,
     /// The offset of its first record.
     pub first: Offset,
     /// The offset after its last record.
     pub end: Offset,
-    /// How many groups its records are in.
+    /// The number of record batches.
     pub groups: u64,
-    /// The bytes of its records as they are stored.
+    /// The total size of the encoded records, in bytes.
     pub record_bytes: u64,
-    /// The size of its file.
+    /// The size of the file, in bytes.
     pub file_bytes: u64,
 }
 
-/// What a reader of a hub comes upon, checkpoints before records.
+/// An item passed to the visitor of `OfflineStore::read`. Checkpoints come before records.
 #[derive(Debug)]
 pub enum Found<'a> {
-    /// A checkpoint and its key, in the order of the keys.
+    /// A checkpoint and its key, in key order.
     Checkpoint(&'a str, Checkpoint),
-    /// A record, in the order of the offsets.
+    /// A record and its offset, in offset order.
     Record(Offset, Box<Record>),
-    /// So many bytes of files have been read since the last time. They add up to about [`OfflineStore::file_bytes`].
+    /// The number of bytes read since the last `Progress`. The sum approximates [`OfflineStore::file_bytes`].
     Progress(u64),
 }
 
@@ -124,10 +128,10 @@ struct Expected {
 }
 
 impl OfflineStore {
-    /// Opens a directory that is there.
+    /// Opens and locks an existing data directory.
     ///
     /// # Errors
-    /// It is in use, of an unknown version, or no data directory.
+    /// Fails if the path is not a data directory, is in use, or has an unknown version.
     pub fn open(path: &Path) -> Result<Self, StoreError> {
         let disk: Arc<dyn Disk> = Arc::new(SystemDisk);
         let directory = DataDirectory::open_read_only(path, Arc::clone(&disk))?;
@@ -135,34 +139,35 @@ impl OfflineStore {
         Ok(Self { directory, disk })
     }
 
-    /// The hubs in it: all, or the one that is named.
+    /// Returns the hub `only`, or all hubs if it is `None`.
     ///
     /// # Errors
-    /// It cannot be read, or there is no such hub.
+    /// Fails if the directory cannot be read or the named hub does not exist.
     pub fn hubs(&self, only: Option<&HubName>) -> Result<Vec<HubName>, StoreError> {
         self.directory.hubs_meant(only)
     }
 
-    /// Makes a copy in a directory that is empty or not there. `told` is told what has become of each hub.
+    /// Backs up the data directory to `to`, which must be empty or not exist. `told` receives each hub's
+    /// result.
     ///
     /// # Errors
-    /// Something can't be read or written, or it is no place for a copy. What was made is removed again.
+    /// Fails on an I/O error or an unsuitable target. The partial backup is removed.
     pub fn copy(&self, to: &Path, told: impl FnMut(&HubName, HubCopied)) -> Result<(), StoreError> {
         copy_closed(&self.disk, &self.directory, to, kernel_boot_id().as_deref(), told)
     }
 
-    /// How many bytes a hub's files have.
+    /// Returns the total size of a hub's files, in bytes.
     ///
     /// # Errors
-    /// Its directory cannot be read.
+    /// Fails if the hub's directory cannot be read.
     pub fn file_bytes(&self, hub: &HubName) -> Result<u64, StoreError> {
         let path = self.directory.hub_path(hub);
         let segments = segment_bases(&path)?.into_iter().map(|base| file_bytes(&segment::path(&path, base)));
         Ok(file_bytes(&path.join(META_FILE)) + segments.sum::<u64>())
     }
 
-    /// Reads all that there is of a hub and checks every page, checkpoint, group and record of it. What is wrong is in
-    /// the report, and reading goes on behind it.
+    /// Reads a whole hub and verifies every page, checkpoint, record batch and record. Damage is added to the
+    /// report, and reading continues after it.
     pub fn read(&self, hub: &HubName, mut visit: impl FnMut(Found<'_>)) -> HubReport {
         let path = self.directory.hub_path(hub);
         let mut report = HubReport {

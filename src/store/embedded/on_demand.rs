@@ -1,12 +1,5 @@
-//! A thread that is there while it has work: it ends when nothing has come for a while, and another one begins with what comes
-//! next. So a hub at rest has none.
-//!
-//! ```text
-//! put() --waiting--> take, work, take, work ... nothing for a while --> rest --> (no thread)
-//!                      ^                                                            |
-//!                      +------------------- another thread <---- put() -------------+
-//! ```
-//! Knows: when there is a thread. Does not know: what waits, and what is done with it.
+//! A worker thread that exists only while there is work. It exits after an idle period, and new work spawns a
+//! new thread, so an idle hub uses no threads.
 
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -17,42 +10,43 @@ use parking_lot::{Condvar, Mutex};
 use super::redb_file::definite;
 use crate::store::{StoreError, StoreErrorCause};
 
-/// What a worker finds when it looks at what waits.
+/// The worker's next step, as returned by `Worker::take`.
 pub(super) enum Next {
-    /// It has taken something to do.
+    /// The worker has taken a job.
     Work,
-    /// There is nothing.
+    /// The queue is empty.
     Rest,
-    /// There will be nothing any more.
+    /// The worker must shut down.
     End,
 }
 
-/// What is done on the thread, and what that needs from one time to the next.
+/// The logic that runs on the thread. The worker keeps its state when one thread exits and another starts.
 pub(super) trait Worker: Send + Sized + 'static {
-    /// What waits for it.
+    /// The queue of pending work, shared with producers.
     type Waiting: Send + 'static;
     /// The thread's name.
     const NAME: &'static str;
 
-    /// Takes what is to be done next. Nobody else can put anything meanwhile.
+    /// Takes the next job. Called with the queue locked.
     fn take(&mut self, waiting: &mut Self::Waiting) -> Next;
 
-    /// Does it.
+    /// Runs the job that `take` selected. Called with the queue unlocked.
     fn work(&mut self, place: &OnDemand<Self>);
 
-    /// Nothing has come for a while. False if this has to be done again after as long.
+    /// Called after an idle period, before the thread exits. Returns false to be called again after another
+    /// one.
     fn rest(&mut self) -> bool {
         true
     }
 
-    /// There will be nothing any more.
+    /// Called when the worker shuts down.
     fn end(self) {}
 
-    /// Takes note that the worker has panicked, and does nothing any more.
+    /// Updates the queue after the worker has panicked. The worker will not run again.
     fn panicked(waiting: &mut Self::Waiting);
 }
 
-/// See the module.
+/// A queue and its worker, whose thread is spawned on demand.
 pub(super) struct OnDemand<W: Worker> {
     state: Mutex<State<W>>,
     work: Condvar,
@@ -61,32 +55,32 @@ pub(super) struct OnDemand<W: Worker> {
 
 struct State<W: Worker> {
     waiting: W::Waiting,
-    /// The worker while there is no thread.
+    /// The worker, stored here while no thread is running.
     at_rest: Option<W>,
-    /// The last one that was begun.
+    /// The most recently spawned thread.
     thread: Option<JoinHandle<()>>,
 }
 
 impl<W: Worker> OnDemand<W> {
-    /// Without a worker so far. After `rest` without work its thread ends.
+    /// Creates a queue with no worker yet. The thread will exit after being idle for `rest`.
     pub(super) fn new(waiting: W::Waiting, rest: Duration) -> Arc<Self> {
         let state = State { waiting, at_rest: None, thread: None };
         Arc::new(Self { state: Mutex::new(state), work: Condvar::new(), rest })
     }
 
-    /// Begins with this worker.
+    /// Installs the worker and starts its thread.
     ///
     /// # Errors
-    /// When there can't be a thread.
+    /// Fails if the thread cannot be spawned.
     pub(super) fn begin(self: &Arc<Self>, worker: W) -> Result<(), StoreError> {
         self.state.lock().at_rest = Some(worker);
         self.put(|_| Ok(()))
     }
 
-    /// Puts something for the worker, and has it work.
+    /// Calls `put` to queue work, and wakes the worker, spawning its thread if necessary.
     ///
     /// # Errors
-    /// Those of `put`, and when there can't be a thread: then nothing was put.
+    /// Returns the error from `put`. Also fails, without calling `put`, if the thread cannot be spawned.
     pub(super) fn put<T>(
         self: &Arc<Self>,
         put: impl FnOnce(&mut W::Waiting) -> Result<T, StoreError>,
@@ -113,12 +107,13 @@ impl<W: Worker> OnDemand<W> {
         done
     }
 
-    /// Looks at what waits, or changes it in a way that is no work.
+    /// Calls `work` with the queue locked, without waking the worker.
     pub(super) fn with<T>(&self, work: impl FnOnce(&mut W::Waiting) -> T) -> T {
         work(&mut self.state.lock().waiting)
     }
 
-    /// Waits until the worker has ended, after `last` has told it that nothing comes any more. False if it has panicked.
+    /// Calls `last`, which must make `take` return `End` eventually, and waits for the worker to shut down.
+    /// Returns false if its thread panicked.
     pub(super) fn end(&self, last: impl FnOnce(&mut W::Waiting)) -> bool {
         let mut state = self.state.lock();
         last(&mut state.waiting);
@@ -174,7 +169,7 @@ mod tests {
 
     use super::*;
 
-    /// Sends what is put, by the thread that it is taken on.
+    /// Sends back each queued number with the id of the thread that handled it.
     struct Echo {
         taken: Option<u32>,
         out: Sender<(u32, std::thread::ThreadId)>,

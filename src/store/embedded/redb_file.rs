@@ -1,4 +1,4 @@
-//! Opens the redb files of a hub, and says in the store's words what went wrong with them.
+//! Creates and opens a hub's redb files, and converts redb's errors to store errors.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -13,31 +13,30 @@ use crate::store::{StoreError, StoreErrorCause};
 /// The version of the files' layout that this build writes and reads.
 pub(super) const LAYOUT_VERSION: u32 = 1;
 
-/// What a file says about itself.
+/// The table for a file's own metadata, such as its layout version.
 pub(super) const STATE: TableDefinition<&str, &[u8]> = TableDefinition::new("state");
 const LAYOUT_KEY: &str = "layout";
 
 /// An open redb file.
 pub(super) struct RedbFile {
-    /// What is in it.
     pub(super) database: Database,
-    /// Its first failure.
+    /// The first I/O failure on the file.
     pub(super) failure: FailureCell,
-    /// The file below.
+    /// The underlying file.
     pub(super) file: Arc<dyn DiskFile>,
 }
 
-/// How a file is opened.
+/// Options for opening a redb file.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct OpenOptions {
-    /// What redb may keep of it in memory, in bytes.
+    /// The size of redb's cache, in bytes.
     pub(super) cache_bytes: usize,
-    /// Whether a commit waits for the disk.
+    /// True if commits are synced to disk.
     pub(super) syncs: bool,
 }
 
 impl RedbFile {
-    /// Makes a new file: aside, filled by `fill`, and then under its own name.
+    /// Creates a file atomically: writes it under a temporary name, populates it with `fill`, and renames it.
     pub(super) fn create(
         disk: &dyn Disk,
         path: &Path,
@@ -47,7 +46,7 @@ impl RedbFile {
         Self::create_with(disk, path, options, fill, |_| Ok(()))
     }
 
-    /// The same, for a file that is to be no larger than its content needs: redb takes room in large steps.
+    /// Like `create`, but also compacts the file, because redb grows files in large steps.
     pub(super) fn create_compact(
         disk: &dyn Disk,
         path: &Path,
@@ -91,7 +90,7 @@ impl RedbFile {
         })
     }
 
-    /// Opens a file to go on writing, after checking all of it.
+    /// Opens an existing file for writing, after verifying its integrity.
     pub(super) fn open(disk: &dyn Disk, path: &Path, options: OpenOptions) -> Result<Self, StoreError> {
         let open = || {
             let file = disk.open(path).map_err(|error| io_cause(path, &error))?;
@@ -108,13 +107,13 @@ impl RedbFile {
         open().map_err(definite)
     }
 
-    /// The cause of an error that came from this file.
+    /// Converts a redb error from this file to a store error cause.
     pub(super) fn cause(&self, path: &Path, error: impl Into<redb::Error>) -> StoreErrorCause {
         redb_cause(path, &self.failure, error)
     }
 }
 
-/// Opens a file to read it, without changing it. `checks` is whether all of it is checked first.
+/// Opens a file for reading without modifying it. If `checks` is true, its integrity is verified first.
 pub(super) fn open_overlay(
     disk: &dyn Disk,
     path: &Path,
@@ -125,7 +124,7 @@ pub(super) fn open_overlay(
     overlay(file, path, cache_bytes, checks)
 }
 
-/// The same for a file that is open already: that takes no descriptor.
+/// Like `open_overlay`, for a file that is already open. Needs no new file descriptor.
 pub(super) fn overlay(
     file: Arc<dyn DiskFile>,
     path: &Path,
@@ -151,7 +150,7 @@ fn builder(cache_bytes: usize) -> Builder {
     builder
 }
 
-/// redb would make a new database of an empty file.
+/// Reports an empty file as damaged. redb would silently initialize it as a new database.
 fn refuse_empty(path: &Path, file: &dyn DiskFile) -> Result<(), StoreErrorCause> {
     match database_len(file) {
         Ok(0) => Err(damaged(path, "the file is empty or truncated")),
@@ -181,17 +180,17 @@ fn check_layout(path: &Path, database: &Database) -> Result<(), StoreErrorCause>
     }
 }
 
-/// A failure after which nothing has changed.
+/// Returns an error for an operation that definitely had no effect.
 pub(super) fn definite(cause: StoreErrorCause) -> StoreError {
     StoreError { certainty: Certainty::Definite, cause }
 }
 
-/// Stored bytes that are not what was written.
+/// Returns the error cause for corrupt or missing data at `path`.
 pub(super) fn damaged(path: &Path, what: impl ToString) -> StoreErrorCause {
     StoreErrorCause::Damaged { place: path.display().to_string(), what: what.to_string() }
 }
 
-/// The cause of redb's error, given the file's first failure.
+/// Converts a redb error to a store error cause. A recorded I/O failure takes precedence over the error.
 pub(super) fn redb_cause(
     path: &Path,
     failure: &FailureCell,

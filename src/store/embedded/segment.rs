@@ -1,4 +1,4 @@
-//! One file of a hub's log: the groups from its first offset on.
+//! A segment: one redb file of a hub's log, holding record batches from its base (first) offset on.
 
 use std::cell::Cell;
 use std::ops::ControlFlow;
@@ -13,50 +13,50 @@ use super::group::{self, GroupError};
 use super::redb_file::{OpenOptions, RedbFile, damaged, definite, open_overlay, overlay, redb_cause};
 use crate::store::{Portion, StoreError, StoreErrorCause};
 
-/// Groups by the offset of their first record.
+/// Record batches, keyed by the offset of their first record.
 const LOG: TableDefinition<u64, &[u8]> = TableDefinition::new("log");
 
-/// What redb may keep in memory of the segment that is written, in bytes.
+/// The size of redb's cache for the active segment, in bytes.
 const ACTIVE_CACHE_BYTES: usize = 16 * 1024 * 1024;
-/// The same for one that is only read.
+/// The size of redb's cache for a sealed segment, in bytes.
 const SEALED_CACHE_BYTES: usize = 4 * 1024 * 1024;
 
 const SUFFIX: &str = ".redb";
 const NAME_DIGITS: usize = 20;
 
-/// The file of the segment that begins at an offset.
+/// Returns the path of the segment that starts at `base`.
 pub(super) fn path(directory: &Path, base: Offset) -> PathBuf {
     directory.join(format!("{:0NAME_DIGITS$}{SUFFIX}", base.0))
 }
 
-/// Where the segment with a file name begins; none if it is no segment's name.
+/// Parses the base offset from a file name. Returns `None` if it is not a segment's name.
 pub(super) fn base_of(name: &str) -> Option<Offset> {
     let digits = name.strip_suffix(SUFFIX)?;
     let is_number = digits.len() == NAME_DIGITS && digits.bytes().all(|byte| byte.is_ascii_digit());
     if is_number { digits.parse().ok().map(Offset) } else { None }
 }
 
-/// Whether a name that is no segment's may have been one.
+/// Returns true if `name` looks like a segment's name, but its number has the wrong length or is too large.
 pub(super) fn is_nearly_named(name: &str) -> bool {
     let digits = name.strip_suffix(SUFFIX).unwrap_or_default();
     base_of(name).is_none() && !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit())
 }
 
-/// How the segment that is written is kept open.
+/// Returns the options for opening the active segment.
 fn active(syncs: bool) -> OpenOptions {
     OpenOptions { cache_bytes: ACTIVE_CACHE_BYTES, syncs }
 }
 
-/// The segment that is written.
+/// The segment that receives appends.
 pub(super) struct ActiveSegment {
-    /// Its first offset.
+    /// The segment's first offset.
     pub(super) base: Offset,
     path: PathBuf,
     file: RedbFile,
 }
 
 impl ActiveSegment {
-    /// Makes a new one.
+    /// Creates an empty segment.
     pub(super) fn create(
         disk: &dyn Disk,
         directory: &Path,
@@ -71,7 +71,7 @@ impl ActiveSegment {
         Ok(Self { base, path, file })
     }
 
-    /// Goes on with one that is there.
+    /// Opens an existing segment for appending.
     pub(super) fn open(
         disk: &dyn Disk,
         directory: &Path,
@@ -83,7 +83,7 @@ impl ActiveSegment {
         Ok(Self { base, path, file })
     }
 
-    /// Adds groups in one commit. After an error the segment has to be dropped.
+    /// Appends record batches in one commit. After an error the segment must be dropped.
     pub(super) fn commit(&self, groups: &[(Offset, Vec<u8>)]) -> Result<(), StoreErrorCause> {
         let commit = || -> Result<(), redb::Error> {
             let transaction = self.file.database.begin_write()?;
@@ -97,34 +97,34 @@ impl ActiveSegment {
         commit().map_err(|error| self.file.cause(&self.path, error))
     }
 
-    /// Its content.
+    /// Returns a read-only view of the segment.
     pub(super) fn contents(&self) -> Contents<'_> {
         Contents { path: &self.path, database: &self.file.database }
     }
 
-    /// Leaves nothing but the file, and looks at it as at a sealed one. That takes no descriptor.
+    /// Closes the database and reopens it as a sealed segment, reusing the file descriptor.
     pub(super) fn seal(self) -> Result<SealedSegment, StoreError> {
         let Self { path, file: RedbFile { database, file, .. }, .. } = self;
-        // Whatever it still writes, it writes before somebody looks.
+        // Drop first, so that any final writes reach the file before it is read.
         drop(database);
         let database = overlay(file, &path, SEALED_CACHE_BYTES, false)?;
         Ok(SealedSegment { path, database })
     }
 
-    /// Makes it durable, also where commits do not wait for that.
+    /// Syncs the file to disk, even if commits are configured not to sync.
     pub(super) fn sync(&self) -> std::io::Result<()> {
         self.file.file.sync()
     }
 }
 
-/// A segment that is only read; its file never changes.
+/// A read-only segment. Its file never changes.
 pub(super) struct SealedSegment {
     path: PathBuf,
     database: Database,
 }
 
 impl SealedSegment {
-    /// Opens one. `checks` is whether all of it is checked first.
+    /// Opens a sealed segment. If `checks` is true, the whole file is first checked for damage.
     pub(super) fn open(
         disk: &dyn Disk,
         directory: &Path,
@@ -136,17 +136,17 @@ impl SealedSegment {
         Ok(Self { path, database })
     }
 
-    /// Its content.
+    /// Returns a read-only view of the segment.
     pub(super) fn contents(&self) -> Contents<'_> {
         Contents { path: &self.path, database: &self.database }
     }
 }
 
-/// Groups as they are stored, each with the offset of its first record.
+/// Encoded record batches, each with the offset of its first record.
 pub(super) type Groups = Vec<(Offset, Vec<u8>)>;
 
-/// Makes a whole segment of groups. `next` gives them in order, some at a time, until it gives none; where it fails, so does
-/// this.
+/// Creates a complete segment from the record batches that `next` returns, in order. `next` is called until
+/// it returns an empty list or an error, which is passed on.
 pub(super) fn create_whole(
     disk: &dyn Disk,
     directory: &Path,
@@ -175,14 +175,14 @@ pub(super) fn create_whole(
     created.map(drop)
 }
 
-/// The groups of a segment.
+/// A read-only view of a segment's record batches.
 pub(super) struct Contents<'a> {
     path: &'a Path,
     database: &'a Database,
 }
 
 impl Contents<'_> {
-    /// The offset after its last record; none if it has no record.
+    /// Returns the offset after the last record, or `None` if the segment is empty.
     pub(super) fn end(&self) -> Result<Option<Offset>, StoreError> {
         let mut end = None;
         self.scan(|table| {
@@ -196,7 +196,7 @@ impl Contents<'_> {
         Ok(Some(Offset(first + records)))
     }
 
-    /// Whether a group begins at an offset.
+    /// Returns true if a record batch starts at `first`.
     pub(super) fn contains(&self, first: Offset) -> Result<bool, StoreError> {
         let mut found = false;
         self.scan(|table| {
@@ -218,8 +218,8 @@ impl Contents<'_> {
         Ok(checksum)
     }
 
-    /// Records from one on and before another, about as many as `records_max` and not many more bytes than
-    /// `bytes_max`.
+    /// Reads records in `from..end`. Stops after the record batch that reaches `records_max` or `bytes_max`,
+    /// so either limit may be exceeded.
     pub(super) fn read(
         &self,
         from: Offset,
@@ -240,7 +240,8 @@ impl Contents<'_> {
         Ok(portion)
     }
 
-    /// Groups from the one that begins at an offset on and before another, as they are stored, of about so many bytes.
+    /// Returns the encoded record batches that start in `from..end`. Stops after the batch that reaches
+    /// `bytes_max`.
     pub(super) fn stored_groups(
         &self,
         from: Offset,
@@ -263,7 +264,7 @@ impl Contents<'_> {
         Ok(groups)
     }
 
-    /// Visits groups in order, from the one that holds an offset on.
+    /// Visits record batches in order, starting with the one that contains `from`.
     pub(super) fn groups(
         &self,
         from: Offset,
@@ -300,7 +301,7 @@ impl Contents<'_> {
         scan().map_err(|error| definite(redb_cause(self.path, &FailureCell::default(), error)))
     }
 
-    /// What is wrong with a group, and where.
+    /// Converts a record batch's decoding error into a cause that names the file and the offset.
     pub(super) fn damaged_group(&self, first: Offset, error: &GroupError) -> StoreErrorCause {
         match error {
             GroupError::UnknownVersion(version) => StoreErrorCause::UnknownVersion {

@@ -1,11 +1,11 @@
-//! The segments of a hub's log: which there are, which one is written, and how one is replaced by the next.
+//! The list of segments of a hub's log: appending, reading, rolling over to a new segment, and trimming.
 //!
 //! ```text
 //!   sealed, only read            active, written
 //! [0 .. 70,000) [70,000 .. 91,000) [91,000 ..
 //! ```
-//! A segment is sealed when it is full, when most of it has been trimmed, and when a commit into it has failed. Its file
-//! never changes after that.
+//! A segment is sealed when it is full, when most of it has been trimmed, or when a commit to it has failed.
+//! Its file never changes after that.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -21,11 +21,11 @@ use super::segment::{self, ActiveSegment, Groups, SealedSegment};
 use crate::store::{Portion, StoreError, StoreErrorCause};
 use crate::telemetry::Episode;
 
-/// What one read from the disk returns, about.
+/// The approximate limits of one read from disk.
 const READ_RECORDS_MAX: usize = 1024;
 const READ_BYTES_MAX: usize = 1024 * 1024;
 
-/// How many sealed segments are kept open for reading.
+/// The maximum number of sealed segments kept open for reading.
 const OPEN_SEALED_MAX: usize = 2;
 
 /// All segments of a hub.
@@ -33,19 +33,19 @@ pub(super) struct Segments {
     disk: Arc<dyn Disk>,
     directory: PathBuf,
     syncs: bool,
-    /// Where each segment begins; there is always at least one.
+    /// The base offset of each segment. Never empty.
     bases: Mutex<BTreeSet<Offset>>,
-    /// None after a failure, until the next commit.
+    /// `None` after a failure, until the next commit.
     active: RwLock<Option<ActiveSegment>>,
     open_sealed: Mutex<Vec<(Offset, Arc<SealedSegment>)>>,
-    /// Segments of an earlier start that have not been checked for damage. The first read checks them.
+    /// Segments from an earlier run that have not been checked for damage. Each is checked on its first read.
     unchecked: Mutex<BTreeSet<Offset>>,
-    /// While it is not zero, no segment is removed.
+    /// The number of live `Pinned` guards. No segment is removed while it is above zero.
     pins: Mutex<usize>,
     commit_failures: Episode,
 }
 
-/// Keeps all segments that are there from being removed, as long as it lives.
+/// A guard that prevents the removal of segments until it is dropped.
 pub(super) struct Pinned<'a>(&'a Segments);
 
 impl Drop for Pinned<'_> {
@@ -55,7 +55,7 @@ impl Drop for Pinned<'_> {
 }
 
 impl Segments {
-    /// Opens what is there, or makes the first segment; also returns where the log ends.
+    /// Opens the existing segments, or creates the first one. Also returns the log's end offset.
     pub(super) fn open(
         disk: Arc<dyn Disk>,
         directory: PathBuf,
@@ -86,7 +86,7 @@ impl Segments {
                 *segments.active.get_mut() = Some(active);
                 Ok((segments, end))
             }
-            // A full disk must not keep anybody from reading.
+            // The log must stay readable when the disk is full.
             Err(StoreError { cause: StoreErrorCause::Full(text), .. }) => {
                 tracing::warn!(error = text, "a segment of the log cannot be written to");
                 let end = segments.sealed(last)?.contents().end()?.unwrap_or(last);
@@ -96,17 +96,17 @@ impl Segments {
         }
     }
 
-    /// Where the log begins.
+    /// Returns the log's first offset.
     pub(super) fn first(&self) -> Offset {
         self.bases.lock().first().copied().unwrap_or_default()
     }
 
-    /// Where the last segment begins.
+    /// Returns the base offset of the last segment.
     pub(super) fn active_base(&self) -> Offset {
         self.bases.lock().last().copied().unwrap_or_default()
     }
 
-    /// Where the last segment begins, and the size of its file in bytes.
+    /// Returns the base offset of the last segment and its file size in bytes.
     pub(super) fn active_size(&self) -> (Offset, u64) {
         let base = self.active_base();
         let file = self.disk.open_read_only(&segment::path(&self.directory, base));
@@ -121,7 +121,8 @@ impl Segments {
         self.sealed(self.active_base())?.contents().checksum_at(offset)
     }
 
-    /// Adds groups, the first at the log's end, in one commit. A failure is certain, or fatal.
+    /// Appends record batches in one commit. The first must start at the log's end. An error is either
+    /// definite (nothing was stored) or fatal.
     pub(super) fn commit(&self, groups: &[(Offset, Vec<u8>)]) -> Result<(), StoreError> {
         let Some((first, _)) = groups.first() else { return Ok(()) };
         loop {
@@ -137,14 +138,14 @@ impl Segments {
             if is_in {
                 return Ok(());
             }
-            // What is left of a disk may do for a new segment, which is small, where the old one could not grow.
+            // Retry in a new segment: it is small, so it may fit on a disk where the old one could not grow.
             if was_empty {
                 return Err(definite(cause));
             }
         }
     }
 
-    /// Begins a new segment at the log's end.
+    /// Starts a new segment at `end`, the log's end offset, unless one starts there already.
     pub(super) fn roll(&self, end: Offset) -> Result<(), StoreError> {
         if self.bases.lock().last() == Some(&end) {
             return Ok(());
@@ -154,7 +155,7 @@ impl Segments {
 
     fn create(&self, base: Offset) -> Result<(), StoreError> {
         let segment = ActiveSegment::create(&*self.disk, &self.directory, base, self.syncs)?;
-        // The old one is closed before anybody can take it for sealed.
+        // Close the old segment before a reader can open it as sealed.
         let mut active = self.active.write();
         *active = None;
         self.bases.lock().insert(base);
@@ -175,8 +176,9 @@ impl Segments {
         Ok(())
     }
 
-    /// Seals the active segment after a failed commit, and says whether the commit is in all the same and whether the
-    /// segment was empty before it. What it says holds also after a loss of power.
+    /// Seals the active segment after a failed commit. Returns two flags: the commit was stored despite the
+    /// error, and the segment was empty before the commit. The file is synced first, so both survive a power
+    /// loss.
     fn abandon_active(&self, first: Offset, cause: &StoreErrorCause) -> Result<(bool, bool), StoreError> {
         let fatal = |text: String| StoreError {
             certainty: Certainty::Indefinite,
@@ -189,7 +191,7 @@ impl Segments {
         let base = segment.base;
         let synced = segment.sync();
         synced.map_err(|error| fatal(format!("{cause}; then a sync failed: {error}")))?;
-        // redb has seen the failure: it writes nothing more, not even to close the file.
+        // After a failure redb writes nothing more, not even when it closes the file.
         let is_in = segment.seal().and_then(|sealed| sealed.contents().contains(first));
         let is_in = is_in.map_err(|error| fatal(format!("{cause}; then {error}")))?;
         if self.commit_failures.is_news(Instant::now()) {
@@ -200,7 +202,7 @@ impl Segments {
         Ok((is_in, base == first))
     }
 
-    /// Records from one on and before another, some of them.
+    /// Reads the first batch of records in `from..end`.
     pub(super) fn read(&self, from: Offset, end: Offset) -> Result<Portion, StoreError> {
         let mut base = self.base_for(from)?;
         loop {
@@ -208,14 +210,14 @@ impl Segments {
             if !portion.is_empty() {
                 return Ok(portion);
             }
-            // A segment without records, after a failure.
+            // A failed commit can leave an empty segment. Try the next one.
             let next = self.bases.lock().range(Offset(base.0 + 1)..).next().copied();
             match next {
                 Some(next) if next < end && next <= from => base = next,
                 _ => break,
             }
         }
-        // It may have been trimmed while it was read.
+        // The segment may have been trimmed during the read.
         self.base_for(from)?;
         let what = format!("no record at offset {} in a log that ends at {}", from.0, end.0);
         let place = segment::path(&self.directory, base).display().to_string();
@@ -231,25 +233,26 @@ impl Segments {
         let read = self
             .sealed(base)
             .and_then(|sealed| sealed.contents().read(from, end, READ_RECORDS_MAX, READ_BYTES_MAX));
-        // A file that is gone has been trimmed.
+        // If a trim removed the file, report that instead of the read error.
         if read.is_err() {
             self.base_for(from)?;
         }
         read
     }
 
-    /// Keeps all segments that are there from being removed. What should have been meanwhile, a later trim removes.
+    /// Prevents the removal of segments until the guard is dropped. A later trim removes any that were
+    /// skipped.
     pub(super) fn pin(&self) -> Pinned<'_> {
         *self.pins.lock() += 1;
         Pinned(self)
     }
 
-    /// Where the segments begin.
+    /// Returns the base offsets of all segments.
     pub(super) fn bases(&self) -> BTreeSet<Offset> {
         self.bases.lock().clone()
     }
 
-    /// Groups of the segment that begins at `base`, from one on and before another, as many as one read returns.
+    /// Returns encoded record batches in `from..end` of the segment at `base`, up to about `READ_BYTES_MAX`.
     pub(super) fn groups(&self, base: Offset, from: Offset, end: Offset) -> Result<Groups, StoreError> {
         let active = self.active.read();
         if let Some(active) = active.as_ref().filter(|active| active.base == base) {
@@ -292,15 +295,15 @@ impl Segments {
         Ok(segment)
     }
 
-    /// Whether there is a segment that holds nothing from an offset on.
+    /// Returns true if a sealed segment lies entirely before `offset`.
     pub(super) fn has_before(&self, offset: Offset) -> bool {
         self.bases.lock().iter().nth(1).is_some_and(|second| *second <= offset)
     }
 
-    /// Removes the segments that hold nothing from an offset on.
+    /// Removes the sealed segments that lie entirely before `before`. Does nothing while they are pinned.
     pub(super) fn trim(&self, before: Offset) -> Result<(), StoreError> {
         loop {
-            // Held meanwhile: nobody may begin to read what is being removed.
+            // Hold the lock during the removal, so that a new pin can't include the segment being removed.
             let pins = self.pins.lock();
             if *pins > 0 {
                 return Ok(());
@@ -315,7 +318,7 @@ impl Segments {
             drop(bases);
             self.open_sealed.lock().retain(|(base, _)| *base != first);
             let path = segment::path(&self.directory, first);
-            // Oldest first and one by one: what is left after a loss of power is the end of the log, without a gap.
+            // Remove oldest first and sync each removal, so that a power loss can't leave a gap in the log.
             let removed = self.disk.remove(&path).and_then(|()| self.disk.sync_directory(&self.directory));
             if let Err(error) = removed {
                 if path.exists() {
@@ -326,13 +329,13 @@ impl Segments {
         }
     }
 
-    /// Closes the active segment in good order.
+    /// Closes all open segments cleanly.
     pub(super) fn close(&self) {
         *self.active.write() = None;
         self.open_sealed.lock().clear();
     }
 
-    /// Makes everything durable, also where commits do not wait for that.
+    /// Syncs all segments and their directory to disk, even if commits are configured not to sync.
     pub(super) fn sync_all(&self) -> Result<(), StoreError> {
         let bases: Vec<_> = self.bases.lock().iter().copied().collect();
         for base in bases {

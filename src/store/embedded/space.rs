@@ -81,7 +81,7 @@ struct State {
     counted_at: Option<Instant>,
     /// Bytes claimed that the last measurement may not show.
     unmeasured: u64,
-    /// Bytes claimed by writes that are under way.
+    /// Bytes claimed by writes in flight.
     in_flight: u64,
     /// The size of the ballast file, in bytes.
     ballast: u64,
@@ -91,7 +91,7 @@ struct State {
     ballast_lost_at: Option<Instant>,
 }
 
-/// Space for a write that is under way.
+/// Space reserved for a write in flight. Dropping the claim releases it.
 #[must_use]
 pub(super) struct Claim<'a> {
     space: &'a Space,

@@ -1,4 +1,4 @@
-//! Reads a log from an offset on: from the disk until it has caught up, then what the committer hands on.
+//! Tails a log: reads from disk until it has caught up, then takes new records from the committer.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -14,12 +14,12 @@ use super::segments::Segments;
 use super::unread::{Next, TailId};
 use crate::store::{Portion, StoreError, StoreErrorCause};
 
-/// One reader of a log.
+/// A reader of a log, as a stream of batches of records.
 pub(super) struct EmbeddedTail {
     queue: Arc<Queue>,
     segments: Arc<Segments>,
     id: TailId,
-    /// A read from the disk, off the runtime's own threads.
+    /// The disk read in flight, on Tokio's blocking pool.
     reading: Option<JoinHandle<Result<Portion, StoreError>>>,
 }
 

@@ -1,4 +1,5 @@
-//! Records on their way from the committer to those who tail the log, kept in memory until all tails have them.
+//! An in-memory buffer between the committer and a log's tails. It keeps new records, within limits, until
+//! every tail has read them.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -8,26 +9,26 @@ use oncewire_protocol::log::{Offset, Record};
 
 use crate::store::Portion;
 
-/// What is kept for the slowest tail; one that is further behind reads from the disk.
+/// The maximum number of buffered records. A tail that lags further reads from disk.
 pub(super) const KEPT_RECORDS_MAX: usize = 16 * 1024;
-/// The same in bytes.
+/// The maximum memory used by buffered records, in bytes.
 pub(super) const KEPT_BYTES_MAX: usize = 8 * 1024 * 1024;
 
-/// What a tail hands out at once.
+/// The maximum number of records that a tail yields at once.
 const PORTION_RECORDS_MAX: usize = 1024;
 
-/// The newest records, and who reads them.
+/// The newest records of a log and the positions of its tails.
 #[derive(Debug, Default)]
 pub(super) struct Unread {
     end: Offset,
-    /// The newest records up to the end.
+    /// The buffered records. The last one directly precedes `end`.
     kept: VecDeque<Arc<Record>>,
     kept_bytes: usize,
     tails: HashMap<TailId, TailState>,
     next_tail: u64,
 }
 
-/// Names a tail within its log.
+/// The id of a tail, unique within its log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct TailId(u64);
 
@@ -37,14 +38,14 @@ struct TailState {
     waiting: Option<Waker>,
 }
 
-/// What there is for a tail.
+/// The result of polling for a tail's next records.
 #[derive(Debug)]
 pub(super) enum Next {
-    /// These records.
+    /// Records from the buffer.
     Records(Portion),
-    /// Nothing yet; its waker will be woken.
+    /// The tail has caught up. Its waker is woken when records arrive.
     Nothing,
-    /// What is no longer kept in memory: from an offset on and before another.
+    /// The records in this half-open range are no longer buffered and must be read from disk.
     OnDisk(Offset, Offset),
 }
 
@@ -53,12 +54,12 @@ impl Unread {
         Self { end, ..Self::default() }
     }
 
-    /// The offset after the last record.
+    /// Returns the offset after the last record.
     pub(super) fn end(&self) -> Offset {
         self.end
     }
 
-    /// Takes records that have become durable, and returns who waits for them.
+    /// Appends records that have become durable. Returns the wakers of the waiting tails.
     pub(super) fn push(&mut self, records: impl Iterator<Item = Arc<Record>>) -> Vec<Waker> {
         for record in records {
             self.kept_bytes += record.memory_bytes();
@@ -69,7 +70,7 @@ impl Unread {
         self.tails.values_mut().filter_map(|tail| tail.waiting.take()).collect()
     }
 
-    /// A new reader.
+    /// Registers a tail that starts at `from`.
     pub(super) fn add_tail(&mut self, from: Offset) -> TailId {
         let id = TailId(self.next_tail);
         self.next_tail += 1;
@@ -77,18 +78,18 @@ impl Unread {
         id
     }
 
-    /// A reader that is gone.
+    /// Unregisters a tail and frees the records that only it needed.
     pub(super) fn remove_tail(&mut self, id: TailId) {
         self.tails.remove(&id);
         self.shrink();
     }
 
-    /// Which record a reader wants next.
+    /// Returns the offset that a tail reads next.
     pub(super) fn position(&self, id: TailId) -> Offset {
         self.tails.get(&id).map_or(self.end, |tail| tail.next)
     }
 
-    /// Takes note that a reader has got what is before an offset from the disk.
+    /// Moves a tail to `next` after it has read the earlier records from disk.
     pub(super) fn advance(&mut self, id: TailId, next: Offset) {
         if let Some(tail) = self.tails.get_mut(&id) {
             tail.next = next;
@@ -96,7 +97,8 @@ impl Unread {
         self.shrink();
     }
 
-    /// What there is for a reader.
+    /// Returns a tail's next records, or the range to read from disk. Registers `waker` if the tail has
+    /// caught up.
     pub(super) fn next(&mut self, id: TailId, waker: &Waker) -> Next {
         let kept_first = self.kept_first();
         let Some(tail) = self.tails.get_mut(&id) else { return Next::Nothing };

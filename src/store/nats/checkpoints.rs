@@ -1,7 +1,9 @@
-//! The sets of checkpoints of one log: a subject for each term, which only one process writes (`set.rs`).
+//! Reads and writes the checkpoint sets of one log. Each term's set has its own subject and a single writing
+//! process. `set.rs` defines the format.
 //!
-//! When a set takes more than twice what its parts do, the writer stores it again as one base and purges what is before.
-//! Like a start, that needs the set's size in memory twice for a moment.
+//! When a set's stored size exceeds twice the size of its live parts, the writer compacts it: it writes the
+//! whole set as one *base* and purges the earlier messages. Like loading at startup, this briefly needs twice
+//! the set's size in memory.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -17,7 +19,7 @@ use super::space::Priority;
 use super::stream::{READ_BYTES, Stream};
 use crate::store::{Checkpoint, CheckpointChange, StoreError};
 
-/// A set is not rewritten before that saves so many bytes.
+/// A set is compacted only if it exceeds twice its live size by more than this many bytes.
 pub(super) const SLACK_BYTES: usize = 4 << 20;
 /// In a small store the slack is its capacity divided by this instead, so that the sets of many hubs can't
 /// fill it.
@@ -25,19 +27,20 @@ const SLACK_DIVISOR: u64 = 1024;
 /// Message copies up to this size count as an ordinary checkpoint write, so that one idle session can't block
 /// the trim of a full store.
 const FEW_COPIES_BYTES: usize = 64 << 10;
-/// Pieces in flight. Few, because the lanes share the connection.
+/// The maximum number of pieces in flight. It is small because the batchers share the connection.
 const PIECES_IN_FLIGHT: usize = 4;
-/// How often the sets are read before a missing write counts as damage. It may have been purged during the reading.
+/// The number of attempts to read the sets before a missing write counts as damage. A concurrent purge can
+/// make a write seem missing.
 const LOAD_ATTEMPTS: usize = 5;
 
 pub(super) struct Sets {
     stream: Stream,
-    /// A set's subject is this, a dot, and its term.
+    /// The subject prefix. A set's subject is `<subject>.<term>`.
     subject: String,
     writer: Mutex<Option<Writer>>,
 }
 
-/// What this process knows of the set that it writes. It includes the unsent write.
+/// The state of the set that this process writes. The counts include the unsent write.
 #[derive(Default)]
 struct Writer {
     term: Offset,
@@ -45,15 +48,15 @@ struct Writer {
     part_bytes: HashMap<String, usize>,
     live_bytes: usize,
     stored_bytes: usize,
-    /// NATS must have at least so many messages of the set.
+    /// The minimum number of messages that NATS must hold for this set.
     messages: u64,
-    /// The last write, until it is stored. No other may pass it.
+    /// The pieces of the latest write, until it is stored. No later write may overtake it.
     unsent: Vec<Bytes>,
     unsent_is_base: bool,
 }
 
 impl Writer {
-    /// Notes the size of a part; none if it is deleted.
+    /// Updates the live size for a saved part, or for a deleted one if `bytes` is `None`.
     fn count(&mut self, key: &str, bytes: Option<&Bytes>) {
         self.live_bytes -= self.part_bytes.remove(key).unwrap_or(0);
         if let Some(size) = bytes.map(|bytes| PART_HEADER_BYTES + key.len() + bytes.len()) {
@@ -68,7 +71,7 @@ impl Sets {
         Self { stream, subject, writer: Mutex::default() }
     }
 
-    /// The parts of the set with the highest term that has a hub part.
+    /// Returns the parts of the set with the highest term that has a hub part.
     pub async fn newest(&self) -> Result<BTreeMap<String, Checkpoint>> {
         'attempts: for _ in 0..LOAD_ATTEMPTS {
             for term in self.terms().await?.into_keys().rev() {
@@ -82,7 +85,7 @@ impl Sets {
         Err(self.damage())
     }
 
-    /// Changes the set of a term, all or none.
+    /// Applies changes atomically to the set of `term`.
     pub async fn write(&self, term: Offset, changes: Vec<CheckpointChange>) -> Result<()> {
         let mut writer = self.writer.lock().await;
         let writer = match &mut *writer {
@@ -108,7 +111,8 @@ impl Sets {
         self.finish_write(writer).await.map_err(in_doubt)?;
         space.note_stored(priority, bytes);
         drop(claim);
-        // The caller trims the log after a round, so the earlier writes must still be there.
+        // The caller trims the log after a complete checkpoint, so check that its earlier writes are still
+        // stored.
         if ends_round && self.terms().await.map_err(in_doubt)?.get(&term) < Some(&writer.messages) {
             return Err(in_doubt(self.damage()));
         }
@@ -133,12 +137,12 @@ impl Sets {
         Ok(writer)
     }
 
-    /// Finishes a write that failed, and rewrites the set if it has grown too much.
+    /// Retries a failed write, then compacts the set if it has grown too large.
     async fn prepare(&self, writer: &mut Writer) -> Result<()> {
         self.finish_write(writer).await?;
         let space = &self.stream.connection.space;
         let slack = (space.capacity() / SLACK_DIVISOR).min(SLACK_BYTES as u64) as usize;
-        // A rewrite that does not fit can wait: the deletes that shrink the set must still get through.
+        // Postpone a compaction that does not fit: the deletes that shrink the set must still get through.
         if writer.stored_bytes <= 2 * writer.live_bytes + slack
             || space.check(Priority::Checkpoint, writer.live_bytes).is_err()
         {
@@ -184,7 +188,7 @@ impl Sets {
         }
     }
 
-    /// Reads a set up to the leader's last message of it. None if some or all of it is missing.
+    /// Reads a set up to its last message on the leader. Returns `None` if the set or any write is missing.
     async fn read(&self, term: Offset) -> Result<Option<Set>> {
         let (connection, subject) = (&self.stream.connection, &self.subject_of(term));
         let Some(last) = connection.patiently(|| self.stream.last(subject)).await? else { return Ok(None) };
@@ -211,7 +215,7 @@ impl Sets {
         Ok(Some(set).filter(Set::is_whole))
     }
 
-    /// The terms that have a set, and how many messages each has.
+    /// Returns the terms that have a set, each with the set's message count.
     async fn terms(&self) -> Result<BTreeMap<Offset, u64>> {
         let tokens = self.stream.tokens_below(&self.subject).await?;
         Ok(tokens

@@ -1,4 +1,5 @@
-//! The [`Cluster`] of the NATS store: the log of beats, probes, and the report. It does not know what a beat means.
+//! The [`Cluster`] implementation of the NATS store: the heartbeat log, liveness probes and the status
+//! report. Heartbeats are interpreted elsewhere.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,9 +22,9 @@ use crate::store::{
     Cluster, ClusterReport, Log, Probe, ReplicaReport, StoreError, StoreErrorCause, StreamReport,
 };
 
-/// How long a probe waits for its answer.
+/// The timeout of a probe.
 const PROBE_WAIT: Duration = Duration::from_secs(1);
-/// How many streams a report asks at once.
+/// The number of streams that a report queries concurrently.
 const REPORT_STREAMS_AT_ONCE: usize = 32;
 
 pub(super) struct NatsCluster {
@@ -33,7 +34,7 @@ pub(super) struct NatsCluster {
 }
 
 impl NatsCluster {
-    /// Answers the probes for a boot, and those for any gateway, until the log of beats is closed.
+    /// Answers probes addressed to `boot` or to any gateway, until the heartbeat log is closed.
     pub async fn answer_probes(&self, boot: BootId) -> Result<()> {
         self.answer_probes_on(&self.connection.client, boot).await?;
         for standby in &self.connection.standbys {
@@ -51,7 +52,7 @@ impl NatsCluster {
         tokio::spawn(async move {
             while let Some(probe) = probes.next().await {
                 if let Some(reply) = probe.reply {
-                    // Without the answer the probe ends as `Unknown`.
+                    // If this fails, the prober gets `Unknown`.
                     let _ = client.publish(reply, Bytes::new()).await;
                 }
             }
@@ -59,11 +60,11 @@ impl NatsCluster {
         Ok(())
     }
 
-    /// Probes a boot, or any gateway.
+    /// Probes the given boot, or any gateway if `boot` is `None`.
     pub fn ask(&self, boot: Option<BootId>) -> BoxFuture<'static, Probe> {
         let (connection, subject) = (Arc::clone(&self.connection), self.probe_subject(boot));
         async move {
-            // With an inbox of its own, because the client never forgets an unanswered request to the shared one.
+            // Use a separate inbox, because the client never frees an unanswered request on the shared one.
             let request = Request::new().inbox(connection.client.new_inbox());
             match connection.request(&subject, request, PROBE_WAIT).await {
                 Ok(Some(_)) => Probe::Alive,
@@ -115,7 +116,7 @@ async fn report(connection: Arc<Connection>) -> Result<ClusterReport> {
     let hubs = Stream::hubs(&connection).await?;
     let server = connection.client.server_info();
     let text = |error: StoreError| match error.cause {
-        // One server, not all of NATS.
+        // Omit the "NATS is not available" prefix, because only one server is affected.
         StoreErrorCause::Unreachable(what) => what,
         other => other.to_string(),
     };

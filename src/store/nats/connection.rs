@@ -1,5 +1,5 @@
-//! The main connection to NATS: requests, and which of their failures are certain. It knows no particular
-//! stream.
+//! The main connection to NATS. It sends requests and classifies their failures as definite or indefinite. It
+//! is not tied to any stream.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -22,13 +22,14 @@ use super::settings::{NatsSettings, Patience};
 use super::space::Space;
 use crate::store::{StoreError, StoreErrorCause};
 
-/// Messages that may wait in one subscription. The client drops further ones, and the feed reads them again.
+/// The capacity of a subscription, in messages. The client drops any more, and the fetcher then reads them
+/// from the stream.
 pub(super) const SUBSCRIPTION_MESSAGES_MAX: usize = 256;
-/// How long the answer to a question, or a new connection, is waited for.
+/// The timeout of a request or a connection attempt.
 pub(super) const ANSWER_WAIT: Duration = Duration::from_secs(2);
 /// The pause between two attempts.
 pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(40);
-/// The client leaves a server that is silent for three of these.
+/// The client disconnects from a server that is silent for three ping intervals.
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause before a standby dials its server again.
 const STANDBY_RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -53,7 +54,7 @@ pub(super) mod code {
     pub const TOO_MANY_REQUESTS: u32 = 10167;
 }
 
-/// An error that JetStream answers with.
+/// An error response from JetStream.
 #[derive(Debug, Deserialize)]
 pub(super) struct Refusal {
     #[serde(default, rename = "err_code")]
@@ -63,7 +64,7 @@ pub(super) struct Refusal {
 }
 
 impl From<Refusal> for StoreError {
-    /// Only errors that a leader gives before it proposes a message are definite.
+    /// An error is definite only if the leader returns it before proposing the message to its replicas.
     fn from(Refusal { code, description }: Refusal) -> Self {
         let text = format!("{description} (JetStream error {code})");
         match code {
@@ -119,7 +120,7 @@ pub(super) struct Connection {
     pub client: Client,
     pub settings: NatsSettings,
     pub patience: Patience,
-    /// Changes when the connection is lost or made.
+    /// Changes on each connect and disconnect.
     pub changes: watch::Receiver<()>,
     pub standbys: Vec<Standby>,
     pub space: Arc<Space>,
@@ -129,7 +130,7 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    /// Connects. From then on the client reconnects by itself, for ever.
+    /// Connects to NATS. Afterwards the client reconnects automatically, without a limit on attempts.
     pub async fn open(settings: NatsSettings, patience: Patience) -> Result<Self> {
         let (changed, changes) = watch::channel(());
         let next_server = NextServer::default();
@@ -149,12 +150,12 @@ impl Connection {
         self.client.statistics().connects.load(std::sync::atomic::Ordering::Relaxed)
     }
 
-    /// The most bytes that one message may carry.
+    /// Returns the maximum payload of one message, in bytes.
     pub fn payload_bytes_max(&self) -> usize {
         self.client.max_payload().saturating_sub(HEADERS_BYTES)
     }
 
-    /// Repeats an operation while its failure may pass, for longer than an election takes.
+    /// Retries an operation on transient errors until the `give_up` timeout, which outlasts an election.
     pub async fn patiently<T, F: Future<Output = Result<T>>>(&self, attempt: impl FnMut() -> F) -> Result<T> {
         retry(self.patience.give_up, attempt).await.map_err(|error| self.space.explain(error))
     }
@@ -164,10 +165,11 @@ impl Connection {
         timeout(ANSWER_WAIT, self.client.subscribe(subject)).await.map_err(unreachable)?.map_err(unreachable)
     }
 
-    /// Makes one request. None means that nobody listens, so nobody got it.
+    /// Sends a request once. Returns `None` if the subject has no subscriber, so the request was not
+    /// delivered.
     pub async fn request(&self, subject: &str, request: Request, wait: Duration) -> Result<Option<Message>> {
         self.check_connected()?;
-        // The client's own timeout does not cover the wait for room in its queue.
+        // The client's own timeout does not cover waiting for space in its queue.
         match timeout(wait, self.client.send_request(subject.to_owned(), request.timeout(None))).await {
             Ok(Ok(answer)) => Ok(Some(answer)),
             Ok(Err(error)) => match error.kind() {
@@ -179,7 +181,7 @@ impl Connection {
         }
     }
 
-    /// Makes one call of the JetStream API. None means that it was refused with the code `expected`.
+    /// Calls the JetStream API once. Returns `None` if the response has the error code `expected`.
     pub async fn call<T: DeserializeOwned>(
         &self,
         operation: &str,
@@ -193,7 +195,7 @@ impl Connection {
         {
             Ok(Ok(answer)) => Ok(Some(answer)),
             Ok(Err(refusal)) if refusal.code == expected => Ok(None),
-            // Each call may be repeated, so doubt does not matter.
+            // All API calls are safe to retry, so their failures can count as definite.
             Ok(Err(refusal)) => Err(definite(StoreError::from(refusal).cause)),
             Err(error) => Err(definite(error.cause)),
         };
@@ -250,7 +252,8 @@ impl Connection {
         }
     }
 
-    /// The client would keep a request and send it after it has reconnected. Refusing it here keeps the failure certain.
+    /// Fails while disconnected. The client would otherwise buffer the request and send it after
+    /// reconnecting, which would make the failure indefinite.
     fn check_connected(&self) -> Result<()> {
         if self.is_connected() { Ok(()) } else { Err(unreachable("no server is connected")) }
     }
@@ -273,7 +276,7 @@ async fn retry<T, F: Future<Output = Result<T>>>(
 async fn options(settings: &NatsSettings) -> Result<ConnectOptions> {
     let mut options = ConnectOptions::new()
         .name("oncewire")
-        // What servers advertise may bypass a proxy, or be out of reach.
+        // Advertised addresses may bypass a proxy or be unreachable.
         .ignore_discovered_servers()
         .ping_interval(PING_INTERVAL)
         .connection_timeout(ANSWER_WAIT)
@@ -338,7 +341,7 @@ async fn dial(
         kind if kind == ConnectErrorKind::Tls || error.to_string().contains("certificate") => {
             unfit(format!("{error}: check nats_tls_ca and the certificates of the NATS servers"))
         }
-        // Without the error's text, which may quote a URL with a password.
+        // Omit the error's text, which may quote a URL with a password.
         ConnectErrorKind::ServerParse | ConnectErrorKind::Configuration => {
             unfit("nats_urls can't be used: write each as nats://HOST:PORT or tls://HOST:PORT")
         }

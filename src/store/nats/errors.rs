@@ -1,4 +1,4 @@
-//! The failures of the NATS store.
+//! Constructors for the errors of the NATS store.
 
 use oncewire_protocol::log::Certainty;
 
@@ -17,12 +17,12 @@ pub(super) fn in_doubt(error: StoreError) -> StoreError {
     StoreError { certainty: Certainty::Indefinite, ..error }
 }
 
-/// A failure that may pass by itself.
+/// Returns a transient error, for which a retry may succeed.
 pub(super) fn unreachable(what: impl ToString) -> StoreError {
     definite(StoreErrorCause::Unreachable(what.to_string()))
 }
 
-/// A failure that lasts until somebody changes a setting. The text says which.
+/// Returns a configuration error. `what` names the setting to change.
 pub(super) fn unfit(what: impl ToString) -> StoreError {
     definite(StoreErrorCause::Unfit(what.to_string()))
 }
@@ -31,7 +31,7 @@ pub(super) fn damaged(stream: &str, what: impl ToString) -> StoreError {
     definite(StoreErrorCause::Damaged { place: format!("NATS stream {stream}"), what: what.to_string() })
 }
 
-/// A stream no longer has what it acknowledged (R12).
+/// Returns the error for a stream that has lost acknowledged messages (R12).
 pub(super) fn history_lost(stream: &str, evidence: &str) -> StoreError {
     let (place, what) = (format!("NATS stream {stream}"), format!("{evidence}{LOSS_ADVICE}"));
     definite(StoreErrorCause::Lost { place, what })

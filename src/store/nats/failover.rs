@@ -22,7 +22,7 @@ use super::stream::Info;
 const COMPARE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause between two comparisons.
 const COMPARE_PAUSE: Duration = Duration::from_millis(250);
-/// The most comparisons for one failure. They outlast an election.
+/// The maximum number of comparisons per failure. Together they outlast an election.
 const COMPARISONS_MAX: usize = 40;
 
 /// Starts the failover of a connection in the background. It ends with the connection.

@@ -1,12 +1,12 @@
-//! The feed: follows the end of a log's stream, and decodes each group once for all tails.
+//! The fetcher (`Feed`): follows the end of a log's stream and decodes each record batch once for all tails.
 //!
-//! NATS republishes each message that it has stored, but does not promise that it arrives. So the feed takes only the
-//! message right after its last one, and reads from the stream after a gap or a silence. It never waits for a tail: a tail
-//! that falls behind what the feed keeps reads from the stream itself.
+//! NATS republishes each stored message, but without a delivery guarantee. So the fetcher accepts only the
+//! next sequence number, and reads from the stream after a gap or a silence. It never waits for a tail: a
+//! tail that lags beyond the fetcher's buffer reads from the stream itself.
 //!
 //! A stream that was rolled back may have grown again, so its length proves nothing. After each reconnect,
-//! and after any other sign of a different history, the feed accepts no messages until it has verified its
-//! last one against the leader.
+//! and after any other sign of a different history, the fetcher accepts no messages until it has verified its
+//! last message against the leader.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -29,21 +29,22 @@ use super::space::Priority;
 use super::stream::{Info, READ_BYTES, Stored};
 use crate::store::{LogHealth, StoreError, StoreErrorCause};
 
-/// The most memory that groups take while they wait for a tail, in bytes. The newest one is kept whatever its size.
+/// The memory limit for buffered record batches, in bytes. The newest batch is exempt.
 pub(super) const KEPT_BYTES_MAX: usize = 16 << 20;
-/// After this much silence the stream is read. The time doubles up to [`SILENCE_MAX`].
+/// The fetcher polls the stream after this long without a message. The interval doubles up to
+/// [`SILENCE_MAX`].
 const SILENCE_MIN: Duration = Duration::from_millis(250);
 const SILENCE_MAX: Duration = Duration::from_secs(4);
-/// How often the leader is asked about the stream.
+/// The interval between requests for the stream's state from the leader.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 pub(super) struct Feed {
     pub source: Source,
     pub state: Mutex<State>,
     pub health: watch::Sender<LogHealth>,
-    /// Wakes those who wait for a change of the state.
+    /// Notified when `state` changes.
     changed: Notify,
-    /// Wakes the feed when it is known to be behind.
+    /// Wakes the fetcher when the stream is known to be ahead of it.
     behind: Notify,
 }
 
@@ -51,37 +52,37 @@ pub(super) struct Feed {
 pub(super) struct State {
     /// The stream's first sequence when the leader was last asked.
     pub first: u64,
-    /// The sequence of the last group taken.
+    /// The sequence of the last accepted record batch.
     pub last: u64,
-    /// The offset of the last record taken, plus one.
+    /// The offset after the last accepted record.
     pub end: Offset,
     /// The highest sequence that is known to be stored.
     pub known: u64,
-    /// About what the stream takes: what the leader last said, and what came since.
+    /// The estimated size of the stream: the leader's last report plus the messages accepted since.
     pub stream_bytes: u64,
-    /// The last sequence that the leader had counted in it.
+    /// The last sequence included in the leader's last report of the size.
     counted: u64,
     pub clock_skew_ms: Option<i64>,
-    /// Where the lane's group in flight was first seen.
+    /// The sequence at which the batcher's in-flight record batch was first seen.
     pub own_sequence: Option<u64>,
     pub kept_bytes: usize,
     pub failure: Option<StoreError>,
-    /// A loss that was found outside the feed. It becomes `failure` once it is recorded in NATS.
+    /// A loss found outside the fetcher. It becomes `failure` once it is recorded in NATS.
     loss: Option<StoreError>,
-    /// The number of the connection over which the stream is known to continue this history.
+    /// The `Connection::number` at which the stream was last verified to continue the accepted history.
     verified: Option<u64>,
-    /// The lane's group in flight. It need not be decoded.
+    /// The batcher's in-flight record batch, kept so that it need not be decoded.
     own: Option<(Header, Arc<[Arc<Record>]>)>,
-    /// The header and the size of the last message taken.
+    /// The header and size of the last accepted message.
     last_message: Option<(Header, usize)>,
-    /// The groups up to `last` that a tail still needs, each with its size in memory.
+    /// The record batches up to `last` that a tail still needs, each with its size in memory.
     kept: VecDeque<(Group, usize)>,
     /// The sequence that each tail needs next.
     cursors: Vec<Weak<AtomicU64>>,
 }
 
 impl State {
-    /// A group, if it is in memory.
+    /// Returns the record batch at `sequence`, if it is buffered.
     pub fn kept(&self, sequence: u64) -> Option<&Group> {
         let index = sequence.checked_sub(self.kept.front()?.0.sequence)?;
         self.kept.get(index as usize).map(|(group, _)| group)
@@ -95,7 +96,8 @@ impl State {
         self.clock_skew_ms = info.clock_skew_ms;
     }
 
-    /// Drops the groups that all tails have read, and those over the limit. Returns what the slowest tail needs next.
+    /// Drops the record batches that all tails have read, and the oldest ones while over the memory limit.
+    /// Returns the sequence that the slowest tail needs next.
     fn release(&mut self) -> u64 {
         self.cursors.retain(|cursor| cursor.strong_count() > 0);
         let cursors =
@@ -112,7 +114,7 @@ impl State {
 }
 
 impl Feed {
-    /// A feed that stands at the end of its stream.
+    /// Creates a fetcher positioned at the end of the stream.
     pub async fn at_end(source: Source, info: &Info) -> Result<Self> {
         let mut state = State { last: info.state.last_seq, ..State::default() };
         state.verified = Some(source.stream.connection.number());
@@ -136,33 +138,33 @@ impl Feed {
             ended = self.watch_over() => ended,
             ended = self.until(|state| state.loss.clone()) => ended.and_then(Err),
         };
-        // After any other failure, only a new start can tell what the stream holds.
+        // After any other failure, only a restart can determine what the stream holds.
         if error.is_lost() { error } else { definite(StoreErrorCause::Fatal(error.to_string())) }
     }
 
-    /// Stops the feed because the log has lost history. The feed fails once the loss is recorded.
+    /// Reports that the log has lost history. The fetcher stops, and fails once the loss is recorded.
     pub fn report_loss(&self, loss: StoreError) {
         self.state.lock().loss.get_or_insert(loss);
         self.changed.notify_waiters();
     }
 
-    /// Returns true if the stream is known to continue the history that the feed has taken.
+    /// Returns true if the stream is known to continue the history that the fetcher has accepted.
     pub fn is_verified(&self) -> bool {
         self.state.lock().verified == Some(self.source.stream.connection.number())
     }
 
-    /// Returns the feed's failure if it is a loss.
+    /// Returns the fetcher's failure if it is a loss of history.
     pub fn loss(&self) -> Option<StoreError> {
         self.state.lock().failure.clone().filter(StoreError::is_lost)
     }
 
-    /// Ends the feed, the lane and the tails. The first failure counts.
+    /// Stops the fetcher, the batcher and the tails with `error`. Only the first error is kept.
     pub fn fail(&self, error: StoreError) {
         self.state.lock().failure.get_or_insert(error);
         self.changed.notify_waiters();
     }
 
-    /// Waits until `look` finds something. Fails if the feed has ended before.
+    /// Waits until `look` returns `Some`. Returns the fetcher's error if it stops first.
     pub async fn until<T>(&self, mut look: impl FnMut(&State) -> Option<T>) -> Result<T> {
         loop {
             let changed = self.changed.notified();
@@ -177,20 +179,21 @@ impl Feed {
         }
     }
 
-    /// A cursor for a tail. Groups from its value on are kept, within the limit.
+    /// Registers a tail's cursor. Record batches from the cursor on stay buffered, up to the memory limit.
     pub fn cursor(&self, sequence: u64) -> Arc<AtomicU64> {
         let cursor = Arc::new(AtomicU64::new(sequence));
         self.state.lock().cursors.push(Arc::downgrade(&cursor));
         cursor
     }
 
-    /// The lane is about to send this group.
+    /// Registers the record batch that the batcher is about to send, so that it is recognized when it
+    /// arrives.
     pub fn announce(&self, header: Header, records: Arc<[Arc<Record>]>) {
         let mut state = self.state.lock();
         (state.own, state.own_sequence) = (Some((header, records)), None);
     }
 
-    /// The stream is known to have this sequence.
+    /// Records that the stream has reached `sequence`, and wakes the fetcher if that is new.
     pub fn hear_of(&self, sequence: u64) {
         let mut state = self.state.lock();
         if sequence > state.known {
@@ -199,7 +202,8 @@ impl Feed {
         }
     }
 
-    /// Asks the leader once for the stream's last sequence. The inner error says that the answer shows a loss.
+    /// Asks the leader once for the stream's last sequence. The outer error means that the request failed,
+    /// the inner one that the response indicates a loss.
     pub async fn ask_leader(&self) -> Result<Result<u64>> {
         self.loss().map_or(Ok(()), Err)?;
         let known = self.state.lock().known;
@@ -217,7 +221,8 @@ impl Feed {
             let missed = self.missing();
             sleep(CHECK_INTERVAL).await;
             let answer = self.ask_leader().await;
-            // Beats use another stream, so nothing else would move this gateway's clients to one that can read.
+            // Detect a fetcher that is stuck. Heartbeats use another stream, so nothing else would move this
+            // gateway's clients to a gateway that can read the log.
             if missed.is_none() || missed != self.missing() {
                 stuck = Duration::ZERO;
             } else if answer.is_ok() {
@@ -255,7 +260,7 @@ impl Feed {
         let (mut changes, mut silence) = (connection.changes.clone(), SILENCE_MIN);
         loop {
             self.tidy();
-            // A message that the leader has told of is most often on its way already.
+            // A message that the leader has reported is usually in flight already, so wait briefly for it.
             let wait = if self.missing().is_some() { RETRY_PAUSE } else { silence };
             tokio::select! {
                 biased;
@@ -277,14 +282,14 @@ impl Feed {
         }
     }
 
-    /// Reads once, and then on up to what is known to be stored.
+    /// Reads from the stream at least once, and continues up to the highest sequence known to be stored.
     async fn catch_up(&self, live: &mut Subscriber) -> Result<()> {
         self.verify(live).await?;
         let (last, last_bytes, known) = {
             let state = self.state.lock();
             (state.last, state.last_message.map_or(0, |(_, bytes)| bytes), state.known)
         };
-        // The last message is read again, to see that this is still the same history.
+        // Read the last message again, to check that the history is unchanged.
         let Source { stream, subject, .. } = &self.source;
         for stored in stream.read_direct(subject, last.max(1), last_bytes + READ_BYTES).await? {
             self.take(&stored)?;
@@ -299,7 +304,7 @@ impl Feed {
         Ok(())
     }
 
-    /// Checks that the leader has the feed's last message, unless that was done over this connection already.
+    /// Checks that the leader has the fetcher's last message, unless that was verified on this connection.
     async fn verify(&self, live: &mut Subscriber) -> Result<()> {
         let Source { stream, subject, .. } = &self.source;
         let connection = Some(stream.connection.number());
@@ -307,7 +312,8 @@ impl Feed {
             state if state.verified == connection => return Ok(()),
             state => (state.last, state.last_message),
         };
-        // Discard the buffered messages, which may predate a rollback. The task's budget must not end that early.
+        // Discard the buffered messages, which may predate a rollback. `unconstrained` keeps Tokio's
+        // cooperative budget from cutting this short.
         for _ in 0..SUBSCRIPTION_MESSAGES_MAX {
             tokio::task::unconstrained(live.next()).now_or_never();
         }
@@ -323,14 +329,14 @@ impl Feed {
         Ok(())
     }
 
-    /// The next sequence, if it is known to be stored.
+    /// Returns the next sequence, if it is known to be stored but has not been accepted yet.
     fn missing(&self) -> Option<u64> {
         let state = self.state.lock();
         (state.known > state.last).then_some(state.last + 1)
     }
 
-    /// Takes a message if it is the next one. Returns false if there is a gap before it, or the history must
-    /// be verified.
+    /// Accepts a message if it is the next in sequence, and ignores an older one. Returns false if there is a
+    /// gap before it or the history must be verified first.
     fn take(&self, stored: &Stored) -> Result<bool> {
         let (name, sequence, header) = (&self.source.stream.name, stored.sequence, Header::of(&stored.bytes));
         let mut state = self.state.lock();
@@ -368,13 +374,13 @@ impl Feed {
         Ok(true)
     }
 
-    /// Frees what the tails have read, and publishes the health.
+    /// Frees the record batches that all tails have read, and publishes the log's health.
     fn tidy(&self) {
         let mut state = self.state.lock();
         let needed = state.release();
         let health = LogHealth {
             is_connected: self.source.stream.connection.is_connected(),
-            // A lower bound: a group counts as one record.
+            // A lower bound: each record batch counts as one record.
             lag_records: state.known + 1 - needed,
         };
         drop(state);

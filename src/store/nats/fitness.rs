@@ -1,4 +1,5 @@
-//! Whether the NATS servers are set up so that the gateway can keep its promises. Each refusal says what to change.
+//! Checks that the NATS servers' configuration supports the gateway's guarantees. Each error names the
+//! setting to change.
 
 use futures_util::future::join_all;
 use tokio::time::timeout;
@@ -9,9 +10,10 @@ use super::query::monitor_page;
 use super::settings::NatsSettings;
 use crate::store::StoreError;
 
-/// From this version on, a replicated stream that syncs is fast enough.
+/// The minimum NATS server version (major, minor). Earlier versions are too slow with replicated streams that
+/// sync every write.
 pub const NATS_VERSION_MIN: [u32; 2] = [2, 15];
-/// What a record may take beside its message, in bytes.
+/// The allowance for a record's size beyond its message, in bytes.
 const RECORD_OVERHEAD_BYTES: usize = 64 << 10;
 
 pub(super) fn check_replicas(settings: &NatsSettings) -> Result<()> {
@@ -23,7 +25,7 @@ pub(super) fn check_replicas(settings: &NatsSettings) -> Result<()> {
     Ok(())
 }
 
-/// Checks the servers before a start. One that is down does not prevent it, as long as another can be checked.
+/// Checks the servers at startup. An unreachable server is tolerated if at least one other can be checked.
 pub(super) async fn check_servers(connection: &Connection) -> Result<()> {
     let monitors = connection.settings.monitor_urls.len();
     let problems = problems(connection).await;
@@ -43,7 +45,7 @@ pub(super) async fn check_servers(connection: &Connection) -> Result<()> {
     Ok(())
 }
 
-/// What is wrong with the connected server, and with those whose monitoring ports are known.
+/// Returns the problems of the connected server and of all servers with a configured monitoring URL.
 pub(super) async fn problems(connection: &Connection) -> Vec<StoreError> {
     let (settings, server) = (&connection.settings, connection.client.server_info());
     let connected = check_server(settings, &server.server_name, &server.version, server.max_payload);
@@ -84,7 +86,7 @@ async fn check_monitored(settings: &NatsSettings, url: &str) -> Result<()> {
     let (name, version) =
         server["server_name"].as_str().zip(server["version"].as_str()).ok_or_else(silent)?;
     check_server(settings, name, version, server["max_payload"].as_u64().ok_or_else(silent)? as usize)?;
-    // A server that is starting shows no settings of JetStream yet.
+    // A server that is still starting does not report its JetStream settings yet.
     if server["jetstream"].get("config").ok_or_else(silent)?["sync_always"] != true {
         return Err(unfit(format!(
             "NATS server {name} acknowledges messages before they are on its disk: set `sync_interval: always` in its \

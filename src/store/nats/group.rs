@@ -1,10 +1,11 @@
-//! A commit group: the records in one message of a log's stream. All integers are little-endian.
+//! The format of a record batch (`Group`): the records in one message of a log's stream. All integers are
+//! little-endian.
 //!
 //! ```text
-//! byte 0    format, 1
-//! 1..17     the lane that sent it: random, new each time that a gateway opens the log
-//! 17..25    its number in that lane: 1, 2, 3 ...
-//! 25..33    the stream sequence of the lane's previous group; 0 for the first
+//! byte 0    format version, 1
+//! 1..17     id of the sending batcher: random, new each time a gateway opens the log
+//! 17..25    the batch's number within that batcher: 1, 2, 3 ...
+//! 25..33    stream sequence of the batcher's previous batch; 0 for the first
 //! then      for each record: its length as u32, and the record as `oncewire_protocol::log` encodes it
 //! ```
 //! Record `i` of the message with the sequence `s` has the offset `s * 4096 + i`.
@@ -20,20 +21,20 @@ use super::stream::Stored;
 use crate::store::{Portion, StoreErrorCause};
 
 const FORMAT: u8 = 1;
-/// The most records in a group. Part of the format.
+/// The maximum number of records in a batch. Offsets depend on it, so it is part of the format.
 pub(super) const GROUP_RECORDS_MAX: usize = 4096;
 pub(super) const HEADER_BYTES: usize = 33;
-/// What stands in front of each record, in bytes.
+/// The size of each record's length prefix, in bytes.
 const LENGTH_BYTES: usize = 4;
-/// How many lanes a reader remembers. Beyond that it begins anew.
+/// The maximum number of batchers that `Continuity` tracks. One more resets its state.
 pub(super) const LANES_MAX: usize = 4096;
 
-/// The offset of the first record of a message.
+/// Returns the offset of the first record in the message at `sequence`.
 pub(super) fn offset_of(sequence: u64) -> Offset {
     Offset(sequence * GROUP_RECORDS_MAX as u64)
 }
 
-/// The message in which to look for an offset. Sequences begin at 1.
+/// Returns the sequence of the message that would contain `offset`. Sequences start at 1.
 pub(super) fn sequence_of(offset: Offset) -> u64 {
     (offset.0 / GROUP_RECORDS_MAX as u64).max(1)
 }
@@ -54,7 +55,7 @@ impl Header {
         })
     }
 
-    /// The message of a group. Its records come in runs of [`EncodedRecords`].
+    /// Encodes a record batch with this header. `runs` are slices of [`EncodedRecords`].
     pub fn encode(self, runs: &[&[u8]]) -> Bytes {
         let mut out = Vec::with_capacity(HEADER_BYTES + runs.iter().map(|run| run.len()).sum::<usize>());
         out.put_u8(FORMAT);
@@ -66,7 +67,7 @@ impl Header {
     }
 }
 
-/// Records as they stand in a group: each behind its length.
+/// Records encoded as in a record batch, each with a length prefix.
 pub(super) struct EncodedRecords(Vec<u8>);
 
 impl EncodedRecords {
@@ -87,7 +88,7 @@ impl EncodedRecords {
         self.0.capacity()
     }
 
-    /// The bytes that each record takes with its length, beginning with the one at this position.
+    /// Returns the size of each record, including its length prefix, starting at byte position `at`.
     pub fn sizes_from(&self, mut at: usize) -> impl Iterator<Item = usize> {
         std::iter::from_fn(move || {
             let size = LENGTH_BYTES + u32::from_le_bytes(*self.0[at..].first_chunk()?) as usize;
@@ -101,12 +102,12 @@ impl EncodedRecords {
     }
 }
 
-/// A group that is stored.
+/// A stored record batch, decoded.
 #[derive(Debug, Clone)]
 pub(super) struct Group {
     pub sequence: u64,
     pub header: Header,
-    /// At least one.
+    /// Never empty.
     pub records: Arc<[Arc<Record>]>,
 }
 
@@ -134,23 +135,25 @@ impl Group {
         Err(malformed())
     }
 
-    /// The offset of its last record, plus one.
+    /// Returns the offset after the last record.
     pub fn end(&self) -> Offset {
         Offset(offset_of(self.sequence).0 + self.records.len() as u64)
     }
 
-    /// Adds its records from an offset on to a portion.
+    /// Appends the records at or after `from` to `portion`.
     pub fn copy_to(&self, portion: &mut Portion, from: Offset) {
         let records = (offset_of(self.sequence).0..).map(Offset).zip(self.records.iter().cloned());
         portion.extend(records.filter(|(offset, _)| *offset >= from));
     }
 }
 
-/// Finds groups that NATS acknowledged and then lost. A lane sends a group only after its previous one is stored.
+/// Detects record batches that NATS acknowledged and then lost. This works because a batcher sends a batch
+/// only after its previous one is stored.
 ///
-/// Numbers alone would not do: the first group of a lane that a reader sees may be a late copy of an old one.
+/// The check needs `Header::previous` as well as the batch numbers: the first batch that a reader sees from a
+/// batcher may be a late duplicate of an old one.
 pub(super) struct Continuity {
-    /// All groups from this sequence on were checked.
+    /// The sequence from which all record batches have been checked.
     since: u64,
     highest: HashMap<u128, u64>,
 }
@@ -160,7 +163,7 @@ impl Continuity {
         Self { since: sequence, highest: HashMap::new() }
     }
 
-    /// Takes the next group of the stream.
+    /// Checks the stream's next record batch. Fails if its predecessor from the same batcher is missing.
     pub fn check(&mut self, stream: &str, sequence: u64, header: Header) -> Result<()> {
         if self.highest.len() == LANES_MAX && !self.highest.contains_key(&header.lane) {
             *self = Self::since(sequence);

@@ -1,8 +1,9 @@
-//! The stream of small values: the secret, a note with each log's high-water mark, and the entries of
-//! `losses.rs`.
+//! A key-value stream for small values: the reconnection secret, each log's *note* (its high-water mark), and
+//! the entries of `losses.rs`.
 //!
-//! The note lets a start find a stream that was wiped or restored while no gateway ran. It is the epoch as
-//! u128 and a sequence as u64, both little-endian. It can't show that all streams were restored together.
+//! A note lets a starting gateway detect a stream that was wiped or restored while no gateway ran. It holds
+//! the epoch as u128 and a sequence as u64, both little-endian. It can't detect that all streams were
+//! restored together.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +20,7 @@ use super::layout::Kind;
 use super::settings::{hub_of_token, token};
 use super::stream::Stream;
 
-/// How often the note of a hub is renewed while its log grows.
+/// The interval at which a log's note is updated while the log grows.
 const NOTE_INTERVAL: Duration = Duration::from_secs(10);
 /// The number of successive leaders to ask before the secret is considered lost.
 const SECRET_LEADERS_MAX: usize = 3;
@@ -32,7 +33,8 @@ impl Keys {
         Self(Kind::Keys.stream(connection))
     }
 
-    /// One attempt to read the secret, or to be the first who makes it.
+    /// Reads the reconnection secret, or creates it if there is none. Does not retry, and fails if another
+    /// gateway creates the secret first.
     pub async fn secret(&self) -> Result<[u8; 32]> {
         let subject = self.0.connection.settings.subject("keys.reconnection");
         let mut stored = self.0.last(&subject).await?;
@@ -67,7 +69,7 @@ impl Keys {
         Ok(secret)
     }
 
-    /// The hubs that have a note.
+    /// Returns the hubs that have a note.
     pub async fn hubs(&self) -> Result<Vec<HubName>> {
         self.hubs_below("hub").await
     }
@@ -100,13 +102,13 @@ impl Keys {
         note.map(Some).ok_or_else(|| damaged(&self.0.name, format!("the note {key} is too short")))
     }
 
-    /// One attempt to note where a feed stands.
+    /// Stores the fetcher's position as the log's note, without retrying.
     pub async fn write_note(&self, kind: &Kind, feed: &Feed) -> Result<()> {
         let note = [&feed.source.epoch.0.to_le_bytes()[..], &feed.state.lock().last.to_le_bytes()].concat();
         self.put(&note_key(kind), note).await
     }
 
-    /// Renews a log's note until its feed ends.
+    /// Updates a log's note periodically until its fetcher stops.
     pub async fn keep_note(self, kind: Kind, feed: Arc<Feed>) {
         let mut noted = 0;
         while tokio::time::timeout(NOTE_INTERVAL, feed.until(|_| None::<()>)).await.is_err() {
@@ -117,7 +119,8 @@ impl Keys {
         }
     }
 
-    /// Asks the leader first, so that a gateway that wakes up late does not bring back the note of a removed hub.
+    /// Updates a log's note. Checks with the leader first, so that a gateway that was paused does not
+    /// recreate the note of a removed hub.
     pub async fn renew_note(&self, kind: &Kind, feed: &Feed) -> Result<()> {
         feed.ask_leader().await??;
         self.write_note(kind, feed).await

@@ -1,11 +1,12 @@
-//! The lane: a gateway's one way into a log's stream. One group is in flight, and nothing passes it.
+//! The batcher (`Lane`): a gateway's only writer to a log's stream. It keeps one record batch in flight at a
+//! time, so batches are stored in order.
 //!
 //! ```text
-//! form a group --> publish --> seen in the feed: stored
+//! form a batch --> publish --> seen by the fetcher: stored
 //!      ^            |  |  ^
-//!      '- refused --'  '--' in doubt: the same bytes again, for as long as it takes
+//!      '- refused --'  '--' outcome unknown: resend the same bytes, without a time limit
 //! ```
-//! An append fails only while no part of it can have been stored, unless the log itself ends.
+//! An append fails only if no part of it can have been stored, unless the log itself is closed or fails.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -25,17 +26,17 @@ use super::group::{EncodedRecords, GROUP_RECORDS_MAX, HEADER_BYTES, Header};
 use super::space::{Priority, Space};
 use crate::store::{StoreError, StoreErrorCause};
 
-/// The queue is full when so many bytes of memory wait.
+/// The memory limit of the append queue, in bytes.
 pub(super) const QUEUE_BYTES_MAX: usize = 64 << 20;
-/// The most bytes in a group. A larger record goes alone.
+/// The size limit of a record batch, in bytes. A larger record is sent alone.
 const GROUP_BYTES: usize = 256 << 10;
-/// How many bytes a full log or queue still takes of records that move or end sessions.
+/// The number of bytes by which records that move or end sessions may exceed the limit of a log or queue.
 pub(super) const RESERVE_BYTES: u64 = 64 << 20;
 
-/// Whether a full log or queue takes a record when it is `excess` bytes over its limit.
+/// Returns true if a log or queue that is `excess` bytes over its limit still accepts this record.
 pub(super) fn fits_reserve(body: &Body, excess: u64) -> bool {
     match body {
-        // Without these there might never be a leader again who trims the log.
+        // Without these, the hub might never again get a leader to trim the log.
         Body::NodeStarted(_) | Body::NodeGone(_) => true,
         Body::Attached { .. } | Body::Released { .. } => excess < RESERVE_BYTES,
         other => other.is_essential() && excess < RESERVE_BYTES,
@@ -44,7 +45,7 @@ pub(super) fn fits_reserve(body: &Body, excess: u64) -> bool {
 
 pub(super) struct Lane {
     feed: Arc<Feed>,
-    /// At how many bytes the stream is full.
+    /// The size in bytes at which the stream counts as full.
     bytes_max: Option<u64>,
     queue: Mutex<Queue>,
     filled: Notify,
@@ -54,16 +55,16 @@ pub(super) struct Lane {
 struct Queue {
     appends: VecDeque<Append>,
     bytes: usize,
-    /// Why no more appends are taken.
+    /// The error for new appends, once the batcher is closed or has failed.
     refusal: Option<StoreError>,
 }
 
 struct Append {
     records: Vec<Arc<Record>>,
     encoded: EncodedRecords,
-    /// How much of it is stored.
+    /// The end of the stored part of this append.
     stored: Position,
-    /// How much is stored or in the group in flight.
+    /// The end of the part that is stored or in flight.
     sent: Position,
     bytes: usize,
     since: Instant,
@@ -95,7 +96,8 @@ impl Append {
 }
 
 impl Queue {
-    /// The records of the next group and its message, unless nothing waits.
+    /// Builds the next record batch. Returns its records and its encoded message, or `None` if no records are
+    /// queued.
     fn form(&mut self, header: Header, bytes_max: usize) -> Option<(Vec<Arc<Record>>, Bytes)> {
         let (mut records, mut runs, mut bytes) = (Vec::new(), Vec::new(), HEADER_BYTES);
         for Append { records: all, encoded, stored, sent, .. } in &mut self.appends {
@@ -123,7 +125,7 @@ impl Queue {
         touched.map(|append| append.encoded.as_bytes().len() - append.stored.bytes).sum()
     }
 
-    /// The group in flight is stored.
+    /// Marks the in-flight record batch as stored, and resolves the appends that are now complete.
     fn settle(&mut self) {
         while let Some(mut append) = self.appends.pop_front() {
             append.stored = append.sent;
@@ -148,7 +150,7 @@ impl Queue {
 
     fn answer(&mut self, append: Append, outcome: Result<()>) {
         self.bytes -= append.bytes;
-        // The caller need not wait.
+        // The caller may have dropped the receiver.
         let _ = append.done.send(outcome);
     }
 }
@@ -158,7 +160,7 @@ impl Lane {
         Self { feed, bytes_max, queue: Mutex::default(), filled: Notify::new() }
     }
 
-    /// Queues records behind those of all earlier calls. The receiver gets the outcome.
+    /// Queues records after those of all earlier calls. The returned receiver gets the outcome.
     pub fn push(&self, records: Vec<Arc<Record>>) -> Result<oneshot::Receiver<Result<()>>> {
         let encoded = EncodedRecords::of(&records);
         let largest = encoded.sizes_from(0).max().unwrap_or(0);
@@ -184,13 +186,13 @@ impl Lane {
         Ok(outcome)
     }
 
-    /// Takes no more appends. When the queue is empty, the lane ends the feed.
+    /// Refuses further appends. The batcher stops the fetcher once the queue is empty.
     pub fn close(&self) {
         self.queue.lock().refusal.get_or_insert(definite(StoreErrorCause::Closed));
         self.filled.notify_one();
     }
 
-    /// Sends groups until the log is closed or fails.
+    /// Sends record batches until the log is closed or fails.
     pub async fn run(self: Arc<Self>) {
         let Err(error) = self.send_all().await;
         self.feed.fail(error.clone());
@@ -234,7 +236,7 @@ impl Lane {
                 {
                     return Ok(group);
                 }
-                // Appends without records.
+                // Resolve any empty appends.
                 queue.settle();
                 queue.refusal.clone().map_or(Ok(()), Err)?;
             }
@@ -257,8 +259,11 @@ impl Lane {
         });
     }
 
-    /// Publishes a group until the caller sees it in the feed. Returns only with the reason why it was certainly not
-    /// stored, or fails because the stream has lost it.
+    /// Publishes a record batch, and resends it while the outcome is unknown. On success this never returns:
+    /// the caller cancels it when the fetcher sees the batch.
+    ///
+    /// `Ok` holds the reason why the batch was definitely not stored. `Err` means that the stream lost the
+    /// batch or the fetcher has stopped.
     async fn publish(&self, group: Bytes) -> Result<StoreError> {
         let (connection, source) = (self.connection(), &self.feed.source);
         let mut is_in_doubt = false;
@@ -290,7 +295,8 @@ impl Lane {
         }
     }
 
-    /// Between two attempts: fails the appends that have waited too long and were certainly not stored.
+    /// Waits between two attempts. First fails the appends that have timed out and were definitely not
+    /// stored.
     async fn pause(&self, error: &StoreError) {
         let connection = self.connection();
         connection.note_failure(Some(&self.feed.source.stream.name), error);

@@ -14,10 +14,10 @@ use crate::store::StoreErrorCause;
 
 /// The version of this layout, kept in each stream's metadata.
 pub const NATS_LAYOUT_VERSION: u64 = 1;
-/// How long beats are kept, in nanoseconds: an hour.
+/// The retention of heartbeats, in nanoseconds: one hour.
 const BEATS_KEPT_NS: u64 = 3_600_000_000_000;
 
-/// What a stream is for.
+/// The role of a stream.
 #[derive(Clone)]
 pub(super) enum Kind {
     Hub(HubName),
@@ -40,8 +40,8 @@ impl Kind {
         }
     }
 
-    /// The subjects that the stream takes. Those of a log hold its epoch, so that a gateway can never write to, or read
-    /// from, a later stream of the same name.
+    /// Returns the stream's subject filter. A log's subject includes its epoch, so that a gateway can never
+    /// write to or read from a later stream of the same name.
     pub fn subject(&self, settings: &NatsSettings, LogEpoch(epoch): LogEpoch) -> String {
         settings.subject(&match self {
             Self::Hub(hub) => format!("log.{}.{epoch:032x}", token(hub)),
@@ -51,7 +51,8 @@ impl Kind {
         })
     }
 
-    /// The stream's settings. A hub's stream has no `max_bytes`: NATS would reserve that much disk for each hub.
+    /// Returns the stream's configuration. A hub's stream has no `max_bytes`, because NATS would reserve that
+    /// much disk space for each hub.
     fn config(&self, settings: &NatsSettings, epoch: LogEpoch) -> Value {
         let subject = self.subject(settings, epoch);
         let mut config = json!({
@@ -82,7 +83,8 @@ impl Kind {
         config
     }
 
-    /// What the subjects of a log's checkpoints begin with. No hub's name begins with `_`.
+    /// Returns the subject prefix of a log's checkpoints. `cp._` can't collide with a hub, because no hub
+    /// name starts with `_`.
     pub fn sets_subject(&self, settings: &NatsSettings) -> String {
         settings.subject(&if let Self::Hub(hub) = self {
             format!("cp.{}", token(hub))
@@ -91,12 +93,12 @@ impl Kind {
         })
     }
 
-    /// At how many bytes the lanes treat the stream as full.
+    /// Returns the size in bytes at which batchers treat the stream as full. Only hub streams have a limit.
     pub fn bytes_max(&self, settings: &NatsSettings) -> Option<u64> {
         matches!(self, Self::Hub(_)).then_some(settings.hub_log_bytes_max)
     }
 
-    /// Creates the stream in a new epoch, unless it is there, and checks it.
+    /// Creates the stream with a new epoch if it does not exist, then checks its settings.
     pub async fn ensure(&self, connection: &Arc<Connection>) -> Result<Info> {
         self.ensure_in(connection, 0).await
     }
@@ -145,7 +147,7 @@ impl Kind {
     }
 }
 
-/// Where NATS republishes what a log has stored.
+/// Returns the subject on which NATS republishes a log's stored messages.
 pub(super) fn live_subject(settings: &NatsSettings, LogEpoch(epoch): LogEpoch) -> String {
     settings.subject(&format!("live.{epoch:032x}"))
 }
@@ -155,7 +157,7 @@ pub(super) fn generation_of(info: &Info) -> u64 {
     info.config["metadata"]["generation"].as_str().and_then(|text| text.parse().ok()).unwrap_or(0)
 }
 
-/// The epoch of a stream. Fails if the stream is not one of this layout.
+/// Returns a stream's epoch. Fails if the stream has another layout version or was not created by Oncewire.
 pub(super) fn epoch_of(info: &Info) -> Result<LogEpoch> {
     let place = format!("NATS stream {}", info.config["name"].as_str().unwrap_or_default());
     let entry = |key| info.config["metadata"][key].as_str().unwrap_or_default();

@@ -1,4 +1,4 @@
-//! A [`Log`] on a stream: a lane, a feed, and their task.
+//! A [`Log`] on a JetStream stream: a batcher, a fetcher, and the task that runs both.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -23,14 +23,15 @@ use super::stream::Info;
 use super::tail::tail;
 use crate::store::{Bounds, CheckpointChange, Checkpoints, Log, LogHealth, StoreErrorCause, Tail};
 
-/// Parts of a checkpoint that are handed out at once.
+/// The maximum number of checkpoint parts that `load_all` yields at once.
 const PORTION_PARTS: usize = 256;
 
 pub(super) struct NatsLog {
     pub feed: Arc<Feed>,
     lane: Arc<Lane>,
     sets: Arc<Sets>,
-    /// When the leader was last asked for the end, and the sequence that it named. Locked while it is asked.
+    /// The time of the last request for the stream's end, and the sequence returned. Locked while a request
+    /// is in flight.
     last_end: Arc<Mutex<Option<(Instant, u64)>>>,
 }
 
@@ -50,19 +51,20 @@ impl NatsLog {
             losses.watch(hub, &feed, info);
         }
         let following = follow(Arc::clone(&feed), live, kind.clone(), Arc::clone(losses));
-        // One task, so that the lane sends its next group before the shards fold the last one.
+        // Run both in one task, so that the batcher sends its next batch before the shards fold the previous
+        // one.
         tokio::spawn(join(following, Arc::clone(&lane).run()));
         let sets = format!("{}.{:032x}", kind.sets_subject(settings), epoch.0);
         let sets = Arc::new(Sets::new(Kind::Checkpoints.stream(connection), sets));
         Ok(Arc::new(Self { feed, lane, sets, last_end: Arc::default() }))
     }
 
-    /// Ends the task at once.
+    /// Stops the log's task without waiting for pending appends.
     pub fn abandon(&self) {
         self.feed.fail(definite(StoreErrorCause::Closed));
     }
 
-    /// Settles what was appended, and ends the task. Fails if NATS does not settle it in time.
+    /// Waits for pending appends to resolve, then stops the task. Fails if they do not resolve in time.
     pub async fn close(&self) -> Result<()> {
         self.lane.close();
         let limit = self.feed.source.stream.connection.patience.give_up;
@@ -72,17 +74,17 @@ impl NatsLog {
     }
 }
 
-/// Runs a feed. A loss is recorded before the log's users learn of it, so that a restart can't forget what
-/// was reported.
+/// Runs a fetcher. A loss is recorded before the log's users learn of it, so that a reported loss is still
+/// known after a restart.
 async fn follow(feed: Arc<Feed>, live: Subscriber, kind: Kind, losses: Arc<Losses>) {
     let error = feed.run(live).await;
     losses.record(&kind, &feed, &error).await;
     feed.fail(error);
 }
 
-/// Asks the leader where the stream ends, and waits out an election.
+/// Asks the leader for the stream's last sequence, retrying during an election.
 async fn last_sequence(feed: &Feed) -> Result<u64> {
-    // The feed decides whether an answer that shows a loss is true.
+    // Treat a suspected loss as transient here. The fetcher confirms or dismisses it.
     feed.source.stream.connection.patiently(|| async { feed.ask_leader().await?.map_err(unreachable) }).await
 }
 
@@ -112,16 +114,16 @@ impl Log for NatsLog {
     fn end_now(&self) -> BoxFuture<'static, Result<Offset>> {
         let (feed, last_end, called) = (Arc::clone(&self.feed), Arc::clone(&self.last_end), Instant::now());
         let limit = feed.source.stream.connection.patience.give_up;
-        // A task of its own, so that a caller who stops polling does not keep the lock from the others.
+        // Spawn a task, so that a caller that stops polling does not hold the lock and block other callers.
         let task = tokio::spawn(timeout(limit, async move {
             let mut last_end = last_end.lock().await;
             let sequence = match *last_end {
-                // One question serves all who called before it was sent.
+                // Reuse the response to a request that was sent after this call started.
                 Some((asked, sequence)) if asked > called => sequence,
                 _ => last_end.insert((Instant::now(), last_sequence(&feed).await?)).1,
             };
             drop(last_end);
-            // Only the group itself tells how many records it has.
+            // The end offset depends on the number of records in the last batch, so wait for that batch.
             feed.until(|state| (state.last >= sequence).then_some(state.end)).await
         }));
         let space = Arc::clone(&self.feed.source.stream.connection.space);
@@ -142,9 +144,9 @@ impl Log for NatsLog {
     fn trim(&self, before: Offset) -> BoxFuture<'static, Result<()>> {
         let feed = Arc::clone(&self.feed);
         async move {
-            // Fails if the stream of this name is another one by now.
+            // Fails if the stream has been replaced by another with the same name.
             last_sequence(&feed).await?;
-            // The last message stays, because only it tells where the log ends.
+            // Keep the last message, because the log's end offset is derived from it.
             let before = sequence_of(before).min(feed.state.lock().last);
             feed.source.stream.purge(None, Some(before)).await?;
             last_sequence(&feed).await.map(drop)
@@ -156,7 +158,7 @@ impl Log for NatsLog {
         if let Some(failure) = self.feed.state.lock().failure.clone() {
             return ready(Err(failure)).boxed();
         }
-        // A task of its own, so that a busy shard does not keep the writer from the others.
+        // Spawn a task, so that a busy shard does not hold the writer's lock and block other shards.
         let sets = Arc::clone(&self.sets);
         let task = tokio::spawn(async move { sets.write(term, changes).await });
         async move { task.await.map_err(|error| in_doubt(unreachable(error)))? }.boxed()

@@ -32,7 +32,7 @@ use super::source::Source;
 use super::stream::{Info, Stream};
 use crate::store::{StoreError, StoreErrorCause};
 
-/// How often a gateway compares the losses that it knows with those in NATS.
+/// The interval at which a gateway synchronizes its known losses with those in NATS.
 const SYNC_INTERVAL: Duration = Duration::from_secs(2);
 const GENERATION: &str = "generation";
 const IN_DOUBT: &str = "the cluster stream went back in time, so this log may have too";
@@ -50,7 +50,7 @@ pub(super) struct Losses {
     intact_generation: AtomicU64,
     /// The losses that this process has found or read.
     known: Mutex<BTreeMap<HubName, Loss>>,
-    /// The feed of each open hub, and the generation of its stream.
+    /// The fetcher of each open hub, and the generation of its stream.
     open: Mutex<BTreeMap<HubName, (Weak<Feed>, u64)>>,
 }
 
@@ -101,14 +101,14 @@ impl Losses {
         Ok(())
     }
 
-    /// Ends a hub's feed as soon as another gateway records a loss that affects it.
+    /// Registers a hub's fetcher, so that it is stopped when another gateway records a loss that affects it.
     pub fn watch(&self, hub: &HubName, feed: &Arc<Feed>, info: &Info) {
         let mut open = self.open.lock();
         open.retain(|_, (feed, _)| feed.strong_count() > 0);
         open.insert(hub.clone(), (Arc::downgrade(feed), generation_of(info)));
     }
 
-    /// Records the loss that ended a feed. Other errors are ignored.
+    /// Records the loss that stopped a fetcher. Other errors are ignored.
     pub async fn record(&self, kind: &Kind, feed: &Feed, error: &StoreError) {
         match kind {
             _ if !error.is_lost() || !self.is_gateway => {}
@@ -117,7 +117,7 @@ impl Losses {
         }
     }
 
-    /// Exchanges losses with NATS until the feed of the cluster stream ends.
+    /// Synchronizes losses with NATS until the fetcher of the cluster stream stops.
     pub async fn keep_in_sync(self: Arc<Self>, heartbeats: Arc<Feed>) {
         while timeout(SYNC_INTERVAL, heartbeats.until(|_| None::<()>)).await.is_err() {
             if let Err(error) = self.sync().await {
@@ -129,7 +129,8 @@ impl Losses {
         }
     }
 
-    /// Returns the generation in which a hub is created now.
+    /// Returns the current generation, which new hubs are created in. Restores it in NATS if it was rolled
+    /// back.
     pub async fn generation(&self) -> Result<u64> {
         let stored = self.stored_generation().await?;
         let known = self.generation.fetch_max(stored, Ordering::Relaxed);
@@ -208,7 +209,7 @@ impl Losses {
             feed.report_loss(self.in_doubt(&hub));
         }
         for hub in self.hubs().await? {
-            // Get the feed first, because one that is opened later may belong to the hub's next epoch.
+            // Get the fetcher first, because one that is opened later may belong to the hub's next epoch.
             let feed = self.open.lock().get(&hub).and_then(|(feed, _)| feed.upgrade());
             if let Some((loss, feed)) = self.sync_hub(&hub).await?.zip(feed) {
                 feed.report_loss(loss);

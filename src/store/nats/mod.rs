@@ -1,20 +1,20 @@
 //! Logs on NATS JetStream, shared by several gateways.
 //!
-//! Knows streams, subjects and what NATS promises. Does not know sessions, or which gateway leads. Of the client library it
-//! uses only connect, publish, request and subscribe.
+//! This module maps logs to streams and subjects. Sessions and the choice of a leading gateway are handled
+//! elsewhere. It uses only the client library's connect, publish, request and subscribe.
 //!
 //! | stream | subjects | holds |
 //! |---|---|---|
-//! | `OW_H_<hub>` | `ow.log.<hub>.<epoch>` | a hub's log, in groups (`group.rs`) |
-//! | `OW_CLUSTER` | `ow.cluster.<epoch>` | the log of beats, for an hour |
+//! | `OW_H_<hub>` | `ow.log.<hub>.<epoch>` | a hub's log, in record batches (`group.rs`) |
+//! | `OW_CLUSTER` | `ow.cluster.<epoch>` | the heartbeat log, kept for an hour |
 //! | `OW_CHECKPOINTS` | `ow.cp.<hub>.<epoch>.<term>` | sets of checkpoints (`set.rs`) |
 //! | `OW_KEYS` | `ow.keys.reconnection`, `ow.keys.hub.<hub>`, ... | see `keys.rs` and `losses.rs` |
 //!
 //! NATS republishes each log to `ow.live.<epoch>`. Probes go to `ow.node.<boot>`.
 //!
 //! ```text
-//! append --> lane --> stream --> feed --> tail, one for each shard
-//!                        '-----------------^ while it is behind
+//! append --> batcher --> stream --> fetcher --> tail, one for each shard
+//!                           '--------------------^ while the tail lags
 //! ```
 
 mod checkpoints;
@@ -62,10 +62,11 @@ use losses::Losses;
 use settings::Patience;
 use stream::{Info, Stream};
 
-/// Questions whether a hub exists that are under way at once; more wait. Anybody can cause one, without a token.
+/// The maximum number of concurrent checks for a hub's existence; further ones wait. Unauthenticated clients
+/// can trigger these checks.
 const LOOKUPS_MAX: usize = 4;
 
-/// Logs in a NATS cluster.
+/// A store that keeps its logs in a NATS cluster.
 pub struct NatsStore {
     connection: Arc<Connection>,
     cluster: Arc<NatsCluster>,
@@ -73,7 +74,7 @@ pub struct NatsStore {
     losses: Arc<Losses>,
     /// False for a tool, which creates nothing.
     is_gateway: bool,
-    /// The open logs; none once the store is closed.
+    /// The open logs, or `None` once the store is closed.
     logs: Mutex<Option<HashMap<HubName, Arc<NatsLog>>>>,
     /// Held while hubs are counted and one is created.
     creating: tokio::sync::Mutex<()>,
@@ -81,7 +82,8 @@ pub struct NatsStore {
 }
 
 impl NatsStore {
-    /// Connects to NATS as the given start of a gateway, checks the servers, and creates the common streams.
+    /// Connects to NATS as the gateway with boot id `boot`, checks the servers, and creates the common
+    /// streams.
     ///
     /// # Errors
     /// `Unreachable` if NATS does not answer within 15 s. `Unfit` if a setting must be changed; the text says which.
@@ -89,7 +91,7 @@ impl NatsStore {
         Self::connect_with(settings, boot, Patience::default()).await
     }
 
-    /// Connects as a tool. It creates nothing, checks no settings and answers no probes.
+    /// Connects as a command-line tool, which creates nothing, checks no settings and answers no probes.
     ///
     /// # Errors
     /// `Unreachable` if NATS does not answer within 15 s. `Unfit` if the login fails or no gateway has used the prefix.
@@ -105,7 +107,7 @@ impl NatsStore {
         Self::new(connection, &beats, losses, false).await
     }
 
-    /// Whether a gateway may be connected to these streams.
+    /// Returns true if a gateway answers a probe, or if the probe is inconclusive.
     pub async fn has_gateways(&self) -> bool {
         let ask = || async {
             match self.cluster.ask(None).await {
@@ -161,7 +163,7 @@ impl NatsStore {
 
     async fn open_log(&self, hub: HubName) -> Result<Arc<NatsLog>> {
         let cached = self.with_logs(|logs| {
-            // The hub may have a new log by now.
+            // Evict a log that has lost history, because the hub may have a new one by now.
             logs.retain(|other, log| *other != hub || log.feed.loss().is_none());
             logs.get(&hub).cloned()
         })?;
@@ -205,7 +207,7 @@ impl NatsStore {
     async fn close_log(&self, hub: &HubName, log: &NatsLog) -> Result<()> {
         log.close().await?;
         if self.is_gateway {
-            // An older note is true as well.
+            // Ignore a failure: the previous note is still a valid lower bound.
             let _ = self.keys.renew_note(&Kind::Hub(hub.clone()), &log.feed).await;
         }
         Ok(())
@@ -290,9 +292,10 @@ impl Store for NatsStore {
             let closing = join_all(logs.iter().map(|(hub, log)| self.close_log(hub, log)));
             let noting =
                 self.is_gateway.then(|| self.keys.renew_note(&Kind::Beats, &self.cluster.beats.feed));
-            // An older note is true as well.
+            // Ignore a failed update of the note: the previous one is still a valid lower bound.
             let (closed, _) = tokio::join!(closing, OptionFuture::from(noting));
-            // Last, because the probes end with it. A beat that is still on its way is of no use.
+            // Close the heartbeat log last, because that also stops answering probes. A heartbeat in flight
+            // no longer matters.
             self.cluster.beats.abandon();
             closed.into_iter().collect()
         }

@@ -11,7 +11,7 @@ use hyper_util::rt::TokioExecutor;
 use serde_json::Value;
 use tokio::time::timeout;
 
-/// The largest answer of a monitoring port, in bytes.
+/// The size limit of a response from a monitoring port, in bytes.
 const MONITOR_ANSWER_BYTES_MAX: usize = 1 << 20;
 
 /// Makes one request without a body to the JetStream API. Returns `None` if it fails, is refused or is not
@@ -20,7 +20,7 @@ pub(super) async fn query(client: &Client, subject: String, wait: Duration) -> O
     if client.connection_state() != State::Connected {
         return None;
     }
-    // Use a separate inbox, because the client never forgets an unanswered request to the shared one.
+    // Use a separate inbox, because the client never frees an unanswered request on the shared one.
     let request = Request::new().inbox(client.new_inbox());
     let answer = timeout(wait, client.send_request(subject, request)).await.ok()?.ok()?;
     serde_json::from_slice(&answer.payload).ok().filter(|answer: &Value| answer.get("error").is_none())

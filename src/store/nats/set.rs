@@ -1,4 +1,5 @@
-//! The format of a set of checkpoints: numbered writes on one subject. It does no I/O. All integers are little-endian.
+//! The format of a checkpoint set: numbered writes on one subject, each split into *pieces* of one message.
+//! This module does no I/O. All integers are little-endian.
 //!
 //! ```text
 //! piece, one message                     write, its pieces put together
@@ -8,8 +9,8 @@
 //! 20..24  how many pieces there are         0 to delete; or 1, covers u64, length u32, bytes
 //! then    the piece's bytes
 //! ```
-//! A write counts when all its pieces are there, and the next one is sent only then. So a kill leaves all of a write or
-//! nothing, a late copy is known by its number, and so is a write that is missing.
+//! A write takes effect once all its pieces are stored, and only then is the next write sent. So writes are
+//! atomic across a crash, and their numbers reveal both late duplicates and missing writes.
 
 use std::collections::BTreeMap;
 
@@ -19,13 +20,13 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::store::{Checkpoint, CheckpointChange};
 
-/// The most bytes of a write in one message.
+/// The maximum number of a write's bytes in one piece.
 pub(super) const PIECE_BYTES: usize = 512 << 10;
 pub(super) const PIECE_HEADER_BYTES: usize = 24;
-/// What a saved part takes beside its key and its bytes.
+/// The encoded size of a saved part without its key and content, in bytes.
 pub(super) const PART_HEADER_BYTES: usize = 17;
 
-/// The messages of a write.
+/// Encodes a write and splits it into pieces, one per message.
 pub(super) fn pieces(
     number: u64,
     is_base: bool,
@@ -51,26 +52,26 @@ pub(super) fn pieces(
     write.chunks(piece_bytes).zip(0..).map(piece).collect()
 }
 
-/// A set, as far as its messages were read.
+/// A checkpoint set, rebuilt from the messages read so far.
 #[derive(Default)]
 pub(super) struct Set {
     pub parts: BTreeMap<String, Checkpoint>,
-    /// The number of the last write that counts.
+    /// The number of the last applied write.
     pub number: u64,
     /// The bytes of all messages read.
     pub stored_bytes: usize,
     highest_seen: u64,
-    /// Pieces by the number and hash of their write, and by their index.
+    /// The pieces of incomplete writes, keyed by the write's number and hash, then by index.
     unfinished: BTreeMap<(u64, u64), BTreeMap<u32, Bytes>>,
 }
 
 impl Set {
-    /// Whether no write is missing. The last one may be unfinished.
+    /// Returns true if no write is missing. The last write may be incomplete.
     pub fn is_whole(&self) -> bool {
         self.highest_seen <= self.number + 1
     }
 
-    /// Takes the next message. None if it is damaged.
+    /// Adds the next message, and applies its write if that is now complete. Returns `None` if it is damaged.
     pub fn take(&mut self, mut piece: Bytes) -> Option<()> {
         self.stored_bytes += piece.len();
         let (number, hash) = (piece.try_get_u64_le().ok()?, piece.try_get_u64_le().ok()?);
@@ -89,7 +90,7 @@ impl Set {
         if *is_base == 1 {
             self.parts.clear();
         } else if number != self.number + 1 {
-            // What came before it was purged, so a base follows.
+            // The earlier writes were purged, so a base must follow.
             return Some(());
         }
         self.number = number;

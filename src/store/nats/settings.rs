@@ -1,38 +1,39 @@
-//! What the NATS store is told, and the names that follow from it.
+//! The settings of the NATS store, and the stream and subject names derived from them.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use oncewire_protocol::wire::HubName;
 
-/// The punctuation that a hub's name may hold, and what stands for it in NATS. Each is replaced by one character, so that
-/// the longest hub name still fits a stream's name.
+/// The punctuation allowed in hub names, and its replacement in NATS names. Each replacement is one
+/// character, so that the longest hub name still fits in a stream name.
 const PUNCTUATION: [(char, char); 5] = [('.', '-'), ('`', '~'), (',', '+'), ('[', '('), (']', ')')];
 
-/// How to reach NATS and what to keep there. It has no `Debug`, because it holds a password.
+/// The settings of the NATS store. The type has no `Debug`, because it holds a password.
 #[derive(Clone)]
 pub struct NatsSettings {
-    /// The servers. No others are used, whatever they advertise.
+    /// The URLs of the servers. Other servers that they advertise are ignored.
     pub urls: Vec<String>,
     /// A credentials file with a user's JWT and seed.
     pub credentials: Option<PathBuf>,
-    /// A user and the password.
+    /// A user name and password.
     pub user_and_password: Option<(String, String)>,
-    /// A PEM file of the authorities to trust. With it, TLS is required.
+    /// A PEM file of trusted certificate authorities. Setting it makes TLS mandatory.
     pub tls_ca: Option<PathBuf>,
-    /// How many servers hold each stream.
+    /// The number of replicas of each stream.
     pub replicas: u8,
-    /// Whether one replica is accepted.
+    /// Allows `replicas` to be 1.
     pub allow_single_replica: bool,
-    /// The beginning of all subjects and, in upper case, of all stream names.
+    /// The prefix of all subjects and, in upper case, of all stream names.
     pub prefix: String,
-    /// The servers' monitoring ports, where `sync_interval` and the free storage are checked.
+    /// The URLs of the servers' monitoring ports, used to check `sync_interval` and the free storage.
     pub monitor_urls: Vec<String>,
-    /// From this size on, in bytes, a hub's log refuses new work until it is trimmed.
+    /// The size in bytes at which a hub's log refuses new work until it is trimmed.
     pub hub_log_bytes_max: u64,
     /// The largest message that a client or the application may send, in bytes.
     pub message_bytes_max: usize,
-    /// No hub is created while the cluster has this many. Gateways that create hubs at the same moment can exceed it by one each.
+    /// The maximum number of hubs in the cluster. Gateways that create hubs concurrently can exceed it by one
+    /// each.
     pub hubs_max: usize,
 }
 
@@ -49,7 +50,7 @@ impl NatsSettings {
         self.stream(&format!("H_{}", token(hub)))
     }
 
-    /// The hub whose log a stream is.
+    /// Returns the hub that a stream belongs to, or `None` if it is not a hub's stream.
     pub(super) fn hub_of(&self, stream: &str) -> Option<HubName> {
         hub_of_token(stream.strip_prefix(&self.stream("H_"))?)
     }
@@ -61,18 +62,18 @@ pub(super) fn hub_of_token(token: &str) -> Option<HubName> {
     HubName::new(&token.chars().map(original).collect::<String>()).ok()
 }
 
-/// A hub's name as a part of a subject or of a stream's name.
+/// Encodes a hub's name for use in a subject or a stream name.
 pub(super) fn token(hub: &HubName) -> String {
     let replaced = |c| PUNCTUATION.iter().find(|pair| pair.0 == c).map_or(c, |pair| pair.1);
     hub.as_str().chars().map(replaced).collect()
 }
 
-/// How long the store waits. Tests choose other values, so that a slow machine does not change their outcome.
+/// The store's timeouts. Tests override them, so that a slow machine does not change their outcome.
 #[derive(Clone, Copy)]
 pub(super) struct Patience {
-    /// For the acknowledgement of a group, before it is sent again.
+    /// The time to wait for a record batch's acknowledgement before resending it.
     pub resend: Duration,
-    /// For an operation to succeed, before it fails. Longer than an election in NATS, which takes 4 to 9 s.
+    /// The total time for an operation and its retries. It exceeds a NATS election, which takes 4 to 9 s.
     pub give_up: Duration,
 }
 

@@ -1,4 +1,4 @@
-//! A log's stream in one epoch, read without gaps. It keeps nothing in memory.
+//! Reads one epoch of a log's stream without gaps, and detects lost history. Nothing is cached.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -31,7 +31,7 @@ impl Source {
         Self { stream: kind.stream(connection), subject: kind.subject(&connection.settings, epoch), epoch }
     }
 
-    /// Messages that follow one another from `from` on, at least one. That message must be known to have been stored.
+    /// Reads one or more consecutive messages starting at `from`, which must be known to have been stored.
     pub async fn read(&self, from: u64) -> Result<Vec<Stored>> {
         let direct = contiguous(from, self.stream.read_direct(&self.subject, from, READ_BYTES).await?);
         if !direct.is_empty() {
@@ -91,7 +91,8 @@ impl Source {
         }
     }
 
-    /// Checks that the leader has this log, up to a sequence that was known before it was asked.
+    /// Checks that the leader's `info` shows this log intact up to `known`. That sequence must have been
+    /// known before `info` was requested.
     pub fn check<'a>(&self, info: Option<&'a Info>, known: u64) -> Result<&'a Info> {
         let evidence = match info {
             None => "the stream is gone".to_owned(),

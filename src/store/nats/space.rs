@@ -65,7 +65,7 @@ pub(super) struct Space {
     monitor_urls: Vec<String>,
     replicas: u8,
     state: Mutex<State>,
-    /// Held by the writer that waits for a measurement. Other writers queue behind it.
+    /// Held by the writer that waits for a measurement. Other writers queue on this lock.
     measuring: tokio::sync::Mutex<()>,
 }
 
@@ -103,7 +103,7 @@ struct Limit {
     rotated_at: Instant,
 }
 
-/// Space for bytes that are on their way to NATS. Dropping it releases them.
+/// Space reserved for a write in flight. Dropping the claim releases it.
 pub(super) struct Claim<'a> {
     space: &'a Space,
     bytes: u64,

@@ -1,6 +1,6 @@
-//! One JetStream stream, through the JetStream API. It does not know what the messages hold.
+//! Operations on one JetStream stream, through the JetStream API. Message contents are opaque here.
 //!
-//! Any replica may answer a direct read, also one that is behind. Everything else here is answered by the leader.
+//! Any replica may answer a direct read, even one that lags. Other requests go to the leader, unless noted.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,10 +24,11 @@ use super::errors::{Result, unreachable};
 
 /// A direct read ends with the message that reaches this many bytes.
 pub(super) const READ_BYTES: usize = 2 << 20;
-/// When a direct read is sent, for as long as nobody has begun to answer. NATS picks a replica at random, also a frozen one.
-/// There are few repeats, because each may bring the same bytes again.
+/// The delays after which a direct read is sent and resent, until a response starts. NATS picks a replica at
+/// random, possibly a frozen one. Resends are few, because each may transfer the same bytes again.
 const ASK_AFTER: [Duration; 3] = [Duration::ZERO, Duration::from_millis(200), Duration::from_millis(600)];
-/// A leader is believed only if it has heard a majority within this time. An election begins after 4 s at the earliest.
+/// A leader is trusted only if it has heard from a majority within this time. An election starts after 4 s at
+/// the earliest.
 const LEADER_LEASE: Duration = Duration::from_secs(3);
 /// The time to wait for a new leader after a step-down.
 const STEP_DOWN_WAIT: Duration = Duration::from_millis(600);
@@ -45,14 +46,14 @@ pub(super) struct Stored {
 }
 
 impl Stored {
-    /// From a message that was republished or read directly.
+    /// Converts a republished or directly read message. Returns `None` if it has no valid sequence header.
     pub fn of(message: Message) -> Option<Self> {
         let sequence = message.headers?.get(header::NATS_SEQUENCE)?.as_str().parse().ok()?;
         Some(Self { sequence, bytes: message.payload })
     }
 }
 
-/// What a server says about a stream.
+/// A server's response to `STREAM.INFO`.
 #[derive(Deserialize)]
 pub(super) struct Info {
     pub config: Value,
@@ -62,7 +63,8 @@ pub(super) struct Info {
     /// The server's clock when it answered.
     #[serde(default)]
     ts: String,
-    /// By at least how much this machine's clock is ahead of the server's, in milliseconds.
+    /// The minimum amount by which this machine's clock is ahead of the server's, in milliseconds. Negative
+    /// if it is behind.
     #[serde(skip)]
     pub clock_skew_ms: Option<i64>,
 }
@@ -76,7 +78,7 @@ pub(super) struct State {
     pub last_seq: u64,
     /// Messages that are missing between the first and the last.
     pub num_deleted: u64,
-    /// How many messages each subject has, if that was asked.
+    /// The message count of each subject, if requested.
     subjects: BTreeMap<String, u64>,
 }
 
@@ -94,7 +96,7 @@ pub(super) struct Replica {
     pub offline: bool,
     pub lag: u64,
     pub current: bool,
-    /// Nanoseconds since the leader last heard it; 0 if it never did.
+    /// Nanoseconds since the leader last heard from this replica, or 0 if it never did.
     active: i64,
 }
 
@@ -108,19 +110,21 @@ impl Replica {
     }
 }
 
-/// How far the server's time lies outside the time between question and answer, in milliseconds.
+/// Returns how far the server's timestamp lies outside `asked..=answered`, in milliseconds. The result is
+/// positive if the local clock is ahead.
 pub(super) fn clock_skew_ms(asked: OffsetDateTime, server: &str, answered: OffsetDateTime) -> Option<i64> {
     let server = OffsetDateTime::parse(server, &Rfc3339).ok()?;
     (server.max(asked).min(answered) - server).whole_milliseconds().try_into().ok()
 }
 
-/// The wall clock.
+/// Returns the wall-clock time.
 fn now() -> OffsetDateTime {
     OffsetDateTime::UNIX_EPOCH + std::time::UNIX_EPOCH.elapsed().unwrap_or_default()
 }
 
 impl Info {
-    /// During an election any replica answers, and a leader that is cut off goes on answering for a while.
+    /// Returns true if the response is from a leader with a valid lease. During an election any replica
+    /// responds, and a partitioned leader keeps responding for a while.
     pub fn is_from_leader(&self) -> bool {
         self.has_majority_within(LEADER_LEASE)
     }
@@ -136,7 +140,7 @@ impl Info {
 }
 
 impl Stream {
-    /// The hubs that have a stream. Waits out an election.
+    /// Returns the hubs that have a stream. Retries during an election.
     pub async fn hubs(connection: &Connection) -> Result<Vec<HubName>> {
         #[derive(Default, Deserialize)]
         struct Page {
@@ -158,17 +162,18 @@ impl Stream {
         }
     }
 
-    /// What the leader says; none if there is no such stream.
+    /// Returns the stream's state from its leader, or `None` if the stream does not exist.
     pub async fn info(&self) -> Result<Option<Info>> {
         self.ask_leader(&Value::Null).await
     }
 
-    /// The same, but during an election any replica may answer.
+    /// Like `info`, but also accepts another replica's response during an election.
     pub async fn info_of_anybody(&self) -> Result<Option<Info>> {
         self.call("INFO", &Value::Null, code::NO_STREAM).await
     }
 
-    /// The last tokens of the subjects right below `parent`, each with its number of messages. Waits out an election.
+    /// Returns the last token and message count of each subject directly below `parent`. Retries during an
+    /// election.
     pub async fn tokens_below(&self, parent: &str) -> Result<Vec<(String, u64)>> {
         let query = json!({ "subjects_filter": format!("{parent}.*") });
         let info = self.connection.patiently(|| self.ask_leader(&query)).await?;
@@ -192,13 +197,13 @@ impl Stream {
         Ok(info.map(|info| Info { clock_skew_ms: clock_skew_ms(asked, &info.ts, now()), ..info }))
     }
 
-    /// Creates the stream. If somebody else was first, theirs counts.
+    /// Creates the stream. If it already exists, returns the existing stream's state.
     pub async fn create(&self, config: &Value) -> Result<Info> {
         self.call::<IgnoredAny>("CREATE", config, code::NAME_IN_USE).await?;
         self.info().await?.ok_or_else(|| unreachable(format!("stream {} is still being created", self.name)))
     }
 
-    /// Deletes the stream, if it is there. Waits out an election.
+    /// Deletes the stream if it exists. Retries during an election.
     pub async fn delete(&self) -> Result<()> {
         self.connection
             .patiently(|| self.call::<IgnoredAny>("DELETE", &Value::Null, code::NO_STREAM))
@@ -218,9 +223,10 @@ impl Stream {
         }
     }
 
-    /// Deletes messages: those of some subjects or of all, before a sequence or up to the end. Waits out an election.
+    /// Deletes the messages that match `subjects` and precede the sequence `before`. `None` disables that
+    /// filter. Retries during an election.
     pub async fn purge(&self, subjects: Option<&str>, before: Option<u64>) -> Result<()> {
-        // There is nothing before 1, but NATS may take it for "all".
+        // No message precedes sequence 1, but NATS may interpret such a request as "purge all".
         if before.is_some_and(|before| before <= 1) {
             return Ok(());
         }
@@ -228,19 +234,20 @@ impl Stream {
         self.connection.patiently(|| self.call::<IgnoredAny>("PURGE", &body, code::NO_STREAM)).await.map(drop)
     }
 
-    /// The first message of a subject from a sequence on.
+    /// Returns the first message on `subject` at or after the sequence `from`.
     pub async fn next(&self, subject: &str, from: u64) -> Result<Option<Stored>> {
         self.get(json!({ "seq": from, "next_by_subj": subject })).await
     }
 
-    /// The last message of a subject.
+    /// Returns the last message on `subject`.
     pub async fn last(&self, subject: &str) -> Result<Option<Stored>> {
         self.get(json!({ "last_by_subj": subject })).await
     }
 
-    /// Some messages of a subject from a sequence on, from any replica. The caller must check that none is missing.
+    /// Reads a batch of messages on `subject` from the sequence `from` on, from any replica. The caller must
+    /// check for gaps.
     pub async fn read_direct(&self, subject: &str, from: u64, bytes_max: usize) -> Result<Vec<Stored>> {
-        // One more message marks the end.
+        // Leave space in the subscription for the end-of-batch message.
         let batch = SUBSCRIPTION_MESSAGES_MAX - 1;
         let body = json!({ "seq": from, "next_by_subj": subject, "batch": batch, "max_bytes": bytes_max });
         let asks = ASK_AFTER.map(|delay| Box::pin(self.ask_replica(delay, &body)));

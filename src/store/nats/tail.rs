@@ -1,6 +1,8 @@
-//! One reader of a log. It takes groups from the feed, or from the stream while it is behind what the feed keeps.
+//! A reader of a log. It takes record batches from the fetcher's buffer, or from the stream while it lags
+//! beyond that buffer.
 //!
-//! Second copies of a group are handed on. Every gateway must see the same records, and the fold passes over copies (R8).
+//! Duplicate batches are passed on: every gateway must see the same records, and the fold ignores duplicates
+//! (R8).
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -17,10 +19,10 @@ use super::group::{Continuity, Group, offset_of, sequence_of};
 use super::stream::Stored;
 use crate::store::{Portion, StoreErrorCause, Tail};
 
-/// A portion takes no further group once it has so many records.
+/// The number of records at which a tail stops adding record batches to the item that it yields.
 const PORTION_RECORDS: usize = 1024;
 
-/// The records from an offset on. It ends when the log is closed.
+/// Streams the records from `from` on, until the log is closed.
 pub(super) fn tail(feed: Arc<Feed>, from: Offset) -> Tail {
     let first = sequence_of(from);
     let reader = Reader {
@@ -45,7 +47,7 @@ struct Reader {
     from: Offset,
     next: Arc<AtomicU64>,
     continuity: Continuity,
-    /// What is left of one read from the stream.
+    /// The unprocessed messages of the last read from the stream.
     read: VecDeque<Stored>,
 }
 
@@ -72,7 +74,7 @@ impl Reader {
         Ok(portion)
     }
 
-    /// The next group, if it is in memory.
+    /// Returns the next record batch, if it is in memory.
     fn at_hand(&mut self) -> Result<Option<Group>> {
         match self.read.pop_front() {
             Some(stored) => Group::decode(&self.feed.source.stream.name, &stored).map(Some),
@@ -80,7 +82,7 @@ impl Reader {
         }
     }
 
-    /// Waits until the next group is stored. Makes one attempt to read it if the feed does not have it.
+    /// Waits until the next record batch is stored. Tries once to read it if the fetcher has not buffered it.
     async fn wait(&mut self) -> Result<()> {
         let next = self.next.load(Ordering::Relaxed);
         let is_kept = self.feed.until(|state| match state.kept(next) {
@@ -92,7 +94,8 @@ impl Reader {
                 Err(error) if error.may_pass() => sleep(RETRY_PAUSE).await,
                 read => self.read = read?.into(),
             }
-            // Only the feed reads at the end, because it checks that the history is still the same.
+            // Drop messages beyond the fetcher's position, because only the fetcher verifies that the history
+            // is unchanged.
             let last = self.feed.state.lock().last;
             self.read.retain(|stored| stored.sequence <= last);
         }

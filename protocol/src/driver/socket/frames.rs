@@ -3,21 +3,21 @@
 use crate::wire::{Close, Opcode, frame_header_bytes, write_frame_header};
 use bytes::{BufMut, Bytes, BytesMut};
 
-/// Appends a ping without content.
+/// Appends a ping with an empty payload.
 pub fn write_ping(out: &mut BytesMut) {
     write_frame_header(Opcode::Ping, 0, out);
 }
 
-/// Pongs that may wait to be written, in bytes of their frames.
+/// The maximum total size of queued pong frames, in bytes.
 const PONGS_BYTES_MAX: usize = 4096;
 
-/// Pongs that wait to be written, as whole frames. Each ping is answered; of too many at once the later ones, which
-/// answers those before them as well (RFC 6455, section 5.5.3).
+/// A queue of encoded pong frames. Every ping gets a pong unless the queue overflows. Older pongs are then
+/// dropped, as RFC 6455, section 5.5.3 allows.
 #[derive(Debug, Default)]
 pub struct Pongs(Vec<u8>);
 
 impl Pongs {
-    /// Adds the answer to a ping.
+    /// Queues the pong for a ping with this payload.
     pub fn push(&mut self, content: &[u8]) {
         let frame_bytes = frame_header_bytes(content.len()) + content.len();
         if self.0.len() + frame_bytes > PONGS_BYTES_MAX {
@@ -27,7 +27,7 @@ impl Pongs {
         self.0.extend_from_slice(content);
     }
 
-    /// Adds those that another has, which come later.
+    /// Moves the pongs of `later` to the end of this queue.
     pub fn append(&mut self, later: &mut Self) {
         let later = std::mem::take(later);
         if self.0.is_empty() || self.0.len() + later.0.len() > PONGS_BYTES_MAX {
@@ -37,13 +37,13 @@ impl Pongs {
         }
     }
 
-    /// Moves all of them behind what is to be written. Nothing is kept: most sockets never see a ping.
+    /// Moves all pongs to the end of `out`. Frees the buffer, because most sockets never receive a ping.
     pub fn write(&mut self, out: &mut BytesMut) {
         out.extend_from_slice(&std::mem::take(&mut self.0));
     }
 }
 
-/// The gateway's own close.
+/// Encodes the frame for a close that the gateway initiates.
 pub fn close(close: &Close) -> Bytes {
     let mut out = BytesMut::new();
     write_frame_header(Opcode::Close, 2 + close.reason.len(), &mut out);
@@ -52,7 +52,7 @@ pub fn close(close: &Close) -> Bytes {
     out.freeze()
 }
 
-/// The answer to the client's close: its own code, or none if it gave none.
+/// Encodes the reply to a client's close frame, echoing its code if it had one.
 pub fn close_echo(code: Option<u16>) -> Bytes {
     let mut out = BytesMut::new();
     write_frame_header(Opcode::Close, if code.is_some() { 2 } else { 0 }, &mut out);

@@ -1,4 +1,4 @@
-//! What a socket's reader and writer tell each other.
+//! State and wakeups shared between a socket's reader and writer.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -10,18 +10,18 @@ use parking_lot::Mutex;
 use super::frames::Pongs;
 use crate::session::Abort;
 
-/// That the client has sent a close frame, and the code in it.
+/// A close frame received from the client, with its code if it had one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PeerClose(pub Option<u16>);
 
-/// How the gateway's own side has ended a socket.
+/// The way in which the gateway ended a socket.
 #[derive(Debug, Clone)]
 pub enum GatewayEnd {
-    /// With this close frame.
+    /// The gateway closed the socket with this frame.
     Closed(Bytes),
-    /// Nothing was heard from the client for long.
+    /// The client was silent for too many ping intervals.
     Silent,
-    /// Its session has let go of it.
+    /// The session detached the socket.
     LetGo,
 }
 
@@ -29,22 +29,22 @@ pub enum GatewayEnd {
 #[derive(Debug, Clone)]
 pub struct Link(Arc<State>);
 
-/// A link that keeps nothing alive.
+/// A weak reference to a `Link`.
 #[derive(Debug, Clone)]
 pub struct WeakLink(Weak<State>);
 
 #[derive(Debug, Default)]
 struct State {
-    /// Set by the reader whenever bytes arrive; taken by the writer at each ping.
+    /// Set by the reader when bytes arrive. Cleared by the writer at each ping.
     is_heard: AtomicBool,
-    /// Set while the reader may not read, so that its silence says nothing about the client.
+    /// Set while reading is paused, so that the silence is not blamed on the client.
     is_reading_paused: AtomicBool,
-    /// Set when the writer is done: nobody reads on for a client that gets no answers.
+    /// Set when the writer has finished. The reader then stops, because the client can get no responses.
     is_cut: AtomicBool,
-    /// Set when the reader is to give up the message that has come in part.
+    /// Set when the reader must drop its partial message.
     is_giving_up: AtomicBool,
-    /// Set while there is news for the writer, which looks here first: it is woken for each message, and seldom for
-    /// news.
+    /// Set while `news` has something for the writer. The writer wakes for every message and rarely has news,
+    /// so it checks this flag before taking the lock.
     has_news: AtomicBool,
     news: Mutex<News>,
 }
@@ -54,7 +54,7 @@ struct News {
     pongs: Pongs,
     /// The client's close frame, with its code.
     peer_close: Option<PeerClose>,
-    /// How the gateway ends the socket, if it does.
+    /// Set if the gateway is ending the socket.
     gateway_end: Option<GatewayEnd>,
     is_reader_done: bool,
     writer: Option<Waker>,
@@ -62,7 +62,7 @@ struct News {
 }
 
 impl Link {
-    /// That of a socket that has just been attached.
+    /// Creates the link for a newly attached socket.
     #[expect(clippy::new_without_default, reason = "it is not an empty one")]
     pub fn new() -> Self {
         // The upgrade itself was a sign of life.
@@ -70,14 +70,14 @@ impl Link {
         Self(Arc::new(state))
     }
 
-    // For whoever looks after memory.
+    // For the memory budget.
 
-    /// A link that keeps nothing alive.
+    /// Returns a weak reference to this link.
     pub fn downgrade(&self) -> WeakLink {
         WeakLink(Arc::downgrade(&self.0))
     }
 
-    /// Has the reader give up the message that has come in part, and the socket with it.
+    /// Orders the reader to drop its partial message and close the socket.
     pub fn give_up(&self) {
         let mut news = self.0.news.lock();
         self.0.is_giving_up.store(true, Ordering::Release);
@@ -86,17 +86,17 @@ impl Link {
 
     // For the reader.
 
-    /// Bytes have arrived.
+    /// Records a sign of life from the client.
     pub fn heard(&self) {
         self.0.is_heard.store(true, Ordering::Relaxed);
     }
 
-    /// Reading stops for now, or goes on.
+    /// Records that reading is paused or has resumed.
     pub fn set_reading_paused(&self, is_paused: bool) {
         self.0.is_reading_paused.store(is_paused, Ordering::Relaxed);
     }
 
-    /// Has a ping answered.
+    /// Queues a pong with this payload and wakes the writer.
     pub fn pong(&self, content: &[u8]) {
         let mut news = self.0.news.lock();
         news.pongs.push(content);
@@ -104,67 +104,68 @@ impl Link {
         wake(&mut news.writer);
     }
 
-    /// Notes the client's close. It is answered once the reader is done.
+    /// Records the client's close frame. The writer replies once the reader has finished.
     pub fn peer_closed(&self, close: PeerClose) {
         self.0.news.lock().peer_close = Some(close);
     }
 
-    /// How the gateway has begun to end the socket, if it has.
+    /// Returns the way in which the gateway is ending the socket, if it has started to.
     pub fn gateway_end(&self) -> Option<GatewayEnd> {
         self.0.news.lock().gateway_end.clone()
     }
 
-    /// Ready when the writer is gone, or the reader is ordered to give up. The task is woken for both.
+    /// Completes when the writer has finished or `give_up` was called. Either event wakes the task.
     pub fn poll_over(&self, context: &mut Context<'_>) -> Poll<()> {
         let mut news = self.0.news.lock();
         register(&mut news.reader, context);
-        // Set under the lock, so this look can't miss it.
+        // Both flags are set under the lock, so no wakeup can be missed.
         if self.is_over() { Poll::Ready(()) } else { Poll::Pending }
     }
 
-    /// Whether [`Link::poll_over`] is ready, at a glance.
+    /// Returns true if [`Link::poll_over`] would be ready. Takes no lock.
     pub fn is_over(&self) -> bool {
         self.0.is_cut.load(Ordering::Acquire) || self.0.is_giving_up.load(Ordering::Acquire)
     }
 
-    /// Whether the reader was ordered to give up; the order is followed once.
+    /// Returns true if `give_up` was called, and clears that request.
     pub fn take_giving_up(&self) -> bool {
         self.0.is_giving_up.swap(false, Ordering::AcqRel)
     }
 
-    /// A guard that tells the writer when the reader is gone, however it ends.
+    /// Returns a guard that, when dropped, notifies the writer that the reader has finished.
     pub fn reader_guard(&self) -> ReaderGuard {
         ReaderGuard(self.clone())
     }
 
     // For the writer.
 
-    /// Whether the client has given a sign of life since the last look.
+    /// Returns true if the client has shown a sign of life since the last call.
     pub fn take_heard(&self) -> bool {
         self.0.is_heard.swap(false, Ordering::Relaxed)
     }
 
-    /// Whether the reader may not read now.
+    /// Returns true if reading is paused.
     pub fn is_reading_paused(&self) -> bool {
         self.0.is_reading_paused.load(Ordering::Relaxed)
     }
 
-    /// Notes how the gateway ends the socket, for whoever tells of its end.
+    /// Records how the gateway is ending the socket, for the code that reports the disconnect.
     pub fn gateway_ends(&self, end: GatewayEnd) {
         self.0.news.lock().gateway_end = Some(end);
     }
 
-    /// The client's close, as soon as it has been noted.
+    /// Returns the client's close frame, if one has been received.
     pub fn peer_close(&self) -> Option<PeerClose> {
         self.0.news.lock().peer_close
     }
 
-    /// Whether [`Link::poll_reader`] has something to tell.
+    /// Returns true if [`Link::poll_reader`] has pongs to collect or would be ready.
     pub fn has_news(&self) -> bool {
         self.0.has_news.load(Ordering::Acquire)
     }
 
-    /// Takes the pongs that are due; ready when the reader is done. The task is woken for both.
+    /// Moves queued pongs into `pongs`, and completes when the reader has finished. Either event wakes the
+    /// task.
     pub fn poll_reader(&self, context: &mut Context<'_>, pongs: &mut Pongs) -> Poll<()> {
         let mut news = self.0.news.lock();
         register(&mut news.writer, context);
@@ -173,13 +174,13 @@ impl Link {
         if news.is_reader_done { Poll::Ready(()) } else { Poll::Pending }
     }
 
-    /// A guard that tells the reader when the writer is gone, however it ends.
+    /// Returns a guard that, when dropped, notifies the reader that the writer has finished.
     pub fn writer_guard(&self) -> WriterGuard {
         WriterGuard(self.clone())
     }
 }
 
-/// Held by the reader while it runs.
+/// A guard that the reader holds while it runs. Dropping it wakes the writer.
 #[derive(Debug)]
 pub struct ReaderGuard(Link);
 
@@ -192,7 +193,7 @@ impl Drop for ReaderGuard {
     }
 }
 
-/// Held by the writer while it runs.
+/// A guard that the writer holds while it runs. Dropping it stops the reader.
 #[derive(Debug)]
 pub struct WriterGuard(Link);
 
@@ -205,7 +206,7 @@ impl Drop for WriterGuard {
 }
 
 impl WeakLink {
-    /// The link, if anybody else still has it.
+    /// Returns the link, unless all strong references have been dropped.
     pub fn upgrade(&self) -> Option<Link> {
         self.0.upgrade().map(Link)
     }

@@ -1,4 +1,4 @@
-//! Reads one socket: from frames to requests, and what its end means.
+//! The read half of a socket: decodes frames into requests and handles the end of the connection.
 
 use bytes::Bytes;
 
@@ -8,55 +8,57 @@ use crate::session::{Closing, Request};
 use crate::wire::raw::{self, RawTarget};
 use crate::wire::{Close, CloseCode, DecodeError, Encoding, FrameKind, decode_upstream};
 
-/// What a client's frames are.
+/// The decoder for one client's frames.
 #[derive(Debug)]
 pub struct SocketReader {
-    /// What its messages look like.
+    /// The encoding of the client's messages.
     pub encoding: Encoding,
-    /// Where its messages go, if it is raw and publishes.
+    /// The publish target, for a raw client whose messages go to a group.
     pub publishes_to: Option<RawTarget>,
 }
 
-/// What one read has brought.
+/// The result of one read from the socket.
 #[derive(Debug, Default)]
 pub struct Batch {
-    /// For the shard, in order.
+    /// The requests to pass to the shard, in order.
     pub requests: Vec<Request>,
-    /// Set when it was the last.
+    /// Set if this was the last read.
     pub end: Option<End>,
 }
 
-/// Why reading ended.
+/// The reason why reading ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum End {
-    /// The connection broke, or the writer has given up.
+    /// The connection broke, or the writer has stopped.
     Lost,
     /// The client sent a close frame.
     PeerClosed(PeerClose),
-    /// The client broke the protocol; this is what it is told.
+    /// The client violated the protocol, and is sent this close frame.
     Violation(Close),
-    /// Memory was short, and what had come of a message was given up.
+    /// A partial message was dropped because memory was short.
     GivenUp,
 }
 
-/// When a shard is told of an end, where the client may still send something. That is read and forgotten until the writer is
-/// gone: closing a connection with unread bytes would reset it, and the client might lose the close frame that it has not
-/// read yet.
+/// The point at which the shard is notified that a socket has ended.
+///
+/// If the client may still be sending, its remaining input is read and discarded until the writer finishes.
+/// Closing a connection with unread bytes would reset it, and the client could lose the close frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Telling {
-    /// At once, and nothing more is read.
+    /// Notify immediately and stop reading.
     Now,
-    /// Before the rest is read.
+    /// Notify first, then discard the remaining input.
     BeforeTheRest,
-    /// Behind it.
+    /// Discard the remaining input, then notify.
     BehindTheRest,
 }
 
 impl SocketReader {
-    /// Takes a message of the client, in one frame or put together of several.
+    /// Decodes one complete client message and adds it to `batch`. Pings and sequence acks are normally
+    /// handled on the spot instead.
     ///
     /// # Errors
-    /// It is none; the batch ends with that.
+    /// Fails if the message cannot be decoded. `batch.end` is then set to a protocol violation.
     pub fn take(
         &self,
         attachment: &Attachment,
@@ -82,7 +84,7 @@ impl SocketReader {
     }
 }
 
-/// Counts requests against their socket's bounds until they are settled, and makes them the input that they are.
+/// Wraps requests in a shard input. They count against the socket's limits until they are resolved.
 pub fn submit(attachment: &Attachment, requests: Vec<Request>) -> Input {
     let bytes = requests.iter().map(|request| request.bytes).sum();
     attachment.outbox.lock().add_requests(requests.len(), bytes);
@@ -90,7 +92,8 @@ pub fn submit(attachment: &Attachment, requests: Vec<Request>) -> Input {
 }
 
 impl End {
-    /// Reading has ended in this way: has the socket closed accordingly. Tells what the shard is told, and when.
+    /// Starts closing the socket after reading has ended. Returns the end to report to the shard, and when to
+    /// report it.
     pub fn begin(self, attachment: &Attachment, link: &Link) -> (SocketEnd, Telling) {
         match self {
             Self::Lost => (SocketEnd::Lost, Telling::Now),
@@ -98,15 +101,16 @@ impl End {
                 let is_answer = link.gateway_end().is_some();
                 link.peer_closed(close);
                 if is_answer {
-                    // Some clients answer every close with 1000, which is no goodbye then.
+                    // Some clients reply to every close with 1000. Such a reply must not end the session.
                     return (SocketEnd::Lost, Telling::Now);
                 }
                 let is_for_good = close.0 == Some(CloseCode::Normal as u16);
-                // Before the answer goes out, so that a client that has it can't find its session still open.
+                // Notify the shard before replying, so that a client that has received the reply cannot find
+                // its session still open.
                 (if is_for_good { SocketEnd::ClosedForGood } else { SocketEnd::Closed }, Telling::Now)
             }
             Self::GivenUp => {
-                // The session stays as it is, and may have gone on to another socket.
+                // The session is unaffected, and may already have another socket.
                 let mut outbox = attachment.outbox.lock();
                 let is_current = outbox.is_current(attachment.session.epoch);
                 let closing = Closing::Now(Close::NO_ROOM_FOR_MESSAGE);

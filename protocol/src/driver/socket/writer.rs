@@ -1,10 +1,10 @@
-//! Writes one socket.
+//! The write half of a socket: sends the session's outbox and control frames, and closes the connection.
 //!
 //! ```text
 //! poll --Progress::Idle--> flush, wait for: outbox, link, tick
-//!      --bytes--> one write --all taken--> poll, or if these were the last: wait for: outbox, link, tick
-//!                           --a part taken--> the rest of the begun message is kept, later ones go back --> poll
-//!                           --nothing taken or flushed--> wait for: connection, order to close, link, tick
+//!      --bytes--> one write --complete--> poll, or if the outbox is drained: wait for: outbox, link, tick
+//!                           --partial--> keep the message's remainder, rewind the later ones --> poll
+//!                           --write or flush blocked--> wait for: connection, order to close, link, tick
 //!      --Progress::Close--> close frame, wait for the client to close, end
 //!      --Progress::Cut, client silent or gone--> end
 //! ```
@@ -22,46 +22,47 @@ use crate::log::Time;
 use crate::session::{AttachEpoch, Progress, SentItem, SharedOutbox};
 use crate::wire::MessageRest;
 
-/// A connection as its writer sees it. What takes or does nothing now is pending, and the task is woken when that changes.
+/// A non-blocking byte sink. A method that cannot make progress returns `Pending` and wakes the task later.
 pub trait Connection {
-    /// Takes the beginning of some bytes, and tells how many.
+    /// Writes a prefix of `bytes` and returns its length.
     fn poll_write(&mut self, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>>;
 
-    /// Takes the beginning of some bytes that are in several pieces, and tells how many.
+    /// Writes a prefix of the concatenated `pieces` and returns its length.
     fn poll_write_vectored(
         &mut self,
         context: &mut Context<'_>,
         pieces: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>>;
 
-    /// Ready when the connection keeps nothing back of what it has taken.
+    /// Completes when the connection has flushed all buffered bytes.
     fn poll_flush(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>>;
 
-    /// Ends this direction of the connection.
+    /// Shuts down the write direction of the connection.
     fn poll_shutdown(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>>;
 }
 
-/// How long a client may take to answer a close frame, and to take what stands before it, in milliseconds.
+/// The time a client has to read the remaining data and reply to a close frame, in milliseconds.
 pub const CLOSE_WAIT_MS: u64 = 5_000;
 
-/// What one write takes at most, one message more at its end. So much is copied under the outbox's lock.
+/// The size limit of one write, in bytes. The last message may exceed it. This also limits how much is copied
+/// under the outbox's lock.
 pub const WRITE_BYTES_MAX: usize = 64 * 1024;
-/// Pieces of a begun message that one write takes.
+/// The maximum number of slices in one vectored write of a partially written message.
 const BEGUN_SLICES_MAX: usize = 16;
-/// A scratch buffer that one huge message has grown beyond this is not kept.
+/// A scratch buffer that a large message has grown beyond this size, in bytes, is freed.
 const SCRATCH_BYTES_MAX: usize = 16 * WRITE_BYTES_MAX;
-/// Writes before other tasks get their turn.
+/// The maximum number of writes before yielding to other tasks.
 const WRITES_PER_TURN_MAX: usize = 16;
-/// Ping intervals without any byte from the client, after which it counts as lost.
+/// The number of consecutive ping intervals without a sign of life after which a client counts as lost.
 const SILENT_INTERVALS_MAX: u8 = 3;
 
-/// Where frames are put together; between writes nothing is in it. One is enough for all sockets that are written one after
-/// the other.
+/// A buffer for assembling frames. It is empty between writes, so sockets that are written one after another
+/// can share it.
 #[derive(Debug)]
 pub struct Scratch {
     out: BytesMut,
     sent: Vec<SentItem>,
-    /// What one write takes at most, one message more at its end.
+    /// The size limit of one write, in bytes. The last message may exceed it.
     write_bytes_max: usize,
 }
 
@@ -72,45 +73,44 @@ impl Default for Scratch {
 }
 
 impl Scratch {
-    /// One that makes a write take so many bytes at most, and one message more at its end, instead of [`WRITE_BYTES_MAX`].
+    /// Creates a buffer that limits each write to `write_bytes_max` instead of [`WRITE_BYTES_MAX`].
     pub fn for_writes_of(write_bytes_max: usize) -> Self {
         Self { out: BytesMut::new(), sent: Vec::new(), write_bytes_max }
     }
 }
 
-/// Pulls what waits for the client and writes it.
+/// Pulls frames from a session's outbox and writes them to the connection.
 #[derive(Debug)]
 pub struct SocketWriter {
     outbox: SharedOutbox,
     epoch: AttachEpoch,
     link: Link,
-    /// What the connection has not taken of what it has taken the beginning of.
+    /// The remainder of a partially written message.
     begun: MessageRest,
-    /// Set while the last write took nothing, or the last flush did not come to its end.
+    /// Set while the last write or flush is pending.
     is_blocked: bool,
-    /// Set when there was nothing more to write while the connection still had bytes of its own to pass on, as it may
-    /// have inside TLS.
+    /// Set if there is nothing more to write but the connection still buffers bytes, as TLS may.
     is_unflushed: bool,
     pongs: Pongs,
     is_ping_due: bool,
     silent_intervals: u8,
-    /// Set until the link knows the task.
+    /// Set until the task's waker is registered with the link.
     is_new_task: bool,
-    /// Who is registered with the link and the tick: the task, always the same one.
+    /// The waker registered with the link and the ping timer. Normally it never changes.
     registered: Option<Waker>,
     timeout: Option<Time>,
 }
 
-/// How writing ended.
+/// The way to end the connection once writing stops.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Ending {
-    /// With this close frame.
+    /// Close gracefully with this close frame.
     Close(Bytes),
-    /// At once.
+    /// Drop the connection immediately.
     Cut,
 }
 
-/// What one turn of writing came to.
+/// The result of one write attempt.
 enum Step {
     Wrote,
     Blocked,
@@ -120,7 +120,7 @@ enum Step {
 }
 
 impl SocketWriter {
-    /// The writer of a socket that has just been attached.
+    /// Creates the writer for a newly attached socket.
     pub fn new(attachment: Attachment, link: Link) -> Self {
         Self {
             outbox: attachment.outbox,
@@ -138,12 +138,12 @@ impl SocketWriter {
         }
     }
 
-    /// What it shares with the reader.
+    /// Returns the state shared with the reader.
     pub fn link(&self) -> &Link {
         &self.link
     }
 
-    /// Whether the connection has taken nothing when it was last asked.
+    /// Returns true if the connection did not accept the last write or flush.
     pub fn is_blocked(&self) -> bool {
         self.is_blocked
     }
@@ -153,8 +153,8 @@ impl SocketWriter {
         self.timeout
     }
 
-    /// Takes note of the task that runs the writer. Tells whether it is another one than before, which has to register
-    /// wherever it waits.
+    /// Records the waker of the writer's task. Returns true if it changed, in which case the caller must
+    /// register it again with every event source.
     pub fn is_new_task(&mut self, waker: &Waker) -> bool {
         let is_registered = self.registered.as_ref().is_some_and(|registered| registered.will_wake(waker));
         if !is_registered {
@@ -164,8 +164,9 @@ impl SocketWriter {
         !is_registered
     }
 
-    /// An interval of pings is over: a ping is due, or the client counts as lost. A client that may not be heard, since too
-    /// much of its own is pending, is not silent, unless it does not read either.
+    /// Handles the end of a ping interval: schedules a ping, and returns `Ending::Cut` if the client has been
+    /// silent for too long. Silence does not count while backpressure pauses reading, unless writes are
+    /// blocked too.
     pub fn tick(&mut self) -> Option<Ending> {
         let is_excused = self.link.is_reading_paused() && !self.is_blocked;
         let is_alive = self.link.take_heard() || is_excused;
@@ -174,8 +175,8 @@ impl SocketWriter {
         (self.silent_intervals >= SILENT_INTERVALS_MAX).then_some(Ending::Cut)
     }
 
-    /// Writes as much as the connection takes, up to a bound; then others have their turn. Ready when the socket is to be
-    /// closed, with [`SocketWriter::end`].
+    /// Writes as much as the connection accepts, yielding after a limited number of writes. Completes when
+    /// the socket must be closed. The caller then calls [`SocketWriter::end`].
     pub fn poll(
         &mut self,
         now: Time,
@@ -204,7 +205,7 @@ impl SocketWriter {
         Poll::Pending
     }
 
-    /// The ending for a socket that the session has let go of: a client's close is answered still.
+    /// Returns the ending for a socket that is no longer attached. A client's close frame is still echoed.
     fn without_session(&self) -> Ending {
         match self.link.peer_close() {
             Some(PeerClose(code)) => Ending::Close(frames::close_echo(code)),
@@ -212,9 +213,9 @@ impl SocketWriter {
         }
     }
 
-    /// How the session has ordered the socket to close at once.
+    /// Returns the ending after the session has ordered an immediate close.
     fn ordered_ending(&self, now: Time, context: &Context<'_>) -> Ending {
-        // Having given the order, the outbox gives no frames.
+        // After that order, the outbox returns no more frames.
         let (mut out, mut sent) = (BytesMut::new(), Vec::new());
         match self.outbox.lock().transmit(self.epoch, now, 0, &mut out, &mut sent, context.waker()) {
             Progress::Close(close) => Ending::Close(frames::close(&close)),
@@ -224,7 +225,8 @@ impl SocketWriter {
         }
     }
 
-    /// Writes once: first what is left of begun frames, else new ones.
+    /// Performs one write: the remainder of a partially written message if there is one, otherwise new
+    /// frames.
     fn poll_write(
         &mut self,
         now: Time,
@@ -254,7 +256,7 @@ impl SocketWriter {
         }
     }
 
-    /// Writes once of what has been begun.
+    /// Performs one write of the partially written message.
     fn poll_begun(&mut self, io: &mut impl Connection, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut slices = [IoSlice::new(&[]); BEGUN_SLICES_MAX];
         let count = self.begun.chunks_vectored(&mut slices);
@@ -309,7 +311,7 @@ impl SocketWriter {
         step
     }
 
-    /// Sees to it that the connection keeps nothing back before the task goes idle.
+    /// Flushes the connection before the task goes idle.
     fn poll_rest(&mut self, io: &mut impl Connection, context: &mut Context<'_>) -> Step {
         let flushed = io.poll_flush(context);
         self.is_unflushed = flushed.is_pending();
@@ -320,7 +322,8 @@ impl SocketWriter {
         }
     }
 
-    /// Keeps the rest of what was begun. A message's is not copied: a thousand slow clients share it.
+    /// Saves the remainder of a partial write. A message body is shared rather than copied, because thousands
+    /// of slow clients may be waiting on the same one.
     fn keep_begun(&mut self, rest: &[u8], item: Option<&SentItem>) {
         let shared = item.and_then(|item| self.outbox.lock().rest_of_message(item, rest.len()));
         self.begun = shared.unwrap_or_else(|| Bytes::copy_from_slice(rest).into());
@@ -333,14 +336,14 @@ impl SocketWriter {
 
     fn wrote(&mut self) -> Step {
         if std::mem::take(&mut self.is_blocked) {
-            // The connection had taken all that it could; somebody has read some of it.
+            // The send buffer was full and now has space, so the client is reading.
             self.link.heard();
         }
         Step::Wrote
     }
 
-    /// Writing has ended in this way. Leaves word of how the gateway ends the socket; that the connection is lost, the reader
-    /// sees too. Returns what is left to do before the connection is let go of.
+    /// Stops writing, and records in the link why the gateway ended the socket. A broken connection is not
+    /// recorded, because the reader detects it too. Returns the closing handshake to run, if any.
     pub fn end(self, ending: Ending) -> Option<Goodbye> {
         let end = match &ending {
             Ending::Close(frame) => Some(GatewayEnd::Closed(frame.clone())),
@@ -358,8 +361,8 @@ impl SocketWriter {
     }
 }
 
-/// The end of a socket that is closed in good order: what has been begun, the close frame, the end of the stream; then the
-/// client has some time to read it and to close too, [`CLOSE_WAIT_MS`].
+/// The closing handshake. It finishes any partial write, sends the close frame and shuts down the stream. The
+/// client then has [`CLOSE_WAIT_MS`] to close its side.
 #[derive(Debug)]
 pub struct Goodbye {
     writer: SocketWriter,
@@ -368,7 +371,7 @@ pub struct Goodbye {
 }
 
 impl Goodbye {
-    /// Ready when the client has closed too, or is gone.
+    /// Completes when the client has closed its side or the connection is lost.
     pub fn poll(&mut self, io: &mut impl Connection, context: &mut Context<'_>) -> Poll<()> {
         let Self { writer, close, is_shut } = self;
         if !*is_shut {
@@ -399,8 +402,9 @@ impl Goodbye {
     }
 }
 
-/// Divides what a write has not taken: the rest of what it has begun, to be kept, and the items after that. The
-/// control frames before the first item count as one that is begun in any case: nobody else has them.
+/// Splits the output left over after `written` bytes into the byte range that completes a partially written
+/// item, and the items not yet started. Unwritten control frames are always part of the range, because the
+/// outbox cannot produce them again.
 fn divide(written: usize, control_bytes: usize, sent: &[SentItem]) -> (Range<usize>, &[SentItem]) {
     if written < control_bytes {
         return (written..control_bytes, sent);

@@ -1,17 +1,18 @@
-//! Deliveries that somebody follows. An outbox without any pays one comparison for each write and each sequence ack.
+//! Observers for individual deliveries. An outbox without observers pays only one comparison per write and
+//! per sequence ack.
 
 use std::fmt::Debug;
 
-/// Unacknowledged deliveries that are followed in one outbox.
+/// The maximum number of unacknowledged deliveries that one outbox observes at a time.
 pub const OBSERVED_DELIVERIES_MAX: usize = 16;
 
-/// Follows one message to one client. It is called under the outbox's lock, so it must not wait. It is dropped when there is
-/// no more to tell.
+/// Observes the delivery of one message to one client. The methods are called under the outbox's lock, so
+/// they must not block. The observer is dropped when no further call can follow.
 pub trait DeliveryObserver: Debug + Send {
-    /// The socket's writer has taken the message. This comes again with each redelivery.
+    /// Called when the socket's writer takes the message, and again for each redelivery.
     fn transmitted(&mut self);
 
-    /// The client has acknowledged the message, or a later one.
+    /// Called when the client acknowledges this message or a later one.
     fn acknowledged(&mut self);
 }
 
@@ -20,12 +21,12 @@ pub trait DeliveryObserver: Debug + Send {
 pub(super) struct Observed(Vec<(u64, Box<dyn DeliveryObserver>)>);
 
 impl super::Outbox {
-    /// Whether one more delivery can be followed.
+    /// Returns true if the outbox can accept another observer.
     pub fn takes_observer(&self) -> bool {
         self.observed.as_ref().is_none_or(|observed| observed.0.len() < OBSERVED_DELIVERIES_MAX)
     }
 
-    /// Follows the next message that is delivered. Ask [`Self::takes_observer`] first.
+    /// Attaches an observer to the next delivered message. Check [`Self::takes_observer`] first.
     pub fn observe_next(&mut self, observer: Box<dyn DeliveryObserver>) {
         self.observed.get_or_insert_default().0.push((self.delivered, observer));
     }

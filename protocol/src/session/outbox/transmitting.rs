@@ -1,4 +1,4 @@
-//! What an outbox gives its socket's writer, and takes back.
+//! The writer's side of an outbox: encodes queued items into frames, and requeues those left unwritten.
 
 use std::collections::VecDeque;
 use std::task::Waker;
@@ -9,26 +9,26 @@ use super::{AttachEpoch, Closing, Outbox};
 use crate::log::Time;
 use crate::wire::{Close, MessageRest, encode_downstream};
 
-/// What [`Outbox::transmit`] asks of the writer.
+/// The writer's next step after [`Outbox::transmit`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Progress {
     /// Write the bytes, then call again; after a partial write call [`Outbox::rewind`] first.
     Frames,
-    /// Write the bytes. Once all are written there is nothing more; the waker is woken when that changes. After a
-    /// partial write go on as after `Frames`.
+    /// Write the bytes. No further call is needed until the waker is woken. After a partial write, continue
+    /// as for `Frames`.
     LastFrames,
     /// Nothing to write. The waker is woken when that changes.
     Idle,
-    /// Send this close frame and be done.
+    /// Send this close frame and stop.
     Close(Close),
     /// Drop the socket without a close frame.
     Cut,
 }
 
-/// What a transmission holds, and where it ends in the transmitted bytes.
+/// One reply or message in the output of `Outbox::transmit`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SentItem {
-    /// End of its last frame, in bytes from the start of the transmission.
+    /// The end of the item's last frame, in bytes from the start of the output.
     pub end: usize,
     pub(super) item: Item,
 }
@@ -36,13 +36,13 @@ pub struct SentItem {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Item {
     Reply,
-    /// The position among all deliveries of the session.
+    /// A message, with its position among all deliveries of the session.
     Delivery(u64),
 }
 
 impl Outbox {
-    /// Appends up to about `budget_bytes` of frames to `out`: replies that are due and messages from the cursor on,
-    /// leaving out those whose time-to-live is over. `sent` tells where each of them ends.
+    /// Appends due replies and unsent messages to `out` as frames, until it holds about `budget_bytes`.
+    /// Reliable sessions skip expired messages. Each item is pushed to `sent` with its end offset.
     pub fn transmit(
         &mut self,
         epoch: AttachEpoch,
@@ -128,8 +128,8 @@ impl Outbox {
         is_sendable && !check.try_send(now, entry.id, is_urgent)
     }
 
-    /// Whether a write that is under way should be given up: the socket is to be closed now or is no longer the
-    /// attached one. If not, the waker is woken when it is.
+    /// Returns true if the write in progress should be abandoned, because the socket must close now or is no
+    /// longer attached. Otherwise `waker` is woken when that may have changed.
     pub fn is_write_over(&mut self, epoch: AttachEpoch, waker: &Waker) -> bool {
         let is_over = !self.is_current(epoch) || matches!(self.closing, Some(Closing::Now(_) | Closing::Cut));
         if !is_over {
@@ -138,8 +138,8 @@ impl Outbox {
         is_over
     }
 
-    /// The last `rest` bytes of a message of the last transmission, shared with all that wait for it. `None` when there is
-    /// nothing to share: a reply, or a message that has been acknowledged meanwhile.
+    /// Returns the last `rest` bytes of a message from the last transmission, without copying its shared
+    /// body. Returns `None` for a reply, or for a message that has since been acknowledged.
     pub fn rest_of_message(&self, sent: &SentItem, rest: usize) -> Option<MessageRest> {
         let Item::Delivery(position) = sent.item else { return None };
         let entry = self.entries.get(position.checked_sub(self.base())? as usize)?;
@@ -147,7 +147,8 @@ impl Outbox {
         Some(entry.message.as_ref()?.body(self.subprotocol.encoding()).rest_of_message(id, rest))
     }
 
-    /// Takes back what was not written at all of the last transmission. The writer finishes what it has begun.
+    /// Requeues the items of the last transmission of which no byte was written. The writer must finish a
+    /// partly written item itself.
     pub fn rewind(&mut self, epoch: AttachEpoch, unwritten: &[SentItem]) {
         if !self.is_current(epoch) {
             return;
@@ -159,13 +160,14 @@ impl Outbox {
             Item::Reply => None,
         });
         if let Some(position) = first {
-            // The client may have acknowledged it meanwhile, on the strength of an earlier socket.
+            // The client may have acknowledged this message since, having received it on an earlier socket.
             self.cursor = position.saturating_sub(self.base()) as usize;
         }
     }
 
-    /// Whether nothing waits for the end of a write: no reply's memory, no message that is forgotten as it is written,
-    /// no order to close. So it is between publishes, and a look that is saved there is saved for each subscriber.
+    /// Returns true if the writer need not call `transmit` again after the write: there are no replies to
+    /// free, no unreliable messages to drop, and no pending close. This is the usual state between publishes,
+    /// so it saves one call per subscriber.
     fn needs_no_look_after_writing(&self) -> bool {
         self.replies.is_empty() && self.subprotocol.is_reliable() && self.closing.is_none()
     }
@@ -178,14 +180,15 @@ impl Outbox {
         self.base() + self.cursor as u64
     }
 
-    /// Drops what the last transmission has certainly handed to the socket.
+    /// Drops the items of the last transmission that need no ack: replies, and an unreliable session's
+    /// messages.
     fn forget_written(&mut self) {
         for reply in self.replies.drain(..self.replies_sent) {
             self.reply_bytes -= reply.memory_bytes();
         }
         self.replies_sent = 0;
         if self.replies.is_empty() {
-            // Most sessions never get another reply after their first message.
+            // Free the buffer: most sessions get no reply after their `Connected` message.
             self.replies = VecDeque::new();
         }
         if !self.subprotocol.is_reliable() {

@@ -1,4 +1,4 @@
-//! JSON text to messages, both directions.
+//! Decodes client and gateway messages from JSON.
 
 use std::borrow::Cow;
 
@@ -24,7 +24,7 @@ pub(in crate::wire) fn decode_upstream(frame: &Bytes) -> Result<Upstream, Decode
         Request::SendToGroup => send_to_group(frame, &object),
         Request::Event => event(frame, &object),
         Request::SequenceAck => sequence_ack(&object),
-        // An early draft of the reliable subprotocol called the sequence ack so.
+        // An early draft of the reliable subprotocol used the type `ack` for sequence acks.
         Request::Ack if object.present(Property::AckId).is_none() => sequence_ack(&object),
         Request::Ack => Err(DecodeError::UnknownType),
         Request::Ping => Ok(Upstream::Ping),
@@ -64,7 +64,7 @@ pub(in crate::wire) fn decode_downstream(frame: &Bytes) -> Result<Received, Deco
     }
 }
 
-/// A request by its `type`.
+/// The kind of a request, from its `type` property.
 #[derive(Clone, Copy)]
 enum Request {
     JoinGroup,
@@ -185,7 +185,7 @@ fn event_name(object: &Object<'_>) -> Result<EventName, DecodeError> {
     Ok(EventName::new(&object.required_string(Property::Event)?)?)
 }
 
-/// No user is written as null, as an empty text, or not at all.
+/// Reads a user id. `null`, an empty string and a missing property all mean no user.
 fn user_id(object: &Object<'_>, property: Property) -> Result<Option<UserId>, DecodeError> {
     let user_id = object.string(property)?.filter(|user_id| !user_id.is_empty());
     Ok(user_id.map(|user_id| UserId::new(&user_id)))
@@ -216,7 +216,8 @@ fn required_error(object: &Object<'_>) -> Result<AckError, DecodeError> {
     })
 }
 
-/// The payload and metadata of a request that has to have one of them; metadata alone stands beside an empty text.
+/// Reads a request's payload and metadata, at least one of which must be present. A missing payload becomes
+/// empty text.
 fn content(frame: &Bytes, object: &Object<'_>) -> Result<(Payload, Metadata), DecodeError> {
     match (payload(frame, object)?, object.metadata(Property::Metadata)?) {
         (Some(payload), metadata) => Ok((payload, metadata.unwrap_or_default())),
@@ -225,7 +226,8 @@ fn content(frame: &Bytes, object: &Object<'_>) -> Result<(Payload, Metadata), De
     }
 }
 
-/// A JSON `null` is refused: the official JavaScript client drops such messages on arrival.
+/// Reads `data` according to `dataType`. A JSON payload of `null` is refused, because the official JavaScript
+/// client drops such messages on arrival.
 fn payload(frame: &Bytes, object: &Object<'_>) -> Result<Option<Payload>, DecodeError> {
     let kind = match object.string(Property::DataType)? {
         Some(name) => kind_from_name(&name).ok_or(Property::DataType.invalid())?,
@@ -254,7 +256,7 @@ fn kind_from_name(name: &str) -> Option<PayloadKind> {
         .find(|kind| data_type(*kind).eq_ignore_ascii_case(name))
 }
 
-/// A part of the frame that outlives it.
+/// Returns `part` as `Bytes`, either sharing the frame's buffer or copied (see `shares_frame`).
 fn kept(frame: &Bytes, part: &str) -> Bytes {
     if shares_frame(part.len(), frame.len()) {
         frame.slice_ref(part.as_bytes())

@@ -1,22 +1,23 @@
-//! Whether a text is JSON that subscribers can parse. This module knows nothing of messages.
+//! Checks that a payload is JSON that subscribers can parse.
 
 use serde_json::value::RawValue;
 
 use crate::wire::limits::JSON_DEPTH_MAX;
 
-/// Whether a client may publish this as JSON: `null` counts as no payload.
+/// Returns true if a client may publish `text` as JSON. `null` is refused, because it counts as no payload.
 pub(in crate::wire) fn is_payload(text: &[u8]) -> bool {
     is_document(text) && text.trim_ascii() != b"null"
 }
 
-/// Whether this may be embedded as the payload of a message: JSON text, and not too deep.
+/// Returns true if `text` is valid JSON and shallow enough to be embedded in a message.
 pub(in crate::wire) fn is_document(text: &[u8]) -> bool {
     let Ok(text) = std::str::from_utf8(text) else { return false };
-    // The object of the message around it is one level.
+    // The enclosing message object adds one level.
     serde_json::from_str::<&RawValue>(text).is_ok() && !nests_deeper(text.as_bytes(), JSON_DEPTH_MAX - 1)
 }
 
-/// Whether arrays and objects stand in one another more than `depth_max` deep. Text that is not JSON gets any answer.
+/// Returns true if arrays and objects are nested more than `depth_max` levels deep. The result is unspecified
+/// for invalid JSON.
 pub(super) fn nests_deeper(text: &[u8], depth_max: usize) -> bool {
     if memchr::memchr2_iter(b'[', b'{', text).nth(depth_max).is_none() {
         return false;

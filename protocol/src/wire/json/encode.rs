@@ -1,4 +1,4 @@
-//! Messages to JSON text, both directions.
+//! Encodes client and gateway messages as JSON.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -121,13 +121,13 @@ pub(in crate::wire) fn encode_upstream(message: &Upstream) -> Bytes {
     }
 }
 
-/// Writes one object, property by property. Names are the protocol's own and need no escapes.
+/// Writes a JSON object property by property. Property names are written without escaping.
 struct ObjectWriter {
     out: Vec<u8>,
 }
 
 impl ObjectWriter {
-    /// Room for the envelope of most messages; a longer one grows.
+    /// The initial capacity for everything but the content, in bytes. It is enough for most messages.
     const ENVELOPE_BYTES: usize = 128;
 
     fn new(kind: &str, content_bytes: usize) -> Self {
@@ -137,7 +137,7 @@ impl ObjectWriter {
         object
     }
 
-    /// Gives back the room that was not used: a message may wait in outboxes for long.
+    /// Closes the object and frees unused capacity, because a message may stay in outboxes for a long time.
     fn finish(&mut self) -> Bytes {
         let mut out = std::mem::take(&mut self.out);
         out.push(b'}');

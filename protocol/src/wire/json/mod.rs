@@ -1,7 +1,7 @@
 //! The JSON subprotocols: one JSON object per text frame.
 //!
-//! Decoding never builds a tree: one pass over an object notes where the protocol's properties stand, and only what
-//! the message's type asks for is looked into. JSON payloads are kept and sent verbatim.
+//! Decoding builds no tree. One pass over an object locates the protocol's properties, and only those that
+//! the message type needs are parsed. JSON payloads are stored and sent verbatim.
 
 mod decode;
 mod document;
@@ -16,7 +16,7 @@ pub(super) use encode::{encode_downstream, encode_message, encode_upstream};
 
 use super::PayloadKind;
 
-/// A payload's `dataType`; upstream it is matched without regard to case.
+/// Returns the `dataType` value for a payload kind. Decoding matches it case-insensitively.
 const fn data_type(kind: PayloadKind) -> &'static str {
     match kind {
         PayloadKind::Text => "text",

@@ -1,7 +1,7 @@
-//! One pass over a JSON object of the protocol, keeping the text of each property for later.
+//! Scans a JSON message once, keeping the raw text of each known property for later parsing.
 //!
-//! This is where the rules that hold for all messages live: any order of properties, names compared with regard to
-//! case, the last of two with one name wins, and unknown ones are passed over, though they must be JSON.
+//! These rules apply to all messages: properties may come in any order, names are case-sensitive, the last of
+//! two properties with the same name wins, and unknown properties are ignored but must be valid JSON.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -15,7 +15,7 @@ use crate::wire::{DecodeError, Metadata, MetadataBuilder, MetadataError};
 
 macro_rules! properties {
     ($($property:ident = $name:literal,)*) => {
-        /// A property that some message of the protocol has, in either direction.
+        /// A property of any client or gateway message.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         pub(super) enum Property {
             $($property,)*
@@ -72,12 +72,12 @@ impl Property {
     }
 }
 
-/// Where the properties of one object stand in its text.
+/// The raw JSON text of each known property of one object.
 #[derive(Default)]
 pub(super) struct Object<'a>([Option<&'a str>; Property::COUNT]);
 
 impl<'a> Object<'a> {
-    /// Takes a whole message; `None` when it is not one JSON object.
+    /// Parses a whole message. Returns `None` if it is not a single JSON object, or is nested too deeply.
     pub(super) fn parse(message: &'a [u8]) -> Option<Self> {
         let text = std::str::from_utf8(message).ok()?;
         if nests_deeper(message, JSON_DEPTH_MAX) {
@@ -86,12 +86,12 @@ impl<'a> Object<'a> {
         serde_json::from_str(text).ok()
     }
 
-    /// The JSON text of a property, `null` included.
+    /// Returns the raw JSON text of a property, even if it is `null`.
     pub(super) fn text(&self, property: Property) -> Option<&'a str> {
         self.0[property as usize]
     }
 
-    /// The JSON text of a property for which `null` means that it is absent.
+    /// Returns the raw JSON text of a property, treating `null` as absent.
     pub(super) fn present(&self, property: Property) -> Option<&'a str> {
         self.text(property).filter(|text| *text != "null")
     }
@@ -105,7 +105,7 @@ impl<'a> Object<'a> {
         self.string(property)?.ok_or(property.invalid())
     }
 
-    /// An integer of 64 bits. In JSON text only digits can stand for one: no sign, fraction or exponent.
+    /// Reads an unsigned 64-bit integer. Only digits are accepted: no sign, fraction or exponent.
     pub(super) fn integer(&self, property: Property) -> Result<Option<u64>, DecodeError> {
         let Some(text) = self.present(property) else { return Ok(None) };
         text.parse().map(Some).map_err(|_| property.invalid())
@@ -132,8 +132,8 @@ impl<'a> Object<'a> {
     }
 }
 
-/// The content of a JSON string whose text is known to be JSON; `None` when it is something else, or escapes half of
-/// a surrogate pair.
+/// Returns the content of a JSON string. `text` must be valid JSON. Returns `None` if it is not a string, or
+/// contains an unpaired surrogate.
 pub(super) fn unescape(text: &str) -> Option<Cow<'_, str>> {
     let content = text.strip_prefix('"')?.strip_suffix('"')?;
     if content.contains('\\') {
@@ -143,8 +143,8 @@ pub(super) fn unescape(text: &str) -> Option<Cow<'_, str>> {
     }
 }
 
-/// The same with U+FFFD for each half of a pair that is alone. A string that was cut inside such a pair, as `slice` does in
-/// JavaScript, is no reason to close its publisher's connection.
+/// Like `unescape`, but replaces each unpaired surrogate with U+FFFD. JavaScript's `slice` can split a
+/// surrogate pair, and that should not close the publisher's connection.
 pub(super) fn unescape_lossy(text: &str) -> Option<Cow<'_, str>> {
     unescape(text).or_else(|| {
         let HalvesReplaced(text) = serde_json::from_str(text).ok()?;
@@ -152,7 +152,7 @@ pub(super) fn unescape_lossy(text: &str) -> Option<Cow<'_, str>> {
     })
 }
 
-/// A string in which U+FFFD has taken the place of each half of a surrogate pair that was alone.
+/// A string in which each unpaired surrogate has been replaced with U+FFFD.
 struct HalvesReplaced(String);
 
 impl<'de> Deserialize<'de> for HalvesReplaced {
@@ -166,7 +166,7 @@ impl<'de> Deserialize<'de> for HalvesReplaced {
                 f.write_str("a string")
             }
 
-            /// The parser encodes a lone half as UTF-8 would if it were a character: three bytes.
+            /// The parser passes an unpaired surrogate as three bytes, encoded like a UTF-8 character.
             fn visit_bytes<E: Error>(self, mut bytes: &[u8]) -> Result<HalvesReplaced, E> {
                 let mut text = String::with_capacity(bytes.len());
                 loop {
@@ -190,7 +190,7 @@ impl<'de> Deserialize<'de> for HalvesReplaced {
     }
 }
 
-/// What a lone half of a surrogate pair takes where it is encoded like a character.
+/// The length of an unpaired surrogate when encoded like a UTF-8 character, in bytes.
 const HALF_BYTES: usize = 3;
 
 impl<'de> Deserialize<'de> for Object<'de> {
@@ -222,7 +222,7 @@ impl<'de> Deserialize<'de> for Object<'de> {
     }
 }
 
-/// A property's name; `None` for one that the protocol does not have.
+/// A property name, or `None` if the protocol does not define it.
 struct Name(Option<Property>);
 
 impl<'de> Deserialize<'de> for Name {
@@ -245,7 +245,7 @@ impl<'de> Deserialize<'de> for Name {
     }
 }
 
-/// An object of strings, and whether it may be metadata. Here no key may stand twice.
+/// The result of validating a JSON object of strings as metadata. Duplicate keys are an error here.
 struct CheckedMetadata(Result<Metadata, MetadataError>);
 
 impl<'de> Deserialize<'de> for CheckedMetadata {

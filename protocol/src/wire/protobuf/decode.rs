@@ -1,4 +1,4 @@
-//! Protobuf bytes to messages, both directions.
+//! Decodes client and gateway messages from protobuf.
 
 use std::collections::BTreeMap;
 
@@ -157,7 +157,8 @@ fn required_error(error: Option<schema::Error>) -> Result<AckError, DecodeError>
     Ok(AckError { name: ErrorName::from_wire(&error.name), message: error.message })
 }
 
-/// The payload and metadata of a request that has to have one of them; metadata alone stands beside an empty text.
+/// Reads a request's payload and metadata, at least one of which must be present. A missing payload becomes
+/// empty text.
 fn content(
     frame: &Bytes,
     data: Option<schema::MessageData>,
@@ -180,7 +181,7 @@ fn payload(frame: &Bytes, data: Option<schema::MessageData>) -> Result<Option<Pa
         Some(Data::Json(text)) if json::is_payload(&text) => (PayloadKind::Json, text),
         _ => return Err(DecodeError::Property("data")),
     };
-    // What was decoded is a part of the frame.
+    // The decoded bytes are a slice of the frame, and would keep all of it alive.
     let bytes = if shares_frame(bytes.len(), frame.len()) { bytes } else { Bytes::copy_from_slice(&bytes) };
     Ok(Some(Payload { kind, bytes }))
 }

@@ -1,4 +1,4 @@
-//! Messages to protobuf bytes, both directions.
+//! Encodes client and gateway messages as protobuf.
 
 use std::collections::BTreeMap;
 
@@ -126,8 +126,8 @@ pub(in crate::wire) fn encode_upstream(message: &Upstream) -> Bytes {
     schema::UpstreamMessage { message: Some(request) }.encode_to_vec().into()
 }
 
-/// A JSON client may have published bytes as an `Any` that are none. Receivers could not decode the whole message if
-/// they stood in the place of one, so they go out as what they are.
+/// Converts a payload to protobuf. A JSON client may have published invalid bytes as an `Any`. Those are sent
+/// as binary data, because receivers could otherwise not decode the message at all.
 fn data(payload: &Payload) -> schema::MessageData {
     use message_data::Data;
     let bytes = payload.bytes.clone();

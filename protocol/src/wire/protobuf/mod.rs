@@ -1,6 +1,6 @@
 //! The protobuf subprotocols: one protobuf message per binary frame.
 //!
-//! Users do not travel in this encoding: receivers of a message can't see who sent it.
+//! Data messages have no user id in this encoding, so receivers can't see who published a message.
 
 mod decode;
 mod encode;
@@ -15,7 +15,7 @@ pub(super) use encode::{encode_downstream, encode_message, encode_upstream};
 use bytes::Bytes;
 use prost::Message as _;
 
-/// Whether these bytes are a serialised `google.protobuf.Any`, and may stand where the schema has one.
+/// Returns true if `bytes` is a valid serialised `google.protobuf.Any`.
 fn is_any(bytes: &Bytes) -> bool {
     generated::Any::decode(bytes.clone()).is_ok()
 }

@@ -1,4 +1,4 @@
-//! The commands of `oncewire client`: from a line of text to a request.
+//! Parses the commands of `oncewire client`.
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
@@ -10,7 +10,7 @@ use oncewire_protocol::wire::{
 
 use crate::cli::client::DataType;
 
-/// What `help` prints.
+/// The output of the `help` command.
 pub const HELP: &str = r#"join GROUP             join a group; put a name with spaces in "quotes"
 leave GROUP            leave a group
 send GROUP TEXT        send text to a group
@@ -23,7 +23,7 @@ drop                   drop the connection, and watch the session resume
 connect                open a new session after one was lost
 quit                   end the session; Ctrl-D does the same"#;
 
-/// One line of input. [`HELP`] says what each does.
+/// A parsed line of input. [`HELP`] describes each command.
 pub enum Command {
     Request(Upstream),
     Frames,
@@ -33,7 +33,7 @@ pub enum Command {
     Quit,
 }
 
-/// Why a line is not understood.
+/// An error from parsing a command.
 #[derive(Debug, thiserror::Error)]
 pub enum BadInput {
     #[error("unknown command; help lists the commands")]
@@ -50,10 +50,10 @@ pub enum BadInput {
     Request(#[from] DecodeError),
 }
 
-/// Reads a line that is not blank. `ack_id` is called if the command needs one.
+/// Parses a non-blank line. Calls `ack_id` if the command needs an ack id.
 ///
 /// # Errors
-/// When the line is no command.
+/// Fails if the line is not a valid command.
 pub fn parse(line: &str, ack_id: impl FnOnce() -> AckId) -> Result<Command, BadInput> {
     if line.trim_start().starts_with('{') {
         let frame = Bytes::from(line.to_owned());
@@ -93,10 +93,10 @@ pub fn parse(line: &str, ack_id: impl FnOnce() -> AckId) -> Result<Command, BadI
     })
 }
 
-/// A request to send `data` to a group.
+/// Builds a request that sends `data` to a group.
 ///
 /// # Errors
-/// When the data is not of its type.
+/// Fails if `data` is not valid for `data_type`.
 pub fn publish(
     group: GroupName,
     data_type: DataType,
@@ -125,7 +125,7 @@ fn payload(data_type: DataType, data: &str) -> Result<Payload, BadInput> {
     }
 }
 
-/// The first word, which may be in quotes, and the rest.
+/// Splits `text` into its first word, which may be quoted, and the rest.
 fn word(text: &str) -> Result<(&str, &str), BadInput> {
     let text = text.trim_start();
     let (word, rest) = match text.strip_prefix('"') {

@@ -1,4 +1,4 @@
-//! Lines from standard input or from a line editor. A thread reads them, so that the session goes on meanwhile.
+//! Reads lines from standard input or a line editor, on a separate thread so that the session keeps running.
 
 use std::io::{self, BufRead, Read as _};
 
@@ -6,28 +6,30 @@ use rustyline::error::ReadlineError;
 use rustyline::{DefaultEditor, ExternalPrinter};
 use tokio::sync::mpsc;
 
-/// The longest line, in bytes. The gateway has its own limit, which is usually lower.
+/// Maximum line length, in bytes. The gateway has its own limit, which is usually lower.
 pub const LINE_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// How many lines are read ahead.
+/// Maximum number of lines read ahead.
 const LINES_AHEAD_MAX: usize = 8;
 
-/// Lines without their line ends. The channel closes at the end of the input.
+/// A channel of lines without their line endings. It closes at the end of the input.
 pub type Lines = mpsc::Receiver<io::Result<String>>;
 
-/// The lines of standard input.
+/// Returns the lines of standard input.
 pub fn standard_input() -> Lines {
     in_thread(std::iter::from_fn(|| read_line(&mut io::stdin().lock()).transpose()))
 }
 
-/// What the user types at a prompt, and a printer that writes above the prompt. One entry has several lines if they were
-/// pasted. `None` if the terminal can't edit lines.
+/// Starts a line editor. Returns the entries typed at the prompt and a printer that writes above the prompt,
+/// or `None` if the terminal does not support line editing.
+///
+/// A pasted entry may have several lines. Reading stops after an entry with a line that satisfies `is_last`.
 pub fn editor(is_last: fn(&str) -> bool) -> Option<(Lines, Box<dyn ExternalPrinter>)> {
     let mut editor =
         DefaultEditor::with_config(rustyline::Config::builder().auto_add_history(true).build()).ok()?;
     let printer = editor.create_external_printer().ok()?;
     let mut is_over = false;
     let entries = std::iter::from_fn(move || {
-        // Another prompt would leave the terminal raw when the process exits.
+        // Another prompt would leave the terminal in raw mode when the process exits.
         if is_over {
             return None;
         }
@@ -41,7 +43,7 @@ pub fn editor(is_last: fn(&str) -> bool) -> Option<(Lines, Box<dyn ExternalPrint
     Some((in_thread(entries), Box::new(printer)))
 }
 
-/// Takes lines from an iterator that may block.
+/// Runs a blocking iterator on a new thread and returns its lines.
 pub fn in_thread(mut lines: impl Iterator<Item = io::Result<String>> + Send + 'static) -> Lines {
     let (sender, receiver) = mpsc::channel(LINES_AHEAD_MAX);
     std::thread::spawn(move || lines.try_for_each(|line| sender.blocking_send(line)));

@@ -1,7 +1,7 @@
-//! `oncewire client`: runs commands from a prompt or a script, and shows what arrives.
+//! `oncewire client`: runs commands from a prompt or a script, and prints incoming messages.
 //!
-//! At a prompt an error is shown and the user goes on. In a script each command waits for the one before it, and the first
-//! error ends the run.
+//! At a prompt, errors are printed and the user can continue. In a script, each command waits for the
+//! previous one, and the first error ends the run.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +18,7 @@ use super::session::{Event, Session};
 use crate::cli::client::Client;
 use crate::failure::{Failure, print, usage};
 
-/// Runs until the input ends and every request has its outcome.
+/// Runs until the input ends and every request has completed.
 pub fn run(arguments: &Client) -> Result<(), Failure> {
     let is_typed = std::io::IsTerminal::is_terminal(&std::io::stdin());
     let on_signal = if is_typed { OnSignal::Die } else { OnSignal::Close };
@@ -36,7 +36,7 @@ struct Dialogue<'a> {
     has_quit: bool,
     /// Set while there is a prompt.
     printer: Option<Box<dyn ExternalPrinter>>,
-    /// What each request without an outcome asks for, such as "join lobby".
+    /// A description of each pending request, such as "join lobby".
     pending: BTreeMap<AckId, String>,
 }
 
@@ -111,7 +111,7 @@ impl Dialogue<'_> {
         Ok(())
     }
 
-    /// Safe to cancel.
+    /// Waits for the next session event and prints it. Cancel safe.
     async fn show_next(&mut self) -> Result<(), Failure> {
         match self.session.next().await.map_err(failed)? {
             Event::Connected { connection_id, user_id, .. } if self.json => {
@@ -144,7 +144,7 @@ impl Dialogue<'_> {
         }
     }
 
-    /// Shows a failure to a user who can go on. Passes it on in a script.
+    /// Prints the failure at a prompt, so that the user can continue. In a script, returns it instead.
     fn forgive(&mut self, failure: Failure) -> Result<(), Failure> {
         if !self.is_typed || matches!(failure, Failure::NoReader) {
             return Err(failure);
@@ -171,7 +171,7 @@ impl Dialogue<'_> {
         }
     }
 
-    /// False if there is no prompt.
+    /// Prints `line` above the prompt. Returns false if there is no prompt or printing fails.
     fn above_prompt(&mut self, line: &str) -> bool {
         self.printer.as_mut().is_some_and(|printer| printer.print(format!("{line}\n")).is_ok())
     }

@@ -1,4 +1,4 @@
-//! `oncewire listen`: joins groups and prints what arrives.
+//! `oncewire listen`: joins groups and prints incoming messages.
 
 use std::collections::BTreeMap;
 use std::io::IsTerminal as _;
@@ -14,7 +14,7 @@ use super::session::{Event, Session};
 use crate::cli::client::Listen;
 use crate::failure::{Failure, print, usage};
 
-/// Listens until the count is reached, the session is lost, or nobody reads the output.
+/// Listens until `--count` messages have arrived, the session is lost, or standard output is closed.
 pub fn run(arguments: &Listen) -> Result<(), Failure> {
     runner::run(&arguments.connection, OnSignal::Close, async |session| {
         tokio::select! {
@@ -59,10 +59,10 @@ async fn listen(session: &mut Session, Listen { groups, json, count, .. }: &List
     Ok(())
 }
 
-/// Completes when the pipe on standard output is closed, so that `listen | head -1` does not wait for a second message.
-/// `None` if the output can't be watched, as with a file.
+/// Completes when the pipe on standard output is closed, so that `listen | head -1` does not wait for a
+/// second message. Returns `None` if the output cannot be watched, as with a file.
 async fn reader_gone() -> Option<()> {
-    // The checked constructor would make the pipe non-blocking, also for `print`.
+    // The checked constructor would make the pipe non-blocking, which would affect `print` too.
     let output = std::io::stdout()
         .as_fd()
         .try_clone_to_owned()

@@ -1,7 +1,7 @@
-//! `oncewire client`, `send` and `listen`: a reliable client for people and scripts.
+//! `oncewire client`, `send` and `listen`: a reliable client for interactive use and for scripts.
 //!
-//! Knows: URLs, sockets, terminals. Does not know: when to resume, acknowledge or repeat. `oncewire_protocol::client`
-//! decides that, and `session` drives it.
+//! This module handles URLs, sockets and the terminal. `oncewire_protocol::client`, driven by `session`,
+//! decides when to resume, acknowledge and resend.
 
 mod commands;
 mod input;

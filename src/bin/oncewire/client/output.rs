@@ -1,4 +1,4 @@
-//! How messages and notices look. Strangers write the messages, so none of their control characters reaches a terminal.
+//! Formats messages and notices. Messages are untrusted, so control characters are escaped for the terminal.
 
 use std::borrow::Cow;
 use std::fmt::Display;
@@ -11,7 +11,7 @@ use oncewire_protocol::wire::{Message, PayloadKind, Sender};
 
 use crate::failure::Failure;
 
-/// A message for a person: group, sender and data.
+/// Formats a message for display: group, sender and data.
 pub fn for_people(message: &Message) -> String {
     let (source, user) = match &message.sender {
         Sender::Group { group, user_id } => (format!("[{group}]"), user_id.as_ref()),
@@ -21,7 +21,7 @@ pub fn for_people(message: &Message) -> String {
     format!("{} {user}{}", style(escaped(&source)).cyan(), escaped(&data(message)))
 }
 
-/// The data of a message as it was sent; bytes in base64.
+/// Returns a message's payload as text. Binary data is base64-encoded.
 pub fn data(message: &Message) -> Cow<'_, str> {
     match message.payload.kind {
         PayloadKind::Text | PayloadKind::Json => String::from_utf8_lossy(&message.payload.bytes),
@@ -29,13 +29,13 @@ pub fn data(message: &Message) -> Cow<'_, str> {
     }
 }
 
-/// The same JSON value on one line. It is not parsed, so large numbers keep their digits.
+/// Puts a JSON value on one line. The value is not parsed, so large numbers keep their digits.
 pub fn json_line(json: &str) -> String {
     // In valid JSON these three appear only between tokens, and other control characters only in strings.
     escaped(&json.replace(['\n', '\r', '\t'], " "))
 }
 
-/// Writes control characters, and those that turn the direction of text, as JSON escapes.
+/// Replaces control characters and text direction controls with JSON escapes.
 pub fn escaped(text: &str) -> String {
     let mut safe = String::with_capacity(text.len());
     for character in text.chars() {
@@ -51,13 +51,13 @@ pub fn escaped(text: &str) -> String {
     safe
 }
 
-/// Tells the user something on standard error.
+/// Prints a notice to standard error.
 pub fn notice(text: &str) {
-    // The messages matter more than the notice.
+    // A failure to print a notice must not stop the messages.
     let _ = writeln!(std::io::stderr(), "{}", style(escaped(text)).for_stderr().dim());
 }
 
-/// A failure whose text may quote the other side.
+/// Creates a runtime failure, escaping the text because it may quote the server.
 pub fn failed(error: impl Display) -> Failure {
     Failure::Runtime(anyhow::anyhow!(escaped(&error.to_string())))
 }

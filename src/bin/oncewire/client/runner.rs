@@ -8,25 +8,25 @@ use crate::cli::client::Connection;
 use crate::failure::{Failure, runtime_failure};
 use crate::signals::Signals;
 
-/// What SIGINT and SIGTERM do.
+/// The reaction to SIGINT and SIGTERM.
 #[derive(PartialEq)]
 pub enum OnSignal {
     /// Close the session, and exit with 128 plus the signal's number.
     Close,
-    /// Kill the process. A shell then restores the terminal that a line editor has left raw.
+    /// Let the signal kill the process. The shell then restores a terminal that was left in raw mode.
     Die,
 }
 
-/// Runs `work` until it ends or a signal comes.
+/// Runs `work` until it finishes or a signal arrives.
 ///
 /// # Errors
-/// When the flags are wrong, `work` fails, or a signal comes.
+/// Fails if the flags are invalid, `work` fails, or a signal arrives.
 pub fn run(
     flags: &Connection,
     on_signal: OnSignal,
     work: impl AsyncFnOnce(&mut Session) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
-    // The worker hears signals while this thread is blocked on a full pipe.
+    // The worker thread handles signals even while this thread is blocked on a full pipe.
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)
         .enable_all()
@@ -45,7 +45,7 @@ pub fn run(
         session.close().await;
         outcome
     });
-    // Does not wait for a name lookup that hangs.
+    // Do not wait for a hung DNS lookup.
     runtime.shutdown_background();
     outcome
 }

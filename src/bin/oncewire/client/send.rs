@@ -22,7 +22,7 @@ async fn send(session: &mut Session, Send { group, message, data_type, .. }: &Se
     };
     let mut number = 0_u64;
     loop {
-        // One at a time: otherwise later messages could overtake one that has to be repeated.
+        // Send one at a time, so that later messages cannot overtake one that must be resent.
         let is_ready = session.is_open() && session.is_settled();
         tokio::select! {
             line = lines.recv(), if is_ready => {

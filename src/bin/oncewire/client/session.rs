@@ -1,6 +1,7 @@
 //! Drives the protocol's client with a real socket and a real clock.
 //!
-//! A lost session is an error here. The official clients open a new one silently, but a script must learn of the gap.
+//! A lost session is an error here. The official clients silently open a new one, but a script needs to know
+//! that it may have missed messages.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -27,56 +28,56 @@ use super::target::Target;
 use crate::cli::client::Connection;
 use crate::failure::{Failure, usage};
 
-/// What a session reports.
+/// An event reported by a session.
 pub enum Event {
-    /// A new session has begun at this URL, which is shown without its token.
+    /// A new session has opened. `place` is the URL without its token.
     Connected { place: String, connection_id: ConnectionId, user_id: Option<UserId> },
-    /// A message, for the first time, and the frame that it came in.
+    /// A new (not duplicate) message, and the frame that carried it.
     Message(Message, Utf8Bytes),
-    /// What became of a request. An error says whether it may have been executed.
+    /// The outcome of a request. The error text says if the request may still have been executed.
     Outcome(AckId, Result<(), String>),
-    /// Something for the person who watches.
+    /// A status message for the user.
     Notice(String),
 }
 
-/// Why there is no session.
+/// A failure to open or keep a session.
 #[derive(Debug, thiserror::Error)]
 pub enum SessionError {
-    /// None could be opened.
+    /// The session could not be opened.
     #[error("can't connect to {place}: {reason}{advice}")]
     Connect { place: String, reason: String, advice: &'static str },
-    /// It could not be resumed.
+    /// The session was closed by the gateway or could not be resumed.
     #[error("the session is lost, so messages may be missing: {0}")]
     Lost(String),
 }
 
-/// A reliable session over one socket after another.
+/// A reliable session that resumes on a new socket when its connection drops.
 pub struct Session {
-    /// Whether each frame is reported as a notice.
+    /// If true, each frame is reported as a notice.
     pub shows_frames: bool,
     client: Client,
     target: Target,
     place: String,
     tls: Option<TlsConnector>,
     socket: Option<(SocketId, Socket)>,
-    /// What one input has caused. The socket is not read while anything is left here.
+    /// Events not yet returned by `next`. The socket is not read until this queue is empty.
     events: VecDeque<Result<Event, SessionError>>,
     clock: Instant,
     retry: Duration,
-    /// When to give up opening a new session.
+    /// The deadline for opening a new session.
     open_until: Instant,
-    /// Whether attempts are being repeated. The user is told once.
+    /// True while retrying to connect, so that the user is notified only once.
     is_retrying: bool,
-    /// What the gateway said when it closed, or why the last attempt failed.
+    /// The gateway's close reason, or the error from the last connection attempt.
     reason: Option<String>,
     last_frame: Utf8Bytes,
 }
 
 impl Session {
-    /// A session that connects when [`Session::next`] is called.
+    /// Creates a session that connects when [`Session::next`] is called.
     ///
     /// # Errors
-    /// When the flags are wrong.
+    /// Fails if the flags are invalid.
     pub fn new(flags: &Connection) -> Result<Self, Failure> {
         let target = Target::new(flags)?;
         let url = target.url()?;
@@ -87,10 +88,10 @@ impl Session {
         let settings = ClientSettings {
             recovery_window_ms: u64::from(flags.retry_seconds) * 1000,
             connect_retry_ms: 250,
-            // A dead socket must be noticed while the gateway still keeps the session.
+            // Detect a dead socket before the gateway expires the session.
             ping_ms: Some(10_000),
             silence_ms_max: Some(30_000),
-            // JSON may need six bytes for one.
+            // JSON escaping can expand one byte to six.
             pending_bytes_max: 7 * LINE_BYTES_MAX,
             ..ClientSettings::default()
         };
@@ -113,31 +114,31 @@ impl Session {
         Ok(session)
     }
 
-    /// Opens a new session if there is none, and joins the groups of the last one.
+    /// Opens a new session if there is none, and rejoins the previous session's groups.
     pub fn connect(&mut self) {
         self.open_until = Instant::now() + self.retry;
         self.handle(Input::Start);
     }
 
-    /// Whether there is a session, with or without a socket.
+    /// Returns true if a session exists, even if its socket is disconnected.
     pub fn is_open(&self) -> bool {
         self.client.connection_id().is_some()
     }
 
-    /// Whether every request has its outcome, and everything has been reported.
+    /// Returns true if no request is pending and all events have been returned.
     pub fn is_settled(&self) -> bool {
         self.client.pending_requests() == 0 && self.events.is_empty()
     }
 
-    /// An ack id that no request has used.
+    /// Returns an unused ack id.
     pub fn fresh_ack_id(&mut self) -> AckId {
         self.client.fresh_ack_id()
     }
 
-    /// Sends a request. With an ack id, it is repeated until it has an outcome.
+    /// Sends a request. A request with an ack id is resent until it has an outcome.
     ///
     /// # Errors
-    /// When the client has no room for it.
+    /// Fails if the protocol client refuses the request, for example because too many are pending.
     pub fn request(&mut self, request: Upstream) -> Result<(), RequestError> {
         self.client.request(self.now(), request)?;
         self.carry_out();
@@ -151,10 +152,12 @@ impl Session {
         }
     }
 
-    /// The next event. Safe to cancel. A message is not acknowledged before the call after the one that returned it.
+    /// Waits for the next event. Cancel safe.
+    ///
+    /// A returned message is not acknowledged until this method is called again.
     ///
     /// # Errors
-    /// When the session can't be opened or is lost. Then nothing happens until [`Session::connect`].
+    /// Fails if the session cannot be opened or is lost. It then stays idle until [`Session::connect`].
     pub async fn next(&mut self) -> Result<Event, SessionError> {
         loop {
             if let Some(event) = self.events.pop_front() {
@@ -172,7 +175,7 @@ impl Session {
             if let Some((socket, news)) = news {
                 self.take(socket, news);
             }
-            // Also after news, so that a busy socket can't starve the timers.
+            // Run the timers after socket events too, so that a busy socket cannot starve them.
             self.handle(Input::Timeout);
         }
     }
@@ -205,7 +208,7 @@ impl Session {
                         Some(format!("the gateway closed with code {}. {}", frame.code, frame.reason));
                 }
                 match frame.map(|frame| u16::from(frame.code)) {
-                    // These end the session. The refusal of a recovery would only hide the reason.
+                    // These codes end the session. A refused resume would only hide the reason.
                     Some(1000 | 1003 | 1007 | 1009) => self.lose(),
                     code => self.handle(Input::Closed { socket, code }),
                 }
@@ -250,7 +253,7 @@ impl Session {
                 Output::Connected { connection_id, user_id } => {
                     self.report(Event::Connected { place: self.place.clone(), connection_id, user_id });
                 }
-                // A refused recovery opens a socket too. Only an answer proves that the session lives.
+                // A refused resume also opens a socket. Only a reply proves that the session is alive.
                 Output::Recovered => self.send(r#"{"type":"ping"}"#),
                 Output::SessionLost { .. } => self.lose(),
                 Output::Deliver { message, .. } => {
@@ -302,7 +305,7 @@ impl Session {
         self.report(Event::Outcome(ack_id, result));
     }
 
-    /// What to do about a failed first attempt. `None` means that trying again may help.
+    /// Returns advice for the user after a failure to open a session, or `None` if a retry may succeed.
     fn advice(&self, error: &DialError) -> Option<&'static str> {
         use StatusCode as Status;
         Some(match (error, self.target.is_dev()) {

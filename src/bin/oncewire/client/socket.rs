@@ -1,4 +1,4 @@
-//! One WebSocket, from dialling to closing. Knows nothing of sessions.
+//! A single WebSocket connection, independent of any session.
 
 use std::collections::VecDeque;
 use std::io;
@@ -20,26 +20,26 @@ use tokio_tungstenite::{WebSocketStream, client_async};
 use tokio_util::either::Either;
 use url::Url;
 
-/// How long the gateway may take to answer a close frame.
+/// Timeout for the gateway's reply to a close frame.
 pub const CLOSE_WAIT: Duration = Duration::from_secs(1);
-/// How much of a refusal's body is shown. A proxy may send a whole page.
+/// Maximum number of characters shown from an error response. A proxy may send a whole page.
 const REFUSAL_CHARS_MAX: usize = 300;
 
 type Stream = WebSocketStream<Either<TcpStream, TlsStream<TcpStream>>>;
 
-/// Why a socket did not open.
+/// An error from opening a socket.
 #[derive(Debug, thiserror::Error)]
 pub enum DialError {
-    /// No TCP connection.
+    /// The TCP connection failed.
     #[error("{0}")]
     Network(io::Error),
     /// The TLS handshake failed.
     #[error("TLS failed: {0}")]
     Tls(io::Error),
-    /// The server answered with this status and body.
+    /// The server refused the upgrade with this status and body.
     #[error("{0}: {1}")]
     Refused(StatusCode, String),
-    /// The server does not speak the protocol.
+    /// The WebSocket handshake failed for another reason.
     #[error("the WebSocket handshake failed: {0}")]
     Handshake(Box<tungstenite::Error>),
 }
@@ -52,7 +52,7 @@ impl From<tungstenite::Error> for DialError {
     }
 }
 
-/// What happens on a socket. After `Failed` and `Closed` it must be dropped.
+/// A socket event. The socket must be dropped after `Failed` or `Closed`.
 pub enum News {
     /// The handshake succeeded.
     Opened,
@@ -60,15 +60,15 @@ pub enum News {
     Failed(DialError),
     /// A text message.
     Text(Utf8Bytes),
-    /// The socket is gone.
+    /// The socket closed, with the peer's close frame if it sent one.
     Closed(Option<CloseFrame>),
 }
 
 /// A socket or an attempt to open one.
 pub enum Socket {
-    /// The handshake is under way.
+    /// The handshake is in progress.
     Dialling(BoxFuture<'static, Result<Stream, DialError>>),
-    /// The client's limits on pending requests and on silence bound `unsent`.
+    /// The socket is open. The client's pending request limit and silence timeout keep `unsent` bounded.
     Open { stream: Box<Stream>, unsent: VecDeque<Message> },
 }
 
@@ -85,7 +85,7 @@ impl Socket {
         }
     }
 
-    /// Writes and reads. A write that has to wait does not hold up reading.
+    /// Writes queued messages and polls for the next event. A blocked write does not delay reading.
     pub fn poll(&mut self, context: &mut Context<'_>) -> Poll<News> {
         match self {
             Self::Dialling(dialling) => Poll::Ready(match ready!(dialling.poll_unpin(context)) {
@@ -96,7 +96,7 @@ impl Socket {
                 Err(error) => News::Failed(error),
             }),
             Self::Open { stream, unsent } => loop {
-                // After a failed write the read fails too, but it may first bring the gateway's reason.
+                // Ignore write errors: the read fails too, but may first return the close reason.
                 let _ = write(stream, unsent, context);
                 match ready!(stream.poll_next_unpin(context)) {
                     Some(Ok(Message::Text(text))) => return Poll::Ready(News::Text(text)),
@@ -114,7 +114,7 @@ impl Socket {
         unsent.push_back(Message::Close(Some(CloseFrame { code: CloseCode::Normal, reason: "".into() })));
         let answer =
             async { while let News::Text(_) = std::future::poll_fn(|context| self.poll(context)).await {} };
-        // Without an answer the session expires by itself.
+        // If the gateway does not reply, the session expires on its own.
         let _ = tokio::time::timeout(CLOSE_WAIT, answer).await;
     }
 }

@@ -1,4 +1,4 @@
-//! Turns the connection flags into the URL to dial. No error repeats a key or a token.
+//! Builds the client URL from the connection flags. Errors never contain a key or a token.
 
 use oncewire::auth::AccessKeys;
 use oncewire::config::{is_loopback, public_url};
@@ -11,19 +11,19 @@ use crate::failure::{Failure, usage};
 const FORMS: &str =
     "give a connection string (Endpoint=https://…;AccessKey=…;) in quotes, or a client URL (wss://…)";
 
-/// A gateway, and the right to connect to it.
+/// A gateway's address and the credentials for it.
 pub enum Target {
-    /// A URL that somebody else has made.
+    /// A complete client URL supplied by the user.
     ClientUrl(Url),
     /// An access key. Each attempt gets a fresh token.
     Key { endpoint: Url, keys: Box<AccessKeys>, hub: String, user: Option<String>, is_dev: bool },
 }
 
 impl Target {
-    /// Reads the flags.
+    /// Parses the connection flags.
     ///
     /// # Errors
-    /// When they name no gateway, or contradict each other.
+    /// Fails if the flags do not identify a gateway, or contradict each other.
     pub fn new(flags: &Connection) -> Result<Self, Failure> {
         if let Some(problem) = flags.connect.as_ref().and_then(|secret| secret.problem()) {
             return Err(wrong(&problem.to_string()));
@@ -49,10 +49,10 @@ impl Target {
         })
     }
 
-    /// The client URL, with its token.
+    /// Returns the client URL, including its token.
     ///
     /// # Errors
-    /// When no token can be made for this user or endpoint.
+    /// Fails if a token cannot be created for this user or endpoint.
     pub fn url(&self) -> Result<Url, Failure> {
         match self {
             Self::ClientUrl(url) => Ok(url.clone()),
@@ -62,13 +62,14 @@ impl Target {
         }
     }
 
-    /// Whether `oncewire dev` is expected there.
+    /// Returns true if the target uses the development key, and so is presumably `oncewire dev`.
     pub fn is_dev(&self) -> bool {
         matches!(self, Self::Key { is_dev: true, .. })
     }
 }
 
-/// The endpoint and the key. As in the official SDKs, the case of names does not matter, and `Port` wins.
+/// Parses a connection string into its endpoint and key. As in the official SDKs, names are case-insensitive
+/// and `Port` overrides the endpoint's port.
 fn connection_string(text: &str) -> Result<(Url, &str), Failure> {
     let part = |wanted: &str| {
         let mut parts = text.split(';').filter_map(|part| part.split_once('='));

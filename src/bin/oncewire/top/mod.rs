@@ -1,4 +1,4 @@
-//! `oncewire top`: a live view of a gateway or a cluster. It only reads, and knows nothing but the admin API.
+//! `oncewire top`: a live, read-only view of a gateway or a cluster. It uses only the admin API.
 
 mod screen;
 mod source;
@@ -17,9 +17,9 @@ use screen::View;
 use source::{Snapshot, Source};
 use terminal::Terminal;
 
-/// The pause between an answer and the next request.
+/// The pause between a response and the next request.
 const REFRESH: Duration = Duration::from_secs(1);
-/// Lines and columns of a single print.
+/// Height and width of the non-interactive output.
 const PRINTED_SIZE: (usize, usize) = (70, 120);
 const CTRL_C: u8 = 3;
 
@@ -37,9 +37,10 @@ pub fn run(arguments: &Top) -> Result<(), Failure> {
     })
 }
 
-/// A gateway that stops answering does not end it: the operator may be watching a restart.
+/// Runs the interactive view. It keeps running if the gateway stops responding, because the operator may be
+/// watching a restart.
 async fn watch(source: &Source, mut snapshot: Snapshot) -> std::io::Result<()> {
-    // Before the terminal is changed: a signal must not leave it so.
+    // Install the handlers first, so that a signal cannot leave the terminal in raw mode.
     let mut signals = Signals::listen()?;
     let mut terminal = Terminal::take()?;
     let mut snapshots = std::pin::pin!(stream::repeat(()).then(|()| async {

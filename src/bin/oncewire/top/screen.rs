@@ -1,4 +1,4 @@
-//! From a snapshot to lines of text.
+//! Renders a snapshot as lines of text.
 
 use console::{Style, style};
 use indicatif::{HumanBytes, HumanCount};
@@ -8,7 +8,7 @@ use super::source::Snapshot;
 use super::table::{Cell, Table, count, figure, text};
 use crate::client::escaped;
 
-/// What is shown below the totals.
+/// Selects the tables shown below the totals.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum View {
     Overview,
@@ -18,7 +18,7 @@ pub enum View {
     Ends,
 }
 
-/// A name's first letter is its key.
+/// The views and their names. The first letter of a name is its keyboard shortcut.
 const VIEWS: [(View, &str); 5] = [
     (View::Overview, "overview"),
     (View::Hubs, "hubs"),
@@ -37,7 +37,7 @@ pub fn lines(snapshot: &Snapshot, view: View, (height, width): (usize, usize)) -
     let mut lines = totals(&snapshot.overview, width);
     let tables = tables(snapshot).into_iter().filter(|(of, _)| view == View::Overview || view == *of);
     let tables: Vec<_> = tables.map(|(_, table)| table).collect();
-    // Each table takes an empty line and its head. All get the same number of rows, if they have so many.
+    // Each table also needs a blank line and a header. All tables share the same row limit.
     let needed = |rows: usize| tables.iter().map(|table| 2 + table.rows.len().min(rows)).sum::<usize>();
     let rows_max = (1..height).rev().find(|rows| lines.len() + needed(*rows) <= height).unwrap_or(1);
     for table in &tables {
@@ -188,7 +188,7 @@ fn dim(words: &str) -> Cell {
     text(words).styled(Style::new().dim())
 }
 
-/// A health, a state or a reason, in its colour.
+/// Returns a cell for a health status, session state or end reason, coloured by severity.
 fn word(word: &str) -> Cell {
     text(word).styled(tone(word))
 }

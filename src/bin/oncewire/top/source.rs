@@ -1,4 +1,4 @@
-//! Asks the admin API.
+//! Fetches the data for `top` from the admin API.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
@@ -20,7 +20,7 @@ use crate::failure::{Failure, usage};
 
 const LIMITS: Limits = Limits { timeout: Duration::from_secs(15), body_bytes_max: 4 << 20 };
 
-/// All that one screen shows.
+/// The data for one screen.
 pub struct Snapshot {
     pub overview: Overview,
     pub connections: List<Connection>,
@@ -60,7 +60,7 @@ impl Source {
     }
 
     async fn get<T: DeserializeOwned>(&self, operation: &str, query: &[(&str, &str)]) -> Result<T, Failure> {
-        // The address of the page works too.
+        // Also accept the URL of the admin page.
         let prefix = self.url.path().trim_end_matches('/');
         let prefix = prefix.strip_suffix("/admin").unwrap_or(prefix);
         let origin = self.url.origin().ascii_serialization();
@@ -86,7 +86,7 @@ impl Source {
     }
 }
 
-/// Where this machine reaches a listener.
+/// Returns the address for reaching the admin listener from this machine. Defaults to that of `oncewire dev`.
 fn reachable(listen: Option<SocketAddr>) -> SocketAddr {
     match listen {
         None => (Ipv4Addr::LOCALHOST, DEVELOPMENT_ADMIN_PORT).into(),

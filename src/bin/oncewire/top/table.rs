@@ -1,11 +1,11 @@
-//! Tables that fit a terminal, and are safe to print whatever their cells hold.
+//! Tables that fit the terminal's width. Cell contents are escaped, so they are safe to print.
 
 use console::{Alignment, Style, measure_text_width, pad_str, style, truncate_str};
 use indicatif::HumanCount;
 
 use crate::client::escaped;
 
-/// A wider cell is cut, in columns. A connection id just fits.
+/// Maximum cell width, in columns. It just fits a connection id; wider cells are truncated.
 const CELL_WIDTH_MAX: usize = 32;
 const GAP: &str = "  ";
 
@@ -34,13 +34,13 @@ impl Cell {
 }
 
 pub struct Table {
-    /// The first title names the whole table.
+    /// The column titles. The first also names the table.
     pub head: Vec<String>,
     pub rows: Vec<Vec<Cell>>,
 }
 
 impl Table {
-    /// The head and the first rows. The widest columns give way until it fits.
+    /// Renders the header and up to `rows_max` rows, shrinking the widest columns to fit `width`.
     pub fn lines(&self, rows_max: usize, width: usize) -> Vec<String> {
         let rows = &self.rows[..rows_max.min(self.rows.len())];
         let widest = |(column, title): (usize, &String)| {

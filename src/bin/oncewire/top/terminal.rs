@@ -1,4 +1,4 @@
-//! The terminal while `top` has it. Dropping it puts everything back.
+//! Full-screen terminal handling for `top`. Dropping the `Terminal` restores the previous state.
 
 use std::io::{self, Read as _, Write as _, stdin, stdout};
 
@@ -7,12 +7,13 @@ use rustix::termios::{OptionalActions, Termios, tcgetattr, tcsetattr};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc;
 
-/// The alternate screen, no cursor, no wrapping of lines.
+/// Switches to the alternate screen, hides the cursor, and disables line wrapping.
 const ENTER: &str = "\x1b[?1049h\x1b[?25l\x1b[?7l";
 const LEAVE: &str = "\x1b[?7h\x1b[?25h\x1b[?1049l";
 
 pub struct Terminal {
-    /// `console` can read keys too, but it can't restore the modes when a signal comes meanwhile.
+    /// The original terminal modes. The `console` crate can read keys too, but cannot restore the modes if a
+    /// signal arrives during a read.
     modes: Termios,
     keys: mpsc::Receiver<u8>,
     resizes: Signal,
@@ -34,13 +35,13 @@ impl Terminal {
         Ok(terminal)
     }
 
-    /// Lines and columns.
+    /// Returns the height and width, in characters.
     pub fn size(&self) -> (usize, usize) {
         let (height, width) = Term::stdout().size();
         (height.into(), width.into())
     }
 
-    /// The next key, or none when the size changes. The end of the input counts as `q`.
+    /// Waits for a key press, or returns `None` on a resize. The end of the input counts as `q`.
     pub async fn key_or_resize(&mut self) -> Option<u8> {
         tokio::select! {
             key = self.keys.recv() => key.or(Some(b'q')),
