@@ -50,7 +50,8 @@ struct Trims {
     wanted: Option<Offset>,
     /// The highest trim offset requested so far.
     last: Option<Offset>,
-    /// The term of the last completed round. The next trim deletes the checkpoint sets of older terms.
+    /// The leadership term in which the last checkpoint was completed. The next trim deletes the checkpoints
+    /// of earlier leaders.
     term: Offset,
 }
 

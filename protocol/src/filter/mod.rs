@@ -15,8 +15,8 @@
 //! binds tighter than a comparison, so `not userId eq 'a'` negates a string and is refused.
 //!
 //! Expressions are type-checked during parsing. Errors are reported there, with a position, and evaluation
-//! cannot fail. String lengths and positions count UTF-16 code units. Comparisons are ordinal and independent
-//! of the locale.
+//! cannot fail. The string functions count UTF-16 code units. Comparisons are ordinal and independent of the
+//! locale.
 //!
 //! Records store a filter as text, so the language is part of the record format: the meaning of a filter must
 //! not change within a record version.

@@ -54,7 +54,7 @@ pub struct Attachment {
 
 impl Attachment {
     /// Handles pings and sequence acks immediately, since they need no append. Returns any other message for
-    /// [`Input::Requests`], including a sequence ack that fails the resume check.
+    /// [`Input::Requests`], including a sequence ack for an id that the log never assigned (R12).
     pub fn receive(&self, message: Upstream) -> Option<Upstream> {
         match message {
             Upstream::Ping => {

@@ -42,7 +42,7 @@ struct InFlight {
 
 impl Shard {
     /// Completes when the driver must pass [`Input::Acknowledged`](super::Input::Acknowledged): clients have
-    /// acknowledged messages, or an eviction round has orders for this shard.
+    /// acknowledged messages, or this shard must measure or evict its sessions to free memory.
     pub fn poll_acknowledged(&self, context: &mut Context<'_>) -> Poll<()> {
         self.marks.unmarked.poll_news(context)
     }

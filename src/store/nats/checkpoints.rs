@@ -24,8 +24,8 @@ pub(super) const SLACK_BYTES: usize = 4 << 20;
 /// In a small store the slack is its capacity divided by this instead, so that the sets of many hubs can't
 /// fill it.
 const SLACK_DIVISOR: u64 = 1024;
-/// Message copies up to this size count as an ordinary checkpoint write, so that one idle session can't block
-/// the trim of a full store.
+/// A write with at most this many bytes of unacknowledged messages has the priority of a checkpoint, so that
+/// one idle session can't block the trim of a full store.
 const FEW_COPIES_BYTES: usize = 64 << 10;
 /// The maximum number of pieces in flight. It is small because the batchers share the connection.
 const PIECES_IN_FLIGHT: usize = 4;
@@ -71,7 +71,7 @@ impl Sets {
         Self { stream, subject, writer: Mutex::default() }
     }
 
-    /// Returns the parts of the set with the highest term that has a hub part.
+    /// Returns the newest complete set of checkpoints. A set is complete once it has the hub-wide entry.
     pub async fn newest(&self) -> Result<BTreeMap<String, Checkpoint>> {
         'attempts: for _ in 0..LOAD_ATTEMPTS {
             for term in self.terms().await?.into_keys().rev() {

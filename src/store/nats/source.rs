@@ -100,7 +100,7 @@ impl Source {
             Some(Info { state, .. }) if state.last_seq < known => {
                 format!("the stream ends at message {}, but it had message {known}", state.last_seq)
             }
-            // Old heartbeats are never read, so they may be missing.
+            // Only the heartbeat stream expires messages. Old ones are never read, so gaps are harmless.
             Some(info) if info.config["max_age"] != 0 => return Ok(info),
             Some(Info { state, .. }) if state.num_deleted > 0 => {
                 format!("{} messages are missing inside the stream", state.num_deleted)
