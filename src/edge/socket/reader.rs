@@ -23,7 +23,7 @@ use super::{Name, Settings, unless_cut};
 use crate::engine;
 
 /// The maximum number of messages to take from a socket before yielding to other tasks.
-const TURN_MESSAGES_MAX: usize = 128;
+const TURN_MESSAGES_MAX: usize = 64;
 
 /// Reads frames, has the driver decode them into requests, and submits those to the engine in batches.
 pub(super) struct Reader<R> {
