@@ -232,7 +232,7 @@ fn entries_and_ack_ids_counted_for_nothing() {
     assert_eq!(world.budget.used_bytes(), 0);
     world.send(&alice, (0..100).map(|n| join(1_000 + n, &format!("{n:0>200}"))));
     let state = world.budget.state_bytes();
-    world.settle();
+    world.settle_across_pause();
     assert!(world.budget.state_bytes() >= state + 100 * 200, "names of groups");
     world.leave(&alice);
     world.leave(&bob);
@@ -246,7 +246,7 @@ fn over_the_memory_budget_new_sessions_are_refused_and_recoveries_are_not() {
     let bob = world.open_in("bob", &["g"]);
     world.lose(&bob);
     world.send(&alice, (0..90).map(|n| join(n, &format!("{n:0>500}"))));
-    world.settle();
+    world.settle_across_pause();
     // The joins stop at the bound; their ack ids go beyond it.
     assert!(world.budget.state_bytes() > 50_000, "{}", world.budget.state_bytes());
     world.reads(&alice);

@@ -138,7 +138,7 @@ fn a_user_that_filled_the_budget_with_groups_locked_everybody_out() {
     let mut sessions = 0..;
     while let Ok(client) = flooded.try_open(member(&format!("m{:?}", sessions.next()), "mallory", "own")) {
         flooded.send(&client, (0..99).map(|n| join(n, &format!("{n:0>1000}"))));
-        flooded.settle();
+        flooded.settle_across_pause();
         flooded.reads(&client);
     }
     assert!(budget.state_bytes() > BUDGET_BYTES * 99 / 100);

@@ -196,6 +196,13 @@ impl World {
         }
     }
 
+    /// Like `settle`, for joins in bulk, which pause once.
+    pub fn settle_across_pause(&mut self) {
+        self.settle();
+        self.wait_ms(crate::hub::timer::PAUSE_MS);
+        self.settle();
+    }
+
     /// The oldest append fails and has not happened.
     pub fn fail(&mut self, certainty: Certainty) -> (AppendId, Vec<Arc<Record>>) {
         let append = self.appends.pop_front().expect("nothing is to be appended");
