@@ -19,28 +19,28 @@ use oncewire_protocol::log::BootId;
 use tokio::net::TcpListener;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::admin::control::Control;
+use crate::admin::control::ControlSocket;
 use crate::admin::{self, Health, Readiness};
 use crate::auth::{AccessKeyError, AccessKeys, ContinuationTokens, ReconnectionTokens};
 use crate::config::{Config, Listener, Overrides, Scheme, Secret};
 use crate::demo::{self, Demo};
-use crate::edge::{self, Edge, Faults, Gate, Operations, Tls, TlsError};
-use crate::engine::{Engine, Fatal};
-use crate::events::{Events, EventsError};
-use crate::identity::{Identity, IdentityError};
-use crate::reload::Watch;
-use crate::rest::{self, Rest};
+use crate::edge::{self, Admission, Edge, FaultInjector, HttpRoutes, Tls, TlsError};
+use crate::engine::{Engine, FatalError};
+use crate::events::{WebhookConfigError, Webhooks};
+use crate::identity::{Authenticator, AuthenticatorError};
+use crate::reload::Watcher;
+use crate::rest::{self, RestApi};
 use crate::store::{EmbeddedStore, StoreError};
 use crate::telemetry::Counters;
 
-pub use config_file::{ConfigFile, ConfigFileError};
+pub use config_file::{ConfigReloader, ReloadError};
 pub use storage::{Storage, nats_settings};
 
-fn advice_on_listening(flag: &str, address: SocketAddr, error: &io::Error) -> String {
+fn listen_error_hint(flag: &str, address: SocketAddr, error: &io::Error) -> String {
     match error.kind() {
         io::ErrorKind::AddrInUse => {
-            let free = SocketAddr::new(address.ip(), 0);
-            format!(" (is another oncewire running? {flag} {free} takes a free port)")
+            let any_port = SocketAddr::new(address.ip(), 0);
+            format!(" (is another oncewire running? {flag} {any_port} takes a free port)")
         }
         _ => String::new(),
     }
@@ -50,7 +50,7 @@ fn advice_on_listening(flag: &str, address: SocketAddr, error: &io::Error) -> St
 #[derive(Debug, thiserror::Error)]
 pub enum GatewayError {
     /// A listen address could not be bound.
-    #[error("can't listen on {address}, which {flag} sets{}", advice_on_listening(flag, *address, source))]
+    #[error("can't listen on {address}, which {flag} sets{}", listen_error_hint(flag, *address, source))]
     Listen {
         /// The command-line flag that sets the address.
         flag: &'static str,
@@ -64,16 +64,16 @@ pub enum GatewayError {
     Tls(#[from] TlsError),
     /// An event handler can't be used.
     #[error(transparent)]
-    Events(#[from] EventsError),
+    Events(#[from] WebhookConfigError),
     /// An identity provider can't be used.
     #[error(transparent)]
-    Identity(#[from] IdentityError),
+    Identity(#[from] AuthenticatorError),
     /// The store can't be used.
     #[error(transparent)]
     Store(#[from] StoreError),
     /// A fatal error stopped the gateway.
     #[error(transparent)]
-    Fatal(#[from] Fatal),
+    Fatal(#[from] FatalError),
     /// No access key is configured.
     #[error("no access key")]
     NoAccessKey,
@@ -100,8 +100,8 @@ impl Listeners {
     /// Fails if a listener's local address cannot be read.
     pub fn addresses(&self) -> io::Result<Vec<(Scheme, SocketAddr)>> {
         let listeners = [(Scheme::Https, &self.https), (Scheme::Http, &self.http)];
-        let open = listeners.into_iter().filter_map(|(scheme, listener)| Some((scheme, listener.as_ref()?)));
-        open.map(|(scheme, listener)| Ok((scheme, listener.local_addr()?))).collect()
+        let bound = listeners.into_iter().filter_map(|(scheme, listener)| Some((scheme, listener.as_ref()?)));
+        bound.map(|(scheme, listener)| Ok((scheme, listener.local_addr()?))).collect()
     }
 
     /// Returns the address of the admin listener, if there is one.
@@ -114,9 +114,14 @@ impl Listeners {
 
     /// Answers health probes while the gateway waits for NATS. Runs until dropped, and completes only on
     /// error.
-    pub fn answer_probes(&self, config: &Config) -> BoxFuture<'_, io::Error> {
+    pub fn serve_probes(&self, config: &Config) -> BoxFuture<'_, io::Error> {
         let config = Arc::new(config.clone());
-        Box::pin(edge::stand_in(config, self.http.as_ref(), self.admin.as_ref(), admin::starting_router()))
+        Box::pin(edge::serve_during_startup(
+            config,
+            self.http.as_ref(),
+            self.admin.as_ref(),
+            admin::starting_router(),
+        ))
     }
 }
 
@@ -134,8 +139,8 @@ pub async fn bind(config: &Config) -> Result<Listeners, GatewayError> {
 }
 
 /// Opens the control socket for backup requests. A failure is logged, and the gateway runs without it.
-fn listen_for_orders(config: &Config, store: &Arc<EmbeddedStore>) -> Option<Control> {
-    let control = Control::listen(&config.data_dir, Arc::clone(store));
+fn bind_control_socket(config: &Config, store: &Arc<EmbeddedStore>) -> Option<ControlSocket> {
+    let control = ControlSocket::listen(&config.data_dir, Arc::clone(store));
     control
         .inspect_err(|error| tracing::warn!(%error, "this gateway can't be asked for a copy of its data"))
         .ok()
@@ -145,15 +150,15 @@ fn listen_for_orders(config: &Config, store: &Arc<EmbeddedStore>) -> Option<Cont
 pub struct Gateway {
     config: Arc<Config>,
     access_keys: AccessKeys,
-    identity: Identity,
+    identity: Authenticator,
     tls: Option<Tls>,
     storage: Storage,
     boot: BootId,
     is_supervised: bool,
     readiness: Readiness,
     engine: Engine,
-    events: Events,
-    config_file: Option<ConfigFile>,
+    events: Webhooks,
+    config_file: Option<ConfigReloader>,
 }
 
 impl Gateway {
@@ -166,7 +171,7 @@ impl Gateway {
             let config = Arc::new(config);
             let boot = BootId(rand::random());
             let storage = Storage::open(&config, boot).await?;
-            Self::with(config, storage, boot)
+            Self::with_boot(config, storage, boot)
         })
     }
 
@@ -176,10 +181,10 @@ impl Gateway {
     /// Fails if the access key is missing, or if an access key, the TLS settings, an identity provider or an
     /// event handler is unusable.
     pub fn new(config: Config, storage: Storage) -> Result<Self, GatewayError> {
-        Self::with(Arc::new(config), storage, BootId(rand::random()))
+        Self::with_boot(Arc::new(config), storage, BootId(rand::random()))
     }
 
-    fn with(config: Arc<Config>, storage: Storage, boot: BootId) -> Result<Self, GatewayError> {
+    fn with_boot(config: Arc<Config>, storage: Storage, boot: BootId) -> Result<Self, GatewayError> {
         let primary = config.access_key.as_ref().ok_or(GatewayError::NoAccessKey)?;
         let secondary = config.secondary_access_key.as_ref();
         let access_keys = AccessKeys::new(primary.expose(), secondary.map(Secret::expose))?;
@@ -190,12 +195,12 @@ impl Gateway {
             }
             _ => None,
         };
-        let asking =
-            |tls: Tls| tls.asking_clients(config.tls_client_certificates, config.tls_client_ca.as_deref());
-        let tls = tls.map(asking).transpose()?;
-        let identity = Identity::new(&config, access_keys.clone(), &storage.reconnection_secret)?;
+        let with_client_auth =
+            |tls: Tls| tls.with_client_auth(config.tls_client_certificates, config.tls_client_ca.as_deref());
+        let tls = tls.map(with_client_auth).transpose()?;
+        let identity = Authenticator::new(&config, access_keys.clone(), &storage.reconnection_secret)?;
         let counters = Arc::<Counters>::default();
-        let events = Events::new(&config, access_keys.clone(), Arc::clone(&counters))?;
+        let events = Webhooks::new(&config, access_keys.clone(), Arc::clone(&counters))?;
         let handlers = Arc::new(events.clone());
         let store = Arc::clone(&storage.store);
         let engine = Engine::with_event_handlers(Arc::clone(&config), store, boot, handlers, counters);
@@ -215,19 +220,25 @@ impl Gateway {
     }
 
     /// Sets whether a supervisor restarts this process when it is killed.
-    pub fn supervised(self, is_supervised: bool) -> Self {
+    pub fn with_supervisor(self, is_supervised: bool) -> Self {
         Self { is_supervised, ..self }
     }
 
     /// Enables reloading when the configuration file or a secret file changes. `file` and `overrides` are the
     /// sources that the current configuration was built from.
-    pub fn reloading(self, file: Option<&Path>, overrides: Overrides) -> Self {
+    pub fn with_config_reload(self, file: Option<&Path>, overrides: Overrides) -> Self {
         // A pipe can't be read twice.
         if file.is_some_and(|file| file.exists() && !file.is_file()) {
             return self;
         }
-        let (current, keys) = (self.engine.current().clone(), self.access_keys.clone());
-        let file = ConfigFile::new(file.map(Path::to_owned), overrides, current, keys, self.events.clone());
+        let (current_config, keys) = (self.engine.current_config().clone(), self.access_keys.clone());
+        let file = ConfigReloader::new(
+            file.map(Path::to_owned),
+            overrides,
+            current_config,
+            keys,
+            self.events.clone(),
+        );
         Self { config_file: Some(file), ..self }
     }
 
@@ -261,7 +272,7 @@ impl Gateway {
     async fn run(self, listeners: Listeners, shutdown: BoxFuture<'static, ()>) -> Result<(), GatewayError> {
         let engine = self.engine.clone();
         let readiness = self.readiness;
-        let gate = Gate::new(&self.config, Arc::clone(engine.counters()));
+        let admission = Admission::new(&self.config, Arc::clone(engine.counters()));
         let health = Health {
             readiness: readiness.clone(),
             engine: self.engine.clone(),
@@ -272,45 +283,46 @@ impl Gateway {
             admin::metrics::router(self.engine.clone(), &self.config, self.storage.directory.clone());
         let has_admin = listeners.admin.is_some();
         // Start the admin listener first, so that it responds even while the store is slow.
-        let operator = listeners.admin.map(|listener| {
-            let operations = probes.clone().merge(metrics.clone());
+        let admin_server = listeners.admin.map(|listener| {
+            let admin_routes = probes.clone().merge(metrics.clone());
             let counters = Arc::clone(self.engine.counters());
-            let (api, sampling) = admin::api::router(health.clone());
-            let (config, gate) = (Arc::clone(&self.config), Arc::clone(&gate));
-            join(edge::serve_operator(config, gate, listener, operations.merge(api), counters), sampling)
+            let (api, sampler) = admin::api::router(health.clone());
+            let (config, admission) = (Arc::clone(&self.config), Arc::clone(&admission));
+            join(edge::serve_admin(config, admission, listener, admin_routes.merge(api), counters), sampler)
         });
-        let _operator = operator.map(|serving| AbortOnDropHandle::new(tokio::spawn(serving)));
-        let fetching = self.identity.clone().fetch_keys(Arc::clone(engine.counters()));
-        let _issuers = AbortOnDropHandle::new(tokio::spawn(fetching));
-        let kept_hubs = engine.start_kept_hubs().await?;
+        let _admin_task = admin_server.map(|server| AbortOnDropHandle::new(tokio::spawn(server)));
+        let fetch_keys = self.identity.clone().fetch_keys(Arc::clone(engine.counters()));
+        let _key_fetch_task = AbortOnDropHandle::new(tokio::spawn(fetch_keys));
+        let stored_hubs = engine.start_stored_hubs().await?;
         let reconnection_tokens = ReconnectionTokens::new(self.storage.reconnection_secret);
-        let taking_part =
-            engine.clone().take_part(reconnection_tokens.fingerprint(), move || health.status());
-        let _cluster = AbortOnDropHandle::new(tokio::spawn(taking_part));
-        let _hubs = AbortOnDropHandle::new(tokio::spawn(engine.clone().look_after_hubs()));
-        let _storage = AbortOnDropHandle::new(tokio::spawn(engine.clone().monitor_storage()));
-        let control = self.storage.on_disk.as_ref().and_then(|store| listen_for_orders(&self.config, store));
+        let membership =
+            engine.clone().run_cluster_task(reconnection_tokens.fingerprint(), move || health.status());
+        let _cluster_task = AbortOnDropHandle::new(tokio::spawn(membership));
+        let _hubs_task = AbortOnDropHandle::new(tokio::spawn(engine.clone().run_hub_sweeper()));
+        let _storage_task = AbortOnDropHandle::new(tokio::spawn(engine.clone().monitor_storage()));
+        let control =
+            self.storage.disk_store.as_ref().and_then(|store| bind_control_socket(&self.config, store));
         let control = control.map(|control| AbortOnDropHandle::new(tokio::spawn(control.serve())));
-        let watch = self.config_file.map(|file| Watch::new(file, None).run());
-        let _watch = watch.map(|watch| AbortOnDropHandle::new(tokio::spawn(watch)));
-        let api = rest::router(Rest {
+        let watch = self.config_file.map(|file| Watcher::new(file, None).run());
+        let _watch_task = watch.map(|watch| AbortOnDropHandle::new(tokio::spawn(watch)));
+        let api = rest::router(RestApi {
             config: Arc::clone(&self.config),
             identity: self.identity.clone(),
             continuation_tokens: ContinuationTokens::new(self.storage.reconnection_secret),
             engine: self.engine.clone(),
         });
         let api = if self.config.metrics && !has_admin { api.merge(metrics) } else { api };
-        let faults = self.config.demo.then(|| Faults::new(demo::HUB));
+        let faults = self.config.demo.then(|| FaultInjector::new(demo::HUB));
         let demo = faults.as_ref().map(|faults| {
             demo::router(Demo {
                 config: Arc::clone(&self.config),
-                access_keys: self.identity.own_keys().clone(),
+                access_keys: self.identity.local_keys().clone(),
                 boot: self.boot,
                 is_supervised: self.is_supervised,
                 faults: Arc::clone(faults),
             })
         });
-        let operations = Operations { probes, api, demo: demo.unwrap_or_default() };
+        let routes = HttpRoutes { probes, api, demo: demo.unwrap_or_default() };
         let edge = Edge {
             config: self.config,
             identity: self.identity,
@@ -318,22 +330,23 @@ impl Gateway {
             engine: self.engine,
             faults,
         };
-        let listeners = edge::Listeners { http: listeners.http, https: listeners.https.zip(self.tls), gate };
-        let started = async {
-            engine.joined().await;
-            kept_hubs.started().await;
-            readiness.started();
+        let listeners =
+            edge::Listeners { http: listeners.http, https: listeners.https.zip(self.tls), admission };
+        let mark_ready = async {
+            engine.wait_until_joined().await;
+            stored_hubs.wait().await;
+            readiness.mark_ready();
             std::future::pending::<()>().await
         };
         let stop = async {
             shutdown.await;
-            readiness.stopping();
+            readiness.mark_stopping();
         };
         tokio::select! {
             biased;
-            error = engine.failed() => return Err(error.into()),
-            () = edge::serve(edge, listeners, operations, stop) => {}
-            () = started => {}
+            error = engine.wait_for_fatal_error() => return Err(error.into()),
+            () = edge::serve(edge, listeners, routes, stop) => {}
+            () = mark_ready => {}
         }
         // A backup in progress would delay closing the store.
         drop(control);

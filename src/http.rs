@@ -34,19 +34,19 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// a request sent at that moment is lost and must be retried.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Time after which a connection to an unresponsive peer is closed, so that its requests can be retried.
-const SILENCE_MAX: Duration = Duration::from_secs(20);
+const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// An error creating an HTTP client.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
     /// The CA file is unreadable or has no valid certificates.
     #[error("tls_ca: no certificate can be read from {}: it must be in PEM", .0.display())]
-    BadAuthorities(PathBuf),
+    BadCaFile(PathBuf),
     /// The system has no trusted CA certificates.
     #[error(
         "the system trusts no authority for https: install its certificates (ca-certificates), or set tls_ca"
     )]
-    NoAuthorities,
+    NoSystemRoots,
     /// rustls rejected the TLS configuration.
     #[error("can't set up TLS: {0}")]
     Setup(#[from] tokio_rustls::rustls::Error),
@@ -104,14 +104,14 @@ impl HttpClient {
     /// # Errors
     /// Fails if `is_https` is true and no CA certificates can be loaded.
     pub fn new(is_https: bool, tls_ca: Option<&Path>) -> Result<Self, ClientError> {
-        let tls = if is_https { tls_config(tls_ca)? } else { trusting(RootCertStore::empty())? };
+        let tls = if is_https { tls_config(tls_ca)? } else { tls_config_with_roots(RootCertStore::empty())? };
         let mut tcp = HttpConnector::new();
         tcp.enforce_http(false);
         tcp.set_nodelay(true);
         tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
-        tcp.set_keepalive(Some(SILENCE_MAX));
+        tcp.set_keepalive(Some(UNRESPONSIVE_TIMEOUT));
         #[cfg(target_os = "linux")]
-        tcp.set_tcp_user_timeout(Some(SILENCE_MAX));
+        tcp.set_tcp_user_timeout(Some(UNRESPONSIVE_TIMEOUT));
         let https = HttpsConnectorBuilder::new()
             .with_tls_config(tls)
             .https_or_http()
@@ -125,8 +125,8 @@ impl HttpClient {
             .http1_max_headers(HEADERS_MAX)
             .http2_max_header_list_size(HEADERS_BYTES_MAX)
             .http2_adaptive_window(true)
-            .http2_keep_alive_interval(SILENCE_MAX / 2)
-            .http2_keep_alive_timeout(SILENCE_MAX / 2)
+            .http2_keep_alive_interval(UNRESPONSIVE_TIMEOUT / 2)
+            .http2_keep_alive_timeout(UNRESPONSIVE_TIMEOUT / 2)
             .build(https);
         Ok(Self(client))
     }
@@ -146,7 +146,7 @@ impl HttpClient {
         request: Request<Bytes>,
         limits: Limits,
     ) -> Result<Response<Bytes>, FetchError> {
-        let whole = async {
+        let exchange = async {
             let (head, body) = self.send(request.map(Full::new)).await?.into_parts();
             match Limited::new(body, limits.body_bytes_max).collect().await {
                 Ok(body) => Ok(Response::from_parts(head, body.to_bytes())),
@@ -156,7 +156,9 @@ impl HttpClient {
                 Err(error) => Err(NetworkError::new(&*error).into()),
             }
         };
-        tokio::time::timeout(limits.timeout, whole).await.map_err(|_| FetchError::TimedOut(limits.timeout))?
+        tokio::time::timeout(limits.timeout, exchange)
+            .await
+            .map_err(|_| FetchError::TimedOut(limits.timeout))?
     }
 
     /// Sends a request once and waits for the response head. The caller must enforce a timeout and a body
@@ -171,11 +173,15 @@ impl HttpClient {
 
 /// A cache of clients, one per set of trusted CAs, so that their users share connections.
 #[derive(Default)]
-pub struct Clients(HashMap<(bool, Option<PathBuf>), HttpClient>);
+pub struct ClientCache(HashMap<(bool, Option<PathBuf>), HttpClient>);
 
-impl Clients {
+impl ClientCache {
     /// Like [`HttpClient::new`], but reuses a cached client with the same arguments.
-    pub fn client(&mut self, is_https: bool, tls_ca: Option<&Path>) -> Result<HttpClient, ClientError> {
+    pub fn get_or_create(
+        &mut self,
+        is_https: bool,
+        tls_ca: Option<&Path>,
+    ) -> Result<HttpClient, ClientError> {
         let key = (is_https, tls_ca.map(Path::to_owned));
         if let Some(client) = self.0.get(&key) {
             return Ok(client.clone());
@@ -191,31 +197,31 @@ impl Clients {
 /// # Errors
 /// Fails if no CA certificates can be loaded.
 pub fn tls_config(tls_ca: Option<&Path>) -> Result<ClientConfig, ClientError> {
-    trusting(authorities(tls_ca)?)
+    tls_config_with_roots(load_roots(tls_ca)?)
 }
 
-fn authorities(tls_ca: Option<&Path>) -> Result<RootCertStore, ClientError> {
+fn load_roots(tls_ca: Option<&Path>) -> Result<RootCertStore, ClientError> {
     let mut store = RootCertStore::empty();
     match tls_ca {
         Some(path) => {
-            let bad = || ClientError::BadAuthorities(path.to_owned());
-            for certificate in CertificateDer::pem_file_iter(path).map_err(|_| bad())? {
-                store.add(certificate.map_err(|_| bad())?).map_err(|_| bad())?;
+            let bad_ca_file = || ClientError::BadCaFile(path.to_owned());
+            for certificate in CertificateDer::pem_file_iter(path).map_err(|_| bad_ca_file())? {
+                store.add(certificate.map_err(|_| bad_ca_file())?).map_err(|_| bad_ca_file())?;
             }
-            if store.is_empty() { Err(bad()) } else { Ok(store) }
+            if store.is_empty() { Err(bad_ca_file()) } else { Ok(store) }
         }
         None => {
             // System trust stores can contain malformed certificates. Skip those.
             store.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-            if store.is_empty() { Err(ClientError::NoAuthorities) } else { Ok(store) }
+            if store.is_empty() { Err(ClientError::NoSystemRoots) } else { Ok(store) }
         }
     }
 }
 
-fn trusting(authorities: RootCertStore) -> Result<ClientConfig, ClientError> {
+fn tls_config_with_roots(roots: RootCertStore) -> Result<ClientConfig, ClientError> {
     Ok(ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
         .with_protocol_versions(&[&TLS13, &TLS12])?
-        .with_root_certificates(authorities)
+        .with_root_certificates(roots)
         .with_no_client_auth())
 }
 
@@ -243,9 +249,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_body_is_read_up_to_its_limit_and_a_redirect_is_not_followed() {
-        let moved =
+        let redirect =
             get("HTTP/1.1 302 Found\r\nlocation: /a\r\ncontent-length: 4\r\n\r\n1234", LIMITS).await.unwrap();
-        assert_eq!((moved.status().as_u16(), &moved.body()[..]), (302, &b"1234"[..]));
+        assert_eq!((redirect.status().as_u16(), &redirect.body()[..]), (302, &b"1234"[..]));
         assert!(matches!(get("HTTP/1.1 200 OK\r\n\r\n12345", LIMITS).await, Err(FetchError::TooLarge(4))));
     }
 

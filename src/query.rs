@@ -33,12 +33,14 @@ pub fn parameters(query: &str) -> impl Iterator<Item = Parameter<'_>> {
 mod tests {
     use super::*;
 
-    fn read(query: &str) -> Vec<(String, String, bool)> {
-        let read = parameters(query);
-        read.map(|one| (one.name.into_owned(), one.value.into_owned(), one.is_utf8)).collect()
+    fn parse(query: &str) -> Vec<(String, String, bool)> {
+        let parsed = parameters(query);
+        parsed
+            .map(|parameter| (parameter.name.into_owned(), parameter.value.into_owned(), parameter.is_utf8))
+            .collect()
     }
 
-    fn good(pairs: &[(&str, &str)]) -> Vec<(String, String, bool)> {
+    fn valid_utf8(pairs: &[(&str, &str)]) -> Vec<(String, String, bool)> {
         pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned(), true)).collect()
     }
 
@@ -56,15 +58,15 @@ mod tests {
             ("j", "\u{FFFD}"),
             ("k", "%zz%2"),
         ];
-        assert_eq!(read(query), good(&expected));
-        assert_eq!(read(""), []);
+        assert_eq!(parse(query), valid_utf8(&expected));
+        assert_eq!(parse(""), []);
     }
 
     #[test]
-    fn what_is_not_utf_8_says_so_wherever_it_stands() {
+    fn invalid_utf_8_is_flagged_in_names_and_values() {
         for bad in ["a=%FF", "%FF=a", "a=%C3", "%C3=%A9", "a=%ED%A0%80", "%C3"] {
-            let read = read(&format!("b=1&{bad}&c=2"));
-            assert_eq!(read.iter().map(|(.., is_utf8)| *is_utf8).collect::<Vec<_>>(), [true, false, true]);
+            let parsed = parse(&format!("b=1&{bad}&c=2"));
+            assert_eq!(parsed.iter().map(|(.., is_utf8)| *is_utf8).collect::<Vec<_>>(), [true, false, true]);
         }
     }
 }

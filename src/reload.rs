@@ -12,19 +12,19 @@ use sha2::{Digest as _, Sha256};
 use tokio::sync::watch;
 
 /// The polling interval.
-const INTERVAL: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Counts requests for an immediate poll. It is process-wide, like the signal that it represents.
-static ORDERS: LazyLock<watch::Sender<u64>> = LazyLock::new(|| watch::Sender::new(0));
+static POLL_REQUESTS: LazyLock<watch::Sender<u64>> = LazyLock::new(|| watch::Sender::new(0));
 
-/// Makes every running `Watch` poll its files now. Returns the number of watches notified.
-pub fn look_now() -> usize {
-    ORDERS.send_modify(|orders| *orders += 1);
-    ORDERS.receiver_count()
+/// Makes every running `Watcher` poll its files now. Returns the number of watches notified.
+pub fn poll_now() -> usize {
+    POLL_REQUESTS.send_modify(|count| *count += 1);
+    POLL_REQUESTS.receiver_count()
 }
 
 /// A value that is loaded from files and can be reloaded.
-pub trait Reloaded: Send + 'static {
+pub trait Reloadable: Send + 'static {
     /// The contents of the files.
     type Contents: Send;
     /// An error reading or applying the contents.
@@ -37,16 +37,16 @@ pub trait Reloaded: Send + 'static {
     fn read(&self) -> Result<Self::Contents, Self::Error>;
 
     /// Returns the bytes of each file, for change detection.
-    fn bytes(contents: &Self::Contents) -> Vec<&[u8]>;
+    fn file_bytes(contents: &Self::Contents) -> Vec<&[u8]>;
 
     /// Applies new contents. Returns true if that changed anything.
     ///
     /// # Errors
     /// Fails if the contents are invalid. The previous contents then stay in use.
-    fn take(&mut self, contents: Self::Contents) -> Result<bool, Self::Error>;
+    fn apply(&mut self, contents: Self::Contents) -> Result<bool, Self::Error>;
 
     /// Logs a successful reload.
-    fn log_taken(&self);
+    fn log_applied(&self);
 
     /// Logs a refused reload.
     fn log_refused(&self, error: &Self::Error);
@@ -54,18 +54,18 @@ pub trait Reloaded: Send + 'static {
 
 /// A fingerprint of one read of the files: a digest of their contents, or the error.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Found {
+enum Fingerprint {
     Contents([u8; 32]),
     /// The message of the read error.
     Unreadable(String),
 }
 
-impl Found {
-    fn of<R: Reloaded>(read: &Result<R::Contents, R::Error>) -> Self {
-        match read {
+impl Fingerprint {
+    fn from_read<R: Reloadable>(read_result: &Result<R::Contents, R::Error>) -> Self {
+        match read_result {
             Ok(contents) => {
                 let mut digest = Sha256::new();
-                for file in R::bytes(contents) {
+                for file in R::file_bytes(contents) {
                     // The length prefix keeps the boundaries between files unambiguous.
                     digest.update((file.len() as u64).to_be_bytes());
                     digest.update(file);
@@ -81,90 +81,90 @@ impl Found {
 #[derive(Debug)]
 pub enum Outcome<E> {
     /// Nothing changed, or a failure is not yet confirmed or was already reported.
-    Nothing,
+    Unchanged,
     /// New contents were applied.
-    Taken,
+    Applied,
     /// The files were unreadable or invalid in two consecutive polls.
     Refused(E),
 }
 
-/// Polls the files of a `Reloaded` value and applies changes.
-pub struct Watch<R> {
-    reloaded: R,
-    current: Option<Found>,
+/// Polls the files of a `Reloadable` value and applies changes.
+pub struct Watcher<R> {
+    target: R,
+    current: Option<Fingerprint>,
     /// The fingerprint of unusable contents, and the number of consecutive polls that found it.
-    suspect: Option<(Found, u8)>,
+    invalid: Option<(Fingerprint, u8)>,
 }
 
-impl<R: Reloaded> Watch<R> {
+impl<R: Reloadable> Watcher<R> {
     /// Creates a watch. `contents` is the version currently in use, if known.
-    pub fn new(reloaded: R, contents: Option<R::Contents>) -> Self {
-        let current = contents.map(|contents| Found::of::<R>(&Ok(contents)));
-        Self { reloaded, current, suspect: None }
+    pub fn new(target: R, contents: Option<R::Contents>) -> Self {
+        let current = contents.map(|contents| Fingerprint::from_read::<R>(&Ok(contents)));
+        Self { target, current, invalid: None }
     }
 
     /// Returns the watched value.
-    pub fn reloaded(&self) -> &R {
-        &self.reloaded
+    pub fn target(&self) -> &R {
+        &self.target
     }
 
     /// Polls until dropped.
     pub async fn run(mut self) {
-        let mut orders = ORDERS.subscribe();
+        let mut poll_requests = POLL_REQUESTS.subscribe();
         loop {
-            let is_ordered = tokio::select! {
-                () = tokio::time::sleep(INTERVAL) => false,
-                Ok(()) = orders.changed() => true,
+            let is_requested = tokio::select! {
+                () = tokio::time::sleep(POLL_INTERVAL) => false,
+                Ok(()) = poll_requests.changed() => true,
             };
-            let looked = tokio::task::spawn_blocking(move || {
-                let was_refused = self.suspect.as_ref().is_some_and(|(_, looks)| *looks >= 2);
-                let outcome = if is_ordered { self.look_as_ordered() } else { self.look() };
+            let poll_task = tokio::task::spawn_blocking(move || {
+                let was_refused = self.invalid.as_ref().is_some_and(|(_, poll_count)| *poll_count >= 2);
+                let outcome = if is_requested { self.poll_on_request() } else { self.poll() };
                 // Log inside the blocking task, so that a change just before shutdown is logged too.
                 match outcome {
-                    Outcome::Nothing if was_refused && self.suspect.is_none() => {
+                    Outcome::Unchanged if was_refused && self.invalid.is_none() => {
                         tracing::info!("the files are valid again; nothing has changed");
                     }
-                    Outcome::Nothing => {}
-                    Outcome::Taken => self.reloaded.log_taken(),
-                    Outcome::Refused(error) => self.reloaded.log_refused(&error),
+                    Outcome::Unchanged => {}
+                    Outcome::Applied => self.target.log_applied(),
+                    Outcome::Refused(error) => self.target.log_refused(&error),
                 }
                 self
             });
             // The task fails only if it panics or the runtime shuts down.
-            let Ok(watch) = looked.await else { return };
-            self = watch;
+            let Ok(watcher) = poll_task.await else { return };
+            self = watcher;
         }
     }
 
     /// Polls on request. The requester has finished writing, so a failure is confirmed and reported at once.
-    fn look_as_ordered(&mut self) -> Outcome<R::Error> {
-        self.suspect = None;
-        let outcome = self.look();
-        if self.suspect.is_some() { self.look() } else { outcome }
+    fn poll_on_request(&mut self) -> Outcome<R::Error> {
+        self.invalid = None;
+        let outcome = self.poll();
+        if self.invalid.is_some() { self.poll() } else { outcome }
     }
 
     /// Polls once. Files are not always written or replaced atomically, so a failure is reported only if the
     /// next poll finds the same contents.
-    pub fn look(&mut self) -> Outcome<R::Error> {
-        let read = self.reloaded.read();
-        let found = Found::of::<R>(&read);
-        if self.current.as_ref() == Some(&found) {
-            self.suspect = None;
-            return Outcome::Nothing;
+    pub fn poll(&mut self) -> Outcome<R::Error> {
+        let read_result = self.target.read();
+        let fingerprint = Fingerprint::from_read::<R>(&read_result);
+        if self.current.as_ref() == Some(&fingerprint) {
+            self.invalid = None;
+            return Outcome::Unchanged;
         }
-        match read.and_then(|contents| self.reloaded.take(contents)) {
-            Ok(is_different) => {
-                self.current = Some(found);
-                self.suspect = None;
-                if is_different { Outcome::Taken } else { Outcome::Nothing }
+        match read_result.and_then(|contents| self.target.apply(contents)) {
+            Ok(has_changed) => {
+                self.current = Some(fingerprint);
+                self.invalid = None;
+                if has_changed { Outcome::Applied } else { Outcome::Unchanged }
             }
             Err(error) => {
-                let looks = match self.suspect.take() {
-                    Some((suspect, looks)) if suspect == found => looks.saturating_add(1),
+                let poll_count = match self.invalid.take() {
+                    Some((previous, poll_count)) if previous == fingerprint => poll_count.saturating_add(1),
                     _ => 1,
                 };
-                self.suspect = Some((found, looks));
-                if looks == 2 { Outcome::Refused(error) } else { Outcome::Nothing }
+                self.invalid = Some((fingerprint, poll_count));
+                if poll_count == 2 { Outcome::Refused(error) } else { Outcome::Unchanged }
             }
         }
     }
@@ -178,31 +178,31 @@ mod tests {
     use super::*;
 
     /// A fake file whose contents change at every poll.
-    struct Counting {
-        looks: u64,
-        taken: mpsc::UnboundedSender<Duration>,
-        start: Instant,
+    struct ChangingFile {
+        poll_count: u64,
+        applied_tx: mpsc::UnboundedSender<Duration>,
+        started_at: Instant,
     }
 
-    impl Reloaded for Counting {
+    impl Reloadable for ChangingFile {
         type Contents = [u8; 8];
         type Error = String;
 
         fn read(&self) -> Result<[u8; 8], String> {
-            Ok(self.looks.to_be_bytes())
+            Ok(self.poll_count.to_be_bytes())
         }
 
-        fn bytes(contents: &[u8; 8]) -> Vec<&[u8]> {
+        fn file_bytes(contents: &[u8; 8]) -> Vec<&[u8]> {
             vec![contents]
         }
 
-        fn take(&mut self, _: [u8; 8]) -> Result<bool, String> {
-            self.looks += 1;
+        fn apply(&mut self, _: [u8; 8]) -> Result<bool, String> {
+            self.poll_count += 1;
             Ok(true)
         }
 
-        fn log_taken(&self) {
-            self.taken.send(self.start.elapsed()).unwrap();
+        fn log_applied(&self) {
+            self.applied_tx.send(self.started_at.elapsed()).unwrap();
         }
 
         fn log_refused(&self, error: &String) {
@@ -211,14 +211,15 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_order_has_files_looked_at_before_their_time() {
-        let (taken, mut takes) = mpsc::unbounded_channel();
-        let start = Instant::now();
-        let watch = tokio::spawn(Watch::new(Counting { looks: 0, taken, start }, None).run());
-        assert_eq!(takes.recv().await, Some(INTERVAL));
-        assert!(look_now() > 0);
-        assert_eq!(takes.recv().await, Some(INTERVAL), "no time has passed");
-        assert_eq!(takes.recv().await, Some(2 * INTERVAL));
-        watch.abort();
+    async fn poll_now_polls_before_the_interval_elapses() {
+        let (applied_tx, mut applied_rx) = mpsc::unbounded_channel();
+        let started_at = Instant::now();
+        let watcher =
+            tokio::spawn(Watcher::new(ChangingFile { poll_count: 0, applied_tx, started_at }, None).run());
+        assert_eq!(applied_rx.recv().await, Some(POLL_INTERVAL));
+        assert!(poll_now() > 0);
+        assert_eq!(applied_rx.recv().await, Some(POLL_INTERVAL), "no time has passed");
+        assert_eq!(applied_rx.recv().await, Some(2 * POLL_INTERVAL));
+        watcher.abort();
     }
 }

@@ -61,7 +61,7 @@ const PROTOCOL_IMPORTS: &[(&str, &[&str])] = &[
 ];
 
 /// Rooms of the protocol crate in which files need each other in a circle. None of the gateway's does.
-const CYCLIC_PROTOCOL_ROOMS: &[&str] = &["hub", "log"];
+const CYCLIC_PROTOCOL_MODULES: &[&str] = &["hub", "log"];
 
 /// The wall around the protocol crate: nothing that does I/O, waits, reads a clock or rolls dice.
 const PROTOCOL_DEPENDENCIES: &[&str] = &[
@@ -84,16 +84,16 @@ fn root() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR"))
 }
 
-fn rust_files(folder: &str) -> Vec<(String, String)> {
+fn rust_files(dir: &str) -> Vec<(String, String)> {
     let mut files = Vec::new();
-    collect(&root().join(folder), &mut files);
+    collect(&root().join(dir), &mut files);
     files.sort();
-    assert!(!files.is_empty(), "{folder} holds no Rust file");
+    assert!(!files.is_empty(), "{dir} holds no Rust file");
     files
 }
 
-fn collect(folder: &Path, files: &mut Vec<(String, String)>) {
-    for entry in fs::read_dir(folder).unwrap() {
+fn collect(dir: &Path, files: &mut Vec<(String, String)>) {
+    for entry in fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
         if path.is_dir() {
             if !["target", "node_modules", ".venv"].iter().any(|skip| path.ends_with(skip)) {
@@ -107,57 +107,58 @@ fn collect(folder: &Path, files: &mut Vec<(String, String)>) {
 }
 
 /// The part of a file that users run, by line: nothing of a test file, and of others what stands before their tests.
-fn shipped<'a>(file: &str, text: &'a str) -> impl Iterator<Item = (usize, &'a str)> {
+fn production_lines<'a>(file: &str, text: &'a str) -> impl Iterator<Item = (usize, &'a str)> {
     let is_test_file = ["tests.rs", "conformance.rs", "testing.rs"].iter().any(|end| file.ends_with(end))
         || file.contains("/tests/");
-    let tests_begin = text.find("#[cfg(test)]\nmod tests {");
-    let end = if is_test_file { 0 } else { tests_begin.unwrap_or(text.len()) };
+    let tests_start = text.find("#[cfg(test)]\nmod tests {");
+    let end = if is_test_file { 0 } else { tests_start.unwrap_or(text.len()) };
     let lines = text[..end].lines().enumerate().map(|(number, line)| (number + 1, line));
     lines.filter(|(_, line)| !line.trim_start().starts_with("//"))
 }
 
 /// The room of a file below `src`: `src/edge/socket.rs` is in `edge`.
-fn room(file: &str, below: &str) -> String {
-    let rest = file.strip_prefix(below).unwrap();
+fn top_module(file: &str, source_root: &str) -> String {
+    let rest = file.strip_prefix(source_root).unwrap();
     rest.split('/').next().unwrap().trim_end_matches(".rs").to_owned()
 }
 
 /// Rooms that a file names after `crate::`.
-fn imported_rooms(file: &str, text: &str) -> Vec<(usize, String)> {
-    let mut rooms = Vec::new();
-    for (number, line) in shipped(file, text) {
+fn imported_modules(file: &str, text: &str) -> Vec<(usize, String)> {
+    let mut modules = Vec::new();
+    for (number, line) in production_lines(file, text) {
         for part in line.split("crate::").skip(1) {
             assert!(
                 !part.starts_with('{'),
                 "{file}:{number}: one `crate::` for each room, or this test sees none"
             );
-            let room: String = part.chars().take_while(|c| c.is_ascii_alphanumeric() || *c == '_').collect();
-            rooms.push((number, room));
+            let top_module: String =
+                part.chars().take_while(|c| c.is_ascii_alphanumeric() || *c == '_').collect();
+            modules.push((number, top_module));
         }
     }
-    rooms
+    modules
 }
 
-fn check_imports(below: &str, allowed: &[(&str, &[&str])]) {
-    let mut wrong = Vec::new();
-    for (file, text) in rust_files(below) {
-        let own = room(&file, below);
+fn check_imports(source_root: &str, allowed: &[(&str, &[&str])]) {
+    let mut violations = Vec::new();
+    for (file, text) in rust_files(source_root) {
+        let own = top_module(&file, source_root);
         // The command may use all rooms.
         if ["lib", "bin"].contains(&own.as_str()) {
             continue;
         }
-        let Some((_, may)) = allowed.iter().find(|(name, _)| *name == own) else {
-            wrong.push(format!("{file}: the room `{own}` is not on the map"));
+        let Some((_, allowed_imports)) = allowed.iter().find(|(name, _)| *name == own) else {
+            violations.push(format!("{file}: the room `{own}` is not on the map"));
             continue;
         };
-        for (line, imported) in imported_rooms(&file, &text) {
-            let is_room = allowed.iter().any(|(name, _)| *name == imported);
-            if is_room && imported != own && !may.contains(&imported.as_str()) {
-                wrong.push(format!("{file}:{line}: `{own}` imports `{imported}`"));
+        for (line, imported) in imported_modules(&file, &text) {
+            let is_module = allowed.iter().any(|(name, _)| *name == imported);
+            if is_module && imported != own && !allowed_imports.contains(&imported.as_str()) {
+                violations.push(format!("{file}:{line}: `{own}` imports `{imported}`"));
             }
         }
     }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    assert!(violations.is_empty(), "{}", violations.join("\n"));
 }
 
 #[test]
@@ -167,18 +168,21 @@ fn imports_run_one_way() {
 }
 
 #[test]
-fn no_files_need_each_other() {
-    for (below, known) in [("src/", &[][..]), ("protocol/src/", CYCLIC_PROTOCOL_ROOMS)] {
-        let mut cycles = cycles::rooms_with_cycles(below);
-        for room in known {
-            assert!(cycles.remove(*room).is_some(), "`{room}` has no cycle any more: take it off the list");
+fn files_have_no_import_cycles() {
+    for (source_root, known) in [("src/", &[][..]), ("protocol/src/", CYCLIC_PROTOCOL_MODULES)] {
+        let mut cycles = cycles::modules_with_cycles(source_root);
+        for top_module in known {
+            assert!(
+                cycles.remove(*top_module).is_some(),
+                "`{top_module}` has no cycle any more: take it off the list"
+            );
         }
         assert!(cycles.is_empty(), "{}", cycles.into_values().collect::<String>());
     }
 }
 
 #[test]
-fn the_protocol_crate_keeps_its_wall() {
+fn the_protocol_crate_uses_no_io_clock_or_randomness() {
     let manifest: toml::Table =
         fs::read_to_string(root().join("protocol/Cargo.toml")).unwrap().parse().unwrap();
     let dependencies: Vec<&str> =
@@ -187,7 +191,7 @@ fn the_protocol_crate_keeps_its_wall() {
     let banned =
         ["std::net", "std::fs", "std::thread", "std::time::Instant", "SystemTime", "HashMap", "HashSet"];
     for (file, text) in rust_files("protocol/src") {
-        for (number, line) in shipped(&file, &text) {
+        for (number, line) in production_lines(&file, &text) {
             for word in banned {
                 let reason = "the core is deterministic and does no I/O";
                 assert!(!line.contains(word), "{file}:{number} uses {word}: {reason}");
@@ -197,7 +201,7 @@ fn the_protocol_crate_keeps_its_wall() {
 }
 
 #[test]
-fn the_checker_does_not_know_what_it_checks() {
+fn the_checker_depends_on_no_oncewire_crate() {
     let manifest: toml::Table =
         fs::read_to_string(root().join("tests/checker/Cargo.toml")).unwrap().parse().unwrap();
     for section in ["dependencies", "dev-dependencies"] {
@@ -209,8 +213,8 @@ fn the_checker_does_not_know_what_it_checks() {
 
 #[test]
 fn files_stay_short() {
-    for folder in ["src", "protocol", "tests"] {
-        for (file, text) in rust_files(folder) {
+    for dir in ["src", "protocol", "tests"] {
+        for (file, text) in rust_files(dir) {
             let lines = text.lines().count();
             assert!(lines <= FILE_LINES_MAX, "{file} has {lines} lines");
         }
@@ -221,15 +225,15 @@ fn files_stay_short() {
 fn no_unwrap_and_no_leftovers_outside_tests() {
     let banned =
         [".unwrap()", ".expect(", "panic!(", "todo!(", "unimplemented!(", "dbg!(", "TODO", "FIXME", "XXX"];
-    let mut wrong = Vec::new();
-    for folder in ["src", "protocol/src"] {
-        for (file, text) in rust_files(folder) {
-            for (number, line) in shipped(&file, &text) {
+    let mut violations = Vec::new();
+    for dir in ["src", "protocol/src"] {
+        for (file, text) in rust_files(dir) {
+            for (number, line) in production_lines(&file, &text) {
                 for word in banned.iter().filter(|word| line.contains(**word)) {
-                    wrong.push(format!("{file}:{number}: {word}"));
+                    violations.push(format!("{file}:{number}: {word}"));
                 }
             }
         }
     }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    assert!(violations.is_empty(), "{}", violations.join("\n"));
 }

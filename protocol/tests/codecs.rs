@@ -7,8 +7,8 @@ use bytes::{Bytes, BytesMut};
 use oncewire_protocol::wire::limits::{EVENT_NAME_CHARS_MAX, GROUP_NAME_UTF16_MAX, TTL_SECONDS_MAX};
 use oncewire_protocol::wire::{
     AckError, AckId, ConnectionId, Downstream, Encoding, ErrorName, EventName, FrameKind, GroupName, Message,
-    Metadata, MetadataBuilder, Payload, PayloadKind, Received, ReconnectionToken, Sender, Upstream, UserId,
-    decode_downstream, decode_upstream, encode_downstream, encode_message, encode_upstream,
+    Metadata, MetadataBuilder, Payload, PayloadKind, ReconnectionToken, Sender, ServerMessage, Upstream,
+    UserId, decode_downstream, decode_upstream, encode_downstream, encode_message, encode_upstream,
 };
 use proptest::collection::vec;
 use proptest::option;
@@ -16,38 +16,38 @@ use proptest::prelude::*;
 use proptest::sample::{Index, select};
 
 /// The encodings in which every message can be said.
-const ENVELOPED: [Encoding; 2] = [Encoding::Json, Encoding::Protobuf];
+const ENVELOPE_ENCODINGS: [Encoding; 2] = [Encoding::Json, Encoding::Protobuf];
 const ENCODINGS: [Encoding; 3] = [Encoding::Json, Encoding::Protobuf, Encoding::Raw];
 
 proptest! {
     #[test]
-    fn requests_come_back(request in upstream()) {
-        for encoding in ENVELOPED {
+    fn requests_round_trip(request in upstream()) {
+        for encoding in ENVELOPE_ENCODINGS {
             let frame = encode_upstream(encoding, &request);
             prop_assert_eq!(decode_upstream(encoding, kind(encoding), &frame), Ok(request.clone()));
         }
     }
 
     #[test]
-    fn control_messages_come_back(message in downstream()) {
-        for encoding in ENVELOPED {
+    fn control_messages_round_trip(message in downstream()) {
+        for encoding in ENVELOPE_ENCODINGS {
             let mut sent = BytesMut::new();
             encode_downstream(encoding, &message, &mut sent);
             let received = decode_downstream(encoding, kind(encoding), &frame_payload(&sent));
-            prop_assert_eq!(received, Ok(Received::Control(message.clone())));
+            prop_assert_eq!(received, Ok(ServerMessage::Control(message.clone())));
         }
     }
 
     #[test]
-    fn messages_come_back_with_their_sequence_id(message in message(), sequence_id in option::of(any::<u64>())) {
-        for encoding in ENVELOPED {
+    fn messages_round_trip_with_their_sequence_id(message in message(), sequence_id in option::of(any::<u64>())) {
+        for encoding in ENVELOPE_ENCODINGS {
             let body = encode_message(encoding, &message);
             let mut sent = BytesMut::from(&b"earlier frames"[..]);
             body.write_message(sequence_id, &mut sent);
             let sent = sent.split_off(b"earlier frames".len());
             let received = decode_downstream(encoding, kind(encoding), &frame_payload(&sent));
             let message = without_user(encoding, message.clone());
-            prop_assert_eq!(received, Ok(Received::Message { message, sequence_id }));
+            prop_assert_eq!(received, Ok(ServerMessage::Message { message, sequence_id }));
         }
     }
 
@@ -61,7 +61,7 @@ proptest! {
     }
 
     #[test]
-    fn the_order_of_properties_and_unknown_ones_make_no_difference(
+    fn property_order_and_unknown_properties_do_not_affect_decoding(
         request in upstream(),
         unknown in vec(("[a-zA-Z]{0,3}[XYZ]", json()), 0..4),
         order in any::<u64>(),
@@ -69,7 +69,7 @@ proptest! {
         let text = encode_upstream(Encoding::Json, &request);
         let mut properties = properties_of(std::str::from_utf8(&text).unwrap());
         properties.extend(unknown);
-        properties.sort_by_key(|(name, _)| scrambled(name, order));
+        properties.sort_by_key(|(name, _)| shuffle_key(name, order));
         let body: Vec<_> = properties.iter().map(|(name, value)| format!("\"{name}\":{value}")).collect();
         let frame = Bytes::from(format!("{{{}}}", body.join(",")));
         prop_assert_eq!(decode_upstream(Encoding::Json, FrameKind::Text, &frame), Ok(request));
@@ -87,34 +87,34 @@ proptest! {
     }
 
     #[test]
-    fn damaged_requests_are_refused_or_mean_what_they_say(
+    fn corrupted_requests_are_refused_or_round_trip(
         request in upstream(),
         damage in vec(damage(), 1..6),
     ) {
-        for encoding in ENVELOPED {
-            let frame = damaged(&encode_upstream(encoding, &request), &damage);
+        for encoding in ENVELOPE_ENCODINGS {
+            let frame = apply_damage(&encode_upstream(encoding, &request), &damage);
             if let Ok(other) = decode_upstream(encoding, kind(encoding), &frame) {
-                let again = encode_upstream(encoding, &other);
-                prop_assert_eq!(decode_upstream(encoding, kind(encoding), &again), Ok(other));
+                let reencoded = encode_upstream(encoding, &other);
+                prop_assert_eq!(decode_upstream(encoding, kind(encoding), &reencoded), Ok(other));
             }
         }
     }
 
     #[test]
-    fn damaged_messages_are_refused_or_mean_what_they_say(
+    fn corrupted_messages_are_refused_or_round_trip(
         message in message(),
         sequence_id in option::of(any::<u64>()),
         damage in vec(damage(), 1..6),
     ) {
-        for encoding in ENVELOPED {
+        for encoding in ENVELOPE_ENCODINGS {
             let mut sent = BytesMut::new();
             encode_message(encoding, &message).write_message(sequence_id, &mut sent);
-            let frame = damaged(&frame_payload(&sent), &damage);
+            let frame = apply_damage(&frame_payload(&sent), &damage);
             let received = decode_downstream(encoding, kind(encoding), &frame);
-            if let Ok(Received::Message { message, sequence_id }) = &received {
-                let mut again = BytesMut::new();
-                encode_message(encoding, message).write_message(*sequence_id, &mut again);
-                prop_assert_eq!(decode_downstream(encoding, kind(encoding), &frame_payload(&again)), received);
+            if let Ok(ServerMessage::Message { message, sequence_id }) = &received {
+                let mut reencoded = BytesMut::new();
+                encode_message(encoding, message).write_message(*sequence_id, &mut reencoded);
+                prop_assert_eq!(decode_downstream(encoding, kind(encoding), &frame_payload(&reencoded)), received);
             }
         }
     }
@@ -161,7 +161,7 @@ fn properties_of(object: &str) -> Vec<(String, String)> {
 }
 
 /// An order of names that is another one for each seed.
-fn scrambled(name: &str, seed: u64) -> u64 {
+fn shuffle_key(name: &str, seed: u64) -> u64 {
     name.bytes()
         .fold(seed, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3).rotate_left(23))
 }
@@ -200,37 +200,37 @@ fn damage() -> impl Strategy<Value = Damage> {
         "true",
     ]);
     prop_oneof![
-        (any::<Index>(), any::<u8>()).prop_map(|(at, byte)| Damage::Replace(at, byte)),
-        (any::<Index>(), piece).prop_map(|(at, piece)| Damage::Insert(at, piece)),
-        (any::<Index>(), 1..20_usize).prop_map(|(at, length)| Damage::Remove(at, length)),
-        (any::<Index>(), 1..40_usize).prop_map(|(at, length)| Damage::Repeat(at, length)),
+        (any::<Index>(), any::<u8>()).prop_map(|(position, byte)| Damage::Replace(position, byte)),
+        (any::<Index>(), piece).prop_map(|(position, piece)| Damage::Insert(position, piece)),
+        (any::<Index>(), 1..20_usize).prop_map(|(position, length)| Damage::Remove(position, length)),
+        (any::<Index>(), 1..40_usize).prop_map(|(position, length)| Damage::Repeat(position, length)),
     ]
 }
 
-fn damaged(frame: &[u8], damages: &[Damage]) -> Bytes {
+fn apply_damage(frame: &[u8], damages: &[Damage]) -> Bytes {
     let mut bytes = frame.to_vec();
     for damage in damages {
         if bytes.is_empty() {
             break;
         }
-        let until = |at: usize, length: usize| (at + length).min(bytes.len());
+        let range_end = |position: usize, length: usize| (position + length).min(bytes.len());
         match damage {
-            Damage::Replace(at, byte) => {
-                let at = at.index(bytes.len());
-                bytes[at] = *byte;
+            Damage::Replace(position, byte) => {
+                let position = position.index(bytes.len());
+                bytes[position] = *byte;
             }
-            Damage::Insert(at, piece) => {
-                let at = at.index(bytes.len());
-                bytes.splice(at..at, piece.bytes());
+            Damage::Insert(position, piece) => {
+                let position = position.index(bytes.len());
+                bytes.splice(position..position, piece.bytes());
             }
-            Damage::Remove(at, length) => {
-                let at = at.index(bytes.len());
-                bytes.drain(at..until(at, *length));
+            Damage::Remove(position, length) => {
+                let position = position.index(bytes.len());
+                bytes.drain(position..range_end(position, *length));
             }
-            Damage::Repeat(at, length) => {
-                let at = at.index(bytes.len());
-                let part = bytes[at..until(at, *length)].to_vec();
-                bytes.splice(at..at, part);
+            Damage::Repeat(position, length) => {
+                let position = position.index(bytes.len());
+                let part = bytes[position..range_end(position, *length)].to_vec();
+                bytes.splice(position..position, part);
             }
         }
     }

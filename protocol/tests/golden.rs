@@ -10,8 +10,8 @@ use std::path::PathBuf;
 use bytes::{Bytes, BytesMut};
 use oncewire_protocol::wire::raw::RawTarget;
 use oncewire_protocol::wire::{
-    Encoding, FrameKind, GroupName, Message, Received, Sender, SequenceId, Subprotocol, Upstream, UserId,
-    decode_downstream, decode_upstream, encode_downstream, encode_message, encode_upstream, raw,
+    Encoding, FrameKind, GroupName, Message, Sender, SequenceId, ServerMessage, Subprotocol, Upstream,
+    UserId, decode_downstream, decode_upstream, encode_downstream, encode_message, encode_upstream, raw,
 };
 
 type Check = fn(&str);
@@ -27,7 +27,7 @@ const FILES: [(&str, Check); 7] = [
 ];
 
 #[test]
-fn every_vector_holds() {
+fn every_golden_vector_passes() {
     for (name, check) in FILES {
         println!("{name}");
         check(&std::fs::read_to_string(directory().join(name)).unwrap());
@@ -49,18 +49,18 @@ fn directory() -> PathBuf {
 }
 
 fn json_upstream(vectors: &str) {
-    for Vector { line, received, meaning, .. } in sections(vectors) {
-        let meaning = meaning.unwrap_or(received);
+    for Vector { line, received, canonical_json, .. } in parse_vectors(vectors) {
+        let canonical_json = canonical_json.unwrap_or(received);
         let request = upstream(Encoding::Json, &Frame::text(received), &line);
-        assert_eq!(utf8(&encode_upstream(Encoding::Json, &request)), meaning, "{line}");
-        assert_eq!(upstream(Encoding::Json, &Frame::text(meaning), &line), request, "{line}");
+        assert_eq!(utf8(&encode_upstream(Encoding::Json, &request)), canonical_json, "{line}");
+        assert_eq!(upstream(Encoding::Json, &Frame::text(canonical_json), &line), request, "{line}");
     }
 }
 
 fn protobuf_upstream(vectors: &str) {
-    for Vector { line, received, meaning, encoded } in sections(vectors) {
+    for Vector { line, received, canonical_json, encoded } in parse_vectors(vectors) {
         let request = upstream(Encoding::Protobuf, &Frame::binary(received), &line);
-        assert_eq!(utf8(&encode_upstream(Encoding::Json, &request)), meaning.unwrap(), "{line}");
+        assert_eq!(utf8(&encode_upstream(Encoding::Json, &request)), canonical_json.unwrap(), "{line}");
         let expected = Frame::binary(encoded.unwrap_or(received));
         assert_eq!(
             Frame::new(FrameKind::Binary, &encode_upstream(Encoding::Protobuf, &request)),
@@ -84,17 +84,25 @@ fn upstream_refused(encoding: Encoding, vectors: &str) {
 }
 
 fn json_downstream(vectors: &str) {
-    for Vector { line, received, meaning, .. } in sections(vectors) {
+    for Vector { line, received, canonical_json, .. } in parse_vectors(vectors) {
         let message = downstream(Encoding::Json, &Frame::text(received), &line);
-        assert_eq!(sent(Encoding::Json, &message), Frame::text(meaning.unwrap_or(received)), "{line}");
+        assert_eq!(
+            encode_frame(Encoding::Json, &message),
+            Frame::text(canonical_json.unwrap_or(received)),
+            "{line}"
+        );
     }
 }
 
 fn protobuf_downstream(vectors: &str) {
-    for Vector { line, received, meaning, encoded } in sections(vectors) {
+    for Vector { line, received, canonical_json, encoded } in parse_vectors(vectors) {
         let message = downstream(Encoding::Protobuf, &Frame::binary(received), &line);
-        assert_eq!(sent(Encoding::Json, &message), Frame::text(meaning.unwrap()), "{line}");
-        assert_eq!(sent(Encoding::Protobuf, &message), Frame::binary(encoded.unwrap_or(received)), "{line}");
+        assert_eq!(encode_frame(Encoding::Json, &message), Frame::text(canonical_json.unwrap()), "{line}");
+        assert_eq!(
+            encode_frame(Encoding::Protobuf, &message),
+            Frame::binary(encoded.unwrap_or(received)),
+            "{line}"
+        );
     }
 }
 
@@ -105,7 +113,7 @@ fn delivery(vectors: &str) {
         let (kind, rest) = vector.split_once(' ').unwrap();
         if kind == "publish" {
             let (encoding, frame) = rest.split_once(' ').unwrap();
-            message = Some(published(encoding, &Frame::parse(frame)));
+            message = Some(published_message(encoding, &Frame::parse(frame)));
             continue;
         }
         let (name, reliable) = kind.strip_suffix(".reliable").map_or((kind, false), |name| (name, true));
@@ -117,7 +125,7 @@ fn delivery(vectors: &str) {
 }
 
 /// What becomes of a publish; raw clients publish to the group `raw-group`.
-fn published(encoding_name: &str, frame: &Frame) -> Message {
+fn published_message(encoding_name: &str, frame: &Frame) -> Message {
     let request = match encoding(encoding_name) {
         Encoding::Raw => {
             let target = RawTarget { group: GroupName::new("raw-group").unwrap(), no_echo: false };
@@ -144,18 +152,18 @@ fn upstream(encoding: Encoding, frame: &Frame, line: &str) -> Upstream {
     decode_upstream(encoding, frame.kind, &frame.bytes).unwrap_or_else(|error| panic!("{line}: {error}"))
 }
 
-fn downstream(encoding: Encoding, frame: &Frame, line: &str) -> Received {
+fn downstream(encoding: Encoding, frame: &Frame, line: &str) -> ServerMessage {
     decode_downstream(encoding, frame.kind, &frame.bytes).unwrap_or_else(|error| panic!("{line}: {error}"))
 }
 
-fn sent(encoding: Encoding, message: &Received) -> Frame {
+fn encode_frame(encoding: Encoding, message: &ServerMessage) -> Frame {
     let mut sent = BytesMut::new();
     match message {
-        Received::Message { message, sequence_id } => {
+        ServerMessage::Message { message, sequence_id } => {
             encode_message(encoding, message).write_message(*sequence_id, &mut sent);
         }
-        Received::Control(control) => encode_downstream(encoding, control, &mut sent),
-        Received::Unknown => panic!("no vector is of an unknown type"),
+        ServerMessage::Control(control) => encode_downstream(encoding, control, &mut sent),
+        ServerMessage::Unknown => panic!("no vector is of an unknown type"),
     }
     Frame::read(&sent)
 }
@@ -177,14 +185,14 @@ impl Frame {
     }
 
     fn binary(hexadecimal: &str) -> Self {
-        Self::new(FrameKind::Binary, &bytes(hexadecimal))
+        Self::new(FrameKind::Binary, &decode_hex(hexadecimal))
     }
 
     fn parse(vector: &str) -> Self {
         let (form, content) = vector.split_once(' ').unwrap_or((vector, ""));
         match form {
             "text" => Self::text(content),
-            "text-bytes" => Self::new(FrameKind::Text, &bytes(content)),
+            "text-bytes" => Self::new(FrameKind::Text, &decode_hex(content)),
             "binary-bytes" => Self::binary(content),
             _ => panic!("no form of a frame: {form}"),
         }
@@ -231,25 +239,27 @@ struct Vector<'a> {
     line: String,
     received: &'a str,
     /// `= …`
-    meaning: Option<&'a str>,
+    canonical_json: Option<&'a str>,
     /// `< …`
     encoded: Option<&'a str>,
 }
 
-fn sections(vectors: &str) -> Vec<Vector<'_>> {
-    let mut sections: Vec<Vector<'_>> = Vec::new();
+fn parse_vectors(vectors: &str) -> Vec<Vector<'_>> {
+    let mut parse_vectors: Vec<Vector<'_>> = Vec::new();
     for (line, vector) in lines(vectors) {
         match vector.split_at(2) {
-            ("> ", received) => sections.push(Vector { line, received, meaning: None, encoded: None }),
-            ("= ", meaning) => sections.last_mut().unwrap().meaning = Some(meaning),
-            ("< ", encoded) => sections.last_mut().unwrap().encoded = Some(encoded),
+            ("> ", received) => {
+                parse_vectors.push(Vector { line, received, canonical_json: None, encoded: None })
+            }
+            ("= ", canonical_json) => parse_vectors.last_mut().unwrap().canonical_json = Some(canonical_json),
+            ("< ", encoded) => parse_vectors.last_mut().unwrap().encoded = Some(encoded),
             _ => panic!("{line}: none of `> …`, `= …` and `< …`"),
         }
     }
-    sections
+    parse_vectors
 }
 
-fn bytes(hexadecimal: &str) -> Vec<u8> {
+fn decode_hex(hexadecimal: &str) -> Vec<u8> {
     let digits: Vec<char> = hexadecimal.chars().filter(|digit| *digit != ' ').collect();
     let byte = |pair: &[char]| u8::from_str_radix(&pair.iter().collect::<String>(), 16).unwrap();
     digits.chunks(2).map(byte).collect()

@@ -30,18 +30,18 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::store::{CONTROL_SOCKET, EmbeddedStore, HubCopied, StoreError};
-use crate::telemetry::Audit;
-use crate::telemetry::Episode;
+use crate::store::{CONTROL_SOCKET, EmbeddedStore, HubBackupOutcome, StoreError};
+use crate::telemetry::AuditEntry;
+use crate::telemetry::LogThrottle;
 
 /// Maximum number of connections served at once. Further connections wait.
 pub const CONNECTIONS_MAX: usize = 4;
 /// Maximum size of a request, in bytes.
 pub const REQUEST_BYTES_MAX: u64 = 16 * 1024;
 /// Timeout for receiving the request.
-const REQUEST_WAIT: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of response lines queued for the client. The backup pauses while the queue is full.
-const ANSWERS_MAX: usize = 64;
+const QUEUED_RESPONSES_MAX: usize = 64;
 /// Longest socket path used directly, in bytes, a little below the system's limit. See `with_address`.
 const ADDRESS_BYTES_MAX: usize = 100;
 
@@ -58,10 +58,10 @@ pub enum ControlError {
     },
     /// The destination path is not valid UTF-8.
     #[error("the path of the copy is no text")]
-    NoText,
+    PathNotUtf8,
     /// The connection ended before the backup finished.
     #[error("the gateway ended before the copy was finished")]
-    Ended,
+    Disconnected,
     /// The gateway refused the request, failed to write the backup, or sent an unknown response.
     #[error("{0}")]
     Refused(String),
@@ -70,14 +70,14 @@ pub enum ControlError {
 /// A backup request.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Request {
+struct BackupRequest {
     copy_to: String,
 }
 
 /// One line of the response.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(untagged)]
-enum Answer {
+enum ResponseLine {
     Copied { hub: String, records: u64 },
     LeftOut { hub: String, left_out: String },
     Done { done: bool },
@@ -86,21 +86,21 @@ enum Answer {
 
 /// The result of backing up one hub.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Told {
+pub enum HubBackupResult {
     /// The hub was backed up. Contains the number of log records.
-    Copied(u64),
+    BackedUp(u64),
     /// The hub was left out of the backup. Contains the reason.
-    LeftOut(String),
+    Skipped(String),
 }
 
 /// The listening control socket. Dropping it removes the socket file.
-pub struct Control {
+pub struct ControlSocket {
     listener: UnixListener,
     path: PathBuf,
     store: Arc<EmbeddedStore>,
 }
 
-impl Control {
+impl ControlSocket {
     /// Binds the control socket in `directory`, replacing any stale socket file.
     ///
     /// This process must have exclusive use of the directory. Must be called within a Tokio runtime.
@@ -128,13 +128,13 @@ impl Control {
     /// Serves connections forever. Dropping the future cancels any backups in progress.
     pub async fn serve(self) {
         let mut connections = JoinSet::new();
-        let failures = Episode::new("the control socket can't be used", "");
+        let failure_throttle = LogThrottle::new("the control socket can't be used", "");
         loop {
             tokio::select! {
                 accepted = self.listener.accept(), if connections.len() < CONNECTIONS_MAX => match accepted {
-                    Ok((stream, _)) => drop(connections.spawn(serve_one(stream, Arc::clone(&self.store)))),
+                    Ok((stream, _)) => drop(connections.spawn(serve_connection(stream, Arc::clone(&self.store)))),
                     Err(error) => {
-                        if failures.is_news(Instant::now()) {
+                        if failure_throttle.should_log(Instant::now()) {
                             tracing::warn!(%error, "the control socket can't be used for a while");
                         }
                         tokio::time::sleep(Duration::from_secs(1)).await;
@@ -146,39 +146,39 @@ impl Control {
     }
 }
 
-impl Drop for Control {
+impl Drop for ControlSocket {
     fn drop(&mut self) {
         // A failure is harmless: the next start removes the stale file.
         let _ = fs::remove_file(&self.path);
     }
 }
 
-async fn serve_one(stream: UnixStream, store: Arc<EmbeddedStore>) {
-    let who =
+async fn serve_connection(stream: UnixStream, store: Arc<EmbeddedStore>) {
+    let actor =
         stream.peer_cred().map_or_else(|_| "uid:unknown".to_owned(), |peer| format!("uid:{}", peer.uid()));
     let (reader, mut writer) = stream.into_split();
     let mut reader = BufReader::new(reader);
-    let answer = match timeout(REQUEST_WAIT, request(&mut reader)).await {
-        Ok(Ok(Request { copy_to })) => {
-            let audit = Audit::begin(who, None, "copy", &copy_to);
-            let answer = copy(&copy_to, store, &mut reader, &mut writer).await;
-            match &answer {
-                Some(Answer::Error { error }) => audit.failed(error),
-                Some(_) => audit.done(),
+    let response = match timeout(REQUEST_TIMEOUT, read_request(&mut reader)).await {
+        Ok(Ok(BackupRequest { copy_to })) => {
+            let audit = AuditEntry::start(actor, None, "copy", &copy_to);
+            let response = run_backup(&copy_to, store, &mut reader, &mut writer).await;
+            match &response {
+                Some(ResponseLine::Error { error }) => audit.failed(error),
+                Some(_) => audit.succeeded(),
                 None => {}
             }
-            answer
+            response
         }
-        Ok(Err(text)) => Some(Answer::Error { error: text }),
+        Ok(Err(text)) => Some(ResponseLine::Error { error: text }),
         Err(_) => None,
     };
-    if let Some(answer) = answer {
+    if let Some(response) = response {
         // The client may have disconnected.
-        let _ = write(&mut writer, &answer).await;
+        let _ = write_response(&mut writer, &response).await;
     }
 }
 
-async fn request(reader: &mut BufReader<OwnedReadHalf>) -> Result<Request, String> {
+async fn read_request(reader: &mut BufReader<OwnedReadHalf>) -> Result<BackupRequest, String> {
     let mut line = Vec::new();
     let mut reader = reader.take(REQUEST_BYTES_MAX);
     reader.read_until(b'\n', &mut line).await.map_err(|error| error.to_string())?;
@@ -189,9 +189,9 @@ async fn request(reader: &mut BufReader<OwnedReadHalf>) -> Result<Request, Strin
 }
 
 /// A guard that sets the backup's cancellation flag when dropped.
-struct GivesUp(Arc<AtomicBool>);
+struct CancelOnDrop(Arc<AtomicBool>);
 
-impl Drop for GivesUp {
+impl Drop for CancelOnDrop {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
@@ -199,111 +199,113 @@ impl Drop for GivesUp {
 
 /// Runs a backup and streams the result for each hub. Returns the final response line, or `None` if there is
 /// none to send, as when the client has disconnected.
-async fn copy(
-    to: &str,
+async fn run_backup(
+    destination: &str,
     store: Arc<EmbeddedStore>,
     reader: &mut BufReader<OwnedReadHalf>,
     writer: &mut OwnedWriteHalf,
-) -> Option<Answer> {
-    let to = PathBuf::from(to);
-    if !to.is_absolute() {
-        return Some(Answer::Error { error: format!("{} is no absolute path", to.display()) });
+) -> Option<ResponseLine> {
+    let destination = PathBuf::from(destination);
+    if !destination.is_absolute() {
+        return Some(ResponseLine::Error { error: format!("{} is no absolute path", destination.display()) });
     }
-    tracing::info!(to = %to.display(), "a copy of the data directory is being made");
-    let is_given_up = Arc::new(AtomicBool::new(false));
-    let _gives_up = GivesUp(Arc::clone(&is_given_up));
-    let (answers, mut told) = mpsc::channel(ANSWERS_MAX);
-    let place = to.clone();
-    let copying = tokio::task::spawn_blocking(move || {
-        store.copy(&to, &is_given_up, |hub, copied| {
+    tracing::info!(to = %destination.display(), "a copy of the data directory is being made");
+    let is_cancelled = Arc::new(AtomicBool::new(false));
+    let _cancel_on_drop = CancelOnDrop(Arc::clone(&is_cancelled));
+    let (response_tx, mut response_rx) = mpsc::channel(QUEUED_RESPONSES_MAX);
+    let logged_path = destination.clone();
+    let backup_task = tokio::task::spawn_blocking(move || {
+        store.back_up(&destination, &is_cancelled, |hub, hub_result| {
             let hub = hub.to_string();
-            let answer = match copied {
-                HubCopied::Whole(records) => Answer::Copied { hub, records },
-                HubCopied::LeftOut(cause) => Answer::LeftOut { hub, left_out: cause.to_string() },
+            let response = match hub_result {
+                HubBackupOutcome::Complete(records) => ResponseLine::Copied { hub, records },
+                HubBackupOutcome::Skipped(cause) => {
+                    ResponseLine::LeftOut { hub, left_out: cause.to_string() }
+                }
             };
             // The client may have disconnected.
-            let _ = answers.blocking_send(answer);
+            let _ = response_tx.blocking_send(response);
         })
     });
-    let mut rest = [0];
-    let telling = async {
-        while let Some(answer) = told.recv().await {
-            write(writer, &answer).await?;
+    let mut probe = [0];
+    let stream_responses = async {
+        while let Some(response) = response_rx.recv().await {
+            write_response(writer, &response).await?;
         }
-        io::Result::Ok(copying.await)
+        io::Result::Ok(backup_task.await)
     };
-    let copied: Result<(), StoreError> = tokio::select! {
-        told = telling => told.ok()?.ok()?,
+    let result: Result<(), StoreError> = tokio::select! {
+        streamed = stream_responses => streamed.ok()?.ok()?,
         // The client sends nothing after its request, so a completed read means it disconnected.
-        _ = reader.read(&mut rest) => return None,
+        _ = reader.read(&mut probe) => return None,
     };
-    match copied {
+    match result {
         Ok(()) => {
-            tracing::info!(to = %place.display(), "a copy of the data directory was made");
-            Some(Answer::Done { done: true })
+            tracing::info!(to = %logged_path.display(), "a copy of the data directory was made");
+            Some(ResponseLine::Done { done: true })
         }
         Err(error) => {
-            tracing::warn!(to = %place.display(), %error, "no copy of the data directory was made");
-            Some(Answer::Error { error: error.cause.to_string() })
+            tracing::warn!(to = %logged_path.display(), %error, "no copy of the data directory was made");
+            Some(ResponseLine::Error { error: error.cause.to_string() })
         }
     }
 }
 
-async fn write(writer: &mut OwnedWriteHalf, answer: &Answer) -> io::Result<()> {
-    let mut line = serde_json::to_vec(answer)?;
+async fn write_response(writer: &mut OwnedWriteHalf, response: &ResponseLine) -> io::Result<()> {
+    let mut line = serde_json::to_vec(response)?;
     line.push(b'\n');
     writer.write_all(&line).await
 }
 
 /// Requests a backup from the gateway that uses `directory`, and blocks until it finishes.
 ///
-/// Calls `told` with the result for each hub. The gateway process writes to `to`, so that path must be
+/// Calls `told` with the result for each hub. The gateway process writes to `destination`, so that path must be
 /// absolute.
 ///
 /// # Errors
 /// Fails if the gateway is unreachable or does not complete the backup. A partial backup is unusable.
-pub fn ask_for_copy(
+pub fn request_backup(
     directory: &Path,
-    to: &Path,
-    mut told: impl FnMut(&str, Told),
+    destination: &Path,
+    mut on_hub: impl FnMut(&str, HubBackupResult),
 ) -> Result<(), ControlError> {
-    let copy_to = to.to_str().ok_or(ControlError::NoText)?.to_owned();
-    let ask = || -> io::Result<ClientStream> {
+    let copy_to = destination.to_str().ok_or(ControlError::PathNotUtf8)?.to_owned();
+    let send_request = || -> io::Result<ClientStream> {
         let socket = socket2::Socket::new(Domain::UNIX, Type::STREAM, None)?;
         with_address(directory, |address| socket.connect(address))?;
         let mut stream = ClientStream::from(std::os::fd::OwnedFd::from(socket));
-        let mut line = serde_json::to_vec(&Request { copy_to })?;
+        let mut line = serde_json::to_vec(&BackupRequest { copy_to })?;
         line.push(b'\n');
         stream.write_all(&line)?;
         Ok(stream)
     };
-    let stream = ask().map_err(|source| {
+    let stream = send_request().map_err(|source| {
         let directory = directory.display().to_string();
         ControlError::Unreachable { directory, source }
     })?;
     for line in io::BufReader::new(stream).lines() {
-        let line = line.map_err(|_| ControlError::Ended)?;
-        let answer = serde_json::from_str(&line);
-        match answer.map_err(|_| ControlError::Refused(format!("an answer that is not known: {line}")))? {
-            Answer::Copied { hub, records } => told(&hub, Told::Copied(records)),
-            Answer::LeftOut { hub, left_out } => told(&hub, Told::LeftOut(left_out)),
-            Answer::Done { .. } => return Ok(()),
-            Answer::Error { error } => return Err(ControlError::Refused(error)),
+        let line = line.map_err(|_| ControlError::Disconnected)?;
+        let response = serde_json::from_str(&line);
+        match response.map_err(|_| ControlError::Refused(format!("an answer that is not known: {line}")))? {
+            ResponseLine::Copied { hub, records } => on_hub(&hub, HubBackupResult::BackedUp(records)),
+            ResponseLine::LeftOut { hub, left_out } => on_hub(&hub, HubBackupResult::Skipped(left_out)),
+            ResponseLine::Done { .. } => return Ok(()),
+            ResponseLine::Error { error } => return Err(ControlError::Refused(error)),
         }
     }
-    Err(ControlError::Ended)
+    Err(ControlError::Disconnected)
 }
 
-/// Calls `use_it` with the address of the control socket in `directory`. If the path is too long for a socket
+/// Calls `operation` with the address of the control socket in `directory`. If the path is too long for a socket
 /// address, it opens the directory and goes through `/proc/self/fd`.
-fn with_address<T>(directory: &Path, use_it: impl FnOnce(&SockAddr) -> io::Result<T>) -> io::Result<T> {
+fn with_address<T>(directory: &Path, operation: impl FnOnce(&SockAddr) -> io::Result<T>) -> io::Result<T> {
     let path = directory.join(CONTROL_SOCKET);
     if path.as_os_str().len() <= ADDRESS_BYTES_MAX {
-        return use_it(&SockAddr::unix(&path)?);
+        return operation(&SockAddr::unix(&path)?);
     }
-    let open = fs::File::open(directory)?;
-    let path = Path::new("/proc/self/fd").join(open.as_raw_fd().to_string()).join(CONTROL_SOCKET);
-    use_it(&SockAddr::unix(path)?)
+    let open_dir = fs::File::open(directory)?;
+    let path = Path::new("/proc/self/fd").join(open_dir.as_raw_fd().to_string()).join(CONTROL_SOCKET);
+    operation(&SockAddr::unix(path)?)
 }
 
 #[cfg(test)]
@@ -315,93 +317,93 @@ mod tests {
     use super::*;
     use crate::config::Durability;
 
-    struct Served {
+    struct TestServer {
         directory: PathBuf,
-        place: TempDir,
+        temp_dir: TempDir,
         task: tokio::task::JoinHandle<()>,
     }
 
-    impl Drop for Served {
+    impl Drop for TestServer {
         fn drop(&mut self) {
             self.task.abort();
         }
     }
 
-    /// Serves the control socket of a new data directory whose path is lengthened by about `more` characters.
-    fn serve(more: usize) -> Served {
-        let place = TempDir::new().unwrap();
-        let mut directory = place.path().join("data");
-        for _ in 0..more / 50 {
+    /// Serves the control socket of a new data directory whose path is lengthened by about `extra_chars` characters.
+    fn serve(extra_chars: usize) -> TestServer {
+        let temp_dir = TempDir::new().unwrap();
+        let mut directory = temp_dir.path().join("data");
+        for _ in 0..extra_chars / 50 {
             directory.push("x".repeat(50));
         }
         let store = Arc::new(EmbeddedStore::open(&directory, |_| Durability::Sync).unwrap());
-        let control = Control::listen(&directory, store).unwrap();
-        Served { directory, place, task: tokio::spawn(control.serve()) }
+        let control = ControlSocket::listen(&directory, store).unwrap();
+        TestServer { directory, temp_dir, task: tokio::spawn(control.serve()) }
     }
 
-    fn connect(served: &Served) -> ClientStream {
-        ClientStream::connect(served.directory.join(CONTROL_SOCKET)).unwrap()
+    fn connect(server: &TestServer) -> ClientStream {
+        ClientStream::connect(server.directory.join(CONTROL_SOCKET)).unwrap()
     }
 
     /// Sends a request line and returns the whole response.
-    async fn answer(served: &Served, line: Vec<u8>) -> String {
-        let mut stream = connect(served);
-        let answered = tokio::task::spawn_blocking(move || {
+    async fn send_request(server: &TestServer, line: Vec<u8>) -> String {
+        let mut stream = connect(server);
+        let exchange = tokio::task::spawn_blocking(move || {
             // The server may stop reading before the end of the line.
             let _ = stream.write_all(&line);
-            let mut answer = String::new();
-            let _ = stream.read_to_string(&mut answer);
-            answer
+            let mut response = String::new();
+            let _ = stream.read_to_string(&mut response);
+            response
         });
-        answered.await.unwrap()
+        exchange.await.unwrap()
     }
 
     #[tokio::test]
-    async fn a_copy_is_asked_for_by_one_line_whatever_the_length_of_the_path() {
-        for more in [0, 200] {
-            let served = serve(more);
-            let mode = fs::metadata(served.directory.join(CONTROL_SOCKET)).unwrap().permissions().mode();
+    async fn a_backup_can_be_requested_with_a_short_or_long_socket_path() {
+        for extra_chars in [0, 200] {
+            let server = serve(extra_chars);
+            let mode = fs::metadata(server.directory.join(CONTROL_SOCKET)).unwrap().permissions().mode();
             assert_eq!(mode & 0o777, 0o600);
-            let (directory, to) = (served.directory.clone(), served.place.path().join("copy"));
-            let asked = tokio::task::spawn_blocking(move || {
-                ask_for_copy(&directory, &to, |_, _| {}).unwrap();
-                let again = ask_for_copy(&directory, &to, |_, _| {}).unwrap_err();
+            let (directory, destination) = (server.directory.clone(), server.temp_dir.path().join("copy"));
+            let client_task = tokio::task::spawn_blocking(move || {
+                request_backup(&directory, &destination, |_, _| {}).unwrap();
+                let again = request_backup(&directory, &destination, |_, _| {}).unwrap_err();
                 assert!(again.to_string().contains("it is not empty"), "{again}");
-                to
+                destination
             });
-            assert!(asked.await.unwrap().join("format").exists());
+            assert!(client_task.await.unwrap().join("format").exists());
         }
     }
 
     #[tokio::test]
-    async fn what_is_no_request_is_refused() {
-        let served = serve(0);
+    async fn invalid_requests_are_refused() {
+        let server = serve(0);
         for (line, expected) in [
             (&b"{\"copy_to\":\"relative\"}\n"[..], "is no absolute path"),
             (b"{\"copy_to\":\"/x\",\"more\":1}\n", "can't be understood"),
             (b"nonsense\n", "can't be understood"),
         ] {
-            let answer = answer(&served, line.to_vec()).await;
-            assert!(answer.starts_with("{\"error\":") && answer.contains(expected), "{answer}");
+            let response = send_request(&server, line.to_vec()).await;
+            assert!(response.starts_with("{\"error\":") && response.contains(expected), "{response}");
         }
         let mut longest = vec![b' '; REQUEST_BYTES_MAX as usize];
         *longest.last_mut().unwrap() = b'\n';
-        assert!(answer(&served, longest.clone()).await.contains("can't be understood"));
+        assert!(send_request(&server, longest.clone()).await.contains("can't be understood"));
         longest.insert(0, b' ');
-        assert!(answer(&served, longest).await.contains("one line of at most"));
+        assert!(send_request(&server, longest).await.contains("one line of at most"));
     }
 
     #[tokio::test]
-    async fn one_connection_more_waits_for_another_to_end() {
-        let served = serve(0);
-        let mut idle: Vec<_> = (0..CONNECTIONS_MAX).map(|_| connect(&served)).collect();
-        let mut late = tokio::spawn({
-            let mut stream = connect(&served);
+    async fn a_connection_above_the_limit_waits_for_another_to_end() {
+        let server = serve(0);
+        let mut idle: Vec<_> = (0..CONNECTIONS_MAX).map(|_| connect(&server)).collect();
+        let mut queued = tokio::spawn({
+            let mut stream = connect(&server);
             stream.write_all(b"nonsense\n").unwrap();
             async move {
                 let read = tokio::task::spawn_blocking(move || {
-                    let mut answer = String::new();
-                    stream.read_to_string(&mut answer).map(|_| answer)
+                    let mut response = String::new();
+                    stream.read_to_string(&mut response).map(|_| response)
                 });
                 read.await.unwrap().unwrap()
             }
@@ -409,8 +411,8 @@ mod tests {
         for _ in 0..100 {
             tokio::task::yield_now().await;
         }
-        assert!(!late.is_finished());
+        assert!(!queued.is_finished());
         idle.pop();
-        assert!((&mut late).await.unwrap().contains("can't be understood"));
+        assert!((&mut queued).await.unwrap().contains("can't be understood"));
     }
 }

@@ -19,7 +19,7 @@ use oncewire_protocol::wire::HubName;
 use serde::Serialize;
 use tokio::sync::watch;
 
-use crate::engine::{Engine, Standing};
+use crate::engine::{Engine, MembershipState};
 
 /// The path of the health check, as in the data-plane REST API.
 pub const HEALTH_PATH: &str = "/api/health";
@@ -57,23 +57,23 @@ impl Default for Readiness {
 
 impl Readiness {
     /// Marks the gateway as ready, unless it is already stopping.
-    pub fn started(&self) {
+    pub fn mark_ready(&self) {
         self.0.send_if_modified(|stage| {
-            let is_news = *stage == Stage::Starting;
-            if is_news {
+            let is_starting = *stage == Stage::Starting;
+            if is_starting {
                 *stage = Stage::Ready;
             }
-            is_news
+            is_starting
         });
     }
 
     /// Marks the gateway as stopping.
-    pub fn stopping(&self) {
+    pub fn mark_stopping(&self) {
         self.0.send_replace(Stage::Stopping);
     }
 
     /// Waits until the gateway is ready. Never completes if it starts stopping first.
-    pub async fn reached(&self) {
+    pub async fn wait_until_ready(&self) {
         let mut stages = self.0.subscribe();
         if stages.wait_for(|stage| *stage == Stage::Ready).await.is_err() {
             std::future::pending().await
@@ -99,24 +99,29 @@ pub struct Health {
 impl Health {
     /// Returns the health status as one word, such as `ready` or `damaged`.
     pub fn status(&self) -> &'static str {
-        self.judge().1.map_or("ready", |report| report.status)
+        self.check().1.map_or("ready", |report| report.status)
     }
 
-    fn judge(&self) -> (StatusCode, Option<Report>) {
+    fn check(&self) -> (StatusCode, Option<HealthReport>) {
         let Self { readiness, engine, start_with_damaged_hubs } = self;
-        let (code, report) =
-            judge(readiness.stage(), engine.standing(), &engine.damaged_hubs(), *start_with_damaged_hubs);
-        if report.as_ref().is_some_and(|report| report.status == "damaged") && engine.is_damage_shared() {
+        let (code, report) = evaluate_health(
+            readiness.stage(),
+            engine.membership(),
+            &engine.damaged_hubs(),
+            *start_with_damaged_hubs,
+        );
+        if report.as_ref().is_some_and(|report| report.status == "damaged") && engine.is_damage_cluster_wide()
+        {
             // All gateways would fail their checks together, and the balancer would take the healthy hubs
             // offline too.
             return (StatusCode::OK, report);
         }
         if code == StatusCode::OK && engine.is_storage_full() {
             // Still 200: a balancer must let clients resume, because their acks are what frees the space.
-            return (code, Some(Report { status: "full", ..report.unwrap_or_default() }));
+            return (code, Some(HealthReport { status: "full", ..report.unwrap_or_default() }));
         }
         if engine.is_isolated_by_full_storage() {
-            return (code, report.map(|report| Report { status: "full", ..report }));
+            return (code, report.map(|report| HealthReport { status: "full", ..report }));
         }
         (code, report)
     }
@@ -130,26 +135,26 @@ impl Health {
 ///
 /// The body gives the status and names any damaged hubs. It is empty when nothing is wrong.
 pub fn router(health: Health) -> Router {
-    Router::new().route(HEALTH_PATH, get(answer)).route(LIVE_PATH, get(live)).with_state(health)
+    Router::new().route(HEALTH_PATH, get(get_health)).route(LIVE_PATH, get(get_liveness)).with_state(health)
 }
 
 /// Returns the router used before the store is open. [`LIVE_PATH`] returns 200, and every other path returns
 /// 503 with the status `starting`.
 pub fn starting_router() -> Router {
     Router::new()
-        .route(LIVE_PATH, get(live))
-        .fallback(async || respond(judge(Stage::Starting, None, &[], false)))
+        .route(LIVE_PATH, get(get_liveness))
+        .fallback(async || respond(evaluate_health(Stage::Starting, None, &[], false)))
 }
 
-async fn live() -> Response {
+async fn get_liveness() -> Response {
     ([(header::CACHE_CONTROL, "no-store")], "ok\n").into_response()
 }
 
-async fn answer(State(health): State<Health>) -> Response {
-    respond(health.judge())
+async fn get_health(State(health): State<Health>) -> Response {
+    respond(health.check())
 }
 
-fn respond((status, report): (StatusCode, Option<Report>)) -> Response {
+fn respond((status, report): (StatusCode, Option<HealthReport>)) -> Response {
     let headers = [
         (header::HeaderName::from_static("api-supported-versions"), API_SUPPORTED_VERSIONS),
         (header::CACHE_CONTROL, "no-store"),
@@ -161,7 +166,7 @@ fn respond((status, report): (StatusCode, Option<Report>)) -> Response {
 /// The JSON body of a health response.
 #[derive(Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Report {
+struct HealthReport {
     status: &'static str,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     damaged_hubs: Vec<String>,
@@ -169,25 +174,25 @@ struct Report {
     damaged_hub_count: Option<usize>,
 }
 
-fn judge(
+fn evaluate_health(
     stage: Stage,
-    standing: Option<Standing>,
+    cluster_status: Option<MembershipState>,
     damaged: &[HubName],
-    bears_damage: bool,
-) -> (StatusCode, Option<Report>) {
+    allows_damaged_hubs: bool,
+) -> (StatusCode, Option<HealthReport>) {
     let status = match stage {
         Stage::Starting => "starting",
         Stage::Stopping => "stopping",
-        Stage::Ready if standing == Some(Standing::Isolated) => "isolated",
-        Stage::Ready if standing == Some(Standing::ClockApart) => "clock-apart",
+        Stage::Ready if cluster_status == Some(MembershipState::Isolated) => "isolated",
+        Stage::Ready if cluster_status == Some(MembershipState::ClockSkewed) => "clock-apart",
         Stage::Ready if damaged.is_empty() => return (StatusCode::OK, None),
-        Stage::Ready if bears_damage => "ready",
+        Stage::Ready if allows_damaged_hubs => "ready",
         Stage::Ready => "damaged",
     };
     let code = if status == "ready" { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     let damaged_hub_count = Some(damaged.len()).filter(|count| *count > 0);
     let damaged_hubs = damaged.iter().take(DAMAGED_NAMED_MAX).map(HubName::to_string).collect();
-    (code, Some(Report { status, damaged_hubs, damaged_hub_count }))
+    (code, Some(HealthReport { status, damaged_hubs, damaged_hub_count }))
 }
 
 #[cfg(test)]
@@ -201,7 +206,11 @@ mod tests {
     use crate::config::Config;
     use crate::store::MemoryStore;
 
-    async fn ask(readiness: &Readiness, method: Method, target: &str) -> (StatusCode, Vec<String>, String) {
+    async fn send_request(
+        readiness: &Readiness,
+        method: Method,
+        target: &str,
+    ) -> (StatusCode, Vec<String>, String) {
         let request = Request::builder().method(method).uri(target).body(Body::empty()).unwrap();
         let engine = Engine::new(Arc::new(Config::default()), Arc::new(MemoryStore::default()), BootId(1));
         let health = Health { readiness: readiness.clone(), engine, start_with_damaged_hubs: false };
@@ -218,64 +227,67 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn health_is_200_while_the_gateway_takes_work_and_else_503() {
+    async fn health_is_200_while_ready_and_503_otherwise() {
         let readiness = Readiness::default();
         let expect = async |expected: StatusCode, body: &str| {
             for (method, body) in [(Method::HEAD, ""), (Method::GET, body)] {
-                let (status, versions, said) = ask(&readiness, method, "/api/health").await;
-                assert_eq!((status, said.as_str()), (expected, body));
+                let (status, versions, actual_body) = send_request(&readiness, method, "/api/health").await;
+                assert_eq!((status, actual_body.as_str()), (expected, body));
                 assert_eq!(versions, [API_SUPPORTED_VERSIONS]);
             }
         };
         expect(StatusCode::SERVICE_UNAVAILABLE, r#"{"status":"starting"}"#).await;
-        readiness.started();
-        readiness.reached().await;
+        readiness.mark_ready();
+        readiness.wait_until_ready().await;
         expect(StatusCode::OK, "").await;
-        readiness.stopping();
+        readiness.mark_stopping();
         expect(StatusCode::SERVICE_UNAVAILABLE, r#"{"status":"stopping"}"#).await;
-        readiness.started();
+        readiness.mark_ready();
         expect(StatusCode::SERVICE_UNAVAILABLE, r#"{"status":"stopping"}"#).await;
     }
 
     #[test]
-    fn damaged_hubs_are_named_and_make_it_503_unless_they_are_borne() {
+    fn damaged_hubs_are_named_and_cause_503_unless_they_are_allowed() {
         let hubs: Vec<_> = (100..250).map(|n| HubName::new(&format!("hub{n}")).unwrap()).collect();
-        let json = |report: Option<Report>| serde_json::to_string(&report.unwrap()).unwrap();
-        let (code, report) = judge(Stage::Ready, None, &hubs[..2], false);
+        let json = |report: Option<HealthReport>| serde_json::to_string(&report.unwrap()).unwrap();
+        let (code, report) = evaluate_health(Stage::Ready, None, &hubs[..2], false);
         assert_eq!(code, StatusCode::SERVICE_UNAVAILABLE);
         assert_eq!(
             json(report),
             r#"{"status":"damaged","damagedHubs":["hub100","hub101"],"damagedHubCount":2}"#
         );
-        let (code, report) = judge(Stage::Ready, None, &hubs[..1], true);
+        let (code, report) = evaluate_health(Stage::Ready, None, &hubs[..1], true);
         assert_eq!(code, StatusCode::OK);
         assert_eq!(json(report), r#"{"status":"ready","damagedHubs":["hub100"],"damagedHubCount":1}"#);
-        let (code, report) = judge(Stage::Starting, None, &hubs[..1], true);
+        let (code, report) = evaluate_health(Stage::Starting, None, &hubs[..1], true);
         assert_eq!(code, StatusCode::SERVICE_UNAVAILABLE, "others may be on their way");
         assert_eq!(report.unwrap().status, "starting");
-        let report = judge(Stage::Ready, None, &hubs, false).1.unwrap();
+        let report = evaluate_health(Stage::Ready, None, &hubs, false).1.unwrap();
         assert_eq!((report.damaged_hubs.len(), report.damaged_hub_count), (DAMAGED_NAMED_MAX, Some(150)));
     }
 
     #[tokio::test]
-    async fn a_process_that_starts_or_stops_is_alive() {
+    async fn liveness_is_200_in_every_stage() {
         let readiness = Readiness::default();
         for stage in [Stage::Starting, Stage::Ready, Stage::Stopping] {
             readiness.0.send_replace(stage);
-            let (status, _, body) = ask(&readiness, Method::GET, LIVE_PATH).await;
+            let (status, _, body) = send_request(&readiness, Method::GET, LIVE_PATH).await;
             assert_eq!((status, body.as_str()), (StatusCode::OK, "ok\n"), "{stage:?}");
-            assert_eq!(ask(&readiness, Method::HEAD, LIVE_PATH).await.0, StatusCode::OK);
+            assert_eq!(send_request(&readiness, Method::HEAD, LIVE_PATH).await.0, StatusCode::OK);
         }
     }
 
     #[tokio::test]
     async fn health_needs_no_token_and_takes_any_query() {
         let readiness = Readiness::default();
-        readiness.started();
+        readiness.mark_ready();
         for target in ["/api/health?api-version=2024-12-01", "/api/health?x"] {
-            assert_eq!(ask(&readiness, Method::GET, target).await.0, StatusCode::OK);
+            assert_eq!(send_request(&readiness, Method::GET, target).await.0, StatusCode::OK);
         }
-        assert_eq!(ask(&readiness, Method::POST, "/api/health").await.0, StatusCode::METHOD_NOT_ALLOWED);
-        assert_eq!(ask(&readiness, Method::GET, "/api/other").await.0, StatusCode::NOT_FOUND);
+        assert_eq!(
+            send_request(&readiness, Method::POST, "/api/health").await.0,
+            StatusCode::METHOD_NOT_ALLOWED
+        );
+        assert_eq!(send_request(&readiness, Method::GET, "/api/other").await.0, StatusCode::NOT_FOUND);
     }
 }

@@ -14,17 +14,17 @@ pub fn all_claims(verified_token: &str) -> Vec<(String, Vec<String>)> {
     let payload = verified_token.split('.').nth(1).unwrap_or_default();
     let payload = URL_SAFE_NO_PAD.decode(payload).unwrap_or_default();
     let claims: BTreeMap<String, &RawValue> = serde_json::from_slice(&payload).unwrap_or_default();
-    claims.into_iter().map(|(name, value)| (name, values(value))).collect()
+    claims.into_iter().map(|(name, value)| (name, claim_values(value))).collect()
 }
 
-fn values(claim: &RawValue) -> Vec<String> {
+fn claim_values(claim: &RawValue) -> Vec<String> {
     match serde_json::from_str::<Vec<&RawValue>>(claim.get()) {
-        Ok(list) => list.into_iter().map(text).collect(),
-        Err(_) => vec![text(claim)],
+        Ok(list) => list.into_iter().map(claim_text).collect(),
+        Err(_) => vec![claim_text(claim)],
     }
 }
 
-fn text(value: &RawValue) -> String {
+fn claim_text(value: &RawValue) -> String {
     serde_json::from_str(value.get()).unwrap_or_else(|_| value.get().to_owned())
 }
 
@@ -37,12 +37,13 @@ mod tests {
     }
 
     #[test]
-    fn strings_stand_for_themselves_and_all_else_for_its_json() {
+    fn strings_are_returned_unquoted_and_other_values_as_json() {
         let claims = all_claims(&token(
             r#"{"sub":"a\u00e9\"n","exp":1900000000,"nbf":1.50,"admin":true,"none":null,
                 "role":["a","b"],"mixed":["x",7,[1, 2],{"k":"v"}],"deep":{"k": 1},"empty":[]}"#,
         ));
-        let claims: Vec<_> = claims.iter().map(|(name, values)| (name.as_str(), values.join("|"))).collect();
+        let claims: Vec<_> =
+            claims.iter().map(|(name, claim_values)| (name.as_str(), claim_values.join("|"))).collect();
         assert_eq!(
             claims,
             [
@@ -61,9 +62,9 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_token_claims_nothing() {
-        for odd in ["", "a", "a.b.c", "..", &token("[]"), &token("{")] {
-            assert_eq!(all_claims(odd), [], "{odd}");
+    fn a_malformed_token_has_no_claims() {
+        for invalid in ["", "a", "a.b.c", "..", &token("[]"), &token("{")] {
+            assert_eq!(all_claims(invalid), [], "{invalid}");
         }
     }
 }

@@ -2,12 +2,12 @@
 
 use url::Url;
 
-use super::url_parts::{client_endpoint, dialled, segments};
-use super::wanted::{Wanted, bases};
+use super::expected_audience::{ExpectedAudience, base_urls};
+use super::url_parts::{client_endpoint, segments, url_from_authority};
 
 /// The request details that a client token's `aud` claim is checked against.
 #[derive(Debug, Clone, Copy)]
-pub struct AudienceContext<'a> {
+pub struct ClientAudience<'a> {
     /// The gateway's public base URLs (`http` or `https`), each with an optional path prefix.
     pub public_urls: &'a [Url],
     /// The request's `Host` header, with an optional port. Used only if `public_urls` is empty.
@@ -16,7 +16,7 @@ pub struct AudienceContext<'a> {
     pub hub: &'a str,
 }
 
-impl AudienceContext<'_> {
+impl ClientAudience<'_> {
     /// Returns true if a token with this audience is valid for the request.
     ///
     /// The audience must be the client endpoint, `http(s)://host[:port][/prefix]/client/hubs/{hub}`, under
@@ -28,38 +28,41 @@ impl AudienceContext<'_> {
     /// ports and percent-encoding. SDKs differ here: one lower-cases the endpoint, one drops the default
     /// port, and all keep the caller's spelling of the hub.
     pub(super) fn accepts(&self, audience: &str) -> bool {
-        let Some(audience) = in_http(audience) else { return false };
-        let Some(path) = segments_of(&audience) else { return false };
-        let public = self
+        let Some(audience) = parse_as_http(audience) else { return false };
+        let Some(path) = lowercase_segments(&audience) else { return false };
+        let matches_public_url = self
             .public_urls
             .iter()
-            .any(|base| same_origin(&audience, base) && self.is_client_path(&path, &prefix_of(base)));
-        public || self.public_urls.is_empty() && self.accepts_dialled_host(&audience, &path)
+            .any(|base| same_origin(&audience, base) && self.is_client_path(&path, &prefix_segments(base)));
+        matches_public_url || self.public_urls.is_empty() && self.accepts_host_header(&audience, &path)
     }
 
     /// Returns the accepted client endpoints, for error messages. An endpoint taken from the `Host` header is
     /// shown with `http`, although `https` is accepted too.
-    pub(super) fn wanted(&self) -> Wanted {
-        let dialled = || self.host.and_then(|host| dialled("http", host));
-        let endpoints = bases(self.public_urls, dialled).filter_map(|base| client_endpoint(&base, self.hub));
-        Wanted::one_of(endpoints.map(String::from))
+    pub(super) fn expected(&self) -> ExpectedAudience {
+        let host_url = || self.host.and_then(|host| url_from_authority("http", host));
+        let endpoints =
+            base_urls(self.public_urls, host_url).filter_map(|base| client_endpoint(&base, self.hub));
+        ExpectedAudience::one_of(endpoints.map(String::from))
     }
 
-    fn accepts_dialled_host(&self, audience: &Url, path: &[String]) -> bool {
-        let Some(dialled) = self.host.and_then(|host| dialled(audience.scheme(), host)) else { return false };
-        same_origin(audience, &dialled) && self.is_client_path(path, &[])
+    fn accepts_host_header(&self, audience: &Url, path: &[String]) -> bool {
+        let Some(host_url) = self.host.and_then(|host| url_from_authority(audience.scheme(), host)) else {
+            return false;
+        };
+        same_origin(audience, &host_url) && self.is_client_path(path, &[])
     }
 
     fn is_client_path(&self, path: &[String], prefix: &[String]) -> bool {
-        let Some(rest) = path.strip_prefix(prefix) else { return false };
-        matches!(rest, [client, hubs, hub]
+        let Some(client_path) = path.strip_prefix(prefix) else { return false };
+        matches!(client_path, [client, hubs, hub]
             if client == "client" && hubs == "hubs" && *hub == self.hub.to_lowercase())
     }
 }
 
 /// Parses a URL, mapping `ws` to `http` and `wss` to `https`. Returns `None` if the URL has any other scheme
 /// or contains credentials.
-fn in_http(audience: &str) -> Option<Url> {
+fn parse_as_http(audience: &str) -> Option<Url> {
     let mut url = Url::parse(audience).ok()?;
     let scheme = match url.scheme() {
         "http" | "ws" => "http",
@@ -77,13 +80,13 @@ fn same_origin(a: &Url, b: &Url) -> bool {
         && a.port_or_known_default() == b.port_or_known_default()
 }
 
-fn segments_of(url: &Url) -> Option<Vec<String>> {
+fn lowercase_segments(url: &Url) -> Option<Vec<String>> {
     let segments = segments(url.path().strip_prefix('/')?)?;
     Some(segments.iter().map(|segment| segment.to_lowercase()).collect())
 }
 
-fn prefix_of(base: &Url) -> Vec<String> {
-    segments_of(base).unwrap_or_default()
+fn prefix_segments(base: &Url) -> Vec<String> {
+    lowercase_segments(base).unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -94,36 +97,40 @@ mod tests {
         list.iter().map(|url| url.parse().unwrap()).collect()
     }
 
-    fn dialled(host: &str, hub: &str, audience: &str) -> bool {
-        AudienceContext { public_urls: &[], host: Some(host), hub }.accepts(audience)
+    fn accepted_via_host(host: &str, hub: &str, audience: &str) -> bool {
+        ClientAudience { public_urls: &[], host: Some(host), hub }.accepts(audience)
     }
 
-    fn published(public_url: &str, hub: &str, audience: &str) -> bool {
-        AudienceContext { public_urls: &urls(&[public_url]), host: None, hub }.accepts(audience)
+    fn accepted_via_public_url(public_url: &str, hub: &str, audience: &str) -> bool {
+        ClientAudience { public_urls: &urls(&[public_url]), host: None, hub }.accepts(audience)
     }
 
     #[test]
-    fn the_dialled_host_is_accepted_with_either_scheme() {
-        assert!(dialled("127.0.0.1:8080", "chat", "http://127.0.0.1:8080/client/hubs/chat"));
-        assert!(dialled("chat.example:8443", "chat", "https://chat.example:8443/client/hubs/chat"));
-        assert!(dialled("[::1]:8080", "chat", "http://[::1]:8080/client/hubs/chat"));
+    fn the_host_header_is_accepted_with_either_scheme() {
+        assert!(accepted_via_host("127.0.0.1:8080", "chat", "http://127.0.0.1:8080/client/hubs/chat"));
+        assert!(accepted_via_host("chat.example:8443", "chat", "https://chat.example:8443/client/hubs/chat"));
+        assert!(accepted_via_host("[::1]:8080", "chat", "http://[::1]:8080/client/hubs/chat"));
     }
 
     #[test]
     fn other_schemes_are_refused() {
         for scheme in ["ftp", "urn", "wsss", "file"] {
             let audience = format!("{scheme}://gw.example/client/hubs/chat");
-            assert!(!dialled("gw.example", "chat", &audience), "{audience}");
-            assert!(!published("https://gw.example", "chat", &audience), "{audience}");
+            assert!(!accepted_via_host("gw.example", "chat", &audience), "{audience}");
+            assert!(!accepted_via_public_url("https://gw.example", "chat", &audience), "{audience}");
         }
     }
 
     #[test]
-    fn a_token_for_the_websocket_url_that_its_client_dials_was_refused() {
-        assert!(dialled("127.0.0.1:8080", "chat", "ws://127.0.0.1:8080/client/hubs/chat"));
-        assert!(dialled("gw.example", "chat", "wss://gw.example:443/client/hubs/Chat"));
-        assert!(published("https://gw.example/wps", "chat", "wss://gw.example/wps/client/hubs/chat"));
-        assert!(published("http://gw.example", "chat", "ws://gw.example:80/client/hubs/chat"));
+    fn websocket_urls_are_accepted_as_audiences() {
+        assert!(accepted_via_host("127.0.0.1:8080", "chat", "ws://127.0.0.1:8080/client/hubs/chat"));
+        assert!(accepted_via_host("gw.example", "chat", "wss://gw.example:443/client/hubs/Chat"));
+        assert!(accepted_via_public_url(
+            "https://gw.example/wps",
+            "chat",
+            "wss://gw.example/wps/client/hubs/chat"
+        ));
+        assert!(accepted_via_public_url("http://gw.example", "chat", "ws://gw.example:80/client/hubs/chat"));
         for other in [
             "ws://gw.example/client/hubs/chat",
             "wss://gw.example/client/hubs/other",
@@ -132,48 +139,64 @@ mod tests {
             "wss://u@gw.example/client/hubs/chat",
             "wss://gw.example/api/hubs/chat",
         ] {
-            assert!(!published("https://gw.example", "chat", other), "{other}");
+            assert!(!accepted_via_public_url("https://gw.example", "chat", other), "{other}");
         }
     }
 
     #[test]
     fn a_public_url_fixes_the_scheme() {
-        assert!(published("https://gw.example", "chat", "https://gw.example/client/hubs/chat"));
-        assert!(!published("https://gw.example", "chat", "http://gw.example/client/hubs/chat"));
+        assert!(accepted_via_public_url("https://gw.example", "chat", "https://gw.example/client/hubs/chat"));
+        assert!(!accepted_via_public_url("https://gw.example", "chat", "http://gw.example/client/hubs/chat"));
     }
 
     #[test]
     fn default_ports_are_normalised() {
-        assert!(dialled("gw.example", "chat", "https://gw.example:443/client/hubs/chat"));
-        assert!(dialled("gw.example:443", "chat", "https://gw.example/client/hubs/chat"));
-        assert!(dialled("gw.example", "chat", "http://gw.example:80/client/hubs/chat"));
-        assert!(published("https://gw.example:443", "chat", "https://gw.example/client/hubs/chat"));
-        assert!(published("https://gw.example", "chat", "https://gw.example:443/client/hubs/chat"));
-        assert!(!dialled("gw.example", "chat", "https://gw.example:80/client/hubs/chat"));
-        assert!(!dialled("gw.example:8080", "chat", "http://gw.example/client/hubs/chat"));
-        assert!(!published("https://gw.example", "chat", "https://gw.example:8443/client/hubs/chat"));
+        assert!(accepted_via_host("gw.example", "chat", "https://gw.example:443/client/hubs/chat"));
+        assert!(accepted_via_host("gw.example:443", "chat", "https://gw.example/client/hubs/chat"));
+        assert!(accepted_via_host("gw.example", "chat", "http://gw.example:80/client/hubs/chat"));
+        assert!(accepted_via_public_url(
+            "https://gw.example:443",
+            "chat",
+            "https://gw.example/client/hubs/chat"
+        ));
+        assert!(accepted_via_public_url(
+            "https://gw.example",
+            "chat",
+            "https://gw.example:443/client/hubs/chat"
+        ));
+        assert!(!accepted_via_host("gw.example", "chat", "https://gw.example:80/client/hubs/chat"));
+        assert!(!accepted_via_host("gw.example:8080", "chat", "http://gw.example/client/hubs/chat"));
+        assert!(!accepted_via_public_url(
+            "https://gw.example",
+            "chat",
+            "https://gw.example:8443/client/hubs/chat"
+        ));
     }
 
     #[test]
-    fn case_counts_nowhere() {
-        assert!(dialled("GW.example", "Chat", "HTTPS://gw.EXAMPLE/Client/HUBS/cHAT"));
-        assert!(published("https://Gw.example/WPS", "CHAT", "https://gw.example/wps/client/hubs/chat"));
+    fn the_comparison_is_case_insensitive() {
+        assert!(accepted_via_host("GW.example", "Chat", "HTTPS://gw.EXAMPLE/Client/HUBS/cHAT"));
+        assert!(accepted_via_public_url(
+            "https://Gw.example/WPS",
+            "CHAT",
+            "https://gw.example/wps/client/hubs/chat"
+        ));
     }
 
     #[test]
-    fn query_fragment_and_trailing_slash_count_for_nothing() {
+    fn query_fragment_and_trailing_slash_are_ignored() {
         for tail in ["/", "?x=1", "/?x=1", "#f"] {
             let audience = format!("http://gw.example/client/hubs/chat{tail}");
-            assert!(dialled("gw.example", "chat", &audience), "{audience}");
+            assert!(accepted_via_host("gw.example", "chat", &audience), "{audience}");
         }
     }
 
     #[test]
     fn hubs_are_compared_decoded() {
-        assert!(dialled("gw.example", "a[1],b`", "http://gw.example/client/hubs/a%5B1%5D%2Cb%60"));
-        assert!(dialled("gw.example", "a[1],b`", "http://gw.example/client/hubs/a[1],b`"));
-        assert!(!dialled("gw.example", "chat", "http://gw.example/client/hubs/ch%2561t"));
-        assert!(!dialled("gw.example", "a/b", "http://gw.example/client/hubs/a/b"));
+        assert!(accepted_via_host("gw.example", "a[1],b`", "http://gw.example/client/hubs/a%5B1%5D%2Cb%60"));
+        assert!(accepted_via_host("gw.example", "a[1],b`", "http://gw.example/client/hubs/a[1],b`"));
+        assert!(!accepted_via_host("gw.example", "chat", "http://gw.example/client/hubs/ch%2561t"));
+        assert!(!accepted_via_host("gw.example", "a/b", "http://gw.example/client/hubs/a/b"));
     }
 
     #[test]
@@ -199,26 +222,26 @@ mod tests {
             "chat",
             "",
         ] {
-            assert!(!dialled("gw.example", "chat", audience), "{audience}");
-            assert!(!published("http://gw.example", "chat", audience), "{audience}");
+            assert!(!accepted_via_host("gw.example", "chat", audience), "{audience}");
+            assert!(!accepted_via_public_url("http://gw.example", "chat", audience), "{audience}");
         }
     }
 
     #[test]
     fn a_public_urls_prefix_is_part_of_the_audience() {
-        let with = "https://gw.example/a/b/client/hubs/chat";
-        let without = "https://gw.example/client/hubs/chat";
+        let with_prefix = "https://gw.example/a/b/client/hubs/chat";
+        let without_prefix = "https://gw.example/client/hubs/chat";
         for base in ["https://gw.example/a/b", "https://gw.example/a/b/"] {
-            assert!(published(base, "chat", with));
-            assert!(!published(base, "chat", without));
+            assert!(accepted_via_public_url(base, "chat", with_prefix));
+            assert!(!accepted_via_public_url(base, "chat", without_prefix));
         }
-        assert!(!published("https://gw.example/a/bb", "chat", with));
-        assert!(!published("https://gw.example/a", "chat", with));
+        assert!(!accepted_via_public_url("https://gw.example/a/bb", "chat", with_prefix));
+        assert!(!accepted_via_public_url("https://gw.example/a", "chat", with_prefix));
     }
 
     #[test]
-    fn with_a_public_url_the_dialled_host_chooses_nothing() {
-        let context = AudienceContext {
+    fn with_a_public_url_the_host_header_is_ignored() {
+        let context = ClientAudience {
             public_urls: &urls(&["https://gw.example/wps"]),
             host: Some("10.0.0.7:8080"),
             hub: "chat",
@@ -231,7 +254,7 @@ mod tests {
 
     #[test]
     fn each_public_url_is_tried() {
-        let context = AudienceContext {
+        let context = ClientAudience {
             public_urls: &urls(&["https://a.example", "http://b.example:8080"]),
             host: Some("internal"),
             hub: "chat",
@@ -242,30 +265,30 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wanted_is_accepted_and_neither_a_query_nor_a_user_of_the_host_header_is_told() {
+    fn the_expected_audience_is_accepted_and_leaks_no_query_or_credentials() {
         let both = urls(&["https://a.example/wps/", "http://b.example:8080"]);
-        for (public_urls, host, hub, wanted) in [
+        for (public_urls, host, hub, expected) in [
             (&[][..], Some("127.0.0.1:7080"), "chat", "http://127.0.0.1:7080/client/hubs/chat"),
             (&[], Some("GW.example:443"), "a[1],b`", "http://gw.example:443/client/hubs/a[1],b%60"),
             (&both[..1], Some("inner"), "Chat", "https://a.example/wps/client/hubs/Chat"),
         ] {
-            let context = AudienceContext { public_urls, host, hub };
-            assert_eq!(context.wanted().to_string(), wanted);
-            assert!(context.accepts(wanted), "{wanted}");
+            let context = ClientAudience { public_urls, host, hub };
+            assert_eq!(context.expected().to_string(), expected);
+            assert!(context.accepts(expected), "{expected}");
         }
-        let context = AudienceContext { public_urls: &both, host: None, hub: "chat" };
+        let context = ClientAudience { public_urls: &both, host: None, hub: "chat" };
         assert_eq!(
-            context.wanted().to_string(),
+            context.expected().to_string(),
             "https://a.example/wps/client/hubs/chat or http://b.example:8080/client/hubs/chat"
         );
         for host in [Some("u:secret@gw.example"), Some("gw.example/?secret"), Some("a\nsecret b"), None] {
-            let wanted = AudienceContext { public_urls: &[], host, hub: "chat" }.wanted().to_string();
-            assert!(!wanted.contains("secret") && wanted.contains("names no host"), "{wanted}");
+            let expected = ClientAudience { public_urls: &[], host, hub: "chat" }.expected().to_string();
+            assert!(!expected.contains("secret") && expected.contains("names no host"), "{expected}");
         }
     }
 
     #[test]
-    fn a_host_header_is_only_a_host() {
+    fn a_malformed_host_header_matches_nothing() {
         let audience = "http://gw.example/client/hubs/chat";
         for host in [
             "gw.example/",
@@ -276,8 +299,8 @@ mod tests {
             "",
             "gw.example:x",
         ] {
-            assert!(!dialled(host, "chat", audience), "{host}");
+            assert!(!accepted_via_host(host, "chat", audience), "{host}");
         }
-        assert!(!AudienceContext { public_urls: &[], host: None, hub: "chat" }.accepts(audience));
+        assert!(!ClientAudience { public_urls: &[], host: None, hub: "chat" }.accepts(audience));
     }
 }

@@ -7,10 +7,10 @@ use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 use url::Url;
 
+use super::expected_audience::ExpectedAudience;
 use super::jwt;
 use super::url_parts::client_endpoint;
-use super::wanted::Wanted;
-use super::{AccessKeys, AudienceContext, KeyName, RestAudience};
+use super::{AccessKeys, ClientAudience, KeyName, RestAudience};
 
 /// Allowed clock skew between the signer and this gateway, in seconds. A token is accepted for this long
 /// before its `nbf` and after its `exp`.
@@ -58,7 +58,7 @@ pub enum TokenError {
     BadUser,
     /// `aud` is absent or names another endpoint.
     #[error("the access token is for another audience: its aud names another URL; wanted: {0}")]
-    WrongAudience(Wanted),
+    WrongAudience(ExpectedAudience),
     /// The token must be verified with an access key, but `local_auth` is off.
     #[error("this gateway accepts no token that is signed with an access key: local_auth is off")]
     LocalAuthOff,
@@ -73,13 +73,13 @@ pub enum TokenError {
     NotSignedByIssuer,
     /// `aud` is absent, or matches none of the audiences configured for the issuer.
     #[error("the access token is for another audience; wanted: {0}")]
-    WrongIssuerAudience(Wanted),
+    WrongIssuerAudience(ExpectedAudience),
     /// The user claim is missing or holds no user id. Contains the name of the claim.
     #[error("the access token names no user in its claim {0}")]
     NoUser(Box<str>),
     /// The client token is valid only for other hubs. The status is 403.
     #[error("the access token does not open this hub")]
-    OtherHub,
+    HubNotAllowed,
     /// The issuer's keys cannot be fetched. The token may be valid, so the status is 503 and the caller can
     /// retry.
     #[error("the keys of the access token's issuer can't be fetched now")]
@@ -126,20 +126,20 @@ impl AccessKeys {
     pub fn verify_client_token(
         &self,
         token: &str,
-        audience: &AudienceContext<'_>,
+        audience: &ClientAudience<'_>,
         now_unix_seconds: u64,
     ) -> Result<ClientClaims, TokenError> {
         let accepts = |aud: &str| audience.accepts(aud);
-        let (claims, _) = self.verify_claims(token, accepts, || audience.wanted(), now_unix_seconds)?;
-        let named = |user: &String| !user.is_empty();
-        let user_id = claims.sub.filter(named).or(claims.name_identifier.filter(named));
-        if user_id.as_deref().is_some_and(is_bad_user) {
+        let (claims, _) = self.verify_claims(token, accepts, || audience.expected(), now_unix_seconds)?;
+        let is_non_empty = |user: &String| !user.is_empty();
+        let user_id = claims.sub.filter(is_non_empty).or(claims.name_identifier.filter(is_non_empty));
+        if user_id.as_deref().is_some_and(has_control_chars) {
             return Err(TokenError::BadUser);
         }
         Ok(ClientClaims {
             user_id,
-            roles: OneOrMany::list(claims.role),
-            groups: OneOrMany::list(claims.group),
+            roles: OneOrMany::into_vec(claims.role),
+            groups: OneOrMany::into_vec(claims.group),
         })
     }
 
@@ -153,7 +153,7 @@ impl AccessKeys {
         now_unix_seconds: u64,
     ) -> Result<String, SignError> {
         let endpoint = grant.client_endpoint()?;
-        if grant.user_id.is_some_and(is_bad_user) {
+        if grant.user_id.is_some_and(has_control_chars) {
             return Err(SignError::BadUser);
         }
         let claims = SignedClaims {
@@ -164,7 +164,7 @@ impl AccessKeys {
             role: grant.roles,
             group: grant.groups,
         };
-        jwt::encode(&claims, self.current().signing()).map_err(|_| SignError::Failed)
+        jwt::encode(&claims, self.current().signing_key()).map_err(|_| SignError::Failed)
     }
 
     /// Creates a client token and returns the URL to connect with:
@@ -194,39 +194,39 @@ impl AccessKeys {
         now_unix_seconds: u64,
     ) -> Result<KeyName, TokenError> {
         let accepts = |aud: &str| audience.accepts(aud);
-        self.verify_claims(token, accepts, || audience.wanted(), now_unix_seconds).map(|(_, key)| key)
+        self.verify_claims(token, accepts, || audience.expected(), now_unix_seconds).map(|(_, key)| key)
     }
 
     fn verify_claims(
         &self,
         token: &str,
         accepts: impl Fn(&str) -> bool,
-        wanted: impl FnOnce() -> Wanted,
+        expected: impl FnOnce() -> ExpectedAudience,
         now_unix_seconds: u64,
     ) -> Result<(ReceivedClaims, KeyName), TokenError> {
         let (mut claims, key) = self.verify_signature(token)?;
-        check_times(claims.exp, claims.nbf, now_unix_seconds)?;
-        if !OneOrMany::list(claims.aud.take()).iter().any(|aud| accepts(aud)) {
-            return Err(TokenError::WrongAudience(wanted()));
+        check_validity_period(claims.exp, claims.nbf, now_unix_seconds)?;
+        if !OneOrMany::into_vec(claims.aud.take()).iter().any(|aud| accepts(aud)) {
+            return Err(TokenError::WrongAudience(expected()));
         }
         Ok((claims, key))
     }
 
     fn verify_signature(&self, token: &str) -> Result<(ReceivedClaims, KeyName), TokenError> {
-        let mut refused = TokenError::BadSignature;
-        for (key, name) in self.current().verifying().zip([KeyName::Primary, KeyName::Secondary]) {
+        let mut token_error = TokenError::BadSignature;
+        for (key, name) in self.current().verifying_keys().zip([KeyName::Primary, KeyName::Secondary]) {
             match jwt::decode::<ReceivedClaims>(token, key, Algorithm::HS256) {
                 Ok(verified) if verified.header.crit.is_some() => {
                     return Err(TokenError::UnsupportedAlgorithm);
                 }
                 Ok(verified) => return Ok((verified.claims, name)),
-                Err(error) => refused = refusal(error.kind(), token),
+                Err(error) => token_error = to_token_error(error.kind(), token),
             }
-            if refused != TokenError::BadSignature {
+            if token_error != TokenError::BadSignature {
                 break;
             }
         }
-        Err(refused)
+        Err(token_error)
     }
 }
 
@@ -241,7 +241,7 @@ impl ClientGrant<'_> {
 }
 
 /// Checks `exp` and `nbf`.
-pub(super) fn check_times(
+pub(super) fn check_validity_period(
     exp: Option<f64>,
     nbf: Option<f64>,
     now_unix_seconds: u64,
@@ -260,7 +260,7 @@ pub(super) fn check_times(
     Ok(())
 }
 
-fn refusal(kind: &ErrorKind, token: &str) -> TokenError {
+fn to_token_error(kind: &ErrorKind, token: &str) -> TokenError {
     match kind {
         ErrorKind::InvalidSignature => TokenError::BadSignature,
         ErrorKind::InvalidAlgorithm | ErrorKind::UnsupportedAlgorithm => TokenError::UnsupportedAlgorithm,
@@ -295,7 +295,7 @@ fn text_or_number<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<S
     serde_json::from_str(text).map_err(|_| D::Error::custom("neither a text nor a number"))
 }
 
-pub(super) fn is_bad_user(user: &str) -> bool {
+pub(super) fn has_control_chars(user: &str) -> bool {
     user.contains(char::is_control)
 }
 
@@ -308,7 +308,7 @@ enum OneOrMany {
 }
 
 impl OneOrMany {
-    fn list(claim: Option<Self>) -> Vec<String> {
+    fn into_vec(claim: Option<Self>) -> Vec<String> {
         match claim {
             None => Vec::new(),
             Some(Self::One(value)) => vec![value],

@@ -20,7 +20,7 @@ const MAC_BYTES: usize = 32;
 /// ```
 #[derive(Clone)]
 pub struct ContinuationTokens {
-    keyed: Hmac<Sha256>,
+    keyed_mac: Hmac<Sha256>,
 }
 
 impl ContinuationTokens {
@@ -29,13 +29,13 @@ impl ContinuationTokens {
         // HMAC pads a short key with zeros to the block size, so padding it here changes nothing.
         let mut block = hmac::digest::Key::<Hmac<Sha256>>::default();
         block[..secret.len()].copy_from_slice(&secret);
-        Self { keyed: hmac::digest::KeyInit::new(&block) }
+        Self { keyed_mac: hmac::digest::KeyInit::new(&block) }
     }
 
     /// Returns a token for the page that starts after `connection_id`.
     pub fn issue(&self, hub: &str, group: &str, connection_id: &str) -> String {
-        let code = self.code(hub, group, connection_id).finalize().into_bytes();
-        URL_SAFE_NO_PAD.encode([&code[..], connection_id.as_bytes()].concat())
+        let mac = self.compute_mac(hub, group, connection_id).finalize().into_bytes();
+        URL_SAFE_NO_PAD.encode([&mac[..], connection_id.as_bytes()].concat())
     }
 
     /// Returns the connection id after which the list continues, or `None` if the token was not issued for
@@ -43,21 +43,21 @@ impl ContinuationTokens {
     pub fn verify(&self, token: &str, hub: &str, group: &str) -> Option<String> {
         let bytes = Some(token).filter(|token| token.len() <= TOKEN_CHARS_MAX)?;
         let bytes = URL_SAFE_NO_PAD.decode(bytes).ok()?;
-        let (code, connection_id) = bytes.split_at_checked(MAC_BYTES)?;
+        let (mac, connection_id) = bytes.split_at_checked(MAC_BYTES)?;
         let connection_id = std::str::from_utf8(connection_id).ok()?;
-        self.code(hub, group, connection_id).verify_slice(code).ok()?;
+        self.compute_mac(hub, group, connection_id).verify_slice(mac).ok()?;
         Some(connection_id.to_owned())
     }
 
-    fn code(&self, hub: &str, group: &str, connection_id: &str) -> Hmac<Sha256> {
-        let mut code = self.keyed.clone();
-        code.update(DOMAIN);
+    fn compute_mac(&self, hub: &str, group: &str, connection_id: &str) -> Hmac<Sha256> {
+        let mut mac = self.keyed_mac.clone();
+        mac.update(DOMAIN);
         for part in [hub, group] {
-            code.update(&(part.len() as u64).to_be_bytes());
-            code.update(part.as_bytes());
+            mac.update(&(part.len() as u64).to_be_bytes());
+            mac.update(part.as_bytes());
         }
-        code.update(connection_id.as_bytes());
-        code
+        mac.update(connection_id.as_bytes());
+        mac
     }
 }
 
@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_is_good_for_its_group_alone() {
+    fn a_token_is_valid_only_for_its_group() {
         let tokens = ContinuationTokens::new([7; 32]);
         let token = tokens.issue("chat", "g", "c-1");
         assert!(token.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_".contains(&b)), "{token}");

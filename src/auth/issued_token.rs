@@ -8,10 +8,10 @@ use jsonwebtoken::{Algorithm, Header, dangerous};
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::client_token::{TokenError, check_times, is_bad_user};
+use super::client_token::{TokenError, check_validity_period, has_control_chars};
+use super::expected_audience::ExpectedAudience;
 use super::jwt;
 use super::public_keys::{PublicKey, PublicKeys};
-use super::wanted::Wanted;
 
 /// A parsed but unverified token from an identity provider.
 pub struct IssuedToken<'a> {
@@ -26,9 +26,9 @@ impl<'a> IssuedToken<'a> {
     ///
     /// # Errors
     /// Fails if the token is malformed, uses an unsupported algorithm, or has a `crit` header parameter.
-    pub fn read(text: &'a str) -> Result<Option<Self>, TokenError> {
+    pub fn parse(text: &'a str) -> Result<Option<Self>, TokenError> {
         #[derive(Deserialize)]
-        struct Named {
+        struct IssuerClaim {
             iss: Option<String>,
         }
 
@@ -38,17 +38,18 @@ impl<'a> IssuedToken<'a> {
             Algorithm::RS256 | Algorithm::ES256 | Algorithm::EdDSA if header.crit.is_none() => {}
             _ => return Err(TokenError::UnsupportedIssuerAlgorithm),
         }
-        let Named { iss } = dangerous::insecure_decode_claims(text).map_err(|_| TokenError::Malformed)?;
+        let IssuerClaim { iss } =
+            dangerous::insecure_decode_claims(text).map_err(|_| TokenError::Malformed)?;
         Ok(Some(Self { text, header, issuer: iss }))
     }
 
     /// Returns true if the `iss` claim equals `issuer`.
-    pub fn names_issuer(&self, issuer: &str) -> bool {
+    pub fn has_issuer(&self, issuer: &str) -> bool {
         self.issuer.as_deref() == Some(issuer)
     }
 
     /// Returns the key in `keys` that matches the token's `alg` and `kid`, if any.
-    pub fn key_in(&self, keys: &PublicKeys) -> Option<PublicKey> {
+    pub fn find_key(&self, keys: &PublicKeys) -> Option<PublicKey> {
         keys.find(self.header.alg, self.header.kid.as_deref()).cloned()
     }
 
@@ -68,16 +69,18 @@ impl<'a> IssuedToken<'a> {
                 _ => TokenError::Malformed,
             })?;
         let claims = IssuedClaims(verified.claims);
-        check_times(claims.time("exp")?, claims.time("nbf")?, now_unix_seconds)?;
-        let is_ours = |aud: &String| audiences.iter().any(|ours| without_slash(ours) == without_slash(aud));
-        if !claims.list("aud").iter().any(is_ours) {
-            return Err(TokenError::WrongIssuerAudience(Wanted::one_of(audiences.iter().cloned())));
+        check_validity_period(claims.time("exp")?, claims.time("nbf")?, now_unix_seconds)?;
+        let is_accepted = |aud: &String| {
+            audiences.iter().any(|accepted| trim_trailing_slash(accepted) == trim_trailing_slash(aud))
+        };
+        if !claims.list("aud").iter().any(is_accepted) {
+            return Err(TokenError::WrongIssuerAudience(ExpectedAudience::one_of(audiences.iter().cloned())));
         }
         Ok(claims)
     }
 }
 
-fn without_slash(audience: &str) -> &str {
+fn trim_trailing_slash(audience: &str) -> &str {
     audience.strip_suffix('/').unwrap_or(audience)
 }
 
@@ -93,8 +96,10 @@ impl IssuedClaims {
             Some(Value::String(scopes)) if matches!(name, "scope" | "scp") => {
                 scopes.split_ascii_whitespace().map(str::to_owned).collect()
             }
-            Some(Value::String(one)) => vec![one.clone()],
-            Some(Value::Array(many)) => many.iter().filter_map(Value::as_str).map(str::to_owned).collect(),
+            Some(Value::String(value)) => vec![value.clone()],
+            Some(Value::Array(values)) => {
+                values.iter().filter_map(Value::as_str).map(str::to_owned).collect()
+            }
             _ => Vec::new(),
         }
     }
@@ -105,7 +110,7 @@ impl IssuedClaims {
     /// Fails if the claim is missing, empty or of another type, or contains control characters.
     pub fn user(&self, name: &str) -> Result<String, TokenError> {
         match self.get(name) {
-            Some(Value::String(user)) if is_bad_user(user) => Err(TokenError::BadUser),
+            Some(Value::String(user)) if has_control_chars(user) => Err(TokenError::BadUser),
             Some(Value::String(user)) if !user.is_empty() => Ok(user.clone()),
             // Floats are refused, because rounding could give two users the same id.
             Some(Value::Number(number)) if !number.is_f64() => Ok(number.to_string()),

@@ -15,7 +15,7 @@ use serde::de::DeserializeOwned;
 
 /// Signs with HS256.
 pub(super) fn encode(claims: &impl Serialize, key: &EncodingKey) -> Result<String> {
-    use_ring();
+    install_ring_provider();
     jsonwebtoken::encode(&Header::new(Algorithm::HS256), claims, key)
 }
 
@@ -26,7 +26,7 @@ pub(super) fn decode<T: DeserializeOwned>(
     key: &DecodingKey,
     algorithm: Algorithm,
 ) -> Result<TokenData<T>> {
-    use_ring();
+    install_ring_provider();
     let mut validation = Validation::new(algorithm);
     validation.required_spec_claims.clear();
     validation.validate_exp = false;
@@ -35,7 +35,7 @@ pub(super) fn decode<T: DeserializeOwned>(
     jsonwebtoken::decode(token, key, &validation)
 }
 
-fn use_ring() {
+fn install_ring_provider() {
     static RING: CryptoProvider = CryptoProvider {
         signer_factory: signer,
         verifier_factory: verifier,
@@ -47,7 +47,7 @@ fn use_ring() {
 
 fn signer(algorithm: &Algorithm, key: &EncodingKey) -> Result<Box<dyn JwtSigner>> {
     match algorithm {
-        Algorithm::HS256 => Ok(Box::new(Signing(hmac::Key::new(hmac::HMAC_SHA256, key.as_bytes())))),
+        Algorithm::HS256 => Ok(Box::new(HmacSigner(hmac::Key::new(hmac::HMAC_SHA256, key.as_bytes())))),
         _ => Err(ErrorKind::InvalidAlgorithm.into()),
     }
 }
@@ -57,43 +57,43 @@ fn verifier(&algorithm: &Algorithm, key: &DecodingKey) -> Result<Box<dyn JwtVeri
     if !key.family().algorithms().contains(&algorithm) {
         return Err(ErrorKind::InvalidAlgorithm.into());
     }
-    Ok(Box::new(Verifying { algorithm, key: key.clone() }))
+    Ok(Box::new(RingVerifier { algorithm, key: key.clone() }))
 }
 
-struct Signing(hmac::Key);
+struct HmacSigner(hmac::Key);
 
-impl Signer<Vec<u8>> for Signing {
+impl Signer<Vec<u8>> for HmacSigner {
     fn try_sign(&self, message: &[u8]) -> signature::Result<Vec<u8>> {
         Ok(hmac::sign(&self.0, message).as_ref().to_vec())
     }
 }
 
-impl JwtSigner for Signing {
+impl JwtSigner for HmacSigner {
     fn algorithm(&self) -> Algorithm {
         Algorithm::HS256
     }
 }
 
-struct Verifying {
+struct RingVerifier {
     algorithm: Algorithm,
     key: DecodingKey,
 }
 
-impl Verifier<Vec<u8>> for Verifying {
-    fn verify(&self, message: &[u8], signed: &Vec<u8>) -> signature::Result<()> {
+impl Verifier<Vec<u8>> for RingVerifier {
+    fn verify(&self, message: &[u8], signature_bytes: &Vec<u8>) -> signature::Result<()> {
         use DecodingKeyKind::{RsaModulusExponent, SecretOrDer};
         match (self.algorithm, self.key.kind()) {
             (Algorithm::HS256, SecretOrDer(key)) => {
-                hmac::verify(&hmac::Key::new(hmac::HMAC_SHA256, key), message, signed)
+                hmac::verify(&hmac::Key::new(hmac::HMAC_SHA256, key), message, signature_bytes)
             }
             (Algorithm::RS256, RsaModulusExponent { n, e }) => {
-                RsaPublicKeyComponents { n, e }.verify(&RSA_PKCS1_2048_8192_SHA256, message, signed)
+                RsaPublicKeyComponents { n, e }.verify(&RSA_PKCS1_2048_8192_SHA256, message, signature_bytes)
             }
             (Algorithm::ES256, SecretOrDer(key)) => {
-                UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, key).verify(message, signed)
+                UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, key).verify(message, signature_bytes)
             }
             (Algorithm::EdDSA, SecretOrDer(key)) => {
-                UnparsedPublicKey::new(&ED25519, key).verify(message, signed)
+                UnparsedPublicKey::new(&ED25519, key).verify(message, signature_bytes)
             }
             _ => Err(ring::error::Unspecified),
         }
@@ -101,7 +101,7 @@ impl Verifier<Vec<u8>> for Verifying {
     }
 }
 
-impl JwtVerifier for Verifying {
+impl JwtVerifier for RingVerifier {
     fn algorithm(&self) -> Algorithm {
         self.algorithm
     }

@@ -24,11 +24,11 @@ pub struct AccessKeys(Arc<RwLock<Arc<KeySet>>>);
 
 /// An immutable snapshot of the keys.
 pub(super) struct KeySet {
-    signing: EncodingKey,
+    signing_key: EncodingKey,
     primary: DecodingKey,
     secondary: Option<DecodingKey>,
     /// One HMAC per key, for signing events.
-    events: Vec<Hmac<Sha256>>,
+    event_macs: Vec<Hmac<Sha256>>,
 }
 
 /// Identifies the primary or the secondary access key.
@@ -58,16 +58,16 @@ impl AccessKeys {
     /// # Errors
     /// Fails if a key is too short or cannot be written in a connection string.
     pub fn new(primary: &str, secondary: Option<&str>) -> Result<Self, AccessKeyError> {
-        check(primary, KeyName::Primary)?;
+        validate_key(primary, KeyName::Primary)?;
         if let Some(secondary) = secondary {
-            check(secondary, KeyName::Secondary)?;
+            validate_key(secondary, KeyName::Secondary)?;
         }
-        let keyed = |key: &str| Hmac::new_from_slice(key.as_bytes());
+        let new_mac = |key: &str| Hmac::new_from_slice(key.as_bytes());
         let keys = std::iter::once(primary).chain(secondary);
         let keys = KeySet {
             // Never fails: HMAC accepts keys of any length.
-            events: keys.filter_map(|key| keyed(key).ok()).collect(),
-            signing: EncodingKey::from_secret(primary.as_bytes()),
+            event_macs: keys.filter_map(|key| new_mac(key).ok()).collect(),
+            signing_key: EncodingKey::from_secret(primary.as_bytes()),
             primary: DecodingKey::from_secret(primary.as_bytes()),
             secondary: secondary.map(|key| DecodingKey::from_secret(key.as_bytes())),
         };
@@ -84,7 +84,7 @@ impl AccessKeys {
     ///
     /// # Errors
     /// Same as [`AccessKeys::new`].
-    pub fn derived(secret: &[u8; 32]) -> Result<Self, AccessKeyError> {
+    pub fn derive(secret: &[u8; 32]) -> Result<Self, AccessKeyError> {
         let secret = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, secret);
         Self::new(&HEXLOWER.encode(ring::hmac::sign(&secret, b"oncewire client token key").as_ref()), None)
     }
@@ -93,8 +93,8 @@ impl AccessKeys {
     /// key, in hexadecimal. It authenticates the sender, not the event's content.
     pub fn event_signature(&self, connection_id: &str) -> String {
         let keys = self.current();
-        let mut signature = String::with_capacity(keys.events.len() * 72);
-        for key in &keys.events {
+        let mut signature = String::with_capacity(keys.event_macs.len() * 72);
+        for key in &keys.event_macs {
             let mac = key.clone().chain_update(connection_id).finalize().into_bytes();
             signature.push_str(if signature.is_empty() { "sha256=" } else { ",sha256=" });
             HEXLOWER.encode_append(&mac, &mut signature);
@@ -108,11 +108,11 @@ impl AccessKeys {
 }
 
 impl KeySet {
-    pub(super) fn signing(&self) -> &EncodingKey {
-        &self.signing
+    pub(super) fn signing_key(&self) -> &EncodingKey {
+        &self.signing_key
     }
 
-    pub(super) fn verifying(&self) -> impl Iterator<Item = &DecodingKey> {
+    pub(super) fn verifying_keys(&self) -> impl Iterator<Item = &DecodingKey> {
         std::iter::once(&self.primary).chain(&self.secondary)
     }
 }
@@ -134,7 +134,7 @@ impl fmt::Display for KeyName {
     }
 }
 
-fn check(key: &str, name: KeyName) -> Result<(), AccessKeyError> {
+fn validate_key(key: &str, name: KeyName) -> Result<(), AccessKeyError> {
     if key.len() < ACCESS_KEY_BYTES_MIN {
         return Err(AccessKeyError::TooShort(name));
     }
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_count_not_characters() {
+    fn key_length_is_measured_in_bytes() {
         assert!(AccessKeys::new(&"ä".repeat(16), None).is_ok());
     }
 
@@ -191,8 +191,8 @@ mod tests {
     #[test]
     fn debug_and_errors_show_no_key() {
         let keys = AccessKeys::new(KEY, Some(&KEY.to_uppercase())).unwrap();
-        let shown = format!("{keys:?}");
-        assert!(!shown.contains(KEY) && !shown.contains(&KEY.to_uppercase()), "{shown}");
+        let output = format!("{keys:?}");
+        assert!(!output.contains(KEY) && !output.contains(&KEY.to_uppercase()), "{output}");
         let error = AccessKeys::new("short-secret", None).unwrap_err();
         assert!(!format!("{error:?} {error}").contains("short-secret"));
     }

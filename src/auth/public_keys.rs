@@ -23,7 +23,7 @@ impl PublicKeys {
     pub fn parse(json: &[u8]) -> Option<Self> {
         let set: Value = serde_json::from_slice(json).ok()?;
         let keys = set.get("keys")?.as_array()?;
-        Some(Self(keys.iter().filter_map(|key| Jwk::deserialize(key).ok()?.usable()).collect()))
+        Some(Self(keys.iter().filter_map(|key| Jwk::deserialize(key).ok()?.into_public_key()).collect()))
     }
 
     /// Returns the `kid` of each key, sorted. A key without a `kid` yields an empty string.
@@ -36,10 +36,10 @@ impl PublicKeys {
     /// Returns the key with this algorithm and id. Without an id, exactly one key must have the algorithm, so
     /// that a token never costs more than one verification.
     pub(super) fn find(&self, algorithm: Algorithm, id: Option<&str>) -> Option<&PublicKey> {
-        let mut fitting = self.0.iter().filter(|key| key.algorithm == algorithm);
+        let mut candidates = self.0.iter().filter(|key| key.algorithm == algorithm);
         match id {
-            Some(_) => fitting.find(|key| key.id.as_deref() == id),
-            None => fitting.next().filter(|_| fitting.next().is_none()),
+            Some(_) => candidates.find(|key| key.id.as_deref() == id),
+            None => candidates.next().filter(|_| candidates.next().is_none()),
         }
     }
 }
@@ -59,11 +59,11 @@ struct Jwk {
 }
 
 impl Jwk {
-    fn usable(self) -> Option<PublicKey> {
+    fn into_public_key(self) -> Option<PublicKey> {
         let (algorithm, key) = match (self.kty.as_str(), self.crv.as_deref()) {
             ("RSA", _) => (
                 Algorithm::RS256,
-                DecodingKey::from_rsa_raw_components(&number(&self.n?)?, &number(&self.e?)?),
+                DecodingKey::from_rsa_raw_components(&decode_integer(&self.n?)?, &decode_integer(&self.e?)?),
             ),
             ("EC", Some("P-256")) => {
                 (Algorithm::ES256, DecodingKey::from_ec_components(&self.x?, &self.y?).ok()?)
@@ -71,16 +71,16 @@ impl Jwk {
             ("OKP", Some("Ed25519")) => (Algorithm::EdDSA, DecodingKey::from_ed_components(&self.x?).ok()?),
             _ => return None,
         };
-        let verifies = self.alg.is_none_or(|named| named == algorithm)
-            && self.r#use.is_none_or(|used| used == "sig")
+        let can_verify = self.alg.is_none_or(|declared| declared == algorithm)
+            && self.r#use.is_none_or(|key_use| key_use == "sig")
             && self.key_ops.is_none_or(|operations| operations.iter().any(|operation| operation == "verify"));
-        verifies.then_some(PublicKey { id: self.kid, algorithm, key })
+        can_verify.then_some(PublicKey { id: self.kid, algorithm, key })
     }
 }
 
 /// Decodes a base64url integer. Strips the padding and the leading zero bytes that some providers add (Java
 /// does the latter), because `ring` rejects leading zeros.
-fn number(base64: &str) -> Option<Vec<u8>> {
+fn decode_integer(base64: &str) -> Option<Vec<u8>> {
     let bytes = URL_SAFE_NO_PAD.decode(base64.trim_end_matches('=')).ok()?;
     Some(bytes.into_iter().skip_while(|byte| *byte == 0).collect())
 }

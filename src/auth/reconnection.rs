@@ -36,7 +36,7 @@ const TOKEN_BYTES: usize = 1 + EXPIRY_BYTES + MAC_BYTES;
 /// unambiguous.
 #[derive(Clone)]
 pub struct ReconnectionTokens {
-    keyed: Hmac<Sha256>,
+    keyed_mac: Hmac<Sha256>,
 }
 
 /// The reason a reconnection token was refused.
@@ -64,13 +64,13 @@ impl ReconnectionTokens {
         // HMAC pads a short key with zeros to the block size (64 bytes), so padding it here changes nothing.
         let mut block = hmac::digest::Key::<Hmac<Sha256>>::default();
         block[..secret.len()].copy_from_slice(&secret);
-        Self { keyed: hmac::digest::KeyInit::new(&block) }
+        Self { keyed_mac: hmac::digest::KeyInit::new(&block) }
     }
 
     /// Returns a fingerprint for comparing secrets. It reveals no more about the secret than a token does.
     pub fn fingerprint(&self) -> u64 {
-        let code = self.keyed.clone().chain_update(b"oncewire fingerprint").finalize().into_bytes();
-        u64::from_be_bytes(std::array::from_fn(|at| code[at]))
+        let mac = self.keyed_mac.clone().chain_update(b"oncewire fingerprint").finalize().into_bytes();
+        u64::from_be_bytes(std::array::from_fn(|index| mac[index]))
     }
 
     /// Returns a keyed hash of a client address. It is the same on all gateways that share the secret, and
@@ -80,9 +80,9 @@ impl ReconnectionTokens {
             IpAddr::V4(address) => address.to_ipv6_mapped(),
             IpAddr::V6(address) => address,
         };
-        let code = self.keyed.clone().chain_update(b"oncewire address").chain_update(address.octets());
-        let code = code.finalize().into_bytes();
-        u32::from_be_bytes(std::array::from_fn(|at| code[at]))
+        let mac = self.keyed_mac.clone().chain_update(b"oncewire address").chain_update(address.octets());
+        let mac = mac.finalize().into_bytes();
+        u32::from_be_bytes(std::array::from_fn(|index| mac[index]))
     }
 
     /// Issues a token for the session `connection_id` in `hub`, whose log has the epoch `log_epoch`.
@@ -91,7 +91,9 @@ impl ReconnectionTokens {
         let mut token = Vec::with_capacity(TOKEN_BYTES);
         token.push(VERSION);
         token.extend_from_slice(&expiry.to_be_bytes());
-        token.extend_from_slice(&self.code(hub, connection_id, log_epoch, expiry).finalize().into_bytes());
+        token.extend_from_slice(
+            &self.compute_mac(hub, connection_id, log_epoch, expiry).finalize().into_bytes(),
+        );
         URL_SAFE_NO_PAD.encode(token)
     }
 
@@ -108,16 +110,16 @@ impl ReconnectionTokens {
         now_unix_seconds: u64,
     ) -> Result<(), ReconnectionError> {
         let bytes = URL_SAFE_NO_PAD.decode(token).map_err(|_| ReconnectionError::Malformed)?;
-        let Some((&VERSION, rest)) = bytes.split_first() else { return Err(ReconnectionError::Malformed) };
-        let Some((expiry, code)) = rest.split_first_chunk::<EXPIRY_BYTES>() else {
+        let Some((&VERSION, body)) = bytes.split_first() else { return Err(ReconnectionError::Malformed) };
+        let Some((expiry, mac)) = body.split_first_chunk::<EXPIRY_BYTES>() else {
             return Err(ReconnectionError::Malformed);
         };
-        if code.len() != MAC_BYTES {
+        if mac.len() != MAC_BYTES {
             return Err(ReconnectionError::Malformed);
         }
         let expiry = u64::from_be_bytes(*expiry);
-        self.code(hub, connection_id, log_epoch, expiry)
-            .verify_slice(code)
+        self.compute_mac(hub, connection_id, log_epoch, expiry)
+            .verify_slice(mac)
             .map_err(|_| ReconnectionError::Mismatch)?;
         if now_unix_seconds > expiry {
             return Err(ReconnectionError::Expired);
@@ -125,17 +127,17 @@ impl ReconnectionTokens {
         Ok(())
     }
 
-    fn code(&self, hub: &str, connection_id: &str, log_epoch: u128, expiry: u64) -> Hmac<Sha256> {
+    fn compute_mac(&self, hub: &str, connection_id: &str, log_epoch: u128, expiry: u64) -> Hmac<Sha256> {
         let hub = hub.to_ascii_lowercase();
-        let mut code = self.keyed.clone();
-        code.update(DOMAIN);
-        code.update(&[VERSION]);
-        code.update(&expiry.to_be_bytes());
-        code.update(&log_epoch.to_be_bytes());
-        code.update(&(hub.len() as u64).to_be_bytes());
-        code.update(hub.as_bytes());
-        code.update(connection_id.as_bytes());
-        code
+        let mut mac = self.keyed_mac.clone();
+        mac.update(DOMAIN);
+        mac.update(&[VERSION]);
+        mac.update(&expiry.to_be_bytes());
+        mac.update(&log_epoch.to_be_bytes());
+        mac.update(&(hub.len() as u64).to_be_bytes());
+        mac.update(hub.as_bytes());
+        mac.update(connection_id.as_bytes());
+        mac
     }
 }
 
@@ -157,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_opens_its_own_session_any_number_of_times() {
+    fn a_token_verifies_for_its_session_any_number_of_times() {
         let token = tokens().issue("chat", "c1", 5, NOW);
         for _ in 0..3 {
             assert_eq!(tokens().verify(&token, "chat", "c1", 5, NOW), Ok(()));
@@ -165,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn hubs_are_compared_without_regard_to_case_and_connection_ids_with() {
+    fn hub_names_are_case_insensitive_but_connection_ids_are_not() {
         let token = tokens().issue("Chat", "c1", 5, NOW);
         assert_eq!(tokens().verify(&token, "cHAT", "c1", 5, NOW), Ok(()));
         assert_eq!(tokens().verify(&token, "chat", "C1", 5, NOW), Err(ReconnectionError::Mismatch));
@@ -183,14 +185,14 @@ mod tests {
     }
 
     #[test]
-    fn the_border_between_hub_and_connection_id_counts() {
+    fn the_boundary_between_hub_and_connection_id_is_authenticated() {
         let token = tokens().issue("ab", "cd", 5, NOW);
         assert_eq!(tokens().verify(&token, "abc", "d", 5, NOW), Err(ReconnectionError::Mismatch));
         assert_eq!(tokens().verify(&token, "a", "bcd", 5, NOW), Err(ReconnectionError::Mismatch));
     }
 
     #[test]
-    fn a_token_is_good_for_its_validity_to_the_second() {
+    fn a_token_expires_exactly_after_its_validity_period() {
         let tokens = tokens();
         let token = tokens.issue("chat", "c1", 5, NOW);
         let last = NOW + RECONNECTION_TOKEN_VALIDITY_SECONDS;
@@ -200,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_went_back_refuses_nobody() {
+    fn a_token_stays_valid_when_the_clock_goes_back() {
         let token = tokens().issue("chat", "c1", 5, NOW);
         assert_eq!(tokens().verify(&token, "chat", "c1", 5, NOW - 3600), Ok(()));
     }
@@ -219,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_token_is_refused() {
+    fn malformed_tokens_are_refused() {
         let tokens = tokens();
         let token = tokens.issue("chat", "c1", 5, NOW);
         let longer = {
@@ -237,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_goes_into_a_url_as_it_stands() {
+    fn a_token_is_url_safe() {
         let token = tokens().issue("chat", "c1", u128::MAX, NOW);
         assert!(token.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'_'), "{token}");
     }

@@ -6,39 +6,42 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use super::TokenError;
-use crate::telemetry::{Counters, Episode, TokenRefusal};
+use crate::telemetry::{Counters, LogThrottle, TokenRefusal};
 
 /// Reports the tokens refused at one endpoint: the client endpoint or the REST API.
-pub struct TokenRefusals {
+pub struct TokenRefusalReporter {
     counters: Arc<Counters>,
-    door: &'static str,
-    other_key: Episode,
-    other_audience: Episode,
+    endpoint: &'static str,
+    wrong_key_throttle: LogThrottle,
+    wrong_audience_throttle: LogThrottle,
 }
 
-impl TokenRefusals {
-    /// Creates a reporter. `door` names the endpoint in log lines.
-    pub fn new(door: &'static str, counters: Arc<Counters>) -> Self {
-        let other_key = Episode::new("access tokens are signed with another access key", door);
-        let other_audience = Episode::new("access tokens are for another URL", door);
-        Self { counters, door, other_key, other_audience }
+impl TokenRefusalReporter {
+    /// Creates a reporter. `endpoint` names the endpoint in log lines.
+    pub fn new(endpoint: &'static str, counters: Arc<Counters>) -> Self {
+        let wrong_key_throttle =
+            LogThrottle::new("access tokens are signed with another access key", endpoint);
+        let wrong_audience_throttle = LogThrottle::new("access tokens are for another URL", endpoint);
+        Self { counters, endpoint, wrong_key_throttle, wrong_audience_throttle }
     }
 
-    /// Records a refusal. `error` is `None` if the request had no token, and `of` describes the request in
+    /// Records a refusal. `error` is `None` if the request had no token, and `request` describes the request in
     /// warnings. The caller logs the request itself.
-    pub fn tell(&self, error: Option<&TokenError>, of: &dyn Display) {
-        self.counters.tokens_refused.count(error.map_or(TokenRefusal::Missing, TokenRefusal::from));
-        let (door, now) = (self.door, Instant::now());
+    pub fn report(&self, error: Option<&TokenError>, request: &dyn Display) {
+        self.counters.tokens_refused.inc(error.map_or(TokenRefusal::Missing, TokenRefusal::from));
+        let (endpoint, now) = (self.endpoint, Instant::now());
         match error {
-            Some(TokenError::BadSignature) if self.other_key.is_news(now) => tracing::warn!(
-                door, %of,
+            Some(TokenError::BadSignature) if self.wrong_key_throttle.should_log(now) => tracing::warn!(
+                endpoint, %request,
                 "requests are refused: their access tokens are signed with another access key than this gateway has"
             ),
-            Some(TokenError::WrongAudience(wanted)) if self.other_audience.is_news(now) => tracing::warn!(
-                door, %of, %wanted,
-                "requests are refused: their access tokens are for another URL than the wanted one, which is one of \
-                 public_urls, or where there are none the one that was dialled"
-            ),
+            Some(TokenError::WrongAudience(expected)) if self.wrong_audience_throttle.should_log(now) => {
+                tracing::warn!(
+                    endpoint, %request, %expected,
+                    "requests are refused: their access tokens are for another URL than the wanted one, which is one of \
+                     public_urls, or where there are none the one that was dialled"
+                )
+            }
             _ => {}
         }
     }
@@ -54,7 +57,7 @@ impl From<&TokenError> for TokenRefusal {
             TokenError::Expired => Self::Expired,
             TokenError::NotYetValid => Self::NotYetValid,
             TokenError::BadUser | TokenError::NoUser(_) => Self::BadUser,
-            TokenError::WrongAudience(_) | TokenError::WrongIssuerAudience(_) | TokenError::OtherHub => {
+            TokenError::WrongAudience(_) | TokenError::WrongIssuerAudience(_) | TokenError::HubNotAllowed => {
                 Self::WrongAudience
             }
             TokenError::LocalAuthOff => Self::LocalAuthOff,

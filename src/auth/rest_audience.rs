@@ -2,8 +2,8 @@
 
 use url::Url;
 
-use super::url_parts::{dialled, segments};
-use super::wanted::{Wanted, bases};
+use super::expected_audience::{ExpectedAudience, base_urls};
+use super::url_parts::{segments, url_from_authority};
 
 /// The request details that the `aud` claim of a data-plane REST token is checked against.
 #[derive(Debug, Clone, Copy)]
@@ -17,7 +17,7 @@ pub struct RestAudience<'a> {
     pub path: &'a str,
     /// Zero-based indexes of the path segments that are group, user or connection names. These are
     /// case-sensitive.
-    pub names_at: &'a [usize],
+    pub name_indexes: &'a [usize],
 }
 
 impl RestAudience<'_> {
@@ -31,43 +31,50 @@ impl RestAudience<'_> {
     /// are case-sensitive, because a token for group `A` must not grant access to group `a`; other segments
     /// are not. The path is not normalised further, because a connection may be named `..`.
     pub(super) fn accepts(&self, audience: &str) -> bool {
-        let Some((scheme, rest)) = audience.split_once("://") else { return false };
-        let path_at = rest.find(['/', '?', '#']).unwrap_or(rest.len());
-        let (authority, rest) = rest.split_at(path_at);
-        let path = rest.split(['?', '#']).next().unwrap_or_default();
-        let Some(origin) = dialled(scheme, authority) else { return false };
-        let of_path = |path: &str| segments(path.trim_start_matches('/'));
-        let (Some(named), Some(asked)) = (of_path(path), of_path(self.path)) else { return false };
-        let is_behind = |base: &Url| {
-            let prefix = of_path(base.path()).unwrap_or_default();
-            let parts = named.split_at_checked(prefix.len());
-            parts.is_some_and(|(before, rest)| {
-                are_alike(before, &prefix, &[]) && are_alike(rest, &asked, self.names_at)
+        let Some((scheme, after_scheme)) = audience.split_once("://") else { return false };
+        let path_start = after_scheme.find(['/', '?', '#']).unwrap_or(after_scheme.len());
+        let (authority, after_authority) = after_scheme.split_at(path_start);
+        let path = after_authority.split(['?', '#']).next().unwrap_or_default();
+        let Some(origin) = url_from_authority(scheme, authority) else { return false };
+        let split_path = |path: &str| segments(path.trim_start_matches('/'));
+        let (Some(audience_path), Some(request_path)) = (split_path(path), split_path(self.path)) else {
+            return false;
+        };
+        let is_under_base = |base: &Url| {
+            let prefix = split_path(base.path()).unwrap_or_default();
+            let parts = audience_path.split_at_checked(prefix.len());
+            parts.is_some_and(|(leading, after_prefix)| {
+                paths_match(leading, &prefix, &[])
+                    && paths_match(after_prefix, &request_path, self.name_indexes)
             })
         };
         let same_host = |base: &Url| base.host_str() == origin.host_str() && base.port() == origin.port();
-        let is_public = self.public_urls.iter().any(|base| same_host(base) && is_behind(base));
+        let is_public = self.public_urls.iter().any(|base| same_host(base) && is_under_base(base));
         if !self.public_urls.is_empty() {
             return is_public;
         }
-        let is_dialled = self.host.and_then(|host| dialled(scheme, host)).is_some_and(|url| same_host(&url));
-        is_dialled && are_alike(&named, &asked, self.names_at)
+        let matches_host_header =
+            self.host.and_then(|host| url_from_authority(scheme, host)).is_some_and(|url| same_host(&url));
+        matches_host_header && paths_match(&audience_path, &request_path, self.name_indexes)
     }
 
     /// Returns the accepted URLs for this request, for error messages. Their scheme need not match.
-    pub(super) fn wanted(&self) -> Wanted {
-        let dialled = || self.host.and_then(|host| dialled("http", host));
+    pub(super) fn expected(&self) -> ExpectedAudience {
+        let host_url = || self.host.and_then(|host| url_from_authority("http", host));
         let base = |url: Url| url.as_str().trim_end_matches('/').to_owned();
-        Wanted::one_of(bases(self.public_urls, dialled).map(|url| base(url) + self.path))
+        ExpectedAudience::one_of(base_urls(self.public_urls, host_url).map(|url| base(url) + self.path))
     }
 }
 
-/// Returns true if the paths are equal, ignoring case except in the segments listed in `names_at`.
-fn are_alike(named: &[String], asked: &[String], names_at: &[usize]) -> bool {
-    let is_alike = |(at, (named, asked)): (usize, (&String, &String))| {
-        named == asked || !names_at.contains(&at) && named.to_lowercase() == asked.to_lowercase()
+/// Returns true if the paths are equal, ignoring case except in the segments listed in `name_indexes`.
+fn paths_match(audience_path: &[String], request_path: &[String], name_indexes: &[usize]) -> bool {
+    let segments_match = |(index, (audience_segment, request_segment)): (usize, (&String, &String))| {
+        audience_segment == request_segment
+            || !name_indexes.contains(&index)
+                && audience_segment.to_lowercase() == request_segment.to_lowercase()
     };
-    named.len() == asked.len() && named.iter().zip(asked).enumerate().all(is_alike)
+    audience_path.len() == request_path.len()
+        && audience_path.iter().zip(request_path).enumerate().all(segments_match)
 }
 
 #[cfg(test)]
@@ -82,7 +89,7 @@ mod tests {
 
     fn accepts(public: &[&str], host: &str, path: &str, audience: &str) -> bool {
         let public_urls = &urls(public);
-        RestAudience { public_urls, host: Some(host), path, names_at: &[4] }.accepts(audience)
+        RestAudience { public_urls, host: Some(host), path, name_indexes: &[4] }.accepts(audience)
     }
 
     #[test]
@@ -113,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn anything_else_is_refused() {
+    fn other_urls_are_refused() {
         for audience in [
             "https://gw.example/api/hubs/Chat/users/u%201/:sendX",
             "https://gw.example/api/hubs/Chat/users/u%201/:send/more",
@@ -165,34 +172,34 @@ mod tests {
     }
 
     #[test]
-    fn behind_a_prefix_too_names_are_compared_letter_by_letter() {
+    fn names_are_case_sensitive_under_a_prefix_too() {
         let public = ["https://gw.example/wps"];
-        let opens = |audience: &str, group: &str| {
+        let accepts_for_group = |audience: &str, group: &str| {
             accepts(&public, "gw.example", &format!("/api/hubs/chat/groups/{group}/:send"), audience)
         };
         let audience = "https://gw.example/WPS/API/hubs/Chat/Groups/A%C3%89/:Send";
-        assert!(opens(audience, "A%c3%89"), "{audience}");
+        assert!(accepts_for_group(audience, "A%c3%89"), "{audience}");
         for other in ["a%C3%89", "A%C3%A9", "AE%CC%81"] {
-            assert!(!opens(audience, other), "{audience} {other}");
+            assert!(!accepts_for_group(audience, other), "{audience} {other}");
         }
     }
 
     #[test]
-    fn what_is_wanted_is_accepted() {
+    fn the_expected_audience_is_accepted() {
         let public_urls = &urls(&["https://gw.example/wps/"]);
-        let (host, names_at) = (Some("127.0.0.1:7080"), &[4][..]);
-        for (public_urls, wanted) in [
+        let (host, name_indexes) = (Some("127.0.0.1:7080"), &[4][..]);
+        for (public_urls, expected) in [
             (&[][..], format!("http://127.0.0.1:7080{PATH}")),
             (public_urls, format!("https://gw.example/wps{PATH}")),
         ] {
-            let audience = RestAudience { public_urls, host, path: PATH, names_at };
-            assert_eq!(audience.wanted().to_string(), wanted);
-            assert!(audience.accepts(&wanted), "{wanted}");
+            let audience = RestAudience { public_urls, host, path: PATH, name_indexes };
+            assert_eq!(audience.expected().to_string(), expected);
+            assert!(audience.accepts(&expected), "{expected}");
         }
     }
 
     #[test]
-    fn a_host_header_is_only_a_host() {
+    fn a_malformed_host_header_matches_nothing() {
         let audience = "http://gw.example/api/health";
         for host in ["gw.example/", "u@gw.example", "gw.example?x", "gw.example#", "", "gw.example:x"] {
             assert!(!accepts(&[], host, "/api/health", audience), "{host}");

@@ -5,10 +5,12 @@ use url::Url;
 
 /// Builds a URL from a scheme and an authority, such as a `Host` header. Returns `None` unless the scheme is
 /// `http`, `https`, `ws` or `wss`, and the authority is just a host with an optional port.
-pub fn dialled(scheme: &str, authority: &str) -> Option<Url> {
-    let is_known = ["http", "https", "ws", "wss"].iter().any(|known| scheme.eq_ignore_ascii_case(known));
-    let is_plain = is_known && !authority.is_empty() && !authority.contains(['/', '?', '#', '@', '\\']);
-    is_plain.then(|| Url::parse(&format!("{scheme}://{authority}/")).ok())?
+pub fn url_from_authority(scheme: &str, authority: &str) -> Option<Url> {
+    let is_supported_scheme =
+        ["http", "https", "ws", "wss"].iter().any(|supported| scheme.eq_ignore_ascii_case(supported));
+    let is_valid =
+        is_supported_scheme && !authority.is_empty() && !authority.contains(['/', '?', '#', '@', '\\']);
+    is_valid.then(|| Url::parse(&format!("{scheme}://{authority}/")).ok())?
 }
 
 /// Returns a hub's client endpoint, `{base}/client/hubs/{hub}`, or `None` if `base` cannot have a path.
@@ -36,15 +38,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_authority_is_a_host_and_perhaps_a_port() {
+    fn an_authority_is_a_host_with_an_optional_port() {
         for (authority, url) in
             [("h.example", "http://h.example/"), ("H:80", "http://h/"), ("[::1]:8080", "http://[::1]:8080/")]
         {
-            assert_eq!(dialled("http", authority).unwrap().as_str(), url);
+            assert_eq!(url_from_authority("http", authority).unwrap().as_str(), url);
         }
         for authority in ["", "h/", "h/x", "h?", "h#", "u@h", "@h", "h\\x", "h:x"] {
-            assert_eq!(dialled("http", authority), None, "{authority}");
+            assert_eq!(url_from_authority("http", authority), None, "{authority}");
         }
-        assert_eq!(dialled("ftp", "h"), None);
+        assert_eq!(url_from_authority("ftp", "h"), None);
     }
 }

@@ -20,7 +20,7 @@ pub struct BadAddressRange;
 
 impl AddressRange {
     /// Returns true if the range contains every address of its family.
-    pub fn is_everybody(&self) -> bool {
+    pub fn contains_all(&self) -> bool {
         self.prefix_bits == 0
     }
 
@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn trusting_everybody_gave_no_warning() {
+    fn trusting_every_address_gives_a_warning() {
         for (range, warnings) in [("0.0.0.0/0", 1), ("::/0", 1), ("10.0.0.0/8", 0)] {
             let text = format!("trusted_proxies = [\"{range}\"]");
             let config = crate::config::Config::from_toml(&text, Default::default()).unwrap();
@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_holds_the_addresses_that_begin_as_it_does() {
+    fn a_range_contains_the_addresses_with_its_prefix() {
         for (range, address, is_in) in [
             ("192.0.2.1", "192.0.2.1", true),
             ("192.0.2.1", "192.0.2.2", false),
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_range_is_refused() {
+    fn invalid_ranges_are_refused() {
         for text in
             ["", "localhost", "10.0.0.0/33", "::/129", "10.0.0.0/", "10.0.0/8", "10.0.0.1:80", "1.2.3.4/-1"]
         {

@@ -55,8 +55,8 @@ impl Config {
     /// `scheme` and `local` address. A wildcard address becomes loopback.
     pub fn endpoint(&self, scheme: Scheme, local: SocketAddr) -> String {
         match self.public_urls.first() {
-            Some(url) => trimmed(url),
-            None => format!("{scheme}://{}", SocketAddr::new(reachable(local.ip()), local.port())),
+            Some(url) => without_trailing_slash(url),
+            None => format!("{scheme}://{}", SocketAddr::new(reachable_ip(local.ip()), local.port())),
         }
     }
 
@@ -67,7 +67,7 @@ impl Config {
             return host.to_owned();
         }
         let address = self.http_address().or(self.https_address()).unwrap_or(self.tls_listen);
-        match reachable(address.ip()) {
+        match reachable_ip(address.ip()) {
             IpAddr::V4(ip) => ip.to_string(),
             IpAddr::V6(ip) => format!("[{ip}]"),
         }
@@ -76,23 +76,23 @@ impl Config {
 
 /// Returns the address for reaching a listener on `ip` from this machine: loopback if `ip` is a wildcard, or
 /// else `ip` itself.
-pub fn reachable(ip: IpAddr) -> IpAddr {
+pub fn reachable_ip(ip: IpAddr) -> IpAddr {
     match ip {
-        IpAddr::V4(any) if any.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
-        IpAddr::V6(any) if any.is_unspecified() => Ipv6Addr::LOCALHOST.into(),
-        one => one,
+        IpAddr::V4(wildcard) if wildcard.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
+        IpAddr::V6(wildcard) if wildcard.is_unspecified() => Ipv6Addr::LOCALHOST.into(),
+        specific => specific,
     }
 }
 
 /// Formats a base URL without its trailing slash, as in connection strings.
-fn trimmed(url: &Url) -> String {
+fn without_trailing_slash(url: &Url) -> String {
     url.as_str().trim_end_matches('/').to_owned()
 }
 
 /// Returns true if the two addresses cannot be bound at the same time.
 pub(super) fn are_in_conflict(a: SocketAddr, b: SocketAddr) -> bool {
-    let has_all = a.ip().is_unspecified() || b.ip().is_unspecified();
-    a.port() == b.port() && a.port() != 0 && (a.ip() == b.ip() || a.is_ipv4() == b.is_ipv4() && has_all)
+    let has_wildcard = a.ip().is_unspecified() || b.ip().is_unspecified();
+    a.port() == b.port() && a.port() != 0 && (a.ip() == b.ip() || a.is_ipv4() == b.is_ipv4() && has_wildcard)
 }
 
 /// An error from parsing a listen address.
@@ -105,7 +105,7 @@ pub enum BadListenAddress {
     Malformed(String),
     /// The host name does not resolve.
     #[error("{0:?} can't be listened on: no address is known for that name")]
-    UnknownName(String),
+    UnresolvedHost(String),
 }
 
 /// An error from parsing a public URL.
@@ -121,7 +121,7 @@ pub enum BadPublicUrl {
     },
     /// The URL uses `ws` or `wss` instead of `http` or `https`.
     #[error("a public URL is told with http or https, not with ws or wss, such as https://chat.example.com")]
-    OfWebSocket,
+    WebSocketScheme,
     /// The string is not an HTTP URL. It is left out of the message, because it may contain a password.
     #[error("it is no http or https URL, such as https://chat.example.com")]
     Malformed,
@@ -131,39 +131,39 @@ pub enum BadPublicUrl {
 ///
 /// # Errors
 /// Fails if the string is malformed or the name does not resolve.
-pub fn listen_address(text: &str) -> Result<SocketAddr, BadListenAddress> {
+pub fn parse_listen_address(text: &str) -> Result<SocketAddr, BadListenAddress> {
     if let Ok(address) = text.parse() {
         return Ok(address);
     }
     let malformed = || BadListenAddress::Malformed(text.to_owned());
     let (name, port) = text.rsplit_once(':').ok_or_else(malformed)?;
-    let is_name = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
+    let is_host_char = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
     let port: u16 = port.parse().map_err(|_| malformed())?;
-    if name.is_empty() || !name.chars().all(is_name) {
+    if name.is_empty() || !name.chars().all(is_host_char) {
         return Err(malformed());
     }
     if name.eq_ignore_ascii_case("localhost") {
         return Ok((Ipv4Addr::LOCALHOST, port).into());
     }
-    let known = (name, port).to_socket_addrs().ok().and_then(|mut addresses| addresses.next());
-    known.ok_or_else(|| BadListenAddress::UnknownName(name.to_owned()))
+    let resolved = (name, port).to_socket_addrs().ok().and_then(|mut addresses| addresses.next());
+    resolved.ok_or_else(|| BadListenAddress::UnresolvedHost(name.to_owned()))
 }
 
 /// Parses a public URL and checks its scheme. [`Config::from_toml`] checks the rest.
 ///
 /// # Errors
 /// Fails if the string is not an `http` or `https` URL.
-pub fn public_url(text: &str) -> Result<Url, BadPublicUrl> {
+pub fn parse_public_url(text: &str) -> Result<Url, BadPublicUrl> {
     match Url::parse(text) {
         Ok(url) if matches!(url.scheme(), "http" | "https") => return Ok(url),
-        Ok(url) if matches!(url.scheme(), "ws" | "wss") => return Err(BadPublicUrl::OfWebSocket),
+        Ok(url) if matches!(url.scheme(), "ws" | "wss") => return Err(BadPublicUrl::WebSocketScheme),
         // `chat.example.com:8443` parses as a URL with the scheme `chat.example.com`.
         Ok(_) | Err(_) => {}
     }
-    let completed = Url::parse(&format!("https://{text}"));
+    let with_scheme = Url::parse(&format!("https://{text}"));
     let is_host = !text.is_empty() && !text.contains(['@', ' ']) && !text.contains("//");
     let is_host = is_host && !text.starts_with(['/', '?', '#']);
-    match completed {
+    match with_scheme {
         Ok(url) if is_host && url.has_host() => {
             let scheme = if is_loopback(&url) { "http" } else { "https" };
             Err(BadPublicUrl::NoScheme { text: text.to_owned(), scheme })
@@ -191,13 +191,13 @@ pub(super) fn optional_listen<'de, D: Deserializer<'de>>(
 
 /// Deserializes a listen address.
 pub(super) fn listen<'de, D: Deserializer<'de>>(deserializer: D) -> Result<SocketAddr, D::Error> {
-    listen_address(&String::deserialize(deserializer)?).map_err(D::Error::custom)
+    parse_listen_address(&String::deserialize(deserializer)?).map_err(D::Error::custom)
 }
 
 /// Deserializes a list of public URLs.
 pub(super) fn public_urls<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Url>, D::Error> {
     let texts = Vec::<String>::deserialize(deserializer)?;
-    texts.iter().map(|text| public_url(text).map_err(D::Error::custom)).collect()
+    texts.iter().map(|text| parse_public_url(text).map_err(D::Error::custom)).collect()
 }
 
 #[cfg(test)]
@@ -205,19 +205,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_may_be_a_name() {
+    fn a_listen_address_may_use_a_host_name() {
         for (text, address) in [
             ("127.0.0.1:7080", "127.0.0.1:7080"),
             ("[::1]:0", "[::1]:0"),
             ("localhost:8080", "127.0.0.1:8080"),
             ("LocalHost:1", "127.0.0.1:1"),
         ] {
-            assert_eq!(listen_address(text), Ok(address.parse().unwrap()), "{text}");
+            assert_eq!(parse_listen_address(text), Ok(address.parse().unwrap()), "{text}");
         }
     }
 
     #[test]
-    fn what_is_no_address_is_told_what_one_looks_like() {
+    fn the_error_for_an_invalid_address_shows_an_example() {
         for bad in [
             "",
             "8080",
@@ -229,20 +229,20 @@ mod tests {
             "a b:1",
             "::1:x",
         ] {
-            let error = listen_address(bad).unwrap_err();
+            let error = parse_listen_address(bad).unwrap_err();
             assert_eq!(error, BadListenAddress::Malformed(bad.to_owned()));
             assert!(error.to_string().contains("127.0.0.1:7080"), "{error}");
         }
         // The `.invalid` domain is reserved and never resolves.
-        let error = listen_address("nowhere.invalid:80").unwrap_err();
+        let error = parse_listen_address("nowhere.invalid:80").unwrap_err();
         assert!(
-            matches!(&error, BadListenAddress::UnknownName(name) if name == "nowhere.invalid"),
+            matches!(&error, BadListenAddress::UnresolvedHost(name) if name == "nowhere.invalid"),
             "{error}"
         );
     }
 
     #[test]
-    fn a_public_url_without_its_scheme_is_told_what_is_missing() {
+    fn the_error_for_a_public_url_without_a_scheme_suggests_one() {
         for (host, scheme) in [
             ("chat.example.com", "https"),
             ("chat.example.com:8443", "https"),
@@ -256,16 +256,16 @@ mod tests {
             ("127.1.2.3", "http"),
             ("[::1]:80", "http"),
         ] {
-            let error = public_url(host).unwrap_err();
+            let error = parse_public_url(host).unwrap_err();
             assert!(error.to_string().ends_with(&format!("write {scheme}://{host}")), "{error}");
         }
-        assert_eq!(public_url("wss://chat.example.com"), Err(BadPublicUrl::OfWebSocket));
+        assert_eq!(parse_public_url("wss://chat.example.com"), Err(BadPublicUrl::WebSocketScheme));
         for bad in
             ["", "/wps", "ftp://chat.example.com", "user:hidden@chat.example.com", "https://", "two words"]
         {
-            assert_eq!(public_url(bad), Err(BadPublicUrl::Malformed), "{bad}");
-            assert!(!public_url(bad).unwrap_err().to_string().contains("hidden"));
+            assert_eq!(parse_public_url(bad), Err(BadPublicUrl::Malformed), "{bad}");
+            assert!(!parse_public_url(bad).unwrap_err().to_string().contains("hidden"));
         }
-        assert!(public_url("https://chat.example.com/wps").is_ok());
+        assert!(parse_public_url("https://chat.example.com/wps").is_ok());
     }
 }

@@ -29,7 +29,7 @@ pub enum AdminKeyError {
     NoListener,
     /// The key is [`DEVELOPMENT_ADMIN_KEY`], and the admin listener is not on loopback.
     #[error("admin_listen must be a loopback address: everybody knows the admin key of oncewire dev")]
-    Public,
+    DevelopmentKeyExposed,
 }
 
 impl Config {
@@ -38,12 +38,17 @@ impl Config {
         if key.len() < ADMIN_KEY_BYTES_MIN || !key.bytes().all(|byte| byte.is_ascii_graphic()) {
             return Err(AdminKeyError::Malformed);
         }
-        if self.access_key.iter().chain(&self.secondary_access_key).any(|other| other.expose() == key) {
+        if self
+            .access_key
+            .iter()
+            .chain(&self.secondary_access_key)
+            .any(|access_key| access_key.expose() == key)
+        {
             return Err(AdminKeyError::IsAccessKey);
         }
         let address = self.admin_listen.ok_or(AdminKeyError::NoListener)?;
         if key == DEVELOPMENT_ADMIN_KEY && !address.ip().is_loopback() {
-            return Err(AdminKeyError::Public);
+            return Err(AdminKeyError::DevelopmentKeyExposed);
         }
         Ok(())
     }

@@ -14,7 +14,7 @@ const DEFAULT_DRAIN_SECONDS: u64 = 20;
 /// In less time than this, a gateway cannot distinguish isolation from a NATS leader election.
 pub(super) const ISOLATION_CLOSE_SECONDS_MIN: u64 = 12;
 /// The part of the session retention time reserved for an isolated gateway's clients to find another gateway.
-const DEFAULT_ESCAPE_SECONDS: u64 = 20;
+const DEFAULT_FAILOVER_SECONDS: u64 = 20;
 /// Default for [`Config::hubs_max`] in a cluster. Each hub is a NATS stream with its own leader elections,
 /// and is never closed.
 const DEFAULT_CLUSTER_HUBS_MAX: usize = 256;
@@ -62,7 +62,7 @@ pub enum ClusterConfigError {
         "nats_urls is set, but store is not \"nats\", so this gateway would share nothing: set store = \"nats\" \
          (--store nats), or remove nats_urls"
     )]
-    OtherStore,
+    StoreNotNats,
     /// A URL in `nats_urls` is invalid.
     #[error(
         "nats_urls: each must look like nats://host:4222 or tls://host:4222; a user and a password go into nats_user and \
@@ -102,7 +102,7 @@ pub enum ClusterConfigError {
     #[error(
         "{0} does not go with the nats store, where a majority of the servers syncs every record: remove it"
     )]
-    Durability(String),
+    DurabilityNotSupported(String),
     /// `reconnection_secret` is too short.
     #[error(
         "reconnection_secret must have at least {RECONNECTION_SECRET_BYTES_MIN} bytes: make one with openssl rand -base64 48"
@@ -138,11 +138,11 @@ impl Config {
     /// Returns this gateway's node name, or `None` outside a cluster or if the name is invalid.
     /// [`Config::load`] refuses invalid names.
     pub fn node(&self) -> Option<NodeName> {
-        self.name_of_node().ok().filter(|_| self.store == Store::Nats)
+        self.resolve_node_name().ok().filter(|_| self.store == Store::Nats)
     }
 
     /// Returns [`Config::drain_seconds`] or its default.
-    pub fn drain(&self) -> Duration {
+    pub fn drain_duration(&self) -> Duration {
         let default = if self.store == Store::Nats { DEFAULT_DRAIN_SECONDS } else { 0 };
         Duration::from_secs(self.drain_seconds.unwrap_or(default))
     }
@@ -153,11 +153,13 @@ impl Config {
     /// The start is [`Config::isolation_close_seconds`] or its default. The end is the longest session
     /// retention of any hub.
     pub fn evacuation_seconds(&self) -> (u64, u64) {
-        let general = self.session_retention_seconds;
-        let of_hubs = || self.hubs.values().filter_map(|own| own.session_retention_seconds);
-        let default = of_hubs().fold(general, u64::min).saturating_sub(DEFAULT_ESCAPE_SECONDS);
-        let close = self.isolation_close_seconds.unwrap_or(default.max(ISOLATION_CLOSE_SECONDS_MIN));
-        (close, of_hubs().fold(general, u64::max))
+        let general_retention = self.session_retention_seconds;
+        let hub_retentions =
+            || self.hubs.values().filter_map(|hub_overrides| hub_overrides.session_retention_seconds);
+        let default =
+            hub_retentions().fold(general_retention, u64::min).saturating_sub(DEFAULT_FAILOVER_SECONDS);
+        let close_seconds = self.isolation_close_seconds.unwrap_or(default.max(ISOLATION_CLOSE_SECONDS_MIN));
+        (close_seconds, hub_retentions().fold(general_retention, u64::max))
     }
 
     /// Returns [`Config::hubs_max`] or its default for a cluster.
@@ -165,7 +167,7 @@ impl Config {
         self.hubs_max.unwrap_or(DEFAULT_CLUSTER_HUBS_MAX)
     }
 
-    fn name_of_node(&self) -> Result<NodeName, NodeNameError> {
+    fn resolve_node_name(&self) -> Result<NodeName, NodeNameError> {
         match &self.node_name {
             Some(name) => NodeName::new(name),
             None => NodeName::new(&rustix::system::uname().nodename().to_string_lossy()),
@@ -174,24 +176,27 @@ impl Config {
 
     pub(super) fn check_cluster(&self) -> Result<(), ClusterConfigError> {
         use ClusterConfigError as Error;
-        let require = |holds: bool, error| if holds { Ok(()) } else { Err(error) };
-        let is_long = |secret: &Secret| secret.expose().len() >= RECONNECTION_SECRET_BYTES_MIN;
-        require(self.reconnection_secret.as_ref().is_none_or(is_long), Error::ShortSecret)?;
+        let require = |condition: bool, error| if condition { Ok(()) } else { Err(error) };
+        let is_long_enough = |secret: &Secret| secret.expose().len() >= RECONNECTION_SECRET_BYTES_MIN;
+        require(self.reconnection_secret.as_ref().is_none_or(is_long_enough), Error::ShortSecret)?;
         if self.store != Store::Nats {
-            return require(self.nats_urls.is_empty(), Error::OtherStore);
+            return require(self.nats_urls.is_empty(), Error::StoreNotNats);
         }
         require(!self.nats_urls.is_empty(), Error::NoServers)?;
-        require(self.nats_urls.iter().all(|url| is_url(url, &["nats", "tls"])), Error::BadServerUrl)?;
-        require(self.nats_monitor_urls.iter().all(|url| is_url(url, &["http"])), Error::BadMonitorUrl)?;
+        require(self.nats_urls.iter().all(|url| is_server_url(url, &["nats", "tls"])), Error::BadServerUrl)?;
+        require(
+            self.nats_monitor_urls.iter().all(|url| is_server_url(url, &["http"])),
+            Error::BadMonitorUrl,
+        )?;
         let login = (&self.nats_credentials, &self.nats_user, &self.nats_password);
         require(matches!(login, (_, None, None) | (None, Some(_), Some(_))), Error::BadLogin)?;
         require(matches!(self.nats_replicas, 1 | 3 | 5), Error::BadReplicas)?;
         require(self.nats_replicas > 1 || self.allow_single_replica, Error::SingleReplica)?;
-        require(is_prefix(&self.nats_prefix), Error::BadPrefix)?;
-        self.name_of_node()?;
-        require(self.durability.is_none(), Error::Durability("durability".to_owned()))?;
-        match self.hubs.iter().find(|(_, own)| own.durability.is_some()) {
-            Some((hub, _)) => Err(Error::Durability(format!("hubs.{hub:?}.durability"))),
+        require(is_valid_prefix(&self.nats_prefix), Error::BadPrefix)?;
+        self.resolve_node_name()?;
+        require(self.durability.is_none(), Error::DurabilityNotSupported("durability".to_owned()))?;
+        match self.hubs.iter().find(|(_, hub_overrides)| hub_overrides.durability.is_some()) {
+            Some((hub, _)) => Err(Error::DurabilityNotSupported(format!("hubs.{hub:?}.durability"))),
             None => {
                 let is_checked = self.nats_monitor_urls.len() >= self.nats_urls.len();
                 require(is_checked || self.allow_unchecked_sync, Error::UncheckedSync)
@@ -200,7 +205,7 @@ impl Config {
     }
 }
 
-fn is_url(text: &str, schemes: &[&str]) -> bool {
+fn is_server_url(text: &str, schemes: &[&str]) -> bool {
     Url::parse(text).is_ok_and(|url| {
         schemes.contains(&url.scheme())
             && url.has_host()
@@ -209,7 +214,7 @@ fn is_url(text: &str, schemes: &[&str]) -> bool {
     })
 }
 
-fn is_prefix(text: &str) -> bool {
+fn is_valid_prefix(text: &str) -> bool {
     (1..=PREFIX_BYTES_MAX).contains(&text.len())
         && text.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit())
 }
@@ -221,15 +226,15 @@ mod tests {
 
     const NATS: &str = "store = 'nats'\nnats_urls = ['nats://n1:4222']\nallow_unchecked_sync = true\n";
 
-    fn read(more: &str) -> Config {
-        Config::from_toml(&format!("{NATS}{more}"), Overrides::default()).unwrap()
+    fn read(extra_keys: &str) -> Config {
+        Config::from_toml(&format!("{NATS}{extra_keys}"), Overrides::default()).unwrap()
     }
 
     #[test]
     fn defaults_depend_on_the_store() {
-        let (alone, node) = (Config::default(), read("node_name = 'gw-1'"));
-        assert_eq!((alone.node(), alone.drain()), (None, Duration::ZERO));
-        assert_eq!((node.node().unwrap().as_str(), node.drain().as_secs()), ("gw-1", 20));
+        let (standalone, node) = (Config::default(), read("node_name = 'gw-1'"));
+        assert_eq!((standalone.node(), standalone.drain_duration()), (None, Duration::ZERO));
+        assert_eq!((node.node().unwrap().as_str(), node.drain_duration().as_secs()), ("gw-1", 20));
         assert_eq!((node.nats_replicas, node.nats_prefix.as_str()), (3, "ow"));
     }
 
@@ -245,19 +250,22 @@ mod tests {
     }
 
     #[test]
-    fn flags_win_over_the_file_and_leave_the_rest_of_it() {
+    fn flags_override_only_their_own_keys() {
         let urls = vec!["tls://n2:4222".to_owned()];
         let cluster =
             ClusterOverrides { nats_urls: urls.clone(), drain_seconds: Some(0), ..Default::default() };
         let text = format!("{NATS}drain_seconds = 5\nnats_prefix = 'own'");
         let config = Config::from_toml(&text, Overrides { cluster, ..Overrides::default() }).unwrap();
-        assert_eq!((&config.nats_urls, config.drain(), &*config.nats_prefix), (&urls, Duration::ZERO, "own"));
+        assert_eq!(
+            (&config.nats_urls, config.drain_duration(), &*config.nats_prefix),
+            (&urls, Duration::ZERO, "own")
+        );
     }
 
     #[test]
-    fn what_does_not_go_together_is_refused_by_its_key_and_without_its_secret() {
-        let with = |more: &str| format!("{NATS}{more}");
-        for (text, said) in [
+    fn conflicting_settings_are_refused_by_key_without_showing_secrets() {
+        let with = |extra_keys: &str| format!("{NATS}{extra_keys}");
+        for (text, expected) in [
             ("store = 'nats'".to_owned(), "needs nats_urls"),
             ("nats_urls = ['nats://n1']".to_owned(), "--store nats"),
             ("store = 'nats'\nnats_urls = ['nats://ann:hush@n1']".to_owned(), "nats_password"),
@@ -275,7 +283,7 @@ mod tests {
             (with("reconnection_secret = 'hush'"), "at least 32 bytes"),
         ] {
             let refusal = Config::from_toml(&text, Overrides::default()).unwrap_err().to_string();
-            assert!(refusal.contains(said) && !refusal.contains("hush"), "{text}: {refusal}");
+            assert!(refusal.contains(expected) && !refusal.contains("hush"), "{text}: {refusal}");
         }
         read("nats_replicas = 1\nallow_single_replica = true\nnats_user = 'ann'\nnats_password = 'hush'");
     }

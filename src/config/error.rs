@@ -51,7 +51,7 @@ pub enum ConfigError {
         "{key} must not hold a secret: remove the user, password, query or key from it. A setting for a file \
          takes the path, not the contents"
     )]
-    Credentials {
+    MisplacedSecret {
         /// The key.
         key: String,
     },
@@ -102,7 +102,7 @@ pub enum ConfigError {
     #[error(
         "tls_cert and tls_self_signed are both set: TLS takes one certificate (--tls-cert or --tls-self-signed)"
     )]
-    TwoTlsCertificates,
+    ConflictingTlsCertificates,
     /// The cluster settings are invalid.
     #[error(transparent)]
     Cluster(#[from] ClusterConfigError),
@@ -115,11 +115,11 @@ pub enum ConfigError {
     #[error(transparent)]
     Identity(#[from] IdentityConfigError),
     /// Two listeners use the same port.
-    #[error("{}", same_port(.0))]
-    SamePort(Box<[(Listener, SocketAddr); 2]>),
+    #[error("{}", port_conflict_message(.0))]
+    PortConflict(Box<[(Listener, SocketAddr); 2]>),
     /// Two sections name the same hub. Hub names are case-insensitive.
     #[error("hubs.{:?} is there twice: hub names are compared without regard to case", redacted(hub))]
-    HubTwice {
+    DuplicateHub {
         /// The hub, in lower case.
         hub: String,
     },
@@ -133,7 +133,9 @@ pub enum ConfigError {
     },
 }
 
-fn same_port([(first, first_address), (second, second_address)]: &[(Listener, SocketAddr); 2]) -> String {
+fn port_conflict_message(
+    [(first, first_address), (second, second_address)]: &[(Listener, SocketAddr); 2],
+) -> String {
     format!(
         "{} ({first_address}) and {} ({second_address}) want the same port: give each one of its own ({} and {})",
         first.key, second.key, first.flag, second.flag
@@ -157,12 +159,12 @@ pub enum ConfigWarning {
     #[error(
         "tls_client_certificates is \"required\", but listen serves plain http, where no client needs a certificate"
     )]
-    WayAroundCertificates,
+    ClientCertificateBypass,
     /// `trusted_proxies` contains every address.
     #[error(
         "trusted_proxies holds every address, so any client can claim to be another: name only your proxies"
     )]
-    EverybodyTrusted,
+    AllProxiesTrusted,
     /// Any OIDC user can create hubs, and a cluster never removes them.
     #[error(
         "oidc lets every user create hubs, and in a cluster they stay: set hubs or hubs_claim in the [[oidc]] section"
@@ -184,10 +186,10 @@ pub enum ConfigWarning {
     #[error(
         "demo is on: everybody who reaches this gateway gets access tokens for the hub demo, and can cut its sockets"
     )]
-    DemoForEverybody,
+    DemoEnabled,
     /// Disk durability is set, which has no effect with the memory store.
     #[error("{key} has no effect with the memory store: nothing survives the process")]
-    DurabilityOfMemory {
+    DurabilityIgnored {
         /// The key.
         key: String,
     },
@@ -201,13 +203,13 @@ pub enum ConfigWarning {
     },
     /// An event handler's bearer token is sent unencrypted to another machine.
     #[error("{key} is sent over plain http to another machine: whoever reads it on the way can use it")]
-    TokenInTheClear {
+    UnencryptedToken {
         /// The key.
         key: String,
     },
     /// An event handler receives no events: it matches none, or earlier handlers take them all.
     #[error("{key} gets no event: it takes none, or none that those before it leave")]
-    IdleEventHandler {
+    UnusedEventHandler {
         /// The key of the handler's section.
         key: String,
     },

@@ -115,7 +115,7 @@ pub enum BadUserEventPattern {
 
 impl UserEventPattern {
     /// Returns true if the pattern matches the event name, ignoring ASCII case.
-    pub fn takes(&self, event: &str) -> bool {
+    pub fn matches(&self, event: &str) -> bool {
         match self {
             Self::All => true,
             Self::Names(names) => names.iter().any(|name| name.eq_ignore_ascii_case(event)),
@@ -154,18 +154,21 @@ impl TryFrom<String> for UserEventPattern {
 }
 
 /// Returns the key, value and allowed range of each numeric setting. `prefix` is the handler's key prefix.
-pub(super) fn numbers(
+pub(super) fn numeric_settings(
     prefix: &str,
     handler: &EventHandler,
 ) -> impl Iterator<Item = (String, u64, RangeInclusive<u64>)> {
     let delays = &handler.retry_after_seconds;
-    let whole = [
+    let scalar_settings = [
         ("timeout_seconds", handler.timeout_seconds, 1..=600),
         ("retry_after_seconds (entries)", delays.len() as u64, 0..=10),
         ("requests_max", handler.requests_max as u64, 1..=100_000),
     ];
-    let each = delays.iter().map(|delay| ("retry_after_seconds", *delay, 0..=60));
-    whole.into_iter().chain(each).map(move |(key, value, range)| (format!("{prefix}{key}"), value, range))
+    let delay_settings = delays.iter().map(|delay| ("retry_after_seconds", *delay, 0..=60));
+    scalar_settings
+        .into_iter()
+        .chain(delay_settings)
+        .map(move |(key, value, range)| (format!("{prefix}{key}"), value, range))
 }
 
 /// Returns the warnings for a hub's event handlers. `prefix` is the hub's key prefix.
@@ -176,12 +179,12 @@ pub(super) fn warnings(prefix: &str, handlers: &[EventHandler]) -> Vec<ConfigWar
         if !handler.abuse_protection {
             warnings.push(ConfigWarning::NoAbuseProtection { key: key("abuse_protection") });
         }
-        if handler.bearer_token.is_some() && handler.url_template.is_in_the_clear() {
-            warnings.push(ConfigWarning::TokenInTheClear { key: key("bearer_token") });
+        if handler.bearer_token.is_some() && handler.url_template.is_unencrypted_remote() {
+            warnings.push(ConfigWarning::UnencryptedToken { key: key("bearer_token") });
         }
-        if !takes_any(handler, &handlers[..index]) {
+        if !receives_any_event(handler, &handlers[..index]) {
             let key = key("").trim_end_matches('.').to_owned();
-            warnings.push(ConfigWarning::IdleEventHandler { key });
+            warnings.push(ConfigWarning::UnusedEventHandler { key });
         }
     }
     warnings
@@ -191,18 +194,19 @@ pub(super) fn handler_prefix(hub_prefix: &str, index: usize) -> String {
     format!("{hub_prefix}event_handlers[{index}].")
 }
 
-/// Returns true if `handler` matches an event that no handler in `before` matches.
-fn takes_any(handler: &EventHandler, before: &[EventHandler]) -> bool {
-    let takes_system = |event: &SystemEvent| !before.iter().any(|other| other.system_events.contains(event));
-    let patterns = || before.iter().filter_map(|other| other.user_event_pattern.as_ref());
-    let takes_user = match &handler.user_event_pattern {
+/// Returns true if `handler` matches an event that no handler in `earlier_handlers` matches.
+fn receives_any_event(handler: &EventHandler, earlier_handlers: &[EventHandler]) -> bool {
+    let receives_system_event =
+        |event: &SystemEvent| !earlier_handlers.iter().any(|other| other.system_events.contains(event));
+    let patterns = || earlier_handlers.iter().filter_map(|other| other.user_event_pattern.as_ref());
+    let receives_user_event = match &handler.user_event_pattern {
         None => false,
         Some(UserEventPattern::All) => !patterns().any(|pattern| *pattern == UserEventPattern::All),
         Some(UserEventPattern::Names(names)) => {
-            names.iter().any(|name| !patterns().any(|pattern| pattern.takes(name)))
+            names.iter().any(|name| !patterns().any(|pattern| pattern.matches(name)))
         }
     };
-    takes_user || handler.system_events.iter().any(takes_system)
+    receives_user_event || handler.system_events.iter().any(receives_system_event)
 }
 
 fn yes() -> bool {
@@ -252,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_left_out_has_the_documented_default() {
+    fn omitted_keys_have_the_documented_defaults() {
         let handler = handler("").unwrap();
         assert_eq!(handler.user_event_pattern, None);
         assert_eq!(handler.system_events, []);
@@ -287,7 +291,7 @@ mod tests {
         )
         .unwrap();
         let [first, second] = &*config.hubs["chat"].event_handlers else { panic!("two handlers") };
-        let url = first.url_template.of_hub("chat").unwrap().of_event("e");
+        let url = first.url_template.for_hub("chat").unwrap().for_event("e");
         assert_eq!(url, "https://first.example/e?code=oncewire");
         let names = ["order.placed", "order.paid"].map(str::to_owned).to_vec();
         assert_eq!(first.user_event_pattern, Some(UserEventPattern::Names(names)));
@@ -310,7 +314,7 @@ mod tests {
         for (event, expected) in
             [("chat.SAY", true), ("order-placed", true), ("chat", false), ("chat.say.more", false)]
         {
-            assert_eq!(list.takes(event), expected, "{event}");
+            assert_eq!(list.matches(event), expected, "{event}");
         }
         for (text, error) in [
             ("", BadUserEventPattern::NoName),
@@ -328,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_refused_by_key() {
+    fn invalid_values_are_refused_by_key() {
         for (keys, part) in [
             ("user_event_pattern = \"a.*\"", "event_handlers[0].user_event_pattern: * stands for all"),
             ("system_events = [\"closed\"]", "event_handlers[0].system_events"),
@@ -362,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn no_output_holds_a_secret() {
+    fn no_output_contains_a_secret() {
         const SECRET: &str = "Zq9hidden";
         for bad in [
             format!("bearer_token = \"{SECRET} \""),
@@ -388,24 +392,24 @@ mod tests {
     }
 
     #[test]
-    fn doubtful_handlers_warn() {
+    fn questionable_handlers_cause_warnings() {
         let warnings = |text: &str| read(text).unwrap().warnings();
         let handler = |url: &str, keys: &str| {
             format!("[[hubs.chat.event_handlers]]\nurl_template = \"{url}\"\n{keys}\n")
         };
         let (local, remote) = ("http://127.0.0.1/", "http://a.example/");
-        let (takes_all, token) = ("user_event_pattern = \"*\"", "bearer_token = \"{env:CARGO_PKG_NAME}\"");
+        let (all_events, token) = ("user_event_pattern = \"*\"", "bearer_token = \"{env:CARGO_PKG_NAME}\"");
         let key = |name: &str| format!("hubs.\"chat\".event_handlers[0].{name}");
-        assert_eq!(warnings(&handler(local, takes_all)), []);
-        assert_eq!(warnings(&handler(local, &format!("{takes_all}\n{token}"))), []);
+        assert_eq!(warnings(&handler(local, all_events)), []);
+        assert_eq!(warnings(&handler(local, &format!("{all_events}\n{token}"))), []);
         assert_eq!(
-            warnings(&handler(remote, &format!("{takes_all}\n{token}\nabuse_protection = false"))),
+            warnings(&handler(remote, &format!("{all_events}\n{token}\nabuse_protection = false"))),
             [
                 ConfigWarning::NoAbuseProtection { key: key("abuse_protection") },
-                ConfigWarning::TokenInTheClear { key: key("bearer_token") }
+                ConfigWarning::UnencryptedToken { key: key("bearer_token") }
             ]
         );
-        let idle = |index: usize| ConfigWarning::IdleEventHandler {
+        let idle = |index: usize| ConfigWarning::UnusedEventHandler {
             key: format!("hubs.\"chat\".event_handlers[{index}]"),
         };
         assert_eq!(warnings(&handler(local, "")), [idle(0)]);
@@ -416,6 +420,6 @@ mod tests {
         assert_eq!(second("user_event_pattern = \"B\"\nsystem_events = [\"connect\"]"), [idle(1)]);
         assert_eq!(second("user_event_pattern = \"b,c\""), []);
         assert_eq!(second("system_events = [\"connected\"]"), []);
-        assert_eq!(second(takes_all), []);
+        assert_eq!(second(all_events), []);
     }
 }

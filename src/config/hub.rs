@@ -60,7 +60,7 @@ macro_rules! hub_settings {
 
             /// Returns the key, value and allowed range of each numeric setting that is set.
             pub(super) fn numbers(&self, prefix: &str, $config: &Config) -> Vec<(String, u64, RangeInclusive<u64>)> {
-                let mut numbers: Vec<_> = self.rates.numbers(prefix).collect();
+                let mut numbers: Vec<_> = self.rates.numeric_settings(prefix).collect();
                 $($(
                     let key = || format!("{prefix}{}", stringify!($name));
                     numbers.extend(self.$name.map(|value| (key(), value as u64, $range)));

@@ -143,20 +143,20 @@ impl Oidc {
     pub fn discovery_url(&self) -> Option<Url> {
         let url = format!("{}/.well-known/openid-configuration", self.issuer.trim_end_matches('/'));
         let url = Url::parse(&url).ok()?;
-        let is_safe = url.scheme() == "https" || url.scheme() == "http" && is_loopback(&url);
+        let is_secure = url.scheme() == "https" || url.scheme() == "http" && is_loopback(&url);
         let has_user = !url.username().is_empty() || url.password().is_some();
-        (is_safe && !has_user && url.query().is_none() && url.fragment().is_none()).then_some(url)
+        (is_secure && !has_user && url.query().is_none() && url.fragment().is_none()).then_some(url)
     }
 
     /// Returns the first invalid key and a description of the problem.
-    fn problem(&self, earlier: &[Self]) -> Option<(&'static str, &'static str)> {
+    fn find_problem(&self, earlier_sections: &[Self]) -> Option<(&'static str, &'static str)> {
         let overlaps = |other: &Self| {
-            other.issuer == self.issuer && other.r#for.iter().any(|used| self.r#for.contains(used))
+            other.issuer == self.issuer && other.r#for.iter().any(|token_use| self.r#for.contains(token_use))
         };
         let is_out_of_range = |seconds| !(1..=KEYS_SECONDS_MAX).contains(&seconds);
         Some(if self.discovery_url().is_none() {
             ("issuer", "must be an https URL without user, query and fragment (http works on loopback only)")
-        } else if earlier.iter().any(overlaps) {
+        } else if earlier_sections.iter().any(overlaps) {
             ("issuer", "is in an earlier section too: use at most one section for rest and one for clients")
         } else if self.audiences.is_empty() || self.audiences.iter().any(String::is_empty) {
             ("audiences", "needs at least one audience, and no empty one")
@@ -181,7 +181,7 @@ impl Config {
             return Err(IdentityConfigError::TooManySections);
         }
         for (index, section) in self.oidc.iter().enumerate() {
-            if let Some((key, problem)) = section.problem(&self.oidc[..index]) {
+            if let Some((key, problem)) = section.find_problem(&self.oidc[..index]) {
                 return Err(IdentityConfigError::Oidc { index, key, problem });
             }
         }
@@ -197,18 +197,18 @@ impl Config {
         }
     }
 
-    pub(super) fn lets_users_create_lasting_hubs(&self) -> bool {
-        let opens_all =
+    pub(super) fn lets_users_create_permanent_hubs(&self) -> bool {
+        let allows_all_hubs =
             |section: &Oidc| section.hubs_claim.is_none() && section.hubs.iter().any(|hub| hub == "*");
         self.store == Store::Nats
             && self
                 .oidc
                 .iter()
-                .any(|section| section.r#for.contains(&TokenUse::Clients) && opens_all(section))
+                .any(|section| section.r#for.contains(&TokenUse::Clients) && allows_all_hubs(section))
     }
 
     /// Returns true if client certificates are required, but plain HTTP admits clients without one.
-    pub(super) fn has_way_around_certificates(&self) -> bool {
+    pub(super) fn has_client_certificate_bypass(&self) -> bool {
         self.tls_client_certificates == ClientCertificates::Required && self.http_address().is_some()
     }
 }
@@ -222,8 +222,8 @@ mod tests {
         Config::from_toml(text, Overrides::default()).map_err(|error| error.to_string())
     }
 
-    fn section(issuer: &str, more: &str) -> String {
-        format!("[[oidc]]\nissuer = '{issuer}'\n{more}\n")
+    fn section(issuer: &str, extra_keys: &str) -> String {
+        format!("[[oidc]]\nissuer = '{issuer}'\n{extra_keys}\n")
     }
 
     fn sections(count: usize) -> String {
@@ -232,7 +232,7 @@ mod tests {
 
     #[test]
     fn each_mistake_names_its_key() {
-        for (text, said) in [
+        for (text, expected) in [
             ("[[oidc]]".to_owned(), "oidc[0].issuer must be"),
             (section("http://example.com", ""), "oidc[0].issuer must be"),
             (section("https://:password@a", ""), "oidc[0].issuer must be"),
@@ -255,12 +255,12 @@ mod tests {
             ),
         ] {
             let error = load(&text).unwrap_err();
-            assert!(error.contains(said), "{text}: {error}");
+            assert!(error.contains(expected), "{text}: {error}");
         }
     }
 
     #[test]
-    fn what_is_at_a_limit_is_accepted() {
+    fn values_at_the_limits_are_accepted() {
         load(&sections(OIDC_SECTIONS_MAX)).unwrap();
         load(&section("http://localhost:1/", "keys_refresh_seconds = 3600\nkeys_cooldown_seconds = 1"))
             .unwrap();
@@ -283,6 +283,6 @@ mod tests {
         let required = "tls_self_signed = true\ntls_client_certificates = 'required'\ntls_client_ca = 'a'";
         assert_eq!(load(required).unwrap().warnings(), []);
         let both = load(&format!("{required}\nlisten = '127.0.0.1:1'")).unwrap();
-        assert_eq!(both.warnings(), [ConfigWarning::WayAroundCertificates]);
+        assert_eq!(both.warnings(), [ConfigWarning::ClientCertificateBypass]);
     }
 }

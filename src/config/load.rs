@@ -14,7 +14,7 @@ use super::event_handlers;
 use super::hub::{HubOverrides, HubSettings};
 use super::proxies::ClientAddressFrom;
 use super::rates::DEFAULT_BURST_SECONDS;
-use super::redaction::{has_credentials, redacted, without_value};
+use super::redaction::{has_credentials, mask_value, redacted};
 use super::unknown_key::advice;
 use super::{AllowedOrigin, ClusterOverrides, Config, ConfigError, ConfigWarning, Durability, Secret, Store};
 
@@ -63,7 +63,7 @@ pub struct Overrides {
 
 impl Overrides {
     /// Rereads the secrets that come from files, and returns the updated overrides.
-    pub fn with_secrets_read_again(mut self) -> Self {
+    pub fn with_reloaded_secrets(mut self) -> Self {
         let secrets = [
             &mut self.access_key,
             &mut self.secondary_access_key,
@@ -71,7 +71,7 @@ impl Overrides {
             &mut self.cluster.nats_password,
             &mut self.cluster.reconnection_secret,
         ];
-        secrets.into_iter().flatten().for_each(Secret::read_again);
+        secrets.into_iter().flatten().for_each(Secret::reload);
         self
     }
 }
@@ -133,7 +133,7 @@ impl Config {
     /// Fills in the defaults that depend on other keys.
     pub fn with_derived_defaults(mut self) -> Self {
         self.listen = self.http_address();
-        self.drain_seconds = Some(self.drain().as_secs());
+        self.drain_seconds = Some(self.drain_duration().as_secs());
         self.rates.burst_seconds.get_or_insert(DEFAULT_BURST_SECONDS);
         match self.node() {
             Some(node) => {
@@ -161,7 +161,7 @@ impl Config {
     /// Fails if `text` cannot be parsed, or a value is invalid.
     pub fn from_toml(text: &str, overrides: Overrides) -> Result<Self, ConfigError> {
         let mut config = parse(text)?;
-        config.hubs = fold_names(config.hubs)?;
+        config.hubs = lowercase_hub_names(config.hubs)?;
         config.apply(overrides);
         let settings = config.settings()?;
         settings.check_secrets(|_| true)?;
@@ -231,7 +231,9 @@ impl Config {
         match (&self.tls_cert, &self.tls_key) {
             (Some(_), None) => return Err(ConfigError::NoTlsKey),
             (None, Some(_)) => return Err(ConfigError::NoTlsCertificate),
-            (Some(_), Some(_)) if self.tls_self_signed => return Err(ConfigError::TwoTlsCertificates),
+            (Some(_), Some(_)) if self.tls_self_signed => {
+                return Err(ConfigError::ConflictingTlsCertificates);
+            }
             (None, None) | (Some(_), Some(_)) => {}
         }
         self.check_identity()?;
@@ -247,7 +249,7 @@ impl Config {
         for hub in self.hubs.keys() {
             HubName::new(hub).map_err(|error| ConfigError::BadHubName { hub: hub.clone(), error })?;
         }
-        for (key, value, range) in self.numbers() {
+        for (key, value, range) in self.numeric_settings() {
             if !range.contains(&value) {
                 let (minimum, maximum) = (*range.start(), *range.end());
                 return Err(ConfigError::OutOfRange { key, value, minimum, maximum });
@@ -257,19 +259,22 @@ impl Config {
     }
 
     fn check_listeners(&self) -> Result<(), ConfigError> {
-        let there = self.listeners().into_iter().filter_map(|(listener, address)| Some((listener, address?)));
-        let there: Vec<_> = there.collect();
-        for (at, &second) in there.iter().enumerate() {
-            if let Some(&first) = there.iter().take(at).find(|first| are_in_conflict(first.1, second.1)) {
-                return Err(ConfigError::SamePort(Box::new([first, second])));
+        let enabled_listeners =
+            self.listeners().into_iter().filter_map(|(listener, address)| Some((listener, address?)));
+        let enabled_listeners: Vec<_> = enabled_listeners.collect();
+        for (index, &second) in enabled_listeners.iter().enumerate() {
+            if let Some(&first) =
+                enabled_listeners.iter().take(index).find(|first| are_in_conflict(first.1, second.1))
+            {
+                return Err(ConfigError::PortConflict(Box::new([first, second])));
             }
         }
         Ok(())
     }
 
     /// Returns the key, value and allowed range of each numeric setting.
-    fn numbers(&self) -> Vec<(String, u64, RangeInclusive<u64>)> {
-        let whole = [
+    fn numeric_settings(&self) -> Vec<(String, u64, RangeInclusive<u64>)> {
+        let general_settings = [
             ("websocket_message_bytes_max", self.websocket_message_bytes_max as u64, 1..=64 * MIB),
             ("websocket_read_buffer_bytes", self.websocket_read_buffer_bytes as u64, 64..=MIB),
             ("handshakes_pending_max", self.handshakes_pending_max as u64, 1..=1_000_000),
@@ -300,59 +305,60 @@ impl Config {
                 self.isolation_close_seconds.unwrap_or(ISOLATION_CLOSE_SECONDS_MIN),
                 ISOLATION_CLOSE_SECONDS_MIN..=604_800,
             ),
-            ("drain_seconds", self.drain().as_secs(), 0..=3600),
+            ("drain_seconds", self.drain_duration().as_secs(), 0..=3600),
             ("drain_delay_seconds", self.drain_delay_seconds, 0..=300),
             ("hub_shards", u64::from(self.hub_shards), 1..=64),
         ];
-        let mut numbers: Vec<_> =
-            whole.into_iter().map(|(key, value, range)| (key.to_owned(), value, range)).collect();
-        numbers.extend(HubOverrides::general(self).numbers("", self));
-        for (hub, own) in &self.hubs {
+        let mut numeric_settings: Vec<_> =
+            general_settings.into_iter().map(|(key, value, range)| (key.to_owned(), value, range)).collect();
+        numeric_settings.extend(HubOverrides::general(self).numbers("", self));
+        for (hub, hub_overrides) in &self.hubs {
             let prefix = hub_prefix(hub);
-            numbers.extend(own.numbers(&prefix, self));
-            for (index, handler) in own.event_handlers.iter().enumerate() {
-                numbers.extend(event_handlers::numbers(
+            numeric_settings.extend(hub_overrides.numbers(&prefix, self));
+            for (index, handler) in hub_overrides.event_handlers.iter().enumerate() {
+                numeric_settings.extend(event_handlers::numeric_settings(
                     &event_handlers::handler_prefix(&prefix, index),
                     handler,
                 ));
             }
         }
-        numbers
+        numeric_settings
     }
 }
 
 /// Returns the warnings for `config`.
 pub(super) fn warnings(config: &Config) -> Vec<ConfigWarning> {
     let mut warnings = Vec::new();
-    warnings.extend(config.demo.then_some(ConfigWarning::DemoForEverybody));
+    warnings.extend(config.demo.then_some(ConfigWarning::DemoEnabled));
     // The container image changes the IP address of both listeners, even without a certificate.
-    let usual = Config::default().tls_listen;
-    let moved = SocketAddr::new(config.default_listen.ip(), usual.port());
-    let asks_for_https = ![usual, moved].contains(&config.tls_listen) && !config.is_tls_on();
-    warnings.extend(asks_for_https.then_some(ConfigWarning::HttpsWithoutCertificate));
-    warnings.extend(config.has_way_around_certificates().then_some(ConfigWarning::WayAroundCertificates));
-    let trusts_all = config.trusted_proxies.iter().any(|range| range.is_everybody());
-    warnings.extend(trusts_all.then_some(ConfigWarning::EverybodyTrusted));
-    warnings.extend(config.lets_users_create_lasting_hubs().then_some(ConfigWarning::UsersCreateHubs));
-    let mut look = |prefix: &str, own: &HubOverrides| {
+    let default_address = Config::default().tls_listen;
+    let container_address = SocketAddr::new(config.default_listen.ip(), default_address.port());
+    let is_tls_listen_unused =
+        ![default_address, container_address].contains(&config.tls_listen) && !config.is_tls_on();
+    warnings.extend(is_tls_listen_unused.then_some(ConfigWarning::HttpsWithoutCertificate));
+    warnings.extend(config.has_client_certificate_bypass().then_some(ConfigWarning::ClientCertificateBypass));
+    let trusts_all = config.trusted_proxies.iter().any(|range| range.contains_all());
+    warnings.extend(trusts_all.then_some(ConfigWarning::AllProxiesTrusted));
+    warnings.extend(config.lets_users_create_permanent_hubs().then_some(ConfigWarning::UsersCreateHubs));
+    let mut check_section = |prefix: &str, hub_overrides: &HubOverrides| {
         let key = |name: &str| format!("{prefix}{name}");
-        if own.session_retention_seconds.is_some_and(|seconds| seconds < 30) {
+        if hub_overrides.session_retention_seconds.is_some_and(|seconds| seconds < 30) {
             warnings.push(ConfigWarning::ShortRetention { key: key("session_retention_seconds") });
         }
-        if own.ack_window_ids.is_some_and(|ids| ids < 1000) {
+        if hub_overrides.ack_window_ids.is_some_and(|ids| ids < 1000) {
             warnings.push(ConfigWarning::ShortAckWindow { key: key("ack_window_ids") });
         }
-        let is_disk = matches!(own.durability, Some(Durability::Sync | Durability::Os));
+        let is_disk = matches!(hub_overrides.durability, Some(Durability::Sync | Durability::Os));
         if config.store == Store::Memory && is_disk {
-            warnings.push(ConfigWarning::DurabilityOfMemory { key: key("durability") });
+            warnings.push(ConfigWarning::DurabilityIgnored { key: key("durability") });
         }
     };
-    look("", &HubOverrides::general(config));
-    for (hub, own) in &config.hubs {
-        look(&hub_prefix(hub), own);
+    check_section("", &HubOverrides::general(config));
+    for (hub, hub_overrides) in &config.hubs {
+        check_section(&hub_prefix(hub), hub_overrides);
     }
-    for (hub, own) in &config.hubs {
-        warnings.extend(event_handlers::warnings(&hub_prefix(hub), &own.event_handlers));
+    for (hub, hub_overrides) in &config.hubs {
+        warnings.extend(event_handlers::warnings(&hub_prefix(hub), &hub_overrides.event_handlers));
     }
     warnings
 }
@@ -365,29 +371,29 @@ fn hub_prefix(hub: &str) -> String {
 }
 
 fn parse(text: &str) -> Result<Config, ConfigError> {
-    let document = toml::Deserializer::parse(text).map_err(|error| refusal(&error, "", text))?;
+    let document = toml::Deserializer::parse(text).map_err(|error| to_config_error(&error, "", text))?;
     serde_path_to_error::deserialize(document)
-        .map_err(|error| refusal(error.inner(), &error.path().to_string(), text))
+        .map_err(|error| to_config_error(error.inner(), &error.path().to_string(), text))
 }
 
 /// Converts a TOML error into a `ConfigError` with only the message, key path and line number. The library's
 /// own formatting quotes the line, which may contain an access key. Values from the file are masked in the
 /// message.
-fn refusal(error: &toml::de::Error, key: &str, text: &str) -> ConfigError {
+fn to_config_error(error: &toml::de::Error, key: &str, text: &str) -> ConfigError {
     let start = error.span().map_or(0, |span| span.start);
     let line = text.bytes().take(start).filter(|byte| *byte == b'\n').count() + 1;
     let message = error.message();
     if message.starts_with("unknown field") {
-        let unknown = key.rsplit('.').next().unwrap_or_default();
-        let advice = advice(unknown, message);
+        let unknown_key = key.rsplit('.').next().unwrap_or_default();
+        let advice = advice(unknown_key, message);
         return ConfigError::UnknownKey { line, key: redacted(key).to_owned(), advice };
     }
     let message = match key {
         "" | "." => message.to_owned(),
         key => {
-            let (key, rejected) = (redacted(key), error.span().and_then(|span| text.get(span)));
+            let (key, rejected_text) = (redacted(key), error.span().and_then(|span| text.get(span)));
             let mut values = Vec::new();
-            collect_strings(rejected.and_then(|value| value.parse().ok()), &mut values);
+            collect_strings(rejected_text.and_then(|value| value.parse().ok()), &mut values);
             if values.is_empty() {
                 // The span is not always that of a value.
                 collect_strings(text.parse().ok().map(toml::Value::Table), &mut values);
@@ -396,7 +402,7 @@ fn refusal(error: &toml::de::Error, key: &str, text: &str) -> ConfigError {
             values.sort_by_key(|value| std::cmp::Reverse(value.len()));
             let message = values
                 .iter()
-                .fold(in_plain_words(key, message), |message, value| without_value(&message, value));
+                .fold(simplify_message(key, message), |message, value| mask_value(&message, value));
             format!("{key}: {message}")
         }
     };
@@ -422,15 +428,15 @@ fn collect_strings(value: Option<toml::Value>, strings: &mut Vec<String>) {
 
 /// Rewrites serde's "invalid ..., expected ..." messages in the user's terms. Omits the value, which may be a
 /// secret.
-fn in_plain_words(key: &str, message: &str) -> String {
-    let Some((found, expected)) =
-        message.strip_prefix("invalid ").and_then(|rest| rest.rsplit_once(", expected "))
+fn simplify_message(key: &str, message: &str) -> String {
+    let Some((actual, expected)) =
+        message.strip_prefix("invalid ").and_then(|details| details.rsplit_once(", expected "))
     else {
         return message.to_owned();
     };
     let name = key.rsplit('.').next().unwrap_or_default();
     match expected {
-        "u8" | "u16" | "u32" | "u64" | "usize" if found.starts_with("value: integer") => {
+        "u8" | "u16" | "u32" | "u64" | "usize" if actual.starts_with("value: integer") => {
             "the number is out of range".to_owned()
         }
         "u8" | "u16" | "u32" | "u64" | "usize" => {
@@ -446,15 +452,17 @@ fn in_plain_words(key: &str, message: &str) -> String {
     }
 }
 
-fn fold_names(hubs: BTreeMap<String, HubOverrides>) -> Result<BTreeMap<String, HubOverrides>, ConfigError> {
-    let mut folded = BTreeMap::new();
-    for (name, own) in hubs {
+fn lowercase_hub_names(
+    hubs: BTreeMap<String, HubOverrides>,
+) -> Result<BTreeMap<String, HubOverrides>, ConfigError> {
+    let mut lowercased = BTreeMap::new();
+    for (name, hub_overrides) in hubs {
         let hub = name.to_ascii_lowercase();
-        if folded.insert(hub.clone(), own).is_some() {
-            return Err(ConfigError::HubTwice { hub });
+        if lowercased.insert(hub.clone(), hub_overrides).is_some() {
+            return Err(ConfigError::DuplicateHub { hub });
         }
     }
-    Ok(folded)
+    Ok(lowercased)
 }
 
 fn is_base_url(url: &Url) -> bool {

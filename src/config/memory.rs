@@ -7,7 +7,7 @@ use std::sync::LazyLock;
 const MIB: u64 = 1 << 20;
 /// The default budget is the machine's memory divided by this number. The rest is left for event handlers,
 /// sockets, the store and the allocator.
-const BUDGET_SHARE: u64 = 4;
+const BUDGET_DIVISOR: u64 = 4;
 /// The budget on a system whose memory is unknown.
 const FALLBACK_BUDGET_BYTES: u64 = 512 * MIB;
 
@@ -24,7 +24,7 @@ pub(super) fn default_budget_bytes() -> u64 {
 }
 
 fn budget_bytes(memory_bytes: Option<u64>) -> u64 {
-    memory_bytes.map_or(FALLBACK_BUDGET_BYTES, |bytes| (bytes / BUDGET_SHARE / MIB).clamp(1, 1 << 20) * MIB)
+    memory_bytes.map_or(FALLBACK_BUDGET_BYTES, |bytes| (bytes / BUDGET_DIVISOR / MIB).clamp(1, 1 << 20) * MIB)
 }
 
 fn memory_bytes(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {

@@ -6,11 +6,11 @@
 //! No error, warning or `Debug` output contains an access key, the query of an event handler's URL or any
 //! other secret. `redaction.rs` extends this to secrets that were put in the wrong setting by mistake.
 
+mod active;
 mod address_range;
 mod addresses;
 mod admin;
 mod cluster;
-mod current;
 mod error;
 mod event_handlers;
 mod hub;
@@ -21,8 +21,8 @@ mod origin;
 mod proxies;
 mod rates;
 mod redaction;
-mod reference;
 mod secret;
+mod secret_reference;
 mod settings;
 mod unknown_key;
 mod url_template;
@@ -35,13 +35,14 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 use url::Url;
 
+pub use active::{ActiveConfig, ReloadOutcome};
 pub use address_range::{AddressRange, BadAddressRange};
 pub use addresses::{
-    BadListenAddress, BadPublicUrl, Listener, is_loopback, listen_address, public_url, reachable,
+    BadListenAddress, BadPublicUrl, Listener, is_loopback, parse_listen_address, parse_public_url,
+    reachable_ip,
 };
 pub use admin::{AdminKeyError, DEVELOPMENT_ADMIN_KEY, DEVELOPMENT_ADMIN_PORT};
 pub use cluster::{ClusterConfigError, ClusterOverrides};
-pub use current::{Current, Reload};
 pub use error::{ConfigError, ConfigWarning};
 pub use event_handlers::{BadUserEventPattern, EventFailure, EventHandler, SystemEvent, UserEventPattern};
 pub use hub::{HubOverrides, HubSettings};
@@ -51,10 +52,10 @@ pub use memory::machine_memory_bytes;
 pub use origin::{AllowedOrigin, BadOrigin};
 pub use proxies::ClientAddressFrom;
 pub use rates::Rates;
-pub use redaction::{has_credentials, without_value};
-pub use reference::{BadSecret, SECRET_BYTES_MAX, read_secret_file};
+pub use redaction::{has_credentials, mask_value};
 pub use secret::Secret;
-pub use settings::Settings;
+pub use secret_reference::{BadSecret, SECRET_BYTES_MAX, read_secret_file};
+pub use settings::FlatConfig;
 pub use unknown_key::variable_advice;
 pub use url_template::{BadUrlTemplate, EventUrl, UrlTemplate};
 
@@ -581,8 +582,8 @@ impl Config {
 
     /// Returns the general settings with the hub's overrides applied. `name` is case-insensitive.
     pub fn hub(&self, name: &str) -> HubSettings {
-        let own = self.hubs.get(&name.to_ascii_lowercase());
-        HubSettings::resolve(self, own)
+        let hub_overrides = self.hubs.get(&name.to_ascii_lowercase());
+        HubSettings::resolve(self, hub_overrides)
     }
 
     /// Returns warnings about settings that are valid but deserve the operator's attention.

@@ -14,13 +14,13 @@ pub enum AllowedOrigin {
     Any,
     /// One origin as browsers serialize it: scheme, host, and the port unless it is the scheme's default.
     /// `null` matches pages without an origin.
-    One(String),
+    Exact(String),
     /// All subdomains of a host, such as `https://*.example.com`.
-    Below {
+    Subdomains {
         /// The text before the wildcard, such as `https://`.
-        before: String,
+        prefix: String,
         /// The text after the wildcard, such as `.example.com`, with the port if there is one.
-        after: String,
+        suffix: String,
     },
 }
 
@@ -34,24 +34,26 @@ pub struct BadOrigin;
 
 /// Schemes that never appear in a page's origin. Pages that use `ws` or `wss` have an `http` or `https`
 /// origin.
-const SCHEMES_OF_NO_PAGE: [&str; 4] = ["ws", "wss", "ftp", "file"];
-const NO_ORIGIN: &str = "null";
-const ANY_LABELS: &str = "*.";
+const NON_PAGE_SCHEMES: [&str; 4] = ["ws", "wss", "ftp", "file"];
+const NULL_ORIGIN: &str = "null";
+const WILDCARD_PREFIX: &str = "*.";
 
 impl AllowedOrigin {
     /// Returns true if `origin` matches this pattern.
-    pub fn includes(&self, origin: &str) -> bool {
+    pub fn matches(&self, origin: &str) -> bool {
         match self {
             Self::Any => true,
-            Self::One(allowed) => allowed == origin,
-            Self::Below { before, after } => {
-                let own = origin.strip_prefix(&**before).and_then(|rest| rest.strip_suffix(&**after));
+            Self::Exact(allowed) => allowed == origin,
+            Self::Subdomains { prefix, suffix } => {
+                let subdomain = origin
+                    .strip_prefix(&**prefix)
+                    .and_then(|after_prefix| after_prefix.strip_suffix(&**suffix));
                 let is_label = |label: &str| {
                     let mut bytes = label.bytes();
                     !label.is_empty()
                         && bytes.all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'))
                 };
-                own.is_some_and(|own| own.split('.').all(is_label))
+                subdomain.is_some_and(|subdomain| subdomain.split('.').all(is_label))
             }
         }
     }
@@ -61,8 +63,8 @@ impl Serialize for AllowedOrigin {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match self {
             Self::Any => serializer.serialize_str("*"),
-            Self::One(origin) => serializer.serialize_str(origin),
-            Self::Below { before, after } => serializer.collect_str(&format_args!("{before}*{after}")),
+            Self::Exact(origin) => serializer.serialize_str(origin),
+            Self::Subdomains { prefix, suffix } => serializer.collect_str(&format_args!("{prefix}*{suffix}")),
         }
     }
 }
@@ -73,34 +75,36 @@ impl FromStr for AllowedOrigin {
     fn from_str(text: &str) -> Result<Self, BadOrigin> {
         match text {
             "*" => return Ok(Self::Any),
-            NO_ORIGIN => return Ok(Self::One(text.to_owned())),
+            NULL_ORIGIN => return Ok(Self::Exact(text.to_owned())),
             _ => {}
         }
         let (scheme, host) = text.split_once("://").ok_or(BadOrigin)?;
-        let Some(parent) = host.strip_prefix(ANY_LABELS) else { return Ok(Self::One(spelled(text)?)) };
-        let parent = spelled(&format!("{scheme}://{parent}"))?;
+        let Some(parent) = host.strip_prefix(WILDCARD_PREFIX) else {
+            return Ok(Self::Exact(normalize(text)?));
+        };
+        let parent = normalize(&format!("{scheme}://{parent}"))?;
         let (scheme, parent) = parent.split_once("://").ok_or(BadOrigin)?;
         // An IP address has no subdomains.
-        let is_name = parent.split(':').next().is_some_and(|host| host.parse::<Ipv4Addr>().is_err());
-        if parent.starts_with('[') || !is_name {
+        let is_domain = parent.split(':').next().is_some_and(|host| host.parse::<Ipv4Addr>().is_err());
+        if parent.starts_with('[') || !is_domain {
             return Err(BadOrigin);
         }
-        Ok(Self::Below { before: format!("{scheme}://"), after: format!(".{parent}") })
+        Ok(Self::Subdomains { prefix: format!("{scheme}://"), suffix: format!(".{parent}") })
     }
 }
 
 /// Normalizes an origin to the form that browsers send.
-fn spelled(text: &str) -> Result<String, BadOrigin> {
+fn normalize(text: &str) -> Result<String, BadOrigin> {
     let url = Url::parse(text).map_err(|_| BadOrigin)?;
     let host = url.host_str().filter(|host| !host.is_empty()).ok_or(BadOrigin)?;
-    let has_more = !matches!(url.path(), "" | "/")
+    let has_extra_parts = !matches!(url.path(), "" | "/")
         || url.query().is_some()
         || url.fragment().is_some()
         || !url.username().is_empty()
         || url.password().is_some()
         // A wildcard in this position would silently match nothing.
         || host.contains('*');
-    if has_more || SCHEMES_OF_NO_PAGE.contains(&url.scheme()) {
+    if has_extra_parts || NON_PAGE_SCHEMES.contains(&url.scheme()) {
         return Err(BadOrigin);
     }
     let port = url.port().map_or(String::new(), |port| format!(":{port}"));
@@ -120,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_origin_is_spelled_as_browsers_do() {
+    fn an_origin_is_normalized_as_in_browsers() {
         for (text, origin) in [
             ("https://app.example.com", "https://app.example.com"),
             ("HTTPS://App.Example.com:443/", "https://app.example.com"),
@@ -133,18 +137,18 @@ mod tests {
             ("null", "null"),
         ] {
             let allowed: AllowedOrigin = text.parse().unwrap();
-            assert!(allowed.includes(origin), "{allowed:?}");
-            assert!(!allowed.includes("https://app.example.com:8443"));
+            assert!(allowed.matches(origin), "{allowed:?}");
+            assert!(!allowed.matches("https://app.example.com:8443"));
         }
-        assert!("*".parse::<AllowedOrigin>().unwrap().includes("null"));
+        assert!("*".parse::<AllowedOrigin>().unwrap().matches("null"));
     }
 
     #[test]
-    fn a_star_before_a_host_stands_for_all_hosts_below_it() {
-        let below: AllowedOrigin = "HTTPS://*.Example.com".parse().unwrap();
+    fn a_wildcard_matches_all_subdomains() {
+        let subdomains: AllowedOrigin = "HTTPS://*.Example.com".parse().unwrap();
         for origin in ["https://a.example.com", "https://a-b.c_d.example.com", "https://xn--4ca.example.com"]
         {
-            assert!(below.includes(origin), "{origin}");
+            assert!(subdomains.matches(origin), "{origin}");
         }
         for origin in [
             "https://example.com",
@@ -161,15 +165,15 @@ mod tests {
             "null",
             "",
         ] {
-            assert!(!below.includes(origin), "{origin}");
+            assert!(!subdomains.matches(origin), "{origin}");
         }
         let with_port: AllowedOrigin = "http://*.localhost:3000".parse().unwrap();
-        assert!(with_port.includes("http://app.localhost:3000"));
-        assert!(!with_port.includes("http://app.localhost"));
+        assert!(with_port.matches("http://app.localhost:3000"));
+        assert!(!with_port.matches("http://app.localhost"));
     }
 
     #[test]
-    fn what_is_no_origin_is_refused() {
+    fn invalid_origins_are_refused() {
         for text in [
             "",
             "app.example.com",

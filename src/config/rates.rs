@@ -2,14 +2,14 @@
 
 use std::ops::RangeInclusive;
 
-use oncewire_protocol::session::{PerSecond, RateLimits};
+use oncewire_protocol::session::{RateLimits, RatesPerSecond};
 use serde::{Deserialize, Serialize};
 
 use super::Config;
 
 pub(super) const DEFAULT_BURST_SECONDS: u64 = 5;
-const REQUESTS: RangeInclusive<u64> = 0..=1_000_000;
-const BYTES: RangeInclusive<u64> = 0..=1 << 30;
+const REQUEST_RATE_RANGE: RangeInclusive<u64> = 0..=1_000_000;
+const BYTE_RATE_RANGE: RangeInclusive<u64> = 0..=1 << 30;
 
 /// The `[rates]` or `[hubs."name".rates]` table. The field names are the keys.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize, Serialize)]
@@ -42,17 +42,21 @@ pub struct Rates {
 impl Rates {
     /// Returns the key, value and valid range of each field that is set. `prefix` is the key path of the hub,
     /// if any.
-    pub(super) fn numbers(&self, prefix: &str) -> impl Iterator<Item = (String, u64, RangeInclusive<u64>)> {
-        let all = [
-            ("session_messages_per_second", self.session_messages_per_second, REQUESTS),
-            ("session_bytes_per_second", self.session_bytes_per_second, BYTES),
-            ("session_joins_per_second", self.session_joins_per_second, REQUESTS),
-            ("user_messages_per_second", self.user_messages_per_second, REQUESTS),
-            ("user_bytes_per_second", self.user_bytes_per_second, BYTES),
-            ("user_joins_per_second", self.user_joins_per_second, REQUESTS),
+    pub(super) fn numeric_settings(
+        &self,
+        prefix: &str,
+    ) -> impl Iterator<Item = (String, u64, RangeInclusive<u64>)> {
+        let settings = [
+            ("session_messages_per_second", self.session_messages_per_second, REQUEST_RATE_RANGE),
+            ("session_bytes_per_second", self.session_bytes_per_second, BYTE_RATE_RANGE),
+            ("session_joins_per_second", self.session_joins_per_second, REQUEST_RATE_RANGE),
+            ("user_messages_per_second", self.user_messages_per_second, REQUEST_RATE_RANGE),
+            ("user_bytes_per_second", self.user_bytes_per_second, BYTE_RATE_RANGE),
+            ("user_joins_per_second", self.user_joins_per_second, REQUEST_RATE_RANGE),
             ("burst_seconds", self.burst_seconds, 1..=60),
         ];
-        all.into_iter()
+        settings
+            .into_iter()
             .filter_map(move |(key, value, range)| Some((format!("{prefix}rates.{key}"), value?, range)))
     }
 }
@@ -60,20 +64,27 @@ impl Rates {
 impl Config {
     /// Returns the general rate limits with the hub's overrides applied.
     pub fn rate_limits(&self, hub: &str) -> RateLimits {
-        let own = self.hubs.get(&hub.to_ascii_lowercase()).map(|own| own.rates).unwrap_or_default();
-        let rate = |key: fn(Rates) -> Option<u64>| key(own).or(key(self.rates)).unwrap_or(0);
+        let hub_overrides = self
+            .hubs
+            .get(&hub.to_ascii_lowercase())
+            .map(|hub_overrides| hub_overrides.rates)
+            .unwrap_or_default();
+        let rate = |key: fn(Rates) -> Option<u64>| key(hub_overrides).or(key(self.rates)).unwrap_or(0);
         RateLimits {
-            session: PerSecond {
+            session: RatesPerSecond {
                 messages: rate(|rates| rates.session_messages_per_second),
                 bytes: rate(|rates| rates.session_bytes_per_second),
                 joins: rate(|rates| rates.session_joins_per_second),
             },
-            user: PerSecond {
+            user: RatesPerSecond {
                 messages: rate(|rates| rates.user_messages_per_second),
                 bytes: rate(|rates| rates.user_bytes_per_second),
                 joins: rate(|rates| rates.user_joins_per_second),
             },
-            burst_seconds: own.burst_seconds.or(self.rates.burst_seconds).unwrap_or(DEFAULT_BURST_SECONDS),
+            burst_seconds: hub_overrides
+                .burst_seconds
+                .or(self.rates.burst_seconds)
+                .unwrap_or(DEFAULT_BURST_SECONDS),
         }
     }
 }
@@ -84,21 +95,23 @@ mod tests {
     use crate::config::Overrides;
 
     #[test]
-    fn a_hub_overrides_single_rates() {
+    fn a_hub_overrides_individual_rates() {
         let text = "[rates]\nsession_messages_per_second = 1\nsession_bytes_per_second = 2\nsession_joins_per_second = 3\n\
                     user_messages_per_second = 4\nuser_bytes_per_second = 5\nuser_joins_per_second = 6\n\
                     [hubs.Game.rates]\nsession_joins_per_second = 0\nburst_seconds = 60";
         let config = Config::from_toml(text, Overrides::default()).unwrap();
-        let (session, user) =
-            (PerSecond { messages: 1, bytes: 2, joins: 3 }, PerSecond { messages: 4, bytes: 5, joins: 6 });
+        let (session, user) = (
+            RatesPerSecond { messages: 1, bytes: 2, joins: 3 },
+            RatesPerSecond { messages: 4, bytes: 5, joins: 6 },
+        );
         assert_eq!(config.rate_limits("chat"), RateLimits { session, user, burst_seconds: 5 });
-        let session = PerSecond { joins: 0, ..session };
+        let session = RatesPerSecond { joins: 0, ..session };
         assert_eq!(config.rate_limits("GAME"), RateLimits { session, user, burst_seconds: 60 });
-        assert!(Config::default().rate_limits("chat").is_off());
+        assert!(Config::default().rate_limits("chat").is_unlimited());
     }
 
     #[test]
-    fn what_is_wrong_is_refused_by_key() {
+    fn invalid_values_are_refused_by_key() {
         for (text, part) in [
             ("rates.burst_seconds = 0", "rates.burst_seconds = 0 is out of range: 1 to 60"),
             ("hubs.a.rates.user_joins_per_second = 1000001", "hubs.\"a\".rates.user_joins_per_second"),

@@ -4,7 +4,7 @@
 //!
 //! - A value that looks like credentials ([`has_credentials`]) is refused when the configuration is loaded.
 //!   So the rest of the gateway may log any plain setting.
-//! - An error about a value that can't be parsed goes through [`without_value`], because parsers quote their
+//! - An error about a value that can't be parsed goes through [`mask_value`], because parsers quote their
 //!   input.
 
 use std::net::SocketAddr;
@@ -12,9 +12,9 @@ use std::net::SocketAddr;
 use super::secret::MASK;
 
 /// Parts of connection strings, PEM files (also in base64) and JSON Web Tokens, in lower case.
-const MARKERS: [&str; 5] = ["accesskey=", "-----begin", "ls0tls1crudj", "eyjhbgci", "eyj0exai"];
+const SECRET_MARKERS: [&str; 5] = ["accesskey=", "-----begin", "ls0tls1crudj", "eyjhbgci", "eyj0exai"];
 /// The length of a NATS seed.
-const SEED_BYTES: usize = 58;
+const NATS_SEED_BYTES: usize = 58;
 /// A longer value is never treated as an address.
 const ADDRESS_BYTES_MAX: usize = 64;
 /// A shorter value is masked only inside quotes, because it could also be a word of the message.
@@ -23,19 +23,19 @@ const UNQUOTED_BYTES_MIN: usize = 12;
 /// Returns true if `value` has the user, query or fragment of a URL, or looks like a key. The URL need not be
 /// valid.
 pub fn has_credentials(value: &str) -> bool {
-    let after = |delimiter: &str| value.split_once(delimiter).map_or("", |(_, rest)| rest);
+    let text_after = |delimiter: &str| value.split_once(delimiter).map_or("", |(_, tail)| tail);
     // Not `ann@example.com`, `/run/oncewire@1` or `https://example.com/@app`.
-    let has_user = after(":").replace("/@", "").contains('@');
-    let has_query = after("://").contains(['?', '#']) || after("?").contains('=');
-    let is_seed = value.len() == SEED_BYTES
+    let has_user = text_after(":").replace("/@", "").contains('@');
+    let has_query = text_after("://").contains(['?', '#']) || text_after("?").contains('=');
+    let is_seed = value.len() == NATS_SEED_BYTES
         && value.starts_with('S')
         && value.bytes().all(|byte| byte.is_ascii_uppercase() || byte.is_ascii_digit());
     let lower = value.to_ascii_lowercase();
-    has_user || has_query || is_seed || MARKERS.iter().any(|marker| lower.contains(marker))
+    has_user || has_query || is_seed || SECRET_MARKERS.iter().any(|marker| lower.contains(marker))
 }
 
 /// Masks `value` in an error message. A plain address is not masked, because the error's advice refers to it.
-pub fn without_value(message: &str, value: &str) -> String {
+pub fn mask_value(message: &str, value: &str) -> String {
     if value.is_empty() || is_address(value) {
         return message.to_owned();
     }
@@ -57,13 +57,16 @@ pub(super) fn redacted(text: &str) -> &str {
 
 /// Returns true for a host name with a dot, `localhost` or an IP address, with or without a port and a path.
 fn is_address(value: &str) -> bool {
-    let is_plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b".-/".contains(&byte);
+    let is_address_byte =
+        |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b".-/".contains(&byte);
     let (authority, path) = value.split_once('/').unwrap_or((value, ""));
     let host = authority.split_once(':').filter(|(_, port)| port.parse::<u32>().is_ok());
     let host = host.map_or(authority, |(host, _)| host);
     let is_host = host.contains('.') || host == "localhost";
     value.parse::<SocketAddr>().is_ok()
-        || value.len() <= ADDRESS_BYTES_MAX && is_host && host.bytes().chain(path.bytes()).all(is_plain)
+        || value.len() <= ADDRESS_BYTES_MAX
+            && is_host
+            && host.bytes().chain(path.bytes()).all(is_address_byte)
 }
 
 #[cfg(test)]
@@ -71,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ordinary_values_are_not_taken_for_credentials() {
+    fn ordinary_values_are_not_mistaken_for_credentials() {
         for value in [
             "ann@example.com",
             "/var/lib/oncewire@1",
@@ -87,12 +90,12 @@ mod tests {
     #[test]
     fn a_value_is_masked_and_the_rest_of_the_message_stays() {
         assert_eq!(
-            without_value("unknown variant `a`, expected a store", "a"),
+            mask_value("unknown variant `a`, expected a store", "a"),
             "unknown variant `***`, expected a store"
         );
-        assert_eq!(without_value(r#"bad port: "a:\"b@c""#, "a:\"b@c"), r#"bad port: "***""#);
+        assert_eq!(mask_value(r#"bad port: "a:\"b@c""#, "a:\"b@c"), r#"bad port: "***""#);
         assert_eq!(
-            without_value("write https://example.com:1/a", "example.com:1/a"),
+            mask_value("write https://example.com:1/a", "example.com:1/a"),
             "write https://example.com:1/a"
         );
     }

@@ -7,7 +7,7 @@ use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use sha2::{Digest as _, Sha256};
 
-use super::reference::{BadSecret, Reference};
+use super::secret_reference::{BadSecret, SecretReference};
 
 /// The placeholder shown instead of a secret.
 pub(super) const MASK: &str = "***";
@@ -19,23 +19,27 @@ pub struct Secret {
     /// secret still work.
     text: Result<String, BadSecret>,
     /// The reference that the secret was read from, and its original spelling.
-    kept: Option<(Reference, String)>,
+    source: Option<(SecretReference, String)>,
 }
 
 impl Secret {
     /// Wraps a literal secret.
     pub fn new(secret: impl Into<String>) -> Self {
-        Self { text: Ok(secret.into()), kept: None }
+        Self { text: Ok(secret.into()), source: None }
     }
 
     /// Resolves a configured value: a literal secret, `{file:PATH}`, `{env:NAME}` or `{credential:NAME}`. If
     /// that fails, [`Secret::problem`] returns the error.
-    pub fn read(written: &str) -> Self {
-        let inside = written.strip_prefix('{').and_then(|rest| rest.strip_suffix('}'));
-        match inside.and_then(Reference::parse) {
-            Some(reference) => Self { text: reference.read(), kept: Some((reference, written.to_owned())) },
-            None if looks_like_reference(written) => Self { text: Err(BadSecret::Misspelt), kept: None },
-            None => Self::new(written),
+    pub fn resolve(config_value: &str) -> Self {
+        let inner = config_value.strip_prefix('{').and_then(|tail| tail.strip_suffix('}'));
+        match inner.and_then(SecretReference::parse) {
+            Some(reference) => {
+                Self { text: reference.read(), source: Some((reference, config_value.to_owned())) }
+            }
+            None if looks_like_reference(config_value) => {
+                Self { text: Err(BadSecret::Misspelt), source: None }
+            }
+            None => Self::new(config_value),
         }
     }
 
@@ -50,22 +54,22 @@ impl Secret {
         self.text.as_deref().unwrap_or_default()
     }
 
-    pub(super) fn read_again(&mut self) {
-        if let Some((reference, _)) = &self.kept {
+    pub(super) fn reload(&mut self) {
+        if let Some((reference, _)) = &self.source {
             self.text = reference.read();
         }
     }
 }
 
-/// Returns true if `written` is probably a misspelt reference. Without this check,
+/// Returns true if `config_value` is probably a misspelt reference. Without this check,
 /// `{flie:/run/secrets/oncewire-access-key}` would be accepted as a literal key that anybody can guess.
-fn looks_like_reference(written: &str) -> bool {
-    let is_path = written.starts_with('/') && Path::new(written).is_file();
-    if is_path || ["file:", "env:", "credential:", "${"].iter().any(|start| written.starts_with(start)) {
+fn looks_like_reference(config_value: &str) -> bool {
+    let is_path = config_value.starts_with('/') && Path::new(config_value).is_file();
+    if is_path || ["file:", "env:", "credential:", "${"].iter().any(|start| config_value.starts_with(start)) {
         return true;
     }
-    let inside = written.trim_start_matches(['"', '\'', ' ']).strip_prefix('{');
-    let kind = inside.and_then(|inside| inside.split_once(':')).map(|(kind, _)| kind.trim());
+    let inner = config_value.trim_start_matches(['"', '\'', ' ']).strip_prefix('{');
+    let kind = inner.and_then(|inner| inner.split_once(':')).map(|(kind, _)| kind.trim());
     kind.is_some_and(|kind| kind.len() >= 3 && kind.bytes().all(|byte| byte.is_ascii_alphabetic()))
 }
 
@@ -97,8 +101,8 @@ impl fmt::Debug for Secret {
 
 impl Serialize for Secret {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let shown = self.kept.as_ref().map_or(MASK, |(_, written)| written).to_owned();
-        let files = self.kept.iter().filter_map(|(reference, _)| reference.file()).collect();
+        let shown = self.source.as_ref().map_or(MASK, |(_, config_value)| config_value).to_owned();
+        let files = self.source.iter().filter_map(|(reference, _)| reference.file()).collect();
         let problem = self.problem().map(ToString::to_string);
         Masked { problem, ..Masked::new(shown, self.expose(), files) }.serialize(serializer)
     }
@@ -108,7 +112,7 @@ impl<'de> Deserialize<'de> for Secret {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         // Check the type here, because serde's own type error would quote the value.
         match toml::Value::deserialize(deserializer)? {
-            toml::Value::String(written) => Ok(Self::read(&written)),
+            toml::Value::String(config_value) => Ok(Self::resolve(&config_value)),
             _ => Err(D::Error::custom("expected a string in quotes")),
         }
     }

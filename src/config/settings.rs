@@ -15,27 +15,27 @@ use super::{Config, ConfigError};
 
 /// All configuration keys and their values. Nested keys are named by their path, such as
 /// `hubs.chat.event_handlers[0].url_template`.
-pub struct Settings(BTreeMap<String, Value>);
+pub struct FlatConfig(BTreeMap<String, Value>);
 
 impl Config {
     /// Returns the configuration as a flat list of keys and values.
     ///
     /// # Errors
     /// Fails if a path is not UTF-8.
-    pub fn settings(&self) -> Result<Settings, ConfigError> {
-        serde_json::to_value(self).map(Settings::of).map_err(|_| ConfigError::PathNotUtf8)
+    pub fn settings(&self) -> Result<FlatConfig, ConfigError> {
+        serde_json::to_value(self).map(FlatConfig::from_json).map_err(|_| ConfigError::PathNotUtf8)
     }
 }
 
-impl Settings {
-    fn of(tree: Value) -> Self {
+impl FlatConfig {
+    fn from_json(tree: Value) -> Self {
         let mut settings = Self(BTreeMap::new());
         settings.add(String::new(), tree);
         settings
     }
 
     fn add(&mut self, key: String, value: Value) {
-        let is_section = |value: &Value| value.is_object() && masked(value).is_none();
+        let is_section = |value: &Value| value.is_object() && as_masked(value).is_none();
         match (is_section(&value), value) {
             (true, Value::Object(section)) => {
                 for (name, value) in section {
@@ -59,13 +59,13 @@ impl Settings {
     pub fn keys_in(text: &str) -> BTreeSet<String> {
         let tree =
             toml::from_str::<toml::Table>(text).ok().and_then(|table| serde_json::to_value(table).ok());
-        tree.into_iter().flat_map(|tree| Self::of(tree).0.into_keys()).collect()
+        tree.into_iter().flat_map(|tree| Self::from_json(tree).0.into_keys()).collect()
     }
 
     /// Iterates over the keys in alphabetical order, each with its value in TOML syntax if it is set. Secrets
     /// are masked, as are the user, password and query of URLs.
-    pub fn shown(&self) -> impl Iterator<Item = (&str, Option<String>)> {
-        self.0.iter().map(|(key, value)| (key.as_str(), (!value.is_null()).then(|| shown(value))))
+    pub fn display_entries(&self) -> impl Iterator<Item = (&str, Option<String>)> {
+        self.0.iter().map(|(key, value)| (key.as_str(), (!value.is_null()).then(|| display_value(value))))
     }
 
     /// Returns the files that secrets were read from.
@@ -75,44 +75,49 @@ impl Settings {
 
     /// Returns an error for the first needed secret that could not be read.
     pub(super) fn check_secrets(&self, is_needed: impl Fn(&str) -> bool) -> Result<(), ConfigError> {
-        let mut needed = self.secrets().filter(|(key, _)| is_needed(key));
-        let Some((key, shown, problem)) =
-            needed.find_map(|(key, secret)| Some((key, secret.shown, secret.problem?)))
+        let mut needed_secrets = self.secrets().filter(|(key, _)| is_needed(key));
+        let Some((key, display_text, problem)) =
+            needed_secrets.find_map(|(key, secret)| Some((key, secret.shown, secret.problem?)))
         else {
             return Ok(());
         };
         let key = redacted(key).to_owned();
         // The error message quotes the name of the file or variable, which may be a misplaced secret.
-        let is_secret = has_credentials(&problem) && (has_credentials(&shown) || shown.ends_with(MASK));
-        Err(if is_secret { ConfigError::Credentials { key } } else { ConfigError::Secret { key, problem } })
+        let is_secret =
+            has_credentials(&problem) && (has_credentials(&display_text) || display_text.ends_with(MASK));
+        Err(if is_secret {
+            ConfigError::MisplacedSecret { key }
+        } else {
+            ConfigError::Secret { key, problem }
+        })
     }
 
     /// Returns an error for the first needed value that would reveal credentials if it were logged.
     pub(super) fn check_credentials(&self, is_needed: impl Fn(&str) -> bool) -> Result<(), ConfigError> {
-        let shows_credentials = |item: &Value| match masked(item) {
+        let shows_credentials = |item: &Value| match as_masked(item) {
             Some(secret) => has_credentials(secret.shown.trim_end_matches(MASK).trim_end_matches('?')),
             None => item.as_str().is_some_and(has_credentials),
         };
         match self.items().find(|(key, item)| is_needed(key) && shows_credentials(item)) {
-            Some((key, _)) => Err(ConfigError::Credentials { key: key.to_owned() }),
+            Some((key, _)) => Err(ConfigError::MisplacedSecret { key: key.to_owned() }),
             None => Ok(()),
         }
     }
 
     /// Returns the keys whose values differ. An array of tables is reported as one key.
-    pub(super) fn differences(&self, other: &Self) -> Vec<String> {
-        let differs = |key: &&String| self.set_value(key) != other.set_value(key);
+    pub(super) fn differing_keys(&self, other: &Self) -> Vec<String> {
+        let differs = |key: &&String| self.non_null_value(key) != other.non_null_value(key);
         let keys = self.0.keys().chain(other.0.keys()).filter(differs);
         let lists = keys.map(|key| key.rsplit_once('[').map_or(key.as_str(), |(list, _)| list).to_owned());
         lists.collect::<BTreeSet<_>>().into_iter().collect()
     }
 
-    fn set_value(&self, key: &str) -> Option<&Value> {
+    fn non_null_value(&self, key: &str) -> Option<&Value> {
         self.0.get(key).filter(|value| !value.is_null())
     }
 
     fn secrets(&self) -> impl Iterator<Item = (&str, Masked)> {
-        self.items().filter_map(|(key, item)| Some((key, masked(item)?)))
+        self.items().filter_map(|(key, item)| Some((key, as_masked(item)?)))
     }
 
     /// Iterates over each value, or each item of a list, with its key.
@@ -124,16 +129,16 @@ impl Settings {
     }
 }
 
-fn masked(value: &Value) -> Option<Masked> {
+fn as_masked(value: &Value) -> Option<Masked> {
     value.is_object().then(|| Masked::deserialize(value).ok()).flatten()
 }
 
-fn shown(value: &Value) -> String {
-    match (masked(value), value) {
+fn display_value(value: &Value) -> String {
+    match (as_masked(value), value) {
         (Some(secret), _) => Value::String(secret.shown).to_string(),
         (None, Value::String(text)) => Value::String(without_credentials(text)).to_string(),
         (None, Value::Array(items)) => {
-            format!("[{}]", items.iter().map(shown).collect::<Vec<_>>().join(", "))
+            format!("[{}]", items.iter().map(display_value).collect::<Vec<_>>().join(", "))
         }
         (None, other) => other.to_string(),
     }
@@ -141,8 +146,8 @@ fn shown(value: &Value) -> String {
 
 fn without_credentials(text: &str) -> String {
     // A password with `/` or `#` in it ends up in the path or the fragment.
-    let is_plain = |url: &Url| url.has_host() && url.fragment().is_none() && !url.path().contains('@');
-    let Some(mut url) = Url::parse(text).ok().filter(is_plain) else { return redacted(text).to_owned() };
+    let is_maskable = |url: &Url| url.has_host() && url.fragment().is_none() && !url.path().contains('@');
+    let Some(mut url) = Url::parse(text).ok().filter(is_maskable) else { return redacted(text).to_owned() };
     let has_login = !url.username().is_empty() || url.password().is_some();
     if !has_login && url.query().is_none() {
         return redacted(text).to_owned();

@@ -8,7 +8,7 @@ fn read(text: &str) -> Result<Config, String> {
 }
 
 #[test]
-fn a_secret_comes_from_a_file_or_a_variable_wherever_it_stands() {
+fn any_secret_can_come_from_a_file_or_a_variable() {
     let file = tempfile::NamedTempFile::new().unwrap();
     fs::write(&file, "a/b\r\n").unwrap();
     let reference = format!("{{file:{}}}", file.path().display());
@@ -22,8 +22,8 @@ fn a_secret_comes_from_a_file_or_a_variable_wherever_it_stands() {
     assert_eq!(config.secondary_access_key.unwrap().expose(), "oncewire");
     assert_eq!(config.hubs["chat"].event_handlers[0].bearer_token.as_ref().unwrap().expose(), "a/b");
     let config = read(&format!("{handler} = 'http://a/?code={reference}'")).unwrap();
-    let url = config.hubs["chat"].event_handlers[0].url_template.of_hub("chat").unwrap();
-    assert_eq!(url.of_event("e"), "http://a/?code=a%2Fb");
+    let url = config.hubs["chat"].event_handlers[0].url_template.for_hub("chat").unwrap();
+    assert_eq!(url.for_event("e"), "http://a/?code=a%2Fb");
     assert_eq!(config.settings().unwrap().secret_files(), [file.path().to_owned()].into());
 }
 
@@ -48,8 +48,8 @@ fn a_secret_that_cannot_be_read_is_refused_by_its_key() {
 }
 
 #[test]
-fn a_misspelt_reference_is_not_taken_for_the_secret() {
-    for written in [
+fn a_misspelt_reference_is_not_used_as_the_secret() {
+    for config_value in [
         "{flie:/run/key}",
         "{file:/run/key",
         "${env:KEY}",
@@ -59,10 +59,10 @@ fn a_misspelt_reference_is_not_taken_for_the_secret() {
         "${KEY}",
         "/etc/passwd",
     ] {
-        assert!(Secret::read(written).problem().is_some(), "{written}");
+        assert!(Secret::resolve(config_value).problem().is_some(), "{config_value}");
     }
-    for written in ["{x7:Q}", "a{file:b}", "{}"] {
-        assert_eq!(Secret::read(written).expose(), written);
+    for config_value in ["{x7:Q}", "a{file:b}", "{}"] {
+        assert_eq!(Secret::resolve(config_value).expose(), config_value);
     }
 }
 
@@ -86,40 +86,40 @@ fn the_credentials_in_any_url_are_masked() {
         ("https://a.example", "https://a.example"),
         ("info,oncewire::edge=debug", "info,oncewire::edge=debug"),
     ] {
-        assert_eq!(shown(&serde_json::json!([text])), format!("[\"{expected}\"]"));
+        assert_eq!(display_value(&serde_json::json!([text])), format!("[\"{expected}\"]"));
     }
 }
 
 #[test]
-fn a_reload_takes_what_it_can_and_names_the_rest() {
+fn a_reload_applies_reloadable_keys_and_lists_those_that_need_a_restart() {
     let handler = |code| format!("[[hubs.Chat.event_handlers]]\nurl_template = 'http://a/?code={code}'\n");
     let running = read(&format!("access_key = 'a'\n{}[hubs.old]\noutbox_bytes_max = 9", handler(1))).unwrap();
-    let wanted = format!("access_key = 'b'\nhub_shards = 2\n{}[hubs.new]\nanonymous = true", handler(2));
-    let reload = running.reload(read(&wanted).unwrap()).unwrap();
-    assert_eq!(reload.changed, ["access_key", "hubs.chat.event_handlers", "hubs.new.anonymous"]);
-    assert_eq!(reload.need_restart, ["hub_shards", "hubs.old.outbox_bytes_max"]);
+    let new_config = format!("access_key = 'b'\nhub_shards = 2\n{}[hubs.new]\nanonymous = true", handler(2));
+    let reload = running.reload(read(&new_config).unwrap()).unwrap();
+    assert_eq!(reload.applied_keys, ["access_key", "hubs.chat.event_handlers", "hubs.new.anonymous"]);
+    assert_eq!(reload.restart_keys, ["hub_shards", "hubs.old.outbox_bytes_max"]);
     let config = reload.config;
     assert_eq!(
         (config.hub_shards, config.hub("old").outbox_bytes_max, config.hub("new").anonymous),
         (1, 9, true)
     );
-    let again = config.reload(read(&wanted).unwrap()).unwrap();
-    assert_eq!((again.changed.len(), again.need_restart), (0, reload.need_restart));
+    let again = config.reload(read(&new_config).unwrap()).unwrap();
+    assert_eq!((again.applied_keys.len(), again.restart_keys), (0, reload.restart_keys));
     let back = config.reload(running.clone()).unwrap();
-    assert_eq!((back.config, back.need_restart.len()), (running, 0));
+    assert_eq!((back.config, back.restart_keys.len()), (running, 0));
 }
 
 #[test]
-fn a_reload_put_the_public_admin_key_on_a_listener_that_had_not_moved_to_loopback_yet() {
+fn a_reload_refuses_the_development_admin_key_until_the_listener_is_on_loopback() {
     let running = read("admin_listen = '0.0.0.0:1'").unwrap();
-    let wanted =
+    let new_config =
         read(&format!("admin_listen = '127.0.0.1:1'\nadmin_key = '{DEVELOPMENT_ADMIN_KEY}'")).unwrap();
-    let message = running.reload(wanted).unwrap_err().to_string();
+    let message = running.reload(new_config).unwrap_err().to_string();
     assert!(message.starts_with("restart the gateway to change admin_listen"), "{message}");
 }
 
 #[test]
-fn a_secret_in_the_url_of_a_handler_kept_tokens_from_being_made() {
+fn an_unreadable_handler_secret_does_not_prevent_creating_tokens() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let text = "[[hubs.chat.event_handlers]]\nurl_template = 'http://a/?code={env:NONE}'";
     fs::write(&file, text).unwrap();

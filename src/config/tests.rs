@@ -186,11 +186,11 @@ fn every_key_can_be_set() {
         ..Config::default()
     };
     assert_eq!(config, expected);
-    assert_eq!(config.warnings(), [ConfigWarning::DemoForEverybody]);
+    assert_eq!(config.warnings(), [ConfigWarning::DemoEnabled]);
 }
 
 #[test]
-fn a_hub_takes_what_it_does_not_set_from_the_general_keys() {
+fn a_hub_inherits_unset_keys_from_the_general_settings() {
     let config = read(
         "session_retention_seconds = 45\nack_window_ids = 2000\ndurability = \"os\"\n\
          [hubs.Chat]\nanonymous = true\nack_window_ids = 3000\ndurability = \"memory\"",
@@ -255,9 +255,9 @@ fn overrides_win_over_the_file_and_the_file_over_the_defaults() {
     assert_eq!(config.data_dir.to_str(), Some("/flag"));
     assert_eq!(config.durability, Some(Durability::Os));
     assert!(config.demo && !read(file).unwrap().demo);
-    let of_file = read(file).unwrap();
-    assert_eq!(of_file.http_address(), Some("127.0.0.1:1".parse().unwrap()));
-    assert_eq!(of_file.https_address(), Some("127.0.0.1:4".parse().unwrap()));
+    let from_file = read(file).unwrap();
+    assert_eq!(from_file.http_address(), Some("127.0.0.1:1".parse().unwrap()));
+    assert_eq!(from_file.https_address(), Some("127.0.0.1:4".parse().unwrap()));
 }
 
 #[test]
@@ -342,7 +342,7 @@ fn numbers_out_of_range_are_refused_by_key() {
 }
 
 #[test]
-fn doubtful_values_warn() {
+fn questionable_values_cause_warnings() {
     let warnings = |text: &str| read(text).unwrap().warnings();
     let key = |key: &str| key.to_owned();
     assert_eq!(
@@ -359,14 +359,14 @@ fn doubtful_values_warn() {
         let text = format!("store = \"memory\"\n[hubs.chat]\ndurability = \"{durability}\"");
         assert_eq!(
             warnings(&text),
-            [ConfigWarning::DurabilityOfMemory { key: key("hubs.\"chat\".durability") }]
+            [ConfigWarning::DurabilityIgnored { key: key("hubs.\"chat\".durability") }]
         );
         assert_eq!(read(&text).unwrap().hub("chat").durability, Durability::Memory);
     }
 }
 
 #[test]
-fn a_section_names_a_hub() {
+fn a_hub_section_needs_a_valid_hub_name() {
     let message = refusal("[hubs.\"no hub\"]");
     assert!(message.starts_with("hubs.\"no hub\": "), "{message}");
 }
@@ -391,18 +391,21 @@ fn public_urls_are_plain_base_urls() {
 }
 
 #[test]
-fn a_certificate_and_its_key_come_together() {
+fn a_certificate_and_its_key_must_be_set_together() {
     for (text, missing) in [("tls_cert = \"c\"", "tls_key"), ("tls_key = \"k\"", "tls_cert")] {
         assert!(refusal(text).contains(&format!("{missing} is not")), "{}", refusal(text));
     }
     let both = refusal("tls_cert = \"c\"\ntls_key = \"k\"\ntls_self_signed = true");
     assert!(both.contains("tls_self_signed are both set"), "{both}");
-    let own = read("tls_self_signed = true").unwrap();
-    assert_eq!((own.http_address(), own.https_address()), (None, Some(own.tls_listen)));
+    let self_signed = read("tls_self_signed = true").unwrap();
+    assert_eq!(
+        (self_signed.http_address(), self_signed.https_address()),
+        (None, Some(self_signed.tls_listen))
+    );
 }
 
 #[test]
-fn with_tls_plain_http_is_served_only_where_it_is_asked_for() {
+fn with_tls_plain_http_is_served_only_if_listen_is_set() {
     const PAIR: &str = "tls_cert = \"c\"\ntls_key = \"k\"\n";
     let config = read(PAIR).unwrap();
     assert_eq!(config.http_address(), None);
@@ -421,7 +424,7 @@ fn with_tls_plain_http_is_served_only_where_it_is_asked_for() {
 }
 
 #[test]
-fn one_hub_has_one_section() {
+fn duplicate_hub_sections_are_refused() {
     let message = refusal("[hubs.chat]\n[hubs.Chat]\n");
     assert!(message.contains("\"chat\" is there twice"), "{message}");
 }
@@ -459,7 +462,7 @@ fn the_public_host_has_no_port() {
 }
 
 #[test]
-fn no_output_holds_a_key() {
+fn no_output_contains_a_key() {
     const KEY: &str = "Zq9secretsecretsecretsecretsecret";
     let config = read(&format!("access_key = \"{KEY}\"\nsecondary_access_key = \"{KEY}\"")).unwrap();
     assert!(!format!("{config:?}").contains(KEY));
@@ -498,7 +501,7 @@ fn a_file_is_read_and_a_missing_one_is_named() {
 }
 
 #[test]
-fn idempotency_has_four_values_and_a_name_from_before() {
+fn idempotency_has_four_values_and_a_legacy_alias() {
     let read = |value: &str| read(&format!("idempotency = \"{value}\"")).map(|config| config.idempotency);
     for (value, expected) in [
         ("sends", Idempotency::Sends),
@@ -514,8 +517,8 @@ fn idempotency_has_four_values_and_a_name_from_before() {
 }
 
 #[test]
-fn a_value_of_the_wrong_kind_was_told_in_the_words_of_the_reader() {
-    for (text, told) in [
+fn type_errors_are_reported_in_plain_words() {
+    for (text, expected) in [
         (
             "session_retention_seconds = \"60\"",
             "line 1: session_retention_seconds: it wants a whole number without quotes",
@@ -535,7 +538,7 @@ fn a_value_of_the_wrong_kind_was_told_in_the_words_of_the_reader() {
         ),
     ] {
         let message = Config::from_toml(text, Overrides::default()).unwrap_err().to_string();
-        assert!(message.contains(told), "{text}: {message}");
+        assert!(message.contains(expected), "{text}: {message}");
         assert!(!message.contains("hidden") && !message.contains("expected"), "{text}: {message}");
     }
 }

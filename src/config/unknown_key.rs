@@ -1,7 +1,7 @@
 //! Suggestions for unknown configuration keys and misspelt environment variables.
 
 /// Maps keys of Azure's portal, resource templates and emulator to their Oncewire equivalents.
-const FROM_AZURE: &[(&str, &str)] = &[
+const AZURE_EQUIVALENTS: &[(&str, &str)] = &[
     ("handlers", "event_handlers"),
     ("anonymousConnectPolicy", "anonymous"),
     ("primaryKey", "access_key"),
@@ -12,7 +12,7 @@ const FROM_AZURE: &[(&str, &str)] = &[
 ];
 
 /// Azure keys without a direct equivalent, each with the advice to show.
-const NOT_NEEDED: &[(&str, &str)] = &[
+const AZURE_KEY_ADVICE: &[(&str, &str)] = &[
     ("auth", "put what the handler is to be sent into bearer_token"),
     ("managedIdentity", "put what the handler is to be sent into bearer_token"),
     ("disableLocalAuth", "set local_auth = false"),
@@ -31,7 +31,7 @@ const NOT_NEEDED: &[(&str, &str)] = &[
 ];
 
 /// Keys that are valid only inside a hub's table, each with the advice to show.
-const OF_HUBS: &[(&str, &str)] = &[
+const HUB_ONLY_KEYS: &[(&str, &str)] = &[
     ("event_handlers", "they belong to a hub: [[hubs.\"name\".event_handlers]]"),
     ("anonymous", "it belongs to a hub: put it under [hubs.\"name\"]"),
     ("on_event_failure", "it belongs to a hub: put it under [hubs.\"name\"]"),
@@ -41,67 +41,75 @@ const OF_HUBS: &[(&str, &str)] = &[
 const VARIABLE_PREFIX: &str = "ONCEWIRE_";
 
 /// The minimum similarity for a suggestion: one minus the edit distance divided by the longer name's length.
-const LIKENESS_MIN: f64 = 0.6;
+const SIMILARITY_MIN: f64 = 0.6;
 
-/// Returns advice for the key `unknown`, if there is any. `message` is the deserializer's error, which lists
+/// Returns advice for the key `unknown_name`, if there is any. `message` is the deserializer's error, which lists
 /// the keys that are valid in that table.
-pub(super) fn advice(unknown: &str, message: &str) -> Option<String> {
+pub(super) fn advice(unknown_name: &str, message: &str) -> Option<String> {
     // The first quoted name is the unknown key itself.
-    let known: Vec<&str> = message.split('`').skip(1).step_by(2).skip(1).collect();
-    let is_known = |key: &str| known.contains(&key);
-    let ours = snake_case(unknown);
-    if is_known(&ours) {
-        return Some(format!("it is called {ours} here"));
+    let known_names: Vec<&str> = message.split('`').skip(1).step_by(2).skip(1).collect();
+    let is_known = |key: &str| known_names.contains(&key);
+    let snake_key = snake_case(unknown_name);
+    if is_known(&snake_key) {
+        return Some(format!("it is called {snake_key} here"));
     }
-    if is_known("rates") && (ours.ends_with("_per_second") || ours == "burst_seconds") {
+    if is_known("rates") && (snake_key.ends_with("_per_second") || snake_key == "burst_seconds") {
         return Some("rates stand under [rates] or [hubs.\"name\".rates]".to_owned());
     }
-    let is_of_hubs = |(key, _): &&(&str, &str)| *key == ours && is_known("hubs");
-    if let Some((_, place)) = OF_HUBS.iter().find(is_of_hubs) {
-        return Some((*place).to_owned());
+    let is_hub_only = |(key, _): &&(&str, &str)| *key == snake_key && is_known("hubs");
+    if let Some((_, hint)) = HUB_ONLY_KEYS.iter().find(is_hub_only) {
+        return Some((*hint).to_owned());
     }
-    let is = |(azure, _): &&(&str, &str)| azure.eq_ignore_ascii_case(unknown) || snake_case(azure) == ours;
-    if let Some((_, key)) = FROM_AZURE.iter().find(is) {
+    let matches_azure_key = |(azure, _): &&(&str, &str)| {
+        azure.eq_ignore_ascii_case(unknown_name) || snake_case(azure) == snake_key
+    };
+    if let Some((_, key)) = AZURE_EQUIVALENTS.iter().find(matches_azure_key) {
         return Some(format!("it is called {key} here"));
     }
-    if let Some((_, why)) = NOT_NEEDED.iter().find(is) {
-        return Some((*why).to_owned());
+    if let Some((_, hint)) = AZURE_KEY_ADVICE.iter().find(matches_azure_key) {
+        return Some((*hint).to_owned());
     }
-    let is_longer = |key: &&&str| key.strip_prefix(&*ours).is_some_and(|rest| rest.starts_with('_'));
-    let nearest = nearest(&ours, &known).or_else(|| known.iter().find(is_longer).copied());
-    nearest.map(|nearest| format!("did you mean {nearest}?"))
+    let extends_key =
+        |key: &&&str| key.strip_prefix(&*snake_key).is_some_and(|suffix| suffix.starts_with('_'));
+    let suggestion =
+        most_similar(&snake_key, &known_names).or_else(|| known_names.iter().find(extends_key).copied());
+    suggestion.map(|suggestion| format!("did you mean {suggestion}?"))
 }
 
 /// The variable that gives this project's tests the path of nats-server. Gateways that they start inherit it.
 const TESTS_VARIABLE: &str = "ONCEWIRE_NATS_SERVER";
 
-/// Returns the known variable that `unknown` is probably a misspelling of. Only unknown names that start with
+/// Returns the known variable that `unknown_name` is probably a misspelling of. Only unknown names that start with
 /// `ONCEWIRE_` get a suggestion.
-pub fn variable_advice<'a>(unknown: &str, known: &[&'a str]) -> Option<&'a str> {
-    if known.contains(&unknown) || unknown == TESTS_VARIABLE || !unknown.starts_with(VARIABLE_PREFIX) {
+pub fn variable_advice<'a>(unknown_name: &str, known_names: &[&'a str]) -> Option<&'a str> {
+    if known_names.contains(&unknown_name)
+        || unknown_name == TESTS_VARIABLE
+        || !unknown_name.starts_with(VARIABLE_PREFIX)
+    {
         return None;
     }
-    let without_prefix: Vec<_> = known.iter().filter_map(|name| name.strip_prefix(VARIABLE_PREFIX)).collect();
-    let meant = nearest(&unknown[VARIABLE_PREFIX.len()..], &without_prefix)?;
-    known.iter().find(|name| name.strip_prefix(VARIABLE_PREFIX) == Some(meant)).copied()
+    let without_prefix: Vec<_> =
+        known_names.iter().filter_map(|name| name.strip_prefix(VARIABLE_PREFIX)).collect();
+    let suggestion = most_similar(&unknown_name[VARIABLE_PREFIX.len()..], &without_prefix)?;
+    known_names.iter().find(|name| name.strip_prefix(VARIABLE_PREFIX) == Some(suggestion)).copied()
 }
 
-fn nearest<'a>(unknown: &str, known: &[&'a str]) -> Option<&'a str> {
-    let likeness = |key: &str| strsim::normalized_damerau_levenshtein(key, unknown);
-    let nearest = known.iter().max_by(|a, b| likeness(a).total_cmp(&likeness(b)))?;
-    (likeness(nearest) >= LIKENESS_MIN).then_some(*nearest)
+fn most_similar<'a>(unknown_name: &str, known_names: &[&'a str]) -> Option<&'a str> {
+    let similarity = |key: &str| strsim::normalized_damerau_levenshtein(key, unknown_name);
+    let suggestion = known_names.iter().max_by(|a, b| similarity(a).total_cmp(&similarity(b)))?;
+    (similarity(suggestion) >= SIMILARITY_MIN).then_some(*suggestion)
 }
 
 /// Converts `userEventPattern` or `user-event-pattern` to `user_event_pattern`.
 fn snake_case(key: &str) -> String {
     let mut snake = String::with_capacity(key.len() + 4);
     let mut was_lower = false;
-    for letter in key.chars() {
-        if letter.is_ascii_uppercase() && was_lower {
+    for character in key.chars() {
+        if character.is_ascii_uppercase() && was_lower {
             snake.push('_');
         }
-        was_lower = letter.is_ascii_lowercase() || letter.is_ascii_digit();
-        snake.push(if letter == '-' { '_' } else { letter.to_ascii_lowercase() });
+        was_lower = character.is_ascii_lowercase() || character.is_ascii_digit();
+        snake.push(if character == '-' { '_' } else { character.to_ascii_lowercase() });
     }
     snake
 }
@@ -116,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_key_is_told_the_nearest_one() {
+    fn an_unknown_key_gets_the_most_similar_key_as_a_suggestion() {
         for (text, advice) in [
             ("outbox_mesages_max = 5", "did you mean outbox_messages_max?"),
             ("acess_key = \"x\"", "did you mean access_key?"),
@@ -139,9 +147,9 @@ mod tests {
     }
 
     #[test]
-    fn a_misspelt_variable_is_told_the_nearest_one_and_others_are_left_alone() {
-        let known = ["ONCEWIRE_LISTEN", "ONCEWIRE_ACCESS_KEY", "ONCEWIRE_LOG"];
-        let advice = |name| variable_advice(name, &known);
+    fn only_misspelt_variables_get_a_suggestion() {
+        let known_names = ["ONCEWIRE_LISTEN", "ONCEWIRE_ACCESS_KEY", "ONCEWIRE_LOG"];
+        let advice = |name| variable_advice(name, &known_names);
         assert_eq!(advice("ONCEWIRE_LISTN"), Some("ONCEWIRE_LISTEN"));
         assert_eq!(advice("ONCEWIRE_LISTEN"), None);
         assert_eq!(advice("ONCEWIRE_WEBHOOK_SECRET"), None, "a configuration may name it");
@@ -149,12 +157,12 @@ mod tests {
     }
 
     #[test]
-    fn the_variable_of_the_tests_was_taken_for_a_misspelt_nats_user() {
+    fn the_test_suite_variable_is_not_treated_as_a_misspelling() {
         assert_eq!(variable_advice("ONCEWIRE_NATS_SERVER", &["ONCEWIRE_NATS_USER"]), None);
     }
 
     #[test]
-    fn keys_of_azure_are_told_ours_or_that_none_is_needed() {
+    fn azure_keys_get_their_equivalent_or_other_advice() {
         for (text, advice) in [
             (
                 "[[hubs.\"chat\".event_handlers]]\nurlTemplate = \"http://x/\"",
@@ -183,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tunnel_of_azures_samples_is_told_to_be_unnecessary() {
+    fn the_error_for_a_tunnel_url_says_that_no_tunnel_is_needed() {
         let message = refusal(
             "[[hubs.\"chat\".event_handlers]]\nurl_template = \"tunnel:///eventhandler\"\nuser_event_pattern = \"*\"",
         );

@@ -7,8 +7,8 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::{Deserialize, Serialize, Serializer};
 use url::{Host, Url};
 
-use super::reference::{BadSecret, Reference};
 use super::secret::{MASK, Masked};
+use super::secret_reference::{BadSecret, SecretReference};
 
 /// An absolute `http` or `https` URL with placeholders.
 ///
@@ -21,7 +21,7 @@ use super::secret::{MASK, Masked};
 #[serde(try_from = "String")]
 pub struct UrlTemplate {
     parts: Vec<Part>,
-    shown: String,
+    text_without_query: String,
     secret_files: Vec<PathBuf>,
     /// The error from reading a secret. Deferred as in `Secret`, because most commands don't need event
     /// handlers.
@@ -43,7 +43,7 @@ pub enum BadUrlTemplate {
     #[error(
         "it must be an absolute http or https URL without user and fragment, such as http://127.0.0.1:3000/eventhandler"
     )]
-    NoUrl,
+    InvalidUrl,
     /// A `tunnel://` URL, which Azure's samples use to reach a handler on the developer's machine.
     #[error(
         "no tunnel is needed: the gateway reaches a handler on this machine by itself, such as http://127.0.0.1:3000/eventhandler"
@@ -51,7 +51,7 @@ pub enum BadUrlTemplate {
     Tunnel,
     /// The host or port contains a placeholder.
     #[error("placeholders may stand in path and query, not in the host")]
-    InHost,
+    PlaceholderInHost,
     /// A brace is unmatched, or encloses an unknown placeholder.
     #[error(
         "the placeholders are {{hub}}, {{event}}, {{file:PATH}}, {{env:NAME}} and {{credential:NAME}}; \
@@ -74,28 +74,28 @@ impl UrlTemplate {
     /// Parses a template, calling `secret` to resolve each secret reference.
     fn parse(
         text: &str,
-        secret: impl Fn(&Reference) -> Result<String, BadSecret>,
+        secret: impl Fn(&SecretReference) -> Result<String, BadSecret>,
     ) -> Result<Self, BadUrlTemplate> {
-        let (scheme, behind_scheme) = text.split_once("://").ok_or(BadUrlTemplate::NoUrl)?;
+        let (scheme, after_scheme) = text.split_once("://").ok_or(BadUrlTemplate::InvalidUrl)?;
         if scheme.eq_ignore_ascii_case("tunnel") {
             return Err(BadUrlTemplate::Tunnel);
         }
-        let host = behind_scheme.split(['/', '?', '#', '\\']).next().unwrap_or_default();
+        let host = after_scheme.split(['/', '?', '#', '\\']).next().unwrap_or_default();
         if host.contains(['{', '}']) {
-            return Err(BadUrlTemplate::InHost);
+            return Err(BadUrlTemplate::PlaceholderInHost);
         }
-        let shown = text.split('?').next().unwrap_or_default().to_owned();
+        let text_without_query = text.split('?').next().unwrap_or_default().to_owned();
         let (mut secret_files, mut problem) = (Vec::new(), None);
-        let parts = parts(text, |reference| {
+        let parts = parse_parts(text, |reference| {
             secret_files.extend(reference.file());
             secret(reference).unwrap_or_else(|error| {
                 problem = Some(error);
                 String::new()
             })
         })?;
-        let template = Self { parts, shown, secret_files, problem };
+        let template = Self { parts, text_without_query, secret_files, problem };
         template.url("hub", "event")?;
-        template.of_hub("hub")?;
+        template.for_hub("hub")?;
         Ok(template)
     }
 
@@ -103,24 +103,28 @@ impl UrlTemplate {
     ///
     /// # Errors
     /// Fails if normalizing the URL removes the event name, as in `/{event}/../x`.
-    pub fn of_hub(&self, hub: &str) -> Result<EventUrl, BadUrlTemplate> {
-        let holds = |name: &str| {
+    pub fn for_hub(&self, hub: &str) -> Result<EventUrl, BadUrlTemplate> {
+        let occurs_in_url = |name: &str| {
             self.parts.iter().any(|part| matches!(part, Part::Text(text) if text.contains(name)))
                 || hub.contains(name)
         };
         // A unique marker stands in for the event name while the URL is normalized.
         let mut marker = "event".to_owned();
-        while holds(&marker) {
+        while occurs_in_url(&marker) {
             marker.push('x');
         }
         let url = self.url(hub, &marker)?;
         let pieces: Vec<String> = url.as_str().split(&marker).map(str::to_owned).collect();
-        let events = self.parts.iter().filter(|part| **part == Part::Event).count();
-        if pieces.len() == events + 1 { Ok(EventUrl { pieces }) } else { Err(BadUrlTemplate::NoUrl) }
+        let event_count = self.parts.iter().filter(|part| **part == Part::Event).count();
+        if pieces.len() == event_count + 1 {
+            Ok(EventUrl { pieces })
+        } else {
+            Err(BadUrlTemplate::InvalidUrl)
+        }
     }
 
     /// Returns true if requests to this URL leave the machine unencrypted.
-    pub fn is_in_the_clear(&self) -> bool {
+    pub fn is_unencrypted_remote(&self) -> bool {
         let Ok(url) = self.url("hub", "event") else { return true };
         let is_loopback = match url.host() {
             Some(Host::Domain(name)) => name == "localhost",
@@ -140,13 +144,13 @@ impl UrlTemplate {
                 Part::Event => text.extend(utf8_percent_encode(event, ESCAPED)),
             }
         }
-        let url = Url::parse(&text).map_err(|_| BadUrlTemplate::NoUrl)?;
-        let is_plain = matches!(url.scheme(), "http" | "https")
+        let url = Url::parse(&text).map_err(|_| BadUrlTemplate::InvalidUrl)?;
+        let is_valid = matches!(url.scheme(), "http" | "https")
             && url.has_host()
             && url.username().is_empty()
             && url.password().is_none()
             && url.fragment().is_none();
-        if is_plain { Ok(url) } else { Err(BadUrlTemplate::NoUrl) }
+        if is_valid { Ok(url) } else { Err(BadUrlTemplate::InvalidUrl) }
     }
 }
 
@@ -162,9 +166,9 @@ impl EventUrl {
     }
 
     /// Returns the URL for the given event name.
-    pub fn of_event(&self, event: &str) -> String {
+    pub fn for_event(&self, event: &str) -> String {
         match &*self.pieces {
-            [whole] => whole.clone(),
+            [url] => url.clone(),
             pieces => pieces.join(&utf8_percent_encode(event, ESCAPED).to_string()),
         }
     }
@@ -178,13 +182,13 @@ impl fmt::Debug for EventUrl {
 
 impl fmt::Display for UrlTemplate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (scheme, rest) = self.shown.split_once("://").unwrap_or_default();
+        let (scheme, remaining) = self.text_without_query.split_once("://").unwrap_or_default();
         // A URL parser skips further slashes here.
-        let rest = rest.trim_start_matches(['/', '\\']);
-        let (host, path) = rest.split_at(rest.find(['/', '\\']).unwrap_or(rest.len()));
+        let remaining = remaining.trim_start_matches(['/', '\\']);
+        let (host, path) = remaining.split_at(remaining.find(['/', '\\']).unwrap_or(remaining.len()));
         write!(f, "{scheme}://{host}")?;
         path.split(['/', '\\']).skip(1).try_for_each(|segment| {
-            let name = segment.strip_prefix('{').and_then(|rest| rest.strip_suffix('}'));
+            let name = segment.strip_prefix('{').and_then(|remaining| remaining.strip_suffix('}'));
             let is_placeholder = name.is_some_and(|name| !name.contains('}'));
             write!(f, "/{}", if is_placeholder || segment.is_empty() { segment } else { MASK })
         })
@@ -201,39 +205,47 @@ impl TryFrom<String> for UrlTemplate {
     type Error = BadUrlTemplate;
 
     fn try_from(text: String) -> Result<Self, BadUrlTemplate> {
-        Self::parse(&text, Reference::read)
+        Self::parse(&text, SecretReference::read)
     }
 }
 
 impl Serialize for UrlTemplate {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let url = self.url("{hub}", "{event}").map_err(serde::ser::Error::custom)?;
-        let shown = if url.query().is_some() { format!("{}?{MASK}", self.shown) } else { self.shown.clone() };
+        let display_text = if url.query().is_some() {
+            format!("{}?{MASK}", self.text_without_query)
+        } else {
+            self.text_without_query.clone()
+        };
         let problem = self.problem.as_ref().map(ToString::to_string);
-        Masked { problem, ..Masked::new(shown, url.as_str(), self.secret_files.clone()) }
+        Masked { problem, ..Masked::new(display_text, url.as_str(), self.secret_files.clone()) }
             .serialize(serializer)
     }
 }
 
-fn parts(text: &str, mut secret: impl FnMut(&Reference) -> String) -> Result<Vec<Part>, BadUrlTemplate> {
+fn parse_parts(
+    text: &str,
+    mut secret: impl FnMut(&SecretReference) -> String,
+) -> Result<Vec<Part>, BadUrlTemplate> {
     let mut parts = Vec::new();
-    let mut rest = text;
-    while let Some(at) = rest.find(['{', '}']) {
-        let (plain, braced) = rest.split_at(at);
-        let inside = braced.strip_prefix('{').ok_or(BadUrlTemplate::UnknownPlaceholder)?;
-        let (name, behind) = inside.split_once('}').ok_or(BadUrlTemplate::UnknownPlaceholder)?;
-        parts.push(Part::Text(plain.to_owned()));
+    let mut remaining = text;
+    while let Some(brace_index) = remaining.find(['{', '}']) {
+        let (literal, braced) = remaining.split_at(brace_index);
+        let after_open_brace = braced.strip_prefix('{').ok_or(BadUrlTemplate::UnknownPlaceholder)?;
+        let (name, after_close_brace) =
+            after_open_brace.split_once('}').ok_or(BadUrlTemplate::UnknownPlaceholder)?;
+        parts.push(Part::Text(literal.to_owned()));
         parts.push(match name.to_ascii_lowercase().as_str() {
             "hub" => Part::Hub,
             "event" => Part::Event,
             _ => {
-                let value = secret(&Reference::parse(name).ok_or(BadUrlTemplate::UnknownPlaceholder)?);
+                let value = secret(&SecretReference::parse(name).ok_or(BadUrlTemplate::UnknownPlaceholder)?);
                 Part::Text(utf8_percent_encode(&value, ESCAPED).to_string())
             }
         });
-        rest = behind;
+        remaining = after_close_brace;
     }
-    parts.push(Part::Text(rest.to_owned()));
+    parts.push(Part::Text(remaining.to_owned()));
     Ok(parts)
 }
 
@@ -243,61 +255,61 @@ mod tests {
 
     fn parse(text: &str) -> Result<UrlTemplate, BadUrlTemplate> {
         UrlTemplate::parse(text, |reference| match reference {
-            Reference::Variable(name) if name == "CODE" => Ok("s3 &é/".to_owned()),
+            SecretReference::Variable(name) if name == "CODE" => Ok("s3 &é/".to_owned()),
             other => other.read(),
         })
     }
 
-    fn filled(template: &str, hub: &str, event: &str) -> String {
-        parse(template).unwrap().of_hub(hub).unwrap().of_event(event)
+    fn expand(template: &str, hub: &str, event: &str) -> String {
+        parse(template).unwrap().for_hub(hub).unwrap().for_event(event)
     }
 
     #[test]
     fn placeholders_are_filled_in_whatever_their_case() {
-        let url = filled("https://app.internal/hooks/{HUB}/{Event}?code=s3", "Lobby", "chat.say");
+        let url = expand("https://app.internal/hooks/{HUB}/{Event}?code=s3", "Lobby", "chat.say");
         assert_eq!(url, "https://app.internal/hooks/Lobby/chat.say?code=s3");
-        assert_eq!(filled("http://a.example", "h", "e"), "http://a.example/");
-        assert_eq!(filled("HTTP://A.example:80/{event}?e={event}", "h", "e"), "http://a.example/e?e=e");
+        assert_eq!(expand("http://a.example", "h", "e"), "http://a.example/");
+        assert_eq!(expand("HTTP://A.example:80/{event}?e={event}", "h", "e"), "http://a.example/e?e=e");
         assert_eq!(
-            filled("http://a.example/event/eventx/{event}", "eventxx", "e"),
+            expand("http://a.example/event/eventx/{event}", "eventxx", "e"),
             "http://a.example/event/eventx/e"
         );
-        assert_eq!(filled("http://[::1]:3000/{hub}", "h", "e"), "http://[::1]:3000/h");
+        assert_eq!(expand("http://[::1]:3000/{hub}", "h", "e"), "http://[::1]:3000/h");
     }
 
     #[test]
     fn values_are_escaped() {
         assert_eq!(
-            filled("http://a.example/{hub}/{event}", "a`b,[c]", "e-f_g.h"),
+            expand("http://a.example/{hub}/{event}", "a`b,[c]", "e-f_g.h"),
             "http://a.example/a%60b%2C%5Bc%5D/e-f_g.h"
         );
         assert_eq!(
-            filled("http://a.example/{env:CODE}/x?code={ENV:CODE}", "h", "e"),
+            expand("http://a.example/{env:CODE}/x?code={ENV:CODE}", "h", "e"),
             "http://a.example/s3%20%26%C3%A9%2F/x?code=s3%20%26%C3%A9%2F"
         );
         assert_eq!(
-            filled("http://bücher.example/ü ?ü", "h", "e"),
+            expand("http://bücher.example/ü ?ü", "h", "e"),
             "http://xn--bcher-kva.example/%C3%BC%20?%C3%BC"
         );
     }
 
     #[test]
-    fn what_is_no_template_is_refused() {
+    fn invalid_templates_are_refused() {
         for (text, error) in [
-            ("", BadUrlTemplate::NoUrl),
-            ("app/{event}", BadUrlTemplate::NoUrl),
-            ("/eventhandler", BadUrlTemplate::NoUrl),
+            ("", BadUrlTemplate::InvalidUrl),
+            ("app/{event}", BadUrlTemplate::InvalidUrl),
+            ("/eventhandler", BadUrlTemplate::InvalidUrl),
             ("tunnel:///eventhandler", BadUrlTemplate::Tunnel),
-            ("ftp://a.example/", BadUrlTemplate::NoUrl),
-            ("http://", BadUrlTemplate::NoUrl),
-            ("http://user@a.example/", BadUrlTemplate::NoUrl),
-            ("http://user:hidden@a.example/", BadUrlTemplate::NoUrl),
-            ("http://a.example/#part", BadUrlTemplate::NoUrl),
-            ("http://a.example:99999/", BadUrlTemplate::NoUrl),
-            ("http://a.example/{event}/../x", BadUrlTemplate::NoUrl),
-            ("http://{hub}.example/", BadUrlTemplate::InHost),
-            ("http://a.example:{env:CODE}/", BadUrlTemplate::InHost),
-            ("http://a.example{event}", BadUrlTemplate::InHost),
+            ("ftp://a.example/", BadUrlTemplate::InvalidUrl),
+            ("http://", BadUrlTemplate::InvalidUrl),
+            ("http://user@a.example/", BadUrlTemplate::InvalidUrl),
+            ("http://user:hidden@a.example/", BadUrlTemplate::InvalidUrl),
+            ("http://a.example/#part", BadUrlTemplate::InvalidUrl),
+            ("http://a.example:99999/", BadUrlTemplate::InvalidUrl),
+            ("http://a.example/{event}/../x", BadUrlTemplate::InvalidUrl),
+            ("http://{hub}.example/", BadUrlTemplate::PlaceholderInHost),
+            ("http://a.example:{env:CODE}/", BadUrlTemplate::PlaceholderInHost),
+            ("http://a.example{event}", BadUrlTemplate::PlaceholderInHost),
             ("http://a.example/{event", BadUrlTemplate::UnknownPlaceholder),
             ("http://a.example/event}", BadUrlTemplate::UnknownPlaceholder),
             ("http://a.example/{}", BadUrlTemplate::UnknownPlaceholder),
@@ -313,9 +325,9 @@ mod tests {
     fn neither_query_nor_variables_are_shown() {
         let template = parse("http://a.example/{env:CODE}/{event}?code=hidden&more={env:CODE}").unwrap();
         assert_eq!(template.to_string(), "http://a.example/{env:CODE}/{event}");
-        let url = template.of_hub("h").unwrap();
-        let shown = format!("{template:?} {url:?}");
-        assert!(!shown.contains("hidden") && !shown.contains("s3"), "{shown}");
+        let url = template.for_hub("h").unwrap();
+        let display_text = format!("{template:?} {url:?}");
+        assert!(!display_text.contains("hidden") && !display_text.contains("s3"), "{display_text}");
     }
 
     #[test]
@@ -330,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn what_stays_on_the_machine_is_not_in_the_clear() {
+    fn only_plain_http_to_another_host_counts_as_unencrypted() {
         for (url, expected) in [
             ("http://a.example/", true),
             ("http://192.0.2.1/", true),
@@ -339,7 +351,7 @@ mod tests {
             ("http://127.9.9.9/", false),
             ("http://[::1]/", false),
         ] {
-            assert_eq!(parse(url).unwrap().is_in_the_clear(), expected, "{url}");
+            assert_eq!(parse(url).unwrap().is_unencrypted_remote(), expected, "{url}");
         }
     }
 }

@@ -7,27 +7,27 @@ use axum::response::IntoResponse;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
-use super::refusal::Refusal;
+use super::error::DemoError;
 
 /// An extractor for a request body that is a JSON object. `T` must deny unknown fields.
 pub(super) struct JsonBody<T>(pub T);
 
 impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for JsonBody<T> {
-    type Rejection = Refusal;
+    type Rejection = DemoError;
 
-    async fn from_request(request: Request, state: &S) -> Result<Self, Refusal> {
+    async fn from_request(request: Request, state: &S) -> Result<Self, DemoError> {
         if !is_json(request.headers()) {
-            return Err(Refusal::NotJson);
+            return Err(DemoError::NotJson);
         }
         let bytes = Bytes::from_request(request, state).await.map_err(|rejection| {
             match rejection.into_response().status() {
-                StatusCode::PAYLOAD_TOO_LARGE => Refusal::TooLarge,
-                _ => Refusal::Unreadable,
+                StatusCode::PAYLOAD_TOO_LARGE => DemoError::BodyTooLarge,
+                _ => DemoError::UnreadableBody,
             }
         })?;
         // Parse into a map first, because serde would also accept an array for a struct.
-        let object: Map<String, Value> = serde_json::from_slice(&bytes).map_err(|_| Refusal::BadBody)?;
-        T::deserialize(Value::Object(object)).map(Self).map_err(|_| Refusal::BadBody)
+        let object: Map<String, Value> = serde_json::from_slice(&bytes).map_err(|_| DemoError::BadBody)?;
+        T::deserialize(Value::Object(object)).map(Self).map_err(|_| DemoError::BadBody)
     }
 }
 

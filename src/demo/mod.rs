@@ -4,9 +4,9 @@
 //! tokens for [`HUB`] (but no other hub). Pages of other sites can't call its endpoints.
 
 mod body;
-mod operations;
+mod error;
+mod handlers;
 mod page;
-mod refusal;
 mod site;
 
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use oncewire_protocol::log::BootId;
 
 use crate::auth::AccessKeys;
 use crate::config::Config;
-use crate::edge::Faults;
+use crate::edge::FaultInjector;
 use site::Site;
 
 /// The hub that the page uses.
@@ -46,7 +46,7 @@ pub struct Demo {
     /// True if a supervisor restarts this process when it is killed.
     pub is_supervised: bool,
     /// The fault injector for the sockets of [`HUB`].
-    pub faults: Arc<Faults>,
+    pub faults: Arc<FaultInjector>,
 }
 
 /// Returns a router that serves the page at `/` and its endpoints under `/demo/`.
@@ -55,19 +55,19 @@ pub fn router(demo: Demo) -> Router {
     // In a cluster, only the gateway that has a socket can inject faults into it. The page retries until the
     // load balancer picks that gateway. Some balancers pick once per connection, so close it after each
     // response.
-    let close = demo.config.node().map(|_| [(header::CONNECTION, "close")]);
-    let operations = Router::new()
-        .route("/demo/negotiate", post(operations::negotiate))
-        .route("/demo/status", get(operations::status))
-        .route("/demo/faults/cut", post(operations::cut))
-        .route("/demo/faults/stall", post(operations::stall))
-        .route("/demo/faults/lose-next-ack", post(operations::lose_next_ack))
-        .route("/demo/restart", post(operations::restart))
+    let close_header = demo.config.node().map(|_| [(header::CONNECTION, "close")]);
+    let api_routes = Router::new()
+        .route("/demo/negotiate", post(handlers::negotiate))
+        .route("/demo/status", get(handlers::status))
+        .route("/demo/faults/cut", post(handlers::cut))
+        .route("/demo/faults/stall", post(handlers::stall))
+        .route("/demo/faults/lose-next-ack", post(handlers::lose_next_ack))
+        .route("/demo/restart", post(handlers::restart))
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
         .layer(middleware::map_response(move |response: Response| {
-            std::future::ready((close.clone(), response))
+            std::future::ready((close_header.clone(), response))
         }))
         .with_state(Arc::new(demo));
     // `route_layer` limits the site check to these routes, so it does not affect requests for unknown paths.
-    page::router().merge(operations).route_layer(middleware::from_fn_with_state(Arc::new(site), site::check))
+    page::router().merge(api_routes).route_layer(middleware::from_fn_with_state(Arc::new(site), site::check))
 }

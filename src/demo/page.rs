@@ -14,7 +14,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use rust_embed::{Embed, EmbeddedFile};
 use url::Url;
 
-use super::site::Reached;
+use super::site::BaseUrl;
 
 /// The embedded build output of the page.
 #[derive(Embed)]
@@ -23,13 +23,13 @@ struct Files;
 
 const INDEX: &str = "index.html";
 /// The directory whose file names contain a content hash.
-const HASHED: &str = "assets/";
+const HASHED_DIR: &str = "assets/";
 
 /// Returns a router that serves the page at `/` and every other file under its name.
 pub(super) fn router() -> Router {
     Files::iter().fold(Router::new(), |router, name| {
         let path = if name == INDEX { "/".to_owned() } else { format!("/{name}") };
-        let serve = async move |Extension(Reached(base)): Extension<Reached>,
+        let serve = async move |Extension(BaseUrl(base)): Extension<BaseUrl>,
                                 OriginalUri(uri),
                                 headers: HeaderMap| {
             if name == INDEX && !uri.path().ends_with('/') {
@@ -45,19 +45,22 @@ pub(super) fn router() -> Router {
     })
 }
 
-fn respond(name: &str, file: EmbeddedFile, base: &Url, asked: &HeaderMap) -> Response {
-    let tag = format!("\"{}\"", URL_SAFE_NO_PAD.encode(file.metadata.sha256_hash()));
-    let is_known = asked.get_all(IF_NONE_MATCH).iter().any(|known| known.as_bytes() == tag.as_bytes());
+fn respond(name: &str, file: EmbeddedFile, base: &Url, request_headers: &HeaderMap) -> Response {
+    let etag = format!("\"{}\"", URL_SAFE_NO_PAD.encode(file.metadata.sha256_hash()));
+    let is_cached = request_headers
+        .get_all(IF_NONE_MATCH)
+        .iter()
+        .any(|cached_tag| cached_tag.as_bytes() == etag.as_bytes());
     let headers = [
         (CONTENT_TYPE, content_type(file.metadata.mimetype())),
         (CACHE_CONTROL, cache_control(name).to_owned()),
-        (ETAG, tag),
+        (ETAG, etag),
         (CONTENT_SECURITY_POLICY, content_security_policy(base)),
         (X_CONTENT_TYPE_OPTIONS, "nosniff".to_owned()),
         (REFERRER_POLICY, "no-referrer".to_owned()),
     ];
-    let headers: HeaderMap = headers.into_iter().filter_map(header).collect();
-    if is_known {
+    let headers: HeaderMap = headers.into_iter().filter_map(to_header).collect();
+    if is_cached {
         (StatusCode::NOT_MODIFIED, headers).into_response()
     } else {
         (headers, file.data).into_response()
@@ -66,7 +69,7 @@ fn respond(name: &str, file: EmbeddedFile, base: &Url, asked: &HeaderMap) -> Res
 
 /// Converts a header value. This can't fail in practice: all values come from the build or from URLs, which
 /// have no control characters.
-fn header((name, value): (HeaderName, String)) -> Option<(HeaderName, HeaderValue)> {
+fn to_header((name, value): (HeaderName, String)) -> Option<(HeaderName, HeaderValue)> {
     Some((name, HeaderValue::try_from(value).ok()?))
 }
 
@@ -75,7 +78,7 @@ fn content_type(mime: &str) -> String {
 }
 
 fn cache_control(name: &str) -> &'static str {
-    if name.starts_with(HASHED) { "public, max-age=31536000, immutable" } else { "no-cache" }
+    if name.starts_with(HASHED_DIR) { "public, max-age=31536000, immutable" } else { "no-cache" }
 }
 
 /// Returns a policy that allows only the page's own files and WebSockets to this gateway. The WebSocket URL
@@ -94,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_files_with_a_hash_in_their_name_are_kept_for_good() {
+    fn only_files_with_a_hash_in_their_name_are_cached_as_immutable() {
         for name in ["assets/index-B2x9.js", "assets/deep/x-1.css"] {
             assert!(cache_control(name).contains("immutable"), "{name}");
         }
@@ -104,13 +107,13 @@ mod tests {
     }
 
     #[test]
-    fn text_names_its_encoding() {
+    fn text_content_types_include_the_charset() {
         assert_eq!(content_type("text/javascript"), "text/javascript; charset=utf-8");
         assert_eq!(content_type("image/svg+xml"), "image/svg+xml");
     }
 
     #[test]
-    fn the_policy_allows_sockets_to_where_the_page_was_reached() {
+    fn the_policy_allows_websockets_to_the_base_url() {
         for (base, sockets) in [
             ("http://127.0.0.1:8080/", " ws://127.0.0.1:8080;"),
             ("https://[::1]:8443", " wss://[::1]:8443;"),

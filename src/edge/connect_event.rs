@@ -7,14 +7,14 @@ use oncewire_protocol::wire::{ConnectionId, Subprotocol};
 
 use super::query::Query;
 use super::tls::ClientCertificate;
-use super::upgrade_request::{Begin, Selected, access_token, offer};
+use super::upgrade_request::{NewSessionParams, SubprotocolSelection, access_token, offered_subprotocols};
 use crate::auth::all_claims;
-use crate::engine::Connecting;
+use crate::engine::ConnectRequest;
 use crate::query;
 
 /// The prefix of the Azure service's internal headers. They are filtered out so that a client can't forge
 /// them.
-const INTERNAL_HEADERS: &str = "x-asrs-internal-";
+const INTERNAL_HEADER_PREFIX: &str = "x-asrs-internal-";
 
 /// The error for a subprotocol that the handler chose but the client did not offer. The client would have to
 /// fail the connection (RFC 6455, section 4.1).
@@ -23,21 +23,25 @@ pub(super) struct NotOffered;
 
 /// Builds the `connect` event. It includes all claims of the access token, but the token itself is removed
 /// from both the query and the headers.
-pub(super) fn describe(request: &request::Parts, begin: &Begin, connection_id: ConnectionId) -> Connecting {
+pub(super) fn build_connect_event(
+    request: &request::Parts,
+    params: &NewSessionParams,
+    connection_id: ConnectionId,
+) -> ConnectRequest {
     let query = request.uri.query().unwrap_or_default();
-    let token = Query::parse(query).unwrap_or_default();
-    let claims = access_token(request, &token).map(all_claims).unwrap_or_default();
-    Connecting {
-        hub: begin.hub.clone(),
+    let parsed_query = Query::parse(query).unwrap_or_default();
+    let claims = access_token(request, &parsed_query).map(all_claims).unwrap_or_default();
+    ConnectRequest {
+        hub: params.hub.clone(),
         connection_id,
-        user_id: begin.user_id.clone(),
-        roles: begin.roles.clone(),
-        groups: begin.groups.clone(),
+        user_id: params.user_id.clone(),
+        roles: params.roles.clone(),
+        groups: params.groups.clone(),
         claims,
         certificate: request.extensions.get().map(|ClientCertificate(der)| der.to_vec()),
         query: parameters(query),
         headers: headers(request),
-        subprotocols: names(&offer(&request.headers)).map(str::to_owned).collect(),
+        subprotocols: offered_names(&offered_subprotocols(&request.headers)).map(str::to_owned).collect(),
     }
 }
 
@@ -45,49 +49,50 @@ pub(super) fn describe(request: &request::Parts, begin: &Begin, connection_id: C
 /// raw frames.
 ///
 /// # Errors
-/// Fails if `name` is not in the client's `offer`.
-pub(super) fn choose(name: &str, offer: &str) -> Result<Selected, NotOffered> {
-    let exact = names(offer).find(|offered| *offered == name);
-    let spelling = exact.or_else(|| names(offer).find(|offered| offered.eq_ignore_ascii_case(name)));
+/// Fails if `name` is not in the client's `offered_subprotocols`.
+pub(super) fn select_subprotocol(name: &str, offer: &str) -> Result<SubprotocolSelection, NotOffered> {
+    let exact = offered_names(offer).find(|offered| *offered == name);
+    let spelling = exact.or_else(|| offered_names(offer).find(|offered| offered.eq_ignore_ascii_case(name)));
     let spelling = spelling.ok_or(NotOffered)?.to_owned();
     let subprotocol = Subprotocol::from_name(&spelling).unwrap_or(Subprotocol::Raw);
-    Ok(Selected { subprotocol, spelling: Some(spelling) })
+    Ok(SubprotocolSelection { subprotocol, offered_name: Some(spelling) })
 }
 
-fn names(offer: &str) -> impl Iterator<Item = &str> {
+fn offered_names(offer: &str) -> impl Iterator<Item = &str> {
     offer.split(',').map(str::trim).filter(|name| !name.is_empty())
 }
 
 /// Returns the decoded query parameters in order, without the access token. Invalid UTF-8 is converted
 /// lossily.
 fn parameters(query: &str) -> Vec<(String, Vec<String>)> {
-    let others = query::parameters(query).filter(|one| !one.name.eq_ignore_ascii_case("access_token"));
-    gathered(others.map(|one| (one.name.into_owned(), one.value.into_owned())))
+    let forwarded =
+        query::parameters(query).filter(|parameter| !parameter.name.eq_ignore_ascii_case("access_token"));
+    group_by_name(forwarded.map(|parameter| (parameter.name.into_owned(), parameter.value.into_owned())))
 }
 
 /// Returns the headers with lower-case names, without `Authorization` and internal headers. Invalid UTF-8 is
 /// converted lossily.
 fn headers(request: &request::Parts) -> Vec<(String, Vec<String>)> {
-    let others = request
+    let forwarded = request
         .headers
         .iter()
-        .filter(|(name, _)| **name != AUTHORIZATION && !name.as_str().starts_with(INTERNAL_HEADERS));
-    gathered(others.map(|(name, value)| {
+        .filter(|(name, _)| **name != AUTHORIZATION && !name.as_str().starts_with(INTERNAL_HEADER_PREFIX));
+    group_by_name(forwarded.map(|(name, value)| {
         (name.as_str().to_owned(), String::from_utf8_lossy(value.as_bytes()).into_owned())
     }))
 }
 
 /// Groups values by name, in order of first occurrence. A linear search is enough, because the size of a
 /// request head is limited.
-fn gathered(pairs: impl Iterator<Item = (String, String)>) -> Vec<(String, Vec<String>)> {
-    let mut gathered: Vec<(String, Vec<String>)> = Vec::new();
+fn group_by_name(pairs: impl Iterator<Item = (String, String)>) -> Vec<(String, Vec<String>)> {
+    let mut groups: Vec<(String, Vec<String>)> = Vec::new();
     for (name, value) in pairs {
-        match gathered.iter_mut().find(|(known, _)| *known == name) {
+        match groups.iter_mut().find(|(existing, _)| *existing == name) {
             Some((_, values)) => values.push(value),
-            None => gathered.push((name, vec![value])),
+            None => groups.push((name, vec![value])),
         }
     }
-    gathered
+    groups
 }
 
 #[cfg(test)]
@@ -103,19 +108,19 @@ mod tests {
     /// `{"sub":"ann","role":["r"],"exp":7}`
     const TOKEN: &str = "e30.eyJzdWIiOiJhbm4iLCJyb2xlIjpbInIiXSwiZXhwIjo3fQ.c2lnbmF0dXJl";
 
-    fn described(target: &str, headers: &[(&str, &[u8])]) -> Connecting {
+    fn connect_event(target: &str, headers: &[(&str, &[u8])]) -> ConnectRequest {
         let mut request = Request::builder().uri(target);
         for (name, value) in headers {
             request = request.header(*name, HeaderValue::from_bytes(value).unwrap());
         }
-        let begin = Begin {
+        let params = NewSessionParams {
             hub: HubName::new("chat").unwrap(),
             user_id: Some(UserId::new("ann")),
             roles: vec!["r".to_owned()],
             groups: vec![GroupName::new("g").unwrap()],
-            publishes_to: None,
+            raw_target: None,
         };
-        describe(&request.body(()).unwrap().into_parts().0, &begin, ConnectionId::new("c"))
+        build_connect_event(&request.body(()).unwrap().into_parts().0, &params, ConnectionId::new("c"))
     }
 
     fn pairs(list: &[(&str, &[&str])]) -> Vec<(String, Vec<String>)> {
@@ -124,41 +129,41 @@ mod tests {
     }
 
     #[test]
-    fn the_session_to_be_is_described_by_its_token() {
-        let described = described(&format!("/client/hubs/chat?access_token={TOKEN}"), &[]);
-        assert_eq!((described.hub.as_str(), described.connection_id.as_str()), ("chat", "c"));
-        assert_eq!(described.user_id, Some(UserId::new("ann")));
-        assert_eq!((described.roles, described.groups.len()), (vec!["r".to_owned()], 1));
-        assert_eq!(described.claims, pairs(&[("exp", &["7"]), ("role", &["r"]), ("sub", &["ann"])]));
-        assert_eq!((described.query, described.headers), (Vec::new(), Vec::new()));
+    fn the_event_has_the_tokens_user_roles_groups_and_claims() {
+        let event = connect_event(&format!("/client/hubs/chat?access_token={TOKEN}"), &[]);
+        assert_eq!((event.hub.as_str(), event.connection_id.as_str()), ("chat", "c"));
+        assert_eq!(event.user_id, Some(UserId::new("ann")));
+        assert_eq!((event.roles, event.groups.len()), (vec!["r".to_owned()], 1));
+        assert_eq!(event.claims, pairs(&[("exp", &["7"]), ("role", &["r"]), ("sub", &["ann"])]));
+        assert_eq!((event.query, event.headers), (Vec::new(), Vec::new()));
     }
 
     #[test]
-    fn the_token_is_told_in_neither_place() {
+    fn the_token_is_removed_from_the_query_and_the_headers() {
         let query = format!("/client/?a=1&ACCESS_Token={TOKEN}&b=%C3%A9+x&a=2&A=3&c&access_token=x&d=%FF");
-        let in_query = described(&query, &[]);
+        let in_query = connect_event(&query, &[]);
         assert_eq!(
             in_query.query,
             pairs(&[("a", &["1", "2"]), ("b", &["é x"]), ("A", &["3"]), ("c", &[""]), ("d", &["\u{FFFD}"])])
         );
         let bearer = format!("Bearer {TOKEN}");
         let in_header =
-            described("/client/?hub=chat", &[("Authorization", bearer.as_bytes()), ("Host", b"h")]);
+            connect_event("/client/?hub=chat", &[("Authorization", bearer.as_bytes()), ("Host", b"h")]);
         assert_eq!(in_header.claims.len(), 3);
         assert_eq!(in_header.headers, pairs(&[("host", &["h"])]));
-        for described in [in_query, in_header] {
-            assert!(!format!("{described:?}").contains("eyJzdWIi"));
+        for event in [in_query, in_header] {
+            assert!(!format!("{event:?}").contains("eyJzdWIi"));
         }
     }
 
     #[test]
-    fn a_client_without_a_token_claims_nothing() {
-        assert_eq!(described("/client/?hub=chat", &[]).claims, []);
+    fn a_client_without_a_token_has_no_claims() {
+        assert_eq!(connect_event("/client/?hub=chat", &[]).claims, []);
     }
 
     #[test]
-    fn headers_are_told_with_all_their_lines_but_not_internal_ones() {
-        let described = described(
+    fn the_event_has_all_header_values_except_internal_headers() {
+        let event = connect_event(
             "/client/?hub=chat",
             &[
                 ("X-ASRS-Internal-User", b"root"),
@@ -176,21 +181,23 @@ mod tests {
             ("x-utf8", &["é"]),
             ("x-latin1", &["a\u{FFFD}"]),
         ];
-        assert_eq!(described.headers, pairs(expected));
+        assert_eq!(event.headers, pairs(expected));
     }
 
     #[test]
-    fn subprotocols_are_told_in_the_clients_order() {
+    fn subprotocols_are_listed_in_the_clients_order() {
         let lines: &[(&str, &[u8])] =
             &[("Sec-WebSocket-Protocol", b"b , a,,"), ("Sec-WebSocket-Protocol", JSON.as_bytes())];
-        assert_eq!(described("/client/?hub=chat", lines).subprotocols, ["b", "a", JSON]);
-        assert!(described("/client/?hub=chat", &[]).subprotocols.is_empty());
+        assert_eq!(connect_event("/client/?hub=chat", lines).subprotocols, ["b", "a", JSON]);
+        assert!(connect_event("/client/?hub=chat", &[]).subprotocols.is_empty());
     }
 
     #[test]
-    fn a_handler_chooses_among_what_the_client_offers() {
+    fn a_handler_can_choose_only_an_offered_subprotocol() {
         let offer = format!("graphql-ws, Custom, custom, JSON.webpubsub.azure.v1,{RELIABLE}");
-        let chosen = |name| choose(name, &offer).map(|selected| (selected.subprotocol, selected.spelling));
+        let chosen = |name| {
+            select_subprotocol(name, &offer).map(|selected| (selected.subprotocol, selected.offered_name))
+        };
         for (name, subprotocol, spelling) in [
             (RELIABLE, Subprotocol::JsonReliable, RELIABLE),
             (JSON, Subprotocol::Json, "JSON.webpubsub.azure.v1"),
@@ -204,6 +211,6 @@ mod tests {
         for name in ["protobuf.webpubsub.azure.v1", "other", "", "graphql-ws, Custom"] {
             assert_eq!(chosen(name), Err(NotOffered), "{name}");
         }
-        assert_eq!(choose("other", ""), Err(NotOffered));
+        assert_eq!(select_subprotocol("other", ""), Err(NotOffered));
     }
 }

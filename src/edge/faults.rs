@@ -1,6 +1,6 @@
 //! Fault injection on the sockets of one hub, to demonstrate how clients recover.
 //!
-//! Unless the gateway is given a [`Faults`], no socket is registered and no fault can be injected.
+//! Unless the gateway is given a [`FaultInjector`], no socket is registered and no fault can be injected.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -23,33 +23,33 @@ pub enum Fault {
 }
 
 /// A socket that faults can be injected into.
-pub(super) trait Victim: Send + Sync {
+pub(super) trait FaultTarget: Send + Sync {
     /// Injects a fault. Returns false if the socket has already ended.
-    fn suffer(&self, fault: Fault) -> bool;
+    fn inject(&self, fault: Fault) -> bool;
 }
 
 /// The fault injector for the sockets of one hub.
-pub struct Faults {
+pub struct FaultInjector {
     hub: &'static str,
     /// The newest socket of each session.
-    sockets: Mutex<HashMap<ConnectionId, Known>>,
+    sockets: Mutex<HashMap<ConnectionId, RegisteredSocket>>,
 }
 
-struct Known {
+struct RegisteredSocket {
     epoch: AttachEpoch,
-    victim: Arc<dyn Victim>,
+    target: Arc<dyn FaultTarget>,
 }
 
-impl Faults {
+impl FaultInjector {
     /// Creates a fault injector for `hub`, which must be in lower case.
     pub fn new(hub: &'static str) -> Arc<Self> {
         Arc::new(Self { hub, sockets: Mutex::default() })
     }
 
     /// Injects a fault into a session's socket. Returns false if the session has no socket on this gateway.
-    pub fn make(&self, connection_id: &str, fault: Fault) -> bool {
-        let victim = self.sockets.lock().get(connection_id).map(|known| Arc::clone(&known.victim));
-        victim.is_some_and(|victim| victim.suffer(fault))
+    pub fn inject(&self, connection_id: &str, fault: Fault) -> bool {
+        let target = self.sockets.lock().get(connection_id).map(|registered| Arc::clone(&registered.target));
+        target.is_some_and(|target| target.inject(fault))
     }
 
     /// Returns true if the session has a socket on this gateway.
@@ -58,7 +58,7 @@ impl Faults {
     }
 
     /// Returns true if this injector is for `hub`.
-    pub(super) fn concern(&self, hub: &HubName) -> bool {
+    pub(super) fn applies_to(&self, hub: &HubName) -> bool {
         self.hub == hub.as_str()
     }
 
@@ -67,30 +67,30 @@ impl Faults {
         self: &Arc<Self>,
         connection_id: &ConnectionId,
         epoch: AttachEpoch,
-        victim: Arc<dyn Victim>,
+        target: Arc<dyn FaultTarget>,
     ) -> Registration {
         let mut sockets = self.sockets.lock();
         // Sockets may register in a different order than they were attached in.
-        if sockets.get(connection_id).is_none_or(|known| known.epoch < epoch) {
-            sockets.insert(connection_id.clone(), Known { epoch, victim });
+        if sockets.get(connection_id).is_none_or(|registered| registered.epoch < epoch) {
+            sockets.insert(connection_id.clone(), RegisteredSocket { epoch, target });
         }
         drop(sockets);
-        Registration { faults: Arc::clone(self), connection_id: connection_id.clone(), epoch }
+        Registration { injector: Arc::clone(self), connection_id: connection_id.clone(), epoch }
     }
 }
 
 /// A guard that unregisters its socket when dropped.
 pub(super) struct Registration {
-    faults: Arc<Faults>,
+    injector: Arc<FaultInjector>,
     connection_id: ConnectionId,
     epoch: AttachEpoch,
 }
 
 impl Drop for Registration {
     fn drop(&mut self) {
-        let mut sockets = self.faults.sockets.lock();
+        let mut sockets = self.injector.sockets.lock();
         // A newer socket of the session may have replaced this entry.
-        if sockets.get(&self.connection_id).is_some_and(|known| known.epoch == self.epoch) {
+        if sockets.get(&self.connection_id).is_some_and(|registered| registered.epoch == self.epoch) {
             sockets.remove(&self.connection_id);
         }
     }

@@ -14,28 +14,28 @@
 //! Requests carry the client's address as `ConnectInfo<SocketAddr>`, also behind a trusted proxy. This module
 //! does not deal with stores, groups or message contents.
 
-mod absent;
-mod all_sockets;
-mod awaited_body;
+mod admission;
 mod connect_event;
+mod fallback;
 mod faults;
-mod gate;
 mod listener;
 mod new_session;
 mod origin;
-mod patient;
 mod pool;
-mod proxied;
+mod proxy;
 mod query;
+mod ranked_groups;
 mod refusals;
+mod registry;
+mod rejections;
 mod routes;
-mod shares;
 mod socket;
-mod stand_in;
+mod startup;
+mod timeouts;
 mod tls;
-mod turned_away;
-mod upgrade_answer;
+mod upgrade;
 mod upgrade_request;
+mod watched_body;
 
 use std::future::Future;
 use std::sync::Arc;
@@ -48,40 +48,40 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-pub use faults::{Fault, Faults};
-pub use gate::Gate;
+pub use admission::Admission;
+pub use faults::{Fault, FaultInjector};
 pub use listener::listen;
-pub use routes::Operations;
-pub use stand_in::stand_in;
+pub use routes::HttpRoutes;
+pub use startup::serve_during_startup;
 pub use tls::{CertificateError, SELF_SIGNED_CERTIFICATE_FILE, Tls, TlsError};
 
 use crate::auth::ReconnectionTokens;
 use crate::config::Config;
 use crate::engine::Engine;
-use crate::identity::Identity;
-use crate::telemetry::{Counters, RequestShed};
-use all_sockets::Sockets;
-use listener::{Connections, Front, Purpose};
+use crate::identity::Authenticator;
+use crate::telemetry::{Counters, RequestAbort};
+use listener::{Listener, ListenerKind, ListenerState};
 use pool::Pool;
-use refusals::Refusals;
-use socket::HalfMessages;
+use refusals::RefusalReporter;
+use registry::SocketRegistry;
+use socket::PartialMessages;
 
 /// The time that clients get to disconnect at shutdown. Sessions whose sockets are still open after that are
 /// detached as if the sockets had been lost.
-const SHUTDOWN_WAIT: Duration = Duration::from_secs(6);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// The dependencies of client sockets on the rest of the gateway.
 pub struct Edge {
     /// The gateway's configuration.
     pub config: Arc<Config>,
     /// The verifier of client access tokens.
-    pub identity: Identity,
+    pub identity: Authenticator,
     /// The issuer and verifier of reconnection tokens.
     pub reconnection_tokens: ReconnectionTokens,
     /// The engine that runs the hubs and their sessions.
     pub engine: Engine,
     /// The fault injector, if fault injection is enabled.
-    pub faults: Option<Arc<Faults>>,
+    pub faults: Option<Arc<FaultInjector>>,
 }
 
 /// The listeners for clients and applications.
@@ -91,40 +91,43 @@ pub struct Listeners {
     /// The HTTPS listener and its TLS configuration.
     pub https: Option<(TcpListener, Tls)>,
     /// Admission control, shared with all other listeners of the process.
-    pub gate: Arc<Gate>,
+    pub admission: Arc<Admission>,
 }
 
-/// The maximum number of concurrent HTTP connections of [`serve_operator`].
-const OPERATOR_CONNECTIONS_MAX: usize = 64;
+/// The maximum number of concurrent HTTP connections of [`serve_admin`].
+const ADMIN_CONNECTIONS_MAX: usize = 64;
 
 /// The state shared by all connections.
 struct Shared {
     edge: Edge,
-    gate: Arc<Gate>,
+    admission: Arc<Admission>,
     /// Limits concurrent `disconnected` events for sessions that a handler accepted but that never opened.
-    farewells: Arc<Semaphore>,
-    sockets: Arc<Sockets>,
-    half_messages: Arc<HalfMessages>,
-    refusals: Refusals,
+    disconnect_event_permits: Arc<Semaphore>,
+    sockets: Arc<SocketRegistry>,
+    partial_messages: Arc<PartialMessages>,
+    refusals: RefusalReporter,
     tasks: TaskTracker,
-    is_stopping: CancellationToken,
+    shutdown_token: CancellationToken,
 }
 
 impl Shared {
-    fn new(edge: Edge, gate: Arc<Gate>) -> Arc<Self> {
+    fn new(edge: Edge, admission: Arc<Admission>) -> Arc<Self> {
         let engine = edge.engine.clone();
-        let budget = gate.socket_budget(move || engine.hub_descriptors());
-        let sockets =
-            Sockets::with_budget(edge.config.connections_max, budget, Arc::clone(edge.engine.counters()));
-        gate.add_sockets(Arc::downgrade(&sockets));
+        let budget = admission.socket_budget(move || engine.hub_descriptors());
+        let sockets = SocketRegistry::with_budget(
+            edge.config.connections_max,
+            budget,
+            Arc::clone(edge.engine.counters()),
+        );
+        admission.register_sockets(Arc::downgrade(&sockets));
         Arc::new(Self {
-            gate,
+            admission,
             sockets,
-            half_messages: HalfMessages::new(Arc::clone(edge.engine.memory_budget())),
-            farewells: Arc::new(Semaphore::new(new_session::FAREWELLS_MAX)),
-            refusals: Refusals::new(edge.engine.counters()),
+            partial_messages: PartialMessages::new(Arc::clone(edge.engine.memory_budget())),
+            disconnect_event_permits: Arc::new(Semaphore::new(new_session::DISCONNECT_EVENTS_MAX)),
+            refusals: RefusalReporter::new(edge.engine.counters()),
             tasks: TaskTracker::new(),
-            is_stopping: CancellationToken::new(),
+            shutdown_token: CancellationToken::new(),
             edge,
         })
     }
@@ -133,89 +136,85 @@ impl Shared {
 /// Serves client sockets and `operations` until `shutdown` completes, then shuts down gracefully.
 ///
 /// Service continues as usual for [`Config::drain_delay_seconds`]. Then upgrades are refused, and all sockets
-/// are closed with 1001, spread over [`Config::drain`]. Finally the listeners close, and the function returns
+/// are closed with 1001, spread over [`Config::drain_duration`]. Finally the listeners close, and the function returns
 /// when all sockets have ended, or after a few seconds.
 pub async fn serve(
     edge: Edge,
     listeners: Listeners,
-    operations: Operations,
+    http_routes: HttpRoutes,
     shutdown: impl Future<Output = ()>,
 ) {
-    let shared = Shared::new(edge, Arc::clone(&listeners.gate));
-    let router = routes::router(&shared, operations);
+    let shared = Shared::new(edge, Arc::clone(&listeners.admission));
+    let router = routes::router(&shared, http_routes);
     let http = listeners.http.map(|listener| (listener, None));
     let https = listeners.https.map(|(listener, tls)| {
-        let (acceptor, reloading) = tls.into_parts();
-        shared.tasks.spawn(shared.is_stopping.clone().run_until_cancelled_owned(reloading));
+        let (acceptor, reload_task) = tls.into_parts();
+        shared.tasks.spawn(shared.shutdown_token.clone().run_until_cancelled_owned(reload_task));
         (listener, Some(acceptor))
     });
-    let mut accepting = JoinSet::new();
+    let mut accept_tasks = JoinSet::new();
     for (listener, tls) in http.into_iter().chain(https) {
         let config = &shared.edge.config;
-        let connections = Connections {
+        let state = ListenerState {
             config: Arc::clone(config),
             router: router.clone(),
-            gate: Arc::clone(&listeners.gate),
+            admission: Arc::clone(&listeners.admission),
             pool: Pool::new(config.handshakes_pending_max, config.http_connections_max),
             tasks: shared.tasks.clone(),
-            is_stopping: shared.is_stopping.clone(),
+            shutdown_token: shared.shutdown_token.clone(),
         };
-        accepting.spawn(Front { listener, tls, purpose: Purpose::Anybody, connections }.accept());
+        accept_tasks.spawn(Listener { listener, tls, kind: ListenerKind::Public, state }.run());
     }
-    shared.tasks.spawn(shared.is_stopping.clone().run_until_cancelled_owned(evacuate(Arc::clone(&shared))));
+    shared
+        .tasks
+        .spawn(shared.shutdown_token.clone().run_until_cancelled_owned(evacuate(Arc::clone(&shared))));
     shutdown.await;
-    let drain = shared.edge.config.drain();
+    let drain = shared.edge.config.drain_duration();
     tracing::info!(sockets = shared.sockets.count(), drain_seconds = drain.as_secs(), "shutting down");
     let delay = Duration::from_secs(shared.edge.config.drain_delay_seconds);
     if !delay.is_zero() {
         tokio::time::sleep(delay).await;
     }
     shared.sockets.close_all(drain).await;
-    shared.is_stopping.cancel();
+    shared.shutdown_token.cancel();
     // Each listener closes when its task ends. The runtime has already reported any panic.
-    while accepting.join_next().await.is_some() {}
+    while accept_tasks.join_next().await.is_some() {}
     shared.tasks.close();
-    if tokio::time::timeout(SHUTDOWN_WAIT, shared.tasks.wait()).await.is_err() {
+    if tokio::time::timeout(SHUTDOWN_TIMEOUT, shared.tasks.wait()).await.is_err() {
         tracing::warn!(sockets = shared.sockets.count(), "some clients did not go away in time");
     }
 }
 
 /// Closes client sockets while the gateway is isolated from its cluster.
 async fn evacuate(shared: Arc<Shared>) {
-    let Some(mut orders) = shared.edge.engine.orders_to_send_away() else { return };
-    while orders.changed().await.is_ok() {
-        let order = *orders.borrow_and_update();
-        shared.sockets.evacuate(order);
+    let Some(mut evacuations) = shared.edge.engine.evacuation_orders() else { return };
+    while evacuations.changed().await.is_ok() {
+        let scope = *evacuations.borrow_and_update();
+        shared.sockets.evacuate(scope);
     }
 }
 
 /// Serves `operations`, such as health checks and metrics, until the future is dropped. The listener has its
 /// own connection pool, so it keeps responding when the public listeners are flooded.
-pub async fn serve_operator(
+pub async fn serve_admin(
     config: Arc<Config>,
-    gate: Arc<Gate>,
+    admission: Arc<Admission>,
     listener: TcpListener,
-    operations: Router,
+    router: Router,
     counters: Arc<Counters>,
 ) {
-    let is_stopping = CancellationToken::new();
-    let _stop = is_stopping.clone().drop_guard();
+    let shutdown_token = CancellationToken::new();
+    let _stop = shutdown_token.clone().drop_guard();
     let timeout = Duration::from_secs(config.request_timeout_seconds);
-    let connections = Connections {
-        router: routes::limited(
-            operations,
-            OPERATOR_CONNECTIONS_MAX,
-            timeout,
-            RequestShed::Operator,
-            counters,
-        ),
-        gate,
-        pool: Pool::new(OPERATOR_CONNECTIONS_MAX, OPERATOR_CONNECTIONS_MAX),
+    let state = ListenerState {
+        router: routes::with_limits(router, ADMIN_CONNECTIONS_MAX, timeout, RequestAbort::Operator, counters),
+        admission,
+        pool: Pool::new(ADMIN_CONNECTIONS_MAX, ADMIN_CONNECTIONS_MAX),
         tasks: TaskTracker::new(),
-        is_stopping,
+        shutdown_token,
         config,
     };
-    Front { listener, tls: None, purpose: Purpose::Operator, connections }.accept().await;
+    Listener { listener, tls: None, kind: ListenerKind::Admin, state }.run().await;
 }
 
 #[cfg(test)]
@@ -232,7 +231,7 @@ mod tests {
     use crate::store::MemoryStore;
 
     #[tokio::test(start_paused = true)]
-    async fn whoever_does_not_come_to_an_end_is_left_after_a_while() {
+    async fn shutdown_abandons_unfinished_requests_after_a_timeout() {
         let config = Arc::new(Config { request_timeout_seconds: 3600, ..Config::default() });
         let edge = Edge {
             config: Arc::clone(&config),
@@ -255,11 +254,17 @@ mod tests {
             start.await.unwrap();
             stopped_at = Instant::now();
         };
-        let listeners =
-            Listeners { http: Some(listener), https: None, gate: Gate::new(&edge.config, Arc::default()) };
+        let listeners = Listeners {
+            http: Some(listener),
+            https: None,
+            admission: Admission::new(&edge.config, Arc::default()),
+        };
         let api = Router::new().route("/endless", endless);
-        serve(edge, listeners, Operations { api, ..Operations::default() }, shutdown).await;
+        serve(edge, listeners, HttpRoutes { api, ..HttpRoutes::default() }, shutdown).await;
         let waited = stopped_at.elapsed();
-        assert!(waited >= SHUTDOWN_WAIT && waited < 2 * SHUTDOWN_WAIT, "{waited:?} of the paused clock");
+        assert!(
+            waited >= SHUTDOWN_TIMEOUT && waited < 2 * SHUTDOWN_TIMEOUT,
+            "{waited:?} of the paused clock"
+        );
     }
 }

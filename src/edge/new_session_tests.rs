@@ -8,71 +8,77 @@ use tokio::sync::{mpsc, oneshot, watch};
 use super::*;
 use crate::auth::{AccessKeys, ReconnectionTokens};
 use crate::config::{Config, HubOverrides};
-use crate::edge::{Edge, Gate, Listeners, Operations, listen, serve};
-use crate::engine::{Connected, Connecting, Engine, EventError, EventHandlers, Handled, UserEvent};
+use crate::edge::{Admission, Edge, HttpRoutes, Listeners, listen, serve};
+use crate::engine::{
+    ConnectRequest, ConnectedEvent, Engine, EventError, EventHandlers, HandlerResponse, UserEvent,
+};
 use crate::store::MemoryStore;
 
-type Answer = Result<Accepted, ConnectRefused>;
+type ConnectResult = Result<ConnectResponse, ConnectError>;
 
 /// Takes `connect` of the hub `asked` alone, and lets the test answer.
-struct Application {
-    calls: mpsc::UnboundedSender<(Connecting, oneshot::Sender<Answer>)>,
-    told: mpsc::UnboundedSender<Disconnected>,
+struct FakeHandlers {
+    calls: mpsc::UnboundedSender<(ConnectRequest, oneshot::Sender<ConnectResult>)>,
+    disconnects: mpsc::UnboundedSender<Disconnected>,
     changes: watch::Sender<u64>,
 }
 
-impl EventHandlers for Application {
-    fn changes(&self) -> watch::Receiver<u64> {
+impl EventHandlers for FakeHandlers {
+    fn config_changes(&self) -> watch::Receiver<u64> {
         self.changes.subscribe()
     }
 
-    fn takes_connect(&self, hub: &HubName) -> bool {
+    fn has_connect_handler(&self, hub: &HubName) -> bool {
         hub.as_str() == "asked"
     }
 
-    fn takes_disconnected(&self, _: &HubName) -> bool {
+    fn has_disconnected_handler(&self, _: &HubName) -> bool {
         true
     }
 
-    fn connect(&self, connecting: Connecting) -> BoxFuture<'static, Answer> {
-        let (reply, answer) = oneshot::channel();
+    fn connect(&self, connecting: ConnectRequest) -> BoxFuture<'static, ConnectResult> {
+        let (reply, response) = oneshot::channel();
         self.calls.send((connecting, reply)).unwrap();
-        answer.map(|answer| answer.unwrap_or(Err(ConnectRefused::Failed))).boxed()
+        response.map(|response| response.unwrap_or(Err(ConnectError::Failed))).boxed()
     }
 
-    fn connected(&self, _: &HubName, _: Connected) {}
+    fn connected(&self, _: &HubName, _: ConnectedEvent) {}
 
-    fn user_event(&self, _: &HubName, _: UserEvent) -> BoxFuture<'static, Result<Handled, EventError>> {
+    fn user_event(
+        &self,
+        _: &HubName,
+        _: UserEvent,
+    ) -> BoxFuture<'static, Result<HandlerResponse, EventError>> {
         std::future::ready(Err(EventError::NoHandler)).boxed()
     }
 
     /// Never comes to an end: so a farewell that is under way stays so.
     fn disconnected(&self, _: &HubName, disconnected: Disconnected) -> BoxFuture<'static, bool> {
-        self.told.send(disconnected).unwrap();
+        self.disconnects.send(disconnected).unwrap();
         std::future::pending().boxed()
     }
 }
 
 /// What the application has heard.
-struct Heard {
-    calls: mpsc::UnboundedReceiver<(Connecting, oneshot::Sender<Answer>)>,
-    told: mpsc::UnboundedReceiver<Disconnected>,
+struct HandlerEvents {
+    calls: mpsc::UnboundedReceiver<(ConnectRequest, oneshot::Sender<ConnectResult>)>,
+    disconnects: mpsc::UnboundedReceiver<Disconnected>,
 }
 
-impl Heard {
-    async fn call(&mut self) -> (Connecting, oneshot::Sender<Answer>) {
+impl HandlerEvents {
+    async fn next_call(&mut self) -> (ConnectRequest, oneshot::Sender<ConnectResult>) {
         self.calls.recv().await.unwrap()
     }
 }
 
 /// An edge whose hubs are all anonymous, and the application behind it.
-fn edge(mut config: Config) -> (Edge, Heard) {
+fn edge(mut config: Config) -> (Edge, HandlerEvents) {
     for hub in ["asked", "other"] {
         config.hubs.insert(hub.to_owned(), HubOverrides { anonymous: true, ..HubOverrides::default() });
     }
-    let (calls, asked) = mpsc::unbounded_channel();
-    let (telling, told) = mpsc::unbounded_channel();
-    let application = Application { calls, told: telling, changes: watch::Sender::new(0) };
+    let (calls, calls_rx) = mpsc::unbounded_channel();
+    let (disconnects_tx, disconnects_rx) = mpsc::unbounded_channel();
+    let application = FakeHandlers { calls, disconnects: disconnects_tx, changes: watch::Sender::new(0) };
     let config = Arc::new(config);
     let store = Arc::new(MemoryStore::default());
     let engine = Engine::with_event_handlers(
@@ -89,34 +95,37 @@ fn edge(mut config: Config) -> (Edge, Heard) {
         engine,
         faults: None,
     };
-    (edge, Heard { calls: asked, told })
+    (edge, HandlerEvents { calls: calls_rx, disconnects: disconnects_rx })
 }
 
 /// An edge that serves.
-struct World {
+struct TestServer {
     port: u16,
-    heard: Heard,
+    events: HandlerEvents,
     stop: Option<oneshot::Sender<()>>,
 }
 
-impl World {
+impl TestServer {
     fn start(config: Config) -> Self {
-        let (edge, heard) = edge(config);
+        let (edge, events) = edge(config);
         let listener = listen(([127, 0, 0, 1], 0).into()).unwrap();
         let port = listener.local_addr().unwrap().port();
         let (stop, stopped) = oneshot::channel::<()>();
-        let listeners =
-            Listeners { http: Some(listener), https: None, gate: Gate::new(&edge.config, Arc::default()) };
-        tokio::spawn(serve(edge, listeners, Operations::default(), stopped.map(drop)));
-        Self { port, heard, stop: Some(stop) }
+        let listeners = Listeners {
+            http: Some(listener),
+            https: None,
+            admission: Admission::new(&edge.config, Arc::default()),
+        };
+        tokio::spawn(serve(edge, listeners, HttpRoutes::default(), stopped.map(drop)));
+        Self { port, events, stop: Some(stop) }
     }
 
     /// Asks for an upgrade.
-    async fn knock(&self, target: &str, more: &str) -> TcpStream {
+    async fn send_upgrade(&self, target: &str, extra_headers: &str) -> TcpStream {
         let mut socket = TcpStream::connect(("127.0.0.1", self.port)).await.unwrap();
         let request = format!(
             "GET {target} HTTP/1.1\r\nHost: localhost\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\
-             Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n{more}\r\n"
+             Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n{extra_headers}\r\n"
         );
         socket.write_all(request.as_bytes()).await.unwrap();
         socket
@@ -124,7 +133,7 @@ impl World {
 }
 
 /// The head of the answer, in lower case, and what follows up to the length that it tells.
-async fn answer(socket: &mut TcpStream) -> (String, String) {
+async fn read_response(socket: &mut TcpStream) -> (String, String) {
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
         head.push(socket.read_u8().await.unwrap());
@@ -137,27 +146,27 @@ async fn answer(socket: &mut TcpStream) -> (String, String) {
 }
 
 async fn status(socket: &mut TcpStream) -> u16 {
-    answer(socket).await.0[9..12].parse().unwrap()
+    read_response(socket).await.0[9..12].parse().unwrap()
 }
 
-fn accepted() -> Accepted {
-    Accepted { user_id: None, roles: Vec::new(), groups: Vec::new(), subprotocol: None, state: None }
+fn accepted() -> ConnectResponse {
+    ConnectResponse { user_id: None, roles: Vec::new(), groups: Vec::new(), subprotocol: None, state: None }
 }
 
-const ASKED: &str = "/client/hubs/asked";
-const OTHER: &str = "/client/hubs/other";
+const HUB_WITH_HANDLER: &str = "/client/hubs/asked";
+const HUB_WITHOUT_HANDLER: &str = "/client/hubs/other";
 const RELIABLE: &str = "Sec-WebSocket-Protocol: json.reliable.webpubsub.azure.v1\r\n";
 
 #[tokio::test]
-async fn a_session_begins_as_its_handler_says() {
-    let mut world = World::start(Config::default());
-    let mut socket = world.knock(&format!("{ASKED}?room=7"), RELIABLE).await;
-    let (connecting, reply) = world.heard.call().await;
+async fn a_session_opens_with_the_user_that_the_handler_returns() {
+    let mut server = TestServer::start(Config::default());
+    let mut socket = server.send_upgrade(&format!("{HUB_WITH_HANDLER}?room=7"), RELIABLE).await;
+    let (connecting, reply) = server.events.next_call().await;
     assert_eq!(connecting.query, [("room".to_owned(), vec!["7".to_owned()])]);
     assert_eq!(connecting.subprotocols, ["json.reliable.webpubsub.azure.v1"]);
-    let ann = Accepted { user_id: Some(UserId::new("ann")), ..accepted() };
+    let ann = ConnectResponse { user_id: Some(UserId::new("ann")), ..accepted() };
     reply.send(Ok(ann)).unwrap();
-    let (head, _) = answer(&mut socket).await;
+    let (head, _) = read_response(&mut socket).await;
     assert!(head.starts_with("http/1.1 101 "), "{head}");
     let mut first = vec![0; 512];
     let read = socket.read(&mut first).await.unwrap();
@@ -167,33 +176,33 @@ async fn a_session_begins_as_its_handler_says() {
 }
 
 #[tokio::test]
-async fn a_refusal_has_the_handlers_status_and_a_failure_its_own() {
-    let mut world = World::start(Config::default());
+async fn handler_refusals_and_failures_map_to_http_statuses() {
+    let mut server = TestServer::start(Config::default());
     for (refused, expected) in [
-        (ConnectRefused::ByHandler(403), "403"),
-        (ConnectRefused::ByHandler(401), "401"),
-        (ConnectRefused::ByHandler(429), "429"),
-        (ConnectRefused::Failed, "500"),
-        (ConnectRefused::FailedWith(502), "502"),
-        (ConnectRefused::Busy, "503"),
+        (ConnectError::Refused(403), "403"),
+        (ConnectError::Refused(401), "401"),
+        (ConnectError::Refused(429), "429"),
+        (ConnectError::Failed, "500"),
+        (ConnectError::FailedWithStatus(502), "502"),
+        (ConnectError::Busy, "503"),
     ] {
-        let mut socket = world.knock(ASKED, RELIABLE).await;
-        world.heard.call().await.1.send(Err(refused)).unwrap();
-        let (head, body) = answer(&mut socket).await;
+        let mut socket = server.send_upgrade(HUB_WITH_HANDLER, RELIABLE).await;
+        server.events.next_call().await.1.send(Err(refused)).unwrap();
+        let (head, body) = read_response(&mut socket).await;
         assert!(head.starts_with(&format!("http/1.1 {expected} ")), "{head}");
         assert!(head.contains("content-type: text/plain"), "{head}");
-        let is_failure = matches!(refused, ConnectRefused::Failed | ConnectRefused::FailedWith(_));
+        let is_failure = matches!(refused, ConnectError::Failed | ConnectError::FailedWithStatus(_));
         let expected_text =
             if is_failure { "the application could not be asked" } else { "the application " };
         assert!(body.starts_with(expected_text), "{body}");
         assert_eq!(head.contains("www-authenticate: bearer"), expected == "401");
     }
-    assert!(world.heard.told.try_recv().is_err(), "what was refused has no end");
+    assert!(server.events.disconnects.try_recv().is_err(), "what was refused has no end");
 }
 
 #[tokio::test]
 async fn a_handler_may_choose_any_subprotocol_that_is_offered() {
-    let mut world = World::start(Config::default());
+    let mut server = TestServer::start(Config::default());
     let offer = "Sec-WebSocket-Protocol: mine, json.webpubsub.azure.v1, JSON.reliable.webpubsub.azure.v1\r\n";
     // A session of one that is not reliable ends with its socket.
     let mut open = Vec::new();
@@ -204,60 +213,66 @@ async fn a_handler_may_choose_any_subprotocol_that_is_offered() {
         (Some("json.reliable.webpubsub.azure.v1"), Some("json.reliable.webpubsub.azure.v1")),
         (Some("theirs"), None),
     ] {
-        let mut socket = world.knock(ASKED, offer).await;
-        let chosen = Accepted { subprotocol: chosen.map(str::to_owned), ..accepted() };
-        world.heard.call().await.1.send(Ok(chosen)).unwrap();
-        let (head, _) = answer(&mut socket).await;
+        let mut socket = server.send_upgrade(HUB_WITH_HANDLER, offer).await;
+        let chosen = ConnectResponse { subprotocol: chosen.map(str::to_owned), ..accepted() };
+        server.events.next_call().await.1.send(Ok(chosen)).unwrap();
+        let (head, _) = read_response(&mut socket).await;
         match expected {
             Some(name) => assert!(head.contains(&format!("sec-websocket-protocol: {name}\r\n")), "{head}"),
             None => assert!(head.starts_with("http/1.1 500 "), "{head}"),
         }
         open.push(socket);
     }
-    let mut without = world.knock(ASKED, "").await;
-    world.heard.call().await.1.send(Ok(Accepted { subprotocol: Some("mine".into()), ..accepted() })).unwrap();
+    let mut without = server.send_upgrade(HUB_WITH_HANDLER, "").await;
+    server
+        .events
+        .next_call()
+        .await
+        .1
+        .send(Ok(ConnectResponse { subprotocol: Some("mine".into()), ..accepted() }))
+        .unwrap();
     assert_eq!(status(&mut without).await, 500);
-    assert!(world.heard.told.try_recv().is_err(), "an answer that is not valid accepts nothing");
+    assert!(server.events.disconnects.try_recv().is_err(), "an answer that is not valid accepts nothing");
 }
 
 #[tokio::test]
 async fn other_checks_come_before_the_handler() {
-    let mut world = World::start(Config::default());
+    let mut server = TestServer::start(Config::default());
     for (query, expected) in [("?access_token=x", 401), ("?webpubsub_mode=nonsense", 400)] {
-        let mut socket = world.knock(&format!("{ASKED}{query}"), RELIABLE).await;
+        let mut socket = server.send_upgrade(&format!("{HUB_WITH_HANDLER}{query}"), RELIABLE).await;
         assert_eq!(status(&mut socket).await, expected);
     }
-    let recovery = format!("{ASKED}?awps_connection_id=c&awps_reconnection_token=t");
-    assert_eq!(status(&mut world.knock(&recovery, RELIABLE).await).await, 101, "and then 1008");
-    assert!(world.heard.calls.try_recv().is_err());
+    let recovery = format!("{HUB_WITH_HANDLER}?awps_connection_id=c&awps_reconnection_token=t");
+    assert_eq!(status(&mut server.send_upgrade(&recovery, RELIABLE).await).await, 101, "and then 1008");
+    assert!(server.events.calls.try_recv().is_err());
 }
 
 #[tokio::test]
-async fn whoever_waits_for_a_handler_takes_no_place_of_those_who_shake_hands() {
-    let mut world = World::start(Config { handshakes_pending_max: 1, ..Config::default() });
-    let mut slow = world.knock(ASKED, RELIABLE).await;
-    let (_, reply) = world.heard.call().await;
-    assert_eq!(status(&mut world.knock(OTHER, RELIABLE).await).await, 101);
+async fn waiting_for_a_handler_does_not_count_against_the_handshake_limit() {
+    let mut server = TestServer::start(Config { handshakes_pending_max: 1, ..Config::default() });
+    let mut slow = server.send_upgrade(HUB_WITH_HANDLER, RELIABLE).await;
+    let (_, reply) = server.events.next_call().await;
+    assert_eq!(status(&mut server.send_upgrade(HUB_WITHOUT_HANDLER, RELIABLE).await).await, 101);
     reply.send(Ok(accepted())).unwrap();
     assert_eq!(status(&mut slow).await, 101);
 }
 
 #[tokio::test]
-async fn whoever_waits_for_a_handler_has_its_place_among_the_sockets() {
-    let mut world = World::start(Config { connections_max: Some(1), ..Config::default() });
-    let mut slow = world.knock(ASKED, RELIABLE).await;
-    let (_, reply) = world.heard.call().await;
-    assert_eq!(status(&mut world.knock(OTHER, RELIABLE).await).await, 503);
-    reply.send(Err(ConnectRefused::ByHandler(403))).unwrap();
+async fn waiting_for_a_handler_counts_against_the_socket_limit() {
+    let mut server = TestServer::start(Config { connections_max: Some(1), ..Config::default() });
+    let mut slow = server.send_upgrade(HUB_WITH_HANDLER, RELIABLE).await;
+    let (_, reply) = server.events.next_call().await;
+    assert_eq!(status(&mut server.send_upgrade(HUB_WITHOUT_HANDLER, RELIABLE).await).await, 503);
+    reply.send(Err(ConnectError::Refused(403))).unwrap();
     assert_eq!(status(&mut slow).await, 403);
-    assert_eq!(status(&mut world.knock(OTHER, RELIABLE).await).await, 101);
+    assert_eq!(status(&mut server.send_upgrade(HUB_WITHOUT_HANDLER, RELIABLE).await).await, 101);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_handshakes_time_does_not_run_while_the_handler_thinks() {
-    let mut world = World::start(Config::default());
-    let mut socket = world.knock(ASKED, RELIABLE).await;
-    let (_, reply) = world.heard.call().await;
+async fn the_handshake_timeout_excludes_the_wait_for_the_handler() {
+    let mut server = TestServer::start(Config::default());
+    let mut socket = server.send_upgrade(HUB_WITH_HANDLER, RELIABLE).await;
+    let (_, reply) = server.events.next_call().await;
     tokio::time::sleep(Duration::from_secs(10 * Config::default().handshake_timeout_seconds)).await;
     reply.send(Ok(accepted())).unwrap();
     assert_eq!(status(&mut socket).await, 101);
@@ -265,30 +280,30 @@ async fn a_handshakes_time_does_not_run_while_the_handler_thinks() {
 
 #[tokio::test]
 async fn a_stopping_gateway_waits_for_no_handler() {
-    let mut world = World::start(Config::default());
-    let mut socket = world.knock(ASKED, RELIABLE).await;
-    let (_, reply) = world.heard.call().await;
-    world.stop.take().unwrap().send(()).unwrap();
+    let mut server = TestServer::start(Config::default());
+    let mut socket = server.send_upgrade(HUB_WITH_HANDLER, RELIABLE).await;
+    let (_, reply) = server.events.next_call().await;
+    server.stop.take().unwrap().send(()).unwrap();
     assert_eq!(status(&mut socket).await, 503);
     assert!(reply.is_closed());
 }
 
 /// A client of the hub that is asked, before it asks.
 fn shared(edge: Edge) -> Arc<Shared> {
-    let gate = crate::edge::Gate::new(&edge.config, Arc::default());
-    Shared::new(edge, gate)
+    let admission = crate::edge::Admission::new(&edge.config, Arc::default());
+    Shared::new(edge, admission)
 }
 
-async fn newcomer(shared: &Arc<Shared>) -> Newcomer {
-    let begin = Begin {
+async fn pending_session(shared: &Arc<Shared>) -> PendingSession {
+    let params = NewSessionParams {
         hub: HubName::new("asked").unwrap(),
         user_id: None,
         roles: Vec::new(),
         groups: Vec::new(),
-        publishes_to: None,
+        raw_target: None,
     };
-    let selected = Selected { subprotocol: Subprotocol::JsonReliable, spelling: None };
-    Newcomer::new(shared, begin, selected, None).await.unwrap()
+    let selected = SubprotocolSelection { subprotocol: Subprotocol::JsonReliable, offered_name: None };
+    PendingSession::new(shared, params, selected, None).await.unwrap()
 }
 
 fn request() -> request::Parts {
@@ -296,46 +311,49 @@ fn request() -> request::Parts {
 }
 
 /// Has one accepted, and too many groups keep it from being opened.
-async fn fail_after_leave(shared: &Arc<Shared>, heard: &mut Heard) -> (Connecting, Option<Refusal>) {
-    let (newcomer, request) = (newcomer(shared).await, request());
+async fn accept_then_fail_to_open(
+    shared: &Arc<Shared>,
+    events: &mut HandlerEvents,
+) -> (ConnectRequest, Option<Refusal>) {
+    let (pending_session, request) = (pending_session(shared).await, request());
     let groups = ["a", "b"].map(|group| GroupName::new(group).unwrap()).to_vec();
-    let answering = async {
-        let (connecting, reply) = heard.call().await;
-        reply.send(Ok(Accepted { groups, ..accepted() })).unwrap();
+    let respond = async {
+        let (connecting, reply) = events.next_call().await;
+        reply.send(Ok(ConnectResponse { groups, ..accepted() })).unwrap();
         connecting
     };
-    let (connecting, asked) = tokio::join!(answering, newcomer.ask(&request));
-    (connecting, asked.ok().unwrap().open().await.err())
+    let (connecting, result) = tokio::join!(respond, pending_session.call_connect_handler(&request));
+    (connecting, result.ok().unwrap().open().await.err())
 }
 
 #[tokio::test]
-async fn who_was_accepted_and_left_meanwhile_is_over_for_the_handler() {
-    let (edge, mut heard) = edge(Config::default());
+async fn the_handler_gets_disconnected_for_an_accepted_client_that_already_left() {
+    let (edge, mut events) = edge(Config::default());
     let shared = shared(edge);
-    let (newcomer, request) = (newcomer(&shared).await, request());
-    let asking = newcomer.ask(&request);
+    let (pending_session, request) = (pending_session(&shared).await, request());
+    let handler_call = pending_session.call_connect_handler(&request);
     let (connecting, reply) = tokio::select! {
-        call = heard.call() => call,
-        _ = asking => unreachable!("nobody has answered"),
+        call = events.next_call() => call,
+        _ = handler_call => unreachable!("nobody has answered"),
     };
     let state = Some(HandlerState("noted".into()));
     let ann = Some(UserId::new("ann"));
-    reply.send(Ok(Accepted { user_id: ann.clone(), state: state.clone(), ..accepted() })).unwrap();
-    let told = heard.told.recv().await.unwrap();
-    assert_eq!(told.id().to_string(), "1");
-    assert_eq!(told.subject.identity.connection_id, connecting.connection_id);
-    assert_eq!((told.subject.identity.user_id, told.subject.state), (ann, state));
+    reply.send(Ok(ConnectResponse { user_id: ann.clone(), state: state.clone(), ..accepted() })).unwrap();
+    let disconnected = events.disconnects.recv().await.unwrap();
+    assert_eq!(disconnected.id().to_string(), "1");
+    assert_eq!(disconnected.subject.identity.connection_id, connecting.connection_id);
+    assert_eq!((disconnected.subject.identity.user_id, disconnected.subject.state), (ann, state));
 }
 
 #[tokio::test(start_paused = true)]
-async fn clients_that_had_left_kept_their_places_until_the_handler_gave_up() {
-    let (edge, mut heard) = edge(Config { connections_max: Some(1), ..Config::default() });
+async fn the_slot_of_a_client_that_left_is_freed_without_a_handler_response() {
+    let (edge, mut events) = edge(Config { connections_max: Some(1), ..Config::default() });
     let shared = shared(edge);
-    let (newcomer, request) = (newcomer(&shared).await, request());
-    let asking = newcomer.ask(&request);
+    let (pending_session, request) = (pending_session(&shared).await, request());
+    let handler_call = pending_session.call_connect_handler(&request);
     let (_, mut reply) = tokio::select! {
-        call = heard.call() => call,
-        _ = asking => unreachable!("nobody has answered"),
+        call = events.next_call() => call,
+        _ = handler_call => unreachable!("nobody has answered"),
     };
     assert!(shared.sockets.reserve(Principal::new(None, None)).is_none(), "the handler may still answer");
     reply.closed().await;
@@ -345,45 +363,48 @@ async fn clients_that_had_left_kept_their_places_until_the_handler_gave_up() {
 }
 
 #[tokio::test]
-async fn who_was_accepted_and_could_not_be_let_in_is_over_for_the_handler() {
-    let (edge, mut heard) = edge(Config { groups_per_session_max: 1, ..Config::default() });
+async fn the_handler_gets_disconnected_for_an_accepted_session_that_fails_to_open() {
+    let (edge, mut events) = edge(Config { groups_per_session_max: 1, ..Config::default() });
     let shared = shared(edge);
-    let (connecting, refusal) = fail_after_leave(&shared, &mut heard).await;
+    let (connecting, refusal) = accept_then_fail_to_open(&shared, &mut events).await;
     assert_eq!(refusal, Some(Refusal::HandlerFailed), "the groups were the handler's, not the token's");
-    assert_eq!(heard.told.recv().await.unwrap().subject.identity.connection_id, connecting.connection_id);
+    assert_eq!(
+        events.disconnects.recv().await.unwrap().subject.identity.connection_id,
+        connecting.connection_id
+    );
 }
 
 #[tokio::test]
-async fn handlers_that_never_answer_are_told_of_so_many_ends_at_once() {
-    let (edge, mut heard) = edge(Config { groups_per_session_max: 1, ..Config::default() });
+async fn disconnected_events_in_flight_for_unopened_sessions_are_limited() {
+    let (edge, mut events) = edge(Config { groups_per_session_max: 1, ..Config::default() });
     let shared = shared(edge);
-    for _ in 0..FAREWELLS_MAX {
-        fail_after_leave(&shared, &mut heard).await;
-        heard.told.recv().await.unwrap();
+    for _ in 0..DISCONNECT_EVENTS_MAX {
+        accept_then_fail_to_open(&shared, &mut events).await;
+        events.disconnects.recv().await.unwrap();
     }
-    fail_after_leave(&shared, &mut heard).await;
-    assert_eq!(shared.farewells.available_permits(), 0);
+    accept_then_fail_to_open(&shared, &mut events).await;
+    assert_eq!(shared.disconnect_event_permits.available_permits(), 0);
     let counters = shared.edge.engine.counters();
-    assert!(counters.events_failed.all().any(|count| count == ("busy", 1)), "and that is told");
-    shared.is_stopping.cancel();
+    assert!(counters.events_failed.iter().any(|count| count == ("busy", 1)), "and that is told");
+    shared.shutdown_token.cancel();
     shared.tasks.close();
     shared.tasks.wait().await;
-    assert!(heard.told.try_recv().is_err(), "one too many");
-    assert_eq!(shared.farewells.available_permits(), FAREWELLS_MAX);
+    assert!(events.disconnects.try_recv().is_err(), "one too many");
+    assert_eq!(shared.disconnect_event_permits.available_permits(), DISCONNECT_EVENTS_MAX);
 }
 
 #[tokio::test]
-async fn who_is_not_let_in_leaves_no_hub() {
-    let (edge, mut heard) = edge(Config { groups_per_session_max: 1, ..Config::default() });
+async fn a_refused_client_creates_no_hub() {
+    let (edge, mut events) = edge(Config { groups_per_session_max: 1, ..Config::default() });
     let engine = edge.engine.clone();
     let shared = shared(edge);
-    let (newcomer, request) = (newcomer(&shared).await, request());
+    let (pending_session, request) = (pending_session(&shared).await, request());
     let refusing = async {
-        let (_, reply) = heard.call().await;
-        reply.send(Err(ConnectRefused::ByHandler(403))).unwrap();
+        let (_, reply) = events.next_call().await;
+        reply.send(Err(ConnectError::Refused(403))).unwrap();
     };
-    let ((), asked) = tokio::join!(refusing, newcomer.ask(&request));
-    assert_eq!(asked.err(), Some(Refusal::ByHandler(403)));
-    fail_after_leave(&shared, &mut heard).await;
-    assert!(engine.counts().is_empty());
+    let ((), result) = tokio::join!(refusing, pending_session.call_connect_handler(&request));
+    assert_eq!(result.err(), Some(Refusal::RefusedByHandler(403)));
+    accept_then_fail_to_open(&shared, &mut events).await;
+    assert!(engine.hub_counts().is_empty());
 }

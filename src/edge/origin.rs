@@ -22,9 +22,9 @@ pub(super) fn may_upgrade(headers: &HeaderMap, config: &Config, has_token: bool)
     // Browsers send exactly one `Origin`. Treat duplicate or unreadable headers as an empty origin.
     let origin = first.to_str().ok().filter(|_| origins.next().is_none()).unwrap_or_default();
     if !config.allowed_origins.is_empty() {
-        return config.allowed_origins.iter().any(|allowed| allowed.includes(origin));
+        return config.allowed_origins.iter().any(|allowed| allowed.matches(origin));
     }
-    has_token || is_own(origin, headers, &config.public_urls)
+    has_token || is_own_origin(origin, headers, &config.public_urls)
 }
 
 /// Returns true if a request is acceptable when the access key is publicly known, and so usable by any web
@@ -32,32 +32,35 @@ pub(super) fn may_upgrade(headers: &HeaderMap, config: &Config, has_token: bool)
 ///
 /// `Host` must be loopback or the host of a public URL, which prevents DNS rebinding. Any `Origin` must have
 /// such a host too, or be in `allowed_origins`.
-pub(super) fn is_local(headers: &HeaderMap, config: &Config) -> bool {
-    let host = headers.get(HOST).and_then(|host| auth::dialled("http", host.to_str().ok()?));
+pub(super) fn is_local_request(headers: &HeaderMap, config: &Config) -> bool {
+    let host = headers.get(HOST).and_then(|host| auth::url_from_authority("http", host.to_str().ok()?));
     let is_public = |url: &Url| config.public_urls.iter().any(|public| public.host() == url.host());
-    let is_ours = |url: &Url| is_loopback(url) || is_public(url);
-    let is_own_page = |origin: &str| {
-        let is_listed = config.allowed_origins.iter().any(|allowed| allowed.includes(origin));
-        let page = Url::parse(origin).ok().filter(|page| matches!(page.scheme(), "http" | "https"));
-        is_listed || page.is_some_and(|page| is_ours(&page))
+    let is_own_host = |url: &Url| is_loopback(url) || is_public(url);
+    let is_allowed_origin = |origin: &str| {
+        let is_listed = config.allowed_origins.iter().any(|allowed| allowed.matches(origin));
+        let origin_url =
+            Url::parse(origin).ok().filter(|origin_url| matches!(origin_url.scheme(), "http" | "https"));
+        is_listed || origin_url.is_some_and(|origin_url| is_own_host(&origin_url))
     };
     let mut origins = headers.get_all(ORIGIN).iter();
-    host.is_some_and(|host| is_ours(&host)) && origins.all(|origin| origin.to_str().is_ok_and(is_own_page))
+    host.is_some_and(|host| is_own_host(&host))
+        && origins.all(|origin| origin.to_str().is_ok_and(is_allowed_origin))
 }
 
-fn is_own(origin: &str, headers: &HeaderMap, public_urls: &[Url]) -> bool {
+fn is_own_origin(origin: &str, headers: &HeaderMap, public_urls: &[Url]) -> bool {
     if public_urls.iter().any(|url| url.origin().ascii_serialization() == origin) {
         return true;
     }
-    let Ok(page) = Url::parse(origin) else { return false };
+    let Ok(origin_url) = Url::parse(origin) else { return false };
     // A proxy may have terminated TLS, so assume that the client used the page's scheme.
-    let dialled = headers.get(HOST).and_then(|host| auth::dialled(page.scheme(), host.to_str().ok()?));
-    let is_trusted = match page.host() {
+    let requested_url =
+        headers.get(HOST).and_then(|host| auth::url_from_authority(origin_url.scheme(), host.to_str().ok()?));
+    let is_trusted = match origin_url.host() {
         Some(Host::Domain(name)) => name == "localhost",
         Some(Host::Ipv4(_) | Host::Ipv6(_)) => true,
         None => false,
     };
-    is_trusted && dialled.is_some_and(|dialled| dialled.origin() == page.origin())
+    is_trusted && requested_url.is_some_and(|requested_url| requested_url.origin() == origin_url.origin())
 }
 
 #[cfg(test)]
@@ -84,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_names_no_origin_is_no_page() {
+    fn a_request_without_an_origin_is_always_allowed() {
         for allowed in [&[][..], &["https://app.example"]] {
             for has_token in [true, false] {
                 assert!(may_upgrade(&headers("evil.example", &[]), &config(allowed, &[]), has_token));
@@ -100,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn by_default_whoever_has_no_token_comes_from_an_own_page() {
+    fn by_default_anonymous_clients_need_the_gateways_own_origin() {
         const PUBLIC: &str = "https://chat.example/wps";
         for (host, origin, is_own) in [
             ("127.0.0.1:8080", "http://127.0.0.1:8080", true),
@@ -129,8 +132,8 @@ mod tests {
     }
 
     #[test]
-    fn where_everybody_knows_the_key_only_this_machines_pages_may_come() {
-        for (host, origins, is_good) in [
+    fn with_a_public_key_only_local_hosts_and_origins_are_allowed() {
+        for (host, origins, is_allowed) in [
             ("127.0.0.1:8080", &[][..], true),
             ("localhost:8080", &[], true),
             ("[::1]:8080", &[], true),
@@ -151,20 +154,20 @@ mod tests {
             ("", &[], false),
         ] {
             assert_eq!(
-                is_local(&headers(host, origins), &config(&[], &[])),
-                is_good,
+                is_local_request(&headers(host, origins), &config(&[], &[])),
+                is_allowed,
                 "{origins:?} at {host}"
             );
         }
-        assert!(!is_local(&HeaderMap::new(), &config(&[], &[])));
+        assert!(!is_local_request(&HeaderMap::new(), &config(&[], &[])));
         let listed = config(&["https://app.example"], &["https://chat.example/wps"]);
-        assert!(is_local(&headers("chat.example", &["https://chat.example"]), &listed));
-        assert!(is_local(&headers("localhost", &["https://app.example"]), &listed));
-        assert!(!is_local(&headers("localhost", &["https://other.example"]), &listed));
+        assert!(is_local_request(&headers("chat.example", &["https://chat.example"]), &listed));
+        assert!(is_local_request(&headers("localhost", &["https://app.example"]), &listed));
+        assert!(!is_local_request(&headers("localhost", &["https://other.example"]), &listed));
     }
 
     #[test]
-    fn a_list_binds_every_page_with_a_token_or_without() {
+    fn allowed_origins_applies_with_or_without_a_token() {
         let listed = config(&["https://app.example", "http://localhost:3000"], &["https://chat.example"]);
         for has_token in [true, false] {
             for (origin, is_listed) in [

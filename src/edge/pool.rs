@@ -34,121 +34,123 @@ use parking_lot::Mutex;
 use slotmap::{DefaultKey, SlotMap};
 use tokio::sync::Notify;
 
-use super::shares::Shares;
-use super::turned_away::TurnedAway;
+use super::ranked_groups::RankedGroups;
+use super::rejections::Rejection;
 
 /// The state of a connection in the pool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Stage {
     /// Waiting for the first request head.
-    Arriving,
+    AwaitingRequest,
     /// The first request is an upgrade and is being processed.
     Upgrading,
     /// An upgrade that counts against no limit: it waits for the `connect` handler, for the delay of a
     /// throttled resume, or for its response.
-    Unbound,
+    Exempt,
     /// A request is being handled.
-    Asking,
+    Handling,
     /// Kept alive for another request.
     Idle,
     /// Part of the next request head has arrived.
-    Reading,
+    ReadingHead,
     /// The client is not reading the response.
     Stalled,
     /// A resume was refused with a close frame, and the client has not closed yet.
     Closing,
     /// The request body has not fully arrived.
-    Receiving,
+    ReadingBody,
 }
 
-/// A set of stages that share a limit: pending handshakes (`Arriving`) or HTTP connections (`Kept`).
+/// A set of stages that share a limit: pending handshakes (`Arriving`) or HTTP connections (`Http`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Class {
-    Arriving,
-    Kept,
+enum LimitClass {
+    Handshake,
+    Http,
 }
 
 impl Stage {
     const ALL: [Self; 9] = [
-        Self::Arriving,
+        Self::AwaitingRequest,
         Self::Upgrading,
-        Self::Unbound,
-        Self::Asking,
+        Self::Exempt,
+        Self::Handling,
         Self::Idle,
-        Self::Reading,
+        Self::ReadingHead,
         Self::Stalled,
         Self::Closing,
-        Self::Receiving,
+        Self::ReadingBody,
     ];
 
-    fn class(self) -> Option<Class> {
+    fn class(self) -> Option<LimitClass> {
         match self {
-            Self::Arriving | Self::Upgrading | Self::Closing => Some(Class::Arriving),
-            Self::Unbound => None,
-            Self::Asking | Self::Idle | Self::Reading | Self::Stalled | Self::Receiving => Some(Class::Kept),
+            Self::AwaitingRequest | Self::Upgrading | Self::Closing => Some(LimitClass::Handshake),
+            Self::Exempt => None,
+            Self::Handling | Self::Idle | Self::ReadingHead | Self::Stalled | Self::ReadingBody => {
+                Some(LimitClass::Http)
+            }
         }
     }
 
     /// Returns true if a connection in this stage is waiting for its client.
-    fn is_silent(self) -> bool {
-        !matches!(self, Self::Upgrading | Self::Unbound | Self::Asking)
+    fn is_waiting_for_client(self) -> bool {
+        !matches!(self, Self::Upgrading | Self::Exempt | Self::Handling)
     }
 }
 
 /// The connections of one listener that have not become WebSockets.
 pub(super) struct Pool {
-    arriving_max: usize,
-    kept_max: usize,
+    handshakes_max: usize,
+    http_connections_max: usize,
     state: Mutex<State>,
     /// Notified when a slot in the arriving class becomes free, or can be freed by a dismissal.
-    freed: Notify,
+    slot_freed: Notify,
     /// The number of dismissed connections that have not closed yet.
-    leaving: AtomicU64,
+    closing_count: AtomicU64,
 }
 
 #[derive(Default)]
 struct State {
-    guests: SlotMap<DefaultKey, Entry>,
-    arriving: Places,
-    kept: Places,
-    next: u64,
+    entries: SlotMap<DefaultKey, Entry>,
+    handshakes: ClassSlots,
+    http_connections: ClassSlots,
+    counter: u64,
 }
 
 /// The occupied slots of one class.
 #[derive(Default)]
-struct Places {
-    taken: usize,
+struct ClassSlots {
+    used: usize,
     /// The silent connections, by address and in the order in which they became silent.
-    silent: Shares<IpAddr, DefaultKey>,
+    waiting_for_client: RankedGroups<IpAddr, DefaultKey>,
 }
 
 struct Entry {
     address: IpAddr,
     stage: Stage,
     /// The value of the pool's counter when the connection entered this stage.
-    since: u64,
+    sequence: u64,
     signals: Arc<Signals>,
 }
 
 /// The part of an entry that its connection can access without locking the pool.
 struct Signals {
-    /// The current `Turn`.
-    turn: AtomicU64,
-    dismissed: Notify,
+    /// The current `StageVisit`.
+    stage_visit: AtomicU64,
+    evicted: Notify,
     /// The reading task, woken when the connection becomes idle so that it starts the idle timeout.
-    reader: AtomicWaker,
-    given_up: OnceLock<TurnedAway>,
+    reader_waker: AtomicWaker,
+    close_reason: OnceLock<Rejection>,
 }
 
 /// A stage combined with a counter, which distinguishes separate visits to the same stage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Turn(u64);
+pub(super) struct StageVisit(u64);
 
-impl Turn {
+impl StageVisit {
     const STAGES: u64 = Stage::ALL.len() as u64;
 
-    fn new(stage: Stage, since: u64) -> Self {
-        Self(since * Self::STAGES + stage as u64)
+    fn new(stage: Stage, sequence: u64) -> Self {
+        Self(sequence * Self::STAGES + stage as u64)
     }
 
     pub(super) fn stage(self) -> Stage {
@@ -157,293 +159,293 @@ impl Turn {
 }
 
 impl State {
-    fn places(&mut self, class: Class) -> &mut Places {
+    fn slots(&mut self, class: LimitClass) -> &mut ClassSlots {
         match class {
-            Class::Arriving => &mut self.arriving,
-            Class::Kept => &mut self.kept,
+            LimitClass::Handshake => &mut self.handshakes,
+            LimitClass::Http => &mut self.http_connections,
         }
     }
 
-    fn leave(&mut self, address: IpAddr, stage: Stage, since: u64) {
+    fn release_slot(&mut self, address: IpAddr, stage: Stage, sequence: u64) {
         if let Some(class) = stage.class() {
-            let places = self.places(class);
-            places.taken -= 1;
-            places.silent.remove(address, since);
+            let slots = self.slots(class);
+            slots.used -= 1;
+            slots.waiting_for_client.remove(address, sequence);
         }
     }
 
-    fn come(&mut self, key: DefaultKey, address: IpAddr, stage: Stage, since: u64) {
+    fn occupy_slot(&mut self, key: DefaultKey, address: IpAddr, stage: Stage, sequence: u64) {
         if let Some(class) = stage.class() {
-            let places = self.places(class);
-            places.taken += 1;
-            if stage.is_silent() {
-                places.silent.insert(address, since, key);
+            let slots = self.slots(class);
+            slots.used += 1;
+            if stage.is_waiting_for_client() {
+                slots.waiting_for_client.insert(address, sequence, key);
             }
         }
     }
 
-    fn tick(&mut self) -> u64 {
-        self.next += 1;
-        self.next
+    fn next_sequence(&mut self) -> u64 {
+        self.counter += 1;
+        self.counter
     }
 
     /// Dismisses the oldest silent connection of the address that has the most in a class. Returns false if
     /// none is silent.
-    fn dismiss_oldest(&mut self, class: Class, reason: TurnedAway) -> bool {
-        let Some((_, key)) = self.places(class).silent.largest() else {
+    fn evict_oldest(&mut self, class: LimitClass, reason: Rejection) -> bool {
+        let Some((_, key)) = self.slots(class).waiting_for_client.largest() else {
             return false;
         };
-        if let Some(entry) = self.guests.remove(key) {
-            self.leave(entry.address, entry.stage, entry.since);
-            entry.signals.given_up.get_or_init(|| reason);
-            entry.signals.dismissed.notify_one();
+        if let Some(entry) = self.entries.remove(key) {
+            self.release_slot(entry.address, entry.stage, entry.sequence);
+            entry.signals.close_reason.get_or_init(|| reason);
+            entry.signals.evicted.notify_one();
         }
         true
     }
 }
 
 impl Pool {
-    pub(super) fn new(arriving_max: usize, kept_max: usize) -> Arc<Self> {
+    pub(super) fn new(handshakes_max: usize, http_connections_max: usize) -> Arc<Self> {
         Arc::new(Self {
-            arriving_max,
-            kept_max,
+            handshakes_max,
+            http_connections_max,
             state: Mutex::default(),
-            freed: Notify::new(),
-            leaving: AtomicU64::new(0),
+            slot_freed: Notify::new(),
+            closing_count: AtomicU64::new(0),
         })
     }
 
     /// Adds an accepted connection to the pool, waiting for a slot if necessary.
-    pub(super) async fn enter(self: &Arc<Self>, address: IpAddr) -> Arc<Guest> {
+    pub(super) async fn insert(self: &Arc<Self>, address: IpAddr) -> Arc<PoolHandle> {
         loop {
-            if let Some(guest) = self.try_enter(address) {
-                return guest;
+            if let Some(pool_handle) = self.try_insert(address) {
+                return pool_handle;
             }
             // `Notify` stores a permit, so a notification sent before this wait is not lost.
-            self.freed.notified().await;
+            self.slot_freed.notified().await;
         }
     }
 
-    fn try_enter(self: &Arc<Self>, address: IpAddr) -> Option<Arc<Guest>> {
+    fn try_insert(self: &Arc<Self>, address: IpAddr) -> Option<Arc<PoolHandle>> {
         let mut state = self.state.lock();
-        if !self.has_room(&mut state, Class::Arriving) {
+        if !self.ensure_capacity(&mut state, LimitClass::Handshake) {
             return None;
         }
-        let since = state.tick();
-        let turn = AtomicU64::new(Turn::new(Stage::Arriving, since).0);
+        let sequence = state.next_sequence();
+        let stage_visit = AtomicU64::new(StageVisit::new(Stage::AwaitingRequest, sequence).0);
         let signals = Arc::new(Signals {
-            turn,
-            dismissed: Notify::new(),
-            reader: AtomicWaker::new(),
-            given_up: OnceLock::new(),
+            stage_visit,
+            evicted: Notify::new(),
+            reader_waker: AtomicWaker::new(),
+            close_reason: OnceLock::new(),
         });
-        let entry = Entry { address, stage: Stage::Arriving, since, signals: Arc::clone(&signals) };
-        let key = state.guests.insert(entry);
-        state.come(key, address, Stage::Arriving, since);
-        Some(Arc::new(Guest { pool: Arc::clone(self), key, signals }))
+        let entry = Entry { address, stage: Stage::AwaitingRequest, sequence, signals: Arc::clone(&signals) };
+        let key = state.entries.insert(entry);
+        state.occupy_slot(key, address, Stage::AwaitingRequest, sequence);
+        Some(Arc::new(PoolHandle { pool: Arc::clone(self), key, signals }))
     }
 
     /// Returns true if `class` can take another connection. At the limit, dismisses a silent one if possible.
-    fn has_room(&self, state: &mut State, class: Class) -> bool {
+    fn ensure_capacity(&self, state: &mut State, class: LimitClass) -> bool {
         let max = match class {
-            Class::Arriving => self.arriving_max,
-            Class::Kept => self.kept_max,
+            LimitClass::Handshake => self.handshakes_max,
+            LimitClass::Http => self.http_connections_max,
         };
-        state.places(class).taken < max || self.dismiss_oldest_of(state, class, TurnedAway::SilentForLongest)
+        state.slots(class).used < max || self.evict_oldest_in(state, class, Rejection::EvictedAtPoolLimit)
     }
 
-    fn dismiss_oldest_of(&self, state: &mut State, class: Class, reason: TurnedAway) -> bool {
-        let is_dismissed = state.dismiss_oldest(class, reason);
-        if is_dismissed {
-            self.leaving.fetch_add(1, Ordering::Relaxed);
+    fn evict_oldest_in(&self, state: &mut State, class: LimitClass, reason: Rejection) -> bool {
+        let is_evicted = state.evict_oldest(class, reason);
+        if is_evicted {
+            self.closing_count.fetch_add(1, Ordering::Relaxed);
         }
-        is_dismissed
+        is_evicted
     }
 
     /// Returns the number of dismissed connections that have not closed yet.
-    pub(super) fn leaving(&self) -> u64 {
-        self.leaving.load(Ordering::Relaxed)
+    pub(super) fn closing_count(&self) -> u64 {
+        self.closing_count.load(Ordering::Relaxed)
     }
 
     /// Returns the number of silent connections.
-    pub(super) fn silent(&self) -> usize {
+    pub(super) fn waiting_for_client_count(&self) -> usize {
         let state = self.state.lock();
-        state.arriving.silent.len() + state.kept.silent.len()
+        state.handshakes.waiting_for_client.len() + state.http_connections.waiting_for_client.len()
     }
 
     /// Dismisses a silent connection because descriptors are short. Returns false if none is silent.
     ///
     /// Picks the class in which a single address has the most silent connections. Otherwise a flood of
     /// keep-alive connections would make new connections displace each other.
-    pub(super) fn dismiss_oldest(&self) -> bool {
-        let reason = TurnedAway::SilentWhileShort;
+    pub(super) fn evict_oldest(&self) -> bool {
+        let reason = Rejection::EvictedForDescriptors;
         let mut state = self.state.lock();
-        let largest = |places: &Places| places.silent.largest().map(|(count, _)| count);
-        if largest(&state.kept) > largest(&state.arriving) {
-            return self.dismiss_oldest_of(&mut state, Class::Kept, reason);
+        let largest = |slots: &ClassSlots| slots.waiting_for_client.largest().map(|(count, _)| count);
+        if largest(&state.http_connections) > largest(&state.handshakes) {
+            return self.evict_oldest_in(&mut state, LimitClass::Http, reason);
         }
-        let is_dismissed = self.dismiss_oldest_of(&mut state, Class::Arriving, reason);
-        if is_dismissed {
-            self.freed.notify_one();
+        let is_evicted = self.evict_oldest_in(&mut state, LimitClass::Handshake, reason);
+        if is_evicted {
+            self.slot_freed.notify_one();
         }
-        is_dismissed
+        is_evicted
     }
 }
 
 /// A connection's handle to its pool entry. Dropping it removes the entry.
-pub(super) struct Guest {
+pub(super) struct PoolHandle {
     pool: Arc<Pool>,
     key: DefaultKey,
     signals: Arc<Signals>,
 }
 
-/// A guard for the `Upgrading` stage. Dropping it moves the connection to `Unbound`, which frees its slot.
-pub(super) struct Upgrading(Arc<Guest>);
+/// A guard for the `Upgrading` stage. Dropping it moves the connection to `Exempt`, which frees its slot.
+pub(super) struct UpgradingGuard(Arc<PoolHandle>);
 
-/// A guard for the `Receiving` stage. Dropping it moves the connection back to `Asking`.
-pub(super) struct Receiving(Arc<Guest>);
+/// A guard for the `Receiving` stage. Dropping it moves the connection back to `Handling`.
+pub(super) struct ReadingBodyGuard(Arc<PoolHandle>);
 
-impl Guest {
+impl PoolHandle {
     /// Returns the current turn, which includes the stage.
-    pub(super) fn turn(&self) -> Turn {
-        Turn(self.signals.turn.load(Ordering::Relaxed))
+    pub(super) fn stage_visit(&self) -> StageVisit {
+        StageVisit(self.signals.stage_visit.load(Ordering::Relaxed))
     }
 
     /// Completes when the pool dismisses this connection.
-    pub(super) async fn dismissed(&self) {
-        self.signals.dismissed.notified().await;
+    pub(super) async fn evicted(&self) {
+        self.signals.evicted.notified().await;
     }
 
     /// Records that bytes have arrived from the client.
-    pub(super) fn heard(&self) {
-        if self.turn().stage() == Stage::Idle {
-            self.change(Stage::Reading);
+    pub(super) fn on_bytes_received(&self) {
+        if self.stage_visit().stage() == Stage::Idle {
+            self.set_stage(Stage::ReadingHead);
         }
     }
 
     /// Records a request that is not an upgrade. Returns false if the pool is at capacity or has dismissed
     /// this connection.
-    pub(super) fn asks(&self) -> bool {
-        self.change(Stage::Asking)
+    pub(super) fn start_request(&self) -> bool {
+        self.set_stage(Stage::Handling)
     }
 
     /// Records an upgrade request. Returns a guard only for the first request: a reused connection still
     /// counts as an HTTP connection.
-    pub(super) fn upgrades(self: &Arc<Self>) -> Option<Upgrading> {
-        if self.turn().stage() == Stage::Arriving {
-            return self.change(Stage::Upgrading).then(|| Upgrading(Arc::clone(self)));
+    pub(super) fn start_upgrade(self: &Arc<Self>) -> Option<UpgradingGuard> {
+        if self.stage_visit().stage() == Stage::AwaitingRequest {
+            return self.set_stage(Stage::Upgrading).then(|| UpgradingGuard(Arc::clone(self)));
         }
-        self.asks();
+        self.start_request();
         None
     }
 
     /// Records that the request is waiting for its body.
-    pub(super) fn receives(self: Arc<Self>) -> Receiving {
-        if self.turn().stage() == Stage::Asking {
-            self.change(Stage::Receiving);
+    pub(super) fn start_reading_body(self: Arc<Self>) -> ReadingBodyGuard {
+        if self.stage_visit().stage() == Stage::Handling {
+            self.set_stage(Stage::ReadingBody);
         }
-        Receiving(self)
+        ReadingBodyGuard(self)
     }
 
     /// Records that a response other than 101 is ready. Returns false if the connection can't be kept alive.
-    pub(super) fn answered(&self) -> bool {
-        self.turn().stage() == Stage::Asking || self.change(Stage::Asking)
+    pub(super) fn on_response_ready(&self) -> bool {
+        self.stage_visit().stage() == Stage::Handling || self.set_stage(Stage::Handling)
     }
 
     /// Marks the connection as idle after its response has been sent.
-    pub(super) fn rests(&self) {
-        if matches!(self.turn().stage(), Stage::Asking | Stage::Stalled) {
-            self.change(Stage::Idle);
-            self.signals.reader.wake();
+    pub(super) fn mark_idle(&self) {
+        if matches!(self.stage_visit().stage(), Stage::Handling | Stage::Stalled) {
+            self.set_stage(Stage::Idle);
+            self.signals.reader_waker.wake();
         }
     }
 
     /// Records that a write to the client has blocked, or is no longer blocked.
     pub(super) fn set_stalled(&self, is_stalled: bool) {
         let (from, to) =
-            if is_stalled { (Stage::Asking, Stage::Stalled) } else { (Stage::Stalled, Stage::Asking) };
-        if self.turn().stage() == from {
-            self.change(to);
+            if is_stalled { (Stage::Handling, Stage::Stalled) } else { (Stage::Stalled, Stage::Handling) };
+        if self.stage_visit().stage() == from {
+            self.set_stage(to);
         }
     }
 
     /// Moves a refused resume to [`Stage::Closing`]. Returns false if the pool is at capacity.
-    pub(super) fn begin_closing(&self) -> bool {
-        self.change(Stage::Closing)
+    pub(super) fn start_closing(&self) -> bool {
+        self.set_stage(Stage::Closing)
     }
 
     /// Registers the reading task to be woken when the connection becomes idle, even if no data arrives.
-    pub(super) fn wake_at_rest(&self, reader: &Waker) {
-        self.signals.reader.register(reader);
+    pub(super) fn wake_when_idle(&self, reader_waker: &Waker) {
+        self.signals.reader_waker.register(reader_waker);
     }
 
     /// Records that the client timed out. Only the first reason is kept.
-    pub(super) fn give_up(&self, reason: TurnedAway) {
-        self.signals.given_up.get_or_init(|| reason);
+    pub(super) fn set_close_reason(&self, reason: Rejection) {
+        self.signals.close_reason.get_or_init(|| reason);
     }
 
     /// Returns the reason if the connection was dismissed or timed out.
-    pub(super) fn given_up(&self) -> Option<TurnedAway> {
-        self.signals.given_up.get().copied()
+    pub(super) fn close_reason(&self) -> Option<Rejection> {
+        self.signals.close_reason.get().copied()
     }
 
     /// Moves to the stage `to`. Returns false if its class is at capacity or the connection was dismissed.
-    fn change(&self, to: Stage) -> bool {
+    fn set_stage(&self, to: Stage) -> bool {
         let mut state = self.pool.state.lock();
-        let Some(from) = state.guests.get(self.key).map(|entry| entry.stage) else { return false };
+        let Some(from) = state.entries.get(self.key).map(|entry| entry.stage) else { return false };
         if let Some(class) = to.class().filter(|class| from.class() != Some(*class))
-            && !self.pool.has_room(&mut state, class)
+            && !self.pool.ensure_capacity(&mut state, class)
         {
             return false;
         }
-        let since = state.tick();
-        let Some(entry) = state.guests.get_mut(self.key) else { return false };
-        let before = std::mem::replace(&mut entry.since, since);
+        let sequence = state.next_sequence();
+        let Some(entry) = state.entries.get_mut(self.key) else { return false };
+        let previous_sequence = std::mem::replace(&mut entry.sequence, sequence);
         entry.stage = to;
         let address = entry.address;
-        state.leave(address, from, before);
-        state.come(self.key, address, to, since);
-        self.signals.turn.store(Turn::new(to, since).0, Ordering::Relaxed);
+        state.release_slot(address, from, previous_sequence);
+        state.occupy_slot(self.key, address, to, sequence);
+        self.signals.stage_visit.store(StageVisit::new(to, sequence).0, Ordering::Relaxed);
         drop(state);
-        self.tell_freed(from, Some(to));
+        self.notify_if_slot_freed(from, Some(to));
         true
     }
 
-    fn tell_freed(&self, from: Stage, to: Option<Stage>) {
-        let is_arriving = |stage: Stage| stage.class() == Some(Class::Arriving);
+    fn notify_if_slot_freed(&self, from: Stage, to: Option<Stage>) {
+        let is_handshake = |stage: Stage| stage.class() == Some(LimitClass::Handshake);
         // A silent connection can be dismissed, which is as good as a free slot.
-        if is_arriving(from) && !to.is_some_and(|to| is_arriving(to) && !to.is_silent()) {
-            self.pool.freed.notify_one();
+        if is_handshake(from) && !to.is_some_and(|to| is_handshake(to) && !to.is_waiting_for_client()) {
+            self.pool.slot_freed.notify_one();
         }
     }
 }
 
-impl Drop for Guest {
+impl Drop for PoolHandle {
     fn drop(&mut self) {
         let mut state = self.pool.state.lock();
-        let Some(entry) = state.guests.remove(self.key) else {
+        let Some(entry) = state.entries.remove(self.key) else {
             // A dismissed connection has already released its slot.
-            self.pool.leaving.fetch_sub(1, Ordering::Relaxed);
+            self.pool.closing_count.fetch_sub(1, Ordering::Relaxed);
             return;
         };
-        state.leave(entry.address, entry.stage, entry.since);
+        state.release_slot(entry.address, entry.stage, entry.sequence);
         drop(state);
-        self.tell_freed(entry.stage, None);
+        self.notify_if_slot_freed(entry.stage, None);
     }
 }
 
-impl Drop for Receiving {
+impl Drop for ReadingBodyGuard {
     fn drop(&mut self) {
-        if self.0.turn().stage() == Stage::Receiving {
-            self.0.change(Stage::Asking);
+        if self.0.stage_visit().stage() == Stage::ReadingBody {
+            self.0.set_stage(Stage::Handling);
         }
     }
 }
 
-impl Drop for Upgrading {
+impl Drop for UpgradingGuard {
     fn drop(&mut self) {
-        if self.0.turn().stage() == Stage::Upgrading {
-            self.0.change(Stage::Unbound);
+        if self.0.stage_visit().stage() == Stage::Upgrading {
+            self.0.set_stage(Stage::Exempt);
         }
     }
 }
@@ -456,38 +458,38 @@ mod tests {
 
     const ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
 
-    fn enter(pool: &Arc<Pool>) -> Option<Arc<Guest>> {
-        pool.enter(ADDRESS).now_or_never()
+    fn insert(pool: &Arc<Pool>) -> Option<Arc<PoolHandle>> {
+        pool.insert(ADDRESS).now_or_never()
     }
 
-    fn is_dismissed(guest: &Guest) -> bool {
-        guest.dismissed().now_or_never().is_some()
-    }
-
-    #[test]
-    fn when_all_places_are_taken_the_connection_goes_that_was_silent_for_longest() {
-        let pool = Pool::new(2, 10);
-        let first = enter(&pool).unwrap();
-        let second = enter(&pool).unwrap();
-        let third = enter(&pool).unwrap();
-        assert!(is_dismissed(&first) && !is_dismissed(&second));
-        assert!(!first.asks(), "whoever has been sent away gets no place back");
-        drop(second);
-        let _fourth = enter(&pool).unwrap();
-        assert!(!is_dismissed(&third), "there was a free place");
+    fn is_evicted(pool_handle: &PoolHandle) -> bool {
+        pool_handle.evicted().now_or_never().is_some()
     }
 
     #[test]
-    fn whoever_waits_for_the_gateway_is_not_sent_away_and_newcomers_wait() {
+    fn at_the_limit_the_connection_waiting_longest_for_its_client_is_evicted() {
         let pool = Pool::new(2, 10);
-        let first = enter(&pool).unwrap();
-        let upgrading = first.upgrades().unwrap();
-        let second = enter(&pool).unwrap();
-        let third = enter(&pool).unwrap();
-        assert!(is_dismissed(&second) && !is_dismissed(&first));
+        let first = insert(&pool).unwrap();
+        let second = insert(&pool).unwrap();
+        let third = insert(&pool).unwrap();
+        assert!(is_evicted(&first) && !is_evicted(&second));
+        assert!(!first.start_request(), "whoever has been sent away gets no place back");
         drop(second);
-        let other = third.upgrades().unwrap();
-        let mut waiting = Box::pin(pool.enter(ADDRESS));
+        let _fourth = insert(&pool).unwrap();
+        assert!(!is_evicted(&third), "there was a free place");
+    }
+
+    #[test]
+    fn an_upgrading_connection_is_not_evicted_and_new_connections_wait() {
+        let pool = Pool::new(2, 10);
+        let first = insert(&pool).unwrap();
+        let upgrading = first.start_upgrade().unwrap();
+        let second = insert(&pool).unwrap();
+        let third = insert(&pool).unwrap();
+        assert!(is_evicted(&second) && !is_evicted(&first));
+        drop(second);
+        let other = third.start_upgrade().unwrap();
+        let mut waiting = Box::pin(pool.insert(ADDRESS));
         assert!(waiting.as_mut().now_or_never().is_none());
         drop(upgrading);
         assert!(waiting.now_or_never().is_some(), "the application is asked: that takes no place");
@@ -495,108 +497,111 @@ mod tests {
     }
 
     #[test]
-    fn an_idle_connection_goes_for_another_request_and_one_that_is_answered_does_not() {
+    fn a_new_request_evicts_an_idle_connection_but_not_a_busy_one() {
         let pool = Pool::new(10, 2);
-        let [first, second, third, fourth] = std::array::from_fn(|_| enter(&pool).unwrap());
-        assert!(first.asks() && second.asks());
-        assert!(!third.asks(), "both are being answered");
-        assert!(!is_dismissed(&first) && !is_dismissed(&second));
-        second.rests();
-        first.rests();
-        first.heard();
-        assert!(third.asks());
-        assert!(is_dismissed(&second) && !is_dismissed(&first));
-        assert!(fourth.asks());
-        assert!(is_dismissed(&first), "half a head is no request");
+        let [first, second, third, fourth] = std::array::from_fn(|_| insert(&pool).unwrap());
+        assert!(first.start_request() && second.start_request());
+        assert!(!third.start_request(), "both are being answered");
+        assert!(!is_evicted(&first) && !is_evicted(&second));
+        second.mark_idle();
+        first.mark_idle();
+        first.on_bytes_received();
+        assert!(third.start_request());
+        assert!(is_evicted(&second) && !is_evicted(&first));
+        assert!(fourth.start_request());
+        assert!(is_evicted(&first), "half a head is no request");
     }
 
     #[test]
-    fn a_refused_upgrade_is_kept_where_there_is_room() {
+    fn a_refused_upgrade_is_kept_alive_if_there_is_capacity() {
         let pool = Pool::new(10, 1);
-        let [first, second] = std::array::from_fn(|_| enter(&pool).unwrap());
-        drop(first.upgrades());
-        assert_eq!(first.turn().stage(), Stage::Unbound);
-        assert!(first.answered());
-        let upgrading = second.upgrades();
-        assert!(!second.answered(), "the other is being answered");
+        let [first, second] = std::array::from_fn(|_| insert(&pool).unwrap());
+        drop(first.start_upgrade());
+        assert_eq!(first.stage_visit().stage(), Stage::Exempt);
+        assert!(first.on_response_ready());
+        let upgrading = second.start_upgrade();
+        assert!(!second.on_response_ready(), "the other is being answered");
         drop(upgrading);
-        first.rests();
-        assert!(first.upgrades().is_none(), "it has its place already");
-        assert_eq!(first.turn().stage(), Stage::Asking);
+        first.mark_idle();
+        assert!(first.start_upgrade().is_none(), "it has its place already");
+        assert_eq!(first.stage_visit().stage(), Stage::Handling);
     }
 
     #[test]
-    fn a_flood_from_one_address_does_not_displace_a_slow_client_of_another() {
+    fn a_flood_from_one_address_does_not_evict_a_slow_client_of_another() {
         let pool = Pool::new(3, 1);
-        let slow = pool.enter([192, 0, 2, 1].into()).now_or_never().unwrap();
-        let flood: Vec<_> = (0..10).map(|_| enter(&pool).unwrap()).collect();
-        assert!(!is_dismissed(&slow) && is_dismissed(&flood[7]) && !is_dismissed(&flood[8]));
+        let slow = pool.insert([192, 0, 2, 1].into()).now_or_never().unwrap();
+        let flood: Vec<_> = (0..10).map(|_| insert(&pool).unwrap()).collect();
+        assert!(!is_evicted(&slow) && is_evicted(&flood[7]) && !is_evicted(&flood[8]));
     }
 
     #[test]
-    fn a_newcomer_that_waits_displaces_a_resume_once_that_is_refused() {
+    fn a_waiting_connection_evicts_a_resume_once_it_is_refused() {
         let pool = Pool::new(1, 1);
-        let refused = enter(&pool).unwrap();
-        let _upgrading = refused.upgrades();
-        let mut waiting = Box::pin(pool.enter(ADDRESS));
+        let refused = insert(&pool).unwrap();
+        let _upgrading = refused.start_upgrade();
+        let mut waiting = Box::pin(pool.insert(ADDRESS));
         assert!(waiting.as_mut().now_or_never().is_none());
-        assert!(refused.begin_closing());
-        assert!(waiting.now_or_never().is_some() && is_dismissed(&refused));
+        assert!(refused.start_closing());
+        assert!(waiting.now_or_never().is_some() && is_evicted(&refused));
     }
 
     #[test]
-    fn a_client_that_does_not_read_its_answer_can_be_displaced() {
+    fn a_client_that_does_not_read_its_response_can_be_evicted() {
         let pool = Pool::new(10, 1);
-        let [deaf, other] = std::array::from_fn(|_| enter(&pool).unwrap());
-        assert!(deaf.asks());
-        deaf.set_stalled(true);
-        deaf.set_stalled(false);
-        assert!(!other.asks(), "it reads again");
-        deaf.set_stalled(true);
-        assert!(other.asks() && is_dismissed(&deaf));
+        let [stalled, other] = std::array::from_fn(|_| insert(&pool).unwrap());
+        assert!(stalled.start_request());
+        stalled.set_stalled(true);
+        stalled.set_stalled(false);
+        assert!(!other.start_request(), "it reads again");
+        stalled.set_stalled(true);
+        assert!(other.start_request() && is_evicted(&stalled));
     }
 
     #[test]
-    fn a_request_can_be_displaced_only_while_it_waits_for_its_body() {
+    fn a_request_can_be_evicted_only_while_it_waits_for_its_body() {
         let pool = Pool::new(10, 1);
-        let [slow, other] = std::array::from_fn(|_| enter(&pool).unwrap());
-        assert!(slow.asks());
-        drop(Arc::clone(&slow).receives());
-        assert!(!other.asks());
-        let _receiving = Arc::clone(&slow).receives();
-        assert!(other.asks() && is_dismissed(&slow));
+        let [slow, other] = std::array::from_fn(|_| insert(&pool).unwrap());
+        assert!(slow.start_request());
+        drop(Arc::clone(&slow).start_reading_body());
+        assert!(!other.start_request());
+        let _receiving = Arc::clone(&slow).start_reading_body();
+        assert!(other.start_request() && is_evicted(&slow));
     }
 
     #[test]
-    fn each_time_in_a_stage_is_another_turn() {
+    fn two_visits_to_the_same_stage_are_distinct() {
         let pool = Pool::new(1, 1);
-        let guest = enter(&pool).unwrap();
-        assert!(guest.asks());
-        guest.rests();
-        let first = guest.turn();
-        assert!(guest.asks());
-        guest.rests();
-        assert_eq!((first.stage(), guest.turn().stage()), (Stage::Idle, Stage::Idle));
-        assert_ne!(first, guest.turn());
+        let pool_handle = insert(&pool).unwrap();
+        assert!(pool_handle.start_request());
+        pool_handle.mark_idle();
+        let first = pool_handle.stage_visit();
+        assert!(pool_handle.start_request());
+        pool_handle.mark_idle();
+        assert_eq!((first.stage(), pool_handle.stage_visit().stage()), (Stage::Idle, Stage::Idle));
+        assert_ne!(first, pool_handle.stage_visit());
         for (number, stage) in Stage::ALL.into_iter().enumerate() {
             assert_eq!(stage as usize, number);
         }
     }
 
     #[test]
-    fn when_descriptors_are_short_those_go_first_who_never_asked_for_anything() {
+    fn when_descriptors_are_short_connections_without_a_request_are_evicted_first() {
         let pool = Pool::new(10, 10);
-        let [kept, first, busy] = std::array::from_fn(|_| enter(&pool).unwrap());
-        assert!(kept.asks() && busy.asks());
-        kept.rests();
-        assert_eq!(pool.silent(), 2);
-        assert!(pool.dismiss_oldest());
-        assert!(is_dismissed(&first) && !is_dismissed(&kept));
-        assert!(pool.dismiss_oldest());
-        assert!(is_dismissed(&kept));
-        assert!(!pool.dismiss_oldest() && !is_dismissed(&busy));
-        assert_eq!(pool.leaving(), 2);
-        drop((kept, first, busy));
-        assert_eq!((pool.silent(), pool.leaving(), pool.state.lock().guests.len()), (0, 0, 0));
+        let [idle, first, busy] = std::array::from_fn(|_| insert(&pool).unwrap());
+        assert!(idle.start_request() && busy.start_request());
+        idle.mark_idle();
+        assert_eq!(pool.waiting_for_client_count(), 2);
+        assert!(pool.evict_oldest());
+        assert!(is_evicted(&first) && !is_evicted(&idle));
+        assert!(pool.evict_oldest());
+        assert!(is_evicted(&idle));
+        assert!(!pool.evict_oldest() && !is_evicted(&busy));
+        assert_eq!(pool.closing_count(), 2);
+        drop((idle, first, busy));
+        assert_eq!(
+            (pool.waiting_for_client_count(), pool.closing_count(), pool.state.lock().entries.len()),
+            (0, 0, 0)
+        );
     }
 }

@@ -42,24 +42,24 @@ impl<'a> Query<'a> {
     pub(super) fn parse(query: &'a str) -> Result<Self, NotUtf8> {
         let mut parsed = Self::default();
         for Parameter { name, value, is_utf8 } in parameters(query) {
-            if let Some(parameter) = parsed.parameter(&name) {
+            if let Some(field) = parsed.field_mut(&name) {
                 let value = is_utf8.then_some(value).ok_or(NotUtf8)?;
-                *parameter = Some(value).filter(|value| !value.is_empty());
+                *field = Some(value).filter(|value| !value.is_empty());
             }
         }
         Ok(parsed)
     }
 
-    fn parameter(&mut self, name: &str) -> Option<&mut Option<Cow<'a, str>>> {
-        let is = |known: &str| name.eq_ignore_ascii_case(known);
+    fn field_mut(&mut self, name: &str) -> Option<&mut Option<Cow<'a, str>>> {
+        let is_named = |expected: &str| name.eq_ignore_ascii_case(expected);
         Some(match () {
-            () if is("access_token") => &mut self.access_token,
-            () if is("hub") => &mut self.hub,
-            () if is("awps_connection_id") => &mut self.connection_id,
-            () if is("awps_reconnection_token") => &mut self.reconnection_token,
-            () if is("webpubsub_mode") => &mut self.mode,
-            () if is("group") => &mut self.group,
-            () if is("noEcho") => &mut self.no_echo,
+            () if is_named("access_token") => &mut self.access_token,
+            () if is_named("hub") => &mut self.hub,
+            () if is_named("awps_connection_id") => &mut self.connection_id,
+            () if is_named("awps_reconnection_token") => &mut self.reconnection_token,
+            () if is_named("webpubsub_mode") => &mut self.mode,
+            () if is_named("group") => &mut self.group,
+            () if is_named("noEcho") => &mut self.no_echo,
             () => return None,
         })
     }
@@ -67,18 +67,18 @@ impl<'a> Query<'a> {
     /// Returns the group that a raw client's frames are published to, or `None` if they are sent as events.
     /// `group` and `noEcho` are validated only in `sendToGroup` mode.
     pub(super) fn raw_target(&self) -> Result<Option<RawTarget>, InvalidMode> {
-        let is = |text: &str, known: &str| text.eq_ignore_ascii_case(known);
+        let equals = |text: &str, expected: &str| text.eq_ignore_ascii_case(expected);
         match self.mode.as_deref() {
             None => return Ok(None),
-            Some(mode) if is(mode, "sendEvent") => return Ok(None),
-            Some(mode) if is(mode, "sendToGroup") => {}
+            Some(mode) if equals(mode, "sendEvent") => return Ok(None),
+            Some(mode) if equals(mode, "sendToGroup") => {}
             Some(_) => return Err(InvalidMode),
         }
         let group = GroupName::new(self.group.as_deref().unwrap_or_default()).map_err(|_| InvalidMode)?;
         let no_echo = match self.no_echo.as_deref() {
             None => false,
-            Some(text) if is(text, "false") => false,
-            Some(text) if is(text, "true") => true,
+            Some(text) if equals(text, "false") => false,
+            Some(text) if equals(text, "true") => true,
             Some(_) => return Err(InvalidMode),
         };
         Ok(Some(RawTarget { group, no_echo }))
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn names_count_without_regard_to_case_and_the_last_value_wins() {
+    fn names_are_case_insensitive_and_the_last_value_wins() {
         let query = parsed("ACCESS_token=a&hub=x&Access_Token=b&HUB=y&awps_connection_ID=c");
         assert_eq!(query.access_token.as_deref(), Some("b"));
         assert_eq!(query.hub.as_deref(), Some("y"));
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_value_is_as_good_as_none_also_after_another() {
+    fn an_empty_value_counts_as_absent_even_after_another_value() {
         let query = parsed("awps_connection_id=&access_token=a&access_token=&hub");
         assert_eq!((query.connection_id, query.access_token, query.hub), (None, None, None));
     }
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn a_parameter_that_has_a_meaning_is_utf_8_even_where_another_one_follows() {
+    fn a_known_parameter_must_be_utf_8_even_if_a_later_value_overrides_it() {
         for name in [
             "access_token",
             "HUB",
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn raw_parameters_are_checked_where_they_count() {
+    fn raw_parameters_are_validated_only_in_send_to_group_mode() {
         for events in [
             "",
             "webpubsub_mode=",

@@ -15,9 +15,9 @@ use tower::{Layer as _, ServiceBuilder, ServiceExt as _};
 use tower_http::cors::{AllowHeaders, AllowOrigin, CorsLayer};
 use url::Url;
 
-use super::{Shared, absent, awaited_body, upgrade_answer};
-use crate::config::Current;
-use crate::telemetry::{Counters, Episode, Reason as _, RequestShed};
+use super::{Shared, fallback, upgrade, watched_body};
+use crate::config::ActiveConfig;
+use crate::telemetry::{Counters, LabelValue as _, LogThrottle, RequestAbort};
 
 /// The maximum number of concurrent API requests, not counting those that wait for their bodies. Further
 /// requests are answered with 503.
@@ -33,7 +33,7 @@ const PREFLIGHT_MAX_AGE: Duration = Duration::from_secs(600);
 /// The HTTP routes served next to the client endpoint. The groups are limited separately, so overloading one
 /// does not block the others.
 #[derive(Default)]
-pub struct Operations {
+pub struct HttpRoutes {
     /// Liveness and health checks, which have no concurrency limit.
     pub probes: Router,
     /// The routes for applications and monitoring systems.
@@ -44,78 +44,85 @@ pub struct Operations {
 
 /// Builds the router for the client endpoint and `operations`. Every route is served both at the root and
 /// under the path of each public URL, because a proxy may or may not strip that prefix.
-pub(super) fn router(shared: &Arc<Shared>, operations: Operations) -> Router {
+pub(super) fn router(shared: &Arc<Shared>, http_routes: HttpRoutes) -> Router {
     let config = &shared.edge.config;
     let endpoint = Router::new()
-        .route("/client/hubs/{hub}", any(upgrade_answer::hub_in_path))
-        .route("/client/hubs/{hub}/", any(upgrade_answer::hub_in_path))
-        .route("/client/hubs/", any(upgrade_answer::hub_left_out))
-        .route("/client/hubs", any(upgrade_answer::hub_left_out))
-        .route("/client/", any(upgrade_answer::hub_in_query))
-        .route("/client", any(upgrade_answer::hub_in_query))
+        .route("/client/hubs/{hub}", any(upgrade::handle_hub_in_path))
+        .route("/client/hubs/{hub}/", any(upgrade::handle_hub_in_path))
+        .route("/client/hubs/", any(upgrade::handle_missing_hub))
+        .route("/client/hubs", any(upgrade::handle_missing_hub))
+        .route("/client/", any(upgrade::handle_hub_in_query))
+        .route("/client", any(upgrade::handle_hub_in_query))
         .with_state(Arc::clone(shared));
-    let Operations { probes, api, demo } = operations;
+    let HttpRoutes { probes, api, demo } = http_routes;
     let timeout = Duration::from_secs(config.request_timeout_seconds);
     let counters = || Arc::clone(shared.edge.engine.counters());
-    let api = limited(api, API_REQUESTS_MAX, timeout, RequestShed::Api, counters());
+    let api = with_limits(api, API_REQUESTS_MAX, timeout, RequestAbort::Api, counters());
     let demo_timeout = DEMO_TIMEOUT.min(timeout);
-    let demo = limited(demo, DEMO_REQUESTS_MAX, demo_timeout, RequestShed::Demo, counters());
-    let operations = probes.merge(api).merge(demo);
-    let operations = operations.layer(from_fn_with_state(shared.edge.engine.current().clone(), cross_origin));
-    let routes = with_prefixes(endpoint.merge(operations), &config.public_urls);
-    routes.fallback(absent::nothing_there).layer(map_response(absent::with_text))
+    let demo = with_limits(demo, DEMO_REQUESTS_MAX, demo_timeout, RequestAbort::Demo, counters());
+    let http_router = probes.merge(api).merge(demo);
+    let http_router =
+        http_router.layer(from_fn_with_state(shared.edge.engine.current_config().clone(), cors_middleware));
+    let routes = with_prefixes(endpoint.merge(http_router), &config.public_urls);
+    routes.fallback(fallback::not_found).layer(map_response(fallback::add_error_body))
 }
 
 /// Adds a concurrency limit and a timeout to `operations`. Requests above the limit are counted as
-/// `too_many`.
+/// `limit_reason`.
 ///
 /// Body sizes are limited by the handlers, which can report the error in their API's own format.
-pub(super) fn limited(
-    operations: Router,
+pub(super) fn with_limits(
+    router: Router,
     requests_max: usize,
     timeout: Duration,
-    too_many: RequestShed,
+    limit_reason: RequestAbort,
     counters: Arc<Counters>,
 ) -> Router {
-    let shedding = Arc::new(Shedding {
+    let rejector = Arc::new(Rejector {
         counters,
-        too_many,
-        full: Episode::new("HTTP requests are refused: too many at once", too_many.text()),
-        slow: Episode::new("HTTP requests are given up: they took too long", too_many.text()),
+        limit_reason,
+        overload_throttle: LogThrottle::new(
+            "HTTP requests are refused: too many at once",
+            limit_reason.as_str(),
+        ),
+        timeout_throttle: LogThrottle::new(
+            "HTTP requests are given up: they took too long",
+            limit_reason.as_str(),
+        ),
     });
-    let working = Arc::new(AtomicIsize::new(0));
-    let within = move |mut request: Request, next: Next| {
-        let (shedding, working) = (Arc::clone(&shedding), Arc::clone(&working));
+    let in_flight = Arc::new(AtomicIsize::new(0));
+    let middleware = move |mut request: Request, next: Next| {
+        let (rejector, in_flight) = (Arc::clone(&rejector), Arc::clone(&in_flight));
         async move {
-            let (_place, before) = Adjustment::add(Arc::clone(&working), 1);
-            if usize::try_from(before).is_ok_and(|before| before >= requests_max) {
-                return shedding.full();
+            let (_in_flight_guard, previous) = CounterGuard::add(Arc::clone(&in_flight), 1);
+            if usize::try_from(previous).is_ok_and(|previous| previous >= requests_max) {
+                return rejector.reject_overloaded();
             }
             // The API reads a body only after it has checked the token. Until the body is there, the request
             // is limited like any silent connection, and can be displaced.
-            if matches!(too_many, RequestShed::Api) {
+            if matches!(limit_reason, RequestAbort::Api) {
                 request =
-                    request.map(|body| awaited_body::watch(body, move || Adjustment::add(working, -1).0));
+                    request.map(|body| watched_body::watch(body, move || CounterGuard::add(in_flight, -1).0));
             }
-            let answer = tokio::time::timeout(timeout, next.run(request)).await;
-            answer.unwrap_or_else(|_| shedding.timed_out())
+            let response = tokio::time::timeout(timeout, next.run(request)).await;
+            response.unwrap_or_else(|_| rejector.reject_timed_out())
         }
     };
-    operations.layer(from_fn(within))
+    router.layer(from_fn(middleware))
 }
 
 /// A change of a counter that is undone when this is dropped.
-struct Adjustment(Arc<AtomicIsize>, isize);
+struct CounterGuard(Arc<AtomicIsize>, isize);
 
-impl Adjustment {
+impl CounterGuard {
     /// Adds `amount` to `counter`. Returns the guard and the previous value.
     fn add(counter: Arc<AtomicIsize>, amount: isize) -> (Self, isize) {
-        let before = counter.fetch_add(amount, Ordering::Relaxed);
-        (Self(counter, amount), before)
+        let previous = counter.fetch_add(amount, Ordering::Relaxed);
+        (Self(counter, amount), previous)
     }
 }
 
-impl Drop for Adjustment {
+impl Drop for CounterGuard {
     fn drop(&mut self) {
         self.0.fetch_sub(self.1, Ordering::Relaxed);
     }
@@ -123,15 +130,19 @@ impl Drop for Adjustment {
 
 /// CORS middleware for `allowed_origins`. Credentials such as cookies are not allowed, because pages send
 /// their token in an explicit header.
-async fn cross_origin(State(current): State<Current>, request: Request, next: Next) -> Response {
-    let config = current.get();
+async fn cors_middleware(
+    State(current_config): State<ActiveConfig>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let config = current_config.get();
     if config.allowed_origins.is_empty() {
         return next.run(request).await;
     }
     let is_allowed = move |origin: &HeaderValue, _: &request::Parts| {
         origin
             .to_str()
-            .is_ok_and(|origin| config.allowed_origins.iter().any(|allowed| allowed.includes(origin)))
+            .is_ok_and(|origin| config.allowed_origins.iter().any(|allowed| allowed.matches(origin)))
     };
     let methods = [Method::GET, Method::HEAD, Method::POST, Method::PUT, Method::DELETE];
     let cors = CorsLayer::new()
@@ -143,29 +154,29 @@ async fn cross_origin(State(current): State<Current>, request: Request, next: Ne
 }
 
 /// Logs, counts and answers requests that exceed the concurrency limit or the timeout.
-struct Shedding {
+struct Rejector {
     counters: Arc<Counters>,
-    too_many: RequestShed,
-    full: Episode,
-    slow: Episode,
+    limit_reason: RequestAbort,
+    overload_throttle: LogThrottle,
+    timeout_throttle: LogThrottle,
 }
 
-impl Shedding {
-    fn full(&self) -> Response {
-        self.counters.http_requests_shed.count(self.too_many);
-        let reason = self.too_many.text();
+impl Rejector {
+    fn reject_overloaded(&self) -> Response {
+        self.counters.http_requests_shed.inc(self.limit_reason);
+        let reason = self.limit_reason.as_str();
         tracing::debug!(reason, status = 503, "HTTP request refused");
-        if self.full.is_news(Instant::now()) {
+        if self.overload_throttle.should_log(Instant::now()) {
             tracing::warn!(reason, "HTTP requests are refused: as many as there may be are worked on");
         }
         StatusCode::SERVICE_UNAVAILABLE.into_response()
     }
 
-    fn timed_out(&self) -> Response {
-        self.counters.http_requests_shed.count(RequestShed::TimedOut);
-        let of = self.too_many.text();
+    fn reject_timed_out(&self) -> Response {
+        self.counters.http_requests_shed.inc(RequestAbort::TimedOut);
+        let of = self.limit_reason.as_str();
         tracing::debug!(of, status = 503, "HTTP request given up");
-        if self.slow.is_news(Instant::now()) {
+        if self.timeout_throttle.should_log(Instant::now()) {
             tracing::warn!(
                 of,
                 "HTTP requests are given up: their bodies or the work on them took longer than they may"
@@ -209,7 +220,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn each_public_urls_path_is_served_beside_the_root() {
+    async fn routes_are_served_at_the_root_and_under_each_public_urls_path() {
         let routes = Router::new().route("/client/", get(async || "")).route("/a/{b}", get(async || ""));
         let public =
             urls(&["https://h", "https://h/wps/", "http://g/wps", "https://h/x/y", "https://h/*z/:w/{v}"]);
@@ -223,22 +234,22 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn operations_have_a_time_limit() {
+    async fn a_slow_request_times_out_with_503() {
         let counters = Arc::<Counters>::default();
-        let operations = Router::new().route("/slow", get(async || std::future::pending::<()>().await));
-        let router = limited(
-            operations,
+        let routes = Router::new().route("/slow", get(async || std::future::pending::<()>().await));
+        let router = with_limits(
+            routes,
             API_REQUESTS_MAX,
             Duration::from_secs(30),
-            RequestShed::Api,
+            RequestAbort::Api,
             Arc::clone(&counters),
         );
         assert_eq!(status(&router, "/slow").await, StatusCode::SERVICE_UNAVAILABLE);
-        assert!(counters.http_requests_shed.all().any(|count| count == ("timed_out", 1)));
+        assert!(counters.http_requests_shed.iter().any(|count| count == ("timed_out", 1)));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn one_request_too_many_is_shed() {
+    async fn a_request_above_the_concurrency_limit_is_rejected() {
         let (started, mut starts) = tokio::sync::mpsc::unbounded_channel();
         let slow = async move || {
             started.send(()).unwrap();
@@ -247,7 +258,7 @@ mod tests {
         let counters = Arc::<Counters>::default();
         let router = Router::new().route("/slow", get(slow));
         let router =
-            limited(router, DEMO_REQUESTS_MAX, DEMO_TIMEOUT, RequestShed::Demo, Arc::clone(&counters));
+            with_limits(router, DEMO_REQUESTS_MAX, DEMO_TIMEOUT, RequestAbort::Demo, Arc::clone(&counters));
         let running: Vec<_> = (0..DEMO_REQUESTS_MAX)
             .map(|_| {
                 let router = router.clone();
@@ -259,6 +270,6 @@ mod tests {
         }
         assert_eq!(status(&router, "/slow").await, StatusCode::SERVICE_UNAVAILABLE);
         assert!(running.iter().all(|request| !request.is_finished()), "shed at once, not timed out");
-        assert!(counters.http_requests_shed.all().any(|count| count == ("demo_requests_max", 1)));
+        assert!(counters.http_requests_shed.iter().any(|count| count == ("demo_requests_max", 1)));
     }
 }

@@ -4,57 +4,66 @@ use oncewire_protocol::filter::Filter;
 use oncewire_protocol::log::{Audience, Selection, Sent};
 
 use super::*;
-use crate::engine::application::{CHEAP_FILTER_VALUES_MAX, CHEAP_GROUPS_MAX};
+use crate::engine::commands::{CHEAP_FILTER_VALUES_MAX, CHEAP_GROUPS_MAX};
 
 /// A send to everybody, with a filter that computes so many values.
-fn send(values: usize) -> Action {
+fn filtered_send(values: usize) -> Action {
     let parts: Vec<_> = (0..values).map(|n| format!("not contains(connectionId, '{n}')")).collect();
     let filter = Filter::parse(&parts.join(" and ")).unwrap();
-    assert_eq!(filter.values(), values);
+    assert_eq!(filter.cost(), values);
     Action::Send(Sent {
-        selection: Selection { filter: Some(filter), ..Selection::whole(Audience::All) },
+        selection: Selection { filter: Some(filter), ..Selection::unfiltered(Audience::All) },
         ttl_seconds: 0,
         payload: Payload { kind: PayloadKind::Text, bytes: Bytes::from_static(b"filtered") },
         metadata: Metadata::default(),
     })
 }
 
-fn add(groups: usize) -> Action {
+fn add_to_groups(groups: usize) -> Action {
     let groups = (0..groups).map(|n| group(&format!("{n:0>1000}"))).collect();
-    Action::Add { selection: Selection::whole(Audience::All), groups }
+    Action::Add { selection: Selection::unfiltered(Audience::All), groups }
 }
 
 /// Four callers ask for an action while the log stands still, and give up. Returns how many of them got into the log.
-async fn appended_of_four(action: Action) -> u64 {
-    let world = World::new(1);
+async fn count_appended_commands(action: Action) -> u64 {
+    let world = TestEngine::new(1);
     let hub = world.hub().await;
-    let applied = async || hub.look_everywhere(|shard| shard.applied().unwrap().0).await.unwrap()[0];
+    let applied = async || hub.query_all_shards(|shard| shard.applied_offset().unwrap().0).await.unwrap()[0];
     let before = applied().await;
-    let held = world.hold_appends();
+    let append_block = world.block_appends();
     for _ in 0..4 {
-        tokio::time::timeout(Duration::from_secs(1), hub.ask(action.clone(), None)).await.unwrap_err();
+        tokio::time::timeout(Duration::from_secs(1), hub.execute(action.clone(), None)).await.unwrap_err();
     }
-    drop(held);
-    assert_eq!(hub.ask(action, None).await, Ok(Done::Executed), "the turn is free again");
+    drop(append_block);
+    assert_eq!(hub.execute(action, None).await, Ok(CommandOutcome::Executed), "the turn is free again");
     tokio::time::sleep(Duration::from_secs(1)).await;
     applied().await - before - 1
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_publish_waited_for_the_costly_commands_of_all_callers() {
-    assert_eq!(appended_of_four(send(CHEAP_FILTER_VALUES_MAX)).await, 4);
-    assert_eq!(appended_of_four(send(CHEAP_FILTER_VALUES_MAX + 1)).await, 1);
-    assert_eq!(appended_of_four(add(CHEAP_GROUPS_MAX)).await, 4);
-    assert_eq!(appended_of_four(add(CHEAP_GROUPS_MAX + 1)).await, 1);
+async fn costly_commands_are_appended_one_at_a_time() {
+    assert_eq!(count_appended_commands(filtered_send(CHEAP_FILTER_VALUES_MAX)).await, 4);
+    assert_eq!(count_appended_commands(filtered_send(CHEAP_FILTER_VALUES_MAX + 1)).await, 1);
+    assert_eq!(count_appended_commands(add_to_groups(CHEAP_GROUPS_MAX)).await, 4);
+    assert_eq!(count_appended_commands(add_to_groups(CHEAP_GROUPS_MAX + 1)).await, 1);
 }
 
 #[tokio::test]
-async fn a_repeated_request_for_groups_was_refused_for_the_memory_that_it_had_taken_itself() {
+async fn a_duplicate_add_to_groups_is_not_refused_by_the_memory_limit() {
     let config = Config { hub_shards: 2, message_memory_bytes_max: 1 << 20, ..Config::default() };
     let engine = Engine::new(Arc::new(config), Arc::new(MemoryStore::default()), BootId(1));
-    let hub = engine.hub_to_join(&hub_name()).await.unwrap();
+    let hub = engine.get_or_create_hub(&hub_name()).await.unwrap();
     let _socket = hub.open(session("alice", &[])).await.unwrap();
-    assert_eq!(hub.ask(add(400), hubs::request("one")).await, Ok(Done::Executed));
-    assert_eq!(hub.ask(add(400), hubs::request("one")).await, Ok(Done::Repeated));
-    assert_eq!(hub.ask(add(400), hubs::request("another")).await, Err(CommandError::Unavailable));
+    assert_eq!(
+        hub.execute(add_to_groups(400), hubs::idempotency_key("one")).await,
+        Ok(CommandOutcome::Executed)
+    );
+    assert_eq!(
+        hub.execute(add_to_groups(400), hubs::idempotency_key("one")).await,
+        Ok(CommandOutcome::Duplicate)
+    );
+    assert_eq!(
+        hub.execute(add_to_groups(400), hubs::idempotency_key("another")).await,
+        Err(CommandError::Unavailable)
+    );
 }

@@ -12,28 +12,28 @@ use oncewire_protocol::wire::UserId;
 use tokio::sync::mpsc;
 
 use super::HubClock;
-use super::counts::{CountedSocket, LiveCounts};
-use super::shard::{Attached, Command};
+use super::counts::{LiveCounts, SocketCountGuard};
+use super::shard::{AttachReply, ShardMessage};
 
 /// An attached socket. Dropping it without [`AttachedSocket::close`] counts as a lost socket.
 pub struct AttachedSocket {
     attachment: Attachment,
-    shard: mpsc::Sender<Command>,
+    shard: mpsc::Sender<ShardMessage>,
     clock: HubClock,
     user_id: Option<UserId>,
     is_closed: bool,
-    _counted: CountedSocket,
+    _count_guard: SocketCountGuard,
 }
 
 impl AttachedSocket {
     pub(super) fn new(
-        Attached { attachment, user_id }: Attached,
-        shard: mpsc::Sender<Command>,
+        AttachReply { attachment, user_id }: AttachReply,
+        shard: mpsc::Sender<ShardMessage>,
         clock: HubClock,
         counts: &Arc<LiveCounts>,
     ) -> Self {
-        let _counted = CountedSocket::new(counts);
-        Self { attachment, shard, clock, user_id, is_closed: false, _counted }
+        let _count_guard = SocketCountGuard::new(counts);
+        Self { attachment, shard, clock, user_id, is_closed: false, _count_guard }
     }
 
     /// Returns the session's user id.
@@ -54,10 +54,10 @@ impl AttachedSocket {
     /// Sends requests to the shard, in order. They count against the socket's limits until they are resolved.
     pub fn submit(&self, requests: Vec<Request>) -> impl Future<Output = ()> {
         // Send outside the async block, so that the future does not have to store the requests.
-        let sending = self.send(Command::Input(submit(&self.attachment, requests)));
+        let pending_send = self.send(ShardMessage::Input(submit(&self.attachment, requests)));
         async move {
-            if let Some(sending) = sending {
-                sending.await;
+            if let Some(pending_send) = pending_send {
+                pending_send.await;
             }
         }
     }
@@ -78,20 +78,20 @@ impl AttachedSocket {
     /// Notifies the shard that the socket has ended.
     pub async fn close(mut self, end: SocketEnd) {
         self.is_closed = true;
-        let _ = self.shard.send(Command::Input(self.closed(end))).await;
+        let _ = self.shard.send(ShardMessage::Input(self.closed_input(end))).await;
     }
 
     /// Sends a command to the shard. If the inbox is full, returns a future that finishes the send; it is
     /// boxed because this is rare and would enlarge every socket's task. A closed inbox is ignored, because a
     /// shard's sockets end with it.
-    fn send(&self, command: Command) -> Option<BoxFuture<'_, ()>> {
+    fn send(&self, command: ShardMessage) -> Option<BoxFuture<'_, ()>> {
         match self.shard.try_send(command) {
             Ok(()) | Err(mpsc::error::TrySendError::Closed(_)) => None,
             Err(mpsc::error::TrySendError::Full(command)) => Some(self.shard.send(command).map(drop).boxed()),
         }
     }
 
-    fn closed(&self, end: SocketEnd) -> Input {
+    fn closed_input(&self, end: SocketEnd) -> Input {
         Input::SocketClosed { session: self.attachment.session, end }
     }
 }
@@ -101,7 +101,7 @@ impl Drop for AttachedSocket {
         if self.is_closed {
             return;
         }
-        let command = Command::Input(self.closed(SocketEnd::Lost));
+        let command = ShardMessage::Input(self.closed_input(SocketEnd::Lost));
         match self.shard.try_send(command) {
             Ok(()) | Err(mpsc::error::TrySendError::Closed(_)) => {}
             Err(mpsc::error::TrySendError::Full(command)) => {

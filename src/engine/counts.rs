@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
-use oncewire_protocol::hub::Holds;
+use oncewire_protocol::hub::HolderCounts;
 use oncewire_protocol::log::NodeName;
 use oncewire_protocol::wire::HubName;
 use parking_lot::Mutex;
@@ -21,26 +21,26 @@ pub struct HubCounts {
     /// The number of sockets attached to a session.
     pub sockets: usize,
     /// The number of duplicate application requests that were not executed, since the gateway started.
-    pub requests_repeated: u64,
+    pub duplicate_requests: u64,
     /// The number of messages published through this gateway since the hub was opened.
     pub messages_in: u64,
     /// The number of messages queued for this gateway's sockets since the hub was opened.
     pub messages_out: u64,
     /// The hub's cluster statistics, or `None` on a standalone gateway.
-    pub share: Option<HubShare>,
+    pub cluster: Option<HubClusterCounts>,
 }
 
 /// This gateway's view of a clustered hub, updated about once a second.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct HubShare {
+pub struct HubClusterCounts {
     /// The number of the hub's live gateways, including this one.
     pub nodes: usize,
     /// The live gateways whose heartbeats have stopped.
-    pub misses: Vec<NodeName>,
+    pub silent_nodes: Vec<NodeName>,
     /// True if this gateway is the hub's leader.
-    pub leads: bool,
+    pub is_leader: bool,
     /// Session counts by ownership.
-    pub holds: Holds,
+    pub ownership: HolderCounts,
     /// The number of records that this gateway has not read yet.
     pub lag_records: u64,
     /// True if this gateway is connected to a server from which it can read the log.
@@ -49,14 +49,16 @@ pub struct HubShare {
 
 impl Engine {
     /// Returns the statistics of all live and closed hubs, sorted by name. A closed hub has no sessions.
-    pub fn counts(&self) -> Vec<HubCounts> {
-        let mut hubs = self.all_hubs();
+    pub fn hub_counts(&self) -> Vec<HubCounts> {
+        let mut hubs = self.counts_by_hub();
         hubs.sort_unstable_by(|(a, ..), (b, ..)| a.cmp(b));
-        let counts = hubs.into_iter().map(|(hub, counted, requests_repeated)| {
-            let share = counted.as_ref().and_then(|counted| counted.share.lock().clone());
-            let (messages_in, messages_out) = counted.as_ref().map_or((0, 0), |counted| counted.messages());
-            let (sessions, sockets) = counted.map_or((0, 0), |counted| counted.get());
-            HubCounts { hub, sessions, sockets, requests_repeated, messages_in, messages_out, share }
+        let counts = hubs.into_iter().map(|(hub, live_counts, duplicate_requests)| {
+            let cluster = live_counts.as_ref().and_then(|live_counts| live_counts.cluster.lock().clone());
+            let (messages_in, messages_out) =
+                live_counts.as_ref().map_or((0, 0), |live_counts| live_counts.messages());
+            let (sessions, sockets) =
+                live_counts.map_or((0, 0), |live_counts| live_counts.sessions_and_sockets());
+            HubCounts { hub, sessions, sockets, duplicate_requests, messages_in, messages_out, cluster }
         });
         counts.collect()
     }
@@ -69,11 +71,11 @@ pub(super) struct LiveCounts {
     sockets: AtomicUsize,
     messages_in: AtomicU64,
     messages_out: AtomicU64,
-    share: Mutex<Option<HubShare>>,
+    cluster: Mutex<Option<HubClusterCounts>>,
 }
 
 impl LiveCounts {
-    fn get(&self) -> (usize, usize) {
+    fn sessions_and_sockets(&self) -> (usize, usize) {
         (self.sessions.load(Ordering::Relaxed), self.sockets.load(Ordering::Relaxed))
     }
 
@@ -90,31 +92,31 @@ impl LiveCounts {
         self.messages_out.fetch_add(outgoing, Ordering::Relaxed);
     }
 
-    pub(super) fn set_share(&self, share: HubShare) {
-        *self.share.lock() = Some(share);
+    pub(super) fn set_cluster_counts(&self, cluster: HubClusterCounts) {
+        *self.cluster.lock() = Some(cluster);
     }
 
-    /// Records that one shard's session count changed from `before` to `now`.
-    pub(super) fn sessions_changed(&self, before: usize, now: usize) {
-        if now >= before {
-            self.sessions.fetch_add(now - before, Ordering::Relaxed);
+    /// Records that one shard's session count changed from `before` to `after`.
+    pub(super) fn update_sessions(&self, before: usize, after: usize) {
+        if after >= before {
+            self.sessions.fetch_add(after - before, Ordering::Relaxed);
         } else {
-            self.sessions.fetch_sub(before - now, Ordering::Relaxed);
+            self.sessions.fetch_sub(before - after, Ordering::Relaxed);
         }
     }
 }
 
 /// A guard that counts one socket until it is dropped.
-pub(super) struct CountedSocket(Arc<LiveCounts>);
+pub(super) struct SocketCountGuard(Arc<LiveCounts>);
 
-impl CountedSocket {
+impl SocketCountGuard {
     pub(super) fn new(counts: &Arc<LiveCounts>) -> Self {
         counts.sockets.fetch_add(1, Ordering::Relaxed);
         Self(Arc::clone(counts))
     }
 }
 
-impl Drop for CountedSocket {
+impl Drop for SocketCountGuard {
     fn drop(&mut self) {
         self.0.sockets.fetch_sub(1, Ordering::Relaxed);
     }
@@ -125,15 +127,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shards_and_sockets_count_together() {
+    fn session_counts_sum_across_shards_and_sockets_count_until_dropped() {
         let counts = Arc::new(LiveCounts::default());
-        counts.sessions_changed(0, 5);
-        counts.sessions_changed(0, 2);
-        counts.sessions_changed(5, 1);
-        let (one, two) = (CountedSocket::new(&counts), CountedSocket::new(&counts));
-        assert_eq!(counts.get(), (3, 2));
-        drop(one);
-        assert_eq!(counts.get(), (3, 1));
-        drop(two);
+        counts.update_sessions(0, 5);
+        counts.update_sessions(0, 2);
+        counts.update_sessions(5, 1);
+        let (first, second) = (SocketCountGuard::new(&counts), SocketCountGuard::new(&counts));
+        assert_eq!(counts.sessions_and_sockets(), (3, 2));
+        drop(first);
+        assert_eq!(counts.sessions_and_sockets(), (3, 1));
+        drop(second);
     }
 }

@@ -1,7 +1,7 @@
 //! The interface to the application's event handlers. The `events` module implements it with webhooks.
 
 use futures_util::future::{BoxFuture, FutureExt};
-use oncewire_protocol::hub::{Connected, EventError, Handled, UserEvent};
+use oncewire_protocol::hub::{ConnectedEvent, EventError, HandlerResponse, UserEvent};
 use oncewire_protocol::log::{Disconnected, HandlerState};
 use oncewire_protocol::wire::{ConnectionId, GroupName, HubName, UserId};
 use tokio::sync::watch;
@@ -9,23 +9,27 @@ use tokio::sync::watch;
 /// The application's event handlers. Each call looks up the hub in the current configuration.
 pub trait EventHandlers: Send + Sync + 'static {
     /// Returns a receiver that changes when the handler configuration is replaced.
-    fn changes(&self) -> watch::Receiver<u64>;
+    fn config_changes(&self) -> watch::Receiver<u64>;
 
     /// Returns true if the hub has a handler for `connect` events.
-    fn takes_connect(&self, hub: &HubName) -> bool;
+    fn has_connect_handler(&self, hub: &HubName) -> bool;
 
     /// Returns true if the hub has a handler for `disconnected` events.
-    fn takes_disconnected(&self, hub: &HubName) -> bool;
+    fn has_disconnected_handler(&self, hub: &HubName) -> bool;
 
     /// Asks the `connect` handler to accept a new session and to set its user, roles and groups. Without a
     /// handler the session is accepted unchanged.
-    fn connect(&self, connecting: Connecting) -> BoxFuture<'static, Result<Accepted, ConnectRefused>>;
+    fn connect(&self, request: ConnectRequest) -> BoxFuture<'static, Result<ConnectResponse, ConnectError>>;
 
     /// Sends a best-effort notification that a session has started. Returns immediately.
-    fn connected(&self, hub: &HubName, connected: Connected);
+    fn connected(&self, hub: &HubName, connected: ConnectedEvent);
 
     /// Sends a user event to its handler and returns the result.
-    fn user_event(&self, hub: &HubName, event: UserEvent) -> BoxFuture<'static, Result<Handled, EventError>>;
+    fn user_event(
+        &self,
+        hub: &HubName,
+        event: UserEvent,
+    ) -> BoxFuture<'static, Result<HandlerResponse, EventError>>;
 
     /// Makes one attempt to notify the handler that a session has ended. Returns false if it must be retried.
     fn disconnected(&self, hub: &HubName, disconnected: Disconnected) -> BoxFuture<'static, bool>;
@@ -33,7 +37,7 @@ pub trait EventHandlers: Send + Sync + 'static {
 
 /// A client that is requesting a new session. Its access token has been verified.
 #[derive(Debug, Clone)]
-pub struct Connecting {
+pub struct ConnectRequest {
     /// The hub.
     pub hub: HubName,
     /// The connection id that the session will have.
@@ -56,9 +60,9 @@ pub struct Connecting {
     pub certificate: Option<Vec<u8>>,
 }
 
-impl Connecting {
+impl ConnectRequest {
     /// Returns the total size of the contents, in bytes.
-    pub fn bytes(&self) -> usize {
+    pub fn size_bytes(&self) -> usize {
         let Self {
             hub,
             connection_id,
@@ -71,8 +75,8 @@ impl Connecting {
             subprotocols,
             certificate,
         } = self;
-        let named = claims.iter().chain(query).chain(headers);
-        let texts = named.flat_map(|(name, values)| [name].into_iter().chain(values));
+        let entries = claims.iter().chain(query).chain(headers);
+        let texts = entries.flat_map(|(name, values)| [name].into_iter().chain(values));
         let texts = texts.chain(roles).chain(subprotocols).map(String::len);
         let names = [hub.as_str(), connection_id.as_str(), user_id.as_ref().map_or("", |user| user.as_str())];
         let names = names.into_iter().chain(groups.iter().map(|group| group.as_str()));
@@ -82,7 +86,7 @@ impl Connecting {
 
 /// The initial settings of an accepted session.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Accepted {
+pub struct ConnectResponse {
     /// The session's user id.
     pub user_id: Option<UserId>,
     /// The session's roles.
@@ -97,16 +101,16 @@ pub struct Accepted {
 
 /// The reason that a `connect` event did not accept a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum ConnectRefused {
+pub enum ConnectError {
     /// The handler refused the session with this HTTP status, which is passed on to the client.
     #[error("the event handler refused the connection with status {0}")]
-    ByHandler(u16),
+    Refused(u16),
     /// The handler could not be reached, or its response was invalid.
     #[error("the event handler gave no valid answer")]
     Failed,
     /// The handler failed with this HTTP status, which is passed on to the client.
     #[error("the event handler failed with status {0}")]
-    FailedWith(u16),
+    FailedWithStatus(u16),
     /// The limit on events in flight has been reached.
     #[error("the event handler is busy")]
     Busy,
@@ -122,26 +126,31 @@ impl Default for NoEventHandlers {
 }
 
 impl EventHandlers for NoEventHandlers {
-    fn changes(&self) -> watch::Receiver<u64> {
+    fn config_changes(&self) -> watch::Receiver<u64> {
         self.0.subscribe()
     }
 
-    fn takes_connect(&self, _: &HubName) -> bool {
+    fn has_connect_handler(&self, _: &HubName) -> bool {
         false
     }
 
-    fn takes_disconnected(&self, _: &HubName) -> bool {
+    fn has_disconnected_handler(&self, _: &HubName) -> bool {
         false
     }
 
-    fn connect(&self, connecting: Connecting) -> BoxFuture<'static, Result<Accepted, ConnectRefused>> {
-        let Connecting { user_id, roles, groups, .. } = connecting;
-        std::future::ready(Ok(Accepted { user_id, roles, groups, subprotocol: None, state: None })).boxed()
+    fn connect(&self, request: ConnectRequest) -> BoxFuture<'static, Result<ConnectResponse, ConnectError>> {
+        let ConnectRequest { user_id, roles, groups, .. } = request;
+        std::future::ready(Ok(ConnectResponse { user_id, roles, groups, subprotocol: None, state: None }))
+            .boxed()
     }
 
-    fn connected(&self, _: &HubName, _: Connected) {}
+    fn connected(&self, _: &HubName, _: ConnectedEvent) {}
 
-    fn user_event(&self, _: &HubName, _: UserEvent) -> BoxFuture<'static, Result<Handled, EventError>> {
+    fn user_event(
+        &self,
+        _: &HubName,
+        _: UserEvent,
+    ) -> BoxFuture<'static, Result<HandlerResponse, EventError>> {
         std::future::ready(Err(EventError::NoHandler)).boxed()
     }
 

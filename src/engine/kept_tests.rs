@@ -9,7 +9,7 @@ const OUTAGE: Duration = Duration::from_secs(30);
 /// Trims fail until this moment.
 struct FailingTrims(Instant);
 
-impl Interception for FailingTrims {
+impl Interceptor for FailingTrims {
     fn append(
         &self,
         log: &Arc<dyn Log>,
@@ -24,23 +24,25 @@ impl Interception for FailingTrims {
         }
         let cause = StoreErrorCause::Unreachable("an election".to_owned());
         // A store on the network never answers at once.
-        tokio::task::yield_now().map(|()| Err(StoreError { certainty: Certainty::Definite, cause })).boxed()
+        tokio::task::yield_now()
+            .map(|()| Err(StoreError { certainty: FailureCertainty::Definite, cause }))
+            .boxed()
     }
 }
 
 /// A store with a hub from before, which can't be opened so many times. The hub `slow` never opens, and the trims
 /// of the hub `untrimmed` fail for a while.
-struct Ill {
+struct FaultyStore {
     inner: MemoryStore,
-    failures: AtomicU64,
+    open_failures: AtomicU64,
     cause: StoreErrorCause,
 }
 
-impl Store for Ill {
+impl Store for FaultyStore {
     fn open(&self, hub: &HubName) -> BoxFuture<'_, Result<Arc<dyn Log>, StoreError>> {
-        let less = |failures: u64| failures.checked_sub(1);
-        if self.failures.fetch_update(Ordering::Relaxed, Ordering::Relaxed, less).is_ok() {
-            let error = StoreError { certainty: Certainty::Definite, cause: self.cause.clone() };
+        let decrement = |open_failures: u64| open_failures.checked_sub(1);
+        if self.open_failures.fetch_update(Ordering::Relaxed, Ordering::Relaxed, decrement).is_ok() {
+            let error = StoreError { certainty: FailureCertainty::Definite, cause: self.cause.clone() };
             return std::future::ready(Err(error)).boxed();
         }
         match hub.as_str() {
@@ -71,83 +73,83 @@ impl Store for Ill {
     }
 }
 
-fn engine(failures: u64, cause: StoreErrorCause) -> Engine {
-    let store = Ill { inner: MemoryStore::default(), failures: failures.into(), cause };
+fn engine(open_failures: u64, cause: StoreErrorCause) -> Engine {
+    let store = FaultyStore { inner: MemoryStore::default(), open_failures: open_failures.into(), cause };
     Engine::new(Arc::new(Config::default()), Arc::new(store), BootId(1))
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_may_pass_is_tried_again_until_the_hub_is_there() {
+async fn a_transient_start_failure_is_retried_until_the_hub_is_live() {
     let engine = engine(3, StoreErrorCause::Io("too many open files".to_owned()));
-    engine.start_kept_hubs().await.unwrap().started().await;
+    engine.start_stored_hubs().await.unwrap().wait().await;
     assert_eq!(engine.damaged_hubs(), [hub_name()]);
-    assert_eq!(engine.hub_at_once(&hub_name()).map(|_| ()), Err(HubUnavailable::Starting), "it exists");
-    let began = Instant::now();
-    while engine.hub_at_once(&hub_name()).is_err() {
+    assert_eq!(engine.try_get_hub(&hub_name()).map(|_| ()), Err(HubUnavailable::Starting), "it exists");
+    let started_at = Instant::now();
+    while engine.try_get_hub(&hub_name()).is_err() {
         tokio::time::sleep(Duration::from_secs(1)).await;
-        assert!(began.elapsed() < Duration::from_secs(60), "by the paused clock");
+        assert!(started_at.elapsed() < Duration::from_secs(60), "by the paused clock");
     }
     assert!(engine.damaged_hubs().is_empty());
-    open(&engine.hub_to_join(&hub_name()).await.unwrap(), "alice", &[]).await;
+    open(&engine.get_or_create_hub(&hub_name()).await.unwrap(), "alice", &[]).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_damaged_is_not_tried_again() {
-    let cause = StoreErrorCause::Damaged { place: "here".to_owned(), what: "a bit".to_owned() };
+async fn the_start_of_a_damaged_hub_is_not_retried() {
+    let cause = StoreErrorCause::Damaged { location: "here".to_owned(), detail: "a bit".to_owned() };
     let engine = engine(1, cause);
-    engine.start_kept_hubs().await.unwrap().started().await;
+    engine.start_stored_hubs().await.unwrap().wait().await;
     for _ in 0..3 {
         tokio::time::sleep(Duration::from_secs(60)).await;
-        assert!(matches!(engine.hub_to_join(&hub_name()).await, Err(HubUnavailable::Log(_))));
-        assert!(matches!(engine.hub_at_once(&hub_name()), Err(HubUnavailable::Log(_))));
+        assert!(matches!(engine.get_or_create_hub(&hub_name()).await, Err(HubUnavailable::Log(_))));
+        assert!(matches!(engine.try_get_hub(&hub_name()), Err(HubUnavailable::Log(_))));
     }
     assert_eq!(engine.damaged_hubs(), [hub_name()]);
 }
 
 #[tokio::test]
-async fn a_hub_that_was_not_there_before_is_not_damaged_when_it_cannot_be_made() {
+async fn a_new_hub_that_cannot_be_created_is_not_reported_as_damaged() {
     let engine = engine(1, StoreErrorCause::Full("no room".to_owned()));
-    assert!(matches!(engine.hub_to_join(&hub_name()).await, Err(HubUnavailable::Log(_))));
+    assert!(matches!(engine.get_or_create_hub(&hub_name()).await, Err(HubUnavailable::Log(_))));
     assert!(engine.damaged_hubs().is_empty());
-    engine.hub_to_join(&hub_name()).await.unwrap();
+    engine.get_or_create_hub(&hub_name()).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_hub_without_space_to_start_is_reported_as_full_and_not_as_damaged() {
     let engine = engine(20, StoreErrorCause::Full("no space".to_owned()));
-    engine.start_kept_hubs().await.unwrap().started().await;
+    engine.start_stored_hubs().await.unwrap().wait().await;
     tokio::spawn(engine.clone().monitor_storage());
     for is_full in [true, false] {
         tokio::time::sleep(Duration::from_secs(15)).await;
         assert_eq!((engine.is_storage_full(), engine.damaged_hubs()), (is_full, vec![]));
     }
-    assert!(engine.hub_at_once(&hub_name()).unwrap().is_some());
+    assert!(engine.try_get_hub(&hub_name()).unwrap().is_some());
 }
 
 #[tokio::test]
 async fn a_log_that_cannot_be_read_at_a_start_does_not_end_the_process() {
-    let world = World::new(2);
+    let world = TestEngine::new(2);
     world.control.is_unreadable.store(true, Ordering::Relaxed);
-    assert!(matches!(world.engine.hub_to_join(&hub_name()).await, Err(HubUnavailable::Log(_))));
-    assert!(world.engine.failed().now_or_never().is_none());
+    assert!(matches!(world.engine.get_or_create_hub(&hub_name()).await, Err(HubUnavailable::Log(_))));
+    assert!(world.engine.wait_for_fatal_error().now_or_never().is_none());
     world.control.is_unreadable.store(false, Ordering::Relaxed);
     let hub = world.hub().await;
     open(&hub, "alice", &["room"]).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_hub_that_did_not_start_kept_the_others_from_stopping_in_order() {
+async fn a_hub_stuck_in_its_start_does_not_block_the_shutdown_of_others() {
     let engine = engine(0, StoreErrorCause::Injected);
-    let _socket = open(&engine.hub_to_join(&hub_name()).await.unwrap(), "alice", &[]).await;
-    assert!(engine.hub_to_join(&HubName::new("slow").unwrap()).now_or_never().is_none());
+    let _socket = open(&engine.get_or_create_hub(&hub_name()).await.unwrap(), "alice", &[]).await;
+    assert!(engine.get_or_create_hub(&HubName::new("slow").unwrap()).now_or_never().is_none());
     engine.close().await.unwrap();
     assert_eq!(engine.recent_ends().len(), 1);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_trim_that_did_not_reach_the_store_was_never_repeated() {
+async fn a_trim_that_did_not_reach_the_store_is_retried() {
     let (engine, untrimmed) = (engine(0, StoreErrorCause::Injected), HubName::new("untrimmed").unwrap());
-    let _socket = open(&engine.hub_to_join(&untrimmed).await.unwrap(), "alice", &[]).await;
+    let _socket = open(&engine.get_or_create_hub(&untrimmed).await.unwrap(), "alice", &[]).await;
     let log = engine.0.store.open(&untrimmed).await.unwrap();
     for is_trimmed in [false, true] {
         tokio::time::sleep(OUTAGE * 2 / 3).await;

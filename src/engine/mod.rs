@@ -9,51 +9,51 @@
 //! `hubs.rs` starts, closes and removes hubs. `cluster/` coordinates with the other gateways that share the
 //! store. The engine does not depend on WebSocket frames, HTTP types or file formats.
 
-mod application;
 mod attached_socket;
-mod calls;
 mod clock;
 mod cluster;
+mod commands;
+mod compactor;
 mod counts;
-mod ends;
 mod event_handlers;
-mod failures;
+mod fatal;
+mod handler_calls;
 mod hubs;
-mod kept;
-mod measuring;
-mod meter;
+mod list;
+mod metrics;
 mod open_hubs;
 mod principal;
-mod rates;
+mod rate_limits;
 mod recent_ends;
 mod replay;
-mod restart;
+mod restore;
+mod session_ends;
 mod shard;
 mod start;
 mod start_permits;
 mod storage_monitor;
-mod survey;
-mod upkeep;
+mod stored_hubs;
+mod throughput;
 
 pub use attached_socket::AttachedSocket;
 pub use clock::{HubClock, wall_clock};
-pub use cluster::{CLOCK_SKEW_MS_WARNING, NodeCounts, NodeReport, Standing};
-pub use counts::{HubCounts, HubShare};
-pub use event_handlers::{Accepted, ConnectRefused, Connecting, EventHandlers, NoEventHandlers};
-pub use failures::Fatal;
-pub use hubs::{Commanded, HUBS_PER_ROUND_MAX, HubBounds, TOO_MANY_HUBS_RETRY_SECONDS};
-pub use kept::KeptHubs;
-pub use meter::{Meter, Throughput};
+pub use cluster::{CLOCK_SKEW_MS_WARNING, MembershipState, NodeCounts, NodeReport};
+pub use counts::{HubClusterCounts, HubCounts};
+pub use event_handlers::{ConnectError, ConnectRequest, ConnectResponse, EventHandlers, NoEventHandlers};
+pub use fatal::FatalError;
+pub use hubs::{CommandTarget, HUBS_PER_SWEEP_MAX, HubRetention, TOO_MANY_HUBS_RETRY_SECONDS};
+pub use list::ScanThrottle;
 pub use oncewire_protocol::hub::{
-    Action, CommandError, Connected, Done, EventError, Handled, MEMBERSHIPS_PER_REQUEST_MAX, Member,
-    NewSession, UserEvent,
+    Action, CommandError, CommandOutcome, ConnectedEvent, EventError, HandlerResponse,
+    MEMBERSHIPS_PER_REQUEST_MAX, Member, NewSession, UserEvent,
 };
 pub use open_hubs::descriptor_limit;
 pub use principal::{Principal, client_network};
-pub use recent_ends::{RecentEnd, USER_BYTES_SHOWN_MAX};
-pub use replay::Replays;
-pub use restart::restore;
-pub use survey::Pace;
+pub use recent_ends::{EndedSession, USER_BYTES_SHOWN_MAX};
+pub use replay::ReplayProgress;
+pub use restore::restore;
+pub use stored_hubs::StartingHubs;
+pub use throughput::{Throughput, ThroughputMeter};
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -61,24 +61,24 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use oncewire_protocol::hub::{
-    CheckpointBounds, HubSettings, Input, OpenError, OpenId, Opening, Resuming, Shard, ShardId,
+    CheckpointConfig, Input, OpenError, OpenId, OpenRequest, ResumeRequest, Shard, ShardConfig, ShardId,
 };
 use oncewire_protocol::log::{BootId, CheckpointError, LogEpoch, Time};
-use oncewire_protocol::session::{MemoryBudget, OutboxLimits, RequestBounds, SessionLimits, UserSessions};
+use oncewire_protocol::session::{MemoryBudget, OutboxLimits, RequestLimits, SessionLimits, UserSessions};
 use oncewire_protocol::wire::{ConnectionId, HubName, Subprotocol, UserId};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::config::{Config, Current, EventFailure};
+use crate::config::{ActiveConfig, Config, EventFailure};
 use crate::store::{Log, Store, StoreError};
-use crate::telemetry::{Counters, Episode};
+use crate::telemetry::{Counters, LogThrottle};
 use clock::BootClock;
 use cluster::Node;
 use counts::LiveCounts;
-use failures::Failures;
-use hubs::Hubs;
-use recent_ends::RecentEnds;
-use shard::Command;
+use fatal::FatalErrors;
+use hubs::HubRegistry;
+use recent_ends::RecentSessionEnds;
+use shard::ShardMessage;
 use storage_monitor::StorageMonitor;
 
 /// The approximate memory use of a session that has no socket, groups or messages.
@@ -93,9 +93,9 @@ const SESSION_EVICTION_ATTEMPTS_MAX: usize = 5;
 /// of its old socket is known here.
 const SESSION_EVICTION_PAUSE: Duration = Duration::from_millis(50);
 /// The timeout for finishing pending work when the engine is closed.
-const DRAIN_WAIT: Duration = Duration::from_secs(5);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// The drain timeout in a cluster, which is longer to allow for an election.
-const CLUSTER_DRAIN_WAIT: Duration = Duration::from_secs(15);
+const CLUSTER_DRAIN_TIMEOUT: Duration = Duration::from_secs(15);
 /// The interval at which an evicted hub is polled until its sessions have ended.
 const EMPTY_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -105,26 +105,26 @@ pub struct Engine(Arc<EngineState>);
 
 struct EngineState {
     config: Arc<Config>,
-    current: Current,
+    current_config: ActiveConfig,
     store: Arc<dyn Store>,
     boot: BootId,
     /// `None` on a standalone gateway.
     node: Option<Node>,
     clock: BootClock,
     budget: Arc<MemoryBudget>,
-    checkpoints: CheckpointBounds,
-    hub_bounds: HubBounds,
-    hubs: Mutex<Hubs>,
-    replays: Arc<Replays>,
+    checkpoint_limits: CheckpointConfig,
+    hub_retention: HubRetention,
+    hubs: Mutex<HubRegistry>,
+    replay_progress: Arc<ReplayProgress>,
     storage: Arc<StorageMonitor>,
-    failures: Failures,
+    fatal_errors: FatalErrors,
     event_handlers: Arc<dyn EventHandlers>,
     counters: Arc<Counters>,
     /// The log throttle for sessions that are evicted to free memory.
-    shedding: Episode,
+    eviction_throttle: LogThrottle,
     /// The log throttle for new hubs that fail to start.
-    start_failures: Episode,
-    recent_ends: RecentEnds,
+    start_failure_throttle: LogThrottle,
+    recent_ends: RecentSessionEnds,
 }
 
 /// The reason that a hub can't be used now. The request may be retried.
@@ -154,7 +154,7 @@ impl Engine {
     /// Creates an engine without hubs. They are created on first use. `boot` identifies this run of the
     /// process.
     pub fn new(config: Arc<Config>, store: Arc<dyn Store>, boot: BootId) -> Self {
-        Self::with_checkpoints(config, store, boot, CheckpointBounds::default())
+        Self::with_checkpoint_limits(config, store, boot, CheckpointConfig::default())
     }
 
     /// Creates an engine that calls `event_handlers` and records its metrics in `counters`.
@@ -165,41 +165,59 @@ impl Engine {
         event_handlers: Arc<dyn EventHandlers>,
         counters: Arc<Counters>,
     ) -> Self {
-        let (checkpoints, bounds) = (CheckpointBounds::default(), HubBounds::default());
-        Self::with_all(config, store, boot, wall_clock(), checkpoints, bounds, event_handlers, counters)
+        let (checkpoint_limits, retention) = (CheckpointConfig::default(), HubRetention::default());
+        Self::from_parts(
+            config,
+            store,
+            boot,
+            wall_clock(),
+            checkpoint_limits,
+            retention,
+            event_handlers,
+            counters,
+        )
     }
 
     /// Creates an engine with custom checkpoint limits.
-    pub fn with_checkpoints(
+    pub fn with_checkpoint_limits(
         config: Arc<Config>,
         store: Arc<dyn Store>,
         boot: BootId,
-        checkpoints: CheckpointBounds,
+        checkpoint_limits: CheckpointConfig,
     ) -> Self {
-        Self::with_bounds(config, store, boot, checkpoints, HubBounds::default())
+        Self::with_limits(config, store, boot, checkpoint_limits, HubRetention::default())
     }
 
     /// Creates an engine with custom checkpoint limits and retention periods for unused hubs.
-    pub fn with_bounds(
+    pub fn with_limits(
         config: Arc<Config>,
         store: Arc<dyn Store>,
         boot: BootId,
-        checkpoints: CheckpointBounds,
-        hub_bounds: HubBounds,
+        checkpoint_limits: CheckpointConfig,
+        hub_retention: HubRetention,
     ) -> Self {
         let (handlers, counters) = (Arc::new(NoEventHandlers::default()), Arc::default());
-        Self::with_all(config, store, boot, wall_clock(), checkpoints, hub_bounds, handlers, counters)
+        Self::from_parts(
+            config,
+            store,
+            boot,
+            wall_clock(),
+            checkpoint_limits,
+            hub_retention,
+            handlers,
+            counters,
+        )
     }
 
     /// Creates an engine from all its parts. `clock` is the wall clock time at this start.
     #[expect(clippy::too_many_arguments, reason = "all that an engine is made of, for tests")]
-    fn with_all(
+    fn from_parts(
         config: Arc<Config>,
         store: Arc<dyn Store>,
         boot: BootId,
-        clock: Time,
-        checkpoints: CheckpointBounds,
-        hub_bounds: HubBounds,
+        wall_time: Time,
+        checkpoint_limits: CheckpointConfig,
+        hub_retention: HubRetention,
         event_handlers: Arc<dyn EventHandlers>,
         counters: Arc<Counters>,
     ) -> Self {
@@ -207,29 +225,29 @@ impl Engine {
         let budget = Arc::new(MemoryBudget::with_session_overhead(bytes_max, SESSION_OVERHEAD_BYTES));
         Self(Arc::new(EngineState {
             node: config.node().zip(store.cluster()).map(|(name, cluster)| Node::new(name, cluster, boot)),
-            current: Current::new(Arc::clone(&config)),
-            hubs: Mutex::new(Hubs::new(&config)),
+            current_config: ActiveConfig::new(Arc::clone(&config)),
+            hubs: Mutex::new(HubRegistry::new(&config)),
             config,
             store,
             boot,
-            clock: BootClock::begin(clock),
+            clock: BootClock::start(wall_time),
             budget,
-            checkpoints,
-            hub_bounds,
-            replays: Arc::default(),
+            checkpoint_limits,
+            hub_retention,
+            replay_progress: Arc::default(),
             storage: Arc::default(),
-            failures: Failures::default(),
+            fatal_errors: FatalErrors::default(),
             event_handlers,
             counters,
-            shedding: Episode::new("sessions ended since memory was short", ""),
-            recent_ends: RecentEnds::default(),
-            start_failures: Episode::new("hubs could not be started", ""),
+            eviction_throttle: LogThrottle::new("sessions ended since memory was short", ""),
+            recent_ends: RecentSessionEnds::default(),
+            start_failure_throttle: LogThrottle::new("hubs could not be started", ""),
         }))
     }
 
     /// Returns the current configuration, which the whole gateway shares.
-    pub fn current(&self) -> &Current {
-        &self.0.current
+    pub fn current_config(&self) -> &ActiveConfig {
+        &self.0.current_config
     }
 
     /// Returns the metric counters, which the whole gateway shares.
@@ -238,8 +256,8 @@ impl Engine {
     }
 
     /// Returns the log replay progress of starting hubs.
-    pub fn replays(&self) -> Arc<Replays> {
-        Arc::clone(&self.0.replays)
+    pub fn replay_progress(&self) -> Arc<ReplayProgress> {
+        Arc::clone(&self.0.replay_progress)
     }
 
     /// Returns the budget for memory that is held on behalf of clients, shared by all hubs.
@@ -248,8 +266,8 @@ impl Engine {
     }
 
     /// Returns the sessions that ended most recently on this gateway, grouped by reason, newest first.
-    pub fn recent_ends(&self) -> Vec<RecentEnd> {
-        self.0.recent_ends.all()
+    pub fn recent_ends(&self) -> Vec<EndedSession> {
+        self.0.recent_ends.snapshot()
     }
 
     /// Returns the application's event handlers.
@@ -258,10 +276,10 @@ impl Engine {
     }
 
     /// Waits for a fatal error, after which the process must exit immediately.
-    pub async fn failed(&self) -> Fatal {
-        let fatal = self.0.failures.first().await;
-        if let (Fatal::Gone(_), Some(node)) = (&fatal, &self.0.node) {
-            node.check_history().await;
+    pub async fn wait_for_fatal_error(&self) -> FatalError {
+        let fatal = self.0.fatal_errors.wait().await;
+        if let (FatalError::DeclaredGone(_), Some(node)) = (&fatal, &self.0.node) {
+            node.check_for_rollback().await;
         }
         fatal
     }
@@ -271,8 +289,8 @@ impl Engine {
     /// # Errors
     /// Fails if a log can't be closed cleanly. The next start still finds everything that was acknowledged.
     pub async fn close(&self) -> Result<(), StoreError> {
-        let wait = if self.0.node.is_some() { CLUSTER_DRAIN_WAIT } else { DRAIN_WAIT };
-        if tokio::time::timeout(wait, self.drain_hubs()).await.is_err() {
+        let timeout = if self.0.node.is_some() { CLUSTER_DRAIN_TIMEOUT } else { DRAIN_TIMEOUT };
+        if tokio::time::timeout(timeout, self.drain_hubs()).await.is_err() {
             tracing::warn!(
                 "not everything that was asked for last could be written, or ends told to the application"
             );
@@ -282,25 +300,28 @@ impl Engine {
 }
 
 /// Returns the part of a hub's configuration that the protocol crate needs.
-pub fn hub_settings(config: &Config, name: &HubName) -> HubSettings {
-    let own = config.hub(name.as_str());
-    let u32_of = |number: u64| u32::try_from(number).unwrap_or(u32::MAX);
-    HubSettings {
-        outbox: OutboxLimits { messages_max: own.outbox_messages_max, bytes_max: own.outbox_bytes_max },
-        requests: RequestBounds {
+pub fn shard_config(config: &Config, name: &HubName) -> ShardConfig {
+    let hub_config = config.hub(name.as_str());
+    let saturating_u32 = |number: u64| u32::try_from(number).unwrap_or(u32::MAX);
+    ShardConfig {
+        outbox: OutboxLimits {
+            messages_max: hub_config.outbox_messages_max,
+            bytes_max: hub_config.outbox_bytes_max,
+        },
+        requests: RequestLimits {
             requests_max: config.pending_requests_max,
             request_bytes_max: config.pending_request_bytes_max,
             reply_bytes_max: config.pending_reply_bytes_max,
         },
-        ack_window_ids: u32_of(own.ack_window_ids as u64),
-        session_retention_seconds: u32_of(own.session_retention_seconds),
+        ack_window_ids: saturating_u32(hub_config.ack_window_ids as u64),
+        session_retention_seconds: saturating_u32(hub_config.session_retention_seconds),
         sessions: SessionLimits {
             sessions_max: config.sessions_max.unwrap_or(usize::MAX),
             per_user: config.sessions_per_user_max.map(UserSessions::new),
             user_rates: Arc::default(),
         },
         groups_per_session_max: config.groups_per_session_max,
-        closes_on_event_failure: own.on_event_failure == EventFailure::Close,
+        closes_on_event_failure: hub_config.on_event_failure == EventFailure::Close,
     }
 }
 
@@ -312,18 +333,18 @@ struct HubState {
     epoch: LogEpoch,
     clock: HubClock,
     /// True if the hub's log survives a restart of the process.
-    outlives_process: bool,
+    is_persistent: bool,
     /// The hub's log, if other gateways also write to it.
     shared_log: Option<Arc<dyn Log>>,
-    shards: Vec<mpsc::Sender<Command>>,
+    shards: Vec<mpsc::Sender<ShardMessage>>,
     next_id: AtomicU64,
     /// The highest log offset that the application may have seen acknowledged. Queries wait until it is
     /// applied.
-    answered: AtomicU64,
+    acked_offset: AtomicU64,
     /// Held while a costly application command is in flight.
-    costly: Arc<tokio::sync::Mutex<()>>,
+    costly_command_lock: Arc<tokio::sync::Mutex<()>>,
     /// The number of duplicate application requests that were not executed.
-    requests_repeated: Arc<AtomicU64>,
+    duplicate_requests: Arc<AtomicU64>,
     counts: Arc<LiveCounts>,
 }
 
@@ -339,7 +360,7 @@ impl HubHandle {
         if let Some(user_id) = &session.identity.user_id {
             for _ in 0..SESSION_EVICTION_ATTEMPTS_MAX {
                 match self.try_open(session.clone()).await {
-                    Err(OpenError::UserFull) => {}
+                    Err(OpenError::UserAtCapacity) => {}
                     outcome => return outcome,
                 }
                 if !self.evict_oldest(user_id).await? {
@@ -353,19 +374,22 @@ impl HubHandle {
     /// Ends the user's oldest session without a socket. Returns false if there is none.
     async fn evict_oldest(&self, user_id: &UserId) -> Result<bool, OpenError> {
         let user_id = user_id.clone();
-        let found = self.look_everywhere(move |shard| shard.oldest_evictable(&user_id)).await;
-        let oldest = found.map_err(|_| OpenError::Unavailable)?.into_iter().flatten().min();
+        let candidates = self.query_all_shards(move |shard| shard.oldest_evictable(&user_id)).await;
+        let oldest = candidates.map_err(|_| OpenError::Unavailable)?.into_iter().flatten().min();
         let Some((_, connection_id)) = oldest else { return Ok(false) };
         let shard = self.shard_of(&connection_id);
-        shard.send(Command::Input(Input::Evict(connection_id))).await.map_err(|_| OpenError::Unavailable)?;
+        shard
+            .send(ShardMessage::Input(Input::Evict(connection_id)))
+            .await
+            .map_err(|_| OpenError::Unavailable)?;
         // Wait until the eviction is handled, because the new session may belong to another shard.
-        self.look(shard, |_| true).await.map_err(|_| OpenError::Unavailable)
+        self.query_shard(shard, |_| true).await.map_err(|_| OpenError::Unavailable)
     }
 
     async fn try_open(&self, session: NewSession) -> Result<AttachedSocket, OpenError> {
         let shard = self.shard_of(&session.identity.connection_id);
-        let open = OpenId(self.next_id());
-        attach(shard, &self.0, open, Input::from(Opening { open, session })).await
+        let open_id = OpenId(self.next_id());
+        attach(shard, &self.0, open_id, Input::from(OpenRequest { open_id, session })).await
     }
 
     /// Attaches a socket to an existing session, disconnecting any previous socket (R6). The caller must have
@@ -394,15 +418,15 @@ impl HubHandle {
         has_waited: bool,
     ) -> Result<AttachedSocket, OpenError> {
         let shard = self.shard_of(&connection_id);
-        let open = OpenId(self.next_id());
-        let resuming = Resuming { open, connection_id, subprotocol, has_waited };
-        attach(shard, &self.0, open, Input::Resume(resuming)).await
+        let open_id = OpenId(self.next_id());
+        let request = ResumeRequest { open_id, connection_id, subprotocol, has_waited };
+        attach(shard, &self.0, open_id, Input::Resume(request)).await
     }
 
     /// Returns true if this gateway is the session's holder, according to the records it has applied so far.
-    pub async fn holds(&self, connection_id: ConnectionId) -> bool {
+    pub async fn is_holder_of(&self, connection_id: ConnectionId) -> bool {
         let shard = self.shard_of(&connection_id);
-        self.look(shard, move |shard| shard.is_holder_of(&connection_id)).await.unwrap_or(false)
+        self.query_shard(shard, move |shard| shard.is_holder_of(&connection_id)).await.unwrap_or(false)
     }
 
     /// Returns the current hub time.
@@ -411,28 +435,28 @@ impl HubHandle {
     }
 
     /// Returns true if this is the only handle to the hub.
-    fn is_alone(&self) -> bool {
+    fn is_only_handle(&self) -> bool {
         Arc::strong_count(&self.0) == 1
     }
 
-    fn outlives_process(&self) -> bool {
-        self.0.outlives_process
+    fn is_persistent(&self) -> bool {
+        self.0.is_persistent
     }
 
     /// Returns true if the hub has no sessions and nothing in flight. The result may be stale unless this is
     /// the only handle.
     async fn is_idle(&self) -> bool {
-        let asks = self.0.shards.iter().map(|shard| async move {
-            let (reply, is_idle) = oneshot::channel();
-            shard.send(Command::IsIdle(reply)).await.is_ok() && is_idle.await.unwrap_or(false)
+        let queries = self.0.shards.iter().map(|shard| async move {
+            let (reply, reply_rx) = oneshot::channel();
+            shard.send(ShardMessage::IsIdle(reply)).await.is_ok() && reply_rx.await.unwrap_or(false)
         });
-        join_all(asks).await.into_iter().all(|is_idle| is_idle)
+        join_all(queries).await.into_iter().all(|is_idle| is_idle)
     }
 
     /// Returns true once no shard has a session or a record in flight. Unlike [`HubHandle::is_idle`], it does
     /// not wait for a checkpoint that is due.
-    async fn becomes_empty(&self) -> bool {
-        while let Ok(shards) = self.look_everywhere(Shard::is_idle).await {
+    async fn wait_until_empty(&self) -> bool {
+        while let Ok(shards) = self.query_all_shards(Shard::is_idle).await {
             if !shards.contains(&false) {
                 return true;
             }
@@ -444,15 +468,14 @@ impl HubHandle {
     /// Returns the principals of all sessions. Returns `None` if a shard has more than one page of sessions,
     /// or if one is anonymous, because its address is not stored.
     async fn principals(&self) -> Option<Vec<Principal>> {
-        let of_shard = |shard: &Shard| -> Option<Vec<_>> {
-            let portion = shard.survey_sessions(None, None);
-            let users = portion
-                .rows
-                .iter()
-                .map(|session| Some(Principal::new(Some(session.user_id.as_ref()?), None)));
-            portion.more_behind.is_none().then(|| users.collect())?
+        let shard_principals = |shard: &Shard| -> Option<Vec<_>> {
+            let page = shard.list_sessions(None, None);
+            let users =
+                page.rows.iter().map(|session| Some(Principal::new(Some(session.user_id.as_ref()?), None)));
+            page.next_cursor.is_none().then(|| users.collect())?
         };
-        let shards: Option<Vec<_>> = self.look_everywhere(of_shard).await.ok()?.into_iter().collect();
+        let shards: Option<Vec<_>> =
+            self.query_all_shards(shard_principals).await.ok()?.into_iter().collect();
         Some(shards?.concat())
     }
 
@@ -460,9 +483,9 @@ impl HubHandle {
     /// ended.
     async fn drain(&self, boot: BootId) {
         let drains = self.0.shards.iter().map(|shard| async move {
-            let (drained, is_drained) = oneshot::channel();
-            if shard.send(Command::Drain(drained)).await.is_ok() {
-                let _ = is_drained.await;
+            let (drained_tx, drained_rx) = oneshot::channel();
+            if shard.send(ShardMessage::Drain(drained_tx)).await.is_ok() {
+                let _ = drained_rx.await;
             }
         });
         join_all(drains).await;
@@ -473,20 +496,20 @@ impl HubHandle {
 
     /// Stops the shards of a hub that is idle and has no other handle. When this returns, they no longer use
     /// the log.
-    async fn quit(self) {
-        let quits = self.0.shards.iter().map(|shard| async move {
-            let (quitting, has_quit) = oneshot::channel();
-            if shard.send(Command::Quit(quitting)).await.is_ok() {
+    async fn stop_shards(self) {
+        let stops = self.0.shards.iter().map(|shard| async move {
+            let (stopped_tx, stopped_rx) = oneshot::channel();
+            if shard.send(ShardMessage::Stop(stopped_tx)).await.is_ok() {
                 // The sender is dropped with the shard.
-                let _ = has_quit.await;
+                let _ = stopped_rx.await;
             }
         });
-        join_all(quits).await;
+        join_all(stops).await;
     }
 
-    fn shard_of(&self, connection_id: &ConnectionId) -> &mpsc::Sender<Command> {
+    fn shard_of(&self, connection_id: &ConnectionId) -> &mpsc::Sender<ShardMessage> {
         let count = self.0.shards.len() as u16;
-        &self.0.shards[usize::from(ShardId::of(connection_id, count))]
+        &self.0.shards[usize::from(ShardId::index_for(connection_id, count))]
     }
 
     fn next_id(&self) -> u64 {
@@ -495,30 +518,30 @@ impl HubHandle {
 }
 
 async fn attach(
-    shard: &mpsc::Sender<Command>,
+    shard: &mpsc::Sender<ShardMessage>,
     hub: &HubState,
-    open: OpenId,
+    open_id: OpenId,
     input: Input,
 ) -> Result<AttachedSocket, OpenError> {
-    let (reply, outcome) = oneshot::channel();
-    shard.send(Command::Open(open, input, reply)).await.map_err(|_| OpenError::Unavailable)?;
-    let mut waiting = Waiting { outcome, shard, hub };
-    let attached = (&mut waiting.outcome).await.unwrap_or(Err(OpenError::Unavailable))?;
+    let (reply, reply_rx) = oneshot::channel();
+    shard.send(ShardMessage::Open(open_id, input, reply)).await.map_err(|_| OpenError::Unavailable)?;
+    let mut pending = PendingAttach { reply_rx, shard, hub };
+    let attached = (&mut pending.reply_rx).await.unwrap_or(Err(OpenError::Unavailable))?;
     Ok(AttachedSocket::new(attached, shard.clone(), hub.clock.clone(), &hub.counts))
 }
 
 /// A guard for a pending attach. If the caller is cancelled after the shard has replied, it reports the
 /// socket as lost, so that the session does not stay attached to a socket that doesn't exist.
-struct Waiting<'a> {
-    outcome: oneshot::Receiver<Result<shard::Attached, OpenError>>,
-    shard: &'a mpsc::Sender<Command>,
+struct PendingAttach<'a> {
+    reply_rx: oneshot::Receiver<Result<shard::AttachReply, OpenError>>,
+    shard: &'a mpsc::Sender<ShardMessage>,
     hub: &'a HubState,
 }
 
-impl Drop for Waiting<'_> {
+impl Drop for PendingAttach<'_> {
     fn drop(&mut self) {
-        self.outcome.close();
-        if let Ok(Ok(attached)) = self.outcome.try_recv() {
+        self.reply_rx.close();
+        if let Ok(Ok(attached)) = self.reply_rx.try_recv() {
             let HubState { clock, counts, .. } = self.hub;
             drop(AttachedSocket::new(attached, self.shard.clone(), clock.clone(), counts));
         }

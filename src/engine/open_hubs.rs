@@ -2,7 +2,7 @@
 //! limit.
 //!
 //! A principal may open a hub if the number of free slots is more than an eighth of the hubs that it holds
-//! ([`leaves_room`]). So one principal can use eight ninths of the limit, and others usually find a slot
+//! ([`is_within_fair_share`]). So one principal can use eight ninths of the limit, and others usually find a slot
 //! without waiting. Otherwise a hub has to close first: an empty one, or one whose principals all hold more
 //! hubs than the new one would.
 
@@ -28,61 +28,62 @@ const OPEN_HUBS_MIN: usize = 256;
 /// A hub with more principals than this is charged to nobody, and is not evicted while it has sessions.
 const PRINCIPALS_PER_HUB_MAX: usize = 4;
 /// A principal must leave one slot free for every this many hubs that it holds.
-const HUBS_PER_FREE_HUB: usize = 8;
+const HUBS_PER_FREE_SLOT: usize = 8;
 
 /// Returns the process's limit on open files, or `None` if it is unlimited.
 pub fn descriptor_limit() -> Option<u64> {
     rlimit::Resource::NOFILE.get_soft().ok().filter(|max| *max != rlimit::INFINITY)
 }
 
-/// Returns true if a principal that has `held` hubs may take one of the `free` ones.
-pub(super) fn leaves_room(held: usize, free: usize) -> bool {
-    free > held / HUBS_PER_FREE_HUB
+/// Returns true if a principal that has `hubs_per_principal` hubs may take one of the `free_slots` ones.
+pub(super) fn is_within_fair_share(held_hubs: usize, free_slots: usize) -> bool {
+    free_slots > held_hubs / HUBS_PER_FREE_SLOT
 }
 
 /// The hubs that are open or starting.
 pub(super) struct OpenHubs {
     max: usize,
-    descriptors_each: usize,
+    descriptors_per_hub: usize,
     /// The principals that use each hub, or `None` for a hub that is charged to nobody.
     principals: HashMap<HubName, Option<Vec<Principal>>>,
-    held: HashMap<Principal, usize>,
+    hubs_per_principal: HashMap<Principal, usize>,
 }
 
 /// The state of an open hub that could be closed now.
-pub(super) struct Candidate {
+pub(super) struct EvictionCandidate {
     pub is_empty: bool,
-    pub used: Instant,
+    pub last_used_at: Instant,
 }
 
 impl OpenHubs {
     /// Derives the limit. Hubs may take two thirds of the available descriptors, so that their sockets fit
     /// too.
     pub(super) fn new(config: &Config, descriptors_max: Option<u64>) -> Self {
-        let descriptors_each = if config.store == Store::Disk { DISK_HUB_DESCRIPTORS } else { 0 };
-        let number = |number: u64| usize::try_from(number).unwrap_or(usize::MAX);
+        let descriptors_per_hub = if config.store == Store::Disk { DISK_HUB_DESCRIPTORS } else { 0 };
+        let saturating_usize =
+            |saturating_usize: u64| usize::try_from(saturating_usize).unwrap_or(usize::MAX);
         let by_descriptors = descriptors_max.and_then(|max| {
-            number(max.saturating_sub(NON_HUB_DESCRIPTORS) / 3 * 2).checked_div(descriptors_each)
+            saturating_usize(max.saturating_sub(NON_HUB_DESCRIPTORS) / 3 * 2).checked_div(descriptors_per_hub)
         });
-        let by_memory = number(config.message_memory_bytes_max / HUB_BYTES).max(OPEN_HUBS_MIN);
+        let by_memory = saturating_usize(config.message_memory_bytes_max / HUB_BYTES).max(OPEN_HUBS_MIN);
         // A cluster never closes a hub, and an operator who sets `hubs_max` has allowed for the memory.
         let by_memory = (config.store != Store::Nats && config.hubs_max.is_none()).then_some(by_memory);
         let max = by_descriptors.into_iter().chain(by_memory).min().unwrap_or(usize::MAX).max(1);
-        Self { max, descriptors_each, principals: HashMap::new(), held: HashMap::new() }
+        Self { max, descriptors_per_hub, principals: HashMap::new(), hubs_per_principal: HashMap::new() }
     }
 
     pub(super) fn max(&self) -> usize {
         self.max
     }
 
-    pub(super) fn descriptors_each(&self) -> usize {
-        self.descriptors_each
+    pub(super) fn descriptors_per_hub(&self) -> usize {
+        self.descriptors_per_hub
     }
 
     /// Returns the descriptors to set aside for hubs. Stored hubs can exceed the limit after a restart, so
     /// the result is capped to leave descriptors for their sockets.
     pub(super) fn descriptors(&self) -> usize {
-        self.principals.len().min(self.max) * self.descriptors_each
+        self.principals.len().min(self.max) * self.descriptors_per_hub
     }
 
     pub(super) fn contains(&self, hub: &HubName) -> bool {
@@ -98,7 +99,7 @@ impl OpenHubs {
     }
 
     pub(super) fn remove(&mut self, hub: &HubName) {
-        self.charge_nobody(hub);
+        self.clear_charges(hub);
         self.principals.remove(hub);
     }
 
@@ -108,55 +109,55 @@ impl OpenHubs {
             Some(Some(principals)) if principals.contains(&principal) => {}
             Some(Some(principals)) if principals.len() < PRINCIPALS_PER_HUB_MAX => {
                 principals.push(principal);
-                *self.held.entry(principal).or_default() += 1;
+                *self.hubs_per_principal.entry(principal).or_default() += 1;
             }
-            _ => self.charge_nobody(hub),
+            _ => self.clear_charges(hub),
         }
     }
 
     /// Records that an open hub has many principals, or unknown ones.
-    pub(super) fn charge_nobody(&mut self, hub: &HubName) {
+    pub(super) fn clear_charges(&mut self, hub: &HubName) {
         for principal in self.principals.get_mut(hub).and_then(Option::take).unwrap_or_default() {
-            match self.held.get_mut(&principal) {
-                Some(held @ 2..) => *held -= 1,
-                _ => drop(self.held.remove(&principal)),
+            match self.hubs_per_principal.get_mut(&principal) {
+                Some(count @ 2..) => *count -= 1,
+                _ => drop(self.hubs_per_principal.remove(&principal)),
             }
         }
     }
 
     /// Returns true if a hub can be opened without closing another. Without a principal, the gateway itself
     /// opens it.
-    pub(super) fn has_room(&self, principal: Option<Principal>) -> bool {
-        leaves_room(self.held_by(principal), self.max.saturating_sub(self.principals.len()))
+    pub(super) fn has_capacity(&self, principal: Option<Principal>) -> bool {
+        is_within_fair_share(self.hub_count_of(principal), self.max.saturating_sub(self.principals.len()))
     }
 
     /// Returns the hub to close so that `principal` can open one, and its state. Without a principal, only an
     /// empty hub is chosen.
-    pub(super) fn victim(
+    pub(super) fn select_victim(
         &self,
         principal: Option<Principal>,
-        candidate: impl Fn(&HubName) -> Option<Candidate>,
-    ) -> Option<(HubName, Candidate)> {
-        let own = self.held_by(principal);
+        candidate: impl Fn(&HubName) -> Option<EvictionCandidate>,
+    ) -> Option<(HubName, EvictionCandidate)> {
+        let own_hubs = self.hub_count_of(principal);
         // Skip the search for a principal that holds half of all hubs, to keep a flood cheap.
-        if own >= HUBS_PER_FREE_HUB && 2 * own >= self.max {
+        if own_hubs >= HUBS_PER_FREE_SLOT && 2 * own_hubs >= self.max {
             return None;
         }
         let victims = self.principals.iter().filter_map(|(hub, principals)| {
-            let smallest =
-                principals.iter().flatten().map(|user| self.held_by(Some(*user))).min().unwrap_or(0);
-            let is_larger = principal.is_some() && smallest > own + 1;
+            let smallest_share =
+                principals.iter().flatten().map(|user| self.hub_count_of(Some(*user))).min().unwrap_or(0);
+            let is_larger = principal.is_some() && smallest_share > own_hubs + 1;
             // A large principal must not get new hubs by closing its own, or it could fill the disk with
             // them.
             let candidate =
-                candidate(hub).filter(|hub| is_larger || hub.is_empty && own < HUBS_PER_FREE_HUB)?;
-            Some(((candidate.is_empty, smallest, Reverse(candidate.used)), hub, candidate))
+                candidate(hub).filter(|hub| is_larger || hub.is_empty && own_hubs < HUBS_PER_FREE_SLOT)?;
+            Some(((candidate.is_empty, smallest_share, Reverse(candidate.last_used_at)), hub, candidate))
         });
         victims.max_by_key(|(rank, ..)| *rank).map(|(_, hub, candidate)| (hub.clone(), candidate))
     }
 
-    fn held_by(&self, principal: Option<Principal>) -> usize {
-        principal.and_then(|principal| self.held.get(&principal)).copied().unwrap_or(0)
+    fn hub_count_of(&self, principal: Option<Principal>) -> usize {
+        principal.and_then(|principal| self.hubs_per_principal.get(&principal)).copied().unwrap_or(0)
     }
 }
 
@@ -177,7 +178,7 @@ mod tests {
     /// Opens hubs for a user while there is capacity, and returns their number.
     fn fill_up(hubs: &mut OpenHubs, name: &str) -> usize {
         let mut count = 0;
-        while hubs.has_room(Some(user(name))) {
+        while hubs.has_capacity(Some(user(name))) {
             hubs.insert(&hub(name, count));
             hubs.charge(&hub(name, count), user(name));
             count += 1;
@@ -186,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn the_limit_follows_descriptors_and_memory() {
+    fn the_limit_is_derived_from_descriptors_and_memory() {
         let disk = Config { message_memory_bytes_max: 512 << 20, ..Config::default() };
         let max = |config: Config, descriptors| OpenHubs::new(&config, Some(descriptors)).max();
         assert_eq!(max(disk.clone(), 1024), 106);
@@ -197,13 +198,15 @@ mod tests {
     }
 
     #[test]
-    fn only_a_hub_that_no_small_principal_uses_is_evicted() {
+    fn a_hub_used_by_a_principal_with_few_hubs_is_not_evicted() {
         let mut hubs = OpenHubs::new(&Config::default(), Some(226));
         assert_eq!([fill_up(&mut hubs, "a"), fill_up(&mut hubs, "b")], [16, 2]);
-        let used = Instant::now();
-        let victim = |hubs: &OpenHubs, principal, empty: Option<HubName>| {
-            let candidate = |hub: &HubName| Some(Candidate { is_empty: Some(hub) == empty.as_ref(), used });
-            hubs.victim(principal, candidate).map(|(hub, _)| hub)
+        let last_used_at = Instant::now();
+        let select_victim = |hubs: &OpenHubs, principal, empty: Option<HubName>| {
+            let candidate = |hub: &HubName| {
+                Some(EvictionCandidate { is_empty: Some(hub) == empty.as_ref(), last_used_at })
+            };
+            hubs.select_victim(principal, candidate).map(|(hub, _)| hub)
         };
         for number in 0..14 {
             hubs.charge(&hub("a", number), user(&format!("bystander{number}")));
@@ -211,15 +214,15 @@ mod tests {
         for number in 0..PRINCIPALS_PER_HUB_MAX {
             hubs.charge(&hub("a", 14), user(&format!("crowd{number}")));
         }
-        assert_eq!(victim(&hubs, Some(user("c")), None), Some(hub("a", 15)));
-        assert_eq!(victim(&hubs, Some(user("c")), Some(hub("a", 14))), Some(hub("a", 14)));
-        assert_eq!(victim(&hubs, Some(user("a")), Some(hub("a", 15))), None);
-        assert_eq!(victim(&hubs, None, None), None);
+        assert_eq!(select_victim(&hubs, Some(user("c")), None), Some(hub("a", 15)));
+        assert_eq!(select_victim(&hubs, Some(user("c")), Some(hub("a", 14))), Some(hub("a", 14)));
+        assert_eq!(select_victim(&hubs, Some(user("a")), Some(hub("a", 15))), None);
+        assert_eq!(select_victim(&hubs, None, None), None);
         hubs.remove(&hub("a", 15));
-        assert_eq!(victim(&hubs, Some(user("b")), None), None);
+        assert_eq!(select_victim(&hubs, Some(user("b")), None), None);
         for hub in hubs.names().cloned().collect::<Vec<_>>() {
             hubs.remove(&hub);
         }
-        assert!(hubs.held.is_empty() && hubs.descriptors() == 0);
+        assert!(hubs.hubs_per_principal.is_empty() && hubs.descriptors() == 0);
     }
 }

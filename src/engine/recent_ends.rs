@@ -9,7 +9,7 @@ use oncewire_protocol::wire::{ConnectionId, HubName};
 use parking_lot::Mutex;
 
 use super::clock::wall_clock;
-use crate::telemetry::{Reason as _, SessionEnd, shortened};
+use crate::telemetry::{LabelValue as _, SessionEnd, truncate_with_ellipsis};
 
 /// The number of entries kept per reason, so that common reasons do not push out rare ones.
 const ENDS_PER_REASON_MAX: usize = 100;
@@ -18,9 +18,9 @@ pub const USER_BYTES_SHOWN_MAX: usize = 256;
 
 /// A session that has ended.
 #[derive(Debug, Clone)]
-pub struct RecentEnd {
+pub struct EndedSession {
     /// The wall clock time at which the session ended.
-    pub at: Time,
+    pub ended_at: Time,
     /// The session's hub.
     pub hub: HubName,
     /// The session's connection id.
@@ -33,20 +33,21 @@ pub struct RecentEnd {
 
 /// Recently ended sessions, by reason. Clones share the history.
 #[derive(Debug, Clone, Default)]
-pub(super) struct RecentEnds(Arc<Mutex<BTreeMap<usize, VecDeque<RecentEnd>>>>);
+pub(super) struct RecentSessionEnds(Arc<Mutex<BTreeMap<usize, VecDeque<EndedSession>>>>);
 
-impl RecentEnds {
+impl RecentSessionEnds {
     pub(super) fn add(&self, hub: &HubName, ended: &SessionEnded, reason: SessionEnd) {
-        let user = ended.user_id.as_ref().map(|user| shortened(user.as_str(), USER_BYTES_SHOWN_MAX));
+        let user =
+            ended.user_id.as_ref().map(|user| truncate_with_ellipsis(user.as_str(), USER_BYTES_SHOWN_MAX));
         let (hub, connection_id) = (hub.clone(), ended.connection_id.clone());
-        let end = RecentEnd { at: wall_clock(), hub, connection_id, user, reason };
+        let entry = EndedSession { ended_at: wall_clock(), hub, connection_id, user, reason };
         let mut by_reason = self.0.lock();
-        let ends = by_reason.entry(reason.place()).or_default();
-        ends.truncate(ENDS_PER_REASON_MAX - 1);
-        ends.push_front(end);
+        let entries = by_reason.entry(reason.index()).or_default();
+        entries.truncate(ENDS_PER_REASON_MAX - 1);
+        entries.push_front(entry);
     }
 
-    pub(super) fn all(&self) -> Vec<RecentEnd> {
+    pub(super) fn snapshot(&self) -> Vec<EndedSession> {
         self.0.lock().values().flatten().cloned().collect()
     }
 }

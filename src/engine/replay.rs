@@ -9,37 +9,37 @@ use oncewire_protocol::log::Offset;
 
 /// The combined replay progress of all shards since the process started.
 #[derive(Debug, Default)]
-pub struct Replays {
-    done: AtomicU64,
+pub struct ReplayProgress {
+    replayed: AtomicU64,
     total: AtomicU64,
 }
 
-impl Replays {
+impl ReplayProgress {
     /// Returns the number of offsets replayed, and the total. A hub counts once its checkpoints are loaded.
     pub fn progress(&self) -> (u64, u64) {
-        (self.done.load(Relaxed), self.total.load(Relaxed))
+        (self.replayed.load(Relaxed), self.total.load(Relaxed))
     }
 
     /// Registers a shard that replays the offsets `from..end`.
-    pub(super) fn begin(self: &Arc<Self>, from: Offset, end: Offset) -> Replay {
+    pub(super) fn register(self: &Arc<Self>, from: Offset, end: Offset) -> ShardReplay {
         self.total.fetch_add(end.0.saturating_sub(from.0), Relaxed);
-        Replay { all: Arc::clone(self), left: from.0..end.0 }
+        ShardReplay { progress: Arc::clone(self), remaining: from.0..end.0 }
     }
 }
 
 /// The replay of one shard.
-pub(super) struct Replay {
-    all: Arc<Replays>,
-    left: Range<u64>,
+pub(super) struct ShardReplay {
+    progress: Arc<ReplayProgress>,
+    remaining: Range<u64>,
 }
 
-impl Replay {
+impl ShardReplay {
     /// Records that the shard has read its log up to and including `last`.
-    pub(super) fn reach(&mut self, last: Offset) {
-        let next = self.left.end.min(last.0 + 1);
-        if next > self.left.start {
-            self.all.done.fetch_add(next - self.left.start, Relaxed);
-            self.left.start = next;
+    pub(super) fn advance_to(&mut self, last: Offset) {
+        let next = self.remaining.end.min(last.0 + 1);
+        if next > self.remaining.start {
+            self.progress.replayed.fetch_add(next - self.remaining.start, Relaxed);
+            self.remaining.start = next;
         }
     }
 }
@@ -49,14 +49,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shards_add_up_and_new_records_do_not_count() {
-        let all = Arc::<Replays>::default();
-        let (mut one, mut other) = (all.begin(Offset(10), Offset(20)), all.begin(Offset(0), Offset(5)));
-        one.reach(Offset(12));
-        assert_eq!(all.progress(), (3, 15));
-        one.reach(Offset(30));
-        one.reach(Offset(31));
-        other.reach(Offset(4));
-        assert_eq!(all.progress(), (15, 15));
+    fn progress_sums_across_shards_and_ignores_new_records() {
+        let progress = Arc::<ReplayProgress>::default();
+        let (mut first, mut second) =
+            (progress.register(Offset(10), Offset(20)), progress.register(Offset(0), Offset(5)));
+        first.advance_to(Offset(12));
+        assert_eq!(progress.progress(), (3, 15));
+        first.advance_to(Offset(30));
+        first.advance_to(Offset(31));
+        second.advance_to(Offset(4));
+        assert_eq!(progress.progress(), (15, 15));
     }
 }

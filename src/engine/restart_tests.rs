@@ -2,21 +2,21 @@
 
 use std::path::Path;
 
-use oncewire_protocol::hub::CheckpointBounds;
+use oncewire_protocol::hub::CheckpointConfig;
 use oncewire_protocol::log::Audience;
 use tempfile::TempDir;
 
 use super::*;
 use crate::config::Durability;
-use crate::store::conformance::OneByOne;
+use crate::store::conformance::CheckpointLookup;
 use crate::store::{CheckpointChange, EmbeddedStore};
 
 /// Rounds after every few records.
-const OFTEN: CheckpointBounds = CheckpointBounds {
+const FREQUENT_CHECKPOINTS: CheckpointConfig = CheckpointConfig {
     log_bytes_min: 2_000,
     log_bytes_per_state_byte: 0,
-    rest_log_bytes_min: u64::MAX,
-    rest_ms: 60_000,
+    idle_log_bytes_min: u64::MAX,
+    idle_delay_ms: 60_000,
     retry_ms: 0,
     shared_pause_ms: 0,
     log_bytes_max: u64::MAX,
@@ -26,7 +26,7 @@ const OFTEN: CheckpointBounds = CheckpointBounds {
 };
 
 /// Longer than anything here takes on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) async fn store(directory: &Path) -> EmbeddedStore {
     let opened = async {
@@ -40,26 +40,31 @@ pub(super) async fn store(directory: &Path) -> EmbeddedStore {
             }
         }
     };
-    tokio::time::timeout(PATIENCE, opened).await.expect("the directory stays locked")
+    tokio::time::timeout(TEST_TIMEOUT, opened).await.expect("the directory stays locked")
 }
 
 async fn engine(directory: &Path, boot: u128, hub_shards: u16) -> Engine {
     let config = Arc::new(Config { hub_shards, ..Config::default() });
-    Engine::with_checkpoints(config, Arc::new(store(directory).await), BootId(boot), OFTEN)
+    Engine::with_checkpoint_limits(
+        config,
+        Arc::new(store(directory).await),
+        BootId(boot),
+        FREQUENT_CHECKPOINTS,
+    )
 }
 
 /// The hub once it has started.
-async fn found(engine: &Engine) -> HubHandle {
-    let found = async {
+async fn wait_for_hub(engine: &Engine) -> HubHandle {
+    let wait = async {
         loop {
-            match engine.hub_at_once(&hub_name()) {
-                Ok(found) => return found.expect("the hub exists"),
+            match engine.try_get_hub(&hub_name()) {
+                Ok(hub) => return hub.expect("the hub exists"),
                 Err(HubUnavailable::Starting) => tokio::time::sleep(Duration::from_millis(5)).await,
                 Err(error) => panic!("{error}"),
             }
         }
     };
-    tokio::time::timeout(PATIENCE, found).await.expect("the hub does not start")
+    tokio::time::timeout(TEST_TIMEOUT, wait).await.expect("the hub does not start")
 }
 
 /// A socket of a session that was opened before. Its hub may not be live yet.
@@ -72,7 +77,7 @@ async fn resume(hub: &HubHandle, id: &str) -> AttachedSocket {
             }
         }
     };
-    tokio::time::timeout(PATIENCE, resumed).await.expect("the session can't be resumed")
+    tokio::time::timeout(TEST_TIMEOUT, resumed).await.expect("the session can't be resumed")
 }
 
 async fn publish_many(socket: &AttachedSocket, ack_ids: std::ops::Range<u64>) {
@@ -83,12 +88,12 @@ async fn publish_many(socket: &AttachedSocket, ack_ids: std::ops::Range<u64>) {
 }
 
 #[tokio::test]
-async fn sessions_go_on_in_the_next_process_in_any_number_of_shards() {
+async fn sessions_survive_a_restart_with_any_number_of_shards() {
     let directory = TempDir::new().unwrap();
     let first = engine(directory.path(), 1, 2).await;
-    first.start_kept_hubs().await.unwrap();
-    assert!(first.hub_at_once(&hub_name()).unwrap().is_none(), "there is none yet");
-    let hub = first.hub_to_join(&hub_name()).await.unwrap();
+    first.start_stored_hubs().await.unwrap();
+    assert!(first.try_get_hub(&hub_name()).unwrap().is_none(), "there is none yet");
+    let hub = first.get_or_create_hub(&hub_name()).await.unwrap();
     let epoch = hub.epoch();
     let publisher = open(&hub, "publisher", &[]).await;
     let subscriber = open(&hub, "subscriber", &["room"]).await;
@@ -99,18 +104,18 @@ async fn sessions_go_on_in_the_next_process_in_any_number_of_shards() {
     drop((publisher, subscriber, idle, hub, first));
     for (boot, shards) in [(2, 1), (3, 3), (4, 3)] {
         let engine = engine(directory.path(), boot, shards).await;
-        engine.start_kept_hubs().await.unwrap();
-        let hub = found(&engine).await;
+        engine.start_stored_hubs().await.unwrap();
+        let hub = wait_for_hub(&engine).await;
         assert_eq!(hub.epoch(), epoch);
         let publisher = resume(&hub, "publisher").await;
         submit(&publisher, publish("some text", 99)).await;
         assert_eq!(ack(&receive(&publisher, 1).await[0]), (99, Some(ErrorName::Duplicate)));
         let subscriber = resume(&hub, "subscriber").await;
-        let again = receive(&subscriber, 10).await;
-        let (first, _) = again.iter().map(text).map(|(_, id)| (id, ())).next().unwrap();
+        let redelivered = receive(&subscriber, 10).await;
+        let (first, _) = redelivered.iter().map(text).map(|(_, id)| (id, ())).next().unwrap();
         assert!(first <= 91, "{first} was not acknowledged");
         let from = sent.iter().position(|message| text(message).1 == first).unwrap();
-        assert_eq!(again[..sent.len() - from], sent[from..]);
+        assert_eq!(redelivered[..sent.len() - from], sent[from..]);
         let idle = resume(&hub, "idle").await;
         assert_eq!(receive(&idle, 100).await[..100], sent);
         // Enough for rounds, so that the next process has more checkpoints than log.
@@ -130,71 +135,75 @@ async fn sessions_go_on_in_the_next_process_in_any_number_of_shards() {
 async fn checkpoints_are_counted() {
     let directory = TempDir::new().unwrap();
     let engine = engine(directory.path(), 1, 1).await;
-    let publisher = open(&engine.hub_to_join(&hub_name()).await.unwrap(), "publisher", &[]).await;
+    let publisher = open(&engine.get_or_create_hub(&hub_name()).await.unwrap(), "publisher", &[]).await;
     publish_many(&publisher, 0..100).await;
-    let measures = &engine.counters().measures;
-    let counted = async {
-        while measures.checkpoints.get() == 0 {
+    let metrics = &engine.counters().metrics;
+    let wait = async {
+        while metrics.checkpoints.get() == 0 {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, counted).await.expect("no checkpoint is counted");
-    assert_eq!(measures.checkpoint_failures.get(), 0);
+    tokio::time::timeout(TEST_TIMEOUT, wait).await.expect("no checkpoint is counted");
+    assert_eq!(metrics.checkpoint_failures.get(), 0);
 }
 
 #[tokio::test]
-async fn a_hub_that_cannot_be_restored_is_not_served_and_not_unknown() {
+async fn a_hub_that_cannot_be_restored_is_reported_as_damaged() {
     let directory = TempDir::new().unwrap();
     let log = store(directory.path()).await.open(&hub_name()).await.unwrap();
-    log.append(vec![Arc::new(Shard::booted(BootId(1), wall_clock(), false))]).await.unwrap();
+    log.append(vec![Arc::new(Shard::booted_record(BootId(1), wall_clock(), false))]).await.unwrap();
     let (covers, bytes) = (Offset(0), Bytes::from_static(b"\xff"));
-    let broken = CheckpointChange::Save { key: "hub".to_owned(), covers, bytes };
+    let broken = CheckpointChange::Save { key: "hub".to_owned(), covered_offset: covers, bytes };
     log.checkpoint(Offset(0), vec![broken]).await.unwrap();
     drop(log);
     let engine = engine(directory.path(), 2, 1).await;
-    let kept_hubs = engine.start_kept_hubs().await.unwrap();
-    tokio::time::timeout(PATIENCE, kept_hubs.started()).await.expect("it never fails");
+    let starting_hubs = engine.start_stored_hubs().await.unwrap();
+    tokio::time::timeout(TEST_TIMEOUT, starting_hubs.wait()).await.expect("it never fails");
     let error = HubUnavailable::Checkpoint(CheckpointError::UnknownVersion(0xff));
-    assert_eq!(engine.hub_to_join(&hub_name()).await.map(|_| ()), Err(error.clone()));
+    assert_eq!(engine.get_or_create_hub(&hub_name()).await.map(|_| ()), Err(error.clone()));
     assert_eq!(
-        engine.hub_at_once(&hub_name()).map(|_| ()),
+        engine.try_get_hub(&hub_name()).map(|_| ()),
         Err(error),
         "and it is not tried again and again"
     );
     assert_eq!(engine.damaged_hubs(), [hub_name()]);
-    assert!(engine.failed().now_or_never().is_none(), "the others are served");
+    assert!(engine.wait_for_fatal_error().now_or_never().is_none(), "the others are served");
 }
 
 #[tokio::test]
-async fn a_store_that_cannot_go_on_is_reported() {
-    let world = World::new(1);
+async fn a_fatal_store_error_is_reported() {
+    let world = TestEngine::new(1);
     let hub = world.hub().await;
     let publisher = open(&hub, "publisher", &[]).await;
-    assert!(world.engine.failed().now_or_never().is_none());
-    world.fail_next_publish(Certainty::Definite);
+    assert!(world.engine.wait_for_fatal_error().now_or_never().is_none());
+    world.fail_next_publish(FailureCertainty::Definite);
     submit(&publisher, publish("hi", 1)).await;
     receive(&publisher, 1).await;
-    assert!(world.engine.failed().now_or_never().is_none(), "other failures are no reason to end");
+    assert!(
+        world.engine.wait_for_fatal_error().now_or_never().is_none(),
+        "other failures are no reason to end"
+    );
     world.control.is_fatal.store(true, Ordering::Relaxed);
-    world.fail_next_publish(Certainty::Indefinite);
+    world.fail_next_publish(FailureCertainty::Indefinite);
     submit(&publisher, publish("hi", 1)).await;
-    let error = tokio::time::timeout(PATIENCE, world.engine.failed()).await.expect("a report");
-    assert!(matches!(error, crate::engine::Fatal::Store(error) if error.is_fatal()));
+    let error =
+        tokio::time::timeout(TEST_TIMEOUT, world.engine.wait_for_fatal_error()).await.expect("a report");
+    assert!(matches!(error, crate::engine::FatalError::Store(error) if error.is_fatal()));
 }
 
 #[tokio::test]
-async fn a_start_goes_on_although_who_asked_for_it_has_gone() {
+async fn a_hub_start_continues_after_its_caller_is_cancelled() {
     let directory = TempDir::new().unwrap();
     let engine = engine(directory.path(), 1, 1).await;
-    assert!(engine.hub_to_join(&hub_name()).now_or_never().is_none(), "it waits for the disk");
-    found(&engine).await;
+    assert!(engine.get_or_create_hub(&hub_name()).now_or_never().is_none(), "it waits for the disk");
+    wait_for_hub(&engine).await;
 }
 
 #[tokio::test]
-async fn what_was_asked_for_before_a_close_is_in_the_log() {
+async fn requests_submitted_before_shutdown_are_in_the_log() {
     let directory = TempDir::new().unwrap();
     let first = engine(directory.path(), 1, 2).await;
-    let hub = first.hub_to_join(&hub_name()).await.unwrap();
+    let hub = first.get_or_create_hub(&hub_name()).await.unwrap();
     let publisher = open(&hub, "publisher", &[]).await;
     let subscriber = open(&hub, "subscriber", &["room"]).await;
     for ack_id in 0..200 {
@@ -203,32 +212,32 @@ async fn what_was_asked_for_before_a_close_is_in_the_log() {
     first.close().await.unwrap();
     drop((publisher, subscriber, hub, first));
     let second = engine(directory.path(), 2, 2).await;
-    second.start_kept_hubs().await.unwrap();
-    let subscriber = resume(&found(&second).await, "subscriber").await;
+    second.start_stored_hubs().await.unwrap();
+    let subscriber = resume(&wait_for_hub(&second).await, "subscriber").await;
     receive(&subscriber, 200).await;
 }
 
 #[tokio::test]
-async fn a_hub_goes_on_from_its_logs_time_when_the_wall_clock_is_behind_it() {
+async fn a_hub_continues_from_log_time_when_the_wall_clock_is_earlier() {
     const AHEAD_MS: u64 = 30 * 24 * 3_600_000;
     let directory = TempDir::new().unwrap();
     let engine = async |boot: u128, wall: Time| {
         let config = Arc::new(Config { session_retention_seconds: 1, ..Config::default() });
         let store = Arc::new(store(directory.path()).await);
-        Engine::with_all(
+        Engine::from_parts(
             config,
             store,
             BootId(boot),
             wall,
-            OFTEN,
-            HubBounds::default(),
+            FREQUENT_CHECKPOINTS,
+            HubRetention::default(),
             Arc::new(NoEventHandlers::default()),
             Arc::default(),
         )
     };
     let wall = wall_clock();
     let first = engine(1, wall.plus_ms(AHEAD_MS)).await;
-    let hub = first.hub_to_join(&hub_name()).await.unwrap();
+    let hub = first.get_or_create_hub(&hub_name()).await.unwrap();
     let session = open(&hub, "session", &[]).await;
     publish_many(&session, 0..50).await;
     let ahead = hub.0.clock.now();
@@ -237,13 +246,13 @@ async fn a_hub_goes_on_from_its_logs_time_when_the_wall_clock_is_behind_it() {
     first.close().await.unwrap();
     drop(first);
     let second = engine(2, wall).await;
-    second.start_kept_hubs().await.unwrap();
-    let hub = found(&second).await;
+    second.start_stored_hubs().await.unwrap();
+    let hub = wait_for_hub(&second).await;
     assert!(hub.0.clock.now() >= wall.plus_ms(AHEAD_MS));
     let ended = async {
-        while hub.has(Audience::All).await.unwrap() {
+        while hub.has_sessions(Audience::All).await.unwrap() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, ended).await.expect("the session is kept for thirty days");
+    tokio::time::timeout(TEST_TIMEOUT, ended).await.expect("the session is kept for thirty days");
 }

@@ -14,128 +14,128 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::{BoxFuture, FutureExt};
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use oncewire_protocol::driver::{Appending, Folded, ShardDriver, ShardOutput};
+use oncewire_protocol::driver::{AppendHandle, ReplaySummary, ShardDriver, ShardOutput};
 use oncewire_protocol::hub::{
-    self, Attachment, CommandError, CommandId, Done, Input, OpenError, OpenId, Shard, SocketEnd,
+    self, Attachment, CommandError, CommandId, CommandOutcome, Input, OpenError, OpenId, Shard, SocketEnd,
 };
-use oncewire_protocol::log::{Certainty, Disconnected, NodeCheckpoint, Offset, Record};
+use oncewire_protocol::log::{Disconnected, FailureCertainty, NodeCheckpoint, Offset, Record};
 use oncewire_protocol::wire::UserId;
 use tokio::sync::{mpsc, oneshot, watch};
 
-use super::calls::Calls;
+use super::compactor::Compactor;
 use super::counts::LiveCounts;
-use super::ends::Ends;
-use super::measuring::{ShardMeter, TimedAppend};
-use super::rates::RateChanges;
-use super::replay::Replay;
-use super::upkeep::Upkeep;
-use super::{Failures, Fatal, HubClock};
-use crate::store::{Log, Portion, StoreError, Tail};
-use crate::telemetry::{AppendFailure, Episode};
-use crate::traces::Parent;
+use super::handler_calls::HandlerCalls;
+use super::metrics::{ShardMetrics, TimedAppend};
+use super::rate_limits::RateLimitWatcher;
+use super::replay::ShardReplay;
+use super::session_ends::SessionEndReporter;
+use super::{FatalError, FatalErrors, HubClock};
+use crate::store::{Log, RecordPage, StoreError, Tail};
+use crate::telemetry::{AppendFailure, LogThrottle};
+use crate::traces::SpanIds;
 
 /// The maximum number of inputs taken from the inbox in one turn, before writers are woken.
 pub(super) const TURN_INPUTS_MAX: usize = 256;
 
 /// A message in a shard's inbox.
-pub(super) enum Command {
+pub(super) enum ShardMessage {
     Input(Input),
-    Open(OpenId, Input, oneshot::Sender<Result<Attached, OpenError>>),
+    Open(OpenId, Input, oneshot::Sender<Result<AttachReply, OpenError>>),
     /// An application command, with the span of its request if that is sampled.
-    Ask(Box<hub::Command>, Option<Parent>, oneshot::Sender<Asked>),
-    Look(Look),
+    Command(Box<hub::Command>, Option<SpanIds>, oneshot::Sender<CommandReply>),
+    Query(Query),
     /// Asks if the shard has no sessions and nothing in flight, after all earlier commands are handled.
     IsIdle(oneshot::Sender<bool>),
     /// Stops the shard of an idle hub that has no other handle. The sender is dropped with the shard.
-    Quit(oneshot::Sender<Infallible>),
+    Stop(oneshot::Sender<Infallible>),
     /// Drains the shard for shutdown. The reply is sent once all earlier requests are resolved.
     Drain(oneshot::Sender<()>),
 }
 
 /// A socket's attachment and the user id of its session.
-pub(super) struct Attached {
+pub(super) struct AttachReply {
     pub(super) attachment: Attachment,
     pub(super) user_id: Option<UserId>,
 }
 
 /// The result of a command, and the offset up to which the shard had applied the log by then.
-pub(super) type Asked = (Result<Done, CommandError>, Option<Offset>);
+pub(super) type CommandReply = (Result<CommandOutcome, CommandError>, Option<Offset>);
 
 /// A read-only query that runs once the shard has applied the log up to `not_before`.
-pub(super) struct Look {
+pub(super) struct Query {
     pub(super) not_before: Option<Offset>,
-    pub(super) look: Box<dyn FnOnce(&Shard) + Send>,
+    pub(super) run: Box<dyn FnOnce(&Shard) + Send>,
 }
 
 /// A shard's summary of the existing log, and the gateways named in that log.
-pub(super) type Restarted = (Folded, Vec<NodeCheckpoint>);
+pub(super) type ReplayedShard = (ReplaySummary, Vec<NodeCheckpoint>);
 
 /// The channels through which a shard reports the progress of its start.
-pub(super) struct Start {
+pub(super) struct StartReporter {
     /// Notified once the existing log is folded, or of the error that prevents it.
-    pub(super) folded: Option<oneshot::Sender<Result<Restarted, StoreError>>>,
+    pub(super) folded_tx: Option<oneshot::Sender<Result<ReplayedShard, StoreError>>>,
     /// Notified of the session count once the shard accepts sockets, or of the error that prevents it.
-    pub(super) live: Option<oneshot::Sender<Result<usize, StoreError>>>,
+    pub(super) live_tx: Option<oneshot::Sender<Result<usize, StoreError>>>,
     /// Receives the next offset to fold whenever a `NodeStarted` of this boot was ignored as stale and none
     /// has taken effect yet.
-    pub(super) too_late: watch::Sender<Offset>,
+    pub(super) stale_start_tx: watch::Sender<Offset>,
     /// Tracks the replay progress.
-    pub(super) replay: Replay,
+    pub(super) replay: ShardReplay,
 }
 
-impl Start {
+impl StartReporter {
     /// Reports `error` to the task that waits for the start. Returns false if the start had already finished.
     fn fail(&mut self, error: &StoreError) -> bool {
-        let Some(live) = self.live.take() else { return false };
-        let _ = match self.folded.take() {
-            Some(folded) => folded.send(Err(error.clone())).is_ok(),
-            None => live.send(Err(error.clone())).is_ok(),
+        let Some(live_tx) = self.live_tx.take() else { return false };
+        let _ = match self.folded_tx.take() {
+            Some(folded_tx) => folded_tx.send(Err(error.clone())).is_ok(),
+            None => live_tx.send(Err(error.clone())).is_ok(),
         };
         true
     }
 }
 
 /// A finished append: the driver's handle for it, its measurement and its result.
-type AppendDone = (Appending, TimedAppend, Result<(), StoreError>);
+type AppendDone = (AppendHandle, TimedAppend, Result<(), StoreError>);
 
 /// The logging and metrics sinks of a shard.
-pub(super) struct Telling {
-    pub(super) ends: Arc<Ends>,
+pub(super) struct ShardTelemetry {
+    pub(super) session_ends: Arc<SessionEndReporter>,
     pub(super) counts: Arc<LiveCounts>,
-    pub(super) append_failures: Episode,
-    pub(super) meter: ShardMeter,
+    pub(super) append_failure_throttle: LogThrottle,
+    pub(super) metrics: ShardMetrics,
 }
 
 /// The task of one shard. The driver makes the decisions, and the task provides I/O and timers.
 pub(super) struct ShardTask {
     driver: ShardDriver,
-    start: Start,
-    calls: Calls,
-    rates: RateChanges,
+    start: StartReporter,
+    calls: HandlerCalls,
+    rate_limits: RateLimitWatcher,
     log: Arc<dyn Log>,
     tail: Tail,
-    inbox: mpsc::Receiver<Command>,
-    upkeep: Arc<Upkeep>,
+    inbox: mpsc::Receiver<ShardMessage>,
+    compactor: Arc<Compactor>,
     clock: HubClock,
     /// The checkpoint write in flight, if any.
-    write: Option<BoxFuture<'static, ()>>,
-    rounds: watch::Receiver<u64>,
-    failures: Failures,
-    telling: Telling,
+    checkpoint_write: Option<BoxFuture<'static, ()>>,
+    compactor_wakeups: watch::Receiver<u64>,
+    fatal_errors: FatalErrors,
+    telemetry: ShardTelemetry,
     /// This shard's current contribution to the hub's session count.
-    sessions_counted: usize,
-    untold_full: Episode,
+    reported_sessions: usize,
+    notifications_full_throttle: LogThrottle,
     appends: FuturesUnordered<BoxFuture<'static, AppendDone>>,
-    opening: HashMap<OpenId, oneshot::Sender<Result<Attached, OpenError>>>,
-    commands: HashMap<CommandId, oneshot::Sender<Asked>>,
+    pending_opens: HashMap<OpenId, oneshot::Sender<Result<AttachReply, OpenError>>>,
+    pending_commands: HashMap<CommandId, oneshot::Sender<CommandReply>>,
     /// Queries that wait for more of the log to be applied.
-    looks: Vec<Look>,
-    draining: Vec<oneshot::Sender<()>>,
+    queries: Vec<Query>,
+    drain_waiters: Vec<oneshot::Sender<()>>,
     /// True once the log has declared this boot gone.
     is_gone: bool,
     /// Set when the hub is closing. It must be the last field, so that it is dropped after the log is
     /// released.
-    quitting: Option<oneshot::Sender<Infallible>>,
+    stopped_tx: Option<oneshot::Sender<Infallible>>,
 }
 
 impl ShardTask {
@@ -145,38 +145,38 @@ impl ShardTask {
     pub(super) fn new(
         shard: Shard,
         (from, end): (Offset, Offset),
-        start: Start,
-        calls: Calls,
-        rates: RateChanges,
+        start: StartReporter,
+        calls: HandlerCalls,
+        rate_limits: RateLimitWatcher,
         log: Arc<dyn Log>,
-        inbox: mpsc::Receiver<Command>,
-        upkeep: Arc<Upkeep>,
-        failures: Failures,
-        telling: Telling,
+        inbox: mpsc::Receiver<ShardMessage>,
+        compactor: Arc<Compactor>,
+        fatal_errors: FatalErrors,
+        telemetry: ShardTelemetry,
     ) -> Self {
         Self {
-            driver: ShardDriver::new(shard, from, end, log.outlives_process()),
+            driver: ShardDriver::new(shard, from, end, log.is_persistent()),
             start,
             calls,
-            rates,
+            rate_limits,
             tail: log.tail(from),
             log,
             inbox,
-            rounds: upkeep.rounds(),
-            clock: upkeep.clock().clone(),
-            upkeep,
-            write: None,
-            failures,
-            telling,
-            sessions_counted: 0,
-            untold_full: Episode::new("ends that the application was not told of", ""),
+            compactor_wakeups: compactor.wakeups(),
+            clock: compactor.clock().clone(),
+            compactor,
+            checkpoint_write: None,
+            fatal_errors,
+            telemetry,
+            reported_sessions: 0,
+            notifications_full_throttle: LogThrottle::new("ends that the application was not told of", ""),
             appends: FuturesUnordered::new(),
-            opening: HashMap::new(),
-            commands: HashMap::new(),
-            looks: Vec::new(),
-            draining: Vec::new(),
+            pending_opens: HashMap::new(),
+            pending_commands: HashMap::new(),
+            queries: Vec::new(),
+            drain_waiters: Vec::new(),
             is_gone: false,
-            quitting: None,
+            stopped_tx: None,
         }
     }
 
@@ -185,164 +185,165 @@ impl ShardTask {
     ///
     /// Returns the error if the log of a running hub has lost history. That ends this hub only.
     pub(super) async fn run(mut self) -> Option<StoreError> {
-        let _guard = self.failures.panic_guard();
+        let _guard = self.fatal_errors.panic_guard();
         let error = self.drive().await.err().filter(|error| !self.start.fail(error))?;
-        if error.is_lost() {
+        if error.is_history_lost() {
             self.driver.abandon();
             return Some(error);
         }
         tracing::error!(%error, "a hub's log cannot be read any more");
         // The shard's sessions are lost with it, and only a restart restores them.
-        self.failures.end(error);
+        self.fatal_errors.raise(error);
         None
     }
 
     async fn drive(&mut self) -> Result<(), StoreError> {
-        self.take_changed();
-        self.carry_out()?;
-        let mut commands = Vec::with_capacity(TURN_INPUTS_MAX);
-        let mut answers = Vec::new();
+        self.apply_handler_config();
+        self.execute_outputs()?;
+        let mut messages = Vec::with_capacity(TURN_INPUTS_MAX);
+        let mut call_results = Vec::new();
         loop {
-            let due = self.driver.poll_timeout(self.upkeep.poll_timeout(self.driver.shard()));
-            let timeout = due.map(|at| Duration::from_millis(at.0.saturating_sub(self.clock.now().0)));
-            let wants_turn = self.driver.wants_turn();
-            let writing = async {
-                match &mut self.write {
+            let deadline = self.driver.poll_timeout(self.compactor.poll_timeout(self.driver.shard()));
+            let timeout = deadline.map(|at| Duration::from_millis(at.0.saturating_sub(self.clock.now().0)));
+            let wants_turn = self.driver.needs_turn();
+            let checkpoint_write = async {
+                match &mut self.checkpoint_write {
                     Some(write) => write.await,
                     None => std::future::pending().await,
                 }
             };
             tokio::select! {
                 biased;
-                Some(portion) = self.tail.next(), if self.driver.takes_records() => {
-                    self.fold(portion?);
+                Some(batch) = self.tail.next(), if self.driver.accepts_records() => {
+                    self.apply_batch(batch?);
                 }
-                Some(done) = self.appends.next() => self.append_done(done),
-                () = writing => self.written(),
-                received = self.inbox.recv_many(&mut commands, TURN_INPUTS_MAX) => {
+                Some(result) = self.appends.next() => self.on_append_done(result),
+                () = checkpoint_write => self.on_checkpoint_written(),
+                received = self.inbox.recv_many(&mut messages, TURN_INPUTS_MAX) => {
                     if received == 0 {
                         return Ok(());
                     }
                 }
-                () = self.calls.next(&mut answers, TURN_INPUTS_MAX) => {}
+                () = self.calls.wait(&mut call_results, TURN_INPUTS_MAX) => {}
                 () = poll_fn(|context| self.driver.poll_acknowledged(context)) => {
                     self.driver.handle(self.clock.now(), Input::Acknowledged);
                 }
-                Ok(()) = self.rounds.changed() => {}
+                Ok(()) = self.compactor_wakeups.changed() => {}
                 () = tokio::time::sleep(timeout.unwrap_or_default()), if timeout.is_some() && !wants_turn => {}
                 // Last branch, so it runs only when nothing else is ready.
                 () = tokio::task::yield_now(), if wants_turn => {}
             }
             if self.log.is_shared() {
-                self.clock.follow(self.driver.shard().time());
+                self.clock.advance_to(self.driver.shard().time());
             }
             // Poll on every turn, or a log that always has new records would starve the inbox.
-            while commands.len() < TURN_INPUTS_MAX
-                && let Ok(command) = self.inbox.try_recv()
+            while messages.len() < TURN_INPUTS_MAX
+                && let Ok(message) = self.inbox.try_recv()
             {
-                commands.push(command);
+                messages.push(message);
             }
-            if let Some(rates) = self.rates.take() {
-                self.driver.handle(self.clock.now(), rates);
+            if let Some(rate_limits) = self.rate_limits.poll_change() {
+                self.driver.handle(self.clock.now(), rate_limits);
             }
-            commands.drain(..).for_each(|command| self.take(command));
-            self.take_changed();
-            for input in self.calls.take(&mut answers, TURN_INPUTS_MAX) {
+            messages.drain(..).for_each(|message| self.handle_message(message));
+            self.apply_handler_config();
+            for input in self.calls.take_inputs(&mut call_results, TURN_INPUTS_MAX) {
                 self.driver.handle(self.clock.now(), input);
             }
-            self.driver.serve(self.clock.now());
-            self.carry_out()?;
-            self.answer_looks();
+            self.driver.run_due_work(self.clock.now());
+            self.execute_outputs()?;
+            self.run_ready_queries();
             self.driver.end_turn();
-            let tally = self.driver.take_tally();
-            if tally.rolled_back > 0 {
-                self.telling.ends.warn_of_rollback();
+            let stats = self.driver.take_stats();
+            if stats.ended_for_rollback > 0 {
+                self.telemetry.session_ends.warn_of_rollback();
             }
-            self.telling.meter.turn_ended(tally);
+            self.telemetry.metrics.on_turn_end(stats);
             self.step_checkpoint();
             if self.driver.is_drained() {
-                for drained in self.draining.drain(..) {
-                    let _ = drained.send(());
+                for drained_tx in self.drain_waiters.drain(..) {
+                    let _ = drained_tx.send(());
                 }
             }
-            if self.quitting.is_some() || self.is_gone {
+            if self.stopped_tx.is_some() || self.is_gone {
                 return Ok(());
             }
         }
     }
 
-    fn fold(&mut self, portion: Portion) {
-        if let Some((last, _)) = portion.last() {
-            self.start.replay.reach(*last);
+    fn apply_batch(&mut self, batch: RecordPage) {
+        if let Some((last, _)) = batch.last() {
+            self.start.replay.advance_to(*last);
         }
         let now = self.clock.now();
         // Records replayed during a start are old, and must not count as lag.
         if self.driver.shard().is_live() {
-            self.telling.meter.folds(now, &portion);
+            self.telemetry.metrics.on_records(now, &batch);
         }
-        self.driver.handle(now, Input::Records(portion));
+        self.driver.handle(now, Input::Records(batch));
     }
 
     /// Passes a changed event handler configuration to the shard. The initial one must arrive before any
     /// other input.
-    fn take_changed(&mut self) {
-        if let Some(changed) = self.calls.changed() {
-            self.driver.handle(self.clock.now(), changed);
+    fn apply_handler_config(&mut self) {
+        if let Some(input) = self.calls.poll_config_change() {
+            self.driver.handle(self.clock.now(), input);
         }
     }
 
     /// Advances the checkpoint round, if one is in progress or due.
     fn step_checkpoint(&mut self) {
         // Poll here too, or a log that always has new records would starve the write.
-        if self.write.as_mut().is_some_and(|write| write.now_or_never().is_some()) {
-            self.written();
+        if self.checkpoint_write.as_mut().is_some_and(|write| write.now_or_never().is_some()) {
+            self.on_checkpoint_written();
         }
-        if let Some(changes) = self.driver.step(|shard| self.upkeep.step(shard)) {
+        if let Some(changes) = self.driver.checkpoint_step(|shard| self.compactor.step(shard)) {
             let (shard, term) = (self.driver.shard().id().index, self.driver.shard().term());
-            self.write = Some(Arc::clone(&self.upkeep).write(shard, term, changes).boxed());
+            self.checkpoint_write =
+                Some(Arc::clone(&self.compactor).write_checkpoint(shard, term, changes).boxed());
         }
     }
 
-    fn written(&mut self) {
-        self.write = None;
-        self.driver.written();
+    fn on_checkpoint_written(&mut self) {
+        self.checkpoint_write = None;
+        self.driver.on_checkpoint_written();
     }
 
     /// Runs the queries whose required offset has been applied.
-    fn answer_looks(&mut self) {
+    fn run_ready_queries(&mut self) {
         let driver = &self.driver;
-        let is_due = |look: &mut Look| driver.has_applied(look.not_before);
-        for Look { look, .. } in self.looks.extract_if(.., is_due) {
-            look(driver.shard());
+        let is_ready = |query: &mut Query| driver.has_applied(query.not_before);
+        for Query { run, .. } in self.queries.extract_if(.., is_ready) {
+            run(driver.shard());
         }
     }
 
-    fn take(&mut self, command: Command) {
-        let input = match command {
-            Command::Input(input) => input,
-            Command::Open(open, input, reply) => {
-                self.opening.insert(open, reply);
+    fn handle_message(&mut self, message: ShardMessage) {
+        let input = match message {
+            ShardMessage::Input(input) => input,
+            ShardMessage::Open(open_id, input, reply) => {
+                self.pending_opens.insert(open_id, reply);
                 input
             }
-            Command::Ask(command, span, reply) => {
-                let id = command.command;
-                self.commands.insert(id, reply);
+            ShardMessage::Command(command, span, reply) => {
+                let id = command.id;
+                self.pending_commands.insert(id, reply);
                 self.driver.handle(self.clock.now(), Input::Command(command));
-                return self.telling.meter.commanded(self.driver.shard(), id, span);
+                return self.telemetry.metrics.on_command(self.driver.shard(), id, span);
             }
-            Command::Look(look) => return self.looks.push(look),
-            Command::IsIdle(reply) => {
+            ShardMessage::Query(query) => return self.queries.push(query),
+            ShardMessage::IsIdle(reply) => {
                 // Finish compaction first, because a closed hub does not trim its log.
-                let is_idle = self.driver.is_idle() && self.upkeep.is_at_rest(self.driver.shard());
+                let is_idle = self.driver.is_idle() && self.compactor.is_idle(self.driver.shard());
                 let _ = reply.send(is_idle);
                 return;
             }
-            Command::Quit(quitting) => {
-                self.quitting = Some(quitting);
+            ShardMessage::Stop(stopped_tx) => {
+                self.stopped_tx = Some(stopped_tx);
                 return;
             }
-            Command::Drain(drained) => {
-                self.draining.push(drained);
+            ShardMessage::Drain(drained_tx) => {
+                self.drain_waiters.push(drained_tx);
                 return self.driver.drain(self.clock.now());
             }
         };
@@ -350,119 +351,119 @@ impl ShardTask {
     }
 
     /// Executes the driver's outputs until none are left.
-    fn carry_out(&mut self) -> Result<(), StoreError> {
+    fn execute_outputs(&mut self) -> Result<(), StoreError> {
         loop {
             // Update the count before replying to a caller that might then read it.
-            self.count_sessions();
+            self.update_session_count();
             let Some(output) = self.driver.poll_output() else { return Ok(()) };
             match output {
-                ShardOutput::Folded(folded) => {
-                    if let Some(told) = self.start.folded.take() {
-                        let _ = told.send(Ok((folded, self.driver.shard().nodes())));
+                ShardOutput::Replayed(folded) => {
+                    if let Some(sender) = self.start.folded_tx.take() {
+                        let _ = sender.send(Ok((folded, self.driver.shard().nodes())));
                     }
                 }
                 ShardOutput::Live => {
-                    if let Some(told) = self.start.live.take() {
-                        let _ = told.send(Ok(self.driver.shard().sessions()));
+                    if let Some(sender) = self.start.live_tx.take() {
+                        let _ = sender.send(Ok(self.driver.shard().session_count()));
                     }
                 }
-                ShardOutput::Append(appending, records) => self.append(appending, records)?,
-                ShardOutput::Opened(open, outcome) => self.opened(open, outcome),
+                ShardOutput::Append(append_handle, records) => self.append(append_handle, records)?,
+                ShardOutput::Opened(open_id, outcome) => self.on_opened(open_id, outcome),
                 ShardOutput::Call(call, event) => self.calls.call(call, *event),
                 ShardOutput::Connected(connected) => self.calls.connected(*connected),
                 ShardOutput::Disconnected(disconnected) => self.disconnected(*disconnected),
-                ShardOutput::Ended(ended) => self.telling.ends.tell(&ended),
+                ShardOutput::Ended(ended) => self.telemetry.session_ends.report(&ended),
                 ShardOutput::CommandDone(command, outcome) => {
-                    if let Some(reply) = self.commands.remove(&command) {
-                        let _ = reply.send((outcome, self.driver.shard().applied()));
+                    if let Some(reply) = self.pending_commands.remove(&command) {
+                        let _ = reply.send((outcome, self.driver.shard().applied_offset()));
                     }
                 }
-                ShardOutput::StartTooLate => self.start_came_too_late(),
-                ShardOutput::Gone => self.gone(),
+                ShardOutput::StartRecordStale => self.on_stale_start(),
+                ShardOutput::Fenced => self.on_declared_gone(),
             }
         }
     }
 
-    fn start_came_too_late(&self) {
+    fn on_stale_start(&self) {
         let shard = self.driver.shard();
-        let is_waiting = self.start.folded.is_none() && !shard.is_live();
-        if let Some(applied) = shard.applied().filter(|_| is_waiting) {
-            self.start.too_late.send_replace(Offset(applied.0 + 1));
+        let is_waiting = self.start.folded_tx.is_none() && !shard.is_live();
+        if let Some(applied) = shard.applied_offset().filter(|_| is_waiting) {
+            self.start.stale_start_tx.send_replace(Offset(applied.0 + 1));
         }
     }
 
     /// Reports that the log has declared this boot gone. A gateway that is shutting down expects this, and no
     /// longer listens for fatal errors.
-    fn gone(&mut self) {
+    fn on_declared_gone(&mut self) {
         self.is_gone = true;
-        self.failures.end(Fatal::Gone(self.telling.ends.hub().clone()));
+        self.fatal_errors.raise(FatalError::DeclaredGone(self.telemetry.session_ends.hub().clone()));
     }
 
-    fn append(&mut self, appending: Appending, records: Vec<Arc<Record>>) -> Result<(), StoreError> {
-        let timed = self.telling.meter.append_begins(&records);
+    fn append(&mut self, append_handle: AppendHandle, records: Vec<Arc<Record>>) -> Result<(), StoreError> {
+        let timing = self.telemetry.metrics.on_append_start(&records);
         let mut append = self.log.append(records);
         match append.as_mut().now_or_never() {
-            Some(outcome) => self.append_done((appending, timed, outcome)),
-            None => self.appends.push(append.map(move |outcome| (appending, timed, outcome)).boxed()),
+            Some(outcome) => self.on_append_done((append_handle, timing, outcome)),
+            None => self.appends.push(append.map(move |outcome| (append_handle, timing, outcome)).boxed()),
         }
-        while self.driver.takes_records()
-            && let Some(Some(portion)) = self.tail.next().now_or_never()
+        while self.driver.accepts_records()
+            && let Some(Some(batch)) = self.tail.next().now_or_never()
         {
-            self.fold(portion?);
+            self.apply_batch(batch?);
         }
         Ok(())
     }
 
-    fn count_sessions(&mut self) {
-        let sessions = self.driver.shard().sessions();
-        if sessions != self.sessions_counted {
-            self.telling.counts.sessions_changed(self.sessions_counted, sessions);
-            self.sessions_counted = sessions;
+    fn update_session_count(&mut self) {
+        let sessions = self.driver.shard().session_count();
+        if sessions != self.reported_sessions {
+            self.telemetry.counts.update_sessions(self.reported_sessions, sessions);
+            self.reported_sessions = sessions;
         }
     }
 
     fn disconnected(&mut self, disconnected: Disconnected) {
         let shard = self.driver.shard();
-        if !shard.has_room_for_untold() && self.untold_full.is_news(Instant::now()) {
+        if !shard.has_notification_capacity() && self.notifications_full_throttle.should_log(Instant::now()) {
             tracing::warn!(
-                untold = shard.untold(),
+                untold = shard.pending_notifications(),
                 "the application does not take `disconnected` events: it is not told of sessions that end from now on"
             );
         }
         self.calls.disconnected(disconnected);
     }
 
-    fn opened(&mut self, open: OpenId, outcome: Result<Attachment, OpenError>) {
-        let Some(reply) = self.opening.remove(&open) else { return };
+    fn on_opened(&mut self, open_id: OpenId, outcome: Result<Attachment, OpenError>) {
+        let Some(reply) = self.pending_opens.remove(&open_id) else { return };
         let outcome = outcome.map(|attachment| {
             let user_id = self.driver.shard().user_of(attachment.session);
-            Attached { attachment, user_id }
+            AttachReply { attachment, user_id }
         });
-        if let Err(Ok(Attached { attachment, .. })) = reply.send(outcome) {
+        if let Err(Ok(AttachReply { attachment, .. })) = reply.send(outcome) {
             // The caller was cancelled in the meantime.
             let lost = Input::SocketClosed { session: attachment.session, end: SocketEnd::Lost };
             self.driver.handle(self.clock.now(), lost);
         }
     }
 
-    fn append_done(&mut self, (appending, timed, outcome): AppendDone) {
+    fn on_append_done(&mut self, (append_handle, timing, outcome): AppendDone) {
         if let Err(error) = &outcome {
-            self.tell_append_failed(error);
+            self.report_append_failure(error);
         }
         let outcome = outcome.map_err(|error| error.certainty);
-        self.telling.meter.append_ended(timed, outcome);
-        self.driver.append_done(self.clock.now(), appending, outcome);
+        self.telemetry.metrics.on_append_end(timing, outcome);
+        self.driver.append_done(self.clock.now(), append_handle, outcome);
     }
 
-    fn tell_append_failed(&self, error: &StoreError) {
-        self.failures.report(error);
-        self.upkeep.write_failed(error);
+    fn report_append_failure(&self, error: &StoreError) {
+        self.fatal_errors.report_if_fatal(error);
+        self.compactor.on_write_error(error);
         let certainty = error.certainty;
-        self.telling.ends.counters().appends_failed.count(match certainty {
-            Certainty::Definite => AppendFailure::Definite,
-            Certainty::Indefinite => AppendFailure::Indefinite,
+        self.telemetry.session_ends.counters().appends_failed.inc(match certainty {
+            FailureCertainty::Definite => AppendFailure::Definite,
+            FailureCertainty::Indefinite => AppendFailure::Indefinite,
         });
-        if self.telling.append_failures.is_news(Instant::now()) {
+        if self.telemetry.append_failure_throttle.should_log(Instant::now()) {
             tracing::warn!(%error, ?certainty, "appends fail; those that may have succeeded are tried again");
         } else {
             tracing::debug!(%error, ?certainty, "an append failed");

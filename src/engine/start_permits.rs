@@ -20,7 +20,7 @@ pub(super) struct StartPermits(HashMap<Principal, Weak<Semaphore>>);
 
 impl StartPermits {
     /// Returns the principal's semaphore, or `None` if too many of its clients are waiting.
-    pub(super) fn of(&mut self, principal: Principal) -> Option<Arc<Semaphore>> {
+    pub(super) fn semaphore_for(&mut self, principal: Principal) -> Option<Arc<Semaphore>> {
         if let Some(semaphore) = self.0.get(&principal).and_then(Weak::upgrade) {
             return (Arc::strong_count(&semaphore) <= CLIENTS_MAX).then_some(semaphore);
         }
@@ -41,13 +41,13 @@ mod tests {
     fn a_principal_at_its_limits_does_not_delay_another() {
         let [first, second] = ["a", "b"].map(|name| Principal::new(Some(&UserId::new(name)), None));
         let mut permits = StartPermits::default();
-        let clients: Vec<_> = std::iter::from_fn(|| permits.of(first)).collect();
+        let clients: Vec<_> = std::iter::from_fn(|| permits.semaphore_for(first)).collect();
         let starts: Vec<_> = clients.iter().filter_map(|client| client.try_acquire().ok()).collect();
         assert_eq!((clients.len(), starts.len()), (CLIENTS_MAX, STARTS_MAX));
-        assert!(permits.of(second).unwrap().try_acquire().is_ok());
+        assert!(permits.semaphore_for(second).unwrap().try_acquire().is_ok());
         drop(starts);
         drop(clients);
-        assert!(permits.of(first).is_some());
+        assert!(permits.semaphore_for(first).is_some());
         assert_eq!(permits.0.len(), 1, "idle principals are forgotten");
     }
 }

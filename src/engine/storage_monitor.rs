@@ -16,10 +16,10 @@ use crate::store::{StoreError, StoreErrorCause};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Storage is reported as full for this long after it was last found full, so that the state does not flap.
-const REPORT_FOR: Duration = Duration::from_secs(5);
+const FULL_REPORT_PERIOD: Duration = Duration::from_secs(5);
 /// Hubs trim early for this long after storage was last found full. This covers two checkpoint rounds of a
 /// shared log.
-const TRIM_FOR: Duration = Duration::from_secs(25);
+const EARLY_TRIM_PERIOD: Duration = Duration::from_secs(25);
 
 /// Trims the log of one hub.
 pub(super) trait Trimmer: Send + Sync {
@@ -36,14 +36,14 @@ pub(super) struct StorageMonitor {
 
 #[derive(Default)]
 struct State {
-    hubs: Vec<Hub>,
+    hubs: Vec<RegisteredHub>,
     /// The last time that the whole store was full.
     store_full_at: Option<Instant>,
     /// The last time that the store or any one log was full.
     any_full_at: Option<Instant>,
 }
 
-struct Hub {
+struct RegisteredHub {
     trimmer: Weak<dyn Trimmer>,
     /// The last time that this hub's log was at its own size limit.
     log_full_at: Option<Instant>,
@@ -53,14 +53,14 @@ impl StorageMonitor {
     /// Passes storage pressure on to a hub for as long as the hub is open.
     pub(super) fn register(&self, trimmer: &Arc<dyn Trimmer>) {
         let mut state = self.state.lock();
-        if is_within(state.store_full_at, TRIM_FOR) {
+        if is_within(state.store_full_at, EARLY_TRIM_PERIOD) {
             trimmer.set_pressure(StoragePressure::Full);
         }
-        state.hubs.push(Hub { trimmer: Arc::downgrade(trimmer), log_full_at: None });
+        state.hubs.push(RegisteredHub { trimmer: Arc::downgrade(trimmer), log_full_at: None });
     }
 
     /// Records a failed write of a hub. Errors other than a lack of space are ignored.
-    pub(super) fn write_failed(&self, trimmer: &dyn Trimmer, error: &StoreError) {
+    pub(super) fn on_write_error(&self, trimmer: &dyn Trimmer, error: &StoreError) {
         if !error.is_full() {
             return;
         }
@@ -74,22 +74,27 @@ impl StorageMonitor {
                 hub.log_full_at = Some(now);
             }
             trimmer.set_pressure(StoragePressure::Full);
-        } else if !is_within(state.store_full_at.replace(now), TRIM_FOR) {
+        } else if !is_within(state.store_full_at.replace(now), EARLY_TRIM_PERIOD) {
             state.notify_hubs(StoragePressure::Full);
         }
     }
 
     /// Records the result of a periodic check. Returns the pressure that now applies to all hubs.
-    fn update(&self, measured: StoragePressure) -> StoragePressure {
+    fn update(&self, measured_pressure: StoragePressure) -> StoragePressure {
         let mut state = self.state.lock();
-        if measured == StoragePressure::Full {
+        if measured_pressure == StoragePressure::Full {
             state.store_full_at = Some(Instant::now());
             self.report_full(&mut state, &"only reserved space is left");
-        } else if !is_within(state.any_full_at, REPORT_FOR) && self.is_full.swap(false, Ordering::Relaxed) {
+        } else if !is_within(state.any_full_at, FULL_REPORT_PERIOD)
+            && self.is_full.swap(false, Ordering::Relaxed)
+        {
             tracing::info!("storage is no longer full");
         }
-        let pressure =
-            if is_within(state.store_full_at, TRIM_FOR) { StoragePressure::Full } else { measured };
+        let pressure = if is_within(state.store_full_at, EARLY_TRIM_PERIOD) {
+            StoragePressure::Full
+        } else {
+            measured_pressure
+        };
         state.notify_hubs(pressure);
         pressure
     }
@@ -111,7 +116,7 @@ impl State {
     fn notify_hubs(&mut self, pressure: StoragePressure) {
         self.hubs.retain(|hub| {
             let Some(trimmer) = hub.trimmer.upgrade() else { return false };
-            let is_log_full = is_within(hub.log_full_at, TRIM_FOR);
+            let is_log_full = is_within(hub.log_full_at, EARLY_TRIM_PERIOD);
             trimmer.set_pressure(if is_log_full { StoragePressure::Full } else { pressure });
             true
         });
@@ -131,9 +136,10 @@ impl Engine {
     /// Checks the store's free space periodically. Never returns.
     pub async fn monitor_storage(self) {
         loop {
-            let measured = self.0.store.check_space().await;
-            let measured = if self.has_hub_waiting_for_space() { StoragePressure::Full } else { measured };
-            if self.0.storage.update(measured) == StoragePressure::Full {
+            let measured_pressure = self.0.store.check_space().await;
+            let measured_pressure =
+                if self.has_hub_waiting_for_space() { StoragePressure::Full } else { measured_pressure };
+            if self.0.storage.update(measured_pressure) == StoragePressure::Full {
                 self.reopen_hubs_to_trim();
             }
             tokio::time::sleep(CHECK_INTERVAL).await;

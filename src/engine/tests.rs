@@ -10,18 +10,18 @@ use futures_util::future::{BoxFuture, FutureExt};
 use futures_util::stream::StreamExt;
 use oncewire_protocol::hub::Shard;
 use oncewire_protocol::hub::SocketEnd;
-use oncewire_protocol::log::{Body, Certainty, Offset, Permission, Record, SessionIdentity};
-use oncewire_protocol::session::{Progress, Request, SharedOutbox};
+use oncewire_protocol::log::{Body, FailureCertainty, Offset, Permission, Record, SessionIdentity};
+use oncewire_protocol::session::{Request, SharedOutbox, TransmitStatus};
 use oncewire_protocol::wire::{
-    AckError, Downstream, ErrorName, FrameKind, GroupName, Message, Metadata, Payload, PayloadKind, Received,
-    ReconnectionToken, SequenceId, Upstream, decode_downstream,
+    AckError, Downstream, ErrorName, FrameKind, GroupName, Message, Metadata, Payload, PayloadKind,
+    ReconnectionToken, SequenceId, ServerMessage, Upstream, decode_downstream,
 };
 use tokio::sync::Semaphore;
 
 use oncewire_protocol::hub::Attachment;
 
 use super::*;
-use crate::store::{Interception, Log, MemoryStore, StoreErrorCause, Tail, intercept};
+use crate::store::{Interceptor, Log, MemoryStore, StoreErrorCause, Tail, intercept};
 
 #[path = "application_tests.rs"]
 mod application;
@@ -37,13 +37,13 @@ mod restart;
 /// A store whose appends wait for permits and fail as told.
 struct TestStore {
     inner: MemoryStore,
-    control: Arc<Control>,
+    control: Arc<FaultControl>,
 }
 
-struct Control {
+struct FaultControl {
     permits: Semaphore,
     /// Faults of the next appends that hold a publish.
-    faults: Mutex<Vec<Certainty>>,
+    faults: Mutex<Vec<FailureCertainty>>,
     /// Whether tails fail from now on.
     is_unreadable: AtomicBool,
     /// Whether faults are such that the store can't go on.
@@ -70,16 +70,16 @@ impl Store for TestStore {
     }
 }
 
-struct TestAppends(Arc<Control>);
+struct TestAppends(Arc<FaultControl>);
 
-impl Interception for TestAppends {
+impl Interceptor for TestAppends {
     fn append(
         &self,
         log: &Arc<dyn Log>,
         records: Vec<Arc<Record>>,
     ) -> BoxFuture<'static, Result<(), StoreError>> {
-        let publishes = records.iter().any(|record| matches!(record.body, Body::Published(_)));
-        let fault = if publishes { self.0.faults.lock().pop() } else { None };
+        let has_publish = records.iter().any(|record| matches!(record.body, Body::Published(_)));
+        let fault = if has_publish { self.0.faults.lock().pop() } else { None };
         let (log, control) = (Arc::clone(log), Arc::clone(&self.0));
         async move {
             control.permits.acquire().await.expect("never closed").forget();
@@ -89,12 +89,12 @@ impl Interception for TestAppends {
             } else {
                 StoreErrorCause::Injected
             };
-            let failed = |certainty| StoreError { certainty, cause };
+            let error = |certainty| StoreError { certainty, cause };
             match fault {
                 None => log.append(records).await,
-                Some(Certainty::Definite) => Err(failed(Certainty::Definite)),
-                Some(Certainty::Indefinite) => {
-                    log.append(records).await.and(Err(failed(Certainty::Indefinite)))
+                Some(FailureCertainty::Definite) => Err(error(FailureCertainty::Definite)),
+                Some(FailureCertainty::Indefinite) => {
+                    log.append(records).await.and(Err(error(FailureCertainty::Indefinite)))
                 }
             }
         }
@@ -103,22 +103,22 @@ impl Interception for TestAppends {
 
     fn tail(&self, log: &Arc<dyn Log>, from: Offset) -> Tail {
         let control = Arc::clone(&self.0);
-        let failed = StoreError { certainty: Certainty::Definite, cause: StoreErrorCause::Injected };
-        let or_failed = move |portion| {
-            if control.is_unreadable.load(Ordering::Relaxed) { Err(failed.clone()) } else { portion }
+        let error = StoreError { certainty: FailureCertainty::Definite, cause: StoreErrorCause::Injected };
+        let inject_failure = move |batch| {
+            if control.is_unreadable.load(Ordering::Relaxed) { Err(error.clone()) } else { batch }
         };
-        log.tail(from).map(or_failed).boxed()
+        log.tail(from).map(inject_failure).boxed()
     }
 }
 
-struct World {
-    control: Arc<Control>,
+struct TestEngine {
+    control: Arc<FaultControl>,
     engine: Engine,
 }
 
-impl World {
+impl TestEngine {
     fn new(hub_shards: u16) -> Self {
-        let control = Arc::new(Control {
+        let control = Arc::new(FaultControl {
             permits: Semaphore::new(1_000_000),
             faults: Mutex::default(),
             is_unreadable: AtomicBool::new(false),
@@ -130,22 +130,22 @@ impl World {
     }
 
     async fn hub(&self) -> HubHandle {
-        self.engine.hub_to_join(&hub_name()).await.unwrap()
+        self.engine.get_or_create_hub(&hub_name()).await.unwrap()
     }
 
     /// Makes appends wait until the guard is dropped.
-    fn hold_appends(&self) -> HeldAppends<'_> {
-        HeldAppends(&self.control.permits, self.control.permits.forget_permits(usize::MAX))
+    fn block_appends(&self) -> BlockedAppends<'_> {
+        BlockedAppends(&self.control.permits, self.control.permits.forget_permits(usize::MAX))
     }
 
-    fn fail_next_publish(&self, certainty: Certainty) {
+    fn fail_next_publish(&self, certainty: FailureCertainty) {
         self.control.faults.lock().push(certainty);
     }
 }
 
-struct HeldAppends<'a>(&'a Semaphore, usize);
+struct BlockedAppends<'a>(&'a Semaphore, usize);
 
-impl Drop for HeldAppends<'_> {
+impl Drop for BlockedAppends<'_> {
     fn drop(&mut self) {
         self.0.add_permits(self.1);
     }
@@ -190,23 +190,23 @@ async fn submit(socket: &AttachedSocket, message: Upstream) {
 }
 
 /// The next frames that the socket's writer would write.
-async fn transmit(socket: &AttachedSocket) -> Vec<Received> {
+async fn transmit(socket: &AttachedSocket) -> Vec<ServerMessage> {
     let attachment = socket.attachment();
     let (mut out, mut sent) = (BytesMut::new(), Vec::new());
     poll_fn(|context| {
         let mut outbox = attachment.outbox.lock();
         let epoch = attachment.session.epoch;
         match outbox.transmit(epoch, socket.clock().now(), 1 << 20, &mut out, &mut sent, context.waker()) {
-            Progress::Idle => Poll::Pending,
-            Progress::Frames | Progress::LastFrames => Poll::Ready(()),
+            TransmitStatus::Idle => Poll::Pending,
+            TransmitStatus::Frames | TransmitStatus::LastFrames => Poll::Ready(()),
             other => panic!("{other:?}"),
         }
     })
     .await;
-    let mut begin = 0;
+    let mut start = 0;
     let frames = sent.iter().map(|item| {
-        let mut frame = &out[begin..item.end];
-        begin = item.end;
+        let mut frame = &out[start..item.end];
+        start = item.end;
         frame.advance(if frame[1] == 126 { 4 } else { 2 });
         decode_downstream(
             Subprotocol::JsonReliable.encoding(),
@@ -223,15 +223,15 @@ async fn open(hub: &HubHandle, id: &str, groups: &[&str]) -> AttachedSocket {
     let socket = hub.open(session(id, groups)).await.unwrap();
     let first = transmit(&socket).await;
     assert!(
-        matches!(&first[..], [Received::Control(Downstream::Connected { connection_id, reconnection_token: Some(_), .. })]
+        matches!(&first[..], [ServerMessage::Control(Downstream::Connected { connection_id, reconnection_token: Some(_), .. })]
             if connection_id.as_str() == id)
     );
     socket
 }
 
-fn text(received: &Received) -> (&str, SequenceId) {
+fn text(received: &ServerMessage) -> (&str, SequenceId) {
     match received {
-        Received::Message {
+        ServerMessage::Message {
             message: Message { payload: Payload { kind: PayloadKind::Text, bytes }, .. },
             sequence_id: Some(id),
         } => (std::str::from_utf8(bytes).unwrap(), *id),
@@ -239,9 +239,9 @@ fn text(received: &Received) -> (&str, SequenceId) {
     }
 }
 
-fn ack(received: &Received) -> (u64, Option<ErrorName>) {
+fn ack(received: &ServerMessage) -> (u64, Option<ErrorName>) {
     match received {
-        Received::Control(Downstream::Ack { ack_id, error }) => {
+        ServerMessage::Control(Downstream::Ack { ack_id, error }) => {
             (*ack_id, error.as_ref().map(|AckError { name, .. }| *name))
         }
         other => panic!("{other:?}"),
@@ -249,7 +249,7 @@ fn ack(received: &Received) -> (u64, Option<ErrorName>) {
 }
 
 /// Frames until this many have come.
-async fn receive(socket: &AttachedSocket, count: usize) -> Vec<Received> {
+async fn receive(socket: &AttachedSocket, count: usize) -> Vec<ServerMessage> {
     let mut received = Vec::new();
     while received.len() < count {
         received.extend(transmit(socket).await);
@@ -260,8 +260,8 @@ async fn receive(socket: &AttachedSocket, count: usize) -> Vec<Received> {
 #[tokio::test]
 async fn messages_cross_shards_and_arrive_before_the_publishers_own_ack() {
     for shards in [1, 3] {
-        let world = World::new(shards);
-        let hub = world.hub().await;
+        let fixture = TestEngine::new(shards);
+        let hub = fixture.hub().await;
         let sockets: Vec<AttachedSocket> = futures_util::future::join_all((0..8).map(|n| {
             let hub = hub.clone();
             async move { open(&hub, &format!("s{n}"), &["room"]).await }
@@ -269,16 +269,17 @@ async fn messages_cross_shards_and_arrive_before_the_publishers_own_ack() {
         .await;
         submit(&sockets[0], publish("one", 1)).await;
         submit(&sockets[0], publish("two", 2)).await;
-        let own = receive(&sockets[0], 4).await;
-        let position = |of: &dyn Fn(&Received) -> bool| own.iter().position(of).unwrap();
-        let is_text = |wanted: &'static str| {
-            move |received: &Received| {
-                matches!(received, Received::Message { .. }) && text(received).0 == wanted
+        let publisher_frames = receive(&sockets[0], 4).await;
+        let position =
+            |predicate: &dyn Fn(&ServerMessage) -> bool| publisher_frames.iter().position(predicate).unwrap();
+        let is_text = |expected: &'static str| {
+            move |received: &ServerMessage| {
+                matches!(received, ServerMessage::Message { .. }) && text(received).0 == expected
             }
         };
-        let is_ack = |wanted| {
-            move |received: &Received| {
-                matches!(received, Received::Control(_)) && ack(received) == (wanted, None)
+        let is_ack = |expected| {
+            move |received: &ServerMessage| {
+                matches!(received, ServerMessage::Control(_)) && ack(received) == (expected, None)
             }
         };
         assert!(position(&is_text("one")) < position(&is_ack(1)));
@@ -292,30 +293,30 @@ async fn messages_cross_shards_and_arrive_before_the_publishers_own_ack() {
 }
 
 #[tokio::test]
-async fn r3_nothing_is_sent_or_acknowledged_before_it_is_in_the_log() {
-    let world = World::new(1);
-    let hub = world.hub().await;
+async fn nothing_is_sent_or_acknowledged_before_it_is_in_the_log() {
+    let fixture = TestEngine::new(1);
+    let hub = fixture.hub().await;
     let publisher = open(&hub, "publisher", &[]).await;
     let subscriber = open(&hub, "subscriber", &["room"]).await;
-    let held = world.hold_appends();
+    let append_block = fixture.block_appends();
     submit(&publisher, publish("hi", 1)).await;
     for _ in 0..100 {
         tokio::task::yield_now().await;
         assert!(transmit(&subscriber).now_or_never().is_none());
         assert!(transmit(&publisher).now_or_never().is_none());
     }
-    drop(held);
+    drop(append_block);
     assert_eq!(text(&transmit(&subscriber).await[0]), ("hi", 1));
     assert_eq!(ack(&transmit(&publisher).await[0]), (1, None));
 }
 
 #[tokio::test]
-async fn an_append_that_definitely_failed_is_told_and_may_be_sent_again() {
-    let world = World::new(1);
-    let hub = world.hub().await;
+async fn a_publish_whose_append_definitely_failed_gets_an_error_and_can_be_retried() {
+    let fixture = TestEngine::new(1);
+    let hub = fixture.hub().await;
     let publisher = open(&hub, "publisher", &[]).await;
     let subscriber = open(&hub, "subscriber", &["room"]).await;
-    world.fail_next_publish(Certainty::Definite);
+    fixture.fail_next_publish(FailureCertainty::Definite);
     submit(&publisher, publish("hi", 1)).await;
     assert_eq!(ack(&transmit(&publisher).await[0]), (1, Some(ErrorName::InternalServerError)));
     submit(&publisher, publish("hi", 1)).await;
@@ -330,12 +331,12 @@ async fn an_append_that_definitely_failed_is_told_and_may_be_sent_again() {
 }
 
 #[tokio::test]
-async fn an_append_that_may_have_failed_is_settled_without_a_second_copy() {
-    let world = World::new(1);
-    let hub = world.hub().await;
+async fn an_append_in_doubt_is_resolved_without_a_duplicate() {
+    let fixture = TestEngine::new(1);
+    let hub = fixture.hub().await;
     let publisher = open(&hub, "publisher", &[]).await;
     let subscriber = open(&hub, "subscriber", &["room"]).await;
-    world.fail_next_publish(Certainty::Indefinite);
+    fixture.fail_next_publish(FailureCertainty::Indefinite);
     submit(&publisher, publish("hi", 1)).await;
     assert_eq!(ack(&transmit(&publisher).await[0]), (1, None));
     // Long enough for a retry that should not be there.
@@ -347,8 +348,8 @@ async fn an_append_that_may_have_failed_is_settled_without_a_second_copy() {
 
 #[tokio::test]
 async fn a_dropped_socket_can_be_resumed_and_misses_nothing() {
-    let world = World::new(1);
-    let hub = world.hub().await;
+    let fixture = TestEngine::new(1);
+    let hub = fixture.hub().await;
     let publisher = open(&hub, "publisher", &[]).await;
     let subscriber = open(&hub, "subscriber", &["room"]).await;
     submit(&publisher, publish("one", 1)).await;
@@ -360,20 +361,20 @@ async fn a_dropped_socket_can_be_resumed_and_misses_nothing() {
     let received = receive(&resumed, 2).await;
     assert_eq!(received.iter().map(text).collect::<Vec<_>>(), [("one", 1), ("two", 2)]);
 
-    resumed.close(SocketEnd::ClosedForGood).await;
+    resumed.close(SocketEnd::ClosedNormally).await;
     let refused = hub.resume(ConnectionId::new("subscriber"), Subprotocol::JsonReliable).await;
     assert_eq!(refused.err(), Some(OpenError::Refused));
 }
 
 #[tokio::test]
-async fn a_session_whose_opener_went_away_waits_for_its_client() {
-    let world = World::new(1);
-    let hub = world.hub().await;
-    let held = world.hold_appends();
+async fn a_session_whose_open_was_cancelled_can_be_resumed() {
+    let fixture = TestEngine::new(1);
+    let hub = fixture.hub().await;
+    let append_block = fixture.block_appends();
     let mut opening = Box::pin(hub.open(session("impatient", &["room"])));
     assert!(opening.as_mut().now_or_never().is_none());
     drop(opening);
-    drop(held);
+    drop(append_block);
     let publisher = open(&hub, "publisher", &[]).await;
     submit(&publisher, publish("hi", 1)).await;
     assert_eq!(ack(&transmit(&publisher).await[0]), (1, None));
@@ -387,14 +388,14 @@ async fn change_rule(
     permission: Permission,
     name: &str,
     allow: bool,
-) -> Result<Done, CommandError> {
-    hub.ask(Action::ChangeRule { connection_id, permission, group: group(name), allow }, None).await
+) -> Result<CommandOutcome, CommandError> {
+    hub.execute(Action::ChangeRule { connection_id, permission, group: group(name), allow }, None).await
 }
 
 #[tokio::test]
-async fn s22_1_02_a_forbidden_request_may_be_sent_again_after_a_grant() {
-    let world = World::new(1);
-    let hub = world.hub().await;
+async fn a_forbidden_request_can_be_retried_after_a_grant() {
+    let fixture = TestEngine::new(1);
+    let hub = fixture.hub().await;
     let client = open(&hub, "client", &[]).await;
     let join = || Upstream::JoinGroup { group: group("ops"), ack_id: Some(7) };
     submit(&client, join()).await;
@@ -411,9 +412,9 @@ async fn s22_1_02_a_forbidden_request_may_be_sent_again_after_a_grant() {
 }
 
 #[tokio::test]
-async fn the_log_is_trimmed_behind_what_all_shards_have_applied() {
-    let world = World::new(2);
-    let hub = world.hub().await;
+async fn the_log_is_trimmed_up_to_the_offset_all_shards_have_applied() {
+    let fixture = TestEngine::new(2);
+    let hub = fixture.hub().await;
     let publisher = open(&hub, "publisher", &[]).await;
     for ack_id in 0..3000 {
         submit(&publisher, publish("hi", ack_id)).await;
@@ -422,7 +423,7 @@ async fn the_log_is_trimmed_behind_what_all_shards_have_applied() {
     while acks < 3000 {
         acks += transmit(&publisher).await.len();
     }
-    let log = world.engine.0.store.open(&hub_name()).await.unwrap();
+    let log = fixture.engine.0.store.open(&hub_name()).await.unwrap();
     // The other shard follows in its own time.
     let trimmed = async {
         while log.bounds().await.unwrap().first.0 < 3000 {
@@ -433,26 +434,26 @@ async fn the_log_is_trimmed_behind_what_all_shards_have_applied() {
 }
 
 #[tokio::test]
-async fn a_shard_stops_when_its_log_cannot_be_read_and_passes_over_nothing() {
-    let world = World::new(1);
-    let hub = world.hub().await;
+async fn an_unreadable_log_stops_the_shard_and_is_fatal() {
+    let fixture = TestEngine::new(1);
+    let hub = fixture.hub().await;
     let publisher = open(&hub, "publisher", &[]).await;
-    world.control.is_unreadable.store(true, Ordering::Relaxed);
+    fixture.control.is_unreadable.store(true, Ordering::Relaxed);
     submit(&publisher, publish("hi", 1)).await;
     let opening = hub.open(session("late", &[]));
     let opened = tokio::time::timeout(Duration::from_secs(60), opening).await.expect("the shard goes on");
     assert_eq!(opened.err(), Some(OpenError::Unavailable));
-    let failed = tokio::time::timeout(Duration::from_secs(60), world.engine.failed());
+    let failed = tokio::time::timeout(Duration::from_secs(60), fixture.engine.wait_for_fatal_error());
     failed.await.expect("the process goes on without these sessions");
 }
 
 #[tokio::test]
-async fn hubs_are_found_only_when_they_are_in_use() {
-    let world = World::new(1);
-    assert!(world.engine.hub_at_once(&hub_name()).unwrap().is_none());
-    let hub = world.hub().await;
-    assert_eq!(world.engine.hub_at_once(&hub_name()).unwrap().unwrap().epoch(), hub.epoch());
-    let other = world.engine.hub_to_join(&HubName::new("other").unwrap()).await.unwrap();
+async fn hubs_are_created_on_first_use_and_are_independent() {
+    let fixture = TestEngine::new(1);
+    assert!(fixture.engine.try_get_hub(&hub_name()).unwrap().is_none());
+    let hub = fixture.hub().await;
+    assert_eq!(fixture.engine.try_get_hub(&hub_name()).unwrap().unwrap().epoch(), hub.epoch());
+    let other = fixture.engine.get_or_create_hub(&HubName::new("other").unwrap()).await.unwrap();
     assert_ne!(other.epoch(), hub.epoch());
     open(&hub, "client", &[]).await;
     let elsewhere = other.resume(ConnectionId::new("client"), Subprotocol::JsonReliable).await;
@@ -461,39 +462,45 @@ async fn hubs_are_found_only_when_they_are_in_use() {
 
 /// A caller may be gone (its handshake timed out, its connection broke) after it was answered and before it looked.
 #[tokio::test]
-async fn a_socket_that_nobody_came_for_is_lost() {
-    let world = World::new(1);
-    let hub = world.hub().await;
+async fn a_socket_is_reported_lost_if_its_open_is_cancelled_after_the_reply() {
+    let fixture = TestEngine::new(1);
+    let hub = fixture.hub().await;
     let id = ConnectionId::new("client");
-    let mut new = session("client", &[]);
-    new.identity.subprotocol = Subprotocol::Json;
+    let mut new_session = session("client", &[]);
+    new_session.identity.subprotocol = Subprotocol::Json;
     let grant = || change_rule(&hub, id.clone(), Permission::SendToGroup, "room", true);
-    let mut opening = Box::pin(hub.open(new));
+    let mut opening = Box::pin(hub.open(new_session));
     assert!(opening.as_mut().now_or_never().is_none());
     while grant().await == Err(CommandError::UnknownConnection) {
         tokio::task::yield_now().await;
     }
-    assert_eq!(grant().await, Ok(Done::Executed), "the session is there, and nobody has taken its socket");
+    assert_eq!(
+        grant().await,
+        Ok(CommandOutcome::Executed),
+        "the session is there, and nobody has taken its socket"
+    );
     drop(opening);
-    let gone = async {
+    let session_ended = async {
         while grant().await.is_ok() {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(60), gone).await.expect("the session stays attached to nobody");
+    tokio::time::timeout(Duration::from_secs(60), session_ended)
+        .await
+        .expect("the session stays attached to nobody");
     assert_eq!(grant().await, Err(CommandError::UnknownConnection));
 }
 
 /// On one thread the shard's task does not run while this one does: its inbox fills up.
 #[tokio::test]
-async fn at_the_bound_of_a_shards_inbox_senders_wait_and_nothing_is_lost() {
-    let world = World::new(1);
-    let hub = world.hub().await;
+async fn a_full_inbox_makes_senders_wait_and_loses_nothing() {
+    let fixture = TestEngine::new(1);
+    let hub = fixture.hub().await;
     let socket = open(&hub, "a", &[]).await;
-    let ask = |ack_id: usize| submit(&socket, publish("x", ack_id as u64));
-    let taken = (1..=INBOX_INPUTS_MAX).take_while(|n| ask(*n).now_or_never().is_some()).count();
-    assert_eq!(taken, INBOX_INPUTS_MAX);
-    let mut late = Box::pin(ask(INBOX_INPUTS_MAX + 1));
+    let publish_one = |ack_id: usize| submit(&socket, publish("x", ack_id as u64));
+    let accepted = (1..=INBOX_INPUTS_MAX).take_while(|n| publish_one(*n).now_or_never().is_some()).count();
+    assert_eq!(accepted, INBOX_INPUTS_MAX);
+    let mut late = Box::pin(publish_one(INBOX_INPUTS_MAX + 1));
     assert!(late.as_mut().now_or_never().is_none(), "one more waits");
     late.await;
     let received = receive(&socket, INBOX_INPUTS_MAX + 1).await;
@@ -502,23 +509,23 @@ async fn at_the_bound_of_a_shards_inbox_senders_wait_and_nothing_is_lost() {
 }
 
 /// Notes how many messages wait for a client when its writer is woken.
-struct AtWake(SharedOutbox, Mutex<Vec<usize>>);
+struct WakeRecorder(SharedOutbox, Mutex<Vec<usize>>);
 
-impl std::task::Wake for AtWake {
+impl std::task::Wake for WakeRecorder {
     fn wake(self: Arc<Self>) {
-        self.1.lock().push(self.0.lock().messages());
+        self.1.lock().push(self.0.lock().message_count());
     }
 }
 
 #[tokio::test]
-async fn a_turn_takes_so_many_inputs_and_then_writers_are_woken() {
+async fn writers_are_woken_after_a_limited_number_of_inputs() {
     for inputs in [shard::TURN_INPUTS_MAX, shard::TURN_INPUTS_MAX + 1] {
-        let world = World::new(1);
-        let hub = world.hub().await;
+        let fixture = TestEngine::new(1);
+        let hub = fixture.hub().await;
         let (subscriber, publisher) = (open(&hub, "s", &["room"]).await, open(&hub, "p", &[]).await);
         let Attachment { session, outbox } = subscriber.attachment();
-        let at_wake = Arc::new(AtWake(Arc::clone(outbox), Mutex::default()));
-        let waker = std::task::Waker::from(Arc::clone(&at_wake));
+        let recorder = Arc::new(WakeRecorder(Arc::clone(outbox), Mutex::default()));
+        let waker = std::task::Waker::from(Arc::clone(&recorder));
         let idle = outbox.lock().transmit(
             session.epoch,
             subscriber.clock().now(),
@@ -527,12 +534,12 @@ async fn a_turn_takes_so_many_inputs_and_then_writers_are_woken() {
             &mut Vec::new(),
             &waker,
         );
-        assert_eq!(idle, Progress::Idle);
+        assert_eq!(idle, TransmitStatus::Idle);
         for ack_id in 1..=inputs {
             submit(&publisher, publish("x", ack_id as u64)).await;
         }
         receive(&publisher, inputs).await;
-        assert_eq!(at_wake.1.lock().first(), Some(&shard::TURN_INPUTS_MAX), "of {inputs}");
-        assert_eq!(outbox.lock().messages(), inputs);
+        assert_eq!(recorder.1.lock().first(), Some(&shard::TURN_INPUTS_MAX), "of {inputs}");
+        assert_eq!(outbox.lock().message_count(), inputs);
     }
 }

@@ -9,14 +9,14 @@ use oncewire_protocol::wire::{GroupName, UserId};
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use serde::{Deserialize, Serialize};
 
-use super::answer::{self, BadAnswer};
-use super::exchange::Answer;
-use crate::engine::{Accepted, Connecting};
+use super::exchange::HttpResponse;
+use super::response::{self, InvalidResponse};
+use crate::engine::{ConnectRequest, ConnectResponse};
 
 /// The request body. All fields are always present, and single values are also sent as arrays.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Client<'a> {
+struct ConnectRequestBody<'a> {
     claims: BTreeMap<&'a str, &'a [String]>,
     query: BTreeMap<&'a str, &'a [String]>,
     headers: BTreeMap<&'a str, &'a [String]>,
@@ -36,7 +36,7 @@ impl Certificate {
     /// The number of bytes that encode to one PEM line of 64 characters.
     const LINE_BYTES: usize = 48;
 
-    fn of(der: &[u8]) -> Self {
+    fn from_der(der: &[u8]) -> Self {
         let lines: Vec<_> = der.chunks(Self::LINE_BYTES).map(|line| BASE64.encode(line)).collect();
         Self {
             thumbprint: HEXUPPER.encode(digest(&SHA1_FOR_LEGACY_USE_ONLY, der).as_ref()),
@@ -47,7 +47,7 @@ impl Certificate {
 
 /// The response body. Unknown fields are ignored, and `null` is treated as absent.
 #[derive(Default, Deserialize)]
-struct Wishes {
+struct ConnectResponseBody {
     #[serde(rename = "userId")]
     user_id: Option<String>,
     roles: Option<Vec<String>>,
@@ -56,62 +56,72 @@ struct Wishes {
 }
 
 /// Serializes the request body.
-pub(super) fn body(connecting: &Connecting) -> Result<Bytes, serde_json::Error> {
-    fn map(pairs: &[(String, Vec<String>)]) -> BTreeMap<&str, &[String]> {
+pub(super) fn request_body(request: &ConnectRequest) -> Result<Bytes, serde_json::Error> {
+    fn to_map(pairs: &[(String, Vec<String>)]) -> BTreeMap<&str, &[String]> {
         pairs.iter().map(|(name, values)| (name.as_str(), values.as_slice())).collect()
     }
-    let client = Client {
-        claims: map(&connecting.claims),
-        query: map(&connecting.query),
-        headers: map(&connecting.headers),
-        subprotocols: &connecting.subprotocols,
-        client_certificates: connecting.certificate.iter().map(|der| Certificate::of(der)).collect(),
+    let body = ConnectRequestBody {
+        claims: to_map(&request.claims),
+        query: to_map(&request.query),
+        headers: to_map(&request.headers),
+        subprotocols: &request.subprotocols,
+        client_certificates: request.certificate.iter().map(|der| Certificate::from_der(der)).collect(),
     };
-    serde_json::to_vec(&client).map(Bytes::from)
+    serde_json::to_vec(&body).map(Bytes::from)
 }
 
 /// The maximum size of a user id, in bytes. It matches the most that a token can carry.
 const USER_ID_BYTES_MAX: usize = 64 << 10;
 
 /// Returns the session's initial settings, given the handler's 2xx response.
-pub(super) fn accepted(connecting: Connecting, answer: &Answer) -> Result<Accepted, BadAnswer> {
-    let wishes = wishes(&answer::without_mark(answer.body.clone()))?;
-    let state: Option<HandlerState> = answer::state(&answer.headers)?;
-    let user_id = match wishes.user_id {
-        None => connecting.user_id,
+pub(super) fn parse_response(
+    request: ConnectRequest,
+    response: &HttpResponse,
+) -> Result<ConnectResponse, InvalidResponse> {
+    let overrides = parse_body(&response::strip_bom(response.body.clone()))?;
+    let state: Option<HandlerState> = response::parse_state(&response.headers)?;
+    let user_id = match overrides.user_id {
+        None => request.user_id,
         Some(user_id) if user_id.is_empty() => None,
         Some(user_id) => {
             // The user id must fit in a header, because every later event sends it in one.
             if user_id.contains(char::is_control) || user_id.len() > USER_ID_BYTES_MAX {
-                return Err(BadAnswer::UserId);
+                return Err(InvalidResponse::UserId);
             }
             Some(UserId::new(&user_id))
         }
     };
-    let groups = match wishes.groups {
+    let groups = match overrides.groups {
         Some(groups) if !groups.is_empty() => groups
             .iter()
             .map(|group| GroupName::new(group))
             .collect::<Result<_, _>>()
-            .map_err(|_| BadAnswer::Group)?,
-        Some(_) | None => connecting.groups,
+            .map_err(|_| InvalidResponse::Group)?,
+        Some(_) | None => request.groups,
     };
-    let subprotocol = wishes.subprotocol.filter(|subprotocol| !subprotocol.is_empty());
+    let subprotocol = overrides.subprotocol.filter(|subprotocol| !subprotocol.is_empty());
     if !subprotocol.iter().all(|subprotocol| is_token(subprotocol)) {
-        return Err(BadAnswer::Subprotocol);
+        return Err(InvalidResponse::Subprotocol);
     }
-    Ok(Accepted { user_id, roles: wishes.roles.unwrap_or(connecting.roles), groups, subprotocol, state })
+    Ok(ConnectResponse {
+        user_id,
+        roles: overrides.roles.unwrap_or(request.roles),
+        groups,
+        subprotocol,
+        state,
+    })
 }
 
-fn wishes(body: &[u8]) -> Result<Wishes, BadAnswer> {
+fn parse_body(body: &[u8]) -> Result<ConnectResponseBody, InvalidResponse> {
     let body = body.trim_ascii();
     match body.first() {
-        None => Ok(Wishes::default()),
+        None => Ok(ConnectResponseBody::default()),
         // Serde would accept an array as the struct's fields in order.
-        Some(b'[') => Err(BadAnswer::Connect),
+        Some(b'[') => Err(InvalidResponse::ConnectBody),
         Some(_) => {
-            let wishes: Option<Wishes> = serde_json::from_slice(body).map_err(|_| BadAnswer::Connect)?;
-            Ok(wishes.unwrap_or_default())
+            let overrides: Option<ConnectResponseBody> =
+                serde_json::from_slice(body).map_err(|_| InvalidResponse::ConnectBody)?;
+            Ok(overrides.unwrap_or_default())
         }
     }
 }
@@ -126,12 +136,12 @@ mod tests {
     use axum::http::{HeaderMap, HeaderValue, StatusCode};
     use oncewire_protocol::wire::{ConnectionId, HubName};
 
-    use super::super::memory::room;
+    use super::super::memory::test_reservation;
     use super::*;
 
-    fn connecting() -> Connecting {
+    fn connect_request() -> ConnectRequest {
         let values = |values: &[&str]| values.iter().map(|value| (*value).to_owned()).collect::<Vec<_>>();
-        Connecting {
+        ConnectRequest {
             hub: HubName::new("chat").unwrap(),
             connection_id: ConnectionId::new("conn-1"),
             user_id: Some(UserId::new("ann")),
@@ -145,33 +155,38 @@ mod tests {
         }
     }
 
-    fn answered(body: &str) -> Result<Accepted, BadAnswer> {
+    fn parse(body: &str) -> Result<ConnectResponse, InvalidResponse> {
         let body = Bytes::from(body.to_owned());
-        accepted(
-            connecting(),
-            &Answer { status: StatusCode::OK, headers: HeaderMap::new(), body, room: room() },
+        parse_response(
+            connect_request(),
+            &HttpResponse {
+                status: StatusCode::OK,
+                headers: HeaderMap::new(),
+                body,
+                reservation: test_reservation(),
+            },
         )
     }
 
-    fn as_the_token_says() -> Accepted {
-        let Connecting { user_id, roles, groups, .. } = connecting();
-        Accepted { user_id, roles, groups, subprotocol: None, state: None }
+    fn token_defaults() -> ConnectResponse {
+        let ConnectRequest { user_id, roles, groups, .. } = connect_request();
+        ConnectResponse { user_id, roles, groups, subprotocol: None, state: None }
     }
 
     #[test]
-    fn an_answer_behind_a_mark_of_byte_order_was_no_json() {
-        let accepted = answered("\u{FEFF}{\"userId\": \"bob\"}").unwrap();
+    fn a_byte_order_mark_in_the_response_is_ignored() {
+        let accepted = parse("\u{FEFF}{\"userId\": \"bob\"}").unwrap();
         assert_eq!(accepted.user_id, Some(UserId::new("bob")));
-        assert_eq!(answered("\u{FEFF}"), Ok(as_the_token_says()));
+        assert_eq!(parse("\u{FEFF}"), Ok(token_defaults()));
     }
 
     #[test]
-    fn the_body_has_all_keys_and_arrays() {
-        let json = |connecting: &Connecting| -> serde_json::Value {
-            serde_json::from_slice(&body(connecting).unwrap()).unwrap()
+    fn the_request_body_has_all_keys_with_array_values() {
+        let json = |request: &ConnectRequest| -> serde_json::Value {
+            serde_json::from_slice(&request_body(request).unwrap()).unwrap()
         };
         assert_eq!(
-            json(&connecting()),
+            json(&connect_request()),
             serde_json::json!({
                 "claims": {"sub": ["ann"], "role": ["a", "b"]},
                 "query": {"room": ["7"]},
@@ -180,21 +195,21 @@ mod tests {
                 "clientCertificates": [],
             })
         );
-        let bare = Connecting {
+        let minimal = ConnectRequest {
             claims: Vec::new(),
             query: Vec::new(),
             headers: Vec::new(),
             subprotocols: Vec::new(),
-            ..connecting()
+            ..connect_request()
         };
         let empty = serde_json::json!(
             {"claims": {}, "query": {}, "headers": {}, "subprotocols": [], "clientCertificates": []}
         );
-        assert_eq!(json(&bare), empty);
+        assert_eq!(json(&minimal), empty);
     }
 
     #[test]
-    fn what_the_handler_leaves_out_is_the_tokens() {
+    fn omitted_fields_default_to_the_token() {
         for body in [
             "",
             "  ",
@@ -205,47 +220,55 @@ mod tests {
             r#"{"subprotocol":""}"#,
             r#"{"subprotocols":["x"],"subProtocol":"x","other":1}"#,
         ] {
-            assert_eq!(answered(body), Ok(as_the_token_says()), "{body}");
+            assert_eq!(parse(body), Ok(token_defaults()), "{body}");
         }
     }
 
     #[test]
-    fn what_the_handler_says_replaces_the_tokens() {
-        let token = as_the_token_says;
+    fn response_fields_override_the_token() {
+        let token = token_defaults;
         let group = |name: &str| GroupName::new(name).unwrap();
         for (body, expected) in [
-            (r#"{"userId":"Zoë"}"#, Accepted { user_id: Some(UserId::new("Zoë")), ..token() }),
-            (r#"{"userId":""}"#, Accepted { user_id: None, ..token() }),
-            (r#"{"roles":["r"]}"#, Accepted { roles: vec!["r".to_owned()], ..token() }),
-            (r#"{"roles":[]}"#, Accepted { roles: Vec::new(), ..token() }),
-            (r#"{"groups":["a","b"]}"#, Accepted { groups: vec![group("a"), group("b")], ..token() }),
-            (r#"{"subprotocol":"mine.v1"}"#, Accepted { subprotocol: Some("mine.v1".to_owned()), ..token() }),
+            (r#"{"userId":"Zoë"}"#, ConnectResponse { user_id: Some(UserId::new("Zoë")), ..token() }),
+            (r#"{"userId":""}"#, ConnectResponse { user_id: None, ..token() }),
+            (r#"{"roles":["r"]}"#, ConnectResponse { roles: vec!["r".to_owned()], ..token() }),
+            (r#"{"roles":[]}"#, ConnectResponse { roles: Vec::new(), ..token() }),
+            (r#"{"groups":["a","b"]}"#, ConnectResponse { groups: vec![group("a"), group("b")], ..token() }),
+            (
+                r#"{"subprotocol":"mine.v1"}"#,
+                ConnectResponse { subprotocol: Some("mine.v1".to_owned()), ..token() },
+            ),
         ] {
-            assert_eq!(answered(body), Ok(expected), "{body}");
+            assert_eq!(parse(body), Ok(expected), "{body}");
         }
         let mut headers = HeaderMap::new();
         headers.insert("ce-connectionState", HeaderValue::from_static("e30="));
-        let answer = Answer { status: StatusCode::NO_CONTENT, headers, body: Bytes::new(), room: room() };
+        let response = HttpResponse {
+            status: StatusCode::NO_CONTENT,
+            headers,
+            body: Bytes::new(),
+            reservation: test_reservation(),
+        };
         let state = Some(HandlerState(Bytes::from_static(b"e30=")));
-        assert_eq!(accepted(connecting(), &answer), Ok(Accepted { state, ..token() }));
+        assert_eq!(parse_response(connect_request(), &response), Ok(ConnectResponse { state, ..token() }));
     }
 
     #[test]
-    fn what_cannot_be_understood_is_no_answer() {
+    fn a_malformed_response_is_an_error() {
         for body in
             ["{", "[]", r#"["ann"]"#, "\"ann\"", "1", "true", "{} {}", r#"{"userId":5}"#, r#"{"roles":"r"}"#]
         {
-            assert_eq!(answered(body), Err(BadAnswer::Connect), "{body}");
+            assert_eq!(parse(body), Err(InvalidResponse::ConnectBody), "{body}");
         }
-        assert_eq!(answered(r#"{"roles":[null]}"#), Err(BadAnswer::Connect));
-        assert_eq!(answered(r#"{"groups":[null]}"#), Err(BadAnswer::Connect));
-        assert_eq!(answered(r#"{"groups":["a"," "]}"#), Err(BadAnswer::Group));
-        assert_eq!(answered(&format!(r#"{{"groups":["{}"]}}"#, "g".repeat(1025))), Err(BadAnswer::Group));
-        assert!(answered(&format!(r#"{{"groups":["{}"]}}"#, "g".repeat(1024))).is_ok());
+        assert_eq!(parse(r#"{"roles":[null]}"#), Err(InvalidResponse::ConnectBody));
+        assert_eq!(parse(r#"{"groups":[null]}"#), Err(InvalidResponse::ConnectBody));
+        assert_eq!(parse(r#"{"groups":["a"," "]}"#), Err(InvalidResponse::Group));
+        assert_eq!(parse(&format!(r#"{{"groups":["{}"]}}"#, "g".repeat(1025))), Err(InvalidResponse::Group));
+        assert!(parse(&format!(r#"{{"groups":["{}"]}}"#, "g".repeat(1024))).is_ok());
         for user in [r"a\r\nb", r"\u0000", r"\u0085"] {
-            assert_eq!(answered(&format!(r#"{{"userId":"{user}"}}"#)), Err(BadAnswer::UserId), "{user}");
+            assert_eq!(parse(&format!(r#"{{"userId":"{user}"}}"#)), Err(InvalidResponse::UserId), "{user}");
         }
-        assert_eq!(answered(r#"{"subprotocol":"a b"}"#), Err(BadAnswer::Subprotocol));
-        assert_eq!(answered(r#"{"subprotocol":"é"}"#), Err(BadAnswer::Subprotocol));
+        assert_eq!(parse(r#"{"subprotocol":"a b"}"#), Err(InvalidResponse::Subprotocol));
+        assert_eq!(parse(r#"{"subprotocol":"é"}"#), Err(InvalidResponse::Subprotocol));
     }
 }

@@ -22,22 +22,22 @@ const COOKIE_BYTES_MAX: usize = 4096;
 /// that session's cookies are dropped.
 const JAR_BYTES_MAX: usize = 8 * 1024;
 /// The approximate overhead of a cookie, in bytes. Its attributes are stored separately, some of them twice.
-const COOKIE_ENTRY_BYTES: usize = 512;
+const COOKIE_OVERHEAD_BYTES: usize = 512;
 /// The maximum total size of all cookies, in bytes. Above it, the least recently used jars are evicted.
-const JARS_BYTES_MAX: usize = 32 * 1024 * 1024;
+const TOTAL_BYTES_MAX: usize = 32 * 1024 * 1024;
 
 /// The session that a cookie jar belongs to.
-pub(super) type Owner = (HubName, ConnectionId);
+pub(super) type SessionKey = (HubName, ConnectionId);
 
 /// The cookies of all sessions.
-pub(super) struct Jars {
+pub(super) struct CookieJars {
     /// Set once any handler sets a cookie. Most applications never do, and then lookups skip the lock.
     is_used: AtomicBool,
-    kept: Mutex<Kept>,
+    cache: Mutex<JarCache>,
 }
 
-struct Kept {
-    by_owner: LruCache<Owner, Jar>,
+struct JarCache {
+    by_session: LruCache<SessionKey, Jar>,
     /// The total size of all jars.
     bytes: usize,
 }
@@ -48,22 +48,22 @@ struct Jar {
     bytes: usize,
 }
 
-impl Default for Jars {
+impl Default for CookieJars {
     fn default() -> Self {
         // A cache with a fixed capacity would allocate all of it up front.
-        let kept = Kept { by_owner: LruCache::unbounded(), bytes: 0 };
-        Self { is_used: AtomicBool::default(), kept: Mutex::new(kept) }
+        let cache = JarCache { by_session: LruCache::unbounded(), bytes: 0 };
+        Self { is_used: AtomicBool::default(), cache: Mutex::new(cache) }
     }
 }
 
-impl Jars {
+impl CookieJars {
     /// Returns the `Cookie` header for a session's request to `uri`, if any.
-    pub(super) fn header(&self, owner: &Owner, uri: &Uri) -> Option<HeaderValue> {
+    pub(super) fn header(&self, session: &SessionKey, uri: &Uri) -> Option<HeaderValue> {
         if !self.is_used.load(Ordering::Relaxed) {
             return None;
         }
-        let mut kept = self.kept.lock();
-        let jar = &kept.by_owner.get(owner)?.cookies;
+        let mut cache = self.cache.lock();
+        let jar = &cache.by_session.get(session)?.cookies;
         let url = Url::parse(&uri.to_string()).ok()?;
         let mut text = String::new();
         for (name, value) in jar.get_request_values(&url) {
@@ -74,14 +74,14 @@ impl Jars {
     }
 
     /// Stores the cookies that a response from `uri` sets.
-    pub(super) fn keep(&self, owner: &Owner, uri: &Uri, headers: &HeaderMap) {
+    pub(super) fn store(&self, session: &SessionKey, uri: &Uri, headers: &HeaderMap) {
         if !headers.contains_key(SET_COOKIE) {
             return;
         }
         let Ok(url) = Url::parse(&uri.to_string()) else { return };
         self.is_used.store(true, Ordering::Relaxed);
-        let mut kept = self.kept.lock();
-        let jar = kept.by_owner.get_or_insert_mut_ref(owner, Jar::default);
+        let mut cache = self.cache.lock();
+        let jar = cache.by_session.get_or_insert_mut_ref(session, Jar::default);
         for line in headers.get_all(SET_COOKIE).iter().filter(|line| line.len() <= COOKIE_BYTES_MAX) {
             if let Ok(line) = std::str::from_utf8(line.as_bytes()) {
                 // Cookies that are malformed or not valid for this URL are ignored.
@@ -89,25 +89,25 @@ impl Jars {
             }
         }
         let cookies = jar.cookies.iter_any();
-        let mut bytes = cookies.map(|cookie| COOKIE_ENTRY_BYTES + cookie.to_string().len()).sum();
+        let mut bytes = cookies.map(|cookie| COOKIE_OVERHEAD_BYTES + cookie.to_string().len()).sum();
         if bytes > JAR_BYTES_MAX {
             jar.cookies = CookieStore::default();
             bytes = 0;
         }
-        let before = std::mem::replace(&mut jar.bytes, bytes);
-        kept.bytes = kept.bytes - before + bytes;
-        while kept.by_owner.len() > JARS_MAX || kept.bytes > JARS_BYTES_MAX {
-            let Some((_, jar)) = kept.by_owner.pop_lru() else { break };
-            kept.bytes -= jar.bytes;
+        let old_bytes = std::mem::replace(&mut jar.bytes, bytes);
+        cache.bytes = cache.bytes - old_bytes + bytes;
+        while cache.by_session.len() > JARS_MAX || cache.bytes > TOTAL_BYTES_MAX {
+            let Some((_, jar)) = cache.by_session.pop_lru() else { break };
+            cache.bytes -= jar.bytes;
         }
     }
 
     /// Drops the cookies of a session that has ended.
-    pub(super) fn forget(&self, owner: &Owner) {
+    pub(super) fn remove(&self, session: &SessionKey) {
         if self.is_used.load(Ordering::Relaxed) {
-            let mut kept = self.kept.lock();
-            let forgotten = kept.by_owner.pop(owner);
-            kept.bytes -= forgotten.map_or(0, |jar| jar.bytes);
+            let mut cache = self.cache.lock();
+            let removed = cache.by_session.pop(session);
+            cache.bytes -= removed.map_or(0, |jar| jar.bytes);
         }
     }
 }
@@ -118,26 +118,26 @@ mod tests {
 
     const URL: &str = "http://app.example/hooks/message";
 
-    fn owner(id: &str) -> Owner {
+    fn session_key(id: &str) -> SessionKey {
         (HubName::new("chat").unwrap(), ConnectionId::new(id))
     }
 
-    fn set(jars: &Jars, id: &str, url: &str, lines: &[&str]) {
+    fn set(jars: &CookieJars, id: &str, url: &str, lines: &[&str]) {
         let mut headers = HeaderMap::new();
         for line in lines {
             headers.append(SET_COOKIE, line.parse().unwrap());
         }
-        jars.keep(&owner(id), &url.parse().unwrap(), &headers);
+        jars.store(&session_key(id), &url.parse().unwrap(), &headers);
     }
 
-    fn sent(jars: &Jars, id: &str, url: &str) -> Option<String> {
-        jars.header(&owner(id), &url.parse().unwrap()).map(|value| value.to_str().unwrap().to_owned())
+    fn cookie_header(jars: &CookieJars, id: &str, url: &str) -> Option<String> {
+        jars.header(&session_key(id), &url.parse().unwrap()).map(|value| value.to_str().unwrap().to_owned())
     }
 
     #[test]
-    fn each_session_has_its_own_and_ordinary_rules_hold() {
-        let jars = Jars::default();
-        assert_eq!(sent(&jars, "a", URL), None);
+    fn each_session_has_its_own_jar_with_standard_cookie_rules() {
+        let jars = CookieJars::default();
+        assert_eq!(cookie_header(&jars, "a", URL), None);
         set(
             &jars,
             "a",
@@ -145,67 +145,67 @@ mod tests {
             &["node=1", "deep=2; Path=/hooks/message", "safe=3; Secure", "gone=4; Max-Age=0"],
         );
         set(&jars, "b", URL, &["node=9", "other=8; Domain=other.example"]);
-        let all = sent(&jars, "a", URL).unwrap();
-        let mut all: Vec<_> = all.split("; ").collect();
-        all.sort_unstable();
-        assert_eq!(all, ["deep=2", "node=1"]);
-        assert_eq!(sent(&jars, "a", "http://app.example/hooks/other").as_deref(), Some("node=1"));
-        assert_eq!(sent(&jars, "a", "http://other.example/hooks/message"), None);
-        assert_eq!(sent(&jars, "b", URL).as_deref(), Some("node=9"));
-        assert!(sent(&jars, "a", "https://app.example/hooks/x").unwrap().contains("safe=3"));
+        let cookies = cookie_header(&jars, "a", URL).unwrap();
+        let mut cookies: Vec<_> = cookies.split("; ").collect();
+        cookies.sort_unstable();
+        assert_eq!(cookies, ["deep=2", "node=1"]);
+        assert_eq!(cookie_header(&jars, "a", "http://app.example/hooks/other").as_deref(), Some("node=1"));
+        assert_eq!(cookie_header(&jars, "a", "http://other.example/hooks/message"), None);
+        assert_eq!(cookie_header(&jars, "b", URL).as_deref(), Some("node=9"));
+        assert!(cookie_header(&jars, "a", "https://app.example/hooks/x").unwrap().contains("safe=3"));
         set(&jars, "b", URL, &["node=; Max-Age=0"]);
-        assert_eq!(sent(&jars, "b", URL), None);
-        jars.forget(&owner("a"));
-        assert_eq!(sent(&jars, "a", URL), None);
-        assert_eq!(jars.kept.lock().by_owner.len(), 1);
+        assert_eq!(cookie_header(&jars, "b", URL), None);
+        jars.remove(&session_key("a"));
+        assert_eq!(cookie_header(&jars, "a", URL), None);
+        assert_eq!(jars.cache.lock().by_session.len(), 1);
     }
 
     #[test]
-    fn a_jar_is_bounded_with_all_that_its_cookies_say() {
-        let jars = Jars::default();
-        let fits = "v".repeat(COOKIE_BYTES_MAX - 2);
-        set(&jars, "a", URL, &[&format!("n={fits}v")]);
-        assert_eq!(sent(&jars, "a", URL), None, "longer than a cookie may be");
-        set(&jars, "a", URL, &[&format!("n={fits}")]);
-        assert!(sent(&jars, "a", URL).is_some());
-        set(&jars, "a", URL, &[&format!("m={fits}")]);
-        assert_eq!(sent(&jars, "a", URL), None, "both together are too much");
-        let deep = format!("Path=/hooks/{}", "d".repeat(COOKIE_BYTES_MAX / 2));
+    fn the_jar_size_limit_counts_cookie_attributes() {
+        let jars = CookieJars::default();
+        let max_value = "v".repeat(COOKIE_BYTES_MAX - 2);
+        set(&jars, "a", URL, &[&format!("n={max_value}v")]);
+        assert_eq!(cookie_header(&jars, "a", URL), None, "longer than a cookie may be");
+        set(&jars, "a", URL, &[&format!("n={max_value}")]);
+        assert!(cookie_header(&jars, "a", URL).is_some());
+        set(&jars, "a", URL, &[&format!("m={max_value}")]);
+        assert_eq!(cookie_header(&jars, "a", URL), None, "both together are too much");
+        let long_path = format!("Path=/hooks/{}", "d".repeat(COOKIE_BYTES_MAX / 2));
         for number in 0..1_000 {
-            set(&jars, "a", URL, &[&format!("c{number}=; {deep}")]);
-            assert!(jars.kept.lock().bytes <= JAR_BYTES_MAX, "paths counted for nothing");
+            set(&jars, "a", URL, &[&format!("c{number}=; {long_path}")]);
+            assert!(jars.cache.lock().bytes <= JAR_BYTES_MAX, "paths counted for nothing");
         }
     }
 
     #[test]
-    fn the_bytes_of_all_jars_are_bounded() {
-        let jars = Jars::default();
+    fn the_total_size_of_all_jars_is_limited() {
+        let jars = CookieJars::default();
         let value = "v".repeat(COOKIE_BYTES_MAX - 2);
-        for number in 0..2 * JARS_BYTES_MAX / COOKIE_BYTES_MAX {
+        for number in 0..2 * TOTAL_BYTES_MAX / COOKIE_BYTES_MAX {
             set(&jars, &number.to_string(), URL, &[&format!("n={value}")]);
-            assert!(jars.kept.lock().bytes <= JARS_BYTES_MAX);
+            assert!(jars.cache.lock().bytes <= TOTAL_BYTES_MAX);
         }
-        assert_eq!(sent(&jars, "0", URL), None);
-        let last = 2 * JARS_BYTES_MAX / COOKIE_BYTES_MAX - 1;
-        assert!(sent(&jars, &last.to_string(), URL).is_some());
-        let all: usize = jars.kept.lock().by_owner.iter().map(|(_, jar)| jar.bytes).sum();
-        assert_eq!(jars.kept.lock().bytes, all);
+        assert_eq!(cookie_header(&jars, "0", URL), None);
+        let last = 2 * TOTAL_BYTES_MAX / COOKIE_BYTES_MAX - 1;
+        assert!(cookie_header(&jars, &last.to_string(), URL).is_some());
+        let total_bytes: usize = jars.cache.lock().by_session.iter().map(|(_, jar)| jar.bytes).sum();
+        assert_eq!(jars.cache.lock().bytes, total_bytes);
     }
 
     #[test]
-    fn the_jars_together_are_bounded_and_those_in_use_stay() {
-        let jars = Jars::default();
+    fn the_least_recently_used_jars_are_evicted_at_the_limit() {
+        let jars = CookieJars::default();
         set(&jars, "used", URL, &["n=1"]);
         for number in 0..JARS_MAX - 1 {
             set(&jars, &number.to_string(), URL, &["n=1"]);
         }
-        assert_eq!(sent(&jars, "used", URL).as_deref(), Some("n=1"));
-        assert_eq!(jars.kept.lock().by_owner.len(), JARS_MAX);
+        assert_eq!(cookie_header(&jars, "used", URL).as_deref(), Some("n=1"));
+        assert_eq!(jars.cache.lock().by_session.len(), JARS_MAX);
         for number in 0..10 {
             set(&jars, &format!("new {number}"), URL, &["n=1"]);
-            assert_eq!(sent(&jars, &number.to_string(), URL), None);
+            assert_eq!(cookie_header(&jars, &number.to_string(), URL), None);
         }
-        assert!(["used", "10", "new 9"].iter().all(|id| sent(&jars, id, URL).is_some()));
-        assert_eq!(jars.kept.lock().by_owner.len(), JARS_MAX);
+        assert!(["used", "10", "new 9"].iter().all(|id| cookie_header(&jars, id, URL).is_some()));
+        assert_eq!(jars.cache.lock().by_session.len(), JARS_MAX);
     }
 }

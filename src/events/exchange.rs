@@ -6,12 +6,12 @@ use bytes::{Bytes, BytesMut};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
 
-use super::memory::{ANSWER_BYTES_MAX, AnswerRoom, NoRoom};
+use super::memory::{BudgetExhausted, RESPONSE_BYTES_MAX, ResponseReservation};
 use super::request::BadHeader;
 use crate::http::{HttpClient, NetworkError};
 
 /// The most bytes of a non-2xx body that are read and discarded, so that the connection can be reused.
-const UNWANTED_BYTES_MAX: usize = 16 * 1024;
+const DISCARDED_BYTES_MAX: usize = 16 * 1024;
 
 /// The reason that a request produced no usable response. Messages never quote the request or the response.
 #[derive(Debug, thiserror::Error)]
@@ -21,12 +21,12 @@ pub(super) enum ExchangeError {
     Network(#[from] NetworkError),
     /// The request can't be built, because a header value is invalid.
     #[error(transparent)]
-    Unsendable(#[from] BadHeader),
+    InvalidRequest(#[from] BadHeader),
     /// The memory budget for responses is exhausted.
     #[error(transparent)]
-    NoRoom(#[from] NoRoom),
+    OutOfMemory(#[from] BudgetExhausted),
     /// The response body exceeds the size limit.
-    #[error("the answer is larger than {ANSWER_BYTES_MAX} bytes")]
+    #[error("the answer is larger than {RESPONSE_BYTES_MAX} bytes")]
     TooLarge,
     /// The response has an unsupported content encoding.
     #[error("the answer's content encoding is not gzip, or not gzip alone")]
@@ -37,42 +37,45 @@ pub(super) enum ExchangeError {
 }
 
 /// A handler's response. The body is empty unless the status is 2xx.
-pub(super) struct Answer {
+pub(super) struct HttpResponse {
     pub status: StatusCode,
     pub headers: HeaderMap,
     pub body: Bytes,
     /// The memory reserved for the body.
-    pub room: AnswerRoom,
+    pub reservation: ResponseReservation,
 }
 
-/// Sends a request once and reads the response, charging its body to `room`. Redirects are not followed.
+/// Sends a request once and reads the response, charging its body to `reservation`. Redirects are not followed.
 pub(super) async fn send(
     client: &HttpClient,
     request: Request<Full<Bytes>>,
-    mut room: AnswerRoom,
-) -> Result<Answer, ExchangeError> {
+    mut reservation: ResponseReservation,
+) -> Result<HttpResponse, ExchangeError> {
     let response = client.send(request).await?;
     let (parts, body) = response.into_parts();
     let body = if parts.status.is_success() {
-        read(body, &mut room).await?
+        read_body(body, &mut reservation).await?
     } else {
         // Ignore errors here, because only the status matters.
-        let _ = Limited::new(body, UNWANTED_BYTES_MAX).collect().await;
+        let _ = Limited::new(body, DISCARDED_BYTES_MAX).collect().await;
         Bytes::new()
     };
-    Ok(Answer { status: parts.status, headers: parts.headers, body, room })
+    Ok(HttpResponse { status: parts.status, headers: parts.headers, body, reservation })
 }
 
-async fn read(mut body: Incoming, room: &mut AnswerRoom) -> Result<Bytes, ExchangeError> {
-    let mut read = BytesMut::new();
+async fn read_body(
+    mut body: Incoming,
+    reservation: &mut ResponseReservation,
+) -> Result<Bytes, ExchangeError> {
+    let mut buffer = BytesMut::new();
     while let Some(frame) = body.frame().await {
         let Ok(data) = frame.map_err(|error| NetworkError::new(&error))?.into_data() else { continue };
-        let bytes = read.len() + data.len();
-        if bytes > ANSWER_BYTES_MAX {
+        let total_bytes = buffer.len() + data.len();
+        if total_bytes > RESPONSE_BYTES_MAX {
             return Err(ExchangeError::TooLarge);
         }
-        room.grow_to(bytes)?;
-        read.extend_from_slice(&data);
+        reservation.grow_to(total_bytes)?;
+        buffer.extend_from_slice(&data);
     }
-    Ok(read.freeze())
+    Ok(buffer.freeze())
 }

@@ -12,30 +12,30 @@ use http_body_util::Full;
 use oncewire_protocol::wire::HubName;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::EventsError;
-use super::attempts::{attempts, may_change};
-use super::cookies::Jars;
-use super::decoding::decoded;
-use super::exchange::{self, Answer, ExchangeError};
-use super::measuring::Measuring;
-use super::memory::EventRoom;
-use super::request::{BadHeader, Event, Sender};
-use super::validation::{Gate, Question};
+use super::WebhookConfigError;
+use super::compression::decompress;
+use super::cookies::CookieJars;
+use super::exchange::{self, ExchangeError, HttpResponse};
+use super::memory::EventReservation;
+use super::metrics::CallMetrics;
+use super::request::{BadHeader, Event, SenderContext};
+use super::retry::{is_retryable, send_with_retries};
+use super::validation::{ValidationRequest, Validator};
 use crate::config::{EventHandler, EventUrl, Secret, SystemEvent};
-use crate::http::{Clients, HttpClient};
-use crate::telemetry::{Episode, EventFailure};
-use crate::traces::Parent;
+use crate::http::{ClientCache, HttpClient};
+use crate::telemetry::{EventFailure, LogThrottle};
+use crate::traces::SpanIds;
 
 /// The event name in the URL of the validation request, which asks a handler for permission to send events.
-const VALIDATE: &str = "validate";
-/// The maximum number of `connected` notifications in flight per handler, and likewise of `disconnected`
+const VALIDATION_EVENT: &str = "validate";
+/// The maximum number of `connected_permits` notifications in flight per handler, and likewise of `disconnected_permits`
 /// ones. They have their own limits so that they don't delay events that clients wait for.
-const TELLING_MAX: usize = 128;
-/// The maximum number of pending `connected` notifications. Further ones are dropped.
-const CONNECTED_WAITING_MAX: usize = 10_000;
+const NOTIFICATIONS_IN_FLIGHT_MAX: usize = 128;
+/// The maximum number of pending `connected_permits` notifications. Further ones are dropped.
+const CONNECTED_PENDING_MAX: usize = 10_000;
 
 /// The concurrency permit and memory reservation of an event. Both are released on drop.
-pub(super) type Place = (OwnedSemaphorePermit, EventRoom);
+pub(super) type EventPermit = (OwnedSemaphorePermit, EventReservation);
 
 /// The client for one configured event handler of a hub.
 pub(super) struct Handler {
@@ -43,24 +43,24 @@ pub(super) struct Handler {
     hub: HubName,
     url: EventUrl,
     /// The URL for all events, if it does not depend on the event name.
-    fixed: Option<Uri>,
+    fixed_uri: Option<Uri>,
     client: HttpClient,
-    sender: Arc<Sender>,
+    context: Arc<SenderContext>,
     authorization: Option<HeaderValue>,
-    gate: Option<Gate>,
-    delays: Vec<Duration>,
+    validator: Option<Validator>,
+    retry_delays: Vec<Duration>,
     timeout: Duration,
     /// Limits the in-flight events that clients wait for: `connect` and user events.
-    waited_for: Arc<Semaphore>,
-    connected_places: Arc<Semaphore>,
-    connected: Semaphore,
-    disconnected: Semaphore,
-    failures: Episode,
+    request_permits: Arc<Semaphore>,
+    connected_queue_permits: Arc<Semaphore>,
+    connected_permits: Semaphore,
+    disconnected_permits: Semaphore,
+    failure_throttle: LogThrottle,
 }
 
 /// The reason that an event got no response.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Failure {
+pub(super) enum DeliveryError {
     /// The handler has not given permission to send events (abuse protection).
     #[error("the event handler does not allow requests of this gateway")]
     NotAllowed,
@@ -75,34 +75,34 @@ pub(super) enum Failure {
     Exchange(#[from] ExchangeError),
 }
 
-impl Failure {
+impl DeliveryError {
     /// Returns the metric label for this failure.
-    pub(super) fn cause(&self) -> EventFailure {
+    pub(super) fn label(&self) -> EventFailure {
         match self {
             Self::NotAllowed => EventFailure::NotAllowed,
-            Self::Exchange(ExchangeError::NoRoom(_)) => EventFailure::Busy,
+            Self::Exchange(ExchangeError::OutOfMemory(_)) => EventFailure::Busy,
             Self::TimedOut(_) => EventFailure::TimedOut,
             Self::Exchange(ExchangeError::Network(_)) => EventFailure::Network,
             Self::Exchange(
                 ExchangeError::TooLarge | ExchangeError::UnknownEncoding | ExchangeError::BadEncoding,
-            ) => EventFailure::BadAnswer,
-            Self::BadUrl | Self::Exchange(ExchangeError::Unsendable(_)) => EventFailure::Unsendable,
+            ) => EventFailure::InvalidResponse,
+            Self::BadUrl | Self::Exchange(ExchangeError::InvalidRequest(_)) => EventFailure::Unsendable,
         }
     }
 
     /// Returns true if a retry can't succeed.
-    fn is_final(&self) -> bool {
+    fn is_permanent(&self) -> bool {
         match self {
             Self::BadUrl
             | Self::Exchange(
                 ExchangeError::TooLarge
-                | ExchangeError::Unsendable(_)
+                | ExchangeError::InvalidRequest(_)
                 | ExchangeError::UnknownEncoding
                 | ExchangeError::BadEncoding,
             ) => true,
             Self::NotAllowed
             | Self::TimedOut(_)
-            | Self::Exchange(ExchangeError::Network(_) | ExchangeError::NoRoom(_)) => false,
+            | Self::Exchange(ExchangeError::Network(_) | ExchangeError::OutOfMemory(_)) => false,
         }
     }
 }
@@ -113,39 +113,44 @@ impl Handler {
     pub(super) fn new(
         settings: &EventHandler,
         hub: &HubName,
-        key: &str,
-        sender: &Arc<Sender>,
-        clients: &mut Clients,
-    ) -> Result<Self, EventsError> {
-        let bad_url = || EventsError::BadUrl { key: key.to_owned() };
-        let url = settings.url_template.of_hub(hub.as_str()).map_err(|_| bad_url())?;
-        let uri = |event: &str| Uri::try_from(url.of_event(event)).map_err(|_| bad_url());
-        let validation = uri(VALIDATE)?;
+        config_key: &str,
+        context: &Arc<SenderContext>,
+        clients: &mut ClientCache,
+    ) -> Result<Self, WebhookConfigError> {
+        let bad_url = || WebhookConfigError::BadUrl { key: config_key.to_owned() };
+        let url = settings.url_template.for_hub(hub.as_str()).map_err(|_| bad_url())?;
+        let uri = |event: &str| Uri::try_from(url.for_event(event)).map_err(|_| bad_url());
+        let validation_uri = uri(VALIDATION_EVENT)?;
         let client = clients
-            .client(url.is_https(), settings.tls_ca.as_deref())
-            .map_err(|source| EventsError::Client { key: key.to_owned(), source })?;
-        let delays: Vec<_> = settings.retry_after_seconds.iter().copied().map(Duration::from_secs).collect();
-        let gate = settings.abuse_protection.then(|| {
-            let question = Question { client: client.clone(), uri: validation, delays: delays.clone() };
-            gate(question, Arc::clone(sender), hub.clone(), settings.url_template.to_string())
+            .get_or_create(url.is_https(), settings.tls_ca.as_deref())
+            .map_err(|source| WebhookConfigError::Client { key: config_key.to_owned(), source })?;
+        let retry_delays: Vec<_> =
+            settings.retry_after_seconds.iter().copied().map(Duration::from_secs).collect();
+        let validator = settings.abuse_protection.then(|| {
+            let request = ValidationRequest {
+                client: client.clone(),
+                uri: validation_uri,
+                retry_delays: retry_delays.clone(),
+            };
+            build_validator(request, Arc::clone(context), hub.clone(), settings.url_template.to_string())
         });
-        let telling_max = TELLING_MAX.min(settings.requests_max);
+        let notifications_max = NOTIFICATIONS_IN_FLIGHT_MAX.min(settings.requests_max);
         Ok(Self {
             settings: settings.clone(),
             hub: hub.clone(),
-            fixed: url.is_fixed().then(|| uri(VALIDATE)).transpose()?,
+            fixed_uri: url.is_fixed().then(|| uri(VALIDATION_EVENT)).transpose()?,
             url,
             client,
-            sender: Arc::clone(sender),
-            authorization: settings.bearer_token.as_ref().and_then(authorization),
-            gate,
-            delays,
+            context: Arc::clone(context),
+            authorization: settings.bearer_token.as_ref().and_then(authorization_header),
+            validator,
+            retry_delays,
             timeout: Duration::from_secs(settings.timeout_seconds),
-            waited_for: Arc::new(Semaphore::new(settings.requests_max)),
-            connected_places: Arc::new(Semaphore::new(CONNECTED_WAITING_MAX)),
-            connected: Semaphore::new(telling_max),
-            disconnected: Semaphore::new(telling_max),
-            failures: Episode::new(
+            request_permits: Arc::new(Semaphore::new(settings.requests_max)),
+            connected_queue_permits: Arc::new(Semaphore::new(CONNECTED_PENDING_MAX)),
+            connected_permits: Semaphore::new(notifications_max),
+            disconnected_permits: Semaphore::new(notifications_max),
+            failure_throttle: LogThrottle::new(
                 "an event handler fails",
                 format!("hub {hub}, handler {}", settings.url_template),
             ),
@@ -158,132 +163,152 @@ impl Handler {
     }
 
     /// Returns true if the handler accepts user events with this name.
-    pub(super) fn takes_user_event(&self, name: &str) -> bool {
-        self.settings.user_event_pattern.as_ref().is_some_and(|pattern| pattern.takes(name))
+    pub(super) fn accepts_user_event(&self, name: &str) -> bool {
+        self.settings.user_event_pattern.as_ref().is_some_and(|pattern| pattern.matches(name))
     }
 
     /// Returns true if the handler accepts this system event.
-    pub(super) fn takes_system_event(&self, event: SystemEvent) -> bool {
+    pub(super) fn accepts_system_event(&self, event: SystemEvent) -> bool {
         self.settings.system_events.contains(&event)
     }
 
     /// Reserves capacity for an event of size `bytes` that a client waits for. Reports a failure and returns
     /// `None` if there is no capacity.
-    pub(super) fn place(&self, event: &str, bytes: usize) -> Option<Place> {
-        self.place_among(&self.waited_for, event, bytes, "requests_max events are under way")
+    pub(super) fn try_reserve(&self, event: &str, bytes: usize) -> Option<EventPermit> {
+        self.try_reserve_from(&self.request_permits, event, bytes, "requests_max events are under way")
     }
 
-    /// Reserves capacity for a `connected` notification. Reports a failure and returns `None` if there is
+    /// Reserves capacity for a `connected_permits` notification. Reports a failure and returns `None` if there is
     /// none.
-    pub(super) fn place_to_tell_connected(&self, bytes: usize) -> Option<Place> {
+    pub(super) fn try_reserve_connected(&self, bytes: usize) -> Option<EventPermit> {
         let event = SystemEvent::Connected.name();
-        self.place_among(&self.connected_places, event, bytes, "too many sessions begin")
+        self.try_reserve_from(&self.connected_queue_permits, event, bytes, "too many sessions begin")
     }
 
-    fn place_among(&self, places: &Arc<Semaphore>, event: &str, bytes: usize, full: &str) -> Option<Place> {
-        let Ok(place) = Arc::clone(places).try_acquire_owned() else {
-            self.report(
+    fn try_reserve_from(
+        &self,
+        permits: &Arc<Semaphore>,
+        event: &str,
+        bytes: usize,
+        busy_reason: &str,
+    ) -> Option<EventPermit> {
+        let Ok(permit) = Arc::clone(permits).try_acquire_owned() else {
+            self.report_failure(
                 event,
                 EventFailure::Busy,
-                &format_args!("{full}: it is not asked or told of others"),
+                &format_args!("{busy_reason}: it is not asked or told of others"),
             );
             return None;
         };
-        let Some(room) = self.sender.memory.room(bytes) else {
+        let Some(reservation) = self.context.memory.try_reserve_event(bytes) else {
             let failure = "events take up all the memory that they may: it is not asked or told of others";
-            self.report(event, EventFailure::Busy, &failure);
+            self.report_failure(event, EventFailure::Busy, &failure);
             return None;
         };
-        Some((place, room))
+        Some((permit, reservation))
     }
 
     /// Sends an event to the handler, with the configured retries.
-    pub(super) async fn ask(&self, event: &Event<'_>, jars: &Jars) -> Result<Answer, Failure> {
-        self.exchange(event, jars, &self.delays).await
+    pub(super) async fn send(
+        &self,
+        event: &Event<'_>,
+        jars: &CookieJars,
+    ) -> Result<HttpResponse, DeliveryError> {
+        self.deliver(event, jars, &self.retry_delays).await
     }
 
-    /// Sends a `connected` notification, after waiting for a concurrency permit.
-    pub(super) async fn tell_connected(&self, event: &Event<'_>, jars: &Jars) {
+    /// Sends a `connected_permits` notification, after waiting for a concurrency permit.
+    pub(super) async fn notify_connected(&self, event: &Event<'_>, jars: &CookieJars) {
         // The semaphore is never closed.
-        let _turn = self.connected.acquire().await;
-        match self.ask(event, jars).await {
-            Ok(answer) if answer.status.is_success() => {}
-            Ok(answer) => self.report(event.kind.name(), EventFailure::Status, &answer.status),
-            Err(failure) => self.report(event.kind.name(), failure.cause(), &failure),
+        let _permit = self.connected_permits.acquire().await;
+        match self.send(event, jars).await {
+            Ok(response) if response.status.is_success() => {}
+            Ok(response) => self.report_failure(event.kind.name(), EventFailure::Status, &response.status),
+            Err(failure) => self.report_failure(event.kind.name(), failure.label(), &failure),
         }
     }
 
-    /// Makes one attempt to send a `disconnected` notification, after waiting for a concurrency permit.
+    /// Makes one attempt to send a `disconnected_permits` notification, after waiting for a concurrency permit.
     /// Returns false if it must be retried.
-    pub(super) async fn tell_disconnected(&self, event: &Event<'_>, jars: &Jars) -> bool {
-        let _turn = self.disconnected.acquire().await;
-        match self.exchange(event, jars, &[]).await {
-            Ok(answer) if answer.status.is_success() => true,
-            Ok(answer) => {
-                self.report(event.kind.name(), EventFailure::Status, &answer.status);
-                !may_change(answer.status)
+    pub(super) async fn notify_disconnected(&self, event: &Event<'_>, jars: &CookieJars) -> bool {
+        let _permit = self.disconnected_permits.acquire().await;
+        match self.deliver(event, jars, &[]).await {
+            Ok(response) if response.status.is_success() => true,
+            Ok(response) => {
+                self.report_failure(event.kind.name(), EventFailure::Status, &response.status);
+                !is_retryable(response.status)
             }
             Err(failure) => {
-                self.report(event.kind.name(), failure.cause(), &failure);
-                failure.is_final()
+                self.report_failure(event.kind.name(), failure.label(), &failure);
+                failure.is_permanent()
             }
         }
     }
 
     /// Counts and logs a failed event. Warnings are throttled, and the rest are logged at debug level.
-    pub(super) fn report(&self, event: &str, cause: EventFailure, failure: &dyn fmt::Display) {
-        self.sender.counters.events_failed.count(cause);
+    pub(super) fn report_failure(&self, event: &str, cause: EventFailure, failure: &dyn fmt::Display) {
+        self.context.counters.events_failed.inc(cause);
         let (hub, handler) = (&self.hub, &self.settings.url_template);
-        if self.failures.is_news(Instant::now()) {
+        if self.failure_throttle.should_log(Instant::now()) {
             tracing::warn!(%hub, %handler, event, %failure, "an event handler fails");
         } else {
             tracing::debug!(%hub, %handler, event, %failure, "an event handler fails");
         }
     }
 
-    /// Waits for the handler's permission, sends the event, and retries after each of `delays` while the
+    /// Waits for the handler's permission, sends the event, and retries after each of `retry_delays` while the
     /// failure is retryable. One timeout covers all of this.
-    async fn exchange(&self, event: &Event<'_>, jars: &Jars, delays: &[Duration]) -> Result<Answer, Failure> {
-        let uri = match &self.fixed {
+    async fn deliver(
+        &self,
+        event: &Event<'_>,
+        jars: &CookieJars,
+        retry_delays: &[Duration],
+    ) -> Result<HttpResponse, DeliveryError> {
+        let uri = match &self.fixed_uri {
             Some(uri) => uri.clone(),
-            None => Uri::try_from(self.url.of_event(event.kind.name())).map_err(|_| Failure::BadUrl)?,
+            None => {
+                Uri::try_from(self.url.for_event(event.kind.name())).map_err(|_| DeliveryError::BadUrl)?
+            }
         };
-        let owner = (event.hub.clone(), event.connection_id.clone());
-        let measuring = Measuring::begin(event);
+        let session = (event.hub.clone(), event.connection_id.clone());
+        let metrics = CallMetrics::start(event);
         let send = || {
-            let request = self.request(event, uri.clone(), jars.header(&owner, &uri), measuring.as_parent());
+            let request =
+                self.build_request(event, uri.clone(), jars.header(&session, &uri), metrics.as_parent());
             async {
-                let begun = Instant::now();
-                let outcome = exchange::send(&self.client, request?, self.sender.memory.answer()).await;
-                self.tell_call(event.kind.name(), begun, &outcome);
+                let started_at = Instant::now();
+                let outcome =
+                    exchange::send(&self.client, request?, self.context.memory.response_reservation()).await;
+                self.log_attempt(event.kind.name(), started_at, &outcome);
                 outcome
             }
         };
-        let whole = async {
-            if let Some(gate) = &self.gate
-                && !gate.is_open().await
+        let delivery = async {
+            if let Some(validator) = &self.validator
+                && !validator.is_allowed().await
             {
-                return Err(Failure::NotAllowed);
+                return Err(DeliveryError::NotAllowed);
             }
-            Ok(decoded(attempts(delays, send).await?).await?)
+            Ok(decompress(send_with_retries(retry_delays, send).await?).await?)
         };
-        let outcome =
-            tokio::time::timeout(self.timeout, whole).await.unwrap_or(Err(Failure::TimedOut(self.timeout)));
-        let status = outcome.as_ref().map(|answer| answer.status).map_err(Failure::cause);
-        measuring.end(&self.sender.counters.measures, status);
-        let answer = outcome?;
-        if answer.status.is_success() {
-            jars.keep(&owner, &uri, &answer.headers);
+        let outcome = tokio::time::timeout(self.timeout, delivery)
+            .await
+            .unwrap_or(Err(DeliveryError::TimedOut(self.timeout)));
+        let status = outcome.as_ref().map(|response| response.status).map_err(DeliveryError::label);
+        metrics.finish(&self.context.counters.metrics, status);
+        let response = outcome?;
+        if response.status.is_success() {
+            jars.store(&session, &uri, &response.headers);
         }
-        Ok(answer)
+        Ok(response)
     }
 
-    fn tell_call(&self, event: &str, begun: Instant, outcome: &Result<Answer, ExchangeError>) {
+    fn log_attempt(&self, event: &str, started_at: Instant, outcome: &Result<HttpResponse, ExchangeError>) {
         let (hub, handler) = (&self.hub, &self.settings.url_template);
-        let elapsed_ms = begun.elapsed().as_millis() as u64;
+        let elapsed_ms = started_at.elapsed().as_millis() as u64;
         match outcome {
-            Ok(answer) => {
-                let status = answer.status.as_u16();
+            Ok(response) => {
+                let status = response.status.as_u16();
                 tracing::debug!(%hub, %handler, event, status, elapsed_ms, "event handler called");
             }
             Err(error) => {
@@ -292,14 +317,14 @@ impl Handler {
         }
     }
 
-    fn request(
+    fn build_request(
         &self,
         event: &Event<'_>,
         uri: Uri,
         cookie: Option<HeaderValue>,
-        span: Option<Parent>,
+        span: Option<SpanIds>,
     ) -> Result<Request<Full<Bytes>>, BadHeader> {
-        let mut headers = event.headers(&self.sender)?;
+        let mut headers = event.headers(&self.context)?;
         if let Some(authorization) = &self.authorization {
             headers.insert(AUTHORIZATION, authorization.clone());
         }
@@ -307,7 +332,7 @@ impl Handler {
             headers.insert(COOKIE, cookie);
         }
         if let Some(span) = span {
-            span.write(&mut headers);
+            span.write_header(&mut headers);
         }
         let mut request = Request::new(Full::new(event.body.clone()));
         *request.method_mut() = Method::POST;
@@ -318,30 +343,35 @@ impl Handler {
 }
 
 /// Builds the `Authorization` header. The token has already been checked for invalid header characters.
-fn authorization(bearer_token: &Secret) -> Option<HeaderValue> {
+fn authorization_header(bearer_token: &Secret) -> Option<HeaderValue> {
     let mut value = HeaderValue::try_from(format!("Bearer {}", bearer_token.expose())).ok()?;
     value.set_sensitive(true);
     Some(value)
 }
 
 /// Creates the abuse protection check, which sends the validation request and logs refusals.
-fn gate(question: Question, sender: Arc<Sender>, hub: HubName, handler: String) -> Gate {
-    let of = format!("hub {hub}, handler {handler}");
-    let refusals = Episode::new("an event handler gives no leave to send it events", of);
-    let asked = Arc::new((question, sender, hub, handler, refusals));
-    Gate::new(move || {
-        let asked = Arc::clone(&asked);
+fn build_validator(
+    request: ValidationRequest,
+    context: Arc<SenderContext>,
+    hub: HubName,
+    handler: String,
+) -> Validator {
+    let subject = format!("hub {hub}, handler {handler}");
+    let refusal_throttle = LogThrottle::new("an event handler gives no leave to send it events", subject);
+    let shared = Arc::new((request, context, hub, handler, refusal_throttle));
+    Validator::new(move || {
+        let shared = Arc::clone(&shared);
         async move {
-            let (question, sender, hub, handler, refusals) = &*asked;
-            let begun = Instant::now();
-            let outcome = question.ask(sender).await;
-            let elapsed_ms = begun.elapsed().as_millis() as u64;
+            let (request, context, hub, handler, refusal_throttle) = &*shared;
+            let started_at = Instant::now();
+            let outcome = request.validate(context).await;
+            let elapsed_ms = started_at.elapsed().as_millis() as u64;
             match &outcome {
                 Ok(status) => {
                     let status = status.as_u16();
                     tracing::debug!(%hub, %handler, status, elapsed_ms, "event handler validated");
                 }
-                Err(refusal) if refusals.is_news(Instant::now()) => {
+                Err(refusal) if refusal_throttle.should_log(Instant::now()) => {
                     tracing::warn!(
                         %hub, %handler, %refusal, elapsed_ms, "an event handler gives no leave to send it events"
                     );

@@ -43,7 +43,7 @@ const SIGNATURE: HeaderName = HeaderName::from_static("ce-signature");
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-ms-client-request-id");
 
 /// The initial capacity of the header map, which is enough for most events.
-const HEADERS_USUAL: usize = 24;
+const HEADERS_CAPACITY: usize = 24;
 
 /// Content types of request bodies.
 pub(super) const JSON: &str = "application/json";
@@ -53,7 +53,7 @@ pub(super) const PROTOBUF: &str = "application/x-protobuf";
 
 /// The kind and name of an event.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(super) enum Kind<'a> {
+pub(super) enum EventKind<'a> {
     System(SystemEvent),
     User(&'a EventName),
 }
@@ -61,7 +61,7 @@ pub(super) enum Kind<'a> {
 /// The data needed to build the request for an event.
 #[derive(Debug, Clone)]
 pub(super) struct Event<'a> {
-    pub kind: Kind<'a>,
+    pub kind: EventKind<'a>,
     pub hub: &'a HubName,
     pub connection_id: &'a ConnectionId,
     pub user_id: Option<&'a UserId>,
@@ -75,7 +75,7 @@ pub(super) struct Event<'a> {
 }
 
 /// The gateway's identity and resources, shared by all handlers.
-pub(super) struct Sender {
+pub(super) struct SenderContext {
     /// The gateway's public host.
     pub origin: HeaderValue,
     pub access_keys: AccessKeys,
@@ -100,7 +100,7 @@ impl SystemEvent {
     }
 }
 
-impl<'a> Kind<'a> {
+impl<'a> EventKind<'a> {
     /// Returns the event's name without the `azure.webpubsub.sys.` or `azure.webpubsub.user.` prefix.
     pub(super) fn name(self) -> &'a str {
         match self {
@@ -112,8 +112,8 @@ impl<'a> Kind<'a> {
 
 impl<'a> Event<'a> {
     /// Creates an event for an existing session.
-    pub(super) fn of_session(
-        kind: Kind<'a>,
+    pub(super) fn for_session(
+        kind: EventKind<'a>,
         hub: &'a HubName,
         subject: &'a EventSubject,
         (id, time): (EventId, Time),
@@ -137,25 +137,29 @@ impl<'a> Event<'a> {
     }
 
     /// Returns the request headers, which are the same for every attempt.
-    pub(super) fn headers(&self, sender: &Sender) -> Result<HeaderMap, BadHeader> {
+    pub(super) fn headers(&self, context: &SenderContext) -> Result<HeaderMap, BadHeader> {
         let connection_id = self.connection_id.as_str();
         let kind = match self.kind {
-            Kind::System(event) => format!("azure.webpubsub.sys.{}", event.name()),
-            Kind::User(name) => format!("azure.webpubsub.user.{name}"),
+            EventKind::System(event) => format!("azure.webpubsub.sys.{}", event.name()),
+            EventKind::User(name) => format!("azure.webpubsub.user.{name}"),
         };
-        let mut headers = HeaderMap::with_capacity(HEADERS_USUAL);
+        let mut headers = HeaderMap::with_capacity(HEADERS_CAPACITY);
         headers.insert(SPEC_VERSION, VERSION);
         headers.insert(AWPS_VERSION, VERSION);
-        headers.insert(TYPE, ascii("ce-type", kind)?);
-        headers.insert(SOURCE, ascii("ce-source", format!("/hubs/{}/client/{connection_id}", self.hub))?);
-        headers.insert(ID, ascii("ce-id", self.id.to_string())?);
-        headers.insert(TIME, ascii("ce-time", timestamp(self.time).ok_or(BadHeader("ce-time"))?)?);
-        headers.insert(CONNECTION_ID, ascii("ce-connectionId", connection_id)?);
-        headers.insert(HUB, ascii("ce-hub", self.hub.as_str())?);
-        headers.insert(EVENT_NAME, ascii("ce-eventName", self.kind.name())?);
-        headers.insert(SIGNATURE, ascii("ce-signature", sender.access_keys.event_signature(connection_id))?);
-        headers.insert(REQUEST_ORIGIN, sender.origin.clone());
-        headers.insert(REQUEST_ID, ascii("x-ms-client-request-id", self.request_id())?);
+        headers.insert(TYPE, ascii_header("ce-type", kind)?);
+        headers
+            .insert(SOURCE, ascii_header("ce-source", format!("/hubs/{}/client/{connection_id}", self.hub))?);
+        headers.insert(ID, ascii_header("ce-id", self.id.to_string())?);
+        headers.insert(TIME, ascii_header("ce-time", timestamp(self.time).ok_or(BadHeader("ce-time"))?)?);
+        headers.insert(CONNECTION_ID, ascii_header("ce-connectionId", connection_id)?);
+        headers.insert(HUB, ascii_header("ce-hub", self.hub.as_str())?);
+        headers.insert(EVENT_NAME, ascii_header("ce-eventName", self.kind.name())?);
+        headers.insert(
+            SIGNATURE,
+            ascii_header("ce-signature", context.access_keys.event_signature(connection_id))?,
+        );
+        headers.insert(REQUEST_ORIGIN, context.origin.clone());
+        headers.insert(REQUEST_ID, ascii_header("x-ms-client-request-id", self.request_id())?);
         headers.insert(CONTENT_TYPE, HeaderValue::from_static(self.content_type));
         if let Some(user_id) = self.user_id.filter(|user_id| !user_id.as_str().is_empty()) {
             // Send the raw UTF-8 bytes, which is how handlers read this header.
@@ -163,17 +167,17 @@ impl<'a> Event<'a> {
             headers.insert(USER_ID, value.map_err(|_| BadHeader("ce-userId"))?);
         }
         if let Some(subprotocol) = self.subprotocol.filter(|subprotocol| !subprotocol.is_empty()) {
-            headers.insert(SUBPROTOCOL, ascii("ce-subprotocol", subprotocol)?);
+            headers.insert(SUBPROTOCOL, ascii_header("ce-subprotocol", subprotocol)?);
         }
         if let Some(HandlerState(state)) = self.state {
             let value = HeaderValue::from_maybe_shared(state.clone());
             headers.insert(CONNECTION_STATE, value.map_err(|_| BadHeader("ce-connectionState"))?);
         }
         for (key, value) in self.metadata.into_iter().flat_map(Metadata::iter) {
-            let bad = BadHeader("x-webpubsub-metadata-");
+            let error = BadHeader("x-webpubsub-metadata-");
             let name = format!("{METADATA_PREFIX}{key}");
-            let name = HeaderName::from_bytes(name.as_bytes()).map_err(|_| bad)?;
-            headers.append(name, HeaderValue::from_str(value).map_err(|_| bad)?);
+            let name = HeaderName::from_bytes(name.as_bytes()).map_err(|_| error)?;
+            headers.append(name, HeaderValue::from_str(value).map_err(|_| error)?);
         }
         Ok(headers)
     }
@@ -187,8 +191,8 @@ impl<'a> Event<'a> {
             hash.update(&[0]);
         }
         let (kind, number) = match self.id {
-            EventId::Counted(number) => (0, number),
-            EventId::OfAck(number) => (1, number),
+            EventId::FromCounter(number) => (0, number),
+            EventId::FromAckId(number) => (1, number),
         };
         hash.update(&[kind]);
         hash.update(&number.to_le_bytes());
@@ -206,7 +210,7 @@ pub(super) fn content_type(kind: PayloadKind) -> &'static str {
     }
 }
 
-fn ascii(name: &'static str, value: impl Into<String>) -> Result<HeaderValue, BadHeader> {
+fn ascii_header(name: &'static str, value: impl Into<String>) -> Result<HeaderValue, BadHeader> {
     let value = value.into();
     if !value.is_ascii() {
         return Err(BadHeader(name));
@@ -231,10 +235,10 @@ mod tests {
 
     const OLD_KEY: &str = "ABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789ABCDEFGH";
 
-    fn sender() -> Sender {
+    fn sender_context() -> SenderContext {
         let access_keys = AccessKeys::new("0123456789abcdef0123456789abcdef", Some(OLD_KEY)).unwrap();
         let origin = HeaderValue::from_static("gateway.example.net");
-        Sender { origin, access_keys, counters: Arc::default(), memory: EventMemory::new(1 << 30) }
+        SenderContext { origin, access_keys, counters: Arc::default(), memory: EventMemory::new(1 << 30) }
     }
 
     fn subject() -> EventSubject {
@@ -252,12 +256,12 @@ mod tests {
     /// Returns the headers of a user event from this session.
     fn headers(subject: &EventSubject, metadata: &[(&str, &str)]) -> Result<HeaderMap, BadHeader> {
         let (hub, name) = (HubName::new("Lobby").unwrap(), EventName::new("Chat.say").unwrap());
-        let all = Metadata::new(metadata.iter().copied()).unwrap();
-        let id = (EventId::OfAck(7), Time(1_769_851_800_999));
+        let event_metadata = Metadata::new(metadata.iter().copied()).unwrap();
+        let id = (EventId::FromAckId(7), Time(1_769_851_800_999));
         let body = (TEXT, Bytes::from_static(b"hi"));
-        let mut event = Event::of_session(Kind::User(&name), &hub, subject, id, body);
-        event.metadata = Some(&all);
-        event.headers(&sender())
+        let mut event = Event::for_session(EventKind::User(&name), &hub, subject, id, body);
+        event.metadata = Some(&event_metadata);
+        event.headers(&sender_context())
     }
 
     fn text<'a>(headers: &'a HeaderMap, name: &str) -> &'a str {
@@ -265,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn a_user_event_has_every_header_of_the_reference() {
+    fn a_user_event_has_every_header_that_azure_documents() {
         let headers = headers(&subject(), &[("Trace", "a, b")]).unwrap();
         for (name, value) in [
             ("ce-specversion", "1.0"),
@@ -292,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn the_signature_is_by_both_keys_without_a_blank() {
+    fn the_signature_lists_both_keys_without_whitespace() {
         let headers = headers(&subject(), &[]).unwrap();
         let signature = text(&headers, "ce-signature");
         let (first, second) = signature.split_once(',').unwrap();
@@ -304,15 +308,15 @@ mod tests {
     #[test]
     fn a_system_event_has_its_own_type() {
         let hub = HubName::new("h").unwrap();
-        let (subject, times) = (subject(), (EventId::CONNECT, Time(0)));
+        let (subject, id_and_time) = (subject(), (EventId::CONNECT, Time(0)));
         for (event, name) in [
             (SystemEvent::Connect, "connect"),
             (SystemEvent::Connected, "connected"),
             (SystemEvent::Disconnected, "disconnected"),
         ] {
             let body = (JSON, Bytes::new());
-            let event = Event::of_session(Kind::System(event), &hub, &subject, times, body);
-            let headers = event.headers(&sender()).unwrap();
+            let event = Event::for_session(EventKind::System(event), &hub, &subject, id_and_time, body);
+            let headers = event.headers(&sender_context()).unwrap();
             assert_eq!(text(&headers, "ce-type"), format!("azure.webpubsub.sys.{name}"));
             assert_eq!(text(&headers, "ce-eventName"), name);
             assert_eq!((text(&headers, "ce-id"), text(&headers, "ce-time")), ("0", "1970-01-01T00:00:00Z"));
@@ -320,25 +324,25 @@ mod tests {
     }
 
     #[test]
-    fn what_there_is_none_of_has_no_header_and_an_empty_state_has_one() {
+    fn absent_values_have_no_header_but_an_empty_state_has_one() {
         let mut subject = subject();
         subject.identity.user_id = None;
         subject.identity.subprotocol = Subprotocol::Raw;
         subject.state = Some(HandlerState(Bytes::new()));
-        let one = headers(&subject, &[]).unwrap();
-        assert!(!one.contains_key("ce-userId") && !one.contains_key("ce-subprotocol"));
-        assert_eq!(text(&one, "ce-connectionState"), "");
+        let anonymous = headers(&subject, &[]).unwrap();
+        assert!(!anonymous.contains_key("ce-userId") && !anonymous.contains_key("ce-subprotocol"));
+        assert_eq!(text(&anonymous, "ce-connectionState"), "");
         subject.identity.user_id = Some(UserId::new(""));
         subject.identity.custom_subprotocol = Some("mine".to_owned());
         subject.state = Some(HandlerState(Bytes::from_static(b"e30= \xFF")));
-        let other = headers(&subject, &[]).unwrap();
-        assert!(!other.contains_key("ce-userId"));
-        assert_eq!(text(&other, "ce-subprotocol"), "mine");
-        assert_eq!(other["ce-connectionState"].as_bytes(), b"e30= \xFF");
+        let custom = headers(&subject, &[]).unwrap();
+        assert!(!custom.contains_key("ce-userId"));
+        assert_eq!(text(&custom, "ce-subprotocol"), "mine");
+        assert_eq!(custom["ce-connectionState"].as_bytes(), b"e30= \xFF");
     }
 
     #[test]
-    fn a_user_id_is_utf_8_and_nothing_else_is() {
+    fn only_the_user_id_header_may_be_non_ascii() {
         let mut subject = subject();
         subject.identity.user_id = Some(UserId::new("Zoë 🦀"));
         assert_eq!(headers(&subject, &[]).unwrap()["ce-userId"].as_bytes(), "Zoë 🦀".as_bytes());
@@ -354,21 +358,26 @@ mod tests {
     }
 
     #[test]
-    fn request_ids_follow_from_the_event() {
+    fn request_ids_are_derived_from_the_event() {
         let (hub, name) = (HubName::new("h").unwrap(), EventName::new("e").unwrap());
         let id = |connection: &str, id: EventId| {
             let mut subject = subject();
             subject.identity.connection_id = ConnectionId::new(connection);
-            let event =
-                Event::of_session(Kind::User(&name), &hub, &subject, (id, Time(0)), (TEXT, Bytes::new()));
+            let event = Event::for_session(
+                EventKind::User(&name),
+                &hub,
+                &subject,
+                (id, Time(0)),
+                (TEXT, Bytes::new()),
+            );
             event.request_id()
         };
-        assert_eq!(id("a", EventId::OfAck(1)), id("a", EventId::OfAck(1)));
+        assert_eq!(id("a", EventId::FromAckId(1)), id("a", EventId::FromAckId(1)));
         let different = [
-            id("a", EventId::OfAck(1)),
-            id("b", EventId::OfAck(1)),
-            id("a", EventId::OfAck(2)),
-            id("a", EventId::Counted(1)),
+            id("a", EventId::FromAckId(1)),
+            id("b", EventId::FromAckId(1)),
+            id("a", EventId::FromAckId(2)),
+            id("a", EventId::FromCounter(1)),
         ];
         let distinct: std::collections::HashSet<_> = different.iter().collect();
         assert_eq!(distinct.len(), different.len());

@@ -5,31 +5,35 @@ use std::sync::Arc;
 
 use oncewire_protocol::wire::HubName;
 
-use super::EventsError;
+use super::WebhookConfigError;
 use super::handler::Handler;
-use super::request::Sender;
+use super::request::SenderContext;
 use crate::config::{Config, EventHandler, SystemEvent};
-use crate::http::Clients;
+use crate::http::ClientCache;
 
 /// The handlers of each hub, in configuration order. Immutable: a reload builds a new table.
 #[derive(Default)]
 pub(super) struct Routes(HashMap<HubName, Vec<Arc<Handler>>>);
 
 impl Routes {
-    /// Builds the routes for `config`. A handler whose settings are unchanged is reused from `before`, so it
+    /// Builds the routes for `config`. A handler whose settings are unchanged is reused from `previous`, so it
     /// keeps its in-flight requests and its validation result.
-    pub(super) fn build(config: &Config, sender: &Arc<Sender>, before: &Self) -> Result<Self, EventsError> {
-        let mut clients = Clients::default();
+    pub(super) fn build(
+        config: &Config,
+        context: &Arc<SenderContext>,
+        previous: &Self,
+    ) -> Result<Self, WebhookConfigError> {
+        let mut clients = ClientCache::default();
         let mut hubs = HashMap::new();
-        for (name, own) in &config.hubs {
-            let hub = HubName::new(name).map_err(|_| EventsError::BadHub { hub: name.clone() })?;
+        for (name, hub_config) in &config.hubs {
+            let hub = HubName::new(name).map_err(|_| WebhookConfigError::BadHub { hub: name.clone() })?;
             let mut handlers = Vec::new();
-            for (index, settings) in own.event_handlers.iter().enumerate() {
-                let handler = match before.with_settings(&hub, settings) {
+            for (index, settings) in hub_config.event_handlers.iter().enumerate() {
+                let handler = match previous.find_by_settings(&hub, settings) {
                     Some(handler) => Arc::clone(handler),
                     None => {
                         let key = format!("hubs.{name:?}.event_handlers[{index}]");
-                        Arc::new(Handler::new(settings, &hub, &key, sender, &mut clients)?)
+                        Arc::new(Handler::new(settings, &hub, &key, context, &mut clients)?)
                     }
                 };
                 handlers.push(handler);
@@ -45,32 +49,32 @@ impl Routes {
     pub(super) fn is_same(&self, other: &Self) -> bool {
         self.0.len() == other.0.len()
             && self.0.iter().all(|(hub, handlers)| {
-                let others = other.of(hub);
-                handlers.len() == others.len()
-                    && handlers.iter().zip(others).all(|(one, other)| Arc::ptr_eq(one, other))
+                let other_handlers = other.handlers_of(hub);
+                handlers.len() == other_handlers.len()
+                    && handlers.iter().zip(other_handlers).all(|(handler, other)| Arc::ptr_eq(handler, other))
             })
     }
 
     /// Returns the first handler that accepts the user event `name`.
-    pub(super) fn user_event(&self, hub: &HubName, name: &str) -> Option<&Arc<Handler>> {
-        self.of(hub).iter().find(|handler| handler.takes_user_event(name))
+    pub(super) fn user_event_handler(&self, hub: &HubName, name: &str) -> Option<&Arc<Handler>> {
+        self.handlers_of(hub).iter().find(|handler| handler.accepts_user_event(name))
     }
 
     /// Returns the first handler that accepts this system event.
-    pub(super) fn system_event(&self, hub: &HubName, event: SystemEvent) -> Option<&Arc<Handler>> {
-        self.of(hub).iter().find(|handler| handler.takes_system_event(event))
+    pub(super) fn system_event_handler(&self, hub: &HubName, event: SystemEvent) -> Option<&Arc<Handler>> {
+        self.handlers_of(hub).iter().find(|handler| handler.accepts_system_event(event))
     }
 
     /// Returns true if the hub has at least one handler.
     pub(super) fn has_handlers(&self, hub: &HubName) -> bool {
-        !self.of(hub).is_empty()
+        !self.handlers_of(hub).is_empty()
     }
 
-    fn of(&self, hub: &HubName) -> &[Arc<Handler>] {
+    fn handlers_of(&self, hub: &HubName) -> &[Arc<Handler>] {
         self.0.get(hub).map_or(&[], Vec::as_slice)
     }
 
-    fn with_settings(&self, hub: &HubName, settings: &EventHandler) -> Option<&Arc<Handler>> {
-        self.of(hub).iter().find(|handler| handler.has_settings(settings))
+    fn find_by_settings(&self, hub: &HubName, settings: &EventHandler) -> Option<&Arc<Handler>> {
+        self.handlers_of(hub).iter().find(|handler| handler.has_settings(settings))
     }
 }

@@ -15,24 +15,24 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::attempts::attempts;
-use super::exchange::{self, Answer};
-use super::request::{AWPS_VERSION, REQUEST_ORIGIN, Sender, VERSION};
+use super::exchange::{self, HttpResponse};
+use super::request::{AWPS_VERSION, REQUEST_ORIGIN, SenderContext, VERSION};
+use super::retry::send_with_retries;
 use crate::http::HttpClient;
 
 /// Time for which a successful validation is cached.
-const FRESH: Duration = Duration::from_secs(60);
+const VALIDATION_TTL: Duration = Duration::from_secs(60);
 /// Maximum backoff after a failed validation, in seconds.
 const BACKOFF_SECONDS_MAX: u64 = 60;
 /// Timeout for one validation request, including its retries.
-const ASKING_MAX: Duration = Duration::from_secs(10);
+const VALIDATION_TIMEOUT: Duration = Duration::from_secs(10);
 
 const ALLOWED_ORIGIN: HeaderName = HeaderName::from_static("webhook-allowed-origin");
 
 /// The reason a validation failed. Each message starts with the name that Azure Web PubSub uses for that
 /// cause.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Refusal {
+pub(super) enum ValidationError {
     /// The response does not list this gateway in `WebHook-Allowed-Origin`.
     #[error(
         "AbuseProtectionResponseMissingAllowedOrigin: the answer ({1}) has no WebHook-Allowed-Origin that names {0}"
@@ -47,53 +47,55 @@ pub(super) enum Refusal {
 }
 
 /// The validation request for one handler.
-pub(super) struct Question {
+pub(super) struct ValidationRequest {
     pub client: HttpClient,
     pub uri: Uri,
-    pub delays: Vec<Duration>,
+    pub retry_delays: Vec<Duration>,
 }
 
-impl Question {
+impl ValidationRequest {
     /// Validates the handler with `OPTIONS`, falling back to `GET` on a 404. Returns the successful status.
-    pub(super) async fn ask(&self, sender: &Sender) -> Result<StatusCode, Refusal> {
-        let mut answer = self.answer(Method::OPTIONS, sender).await?;
-        if answer.status == StatusCode::NOT_FOUND {
-            answer = self.answer(Method::GET, sender).await?;
+    pub(super) async fn validate(&self, context: &SenderContext) -> Result<StatusCode, ValidationError> {
+        let mut response = self.send(Method::OPTIONS, context).await?;
+        if response.status == StatusCode::NOT_FOUND {
+            response = self.send(Method::GET, context).await?;
         }
-        if !answer.status.is_success() {
-            return Err(Refusal::InvalidStatusCode(answer.status));
+        if !response.status.is_success() {
+            return Err(ValidationError::InvalidStatusCode(response.status));
         }
-        let origin = sender.origin.to_str().unwrap_or_default();
-        if !allows(&answer.headers, origin) {
-            return Err(Refusal::MissingAllowedOrigin(origin.to_owned(), answer.status));
+        let origin = context.origin.to_str().unwrap_or_default();
+        if !is_origin_allowed(&response.headers, origin) {
+            return Err(ValidationError::MissingAllowedOrigin(origin.to_owned(), response.status));
         }
-        Ok(answer.status)
+        Ok(response.status)
     }
 
-    async fn answer(&self, method: Method, sender: &Sender) -> Result<Answer, Refusal> {
+    async fn send(&self, method: Method, context: &SenderContext) -> Result<HttpResponse, ValidationError> {
         let send = || {
             let mut request = Request::new(Full::new(Bytes::new()));
             *request.method_mut() = method.clone();
             *request.uri_mut() = self.uri.clone();
-            request.headers_mut().insert(REQUEST_ORIGIN, sender.origin.clone());
+            request.headers_mut().insert(REQUEST_ORIGIN, context.origin.clone());
             request.headers_mut().insert(AWPS_VERSION, VERSION);
-            exchange::send(&self.client, request, sender.memory.answer())
+            exchange::send(&self.client, request, context.memory.response_reservation())
         };
-        match tokio::time::timeout(ASKING_MAX, attempts(&self.delays, send)).await {
-            Ok(Ok(answer)) => Ok(answer),
-            Ok(Err(error)) => Err(Refusal::Failed(error.to_string())),
-            Err(_) => Err(Refusal::Failed(format!("no answer in {} s", ASKING_MAX.as_secs()))),
+        match tokio::time::timeout(VALIDATION_TIMEOUT, send_with_retries(&self.retry_delays, send)).await {
+            Ok(Ok(response)) => Ok(response),
+            Ok(Err(error)) => Err(ValidationError::Failed(error.to_string())),
+            Err(_) => {
+                Err(ValidationError::Failed(format!("no answer in {} s", VALIDATION_TIMEOUT.as_secs())))
+            }
         }
     }
 }
 
 /// Returns true if `WebHook-Allowed-Origin` lists `*` or `host`, with or without a port. Values are split at
 /// commas, because proxies may join header lines and an origin never contains a comma.
-fn allows(headers: &HeaderMap, host: &str) -> bool {
+fn is_origin_allowed(headers: &HeaderMap, host: &str) -> bool {
     let lines = headers.get_all(ALLOWED_ORIGIN).iter().filter_map(|line| line.to_str().ok());
     let is_host = |origin: &str| {
-        let rest = origin.get(..host.len()).filter(|start| start.eq_ignore_ascii_case(host));
-        rest.is_some_and(|_| {
+        let prefix = origin.get(..host.len()).filter(|start| start.eq_ignore_ascii_case(host));
+        prefix.is_some_and(|_| {
             let port = &origin[host.len()..];
             port.is_empty() || port.strip_prefix(':').is_some_and(is_port)
         })
@@ -106,16 +108,16 @@ fn is_port(text: &str) -> bool {
 }
 
 /// Caches a handler's validation result, and admits events only while the handler accepts them.
-pub(super) struct Gate {
-    ask: Box<dyn Fn() -> BoxFuture<'static, bool> + Send + Sync>,
+pub(super) struct Validator {
+    validate: Box<dyn Fn() -> BoxFuture<'static, bool> + Send + Sync>,
     state: Arc<Mutex<State>>,
 }
 
 #[derive(Default)]
 struct State {
-    last: Option<Outcome>,
+    last_outcome: Option<Outcome>,
     /// Receives the result of the validation in flight, if any.
-    asking: Option<watch::Receiver<Option<bool>>>,
+    in_flight: Option<watch::Receiver<Option<bool>>>,
     /// The current backoff, in seconds. Each failure doubles it, and a success resets it.
     backoff_seconds: u64,
 }
@@ -126,62 +128,63 @@ enum Outcome {
     Refused { until: Instant },
 }
 
-impl Gate {
-    /// Creates a gate that calls `ask` to validate the handler.
-    pub(super) fn new(ask: impl Fn() -> BoxFuture<'static, bool> + Send + Sync + 'static) -> Self {
-        Self { ask: Box::new(ask), state: Arc::default() }
+impl Validator {
+    /// Creates a gate that calls `validate` to validate the handler.
+    pub(super) fn new(validate: impl Fn() -> BoxFuture<'static, bool> + Send + Sync + 'static) -> Self {
+        Self { validate: Box::new(validate), state: Arc::default() }
     }
 
     /// Returns true if an event may be sent.
     ///
     /// An expired success still admits events while revalidation runs in the background. After a failure,
     /// events are refused until the backoff ends. The next event then revalidates and waits for the result.
-    pub(super) async fn is_open(&self) -> bool {
-        let mut asking = {
+    pub(super) async fn is_allowed(&self) -> bool {
+        let mut result_rx = {
             let mut state = self.state.lock();
             let now = Instant::now();
-            match state.last {
+            match state.last_outcome {
                 Some(Outcome::Allowed { since }) => {
-                    if now.duration_since(since) >= FRESH {
-                        self.asking(&mut state);
+                    if now.duration_since(since) >= VALIDATION_TTL {
+                        self.join_or_start(&mut state);
                     }
                     return true;
                 }
                 Some(Outcome::Refused { until }) if now < until => return false,
-                Some(Outcome::Refused { .. }) | None => self.asking(&mut state),
+                Some(Outcome::Refused { .. }) | None => self.join_or_start(&mut state),
             }
         };
         // The sender is dropped without a result only when the process exits.
-        asking.wait_for(Option::is_some).await.is_ok_and(|outcome| *outcome == Some(true))
+        result_rx.wait_for(Option::is_some).await.is_ok_and(|outcome| *outcome == Some(true))
     }
 
     /// Joins the validation in flight, or starts one. It runs to completion even if all waiters are dropped.
-    fn asking(&self, state: &mut State) -> watch::Receiver<Option<bool>> {
-        if let Some(asking) = &state.asking {
-            return asking.clone();
+    fn join_or_start(&self, state: &mut State) -> watch::Receiver<Option<bool>> {
+        if let Some(result_rx) = &state.in_flight {
+            return result_rx.clone();
         }
-        let (outcome, asking) = watch::channel(None);
-        state.asking = Some(asking.clone());
-        let (question, state) = ((self.ask)(), Arc::clone(&self.state));
+        let (result_tx, result_rx) = watch::channel(None);
+        state.in_flight = Some(result_rx.clone());
+        let (validation, state) = ((self.validate)(), Arc::clone(&self.state));
         tokio::spawn(async move {
-            let is_allowed = question.await;
-            state.lock().conclude(is_allowed);
-            outcome.send_replace(Some(is_allowed));
+            let is_allowed = validation.await;
+            state.lock().record_outcome(is_allowed);
+            result_tx.send_replace(Some(is_allowed));
         });
-        asking
+        result_rx
     }
 }
 
 impl State {
-    fn conclude(&mut self, is_allowed: bool) {
+    fn record_outcome(&mut self, is_allowed: bool) {
         let now = Instant::now();
-        self.asking = None;
+        self.in_flight = None;
         if is_allowed {
             self.backoff_seconds = 0;
-            self.last = Some(Outcome::Allowed { since: now });
+            self.last_outcome = Some(Outcome::Allowed { since: now });
         } else {
             self.backoff_seconds = (self.backoff_seconds * 2).clamp(1, BACKOFF_SECONDS_MAX);
-            self.last = Some(Outcome::Refused { until: now + Duration::from_secs(self.backoff_seconds) });
+            self.last_outcome =
+                Some(Outcome::Refused { until: now + Duration::from_secs(self.backoff_seconds) });
         }
     }
 }
@@ -198,112 +201,113 @@ mod tests {
     use super::*;
 
     /// A gate whose handler responds after one second.
-    struct Bench {
-        gate: Gate,
-        questions: Arc<AtomicUsize>,
-        allows: Arc<AtomicBool>,
+    struct Fixture {
+        validator: Validator,
+        validations: Arc<AtomicUsize>,
+        is_allowed: Arc<AtomicBool>,
     }
 
-    impl Bench {
-        fn new(allows: bool) -> Self {
-            let (questions, allows) = (Arc::<AtomicUsize>::default(), Arc::new(AtomicBool::new(allows)));
-            let (asked, says) = (Arc::clone(&questions), Arc::clone(&allows));
-            let gate = Gate::new(move || {
-                asked.fetch_add(1, Ordering::SeqCst);
-                let says = Arc::clone(&says);
+    impl Fixture {
+        fn new(is_allowed: bool) -> Self {
+            let (validations, is_allowed) =
+                (Arc::<AtomicUsize>::default(), Arc::new(AtomicBool::new(is_allowed)));
+            let (counter, decision) = (Arc::clone(&validations), Arc::clone(&is_allowed));
+            let validator = Validator::new(move || {
+                counter.fetch_add(1, Ordering::SeqCst);
+                let decision = Arc::clone(&decision);
                 async move {
                     tokio::time::sleep(Duration::from_secs(1)).await;
-                    says.load(Ordering::SeqCst)
+                    decision.load(Ordering::SeqCst)
                 }
                 .boxed()
             });
-            Self { gate, questions, allows }
+            Self { validator, validations, is_allowed }
         }
 
-        fn questions(&self) -> usize {
-            self.questions.load(Ordering::SeqCst)
+        fn validations(&self) -> usize {
+            self.validations.load(Ordering::SeqCst)
         }
 
         /// Returns the gate's decision for one event and the time it took, in milliseconds.
         async fn event(&self) -> (bool, u128) {
             let start = Instant::now();
-            (self.gate.is_open().await, start.elapsed().as_millis())
+            (self.validator.is_allowed().await, start.elapsed().as_millis())
         }
     }
 
-    async fn pass(milliseconds: u64) {
+    async fn sleep_ms(milliseconds: u64) {
         tokio::time::sleep(Duration::from_millis(milliseconds)).await;
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_hundred_first_events_share_one_question() {
-        let bench = Bench::new(true);
-        let outcomes = join_all((0..100).map(|_| bench.event())).await;
+    async fn concurrent_first_events_share_one_validation() {
+        let fixture = Fixture::new(true);
+        let outcomes = join_all((0..100).map(|_| fixture.event())).await;
         assert!(outcomes.iter().all(|outcome| *outcome == (true, 1000)));
-        assert_eq!(bench.questions(), 1);
-        assert_eq!(bench.event().await, (true, 0));
-        assert_eq!(bench.questions(), 1);
+        assert_eq!(fixture.validations(), 1);
+        assert_eq!(fixture.event().await, (true, 0));
+        assert_eq!(fixture.validations(), 1);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_question_goes_on_when_nobody_waits_for_it() {
-        let bench = Bench::new(true);
-        let waiting = tokio::time::timeout(Duration::from_millis(10), bench.event());
+    async fn validation_continues_after_its_waiter_is_cancelled() {
+        let fixture = Fixture::new(true);
+        let waiting = tokio::time::timeout(Duration::from_millis(10), fixture.event());
         assert!(waiting.await.is_err());
-        pass(1000).await;
-        assert_eq!((bench.event().await, bench.questions()), ((true, 0), 1));
+        sleep_ms(1000).await;
+        assert_eq!((fixture.event().await, fixture.validations()), ((true, 0), 1));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_leave_is_renewed_after_a_minute_while_events_go_on() {
-        let bench = Bench::new(true);
-        bench.event().await;
-        pass(59_999).await;
-        assert_eq!((bench.event().await, bench.questions()), ((true, 0), 1));
-        pass(1).await;
-        assert_eq!((bench.event().await, bench.questions()), ((true, 0), 2));
-        assert_eq!((bench.event().await, bench.questions()), ((true, 0), 2));
-        pass(2000).await;
-        bench.allows.store(false, Ordering::SeqCst);
-        pass(60_000).await;
-        assert_eq!((bench.event().await, bench.questions()), ((true, 0), 3));
-        pass(1001).await;
-        assert_eq!(bench.event().await, (false, 0));
+    async fn revalidation_after_a_minute_does_not_block_events() {
+        let fixture = Fixture::new(true);
+        fixture.event().await;
+        sleep_ms(59_999).await;
+        assert_eq!((fixture.event().await, fixture.validations()), ((true, 0), 1));
+        sleep_ms(1).await;
+        assert_eq!((fixture.event().await, fixture.validations()), ((true, 0), 2));
+        assert_eq!((fixture.event().await, fixture.validations()), ((true, 0), 2));
+        sleep_ms(2000).await;
+        fixture.is_allowed.store(false, Ordering::SeqCst);
+        sleep_ms(60_000).await;
+        assert_eq!((fixture.event().await, fixture.validations()), ((true, 0), 3));
+        sleep_ms(1001).await;
+        assert_eq!(fixture.event().await, (false, 0));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_refusal_counts_for_a_second_and_then_twice_as_long_up_to_a_minute() {
-        let bench = Bench::new(false);
-        assert_eq!(bench.event().await, (false, 1000));
+    async fn the_backoff_after_a_refusal_doubles_from_a_second_to_a_minute() {
+        let fixture = Fixture::new(false);
+        assert_eq!(fixture.event().await, (false, 1000));
         for (index, seconds) in [1_u64, 2, 4, 8, 16, 32, 60, 60].into_iter().enumerate() {
-            pass(seconds * 1000 - 1).await;
-            assert_eq!(bench.event().await, (false, 0), "{seconds}");
-            assert_eq!(bench.questions(), index + 1);
-            pass(1).await;
+            sleep_ms(seconds * 1000 - 1).await;
+            assert_eq!(fixture.event().await, (false, 0), "{seconds}");
+            assert_eq!(fixture.validations(), index + 1);
+            sleep_ms(1).await;
             // The backoff has ended, so this event revalidates and waits for the result.
-            assert_eq!(bench.event().await, (false, 1000), "{seconds}");
+            assert_eq!(fixture.event().await, (false, 1000), "{seconds}");
         }
-        pass(60_000).await;
-        bench.allows.store(true, Ordering::SeqCst);
-        assert_eq!(bench.event().await, (true, 1000));
+        sleep_ms(60_000).await;
+        fixture.is_allowed.store(true, Ordering::SeqCst);
+        assert_eq!(fixture.event().await, (true, 1000));
         // The success has reset the backoff.
-        bench.allows.store(false, Ordering::SeqCst);
-        pass(60_000).await;
-        assert_eq!(bench.event().await, (true, 0));
-        pass(1001).await;
-        assert_eq!(bench.event().await, (false, 0));
-        pass(1000).await;
-        assert_eq!(bench.event().await, (false, 1000));
+        fixture.is_allowed.store(false, Ordering::SeqCst);
+        sleep_ms(60_000).await;
+        assert_eq!(fixture.event().await, (true, 0));
+        sleep_ms(1001).await;
+        assert_eq!(fixture.event().await, (false, 0));
+        sleep_ms(1000).await;
+        assert_eq!(fixture.event().await, (false, 1000));
     }
 
     #[test]
-    fn an_origin_is_allowed_by_name_with_or_without_port_or_with_all() {
+    fn an_origin_matches_by_host_with_an_optional_port_or_by_wildcard() {
         let allowed = |lines: &[&'static str], host: &str| {
             let mut headers = HeaderMap::new();
             lines.iter().for_each(|line| {
                 headers.append(ALLOWED_ORIGIN, HeaderValue::from_static(line));
             });
-            allows(&headers, host)
+            is_origin_allowed(&headers, host)
         };
         for lines in [
             &["*"][..],

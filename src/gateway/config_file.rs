@@ -5,38 +5,38 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::auth::{AccessKeyError, AccessKeys, DEVELOPMENT_KEY};
-use crate::config::{Config, ConfigError, Current, Overrides, Reload, Secret, read_secret_file};
-use crate::events::{Events, EventsError};
-use crate::reload::Reloaded;
-use crate::telemetry::{Audit, LogFilter, TelemetryError};
+use crate::config::{ActiveConfig, Config, ConfigError, Overrides, ReloadOutcome, Secret, read_secret_file};
+use crate::events::{WebhookConfigError, Webhooks};
+use crate::reload::Reloadable;
+use crate::telemetry::{AuditEntry, LogFilter, TelemetryError};
 
 /// Time for which the files must stay unchanged before they are applied. A partly written file can be valid,
 /// and so can an old and a new key that were read before and after a swap.
-const SETTLE: Duration = Duration::from_millis(200);
+const DEBOUNCE: Duration = Duration::from_millis(200);
 
 /// Reloads a running gateway from its configuration file, if it has one, and its secret files.
-pub struct ConfigFile {
+pub struct ConfigReloader {
     path: Option<PathBuf>,
     overrides: Overrides,
     secret_files: BTreeSet<PathBuf>,
     was_empty: bool,
-    current: Current,
+    current_config: ActiveConfig,
     access_keys: AccessKeys,
-    events: Events,
+    events: Webhooks,
     /// The keys that the last reload changed.
-    changed: Vec<String>,
-    need_restart: Vec<String>,
+    changed_keys: Vec<String>,
+    keys_needing_restart: Vec<String>,
 }
 
 /// The reason a reload was refused.
 #[derive(Debug, thiserror::Error)]
-pub enum ConfigFileError {
+pub enum ReloadError {
     /// The configuration is unreadable or invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),
     /// A configured event handler can't be used.
     #[error(transparent)]
-    Events(#[from] EventsError),
+    Events(#[from] WebhookConfigError),
     /// An access key can't be used.
     #[error(transparent)]
     AccessKey(#[from] AccessKeyError),
@@ -54,105 +54,107 @@ pub enum ConfigFileError {
     Emptied,
     /// The files changed while they were read.
     #[error("the files are still being written; they will be read again")]
-    Changing,
+    ChangedDuringRead,
 }
 
-impl ConfigFile {
+impl ConfigReloader {
     /// Creates a reloader. `path` and `overrides` are the sources of the configuration. A reload updates
-    /// `current`, `access_keys` and `events`.
+    /// `current_config`, `access_keys` and `events`.
     pub fn new(
         path: Option<PathBuf>,
         overrides: Overrides,
-        current: Current,
+        current_config: ActiveConfig,
         access_keys: AccessKeys,
-        events: Events,
+        events: Webhooks,
     ) -> Self {
         Self {
             was_empty: path.as_ref().is_none_or(|path| path.metadata().is_ok_and(|file| file.len() == 0)),
             path,
             overrides,
             secret_files: BTreeSet::new(),
-            current,
+            current_config,
             access_keys,
             events,
-            changed: Vec::new(),
-            need_restart: Vec::new(),
+            changed_keys: Vec::new(),
+            keys_needing_restart: Vec::new(),
         }
     }
 
-    fn text(&self) -> Result<String, ConfigError> {
+    fn read_text(&self) -> Result<String, ConfigError> {
         self.path.as_deref().map_or(Ok(String::new()), Config::read_file)
     }
 
     fn load(&self, text: &str) -> Result<Config, ConfigError> {
-        Config::from_toml(text, self.overrides.clone().with_secrets_read_again())
+        Config::from_toml(text, self.overrides.clone().with_reloaded_secrets())
     }
 
     /// Applies `config`. On error, nothing changes.
-    fn put_in_force(&self, config: Config, changed: &[String]) -> Result<(), ConfigFileError> {
-        let primary = config.access_key.as_ref().ok_or(ConfigFileError::NoAccessKey)?.expose();
+    fn activate(&self, config: Config, changed_keys: &[String]) -> Result<(), ReloadError> {
+        let primary = config.access_key.as_ref().ok_or(ReloadError::NoAccessKey)?.expose();
         let secondary = config.secondary_access_key.as_ref().map(Secret::expose);
         if !config.is_key_public && [Some(primary), secondary].contains(&Some(DEVELOPMENT_KEY)) {
-            return Err(ConfigFileError::DevelopmentKey);
+            return Err(ReloadError::DevelopmentKey);
         }
         let access_keys = AccessKeys::new(primary, secondary)?;
         let filter = LogFilter::parse(&config.log)?;
-        let known = self.current.get().warnings();
+        let previous_warnings = self.current_config.get().warnings();
         // This is the last step that can fail, and the first that changes something.
-        self.events.replace_and(&config, || self.current.set(config.clone()))?;
+        self.events.reload_with(&config, || self.current_config.set(config.clone()))?;
         self.access_keys.replace(&access_keys);
         // Log this before the filter changes, so that a reload that disables the audit log is still audited.
-        Audit::begin("configuration file", None, "reload", changed.join(", ")).done();
-        filter.put_in_force();
-        for warning in config.warnings().iter().filter(|warning| !known.contains(warning)) {
+        AuditEntry::start("configuration file", None, "reload", changed_keys.join(", ")).succeeded();
+        filter.install();
+        for warning in config.warnings().iter().filter(|warning| !previous_warnings.contains(warning)) {
             tracing::warn!("{warning}");
         }
         Ok(())
     }
 }
 
-impl Reloaded for ConfigFile {
+impl Reloadable for ConfigReloader {
     /// The text of the configuration file, and the secrets.
     type Contents = (String, Vec<String>);
-    type Error = ConfigFileError;
+    type Error = ReloadError;
 
-    fn read(&self) -> Result<Self::Contents, ConfigFileError> {
+    fn read(&self) -> Result<Self::Contents, ReloadError> {
         // A missing file is an error only if the new configuration still names it.
         let secrets = self.secret_files.iter().map(|path| read_secret_file(path).unwrap_or_default());
-        Ok((self.text()?, secrets.collect()))
+        Ok((self.read_text()?, secrets.collect()))
     }
 
-    fn bytes((text, secrets): &Self::Contents) -> Vec<&[u8]> {
+    fn file_bytes((text, secrets): &Self::Contents) -> Vec<&[u8]> {
         std::iter::once(text).chain(secrets).map(String::as_bytes).collect()
     }
 
-    fn take(&mut self, (text, _): Self::Contents) -> Result<bool, ConfigFileError> {
+    fn apply(&mut self, (text, _): Self::Contents) -> Result<bool, ReloadError> {
         if text.is_empty() && !self.was_empty {
-            return Err(ConfigFileError::Emptied);
+            return Err(ReloadError::Emptied);
         }
-        let wanted = self.load(&text)?;
-        let secret_files = wanted.settings()?.secret_files();
-        let Reload { config, changed, need_restart } = self.current.get().reload(wanted.clone())?;
+        let new_config = self.load(&text)?;
+        let secret_files = new_config.settings()?.secret_files();
+        let ReloadOutcome { config, applied_keys: changed, restart_keys: need_restart } =
+            self.current_config.get().reload(new_config.clone())?;
         if !changed.is_empty() {
-            std::thread::sleep(SETTLE);
-            if self.load(&self.text()?)? != wanted {
-                return Err(ConfigFileError::Changing);
+            std::thread::sleep(DEBOUNCE);
+            if self.load(&self.read_text()?)? != new_config {
+                return Err(ReloadError::ChangedDuringRead);
             }
-            self.put_in_force(config, &changed)?;
+            self.activate(config, &changed)?;
         }
-        if !need_restart.is_empty() && (need_restart != self.need_restart || !changed.is_empty()) {
+        if !need_restart.is_empty() && (need_restart != self.keys_needing_restart || !changed.is_empty()) {
             tracing::warn!(keys = need_restart.join(", "), "these changes need a restart");
         }
         self.was_empty = text.is_empty();
-        (self.secret_files, self.changed, self.need_restart) = (secret_files, changed, need_restart);
-        Ok(!self.changed.is_empty())
+        (self.secret_files, self.changed_keys, self.keys_needing_restart) =
+            (secret_files, changed, need_restart);
+        Ok(!self.changed_keys.is_empty())
     }
 
-    fn log_taken(&self) {
-        tracing::info!(keys = self.changed.join(", "), "configuration reloaded");
+    fn log_applied(&self) {
+        tracing::info!(keys = self.changed_keys.join(", "), "configuration reloaded");
     }
 
-    fn log_refused(&self, error: &ConfigFileError) {
+    fn log_refused(&self, error: &ReloadError) {
         tracing::warn!(%error, "the changed configuration can't be used: the old one stays in force");
     }
 }

@@ -21,23 +21,23 @@ pub struct Storage {
     /// The data directory, if the store is on local disk.
     pub(super) directory: Option<PathBuf>,
     /// The same store as `store`, if it is on local disk. Used for online backups.
-    pub(super) on_disk: Option<Arc<EmbeddedStore>>,
+    pub(super) disk_store: Option<Arc<EmbeddedStore>>,
 }
 
 impl Storage {
     /// Wraps `store` with a random reconnection secret. Sessions can be resumed only on gateways that use
     /// this value or a clone of it.
     pub fn new(store: Arc<dyn Store>) -> Self {
-        Self { store, reconnection_secret: rand::random(), directory: None, on_disk: None }
+        Self { store, reconnection_secret: rand::random(), directory: None, disk_store: None }
     }
 
     /// Opens the configured store.
     pub(super) async fn open(config: &Arc<Config>, boot: BootId) -> Result<Self, GatewayError> {
-        let (store, on_disk): (Arc<dyn Store>, _) = match config.store {
+        let (store, disk_store): (Arc<dyn Store>, _) = match config.store {
             ConfiguredStore::Memory => (Arc::new(MemoryStore::default()), None),
             ConfiguredStore::Disk => {
-                let hubs = Arc::clone(config);
-                let durability = move |hub: &HubName| hubs.hub(hub.as_str()).durability;
+                let hub_config = Arc::clone(config);
+                let durability = move |hub: &HubName| hub_config.hub(hub.as_str()).durability;
                 let store = Arc::new(EmbeddedStore::open(&config.data_dir, durability)?);
                 // No hub has the empty name, so it gets the default.
                 for hub in config.hubs.keys().map(String::as_str).chain([""]) {
@@ -51,8 +51,8 @@ impl Storage {
             Some(secret) => Sha256::digest(secret.expose()).into(),
             None => store.secret().await?,
         };
-        let directory = on_disk.is_some().then(|| config.data_dir.clone());
-        Self { store, reconnection_secret, directory, on_disk }.with_faults()
+        let directory = disk_store.is_some().then(|| config.data_dir.clone());
+        Self { store, reconnection_secret, directory, disk_store }.with_faults()
     }
 
     #[cfg(not(feature = "fault-injection"))]

@@ -50,11 +50,11 @@ impl Right {
         }
     }
 
-    fn is_given_by(self, claimed: &str) -> bool {
-        match claimed {
+    fn is_granted_by(self, claimed_right: &str) -> bool {
+        match claimed_right {
             "owner" => true,
             "reader" => matches!(self, Self::GroupRead | Self::UserRead | Self::ConnectionRead),
-            _ => claimed.strip_prefix(AZURE_PREFIX).unwrap_or(claimed) == self.name(),
+            _ => claimed_right.strip_prefix(AZURE_PREFIX).unwrap_or(claimed_right) == self.name(),
         }
     }
 }
@@ -73,43 +73,43 @@ pub enum Forbidden {
 /// The authenticated caller of a REST request. Displays as `key:primary`, `key:secondary` or
 /// `oidc:<user>@<issuer>`.
 #[derive(Debug)]
-pub struct Caller(Proof);
+pub struct Caller(Credential);
 
 #[derive(Debug)]
-enum Proof {
-    Key(KeyName),
-    Issued { user: String, issuer: String, rights: Vec<String>, hubs: Hubs },
+enum Credential {
+    AccessKey(KeyName),
+    IssuedToken { user: String, issuer: String, rights: Vec<String>, hubs: AllowedHubs },
 }
 
 impl Caller {
-    pub(super) fn of_key(key: KeyName) -> Self {
-        Self(Proof::Key(key))
+    pub(super) fn from_access_key(key: KeyName) -> Self {
+        Self(Credential::AccessKey(key))
     }
 
-    pub(super) fn of_issuer(settings: &Oidc, claims: &IssuedClaims) -> Result<Self, TokenError> {
-        Ok(Self(Proof::Issued {
+    pub(super) fn from_issued_claims(settings: &Oidc, claims: &IssuedClaims) -> Result<Self, TokenError> {
+        Ok(Self(Credential::IssuedToken {
             user: claims.user(&settings.user_claim)?,
             issuer: settings.issuer.clone(),
             rights: claims.list(&settings.rights_claim),
-            hubs: Hubs::of(settings, claims),
+            hubs: AllowedHubs::new(settings, claims),
         }))
     }
 
     /// Returns the user that the token names, or `None` for the holder of an access key.
     pub fn user(&self) -> Option<&str> {
         match &self.0 {
-            Proof::Key(_) => None,
-            Proof::Issued { user, .. } => Some(user),
+            Credential::AccessKey(_) => None,
+            Credential::IssuedToken { user, .. } => Some(user),
         }
     }
 
     /// Prefixes a request id so that it differs from the same id of any other caller. The result stays the
     /// same when a token is renewed or a key is rotated, so all holders of access keys are one caller. `id`
     /// must not contain a line feed. Header values never do.
-    pub fn scoped(&self, id: &str) -> String {
+    pub fn scoped_request_id(&self, id: &str) -> String {
         match &self.0 {
-            Proof::Key(_) => id.to_owned(),
-            Proof::Issued { user, issuer, .. } => format!("{issuer}\n{user}\n{id}"),
+            Credential::AccessKey(_) => id.to_owned(),
+            Credential::IssuedToken { user, issuer, .. } => format!("{issuer}\n{user}\n{id}"),
         }
     }
 
@@ -119,10 +119,14 @@ impl Caller {
     /// Fails if the caller's token does not cover the hub or does not grant the right.
     pub fn authorize(&self, right: Right, hub: &str) -> Result<(), Forbidden> {
         match &self.0 {
-            Proof::Key(_) => Ok(()),
-            Proof::Issued { hubs, .. } if !hubs.include(hub) => Err(Forbidden::Hub),
-            Proof::Issued { rights, .. } if rights.iter().any(|claimed| right.is_given_by(claimed)) => Ok(()),
-            Proof::Issued { .. } => Err(Forbidden::Right(right)),
+            Credential::AccessKey(_) => Ok(()),
+            Credential::IssuedToken { hubs, .. } if !hubs.contains(hub) => Err(Forbidden::Hub),
+            Credential::IssuedToken { rights, .. }
+                if rights.iter().any(|claimed_right| right.is_granted_by(claimed_right)) =>
+            {
+                Ok(())
+            }
+            Credential::IssuedToken { .. } => Err(Forbidden::Right(right)),
         }
     }
 }
@@ -130,8 +134,8 @@ impl Caller {
 impl fmt::Display for Caller {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0 {
-            Proof::Key(key) => write!(f, "key:{key}"),
-            Proof::Issued { user, issuer, .. } => write!(f, "oidc:{user}@{issuer}"),
+            Credential::AccessKey(key) => write!(f, "key:{key}"),
+            Credential::IssuedToken { user, issuer, .. } => write!(f, "oidc:{user}@{issuer}"),
         }
     }
 }
@@ -139,22 +143,22 @@ impl fmt::Display for Caller {
 /// The hubs that a token is valid for: those configured for its issuer, narrowed by the hubs claim if one is
 /// configured.
 #[derive(Debug)]
-pub(super) struct Hubs {
+pub(super) struct AllowedHubs {
     configured: Vec<String>,
     claimed: Option<Vec<String>>,
 }
 
-impl Hubs {
-    pub(super) fn of(settings: &Oidc, claims: &IssuedClaims) -> Self {
+impl AllowedHubs {
+    pub(super) fn new(settings: &Oidc, claims: &IssuedClaims) -> Self {
         Self {
             configured: settings.hubs.clone(),
             claimed: settings.hubs_claim.as_ref().map(|name| claims.list(name)),
         }
     }
 
-    pub(super) fn include(&self, hub: &str) -> bool {
-        let lists =
-            |hubs: &[String]| hubs.iter().any(|listed| listed == "*" || listed.eq_ignore_ascii_case(hub));
-        lists(&self.configured) && self.claimed.as_deref().is_none_or(lists)
+    pub(super) fn contains(&self, hub: &str) -> bool {
+        let contains_hub =
+            |hubs: &[String]| hubs.iter().any(|entry| entry == "*" || entry.eq_ignore_ascii_case(hub));
+        contains_hub(&self.configured) && self.claimed.as_deref().is_none_or(contains_hub)
     }
 }

@@ -26,9 +26,9 @@ pub(super) enum DiscoveryError {
     #[error("its discovery document is not JSON with issuer and jwks_uri")]
     BadDocument,
     #[error("it calls itself {0:.256}: issuer must be exactly the same")]
-    OtherIssuer(String),
+    IssuerMismatch(String),
     #[error("its jwks_uri must be https")]
-    KeysInTheClear,
+    InsecureJwksUri,
     #[error("its key set is not JSON with a list of keys")]
     BadKeySet,
 }
@@ -53,27 +53,27 @@ impl Discovery {
         let Document { issuer, jwks_uri } =
             serde_json::from_slice(&document).map_err(|_| DiscoveryError::BadDocument)?;
         if issuer != self.issuer {
-            return Err(DiscoveryError::OtherIssuer(issuer.escape_debug().to_string()));
+            return Err(DiscoveryError::IssuerMismatch(issuer.escape_debug().to_string()));
         }
         let is_local = self.url.scheme() == "http" && is_loopback(&jwks_uri);
         if jwks_uri.scheme() != "https" && !is_local {
-            return Err(DiscoveryError::KeysInTheClear);
+            return Err(DiscoveryError::InsecureJwksUri);
         }
         PublicKeys::parse(&self.get("key set", &jwks_uri).await?).ok_or(DiscoveryError::BadKeySet)
     }
 
-    async fn get(&self, what: &'static str, url: &Url) -> Result<Bytes, DiscoveryError> {
-        let failed = |error| DiscoveryError::Fetch(what, error);
+    async fn get(&self, resource: &'static str, url: &Url) -> Result<Bytes, DiscoveryError> {
+        let fetch_error = |error| DiscoveryError::Fetch(resource, error);
         let request = Request::get(url.as_str())
             .header(ACCEPT, "application/json, application/jwk-set+json")
             // Firewalls in front of providers often refuse requests without it.
             .header(USER_AGENT, "oncewire")
             .body(Bytes::new())
-            .map_err(|_| failed(FetchError::BadUrl))?;
-        let response = self.client.fetch(request, LIMITS).await.map_err(failed)?;
+            .map_err(|_| fetch_error(FetchError::BadUrl))?;
+        let response = self.client.fetch(request, LIMITS).await.map_err(fetch_error)?;
         match response.status() {
             StatusCode::OK => Ok(response.into_body()),
-            status => Err(DiscoveryError::Status(what, status)),
+            status => Err(DiscoveryError::Status(resource, status)),
         }
     }
 }

@@ -18,34 +18,34 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::auth::{PublicKeys, TokenError};
 use crate::config::Oidc;
-use crate::telemetry::{Counters, KeyFetch};
+use crate::telemetry::{Counters, KeyFetchResult};
 
 /// Maximum age of cached keys while fetches fail. Without it, an attacker who blocks access to the issuer
 /// could keep a stolen key valid indefinitely.
 const KEYS_AGE_MAX: Duration = Duration::from_secs(24 * 3600);
 /// Initial delay after a failed fetch. It doubles up to the cooldown.
-const RETRY_FIRST: Duration = Duration::from_secs(1);
+const INITIAL_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The cached public keys of one issuer.
 pub(super) struct KeyCache {
     issuer: String,
-    refresh: Duration,
+    refresh_interval: Duration,
     cooldown: Duration,
     state: watch::Sender<State>,
-    waiting: Semaphore,
+    waiter_permits: Semaphore,
 }
 
 struct State {
     keys: Option<(PublicKeys, Instant)>,
-    fetch: Fetch,
+    fetch_status: FetchStatus,
     /// The last time that a request triggered a fetch.
-    asked_at: Option<Instant>,
+    triggered_at: Option<Instant>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Fetch {
+enum FetchStatus {
     /// A fetch is needed or in flight, and requests for unknown keys wait for it.
-    Wanted,
+    Pending,
     Done,
     Failed,
 }
@@ -60,83 +60,91 @@ impl State {
 }
 
 impl KeyCache {
-    /// Creates an empty cache. Up to `waiting_max` requests may wait for a fetch, including the first fetch.
-    pub(super) fn new(settings: &Oidc, waiting_max: usize) -> Self {
+    /// Creates an empty cache. Up to `waiters_max` requests may wait for a fetch, including the first fetch.
+    pub(super) fn new(settings: &Oidc, waiters_max: usize) -> Self {
         Self {
             issuer: settings.issuer.clone(),
-            refresh: Duration::from_secs(settings.keys_refresh_seconds),
+            refresh_interval: Duration::from_secs(settings.keys_refresh_seconds),
             cooldown: Duration::from_secs(settings.keys_cooldown_seconds),
-            state: watch::Sender::new(State { keys: None, fetch: Fetch::Wanted, asked_at: None }),
-            waiting: Semaphore::new(waiting_max),
+            state: watch::Sender::new(State {
+                keys: None,
+                fetch_status: FetchStatus::Pending,
+                triggered_at: None,
+            }),
+            waiter_permits: Semaphore::new(waiters_max),
         }
     }
 
-    /// Returns the key that `pick` selects, waiting for a fetch if necessary.
-    pub(super) async fn find<K>(&self, pick: impl Fn(&PublicKeys) -> Option<K>) -> Result<K, TokenError> {
-        if let Some(key) = self.state.borrow().usable_keys().and_then(&pick) {
+    /// Returns the key that `select` selects, waiting for a fetch if necessary.
+    pub(super) async fn find<K>(&self, select: impl Fn(&PublicKeys) -> Option<K>) -> Result<K, TokenError> {
+        if let Some(key) = self.state.borrow().usable_keys().and_then(&select) {
             return Ok(key);
         }
         self.state.send_if_modified(|state| {
-            let asks =
-                state.fetch == Fetch::Done && state.asked_at.is_none_or(|at| at.elapsed() >= self.cooldown);
-            if asks {
-                (state.fetch, state.asked_at) = (Fetch::Wanted, Some(Instant::now()));
+            let should_fetch = state.fetch_status == FetchStatus::Done
+                && state.triggered_at.is_none_or(|triggered_at| triggered_at.elapsed() >= self.cooldown);
+            if should_fetch {
+                (state.fetch_status, state.triggered_at) = (FetchStatus::Pending, Some(Instant::now()));
             }
-            asks
+            should_fetch
         });
-        let _place = self.waiting.try_acquire().map_err(|_| TokenError::IssuerUnavailable)?;
-        let mut states = self.state.subscribe();
-        let state = states.wait_for(|state| state.fetch != Fetch::Wanted).await;
+        let _permit = self.waiter_permits.try_acquire().map_err(|_| TokenError::IssuerUnavailable)?;
+        let mut state_receiver = self.state.subscribe();
+        let state = state_receiver.wait_for(|state| state.fetch_status != FetchStatus::Pending).await;
         let state = state.map_err(|_| TokenError::IssuerUnavailable)?;
-        state.usable_keys().and_then(&pick).ok_or(match state.fetch {
-            Fetch::Done => TokenError::NotSignedByIssuer,
-            Fetch::Wanted | Fetch::Failed => TokenError::IssuerUnavailable,
+        state.usable_keys().and_then(&select).ok_or(match state.fetch_status {
+            FetchStatus::Done => TokenError::NotSignedByIssuer,
+            FetchStatus::Pending | FetchStatus::Failed => TokenError::IssuerUnavailable,
         })
     }
 
-    /// Runs the fetch loop until dropped. `fetch` must enforce its own timeout.
-    pub(super) async fn keep_fresh<F, E>(&self, fetch: impl Fn() -> F, counters: &Counters)
+    /// Runs the fetch loop until dropped. `fetch_status` must enforce its own timeout.
+    pub(super) async fn refresh_loop<F, E>(&self, fetch: impl Fn() -> F, counters: &Counters)
     where
         F: Future<Output = Result<PublicKeys, E>>,
         E: Display,
     {
-        let mut states = self.state.subscribe();
-        let mut retry = RETRY_FIRST;
+        let mut state_receiver = self.state.subscribe();
+        let mut retry_delay = INITIAL_RETRY_DELAY;
         loop {
-            let before = states.borrow().fetch;
+            let previous_status = state_receiver.borrow().fetch_status;
             match fetch().await {
                 Ok(keys) => {
-                    self.take(keys, before);
-                    counters.issuer_key_fetches.count(KeyFetch::Done);
-                    retry = RETRY_FIRST;
+                    self.store_keys(keys, previous_status);
+                    counters.issuer_key_fetches.inc(KeyFetchResult::Done);
+                    retry_delay = INITIAL_RETRY_DELAY;
                     // Fetch again after the refresh interval, or earlier if a request needs it.
-                    let _ =
-                        timeout(self.refresh, states.wait_for(|state| state.fetch == Fetch::Wanted)).await;
+                    let _ = timeout(
+                        self.refresh_interval,
+                        state_receiver.wait_for(|state| state.fetch_status == FetchStatus::Pending),
+                    )
+                    .await;
                 }
                 Err(error) => {
-                    self.fail(&error, before);
-                    counters.issuer_key_fetches.count(KeyFetch::Failed);
-                    sleep(retry).await;
-                    retry = (retry * 2).min(self.cooldown);
+                    self.record_failure(&error, previous_status);
+                    counters.issuer_key_fetches.inc(KeyFetchResult::Failed);
+                    sleep(retry_delay).await;
+                    retry_delay = (retry_delay * 2).min(self.cooldown);
                 }
             }
         }
     }
 
     /// Replaces the cached keys, even with an empty set: a key that is no longer listed has been revoked.
-    fn take(&self, keys: PublicKeys, before: Fetch) {
+    fn store_keys(&self, keys: PublicKeys, previous_status: FetchStatus) {
         let (issuer, ids) = (&self.issuer, keys.ids());
         let count = ids.len();
-        let is_same = self.state.borrow().keys.as_ref().is_some_and(|(old, _)| old.ids() == ids);
+        let is_unchanged =
+            self.state.borrow().keys.as_ref().is_some_and(|(old_keys, _)| old_keys.ids() == ids);
         self.state.send_modify(|state| {
             state.keys = Some((keys, Instant::now()));
-            // A request that arrived during this fetch may need a newer key, so leave `Wanted` set for it.
-            if state.fetch == before {
-                state.fetch = Fetch::Done;
+            // A request that arrived during this fetch may need a newer key, so leave `Pending` set for it.
+            if state.fetch_status == previous_status {
+                state.fetch_status = FetchStatus::Done;
             }
         });
         match count {
-            _ if is_same && before != Fetch::Failed => {}
+            _ if is_unchanged && previous_status != FetchStatus::Failed => {}
             0 => tracing::warn!(
                 issuer,
                 "an issuer has no key for RS256, ES256 or EdDSA: its tokens are refused"
@@ -145,10 +153,10 @@ impl KeyCache {
         }
     }
 
-    fn fail(&self, error: &dyn Display, before: Fetch) {
-        self.state.send_modify(|state| state.fetch = Fetch::Failed);
+    fn record_failure(&self, error: &dyn Display, previous_status: FetchStatus) {
+        self.state.send_modify(|state| state.fetch_status = FetchStatus::Failed);
         let issuer = &self.issuer;
-        if before == Fetch::Failed {
+        if previous_status == FetchStatus::Failed {
             tracing::debug!(issuer, %error, "can't fetch the keys of an issuer");
         } else {
             tracing::warn!(issuer, %error, "can't fetch the keys of an issuer; trying again until it works");

@@ -12,24 +12,26 @@ const SECOND: Duration = Duration::from_secs(1);
 const WAITING_MAX: usize = 3;
 
 /// A cache, and an issuer whose answer is on its way for two seconds.
-struct Bench {
+struct Fixture {
     cache: KeyCache,
     /// The issuer's one key; none while it fails.
     key: Mutex<Option<&'static str>>,
     fetches: Mutex<Vec<u64>>,
 }
 
-impl Bench {
+impl Fixture {
     fn start(key: Option<&'static str>) -> Arc<Self> {
         let cache = KeyCache::new(&Oidc::default(), WAITING_MAX);
-        let bench = Arc::new(Self { cache, key: Mutex::new(key), fetches: Mutex::default() });
-        let (own, begun) = (Arc::clone(&bench), Instant::now());
-        tokio::spawn(async move { own.cache.keep_fresh(|| own.fetch(begun), &Counters::default()).await });
-        bench
+        let fixture = Arc::new(Self { cache, key: Mutex::new(key), fetches: Mutex::default() });
+        let (task_fixture, started_at) = (Arc::clone(&fixture), Instant::now());
+        tokio::spawn(async move {
+            task_fixture.cache.refresh_loop(|| task_fixture.fetch(started_at), &Counters::default()).await
+        });
+        fixture
     }
 
-    async fn fetch(&self, begun: Instant) -> Result<PublicKeys, String> {
-        self.fetches.lock().push(begun.elapsed().as_secs());
+    async fn fetch(&self, started_at: Instant) -> Result<PublicKeys, String> {
+        self.fetches.lock().push(started_at.elapsed().as_secs());
         let key = *self.key.lock();
         sleep(2 * SECOND).await;
         let id = key.ok_or("down")?;
@@ -41,64 +43,64 @@ impl Bench {
         self.cache.find(|keys| keys.ids().contains(&id).then_some(())).await
     }
 
-    fn at_once(&self, id: &str) -> Result<(), TokenError> {
+    fn find_without_waiting(&self, id: &str) -> Result<(), TokenError> {
         self.find(id).now_or_never().unwrap()
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn unknown_keys_cause_one_fetch_per_cooldown() {
-    let bench = Bench::start(Some("a"));
-    bench.find("a").await.unwrap();
+    let fixture = Fixture::start(Some("a"));
+    fixture.find("a").await.unwrap();
     for _ in 0..70 {
-        assert_eq!(bench.find("x").await, Err(TokenError::NotSignedByIssuer));
+        assert_eq!(fixture.find("x").await, Err(TokenError::NotSignedByIssuer));
         sleep(SECOND).await;
     }
-    assert_eq!(*bench.fetches.lock(), [0, 2, 32, 62]);
+    assert_eq!(*fixture.fetches.lock(), [0, 2, 32, 62]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn requests_share_a_fetch_and_one_too_many_does_not_wait() {
-    let bench = Bench::start(Some("a"));
-    bench.find("a").await.unwrap();
-    *bench.key.lock() = Some("b");
-    assert!(bench.find("b").now_or_never().is_none(), "who asked first has left");
-    let found = join_all(["b", "b", "b", "b", "a"].map(|id| bench.find(id))).await;
-    assert_eq!(found, [Ok(()), Ok(()), Ok(()), Err(TokenError::IssuerUnavailable), Ok(())]);
-    assert_eq!(bench.at_once("a"), Err(TokenError::NotSignedByIssuer));
-    assert_eq!(*bench.fetches.lock(), [0, 2]);
+async fn requests_share_a_fetch_and_fail_fast_above_the_waiter_limit() {
+    let fixture = Fixture::start(Some("a"));
+    fixture.find("a").await.unwrap();
+    *fixture.key.lock() = Some("b");
+    assert!(fixture.find("b").now_or_never().is_none(), "who asked first has left");
+    let results = join_all(["b", "b", "b", "b", "a"].map(|id| fixture.find(id))).await;
+    assert_eq!(results, [Ok(()), Ok(()), Ok(()), Err(TokenError::IssuerUnavailable), Ok(())]);
+    assert_eq!(fixture.find_without_waiting("a"), Err(TokenError::NotSignedByIssuer));
+    assert_eq!(*fixture.fetches.lock(), [0, 2]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_key_that_is_newer_than_a_running_refresh_is_found() {
-    let bench = Bench::start(Some("a"));
+    let fixture = Fixture::start(Some("a"));
     sleep(303 * SECOND).await;
-    *bench.key.lock() = Some("b");
-    bench.find("b").await.unwrap();
-    assert_eq!(*bench.fetches.lock(), [0, 302, 304]);
+    *fixture.key.lock() = Some("b");
+    fixture.find("b").await.unwrap();
+    assert_eq!(*fixture.fetches.lock(), [0, 302, 304]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_failing_issuer_is_asked_less_and_less_often() {
-    let bench = Bench::start(None);
-    assert_eq!(bench.find("a").await, Err(TokenError::IssuerUnavailable));
+async fn fetches_from_a_failing_issuer_back_off_exponentially() {
+    let fixture = Fixture::start(None);
+    assert_eq!(fixture.find("a").await, Err(TokenError::IssuerUnavailable));
     for _ in 0..110 {
-        assert_eq!(bench.at_once("a"), Err(TokenError::IssuerUnavailable));
+        assert_eq!(fixture.find_without_waiting("a"), Err(TokenError::IssuerUnavailable));
         sleep(SECOND).await;
     }
-    assert_eq!(*bench.fetches.lock(), [0, 3, 7, 13, 23, 41, 73, 105]);
+    assert_eq!(*fixture.fetches.lock(), [0, 3, 7, 13, 23, 41, 73, 105]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn keys_outlast_an_outage_for_a_day() {
-    let bench = Bench::start(Some("a"));
-    bench.find("a").await.unwrap();
-    *bench.key.lock() = None;
+    let fixture = Fixture::start(Some("a"));
+    fixture.find("a").await.unwrap();
+    *fixture.key.lock() = None;
     sleep(KEYS_AGE_MAX - SECOND).await;
-    assert_eq!(bench.at_once("a"), Ok(()));
+    assert_eq!(fixture.find_without_waiting("a"), Ok(()));
     sleep(2 * SECOND).await;
-    assert_eq!(bench.at_once("a"), Err(TokenError::IssuerUnavailable));
-    *bench.key.lock() = Some("a");
+    assert_eq!(fixture.find_without_waiting("a"), Err(TokenError::IssuerUnavailable));
+    *fixture.key.lock() = Some("a");
     sleep(35 * SECOND).await;
-    assert_eq!(bench.at_once("a"), Ok(()));
+    assert_eq!(fixture.find_without_waiting("a"), Ok(()));
 }

@@ -13,24 +13,24 @@ use std::sync::Arc;
 use futures_util::future::join_all;
 
 use crate::auth::{
-    AccessKeyError, AccessKeys, AudienceContext, ClientClaims, IssuedClaims, IssuedToken, RestAudience,
+    AccessKeyError, AccessKeys, ClientAudience, ClientClaims, IssuedClaims, IssuedToken, RestAudience,
     TokenError,
 };
 use crate::config::{Config, Oidc, TokenUse};
-use crate::http::{ClientError, Clients};
+use crate::http::{ClientCache, ClientError};
 use crate::telemetry::Counters;
-use caller::Hubs;
+use caller::AllowedHubs;
 pub use caller::{Caller, Forbidden, Right};
 use discovery::Discovery;
 use key_cache::KeyCache;
 
 /// Maximum number of requests waiting for keys, divided evenly among the issuers. This is half of the REST
 /// API's concurrency limit, so a hung issuer cannot block all other requests.
-const WAITING_MAX: usize = 512;
+const KEY_WAITERS_MAX: usize = 512;
 
 /// An error setting up token verification.
 #[derive(Debug, thiserror::Error)]
-pub enum IdentityError {
+pub enum AuthenticatorError {
     /// The `oidc` section at this index has an invalid issuer URL.
     #[error("oidc[{0}].issuer must be an https URL")]
     BadIssuer(usize),
@@ -44,8 +44,8 @@ pub enum IdentityError {
 
 /// Verifies the access tokens of clients and REST callers. Clones share the keys.
 #[derive(Clone)]
-pub struct Identity {
-    own_keys: AccessKeys,
+pub struct Authenticator {
+    local_keys: AccessKeys,
     local_auth: bool,
     issuers: Arc<[Issuer]>,
 }
@@ -56,16 +56,16 @@ struct Issuer {
     keys: KeyCache,
 }
 
-impl From<AccessKeys> for Identity {
+impl From<AccessKeys> for Authenticator {
     /// Accepts only tokens that are signed with these keys.
-    fn from(own_keys: AccessKeys) -> Self {
-        Self { own_keys, local_auth: true, issuers: Arc::default() }
+    fn from(local_keys: AccessKeys) -> Self {
+        Self { local_keys, local_auth: true, issuers: Arc::default() }
     }
 }
 
-impl Identity {
+impl Authenticator {
     /// Creates a verifier for the configured issuers. Their tokens are accepted only once
-    /// [`Identity::fetch_keys`] is running.
+    /// [`Authenticator::fetch_keys`] is running.
     ///
     /// If `local_auth` is off, a key derived from `store_secret` replaces the access keys, so that all
     /// gateways in a cluster accept each other's client tokens.
@@ -77,51 +77,54 @@ impl Identity {
         config: &Config,
         access_keys: AccessKeys,
         store_secret: &[u8; 32],
-    ) -> Result<Self, IdentityError> {
-        let mut clients = Clients::default();
+    ) -> Result<Self, AuthenticatorError> {
+        let mut clients = ClientCache::default();
         let mut issuers = Vec::new();
         for (index, settings) in config.oidc.iter().enumerate() {
-            let url = settings.discovery_url().ok_or(IdentityError::BadIssuer(index))?;
-            let client = clients.client(url.scheme() == "https", settings.tls_ca.as_deref());
-            let client = client.map_err(|error| IdentityError::Client(index, error))?;
+            let url = settings.discovery_url().ok_or(AuthenticatorError::BadIssuer(index))?;
+            let client = clients.get_or_create(url.scheme() == "https", settings.tls_ca.as_deref());
+            let client = client.map_err(|error| AuthenticatorError::Client(index, error))?;
             issuers.push(Issuer {
                 settings: settings.clone(),
                 discovery: Discovery { client, url, issuer: settings.issuer.clone() },
-                keys: KeyCache::new(settings, WAITING_MAX / config.oidc.len()),
+                keys: KeyCache::new(settings, KEY_WAITERS_MAX / config.oidc.len()),
             });
         }
-        let own_keys = if config.local_auth { access_keys } else { AccessKeys::derived(store_secret)? };
-        Ok(Self { own_keys, local_auth: config.local_auth, issuers: issuers.into() })
+        let local_keys = if config.local_auth { access_keys } else { AccessKeys::derive(store_secret)? };
+        Ok(Self { local_keys, local_auth: config.local_auth, issuers: issuers.into() })
     }
 
     /// Fetches and refreshes the keys of all issuers until dropped.
     pub async fn fetch_keys(self, counters: Arc<Counters>) {
-        let mut loops = Vec::new();
+        let mut refresh_loops = Vec::new();
         for Issuer { discovery, keys, .. } in self.issuers.iter() {
-            loops.push(keys.keep_fresh(|| discovery.fetch(), &counters));
+            refresh_loops.push(keys.refresh_loop(|| discovery.fetch(), &counters));
         }
-        join_all(loops).await;
+        join_all(refresh_loops).await;
     }
 
     /// Returns the keys that the gateway signs client tokens with.
-    pub fn own_keys(&self) -> &AccessKeys {
-        &self.own_keys
+    pub fn local_keys(&self) -> &AccessKeys {
+        &self.local_keys
     }
 
     /// Verifies the token of a REST request. Waits only if the token's key has to be fetched.
     ///
     /// # Errors
     /// Fails if the token is refused or its issuer's keys are unavailable.
-    pub async fn caller(
+    pub async fn authenticate_caller(
         &self,
         token: &str,
         audience: &RestAudience<'_>,
         now_unix_seconds: u64,
     ) -> Result<Caller, TokenError> {
-        match self.issued(token, TokenUse::Rest, now_unix_seconds).await? {
-            Some((settings, claims)) => Caller::of_issuer(settings, &claims),
+        match self.verify_issued_token(token, TokenUse::Rest, now_unix_seconds).await? {
+            Some((settings, claims)) => Caller::from_issued_claims(settings, &claims),
             None if !self.local_auth => Err(TokenError::LocalAuthOff),
-            None => self.own_keys.verify_rest_token(token, audience, now_unix_seconds).map(Caller::of_key),
+            None => self
+                .local_keys
+                .verify_rest_token(token, audience, now_unix_seconds)
+                .map(Caller::from_access_key),
         }
     }
 
@@ -130,21 +133,23 @@ impl Identity {
     ///
     /// # Errors
     /// Fails if the token is refused or its issuer's keys are unavailable.
-    pub async fn client(
+    pub async fn authenticate_client(
         &self,
         token: &str,
-        audience: &AudienceContext<'_>,
+        audience: &ClientAudience<'_>,
         now_unix_seconds: u64,
     ) -> Result<ClientClaims, TokenError> {
-        let Some((settings, claims)) = self.issued(token, TokenUse::Clients, now_unix_seconds).await? else {
-            return match self.own_keys.verify_client_token(token, audience, now_unix_seconds) {
+        let Some((settings, claims)) =
+            self.verify_issued_token(token, TokenUse::Clients, now_unix_seconds).await?
+        else {
+            return match self.local_keys.verify_client_token(token, audience, now_unix_seconds) {
                 Err(TokenError::BadSignature) if !self.local_auth => Err(TokenError::LocalAuthOff),
                 verified => verified,
             };
         };
         let user_id = Some(claims.user(&settings.user_claim)?);
-        if !Hubs::of(settings, &claims).include(audience.hub) {
-            return Err(TokenError::OtherHub);
+        if !AllowedHubs::new(settings, &claims).contains(audience.hub) {
+            return Err(TokenError::HubNotAllowed);
         }
         Ok(ClientClaims {
             user_id,
@@ -155,21 +160,21 @@ impl Identity {
 
     /// Verifies a token from an issuer. Returns `None` if the token must be verified with the gateway's own
     /// keys instead.
-    async fn issued(
+    async fn verify_issued_token(
         &self,
         token: &str,
-        used: TokenUse,
+        token_use: TokenUse,
         now_unix_seconds: u64,
     ) -> Result<Option<(&Oidc, IssuedClaims)>, TokenError> {
         if self.issuers.is_empty() {
             return Ok(None);
         }
-        let Some(token) = IssuedToken::read(token)? else { return Ok(None) };
+        let Some(token) = IssuedToken::parse(token)? else { return Ok(None) };
         let issuer = self.issuers.iter().find(|Issuer { settings, .. }| {
-            settings.r#for.contains(&used) && token.names_issuer(&settings.issuer)
+            settings.r#for.contains(&token_use) && token.has_issuer(&settings.issuer)
         });
         let Issuer { settings, keys, .. } = issuer.ok_or(TokenError::UnknownIssuer)?;
-        let key = keys.find(|keys| token.key_in(keys)).await?;
+        let key = keys.find(|keys| token.find_key(keys)).await?;
         Ok(Some((settings, token.verify(&key, &settings.audiences, now_unix_seconds)?)))
     }
 }

@@ -6,43 +6,56 @@ use std::net::SocketAddr;
 use axum::extract::ConnectInfo;
 use axum::http::{StatusCode, request};
 
-use super::body::Bulk;
+use super::body::BulkChange;
 use super::query::Query;
-use super::route::Kind;
-use crate::telemetry::Audit;
+use super::route::OperationKind;
+use crate::telemetry::AuditEntry;
 
 /// The audit entry of one request. Empty if the request is not audited, such as a read.
 #[derive(Default)]
-pub(super) struct Line(Option<Audit>);
+pub(super) struct RequestAudit(Option<AuditEntry>);
 
-impl Line {
+impl RequestAudit {
     /// Starts the entry. Only the parameters listed here are logged, because others may contain secrets.
-    pub(super) fn begin(&mut self, who: impl Display, head: &request::Parts, kind: Kind, query: &Query) {
+    pub(super) fn start(
+        &mut self,
+        actor: impl Display,
+        head: &request::Parts,
+        kind: OperationKind,
+        query: &Query,
+    ) {
         let (action, parameters): (_, &[&str]) = match kind {
-            Kind::Send if Audit::wants_routine() => ("send", &["filter", "excluded"]),
-            Kind::Send | Kind::Exists | Kind::Check | Kind::List => return,
-            Kind::Close => ("close", &["excluded"]),
-            Kind::Add | Kind::AddSelected => ("add_to_group", &[]),
-            Kind::Remove | Kind::RemoveFromAll | Kind::RemoveSelected => ("remove_from_group", &[]),
-            Kind::Grant => ("grant", &["targetName"]),
-            Kind::Revoke => ("revoke", &["targetName"]),
-            Kind::GenerateToken => ("generate_token", &["userId", "minutesToExpire", "role", "group"]),
+            OperationKind::Send if AuditEntry::is_routine_enabled() => ("send", &["filter", "excluded"]),
+            OperationKind::Send
+            | OperationKind::Exists
+            | OperationKind::CheckPermission
+            | OperationKind::ListConnections => return,
+            OperationKind::Close => ("close", &["excluded"]),
+            OperationKind::AddToGroup | OperationKind::BulkAddToGroups => ("add_to_group", &[]),
+            OperationKind::RemoveFromGroup
+            | OperationKind::RemoveFromAllGroups
+            | OperationKind::BulkRemoveFromGroups => ("remove_from_group", &[]),
+            OperationKind::GrantPermission => ("grant", &["targetName"]),
+            OperationKind::RevokePermission => ("revoke", &["targetName"]),
+            OperationKind::GenerateToken => {
+                ("generate_token", &["userId", "minutesToExpire", "role", "group"])
+            }
         };
-        let from = head.extensions.get::<ConnectInfo<SocketAddr>>().map(|from| from.ip());
-        let audit = Audit::begin(who, from, action, head.uri.path());
-        self.0 = Some(if kind == Kind::Send { audit.routine() } else { audit });
-        self.set_details(parameters.iter().flat_map(|name| query.all(name).map(|value| (*name, value))));
+        let peer = head.extensions.get::<ConnectInfo<SocketAddr>>().map(|peer| peer.ip());
+        let audit = AuditEntry::start(actor, peer, action, head.uri.path());
+        self.0 = Some(if kind == OperationKind::Send { audit.routine() } else { audit });
+        self.set_details(parameters.iter().flat_map(|name| query.get_all(name).map(|value| (*name, value))));
     }
 
     /// Adds the filter and the groups of a bulk request.
-    pub(super) fn add_bulk(&mut self, Bulk { groups, filter }: &Bulk) {
+    pub(super) fn add_bulk(&mut self, BulkChange { groups, filter }: &BulkChange) {
         let filter = filter.iter().map(|filter| ("filter", filter.as_str()));
         self.set_details(filter.chain(groups.iter().map(|group| ("group", group.as_str()))));
     }
 
-    pub(super) fn end(self, status: StatusCode) {
+    pub(super) fn finish(self, status: StatusCode) {
         match self.0 {
-            Some(audit) if status.is_success() => audit.done(),
+            Some(audit) if status.is_success() => audit.succeeded(),
             Some(audit) => audit.failed(status),
             None => {}
         }

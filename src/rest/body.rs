@@ -29,16 +29,16 @@ const BYTE_ORDER_MARK: &[u8] = "\u{FEFF}".as_bytes();
 
 /// The media type of a body, with its charset.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Media {
+pub(super) enum MediaType {
     Text(&'static Encoding),
     Json(&'static Encoding),
     Binary,
 }
 
-impl Media {
+impl MediaType {
     /// Parses `Content-Type`. A missing header means binary, and so does an empty one, which the Java server
     /// SDK sends.
-    pub(super) fn of(headers: &HeaderMap) -> Result<Self, RestError> {
+    pub(super) fn from_headers(headers: &HeaderMap) -> Result<Self, RestError> {
         let mut values = headers.get_all(CONTENT_TYPE).iter().filter(|value| !is_blank(value));
         let value = match (values.next(), values.next()) {
             (None, _) => return Ok(Self::Binary),
@@ -61,18 +61,18 @@ impl Media {
     }
 
     /// Validates a body and converts it to a message payload. Text and JSON are transcoded to UTF-8.
-    pub(super) fn payload(self, body: Bytes) -> Result<Payload, RestError> {
-        let not_text =
+    pub(super) fn into_payload(self, body: Bytes) -> Result<Payload, RestError> {
+        let invalid_text =
             || RestError::bad_request("Request", "The request body is not valid text of its charset.");
         match self {
             Self::Binary => Ok(Payload { kind: PayloadKind::Binary, bytes: body }),
-            Self::Text(charset) => Payload::text(in_utf8(charset, body)?).ok_or_else(not_text),
-            Self::Json(charset) => Payload::json(json(charset, body)?).ok_or_else(not_json),
+            Self::Text(charset) => Payload::text(to_utf8(charset, body)?).ok_or_else(invalid_text),
+            Self::Json(charset) => Payload::json(json_to_utf8(charset, body)?).ok_or_else(invalid_json),
         }
     }
 }
 
-fn not_json() -> RestError {
+fn invalid_json() -> RestError {
     RestError::bad_request("Request", "The request body is not a valid JSON.")
 }
 
@@ -82,12 +82,12 @@ pub(super) fn is_blank(value: &HeaderValue) -> bool {
 }
 
 /// Transcodes a JSON body to UTF-8 and strips the byte order mark that some applications add.
-fn json(charset: &'static Encoding, body: Bytes) -> Result<Bytes, RestError> {
-    let text = in_utf8(charset, body)?;
+fn json_to_utf8(charset: &'static Encoding, body: Bytes) -> Result<Bytes, RestError> {
+    let text = to_utf8(charset, body)?;
     Ok(if text.starts_with(BYTE_ORDER_MARK) { text.slice(BYTE_ORDER_MARK.len()..) } else { text })
 }
 
-fn in_utf8(charset: &'static Encoding, body: Bytes) -> Result<Bytes, RestError> {
+fn to_utf8(charset: &'static Encoding, body: Bytes) -> Result<Bytes, RestError> {
     if charset == UTF_8 {
         return Ok(body);
     }
@@ -100,11 +100,11 @@ fn in_utf8(charset: &'static Encoding, body: Bytes) -> Result<Bytes, RestError> 
 
 /// Refuses any `Content-Encoding` other than `identity`, because bodies are not decoded.
 fn check_not_encoded(headers: &HeaderMap) -> Result<(), RestError> {
-    let is_none = |value: &HeaderValue| {
+    let is_identity = |value: &HeaderValue| {
         let value = value.as_bytes().trim_ascii();
         value.is_empty() || value.eq_ignore_ascii_case(b"identity")
     };
-    let is_plain = headers.get_all(CONTENT_ENCODING).iter().all(is_none);
+    let is_plain = headers.get_all(CONTENT_ENCODING).iter().all(is_identity);
     if is_plain { Ok(()) } else { Err(RestError::unsupported_content_encoding()) }
 }
 
@@ -114,39 +114,39 @@ pub(super) async fn read(
     headers: &HeaderMap,
     body: Body,
     bytes_max: usize,
-    mut counted: Counted,
-) -> Result<CountedBody, RestError> {
+    mut charge: MemoryCharge,
+) -> Result<ChargedBody, RestError> {
     check_not_encoded(headers)?;
     let mut body = Limited::new(body, bytes_max);
     let mut collected = BytesMut::new();
     while let Some(frame) = body.frame().await {
-        let frame = frame.map_err(|error| unreadable(&*error, bytes_max))?;
+        let frame = frame.map_err(|error| read_error(&*error, bytes_max))?;
         let Ok(data) = frame.into_data() else { continue };
         if collected.is_empty() && body.is_end_stream() {
             // Most bodies arrive in one frame and need no copy.
-            counted.grow_to(data.len())?;
-            return Ok(CountedBody { bytes: data, counted });
+            charge.grow_to(data.len())?;
+            return Ok(ChargedBody { bytes: data, charge });
         }
         collected.extend_from_slice(&data);
-        counted.grow_to(collected.capacity())?;
+        charge.grow_to(collected.capacity())?;
     }
-    Ok(CountedBody { bytes: collected.freeze(), counted })
+    Ok(ChargedBody { bytes: collected.freeze(), charge })
 }
 
 /// A request body and its charge to the memory budget.
-pub(super) struct CountedBody {
+pub(super) struct ChargedBody {
     pub(super) bytes: Bytes,
-    counted: Counted,
+    charge: MemoryCharge,
 }
 
-impl CountedBody {
-    /// Also charges for the parsed form of the body, estimated at `times` times the body's size.
-    pub(super) fn count_times(&mut self, times: usize) -> Result<(), RestError> {
-        self.counted.grow_to(self.bytes.len().saturating_mul(1 + times))
+impl ChargedBody {
+    /// Also charges for the parsed form of the body, estimated at `size_factor` times the body's size.
+    pub(super) fn charge_parsed_form(&mut self, size_factor: usize) -> Result<(), RestError> {
+        self.charge.grow_to(self.bytes.len().saturating_mul(1 + size_factor))
     }
 }
 
-fn unreadable(error: &(dyn Error + 'static), bytes_max: usize) -> RestError {
+fn read_error(error: &(dyn Error + 'static), bytes_max: usize) -> RestError {
     let mut cause = Some(error);
     while let Some(error) = cause {
         if error.is::<LengthLimitError>() {
@@ -161,9 +161,9 @@ fn unreadable(error: &(dyn Error + 'static), bytes_max: usize) -> RestError {
 const SMALL_BODY_BYTES: usize = 64 << 10;
 
 /// A charge to the memory budget for partial messages, released on drop.
-pub(super) struct Counted(PartialCharge);
+pub(super) struct MemoryCharge(PartialCharge);
 
-impl Counted {
+impl MemoryCharge {
     /// Returns an empty charge to the account of the hub's application.
     pub(super) fn new(budget: &Arc<MemoryBudget>, hub: &HubName) -> Self {
         Self(PartialCharge::new(budget, Account::application(HubId::of(hub)), None))
@@ -175,34 +175,30 @@ impl Counted {
     /// Fails if the budget is exhausted and `bytes` exceeds `SMALL_BODY_BYTES`. The charge stays until it is
     /// dropped.
     pub(super) fn grow_to(&mut self, bytes: usize) -> Result<(), RestError> {
-        if self.0.set(bytes) || bytes <= SMALL_BODY_BYTES {
-            Ok(())
-        } else {
-            Err(RestError::short_of_memory())
-        }
+        if self.0.set(bytes) || bytes <= SMALL_BODY_BYTES { Ok(()) } else { Err(RestError::out_of_memory()) }
     }
 }
 
 /// Extracts message metadata from headers. The last header for a key wins, and so does the last item of a
 /// comma-separated value.
 pub(super) fn metadata(headers: &HeaderMap) -> Result<Metadata, RestError> {
-    let refused =
-        |what: &str| RestError::bad_request("Request", format!("Invalid message metadata: {what}."));
+    let invalid =
+        |reason: &str| RestError::bad_request("Request", format!("Invalid message metadata: {reason}."));
     let mut metadata = MetadataBuilder::default();
     for name in headers.keys() {
         let Some(key) = name.as_str().strip_prefix(METADATA_PREFIX) else { continue };
         let value = headers.get_all(name).iter().next_back();
         let value =
-            value.and_then(|value| value.to_str().ok()).ok_or_else(|| refused("a value is not ASCII"))?;
+            value.and_then(|value| value.to_str().ok()).ok_or_else(|| invalid("a value is not ASCII"))?;
         let value = value.rsplit(',').next().unwrap_or_default().trim();
-        metadata.insert(key, value).map_err(|error| refused(&error.to_string()))?;
+        metadata.insert(key, value).map_err(|error| invalid(&error.to_string()))?;
     }
     Ok(metadata.build())
 }
 
 /// The body of `:addToGroups` or `:removeFromGroups`: the groups, and a filter that selects connections.
 #[derive(Debug)]
-pub(super) struct Bulk {
+pub(super) struct BulkChange {
     pub(super) groups: Vec<GroupName>,
     pub(super) filter: Option<Filter>,
 }
@@ -210,36 +206,36 @@ pub(super) struct Bulk {
 /// Maximum number of groups in one request. With default settings, a session cannot be in more.
 const GROUPS_PER_REQUEST_MAX: usize = 20_000;
 /// Estimated ratio of a parsed bulk body's size to its raw size. Even a very short name takes 32 bytes.
-const BULK_TIMES: usize = 8;
+const BULK_SIZE_FACTOR: usize = 8;
 
 #[derive(Deserialize)]
 struct BulkBody {
-    groups: Names,
+    groups: GroupNames,
     filter: Option<String>,
 }
 
 /// A list of group names. Names beyond `GROUPS_PER_REQUEST_MAX` are counted but not stored.
-struct Names {
-    kept: Vec<String>,
+struct GroupNames {
+    stored: Vec<String>,
     count: usize,
 }
 
-impl<'de> Deserialize<'de> for Names {
+impl<'de> Deserialize<'de> for GroupNames {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Reading;
+        struct GroupNamesVisitor;
 
-        impl<'de> Visitor<'de> for Reading {
-            type Value = Names;
+        impl<'de> Visitor<'de> for GroupNamesVisitor {
+            type Value = GroupNames;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("a list of texts")
             }
 
-            fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<Names, A::Error> {
-                let mut names = Names { kept: Vec::new(), count: 0 };
+            fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<GroupNames, A::Error> {
+                let mut names = GroupNames { stored: Vec::new(), count: 0 };
                 while names.count < GROUPS_PER_REQUEST_MAX {
                     let Some(name) = list.next_element()? else { return Ok(names) };
-                    names.kept.push(name);
+                    names.stored.push(name);
                     names.count += 1;
                 }
                 while list.next_element::<IgnoredAny>()?.is_some() {
@@ -249,21 +245,21 @@ impl<'de> Deserialize<'de> for Names {
             }
         }
 
-        deserializer.deserialize_seq(Reading)
+        deserializer.deserialize_seq(GroupNamesVisitor)
     }
 }
 
-impl Bulk {
+impl BulkChange {
     /// Parses the body of a bulk operation. The content type must be JSON.
-    pub(super) fn read(media: Media, body: &mut CountedBody) -> Result<Self, RestError> {
-        body.count_times(BULK_TIMES)?;
-        Self::of(media, body.bytes.clone())
+    pub(super) fn from_body(media: MediaType, body: &mut ChargedBody) -> Result<Self, RestError> {
+        body.charge_parsed_form(BULK_SIZE_FACTOR)?;
+        Self::parse(media, body.bytes.clone())
     }
 
-    fn of(media: Media, body: Bytes) -> Result<Self, RestError> {
-        let Media::Json(charset) = media else { return Err(RestError::unsupported_media_type()) };
-        let body = json(charset, body)?;
-        serde_json::from_slice::<IgnoredAny>(&body).map_err(|_| not_json())?;
+    fn parse(media: MediaType, body: Bytes) -> Result<Self, RestError> {
+        let MediaType::Json(charset) = media else { return Err(RestError::unsupported_media_type()) };
+        let body = json_to_utf8(charset, body)?;
+        serde_json::from_slice::<IgnoredAny>(&body).map_err(|_| invalid_json())?;
         // Require an object: serde would also accept an array of the field values.
         let object = serde_json::from_slice(&body).ok().filter(|_| body.trim_ascii_start().starts_with(b"{"));
         let BulkBody { groups, filter } = object.ok_or_else(|| {
@@ -278,8 +274,8 @@ impl Bulk {
             let message = format!("A request may name {GROUPS_PER_REQUEST_MAX} groups at most.");
             return Err(RestError::bad_request("groups", message));
         }
-        let groups = groups.kept.iter().map(|name| route::group_name("groups", name));
-        let filter = filter.filter(|text| !text.is_empty()).map(|text| query::filter(&text));
+        let groups = groups.stored.iter().map(|name| route::parse_group_name("groups", name));
+        let filter = filter.filter(|text| !text.is_empty()).map(|text| query::parse_filter(&text));
         Ok(Self { groups: groups.collect::<Result<_, _>>()?, filter: filter.transpose()? })
     }
 }
@@ -288,20 +284,20 @@ impl Bulk {
 mod tests {
     use super::*;
 
-    fn media(content_type: &str) -> Result<Media, u16> {
+    fn media(content_type: &str) -> Result<MediaType, u16> {
         let headers = HeaderMap::from_iter([(CONTENT_TYPE, HeaderValue::from_str(content_type).unwrap())]);
-        Media::of(&headers).map_err(|error| error.status.as_u16())
+        MediaType::from_headers(&headers).map_err(|error| error.status.as_u16())
     }
 
     #[test]
-    fn content_types_decide_the_kind_of_data() {
-        assert_eq!(Media::of(&HeaderMap::new()).unwrap(), Media::Binary);
+    fn the_content_type_determines_the_media_type() {
+        assert_eq!(MediaType::from_headers(&HeaderMap::new()).unwrap(), MediaType::Binary);
         for (content_type, expected) in [
-            ("text/plain", Ok(Media::Text(UTF_8))),
-            ("Text/Plain; charset=UTF-8", Ok(Media::Text(UTF_8))),
-            ("text/plain;charset=\"utf-16le\"", Ok(Media::Text(encoding_rs::UTF_16LE))),
-            ("application/json", Ok(Media::Json(UTF_8))),
-            ("application/octet-stream", Ok(Media::Binary)),
+            ("text/plain", Ok(MediaType::Text(UTF_8))),
+            ("Text/Plain; charset=UTF-8", Ok(MediaType::Text(UTF_8))),
+            ("text/plain;charset=\"utf-16le\"", Ok(MediaType::Text(encoding_rs::UTF_16LE))),
+            ("application/json", Ok(MediaType::Json(UTF_8))),
+            ("application/octet-stream", Ok(MediaType::Binary)),
             ("text/html", Err(415)),
             ("application/x-protobuf", Err(415)),
             ("text", Err(415)),
@@ -312,30 +308,30 @@ mod tests {
     }
 
     #[test]
-    fn an_array_was_taken_for_a_bulk_body() {
-        assert!(Bulk::of(Media::Json(UTF_8), Bytes::from(r#"[["a"], null]"#)).is_err());
-        assert!(Bulk::of(Media::Json(UTF_8), Bytes::from(r#" {"groups": ["a"]}"#)).is_ok());
+    fn an_array_is_not_accepted_as_a_bulk_body() {
+        assert!(BulkChange::parse(MediaType::Json(UTF_8), Bytes::from(r#"[["a"], null]"#)).is_err());
+        assert!(BulkChange::parse(MediaType::Json(UTF_8), Bytes::from(r#" {"groups": ["a"]}"#)).is_ok());
     }
 
     #[test]
-    fn an_empty_content_type_was_refused() {
+    fn an_empty_content_type_counts_as_absent() {
         for empty in ["", " ", "\t "] {
-            assert_eq!(media(empty), Ok(Media::Binary), "{empty:?}");
+            assert_eq!(media(empty), Ok(MediaType::Binary), "{empty:?}");
         }
         let values = ["", "text/plain"].map(|value| (CONTENT_TYPE, HeaderValue::from_static(value)));
         let mut headers = HeaderMap::new();
         for (name, value) in values {
             headers.append(name, value);
         }
-        assert_eq!(Media::of(&headers).unwrap(), Media::Text(UTF_8));
+        assert_eq!(MediaType::from_headers(&headers).unwrap(), MediaType::Text(UTF_8));
         headers.append(CONTENT_TYPE, HeaderValue::from_static("text/plain"));
-        assert_eq!(Media::of(&headers).unwrap_err().status.as_u16(), 415);
+        assert_eq!(MediaType::from_headers(&headers).unwrap_err().status.as_u16(), 415);
     }
 
     #[test]
-    fn json_behind_a_mark_of_byte_order_was_no_json() {
+    fn a_byte_order_mark_before_json_is_stripped() {
         let payload = |charset, body: &'static [u8]| {
-            let payload = Media::Json(charset).payload(Bytes::from_static(body));
+            let payload = MediaType::Json(charset).into_payload(Bytes::from_static(body));
             payload.map(|payload| payload.bytes.to_vec()).map_err(|error| error.status.as_u16())
         };
         assert_eq!(payload(UTF_8, b"\xEF\xBB\xBF{\"n\": 1.0}"), Ok(b"{\"n\": 1.0}".to_vec()));
@@ -344,14 +340,17 @@ mod tests {
             assert_eq!(payload(UTF_8, bad), Err(400), "{bad:?}");
         }
         let bulk = "\u{FEFF}{\"groups\":[\"g\"]}".as_bytes();
-        assert_eq!(Bulk::of(Media::Json(UTF_8), Bytes::from_static(bulk)).unwrap().groups.len(), 1);
+        assert_eq!(
+            BulkChange::parse(MediaType::Json(UTF_8), Bytes::from_static(bulk)).unwrap().groups.len(),
+            1
+        );
         // Plain text keeps its byte order mark.
-        let text = Media::Text(UTF_8).payload(Bytes::from_static("\u{FEFF}hi".as_bytes())).unwrap();
+        let text = MediaType::Text(UTF_8).into_payload(Bytes::from_static("\u{FEFF}hi".as_bytes())).unwrap();
         assert_eq!(text.bytes, "\u{FEFF}hi");
     }
 
     #[test]
-    fn an_encoded_body_is_refused_and_the_identity_is_no_encoding() {
+    fn any_content_encoding_except_identity_is_refused() {
         let check = |values: &[&str]| {
             let mut headers = HeaderMap::new();
             for value in values {
@@ -368,36 +367,37 @@ mod tests {
     }
 
     #[test]
-    fn payloads_are_checked_and_kept_letter_by_letter() {
-        let payload = |media: Media, body: &'static [u8]| {
-            media.payload(Bytes::from_static(body)).map_err(|error| error.status.as_u16())
+    fn payloads_are_validated_and_not_reformatted() {
+        let payload = |media: MediaType, body: &'static [u8]| {
+            media.into_payload(Bytes::from_static(body)).map_err(|error| error.status.as_u16())
         };
         let bytes = |media, body| payload(media, body).map(|payload| payload.bytes.to_vec());
-        assert_eq!(bytes(Media::Json(UTF_8), b" {\"n\": 1.0} "), Ok(b" {\"n\": 1.0} ".to_vec()));
+        assert_eq!(bytes(MediaType::Json(UTF_8), b" {\"n\": 1.0} "), Ok(b" {\"n\": 1.0} ".to_vec()));
         for good in [&b"\"hi\""[..], b"1", b"null", b"[]"] {
-            assert_eq!(bytes(Media::Json(UTF_8), good), Ok(good.to_vec()));
+            assert_eq!(bytes(MediaType::Json(UTF_8), good), Ok(good.to_vec()));
         }
         for bad in [&b""[..], b"{", b"{} {}", b"\"\xff\"", b"nul"] {
-            assert_eq!(bytes(Media::Json(UTF_8), bad), Err(400));
+            assert_eq!(bytes(MediaType::Json(UTF_8), bad), Err(400));
         }
-        assert_eq!(bytes(Media::Text(UTF_8), b""), Ok(vec![]));
-        assert_eq!(bytes(Media::Text(UTF_8), b"\xff"), Err(400));
-        assert_eq!(bytes(Media::Text(encoding_rs::UTF_16LE), b"h\0i\0"), Ok(b"hi".to_vec()));
-        assert_eq!(bytes(Media::Text(encoding_rs::UTF_16LE), b"h"), Err(400));
-        assert_eq!(bytes(Media::Text(encoding_rs::WINDOWS_1252), b"\xe9"), Ok("é".as_bytes().to_vec()));
-        assert_eq!(bytes(Media::Binary, b"\xff\0"), Ok(vec![0xff, 0]));
+        assert_eq!(bytes(MediaType::Text(UTF_8), b""), Ok(vec![]));
+        assert_eq!(bytes(MediaType::Text(UTF_8), b"\xff"), Err(400));
+        assert_eq!(bytes(MediaType::Text(encoding_rs::UTF_16LE), b"h\0i\0"), Ok(b"hi".to_vec()));
+        assert_eq!(bytes(MediaType::Text(encoding_rs::UTF_16LE), b"h"), Err(400));
+        assert_eq!(bytes(MediaType::Text(encoding_rs::WINDOWS_1252), b"\xe9"), Ok("é".as_bytes().to_vec()));
+        assert_eq!(bytes(MediaType::Binary, b"\xff\0"), Ok(vec![0xff, 0]));
     }
 
     #[test]
-    fn of_a_metadata_key_the_last_part_counts() {
+    fn the_last_value_of_a_metadata_key_wins() {
         let headers = |entries: &[(&str, &str)]| {
             let mut headers = HeaderMap::new();
             for (name, value) in entries {
                 let name = axum::http::HeaderName::from_bytes(name.as_bytes()).unwrap();
                 headers.append(name, HeaderValue::from_bytes(value.as_bytes()).unwrap());
             }
-            metadata(&headers)
-                .map(|all| all.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>())
+            metadata(&headers).map(|metadata| {
+                metadata.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>()
+            })
         };
         let read = headers(&[
             ("X-WebPubSub-Metadata-Trace", "a, b"),
@@ -411,9 +411,9 @@ mod tests {
     }
 
     #[test]
-    fn bulk_bodies_are_checked_whole() {
+    fn bulk_bodies_are_fully_validated() {
         let read = |body: &'static str| {
-            Bulk::of(Media::Json(UTF_8), Bytes::from_static(body.as_bytes()))
+            BulkChange::parse(MediaType::Json(UTF_8), Bytes::from_static(body.as_bytes()))
                 .map_err(|error| error.status.as_u16())
         };
         for everybody in [
@@ -438,12 +438,13 @@ mod tests {
         ] {
             assert_eq!(read(bad).unwrap_err(), 400, "{bad}");
         }
-        let told = |body: &'static str| {
-            let error = Bulk::of(Media::Json(UTF_8), Bytes::from_static(body.as_bytes())).unwrap_err();
+        let error_message = |body: &'static str| {
+            let error =
+                BulkChange::parse(MediaType::Json(UTF_8), Bytes::from_static(body.as_bytes())).unwrap_err();
             error.message.into_owned()
         };
         for no_json in ["", "{", "[1", "{\"groups\":[1]", "nul"] {
-            assert!(told(no_json).contains("not a valid JSON"), "{no_json}");
+            assert!(error_message(no_json).contains("not a valid JSON"), "{no_json}");
         }
         for another_shape in [
             "{}",
@@ -453,20 +454,20 @@ mod tests {
             "{\"groups\":[1]}",
             "{\"groups\":[\"g\"],\"filter\":1}",
         ] {
-            assert!(told(another_shape).contains("`groups`"), "{another_shape}");
+            assert!(error_message(another_shape).contains("`groups`"), "{another_shape}");
         }
-        assert_eq!(Bulk::of(Media::Binary, Bytes::new()).unwrap_err().status.as_u16(), 415);
+        assert_eq!(BulkChange::parse(MediaType::Binary, Bytes::new()).unwrap_err().status.as_u16(), 415);
     }
 
     #[test]
     fn a_request_names_no_more_groups_than_a_session_may_be_in() {
         let names = |count: usize| format!("{{\"groups\":[{}]}}", vec!["\"g\""; count].join(","));
-        let read = |count: usize| Bulk::of(Media::Json(UTF_8), names(count).into());
+        let read = |count: usize| BulkChange::parse(MediaType::Json(UTF_8), names(count).into());
         assert_eq!(read(GROUPS_PER_REQUEST_MAX).unwrap().groups.len(), GROUPS_PER_REQUEST_MAX);
         let error = read(GROUPS_PER_REQUEST_MAX + 1).unwrap_err();
         assert_eq!(error.status.as_u16(), 400);
         assert!(error.message.contains("20000 groups"), "{}", error.message);
         let mixed = names(GROUPS_PER_REQUEST_MAX + 1).replace("]}", ",1]}");
-        assert_eq!(Bulk::of(Media::Json(UTF_8), mixed.into()).unwrap_err().status.as_u16(), 400);
+        assert_eq!(BulkChange::parse(MediaType::Json(UTF_8), mixed.into()).unwrap_err().status.as_u16(), 400);
     }
 }

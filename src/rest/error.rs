@@ -8,7 +8,7 @@ use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 
-use super::{CLIENT_REQUEST_ID, FIRST_SENT, REJECTED, RESULT};
+use super::{CLIENT_REQUEST_ID_HEADER, FIRST_SENT_HEADER, REJECTED, REPEATABILITY_RESULT_HEADER};
 use crate::auth::TokenError;
 use crate::engine::{CommandError, HubUnavailable, MEMBERSHIPS_PER_REQUEST_MAX, TOO_MANY_HUBS_RETRY_SECONDS};
 use crate::identity::Forbidden;
@@ -27,7 +27,7 @@ pub(super) struct RestError {
 /// The parts of an error that are safe to log. The message is omitted because it may contain application
 /// data.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Refused {
+pub(super) struct ErrorSummary {
     pub(super) code: &'static str,
     pub(super) target: &'static str,
 }
@@ -69,11 +69,16 @@ impl RestError {
 
     /// Creates the response to a refused token, with the same reasons as the client endpoint. `None` means
     /// that the request had no token.
-    pub(super) fn of_token(error: Option<TokenError>) -> Self {
+    pub(super) fn from_token_error(error: Option<TokenError>) -> Self {
         if let Some(error @ TokenError::IssuerUnavailable) = &error {
-            return Self { target: "Authorization", message: sentence(error).into(), ..Self::unavailable() };
+            return Self {
+                target: "Authorization",
+                message: to_sentence(error).into(),
+                ..Self::unavailable()
+            };
         }
-        let message = error.map_or_else(|| "An access token is needed.".to_owned(), |error| sentence(&error));
+        let message =
+            error.map_or_else(|| "An access token is needed.".to_owned(), |error| to_sentence(&error));
         let status = StatusCode::UNAUTHORIZED;
         let error = Self::new(status, "Error.Unauthorized", "Authorization", message);
         Self { header: Some(Box::new((WWW_AUTHENTICATE, HeaderValue::from_static("Bearer")))), ..error }
@@ -107,7 +112,7 @@ impl RestError {
     }
 
     /// Creates the 503 response for an exhausted partial-message budget.
-    pub(super) fn short_of_memory() -> Self {
+    pub(super) fn out_of_memory() -> Self {
         let message = "The gateway is short of memory.";
         let error =
             Self::new(StatusCode::SERVICE_UNAVAILABLE, "Error.ServiceUnavailable", "Request", message);
@@ -121,7 +126,7 @@ impl RestError {
 
     /// Creates a response with `Repeatability-Result: rejected`, for a request whose repeatability headers
     /// cannot be honored.
-    pub(super) fn rejected(
+    pub(super) fn repeatability_rejected(
         status: StatusCode,
         target: &'static str,
         message: impl Into<Cow<'static, str>>,
@@ -130,7 +135,7 @@ impl RestError {
             StatusCode::PRECONDITION_FAILED => "Error.PreconditionFailed",
             _ => "Error.BadRequest",
         };
-        let header = Some(Box::new((RESULT, REJECTED)));
+        let header = Some(Box::new((REPEATABILITY_RESULT_HEADER, REJECTED)));
         Self { header, ..Self::new(status, code, target, message) }
     }
 
@@ -139,16 +144,18 @@ impl RestError {
     }
 }
 
-fn sentence(error: &TokenError) -> String {
+fn to_sentence(error: &TokenError) -> String {
     let text = error.to_string();
-    let mut letters = text.chars();
+    let mut chars = text.chars();
     // These messages end with a URL, and a full stop would look like part of it.
-    let end = if matches!(error, TokenError::WrongAudience(_) | TokenError::WrongIssuerAudience(_)) {
+    let punctuation = if matches!(error, TokenError::WrongAudience(_) | TokenError::WrongIssuerAudience(_)) {
         ""
     } else {
         "."
     };
-    letters.next().map_or(String::new(), |first| format!("{}{}{end}", first.to_uppercase(), letters.as_str()))
+    chars
+        .next()
+        .map_or(String::new(), |first| format!("{}{}{punctuation}", first.to_uppercase(), chars.as_str()))
 }
 
 impl From<Forbidden> for RestError {
@@ -186,15 +193,15 @@ impl From<CommandError> for RestError {
                      fewer groups, or select fewer connections."
                 ),
             ),
-            CommandError::OtherRequest => Self::new(
+            CommandError::IdConflict => Self::new(
                 StatusCode::CONFLICT,
                 "Error.Request.Conflict",
-                CLIENT_REQUEST_ID,
+                CLIENT_REQUEST_ID_HEADER,
                 "Another request was executed under this request id.",
             ),
-            CommandError::PerhapsForgotten => Self::rejected(
+            CommandError::OutcomeUnknown => Self::repeatability_rejected(
                 StatusCode::PRECONDITION_FAILED,
-                FIRST_SENT,
+                FIRST_SENT_HEADER,
                 "The request is so old that it may have been executed and forgotten.",
             ),
             CommandError::Unavailable => Self::unavailable(),
@@ -210,7 +217,7 @@ impl IntoResponse for RestError {
         response.headers_mut().extend(header.map(|header| *header));
         let name = HeaderName::from_static("x-ms-error-code");
         response.headers_mut().insert(name, HeaderValue::from_static(code));
-        response.extensions_mut().insert(Refused { code, target });
+        response.extensions_mut().insert(ErrorSummary { code, target });
         response
     }
 }

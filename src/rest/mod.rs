@@ -13,12 +13,12 @@
 
 mod audit;
 mod body;
+mod dedup;
 mod error;
-mod listing;
-mod measuring;
+mod list_connections;
+mod metrics;
 mod operations;
 mod query;
-mod repetition;
 mod route;
 mod tokens;
 
@@ -34,35 +34,35 @@ use axum::routing::{any, get};
 use url::Url;
 
 use crate::admin::API_SUPPORTED_VERSIONS;
-use crate::auth::{ContinuationTokens, RestAudience, TokenError, TokenRefusals, bearer_token};
+use crate::auth::{ContinuationTokens, RestAudience, TokenError, TokenRefusalReporter, bearer_token};
 use crate::config::{Config, Scheme};
 use crate::engine::{self, Engine};
-use crate::identity::{Caller, Identity};
+use crate::identity::{Authenticator, Caller};
 use crate::telemetry::RestRefusal;
-use crate::traces::Parent;
-use error::{Refused, RestError};
-use measuring::Measuring;
+use crate::traces::SpanIds;
+use dedup::RepeatabilityHeaders;
+use error::{ErrorSummary, RestError};
+use metrics::RequestMetrics;
 use query::Query;
-use repetition::Repeatable;
 use route::Call;
 
 /// Response header set to `true` if the request was a duplicate and the original outcome is returned.
-const DUPLICATE: HeaderName = HeaderName::from_static("x-oncewire-duplicate");
+const DUPLICATE_HEADER: HeaderName = HeaderName::from_static("x-oncewire-duplicate");
 /// Request header with the application's id for the request.
-const CLIENT_REQUEST_ID: &str = "x-ms-client-request-id";
-const REPEATABLE_ID: &str = "repeatability-request-id";
-const FIRST_SENT: &str = "repeatability-first-sent";
+const CLIENT_REQUEST_ID_HEADER: &str = "x-ms-client-request-id";
+const REPEATABILITY_ID_HEADER: &str = "repeatability-request-id";
+const FIRST_SENT_HEADER: &str = "repeatability-first-sent";
 /// Response header set to `accepted` or `rejected` for repeatable requests.
-const RESULT: HeaderName = HeaderName::from_static("repeatability-result");
-/// The value of `RESULT` that gives no guarantee about retries.
+const REPEATABILITY_RESULT_HEADER: HeaderName = HeaderName::from_static("repeatability-result");
+/// The value of `REPEATABILITY_RESULT_HEADER` that gives no guarantee about retries.
 const REJECTED: HeaderValue = HeaderValue::from_static("rejected");
 
 /// The parts of the gateway that the REST API uses.
-pub struct Rest {
+pub struct RestApi {
     /// The settings.
     pub config: Arc<Config>,
     /// Verifies and signs access tokens.
-    pub identity: Identity,
+    pub identity: Authenticator,
     /// Issues and verifies pagination tokens.
     pub continuation_tokens: ContinuationTokens,
     /// The engine that executes the operations.
@@ -70,11 +70,11 @@ pub struct Rest {
 }
 
 /// Returns the router for all paths under `/api` that no more specific route handles.
-pub fn router(rest: Rest) -> Router {
-    let refusals = TokenRefusals::new("the REST API", Arc::clone(rest.engine.counters()));
-    let door = Arc::new(Door { rest, refusals });
+pub fn router(api: RestApi) -> Router {
+    let token_refusals = TokenRefusalReporter::new("the REST API", Arc::clone(api.engine.counters()));
+    let state = Arc::new(RouterState { api, token_refusals });
     let openapi = get(async || ([(CONTENT_TYPE, "application/yaml")], include_str!("openapi.yaml")));
-    Router::new().route("/api/openapi.yaml", openapi).route("/api/{*path}", any(serve)).with_state(door)
+    Router::new().route("/api/openapi.yaml", openapi).route("/api/{*path}", any(serve)).with_state(state)
 }
 
 /// A routed, authenticated and authorized request.
@@ -85,32 +85,34 @@ struct Request {
     call: Call,
     caller: Caller,
     /// The repeatability headers, if present.
-    repeatable: Option<Repeatable>,
+    repeatability: Option<RepeatabilityHeaders>,
 }
 
 /// The router's state: the API's dependencies and the reporter of refused tokens.
-struct Door {
-    rest: Rest,
-    refusals: TokenRefusals,
+struct RouterState {
+    api: RestApi,
+    token_refusals: TokenRefusalReporter,
 }
 
-async fn serve(State(door): State<Arc<Door>>, request: extract::Request) -> Response {
-    let begun = Instant::now();
-    let is_told = tracing::enabled!(tracing::Level::DEBUG);
-    let asked = is_told.then(|| (request.method().clone(), request.uri().path().to_owned()));
-    let mut measuring = Measuring::default();
-    let mut audit = audit::Line::default();
-    let mut response =
-        door.answer(request, &mut audit, &mut measuring).await.unwrap_or_else(RestError::into_response);
-    audit.end(response.status());
-    measuring.answered(&door.rest.engine.counters().measures, response.status(), begun.elapsed());
-    let refused = response.extensions().get::<Refused>().copied();
-    if refused.is_some() {
-        door.rest.engine.counters().rest_requests_refused.count(counted(response.status()));
+async fn serve(State(state): State<Arc<RouterState>>, request: extract::Request) -> Response {
+    let started_at = Instant::now();
+    let should_log = tracing::enabled!(tracing::Level::DEBUG);
+    let method_and_path = should_log.then(|| (request.method().clone(), request.uri().path().to_owned()));
+    let mut request_metrics = RequestMetrics::default();
+    let mut audit = audit::RequestAudit::default();
+    let mut response = state
+        .handle(request, &mut audit, &mut request_metrics)
+        .await
+        .unwrap_or_else(RestError::into_response);
+    audit.finish(response.status());
+    request_metrics.finish(&state.api.engine.counters().metrics, response.status(), started_at.elapsed());
+    let error_summary = response.extensions().get::<ErrorSummary>().copied();
+    if error_summary.is_some() {
+        state.api.engine.counters().rest_requests_refused.inc(metric_label(response.status()));
     }
-    if let Some((method, path)) = asked {
-        let (status, elapsed_ms) = (response.status().as_u16(), begun.elapsed().as_millis() as u64);
-        let (error, target) = refused.map(|Refused { code, target }| (code, target)).unzip();
+    if let Some((method, path)) = method_and_path {
+        let (status, elapsed_ms) = (response.status().as_u16(), started_at.elapsed().as_millis() as u64);
+        let (error, target) = error_summary.map(|ErrorSummary { code, target }| (code, target)).unzip();
         tracing::debug!(%method, path, status, error, target, elapsed_ms, "REST call");
     }
     let versions = HeaderValue::from_static(API_SUPPORTED_VERSIONS);
@@ -118,7 +120,7 @@ async fn serve(State(door): State<Arc<Door>>, request: extract::Request) -> Resp
     response
 }
 
-fn counted(status: StatusCode) -> RestRefusal {
+fn metric_label(status: StatusCode) -> RestRefusal {
     match status {
         StatusCode::BAD_REQUEST => RestRefusal::BadRequest,
         StatusCode::UNAUTHORIZED => RestRefusal::Unauthorized,
@@ -135,55 +137,57 @@ fn counted(status: StatusCode) -> RestRefusal {
     }
 }
 
-impl Door {
-    async fn answer(
+impl RouterState {
+    async fn handle(
         &self,
         request: extract::Request,
-        audit: &mut audit::Line,
-        measuring: &mut Measuring,
+        audit: &mut audit::RequestAudit,
+        request_metrics: &mut RequestMetrics,
     ) -> Result<Response, RestError> {
         let (head, body) = request.into_parts();
-        let found = route::find(&head.method, head.uri.path())?;
-        measuring.kind = Some(found.operation.kind);
+        let route_match = route::find(&head.method, head.uri.path())?;
+        request_metrics.kind = Some(route_match.operation.kind);
         let query = Query::parse(head.uri.query().unwrap_or_default())?;
         let version = query.api_version()?;
-        let call = found.read()?;
-        let query = query.only(call.operation.parameters);
-        let caller = self.rest.authenticate(&head, &call.names_at).await.map_err(|error| {
-            self.refusals.tell(error.as_ref(), &call.hub);
-            RestError::of_token(error)
+        let call = route_match.into_call()?;
+        let query = query.retain(call.operation.parameters);
+        let caller = self.api.authenticate(&head, &call.name_segments).await.map_err(|error| {
+            self.token_refusals.report(error.as_ref(), &call.hub);
+            RestError::from_token_error(error)
         })?;
-        audit.begin(&caller, &head, call.kind, &query);
+        audit.start(&caller, &head, call.kind, &query);
         caller.authorize(call.operation.right, call.hub.as_str())?;
-        let span = measuring.trace(&head, &call);
-        let window_seconds = self.rest.config.hub(call.hub.as_str()).idempotency_window_seconds;
-        let repeatable = Repeatable::of(&head.headers, window_seconds, engine::wall_clock().unix_seconds())?;
-        let request = Request { head, query, version, call, caller, repeatable };
-        let mut response = Parent::scope(span, operations::run(&self.rest, &request, body, audit))
+        let span = request_metrics.start_span(&head, &call);
+        let window_seconds = self.api.config.hub(call.hub.as_str()).idempotency_window_seconds;
+        let repeatability =
+            RepeatabilityHeaders::parse(&head.headers, window_seconds, engine::wall_clock().unix_seconds())?;
+        let request = Request { head, query, version, call, caller, repeatability };
+        let mut response = SpanIds::scope(span, operations::run(&self.api, &request, body, audit))
             .await
             .unwrap_or_else(RestError::into_response);
-        if request.repeatable.is_some() {
-            repetition::tell_result(&mut response);
+        if request.repeatability.is_some() {
+            dedup::set_result_header(&mut response);
         }
         Ok(response)
     }
 }
 
-impl Rest {
+impl RestApi {
     /// Verifies the bearer token. Returns `Err(None)` if the request has none.
     async fn authenticate(
         &self,
         head: &request::Parts,
-        names_at: &[usize],
+        name_segments: &[usize],
     ) -> Result<Caller, Option<TokenError>> {
         let token = bearer_token(&head.headers).ok_or(None)?;
         let audience = RestAudience {
             public_urls: &self.config.public_urls,
             host: host(&head.headers),
             path: head.uri.path(),
-            names_at,
+            name_indexes: name_segments,
         };
-        let verified = self.identity.caller(token, &audience, engine::wall_clock().unix_seconds()).await;
+        let verified =
+            self.identity.authenticate_caller(token, &audience, engine::wall_clock().unix_seconds()).await;
         verified.map_err(|error| {
             tracing::debug!(path = head.uri.path(), %error, "token refused");
             Some(error)
@@ -194,9 +198,12 @@ impl Rest {
     /// header.
     fn base_url(&self, head: &request::Parts) -> Result<Url, RestError> {
         let scheme = head.extensions.get::<Scheme>().copied().unwrap_or(Scheme::Http);
-        let dialled = host(&head.headers).and_then(|host| Url::parse(&format!("{scheme}://{host}/")).ok());
-        let public = self.config.public_urls.first().cloned();
-        public.or(dialled).ok_or(RestError::bad_request("Host", "The Host header is missing or not valid."))
+        let requested_url =
+            host(&head.headers).and_then(|host| Url::parse(&format!("{scheme}://{host}/")).ok());
+        let public_url = self.config.public_urls.first().cloned();
+        public_url
+            .or(requested_url)
+            .ok_or(RestError::bad_request("Host", "The Host header is missing or not valid."))
     }
 }
 

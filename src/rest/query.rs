@@ -20,27 +20,30 @@ impl Query {
     pub(super) fn parse(query: &str) -> Result<Self, RestError> {
         let pairs = parameters(query).map(|Parameter { name, value, is_utf8 }| {
             let pair = (name.into_owned(), value.into_owned());
-            let refused = || RestError::bad_request("Request", "A part of the query is not UTF-8.");
-            is_utf8.then_some(pair).ok_or_else(refused)
+            let invalid = || RestError::bad_request("Request", "A part of the query is not UTF-8.");
+            is_utf8.then_some(pair).ok_or_else(invalid)
         });
         Ok(Self(pairs.collect::<Result<_, RestError>>()?))
     }
 
     /// Keeps only the parameters in `names`, so that an operation cannot read one that its route does not
     /// declare.
-    pub(super) fn only(mut self, names: &[&str]) -> Self {
-        self.0.retain(|(name, _)| names.iter().any(|known| known.eq_ignore_ascii_case(name)));
+    pub(super) fn retain(mut self, names: &[&str]) -> Self {
+        self.0.retain(|(name, _)| names.iter().any(|candidate| candidate.eq_ignore_ascii_case(name)));
         self
     }
 
     /// Returns all values of a parameter, in order.
-    pub(super) fn all(&self, name: &str) -> impl Iterator<Item = &str> {
-        self.0.iter().filter(move |(known, _)| known.eq_ignore_ascii_case(name)).map(|(_, value)| &**value)
+    pub(super) fn get_all(&self, name: &str) -> impl Iterator<Item = &str> {
+        self.0
+            .iter()
+            .filter(move |(candidate, _)| candidate.eq_ignore_ascii_case(name))
+            .map(|(_, value)| &**value)
     }
 
     /// Returns the value of a parameter, if present. Fails if it appears more than once.
-    pub(super) fn one(&self, name: &'static str) -> Result<Option<&str>, RestError> {
-        let mut values = self.all(name);
+    pub(super) fn get(&self, name: &'static str) -> Result<Option<&str>, RestError> {
+        let mut values = self.get_all(name);
         match (values.next(), values.next()) {
             (first, None) => Ok(first),
             _ => Err(RestError::bad_request(name, format!("The parameter {name} stands several times."))),
@@ -53,30 +56,30 @@ impl Query {
         name: &'static str,
         range: RangeInclusive<u32>,
     ) -> Result<Option<u32>, RestError> {
-        let Some(text) = self.one(name)? else { return Ok(None) };
-        let is_plain = !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
-        let number = text.parse().ok().filter(|number| is_plain && range.contains(number));
-        let (from, to) = (range.start(), range.end());
-        let refusal = || RestError::bad_request(name, format!("{name} is no integer from {from} to {to}."));
-        number.map(Some).ok_or_else(refusal)
+        let Some(text) = self.get(name)? else { return Ok(None) };
+        let is_digits = !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
+        let number = text.parse().ok().filter(|number| is_digits && range.contains(number));
+        let (min, max) = (range.start(), range.end());
+        let invalid = || RestError::bad_request(name, format!("{name} is no integer from {min} to {max}."));
+        number.map(Some).ok_or_else(invalid)
     }
 
     /// Returns the requested API version, if any. Fails if it is not supported.
     pub(super) fn api_version(&self) -> Result<Option<String>, RestError> {
-        let refused = || RestError::bad_request("api-version", "The specified API version is not supported.");
-        let Some(version) = self.one("api-version").map_err(|_| refused())? else { return Ok(None) };
-        let is_known = API_SUPPORTED_VERSIONS.split(", ").any(|known| known == version);
-        if is_known { Ok(Some(version.to_owned())) } else { Err(refused()) }
+        let invalid = || RestError::bad_request("api-version", "The specified API version is not supported.");
+        let Some(version) = self.get("api-version").map_err(|_| invalid())? else { return Ok(None) };
+        let is_supported = API_SUPPORTED_VERSIONS.split(", ").any(|candidate| candidate == version);
+        if is_supported { Ok(Some(version.to_owned())) } else { Err(invalid()) }
     }
 
     /// Returns the ids of the connections to exclude.
     pub(super) fn excluded(&self) -> Vec<ConnectionId> {
-        self.all("excluded").map(ConnectionId::new).collect()
+        self.get_all("excluded").map(ConnectionId::new).collect()
     }
 
     /// Returns the filter, or `None` if it is missing or empty, which selects all connections.
     pub(super) fn filter(&self) -> Result<Option<Filter>, RestError> {
-        self.one("filter")?.filter(|text| !text.is_empty()).map(filter).transpose()
+        self.get("filter")?.filter(|text| !text.is_empty()).map(parse_filter).transpose()
     }
 
     /// Returns the message's time to live, in seconds. 0 means that it never expires.
@@ -87,7 +90,7 @@ impl Query {
 }
 
 /// Parses a filter expression.
-pub(super) fn filter(text: &str) -> Result<Filter, RestError> {
+pub(super) fn parse_filter(text: &str) -> Result<Filter, RestError> {
     Filter::parse(text).map_err(|error| RestError::bad_request("Request", error.to_string()))
 }
 
@@ -100,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn values_are_decoded_once_and_are_not_divided() {
+    fn values_are_decoded_once_and_not_split_at_commas() {
         let query = query("excluded=a%20b&x&excluded=e%2Cf,g&EXCLUDED=+%2B&filter=userId%20eq%20%27x%27");
         let excluded: Vec<_> = query.excluded().iter().map(ToString::to_string).collect();
         assert_eq!(excluded, ["a b", "e,f,g", " +"]);
@@ -109,10 +112,13 @@ mod tests {
     }
 
     #[test]
-    fn versions_are_the_five_or_none() {
+    fn the_api_version_must_be_supported_or_absent() {
         assert_eq!(query("").api_version().unwrap(), None);
-        for known in API_SUPPORTED_VERSIONS.split(", ") {
-            assert_eq!(query(&format!("Api-Version={known}")).api_version().unwrap().as_deref(), Some(known));
+        for candidate in API_SUPPORTED_VERSIONS.split(", ") {
+            assert_eq!(
+                query(&format!("Api-Version={candidate}")).api_version().unwrap().as_deref(),
+                Some(candidate)
+            );
         }
         for bad in [
             "api-version=",
@@ -127,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_are_plain_and_within_their_range() {
+    fn numbers_must_be_digits_and_within_range() {
         for (text, seconds) in [("", 0), ("messageTtlSeconds=0", 0), ("messagettlseconds=300", 300)] {
             assert_eq!(query(text).ttl_seconds().unwrap(), seconds, "{text}");
         }
@@ -137,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_filter_selects_all_and_a_blank_one_is_none() {
+    fn an_empty_filter_selects_all_and_a_blank_one_is_invalid() {
         assert_eq!(query("filter=").filter().unwrap(), None);
         assert!(query("filter=%20").filter().is_err());
         assert!(query("filter=true&filter=true").filter().is_err());

@@ -15,19 +15,19 @@ use crate::identity::Right;
 
 /// The action of an operation. The names in the path select its target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum OperationKind {
     Send,
     Close,
     Exists,
-    Add,
-    Remove,
-    RemoveFromAll,
-    AddSelected,
-    RemoveSelected,
-    Grant,
-    Revoke,
-    Check,
-    List,
+    AddToGroup,
+    RemoveFromGroup,
+    RemoveFromAllGroups,
+    BulkAddToGroups,
+    BulkRemoveFromGroups,
+    GrantPermission,
+    RevokePermission,
+    CheckPermission,
+    ListConnections,
     GenerateToken,
 }
 
@@ -37,24 +37,24 @@ pub(super) struct Operation {
     method: Method,
     /// The path after `/api/hubs/{hub}/`. A placeholder in braces matches any non-empty segment.
     pattern: &'static str,
-    pub(super) kind: Kind,
+    pub(super) kind: OperationKind,
     /// The right that the caller needs.
     pub(super) right: Right,
     /// The response status on success.
-    pub(super) done: StatusCode,
+    pub(super) success_status: StatusCode,
     /// The query parameters that the operation reads, besides `api-version`.
     pub(super) parameters: &'static [&'static str],
 }
 
 /// Builds an array of `Operation` from one compact row each.
 macro_rules! operations {
-    ($($method:ident $pattern:literal $kind:ident $right:ident $done:ident $parameters:expr;)*) => {
+    ($($method:ident $pattern:literal $kind:ident $right:ident $success_status:ident $parameters:expr;)*) => {
         [$(Operation {
             method: Method::$method,
             pattern: $pattern,
-            kind: Kind::$kind,
+            kind: OperationKind::$kind,
             right: Right::$right,
-            done: StatusCode::$done,
+            success_status: StatusCode::$success_status,
             parameters: &$parameters,
         }),*]
     };
@@ -73,39 +73,39 @@ const OPERATIONS: &[Operation] = &operations! {
     HEAD   "connections/{connection}"                          Exists         ConnectionRead  OK         [];
     HEAD   "users/{user}"                                      Exists         UserRead        OK         [];
     HEAD   "groups/{group}"                                    Exists         GroupRead       OK         [];
-    PUT    "groups/{group}/connections/{connection}"           Add            GroupWrite      OK         [];
-    DELETE "groups/{group}/connections/{connection}"           Remove         GroupWrite      NO_CONTENT [];
-    PUT    "users/{user}/groups/{group}"                       Add            GroupWrite      OK         [];
-    DELETE "users/{user}/groups/{group}"                       Remove         GroupWrite      NO_CONTENT [];
-    DELETE "users/{user}/groups"                               RemoveFromAll  GroupWrite      NO_CONTENT [];
-    DELETE "connections/{connection}/groups"                   RemoveFromAll  GroupWrite      NO_CONTENT [];
-    POST   ":addToGroups"                                      AddSelected    GroupWrite      OK         [];
-    POST   ":removeFromGroups"                                 RemoveSelected GroupWrite      OK         [];
-    PUT    "permissions/{permission}/connections/{connection}" Grant          ConnectionWrite OK         ["targetName"];
-    DELETE "permissions/{permission}/connections/{connection}" Revoke         ConnectionWrite NO_CONTENT ["targetName"];
-    HEAD   "permissions/{permission}/connections/{connection}" Check          ConnectionRead  OK         ["targetName"];
-    GET    "groups/{group}/connections"                        List           GroupRead       OK         ["maxpagesize", "top", "continuationToken"];
+    PUT    "groups/{group}/connections/{connection}"           AddToGroup            GroupWrite      OK         [];
+    DELETE "groups/{group}/connections/{connection}"           RemoveFromGroup         GroupWrite      NO_CONTENT [];
+    PUT    "users/{user}/groups/{group}"                       AddToGroup            GroupWrite      OK         [];
+    DELETE "users/{user}/groups/{group}"                       RemoveFromGroup         GroupWrite      NO_CONTENT [];
+    DELETE "users/{user}/groups"                               RemoveFromAllGroups  GroupWrite      NO_CONTENT [];
+    DELETE "connections/{connection}/groups"                   RemoveFromAllGroups  GroupWrite      NO_CONTENT [];
+    POST   ":addToGroups"                                      BulkAddToGroups    GroupWrite      OK         [];
+    POST   ":removeFromGroups"                                 BulkRemoveFromGroups GroupWrite      OK         [];
+    PUT    "permissions/{permission}/connections/{connection}" GrantPermission          ConnectionWrite OK         ["targetName"];
+    DELETE "permissions/{permission}/connections/{connection}" RevokePermission         ConnectionWrite NO_CONTENT ["targetName"];
+    HEAD   "permissions/{permission}/connections/{connection}" CheckPermission          ConnectionRead  OK         ["targetName"];
+    GET    "groups/{group}/connections"                        ListConnections           GroupRead       OK         ["maxpagesize", "top", "continuationToken"];
     POST   ":generateToken"                                    GenerateToken  GenerateToken   OK         ["userId", "role", "group", "minutesToExpire", "clientType"];
 };
 
 /// Number of path segments before an operation's pattern: `api`, `hubs` and the hub name.
-const SEGMENTS_BEFORE: usize = 3;
+const PREFIX_SEGMENTS: usize = 3;
 
 /// A matched operation whose path parameters are not yet decoded or validated.
 #[derive(Debug)]
-pub(super) struct Found<'a> {
+pub(super) struct RouteMatch<'a> {
     pub(super) operation: &'static Operation,
     hub: &'a str,
-    names: Vec<Name<'a>>,
+    path_parameters: Vec<PathParameter<'a>>,
 }
 
 /// A path parameter: a segment that matched a placeholder.
 #[derive(Debug)]
-struct Name<'a> {
+struct PathParameter<'a> {
     /// The placeholder's name, such as `group`.
-    of: &'static str,
+    placeholder: &'static str,
     /// The segment's index, counted from 0 after the hub name.
-    at: usize,
+    index: usize,
     segment: &'a str,
 }
 
@@ -113,35 +113,35 @@ struct Name<'a> {
 #[derive(Debug)]
 pub(super) struct Call {
     pub(super) operation: &'static Operation,
-    pub(super) kind: Kind,
+    pub(super) kind: OperationKind,
     pub(super) hub: HubName,
     /// The hub name in the request's original letter case.
-    pub(super) spelled_hub: String,
+    pub(super) hub_as_given: String,
     pub(super) group: Option<GroupName>,
     user_id: Option<UserId>,
     connection_id: Option<ConnectionId>,
     permission: Option<Permission>,
     /// The zero-based indices of the path segments that name a group, a user or a connection.
-    pub(super) names_at: Vec<usize>,
+    pub(super) name_segments: Vec<usize>,
 }
 
 /// Finds the operation for a method and a raw path. Fails with 404 or 405.
-pub(super) fn find<'a>(method: &Method, path: &'a str) -> Result<Found<'a>, RestError> {
+pub(super) fn find<'a>(method: &Method, path: &'a str) -> Result<RouteMatch<'a>, RestError> {
     let mut segments: Vec<&str> = path.split('/').skip(1).collect();
     if segments.last() == Some(&"") {
         segments.pop();
     }
-    let ([api, hubs, hub, rest @ ..], false) = (&*segments, segments.contains(&"")) else {
+    let ([api, hubs, hub, operation_path @ ..], false) = (&*segments, segments.contains(&"")) else {
         return Err(RestError::no_such_operation());
     };
-    if !is_word(api, "api") || !is_word(hubs, "hubs") {
+    if !matches_literal(api, "api") || !matches_literal(hubs, "hubs") {
         return Err(RestError::no_such_operation());
     }
     let mut allowed = Vec::new();
     for operation in OPERATIONS {
-        let Some(names) = names(operation.pattern, rest) else { continue };
+        let Some(path_parameters) = match_pattern(operation.pattern, operation_path) else { continue };
         if operation.method == *method {
-            return Ok(Found { operation, hub, names });
+            return Ok(RouteMatch { operation, hub, path_parameters });
         }
         allowed.push(operation.method.as_str());
     }
@@ -152,64 +152,70 @@ pub(super) fn find<'a>(method: &Method, path: &'a str) -> Result<Found<'a>, Rest
 }
 
 /// Matches `path` against `pattern` and returns the path parameters, or `None` if it does not match.
-fn names<'a>(pattern: &'static str, path: &[&'a str]) -> Option<Vec<Name<'a>>> {
-    let mut names = Vec::new();
+fn match_pattern<'a>(pattern: &'static str, path: &[&'a str]) -> Option<Vec<PathParameter<'a>>> {
+    let mut path_parameters = Vec::new();
     let mut path = path.iter();
-    for (at, expected) in pattern.split('/').enumerate() {
+    for (index, expected) in pattern.split('/').enumerate() {
         let segment = path.next()?;
         match expected.strip_prefix('{') {
-            Some(name) => names.push(Name { of: name.trim_end_matches('}'), at, segment }),
-            None if is_word(segment, expected) => {}
+            Some(name) => path_parameters.push(PathParameter {
+                placeholder: name.trim_end_matches('}'),
+                index,
+                segment,
+            }),
+            None if matches_literal(segment, expected) => {}
             None => return None,
         }
     }
-    path.next().is_none().then_some(names)
+    path.next().is_none().then_some(path_parameters)
 }
 
-/// Returns true if `segment` equals the literal `word`, ignoring case and percent-encoding.
-fn is_word(segment: &str, word: &str) -> bool {
-    decoded(segment).is_ok_and(|segment| segment.eq_ignore_ascii_case(word))
+/// Returns true if `segment` equals the literal `literal`, ignoring case and percent-encoding.
+fn matches_literal(segment: &str, literal: &str) -> bool {
+    decode_segment(segment).is_ok_and(|segment| segment.eq_ignore_ascii_case(literal))
 }
 
-fn decoded(segment: &str) -> Result<Cow<'_, str>, RestError> {
-    let refused = |what| RestError::bad_request("Request", format!("A part of the path is not {what}."));
-    let is_escape =
-        |rest: &str| rest.as_bytes().get(..2).is_some_and(|hex| hex.iter().all(u8::is_ascii_hexdigit));
+fn decode_segment(segment: &str) -> Result<Cow<'_, str>, RestError> {
+    let invalid =
+        |expected| RestError::bad_request("Request", format!("A part of the path is not {expected}."));
+    let is_escape = |after_percent: &str| {
+        after_percent.as_bytes().get(..2).is_some_and(|hex| hex.iter().all(u8::is_ascii_hexdigit))
+    };
     if !segment.split('%').skip(1).all(is_escape) {
-        return Err(refused("percent-encoded"));
+        return Err(invalid("percent-encoded"));
     }
-    percent_decode_str(segment).decode_utf8().map_err(|_| refused("UTF-8"))
+    percent_decode_str(segment).decode_utf8().map_err(|_| invalid("UTF-8"))
 }
 
-impl Found<'_> {
+impl RouteMatch<'_> {
     /// Decodes and validates the hub name and the path parameters.
-    pub(super) fn read(self) -> Result<Call, RestError> {
-        let Self { operation, hub, names } = self;
-        let spelled_hub = decoded(hub)?.into_owned();
-        let hub = HubName::new(&spelled_hub);
+    pub(super) fn into_call(self) -> Result<Call, RestError> {
+        let Self { operation, hub, path_parameters } = self;
+        let hub_as_given = decode_segment(hub)?.into_owned();
+        let hub = HubName::new(&hub_as_given);
         let mut call = Call {
             operation,
             kind: operation.kind,
             hub: hub.map_err(|_| RestError::bad_request("Request", "Invalid hub name."))?,
-            spelled_hub,
+            hub_as_given,
             group: None,
             user_id: None,
             connection_id: None,
             permission: None,
-            names_at: Vec::new(),
+            name_segments: Vec::new(),
         };
-        for Name { of, at, segment } in names {
-            let text = decoded(segment)?;
+        for PathParameter { placeholder, index, segment } in path_parameters {
+            let text = decode_segment(segment)?;
             let is_blank = text.trim().is_empty();
-            if of != "permission" {
-                call.names_at.push(SEGMENTS_BEFORE + at);
+            if placeholder != "permission" {
+                call.name_segments.push(PREFIX_SEGMENTS + index);
             }
-            match of {
-                "group" => call.group = Some(group_name("Request", &text)?),
+            match placeholder {
+                "group" => call.group = Some(parse_group_name("Request", &text)?),
                 "user" if !is_blank => call.user_id = Some(UserId::new(&text)),
                 "connection" if !is_blank => call.connection_id = Some(ConnectionId::new(&text)),
-                "permission" => call.permission = Some(permission(&text)?),
-                _ => return Err(RestError::bad_request("Request", format!("Invalid {of} id."))),
+                "permission" => call.permission = Some(parse_permission(&text)?),
+                _ => return Err(RestError::bad_request("Request", format!("Invalid {placeholder} id."))),
             }
         }
         Ok(call)
@@ -217,11 +223,11 @@ impl Found<'_> {
 }
 
 /// Validates a group name. `target` is reported as the location of the error.
-pub(super) fn group_name(target: &'static str, name: &str) -> Result<GroupName, RestError> {
+pub(super) fn parse_group_name(target: &'static str, name: &str) -> Result<GroupName, RestError> {
     GroupName::new(name).map_err(|_| RestError::bad_request(target, "Invalid group name."))
 }
 
-fn permission(name: &str) -> Result<Permission, RestError> {
+fn parse_permission(name: &str) -> Result<Permission, RestError> {
     match () {
         () if name.eq_ignore_ascii_case("sendToGroup") => Ok(Permission::SendToGroup),
         () if name.eq_ignore_ascii_case("joinLeaveGroup") => Ok(Permission::JoinLeaveGroup),
@@ -260,36 +266,36 @@ impl Call {
 mod tests {
     use super::*;
 
-    fn read(method: Method, path: &str) -> Result<Call, StatusCode> {
-        find(&method, path).and_then(Found::read).map_err(|error| error.status)
+    fn parse(method: Method, path: &str) -> Result<Call, StatusCode> {
+        find(&method, path).and_then(RouteMatch::into_call).map_err(|error| error.status)
     }
 
     #[test]
-    fn names_are_divided_before_they_are_decoded() {
-        let call = read(Method::POST, "/api/hubs/Chat/users/a%2Fb%252F+%C3%A9!*'()/:send").unwrap();
+    fn the_path_is_split_before_it_is_decoded() {
+        let call = parse(Method::POST, "/api/hubs/Chat/users/a%2Fb%252F+%C3%A9!*'()/:send").unwrap();
         assert_eq!(call.audience(), Audience::User(UserId::new("a/b%2F+é!*'()")));
-        assert_eq!((call.hub.as_str(), &*call.spelled_hub), ("chat", "Chat"));
-        let call = read(Method::DELETE, "/API/Hubs/chat/Connections/%2E%2E/").unwrap();
+        assert_eq!((call.hub.as_str(), &*call.hub_as_given), ("chat", "Chat"));
+        let call = parse(Method::DELETE, "/API/Hubs/chat/Connections/%2E%2E/").unwrap();
         assert_eq!(
             (call.kind, call.audience()),
-            (Kind::Close, Audience::Connection(ConnectionId::new("..")))
+            (OperationKind::Close, Audience::Connection(ConnectionId::new("..")))
         );
     }
 
     #[test]
-    fn every_operation_is_found_with_its_method_alone() {
+    fn every_operation_matches_only_its_method_and_path() {
         for Operation { method, pattern, kind, .. } in OPERATIONS {
             let path = pattern.replace("{permission}", "sendToGroup").replace(['{', '}'], "");
             let path = format!("/api/hubs/chat/{path}");
-            assert_eq!(read(method.clone(), &path).unwrap().kind, *kind, "{path}");
-            assert_eq!(read(Method::PATCH, &path).unwrap_err(), StatusCode::METHOD_NOT_ALLOWED, "{path}");
+            assert_eq!(parse(method.clone(), &path).unwrap().kind, *kind, "{path}");
+            assert_eq!(parse(Method::PATCH, &path).unwrap_err(), StatusCode::METHOD_NOT_ALLOWED, "{path}");
             let longer = format!("{path}/more/and/more");
-            assert_eq!(read(method.clone(), &longer).unwrap_err(), StatusCode::NOT_FOUND, "{longer}");
+            assert_eq!(parse(method.clone(), &longer).unwrap_err(), StatusCode::NOT_FOUND, "{longer}");
         }
     }
 
     #[test]
-    fn what_is_wrong_in_a_path_has_its_status() {
+    fn invalid_paths_get_400_or_404() {
         let long = format!("/api/hubs/chat/groups/{}/:send", "g".repeat(1025));
         for (path, status) in [
             ("/api/hubs/chat/connections//:send", 404),
@@ -309,11 +315,11 @@ mod tests {
             ("/api/hubs/ch%4/:send", 400),
             ("/api/hubs/chat/%zz", 404),
         ] {
-            assert_eq!(read(Method::POST, path).unwrap_err().as_u16(), status, "{path}");
+            assert_eq!(parse(Method::POST, path).unwrap_err().as_u16(), status, "{path}");
         }
         let path = "/api/hubs/chat/permissions/SENDtogroup/connections/c";
-        assert_eq!(read(Method::PUT, path).unwrap().permission().unwrap(), Permission::SendToGroup);
+        assert_eq!(parse(Method::PUT, path).unwrap().permission().unwrap(), Permission::SendToGroup);
         let path = "/api/hubs/chat/permissions/1/connections/c";
-        assert_eq!(read(Method::PUT, path).unwrap_err(), StatusCode::BAD_REQUEST);
+        assert_eq!(parse(Method::PUT, path).unwrap_err(), StatusCode::BAD_REQUEST);
     }
 }

@@ -5,22 +5,22 @@ use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 
 use super::error::RestError;
-use super::{Request, Rest, route};
+use super::{Request, RestApi, route};
 use crate::auth::{ClientGrant, SignError};
 use crate::engine;
 
 /// Default token lifetime, in minutes.
-const MINUTES: u32 = 60;
+const DEFAULT_LIFETIME_MINUTES: u32 = 60;
 
 #[derive(Serialize)]
-struct Generated {
+struct TokenResponse {
     token: String,
 }
 
 /// Handles `:generateToken`: signs a client token for the hub.
-pub(super) fn generate(rest: &Rest, request: &Request) -> Result<Response, RestError> {
-    let Request { call, query, head, repeatable, .. } = request;
-    match query.one("clientType")? {
+pub(super) fn generate(api: &RestApi, request: &Request) -> Result<Response, RestError> {
+    let Request { call, query, head, repeatability: repeatable, .. } = request;
+    match query.get("clientType")? {
         None => {}
         Some(kind) if kind.eq_ignore_ascii_case("default") => {}
         Some(kind) if kind.eq_ignore_ascii_case("mqtt") => {
@@ -28,28 +28,28 @@ pub(super) fn generate(rest: &Rest, request: &Request) -> Result<Response, RestE
         }
         Some(_) => return Err(RestError::bad_request("clientType", "Invalid client type.")),
     }
-    let minutes = query.number("minutesToExpire", 1..=i32::MAX as u32)?.unwrap_or(MINUTES);
-    let roles: Vec<String> = query.all("role").map(str::to_owned).collect();
-    let groups: Vec<String> = query.all("group").map(str::to_owned).collect();
-    let named = groups.iter().map(|group| route::group_name("group", group));
-    if !rest.engine.takes_groups(&named.collect::<Result<Vec<_>, _>>()?) {
+    let minutes = query.number("minutesToExpire", 1..=i32::MAX as u32)?.unwrap_or(DEFAULT_LIFETIME_MINUTES);
+    let roles: Vec<String> = query.get_all("role").map(str::to_owned).collect();
+    let groups: Vec<String> = query.get_all("group").map(str::to_owned).collect();
+    let group_names = groups.iter().map(|group| route::parse_group_name("group", group));
+    if !api.engine.is_within_group_limit(&group_names.collect::<Result<Vec<_>, _>>()?) {
         return Err(RestError::bad_request("group", "A session can't be in so many groups."));
     }
     let grant = ClientGrant {
-        endpoint: &rest.base_url(head)?,
-        hub: &call.spelled_hub,
-        user_id: query.one("userId")?.filter(|user_id| !user_id.is_empty()),
+        endpoint: &api.base_url(head)?,
+        hub: &call.hub_as_given,
+        user_id: query.get("userId")?.filter(|user_id| !user_id.is_empty()),
         roles: &roles,
         groups: &groups,
         validity_seconds: u64::from(minutes) * 60,
     };
     // Use the first-sent time instead of the clock, so that a retry gets the same token.
     let issued_at =
-        repeatable.as_ref().map_or_else(|| engine::wall_clock().unix_seconds(), |first| first.first_sent);
-    let token = rest.identity.own_keys().sign_client_token(&grant, issued_at);
+        repeatable.as_ref().map_or_else(|| engine::wall_clock().unix_seconds(), |headers| headers.first_sent);
+    let token = api.identity.local_keys().sign_client_token(&grant, issued_at);
     let token = token.map_err(|error| match error {
         SignError::BadUser => RestError::bad_request("userId", "The user id has control characters."),
         SignError::BadEndpoint | SignError::Failed => RestError::unavailable(),
     })?;
-    Ok(Json(Generated { token }).into_response())
+    Ok(Json(TokenResponse { token }).into_response())
 }

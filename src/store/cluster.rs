@@ -10,12 +10,12 @@ use super::{Log, StoreError};
 
 /// Heartbeats, liveness probes and status reports for the gateways that share a store.
 pub trait Cluster: Send + Sync + 'static {
-    /// Returns the heartbeat log. Read it from [`Log::end_now`], because old records expire automatically.
+    /// Returns the heartbeat log. Read it from [`Log::fetch_end`], because old records expire automatically.
     fn log(&self) -> Arc<dyn Log>;
 
     /// Checks whether the gateway process `boot` is connected to the store. Takes at most one second. A store
     /// answers probes for its own boot until it is closed.
-    fn probe(&self, boot: BootId) -> BoxFuture<'static, Probe>;
+    fn probe(&self, boot: BootId) -> BoxFuture<'static, ProbeResult>;
 
     /// Returns how far the local clock is ahead of the store's, in milliseconds, or `None` if unknown.
     /// Negative if the local clock is behind. The magnitude is a lower bound: a slow response never increases
@@ -31,11 +31,11 @@ pub trait Cluster: Send + Sync + 'static {
 
 /// The outcome of [`Cluster::probe`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Probe {
+pub enum ProbeResult {
     /// The boot answered.
     Alive,
     /// The server has no connection from that boot.
-    NobodyThere,
+    NoResponders,
     /// No answer came, or this gateway is not connected.
     Unknown,
 }
@@ -50,7 +50,7 @@ pub struct ClusterReport {
     /// The streams that responded.
     pub streams: Vec<StreamReport>,
     /// Describes the storage limit that makes gateways refuse publishes, if one is reached.
-    pub full: Option<String>,
+    pub full_reason: Option<String>,
     /// Descriptions of the problems found, each with a remedy.
     pub problems: Vec<String>,
 }

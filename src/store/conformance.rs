@@ -15,22 +15,22 @@ use super::{Bounds, Checkpoint, CheckpointChange, Log, LogHealth, Store, StoreEr
 /// Runs the whole suite; `factory` makes an empty store.
 pub async fn run<F: Future<Output = Arc<dyn Store>>>(factory: impl Fn() -> F) {
     checkpoints_are_replaced_listed_and_deleted(&*factory().await).await;
-    checkpoint_changes_are_made_in_order(&*factory().await).await;
-    checkpoints_are_read_by_the_beginning_of_their_keys(&*factory().await).await;
-    a_log_says_whether_it_is_shared_and_within_reach(&*factory().await).await;
-    a_hub_that_was_closed_goes_on_where_it_was(&*factory().await).await;
+    checkpoint_changes_are_applied_in_order(&*factory().await).await;
+    checkpoints_are_loaded_by_key_prefix(&*factory().await).await;
+    a_log_reports_whether_it_is_shared_and_connected(&*factory().await).await;
+    a_reopened_hub_keeps_its_records_epoch_and_checkpoints(&*factory().await).await;
     a_hub_exists_from_its_opening_to_its_removal(&*factory().await).await;
-    each_store_keeps_a_secret_of_its_own(&*factory().await, &*factory().await).await;
+    each_store_has_its_own_stable_secret(&*factory().await, &*factory().await).await;
     appended_records_come_back_in_order(&*factory().await).await;
     concurrent_appends_keep_each_callers_order(&*factory().await).await;
-    a_tail_waits_for_what_is_appended_later(&*factory().await).await;
+    a_tail_waits_for_later_appends(&*factory().await).await;
     a_record_is_visible_when_its_append_returns(&*factory().await).await;
     many_tails_see_the_same_order(&*factory().await).await;
     a_trimmed_offset_cannot_be_tailed(&*factory().await).await;
-    trimming_past_the_end_forgets_all_and_offsets_go_on(&*factory().await).await;
-    hubs_have_logs_of_their_own(&*factory().await).await;
+    trimming_past_the_end_never_reuses_offsets(&*factory().await).await;
+    hubs_have_separate_logs(&*factory().await).await;
     the_same_hub_has_the_same_log_and_epoch(&*factory().await).await;
-    a_hub_that_was_removed_begins_anew_and_its_old_log_changes_nothing(&*factory().await).await;
+    a_removed_hub_restarts_empty_and_its_old_log_handle_has_no_effect(&*factory().await).await;
 }
 
 async fn open(store: &dyn Store) -> Arc<dyn Log> {
@@ -39,7 +39,7 @@ async fn open(store: &dyn Store) -> Arc<dyn Log> {
 
 /// A record that its time tells from others.
 fn record(time: u64) -> Arc<Record> {
-    Arc::new(Shard::booted(BootId(1), Time(time), false))
+    Arc::new(Shard::booted_record(BootId(1), Time(time), false))
 }
 
 fn records(times: std::ops::Range<u64>) -> Vec<Arc<Record>> {
@@ -50,23 +50,23 @@ fn records(times: std::ops::Range<u64>) -> Vec<Arc<Record>> {
 pub async fn read(tail: &mut Tail, count: usize) -> Vec<(Offset, u64)> {
     let mut read = Vec::new();
     while read.len() < count {
-        let portion = tail.next().await.unwrap().unwrap();
-        assert!(!portion.is_empty(), "a portion holds at least one record");
-        read.extend(portion.into_iter().map(|(offset, record)| (offset, record.time.0)));
+        let page = tail.next().await.unwrap().unwrap();
+        assert!(!page.is_empty(), "a portion holds at least one record");
+        read.extend(page.into_iter().map(|(offset, record)| (offset, record.time.0)));
     }
     assert_eq!(read.len(), count, "no more than was appended");
     read
 }
 
 /// Appends, and reads at which offsets.
-async fn appended(log: &dyn Log, records: Vec<Arc<Record>>) -> Vec<Offset> {
-    let (count, end) = (records.len(), log.end_now().await.unwrap());
+async fn append_and_get_offsets(log: &dyn Log, records: Vec<Arc<Record>>) -> Vec<Offset> {
+    let (count, end) = (records.len(), log.fetch_end().await.unwrap());
     log.append(records).await.unwrap();
     read(&mut log.tail(end), count).await.into_iter().map(|(offset, _)| offset).collect()
 }
 
-/// What tests ask of checkpoints beside [`Log::load_all`].
-pub trait OneByOne {
+/// What tests ask of checkpoints beside [`Log::load_checkpoints`].
+pub trait CheckpointLookup {
     /// The checkpoint under a key.
     async fn load(&self, key: &str) -> Result<Option<Checkpoint>, StoreError>;
 
@@ -74,14 +74,17 @@ pub trait OneByOne {
     async fn list(&self) -> Result<Vec<String>, StoreError>;
 }
 
-impl<L: Log + ?Sized> OneByOne for L {
+impl<L: Log + ?Sized> CheckpointLookup for L {
     async fn load(&self, key: &str) -> Result<Option<Checkpoint>, StoreError> {
-        let all = self.load_all(key).try_concat().await?;
-        Ok(all.into_iter().find(|(found, _)| found == key).map(|(_, checkpoint)| checkpoint))
+        let checkpoints = self.load_checkpoints(key).try_concat().await?;
+        Ok(checkpoints
+            .into_iter()
+            .find(|(stored_key, _)| stored_key == key)
+            .map(|(_, checkpoint)| checkpoint))
     }
 
     async fn list(&self) -> Result<Vec<String>, StoreError> {
-        Ok(self.load_all("").try_concat().await?.into_iter().map(|(key, _)| key).collect())
+        Ok(self.load_checkpoints("").try_concat().await?.into_iter().map(|(key, _)| key).collect())
     }
 }
 
@@ -91,14 +94,14 @@ fn times(read: &[(Offset, u64)]) -> Vec<u64> {
 
 async fn appended_records_come_back_in_order(store: &dyn Store) {
     let log = open(store).await;
-    let mut offsets = appended(&*log, records(0..3)).await;
-    offsets.extend(appended(&*log, records(3..2000)).await);
+    let mut offsets = append_and_get_offsets(&*log, records(0..3)).await;
+    offsets.extend(append_and_get_offsets(&*log, records(3..2000)).await);
     assert!(offsets.is_sorted_by(|a, b| a < b), "offsets increase strictly");
     let read = read(&mut log.tail(Offset(0)), 2000).await;
     assert_eq!(times(&read), (0..2000).collect::<Vec<_>>());
     assert_eq!(read.iter().map(|(offset, _)| *offset).collect::<Vec<_>>(), offsets);
     assert_eq!(log.bounds().await.unwrap().end, Offset(offsets[1999].0 + 1), "right behind the last one");
-    assert_eq!(log.end_now().await.unwrap(), Offset(offsets[1999].0 + 1));
+    assert_eq!(log.fetch_end().await.unwrap(), Offset(offsets[1999].0 + 1));
     let from_middle = self::read(&mut log.tail(offsets[1500]), 500).await;
     assert_eq!(times(&from_middle), (1500..2000).collect::<Vec<_>>());
 }
@@ -118,13 +121,13 @@ async fn concurrent_appends_keep_each_callers_order(store: &dyn Store) {
     }
     let read = times(&read(&mut log.tail(Offset(0)), 400).await);
     for writer in 0..8 {
-        let own: Vec<_> = read.iter().filter(|time| **time / 1000 == writer).collect();
-        assert_eq!(own.len(), 50);
-        assert!(own.is_sorted());
+        let writer_times: Vec<_> = read.iter().filter(|time| **time / 1000 == writer).collect();
+        assert_eq!(writer_times.len(), 50);
+        assert!(writer_times.is_sorted());
     }
 }
 
-async fn a_tail_waits_for_what_is_appended_later(store: &dyn Store) {
+async fn a_tail_waits_for_later_appends(store: &dyn Store) {
     let log = open(store).await;
     let mut tail = log.tail(log.bounds().await.unwrap().end);
     assert!(tail.next().now_or_never().is_none());
@@ -139,8 +142,8 @@ async fn a_record_is_visible_when_its_append_returns(store: &dyn Store) {
     let mut tail = log.tail(Offset(0));
     for n in 0..20 {
         log.append(vec![record(n)]).await.unwrap();
-        let portion = tail.next().now_or_never().expect("visible at once").unwrap().unwrap();
-        assert_eq!(portion.len(), 1);
+        let page = tail.next().now_or_never().expect("visible at once").unwrap().unwrap();
+        assert_eq!(page.len(), 1);
     }
 }
 
@@ -154,17 +157,17 @@ async fn many_tails_see_the_same_order(store: &dyn Store) {
         .collect();
     let appends: Vec<_> = (0..100).map(|n| log.append(records(n * 3..n * 3 + 3))).collect();
     futures_util::future::try_join_all(appends).await.unwrap();
-    let mut seen = Vec::new();
+    let mut reads = Vec::new();
     for reader in readers {
-        seen.push(reader.await.unwrap());
+        reads.push(reader.await.unwrap());
     }
-    assert_eq!(seen[0], seen[1]);
-    assert_eq!(seen[0], seen[2]);
+    assert_eq!(reads[0], reads[1]);
+    assert_eq!(reads[0], reads[2]);
 }
 
 async fn a_trimmed_offset_cannot_be_tailed(store: &dyn Store) {
     let log = open(store).await;
-    let offsets = appended(&*log, records(0..10)).await;
+    let offsets = append_and_get_offsets(&*log, records(0..10)).await;
     log.trim(offsets[6]).await.unwrap();
     assert!(log.bounds().await.unwrap().first <= offsets[6], "nothing is trimmed that was to be kept");
     assert_eq!(times(&read(&mut log.tail(offsets[6]), 4).await), [6, 7, 8, 9]);
@@ -177,13 +180,13 @@ async fn a_trimmed_offset_cannot_be_tailed(store: &dyn Store) {
     }
 }
 
-async fn trimming_past_the_end_forgets_all_and_offsets_go_on(store: &dyn Store) {
+async fn trimming_past_the_end_never_reuses_offsets(store: &dyn Store) {
     let log = open(store).await;
-    let last = appended(&*log, records(0..5)).await[4];
+    let last = append_and_get_offsets(&*log, records(0..5)).await[4];
     log.trim(Offset(u64::MAX)).await.unwrap();
     let Bounds { end, .. } = log.bounds().await.unwrap();
     assert_eq!(end, Offset(last.0 + 1), "trimmed ones count");
-    let next = appended(&*log, vec![record(5)]).await[0];
+    let next = append_and_get_offsets(&*log, vec![record(5)]).await[0];
     assert!(next > last, "an offset is never used twice");
     assert_eq!(times(&read(&mut log.tail(end), 1).await), [5]);
 }
@@ -202,7 +205,7 @@ async fn checkpoints_are_replaced_listed_and_deleted(store: &dyn Store) {
     assert_eq!(log.list().await.unwrap(), ["hub"]);
 }
 
-async fn checkpoint_changes_are_made_in_order(store: &dyn Store) {
+async fn checkpoint_changes_are_applied_in_order(store: &dyn Store) {
     let log = open(store).await;
     let changes =
         vec![save("a", 1, "one"), delete("a"), save("hub", 1, "one"), save("hub", 2, "two"), delete("c")];
@@ -216,7 +219,7 @@ async fn checkpoint_changes_are_made_in_order(store: &dyn Store) {
     );
 }
 
-async fn checkpoints_are_read_by_the_beginning_of_their_keys(store: &dyn Store) {
+async fn checkpoints_are_loaded_by_key_prefix(store: &dyn Store) {
     let log = open(store).await;
     let count = 5000;
     let changes = (0..count).map(|n| save(&format!("session/{n:05}"), n, &n.to_string())).collect();
@@ -227,16 +230,16 @@ async fn checkpoints_are_read_by_the_beginning_of_their_keys(store: &dyn Store) 
     )
     .await
     .unwrap();
-    let mut loading = log.load_all("session/");
+    let mut pages = log.load_checkpoints("session/");
     let mut loaded = Vec::new();
-    while let Some(portion) = loading.next().await {
-        let portion = portion.unwrap();
-        assert!(!portion.is_empty(), "a portion holds at least one");
-        loaded.extend(portion);
+    while let Some(page) = pages.next().await {
+        let page = page.unwrap();
+        assert!(!page.is_empty(), "a portion holds at least one");
+        loaded.extend(page);
     }
     let expected = (1..count).map(|n| (format!("session/{n:05}"), checkpoint(n, &n.to_string())));
     assert!(loaded.into_iter().eq(expected));
-    assert!(log.load_all("t").next().await.is_none());
+    assert!(log.load_checkpoints("t").next().await.is_none());
 }
 
 fn checkpoint(covers: u64, text: &str) -> Checkpoint {
@@ -246,7 +249,7 @@ fn checkpoint(covers: u64, text: &str) -> Checkpoint {
 /// A change that saves a text.
 pub fn save(key: &str, covers: u64, text: &str) -> CheckpointChange {
     let Checkpoint { covers, bytes } = checkpoint(covers, text);
-    CheckpointChange::Save { key: key.to_owned(), covers, bytes }
+    CheckpointChange::Save { key: key.to_owned(), covered_offset: covers, bytes }
 }
 
 /// A change that deletes a part.
@@ -254,7 +257,7 @@ pub fn delete(key: &str) -> CheckpointChange {
     CheckpointChange::Delete { key: key.to_owned() }
 }
 
-async fn a_log_says_whether_it_is_shared_and_within_reach(store: &dyn Store) {
+async fn a_log_reports_whether_it_is_shared_and_connected(store: &dyn Store) {
     let log = open(store).await;
     assert_eq!(log.is_shared(), store.cluster().is_some());
     let mut health = log.health();
@@ -278,60 +281,60 @@ async fn a_hub_exists_from_its_opening_to_its_removal(store: &dyn Store) {
     assert!(!store.exists(&hub).await.unwrap());
 }
 
-async fn each_store_keeps_a_secret_of_its_own(one: &dyn Store, other: &dyn Store) {
-    let secret = one.secret().await.unwrap();
-    assert_eq!(one.secret().await.unwrap(), secret);
+async fn each_store_has_its_own_stable_secret(first: &dyn Store, other: &dyn Store) {
+    let secret = first.secret().await.unwrap();
+    assert_eq!(first.secret().await.unwrap(), secret);
     assert_ne!(other.secret().await.unwrap(), secret);
 }
 
-async fn hubs_have_logs_of_their_own(store: &dyn Store) {
-    let one = open(store).await;
+async fn hubs_have_separate_logs(store: &dyn Store) {
+    let first = open(store).await;
     let other = store.open(&HubName::new("other").unwrap()).await.unwrap();
-    one.append(vec![record(1)]).await.unwrap();
+    first.append(vec![record(1)]).await.unwrap();
     assert_eq!(other.bounds().await.unwrap().first, other.bounds().await.unwrap().end);
-    assert_ne!(one.epoch().await.unwrap(), other.epoch().await.unwrap());
+    assert_ne!(first.epoch().await.unwrap(), other.epoch().await.unwrap());
 }
 
 async fn the_same_hub_has_the_same_log_and_epoch(store: &dyn Store) {
     let first = open(store).await;
     first.append(vec![record(1)]).await.unwrap();
-    let again = open(store).await;
-    assert_eq!(first.epoch().await.unwrap(), again.epoch().await.unwrap());
-    assert_eq!(times(&read(&mut again.tail(Offset(0)), 1).await), [1]);
+    let reopened = open(store).await;
+    assert_eq!(first.epoch().await.unwrap(), reopened.epoch().await.unwrap());
+    assert_eq!(times(&read(&mut reopened.tail(Offset(0)), 1).await), [1]);
 }
 
-async fn a_hub_that_was_closed_goes_on_where_it_was(store: &dyn Store) {
+async fn a_reopened_hub_keeps_its_records_epoch_and_checkpoints(store: &dyn Store) {
     let hub = HubName::new("chat").unwrap();
     store.close_hub(&hub, Time(1)).await.unwrap();
     let first = open(store).await;
-    let offset = appended(&*first, vec![record(1)]).await[0];
+    let offset = append_and_get_offsets(&*first, vec![record(1)]).await[0];
     first.checkpoint(Offset(0), vec![save("hub", offset.0, "one")]).await.unwrap();
     let epoch = first.epoch().await.unwrap();
     drop(first);
     for _ in 0..2 {
         store.close_hub(&hub, Time(1)).await.unwrap();
     }
-    let again = open(store).await;
-    assert_eq!(again.epoch().await.unwrap(), epoch);
-    assert_eq!(again.load("hub").await.unwrap(), Some(checkpoint(offset.0, "one")));
-    let next = appended(&*again, vec![record(2)]).await[0];
+    let reopened = open(store).await;
+    assert_eq!(reopened.epoch().await.unwrap(), epoch);
+    assert_eq!(reopened.load("hub").await.unwrap(), Some(checkpoint(offset.0, "one")));
+    let next = append_and_get_offsets(&*reopened, vec![record(2)]).await[0];
     assert!(next > offset);
-    assert_eq!(times(&read(&mut again.tail(offset), 2).await), [1, 2]);
+    assert_eq!(times(&read(&mut reopened.tail(offset), 2).await), [1, 2]);
 }
 
-async fn a_hub_that_was_removed_begins_anew_and_its_old_log_changes_nothing(store: &dyn Store) {
+async fn a_removed_hub_restarts_empty_and_its_old_log_handle_has_no_effect(store: &dyn Store) {
     let hub = HubName::new("chat").unwrap();
     store.remove(&hub).await.unwrap();
     let first = open(store).await;
     first.append(vec![record(1)]).await.unwrap();
     store.remove(&hub).await.unwrap();
-    let again = open(store).await;
-    assert_ne!(again.epoch().await.unwrap(), first.epoch().await.unwrap());
-    assert_eq!(again.bounds().await.unwrap().first, again.bounds().await.unwrap().end);
+    let reopened = open(store).await;
+    assert_ne!(reopened.epoch().await.unwrap(), first.epoch().await.unwrap());
+    assert_eq!(reopened.bounds().await.unwrap().first, reopened.bounds().await.unwrap().end);
     // Refused or not, it is another log's.
     let _ = first.append(vec![record(2)]).await;
     let _ = first.checkpoint(Offset(0), vec![save("hub", 1, "one")]).await;
-    again.append(vec![record(3)]).await.unwrap();
-    assert_eq!(times(&read(&mut again.tail(again.bounds().await.unwrap().first), 1).await), [3]);
-    assert_eq!(again.list().await.unwrap(), [""; 0]);
+    reopened.append(vec![record(3)]).await.unwrap();
+    assert_eq!(times(&read(&mut reopened.tail(reopened.bounds().await.unwrap().first), 1).await), [3]);
+    assert_eq!(reopened.list().await.unwrap(), [""; 0]);
 }

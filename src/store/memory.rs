@@ -9,18 +9,18 @@ use std::task::{Context, Poll, Waker};
 
 use futures_util::future::{BoxFuture, FutureExt, ready};
 use futures_util::stream::{Stream, StreamExt};
-use oncewire_protocol::log::{Certainty, LogEpoch, Offset, Record};
+use oncewire_protocol::log::{FailureCertainty, LogEpoch, Offset, Record};
 use oncewire_protocol::wire::HubName;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::{
-    Bounds, Checkpoint, CheckpointChange, Checkpoints, Log, LogHealth, Portion, Store, StoreError,
+    Bounds, Checkpoint, CheckpointChange, CheckpointStream, Log, LogHealth, RecordPage, Store, StoreError,
     StoreErrorCause, Tail,
 };
 
 /// The maximum number of records that a tail yields at once.
-const TAIL_PORTION_RECORDS: usize = 1024;
+const TAIL_PAGE_RECORDS: usize = 1024;
 
 /// A store that keeps each hub's log in memory.
 #[derive(Default)]
@@ -64,15 +64,15 @@ impl Default for MemoryLog {
 struct State {
     records: VecDeque<Arc<Record>>,
     /// Offset of the first record that is kept.
-    first: u64,
+    first_offset: u64,
     checkpoints: BTreeMap<String, Checkpoint>,
     /// The wakers of the tails that have caught up.
-    waiting: Vec<Waker>,
+    wakers: Vec<Waker>,
 }
 
 impl State {
     fn end(&self) -> u64 {
-        self.first + self.records.len() as u64
+        self.first_offset + self.records.len() as u64
     }
 }
 
@@ -80,22 +80,22 @@ impl Log for MemoryLog {
     fn append(&self, records: Vec<Arc<Record>>) -> BoxFuture<'static, Result<(), StoreError>> {
         let mut state = self.state.lock();
         state.records.extend(records);
-        let waiting = std::mem::take(&mut state.waiting);
+        let wakers = std::mem::take(&mut state.wakers);
         drop(state);
-        waiting.into_iter().for_each(Waker::wake);
+        wakers.into_iter().for_each(Waker::wake);
         ready(Ok(())).boxed()
     }
 
     fn tail(&self, from: Offset) -> Tail {
-        MemoryTail { state: Arc::clone(&self.state), next: from.0 }.boxed()
+        MemoryTail { state: Arc::clone(&self.state), next_offset: from.0 }.boxed()
     }
 
     fn bounds(&self) -> BoxFuture<'static, Result<Bounds, StoreError>> {
         let state = self.state.lock();
-        ready(Ok(Bounds { first: Offset(state.first), end: Offset(state.end()) })).boxed()
+        ready(Ok(Bounds { first: Offset(state.first_offset), end: Offset(state.end()) })).boxed()
     }
 
-    fn end_now(&self) -> BoxFuture<'static, Result<Offset, StoreError>> {
+    fn fetch_end(&self) -> BoxFuture<'static, Result<Offset, StoreError>> {
         ready(Ok(Offset(self.state.lock().end()))).boxed()
     }
 
@@ -109,9 +109,9 @@ impl Log for MemoryLog {
 
     fn trim(&self, before: Offset) -> BoxFuture<'static, Result<(), StoreError>> {
         let mut state = self.state.lock();
-        let records = before.0.min(state.end()).saturating_sub(state.first);
-        state.records.drain(..records as usize);
-        state.first += records;
+        let trim_count = before.0.min(state.end()).saturating_sub(state.first_offset);
+        state.records.drain(..trim_count as usize);
+        state.first_offset += trim_count;
         ready(Ok(())).boxed()
     }
 
@@ -123,7 +123,7 @@ impl Log for MemoryLog {
         let mut state = self.state.lock();
         for change in changes {
             match change {
-                CheckpointChange::Save { key, covers, bytes } => {
+                CheckpointChange::Save { key, covered_offset: covers, bytes } => {
                     state.checkpoints.insert(key, Checkpoint { covers, bytes })
                 }
                 CheckpointChange::Delete { key } => state.checkpoints.remove(&key),
@@ -132,18 +132,18 @@ impl Log for MemoryLog {
         ready(Ok(())).boxed()
     }
 
-    fn load_all(&self, prefix: &str) -> Checkpoints {
+    fn load_checkpoints(&self, prefix: &str) -> CheckpointStream {
         let state = self.state.lock();
-        let all: Vec<_> = state
+        let checkpoints: Vec<_> = state
             .checkpoints
             .range::<str, _>((std::ops::Bound::Included(prefix), std::ops::Bound::Unbounded))
             .take_while(|(key, _)| key.starts_with(prefix))
             .map(|(key, checkpoint)| (key.clone(), checkpoint.clone()))
             .collect();
-        futures_util::stream::iter((!all.is_empty()).then_some(Ok(all))).boxed()
+        futures_util::stream::iter((!checkpoints.is_empty()).then_some(Ok(checkpoints))).boxed()
     }
 
-    fn outlives_process(&self) -> bool {
+    fn is_persistent(&self) -> bool {
         false
     }
 
@@ -154,35 +154,35 @@ impl Log for MemoryLog {
 
 struct MemoryTail {
     state: Arc<Mutex<State>>,
-    next: u64,
+    next_offset: u64,
 }
 
 impl Stream for MemoryTail {
-    type Item = Result<Portion, StoreError>;
+    type Item = Result<RecordPage, StoreError>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let shared = Arc::clone(&self.state);
         let mut state = shared.lock();
-        let Some(skip) = self.next.checked_sub(state.first) else {
-            let cause = StoreErrorCause::Trimmed { first: state.first };
-            return Poll::Ready(Some(Err(StoreError { certainty: Certainty::Definite, cause })));
+        let Some(skip) = self.next_offset.checked_sub(state.first_offset) else {
+            let cause = StoreErrorCause::Trimmed { first: state.first_offset };
+            return Poll::Ready(Some(Err(StoreError { certainty: FailureCertainty::Definite, cause })));
         };
-        let portion: Vec<_> = state
+        let page: Vec<_> = state
             .records
             .iter()
             .skip(skip as usize)
-            .take(TAIL_PORTION_RECORDS)
-            .zip(self.next..)
+            .take(TAIL_PAGE_RECORDS)
+            .zip(self.next_offset..)
             .map(|(record, offset)| (Offset(offset), Arc::clone(record)))
             .collect();
-        if portion.is_empty() {
-            if !state.waiting.iter().any(|known| known.will_wake(context.waker())) {
-                state.waiting.push(context.waker().clone());
+        if page.is_empty() {
+            if !state.wakers.iter().any(|waker| waker.will_wake(context.waker())) {
+                state.wakers.push(context.waker().clone());
             }
             return Poll::Pending;
         }
-        self.next += portion.len() as u64;
-        Poll::Ready(Some(Ok(portion)))
+        self.next_offset += page.len() as u64;
+        Poll::Ready(Some(Ok(page)))
     }
 }
 
@@ -191,7 +191,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_memory_store_keeps_the_contract() {
+    async fn the_memory_store_passes_the_conformance_suite() {
         crate::store::conformance::run(|| async { Arc::new(MemoryStore::default()) as Arc<dyn Store> }).await;
     }
 }

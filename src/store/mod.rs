@@ -8,19 +8,19 @@ mod cluster;
 pub(crate) mod conformance;
 mod embedded;
 #[cfg(feature = "fault-injection")]
-mod faulty;
-mod intercepted;
+mod fault_injection;
+mod interceptor;
 mod memory;
 mod nats;
 
-pub use cluster::{Cluster, ClusterReport, Probe, ReplicaReport, StreamReport};
+pub use cluster::{Cluster, ClusterReport, ProbeResult, ReplicaReport, StreamReport};
 pub use embedded::{
-    CONTROL_SOCKET, DIRECTORY_VERSION, EmbeddedStore, Found, HubCopied, HubReport, OfflineStore,
-    SegmentReport, new_epoch, remove_hub, sync_times,
+    CONTROL_SOCKET, DIRECTORY_VERSION, EmbeddedStore, HubBackupOutcome, HubReport, OfflineStore, ScanItem,
+    SegmentReport, new_epoch, remove_hub, sync_duration_histogram,
 };
 #[cfg(feature = "fault-injection")]
-pub use faulty::{FaultPlan, FaultPlanError, FaultyStore};
-pub use intercepted::{Interception, intercept};
+pub use fault_injection::{FaultPlan, FaultPlanError, FaultyStore};
+pub use interceptor::{Interceptor, intercept};
 pub use memory::MemoryStore;
 pub use nats::{NATS_LAYOUT_VERSION, NATS_VERSION_MIN, NatsSettings, NatsStore};
 
@@ -30,7 +30,7 @@ use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt, ready};
 use futures_util::stream::BoxStream;
 use oncewire_protocol::hub::StoragePressure;
-use oncewire_protocol::log::{Certainty, LogEpoch, Offset, Record, Time};
+use oncewire_protocol::log::{FailureCertainty, LogEpoch, Offset, Record, Time};
 use oncewire_protocol::wire::HubName;
 use tokio::sync::watch;
 
@@ -117,7 +117,7 @@ pub trait Log: Send + Sync + 'static {
 
     /// Returns an up-to-date end offset. Every record that any process saw or had acknowledged before this
     /// call lies before it.
-    fn end_now(&self) -> BoxFuture<'static, Result<Offset, StoreError>>;
+    fn fetch_end(&self) -> BoxFuture<'static, Result<Offset, StoreError>>;
 
     /// Returns true if other processes also append to this log.
     fn is_shared(&self) -> bool;
@@ -143,7 +143,7 @@ pub trait Log: Send + Sync + 'static {
 
     /// Deletes the checkpoint sets of lower terms. Call it only after the set of `term` has its hub part
     /// (`CheckpointKey::Hub`).
-    fn forget_sets_before(&self, term: Offset) -> BoxFuture<'static, Result<(), StoreError>> {
+    fn delete_checkpoints_before(&self, term: Offset) -> BoxFuture<'static, Result<(), StoreError>> {
         let _ = term;
         ready(Ok(())).boxed()
     }
@@ -153,7 +153,7 @@ pub trait Log: Send + Sync + 'static {
     ///
     /// A shared log reads the set with the highest term that has a hub part, or nothing if there is no such
     /// set.
-    fn load_all(&self, prefix: &str) -> Checkpoints;
+    fn load_checkpoints(&self, prefix: &str) -> CheckpointStream;
 
     /// Switches the log and its checkpoints to other replicas, because those read so far may be damaged. Does
     /// nothing if there is only one replica.
@@ -162,20 +162,20 @@ pub trait Log: Send + Sync + 'static {
     }
 
     /// Returns true if the log survives a process restart. Otherwise checkpoints are pointless.
-    fn outlives_process(&self) -> bool;
+    fn is_persistent(&self) -> bool;
 
     /// Returns the log's epoch, which changes whenever history may have been lost (R12).
     fn epoch(&self) -> BoxFuture<'static, Result<LogEpoch, StoreError>>;
 
     /// Returns true if the log is a backup, whose original may have advanced since. The caller must end its
-    /// sessions and then call [`Log::begin_epoch`] before any other use.
-    fn is_copy(&self) -> bool {
+    /// sessions and then call [`Log::start_epoch`] before any other use.
+    fn is_backup(&self) -> bool {
         false
     }
 
     /// Atomically starts a new epoch and clears the backup flag. Call it before the epoch is given to any
     /// client.
-    fn begin_epoch(&self) -> BoxFuture<'static, Result<(), StoreError>> {
+    fn start_epoch(&self) -> BoxFuture<'static, Result<(), StoreError>> {
         ready(Ok(())).boxed()
     }
 
@@ -187,13 +187,13 @@ pub trait Log: Send + Sync + 'static {
 }
 
 /// A stream of a log's records, in non-empty batches.
-pub type Tail = BoxStream<'static, Result<Portion, StoreError>>;
+pub type Tail = BoxStream<'static, Result<RecordPage, StoreError>>;
 
 /// A batch of consecutive records of a log, each with its offset.
-pub type Portion = Vec<(Offset, Arc<Record>)>;
+pub type RecordPage = Vec<(Offset, Arc<Record>)>;
 
 /// A stream of checkpoints with their keys, in non-empty batches.
-pub type Checkpoints = BoxStream<'static, Result<Vec<(String, Checkpoint)>, StoreError>>;
+pub type CheckpointStream = BoxStream<'static, Result<Vec<(String, Checkpoint)>, StoreError>>;
 
 /// The offset range of a log. `first` equals `end` if the log is empty.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -233,24 +233,24 @@ pub struct Checkpoint {
     pub bytes: Bytes,
 }
 
-/// A change to a log's checkpoints, with the same string keys that [`Log::load_all`] uses.
+/// A change to a log's checkpoints, with the same string keys that [`Log::load_checkpoints`] uses.
 pub type CheckpointChange = oncewire_protocol::log::CheckpointChange<String>;
 
 /// The error of a store operation.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{cause}{}", doubt(.certainty))]
+#[error("{cause}{}", certainty_suffix(.certainty))]
 pub struct StoreError {
     /// Indicates whether the operation may have taken effect anyway.
-    pub certainty: Certainty,
+    pub certainty: FailureCertainty,
     /// The underlying cause.
     pub cause: StoreErrorCause,
 }
 
 /// Returns the suffix of the error message, which is empty for a definite failure.
-fn doubt(certainty: &Certainty) -> &'static str {
+fn certainty_suffix(certainty: &FailureCertainty) -> &'static str {
     match certainty {
-        Certainty::Definite => "",
-        Certainty::Indefinite => " (it may have been done all the same)",
+        FailureCertainty::Definite => "",
+        FailureCertainty::Indefinite => " (it may have been done all the same)",
     }
 }
 
@@ -267,12 +267,12 @@ impl StoreError {
     }
 
     /// Returns true if the log has lost history.
-    pub fn is_lost(&self) -> bool {
-        matches!(self.cause, StoreErrorCause::Lost { .. })
+    pub fn is_history_lost(&self) -> bool {
+        matches!(self.cause, StoreErrorCause::HistoryLost { .. })
     }
 
     /// Returns true if the error is transient: the store was unreachable, so a retry may succeed.
-    pub fn may_pass(&self) -> bool {
+    pub fn is_transient(&self) -> bool {
         matches!(self.cause, StoreErrorCause::Unreachable(_))
     }
 }
@@ -296,31 +296,33 @@ pub enum StoreErrorCause {
     #[error("the store cannot go on: {0}")]
     Fatal(String),
     /// Stored data is corrupt.
-    #[error("{place}: {what}")]
+    #[error("{location}: {detail}")]
     Damaged {
         /// The file or stream, and the position in it if known.
-        place: String,
+        location: String,
         /// A description of the damage.
-        what: String,
+        detail: String,
     },
     /// The log has gone back in time: data that was acknowledged is no longer stored. The hub's sessions are
     /// over, and opening the hub keeps failing until an operator starts a new epoch.
-    #[error("{place}: history is lost: {what}")]
-    Lost {
+    #[error("{location}: history is lost: {detail}")]
+    HistoryLost {
         /// The directory or stream that holds the log.
-        place: String,
+        location: String,
         /// The evidence of the loss.
-        what: String,
+        detail: String,
     },
     /// The data has a format version that this build can't read.
-    #[error("{place}: format version {found} is unknown; this build reads version {known}")]
+    #[error(
+        "{location}: format version {stored_version} is unknown; this build reads version {supported_version}"
+    )]
     UnknownVersion {
         /// The file or stream that holds the data.
-        place: String,
+        location: String,
         /// The version of the stored data.
-        found: u64,
+        stored_version: u64,
         /// The version that this build reads.
-        known: u64,
+        supported_version: u64,
     },
     /// The hub does not exist.
     #[error("there is no hub {hub} in {directory}")]
@@ -338,27 +340,27 @@ pub enum StoreErrorCause {
         "{0} is there, but it is no data directory, since no gateway has begun one in it: a data directory is what \
          --data-dir of a gateway names"
     )]
-    NoDataInDirectory(String),
+    NotDataDirectory(String),
     /// The path of the data directory refers to a file.
     #[error("the data directory {0} is a file")]
     DirectoryIsFile(String),
     /// The directory holds an incomplete backup.
     #[error("{0} is a copy that was not finished: it can't be used. Remove it, and make it again")]
-    UnfinishedCopy(String),
+    IncompleteBackup(String),
     /// The destination can't be used for a backup.
-    #[error("no copy can be made in {place}: {what}")]
-    BadTarget {
+    #[error("no copy can be made in {location}: {detail}")]
+    BadBackupTarget {
         /// The destination path.
-        place: String,
+        location: String,
         /// The reason why it can't be used.
-        what: String,
+        detail: String,
     },
     /// Another backup is in progress.
     #[error("another copy is being made")]
-    CopyUnderWay,
+    BackupInProgress,
     /// The backup was cancelled because its requester went away or the gateway is stopping.
     #[error("the copy was given up")]
-    CopyGivenUp,
+    BackupCancelled,
     /// Another process uses the data directory.
     #[error(
         "{0} is in use by another process: stop that gateway first, or inspect a backup from `oncewire log copy`"
@@ -381,7 +383,7 @@ pub enum StoreErrorCause {
     Unreachable(String),
     /// A setting of NATS or of the gateway must be changed. The text says which.
     #[error("{0}")]
-    Unfit(String),
+    Misconfigured(String),
     /// A shared log has reached its limit. Nothing has changed; it works again after the next trim.
     #[error("the hub's log is full at {bytes_max} bytes until it is trimmed: raise hub_log_bytes_max")]
     LogFull {

@@ -15,31 +15,45 @@ const FIELD_BYTES_MAX: usize = 64 * 1024;
 
 /// The audit entry of a change in progress. The line is logged when this value is dropped.
 ///
-/// Without [`Audit::done`] or [`Audit::failed`], the outcome is `unknown`. So a client that disconnects
+/// Without [`AuditEntry::succeeded`] or [`AuditEntry::failed`], the outcome is `unknown`. So a client that disconnects
 /// before the response still leaves a line, because its change may take effect anyway.
 #[derive(Debug)]
 #[must_use = "say how it ended"]
-pub struct Audit {
-    who: String,
-    from: Option<IpAddr>,
+pub struct AuditEntry {
+    caller: String,
+    address: Option<IpAddr>,
     action: &'static str,
-    what: String,
+    object: String,
     details: Option<String>,
     is_routine: bool,
     outcome: &'static str,
-    why: Option<String>,
+    error: Option<String>,
 }
 
-impl Audit {
-    /// Starts an INFO-level entry: the caller `who`, at address `from`, requests `action` on the object
-    /// `what`.
-    pub fn begin(who: impl Display, from: Option<IpAddr>, action: &'static str, what: impl Display) -> Self {
-        let (who, what) = (field(who), field(what));
-        Self { who, from, action, what, details: None, is_routine: false, outcome: "unknown", why: None }
+impl AuditEntry {
+    /// Starts an INFO-level entry: the caller `caller`, at address `address`, requests `action` on the object
+    /// `object`.
+    pub fn start(
+        caller: impl Display,
+        address: Option<IpAddr>,
+        action: &'static str,
+        object: impl Display,
+    ) -> Self {
+        let (caller, object) = (truncate_field(caller), truncate_field(object));
+        Self {
+            caller,
+            address,
+            action,
+            object,
+            details: None,
+            is_routine: false,
+            outcome: "unknown",
+            error: None,
+        }
     }
 
-    /// Returns true if entries marked with [`Audit::routine`] are logged.
-    pub fn wants_routine() -> bool {
+    /// Returns true if entries marked with [`AuditEntry::routine`] are logged.
+    pub fn is_routine_enabled() -> bool {
         tracing::enabled!(target: TARGET, Level::DEBUG)
     }
 
@@ -51,24 +65,33 @@ impl Audit {
 
     /// Sets the entry's `details` field.
     pub fn set_details(&mut self, details: impl Display) {
-        self.details = Some(field(details));
+        self.details = Some(truncate_field(details));
     }
 
     /// Logs that the change took effect.
-    pub fn done(mut self) {
+    pub fn succeeded(mut self) {
         self.outcome = "done";
     }
 
-    /// Logs that the change failed with the error `why`.
-    pub fn failed(mut self, why: impl Display) {
-        (self.outcome, self.why) = ("failed", Some(field(why)));
+    /// Logs that the change failed with the error `error`.
+    pub fn failed(mut self, error: impl Display) {
+        (self.outcome, self.error) = ("failed", Some(truncate_field(error)));
     }
 }
 
-impl Drop for Audit {
+impl Drop for AuditEntry {
     fn drop(&mut self) {
         // Both formats escape strings, so a name can't forge a line.
-        let Self { who, from, action, what, details, is_routine, outcome, why } = &*self;
+        let Self {
+            caller: who,
+            address: from,
+            action,
+            object: what,
+            details,
+            is_routine,
+            outcome,
+            error: why,
+        } = &*self;
         let from = from.map(|from| tracing::field::display(from.to_canonical()));
         if *is_routine {
             tracing::debug!(target: TARGET, who, from, action, what, details, outcome, why, "audit");
@@ -78,17 +101,17 @@ impl Drop for Audit {
     }
 }
 
-fn field(value: impl Display) -> String {
-    shortened(&value.to_string(), FIELD_BYTES_MAX)
+fn truncate_field(value: impl Display) -> String {
+    truncate_with_ellipsis(&value.to_string(), FIELD_BYTES_MAX)
 }
 
 /// Truncates `text` to at most `bytes_max` bytes at a character boundary, and appends `…` if it was cut.
-pub fn shortened(text: &str, bytes_max: usize) -> String {
+pub fn truncate_with_ellipsis(text: &str, bytes_max: usize) -> String {
     if text.len() <= bytes_max {
         return text.to_owned();
     }
-    let start = (0..=bytes_max).rev().find_map(|end| text.get(..end));
-    format!("{}…", start.unwrap_or_default())
+    let prefix = (0..=bytes_max).rev().find_map(|end| text.get(..end));
+    format!("{}…", prefix.unwrap_or_default())
 }
 
 #[cfg(test)]
@@ -96,10 +119,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_field_over_the_limit_is_cut_between_characters() {
+    fn a_long_field_is_truncated_at_a_character_boundary() {
         let full = "x".repeat(FIELD_BYTES_MAX);
-        assert_eq!(field(&full), full);
-        assert_eq!(field(format!("{full}y")), format!("{full}…"));
-        assert_eq!(field(format!("{}é", &full[1..])), format!("{}…", &full[1..]));
+        assert_eq!(truncate_field(&full), full);
+        assert_eq!(truncate_field(format!("{full}y")), format!("{full}…"));
+        assert_eq!(truncate_field(format!("{}é", &full[1..])), format!("{}…", &full[1..]));
     }
 }

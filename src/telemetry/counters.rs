@@ -6,10 +6,10 @@
 use std::marker::PhantomData;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::measures::Measures;
+use super::metrics::Metrics;
 
 /// The label values of one counter family.
-pub trait Reason: Copy + 'static {
+pub trait LabelValue: Copy + 'static {
     /// The label's name.
     const LABEL: &'static str = "reason";
 
@@ -17,61 +17,64 @@ pub trait Reason: Copy + 'static {
     const ALL: &'static [Self];
 
     /// Returns the label value as it is exported.
-    fn text(self) -> &'static str;
+    fn as_str(self) -> &'static str;
 
     /// Returns this value's index in `ALL`.
-    fn place(self) -> usize;
+    fn index(self) -> usize;
 }
 
 /// A counter family, with one counter for each value of `R`.
 #[derive(Debug)]
-pub struct Counted<R> {
+pub struct CounterVec<R> {
     counts: Box<[AtomicU64]>,
     reasons: PhantomData<R>,
 }
 
-impl<R: Reason> Default for Counted<R> {
+impl<R: LabelValue> Default for CounterVec<R> {
     fn default() -> Self {
         Self { counts: R::ALL.iter().map(|_| AtomicU64::new(0)).collect(), reasons: PhantomData }
     }
 }
 
-impl<R: Reason> Counted<R> {
+impl<R: LabelValue> CounterVec<R> {
     /// Increments the counter for `reason`.
-    pub fn count(&self, reason: R) {
+    pub fn inc(&self, reason: R) {
         self.add(reason, 1);
     }
 
-    /// Adds `count` to the counter for `reason`.
+    /// Adds `inc` to the counter for `reason`.
     pub fn add(&self, reason: R, count: u64) {
-        self.counts[reason.place()].fetch_add(count, Ordering::Relaxed);
+        self.counts[reason.index()].fetch_add(count, Ordering::Relaxed);
     }
 
     /// Returns each label value with its count, including counts of 0.
-    pub fn all(&self) -> impl Iterator<Item = (&'static str, u64)> {
-        R::ALL.iter().zip(&self.counts).map(|(reason, count)| (reason.text(), count.load(Ordering::Relaxed)))
+    pub fn iter(&self) -> impl Iterator<Item = (&'static str, u64)> {
+        R::ALL
+            .iter()
+            .zip(&self.counts)
+            .map(|(reason, count)| (reason.as_str(), count.load(Ordering::Relaxed)))
     }
 }
 
 macro_rules! reasons {
-    ($(#[$doc:meta])* $name:ident $(by $label:literal)? { $($(#[$variant_doc:meta])* $variant:ident = $text:literal,)* }) => {
+    ($(#[$doc:meta])* $name:ident $(by $label:literal)? { $($(#[$variant_doc:meta])* $variant:ident = $as_str:literal,)* }) => {
         $(#[$doc])*
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         pub enum $name {
             $($(#[$variant_doc])* $variant,)*
         }
 
-        impl Reason for $name {
+        impl LabelValue for $name {
             $(const LABEL: &'static str = $label;)?
             const ALL: &'static [Self] = &[$(Self::$variant,)*];
 
-            fn text(self) -> &'static str {
+            fn as_str(self) -> &'static str {
                 match self {
-                    $(Self::$variant => $text,)*
+                    $(Self::$variant => $as_str,)*
                 }
             }
 
-            fn place(self) -> usize {
+            fn index(self) -> usize {
                 self as usize
             }
         }
@@ -135,7 +138,7 @@ reasons! {
         /// The client did not resume in time.
         Expired = "expired",
         /// The session was evicted as the largest user of memory when memory was short.
-        Shed = "shed",
+        Evicted = "shed",
         /// The application closed the session.
         ClosedByApplication = "closed_by_application",
         /// The gateway stopped, and its log was not persistent.
@@ -157,11 +160,11 @@ reasons! {
         /// The client violated the protocol.
         ProtocolViolation = "protocol_violation",
         /// Memory was short, and the socket held a large partial message.
-        HalfMessageGivenUp = "half_message_given_up",
+        PartialMessageEvicted = "half_message_given_up",
         /// The gateway sent a close frame, because the session ended or the gateway is stopping.
         ClosedByGateway = "closed_by_gateway",
         /// Another socket took over the session. No close frame was sent.
-        LetGo = "let_go",
+        TakenOver = "let_go",
     }
 }
 
@@ -187,7 +190,7 @@ reasons! {
         /// The limit on sockets is reached.
         ConnectionsMax = "connections_max",
         /// The limit on sessions or on their memory is reached.
-        NoRoom = "no_room",
+        AtCapacity = "no_room",
         /// The limit on hubs is reached.
         HubsMax = "hubs_max",
         /// The hub is currently unavailable.
@@ -222,39 +225,39 @@ reasons! {
     RecoveryDelay {
         /// The client is in a reconnect loop: it repeatedly closed its socket soon without acknowledging
         /// anything.
-        InVain = "in_vain",
+        ReconnectLoop = "in_vain",
     }
 }
 
 reasons! {
     /// The reason why a connection or its request was rejected before authentication.
-    StrangerRefusal {
+    ConnectionRejection {
         /// The connection had been silent the longest when a new one arrived at the connection limit.
-        SilentForLongest = "silent_for_longest",
+        IdleAtConnectionLimit = "silent_for_longest",
         /// The connection had been silent the longest when file descriptors ran short.
-        SilentWhileShort = "silent_while_descriptors_short",
+        IdleAtDescriptorLimit = "silent_while_descriptors_short",
         /// The client's address has reached its connection limit.
-        AddressFull = "connections_per_address_max",
+        AddressLimit = "connections_per_address_max",
         /// File descriptors are short, and the request does not resume a session.
-        DescriptorsShort = "descriptors_short",
+        DescriptorLimit = "descriptors_short",
         /// The limit on HTTP connections is reached.
-        HttpFull = "http_connections_max",
+        HttpLimit = "http_connections_max",
         /// The client did not complete its request head or TLS handshake in time.
         HeadTooSlow = "head_too_slow",
         /// A keep-alive connection timed out waiting for the next request.
         Idle = "idle",
         /// The client did not read the response.
-        AnswerUnread = "answer_unread",
+        ResponseUnread = "answer_unread",
         /// The request has no `Host` header, or several.
         BadHost = "bad_host",
         /// The request body has an unsupported transfer encoding or two lengths.
         BadTransferEncoding = "bad_transfer_encoding",
         /// The gateway uses the public development key, and the request's origin or host is not local.
-        ForeignPage = "foreign_page",
+        NonLocalOrigin = "foreign_page",
         /// The TLS handshake failed.
         TlsFailed = "tls_failed",
         /// The client sent invalid HTTP or an oversized request head.
-        NoHttp = "no_http",
+        InvalidHttp = "no_http",
         /// A trusted proxy sent no valid PROXY protocol header.
         NoProxyHeader = "no_proxy_header",
     }
@@ -262,7 +265,7 @@ reasons! {
 
 reasons! {
     /// The reason why an HTTP request was aborted with status 503.
-    RequestShed {
+    RequestAbort {
         /// The limit on concurrent API requests is reached.
         Api = "api_requests_max",
         /// The limit on concurrent demo requests is reached.
@@ -306,7 +309,7 @@ reasons! {
 
 reasons! {
     /// The result of fetching an issuer's keys.
-    KeyFetch {
+    KeyFetchResult {
         /// The keys were refreshed.
         Done = "done",
         /// The fetch failed, and the previous keys stay in use.
@@ -360,7 +363,7 @@ reasons! {
         /// The handler responded with a non-success status.
         Status = "status",
         /// The handler's response is invalid.
-        BadAnswer = "bad_answer",
+        InvalidResponse = "bad_answer",
         /// The event could not be encoded as an HTTP request.
         Unsendable = "unsendable",
     }
@@ -390,7 +393,7 @@ reasons! {
 
 /// A snapshot of a counter family.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Family {
+pub struct FamilySnapshot {
     /// The metric's name, without `oncewire_` and `_total`.
     pub name: &'static str,
     /// The metric's help text.
@@ -406,19 +409,19 @@ macro_rules! counters {
         /// All counter families of the gateway.
         #[derive(Debug, Default)]
         pub struct Counters {
-            $($(#[$doc])* pub $name: Counted<$reason>,)*
+            $($(#[$doc])* pub $name: CounterVec<$reason>,)*
             /// Traffic and latency metrics.
-            pub measures: Measures,
+            pub metrics: Metrics,
         }
 
         impl Counters {
             /// Returns a snapshot of every counter family.
-            pub fn families(&self) -> Vec<Family> {
-                vec![$(Family {
+            pub fn families(&self) -> Vec<FamilySnapshot> {
+                vec![$(FamilySnapshot {
                     name: stringify!($name),
                     help: $help,
                     label: <$reason>::LABEL,
-                    counts: self.$name.all().collect(),
+                    counts: self.$name.iter().collect(),
                 },)*]
             }
         }
@@ -445,13 +448,13 @@ counters! {
     /// Attempts to resume that were delayed.
     recoveries_delayed: RecoveryDelay = "Recoveries that had to wait before they were let in",
     /// Connections rejected before authentication.
-    strangers_turned_away: StrangerRefusal = "Connections that were closed, or whose request was refused, before anybody looked at who it is",
+    strangers_turned_away: ConnectionRejection = "Connections that were closed, or whose request was refused, before anybody looked at who it is",
     /// HTTP requests aborted with status 503.
-    http_requests_shed: RequestShed = "HTTP requests that were answered 503 without having been finished",
+    http_requests_shed: RequestAbort = "HTTP requests that were answered 503 without having been finished",
     /// Access tokens that were refused.
     tokens_refused: TokenRefusal = "Access tokens that were refused, of clients and of the application",
     /// Fetches of the keys of OpenID Connect providers.
-    issuer_key_fetches: KeyFetch = "Fetches of the keys of OpenID Connect providers",
+    issuer_key_fetches: KeyFetchResult = "Fetches of the keys of OpenID Connect providers",
     /// Requests of the REST API that were refused.
     rest_requests_refused: RestRefusal = "Requests of the REST API that were refused",
     /// Events that were not handled.
@@ -469,17 +472,17 @@ mod tests {
     #[test]
     fn each_reason_has_its_own_count() {
         let counters = Counters::default();
-        counters.sessions_ended.count(SessionEnd::Shed);
-        counters.sessions_ended.count(SessionEnd::Shed);
-        counters.sessions_ended.count(SessionEnd::Restarted);
-        let counts: Vec<_> = counters.sessions_ended.all().filter(|(_, count)| *count > 0).collect();
+        counters.sessions_ended.inc(SessionEnd::Evicted);
+        counters.sessions_ended.inc(SessionEnd::Evicted);
+        counters.sessions_ended.inc(SessionEnd::Restarted);
+        let counts: Vec<_> = counters.sessions_ended.iter().filter(|(_, count)| *count > 0).collect();
         assert_eq!(counts, [("shed", 2), ("restarted", 1)]);
     }
 
     #[test]
-    fn names_and_reasons_are_what_a_metric_may_be_called() {
+    fn metric_names_and_label_values_are_valid_and_unique() {
         let is_name = |name: &str| name.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_');
-        for Family { name, help, counts, .. } in Counters::default().families() {
+        for FamilySnapshot { name, help, counts, .. } in Counters::default().families() {
             assert!(is_name(name) && !help.is_empty() && !counts.is_empty(), "{name}");
             let mut reasons: Vec<_> = counts.iter().map(|(reason, _)| *reason).collect();
             assert!(reasons.iter().all(|reason| is_name(reason)), "{reasons:?}");

@@ -1,6 +1,6 @@
 //! Logging and metrics: structured events on standard error, the audit log, and counters.
 //!
-//! Logging never blocks on standard error, and repeated warnings can be throttled with `Episode`.
+//! Logging never blocks on standard error, and repeated warnings can be throttled with `LogThrottle`.
 //!
 //! ERROR means that something is broken and needs an operator, and WARN that it will need one. INFO covers
 //! the process lifecycle, DEBUG individual connections, and TRACE individual messages. No level may include
@@ -8,9 +8,9 @@
 
 mod audit;
 mod counters;
-mod episode;
-mod lossy;
-mod measures;
+mod log_throttle;
+mod log_writer;
+mod metrics;
 mod terminal;
 
 use std::io;
@@ -23,23 +23,24 @@ use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::{SubscriberInitExt, TryInitError};
 use tracing_subscriber::{Layer, Registry, fmt, reload};
 
-pub use audit::{Audit, shortened};
+pub use audit::{AuditEntry, truncate_with_ellipsis};
 pub use counters::{
-    AckResult, AppendFailure, Counted, Counters, EventFailure, Eviction, Family, KeyFetch, NodeSuspicion,
-    Reason, RecoveryDelay, RecoveryRefusal, RecoveryResult, RequestShed, RestRefusal, SessionEnd, SocketEnd,
-    SpanResult, StrangerRefusal, TokenRefusal, UpgradeRefusal,
+    AckResult, AppendFailure, ConnectionRejection, CounterVec, Counters, EventFailure, Eviction,
+    FamilySnapshot, KeyFetchResult, LabelValue, NodeSuspicion, RecoveryDelay, RecoveryRefusal,
+    RecoveryResult, RequestAbort, RestRefusal, SessionEnd, SocketEnd, SpanResult, TokenRefusal,
+    UpgradeRefusal,
 };
-pub use episode::{Episode, Episodes};
-pub use lossy::LOG_BYTES_MAX;
-use lossy::Lossy;
-pub use measures::{Measures, times};
+pub use log_throttle::{KeyedLogThrottle, LogThrottle};
+pub use log_writer::LOG_BYTES_MAX;
+use log_writer::LossyWriter;
+pub use metrics::{Metrics, duration_histogram};
 pub use terminal::progress_bar;
 
 /// The time that shutdown waits for the last lines to be written to standard error.
-const LAST_LINES_WAIT: Duration = Duration::from_secs(1);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The process's log buffer, set by `init`.
-static LOG: OnceLock<Lossy> = OnceLock::new();
+static LOG: OnceLock<LossyWriter> = OnceLock::new();
 
 /// The handle for replacing the log filter at runtime.
 static FILTER: OnceLock<reload::Handle<EnvFilter, Registry>> = OnceLock::new();
@@ -65,13 +66,13 @@ pub enum TelemetryError {
         "the log filter can't be understood: {0:?} is no level, which are off, error, warn, info, debug and trace; for a part \
          of the gateway a level is given with =, as in oncewire::edge=debug"
     )]
-    NoLevel(String),
+    UnknownLevel(String),
     /// Logging is already set up in this process.
     #[error(transparent)]
-    TwiceInitialised(#[from] TryInitError),
+    AlreadyInitialized(#[from] TryInitError),
     /// The writer thread could not be spawned.
     #[error("the log has no thread: {0}")]
-    NoThread(#[from] io::Error),
+    SpawnThread(#[from] io::Error),
 }
 
 /// Starts logging to standard error for the whole process. `filter` is a level, or a list such as
@@ -84,20 +85,22 @@ pub enum TelemetryError {
 /// Fails if the filter is invalid, logging is already set up, or the thread can't be spawned.
 pub fn init(format: LogFormat, filter: &str) -> Result<(), TelemetryError> {
     let (filter, handle) = reload::Layer::new(LogFilter::parse(filter)?.0);
-    let filter = filter.and(ours_in_full());
-    let log = Lossy::default();
-    let (to_log, writer) = (log.clone(), log.clone());
-    let to_log = move || to_log.clone();
+    let filter = filter.and(library_level_caps());
+    let log = LossyWriter::default();
+    let (make_writer, writer) = (log.clone(), log.clone());
+    let make_writer = move || make_writer.clone();
     let layer: Box<dyn Layer<Registry> + Send + Sync> = match format {
         LogFormat::Text => fmt::layer()
-            .with_writer(to_log)
+            .with_writer(make_writer)
             .with_ansi(console::colors_enabled_stderr())
             .with_filter(filter)
             .boxed(),
-        LogFormat::Json => fmt::layer().json().with_writer(to_log).with_filter(filter).boxed(),
+        LogFormat::Json => fmt::layer().json().with_writer(make_writer).with_filter(filter).boxed(),
     };
     tracing_subscriber::registry().with(layer).try_init()?;
-    std::thread::Builder::new().name("log".to_owned()).spawn(move || writer.run(terminal::AboveBars))?;
+    std::thread::Builder::new()
+        .name("log".to_owned())
+        .spawn(move || writer.run(terminal::StderrAboveBars))?;
     // These can't fail, because `try_init` succeeds only once.
     let _ = LOG.set(log);
     let _ = FILTER.set(handle);
@@ -115,14 +118,14 @@ impl LogFilter {
     pub fn parse(filter: &str) -> Result<Self, TelemetryError> {
         // With an empty filter, `EnvFilter` would log nothing, not even errors.
         if filter.trim().is_empty() {
-            return Err(TelemetryError::NoLevel(filter.to_owned()));
+            return Err(TelemetryError::UnknownLevel(filter.to_owned()));
         }
-        check_words(filter)?;
+        check_bare_words(filter)?;
         Ok(Self(EnvFilter::builder().parse(filter)?))
     }
 
     /// Replaces the process's log filter. Does nothing if logging is not set up.
-    pub fn put_in_force(self) {
+    pub fn install(self) {
         if let Some(filter) = FILTER.get() {
             // This fails only if the subscriber has been dropped.
             let _ = filter.reload(self.0);
@@ -132,12 +135,12 @@ impl LogFilter {
 
 /// Rejects bare words that are neither a level nor an `oncewire` target. `EnvFilter` would take such a word
 /// as the only target to log, so a misspelt level would turn logging off.
-fn check_words(filter: &str) -> Result<(), TelemetryError> {
+fn check_bare_words(filter: &str) -> Result<(), TelemetryError> {
     let words = filter.split(',').map(str::trim).filter(|word| !word.is_empty());
-    let mut bare = words.filter(|word| !word.contains(['=', '[']));
-    let is_known = |word: &str| word.parse::<LevelFilter>().is_ok() || word.starts_with("oncewire");
-    match bare.find(|word| !is_known(word)) {
-        Some(word) => Err(TelemetryError::NoLevel(word.to_owned())),
+    let mut bare_words = words.filter(|word| !word.contains(['=', '[']));
+    let is_valid = |word: &str| word.parse::<LevelFilter>().is_ok() || word.starts_with("oncewire");
+    match bare_words.find(|word| !is_valid(word)) {
+        Some(word) => Err(TelemetryError::UnknownLevel(word.to_owned())),
         None => Ok(()),
     }
 }
@@ -146,25 +149,25 @@ fn check_words(filter: &str) -> Result<(), TelemetryError> {
 /// before the process exits.
 ///
 /// Returns false if standard error is stalled, in which case a direct write to it could block forever.
-pub fn finish() -> bool {
-    episode::tell_all();
+pub fn shutdown() -> bool {
+    log_throttle::log_all_episodes();
     flush()
 }
 
 /// Waits up to a second for all buffered lines to be written. Returns false on timeout.
 pub fn flush() -> bool {
-    LOG.get().is_none_or(|log| log.flush(LAST_LINES_WAIT))
+    LOG.get().is_none_or(|log| log.flush(FLUSH_TIMEOUT))
 }
 
 /// Returns the number of log lines lost because the buffer was full or a write failed.
 pub fn dropped_log_lines() -> u64 {
-    LOG.get().map_or(0, Lossy::dropped_lines)
+    LOG.get().map_or(0, LossyWriter::dropped_lines)
 }
 
 /// Limits libraries to INFO and above, regardless of the filter. At lower levels, HTTP and WebSocket
 /// libraries log whole frames and headers, including payloads and tokens. The NATS client is limited to WARN,
 /// because it logs every connection attempt at INFO and the store already reports connection changes.
-fn ours_in_full() -> Targets {
+fn library_level_caps() -> Targets {
     Targets::new()
         .with_target("oncewire", Level::TRACE)
         .with_target("async_nats", Level::WARN)
@@ -176,10 +179,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn libraries_are_kept_from_logging_what_they_carry() {
-        let targets = ours_in_full();
-        for ours in ["oncewire", "oncewire::edge", "oncewire_protocol::hub"] {
-            assert!(targets.would_enable(ours, &Level::TRACE), "{ours}");
+    fn libraries_cannot_log_at_debug_or_trace_level() {
+        let targets = library_level_caps();
+        for target in ["oncewire", "oncewire::edge", "oncewire_protocol::hub"] {
+            assert!(targets.would_enable(target, &Level::TRACE), "{target}");
         }
         for library in ["hyper::proto::h1::io", "tungstenite::protocol", "axum::serve", "once"] {
             assert!(targets.would_enable(library, &Level::INFO), "{library}");
@@ -194,14 +197,14 @@ mod tests {
     }
 
     #[test]
-    fn a_misspelt_level_switched_the_log_off() {
+    fn a_misspelt_level_is_refused() {
         for bad in ["", "warning", "verbose", "info,debg", "info;debug", "hyper"] {
-            assert!(matches!(init(LogFormat::Text, bad), Err(TelemetryError::NoLevel(_))), "{bad}");
+            assert!(matches!(init(LogFormat::Text, bad), Err(TelemetryError::UnknownLevel(_))), "{bad}");
         }
         for good in
             ["off", "WARN", "info,oncewire::edge=debug", "oncewire", "info, hyper=warn", "error,[x]=debug"]
         {
-            assert!(check_words(good).is_ok(), "{good}");
+            assert!(check_bare_words(good).is_ok(), "{good}");
         }
     }
 }

@@ -5,20 +5,24 @@ use std::sync::LazyLock;
 
 use indicatif::{MultiProgress, ProgressBar};
 
-static BARS: LazyLock<MultiProgress> = LazyLock::new(MultiProgress::new);
+static PROGRESS_BARS: LazyLock<MultiProgress> = LazyLock::new(MultiProgress::new);
 
 /// Creates a progress bar that stays below the log. It is hidden unless standard error is a terminal.
 pub fn progress_bar() -> ProgressBar {
-    // Avoid `BARS` otherwise: the log's writer thread holds its lock while blocked on a full pipe.
-    if io::stderr().is_terminal() { BARS.add(ProgressBar::no_length()) } else { ProgressBar::hidden() }
+    // Avoid `PROGRESS_BARS` otherwise: the log's writer thread holds its lock while blocked on a full pipe.
+    if io::stderr().is_terminal() {
+        PROGRESS_BARS.add(ProgressBar::no_length())
+    } else {
+        ProgressBar::hidden()
+    }
 }
 
 /// A writer for standard error that prints above the progress bars.
-pub(super) struct AboveBars;
+pub(super) struct StderrAboveBars;
 
-impl io::Write for AboveBars {
+impl io::Write for StderrAboveBars {
     fn write(&mut self, lines: &[u8]) -> io::Result<usize> {
-        BARS.suspend(|| io::stderr().write_all(lines)).map(|()| lines.len())
+        PROGRESS_BARS.suspend(|| io::stderr().write_all(lines)).map(|()| lines.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {

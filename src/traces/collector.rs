@@ -22,7 +22,7 @@ use url::Url;
 
 use crate::config::Config;
 use crate::http::{ClientError, FetchError, HttpClient, Limits};
-use crate::telemetry::{Counters, Episode, SpanResult};
+use crate::telemetry::{Counters, LogThrottle, SpanResult};
 
 const EXPORT_LIMITS: Limits = Limits { timeout: Duration::from_secs(10), body_bytes_max: 64 * 1024 };
 
@@ -56,7 +56,7 @@ pub(super) struct Collector {
     /// The gateway's runtime. Exports start on an SDK thread, which has none.
     runtime: Handle,
     counters: Arc<Counters>,
-    failures: Episode,
+    failure_throttle: LogThrottle,
 }
 
 impl Collector {
@@ -75,7 +75,7 @@ impl Collector {
             resource: (&resource(config)).into(),
             runtime: Handle::current(),
             counters,
-            failures: Episode::new("spans could not be exported", ""),
+            failure_throttle: LogThrottle::new("spans could not be exported", ""),
         })
     }
 
@@ -91,13 +91,13 @@ impl Collector {
 
 impl SpanExporter for Collector {
     async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
-        let spans = batch.len() as u64;
+        let span_count = batch.len() as u64;
         let Err(error) = self.post(batch).await else {
-            self.counters.spans.add(SpanResult::Exported, spans);
+            self.counters.spans.add(SpanResult::Exported, span_count);
             return Ok(());
         };
-        self.counters.spans.add(SpanResult::ExportFailed, spans);
-        if self.failures.is_news(Instant::now()) {
+        self.counters.spans.add(SpanResult::ExportFailed, span_count);
+        if self.failure_throttle.should_log(Instant::now()) {
             tracing::warn!(%error, "spans are dropped: check traces_url (OTLP over HTTP, usually port 4318) and traces_authorization");
         }
         Err(OTelSdkError::InternalFailure(error.to_string()))

@@ -7,65 +7,68 @@ use oncewire_protocol::log::SessionIdentity;
 use oncewire_protocol::session::DeliveryObserver;
 use tokio::sync::oneshot;
 
-use super::parent::Parent;
+use super::parent::SpanIds;
 use super::tracer::{Span, Tracer};
 
 /// The timeout of each step: the write to the socket, and then the sequence ack.
-pub(super) const STEP_WAIT: Duration = Duration::from_secs(30);
+pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Starts tracing a delivery. Returns `None` if `DELIVERIES_MAX` deliveries are already being traced.
-pub(super) fn follow(
+pub(super) fn trace_delivery(
     tracer: &'static Tracer,
-    fold: Parent,
+    fold_span: SpanIds,
     receiver: &SessionIdentity,
 ) -> Option<Box<dyn DeliveryObserver>> {
-    let place = tracer.deliveries.try_acquire().ok()?;
-    let ((transmitted, transmitted_at), (acknowledged, acknowledged_at)) =
+    let permit = tracer.delivery_slots.try_acquire().ok()?;
+    let ((transmitted_tx, transmitted_rx), (acknowledged_tx, acknowledged_rx)) =
         (oneshot::channel(), oneshot::channel());
-    let mut deliver = tracer.child(fold, "deliver");
-    deliver.set("oncewire.connection_id", receiver.connection_id.to_string());
+    let mut deliver_span = tracer.child_span(fold_span, "deliver");
+    deliver_span.set_attribute("oncewire.connection_id", receiver.connection_id.to_string());
     let is_reliable = receiver.subprotocol.is_reliable();
     tokio::spawn(async move {
-        let (_place, parent) = (place, deliver.as_parent());
-        if let Some(at) = end(deliver, transmitted_at).await.filter(|_| is_reliable) {
-            let mut ack = tracer.child(parent, "sequence ack");
-            ack.begun = at;
-            end(ack, acknowledged_at).await;
+        let (_permit, parent) = (permit, deliver_span.as_parent());
+        if let Some(time) = end_span(deliver_span, transmitted_rx).await.filter(|_| is_reliable) {
+            let mut ack_span = tracer.child_span(parent, "sequence ack");
+            ack_span.started_at = time;
+            end_span(ack_span, acknowledged_rx).await;
         }
     });
-    Some(Box::new(Times { transmitted: Some(transmitted), acknowledged: Some(acknowledged) }))
+    Some(Box::new(DeliveryTimestamps {
+        transmitted_tx: Some(transmitted_tx),
+        acknowledged_tx: Some(acknowledged_tx),
+    }))
 }
 
 /// Ends a span at the time that the outbox reports, and returns that time. Ends it with an error if no time
 /// arrives.
-async fn end(mut span: Span, at: oneshot::Receiver<SystemTime>) -> Option<SystemTime> {
-    match tokio::time::timeout(STEP_WAIT, at).await {
-        Ok(Ok(at)) => span.ended = Some(at),
+async fn end_span(mut span: Span, time_rx: oneshot::Receiver<SystemTime>) -> Option<SystemTime> {
+    match tokio::time::timeout(STEP_TIMEOUT, time_rx).await {
+        Ok(Ok(time)) => span.ended_at = Some(time),
         Ok(Err(_)) => span.error = Some("the session ended or moved, or the message expired"),
         Err(_) => span.error = Some("still waiting for the client"),
     }
-    span.ended
+    span.ended_at
 }
 
 #[derive(Debug)]
-struct Times {
-    transmitted: Option<oneshot::Sender<SystemTime>>,
-    acknowledged: Option<oneshot::Sender<SystemTime>>,
+struct DeliveryTimestamps {
+    transmitted_tx: Option<oneshot::Sender<SystemTime>>,
+    acknowledged_tx: Option<oneshot::Sender<SystemTime>>,
 }
 
-impl DeliveryObserver for Times {
-    fn transmitted(&mut self) {
-        note_time(&mut self.transmitted);
+impl DeliveryObserver for DeliveryTimestamps {
+    fn on_transmitted(&mut self) {
+        send_timestamp(&mut self.transmitted_tx);
     }
 
-    fn acknowledged(&mut self) {
-        note_time(&mut self.acknowledged);
+    fn on_acknowledged(&mut self) {
+        send_timestamp(&mut self.acknowledged_tx);
     }
 }
 
-fn note_time(task: &mut Option<oneshot::Sender<SystemTime>>) {
-    if let Some(task) = task.take() {
+fn send_timestamp(sender: &mut Option<oneshot::Sender<SystemTime>>) {
+    if let Some(sender) = sender.take() {
         // The task may have timed out.
-        let _ = task.send(SystemTime::now());
+        let _ = sender.send(SystemTime::now());
     }
 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use lru::LruCache;
 use oncewire_protocol::hub::{FoldObserver, Observer};
-use oncewire_protocol::log::{Body, BootKey, Certainty, Record, SessionIdentity};
+use oncewire_protocol::log::{AppendKey, Body, FailureCertainty, Record, SessionIdentity};
 use oncewire_protocol::session::DeliveryObserver;
 use oncewire_protocol::wire::HubName;
 use opentelemetry::trace::SpanKind;
@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 
 use super::delivery;
-use super::parent::Parent;
+use super::parent::SpanIds;
 use super::tracer::{Span, Tracer};
 
 /// The maximum number of sampled records tracked per hub. Beyond that the oldest is evicted, and its open
@@ -25,29 +25,29 @@ use super::tracer::{Span, Tracer};
 pub(super) const RECORDS_MAX: usize = 1024;
 
 /// The error that a span carries until its record is read back from the log.
-const NOT_BACK: Option<&str> = Some("the record was not seen to take effect");
+const NOT_READ_BACK: Option<&str> = Some("the record was not seen to take effect");
 
 /// The message tracer of one hub, shared by its shards. Cheap to clone.
 #[derive(Debug, Clone)]
-pub struct MessageTraces {
+pub struct MessageTracer {
     tracer: &'static Tracer,
     hub: HubName,
     /// The hash seed, derived from the hub's name because different hubs use the same record keys.
     seed: u64,
     /// Sampled records of this gateway, by the hash of their key.
-    records: Arc<Mutex<LruCache<u128, Followed>>>,
+    records: Arc<Mutex<LruCache<u128, TracedRecord>>>,
 }
 
 #[derive(Debug)]
-struct Followed {
-    parent: Parent,
+struct TracedRecord {
+    parent: SpanIds,
     /// The root span of a client's publish. Open until the publisher's shard has folded the record.
     publish: Option<Span>,
     /// The append span. Open until the first shard folds the record.
     append: Option<Span>,
 }
 
-impl MessageTraces {
+impl MessageTracer {
     /// Creates the message tracer for `hub`.
     pub fn new(tracer: &'static Tracer, hub: &HubName) -> Self {
         // Unlike `LruCache::new`, this does not preallocate the table.
@@ -62,91 +62,97 @@ impl MessageTraces {
     }
 
     /// Links the record with this key to the span of the sampled REST request that produced it.
-    pub fn requested(&self, key: &BootKey, parent: Parent) {
-        self.records.lock().put(self.hash(key), Followed { parent, publish: None, append: None });
+    pub fn link_request(&self, key: &AppendKey, parent: SpanIds) {
+        self.records.lock().put(self.hash(key), TracedRecord { parent, publish: None, append: None });
     }
 
     /// Starts the spans for records that are about to be appended. Returns the keys of the sampled ones.
-    pub fn append_begins(&self, records: &[Arc<Record>]) -> Vec<BootKey> {
-        let (mut all, mut sampled) = (self.records.lock(), Vec::new());
+    pub fn on_append_start(&self, records: &[Arc<Record>]) -> Vec<AppendKey> {
+        let (mut traced_records, mut sampled_keys) = (self.records.lock(), Vec::new());
         for record in records {
-            let hash = self.hash(&record.key.boot);
-            let followed = match self.sample_publish(record, hash) {
-                Some(ids) => Some(all.get_or_insert_mut(hash, || self.publish(ids, record))),
-                None => all.peek_mut(&hash),
+            let hash = self.hash(&record.key.append);
+            let traced = match self.sample_publish(record, hash) {
+                Some(ids) => {
+                    Some(traced_records.get_or_insert_mut(hash, || self.start_publish_span(ids, record)))
+                }
+                None => traced_records.peek_mut(&hash),
             };
-            let Some(followed) = followed else { continue };
-            let append = followed.append.insert(self.tracer.child(followed.parent, "append"));
-            append.set("oncewire.append.records", records.len() as i64);
-            append.error = NOT_BACK;
-            sampled.push(record.key.boot);
+            let Some(traced) = traced else { continue };
+            let append = traced.append.insert(self.tracer.child_span(traced.parent, "append"));
+            append.set_attribute("oncewire.append.records", records.len() as i64);
+            append.error = NOT_READ_BACK;
+            sampled_keys.push(record.key.append);
         }
-        sampled
+        sampled_keys
     }
 
     /// Ends the append spans of these records with an error, and their publish spans too if the failure is
     /// definite.
-    pub fn append_failed(&self, keys: &[BootKey], certainty: Certainty) {
-        let mut all = self.records.lock();
+    pub fn on_append_failed(&self, keys: &[AppendKey], certainty: FailureCertainty) {
+        let mut traced_records = self.records.lock();
         for key in keys {
-            let Some(followed) = all.peek_mut(&self.hash(key)) else { continue };
-            take(&mut followed.append, Some("the append failed"));
-            if certainty == Certainty::Definite {
-                take(&mut followed.publish, Some("the message was not stored"));
+            let Some(traced) = traced_records.peek_mut(&self.hash(key)) else { continue };
+            take_span(&mut traced.append, Some("the append failed"));
+            if certainty == FailureCertainty::Definite {
+                take_span(&mut traced.publish, Some("the message was not stored"));
             }
         }
     }
 
-    fn publish(&self, ids: Parent, record: &Record) -> Followed {
-        let mut span = self.tracer.root(ids, SpanKind::Server, "publish");
-        span.error = NOT_BACK;
-        span.set("oncewire.hub", self.hub.to_string());
-        span.set("oncewire.message.bytes", record.body.message_bytes().unwrap_or_default() as i64);
+    fn start_publish_span(&self, ids: SpanIds, record: &Record) -> TracedRecord {
+        let mut span = self.tracer.root_span(ids, SpanKind::Server, "publish");
+        span.error = NOT_READ_BACK;
+        span.set_attribute("oncewire.hub", self.hub.to_string());
+        span.set_attribute("oncewire.message.bytes", record.body.message_bytes().unwrap_or_default() as i64);
         if let Some(publisher) = record.body.connection_id() {
-            span.set("oncewire.connection_id", publisher.to_string());
+            span.set_attribute("oncewire.connection_id", publisher.to_string());
         }
-        Followed { parent: ids, publish: Some(span), append: None }
+        TracedRecord { parent: ids, publish: Some(span), append: None }
     }
 
-    fn sample_publish(&self, record: &Record, hash: u128) -> Option<Parent> {
+    fn sample_publish(&self, record: &Record, hash: u128) -> Option<SpanIds> {
         self.tracer.sample(hash).filter(|_| matches!(record.body, Body::Published(_)))
     }
 
-    fn hash(&self, key: &BootKey) -> u128 {
+    fn hash(&self, key: &AppendKey) -> u128 {
         let numbers = [key.boot.0, key.shard.into(), key.counter.into()];
         xxh3_128_with_seed(numbers.map(|number| number.to_le_bytes()).as_flattened(), self.seed)
     }
 }
 
-impl Observer for MessageTraces {
-    fn folds(&self, record: &Record, is_own: bool) -> Option<Box<dyn FoldObserver>> {
-        let hash = self.hash(&record.key.boot);
+impl Observer for MessageTracer {
+    fn on_apply(&self, record: &Record, is_own: bool) -> Option<Box<dyn FoldObserver>> {
+        let hash = self.hash(&record.key.append);
         let (parent, _publish) = match self.records.lock().peek_mut(&hash) {
-            Some(followed) => {
-                take(&mut followed.append, None);
-                (followed.parent, if is_own { take(&mut followed.publish, None) } else { None })
+            Some(traced) => {
+                take_span(&mut traced.append, None);
+                (traced.parent, if is_own { take_span(&mut traced.publish, None) } else { None })
             }
             None => (self.sample_publish(record, hash)?, None),
         };
-        Some(Box::new(Fold { tracer: self.tracer, span: self.tracer.child(parent, "fold"), _publish }))
+        Some(Box::new(FoldSpan {
+            tracer: self.tracer,
+            span: self.tracer.child_span(parent, "fold"),
+            _publish,
+        }))
     }
 }
 
 /// Takes an open span and sets its outcome. The span ends when the caller drops it.
-fn take(open: &mut Option<Span>, error: Option<&'static str>) -> Option<Span> {
-    open.as_mut()?.error = error;
-    open.take()
+fn take_span(slot: &mut Option<Span>, error: Option<&'static str>) -> Option<Span> {
+    slot.as_mut()?.error = error;
+    slot.take()
 }
 
-struct Fold {
+struct FoldSpan {
     tracer: &'static Tracer,
     span: Span,
     /// Held so that the publish span ends right after the fold span.
     _publish: Option<Span>,
 }
 
-impl FoldObserver for Fold {
-    fn delivers(&self, receiver: &SessionIdentity) -> Option<Box<dyn DeliveryObserver>> {
-        delivery::follow(self.tracer, self.span.as_parent(), receiver)
+impl FoldObserver for FoldSpan {
+    fn on_deliver(&self, receiver: &SessionIdentity) -> Option<Box<dyn DeliveryObserver>> {
+        delivery::trace_delivery(self.tracer, self.span.as_parent(), receiver)
     }
 }

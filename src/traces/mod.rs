@@ -24,9 +24,9 @@ mod tracer;
 use std::sync::{Arc, OnceLock};
 
 pub use collector::CollectorError;
-pub use messages::MessageTraces;
+pub use messages::MessageTracer;
 pub use opentelemetry::trace::SpanKind;
-pub use parent::Parent;
+pub use parent::SpanIds;
 pub use tracer::{QUEUED_SPANS_MAX, Span, Tracer};
 
 use crate::config::Config;
@@ -60,7 +60,7 @@ pub fn tracer() -> Option<&'static Tracer> {
 }
 
 /// Exports the finished spans and shuts the tracer down. Waits at most two seconds.
-pub async fn finish() {
+pub async fn shutdown() {
     if let Some(tracer) = tracer() {
         // Ignore a failure, because the process is exiting.
         let _ = tokio::task::spawn_blocking(|| tracer.shut_down()).await;

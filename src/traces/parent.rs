@@ -5,41 +5,45 @@ use axum::http::{HeaderMap, HeaderValue};
 const HEADER: &str = "traceparent";
 
 tokio::task_local! {
-    static CURRENT: Option<Parent>;
+    static CURRENT: Option<SpanIds>;
 }
 
 /// A span's trace id and span id, used to create child spans.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Parent {
-    pub(super) trace: u128,
-    pub(super) span: u64,
+pub struct SpanIds {
+    pub(super) trace_id: u128,
+    pub(super) span_id: u64,
 }
 
-impl Parent {
+impl SpanIds {
     /// Parses the `traceparent` header into the caller's span and its sampled flag. Returns `None` if the
     /// header is missing or invalid.
-    pub(super) fn read(headers: &HeaderMap) -> Option<(Self, bool)> {
+    pub(super) fn from_headers(headers: &HeaderMap) -> Option<(Self, bool)> {
         let mut fields = headers.get(HEADER)?.to_str().ok()?.split('-');
-        let mut hex = |digits: usize| {
+        let mut next_hex_field = |digits: usize| {
             let is_hex = |field: &&str| field.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
             u128::from_str_radix(fields.next().filter(|field| field.len() == digits).filter(is_hex)?, 16).ok()
         };
-        let (version, trace, span, flags) = (hex(2)?, hex(32)?, hex(16)? as u64, hex(2)?);
+        let (version, trace_id, span_id, flags) =
+            (next_hex_field(2)?, next_hex_field(32)?, next_hex_field(16)? as u64, next_hex_field(2)?);
         // Later versions may have more fields.
-        let is_known = version != 0xff && (version > 0 || fields.next().is_none());
-        (is_known && trace != 0 && span != 0).then_some((Self { trace, span }, flags & 1 == 1))
+        let is_valid_version = version != 0xff && (version > 0 || fields.next().is_none());
+        (is_valid_version && trace_id != 0 && span_id != 0)
+            .then_some((Self { trace_id, span_id }, flags & 1 == 1))
     }
 
     /// Sets the `traceparent` header to this span, marked as sampled.
-    pub fn write(self, headers: &mut HeaderMap) {
-        if let Ok(value) = HeaderValue::try_from(format!("00-{:032x}-{:016x}-01", self.trace, self.span)) {
+    pub fn write_header(self, headers: &mut HeaderMap) {
+        if let Ok(value) =
+            HeaderValue::try_from(format!("00-{:032x}-{:016x}-01", self.trace_id, self.span_id))
+        {
             headers.insert(HEADER, value);
         }
     }
 
-    /// Runs `work` so that [`Parent::current`] returns `parent` inside it.
-    pub fn scope<F: Future>(parent: Option<Self>, work: F) -> impl Future<Output = F::Output> {
-        CURRENT.scope(parent, work)
+    /// Runs `future` so that [`SpanIds::current`] returns `parent` inside it.
+    pub fn scope<F: Future>(parent: Option<Self>, future: F) -> impl Future<Output = F::Output> {
+        CURRENT.scope(parent, future)
     }
 
     /// Returns the span of the request that this task is handling, if it is sampled.

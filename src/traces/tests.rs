@@ -11,26 +11,26 @@ use opentelemetry_sdk::error::OTelSdkResult;
 use opentelemetry_sdk::trace::{SpanData, SpanExporter};
 use parking_lot::Mutex;
 
-use super::delivery::{STEP_WAIT, follow};
+use super::delivery::{STEP_TIMEOUT, trace_delivery};
 use super::messages::RECORDS_MAX;
 use super::tracer::DELIVERIES_MAX;
-use super::{MessageTraces, Parent, QUEUED_SPANS_MAX, Tracer};
+use super::{MessageTracer, QUEUED_SPANS_MAX, SpanIds, Tracer};
 use crate::telemetry::Counters;
 
-const PARENT: Parent = Parent { trace: 0xab, span: 0xcd };
+const PARENT: SpanIds = SpanIds { trace_id: 0xab, span_id: 0xcd };
 
 #[derive(Debug, Clone, Default)]
-struct Exported(Arc<Mutex<Vec<SpanData>>>);
+struct InMemoryExporter(Arc<Mutex<Vec<SpanData>>>);
 
-impl SpanExporter for Exported {
+impl SpanExporter for InMemoryExporter {
     async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
         self.0.lock().extend(batch);
         Ok(())
     }
 }
 
-fn tracer(sample_one_in: u64) -> (&'static Tracer, Exported, Arc<Counters>) {
-    let (exported, counters) = (Exported::default(), Arc::<Counters>::default());
+fn tracer(sample_one_in: u64) -> (&'static Tracer, InMemoryExporter, Arc<Counters>) {
+    let (exported, counters) = (InMemoryExporter::default(), Arc::<Counters>::default());
     let tracer = Tracer::new(exported.clone(), sample_one_in, Arc::clone(&counters));
     (Box::leak(Box::new(tracer)), exported, counters)
 }
@@ -45,7 +45,7 @@ fn receiver() -> SessionIdentity {
 }
 
 #[test]
-fn one_trace_in_so_many_is_sampled() {
+fn traces_are_sampled_at_the_configured_rate() {
     for (one_in, expected) in [(0, 0), (1, 1000), (100, 10)] {
         let (tracer, ..) = tracer(one_in);
         assert_eq!((1..=1000).filter_map(|trace| tracer.sample(trace)).count(), expected);
@@ -57,7 +57,7 @@ fn only_a_valid_traceparent_is_read() {
     let read = |text: String| {
         let mut headers = HeaderMap::new();
         headers.insert("traceparent", text.parse().unwrap());
-        Parent::read(&headers)
+        SpanIds::from_headers(&headers)
     };
     let ids = "000000000000000000000000000000ab-00000000000000cd";
     assert_eq!(read(format!("00-{ids}-01")), Some((PARENT, true)));
@@ -78,45 +78,46 @@ fn only_a_valid_traceparent_is_read() {
 }
 
 #[test]
-fn a_collector_that_hangs_holds_nobody_up_and_the_span_too_many_is_counted() {
+fn a_stalled_collector_does_not_block_and_dropped_spans_are_counted() {
     let (tracer, exported, counters) = tracer(1);
-    let hanging = exported.0.lock();
-    (0..=QUEUED_SPANS_MAX).for_each(|_| drop(tracer.child(PARENT, "early")));
-    drop(hanging);
+    let exporter_lock = exported.0.lock();
+    (0..=QUEUED_SPANS_MAX).for_each(|_| drop(tracer.child_span(PARENT, "early")));
+    drop(exporter_lock);
     tracer.flush();
-    drop(tracer.child(PARENT, "late"));
+    drop(tracer.child_span(PARENT, "late"));
     tracer.flush();
-    assert!(counters.spans.all().any(|count| count == ("queue_full", 1)));
+    assert!(counters.spans.iter().any(|count| count == ("queue_full", 1)));
     assert_eq!(exported.0.lock().len(), QUEUED_SPANS_MAX + 1);
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_ack_that_never_comes_ends_its_span_with_an_error() {
     let (tracer, exported, _) = tracer(1);
-    let mut delivery = follow(tracer, PARENT, &receiver()).unwrap();
-    delivery.transmitted();
+    let mut delivery = trace_delivery(tracer, PARENT, &receiver()).unwrap();
+    delivery.on_transmitted();
     for expected in [vec![Status::Unset], vec![Status::error("still waiting for the client")]] {
-        tokio::time::sleep(STEP_WAIT * 9 / 10).await;
+        tokio::time::sleep(STEP_TIMEOUT * 9 / 10).await;
         tracer.flush();
         assert_eq!(exported.0.lock().drain(..).map(|span| span.status).collect::<Vec<_>>(), expected);
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn silent_clients_hold_all_places_only_for_a_while() {
+async fn delivery_trace_slots_are_freed_after_the_timeout() {
     let (tracer, ..) = tracer(1);
-    let held: Vec<_> = (0..=DELIVERIES_MAX).filter_map(|_| follow(tracer, PARENT, &receiver())).collect();
-    assert_eq!(held.len(), DELIVERIES_MAX);
-    tokio::time::sleep(2 * STEP_WAIT).await;
-    assert!(follow(tracer, PARENT, &receiver()).is_some());
+    let observers: Vec<_> =
+        (0..=DELIVERIES_MAX).filter_map(|_| trace_delivery(tracer, PARENT, &receiver())).collect();
+    assert_eq!(observers.len(), DELIVERIES_MAX);
+    tokio::time::sleep(2 * STEP_TIMEOUT).await;
+    assert!(trace_delivery(tracer, PARENT, &receiver()).is_some());
 }
 
 #[test]
-fn a_hub_forgets_its_oldest_record() {
-    let traces = MessageTraces::new(tracer(0).0, &HubName::new("chat").unwrap());
+fn the_oldest_traced_record_is_evicted_at_the_limit() {
+    let traces = MessageTracer::new(tracer(0).0, &HubName::new("chat").unwrap());
     let records: Vec<_> =
-        (0..).take(RECORDS_MAX + 1).map(|boot| Shard::booted(BootId(boot), Time(0), false)).collect();
-    records.iter().for_each(|record| traces.requested(&record.key.boot, PARENT));
-    assert!(traces.folds(&records[0], true).is_none());
-    assert!(traces.folds(&records[1], true).is_some());
+        (0..).take(RECORDS_MAX + 1).map(|boot| Shard::booted_record(BootId(boot), Time(0), false)).collect();
+    records.iter().for_each(|record| traces.link_request(&record.key.append, PARENT));
+    assert!(traces.on_apply(&records[0], true).is_none());
+    assert!(traces.on_apply(&records[1], true).is_some());
 }

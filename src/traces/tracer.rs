@@ -15,7 +15,7 @@ use opentelemetry_sdk::trace::{
 };
 use tokio::sync::Semaphore;
 
-use super::parent::Parent;
+use super::parent::SpanIds;
 use crate::telemetry::{Counters, SpanResult};
 
 /// The maximum number of spans waiting for export. Further spans are dropped and counted.
@@ -27,15 +27,15 @@ const EXPORT_SPANS_MAX: usize = 512;
 /// The time after which a partial batch is exported.
 const EXPORT_DELAY: Duration = Duration::from_secs(1);
 /// The time that shutdown waits for the collector.
-const LAST_EXPORT_WAIT: Duration = Duration::from_secs(2);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Creates sampled spans and exports them in the background.
 #[derive(Debug)]
 pub struct Tracer {
     processor: BatchSpanProcessor,
     /// The free slots in the processor's queue. They are tracked here so that dropped spans can be counted.
-    places: Arc<Semaphore>,
-    pub(super) deliveries: Semaphore,
+    queue_slots: Arc<Semaphore>,
+    pub(super) delivery_slots: Semaphore,
     sample_one_in: u64,
     counters: Arc<Counters>,
 }
@@ -46,29 +46,41 @@ impl Tracer {
         sample_one_in: u64,
         counters: Arc<Counters>,
     ) -> Self {
-        let places = Arc::new(Semaphore::new(QUEUED_SPANS_MAX));
-        let batches = BatchConfigBuilder::default()
+        let queue_slots = Arc::new(Semaphore::new(QUEUED_SPANS_MAX));
+        let batch_config = BatchConfigBuilder::default()
             .with_max_queue_size(QUEUED_SPANS_MAX)
             .with_max_export_batch_size(EXPORT_SPANS_MAX)
             .with_scheduled_delay(EXPORT_DELAY);
-        let processor =
-            BatchSpanProcessor::new(FreeingPlaces { exporter, places: Arc::clone(&places) }, batches.build());
-        Self { processor, places, deliveries: Semaphore::new(DELIVERIES_MAX), sample_one_in, counters }
+        let processor = BatchSpanProcessor::new(
+            SlotReleaser { exporter, queue_slots: Arc::clone(&queue_slots) },
+            batch_config.build(),
+        );
+        Self {
+            processor,
+            queue_slots,
+            delivery_slots: Semaphore::new(DELIVERIES_MAX),
+            sample_one_in,
+            counters,
+        }
     }
 
     /// Starts a new trace and returns its root span, or `None` if the trace is not sampled.
-    pub fn begin(&'static self, kind: SpanKind, name: impl FnOnce() -> String) -> Option<Span> {
-        self.sample(rand::random()).map(|ids| self.root(ids, kind, name()))
+    pub fn start_trace(&'static self, kind: SpanKind, name: impl FnOnce() -> String) -> Option<Span> {
+        self.sample(rand::random()).map(|ids| self.root_span(ids, kind, name()))
     }
 
     /// Starts the server span of a request, if it is sampled. A `traceparent` header decides the sampling, so
     /// use this only for trusted callers.
-    pub fn serve(&'static self, headers: &HeaderMap, name: impl FnOnce() -> String) -> Option<Span> {
-        let Some((caller, is_sampled)) = Parent::read(headers) else {
-            return self.begin(SpanKind::Server, name);
+    pub fn start_server_span(
+        &'static self,
+        headers: &HeaderMap,
+        name: impl FnOnce() -> String,
+    ) -> Option<Span> {
+        let Some((caller, is_sampled)) = SpanIds::from_headers(headers) else {
+            return self.start_trace(SpanKind::Server, name);
         };
         is_sampled.then(|| {
-            let mut span = self.child(caller, name());
+            let mut span = self.child_span(caller, name());
             span.kind = SpanKind::Server;
             span
         })
@@ -76,40 +88,40 @@ impl Tracer {
 
     /// Returns the ids of a trace's root span, if the trace is sampled. The result depends only on the trace
     /// id.
-    pub(super) fn sample(&self, trace: u128) -> Option<Parent> {
-        let is_sampled = (trace as u64).checked_rem(self.sample_one_in) == Some(0);
-        is_sampled.then_some(Parent { trace, span: (trace >> 64) as u64 | 1 })
+    pub(super) fn sample(&self, trace_id: u128) -> Option<SpanIds> {
+        let is_sampled = (trace_id as u64).checked_rem(self.sample_one_in) == Some(0);
+        is_sampled.then_some(SpanIds { trace_id, span_id: (trace_id >> 64) as u64 | 1 })
     }
 
-    pub(super) fn root(
+    pub(super) fn root_span(
         &'static self,
-        ids: Parent,
+        ids: SpanIds,
         kind: SpanKind,
         name: impl Into<Cow<'static, str>>,
     ) -> Span {
         Span {
             tracer: self,
             ids,
-            parent_span: 0,
+            parent_span_id: 0,
             kind,
             name: name.into(),
-            begun: SystemTime::now(),
-            ended: None,
+            started_at: SystemTime::now(),
+            ended_at: None,
             attributes: Vec::new(),
             error: None,
         }
     }
 
-    pub(super) fn child(&'static self, parent: Parent, name: impl Into<Cow<'static, str>>) -> Span {
-        let ids = Parent { span: rand::random::<NonZero<u64>>().get(), ..parent };
-        let mut span = self.root(ids, SpanKind::Internal, name);
-        span.parent_span = parent.span;
+    pub(super) fn child_span(&'static self, parent: SpanIds, name: impl Into<Cow<'static, str>>) -> Span {
+        let ids = SpanIds { span_id: rand::random::<NonZero<u64>>().get(), ..parent };
+        let mut span = self.root_span(ids, SpanKind::Internal, name);
+        span.parent_span_id = parent.span_id;
         span
     }
 
-    /// Blocks until the queue is exported, or for [`LAST_EXPORT_WAIT`].
+    /// Blocks until the queue is exported, or for [`SHUTDOWN_TIMEOUT`].
     pub(super) fn shut_down(&self) {
-        if let Err(error) = self.processor.shutdown_with_timeout(LAST_EXPORT_WAIT) {
+        if let Err(error) = self.processor.shutdown_with_timeout(SHUTDOWN_TIMEOUT) {
             tracing::warn!(%error, "the last spans were not exported");
         }
     }
@@ -125,14 +137,14 @@ impl Tracer {
 #[derive(Debug)]
 pub struct Span {
     tracer: &'static Tracer,
-    ids: Parent,
+    ids: SpanIds,
     /// The parent's span id, or 0 for a root span.
-    parent_span: u64,
+    parent_span_id: u64,
     kind: SpanKind,
     name: Cow<'static, str>,
-    pub(super) begun: SystemTime,
+    pub(super) started_at: SystemTime,
     /// The end time, if it is earlier than the drop.
-    pub(super) ended: Option<SystemTime>,
+    pub(super) ended_at: Option<SystemTime>,
     attributes: Vec<KeyValue>,
     /// The error description, if the span failed. It is a static string, so that it can't leak a secret.
     pub error: Option<&'static str>,
@@ -140,37 +152,37 @@ pub struct Span {
 
 impl Span {
     /// Returns this span's ids, for creating child spans.
-    pub fn as_parent(&self) -> Parent {
+    pub fn as_parent(&self) -> SpanIds {
         self.ids
     }
 
     /// Adds an attribute.
-    pub fn set(&mut self, key: &'static str, value: impl Into<Value>) {
+    pub fn set_attribute(&mut self, key: &'static str, value: impl Into<Value>) {
         self.attributes.push(KeyValue::new(key, value));
     }
 }
 
 impl Drop for Span {
     fn drop(&mut self) {
-        let Ok(place) = self.tracer.places.try_acquire() else {
-            return self.tracer.counters.spans.count(SpanResult::QueueFull);
+        let Ok(permit) = self.tracer.queue_slots.try_acquire() else {
+            return self.tracer.counters.spans.inc(SpanResult::QueueFull);
         };
-        place.forget();
-        let Parent { trace, span } = self.ids;
+        permit.forget();
+        let SpanIds { trace_id, span_id } = self.ids;
         self.tracer.processor.on_end(SpanData {
             span_context: SpanContext::new(
-                trace.into(),
-                span.into(),
+                trace_id.into(),
+                span_id.into(),
                 TraceFlags::SAMPLED,
                 false,
                 TraceState::NONE,
             ),
-            parent_span_id: self.parent_span.into(),
-            parent_span_is_remote: self.kind == SpanKind::Server && self.parent_span != 0,
+            parent_span_id: self.parent_span_id.into(),
+            parent_span_is_remote: self.kind == SpanKind::Server && self.parent_span_id != 0,
             span_kind: self.kind.clone(),
             name: std::mem::take(&mut self.name),
-            start_time: self.begun,
-            end_time: self.ended.unwrap_or_else(SystemTime::now).max(self.begun),
+            start_time: self.started_at,
+            end_time: self.ended_at.unwrap_or_else(SystemTime::now).max(self.started_at),
             attributes: std::mem::take(&mut self.attributes),
             dropped_attributes_count: 0,
             events: Default::default(),
@@ -183,16 +195,16 @@ impl Drop for Span {
 
 /// An exporter wrapper that frees the spans' queue slots when their export finishes.
 #[derive(Debug)]
-struct FreeingPlaces<E> {
+struct SlotReleaser<E> {
     exporter: E,
-    places: Arc<Semaphore>,
+    queue_slots: Arc<Semaphore>,
 }
 
-impl<E: SpanExporter> SpanExporter for FreeingPlaces<E> {
+impl<E: SpanExporter> SpanExporter for SlotReleaser<E> {
     async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
-        let spans = batch.len();
+        let span_count = batch.len();
         let outcome = self.exporter.export(batch).await;
-        self.places.add_permits(spans);
+        self.queue_slots.add_permits(span_count);
         outcome
     }
 }

@@ -5,15 +5,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use proc_macro2::{Delimiter, Spacing, TokenStream, TokenTree};
 
-use super::{room, rust_files, shipped};
+use super::{production_lines, rust_files, top_module};
 
 /// `["edge", "socket", "link"]` of `src/edge/socket/link.rs`.
 type Module = Vec<String>;
-type Needs = BTreeMap<Module, BTreeSet<Module>>;
+type ImportGraph = BTreeMap<Module, BTreeSet<Module>>;
 
 /// Something that a file names: where it stands, and what it is called there and here.
 #[derive(Debug, PartialEq, Eq)]
-struct Named {
+struct Import {
     path: Vec<String>,
     alias: String,
 }
@@ -30,43 +30,45 @@ enum Token {
 }
 
 /// Rooms in which files need each other, each with what they need.
-pub(super) fn rooms_with_cycles(below: &str) -> BTreeMap<String, String> {
-    let mut rooms = BTreeMap::<String, String>::new();
-    for (module, needed) in only_cycles(needs(below)) {
-        let text = rooms.entry(module[0].clone()).or_default();
+pub(super) fn modules_with_cycles(source_root: &str) -> BTreeMap<String, String> {
+    let mut modules = BTreeMap::<String, String>::new();
+    for (module, needed) in only_cycles(import_graph(source_root)) {
+        let text = modules.entry(module[0].clone()).or_default();
         needed
             .iter()
             .for_each(|other| *text += &format!("{} needs {}\n", module.join("::"), other.join("::")));
     }
-    rooms
+    modules
 }
 
 /// Keeps what is part of a cycle: a need from which a way leads back.
-fn only_cycles(needs: Needs) -> Needs {
-    let leads = |from: &Module, to: &Module| {
+fn only_cycles(import_graph: ImportGraph) -> ImportGraph {
+    let is_reachable = |from: &Module, to: &Module| {
         let (mut seen, mut open) = (BTreeSet::new(), vec![from]);
         while let Some(module) = open.pop() {
-            open.extend(needs.get(module).into_iter().flatten().filter(|other| seen.insert(*other)));
+            open.extend(import_graph.get(module).into_iter().flatten().filter(|other| seen.insert(*other)));
         }
         seen.contains(to)
     };
-    let mut cycles = needs.clone();
+    let mut cycles = import_graph.clone();
     cycles.retain(|module, needed| {
-        needed.retain(|other| leads(other, module));
+        needed.retain(|other| is_reachable(other, module));
         !needed.is_empty()
     });
     cycles
 }
 
-fn needs(below: &str) -> Needs {
-    let files = rust_files(below);
-    let names: BTreeMap<Module, Vec<(Module, Named)>> = {
-        let modules: BTreeSet<Module> = files.iter().map(|(file, _)| module(file, below)).collect();
-        let named = files.iter().filter(|(file, _)| !["lib", "main"].contains(&room(file, below).as_str()));
+fn import_graph(source_root: &str) -> ImportGraph {
+    let files = rust_files(source_root);
+    let names: BTreeMap<Module, Vec<(Module, Import)>> = {
+        let modules: BTreeSet<Module> = files.iter().map(|(file, _)| module(file, source_root)).collect();
+        let named = files
+            .iter()
+            .filter(|(file, _)| !["lib", "main"].contains(&top_module(file, source_root).as_str()));
         let named = named.map(|(file, text)| {
-            let text: String = shipped(file, text).flat_map(|(_, line)| [line, "\n"]).collect();
-            let own = module(file, below);
-            let names = names_in(&tokens(text.parse().unwrap()));
+            let text: String = production_lines(file, text).flat_map(|(_, line)| [line, "\n"]).collect();
+            let own = module(file, source_root);
+            let names = imports_in(&tokens(text.parse().unwrap()));
             let known = names.into_iter().filter_map(|named| locate(&modules, &own, named)).collect();
             (own, known)
         });
@@ -80,15 +82,15 @@ fn needs(below: &str) -> Needs {
     names.keys().map(|own| (own.clone(), needed(own))).collect()
 }
 
-fn module(file: &str, below: &str) -> Module {
-    let path = file.strip_prefix(below).unwrap().strip_suffix(".rs").unwrap();
+fn module(file: &str, source_root: &str) -> Module {
+    let path = file.strip_prefix(source_root).unwrap().strip_suffix(".rs").unwrap();
     let path = path.strip_suffix("/mod").unwrap_or(path);
     path.split('/').map(str::to_owned).collect()
 }
 
 /// The module in which something is named, and what is left of its path; none if it is of another crate.
-fn locate(modules: &BTreeSet<Module>, own: &Module, named: Named) -> Option<(Module, Named)> {
-    let Named { path, alias } = named;
+fn locate(modules: &BTreeSet<Module>, own: &Module, named: Import) -> Option<(Module, Import)> {
+    let Import { path, alias } = named;
     let mut base = own.clone();
     let mut rest = path.as_slice();
     match path.first()?.as_str() {
@@ -102,36 +104,36 @@ fn locate(modules: &BTreeSet<Module>, own: &Module, named: Named) -> Option<(Mod
             base.pop();
         }
     }
-    while let Some((first, behind)) = rest.split_first()
+    while let Some((first, tail)) = rest.split_first()
         && ["crate", "self", "super"].contains(&first.as_str())
     {
         if first == "super" {
             base.pop()?;
         }
-        rest = behind;
+        rest = tail;
     }
-    while let Some((first, behind)) = rest.split_first() {
+    while let Some((first, tail)) = rest.split_first() {
         base.push(first.clone());
         if !modules.contains(&base) {
             base.pop();
             break;
         }
-        rest = behind;
+        rest = tail;
     }
-    Some((base, Named { path: rest.to_vec(), alias }))
+    Some((base, Import { path: rest.to_vec(), alias }))
 }
 
 /// The module that something comes from which others may only pass on.
 fn origin<'a>(
-    names: &'a BTreeMap<Module, Vec<(Module, Named)>>,
+    names: &'a BTreeMap<Module, Vec<(Module, Import)>>,
     module: &'a Module,
-    named: &Named,
+    named: &Import,
 ) -> &'a Module {
-    let passed_on = named.path.first().and_then(|name| {
+    let reexport = named.path.first().and_then(|name| {
         let names = names.get(module)?;
         names.iter().find(|(from, passed)| passed.alias == *name && from != module)
     });
-    passed_on.map_or(module, |(from, passed)| origin(names, from, passed))
+    reexport.map_or(module, |(from, passed)| origin(names, from, passed))
 }
 
 fn tokens(stream: TokenStream) -> Vec<Token> {
@@ -165,7 +167,7 @@ fn tokens(stream: TokenStream) -> Vec<Token> {
     tokens
 }
 
-fn names_in(tokens: &[Token]) -> Vec<Named> {
+fn imports_in(tokens: &[Token]) -> Vec<Import> {
     let mut names = Vec::new();
     let mut at = 0;
     while let Some(token) = tokens.get(at) {
@@ -179,7 +181,7 @@ fn names_in(tokens: &[Token]) -> Vec<Named> {
                     at += 2;
                 }
                 if path.len() > 1 {
-                    names.push(Named { path, alias: String::new() });
+                    names.push(Import { path, alias: String::new() });
                 }
                 at
             }
@@ -190,7 +192,7 @@ fn names_in(tokens: &[Token]) -> Vec<Named> {
 }
 
 /// Reads what `use` names, and tells where that ends.
-fn use_tree(tokens: &[Token], mut at: usize, prefix: &[String], names: &mut Vec<Named>) -> usize {
+fn use_tree(tokens: &[Token], mut at: usize, prefix: &[String], names: &mut Vec<Import>) -> usize {
     let mut path = prefix.to_vec();
     let mut alias = None;
     loop {
@@ -218,7 +220,7 @@ fn use_tree(tokens: &[Token], mut at: usize, prefix: &[String], names: &mut Vec<
             }
             _ => {
                 let alias = alias.or_else(|| path.last().cloned()).unwrap_or_default();
-                names.push(Named { path, alias });
+                names.push(Import { path, alias });
                 return at;
             }
         }
@@ -226,26 +228,26 @@ fn use_tree(tokens: &[Token], mut at: usize, prefix: &[String], names: &mut Vec<
 }
 
 #[test]
-fn all_that_a_file_names_is_found() {
+fn every_import_of_a_file_is_found() {
     let text = "pub use a::{b::{self, C as D}, e::*, super::F}; fn g(h: crate::i::J) { k!(\"x\", super::l::M) } // crate::n";
     let found: Vec<_> =
-        names_in(&tokens(text.parse().unwrap())).into_iter().map(|named| named.path.join("::")).collect();
+        imports_in(&tokens(text.parse().unwrap())).into_iter().map(|named| named.path.join("::")).collect();
     assert_eq!(found, ["a::b", "a::b::C", "a::e", "a::super::F", "crate::i::J", "super::l::M"]);
 }
 
 #[test]
-fn a_cycle_is_found_and_what_only_leads_to_one_is_not_told() {
+fn a_cycle_is_found_and_imports_that_only_lead_to_it_are_not_reported() {
     let of = |pairs: &[(&str, &str)]| {
-        let mut needs = Needs::new();
+        let mut import_graph = ImportGraph::new();
         for (module, needed) in pairs {
-            needs.entry(vec![(*module).to_owned()]).or_default().insert(vec![(*needed).to_owned()]);
+            import_graph.entry(vec![(*module).to_owned()]).or_default().insert(vec![(*needed).to_owned()]);
         }
-        needs
+        import_graph
     };
     let cycle = [("b", "c"), ("c", "d"), ("d", "b")];
     let around = [("a", "b"), ("d", "e"), ("e", "f")];
     assert_eq!(only_cycles(of(&[&cycle[..], &around].concat())), of(&cycle));
-    assert_eq!(only_cycles(of(&around)), Needs::new());
+    assert_eq!(only_cycles(of(&around)), ImportGraph::new());
     let second = [("f", "g"), ("g", "f")];
     let both = [&cycle[..], &second].concat();
     assert_eq!(only_cycles(of(&[&both[..], &around].concat())), of(&both), "e only lies between two cycles");

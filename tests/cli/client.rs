@@ -10,24 +10,25 @@ pub struct Dev {
     pub endpoint: String,
     key: String,
     process: String,
-    running: Running,
+    running: RunningProcess,
 }
 
 impl Dev {
     pub fn start(flags: &[&str]) -> Self {
         let directory = tempfile::tempdir().unwrap();
-        let running =
-            Running::start(oncewire_in(directory.path(), &["dev", "--listen", "127.0.0.1:0"]).args(flags));
-        let (endpoint, key) = connection_string(&running.line_with("connection string"));
-        let process = running.line_with("kill -9 ").replace("kill -9 ", "");
+        let running = RunningProcess::start(
+            oncewire_in(directory.path(), &["dev", "--listen", "127.0.0.1:0"]).args(flags),
+        );
+        let (endpoint, key) = connection_string(&running.line_starting_with("connection string"));
+        let process = running.line_starting_with("kill -9 ").replace("kill -9 ", "");
         Self { directory, endpoint, key, process, running }
     }
 
     /// Kills the gateway, and waits until it is back.
     pub fn kill(&mut self) {
-        const BACK: &str = "killed and started again: process ";
-        assert!(Command::new("kill").args(["-9", &self.process]).status().unwrap().success());
-        self.process = self.running.line_with(BACK).replace(BACK, "");
+        const RESTART_PREFIX: &str = "killed and started again: process ";
+        oncewire_soak::send_signal("KILL", self.process.parse().unwrap()).unwrap();
+        self.process = self.running.line_starting_with(RESTART_PREFIX).replace(RESTART_PREFIX, "");
     }
 
     /// A command that finds this gateway without flags.
@@ -39,7 +40,7 @@ impl Dev {
 
     fn client_url(&self, flags: &[&str]) -> String {
         let token = ["token", "--hub", "chat", "--endpoint", &self.endpoint, "--access-key", &self.key];
-        finish(oncewire(&token).args(flags)).1
+        run_to_completion(oncewire(&token).args(flags)).1
     }
 }
 
@@ -50,8 +51,8 @@ fn await_join(child: &mut Child) {
     assert!(notice.starts_with("listening"), "{notice}");
 }
 
-fn listening(command: &mut Command) -> Running {
-    let mut running = Running::start(command);
+fn start_listener(command: &mut Command) -> RunningProcess {
+    let mut running = RunningProcess::start(command);
     await_join(&mut running.child);
     running
 }
@@ -59,20 +60,20 @@ fn listening(command: &mut Command) -> Running {
 fn with_input(command: &mut Command, input: impl AsRef<[u8]>) -> (i32, String, String) {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, input).unwrap();
-    finish(command.stdin(file.reopen().unwrap()))
+    run_to_completion(command.stdin(file.reopen().unwrap()))
 }
 
 #[track_caller]
-fn assert_ends((code, _, stderr): (i32, String, String), expected: i32, saying: &str) {
-    assert!(code == expected && stderr.contains(saying), "exit code {code}: {stderr}");
+fn assert_exits((code, _, stderr): (i32, String, String), expected: i32, expected_text: &str) {
+    assert!(code == expected && stderr.contains(expected_text), "exit code {code}: {stderr}");
     assert!(!stderr.contains(KEY) && !stderr.contains("eyJ"), "a secret is shown: {stderr}");
 }
 
 #[test]
-fn nothing_is_lost_or_doubled_when_the_gateway_is_killed() {
+fn nothing_is_lost_or_duplicated_when_the_gateway_is_killed() {
     let mut dev = Dev::start(&[]);
-    let listener = listening(&mut dev.command(&["listen", "lobby", "--count", "601"]));
-    let mut sender = Running::start(dev.command(&["send", "lobby"]).stdin(Stdio::piped()));
+    let listener = start_listener(&mut dev.command(&["listen", "lobby", "--count", "601"]));
+    let mut sender = RunningProcess::start(dev.command(&["send", "lobby"]).stdin(Stdio::piped()));
     let mut input = sender.child.stdin.take().unwrap();
     for first in [0, 200, 400] {
         (first..first + 200).for_each(|number| writeln!(input, "{number}").unwrap());
@@ -94,13 +95,13 @@ fn nothing_is_lost_or_doubled_when_the_gateway_is_killed() {
 #[test]
 fn a_lost_session_is_an_error_and_is_not_replaced() {
     let mut dev = Dev::start(&["--store", "memory"]);
-    let listener = listening(&mut dev.command(&["listen", "lobby"]));
+    let listener = start_listener(&mut dev.command(&["listen", "lobby"]));
     dev.kill();
     let (code, said) = listener.end();
     assert!(code == Some(1) && said.contains("session is lost") && said.contains("1008"), "{said}");
     assert!(!said.contains("resumed"), "{said}");
 
-    let listener = listening(&mut dev.command(&["listen", "lobby", "--retry-seconds", "1"]));
+    let listener = start_listener(&mut dev.command(&["listen", "lobby", "--retry-seconds", "1"]));
     dev.running.signal("TERM");
     let (code, said) = listener.end();
     assert!(code == Some(1) && said.contains("session is lost"), "{said}");
@@ -109,15 +110,17 @@ fn a_lost_session_is_an_error_and_is_not_replaced() {
 #[test]
 fn data_arrives_unchanged_in_a_pipe_and_on_one_line_as_json() {
     let dev = Dev::start(&[]);
-    let plain = listening(&mut dev.command(&["listen", "--connect", &dev.client_url(&["--group", "g"])]));
-    let objects = listening(&mut dev.command(&["listen", "g", "--json"]));
+    let plain =
+        start_listener(&mut dev.command(&["listen", "--connect", &dev.client_url(&["--group", "g"])]));
+    let objects = start_listener(&mut dev.command(&["listen", "g", "--json"]));
     for (data_type, data, value) in [
         ("text", " grüß\t\x1b[2J\u{9b} ", json!(" grüß\t\x1b[2J\u{9b} ")),
         ("binary", "AP8=", json!("AP8=")),
         ("json", "{\"a\":\n[1]}", json!({"a": [1]})),
         ("json", "-5", json!(-5)),
     ] {
-        let sent = finish(&mut dev.command(&["send", "g", data, "--type", data_type, "--user", "ann"]));
+        let sent =
+            run_to_completion(&mut dev.command(&["send", "g", data, "--type", data_type, "--user", "ann"]));
         assert_eq!(sent, (0, String::new(), String::new()));
         data.lines().for_each(|line| assert_eq!(plain.line(), line));
         let line = objects.line();
@@ -136,7 +139,7 @@ fn data_arrives_unchanged_in_a_pipe_and_on_one_line_as_json() {
 #[test]
 fn the_frames_show_a_sequence_ack_but_no_reconnection_token() {
     let dev = Dev::start(&[]);
-    let mut client = Running::start(dev.command(&["client", "--frames"]).stdin(Stdio::piped()));
+    let mut client = RunningProcess::start(dev.command(&["client", "--frames"]).stdin(Stdio::piped()));
     writeln!(client.child.stdin.as_ref().unwrap(), "join g\nsend g hi").unwrap();
     let mut frames = BufReader::new(client.child.stderr.take().unwrap()).lines().map(Result::unwrap);
     assert!(frames.next().unwrap().contains(r#""reconnectionToken":"***""#));
@@ -164,7 +167,7 @@ fn a_script_runs_in_order_and_stops_at_its_first_failure() {
     });
     assert_eq!(Value::from_iter(gist), json!(["connected", 1, "one", 2, "two", 7, 8, 9]));
 
-    for (line, code, saying) in [
+    for (line, code, expected_text) in [
         ("jion g", 2, "jion: unknown command"),
         ("join", 2, "a name is missing"),
         ("join a b", 2, "quotes"),
@@ -173,7 +176,7 @@ fn a_script_runs_in_order_and_stops_at_its_first_failure() {
     ] {
         let outcome = with_input(&mut dev.command(&["client"]), format!("{line}\njoin later\n"));
         assert!(!outcome.1.contains("later"), "{outcome:?}");
-        assert_ends(outcome, code, saying);
+        assert_exits(outcome, code, expected_text);
     }
 }
 
@@ -181,7 +184,7 @@ fn a_script_runs_in_order_and_stops_at_its_first_failure() {
 fn errors_say_what_to_do_and_show_no_secret() {
     let dev = Dev::start(&[]);
     let no_roles = dev.client_url(&[]);
-    for (target, code, saying) in [
+    for (target, code, expected_text) in [
         ("http://127.0.0.1:1".to_owned(), 1, "Start `oncewire dev`"),
         (format!("Endpoint={};AccessKey={KEY};", dev.endpoint), 1, "401 Unauthorized"),
         (format!("endpoint={};accesskey={KEY};Port=1", dev.endpoint), 1, "127.0.0.1:1/client/hubs/chat"),
@@ -189,18 +192,22 @@ fn errors_say_what_to_do_and_show_no_secret() {
         (KEY.to_owned(), 2, "give a connection string"),
         (no_roles.clone(), 1, "message 1: Forbidden"),
     ] {
-        assert_ends(finish(oncewire(&["send", "g", "hi"]).env("ONCEWIRE_CONNECT", target)), code, saying);
+        assert_exits(
+            run_to_completion(oncewire(&["send", "g", "hi"]).env("ONCEWIRE_CONNECT", target)),
+            code,
+            expected_text,
+        );
     }
     let mut listen = oncewire(&["listen", "g", "--connect", &no_roles]);
-    assert_ends(finish(&mut listen), 1, "can't join g: Forbidden");
-    assert_ends(finish(listen.args(["--hub", "other"])), 2, "leave out --hub");
+    assert_exits(run_to_completion(&mut listen), 1, "can't join g: Forbidden");
+    assert_exits(run_to_completion(listen.args(["--hub", "other"])), 2, "leave out --hub");
 
     let send =
         |data_type, input: &[u8]| with_input(&mut dev.command(&["send", "g", "--type", data_type]), input);
-    assert_ends(send("text", b"fine\n\xff\n"), 2, "message 2: the line is not UTF-8");
-    assert_ends(send("text", &vec![b'x'; 1 << 20]), 1, "the gateway closed with code");
-    assert_ends(send("binary", &vec![b'!'; 16 << 20]), 2, "not valid base64");
-    assert_ends(send("binary", &vec![b'!'; (16 << 20) + 1]), 2, "longer than 16777216 bytes");
+    assert_exits(send("text", b"fine\n\xff\n"), 2, "message 2: the line is not UTF-8");
+    assert_exits(send("text", &vec![b'x'; 1 << 20]), 1, "the gateway closed with code");
+    assert_exits(send("binary", &vec![b'!'; 16 << 20]), 2, "not valid base64");
+    assert_exits(send("binary", &vec![b'!'; (16 << 20) + 1]), 2, "longer than 16777216 bytes");
 }
 
 #[test]
@@ -218,7 +225,7 @@ fn wss_works_only_with_a_trusted_certificate() {
         code == 0 && stdout.starts_with("connected to wss://") && stdout.contains("\n[g] hi\n"),
         "{stdout}{stderr}"
     );
-    assert_ends(client(other), 1, "--tls-ca");
+    assert_exits(client(other), 1, "--tls-ca");
 }
 
 #[test]
@@ -226,7 +233,7 @@ fn wss_works_only_with_a_trusted_certificate() {
 fn listen_ends_when_its_pipe_is_closed_without_waiting_for_a_message() {
     let dev = Dev::start(&[]);
     let child = dev.command(&["listen", "g"]).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    let mut listener = Running { child, lines: channel().1 };
+    let mut listener = RunningProcess { child, lines: channel().1 };
     await_join(&mut listener.child);
     drop(listener.child.stdout.take());
     assert_eq!(listener.end(), (Some(141), String::new()));

@@ -26,8 +26,8 @@ fn check_opens_no_port_and_no_store_and_prints_the_warnings() {
             "access_key = '{{credential:key}}'\nlisten = '{listen}'\nsession_retention_seconds = 5\n{store}"
         ));
         let mut check = oncewire_in(directory.path(), &["config", "check", "oncewire.toml"]);
-        assert!(refused(&mut check).contains("LoadCredential=key"));
-        let (code, stdout, stderr) = finish(check.env("CREDENTIALS_DIRECTORY", directory.path()));
+        assert!(expect_usage_error(&mut check).contains("LoadCredential=key"));
+        let (code, stdout, stderr) = run_to_completion(check.env("CREDENTIALS_DIRECTORY", directory.path()));
         assert_eq!(code, 0, "{stderr}");
         assert!(
             stdout.starts_with("warning: session_retention_seconds") && stdout.ends_with("is valid\n"),
@@ -52,7 +52,7 @@ fn check_refuses_what_a_start_refuses() {
     ] {
         let directory = directory_with(text);
         let arguments = ["config", "check", "oncewire.toml", "--access-key", KEY];
-        let message = refused(&mut oncewire_in(directory.path(), &arguments));
+        let message = expect_usage_error(&mut oncewire_in(directory.path(), &arguments));
         assert!(message.contains(reason), "{message}");
     }
 }
@@ -65,7 +65,8 @@ fn show_names_the_source_of_each_value_and_no_secret() {
     );
     let mut show = oncewire_in(directory.path(), &["config", "show", "oncewire.toml", "--log", "debug"]);
     show.env("ONCEWIRE_SECONDARY_KEY", "hidden").env("ONCEWIRE_LOG", "error").env("ONCEWIRE_DEMO", "false");
-    let (code, stdout, stderr) = finish(show.env("ONCEWIRE_NATS_MONITOR_URL", "http://ann:hidden@n1:8222"));
+    let (code, stdout, stderr) =
+        run_to_completion(show.env("ONCEWIRE_NATS_MONITOR_URL", "http://ann:hidden@n1:8222"));
     assert_eq!(code, 0, "{stderr}");
     assert!(!stdout.contains("hidden") && !stdout.contains(KEY), "{stdout}");
     let lines: Vec<_> =
@@ -87,8 +88,8 @@ fn show_names_the_source_of_each_value_and_no_secret() {
 
 #[test]
 fn the_sample_has_every_key_with_a_value_of_the_right_kind() {
-    let (_, sample, _) = finish(&mut oncewire(&["config", "sample"]));
-    let (_, shown, _) = finish(&mut oncewire(&["config", "show"]));
+    let (_, sample, _) = run_to_completion(&mut oncewire(&["config", "sample"]));
+    let (_, shown, _) = run_to_completion(&mut oncewire(&["config", "show"]));
     assert!(shown.lines().count() > 50, "{shown}");
     for key in shown.lines().filter_map(|line| line.trim_start_matches("# ").split(' ').next()) {
         let key = key.rsplit('.').next().unwrap();
@@ -103,24 +104,25 @@ fn the_sample_has_every_key_with_a_value_of_the_right_kind() {
     for (text, command) in [(&sample, ["config", "check"]), (&all_set, ["token", "--hub=chat"])] {
         let directory = directory_with(text);
         let mut command = oncewire_in(directory.path(), &command);
-        let (code, _, stderr) = finish(command.args(["--config", "oncewire.toml", "--access-key", KEY]));
+        let (code, _, stderr) =
+            run_to_completion(command.args(["--config", "oncewire.toml", "--access-key", KEY]));
         assert_eq!(code, 0, "{stderr}");
     }
 }
 
 /// A gateway whose files are changed.
-struct Reloading {
-    running: Running,
+struct ReloadFixture {
+    running: RunningProcess,
     directory: tempfile::TempDir,
     address: SocketAddr,
     log: Receiver<String>,
 }
 
-impl Reloading {
+impl ReloadFixture {
     fn start(text: &str) -> Self {
         let directory = directory_with(text);
         let mut serve = oncewire(&["serve", "--listen", "127.0.0.1:0", "--config", "oncewire.toml"]);
-        let mut running = Running::start(serve.current_dir(directory.path()));
+        let mut running = RunningProcess::start(serve.current_dir(directory.path()));
         let stderr = BufReader::new(running.child.stderr.take().unwrap());
         let (sender, log) = channel();
         std::thread::spawn(move || {
@@ -142,9 +144,10 @@ impl Reloading {
     }
 
     /// Waits for the next line of the log with all these words.
-    fn logs(&self, words: &[&str]) {
+    fn wait_for_log(&self, words: &[&str]) {
         loop {
-            let line = self.log.recv_timeout(PATIENCE).unwrap_or_else(|_| panic!("no line has {words:?}"));
+            let line =
+                self.log.recv_timeout(TEST_TIMEOUT).unwrap_or_else(|_| panic!("no line has {words:?}"));
             assert!(!line.contains(KEY) && !line.contains(OTHER_KEY), "{line}");
             if words.iter().all(|word| line.contains(word)) {
                 return;
@@ -155,7 +158,7 @@ impl Reloading {
     /// The head of the answer to a `GET` with these header lines.
     fn get(&self, path: &str, headers: &str) -> String {
         let mut stream = TcpStream::connect(self.address).unwrap();
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
         write!(stream, "GET {path} HTTP/1.1\r\nHost: {}\r\n{headers}\r\n\r\n", self.address).unwrap();
         BufReader::new(stream).lines().map(Result::unwrap).take_while(|line| !line.is_empty()).collect()
     }
@@ -163,8 +166,14 @@ impl Reloading {
     /// The status that a page of `https://a.example` gets with a token of this key.
     fn upgrade(&self, key: &str) -> String {
         let endpoint = format!("http://{}", self.address);
-        let (_, url, _) =
-            finish(&mut oncewire(&["token", "--hub=chat", "--access-key", key, "--endpoint", &endpoint]));
+        let (_, url, _) = run_to_completion(&mut oncewire(&[
+            "token",
+            "--hub=chat",
+            "--access-key",
+            key,
+            "--endpoint",
+            &endpoint,
+        ]));
         let headers = "Origin: https://a.example\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\
                        Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==";
         self.get(url[url.find("/client").unwrap()..].trim(), headers)[9..12].to_owned()
@@ -173,32 +182,32 @@ impl Reloading {
 
 #[test]
 fn a_reload_changes_origins_and_the_log_and_names_what_needs_a_restart() {
-    let gateway = Reloading::start("access_key = '{file:key}'");
+    let gateway = ReloadFixture::start("access_key = '{file:key}'");
     let may_read = || gateway.get("/api/health", "Origin: https://b.example").contains("allow-origin");
     assert_eq!((gateway.upgrade(KEY).as_str(), may_read()), ("101", false));
     gateway.reload(
         "access_key = '{file:key}'\nallowed_origins = ['https://b.example']\nlog = 'debug'\nhub_shards = 2",
     );
-    gateway.logs(&["oncewire::audit", "reload", "allowed_origins, log"]);
-    gateway.logs(&["WARN", "need a restart", "\"hub_shards\""]);
-    gateway.logs(&["configuration reloaded", "\"allowed_origins, log\""]);
+    gateway.wait_for_log(&["oncewire::audit", "reload", "allowed_origins, log"]);
+    gateway.wait_for_log(&["WARN", "need a restart", "\"hub_shards\""]);
+    gateway.wait_for_log(&["configuration reloaded", "\"allowed_origins, log\""]);
     assert_eq!((gateway.upgrade(KEY).as_str(), may_read()), ("403", true));
-    gateway.logs(&["DEBUG", "origin"]);
+    gateway.wait_for_log(&["DEBUG", "origin"]);
 }
 
 #[test]
 fn a_changed_secret_file_is_used_without_a_signal() {
-    let gateway = Reloading::start("access_key = '{file:key}'");
+    let gateway = ReloadFixture::start("access_key = '{file:key}'");
     for (new, old) in [(OTHER_KEY, KEY), (KEY, OTHER_KEY)] {
         gateway.write("key", new);
-        gateway.logs(&["configuration reloaded", "\"access_key\""]);
+        gateway.wait_for_log(&["configuration reloaded", "\"access_key\""]);
         assert_eq!([gateway.upgrade(new), gateway.upgrade(old)], ["101", "401"]);
     }
 }
 
 #[test]
 fn a_file_with_one_mistake_changes_nothing() {
-    let gateway = Reloading::start("access_key = '{file:key}'");
+    let gateway = ReloadFixture::start("access_key = '{file:key}'");
     let good = format!("access_key = '{OTHER_KEY}'\nallowed_origins = ['https://b.example']\n");
     let asks =
         "[[hubs.chat.event_handlers]]\nurl_template = 'http://127.0.0.1:1/'\nsystem_events = ['connect']";
@@ -215,10 +224,10 @@ fn a_file_with_one_mistake_changes_nothing() {
         (format!("{good}secondary_access_key = '{{file:late}}'"), "from late"),
     ] {
         gateway.reload(&text);
-        gateway.logs(&["WARN", "the old one stays", reason]);
+        gateway.wait_for_log(&["WARN", "the old one stays", reason]);
         assert_eq!(gateway.upgrade(KEY), "101", "{text}");
     }
     gateway.write("late", KEY);
-    gateway.logs(&["configuration reloaded"]);
+    gateway.wait_for_log(&["configuration reloaded"]);
     assert_eq!(gateway.upgrade(KEY), "403");
 }

@@ -5,7 +5,7 @@ use std::net::TcpListener;
 use super::*;
 
 /// An application that gives leave to send, and refuses each client with this status; gives its address.
-fn application(status: &'static str) -> SocketAddr {
+fn start_handler(status: &'static str) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     std::thread::spawn(move || {
@@ -31,7 +31,7 @@ fn application(status: &'static str) -> SocketAddr {
 /// How a client's handshake is answered.
 fn handshake(gateway: SocketAddr) -> String {
     let mut stream = TcpStream::connect(gateway).unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
     write!(
         stream,
         "GET /client/hubs/chat HTTP/1.1\r\nHost: {gateway}\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\
@@ -54,12 +54,12 @@ fn handlers_change_with_the_file_while_the_gateway_runs_and_a_wrong_file_changes
         );
         std::fs::write(&file, text).unwrap();
     };
-    let (first, second) = (application("402 Payment Required"), application("403 Forbidden"));
+    let (first, second) = (start_handler("402 Payment Required"), start_handler("403 Forbidden"));
     handler(&format!("http://{first}/hook-s3cret/{{event}}?code={{env:HOOK_CODE}}&more=s3cret"));
     let arguments = ["serve", "--access-key", KEY, "--listen", "127.0.0.1:0", "--config"];
     let mut command = oncewire(&arguments);
     command.arg(&file).args(["--log", "debug"]).env("HOOK_CODE", "of-the-env");
-    let mut running = Running::start(&mut command);
+    let mut running = RunningProcess::start(&mut command);
     let mut log = BufReader::new(running.child.stderr.take().unwrap()).lines().map(Result::unwrap);
     let mut logged = Vec::new();
     let mut until = |text: &str| {
@@ -97,7 +97,7 @@ fn a_handler_that_cannot_be_used_is_named_at_the_start() {
     ] {
         std::fs::write(&file, format!("[[hubs.chat.event_handlers]]\n{keys}\n")).unwrap();
         let arguments = ["serve", "--access-key", KEY, "--listen", "127.0.0.1:0", "--config"];
-        let message = refused(oncewire(&arguments).arg(&file));
+        let message = expect_usage_error(oncewire(&arguments).arg(&file));
         assert!(message.contains(reason) && message.contains("event_handlers[0]"), "{message}");
     }
 }

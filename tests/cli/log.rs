@@ -6,7 +6,7 @@ fn log(directory: &Path, arguments: &[&str]) -> (i32, String, String) {
     let mut all = vec!["log"];
     all.extend(arguments);
     all.extend(["--data-dir", "data"]);
-    finish(&mut oncewire_in(directory, &all))
+    run_to_completion(&mut oncewire_in(directory, &all))
 }
 
 /// Makes the hub `other` of the hub `chat`.
@@ -20,7 +20,7 @@ fn copy_hub(directory: &Path) {
 }
 
 #[test]
-fn a_damaged_hub_is_looked_at_renewed_and_removed_without_the_others() {
+fn a_damaged_hub_is_inspected_reset_and_removed_without_affecting_others() {
     let directory = tempfile::tempdir().unwrap();
     serve_once(directory.path());
     copy_hub(directory.path());
@@ -53,7 +53,7 @@ fn a_damaged_hub_is_looked_at_renewed_and_removed_without_the_others() {
 }
 
 #[test]
-fn a_hub_that_is_not_there_is_named() {
+fn a_missing_hub_is_named() {
     let directory = tempfile::tempdir().unwrap();
     serve_once(directory.path());
     for command in ["inspect", "verify", "new-epoch", "remove"] {
@@ -68,7 +68,7 @@ fn a_hub_that_is_not_there_is_named() {
 }
 
 #[test]
-fn the_gateway_and_the_commands_pass_over_what_is_not_theirs_and_say_so() {
+fn the_gateway_and_the_commands_ignore_foreign_files_with_a_warning() {
     let directory = tempfile::tempdir().unwrap();
     serve_once(directory.path());
     for file in ["data/notes.txt", "data/hubs/notes.txt", "data/hubs/chat/notes.txt"] {
@@ -80,8 +80,9 @@ fn the_gateway_and_the_commands_pass_over_what_is_not_theirs_and_say_so() {
         let (code, stdout, stderr) = log(directory.path(), &[command]);
         assert_eq!((code, told(&stderr)), (0, 4), "{stdout}{stderr}");
     }
-    let running = Running::start(&mut oncewire_in(directory.path(), &["dev", "--listen", "127.0.0.1:0"]));
-    running.line_with("demo page: ");
+    let running =
+        RunningProcess::start(&mut oncewire_in(directory.path(), &["dev", "--listen", "127.0.0.1:0"]));
+    running.line_starting_with("demo page: ");
     running.signal("TERM");
     let (code, logged) = running.end();
     assert_eq!((code, told(&logged)), (Some(0), 4), "{logged}");
@@ -95,18 +96,19 @@ fn epoch(directory: &Path) -> String {
 }
 
 /// Moves a copy to where the commands expect the data.
-fn put_in_place(from: &Path, to: &Path) {
+fn restore_backup(from: &Path, to: &Path) {
     std::fs::create_dir_all(to).unwrap();
     std::fs::rename(from, to.join("data")).unwrap();
 }
 
 #[test]
-fn a_running_gateway_copies_its_data_and_the_copy_goes_on_as_another() {
+fn a_running_gateway_writes_a_backup_that_starts_in_a_new_epoch() {
     let directory = tempfile::tempdir().unwrap();
     serve_once(directory.path());
     let original = epoch(directory.path());
-    let running = Running::start(&mut oncewire_in(directory.path(), &["dev", "--listen", "127.0.0.1:0"]));
-    running.line_with("demo page: ");
+    let running =
+        RunningProcess::start(&mut oncewire_in(directory.path(), &["dev", "--listen", "127.0.0.1:0"]));
+    running.line_starting_with("demo page: ");
     let socket = directory.path().join("data/control");
     assert_eq!(std::fs::metadata(&socket).unwrap().permissions().mode() & 0o777, 0o600);
     let (code, stdout, stderr) = log(directory.path(), &["copy", "--to", "backup"]);
@@ -126,7 +128,7 @@ fn a_running_gateway_copies_its_data_and_the_copy_goes_on_as_another() {
     assert_eq!(epoch(directory.path()), original);
 
     let restored = directory.path().join("restored");
-    put_in_place(&directory.path().join("backup"), &restored);
+    restore_backup(&directory.path().join("backup"), &restored);
     let (code, stdout, stderr) = log(&restored, &["verify"]);
     assert_eq!(
         (code, stdout.contains("hub chat: 3 records, 0 checkpoints, 1 sessions: ok")),
@@ -136,13 +138,13 @@ fn a_running_gateway_copies_its_data_and_the_copy_goes_on_as_another() {
     assert_eq!(epoch(&restored), original, "looking begins nothing");
     let (_, stdout, _) = log(&restored, &["inspect"]);
     assert!(stdout.contains("a copy: its first start begins a new epoch"), "{stdout}");
-    let running = Running::start(&mut oncewire_in(
+    let running = RunningProcess::start(&mut oncewire_in(
         &restored,
         &["dev", "--listen", "127.0.0.1:0", "--log-format", "json"],
     ));
-    running.line_with("demo page: ");
+    running.line_starting_with("demo page: ");
     // A hub that was kept is started without being asked for.
-    while has_records_of_before_only(&restored) {
+    while has_only_backed_up_records(&restored) {
         std::thread::sleep(Duration::from_millis(10));
     }
     running.signal("TERM");
@@ -153,7 +155,7 @@ fn a_running_gateway_copies_its_data_and_the_copy_goes_on_as_another() {
 }
 
 /// Whether the gateway over a copy has not started its hub yet, as a copy of that tells.
-fn has_records_of_before_only(directory: &Path) -> bool {
+fn has_only_backed_up_records(directory: &Path) -> bool {
     let looked_at = directory.join("looked-at");
     let (code, stdout, stderr) = log(directory, &["copy", "--to", "looked-at"]);
     assert_eq!(code, 0, "{stdout}{stderr}");
@@ -162,7 +164,7 @@ fn has_records_of_before_only(directory: &Path) -> bool {
 }
 
 #[test]
-fn a_directory_that_nobody_uses_is_copied_and_one_that_is_no_copy_is_kept_in_a_new_epoch() {
+fn an_unused_directory_is_backed_up_and_new_epoch_can_keep_its_data() {
     let directory = tempfile::tempdir().unwrap();
     serve_once(directory.path());
     let (code, stdout, stderr) = log(directory.path(), &["copy", "--to", "backup"]);
@@ -178,7 +180,7 @@ fn a_directory_that_nobody_uses_is_copied_and_one_that_is_no_copy_is_kept_in_a_n
 }
 
 #[test]
-fn a_copy_that_was_not_finished_is_refused_with_what_to_do() {
+fn an_unfinished_backup_is_refused_with_advice() {
     let directory = tempfile::tempdir().unwrap();
     serve_once(directory.path());
     std::fs::remove_file(directory.path().join("data/format")).unwrap();
@@ -186,7 +188,7 @@ fn a_copy_that_was_not_finished_is_refused_with_what_to_do() {
     let mut dev = oncewire_in(directory.path(), &["dev", "--listen", "127.0.0.1:0"]);
     let mut inspect = oncewire_in(directory.path(), &["log", "inspect", "--data-dir", "data"]);
     for command in [&mut dev, &mut inspect] {
-        let (code, stdout, stderr) = finish(command);
+        let (code, stdout, stderr) = run_to_completion(command);
         assert_eq!((code, stdout.as_str()), (1, ""), "{stderr}");
         assert!(
             stderr.contains("data is a copy that was not finished") && stderr.contains("make it again"),
@@ -196,7 +198,7 @@ fn a_copy_that_was_not_finished_is_refused_with_what_to_do() {
 }
 
 #[test]
-fn a_damaged_hub_is_named_by_a_copy_that_lacks_it() {
+fn a_backup_skips_a_damaged_hub_and_names_it() {
     let directory = tempfile::tempdir().unwrap();
     serve_once(directory.path());
     copy_hub(directory.path());
@@ -210,7 +212,7 @@ fn a_damaged_hub_is_named_by_a_copy_that_lacks_it() {
         (code, stderr.as_str()),
         (1, "oncewire: not in the copy, since they are damaged: 1 of the hubs\n")
     );
-    put_in_place(&directory.path().join("backup"), &directory.path().join("restored"));
+    restore_backup(&directory.path().join("backup"), &directory.path().join("restored"));
     let (code, stdout, _) = log(&directory.path().join("restored"), &["verify"]);
     assert_eq!((code, stdout.lines().count()), (0, 1), "{stdout}");
 }
@@ -253,7 +255,7 @@ fn a_log_can_be_inspected_verified_and_given_a_new_epoch() {
 }
 
 #[test]
-fn damage_in_a_log_is_found_and_its_place_named() {
+fn damage_in_a_log_is_found_and_its_location_reported() {
     let directory = tempfile::tempdir().unwrap();
     serve_once(directory.path());
     let segment = directory.path().join("data/hubs/chat/00000000000000000000.redb");

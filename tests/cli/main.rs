@@ -6,7 +6,7 @@
 mod client;
 mod configuration;
 mod event_handlers;
-mod first_minutes;
+mod first_use;
 mod log;
 mod secrets;
 mod terminal;
@@ -20,11 +20,11 @@ use std::process::{Child, Command, Output, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, SystemTime};
 
-use oncewire::auth::{AccessKeys, AudienceContext, ClientClaims, TokenError};
+use oncewire::auth::{AccessKeys, ClientAudience, ClientClaims, TokenError};
 
 const KEY: &str = "cli-test-key-0123456789abcdef-0123456789";
 /// A safety net for noisy machines; no test waits for it to pass.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The command, shielded from the variables of whoever runs the tests, and without a disk.
 fn oncewire(arguments: &[&str]) -> Command {
@@ -41,26 +41,26 @@ fn oncewire_in(directory: &Path, arguments: &[&str]) -> Command {
     command
 }
 
-fn finish(command: &mut Command) -> (i32, String, String) {
+fn run_to_completion(command: &mut Command) -> (i32, String, String) {
     let Output { status, stdout, stderr } = command.output().unwrap();
     let text = |bytes| String::from_utf8(bytes).unwrap();
     (status.code().unwrap(), text(stdout), text(stderr))
 }
 
 /// Expects exit code 2 with nothing on standard output, and returns what was said.
-fn refused(command: &mut Command) -> String {
-    let (code, stdout, stderr) = finish(command);
+fn expect_usage_error(command: &mut Command) -> String {
+    let (code, stdout, stderr) = run_to_completion(command);
     assert_eq!((code, stdout.as_str()), (2, ""), "{stderr}");
     stderr
 }
 
 /// A running gateway, killed when dropped.
-struct Running {
+struct RunningProcess {
     child: Child,
     lines: Receiver<String>,
 }
 
-impl Running {
+impl RunningProcess {
     fn start(command: &mut Command) -> Self {
         let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
         let stdout = BufReader::new(child.stdout.take().unwrap());
@@ -72,17 +72,16 @@ impl Running {
     }
 
     fn line(&self) -> String {
-        self.lines.recv_timeout(PATIENCE).unwrap()
+        self.lines.recv_timeout(TEST_TIMEOUT).unwrap()
     }
 
     /// The next line that begins so.
-    fn line_with(&self, begin: &str) -> String {
-        std::iter::repeat_with(|| self.line()).find(|line| line.starts_with(begin)).unwrap()
+    fn line_starting_with(&self, prefix: &str) -> String {
+        std::iter::repeat_with(|| self.line()).find(|line| line.starts_with(prefix)).unwrap()
     }
 
     fn signal(&self, name: &str) {
-        let killed = Command::new("kill").args(["-s", name, &self.child.id().to_string()]).status();
-        assert!(killed.unwrap().success());
+        oncewire_soak::send_signal(name, self.child.id()).unwrap();
     }
 
     /// Waits for the end; returns the exit code and what was logged.
@@ -93,7 +92,7 @@ impl Running {
     }
 }
 
-impl Drop for Running {
+impl Drop for RunningProcess {
     fn drop(&mut self) {
         // Both fail when it has ended already, which is what is wanted.
         let _ = self.child.kill();
@@ -117,12 +116,12 @@ fn address(endpoint: &str) -> SocketAddr {
 }
 
 fn health(address: SocketAddr, method: &str) -> String {
-    ask(address, method, "/api/health")
+    http_request(address, method, "/api/health")
 }
 
-fn ask(address: SocketAddr, method: &str, path: &str) -> String {
+fn http_request(address: SocketAddr, method: &str, path: &str) -> String {
     let mut stream = TcpStream::connect(address).unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
     write!(stream, "{method} {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n").unwrap();
     let mut answer = String::new();
     stream.read_to_string(&mut answer).unwrap();
@@ -142,7 +141,7 @@ fn verify(
     after_seconds: u64,
 ) -> Result<ClientClaims, TokenError> {
     let (_, token) = url.split_once("?access_token=").unwrap();
-    let audience = AudienceContext { public_urls: &[], host: Some(host), hub };
+    let audience = ClientAudience { public_urls: &[], host: Some(host), hub };
     AccessKeys::new(key, None).unwrap().verify_client_token(
         token,
         &audience,
@@ -152,38 +151,40 @@ fn verify(
 
 #[test]
 fn serve_without_a_key_refuses_to_start() {
-    let message = refused(&mut oncewire(&["serve", "--listen", "127.0.0.1:0"]));
+    let message = expect_usage_error(&mut oncewire(&["serve", "--listen", "127.0.0.1:0"]));
     assert!(message.contains("no access key") && message.contains("ONCEWIRE_ACCESS_KEY"), "{message}");
-    let message = refused(oncewire(&["serve"]).env("ONCEWIRE_ACCESS_KEY", ""));
+    let message = expect_usage_error(oncewire(&["serve"]).env("ONCEWIRE_ACCESS_KEY", ""));
     assert!(message.contains("no access key"), "{message}");
 }
 
 #[test]
 fn a_short_key_is_refused_and_not_shown() {
     let short = "tiny-secret-of-31-bytes-1234567";
-    let message = refused(&mut oncewire(&["serve", "--access-key", short]));
+    let message = expect_usage_error(&mut oncewire(&["serve", "--access-key", short]));
     assert!(message.contains("at least 32 bytes") && message.contains("primary"), "{message}");
     assert!(!message.contains(short), "{message}");
-    let message =
-        refused(oncewire(&["serve"]).env("ONCEWIRE_ACCESS_KEY", KEY).env("ONCEWIRE_SECONDARY_KEY", short));
+    let message = expect_usage_error(
+        oncewire(&["serve"]).env("ONCEWIRE_ACCESS_KEY", KEY).env("ONCEWIRE_SECONDARY_KEY", short),
+    );
     assert!(message.contains("at least 32 bytes") && message.contains("secondary"), "{message}");
     assert!(!message.contains(short), "{message}");
 }
 
 #[test]
-fn the_key_of_dev_that_everybody_knows_opens_loopback_only() {
+fn the_development_key_is_allowed_on_loopback_only() {
     let key = "oncewire-development-key-for-loopback-only";
     for everywhere in [
         &["serve", "--access-key", key, "--listen", "0.0.0.0:0"][..],
         &["serve", "--access-key", KEY, "--secondary-key", key, "--listen", "[::]:0"],
         &["serve", "--access-key", key, "--tls-self-signed", "--tls-listen", "0.0.0.0:0"],
     ] {
-        let message = refused(&mut oncewire(everywhere));
+        let message = expect_usage_error(&mut oncewire(everywhere));
         assert!(message.contains("everybody knows") && !message.contains(key), "{message}");
     }
-    let running = Running::start(&mut oncewire(&["serve", "--access-key", key, "--listen", "127.0.0.1:0"]));
+    let running =
+        RunningProcess::start(&mut oncewire(&["serve", "--access-key", key, "--listen", "127.0.0.1:0"]));
     running.line();
-    let message = refused(oncewire(&["token", "--hub", "h"]).env("ONCEWIRE_ACCESS_KEY", ""));
+    let message = expect_usage_error(oncewire(&["token", "--hub", "h"]).env("ONCEWIRE_ACCESS_KEY", ""));
     assert!(message.contains(key), "who has forgotten it is told: {message}");
 }
 
@@ -196,25 +197,30 @@ fn an_unknown_configuration_key_is_named() {
     for command in
         [&mut oncewire(&["serve", "--config", file]), oncewire(&["serve"]).env("ONCEWIRE_CONFIG", file)]
     {
-        let message = refused(command);
+        let message = expect_usage_error(command);
         assert!(message.contains("line 2") && message.contains("outbox_mesages_max"), "{message}");
         assert!(!message.contains(KEY), "{message}");
     }
 }
 
 #[test]
-fn a_hub_section_needs_a_hubs_name() {
+fn a_hub_section_needs_a_valid_hub_name() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("oncewire.toml");
     std::fs::write(&file, format!("access_key = \"{KEY}\"\n[hubs.\"no hub\"]\n")).unwrap();
-    let message = refused(&mut oncewire(&["serve", "--config", file.to_str().unwrap()]));
+    let message = expect_usage_error(&mut oncewire(&["serve", "--config", file.to_str().unwrap()]));
     assert!(message.contains("no hub"), "{message}");
 }
 
 #[test]
 fn a_missing_configuration_file_is_named() {
-    let message =
-        refused(&mut oncewire(&["serve", "--access-key", KEY, "--config", "/nowhere/oncewire.toml"]));
+    let message = expect_usage_error(&mut oncewire(&[
+        "serve",
+        "--access-key",
+        KEY,
+        "--config",
+        "/nowhere/oncewire.toml",
+    ]));
     assert!(message.contains("/nowhere/oncewire.toml"), "{message}");
 }
 
@@ -244,16 +250,16 @@ fn wrong_usage_exits_2() {
         &["unknown"],
         &[],
     ] {
-        let message = refused(&mut oncewire(arguments));
+        let message = expect_usage_error(&mut oncewire(arguments));
         assert!(!message.contains(KEY), "{message}");
     }
 }
 
 #[test]
-fn serve_prints_where_it_listens_answers_health_and_ends_well_at_a_signal() {
+fn serve_prints_its_address_answers_health_checks_and_exits_cleanly_on_a_signal() {
     for signal in ["TERM", "INT"] {
         let running =
-            Running::start(&mut oncewire(&["serve", "--access-key", KEY, "--listen", "127.0.0.1:0"]));
+            RunningProcess::start(&mut oncewire(&["serve", "--access-key", KEY, "--listen", "127.0.0.1:0"]));
         let (endpoint, key) = connection_string(&running.line());
         assert_eq!(key, KEY);
         let address = address(&endpoint);
@@ -281,7 +287,7 @@ fn the_key_is_printed_neither_into_a_pipe_nor_into_a_file_unless_it_is_asked_for
             None => command.env_remove("ONCEWIRE_PRINT_CONNECTION_STRING"),
             Some(value) => command.env("ONCEWIRE_PRINT_CONNECTION_STRING", value),
         };
-        let running = Running::start(&mut command);
+        let running = RunningProcess::start(&mut command);
         let line = running.line();
         let endpoint = line.strip_prefix("ready: ").unwrap();
         assert!(health(address(endpoint), "HEAD").starts_with("HTTP/1.1 200 "), "{line}");
@@ -290,7 +296,7 @@ fn the_key_is_printed_neither_into_a_pipe_nor_into_a_file_unless_it_is_asked_for
         assert_eq!((code, log.contains(KEY)), (Some(0), false), "{log}");
     }
     let asked = [&serve[..], &["--print-connection-string"]].concat();
-    let running = Running::start(oncewire(&asked).env_remove("ONCEWIRE_PRINT_CONNECTION_STRING"));
+    let running = RunningProcess::start(oncewire(&asked).env_remove("ONCEWIRE_PRINT_CONNECTION_STRING"));
     assert_eq!(connection_string(&running.line()).1, KEY);
     drop(running);
 
@@ -299,7 +305,7 @@ fn the_key_is_printed_neither_into_a_pipe_nor_into_a_file_unless_it_is_asked_for
     let mut child = command.stderr(Stdio::null()).spawn().unwrap();
     let said = || std::fs::read_to_string(&file).unwrap();
     let begun = std::time::Instant::now();
-    while !said().ends_with('\n') && begun.elapsed() < PATIENCE {
+    while !said().ends_with('\n') && begun.elapsed() < TEST_TIMEOUT {
         std::thread::sleep(Duration::from_millis(20));
     }
     child.kill().unwrap();
@@ -309,7 +315,7 @@ fn the_key_is_printed_neither_into_a_pipe_nor_into_a_file_unless_it_is_asked_for
 
 #[test]
 fn every_flag_of_serve_is_also_a_variable() {
-    let running = Running::start(
+    let running = RunningProcess::start(
         oncewire(&["serve"])
             .env("ONCEWIRE_LISTEN", "0.0.0.0:0")
             .env("ONCEWIRE_ACCESS_KEY", KEY)
@@ -335,7 +341,7 @@ fn every_flag_of_serve_is_also_a_variable() {
 }
 
 #[test]
-fn variables_that_are_set_to_nothing_count_as_not_set() {
+fn empty_variables_count_as_unset() {
     const VARIABLES: [&str; 9] = [
         "ONCEWIRE_LISTEN",
         "ONCEWIRE_SECONDARY_KEY",
@@ -351,7 +357,7 @@ fn variables_that_are_set_to_nothing_count_as_not_set() {
     let directory = tempfile::tempdir().unwrap();
     let mut command = oncewire(&["serve", "--listen", "127.0.0.1:0"]);
     command.current_dir(&directory).envs(VARIABLES.map(|name| (name, ""))).env("ONCEWIRE_ACCESS_KEY", KEY);
-    let running = Running::start(&mut command);
+    let running = RunningProcess::start(&mut command);
     let (endpoint, _) = connection_string(&running.line());
     assert!(address(&endpoint).ip().is_loopback());
     running.signal("TERM");
@@ -359,7 +365,7 @@ fn variables_that_are_set_to_nothing_count_as_not_set() {
     assert_eq!(code, Some(0), "{log}");
     assert!(log.contains("INFO"), "the level is the usual one: {log}");
 
-    let (code, token, _) = finish(
+    let (code, token, _) = run_to_completion(
         oncewire(&["token", "--hub", "chat"])
             .env("ONCEWIRE_ACCESS_KEY", KEY)
             .env("ONCEWIRE_USER", "")
@@ -370,12 +376,13 @@ fn variables_that_are_set_to_nothing_count_as_not_set() {
     );
     assert_eq!(code, 0);
     assert!(token.starts_with("ws://127.0.0.1:7080/client/hubs/chat?"), "{token}");
-    refused(oncewire(&["token", "--hub", "chat"]).env("ONCEWIRE_ACCESS_KEY", ""));
+    expect_usage_error(oncewire(&["token", "--hub", "chat"]).env("ONCEWIRE_ACCESS_KEY", ""));
 }
 
 #[test]
 fn a_wildcard_without_a_public_url_is_announced_as_loopback() {
-    let running = Running::start(&mut oncewire(&["serve", "--access-key", KEY, "--listen", "0.0.0.0:0"]));
+    let running =
+        RunningProcess::start(&mut oncewire(&["serve", "--access-key", KEY, "--listen", "0.0.0.0:0"]));
     let (endpoint, _) = connection_string(&running.line());
     assert!(address(&endpoint).ip().is_loopback());
     assert!(health(address(&endpoint), "HEAD").starts_with("HTTP/1.1 200 "));
@@ -390,7 +397,7 @@ fn flags_win_over_variables_and_both_over_the_file() {
         "listen = \"192.0.2.1:1\"\naccess_key = \"the-key-of-the-file-0123456789abcdef\"\n",
     )
     .unwrap();
-    let running = Running::start(
+    let running = RunningProcess::start(
         oncewire(&["serve", "--config", file.to_str().unwrap(), "--listen", "127.0.0.1:0"])
             .env("ONCEWIRE_LISTEN", "192.0.2.2:2")
             .env("ONCEWIRE_ACCESS_KEY", KEY),
@@ -400,11 +407,11 @@ fn flags_win_over_variables_and_both_over_the_file() {
 }
 
 #[test]
-fn doubtful_settings_are_logged_as_warnings() {
+fn risky_settings_are_logged_as_warnings() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("oncewire.toml");
     std::fs::write(&file, "session_retention_seconds = 5\n").unwrap();
-    let running = Running::start(
+    let running = RunningProcess::start(
         oncewire(&[
             "serve",
             "--access-key",
@@ -424,13 +431,13 @@ fn doubtful_settings_are_logged_as_warnings() {
 }
 
 #[test]
-fn serve_has_the_demo_only_if_asked_and_says_whom_it_is_for() {
+fn serve_enables_the_demo_only_on_request_and_warns_about_it() {
     for (arguments, status) in [(&[][..], "404"), (&["--demo"], "200")] {
         let common = ["serve", "--access-key", KEY, "--listen", "127.0.0.1:0"];
-        let running = Running::start(&mut oncewire(&[&common, arguments].concat()));
+        let running = RunningProcess::start(&mut oncewire(&[&common, arguments].concat()));
         let (endpoint, _) = connection_string(&running.line());
         for path in ["/", "/demo/status"] {
-            let answer = ask(address(&endpoint), "GET", path);
+            let answer = http_request(address(&endpoint), "GET", path);
             assert!(answer.starts_with(&format!("HTTP/1.1 {status} ")), "{answer}");
         }
         running.signal("TERM");
@@ -441,7 +448,7 @@ fn serve_has_the_demo_only_if_asked_and_says_whom_it_is_for() {
 
 #[test]
 fn dev_serves_with_a_key_of_its_own_and_prints_a_ready_url() {
-    let running = Running::start(
+    let running = RunningProcess::start(
         oncewire(&["dev", "--listen", "127.0.0.1:0"]).env("ONCEWIRE_ACCESS_KEY", "not for dev"),
     );
     let page = running.line();
@@ -453,10 +460,10 @@ fn dev_serves_with_a_key_of_its_own_and_prints_a_ready_url() {
     let url = line.strip_prefix("client URL: ").unwrap();
     assert!(url.starts_with(&format!("ws://{host}/client/hubs/")), "{url}");
     let (_, hub) = url.split_once('?').unwrap().0.rsplit_once('/').unwrap();
-    assert!(ask(address(&endpoint), "GET", "/").starts_with("HTTP/1.1 200 "));
+    assert!(http_request(address(&endpoint), "GET", "/").starts_with("HTTP/1.1 200 "));
     let claims = verify(url, &host, hub, &key, 0).unwrap();
     assert_eq!(claims.roles, ["webpubsub.joinLeaveGroup", "webpubsub.sendToGroup"]);
-    let send = running.line_with("for n in ");
+    let send = running.line_starting_with("for n in ");
     assert!(send.contains(&endpoint), "{send}");
     running.signal("TERM");
     assert_eq!(running.end().0, Some(0));
@@ -464,7 +471,7 @@ fn dev_serves_with_a_key_of_its_own_and_prints_a_ready_url() {
 
 #[test]
 fn token_prints_a_url_whose_token_verifies() {
-    let (code, stdout, stderr) = finish(&mut oncewire(&[
+    let (code, stdout, stderr) = run_to_completion(&mut oncewire(&[
         "token",
         "--hub",
         "Chat",
@@ -502,13 +509,14 @@ fn token_prints_a_url_whose_token_verifies() {
 #[test]
 fn token_takes_key_and_public_url_from_the_environment() {
     let mut command = oncewire(&["token", "--hub", "chat"]);
-    let (code, stdout, _) = finish(command.env("ONCEWIRE_ACCESS_KEY", KEY));
+    let (code, stdout, _) = run_to_completion(command.env("ONCEWIRE_ACCESS_KEY", KEY));
     assert_eq!(code, 0);
     let url = stdout.trim_end();
     assert!(url.starts_with("ws://127.0.0.1:7080/client/hubs/chat?access_token="), "{url}");
     assert_eq!(verify(url, "127.0.0.1:7080", "chat", KEY, 0), Ok(ClientClaims::default()));
 
-    let (_, stdout, _) = finish(command.env("ONCEWIRE_PUBLIC_URL", "https://a.example/x,https://b.example"));
+    let (_, stdout, _) =
+        run_to_completion(command.env("ONCEWIRE_PUBLIC_URL", "https://a.example/x,https://b.example"));
     assert!(stdout.starts_with("wss://a.example/x/client/hubs/chat?"), "{stdout}");
 }
 
@@ -519,21 +527,22 @@ fn help_explains_and_shows_no_key() {
         [&["--help"][..], &["serve", "--help"], &["serve", "-h"], &["dev", "--help"], &["token", "--help"]]
     {
         let mut command = oncewire(arguments);
-        let (code, stdout, _) =
-            finish(command.env("ONCEWIRE_ACCESS_KEY", secret).env("ONCEWIRE_SECONDARY_KEY", secret));
+        let (code, stdout, _) = run_to_completion(
+            command.env("ONCEWIRE_ACCESS_KEY", secret).env("ONCEWIRE_SECONDARY_KEY", secret),
+        );
         assert_eq!(code, 0);
         assert!(!stdout.contains(secret), "{stdout}");
     }
-    let (_, stdout, _) = finish(&mut oncewire(&["--help"]));
+    let (_, stdout, _) = run_to_completion(&mut oncewire(&["--help"]));
     for word in ["serve", "dev", "token", "Examples:", "Exit codes:"] {
         assert!(stdout.contains(word), "{word} is missing in\n{stdout}");
     }
-    assert_eq!(finish(&mut oncewire(&["--version"])).0, 0);
+    assert_eq!(run_to_completion(&mut oncewire(&["--version"])).0, 0);
 }
 
 /// Serves over a new data directory, and ends well.
 fn serve_once(directory: &Path) {
-    let running = Running::start(&mut oncewire_in(directory, &["dev", "--listen", "127.0.0.1:0"]));
+    let running = RunningProcess::start(&mut oncewire_in(directory, &["dev", "--listen", "127.0.0.1:0"]));
     running.line();
     let (endpoint, _) = connection_string(&running.line());
     let line = running.line();
@@ -556,7 +565,7 @@ fn serve_once(directory: &Path) {
 }
 
 #[test]
-fn sessions_are_on_the_disk_by_default_for_their_owner_only() {
+fn sessions_are_stored_on_disk_by_default_with_owner_only_permissions() {
     let directory = tempfile::tempdir().unwrap();
     serve_once(directory.path());
     let mode =
@@ -568,25 +577,26 @@ fn sessions_are_on_the_disk_by_default_for_their_owner_only() {
 #[test]
 fn a_data_directory_that_is_in_use_is_refused_by_name() {
     let directory = tempfile::tempdir().unwrap();
-    let running = Running::start(&mut oncewire_in(directory.path(), &["dev", "--listen", "127.0.0.1:0"]));
+    let running =
+        RunningProcess::start(&mut oncewire_in(directory.path(), &["dev", "--listen", "127.0.0.1:0"]));
     running.line();
     for arguments in [
         &["dev", "--listen", "127.0.0.1:0"][..],
         &["log", "verify", "--data-dir", "data"],
         &["log", "new-epoch", "--data-dir", "data"],
     ] {
-        let (code, stdout, stderr) = finish(&mut oncewire_in(directory.path(), arguments));
+        let (code, stdout, stderr) = run_to_completion(&mut oncewire_in(directory.path(), arguments));
         assert_eq!((code, stdout.as_str()), (1, ""), "{stderr}");
         assert!(stderr.contains("data is in use by another process"), "{stderr}");
     }
 }
 
 #[test]
-fn a_data_directory_that_cannot_be_made_is_refused_by_name() {
+fn a_data_directory_that_cannot_be_created_is_refused_by_name() {
     let directory = tempfile::tempdir().unwrap();
     std::fs::write(directory.path().join("data"), "a file").unwrap();
     let (code, stdout, stderr) =
-        finish(&mut oncewire_in(directory.path(), &["dev", "--listen", "127.0.0.1:0"]));
+        run_to_completion(&mut oncewire_in(directory.path(), &["dev", "--listen", "127.0.0.1:0"]));
     assert_eq!((code, stdout.as_str()), (1, ""), "{stderr}");
     assert!(stderr.contains("oncewire: the data directory data is a file"), "{stderr}");
 }

@@ -33,7 +33,7 @@ fn assert_hidden(output: &str, input: &str) {
 
 /// Every key of the sample file, with the lines that have to stand before it.
 fn every_setting() -> Vec<(String, String)> {
-    let (_, sample, _) = finish(&mut oncewire(&["config", "sample"]));
+    let (_, sample, _) = run_to_completion(&mut oncewire(&["config", "sample"]));
     let lines = sample.lines().filter_map(|line| line.strip_prefix('#'));
     let mut section = "";
     let mut settings = Vec::new();
@@ -65,7 +65,7 @@ fn every_setting() -> Vec<(String, String)> {
 fn visible(text: &str) -> Result<String, String> {
     let config = Config::from_toml(text, Overrides::default()).map_err(|error| error.to_string())?;
     let settings = config.settings().unwrap();
-    Ok(format!("{config:?} {:?} {:?}", config.warnings(), settings.shown().collect::<Vec<_>>()))
+    Ok(format!("{config:?} {:?} {:?}", config.warnings(), settings.display_entries().collect::<Vec<_>>()))
 }
 
 #[test]
@@ -109,7 +109,7 @@ fn no_error_of_the_file_repeats_a_bare_password() {
 #[test]
 fn no_flag_and_no_variable_shows_credentials() {
     let output = |command: &mut Command| {
-        let (_, stdout, stderr) = finish(command);
+        let (_, stdout, stderr) = run_to_completion(command);
         stdout + &stderr
     };
     let help = output(&mut oncewire(&["serve", "--help"]));
@@ -140,7 +140,7 @@ fn a_reload_with_a_malformed_url_does_not_log_its_password() {
     let file = directory.path().join("oncewire.toml");
     fs::write(&file, "traces_url = 'http://127.0.0.1:1'\ntraces_authorization = 'hunter2'").unwrap();
     let arguments = ["serve", "--listen=127.0.0.1:0", "--log=trace", "--access-key", KEY, "--config"];
-    let mut gateway = Running::start(oncewire(&arguments).arg(&file));
+    let mut gateway = RunningProcess::start(oncewire(&arguments).arg(&file));
     gateway.line();
     fs::write(file.with_extension("new"), format!("traces_url = '{}'", VALUES[0])).unwrap();
     fs::rename(file.with_extension("new"), &file).unwrap();

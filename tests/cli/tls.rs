@@ -33,7 +33,7 @@ fn a_certificate_or_key_that_cannot_be_used_is_named() {
         ("cert.pem", "garbage-key.pem", "garbage-key.pem can't be used"),
         ("cert.pem", "other-key.pem", "other-key.pem is not that of the certificate in cert.pem"),
     ] {
-        let message = refused(&mut oncewire_in(
+        let message = expect_usage_error(&mut oncewire_in(
             directory.path(),
             &[
                 "serve",
@@ -50,7 +50,7 @@ fn a_certificate_or_key_that_cannot_be_used_is_named() {
         assert!(message.contains(said), "{message}");
         assert!(!message.contains("AAAA"), "{message}");
     }
-    let both = refused(&mut oncewire(&[
+    let both = expect_usage_error(&mut oncewire(&[
         "serve",
         "--access-key",
         KEY,
@@ -62,7 +62,7 @@ fn a_certificate_or_key_that_cannot_be_used_is_named() {
     ]));
     assert!(both.contains("tls_self_signed are both set"), "{both}");
     for (flag, missing) in [("--tls-cert", "tls_key is not"), ("--tls-key", "tls_cert is not")] {
-        let message = refused(&mut oncewire(&["serve", "--access-key", KEY, flag, "cert.pem"]));
+        let message = expect_usage_error(&mut oncewire(&["serve", "--access-key", KEY, flag, "cert.pem"]));
         assert!(message.contains(missing), "{message}");
     }
 }
@@ -74,9 +74,9 @@ fn with_tls_the_connection_string_says_https_and_http_is_served_where_it_is_aske
     let secured = ["serve", "--access-key", KEY, "--tls-cert", "cert.pem", "--tls-key", "key.pem"];
     let with = |more: &[&str]| {
         let mut command = oncewire(&secured);
-        Running::start(command.args(more).current_dir(directory.path()))
+        RunningProcess::start(command.args(more).current_dir(directory.path()))
     };
-    let log = |running: Running| {
+    let log = |running: RunningProcess| {
         let (endpoint, _) = connection_string(&running.line());
         assert!(endpoint.starts_with("https://127.0.0.1:"), "{endpoint}");
         running.signal("TERM");
@@ -88,7 +88,7 @@ fn with_tls_the_connection_string_says_https_and_http_is_served_where_it_is_aske
     assert!(alone.contains("https") && !alone.contains("scheme=http "), "{alone}");
     let both = log(with(&["--tls-listen", "127.0.0.1:0", "--listen", "127.0.0.1:0"]));
     assert!(both.contains("scheme=https ") && both.contains("scheme=http "), "{both}");
-    let of_variables = Running::start(
+    let of_variables = RunningProcess::start(
         oncewire(&["serve", "--access-key", KEY])
             .current_dir(directory.path())
             .env("ONCEWIRE_TLS_CERT", "cert.pem")
@@ -99,8 +99,9 @@ fn with_tls_the_connection_string_says_https_and_http_is_served_where_it_is_aske
 }
 
 /// The certificate for clients that a start with this endpoint shows.
-fn kept_certificate(directory: &Path, arguments: &[&str]) -> String {
-    let running = Running::start(oncewire_in(directory, arguments).env("ONCEWIRE_TLS_LISTEN", "127.0.0.1:0"));
+fn stored_certificate(directory: &Path, arguments: &[&str]) -> String {
+    let running =
+        RunningProcess::start(oncewire_in(directory, arguments).env("ONCEWIRE_TLS_LISTEN", "127.0.0.1:0"));
     let (endpoint, _) = connection_string(&running.line());
     assert!(endpoint.starts_with("https://"), "{endpoint}");
     running.signal("TERM");
@@ -114,28 +115,28 @@ fn kept_certificate(directory: &Path, arguments: &[&str]) -> String {
 fn a_self_signed_certificate_is_kept_in_the_data_directory_and_shown_again() {
     let directory = tempfile::tempdir().unwrap();
     let serve = ["serve", "--access-key", KEY, "--tls-self-signed"];
-    let first = kept_certificate(directory.path(), &serve);
+    let first = stored_certificate(directory.path(), &serve);
     assert!(first.starts_with("-----BEGIN CERTIFICATE-----"), "{first}");
     let key = directory.path().join("data/self-signed.pem");
     assert_eq!(std::fs::metadata(key).unwrap().permissions().mode() & 0o777, 0o600);
-    assert_eq!(kept_certificate(directory.path(), &serve), first);
+    assert_eq!(stored_certificate(directory.path(), &serve), first);
     let named = [&serve[..], &["--public-url", "https://chat.example.com"]].concat();
-    assert_ne!(kept_certificate(directory.path(), &named), first);
+    assert_ne!(stored_certificate(directory.path(), &named), first);
 }
 
 #[test]
 fn dev_serves_https_beside_http_when_it_is_asked_for() {
     let directory = tempfile::tempdir().unwrap();
     let arguments = ["dev", "--listen", "127.0.0.1:0", "--tls-listen", "127.0.0.1:0", "--tls-self-signed"];
-    let running = Running::start(&mut oncewire_in(directory.path(), &arguments));
-    let (endpoint, _) = connection_string(&running.line_with("connection string"));
+    let running = RunningProcess::start(&mut oncewire_in(directory.path(), &arguments));
+    let (endpoint, _) = connection_string(&running.line_starting_with("connection string"));
     assert!(endpoint.starts_with("https://127.0.0.1:"), "{endpoint}");
-    let line = running.line_with("client URL: ");
+    let line = running.line_starting_with("client URL: ");
     assert!(line.starts_with("client URL: wss://127.0.0.1:"), "{line}");
-    let snippet = running.line_with("for n in ");
+    let snippet = running.line_starting_with("for n in ");
     assert!(snippet.contains("--connect 'http://127.0.0.1:"), "{snippet}");
     running.signal("TERM");
     let (_, log) = running.end();
     assert!(log.contains("scheme=https ") && log.contains("scheme=http "), "{log}");
-    refused(&mut oncewire(&["dev", "--tls-listen", "0.0.0.0:0"]));
+    expect_usage_error(&mut oncewire(&["dev", "--tls-listen", "0.0.0.0:0"]));
 }

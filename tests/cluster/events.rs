@@ -27,52 +27,54 @@ impl Handler {
             listener.local_addr().unwrap()
         ));
         let serving = handler.clone();
-        let router = axum::Router::new().fallback(move |headers, _body: String| serving.answer(headers));
+        let router = axum::Router::new().fallback(move |headers, _body: String| serving.respond(headers));
         tokio::spawn(axum::serve(listener, router).into_future());
         (handler, cluster)
     }
 
-    async fn answer(self, headers: HeaderMap) -> StatusCode {
+    async fn respond(self, headers: HeaderMap) -> StatusCode {
         let event =
             ["ce-eventname", "ce-userid", "ce-id"].map(|name| headers[name].to_str().unwrap().to_owned());
-        let is_held = event[0] == "slow" && self.heard("slow").is_empty();
+        let is_held = event[0] == "slow" && self.received("slow").is_empty();
         self.0.lock().push(event);
         if is_held { std::future::pending().await } else { StatusCode::NO_CONTENT }
     }
 
     /// The user and the id of each event of this name, sorted.
-    fn heard(&self, wanted: &str) -> Vec<(String, String)> {
+    fn received(&self, wanted: &str) -> Vec<(String, String)> {
         let all = self.0.lock().clone().into_iter();
-        let mut heard: Vec<_> =
+        let mut received: Vec<_> =
             all.filter(|[name, ..]| name == wanted).map(|[_, user, id]| (user, id)).collect();
-        heard.sort();
-        heard
+        received.sort();
+        received
     }
 
-    async fn hears(&self, name: &str, count: usize) {
-        until(async || self.heard(name).len() >= count).await;
+    async fn wait_for(&self, name: &str, count: usize) {
+        wait_until(async || self.received(name).len() >= count).await;
     }
 }
 
 #[tokio::test]
-async fn an_event_under_way_at_a_takeover_comes_again_under_the_same_id() {
+#[ignore = "needs nats-server"]
+async fn an_event_in_flight_at_a_takeover_is_resent_with_the_same_id() {
     let (handler, cluster) = Handler::with_cluster(Cluster::with, "").await;
     let (a, b) = cluster.pair().await;
     let event = |name, ack_id| json!({"type": "event", "event": name, "ackId": ack_id, "dataType": "text", "data": "x"});
     let mut ann = a.reliable("ann").await;
-    ann.done(event("quick", 1)).await;
+    ann.request_ok(event("quick", 1)).await;
     ann.send(event("slow", 2)).await;
-    handler.hears("slow", 1).await;
+    handler.wait_for("slow", 1).await;
 
     let mut ann = b.recover(&ann.identity()).await;
-    ann.refused(event("quick", 1), "Duplicate").await;
-    ann.done(event("slow", 2)).await;
-    let slow = handler.heard("slow");
-    assert_eq!((slow.len(), &slow[0], handler.heard("quick").len()), (2, &slow[1], 1));
+    ann.request_refused(event("quick", 1), "Duplicate").await;
+    ann.request_ok(event("slow", 2)).await;
+    let slow = handler.received("slow");
+    assert_eq!((slow.len(), &slow[0], handler.received("quick").len()), (2, &slow[1], 1));
 }
 
 #[tokio::test]
-async fn each_end_is_told_once_whichever_gateway_has_to_tell_it() {
+#[ignore = "needs nats-server"]
+async fn each_session_end_is_notified_once_by_whichever_gateway_is_responsible() {
     let (handler, cluster) = Handler::with_cluster(Cluster::with, "session_retention_seconds = 1").await;
     let ((a, b), c) = tokio::join!(cluster.pair(), cluster.node("c"));
     let _lost = (a.reliable("orphan").await, a.session("plain", JSON).await);
@@ -82,22 +84,23 @@ async fn each_end_is_told_once_whichever_gateway_has_to_tell_it() {
     assert_eq!(a.status("POST", "users/closed/:closeConnections").await, 204);
     a.kill().await;
 
-    handler.hears("disconnected", 4).await;
-    tokio::join!(b.counts("sessions", 1), c.counts("sessions", 1), a_while());
-    let users: Vec<_> = handler.heard("disconnected").into_iter().map(|(user, _)| user).collect();
+    handler.wait_for("disconnected", 4).await;
+    tokio::join!(b.wait_for_gauge("sessions", 1), c.wait_for_gauge("sessions", 1), wait_quiet_period());
+    let users: Vec<_> = handler.received("disconnected").into_iter().map(|(user, _)| user).collect();
     assert_eq!(users, ["closed", "leaving", "orphan", "plain"]);
 }
 
 #[tokio::test]
-async fn a_rolling_restart_loses_nothing_and_tells_no_end() {
+#[ignore = "needs nats-server"]
+async fn a_rolling_restart_loses_nothing_and_notifies_no_session_end() {
     let (handler, cluster) = Handler::with_cluster(Cluster::with, "").await;
     let (mut old, mut other) = cluster.pair().await;
     let mut ann = old.reliable("ann").await;
     let identity = ann.identity();
     for (round, name) in (1..).zip(["a", "b", "a"]) {
-        other.counts("hub_nodes", 2).await;
+        other.wait_for_gauge("hub_nodes", 2).await;
         tokio::join!(old.stop(), ann.expect_close(1001));
-        other.counts("hub_nodes", 1).await;
+        other.wait_for_gauge("hub_nodes", 1).await;
         assert!(!other.log().contains("declared gone"), "it has said so itself");
 
         // What was acknowledged before the stop does not come again.
@@ -110,10 +113,11 @@ async fn a_rolling_restart_loses_nothing_and_tells_no_end() {
         ann.expect(json!({"type": "pong"})).await;
         (old, other) = (other, cluster.node(name).await);
     }
-    assert_eq!((handler.heard("connect").len(), handler.heard("disconnected").len()), (1, 0));
+    assert_eq!((handler.received("connect").len(), handler.received("disconnected").len()), (1, 0));
 }
 
 #[tokio::test]
+#[ignore = "needs nats-server"]
 async fn a_gateway_that_drains_refuses_nothing_but_upgrades() {
     let cluster = Cluster::start();
     let a = Node::start(cluster.serve("a").args(["--drain-seconds", "3600"])).await;
@@ -121,33 +125,37 @@ async fn a_gateway_that_drains_refuses_nothing_but_upgrades() {
     let ann = first.identity();
     a.signal(Signal::TERM);
     first.expect_close(1001).await;
-    a.shows("/api/health", r#"{"status":"stopping"}"#).await;
-    assert_eq!((a.recovery(&ann).status().await, a.newcomer("cy", RELIABLE).status().await), (503, 503));
+    a.wait_for_line("/api/health", r#"{"status":"stopping"}"#).await;
+    assert_eq!(
+        (a.recovery_connector(&ann).status().await, a.new_session_connector("cy", RELIABLE).status().await),
+        (503, 503)
+    );
     assert_eq!(a.status("PUT", "users/ann/groups/more").await, 200);
-    second.done(say(1, "still served")).await;
+    second.request_ok(publish_no_echo(1, "still served")).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs nats-server"]
 async fn many_sessions_move_at_once_without_a_call_of_the_handler() {
     rlimit::increase_nofile_limit(u64::MAX).unwrap();
-    let sessions = count(100, 5_000);
+    let sessions = scaled_count(100, 5_000);
     // All clients dial before the first one speaks, and none of them tries twice.
     let settings = "handshakes_pending_max = 8192\nheader_read_timeout_seconds = 60";
-    let (handler, cluster) = Handler::with_cluster(Cluster::for_many, settings).await;
+    let (handler, cluster) = Handler::with_cluster(Cluster::for_scaled_test, settings).await;
     let (a, b) = cluster.pair().await;
     let old: Vec<_> = stream::iter(0..sessions).map(|_| a.reliable("ann")).buffered(32).collect().await;
-    handler.hears("connected", sessions).await;
-    b.counts("sessions_foreign", sessions).await;
+    handler.wait_for("connected", sessions).await;
+    b.wait_for_gauge("sessions_foreign", sessions).await;
 
     let began = Instant::now();
     let _moved = join_all(old.iter().map(async |old| {
         let mut socket = b.recover(&old.identity()).await;
-        socket.done(join("more", 1)).await;
+        socket.request_ok(join("more", 1)).await;
         socket
     }))
     .await;
-    report(&format!("{sessions} sessions moved, and a request of each was acknowledged"), began);
+    print_elapsed(&format!("{sessions} sessions moved, and a request of each was acknowledged"), began);
     join_all(old.into_iter().map(Socket::expect_cut)).await;
-    b.counts("sessions_held", sessions).await;
+    b.wait_for_gauge("sessions_held", sessions).await;
     assert_eq!(handler.0.lock().len(), 2 * sessions, "only their `connect` and `connected`");
 }

@@ -3,7 +3,8 @@
 use crate::nodes::*;
 
 #[tokio::test]
-async fn a_hub_is_looked_at_while_it_runs_and_gets_a_new_epoch_after_its_stream_was_wiped() {
+#[ignore = "needs nats-server"]
+async fn a_hub_is_inspected_while_it_runs_and_gets_a_new_epoch_after_its_stream_was_wiped() {
     let cluster = Cluster::start();
     let log = async |arguments: &[&str], code, said: &[&str]| {
         // The container image sets this variable for every store.
@@ -13,7 +14,7 @@ async fn a_hub_is_looked_at_while_it_runs_and_gets_a_new_epoch_after_its_stream_
     let a = cluster.node("a").await;
     log(&["inspect"], 0, &["there is no hub"]).await;
     let mut ann = a.reliable("ann").await;
-    ann.done(say(1, "hello")).await;
+    ann.request_ok(publish_no_echo(1, "hello")).await;
     let identity = ann.identity();
     drop(ann);
     log(&["inspect"], 0, &["hub chat: ok", "publishes: ", "sessions opened: "]).await;
@@ -30,7 +31,7 @@ async fn a_hub_is_looked_at_while_it_runs_and_gets_a_new_epoch_after_its_stream_
     log(&["verify"], 1, &["the stream is gone", "oncewire log new-epoch"]).await;
     log(&["new-epoch"], 0, &["hub chat: empty, in a new epoch"]).await;
     let a = cluster.node("a").await;
-    a.reliable("bob").await.done(say(1, "anew")).await;
+    a.reliable("bob").await.request_ok(publish_no_echo(1, "anew")).await;
     a.recover(&identity).await.expect_close(1008).await;
     a.stop().await;
     log(&["remove", "--hub", "chat"], 0, &["hub chat: removed"]).await;

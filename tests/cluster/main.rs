@@ -3,15 +3,15 @@
 //! | module | holds |
 //! |---|---|
 //! | [`nodes`] | NATS servers with gateways in front of them |
-//! | `moving` | sessions that go from one gateway to another |
-//! | `starting` | what a start refuses, and what it finds |
-//! | `failing` | gateways and servers that are killed, frozen or cut off |
-//! | `losses` | streams that are deleted or rolled back |
-//! | `full` | NATS storage that runs full |
+//! | `handoff` | sessions that go from one gateway to another |
+//! | `startup` | what a start refuses, and what it finds |
+//! | `failures` | gateways and servers that are killed, frozen or cut off |
+//! | `lost_history` | streams that are deleted or rolled back |
+//! | `full_storage` | NATS storage that runs full |
 //! | `events` | what the event handler hears at moves, deaths and restarts |
 //! | `rest` | the REST API at any gateway |
 //! | `log` | `oncewire log` |
-//! | `watching` | metrics and traces across gateways |
+//! | `telemetry` | metrics and traces across gateways |
 //! | `status` | `oncewire cluster status` |
 //!
 //! With `ONCEWIRE_TEST_FULL=1` three NATS servers stand in for one in the scenarios that repeat something. They then take their
@@ -24,14 +24,15 @@
 #[allow(dead_code, unused_imports, reason = "the tests of one gateway use the rest")]
 mod support;
 
+mod clocks;
 mod events;
-mod failing;
-mod full;
+mod failures;
+mod full_storage;
+mod handoff;
 mod log;
-mod losses;
-mod moving;
+mod lost_history;
 mod nodes;
 mod rest;
-mod starting;
+mod startup;
 mod status;
-mod watching;
+mod telemetry;

@@ -32,9 +32,12 @@ impl Cluster {
         Self::on(Nats::start(1).unwrap(), settings)
     }
 
-    /// One for a scenario that uses [`count`]. Its clients may be too busy to answer pings.
-    pub fn for_many(settings: &str) -> Self {
-        Self::on(Nats::start(count(1, 3)).unwrap(), &format!("websocket_ping_seconds = 120\n{settings}"))
+    /// One for a scenario that uses [`scaled_count`]. Its clients may be too busy to answer pings.
+    pub fn for_scaled_test(settings: &str) -> Self {
+        Self::on(
+            Nats::start(scaled_count(1, 3)).unwrap(),
+            &format!("websocket_ping_seconds = 120\n{settings}"),
+        )
     }
 
     /// Over these servers, each of which keeps every stream.
@@ -103,19 +106,19 @@ impl Node {
         let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
         // Made first, so that a start that fails shows its log.
         let mut node = Self { child, address: ([0; 4], 0).into(), log };
-        let ready = soon(lines.next_line()).await.unwrap().expect("the gateway starts");
+        let ready = with_timeout(lines.next_line()).await.unwrap().expect("the gateway starts");
         node.address = ready.strip_prefix("ready: http://").unwrap().parse().unwrap();
         node
     }
 
     /// The handshake of a new session that is in the group `room`.
-    pub fn newcomer(&self, user: &str, subprotocol: &str) -> Connector {
+    pub fn new_session_connector(&self, user: &str, subprotocol: &str) -> Connector {
         Connector::new(self.address).token(&Token::user(user).group("room")).offer(subprotocol)
     }
 
     /// Such a session, its `connected` read.
     pub async fn session(&self, user: &str, subprotocol: &str) -> Socket {
-        let mut socket = self.newcomer(user, subprotocol).open().await.unwrap();
+        let mut socket = self.new_session_connector(user, subprotocol).open().await.unwrap();
         socket.read_connected().await;
         socket
     }
@@ -126,40 +129,42 @@ impl Node {
     }
 
     /// The handshake of a recovery.
-    pub fn recovery(&self, identity: &Identity) -> Connector {
+    pub fn recovery_connector(&self, identity: &Identity) -> Connector {
         Connector::new(self.address).recover(identity).offer(RELIABLE)
     }
 
     /// A socket that recovers a session. A refusal comes as a close frame on it.
     pub async fn recover(&self, identity: &Identity) -> Socket {
-        self.recovery(identity).open().await.unwrap()
+        self.recovery_connector(identity).open().await.unwrap()
     }
 
     /// A request of the REST API to the usual hub.
-    pub fn call(&self, method: &'static str, path: &str) -> Ask {
+    pub fn rest_request(&self, method: &'static str, path: &str) -> HttpRequest {
         let sign = if path.contains('?') { '&' } else { '?' };
         let target = format!("/api/hubs/{HUB}/{path}{sign}api-version=2024-12-01");
         let token = Token::bare().sign(&format!("http://{}{target}", self.address));
-        Ask::new(self.address, method, &target).header("authorization", &format!("Bearer {token}")).body("")
+        HttpRequest::new(self.address, method, &target)
+            .header("authorization", &format!("Bearer {token}"))
+            .body("")
     }
 
     /// The status with which such a request is answered.
     pub async fn status(&self, method: &'static str, path: &str) -> u16 {
-        self.call(method, path).send().await.status
+        self.rest_request(method, path).send().await.status
     }
 
     /// Waits until the answer to a `GET` has this line.
-    pub async fn shows(&self, path: &str, line: &str) {
-        until(async || {
-            let body = Ask::new(self.address, "GET", path).send().await.body;
+    pub async fn wait_for_line(&self, path: &str, line: &str) {
+        wait_until(async || {
+            let body = HttpRequest::new(self.address, "GET", path).send().await.body;
             String::from_utf8(body).unwrap().split('\n').any(|found| found == line)
         })
         .await;
     }
 
     /// Waits until a gauge of the usual hub has this value.
-    pub async fn counts(&self, gauge: &str, value: usize) {
-        self.shows("/metrics", &format!("oncewire_{gauge}{{hub=\"{HUB}\"}} {value}")).await;
+    pub async fn wait_for_gauge(&self, gauge: &str, value: usize) {
+        self.wait_for_line("/metrics", &format!("oncewire_{gauge}{{hub=\"{HUB}\"}} {value}")).await;
     }
 
     /// What it has written to standard error.
@@ -175,7 +180,7 @@ impl Node {
     /// Returns when all its threads stand still.
     pub async fn freeze(&self) {
         self.signal(Signal::STOP);
-        until(async || {
+        wait_until(async || {
             waitpid(Some(self.pid()), WaitOptions::UNTRACED | WaitOptions::NOHANG).unwrap().is_some()
         })
         .await;
@@ -192,7 +197,7 @@ impl Node {
 
     /// Waits until it has ended with this exit code; returns its log.
     pub async fn expect_exit(mut self, code: i32) -> String {
-        assert_eq!(soon(self.child.wait()).await.unwrap().code(), Some(code));
+        assert_eq!(with_timeout(self.child.wait()).await.unwrap().code(), Some(code));
         self.log()
     }
 
@@ -214,39 +219,39 @@ impl Drop for Node {
 }
 
 /// Runs a command that has to end with this exit code, and say all of this.
-pub async fn expect_output(command: &mut Command, code: i32, said: &[&str]) {
-    let output = soon(command.output()).await.unwrap();
+pub async fn expect_output(command: &mut Command, code: i32, expected_texts: &[&str]) {
+    let output = with_timeout(command.output()).await.unwrap();
     let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
     assert_eq!(output.status.code(), Some(code), "{text}");
-    for part in said {
+    for part in expected_texts {
         assert!(text.contains(part), "no {part:?} in:\n{text}");
     }
 }
 
 /// Waits until something holds.
 #[track_caller]
-pub fn until(mut holds: impl AsyncFnMut() -> bool) -> impl Future<Output = ()> {
-    soon(async move {
-        while !holds().await {
+pub fn wait_until(mut condition: impl AsyncFnMut() -> bool) -> impl Future<Output = ()> {
+    with_timeout(async move {
+        while !condition().await {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     })
 }
 
 /// A publish to `room` that does not come back to its publisher.
-pub fn say(ack_id: u64, text: &str) -> serde_json::Value {
+pub fn publish_no_echo(ack_id: u64, text: &str) -> serde_json::Value {
     let mut request = publish("room", ack_id, text);
     request["noEcho"] = true.into();
     request
 }
 
 /// How many of something a scenario takes: `full` with `ONCEWIRE_TEST_FULL`.
-pub fn count(usual: usize, full: usize) -> usize {
+pub fn scaled_count(usual: usize, full: usize) -> usize {
     if std::env::var_os("ONCEWIRE_TEST_FULL").is_some() { full } else { usual }
 }
 
 /// Says how long something took. No scenario judges that.
 #[expect(clippy::print_stdout, reason = "for whoever runs the full counts")]
-pub fn report(what: &str, began: Instant) {
-    println!("{what}: {:.2?}", began.elapsed());
+pub fn print_elapsed(label: &str, started_at: Instant) {
+    println!("{label}: {:.2?}", started_at.elapsed());
 }

@@ -3,7 +3,8 @@
 use crate::nodes::*;
 
 #[tokio::test]
-async fn the_status_shows_who_leads_and_holds_and_its_exit_code_says_whether_all_is_well() {
+#[ignore = "needs nats-server"]
+async fn the_status_shows_leaders_and_session_counts_and_its_exit_code_reports_problems() {
     let cluster = Cluster::start();
     let status = || cluster.command(&["cluster", "status"]);
     expect_output(&mut status(), 1, &["start a gateway first"]).await;
@@ -13,7 +14,7 @@ async fn the_status_shows_who_leads_and_holds_and_its_exit_code_says_whether_all
     let version = env!("CARGO_PKG_VERSION");
     let (first, second) =
         (format!("a ready {version} 1 of 1 1 1 0 0"), format!("b ready {version} 0 of 1 2 2 0 0"));
-    until(async || {
+    wait_until(async || {
         let output = status().output().await.unwrap();
         let words =
             String::from_utf8(output.stdout).unwrap().split_whitespace().collect::<Vec<_>>().join(" ");

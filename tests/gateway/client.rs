@@ -8,7 +8,7 @@ use oncewire_protocol::wire::{AckId, GroupName, Metadata, Payload, PayloadKind, 
 use oncewire_proxy::{Action, Proxy, RandomFaults};
 
 use crate::support::*;
-use crate::tls::Secured;
+use crate::tls::TlsFixture;
 
 fn group() -> GroupName {
     GroupName::new("g").unwrap()
@@ -27,7 +27,7 @@ fn text(ack_id: AckId, text: &str) -> Upstream {
 
 /// A client whose sockets go through the proxy, connected and a member of `g`.
 async fn member(connector: Connector, proxy: &Proxy, user: &str, settings: ClientSettings) -> Driver {
-    let connector = connector.token(&Token::user(user)).through(proxy.address());
+    let connector = connector.token(&Token::user(user)).via(proxy.address());
     let mut driver = Driver::start(connector, settings);
     let ack_id = driver.fresh_ack_id();
     driver.request(Upstream::JoinGroup { group: group(), ack_id: Some(ack_id) }).unwrap();
@@ -44,7 +44,7 @@ async fn proxy(gateway: SocketAddr) -> Proxy {
     Proxy::start("127.0.0.1:0".parse().unwrap(), gateway).await.unwrap()
 }
 
-async fn exactly_once_in_the_clear(settings: ClientSettings, messages: u64, seed: u64) {
+async fn exactly_once_without_tls(settings: ClientSettings, messages: u64, seed: u64) {
     let gateway = Gateway::start().await;
     exactly_once(gateway.connector(), gateway.address(), settings, messages, seed).await;
 }
@@ -71,8 +71,8 @@ async fn exactly_once(
     };
     to_publisher.set_random(Some(faults(seed)));
     to_subscriber.set_random(Some(faults(seed + 1)));
-    to_publisher.strike_all(Action::CutRst);
-    to_subscriber.strike_all(Action::CutRst);
+    to_publisher.inject_all(Action::CutRst);
+    to_subscriber.inject_all(Action::CutRst);
 
     let publishing = async {
         let first = publisher.fresh_ack_id();
@@ -115,25 +115,25 @@ async fn exactly_once(
 }
 
 #[tokio::test]
-async fn s22_1_22_500_messages_under_cuts_are_all_delivered_once_to_a_client_with_javascript_habits() {
-    exactly_once_in_the_clear(ClientSettings::like_javascript(), 500, 1).await;
+async fn messages_under_cuts_are_all_delivered_once_to_a_client_with_javascript_behaviour() {
+    exactly_once_without_tls(ClientSettings::like_javascript(), 500, 1).await;
 }
 
 #[tokio::test]
-async fn s22_1_22_500_messages_under_cuts_are_all_delivered_once_to_a_client_with_python_habits() {
-    exactly_once_in_the_clear(ClientSettings::like_python(), 500, 101).await;
+async fn messages_under_cuts_are_all_delivered_once_to_a_client_with_python_behaviour() {
+    exactly_once_without_tls(ClientSettings::like_python(), 500, 101).await;
 }
 
 #[tokio::test]
-async fn s22_1_22_500_messages_under_cuts_are_all_delivered_once_inside_tls() {
-    let secured = Secured::start().await;
+async fn messages_under_cuts_are_all_delivered_once_over_tls() {
+    let secured = TlsFixture::start().await;
     let connector = secured.gateway.tls_connector(&secured.client);
     let settings = ClientSettings::like_javascript();
     exactly_once(connector, secured.gateway.tls_address(), settings, 500, 201).await;
 }
 
 #[tokio::test]
-async fn a_client_goes_on_in_a_new_session_and_its_groups_when_the_gateway_was_started_anew() {
+async fn a_client_opens_a_new_session_and_rejoins_its_groups_after_a_gateway_restart() {
     let gateway = Gateway::start().await;
     let proxy = proxy(gateway.address()).await;
     let settings = ClientSettings { connect_retry_ms: 50, ..ClientSettings::default() };

@@ -17,19 +17,14 @@ use crate::support::*;
 const PAST_TTL: Duration = Duration::from_millis(1_500);
 
 /// A gateway whose wall clock is off by as much as a file says.
-struct Jumping {
+struct FakeClockGateway {
     gateway: oncewire_soak::Gateway,
     directory: TempDir,
 }
 
-impl Jumping {
-    /// None where there is no libfaketime.
-    #[expect(clippy::print_stdout, reason = "who runs the tests is told what was not tested")]
-    async fn start(offset: &str, config: &str) -> Option<Self> {
-        let Some(library) = libfaketime() else {
-            println!("skipped: there is no libfaketime");
-            return None;
-        };
+impl FakeClockGateway {
+    async fn start(offset: &str, config: &str) -> Self {
+        let library = libfaketime();
         let directory = tempfile::tempdir().unwrap();
         let path = |name: &str| directory.path().join(name);
         let binary = path("oncewire");
@@ -49,7 +44,7 @@ impl Jumping {
         let config = path("config").display().to_string();
         let arguments = ["--data-dir".to_owned(), data_dir, "--config".to_owned(), config].to_vec();
         let gateway = oncewire_soak::Gateway::start(GatewayCommand { binary, arguments }).await.unwrap();
-        Some(Self { gateway, directory })
+        Self { gateway, directory }
     }
 
     fn set_clock(&self, offset: &str) {
@@ -84,23 +79,24 @@ fn set_clock(directory: &Path, offset: &str) {
     fs::rename(aside, directory.join("clock")).unwrap();
 }
 
-fn short(ack_id: u64, text: &str, ttl_seconds: u64) -> Value {
+fn publish_with_ttl(ack_id: u64, text: &str, ttl_seconds: u64) -> Value {
     let mut message = publish("g", ack_id, text);
     message["ttlSeconds"] = json!(ttl_seconds);
     message
 }
 
 #[tokio::test]
+#[ignore = "needs libfaketime"]
 async fn a_wall_clock_that_jumps_under_a_running_gateway_moves_neither_retention_nor_ttl() {
-    let Some(jumping) = Jumping::start("+0", "").await else { return };
+    let jumping = FakeClockGateway::start("+0", "").await;
     let subscriber = jumping.reliable(Token::user("s").group("g")).await;
     let mut publisher = jumping.reliable(Token::user("p")).await;
     let identity = subscriber.identity();
     subscriber.cut();
-    publisher.done(short(1, "for five minutes", 300)).await;
+    publisher.request_ok(publish_with_ttl(1, "for five minutes", 300)).await;
     jumping.set_clock("+3h");
     for ack_id in 2..5 {
-        publisher.done(publish("g", ack_id, "after the jump")).await;
+        publisher.request_ok(publish("g", ack_id, "after the jump")).await;
     }
     // Neither the session nor the message is over.
     let mut subscriber = jumping.resume(&identity).await;
@@ -109,20 +105,21 @@ async fn a_wall_clock_that_jumps_under_a_running_gateway_moves_neither_retention
         subscriber.expect(message(sequence_id, "g", "p", "after the jump")).await;
     }
     subscriber.send(sequence_ack(4)).await;
-    subscriber.settle().await;
+    subscriber.drain().await;
     subscriber.cut();
-    publisher.done(short(5, "for a second", 1)).await;
+    publisher.request_ok(publish_with_ttl(5, "for a second", 1)).await;
     jumping.set_clock("-3h");
     tokio::time::sleep(PAST_TTL).await;
-    publisher.done(publish("g", 6, "for ever")).await;
+    publisher.request_ok(publish("g", 6, "for ever")).await;
     let mut subscriber = jumping.resume(&identity).await;
     subscriber.expect(message(6, "g", "p", "for ever")).await;
 }
 
 #[tokio::test]
-async fn a_wall_clock_that_was_ahead_at_a_start_stops_no_time_after_the_next_one() {
+#[ignore = "needs libfaketime"]
+async fn a_wall_clock_that_was_ahead_at_one_start_does_not_freeze_time_after_the_next() {
     let config = "session_retention_seconds = 2";
-    let Some(mut jumping) = Jumping::start("+3h", config).await else { return };
+    let mut jumping = FakeClockGateway::start("+3h", config).await;
     let mut publisher = jumping.reliable(Token::user("p").group("g")).await;
     let identity = publisher.identity();
     publisher.send(publish("g", 1, "from the future")).await;
@@ -133,7 +130,7 @@ async fn a_wall_clock_that_was_ahead_at_a_start_stops_no_time_after_the_next_one
     let warnings = |log: String| log.lines().filter(|line| line.contains("is behind")).count();
     assert_eq!(warnings(jumping.log()), 1, "{}", jumping.log());
     // With the clock of the wall, it would be kept for three hours.
-    soon(async {
+    with_timeout(async {
         loop {
             tokio::time::sleep(Duration::from_secs(3)).await;
             let mut socket = jumping.resume(&identity).await;
@@ -149,26 +146,27 @@ async fn a_wall_clock_that_was_ahead_at_a_start_stops_no_time_after_the_next_one
     let subscriber = jumping.reliable(Token::user("s").group("g")).await;
     let mut publisher = jumping.reliable(Token::user("p")).await;
     drop(subscriber);
-    publisher.done(publish("g", 1, "now")).await;
+    publisher.request_ok(publish("g", 1, "now")).await;
     jumping.crash().await;
     assert_eq!(warnings(jumping.log()), 2, "one for each start: {}", jumping.log());
 }
 
 #[tokio::test]
-async fn a_message_does_not_outlive_its_time_because_the_clock_was_ahead_when_it_was_sent() {
-    let Some(mut jumping) = Jumping::start("+3h", "").await else { return };
+#[ignore = "needs libfaketime"]
+async fn a_message_does_not_outlive_its_ttl_because_the_clock_was_ahead_when_it_was_sent() {
+    let mut jumping = FakeClockGateway::start("+3h", "").await;
     let subscriber = jumping.reliable(Token::user("s").group("g")).await;
     let mut publisher = jumping.reliable(Token::user("p")).await;
     let (to_subscriber, to_publisher) = (subscriber.identity(), publisher.identity());
     subscriber.cut();
-    publisher.done(short(1, "for a second", 1)).await;
-    publisher.done(publish("g", 2, "for ever")).await;
+    publisher.request_ok(publish_with_ttl(1, "for a second", 1)).await;
+    publisher.request_ok(publish("g", 2, "for ever")).await;
     jumping.set_clock("+0");
     jumping.crash().await;
     tokio::time::sleep(PAST_TTL).await;
     let mut subscriber = jumping.resume(&to_subscriber).await;
     subscriber.expect(message(2, "g", "p", "for ever")).await;
     let mut publisher = jumping.resume(&to_publisher).await;
-    publisher.done(publish("g", 3, "on")).await;
+    publisher.request_ok(publish("g", 3, "on")).await;
     subscriber.expect(message(3, "g", "p", "on")).await;
 }

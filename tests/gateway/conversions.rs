@@ -28,7 +28,7 @@ struct Receivers {
     protobuf: Socket,
     protobuf_reliable: Socket,
     raw: Socket,
-    heard: u64,
+    received: u64,
 }
 
 impl Receivers {
@@ -40,16 +40,17 @@ impl Receivers {
             protobuf: gateway.protobuf(PROTOBUF, &token).await,
             protobuf_reliable: gateway.protobuf(PROTOBUF_RELIABLE, &token).await,
             raw: gateway.raw(&token).await,
-            heard: 0,
+            received: 0,
         }
     }
 
     /// Each has to hear this next. `json` is the data type and the letters of the data, `protobuf` the field of the
     /// payload and its content.
-    async fn expect(&mut self, json: (&str, &str), protobuf: (u8, &[u8]), raw: Bare, case: &str) {
-        self.heard += 1;
+    async fn expect(&mut self, json: (&str, &str), protobuf: (u8, &[u8]), raw: RawFrame, case: &str) {
+        self.received += 1;
         let (data_type, data) = json;
-        for (socket, sequence_id) in [(&mut self.json, None), (&mut self.json_reliable, Some(self.heard))] {
+        for (socket, sequence_id) in [(&mut self.json, None), (&mut self.json_reliable, Some(self.received))]
+        {
             let mut text = socket.read_text().await;
             let mut expected = json!({
                 "type": "message", "from": "group", "group": GROUP, "fromUserId": USER, "dataType": data_type,
@@ -71,21 +72,21 @@ impl Receivers {
         let (number, content) = protobuf;
         let payload = embedded(3, &[field(number, content)]);
         let fields = [field(1, b"group"), field(2, GROUP.as_bytes()), payload];
-        self.protobuf.expect_bare(Bare::Binary(embedded(2, &fields))).await;
-        let sequenced = [&fields[..], &[integer(4, self.heard)]].concat();
-        self.protobuf_reliable.expect_bare(Bare::Binary(embedded(2, &sequenced))).await;
-        assert_eq!(self.raw.read_bare().await, raw, "{case}");
+        self.protobuf.expect_frame(RawFrame::Binary(embedded(2, &fields))).await;
+        let sequenced = [&fields[..], &[integer(4, self.received)]].concat();
+        self.protobuf_reliable.expect_frame(RawFrame::Binary(embedded(2, &sequenced))).await;
+        assert_eq!(self.raw.read_frame().await, raw, "{case}");
     }
 }
 
-fn from_json(data_type: &str, data: &str) -> Bare {
-    Bare::Text(format!(
+fn from_json(data_type: &str, data: &str) -> RawFrame {
+    RawFrame::Text(format!(
         r#"{{"type":"sendToGroup","group":"{GROUP}","dataType":"{data_type}","data":{data}}}"#
     ))
 }
 
-fn from_protobuf(number: u8, content: &[u8]) -> Bare {
-    Bare::Binary(embedded(1, &[field(1, GROUP.as_bytes()), embedded(3, &[field(number, content)])]))
+fn from_protobuf(number: u8, content: &[u8]) -> RawFrame {
+    RawFrame::Binary(embedded(1, &[field(1, GROUP.as_bytes()), embedded(3, &[field(number, content)])]))
 }
 
 /// One of each kind of publisher.
@@ -104,14 +105,14 @@ async fn publishers(gateway: &Gateway) -> [(&'static str, Socket); 5] {
 async fn check(
     publishers: &mut [(&'static str, Socket); 5],
     receivers: &mut Receivers,
-    (encoding, sent): (&str, Bare),
+    (encoding, sent): (&str, RawFrame),
     json: (&str, &str),
     protobuf: (u8, &[u8]),
-    raw: Bare,
+    raw: RawFrame,
 ) {
     let mut tried = 0;
     for (name, socket) in publishers.iter_mut().filter(|(name, _)| name.starts_with(encoding)) {
-        socket.send_bare(&sent).await;
+        socket.send_frame(&sent).await;
         receivers.expect(json, protobuf, raw.clone(), &format!("{name}: {sent:?}")).await;
         tried += 1;
     }
@@ -122,15 +123,16 @@ async fn check(
 async fn check_text(
     publishers: &mut [(&'static str, Socket); 5],
     receivers: &mut Receivers,
-    sent: (&str, Bare),
+    sent: (&str, RawFrame),
     text: &str,
 ) {
     let quoted = json!(text).to_string();
-    check(publishers, receivers, sent, ("text", &quoted), (TEXT, text.as_bytes()), Bare::text(text)).await;
+    check(publishers, receivers, sent, ("text", &quoted), (TEXT, text.as_bytes()), RawFrame::text(text))
+        .await;
 }
 
 #[tokio::test]
-async fn s22_1_18_text_arrives_as_text() {
+async fn text_arrives_as_text() {
     let gateway = Gateway::start().await;
     let (mut publishers, mut receivers) = (publishers(&gateway).await, Receivers::of(&gateway).await);
     for text in ["hi", "", "\"quoted\" \\ \n\r\t\u{0}\u{7f}\u{2028}\u{1F600}", r#"{"a":1}"#, "null"] {
@@ -139,7 +141,7 @@ async fn s22_1_18_text_arrives_as_text() {
             ("json", from_json("text", &quoted)),
             ("json", from_json("Text", &quoted)),
             ("protobuf", from_protobuf(TEXT, text.as_bytes())),
-            ("raw", Bare::text(text)),
+            ("raw", RawFrame::text(text)),
         ] {
             check_text(&mut publishers, &mut receivers, sent, text).await;
         }
@@ -150,14 +152,14 @@ async fn s22_1_18_text_arrives_as_text() {
 }
 
 #[tokio::test]
-async fn s22_1_18_json_arrives_letter_by_letter() {
+async fn json_arrives_byte_for_byte() {
     let gateway = Gateway::start().await;
     let (mut publishers, mut receivers) = (publishers(&gateway).await, Receivers::of(&gateway).await);
     for data in [ODD_JSON, r#""hi""#, "[ ]", "-0", "1E400", "false", r#"{"sequenceId":7,"data":"x"}"#] {
         for sent in
             [("json", from_json("json", data)), ("protobuf", from_protobuf(JSON_TEXT, data.as_bytes()))]
         {
-            let expected = Bare::text(data);
+            let expected = RawFrame::text(data);
             check(
                 &mut publishers,
                 &mut receivers,
@@ -172,7 +174,7 @@ async fn s22_1_18_json_arrives_letter_by_letter() {
 }
 
 #[tokio::test]
-async fn s22_1_18_bytes_arrive_as_bytes() {
+async fn bytes_arrive_as_bytes() {
     let gateway = Gateway::start().await;
     let (mut publishers, mut receivers) = (publishers(&gateway).await, Receivers::of(&gateway).await);
     let every_byte: Vec<u8> = (0..=255).collect();
@@ -185,20 +187,20 @@ async fn s22_1_18_bytes_arrive_as_bytes() {
         for sent in [
             ("json", from_json("binary", base64)),
             ("protobuf", from_protobuf(BYTES, bytes)),
-            ("raw", Bare::binary(bytes)),
+            ("raw", RawFrame::binary(bytes)),
         ] {
-            let expected = Bare::binary(bytes);
+            let expected = RawFrame::binary(bytes);
             check(&mut publishers, &mut receivers, sent, ("binary", base64), (BYTES, bytes), expected).await;
         }
     }
-    let sent = ("raw", Bare::binary(&every_byte));
+    let sent = ("raw", RawFrame::binary(&every_byte));
     let base64 = json!(base64_of(&every_byte)).to_string();
-    let expected = Bare::binary(&every_byte);
+    let expected = RawFrame::binary(&every_byte);
     check(&mut publishers, &mut receivers, sent, ("binary", &base64), (BYTES, &every_byte), expected).await;
 }
 
 #[tokio::test]
-async fn s22_1_18_an_any_arrives_whole_and_unchanged() {
+async fn an_any_arrives_whole_and_unchanged() {
     let gateway = Gateway::start().await;
     let (mut publishers, mut receivers) = (publishers(&gateway).await, Receivers::of(&gateway).await);
     // The second has its fields in the other order, and one that nobody knows.
@@ -206,7 +208,7 @@ async fn s22_1_18_an_any_arrives_whole_and_unchanged() {
     for (bytes, base64) in [(ANY_BYTES, ANY_BASE64.to_owned()), (&odd, base64_of(&odd))] {
         let base64 = json!(base64).to_string();
         for sent in [("json", from_json("protobuf", &base64)), ("protobuf", from_protobuf(ANY, bytes))] {
-            let expected = Bare::binary(bytes);
+            let expected = RawFrame::binary(bytes);
             check(&mut publishers, &mut receivers, sent, ("protobuf", &base64), (ANY, bytes), expected).await;
         }
     }
@@ -233,8 +235,8 @@ async fn metadata_crosses_encodings_and_is_hidden_from_raw_clients() {
                 .send_binary(&embedded(1, &[field(1, GROUP.as_bytes()), payload.clone(), entry(6)]))
                 .await;
         }
-        let heard = json.read().await;
-        assert_eq!((&heard["data"], &heard["metadata"]), (&json!(text), &json!({"Trace": "a1"})));
+        let received = json.read().await;
+        assert_eq!((&received["data"], &received["metadata"]), (&json!(text), &json!({"Trace": "a1"})));
         let fields = [
             field(1, b"group"),
             field(2, GROUP.as_bytes()),
@@ -242,8 +244,8 @@ async fn metadata_crosses_encodings_and_is_hidden_from_raw_clients() {
             entry(5),
             integer(4, sequence_id),
         ];
-        protobuf.expect_bare(Bare::Binary(embedded(2, &fields))).await;
-        raw.expect_bare(Bare::text(text)).await;
+        protobuf.expect_frame(RawFrame::Binary(embedded(2, &fields))).await;
+        raw.expect_frame(RawFrame::text(text)).await;
     }
 }
 

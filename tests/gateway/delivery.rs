@@ -7,12 +7,12 @@ use serde_json::json;
 use crate::support::*;
 
 #[tokio::test]
-async fn s22_05_ids_begin_at_1_and_only_messages_of_reliable_sessions_have_one() {
+async fn sequence_ids_start_at_1_and_only_reliable_sessions_get_them() {
     let gateway = Gateway::start().await;
     let mut reliable = gateway.reliable("r").await;
     let mut plain = gateway.json("j").await;
     for socket in [&mut reliable, &mut plain] {
-        socket.done(join("g", 1)).await;
+        socket.request_ok(join("g", 1)).await;
         socket.send(json!({"type": "ping"})).await;
         socket.expect(json!({"type": "pong"})).await;
     }
@@ -20,7 +20,7 @@ async fn s22_05_ids_begin_at_1_and_only_messages_of_reliable_sessions_have_one()
     reliable.expect(message(1, "g", "r", "a")).await;
     reliable.expect(success(2)).await;
     plain.expect(unsequenced("g", "r", "a")).await;
-    reliable.refused(publish("g", 2, "a"), "Duplicate").await;
+    reliable.request_refused(publish("g", 2, "a"), "Duplicate").await;
     plain.send(publish("g", 2, "b")).await;
     plain.expect(unsequenced("g", "j", "b")).await;
     plain.expect(success(2)).await;
@@ -33,7 +33,7 @@ async fn ids_count_over_all_groups_of_a_session() {
     let mut subscriber = gateway.session(RELIABLE, &Token::bare().group("a").group("b")).await;
     let mut publisher = gateway.reliable("p").await;
     for (ack_id, group) in (1..).zip(["a", "b", "c", "a"]) {
-        publisher.done(publish(group, ack_id, "x")).await;
+        publisher.request_ok(publish(group, ack_id, "x")).await;
     }
     for (sequence_id, group) in (1..).zip(["a", "b", "a"]) {
         subscriber.expect(message(sequence_id, group, "p", "x")).await;
@@ -62,13 +62,13 @@ async fn ids_jump_by_301_after_128_deliveries_so_that_clients_acknowledge() {
 }
 
 #[tokio::test]
-async fn s22_1_14_sequence_acks_of_0_of_earlier_and_of_future_ids() {
+async fn sequence_acks_of_0_of_earlier_and_of_future_ids() {
     let gateway = Gateway::start().await;
     let mut subscriber = gateway.session(RELIABLE, &Token::bare().group("g")).await;
     let identity = subscriber.identity();
     let mut publisher = gateway.reliable("p").await;
     for n in 1..=5 {
-        publisher.done(publish("g", n, "x")).await;
+        publisher.request_ok(publish("g", n, "x")).await;
         subscriber.expect(message(n, "g", "p", "x")).await;
     }
     for id in [3, 0, 2] {
@@ -85,7 +85,7 @@ async fn s22_1_14_sequence_acks_of_0_of_earlier_and_of_future_ids() {
     subscriber.expect_quiet().await;
     subscriber.cut();
     let mut subscriber = gateway.recover(&identity).await;
-    publisher.done(publish("g", 6, "new")).await;
+    publisher.request_ok(publish("g", 6, "new")).await;
     subscriber.expect(message(6, "g", "p", "new")).await;
     subscriber.cut();
     let mut subscriber = gateway.recover(&identity).await;
@@ -99,7 +99,7 @@ async fn a_sequence_ack_may_be_spelled_as_the_first_draft_had_it() {
     let identity = subscriber.identity();
     let mut publisher = gateway.reliable("p").await;
     for n in 1..=2 {
-        publisher.done(publish("g", n, "x")).await;
+        publisher.request_ok(publish("g", n, "x")).await;
         subscriber.expect(message(n, "g", "p", "x")).await;
     }
     subscriber.send(json!({"type": "ack", "sequenceId": 1})).await;
@@ -110,21 +110,21 @@ async fn a_sequence_ack_may_be_spelled_as_the_first_draft_had_it() {
 }
 
 #[tokio::test]
-async fn a_sequence_ack_of_a_session_without_ids_is_passed_over() {
+async fn a_sequence_ack_of_a_session_without_ids_is_ignored() {
     let gateway = Gateway::start().await;
     let mut plain = gateway.json("j").await;
     plain.send(sequence_ack(7)).await;
-    plain.done(join("g", 1)).await;
+    plain.request_ok(join("g", 1)).await;
 }
 
 #[tokio::test]
-async fn s22_16_no_echo_leaves_out_the_sending_session_only() {
+async fn no_echo_leaves_out_the_sending_session_only() {
     let gateway = Gateway::start().await;
     let mut sender = gateway.reliable("ada").await;
-    sender.done(join("g", 1)).await;
+    sender.request_ok(join("g", 1)).await;
     let mut request = publish("g", 2, "hi");
     request["noEcho"] = json!(true);
-    sender.done(request).await;
+    sender.request_ok(request).await;
     sender.expect_quiet().await;
     sender.send(publish("g", 3, "echo")).await;
     sender.expect(message(1, "g", "ada", "echo")).await;
@@ -132,16 +132,16 @@ async fn s22_16_no_echo_leaves_out_the_sending_session_only() {
 }
 
 #[tokio::test]
-async fn s22_1_19_with_no_echo_the_users_other_session_gets_the_message() {
+async fn with_no_echo_the_users_other_session_gets_the_message() {
     let gateway = Gateway::start().await;
     let mut sender = gateway.reliable("ada").await;
     let mut other = gateway.reliable("ada").await;
     for socket in [&mut sender, &mut other] {
-        socket.done(join("g", 1)).await;
+        socket.request_ok(join("g", 1)).await;
     }
     let mut request = publish("g", 2, "hi");
     request["noEcho"] = json!(true);
-    sender.done(request).await;
+    sender.request_ok(request).await;
     other.expect(message(1, "g", "ada", "hi")).await;
     sender.expect_quiet().await;
 }
@@ -155,8 +155,8 @@ async fn a_message_past_its_time_to_live_is_not_redelivered_and_its_id_stays_use
     let mut publisher = gateway.reliable("p").await;
     let mut short = publish("g", 1, "short");
     short["ttlSeconds"] = json!(1);
-    publisher.done(short).await;
-    publisher.done(publish("g", 2, "long")).await;
+    publisher.request_ok(short).await;
+    publisher.request_ok(publish("g", 2, "long")).await;
     tokio::time::sleep(Duration::from_millis(2_500)).await;
     let mut subscriber = gateway.recover(&identity).await;
     subscriber.expect(message(2, "g", "p", "long")).await;
@@ -172,6 +172,6 @@ async fn a_subscriber_that_went_away_does_not_fail_the_publisher() {
     plain.cut();
     let mut publisher = gateway.reliable("p").await;
     for n in 1..=10 {
-        publisher.done(publish("g", n, "x")).await;
+        publisher.request_ok(publish("g", n, "x")).await;
     }
 }

@@ -6,7 +6,7 @@ use oncewire::demo::BODY_BYTES_MAX;
 use serde_json::{Value, json};
 
 use crate::support::*;
-use crate::tls::Secured;
+use crate::tls::TlsFixture;
 
 const DEMO_HUB: &str = "demo";
 
@@ -14,20 +14,20 @@ async fn gateway() -> Gateway {
     Gateway::with(|config| config.demo = true).await
 }
 
-fn get(gateway: &Gateway, path: &str) -> Ask {
-    Ask::new(gateway.address(), "GET", path)
+fn get(gateway: &Gateway, path: &str) -> HttpRequest {
+    HttpRequest::new(gateway.address(), "GET", path)
 }
 
 /// As the page sends it.
-fn post(gateway: &Gateway, path: &str, body: impl Into<String>) -> Ask {
-    Ask::new(gateway.address(), "POST", path)
+fn post(gateway: &Gateway, path: &str, body: impl Into<String>) -> HttpRequest {
+    HttpRequest::new(gateway.address(), "POST", path)
         .header("origin", &format!("http://{}", gateway.address()))
         .header("content-type", "application/json")
         .body(body)
 }
 
 /// Each operation of the page, with a body that is right in form.
-fn posts(gateway: &Gateway) -> Vec<Ask> {
+fn posts(gateway: &Gateway) -> Vec<HttpRequest> {
     let bodies = [
         ("/demo/negotiate", r#"{"user":"ann"}"#),
         ("/demo/faults/cut", r#"{"connectionId":"c"}"#),
@@ -39,23 +39,23 @@ fn posts(gateway: &Gateway) -> Vec<Ask> {
 }
 
 /// The files that the page was built into.
-fn built() -> Vec<String> {
-    fn collect(folder: &Path, files: &mut Vec<PathBuf>) {
-        for entry in std::fs::read_dir(folder).unwrap() {
+fn built_files() -> Vec<String> {
+    fn collect(dir: &Path, files: &mut Vec<PathBuf>) {
+        for entry in std::fs::read_dir(dir).unwrap() {
             let path = entry.unwrap().path();
             if path.is_dir() { collect(&path, files) } else { files.push(path) }
         }
     }
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("web-demo/dist");
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("web-demo/dist");
     let mut files = Vec::new();
-    collect(&folder, &mut files);
-    files.iter().map(|file| file.strip_prefix(&folder).unwrap().to_str().unwrap().to_owned()).collect()
+    collect(&dir, &mut files);
+    files.iter().map(|file| file.strip_prefix(&dir).unwrap().to_str().unwrap().to_owned()).collect()
 }
 
 #[tokio::test]
 async fn without_the_demo_none_of_its_paths_exists() {
     let gateway = Gateway::start().await;
-    let page = built().into_iter().map(|file| format!("/{file}"));
+    let page = built_files().into_iter().map(|file| format!("/{file}"));
     for path in page.chain(["/".to_owned(), "/demo/status".to_owned()]) {
         assert_eq!(get(&gateway, &path).send().await.status, 404, "{path}");
     }
@@ -65,14 +65,14 @@ async fn without_the_demo_none_of_its_paths_exists() {
 }
 
 #[tokio::test]
-async fn each_built_file_is_served_as_what_it_is() {
+async fn each_built_file_is_served_with_its_content_type() {
     let gateway = gateway().await;
-    for file in built() {
+    for file in built_files() {
         let path = if file == "index.html" { "/".to_owned() } else { format!("/{file}") };
         let answer = get(&gateway, &path).send().await;
         assert_eq!(answer.status, 200, "{path}");
-        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("web-demo/dist");
-        assert!(answer.body == std::fs::read(folder.join(&file)).unwrap(), "{path}");
+        let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("web-demo/dist");
+        assert!(answer.body == std::fs::read(dir.join(&file)).unwrap(), "{path}");
         let kind = match file.rsplit_once('.').unwrap().1 {
             "html" => "text/html; charset=utf-8",
             "js" => "text/javascript; charset=utf-8",
@@ -94,7 +94,7 @@ async fn each_built_file_is_served_as_what_it_is() {
             policy.contains(&format!(" ws://{};", gateway.address())) && !policy.contains("unsafe"),
             "{policy}"
         );
-        let head = Ask::new(gateway.address(), "HEAD", &path).send().await;
+        let head = HttpRequest::new(gateway.address(), "HEAD", &path).send().await;
         assert_eq!((head.status, head.body.len()), (200, 0));
         assert_eq!(head.header("content-type"), kind);
     }
@@ -105,7 +105,7 @@ async fn each_built_file_is_served_as_what_it_is() {
 }
 
 #[tokio::test]
-async fn the_page_is_asked_for_again_and_sent_only_if_it_has_changed() {
+async fn the_page_is_revalidated_and_sent_only_if_it_has_changed() {
     let gateway = gateway().await;
     let page = get(&gateway, "/").send().await;
     assert_eq!(page.header("cache-control"), "no-cache");
@@ -117,7 +117,7 @@ async fn the_page_is_asked_for_again_and_sent_only_if_it_has_changed() {
 }
 
 #[tokio::test]
-async fn what_is_negotiated_opens_a_session_in_the_demos_hub_and_no_other() {
+async fn a_negotiated_url_opens_a_session_only_in_the_demo_hub() {
     let gateway = gateway().await;
     for host in [gateway.address().to_string(), format!("localhost:{}", gateway.address().port())] {
         let ask = post(&gateway, "/demo/negotiate", r#"{"user":"ann & bob"}"#);
@@ -135,17 +135,17 @@ async fn what_is_negotiated_opens_a_session_in_the_demos_hub_and_no_other() {
         let mut socket = connector.hub(DEMO_HUB).open().await.unwrap();
         socket.read_connected().await;
         assert_eq!(socket.user_id(), Some("ann & bob"));
-        socket.done(join("any room", 1)).await;
-        socket.done(publish("any other room", 2, "text")).await;
+        socket.request_ok(join("any room", 1)).await;
+        socket.request_ok(publish("any other room", 2, "text")).await;
     }
 }
 
 #[tokio::test]
-async fn over_tls_the_page_is_told_to_come_back_over_tls() {
-    let secured = Secured::with(|config| config.demo = true).await;
+async fn over_tls_the_negotiated_url_uses_tls() {
+    let secured = TlsFixture::with(|config| config.demo = true).await;
     let (tls, address) = (&secured.client, secured.gateway.tls_address());
-    let ask = Ask::new(address, "POST", "/demo/negotiate")
-        .inside(tls)
+    let ask = HttpRequest::new(address, "POST", "/demo/negotiate")
+        .with_tls(tls)
         .header("content-type", "application/json")
         .header("x-forwarded-proto", "http")
         .body(r#"{"user":"ann"}"#);
@@ -156,12 +156,12 @@ async fn over_tls_the_page_is_told_to_come_back_over_tls() {
     let connector = secured.gateway.tls_connector(tls).hub(DEMO_HUB).query("access_token", token);
     connector.offer(RELIABLE).open().await.unwrap().read_connected().await;
     assert_eq!(ask.header("origin", &format!("http://{address}")).send().await.status, 403);
-    let page = Ask::new(address, "GET", "/").inside(tls).send().await;
+    let page = HttpRequest::new(address, "GET", "/").with_tls(tls).send().await;
     assert!(page.header("content-security-policy").contains(&format!(" wss://{address};")));
 }
 
 #[tokio::test]
-async fn behind_a_proxy_the_public_url_is_where_clients_come_in() {
+async fn behind_a_proxy_the_negotiated_url_uses_the_public_url() {
     let public = "https://chat.example.com/wps";
     let gateway = Gateway::with(|config| {
         config.demo = true;
@@ -177,7 +177,7 @@ async fn behind_a_proxy_the_public_url_is_where_clients_come_in() {
     }
     let moved = get(&gateway, "/wps").header("host", "chat.example.com").send().await;
     assert_eq!((moved.status, moved.header("location")), (308, "/wps/"));
-    for file in built() {
+    for file in built_files() {
         let path = if file == "index.html" { "/wps/".to_owned() } else { format!("/wps/{file}") };
         let answer = get(&gateway, &path).header("host", "chat.example.com").send().await;
         assert_eq!(answer.status, 200, "{path}");
@@ -187,7 +187,7 @@ async fn behind_a_proxy_the_public_url_is_where_clients_come_in() {
 }
 
 #[tokio::test]
-async fn the_status_tells_what_survives_and_which_start_this_is() {
+async fn the_status_reports_durability_and_the_current_boot() {
     let gateway = gateway().await;
     let first = get(&gateway, "/demo/status").send().await;
     assert_eq!((first.status, first.header("cache-control")), (200, "no-store"));
@@ -209,7 +209,7 @@ async fn the_status_tells_what_survives_and_which_start_this_is() {
 }
 
 #[tokio::test]
-async fn under_a_name_that_somebody_else_may_have_resolve_here_nothing_is_served() {
+async fn a_host_name_that_allows_dns_rebinding_is_refused() {
     let gateway = gateway().await;
     let reads = ["/", "/demo/status"].map(|path| get(&gateway, path));
     for ask in reads.into_iter().chain(posts(&gateway)) {
@@ -239,16 +239,17 @@ async fn another_sites_page_can_read_nothing_and_change_nothing() {
 }
 
 #[tokio::test]
-async fn whoever_asks_for_what_is_not_the_demos_is_not_asked_where_he_comes_from() {
+async fn requests_outside_the_demo_skip_its_origin_checks() {
     let gateway = gateway().await;
     for method in ["GET", "POST"] {
-        let ask = Ask::new(gateway.address(), method, "/nothing/here").header("host", "elsewhere.example");
+        let ask =
+            HttpRequest::new(gateway.address(), method, "/nothing/here").header("host", "elsewhere.example");
         assert_eq!(ask.send().await.status, 404, "{method}");
     }
 }
 
 #[tokio::test]
-async fn a_body_is_json_of_the_right_form_and_small() {
+async fn a_body_must_be_small_well_formed_json() {
     let gateway = gateway().await;
     for ask in posts(&gateway) {
         for content_type in ["text/plain", "application/x-www-form-urlencoded", "application/jsonx", ""] {
@@ -270,7 +271,7 @@ async fn a_body_is_json_of_the_right_form_and_small() {
 }
 
 #[tokio::test]
-async fn where_nobody_would_start_the_process_again_it_is_not_killed() {
+async fn an_unsupervised_process_is_not_killed() {
     let gateway = gateway().await;
     let answer = post(&gateway, "/demo/restart", "{}").send().await;
     assert_eq!(answer.status, 409);

@@ -28,18 +28,18 @@ impl Dev {
     async fn start(directory: &Path) -> Self {
         let mut supervisor = dev(directory).spawn().unwrap();
         let mut lines = BufReader::new(supervisor.stdout.take().unwrap()).lines();
-        let page = soon(lines.next_line()).await.unwrap().unwrap();
+        let page = with_timeout(lines.next_line()).await.unwrap().unwrap();
         let address = page.strip_prefix("demo page: http://").unwrap().trim_end_matches('/');
         let address = address.parse().unwrap();
         let mut dev = Self { supervisor, lines, address };
-        dev.line_with("kill -9 ").await;
+        dev.line_starting_with("kill -9 ").await;
         Self { address, ..dev }
     }
 
     /// The next line that begins so.
-    async fn line_with(&mut self, beginning: &str) -> String {
+    async fn line_starting_with(&mut self, beginning: &str) -> String {
         loop {
-            let line = soon(self.lines.next_line()).await.unwrap().unwrap();
+            let line = with_timeout(self.lines.next_line()).await.unwrap().unwrap();
             if line.starts_with(beginning) {
                 return line;
             }
@@ -47,20 +47,20 @@ impl Dev {
     }
 
     /// Waits until it says that it has started the process again; returns which one.
-    async fn started_again(&mut self) -> u32 {
-        let line = self.line_with("killed and started again: process ").await;
+    async fn wait_for_restart(&mut self) -> u32 {
+        let line = self.line_starting_with("killed and started again: process ").await;
         line.rsplit(' ').next().unwrap().parse().unwrap()
     }
 
     /// The process that serves.
-    fn serving(&self) -> u32 {
+    fn child_pid(&self) -> u32 {
         let children = children_of(self.supervisor.id().unwrap());
         assert_eq!(children.len(), 1);
         children[0]
     }
 
     async fn status(&self) -> Value {
-        Ask::new(self.address, "GET", "/demo/status").send().await.json()
+        HttpRequest::new(self.address, "GET", "/demo/status").send().await.json()
     }
 
     async fn reliable(&self, token: Token) -> Socket {
@@ -72,11 +72,11 @@ impl Dev {
 
     /// Waits for its end; tells what else it printed, and what it logged.
     async fn end(&mut self) -> (ExitStatus, String, String) {
-        let status = soon(self.supervisor.wait()).await.unwrap();
+        let status = with_timeout(self.supervisor.wait()).await.unwrap();
         let (mut stdout, mut stderr) = (String::new(), String::new());
         // They end when the last process that holds them does.
-        soon(self.lines.get_mut().read_to_string(&mut stdout)).await.unwrap();
-        soon(self.supervisor.stderr.as_mut().unwrap().read_to_string(&mut stderr)).await.unwrap();
+        with_timeout(self.lines.get_mut().read_to_string(&mut stdout)).await.unwrap();
+        with_timeout(self.supervisor.stderr.as_mut().unwrap().read_to_string(&mut stderr)).await.unwrap();
         (status, stdout, stderr)
     }
 }
@@ -100,12 +100,11 @@ fn children_of(process: u32) -> Vec<u32> {
 }
 
 fn signal(name: &str, process: u32) {
-    let sent = std::process::Command::new("kill").args(["-s", name, &process.to_string()]).status();
-    assert!(sent.unwrap().success());
+    oncewire_soak::send_signal(name, process).unwrap();
 }
 
-async fn gone(process: u32) {
-    soon(async {
+async fn wait_for_exit(process: u32) {
+    with_timeout(async {
         while std::fs::exists(format!("/proc/{process}")).unwrap() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
@@ -114,19 +113,19 @@ async fn gone(process: u32) {
 }
 
 #[tokio::test]
-async fn killed_it_serves_again_on_the_same_port_and_sessions_go_on() {
+async fn a_killed_gateway_restarts_on_the_same_port_and_sessions_continue() {
     let directory = tempfile::tempdir().unwrap();
     let mut dev = Dev::start(directory.path()).await;
     let mut subscriber = dev.reliable(Token::user("s").group("g")).await;
     let mut publisher = dev.reliable(Token::user("p")).await;
     let [to_subscriber, to_publisher] = [&subscriber, &publisher].map(Socket::identity);
-    let mut seen = vec![dev.serving()];
+    let mut seen = vec![dev.child_pid()];
     for kill in 1..=3 {
-        publisher.done(publish("g", kill, "not acknowledged by its subscriber")).await;
-        publisher.done(publish("h", 100 + kill, "another")).await;
-        signal("KILL", dev.serving());
-        let process = dev.started_again().await;
-        assert_eq!(process, dev.serving());
+        publisher.request_ok(publish("g", kill, "not acknowledged by its subscriber")).await;
+        publisher.request_ok(publish("h", 100 + kill, "another")).await;
+        signal("KILL", dev.child_pid());
+        let process = dev.wait_for_restart().await;
+        assert_eq!(process, dev.child_pid());
         assert!(!seen.contains(&process));
         seen.push(process);
         subscriber = resume(dev.address, &to_subscriber).await;
@@ -134,7 +133,9 @@ async fn killed_it_serves_again_on_the_same_port_and_sessions_go_on() {
             subscriber.expect(message(sequence_id, "g", "p", "not acknowledged by its subscriber")).await;
         }
         publisher = resume(dev.address, &to_publisher).await;
-        publisher.refused(publish("g", kill, "not acknowledged by its subscriber"), "Duplicate").await;
+        publisher
+            .request_refused(publish("g", kill, "not acknowledged by its subscriber"), "Duplicate")
+            .await;
         subscriber.expect_quiet().await;
     }
     signal("TERM", dev.supervisor.id().unwrap());
@@ -143,7 +144,7 @@ async fn killed_it_serves_again_on_the_same_port_and_sessions_go_on() {
 }
 
 #[tokio::test]
-async fn a_website_can_do_nothing_with_the_key_that_everybody_knows() {
+async fn a_website_cannot_use_the_development_key() {
     let directory = tempfile::tempdir().unwrap();
     let dev = Dev::start(directory.path()).await;
     let from = async |origin: &str| {
@@ -156,21 +157,21 @@ async fn a_website_can_do_nothing_with_the_key_that_everybody_knows() {
 }
 
 #[tokio::test]
-async fn the_page_has_the_process_killed_and_gets_it_back() {
+async fn the_demo_page_kills_the_gateway_and_it_restarts() {
     let directory = tempfile::tempdir().unwrap();
     let mut dev = Dev::start(directory.path()).await;
     let before = dev.status().await;
     assert_eq!((&before["canRestart"], &before["store"]), (&json!(true), &json!("disk")));
-    let (process, subscriber) = (dev.serving(), dev.reliable(Token::user("s").group("g")).await);
+    let (process, subscriber) = (dev.child_pid(), dev.reliable(Token::user("s").group("g")).await);
     let identity = subscriber.identity();
-    let restart = Ask::new(dev.address, "POST", "/demo/restart")
+    let restart = HttpRequest::new(dev.address, "POST", "/demo/restart")
         .header("origin", &format!("http://{}", dev.address))
         .header("content-type", "application/json")
         .body("{}");
     assert_eq!(restart.send().await.status, 202);
     subscriber.expect_cut().await;
-    assert_ne!(dev.started_again().await, process);
-    gone(process).await;
+    assert_ne!(dev.wait_for_restart().await, process);
+    wait_for_exit(process).await;
     let after = dev.status().await;
     assert_ne!(after["boot"], before["boot"]);
     assert_eq!(after["canRestart"], true);
@@ -181,25 +182,25 @@ async fn the_page_has_the_process_killed_and_gets_it_back() {
 }
 
 #[tokio::test]
-async fn a_signal_to_it_ends_both_processes_in_order() {
+async fn a_signal_to_the_supervisor_stops_both_processes_cleanly() {
     for name in ["TERM", "INT"] {
         let directory = tempfile::tempdir().unwrap();
         let mut dev = Dev::start(directory.path()).await;
-        let (process, socket) = (dev.serving(), dev.reliable(Token::user("s")).await);
+        let (process, socket) = (dev.child_pid(), dev.reliable(Token::user("s")).await);
         signal(name, dev.supervisor.id().unwrap());
         socket.expect_close(1001).await;
         let (status, stdout, stderr) = dev.end().await;
         assert_eq!((status.code(), stdout.trim()), (Some(0), ""), "{stderr}");
         assert!(!stderr.contains("ERROR"), "{stderr}");
-        gone(process).await;
+        wait_for_exit(process).await;
     }
 }
 
 #[tokio::test]
-async fn when_the_process_that_serves_ends_in_order_so_does_it() {
+async fn the_supervisor_exits_when_its_child_exits_cleanly() {
     let directory = tempfile::tempdir().unwrap();
     let mut dev = Dev::start(directory.path()).await;
-    signal("TERM", dev.serving());
+    signal("TERM", dev.child_pid());
     let (status, stdout, stderr) = dev.end().await;
     assert_eq!((status.code(), stdout.trim()), (Some(0), ""), "{stderr}");
 }
@@ -208,38 +209,38 @@ async fn when_the_process_that_serves_ends_in_order_so_does_it() {
 async fn no_process_outlives_a_supervisor_that_is_killed() {
     let directory = tempfile::tempdir().unwrap();
     let mut dev = Dev::start(directory.path()).await;
-    let (process, socket) = (dev.serving(), dev.reliable(Token::user("s")).await);
+    let (process, socket) = (dev.child_pid(), dev.reliable(Token::user("s")).await);
     signal("KILL", dev.supervisor.id().unwrap());
     socket.expect_cut().await;
-    gone(process).await;
+    wait_for_exit(process).await;
     let (_, _, stderr) = dev.end().await;
     assert!(stderr.contains("the supervisor is gone"), "{stderr}");
     assert!(TcpStream::connect(dev.address).await.is_err());
 }
 
 #[tokio::test]
-async fn killed_it_serves_https_again_on_the_same_port_with_the_same_certificate() {
+async fn a_killed_gateway_serves_https_again_on_the_same_port_with_the_same_certificate() {
     let directory = tempfile::tempdir().unwrap();
     let mut supervisor = dev(directory.path());
     let mut supervisor =
         supervisor.args(["--tls-self-signed", "--tls-listen", "127.0.0.1:0"]).spawn().unwrap();
     let mut lines = BufReader::new(supervisor.stdout.take().unwrap()).lines();
-    let page = soon(lines.next_line()).await.unwrap().unwrap();
+    let page = with_timeout(lines.next_line()).await.unwrap().unwrap();
     let address = page.strip_prefix("demo page: https://").unwrap().trim_end_matches('/');
     let mut dev = Dev { supervisor, lines, address: address.parse().unwrap() };
-    dev.line_with("kill -9 ").await;
+    dev.line_starting_with("kill -9 ").await;
     let certificate = std::fs::read_to_string(directory.path().join("self-signed-certificate.pem")).unwrap();
-    let status = Ask::new(dev.address, "GET", "/demo/status").inside(&TlsClient::new(&certificate));
+    let status = HttpRequest::new(dev.address, "GET", "/demo/status").with_tls(&TlsClient::new(&certificate));
     let before = status.send().await.json();
-    signal("KILL", dev.serving());
-    dev.started_again().await;
+    signal("KILL", dev.child_pid());
+    dev.wait_for_restart().await;
     assert_ne!(status.send().await.json()["boot"], before["boot"]);
 }
 
 #[tokio::test]
-async fn nobody_serves_for_a_supervisor_that_is_not_there() {
+async fn a_supervised_process_does_not_start_without_a_supervisor() {
     let directory = tempfile::tempdir().unwrap();
-    let output = soon(dev(directory.path()).arg("--supervised").output()).await.unwrap();
+    let output = with_timeout(dev(directory.path()).arg("--supervised").output()).await.unwrap();
     let stderr = String::from_utf8(output.stderr).unwrap();
     assert_eq!((output.status.code(), output.stdout.len()), (Some(1), 0), "{stderr}");
     assert!(stderr.contains("no supervisor"), "{stderr}");

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use crate::support::protobuf::{embedded, field, integer};
 use crate::support::*;
-use crate::tls::Secured;
+use crate::tls::TlsFixture;
 
 const DEMO_HUB: &str = "demo";
 
@@ -20,7 +20,7 @@ async fn gateway() -> Gateway {
 
 /// Has a fault made; returns the status.
 async fn fault(address: SocketAddr, path: &str, body: Value) -> u16 {
-    let ask = Ask::new(address, "POST", &format!("/demo/faults/{path}"))
+    let ask = HttpRequest::new(address, "POST", &format!("/demo/faults/{path}"))
         .header("origin", &format!("http://{address}"))
         .header("content-type", "application/json")
         .body(body.to_string());
@@ -61,16 +61,16 @@ async fn pair(address: SocketAddr) -> (Socket, Socket) {
 }
 
 #[tokio::test]
-async fn a_socket_that_is_cut_sees_no_close_frame_and_its_session_goes_on() {
+async fn a_socket_that_is_cut_sees_no_close_frame_and_its_session_continues() {
     let gateway = gateway().await;
     let address = gateway.address();
     let (mut subscriber, mut publisher) = pair(address).await;
-    publisher.done(publish("g", 1, "one")).await;
+    publisher.request_ok(publish("g", 1, "one")).await;
     subscriber.expect(message(1, "g", "p", "one")).await;
     let identity = subscriber.identity();
     assert_eq!(cut(address, &subscriber).await, 204);
     subscriber.expect_cut().await;
-    publisher.done(publish("g", 2, "two")).await;
+    publisher.request_ok(publish("g", 2, "two")).await;
     let mut subscriber = recover(address, &identity).await;
     subscriber.expect(message(1, "g", "p", "one")).await;
     subscriber.expect(message(2, "g", "p", "two")).await;
@@ -78,8 +78,8 @@ async fn a_socket_that_is_cut_sees_no_close_frame_and_its_session_goes_on() {
 }
 
 #[tokio::test]
-async fn over_tls_a_socket_is_cut_and_an_ack_lost_as_in_the_clear() {
-    let secured = Secured::with(|config| config.demo = true).await;
+async fn cuts_and_lost_acks_also_work_over_tls() {
+    let secured = TlsFixture::with(|config| config.demo = true).await;
     let address = secured.gateway.address();
     let connector = || secured.gateway.tls_connector(&secured.client);
     let mut subscriber = open(connector(), RELIABLE, Token::user("s").group("g")).await;
@@ -93,7 +93,7 @@ async fn over_tls_a_socket_is_cut_and_an_ack_lost_as_in_the_clear() {
     subscriber.expect(message(1, "g", "p", "one")).await;
     assert_eq!(cut(address, &subscriber).await, 204);
     subscriber.expect_cut().await;
-    again(&identities[1]).await.refused(publish("g", 1, "one"), "Duplicate").await;
+    again(&identities[1]).await.request_refused(publish("g", 1, "one"), "Duplicate").await;
     let mut subscriber = again(&identities[0]).await;
     subscriber.expect(message(1, "g", "p", "one")).await;
     subscriber.expect_quiet().await;
@@ -114,9 +114,9 @@ async fn faults_find_the_newest_socket_of_a_session_and_no_other() {
     assert_eq!(fault(address, "cut", by_id.clone()).await, 204);
     new.expect_cut().await;
     // Its place is given up behind the last byte.
-    soon(async {
+    with_timeout(async {
         while fault(address, "cut", by_id.clone()).await != 404 {
-            a_while().await;
+            wait_quiet_period().await;
         }
     })
     .await;
@@ -144,14 +144,14 @@ async fn a_session_that_is_not_reliable_ends_with_the_socket_that_is_cut() {
 }
 
 #[tokio::test]
-async fn a_stalled_socket_is_neither_read_nor_written_and_then_goes_on() {
+async fn a_stalled_socket_is_neither_read_nor_written_and_then_continues() {
     let gateway = gateway().await;
     let address = gateway.address();
     let (mut stalled, mut publisher) = pair(address).await;
     stalled.expect_quiet().await;
     assert_eq!(stall(address, &stalled, 60_000).await, 204);
-    publisher.done(join("h", 1)).await;
-    publisher.done(publish("g", 2, "one")).await;
+    publisher.request_ok(join("h", 1)).await;
+    publisher.request_ok(publish("g", 2, "one")).await;
     stalled.send_together([publish("h", 1, "two"), join("i", 2)]).await;
     let nothing = tokio::time::timeout(Duration::from_millis(300), stalled.next()).await;
     assert!(nothing.is_err(), "{nothing:?}");
@@ -166,7 +166,7 @@ async fn a_stalled_socket_is_neither_read_nor_written_and_then_goes_on() {
 }
 
 #[tokio::test]
-async fn a_stalled_socket_is_sent_no_ping_and_not_taken_for_dead() {
+async fn a_stalled_socket_is_not_pinged_and_does_not_time_out() {
     let gateway = Gateway::with(|config| {
         config.demo = true;
         config.websocket_ping_seconds = 1;
@@ -193,7 +193,7 @@ async fn a_stall_ends_with_its_socket() {
     let address = gateway.address();
     let (stalled, mut publisher) = pair(address).await;
     assert_eq!(stall(address, &stalled, 60_000).await, 204);
-    publisher.done(publish("g", 1, "one")).await;
+    publisher.request_ok(publish("g", 1, "one")).await;
     let mut new = recover(address, &stalled.identity()).await;
     stalled.expect_cut().await;
     new.expect(message(1, "g", "p", "one")).await;
@@ -229,26 +229,26 @@ async fn a_stall_takes_from_one_millisecond_to_a_minute() {
 }
 
 /// The next publish is executed and its ack lost; sent again it is a duplicate, and arrives once.
-async fn an_ack_is_lost(gateway: Gateway) {
+async fn check_lost_ack(gateway: Gateway) {
     let address = gateway.address();
     let mut subscriber = reliable(address, Token::user("s").group("g")).await;
     let token = Token::bare().named("p").role("webpubsub.joinLeaveGroup").role("webpubsub.sendToGroup.g");
     let mut publisher = reliable(address, token).await;
-    publisher.done(publish("g", 1, "before")).await;
+    publisher.request_ok(publish("g", 1, "before")).await;
     assert_eq!(lose_next_ack(address, &publisher).await, 204);
     assert_eq!(lose_next_ack(address, &publisher).await, 204, "twice is once");
     // Neither what is no publish, nor has no ack, nor is not executed.
-    publisher.done(join("h", 2)).await;
-    publisher.refused(publish("forbidden", 3, "x"), "Forbidden").await;
-    publisher.refused(publish("g", 1, "before"), "Duplicate").await;
+    publisher.request_ok(join("h", 2)).await;
+    publisher.request_refused(publish("forbidden", 3, "x"), "Forbidden").await;
+    publisher.request_refused(publish("g", 1, "before"), "Duplicate").await;
     publisher.send(json!({"type": "sendToGroup", "group": "g", "dataType": "text", "data": "no ack"})).await;
     publisher.expect_quiet().await;
     let identity = publisher.identity();
     publisher.send(publish("g", 4, "lost ack")).await;
     publisher.expect_cut().await;
     let mut publisher = recover(address, &identity).await;
-    publisher.refused(publish("g", 4, "lost ack"), "Duplicate").await;
-    publisher.done(publish("g", 5, "after")).await;
+    publisher.request_refused(publish("g", 4, "lost ack"), "Duplicate").await;
+    publisher.request_ok(publish("g", 5, "after")).await;
     for (sequence_id, text) in [(1, "before"), (2, "no ack"), (3, "lost ack"), (4, "after")] {
         subscriber.expect(message(sequence_id, "g", "p", text)).await;
     }
@@ -257,14 +257,14 @@ async fn an_ack_is_lost(gateway: Gateway) {
 
 #[tokio::test]
 async fn a_lost_ack_leaves_its_publish_executed_once_in_memory() {
-    an_ack_is_lost(gateway().await).await;
+    check_lost_ack(gateway().await).await;
 }
 
 #[tokio::test]
 async fn a_lost_ack_leaves_its_publish_executed_once_on_disk() {
     let directory = tempfile::tempdir().unwrap();
     let store = EmbeddedStore::open(directory.path(), |_| Durability::Sync).unwrap();
-    an_ack_is_lost(with_store(Arc::new(store)).await).await;
+    check_lost_ack(with_store(Arc::new(store)).await).await;
 }
 
 async fn with_store(store: Arc<dyn Store>) -> Gateway {
@@ -272,12 +272,12 @@ async fn with_store(store: Arc<dyn Store>) -> Gateway {
 }
 
 #[tokio::test]
-async fn publishes_behind_the_one_whose_ack_is_lost_arrive_once_too() {
+async fn publishes_after_the_one_whose_ack_is_lost_arrive_once_too() {
     let gateway = gateway().await;
     let address = gateway.address();
     let (mut subscriber, mut publisher) = pair(address).await;
     let identity = publisher.identity();
-    publisher.done(join("g", 100)).await;
+    publisher.request_ok(join("g", 100)).await;
     assert_eq!(lose_next_ack(address, &publisher).await, 204);
     let publishes = || (1..=20).map(|n| publish("g", n, &n.to_string()));
     publisher.send_together(publishes()).await;
@@ -308,24 +308,24 @@ async fn publishes_behind_the_one_whose_ack_is_lost_arrive_once_too() {
 }
 
 #[tokio::test]
-async fn an_ack_that_comes_late_is_lost_still_and_one_that_was_due_before_is_not() {
-    let store = HeldStore::default();
+async fn a_delayed_ack_is_still_lost_and_the_ack_of_an_earlier_request_is_not() {
+    let store = PausableStore::default();
     let gateway = with_store(Arc::new(store.clone())).await;
     let address = gateway.address();
     let (mut subscriber, mut publisher) = pair(address).await;
     let identity = publisher.identity();
-    store.hold();
+    store.pause();
     publisher.send(publish("g", 1, "under way")).await;
-    store.holds(1).await;
+    store.wait_for_paused_appends(1).await;
     assert_eq!(lose_next_ack(address, &publisher).await, 204);
     publisher.send(publish("g", 2, "lost ack")).await;
     publisher.send(json!({"type": "ping"})).await;
     publisher.expect(json!({"type": "pong"})).await;
-    store.release();
+    store.resume();
     publisher.expect(success(1)).await;
     publisher.expect_cut().await;
     let mut publisher = recover(address, &identity).await;
-    publisher.refused(publish("g", 2, "lost ack"), "Duplicate").await;
+    publisher.request_refused(publish("g", 2, "lost ack"), "Duplicate").await;
     subscriber.expect(message(1, "g", "p", "under way")).await;
     subscriber.expect(message(2, "g", "p", "lost ack")).await;
     subscriber.expect_quiet().await;
@@ -333,17 +333,17 @@ async fn an_ack_that_comes_late_is_lost_still_and_one_that_was_due_before_is_not
 
 #[tokio::test]
 async fn an_ack_that_goes_to_a_newer_socket_is_not_lost() {
-    let store = HeldStore::default();
+    let store = PausableStore::default();
     let gateway = with_store(Arc::new(store.clone())).await;
     let address = gateway.address();
     let (mut subscriber, mut old) = pair(address).await;
     assert_eq!(lose_next_ack(address, &old).await, 204);
-    store.hold();
+    store.pause();
     old.send(publish("g", 1, "once")).await;
-    store.holds(1).await;
+    store.wait_for_paused_appends(1).await;
     let mut new = recover(address, &old.identity()).await;
     old.expect_cut().await;
-    store.release();
+    store.resume();
     new.expect(success(1)).await;
     subscriber.expect(message(1, "g", "p", "once")).await;
     subscriber.expect_quiet().await;
@@ -356,7 +356,7 @@ async fn an_ack_in_protobuf_is_lost_too() {
     let mut subscriber = reliable(address, Token::user("s").group("g")).await;
     let connector = gateway.connector().hub(DEMO_HUB).token(&Token::user("p")).offer(PROTOBUF_RELIABLE);
     let mut publisher = connector.open().await.unwrap();
-    let Bare::Binary(connected) = publisher.read_bare().await else { panic!("not binary") };
+    let RawFrame::Binary(connected) = publisher.read_frame().await else { panic!("not binary") };
     // SystemMessage 3, its connected_message 1, in which the first field is the connection id.
     assert_eq!((connected[0], connected[2], connected[4]), (3 << 3 | 2, 1 << 3 | 2, 1 << 3 | 2));
     let id = &connected[6..6 + usize::from(connected[5])];
@@ -365,7 +365,7 @@ async fn an_ack_in_protobuf_is_lost_too() {
     // JoinGroupMessage 6, SendToGroupMessage 1 with MessageData of a text.
     let join = embedded(6, &[field(1, b"h"), integer(2, 1)]);
     publisher.send_binary(&join).await;
-    publisher.expect_bare(Bare::binary(&embedded(1, &[integer(1, 1), integer(2, 1)]))).await;
+    publisher.expect_frame(RawFrame::binary(&embedded(1, &[integer(1, 1), integer(2, 1)]))).await;
     let text = embedded(3, &[field(1, b"once")]);
     publisher.send_binary(&embedded(1, &[field(1, b"g"), integer(2, 2), text])).await;
     publisher.expect_cut().await;
@@ -375,16 +375,16 @@ async fn an_ack_in_protobuf_is_lost_too() {
 
 #[tokio::test]
 async fn each_fault_is_one_event_that_says_what_it_did() {
-    let served = Served::start(None, &["--demo", "--log-format", "json", "--log", "info"]).await;
+    let served = GatewayProcess::start(None, &["--demo", "--log-format", "json", "--log", "info"]).await;
     let address = served.address;
     let (mut subscriber, mut publisher) = pair(address).await;
-    publisher.done(publish("g", 1, "Xsecret-textX")).await;
+    publisher.request_ok(publish("g", 1, "Xsecret-textX")).await;
     subscriber.expect(message(1, "g", "p", "Xsecret-textX")).await;
     let ids = [&subscriber, &publisher].map(|socket| socket.identity().connection_id);
     assert_eq!(cut(address, &subscriber).await, 204);
     subscriber.expect_cut().await;
     assert_eq!(stall(address, &publisher, 1).await, 204);
-    publisher.done(publish("g", 2, "Xsecret-textX")).await;
+    publisher.request_ok(publish("g", 2, "Xsecret-textX")).await;
     assert_eq!(lose_next_ack(address, &publisher).await, 204);
     publisher.send(publish("g", 3, "Xsecret-textX")).await;
     publisher.expect_cut().await;

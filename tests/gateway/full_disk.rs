@@ -17,21 +17,15 @@ const PAYLOAD_BYTES: usize = 200_000;
 struct SmallDisk(TempDir);
 
 impl SmallDisk {
-    /// None, with the reason on standard error, where this user may not mount.
-    #[expect(clippy::print_stderr, reason = "a test that was skipped says so")]
-    fn mount() -> Option<Self> {
+    fn mount() -> Self {
         let directory = tempfile::tempdir().unwrap();
         let mounted = Command::new("mount")
             .args(["-t", "tmpfs", "-o", "size=16m", "tmpfs"])
             .arg(directory.path())
-            .output();
-        match mounted {
-            Ok(output) if output.status.success() => Some(Self(directory)),
-            other => {
-                eprintln!("skipped: a small file system cannot be mounted here: {other:?}");
-                None
-            }
-        }
+            .output()
+            .unwrap();
+        assert!(mounted.status.success(), "{mounted:?}");
+        Self(directory)
     }
 
     /// Where a file takes room that can be given back.
@@ -46,7 +40,7 @@ impl Drop for SmallDisk {
     }
 }
 
-fn large(ack_id: u64) -> Value {
+fn large_publish(ack_id: u64) -> Value {
     publish("g", ack_id, &format!("{ack_id} {}", "x".repeat(PAYLOAD_BYTES)))
 }
 
@@ -55,8 +49,9 @@ fn is_from(message: &Value, ack_id: u64) -> bool {
 }
 
 #[tokio::test]
-async fn on_a_full_disk_publishes_are_refused_and_everything_else_goes_on() {
-    let Some(disk) = SmallDisk::mount() else { return };
+#[ignore = "needs root, to mount a file system"]
+async fn on_a_full_disk_publishes_are_refused_and_everything_else_works() {
+    let disk = SmallDisk::mount();
     let data_dir = disk.0.path().join("data");
     let command = GatewayCommand::on_disk(&PathBuf::from(env!("CARGO_BIN_EXE_oncewire")), &data_dir, "sync");
     let mut gateway = oncewire_soak::Gateway::start(command).await.unwrap();
@@ -74,7 +69,7 @@ async fn on_a_full_disk_publishes_are_refused_and_everything_else_goes_on() {
     let mut sequence_id = 0;
     let mut full_at = None;
     for ack_id in 1..200 {
-        let ack = publisher.ask(large(ack_id)).await;
+        let ack = publisher.request_ack(large_publish(ack_id)).await;
         if ack["success"] == false {
             assert_eq!(ack["error"]["name"], "InternalServerError", "{ack}");
             full_at = Some(ack_id);
@@ -94,7 +89,7 @@ async fn on_a_full_disk_publishes_are_refused_and_everything_else_goes_on() {
 
     // Again and again, and nobody gets what was refused.
     for _ in 0..3 {
-        publisher.refused(large(full_at), "InternalServerError").await;
+        publisher.request_refused(large_publish(full_at), "InternalServerError").await;
     }
     subscriber.expect_quiet_on_a_full_disk().await;
     subscriber.cut();
@@ -103,8 +98,8 @@ async fn on_a_full_disk_publishes_are_refused_and_everything_else_goes_on() {
 
     // There is room, and the same request is executed, once.
     std::fs::remove_file(disk.ballast()).unwrap();
-    publisher.done(large(full_at)).await;
-    publisher.refused(large(full_at), "Duplicate").await;
+    publisher.request_ok(large_publish(full_at)).await;
+    publisher.request_refused(large_publish(full_at), "Duplicate").await;
     let message = subscriber.read().await;
     assert!(is_from(&message, full_at) && message["sequenceId"].as_u64() > Some(sequence_id));
 
@@ -112,9 +107,9 @@ async fn on_a_full_disk_publishes_are_refused_and_everything_else_goes_on() {
     gateway.kill().await.unwrap();
     gateway.restart().await.unwrap();
     let mut publisher = resume(address, &identities[1]).await;
-    publisher.refused(large(full_at), "Duplicate").await;
+    publisher.request_refused(large_publish(full_at), "Duplicate").await;
     let mut subscriber = resume(address, &identities[0]).await;
-    let heard = subscriber.settle().await;
+    let heard = subscriber.drain().await;
     assert!(heard.last().is_some_and(|last| is_from(last, full_at)), "{} messages", heard.len());
     let ids: Vec<_> = heard.iter().map(|message| message["sequenceId"].as_u64()).collect();
     assert!(ids.is_sorted_by(|a, b| a < b), "{ids:?}");
@@ -123,7 +118,7 @@ async fn on_a_full_disk_publishes_are_refused_and_everything_else_goes_on() {
 /// Publishes until the answer is as wanted. Returns the last ack id.
 async fn publish_until(publisher: &mut Socket, mut ack_id: u64, is_accepted: bool) -> u64 {
     loop {
-        let ack = publisher.ask(large(ack_id)).await;
+        let ack = publisher.request_ack(large_publish(ack_id)).await;
         if ack["success"] == is_accepted {
             return ack_id;
         }
@@ -136,8 +131,9 @@ async fn publish_until(publisher: &mut Socket, mut ack_id: u64, is_accepted: boo
 }
 
 #[tokio::test]
+#[ignore = "needs root, to mount a file system"]
 async fn a_full_disk_heals_by_itself_also_after_a_restart() {
-    let Some(disk) = SmallDisk::mount() else { return };
+    let disk = SmallDisk::mount();
     let data_dir = disk.0.path().join("data");
     let command = GatewayCommand::on_disk(&PathBuf::from(env!("CARGO_BIN_EXE_oncewire")), &data_dir, "sync");
     let mut gateway = oncewire_soak::Gateway::start(command).await.unwrap();
@@ -157,7 +153,7 @@ async fn a_full_disk_heals_by_itself_also_after_a_restart() {
     let mut subscriber = open(Token::user("s").group("g")).await;
     let mut publisher = open(Token::user("p")).await;
     let refused = publish_until(&mut publisher, 1, false).await;
-    let health = || async { Ask::new(address, "GET", "/api/health").send().await };
+    let health = || async { HttpRequest::new(address, "GET", "/api/health").send().await };
     assert_eq!(health().await.json()["status"], "full");
 
     // Somebody else takes the rest, so the write fails.

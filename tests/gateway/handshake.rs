@@ -9,18 +9,18 @@ use tokio::net::TcpStream;
 use crate::support::*;
 
 /// Sends a request head as it is and returns the answer's, or as much as comes before the end of the stream.
-async fn answer(gateway: &Gateway, head: &str) -> String {
+async fn response(gateway: &Gateway, head: &str) -> String {
     let mut stream = TcpStream::connect(gateway.address()).await.unwrap();
     stream.write_all(head.as_bytes()).await.unwrap();
-    let mut answer = Vec::new();
+    let mut response = Vec::new();
     loop {
         let mut bytes = [0; 1024];
-        let read = soon(stream.read(&mut bytes)).await.unwrap();
-        answer.extend_from_slice(&bytes[..read]);
-        let end = answer.windows(4).position(|end| end == b"\r\n\r\n");
+        let read = with_timeout(stream.read(&mut bytes)).await.unwrap();
+        response.extend_from_slice(&bytes[..read]);
+        let end = response.windows(4).position(|end| end == b"\r\n\r\n");
         if read == 0 || end.is_some() {
-            answer.truncate(end.unwrap_or(answer.len()));
-            return String::from_utf8(answer).unwrap();
+            response.truncate(end.unwrap_or(response.len()));
+            return String::from_utf8(response).unwrap();
         }
     }
 }
@@ -37,19 +37,19 @@ fn signed(token: &Token, gateway: &Gateway) -> String {
 }
 
 #[tokio::test]
-async fn what_is_no_upgrade_is_400_whatever_else_is_wrong() {
+async fn a_request_that_is_not_an_upgrade_is_400_whatever_else_is_wrong() {
     let gateway = Gateway::start().await;
     let whole = upgrade("/client/hubs/%20?access_token=bad", "");
     for left_out in ["Upgrade: websocket\r\n", "Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n"] {
         let head = whole.replace(left_out, "");
-        assert!(answer(&gateway, &head).await.starts_with("HTTP/1.1 400 "), "without {left_out}");
+        assert!(response(&gateway, &head).await.starts_with("HTTP/1.1 400 "), "without {left_out}");
     }
     let get = format!("GET /client/hubs/{HUB} HTTP/1.1\r\nHost: x\r\n\r\n");
-    assert!(answer(&gateway, &get).await.starts_with("HTTP/1.1 400 "));
+    assert!(response(&gateway, &get).await.starts_with("HTTP/1.1 400 "));
 }
 
 #[tokio::test]
-async fn a_blank_hub_is_400_before_the_token_is_looked_at() {
+async fn a_blank_hub_is_400_before_the_token_is_checked() {
     let gateway = Gateway::start().await;
     for path in ["/client/hubs/%20", "/client/?hub=", "/client?hub=%20%09", "/client/", "/client"] {
         assert_eq!(gateway.connector().path(path).query("access_token", "bad").status().await, 400, "{path}");
@@ -57,7 +57,7 @@ async fn a_blank_hub_is_400_before_the_token_is_looked_at() {
 }
 
 #[tokio::test]
-async fn a_recovery_is_answered_before_the_token_is_looked_at() {
+async fn a_recovery_is_answered_before_the_token_is_checked() {
     let gateway = Gateway::start().await;
     let nobody = Identity { connection_id: "nobody".into(), reconnection_token: "none".into() };
     let connector = gateway.connector().recover(&nobody).offer(RELIABLE);
@@ -81,7 +81,7 @@ async fn a_missing_token_is_401() {
 }
 
 #[tokio::test]
-async fn a_token_that_proves_nothing_is_401() {
+async fn an_invalid_token_is_401() {
     let gateway = Gateway::start().await;
     let now = now_unix_seconds();
     let endpoint = format!("http://{}/client/hubs/{HUB}", gateway.address());
@@ -160,7 +160,7 @@ async fn bad_raw_parameters_are_400_but_only_with_a_good_token() {
 }
 
 #[tokio::test]
-async fn s22_20_the_audience_is_the_http_url_that_was_dialled_and_clocks_may_differ_by_5_minutes() {
+async fn the_audience_is_the_http_url_that_was_dialled_and_clocks_may_differ_by_5_minutes() {
     let gateway = Gateway::start().await;
     let now = now_unix_seconds();
     let endpoint = format!("http://{}/client/hubs/{HUB}", gateway.address());
@@ -183,7 +183,7 @@ async fn s22_20_the_audience_is_the_http_url_that_was_dialled_and_clocks_may_dif
 #[tokio::test]
 async fn the_dialled_host_is_the_one_of_the_host_header() {
     let gateway = Gateway::start().await;
-    let dialled = |host: &str| gateway.connector().host(host).through(gateway.address()).offer(JSON);
+    let dialled = |host: &str| gateway.connector().host(host).via(gateway.address()).offer(JSON);
     for host in ["chat.internal", "chat.internal:1234", "[::1]:80"] {
         assert_eq!(dialled(host).token(&Token::user("a")).status().await, 101, "{host}");
     }
@@ -212,7 +212,7 @@ async fn a_public_url_is_the_audience_whatever_was_dialled() {
 }
 
 #[tokio::test]
-async fn the_token_may_stand_in_the_header_and_the_query_is_preferred() {
+async fn the_token_may_be_in_the_header_and_the_query_is_preferred() {
     let gateway = Gateway::start().await;
     let mut socket = gateway.connector().bearer(&Token::user("header")).offer(JSON).open().await.unwrap();
     socket.read_connected().await;
@@ -256,11 +256,11 @@ async fn all_spellings_of_the_url_lead_to_the_hub_and_the_path_wins() {
 async fn hubs_do_not_see_each_other() {
     let gateway = Gateway::start().await;
     let mut here = gateway.json("a").await;
-    here.done(join("g", 1)).await;
+    here.request_ok(join("g", 1)).await;
     let there = gateway.connector().hub("other").token(&Token::user("b")).offer(JSON);
     let mut there = there.open().await.unwrap();
     there.read_connected().await;
-    there.done(publish("g", 1, "hi")).await;
+    there.request_ok(publish("g", 1, "hi")).await;
     here.expect_quiet().await;
 }
 
@@ -277,11 +277,11 @@ async fn anonymous_clients_are_let_in_only_where_the_hub_allows_them() {
     let mut socket = open().open().await.unwrap();
     socket.read_connected().await;
     assert_eq!(socket.user_id(), None);
-    socket.refused(join("g", 1), "Forbidden").await;
+    socket.request_refused(join("g", 1), "Forbidden").await;
 }
 
 #[tokio::test]
-async fn s22_13_the_subprotocol_is_echoed_in_the_clients_spelling() {
+async fn the_subprotocol_is_echoed_in_the_clients_spelling() {
     let gateway = Gateway::start().await;
     let token = Token::user("a");
     for (offer, selected) in [
@@ -291,7 +291,8 @@ async fn s22_13_the_subprotocol_is_echoed_in_the_clients_spelling() {
         ("json.webpubsub.azure.v1, json.reliable.webpubsub.azure.v1", JSON),
         ("graphql-ws, JSON.RELIABLE.webpubsub.azure.v1", "JSON.RELIABLE.webpubsub.azure.v1"),
     ] {
-        let (mut socket, name) = gateway.connector().token(&token).offer(offer).selected().await.unwrap();
+        let (mut socket, name) =
+            gateway.connector().token(&token).offer(offer).open_with_subprotocol().await.unwrap();
         assert_eq!(name.as_deref(), Some(selected));
         socket.read_connected().await;
     }
@@ -305,10 +306,10 @@ async fn unknown_subprotocols_are_accepted_and_not_selected() {
         Token::user("a").sign(&format!("http://x/client/hubs/{HUB}"))
     );
     for offer in ["", "Sec-WebSocket-Protocol: graphql-ws, chat\r\n"] {
-        let answer = answer(&gateway, &upgrade(&target, offer)).await.to_lowercase();
-        assert!(answer.starts_with("http/1.1 101 "), "{answer}");
-        assert!(!answer.contains("sec-websocket-protocol"), "{answer}");
-        assert!(answer.contains("sec-websocket-accept: s3pplmbitxaq9kygzzhzrbk+xoo="), "{answer}");
+        let response = response(&gateway, &upgrade(&target, offer)).await.to_lowercase();
+        assert!(response.starts_with("http/1.1 101 "), "{response}");
+        assert!(!response.contains("sec-websocket-protocol"), "{response}");
+        assert!(response.contains("sec-websocket-accept: s3pplmbitxaq9kygzzhzrbk+xoo="), "{response}");
     }
 }
 
@@ -320,8 +321,8 @@ async fn extensions_are_declined() {
         Token::user("a").sign(&format!("http://x/client/hubs/{HUB}"))
     );
     let offer = format!("Sec-WebSocket-Protocol: {JSON}\r\nSec-WebSocket-Extensions: permessage-deflate\r\n");
-    let answer = answer(&gateway, &upgrade(&target, &offer)).await.to_lowercase();
-    assert!(answer.starts_with("http/1.1 101 ") && !answer.contains("permessage-deflate"), "{answer}");
+    let response = response(&gateway, &upgrade(&target, &offer)).await.to_lowercase();
+    assert!(response.starts_with("http/1.1 101 ") && !response.contains("permessage-deflate"), "{response}");
 }
 
 #[tokio::test]
@@ -345,7 +346,7 @@ async fn connected_is_first_and_says_who_is_connected() {
 }
 
 #[tokio::test]
-async fn s22_18_requests_are_accepted_before_connected_is_read() {
+async fn requests_are_accepted_before_connected_is_read() {
     let gateway = Gateway::start().await;
     let mut socket = gateway.connector().token(&Token::user("a")).offer(RELIABLE).open().await.unwrap();
     socket.send_together([join("g", 1), publish("g", 2, "hi")]).await;
@@ -364,16 +365,16 @@ async fn frames_may_follow_the_request_head_without_a_pause() {
     bytes.extend_from_slice(b"\x81\x8f\0\0\0\0{\"type\":\"ping\"}");
     let mut stream = TcpStream::connect(gateway.address()).await.unwrap();
     stream.write_all(&bytes).await.unwrap();
-    let mut answer = String::new();
-    while !answer.contains("\"pong\"") {
+    let mut response = String::new();
+    while !response.contains("\"pong\"") {
         let mut bytes = [0; 1024];
-        let read = soon(stream.read(&mut bytes)).await.unwrap();
-        assert!(read > 0, "{answer}");
-        answer.push_str(&String::from_utf8_lossy(&bytes[..read]));
+        let read = with_timeout(stream.read(&mut bytes)).await.unwrap();
+        assert!(read > 0, "{response}");
+        response.push_str(&String::from_utf8_lossy(&bytes[..read]));
     }
-    let connected = answer.find("\"connected\"").unwrap();
-    let pong = answer.find("\"pong\"").unwrap();
-    assert!(connected < pong, "{answer}");
+    let connected = response.find("\"connected\"").unwrap();
+    let pong = response.find("\"pong\"").unwrap();
+    assert!(connected < pong, "{response}");
 }
 
 #[tokio::test]
@@ -382,13 +383,13 @@ async fn connected_comes_first_also_when_the_groups_of_the_token_are_busy() {
     let mut publisher = gateway.json("p").await;
     let publishing = async {
         for n in 1..=500 {
-            publisher.done(publish("g", n, "x")).await;
+            publisher.request_ok(publish("g", n, "x")).await;
         }
     };
     let connecting = async {
         for _ in 0..50 {
             let mut socket = gateway.session(RELIABLE, &Token::bare().group("g")).await;
-            for (n, message) in (1..).zip(socket.settle().await) {
+            for (n, message) in (1..).zip(socket.drain().await) {
                 assert_eq!(message["sequenceId"], n, "{message}");
             }
         }
@@ -397,16 +398,16 @@ async fn connected_comes_first_also_when_the_groups_of_the_token_are_busy() {
 }
 
 #[tokio::test]
-async fn a_client_more_than_there_may_be_is_503_until_another_leaves() {
+async fn a_client_over_the_limit_is_503_until_another_leaves() {
     let gateway = Gateway::with(|config| config.connections_max = Some(2)).await;
     let first = gateway.reliable("a").await;
     let _second = gateway.reliable("b").await;
     let third = || gateway.connector().token(&Token::user("c")).offer(RELIABLE);
     assert_eq!(third().status().await, 503);
     first.close(1000).await;
-    soon(async {
+    with_timeout(async {
         while third().status().await == 503 {
-            a_while().await;
+            wait_quiet_period().await;
         }
     })
     .await;
@@ -417,6 +418,6 @@ async fn health_is_open_to_everybody() {
     let gateway = Gateway::start().await;
     for method in ["GET", "HEAD"] {
         let head = format!("{method} /api/health HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
-        assert!(answer(&gateway, &head).await.starts_with("HTTP/1.1 200 "), "{method}");
+        assert!(response(&gateway, &head).await.starts_with("HTTP/1.1 200 "), "{method}");
     }
 }

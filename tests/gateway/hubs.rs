@@ -27,15 +27,15 @@ fn hubs(directory: &TempDir) -> Vec<String> {
     hubs
 }
 
-fn signed(gateway: &Gateway, method: &'static str, target: &str) -> Ask {
+fn signed(gateway: &Gateway, method: &'static str, target: &str) -> HttpRequest {
     let token = Token::bare().sign(&format!("http://{}{target}", gateway.address()));
-    Ask::new(gateway.address(), method, target)
+    HttpRequest::new(gateway.address(), method, target)
         .header("authorization", &format!("Bearer {token}"))
         .header("content-length", "0")
 }
 
 #[tokio::test]
-async fn the_rest_api_brings_no_hub_into_being() {
+async fn the_rest_api_creates_no_hub() {
     let directory = TempDir::new().unwrap();
     let gateway = on_disk(&directory, None).await;
     for (method, path, status) in [
@@ -74,7 +74,7 @@ async fn the_rest_api_brings_no_hub_into_being() {
         assert_eq!(answer.status, 200, "{path}");
     }
     assert_eq!(hubs(&directory), [""; 0]);
-    assert!(gateway.engine().counts().is_empty());
+    assert!(gateway.engine().hub_counts().is_empty());
     gateway.shut_down().await;
 }
 
@@ -95,12 +95,12 @@ async fn a_client_that_is_refused_leaves_no_hub() {
 }
 
 #[tokio::test]
-async fn a_hub_more_than_there_may_be_is_503_with_a_time_to_come_back() {
+async fn a_hub_over_the_limit_is_503_with_retry_after() {
     let directory = TempDir::new().unwrap();
     let gateway = on_disk(&directory, Some(1)).await;
     let mut client = gateway.reliable("a").await;
     let token = Token::bare().sign(&format!("http://{}/client/hubs/new", gateway.address()));
-    let ask = Ask::new(gateway.address(), "GET", &format!("/client/hubs/new?access_token={token}"));
+    let ask = HttpRequest::new(gateway.address(), "GET", &format!("/client/hubs/new?access_token={token}"));
     let ask = ask.header("connection", "Upgrade").header("upgrade", "websocket");
     let ask =
         ask.header("sec-websocket-version", "13").header("sec-websocket-key", "AAAAAAAAAAAAAAAAAAAAAA==");
@@ -122,13 +122,13 @@ async fn a_hub_more_than_there_may_be_is_503_with_a_time_to_come_back() {
     gateway.reliable("b").await;
     let send = signed(&gateway, "POST", &format!("/api/hubs/{HUB}/:send?{VERSION}"));
     assert_eq!(send.header("content-type", "text/plain").body("hi").send().await.status, 202);
-    assert_eq!(client.settle().await.len(), 1);
+    assert_eq!(client.drain().await.len(), 1);
     gateway.shut_down().await;
 }
 
 /// The next start finds as many as there may be, and more, and serves them all.
 #[tokio::test]
-async fn hubs_that_exist_are_served_although_there_may_be_fewer() {
+async fn existing_hubs_are_served_even_over_the_limit() {
     let directory = TempDir::new().unwrap();
     let gateway = on_disk(&directory, None).await;
     let mut identities = Vec::new();
@@ -139,21 +139,21 @@ async fn hubs_that_exist_are_served_although_there_may_be_fewer() {
         identities.push((hub, socket.identity()));
     }
     gateway.shut_down().await;
-    let store = soon(async {
+    let store = with_timeout(async {
         loop {
             match EmbeddedStore::open(directory.path(), |_| Durability::Os) {
                 Ok(store) => return store,
-                Err(_) => a_while().await,
+                Err(_) => wait_quiet_period().await,
             }
         }
     })
     .await;
     let gateway = Gateway::with_store(Arc::new(store), |config| config.hubs_max = Some(1)).await;
     for hub in ["one", "two"] {
-        soon(async {
+        with_timeout(async {
             while gateway.connector().hub(hub).token(&Token::user("b")).offer(RELIABLE).status().await != 101
             {
-                a_while().await;
+                wait_quiet_period().await;
             }
         })
         .await;

@@ -17,7 +17,7 @@ fn publish_of(frame_bytes: usize) -> String {
 }
 
 #[tokio::test]
-async fn s22_1_17_a_message_of_1_mib_is_accepted_and_one_byte_more_closes_with_1009() {
+async fn a_message_of_1_mib_is_accepted_and_one_byte_more_closes_with_1009() {
     let gateway = Gateway::start().await;
     let mut subscriber = gateway.session(RELIABLE, &Token::bare().group("g")).await;
     let mut socket = gateway.reliable("p").await;
@@ -59,7 +59,7 @@ async fn a_huge_frame_is_refused_by_its_header_alone() {
 }
 
 #[tokio::test]
-async fn s22_1_13_one_message_more_than_the_outbox_holds_ends_the_session() {
+async fn one_message_more_than_the_outbox_holds_ends_the_session() {
     let gateway = Gateway::with(|config| config.outbox_messages_max = 1000).await;
     let mut attached = gateway.session(RELIABLE, &Token::user("a").group("g")).await;
     let mut acknowledging = gateway.session(RELIABLE, &Token::user("b").group("g")).await;
@@ -71,18 +71,18 @@ async fn s22_1_13_one_message_more_than_the_outbox_holds_ends_the_session() {
     for n in 1..=1000 {
         publisher.expect(success(n)).await;
     }
-    assert_eq!(attached.settle().await.len(), 1000);
-    let last = acknowledging.settle().await.pop().unwrap()["sequenceId"].as_u64().unwrap();
+    assert_eq!(attached.drain().await.len(), 1000);
+    let last = acknowledging.drain().await.pop().unwrap()["sequenceId"].as_u64().unwrap();
     acknowledging.send(sequence_ack(last)).await;
     acknowledging.expect_quiet().await;
     let mut recovered = gateway.recover(&detached_identity).await;
-    assert_eq!(recovered.settle().await.len(), 1000);
+    assert_eq!(recovered.drain().await.len(), 1000);
     recovered.cut();
 
-    publisher.done(publish("g", 1001, "one more")).await;
+    publisher.request_ok(publish("g", 1001, "one more")).await;
     // The one that was too much may come, or not: the session is over.
-    assert!(attached.settle_until_close(1008).await.len() <= 1);
-    assert_eq!(acknowledging.settle().await.len(), 1);
+    assert!(attached.drain_until_close(1008).await.len() <= 1);
+    assert_eq!(acknowledging.drain().await.len(), 1);
     gateway.expect_unrecoverable(&attached_identity).await;
     gateway.expect_unrecoverable(&detached_identity).await;
 }
@@ -95,12 +95,12 @@ async fn more_bytes_than_the_outbox_holds_end_the_session() {
     detached.cut();
     let mut publisher = gateway.reliable("p").await;
     for n in 1..=9 {
-        publisher.done(publish("g", n, &"x".repeat(10_000))).await;
+        publisher.request_ok(publish("g", n, &"x".repeat(10_000))).await;
     }
     let mut recovered = gateway.recover(&identity).await;
-    assert_eq!(recovered.settle().await.len(), 9);
+    assert_eq!(recovered.drain().await.len(), 9);
     recovered.cut();
-    publisher.done(publish("g", 10, &"x".repeat(10_001))).await;
+    publisher.request_ok(publish("g", 10, &"x".repeat(10_001))).await;
     gateway.expect_unrecoverable(&identity).await;
 }
 
@@ -113,11 +113,11 @@ async fn the_memory_of_all_sessions_together_is_bounded() {
     let mut publisher = gateway.reliable("p").await;
     let text = "x".repeat(100_000);
     for n in 1..=50 {
-        publisher.done(publish("g", n, &text)).await;
+        publisher.request_ok(publish("g", n, &text)).await;
     }
     gateway.expect_unrecoverable(&identity).await;
     let mut fresh = gateway.session(RELIABLE, &Token::bare().group("g")).await;
-    publisher.done(publish("g", 51, &text)).await;
+    publisher.request_ok(publish("g", 51, &text)).await;
     fresh.expect(message(1, "g", "p", &text)).await;
 }
 
@@ -130,7 +130,7 @@ async fn large_messages_reach_a_slow_reader_whole() {
     let mut publisher = gateway.reliable("p").await;
     let texts: Vec<_> = (0..12).map(|n| format!("{n:05} ").repeat(170_000)).collect();
     for (n, text) in (1..).zip(&texts) {
-        publisher.done(publish("g", n, text)).await;
+        publisher.request_ok(publish("g", n, text)).await;
     }
     for text in &texts {
         let heard = subscriber.read().await;
@@ -151,7 +151,7 @@ async fn a_slow_reader_without_recovery_is_dropped_and_the_others_are_not() {
     let mut publisher = gateway.reliable("p").await;
     let text = "x".repeat(100_000);
     for n in 1..=400 {
-        publisher.done(publish("g", n, &text)).await;
+        publisher.request_ok(publish("g", n, &text)).await;
         reader.expect(unsequenced("g", "p", &text)).await;
     }
     let mut slow = slow;
@@ -168,14 +168,14 @@ async fn a_slow_reader_without_recovery_is_dropped_and_the_others_are_not() {
 }
 
 #[tokio::test]
-async fn at_the_bound_of_pending_requests_reading_stops_and_then_goes_on() {
-    let store = HeldStore::default();
+async fn reading_pauses_at_the_limit_of_pending_requests() {
+    let store = PausableStore::default();
     let gateway =
         Gateway::with_store(Arc::new(store.clone()), |config| config.pending_requests_max = 100).await;
     let mut socket = gateway.reliable("p").await;
-    store.hold();
+    store.pause();
     socket.send(publish("g", 0, "x")).await;
-    store.holds(1).await;
+    store.wait_for_paused_appends(1).await;
     // Whether a request is pending can be seen by what comes behind it: a ping is answered at once if it is read.
     socket.send_together((1..100).map(|n| publish("g", n, "x"))).await;
     for n in 100..2000 {
@@ -183,19 +183,19 @@ async fn at_the_bound_of_pending_requests_reading_stops_and_then_goes_on() {
     }
     socket.send(json!({"type": "ping"})).await;
     assert!(tokio::time::timeout(Duration::from_secs(1), socket.next()).await.is_err());
-    store.release();
+    store.resume();
     for n in 0..2000 {
-        socket.expect_passing_over_pongs(success(n)).await;
+        socket.expect_ignoring_pongs(success(n)).await;
     }
 }
 
 #[tokio::test]
-async fn at_the_bound_of_pending_bytes_reading_stops_and_then_goes_on() {
-    let store = HeldStore::default();
+async fn reading_pauses_at_the_limit_of_pending_bytes() {
+    let store = PausableStore::default();
     let change = |config: &mut oncewire::config::Config| config.pending_request_bytes_max = 1_000_000;
     let gateway = Gateway::with_store(Arc::new(store.clone()), change).await;
     let mut socket = gateway.reliable("p").await;
-    store.hold();
+    store.pause();
     let mut sent = 0;
     // A socket that is not read takes what the kernel's buffers hold, some megabytes at most.
     while socket
@@ -205,7 +205,7 @@ async fn at_the_bound_of_pending_bytes_reading_stops_and_then_goes_on() {
         sent += 1;
         assert!(sent < 1000, "100 MB were taken");
     }
-    store.release();
+    store.resume();
     // The one that was not taken at once is on its way, too.
     for n in 0..=sent {
         socket.expect(success(n)).await;
@@ -213,7 +213,7 @@ async fn at_the_bound_of_pending_bytes_reading_stops_and_then_goes_on() {
 }
 
 #[tokio::test]
-async fn at_the_bound_of_pending_replies_reading_stops_and_then_goes_on() {
+async fn reading_pauses_at_the_limit_of_pending_replies() {
     let gateway = Gateway::start().await;
     let token = Token::user("flood");
     let connector = gateway.connector().token(&token).offer(RELIABLE).receive_buffer_bytes(4096);
@@ -246,7 +246,7 @@ async fn a_flood_of_websocket_pings_is_bounded_too() {
     }
     // Either reading stopped, or some pongs stood for several pings; else all 25 MB of pongs have waited somewhere, more
     // than the kernel's buffers hold.
-    socket.settle().await;
+    socket.drain().await;
     assert!(sent < FLOOD || socket.pongs() < FLOOD / 2, "{sent} pings, {} pongs", socket.pongs());
 }
 
@@ -258,22 +258,22 @@ async fn a_request_head_that_comes_too_slowly_is_cut() {
     slow.write_all(b"GET /client/hubs/chat HTTP/1.1\r\nHost: x\r\n").await.unwrap();
     for stream in [&mut silent, &mut slow] {
         let mut rest = Vec::new();
-        let _ = soon(stream.read_to_end(&mut rest)).await;
+        let _ = with_timeout(stream.read_to_end(&mut rest)).await;
         assert!(!rest.starts_with(b"HTTP/1.1 101"));
     }
 }
 
 #[tokio::test]
-async fn an_upgrade_that_takes_too_long_is_503_and_the_hub_goes_on() {
-    let store = HeldStore::default();
+async fn an_upgrade_that_takes_too_long_is_503_and_the_hub_keeps_working() {
+    let store = PausableStore::default();
     let change = |config: &mut oncewire::config::Config| config.handshake_timeout_seconds = 1;
     let gateway = Gateway::with_store(Arc::new(store.clone()), change).await;
     let mut early = gateway.reliable("early").await;
-    store.hold();
+    store.pause();
     assert_eq!(gateway.connector().token(&Token::user("late")).offer(RELIABLE).status().await, 503);
-    store.release();
-    early.done(join("g", 1)).await;
-    gateway.reliable("late").await.done(join("g", 1)).await;
+    store.resume();
+    early.request_ok(join("g", 1)).await;
+    gateway.reliable("late").await.request_ok(join("g", 1)).await;
 }
 
 #[tokio::test]
@@ -293,7 +293,7 @@ async fn pending_handshakes_are_capped_and_open_sockets_do_not_count() {
     ];
     // One of them goes.
     let _late = gateway.reliable("late").await;
-    a_while().await;
+    wait_quiet_period().await;
     let ended = pending.each_mut().map(|stream| stream.try_read(&mut [0; 16]));
     let is_ended = |read: &std::io::Result<usize>| match read {
         Ok(_) => true,
@@ -309,17 +309,17 @@ async fn pending_handshakes_are_capped_and_open_sockets_do_not_count() {
 async fn groups_of_a_session_are_bounded() {
     let gateway = Gateway::with(|config| config.groups_per_session_max = 3).await;
     let mut socket = gateway.session(RELIABLE, &Token::user("a").group("1").group("2")).await;
-    socket.done(join("3", 1)).await;
-    socket.refused(join("4", 2), "BadRequest").await;
-    socket.done(join("3", 3)).await;
-    socket.done(leave("1", 4)).await;
-    socket.done(join("4", 5)).await;
+    socket.request_ok(join("3", 1)).await;
+    socket.request_refused(join("4", 2), "BadRequest").await;
+    socket.request_ok(join("3", 3)).await;
+    socket.request_ok(leave("1", 4)).await;
+    socket.request_ok(join("4", 5)).await;
     let many = Token::user("a").group("1").group("2").group("3").group("4");
     assert_eq!(gateway.connector().token(&many).offer(RELIABLE).status().await, 400);
 }
 
 #[tokio::test]
-async fn json_may_be_nested_as_deep_as_subscribers_bear() {
+async fn json_nesting_is_limited_to_what_subscribers_can_parse() {
     let gateway = Gateway::start().await;
     let nested = |depth: usize| {
         format!(

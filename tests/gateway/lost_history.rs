@@ -6,20 +6,20 @@ use std::path::{Path, PathBuf};
 use serde_json::json;
 use tempfile::TempDir;
 
-use crate::starting::{said, serve};
+use crate::startup::{log_output, serve};
 use crate::support::*;
 
 const OTHER: &str = "other";
 const LAST_MESSAGE: &str = "the second message";
 
 /// A data directory of a killed gateway. In each of two hubs, one session has two messages waiting.
-struct Killed {
+struct KilledGatewayData {
     directory: TempDir,
     subscriber: Identity,
     bystander: Identity,
 }
 
-impl Killed {
+impl KilledGatewayData {
     async fn new() -> Self {
         let directory = tempfile::tempdir().unwrap();
         let (mut child, address) = serve(directory.path(), &[]).await;
@@ -53,8 +53,8 @@ async fn connect(address: SocketAddr, hub: &str, token: Token) -> Socket {
 async fn publish_two(address: SocketAddr, hub: &str) -> (Identity, [Socket; 2]) {
     let subscriber = connect(address, hub, Token::user("s").group("g")).await;
     let mut publisher = connect(address, hub, Token::user("p")).await;
-    publisher.done(publish("g", 1, "one")).await;
-    publisher.done(publish("g", 2, LAST_MESSAGE)).await;
+    publisher.request_ok(publish("g", 1, "one")).await;
+    publisher.request_ok(publish("g", 2, LAST_MESSAGE)).await;
     (subscriber.identity(), [subscriber, publisher])
 }
 
@@ -63,14 +63,14 @@ async fn resume(address: SocketAddr, hub: &str, identity: &Identity) -> Socket {
 }
 
 async fn expect_both_messages(address: SocketAddr, hub: &str, identity: &Identity) {
-    let heard = resume(address, hub, identity).await.settle().await;
+    let heard = resume(address, hub, identity).await.drain().await;
     let data: Vec<_> = heard.iter().filter_map(|message| message["data"].as_str()).collect();
     assert_eq!(data, ["one", LAST_MESSAGE]);
 }
 
 #[tokio::test]
 async fn a_flipped_bit_in_the_last_commit_stops_that_hub_until_it_gets_a_new_epoch() {
-    let killed = Killed::new().await;
+    let killed = KilledGatewayData::new().await;
     let mut bytes = std::fs::read(killed.segment()).unwrap();
     for at in 0..bytes.len() {
         if bytes[at..].starts_with(LAST_MESSAGE.as_bytes()) {
@@ -81,22 +81,22 @@ async fn a_flipped_bit_in_the_last_commit_stops_that_hub_until_it_gets_a_new_epo
     for _ in 0..2 {
         assert!(!killed.log_command(&["verify"]));
         let (child, address) = serve(killed.path(), &[]).await;
-        resume(address, HUB, &killed.subscriber).await.settle_until_close(1008).await;
+        resume(address, HUB, &killed.subscriber).await.drain_until_close(1008).await;
         expect_both_messages(address, OTHER, &killed.bystander).await;
-        let health = Ask::new(address, "GET", "/api/health").send().await;
+        let health = HttpRequest::new(address, "GET", "/api/health").send().await;
         assert_eq!((health.status, &health.json()["damagedHubs"]), (503, &json!([HUB])));
-        let log = said(child).await;
+        let log = log_output(child).await;
         assert!(log.contains("history is lost") && log.contains("oncewire log new-epoch"), "{log}");
     }
     assert!(killed.log_command(&["new-epoch", "--hub", HUB]) && killed.log_command(&["verify"]));
     let (_child, address) = serve(killed.path(), &[]).await;
-    resume(address, HUB, &killed.subscriber).await.settle_until_close(1008).await;
+    resume(address, HUB, &killed.subscriber).await.drain_until_close(1008).await;
     publish_two(address, HUB).await;
 }
 
 #[tokio::test]
 async fn garbage_after_the_newest_segment_is_ignored() {
-    let killed = Killed::new().await;
+    let killed = KilledGatewayData::new().await;
     let bytes = [std::fs::read(killed.segment()).unwrap(), b"garbage".to_vec()].concat();
     std::fs::write(killed.segment(), bytes).unwrap();
     assert!(killed.log_command(&["verify"]));
@@ -106,7 +106,7 @@ async fn garbage_after_the_newest_segment_is_ignored() {
 
 #[tokio::test]
 async fn a_log_without_its_beginning_is_not_replayed_from_the_middle() {
-    let killed = Killed::new().await;
+    let killed = KilledGatewayData::new().await;
     // An empty segment at the log's end, as after a roll: the one that `new-epoch` leaves has no records.
     let end = u64::from_le_bytes(
         std::fs::read(killed.path().join(format!("high-water/{HUB}.mark"))).unwrap()[16..24]
@@ -127,19 +127,19 @@ async fn a_log_without_its_beginning_is_not_replayed_from_the_middle() {
     std::fs::remove_file(killed.segment()).unwrap();
     assert!(!killed.log_command(&["verify"]));
     let (_child, address) = serve(killed.path(), &[]).await;
-    let health = Ask::new(address, "GET", "/api/health").send().await;
+    let health = HttpRequest::new(address, "GET", "/api/health").send().await;
     assert_eq!((health.status, &health.json()["damagedHubs"]), (503, &json!([HUB])));
 }
 
 #[tokio::test]
 async fn a_deleted_or_changed_secret_is_reported() {
     for is_deleted in [true, false] {
-        let killed = Killed::new().await;
+        let killed = KilledGatewayData::new().await;
         let path = killed.path().join("reconnection-secret");
         if is_deleted { std::fs::remove_file(path) } else { std::fs::write(path, [1; 32]) }.unwrap();
         let (child, address) = serve(killed.path(), &[]).await;
-        resume(address, HUB, &killed.subscriber).await.settle_until_close(1008).await;
-        let log = said(child).await;
+        resume(address, HUB, &killed.subscriber).await.drain_until_close(1008).await;
+        let log = log_output(child).await;
         assert!(log.contains("the reconnection secret does not match"), "{log}");
     }
 }

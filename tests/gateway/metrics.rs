@@ -1,29 +1,30 @@
-//! The exact numbers after a dialogue. `telling` has the ends and refusals, and `tests/operations` a real Prometheus.
+//! The exact numbers after a dialogue. `diagnostics` has the ends and refusals, and `tests/operations` a real Prometheus.
 
 use std::net::SocketAddr;
 
+use crate::diagnostics::{LoggedGateway, wait_for_metric_at};
 use crate::rest::signed_at;
 use crate::support::*;
-use crate::telling::{Told, metric_at};
 
 /// Waits for each of these lines, which are given without `oncewire_`.
 async fn expect(address: SocketAddr, lines: &str) {
     for line in lines.lines() {
-        metric_at(address, &format!("oncewire_{}", line.trim())).await;
+        wait_for_metric_at(address, &format!("oncewire_{}", line.trim())).await;
     }
 }
 
 #[tokio::test]
-async fn a_dialogue_is_counted_once_whatever_the_shards() {
+async fn traffic_is_counted_once_with_any_number_of_shards() {
     let told =
-        Told::start("hub_shards = 3\noutbox_messages_max = 100\nsession_retention_seconds = 600").await;
+        LoggedGateway::start("hub_shards = 3\noutbox_messages_max = 100\nsession_retention_seconds = 600")
+            .await;
     let address = told.address();
     let mut ann = told.session(JSON, &Token::user("ann")).await;
     let mut bob = told.session(RELIABLE, &Token::bare().group("g")).await;
-    bob.refused(publish("g", 1, "x"), "Forbidden").await;
-    ann.done(publish("g", 1, "12345")).await;
-    ann.refused(publish("g", 1, "12345"), "Duplicate").await;
-    ann.refused(publish("g", 1, "other"), "PayloadMismatch").await;
+    bob.request_refused(publish("g", 1, "x"), "Forbidden").await;
+    ann.request_ok(publish("g", 1, "12345")).await;
+    ann.request_refused(publish("g", 1, "12345"), "Duplicate").await;
+    ann.request_refused(publish("g", 1, "other"), "PayloadMismatch").await;
     bob.read().await;
     let identity = bob.identity();
     bob.cut();
@@ -33,7 +34,7 @@ async fn a_dialogue_is_counted_once_whatever_the_shards() {
     let send = send.header("content-type", "text/plain").body("123");
     send.send().await;
     send.without("authorization").send().await;
-    Ask::new(address, "GET", "/api/made/up").send().await;
+    HttpRequest::new(address, "GET", "/api/made/up").send().await;
     let while_away = r#"outbox_messages 2
         outbox_bytes 8
         outbox_fullest_ratio 0.02
@@ -75,9 +76,9 @@ async fn a_restart_does_not_count_the_log_again() {
     std::fs::write(&file, "metrics = true").unwrap();
     let arguments = ["--config", file.to_str().unwrap(), "--data-dir", data.to_str().unwrap()];
     for _ in 0..2 {
-        let served = Served::start_on(None, "disk", &arguments).await;
+        let served = GatewayProcess::start_on(None, "disk", &arguments).await;
         let mut ann = served.reliable("ann").await.unwrap();
-        ann.done(join("g", 1)).await;
+        ann.request_ok(join("g", 1)).await;
         ann.send(publish("g", 2, "x")).await;
         ann.read().await;
         expect(served.address, "messages_in_total 1\nmessages_out_total 1").await;

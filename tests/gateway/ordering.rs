@@ -45,7 +45,7 @@ async fn requests_of_a_session_are_executed_one_after_the_other() {
             ]
         });
         socket.send_together(requests).await;
-        let heard = socket.settle().await;
+        let heard = socket.drain().await;
         assert_eq!(texts(&heard), ["a member"; 50]);
         let acks: Vec<_> = heard.iter().filter_map(|message| message["ackId"].as_u64()).collect();
         assert_eq!(acks, (0..200).collect::<Vec<_>>());
@@ -72,7 +72,7 @@ async fn one_publishers_messages_reach_each_subscriber_in_its_order() {
         }))
         .await;
         for subscriber in &mut subscribers {
-            let heard = subscriber.settle().await;
+            let heard = subscriber.drain().await;
             assert_eq!(heard.len(), 900);
             for user in ["x", "y", "z"] {
                 let numbers = heard.iter().filter(|message| message["fromUserId"] == user);
@@ -91,27 +91,27 @@ async fn a_join_takes_effect_before_its_ack_and_so_does_a_leave() {
         let mut subscriber = gateway.reliable("s").await;
         let mut publisher = gateway.reliable("p").await;
         for n in 1..=50 {
-            subscriber.done(join("g", 2 * n)).await;
-            publisher.done(publish("g", 2 * n, "inside")).await;
+            subscriber.request_ok(join("g", 2 * n)).await;
+            publisher.request_ok(publish("g", 2 * n, "inside")).await;
             subscriber.expect(message(n, "g", "p", "inside")).await;
-            subscriber.done(leave("g", 2 * n + 1)).await;
-            publisher.done(publish("g", 2 * n + 1, "outside")).await;
+            subscriber.request_ok(leave("g", 2 * n + 1)).await;
+            publisher.request_ok(publish("g", 2 * n + 1, "outside")).await;
         }
         subscriber.expect_quiet().await;
     }
 }
 
 #[tokio::test]
-async fn s22_08_a_publisher_gets_its_own_message_before_its_ack() {
+async fn a_publisher_gets_its_own_message_before_its_ack() {
     for gateway in [Gateway::start().await, Gateway::sharded().await] {
         for mut socket in [gateway.reliable("a").await, gateway.json("a").await] {
-            socket.done(join("g", 1)).await;
+            socket.request_ok(join("g", 1)).await;
             for n in 2..=100 {
                 socket.send(publish("g", n, "mine")).await;
                 assert_eq!(socket.read().await["data"], "mine");
                 socket.expect(success(n)).await;
             }
-            socket.done(leave("g", 101)).await;
+            socket.request_ok(leave("g", 101)).await;
         }
     }
 }
@@ -125,9 +125,9 @@ async fn an_acknowledged_message_is_on_its_way_to_every_member() {
             subscribers.push(gateway.session(RELIABLE, &Token::bare().group("g")).await);
         }
         for n in 1..=20 {
-            publisher.done(publish("g", n, "x")).await;
+            publisher.request_ok(publish("g", n, "x")).await;
             for subscriber in &mut subscribers {
-                assert_eq!(subscriber.settle().await, [message(n, "g", "p", "x")]);
+                assert_eq!(subscriber.drain().await, [message(n, "g", "p", "x")]);
             }
         }
     }

@@ -50,7 +50,7 @@ async fn by_default_a_page_needs_a_token_or_the_gateways_own_origin() {
 }
 
 #[tokio::test]
-async fn a_list_binds_all_pages_and_nobody_else() {
+async fn an_origin_list_applies_to_all_pages_and_not_to_other_clients() {
     let gateway = Gateway::with(|config| {
         with_open_hub(config);
         config.allowed_origins = vec![LISTED.parse().unwrap()];
@@ -74,7 +74,7 @@ async fn a_list_binds_all_pages_and_nobody_else() {
 }
 
 #[tokio::test]
-async fn a_list_takes_applications_with_a_browser_inside_files_and_whole_domains() {
+async fn an_origin_list_accepts_webviews_files_and_whole_domains() {
     let gateway = Gateway::with(|config| {
         let listed = ["capacitor://localhost", "null", "https://*.example.com"];
         config.allowed_origins = listed.iter().map(|origin| origin.parse().unwrap()).collect();
@@ -99,7 +99,7 @@ async fn head(gateway: &Gateway, method: &str, lines: &str) -> String {
     let head = format!("{method} /api/health HTTP/1.1\r\nHost: h\r\nConnection: close\r\n{lines}\r\n");
     stream.write_all(head.as_bytes()).await.unwrap();
     let mut answer = String::new();
-    soon(stream.read_to_string(&mut answer)).await.unwrap();
+    with_timeout(stream.read_to_string(&mut answer)).await.unwrap();
     answer.to_lowercase()
 }
 

@@ -18,7 +18,7 @@ fn parsed(text: &str) -> Value {
 }
 
 #[tokio::test]
-async fn s22_1_18_payloads_reach_json_clients_as_they_were_published() {
+async fn payloads_reach_json_clients_as_they_were_published() {
     let gateway = Gateway::start().await;
     let any = "Ci90eXBlLmdvb2dsZWFwaXMuY29tL2F6dXJlLndlYnB1YnN1Yi5UZXN0TWVzc2FnZRICCAE=";
     for (data_type, data, expected_type) in [
@@ -53,7 +53,7 @@ async fn json_is_the_data_type_when_there_is_none() {
 }
 
 #[tokio::test]
-async fn s22_15_json_text_is_kept_letter_by_letter() {
+async fn json_text_is_preserved_byte_for_byte() {
     let gateway = Gateway::start().await;
     for data in [
         r#"{ "b" : 1.0, "a" : 1e2 , "b" : 12345678901234567890.10 }"#,
@@ -71,7 +71,7 @@ async fn s22_15_json_text_is_kept_letter_by_letter() {
 }
 
 #[tokio::test]
-async fn s22_12_data_and_data_type_are_always_there_also_beside_metadata_alone() {
+async fn data_and_data_type_are_always_there_also_beside_metadata_alone() {
     let gateway = Gateway::start().await;
     let request = r#"{"type":"sendToGroup","group":"g","metadata":{"Trace":"a1","empty":""}}"#;
     for heard in published(&gateway, request).await {
@@ -91,6 +91,6 @@ async fn a_sender_without_a_user_is_null_or_absent() {
     let gateway = Gateway::start().await;
     let mut reader = gateway.session(RELIABLE, &Token::bare().group("g")).await;
     let mut writer = gateway.session(JSON, &Token::bare().role("webpubsub.sendToGroup")).await;
-    writer.done(publish("g", 1, "hi")).await;
+    writer.request_ok(publish("g", 1, "hi")).await;
     assert_eq!(reader.read().await.get("fromUserId").unwrap_or(&Value::Null), &Value::Null);
 }

@@ -8,7 +8,7 @@ use crate::support::*;
 
 #[tokio::test]
 async fn the_greeting_is_a_connection_string_and_the_one_place_with_the_key() {
-    let served = Served::start(None, &[]).await;
+    let served = GatewayProcess::start(None, &[]).await;
     assert_eq!(
         served.greeting,
         format!(
@@ -23,7 +23,7 @@ async fn the_greeting_is_a_connection_string_and_the_one_place_with_the_key() {
 
 #[tokio::test]
 async fn a_whole_run_at_trace_logs_no_token_no_key_and_no_payload() {
-    let served = Served::start(None, &["--log", "trace"]).await;
+    let served = GatewayProcess::start(None, &["--log", "trace"]).await;
     let audience = format!("http://{}/client/hubs/{HUB}", served.address);
     let mut secrets = vec![ACCESS_KEY.to_owned(), SECONDARY_KEY.to_owned()];
     let mut connect = async |subprotocol: &str, token: Token, in_header: bool| {
@@ -60,20 +60,20 @@ async fn a_whole_run_at_trace_logs_no_token_no_key_and_no_payload() {
     let raw = Connector::new(served.address).query("access_token", "Xgarbage-tokenX").open().await;
     assert!(raw.is_err());
 
-    publisher.done(publish("g", 1, "Xsecret-textX")).await;
-    publisher.refused(publish("g", 1, "Xsecret-otherX"), "PayloadMismatch").await;
+    publisher.request_ok(publish("g", 1, "Xsecret-textX")).await;
+    publisher.request_refused(publish("g", 1, "Xsecret-otherX"), "PayloadMismatch").await;
     let binary = json!({"type": "sendToGroup", "group": "g", "ackId": 2, "dataType": "binary", "data": "WHNlY3JldC1iaW5hcnlY"});
-    publisher.done(binary).await;
+    publisher.request_ok(binary).await;
     let with_metadata = json!({
         "type": "sendToGroup", "group": "g", "ackId": 3, "data": {"Xsecret-jsonX": 1}, "metadata": {"k": "Xsecret-metadataX"},
     });
-    publisher.done(with_metadata).await;
+    publisher.request_ok(with_metadata).await;
     let event =
         json!({"type": "event", "event": "e", "ackId": 4, "dataType": "text", "data": "Xsecret-eventX"});
-    publisher.refused(event, "InternalServerError").await;
-    forbidden.refused(publish("g", 1, "Xsecret-forbiddenX"), "Forbidden").await;
-    assert_eq!(subscriber.settle().await.len(), 3);
-    assert_eq!(plain.settle().await.len(), 3);
+    publisher.request_refused(event, "InternalServerError").await;
+    forbidden.request_refused(publish("g", 1, "Xsecret-forbiddenX"), "Forbidden").await;
+    assert_eq!(subscriber.drain().await.len(), 3);
+    assert_eq!(plain.drain().await.len(), 3);
 
     let identity = subscriber.identity();
     subscriber.cut();
@@ -86,7 +86,7 @@ async fn a_whole_run_at_trace_logs_no_token_no_key_and_no_payload() {
             .open()
     };
     let mut subscriber = recover(&identity.reconnection_token).await.unwrap();
-    assert_eq!(subscriber.settle().await.len(), 3);
+    assert_eq!(subscriber.drain().await.len(), 3);
     let forged = format!("{}X", identity.reconnection_token);
     recover(&forged).await.unwrap().expect_close(1008).await;
     plain.send_text(r#"{"type":"Xsecret-typeX","Xsecret-fieldX":"Xsecret-valueX"}"#).await;
@@ -114,8 +114,8 @@ async fn a_whole_run_at_trace_logs_no_token_no_key_and_no_payload() {
 }
 
 #[tokio::test]
-async fn sigterm_closes_sockets_with_1001_and_exits_in_order() {
-    let served = Served::start(None, &[]).await;
+async fn sigterm_closes_sockets_with_1001_and_exits_cleanly() {
+    let served = GatewayProcess::start(None, &[]).await;
     let socket = served.reliable("a").await.unwrap();
     let address = served.address;
     let (_, said) = tokio::join!(socket.expect_close(1001), served.stop());
@@ -124,8 +124,8 @@ async fn sigterm_closes_sockets_with_1001_and_exits_in_order() {
 }
 
 #[tokio::test]
-async fn half_a_request_head_is_nobody_to_wait_for_at_the_end() {
-    let served = Served::start(None, &[]).await;
+async fn a_partial_request_head_does_not_delay_shutdown() {
+    let served = GatewayProcess::start(None, &[]).await;
     let mut half = TcpStream::connect(served.address).await.unwrap();
     half.write_all(b"GET /client/hubs/chat HTTP/1.1\r\nHost: ").await.unwrap();
     // Whoever has been served after it shows that it has been accepted.
@@ -137,20 +137,20 @@ async fn half_a_request_head_is_nobody_to_wait_for_at_the_end() {
 
 #[tokio::test]
 async fn a_second_interrupt_ends_it_at_once() {
-    let served = Served::start(None, &[]).await;
+    let served = GatewayProcess::start(None, &[]).await;
     let mut silent = served.reliable("a").await.unwrap();
     served.signal("INT");
     // It waits for the client to close, too, which the client does not.
     silent.expect_close_frame_unanswered(1001).await;
     served.signal("INT");
-    let output = soon(served.child.wait_with_output()).await.unwrap();
+    let output = with_timeout(served.child.wait_with_output()).await.unwrap();
     assert_eq!(output.status.code(), Some(1), "{}", String::from_utf8_lossy(&output.stderr));
     drop(silent);
 }
 
 #[tokio::test]
 async fn the_accept_loop_survives_running_out_of_descriptors() {
-    let served = Served::start(Some(64), &[]).await;
+    let served = GatewayProcess::start(Some(64), &[]).await;
     let mut early = served.reliable("early").await.unwrap();
     // More connections than there can be descriptors; the kernel accepts those that the gateway can't.
     let mut crowd = Vec::new();
@@ -158,13 +158,13 @@ async fn the_accept_loop_survives_running_out_of_descriptors() {
         crowd.push(TcpStream::connect(served.address).await.unwrap());
     }
     for n in 1..=10 {
-        early.done(join("g", n)).await;
+        early.request_ok(join("g", n)).await;
     }
     // Those that say nothing go, so the others come in while the crowd is still there.
-    served.reliable("late").await.unwrap().done(join("g", 1)).await;
+    served.reliable("late").await.unwrap().request_ok(join("g", 1)).await;
     drop(crowd);
-    served.reliable("later").await.unwrap().done(join("g", 1)).await;
-    early.done(join("g", 11)).await;
+    served.reliable("later").await.unwrap().request_ok(join("g", 1)).await;
+    early.request_ok(join("g", 11)).await;
     let (_, stderr) = served.stop().await;
     let complaints = stderr.lines().filter(|line| line.contains("accept")).count();
     assert!(complaints <= 10, "{complaints} complaints:\n{stderr}");
@@ -172,21 +172,21 @@ async fn the_accept_loop_survives_running_out_of_descriptors() {
 
 #[tokio::test]
 async fn a_gateway_that_is_killed_is_gone_and_the_next_one_starts() {
-    let mut served = Served::start(None, &[]).await;
+    let mut served = GatewayProcess::start(None, &[]).await;
     let socket = served.reliable("a").await.unwrap();
     served.child.kill().await.unwrap();
     socket.expect_cut().await;
     let mut rest = String::new();
     served.child.stderr.take().unwrap().read_to_string(&mut rest).await.unwrap();
     assert!(!rest.contains("ERROR"), "{rest}");
-    let again = Served::start(None, &[]).await;
-    again.reliable("a").await.unwrap().done(join("g", 1)).await;
+    let again = GatewayProcess::start(None, &[]).await;
+    again.reliable("a").await.unwrap().request_ok(join("g", 1)).await;
 }
 
 #[cfg(target_os = "linux")]
 #[tokio::test]
 async fn slow_sockets_do_not_each_hold_a_copy_of_the_frame_that_they_are_stuck_in() {
-    let served = Served::start(None, &[]).await;
+    let served = GatewayProcess::start(None, &[]).await;
     let mut stuck = Vec::new();
     for number in 0..200 {
         let token = Token::user(&format!("s{number}")).group("g");
@@ -195,10 +195,10 @@ async fn slow_sockets_do_not_each_hold_a_copy_of_the_frame_that_they_are_stuck_i
     }
     let mut publisher = served.reliable("publisher").await.unwrap();
     for ack_id in 1..=4 {
-        publisher.done(publish("g", ack_id, &"x".repeat(1_000_000))).await;
+        publisher.request_ok(publish("g", ack_id, &"x".repeat(1_000_000))).await;
     }
     // Answered behind the writes of its own socket's turn, so that the others have had theirs.
-    publisher.settle().await;
+    publisher.drain().await;
     let held = served.resident_mib();
     assert!(held < 80, "{held} MiB for 4 MB of messages");
     drop(stuck);
@@ -207,7 +207,7 @@ async fn slow_sockets_do_not_each_hold_a_copy_of_the_frame_that_they_are_stuck_i
 #[cfg(target_os = "linux")]
 #[tokio::test]
 async fn an_idle_socket_does_not_hold_the_buffer_of_its_largest_message() {
-    let served = Served::start(None, &[]).await;
+    let served = GatewayProcess::start(None, &[]).await;
     let large_ping = json!({"type": "ping", "padding": "x".repeat(1_000_000)});
     let mut idle = Vec::new();
     for number in 0..100 {

@@ -25,18 +25,18 @@ async fn each_frame_is_published_to_the_group_of_the_handshake() {
         assert_eq!((&heard["dataType"], &heard["data"]), (&json!("text"), &json!(text)));
         assert_eq!((&heard["group"], &heard["fromUserId"]), (&json!("g"), &json!("ada")));
         assert!(heard.get("metadata").is_none());
-        listener.expect_bare(Bare::text(text)).await;
+        listener.expect_frame(RawFrame::text(text)).await;
     }
     raw.send_binary(b"\x00\xff{}").await;
     let heard = subscriber.read().await;
     assert_eq!((&heard["dataType"], &heard["data"]), (&json!("binary"), &json!("AP97fQ==")));
-    listener.expect_bare(Bare::binary(b"\x00\xff{}")).await;
+    listener.expect_frame(RawFrame::binary(b"\x00\xff{}")).await;
     raw.send_binary(b"").await;
-    listener.expect_bare(Bare::binary(b"")).await;
+    listener.expect_frame(RawFrame::binary(b"")).await;
 }
 
 #[tokio::test]
-async fn a_member_hears_itself_unless_it_said_no_echo() {
+async fn a_member_receives_its_own_messages_unless_it_set_no_echo() {
     let gateway = Gateway::start().await;
     for (no_echo, hears_itself) in [("", true), ("FALSE", true), ("True", false)] {
         let group = Token::bare().group("g");
@@ -46,15 +46,15 @@ async fn a_member_hears_itself_unless_it_said_no_echo() {
         let mut raw = connector.token(&group.clone().named("ada").role(SEND)).open().await.unwrap();
         let mut same_user = gateway.raw(&group.named("ada")).await;
         raw.send_text("1").await;
-        gateway.reliable("p").await.done(publish("g", 1, "2")).await;
+        gateway.reliable("p").await.request_ok(publish("g", 1, "2")).await;
         for all in [&mut other, &mut same_user] {
-            all.expect_bare(Bare::text("1")).await;
-            all.expect_bare(Bare::text("2")).await;
+            all.expect_frame(RawFrame::text("1")).await;
+            all.expect_frame(RawFrame::text("2")).await;
         }
         if hears_itself {
-            raw.expect_bare(Bare::text("1")).await;
+            raw.expect_frame(RawFrame::text("1")).await;
         }
-        raw.expect_bare(Bare::text("2")).await;
+        raw.expect_frame(RawFrame::text("2")).await;
     }
 }
 
@@ -65,36 +65,36 @@ async fn a_raw_client_gets_payloads_and_nothing_around_them() {
     let mut publisher = gateway.reliable("p").await;
     let mut with_metadata = publish("h", 1, "other group");
     with_metadata["metadata"] = json!({"trace": "a1"});
-    publisher.done(with_metadata).await;
-    raw.expect_bare(Bare::text("other group")).await;
+    publisher.request_ok(with_metadata).await;
+    raw.expect_frame(RawFrame::text("other group")).await;
     publisher
-        .done(json!({"type": "sendToGroup", "group": "g", "ackId": 2, "metadata": {"only": "this"}}))
+        .request_ok(json!({"type": "sendToGroup", "group": "g", "ackId": 2, "metadata": {"only": "this"}}))
         .await;
-    raw.expect_bare(Bare::text("")).await;
+    raw.expect_frame(RawFrame::text("")).await;
     raw.ping(b"x").await;
     assert_eq!(raw.read_pong().await, b"x");
     for text in [r#"{"type":"ping"}"#, r#"{"type":"joinGroup","group":"x","ackId":1}"#] {
         raw.send_text(text).await;
-        raw.expect_bare(Bare::text(text)).await;
+        raw.expect_frame(RawFrame::text(text)).await;
     }
 }
 
 #[tokio::test]
-async fn s22_1_24_a_raw_client_without_the_role_is_closed_with_1008_at_its_first_frame() {
+async fn a_raw_client_without_the_role_is_closed_with_1008_at_its_first_frame() {
     let gateway = Gateway::start().await;
     let mut subscriber = gateway.session(RELIABLE, &Token::bare().group("g")).await;
     let mut publisher = gateway.reliable("p").await;
     for (number, role) in ["webpubsub.joinLeaveGroup", "webpubsub.sendToGroup.other"].iter().enumerate() {
         let mut raw = gateway.raw_publisher("g", &Token::bare().group("g").role(role)).await;
         // Until then it is a client as any other.
-        publisher.done(publish("g", number as u64, "x")).await;
-        raw.expect_bare(Bare::text("x")).await;
+        publisher.request_ok(publish("g", number as u64, "x")).await;
+        raw.expect_frame(RawFrame::text("x")).await;
         raw.send_text("forbidden").await;
         let reason = raw.expect_close_reason(1008).await;
         assert_eq!(reason, "The connection is not authorized for raw sendToGroup mode.");
         assert_eq!(raw.next().await, Event::Dropped);
     }
-    assert_eq!(subscriber.settle().await, [message(1, "g", "p", "x"), message(2, "g", "p", "x")]);
+    assert_eq!(subscriber.drain().await, [message(1, "g", "p", "x"), message(2, "g", "p", "x")]);
 }
 
 #[tokio::test]
@@ -109,7 +109,7 @@ async fn patterns_and_literal_roles_count_for_raw_clients_too() {
         let mut raw = gateway.raw_publisher(group, &Token::bare().group(group).role(role)).await;
         raw.send_text("x").await;
         if may_send {
-            raw.expect_bare(Bare::text("x")).await;
+            raw.expect_frame(RawFrame::text("x")).await;
         } else {
             raw.expect_close(1008).await;
         }
@@ -124,14 +124,14 @@ async fn what_was_published_before_a_forbidden_or_broken_frame_arrives() {
     // Two texts and one that is not UTF-8, in one write.
     raw.send_raw(b"\x81\x81\0\0\0\0a\x81\x81\0\0\0\0b\x81\x81\0\0\0\0\xff\x81\x81\0\0\0\0c").await;
     loop {
-        match raw.next_bare_or_close().await {
-            Ok(Bare::Text(own)) => assert!(own == "a" || own == "b"),
+        match raw.next_frame_or_close().await {
+            Ok(RawFrame::Text(own)) => assert!(own == "a" || own == "b"),
             Ok(other) => panic!("{other:?}"),
             Err((1007, reason)) => break assert!(!reason.is_empty()),
             Err(other) => panic!("{other:?}"),
         }
     }
-    assert_eq!(subscriber.settle().await, [message(1, "g", "r", "a"), message(2, "g", "r", "b")]);
+    assert_eq!(subscriber.drain().await, [message(1, "g", "r", "a"), message(2, "g", "r", "b")]);
 }
 
 #[tokio::test]
@@ -139,12 +139,12 @@ async fn a_frame_of_a_client_that_sends_events_closes_with_1011_while_there_is_n
     let gateway = Gateway::start().await;
     let mut subscriber = gateway.session(RELIABLE, &Token::bare().group("g")).await;
     for parameters in [&[][..], &[("webpubsub_mode", "sendEvent"), ("group", "g")], &[("group", "g")]] {
-        for frame in [Bare::text("x"), Bare::binary(b"x")] {
+        for frame in [RawFrame::text("x"), RawFrame::binary(b"x")] {
             let connector = parameters
                 .iter()
                 .fold(gateway.connector(), |connector, (name, value)| connector.query(name, value));
             let mut raw = connector.token(&member("r")).open().await.unwrap();
-            raw.send_bare(&frame).await;
+            raw.send_frame(&frame).await;
             let reason = raw.expect_close_reason(1011).await;
             assert_eq!(reason, "No event handler of the hub takes this event.", "{parameters:?}");
         }
@@ -158,8 +158,8 @@ async fn a_client_that_only_listens_needs_no_role_and_no_handler() {
     let mut raw = gateway.raw(&Token::bare().group("g")).await;
     let mut publisher = gateway.reliable("p").await;
     for number in 1..=3 {
-        publisher.done(publish("g", number, &number.to_string())).await;
-        raw.expect_bare(Bare::text(&number.to_string())).await;
+        publisher.request_ok(publish("g", number, &number.to_string())).await;
+        raw.expect_frame(RawFrame::text(&number.to_string())).await;
     }
 }
 
@@ -169,8 +169,10 @@ async fn raw_parameters_mean_nothing_to_a_client_with_a_subprotocol() {
     let connector = gateway.connector().query("webpubsub_mode", "sendToGroup").query("group", "g");
     let mut json = connector.token(&member("j")).offer(JSON).open().await.unwrap();
     json.read_connected().await;
-    json.done(json!({"type": "sendToGroup", "group": "h", "ackId": 1, "dataType": "text", "data": "x"}))
-        .await;
+    json.request_ok(
+        json!({"type": "sendToGroup", "group": "h", "ackId": 1, "dataType": "text", "data": "x"}),
+    )
+    .await;
     json.send_text("bare").await;
     json.expect_close(1007).await;
 }
@@ -183,7 +185,7 @@ async fn a_message_in_fragments_is_published_once_and_whole() {
     raw.send_raw(b"\x89\x80\0\0\0\0").await;
     raw.send_raw(b"\x00\x80\0\0\0\0").await;
     raw.send_raw(b"\x80\x81\0\0\0\0c").await;
-    raw.expect_bare(Bare::binary(b"abc")).await;
+    raw.expect_frame(RawFrame::binary(b"abc")).await;
 }
 
 #[tokio::test]
@@ -192,7 +194,7 @@ async fn a_raw_message_of_1_mib_is_published_and_one_byte_more_closes_with_1009(
     let mut raw = gateway.raw_publisher("g", &member("r")).await;
     let largest = vec![7; 1024 * 1024];
     raw.send_binary(&largest).await;
-    assert!(raw.read_bare().await == Bare::Binary(largest.clone()));
+    assert!(raw.read_frame().await == RawFrame::Binary(largest.clone()));
     raw.send_binary(&[&largest[..], b"x"].concat()).await;
     raw.expect_close(1009).await;
 }
@@ -219,7 +221,7 @@ async fn messages_of_a_raw_client_keep_their_order_among_those_of_others() {
 
 #[tokio::test]
 async fn a_raw_publish_that_is_certainly_not_stored_closes_with_1011() {
-    let store = HeldStore::default();
+    let store = PausableStore::default();
     let gateway = Gateway::with_store(Arc::new(store.clone()), |_| {}).await;
     let mut subscriber = gateway.session(RELIABLE, &Token::bare().group("g")).await;
     let mut raw = gateway.raw_publisher("g", &Token::bare().named("r").role(SEND)).await;
@@ -232,17 +234,17 @@ async fn a_raw_publish_that_is_certainly_not_stored_closes_with_1011() {
         let mut raw = gateway.raw_publisher("g", &member("r")).await;
         store.fail_next(failure);
         raw.send_text("in doubt").await;
-        raw.expect_bare(Bare::text("in doubt")).await;
+        raw.expect_frame(RawFrame::text("in doubt")).await;
         raw.send_text("after").await;
-        raw.expect_bare(Bare::text("after")).await;
+        raw.expect_frame(RawFrame::text("after")).await;
         raw.close(1000).await;
     }
-    let texts: Vec<_> = subscriber.settle().await.iter().map(|message| message["data"].clone()).collect();
+    let texts: Vec<_> = subscriber.drain().await.iter().map(|message| message["data"].clone()).collect();
     assert_eq!(texts, ["in doubt", "after", "in doubt", "after"]);
 }
 
 #[tokio::test]
-async fn a_raw_client_that_goes_away_leaves_its_groups_and_what_it_said_last_arrives() {
+async fn a_raw_client_that_disconnects_leaves_its_groups_and_its_last_message_arrives() {
     let gateway = Gateway::start().await;
     let mut subscriber = gateway.session(RELIABLE, &Token::bare().group("g")).await;
     for number in 1..=20 {

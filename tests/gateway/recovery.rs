@@ -8,11 +8,11 @@ use serde_json::json;
 use crate::support::*;
 
 /// A reliable member of `g` that has got `messages` messages and acknowledged some of them, and a publisher.
-async fn scene(gateway: &Gateway, messages: u64, acknowledged: u64) -> (Socket, Socket) {
+async fn member_and_publisher(gateway: &Gateway, messages: u64, acknowledged: u64) -> (Socket, Socket) {
     let mut subscriber = gateway.session(RELIABLE, &Token::user("s").group("g")).await;
     let mut publisher = gateway.reliable("p").await;
     for n in 1..=messages {
-        publisher.done(publish("g", n, &n.to_string())).await;
+        publisher.request_ok(publish("g", n, &n.to_string())).await;
         subscriber.expect(message(n, "g", "p", &n.to_string())).await;
     }
     subscriber.send(sequence_ack(acknowledged)).await;
@@ -21,27 +21,27 @@ async fn scene(gateway: &Gateway, messages: u64, acknowledged: u64) -> (Socket, 
 }
 
 #[tokio::test]
-async fn s22_1_05_redelivery_after_drop() {
+async fn redelivery_after_drop() {
     let gateway = Gateway::start().await;
-    let (subscriber, mut publisher) = scene(&gateway, 10, 4).await;
+    let (subscriber, mut publisher) = member_and_publisher(&gateway, 10, 4).await;
     let identity = subscriber.identity();
     subscriber.cut();
     for n in 11..=13 {
-        publisher.done(publish("g", n, &n.to_string())).await;
+        publisher.request_ok(publish("g", n, &n.to_string())).await;
     }
     let mut subscriber = gateway.recover(&identity).await;
     for n in 5..=13 {
         subscriber.expect(message(n, "g", "p", &n.to_string())).await;
     }
-    publisher.done(publish("g", 14, "14")).await;
+    publisher.request_ok(publish("g", 14, "14")).await;
     subscriber.expect(message(14, "g", "p", "14")).await;
 }
 
 /// On a fast machine it has to wait from the fifth time on.
 #[tokio::test]
-async fn a_client_that_closes_at_what_it_is_sent_is_let_in_again_each_time() {
+async fn a_client_that_closes_on_each_redelivery_can_recover_each_time() {
     let gateway = Gateway::start().await;
-    let (mut subscriber, _publisher) = scene(&gateway, 1, 0).await;
+    let (mut subscriber, _publisher) = member_and_publisher(&gateway, 1, 0).await;
     let identity = subscriber.identity();
     for _ in 0..6 {
         subscriber.close(1009).await;
@@ -55,9 +55,9 @@ async fn a_client_that_closes_at_what_it_is_sent_is_let_in_again_each_time() {
 }
 
 #[tokio::test]
-async fn redelivered_messages_are_the_same_letter_by_letter() {
+async fn redelivered_messages_are_the_same_byte_for_byte() {
     let gateway = Gateway::start().await;
-    let (subscriber, mut publisher) = scene(&gateway, 0, 0).await;
+    let (subscriber, mut publisher) = member_and_publisher(&gateway, 0, 0).await;
     let identity = subscriber.identity();
     publisher
         .send_text(
@@ -75,26 +75,26 @@ async fn redelivered_messages_are_the_same_letter_by_letter() {
 }
 
 #[tokio::test]
-async fn s22_04_a_recovery_sends_no_connected_and_replays_before_anything_new() {
+async fn a_recovery_sends_no_connected_and_replays_before_anything_new() {
     let gateway = Gateway::start().await;
-    let (subscriber, mut publisher) = scene(&gateway, 3, 0).await;
+    let (subscriber, mut publisher) = member_and_publisher(&gateway, 3, 0).await;
     let identity = subscriber.identity();
     subscriber.cut();
     let mut subscriber = gateway.recover(&identity).await;
     subscriber.send(publish("g", 1, "mine")).await;
-    publisher.done(publish("g", 4, "4")).await;
+    publisher.request_ok(publish("g", 4, "4")).await;
     for n in 1..=3 {
         subscriber.expect(message(n, "g", "p", &n.to_string())).await;
     }
-    let heard = subscriber.settle().await;
+    let heard = subscriber.drain().await;
     assert_eq!(heard.iter().filter(|message| message["type"] == "message").count(), 2, "{heard:?}");
     assert!(heard.contains(&success(1)), "{heard:?}");
 }
 
 #[tokio::test]
-async fn a_recovery_with_nothing_to_redeliver_says_nothing() {
+async fn a_recovery_with_nothing_to_redeliver_sends_nothing() {
     let gateway = Gateway::start().await;
-    let (subscriber, _publisher) = scene(&gateway, 3, 3).await;
+    let (subscriber, _publisher) = member_and_publisher(&gateway, 3, 3).await;
     let identity = subscriber.identity();
     subscriber.cut();
     gateway.recover(&identity).await.expect_quiet().await;
@@ -103,11 +103,11 @@ async fn a_recovery_with_nothing_to_redeliver_says_nothing() {
 #[tokio::test]
 async fn a_session_is_recovered_any_number_of_times_with_the_same_token() {
     let gateway = Gateway::start().await;
-    let (mut subscriber, mut publisher) = scene(&gateway, 0, 0).await;
+    let (mut subscriber, mut publisher) = member_and_publisher(&gateway, 0, 0).await;
     let identity = subscriber.identity();
     for n in 1..=30 {
         subscriber.cut();
-        publisher.done(publish("g", n, "x")).await;
+        publisher.request_ok(publish("g", n, "x")).await;
         subscriber = gateway.recover(&identity).await;
         subscriber.expect(message(n, "g", "p", "x")).await;
         subscriber.send(sequence_ack(n)).await;
@@ -118,24 +118,24 @@ async fn a_session_is_recovered_any_number_of_times_with_the_same_token() {
 #[tokio::test]
 async fn the_user_the_groups_and_the_subprotocol_survive() {
     let gateway = Gateway::start().await;
-    let (mut subscriber, _publisher) = scene(&gateway, 0, 0).await;
-    subscriber.done(join("joined", 1)).await;
-    subscriber.done(leave("g", 2)).await;
+    let (mut subscriber, _publisher) = member_and_publisher(&gateway, 0, 0).await;
+    subscriber.request_ok(join("joined", 1)).await;
+    subscriber.request_ok(leave("g", 2)).await;
     let identity = subscriber.identity();
     subscriber.cut();
     let recovery = gateway.connector().recover(&identity).offer(RELIABLE);
-    let (mut subscriber, selected) = recovery.selected().await.unwrap();
+    let (mut subscriber, selected) = recovery.open_with_subprotocol().await.unwrap();
     assert_eq!(selected.as_deref(), Some(RELIABLE));
     subscriber.send(publish("joined", 3, "x")).await;
     subscriber.expect(message(1, "joined", "s", "x")).await;
     subscriber.expect(success(3)).await;
-    subscriber.done(publish("g", 4, "left")).await;
+    subscriber.request_ok(publish("g", 4, "left")).await;
 }
 
 #[tokio::test]
 async fn the_hub_is_found_whatever_its_case_and_by_the_older_url() {
     let gateway = Gateway::start().await;
-    let (mut subscriber, _publisher) = scene(&gateway, 0, 0).await;
+    let (mut subscriber, _publisher) = member_and_publisher(&gateway, 0, 0).await;
     let identity = subscriber.identity();
     for path in ["/client/hubs/CHAT", "/client?hub=Chat", "/client/?hub=chat"] {
         subscriber.cut();
@@ -145,9 +145,9 @@ async fn the_hub_is_found_whatever_its_case_and_by_the_older_url() {
 }
 
 #[tokio::test]
-async fn s22_02_a_refused_recovery_is_101_and_then_1008() {
+async fn a_refused_recovery_is_101_and_then_1008() {
     let gateway = Gateway::start().await;
-    let (subscriber, _publisher) = scene(&gateway, 1, 0).await;
+    let (subscriber, _publisher) = member_and_publisher(&gateway, 1, 0).await;
     let identity = subscriber.identity();
     let changed = |change: &dyn Fn(&mut Identity)| {
         let mut identity = identity.clone();
@@ -181,9 +181,9 @@ async fn s22_02_a_refused_recovery_is_101_and_then_1008() {
 }
 
 #[tokio::test]
-async fn s22_1_08_an_access_token_in_the_url_counts_for_nothing() {
+async fn an_access_token_in_a_recovery_url_is_ignored() {
     let gateway = Gateway::start().await;
-    let (mut subscriber, _publisher) = scene(&gateway, 1, 0).await;
+    let (mut subscriber, _publisher) = member_and_publisher(&gateway, 1, 0).await;
     let identity = subscriber.identity();
     let expired = Token::user("s").claim("exp", json!(now_unix_seconds() - 100_000));
     for connector in [
@@ -200,16 +200,16 @@ async fn s22_1_08_an_access_token_in_the_url_counts_for_nothing() {
 }
 
 #[tokio::test]
-async fn s22_1_09_a_token_of_another_session_is_refused_and_the_session_lives() {
+async fn a_token_of_another_session_is_refused_and_the_session_lives() {
     let gateway = Gateway::start().await;
-    let (mut subscriber, mut publisher) = scene(&gateway, 1, 0).await;
+    let (mut subscriber, mut publisher) = member_and_publisher(&gateway, 1, 0).await;
     let identity = subscriber.identity();
     let crossed = Identity {
         connection_id: identity.connection_id.clone(),
         reconnection_token: publisher.identity().reconnection_token,
     };
     gateway.expect_unrecoverable(&crossed).await;
-    publisher.done(publish("g", 2, "2")).await;
+    publisher.request_ok(publish("g", 2, "2")).await;
     subscriber.expect(message(2, "g", "p", "2")).await;
     subscriber.cut();
     let mut subscriber = gateway.recover(&identity).await;
@@ -217,13 +217,13 @@ async fn s22_1_09_a_token_of_another_session_is_refused_and_the_session_lives() 
 }
 
 #[tokio::test]
-async fn s22_1_10_after_the_window_a_recovery_is_refused() {
+async fn after_the_window_a_recovery_is_refused() {
     let gateway = Gateway::with(|config| config.session_retention_seconds = 1).await;
-    let (subscriber, _publisher) = scene(&gateway, 1, 0).await;
+    let (subscriber, _publisher) = member_and_publisher(&gateway, 1, 0).await;
     let identity = subscriber.identity();
     subscriber.cut();
     // A slow machine may let the session live on for a while after its time.
-    soon(async {
+    with_timeout(async {
         loop {
             tokio::time::sleep(Duration::from_secs(2)).await;
             let mut socket = gateway.recover(&identity).await;
@@ -240,7 +240,7 @@ async fn s22_1_10_after_the_window_a_recovery_is_refused() {
 #[tokio::test]
 async fn within_the_window_a_session_waits() {
     let gateway = Gateway::with(|config| config.session_retention_seconds = 30).await;
-    let (subscriber, _publisher) = scene(&gateway, 1, 0).await;
+    let (subscriber, _publisher) = member_and_publisher(&gateway, 1, 0).await;
     let identity = subscriber.identity();
     subscriber.cut();
     tokio::time::sleep(Duration::from_secs(3)).await;
@@ -251,13 +251,13 @@ async fn within_the_window_a_session_waits() {
 #[tokio::test]
 async fn an_attached_session_outlives_the_window() {
     let gateway = Gateway::with(|config| config.session_retention_seconds = 1).await;
-    let (subscriber, mut publisher) = scene(&gateway, 1, 0).await;
+    let (subscriber, mut publisher) = member_and_publisher(&gateway, 1, 0).await;
     let identity = subscriber.identity();
     subscriber.cut();
     let mut subscriber = gateway.recover(&identity).await;
     subscriber.expect(message(1, "g", "p", "1")).await;
     tokio::time::sleep(Duration::from_secs(3)).await;
-    publisher.done(publish("g", 2, "2")).await;
+    publisher.request_ok(publish("g", 2, "2")).await;
     subscriber.expect(message(2, "g", "p", "2")).await;
 }
 

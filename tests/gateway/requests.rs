@@ -7,7 +7,7 @@ use serde_json::json;
 use crate::support::*;
 
 #[tokio::test]
-async fn s22_01_ping_is_answered_by_pong_and_websocket_pings_are_sent() {
+async fn ping_is_answered_by_pong_and_websocket_pings_are_sent() {
     let gateway = Gateway::with(|config| config.websocket_ping_seconds = 1).await;
     for subprotocol in [RELIABLE, JSON] {
         let mut socket = gateway.session(subprotocol, &Token::user("a")).await;
@@ -15,10 +15,10 @@ async fn s22_01_ping_is_answered_by_pong_and_websocket_pings_are_sent() {
         socket.expect(json!({"type": "pong"})).await;
         socket.send(json!({"type": "ping"})).await;
         socket.expect(json!({"type": "pong"})).await;
-        socket.done(join("g", 1)).await;
+        socket.request_ok(join("g", 1)).await;
         let publishing = async {
             tokio::time::sleep(Duration::from_millis(2_500)).await;
-            gateway.json("p").await.done(publish("g", 1, "hi")).await;
+            gateway.json("p").await.request_ok(publish("g", 1, "hi")).await;
         };
         tokio::join!(publishing, socket.read());
         assert!(socket.pings() > 0);
@@ -38,7 +38,7 @@ async fn a_client_that_answers_no_ping_is_dropped_and_its_session_kept() {
     let gateway = Gateway::with(|config| config.websocket_ping_seconds = 1).await;
     let mut silent = gateway.reliable("a").await;
     let identity = silent.identity();
-    silent.done(join("g", 1)).await;
+    silent.request_ok(join("g", 1)).await;
     silent.read_to_end_unanswered().await;
     let mut socket = gateway.recover(&identity).await;
     socket.send(publish("g", 2, "hi")).await;
@@ -47,13 +47,13 @@ async fn a_client_that_answers_no_ping_is_dropped_and_its_session_kept() {
 }
 
 #[tokio::test]
-async fn a_client_that_says_nothing_but_answers_pings_stays() {
+async fn an_idle_client_that_answers_pings_stays_connected() {
     let gateway = Gateway::with(|config| config.websocket_ping_seconds = 2).await;
     let mut quiet = gateway.reliable("a").await;
-    quiet.done(join("g", 1)).await;
+    quiet.request_ok(join("g", 1)).await;
     let publishing = async {
         tokio::time::sleep(Duration::from_secs(10)).await;
-        gateway.json("b").await.done(publish("g", 1, "hi")).await;
+        gateway.json("b").await.request_ok(publish("g", 1, "hi")).await;
     };
     let ((), heard) = tokio::join!(publishing, quiet.read());
     assert_eq!(heard, message(1, "g", "b", "hi"));
@@ -63,15 +63,15 @@ async fn a_client_that_says_nothing_but_answers_pings_stays() {
 async fn joining_and_leaving_are_idempotent() {
     let gateway = Gateway::start().await;
     let mut socket = gateway.reliable("a").await;
-    socket.done(leave("g", 1)).await;
-    socket.done(join("g", 2)).await;
-    socket.done(join("g", 3)).await;
+    socket.request_ok(leave("g", 1)).await;
+    socket.request_ok(join("g", 2)).await;
+    socket.request_ok(join("g", 3)).await;
     socket.send(publish("g", 4, "once")).await;
     socket.expect(message(1, "g", "a", "once")).await;
     socket.expect(success(4)).await;
-    socket.done(leave("g", 5)).await;
-    socket.done(leave("g", 6)).await;
-    socket.done(publish("g", 7, "nobody")).await;
+    socket.request_ok(leave("g", 5)).await;
+    socket.request_ok(leave("g", 6)).await;
+    socket.request_ok(publish("g", 7, "nobody")).await;
 }
 
 #[tokio::test]
@@ -80,9 +80,9 @@ async fn groups_of_the_token_are_joined_from_the_start_and_need_no_role() {
     let token = Token::bare().named("reader").group("news").group("News");
     let mut reader = gateway.session(RELIABLE, &token).await;
     let mut writer = gateway.reliable("writer").await;
-    writer.done(publish("news", 1, "a")).await;
-    writer.done(publish("News", 2, "b")).await;
-    writer.done(publish("NEWS", 3, "c")).await;
+    writer.request_ok(publish("news", 1, "a")).await;
+    writer.request_ok(publish("News", 2, "b")).await;
+    writer.request_ok(publish("NEWS", 3, "c")).await;
     reader.expect(message(1, "news", "writer", "a")).await;
     reader.expect(message(2, "News", "writer", "b")).await;
     reader.expect_quiet().await;
@@ -96,11 +96,11 @@ async fn requests_without_an_ack_id_are_executed_and_not_answered() {
     socket.send(json!({"type": "sendToGroup", "group": "g", "dataType": "text", "data": "hi"})).await;
     socket.send(json!({"type": "leaveGroup", "group": "g", "ackId": null})).await;
     socket.send(json!({"type": "sendToGroup", "group": "g", "dataType": "text", "data": "gone"})).await;
-    assert_eq!(socket.settle().await, [message(1, "g", "a", "hi")]);
+    assert_eq!(socket.drain().await, [message(1, "g", "a", "hi")]);
 }
 
 #[tokio::test]
-async fn refused_requests_without_an_ack_id_are_passed_over_in_silence() {
+async fn refused_requests_without_an_ack_id_are_silently_ignored() {
     let gateway = Gateway::start().await;
     let mut socket = gateway.session(RELIABLE, &Token::bare().group("g")).await;
     socket.send(json!({"type": "joinGroup", "group": "x"})).await;
@@ -110,11 +110,11 @@ async fn refused_requests_without_an_ack_id_are_passed_over_in_silence() {
 }
 
 #[tokio::test]
-async fn what_is_not_offered_is_answered_and_costs_no_session() {
+async fn an_unsupported_request_is_answered_and_does_not_end_the_session() {
     let gateway = Gateway::start().await;
     for mut socket in [gateway.reliable("a").await, gateway.json("b").await] {
         let event = json!({"type": "event", "event": "e", "ackId": 1, "dataType": "json", "data": {"a": 1}});
-        socket.refused(event, "InternalServerError").await;
+        socket.request_refused(event, "InternalServerError").await;
 
         socket.send(json!({"type": "invoke", "invocationId": "7", "target": "event", "event": "e"})).await;
         let answer = socket.read().await;
@@ -138,16 +138,17 @@ async fn what_is_not_offered_is_answered_and_costs_no_session() {
         }
 
         for (ack_id, kind) in (10..).zip(["setGroupState", "subscribeGroupState", "unsubscribeGroupState"]) {
-            let ack = socket.ask(json!({"type": kind, "group": "g", "state": {}, "ackId": ack_id})).await;
+            let ack =
+                socket.request_ack(json!({"type": kind, "group": "g", "state": {}, "ackId": ack_id})).await;
             assert_eq!(ack["success"], false, "{ack}");
             assert!(ack["error"]["name"].is_string() && ack["error"]["message"].is_string(), "{ack}");
         }
-        socket.done(join("g", 20)).await;
+        socket.request_ok(join("g", 20)).await;
     }
 }
 
 #[tokio::test]
-async fn s22_11_every_request_with_an_ack_id_is_answered() {
+async fn every_request_with_an_ack_id_is_answered() {
     let gateway = Gateway::start().await;
     let mut socket = gateway.session(RELIABLE, &Token::bare()).await;
     let requests = [
@@ -160,7 +161,7 @@ async fn s22_11_every_request_with_an_ack_id_is_answered() {
         publish("g", u64::MAX, "x"),
     ];
     for request in requests {
-        let ack = socket.ask(request.clone()).await;
+        let ack = socket.request_ack(request.clone()).await;
         assert_eq!(ack["success"], false, "{request}: {ack}");
         assert!(ack["error"]["name"].is_string(), "{request}: {ack}");
         assert!(ack["error"]["message"].is_string(), "{request}: {ack}");

@@ -13,7 +13,7 @@ async fn sockets_are_closed_with_1001_and_nobody_is_accepted_any_more() {
     let address = gateway.address();
     let reliable = gateway.reliable("a").await;
     let plain = gateway.json("b").await;
-    let stopped = gateway.begin_shut_down();
+    let stopped = gateway.start_shutdown();
     tokio::join!(stopped, reliable.expect_close(1001), plain.expect_close(1001));
     assert!(TcpStream::connect(address).await.is_err());
 }
@@ -24,7 +24,7 @@ async fn what_was_acknowledged_before_goes_out_before_the_close() {
     let mut subscriber = gateway.session(RELIABLE, &Token::user("s").group("g")).await;
     let mut publisher = gateway.reliable("p").await;
     for n in 1..=100 {
-        publisher.done(publish("g", n, "x")).await;
+        publisher.request_ok(publish("g", n, "x")).await;
     }
     let reading = async {
         for n in 1..=100 {
@@ -32,23 +32,23 @@ async fn what_was_acknowledged_before_goes_out_before_the_close() {
         }
         subscriber.expect_close(1001).await;
     };
-    tokio::join!(gateway.begin_shut_down(), reading, publisher.expect_close(1001));
+    tokio::join!(gateway.start_shutdown(), reading, publisher.expect_close(1001));
 }
 
 #[tokio::test]
 async fn a_publish_in_flight_gets_its_ack_before_the_close() {
-    let store = HeldStore::default();
+    let store = PausableStore::default();
     let gateway = Gateway::with_store(Arc::new(store.clone()), |_| {}).await;
     let (mut publisher, idle) = (gateway.reliable("p").await, gateway.reliable("i").await);
-    store.hold();
+    store.pause();
     publisher.send(publish("g", 1, "x")).await;
-    store.holds(1).await;
+    store.wait_for_paused_appends(1).await;
     let began = Instant::now();
-    let stopped = gateway.begin_shut_down();
+    let stopped = gateway.start_shutdown();
     idle.expect_close(1001).await;
-    store.release();
-    match publisher.next_bare_or_close().await {
-        Ok(Bare::Text(ack)) => {
+    store.resume();
+    match publisher.next_frame_or_close().await {
+        Ok(RawFrame::Text(ack)) => {
             assert_eq!(serde_json::from_str::<serde_json::Value>(&ack).unwrap(), success(1));
             publisher.expect_close(1001).await;
         }
@@ -60,16 +60,19 @@ async fn a_publish_in_flight_gets_its_ack_before_the_close() {
 
 #[tokio::test]
 async fn during_the_drain_delay_only_the_health_check_fails() {
-    let (served, _file) = Served::with_settings("drain_delay_seconds = 300").await;
+    let (served, _file) = GatewayProcess::with_settings("drain_delay_seconds = 300").await;
     let mut before = served.reliable("a").await.unwrap();
     served.signal("TERM");
-    soon(async { while Ask::new(served.address, "GET", "/api/health").send().await.status != 503 {} }).await;
-    served.reliable("b").await.unwrap().done(join("g", 1)).await;
-    before.done(join("g", 1)).await;
+    with_timeout(async {
+        while HttpRequest::new(served.address, "GET", "/api/health").send().await.status != 503 {}
+    })
+    .await;
+    served.reliable("b").await.unwrap().request_ok(join("g", 1)).await;
+    before.request_ok(join("g", 1)).await;
 }
 
 #[tokio::test]
-async fn a_client_that_does_not_answer_delays_the_end_by_seconds_only() {
+async fn a_client_that_does_not_answer_delays_shutdown_by_seconds_only() {
     let gateway = Gateway::start().await;
     let silent = gateway.reliable("a").await;
     gateway.shut_down().await;
@@ -77,7 +80,7 @@ async fn a_client_that_does_not_answer_delays_the_end_by_seconds_only() {
 }
 
 #[tokio::test]
-async fn a_connection_without_a_request_does_not_delay_the_end() {
+async fn a_connection_without_a_request_does_not_delay_shutdown() {
     let gateway = Gateway::start().await;
     let idle = TcpStream::connect(gateway.address()).await.unwrap();
     gateway.shut_down().await;

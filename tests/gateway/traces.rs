@@ -7,15 +7,15 @@ use oncewire_protocol::hub::OBSERVED_RECEIVERS_MAX;
 use oncewire_protocol::session::OBSERVED_DELIVERIES_MAX;
 use serde_json::json;
 
+use crate::diagnostics::LoggedGateway;
 use crate::rest::signed_at;
 use crate::support::*;
-use crate::telling::Told;
 
 const TRACE: &str = "0123456789abcdef0123456789abcdef";
 const CALLER: &str = "00000000000000aa";
 
 /// Nothing that a collector got may hold a secret, a token, or a name or payload of these tests.
-fn assert_discreet(collector: &Collector) {
+fn assert_no_sensitive_data(collector: &Collector) {
     let all = String::from_utf8_lossy(&collector.exports.lock().concat()).into_owned();
     assert!(all.contains("service.version") && all.contains(HUB), "{all}");
     assert!(!["s3cret", ACCESS_KEY, "eyJ0eX", "eyJhbG"].iter().any(|secret| all.contains(secret)), "{all}");
@@ -24,10 +24,10 @@ fn assert_discreet(collector: &Collector) {
 #[tokio::test]
 async fn a_publish_is_one_trace_up_to_the_sequence_ack_also_across_a_resume() {
     let collector = Collector::start().await;
-    let told = Told::start(&format!("hub_shards = 3\n{}", collector.settings(1))).await;
+    let told = LoggedGateway::start(&format!("hub_shards = 3\n{}", collector.settings(1))).await;
     let mut bob = told.session(RELIABLE, &Token::user("s3cret").group("s3cret")).await;
     let mut ann = told.session(RELIABLE, &Token::user("s3cret")).await;
-    ann.done(publish("s3cret", 1, "s3cret")).await;
+    ann.request_ok(publish("s3cret", 1, "s3cret")).await;
     bob.read().await;
     collector.wait_for(1, "deliver").await;
     let mut bob =
@@ -36,14 +36,14 @@ async fn a_publish_is_one_trace_up_to_the_sequence_ack_also_across_a_resume() {
     let before_ack = UNIX_EPOCH.elapsed().unwrap().as_nanos() as u64;
     bob.send(sequence_ack(1)).await;
 
-    let root = collector.chain(&["sequence ack", "deliver", "fold", "publish"]).await;
+    let root = collector.wait_for_chain(&["sequence ack", "deliver", "fold", "publish"]).await;
     assert!(root.parent_span_id.is_empty());
-    assert_eq!(collector.chain(&["append", "publish"]).await, root);
-    let ack = &collector.named("sequence ack")[0];
+    assert_eq!(collector.wait_for_chain(&["append", "publish"]).await, root);
+    let ack = &collector.spans_named("sequence ack")[0];
     assert!((ack.start_time_unix_nano..=ack.end_time_unix_nano).contains(&before_ack));
     assert_eq!(collector.wait_for(3, "fold").await.len(), 3);
-    told.metric("oncewire_spans_total{result=\"exported\"} 7").await;
-    assert_discreet(&collector);
+    told.wait_for_metric("oncewire_spans_total{result=\"exported\"} 7").await;
+    assert_no_sensitive_data(&collector);
 }
 
 #[tokio::test]
@@ -51,7 +51,7 @@ async fn a_rest_send_continues_the_trace_of_an_authenticated_caller() {
     // The header wins over the gateway's own rate, both ways.
     for one_in in [0, 1] {
         let collector = Collector::start().await;
-        let told = Told::start(&format!("hub_shards = 3\n{}", collector.settings(one_in))).await;
+        let told = LoggedGateway::start(&format!("hub_shards = 3\n{}", collector.settings(one_in))).await;
         let mut bob = told.session(RELIABLE, &Token::user("s3cret")).await;
         let send = |flags: &str| {
             signed_at(told.address(), "POST", "/api/hubs/chat/users/s3cret/:send?api-version=2024-12-01")
@@ -65,11 +65,11 @@ async fn a_rest_send_continues_the_trace_of_an_authenticated_caller() {
             bob.read().await;
         }
         bob.send(sequence_ack(2)).await;
-        let root = collector.chain(&["sequence ack", "deliver", "fold", "rest send"]).await;
+        let root = collector.wait_for_chain(&["sequence ack", "deliver", "fold", "rest send"]).await;
         assert_eq!([HEXLOWER.encode(&root.trace_id), HEXLOWER.encode(&root.parent_span_id)], [TRACE, CALLER]);
-        assert_eq!(collector.chain(&["append", "rest send"]).await, root);
-        assert_eq!(collector.named("rest send"), [root]);
-        assert_discreet(&collector);
+        assert_eq!(collector.wait_for_chain(&["append", "rest send"]).await, root);
+        assert_eq!(collector.spans_named("rest send"), [root]);
+        assert_no_sensitive_data(&collector);
     }
 }
 
@@ -77,7 +77,7 @@ async fn a_rest_send_continues_the_trace_of_an_authenticated_caller() {
 async fn a_handler_gets_a_traceparent_for_sampled_calls_and_a_stop_exports_the_rest() {
     for one_in in [0, 1] {
         let collector = Collector::start().await;
-        let told = Told::start(&format!(
+        let told = LoggedGateway::start(&format!(
             "{}[[hubs.chat.event_handlers]]\nurl_template = 'http://{}/events?code=s3cret'\n\
              user_event_pattern = '*'\nabuse_protection = false\n",
             collector.settings(one_in),
@@ -85,59 +85,61 @@ async fn a_handler_gets_a_traceparent_for_sampled_calls_and_a_stop_exports_the_r
         ))
         .await;
         let mut ann = told.session(RELIABLE, &Token::user("s3cret")).await;
-        ann.done(
+        ann.request_ok(
             json!({"type": "event", "event": "s3cret", "ackId": 1, "dataType": "text", "data": "s3cret"}),
         )
         .await;
-        told.metric("oncewire_handler_call_duration_seconds_count{event=\"user\",result=\"success\"} 1")
-            .await;
+        told.wait_for_metric(
+            "oncewire_handler_call_duration_seconds_count{event=\"user\",result=\"success\"} 1",
+        )
+        .await;
         ann.cut();
         let lines = told.stop().await;
         let header = collector.events.lock()[0].get("traceparent").cloned();
         assert_eq!(header.is_some(), one_in == 1);
         // A stop does not wait for a collector on a machine that stands still.
-        if let Some(header) = header.filter(|_| lines.all("WARN", "the last spans").is_empty()) {
-            let span = &collector.named("handler user")[0];
+        if let Some(header) = header.filter(|_| lines.find_all("WARN", "the last spans").is_empty()) {
+            let span = &collector.spans_named("handler user")[0];
             assert_eq!(
                 header,
                 format!("00-{}-{}-01", HEXLOWER.encode(&span.trace_id), HEXLOWER.encode(&span.span_id))
             );
-            assert_discreet(&collector);
+            assert_no_sensitive_data(&collector);
         }
     }
 }
 
 #[tokio::test]
-async fn few_receivers_of_a_message_and_few_messages_of_a_silent_receiver_are_followed() {
+async fn traced_receivers_per_message_and_traced_messages_per_receiver_are_limited() {
     let collector = Collector::start().await;
-    let told = Told::start(&format!("hub_shards = 1\n{}", collector.settings(1))).await;
+    let told = LoggedGateway::start(&format!("hub_shards = 1\n{}", collector.settings(1))).await;
     let mut ann = told.session(RELIABLE, &Token::user("ann")).await;
     let mut many = Vec::new();
     for _ in 0..=OBSERVED_RECEIVERS_MAX {
         many.push(told.session(JSON, &Token::user("one of many").group("many")).await);
     }
-    ann.done(publish("many", 100, "x")).await;
+    ann.request_ok(publish("many", 100, "x")).await;
     collector.wait_for(OBSERVED_RECEIVERS_MAX, "deliver").await;
     let mut silent = told.session(RELIABLE, &Token::user("silent").group("one")).await;
     for ack_id in 0..=OBSERVED_DELIVERIES_MAX as u64 {
-        ann.done(publish("one", ack_id + 1, "x")).await;
+        ann.request_ok(publish("one", ack_id + 1, "x")).await;
         silent.read().await;
     }
     silent.close(1000).await;
     let acks = collector.wait_for(OBSERVED_DELIVERIES_MAX, "sequence ack").await;
     assert!(acks.iter().all(|ack| ack.status.as_ref().unwrap().code != 0), "none was acknowledged");
     assert_eq!(acks.len(), OBSERVED_DELIVERIES_MAX);
-    assert_eq!(collector.named("deliver").len(), OBSERVED_RECEIVERS_MAX + OBSERVED_DELIVERIES_MAX);
+    assert_eq!(collector.spans_named("deliver").len(), OBSERVED_RECEIVERS_MAX + OBSERVED_DELIVERIES_MAX);
 }
 
 #[cfg(feature = "fault-injection")]
 #[tokio::test]
 async fn a_failed_append_ends_its_trace_with_an_error() {
     let collector = Collector::start().await;
-    let failing = async |arguments: &[&str]| Served::start_failing("definite:1", arguments).await;
-    let told = Told::start_by(&collector.settings(1), failing).await;
+    let failing = async |arguments: &[&str]| GatewayProcess::start_failing("definite:1", arguments).await;
+    let told = LoggedGateway::start_by(&collector.settings(1), failing).await;
     let mut ann = told.session(RELIABLE, &Token::user("ann")).await;
-    ann.refused(publish("g", 1, "x"), "InternalServerError").await;
+    ann.request_refused(publish("g", 1, "x"), "InternalServerError").await;
     for (name, error) in [("append", "the append failed"), ("publish", "the message was not stored")] {
         assert_eq!(collector.wait_for(1, name).await[0].status.as_ref().unwrap().message, error);
     }
@@ -146,16 +148,20 @@ async fn a_failed_append_ends_its_trace_with_an_error() {
 #[tokio::test]
 async fn a_collector_that_refuses_is_one_warning_and_is_counted() {
     let collector = Collector::start().await;
-    let told =
-        Told::start(&format!("hub_shards = 1\n{}", collector.settings(1).replace("s3cret", "wrong"))).await;
+    let told = LoggedGateway::start(&format!(
+        "hub_shards = 1\n{}",
+        collector.settings(1).replace("s3cret", "wrong")
+    ))
+    .await;
     let mut ann = told.session(RELIABLE, &Token::user("ann")).await;
     for round in 1..=2 {
-        ann.done(publish("g", round, "x")).await;
-        told.metric(&format!("oncewire_spans_total{{result=\"export_failed\"}} {}", 3 * round)).await;
+        ann.request_ok(publish("g", round, "x")).await;
+        told.wait_for_metric(&format!("oncewire_spans_total{{result=\"export_failed\"}} {}", 3 * round))
+            .await;
     }
     ann.cut();
     assert_eq!(
-        told.stop().await.one("WARN", "spans are dropped")["error"],
+        told.stop().await.find_one("WARN", "spans are dropped")["error"],
         "the collector answered 401 Unauthorized"
     );
 }

@@ -37,15 +37,15 @@ fn group_names() -> [(String, String); 2] {
 }
 
 /// A JSON object that is sent, and what may be answered: an ack, or an answer of this type.
-async fn json_is_taken(gateway: &Gateway, message: Value, answer: &str) {
+async fn expect_json_accepted(gateway: &Gateway, message: Value, answer: &str) {
     let mut socket = gateway.reliable("a").await;
     socket.send(message.clone()).await;
-    let heard = socket.read().await;
-    assert_eq!(heard["type"], answer, "{message}");
-    socket.done(leave("g", 77)).await;
+    let received = socket.read().await;
+    assert_eq!(received["type"], answer, "{message}");
+    socket.request_ok(leave("g", 77)).await;
 }
 
-async fn json_is_refused(gateway: &Gateway, message: Value) {
+async fn expect_json_refused(gateway: &Gateway, message: Value) {
     let mut socket = gateway.reliable("a").await;
     let identity = socket.identity();
     socket.send(message.clone()).await;
@@ -59,7 +59,7 @@ async fn json_is_refused(gateway: &Gateway, message: Value) {
 
 /// Netty, and so the client of the Java SDK, closes at a frame of more than 65,536 bytes.
 #[tokio::test]
-async fn a_message_of_66_000_characters_made_the_java_client_recover_without_end() {
+async fn a_message_of_66_000_characters_fits_the_java_clients_frame_limit() {
     let gateway = Gateway::start().await;
     let mut publisher = gateway.reliable("p").await;
     for (first_ack_id, subprotocol) in [(1, RELIABLE), (101, JSON)] {
@@ -68,7 +68,7 @@ async fn a_message_of_66_000_characters_made_the_java_client_recover_without_end
         like_netty.read_connected().await;
         for (n, characters) in (1..).zip([65_400, 65_536, 66_000, 300_000, 1_000_000]) {
             let text = "x".repeat(characters);
-            publisher.done(publish("g", first_ack_id + n, &text)).await;
+            publisher.request_ok(publish("g", first_ack_id + n, &text)).await;
             let expected = match subprotocol {
                 RELIABLE => message(n, "g", "p", &text),
                 _ => unsequenced("g", "p", &text),
@@ -80,25 +80,25 @@ async fn a_message_of_66_000_characters_made_the_java_client_recover_without_end
 }
 
 #[tokio::test]
-async fn json_messages_at_each_limit_are_done_and_one_above_closes_with_1007() {
+async fn json_messages_at_each_limit_are_accepted_and_one_above_closes_with_1007() {
     let gateway = Gateway::start().await;
     for (longest, longer) in group_names() {
-        json_is_taken(&gateway, join(&longest, 1), "ack").await;
-        json_is_refused(&gateway, join(&longer, 1)).await;
-        json_is_taken(&gateway, publish(&longest, 1, "x"), "ack").await;
-        json_is_refused(&gateway, publish(&longer, 1, "x")).await;
+        expect_json_accepted(&gateway, join(&longest, 1), "ack").await;
+        expect_json_refused(&gateway, join(&longer, 1)).await;
+        expect_json_accepted(&gateway, publish(&longest, 1, "x"), "ack").await;
+        expect_json_refused(&gateway, publish(&longer, 1, "x")).await;
     }
     let event = |name: usize| json!({"type": "event", "event": "e".repeat(name), "ackId": 1, "data": 1});
-    json_is_taken(&gateway, event(EVENT_NAME_CHARS_MAX), "ack").await;
-    json_is_refused(&gateway, event(EVENT_NAME_CHARS_MAX + 1)).await;
+    expect_json_accepted(&gateway, event(EVENT_NAME_CHARS_MAX), "ack").await;
+    expect_json_refused(&gateway, event(EVENT_NAME_CHARS_MAX + 1)).await;
 
     let with_ttl = |seconds: u64| {
         let mut message = publish("g", 1, "x");
         message["ttlSeconds"] = seconds.into();
         message
     };
-    json_is_taken(&gateway, with_ttl(TTL_SECONDS_MAX), "ack").await;
-    json_is_refused(&gateway, with_ttl(TTL_SECONDS_MAX + 1)).await;
+    expect_json_accepted(&gateway, with_ttl(TTL_SECONDS_MAX), "ack").await;
+    expect_json_refused(&gateway, with_ttl(TTL_SECONDS_MAX + 1)).await;
 
     let with_metadata = |entries: &[(String, String)]| {
         let mut message = publish("g", 1, "x");
@@ -106,23 +106,23 @@ async fn json_messages_at_each_limit_are_done_and_one_above_closes_with_1007() {
         message
     };
     let key = |bytes: usize| with_metadata(&[("k".repeat(bytes), String::new())]);
-    json_is_taken(&gateway, key(METADATA_KEY_BYTES_MAX), "ack").await;
-    json_is_refused(&gateway, key(METADATA_KEY_BYTES_MAX + 1)).await;
+    expect_json_accepted(&gateway, key(METADATA_KEY_BYTES_MAX), "ack").await;
+    expect_json_refused(&gateway, key(METADATA_KEY_BYTES_MAX + 1)).await;
     let value = |bytes: usize| with_metadata(&[("k".to_owned(), "v".repeat(bytes))]);
-    json_is_taken(&gateway, value(METADATA_VALUE_BYTES_MAX), "ack").await;
-    json_is_refused(&gateway, value(METADATA_VALUE_BYTES_MAX + 1)).await;
-    json_is_taken(&gateway, with_metadata(&metadata_of(METADATA_BYTES_MAX)), "ack").await;
-    json_is_refused(&gateway, with_metadata(&metadata_of(METADATA_BYTES_MAX + 1))).await;
+    expect_json_accepted(&gateway, value(METADATA_VALUE_BYTES_MAX), "ack").await;
+    expect_json_refused(&gateway, value(METADATA_VALUE_BYTES_MAX + 1)).await;
+    expect_json_accepted(&gateway, with_metadata(&metadata_of(METADATA_BYTES_MAX)), "ack").await;
+    expect_json_refused(&gateway, with_metadata(&metadata_of(METADATA_BYTES_MAX + 1))).await;
 
     let invoke = |bytes: usize| json!({"type": "invoke", "invocationId": "1".repeat(bytes), "target": "event", "event": "e"});
-    json_is_taken(&gateway, invoke(OPERATION_ID_BYTES_MAX), "invokeResponse").await;
-    json_is_refused(&gateway, invoke(OPERATION_ID_BYTES_MAX + 1)).await;
+    expect_json_accepted(&gateway, invoke(OPERATION_ID_BYTES_MAX), "invokeResponse").await;
+    expect_json_refused(&gateway, invoke(OPERATION_ID_BYTES_MAX + 1)).await;
     let stream = |bytes: usize| json!({"type": "streamEnd", "streamId": "1".repeat(bytes)});
-    json_is_taken(&gateway, stream(OPERATION_ID_BYTES_MAX), "streamClosed").await;
-    json_is_refused(&gateway, stream(OPERATION_ID_BYTES_MAX + 1)).await;
+    expect_json_accepted(&gateway, stream(OPERATION_ID_BYTES_MAX), "streamClosed").await;
+    expect_json_refused(&gateway, stream(OPERATION_ID_BYTES_MAX + 1)).await;
 
-    json_is_taken(&gateway, join("g", u64::MAX), "ack").await;
-    json_is_taken(&gateway, join("g", 0), "ack").await;
+    expect_json_accepted(&gateway, join("g", u64::MAX), "ack").await;
+    expect_json_accepted(&gateway, join("g", 0), "ack").await;
 }
 
 #[tokio::test]
@@ -144,47 +144,47 @@ async fn json_of_128_levels_is_published_and_of_129_closes_with_1007() {
 }
 
 /// The ack of a protobuf request with ack id 1, successful or not.
-fn is_ack(heard: &Bare) -> bool {
-    matches!(heard, Bare::Binary(bytes) if bytes.first() == Some(&0x0a) && bytes[2..4] == *b"\x08\x01")
+fn is_ack(received: &RawFrame) -> bool {
+    matches!(received, RawFrame::Binary(bytes) if bytes.first() == Some(&0x0a) && bytes[2..4] == *b"\x08\x01")
 }
 
-async fn protobuf_is_taken(gateway: &Gateway, message: &[u8]) {
+async fn expect_protobuf_accepted(gateway: &Gateway, message: &[u8]) {
     for subprotocol in [PROTOBUF, PROTOBUF_RELIABLE] {
         let mut socket = gateway.protobuf(subprotocol, &Token::user("a")).await;
         socket.send_binary(message).await;
-        let heard = socket.read_bare().await;
-        assert!(is_ack(&heard), "{message:02x?}: {heard:?}");
+        let received = socket.read_frame().await;
+        assert!(is_ack(&received), "{message:02x?}: {received:?}");
     }
 }
 
-async fn protobuf_is_refused(gateway: &Gateway, message: &[u8]) {
+async fn expect_protobuf_refused(gateway: &Gateway, message: &[u8]) {
     for subprotocol in [PROTOBUF, PROTOBUF_RELIABLE] {
         let mut socket = gateway.protobuf(subprotocol, &Token::user("a")).await;
         socket.send_binary(message).await;
-        let heard = socket.next_bare_or_close().await;
+        let received = socket.next_frame_or_close().await;
         let reason = "The client message is not a valid protobuf.webpubsub.azure.v1 protocol message.";
-        assert_eq!(heard, Err((1007, reason.to_owned())), "{message:02x?}");
+        assert_eq!(received, Err((1007, reason.to_owned())), "{message:02x?}");
     }
 }
 
 #[tokio::test]
-async fn protobuf_messages_at_each_limit_are_done_and_one_above_closes_with_1007() {
+async fn protobuf_messages_at_each_limit_are_accepted_and_one_above_closes_with_1007() {
     let gateway = Gateway::start().await;
     let text = embedded(3, &[field(1, b"x")]);
     let send = |more: Vec<u8>| embedded(1, &[field(1, b"g"), integer(2, 1), text.clone(), more]);
     for (longest, longer) in group_names() {
         let join = |name: &str| embedded(6, &[field(1, name.as_bytes()), integer(2, 1)]);
-        protobuf_is_taken(&gateway, &join(&longest)).await;
-        protobuf_is_refused(&gateway, &join(&longer)).await;
+        expect_protobuf_accepted(&gateway, &join(&longest)).await;
+        expect_protobuf_refused(&gateway, &join(&longer)).await;
     }
     let event = |chars: usize| {
         embedded(5, &[field(1, "e".repeat(chars).as_bytes()), embedded(2, &[field(1, b"x")]), integer(3, 1)])
     };
-    protobuf_is_taken(&gateway, &event(EVENT_NAME_CHARS_MAX)).await;
-    protobuf_is_refused(&gateway, &event(EVENT_NAME_CHARS_MAX + 1)).await;
+    expect_protobuf_accepted(&gateway, &event(EVENT_NAME_CHARS_MAX)).await;
+    expect_protobuf_refused(&gateway, &event(EVENT_NAME_CHARS_MAX + 1)).await;
 
-    protobuf_is_taken(&gateway, &send(integer(5, TTL_SECONDS_MAX))).await;
-    protobuf_is_refused(&gateway, &send(integer(5, TTL_SECONDS_MAX + 1))).await;
+    expect_protobuf_accepted(&gateway, &send(integer(5, TTL_SECONDS_MAX))).await;
+    expect_protobuf_refused(&gateway, &send(integer(5, TTL_SECONDS_MAX + 1))).await;
 
     let metadata = |entries: &[(String, String)]| {
         let entry = |(key, value): &(String, String)| {
@@ -193,39 +193,39 @@ async fn protobuf_messages_at_each_limit_are_done_and_one_above_closes_with_1007
         send(entries.iter().flat_map(entry).collect())
     };
     let key = |bytes: usize| metadata(&[("k".repeat(bytes), String::new())]);
-    protobuf_is_taken(&gateway, &key(METADATA_KEY_BYTES_MAX)).await;
-    protobuf_is_refused(&gateway, &key(METADATA_KEY_BYTES_MAX + 1)).await;
+    expect_protobuf_accepted(&gateway, &key(METADATA_KEY_BYTES_MAX)).await;
+    expect_protobuf_refused(&gateway, &key(METADATA_KEY_BYTES_MAX + 1)).await;
     let value = |bytes: usize| metadata(&[("k".to_owned(), "v".repeat(bytes))]);
-    protobuf_is_taken(&gateway, &value(METADATA_VALUE_BYTES_MAX)).await;
-    protobuf_is_refused(&gateway, &value(METADATA_VALUE_BYTES_MAX + 1)).await;
-    protobuf_is_taken(&gateway, &metadata(&metadata_of(METADATA_BYTES_MAX))).await;
-    protobuf_is_refused(&gateway, &metadata(&metadata_of(METADATA_BYTES_MAX + 1))).await;
+    expect_protobuf_accepted(&gateway, &value(METADATA_VALUE_BYTES_MAX)).await;
+    expect_protobuf_refused(&gateway, &value(METADATA_VALUE_BYTES_MAX + 1)).await;
+    expect_protobuf_accepted(&gateway, &metadata(&metadata_of(METADATA_BYTES_MAX))).await;
+    expect_protobuf_refused(&gateway, &metadata(&metadata_of(METADATA_BYTES_MAX + 1))).await;
 
     // The object that a JSON subscriber gets around the payload is one level.
     let nested = |depth: usize| {
         let json = ["[".repeat(depth), "]".repeat(depth)].concat();
         embedded(1, &[field(1, b"g"), integer(2, 1), embedded(3, &[field(4, json.as_bytes())])])
     };
-    protobuf_is_taken(&gateway, &nested(JSON_DEPTH_MAX - 1)).await;
-    protobuf_is_refused(&gateway, &nested(JSON_DEPTH_MAX)).await;
+    expect_protobuf_accepted(&gateway, &nested(JSON_DEPTH_MAX - 1)).await;
+    expect_protobuf_refused(&gateway, &nested(JSON_DEPTH_MAX)).await;
 }
 
 #[tokio::test]
-async fn s22_1_15_a_text_frame_closes_a_protobuf_session_with_1003() {
+async fn a_text_frame_closes_a_protobuf_session_with_1003() {
     let gateway = Gateway::start().await;
     for subprotocol in [PROTOBUF, PROTOBUF_RELIABLE] {
         let mut socket = gateway.protobuf(subprotocol, &Token::user("a")).await;
         socket.send_text("J").await;
-        let heard = socket.next_bare_or_close().await;
+        let received = socket.next_frame_or_close().await;
         assert!(
-            matches!(&heard, Err((1003, reason)) if reason.contains("requires binary messages")),
-            "{heard:?}"
+            matches!(&received, Err((1003, reason)) if reason.contains("requires binary messages")),
+            "{received:?}"
         );
     }
 }
 
 #[tokio::test]
-async fn s22_14_protobuf_ids_that_are_present_count_and_only_reliable_sessions_get_sequence_ids() {
+async fn protobuf_ids_that_are_present_count_and_only_reliable_sessions_get_sequence_ids() {
     let gateway = Gateway::start().await;
     let publish = embedded(1, &[field(1, b"g"), integer(2, 0), embedded(3, &[field(4, b"{\"a\":1}")])]);
     let silent = embedded(1, &[field(1, b"g"), embedded(3, &[field(4, b"{\"a\":1}")])]);
@@ -237,13 +237,13 @@ async fn s22_14_protobuf_ids_that_are_present_count_and_only_reliable_sessions_g
             socket.send_binary(if wants_ack { &publish } else { &silent }).await;
             let id = if is_reliable { integer(4, sequence_id) } else { Vec::new() };
             let data = [field(1, b"group"), field(2, b"g"), embedded(3, &[field(4, b"{\"a\":1}")]), id];
-            socket.expect_bare(Bare::Binary(embedded(2, &data))).await;
+            socket.expect_frame(RawFrame::Binary(embedded(2, &data))).await;
             if wants_ack {
-                socket.expect_bare(Bare::Binary(embedded(1, &[integer(2, 1)]))).await;
+                socket.expect_frame(RawFrame::Binary(embedded(1, &[integer(2, 1)]))).await;
             }
         }
         socket.send_binary(&field(9, b"")).await;
-        socket.expect_bare(Bare::Binary(field(4, b""))).await;
+        socket.expect_frame(RawFrame::Binary(field(4, b""))).await;
     }
 }
 
@@ -260,7 +260,7 @@ async fn connection_ids_are_random_uuids_of_32_lower_case_digits() {
 }
 
 #[tokio::test]
-async fn a_request_head_of_64_kib_is_taken_and_one_that_is_not_complete_by_then_is_431() {
+async fn a_request_head_of_64_kib_is_accepted_and_a_longer_one_is_431() {
     let gateway = Gateway::start().await;
     let begin = "GET /client/hubs/chat HTTP/1.1\r\nHost: x\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
                  Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\nX: ";
@@ -271,7 +271,7 @@ async fn a_request_head_of_64_kib_is_taken_and_one_that_is_not_complete_by_then_
         let mut stream = TcpStream::connect(gateway.address()).await.unwrap();
         stream.write_all(head.as_bytes()).await.unwrap();
         let mut answer = [0; 12];
-        soon(stream.read_exact(&mut answer)).await.unwrap();
+        with_timeout(stream.read_exact(&mut answer)).await.unwrap();
         assert_eq!(answer, format!("HTTP/1.1 {status}").as_bytes());
     }
 }

@@ -13,10 +13,10 @@
 //! An attempt resumes the current session if there is one, and opens a new session otherwise. A socket counts
 //! as useful if a frame arrived on it, or if it stayed open for at least `connect_retry_ms`.
 
-use super::sequence::{Arrival, Sequence};
+use super::sequence::{Arrival, SequenceTracker};
 use super::{Client, ClientTime, Frame, Output, Recovery, SocketId};
 use crate::wire::{
-    CloseCode, ConnectionId, Downstream, Received, ReconnectionToken, SequenceId, Upstream, UserId,
+    CloseCode, ConnectionId, Downstream, ReconnectionToken, SequenceId, ServerMessage, Upstream, UserId,
     decode_downstream,
 };
 
@@ -25,31 +25,31 @@ pub(super) enum State {
     /// Not started, or stopped.
     Idle,
     /// Pausing between connection attempts.
-    Waiting { until: ClientTime },
+    Waiting { deadline: ClientTime },
     /// A connection attempt is in flight.
-    Connecting { socket: SocketId, until: ClientTime },
+    Connecting { socket: SocketId, deadline: ClientTime },
     /// A socket is open.
-    Open(Open),
+    Open(OpenSocket),
 }
 
 #[derive(Debug)]
-pub(super) struct Open {
+pub(super) struct OpenSocket {
     socket: SocketId,
     opened_at: ClientTime,
     /// The time of the last incoming frame, initially the time the socket opened.
-    heard_at: ClientTime,
-    has_heard: bool,
+    last_received_at: ClientTime,
+    has_received: bool,
     ping_at: Option<ClientTime>,
-    /// The deadline for the `connected` message of a new session. The socket is abandoned if it passes.
-    connected_until: Option<ClientTime>,
+    /// The deadline for the `on_connected` message of a new session. The socket is abandoned if it passes.
+    connected_deadline: Option<ClientTime>,
 }
 
 #[derive(Debug)]
 pub(super) struct Session {
     connection_id: ConnectionId,
     reconnection_token: Option<ReconnectionToken>,
-    began_at: ClientTime,
-    sequence: Sequence,
+    started_at: ClientTime,
+    sequence: SequenceTracker,
 }
 
 impl Session {
@@ -91,29 +91,29 @@ impl Client {
             self.outputs.push_back(Output::CloseSocket { socket, code: self.settings.stop_code });
         }
         self.state = State::Idle;
-        self.recovery_until = None;
-        self.give_up_requests();
+        self.recovery_deadline = None;
+        self.abandon_requests();
         if let Some(session) = self.session.take() {
             self.outputs.push_back(Output::SessionLost { connection_id: session.connection_id });
         }
     }
 
-    pub(super) fn opened(&mut self, now: ClientTime, socket: SocketId) {
-        let State::Connecting { socket: awaited, until } = self.state else { return };
-        if socket != awaited {
+    pub(super) fn on_opened(&mut self, now: ClientTime, socket: SocketId) {
+        let State::Connecting { socket: expected_socket, deadline } = self.state else { return };
+        if socket != expected_socket {
             return;
         }
-        self.state = State::Open(Open {
+        self.state = State::Open(OpenSocket {
             socket,
             opened_at: now,
-            heard_at: now,
-            has_heard: false,
-            ping_at: self.settings.ping_ms.map(|ms| now.plus_ms(ms)),
-            connected_until: self.session.is_none().then_some(until),
+            last_received_at: now,
+            has_received: false,
+            ping_at: self.settings.ping_interval_ms.map(|ms| now.plus_ms(ms)),
+            connected_deadline: self.session.is_none().then_some(deadline),
         });
         if let Some(session) = self.session.as_mut() {
-            if self.settings.sequence_ack_anew {
-                session.sequence.wait_anew(now, self.settings.sequence_ack_ms);
+            if self.settings.restart_ack_timer_on_resume {
+                session.sequence.restart_ack_timer(now, self.settings.sequence_ack_ms);
             }
             self.outputs.push_back(Output::Recovered);
             self.resend_requests(now);
@@ -122,37 +122,37 @@ impl Client {
         }
     }
 
-    pub(super) fn closed(&mut self, now: ClientTime, socket: SocketId, code: Option<u16>) {
+    pub(super) fn on_closed(&mut self, now: ClientTime, socket: SocketId, code: Option<u16>) {
         if self.current_socket() == Some(socket) {
-            self.lose_socket(now, code == Some(CloseCode::PolicyViolation as u16));
+            self.on_socket_lost(now, code == Some(CloseCode::PolicyViolation as u16));
         }
     }
 
-    pub(super) fn frame(&mut self, now: ClientTime, socket: SocketId, frame: &Frame) {
+    pub(super) fn on_frame(&mut self, now: ClientTime, socket: SocketId, on_frame: &Frame) {
         if self.open_socket() != Some(socket) {
             return;
         }
-        match decode_downstream(self.encoding(), frame.kind, &frame.data) {
-            Ok(received) => self.received(now, socket, received),
+        match decode_downstream(self.encoding(), on_frame.kind, &on_frame.data) {
+            Ok(received) => self.on_received(now, socket, received),
             Err(error) => {
-                self.received(now, socket, Received::Unknown);
+                self.on_received(now, socket, ServerMessage::Unknown);
                 self.outputs.push_back(Output::Undecodable(error));
             }
         }
     }
 
-    pub(super) fn received(&mut self, now: ClientTime, socket: SocketId, received: Received) {
+    pub(super) fn on_received(&mut self, now: ClientTime, socket: SocketId, on_received: ServerMessage) {
         match &mut self.state {
             State::Open(open) if open.socket == socket => {
-                open.heard_at = now;
-                open.has_heard = true;
+                open.last_received_at = now;
+                open.has_received = true;
             }
             _ => return,
         }
-        self.recovery_until = None;
-        match received {
-            Received::Message { message, sequence_id } => {
-                let arrival = sequence_id.and_then(|id| self.arrive(now, id));
+        self.recovery_deadline = None;
+        match on_received {
+            ServerMessage::Message { message, sequence_id } => {
+                let arrival = sequence_id.and_then(|id| self.record_sequence_id(now, id));
                 if arrival.is_none_or(|arrival| arrival.is_new) {
                     self.outputs.push_back(Output::Deliver { message, sequence_id });
                 }
@@ -160,73 +160,73 @@ impl Client {
                     self.send_sequence_ack();
                 }
             }
-            Received::Control(Downstream::Connected { connection_id, user_id, reconnection_token }) => {
-                self.connected(now, connection_id, user_id, reconnection_token);
+            ServerMessage::Control(Downstream::Connected { connection_id, user_id, reconnection_token }) => {
+                self.on_connected(now, connection_id, user_id, reconnection_token);
             }
-            Received::Control(Downstream::Ack { ack_id, error }) => self.acked(now, ack_id, error),
-            Received::Control(Downstream::Disconnected { message }) => {
+            ServerMessage::Control(Downstream::Ack { ack_id, error }) => self.on_ack(now, ack_id, error),
+            ServerMessage::Control(Downstream::Disconnected { message }) => {
                 self.outputs.push_back(Output::Disconnected { message });
             }
-            Received::Control(
-                answer @ (Downstream::InvokeFailed { .. } | Downstream::StreamClosed { .. }),
-            ) => self.outputs.push_back(Output::Answer(answer)),
-            Received::Control(Downstream::Pong) | Received::Unknown => {}
+            ServerMessage::Control(
+                response @ (Downstream::InvokeFailed { .. } | Downstream::StreamClosed { .. }),
+            ) => self.outputs.push_back(Output::Response(response)),
+            ServerMessage::Control(Downstream::Pong) | ServerMessage::Unknown => {}
         }
     }
 
     /// Handles the loss of a socket or a failed attempt: reconnects, pauses, or abandons the session.
-    fn lose_socket(&mut self, now: ClientTime, is_final: bool) {
+    fn on_socket_lost(&mut self, now: ClientTime, is_final: bool) {
         let retry_ms = self.settings.connect_retry_ms;
-        let was_of_use = match &self.state {
-            State::Open(open) => open.has_heard || now >= open.opened_at.plus_ms(retry_ms),
+        let was_useful = match &self.state {
+            State::Open(open) => open.has_received || now >= open.opened_at.plus_ms(retry_ms),
             State::Idle | State::Waiting { .. } | State::Connecting { .. } => false,
         };
         self.requests.stop_timers();
         let is_recoverable = self.session.as_ref().is_some_and(|session| session.recovery().is_some());
         if !is_recoverable || is_final {
-            self.lose_session(now);
+            self.abandon_session(now);
             return;
         }
-        let until = match self.recovery_until.filter(|_| !was_of_use) {
-            Some(until) => until,
+        let deadline = match self.recovery_deadline.filter(|_| !was_useful) {
+            Some(deadline) => deadline,
             None => now.plus_ms(self.settings.recovery_window_ms),
         };
-        self.recovery_until = Some(until);
-        if was_of_use {
+        self.recovery_deadline = Some(deadline);
+        if was_useful {
             self.connect(now);
-        } else if now >= until {
-            self.lose_session(now);
+        } else if now >= deadline {
+            self.abandon_session(now);
         } else {
-            self.state = State::Waiting { until: now.plus_ms(retry_ms) };
+            self.state = State::Waiting { deadline: now.plus_ms(retry_ms) };
         }
     }
 
     /// Abandons the session and opens a new one. Pauses first unless the session lasted at least
     /// `connect_retry_ms`, to avoid a tight reconnect loop.
-    fn lose_session(&mut self, now: ClientTime) {
+    fn abandon_session(&mut self, now: ClientTime) {
         let retry_ms = self.settings.connect_retry_ms;
-        self.recovery_until = None;
-        self.requests_lost_session();
-        let was_of_use = self.session.take().is_some_and(|session| {
+        self.recovery_deadline = None;
+        self.requeue_after_session_loss();
+        let was_useful = self.session.take().is_some_and(|session| {
             self.outputs.push_back(Output::SessionLost { connection_id: session.connection_id });
-            now >= session.began_at.plus_ms(retry_ms)
+            now >= session.started_at.plus_ms(retry_ms)
         });
-        if was_of_use {
+        if was_useful {
             self.connect(now);
         } else {
-            self.state = State::Waiting { until: now.plus_ms(retry_ms) };
+            self.state = State::Waiting { deadline: now.plus_ms(retry_ms) };
         }
     }
 
     fn connect(&mut self, now: ClientTime) {
-        self.last_socket += 1;
-        let socket = SocketId(self.last_socket);
+        self.last_socket_id += 1;
+        let socket = SocketId(self.last_socket_id);
         let recovery = self.session.as_ref().and_then(Session::recovery);
-        self.state = State::Connecting { socket, until: now.plus_ms(self.settings.connect_timeout_ms) };
+        self.state = State::Connecting { socket, deadline: now.plus_ms(self.settings.connect_timeout_ms) };
         self.outputs.push_back(Output::Connect { socket, recovery });
     }
 
-    fn connected(
+    fn on_connected(
         &mut self,
         now: ClientTime,
         connection_id: ConnectionId,
@@ -234,15 +234,15 @@ impl Client {
         reconnection_token: Option<ReconnectionToken>,
     ) {
         match &mut self.session {
-            // A gateway may send `connected` again, with a token that replaces the old one.
+            // A gateway may send `on_connected` again, with a token that replaces the old one.
             Some(session) if session.connection_id == connection_id => {
                 session.reconnection_token = reconnection_token.or(session.reconnection_token.take());
                 return;
             }
             Some(session) => {
-                let lost = std::mem::replace(&mut session.connection_id, connection_id.clone());
-                self.requests_lost_session();
-                self.outputs.push_back(Output::SessionLost { connection_id: lost });
+                let lost_id = std::mem::replace(&mut session.connection_id, connection_id.clone());
+                self.requeue_after_session_loss();
+                self.outputs.push_back(Output::SessionLost { connection_id: lost_id });
             }
             None => {}
         }
@@ -250,19 +250,19 @@ impl Client {
         self.session = Some(Session {
             connection_id: connection_id.clone(),
             reconnection_token,
-            began_at: now,
-            sequence: Sequence::default(),
+            started_at: now,
+            sequence: SequenceTracker::default(),
         });
         if let State::Open(open) = &mut self.state {
-            open.connected_until = None;
+            open.connected_deadline = None;
         }
         self.outputs.push_back(Output::Connected { connection_id, user_id });
         self.rejoin(now);
     }
 
-    fn arrive(&mut self, now: ClientTime, id: SequenceId) -> Option<Arrival> {
+    fn record_sequence_id(&mut self, now: ClientTime, id: SequenceId) -> Option<Arrival> {
         let ack_ms = self.settings.sequence_ack_ms;
-        self.session.as_mut().map(|session| session.sequence.arrive(now, id, ack_ms))
+        self.session.as_mut().map(|session| session.sequence.record(now, id, ack_ms))
     }
 
     fn send_sequence_ack(&mut self) {
@@ -272,13 +272,13 @@ impl Client {
         }
     }
 
-    pub(super) fn connection_timeout(&self) -> Option<ClientTime> {
+    pub(super) fn next_connection_deadline(&self) -> Option<ClientTime> {
         match &self.state {
             State::Idle => None,
-            State::Waiting { until } | State::Connecting { until, .. } => Some(*until),
+            State::Waiting { deadline } | State::Connecting { deadline, .. } => Some(*deadline),
             State::Open(open) => {
-                let sequence_ack = self.session.as_ref().and_then(|session| session.sequence.due());
-                [open.ping_at, self.silent_until(open), open.connected_until, sequence_ack]
+                let sequence_ack = self.session.as_ref().and_then(|session| session.sequence.ack_deadline());
+                [open.ping_at, self.idle_deadline(open), open.connected_deadline, sequence_ack]
                     .into_iter()
                     .flatten()
                     .min()
@@ -289,26 +289,27 @@ impl Client {
     pub(super) fn fire_connection_timers(&mut self, now: ClientTime) {
         match &self.state {
             State::Idle => {}
-            State::Waiting { until } if now < *until => {}
+            State::Waiting { deadline } if now < *deadline => {}
             State::Waiting { .. } => {
-                if self.recovery_until.is_some_and(|until| now >= until) {
-                    self.lose_session(now);
+                if self.recovery_deadline.is_some_and(|deadline| now >= deadline) {
+                    self.abandon_session(now);
                 } else {
                     self.connect(now);
                 }
             }
-            State::Connecting { until, .. } if now < *until => {}
+            State::Connecting { deadline, .. } if now < *deadline => {}
             State::Connecting { .. } => self.abandon_socket(now),
             State::Open(open) => {
-                let is_due = |due: Option<ClientTime>| due.is_some_and(|due| now >= due);
-                if is_due(self.silent_until(open)) || is_due(open.connected_until) {
+                let has_expired =
+                    |deadline: Option<ClientTime>| deadline.is_some_and(|deadline| now >= deadline);
+                if has_expired(self.idle_deadline(open)) || has_expired(open.connected_deadline) {
                     self.abandon_socket(now);
                     return;
                 }
-                if is_due(open.ping_at) {
+                if has_expired(open.ping_at) {
                     self.send_ping(now);
                 }
-                if is_due(self.session.as_ref().and_then(|session| session.sequence.due())) {
+                if has_expired(self.session.as_ref().and_then(|session| session.sequence.ack_deadline())) {
                     self.send_sequence_ack();
                 }
             }
@@ -317,7 +318,7 @@ impl Client {
 
     fn send_ping(&mut self, now: ClientTime) {
         if let State::Open(open) = &mut self.state {
-            open.ping_at = self.settings.ping_ms.map(|ms| now.plus_ms(ms));
+            open.ping_at = self.settings.ping_interval_ms.map(|ms| now.plus_ms(ms));
         }
         self.send_message(&Upstream::Ping);
     }
@@ -326,12 +327,12 @@ impl Client {
     fn abandon_socket(&mut self, now: ClientTime) {
         if let Some(socket) = self.current_socket() {
             self.outputs.push_back(Output::CloseSocket { socket, code: None });
-            self.lose_socket(now, false);
+            self.on_socket_lost(now, false);
         }
     }
 
-    fn silent_until(&self, open: &Open) -> Option<ClientTime> {
-        self.settings.silence_ms_max.map(|ms| open.heard_at.plus_ms(ms))
+    fn idle_deadline(&self, open: &OpenSocket) -> Option<ClientTime> {
+        self.settings.idle_timeout_ms.map(|ms| open.last_received_at.plus_ms(ms))
     }
 
     fn current_socket(&self) -> Option<SocketId> {

@@ -3,8 +3,8 @@
 use bytes::Bytes;
 
 use crate::wire::{
-    AckError, AckId, ConnectionId, DecodeError, Downstream, FrameKind, GroupName, Message, Received,
-    ReconnectionToken, SequenceId, UserId,
+    AckError, AckId, ConnectionId, DecodeError, Downstream, FrameKind, GroupName, Message, ReconnectionToken,
+    SequenceId, ServerMessage, UserId,
 };
 
 /// Milliseconds on the caller's monotonic clock, from an arbitrary origin.
@@ -77,7 +77,7 @@ pub enum Input {
         /// The socket that received the frame.
         socket: SocketId,
         /// The message.
-        received: Received,
+        received: ServerMessage,
     },
     /// The socket was closed or lost.
     Closed {
@@ -156,7 +156,7 @@ pub enum Output {
         message: String,
     },
     /// A response about an invocation or a stream. The client does not track these and only forwards them.
-    Answer(Downstream),
+    Response(Downstream),
     /// A frame could not be decoded in the subprotocol and was ignored.
     Undecodable(DecodeError),
 }

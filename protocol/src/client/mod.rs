@@ -26,7 +26,7 @@ pub use settings::{ClientSettings, QUICK_ACK_JUMP};
 use std::collections::{BTreeSet, VecDeque};
 
 use connection::{Session, State};
-use requests::{Membership, Pending, Requests};
+use requests::{MembershipChange, PendingRequest, RequestQueue};
 
 use crate::wire::{
     AckId, ConnectionId, Encoding, FrameKind, GroupName, SequenceId, Upstream, encode_upstream,
@@ -37,12 +37,12 @@ use crate::wire::{
 pub struct Client {
     settings: ClientSettings,
     state: State,
-    last_socket: u64,
+    last_socket_id: u64,
     session: Option<Session>,
     /// The deadline for resuming the session. Cleared when a frame arrives.
-    recovery_until: Option<ClientTime>,
+    recovery_deadline: Option<ClientTime>,
     next_ack_id: AckId,
-    requests: Requests,
+    requests: RequestQueue,
     /// Groups to join again in a new session.
     groups: BTreeSet<GroupName>,
     outputs: VecDeque<Output>,
@@ -54,11 +54,11 @@ impl Client {
         Self {
             settings,
             state: State::Idle,
-            last_socket: 0,
+            last_socket_id: 0,
             session: None,
-            recovery_until: None,
+            recovery_deadline: None,
             next_ack_id: 1,
-            requests: Requests::default(),
+            requests: RequestQueue::default(),
             groups: BTreeSet::new(),
             outputs: VecDeque::new(),
         }
@@ -69,11 +69,11 @@ impl Client {
         match input {
             Input::Start => self.start(now),
             Input::Stop => self.stop(),
-            Input::Opened { socket } => self.opened(now, socket),
-            Input::ConnectFailed { socket } => self.closed(now, socket, None),
-            Input::Frame { socket, frame } => self.frame(now, socket, &frame),
-            Input::Received { socket, received } => self.received(now, socket, received),
-            Input::Closed { socket, code } => self.closed(now, socket, code),
+            Input::Opened { socket } => self.on_opened(now, socket),
+            Input::ConnectFailed { socket } => self.on_closed(now, socket, None),
+            Input::Frame { socket, frame } => self.on_frame(now, socket, &frame),
+            Input::Received { socket, received } => self.on_received(now, socket, received),
+            Input::Closed { socket, code } => self.on_closed(now, socket, code),
             Input::Timeout => {
                 self.fire_connection_timers(now);
                 self.fire_request_timers(now);
@@ -82,7 +82,7 @@ impl Client {
     }
 
     /// Returns an ack id that this client has not used. The counter continues across sessions.
-    pub fn fresh_ack_id(&mut self) -> AckId {
+    pub fn allocate_ack_id(&mut self) -> AckId {
         let ack_id = self.next_ack_id;
         self.next_ack_id = ack_id.wrapping_add(1);
         ack_id
@@ -112,21 +112,21 @@ impl Client {
             return Err(RequestError::TooManyPending);
         }
         let membership = match request {
-            Upstream::JoinGroup { group, .. } => Membership::Joins(group),
-            Upstream::LeaveGroup { group, .. } => Membership::Leaves(group),
-            _ => Membership::Unchanged,
+            Upstream::JoinGroup { group, .. } => MembershipChange::Join(group),
+            Upstream::LeaveGroup { group, .. } => MembershipChange::Leave(group),
+            _ => MembershipChange::Unchanged,
         };
-        if let Membership::Joins(group) = &membership
+        if let MembershipChange::Join(group) = &membership
             && self.settings.auto_rejoin
-            && !self.may_remember(group)
+            && !self.has_rejoin_capacity(group)
         {
             return Err(RequestError::TooManyGroups);
         }
-        // Keep `fresh_ack_id` from later returning an id that the caller has chosen.
+        // Keep `allocate_ack_id` from later returning an id that the caller has chosen.
         self.next_ack_id = self.next_ack_id.max(ack_id.wrapping_add(1));
-        let order = self.requests.push(Pending::new(ack_id, frame, membership, false));
-        if self.can_send() && !self.requests.is_pausing() {
-            self.send_pending(now, order);
+        let position = self.requests.push(PendingRequest::new(ack_id, frame, membership, false));
+        if self.can_send() && !self.requests.is_backing_off() {
+            self.send_pending(now, position);
         }
         Ok(())
     }
@@ -138,7 +138,7 @@ impl Client {
 
     /// Returns the time at which [`Input::Timeout`] is due.
     pub fn poll_timeout(&self) -> Option<ClientTime> {
-        [self.connection_timeout(), self.requests.next_due()].into_iter().flatten().min()
+        [self.next_connection_deadline(), self.requests.next_deadline()].into_iter().flatten().min()
     }
 
     /// Returns the id of the current session, even while it is being resumed.
@@ -157,8 +157,8 @@ impl Client {
     }
 
     /// Returns true if `group` fits within `rejoin_groups_max`. Pending joins count towards the limit.
-    fn may_remember(&self, group: &GroupName) -> bool {
-        let groups: BTreeSet<&GroupName> = self.groups.iter().chain(self.requests.joining()).collect();
+    fn has_rejoin_capacity(&self, group: &GroupName) -> bool {
+        let groups: BTreeSet<&GroupName> = self.groups.iter().chain(self.requests.joining_groups()).collect();
         groups.contains(group) || groups.len() < self.settings.rejoin_groups_max
     }
 

@@ -7,86 +7,86 @@ use crate::wire::{AckError, AckId, ErrorName, GroupName, Upstream};
 
 /// A request's position in the queue. Never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Order(u64);
+pub(super) struct QueuePosition(u64);
 
 /// A request's effect on the client's group memberships.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Membership {
+pub(super) enum MembershipChange {
     Unchanged,
-    Joins(GroupName),
-    Leaves(GroupName),
+    Join(GroupName),
+    Leave(GroupName),
 }
 
 /// The event that a pending request is waiting for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Awaiting {
+pub(super) enum WaitReason {
     /// The gateway's ack. The request's timer is the ack timeout.
-    Answer,
+    Ack,
     /// The end of the pause after a failure.
     Retry,
 }
 
 #[derive(Debug)]
-pub(super) struct Pending {
+pub(super) struct PendingRequest {
     pub(super) ack_id: AckId,
     pub(super) frame: Frame,
-    pub(super) membership: Membership,
+    pub(super) membership: MembershipChange,
     /// True for a join that the client generated to restore a membership in a new session.
     pub(super) is_rejoin: bool,
     /// True once the request has been sent in the current session.
     pub(super) is_sent: bool,
-    awaiting: Awaiting,
+    wait_reason: WaitReason,
     /// Unacknowledged copies sent in the current session. While nonzero, the request may have been executed.
-    unanswered: u32,
+    unacked_copies: u32,
     retries: u32,
-    due: Option<ClientTime>,
+    deadline: Option<ClientTime>,
 }
 
-impl Pending {
-    pub(super) fn new(ack_id: AckId, frame: Frame, membership: Membership, is_rejoin: bool) -> Self {
+impl PendingRequest {
+    pub(super) fn new(ack_id: AckId, frame: Frame, membership: MembershipChange, is_rejoin: bool) -> Self {
         Self {
             ack_id,
             frame,
             membership,
             is_rejoin,
             is_sent: false,
-            awaiting: Awaiting::Answer,
-            unanswered: 0,
+            wait_reason: WaitReason::Ack,
+            unacked_copies: 0,
             retries: 0,
-            due: None,
+            deadline: None,
         }
     }
 
     /// Consumes one retry. Returns false if none is left.
-    fn may_retry(&mut self, retries_max: u32) -> bool {
-        let may = self.retries < retries_max;
-        self.retries += u32::from(may);
-        may
+    fn try_consume_retry(&mut self, retries_max: u32) -> bool {
+        let has_retry = self.retries < retries_max;
+        self.retries += u32::from(has_retry);
+        has_retry
     }
 
-    fn forget_session(&mut self) {
+    fn reset_for_new_session(&mut self) {
         self.is_sent = false;
-        self.unanswered = 0;
-        self.awaiting = Awaiting::Answer;
-        self.due = None;
+        self.unacked_copies = 0;
+        self.wait_reason = WaitReason::Ack;
+        self.deadline = None;
     }
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Requests {
-    next_order: u64,
-    line: BTreeMap<Order, Pending>,
-    by_ack_id: BTreeMap<AckId, Order>,
-    due: BTreeSet<(ClientTime, Order)>,
+pub(super) struct RequestQueue {
+    next_position: u64,
+    queue: BTreeMap<QueuePosition, PendingRequest>,
+    by_ack_id: BTreeMap<AckId, QueuePosition>,
+    deadlines: BTreeSet<(ClientTime, QueuePosition)>,
     /// The end of the pause after a failure. The failed requests are then resent in order, before any new
     /// one.
     retry_at: Option<ClientTime>,
     bytes: usize,
 }
 
-impl Requests {
+impl RequestQueue {
     pub(super) fn len(&self) -> usize {
-        self.line.len()
+        self.queue.len()
     }
 
     /// Returns the total size of the pending frames, in bytes.
@@ -99,123 +99,127 @@ impl Requests {
     }
 
     /// Returns the groups that pending requests would join.
-    pub(super) fn joining(&self) -> impl Iterator<Item = &GroupName> {
-        self.line.values().filter_map(|pending| match &pending.membership {
-            Membership::Joins(group) => Some(group),
-            Membership::Leaves(_) | Membership::Unchanged => None,
+    pub(super) fn joining_groups(&self) -> impl Iterator<Item = &GroupName> {
+        self.queue.values().filter_map(|pending| match &pending.membership {
+            MembershipChange::Join(group) => Some(group),
+            MembershipChange::Leave(_) | MembershipChange::Unchanged => None,
         })
     }
 
     /// Appends a request to the queue.
-    pub(super) fn push(&mut self, pending: Pending) -> Order {
-        let order = Order(self.next_order);
-        self.next_order += 1;
+    pub(super) fn push(&mut self, pending: PendingRequest) -> QueuePosition {
+        let position = QueuePosition(self.next_position);
+        self.next_position += 1;
         self.bytes += pending.frame.data.len();
-        self.by_ack_id.insert(pending.ack_id, order);
-        if let Some(due) = pending.due {
-            self.due.insert((due, order));
+        self.by_ack_id.insert(pending.ack_id, position);
+        if let Some(deadline) = pending.deadline {
+            self.deadlines.insert((deadline, position));
         }
-        self.line.insert(order, pending);
-        order
+        self.queue.insert(position, pending);
+        position
     }
 
-    pub(super) fn remove(&mut self, order: Order) -> Option<Pending> {
-        let pending = self.line.remove(&order)?;
+    pub(super) fn remove(&mut self, position: QueuePosition) -> Option<PendingRequest> {
+        let pending = self.queue.remove(&position)?;
         self.bytes -= pending.frame.data.len();
         self.by_ack_id.remove(&pending.ack_id);
-        if let Some(due) = pending.due {
-            self.due.remove(&(due, order));
+        if let Some(deadline) = pending.deadline {
+            self.deadlines.remove(&(deadline, position));
         }
         Some(pending)
     }
 
-    pub(super) fn get_mut(&mut self, order: Order) -> Option<&mut Pending> {
-        self.line.get_mut(&order)
+    pub(super) fn get_mut(&mut self, position: QueuePosition) -> Option<&mut PendingRequest> {
+        self.queue.get_mut(&position)
     }
 
     /// Finds the request with this ack id, provided it was sent in the current session.
-    pub(super) fn sent_with(&self, ack_id: AckId) -> Option<Order> {
-        let order = *self.by_ack_id.get(&ack_id)?;
-        self.line.get(&order).is_some_and(|pending| pending.is_sent).then_some(order)
+    pub(super) fn find_sent(&self, ack_id: AckId) -> Option<QueuePosition> {
+        let position = *self.by_ack_id.get(&ack_id)?;
+        self.queue.get(&position).is_some_and(|pending| pending.is_sent).then_some(position)
     }
 
     /// Sets or clears a request's timer.
-    pub(super) fn set_due(&mut self, order: Order, due: Option<ClientTime>) {
-        let Some(pending) = self.line.get_mut(&order) else { return };
-        if let Some(old) = pending.due.take() {
-            self.due.remove(&(old, order));
+    pub(super) fn set_deadline(&mut self, position: QueuePosition, deadline: Option<ClientTime>) {
+        let Some(pending) = self.queue.get_mut(&position) else { return };
+        if let Some(old_deadline) = pending.deadline.take() {
+            self.deadlines.remove(&(old_deadline, position));
         }
-        pending.due = due;
-        if let Some(due) = due {
-            self.due.insert((due, order));
+        pending.deadline = deadline;
+        if let Some(deadline) = deadline {
+            self.deadlines.insert((deadline, position));
         }
     }
 
     /// Returns the earliest timer deadline.
-    pub(super) fn next_due(&self) -> Option<ClientTime> {
-        self.due.first().map(|(due, _)| *due).into_iter().chain(self.retry_at).min()
+    pub(super) fn next_deadline(&self) -> Option<ClientTime> {
+        self.deadlines.first().map(|(deadline, _)| *deadline).into_iter().chain(self.retry_at).min()
     }
 
     /// Returns true while a new request would overtake a failed one.
-    pub(super) fn is_pausing(&self) -> bool {
+    pub(super) fn is_backing_off(&self) -> bool {
         self.retry_at.is_some()
     }
 
     /// Returns the requests whose timer has expired, earliest first.
-    pub(super) fn due_by(&self, now: ClientTime) -> Vec<Order> {
-        self.due.iter().take_while(|(due, _)| *due <= now).map(|(_, order)| *order).collect()
+    pub(super) fn expired(&self, now: ClientTime) -> Vec<QueuePosition> {
+        self.deadlines
+            .iter()
+            .take_while(|(deadline, _)| *deadline <= now)
+            .map(|(_, position)| *position)
+            .collect()
     }
 
     /// Returns all pending requests, in queue order.
-    pub(super) fn orders(&self) -> Vec<Order> {
-        self.line.keys().copied().collect()
+    pub(super) fn positions(&self) -> Vec<QueuePosition> {
+        self.queue.keys().copied().collect()
     }
 
     /// Returns the requests not yet sent in the current session.
-    pub(super) fn unsent(&self) -> Vec<Order> {
-        self.line.iter().filter(|(_, pending)| !pending.is_sent).map(|(order, _)| *order).collect()
+    pub(super) fn unsent(&self) -> Vec<QueuePosition> {
+        self.queue.iter().filter(|(_, pending)| !pending.is_sent).map(|(position, _)| *position).collect()
     }
 
     /// Cancels all timers after the socket is lost. They restart when the requests are resent.
     pub(super) fn stop_timers(&mut self) {
-        self.due.clear();
+        self.deadlines.clear();
         self.retry_at = None;
-        self.line.values_mut().for_each(|pending| pending.due = None);
+        self.queue.values_mut().for_each(|pending| pending.deadline = None);
     }
 
     /// Removes and returns all requests, in queue order.
-    pub(super) fn drain(&mut self) -> Vec<Pending> {
+    pub(super) fn drain(&mut self) -> Vec<PendingRequest> {
         self.by_ack_id.clear();
-        self.due.clear();
+        self.deadlines.clear();
         self.retry_at = None;
         self.bytes = 0;
-        std::mem::take(&mut self.line).into_values().collect()
+        std::mem::take(&mut self.queue).into_values().collect()
     }
 }
 
 impl Client {
     /// Sends a request and starts its ack timeout.
-    pub(super) fn send_pending(&mut self, now: ClientTime, order: Order) {
-        let Some(pending) = self.requests.get_mut(order) else { return };
+    pub(super) fn send_pending(&mut self, now: ClientTime, position: QueuePosition) {
+        let Some(pending) = self.requests.get_mut(position) else { return };
         pending.is_sent = true;
-        pending.unanswered = pending.unanswered.saturating_add(1);
-        pending.awaiting = Awaiting::Answer;
+        pending.unacked_copies = pending.unacked_copies.saturating_add(1);
+        pending.wait_reason = WaitReason::Ack;
         let frame = pending.frame.clone();
-        let due = self.settings.ack_timeout_ms.map(|ms| now.plus_ms(ms));
-        self.requests.set_due(order, due);
+        let deadline = self.settings.ack_timeout_ms.map(|ms| now.plus_ms(ms));
+        self.requests.set_deadline(position, deadline);
         self.send(frame);
     }
 
     /// Resends all pending requests after a resume, in their original order.
     pub(super) fn resend_requests(&mut self, now: ClientTime) {
-        for order in self.requests.orders() {
-            self.send_pending(now, order);
+        for position in self.requests.positions() {
+            self.send_pending(now, position);
         }
     }
 
     pub(super) fn send_unsent_requests(&mut self, now: ClientTime) {
-        for order in self.requests.unsent() {
-            self.send_pending(now, order);
+        for position in self.requests.unsent() {
+            self.send_pending(now, position);
         }
     }
 
@@ -228,10 +232,10 @@ impl Client {
                 self.requests.push(pending);
             }
             for group in self.groups.clone() {
-                let ack_id = self.fresh_ack_id();
+                let ack_id = self.allocate_ack_id();
                 let join = Upstream::JoinGroup { group: group.clone(), ack_id: Some(ack_id) };
                 let frame = self.encode(&join);
-                self.requests.push(Pending::new(ack_id, frame, Membership::Joins(group), true));
+                self.requests.push(PendingRequest::new(ack_id, frame, MembershipChange::Join(group), true));
             }
             for pending in unsent {
                 self.requests.push(pending);
@@ -240,20 +244,22 @@ impl Client {
         self.send_unsent_requests(now);
     }
 
-    pub(super) fn acked(&mut self, now: ClientTime, ack_id: AckId, error: Option<AckError>) {
-        let Some(order) = self.requests.sent_with(ack_id) else { return };
-        let Some(pending) = self.requests.get_mut(order) else { return };
-        pending.unanswered = pending.unanswered.saturating_sub(1);
-        let may_have_happened = pending.unanswered > 0;
+    pub(super) fn on_ack(&mut self, now: ClientTime, ack_id: AckId, error: Option<AckError>) {
+        let Some(position) = self.requests.find_sent(ack_id) else { return };
+        let Some(pending) = self.requests.get_mut(position) else { return };
+        pending.unacked_copies = pending.unacked_copies.saturating_sub(1);
+        let may_have_happened = pending.unacked_copies > 0;
         let outcome = match error {
             None => Outcome::Done,
             Some(error) => match error.name {
                 ErrorName::Duplicate => Outcome::Duplicate,
-                ErrorName::InternalServerError if pending.may_retry(self.settings.request_retries_max) => {
-                    pending.awaiting = Awaiting::Retry;
-                    let at =
+                ErrorName::InternalServerError
+                    if pending.try_consume_retry(self.settings.request_retries_max) =>
+                {
+                    pending.wait_reason = WaitReason::Retry;
+                    let retry_at =
                         *self.requests.retry_at.get_or_insert(now.plus_ms(self.settings.request_retry_ms));
-                    self.requests.set_due(order, Some(at));
+                    self.requests.set_deadline(position, Some(retry_at));
                     return;
                 }
                 ErrorName::InternalServerError
@@ -263,14 +269,14 @@ impl Client {
                 | ErrorName::BadRequest => Outcome::Refused { error, may_have_happened },
             },
         };
-        self.settle(order, outcome);
+        self.complete_request(position, outcome);
     }
 
-    fn settle(&mut self, order: Order, outcome: Outcome) {
-        let Some(pending) = self.requests.remove(order) else { return };
+    fn complete_request(&mut self, position: QueuePosition, outcome: Outcome) {
+        let Some(pending) = self.requests.remove(position) else { return };
         let succeeded = matches!(outcome, Outcome::Done | Outcome::Duplicate);
         match pending.membership {
-            Membership::Joins(group) if pending.is_rejoin => {
+            MembershipChange::Join(group) if pending.is_rejoin => {
                 if !succeeded {
                     self.groups.remove(&group);
                     let error = if let Outcome::Refused { error, .. } = outcome { Some(error) } else { None };
@@ -278,10 +284,10 @@ impl Client {
                 }
                 return;
             }
-            Membership::Joins(group) if succeeded && self.settings.auto_rejoin => {
+            MembershipChange::Join(group) if succeeded && self.settings.auto_rejoin => {
                 self.groups.insert(group);
             }
-            Membership::Leaves(group) if succeeded => {
+            MembershipChange::Leave(group) if succeeded => {
                 self.groups.remove(&group);
             }
             _ => {}
@@ -290,19 +296,19 @@ impl Client {
     }
 
     pub(super) fn fire_request_timers(&mut self, now: ClientTime) {
-        for order in self.requests.due_by(now) {
+        for position in self.requests.expired(now) {
             let retries_max = self.settings.request_retries_max;
-            let may_send = self.requests.get_mut(order).is_some_and(|pending| match pending.awaiting {
-                Awaiting::Retry => true,
-                Awaiting::Answer => pending.may_retry(retries_max),
+            let may_send = self.requests.get_mut(position).is_some_and(|pending| match pending.wait_reason {
+                WaitReason::Retry => true,
+                WaitReason::Ack => pending.try_consume_retry(retries_max),
             });
             if may_send {
-                self.send_pending(now, order);
+                self.send_pending(now, position);
             } else {
-                self.settle(order, Outcome::Unknown);
+                self.complete_request(position, Outcome::Unknown);
             }
         }
-        if self.requests.retry_at.take_if(|at| *at <= now).is_some() && self.can_send() {
+        if self.requests.retry_at.take_if(|retry_at| *retry_at <= now).is_some() && self.can_send() {
             self.send_unsent_requests(now);
         }
     }
@@ -310,18 +316,18 @@ impl Client {
     /// Handles the loss of the session, and with it the gateway's record of executed ack ids. Requests that
     /// were definitely not executed stay queued. The others become `Unknown`, unless `resend_to_new_session`
     /// allows a retry.
-    pub(super) fn requests_lost_session(&mut self) {
+    pub(super) fn requeue_after_session_loss(&mut self) {
         for mut pending in self.requests.drain() {
-            if let Membership::Leaves(group) = &pending.membership {
+            if let MembershipChange::Leave(group) = &pending.membership {
                 self.groups.remove(group);
             }
             if pending.is_rejoin {
                 continue;
             }
-            let is_in_doubt = pending.unanswered > 0;
+            let is_in_doubt = pending.unacked_copies > 0;
             let may_resend = self.settings.resend_to_new_session;
-            if !is_in_doubt || (may_resend && pending.may_retry(self.settings.request_retries_max)) {
-                pending.forget_session();
+            if !is_in_doubt || (may_resend && pending.try_consume_retry(self.settings.request_retries_max)) {
+                pending.reset_for_new_session();
                 self.requests.push(pending);
             } else {
                 self.outputs.push_back(Output::Outcome { ack_id: pending.ack_id, outcome: Outcome::Unknown });
@@ -330,10 +336,11 @@ impl Client {
     }
 
     /// Completes all pending requests when the client stops.
-    pub(super) fn give_up_requests(&mut self) {
+    pub(super) fn abandon_requests(&mut self) {
         for pending in self.requests.drain() {
             if !pending.is_rejoin {
-                let outcome = if pending.unanswered > 0 { Outcome::Unknown } else { Outcome::NotExecuted };
+                let outcome =
+                    if pending.unacked_copies > 0 { Outcome::Unknown } else { Outcome::NotExecuted };
                 self.outputs.push_back(Output::Outcome { ack_id: pending.ack_id, outcome });
             }
         }

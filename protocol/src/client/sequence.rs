@@ -15,12 +15,12 @@ pub(super) struct Arrival {
 
 /// The sequence state of one session. It survives reconnects.
 #[derive(Debug, Default)]
-pub(super) struct Sequence {
+pub(super) struct SequenceTracker {
     largest: SequenceId,
-    due: Option<ClientTime>,
+    ack_deadline: Option<ClientTime>,
 }
 
-impl Sequence {
+impl SequenceTracker {
     /// Returns the largest id seen, or 0 before the first.
     pub(super) fn largest(&self) -> SequenceId {
         self.largest
@@ -28,29 +28,29 @@ impl Sequence {
 
     /// Records a message and schedules an ack. Duplicates are acknowledged too, because they mean that the
     /// earlier ack did not arrive.
-    pub(super) fn arrive(&mut self, now: ClientTime, id: SequenceId, ack_ms: u64) -> Arrival {
+    pub(super) fn record(&mut self, now: ClientTime, id: SequenceId, ack_ms: u64) -> Arrival {
         let is_new = id > self.largest;
         let is_jump = is_new && id - self.largest > QUICK_ACK_JUMP;
         self.largest = self.largest.max(id);
-        self.due.get_or_insert(now.plus_ms(ack_ms));
+        self.ack_deadline.get_or_insert(now.plus_ms(ack_ms));
         Arrival { is_new, is_jump }
     }
 
     /// Restarts the ack timer for a new socket, if an ack is pending.
-    pub(super) fn wait_anew(&mut self, now: ClientTime, ack_ms: u64) {
-        if self.due.is_some() {
-            self.due = Some(now.plus_ms(ack_ms));
+    pub(super) fn restart_ack_timer(&mut self, now: ClientTime, ack_ms: u64) {
+        if self.ack_deadline.is_some() {
+            self.ack_deadline = Some(now.plus_ms(ack_ms));
         }
     }
 
     /// Returns the time at which the next ack is due.
-    pub(super) fn due(&self) -> Option<ClientTime> {
-        self.due
+    pub(super) fn ack_deadline(&self) -> Option<ClientTime> {
+        self.ack_deadline
     }
 
     /// Clears the ack timer and returns the id to acknowledge.
     pub(super) fn take_ack(&mut self) -> SequenceId {
-        self.due = None;
+        self.ack_deadline = None;
         self.largest
     }
 }

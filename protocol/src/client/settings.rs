@@ -18,7 +18,7 @@ pub struct ClientSettings {
     /// If true, a jump in sequence ids is acknowledged immediately. See [`QUICK_ACK_JUMP`].
     pub quick_ack: bool,
     /// If true, the sequence ack timer restarts with each new socket.
-    pub sequence_ack_anew: bool,
+    pub restart_ack_timer_on_resume: bool,
     /// The timeout after which an unacknowledged request is resent with the same ack id. `None` waits
     /// forever.
     pub ack_timeout_ms: Option<u64>,
@@ -31,9 +31,9 @@ pub struct ClientSettings {
     /// The maximum total size of the pending requests' frames, in bytes.
     pub pending_bytes_max: usize,
     /// The ping interval. `None` disables pings.
-    pub ping_ms: Option<u64>,
+    pub ping_interval_ms: Option<u64>,
     /// The idle timeout: the socket is abandoned if nothing arrives for this long. `None` disables it.
-    pub silence_ms_max: Option<u64>,
+    pub idle_timeout_ms: Option<u64>,
     /// If true, requests are sent as soon as the socket opens, without waiting for `connected`. Their result
     /// is then unknown if the socket is lost before the session id arrives.
     pub requests_before_connected: bool,
@@ -61,14 +61,14 @@ impl Default for ClientSettings {
             connect_timeout_ms: 10_000,
             sequence_ack_ms: 1_000,
             quick_ack: true,
-            sequence_ack_anew: false,
+            restart_ack_timer_on_resume: false,
             ack_timeout_ms: Some(30_000),
             request_retry_ms: 1_000,
             request_retries_max: 3,
             pending_requests_max: 1024,
             pending_bytes_max: 4 * 1024 * 1024,
-            ping_ms: Some(20_000),
-            silence_ms_max: Some(120_000),
+            ping_interval_ms: Some(20_000),
+            idle_timeout_ms: Some(120_000),
             requests_before_connected: false,
             auto_rejoin: true,
             rejoin_groups_max: 1000,
@@ -88,8 +88,8 @@ impl ClientSettings {
     pub fn like_python() -> Self {
         Self {
             quick_ack: false,
-            ping_ms: None,
-            silence_ms_max: None,
+            ping_interval_ms: None,
+            idle_timeout_ms: None,
             requests_before_connected: true,
             ..Self::default()
         }
@@ -97,6 +97,6 @@ impl ClientSettings {
 
     /// Imitates the official Java client: a sequence ack every 5 s per socket, no quick ack and no pings.
     pub fn like_java() -> Self {
-        Self { sequence_ack_ms: 5_000, sequence_ack_anew: true, ..Self::like_python() }
+        Self { sequence_ack_ms: 5_000, restart_ack_timer_on_resume: true, ..Self::like_python() }
     }
 }

@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use crate::log::{BootId, Time};
 
 /// The delay between reading back a heartbeat and sending the next, in milliseconds.
-pub const BEAT_MS: u64 = 1_000;
+pub const HEARTBEAT_INTERVAL_MS: u64 = 1_000;
 /// The minimum interval between two probes of one boot, in milliseconds.
-pub const PROBE_MS: u64 = 1_000;
+pub const PROBE_INTERVAL_MS: u64 = 1_000;
 /// A peer is suspected when this many of our own heartbeats have been read back since its last one.
-const SILENT_BEATS: u64 = 10;
+const SILENT_HEARTBEATS: u64 = 10;
 /// A peer that is silent for this many of our heartbeats is suspected only if probes also find it absent.
-const MISSED_BEATS: u64 = 2;
+const MISSED_HEARTBEATS: u64 = 2;
 /// Consecutive probes that must find a peer absent. They span three seconds.
 const ABSENT_PROBES: u64 = 4;
 /// Probes are ignored while our own heartbeat has been in flight for longer than this, in milliseconds,
@@ -21,7 +21,7 @@ const STALLED_MS: u64 = 1_000;
 /// in the store takes at most 9 s.
 const ISOLATED_MS: u64 = 12_000;
 /// A peer is forgotten after no hub has listed it as live for this many of our heartbeats.
-pub(super) const FORGET_BEATS: u64 = 30;
+pub(super) const PEER_EXPIRY_HEARTBEATS: u64 = 30;
 
 /// The reason why a boot is suspected to be gone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,98 +37,110 @@ pub enum Suspicion {
 /// One gateway's view of its own heartbeats and those of the live boots in its hubs.
 #[derive(Debug)]
 pub struct Liveness {
-    me: BootId,
+    own_boot: BootId,
     /// The number of our own heartbeats read back from the log.
-    beats: u64,
+    heartbeats: u64,
     /// The time to send the next heartbeat. `None` while one is in flight.
-    due: Option<Time>,
+    next_heartbeat_at: Option<Time>,
     /// The time at which the outstanding heartbeat was first sent.
-    out_since: Option<Time>,
+    in_flight_since: Option<Time>,
     peers: BTreeMap<BootId, Peer>,
 }
 
 #[derive(Debug)]
 struct Peer {
-    /// The value of `beats` at the peer's last heartbeat, or when tracking started.
-    heard: u64,
-    /// The value of `beats` when a hub last listed the peer as live.
-    expected: u64,
+    /// The value of `heartbeats` at the peer's last heartbeat, or when tracking started.
+    last_heard: u64,
+    /// The value of `heartbeats` when a hub last listed the peer as live.
+    last_listed: u64,
     absent_probes: u64,
 }
 
 impl Liveness {
-    /// Creates the state for boot `me`, with its first heartbeat due immediately.
-    pub fn new(me: BootId) -> Self {
-        Self { me, beats: 0, due: Some(Time(0)), out_since: None, peers: BTreeMap::new() }
+    /// Creates the state for boot `own_boot`, with its first heartbeat due immediately.
+    pub fn new(own_boot: BootId) -> Self {
+        Self {
+            own_boot,
+            heartbeats: 0,
+            next_heartbeat_at: Some(Time(0)),
+            in_flight_since: None,
+            peers: BTreeMap::new(),
+        }
     }
 
     /// Returns the number of the heartbeat to append now, if one is due. Only one is in flight at a time, so
     /// a stall is not followed by a burst.
-    pub fn poll_beat(&mut self, now: Time) -> Option<u64> {
-        self.due.take_if(|due| *due <= now)?;
-        self.out_since.get_or_insert(now);
-        Some(self.beats + 1)
+    pub fn poll_heartbeat(&mut self, now: Time) -> Option<u64> {
+        self.next_heartbeat_at.take_if(|next_heartbeat_at| *next_heartbeat_at <= now)?;
+        self.in_flight_since.get_or_insert(now);
+        Some(self.heartbeats + 1)
     }
 
     /// Schedules an immediate retry after a heartbeat could not be appended.
-    pub fn beat_failed(&mut self, now: Time) {
-        self.due.get_or_insert(now);
+    pub fn on_heartbeat_failed(&mut self, now: Time) {
+        self.next_heartbeat_at.get_or_insert(now);
     }
 
     /// Applies the next heartbeat from the cluster's log.
-    pub fn fold(&mut self, now: Time, boot: BootId, number: u64) {
-        if boot == self.me && number > self.beats {
-            (self.beats, self.due, self.out_since) = (number, Some(now.plus_ms(BEAT_MS)), None);
-            self.peers.retain(|_, peer| number - peer.expected < FORGET_BEATS);
+    pub fn apply_heartbeat(&mut self, now: Time, boot: BootId, number: u64) {
+        if boot == self.own_boot && number > self.heartbeats {
+            (self.heartbeats, self.next_heartbeat_at, self.in_flight_since) =
+                (number, Some(now.plus_ms(HEARTBEAT_INTERVAL_MS)), None);
+            self.peers.retain(|_, peer| number - peer.last_listed < PEER_EXPIRY_HEARTBEATS);
         } else if let Some(peer) = self.peers.get_mut(&boot) {
-            (peer.heard, peer.absent_probes) = (self.beats, 0);
+            (peer.last_heard, peer.absent_probes) = (self.heartbeats, 0);
         }
     }
 
-    /// Returns the boots to probe every [`PROBE_MS`].
-    pub fn to_probe(&self) -> Vec<BootId> {
+    /// Returns the boots to probe every [`PROBE_INTERVAL_MS`].
+    pub fn probe_targets(&self) -> Vec<BootId> {
         self.peers.keys().copied().collect()
     }
 
     /// Records a probe's result. Set `is_absent` only if the store reported the boot absent, not on a
     /// timeout.
-    pub fn probed(&mut self, now: Time, boot: BootId, is_absent: bool) {
-        let counts = is_absent && self.out_since.is_none_or(|since| now <= since.plus_ms(STALLED_MS));
+    pub fn on_probe_result(&mut self, now: Time, boot: BootId, is_absent: bool) {
+        let counts_as_absent =
+            is_absent && self.in_flight_since.is_none_or(|since| now <= since.plus_ms(STALLED_MS));
         if let Some(peer) = self.peers.get_mut(&boot) {
-            peer.absent_probes = if counts { peer.absent_probes + 1 } else { 0 };
+            peer.absent_probes = if counts_as_absent { peer.absent_probes + 1 } else { 0 };
         }
     }
 
     /// Returns the number of this gateway's heartbeats read back from the log.
-    pub fn beats(&self) -> u64 {
-        self.beats
+    pub fn heartbeats(&self) -> u64 {
+        self.heartbeats
     }
 
     /// Returns the time since which the cluster has been unreachable, or `None` if this gateway is not
     /// isolated.
     pub fn isolated_since(&self, now: Time) -> Option<Time> {
-        self.out_since.filter(|since| now >= since.plus_ms(ISOLATED_MS))
+        self.in_flight_since.filter(|since| now >= since.plus_ms(ISOLATED_MS))
     }
 
     /// Returns true if `boot` has missed more heartbeats than timing differences between gateways can
     /// explain.
-    pub fn misses(&self, boot: BootId) -> bool {
-        self.peers.get(&boot).is_some_and(|peer| self.beats - peer.heard > MISSED_BEATS)
+    pub fn is_missing_heartbeats(&self, boot: BootId) -> bool {
+        self.peers.get(&boot).is_some_and(|peer| self.heartbeats - peer.last_heard > MISSED_HEARTBEATS)
     }
 
-    pub(super) fn me(&self) -> BootId {
-        self.me
+    pub(super) fn own_boot(&self) -> BootId {
+        self.own_boot
     }
 
     /// Returns the reason to suspect a live boot, if any. Starts tracking the boot if it is new, so one that
     /// never sends a heartbeat is suspected too.
-    pub(super) fn judge(&mut self, boot: BootId) -> Option<Suspicion> {
-        let beats = self.beats;
-        let peer = self.peers.entry(boot).or_insert(Peer { heard: beats, expected: beats, absent_probes: 0 });
-        peer.expected = beats;
-        match beats - peer.heard {
-            MISSED_BEATS.. if peer.absent_probes >= ABSENT_PROBES => Some(Suspicion::Absent),
-            SILENT_BEATS.. => Some(Suspicion::Silent),
+    pub(super) fn check_peer(&mut self, boot: BootId) -> Option<Suspicion> {
+        let heartbeats = self.heartbeats;
+        let peer = self.peers.entry(boot).or_insert(Peer {
+            last_heard: heartbeats,
+            last_listed: heartbeats,
+            absent_probes: 0,
+        });
+        peer.last_listed = heartbeats;
+        match heartbeats - peer.last_heard {
+            MISSED_HEARTBEATS.. if peer.absent_probes >= ABSENT_PROBES => Some(Suspicion::Absent),
+            SILENT_HEARTBEATS.. => Some(Suspicion::Silent),
             _ => None,
         }
     }

@@ -1,22 +1,22 @@
 //! Failure detection between the gateways of a cluster.
 //!
-//! Every gateway appends a heartbeat ([`Beat`](crate::log::Beat)) to the cluster's log about once a second,
+//! Every gateway appends a heartbeat ([`Heartbeat`](crate::log::Heartbeat)) to the cluster's log about once a second,
 //! and reads all heartbeats. It measures a peer's silence by counting its *own heartbeats read back*, not in
 //! seconds. A leader election in the store delays all heartbeats equally, so it causes no suspicion. A false
 //! suspicion costs a restart but loses no data, because `NodeGone` fences the boot in each hub's log.
 //!
 //! * [`Liveness`] schedules heartbeats and probes, suspects peers, and detects this gateway's isolation.
-//! * [`HubWatch`] decides when to declare a peer gone in one hub.
+//! * [`HubFailureDetector`] decides when to declare a peer gone in one hub.
 //! * [`Evacuation`] decides when an isolated gateway disconnects its clients.
 //!
 //! The caller transports heartbeats and probes. All times come from a monotonic clock.
 
 mod evacuation;
-mod hub_watch;
+mod failure_detector;
 mod liveness;
 #[cfg(test)]
 mod tests;
 
-pub use evacuation::{Evacuation, SendAway};
-pub use hub_watch::HubWatch;
-pub use liveness::{BEAT_MS, Liveness, PROBE_MS, Suspicion};
+pub use evacuation::{Evacuation, EvacuationScope};
+pub use failure_detector::HubFailureDetector;
+pub use liveness::{HEARTBEAT_INTERVAL_MS, Liveness, PROBE_INTERVAL_MS, Suspicion};

@@ -6,4 +6,4 @@
 mod shard;
 pub mod socket;
 
-pub use shard::{Appending, Folded, ShardDriver, ShardOutput};
+pub use shard::{AppendHandle, ReplaySummary, ShardDriver, ShardOutput};

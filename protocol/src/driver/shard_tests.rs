@@ -1,18 +1,18 @@
 use std::task::Waker;
 
 use super::*;
-use crate::hub::{HubSettings, NewSession, Opening, ShardId};
+use crate::hub::{NewSession, OpenRequest, ShardConfig, ShardId};
 use crate::log::{BootId, SessionIdentity};
-use crate::session::{MemoryBudget, OutboxLimits, Request, RequestBounds, SessionLimits};
+use crate::session::{MemoryBudget, OutboxLimits, Request, RequestLimits, SessionLimits};
 use crate::wire::{ConnectionId, GroupName, ReconnectionToken, Subprotocol, Upstream};
 
 const NOW: Time = Time(1_000_000);
 const BOOT: BootId = BootId(1);
 
-fn settings() -> HubSettings {
-    HubSettings {
+fn settings() -> ShardConfig {
+    ShardConfig {
         outbox: OutboxLimits { messages_max: 100, bytes_max: 1 << 20 },
-        requests: RequestBounds { requests_max: 100, request_bytes_max: 1 << 20, reply_bytes_max: 1 << 20 },
+        requests: RequestLimits { requests_max: 100, request_bytes_max: 1 << 20, reply_bytes_max: 1 << 20 },
         ack_window_ids: 100,
         session_retention_seconds: 60,
         sessions: SessionLimits::default(),
@@ -22,46 +22,46 @@ fn settings() -> HubSettings {
 }
 
 /// A driver, its log, and the offset at which that goes on.
-struct Bench {
+struct Fixture {
     driver: ShardDriver,
-    next: u64,
-    attached: Vec<Attachment>,
-    opened: u64,
+    next_offset: u64,
+    attachments: Vec<Attachment>,
+    open_count: u64,
 }
 
-impl Bench {
+impl Fixture {
     /// One whose log held so many records.
-    fn new(records: u64, outlives_process: bool) -> Self {
-        let shard = Shard::new(settings(), ShardId::WHOLE, BOOT, Arc::new(MemoryBudget::new(usize::MAX)));
-        let driver = ShardDriver::new(shard, Offset(0), Offset(records), outlives_process);
-        Self { driver, next: 0, attached: Vec::new(), opened: 0 }
+    fn new(records: u64, is_log_persistent: bool) -> Self {
+        let shard = Shard::new(settings(), ShardId::UNSHARDED, BOOT, Arc::new(MemoryBudget::new(usize::MAX)));
+        let driver = ShardDriver::new(shard, Offset(0), Offset(records), is_log_persistent);
+        Self { driver, next_offset: 0, attachments: Vec::new(), open_count: 0 }
     }
 
     /// One that takes sockets.
-    fn live(outlives_process: bool) -> Self {
-        let mut bench = Self::new(0, outlives_process);
-        bench.turn();
-        bench.records(vec![Arc::new(Shard::booted(BOOT, NOW, false))]);
-        bench.turn();
-        bench
+    fn live(is_log_persistent: bool) -> Self {
+        let mut fixture = Self::new(0, is_log_persistent);
+        fixture.turn();
+        fixture.records(vec![Arc::new(Shard::booted_record(BOOT, NOW, false))]);
+        fixture.turn();
+        fixture
     }
 
     /// Records come from the log.
     fn records(&mut self, records: Vec<Arc<Record>>) {
-        assert!(self.driver.takes_records());
+        assert!(self.driver.accepts_records());
         let records = records.into_iter().map(|record| {
-            self.next += 1;
-            (Offset(self.next - 1), record)
+            self.next_offset += 1;
+            (Offset(self.next_offset - 1), record)
         });
         let records = records.collect();
         self.driver.handle(NOW, Input::Records(records));
     }
 
     fn open(&mut self) {
-        self.opened += 1;
+        self.open_count += 1;
         let session = NewSession {
             identity: SessionIdentity {
-                connection_id: ConnectionId::new(&format!("c{}", self.opened)),
+                connection_id: ConnectionId::new(&format!("c{}", self.open_count)),
                 user_id: None,
                 subprotocol: Subprotocol::JsonReliable,
                 custom_subprotocol: None,
@@ -71,25 +71,25 @@ impl Bench {
             reconnection_token: Some(ReconnectionToken("token".to_owned())),
             state: None,
         };
-        self.driver.handle(NOW, Opening { open: OpenId(self.opened), session }.into());
+        self.driver.handle(NOW, OpenRequest { open_id: OpenId(self.open_count), session }.into());
     }
 
     fn join(&mut self, client: usize, ack_id: u64) {
         let group = GroupName::new("group").unwrap();
         let message = Upstream::JoinGroup { group, ack_id: Some(ack_id) };
-        let session = self.attached[client].session;
+        let session = self.attachments[client].session;
         let requests = vec![Request { message, bytes: 10 }];
         self.driver.handle(NOW, Input::Requests { session, requests });
     }
 
     /// The rest of a turn. Its appends are returned.
-    fn turn(&mut self) -> Vec<(Appending, Vec<Arc<Record>>)> {
-        self.driver.serve(NOW);
+    fn turn(&mut self) -> Vec<(AppendHandle, Vec<Arc<Record>>)> {
+        self.driver.run_due_work(NOW);
         let mut appends = Vec::new();
         while let Some(output) = self.driver.poll_output() {
             match output {
-                ShardOutput::Append(appending, records) => appends.push((appending, records)),
-                ShardOutput::Opened(_, outcome) => self.attached.push(outcome.unwrap()),
+                ShardOutput::Append(handle, records) => appends.push((handle, records)),
+                ShardOutput::Opened(_, outcome) => self.attachments.push(outcome.unwrap()),
                 _ => {}
             }
         }
@@ -98,9 +98,9 @@ impl Bench {
     }
 
     /// What this turn appends is stored, and comes back in the next one.
-    fn settle(&mut self) {
-        for (appending, records) in self.turn() {
-            self.driver.append_done(NOW, appending, Ok(()));
+    fn commit_appends(&mut self) {
+        for (handle, records) in self.turn() {
+            self.driver.append_done(NOW, handle, Ok(()));
             self.records(records);
         }
         assert!(self.turn().is_empty());
@@ -108,140 +108,142 @@ impl Bench {
 }
 
 #[test]
-fn a_start_tells_that_what_was_there_is_folded_and_then_that_it_is_live() {
-    let mut bench = Bench::new(2, true);
-    assert!(bench.driver.poll_output().is_none());
-    let earlier = |boot| Arc::new(Shard::booted(BootId(boot), Time(boot as u64), false));
-    bench.records(vec![earlier(7)]);
-    assert!(bench.driver.poll_output().is_none(), "there is more in the log");
-    bench.records(vec![earlier(8)]);
-    let folded = Folded { time: Time(8), untold: 0 };
-    assert!(matches!(bench.driver.poll_output(), Some(ShardOutput::Folded(told)) if told == folded));
-    assert!(bench.driver.poll_output().is_none());
-    assert!(!bench.driver.has_applied(None), "nobody sees a shard that is not live");
-    bench.records(vec![Arc::new(Shard::booted(BOOT, NOW, false))]);
-    assert!(matches!(bench.driver.poll_output(), Some(ShardOutput::Live)));
-    assert!(bench.driver.poll_output().is_none());
-    assert!(bench.driver.has_applied(Some(Offset(2))) && !bench.driver.has_applied(Some(Offset(3))));
+fn startup_reports_replayed_and_then_live() {
+    let mut fixture = Fixture::new(2, true);
+    assert!(fixture.driver.poll_output().is_none());
+    let earlier_boot = |boot| Arc::new(Shard::booted_record(BootId(boot), Time(boot as u64), false));
+    fixture.records(vec![earlier_boot(7)]);
+    assert!(fixture.driver.poll_output().is_none(), "there is more in the log");
+    fixture.records(vec![earlier_boot(8)]);
+    let summary = ReplaySummary { time: Time(8), pending_notifications: 0 };
+    assert!(
+        matches!(fixture.driver.poll_output(), Some(ShardOutput::Replayed(reported)) if reported == summary)
+    );
+    assert!(fixture.driver.poll_output().is_none());
+    assert!(!fixture.driver.has_applied(None), "nobody sees a shard that is not live");
+    fixture.records(vec![Arc::new(Shard::booted_record(BOOT, NOW, false))]);
+    assert!(matches!(fixture.driver.poll_output(), Some(ShardOutput::Live)));
+    assert!(fixture.driver.poll_output().is_none());
+    assert!(fixture.driver.has_applied(Some(Offset(2))) && !fixture.driver.has_applied(Some(Offset(3))));
 }
 
 #[test]
-fn what_a_turn_appends_goes_together_and_fails_together() {
-    let mut bench = Bench::live(true);
-    (0..3).for_each(|_| bench.open());
-    bench.settle();
-    assert_eq!(bench.attached.len(), 3);
+fn appends_of_one_turn_are_merged_and_fail_together() {
+    let mut fixture = Fixture::live(true);
+    (0..3).for_each(|_| fixture.open());
+    fixture.commit_appends();
+    assert_eq!(fixture.attachments.len(), 3);
     for client in 0..3 {
-        bench.join(client, 1);
+        fixture.join(client, 1);
     }
-    let mut appends = bench.turn();
-    let (appending, records) = appends.pop().unwrap();
+    let mut appends = fixture.turn();
+    let (handle, records) = appends.pop().unwrap();
     assert!(appends.is_empty());
-    assert_eq!((appending.ids().len(), records.len()), (3, 3));
-    bench.driver.append_done(NOW, appending, Err(Certainty::Definite));
-    assert!(bench.turn().is_empty());
+    assert_eq!((handle.ids().len(), records.len()), (3, 3));
+    fixture.driver.append_done(NOW, handle, Err(FailureCertainty::Definite));
+    assert!(fixture.turn().is_empty());
     // Each of them has heard of it: it asks for the next thing.
     for client in 0..3 {
-        bench.join(client, 2);
+        fixture.join(client, 2);
     }
-    let appends = bench.turn();
+    let appends = fixture.turn();
     assert_eq!(appends.iter().map(|(_, records)| records.len()).sum::<usize>(), 3);
 }
 
 #[test]
-fn a_process_ends_when_appends_are_settled_and_all_that_was_acknowledged_is_marked() {
-    let mut bench = Bench::live(true);
-    bench.open();
-    bench.settle();
-    assert!(!bench.driver.is_drained(), "nobody has asked for it");
-    bench.join(0, 1);
-    let (appending, records) = bench.turn().pop().unwrap();
-    bench.driver.drain(NOW);
-    assert!(bench.turn().is_empty());
-    assert!(!bench.driver.is_drained(), "an append is under way");
-    bench.driver.append_done(NOW, appending, Ok(()));
-    bench.records(records);
-    bench.turn();
-    assert!(bench.driver.is_drained());
+fn draining_waits_for_appends_in_flight() {
+    let mut fixture = Fixture::live(true);
+    fixture.open();
+    fixture.commit_appends();
+    assert!(!fixture.driver.is_drained(), "nobody has asked for it");
+    fixture.join(0, 1);
+    let (handle, records) = fixture.turn().pop().unwrap();
+    fixture.driver.drain(NOW);
+    assert!(fixture.turn().is_empty());
+    assert!(!fixture.driver.is_drained(), "an append is under way");
+    fixture.driver.append_done(NOW, handle, Ok(()));
+    fixture.records(records);
+    fixture.turn();
+    assert!(fixture.driver.is_drained());
 }
 
 #[test]
-fn with_a_log_that_goes_with_the_process_all_sessions_are_over_before_it_ends() {
-    let mut bench = Bench::live(false);
-    bench.open();
-    bench.settle();
-    bench.driver.drain(NOW);
-    let appends = bench.turn();
-    assert!(!appends.is_empty() && !bench.driver.is_drained());
-    for (appending, records) in appends {
-        bench.driver.append_done(NOW, appending, Ok(()));
-        bench.records(records);
+fn draining_with_a_non_persistent_log_ends_all_sessions() {
+    let mut fixture = Fixture::live(false);
+    fixture.open();
+    fixture.commit_appends();
+    fixture.driver.drain(NOW);
+    let appends = fixture.turn();
+    assert!(!appends.is_empty() && !fixture.driver.is_drained());
+    for (handle, records) in appends {
+        fixture.driver.append_done(NOW, handle, Ok(()));
+        fixture.records(records);
     }
-    bench.turn();
-    assert!(bench.driver.is_drained());
-    assert_eq!(bench.driver.shard().sessions(), 0);
+    fixture.turn();
+    assert!(fixture.driver.is_drained());
+    assert_eq!(fixture.driver.shard().session_count(), 0);
 }
 
 #[test]
-fn steps_are_taken_until_the_process_is_about_to_end() {
-    let mut bench = Bench::live(true);
-    let due = Some(Time(5));
-    assert_eq!(bench.driver.poll_timeout(due), due);
-    assert!(bench.driver.is_idle());
-    assert!(bench.driver.step(|_| Step::More).is_none());
-    assert!(bench.driver.wants_turn() && !bench.driver.is_idle());
-    assert_eq!(bench.driver.step(|_| Step::Write(Vec::new())), Some(Vec::new()));
-    assert!(!bench.driver.wants_turn() && !bench.driver.is_idle(), "it is being written");
-    bench.driver.written();
-    assert!(bench.driver.is_idle());
-    bench.driver.step(|_| Step::More);
-    bench.driver.drain(NOW);
-    assert!(bench.driver.step(|_| unreachable!("a step of a process that ends")).is_none());
-    assert!(!bench.driver.wants_turn());
-    assert_eq!(bench.driver.poll_timeout(due), None);
+fn checkpoint_steps_stop_when_draining_starts() {
+    let mut fixture = Fixture::live(true);
+    let deadline = Some(Time(5));
+    assert_eq!(fixture.driver.poll_timeout(deadline), deadline);
+    assert!(fixture.driver.is_idle());
+    assert!(fixture.driver.checkpoint_step(|_| CheckpointStep::Continue).is_none());
+    assert!(fixture.driver.needs_turn() && !fixture.driver.is_idle());
+    assert_eq!(fixture.driver.checkpoint_step(|_| CheckpointStep::Write(Vec::new())), Some(Vec::new()));
+    assert!(!fixture.driver.needs_turn() && !fixture.driver.is_idle(), "it is being written");
+    fixture.driver.on_checkpoint_written();
+    assert!(fixture.driver.is_idle());
+    fixture.driver.checkpoint_step(|_| CheckpointStep::Continue);
+    fixture.driver.drain(NOW);
+    assert!(fixture.driver.checkpoint_step(|_| unreachable!("a step of a process that ends")).is_none());
+    assert!(!fixture.driver.needs_turn());
+    assert_eq!(fixture.driver.poll_timeout(deadline), None);
 }
 
 #[test]
-fn records_that_wait_go_on_turn_by_turn_and_none_come_meanwhile() {
-    let mut shard = Shard::new(settings(), ShardId::WHOLE, BOOT, Arc::new(MemoryBudget::new(usize::MAX)));
-    shard.fold_in_portions_of(1);
+fn pending_records_are_applied_turn_by_turn_and_block_new_ones() {
+    let mut shard = Shard::new(settings(), ShardId::UNSHARDED, BOOT, Arc::new(MemoryBudget::new(usize::MAX)));
+    shard.set_fold_steps_max(1);
     let driver = ShardDriver::new(shard, Offset(0), Offset(3), true);
-    let mut bench = Bench { driver, next: 0, attached: Vec::new(), opened: 0 };
-    let booted = |boot| Arc::new(Shard::booted(BootId(boot), Time(1), false));
-    bench.records((7..10).map(booted).collect());
+    let mut fixture = Fixture { driver, next_offset: 0, attachments: Vec::new(), open_count: 0 };
+    let booted = |boot| Arc::new(Shard::booted_record(BootId(boot), Time(1), false));
+    fixture.records((7..10).map(booted).collect());
     for applied in [0, 1, 2] {
-        bench.turn();
-        assert_eq!(bench.driver.shard().applied(), Some(Offset(applied)));
-        assert_eq!(bench.driver.takes_records(), applied == 2);
-        assert_eq!(bench.driver.wants_turn(), applied < 2);
+        fixture.turn();
+        assert_eq!(fixture.driver.shard().applied_offset(), Some(Offset(applied)));
+        assert_eq!(fixture.driver.accepts_records(), applied == 2);
+        assert_eq!(fixture.driver.needs_turn(), applied < 2);
     }
 }
 
 #[test]
-fn a_timer_that_is_due_fires_in_a_turn_for_something_else() {
-    let mut bench = Bench::live(true);
-    bench.open();
-    bench.settle();
-    let session = bench.attached[0].session;
+fn a_due_timer_fires_in_any_turn() {
+    let mut fixture = Fixture::live(true);
+    fixture.open();
+    fixture.commit_appends();
+    let session = fixture.attachments[0].session;
     let lost = Input::SocketClosed { session, end: crate::hub::SocketEnd::Lost };
-    bench.driver.handle(NOW, lost);
-    bench.turn();
-    let due = bench.driver.poll_timeout(None).unwrap();
-    assert!(bench.driver.poll_acknowledged(&mut Context::from_waker(Waker::noop())).is_pending());
-    bench.driver.serve(Time(due.0 - 1));
-    assert!(bench.turn().is_empty());
-    bench.driver.serve(due);
-    assert_eq!(bench.turn().len(), 1, "the session has expired");
+    fixture.driver.handle(NOW, lost);
+    fixture.turn();
+    let deadline = fixture.driver.poll_timeout(None).unwrap();
+    assert!(fixture.driver.poll_acknowledged(&mut Context::from_waker(Waker::noop())).is_pending());
+    fixture.driver.run_due_work(Time(deadline.0 - 1));
+    assert!(fixture.turn().is_empty());
+    fixture.driver.run_due_work(deadline);
+    assert_eq!(fixture.turn().len(), 1, "the session has expired");
 }
 
 #[test]
-fn a_full_shared_log_refused_the_end_of_a_gateway_for_a_request_in_the_same_turn() {
-    let mut bench = Bench::new(0, true);
+fn a_node_gone_record_is_not_merged_with_other_appends_in_a_shared_log() {
+    let mut fixture = Fixture::new(0, true);
     let name = crate::log::NodeName::new("gw").unwrap();
-    bench.records(vec![Arc::new(Shard::node_started(BOOT, name, Offset(0), NOW, false))]);
-    bench.turn();
-    bench.open();
-    bench.driver.handle(NOW, Input::Gone(BOOT));
-    let outputs = std::iter::from_fn(|| bench.driver.poll_output());
+    fixture.records(vec![Arc::new(Shard::node_started_record(BOOT, name, Offset(0), NOW, false))]);
+    fixture.turn();
+    fixture.open();
+    fixture.driver.handle(NOW, Input::DeclareGone(BOOT));
+    let outputs = std::iter::from_fn(|| fixture.driver.poll_output());
     assert_eq!(outputs.filter(|output| matches!(output, ShardOutput::Append(..))).count(), 2);
 }

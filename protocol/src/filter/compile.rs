@@ -4,18 +4,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::expression::{Comparison, Expression, Function, Identifier};
-use super::program::{Asked, Number, NumberId, Program, Text, TextId, Truth, TruthId};
-use super::text::{count, index_of, lower, substring, upper, utf16_len};
+use super::program::{BoolId, BoolNode, LiteralSet, NumberId, NumberNode, Program, TextId, TextNode};
+use super::text::{index_of, saturating_i64, substring, to_lowercase, to_uppercase, utf16_len};
 
 /// Compiles a complete filter.
 pub fn compile(filter: &Expression) -> Program {
     let mut compiler = Compiler::default();
-    let root = compiler.truth(filter);
+    let root = compiler.compile_bool(filter);
     let Compiler { mut program, .. } = compiler;
     program.root = root;
-    for Asked { values, sorted, .. } in &mut program.asked {
+    for LiteralSet { literals: values, sorted_indexes: sorted, .. } in &mut program.literal_sets {
         *sorted = (0..values.len()).collect();
-        sorted.sort_unstable_by(|a, b| Asked::order(values[*a].as_deref(), values[*b].as_deref()));
+        sorted.sort_unstable_by(|a, b| LiteralSet::compare(values[*a].as_deref(), values[*b].as_deref()));
     }
     program
 }
@@ -26,186 +26,186 @@ enum Value {
     Null,
     Text(TextId),
     Number(NumberId),
-    Truth(TruthId),
+    Bool(BoolId),
     Groups,
 }
 
 #[derive(Default)]
 struct Compiler {
     program: Program,
-    texts: BTreeMap<Text, TextId>,
-    numbers: BTreeMap<Number, NumberId>,
-    truths: BTreeMap<Truth, TruthId>,
-    /// The cost of each `Truth` node including its operands, in the unit of `FILTER_VALUES_MAX`.
+    texts: BTreeMap<TextNode, TextId>,
+    numbers: BTreeMap<NumberNode, NumberId>,
+    bool_nodes: BTreeMap<BoolNode, BoolId>,
+    /// The cost of each `Truth` node including its operands, in the unit of `FILTER_COST_MAX`.
     costs: Vec<usize>,
-    asked: BTreeMap<TextId, usize>,
-    values: BTreeMap<(usize, Option<Box<str>>), usize>,
+    literal_sets: BTreeMap<TextId, usize>,
+    literals: BTreeMap<(usize, Option<Box<str>>), usize>,
     groups: BTreeMap<Box<str>, usize>,
 }
 
-/// Interns `one`: returns its index in `list`, appending it if it is new.
-fn place<T: Clone + Ord>(places: &mut BTreeMap<T, usize>, list: &mut Vec<T>, one: T) -> usize {
-    *places.entry(one).or_insert_with_key(|one| {
-        list.push(one.clone());
+/// Interns `item`: returns its index in `list`, appending it if it is new.
+fn intern<T: Clone + Ord>(indexes: &mut BTreeMap<T, usize>, list: &mut Vec<T>, item: T) -> usize {
+    *indexes.entry(item).or_insert_with_key(|item| {
+        list.push(item.clone());
         list.len() - 1
     })
 }
 
 impl Compiler {
-    fn value(&mut self, expression: &Expression) -> Value {
+    fn compile_expression(&mut self, expression: &Expression) -> Value {
         match expression {
             Expression::String(text) => self.literal(text),
-            Expression::Int(number) => self.number(Number::Literal(i64::from(*number))),
+            Expression::Int(number) => self.number(NumberNode::Literal(i64::from(*number))),
             Expression::Null => Value::Null,
-            Expression::Identifier(Identifier::ConnectionId) => self.text(Text::ConnectionId),
-            Expression::Identifier(Identifier::UserId) => self.text(Text::UserId),
-            Expression::Identifier(Identifier::Protocol) => self.text(Text::Protocol),
+            Expression::Identifier(Identifier::ConnectionId) => self.text(TextNode::ConnectionId),
+            Expression::Identifier(Identifier::UserId) => self.text(TextNode::UserId),
+            Expression::Identifier(Identifier::Protocol) => self.text(TextNode::Protocol),
             Expression::Identifier(Identifier::Groups) => Value::Groups,
             Expression::Call(function, arguments) => self.call(*function, arguments),
-            Expression::Bool(is) => Value::Truth(self.always(*is)),
+            Expression::Bool(result) => Value::Bool(self.constant(*result)),
             Expression::Not(operand) => {
-                let operand = self.truth(operand);
-                Value::Truth(self.not(operand))
+                let operand = self.compile_bool(operand);
+                Value::Bool(self.not(operand))
             }
             Expression::Compare(comparison, operands) => {
                 let [left, right] = &**operands;
-                let (left, right) = (self.value(left), self.value(right));
-                Value::Truth(self.compare(*comparison, left, right))
+                let (left, right) = (self.compile_expression(left), self.compile_expression(right));
+                Value::Bool(self.compare(*comparison, left, right))
             }
             Expression::InList(element, items) => {
-                let element = self.value(element);
+                let element = self.compile_expression(element);
                 let equal = items.iter().map(|item| {
-                    let item = self.value(item);
+                    let item = self.compile_expression(item);
                     self.equal(element, item)
                 });
                 let equal = equal.collect();
-                Value::Truth(self.any(equal))
+                Value::Bool(self.any(equal))
             }
-            Expression::InGroups(element) => Value::Truth(match self.value(element) {
+            Expression::InGroups(element) => Value::Bool(match self.compile_expression(element) {
                 Value::Text(text) => self.in_group(text),
-                _ => self.always(false),
+                _ => self.constant(false),
             }),
             Expression::All(operands) => {
-                let operands = operands.iter().map(|operand| self.truth(operand)).collect();
-                Value::Truth(self.all(operands))
+                let operands = operands.iter().map(|operand| self.compile_bool(operand)).collect();
+                Value::Bool(self.all(operands))
             }
             Expression::Any(operands) => {
-                let operands = operands.iter().map(|operand| self.truth(operand)).collect();
-                Value::Truth(self.any(operands))
+                let operands = operands.iter().map(|operand| self.compile_bool(operand)).collect();
+                Value::Bool(self.any(operands))
             }
         }
     }
 
     /// Compiles a boolean expression. An expression of any other type is false.
-    fn truth(&mut self, expression: &Expression) -> TruthId {
-        match self.value(expression) {
-            Value::Truth(truth) => truth,
-            _ => self.always(false),
+    fn compile_bool(&mut self, expression: &Expression) -> BoolId {
+        match self.compile_expression(expression) {
+            Value::Bool(node) => node,
+            _ => self.constant(false),
         }
     }
 
     fn literal(&mut self, text: &str) -> Value {
-        self.text(Text::Literal(text.into()))
+        self.text(TextNode::Literal(text.into()))
     }
 
-    fn text(&mut self, text: Text) -> Value {
-        let cost = self.program.cost_of(&text);
-        let id = place(&mut self.texts, &mut self.program.texts, text);
+    fn text(&mut self, text: TextNode) -> Value {
+        let cost = self.program.compute_text_cost(&text);
+        let id = intern(&mut self.texts, &mut self.program.texts, text);
         if id == self.program.text_costs.len() {
             self.program.text_costs.push(cost);
         }
         Value::Text(id)
     }
 
-    fn number(&mut self, number: Number) -> Value {
-        Value::Number(place(&mut self.numbers, &mut self.program.numbers, number))
+    fn number(&mut self, number: NumberNode) -> Value {
+        Value::Number(intern(&mut self.numbers, &mut self.program.numbers, number))
     }
 
     fn text_literal(&self, id: TextId) -> Option<&str> {
         match &self.program.texts[id] {
-            Text::Literal(text) => Some(text),
+            TextNode::Literal(text) => Some(text),
             _ => None,
         }
     }
 
     fn number_literal(&self, id: NumberId) -> Option<i64> {
         match self.program.numbers[id] {
-            Number::Literal(number) => Some(number),
+            NumberNode::Literal(number) => Some(number),
             _ => None,
         }
     }
 
     // Boolean nodes.
 
-    fn add(&mut self, truth: Truth) -> TruthId {
-        let own = self.program.values_of(&truth);
-        let parts = match &truth {
-            Truth::Not(of) => self.costs[*of],
-            Truth::All(of) | Truth::Any(of) => {
-                of.iter().fold(0, |sum, id| self.costs[*id].saturating_add(sum))
+    fn add(&mut self, node: BoolNode) -> BoolId {
+        let own_cost = self.program.bool_cost(&node);
+        let operand_cost = match &node {
+            BoolNode::Not(operand) => self.costs[*operand],
+            BoolNode::All(operands) | BoolNode::Any(operands) => {
+                operands.iter().fold(0, |sum, id| self.costs[*id].saturating_add(sum))
             }
-            Truth::Same(a, b) => self.costs[*a].saturating_add(self.costs[*b]),
+            BoolNode::BoolEquals(a, b) => self.costs[*a].saturating_add(self.costs[*b]),
             _ => 0,
         };
-        let id = place(&mut self.truths, &mut self.program.truths, truth);
+        let id = intern(&mut self.bool_nodes, &mut self.program.bool_nodes, node);
         if id == self.costs.len() {
-            self.costs.push(own.saturating_add(parts));
+            self.costs.push(own_cost.saturating_add(operand_cost));
         }
         id
     }
 
-    fn always(&mut self, is: bool) -> TruthId {
-        self.add(Truth::Always(is))
+    fn constant(&mut self, result: bool) -> BoolId {
+        self.add(BoolNode::Constant(result))
     }
 
-    fn is_always(&self, id: TruthId) -> Option<bool> {
-        match self.program.truths[id] {
-            Truth::Always(is) => Some(is),
+    fn as_constant(&self, id: BoolId) -> Option<bool> {
+        match self.program.bool_nodes[id] {
+            BoolNode::Constant(result) => Some(result),
             _ => None,
         }
     }
 
-    fn not(&mut self, of: TruthId) -> TruthId {
-        match self.program.truths[of] {
-            Truth::Always(is) => self.always(!is),
-            Truth::Not(inner) => inner,
-            _ => self.add(Truth::Not(of)),
+    fn not(&mut self, operand: BoolId) -> BoolId {
+        match self.program.bool_nodes[operand] {
+            BoolNode::Constant(result) => self.constant(!result),
+            BoolNode::Not(inner) => inner,
+            _ => self.add(BoolNode::Not(operand)),
         }
     }
 
-    fn all(&mut self, operands: Vec<TruthId>) -> TruthId {
+    fn all(&mut self, operands: Vec<BoolId>) -> BoolId {
         self.chain(operands, true)
     }
 
-    fn any(&mut self, operands: Vec<TruthId>) -> TruthId {
+    fn any(&mut self, operands: Vec<BoolId>) -> BoolId {
         self.chain(operands, false)
     }
 
     /// Builds a flattened `and` (`neutral` is true) or `or` (`neutral` is false), cheapest operand first.
-    fn chain(&mut self, operands: Vec<TruthId>, neutral: bool) -> TruthId {
+    fn chain(&mut self, operands: Vec<BoolId>, neutral: bool) -> BoolId {
         let mut flat = BTreeSet::new();
         for operand in operands {
-            match &self.program.truths[operand] {
-                Truth::Always(is) if *is == neutral => {}
-                Truth::Always(_) => return operand,
-                Truth::All(inner) if neutral => flat.extend(inner.iter().copied()),
-                Truth::Any(inner) if !neutral => flat.extend(inner.iter().copied()),
+            match &self.program.bool_nodes[operand] {
+                BoolNode::Constant(result) if *result == neutral => {}
+                BoolNode::Constant(_) => return operand,
+                BoolNode::All(inner) if neutral => flat.extend(inner.iter().copied()),
+                BoolNode::Any(inner) if !neutral => flat.extend(inner.iter().copied()),
                 _ => {
                     flat.insert(operand);
                 }
             }
         }
-        let mut flat: Vec<TruthId> = flat.into_iter().collect();
+        let mut flat: Vec<BoolId> = flat.into_iter().collect();
         flat.sort_by_key(|id| self.costs[*id]);
         match (&*flat, neutral) {
-            ([], _) => self.always(neutral),
-            ([one], _) => *one,
-            (_, true) => self.add(Truth::All(flat)),
-            (_, false) => self.add(Truth::Any(flat)),
+            ([], _) => self.constant(neutral),
+            ([item], _) => *item,
+            (_, true) => self.add(BoolNode::All(flat)),
+            (_, false) => self.add(BoolNode::Any(flat)),
         }
     }
 
-    fn compare(&mut self, comparison: Comparison, left: Value, right: Value) -> TruthId {
+    fn compare(&mut self, comparison: Comparison, left: Value, right: Value) -> BoolId {
         match (comparison, left, right) {
             (Comparison::Equal, ..) => self.equal(left, right),
             (Comparison::NotEqual, ..) => {
@@ -213,103 +213,108 @@ impl Compiler {
                 self.not(equal)
             }
             (_, Value::Number(a), Value::Number(b)) => self.compare_numbers(comparison, a, b),
-            _ => self.always(false),
+            _ => self.constant(false),
         }
     }
 
-    fn compare_numbers(&mut self, comparison: Comparison, a: NumberId, b: NumberId) -> TruthId {
+    fn compare_numbers(&mut self, comparison: Comparison, a: NumberId, b: NumberId) -> BoolId {
         match (self.number_literal(a), self.number_literal(b)) {
-            (Some(a), Some(b)) => self.always(comparison.holds(Some(a), Some(b))),
-            _ => self.add(Truth::Compare(comparison, a, b)),
+            (Some(a), Some(b)) => self.constant(comparison.evaluate(Some(a), Some(b))),
+            _ => self.add(BoolNode::Compare(comparison, a, b)),
         }
     }
 
-    fn equal(&mut self, left: Value, right: Value) -> TruthId {
+    fn equal(&mut self, left: Value, right: Value) -> BoolId {
         match (left, right) {
-            (Value::Null, Value::Null) => self.always(true),
-            (Value::Null, Value::Text(text)) | (Value::Text(text), Value::Null) => self.is(text, None),
+            (Value::Null, Value::Null) => self.constant(true),
+            (Value::Null, Value::Text(text)) | (Value::Text(text), Value::Null) => {
+                self.equals_literal(text, None)
+            }
             (Value::Null, Value::Number(number)) | (Value::Number(number), Value::Null) => {
                 match self.program.numbers[number] {
-                    Number::Length(text) => self.is(text, None),
-                    Number::Literal(_) | Number::GroupCount | Number::IndexOf(..) => self.always(false),
+                    NumberNode::Length(text) => self.equals_literal(text, None),
+                    NumberNode::Literal(_) | NumberNode::GroupCount | NumberNode::IndexOf(..) => {
+                        self.constant(false)
+                    }
                 }
             }
             (Value::Text(a), Value::Text(b)) => self.equal_texts(a, b),
             // A string and a number are equal only if both are null.
             (Value::Text(text), number @ Value::Number(_))
             | (number @ Value::Number(_), Value::Text(text)) => {
-                let both = vec![self.is(text, None), self.equal(number, Value::Null)];
-                self.all(both)
+                let null_checks = vec![self.equals_literal(text, None), self.equal(number, Value::Null)];
+                self.all(null_checks)
             }
-            (Value::Number(a), Value::Number(b)) if a == b => self.always(true),
+            (Value::Number(a), Value::Number(b)) if a == b => self.constant(true),
             (Value::Number(a), Value::Number(b)) => {
                 self.compare_numbers(Comparison::Equal, a.min(b), a.max(b))
             }
-            (Value::Truth(a), Value::Truth(b)) => match (self.is_always(a), self.is_always(b)) {
-                _ if a == b => self.always(true),
+            (Value::Bool(a), Value::Bool(b)) => match (self.as_constant(a), self.as_constant(b)) {
+                _ if a == b => self.constant(true),
                 (Some(true), _) => b,
                 (_, Some(true)) => a,
                 (Some(false), _) => self.not(b),
                 (_, Some(false)) => self.not(a),
-                (None, None) => self.add(Truth::Same(a.min(b), a.max(b))),
+                (None, None) => self.add(BoolNode::BoolEquals(a.min(b), a.max(b))),
             },
-            _ => self.always(false),
+            _ => self.constant(false),
         }
     }
 
-    fn equal_texts(&mut self, a: TextId, b: TextId) -> TruthId {
+    fn equal_texts(&mut self, a: TextId, b: TextId) -> BoolId {
         match (self.text_literal(a).map(Box::from), self.text_literal(b).map(Box::from)) {
-            _ if a == b => self.always(true),
-            (Some(_), Some(_)) => self.always(false),
-            (Some(value), None) => self.is(b, Some(value)),
-            (None, Some(value)) => self.is(a, Some(value)),
-            (None, None) => self.add(Truth::SameText(a.min(b), a.max(b))),
+            _ if a == b => self.constant(true),
+            (Some(_), Some(_)) => self.constant(false),
+            (Some(value), None) => self.equals_literal(b, Some(value)),
+            (None, Some(value)) => self.equals_literal(a, Some(value)),
+            (None, None) => self.add(BoolNode::TextEquals(a.min(b), a.max(b))),
         }
     }
 
-    /// Builds the test that `text` equals `value`, where `None` means null.
-    fn is(&mut self, text: TextId, value: Option<Box<str>>) -> TruthId {
+    /// Builds the test that `text` equals `compile_expression`, where `None` means null.
+    fn equals_literal(&mut self, text: TextId, value: Option<Box<str>>) -> BoolId {
         if self.text_literal(text).is_some() {
-            // `equal_texts` handles two literals, so `value` is null here, and a literal is never null.
-            return self.always(false);
+            // `equal_texts` handles two literals, so `compile_expression` is null here, and a literal is never null.
+            return self.constant(false);
         }
-        let list = &mut self.program.asked;
-        let asked = *self.asked.entry(text).or_insert_with(|| {
-            list.push(Asked { text, values: Vec::new(), sorted: Vec::new() });
+        let list = &mut self.program.literal_sets;
+        let literal_set = *self.literal_sets.entry(text).or_insert_with(|| {
+            list.push(LiteralSet { text, literals: Vec::new(), sorted_indexes: Vec::new() });
             list.len() - 1
         });
-        let values = &mut self.program.asked[asked].values;
-        let value = *self.values.entry((asked, value)).or_insert_with_key(|(_, value)| {
-            values.push(value.clone());
-            values.len() - 1
+        let literals = &mut self.program.literal_sets[literal_set].literals;
+        let value = *self.literals.entry((literal_set, value)).or_insert_with_key(|(_, value)| {
+            literals.push(value.clone());
+            literals.len() - 1
         });
-        self.add(Truth::Is(asked, value))
+        self.add(BoolNode::EqualsLiteral(literal_set, value))
     }
 
-    fn in_group(&mut self, text: TextId) -> TruthId {
+    fn in_group(&mut self, text: TextId) -> BoolId {
         match self.text_literal(text).map(Box::from) {
             Some(name) => {
-                let group = place(&mut self.groups, &mut self.program.groups, name);
-                self.add(Truth::InGroup(group))
+                let group = intern(&mut self.groups, &mut self.program.groups, name);
+                self.add(BoolNode::InGroup(group))
             }
-            None => self.add(Truth::InGroupNamed(text)),
+            None => self.add(BoolNode::InGroupNamed(text)),
         }
     }
 
     // Functions.
 
     fn call(&mut self, function: Function, arguments: &[Expression]) -> Value {
-        let values: Vec<Value> = arguments.iter().map(|argument| self.value(argument)).collect();
-        match (function, &*values) {
-            (Function::Length, [Value::Groups]) => self.number(Number::GroupCount),
+        let operands: Vec<Value> =
+            arguments.iter().map(|argument| self.compile_expression(argument)).collect();
+        match (function, &*operands) {
+            (Function::Length, [Value::Groups]) => self.number(NumberNode::GroupCount),
             (Function::Length, [Value::Text(text)]) => match self.text_literal(*text).map(utf16_len) {
-                Some(length) => self.number(Number::Literal(length)),
-                None => self.number(Number::Length(*text)),
+                Some(length) => self.number(NumberNode::Literal(length)),
+                None => self.number(NumberNode::Length(*text)),
             },
-            (Function::ToLower, [Value::Text(text)]) => self.changed(*text, lower, Text::Lower),
-            (Function::ToUpper, [Value::Text(text)]) => self.changed(*text, upper, Text::Upper),
+            (Function::ToLower, [Value::Text(text)]) => self.map_text(*text, to_lowercase, TextNode::Lower),
+            (Function::ToUpper, [Value::Text(text)]) => self.map_text(*text, to_uppercase, TextNode::Upper),
             (Function::Trim, [Value::Text(text)]) => {
-                self.changed(*text, |text| text.trim().to_owned(), Text::Trim)
+                self.map_text(*text, |text| text.trim().to_owned(), TextNode::Trim)
             }
             (Function::Substring, [Value::Text(text), Value::Number(start)]) => {
                 self.substring(*text, *start, None)
@@ -320,95 +325,97 @@ impl Compiler {
             (Function::Concat, [Value::Text(a), Value::Text(b)]) => {
                 match (self.text_literal(*a), self.text_literal(*b)) {
                     (Some(a), Some(b)) => {
-                        let both = [a, b].concat();
-                        self.literal(&both)
+                        let joined = [a, b].concat();
+                        self.literal(&joined)
                     }
-                    _ => self.text(Text::Concat(*a, *b)),
+                    _ => self.text(TextNode::Concat(*a, *b)),
                 }
             }
             (Function::Concat, [Value::Text(text), _] | [_, Value::Text(text)]) => Value::Text(*text),
-            (Function::IndexOf, [Value::Text(a), Value::Text(b)]) => match self.literals(*a, *b, index_of) {
-                Some(at) => self.number(Number::Literal(at)),
-                None => self.number(Number::IndexOf(*a, *b)),
-            },
-            (Function::IndexOf, _) => self.number(Number::Literal(-1)),
+            (Function::IndexOf, [Value::Text(a), Value::Text(b)]) => {
+                match self.fold_literals(*a, *b, index_of) {
+                    Some(index) => self.number(NumberNode::Literal(index)),
+                    None => self.number(NumberNode::IndexOf(*a, *b)),
+                }
+            }
+            (Function::IndexOf, _) => self.number(NumberNode::Literal(-1)),
             (Function::Contains, [Value::Text(a), Value::Text(b)]) => {
-                let is = self.literals(*a, *b, |text, part| text.contains(part));
-                Value::Truth(self.known_or(is, Truth::Contains(*a, *b)))
+                let result = self.fold_literals(*a, *b, |text, part| text.contains(part));
+                Value::Bool(self.constant_or(result, BoolNode::Contains(*a, *b)))
             }
             (Function::StartsWith, [Value::Text(a), Value::Text(b)]) => {
-                let is = self.literals(*a, *b, |text, part| text.starts_with(part));
-                Value::Truth(self.known_or(is, Truth::StartsWith(*a, *b)))
+                let result = self.fold_literals(*a, *b, |text, part| text.starts_with(part));
+                Value::Bool(self.constant_or(result, BoolNode::StartsWith(*a, *b)))
             }
             (Function::EndsWith, [Value::Text(a), Value::Text(b)]) => {
-                let is = self.literals(*a, *b, |text, part| text.ends_with(part));
-                Value::Truth(self.known_or(is, Truth::EndsWith(*a, *b)))
+                let result = self.fold_literals(*a, *b, |text, part| text.ends_with(part));
+                Value::Bool(self.constant_or(result, BoolNode::EndsWith(*a, *b)))
             }
             (Function::Contains | Function::StartsWith | Function::EndsWith, _) => {
-                Value::Truth(self.always(false))
+                Value::Bool(self.constant(false))
             }
             // A null argument makes the result null.
             _ => Value::Null,
         }
     }
 
-    fn known_or(&mut self, is: Option<bool>, truth: Truth) -> TruthId {
-        match is {
-            Some(is) => self.always(is),
-            None => self.add(truth),
+    fn constant_or(&mut self, result: Option<bool>, node: BoolNode) -> BoolId {
+        match result {
+            Some(result) => self.constant(result),
+            None => self.add(node),
         }
     }
 
     /// Evaluates `of` at compile time if both strings are literals.
-    fn literals<T>(&self, a: TextId, b: TextId, of: impl Fn(&str, &str) -> T) -> Option<T> {
-        Some(of(self.text_literal(a)?, self.text_literal(b)?))
+    fn fold_literals<T>(&self, a: TextId, b: TextId, evaluate: impl Fn(&str, &str) -> T) -> Option<T> {
+        Some(evaluate(self.text_literal(a)?, self.text_literal(b)?))
     }
 
-    fn changed(
+    fn map_text(
         &mut self,
         text: TextId,
-        change: impl Fn(&str) -> String,
-        changed: fn(TextId) -> Text,
+        transform: impl Fn(&str) -> String,
+        build_node: fn(TextId) -> TextNode,
     ) -> Value {
-        match self.text_literal(text).map(change) {
+        match self.text_literal(text).map(transform) {
             Some(literal) => self.literal(&literal),
-            None => self.text(changed(text)),
+            None => self.text(build_node(text)),
         }
     }
 
     fn substring(&mut self, text: TextId, start: NumberId, length: Option<NumberId>) -> Value {
-        let known_length = length.map(|length| self.number_literal(length));
-        let known = match (self.text_literal(text), self.number_literal(start), known_length) {
+        let constant_length = length.map(|length| self.number_literal(length));
+        let constant_result = match (self.text_literal(text), self.number_literal(start), constant_length) {
             (Some(text), Some(start), None) => Some(substring(text, start, None)),
             (Some(text), Some(start), Some(Some(length))) => Some(substring(text, start, Some(length))),
             _ => None,
         };
-        match known {
+        match constant_result {
             Some(Some(literal)) => self.literal(&literal),
             Some(None) => Value::Null,
-            None => self.text(Text::Substring(text, start, length)),
+            None => self.text(TextNode::Substring(text, start, length)),
         }
     }
 }
 
 impl Comparison {
     /// Returns true if the comparison holds. `None` means null.
-    pub fn holds(self, left: Option<i64>, right: Option<i64>) -> bool {
-        let both = left.zip(right);
+    pub fn evaluate(self, left: Option<i64>, right: Option<i64>) -> bool {
+        let operands = left.zip(right);
         match self {
             Self::Equal => left == right,
             Self::NotEqual => left != right,
-            Self::Greater => both.is_some_and(|(left, right)| left > right),
-            Self::GreaterOrEqual => both.is_some_and(|(left, right)| left >= right),
-            Self::Less => both.is_some_and(|(left, right)| left < right),
-            Self::LessOrEqual => both.is_some_and(|(left, right)| left <= right),
+            Self::Greater => operands.is_some_and(|(left, right)| left > right),
+            Self::GreaterOrEqual => operands.is_some_and(|(left, right)| left >= right),
+            Self::Less => operands.is_some_and(|(left, right)| left < right),
+            Self::LessOrEqual => operands.is_some_and(|(left, right)| left <= right),
         }
     }
 }
 
-impl Number {
+impl NumberNode {
     /// Converts a group count to the filter language's integer type.
-    pub fn of_groups(groups: usize) -> i64 {
-        count(groups)
+    pub fn from_group_count(groups: usize) -> i64 {
+        saturating_i64(groups)
     }
 }

@@ -72,19 +72,19 @@ pub enum Identifier {
 
 impl Identifier {
     /// Looks up an identifier by name, ignoring ASCII case.
-    pub fn named(name: &str) -> Option<Self> {
-        let is = |known: &str| name.eq_ignore_ascii_case(known);
+    pub fn from_name(name: &str) -> Option<Self> {
+        let name_is = |candidate: &str| name.eq_ignore_ascii_case(candidate);
         Some(match () {
-            () if is("connectionId") => Self::ConnectionId,
-            () if is("userId") => Self::UserId,
-            () if is("groups") => Self::Groups,
-            () if is("protocol") => Self::Protocol,
+            () if name_is("connectionId") => Self::ConnectionId,
+            () if name_is("userId") => Self::UserId,
+            () if name_is("groups") => Self::Groups,
+            () if name_is("protocol") => Self::Protocol,
             () => return None,
         })
     }
 
     /// Returns the identifier's type.
-    pub fn gives(self) -> Type {
+    pub fn result_type(self) -> Type {
         if self == Self::Groups { Type::Groups } else { Type::String }
     }
 }
@@ -108,7 +108,7 @@ pub enum Comparison {
 
 impl Comparison {
     /// Looks up an operator by its keyword, such as `eq`.
-    pub fn named(name: &str) -> Option<Self> {
+    pub fn from_name(name: &str) -> Option<Self> {
         Some(match name {
             "eq" => Self::Equal,
             "ne" => Self::NotEqual,
@@ -121,7 +121,7 @@ impl Comparison {
     }
 
     /// Returns true for the ordering operators, which accept only numbers.
-    pub fn orders(self) -> bool {
+    pub fn is_ordering(self) -> bool {
         !matches!(self, Self::Equal | Self::NotEqual)
     }
 }
@@ -154,7 +154,7 @@ pub enum Parameter {
 
 impl Parameter {
     /// Returns true if the parameter accepts this type. Every parameter accepts null.
-    pub fn takes(self, actual: Type) -> bool {
+    pub fn accepts(self, actual: Type) -> bool {
         match self {
             Self::String => matches!(actual, Type::String | Type::Null),
             Self::StringOrGroups => matches!(actual, Type::String | Type::Groups | Type::Null),
@@ -174,7 +174,7 @@ impl Parameter {
 
 impl Function {
     /// Looks up a function by its lowercase name.
-    pub fn named(name: &str) -> Option<Self> {
+    pub fn from_name(name: &str) -> Option<Self> {
         Some(match name {
             "length" => Self::Length,
             "tolower" => Self::ToLower,
@@ -204,7 +204,7 @@ impl Function {
     }
 
     /// Returns the function's result type.
-    pub fn gives(self) -> Type {
+    pub fn result_type(self) -> Type {
         match self {
             Self::Length | Self::IndexOf => Type::Int,
             Self::ToLower | Self::ToUpper | Self::Trim | Self::Substring | Self::Concat => Type::String,

@@ -28,20 +28,20 @@
 //! Filters access a connection only through the [`Subject`] trait.
 
 mod compile;
+mod evaluate;
 mod expression;
-mod parse;
 #[cfg(test)]
-mod plain;
+mod interpreter;
+mod parse;
 mod program;
-mod run;
 #[cfg(test)]
 mod tests;
 mod text;
 
 use std::sync::Arc;
 
-use program::{Program, Text, Truth};
-pub use run::bits;
+pub use evaluate::set_bit_indexes;
+use program::{BoolNode, Program, TextNode};
 
 /// The maximum length of a filter, in bytes.
 pub const FILTER_BYTES_MAX: usize = 16 * 1024;
@@ -50,7 +50,7 @@ pub const FILTER_BYTES_MAX: usize = 16 * 1024;
 /// A function call, a numeric comparison, or a comparison of two non-literal strings costs one for each
 /// `connectionId`, `userId` and `protocol` that it processes, and at least one. Identical conditions count
 /// once. Comparing a string with any number of literals counts once. Tests for a literal group name are free.
-pub const FILTER_VALUES_MAX: usize = 100;
+pub const FILTER_COST_MAX: usize = 100;
 /// The maximum number of connections that [`Filter::select`] evaluates at once.
 pub const SUBJECTS_MAX: usize = 64;
 /// The maximum nesting depth. Each parenthesis, call, list, `not` and chained comparison adds a level.
@@ -99,9 +99,9 @@ pub struct Filter {
     program: Arc<Program>,
 }
 
-/// An index lookup that yields candidates for a filter. See [`Filter::narrowed`].
+/// An index lookup that yields candidates for a filter. See [`Filter::index_lookups`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Narrowed<'f> {
+pub enum IndexLookup<'f> {
     /// The connection with this id.
     Connection(&'f str),
     /// The connections of this user.
@@ -112,25 +112,25 @@ pub enum Narrowed<'f> {
 
 /// An error from parsing a filter.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("Invalid filter at position {position}: {problem}.")]
+#[error("Invalid filter at position {position}: {kind}.")]
 pub struct FilterError {
     /// The position of the error, in characters from 0.
     pub position: usize,
     /// The kind of error.
-    pub problem: FilterProblem,
+    pub kind: FilterErrorKind,
 }
 
 /// The kind of a `FilterError`.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum FilterProblem {
+pub enum FilterErrorKind {
     /// The length exceeds [`FILTER_BYTES_MAX`].
     #[error("the filter is longer than {FILTER_BYTES_MAX} bytes")]
     TooLong,
     /// The nesting exceeds [`FILTER_DEPTH_MAX`].
     #[error("expressions are nested deeper than {FILTER_DEPTH_MAX}")]
     TooDeep,
-    /// The cost exceeds [`FILTER_VALUES_MAX`].
-    #[error("the filter computes more than {FILTER_VALUES_MAX} values of each connection")]
+    /// The cost exceeds [`FILTER_COST_MAX`].
+    #[error("the filter computes more than {FILTER_COST_MAX} values of each connection")]
     TooCostly,
     /// A syntax error, with a description of the expected token.
     #[error("{0} is expected")]
@@ -143,10 +143,10 @@ pub enum FilterProblem {
     NotInt32,
     /// A function with too few or too many arguments.
     #[error("the function takes another number of arguments")]
-    Arguments,
+    ArgumentCount,
     /// A type mismatch.
     #[error("type '{actual}', expected '{expected}'")]
-    Type {
+    TypeMismatch {
         /// The expression's type.
         actual: &'static str,
         /// The type required at this position.
@@ -160,9 +160,9 @@ impl Filter {
     /// # Errors
     /// Fails if the filter is invalid, too long, nested too deeply or too costly.
     pub fn parse(text: &str) -> Result<Self, FilterError> {
-        let filter = Self::stored(text)?;
-        if filter.values() > FILTER_VALUES_MAX {
-            return Err(FilterError { position: 0, problem: FilterProblem::TooCostly });
+        let filter = Self::parse_stored(text)?;
+        if filter.cost() > FILTER_COST_MAX {
+            return Err(FilterError { position: 0, kind: FilterErrorKind::TooCostly });
         }
         Ok(filter)
     }
@@ -171,14 +171,14 @@ impl Filter {
     ///
     /// # Errors
     /// Fails if the filter is invalid, too long or nested too deeply.
-    pub fn stored(text: &str) -> Result<Self, FilterError> {
+    pub fn parse_stored(text: &str) -> Result<Self, FilterError> {
         let program = Arc::new(compile::compile(&parse::parse(text)?));
         Ok(Self { text: text.into(), program })
     }
 
-    /// Returns the filter's cost in values computed per connection. See [`FILTER_VALUES_MAX`].
-    pub fn values(&self) -> usize {
-        self.program.values()
+    /// Returns the filter's cost in values computed per connection. See [`FILTER_COST_MAX`].
+    pub fn cost(&self) -> usize {
+        self.program.cost()
     }
 
     /// Returns the approximate memory use of the compiled form, in bytes, excluding the source text.
@@ -197,9 +197,9 @@ impl Filter {
         self.program.groups.iter().map(|name| &**name)
     }
 
-    /// Returns the name at index `at` of `groups`.
-    pub(crate) fn group(&self, at: usize) -> Option<&str> {
-        self.program.groups.get(at).map(|name| &**name)
+    /// Returns the name at index `index` of `groups`.
+    pub(crate) fn group(&self, index: usize) -> Option<&str> {
+        self.program.groups.get(index).map(|name| &**name)
     }
 
     /// Evaluates the filter for up to [`SUBJECTS_MAX`] connections. Any further ones are not selected.
@@ -208,7 +208,7 @@ impl Filter {
     /// the bitmask of selected subjects and the work done, in steps of a few nanoseconds.
     pub fn select(&self, subjects: &[impl Subject], members: &[u64]) -> (u64, usize) {
         let subjects = &subjects[..subjects.len().min(SUBJECTS_MAX)];
-        run::Run::new(&self.program, subjects, members).selected()
+        evaluate::Evaluator::new(&self.program, subjects, members).run()
     }
 
     /// Returns true if the filter selects this connection.
@@ -219,34 +219,35 @@ impl Filter {
 
     /// Returns index lookups that together contain every connection that the filter can select, or `None` if
     /// all connections must be scanned.
-    pub fn narrowed(&self) -> Option<Vec<Narrowed<'_>>> {
-        let root = &self.program.truths[self.program.root];
+    pub fn index_lookups(&self) -> Option<Vec<IndexLookup<'_>>> {
+        let root = &self.program.bool_nodes[self.program.root];
         match root {
-            Truth::All(operands) => {
-                operands.iter().find_map(|operand| self.narrowed_by(&self.program.truths[*operand]))
+            BoolNode::All(operands) => {
+                operands.iter().find_map(|operand| self.lookups_for(&self.program.bool_nodes[*operand]))
             }
-            other => self.narrowed_by(other),
+            other => self.lookups_for(other),
         }
     }
 
-    fn narrowed_by<'f>(&'f self, truth: &'f Truth) -> Option<Vec<Narrowed<'f>>> {
-        match truth {
-            Truth::Any(operands) => {
-                operands.iter().map(|operand| self.narrowed_to(&self.program.truths[*operand])).collect()
-            }
-            other => Some(vec![self.narrowed_to(other)?]),
+    fn lookups_for<'f>(&'f self, node: &'f BoolNode) -> Option<Vec<IndexLookup<'f>>> {
+        match node {
+            BoolNode::Any(operands) => operands
+                .iter()
+                .map(|operand| self.single_lookup(&self.program.bool_nodes[*operand]))
+                .collect(),
+            other => Some(vec![self.single_lookup(other)?]),
         }
     }
 
-    fn narrowed_to<'f>(&'f self, truth: &'f Truth) -> Option<Narrowed<'f>> {
-        match truth {
-            Truth::InGroup(group) => Some(Narrowed::Group(&self.program.groups[*group])),
-            Truth::Is(asked, value) => {
-                let asked = &self.program.asked[*asked];
-                let value = asked.values[*value].as_deref()?;
-                match self.program.texts[asked.text] {
-                    Text::ConnectionId => Some(Narrowed::Connection(value)),
-                    Text::UserId => Some(Narrowed::User(value)),
+    fn single_lookup<'f>(&'f self, node: &'f BoolNode) -> Option<IndexLookup<'f>> {
+        match node {
+            BoolNode::InGroup(group) => Some(IndexLookup::Group(&self.program.groups[*group])),
+            BoolNode::EqualsLiteral(literal_set, value) => {
+                let literal_set = &self.program.literal_sets[*literal_set];
+                let value = literal_set.literals[*value].as_deref()?;
+                match self.program.texts[literal_set.text] {
+                    TextNode::ConnectionId => Some(IndexLookup::Connection(value)),
+                    TextNode::UserId => Some(IndexLookup::User(value)),
                     _ => None,
                 }
             }

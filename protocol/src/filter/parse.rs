@@ -11,32 +11,32 @@ use winnow::stream::{LocatingSlice, Location, Stateful, Stream};
 use winnow::token::{take_till, take_while};
 
 use super::expression::{Comparison, Expression, Function, Identifier, Type};
-use super::{FILTER_BYTES_MAX, FILTER_DEPTH_MAX, FilterError, FilterProblem};
+use super::{FILTER_BYTES_MAX, FILTER_DEPTH_MAX, FilterError, FilterErrorKind};
 
 /// The parser input. Its state is the current nesting depth.
 type Input<'s> = Stateful<LocatingSlice<&'s str>, usize>;
 
 /// A parse error and its byte offset. Rules use lookahead instead of backtracking, so every error is final.
 #[derive(Debug)]
-struct Failure {
-    at: usize,
-    problem: FilterProblem,
+struct ParseError {
+    offset: usize,
+    kind: FilterErrorKind,
 }
 
-type Parsed<T> = Result<T, Failure>;
+type ParseResult<T> = Result<T, ParseError>;
 
 /// An expression with its type and byte offset.
-struct Typed {
+struct TypedExpression {
     expression: Expression,
-    gives: Type,
-    at: usize,
+    result_type: Type,
+    offset: usize,
 }
 
-impl ParserError<Input<'_>> for Failure {
+impl ParserError<Input<'_>> for ParseError {
     type Inner = Self;
 
     fn from_input(input: &Input<'_>) -> Self {
-        failure(input.current_token_start(), FilterProblem::Expected("something else"))
+        error_at(input.current_token_start(), FilterErrorKind::Expected("something else"))
     }
 
     fn into_inner(self) -> Result<Self, Self> {
@@ -46,206 +46,221 @@ impl ParserError<Input<'_>> for Failure {
 
 /// Parses a complete filter.
 pub fn parse(text: &str) -> Result<Expression, FilterError> {
-    let located = |Failure { at, problem }: Failure| {
-        let position = text.get(..at).map_or(0, |before| before.chars().count());
-        FilterError { position, problem }
+    let to_filter_error = |ParseError { offset, kind }: ParseError| {
+        let position = text.get(..offset).map_or(0, |prefix| prefix.chars().count());
+        FilterError { position, kind }
     };
     if text.len() > FILTER_BYTES_MAX {
-        return Err(located(failure(0, FilterProblem::TooLong)));
+        return Err(to_filter_error(error_at(0, FilterErrorKind::TooLong)));
     }
     let mut input = Stateful { input: LocatingSlice::new(text), state: 0 };
-    whole(&mut input).map_err(located)
+    complete_filter(&mut input).map_err(to_filter_error)
 }
 
-fn whole(input: &mut Input<'_>) -> Parsed<Expression> {
-    let filter = any_of(input)?;
+fn complete_filter(input: &mut Input<'_>) -> ParseResult<Expression> {
+    let filter = or_expression(input)?;
     if peek(input).is_some() {
-        return Err(here(input, FilterProblem::Expected("an operator or the end")));
+        return Err(error_here(input, FilterErrorKind::Expected("an operator or the end")));
     }
-    Ok(filter.must_be(Type::Bool)?.expression)
+    Ok(filter.expect_type(Type::Bool)?.expression)
 }
 
-fn any_of(input: &mut Input<'_>) -> Parsed<Typed> {
-    chain(input, "or", all_of, Expression::Any)
+fn or_expression(input: &mut Input<'_>) -> ParseResult<TypedExpression> {
+    chain(input, "or", and_expression, Expression::Any)
 }
 
-fn all_of(input: &mut Input<'_>) -> Parsed<Typed> {
-    chain(input, "and", compared, Expression::All)
+fn and_expression(input: &mut Input<'_>) -> ParseResult<TypedExpression> {
+    chain(input, "and", comparison_expression, Expression::All)
 }
 
 /// Parses boolean operands joined by `operator` into a flat list, so that a long chain adds no depth.
 fn chain(
     input: &mut Input<'_>,
     operator: &str,
-    operand: fn(&mut Input<'_>) -> Parsed<Typed>,
+    operand: fn(&mut Input<'_>) -> ParseResult<TypedExpression>,
     combine: fn(Vec<Expression>) -> Expression,
-) -> Parsed<Typed> {
+) -> ParseResult<TypedExpression> {
     let first = operand(input)?;
     if next_word(input) != operator {
         return Ok(first);
     }
-    let at = first.at;
-    let mut operands = vec![first.must_be(Type::Bool)?.expression];
+    let offset = first.offset;
+    let mut operands = vec![first.expect_type(Type::Bool)?.expression];
     while next_word(input) == operator {
         word(input)?;
-        operands.push(operand(input)?.must_be(Type::Bool)?.expression);
+        operands.push(operand(input)?.expect_type(Type::Bool)?.expression);
     }
-    Ok(Typed { expression: combine(operands), gives: Type::Bool, at })
+    Ok(TypedExpression { expression: combine(operands), result_type: Type::Bool, offset })
 }
 
-fn compared(input: &mut Input<'_>) -> Parsed<Typed> {
+fn comparison_expression(input: &mut Input<'_>) -> ParseResult<TypedExpression> {
     let depth = input.state;
-    let mut left = negated(input)?;
-    while let Some(comparison) = Comparison::named(next_word(input)) {
+    let mut left = not_expression(input)?;
+    while let Some(comparison) = Comparison::from_name(next_word(input)) {
         word(input)?;
         // Each chained comparison nests the previous ones.
-        deepen(input)?;
-        let right = negated(input)?;
-        if comparison.orders() {
-            left = left.must_be(Type::Int)?;
+        increase_depth(input)?;
+        let right = not_expression(input)?;
+        if comparison.is_ordering() {
+            left = left.expect_type(Type::Int)?;
         }
-        let right = if comparison.orders() { right.must_be(Type::Int)? } else { right };
-        let at = left.at;
+        let right = if comparison.is_ordering() { right.expect_type(Type::Int)? } else { right };
+        let offset = left.offset;
         let operands = Box::new([left.expression, right.expression]);
-        left = Typed { expression: Expression::Compare(comparison, operands), gives: Type::Bool, at };
+        left = TypedExpression {
+            expression: Expression::Compare(comparison, operands),
+            result_type: Type::Bool,
+            offset,
+        };
     }
     input.state = depth;
     Ok(left)
 }
 
-fn negated(input: &mut Input<'_>) -> Parsed<Typed> {
-    let at = position(input)?;
+fn not_expression(input: &mut Input<'_>) -> ParseResult<TypedExpression> {
+    let offset = position(input)?;
     if next_word(input) != "not" {
-        return contained(input);
+        return in_expression(input);
     }
     word(input)?;
-    let operand = deeper(input, negated)?.must_be(Type::Bool)?;
-    Ok(Typed { expression: Expression::Not(Box::new(operand.expression)), gives: Type::Bool, at })
+    let operand = nested(input, not_expression)?.expect_type(Type::Bool)?;
+    Ok(TypedExpression {
+        expression: Expression::Not(Box::new(operand.expression)),
+        result_type: Type::Bool,
+        offset,
+    })
 }
 
-fn contained(input: &mut Input<'_>) -> Parsed<Typed> {
+fn in_expression(input: &mut Input<'_>) -> ParseResult<TypedExpression> {
     let left = primary(input)?;
     if next_word(input) != "in" {
         return Ok(left);
     }
     word(input)?;
-    let (at, element) = (left.at, Box::new(left.expression));
-    let right_at = position(input)?;
-    let expression = match (take(input, '('), Identifier::named(next_word(input))) {
-        (true, _) => Expression::InList(element, deeper(input, items)?),
+    let (offset, element) = (left.offset, Box::new(left.expression));
+    let right_offset = position(input)?;
+    let expression = match (consume(input, '('), Identifier::from_name(next_word(input))) {
+        (true, _) => Expression::InList(element, nested(input, items)?),
         (false, Some(Identifier::Groups)) => {
             word(input)?;
             Expression::InGroups(element)
         }
-        (false, _) => return Err(failure(right_at, FilterProblem::Expected("a list or 'groups'"))),
+        (false, _) => return Err(error_at(right_offset, FilterErrorKind::Expected("a list or 'groups'"))),
     };
-    Ok(Typed { expression, gives: Type::Bool, at })
+    Ok(TypedExpression { expression, result_type: Type::Bool, offset })
 }
 
 /// Parses the items of a list and its closing parenthesis.
-fn items(input: &mut Input<'_>) -> Parsed<Vec<Expression>> {
+fn items(input: &mut Input<'_>) -> ParseResult<Vec<Expression>> {
     let mut items = Vec::new();
     loop {
         match peek(input) {
             Some(')') => {
-                take(input, ')');
+                consume(input, ')');
                 return Ok(items);
             }
             Some(',') => {
-                take(input, ',');
+                consume(input, ',');
             }
             _ => {
-                items.push(any_of(input)?.expression);
+                items.push(or_expression(input)?.expression);
                 if !matches!(peek(input), Some(',' | ')')) {
-                    return Err(here(input, FilterProblem::Expected("',' or ')'")));
+                    return Err(error_here(input, FilterErrorKind::Expected("',' or ')'")));
                 }
             }
         }
     }
 }
 
-fn primary(input: &mut Input<'_>) -> Parsed<Typed> {
-    let at = position(input)?;
-    let (expression, gives) = match peek(input) {
+fn primary(input: &mut Input<'_>) -> ParseResult<TypedExpression> {
+    let offset = position(input)?;
+    let (expression, result_type) = match peek(input) {
         Some('\'') => (Expression::String(string(input)?), Type::String),
         Some('-' | '0'..='9') => (Expression::Int(int(input)?), Type::Int),
         Some('(') => {
-            take(input, '(');
-            let inner = deeper(input, any_of)?;
-            close(input)?;
-            return Ok(Typed { at, ..inner });
+            consume(input, '(');
+            let inner = nested(input, or_expression)?;
+            expect_closing_paren(input)?;
+            return Ok(TypedExpression { offset, ..inner });
         }
-        Some(c) if is_word(c) => named(input, at)?,
-        Some(c) => return Err(failure(at, FilterProblem::Unsupported(c.to_string()))),
-        None => return Err(failure(at, FilterProblem::Expected("an expression"))),
+        Some(c) if is_word_char(c) => word_expression(input, offset)?,
+        Some(c) => return Err(error_at(offset, FilterErrorKind::Unsupported(c.to_string()))),
+        None => return Err(error_at(offset, FilterErrorKind::Expected("an expression"))),
     };
-    Ok(Typed { expression, gives, at })
+    Ok(TypedExpression { expression, result_type, offset })
 }
 
 /// Parses an expression that starts with a word: a literal, an identifier or a call.
-fn named(input: &mut Input<'_>, at: usize) -> Parsed<(Expression, Type)> {
+fn word_expression(input: &mut Input<'_>, offset: usize) -> ParseResult<(Expression, Type)> {
     let name = word(input)?;
-    if let Some(function) = Function::named(name).filter(|_| next_char(input) == Some('(')) {
-        take(input, '(');
-        let arguments = deeper(input, |input| arguments(input, function, at))?;
-        return Ok((Expression::Call(function, arguments), function.gives()));
+    if let Some(function) = Function::from_name(name).filter(|_| next_char(input) == Some('(')) {
+        consume(input, '(');
+        let arguments = nested(input, |input| arguments(input, function, offset))?;
+        return Ok((Expression::Call(function, arguments), function.result_type()));
     }
     Ok(match name {
         "true" => (Expression::Bool(true), Type::Bool),
         "false" => (Expression::Bool(false), Type::Bool),
         "null" => (Expression::Null, Type::Null),
-        name => match Identifier::named(name) {
-            Some(identifier) => (Expression::Identifier(identifier), identifier.gives()),
-            None => return Err(failure(at, FilterProblem::Unsupported(shown(name)))),
+        name => match Identifier::from_name(name) {
+            Some(identifier) => (Expression::Identifier(identifier), identifier.result_type()),
+            None => return Err(error_at(offset, FilterErrorKind::Unsupported(truncate_name(name)))),
         },
     })
 }
 
-fn arguments(input: &mut Input<'_>, function: Function, at: usize) -> Parsed<Vec<Expression>> {
-    let (parameters, needed) = function.parameters();
+fn arguments(input: &mut Input<'_>, function: Function, offset: usize) -> ParseResult<Vec<Expression>> {
+    let (parameters, required_count) = function.parameters();
     let mut arguments = Vec::new();
     while peek(input) != Some(')') {
-        if !arguments.is_empty() && !take(input, ',') {
-            return Err(here(input, FilterProblem::Expected("',' or ')'")));
+        if !arguments.is_empty() && !consume(input, ',') {
+            return Err(error_here(input, FilterErrorKind::Expected("',' or ')'")));
         }
         let Some(parameter) = parameters.get(arguments.len()) else {
-            return Err(failure(at, FilterProblem::Arguments));
+            return Err(error_at(offset, FilterErrorKind::ArgumentCount));
         };
-        let argument = any_of(input)?;
-        if !parameter.takes(argument.gives) {
-            let problem = FilterProblem::Type { actual: argument.gives.name(), expected: parameter.name() };
-            return Err(failure(argument.at, problem));
+        let argument = or_expression(input)?;
+        if !parameter.accepts(argument.result_type) {
+            let kind = FilterErrorKind::TypeMismatch {
+                actual: argument.result_type.name(),
+                expected: parameter.name(),
+            };
+            return Err(error_at(argument.offset, kind));
         }
         arguments.push(argument.expression);
     }
-    close(input)?;
-    if arguments.len() < needed {
-        return Err(failure(at, FilterProblem::Arguments));
+    expect_closing_paren(input)?;
+    if arguments.len() < required_count {
+        return Err(error_at(offset, FilterErrorKind::ArgumentCount));
     }
     Ok(arguments)
 }
 
-impl Typed {
-    fn must_be(self, expected: Type) -> Parsed<Self> {
-        let is_null_number = expected == Type::Int && self.gives == Type::Null;
-        if self.gives == expected || is_null_number {
+impl TypedExpression {
+    fn expect_type(self, expected: Type) -> ParseResult<Self> {
+        let is_null_number = expected == Type::Int && self.result_type == Type::Null;
+        if self.result_type == expected || is_null_number {
             return Ok(self);
         }
-        let problem = FilterProblem::Type { actual: self.gives.name(), expected: expected.name() };
-        Err(failure(self.at, problem))
+        let kind =
+            FilterErrorKind::TypeMismatch { actual: self.result_type.name(), expected: expected.name() };
+        Err(error_at(self.offset, kind))
     }
 }
 
-fn deeper<'s, T>(input: &mut Input<'s>, rule: impl FnOnce(&mut Input<'s>) -> Parsed<T>) -> Parsed<T> {
-    deepen(input)?;
+fn nested<'s, T>(
+    input: &mut Input<'s>,
+    rule: impl FnOnce(&mut Input<'s>) -> ParseResult<T>,
+) -> ParseResult<T> {
+    increase_depth(input)?;
     let parsed = rule(input)?;
     input.state -= 1;
     Ok(parsed)
 }
 
-fn deepen(input: &mut Input<'_>) -> Parsed<()> {
+fn increase_depth(input: &mut Input<'_>) -> ParseResult<()> {
     if input.state == FILTER_DEPTH_MAX {
-        return Err(here(input, FilterProblem::TooDeep));
+        return Err(error_here(input, FilterErrorKind::TooDeep));
     }
     input.state += 1;
     Ok(())
@@ -253,12 +268,12 @@ fn deepen(input: &mut Input<'_>) -> Parsed<()> {
 
 // Tokens. Leading whitespace is skipped.
 
-fn string(input: &mut Input<'_>) -> Parsed<String> {
-    let at = position(input)?;
+fn string(input: &mut Input<'_>) -> ParseResult<String> {
+    let offset = position(input)?;
     let mut text = String::new();
     loop {
         let piece = delimited('\'', take_till(0.., '\''), '\'').parse_next(input);
-        text.push_str(piece.map_err(|_: Failure| unclosed(at))?);
+        text.push_str(piece.map_err(|_: ParseError| unclosed_string_error(offset))?);
         // A doubled quote is an escaped quote.
         if next_char(input) != Some('\'') {
             return Ok(text);
@@ -267,19 +282,19 @@ fn string(input: &mut Input<'_>) -> Parsed<String> {
     }
 }
 
-fn unclosed(at: usize) -> Failure {
-    failure(at, FilterProblem::Expected("a closing quote"))
+fn unclosed_string_error(offset: usize) -> ParseError {
+    error_at(offset, FilterErrorKind::Expected("a closing quote"))
 }
 
-fn int(input: &mut Input<'_>) -> Parsed<i32> {
-    let at = position(input)?;
-    let number: Parsed<&str> = (opt('-'), digit1).take().parse_next(input);
-    let number = number.map_err(|_| failure(at, FilterProblem::Expected("a number")))?;
-    let follows = next_char(input);
-    if follows.is_some_and(|c| is_word(c) || c == '.') {
-        return Err(failure(at, FilterProblem::Unsupported("another number than an int".to_owned())));
+fn int(input: &mut Input<'_>) -> ParseResult<i32> {
+    let offset = position(input)?;
+    let number: ParseResult<&str> = (opt('-'), digit1).take().parse_next(input);
+    let number = number.map_err(|_| error_at(offset, FilterErrorKind::Expected("a number")))?;
+    let following_char = next_char(input);
+    if following_char.is_some_and(|c| is_word_char(c) || c == '.') {
+        return Err(error_at(offset, FilterErrorKind::Unsupported("another number than an int".to_owned())));
     }
-    number.parse().map_err(|_| failure(at, FilterProblem::NotInt32))
+    number.parse().map_err(|_| error_at(offset, FilterErrorKind::NotInt32))
 }
 
 /// Returns the next word without consuming it, or an empty string if there is none.
@@ -290,30 +305,32 @@ fn next_word<'s>(input: &mut Input<'s>) -> &'s str {
     word
 }
 
-fn word<'s>(input: &mut Input<'s>) -> Parsed<&'s str> {
-    let at = position(input)?;
-    let word = take_while::<_, _, Failure>(1.., is_word).parse_next(input);
-    let word = word.map_err(|_| failure(at, FilterProblem::Expected("a word")))?;
+fn word<'s>(input: &mut Input<'s>) -> ParseResult<&'s str> {
+    let offset = position(input)?;
+    let word = take_while::<_, _, ParseError>(1.., is_word_char).parse_next(input);
+    let word = word.map_err(|_| error_at(offset, FilterErrorKind::Expected("a word")))?;
     match next_char(input) {
         // Prefixed literals, a word directly followed by a quote, are not supported.
-        Some('\'') => Err(failure(at, FilterProblem::Unsupported(format!("{}'", shown(word))))),
+        Some('\'') => {
+            Err(error_at(offset, FilterErrorKind::Unsupported(format!("{}'", truncate_name(word)))))
+        }
         _ => Ok(word),
     }
 }
 
-fn close(input: &mut Input<'_>) -> Parsed<()> {
-    if take(input, ')') { Ok(()) } else { Err(here(input, FilterProblem::Expected("')'"))) }
+fn expect_closing_paren(input: &mut Input<'_>) -> ParseResult<()> {
+    if consume(input, ')') { Ok(()) } else { Err(error_here(input, FilterErrorKind::Expected("')'"))) }
 }
 
-/// Consumes `sign` and returns true if it is the next token.
-fn take(input: &mut Input<'_>, sign: char) -> bool {
-    let taken: Parsed<Option<char>> = opt(preceded(blank, sign)).parse_next(input);
-    matches!(taken, Ok(Some(_)))
+/// Consumes `symbol` and returns true if it is the next token.
+fn consume(input: &mut Input<'_>, symbol: char) -> bool {
+    let result: ParseResult<Option<char>> = opt(preceded(skip_whitespace, symbol)).parse_next(input);
+    matches!(result, Ok(Some(_)))
 }
 
 /// Skips whitespace and returns the next character without consuming it.
 fn peek(input: &mut Input<'_>) -> Option<char> {
-    let _ = blank(input);
+    let _ = skip_whitespace(input);
     next_char(input)
 }
 
@@ -321,31 +338,31 @@ fn next_char(input: &Input<'_>) -> Option<char> {
     input.peek_token()
 }
 
-fn blank(input: &mut Input<'_>) -> Parsed<()> {
+fn skip_whitespace(input: &mut Input<'_>) -> ParseResult<()> {
     take_while(0.., char::is_whitespace).void().parse_next(input)
 }
 
 /// Skips whitespace and returns the byte offset of the next token.
-fn position(input: &mut Input<'_>) -> Parsed<usize> {
-    blank(input)?;
+fn position(input: &mut Input<'_>) -> ParseResult<usize> {
+    skip_whitespace(input)?;
     Ok(input.current_token_start())
 }
 
-fn is_word(c: char) -> bool {
+fn is_word_char(c: char) -> bool {
     c.is_ascii_alphanumeric() || c == '_'
 }
 
 /// Truncates a name for an error message, because names have no length limit of their own.
-fn shown(name: &str) -> String {
-    const SHOWN_CHARS_MAX: usize = 32;
-    name.chars().take(SHOWN_CHARS_MAX).collect()
+fn truncate_name(name: &str) -> String {
+    const NAME_CHARS_MAX: usize = 32;
+    name.chars().take(NAME_CHARS_MAX).collect()
 }
 
-fn here(input: &mut Input<'_>, problem: FilterProblem) -> Failure {
-    let _ = blank(input);
-    failure(input.current_token_start(), problem)
+fn error_here(input: &mut Input<'_>, kind: FilterErrorKind) -> ParseError {
+    let _ = skip_whitespace(input);
+    error_at(input.current_token_start(), kind)
 }
 
-fn failure(at: usize, problem: FilterProblem) -> Failure {
-    Failure { at, problem }
+fn error_at(offset: usize, kind: FilterErrorKind) -> ParseError {
+    ParseError { offset, kind }
 }

@@ -10,31 +10,31 @@ use super::expression::Comparison;
 pub type TextId = usize;
 /// An index into [`Program::numbers`].
 pub type NumberId = usize;
-/// An index into [`Program::truths`].
-pub type TruthId = usize;
+/// An index into [`Program::bool_nodes`].
+pub type BoolId = usize;
 
 /// A compiled filter: a graph of nodes, with one list per type. Within a list, operands precede their users.
 #[derive(Debug, Default)]
 pub struct Program {
     /// The node for the whole filter.
-    pub root: TruthId,
+    pub root: BoolId,
     /// The boolean nodes.
-    pub truths: Vec<Truth>,
+    pub bool_nodes: Vec<BoolNode>,
     /// The string nodes.
-    pub texts: Vec<Text>,
+    pub texts: Vec<TextNode>,
     /// The cost of each string node.
     pub text_costs: Vec<TextCost>,
     /// The integer nodes.
-    pub numbers: Vec<Number>,
+    pub numbers: Vec<NumberNode>,
     /// The strings that are compared with literals.
-    pub asked: Vec<Asked>,
+    pub literal_sets: Vec<LiteralSet>,
     /// The distinct group names. Each membership is looked up at most once per connection.
     pub groups: Vec<Box<str>>,
 }
 
 /// A node that evaluates to a string or null.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Text {
+pub enum TextNode {
     /// A constant.
     Literal(Box<str>),
     /// The connection's id.
@@ -55,18 +55,18 @@ pub enum Text {
     Concat(TextId, TextId),
 }
 
-/// The cost of a string node, in the unit of `FILTER_VALUES_MAX`.
+/// The cost of a string node, in the unit of `FILTER_COST_MAX`.
 #[derive(Debug, Clone, Copy)]
 pub struct TextCost {
     /// The cost of computing the string, including its operands.
-    values: usize,
+    total: usize,
     /// The string's estimated length, where one connection property counts as 1.
     width: usize,
 }
 
 /// A node that evaluates to an integer or null.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Number {
+pub enum NumberNode {
     /// A constant.
     Literal(i64),
     /// The number of groups that the connection is in.
@@ -79,21 +79,21 @@ pub enum Number {
 
 /// A node that evaluates to true or false, never null.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Truth {
+pub enum BoolNode {
     /// A constant.
-    Always(bool),
+    Constant(bool),
     /// Logical negation.
-    Not(TruthId),
+    Not(BoolId),
     /// Logical `and` of two or more operands, cheapest first.
-    All(Vec<TruthId>),
+    All(Vec<BoolId>),
     /// Logical `or` of two or more operands, cheapest first.
-    Any(Vec<TruthId>),
+    Any(Vec<BoolId>),
     /// True if both operands have the same value.
-    Same(TruthId, TruthId),
-    /// True if a string equals a literal. Holds an index into [`Program::asked`] and one into its `values`.
-    Is(usize, usize),
+    BoolEquals(BoolId, BoolId),
+    /// True if a string equals a literal. Holds an index into [`Program::literal_sets`] and one into its `values`.
+    EqualsLiteral(usize, usize),
     /// True if two strings are equal or both null.
-    SameText(TextId, TextId),
+    TextEquals(TextId, TextId),
     /// A comparison of two numbers.
     Compare(Comparison, NumberId, NumberId),
     /// True if the connection is in the group at this index of [`Program::groups`].
@@ -110,117 +110,140 @@ pub enum Truth {
 
 /// A string and all literals that it is compared with. One binary search decides all these comparisons.
 #[derive(Debug)]
-pub struct Asked {
+pub struct LiteralSet {
     /// The string being compared.
     pub text: TextId,
     /// The literals. `None` means null.
-    pub values: Vec<Option<Box<str>>>,
-    /// Indexes into `values`, sorted by [`Asked::order`].
-    pub sorted: Vec<usize>,
+    pub literals: Vec<Option<Box<str>>>,
+    /// Indexes into `values`, sorted by [`LiteralSet::compare`].
+    pub sorted_indexes: Vec<usize>,
 }
 
-impl Asked {
+impl LiteralSet {
     /// Orders by length first, so that most comparisons need not read the contents.
-    pub fn order(a: Option<&str>, b: Option<&str>) -> Ordering {
+    pub fn compare(a: Option<&str>, b: Option<&str>) -> Ordering {
         let key = |text: Option<&'_ str>| text.map(str::len);
         key(a).cmp(&key(b)).then_with(|| a.cmp(&b))
     }
 
     /// Returns the index of `text` in `values`.
     pub fn find(&self, text: Option<&str>) -> Option<usize> {
-        let at = self.sorted.binary_search_by(|at| Self::order(self.values[*at].as_deref(), text));
-        Some(self.sorted[at.ok()?])
+        let index = self
+            .sorted_indexes
+            .binary_search_by(|index| Self::compare(self.literals[*index].as_deref(), text));
+        Some(self.sorted_indexes[index.ok()?])
     }
 }
 
 /// This many bytes of a literal cost as much as one connection property.
-const LITERAL_BYTES_PER_VALUE: usize = 256;
+const LITERAL_BYTES_PER_COST_UNIT: usize = 256;
 
 impl Program {
-    /// Returns the worst-case cost per connection. See [`FILTER_VALUES_MAX`](super::FILTER_VALUES_MAX).
-    pub fn values(&self) -> usize {
-        let mut is_needed = vec![false; self.truths.len()];
+    /// Returns the worst-case cost per connection. See [`FILTER_COST_MAX`](super::FILTER_COST_MAX).
+    pub fn cost(&self) -> usize {
+        let mut is_needed = vec![false; self.bool_nodes.len()];
         is_needed[self.root] = true;
-        let mut is_asked = vec![false; self.asked.len()];
-        let mut values = 0;
+        let mut is_set_needed = vec![false; self.literal_sets.len()];
+        let mut cost = 0;
         for id in (0..=self.root).rev() {
             if !is_needed[id] {
                 continue;
             }
-            match &self.truths[id] {
-                Truth::Not(of) => is_needed[*of] = true,
-                Truth::All(of) | Truth::Any(of) => of.iter().for_each(|id| is_needed[*id] = true),
-                Truth::Same(a, b) => [a, b].into_iter().for_each(|id| is_needed[*id] = true),
-                Truth::Is(asked, _) => is_asked[*asked] = true,
-                leaf => values += self.values_of(leaf),
+            match &self.bool_nodes[id] {
+                BoolNode::Not(operand) => is_needed[*operand] = true,
+                BoolNode::All(operands) | BoolNode::Any(operands) => {
+                    operands.iter().for_each(|id| is_needed[*id] = true)
+                }
+                BoolNode::BoolEquals(a, b) => [a, b].into_iter().for_each(|id| is_needed[*id] = true),
+                BoolNode::EqualsLiteral(literal_set, _) => is_set_needed[*literal_set] = true,
+                leaf => cost += self.bool_cost(leaf),
             }
         }
-        let of_asked = |(asked, _): (&Asked, _)| self.text_values(asked.text).max(1);
-        values + self.asked.iter().zip(is_asked).filter(|(_, is)| *is).map(of_asked).sum::<usize>()
+        let literal_set_cost = |(literal_set, _): (&LiteralSet, _)| self.text_cost(literal_set.text).max(1);
+        cost + self
+            .literal_sets
+            .iter()
+            .zip(is_set_needed)
+            .filter(|(_, is_set_used)| *is_set_used)
+            .map(literal_set_cost)
+            .sum::<usize>()
     }
 
     /// Returns the approximate memory use in bytes, excluding the contents of literals.
     pub fn memory_bytes(&self) -> usize {
         /// Overhead per item: most have a small allocation of their own, or an entry in an operand list.
-        const BESIDE_ITEM_BYTES: usize = 8;
+        const ITEM_OVERHEAD_BYTES: usize = 8;
 
-        fn list<T>(items: &Vec<T>) -> usize {
-            items.capacity() * size_of::<T>() + items.len() * BESIDE_ITEM_BYTES
+        fn list_bytes<T>(items: &Vec<T>) -> usize {
+            items.capacity() * size_of::<T>() + items.len() * ITEM_OVERHEAD_BYTES
         }
 
-        let Self { root: _, truths, texts, text_costs, numbers, asked, groups } = self;
-        let values: usize = asked.iter().map(|asked| list(&asked.values) + list(&asked.sorted)).sum();
-        list(truths) + list(texts) + list(text_costs) + list(numbers) + list(asked) + list(groups) + values
+        let Self { root: _, bool_nodes, texts, text_costs, numbers, literal_sets, groups } = self;
+        let literal_set_bytes: usize = literal_sets
+            .iter()
+            .map(|literal_set| list_bytes(&literal_set.literals) + list_bytes(&literal_set.sorted_indexes))
+            .sum();
+        list_bytes(bool_nodes)
+            + list_bytes(texts)
+            + list_bytes(text_costs)
+            + list_bytes(numbers)
+            + list_bytes(literal_sets)
+            + list_bytes(groups)
+            + literal_set_bytes
     }
 
     /// Returns the cost per connection of a boolean node, excluding its boolean operands.
-    pub fn values_of(&self, truth: &Truth) -> usize {
-        match truth {
-            Truth::Always(_)
-            | Truth::Not(_)
-            | Truth::All(_)
-            | Truth::Any(_)
-            | Truth::Same(..)
-            | Truth::InGroup(_) => 0,
-            Truth::Is(asked, _) => self.text_values(self.asked[*asked].text),
-            Truth::Compare(_, a, b) => 1 + self.number_values(*a) + self.number_values(*b),
-            Truth::InGroupNamed(text) => 1 + self.text_values(*text),
-            Truth::SameText(a, b)
-            | Truth::Contains(a, b)
-            | Truth::StartsWith(a, b)
-            | Truth::EndsWith(a, b) => self.width(*a) + self.text_values(*a) + self.text_values(*b),
+    pub fn bool_cost(&self, node: &BoolNode) -> usize {
+        match node {
+            BoolNode::Constant(_)
+            | BoolNode::Not(_)
+            | BoolNode::All(_)
+            | BoolNode::Any(_)
+            | BoolNode::BoolEquals(..)
+            | BoolNode::InGroup(_) => 0,
+            BoolNode::EqualsLiteral(literal_set, _) => self.text_cost(self.literal_sets[*literal_set].text),
+            BoolNode::Compare(_, a, b) => 1 + self.number_cost(*a) + self.number_cost(*b),
+            BoolNode::InGroupNamed(text) => 1 + self.text_cost(*text),
+            BoolNode::TextEquals(a, b)
+            | BoolNode::Contains(a, b)
+            | BoolNode::StartsWith(a, b)
+            | BoolNode::EndsWith(a, b) => self.width(*a) + self.text_cost(*a) + self.text_cost(*b),
         }
     }
 
-    fn number_values(&self, id: NumberId) -> usize {
+    fn number_cost(&self, id: NumberId) -> usize {
         match self.numbers[id] {
-            Number::Literal(_) | Number::GroupCount => 0,
-            Number::Length(text) => self.width(text) + self.text_values(text),
-            Number::IndexOf(a, b) => self.width(a) + self.text_values(a) + self.text_values(b),
+            NumberNode::Literal(_) | NumberNode::GroupCount => 0,
+            NumberNode::Length(text) => self.width(text) + self.text_cost(text),
+            NumberNode::IndexOf(a, b) => self.width(a) + self.text_cost(a) + self.text_cost(b),
         }
     }
 
     /// Returns the cost of a string node. Its operands must already be in the program.
-    pub fn cost_of(&self, text: &Text) -> TextCost {
+    pub fn compute_text_cost(&self, text: &TextNode) -> TextCost {
         let cost = |id: &TextId| self.text_costs[*id];
-        let (parts, width) = match text {
-            Text::Literal(text) => {
-                return TextCost { values: 0, width: text.len() / LITERAL_BYTES_PER_VALUE };
+        let (operand_cost, width) = match text {
+            TextNode::Literal(text) => {
+                return TextCost { total: 0, width: text.len() / LITERAL_BYTES_PER_COST_UNIT };
             }
-            Text::ConnectionId | Text::UserId | Text::Protocol => return TextCost { values: 0, width: 1 },
-            Text::Lower(of) | Text::Upper(of) | Text::Trim(of) => (cost(of).values, cost(of).width),
-            Text::Substring(of, start, length) => {
-                let length = length.map_or(0, |length| self.number_values(length));
-                (cost(of).values + self.number_values(*start) + length, cost(of).width)
+            TextNode::ConnectionId | TextNode::UserId | TextNode::Protocol => {
+                return TextCost { total: 0, width: 1 };
             }
-            Text::Concat(a, b) => (cost(a).values + cost(b).values, cost(a).width + cost(b).width),
+            TextNode::Lower(operand) | TextNode::Upper(operand) | TextNode::Trim(operand) => {
+                (cost(operand).total, cost(operand).width)
+            }
+            TextNode::Substring(operand, start, length) => {
+                let length = length.map_or(0, |length| self.number_cost(length));
+                (cost(operand).total + self.number_cost(*start) + length, cost(operand).width)
+            }
+            TextNode::Concat(a, b) => (cost(a).total + cost(b).total, cost(a).width + cost(b).width),
         };
-        TextCost { values: parts + width, width }
+        TextCost { total: operand_cost + width, width }
     }
 
     /// Returns the cost of one use of a string. Strings are not cached, so every use pays it.
-    fn text_values(&self, id: TextId) -> usize {
-        self.text_costs[id].values
+    fn text_cost(&self, id: TextId) -> usize {
+        self.text_costs[id].total
     }
 
     fn width(&self, id: TextId) -> usize {

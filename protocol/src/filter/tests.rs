@@ -64,7 +64,7 @@ fn selected(filter: &str) -> String {
 }
 
 /// Filters, and which of the connections each selects.
-const SELECTING: &[(&str, &str)] = &[
+const SELECTION_CASES: &[(&str, &str)] = &[
     ("userId eq 'ann'", "A"),
     ("USERID eq 'ann'", "A"),
     ("userId eq 'Ann'", ""),
@@ -141,13 +141,13 @@ const SELECTING: &[(&str, &str)] = &[
 
 #[test]
 fn each_filter_selects_these_connections() {
-    for (filter, expected) in SELECTING {
+    for (filter, expected) in SELECTION_CASES {
         assert_eq!(selected(filter), *expected, "{filter}");
     }
 }
 
 /// Texts that are no filters, where, and what is wrong.
-const REFUSED: &[(&str, usize, &str)] = &[
+const INVALID_FILTERS: &[(&str, usize, &str)] = &[
     ("", 0, "an expression is expected"),
     (" ", 1, "an expression is expected"),
     ("userId", 0, "type 'string', expected 'bool'"),
@@ -197,50 +197,50 @@ const REFUSED: &[(&str, usize, &str)] = &[
 ];
 
 #[test]
-fn a_refusal_says_where_and_why() {
-    for (filter, position, problem) in REFUSED {
+fn a_parse_error_has_a_position_and_a_reason() {
+    for (filter, position, problem) in INVALID_FILTERS {
         let error = Filter::parse(filter).expect_err(filter);
-        assert_eq!((error.position, &*error.problem.to_string()), (*position, *problem), "{filter}");
+        assert_eq!((error.position, &*error.kind.to_string()), (*position, *problem), "{filter}");
         assert_eq!(error.to_string(), format!("Invalid filter at position {position}: {problem}."));
     }
 }
 
 #[test]
-fn the_length_is_bounded() {
-    let of = |bytes: usize| format!("'{}' ne 'x'", "a".repeat(bytes - 9));
-    assert!(Filter::parse(&of(FILTER_BYTES_MAX)).is_ok());
-    let error = Filter::parse(&of(FILTER_BYTES_MAX + 1)).unwrap_err();
-    assert_eq!(error, FilterError { position: 0, problem: FilterProblem::TooLong });
+fn the_filter_length_is_limited() {
+    let filter_of_length = |bytes: usize| format!("'{}' ne 'x'", "a".repeat(bytes - 9));
+    assert!(Filter::parse(&filter_of_length(FILTER_BYTES_MAX)).is_ok());
+    let error = Filter::parse(&filter_of_length(FILTER_BYTES_MAX + 1)).unwrap_err();
+    assert_eq!(error, FilterError { position: 0, kind: FilterErrorKind::TooLong });
 }
 
 #[test]
-fn each_way_to_nest_is_bounded() {
-    let ways: [fn(usize) -> String; 4] = [
+fn every_kind_of_nesting_is_limited() {
+    let builders: [fn(usize) -> String; 4] = [
         |depth| format!("{}true{}", "(".repeat(depth), ")".repeat(depth)),
         |depth| format!("{}true", "not ".repeat(depth)),
         |depth| format!("true{}", " eq true".repeat(depth)),
         |depth| format!("true and true in {}{}", "(true in ".repeat(depth - 1) + "()", ")".repeat(depth - 1)),
     ];
-    for way in ways {
-        assert!(Filter::parse(&way(12)).is_ok(), "{}", way(12));
-        assert!(Filter::parse(&way(FILTER_DEPTH_MAX)).is_ok(), "{}", way(FILTER_DEPTH_MAX));
-        let error = Filter::parse(&way(FILTER_DEPTH_MAX + 1)).unwrap_err();
-        assert_eq!(error.problem, FilterProblem::TooDeep);
+    for build in builders {
+        assert!(Filter::parse(&build(12)).is_ok(), "{}", build(12));
+        assert!(Filter::parse(&build(FILTER_DEPTH_MAX)).is_ok(), "{}", build(FILTER_DEPTH_MAX));
+        let error = Filter::parse(&build(FILTER_DEPTH_MAX + 1)).unwrap_err();
+        assert_eq!(error.kind, FilterErrorKind::TooDeep);
     }
     let calls = |depth: usize| format!("{}userId{} eq 'ann'", "trim(".repeat(depth), ")".repeat(depth));
     assert_eq!(selected(&calls(FILTER_DEPTH_MAX)), "A");
-    assert_eq!(Filter::parse(&calls(FILTER_DEPTH_MAX + 1)).unwrap_err().problem, FilterProblem::TooDeep);
+    assert_eq!(Filter::parse(&calls(FILTER_DEPTH_MAX + 1)).unwrap_err().kind, FilterErrorKind::TooDeep);
 }
 
 #[test]
-fn many_clauses_are_not_deep() {
-    let many = |operator: &str| vec!["userId ne 'x'"; 800].join(operator);
-    assert_eq!(selected(&many(" and ")), "ABCD");
-    assert_eq!(selected(&many(" or ")), "ABCD");
+fn a_long_chain_of_clauses_adds_no_depth() {
+    let long_chain = |operator: &str| vec!["userId ne 'x'"; 800].join(operator);
+    assert_eq!(selected(&long_chain(" and ")), "ABCD");
+    assert_eq!(selected(&long_chain(" or ")), "ABCD");
 }
 
 #[test]
-fn debug_shows_no_name() {
+fn debug_output_hides_the_filter_text() {
     let filter = Filter::parse("userId eq 'ann'").unwrap();
     assert_eq!(format!("{filter:?}"), "Filter(15 bytes)");
     assert_eq!(filter, Filter::parse(filter.as_str()).unwrap());
@@ -262,14 +262,14 @@ fn any_filter() -> impl Strategy<Value = String> {
         Just("concat('a', 'nn')"),
     ];
     let texts = prop::collection::vec(text.clone(), 0..5);
-    let question = prop_oneof![
-        4 => (text.clone(), prop_oneof![Just("eq"), Just("ne")], text.clone()).prop_map(|(a, is, b)| format!("{a} {is} {b}")),
+    let condition = prop_oneof![
+        4 => (text.clone(), prop_oneof![Just("eq"), Just("ne")], text.clone()).prop_map(|(a, operator, b)| format!("{a} {operator} {b}")),
         2 => text.clone().prop_map(|text| format!("{text} in groups")),
         1 => (text, texts).prop_map(|(text, list)| format!("{text} in ({})", list.join(", "))),
         1 => Just("groups eq 'red'".to_owned()),
         1 => Just("true".to_owned()),
     ];
-    question.prop_recursive(4, 24, 6, |inner| {
+    condition.prop_recursive(4, 24, 6, |inner| {
         let chain = prop::collection::vec(inner.clone(), 2..6);
         prop_oneof![
             chain.clone().prop_map(|operands| format!("({})", operands.join(" or "))),
@@ -280,76 +280,77 @@ fn any_filter() -> impl Strategy<Value = String> {
 }
 
 /// Whether the plain and the compiled form agree on a filter, for all connections.
-fn agrees(text: &str) -> Result<(), TestCaseError> {
+fn check_matches_interpreter(text: &str) -> Result<(), TestCaseError> {
     let Ok(plain) = parse::parse(text) else { return Ok(()) };
     let filter = Filter::parse(text).unwrap();
     for (name, connection) in connections() {
-        let expected = plain::is_true(&plain, &connection);
+        let expected = interpreter::is_true(&plain, &connection);
         prop_assert_eq!(filter.selects(&connection), expected, "{} for {}", text, name);
     }
     Ok(())
 }
 
 #[test]
-fn a_thousand_questions_about_one_value_were_asked_of_each_connection_one_by_one() {
+fn many_comparisons_of_one_value_compile_to_a_single_search() {
     let chain = |operand: &str, operator: &str| {
         let operands: Vec<_> = (0..400).map(|n| operand.replace('#', &format!("u{n}"))).collect();
         operands.join(operator)
     };
     // Texts that are looked for among literals, with how many, and groups that are looked up.
-    let asked = |text: &str| {
+    let lookup_counts = |text: &str| {
         let program = Filter::parse(text).unwrap().program;
-        let values: Vec<_> = program.asked.iter().map(|asked| asked.values.len()).collect();
+        let values: Vec<_> =
+            program.literal_sets.iter().map(|lookup_counts| lookup_counts.literals.len()).collect();
         (values, program.groups.len())
     };
-    assert_eq!(asked(&chain("userId eq '#'", " or ")), (vec![400], 0));
-    assert_eq!(asked(&chain("'#' eq tolower(userId)", " or ")), (vec![400], 0));
-    assert_eq!(asked(&chain("'#' in groups", " or ")), (vec![], 400));
-    assert_eq!(asked(&format!("connectionId in ({})", chain("'#'", ", "))), (vec![400], 0));
+    assert_eq!(lookup_counts(&chain("userId eq '#'", " or ")), (vec![400], 0));
+    assert_eq!(lookup_counts(&chain("'#' eq tolower(userId)", " or ")), (vec![400], 0));
+    assert_eq!(lookup_counts(&chain("'#' in groups", " or ")), (vec![], 400));
+    assert_eq!(lookup_counts(&format!("connectionId in ({})", chain("'#'", ", "))), (vec![400], 0));
     for denied in ["userId ne '#'", "not (userId eq '#')"] {
-        assert_eq!(asked(&chain(denied, " and ")), (vec![400], 0), "{denied}");
+        assert_eq!(lookup_counts(&chain(denied, " and ")), (vec![400], 0), "{denied}");
     }
-    assert_eq!(asked(&chain("not ('#' in groups)", " and ")), (vec![], 400));
+    assert_eq!(lookup_counts(&chain("not ('#' in groups)", " and ")), (vec![], 400));
     for both in ["userId eq '#' or 'red' in groups", "connectionId ne '#' and userId eq 'ann'"] {
-        agrees(&chain(both, " or ")).unwrap();
-        agrees(&chain(both, " and ")).unwrap();
+        check_matches_interpreter(&chain(both, " or ")).unwrap();
+        check_matches_interpreter(&chain(both, " and ")).unwrap();
     }
 }
 
 proptest! {
     #[test]
-    fn questions_that_come_several_times_select_the_same(filter in any_filter()) {
-        agrees(&filter)?;
+    fn filters_with_duplicate_conditions_match_the_interpreter(filter in any_filter()) {
+        check_matches_interpreter(&filter)?;
     }
 
     #[test]
-    fn any_text_is_a_filter_or_an_error_within_it(text in "\\PC{0,80}") {
+    fn any_text_parses_or_fails_at_a_position_inside_it(text in "\\PC{0,80}") {
         if let Err(error) = Filter::parse(&text) {
             prop_assert!(error.position <= text.chars().count());
         }
     }
 
     #[test]
-    fn a_quoted_text_is_that_text(text in "\\PC{0,40}") {
+    fn string_literals_round_trip(text in "\\PC{0,40}") {
         let filter = Filter::parse(&format!("'{}' in groups", text.replace('\'', "''"))).unwrap();
-        struct InOne(String);
-        impl Subject for InOne {
+        struct SingleGroupMember(String);
+        impl Subject for SingleGroupMember {
             fn connection_id(&self) -> &str { "" }
             fn user_id(&self) -> Option<&str> { None }
             fn protocol(&self) -> Option<&str> { None }
             fn group_count(&self) -> usize { 1 }
             fn is_in_group(&self, group: &str) -> bool { group == self.0 }
         }
-        prop_assert!(filter.selects(&InOne(text)));
+        prop_assert!(filter.selects(&SingleGroupMember(text)));
     }
 }
 
 #[test]
-fn a_long_list_took_thirty_times_its_text_and_counted_as_eight_times() {
+fn compiled_bytes_accounts_for_the_size_of_a_long_list() {
     let names: Vec<String> = (0..2_600).map(|n| format!("'{n:x}'")).collect();
     let filter = Filter::parse(&format!("userId in ({})", names.join(","))).unwrap();
-    let times = filter.compiled_bytes() / filter.as_str().len();
-    assert!((25..50).contains(&times), "{times}");
+    let ratio = filter.compiled_bytes() / filter.as_str().len();
+    assert!((25..50).contains(&ratio), "{ratio}");
     assert!(Filter::parse("userId eq 'ada'").unwrap().compiled_bytes() < 1_024);
 }
 
@@ -358,6 +359,10 @@ fn constants_do_not_keep_a_filter_from_using_an_index() {
     for text in
         ["(userId eq 'a') eq true", "userId eq 'a' or false", "userId eq 'a' or (false and userId ne 'b')"]
     {
-        assert_eq!(Filter::parse(text).unwrap().narrowed(), Some(vec![Narrowed::User("a")]), "{text}");
+        assert_eq!(
+            Filter::parse(text).unwrap().index_lookups(),
+            Some(vec![IndexLookup::User("a")]),
+            "{text}"
+        );
     }
 }

@@ -5,41 +5,41 @@ use std::ops::Bound::{Excluded, Included, Unbounded};
 use memchr::memmem;
 
 /// Converts a length to the filter language's integer type, saturating on overflow.
-pub fn count(number: usize) -> i64 {
+pub fn saturating_i64(number: usize) -> i64 {
     i64::try_from(number).unwrap_or(i64::MAX)
 }
 
 /// Returns the length in UTF-16 code units.
 pub fn utf16_len(text: &str) -> i64 {
-    count(if text.is_ascii() { text.len() } else { text.encode_utf16().count() })
+    saturating_i64(if text.is_ascii() { text.len() } else { text.encode_utf16().count() })
 }
 
 /// Converts to lowercase.
-pub fn lower(text: &str) -> String {
+pub fn to_lowercase(text: &str) -> String {
     if text.is_ascii() {
         return text.to_ascii_lowercase();
     }
-    each_char(text, char::to_lowercase)
+    map_chars(text, char::to_lowercase)
 }
 
 /// Converts to uppercase.
-pub fn upper(text: &str) -> String {
+pub fn to_uppercase(text: &str) -> String {
     if text.is_ascii() {
         return text.to_ascii_uppercase();
     }
-    each_char(text, char::to_uppercase)
+    map_chars(text, char::to_uppercase)
 }
 
 /// Maps each character separately. A character that would expand to several is left unchanged.
-fn each_char<I: Iterator<Item = char>>(text: &str, map: fn(char) -> I) -> String {
-    let mapped = |c: char| {
-        let mut all = map(c);
-        match (all.next(), all.next()) {
-            (Some(one), None) => one,
+fn map_chars<I: Iterator<Item = char>>(text: &str, map: fn(char) -> I) -> String {
+    let map_char = |c: char| {
+        let mut mapped_chars = map(c);
+        match (mapped_chars.next(), mapped_chars.next()) {
+            (Some(single), None) => single,
             _ => c,
         }
     };
-    text.chars().map(mapped).collect()
+    text.chars().map(map_char).collect()
 }
 
 /// Returns `length` code units from `start`, or the rest if `length` is `None`. Returns `None` if the range
@@ -64,5 +64,5 @@ pub fn contains(text: &str, part: &str) -> bool {
 
 /// Returns the position of `part` in UTF-16 code units, or -1 if it is absent.
 pub fn index_of(text: &str, part: &str) -> i64 {
-    memmem::find(text.as_bytes(), part.as_bytes()).map_or(-1, |at| utf16_len(&text[..at]))
+    memmem::find(text.as_bytes(), part.as_bytes()).map_or(-1, |offset| utf16_len(&text[..offset]))
 }

@@ -11,55 +11,56 @@ use crate::session::{Session, SharedMessage};
 /// The offset that each restored chunk's checkpoint covers. Replay must not apply records up to that offset
 /// to the chunk's sessions again.
 #[derive(Debug)]
-pub struct Covered {
+pub struct Coverage {
     /// The covered offset per chunk, or `None` if the chunk has no completed checkpoint.
     chunks: Vec<Option<Offset>>,
-    last: Option<Offset>,
+    max_offset: Option<Offset>,
 }
 
-impl Covered {
+impl Coverage {
     /// Returns a value in which no chunk covers any offset.
-    pub fn nothing() -> Self {
-        Self { chunks: vec![None; usize::from(CHUNKS)], last: None }
+    pub fn empty() -> Self {
+        Self { chunks: vec![None; usize::from(CHUNKS)], max_offset: None }
     }
 
-    /// Records that a checkpoint of `chunk` covers the log up to `covers`. The highest offset wins.
-    pub fn note(&mut self, chunk: u16, covers: Offset) {
-        if let Some(known) = self.chunks.get_mut(usize::from(chunk)) {
-            *known = (*known).max(Some(covers));
-            self.last = self.last.max(*known);
+    /// Records that a checkpoint of `chunk` covers the log up to `covered_offset`. The highest offset wins.
+    pub fn record(&mut self, chunk: u16, covered_offset: Offset) {
+        if let Some(current) = self.chunks.get_mut(usize::from(chunk)) {
+            *current = (*current).max(Some(covered_offset));
+            self.max_offset = self.max_offset.max(*current);
         }
     }
 
     /// Returns true if the chunk's checkpoint includes the record at `offset`.
-    pub fn has(&self, chunk: u16, offset: Offset) -> bool {
-        let covers = self.chunks.get(usize::from(chunk)).copied().flatten();
-        covers >= Some(offset)
+    pub fn contains(&self, chunk: u16, offset: Offset) -> bool {
+        let covered_offset = self.chunks.get(usize::from(chunk)).copied().flatten();
+        covered_offset >= Some(offset)
     }
 
     /// Returns true if no chunk's checkpoint reaches `offset`.
-    pub fn is_behind(&self, offset: Offset) -> bool {
-        self.last < Some(offset)
+    pub fn ends_before(&self, offset: Offset) -> bool {
+        self.max_offset < Some(offset)
     }
 
     /// Returns the highest offset that any chunk covers.
-    pub fn last(&self) -> Option<Offset> {
-        self.last
+    pub fn max_offset(&self) -> Option<Offset> {
+        self.max_offset
     }
 }
 
 impl Shard {
     /// Returns the state on which all gateways sharing a log must agree at a given offset, limited to the
-    /// sessions of shard `of`. Unacknowledged messages are left out, because the holder drops them earlier
+    /// sessions of shard `shard_id`. Unacknowledged messages are left out, because the holder drops them earlier
     /// than other gateways do. Returns `None` while parts of the shard are at different offsets.
-    pub fn to_compare(&self, of: ShardId) -> Option<(HubCheckpoint, Vec<ChunkCheckpoint>)> {
-        let chunks: BTreeSet<u16> = self.by_chunk.keys().copied().chain(self.untold.chunks()).collect();
-        let chunks = chunks.into_iter().filter(|chunk| of.owns_chunk(*chunk)).map(|chunk| {
+    pub fn comparable_state(&self, shard_id: ShardId) -> Option<(HubCheckpoint, Vec<ChunkCheckpoint>)> {
+        let chunks: BTreeSet<u16> =
+            self.by_chunk.keys().copied().chain(self.notifications.chunks()).collect();
+        let chunks = chunks.into_iter().filter(|chunk| shard_id.owns_chunk(*chunk)).map(|chunk| {
             let mut chunk = self.chunk_to_checkpoint(chunk);
             chunk.sessions.iter_mut().for_each(|session| session.unacknowledged.clear());
             chunk
         });
-        self.is_at_one_offset().then(|| (self.state.to_checkpoint(), chunks.collect()))
+        self.is_at_single_offset().then(|| (self.state.to_checkpoint(), chunks.collect()))
     }
 
     /// Builds a chunk's checkpoint. Sessions are sorted by connection id, so equal state encodes to equal
@@ -68,10 +69,13 @@ impl Shard {
         let mut sessions: Vec<_> = self.sessions_of(chunk).map(Session::to_checkpoint).collect();
         if self.state.is_shared() {
             // Other gateways restore this checkpoint too, and must not see an end that is not yet in the log.
-            sessions.iter_mut().for_each(|session| session.ending = None);
+            sessions.iter_mut().for_each(|session| session.end_reason = None);
         }
         sessions.sort_unstable_by(|a, b| a.identity.connection_id.cmp(&b.identity.connection_id));
-        ChunkCheckpoint { sessions, untold: self.untold.of_chunk(chunk).cloned().collect() }
+        ChunkCheckpoint {
+            sessions,
+            pending_notifications: self.notifications.in_chunk(chunk).cloned().collect(),
+        }
     }
 
     /// Visits the unacknowledged messages of a chunk's reliable sessions, up to offset `up_to`. A shared
@@ -84,8 +88,8 @@ impl Shard {
     ) {
         for session in self.sessions_of(chunk).filter(|session| session.identity.subprotocol.is_reliable()) {
             let outbox = session.outbox.lock();
-            let all = outbox.unacknowledged().map(|(_, message)| message);
-            all.take_while(|message| Some(message.name().offset) <= up_to).for_each(&mut visit);
+            let messages = outbox.unacknowledged().map(|(_, message)| message);
+            messages.take_while(|message| Some(message.message_ref().offset) <= up_to).for_each(&mut visit);
         }
     }
 
@@ -94,29 +98,29 @@ impl Shard {
     }
 
     /// Installs the hub-wide state and the chunks' covered offsets from a checkpoint.
-    pub(super) fn restore(&mut self, state: HubState, covered: Covered) {
-        self.proposer.observe(state.time());
+    pub(super) fn restore(&mut self, state: HubState, coverage: Coverage) {
+        self.proposer.advance_time(state.time());
         self.state = state;
-        self.covered = Some(covered);
+        self.coverage = Some(coverage);
     }
 
     /// Restores a pending `disconnected` notification.
-    pub(super) fn insert_untold(&mut self, disconnected: Disconnected) {
-        self.untold.insert(disconnected, None);
+    pub(super) fn restore_notification(&mut self, disconnected: Disconnected) {
+        self.notifications.insert(disconnected, None);
     }
 
     /// Returns true if this boot is responsible for checkpoints and the shard can be checkpointed now.
-    pub(super) fn makes_checkpoints(&self) -> bool {
-        self.is_live && self.is_at_one_offset() && (self.leads() || !self.state.is_shared())
+    pub(super) fn can_checkpoint(&self) -> bool {
+        self.is_live && self.is_at_single_offset() && (self.is_leader() || !self.state.is_shared())
     }
 
     /// Returns the term under which this boot stores checkpoints: the offset at which it became leader, or 0
     /// in a single gateway's log.
     pub fn term(&self) -> Offset {
-        self.moving.leads_since.unwrap_or(Offset(0))
+        self.handoff.leader_since.unwrap_or(Offset(0))
     }
 
-    fn is_at_one_offset(&self) -> bool {
-        self.covered.is_none() && self.folding.effect.is_none()
+    fn is_at_single_offset(&self) -> bool {
+        self.coverage.is_none() && self.scheduler.bulk.is_none()
     }
 }

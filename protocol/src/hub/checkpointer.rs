@@ -50,7 +50,7 @@
 //! leader that does not yet know it was replaced has not applied the log that far. It can neither trim
 //! records that the new set needs nor write into that set, so trimming needs no coordination through the log.
 //!
-//! Rounds are [`CheckpointBounds::shared_pause_ms`] apart, so other gateways have at least that long to read
+//! Rounds are [`CheckpointConfig::shared_pause_ms`] apart, so other gateways have at least that long to read
 //! a record before it is trimmed. While storage is full, the pause is a third of that.
 //!
 //! # Locking
@@ -70,8 +70,8 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::Shard;
-use super::rounds::{Next, Rounds};
-use super::stored::{Stored, StoredChunk};
+use super::inventory::{Inventory, StoredChunk};
+use super::rounds::{FinalStep, Rounds};
 use crate::log::{
     CHUNKS, CheckpointChange, CheckpointKey, MessageRef, Offset, RequestPage, Time, encode_requests,
 };
@@ -79,7 +79,7 @@ use crate::session::SharedMessage;
 
 /// Thresholds that start a checkpoint round, and limits on the work per step.
 #[derive(Debug, Clone, Copy)]
-pub struct CheckpointBounds {
+pub struct CheckpointConfig {
     /// The minimum log growth since the last round started, in bytes, before a new round starts.
     pub log_bytes_min: u64,
     /// The log must also have grown by this multiple of a full checkpoint's size, so that checkpoints never
@@ -89,11 +89,11 @@ pub struct CheckpointBounds {
     /// start a round.
     pub log_bytes_max: u64,
     /// The log size, in bytes, above which a quiet hub is checkpointed to reclaim disk space. The log must
-    /// also be larger than a full checkpoint. The round starts `rest_ms` after the previous one, or
+    /// also be larger than a full checkpoint. The round starts `idle_delay_ms` after the previous one, or
     /// immediately if nothing has been appended since.
-    pub rest_log_bytes_min: u64,
-    /// The delay before a round triggered by `rest_log_bytes_min`, in milliseconds.
-    pub rest_ms: u64,
+    pub idle_log_bytes_min: u64,
+    /// The delay before a round triggered by `idle_log_bytes_min`, in milliseconds.
+    pub idle_delay_ms: u64,
     /// The delay before a new round after a failed write, in milliseconds.
     pub retry_ms: u64,
     /// In a shared log, the minimum delay before a round after the previous round or after becoming leader,
@@ -107,13 +107,13 @@ pub struct CheckpointBounds {
     pub step_bytes: usize,
 }
 
-impl Default for CheckpointBounds {
+impl Default for CheckpointConfig {
     fn default() -> Self {
         Self {
             log_bytes_min: 64 << 20,
             log_bytes_per_state_byte: 2,
-            rest_log_bytes_min: 1 << 20,
-            rest_ms: 60_000,
+            idle_log_bytes_min: 1 << 20,
+            idle_delay_ms: 60_000,
             retry_ms: 10_000,
             log_bytes_max: u64::MAX,
             shared_pause_ms: 30_000,
@@ -124,7 +124,7 @@ impl Default for CheckpointBounds {
     }
 }
 
-/// The store's shortage of space. Under pressure, rounds start earlier than [`CheckpointBounds`] specifies.
+/// The store's shortage of space. Under pressure, rounds start earlier than [`CheckpointConfig`] specifies.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum StoragePressure {
     /// There is enough space.
@@ -138,35 +138,35 @@ pub enum StoragePressure {
 
 /// The result of a checkpoint step.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum CheckpointStep {
     /// There is nothing to do until something changes.
     Idle,
     /// More work remains. Take another step when convenient.
-    More,
-    /// Store these changes and report the result to [`Checkpointer::written`].
+    Continue,
+    /// Store these changes and report the result to [`Checkpointer::on_write_done`].
     Write(Vec<CheckpointChange>),
 }
 
 /// Coordinates checkpoint rounds across the shards of one hub.
 #[derive(Debug)]
 pub struct Checkpointer {
-    bounds: CheckpointBounds,
+    config: CheckpointConfig,
     rounds: Mutex<Rounds>,
     /// Per-shard state. Only the shard itself locks its entry.
-    parts: Vec<Mutex<Part>>,
+    shard_states: Vec<Mutex<ShardState>>,
 }
 
 /// One shard's checkpointing state.
 #[derive(Debug, Default)]
-struct Part {
+struct ShardState {
     /// The stored state of the shard's chunks. Entry `i` is chunk `shard index + i * shard count`.
     chunks: Vec<StoredChunk>,
     /// [`Shard::applied_bytes`] at the start of the latest round, and of the round before it.
-    began_at_bytes: [u64; 2],
+    round_start_bytes: [u64; 2],
     /// [`Rounds::completed`] at the start of the latest round.
     completed_rounds: u64,
     progress: Progress,
-    write: Option<Writing>,
+    write_in_flight: Option<PendingWrite>,
 }
 
 /// A shard's progress in a round.
@@ -174,16 +174,16 @@ struct Part {
 struct Progress {
     round: u64,
     /// The number of chunks visited.
-    visited: usize,
+    visited_chunks: usize,
     to_copy: VecDeque<Arc<SharedMessage>>,
-    buffer: Buffer,
+    buffer: WriteBuffer,
     is_done: bool,
 }
 
 /// A write in flight.
 #[derive(Debug)]
-enum Writing {
-    Parts { chunks: Vec<(usize, StoredChunk)>, messages: Vec<MessageRef> },
+enum PendingWrite {
+    Chunks { chunks: Vec<(usize, StoredChunk)>, messages: Vec<MessageRef> },
     Deletes { messages: Vec<MessageRef>, pages: Vec<RequestPage> },
     Pages(Vec<(RequestPage, usize)>),
     Hub(Offset),
@@ -191,10 +191,10 @@ enum Writing {
 
 /// The changes collected for a shard's next write.
 #[derive(Debug, Default)]
-struct Buffer {
+struct WriteBuffer {
     changes: Vec<CheckpointChange>,
     bytes: usize,
-    /// The buffered chunks, each with its index in `Part::chunks`.
+    /// The buffered chunks, each with its index in `ShardState::chunks`.
     chunks: Vec<(usize, StoredChunk)>,
     messages: Vec<MessageRef>,
 }
@@ -202,97 +202,99 @@ struct Buffer {
 impl Checkpointer {
     pub(super) fn new(
         shards: u16,
-        bounds: CheckpointBounds,
+        config: CheckpointConfig,
         applied: Option<Offset>,
-        stored: Stored,
+        stored: Inventory,
     ) -> Self {
-        let count = usize::from(shards.max(1));
-        let part = |index: usize| {
-            let chunks = stored.chunks.iter().skip(index).step_by(count).copied().collect();
-            Mutex::new(Part { chunks, ..Part::default() })
+        let shard_count = usize::from(shards.max(1));
+        let new_shard_state = |index: usize| {
+            let chunks = stored.chunks.iter().skip(index).step_by(shard_count).copied().collect();
+            Mutex::new(ShardState { chunks, ..ShardState::default() })
         };
-        let parts = (0..count).map(part).collect();
-        Self { bounds, rounds: Mutex::new(Rounds::new(count, bounds, applied, stored)), parts }
+        let shard_states = (0..shard_count).map(new_shard_state).collect();
+        Self { config, rounds: Mutex::new(Rounds::new(shard_count, config, applied, stored)), shard_states }
     }
 
     /// Performs one checkpoint step for a shard, between two of its turns. The work stays within the
     /// configured limits, except that a single chunk, message or page is never split.
-    pub fn step(&self, now: Time, shard: &Shard) -> Step {
+    pub fn step(&self, now: Time, shard: &Shard) -> CheckpointStep {
         let index = usize::from(shard.id().index);
-        let Some(mut part) = self.parts.get(index).map(Mutex::lock) else { return Step::Idle };
-        let part = &mut *part;
+        let Some(mut shard_state) = self.shard_states.get(index).map(Mutex::lock) else {
+            return CheckpointStep::Idle;
+        };
+        let shard_state = &mut *shard_state;
         let mut rounds = self.rounds.lock();
-        rounds.has_been_stepped(now);
-        if let Some(term) = shard.moving.leads_since {
-            rounds.lead(now, term);
+        rounds.record_step(now);
+        if let Some(term) = shard.handoff.leader_since {
+            rounds.become_leader(now, term);
         }
         if !rounds.is_in_round() {
             // Drop the messages that a failed round had yet to copy.
-            part.progress = Progress::default();
+            shard_state.progress = Progress::default();
         }
-        if !shard.makes_checkpoints() || part.write.is_some() {
-            return Step::Idle;
+        if !shard.can_checkpoint() || shard_state.write_in_flight.is_some() {
+            return CheckpointStep::Idle;
         }
         if !rounds.is_in_round() {
-            if !rounds.is_due(now, shard.applied_bytes(), part.began_at_bytes) {
-                return Step::Idle;
+            if !rounds.is_due(now, shard.applied_bytes(), shard_state.round_start_bytes) {
+                return CheckpointStep::Idle;
             }
-            rounds.begin();
+            rounds.start();
         }
-        if rounds.number() != part.progress.round {
-            rounds.take_state(shard);
-            part.progress = Progress { round: rounds.number(), ..Progress::default() };
-            // A failed round trimmed nothing, so the retry replaces it in `began_at_bytes`.
-            let is_retry = part.completed_rounds == rounds.completed();
-            part.completed_rounds = rounds.completed();
-            let [last, before] = part.began_at_bytes;
-            part.began_at_bytes = [shard.applied_bytes(), if is_retry { before } else { last }];
+        if rounds.number() != shard_state.progress.round {
+            rounds.snapshot_hub_state(shard);
+            shard_state.progress = Progress { round: rounds.number(), ..Progress::default() };
+            // A failed round trimmed nothing, so the retry replaces it in `round_start_bytes`.
+            let is_retry = shard_state.completed_rounds == rounds.completed();
+            shard_state.completed_rounds = rounds.completed();
+            let [last, previous] = shard_state.round_start_bytes;
+            shard_state.round_start_bytes = [shard.applied_bytes(), if is_retry { previous } else { last }];
         }
-        if part.progress.is_done {
-            let next = rounds.next(index, self.bounds.write_bytes);
+        if shard_state.progress.is_done {
+            let next_step = rounds.next_final_step(index, self.config.write_bytes);
             drop(rounds);
-            return finish(next, part);
+            return finish_round(next_step, shard_state);
         }
         let copied_up_to = rounds.applied();
         drop(rounds);
-        let step = self.visit(shard, part, copied_up_to);
-        let Progress { round, is_done, .. } = part.progress;
-        self.rounds.lock().visited_by(round, index, is_done, part.write.is_some());
+        let step = self.visit_chunks(shard, shard_state, copied_up_to);
+        let Progress { round, is_done, .. } = shard_state.progress;
+        self.rounds.lock().record_progress(round, index, is_done, shard_state.write_in_flight.is_some());
         step
     }
 
     /// Reports the result of a shard's write. Returns the new trim offset if it has advanced. Records before
     /// that offset are no longer needed.
-    pub fn written(&self, now: Time, shard: u16, is_stored: bool) -> Option<Offset> {
+    pub fn on_write_done(&self, now: Time, shard: u16, is_stored: bool) -> Option<Offset> {
         let index = usize::from(shard);
-        let mut part = self.parts.get(index)?.lock();
-        let writing = part.write.take()?;
+        let mut shard_state = self.shard_states.get(index)?.lock();
+        let pending_write = shard_state.write_in_flight.take()?;
         let mut rounds = self.rounds.lock();
-        rounds.written_by(index);
+        rounds.on_write_done(index);
         if !is_stored {
             rounds.fail(now);
         }
-        match writing {
-            Writing::Parts { chunks, messages } => {
-                for (place, written) in chunks {
-                    let known = &mut part.chunks[place];
-                    rounds.chunk_changed(known.bytes, written.bytes);
+        match pending_write {
+            PendingWrite::Chunks { chunks, messages } => {
+                for (index_in_shard, new_chunk) in chunks {
+                    let stored_chunk = &mut shard_state.chunks[index_in_shard];
+                    rounds.update_chunk_bytes(stored_chunk.bytes, new_chunk.bytes);
                     // After a failed write the stored content is unknown, so forget its hash.
-                    *known = StoredChunk { hash: written.hash.filter(|_| is_stored), ..written };
+                    *stored_chunk = StoredChunk { hash: new_chunk.hash.filter(|_| is_stored), ..new_chunk };
                 }
-                rounds.copied(messages, is_stored);
+                rounds.on_copies_written(messages, is_stored);
                 None
             }
-            Writing::Deletes { messages, pages } => {
-                rounds.deleted(messages, pages, is_stored);
+            PendingWrite::Deletes { messages, pages } => {
+                rounds.on_deleted(messages, pages, is_stored);
                 None
             }
-            Writing::Pages(pages) => {
-                rounds.pages_written(pages, is_stored);
+            PendingWrite::Pages(pages) => {
+                rounds.on_pages_written(pages, is_stored);
                 None
             }
-            Writing::Hub(applied) if is_stored => rounds.done(now, applied),
-            Writing::Hub(_) => None,
+            PendingWrite::Hub(applied) if is_stored => rounds.complete(now, applied),
+            PendingWrite::Hub(_) => None,
         }
     }
 
@@ -308,98 +310,118 @@ impl Checkpointer {
 
     /// Returns the time at which to take a step even if nothing else happens.
     pub fn poll_timeout(&self, shard: &Shard) -> Option<Time> {
-        let part = self.parts.get(usize::from(shard.id().index))?.lock();
+        let shard_state = self.shard_states.get(usize::from(shard.id().index))?.lock();
         let rounds = self.rounds.lock();
-        if rounds.is_in_round() || !shard.makes_checkpoints() {
+        if rounds.is_in_round() || !shard.can_checkpoint() {
             return None;
         }
-        rounds.rests_until(shard.applied_bytes(), part.began_at_bytes)
+        rounds.next_due_time(shard.applied_bytes(), shard_state.round_start_bytes)
     }
 
     /// Encodes the next chunks, and copies the messages that visited chunks need.
-    fn visit(&self, shard: &Shard, part: &mut Part, copied_up_to: Option<Offset>) -> Step {
-        let Some(applied) = shard.applied() else { return Step::Idle };
-        let Self { bounds, rounds, parts } = self;
-        let (index, count) = (usize::from(shard.id().index), parts.len());
-        let Part { chunks: stored, progress, .. } = part;
-        let Progress { round, visited, to_copy, buffer, is_done } = progress;
+    fn visit_chunks(
+        &self,
+        shard: &Shard,
+        shard_state: &mut ShardState,
+        copied_up_to: Option<Offset>,
+    ) -> CheckpointStep {
+        let Some(applied) = shard.applied_offset() else { return CheckpointStep::Idle };
+        let Self { config, rounds, shard_states } = self;
+        let (index, shard_count) = (usize::from(shard.id().index), shard_states.len());
+        let ShardState { chunks: stored, progress, .. } = shard_state;
+        let Progress { round, visited_chunks, to_copy, buffer, is_done } = progress;
         let mut step_bytes = 0;
-        while step_bytes < bounds.step_bytes && buffer.bytes < bounds.write_bytes {
+        while step_bytes < config.step_bytes && buffer.bytes < config.write_bytes {
             let Some(message) = to_copy.pop_front() else { break };
-            let copy = message.to_checkpoint().encode();
-            step_bytes += copy.len();
-            buffer.messages.push(message.name());
-            buffer.save(CheckpointKey::Message(message.name()), message.name().offset, copy);
+            let encoded_message = message.to_checkpoint().encode();
+            step_bytes += encoded_message.len();
+            buffer.messages.push(message.message_ref());
+            buffer.save(
+                CheckpointKey::Message(message.message_ref()),
+                message.message_ref().offset,
+                encoded_message,
+            );
         }
-        let chunks = (*visited..).zip((index + *visited * count..usize::from(CHUNKS)).step_by(count));
-        for (place, chunk) in chunks.take(bounds.step_chunks) {
-            let is_enough = step_bytes >= bounds.step_bytes || buffer.bytes >= bounds.write_bytes;
-            if is_enough || !to_copy.is_empty() {
+        let chunks = (*visited_chunks..)
+            .zip((index + *visited_chunks * shard_count..usize::from(CHUNKS)).step_by(shard_count));
+        for (index_in_shard, chunk) in chunks.take(config.step_chunks) {
+            let is_at_limit = step_bytes >= config.step_bytes || buffer.bytes >= config.write_bytes;
+            if is_at_limit || !to_copy.is_empty() {
                 break;
             }
-            *visited += 1;
-            let number = chunk as u16;
-            let mut kept = Vec::new();
-            shard.for_each_message(number, copied_up_to, |message| kept.push(Arc::clone(message)));
-            let encoded = shard.chunk_to_checkpoint(number).encode();
+            *visited_chunks += 1;
+            let chunk_number = chunk as u16;
+            let mut needed_messages = Vec::new();
+            shard.for_each_message(chunk_number, copied_up_to, |message| {
+                needed_messages.push(Arc::clone(message))
+            });
+            let encoded = shard.chunk_to_checkpoint(chunk_number).encode();
             step_bytes += encoded.len();
-            let now_there = StoredChunk::of(&encoded);
-            rounds.lock().visited(*round, chunk, (applied, now_there.short_hash()), kept, to_copy);
-            if stored.get(place).is_some_and(|known| known.hash == now_there.hash) {
+            let new_chunk = StoredChunk::from_bytes(&encoded);
+            rounds.lock().record_visit(
+                *round,
+                chunk,
+                (applied, new_chunk.short_hash()),
+                needed_messages,
+                to_copy,
+            );
+            if stored.get(index_in_shard).is_some_and(|stored_chunk| stored_chunk.hash == new_chunk.hash) {
                 continue;
             }
-            buffer.chunks.push((place, now_there));
-            buffer.save(CheckpointKey::Chunk(number), applied, encoded);
+            buffer.chunks.push((index_in_shard, new_chunk));
+            buffer.save(CheckpointKey::Chunk(chunk_number), applied, encoded);
         }
-        *is_done = *visited == stored.len() && to_copy.is_empty();
-        if buffer.changes.is_empty() || (buffer.bytes < bounds.write_bytes && !*is_done) {
-            return Step::More;
+        *is_done = *visited_chunks == stored.len() && to_copy.is_empty();
+        if buffer.changes.is_empty() || (buffer.bytes < config.write_bytes && !*is_done) {
+            return CheckpointStep::Continue;
         }
-        let Buffer { changes, chunks, messages, .. } = std::mem::take(buffer);
-        part.write = Some(Writing::Parts { chunks, messages });
-        Step::Write(changes)
+        let WriteBuffer { changes, chunks, messages, .. } = std::mem::take(buffer);
+        shard_state.write_in_flight = Some(PendingWrite::Chunks { chunks, messages });
+        CheckpointStep::Write(changes)
     }
 }
 
-impl Buffer {
+impl WriteBuffer {
     fn save(&mut self, key: CheckpointKey, covers: Offset, bytes: Bytes) {
         self.bytes += bytes.len();
-        self.changes.push(CheckpointChange::Save { key, covers, bytes });
+        self.changes.push(CheckpointChange::Save { key, covered_offset: covers, bytes });
     }
 }
 
 /// Runs the round's final steps, after this shard's chunks are stored: deletes, request pages and the hub
 /// part.
-fn finish(next: Next, part: &mut Part) -> Step {
-    let (writing, changes) = match next {
-        Next::Wait => return Step::Idle,
-        Next::More => return Step::More,
-        Next::Delete { messages, pages } => {
-            let of_messages = messages.iter().map(|name| CheckpointKey::Message(*name));
-            let keys = of_messages.chain(pages.iter().map(|page| CheckpointKey::Requests(*page)));
+fn finish_round(next_step: FinalStep, shard_state: &mut ShardState) -> CheckpointStep {
+    let (pending_write, changes) = match next_step {
+        FinalStep::Wait => return CheckpointStep::Idle,
+        FinalStep::Continue => return CheckpointStep::Continue,
+        FinalStep::Delete { messages, pages } => {
+            let message_keys = messages.iter().map(|message_ref| CheckpointKey::Message(*message_ref));
+            let keys = message_keys.chain(pages.iter().map(|page| CheckpointKey::Requests(*page)));
             let changes = keys.map(|key| CheckpointChange::Delete { key }).collect();
-            (Writing::Deletes { messages, pages }, changes)
+            (PendingWrite::Deletes { messages, pages }, changes)
         }
-        Next::Pages(pages) => {
+        FinalStep::Pages(pages) => {
             let changes = pages.iter().map(|(page, covers, requests)| CheckpointChange::Save {
                 key: CheckpointKey::Requests(*page),
-                covers: *covers,
+                covered_offset: *covers,
                 bytes: encode_requests(requests),
             });
             let changes = changes.collect();
             (
-                Writing::Pages(pages.into_iter().map(|(page, _, requests)| (page, requests.len())).collect()),
+                PendingWrite::Pages(
+                    pages.into_iter().map(|(page, _, requests)| (page, requests.len())).collect(),
+                ),
                 changes,
             )
         }
-        Next::Hub(applied, hub) => {
+        FinalStep::Hub(applied, hub) => {
             let bytes = hub.encode(applied);
             (
-                Writing::Hub(applied),
-                vec![CheckpointChange::Save { key: CheckpointKey::Hub, covers: applied, bytes }],
+                PendingWrite::Hub(applied),
+                vec![CheckpointChange::Save { key: CheckpointKey::Hub, covered_offset: applied, bytes }],
             )
         }
     };
-    part.write = Some(writing);
-    Step::Write(changes)
+    shard_state.write_in_flight = Some(pending_write);
+    CheckpointStep::Write(changes)
 }

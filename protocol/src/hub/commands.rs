@@ -7,8 +7,8 @@
 
 use std::collections::BTreeSet;
 
-use super::owner::Purpose;
-use super::request_window::{Known, of_id};
+use super::lifecycle::Purpose;
+use super::request_window::{Lookup, entries_with_id};
 use super::{CommandError, CommandId, Output, SessionKey, Shard};
 use crate::log::{Audience, Body, IdempotencyKey, Permission, Refusal, Selection, Sent, Time};
 use crate::session::{
@@ -25,9 +25,9 @@ pub const MEMBERSHIPS_PER_REQUEST_MAX: usize = 1_000_000;
 #[derive(Debug)]
 pub struct Command {
     /// The id that the driver assigned to the command.
-    pub command: CommandId,
+    pub id: CommandId,
     /// The key for detecting duplicates. Without one, the command is always treated as new.
-    pub request: Option<IdempotencyKey>,
+    pub idempotency_key: Option<IdempotencyKey>,
     /// The operation to perform.
     pub action: Action,
 }
@@ -75,53 +75,54 @@ pub enum Action {
 
 /// The outcome of a successful command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Done {
+pub enum CommandOutcome {
     /// The command was executed.
     Executed,
     /// The command was a duplicate and changed nothing.
-    Repeated,
+    Duplicate,
 }
 
 impl Shard {
     pub(super) fn command(&mut self, now: Time, command: Command) {
-        let Command { command, request, action } = command;
+        let Command { id: command, idempotency_key, action } = command;
         if !self.is_live {
-            return self.done(command, Err(CommandError::Unavailable));
+            return self.complete_command(command, Err(CommandError::Unavailable));
         }
-        if let Some(key) = &request {
-            if let Some(waiting) = self.pending_requests.get_mut(&key.name) {
-                return waiting.push(command);
+        if let Some(key) = &idempotency_key {
+            if let Some(duplicates) = self.pending_requests.get_mut(&key.digest) {
+                return duplicates.push(command);
             }
             let is_strict = key.is_strict || key.is_repeatable();
-            let has_other_pending = || of_id(&self.pending_requests, key.name.id).next().is_some();
+            let has_other_pending =
+                || entries_with_id(&self.pending_requests, key.digest.id).next().is_some();
             let outcome = match self.state.requests().look_up(key, self.proposer.last_time().max(now)) {
-                Known::Repetition(None) => Some(Ok(Done::Repeated)),
-                Known::Repetition(Some(refusal)) => Some(Err(refusal.into())),
-                Known::OtherRequest if is_strict => Some(Err(CommandError::OtherRequest)),
-                Known::PerhapsForgotten => Some(Err(CommandError::PerhapsForgotten)),
-                Known::New | Known::OtherRequest if is_strict && has_other_pending() => {
-                    Some(Err(CommandError::OtherRequest))
+                Lookup::Duplicate(None) => Some(Ok(CommandOutcome::Duplicate)),
+                Lookup::Duplicate(Some(refusal)) => Some(Err(refusal.into())),
+                Lookup::IdConflict if is_strict => Some(Err(CommandError::IdConflict)),
+                Lookup::OutcomeUnknown => Some(Err(CommandError::OutcomeUnknown)),
+                Lookup::New | Lookup::IdConflict if is_strict && has_other_pending() => {
+                    Some(Err(CommandError::IdConflict))
                 }
-                Known::New | Known::OtherRequest => None,
+                Lookup::New | Lookup::IdConflict => None,
             };
             if let Some(outcome) = outcome {
-                return self.done(command, outcome);
+                return self.complete_command(command, outcome);
             }
         }
-        let memory = match self.reserve_for(&action) {
-            Ok(memory) => memory,
-            Err(error) => return self.done(command, Err(error)),
+        let reservation = match self.reserve_for(&action) {
+            Ok(reservation) => reservation,
+            Err(error) => return self.complete_command(command, Err(error)),
         };
-        let refusal = self.check(&action).err();
-        let body = match (refusal, &request) {
-            (None, _) => action.into_body(self.takes_disconnected && self.untold.has_room()),
+        let refusal = self.validate_action(&action).err();
+        let body = match (refusal, &idempotency_key) {
+            (None, _) => action.into_body(self.notify_disconnected && self.notifications.has_capacity()),
             (Some(refusal), Some(key)) if key.is_repeatable() => Body::Refused(refusal),
-            (Some(refusal), _) => return self.done(command, Err(refusal.into())),
+            (Some(refusal), _) => return self.complete_command(command, Err(refusal.into())),
         };
-        if let Some(key) = &request {
-            self.pending_requests.insert(key.name, Vec::new());
+        if let Some(key) = &idempotency_key {
+            self.pending_requests.insert(key.digest, Vec::new());
         }
-        self.propose(now, body, request, Purpose::Command { command, _memory: memory });
+        self.propose(now, body, idempotency_key, Purpose::Command { command, _memory: reservation });
     }
 
     /// Reserves memory for the session state that an action adds. A revocation is never refused for lack of
@@ -151,25 +152,25 @@ impl Shard {
 
     /// Answers a command, and any duplicates waiting for it, after its record was applied or definitely
     /// failed to append.
-    pub(super) fn command_settled(
+    pub(super) fn on_command_resolved(
         &mut self,
         command: CommandId,
-        request: Option<IdempotencyKey>,
-        outcome: Result<Done, CommandError>,
+        idempotency_key: Option<IdempotencyKey>,
+        outcome: Result<CommandOutcome, CommandError>,
     ) {
-        let repetitions = request.and_then(|key| self.pending_requests.remove(&key.name));
-        self.done(command, outcome);
-        for repetition in repetitions.into_iter().flatten() {
-            self.done(repetition, outcome.map(|_| Done::Repeated));
+        let duplicates = idempotency_key.and_then(|key| self.pending_requests.remove(&key.digest));
+        self.complete_command(command, outcome);
+        for duplicate in duplicates.into_iter().flatten() {
+            self.complete_command(duplicate, outcome.map(|_| CommandOutcome::Duplicate));
         }
     }
 
-    fn done(&mut self, command: CommandId, outcome: Result<Done, CommandError>) {
+    fn complete_command(&mut self, command: CommandId, outcome: Result<CommandOutcome, CommandError>) {
         self.outputs.push_back(Output::CommandDone { command, outcome });
     }
 
     /// Validates an action against the applied state (R4). Only this shard's sessions are considered.
-    fn check(&self, action: &Action) -> Result<(), Refusal> {
+    fn validate_action(&self, action: &Action) -> Result<(), Refusal> {
         match action {
             Action::Add { selection, groups } => {
                 if let Audience::Connection(id) = &selection.audience
@@ -177,14 +178,14 @@ impl Shard {
                 {
                     return Err(Refusal::UnknownConnection);
                 }
-                self.check_room(selection, groups)
+                self.check_group_limits(selection, groups)
             }
             Action::ChangeRule { connection_id, permission, group, allow } => {
                 let key = self.live_session(connection_id).ok_or(Refusal::UnknownConnection)?;
                 let pending = self.pending_rule_changes(connection_id, *permission);
                 let permissions = &self.sessions[key].permissions;
-                let changed = permissions.check_change(*permission, group, *allow, pending);
-                changed.map_err(|PermissionError::TooManyRules| Refusal::TooManyRules)
+                let result = permissions.check_change(*permission, group, *allow, pending);
+                result.map_err(|PermissionError::TooManyRules| Refusal::TooManyRules)
             }
             Action::Refuse(refusal) => Err(*refusal),
             Action::Send(_) | Action::Remove { .. } | Action::Close { .. } => Ok(()),
@@ -192,8 +193,8 @@ impl Shard {
     }
 
     /// Returns true if the request with this key is in the deduplication window at `now`.
-    pub fn knows(&self, key: &IdempotencyKey, now: Time) -> bool {
-        matches!(self.state.requests().look_up(key, now), Known::Repetition(_))
+    pub fn is_duplicate_request(&self, key: &IdempotencyKey, now: Time) -> bool {
+        matches!(self.state.requests().look_up(key, now), Lookup::Duplicate(_))
     }
 
     /// Checks that the selected sessions in this shard can join `groups`. The application's limit is twice
@@ -202,25 +203,29 @@ impl Shard {
     /// # Errors
     /// Returns `TooManyGroups` if a session would exceed the limit on its number of groups or on the total
     /// length of their names.
-    pub fn check_room(&self, selection: &Selection, groups: &[GroupName]) -> Result<(), Refusal> {
-        let named: BTreeSet<&GroupName> = groups.iter().collect();
-        let named_bytes = group_name_bytes(named.iter().copied());
+    pub fn check_group_limits(&self, selection: &Selection, groups: &[GroupName]) -> Result<(), Refusal> {
+        let requested: BTreeSet<&GroupName> = groups.iter().collect();
+        let requested_bytes = group_name_bytes(requested.iter().copied());
         let groups_max = self.settings.groups_per_session_max.saturating_mul(2);
-        let has_room =
+        let is_within_limits =
             |groups: usize, bytes: usize| groups <= groups_max && bytes <= 2 * GROUP_NAMES_BYTES_MAX;
-        let has_no_room = |key: SessionKey| {
-            let known = &self.sessions[key].groups;
-            if has_room(known.len() + named.len(), known.name_bytes() + named_bytes) {
+        let exceeds_limits = |key: SessionKey| {
+            let current_groups = &self.sessions[key].groups;
+            if is_within_limits(
+                current_groups.len() + requested.len(),
+                current_groups.name_bytes() + requested_bytes,
+            ) {
                 return false;
             }
-            if !has_room(named.len(), named_bytes) {
+            if !is_within_limits(requested.len(), requested_bytes) {
                 return true;
             }
-            let in_both = known.among(&named);
-            let bytes = known.name_bytes() + named_bytes - group_name_bytes(in_both.iter().copied());
-            !has_room(known.len() + named.len() - in_both.len(), bytes)
+            let already_joined = current_groups.intersection(&requested);
+            let bytes = current_groups.name_bytes() + requested_bytes
+                - group_name_bytes(already_joined.iter().copied());
+            !is_within_limits(current_groups.len() + requested.len() - already_joined.len(), bytes)
         };
-        if self.has_selected(selection, has_no_room) { Err(Refusal::TooManyGroups) } else { Ok(()) }
+        if self.has_selected(selection, exceeds_limits) { Err(Refusal::TooManyGroups) } else { Ok(()) }
     }
 
     /// Checks that adding this shard's selected sessions to `groups` fits the per-request limit and the
@@ -234,44 +239,46 @@ impl Shard {
         groups: &[GroupName],
     ) -> Result<usize, CommandError> {
         let shards = usize::from(self.id.count);
-        let bytes_each = groups.iter().map(membership_bytes).sum::<usize>() * shards;
+        let bytes_per_session = groups.iter().map(membership_bytes).sum::<usize>() * shards;
         // Sessions that are still opening precede this record in the log, so it may select them too.
-        let opening = match selection.audience {
+        let opening_sessions = match selection.audience {
             Audience::Connection(_) => 0,
-            _ => self.budget.own_sessions().saturating_sub(self.sessions.len()),
+            _ => self.budget.local_sessions().saturating_sub(self.sessions.len()),
         };
         let account = self.account_for(&selection.audience);
-        let check = |sessions: usize| {
+        let check_count = |sessions: usize| {
             if sessions.saturating_mul(groups.len() * shards) > MEMBERSHIPS_PER_REQUEST_MAX {
                 return Err(CommandError::TooManyMemberships);
             }
-            let bytes = bytes_each.saturating_mul(sessions + opening);
-            if self.budget.admits(account, bytes) { Ok(bytes) } else { Err(CommandError::Unavailable) }
+            let bytes = bytes_per_session.saturating_mul(sessions + opening_sessions);
+            if self.budget.can_reserve(account, bytes) { Ok(bytes) } else { Err(CommandError::Unavailable) }
         };
         // Run the filter only near a limit, where an overestimate could take the last memory from others.
-        match check(self.count_candidates(selection)) {
-            Ok(bytes) if self.budget.has_room_for_state(bytes.saturating_mul(2)) => Ok(bytes),
-            _ => check(self.count_selected(selection)),
+        match check_count(self.count_candidates(selection)) {
+            Ok(bytes) if self.budget.has_capacity_for_state(bytes.saturating_mul(2)) => Ok(bytes),
+            _ => check_count(self.count_selected(selection)),
         }
     }
 
-    fn pending_rule_changes(&self, of: &ConnectionId, wanted: Permission) -> usize {
-        let is_one = |body: &&Body| match body {
+    fn pending_rule_changes(&self, target_id: &ConnectionId, target_permission: Permission) -> usize {
+        let is_matching_change = |body: &&Body| match body {
             Body::Granted { connection_id, permission, .. }
-            | Body::Revoked { connection_id, permission, .. } => connection_id == of && *permission == wanted,
+            | Body::Revoked { connection_id, permission, .. } => {
+                connection_id == target_id && *permission == target_permission
+            }
             _ => false,
         };
-        self.proposals.values().map(|proposal| proposal.body()).filter(is_one).count()
+        self.proposals.values().map(|proposal| proposal.body()).filter(is_matching_change).count()
     }
 }
 
 impl Action {
-    fn into_body(self, takes_disconnected: bool) -> Body {
+    fn into_body(self, notify_disconnected: bool) -> Body {
         match self {
             Self::Send(sent) => Body::Sent(sent),
             Self::Add { selection, groups } => Body::Added { selection, groups },
             Self::Remove { selection, groups } => Body::Removed { selection, groups },
-            Self::Close { selection, reason } => Body::Closed { selection, reason, takes_disconnected },
+            Self::Close { selection, reason } => Body::Closed { selection, reason, notify_disconnected },
             Self::ChangeRule { connection_id, permission, group, allow: true } => {
                 Body::Granted { connection_id, permission, group }
             }

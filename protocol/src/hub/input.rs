@@ -3,9 +3,11 @@
 use std::sync::Arc;
 
 use super::commands::MEMBERSHIPS_PER_REQUEST_MAX;
-use super::{CallId, Command, Connected, Done, EventError, Handled, SessionKey, UserEvent};
+use super::{
+    CallId, Command, CommandOutcome, ConnectedEvent, EventError, HandlerResponse, SessionKey, UserEvent,
+};
 use crate::log::{
-    BootId, Certainty, Disconnected, EndReason, HandlerState, Offset, Record, Refusal, SessionIdentity,
+    BootId, Disconnected, EndReason, FailureCertainty, HandlerState, Offset, Record, Refusal, SessionIdentity,
 };
 use crate::session::{AttachEpoch, PermissionError, RateLimits, Request, SharedOutbox};
 use crate::wire::{Close, ConnectionId, GroupName, ReconnectionToken, Subprotocol, Upstream, UserId};
@@ -31,7 +33,7 @@ pub enum AppendId {
     /// A single record that the shard proposed, identified by its counter.
     Proposal(u64),
     /// An ack floor record, identified by its counter.
-    Marks(u64),
+    AckFloors(u64),
 }
 
 /// A socket's handle to its session. It becomes stale once another socket is attached (R6).
@@ -79,9 +81,9 @@ impl Attachment {
 
 /// A request to open a session for a new socket.
 #[derive(Debug)]
-pub struct Opening {
+pub struct OpenRequest {
     /// The id that the driver assigned to the socket.
-    pub open: OpenId,
+    pub open_id: OpenId,
     /// The session to create.
     pub session: NewSession,
 }
@@ -103,9 +105,9 @@ pub struct NewSession {
 
 /// A request to resume a session on a new socket. The reconnection token has already been verified.
 #[derive(Debug)]
-pub struct Resuming {
+pub struct ResumeRequest {
     /// The id that the driver assigned to the socket.
-    pub open: OpenId,
+    pub open_id: OpenId,
     /// The session.
     pub connection_id: ConnectionId,
     /// The socket's subprotocol. It must match the session's.
@@ -122,7 +124,7 @@ pub enum SocketEnd {
     /// The client closed with a code other than 1000, or with none. It may resume.
     Closed,
     /// The client closed with code 1000, which ends the session.
-    ClosedForGood,
+    ClosedNormally,
     /// The client violated the protocol. The socket must be closed with this code and reason.
     Violation(Close),
 }
@@ -131,9 +133,9 @@ pub enum SocketEnd {
 #[derive(Debug)]
 pub enum Input {
     /// A socket opens a new session; answered by [`Output::Opened`].
-    Open(Box<Opening>),
+    Open(Box<OpenRequest>),
     /// A socket resumes a session; answered by [`Output::Opened`].
-    Resume(Resuming),
+    Resume(ResumeRequest),
     /// All requests of one read, in order.
     Requests {
         /// The session and socket that sent the requests.
@@ -151,46 +153,46 @@ pub enum Input {
     /// A command from the application; answered by [`Output::CommandDone`].
     Command(Box<Command>),
     /// An event handler call has completed or failed.
-    Called {
+    CallDone {
         /// The id from [`Output::Call`].
         call: CallId,
         /// The call's result.
-        answer: Result<Handled, EventError>,
+        response: Result<HandlerResponse, EventError>,
     },
     /// End a session without a socket, so that its user can open a new one. Ignored if the session has
     /// resumed meanwhile.
     Evict(ConnectionId),
     /// The `disconnected` notifications for these sessions are complete.
-    Told(Vec<ConnectionId>),
+    Notified(Vec<ConnectionId>),
     /// Sets whether the application has a handler for `disconnected` events.
-    TakesDisconnected(bool),
+    SetNotifyDisconnected(bool),
     /// Sets the clients' rate limits.
-    Rates(Box<RateLimits>),
+    SetRateLimits(Box<RateLimits>),
     /// [`Shard::poll_acknowledged`](super::Shard::poll_acknowledged) has completed.
     Acknowledged,
     /// The process is shutting down and the log does not persist, so every session ends.
-    Stop,
+    EndAllSessions,
     /// The process is shutting down and the log persists, so pending ack floors must be appended.
-    Leave,
+    FlushAckFloors,
     /// The next records from the log, in order and without gaps. They queue after any waiting records. To
-    /// limit the backlog, a driver sends none while [`Shard::has_waiting`](super::Shard::has_waiting) is
+    /// limit the backlog, a driver sends none while [`Shard::has_pending_records`](super::Shard::has_pending_records) is
     /// true.
     Records(Vec<(Offset, Arc<Record>)>),
     /// Continue applying the waiting records, now that other work has been served.
-    GoOn,
+    Continue,
     /// An append failed. Success is not reported, because the records are read back from the log.
     AppendFailed {
         /// The failed append.
         append: AppendId,
         /// Says whether the records may have reached the log anyway.
-        certainty: Certainty,
+        certainty: FailureCertainty,
     },
     /// Propose that a boot is gone: a suspected peer, or this boot when it stops. Ignored if the boot is not
     /// live or the proposal is already in flight.
-    Gone(BootId),
+    DeclareGone(BootId),
     /// Sets whether the gateway is isolated from its cluster. No session expires while it is, because clients
     /// may be unable to resume. Afterwards every retention period restarts.
-    Isolated(bool),
+    SetIsolated(bool),
     /// The deadline from [`Shard::poll_timeout`](super::Shard::poll_timeout) has passed.
     Timeout,
 }
@@ -206,15 +208,15 @@ pub enum OpenError {
     Unavailable,
     /// The limit on sessions or on their memory is reached. The client may retry.
     #[error("there is no room for another session")]
-    Full,
+    AtCapacity,
     /// The user is at the session limit. [`Input::Evict`] can end an older session.
     #[error("the user has reached the session limit")]
-    UserFull,
+    UserAtCapacity,
     /// The client is in a reconnect loop. The driver must wait and then submit the resume again.
-    #[error("the client has to wait for {ms} ms")]
+    #[error("the client has to wait for {delay_ms} ms")]
     TooEarly {
         /// The delay in milliseconds. The session's retention is extended by the same amount.
-        ms: u64,
+        delay_ms: u64,
         /// True for the first delayed resume of this loop.
         is_first: bool,
         /// The payload and metadata size of the first unacknowledged message, in bytes.
@@ -245,10 +247,10 @@ pub enum CommandError {
     TooManyMemberships,
     /// A different request has already used the same id.
     #[error("another request was executed under this id")]
-    OtherRequest,
+    IdConflict,
     /// The request was first sent so long ago that it may have been executed and forgotten.
     #[error("it may have been executed before, which is forgotten")]
-    PerhapsForgotten,
+    OutcomeUnknown,
     /// The command could not be stored, or memory is short. It may be retried.
     #[error("the hub is not available now")]
     Unavailable,
@@ -289,11 +291,11 @@ pub enum Output {
     /// The result of attaching a socket.
     Opened {
         /// The id that the driver assigned to the socket.
-        open: OpenId,
+        open_id: OpenId,
         /// The outcome.
         outcome: Result<Attachment, OpenError>,
     },
-    /// Send a user event to its handler, and report the result with [`Input::Called`].
+    /// Send a user event to its handler, and report the result with [`Input::CallDone`].
     Call {
         /// The call's id.
         call: CallId,
@@ -301,14 +303,14 @@ pub enum Output {
         event: Box<UserEvent>,
     },
     /// Notify the application that a session has started.
-    Connected(Box<Connected>),
-    /// Notify the application that a session has ended, and eventually confirm with [`Input::Told`].
+    Connected(Box<ConnectedEvent>),
+    /// Notify the application that a session has ended, and eventually confirm with [`Input::Notified`].
     Disconnected(Box<Disconnected>),
     /// This boot's start record had no effect, because another boot took or gave up the node name in the
     /// meantime. The driver must append a new one with a later `seen` offset.
-    StartTooLate,
+    StartRecordStale,
     /// The log has declared this boot gone, so its later records are ignored. The process must exit.
-    Gone,
+    Fenced,
     /// Report the end of a session to logs and metrics. Replaying the log does not report it again.
     Ended(Box<SessionEnded>),
     /// The result of a command.
@@ -316,6 +318,6 @@ pub enum Output {
         /// The id that the driver assigned to the command.
         command: CommandId,
         /// The outcome.
-        outcome: Result<Done, CommandError>,
+        outcome: Result<CommandOutcome, CommandError>,
     },
 }

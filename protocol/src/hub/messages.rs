@@ -10,8 +10,8 @@ use crate::session::{MemoryBudget, SharedMessage};
 use crate::wire::{GroupName, Message, Sender};
 
 /// Builds the message that a publish delivers to one of its groups.
-pub(super) fn message_for(
-    name: MessageRef,
+pub(super) fn published_message(
+    message_ref: MessageRef,
     group: &GroupName,
     time: Time,
     published: &Published,
@@ -22,12 +22,12 @@ pub(super) fn message_for(
         payload: published.payload.clone(),
         metadata: published.metadata.clone(),
     };
-    SharedMessage::new(name, message, expiry(time, published.ttl_seconds), budget)
+    SharedMessage::new(message_ref, message, expiry(time, published.ttl_seconds), budget)
 }
 
 /// Builds a message sent by the application.
-pub(super) fn message_sent(
-    name: MessageRef,
+pub(super) fn sent_message(
+    message_ref: MessageRef,
     time: Time,
     sent: &Sent,
     budget: &Arc<MemoryBudget>,
@@ -37,16 +37,16 @@ pub(super) fn message_sent(
         Audience::All | Audience::User(_) | Audience::Connection(_) => Sender::Server,
     };
     let message = Message { sender, payload: sent.payload.clone(), metadata: sent.metadata.clone() };
-    SharedMessage::new(name, message, expiry(time, sent.ttl_seconds), budget)
+    SharedMessage::new(message_ref, message, expiry(time, sent.ttl_seconds), budget)
 }
 
-pub(super) fn message_replied(
-    name: MessageRef,
+pub(super) fn reply_message(
+    message_ref: MessageRef,
     reply: &HandlerReply,
     budget: &Arc<MemoryBudget>,
 ) -> Arc<SharedMessage> {
     let HandlerReply { payload, metadata } = reply.clone();
-    SharedMessage::new(name, Message { sender: Sender::Server, payload, metadata }, None, budget)
+    SharedMessage::new(message_ref, Message { sender: Sender::Server, payload, metadata }, None, budget)
 }
 
 fn expiry(time: Time, ttl_seconds: u16) -> Option<Time> {
@@ -54,19 +54,21 @@ fn expiry(time: Time, ttl_seconds: u16) -> Option<Time> {
 }
 
 /// Rebuilds a message that a checkpoint refers to. Returns `None` if `record` contains no such message.
-pub(super) fn message_of(
-    name: MessageRef,
+pub(super) fn rebuild_message(
+    message_ref: MessageRef,
     record: &Record,
     budget: &Arc<MemoryBudget>,
 ) -> Option<Arc<SharedMessage>> {
     match &record.body {
         Body::Published(published) => {
-            let group = published.groups.get(name.part as usize)?;
-            Some(message_for(name, group, record.time, published, budget))
+            let group = published.groups.get(message_ref.part as usize)?;
+            Some(published_message(message_ref, group, record.time, published, budget))
         }
-        Body::Sent(sent) if name.part == 0 => Some(message_sent(name, record.time, sent, budget)),
-        Body::Handled { reply: Some(reply), .. } if name.part == 0 => {
-            Some(message_replied(name, reply, budget))
+        Body::Sent(sent) if message_ref.part == 0 => {
+            Some(sent_message(message_ref, record.time, sent, budget))
+        }
+        Body::Handled { reply: Some(reply), .. } if message_ref.part == 0 => {
+            Some(reply_message(message_ref, reply, budget))
         }
         _ => None,
     }

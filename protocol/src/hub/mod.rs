@@ -2,60 +2,62 @@
 //!
 //! A shard folds its hub's whole log but keeps only its own sessions (see [`ShardId`]). It is a synchronous
 //! state machine without I/O. The driver calls [`Shard::handle`] with one input, drains
-//! [`Shard::poll_output`], and then calls [`Shard::wake_writers`]. While [`Shard::has_waiting`] returns true,
-//! the driver passes [`Input::GoOn`] in each turn of its loop.
+//! [`Shard::poll_output`], and then calls [`Shard::wake_writers`]. While [`Shard::has_pending_records`] returns true,
+//! the driver passes [`Input::Continue`] in each turn of its loop.
 
+mod ack_floor;
+mod append_dedup;
 mod apply;
-mod attaching;
+mod bulk;
 mod checkpoint;
 mod checkpointer;
-mod choosing;
 mod commands;
-mod effect;
+mod counts;
+mod eviction;
 mod expiry;
-mod folding;
-mod handling;
-mod holding;
-mod holds;
+mod handoff;
 mod input;
-mod marks;
-mod members;
+mod inventory;
+mod lifecycle;
+mod list;
 mod messages;
 mod nodes;
-mod observing;
-mod owner;
-mod repeats;
+mod proposals;
+mod query;
+mod rate_limit;
+mod recipients;
 mod request_pages;
 mod request_window;
-mod restoring;
+mod restore;
+mod resume;
 mod rounds;
-mod selecting;
-mod settling;
-mod shedding;
+mod scheduler;
 mod state;
-mod stored;
-mod survey;
-mod tally;
+mod stats;
+mod table;
 #[cfg(test)]
 mod tests;
-mod throttling;
 mod timer;
+mod trace;
+mod webhooks;
 
-pub use checkpointer::{CheckpointBounds, Checkpointer, Step, StoragePressure};
-pub use commands::{Action, Command, Done, MEMBERSHIPS_PER_REQUEST_MAX};
-pub use folding::FOLD_STEPS_MAX;
-pub use handling::{CallId, Connected, EventError, Handled, UNTOLD_MAX, UserEvent};
-pub use holds::Holds;
+pub use ack_floor::{ACK_FLOOR_DELAY_MS, ACK_FLOORS_PER_RECORD_MAX};
+pub use checkpointer::{CheckpointConfig, CheckpointStep, Checkpointer, StoragePressure};
+pub use commands::{Action, Command, CommandOutcome, MEMBERSHIPS_PER_REQUEST_MAX};
+pub use counts::HolderCounts;
 pub use input::{
-    AppendId, Attachment, CommandError, CommandId, Input, NewSession, OpenError, OpenId, Opening, Output,
-    Resuming, SessionEnded, SessionHandle, SocketEnd,
+    AppendId, Attachment, CommandError, CommandId, Input, NewSession, OpenError, OpenId, OpenRequest, Output,
+    ResumeRequest, SessionEnded, SessionHandle, SocketEnd,
 };
-pub use marks::{MARK_MS, MARKS_PER_RECORD_MAX};
-pub use observing::{FoldObserver, OBSERVED_RECEIVERS_MAX, Observer};
-pub use restoring::{Resolving, Restored, Restoring};
-pub use selecting::Member;
-pub use survey::{Portion, Presence, SURVEY_PORTION_MAX, SessionSummary};
-pub use tally::{Tally, Traffic};
+pub use list::{ClientState, LIST_PAGE_MAX, Page, SessionSummary};
+pub use query::Member;
+pub use restore::{CheckpointLoader, MessageResolver, RestoredHub};
+pub use scheduler::FOLD_STEPS_MAX;
+pub use stats::{Stats, Traffic};
+pub use trace::{FoldObserver, OBSERVED_RECEIVERS_MAX, Observer};
+pub use webhooks::{
+    CallId, ConnectedEvent, EventError, HandlerResponse, PENDING_NOTIFICATIONS_MAX, UserEvent,
+};
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hash::{BuildHasherDefault, DefaultHasher};
@@ -65,23 +67,23 @@ use std::task::Waker;
 use indexmap::IndexMap;
 use slotmap::{SlotMap, new_key_type};
 
-use crate::log::{BootId, Offset, Proposer, Record, RequestName, Time, chunk_of};
+use crate::log::{BootId, Offset, Proposer, Record, RequestDigest, Time, chunk_of};
 use crate::session::{
-    Closing, MemoryBudget, OutboxLimits, RateLimits, RequestBounds, Session, SessionLimits, SharedOutbox,
+    CloseRequest, MemoryBudget, OutboxLimits, RateLimits, RequestLimits, Session, SessionLimits, SharedOutbox,
 };
 use crate::wire::{Close, ConnectionId, GroupName, UserId};
-use attaching::Attaching;
-use checkpoint::Covered;
-use expiry::Expired;
-use folding::Folding;
-use handling::Untold;
-use holding::Moving;
-use holds::HoldCounts;
-use marks::Marks;
-use owner::Proposal;
-use shedding::Shedding;
+use ack_floor::AckFloors;
+use checkpoint::Coverage;
+use counts::OwnershipTracker;
+use eviction::Eviction;
+use expiry::ExpiryQueue;
+use handoff::Handoff;
+use lifecycle::Proposal;
+use resume::PendingAttachment;
+use scheduler::Scheduler;
 use state::HubState;
 use timer::Timers;
+use webhooks::Notifications;
 
 new_key_type! {
     /// A generational key for a session in its shard. A stale key never matches a later session.
@@ -99,10 +101,10 @@ pub struct ShardId {
 
 impl ShardId {
     /// The only shard of an unsharded hub.
-    pub const WHOLE: Self = Self { index: 0, count: 1 };
+    pub const UNSHARDED: Self = Self { index: 0, count: 1 };
 
     /// Returns the index of the shard that a session belongs to, out of `count` shards.
-    pub fn of(connection_id: &ConnectionId, count: u16) -> u16 {
+    pub fn index_for(connection_id: &ConnectionId, count: u16) -> u16 {
         chunk_of(connection_id) % count.max(1)
     }
 
@@ -118,11 +120,11 @@ impl ShardId {
 
 /// A hub's settings. Those that the fold depends on are copied into each session's `Opened` record.
 #[derive(Debug, Clone)]
-pub struct HubSettings {
+pub struct ShardConfig {
     /// Limits on each session's outbox.
     pub outbox: OutboxLimits,
     /// Limits on each socket's pending requests and replies.
-    pub requests: RequestBounds,
+    pub requests: RequestLimits,
     /// The number of executed ack ids that a new session remembers.
     pub ack_window_ids: u32,
     /// The time that a new session waits for its client while detached, in seconds.
@@ -141,8 +143,8 @@ type Members = IndexMap<SessionKey, SharedOutbox, BuildHasherDefault<DefaultHash
 /// The state machine for one shard of a hub. Applies records to its sessions and proposes new records.
 #[derive(Debug)]
 pub struct Shard {
-    settings: HubSettings,
-    rates: RateLimits,
+    settings: ShardConfig,
+    rate_limits: RateLimits,
     id: ShardId,
     budget: Arc<MemoryBudget>,
     proposer: Proposer,
@@ -151,7 +153,7 @@ pub struct Shard {
     is_live: bool,
     state: HubState,
     /// The offsets that the restored chunks already cover. Set until the fold has passed them.
-    covered: Option<Covered>,
+    coverage: Option<Coverage>,
     sessions: SlotMap<SessionKey, Session>,
     by_connection_id: BTreeMap<ConnectionId, SessionKey>,
     by_number: BTreeMap<Offset, SessionKey>,
@@ -159,40 +161,40 @@ pub struct Shard {
     groups: BTreeMap<GroupName, Members>,
     users: BTreeMap<UserId, BTreeSet<SessionKey>>,
     /// Application requests that are being appended, each with the duplicate commands that wait for it.
-    pending_requests: BTreeMap<RequestName, Vec<CommandId>>,
+    pending_requests: BTreeMap<RequestDigest, Vec<CommandId>>,
     /// Unresolved records that are not part of a session's batch, by append counter.
     proposals: BTreeMap<u64, Proposal>,
-    expired: Expired,
-    folding: Folding,
+    expiry_queue: ExpiryQueue,
+    scheduler: Scheduler,
     timers: Timers,
-    marks: Marks,
+    ack_floors: AckFloors,
     /// True if an event handler of the application subscribes to `disconnected` events.
-    takes_disconnected: bool,
-    untold: Untold,
-    moving: Moving,
-    attaching: BTreeMap<ConnectionId, Attaching>,
-    hold_counts: HoldCounts,
-    shedding: Shedding,
+    notify_disconnected: bool,
+    notifications: Notifications,
+    handoff: Handoff,
+    pending_attachments: BTreeMap<ConnectionId, PendingAttachment>,
+    ownership_tracker: OwnershipTracker,
+    eviction: Eviction,
     /// Sessions whose outbox went over its limits.
     overflowed: Vec<SessionKey>,
     outputs: VecDeque<Output>,
-    woken: Vec<Waker>,
-    tally: Tally,
+    wakers: Vec<Waker>,
+    stats: Stats,
     observer: Option<Box<dyn Observer>>,
 }
 
 impl Shard {
     /// Creates an empty shard. It accepts no sockets until this boot's `Booted` record has been applied.
-    pub fn new(settings: HubSettings, id: ShardId, boot: BootId, budget: Arc<MemoryBudget>) -> Self {
+    pub fn new(settings: ShardConfig, id: ShardId, boot: BootId, budget: Arc<MemoryBudget>) -> Self {
         Self {
             settings,
-            rates: RateLimits::default(),
+            rate_limits: RateLimits::default(),
             id,
-            budget: budget.part(),
+            budget: budget.for_shard(),
             proposer: Proposer::new(boot, id.index),
             is_live: false,
             state: HubState::default(),
-            covered: None,
+            coverage: None,
             sessions: SlotMap::with_key(),
             by_connection_id: BTreeMap::new(),
             by_number: BTreeMap::new(),
@@ -201,20 +203,20 @@ impl Shard {
             users: BTreeMap::new(),
             pending_requests: BTreeMap::new(),
             proposals: BTreeMap::new(),
-            expired: Expired::default(),
-            folding: Folding::default(),
+            expiry_queue: ExpiryQueue::default(),
+            scheduler: Scheduler::default(),
             timers: Timers::default(),
-            marks: Marks::default(),
-            takes_disconnected: false,
-            untold: Untold::new(&budget),
-            moving: Moving::default(),
-            attaching: BTreeMap::new(),
-            hold_counts: HoldCounts::default(),
-            shedding: Shedding::default(),
+            ack_floors: AckFloors::default(),
+            notify_disconnected: false,
+            notifications: Notifications::new(&budget),
+            handoff: Handoff::default(),
+            pending_attachments: BTreeMap::new(),
+            ownership_tracker: OwnershipTracker::default(),
+            eviction: Eviction::default(),
             overflowed: Vec::new(),
             outputs: VecDeque::new(),
-            woken: Vec::new(),
-            tally: Tally::default(),
+            wakers: Vec::new(),
+            stats: Stats::default(),
             observer: None,
         }
     }
@@ -222,21 +224,21 @@ impl Shard {
     /// Returns the `Booted` record that starts a boot.
     ///
     /// The driver appends it once per hub, after all shards have folded the existing log and before any other
-    /// input. `now` is the hub's time (see [`HubTime`](crate::log::HubTime)). If `takes_disconnected` is
+    /// input. `now` is the hub's time (see [`HubTime`](crate::log::HubTime)). If `notify_disconnected` is
     /// true, the application is notified of the sessions that the record ends.
-    pub fn booted(boot: BootId, now: Time, takes_disconnected: bool) -> Record {
+    pub fn booted_record(boot: BootId, now: Time, notify_disconnected: bool) -> Record {
         Record {
             key: Proposer::first_key(boot),
             time: now,
             sequence_ack: None,
-            body: crate::log::Body::Booted { takes_disconnected, ends_all: false },
+            body: crate::log::Body::Booted { notify_disconnected, ends_all_sessions: false },
         }
     }
 
     /// Returns the `Booted` record for a log restored from a backup. The record ends all sessions.
-    pub fn booted_from_copy(boot: BootId, now: Time, takes_disconnected: bool) -> Record {
-        let body = crate::log::Body::Booted { takes_disconnected, ends_all: true };
-        Record { body, ..Self::booted(boot, now, takes_disconnected) }
+    pub fn booted_from_backup_record(boot: BootId, now: Time, notify_disconnected: bool) -> Record {
+        let body = crate::log::Body::Booted { notify_disconnected, ends_all_sessions: true };
+        Record { body, ..Self::booted_record(boot, now, notify_disconnected) }
     }
 
     /// Handles one input.
@@ -245,24 +247,26 @@ impl Shard {
     /// earlier than the log's timestamps. Before that record, `now` has no effect.
     pub fn handle(&mut self, now: Time, input: Input) {
         match input {
-            Input::Open(opening) => self.open(now, *opening),
-            Input::Resume(resuming) => self.resume(now, resuming),
-            Input::Requests { session, requests } => self.take_requests(now, session, requests),
-            Input::SocketClosed { session, end } => self.socket_closed(now, session, end),
+            Input::Open(open_request) => self.open(now, *open_request),
+            Input::Resume(resume_request) => self.resume(now, resume_request),
+            Input::Requests { session, requests } => self.handle_requests(now, session, requests),
+            Input::SocketClosed { session, end } => self.on_socket_closed(now, session, end),
             Input::Command(command) => self.command(now, *command),
-            Input::Records(records) => self.take_records(now, records),
-            Input::GoOn => self.fold(now),
-            Input::Called { call, answer } => self.called(now, call, answer),
+            Input::Records(records) => self.handle_records(now, records),
+            Input::Continue => self.fold(now),
+            Input::CallDone { call, response } => self.on_call_done(now, call, response),
             Input::Evict(connection_id) => self.evict(now, &connection_id),
-            Input::Told(connection_ids) => self.told(now, connection_ids),
-            Input::TakesDisconnected(takes_disconnected) => self.takes_disconnected = takes_disconnected,
-            Input::Rates(rates) => self.rates = *rates,
-            Input::Acknowledged => self.acknowledged(now),
-            Input::Stop => self.stop(now),
-            Input::Leave => self.mark_all(now),
-            Input::AppendFailed { append, certainty } => self.append_failed(now, append, certainty),
-            Input::Gone(boot) => self.declare_gone(now, boot),
-            Input::Isolated(is_isolated) => self.set_isolated(now, is_isolated),
+            Input::Notified(connection_ids) => self.propose_notified(now, connection_ids),
+            Input::SetNotifyDisconnected(notify_disconnected) => {
+                self.notify_disconnected = notify_disconnected
+            }
+            Input::SetRateLimits(rate_limits) => self.rate_limits = *rate_limits,
+            Input::Acknowledged => self.on_acknowledged(now),
+            Input::EndAllSessions => self.end_all_sessions(now),
+            Input::FlushAckFloors => self.flush_ack_floors(now),
+            Input::AppendFailed { append, certainty } => self.on_append_failed(now, append, certainty),
+            Input::DeclareGone(boot) => self.declare_gone(now, boot),
+            Input::SetIsolated(is_isolated) => self.set_isolated(now, is_isolated),
             Input::Timeout => self.fire_timers(now),
         }
         self.serve_eviction_round(now);
@@ -276,13 +280,13 @@ impl Shard {
 
     /// Returns the time at which [`Input::Timeout`] is due.
     pub fn poll_timeout(&self) -> Option<Time> {
-        self.timers.next()
+        self.timers.next_deadline()
     }
 
     /// Wakes the writers of all sockets that have new data. Call it after draining the outputs, so that many
     /// messages cause only one wakeup.
     pub fn wake_writers(&mut self) {
-        self.woken.drain(..).for_each(Waker::wake);
+        self.wakers.drain(..).for_each(Waker::wake);
     }
 
     /// Closes all sockets without writing to the log, because the log has lost history. The shard must not be
@@ -291,7 +295,7 @@ impl Shard {
         for session in self.sessions.values() {
             let mut outbox = session.outbox.lock();
             outbox.free();
-            self.woken.extend(outbox.close(Closing::Now(Close::RECOVERY_REFUSED)));
+            self.wakers.extend(outbox.close(CloseRequest::Now(Close::RECOVERY_REFUSED)));
         }
         self.wake_writers();
     }
@@ -307,9 +311,9 @@ impl Shard {
     }
 
     /// Returns the offset of the last fully applied record.
-    pub fn applied(&self) -> Option<Offset> {
+    pub fn applied_offset(&self) -> Option<Offset> {
         // A partly applied record does not count.
-        self.folding.effect.as_ref().map_or(self.state.applied(), |effect| effect.before)
+        self.scheduler.bulk.as_ref().map_or(self.state.applied(), |effect| effect.previous_offset)
     }
 
     /// Returns the latest timestamp of the records applied so far.
@@ -324,16 +328,16 @@ impl Shard {
 
     /// Returns true if this boot makes the decisions for a session (R5): it is both holder and owner, or the
     /// session has no holder and this boot is the leader.
-    fn decides_for(&self, key: SessionKey) -> bool {
+    fn is_responsible_for(&self, key: SessionKey) -> bool {
         let Some(session) = self.sessions.get(key).filter(|_| self.is_live) else { return false };
-        match session.hold.holder {
-            Some(_) => session.hold.is_all_of(self.proposer.boot()),
-            None => self.leads(),
+        match session.ownership.holder {
+            Some(_) => session.ownership.is_held_and_owned_by(self.proposer.boot()),
+            None => self.is_leader(),
         }
     }
 
     /// Returns the number of sessions, including detached ones.
-    pub fn sessions(&self) -> usize {
+    pub fn session_count(&self) -> usize {
         self.sessions.len()
     }
 
@@ -347,8 +351,8 @@ impl Shard {
     pub fn is_idle(&self) -> bool {
         self.is_live
             && self.sessions.is_empty()
-            && self.untold() == 0
+            && self.pending_notifications() == 0
             && self.proposals.is_empty()
-            && !self.has_waiting()
+            && !self.has_pending_records()
     }
 }

@@ -21,8 +21,8 @@ pub struct Nodes {
 #[derive(Debug)]
 struct Node {
     boot: BootId,
-    since: Offset,
-    changed: Offset,
+    joined_at: Offset,
+    changed_at: Offset,
     is_live: bool,
     record_version: u8,
 }
@@ -31,10 +31,17 @@ impl Nodes {
     /// Restores the membership from a checkpoint.
     pub fn restore(stored: &[NodeCheckpoint]) -> Self {
         let node = |node: &NodeCheckpoint| {
-            let NodeCheckpoint { boot, since, changed, is_live, record_version, .. } = *node;
-            (node.name.clone(), Node { boot, since, changed, is_live, record_version })
+            let NodeCheckpoint {
+                boot,
+                joined_offset: joined_at,
+                changed_offset: changed_at,
+                is_live,
+                record_version,
+                ..
+            } = *node;
+            (node.name.clone(), Node { boot, joined_at, changed_at, is_live, record_version })
         };
-        let live = stored.iter().filter(|node| node.is_live).map(|node| (node.since, node.boot));
+        let live = stored.iter().filter(|node| node.is_live).map(|node| (node.joined_offset, node.boot));
         Self { live: live.collect(), by_name: stored.iter().map(node).collect() }
     }
 
@@ -43,8 +50,8 @@ impl Nodes {
         let node = |(name, node): (&NodeName, &Node)| NodeCheckpoint {
             name: name.clone(),
             boot: node.boot,
-            since: node.since,
-            changed: node.changed,
+            joined_offset: node.joined_at,
+            changed_offset: node.changed_at,
             is_live: node.is_live,
             record_version: node.record_version,
         };
@@ -71,40 +78,46 @@ impl Nodes {
         self.by_name.get(name).filter(|node| node.is_live).map(|node| node.boot)
     }
 
-    /// Adds `boot` at offset `at`, replacing any earlier boot of the same gateway. Returns false, and changes
+    /// Adds `boot` at offset `offset`, replacing any earlier boot of the same gateway. Returns false, and changes
     /// nothing, if the record is stale or a duplicate.
-    pub fn start(&mut self, at: Offset, boot: BootId, started: &NodeStarted) -> bool {
-        let NodeStarted { node: name, seen, record_version, .. } = started;
+    pub fn start(&mut self, offset: Offset, boot: BootId, started: &NodeStarted) -> bool {
+        let NodeStarted { node: name, observed_end: log_end, record_version, .. } = started;
         if let Some(node) = self.by_name.get(name) {
-            if node.changed >= *seen || node.boot == boot {
+            if node.changed_at >= *log_end || node.boot == boot {
                 return false;
             }
-            self.live.remove(&node.since);
+            self.live.remove(&node.joined_at);
         }
-        let node = Node { boot, since: at, changed: at, is_live: true, record_version: *record_version };
+        let node = Node {
+            boot,
+            joined_at: offset,
+            changed_at: offset,
+            is_live: true,
+            record_version: *record_version,
+        };
         self.by_name.insert(name.clone(), node);
-        self.live.insert(at, boot);
-        self.forget_gone();
+        self.live.insert(offset, boot);
+        self.prune_gone_nodes();
         true
     }
 
-    /// Marks `boot` as gone at offset `at`. Returns true if it was live.
-    pub fn end(&mut self, at: Offset, boot: BootId) -> bool {
+    /// Marks `boot` as gone at offset `offset`. Returns true if it was live.
+    pub fn end(&mut self, offset: Offset, boot: BootId) -> bool {
         let Some(node) = self.by_name.values_mut().find(|node| node.is_live && node.boot == boot) else {
             return false;
         };
         node.is_live = false;
-        node.changed = at;
-        self.live.remove(&node.since);
+        node.changed_at = offset;
+        self.live.remove(&node.joined_at);
         true
     }
 
-    fn forget_gone(&mut self) {
+    fn prune_gone_nodes(&mut self) {
         if self.by_name.len() <= NODES_MAX {
             return;
         }
-        let gone = self.by_name.iter().filter(|(_, node)| !node.is_live);
-        if let Some(name) = gone.min_by_key(|(_, node)| node.changed).map(|(name, _)| name.clone()) {
+        let gone_nodes = self.by_name.iter().filter(|(_, node)| !node.is_live);
+        if let Some(name) = gone_nodes.min_by_key(|(_, node)| node.changed_at).map(|(name, _)| name.clone()) {
             self.by_name.remove(&name);
         }
     }
@@ -114,13 +127,13 @@ impl Nodes {
 mod tests {
     use super::*;
 
-    fn started(name: &str, seen: u64) -> NodeStarted {
+    fn started(name: &str, log_end: u64) -> NodeStarted {
         let node = NodeName::new(name).unwrap();
-        NodeStarted { node, seen: Offset(seen), record_version: 2, takes_disconnected: false }
+        NodeStarted { node, observed_end: Offset(log_end), record_version: 2, notify_disconnected: false }
     }
 
     #[test]
-    fn a_start_succeeds_the_one_before_and_the_oldest_live_one_leads() {
+    fn a_new_boot_replaces_the_previous_one_and_the_oldest_live_boot_leads() {
         let mut nodes = Nodes::default();
         assert!(nodes.is_empty() && nodes.leader().is_none());
         assert!(nodes.start(Offset(0), BootId(1), &started("a", 0)));
@@ -137,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn a_late_copy_of_a_start_brings_nobody_back() {
+    fn a_late_duplicate_start_record_does_not_revive_a_boot() {
         let mut nodes = Nodes::default();
         let first = started("a", 0);
         assert!(nodes.start(Offset(0), BootId(1), &first));
@@ -150,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn names_of_gateways_that_are_gone_are_forgotten_and_live_ones_never() {
+    fn only_names_of_gone_gateways_are_pruned() {
         let mut nodes = Nodes::default();
         for n in 0..NODES_MAX as u64 {
             assert!(nodes.start(Offset(2 * n), BootId(n.into()), &started(&format!("n{n}"), 2 * n)));

@@ -6,24 +6,24 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use crate::log::{ExecutedRequest, REQUESTS_PER_PAGE, RequestNumbers};
+use crate::log::{REQUESTS_PER_PAGE, RememberedRequest, RequestRange};
 
 /// A queue of numbered requests, stored in shared pages. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub struct RequestPages {
     /// The first page contains the oldest remembered request, possibly after some forgotten ones.
-    pages: VecDeque<Arc<Vec<ExecutedRequest>>>,
-    numbers: RequestNumbers,
+    pages: VecDeque<Arc<Vec<RememberedRequest>>>,
+    numbers: RequestRange,
 }
 
 impl RequestPages {
     /// Restores the pages from a checkpoint. Returns `None` if a page is missing or too short.
     pub fn restore(
-        numbers: RequestNumbers,
-        mut page: impl FnMut(u64) -> Option<Arc<Vec<ExecutedRequest>>>,
+        numbers: RequestRange,
+        mut page: impl FnMut(u64) -> Option<Arc<Vec<RememberedRequest>>>,
     ) -> Option<Self> {
-        let RequestNumbers { first, next } = numbers;
-        let restored = |number: u64| {
+        let RequestRange { first, next } = numbers;
+        let restore_page = |number: u64| {
             let end = next - number * REQUESTS_PER_PAGE;
             let mut requests = page(number)?;
             let len = usize::try_from(end.min(REQUESTS_PER_PAGE)).ok()?;
@@ -36,34 +36,34 @@ impl RequestPages {
         if first > next {
             return None;
         }
-        let pages = numbers.pages().map(restored).collect::<Option<_>>()?;
+        let pages = numbers.pages().map(restore_page).collect::<Option<_>>()?;
         Some(Self { pages, numbers })
     }
 
     /// Returns the range of remembered request numbers.
-    pub fn numbers(&self) -> RequestNumbers {
+    pub fn numbers(&self) -> RequestRange {
         self.numbers
     }
 
     /// Returns the requests of a page, which may include forgotten ones.
-    pub fn page(&self, number: u64) -> Option<&Arc<Vec<ExecutedRequest>>> {
-        let place = number.checked_sub(self.numbers.first / REQUESTS_PER_PAGE)?;
-        self.pages.get(usize::try_from(place).ok()?)
+    pub fn page(&self, number: u64) -> Option<&Arc<Vec<RememberedRequest>>> {
+        let index = number.checked_sub(self.numbers.first / REQUESTS_PER_PAGE)?;
+        self.pages.get(usize::try_from(index).ok()?)
     }
 
     /// Returns the request with this number.
-    pub fn get(&self, number: u64) -> Option<&ExecutedRequest> {
-        let place = usize::try_from(number % REQUESTS_PER_PAGE).ok()?;
-        self.page(number / REQUESTS_PER_PAGE)?.get(place)
+    pub fn get(&self, number: u64) -> Option<&RememberedRequest> {
+        let index = usize::try_from(number % REQUESTS_PER_PAGE).ok()?;
+        self.page(number / REQUESTS_PER_PAGE)?.get(index)
     }
 
     /// Iterates over the requests and their numbers, oldest first.
-    pub fn iter(&self) -> impl Iterator<Item = (u64, &ExecutedRequest)> {
+    pub fn iter(&self) -> impl Iterator<Item = (u64, &RememberedRequest)> {
         (self.numbers.first..self.numbers.next).filter_map(|number| Some((number, self.get(number)?)))
     }
 
     /// Appends a request and returns its number.
-    pub fn push(&mut self, request: ExecutedRequest) -> u64 {
+    pub fn push(&mut self, request: RememberedRequest) -> u64 {
         let number = self.numbers.next;
         match self.pages.back_mut() {
             Some(last) if !number.is_multiple_of(REQUESTS_PER_PAGE) => Arc::make_mut(last).push(request),
@@ -74,7 +74,7 @@ impl RequestPages {
     }
 
     /// Removes and returns the oldest request, with its number.
-    pub fn pop_first(&mut self) -> Option<(u64, ExecutedRequest)> {
+    pub fn pop_first(&mut self) -> Option<(u64, RememberedRequest)> {
         let number = self.numbers.first;
         let request = *self.get(number).filter(|_| number < self.numbers.next)?;
         self.numbers.first += 1;
@@ -90,46 +90,46 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::log::{RequestName, Time};
+    use crate::log::{RequestDigest, Time};
 
-    fn request(id: u128) -> ExecutedRequest {
-        ExecutedRequest {
-            name: RequestName { id, fingerprint: 0 },
+    fn request(id: u128) -> RememberedRequest {
+        RememberedRequest {
+            digest: RequestDigest { id, fingerprint: 0 },
             time: Time(0),
-            first_sent: None,
+            first_sent_at: None,
             refusal: None,
         }
     }
 
     proptest! {
         #[test]
-        fn pages_equal_a_list_whatever_comes_and_goes(steps in proptest::collection::vec((0u64..2_500, 0u64..2_500), 0..6)) {
+        fn pages_behave_like_a_list_under_any_pushes_and_pops(steps in proptest::collection::vec((0u64..2_500, 0u64..2_500), 0..6)) {
             let mut pages = RequestPages::default();
             let (mut first, mut next) = (0, 0);
-            for (more, gone) in steps {
-                for _ in 0..more {
+            for (pushes, pops) in steps {
+                for _ in 0..pushes {
                     prop_assert_eq!(pages.push(request(u128::from(next))), next);
                     next += 1;
                 }
-                let held = pages.clone();
-                for _ in 0..gone {
-                    let popped = pages.pop_first().map(|(number, request)| (number, request.name.id));
+                let snapshot = pages.clone();
+                for _ in 0..pops {
+                    let popped = pages.pop_first().map(|(number, request)| (number, request.digest.id));
                     prop_assert_eq!(popped, (first < next).then_some((first, u128::from(first))));
                     first += u64::from(first < next);
                 }
                 pages.push(request(u128::from(next)));
                 next += 1;
-                prop_assert_eq!(held.numbers().next + 1, next);
-                prop_assert!(held.iter().all(|(number, request)| request.name.id == u128::from(number)));
+                prop_assert_eq!(snapshot.numbers().next + 1, next);
+                prop_assert!(snapshot.iter().all(|(number, request)| request.digest.id == u128::from(number)));
                 let numbers: Vec<u64> = pages.iter().map(|(number, _)| number).collect();
                 prop_assert_eq!(numbers, (first..next).collect::<Vec<_>>());
                 // Restoring from a later, longer version of a page gives the same requests.
-                let restored = RequestPages::restore(held.numbers(), |number| {
-                    pages.page(number).or_else(|| held.page(number)).cloned()
+                let restored = RequestPages::restore(snapshot.numbers(), |number| {
+                    pages.page(number).or_else(|| snapshot.page(number)).cloned()
                 });
                 let restored = restored.unwrap();
-                prop_assert_eq!(restored.iter().collect::<Vec<_>>(), held.iter().collect::<Vec<_>>());
-                prop_assert!(RequestPages::restore(held.numbers(), |_| None).is_none() || held.pages.is_empty());
+                prop_assert_eq!(restored.iter().collect::<Vec<_>>(), snapshot.iter().collect::<Vec<_>>());
+                prop_assert!(RequestPages::restore(snapshot.numbers(), |_| None).is_none() || snapshot.pages.is_empty());
             }
         }
     }

@@ -10,7 +10,8 @@ use std::sync::Arc;
 
 use super::request_pages::RequestPages;
 use crate::log::{
-    ExecutedRequest, IdempotencyKey, Refusal, RequestKind, RequestName, RequestPage, RequestsCheckpoint, Time,
+    IdempotencyKey, Refusal, RememberedRequest, RequestDigest, RequestKind, RequestPage, RequestsCheckpoint,
+    Time,
 };
 
 /// The deduplication window for application requests, identical in all shards of a hub.
@@ -19,31 +20,31 @@ use crate::log::{
 /// never changes the meaning of a log.
 #[derive(Debug, Default)]
 pub struct RequestWindow {
-    plain: Remembered,
-    repeatable: Remembered,
-    /// The latest `first_sent` of any evicted repeatable request.
-    forgotten_first_sent: Option<u64>,
+    plain: RequestSet,
+    repeatable: RequestSet,
+    /// The latest `first_sent_at` of any evicted repeatable request.
+    evicted_first_sent: Option<u64>,
 }
 
 /// Requests of one kind.
 #[derive(Debug, Default)]
-struct Remembered {
+struct RequestSet {
     /// The number of each request. A request that is inserted again gets a new number.
-    known: BTreeMap<RequestName, u64>,
+    by_name: BTreeMap<RequestDigest, u64>,
     pages: RequestPages,
 }
 
 /// The result of looking up a request in the window.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Known {
+pub enum Lookup {
     /// The request is new.
     New,
     /// A duplicate of a request that was executed (`None`) or refused for the given reason.
-    Repetition(Option<Refusal>),
+    Duplicate(Option<Refusal>),
     /// A different request has the same id.
-    OtherRequest,
+    IdConflict,
     /// The request is so old that it may have been executed and then evicted.
-    PerhapsForgotten,
+    OutcomeUnknown,
 }
 
 impl RequestWindow {
@@ -52,7 +53,7 @@ impl RequestWindow {
         RequestsCheckpoint {
             plain: self.plain.pages.numbers(),
             repeatable: self.repeatable.pages.numbers(),
-            forgotten_first_sent: self.forgotten_first_sent,
+            evicted_first_sent_at: self.evicted_first_sent,
         }
     }
 
@@ -67,169 +68,173 @@ impl RequestWindow {
     /// Restores the window from a checkpoint. Returns `None` if a page is missing or too short.
     pub fn restore(
         stored: &RequestsCheckpoint,
-        page: impl Fn(RequestPage) -> Option<Arc<Vec<ExecutedRequest>>>,
+        page: impl Fn(RequestPage) -> Option<Arc<Vec<RememberedRequest>>>,
     ) -> Option<Self> {
-        let restored = |kind, numbers| {
+        let restore_set = |kind, numbers| {
             let pages = RequestPages::restore(numbers, |number| page(RequestPage { kind, number }))?;
-            let known = pages.iter().map(|(number, request)| (request.name, number)).collect();
-            Some(Remembered { known, pages })
+            let by_name = pages.iter().map(|(number, request)| (request.digest, number)).collect();
+            Some(RequestSet { by_name, pages })
         };
         Some(Self {
-            plain: restored(RequestKind::Plain, stored.plain)?,
-            repeatable: restored(RequestKind::Repeatable, stored.repeatable)?,
-            forgotten_first_sent: stored.forgotten_first_sent,
+            plain: restore_set(RequestKind::Plain, stored.plain)?,
+            repeatable: restore_set(RequestKind::Repeatable, stored.repeatable)?,
+            evicted_first_sent: stored.evicted_first_sent_at,
         })
     }
 
     /// Looks up a request that arrives at `time`.
-    pub fn look_up(&self, key: &IdempotencyKey, time: Time) -> Known {
-        let kind = if key.is_repeatable() { &self.repeatable } else { &self.plain };
-        let remembered = |number: &u64| {
-            let request = kind.pages.get(*number)?;
-            (key.is_repeatable() || !has_passed(request.time, key, time)).then_some(request)
+    pub fn look_up(&self, key: &IdempotencyKey, time: Time) -> Lookup {
+        let set = if key.is_repeatable() { &self.repeatable } else { &self.plain };
+        let unexpired = |number: &u64| {
+            let request = set.pages.get(*number)?;
+            (key.is_repeatable() || !has_expired(request.time, key, time)).then_some(request)
         };
-        if let Some(request) = kind.known.get(&key.name).and_then(remembered) {
-            return Known::Repetition(request.refusal);
+        if let Some(request) = set.by_name.get(&key.digest).and_then(unexpired) {
+            return Lookup::Duplicate(request.refusal);
         }
-        if of_id(&kind.known, key.name.id).any(|(_, number)| remembered(number).is_some()) {
-            return Known::OtherRequest;
+        if entries_with_id(&set.by_name, key.digest.id).any(|(_, number)| unexpired(number).is_some()) {
+            return Lookup::IdConflict;
         }
-        if key.first_sent.is_some_and(|first_sent| Some(first_sent) <= self.forgotten_first_sent) {
-            return Known::PerhapsForgotten;
+        if key.first_sent_at.is_some_and(|first_sent| Some(first_sent) <= self.evicted_first_sent) {
+            return Lookup::OutcomeUnknown;
         }
-        Known::New
+        Lookup::New
     }
 
     /// Inserts a new request, and evicts those outside the age and size limits in `key`.
     pub fn insert(&mut self, key: &IdempotencyKey, time: Time, refusal: Option<Refusal>) {
-        let request = ExecutedRequest { name: key.name, time, first_sent: key.first_sent, refusal };
+        let request =
+            RememberedRequest { digest: key.digest, time, first_sent_at: key.first_sent_at, refusal };
         if key.is_repeatable() {
-            let forgotten = self.repeatable.insert(key, request);
-            self.forgotten_first_sent = self.forgotten_first_sent.max(forgotten);
+            let latest_evicted = self.repeatable.insert(key, request);
+            self.evicted_first_sent = self.evicted_first_sent.max(latest_evicted);
         } else {
             self.plain.insert(key, request);
         }
     }
 }
 
-impl Remembered {
-    /// Inserts a request and evicts old ones. Returns the latest `first_sent` of the evicted requests.
-    fn insert(&mut self, key: &IdempotencyKey, request: ExecutedRequest) -> Option<u64> {
+impl RequestSet {
+    /// Inserts a request and evicts old ones. Returns the latest `first_sent_at` of the evicted requests.
+    fn insert(&mut self, key: &IdempotencyKey, request: RememberedRequest) -> Option<u64> {
         let number = self.pages.push(request);
-        self.known.insert(key.name, number);
-        let mut forgotten = None;
+        self.by_name.insert(key.digest, number);
+        let mut latest_evicted = None;
         while let Some(oldest) = self.pages.get(self.pages.numbers().first).copied() {
-            let is_known = self.known.get(&oldest.name) == Some(&self.pages.numbers().first);
-            let is_kept = !has_passed(oldest.time, key, request.time)
-                && self.known.len() <= key.window_requests as usize;
-            if is_known && is_kept {
+            let is_indexed = self.by_name.get(&oldest.digest) == Some(&self.pages.numbers().first);
+            let is_within_limits = !has_expired(oldest.time, key, request.time)
+                && self.by_name.len() <= key.window_size as usize;
+            if is_indexed && is_within_limits {
                 break;
             }
             self.pages.pop_first();
-            if is_known {
-                self.known.remove(&oldest.name);
-                forgotten = forgotten.max(oldest.first_sent);
+            if is_indexed {
+                self.by_name.remove(&oldest.digest);
+                latest_evicted = latest_evicted.max(oldest.first_sent_at);
             }
         }
-        forgotten
+        latest_evicted
     }
 }
 
 /// Iterates over the entries with this request id, whatever their fingerprint.
-pub fn of_id<V>(known: &BTreeMap<RequestName, V>, id: u128) -> impl Iterator<Item = (&RequestName, &V)> {
-    known.range(RequestName { id, fingerprint: 0 }..=RequestName { id, fingerprint: u128::MAX })
+pub fn entries_with_id<V>(
+    by_name: &BTreeMap<RequestDigest, V>,
+    id: u128,
+) -> impl Iterator<Item = (&RequestDigest, &V)> {
+    by_name.range(RequestDigest { id, fingerprint: 0 }..=RequestDigest { id, fingerprint: u128::MAX })
 }
 
-fn has_passed(executed: Time, key: &IdempotencyKey, time: Time) -> bool {
-    executed.plus_seconds(u64::from(key.window_seconds)) <= time
+fn has_expired(executed_at: Time, key: &IdempotencyKey, time: Time) -> bool {
+    executed_at.plus_seconds(u64::from(key.window_seconds)) <= time
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const REPEATED: Known = Known::Repetition(None);
+    const DUPLICATE: Lookup = Lookup::Duplicate(None);
 
     fn key(id: u128, fingerprint: u128) -> IdempotencyKey {
         IdempotencyKey {
-            name: RequestName { id, fingerprint },
+            digest: RequestDigest { id, fingerprint },
             window_seconds: 60,
-            window_requests: 3,
+            window_size: 3,
             is_strict: false,
-            first_sent: None,
+            first_sent_at: None,
         }
     }
 
     fn repeatable(id: u128, first_sent: u64) -> IdempotencyKey {
-        IdempotencyKey { first_sent: Some(first_sent), ..key(id, 1) }
+        IdempotencyKey { first_sent_at: Some(first_sent), ..key(id, 1) }
     }
 
     #[test]
-    fn a_repetition_is_known_until_its_time_is_over() {
+    fn a_duplicate_is_detected_until_the_original_expires() {
         let mut window = RequestWindow::default();
         window.insert(&key(1, 1), Time(1_000), None);
-        assert_eq!(window.look_up(&key(1, 1), Time(60_999)), REPEATED);
-        assert_eq!(window.look_up(&key(1, 2), Time(60_999)), Known::OtherRequest);
-        assert_eq!(window.look_up(&key(2, 1), Time(60_999)), Known::New);
-        assert_eq!(window.look_up(&key(1, 1), Time(61_000)), Known::New);
-        assert_eq!(window.look_up(&key(1, 2), Time(61_000)), Known::New);
+        assert_eq!(window.look_up(&key(1, 1), Time(60_999)), DUPLICATE);
+        assert_eq!(window.look_up(&key(1, 2), Time(60_999)), Lookup::IdConflict);
+        assert_eq!(window.look_up(&key(2, 1), Time(60_999)), Lookup::New);
+        assert_eq!(window.look_up(&key(1, 1), Time(61_000)), Lookup::New);
+        assert_eq!(window.look_up(&key(1, 2), Time(61_000)), Lookup::New);
     }
 
     #[test]
-    fn a_request_whose_time_was_over_is_remembered_anew() {
+    fn an_expired_request_can_be_inserted_again() {
         let mut window = RequestWindow::default();
         window.insert(&key(1, 1), Time(0), None);
         window.insert(&key(2, 1), Time(30_000), None);
         window.insert(&key(1, 1), Time(60_000), None);
-        let remembered = window.plain.pages.iter();
-        let names: Vec<_> = remembered.map(|(_, request)| request.name.id).collect();
+        let requests = window.plain.pages.iter();
+        let names: Vec<_> = requests.map(|(_, request)| request.digest.id).collect();
         assert_eq!(names, [2, 1]);
-        assert_eq!(window.look_up(&key(1, 1), Time(90_000)), REPEATED);
+        assert_eq!(window.look_up(&key(1, 1), Time(90_000)), DUPLICATE);
     }
 
     #[test]
-    fn the_oldest_is_forgotten_at_the_bound_and_when_its_time_is_over() {
+    fn the_oldest_request_is_evicted_at_the_limit_and_on_expiry() {
         let mut window = RequestWindow::default();
         for id in 1..=4 {
             window.insert(&key(id, 1), Time(id as u64), None);
         }
-        assert_eq!(window.look_up(&key(1, 1), Time(4)), Known::New);
-        assert_eq!(window.look_up(&key(2, 1), Time(4)), REPEATED);
+        assert_eq!(window.look_up(&key(1, 1), Time(4)), Lookup::New);
+        assert_eq!(window.look_up(&key(2, 1), Time(4)), DUPLICATE);
         window.insert(&key(5, 1), Time(100_000), None);
-        assert_eq!((window.plain.known.len(), window.plain.pages.iter().count()), (1, 1));
+        assert_eq!((window.plain.by_name.len(), window.plain.pages.iter().count()), (1, 1));
     }
 
     #[test]
-    fn a_repeatable_request_that_may_be_forgotten_is_not_taken_for_a_new_one() {
+    fn a_repeatable_request_that_may_have_been_evicted_is_not_treated_as_new() {
         let mut window = RequestWindow::default();
         for id in 1..=4 {
             window.insert(&repeatable(id, 100 + id as u64), Time(id as u64), None);
         }
         let look_up =
             |window: &RequestWindow, id, first_sent| window.look_up(&repeatable(id, first_sent), Time(9));
-        assert_eq!(look_up(&window, 1, 101), Known::PerhapsForgotten);
-        assert_eq!(look_up(&window, 9, 101), Known::PerhapsForgotten, "it could be one of the forgotten");
-        assert_eq!((look_up(&window, 2, 102), look_up(&window, 9, 102)), (REPEATED, Known::New));
+        assert_eq!(look_up(&window, 1, 101), Lookup::OutcomeUnknown);
+        assert_eq!(look_up(&window, 9, 101), Lookup::OutcomeUnknown, "it could be one of the forgotten");
+        assert_eq!((look_up(&window, 2, 102), look_up(&window, 9, 102)), (DUPLICATE, Lookup::New));
         // Expired repeatable requests stay known until an insert evicts them.
-        assert_eq!(window.look_up(&repeatable(2, 102), Time(1_000_000)), REPEATED);
+        assert_eq!(window.look_up(&repeatable(2, 102), Time(1_000_000)), DUPLICATE);
         window.insert(&repeatable(5, 50), Time(1_000_000), None);
-        assert_eq!(look_up(&window, 4, 104), Known::PerhapsForgotten);
-        assert_eq!((look_up(&window, 5, 50), look_up(&window, 6, 105)), (REPEATED, Known::New));
+        assert_eq!(look_up(&window, 4, 104), Lookup::OutcomeUnknown);
+        assert_eq!((look_up(&window, 5, 50), look_up(&window, 6, 105)), (DUPLICATE, Lookup::New));
     }
 
     #[test]
-    fn neither_kind_makes_the_other_forgotten() {
+    fn plain_and_repeatable_requests_do_not_evict_each_other() {
         let mut window = RequestWindow::default();
         window.insert(&repeatable(1, 7), Time(0), Some(Refusal::UnknownUser));
         (2..=5).for_each(|id| window.insert(&key(id, 1), Time(0), None));
         (6..=7).for_each(|id| window.insert(&repeatable(id, 8), Time(0), None));
-        assert_eq!(window.look_up(&repeatable(1, 7), Time(0)), Known::Repetition(Some(Refusal::UnknownUser)));
-        assert_eq!(window.look_up(&key(3, 1), Time(0)), REPEATED);
-        assert_eq!(window.look_up(&key(1, 1), Time(0)), Known::New, "an id of the other kind");
+        assert_eq!(window.look_up(&repeatable(1, 7), Time(0)), Lookup::Duplicate(Some(Refusal::UnknownUser)));
+        assert_eq!(window.look_up(&key(3, 1), Time(0)), DUPLICATE);
+        assert_eq!(window.look_up(&key(1, 1), Time(0)), Lookup::New, "an id of the other kind");
     }
 
     #[test]
-    fn a_checkpoint_brings_it_back() {
+    fn the_window_is_restored_from_a_checkpoint() {
         let mut window = RequestWindow::default();
         (1..=3).for_each(|id| window.insert(&key(id, id), Time(id as u64), None));
         for id in 1..=4 {
@@ -238,11 +243,11 @@ mod tests {
         let page = |page: RequestPage| window.pages(page.kind).page(page.number).cloned();
         let restored = RequestWindow::restore(&window.to_checkpoint(), page).unwrap();
         assert_eq!(restored.to_checkpoint(), window.to_checkpoint());
-        assert_eq!(restored.look_up(&key(2, 2), Time(9)), REPEATED);
+        assert_eq!(restored.look_up(&key(2, 2), Time(9)), DUPLICATE);
         assert_eq!(
             restored.look_up(&repeatable(2, 2), Time(9)),
-            Known::Repetition(Some(Refusal::TooManyRules))
+            Lookup::Duplicate(Some(Refusal::TooManyRules))
         );
-        assert_eq!(restored.look_up(&repeatable(1, 1), Time(9)), Known::PerhapsForgotten);
+        assert_eq!(restored.look_up(&repeatable(1, 1), Time(9)), Lookup::OutcomeUnknown);
     }
 }

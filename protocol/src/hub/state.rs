@@ -5,11 +5,12 @@
 
 use std::sync::Arc;
 
+use super::append_dedup::AppendDedup;
 use super::nodes::Nodes;
-use super::repeats::Repeats;
-use super::request_window::{Known, RequestWindow};
+use super::request_window::{Lookup, RequestWindow};
 use crate::log::{
-    Body, BootId, ExecutedRequest, HubCheckpoint, IdempotencyKey, Offset, Record, Refusal, RequestPage, Time,
+    Body, BootId, HubCheckpoint, IdempotencyKey, Offset, Record, Refusal, RememberedRequest, RequestPage,
+    Time,
 };
 
 /// The hub-wide part of the fold.
@@ -18,7 +19,7 @@ pub struct HubState {
     applied: Option<Offset>,
     applied_bytes: u64,
     time: Time,
-    repeats: Repeats,
+    append_dedup: AppendDedup,
     requests: RequestWindow,
     nodes: Nodes,
 }
@@ -29,26 +30,26 @@ pub enum Verdict {
     /// The record takes effect.
     TakesEffect,
     /// The record is ignored. At most, it advances the hub's time.
-    PassedOver(PassedOver),
+    Ignored(IgnoreReason),
 }
 
 /// The reason for ignoring a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum PassedOver {
+pub enum IgnoreReason {
     /// The record is a second copy of an append.
-    Repeated,
+    DuplicateAppend,
     /// The application request was already executed (`None`) or refused for the given reason.
-    KnownRequest(Option<Refusal>),
+    DuplicateRequest(Option<Refusal>),
     /// Another gateway has already executed a different request with the same strict id.
-    OtherRequest,
+    IdConflict,
     /// Another gateway may have executed the request, too long ago to be remembered.
-    PerhapsForgotten,
+    OutcomeUnknown,
     /// The session has already executed a request with this ack id.
-    KnownAckId,
+    DuplicateAckId,
     /// The boot that proposed the record is gone, or has not joined the log.
     GoneBoot,
     /// The record carries a condition that no longer holds. See [`Body`].
-    Condition,
+    ConditionFailed,
 }
 
 impl HubState {
@@ -56,13 +57,13 @@ impl HubState {
     pub fn restore(
         applied: Offset,
         stored: &HubCheckpoint,
-        page: impl Fn(RequestPage) -> Option<Arc<Vec<ExecutedRequest>>>,
+        page: impl Fn(RequestPage) -> Option<Arc<Vec<RememberedRequest>>>,
     ) -> Option<Self> {
         Some(Self {
             applied: Some(applied),
             applied_bytes: 0,
             time: stored.time,
-            repeats: Repeats::restore(&stored.proposers),
+            append_dedup: AppendDedup::restore(&stored.proposers),
             requests: RequestWindow::restore(&stored.requests, page)?,
             nodes: Nodes::restore(&stored.nodes),
         })
@@ -72,10 +73,10 @@ impl HubState {
     pub fn to_checkpoint(&self) -> HubCheckpoint {
         HubCheckpoint {
             time: self.time,
-            proposers: self.repeats.to_checkpoint(),
+            proposers: self.append_dedup.to_checkpoint(),
             requests: self.requests.to_checkpoint(),
-            covers: Vec::new(),
-            hashes: Vec::new(),
+            chunk_offsets: Vec::new(),
+            chunk_hashes: Vec::new(),
             nodes: self.nodes.to_checkpoint(),
         }
     }
@@ -111,7 +112,7 @@ impl HubState {
     }
 
     /// Returns the live boot that `record` ends if it takes effect.
-    pub fn ended_by(&self, record: &Record) -> Option<BootId> {
+    pub fn boot_ended_by(&self, record: &Record) -> Option<BootId> {
         match &record.body {
             Body::NodeStarted(started) => self.nodes.live_boot_of(&started.node),
             Body::NodeGone(gone) => Some(gone.boot).filter(|boot| self.nodes.is_live(*boot)),
@@ -120,102 +121,102 @@ impl HubState {
     }
 
     /// Returns true if the record at `offset` has already been validated.
-    pub fn has_judged(&self, offset: Offset) -> bool {
+    pub fn is_validated(&self, offset: Offset) -> bool {
         self.applied.is_some_and(|applied| offset <= applied)
     }
 
     /// Validates the next record of the log, and updates the time, membership and deduplication state.
-    pub fn judge(&mut self, offset: Offset, record: &Record) -> Verdict {
+    pub fn validate(&mut self, offset: Offset, record: &Record) -> Verdict {
         self.applied = Some(offset);
         self.applied_bytes += record.encoded_bytes() as u64;
-        let boot = record.key.boot.boot;
-        let ended = self.ended_by(record);
+        let boot = record.key.append.boot;
+        let ended_boot = self.boot_ended_by(record);
         if let Body::NodeStarted(started) = &record.body {
             if !self.nodes.start(offset, boot, started) {
-                return Verdict::PassedOver(PassedOver::Condition);
+                return Verdict::Ignored(IgnoreReason::ConditionFailed);
             }
         } else if self.is_shared() && !self.nodes.is_live(boot) {
-            return Verdict::PassedOver(PassedOver::GoneBoot);
+            return Verdict::Ignored(IgnoreReason::GoneBoot);
         }
         self.time = self.time.max(record.time);
-        if !self.repeats.insert(&record.key.boot) {
-            return Verdict::PassedOver(PassedOver::Repeated);
+        if !self.append_dedup.insert(&record.key.append) {
+            return Verdict::Ignored(IgnoreReason::DuplicateAppend);
         }
         if let Some(request) = &record.key.request {
-            if let Some(why) = self.judge_request(request) {
-                return Verdict::PassedOver(why);
+            if let Some(reason) = self.validate_request(request) {
+                return Verdict::Ignored(reason);
             }
             self.requests.insert(request, self.time, record.body.refusal());
         }
         if let Body::NodeGone(gone) = &record.body
             && !self.nodes.end(offset, gone.boot)
         {
-            return Verdict::PassedOver(PassedOver::Condition);
+            return Verdict::Ignored(IgnoreReason::ConditionFailed);
         }
-        if let Some(ended) = ended {
-            self.repeats.forget(ended);
+        if let Some(ended_boot) = ended_boot {
+            self.append_dedup.remove_boot(ended_boot);
         }
         Verdict::TakesEffect
     }
 
-    fn judge_request(&self, request: &IdempotencyKey) -> Option<PassedOver> {
+    fn validate_request(&self, request: &IdempotencyKey) -> Option<IgnoreReason> {
         match self.requests.look_up(request, self.time) {
-            Known::Repetition(refusal) => Some(PassedOver::KnownRequest(refusal)),
+            Lookup::Duplicate(refusal) => Some(IgnoreReason::DuplicateRequest(refusal)),
             // In an unshared log, the gateway has refused the remaining cases before the append.
             _ if !self.is_shared() => None,
-            Known::OtherRequest if request.is_strict || request.is_repeatable() => {
-                Some(PassedOver::OtherRequest)
+            Lookup::IdConflict if request.is_strict || request.is_repeatable() => {
+                Some(IgnoreReason::IdConflict)
             }
-            Known::PerhapsForgotten => Some(PassedOver::PerhapsForgotten),
-            Known::New | Known::OtherRequest => None,
+            Lookup::OutcomeUnknown => Some(IgnoreReason::OutcomeUnknown),
+            Lookup::New | Lookup::IdConflict => None,
         }
     }
 
     /// Forgets the appends of earlier boots after `boot` has taken over the log. None of them can still
     /// arrive.
-    pub fn forget_boots_before(&mut self, boot: BootId) {
-        self.repeats.forget_all_but(boot);
+    pub fn remove_earlier_boots(&mut self, boot: BootId) {
+        self.append_dedup.retain_boot(boot);
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::log::{Body, BootKey, Key, RequestName};
+    use crate::log::{AppendKey, Body, Key, RequestDigest};
 
     fn record(time: u64, counter: u64, request: Option<u128>) -> Record {
-        let boot = BootKey { boot: BootId(1), shard: 0, counter, settled_below: 0 };
+        let boot = AppendKey { boot: BootId(1), shard: 0, counter, resolved_below: 0 };
         let request = request.map(|id| IdempotencyKey {
-            name: RequestName { id, fingerprint: 0 },
+            digest: RequestDigest { id, fingerprint: 0 },
             window_seconds: 1,
-            window_requests: 10,
+            window_size: 10,
             is_strict: false,
-            first_sent: None,
+            first_sent_at: None,
         });
-        let body = Body::Told { connection_ids: Vec::new() };
-        Record { key: Key { boot, ack: None, request }, time: Time(time), sequence_ack: None, body }
+        let body = Body::Notified { connection_ids: Vec::new() };
+        Record { key: Key { append: boot, ack: None, request }, time: Time(time), sequence_ack: None, body }
     }
 
     #[test]
-    fn time_never_goes_back_whatever_clocks_stamp() {
+    fn time_never_decreases_whatever_the_record_timestamps() {
         let mut state = HubState::default();
-        assert_eq!(state.judge(Offset(0), &record(500, 1, Some(1))), Verdict::TakesEffect);
-        assert_eq!(state.judge(Offset(1), &record(20, 2, Some(2))), Verdict::TakesEffect);
+        assert_eq!(state.validate(Offset(0), &record(500, 1, Some(1))), Verdict::TakesEffect);
+        assert_eq!(state.validate(Offset(1), &record(20, 2, Some(2))), Verdict::TakesEffect);
         assert_eq!(state.time(), Time(500));
         // Remembered as of 500, not of 20.
-        state.judge(Offset(2), &record(1_400, 3, None));
-        let known = Verdict::PassedOver(PassedOver::KnownRequest(None));
-        assert_eq!(state.judge(Offset(3), &record(1_400, 4, Some(2))), known);
+        state.validate(Offset(2), &record(1_400, 3, None));
+        let duplicate_request = Verdict::Ignored(IgnoreReason::DuplicateRequest(None));
+        assert_eq!(state.validate(Offset(3), &record(1_400, 4, Some(2))), duplicate_request);
     }
 
     #[test]
-    fn a_copy_is_told_from_another_append_of_the_same_request() {
+    fn a_duplicate_append_is_distinguished_from_a_duplicate_request() {
         let mut state = HubState::default();
-        assert_eq!(state.judge(Offset(0), &record(1, 1, Some(1))), Verdict::TakesEffect);
-        let copy = Verdict::PassedOver(PassedOver::Repeated);
-        assert_eq!(state.judge(Offset(1), &record(1, 1, Some(1))), copy);
-        let known = Verdict::PassedOver(PassedOver::KnownRequest(None));
-        assert_eq!(state.judge(Offset(2), &record(1, 2, Some(1))), known);
-        assert_eq!((state.applied(), state.has_judged(Offset(3))), (Some(Offset(2)), false));
+        assert_eq!(state.validate(Offset(0), &record(1, 1, Some(1))), Verdict::TakesEffect);
+        let duplicate_append = Verdict::Ignored(IgnoreReason::DuplicateAppend);
+        assert_eq!(state.validate(Offset(1), &record(1, 1, Some(1))), duplicate_append);
+        let duplicate_request = Verdict::Ignored(IgnoreReason::DuplicateRequest(None));
+        assert_eq!(state.validate(Offset(2), &record(1, 2, Some(1))), duplicate_request);
+        assert_eq!((state.applied(), state.is_validated(Offset(3))), (Some(Offset(2)), false));
     }
 }

@@ -13,17 +13,17 @@ pub enum Timer {
     /// A failed append is due for a retry.
     Retry(AppendId),
     /// Ack floors are due to be written to the log.
-    Marks,
+    AckFloors,
     /// The data restored by this boot counts against the memory budget again.
-    Budget,
+    ResetBudget,
     /// The next batch of a census of memory is due.
-    Census,
+    UsageScan,
     /// The pause after an eviction round without victims is over.
     EvictionPause,
     /// A session that was paused because its requests were expensive to validate may continue.
     Pause(SessionKey),
     /// A request delayed by a rate limit may continue.
-    Rate(SessionKey),
+    RateLimit(SessionKey),
 }
 
 /// The delay before a failed append is retried, in milliseconds.
@@ -35,7 +35,7 @@ pub const PAUSE_MS: u64 = 4;
 /// A shard's timers, ordered by due time. Ties are broken deterministically.
 #[derive(Debug, Default)]
 pub struct Timers {
-    set: BTreeSet<(Time, Timer)>,
+    entries: BTreeSet<(Time, Timer)>,
     last_pause_end: Option<Time>,
 }
 
@@ -43,35 +43,35 @@ impl Timers {
     /// Schedules the end of a session's pause after all other pauses. Expensive requests thus get a fixed
     /// share of the shard's time, however many sessions send them.
     pub fn set_pause(&mut self, now: Time, session: SessionKey) {
-        let at = self.last_pause_end.map_or(now, |last| last.max(now)).plus_ms(PAUSE_MS);
-        self.last_pause_end = Some(at);
-        self.set(at, Timer::Pause(session));
+        let deadline = self.last_pause_end.map_or(now, |last| last.max(now)).plus_ms(PAUSE_MS);
+        self.last_pause_end = Some(deadline);
+        self.set(deadline, Timer::Pause(session));
     }
 
-    pub fn set(&mut self, at: Time, timer: Timer) {
-        self.set.insert((at, timer));
+    pub fn set(&mut self, deadline: Time, timer: Timer) {
+        self.entries.insert((deadline, timer));
     }
 
-    pub fn cancel(&mut self, at: Time, timer: Timer) {
-        self.set.remove(&(at, timer));
+    pub fn cancel(&mut self, deadline: Time, timer: Timer) {
+        self.entries.remove(&(deadline, timer));
     }
 
     #[cfg(test)]
-    pub fn has(&self, at: Time, timer: Timer) -> bool {
-        self.set.contains(&(at, timer))
+    pub fn contains(&self, deadline: Time, timer: Timer) -> bool {
+        self.entries.contains(&(deadline, timer))
     }
 
     #[cfg(test)]
     pub fn len(&self) -> usize {
-        self.set.len()
+        self.entries.len()
     }
 
-    pub fn next(&self) -> Option<Time> {
-        self.set.first().map(|(at, _)| *at)
+    pub fn next_deadline(&self) -> Option<Time> {
+        self.entries.first().map(|(deadline, _)| *deadline)
     }
 
     pub fn pop_due(&mut self, now: Time) -> Option<Timer> {
-        self.set.first().filter(|(at, _)| *at <= now)?;
-        self.set.pop_first().map(|(_, timer)| timer)
+        self.entries.first().filter(|(deadline, _)| *deadline <= now)?;
+        self.entries.pop_first().map(|(_, timer)| timer)
     }
 }

@@ -1,6 +1,6 @@
 //! The stored form of application requests: idempotency keys, refusals and selections.
 
-use super::{Audience, IdempotencyKey, RecordError, RequestName, Selection};
+use super::{Audience, IdempotencyKey, RecordError, RequestDigest, Selection};
 use crate::filter::Filter;
 use crate::wire::{ConnectionId, GroupName, UserId};
 
@@ -17,9 +17,9 @@ pub(super) struct StoredIdempotencyKey {
     #[prost(uint32, tag = "5")]
     window_seconds: u32,
     #[prost(uint32, tag = "6")]
-    window_requests: u32,
+    window_size: u32,
     #[prost(uint64, optional, tag = "7")]
-    first_sent: Option<u64>,
+    first_sent_at: Option<u64>,
     /// The fold reads this field only in shared logs, which require record version 2.
     #[prost(bool, tag = "8")]
     is_strict: bool,
@@ -49,16 +49,16 @@ pub(super) struct StoredSelection {
 
 impl From<IdempotencyKey> for StoredIdempotencyKey {
     fn from(
-        IdempotencyKey { name, window_seconds, window_requests, first_sent, is_strict }: IdempotencyKey,
+        IdempotencyKey { digest, window_seconds, window_size, first_sent_at, is_strict }: IdempotencyKey,
     ) -> Self {
         Self {
-            id_high: (name.id >> 64) as u64,
-            id_low: name.id as u64,
-            fingerprint_high: (name.fingerprint >> 64) as u64,
-            fingerprint_low: name.fingerprint as u64,
+            id_high: (digest.id >> 64) as u64,
+            id_low: digest.id as u64,
+            fingerprint_high: (digest.fingerprint >> 64) as u64,
+            fingerprint_low: digest.fingerprint as u64,
             window_seconds,
-            window_requests,
-            first_sent,
+            window_size,
+            first_sent_at,
             is_strict,
         }
     }
@@ -66,16 +66,16 @@ impl From<IdempotencyKey> for StoredIdempotencyKey {
 
 impl From<StoredIdempotencyKey> for IdempotencyKey {
     fn from(stored: StoredIdempotencyKey) -> Self {
-        let whole = |high: u64, low: u64| u128::from(high) << 64 | u128::from(low);
+        let join_halves = |high: u64, low: u64| u128::from(high) << 64 | u128::from(low);
         Self {
-            name: RequestName {
-                id: whole(stored.id_high, stored.id_low),
-                fingerprint: whole(stored.fingerprint_high, stored.fingerprint_low),
+            digest: RequestDigest {
+                id: join_halves(stored.id_high, stored.id_low),
+                fingerprint: join_halves(stored.fingerprint_high, stored.fingerprint_low),
             },
             window_seconds: stored.window_seconds,
-            window_requests: stored.window_requests,
+            window_size: stored.window_size,
             is_strict: stored.is_strict,
-            first_sent: stored.first_sent,
+            first_sent_at: stored.first_sent_at,
         }
     }
 }
@@ -98,7 +98,7 @@ impl From<&Selection> for StoredSelection {
 }
 
 impl StoredSelection {
-    pub(super) fn read(stored: Option<Self>) -> Result<Selection, RecordError> {
+    pub(super) fn decode_required(stored: Option<Self>) -> Result<Selection, RecordError> {
         let stored = stored.ok_or(RecordError::Invalid("selection"))?;
         let audience = match (stored.group, stored.user_id, stored.connection_id) {
             (None, None, None) => Audience::All,
@@ -109,7 +109,7 @@ impl StoredSelection {
             (None, None, Some(id)) => Audience::Connection(ConnectionId::new(&id)),
             _ => return Err(RecordError::Invalid("selection")),
         };
-        let filter = stored.filter.map(|text| Filter::stored(&text)).transpose();
+        let filter = stored.filter.map(|text| Filter::parse_stored(&text)).transpose();
         Ok(Selection {
             audience,
             excluded: stored.excluded.iter().map(|id| ConnectionId::new(id)).collect(),

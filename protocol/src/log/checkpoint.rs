@@ -17,8 +17,8 @@ use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
-    AckKey, BootId, Disconnected, EndReason, HandlerState, Hold, NodeName, Offset, RequestKind, RequestPage,
-    RequestsCheckpoint, SessionIdentity, Time,
+    AckKey, BootId, Disconnected, EndReason, HandlerState, NodeName, Offset, Ownership, RequestKind,
+    RequestPage, RequestsCheckpoint, SessionIdentity, Time,
 };
 use crate::wire::{ConnectionId, GroupName, Message, SequenceId};
 
@@ -50,7 +50,7 @@ pub enum CheckpointChange<K = CheckpointKey> {
         /// The part's key.
         key: K,
         /// The last offset that the part covers.
-        covers: Offset,
+        covered_offset: Offset,
         /// The encoded part.
         bytes: Bytes,
     },
@@ -63,10 +63,10 @@ pub enum CheckpointChange<K = CheckpointKey> {
 
 impl CheckpointChange {
     /// Converts the key to its string form.
-    pub fn with_text_key(self) -> CheckpointChange<String> {
+    pub fn with_string_key(self) -> CheckpointChange<String> {
         match self {
-            Self::Save { key, covers, bytes } => {
-                CheckpointChange::Save { key: key.to_string(), covers, bytes }
+            Self::Save { key, covered_offset, bytes } => {
+                CheckpointChange::Save { key: key.to_string(), covered_offset, bytes }
             }
             Self::Delete { key } => CheckpointChange::Delete { key: key.to_string() },
         }
@@ -89,7 +89,7 @@ pub enum CheckpointKey {
 impl CheckpointKey {
     /// Parses a key. Returns `None` if it is malformed.
     pub fn parse(key: &str) -> Option<Self> {
-        let number = |text: &str, digits: usize| {
+        let parse_number = |text: &str, digits: usize| {
             let is_decimal = text.len() >= digits && text.bytes().all(|b| b.is_ascii_digit());
             text.parse::<u64>().ok().filter(|_| is_decimal)
         };
@@ -97,7 +97,7 @@ impl CheckpointKey {
             return Some(Self::Hub);
         }
         if let Some(chunk) = key.strip_prefix("chunk/") {
-            let chunk = u16::try_from(number(chunk, 4)?).ok()?;
+            let chunk = u16::try_from(parse_number(chunk, 4)?).ok()?;
             return (chunk < CHUNKS).then_some(Self::Chunk(chunk));
         }
         if let Some((kind, page)) = key.strip_prefix("requests/").and_then(|page| page.split_once('/')) {
@@ -106,11 +106,11 @@ impl CheckpointKey {
                 "repeatable" => RequestKind::Repeatable,
                 _ => return None,
             };
-            return Some(Self::Requests(RequestPage { kind, number: number(page, 20)? }));
+            return Some(Self::Requests(RequestPage { kind, number: parse_number(page, 20)? }));
         }
         let (offset, part) = key.strip_prefix("message/")?.split_once('.')?;
-        let part = u32::try_from(number(part, 1)?).ok()?;
-        Some(Self::Message(MessageRef { offset: Offset(number(offset, 20)?), part }))
+        let part = u32::try_from(parse_number(part, 1)?).ok()?;
+        Some(Self::Message(MessageRef { offset: Offset(parse_number(offset, 20)?), part }))
     }
 }
 
@@ -141,9 +141,9 @@ pub struct HubCheckpoint {
     pub requests: RequestsCheckpoint,
     /// The offset that each chunk covers, in chunk order. A chunk stored with a later offset covers that
     /// offset instead.
-    pub covers: Vec<Offset>,
+    pub chunk_offsets: Vec<Offset>,
     /// The low 64 bits of the XXH3-128 of each chunk's bytes, in chunk order. Empty unless the log is shared.
-    pub hashes: Vec<u64>,
+    pub chunk_hashes: Vec<u64>,
     /// The gateways that share the log, sorted by name. Empty unless the log is shared.
     pub nodes: Vec<NodeCheckpoint>,
 }
@@ -156,9 +156,9 @@ pub struct NodeCheckpoint {
     /// The gateway's latest boot.
     pub boot: BootId,
     /// The offset at which that boot joined.
-    pub since: Offset,
+    pub joined_offset: Offset,
     /// The offset of the last record that changed this entry.
-    pub changed: Offset,
+    pub changed_offset: Offset,
     /// False once the boot is gone.
     pub is_live: bool,
     /// The highest record version that the gateway can read.
@@ -173,8 +173,8 @@ pub struct AppliedAppends {
     /// The shard's index.
     pub shard: u16,
     /// All appends with a lower counter are resolved.
-    pub settled_below: u64,
-    /// The applied counters from `settled_below` upwards, in ascending order.
+    pub resolved_below: u64,
+    /// The applied counters from `resolved_below` upwards, in ascending order.
     pub counters: Vec<u64>,
 }
 
@@ -184,7 +184,7 @@ pub struct ChunkCheckpoint {
     /// The sessions, sorted by connection id.
     pub sessions: Vec<SessionCheckpoint>,
     /// The `disconnected` events not yet delivered to the application, sorted by connection id.
-    pub untold: Vec<Disconnected>,
+    pub pending_notifications: Vec<Disconnected>,
 }
 
 /// The stored state of a session.
@@ -193,15 +193,15 @@ pub struct SessionCheckpoint {
     /// The session's identity.
     pub identity: SessionIdentity,
     /// The rules for joining and leaving groups.
-    pub join_leave: RulesCheckpoint,
+    pub join_leave: PermissionRulesCheckpoint,
     /// The rules for publishing to groups.
-    pub send: RulesCheckpoint,
+    pub send: PermissionRulesCheckpoint,
     /// The groups that the session is in, sorted.
     pub groups: Vec<GroupName>,
     /// The maximum number of executed ack ids that the session remembers.
-    pub ack_window_ids: u32,
+    pub ack_window_size: u32,
     /// The remembered ack ids, oldest first.
-    pub executed: Vec<AckKey>,
+    pub executed_acks: Vec<AckKey>,
     /// The time that the session waits for its client while detached, in seconds.
     pub retention_seconds: u32,
     /// The state that determines the next sequence id.
@@ -209,22 +209,22 @@ pub struct SessionCheckpoint {
     /// The unacknowledged messages, oldest first.
     pub unacknowledged: Vec<(SequenceId, MessageRef)>,
     /// Set if the session's end was decided but is not in the log yet.
-    pub ending: Option<EndReason>,
+    pub end_reason: Option<EndReason>,
     /// The connection state set by event handlers.
     pub state: Option<HandlerState>,
     /// The number of boots that the session has lived through after its first.
-    pub boots: u32,
+    pub boot_count: u32,
     /// The session's number: the offset of its `Opened` record. Ack floors refer to the session by it.
     pub number: Offset,
     /// The session's holder and owner.
-    pub hold: Hold,
+    pub ownership: Ownership,
 }
 
 /// A session's rules for one permission.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct RulesCheckpoint {
+pub struct PermissionRulesCheckpoint {
     /// True if a role allows all groups.
-    pub all: bool,
+    pub allows_all: bool,
     /// Wildcard patterns of roles.
     pub patterns: Vec<String>,
     /// Groups that are allowed by exact name.
@@ -258,7 +258,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_come_back_sorted_by_what_they_name() {
+    fn keys_round_trip_and_their_strings_sort_numerically() {
         let message = |offset, part| CheckpointKey::Message(MessageRef { offset: Offset(offset), part });
         let keys = [
             (CheckpointKey::Chunk(7), "chunk/0007"),
@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn other_keys_are_none_of_this_format() {
+    fn malformed_keys_are_rejected() {
         let keys = [
             "",
             "hubs",
@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn the_chunks_of_version_1_are_fixed() {
+    fn chunk_assignment_is_stable() {
         let chunks = ["", "alice", "bob"].map(|id| chunk_of(&ConnectionId::new(id)));
         // XXH3-64 of the id modulo 1024, by the hash's reference implementation.
         assert_eq!(chunks, [194, 688, 229]);

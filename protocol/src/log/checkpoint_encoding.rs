@@ -15,16 +15,18 @@
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::checkpoint::{
-    AppliedAppends, CHUNKS, ChunkCheckpoint, HubCheckpoint, MessageCheckpoint, MessageRef, RulesCheckpoint,
-    SequenceIdsCheckpoint, SessionCheckpoint,
+    AppliedAppends, CHUNKS, ChunkCheckpoint, HubCheckpoint, MessageCheckpoint, MessageRef,
+    PermissionRulesCheckpoint, SequenceIdsCheckpoint, SessionCheckpoint,
 };
-use super::encoding::{StoredMetadataEntry, group_names, identity_of, metadata_entries, metadata_of, texts};
-use super::handler_encoding::StoredDisconnected;
+use super::encoding::{
+    StoredMetadataEntry, decode_groups, decode_identity, decode_metadata, encode_groups, encode_metadata,
+};
+use super::enum_encoding::{kind_number, kind_of, reason_number, reason_of, subprotocol_number};
+use super::event_handler_encoding::StoredDisconnected;
 use super::node_encoding::StoredNode;
-use super::numbers::{kind_number, kind_of, reason_number, reason_of, subprotocol_number};
 use super::{
-    AckKey, BootId, Disconnected, EventId, Fingerprint, HandlerState, Hold, Offset, RecordError,
-    RequestNumbers, RequestsCheckpoint, Time,
+    AckKey, BootId, Disconnected, EventId, Fingerprint, HandlerState, Offset, Ownership, RecordError,
+    RequestRange, RequestsCheckpoint, Time,
 };
 use crate::wire::{GroupName, Message, Payload, Sender, UserId};
 
@@ -66,10 +68,10 @@ impl HubCheckpoint {
             boot_high: (proposer.boot.0 >> 64) as u64,
             boot_low: proposer.boot.0 as u64,
             shard: u32::from(proposer.shard),
-            settled_below: proposer.settled_below,
-            counters: differences(proposer.counters.iter().copied()),
+            resolved_below: proposer.resolved_below,
+            counters: delta_encode(proposer.counters.iter().copied()),
         });
-        let RequestsCheckpoint { plain, repeatable, forgotten_first_sent } = self.requests;
+        let RequestsCheckpoint { plain, repeatable, evicted_first_sent_at } = self.requests;
         let hub = StoredHub {
             time: self.time.0,
             proposers: proposers.collect(),
@@ -77,13 +79,13 @@ impl HubCheckpoint {
             plain_next: plain.next,
             repeatable_first: repeatable.first,
             repeatable_next: repeatable.next,
-            forgotten_first_sent,
+            evicted_first_sent_at,
             // Chunk offsets are unordered but slightly above `applied`, so store them relative to it.
-            covers: self.covers.iter().map(|covers| covers.0.wrapping_sub(applied.0)).collect(),
-            hashes: self.hashes.clone(),
+            chunk_offsets: self.chunk_offsets.iter().map(|offset| offset.0.wrapping_sub(applied.0)).collect(),
+            chunk_hashes: self.chunk_hashes.clone(),
             nodes: self.nodes.iter().map(Into::into).collect(),
         };
-        encode_as(if self.nodes.is_empty() { 1 } else { 2 }, &hub)
+        encode_with_version(if self.nodes.is_empty() { 1 } else { 2 }, &hub)
     }
 
     /// Decodes a hub part that covers the log up to `applied`.
@@ -96,12 +98,12 @@ impl HubCheckpoint {
             Ok(AppliedAppends {
                 boot: BootId(u128::from(proposer.boot_high) << 64 | u128::from(proposer.boot_low)),
                 shard: u16::try_from(proposer.shard).map_err(|_| CheckpointError::Invalid("shard"))?,
-                settled_below: proposer.settled_below,
-                counters: sums(&proposer.counters).collect(),
+                resolved_below: proposer.resolved_below,
+                counters: delta_decode(&proposer.counters).collect(),
             })
         });
-        if stored.covers.len() != usize::from(CHUNKS)
-            || ![0, stored.covers.len()].contains(&stored.hashes.len())
+        if stored.chunk_offsets.len() != usize::from(CHUNKS)
+            || ![0, stored.chunk_offsets.len()].contains(&stored.chunk_hashes.len())
         {
             return Err(CheckpointError::Invalid("list of chunks"));
         }
@@ -109,8 +111,12 @@ impl HubCheckpoint {
             time: Time(stored.time),
             proposers: proposers.collect::<Result<_, CheckpointError>>()?,
             requests: stored.requests(),
-            covers: stored.covers.iter().map(|covers| Offset(covers.wrapping_add(applied.0))).collect(),
-            hashes: stored.hashes,
+            chunk_offsets: stored
+                .chunk_offsets
+                .iter()
+                .map(|offset| Offset(offset.wrapping_add(applied.0)))
+                .collect(),
+            chunk_hashes: stored.chunk_hashes,
             nodes: stored.nodes.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?,
         })
     }
@@ -119,10 +125,10 @@ impl HubCheckpoint {
 impl ChunkCheckpoint {
     /// Encodes the chunk.
     pub fn encode(&self) -> Bytes {
-        let mut boots = Boots::default();
+        let mut boots = BootTable::default();
         let chunk = StoredChunk {
             sessions: self.sessions.iter().map(|session| StoredSession::new(session, &mut boots)).collect(),
-            untold: self.untold.iter().map(StoredDisconnected::new).collect(),
+            pending_notifications: self.pending_notifications.iter().map(StoredDisconnected::new).collect(),
             boots: boots.0.iter().map(|boot| Bytes::copy_from_slice(&boot.0.to_be_bytes())).collect(),
         };
         encode(&chunk)
@@ -134,10 +140,13 @@ impl ChunkCheckpoint {
     /// Fails if the bytes are empty, of an unknown version, damaged or inconsistent.
     pub fn decode(stored: Bytes) -> Result<Self, CheckpointError> {
         let stored: StoredChunk = decode(stored)?;
-        let boots = Boots::read(&stored.boots)?;
-        let sessions = stored.sessions.into_iter().map(|session| session.read(&boots));
-        let untold = stored.untold.into_iter().map(Disconnected::try_from);
-        Ok(Self { sessions: sessions.collect::<Result<_, _>>()?, untold: untold.collect::<Result<_, _>>()? })
+        let boots = BootTable::from_stored(&stored.boots)?;
+        let sessions = stored.sessions.into_iter().map(|session| session.into_checkpoint(&boots));
+        let pending_notifications = stored.pending_notifications.into_iter().map(Disconnected::try_from);
+        Ok(Self {
+            sessions: sessions.collect::<Result<_, _>>()?,
+            pending_notifications: pending_notifications.collect::<Result<_, _>>()?,
+        })
     }
 }
 
@@ -154,8 +163,8 @@ impl MessageCheckpoint {
             user_id: user_id.map(ToString::to_string),
             payload_kind: kind_number(payload.kind),
             payload: payload.bytes.clone(),
-            metadata: metadata_entries(metadata),
-            expires_at: self.expires_at.map(|at| at.0),
+            metadata: encode_metadata(metadata),
+            expires_at: self.expires_at.map(|time| time.0),
         };
         encode(&message)
     }
@@ -175,16 +184,16 @@ impl MessageCheckpoint {
         };
         let kind = kind_of(stored.payload_kind).ok_or(CheckpointError::Invalid("payload kind"))?;
         let payload = Payload { kind, bytes: stored.payload };
-        let message = Message { sender, payload, metadata: metadata_of(&stored.metadata)? };
+        let message = Message { sender, payload, metadata: decode_metadata(&stored.metadata)? };
         Ok(Self { message, expires_at: stored.expires_at.map(Time) })
     }
 }
 
 pub(super) fn encode(message: &impl prost::Message) -> Bytes {
-    encode_as(1, message)
+    encode_with_version(1, message)
 }
 
-fn encode_as(version: u8, message: &impl prost::Message) -> Bytes {
+fn encode_with_version(version: u8, message: &impl prost::Message) -> Bytes {
     let mut out = BytesMut::with_capacity(1 + message.encoded_len());
     out.put_u8(version);
     message.encode_raw(&mut out);
@@ -204,21 +213,21 @@ pub(super) fn decode<M: prost::Message + Default>(stored: Bytes) -> Result<M, Ch
 impl From<RecordError> for CheckpointError {
     fn from(error: RecordError) -> Self {
         match error {
-            RecordError::Invalid(what) => Self::Invalid(what),
+            RecordError::Invalid(field) => Self::Invalid(field),
             other => Self::Damaged(other.to_string()),
         }
     }
 }
 
-/// Delta-encodes numbers, starting from 0. The subtraction wraps, so `sums` can decode any sequence.
-pub(super) fn differences(numbers: impl Iterator<Item = u64>) -> Vec<u64> {
-    let mut before = 0;
-    numbers.map(|number| number.wrapping_sub(std::mem::replace(&mut before, number))).collect()
+/// Delta-encodes numbers, starting from 0. The subtraction wraps, so `delta_decode` can decode any sequence.
+pub(super) fn delta_encode(numbers: impl Iterator<Item = u64>) -> Vec<u64> {
+    let mut previous = 0;
+    numbers.map(|number| number.wrapping_sub(std::mem::replace(&mut previous, number))).collect()
 }
 
-pub(super) fn sums(differences: &[u64]) -> impl Iterator<Item = u64> {
-    differences.iter().scan(0u64, |sum, difference| {
-        *sum = sum.wrapping_add(*difference);
+pub(super) fn delta_decode(deltas: &[u64]) -> impl Iterator<Item = u64> {
+    deltas.iter().scan(0u64, |sum, delta| {
+        *sum = sum.wrapping_add(*delta);
         Some(*sum)
     })
 }
@@ -230,7 +239,7 @@ struct StoredHub {
     #[prost(message, repeated, tag = "2")]
     proposers: Vec<StoredProposer>,
     #[prost(uint64, repeated, tag = "3")]
-    covers: Vec<u64>,
+    chunk_offsets: Vec<u64>,
     /// The range of plain request numbers, with `plain_next`.
     #[prost(uint64, tag = "4")]
     plain_first: u64,
@@ -242,19 +251,19 @@ struct StoredHub {
     #[prost(uint64, tag = "7")]
     repeatable_next: u64,
     #[prost(uint64, optional, tag = "8")]
-    forgotten_first_sent: Option<u64>,
+    evicted_first_sent_at: Option<u64>,
     #[prost(message, repeated, tag = "9")]
     nodes: Vec<StoredNode>,
     #[prost(fixed64, repeated, tag = "10")]
-    hashes: Vec<u64>,
+    chunk_hashes: Vec<u64>,
 }
 
 impl StoredHub {
     fn requests(&self) -> RequestsCheckpoint {
         RequestsCheckpoint {
-            plain: RequestNumbers { first: self.plain_first, next: self.plain_next },
-            repeatable: RequestNumbers { first: self.repeatable_first, next: self.repeatable_next },
-            forgotten_first_sent: self.forgotten_first_sent,
+            plain: RequestRange { first: self.plain_first, next: self.plain_next },
+            repeatable: RequestRange { first: self.repeatable_first, next: self.repeatable_next },
+            evicted_first_sent_at: self.evicted_first_sent_at,
         }
     }
 }
@@ -268,7 +277,7 @@ struct StoredProposer {
     #[prost(uint32, tag = "3")]
     shard: u32,
     #[prost(uint64, tag = "4")]
-    settled_below: u64,
+    resolved_below: u64,
     #[prost(uint64, repeated, tag = "5")]
     counters: Vec<u64>,
 }
@@ -278,40 +287,40 @@ struct StoredChunk {
     #[prost(message, repeated, tag = "1")]
     sessions: Vec<StoredSession>,
     #[prost(message, repeated, tag = "2")]
-    untold: Vec<StoredDisconnected>,
+    pending_notifications: Vec<StoredDisconnected>,
     /// Boot ids of 16 bytes each. Sessions refer to them by index.
     #[prost(bytes = "bytes", repeated, tag = "3")]
     boots: Vec<Bytes>,
 }
 
 /// The boot id that encodes "no holder" or "no owner".
-const NOBODY: BootId = BootId(0);
+const NO_BOOT: BootId = BootId(0);
 
 /// The boots that a chunk's sessions refer to, in order of first use.
 #[derive(Default)]
-struct Boots(Vec<BootId>);
+struct BootTable(Vec<BootId>);
 
-impl Boots {
-    /// Returns the index of a boot, adding it if necessary. `None` is stored as `NOBODY`.
-    fn place(&mut self, boot: Option<BootId>) -> u32 {
-        let boot = boot.unwrap_or(NOBODY);
-        let known = self.0.iter().position(|known| *known == boot);
-        let place = known.unwrap_or_else(|| {
+impl BootTable {
+    /// Returns the index of a boot, adding it if necessary. `None` is stored as `NO_BOOT`.
+    fn intern(&mut self, boot: Option<BootId>) -> u32 {
+        let boot = boot.unwrap_or(NO_BOOT);
+        let existing = self.0.iter().position(|existing| *existing == boot);
+        let index = existing.unwrap_or_else(|| {
             self.0.push(boot);
             self.0.len() - 1
         });
-        place as u32
+        index as u32
     }
 
-    fn read(stored: &[Bytes]) -> Result<Self, CheckpointError> {
+    fn from_stored(stored: &[Bytes]) -> Result<Self, CheckpointError> {
         let boot = |bytes: &Bytes| bytes[..].try_into().map(u128::from_be_bytes).map(BootId);
         let boots = stored.iter().map(boot).collect::<Result<_, _>>();
         boots.map(Self).map_err(|_| CheckpointError::Invalid("boot"))
     }
 
-    fn at(&self, place: u32) -> Result<Option<BootId>, CheckpointError> {
-        let boot = self.0.get(place as usize).ok_or(CheckpointError::Invalid("boot"))?;
-        Ok(Some(*boot).filter(|boot| *boot != NOBODY))
+    fn get(&self, index: u32) -> Result<Option<BootId>, CheckpointError> {
+        let boot = self.0.get(index as usize).ok_or(CheckpointError::Invalid("boot"))?;
+        Ok(Some(*boot).filter(|boot| *boot != NO_BOOT))
     }
 }
 
@@ -330,7 +339,7 @@ struct StoredSession {
     #[prost(string, repeated, tag = "6")]
     groups: Vec<String>,
     #[prost(uint32, tag = "7")]
-    ack_window_ids: u32,
+    ack_window_size: u32,
     #[prost(sint64, repeated, tag = "8")]
     executed_ack_ids: Vec<i64>,
     #[prost(fixed64, repeated, tag = "9")]
@@ -352,30 +361,30 @@ struct StoredSession {
     unacknowledged_parts: Vec<u32>,
     /// The end reason, or 0 if the session is not ending.
     #[prost(uint32, tag = "17")]
-    ending: u32,
+    end_reason: u32,
     #[prost(bytes = "bytes", optional, tag = "18")]
     state: Option<Bytes>,
     #[prost(string, optional, tag = "19")]
     custom_subprotocol: Option<String>,
     #[prost(uint32, tag = "20")]
-    boots: u32,
+    boot_count: u32,
     #[prost(uint64, tag = "21")]
     number: u64,
     #[prost(uint32, tag = "22")]
     holder: u32,
     #[prost(uint64, tag = "23")]
-    attached: u64,
+    attach_offset: u64,
     #[prost(uint32, tag = "24")]
-    speaker: u32,
-    /// The difference from `attached`.
+    owner: u32,
+    /// The difference from `attach_offset`.
     #[prost(sint64, tag = "25")]
-    speaks_since: i64,
+    owner_since: i64,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
 struct StoredRules {
     #[prost(bool, tag = "1")]
-    all: bool,
+    allows_all: bool,
     #[prost(string, repeated, tag = "2")]
     patterns: Vec<String>,
     #[prost(string, repeated, tag = "3")]
@@ -402,8 +411,8 @@ struct StoredMessage {
 }
 
 impl StoredSession {
-    fn new(session: &SessionCheckpoint, boots: &mut Boots) -> Self {
-        let executed_ids = differences(session.executed.iter().map(|ack| ack.ack_id));
+    fn new(session: &SessionCheckpoint, boots: &mut BootTable) -> Self {
+        let executed_ids = delta_encode(session.executed_acks.iter().map(|ack| ack.ack_id));
         let messages = || session.unacknowledged.iter().map(|(_, message)| message);
         let has_parts = messages().any(|message| message.part > 0);
         Self {
@@ -411,62 +420,72 @@ impl StoredSession {
             user_id: session.identity.user_id.as_ref().map(ToString::to_string),
             subprotocol: subprotocol_number(session.identity.subprotocol),
             custom_subprotocol: session.identity.custom_subprotocol.clone(),
-            join_leave: StoredRules::unless_empty(&session.join_leave),
-            send: StoredRules::unless_empty(&session.send),
-            groups: texts(&session.groups),
-            ack_window_ids: session.ack_window_ids,
-            executed_ack_ids: executed_ids.into_iter().map(|difference| difference as i64).collect(),
-            executed_fingerprints: session.executed.iter().map(|ack| ack.fingerprint.to_log()).collect(),
+            join_leave: StoredRules::from_non_empty(&session.join_leave),
+            send: StoredRules::from_non_empty(&session.send),
+            groups: encode_groups(&session.groups),
+            ack_window_size: session.ack_window_size,
+            executed_ack_ids: executed_ids.into_iter().map(|delta| delta as i64).collect(),
+            executed_fingerprints: session
+                .executed_acks
+                .iter()
+                .map(|ack| ack.fingerprint.to_stored())
+                .collect(),
             retention_seconds: session.retention_seconds,
             last_sequence_id: session.sequence_ids.last,
             deliveries_since_jump: session.sequence_ids.deliveries,
             payload_bytes_since_jump: session.sequence_ids.payload_bytes,
-            unacknowledged_ids: differences(session.unacknowledged.iter().map(|(id, _)| *id)),
-            unacknowledged_offsets: differences(messages().map(|message| message.offset.0)),
+            unacknowledged_ids: delta_encode(session.unacknowledged.iter().map(|(id, _)| *id)),
+            unacknowledged_offsets: delta_encode(messages().map(|message| message.offset.0)),
             unacknowledged_parts: messages().map(|message| message.part).filter(|_| has_parts).collect(),
-            ending: session.ending.map_or(0, reason_number),
+            end_reason: session.end_reason.map_or(0, reason_number),
             state: session.state.as_ref().map(|state| state.0.clone()),
-            boots: session.boots,
+            boot_count: session.boot_count,
             number: session.number.0,
-            holder: boots.place(session.hold.holder),
-            attached: session.hold.attached.0,
-            speaker: boots.place(session.hold.speaker),
-            speaks_since: session.hold.speaks_since.0.wrapping_sub(session.hold.attached.0) as i64,
+            holder: boots.intern(session.ownership.holder),
+            attach_offset: session.ownership.attach_offset.0,
+            owner: boots.intern(session.ownership.owner),
+            owner_since: session.ownership.owner_since.0.wrapping_sub(session.ownership.attach_offset.0)
+                as i64,
         }
     }
 }
 
 impl StoredRules {
-    fn unless_empty(rules: &RulesCheckpoint) -> Option<Self> {
-        (*rules != RulesCheckpoint::default()).then(|| Self {
-            all: rules.all,
+    fn from_non_empty(rules: &PermissionRulesCheckpoint) -> Option<Self> {
+        (*rules != PermissionRulesCheckpoint::default()).then(|| Self {
+            allows_all: rules.allows_all,
             patterns: rules.patterns.clone(),
-            allowed: texts(&rules.allowed),
-            denied: texts(&rules.denied),
+            allowed: encode_groups(&rules.allowed),
+            denied: encode_groups(&rules.denied),
         })
     }
 
-    fn read(stored: Option<Self>) -> Result<RulesCheckpoint, CheckpointError> {
-        let Self { all, patterns, allowed, denied } = stored.unwrap_or_default();
-        Ok(RulesCheckpoint { all, patterns, allowed: group_names(&allowed)?, denied: group_names(&denied)? })
+    fn into_checkpoint(stored: Option<Self>) -> Result<PermissionRulesCheckpoint, CheckpointError> {
+        let Self { allows_all, patterns, allowed, denied } = stored.unwrap_or_default();
+        Ok(PermissionRulesCheckpoint {
+            allows_all,
+            patterns,
+            allowed: decode_groups(&allowed)?,
+            denied: decode_groups(&denied)?,
+        })
     }
 }
 
 impl StoredSession {
-    fn read(self, boots: &Boots) -> Result<SessionCheckpoint, CheckpointError> {
-        let executed = self.executed()?;
+    fn into_checkpoint(self, boots: &BootTable) -> Result<SessionCheckpoint, CheckpointError> {
+        let executed_acks = self.executed_acks()?;
         let unacknowledged = self.unacknowledged()?;
         Ok(SessionCheckpoint {
-            identity: identity_of(
+            identity: decode_identity(
                 &self.connection_id,
                 self.user_id.as_deref(),
                 self.subprotocol,
                 self.custom_subprotocol,
             )
             .ok_or(CheckpointError::Invalid("subprotocol"))?,
-            groups: group_names(&self.groups)?,
-            ack_window_ids: self.ack_window_ids,
-            executed,
+            groups: decode_groups(&self.groups)?,
+            ack_window_size: self.ack_window_size,
+            executed_acks,
             retention_seconds: self.retention_seconds,
             sequence_ids: SequenceIdsCheckpoint {
                 last: self.last_sequence_id,
@@ -474,31 +493,31 @@ impl StoredSession {
                 payload_bytes: self.payload_bytes_since_jump,
             },
             unacknowledged,
-            ending: match self.ending {
+            end_reason: match self.end_reason {
                 0 => None,
                 number => Some(reason_of(number).ok_or(CheckpointError::Invalid("reason"))?),
             },
-            join_leave: StoredRules::read(self.join_leave)?,
-            send: StoredRules::read(self.send)?,
+            join_leave: StoredRules::into_checkpoint(self.join_leave)?,
+            send: StoredRules::into_checkpoint(self.send)?,
             state: self.state.map(HandlerState),
-            boots: self.boots.min(EventId::BOOTS_MAX),
+            boot_count: self.boot_count.min(EventId::BOOTS_MAX),
             number: Offset(self.number),
-            hold: Hold {
-                holder: boots.at(self.holder)?,
-                attached: Offset(self.attached),
-                speaker: boots.at(self.speaker)?,
-                speaks_since: Offset(self.attached.wrapping_add(self.speaks_since as u64)),
+            ownership: Ownership {
+                holder: boots.get(self.holder)?,
+                attach_offset: Offset(self.attach_offset),
+                owner: boots.get(self.owner)?,
+                owner_since: Offset(self.attach_offset.wrapping_add(self.owner_since as u64)),
             },
         })
     }
-    fn executed(&self) -> Result<Vec<AckKey>, CheckpointError> {
-        let ids: Vec<u64> = self.executed_ack_ids.iter().map(|difference| *difference as u64).collect();
-        if ids.len() != self.executed_fingerprints.len() || ids.len() > self.ack_window_ids as usize {
+    fn executed_acks(&self) -> Result<Vec<AckKey>, CheckpointError> {
+        let ids: Vec<u64> = self.executed_ack_ids.iter().map(|delta| *delta as u64).collect();
+        if ids.len() != self.executed_fingerprints.len() || ids.len() > self.ack_window_size as usize {
             return Err(CheckpointError::Invalid("ack window"));
         }
-        let pairs = sums(&ids).zip(&self.executed_fingerprints);
+        let pairs = delta_decode(&ids).zip(&self.executed_fingerprints);
         let keys =
-            pairs.map(|(ack_id, stored)| AckKey { ack_id, fingerprint: Fingerprint::from_log(*stored) });
+            pairs.map(|(ack_id, stored)| AckKey { ack_id, fingerprint: Fingerprint::from_stored(*stored) });
         Ok(keys.collect())
     }
 
@@ -508,15 +527,15 @@ impl StoredSession {
         if self.unacknowledged_offsets.len() != count || (parts != 0 && parts != count) {
             return Err(CheckpointError::Invalid("list of messages"));
         }
-        let offsets = sums(&self.unacknowledged_offsets);
+        let offsets = delta_decode(&self.unacknowledged_offsets);
         let parts = self.unacknowledged_parts.iter().copied().chain(std::iter::repeat(0));
         let messages = offsets.zip(parts).map(|(offset, part)| MessageRef { offset: Offset(offset), part });
-        let all: Vec<_> = sums(&self.unacknowledged_ids).zip(messages).collect();
-        let is_ascending = all.is_sorted_by(|(id, _), (next, _)| id < next);
-        if !is_ascending || all.last().is_some_and(|(id, _)| *id > self.last_sequence_id) {
+        let entries: Vec<_> = delta_decode(&self.unacknowledged_ids).zip(messages).collect();
+        let is_ascending = entries.is_sorted_by(|(id, _), (next, _)| id < next);
+        if !is_ascending || entries.last().is_some_and(|(id, _)| *id > self.last_sequence_id) {
             return Err(CheckpointError::Invalid("sequence id"));
         }
-        Ok(all)
+        Ok(entries)
     }
 }
 

@@ -9,18 +9,18 @@ use crate::wire::{ConnectionId, MetadataBuilder, PayloadKind, Subprotocol, Upstr
 
 proptest! {
     #[test]
-    fn chunks_come_back(sessions in vec(session(), 0..4), untold in vec(untold(), 0..2)) {
-        let chunk = ChunkCheckpoint { sessions, untold };
+    fn chunks_round_trip(sessions in vec(session(), 0..4), pending_notifications in vec(disconnected_event(), 0..2)) {
+        let chunk = ChunkCheckpoint { sessions, pending_notifications };
         prop_assert_eq!(ChunkCheckpoint::decode(chunk.encode()), Ok(chunk));
     }
 
     #[test]
-    fn hubs_come_back(hub in hub(), applied in any::<u64>()) {
+    fn hub_parts_round_trip(hub in hub(), applied in any::<u64>()) {
         prop_assert_eq!(HubCheckpoint::decode(hub.encode(Offset(applied)), Offset(applied)), Ok(hub));
     }
 
     #[test]
-    fn messages_come_back_and_share_their_payload(message in message()) {
+    fn messages_round_trip_without_copying_the_payload(message in message()) {
         let stored = message.encode();
         let read = MessageCheckpoint::decode(stored.clone()).unwrap();
         let payload = &read.message.payload.bytes;
@@ -29,8 +29,8 @@ proptest! {
     }
 
     #[test]
-    fn any_bytes_are_a_checkpoint_or_an_error(mut bytes in vec(any::<u8>(), 0..200), is_known in any::<bool>()) {
-        if let Some(version) = bytes.first_mut().filter(|_| is_known) {
+    fn decoding_arbitrary_bytes_never_panics(mut bytes in vec(any::<u8>(), 0..200), has_valid_version in any::<bool>()) {
+        if let Some(version) = bytes.first_mut().filter(|_| has_valid_version) {
             *version = 1;
         }
         let stored = Bytes::from(bytes);
@@ -44,7 +44,7 @@ proptest! {
     }
 
     #[test]
-    fn a_damaged_chunk_is_a_chunk_or_an_error(
+    fn decoding_a_corrupted_chunk_never_panics(
         session in session(),
         at in any::<prop::sample::Index>(),
         flipped in 1u8..,
@@ -66,9 +66,15 @@ fn group() -> impl Strategy<Value = GroupName> {
     select(vec!["a", "gruppe-ü", "*"]).prop_map(|name| GroupName::new(name).unwrap())
 }
 
-fn rules() -> impl Strategy<Value = RulesCheckpoint> {
-    (any::<bool>(), vec("[a-z*?.]{1,9}", 0..3), vec(group(), 0..3), vec(group(), 0..3))
-        .prop_map(|(all, patterns, allowed, denied)| RulesCheckpoint { all, patterns, allowed, denied })
+fn rules() -> impl Strategy<Value = PermissionRulesCheckpoint> {
+    (any::<bool>(), vec("[a-z*?.]{1,9}", 0..3), vec(group(), 0..3), vec(group(), 0..3)).prop_map(
+        |(allows_all, patterns, allowed, denied)| PermissionRulesCheckpoint {
+            allows_all,
+            patterns,
+            allowed,
+            denied,
+        },
+    )
 }
 
 fn session() -> impl Strategy<Value = SessionCheckpoint> {
@@ -79,15 +85,15 @@ fn session() -> impl Strategy<Value = SessionCheckpoint> {
         Subprotocol::Protobuf,
         Subprotocol::ProtobufReliable,
     ]);
-    let ending = option::of(select(vec![
+    let end_reason = option::of(select(vec![
         EndReason::ClientClosed,
         EndReason::ProtocolViolation,
         EndReason::OutboxFull,
         EndReason::Expired,
-        EndReason::Shed,
+        EndReason::Evicted,
         EndReason::ClosedByApplication,
     ]));
-    let identity = (any::<String>(), option::of(any::<String>()), subprotocol, ending);
+    let identity = (any::<String>(), option::of(any::<String>()), subprotocol, end_reason);
     let ack_ids = vec((any::<u64>(), any::<u64>()), 0..5);
     let messages = vec((1u64..1 << 40, any::<u64>(), prop_oneof![Just(0u32), any::<u32>()]), 0..6);
     let number = prop_oneof![Just(0), any::<u64>()].prop_map(Offset);
@@ -98,28 +104,28 @@ fn session() -> impl Strategy<Value = SessionCheckpoint> {
         vec(group(), 0..3),
         ack_ids,
         messages,
-        (any::<(u32, u32, u64)>(), number, hold()),
-        handlers(),
+        (any::<(u32, u32, u64)>(), number, ownership()),
+        handler_fields(),
     )
         .prop_map(
             |(
-                (id, user_id, subprotocol, ending),
+                (id, user_id, subprotocol, end_reason),
                 (join_leave, send),
                 groups,
                 ack_ids,
                 messages,
-                (numbers, number, hold),
-                handlers,
+                (numbers, number, ownership),
+                handler_fields,
             )| {
-                let (state, custom_subprotocol, boots) = handlers;
+                let (state, custom_subprotocol, boots) = handler_fields;
                 let mut last = 0;
                 let unacknowledged = messages.into_iter().map(|(step, offset, part)| {
                     last += step;
                     (last, MessageRef { offset: Offset(offset), part })
                 });
                 let unacknowledged: Vec<_> = unacknowledged.collect();
-                let executed = ack_ids.into_iter().map(|(ack_id, of)| {
-                    let group = GroupName::new(&format!("g{of}")).unwrap();
+                let executed = ack_ids.into_iter().map(|(ack_id, group_number)| {
+                    let group = GroupName::new(&format!("g{group_number}")).unwrap();
                     let fingerprint = Fingerprint::of(&Upstream::JoinGroup { group, ack_id: None });
                     AckKey { ack_id, fingerprint }
                 });
@@ -134,41 +140,41 @@ fn session() -> impl Strategy<Value = SessionCheckpoint> {
                     join_leave,
                     send,
                     groups,
-                    ack_window_ids: 5,
-                    executed: executed.collect(),
+                    ack_window_size: 5,
+                    executed_acks: executed.collect(),
                     retention_seconds,
                     sequence_ids: SequenceIdsCheckpoint { last, deliveries, payload_bytes },
                     unacknowledged,
-                    ending,
+                    end_reason,
                     state,
-                    boots,
+                    boot_count: boots,
                     number,
-                    hold,
+                    ownership,
                 }
             },
         )
 }
 
 /// Few boots, so that sessions name the same.
-fn hold() -> impl Strategy<Value = Hold> {
+fn ownership() -> impl Strategy<Value = Ownership> {
     // None at all where the holder is gone.
     let boot = || (0u128..3).prop_map(|boot| Some(BootId(boot << 100)).filter(|_| boot > 0));
-    (boot(), boot(), any::<u64>(), any::<u64>()).prop_map(|(holder, speaker, attached, since)| Hold {
+    (boot(), boot(), any::<u64>(), any::<u64>()).prop_map(|(holder, owner, attach_offset, since)| Ownership {
         holder,
-        attached: Offset(attached),
-        speaker,
-        speaks_since: Offset(since),
+        attach_offset: Offset(attach_offset),
+        owner,
+        owner_since: Offset(since),
     })
 }
 
 /// Mostly as without event handlers.
-fn handlers() -> impl Strategy<Value = (Option<HandlerState>, Option<String>, u32)> {
+fn handler_fields() -> impl Strategy<Value = (Option<HandlerState>, Option<String>, u32)> {
     let state =
         option::weighted(0.2, vec(any::<u8>(), 0..9)).prop_map(|state| state.map(|s| HandlerState(s.into())));
     (state, option::weighted(0.1, any::<String>()), 0..=EventId::BOOTS_MAX)
 }
 
-fn untold() -> impl Strategy<Value = Disconnected> {
+fn disconnected_event() -> impl Strategy<Value = Disconnected> {
     (session(), any::<u64>(), any::<u64>(), any::<String>()).prop_map(|(session, number, time, reason)| {
         Disconnected {
             subject: EventSubject {
@@ -189,29 +195,29 @@ fn untold() -> impl Strategy<Value = Disconnected> {
 
 fn hub() -> impl Strategy<Value = HubCheckpoint> {
     let proposer = (any::<u128>(), any::<u16>(), any::<u64>(), vec(any::<u64>(), 0..4)).prop_map(
-        |(boot, shard, settled_below, counters)| AppliedAppends {
+        |(boot, shard, resolved_below, counters)| AppliedAppends {
             boot: BootId(boot),
             shard,
-            settled_below,
+            resolved_below,
             counters,
         },
     );
-    let covers = vec(any::<u64>().prop_map(Offset), usize::from(CHUNKS));
-    let numbers = || any::<(u64, u64)>().prop_map(|(first, next)| RequestNumbers { first, next });
+    let chunk_offsets = vec(any::<u64>().prop_map(Offset), usize::from(CHUNKS));
+    let numbers = || any::<(u64, u64)>().prop_map(|(first, next)| RequestRange { first, next });
     let requests = (numbers(), numbers(), option::of(any::<u64>())).prop_map(
-        |(plain, repeatable, forgotten_first_sent)| RequestsCheckpoint {
+        |(plain, repeatable, evicted_first_sent_at)| RequestsCheckpoint {
             plain,
             repeatable,
-            forgotten_first_sent,
+            evicted_first_sent_at,
         },
     );
-    let parts = (any::<u64>(), vec(proposer, 0..3), requests, covers, vec(node(), 0..3));
-    parts.prop_map(|(time, proposers, requests, covers, nodes)| HubCheckpoint {
-        hashes: (0..u64::from(CHUNKS)).filter(|_| !nodes.is_empty()).collect(),
+    let parts = (any::<u64>(), vec(proposer, 0..3), requests, chunk_offsets, vec(node(), 0..3));
+    parts.prop_map(|(time, proposers, requests, chunk_offsets, nodes)| HubCheckpoint {
+        chunk_hashes: (0..u64::from(CHUNKS)).filter(|_| !nodes.is_empty()).collect(),
         time: Time(time),
         proposers,
         requests,
-        covers,
+        chunk_offsets,
         nodes,
     })
 }
@@ -221,8 +227,8 @@ fn node() -> impl Strategy<Value = NodeCheckpoint> {
         |(name, boot, (since, changed, is_live), record_version)| NodeCheckpoint {
             name: NodeName::new(&name).unwrap(),
             boot: BootId(boot),
-            since: Offset(since),
-            changed: Offset(changed),
+            joined_offset: Offset(since),
+            changed_offset: Offset(changed),
             is_live,
             record_version,
         },
@@ -255,7 +261,7 @@ fn message() -> impl Strategy<Value = MessageCheckpoint> {
 
 /// A session whose parts are all there, and its bytes as the module documents them.
 #[test]
-fn the_bytes_of_a_session_are_fixed() {
+fn session_encoding_is_stable() {
     let group = |name: &str| GroupName::new(name).unwrap();
     let session = SessionCheckpoint {
         identity: SessionIdentity {
@@ -264,23 +270,27 @@ fn the_bytes_of_a_session_are_fixed() {
             subprotocol: Subprotocol::JsonReliable,
             custom_subprotocol: None,
         },
-        join_leave: RulesCheckpoint { all: true, denied: vec![group("x")], ..RulesCheckpoint::default() },
-        send: RulesCheckpoint::default(),
+        join_leave: PermissionRulesCheckpoint {
+            allows_all: true,
+            denied: vec![group("x")],
+            ..PermissionRulesCheckpoint::default()
+        },
+        send: PermissionRulesCheckpoint::default(),
         groups: vec![group("g")],
-        ack_window_ids: 3,
-        executed: [(5, 1), (4, 2)]
-            .map(|(ack_id, stored)| AckKey { ack_id, fingerprint: Fingerprint::from_log(stored) })
+        ack_window_size: 3,
+        executed_acks: [(5, 1), (4, 2)]
+            .map(|(ack_id, stored)| AckKey { ack_id, fingerprint: Fingerprint::from_stored(stored) })
             .to_vec(),
         retention_seconds: 60,
         sequence_ids: SequenceIdsCheckpoint { last: 9, deliveries: 9, payload_bytes: 300 },
         unacknowledged: [(8, 1000, 0), (9, 1001, 1)]
             .map(|(id, offset, part)| (id, MessageRef { offset: Offset(offset), part }))
             .to_vec(),
-        ending: Some(EndReason::Shed),
+        end_reason: Some(EndReason::Evicted),
         state: None,
-        boots: 0,
+        boot_count: 0,
         number: Offset(300),
-        hold: Hold::new(BootId(5), Offset(301)),
+        ownership: Ownership::new(BootId(5), Offset(301)),
     };
     let fields: [&[u8]; 18] = [
         &[0x0a, 2, b'c', b'1'],
@@ -306,11 +316,11 @@ fn the_bytes_of_a_session_are_fixed() {
     let boots = [0x1a, 16, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 5];
     let fields = fields.concat();
     let expected = [&[1, 0x0a, fields.len() as u8][..], &fields, &boots].concat();
-    assert_eq!(ChunkCheckpoint { sessions: vec![session], untold: vec![] }.encode(), expected);
+    assert_eq!(ChunkCheckpoint { sessions: vec![session], pending_notifications: vec![] }.encode(), expected);
 }
 
 #[test]
-fn another_version_is_refused_by_its_number() {
+fn an_unknown_version_is_rejected() {
     for version in (0..=u8::MAX).filter(|version| !(1..=CHECKPOINT_VERSION).contains(version)) {
         let unknown = Err(CheckpointError::UnknownVersion(version));
         let stored = Bytes::copy_from_slice(&[version]);
@@ -320,10 +330,10 @@ fn another_version_is_refused_by_its_number() {
 }
 
 #[test]
-fn what_does_not_fit_together_is_refused() {
+fn inconsistent_checkpoints_are_rejected() {
     let base = StoredSession {
         subprotocol: 2,
-        ack_window_ids: 1,
+        ack_window_size: 1,
         last_sequence_id: 9,
         unacknowledged_ids: vec![9],
         unacknowledged_offsets: vec![1],
@@ -334,14 +344,14 @@ fn what_does_not_fit_together_is_refused() {
     let read = |session: StoredSession| {
         ChunkCheckpoint::decode(encode(&StoredChunk {
             sessions: vec![session],
-            untold: vec![],
+            pending_notifications: vec![],
             boots: vec![Bytes::from_static(&[0; 16])],
         }))
     };
     assert!(read(base.clone()).is_ok());
-    for (broken, what) in [
+    for (broken, field) in [
         (StoredSession { subprotocol: 0, ..base.clone() }, "subprotocol"),
-        (StoredSession { ack_window_ids: 0, ..base.clone() }, "ack window"),
+        (StoredSession { ack_window_size: 0, ..base.clone() }, "ack window"),
         (StoredSession { executed_fingerprints: vec![], ..base.clone() }, "ack window"),
         (StoredSession { unacknowledged_offsets: vec![], ..base.clone() }, "list of messages"),
         (StoredSession { unacknowledged_parts: vec![1, 1], ..base.clone() }, "list of messages"),
@@ -354,12 +364,13 @@ fn what_does_not_fit_together_is_refused() {
             },
             "sequence id",
         ),
-        (StoredSession { ending: 99, ..base.clone() }, "reason"),
+        (StoredSession { end_reason: 99, ..base.clone() }, "reason"),
         (StoredSession { groups: vec![String::new()], ..base }, "group"),
     ] {
-        assert_eq!(read(broken), Err(CheckpointError::Invalid(what)));
+        assert_eq!(read(broken), Err(CheckpointError::Invalid(field)));
     }
-    let hub = HubCheckpoint { covers: vec![Offset(1); usize::from(CHUNKS) - 1], ..HubCheckpoint::default() };
+    let hub =
+        HubCheckpoint { chunk_offsets: vec![Offset(1); usize::from(CHUNKS) - 1], ..HubCheckpoint::default() };
     assert_eq!(
         HubCheckpoint::decode(hub.encode(Offset(1)), Offset(1)),
         Err(CheckpointError::Invalid("list of chunks"))
@@ -368,17 +379,17 @@ fn what_does_not_fit_together_is_refused() {
 }
 
 #[test]
-fn the_bytes_of_a_hub_are_fixed() {
+fn hub_encoding_is_stable() {
     let hub = HubCheckpoint {
         time: Time(5),
         proposers: Vec::new(),
         requests: RequestsCheckpoint {
-            plain: RequestNumbers { first: 1, next: 300 },
-            repeatable: RequestNumbers { first: 0, next: 2 },
-            forgotten_first_sent: Some(5),
+            plain: RequestRange { first: 1, next: 300 },
+            repeatable: RequestRange { first: 0, next: 2 },
+            evicted_first_sent_at: Some(5),
         },
-        hashes: Vec::new(),
-        covers: vec![Offset(7); usize::from(CHUNKS)],
+        chunk_hashes: Vec::new(),
+        chunk_offsets: vec![Offset(7); usize::from(CHUNKS)],
         nodes: Vec::new(),
     };
     let expected = [
@@ -394,13 +405,13 @@ fn the_bytes_of_a_hub_are_fixed() {
 }
 
 #[test]
-fn the_bytes_of_what_event_handlers_take_part_in_are_fixed() {
+fn event_handler_data_encoding_is_stable() {
     let empty = StoredSession { subprotocol: 3, ..StoredSession::default() };
-    let mut session = empty.read(&Boots(vec![BootId(5)])).unwrap();
+    let mut session = empty.into_checkpoint(&BootTable(vec![BootId(5)])).unwrap();
     session.state = Some(HandlerState(Bytes::from_static(b"s")));
     session.identity.custom_subprotocol = Some("p".to_owned());
-    session.boots = 2;
-    let untold = Disconnected {
+    session.boot_count = 2;
+    let disconnected = Disconnected {
         subject: EventSubject {
             identity: SessionIdentity {
                 connection_id: ConnectionId::new("c"),
@@ -415,7 +426,7 @@ fn the_bytes_of_what_event_handlers_take_part_in_are_fixed() {
         reason: "r".to_owned(),
     };
     let session_fields = [&[0x18, 3][..], &[0x92, 0x01, 1, b's'], &[0x9a, 0x01, 1, b'p'], &[0xa0, 0x01, 2]];
-    let untold_fields = [
+    let disconnected_fields = [
         &[0x0a, 1, b'c'][..],
         &[0x12, 1, b'u'],
         &[0x18, 2],
@@ -424,14 +435,14 @@ fn the_bytes_of_what_event_handlers_take_part_in_are_fixed() {
         &[0x38, 0xac, 0x02],
         &[0x42, 1, b'r'],
     ];
-    let (session_fields, untold_fields) = (session_fields.concat(), untold_fields.concat());
+    let (session_fields, disconnected_fields) = (session_fields.concat(), disconnected_fields.concat());
     let expected = [
         &[1, 0x0a, session_fields.len() as u8][..],
         &session_fields,
-        &[0x12, untold_fields.len() as u8],
-        &untold_fields,
+        &[0x12, disconnected_fields.len() as u8],
+        &disconnected_fields,
         &[0x1a, 16, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 5],
     ];
-    let chunk = ChunkCheckpoint { sessions: vec![session], untold: vec![untold] };
+    let chunk = ChunkCheckpoint { sessions: vec![session], pending_notifications: vec![disconnected] };
     assert_eq!(chunk.encode(), expected.concat());
 }

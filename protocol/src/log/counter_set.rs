@@ -14,16 +14,16 @@ impl CounterSet {
             self.0.push_back(counter);
             return true;
         }
-        let Err(at) = self.0.binary_search(&counter) else { return false };
-        self.0.insert(at, counter);
+        let Err(index) = self.0.binary_search(&counter) else { return false };
+        self.0.insert(index, counter);
         true
     }
 
     pub fn remove(&mut self, counter: u64) {
         if self.0.front() == Some(&counter) {
             self.0.pop_front();
-        } else if let Ok(at) = self.0.binary_search(&counter) {
-            self.0.remove(at);
+        } else if let Ok(index) = self.0.binary_search(&counter) {
+            self.0.remove(index);
         }
     }
 
@@ -57,13 +57,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_behaves_like_a_tree_in_any_order(first in vec(0..30_u64, 0..9), steps in vec((0..9, 0..30_u64), 0..99)) {
-            let (mut set, mut tree) = (CounterSet::from_iter(first.clone()), BTreeSet::from_iter(first));
+        fn counter_set_behaves_like_a_btree_set(initial in vec(0..30_u64, 0..9), steps in vec((0..9, 0..30_u64), 0..99)) {
+            let (mut set, mut tree) = (CounterSet::from_iter(initial.clone()), BTreeSet::from_iter(initial));
             for (kind, counter) in steps {
                 match kind {
                     0 => {
                         set.remove_below(counter);
-                        tree.retain(|kept| *kept >= counter);
+                        tree.retain(|element| *element >= counter);
                     }
                     1..4 => {
                         set.remove(counter);

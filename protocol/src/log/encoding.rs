@@ -24,17 +24,17 @@
 use bytes::Bytes;
 use prost::Message as _;
 
+use super::ack_floor_encoding::StoredAcked;
 use super::application_encoding::{StoredIdempotencyKey, StoredRefused, StoredSelection};
-use super::beat::StoredBeat;
-use super::handler_encoding::{StoredHandled, StoredTold};
-use super::mark_encoding::StoredAcked;
-use super::node_encoding::{StoredAttached, StoredNodeGone, StoredNodeStarted, StoredReleased};
-use super::numbers::{
+use super::enum_encoding::{
     kind_number, kind_of, permission_number, permission_of, reason_number, reason_of, refusal_number,
     refusal_of, subprotocol_number, subprotocol_of,
 };
+use super::event_handler_encoding::{StoredHandled, StoredNotified};
+use super::heartbeat::StoredHeartbeat;
+use super::node_encoding::{StoredAttached, StoredNodeGone, StoredNodeStarted, StoredReleased};
 use super::{
-    AckKey, Body, BootId, BootKey, Fingerprint, HandlerState, Key, Offset, Opened, Permission, Published,
+    AckKey, AppendKey, Body, BootId, Fingerprint, HandlerState, Key, Offset, Opened, Permission, Published,
     Record, Sent, SessionIdentity, Time,
 };
 use crate::wire::{ConnectionId, GroupName, Metadata, Payload, UserId};
@@ -85,7 +85,7 @@ impl Record {
     pub fn version(&self) -> u8 {
         match &self.body {
             Body::NodeStarted(_) | Body::NodeGone(_) | Body::Attached { .. } | Body::Released { .. } => 2,
-            Body::Ended { attached: Some(_), .. } | Body::Beat(_) => 2,
+            Body::Ended { attach_offset: Some(_), .. } | Body::Heartbeat(_) => 2,
             _ => 1,
         }
     }
@@ -142,7 +142,7 @@ struct StoredBootKey {
     #[prost(uint64, tag = "4")]
     counter: u64,
     #[prost(uint64, tag = "5")]
-    settled_below: u64,
+    resolved_below: u64,
 }
 
 #[derive(Clone, PartialEq, prost::Oneof)]
@@ -166,15 +166,15 @@ enum StoredBody {
     #[prost(message, tag = "18")]
     Sent(StoredSent),
     #[prost(message, tag = "19")]
-    Added(StoredMembers),
+    Added(StoredBulkMembership),
     #[prost(message, tag = "20")]
-    Removed(StoredMembers),
+    Removed(StoredBulkMembership),
     #[prost(message, tag = "21")]
     Closed(StoredClosed),
     #[prost(message, tag = "22")]
     Handled(StoredHandled),
     #[prost(message, tag = "23")]
-    Told(StoredTold),
+    Notified(StoredNotified),
     #[prost(message, tag = "24")]
     NodeStarted(StoredNodeStarted),
     #[prost(message, tag = "25")]
@@ -186,7 +186,7 @@ enum StoredBody {
     #[prost(message, tag = "28")]
     Acked(StoredAcked),
     #[prost(message, tag = "30")]
-    Beat(StoredBeat),
+    Heartbeat(StoredHeartbeat),
     #[prost(message, tag = "31")]
     Refused(StoredRefused),
 }
@@ -194,9 +194,9 @@ enum StoredBody {
 #[derive(Clone, PartialEq, prost::Message)]
 struct StoredBooted {
     #[prost(bool, tag = "1")]
-    takes_disconnected: bool,
+    notify_disconnected: bool,
     #[prost(bool, tag = "2")]
-    ends_all: bool,
+    ends_all_sessions: bool,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -212,7 +212,7 @@ struct StoredOpened {
     #[prost(string, repeated, tag = "5")]
     groups: Vec<String>,
     #[prost(uint32, tag = "6")]
-    ack_window_ids: u32,
+    ack_window_size: u32,
     #[prost(uint32, tag = "7")]
     retention_seconds: u32,
     #[prost(bytes = "bytes", optional, tag = "8")]
@@ -274,9 +274,9 @@ struct StoredEnded {
     #[prost(uint32, tag = "2")]
     reason: u32,
     #[prost(uint64, optional, tag = "3")]
-    disconnected: Option<u64>,
+    disconnected_number: Option<u64>,
     #[prost(uint64, optional, tag = "4")]
-    attached: Option<u64>,
+    attach_offset: Option<u64>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -294,7 +294,7 @@ struct StoredSent {
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-struct StoredMembers {
+struct StoredBulkMembership {
     #[prost(message, optional, tag = "1")]
     selection: Option<StoredSelection>,
     #[prost(string, repeated, tag = "2")]
@@ -308,11 +308,11 @@ struct StoredClosed {
     #[prost(string, tag = "2")]
     reason: String,
     #[prost(bool, tag = "3")]
-    takes_disconnected: bool,
+    notify_disconnected: bool,
 }
 
 /// Builds a session's identity from stored fields. Returns `None` if the subprotocol number is unknown.
-pub(super) fn identity_of(
+pub(super) fn decode_identity(
     connection_id: &str,
     user_id: Option<&str>,
     subprotocol: u32,
@@ -328,18 +328,18 @@ pub(super) fn identity_of(
 
 impl From<&Record> for StoredRecord {
     fn from(record: &Record) -> Self {
-        let BootKey { boot, shard, counter, settled_below } = record.key.boot;
+        let AppendKey { boot, shard, counter, resolved_below } = record.key.append;
         let boot_key = StoredBootKey {
             boot_high: (boot.0 >> 64) as u64,
             boot_low: boot.0 as u64,
             shard: u32::from(shard),
             counter,
-            settled_below,
+            resolved_below,
         };
-        let ack_key = record
-            .key
-            .ack
-            .map(|AckKey { ack_id, fingerprint }| StoredAckKey { ack_id, fingerprint: fingerprint.to_log() });
+        let ack_key = record.key.ack.map(|AckKey { ack_id, fingerprint }| StoredAckKey {
+            ack_id,
+            fingerprint: fingerprint.to_stored(),
+        });
         Self {
             time: record.time.0,
             sequence_ack: record.sequence_ack,
@@ -355,7 +355,7 @@ impl From<&Body> for StoredBody {
     fn from(body: &Body) -> Self {
         let membership = |connection_id: &ConnectionId, groups: &[GroupName]| StoredMembership {
             connection_id: connection_id.to_string(),
-            groups: texts(groups),
+            groups: encode_groups(groups),
         };
         let rule =
             |connection_id: &ConnectionId, permission: Permission, group: &GroupName| StoredPermission {
@@ -364,17 +364,18 @@ impl From<&Body> for StoredBody {
                 group: group.to_string(),
             };
         match body {
-            Body::Booted { takes_disconnected, ends_all } => {
-                Self::Booted(StoredBooted { takes_disconnected: *takes_disconnected, ends_all: *ends_all })
-            }
+            Body::Booted { notify_disconnected, ends_all_sessions } => Self::Booted(StoredBooted {
+                notify_disconnected: *notify_disconnected,
+                ends_all_sessions: *ends_all_sessions,
+            }),
             Body::Opened(opened) => Self::Opened(StoredOpened {
                 connection_id: opened.identity.connection_id.to_string(),
                 user_id: opened.identity.user_id.as_ref().map(ToString::to_string),
                 subprotocol: subprotocol_number(opened.identity.subprotocol),
                 custom_subprotocol: opened.identity.custom_subprotocol.clone(),
                 roles: opened.roles.clone(),
-                groups: texts(&opened.groups),
-                ack_window_ids: opened.ack_window_ids,
+                groups: encode_groups(&opened.groups),
+                ack_window_size: opened.ack_window_size,
                 retention_seconds: opened.retention_seconds,
                 state: opened.state.as_ref().map(|state| state.0.clone()),
             }),
@@ -383,12 +384,12 @@ impl From<&Body> for StoredBody {
             Body::Published(published) => Self::Published(StoredPublished {
                 publisher: published.publisher.as_ref().map(ToString::to_string),
                 user_id: published.user_id.as_ref().map(ToString::to_string),
-                groups: texts(&published.groups),
+                groups: encode_groups(&published.groups),
                 no_echo: published.no_echo,
                 ttl_seconds: u32::from(published.ttl_seconds),
                 payload_kind: kind_number(published.payload.kind),
                 payload: published.payload.bytes.clone(),
-                metadata: metadata_entries(&published.metadata),
+                metadata: encode_metadata(&published.metadata),
             }),
             Body::Granted { connection_id, permission, group } => {
                 Self::Granted(rule(connection_id, *permission, group))
@@ -396,39 +397,43 @@ impl From<&Body> for StoredBody {
             Body::Revoked { connection_id, permission, group } => {
                 Self::Revoked(rule(connection_id, *permission, group))
             }
-            Body::Ended { connection_id, reason, disconnected, attached } => Self::Ended(StoredEnded {
-                connection_id: connection_id.to_string(),
-                reason: reason_number(*reason),
-                disconnected: *disconnected,
-                attached: attached.map(|attached| attached.0),
-            }),
+            Body::Ended { connection_id, reason, disconnected_number, attach_offset } => {
+                Self::Ended(StoredEnded {
+                    connection_id: connection_id.to_string(),
+                    reason: reason_number(*reason),
+                    disconnected_number: *disconnected_number,
+                    attach_offset: attach_offset.map(|attach_offset| attach_offset.0),
+                })
+            }
             Body::Sent(sent) => Self::Sent(StoredSent {
                 selection: Some((&sent.selection).into()),
                 ttl_seconds: u32::from(sent.ttl_seconds),
                 payload_kind: kind_number(sent.payload.kind),
                 payload: sent.payload.bytes.clone(),
-                metadata: metadata_entries(&sent.metadata),
+                metadata: encode_metadata(&sent.metadata),
             }),
-            Body::Added { selection, groups } => {
-                Self::Added(StoredMembers { selection: Some(selection.into()), groups: texts(groups) })
-            }
-            Body::Removed { selection, groups } => {
-                Self::Removed(StoredMembers { selection: Some(selection.into()), groups: texts(groups) })
-            }
-            Body::Closed { selection, reason, takes_disconnected } => Self::Closed(StoredClosed {
+            Body::Added { selection, groups } => Self::Added(StoredBulkMembership {
+                selection: Some(selection.into()),
+                groups: encode_groups(groups),
+            }),
+            Body::Removed { selection, groups } => Self::Removed(StoredBulkMembership {
+                selection: Some(selection.into()),
+                groups: encode_groups(groups),
+            }),
+            Body::Closed { selection, reason, notify_disconnected } => Self::Closed(StoredClosed {
                 selection: Some(selection.into()),
                 reason: reason.clone(),
-                takes_disconnected: *takes_disconnected,
+                notify_disconnected: *notify_disconnected,
             }),
             Body::Handled { connection_id, reply, state } => {
                 Self::Handled(StoredHandled::new(connection_id, reply.as_ref(), state.as_ref()))
             }
-            Body::Acked { marks } => Self::Acked(StoredAcked::new(marks)),
-            Body::Told { connection_ids } => Self::Told(StoredTold {
+            Body::Acked { ack_floors } => Self::Acked(StoredAcked::new(ack_floors)),
+            Body::Notified { connection_ids } => Self::Notified(StoredNotified {
                 connection_ids: connection_ids.iter().map(ToString::to_string).collect(),
             }),
             Body::NodeStarted(started) => Self::NodeStarted(started.into()),
-            Body::Beat(beat) => Self::Beat((&**beat).into()),
+            Body::Heartbeat(heartbeat) => Self::Heartbeat((&**heartbeat).into()),
             Body::NodeGone(gone) => Self::NodeGone((*gone).into()),
             Body::Attached { connection_id, subprotocol } => {
                 Self::Attached(StoredAttached::new(connection_id, *subprotocol))
@@ -445,15 +450,15 @@ impl TryFrom<StoredRecord> for Record {
     fn try_from(stored: StoredRecord) -> Result<Self, RecordError> {
         let boot = stored.boot_key.ok_or(RecordError::Invalid("key"))?;
         let key = Key {
-            boot: BootKey {
+            append: AppendKey {
                 boot: BootId(u128::from(boot.boot_high) << 64 | u128::from(boot.boot_low)),
                 shard: u16::try_from(boot.shard).map_err(|_| RecordError::Invalid("shard"))?,
                 counter: boot.counter,
-                settled_below: boot.settled_below,
+                resolved_below: boot.resolved_below,
             },
             ack: stored.ack_key.map(|StoredAckKey { ack_id, fingerprint }| AckKey {
                 ack_id,
-                fingerprint: Fingerprint::from_log(fingerprint),
+                fingerprint: Fingerprint::from_stored(fingerprint),
             }),
             request: stored.idempotency_key.map(Into::into),
         };
@@ -467,11 +472,11 @@ impl TryFrom<StoredBody> for Body {
 
     fn try_from(stored: StoredBody) -> Result<Self, RecordError> {
         Ok(match stored {
-            StoredBody::Booted(StoredBooted { takes_disconnected, ends_all }) => {
-                Self::Booted { takes_disconnected, ends_all }
+            StoredBody::Booted(StoredBooted { notify_disconnected, ends_all_sessions }) => {
+                Self::Booted { notify_disconnected, ends_all_sessions }
             }
             StoredBody::Opened(opened) => Self::Opened(Opened {
-                identity: identity_of(
+                identity: decode_identity(
                     &opened.connection_id,
                     opened.user_id.as_deref(),
                     opened.subprotocol,
@@ -479,52 +484,59 @@ impl TryFrom<StoredBody> for Body {
                 )
                 .ok_or(RecordError::Invalid("subprotocol"))?,
                 roles: opened.roles,
-                groups: group_names(&opened.groups)?,
-                ack_window_ids: opened.ack_window_ids,
+                groups: decode_groups(&opened.groups)?,
+                ack_window_size: opened.ack_window_size,
                 retention_seconds: opened.retention_seconds,
                 state: opened.state.map(HandlerState),
             }),
             StoredBody::Joined(StoredMembership { connection_id, groups }) => Self::Joined {
                 connection_id: ConnectionId::new(&connection_id),
-                groups: group_names(&groups)?,
+                groups: decode_groups(&groups)?,
             },
-            StoredBody::Left(StoredMembership { connection_id, groups }) => {
-                Self::Left { connection_id: ConnectionId::new(&connection_id), groups: group_names(&groups)? }
-            }
+            StoredBody::Left(StoredMembership { connection_id, groups }) => Self::Left {
+                connection_id: ConnectionId::new(&connection_id),
+                groups: decode_groups(&groups)?,
+            },
             StoredBody::Published(published) => Self::Published(published.try_into()?),
             StoredBody::Granted(rule) => {
-                let (connection_id, permission, group) = rule.parts()?;
+                let (connection_id, permission, group) = rule.decode_fields()?;
                 Self::Granted { connection_id, permission, group }
             }
             StoredBody::Revoked(rule) => {
-                let (connection_id, permission, group) = rule.parts()?;
+                let (connection_id, permission, group) = rule.decode_fields()?;
                 Self::Revoked { connection_id, permission, group }
             }
-            StoredBody::Ended(StoredEnded { connection_id, reason, disconnected, attached }) => Self::Ended {
-                connection_id: ConnectionId::new(&connection_id),
-                reason: reason_of(reason).ok_or(RecordError::Invalid("reason"))?,
-                disconnected,
-                attached: attached.map(Offset),
-            },
+            StoredBody::Ended(StoredEnded { connection_id, reason, disconnected_number, attach_offset }) => {
+                Self::Ended {
+                    connection_id: ConnectionId::new(&connection_id),
+                    reason: reason_of(reason).ok_or(RecordError::Invalid("reason"))?,
+                    disconnected_number,
+                    attach_offset: attach_offset.map(Offset),
+                }
+            }
             StoredBody::Sent(sent) => Self::Sent(sent.try_into()?),
-            StoredBody::Added(StoredMembers { selection, groups }) => {
-                Self::Added { selection: StoredSelection::read(selection)?, groups: group_names(&groups)? }
-            }
-            StoredBody::Removed(StoredMembers { selection, groups }) => {
-                Self::Removed { selection: StoredSelection::read(selection)?, groups: group_names(&groups)? }
-            }
-            StoredBody::Closed(StoredClosed { selection, reason, takes_disconnected }) => {
-                Self::Closed { selection: StoredSelection::read(selection)?, reason, takes_disconnected }
-            }
+            StoredBody::Added(StoredBulkMembership { selection, groups }) => Self::Added {
+                selection: StoredSelection::decode_required(selection)?,
+                groups: decode_groups(&groups)?,
+            },
+            StoredBody::Removed(StoredBulkMembership { selection, groups }) => Self::Removed {
+                selection: StoredSelection::decode_required(selection)?,
+                groups: decode_groups(&groups)?,
+            },
+            StoredBody::Closed(StoredClosed { selection, reason, notify_disconnected }) => Self::Closed {
+                selection: StoredSelection::decode_required(selection)?,
+                reason,
+                notify_disconnected,
+            },
             StoredBody::Handled(handled) => handled.try_into()?,
             StoredBody::Acked(acked) => acked.try_into()?,
-            StoredBody::Told(StoredTold { connection_ids }) => {
-                Self::Told { connection_ids: connection_ids.iter().map(|id| ConnectionId::new(id)).collect() }
-            }
+            StoredBody::Notified(StoredNotified { connection_ids }) => Self::Notified {
+                connection_ids: connection_ids.iter().map(|id| ConnectionId::new(id)).collect(),
+            },
             StoredBody::NodeStarted(started) => started.try_into()?,
-            StoredBody::Beat(beat) => beat.try_into()?,
+            StoredBody::Heartbeat(heartbeat) => heartbeat.try_into()?,
             StoredBody::NodeGone(gone) => gone.into(),
-            StoredBody::Attached(attached) => attached.try_into()?,
+            StoredBody::Attached(stored_attached) => stored_attached.try_into()?,
             StoredBody::Released(released) => released.try_into()?,
             StoredBody::Refused(StoredRefused { refusal }) => {
                 Self::Refused(refusal_of(refusal).ok_or(RecordError::Invalid("refusal"))?)
@@ -541,11 +553,11 @@ impl TryFrom<StoredPublished> for Published {
         Ok(Self {
             publisher: stored.publisher.as_deref().map(ConnectionId::new),
             user_id: stored.user_id.as_deref().map(UserId::new),
-            groups: group_names(&stored.groups)?,
+            groups: decode_groups(&stored.groups)?,
             no_echo: stored.no_echo,
             ttl_seconds: u16::try_from(stored.ttl_seconds).map_err(|_| RecordError::Invalid("ttl"))?,
             payload: Payload { kind, bytes: stored.payload },
-            metadata: metadata_of(&stored.metadata)?,
+            metadata: decode_metadata(&stored.metadata)?,
         })
     }
 }
@@ -556,38 +568,38 @@ impl TryFrom<StoredSent> for Sent {
     fn try_from(stored: StoredSent) -> Result<Self, RecordError> {
         let kind = kind_of(stored.payload_kind).ok_or(RecordError::Invalid("payload kind"))?;
         Ok(Self {
-            selection: StoredSelection::read(stored.selection)?,
+            selection: StoredSelection::decode_required(stored.selection)?,
             ttl_seconds: u16::try_from(stored.ttl_seconds).map_err(|_| RecordError::Invalid("ttl"))?,
             payload: Payload { kind, bytes: stored.payload },
-            metadata: metadata_of(&stored.metadata)?,
+            metadata: decode_metadata(&stored.metadata)?,
         })
     }
 }
 
 impl StoredPermission {
-    fn parts(&self) -> Result<(ConnectionId, Permission, GroupName), RecordError> {
+    fn decode_fields(&self) -> Result<(ConnectionId, Permission, GroupName), RecordError> {
         let permission = permission_of(self.permission).ok_or(RecordError::Invalid("permission"))?;
         let group = GroupName::new(&self.group).map_err(|_| RecordError::Invalid("group"))?;
         Ok((ConnectionId::new(&self.connection_id), permission, group))
     }
 }
 
-pub(super) fn metadata_entries(metadata: &Metadata) -> Vec<StoredMetadataEntry> {
+pub(super) fn encode_metadata(metadata: &Metadata) -> Vec<StoredMetadataEntry> {
     let entry =
         |(key, value): (&str, &str)| StoredMetadataEntry { key: key.to_owned(), value: value.to_owned() };
     metadata.iter().map(entry).collect()
 }
 
-pub(super) fn metadata_of(stored: &[StoredMetadataEntry]) -> Result<Metadata, RecordError> {
+pub(super) fn decode_metadata(stored: &[StoredMetadataEntry]) -> Result<Metadata, RecordError> {
     let entries = stored.iter().map(|entry| (&entry.key, &entry.value));
     Metadata::new(entries).map_err(|_| RecordError::Invalid("metadata"))
 }
 
-pub(super) fn texts(groups: &[GroupName]) -> Vec<String> {
+pub(super) fn encode_groups(groups: &[GroupName]) -> Vec<String> {
     groups.iter().map(ToString::to_string).collect()
 }
 
-pub(super) fn group_names(stored: &[String]) -> Result<Vec<GroupName>, RecordError> {
+pub(super) fn decode_groups(stored: &[String]) -> Result<Vec<GroupName>, RecordError> {
     stored.iter().map(|name| GroupName::new(name).map_err(|_| RecordError::Invalid("group"))).collect()
 }
 

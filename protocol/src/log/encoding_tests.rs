@@ -9,37 +9,37 @@ use super::*;
 use crate::filter::Filter;
 use crate::log::HandlerReply;
 use crate::log::{
-    Audience, EndReason, IdempotencyKey, NodeGone, NodeName, NodeStarted, Refusal, Release, RequestName,
-    Selection, SequenceMark, SessionIdentity,
+    AckFloor, Audience, EndReason, IdempotencyKey, NodeGone, NodeName, NodeStarted, Refusal, Release,
+    RequestDigest, Selection, SessionIdentity,
 };
 use crate::wire::{PayloadKind, Subprotocol};
-use fixtures::{fixture, fixtures};
+use fixtures::{fixture_dir, read_fixture};
 
 #[path = "encoding_fixture_tests.rs"]
 mod fixtures;
 
 proptest! {
     #[test]
-    fn records_come_back(record in record()) {
+    fn records_round_trip(record in record()) {
         prop_assert_eq!(Record::decode(&record.encode()), Ok(record));
     }
 
     #[test]
-    fn a_record_is_added_behind_what_a_buffer_holds(first in record(), second in record()) {
+    fn encode_to_appends_to_the_buffer(first in record(), second in record()) {
         let mut both = first.encode().to_vec();
         second.encode_to(&mut both);
         prop_assert_eq!(both, [first.encode(), second.encode()].concat());
     }
 
     #[test]
-    fn what_a_record_takes_in_the_log_is_known_without_its_encoding(record in record()) {
+    fn the_size_estimate_is_close_to_the_encoded_size(record in record()) {
         let stored = record.encode().len();
-        let about = record.encoded_bytes();
-        prop_assert!(about.abs_diff(stored) <= 160 + stored / 4, "{} for {}", about, stored);
+        let estimate = record.encoded_bytes();
+        prop_assert!(estimate.abs_diff(stored) <= 160 + stored / 4, "{} for {}", estimate, stored);
     }
 
     #[test]
-    fn no_part_of_a_record_is_a_record(record in record()) {
+    fn a_truncated_record_is_rejected(record in record()) {
         let stored = record.encode();
         for bytes in 0..stored.len() {
             prop_assert!(Record::decode(&stored[..bytes]).is_err(), "{} of {} bytes", bytes, stored.len());
@@ -47,8 +47,8 @@ proptest! {
     }
 
     #[test]
-    fn any_bytes_are_a_record_or_an_error(mut bytes in vec(any::<u8>(), 0..200), is_known in any::<bool>()) {
-        if let Some(version) = bytes.first_mut().filter(|_| is_known) {
+    fn decoding_arbitrary_bytes_never_panics(mut bytes in vec(any::<u8>(), 0..200), has_valid_version in any::<bool>()) {
+        if let Some(version) = bytes.first_mut().filter(|_| has_valid_version) {
             *version = 1;
         }
         if let Ok(record) = Record::decode(&bytes) {
@@ -57,7 +57,7 @@ proptest! {
     }
 
     #[test]
-    fn a_damaged_record_is_a_record_or_an_error(
+    fn decoding_a_corrupted_record_never_panics(
         record in record(),
         at in any::<prop::sample::Index>(),
         flipped in 1u8..,
@@ -78,9 +78,9 @@ proptest! {
 }
 
 #[test]
-fn each_version_is_read_for_ever() {
-    for (name, record) in fixtures::all() {
-        let stored = fixture(record.version(), name);
+fn fixtures_of_every_version_round_trip() {
+    for (name, record) in fixtures::expected_records() {
+        let stored = read_fixture(record.version(), name);
         assert_eq!(Record::decode(&stored), Ok(record.clone()), "{name}");
         assert_eq!(record.encode(), stored, "{name}");
     }
@@ -89,13 +89,13 @@ fn each_version_is_read_for_ever() {
 #[test]
 fn every_fixture_is_used() {
     for version in 1..=RECORD_VERSION {
-        let stored: BTreeSet<String> = std::fs::read_dir(fixtures(version))
+        let stored: BTreeSet<String> = std::fs::read_dir(fixture_dir(version))
             .unwrap()
             .map(|file| file.unwrap().file_name().into_string().unwrap())
             .collect();
-        let all = fixtures::all();
-        let of_version = all.iter().filter(|(_, record)| record.version() == version);
-        assert_eq!(stored, of_version.map(|(name, _)| format!("{name}.hex")).collect());
+        let records = fixtures::expected_records();
+        let records_of_version = records.iter().filter(|(_, record)| record.version() == version);
+        assert_eq!(stored, records_of_version.map(|(name, _)| format!("{name}.hex")).collect());
     }
 }
 
@@ -124,7 +124,7 @@ fn stored_numbers_never_change() {
         (2, EndReason::ProtocolViolation),
         (3, EndReason::OutboxFull),
         (4, EndReason::Expired),
-        (5, EndReason::Shed),
+        (5, EndReason::Evicted),
         (6, EndReason::ClosedByApplication),
         (7, EndReason::Stopped),
     ];
@@ -134,21 +134,21 @@ fn stored_numbers_never_change() {
 }
 
 #[test]
-fn no_bytes_are_no_record() {
+fn empty_input_is_rejected() {
     assert_eq!(Record::decode(&[]), Err(RecordError::Empty));
 }
 
 #[test]
-fn another_version_is_refused_by_its_number() {
+fn an_unknown_version_is_rejected() {
     for version in (0..=u8::MAX).filter(|version| !(1..=RECORD_VERSION).contains(version)) {
-        let mut stored = fixture(1, "booted").to_vec();
+        let mut stored = read_fixture(1, "booted").to_vec();
         stored[0] = version;
         assert_eq!(Record::decode(&stored), Err(RecordError::UnknownVersion(version)));
     }
 }
 
 #[test]
-fn what_is_missing_or_unknown_is_named() {
+fn the_error_names_the_missing_or_invalid_field() {
     let key = || Some(boot_key());
     let bodies: Vec<(&str, Option<StoredBootKey>, Option<StoredBody>)> = vec![
         ("key", None, Some(StoredBody::Booted(StoredBooted::default()))),
@@ -170,30 +170,51 @@ fn what_is_missing_or_unknown_is_named() {
             key(),
             Some(StoredBody::Opened(StoredOpened {
                 subprotocol: 1,
-                groups: blank(),
+                groups: groups_with_empty_name(),
                 ..StoredOpened::default()
             })),
         ),
         (
             "group",
             key(),
-            Some(StoredBody::Joined(StoredMembership { groups: blank(), ..StoredMembership::default() })),
+            Some(StoredBody::Joined(StoredMembership {
+                groups: groups_with_empty_name(),
+                ..StoredMembership::default()
+            })),
         ),
         (
             "group",
             key(),
-            Some(StoredBody::Left(StoredMembership { groups: blank(), ..StoredMembership::default() })),
+            Some(StoredBody::Left(StoredMembership {
+                groups: groups_with_empty_name(),
+                ..StoredMembership::default()
+            })),
         ),
         ("payload kind", key(), Some(StoredBody::Published(StoredPublished::default()))),
-        ("payload kind", key(), Some(StoredBody::Published(StoredPublished { payload_kind: 5, ..text() }))),
-        ("group", key(), Some(StoredBody::Published(StoredPublished { groups: blank(), ..text() }))),
-        ("ttl", key(), Some(StoredBody::Published(StoredPublished { ttl_seconds: 0x1_0000, ..text() }))),
+        (
+            "payload kind",
+            key(),
+            Some(StoredBody::Published(StoredPublished { payload_kind: 5, ..text_publish() })),
+        ),
+        (
+            "group",
+            key(),
+            Some(StoredBody::Published(StoredPublished {
+                groups: groups_with_empty_name(),
+                ..text_publish()
+            })),
+        ),
+        (
+            "ttl",
+            key(),
+            Some(StoredBody::Published(StoredPublished { ttl_seconds: 0x1_0000, ..text_publish() })),
+        ),
         (
             "metadata",
             key(),
             Some(StoredBody::Published(StoredPublished {
                 metadata: vec![StoredMetadataEntry::default()],
-                ..text()
+                ..text_publish()
             })),
         ),
         ("permission", key(), Some(StoredBody::Granted(StoredPermission { permission: 0, ..permission() }))),
@@ -207,33 +228,47 @@ fn what_is_missing_or_unknown_is_named() {
         ("reason", key(), Some(StoredBody::Ended(StoredEnded { reason: 8, ..StoredEnded::default() }))),
         ("payload kind", key(), Some(StoredBody::Sent(StoredSent::default()))),
         ("selection", key(), Some(StoredBody::Sent(StoredSent { payload_kind: 1, ..StoredSent::default() }))),
-        ("selection", key(), Some(StoredBody::Added(StoredMembers::default()))),
-        ("group", key(), Some(StoredBody::Removed(StoredMembers { groups: blank(), ..everybody() }))),
+        ("selection", key(), Some(StoredBody::Added(StoredBulkMembership::default()))),
+        (
+            "group",
+            key(),
+            Some(StoredBody::Removed(StoredBulkMembership {
+                groups: groups_with_empty_name(),
+                ..membership_of_all()
+            })),
+        ),
         (
             "selection",
             key(),
             Some(StoredBody::Closed(closed(StoredSelection {
-                group: some("g"),
-                user_id: some("u"),
-                ..all()
+                group: some_string("g"),
+                user_id: some_string("u"),
+                ..select_all()
             }))),
         ),
-        ("group", key(), Some(StoredBody::Closed(closed(StoredSelection { group: some(""), ..all() })))),
+        (
+            "group",
+            key(),
+            Some(StoredBody::Closed(closed(StoredSelection { group: some_string(""), ..select_all() }))),
+        ),
         (
             "filter",
             key(),
-            Some(StoredBody::Closed(closed(StoredSelection { filter: some("userId"), ..all() }))),
+            Some(StoredBody::Closed(closed(StoredSelection {
+                filter: some_string("userId"),
+                ..select_all()
+            }))),
         ),
     ];
     for (part, boot_key, body) in bodies {
         let record = StoredRecord { boot_key, body, ..StoredRecord::default() };
-        assert_eq!(Record::decode(&stored(&record)), Err(RecordError::Invalid(part)), "{record:?}");
+        assert_eq!(Record::decode(&encode_stored(&record)), Err(RecordError::Invalid(part)), "{record:?}");
     }
 }
 
 #[test]
-fn a_body_of_a_later_build_is_refused() {
-    let mut bytes = fixture(1, "booted").to_vec();
+fn an_unknown_body_type_is_rejected() {
+    let mut bytes = read_fixture(1, "booted").to_vec();
     let later_body = [0xE2, 0x03, 0x00]; // field 60
     bytes.truncate(bytes.len() - 2);
     bytes.extend_from_slice(&later_body);
@@ -241,52 +276,52 @@ fn a_body_of_a_later_build_is_refused() {
 }
 
 #[test]
-fn bytes_that_are_no_message_are_damaged() {
+fn invalid_protobuf_is_reported_as_damaged() {
     for damaged in [&[1, 0xFF][..], &[1, 0x0A], &[1, 0x08], &[1, 0x22, 0x7F, 0x00], &[1, 0x52, 0x01]] {
         let read = Record::decode(damaged);
         assert!(matches!(read, Err(RecordError::Damaged(_))), "{damaged:?}: {read:?}");
     }
-    let mut not_utf8 = fixture(1, "ended").to_vec();
+    let mut not_utf8 = read_fixture(1, "ended").to_vec();
     let id = not_utf8.windows(3).position(|bytes| bytes == b"c-1").unwrap();
     not_utf8[id] = 0xFF;
     assert!(matches!(Record::decode(&not_utf8), Err(RecordError::Damaged(_))));
 }
 
 #[test]
-fn an_error_shows_nothing_of_a_payload() {
-    let mut bytes = fixture(1, "published").to_vec();
+fn errors_do_not_leak_the_payload() {
+    let mut bytes = read_fixture(1, "published").to_vec();
     let user = bytes.windows(3).position(|bytes| bytes == b"ada").unwrap();
     bytes[user] = 0xFF;
     let error = Record::decode(&bytes).unwrap_err();
-    let shown = format!("{error} {error:?}");
-    assert!(!shown.contains("1.0") && !shown.contains("trace"), "{shown}");
+    let error_text = format!("{error} {error:?}");
+    assert!(!error_text.contains("1.0") && !error_text.contains("trace"), "{error_text}");
 }
 
 fn boot_key() -> StoredBootKey {
-    StoredBootKey { counter: 1, settled_below: 1, ..StoredBootKey::default() }
+    StoredBootKey { counter: 1, resolved_below: 1, ..StoredBootKey::default() }
 }
 
-fn blank() -> Vec<String> {
+fn groups_with_empty_name() -> Vec<String> {
     vec!["a".to_owned(), String::new()]
 }
 
-fn some(text: &str) -> Option<String> {
+fn some_string(text: &str) -> Option<String> {
     Some(text.to_owned())
 }
 
-fn all() -> StoredSelection {
+fn select_all() -> StoredSelection {
     StoredSelection::default()
 }
 
-fn everybody() -> StoredMembers {
-    StoredMembers { selection: Some(all()), ..StoredMembers::default() }
+fn membership_of_all() -> StoredBulkMembership {
+    StoredBulkMembership { selection: Some(select_all()), ..StoredBulkMembership::default() }
 }
 
 fn closed(selection: StoredSelection) -> StoredClosed {
     StoredClosed { selection: Some(selection), ..StoredClosed::default() }
 }
 
-fn text() -> StoredPublished {
+fn text_publish() -> StoredPublished {
     StoredPublished { payload_kind: 1, ..StoredPublished::default() }
 }
 
@@ -294,7 +329,7 @@ fn permission() -> StoredPermission {
     StoredPermission { connection_id: "c-1".to_owned(), permission: 1, group: "lobby".to_owned() }
 }
 
-fn stored(record: &StoredRecord) -> Bytes {
+fn encode_stored(record: &StoredRecord) -> Bytes {
     let mut bytes = vec![RECORD_VERSION];
     record.encode_raw(&mut bytes);
     bytes.into()
@@ -310,21 +345,23 @@ fn record() -> impl Strategy<Value = Record> {
 }
 
 fn key() -> impl Strategy<Value = Key> {
-    let ack = (any::<u64>(), any::<u64>())
-        .prop_map(|(ack_id, fingerprint)| AckKey { ack_id, fingerprint: Fingerprint::from_log(fingerprint) });
+    let ack = (any::<u64>(), any::<u64>()).prop_map(|(ack_id, fingerprint)| AckKey {
+        ack_id,
+        fingerprint: Fingerprint::from_stored(fingerprint),
+    });
     let parts = (any::<u128>(), any::<u128>(), any::<u32>(), any::<u32>(), option::of(any::<u64>()));
     let request =
-        parts.prop_map(|(id, fingerprint, window_seconds, window_requests, first_sent)| IdempotencyKey {
-            name: RequestName { id, fingerprint },
+        parts.prop_map(|(id, fingerprint, window_seconds, window_size, first_sent_at)| IdempotencyKey {
+            digest: RequestDigest { id, fingerprint },
             window_seconds,
-            window_requests,
-            first_sent,
+            window_size,
+            first_sent_at,
             is_strict: window_seconds % 2 == 0,
         });
     let keys = (option::of(ack), option::weighted(0.2, request));
     (any::<u128>(), any::<u16>(), any::<u64>(), any::<u64>(), keys).prop_map(
-        |(boot, shard, counter, settled_below, (ack, request))| Key {
-            boot: BootKey { boot: BootId(boot), shard, counter, settled_below },
+        |(boot, shard, counter, resolved_below, (ack, request))| Key {
+            append: AppendKey { boot: BootId(boot), shard, counter, resolved_below },
             ack,
             request,
         },
@@ -338,50 +375,56 @@ fn refusal() -> impl Strategy<Value = Refusal> {
 
 fn node_started() -> impl Strategy<Value = NodeStarted> {
     ("[a-z0-9.-]{1,20}", any::<u64>(), 1u8.., any::<bool>()).prop_map(
-        |(node, seen, record_version, takes_disconnected)| NodeStarted {
+        |(node, seen, record_version, notify_disconnected)| NodeStarted {
             node: NodeName::new(&node).unwrap(),
-            seen: Offset(seen),
+            observed_end: Offset(seen),
             record_version,
-            takes_disconnected,
+            notify_disconnected,
         },
     )
 }
 
 fn body() -> impl Strategy<Value = Body> {
     prop_oneof![
-        any::<(bool, bool)>()
-            .prop_map(|(takes_disconnected, ends_all)| Body::Booted { takes_disconnected, ends_all }),
+        any::<(bool, bool)>().prop_map(|(notify_disconnected, ends_all_sessions)| Body::Booted {
+            notify_disconnected,
+            ends_all_sessions
+        }),
         opened().prop_map(Body::Opened),
         (connection_id(), groups())
             .prop_map(|(connection_id, groups)| Body::Joined { connection_id, groups }),
         (connection_id(), groups()).prop_map(|(connection_id, groups)| Body::Left { connection_id, groups }),
         published().prop_map(Body::Published),
-        (connection_id(), a_permission(), group()).prop_map(|(connection_id, permission, group)| {
+        (connection_id(), any_permission(), group()).prop_map(|(connection_id, permission, group)| {
             Body::Granted { connection_id, permission, group }
         }),
-        (connection_id(), a_permission(), group()).prop_map(|(connection_id, permission, group)| {
+        (connection_id(), any_permission(), group()).prop_map(|(connection_id, permission, group)| {
             Body::Revoked { connection_id, permission, group }
         }),
         (connection_id(), reason(), option::of(any::<u64>()), option::of(any::<u64>())).prop_map(
-            |(connection_id, reason, disconnected, attached)| {
-                let attached = attached.map(Offset);
-                Body::Ended { connection_id, reason, disconnected, attached }
+            |(connection_id, reason, disconnected_number, attach_offset)| {
+                let attach_offset = attach_offset.map(Offset);
+                Body::Ended { connection_id, reason, disconnected_number, attach_offset }
             }
         ),
         node_started().prop_map(Body::NodeStarted),
-        any::<(u128, bool, bool)>().prop_map(|(boot, is_stopped, takes_disconnected)| {
-            Body::NodeGone(NodeGone { boot: BootId(boot), is_stopped, takes_disconnected })
+        any::<(u128, bool, bool)>().prop_map(|(boot, is_stopped, notify_disconnected)| {
+            Body::NodeGone(NodeGone { boot: BootId(boot), is_graceful: is_stopped, notify_disconnected })
         }),
         (connection_id(), subprotocol())
             .prop_map(|(connection_id, subprotocol)| Body::Attached { connection_id, subprotocol }),
         vec((connection_id(), any::<u64>()), 1..5).prop_map(|releases| {
-            let release = |(connection_id, attached)| Release { connection_id, attached: Offset(attached) };
+            let release = |(connection_id, attach_offset)| Release {
+                connection_id,
+                attach_offset: Offset(attach_offset),
+            };
             Body::Released { releases: releases.into_iter().map(release).collect() }
         }),
         (connection_id(), option::of(reply()), option::of(state()))
             .prop_map(|(connection_id, reply, state)| Body::Handled { connection_id, reply, state }),
-        vec(connection_id(), 0..4).prop_map(|connection_ids| Body::Told { connection_ids }),
-        vec(any::<(u64, u64)>(), 1..5).prop_map(|marks| Body::Acked { marks: marks_of(&marks) }),
+        vec(connection_id(), 0..4).prop_map(|connection_ids| Body::Notified { connection_ids }),
+        vec(any::<(u64, u64)>(), 1..5)
+            .prop_map(|ack_floors| Body::Acked { ack_floors: to_ack_floors(&ack_floors) }),
         refusal().prop_map(Body::Refused),
         (selection(), published()).prop_map(|(selection, published)| {
             let Published { ttl_seconds, payload, metadata, .. } = published;
@@ -389,15 +432,15 @@ fn body() -> impl Strategy<Value = Body> {
         }),
         (selection(), groups()).prop_map(|(selection, groups)| Body::Added { selection, groups }),
         (selection(), groups()).prop_map(|(selection, groups)| Body::Removed { selection, groups }),
-        (selection(), any::<String>(), any::<bool>()).prop_map(|(selection, reason, takes_disconnected)| {
-            Body::Closed { selection, reason, takes_disconnected }
+        (selection(), any::<String>(), any::<bool>()).prop_map(|(selection, reason, notify_disconnected)| {
+            Body::Closed { selection, reason, notify_disconnected }
         }),
     ]
 }
 
-fn marks_of(marks: &[(u64, u64)]) -> Vec<SequenceMark> {
-    let mark = |&(session, sequence_id)| SequenceMark { session: Offset(session), sequence_id };
-    marks.iter().map(mark).collect()
+fn to_ack_floors(ack_floors: &[(u64, u64)]) -> Vec<AckFloor> {
+    let ack_floor = |&(session, sequence_id)| AckFloor { session: Offset(session), sequence_id };
+    ack_floors.iter().map(ack_floor).collect()
 }
 
 fn state() -> impl Strategy<Value = HandlerState> {
@@ -438,7 +481,7 @@ fn opened() -> impl Strategy<Value = Opened> {
         |(
             (connection_id, user_id, subprotocol, roles),
             groups,
-            ack_window_ids,
+            ack_window_size,
             retention_seconds,
             (state, custom_subprotocol),
         )| Opened {
@@ -450,7 +493,7 @@ fn opened() -> impl Strategy<Value = Opened> {
             },
             roles,
             groups,
-            ack_window_ids,
+            ack_window_size,
             retention_seconds,
             state,
         },
@@ -479,7 +522,7 @@ fn published() -> impl Strategy<Value = Published> {
 }
 
 #[test]
-fn names_and_metadata_counted_for_nothing_in_the_log() {
+fn size_estimates_include_names_and_metadata() {
     let long = "g".repeat(1024);
     let groups = vec![GroupName::new(&long).unwrap(); 100];
     let keys: Vec<_> = (0..2048).map(|n| format!("{n:04}")).collect();
@@ -494,7 +537,7 @@ fn names_and_metadata_counted_for_nothing_in_the_log() {
     };
     let joined = Body::Joined { connection_id: ConnectionId::new(&long), groups };
     for body in [Body::Published(message), joined] {
-        let record = fixtures::fixed_record(2, 1, None, None, body);
+        let record = fixtures::fixture_record(2, 1, None, None, body);
         let stored = record.encode().len();
         assert!(record.encoded_bytes().abs_diff(stored) < stored / 10, "{}", record.encoded_bytes());
         assert!(record.memory_bytes() > stored);
@@ -513,7 +556,7 @@ fn groups() -> impl Strategy<Value = Vec<GroupName>> {
     vec(group(), 0..4)
 }
 
-fn a_permission() -> impl Strategy<Value = Permission> {
+fn any_permission() -> impl Strategy<Value = Permission> {
     select(vec![Permission::JoinLeaveGroup, Permission::SendToGroup])
 }
 

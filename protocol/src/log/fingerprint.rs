@@ -28,8 +28,8 @@ impl Fingerprint {
     pub fn of(request: &Upstream) -> Self {
         let mut head = Head(Vec::with_capacity(64));
         match request {
-            Upstream::JoinGroup { group, ack_id: _ } => head.tag(1).text(group.as_str()).seal(&[]),
-            Upstream::LeaveGroup { group, ack_id: _ } => head.tag(2).text(group.as_str()).seal(&[]),
+            Upstream::JoinGroup { group, ack_id: _ } => head.tag(1).text(group.as_str()).finish(&[]),
+            Upstream::LeaveGroup { group, ack_id: _ } => head.tag(2).text(group.as_str()).finish(&[]),
             Upstream::SendToGroup { group, payload, metadata, ack_id: _, no_echo, ttl_seconds } => head
                 .tag(3)
                 .text(group.as_str())
@@ -43,19 +43,21 @@ impl Fingerprint {
             Upstream::SequenceAck { .. }
             | Upstream::Ping
             | Upstream::Invoke { .. }
-            | Upstream::CancelInvocation { .. } => head.tag(5).seal(&[]),
-            Upstream::Stream { stream_id, group, ack_id: _ } => {
-                head.tag(6).text(stream_id).text(group.as_ref().map_or("", |group| group.as_str())).seal(&[])
-            }
-            Upstream::GroupState { group, ack_id: _ } => head.tag(7).text(group.as_str()).seal(&[]),
+            | Upstream::CancelInvocation { .. } => head.tag(5).finish(&[]),
+            Upstream::Stream { stream_id, group, ack_id: _ } => head
+                .tag(6)
+                .text(stream_id)
+                .text(group.as_ref().map_or("", |group| group.as_str()))
+                .finish(&[]),
+            Upstream::GroupState { group, ack_id: _ } => head.tag(7).text(group.as_str()).finish(&[]),
         }
     }
 
-    pub(super) fn from_log(stored: u64) -> Self {
+    pub(super) fn from_stored(stored: u64) -> Self {
         Self(stored)
     }
 
-    pub(super) fn to_log(self) -> u64 {
+    pub(super) fn to_stored(self) -> u64 {
         self.0
     }
 }
@@ -96,10 +98,10 @@ impl Head {
             PayloadKind::Binary => 3,
             PayloadKind::Any => 4,
         };
-        self.tag(kind).seal(&payload.bytes)
+        self.tag(kind).finish(&payload.bytes)
     }
 
-    fn seal(&mut self, payload: &[u8]) -> Fingerprint {
+    fn finish(&mut self, payload: &[u8]) -> Fingerprint {
         Fingerprint(xxh3_64_with_seed(payload, xxh3_64(&self.0)))
     }
 }
@@ -121,20 +123,20 @@ mod tests {
         }
     }
 
-    fn changed(change: impl FnOnce(&mut Upstream)) -> Upstream {
+    fn modified_send(change: impl FnOnce(&mut Upstream)) -> Upstream {
         let mut request = send("a", b"hi");
         change(&mut request);
         request
     }
 
     #[test]
-    fn every_field_that_execution_depends_on_changes_it() {
+    fn every_field_that_affects_execution_changes_the_fingerprint() {
         let metadata_of = |pairs: &[(&str, &str)]| Metadata::new(pairs.iter().copied()).unwrap();
         let with_metadata = |pairs: &[(&str, &str)]| {
-            let all = metadata_of(pairs);
-            changed(|request| {
+            let new_metadata = metadata_of(pairs);
+            modified_send(|request| {
                 if let Upstream::SendToGroup { metadata, .. } = request {
-                    *metadata = all;
+                    *metadata = new_metadata;
                 }
             })
         };
@@ -143,17 +145,17 @@ mod tests {
             send("b", b"hi"),
             send("a", b"ho"),
             send("ah", b"i"),
-            changed(|r| {
+            modified_send(|r| {
                 if let Upstream::SendToGroup { no_echo, .. } = r {
                     *no_echo = true
                 }
             }),
-            changed(|r| {
+            modified_send(|r| {
                 if let Upstream::SendToGroup { ttl_seconds, .. } = r {
                     *ttl_seconds = 1
                 }
             }),
-            changed(|r| {
+            modified_send(|r| {
                 if let Upstream::SendToGroup { payload, .. } = r {
                     payload.kind = PayloadKind::Json
                 }
@@ -170,16 +172,16 @@ mod tests {
                 ack_id: Some(1),
             },
         ];
-        for (i, one) in variants.iter().enumerate() {
+        for (i, request) in variants.iter().enumerate() {
             for other in &variants[i + 1..] {
-                assert_ne!(Fingerprint::of(one), Fingerprint::of(other), "{one:?} and {other:?}");
+                assert_ne!(Fingerprint::of(request), Fingerprint::of(other), "{request:?} and {other:?}");
             }
         }
     }
 
     #[test]
-    fn the_ack_id_is_no_part_of_it() {
-        let other_id = changed(|r| {
+    fn the_ack_id_does_not_affect_the_fingerprint() {
+        let other_id = modified_send(|r| {
             if let Upstream::SendToGroup { ack_id, .. } = r {
                 *ack_id = Some(2)
             }
@@ -189,7 +191,7 @@ mod tests {
 
     /// Computed with the hash's reference implementation over the layout that the module documents.
     #[test]
-    fn the_hash_of_version_1_is_fixed() {
+    fn fingerprints_are_stable() {
         let group = || GroupName::new("gruppe-ü").unwrap();
         let metadata = Metadata::new([("trace", "a1"), ("b", "")]).unwrap();
         let payload = |kind, data: &'static [u8]| Payload { kind, bytes: Bytes::from_static(data) };
@@ -208,14 +210,14 @@ mod tests {
             metadata,
             ack_id: None,
         };
-        for (request, fixed) in [
+        for (request, expected) in [
             (send("a", b"hi"), 3_803_193_893_736_101_364),
             (full, 10_333_937_812_295_650_247),
             (event, 3_050_133_286_316_101_736),
             (Upstream::JoinGroup { group: group(), ack_id: Some(1) }, 5_303_627_302_998_628_397),
             (Upstream::LeaveGroup { group: group(), ack_id: Some(1) }, 16_155_184_422_736_365_604),
         ] {
-            assert_eq!(Fingerprint::of(&request).to_log(), fixed, "{request:?}");
+            assert_eq!(Fingerprint::of(&request).to_stored(), expected, "{request:?}");
         }
     }
 }

@@ -17,15 +17,15 @@ pub struct HubTime {
 }
 
 impl HubTime {
-    /// Starts the hub's time at the later of the boot's clock, `boot`, and the last timestamp in the log or
-    /// its checkpoint, `last`.
-    pub fn begin(boot: Time, last: Time) -> Self {
-        Self { ahead_ms: last.0.saturating_sub(boot.0) }
+    /// Starts the hub's time at the later of the boot's clock, `boot_clock`, and the last timestamp in the log or
+    /// its checkpoint, `last_logged`.
+    pub fn start(boot_clock: Time, last_logged: Time) -> Self {
+        Self { ahead_ms: last_logged.0.saturating_sub(boot_clock.0) }
     }
 
     /// Converts a reading of the boot's clock to the hub's time.
-    pub fn at(self, boot: Time) -> Time {
-        boot.plus_ms(self.ahead_ms)
+    pub fn at(self, boot_clock: Time) -> Time {
+        boot_clock.plus_ms(self.ahead_ms)
     }
 
     /// Returns the amount by which the log was ahead of the boot's clock, in milliseconds.
@@ -39,15 +39,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_begins_at_the_later_of_clock_and_log_and_goes_on_with_the_clock() {
-        for (boot, last, begin, later) in
+    fn hub_time_starts_at_the_later_of_clock_and_log_and_advances_with_the_clock() {
+        for (boot_clock, last_logged, at_start, later) in
             [(1_000, 0, 1_000, 1_500), (1_000, 1_000, 1_000, 1_500), (1_000, 9_000, 9_000, 9_500)]
         {
-            let time = HubTime::begin(Time(boot), Time(last));
-            assert_eq!(time.at(Time(boot)), Time(begin));
-            assert_eq!(time.at(Time(boot + 500)), Time(later));
+            let time = HubTime::start(Time(boot_clock), Time(last_logged));
+            assert_eq!(time.at(Time(boot_clock)), Time(at_start));
+            assert_eq!(time.at(Time(boot_clock + 500)), Time(later));
         }
-        let end = HubTime::begin(Time(0), Time(u64::MAX));
+        let end = HubTime::start(Time(0), Time(u64::MAX));
         assert_eq!(end.at(Time(5)), Time(u64::MAX));
     }
 }

@@ -19,15 +19,15 @@ use super::Time;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct IdempotencyKey {
     /// The hashes that identify the request.
-    pub name: RequestName,
+    pub digest: RequestDigest,
     /// The time for which requests of this kind are remembered, in seconds.
     pub window_seconds: u32,
     /// The maximum number of remembered requests of this kind, including this one.
-    pub window_requests: u32,
+    pub window_size: u32,
     /// For a repeatable request, the time at which the application first sent it, in Unix seconds by the
     /// application's clock. Every retry carries the same value, which shows whether an unknown request may
     /// have been executed and then forgotten.
-    pub first_sent: Option<u64>,
+    pub first_sent_at: Option<u64>,
     /// If true, the request is refused when a different request has the same id. A repeatable request is
     /// always treated as strict.
     pub is_strict: bool,
@@ -35,7 +35,7 @@ pub struct IdempotencyKey {
 
 /// The hashes that identify an application request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct RequestName {
+pub struct RequestDigest {
     /// The hash of the request id, and of the client id if there is one.
     pub id: u128,
     /// The hash of the whole request.
@@ -61,13 +61,13 @@ pub struct RequestParts<'a> {
 
 /// A remembered request: one that was executed, or a repeatable one that was refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ExecutedRequest {
+pub struct RememberedRequest {
     /// The hashes that identify the request.
-    pub name: RequestName,
+    pub digest: RequestDigest,
     /// The hub's time when the request's record was applied.
     pub time: Time,
-    /// See [`IdempotencyKey::first_sent`].
-    pub first_sent: Option<u64>,
+    /// See [`IdempotencyKey::first_sent_at`].
+    pub first_sent_at: Option<u64>,
     /// The reason for the refusal, or `None` if the request was executed.
     pub refusal: Option<Refusal>,
 }
@@ -78,14 +78,14 @@ pub const REQUESTS_PER_PAGE: u64 = if cfg!(test) { 4 } else { 1024 };
 
 /// The range of remembered requests of one kind. Requests are numbered in arrival order.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct RequestNumbers {
+pub struct RequestRange {
     /// The number of the oldest request.
     pub first: u64,
     /// The number that the next request will get.
     pub next: u64,
 }
 
-impl RequestNumbers {
+impl RequestRange {
     /// Returns the range of pages that contain these requests.
     pub fn pages(self) -> std::ops::Range<u64> {
         self.first / REQUESTS_PER_PAGE..self.next.div_ceil(REQUESTS_PER_PAGE)
@@ -114,11 +114,11 @@ pub struct RequestPage {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct RequestsCheckpoint {
     /// The range of plain requests.
-    pub plain: RequestNumbers,
+    pub plain: RequestRange,
     /// The range of repeatable requests.
-    pub repeatable: RequestNumbers,
-    /// The latest [`IdempotencyKey::first_sent`] of any forgotten repeatable request.
-    pub forgotten_first_sent: Option<u64>,
+    pub repeatable: RequestRange,
+    /// The latest [`IdempotencyKey::first_sent_at`] of any forgotten repeatable request.
+    pub evicted_first_sent_at: Option<u64>,
 }
 
 /// The reason a repeatable request was refused. It is stored so that a retry gets the same refusal.
@@ -137,34 +137,35 @@ pub enum Refusal {
 impl IdempotencyKey {
     /// Returns true if the application has asked that every retry get the same response.
     pub fn is_repeatable(&self) -> bool {
-        self.first_sent.is_some()
+        self.first_sent_at.is_some()
     }
 }
 
-impl RequestName {
+impl RequestDigest {
     /// Hashes a request.
     pub fn of(parts: RequestParts<'_>) -> Self {
         let RequestParts { id, client_id, method, target, headers, body } = parts;
         let mut hash = Xxh3::new();
-        let number = |hash: &mut Xxh3, number: usize| hash.update(&(number as u64).to_le_bytes());
-        let text = |hash: &mut Xxh3, text: &[u8]| {
-            number(hash, text.len());
-            hash.update(text);
+        let write_number =
+            |hash: &mut Xxh3, write_number: usize| hash.update(&(write_number as u64).to_le_bytes());
+        let write_text = |hash: &mut Xxh3, write_text: &[u8]| {
+            write_number(hash, write_text.len());
+            hash.update(write_text);
         };
         for part in [id, method, target] {
-            text(&mut hash, part.as_bytes());
+            write_text(&mut hash, part.as_bytes());
         }
-        number(&mut hash, headers.len());
+        write_number(&mut hash, headers.len());
         for (name, value) in headers {
-            text(&mut hash, name.as_bytes());
-            text(&mut hash, value);
+            write_text(&mut hash, name.as_bytes());
+            write_text(&mut hash, value);
         }
         hash.update(body);
         let id = match client_id {
             None => xxh3_128(id.as_bytes()),
             Some(client_id) => {
                 let mut hash = Xxh3::new();
-                text(&mut hash, client_id.as_bytes());
+                write_text(&mut hash, client_id.as_bytes());
                 hash.update(id.as_bytes());
                 hash.digest128()
             }
@@ -177,7 +178,7 @@ impl RequestName {
 mod tests {
     use super::*;
 
-    const FIRST: RequestParts<'_> = RequestParts {
+    const BASE_REQUEST: RequestParts<'_> = RequestParts {
         id: "a",
         client_id: None,
         method: "POST",
@@ -187,49 +188,54 @@ mod tests {
     };
 
     #[test]
-    fn every_part_counts_and_the_id_is_shared() {
-        let names = [
-            FIRST,
-            RequestParts { method: "PUT", ..FIRST },
-            RequestParts { target: "/xb", ..FIRST },
-            RequestParts { body: b"bodY", ..FIRST },
-            RequestParts { body: b"", ..FIRST },
-            RequestParts { headers: &[], ..FIRST },
-            RequestParts { headers: &[("content-type", b"text/plain")], ..FIRST },
-            RequestParts { headers: &[("content-type", b"application/json"), ("k", b"v")], ..FIRST },
-            RequestParts { headers: &[("content-type", b"text/plain"), ("kv", b"")], ..FIRST },
+    fn every_part_changes_the_fingerprint_but_only_the_id_changes_the_id_hash() {
+        let digests = [
+            BASE_REQUEST,
+            RequestParts { method: "PUT", ..BASE_REQUEST },
+            RequestParts { target: "/xb", ..BASE_REQUEST },
+            RequestParts { body: b"bodY", ..BASE_REQUEST },
+            RequestParts { body: b"", ..BASE_REQUEST },
+            RequestParts { headers: &[], ..BASE_REQUEST },
+            RequestParts { headers: &[("content-type", b"text/plain")], ..BASE_REQUEST },
+            RequestParts { headers: &[("content-type", b"application/json"), ("k", b"v")], ..BASE_REQUEST },
+            RequestParts { headers: &[("content-type", b"text/plain"), ("kv", b"")], ..BASE_REQUEST },
         ]
-        .map(RequestName::of);
-        for (n, name) in names.iter().enumerate() {
-            assert_eq!(name.id, names[0].id);
-            assert!(names[n + 1..].iter().all(|other| other.fingerprint != name.fingerprint));
+        .map(RequestDigest::of);
+        for (n, digest) in digests.iter().enumerate() {
+            assert_eq!(digest.id, digests[0].id);
+            assert!(digests[n + 1..].iter().all(|other| other.fingerprint != digest.fingerprint));
         }
-        let other_id = RequestName::of(RequestParts { id: "b", ..FIRST });
-        assert!(other_id.id != names[0].id && other_id.fingerprint != names[0].fingerprint);
-        assert_eq!(RequestName::of(FIRST), names[0]);
+        let other_id = RequestDigest::of(RequestParts { id: "b", ..BASE_REQUEST });
+        assert!(other_id.id != digests[0].id && other_id.fingerprint != digests[0].fingerprint);
+        assert_eq!(RequestDigest::of(BASE_REQUEST), digests[0]);
     }
 
     #[test]
     fn an_id_is_unique_within_its_client() {
-        let of = |client_id, id| RequestName::of(RequestParts { client_id, id, ..FIRST }).id;
-        let ids =
-            [of(None, "ab"), of(Some("a"), "b"), of(Some("b"), "b"), of(Some("ab"), ""), of(Some(""), "ab")];
+        let id_hash = |client_id, id| RequestDigest::of(RequestParts { client_id, id, ..BASE_REQUEST }).id;
+        let ids = [
+            id_hash(None, "ab"),
+            id_hash(Some("a"), "b"),
+            id_hash(Some("b"), "b"),
+            id_hash(Some("ab"), ""),
+            id_hash(Some(""), "ab"),
+        ];
         for (n, id) in ids.iter().enumerate() {
             assert!(!ids[n + 1..].contains(id), "{n}");
         }
-        assert_eq!(of(Some("a"), "b"), ids[1]);
+        assert_eq!(id_hash(Some("a"), "b"), ids[1]);
     }
 
     /// Computed with the hash's reference implementation over the layout that the module documents.
     #[test]
-    fn the_hashes_are_fixed() {
-        let name = RequestName::of(FIRST);
-        assert_eq!((name.id, name.fingerprint), (ID, FINGERPRINT));
-        let with_client = RequestParts { client_id: Some("c"), headers: &[], body: b"", ..FIRST };
-        assert_eq!(RequestName::of(with_client).id, ID_OF_CLIENT);
+    fn request_hashes_are_stable() {
+        let digest = RequestDigest::of(BASE_REQUEST);
+        assert_eq!((digest.id, digest.fingerprint), (ID, FINGERPRINT));
+        let with_client = RequestParts { client_id: Some("c"), headers: &[], body: b"", ..BASE_REQUEST };
+        assert_eq!(RequestDigest::of(with_client).id, ID_WITH_CLIENT);
     }
 
     const ID: u128 = 0xa96f_af70_5af1_6834_e6c6_32b6_1e96_4e1f;
     const FINGERPRINT: u128 = 0x24db_5575_8ef0_2bd3_82af_4bbb_680e_2d85;
-    const ID_OF_CLIENT: u128 = 0x7cb7_8ce7_1432_0a8f_d943_3a7e_e384_9041;
+    const ID_WITH_CLIENT: u128 = 0x7cb7_8ce7_1432_0a8f_d943_3a7e_e384_9041;
 }

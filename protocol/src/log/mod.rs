@@ -3,51 +3,51 @@
 //! A hub's log is a sequence of [`Record`]s, each at an [`Offset`]. A checkpoint is a snapshot of the state
 //! that results from folding the log. Storage and the fold itself are outside this module.
 
+mod ack_floor_encoding;
 mod application_encoding;
-mod beat;
 mod checkpoint;
 mod checkpoint_encoding;
 mod counter_set;
 mod encoding;
+mod enum_encoding;
+mod event_handler;
+mod event_handler_encoding;
 mod fingerprint;
-mod handler;
-mod handler_encoding;
-mod hold;
+mod heartbeat;
 mod hub_time;
 mod idempotency_key;
 mod identity;
-mod mark_encoding;
 mod node;
 mod node_encoding;
-mod numbers;
+mod ownership;
 mod proposer;
 mod record;
 mod record_size;
 mod request_encoding;
 mod selection;
 
-pub use beat::{Beat, NodeStatus};
 pub use checkpoint::{
     AppliedAppends, CHUNKS, CheckpointChange, CheckpointKey, ChunkCheckpoint, HubCheckpoint,
-    MessageCheckpoint, MessageRef, NodeCheckpoint, RulesCheckpoint, SequenceIdsCheckpoint, SessionCheckpoint,
-    chunk_of,
+    MessageCheckpoint, MessageRef, NodeCheckpoint, PermissionRulesCheckpoint, SequenceIdsCheckpoint,
+    SessionCheckpoint, chunk_of,
 };
 pub use checkpoint_encoding::{CHECKPOINT_VERSION, CheckpointError};
 pub(crate) use counter_set::CounterSet;
 pub use encoding::{RECORD_VERSION, RecordError};
+pub use event_handler::{Disconnected, EventId, EventSubject, HandlerReply, HandlerState};
 pub use fingerprint::Fingerprint;
-pub use handler::{Disconnected, EventId, EventSubject, HandlerReply, HandlerState};
-pub use hold::Hold;
+pub use heartbeat::{Heartbeat, NodeStatus};
 pub use hub_time::HubTime;
 pub use idempotency_key::{
-    ExecutedRequest, IdempotencyKey, REQUESTS_PER_PAGE, Refusal, RequestKind, RequestName, RequestNumbers,
-    RequestPage, RequestParts, RequestsCheckpoint,
+    IdempotencyKey, REQUESTS_PER_PAGE, Refusal, RememberedRequest, RequestDigest, RequestKind, RequestPage,
+    RequestParts, RequestRange, RequestsCheckpoint,
 };
 pub use identity::SessionIdentity;
 pub use node::{NodeGone, NodeName, NodeNameError, NodeStarted, Release};
+pub use ownership::Ownership;
 pub use proposer::Proposer;
 pub use record::{
-    AckKey, Body, BootKey, EndReason, Key, Opened, Permission, Published, Record, Sent, SequenceMark,
+    AckFloor, AckKey, AppendKey, Body, EndReason, Key, Opened, Permission, Published, Record, Sent,
 };
 pub use request_encoding::{decode_requests, encode_requests};
 pub use selection::{Audience, Selection};
@@ -103,7 +103,7 @@ impl fmt::Debug for BootId {
 
 /// The certainty with which an append has failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Certainty {
+pub enum FailureCertainty {
     /// None of the append's records is in the log, now or later.
     Definite,
     /// The outcome is unknown. Any prefix of the records may be in the log, or may appear later.

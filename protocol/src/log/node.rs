@@ -26,9 +26,9 @@ impl NodeName {
     /// # Errors
     /// Fails unless the name has 1 to 128 characters, each an ASCII letter, a digit, `-`, `_` or `.`.
     pub fn new(name: &str) -> Result<Self, NodeNameError> {
-        let is_letter = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
-        let is_name = (1..=NODE_NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_letter);
-        is_name.then(|| Self(name.into())).ok_or(NodeNameError)
+        let is_allowed_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+        let is_valid = (1..=NODE_NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_allowed_byte);
+        is_valid.then(|| Self(name.into())).ok_or(NodeNameError)
     }
 
     /// Returns the name as a string.
@@ -56,11 +56,11 @@ pub struct NodeStarted {
     pub node: NodeName,
     /// The end of the log when the record was proposed. The record is ignored if this name's entry has
     /// changed since. Otherwise a late duplicate could revive a boot that is gone.
-    pub seen: Offset,
+    pub observed_end: Offset,
     /// The highest record version that the gateway can read.
     pub record_version: u8,
     /// If true, the application is notified of the sessions that end with the earlier boot.
-    pub takes_disconnected: bool,
+    pub notify_disconnected: bool,
 }
 
 /// The record that declares a boot gone. All later records of that boot are ignored.
@@ -69,9 +69,9 @@ pub struct NodeGone {
     /// The boot that is gone.
     pub boot: BootId,
     /// True if the boot announced its own stop.
-    pub is_stopped: bool,
+    pub is_graceful: bool,
     /// If true, the application is notified of the sessions that end with the boot.
-    pub takes_disconnected: bool,
+    pub notify_disconnected: bool,
 }
 
 /// An owner's release of one session.
@@ -80,8 +80,8 @@ pub struct Release {
     /// The session.
     pub connection_id: ConnectionId,
     /// The offset of the attachment that this release responds to. See
-    /// [`Hold::release`](super::Hold::release).
-    pub attached: Offset,
+    /// [`Ownership::release`](super::Ownership::release).
+    pub attach_offset: Offset,
 }
 
 #[cfg(test)]
@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_short_and_plain() {
+    fn node_names_are_limited_in_length_and_alphabet() {
         for good in ["a", "gw-1", "Pod_7.svc", &"n".repeat(NODE_NAME_BYTES_MAX)] {
             assert_eq!(NodeName::new(good).map(|name| name.to_string()), Ok(good.to_owned()));
         }

@@ -1,7 +1,7 @@
 //! The stored form of nodes, attachments and releases.
 
-use super::checkpoint_encoding::{differences, sums};
-use super::numbers::{subprotocol_number, subprotocol_of};
+use super::checkpoint_encoding::{delta_decode, delta_encode};
+use super::enum_encoding::{subprotocol_number, subprotocol_of};
 use super::{Body, BootId, NodeCheckpoint, NodeGone, NodeName, NodeStarted, Offset, RecordError, Release};
 use crate::wire::{ConnectionId, Subprotocol};
 
@@ -10,11 +10,11 @@ pub(super) struct StoredNodeStarted {
     #[prost(string, tag = "1")]
     node: String,
     #[prost(uint64, tag = "2")]
-    seen: u64,
+    observed_end: u64,
     #[prost(uint32, tag = "3")]
     record_version: u32,
     #[prost(bool, tag = "4")]
-    takes_disconnected: bool,
+    notify_disconnected: bool,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -24,9 +24,9 @@ pub(super) struct StoredNodeGone {
     #[prost(fixed64, tag = "2")]
     boot_low: u64,
     #[prost(bool, tag = "3")]
-    is_stopped: bool,
+    is_graceful: bool,
     #[prost(bool, tag = "4")]
-    takes_disconnected: bool,
+    notify_disconnected: bool,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -43,7 +43,7 @@ pub(super) struct StoredReleased {
     connection_ids: Vec<String>,
     /// Attachment offsets, delta-encoded.
     #[prost(uint64, repeated, tag = "2")]
-    attached: Vec<u64>,
+    attach_offsets: Vec<u64>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -55,9 +55,9 @@ pub(super) struct StoredNode {
     #[prost(fixed64, tag = "3")]
     boot_low: u64,
     #[prost(uint64, tag = "4")]
-    since: u64,
+    joined_offset: u64,
     #[prost(uint64, tag = "5")]
-    changed: u64,
+    changed_offset: u64,
     #[prost(bool, tag = "6")]
     is_live: bool,
     #[prost(uint32, tag = "7")]
@@ -70,8 +70,8 @@ impl From<&NodeCheckpoint> for StoredNode {
             name: node.name.to_string(),
             boot_high: (node.boot.0 >> 64) as u64,
             boot_low: node.boot.0 as u64,
-            since: node.since.0,
-            changed: node.changed.0,
+            joined_offset: node.joined_offset.0,
+            changed_offset: node.changed_offset.0,
             is_live: node.is_live,
             record_version: u32::from(node.record_version),
         }
@@ -83,25 +83,25 @@ impl TryFrom<StoredNode> for NodeCheckpoint {
 
     fn try_from(stored: StoredNode) -> Result<Self, RecordError> {
         Ok(Self {
-            name: node_name(&stored.name)?,
-            boot: boot_of(stored.boot_high, stored.boot_low),
-            since: Offset(stored.since),
-            changed: Offset(stored.changed),
+            name: decode_node_name(&stored.name)?,
+            boot: decode_boot_id(stored.boot_high, stored.boot_low),
+            joined_offset: Offset(stored.joined_offset),
+            changed_offset: Offset(stored.changed_offset),
             is_live: stored.is_live,
-            record_version: record_version(stored.record_version)?,
+            record_version: decode_record_version(stored.record_version)?,
         })
     }
 }
 
-fn boot_of(high: u64, low: u64) -> BootId {
+fn decode_boot_id(high: u64, low: u64) -> BootId {
     BootId(u128::from(high) << 64 | u128::from(low))
 }
 
-pub(super) fn node_name(stored: &str) -> Result<NodeName, RecordError> {
+pub(super) fn decode_node_name(stored: &str) -> Result<NodeName, RecordError> {
     NodeName::new(stored).map_err(|_| RecordError::Invalid("node"))
 }
 
-pub(super) fn record_version(stored: u32) -> Result<u8, RecordError> {
+pub(super) fn decode_record_version(stored: u32) -> Result<u8, RecordError> {
     let version = u8::try_from(stored).ok().filter(|version| *version > 0);
     version.ok_or(RecordError::Invalid("record version"))
 }
@@ -113,19 +113,19 @@ impl StoredAttached {
 }
 
 impl From<&NodeStarted> for StoredNodeStarted {
-    fn from(NodeStarted { node, seen, record_version, takes_disconnected }: &NodeStarted) -> Self {
+    fn from(NodeStarted { node, observed_end, record_version, notify_disconnected }: &NodeStarted) -> Self {
         Self {
             node: node.to_string(),
-            seen: seen.0,
+            observed_end: observed_end.0,
             record_version: u32::from(*record_version),
-            takes_disconnected: *takes_disconnected,
+            notify_disconnected: *notify_disconnected,
         }
     }
 }
 
 impl From<NodeGone> for StoredNodeGone {
-    fn from(NodeGone { boot, is_stopped, takes_disconnected }: NodeGone) -> Self {
-        Self { boot_high: (boot.0 >> 64) as u64, boot_low: boot.0 as u64, is_stopped, takes_disconnected }
+    fn from(NodeGone { boot, is_graceful, notify_disconnected }: NodeGone) -> Self {
+        Self { boot_high: (boot.0 >> 64) as u64, boot_low: boot.0 as u64, is_graceful, notify_disconnected }
     }
 }
 
@@ -133,7 +133,7 @@ impl From<&[Release]> for StoredReleased {
     fn from(releases: &[Release]) -> Self {
         Self {
             connection_ids: releases.iter().map(|release| release.connection_id.to_string()).collect(),
-            attached: differences(releases.iter().map(|release| release.attached.0)),
+            attach_offsets: delta_encode(releases.iter().map(|release| release.attach_offset.0)),
         }
     }
 }
@@ -143,10 +143,10 @@ impl TryFrom<StoredNodeStarted> for Body {
 
     fn try_from(stored: StoredNodeStarted) -> Result<Self, RecordError> {
         Ok(Self::NodeStarted(NodeStarted {
-            node: node_name(&stored.node)?,
-            seen: Offset(stored.seen),
-            record_version: record_version(stored.record_version)?,
-            takes_disconnected: stored.takes_disconnected,
+            node: decode_node_name(&stored.node)?,
+            observed_end: Offset(stored.observed_end),
+            record_version: decode_record_version(stored.record_version)?,
+            notify_disconnected: stored.notify_disconnected,
         }))
     }
 }
@@ -154,9 +154,9 @@ impl TryFrom<StoredNodeStarted> for Body {
 impl From<StoredNodeGone> for Body {
     fn from(stored: StoredNodeGone) -> Self {
         Self::NodeGone(NodeGone {
-            boot: boot_of(stored.boot_high, stored.boot_low),
-            is_stopped: stored.is_stopped,
-            takes_disconnected: stored.takes_disconnected,
+            boot: decode_boot_id(stored.boot_high, stored.boot_low),
+            is_graceful: stored.is_graceful,
+            notify_disconnected: stored.notify_disconnected,
         })
     }
 }
@@ -176,13 +176,13 @@ impl TryFrom<StoredReleased> for Body {
     type Error = RecordError;
 
     fn try_from(stored: StoredReleased) -> Result<Self, RecordError> {
-        if stored.connection_ids.is_empty() || stored.connection_ids.len() != stored.attached.len() {
+        if stored.connection_ids.is_empty() || stored.connection_ids.len() != stored.attach_offsets.len() {
             return Err(RecordError::Invalid("list of releases"));
         }
-        let releases = stored.connection_ids.iter().zip(sums(&stored.attached));
-        let release = |(connection_id, attached): (&String, u64)| Release {
+        let releases = stored.connection_ids.iter().zip(delta_decode(&stored.attach_offsets));
+        let release = |(connection_id, attach_offset): (&String, u64)| Release {
             connection_id: ConnectionId::new(connection_id),
-            attached: Offset(attached),
+            attach_offset: Offset(attach_offset),
         };
         Ok(Self::Released { releases: releases.map(release).collect() })
     }

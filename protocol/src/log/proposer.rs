@@ -1,6 +1,6 @@
 //! Generates keys and timestamps for the records that one shard proposes in one boot.
 
-use super::{AckKey, BootId, BootKey, CounterSet, Key, Time};
+use super::{AckKey, AppendKey, BootId, CounterSet, Key, Time};
 
 /// Generates unique record keys and timestamps that never decrease.
 #[derive(Debug)]
@@ -9,19 +9,19 @@ pub struct Proposer {
     shard: u16,
     next_counter: u64,
     /// The counters of unresolved appends.
-    unsettled: CounterSet,
+    unresolved: CounterSet,
     last_time: Time,
 }
 
 impl Proposer {
     /// Creates a shard's proposer. Counters start at 1, because 0 is reserved for the boot's first record.
     pub fn new(boot: BootId, shard: u16) -> Self {
-        Self { boot, shard, next_counter: 1, unsettled: CounterSet::default(), last_time: Time(0) }
+        Self { boot, shard, next_counter: 1, unresolved: CounterSet::default(), last_time: Time(0) }
     }
 
     /// Returns the key of the record that starts a boot.
     pub fn first_key(boot: BootId) -> Key {
-        Key { boot: BootKey { boot, shard: 0, counter: 0, settled_below: 0 }, ack: None, request: None }
+        Key { append: AppendKey { boot, shard: 0, counter: 0, resolved_below: 0 }, ack: None, request: None }
     }
 
     /// Returns the proposer's boot.
@@ -29,19 +29,19 @@ impl Proposer {
         self.boot
     }
 
-    /// Returns the key and timestamp for a new record. Its counter is unresolved until `settle` is called.
-    pub fn next(&mut self, now: Time, ack: Option<AckKey>) -> (Key, Time) {
+    /// Returns the key and timestamp for a new record. Its counter is unresolved until `resolve` is called.
+    pub fn next_key(&mut self, now: Time, ack: Option<AckKey>) -> (Key, Time) {
         let counter = self.next_counter;
         self.next_counter += 1;
-        self.unsettled.insert(counter);
-        let settled_below = self.unsettled.iter().next().unwrap_or(counter);
-        self.observe(now);
-        let boot = BootKey { boot: self.boot, shard: self.shard, counter, settled_below };
-        (Key { boot, ack, request: None }, self.last_time)
+        self.unresolved.insert(counter);
+        let resolved_below = self.unresolved.iter().next().unwrap_or(counter);
+        self.advance_time(now);
+        let boot = AppendKey { boot: self.boot, shard: self.shard, counter, resolved_below };
+        (Key { append: boot, ack, request: None }, self.last_time)
     }
 
     /// Advances the proposer's time to at least `time`, which comes from the clock or from the log.
-    pub fn observe(&mut self, time: Time) {
+    pub fn advance_time(&mut self, time: Time) {
         self.last_time = self.last_time.max(time);
     }
 
@@ -51,17 +51,17 @@ impl Proposer {
     }
 
     /// Marks the append with this counter as resolved.
-    pub fn settle(&mut self, counter: u64) {
-        self.unsettled.remove(counter);
+    pub fn resolve(&mut self, counter: u64) {
+        self.unresolved.remove(counter);
     }
 
     /// Returns true if `key` belongs to the record that starts this boot.
-    pub fn made_first(&self, key: &BootKey) -> bool {
+    pub fn is_own_first_key(&self, key: &AppendKey) -> bool {
         key.boot == self.boot && key.counter == 0
     }
 
     /// Returns true if `key` has this proposer's boot and shard.
-    pub fn made(&self, key: &BootKey) -> bool {
+    pub fn is_own_key(&self, key: &AppendKey) -> bool {
         key.boot == self.boot && key.shard == self.shard
     }
 }
@@ -71,22 +71,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_says_below_which_counter_all_outcomes_are_known() {
+    fn a_key_carries_the_lowest_unresolved_counter() {
         let mut proposer = Proposer::new(BootId(7), 0);
-        let mut next = || proposer.next(Time(5), None).0.boot;
-        assert_eq!((next().counter, next().settled_below), (1, 1));
-        proposer.settle(2);
-        assert_eq!(proposer.next(Time(5), None).0.boot.settled_below, 1);
-        proposer.settle(1);
-        assert_eq!(proposer.next(Time(5), None).0.boot.settled_below, 3);
+        let mut next = || proposer.next_key(Time(5), None).0.append;
+        assert_eq!((next().counter, next().resolved_below), (1, 1));
+        proposer.resolve(2);
+        assert_eq!(proposer.next_key(Time(5), None).0.append.resolved_below, 1);
+        proposer.resolve(1);
+        assert_eq!(proposer.next_key(Time(5), None).0.append.resolved_below, 3);
     }
 
     #[test]
-    fn times_never_decrease_when_the_clock_does() {
+    fn timestamps_never_decrease_even_if_the_clock_does() {
         let mut proposer = Proposer::new(BootId(7), 0);
-        assert_eq!(proposer.next(Time(100), None).1, Time(100));
-        assert_eq!(proposer.next(Time(40), None).1, Time(100));
-        proposer.observe(Time(200));
-        assert_eq!(proposer.next(Time(150), None).1, Time(200));
+        assert_eq!(proposer.next_key(Time(100), None).1, Time(100));
+        assert_eq!(proposer.next_key(Time(40), None).1, Time(100));
+        proposer.advance_time(Time(200));
+        assert_eq!(proposer.next_key(Time(150), None).1, Time(200));
     }
 }

@@ -1,8 +1,8 @@
 //! The records of a hub's log.
 
 use super::{
-    Beat, BootId, Fingerprint, HandlerReply, HandlerState, IdempotencyKey, NodeGone, NodeStarted, Offset,
-    Refusal, Release, Selection, SessionIdentity, Time,
+    BootId, Fingerprint, HandlerReply, HandlerState, Heartbeat, IdempotencyKey, NodeGone, NodeStarted,
+    Offset, Refusal, Release, Selection, SessionIdentity, Time,
 };
 use crate::wire::{AckId, ConnectionId, GroupName, Metadata, Payload, SequenceId, Subprotocol, UserId};
 
@@ -23,7 +23,7 @@ pub struct Record {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Key {
     /// Identifies the append. A retried append has the same value.
-    pub boot: BootKey,
+    pub append: AppendKey,
     /// Identifies the client's request, if it had an ack id. A resent request has the same value.
     pub ack: Option<AckKey>,
     /// Identifies the application's request, if it had an id. A retried request has the same value.
@@ -41,7 +41,7 @@ pub struct AckKey {
 
 /// Identifies an append by boot, shard and counter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct BootKey {
+pub struct AppendKey {
     /// The proposing boot.
     pub boot: BootId,
     /// The proposing shard.
@@ -50,7 +50,7 @@ pub struct BootKey {
     pub counter: u64,
     /// All lower counters were resolved when this record was proposed. A later record with a lower counter is
     /// therefore a duplicate, which limits what the fold must remember.
-    pub settled_below: u64,
+    pub resolved_below: u64,
 }
 
 /// The change that a record describes.
@@ -59,10 +59,10 @@ pub enum Body {
     /// The gateway started. Ends the sessions of earlier boots that are not reliable and detaches the others.
     Booted {
         /// If true, the application is notified of each session that ends.
-        takes_disconnected: bool,
+        notify_disconnected: bool,
         /// If true, all sessions end: the log was restored from a backup, and they may have continued
         /// elsewhere (R12).
-        ends_all: bool,
+        ends_all_sessions: bool,
     },
     /// A session starts.
     Opened(Opened),
@@ -106,11 +106,11 @@ pub enum Body {
         connection_id: ConnectionId,
         /// The reason for the end.
         reason: EndReason,
-        /// The number of the `disconnected` event, if the application is to be notified.
-        disconnected: Option<u64>,
+        /// The number of the `disconnected_number` event, if the application is to be notified.
+        disconnected_number: Option<u64>,
         /// If set, the record takes effect only if the session's latest attachment is still at this offset.
         /// Used in a shared log, where a resume on another gateway may overtake the end.
-        attached: Option<Offset>,
+        attach_offset: Option<Offset>,
     },
     /// The application sends a message.
     Sent(Sent),
@@ -135,7 +135,7 @@ pub enum Body {
         /// The reason sent to the clients. May be empty.
         reason: String,
         /// If true, the application is notified of each session that ends.
-        takes_disconnected: bool,
+        notify_disconnected: bool,
     },
     /// An event handler has handled a user event of a session.
     Handled {
@@ -149,10 +149,10 @@ pub enum Body {
     /// The ack floors of sessions advance (R14).
     Acked {
         /// The new ack floors, at least one, sorted by session.
-        marks: Vec<SequenceMark>,
+        ack_floors: Vec<AckFloor>,
     },
     /// The application has been notified that sessions have ended.
-    Told {
+    Notified {
         /// The sessions, at least one.
         connection_ids: Vec<ConnectionId>,
     },
@@ -161,7 +161,7 @@ pub enum Body {
     /// A gateway's boot is gone.
     NodeGone(NodeGone),
     /// A gateway's heartbeat. It appears only in the cluster's log, never in a hub's log.
-    Beat(Box<Beat>),
+    Heartbeat(Box<Heartbeat>),
     /// The proposer becomes a session's holder. Ignored if the session does not exist or cannot be resumed
     /// with this subprotocol.
     Attached {
@@ -182,7 +182,7 @@ pub enum Body {
 /// A session's ack floor: every message up to this sequence id was acknowledged, or expired before it was
 /// sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct SequenceMark {
+pub struct AckFloor {
     /// The session's number: the offset of its `Opened` record.
     pub session: Offset,
     /// The sequence id just before the session's first unacknowledged message.
@@ -200,7 +200,7 @@ pub struct Opened {
     /// The session's initial groups.
     pub groups: Vec<GroupName>,
     /// The maximum number of executed ack ids that the session remembers.
-    pub ack_window_ids: u32,
+    pub ack_window_size: u32,
     /// The time that the session waits for its client while detached, in seconds.
     pub retention_seconds: u32,
     /// The connection state set by the application's `connect` handler.
@@ -260,7 +260,7 @@ pub enum EndReason {
     /// The client did not resume within the retention period.
     Expired,
     /// The session was evicted because the process was over its memory budget (R9).
-    Shed,
+    Evicted,
     /// The application closed the session.
     ClosedByApplication,
     /// The gateway stopped, and its log does not outlive the process.
@@ -288,7 +288,7 @@ impl Body {
                 | Self::Closed { .. }
                 | Self::Revoked { .. }
                 | Self::Acked { .. }
-                | Self::Told { .. }
+                | Self::Notified { .. }
         )
     }
 
@@ -309,10 +309,10 @@ impl Body {
             | Self::Removed { .. }
             | Self::Closed { .. }
             | Self::Acked { .. }
-            | Self::Told { .. }
+            | Self::Notified { .. }
             | Self::NodeStarted(_)
             | Self::NodeGone(_)
-            | Self::Beat(_)
+            | Self::Heartbeat(_)
             | Self::Released { .. }
             | Self::Refused(_) => None,
             Self::Opened(opened) => Some(&opened.identity.connection_id),

@@ -30,7 +30,7 @@ pub enum Audience {
 
 impl Selection {
     /// Selects the whole audience, with no filter or exclusions.
-    pub fn whole(audience: Audience) -> Self {
+    pub fn unfiltered(audience: Audience) -> Self {
         Self { audience, excluded: Vec::new(), filter: None }
     }
 }

@@ -79,13 +79,13 @@ mod tests {
 
     #[test]
     fn the_principal_is_the_user_or_else_the_address() {
-        let [one, two, other] = [(1 << 40, 7), (u128::MAX, 7), (1 << 40, 8)]
+        let [first, same_address, other_address] = [(1 << 40, 7), (u128::MAX, 7), (1 << 40, 8)]
             .map(|(random, tag)| tagged_connection_id(random, tag));
-        assert_ne!(one, two);
-        assert_eq!(Principal::of(None, &one), Principal::of(None, &two));
-        assert_ne!(Principal::of(None, &one), Principal::of(None, &other));
+        assert_ne!(first, same_address);
+        assert_eq!(Principal::of(None, &first), Principal::of(None, &same_address));
+        assert_ne!(Principal::of(None, &first), Principal::of(None, &other_address));
         let ada = UserId::new("ada");
-        assert_eq!(Principal::of(Some(&ada), &one), Principal::of(Some(&ada), &other));
+        assert_eq!(Principal::of(Some(&ada), &first), Principal::of(Some(&ada), &other_address));
         assert_eq!(Principal::of(None, &ConnectionId::new("short")), Principal::UNKNOWN);
     }
 }

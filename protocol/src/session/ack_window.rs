@@ -11,7 +11,7 @@ use crate::wire::AckId;
 
 /// The result of looking up an ack id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Seen {
+pub enum AckIdStatus {
     /// The id was never executed, or has been evicted from the window.
     New,
     /// The same request was executed.
@@ -21,7 +21,7 @@ pub enum Seen {
 }
 
 /// The approximate size of a late id's index entry, in bytes, assuming a B-tree that is two-thirds full.
-const LATE_BYTES: usize = 24;
+const INDEX_ENTRY_BYTES: usize = 24;
 
 /// The most recently executed ack ids and their fingerprints. The oldest insertion is evicted first. Only
 /// successful requests are included, so a failed request can be retried.
@@ -29,38 +29,38 @@ const LATE_BYTES: usize = 24;
 pub struct AckWindow {
     capacity: usize,
     /// The ids that arrived in ascending order.
-    rising: VecDeque<Executed>,
+    in_order: VecDeque<Entry>,
     /// The ids that arrived out of order. Most sessions have none.
-    late: Option<Box<Late>>,
-    /// The total number of insertions, which is also the insertion number (`turn`) of the next entry.
-    turns: u64,
+    out_of_order: Option<Box<OutOfOrder>>,
+    /// The total number of insertions, which is also the insertion number (`insertion_number`) of the next entry.
+    insertion_count: u64,
 }
 
 /// The ids that arrived after a larger id.
 #[derive(Debug, Default)]
-struct Late {
-    executed: VecDeque<Executed>,
+struct OutOfOrder {
+    entries: VecDeque<Entry>,
     /// Maps each id to the insertion number of its entry.
-    turns: BTreeMap<AckId, u64>,
+    index: BTreeMap<AckId, u64>,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Executed {
+struct Entry {
     ack_id: AckId,
     fingerprint: Fingerprint,
-    turn: u64,
+    insertion_number: u64,
 }
 
 impl AckWindow {
     /// Creates an empty window for up to `capacity` ids.
     pub fn new(capacity: usize) -> Self {
-        Self { capacity, rising: VecDeque::new(), late: None, turns: 0 }
+        Self { capacity, in_order: VecDeque::new(), out_of_order: None, insertion_count: 0 }
     }
 
     /// Creates a window that contains `executed`, given oldest first.
-    pub fn restore(capacity: usize, executed: &[AckKey]) -> Self {
+    pub fn restore(capacity: usize, keys: &[AckKey]) -> Self {
         let mut window = Self::new(capacity);
-        for AckKey { ack_id, fingerprint } in executed {
+        for AckKey { ack_id, fingerprint } in keys {
             window.insert(*ack_id, *fingerprint);
         }
         window
@@ -73,34 +73,35 @@ impl AckWindow {
 
     /// Returns the approximate size in memory, in bytes.
     pub fn memory_bytes(&self) -> usize {
-        let of_late = |late: &Late| {
-            let places = late.executed.capacity() * size_of::<Executed>();
-            size_of::<Late>() + places + late.executed.len() * LATE_BYTES
+        let out_of_order_bytes = |out_of_order: &OutOfOrder| {
+            let buffer_bytes = out_of_order.entries.capacity() * size_of::<Entry>();
+            size_of::<OutOfOrder>() + buffer_bytes + out_of_order.entries.len() * INDEX_ENTRY_BYTES
         };
-        self.rising.capacity() * size_of::<Executed>() + self.late.as_deref().map_or(0, of_late)
+        self.in_order.capacity() * size_of::<Entry>()
+            + self.out_of_order.as_deref().map_or(0, out_of_order_bytes)
     }
 
     /// Iterates over the entries, oldest first.
-    pub fn executed(&self) -> impl Iterator<Item = AckKey> {
-        let late = self.late.iter().flat_map(|late| &late.executed);
-        let (mut rising, mut late) = (self.rising.iter().peekable(), late.peekable());
+    pub fn iter(&self) -> impl Iterator<Item = AckKey> {
+        let out_of_order = self.out_of_order.iter().flat_map(|out_of_order| &out_of_order.entries);
+        let (mut in_order, mut out_of_order) = (self.in_order.iter().peekable(), out_of_order.peekable());
         std::iter::from_fn(move || {
-            let is_late_next = match (rising.peek(), late.peek()) {
-                (Some(next), Some(late)) => late.turn < next.turn,
+            let is_out_of_order_next = match (in_order.peek(), out_of_order.peek()) {
+                (Some(next), Some(out_of_order)) => out_of_order.insertion_number < next.insertion_number,
                 (next, _) => next.is_none(),
             };
-            let Executed { ack_id, fingerprint, .. } =
-                *if is_late_next { late.next() } else { rising.next() }?;
+            let Entry { ack_id, fingerprint, .. } =
+                *if is_out_of_order_next { out_of_order.next() } else { in_order.next() }?;
             Some(AckKey { ack_id, fingerprint })
         })
     }
 
     /// Compares a request with the one that was executed with the same ack id, if any.
-    pub fn look_up(&self, ack_id: AckId, fingerprint: Fingerprint) -> Seen {
+    pub fn lookup(&self, ack_id: AckId, fingerprint: Fingerprint) -> AckIdStatus {
         match self.find(ack_id) {
-            None => Seen::New,
-            Some(known) if known.fingerprint == fingerprint => Seen::Duplicate,
-            Some(_) => Seen::Mismatch,
+            None => AckIdStatus::New,
+            Some(existing) if existing.fingerprint == fingerprint => AckIdStatus::Duplicate,
+            Some(_) => AckIdStatus::Mismatch,
         }
     }
 
@@ -109,17 +110,20 @@ impl AckWindow {
         self.find(ack_id).is_some()
     }
 
-    fn find(&self, ack_id: AckId) -> Option<&Executed> {
-        if self.rising.back().is_none_or(|last| last.ack_id < ack_id) && self.late.is_none() {
+    fn find(&self, ack_id: AckId) -> Option<&Entry> {
+        if self.in_order.back().is_none_or(|last| last.ack_id < ack_id) && self.out_of_order.is_none() {
             return None;
         }
-        if let Ok(at) = self.rising.binary_search_by_key(&ack_id, |executed| executed.ack_id) {
-            return self.rising.get(at);
+        if let Ok(position) = self.in_order.binary_search_by_key(&ack_id, |entry| entry.ack_id) {
+            return self.in_order.get(position);
         }
-        let late = self.late.as_ref()?;
-        let turn = late.turns.get(&ack_id)?;
-        let at = late.executed.binary_search_by_key(turn, |executed| executed.turn).ok()?;
-        late.executed.get(at)
+        let out_of_order = self.out_of_order.as_ref()?;
+        let insertion_number = out_of_order.index.get(&ack_id)?;
+        let position = out_of_order
+            .entries
+            .binary_search_by_key(insertion_number, |entry| entry.insertion_number)
+            .ok()?;
+        out_of_order.entries.get(position)
     }
 
     /// Remembers an executed request. An id that is already known keeps its position and fingerprint.
@@ -128,44 +132,45 @@ impl AckWindow {
             return;
         }
         if self.len() == self.capacity {
-            self.forget_oldest();
+            self.evict_oldest();
         }
-        let executed = Executed { ack_id, fingerprint, turn: self.turns };
-        self.turns += 1;
-        let is_late = self.rising.back().is_some_and(|last| last.ack_id > ack_id);
-        let room = self.capacity - self.len();
-        let ring = if is_late {
-            let late = self.late.get_or_insert_default();
-            late.turns.insert(ack_id, executed.turn);
-            &mut late.executed
+        let entry = Entry { ack_id, fingerprint, insertion_number: self.insertion_count };
+        self.insertion_count += 1;
+        let is_out_of_order = self.in_order.back().is_some_and(|last| last.ack_id > ack_id);
+        let free_slots = self.capacity - self.len();
+        let ring = if is_out_of_order {
+            let out_of_order = self.out_of_order.get_or_insert_default();
+            out_of_order.index.insert(ack_id, entry.insertion_number);
+            &mut out_of_order.entries
         } else {
-            &mut self.rising
+            &mut self.in_order
         };
         if ring.len() == ring.capacity() {
             // Double the allocation, but do not exceed the window's capacity.
-            ring.reserve_exact(ring.len().max(4).min(room));
+            ring.reserve_exact(ring.len().max(4).min(free_slots));
         }
-        ring.push_back(executed);
+        ring.push_back(entry);
     }
 
     fn len(&self) -> usize {
-        self.rising.len() + self.late.as_ref().map_or(0, |late| late.executed.len())
+        self.in_order.len() + self.out_of_order.as_ref().map_or(0, |out_of_order| out_of_order.entries.len())
     }
 
-    fn forget_oldest(&mut self) {
-        let first_late = self.late.as_ref().and_then(|late| late.executed.front());
-        let is_late = match (self.rising.front(), first_late) {
-            (Some(first), Some(late)) => late.turn < first.turn,
+    fn evict_oldest(&mut self) {
+        let first_out_of_order =
+            self.out_of_order.as_ref().and_then(|out_of_order| out_of_order.entries.front());
+        let is_out_of_order = match (self.in_order.front(), first_out_of_order) {
+            (Some(first), Some(out_of_order)) => out_of_order.insertion_number < first.insertion_number,
             (first, _) => first.is_none(),
         };
-        if !is_late {
-            self.rising.pop_front();
-        } else if let Some(late) = &mut self.late
-            && let Some(forgotten) = late.executed.pop_front()
+        if !is_out_of_order {
+            self.in_order.pop_front();
+        } else if let Some(out_of_order) = &mut self.out_of_order
+            && let Some(evicted) = out_of_order.entries.pop_front()
         {
-            late.turns.remove(&forgotten.ack_id);
-            if late.executed.is_empty() {
-                self.late = None;
+            out_of_order.index.remove(&evicted.ack_id);
+            if out_of_order.entries.is_empty() {
+                self.out_of_order = None;
             }
         }
     }
@@ -177,22 +182,22 @@ mod tests {
     use crate::wire::{GroupName, Upstream};
     use proptest::prelude::*;
 
-    fn fingerprint(of: u8) -> Fingerprint {
-        let group = GroupName::new(&format!("g{of}")).unwrap();
+    fn fingerprint(variant: u8) -> Fingerprint {
+        let group = GroupName::new(&format!("g{variant}")).unwrap();
         Fingerprint::of(&Upstream::JoinGroup { group, ack_id: None })
     }
 
     #[test]
-    fn an_id_under_another_fingerprint_is_a_mismatch() {
+    fn an_id_with_another_fingerprint_is_a_mismatch() {
         let mut window = AckWindow::new(4);
         window.insert(0, fingerprint(1));
-        assert_eq!(window.look_up(0, fingerprint(1)), Seen::Duplicate);
-        assert_eq!(window.look_up(0, fingerprint(2)), Seen::Mismatch);
-        assert_eq!(window.look_up(u64::MAX, fingerprint(1)), Seen::New);
+        assert_eq!(window.lookup(0, fingerprint(1)), AckIdStatus::Duplicate);
+        assert_eq!(window.lookup(0, fingerprint(2)), AckIdStatus::Mismatch);
+        assert_eq!(window.lookup(u64::MAX, fingerprint(1)), AckIdStatus::New);
     }
 
     #[test]
-    fn the_oldest_inserted_id_leaves_at_the_capacity() {
+    fn a_full_window_evicts_the_oldest_inserted_id() {
         let mut window = AckWindow::new(3);
         for id in [9, 1, 5] {
             window.insert(id, fingerprint(0));
@@ -205,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_window_of_rising_ids_takes_24_bytes_for_each() {
+    fn ascending_ids_take_24_bytes_each() {
         let mut window = AckWindow::new(10_000);
         (1..=30_000).for_each(|id| window.insert(id, fingerprint(0)));
         assert_eq!(window.memory_bytes(), 240_000);
@@ -213,41 +218,41 @@ mod tests {
     }
 
     #[test]
-    fn ids_in_any_order_leave_nothing_behind() {
+    fn out_of_order_ids_leak_no_memory() {
         let mut window = AckWindow::new(100);
         (0..10_000u64).for_each(|n| window.insert(n.wrapping_mul(0x9E37_79B9_7F4A_7C15), fingerprint(0)));
-        let late = window.late.as_ref().unwrap();
-        assert_eq!((window.executed().count(), late.turns.len()), (100, late.executed.len()));
-        let late_bytes = size_of::<Late>() + 100 * LATE_BYTES;
-        assert!(window.memory_bytes() <= 100 * 2 * size_of::<Executed>() + late_bytes);
+        let out_of_order = window.out_of_order.as_ref().unwrap();
+        assert_eq!((window.iter().count(), out_of_order.index.len()), (100, out_of_order.entries.len()));
+        let out_of_order_bytes = size_of::<OutOfOrder>() + 100 * INDEX_ENTRY_BYTES;
+        assert!(window.memory_bytes() <= 100 * 2 * size_of::<Entry>() + out_of_order_bytes);
         (1..=100).for_each(|id| window.insert(u64::MAX - 100 + id, fingerprint(0)));
-        assert!(window.late.is_none(), "its last id is forgotten");
+        assert!(window.out_of_order.is_none(), "its last id is forgotten");
     }
 
     proptest! {
         #[test]
-        fn a_window_equals_the_naive_list(ids in proptest::collection::vec((0u64..30, 0u8..3), 0..200)) {
+        fn the_window_behaves_like_a_simple_list(ids in proptest::collection::vec((0u64..30, 0u8..3), 0..200)) {
             let mut window = AckWindow::new(8);
-            let mut naive: Vec<(u64, Fingerprint)> = Vec::new();
-            for (id, of) in ids {
-                let expected = match naive.iter().find(|(known, _)| *known == id) {
-                    None => Seen::New,
-                    Some((_, known)) if *known == fingerprint(of) => Seen::Duplicate,
-                    Some(_) => Seen::Mismatch,
+            let mut model: Vec<(u64, Fingerprint)> = Vec::new();
+            for (id, variant) in ids {
+                let expected = match model.iter().find(|(existing, _)| *existing == id) {
+                    None => AckIdStatus::New,
+                    Some((_, existing)) if *existing == fingerprint(variant) => AckIdStatus::Duplicate,
+                    Some(_) => AckIdStatus::Mismatch,
                 };
-                prop_assert_eq!(window.look_up(id, fingerprint(of)), expected);
-                window.insert(id, fingerprint(of));
-                if expected == Seen::New {
-                    naive.push((id, fingerprint(of)));
-                    if naive.len() > 8 {
-                        naive.remove(0);
+                prop_assert_eq!(window.lookup(id, fingerprint(variant)), expected);
+                window.insert(id, fingerprint(variant));
+                if expected == AckIdStatus::New {
+                    model.push((id, fingerprint(variant)));
+                    if model.len() > 8 {
+                        model.remove(0);
                     }
                 }
-                let executed = |window: &AckWindow| -> Vec<AckKey> { window.executed().collect() };
+                let entries = |window: &AckWindow| -> Vec<AckKey> { window.iter().collect() };
                 let keys: Vec<AckKey> =
-                    naive.iter().map(|&(ack_id, fingerprint)| AckKey { ack_id, fingerprint }).collect();
-                prop_assert_eq!(executed(&window), &keys[..]);
-                prop_assert_eq!(executed(&AckWindow::restore(8, &keys)), keys);
+                    model.iter().map(|&(ack_id, fingerprint)| AckKey { ack_id, fingerprint }).collect();
+                prop_assert_eq!(entries(&window), &keys[..]);
+                prop_assert_eq!(entries(&AckWindow::restore(8, &keys)), keys);
             }
         }
     }

@@ -9,28 +9,28 @@ pub struct SessionEvents {
     /// The connection state set by event handlers.
     pub state: Option<HandlerState>,
     /// The number of boots that the session has lived through after its first.
-    pub boots: u32,
+    pub boot_count: u32,
     /// The number of events without an ack id in this boot.
-    pub counted: u64,
+    pub event_count: u64,
 }
 
 impl SessionEvents {
     /// Records that the session continues in another boot.
-    pub fn live_on(&mut self) {
-        self.boots = (self.boots + 1).min(EventId::BOOTS_MAX);
+    pub fn on_new_boot(&mut self) {
+        self.boot_count = (self.boot_count + 1).min(EventId::BOOTS_MAX);
     }
 
     /// Returns the handler call for a request, or `None` if the request is not a user event.
-    pub(super) fn call_of(&mut self, message: Upstream) -> Option<EventCall> {
+    pub(super) fn build_call(&mut self, message: Upstream) -> Option<EventCall> {
         let Upstream::Event { event, payload, metadata, ack_id } = message else { return None };
-        let id = ack_id.map_or_else(|| EventId::Counted(self.next_number()), EventId::OfAck);
+        let id = ack_id.map_or_else(|| EventId::FromCounter(self.next_number()), EventId::FromAckId);
         Some(EventCall { id, event, payload, metadata })
     }
 
     /// Allocates the next event number.
     pub fn next_number(&mut self) -> u64 {
-        self.counted += 1;
-        EventId::number(self.boots, self.counted)
+        self.event_count += 1;
+        EventId::number(self.boot_count, self.event_count)
     }
 }
 

@@ -17,8 +17,8 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use parking_lot::Mutex;
 
 use super::account::{Account, HubId, Principal};
+use super::ack_floor_tracker::AckFloorQueue;
 use super::ledger::{Ledger, Usage};
-use super::marking::Unmarked;
 
 /// The most sessions that one round selects. If they are not enough, another round follows.
 const VICTIMS_MAX: usize = 1024;
@@ -58,14 +58,14 @@ impl Thresholds {
     }
 
     /// Returns the growth in bytes that ends the pause after a round without victims.
-    fn growth(self) -> usize {
+    fn pause_growth_bytes(self) -> usize {
         self.budget_bytes / 64
     }
 }
 
 /// A session's entry in a census.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Candidate {
+pub struct EvictionCandidate {
     /// The session's total memory.
     pub usage: Usage,
     /// The session's key in its shard. On a tie, the lowest key is evicted first.
@@ -78,7 +78,7 @@ pub struct Candidate {
 
 /// The memory of one shard's sessions, by principal.
 #[derive(Debug)]
-pub struct Census {
+pub struct UsageReport {
     shard: u64,
     hub: HubId,
     sessions: usize,
@@ -93,12 +93,12 @@ pub struct Census {
 struct PrincipalUsage {
     usage: Usage,
     /// The principal's sessions, each with its shard.
-    candidates: BinaryHeap<(Candidate, u64)>,
+    candidates: BinaryHeap<(EvictionCandidate, u64)>,
 }
 
-impl Census {
+impl UsageReport {
     /// Counts a session that is not ending already.
-    pub fn add(&mut self, principal: Principal, candidate: Candidate) {
+    pub fn add(&mut self, principal: Principal, candidate: EvictionCandidate) {
         self.sessions += 1;
         if candidate.usage.bytes == 0 {
             return;
@@ -131,7 +131,7 @@ pub(super) struct Coordinator {
     state: Mutex<State>,
     /// A round starts only above this pressure: `usize::MAX` during a round, and raised after one without
     /// victims.
-    starts_above: AtomicUsize,
+    start_threshold: AtomicUsize,
 }
 
 #[derive(Debug, Default)]
@@ -139,15 +139,15 @@ struct State {
     members: BTreeMap<u64, Member>,
     last_shard: u64,
     /// The number of shards that have not submitted their census. Zero between rounds.
-    awaited: usize,
-    censuses: Vec<Census>,
+    pending_reports: usize,
+    reports: Vec<UsageReport>,
     pressure_at_start: usize,
 }
 
 #[derive(Debug)]
 struct Member {
     signal: Arc<Signal>,
-    is_awaited: bool,
+    is_report_pending: bool,
     victims: Vec<u64>,
 }
 
@@ -155,7 +155,7 @@ struct Member {
 struct Signal {
     is_raised: AtomicBool,
     /// Wakes the shard. Its driver polls this anyway, so eviction adds nothing to the cost of a turn.
-    wakeup: Arc<Unmarked>,
+    wakeup: Arc<AckFloorQueue>,
 }
 
 impl Signal {
@@ -167,63 +167,64 @@ impl Signal {
 
 /// The work that a round has for one shard.
 #[derive(Debug, Default)]
-pub struct Orders {
+pub struct EvictionWork {
     /// Keys of the sessions to end.
     pub victims: Vec<u64>,
     /// An empty census, if the round still lacks this shard's. It is filled after the victims have been
     /// ended.
-    pub census: Option<Census>,
+    pub report: Option<UsageReport>,
 }
 
 /// A live shard's membership in the rounds. Every round waits for all members.
 #[derive(Debug)]
-pub struct Participant {
+pub struct EvictionParticipant {
     coordinator: Arc<Coordinator>,
     shard: u64,
     hub: HubId,
     signal: Arc<Signal>,
 }
 
-impl Participant {
-    pub(super) fn new(coordinator: &Arc<Coordinator>, hub: HubId, wakeup: Arc<Unmarked>) -> Self {
+impl EvictionParticipant {
+    pub(super) fn new(coordinator: &Arc<Coordinator>, hub: HubId, wakeup: Arc<AckFloorQueue>) -> Self {
         let signal = Arc::new(Signal { is_raised: AtomicBool::new(false), wakeup });
         let mut state = coordinator.state.lock();
         state.last_shard += 1;
         let shard = state.last_shard;
-        state
-            .members
-            .insert(shard, Member { signal: Arc::clone(&signal), is_awaited: false, victims: Vec::new() });
+        state.members.insert(
+            shard,
+            Member { signal: Arc::clone(&signal), is_report_pending: false, victims: Vec::new() },
+        );
         Self { coordinator: Arc::clone(coordinator), shard, hub, signal }
     }
 
     /// Starts a round, unless one is running or the rounds are paused.
-    pub(super) fn request(&self, pressure: usize) {
-        let is_due = || pressure > self.coordinator.starts_above.load(Ordering::Relaxed);
-        if !is_due() {
+    pub(super) fn request_round(&self, pressure: usize) {
+        let should_start = || pressure > self.coordinator.start_threshold.load(Ordering::Relaxed);
+        if !should_start() {
             return;
         }
         let mut state = self.coordinator.state.lock();
-        if !is_due() {
+        if !should_start() {
             return;
         }
-        self.coordinator.starts_above.store(usize::MAX, Ordering::Relaxed);
+        self.coordinator.start_threshold.store(usize::MAX, Ordering::Relaxed);
         state.pressure_at_start = pressure;
-        state.awaited = state.members.len();
+        state.pending_reports = state.members.len();
         for member in state.members.values_mut() {
-            member.is_awaited = true;
+            member.is_report_pending = true;
             member.signal.raise();
         }
     }
 
     /// Takes this shard's orders, if there are new ones.
-    pub fn take_orders(&self) -> Option<Orders> {
+    pub fn take_work(&self) -> Option<EvictionWork> {
         let is_raised = &self.signal.is_raised;
         if !is_raised.load(Ordering::Relaxed) || !is_raised.swap(false, Ordering::Acquire) {
             return None;
         }
         let mut state = self.coordinator.state.lock();
         let member = state.members.get_mut(&self.shard)?;
-        let census = member.is_awaited.then(|| Census {
+        let report = member.is_report_pending.then(|| UsageReport {
             shard: self.shard,
             hub: self.hub,
             sessions: 0,
@@ -232,69 +233,71 @@ impl Participant {
             principals: BTreeMap::new(),
             victims_max: VICTIMS_MAX,
         });
-        Some(Orders { victims: std::mem::take(&mut member.victims), census })
+        Some(EvictionWork { victims: std::mem::take(&mut member.victims), report })
     }
 
     /// Submits a census; the last one completes the round. Returns true if the round had no victims. Rounds
-    /// are then paused until the pressure grows or the caller calls [`Participant::end_pause`].
-    pub(super) fn submit(&self, mut census: Census, pressure: usize, thresholds: Thresholds) -> bool {
-        census.truncate(pressure);
+    /// are then paused until the pressure grows or the caller calls [`EvictionParticipant::end_pause`].
+    pub(super) fn submit(&self, mut report: UsageReport, pressure: usize, thresholds: Thresholds) -> bool {
+        report.truncate(pressure);
         let mut state = self.coordinator.state.lock();
         let member = state.members.get_mut(&self.shard);
-        if !member.is_some_and(|member| std::mem::take(&mut member.is_awaited)) {
+        if !member.is_some_and(|member| std::mem::take(&mut member.is_report_pending)) {
             return false;
         }
-        state.censuses.push(census);
-        state.awaited -= 1;
-        if state.awaited > 0 {
+        state.reports.push(report);
+        state.pending_reports -= 1;
+        if state.pending_reports > 0 {
             return false;
         }
-        let victims = plan(std::mem::take(&mut state.censuses), thresholds);
+        let victims = select_victims(std::mem::take(&mut state.reports), thresholds);
         for (shard, session) in &victims {
             if let Some(member) = state.members.get_mut(shard) {
                 member.victims.push(*session);
                 member.signal.raise();
             }
         }
-        let starts_above = if victims.is_empty() { state.pressure_at_start + thresholds.growth() } else { 0 };
-        self.coordinator.starts_above.store(starts_above, Ordering::Relaxed);
+        let start_threshold =
+            if victims.is_empty() { state.pressure_at_start + thresholds.pause_growth_bytes() } else { 0 };
+        self.coordinator.start_threshold.store(start_threshold, Ordering::Relaxed);
         victims.is_empty()
     }
 
     /// Ends the pause after a round without victims.
     pub fn end_pause(&self) {
         let state = self.coordinator.state.lock();
-        if state.awaited == 0 {
-            self.coordinator.starts_above.store(0, Ordering::Relaxed);
+        if state.pending_reports == 0 {
+            self.coordinator.start_threshold.store(0, Ordering::Relaxed);
         }
     }
 }
 
-impl Drop for Participant {
+impl Drop for EvictionParticipant {
     fn drop(&mut self) {
         let mut state = self.coordinator.state.lock();
-        let was_awaited = state.members.remove(&self.shard).is_some_and(|member| member.is_awaited);
-        state.awaited -= usize::from(was_awaited);
-        state.censuses.retain(|census| census.shard != self.shard);
-        if state.awaited == 0 {
+        let was_report_pending =
+            state.members.remove(&self.shard).is_some_and(|member| member.is_report_pending);
+        state.pending_reports -= usize::from(was_report_pending);
+        state.reports.retain(|report| report.shard != self.shard);
+        if state.pending_reports == 0 {
             // No shard may be left to complete the round or to end the pause, so the next request starts a
             // new round.
-            state.censuses.clear();
-            self.coordinator.starts_above.store(0, Ordering::Relaxed);
+            state.reports.clear();
+            self.coordinator.start_threshold.store(0, Ordering::Relaxed);
         }
     }
 }
 
 /// Returns the victims as (shard, session) pairs. Repeatedly takes the largest session of the account that
 /// [`Ledger::largest`] selects.
-fn plan(censuses: Vec<Census>, thresholds: Thresholds) -> Vec<(u64, u64)> {
-    let sum = |field: fn(&Census) -> usize| censuses.iter().map(field).sum::<usize>();
-    let (bytes, sessions) = (sum(|census| census.bytes), sum(|census| census.sessions));
-    let pressure = thresholds.pressure(bytes, sum(|census| census.state_bytes));
+fn select_victims(reports: Vec<UsageReport>, thresholds: Thresholds) -> Vec<(u64, u64)> {
+    let sum = |field: fn(&UsageReport) -> usize| reports.iter().map(field).sum::<usize>();
+    let (bytes, sessions) = (sum(|report| report.bytes), sum(|report| report.sessions));
+    let pressure = thresholds.pressure(bytes, sum(|report| report.state_bytes));
     if pressure <= thresholds.budget_bytes {
         return Vec::new();
     }
-    let mut ranking = Candidates::new(censuses);
+    let mut ranking = CandidateQueue::new(reports);
     let mut excess = pressure - thresholds.target();
     // Other gateways hold the same messages and compute the same plan, so their victims count as freed, up to
     // the hard limit.
@@ -323,36 +326,36 @@ fn plan(censuses: Vec<Census>, thresholds: Thresholds) -> Vec<(u64, u64)> {
 
 /// The listed sessions of all shards, in the order of eviction.
 #[derive(Default)]
-struct Candidates {
+struct CandidateQueue {
     ledger: Ledger,
-    by_account: BTreeMap<Account, BinaryHeap<(Candidate, u64)>>,
+    by_account: BTreeMap<Account, BinaryHeap<(EvictionCandidate, u64)>>,
     victims_left: BTreeMap<u64, usize>,
 }
 
-impl Candidates {
-    fn new(censuses: Vec<Census>) -> Self {
-        let mut all = Self::default();
-        for Census { shard, hub, mut bytes, principals, victims_max, .. } in censuses {
+impl CandidateQueue {
+    fn new(reports: Vec<UsageReport>) -> Self {
+        let mut queue = Self::default();
+        for UsageReport { shard, hub, mut bytes, principals, victims_max, .. } in reports {
             for (principal, mut entry) in principals {
                 let account = Account { hub, principal };
-                all.ledger.change(account, Usage::default(), entry.usage);
-                all.by_account.entry(account).or_default().append(&mut entry.candidates);
+                queue.ledger.update(account, Usage::default(), entry.usage);
+                queue.by_account.entry(account).or_default().append(&mut entry.candidates);
                 bytes -= entry.usage.bytes;
             }
-            all.ledger.add_unlisted(hub, bytes);
-            all.victims_left.insert(shard, victims_max);
+            queue.ledger.add_unlisted(hub, bytes);
+            queue.victims_left.insert(shard, victims_max);
         }
-        all
+        queue
     }
 
     /// Returns the next session and its shard, or `None` if the censuses do not list enough to determine it.
-    fn pop(&mut self) -> Option<(Candidate, u64)> {
+    fn pop(&mut self) -> Option<(EvictionCandidate, u64)> {
         let account = self.ledger.largest()?;
         let (candidate, shard) = self.by_account.get_mut(&account)?.pop()?;
-        self.ledger.change(account, candidate.usage, Usage::default());
-        let left = self.victims_left.get_mut(&shard)?;
-        *left -= 1;
-        if *left == 0 {
+        self.ledger.update(account, candidate.usage, Usage::default());
+        let remaining = self.victims_left.get_mut(&shard)?;
+        *remaining -= 1;
+        if *remaining == 0 {
             self.by_account.clear();
         }
         Some((candidate, shard))
@@ -365,35 +368,35 @@ mod tests {
 
     const THRESHOLDS: Thresholds = Thresholds { budget_bytes: 1_000, partial_bytes: 0 };
 
-    fn participants<const N: usize>() -> [Participant; N] {
+    fn participants<const N: usize>() -> [EvictionParticipant; N] {
         let coordinator = Arc::default();
-        std::array::from_fn(|hub| Participant::new(&coordinator, HubId(hub as u64), Arc::default()))
+        std::array::from_fn(|hub| EvictionParticipant::new(&coordinator, HubId(hub as u64), Arc::default()))
     }
 
     /// Submits sessions, each given as principal, bytes and state bytes. Returns true if the rounds are
     /// paused.
-    fn submit(shard: &Participant, sessions: impl IntoIterator<Item = (u64, usize, usize)>) -> bool {
-        let mut census = shard.take_orders().unwrap().census.unwrap();
+    fn submit(shard: &EvictionParticipant, sessions: impl IntoIterator<Item = (u64, usize, usize)>) -> bool {
+        let mut report = shard.take_work().unwrap().report.unwrap();
         for ((principal, bytes, state_bytes), key) in sessions.into_iter().zip(0..) {
             let usage = Usage::exclusive(bytes);
-            census.add(
+            report.add(
                 Principal(principal),
-                Candidate { usage, session: Reverse(key), state_bytes, is_local: true },
+                EvictionCandidate { usage, session: Reverse(key), state_bytes, is_local: true },
             );
         }
-        let pressure = census.bytes;
-        shard.submit(census, pressure, THRESHOLDS)
+        let pressure = report.bytes;
+        shard.submit(report, pressure, THRESHOLDS)
     }
 
-    fn victims(shard: &Participant) -> Vec<u64> {
-        shard.take_orders().unwrap_or_default().victims
+    fn victims(shard: &EvictionParticipant) -> Vec<u64> {
+        shard.take_work().unwrap_or_default().victims
     }
 
     #[test]
     fn a_round_at_its_limit_does_not_move_on_to_other_hubs() {
         for principals in [1, 5_000] {
             let [flooded, other] = participants();
-            other.request(2_000);
+            other.request_round(2_000);
             submit(&flooded, (0..5_000).map(|n| (n % principals, 10, 0)));
             submit(&other, [(9_000, 500, 0)]);
             assert_eq!((victims(&flooded).len(), victims(&other).len()), (VICTIMS_MAX, 0));
@@ -403,33 +406,33 @@ mod tests {
     #[test]
     fn a_round_removes_a_limited_amount_of_state() {
         let [shard] = participants();
-        shard.request(2_000);
+        shard.request_round(2_000);
         submit(&shard, [(1, VICTIM_STATE_BYTES_MAX / 2, VICTIM_STATE_BYTES_MAX / 2); 5]);
         assert_eq!(victims(&shard), [0, 1]);
     }
 
     #[test]
-    fn memory_that_no_session_holds_evicts_nobody_and_pauses_the_rounds() {
+    fn memory_that_no_session_holds_causes_no_eviction_and_pauses_the_rounds() {
         let [shard] = participants();
-        shard.request(2_000);
+        shard.request_round(2_000);
         assert!(submit(&shard, [(1, 1_000, 0)]));
-        shard.request(2_000 + THRESHOLDS.growth());
-        assert!(shard.take_orders().is_none());
-        shard.request(2_001 + THRESHOLDS.growth());
+        shard.request_round(2_000 + THRESHOLDS.pause_growth_bytes());
+        assert!(shard.take_work().is_none());
+        shard.request_round(2_001 + THRESHOLDS.pause_growth_bytes());
         assert!(submit(&shard, []));
         shard.end_pause();
-        shard.request(2_000);
-        assert!(shard.take_orders().is_some());
+        shard.request_round(2_000);
+        assert!(shard.take_work().is_some());
     }
 
     #[test]
     fn a_shard_that_closes_during_a_round_does_not_block_the_next() {
-        let [stays, closes] = participants();
-        stays.request(2_000);
-        submit(&stays, [(1, 2_000, 0)]);
-        drop(closes);
-        stays.request(2_000);
-        submit(&stays, [(1, 2_000, 0)]);
-        assert_eq!(victims(&stays), [0]);
+        let [open_shard, closing_shard] = participants();
+        open_shard.request_round(2_000);
+        submit(&open_shard, [(1, 2_000, 0)]);
+        drop(closing_shard);
+        open_shard.request_round(2_000);
+        submit(&open_shard, [(1, 2_000, 0)]);
+        assert_eq!(victims(&open_shard), [0]);
     }
 }

@@ -6,7 +6,7 @@ use std::ops::AddAssign;
 use super::account::{Account, HubId, Principal};
 
 /// A principal is dominant if its usage times this factor exceeds that of the largest hub.
-const PRINCIPAL_FACTOR: usize = 2;
+const DOMINANCE_FACTOR: usize = 2;
 
 /// An amount of memory.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -42,17 +42,17 @@ pub(super) struct Ledger {
 
 impl Ledger {
     /// Replaces one part of an account's usage with another.
-    pub fn change(&mut self, account: Account, from: Usage, to: Usage) {
+    pub fn update(&mut self, account: Account, from: Usage, to: Usage) {
         let Account { hub, principal } = account;
-        self.hubs.change((), hub.0, from.bytes, to.bytes);
-        self.principals.change((), principal.0, from.bytes, to.bytes);
-        self.principals_in_hub.change(hub, principal.0, from.weight, to.weight);
-        self.hubs_of_principal.change(principal, hub.0, from.bytes, to.bytes);
+        self.hubs.update((), hub.0, from.bytes, to.bytes);
+        self.principals.update((), principal.0, from.bytes, to.bytes);
+        self.principals_in_hub.update(hub, principal.0, from.weight, to.weight);
+        self.hubs_of_principal.update(principal, hub.0, from.bytes, to.bytes);
     }
 
     /// Adds bytes that count towards a hub, but belong to principals too small to be listed.
     pub fn add_unlisted(&mut self, hub: HubId, bytes: usize) {
-        self.hubs.change((), hub.0, 0, bytes);
+        self.hubs.update((), hub.0, 0, bytes);
     }
 
     /// Returns the account that must give memory back next.
@@ -63,7 +63,7 @@ impl Ledger {
     pub fn largest(&self) -> Option<Account> {
         let (hub_bytes, hub) = self.hubs.largest(())?;
         let (principal_bytes, principal) = self.principals.largest(())?;
-        let (hub, principal) = if principal_bytes.saturating_mul(PRINCIPAL_FACTOR) > hub_bytes {
+        let (hub, principal) = if principal_bytes.saturating_mul(DOMINANCE_FACTOR) > hub_bytes {
             (self.hubs_of_principal.largest(Principal(principal))?.1, principal)
         } else {
             (hub, self.principals_in_hub.largest(HubId(hub))?.1)
@@ -86,7 +86,7 @@ impl<G> Default for Ranking<G> {
 }
 
 impl<G: Copy + Ord> Ranking<G> {
-    fn change(&mut self, group: G, key: u64, from: usize, to: usize) {
+    fn update(&mut self, group: G, key: u64, from: usize, to: usize) {
         let before = self.sums.remove(&(group, key)).unwrap_or_default();
         self.order.remove(&(group, before, key));
         let after = (before + to).saturating_sub(from);
@@ -112,32 +112,32 @@ mod tests {
         let mut ledger = Ledger::default();
         for (hub, principal, bytes) in accounts {
             let account = Account { hub: HubId(hub), principal: Principal(principal) };
-            ledger.change(account, Usage::default(), Usage::exclusive(bytes));
+            ledger.update(account, Usage::default(), Usage::exclusive(bytes));
         }
         let Account { hub, principal } = ledger.largest().unwrap();
         (hub.0, principal.0)
     }
 
     #[test]
-    fn many_names_in_one_hub_pay_before_a_larger_principal_of_another_hub() {
-        assert_eq!(largest((0..90).map(|name| (1, name, 10)).chain([(2, 500, 100)])).0, 1);
+    fn a_hub_with_many_small_principals_is_selected_before_a_larger_principal_elsewhere() {
+        assert_eq!(largest((0..90).map(|principal| (1, principal, 10)).chain([(2, 500, 100)])).0, 1);
     }
 
     #[test]
-    fn one_name_in_many_hubs_pays_before_the_largest_hub() {
+    fn a_principal_spread_over_many_hubs_is_selected_before_the_largest_hub() {
         assert_eq!(largest((0..90).map(|hub| (hub, 1, 10)).chain([(500, 2, 100)])).1, 1);
     }
 
     #[test]
-    fn a_dominant_principal_pays_before_a_larger_hub_of_small_ones() {
-        assert_eq!(largest((0..60).map(|name| (1, name, 10)).chain([(2, 500, 400)])), (2, 500));
+    fn a_dominant_principal_is_selected_before_a_larger_hub_of_small_principals() {
+        assert_eq!(largest((0..60).map(|principal| (1, principal, 10)).chain([(2, 500, 400)])), (2, 500));
     }
 
     #[test]
-    fn an_empty_account_leaves_nothing_behind() {
+    fn an_empty_account_is_removed() {
         let (mut ledger, account) = (Ledger::default(), Account::application(HubId(1)));
-        ledger.change(account, Usage::default(), Usage::exclusive(5));
-        ledger.change(account, Usage::exclusive(5), Usage::default());
+        ledger.update(account, Usage::default(), Usage::exclusive(5));
+        ledger.update(account, Usage::exclusive(5), Usage::default());
         assert_eq!(format!("{ledger:?}"), format!("{:?}", Ledger::default()));
     }
 }

@@ -11,7 +11,7 @@ pub struct OutboxLimits {
 
 /// Limits on a socket's pending requests and replies. The socket is not read while any limit is reached (R9).
 #[derive(Debug, Clone, Copy)]
-pub struct RequestBounds {
+pub struct RequestLimits {
     /// The maximum number of requests that have been read but not resolved.
     pub requests_max: usize,
     /// The maximum total size of those requests, in bytes.

@@ -4,12 +4,12 @@ use std::borrow::Borrow;
 use std::collections::BTreeSet;
 
 use crate::wire::limits::GROUP_NAMES_BYTES_MAX;
-use crate::wire::{GroupName, allocated};
+use crate::wire::{GroupName, allocation_bytes};
 
 /// The approximate memory of a membership in bytes, excluding the name's text: the name's allocation, the
 /// entry here, and the session's entry in the group. The real cost is half of this in a large group, and 1.5
 /// times this for a group's only member, which also pays for the group.
-const MEMBERSHIP_BYTES: usize = allocated(192);
+const MEMBERSHIP_BYTES: usize = allocation_bytes(192);
 
 /// The set of groups that a session is in. The total size of the names is updated on each change, so that the
 /// cost of a join does not grow with the number of groups (R15).
@@ -71,12 +71,15 @@ impl Memberships {
         self.first.is_none()
     }
 
-    /// Returns the intersection with `named`. Iterates over the smaller of the two sets.
-    pub fn among<'a, N: Borrow<GroupName> + Ord>(&'a self, named: &'a BTreeSet<N>) -> Vec<&'a GroupName> {
-        if self.len() < named.len() {
-            self.iter().filter(|group| named.contains::<GroupName>(group)).collect()
+    /// Returns the intersection with `groups`. Iterates over the smaller of the two sets.
+    pub fn intersection<'a, N: Borrow<GroupName> + Ord>(
+        &'a self,
+        groups: &'a BTreeSet<N>,
+    ) -> Vec<&'a GroupName> {
+        if self.len() < groups.len() {
+            self.iter().filter(|group| groups.contains::<GroupName>(group)).collect()
         } else {
-            named.iter().map(Borrow::borrow).filter(|group| self.contains::<GroupName>(group)).collect()
+            groups.iter().map(Borrow::borrow).filter(|group| self.contains::<GroupName>(group)).collect()
         }
     }
 
@@ -113,7 +116,10 @@ pub fn group_name_bytes<'a>(groups: impl Iterator<Item = &'a GroupName>) -> usiz
 
 /// Returns true if these groups are within a session's limits on count and name bytes. `groups` must not
 /// contain duplicates.
-pub fn may_be_in<'a>(groups: impl ExactSizeIterator<Item = &'a GroupName>, groups_max: usize) -> bool {
+pub fn is_within_group_limits<'a>(
+    groups: impl ExactSizeIterator<Item = &'a GroupName>,
+    groups_max: usize,
+) -> bool {
     groups.len() <= groups_max && group_name_bytes(groups) <= GROUP_NAMES_BYTES_MAX
 }
 
@@ -126,13 +132,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn memberships_are_a_sorted_set_that_knows_its_bytes(
-            first in vec("[a-c]{1,3}", 0..4),
+        fn memberships_behave_like_a_sorted_set_and_track_their_size(
+            initial in vec("[a-c]{1,3}", 0..4),
             steps in vec(("[a-c]{1,3}", any::<bool>()), 0..40),
         ) {
             let group = |name: &String| GroupName::new(name).unwrap();
-            let mut memberships: Memberships = first.iter().map(group).collect();
-            let mut set: BTreeSet<GroupName> = first.iter().map(group).collect();
+            let mut memberships: Memberships = initial.iter().map(group).collect();
+            let mut set: BTreeSet<GroupName> = initial.iter().map(group).collect();
             for (name, is_join) in &steps {
                 prop_assert_eq!(memberships.contains(name.as_str()), set.contains(name.as_str()));
                 if *is_join {

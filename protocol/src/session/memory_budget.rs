@@ -16,19 +16,19 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use parking_lot::Mutex;
 
 use super::account::{Account, HubId, Principal};
-use super::eviction::{Census, Coordinator, Participant, Thresholds};
-use super::marking::Unmarked;
+use super::ack_floor_tracker::AckFloorQueue;
+use super::eviction::{Coordinator, EvictionParticipant, Thresholds, UsageReport};
 use super::partial_messages::{Abort, PartialKey, PartialMessages};
 
 /// The part of the budget that partial messages may always use, as a divisor. Above that share they are
 /// aborted instead of causing evictions, because an abort loses nothing.
-const HALF_MESSAGES_SHARE: usize = 4;
+const PARTIAL_MESSAGES_DIVISOR: usize = 4;
 
 /// The part of the budget for ended sessions whose notification to the application is pending, as a divisor.
 /// Above that share, further notifications are dropped.
-const UNTOLD_SHARE: usize = 4;
+const NOTIFICATIONS_DIVISOR: usize = 4;
 /// The minimum size of that share, in bytes.
-const UNTOLD_BYTES_MIN: usize = 4 * 1024 * 1024;
+const NOTIFICATION_BYTES_MIN: usize = 4 * 1024 * 1024;
 
 /// The minimum reservation of a new session, in bytes, unless the budget is tiny. It exceeds the largest
 /// membership.
@@ -43,19 +43,19 @@ pub struct MemoryBudget {
     /// Session state, which is held until the session ends.
     state_bytes: AtomicUsize,
     /// Ended sessions whose notification to the application is pending.
-    untold_bytes: AtomicUsize,
+    notification_bytes: AtomicUsize,
     sessions: AtomicUsize,
     bytes_max: usize,
-    /// A temporary increase of the budget (see `lend`). At most `bytes_max` of it takes effect.
-    lent_bytes: AtomicUsize,
+    /// A temporary increase of the budget (see `raise_limit`). At most `bytes_max` of it takes effect.
+    extra_bytes: AtomicUsize,
     hub: HubId,
-    process: Arc<Process>,
-    whole: Option<Arc<MemoryBudget>>,
+    process: Arc<ProcessState>,
+    root: Option<Arc<MemoryBudget>>,
 }
 
 /// The state that exists once per process, not in each part.
 #[derive(Debug, Default)]
-struct Process {
+struct ProcessState {
     /// Session state that in-flight records will add, in bytes.
     reserved_bytes: AtomicUsize,
     /// Charged for each session on top of its state.
@@ -76,7 +76,7 @@ impl StateAccounts {
         self.0.get(&account).copied().unwrap_or_default()
     }
 
-    fn change(&mut self, account: Account, from: usize, to: usize) {
+    fn update(&mut self, account: Account, from: usize, to: usize) {
         let application = Account::application(account.hub);
         for account in std::iter::once(account).chain((account != application).then_some(application)) {
             let bytes = self.0.entry(account).or_default();
@@ -91,25 +91,26 @@ impl StateAccounts {
 impl MemoryBudget {
     /// Creates a budget of `bytes_max` bytes.
     pub fn new(bytes_max: usize) -> Self {
-        Self::within(bytes_max, HubId::default(), None)
+        Self::with_root(bytes_max, HubId::default(), None)
     }
 
     /// Creates a budget that also charges `overhead_bytes` for each session, so that empty sessions cannot
     /// pile up without limit.
     pub fn with_session_overhead(bytes_max: usize, overhead_bytes: usize) -> Self {
         let mut budget = Self::new(bytes_max);
-        budget.process = Arc::new(Process { session_overhead_bytes: overhead_bytes, ..Process::default() });
+        budget.process =
+            Arc::new(ProcessState { session_overhead_bytes: overhead_bytes, ..ProcessState::default() });
         budget
     }
 
     /// Returns the budget for the shards of one hub, which charges their memory to that hub.
     pub fn for_hub(self: &Arc<Self>, hub: HubId) -> Arc<Self> {
-        let whole = self.whole.as_ref().unwrap_or(self);
-        Arc::new(Self::within(self.bytes_max, hub, Some(Arc::clone(whole))))
+        let root = self.root.as_ref().unwrap_or(self);
+        Arc::new(Self::with_root(self.bytes_max, hub, Some(Arc::clone(root))))
     }
 
     /// Creates a part for one shard. Charges to the part also count towards the whole budget.
-    pub fn part(self: &Arc<Self>) -> Arc<Self> {
+    pub fn for_shard(self: &Arc<Self>) -> Arc<Self> {
         self.for_hub(self.hub)
     }
 
@@ -129,53 +130,53 @@ impl MemoryBudget {
     }
 
     /// Returns the bytes of all partially received messages in the process.
-    pub fn half_message_bytes(&self) -> usize {
+    pub fn partial_message_bytes(&self) -> usize {
         self.process.partial_bytes.load(Ordering::Relaxed)
     }
 
     /// Returns the number of sessions in the process, including detached ones and those being opened.
-    pub fn sessions(&self) -> usize {
-        self.whole().own_sessions()
+    pub fn process_sessions(&self) -> usize {
+        self.root().local_sessions()
     }
 
     /// Returns true if there is memory to queue the application's notification of one more ended session.
-    pub fn has_room_for_untold(&self) -> bool {
-        match &self.whole {
-            Some(whole) => whole.has_room_for_untold(),
+    pub fn has_capacity_for_notification(&self) -> bool {
+        match &self.root {
+            Some(root) => root.has_capacity_for_notification(),
             None => {
-                let bytes_max = (self.bytes_max / UNTOLD_SHARE).max(UNTOLD_BYTES_MIN);
-                self.untold_bytes.load(Ordering::Relaxed) < bytes_max
+                let bytes_max = (self.bytes_max / NOTIFICATIONS_DIVISOR).max(NOTIFICATION_BYTES_MIN);
+                self.notification_bytes.load(Ordering::Relaxed) < bytes_max
             }
         }
     }
 
     /// Adjusts the bytes held for ended sessions whose notification is pending.
-    pub fn change_untold(&self, by: isize) {
-        self.untold_bytes.fetch_add(by as usize, Ordering::Relaxed);
-        self.whole.iter().for_each(|whole| whole.change_untold(by));
+    pub fn adjust_notification_bytes(&self, delta: isize) {
+        self.notification_bytes.fetch_add(delta as usize, Ordering::Relaxed);
+        self.root.iter().for_each(|root| root.adjust_notification_bytes(delta));
     }
 
     /// Returns true if this many more bytes of session state fit into the budget, in addition to all
     /// reservations.
-    pub fn has_room_for_state(&self, bytes: usize) -> bool {
-        let whole = self.whole();
-        let taken = whole.state_bytes() + self.process.reserved_bytes.load(Ordering::Relaxed);
-        taken.saturating_add(bytes) <= whole.allowed_bytes()
+    pub fn has_capacity_for_state(&self, bytes: usize) -> bool {
+        let root = self.root();
+        let committed = root.state_bytes() + self.process.reserved_bytes.load(Ordering::Relaxed);
+        committed.saturating_add(bytes) <= root.limit_bytes()
     }
 
     /// Returns true if [`MemoryBudget::reserve`] would succeed now.
-    pub fn admits(&self, account: Account, bytes: usize) -> bool {
-        self.admits_with(&self.process.state_accounts.lock(), account, bytes)
+    pub fn can_reserve(&self, account: Account, bytes: usize) -> bool {
+        self.can_reserve_locked(&self.process.state_accounts.lock(), account, bytes)
     }
 
     /// Reserves bytes of session state for an account. Returns `None` above the hard limit, or if the budget
     /// is full and the account is large.
     pub fn reserve(&self, account: Account, bytes: usize) -> Option<Reservation> {
         let mut accounts = self.process.state_accounts.lock();
-        if !self.admits_with(&accounts, account, bytes) {
+        if !self.can_reserve_locked(&accounts, account, bytes) {
             return None;
         }
-        accounts.change(account, 0, bytes);
+        accounts.update(account, 0, bytes);
         self.process.reserved_bytes.fetch_add(bytes, Ordering::Relaxed);
         Some(Reservation { process: Arc::clone(&self.process), account, bytes })
     }
@@ -189,129 +190,130 @@ impl MemoryBudget {
     /// Between the budget and the hard limit, an account must leave free twice its own state plus an eighth
     /// of its hub's. So the largest accounts are refused first and cannot take the space that smaller ones
     /// need. Evictions restore that space.
-    fn admits_with(&self, accounts: &StateAccounts, account: Account, bytes: usize) -> bool {
-        let (whole, thresholds) = (self.whole(), self.thresholds());
+    fn can_reserve_locked(&self, accounts: &StateAccounts, account: Account, bytes: usize) -> bool {
+        let (root, thresholds) = (self.root(), self.thresholds());
         let reserved = self.process.reserved_bytes.load(Ordering::Relaxed);
-        let taken = whole.used_bytes() + whole.state_bytes() + thresholds.partial_bytes + reserved;
-        let Some(free) = thresholds.hard_limit().checked_sub(taken.saturating_add(bytes)) else {
+        let committed = root.used_bytes() + root.state_bytes() + thresholds.partial_bytes + reserved;
+        let Some(free) = thresholds.hard_limit().checked_sub(committed.saturating_add(bytes)) else {
             return false;
         };
-        self.has_room_for_state(bytes) || {
-            let (own, hub) = (accounts.get(account) + bytes, accounts.get(Account::application(account.hub)));
-            own.saturating_mul(2).saturating_add(hub / 8) <= free
+        self.has_capacity_for_state(bytes) || {
+            let (account_bytes, hub_bytes) =
+                (accounts.get(account) + bytes, accounts.get(Account::application(account.hub)));
+            account_bytes.saturating_mul(2).saturating_add(hub_bytes / 8) <= free
         }
     }
 
     /// Returns the number of sessions in this part, including those being opened.
-    pub fn own_sessions(&self) -> usize {
+    pub fn local_sessions(&self) -> usize {
         self.sessions.load(Ordering::Relaxed)
     }
 
     /// Makes a live shard take part in eviction rounds. `wakeup` wakes it when it has orders.
-    pub fn participate(&self, wakeup: Arc<Unmarked>) -> Participant {
-        Participant::new(&self.process.coordinator, self.hub, wakeup)
+    pub fn join_eviction_rounds(&self, wakeup: Arc<AckFloorQueue>) -> EvictionParticipant {
+        EvictionParticipant::new(&self.process.coordinator, self.hub, wakeup)
     }
 
     /// Starts an eviction round if the process is over its budget.
-    pub fn check_pressure(&self, participant: &Participant) {
+    pub fn check_pressure(&self, participant: &EvictionParticipant) {
         let thresholds = self.thresholds();
         let pressure = self.pressure(thresholds);
         if pressure > thresholds.budget_bytes {
-            participant.request(pressure);
+            participant.request_round(pressure);
         }
     }
 
     /// Submits a shard's census. Returns true if the rounds are now paused; the caller must end the pause
     /// later.
-    pub fn submit(&self, participant: &Participant, census: Census) -> bool {
+    pub fn submit_report(&self, participant: &EvictionParticipant, report: UsageReport) -> bool {
         let thresholds = self.thresholds();
-        participant.submit(census, self.pressure(thresholds), thresholds)
+        participant.submit(report, self.pressure(thresholds), thresholds)
     }
 
-    /// Raises the budget until `take_back` is called. This covers the data that a shard has restored from its
+    /// Raises the budget until `restore_limit` is called. This covers the data that a shard has restored from its
     /// log, which was within the budget before the restart (R14).
-    pub fn lend(&self, bytes: usize) {
-        self.lent_bytes.fetch_add(bytes, Ordering::Relaxed);
-        self.whole.iter().for_each(|whole| whole.lend(bytes));
+    pub fn raise_limit(&self, bytes: usize) {
+        self.extra_bytes.fetch_add(bytes, Ordering::Relaxed);
+        self.root.iter().for_each(|root| root.raise_limit(bytes));
     }
 
-    /// Ends the temporary increase that `lend` gave this part.
-    pub fn take_back(&self) {
-        let lent = self.lent_bytes.swap(0, Ordering::Relaxed);
-        if let Some(whole) = &self.whole {
-            whole.lent_bytes.fetch_sub(lent, Ordering::Relaxed);
+    /// Ends the temporary increase that `raise_limit` gave this part.
+    pub fn restore_limit(&self) {
+        let extra = self.extra_bytes.swap(0, Ordering::Relaxed);
+        if let Some(root) = &self.root {
+            root.extra_bytes.fetch_sub(extra, Ordering::Relaxed);
         }
     }
 
     /// Returns the current budget in bytes, including any temporary increase.
-    fn allowed_bytes(&self) -> usize {
-        self.bytes_max.saturating_add(self.lent_bytes.load(Ordering::Relaxed).min(self.bytes_max))
+    fn limit_bytes(&self) -> usize {
+        self.bytes_max.saturating_add(self.extra_bytes.load(Ordering::Relaxed).min(self.bytes_max))
     }
 
-    fn whole(&self) -> &Self {
-        self.whole.as_deref().unwrap_or(self)
+    fn root(&self) -> &Self {
+        self.root.as_deref().unwrap_or(self)
     }
 
     fn thresholds(&self) -> Thresholds {
-        let partial_bytes = self.half_message_bytes().min(self.half_messages_share());
-        Thresholds { budget_bytes: self.whole().allowed_bytes(), partial_bytes }
+        let partial_bytes = self.partial_message_bytes().min(self.partial_messages_share());
+        Thresholds { budget_bytes: self.root().limit_bytes(), partial_bytes }
     }
 
     fn pressure(&self, thresholds: Thresholds) -> usize {
-        let whole = self.whole();
-        let state_bytes = whole.state_bytes();
-        thresholds.pressure(whole.used_bytes() + state_bytes, state_bytes)
+        let root = self.root();
+        let state_bytes = root.state_bytes();
+        thresholds.pressure(root.used_bytes() + state_bytes, state_bytes)
     }
 
     /// Returns the bytes by which partial messages exceed both their share and the unused part of the budget.
     fn partial_excess(&self) -> usize {
         let thresholds = Thresholds { partial_bytes: 0, ..self.thresholds() };
-        let room = thresholds.budget_bytes.saturating_sub(self.pressure(thresholds));
-        self.half_message_bytes().saturating_sub(room.max(self.half_messages_share()))
+        let unused = thresholds.budget_bytes.saturating_sub(self.pressure(thresholds));
+        self.partial_message_bytes().saturating_sub(unused.max(self.partial_messages_share()))
     }
 
-    fn half_messages_share(&self) -> usize {
-        self.bytes_max / HALF_MESSAGES_SHARE
+    fn partial_messages_share(&self) -> usize {
+        self.bytes_max / PARTIAL_MESSAGES_DIVISOR
     }
 
-    fn within(bytes_max: usize, hub: HubId, whole: Option<Arc<Self>>) -> Self {
+    fn with_root(bytes_max: usize, hub: HubId, root: Option<Arc<Self>>) -> Self {
         Self {
             used_bytes: AtomicUsize::new(0),
             state_bytes: AtomicUsize::new(0),
-            untold_bytes: AtomicUsize::new(0),
+            notification_bytes: AtomicUsize::new(0),
             sessions: AtomicUsize::new(0),
             bytes_max,
-            lent_bytes: AtomicUsize::new(0),
+            extra_bytes: AtomicUsize::new(0),
             hub,
-            process: whole.as_ref().map(|whole| Arc::clone(&whole.process)).unwrap_or_default(),
-            whole,
+            process: root.as_ref().map(|root| Arc::clone(&root.process)).unwrap_or_default(),
+            root,
         }
     }
 
     pub(super) fn charge(&self, bytes: usize) {
         self.used_bytes.fetch_add(bytes, Ordering::Relaxed);
-        self.whole.iter().for_each(|whole| whole.charge(bytes));
+        self.root.iter().for_each(|root| root.charge(bytes));
     }
 
-    pub(super) fn give_back(&self, bytes: usize) {
+    pub(super) fn release(&self, bytes: usize) {
         self.used_bytes.fetch_sub(bytes, Ordering::Relaxed);
-        self.whole.iter().for_each(|whole| whole.give_back(bytes));
+        self.root.iter().for_each(|root| root.release(bytes));
     }
 
-    fn change_state(&self, from: usize, to: usize) {
+    fn update_state_bytes(&self, from: usize, to: usize) {
         self.state_bytes.fetch_add(to.wrapping_sub(from), Ordering::Relaxed);
-        self.whole.iter().for_each(|whole| whole.change_state(from, to));
+        self.root.iter().for_each(|root| root.update_state_bytes(from, to));
     }
 
-    fn change_sessions(&self, by: isize) {
-        self.sessions.fetch_add(by as usize, Ordering::Relaxed);
-        self.whole.iter().for_each(|whole| whole.change_sessions(by));
+    fn adjust_sessions(&self, delta: isize) {
+        self.sessions.fetch_add(delta as usize, Ordering::Relaxed);
+        self.root.iter().for_each(|root| root.adjust_sessions(delta));
     }
 }
 
 impl Drop for MemoryBudget {
     fn drop(&mut self) {
-        self.take_back();
+        self.restore_limit();
     }
 }
 
@@ -319,14 +321,14 @@ impl Drop for MemoryBudget {
 /// applied or has failed.
 #[derive(Debug)]
 pub struct Reservation {
-    process: Arc<Process>,
+    process: Arc<ProcessState>,
     account: Account,
     bytes: usize,
 }
 
 impl Reservation {
     /// Merges another reservation of the same account, if any, into this one.
-    pub(super) fn and(mut self, other: Option<Self>) -> Self {
+    pub(super) fn merge(mut self, other: Option<Self>) -> Self {
         self.bytes += other.map_or(0, |mut other| std::mem::take(&mut other.bytes));
         self
     }
@@ -335,7 +337,7 @@ impl Reservation {
 impl Drop for Reservation {
     fn drop(&mut self) {
         if self.bytes > 0 {
-            self.process.state_accounts.lock().change(self.account, self.bytes, 0);
+            self.process.state_accounts.lock().update(self.account, self.bytes, 0);
             self.process.reserved_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
         }
     }
@@ -347,12 +349,12 @@ const CHARGE_STEP_BYTES: usize = 1024;
 
 /// Message memory charged to a budget until this is dropped. The default has no budget and charges nothing.
 #[derive(Debug, Default)]
-pub struct Charge {
+pub struct MemoryCharge {
     budget: Option<Arc<MemoryBudget>>,
     bytes: usize,
 }
 
-impl Charge {
+impl MemoryCharge {
     /// Creates a charge of zero bytes.
     pub fn new(budget: &Arc<MemoryBudget>) -> Self {
         Self { budget: Some(Arc::clone(budget)), bytes: 0 }
@@ -366,23 +368,23 @@ impl Charge {
     /// Sets the current usage in bytes. A change below `CHARGE_STEP_BYTES` is deferred, unless `bytes` is 0.
     pub fn set(&mut self, bytes: usize) {
         if bytes.abs_diff(self.bytes) >= CHARGE_STEP_BYTES || bytes == 0 {
-            self.change_to(bytes);
+            self.set_exact(bytes);
         }
     }
 
-    fn change_to(&mut self, bytes: usize) {
+    fn set_exact(&mut self, bytes: usize) {
         let before = std::mem::replace(&mut self.bytes, bytes);
         match &self.budget {
             Some(budget) if bytes > before => budget.charge(bytes - before),
-            Some(budget) if bytes < before => budget.give_back(before - bytes),
+            Some(budget) if bytes < before => budget.release(before - bytes),
             _ => {}
         }
     }
 }
 
-impl Drop for Charge {
+impl Drop for MemoryCharge {
     fn drop(&mut self) {
-        self.change_to(0);
+        self.set_exact(0);
     }
 }
 
@@ -397,7 +399,7 @@ pub struct SessionCharge {
 impl SessionCharge {
     /// Counts a new session, with no state yet.
     pub fn new(budget: &Arc<MemoryBudget>, principal: Principal) -> Self {
-        budget.change_sessions(1);
+        budget.adjust_sessions(1);
         Self { budget: Arc::clone(budget), principal, bytes: 0 }
     }
 
@@ -415,24 +417,24 @@ impl SessionCharge {
     pub fn set(&mut self, bytes: usize) {
         let bytes = bytes + self.budget.process.session_overhead_bytes;
         if bytes.abs_diff(self.bytes) >= CHARGE_STEP_BYTES {
-            self.change_to(bytes);
+            self.set_exact(bytes);
         }
     }
 
-    fn change_to(&mut self, bytes: usize) {
+    fn set_exact(&mut self, bytes: usize) {
         let before = std::mem::replace(&mut self.bytes, bytes);
         if before != bytes {
             let account = self.budget.account(Some(self.principal));
-            self.budget.process.state_accounts.lock().change(account, before, bytes);
-            self.budget.change_state(before, bytes);
+            self.budget.process.state_accounts.lock().update(account, before, bytes);
+            self.budget.update_state_bytes(before, bytes);
         }
     }
 }
 
 impl Drop for SessionCharge {
     fn drop(&mut self) {
-        self.change_to(0);
-        self.budget.change_sessions(-1);
+        self.set_exact(0);
+        self.budget.adjust_sessions(-1);
     }
 }
 
@@ -462,7 +464,7 @@ impl PartialCharge {
         if before.bytes == 0 && bytes == 0 {
             return true;
         }
-        let Process { partial_messages, partial_bytes, .. } = &*budget.process;
+        let ProcessState { partial_messages, partial_bytes, .. } = &*budget.process;
         let mut messages = partial_messages.lock();
         if !messages.resize(before, bytes, abort.as_ref()) {
             return true;
@@ -475,7 +477,7 @@ impl PartialCharge {
             let Some(freed) = messages.abort_largest(largest) else {
                 // The largest account has nothing to abort, so it is refused when it next grows. Until then
                 // the others may use a second share.
-                return largest != key.account && budget.partial_excess() <= budget.half_messages_share();
+                return largest != key.account && budget.partial_excess() <= budget.partial_messages_share();
             };
             partial_bytes.fetch_sub(freed, Ordering::Relaxed);
         }
@@ -516,9 +518,9 @@ mod tests {
     }
 
     #[derive(Debug, Default)]
-    struct Aborted(AtomicBool);
+    struct AbortFlag(AtomicBool);
 
-    impl Abort for Aborted {
+    impl Abort for AbortFlag {
         fn abort(&self) {
             self.0.store(true, Ordering::Relaxed);
         }
@@ -530,47 +532,47 @@ mod tests {
         account: Account,
         bytes: usize,
     ) -> (PartialCharge, impl Fn() -> bool + use<>) {
-        let aborted = Arc::new(Aborted::default());
+        let aborted = Arc::new(AbortFlag::default());
         let mut charge = PartialCharge::new(budget, account, Some(aborted.clone()));
         assert!(charge.set(bytes));
         (charge, move || aborted.0.load(Ordering::Relaxed))
     }
 
     #[test]
-    fn what_was_brought_back_may_be_kept_for_a_while() {
-        let whole = Arc::new(MemoryBudget::new(10_000));
-        let part = whole.part();
-        let held = message(9_000, &part);
-        part.lend(part.used_bytes());
-        let more = message(9_000, &part);
-        assert!(!is_exceeded(&part));
-        part.take_back();
-        assert!(is_exceeded(&part));
-        drop((held, more));
-        assert_eq!([whole.used_bytes(), part.used_bytes()], [0; 2]);
+    fn a_raised_limit_covers_restored_messages_until_it_is_reset() {
+        let root = Arc::new(MemoryBudget::new(10_000));
+        let shard_budget = root.for_shard();
+        let held = message(9_000, &shard_budget);
+        shard_budget.raise_limit(shard_budget.used_bytes());
+        let second_message = message(9_000, &shard_budget);
+        assert!(!is_exceeded(&shard_budget));
+        shard_budget.restore_limit();
+        assert!(is_exceeded(&shard_budget));
+        drop((held, second_message));
+        assert_eq!([root.used_bytes(), shard_budget.used_bytes()], [0; 2]);
     }
 
     #[test]
-    fn no_more_is_lent_than_the_budget_itself() {
-        let whole = Arc::new(MemoryBudget::new(10_000));
-        let [one, other] = [whole.part(), whole.part()];
-        one.lend(90_000);
-        let held = message(21_000, &one);
-        assert!(is_exceeded(&one), "twice the budget is the most");
-        drop(one);
+    fn the_limit_is_raised_to_at_most_twice_the_budget() {
+        let root = Arc::new(MemoryBudget::new(10_000));
+        let [first, other] = [root.for_shard(), root.for_shard()];
+        first.raise_limit(90_000);
+        let held = message(21_000, &first);
+        assert!(is_exceeded(&first), "twice the budget is the most");
+        drop(first);
         let other_held = message(1_000, &other);
         drop(held);
-        assert!(!is_exceeded(&whole));
+        assert!(!is_exceeded(&root));
         drop(other_held);
         let too_much = message(10_000, &other);
-        assert!(is_exceeded(&whole), "a part that is gone has nothing lent to it");
+        assert!(is_exceeded(&root), "a part that is gone has nothing lent to it");
         drop(too_much);
     }
 
     #[test]
     fn state_is_refused_at_the_budget_and_evicted_a_quarter_above_it() {
-        let whole = Arc::new(MemoryBudget::new(1_000_000));
-        let mut session = SessionCharge::new(&whole.part(), Principal(1));
+        let root = Arc::new(MemoryBudget::new(1_000_000));
+        let mut session = SessionCharge::new(&root.for_shard(), Principal(1));
         for (bytes, expected) in [
             (998_000, (true, false)),
             (1_000_000, (false, false)),
@@ -578,54 +580,58 @@ mod tests {
             (1_252_000, (false, true)),
         ] {
             session.set(bytes);
-            assert_eq!((whole.admits(account(0, 1), 1), is_exceeded(&whole)), expected, "{bytes}");
-            assert!(whole.admits(account(0, 2), 10_000) && whole.admits(account(1, 1), 10_000));
+            assert_eq!((root.can_reserve(account(0, 1), 1), is_exceeded(&root)), expected, "{bytes}");
+            assert!(root.can_reserve(account(0, 2), 10_000) && root.can_reserve(account(1, 1), 10_000));
         }
         drop(session);
-        assert_eq!((whole.state_bytes(), whole.sessions()), (0, 0));
-        assert!(whole.process.state_accounts.lock().0.is_empty());
+        assert_eq!((root.state_bytes(), root.process_sessions()), (0, 0));
+        assert!(root.process.state_accounts.lock().0.is_empty());
     }
 
     #[test]
-    fn many_names_in_one_hub_cannot_reserve_the_space_that_other_hubs_need() {
-        let whole = MemoryBudget::new(1_000_000);
-        let held: Vec<_> = (1..20_000).filter_map(|name| whole.reserve(account(0, name), 100)).collect();
+    fn many_principals_in_one_hub_cannot_reserve_the_space_that_other_hubs_need() {
+        let root = MemoryBudget::new(1_000_000);
+        let held: Vec<_> =
+            (1..20_000).filter_map(|principal| root.reserve(account(0, principal), 100)).collect();
         assert!((10_000..15_000).contains(&held.len()), "{}", held.len());
-        assert!(whole.admits(account(1, 1), 50_000) && whole.admits(Account::application(HubId(1)), 50_000));
+        assert!(
+            root.can_reserve(account(1, 1), 50_000)
+                && root.can_reserve(Account::application(HubId(1)), 50_000)
+        );
         drop(held);
-        assert!(whole.process.state_accounts.lock().0.is_empty());
+        assert!(root.process.state_accounts.lock().0.is_empty());
     }
 
     #[test]
     fn partial_messages_evict_no_session_and_are_aborted_only_beyond_their_share() {
-        let whole = Arc::new(MemoryBudget::new(10_000));
-        let (large, is_aborted) = partial(&whole, account(0, 1), 9_000);
-        let held = message(2_000, &whole);
-        assert!(!is_aborted() && !is_exceeded(&whole) && whole.admits(account(0, 2), 100));
-        let (small, is_small_aborted) = partial(&whole, account(0, 2), 2_000);
+        let root = Arc::new(MemoryBudget::new(10_000));
+        let (large, is_aborted) = partial(&root, account(0, 1), 9_000);
+        let held = message(2_000, &root);
+        assert!(!is_aborted() && !is_exceeded(&root) && root.can_reserve(account(0, 2), 100));
+        let (small, is_small_aborted) = partial(&root, account(0, 2), 2_000);
         assert!(is_aborted());
-        let much = message(8_000, &whole);
-        let (last, is_last_aborted) = partial(&whole, account(0, 2), 500);
-        assert!(!is_small_aborted() && !is_last_aborted() && is_exceeded(&whole));
-        drop((held, much, large, small, last));
-        assert_eq!(whole.half_message_bytes(), 0);
+        let large_message = message(8_000, &root);
+        let (last, is_last_aborted) = partial(&root, account(0, 2), 500);
+        assert!(!is_small_aborted() && !is_last_aborted() && is_exceeded(&root));
+        drop((held, large_message, large, small, last));
+        assert_eq!(root.partial_message_bytes(), 0);
     }
 
     #[test]
-    fn many_small_partial_messages_give_way_to_a_large_one_of_another_principal() {
-        let whole = Arc::new(MemoryBudget::new(10_000));
-        let flood: Vec<_> = (0..100).map(|_| partial(&whole, account(0, 1), 100)).collect();
-        let (_socket, is_aborted) = partial(&whole, account(0, 2), 2_000);
-        let mut body = PartialCharge::new(&whole, Account::application(HubId(0)), None);
+    fn many_small_partial_messages_are_aborted_for_a_large_one_of_another_principal() {
+        let root = Arc::new(MemoryBudget::new(10_000));
+        let flood: Vec<_> = (0..100).map(|_| partial(&root, account(0, 1), 100)).collect();
+        let (_socket, is_aborted) = partial(&root, account(0, 2), 2_000);
+        let mut body = PartialCharge::new(&root, Account::application(HubId(0)), None);
         assert!(body.set(2_000) && !is_aborted());
         assert_eq!(flood.iter().filter(|(_, is_aborted)| is_aborted()).count(), 40);
     }
 
     #[test]
     fn request_bodies_of_one_hub_are_refused_before_those_of_others() {
-        let whole = Arc::new(MemoryBudget::new(10_000));
+        let root = Arc::new(MemoryBudget::new(10_000));
         let [mut flood, mut other] =
-            [1, 2].map(|hub| PartialCharge::new(&whole, Account::application(HubId(hub)), None));
+            [1, 2].map(|hub| PartialCharge::new(&root, Account::application(HubId(hub)), None));
         assert!(flood.set(10_000) && other.set(2_500));
         assert!(!other.set(2_501), "a second share is the limit");
         drop(other);
@@ -633,20 +639,20 @@ mod tests {
     }
 
     #[test]
-    fn a_charge_follows_in_steps_and_is_given_back() {
-        let whole = Arc::new(MemoryBudget::new(10_000));
-        let mut charge = Charge::new(&whole);
+    fn a_charge_is_updated_in_steps_and_released_on_drop() {
+        let root = Arc::new(MemoryBudget::new(10_000));
+        let mut charge = MemoryCharge::new(&root);
         charge.set(CHARGE_STEP_BYTES - 1);
-        assert_eq!(whole.used_bytes(), 0);
+        assert_eq!(root.used_bytes(), 0);
         charge.set(5_000);
         charge.set(5_000 - CHARGE_STEP_BYTES + 1);
-        assert_eq!(whole.used_bytes(), 5_000);
+        assert_eq!(root.used_bytes(), 5_000);
         charge.set(10);
-        assert_eq!(whole.used_bytes(), 10);
+        assert_eq!(root.used_bytes(), 10);
         charge.set(0);
-        assert_eq!(whole.used_bytes(), 0);
+        assert_eq!(root.used_bytes(), 0);
         charge.set(7_000);
         drop(charge);
-        assert_eq!(whole.used_bytes(), 0);
+        assert_eq!(root.used_bytes(), 0);
     }
 }

@@ -4,24 +4,23 @@
 //! no clock.
 
 mod account;
+mod ack_floor_tracker;
 mod ack_window;
-mod calls;
 mod events;
 mod eviction;
-mod kept_capacity;
+mod handler_calls;
+mod idle_capacity;
 mod ledger;
 mod limits;
-mod marking;
 mod memberships;
 mod memory_budget;
 mod outbox;
 mod partial_messages;
 mod pattern;
 mod permissions;
-mod rates;
-mod recoveries;
+mod reconnect_loop;
 mod reply;
-mod requests;
+mod request_queue;
 mod resume_check;
 mod retry_order;
 mod sequence_ids;
@@ -31,30 +30,32 @@ mod shared_message;
 #[cfg(test)]
 pub(crate) mod testing;
 mod throttle;
+mod token_bucket;
 mod user_sessions;
 
 pub use account::{Account, HubId, Principal, tagged_connection_id};
-pub use ack_window::{AckWindow, Seen};
-pub use calls::CallAnswered;
+pub use ack_floor_tracker::{AckFloorQueue, AckFloorTracker};
+pub use ack_window::{AckIdStatus, AckWindow};
 pub use events::{EventCall, SessionEvents};
-pub use eviction::{Candidate, Census, Orders, Participant};
+pub use eviction::{EvictionCandidate, EvictionParticipant, EvictionWork, UsageReport};
+pub use handler_calls::CallOutcome;
 pub use ledger::Usage;
-pub use limits::{OutboxLimits, RequestBounds};
-pub use marking::{Marking, Unmarked};
-pub use memberships::{Memberships, group_name_bytes, may_be_in, membership_bytes};
-pub use memory_budget::{Charge, MemoryBudget, PartialCharge, Reservation, SessionCharge};
+pub use limits::{OutboxLimits, RequestLimits};
+pub use memberships::{Memberships, group_name_bytes, is_within_group_limits, membership_bytes};
+pub use memory_budget::{MemoryBudget, MemoryCharge, PartialCharge, Reservation, SessionCharge};
 pub use outbox::{
-    AttachEpoch, Closing, DeliveryObserver, OBSERVED_DELIVERIES_MAX, Outbox, Progress, SentItem, SharedOutbox,
+    AttachEpoch, CloseRequest, DeliveryObserver, OBSERVED_DELIVERIES_MAX, Outbox, SentItem, SharedOutbox,
+    TransmitStatus,
 };
 pub use partial_messages::Abort;
 pub use permissions::{PermissionError, Permissions, rule_bytes};
-pub use rates::{PerSecond, RateLimits, UserRates};
-pub use recoveries::Recoveries;
-pub use requests::{Begun, Outcome, Request, Requests, Settled, Slot};
+pub use reconnect_loop::ReconnectLoopDetector;
+pub use request_queue::{AppendOutcome, BatchWork, Request, RequestQueue, ResolvedRequest, Slot};
 pub use resume_check::FIRST_ACK_WAIT_MS;
 pub use retry_order::{RETRIES_MAX, RETRY_WAIT_MS};
-pub use sequence_ids::SequenceIds;
-pub use session::{GroupRoom, NextBatch, Phase, Session};
+pub use sequence_ids::SequenceIdGenerator;
+pub use session::{JoinLimits, NextBatch, Phase, Session};
 pub use shared_message::SharedMessage;
 pub use throttle::{Backlog, RATE_WAIT_MS_MAX, Throttle};
-pub use user_sessions::{SessionLimits, UserPlace, UserSessions};
+pub use token_bucket::{RateLimits, RatesPerSecond, UserRates};
+pub use user_sessions::{SessionLimits, UserPermit, UserSessions};

@@ -9,8 +9,8 @@
 //!                                ^ base                   ^ cursor   ^ delivered
 //! ```
 
-mod observed;
-mod transmitting;
+mod observer;
+mod transmit;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -18,15 +18,18 @@ use std::task::Waker;
 
 use parking_lot::Mutex;
 
-use super::kept_capacity::shrink_if_empty;
+use super::idle_capacity::shrink_if_empty;
 use super::reply::Reply;
 use super::resume_check::ResumeCheck;
-use super::{Charge, Marking, MemoryBudget, OutboxLimits, RequestBounds, SequenceIds, SharedMessage, Usage};
+use super::{
+    AckFloorTracker, MemoryBudget, MemoryCharge, OutboxLimits, RequestLimits, SequenceIdGenerator,
+    SharedMessage, Usage,
+};
 use crate::log::SequenceIdsCheckpoint;
 use crate::wire::{Close, Downstream, Encoding, SequenceId, Subprotocol};
 
-pub use observed::{DeliveryObserver, OBSERVED_DELIVERIES_MAX};
-pub use transmitting::{Progress, SentItem};
+pub use observer::{DeliveryObserver, OBSERVED_DELIVERIES_MAX};
+pub use transmit::{SentItem, TransmitStatus};
 
 /// An outbox shared by a shard and a socket's writer. The lock is held briefly, and never across I/O.
 pub type SharedOutbox = Arc<Mutex<Outbox>>;
@@ -38,14 +41,14 @@ pub struct AttachEpoch(u64);
 
 /// The way in which a socket is to be closed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Closing {
+pub enum CloseRequest {
     /// Sends this close frame after everything queued has been written.
     AfterFlush(Close),
     /// Sends this close frame immediately.
     Now(Close),
     /// Drops the socket immediately without a close frame, so that the client does not assume that the
     /// session has ended.
-    Cut,
+    Abort,
 }
 
 /// The approximate memory of a pending request in bytes, excluding its frame.
@@ -71,11 +74,11 @@ struct Entry {
 #[repr(C)]
 pub struct Outbox {
     entries: VecDeque<Entry>,
-    ids: SequenceIds,
+    ids: SequenceIdGenerator,
     /// The total number of deliveries, which is also the position of the next one.
-    delivered: u64,
+    delivery_count: u64,
     content_bytes: usize,
-    writer: Option<Waker>,
+    writer_waker: Option<Waker>,
     limits: OutboxLimits,
     /// The last id restored by a restart. The limits are doubled until the client has acknowledged it (R14).
     restored_up_to: Option<SequenceId>,
@@ -83,8 +86,8 @@ pub struct Outbox {
     is_freed: bool,
     is_attached: bool,
     subprotocol: Subprotocol,
-    bounds: RequestBounds,
-    marking: Marking,
+    request_limits: RequestLimits,
+    ack_floor_tracker: AckFloorTracker,
     /// Index of the next entry to transmit.
     cursor: usize,
     replies: VecDeque<Reply>,
@@ -94,28 +97,28 @@ pub struct Outbox {
     requests: usize,
     request_bytes: usize,
     epoch: AttachEpoch,
-    closing: Option<Closing>,
-    reader: Option<Waker>,
+    closing: Option<CloseRequest>,
+    reader_waker: Option<Waker>,
     /// The waker of a writer that is blocked in the middle of a write.
-    blocked_writer: Option<Waker>,
-    charge: Charge,
-    observed: Option<Box<observed::Observed>>,
+    blocked_writer_waker: Option<Waker>,
+    charge: MemoryCharge,
+    observers: Option<Box<observer::Observers>>,
     resume_check: Option<Box<ResumeCheck>>,
 }
 
 impl Outbox {
     /// Creates an empty outbox with no socket attached.
-    pub fn new(subprotocol: Subprotocol, limits: OutboxLimits, bounds: RequestBounds) -> Self {
+    pub fn new(subprotocol: Subprotocol, limits: OutboxLimits, request_limits: RequestLimits) -> Self {
         Self {
             subprotocol,
             limits,
             restored_up_to: None,
-            bounds,
-            ids: SequenceIds::default(),
-            marking: Marking::default(),
+            request_limits,
+            ids: SequenceIdGenerator::default(),
+            ack_floor_tracker: AckFloorTracker::default(),
             entries: VecDeque::new(),
             content_bytes: 0,
-            delivered: 0,
+            delivery_count: 0,
             cursor: 0,
             replies: VecDeque::new(),
             replies_sent: 0,
@@ -126,11 +129,11 @@ impl Outbox {
             is_attached: false,
             is_freed: false,
             closing: None,
-            writer: None,
-            reader: None,
-            blocked_writer: None,
-            charge: Charge::default(),
-            observed: None,
+            writer_waker: None,
+            reader_waker: None,
+            blocked_writer_waker: None,
+            charge: MemoryCharge::default(),
+            observers: None,
             resume_check: None,
         }
     }
@@ -140,15 +143,15 @@ impl Outbox {
     pub fn restore(
         subprotocol: Subprotocol,
         limits: OutboxLimits,
-        bounds: RequestBounds,
+        request_limits: RequestLimits,
         ids: SequenceIdsCheckpoint,
         unacknowledged: impl Iterator<Item = (SequenceId, Arc<SharedMessage>)>,
     ) -> Self {
-        let mut outbox = Self::new(subprotocol, limits, bounds);
-        outbox.ids = SequenceIds::restore(ids);
+        let mut outbox = Self::new(subprotocol, limits, request_limits);
+        outbox.ids = SequenceIdGenerator::restore(ids);
         outbox.entries = unacknowledged.map(|(id, message)| Entry { id, message: Some(message) }).collect();
         outbox.content_bytes = outbox.unacknowledged().map(|(_, message)| message.content_bytes()).sum();
-        outbox.delivered = outbox.entries.len() as u64;
+        outbox.delivery_count = outbox.entries.len() as u64;
         outbox
     }
 
@@ -156,46 +159,47 @@ impl Outbox {
 
     /// Charges the outbox's memory to `budget` from now on.
     pub fn charge_to(&mut self, budget: &Arc<MemoryBudget>) {
-        self.charge = Charge::new(budget);
+        self.charge = MemoryCharge::new(budget);
         self.update_charge();
     }
 
     /// Charges entries, replies and requests. Each `SharedMessage` charges its own content.
     fn update_charge(&mut self) {
-        self.charge.set(self.places_bytes() + self.reply_bytes + self.request_bytes);
+        self.charge.set(self.overhead_bytes() + self.reply_bytes + self.request_bytes);
     }
 
-    fn places_bytes(&self) -> usize {
+    fn overhead_bytes(&self) -> usize {
         self.entries.capacity() * size_of::<Entry>() + self.requests * REQUEST_BYTES
     }
 
     /// Sets the tracker that notifies the shard when the ack floor needs to be written to the log.
-    pub fn set_marking(&mut self, marking: Marking) {
-        self.marking = marking;
+    pub fn set_ack_floor_tracker(&mut self, ack_floor_tracker: AckFloorTracker) {
+        self.ack_floor_tracker = ack_floor_tracker;
     }
 
     /// Returns the ack floor (the id before the first unacknowledged message) if it has advanced since the
     /// last call. The caller must write it to the log.
-    pub fn take_mark(&mut self) -> Option<SequenceId> {
-        let has_moved = self.marking.take() && self.subprotocol.is_reliable() && !self.is_freed;
+    pub fn take_ack_floor(&mut self) -> Option<SequenceId> {
+        let has_advanced =
+            self.ack_floor_tracker.take_pending() && self.subprotocol.is_reliable() && !self.is_freed;
         let first = self.entries.iter().find(|entry| entry.message.is_some());
-        has_moved.then(|| first.map_or(self.ids.last(), |first| first.id - 1))
+        has_advanced.then(|| first.map_or(self.ids.last(), |first| first.id - 1))
     }
 
-    /// Like `take_mark`, for a session that the shard has just removed from its `Unmarked` queue.
-    pub fn take_listed_mark(&mut self) -> Option<SequenceId> {
-        self.marking.unlist();
-        self.take_mark()
+    /// Like `take_ack_floor`, for a session that the shard has just removed from its `AckFloorQueue` queue.
+    pub fn take_queued_ack_floor(&mut self) -> Option<SequenceId> {
+        self.ack_floor_tracker.on_dequeued();
+        self.take_ack_floor()
     }
 
     /// Requests another ack floor update, because the last one may not have reached the log.
-    pub fn mark_lost(&mut self) {
-        self.marking.lost();
+    pub fn on_ack_floor_lost(&mut self) {
+        self.ack_floor_tracker.on_update_lost();
     }
 
     /// Records that a boot has restored the session. The client may have acknowledged more than the log
     /// shows, so the limits are doubled until it has acknowledged all restored messages (R14).
-    pub fn restored(&mut self) {
+    pub fn on_restored(&mut self) {
         self.restored_up_to = Some(self.ids.last());
     }
 
@@ -207,10 +211,10 @@ impl Outbox {
     /// Starts checking the client's next sequence ack, unless a check is running already.
     ///
     /// Call this once no other gateway or earlier process can send to the client. The ack then can't exceed
-    /// the ids that are assigned so far or sent from here. If `withholds` is true, new messages wait for that
+    /// the ids that are assigned so far or sent from here. If `should_withhold` is true, new messages wait for that
     /// ack.
-    pub fn begin_resume_check(&mut self, withholds: bool) {
-        self.resume_check.get_or_insert_with(|| Box::new(ResumeCheck::new(self.ids.last(), withholds)));
+    pub fn start_resume_check(&mut self, should_withhold: bool) {
+        self.resume_check.get_or_insert_with(|| Box::new(ResumeCheck::new(self.ids.last(), should_withhold)));
     }
 
     /// Cancels the resume check, because another gateway or process may have sent messages to the client.
@@ -233,30 +237,30 @@ impl Outbox {
     /// not enforced here (R5). Returns the writer to wake, if any.
     pub fn deliver(&mut self, message: &Arc<SharedMessage>) -> Option<Waker> {
         let id = self.ids.next(message.payload_bytes());
-        self.delivered += 1;
+        self.delivery_count += 1;
         if self.is_freed {
             return None;
         }
         self.content_bytes += message.content_bytes();
-        let places = self.entries.capacity();
+        let old_capacity = self.entries.capacity();
         self.entries.push_back(Entry { id, message: Some(Arc::clone(message)) });
-        if self.entries.capacity() != places {
+        if self.entries.capacity() != old_capacity {
             self.update_charge();
         }
-        self.writer.take()
+        self.writer_waker.take()
     }
 
     /// Queues a reply after all messages delivered so far. The reply is dropped if no socket is attached, or
     /// if the socket is closing or raw. Returns the writer to wake, if any.
     pub fn reply(&mut self, message: Downstream) -> Option<Waker> {
-        self.insert_reply(self.replies.len(), self.delivered, message)
+        self.insert_reply(self.replies.len(), self.delivery_count, message)
     }
 
     /// Returns true if the queued messages exceed the limits, which are doubled for a while after a restart.
     pub fn is_over_limits(&self) -> bool {
-        let is_over = |times| {
-            self.entries.len() > self.limits.messages_max.saturating_mul(times)
-                || self.content_bytes > self.limits.bytes_max.saturating_mul(times)
+        let is_over = |factor| {
+            self.entries.len() > self.limits.messages_max.saturating_mul(factor)
+                || self.content_bytes > self.limits.bytes_max.saturating_mul(factor)
         };
         // This runs twice per delivery, so the common case is checked first.
         is_over(1) && (self.restored_up_to.is_none() || is_over(2))
@@ -280,7 +284,7 @@ impl Outbox {
     }
 
     /// Returns the number of queued messages.
-    pub fn messages(&self) -> usize {
+    pub fn message_count(&self) -> usize {
         self.entries.len()
     }
 
@@ -290,7 +294,7 @@ impl Outbox {
         if let Some(check) = &mut self.resume_check {
             check.on_attach();
         }
-        self.let_go_of_socket();
+        self.release_socket();
         self.epoch.0 += 1;
         self.is_attached = true;
         self.epoch
@@ -300,13 +304,13 @@ impl Outbox {
     pub fn detach(&mut self, epoch: AttachEpoch) -> bool {
         let is_current = self.is_current(epoch);
         if is_current {
-            self.let_go_of_socket();
+            self.release_socket();
         }
         is_current
     }
 
     /// Detaches the current socket, if any, drops its replies, and wakes its reader and writer.
-    pub fn let_go_of_socket(&mut self) {
+    pub fn release_socket(&mut self) {
         self.is_attached = false;
         self.cursor = 0;
         self.replies = VecDeque::new();
@@ -314,7 +318,7 @@ impl Outbox {
         self.reply_bytes = 0;
         self.closing = None;
         self.update_charge();
-        let wakers = [self.writer.take(), self.reader.take(), self.blocked_writer.take()];
+        let wakers = [self.writer_waker.take(), self.reader_waker.take(), self.blocked_writer_waker.take()];
         wakers.into_iter().flatten().for_each(Waker::wake);
     }
 
@@ -330,15 +334,15 @@ impl Outbox {
 
     /// Requests that the attached socket be closed. An earlier request takes precedence. Returns the writer
     /// to wake, if any.
-    pub fn close(&mut self, closing: Closing) -> Option<Waker> {
+    pub fn close(&mut self, closing: CloseRequest) -> Option<Waker> {
         if !self.is_attached {
             return None;
         }
         self.closing.get_or_insert(closing);
-        if let Some(blocked) = self.blocked_writer.take() {
+        if let Some(blocked) = self.blocked_writer_waker.take() {
             blocked.wake();
         }
-        self.writer.take()
+        self.writer_waker.take()
     }
 
     /// Drops all queued messages and discards future ones. Sequence ids are still assigned.
@@ -353,15 +357,15 @@ impl Outbox {
     /// Handles the end of the session: drops the queued messages and disconnects the socket, unless it is
     /// already flushing before a close. Returns the writer to wake, if any.
     pub fn end(&mut self) -> Option<Waker> {
-        if self.is_attached && matches!(self.closing, Some(Closing::AfterFlush(_))) {
+        if self.is_attached && matches!(self.closing, Some(CloseRequest::AfterFlush(_))) {
             return None;
         }
         self.free();
-        self.close(Closing::Cut)
+        self.close(CloseRequest::Abort)
     }
 
     /// Subtracts resolved requests from the pending counts, and wakes the reader if it may continue.
-    pub fn settle_requests(&mut self, requests: usize, bytes: usize) {
+    pub fn resolve_requests(&mut self, requests: usize, bytes: usize) {
         self.requests = self.requests.saturating_sub(requests);
         self.request_bytes = self.request_bytes.saturating_sub(bytes);
         self.update_charge();
@@ -369,8 +373,8 @@ impl Outbox {
     }
 
     /// Resets the pending counts after all of the session's requests have been dropped.
-    pub fn drop_requests(&mut self) {
-        self.settle_requests(self.requests, self.request_bytes);
+    pub fn reset_requests(&mut self) {
+        self.resolve_requests(self.requests, self.request_bytes);
     }
 
     /// Frees all messages up to and including `id`, without requesting an ack floor update. An id that is
@@ -386,8 +390,8 @@ impl Outbox {
             self.drop_front();
         }
         self.shrink_if_empty();
-        if self.observed.is_some() {
-            self.tell_acknowledged();
+        if self.observers.is_some() {
+            self.notify_acknowledged();
         }
     }
 
@@ -402,7 +406,7 @@ impl Outbox {
             return false;
         }
         self.resume_check = None;
-        if let Some(writer) = self.writer.take() {
+        if let Some(writer) = self.writer_waker.take() {
             writer.wake();
         }
         true
@@ -420,7 +424,11 @@ impl Outbox {
         }
         let (messages, bytes) = (self.entries.len(), self.content_bytes);
         self.acknowledge(id);
-        self.marking.freed(messages - self.entries.len(), bytes - self.content_bytes, &self.limits);
+        self.ack_floor_tracker.on_freed(
+            messages - self.entries.len(),
+            bytes - self.content_bytes,
+            &self.limits,
+        );
         self.restored_up_to.take_if(|last| id >= *last);
     }
 
@@ -431,8 +439,8 @@ impl Outbox {
             return None;
         }
         let waiting = self.replies.range(self.replies_sent..);
-        let at = self.replies_sent + waiting.take_while(|reply| reply.due == 0).count();
-        self.insert_reply(at, 0, Downstream::Pong)
+        let index = self.replies_sent + waiting.take_while(|reply| reply.after_deliveries == 0).count();
+        self.insert_reply(index, 0, Downstream::Pong)
     }
 
     /// Adds requests that the socket passes to the shard to the pending counts.
@@ -451,22 +459,22 @@ impl Outbox {
     /// reading may resume. For a socket that is no longer attached, returns false and never wakes `waker`.
     pub fn may_read(&mut self, epoch: AttachEpoch, waker: &Waker) -> bool {
         let is_current = self.is_current(epoch);
-        if is_current && !self.is_within_bounds() {
-            self.reader = Some(waker.clone());
+        if is_current && !self.is_within_request_limits() {
+            self.reader_waker = Some(waker.clone());
             return false;
         }
         is_current
     }
 
-    fn insert_reply(&mut self, at: usize, due: u64, message: Downstream) -> Option<Waker> {
+    fn insert_reply(&mut self, index: usize, after_deliveries: u64, message: Downstream) -> Option<Waker> {
         if !self.is_attached || self.closing.is_some() || self.subprotocol.encoding() == Encoding::Raw {
             return None;
         }
-        let reply = Reply { due, message };
+        let reply = Reply { after_deliveries, message };
         self.reply_bytes += reply.memory_bytes();
-        self.replies.insert(at, reply);
+        self.replies.insert(index, reply);
         self.update_charge();
-        self.writer.take()
+        self.writer_waker.take()
     }
 
     fn shrink_if_empty(&mut self) {
@@ -477,25 +485,25 @@ impl Outbox {
     fn drop_front(&mut self) {
         if let Some(entry) = self.entries.pop_front() {
             if let Some(message) = entry.message {
-                self.let_go_of(&message);
+                self.subtract_content(&message);
             }
             self.cursor = self.cursor.saturating_sub(1);
         }
     }
 
-    fn let_go_of(&mut self, message: &SharedMessage) {
+    fn subtract_content(&mut self, message: &SharedMessage) {
         self.content_bytes -= message.content_bytes();
     }
 
-    fn is_within_bounds(&self) -> bool {
-        self.requests < self.bounds.requests_max
-            && self.request_bytes < self.bounds.request_bytes_max
-            && self.reply_bytes < self.bounds.reply_bytes_max
+    fn is_within_request_limits(&self) -> bool {
+        self.requests < self.request_limits.requests_max
+            && self.request_bytes < self.request_limits.request_bytes_max
+            && self.reply_bytes < self.request_limits.reply_bytes_max
     }
 
     fn wake_reader(&mut self) {
-        if self.is_within_bounds()
-            && let Some(reader) = self.reader.take()
+        if self.is_within_request_limits()
+            && let Some(reader) = self.reader_waker.take()
         {
             reader.wake();
         }

@@ -6,7 +6,7 @@ use proptest::option;
 use proptest::prelude::*;
 use proptest::sample::Index;
 
-use super::super::testing::text;
+use super::super::testing::text_message;
 use super::*;
 use crate::log::{MessageRef, Time};
 use crate::wire::ConnectionId;
@@ -15,16 +15,16 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
 
     #[test]
-    fn an_outbox_equals_a_naive_list(
+    fn the_outbox_behaves_like_a_simple_list(
         is_reliable in prop::bool::weighted(0.8),
         steps in vec(step(), 1..120),
     ) {
         let mut world = World::new(is_reliable);
         for step in steps {
-            world.take(step);
+            world.apply_step(step);
             world.check();
         }
-        world.settle();
+        world.drain_and_check();
     }
 }
 
@@ -34,7 +34,7 @@ enum Step {
     Deliver(usize, usize, Option<u64>),
     Reply,
     Ping,
-    SequenceAck(Acked),
+    SequenceAck(AckTarget),
     /// Pulls at most about so much.
     Transmit(usize),
     /// The socket has taken this part of what was pulled last; the rest is taken back, or written later.
@@ -42,23 +42,23 @@ enum Step {
     Attach,
     Detach,
     /// The clock moves, backwards too.
-    Clock(i64),
+    MoveClock(i64),
     /// A socket of the past says something.
-    Stale(Index),
+    StaleSocket(Index),
 }
 
 #[derive(Debug, Clone)]
-enum Acked {
+enum AckTarget {
     Nothing,
-    Given(Index),
+    Assigned(Index),
     Future,
 }
 
 fn step() -> impl Strategy<Value = Step> {
     let acked = prop_oneof![
-        1 => Just(Acked::Nothing),
-        6 => any::<Index>().prop_map(Acked::Given),
-        1 => Just(Acked::Future),
+        1 => Just(AckTarget::Nothing),
+        6 => any::<Index>().prop_map(AckTarget::Assigned),
+        1 => Just(AckTarget::Future),
     ];
     prop_oneof![
         6 => (1usize..4, 0usize..300, option::weighted(0.3, 0u64..50))
@@ -71,8 +71,8 @@ fn step() -> impl Strategy<Value = Step> {
         8 => (any::<Index>(), any::<bool>()).prop_map(|(part, is_rewound)| Step::Write(part, is_rewound)),
         2 => Just(Step::Attach),
         1 => Just(Step::Detach),
-        2 => (-20i64..40).prop_map(Step::Clock),
-        1 => any::<Index>().prop_map(Step::Stale),
+        2 => (-20i64..40).prop_map(Step::MoveClock),
+        1 => any::<Index>().prop_map(Step::StaleSocket),
     ]
 }
 
@@ -89,7 +89,7 @@ struct Delivery {
     id: SequenceId,
     payload: String,
     expires_at: Option<Time>,
-    is_kept: bool,
+    is_retained: bool,
 }
 
 struct World {
@@ -98,7 +98,7 @@ struct World {
     now: Time,
     deliveries: Vec<Delivery>,
     /// Payload sizes since the last jump of the ids.
-    since_jump: Vec<usize>,
+    sizes_since_jump: Vec<usize>,
     acks: u64,
     epochs: Vec<AttachEpoch>,
     is_attached: bool,
@@ -106,7 +106,7 @@ struct World {
     queue: VecDeque<Item>,
     pongs: usize,
     /// What was pulled last and may still be taken back.
-    pulled: Option<(Vec<SentItem>, Vec<Item>)>,
+    last_transmission: Option<(Vec<SentItem>, Vec<Item>)>,
     /// Written to a client that is not reliable: gone as soon as the next pull tells so.
     written: Vec<usize>,
     /// Whether the next thing to send wakes the writer.
@@ -121,13 +121,13 @@ impl World {
             is_reliable,
             now: Time(1_000),
             deliveries: Vec::new(),
-            since_jump: Vec::new(),
+            sizes_since_jump: Vec::new(),
             acks: 0,
             epochs: Vec::new(),
             is_attached: false,
             queue: VecDeque::new(),
             pongs: 0,
-            pulled: None,
+            last_transmission: None,
             written: Vec::new(),
             is_waiting: false,
         };
@@ -139,7 +139,7 @@ impl World {
         world
     }
 
-    fn take(&mut self, step: Step) {
+    fn apply_step(&mut self, step: Step) {
         match step {
             Step::Deliver(messages, bytes, ttl_ms) => {
                 (0..messages).for_each(|_| self.deliver(bytes, ttl_ms));
@@ -164,39 +164,39 @@ impl World {
             Step::Attach if self.is_reliable => self.attach(),
             Step::Detach if self.is_reliable => {
                 assert_eq!(self.outbox.detach(self.epoch()), self.is_attached);
-                self.let_go();
+                self.release_socket();
             }
             Step::Attach | Step::Detach => {}
-            Step::Clock(ms) => self.now = Time(self.now.0.saturating_add_signed(ms)),
-            Step::Stale(which) => self.stale(which),
+            Step::MoveClock(ms) => self.now = Time(self.now.0.saturating_add_signed(ms)),
+            Step::StaleSocket(choice) => self.use_stale_socket(choice),
         }
     }
 
     fn check(&self) {
-        let kept = self.deliveries.iter().filter(|delivery| delivery.is_kept);
-        let content_bytes: usize = kept.clone().map(|delivery| delivery.payload.len()).sum();
+        let retained = self.deliveries.iter().filter(|delivery| delivery.is_retained);
+        let content_bytes: usize = retained.clone().map(|delivery| delivery.payload.len()).sum();
         assert_eq!(self.outbox.content_bytes(), content_bytes);
-        assert!(self.outbox.messages() >= kept.count());
+        assert!(self.outbox.message_count() >= retained.count());
     }
 
     /// In the end the client gets all that it can still get, and nothing but that is kept.
-    fn settle(&mut self) {
+    fn drain_and_check(&mut self) {
         if !self.is_attached {
             self.attach();
         }
         loop {
-            if let Some((_, items)) = self.pulled.take() {
-                self.note_written(&items);
+            if let Some((_, items)) = self.last_transmission.take() {
+                self.record_written(&items);
             }
             self.transmit(10_000);
-            if self.pulled.is_none() {
+            if self.last_transmission.is_none() {
                 break;
             }
         }
         assert!(self.queue.is_empty() && self.pongs == 0);
-        self.sequence_ack(&Acked::Future);
+        self.sequence_ack(&AckTarget::Future);
         self.check();
-        assert_eq!(self.outbox.messages(), 0);
+        assert_eq!(self.outbox.message_count(), 0);
     }
 
     fn epoch(&self) -> AttachEpoch {
@@ -209,42 +209,42 @@ impl World {
         let budget = Arc::new(MemoryBudget::new(usize::MAX));
         let woken = self.outbox.deliver(&SharedMessage::new(
             MessageRef::default(),
-            text(&payload),
+            text_message(&payload),
             expires_at,
             &budget,
         ));
         let last = self.deliveries.last().map_or(0, |delivery| delivery.id);
-        let is_jump =
-            self.since_jump.len() == 128 || self.since_jump.iter().sum::<usize>() >= 4 * 1024 * 1024;
+        let is_jump = self.sizes_since_jump.len() == 128
+            || self.sizes_since_jump.iter().sum::<usize>() >= 4 * 1024 * 1024;
         if is_jump {
-            self.since_jump.clear();
+            self.sizes_since_jump.clear();
         }
-        self.since_jump.push(bytes);
+        self.sizes_since_jump.push(bytes);
         let id = last + if is_jump { 301 } else { 1 };
         if self.is_attached {
             self.queue.push_back(Item::Delivery(self.deliveries.len()));
         }
-        self.deliveries.push(Delivery { id, payload, expires_at, is_kept: true });
+        self.deliveries.push(Delivery { id, payload, expires_at, is_retained: true });
         self.check_wake(woken);
     }
 
-    fn sequence_ack(&mut self, acked: &Acked) {
+    fn sequence_ack(&mut self, acked: &AckTarget) {
         let id = match acked {
-            Acked::Nothing => 0,
-            Acked::Given(_) if self.deliveries.is_empty() => 0,
-            Acked::Given(which) => which.get(&self.deliveries).id,
-            Acked::Future => u64::MAX,
+            AckTarget::Nothing => 0,
+            AckTarget::Assigned(_) if self.deliveries.is_empty() => 0,
+            AckTarget::Assigned(choice) => choice.get(&self.deliveries).id,
+            AckTarget::Future => u64::MAX,
         };
         self.outbox.sequence_ack(self.epoch(), id);
         if self.is_attached && self.is_reliable {
             for delivery in self.deliveries.iter_mut().take_while(|delivery| delivery.id <= id) {
-                delivery.is_kept = false;
+                delivery.is_retained = false;
             }
         }
     }
 
     fn transmit(&mut self, budget_bytes: usize) {
-        if self.pulled.is_some() {
+        if self.last_transmission.is_some() {
             return;
         }
         let (mut out, mut sent) = (BytesMut::new(), Vec::new());
@@ -252,11 +252,11 @@ impl World {
         let progress =
             self.outbox.transmit(epoch, self.now, budget_bytes, &mut out, &mut sent, Waker::noop());
         if !self.is_attached {
-            assert_eq!((progress, out.len()), (Progress::Cut, 0));
+            assert_eq!((progress, out.len()), (TransmitStatus::Abort, 0));
             return;
         }
         for index in self.written.drain(..) {
-            self.deliveries[index].is_kept = false;
+            self.deliveries[index].is_retained = false;
         }
         let mut items = Vec::new();
         let mut start = 0;
@@ -272,30 +272,33 @@ impl World {
             }
             assert_eq!(self.pongs, 0);
         }
-        let is_all = self.queue.is_empty() && self.pongs == 0;
+        let is_drained = self.queue.is_empty() && self.pongs == 0;
         let is_last =
-            self.is_reliable && is_all && items.iter().all(|item| matches!(item, Item::Delivery(_)));
+            self.is_reliable && is_drained && items.iter().all(|item| matches!(item, Item::Delivery(_)));
         let expected = match (items.is_empty(), is_last) {
-            (true, _) => Progress::Idle,
-            (false, true) => Progress::LastFrames,
-            (false, false) => Progress::Frames,
+            (true, _) => TransmitStatus::Idle,
+            (false, true) => TransmitStatus::LastFrames,
+            (false, false) => TransmitStatus::Frames,
         };
         // Once the budget is used up the outbox does not look whether all that follows has expired.
-        let may_ask_for_one_call_more = start >= budget_bytes && expected == Progress::LastFrames;
-        if !(may_ask_for_one_call_more && progress == Progress::Frames) {
+        let may_need_another_call = start >= budget_bytes && expected == TransmitStatus::LastFrames;
+        if !(may_need_another_call && progress == TransmitStatus::Frames) {
             assert_eq!(progress, expected);
         }
-        self.is_waiting |= progress != Progress::Frames;
-        if progress != Progress::Frames {
-            let kept = self.deliveries.iter().position(|delivery| delivery.is_kept);
-            assert_eq!(self.outbox.messages(), kept.map_or(0, |first| self.deliveries.len() - first));
+        self.is_waiting |= progress != TransmitStatus::Frames;
+        if progress != TransmitStatus::Frames {
+            let retained = self.deliveries.iter().position(|delivery| delivery.is_retained);
+            assert_eq!(
+                self.outbox.message_count(),
+                retained.map_or(0, |first| self.deliveries.len() - first)
+            );
         }
-        self.pulled = Some((sent, items)).filter(|(_, items)| !items.is_empty());
+        self.last_transmission = Some((sent, items)).filter(|(_, items)| !items.is_empty());
     }
 
     /// The naive list's next item, which the frame must be.
     fn take_frame(&mut self, frame: &[u8]) -> Item {
-        if frame == frame_of(r#"{"type":"pong"}"#) {
+        if frame == text_frame(r#"{"type":"pong"}"#) {
             assert!(self.pongs > 0 && self.queue.front() != Some(&Item::Connected));
             self.pongs -= 1;
             return Item::Pong;
@@ -313,7 +316,7 @@ impl World {
                 Item::Delivery(index) => self.message(index),
                 Item::Pong => unreachable!(),
             };
-            assert_eq!(frame, frame_of(&expected), "instead of {expected}");
+            assert_eq!(frame, text_frame(&expected), "instead of {expected}");
             return item;
         }
     }
@@ -330,30 +333,30 @@ impl World {
         let now = self.now;
         let delivery = &mut self.deliveries[index];
         if self.is_reliable && delivery.expires_at.is_some_and(|at| now >= at) {
-            delivery.is_kept = false;
+            delivery.is_retained = false;
         }
-        !delivery.is_kept
+        !delivery.is_retained
     }
 
     fn write(&mut self, part: Index, is_rewound: bool) {
-        let Some((sent, items)) = self.pulled.take() else { return };
+        let Some((sent, items)) = self.last_transmission.take() else { return };
         let written_bytes = part.index(sent.last().map_or(0, |item| item.end) + 1);
         let starts = std::iter::once(0).chain(sent.iter().map(|item| item.end));
-        let begun = starts.take(sent.len()).take_while(|start| *start < written_bytes).count();
+        let started_items = starts.take(sent.len()).take_while(|start| *start < written_bytes).count();
         if is_rewound {
-            self.outbox.rewind(self.epoch(), &sent[begun..]);
-            for item in items[begun..].iter().rev() {
+            self.outbox.rewind(self.epoch(), &sent[started_items..]);
+            for item in items[started_items..].iter().rev() {
                 match item {
                     Item::Pong => self.pongs += 1,
                     item => self.queue.push_front(*item),
                 }
             }
         }
-        let written = if is_rewound { begun } else { items.len() };
-        self.note_written(&items[..written]);
+        let written = if is_rewound { started_items } else { items.len() };
+        self.record_written(&items[..written]);
     }
 
-    fn note_written(&mut self, items: &[Item]) {
+    fn record_written(&mut self, items: &[Item]) {
         if !self.is_reliable {
             self.written.extend(items.iter().filter_map(|item| match item {
                 Item::Delivery(index) => Some(*index),
@@ -363,34 +366,34 @@ impl World {
     }
 
     fn attach(&mut self) {
-        self.let_go();
+        self.release_socket();
         self.epochs.push(self.outbox.attach());
         self.is_attached = true;
-        let kept = self.deliveries.iter().enumerate().filter(|(_, delivery)| delivery.is_kept);
-        self.queue = kept.map(|(index, _)| Item::Delivery(index)).collect();
+        let retained = self.deliveries.iter().enumerate().filter(|(_, delivery)| delivery.is_retained);
+        self.queue = retained.map(|(index, _)| Item::Delivery(index)).collect();
     }
 
-    fn let_go(&mut self) {
+    fn release_socket(&mut self) {
         self.is_attached = false;
         self.queue.clear();
         self.pongs = 0;
-        self.pulled = None;
+        self.last_transmission = None;
         self.is_waiting = false;
     }
 
-    fn stale(&mut self, which: Index) {
-        let past = self.epochs.len() - usize::from(self.is_attached);
-        if past == 0 {
+    fn use_stale_socket(&mut self, choice: Index) {
+        let stale_count = self.epochs.len() - usize::from(self.is_attached);
+        if stale_count == 0 {
             return;
         }
-        let epoch = self.epochs[which.index(past)];
+        let epoch = self.epochs[choice.index(stale_count)];
         self.outbox.sequence_ack(epoch, u64::MAX);
         assert!(self.outbox.pong(epoch).is_none() && !self.outbox.detach(epoch));
-        assert!(self.outbox.is_write_over(epoch, Waker::noop()));
+        assert!(self.outbox.should_abort_write(epoch, Waker::noop()));
         let (mut out, mut sent) = (BytesMut::new(), Vec::new());
         let progress = self.outbox.transmit(epoch, self.now, 100, &mut out, &mut sent, Waker::noop());
-        assert_eq!((progress, out.len()), (Progress::Cut, 0));
-        self.outbox.rewind(epoch, &[SentItem { end: 9, item: super::transmitting::Item::Delivery(0) }]);
+        assert_eq!((progress, out.len()), (TransmitStatus::Abort, 0));
+        self.outbox.rewind(epoch, &[SentItem { end: 9, item: super::transmit::Item::Delivery(0) }]);
     }
 
     /// A writer that waits is woken by the first thing to write, and by it alone.
@@ -400,7 +403,7 @@ impl World {
     }
 }
 
-fn frame_of(text: &str) -> Vec<u8> {
+fn text_frame(text: &str) -> Vec<u8> {
     let mut frame = vec![0x81];
     match u8::try_from(text.len()) {
         Ok(short) if short < 126 => frame.push(short),

@@ -39,7 +39,7 @@ impl PartialMessages {
                 self.abortable.insert(PartialKey { bytes, ..key }, Arc::clone(abort));
             }
         }
-        self.ledger.change(key.account, Usage::exclusive(key.bytes), Usage::exclusive(bytes));
+        self.ledger.update(key.account, Usage::exclusive(key.bytes), Usage::exclusive(bytes));
         true
     }
 
@@ -53,7 +53,7 @@ impl PartialMessages {
         let last = PartialKey { account, bytes: usize::MAX, number: Reverse(0) };
         let key = *self.abortable.range(..=last).next_back().filter(|(key, _)| key.account == account)?.0;
         self.abortable.remove(&key)?.abort();
-        self.ledger.change(account, Usage::exclusive(key.bytes), Usage::default());
+        self.ledger.update(account, Usage::exclusive(key.bytes), Usage::default());
         Some(key.bytes)
     }
 }

@@ -1,7 +1,7 @@
 //! Matches group names against the wildcard patterns in roles.
 //!
 //! Clients choose the names, and matching blocks their hub. So a name is indexed once for all patterns, and
-//! [`Pattern::steps`] estimates the cost of a match in advance.
+//! [`Pattern::cost_steps`] estimates the cost of a match in advance.
 
 use std::collections::BTreeMap;
 
@@ -9,8 +9,8 @@ use crate::wire::limits::{PATTERN_ASTERISKS_MAX, PATTERN_CHARS_MAX};
 
 /// Returns true if any of the patterns matches `name`.
 pub(super) fn any_matches(patterns: &[Pattern], name: &str) -> bool {
-    let mut places = None;
-    patterns.iter().any(|pattern| pattern.matches(places.get_or_insert_with(|| Places::of(name))))
+    let mut name_index = None;
+    patterns.iter().any(|pattern| pattern.matches(name_index.get_or_insert_with(|| NameIndex::new(name))))
 }
 
 /// A wildcard pattern for group names.
@@ -21,15 +21,15 @@ pub(super) fn any_matches(patterns: &[Pattern], name: &str) -> bool {
 pub(super) struct Pattern {
     tokens: Box<[Token]>,
     /// The number of tokens that match exactly one character.
-    letters: usize,
+    fixed_chars: usize,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Token {
     Literal(char),
-    OneNotDot,
-    ManyNotDot,
-    Many,
+    AnyCharExceptDot,
+    AnyRunExceptDot,
+    AnyRun,
 }
 
 impl Pattern {
@@ -44,21 +44,23 @@ impl Pattern {
         while let Some(c) = chars.next() {
             tokens.push(match c {
                 '\\' => Token::Literal(chars.next().filter(|escaped| "*?\\".contains(*escaped))?),
-                '?' => Token::OneNotDot,
+                '?' => Token::AnyCharExceptDot,
                 '*' => {
                     let mut run = 1;
                     while chars.next_if_eq(&'*').is_some() {
                         run += 1;
                     }
                     asterisks += run;
-                    if run == 1 { Token::ManyNotDot } else { Token::Many }
+                    if run == 1 { Token::AnyRunExceptDot } else { Token::AnyRun }
                 }
                 literal => Token::Literal(literal),
             });
         }
-        let letters =
-            tokens.iter().filter(|token| matches!(token, Token::Literal(_) | Token::OneNotDot)).count();
-        (asterisks <= PATTERN_ASTERISKS_MAX).then(|| Self { tokens: tokens.into(), letters })
+        let fixed_chars = tokens
+            .iter()
+            .filter(|token| matches!(token, Token::Literal(_) | Token::AnyCharExceptDot))
+            .count();
+        (asterisks <= PATTERN_ASTERISKS_MAX).then(|| Self { tokens: tokens.into(), fixed_chars })
     }
 
     /// Returns the approximate heap memory of the pattern, in bytes.
@@ -67,95 +69,96 @@ impl Pattern {
     }
 
     /// Returns the worst-case cost of matching a name of `name_bytes` bytes, in steps of about 5 nanoseconds.
-    pub(super) fn steps(&self, name_bytes: usize) -> usize {
-        name_bytes.checked_sub(self.letters).map_or(0, |spare| self.tokens.len() * (5 + spare / 64))
+    pub(super) fn cost_steps(&self, name_bytes: usize) -> usize {
+        name_bytes
+            .checked_sub(self.fixed_chars)
+            .map_or(0, |spare_chars| self.tokens.len() * (5 + spare_chars / 64))
     }
 
     /// Returns true if the pattern matches, tracking all alternatives in parallel as bits.
     ///
-    /// Bit `n` of `ways` is set if the tokens so far can match with asterisks consuming `n` characters. At
+    /// Bit `n` of `alternatives` is set if the tokens so far can match with asterisks consuming `n` characters. At
     /// the end, the asterisks must have consumed exactly the characters that the other tokens leave over.
-    fn matches(&self, name: &Places) -> bool {
-        let Some(spare) = name.letters.checked_sub(self.letters) else { return false };
-        let mut ways = vec![0_u64; spare / 64 + 1];
-        ways[0] = 1;
-        let mut taken = 0;
+    fn matches(&self, name: &NameIndex) -> bool {
+        let Some(spare_chars) = name.char_count.checked_sub(self.fixed_chars) else { return false };
+        let mut alternatives = vec![0_u64; spare_chars / 64 + 1];
+        alternatives[0] = 1;
+        let mut consumed = 0;
         for token in &self.tokens {
-            let fitting = name.fitting(*token, taken);
-            if matches!(token, Token::Many | Token::ManyNotDot) {
-                run_on(&mut ways, fitting);
+            let masks = name.match_masks(*token, consumed);
+            if matches!(token, Token::AnyRun | Token::AnyRunExceptDot) {
+                extend_over_run(&mut alternatives, masks);
                 continue;
             }
-            let mut left = 0;
-            for (ways, fits) in ways.iter_mut().zip(fitting) {
-                *ways &= fits;
-                left |= *ways;
+            let mut survivors = 0;
+            for (alternatives, mask) in alternatives.iter_mut().zip(masks) {
+                *alternatives &= mask;
+                survivors |= *alternatives;
             }
-            if left == 0 {
+            if survivors == 0 {
                 return false;
             }
-            taken += 1;
+            consumed += 1;
         }
-        ways[spare / 64] >> (spare % 64) & 1 == 1
+        alternatives[spare_chars / 64] >> (spare_chars % 64) & 1 == 1
     }
 }
 
-/// Extends each alternative in `ways` over any number of matching characters. One addition does this, because
+/// Extends each alternative in `alternatives` over any number of matching characters. One addition does this, because
 /// its carry propagates through a run of one bits.
-fn run_on(ways: &mut [u64], fitting: impl Iterator<Item = u64>) {
+fn extend_over_run(alternatives: &mut [u64], masks: impl Iterator<Item = u64>) {
     let mut carry = 0;
-    for (ways, fits) in ways.iter_mut().zip(fitting) {
-        let sum = u128::from(*ways & fits) + u128::from(fits) + carry;
-        *ways |= sum as u64 ^ fits;
+    for (alternatives, mask) in alternatives.iter_mut().zip(masks) {
+        let sum = u128::from(*alternatives & mask) + u128::from(mask) + carry;
+        *alternatives |= sum as u64 ^ mask;
         carry = sum >> 64;
     }
 }
 
 /// An index of a name: one row of bits per distinct character, set at that character's positions. Row 0 is
 /// all zeros and stands for characters that do not occur.
-struct Places {
-    letters: usize,
-    row_words: usize,
+struct NameIndex {
+    char_count: usize,
+    words_per_row: usize,
     words: Vec<u64>,
     ascii_rows: [u16; 128],
     other_rows: BTreeMap<char, u16>,
 }
 
-impl Places {
-    fn of(name: &str) -> Self {
-        let letters = name.chars().count();
+impl NameIndex {
+    fn new(name: &str) -> Self {
+        let char_count = name.chars().count();
         // One extra word, because words are read in pairs.
-        let row_words = letters / 64 + 2;
-        let (mut words, mut ascii_rows, mut other_rows) = (vec![0; row_words], [0; 128], BTreeMap::new());
+        let words_per_row = char_count / 64 + 2;
+        let (mut words, mut ascii_rows, mut other_rows) = (vec![0; words_per_row], [0; 128], BTreeMap::new());
         let mut rows = 0;
-        for (at, letter) in name.chars().enumerate() {
-            let row =
-                ascii_rows.get_mut(letter as usize).unwrap_or_else(|| other_rows.entry(letter).or_default());
+        for (position, ch) in name.chars().enumerate() {
+            let row = ascii_rows.get_mut(ch as usize).unwrap_or_else(|| other_rows.entry(ch).or_default());
             if *row == 0 {
                 rows += 1;
                 *row = rows;
-                words.resize(words.len() + row_words, 0);
+                words.resize(words.len() + words_per_row, 0);
             }
-            words[usize::from(*row) * row_words + at / 64] |= 1 << (at % 64);
+            words[usize::from(*row) * words_per_row + position / 64] |= 1 << (position % 64);
         }
-        Self { letters, row_words, words, ascii_rows, other_rows }
+        Self { char_count, words_per_row, words, ascii_rows, other_rows }
     }
 
     /// Returns one bit per character of the name, starting at position `from`, set where `token` matches.
-    fn fitting(&self, token: Token, from: usize) -> impl Iterator<Item = u64> {
+    fn match_masks(&self, token: Token, from: usize) -> impl Iterator<Item = u64> {
         let (row, inverted) = match token {
-            Token::Literal(letter) => (self.row_of(letter), 0),
-            Token::OneNotDot | Token::ManyNotDot => (self.row_of('.'), u64::MAX),
-            Token::Many => (0, u64::MAX),
+            Token::Literal(ch) => (self.row_of(ch), 0),
+            Token::AnyCharExceptDot | Token::AnyRunExceptDot => (self.row_of('.'), u64::MAX),
+            Token::AnyRun => (0, u64::MAX),
         };
-        let pairs = self.words[row * self.row_words..][from / 64..self.row_words].windows(2);
+        let pairs = self.words[row * self.words_per_row..][from / 64..self.words_per_row].windows(2);
         pairs.map(move |pair| {
             ((u128::from(pair[1]) << 64 | u128::from(pair[0])) >> (from % 64)) as u64 ^ inverted
         })
     }
 
-    fn row_of(&self, letter: char) -> usize {
-        let row = self.ascii_rows.get(letter as usize).or_else(|| self.other_rows.get(&letter));
+    fn row_of(&self, ch: char) -> usize {
+        let row = self.ascii_rows.get(ch as usize).or_else(|| self.other_rows.get(&ch));
         row.copied().map_or(0, usize::from)
     }
 }
@@ -165,9 +168,9 @@ impl std::fmt::Display for Pattern {
         self.tokens.iter().try_for_each(|token| match token {
             Token::Literal(c @ ('*' | '?' | '\\')) => write!(f, "\\{c}"),
             Token::Literal(c) => write!(f, "{c}"),
-            Token::OneNotDot => f.write_str("?"),
-            Token::ManyNotDot => f.write_str("*"),
-            Token::Many => f.write_str("**"),
+            Token::AnyCharExceptDot => f.write_str("?"),
+            Token::AnyRunExceptDot => f.write_str("*"),
+            Token::AnyRun => f.write_str("**"),
         })
     }
 }
@@ -185,13 +188,13 @@ mod tests {
         // `matched[n]` is true if the tokens so far match the first `n` characters.
         let mut matched: Vec<bool> = (0..=name.len()).map(|length| length == 0).collect();
         for token in tokens {
-            let mut next = vec![matched[0] && matches!(token, Token::Many | Token::ManyNotDot)];
-            for (at, letter) in name.iter().enumerate() {
+            let mut next = vec![matched[0] && matches!(token, Token::AnyRun | Token::AnyRunExceptDot)];
+            for (position, ch) in name.iter().enumerate() {
                 next.push(match token {
-                    Token::Literal(literal) => matched[at] && letter == literal,
-                    Token::OneNotDot => matched[at] && *letter != '.',
-                    Token::ManyNotDot => matched[at + 1] || (next[at] && *letter != '.'),
-                    Token::Many => matched[at + 1] || next[at],
+                    Token::Literal(literal) => matched[position] && ch == literal,
+                    Token::AnyCharExceptDot => matched[position] && *ch != '.',
+                    Token::AnyRunExceptDot => matched[position + 1] || (next[position] && *ch != '.'),
+                    Token::AnyRun => matched[position + 1] || next[position],
                 });
             }
             matched = next;
@@ -201,26 +204,26 @@ mod tests {
 
     proptest! {
         #[test]
-        fn ten_patterns_over_a_long_name_stopped_the_hub(
+        fn matching_agrees_with_the_reference_matcher(
             parts in vec(select(vec!["a", "b", ".", "?", "\\*", "ü"]), 0..80),
             asterisks in vec((0_usize..80, select(vec!["*", "**"])), 0..3),
             name in "[ab.ü*]{0,90}",
         ) {
             let mut text: Vec<&str> = parts;
-            for (at, asterisk) in asterisks {
-                text.insert(at.min(text.len()), asterisk);
+            for (position, asterisk) in asterisks {
+                text.insert(position.min(text.len()), asterisk);
             }
             let Some(pattern) = Pattern::parse(&text.concat()) else { return Ok(()) };
-            let letters: Vec<char> = name.chars().collect();
-            prop_assert_eq!(pattern.matches(&Places::of(&name)), naively_matches(&pattern.tokens, &letters));
+            let chars: Vec<char> = name.chars().collect();
+            prop_assert_eq!(pattern.matches(&NameIndex::new(&name)), naively_matches(&pattern.tokens, &chars));
             // A name that matches by construction.
-            let fits = text.concat().replace("\\*", "\u{1}").replace('*', "b").replace('?', "a").replace('\u{1}', "*");
-            prop_assert!(pattern.matches(&Places::of(&fits)));
+            let matching_name = text.concat().replace("\\*", "\u{1}").replace('*', "b").replace('?', "a").replace('\u{1}', "*");
+            prop_assert!(pattern.matches(&NameIndex::new(&matching_name)));
         }
 
         /// Long runs of one character match in many ways, including across 64-bit word boundaries.
         #[test]
-        fn names_that_nearly_fit_are_judged_letter_by_letter(
+        fn near_matches_agree_with_the_reference_matcher(
             parts in vec((0_usize..70, select(vec!["*", "**", "?", ".", "ü"]), 0_usize..140), 1..4),
             changes in vec((any::<prop::sample::Index>(), select(vec!['.', 'ü', 'a'])), 0..3),
         ) {
@@ -230,17 +233,17 @@ mod tests {
                 name += &("a".repeat(run) + &token.replace('*', &"a".repeat(filled)));
             }
             let Some(pattern) = Pattern::parse(&(text + "a")) else { return Ok(()) };
-            let mut letters: Vec<char> = name.chars().chain(['a']).collect();
-            for (at, letter) in changes {
-                *at.get_mut(&mut letters) = letter;
+            let mut chars: Vec<char> = name.chars().chain(['a']).collect();
+            for (position, ch) in changes {
+                *position.get_mut(&mut chars) = ch;
             }
-            let places = Places::of(&String::from_iter(&letters));
-            prop_assert_eq!(pattern.matches(&places), naively_matches(&pattern.tokens, &letters));
+            let name_index = NameIndex::new(&String::from_iter(&chars));
+            prop_assert_eq!(pattern.matches(&name_index), naively_matches(&pattern.tokens, &chars));
         }
     }
 
     #[test]
-    fn patterns_read_back_from_their_text() {
+    fn patterns_round_trip_through_their_text() {
         for text in
             ["a?c", "a*", "**", "a.**.z", r"\*\?\\", "*-*", "ü**ü*", "*****", &"a".repeat(PATTERN_CHARS_MAX)]
         {
@@ -250,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_patterns_grant_nothing() {
+    fn invalid_patterns_are_rejected() {
         for pattern in [r"a\", r"a\b", "", "******", "a*b*c*d*e*f*", &"a".repeat(PATTERN_CHARS_MAX + 1)] {
             assert!(Pattern::parse(pattern).is_none(), "{pattern}");
         }

@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 
 use super::group_name_bytes;
 use super::pattern::{Pattern, any_matches};
-use crate::log::{Permission, RulesCheckpoint};
+use crate::log::{Permission, PermissionRulesCheckpoint};
 use crate::wire::limits::{PERMISSION_LITERALS_MAX, PERMISSION_PATTERNS_MAX};
-use crate::wire::{GroupName, Upstream, allocated};
+use crate::wire::{GroupName, Upstream, allocation_bytes};
 
 /// The error returned when a permission rule cannot be changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -29,9 +29,9 @@ pub struct Permissions {
 
 #[derive(Debug, Default)]
 struct Rules {
-    all: bool,
+    allows_all: bool,
     /// Boxed, because most sessions have no such rules.
-    of_groups: Option<Box<GroupRules>>,
+    group_rules: Option<Box<GroupRules>>,
 }
 
 /// Rules that apply to specific groups.
@@ -45,7 +45,7 @@ struct GroupRules {
 }
 
 /// The approximate memory of a literal rule in bytes, excluding the text of its group's name.
-const LITERAL_BYTES: usize = allocated(2 * size_of::<(GroupName, bool)>());
+const LITERAL_BYTES: usize = allocation_bytes(2 * size_of::<(GroupName, bool)>());
 
 /// Returns the approximate memory of a literal rule for this group, in bytes.
 pub fn rule_bytes(group: &GroupName) -> usize {
@@ -73,19 +73,19 @@ impl Permissions {
     /// Returns true if `role` is a valid role that grants something.
     pub fn is_role(role: &str) -> bool {
         let Self { join_leave, send } = Self::from_roles(&[role.to_owned()]);
-        let grants = |rules: &Rules| rules.all || rules.of_groups.is_some();
+        let grants = |rules: &Rules| rules.allows_all || rules.group_rules.is_some();
         grants(&join_leave) || grants(&send)
     }
 
     /// Returns the rules of one permission, for a checkpoint.
-    pub fn to_checkpoint(&self, permission: Permission) -> RulesCheckpoint {
+    pub fn to_checkpoint(&self, permission: Permission) -> PermissionRulesCheckpoint {
         let rules = self.rules(permission);
         let literals = |allow: bool| {
-            let of_kind = rules.literals().filter(move |(_, allows)| **allows == allow);
-            of_kind.map(|(group, _)| group.clone()).collect()
+            let matching = rules.literals().filter(move |(_, allows)| **allows == allow);
+            matching.map(|(group, _)| group.clone()).collect()
         };
-        RulesCheckpoint {
-            all: rules.all,
+        PermissionRulesCheckpoint {
+            allows_all: rules.allows_all,
             patterns: rules.patterns().iter().map(ToString::to_string).collect(),
             allowed: literals(true),
             denied: literals(false),
@@ -93,17 +93,17 @@ impl Permissions {
     }
 
     /// Restores the rules from a checkpoint. Invalid patterns are ignored.
-    pub fn restore(join_leave: RulesCheckpoint, send: RulesCheckpoint) -> Self {
+    pub fn restore(join_leave: PermissionRulesCheckpoint, send: PermissionRulesCheckpoint) -> Self {
         Self { join_leave: Rules::restore(join_leave), send: Rules::restore(send) }
     }
 
     /// Returns true if the session has `permission` for `group`.
     pub fn allows(&self, permission: Permission, group: &GroupName) -> bool {
-        self.rules(permission).allow(group)
+        self.rules(permission).allows(group)
     }
 
     /// Returns the worst-case cost of pattern matching for a request, in steps of about 5 nanoseconds.
-    pub(super) fn steps_for(&self, request: &Upstream) -> usize {
+    pub(super) fn match_cost_steps(&self, request: &Upstream) -> usize {
         let (rules, group) = match request {
             Upstream::JoinGroup { group, .. } | Upstream::LeaveGroup { group, .. } => {
                 (&self.join_leave, group)
@@ -111,7 +111,7 @@ impl Permissions {
             Upstream::SendToGroup { group, .. } => (&self.send, group),
             _ => return 0,
         };
-        rules.patterns().iter().map(|pattern| pattern.steps(group.as_str().len())).sum()
+        rules.patterns().iter().map(|pattern| pattern.cost_steps(group.as_str().len())).sum()
     }
 
     /// Checks that a grant or revocation stays within the limit on literal rules. `pending` is the number of
@@ -128,7 +128,7 @@ impl Permissions {
         pending: usize,
     ) -> Result<(), PermissionError> {
         let rules = self.rules(permission);
-        let adds_a_rule = rules.literal(group).is_none() && rules.allow(group) != allow;
+        let adds_a_rule = rules.literal(group).is_none() && rules.allows(group) != allow;
         if adds_a_rule && rules.literals().len() + pending >= PERMISSION_LITERALS_MAX {
             return Err(PermissionError::TooManyRules);
         }
@@ -166,48 +166,48 @@ impl Permissions {
 }
 
 impl Rules {
-    fn restore(stored: RulesCheckpoint) -> Self {
+    fn restore(stored: PermissionRulesCheckpoint) -> Self {
         let allowed = stored.allowed.into_iter().map(|group| (group, true));
         let denied = stored.denied.into_iter().map(|group| (group, false));
         let literals: BTreeMap<GroupName, bool> = allowed.chain(denied).collect();
-        let of_groups = GroupRules {
+        let group_rules = GroupRules {
             patterns: stored.patterns.iter().filter_map(|text| Pattern::parse(text)).collect(),
             name_bytes: group_name_bytes(literals.keys()),
             literals,
         };
-        let is_empty = of_groups.patterns.is_empty() && of_groups.literals.is_empty();
-        Self { all: stored.all, of_groups: (!is_empty).then(|| Box::new(of_groups)) }
+        let is_empty = group_rules.patterns.is_empty() && group_rules.literals.is_empty();
+        Self { allows_all: stored.allows_all, group_rules: (!is_empty).then(|| Box::new(group_rules)) }
     }
 
     fn memory_bytes(&self) -> usize {
-        self.of_groups.as_ref().map_or(0, |rules| {
+        self.group_rules.as_ref().map_or(0, |rules| {
             let patterns: usize = rules.patterns.iter().map(Pattern::memory_bytes).sum();
             size_of::<GroupRules>() + patterns + rules.name_bytes + rules.literals.len() * LITERAL_BYTES
         })
     }
 
     fn patterns(&self) -> &[Pattern] {
-        self.of_groups.as_ref().map_or(&[], |rules| &rules.patterns)
+        self.group_rules.as_ref().map_or(&[], |rules| &rules.patterns)
     }
 
     fn literals(&self) -> impl ExactSizeIterator<Item = (&GroupName, &bool)> {
-        static NONE: BTreeMap<GroupName, bool> = BTreeMap::new();
-        self.of_groups.as_ref().map_or(&NONE, |rules| &rules.literals).iter()
+        static EMPTY: BTreeMap<GroupName, bool> = BTreeMap::new();
+        self.group_rules.as_ref().map_or(&EMPTY, |rules| &rules.literals).iter()
     }
 
     fn literal(&self, group: &GroupName) -> Option<bool> {
-        self.of_groups.as_ref()?.literals.get(group).copied()
+        self.group_rules.as_ref()?.literals.get(group).copied()
     }
 
     /// Adds a role, given the text after its `joinLeaveGroup` or `sendToGroup` prefix.
     fn add_role(&mut self, target: &str) {
         if target.is_empty() {
-            self.all = true;
+            self.allows_all = true;
         } else if let Some(pattern) = target.strip_prefix("s.") {
             if self.patterns().len() < PERMISSION_PATTERNS_MAX
                 && let Some(pattern) = Pattern::parse(pattern)
             {
-                self.of_groups.get_or_insert_default().patterns.push(pattern);
+                self.group_rules.get_or_insert_default().patterns.push(pattern);
             }
         } else if let Some(literal) = target.strip_prefix('.')
             && self.literals().len() < PERMISSION_LITERALS_MAX
@@ -219,22 +219,22 @@ impl Rules {
 
     fn insert(&mut self, group: GroupName, allow: bool) {
         let bytes = group.as_str().len();
-        let rules = self.of_groups.get_or_insert_default();
+        let rules = self.group_rules.get_or_insert_default();
         if rules.literals.insert(group, allow).is_none() {
             rules.name_bytes += bytes;
         }
     }
 
-    fn allow(&self, group: &GroupName) -> bool {
+    fn allows(&self, group: &GroupName) -> bool {
         self.literal(group).unwrap_or_else(|| self.roles_allow(group))
     }
 
     fn roles_allow(&self, group: &GroupName) -> bool {
-        self.all || any_matches(self.patterns(), group.as_str())
+        self.allows_all || any_matches(self.patterns(), group.as_str())
     }
 
     fn set(&mut self, group: &GroupName, allow: bool) {
-        if let Some(rules) = &mut self.of_groups
+        if let Some(rules) = &mut self.group_rules
             && rules.literals.remove(group).is_some()
         {
             rules.name_bytes -= group.as_str().len();
@@ -249,41 +249,41 @@ impl Rules {
 mod tests {
     use super::*;
 
-    fn may(roles: &[&str], permission: Permission, group: &str) -> bool {
+    fn is_allowed(roles: &[&str], permission: Permission, group: &str) -> bool {
         let roles: Vec<String> = roles.iter().map(|role| (*role).to_owned()).collect();
         Permissions::from_roles(&roles).allows(permission, &GroupName::new(group).unwrap())
     }
 
     fn may_send(roles: &[&str], group: &str) -> bool {
-        may(roles, Permission::SendToGroup, group)
+        is_allowed(roles, Permission::SendToGroup, group)
     }
 
     #[test]
-    fn singular_roles_are_literal_and_stand_for_one_permission() {
+    fn singular_roles_are_literal_and_grant_one_permission() {
         assert!(!may_send(&[], "x"));
         assert!(may_send(&["webpubsub.sendToGroup"], "x"));
-        assert!(!may(&["webpubsub.sendToGroup"], Permission::JoinLeaveGroup, "x"));
-        assert!(may(&["webpubsub.joinLeaveGroup.a.b"], Permission::JoinLeaveGroup, "a.b"));
-        assert!(!may(&["webpubsub.joinLeaveGroup.a.b"], Permission::JoinLeaveGroup, "a"));
+        assert!(!is_allowed(&["webpubsub.sendToGroup"], Permission::JoinLeaveGroup, "x"));
+        assert!(is_allowed(&["webpubsub.joinLeaveGroup.a.b"], Permission::JoinLeaveGroup, "a.b"));
+        assert!(!is_allowed(&["webpubsub.joinLeaveGroup.a.b"], Permission::JoinLeaveGroup, "a"));
         assert!(may_send(&["webpubsub.sendToGroup.*"], "*"));
         assert!(!may_send(&["WebPubSub.sendToGroup"], "x"), "roles are compared with regard to case");
         assert!(!may_send(&["webpubsub.sendToGroupx", "webpubsub.other"], "x"));
     }
 
     #[test]
-    fn scenario_20_a_star_in_a_singular_role_is_no_wildcard() {
+    fn an_asterisk_in_a_singular_role_is_not_a_wildcard() {
         assert!(!may_send(&["webpubsub.sendToGroup.*"], "x"));
     }
 
     #[test]
-    fn scenario_21_plural_roles_are_patterns() {
+    fn plural_roles_are_patterns() {
         assert!(may_send(&["webpubsub.sendToGroups.a.*"], "a.b"));
         assert!(!may_send(&["webpubsub.sendToGroups.a.*"], "a.b.c"));
     }
 
     #[test]
-    fn pattern_language() {
-        for (pattern, yes, no) in [
+    fn wildcards_and_escapes_match_as_documented() {
+        for (pattern, matching, non_matching) in [
             ("a?c", vec!["abc", "aéc"], vec!["a.c", "ac", "abbc"]),
             ("a*", vec!["a", "abc"], vec!["a.b", "ba"]),
             ("**", vec!["a", "a.b.c", "."], vec![]),
@@ -293,17 +293,17 @@ mod tests {
             ("*-*", vec!["a-b", "-", "a-b-c"], vec!["a.b-c", "ab"]),
         ] {
             let role = format!("webpubsub.sendToGroups.{pattern}");
-            for group in yes {
+            for group in matching {
                 assert!(may_send(&[&role], group), "{pattern} {group}");
             }
-            for group in no {
+            for group in non_matching {
                 assert!(!may_send(&[&role], group), "{pattern} {group}");
             }
         }
     }
 
     #[test]
-    fn ten_patterns_count_and_an_eleventh_does_not() {
+    fn patterns_beyond_the_limit_are_ignored() {
         let roles: Vec<String> =
             (0..=PERMISSION_PATTERNS_MAX).map(|n| format!("webpubsub.sendToGroups.g{n:02}*")).collect();
         let roles: Vec<&str> = roles.iter().rev().map(String::as_str).collect();
@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn literal_rules_decide_before_roles_until_changed_again() {
+    fn literal_rules_override_roles_until_changed_again() {
         let group = GroupName::new("ops").unwrap();
         let mut permissions = Permissions::from_roles(&["webpubsub.sendToGroups.**".to_owned()]);
         permissions.revoke(Permission::SendToGroup, &group);
@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn the_thousandth_literal_rule_is_taken_and_the_next_refused() {
+    fn literal_rules_beyond_the_limit_are_refused() {
         let mut permissions = Permissions::default();
         let group = |n: usize| GroupName::new(&format!("g{n}")).unwrap();
         for n in 0..PERMISSION_LITERALS_MAX {

@@ -6,7 +6,7 @@ use crate::wire::Downstream;
 #[derive(Debug)]
 pub(super) struct Reply {
     /// The number of the session's deliveries that must be sent before this reply.
-    pub(super) due: u64,
+    pub(super) after_deliveries: u64,
     pub(super) message: Downstream,
 }
 

@@ -19,7 +19,7 @@ pub const FIRST_ACK_WAIT_MS: u64 = 1_500;
 #[derive(Debug)]
 pub(super) struct ResumeCheck {
     /// The highest id that an honest client can have seen.
-    known: SequenceId,
+    valid_id_max: SequenceId,
     state: State,
 }
 
@@ -27,7 +27,7 @@ pub(super) struct ResumeCheck {
 ///
 /// ```text
 /// Unsent --a message is sent--> Waiting --timeout, or the outbox fills up--> Passive
-/// any --an ack above `known`--> Failed;   Waiting, Failed --a new socket--> Unsent
+/// any --an ack above `valid_id_max`--> Failed;   Waiting, Failed --a new socket--> Unsent
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
@@ -42,10 +42,10 @@ enum State {
 }
 
 impl ResumeCheck {
-    /// Starts a check. `known` is the last id assigned so far. `withholds` is false if the log can't have
+    /// Starts a check. `valid_id_max` is the last id assigned so far. `should_withhold` is false if the log can't have
     /// been rolled back unnoticed.
-    pub(super) fn new(known: SequenceId, withholds: bool) -> Self {
-        Self { known, state: if withholds { State::Unsent } else { State::Passive } }
+    pub(super) fn new(valid_id_max: SequenceId, should_withhold: bool) -> Self {
+        Self { valid_id_max, state: if should_withhold { State::Unsent } else { State::Passive } }
     }
 
     pub(super) fn on_attach(&mut self) {
@@ -59,10 +59,10 @@ impl ResumeCheck {
         match self.state {
             State::Unsent => self.state = State::Waiting(now.plus_ms(FIRST_ACK_WAIT_MS)),
             State::Waiting(until) if is_urgent || now >= until => self.state = State::Passive,
-            State::Waiting(_) | State::Failed if id > self.known => return false,
+            State::Waiting(_) | State::Failed if id > self.valid_id_max => return false,
             State::Waiting(_) | State::Failed | State::Passive => {}
         }
-        self.known = self.known.max(id);
+        self.valid_id_max = self.valid_id_max.max(id);
         true
     }
 
@@ -76,7 +76,7 @@ impl ResumeCheck {
 
     /// Returns false if the client can't have received this id from this log.
     pub(super) fn accepts(&mut self, id: SequenceId) -> bool {
-        if id > self.known {
+        if id > self.valid_id_max {
             self.state = State::Failed;
         }
         self.state != State::Failed

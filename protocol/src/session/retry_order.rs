@@ -28,7 +28,7 @@ const EARLY_RETRIES_MAX: i64 = 3;
 /// The publishes that a session is expected to retry, in their original order.
 #[derive(Debug)]
 pub(super) struct RetryOrder {
-    expected: VecDeque<Attempt>,
+    expected_retries: VecDeque<Attempt>,
     deadline: Time,
     /// Set while the session has no socket. The client can't retry then, so the timeout is paused.
     paused_at: Option<Time>,
@@ -44,52 +44,59 @@ pub(super) struct Attempt {
     ack_id: AckId,
     /// A hash of group and payload. The fingerprint can't be used, because the Python client drops `noEcho`
     /// from a retry.
-    content: u64,
+    content_hash: u64,
     /// The number of the batch that contained the publish.
-    batch: u64,
+    batch_number: u64,
 }
 
 impl Attempt {
-    pub(super) fn new(ack_id: AckId, published: &Published, batch: u64) -> Self {
+    pub(super) fn new(ack_id: AckId, published: &Published, batch_number: u64) -> Self {
         let group = published.groups.first().map_or(0, |group| xxh3_64(group.as_str().as_bytes()));
-        Self { ack_id, content: xxh3_64_with_seed(&published.payload.bytes, group), batch }
+        Self { ack_id, content_hash: xxh3_64_with_seed(&published.payload.bytes, group), batch_number }
     }
 
     /// Returns true if this is a retry of `earlier`. Equal messages in one batch are not retries, because
     /// both were sent before either was answered.
     fn is_retry_of(&self, earlier: &Self) -> bool {
-        self.ack_id == earlier.ack_id || (self.content == earlier.content && self.batch != earlier.batch)
+        self.ack_id == earlier.ack_id
+            || (self.content_hash == earlier.content_hash && self.batch_number != earlier.batch_number)
     }
 }
 
 impl RetryOrder {
     pub(super) fn new(now: Time, is_attached: bool) -> Self {
         let paused_at = (!is_attached).then_some(now);
-        Self { expected: VecDeque::new(), deadline: now, paused_at, early_retries_left: 0, is_storing: false }
+        Self {
+            expected_retries: VecDeque::new(),
+            deadline: now,
+            paused_at,
+            early_retries_left: 0,
+            is_storing: false,
+        }
     }
 
     /// Records publishes that were admitted and could not be stored. They precede all publishes that were
     /// refused after them.
-    pub(super) fn failed(&mut self, now: Time, attempts: Vec<Attempt>) {
-        attempts.into_iter().rev().for_each(|attempt| self.expected.push_front(attempt));
-        self.expected.truncate(RETRIES_MAX);
-        self.expected.shrink_to(RETRIES_MAX);
-        self.early_retries_left = EARLY_RETRIES_MAX * self.expected.len() as i64;
+    pub(super) fn on_append_failed(&mut self, now: Time, attempts: Vec<Attempt>) {
+        attempts.into_iter().rev().for_each(|attempt| self.expected_retries.push_front(attempt));
+        self.expected_retries.truncate(RETRIES_MAX);
+        self.expected_retries.shrink_to(RETRIES_MAX);
+        self.early_retries_left = EARLY_RETRIES_MAX * self.expected_retries.len() as i64;
         self.extend_deadline(now);
     }
 
     /// Returns true if this publish is next in order. Otherwise its retry is expected after the others.
     pub(super) fn admit(&mut self, attempt: Attempt) -> bool {
-        let Some(first) = self.expected.front() else { return true };
+        let Some(first) = self.expected_retries.front() else { return true };
         if attempt.is_retry_of(first) {
             self.is_storing |= attempt.ack_id == first.ack_id || self.early_retries_left >= 0;
-            self.expected.pop_front();
+            self.expected_retries.pop_front();
             return true;
         }
-        match self.expected.iter().find(|known| attempt.is_retry_of(known)) {
-            Some(known) => self.early_retries_left -= i64::from(known.ack_id != attempt.ack_id),
-            None if self.expected.len() < RETRIES_MAX => {
-                self.expected.push_back(attempt);
+        match self.expected_retries.iter().find(|earlier| attempt.is_retry_of(earlier)) {
+            Some(earlier) => self.early_retries_left -= i64::from(earlier.ack_id != attempt.ack_id),
+            None if self.expected_retries.len() < RETRIES_MAX => {
+                self.expected_retries.push_back(attempt);
                 self.early_retries_left += EARLY_RETRIES_MAX;
             }
             None => {}
@@ -99,15 +106,15 @@ impl RetryOrder {
 
     /// Records that the session's batch has been answered. Restarts the timeout if the batch contained a
     /// retry.
-    pub(super) fn on_answered(&mut self, now: Time) {
+    pub(super) fn on_batch_resolved(&mut self, now: Time) {
         if std::mem::take(&mut self.is_storing) {
             self.extend_deadline(now);
         }
     }
 
     /// Returns true if no retry is expected any more.
-    pub(super) fn is_over(&self, now: Time) -> bool {
-        self.expected.is_empty() || self.paused_at.unwrap_or(now) >= self.deadline
+    pub(super) fn is_finished(&self, now: Time) -> bool {
+        self.expected_retries.is_empty() || self.paused_at.unwrap_or(now) >= self.deadline
     }
 
     pub(super) fn on_detach(&mut self, now: Time) {
@@ -121,7 +128,7 @@ impl RetryOrder {
     }
 
     pub(super) fn memory_bytes(&self) -> usize {
-        size_of::<Self>() + self.expected.capacity() * size_of::<Attempt>()
+        size_of::<Self>() + self.expected_retries.capacity() * size_of::<Attempt>()
     }
 
     fn extend_deadline(&mut self, now: Time) {

@@ -7,7 +7,7 @@ use crate::wire::SequenceId;
 
 /// The size of a jump. The official JavaScript client acknowledges immediately when an id is more than 300
 /// above the largest it has seen, and otherwise only once a second.
-pub const JUMP: u64 = 301;
+pub const JUMP_SIZE: u64 = 301;
 /// The number of deliveries after which the id jumps.
 pub const JUMP_DELIVERIES: u32 = 128;
 /// The payload bytes after which the id jumps.
@@ -15,17 +15,17 @@ pub const JUMP_PAYLOAD_BYTES: u64 = 4 * 1024 * 1024;
 
 /// A session's sequence id generator: the last assigned id, and the amount delivered since the last jump.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
-pub struct SequenceIds {
+pub struct SequenceIdGenerator {
     last: SequenceId,
     deliveries: u32,
     payload_bytes: u64,
 }
 
-impl SequenceIds {
+impl SequenceIdGenerator {
     /// Assigns and returns the id for a delivery with a payload of `payload_bytes` bytes.
     pub fn next(&mut self, payload_bytes: usize) -> SequenceId {
         if self.deliveries >= JUMP_DELIVERIES || self.payload_bytes >= JUMP_PAYLOAD_BYTES {
-            *self = Self { last: self.last + JUMP, deliveries: 0, payload_bytes: 0 };
+            *self = Self { last: self.last + JUMP_SIZE, deliveries: 0, payload_bytes: 0 };
         } else {
             self.last += 1;
         }
@@ -60,18 +60,18 @@ mod tests {
 
     #[test]
     fn ids_start_at_1_and_jump_after_128_deliveries() {
-        let mut ids = SequenceIds::default();
-        let given: Vec<_> = (0..258).map(|_| ids.next(10)).collect();
-        assert_eq!(given[..3], [1, 2, 3]);
-        assert_eq!(given[127], 128);
-        assert_eq!(given[128], 128 + 301);
-        assert_eq!(given[255], 128 + 301 + 127);
-        assert_eq!(given[256], 128 + 301 + 127 + 301);
+        let mut ids = SequenceIdGenerator::default();
+        let assigned: Vec<_> = (0..258).map(|_| ids.next(10)).collect();
+        assert_eq!(assigned[..3], [1, 2, 3]);
+        assert_eq!(assigned[127], 128);
+        assert_eq!(assigned[128], 128 + 301);
+        assert_eq!(assigned[255], 128 + 301 + 127);
+        assert_eq!(assigned[256], 128 + 301 + 127 + 301);
     }
 
     #[test]
     fn ids_jump_after_4_mib_of_payload() {
-        let mut ids = SequenceIds::default();
+        let mut ids = SequenceIdGenerator::default();
         let half = JUMP_PAYLOAD_BYTES as usize / 2;
         assert_eq!([ids.next(half), ids.next(half - 1), ids.next(1)], [1, 2, 3]);
         assert_eq!(ids.next(1), 3 + 301);

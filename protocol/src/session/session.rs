@@ -6,15 +6,16 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use super::events::{EventCall, SessionEvents};
-use super::requests::known_ack_error;
+use super::request_queue::reused_ack_id_error;
 use super::retry_order::{Attempt, RetryOrder};
 use super::{
-    AckWindow, AttachEpoch, Begun, Memberships, MemoryBudget, Outbox, OutboxLimits, Outcome, Permissions,
-    Principal, RateLimits, Recoveries, RequestBounds, Requests, Reservation, Seen, SessionCharge,
-    SessionLimits, SharedMessage, SharedOutbox, Slot, Throttle, UserPlace, membership_bytes,
+    AckIdStatus, AckWindow, AppendOutcome, AttachEpoch, BatchWork, Memberships, MemoryBudget, Outbox,
+    OutboxLimits, Permissions, Principal, RateLimits, ReconnectLoopDetector, RequestLimits, RequestQueue,
+    Reservation, SessionCharge, SessionLimits, SharedMessage, SharedOutbox, Slot, Throttle, UserPermit,
+    membership_bytes,
 };
 use crate::log::{
-    AckKey, Body, EndReason, Fingerprint, Hold, Offset, Opened, Permission, Proposer, Published, Record,
+    AckKey, Body, EndReason, Fingerprint, Offset, Opened, Ownership, Permission, Proposer, Published, Record,
     SessionCheckpoint, SessionIdentity, Time, chunk_of,
 };
 use crate::wire::limits::GROUP_NAMES_BYTES_MAX;
@@ -31,7 +32,7 @@ pub struct Session {
     /// The offset of the session's `Opened` record. Ack floor updates identify the session by this number.
     pub number: Offset,
     /// The session's ownership: the gateway that has its socket, and the gateway that proposes its records.
-    pub hold: Hold,
+    pub ownership: Ownership,
     /// The checkpoint chunk that stores the session.
     pub chunk: u16,
     /// The session's group permissions.
@@ -39,9 +40,9 @@ pub struct Session {
     /// The groups that the session is in.
     pub groups: Memberships,
     /// The ack ids of recently executed requests, for detecting duplicates.
-    pub window: AckWindow,
+    pub ack_window: AckWindow,
     /// Requests that are queued or being appended.
-    pub requests: Requests,
+    pub requests: RequestQueue,
     /// Messages and replies queued for the client.
     pub outbox: SharedOutbox,
     /// The time for which the session survives without a socket, in seconds.
@@ -50,19 +51,19 @@ pub struct Session {
     pub expires_at: Option<Time>,
     /// True if a resume has cancelled an end, other than expiry, that this gateway had proposed. This is
     /// allowed only once, or a client that keeps moving between gateways could hold any amount of memory.
-    pub was_spared: bool,
+    pub was_end_cancelled: bool,
     /// The session's lifecycle phase.
     pub phase: Phase,
     /// The session's state for event handlers.
     pub events: SessionEvents,
     /// The detector for reconnect loops.
-    pub recoveries: Recoveries,
+    pub reconnect_loop: ReconnectLoopDetector,
     /// The session's slot in its user's session limit, if there is such a limit.
-    pub user_place: Option<UserPlace>,
+    pub user_permit: Option<UserPermit>,
     /// The rate limiter and the requests that it delays. Created when a rate limit first applies.
     pub throttle: Option<Box<Throttle>>,
     /// The time at which the session was opened or last had a request executed. Not stored in checkpoints.
-    pub active_at: Time,
+    pub last_active_at: Time,
     /// The attachment whose socket the holder has reported as lost. Not stored in checkpoints.
     pub lost_attachment: Option<Offset>,
     /// Set while retries of failed publishes are expected.
@@ -93,32 +94,32 @@ impl Session {
     /// Creates a session from its `Opened` record.
     pub fn new(
         opened: &Opened,
-        hold: Hold,
+        ownership: Ownership,
         limits: OutboxLimits,
-        bounds: RequestBounds,
+        request_limits: RequestLimits,
         budget: &Arc<MemoryBudget>,
     ) -> Self {
-        let mut outbox = Outbox::new(opened.identity.subprotocol, limits, bounds);
+        let mut outbox = Outbox::new(opened.identity.subprotocol, limits, request_limits);
         outbox.charge_to(budget);
         let mut session = Self {
             identity: opened.identity.clone(),
-            number: hold.attached,
-            hold,
+            number: ownership.attach_offset,
+            ownership,
             chunk: chunk_of(&opened.identity.connection_id),
             permissions: Permissions::from_roles(&opened.roles),
             groups: opened.groups.iter().cloned().collect(),
-            window: AckWindow::new(opened.ack_window_ids as usize),
-            requests: Requests::default(),
+            ack_window: AckWindow::new(opened.ack_window_size as usize),
+            requests: RequestQueue::default(),
             outbox: Arc::new(Mutex::new(outbox)),
             retention_seconds: opened.retention_seconds,
             expires_at: None,
-            was_spared: false,
+            was_end_cancelled: false,
             phase: Phase::Live,
             events: SessionEvents { state: opened.state.clone(), ..SessionEvents::default() },
-            recoveries: Recoveries::default(),
-            user_place: None,
+            reconnect_loop: ReconnectLoopDetector::default(),
+            user_permit: None,
             throttle: None,
-            active_at: Time(0),
+            last_active_at: Time(0),
             lost_attachment: None,
             retry_order: None,
             charge: SessionCharge::new(budget, Self::principal_of(&opened.identity)),
@@ -133,7 +134,7 @@ impl Session {
         let state = self.events.state.as_ref().map_or(0, |state| state.0.len());
         let bytes = self.groups.memory_bytes()
             + self.permissions.memory_bytes()
-            + self.window.memory_bytes()
+            + self.ack_window.memory_bytes()
             + self.retry_order.as_ref().map_or(0, |order| order.memory_bytes())
             + self.identity.user_id.as_ref().map_or(0, |user_id| user_id.as_str().len())
             + state;
@@ -141,7 +142,7 @@ impl Session {
     }
 
     /// Returns the approximate state size of the session that this record would open, in bytes.
-    pub fn state_bytes_of(opened: &Opened) -> usize {
+    pub fn initial_state_bytes(opened: &Opened) -> usize {
         opened.groups.iter().map(membership_bytes).sum::<usize>()
             + Permissions::from_roles(&opened.roles).memory_bytes()
             + opened.identity.user_id.as_ref().map_or(0, |user_id| user_id.as_str().len())
@@ -174,19 +175,19 @@ impl Session {
             join_leave: self.permissions.to_checkpoint(Permission::JoinLeaveGroup),
             send: self.permissions.to_checkpoint(Permission::SendToGroup),
             groups: self.groups.iter().cloned().collect(),
-            ack_window_ids: u32::try_from(self.window.capacity()).unwrap_or(u32::MAX),
-            executed: self.window.executed().collect(),
+            ack_window_size: u32::try_from(self.ack_window.capacity()).unwrap_or(u32::MAX),
+            executed_acks: self.ack_window.iter().collect(),
             retention_seconds: self.retention_seconds,
-            unacknowledged: messages.map(|(id, message)| (id, message.name())).collect(),
+            unacknowledged: messages.map(|(id, message)| (id, message.message_ref())).collect(),
             sequence_ids: if is_reliable { outbox.sequence_ids() } else { Default::default() },
-            ending: match self.phase {
+            end_reason: match self.phase {
                 Phase::Ending(reason) => Some(reason),
                 Phase::Live | Phase::Finishing(_) => None,
             },
             state: self.events.state.clone(),
-            boots: self.events.boots,
+            boot_count: self.events.boot_count,
             number: self.number,
-            hold: self.hold,
+            ownership: self.ownership,
         }
     }
 
@@ -196,36 +197,41 @@ impl Session {
         stored: SessionCheckpoint,
         unacknowledged: impl Iterator<Item = (SequenceId, Arc<SharedMessage>)>,
         limits: OutboxLimits,
-        bounds: RequestBounds,
+        request_limits: RequestLimits,
         budget: &Arc<MemoryBudget>,
     ) -> Self {
         let SessionCheckpoint { identity, groups, retention_seconds, .. } = stored;
         let principal = Self::principal_of(&identity);
-        let mut outbox =
-            Outbox::restore(identity.subprotocol, limits, bounds, stored.sequence_ids, unacknowledged);
+        let mut outbox = Outbox::restore(
+            identity.subprotocol,
+            limits,
+            request_limits,
+            stored.sequence_ids,
+            unacknowledged,
+        );
         outbox.charge_to(budget);
-        if stored.ending.is_some() {
+        if stored.end_reason.is_some() {
             outbox.free();
         }
         let mut session = Self {
             chunk: chunk_of(&identity.connection_id),
             number: stored.number,
-            hold: stored.hold,
+            ownership: stored.ownership,
             identity,
             permissions: Permissions::restore(stored.join_leave, stored.send),
             groups: groups.into_iter().collect(),
-            window: AckWindow::restore(stored.ack_window_ids as usize, &stored.executed),
-            requests: Requests::default(),
+            ack_window: AckWindow::restore(stored.ack_window_size as usize, &stored.executed_acks),
+            requests: RequestQueue::default(),
             outbox: Arc::new(Mutex::new(outbox)),
             retention_seconds,
             expires_at: None,
-            was_spared: false,
-            phase: stored.ending.map_or(Phase::Live, Phase::Ending),
-            events: SessionEvents { state: stored.state, boots: stored.boots, counted: 0 },
-            recoveries: Recoveries::default(),
-            user_place: None,
+            was_end_cancelled: false,
+            phase: stored.end_reason.map_or(Phase::Live, Phase::Ending),
+            events: SessionEvents { state: stored.state, boot_count: stored.boot_count, event_count: 0 },
+            reconnect_loop: ReconnectLoopDetector::default(),
+            user_permit: None,
             throttle: None,
-            active_at: Time(0),
+            last_active_at: Time(0),
             lost_attachment: None,
             retry_order: None,
             charge: SessionCharge::new(budget, principal),
@@ -236,15 +242,15 @@ impl Session {
 
     /// Counts the session against its user's limit, even if that exceeds the limit. Does nothing if it is
     /// counted already.
-    pub fn count_for_user(&mut self, limits: &SessionLimits) {
+    pub fn acquire_user_permit(&mut self, limits: &SessionLimits) {
         if let (Some(users), Some(user_id)) = (&limits.per_user, &self.identity.user_id) {
-            self.user_place.get_or_insert_with(|| users.take(user_id));
+            self.user_permit.get_or_insert_with(|| users.force_acquire(user_id));
         }
     }
 
     /// Returns the number of requests delayed by a rate limit.
-    pub fn throttled(&self) -> usize {
-        self.throttle.as_ref().map_or(0, |throttle| throttle.held())
+    pub fn throttled_count(&self) -> usize {
+        self.throttle.as_ref().map_or(0, |throttle| throttle.delayed_count())
     }
 
     /// Returns true if the socket with this epoch is the attached one.
@@ -260,20 +266,20 @@ impl Session {
             (Body::Published(published), Some(ack)) => Some(Attempt::new(ack.ack_id, published, batch)),
             _ => None,
         };
-        let attempts: Vec<_> = self.requests.unsettled().filter_map(attempt).collect();
+        let attempts: Vec<_> = self.requests.unresolved_records().filter_map(attempt).collect();
         if attempts.is_empty() {
             return;
         }
         let is_attached = self.outbox.lock().is_attached();
         let order = self.retry_order.get_or_insert_with(|| Box::new(RetryOrder::new(now, is_attached)));
-        order.failed(now, attempts);
+        order.on_append_failed(now, attempts);
         self.charge_state();
     }
 
     /// Records that all requests of the batch are answered.
-    pub fn on_answered(&mut self, now: Time) {
+    pub fn on_batch_resolved(&mut self, now: Time) {
         if let Some(order) = &mut self.retry_order {
-            order.on_answered(now);
+            order.on_batch_resolved(now);
         }
     }
 
@@ -282,10 +288,10 @@ impl Session {
         if let Some(order) = &mut self.retry_order {
             order.on_attach(now);
         }
-        if !rates.is_off() {
+        if !rates.is_unlimited() {
             let user = &self.identity.user_id;
             let throttle = self.throttle.get_or_insert_with(|| Box::new(Throttle::new(user.clone())));
-            throttle.on_resume(now, self.active_at);
+            throttle.on_resume(now, self.last_active_at);
         }
     }
 
@@ -298,26 +304,31 @@ impl Session {
 
     /// Turns the waiting requests into the next batch and returns its records. Every refusal is decided here, before
     /// the append, against applied state and the batch itself (R4).
-    pub fn next_batch(&mut self, now: Time, proposer: &mut Proposer, room: GroupRoom<'_>) -> NextBatch {
+    pub fn next_batch(
+        &mut self,
+        now: Time,
+        proposer: &mut Proposer,
+        join_limits: JoinLimits<'_>,
+    ) -> NextBatch {
         let is_raw = self.identity.subprotocol.encoding() == Encoding::Raw;
         let mut close = None;
         let had_retry_order = self.retry_order.is_some();
-        self.retry_order.take_if(|order| order.is_over(now));
-        let Self { requests, identity, permissions, groups, window, outbox, retry_order, .. } = self;
+        self.retry_order.take_if(|order| order.is_finished(now));
+        let Self { requests, identity, permissions, groups, ack_window, outbox, retry_order, .. } = self;
         let batch = requests.batch_number() + 1;
         let outbox = &*outbox;
-        let mut unmarked = Some(outbox);
-        let judge = Judge {
+        let mut ack_floor_source = Some(outbox);
+        let validator = RequestValidator {
             connection_id: &identity.connection_id,
             user_id: identity.user_id.as_ref(),
             permissions,
-            window,
+            ack_window,
         };
-        let mut pending = PendingGroups::new(groups);
-        let steps = |message: &Upstream| judge.permissions.steps_for(message);
-        let Begun { records, call } = requests.next_batch(steps, |message, ack_ids_in_batch| {
+        let mut pending_groups = PendingGroups::new(groups);
+        let steps = |message: &Upstream| validator.permissions.match_cost_steps(message);
+        let BatchWork { records, call } = requests.next_batch(steps, |message, ack_ids_in_batch| {
             if close.is_some() {
-                return Slot::Answer(None);
+                return Slot::Response(None);
             }
             if let Upstream::SequenceAck { sequence_id } = message {
                 // A sequence ack gets here only if it failed the resume check. Like any request, it has
@@ -325,55 +336,55 @@ impl Session {
                 // have lagged behind a move.
                 close =
                     outbox.lock().rejects_sequence_ack(*sequence_id).then_some(Close::UNKNOWN_SEQUENCE_ID);
-                return Slot::Answer(None);
+                return Slot::Response(None);
             }
-            let fingerprinted = |ack_id| AckKey { ack_id, fingerprint: Fingerprint::of(message) };
-            let ack = message.ack_id().map(fingerprinted);
+            let ack_key = |ack_id| AckKey { ack_id, fingerprint: Fingerprint::of(message) };
+            let ack = message.ack_id().map(ack_key);
             let is_event = matches!(message, Upstream::Event { .. });
-            if let Some(known) = ack.and_then(|ack| judge.known_ack_id(ack, ack_ids_in_batch)) {
-                return known;
+            if let Some(slot) = ack.and_then(|ack| validator.check_reused_ack_id(ack, ack_ids_in_batch)) {
+                return slot;
             }
             if is_event {
                 return Slot::Call(ack);
             }
-            let body = match judge.body(message) {
+            let body = match validator.build_body(message) {
                 Ok(body) => body,
-                Err(answer) => {
-                    close = is_raw.then(|| raw_refusal(message));
-                    return Slot::Answer(answer);
+                Err(response) => {
+                    close = is_raw.then(|| raw_refusal_close(message));
+                    return Slot::Response(response);
                 }
             };
             match message {
                 Upstream::JoinGroup { group, .. } => {
-                    if let Err(error) = pending.join(group, room) {
-                        return Slot::Answer(judge.refusal(message, error));
+                    if let Err(error) = pending_groups.join(group, join_limits) {
+                        return Slot::Response(validator.refusal(message, error));
                     }
                 }
-                Upstream::LeaveGroup { group, .. } => pending.leave(group),
+                Upstream::LeaveGroup { group, .. } => pending_groups.leave(group),
                 _ => {}
             }
             if let (Some(order), Some(ack), Body::Published(published)) = (&mut *retry_order, ack, &body)
                 && !order.admit(Attempt::new(ack.ack_id, published, batch))
             {
-                return Slot::Answer(judge.refusal(message, out_of_order()));
+                return Slot::Response(validator.refusal(message, out_of_order_error()));
             }
-            let (key, time) = proposer.next(now, ack);
-            let sequence_ack = unmarked.take().and_then(|outbox| outbox.lock().take_mark());
+            let (key, time) = proposer.next_key(now, ack);
+            let sequence_ack = ack_floor_source.take().and_then(|outbox| outbox.lock().take_ack_floor());
             let record = Arc::new(Record { key, time, sequence_ack, body });
-            Slot::Append { record, outcome: Outcome::Pending }
+            Slot::Append { record, outcome: AppendOutcome::Pending }
         });
-        requests.reservation = pending.reservation;
+        requests.reservation = pending_groups.reservation;
         if had_retry_order {
             self.charge_state();
         }
-        let call = call.and_then(|message| self.events.call_of(message));
+        let call = call.and_then(|message| self.events.build_call(message));
         NextBatch { records, call, close }
     }
 }
 
 /// The limits that a session's joins are checked against.
 #[derive(Debug, Clone, Copy)]
-pub struct GroupRoom<'a> {
+pub struct JoinLimits<'a> {
     /// The maximum number of groups, including those that the application added the session to.
     pub groups_max: usize,
     /// The budget from which memory for each new membership is reserved.
@@ -395,7 +406,7 @@ pub struct NextBatch {
 }
 
 /// Returns the close frame that reports a refused request to a raw client, which receives no acks.
-fn raw_refusal(message: &Upstream) -> Close {
+fn raw_refusal_close(message: &Upstream) -> Close {
     match message {
         Upstream::SendToGroup { .. } => Close::RAW_SEND_FORBIDDEN,
         _ => Close::INTERNAL_ERROR,
@@ -419,22 +430,22 @@ impl<'a> PendingGroups<'a> {
     }
 
     /// Adds a group and reserves its memory, or fails at a limit. Joining a group again always succeeds.
-    fn join(&mut self, group: &GroupName, room: GroupRoom<'_>) -> Result<(), AckError> {
-        let GroupRoom { groups_max, budget, principal } = room;
+    fn join(&mut self, group: &GroupName, join_limits: JoinLimits<'_>) -> Result<(), AckError> {
+        let JoinLimits { groups_max, budget, principal } = join_limits;
         if self.contains(group) {
             return Ok(());
         }
         if self.len >= groups_max {
-            return Err(too_many_groups(groups_max));
+            return Err(too_many_groups_error(groups_max));
         }
         let bytes = self.name_bytes + group.as_str().len();
         if bytes > GROUP_NAMES_BYTES_MAX {
-            return Err(group_names_too_long());
+            return Err(group_names_too_long_error());
         }
-        let more = budget
+        let reservation = budget
             .reserve(budget.account(Some(principal)), membership_bytes(group))
-            .ok_or_else(short_of_memory)?;
-        self.reservation = Some(more.and(self.reservation.take()));
+            .ok_or_else(low_memory_error)?;
+        self.reservation = Some(reservation.merge(self.reservation.take()));
         self.changes.insert(group.clone(), true);
         self.len += 1;
         self.name_bytes = bytes;
@@ -455,41 +466,41 @@ impl<'a> PendingGroups<'a> {
 }
 
 /// Validates requests against a session's applied state.
-struct Judge<'a> {
+struct RequestValidator<'a> {
     connection_id: &'a ConnectionId,
     user_id: Option<&'a UserId>,
     permissions: &'a Permissions,
-    window: &'a AckWindow,
+    ack_window: &'a AckWindow,
 }
 
-impl Judge<'_> {
+impl RequestValidator<'_> {
     /// Returns the slot for a request whose ack id was already executed or is in this batch, else `None`.
-    fn known_ack_id(&self, ack: AckKey, ack_ids_in_batch: &BTreeSet<AckId>) -> Option<Slot> {
+    fn check_reused_ack_id(&self, ack: AckKey, ack_ids_in_batch: &BTreeSet<AckId>) -> Option<Slot> {
         let AckKey { ack_id, fingerprint } = ack;
-        match self.window.look_up(ack_id, fingerprint) {
-            Seen::New if ack_ids_in_batch.contains(&ack_id) => Some(Slot::Repeat(ack)),
-            Seen::New => None,
-            seen => {
-                let error = Some(known_ack_error(ack_id, seen));
-                Some(Slot::Answer(Some(Downstream::Ack { ack_id, error })))
+        match self.ack_window.lookup(ack_id, fingerprint) {
+            AckIdStatus::New if ack_ids_in_batch.contains(&ack_id) => Some(Slot::Duplicate(ack)),
+            AckIdStatus::New => None,
+            status => {
+                let error = Some(reused_ack_id_error(ack_id, status));
+                Some(Slot::Response(Some(Downstream::Ack { ack_id, error })))
             }
         }
     }
 
     /// Returns the record body for a request, or as `Err` the response to a request that gets no record.
-    fn body(&self, message: &Upstream) -> Result<Body, Option<Downstream>> {
+    fn build_body(&self, message: &Upstream) -> Result<Body, Option<Downstream>> {
         let connection_id = || self.connection_id.clone();
         match message {
             Upstream::JoinGroup { group, .. } => {
-                self.require(message, Permission::JoinLeaveGroup, group, "join group")?;
+                self.require_permission(message, Permission::JoinLeaveGroup, group, "join group")?;
                 Ok(Body::Joined { connection_id: connection_id(), groups: vec![group.clone()] })
             }
             Upstream::LeaveGroup { group, .. } => {
-                self.require(message, Permission::JoinLeaveGroup, group, "leave group")?;
+                self.require_permission(message, Permission::JoinLeaveGroup, group, "leave group")?;
                 Ok(Body::Left { connection_id: connection_id(), groups: vec![group.clone()] })
             }
             Upstream::SendToGroup { group, payload, metadata, no_echo, ttl_seconds, .. } => {
-                self.require(message, Permission::SendToGroup, group, "send to group")?;
+                self.require_permission(message, Permission::SendToGroup, group, "send to group")?;
                 Ok(Body::Published(Published {
                     publisher: Some(connection_id()),
                     user_id: self.user_id.cloned(),
@@ -500,16 +511,18 @@ impl Judge<'_> {
                     metadata: metadata.clone(),
                 }))
             }
-            Upstream::GroupState { .. } => Err(self.refusal(message, not_offered("Group state"))),
+            Upstream::GroupState { .. } => Err(self.refusal(message, unsupported_error("Group state"))),
             Upstream::Invoke { invocation_id, .. } => Err(Some(Downstream::InvokeFailed {
                 invocation_id: invocation_id.clone(),
-                error: not_offered("Invocations"),
+                error: unsupported_error("Invocations"),
             })),
             // The client asked for an ack, and would wait forever without one.
-            Upstream::Stream { ack_id: Some(_), .. } => Err(self.refusal(message, not_offered("Streams"))),
+            Upstream::Stream { ack_id: Some(_), .. } => {
+                Err(self.refusal(message, unsupported_error("Streams")))
+            }
             Upstream::Stream { stream_id, .. } => Err(Some(Downstream::StreamClosed {
                 stream_id: stream_id.clone(),
-                error: not_offered("Streams"),
+                error: unsupported_error("Streams"),
             })),
             // Events do not get here: `next_batch` passes them to their handler.
             Upstream::Event { .. }
@@ -519,7 +532,7 @@ impl Judge<'_> {
         }
     }
 
-    fn require(
+    fn require_permission(
         &self,
         message: &Upstream,
         permission: Permission,
@@ -539,23 +552,23 @@ impl Judge<'_> {
     }
 }
 
-fn not_offered(what: &str) -> AckError {
-    AckError { name: ErrorName::BadRequest, message: format!("{what}: not offered by this gateway.") }
+fn unsupported_error(feature: &str) -> AckError {
+    AckError { name: ErrorName::BadRequest, message: format!("{feature}: not offered by this gateway.") }
 }
 
 /// Returns the error for a join that the memory budget refuses. The client may retry with the same ack id.
-fn short_of_memory() -> AckError {
+fn low_memory_error() -> AckError {
     let message = "The gateway is short of memory: no group can be joined now.".to_owned();
     AckError { name: ErrorName::InternalServerError, message }
 }
 
-fn out_of_order() -> AckError {
+fn out_of_order_error() -> AckError {
     let message =
         "An earlier message could not be stored. Send that one again first, then this one.".to_owned();
     AckError { name: ErrorName::InternalServerError, message }
 }
 
-fn too_many_groups(groups_max: usize) -> AckError {
+fn too_many_groups_error(groups_max: usize) -> AckError {
     AckError {
         name: ErrorName::BadRequest,
         message: format!(
@@ -564,7 +577,7 @@ fn too_many_groups(groups_max: usize) -> AckError {
     }
 }
 
-fn group_names_too_long() -> AckError {
+fn group_names_too_long_error() -> AckError {
     let message = format!(
         "The names of the connection's groups would take more than {GROUP_NAMES_BYTES_MAX} bytes, the most that the \
          gateway allows."

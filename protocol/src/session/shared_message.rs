@@ -4,12 +4,12 @@ use std::sync::{Arc, OnceLock};
 
 use super::MemoryBudget;
 use crate::log::{MessageCheckpoint, MessageRef, Time};
-use crate::wire::{Encoding, Message, Sender, SharedBody, allocated, encode_message};
+use crate::wire::{Encoding, Message, Sender, SharedBody, allocation_bytes, encode_message};
 
 /// A message and its expiry time. The message is encoded lazily, at most once per encoding.
 #[derive(Debug)]
 pub struct SharedMessage {
-    name: MessageRef,
+    message_ref: MessageRef,
     message: Message,
     expires_at: Option<Time>,
     /// The message's memory in bytes, excluding its encodings.
@@ -22,15 +22,15 @@ pub struct SharedMessage {
 
 impl SharedMessage {
     /// Creates a shared message. The message, and each encoding once created, is charged to `budget` until
-    /// the last reference is dropped. `name` is the message's location in the log.
+    /// the last reference is dropped. `message_ref` is the message's location in the log.
     pub fn new(
-        name: MessageRef,
+        message_ref: MessageRef,
         message: Message,
         expires_at: Option<Time>,
         budget: &Arc<MemoryBudget>,
     ) -> Arc<Self> {
         let shared = Arc::new(Self {
-            name,
+            message_ref,
             message_bytes: memory_bytes(&message),
             message,
             expires_at,
@@ -44,8 +44,8 @@ impl SharedMessage {
     }
 
     /// Returns the message's location in the log.
-    pub fn name(&self) -> MessageRef {
-        self.name
+    pub fn message_ref(&self) -> MessageRef {
+        self.message_ref
     }
 
     /// Returns the message and its expiry time, for a checkpoint.
@@ -77,7 +77,7 @@ impl SharedMessage {
         };
         cell.get_or_init(|| {
             let body = encode_message(encoding, &self.message);
-            self.budget.charge(own_bytes(encoding, &body));
+            self.budget.charge(extra_bytes(encoding, &body));
             body
         })
     }
@@ -91,32 +91,35 @@ impl SharedMessage {
     pub fn encoded_bytes(&self) -> usize {
         let encodings =
             [(Encoding::Json, &self.json), (Encoding::Protobuf, &self.protobuf), (Encoding::Raw, &self.raw)];
-        let made =
-            encodings.into_iter().filter_map(|(encoding, cell)| Some(own_bytes(encoding, cell.get()?)));
-        made.sum()
+        let sizes =
+            encodings.into_iter().filter_map(|(encoding, cell)| Some(extra_bytes(encoding, cell.get()?)));
+        sizes.sum()
     }
 }
 
 fn memory_bytes(message: &Message) -> usize {
     let Message { sender, payload, metadata } = message;
-    let names = match sender {
+    let name_bytes = match sender {
         Sender::Group { group, user_id } => {
-            allocated(group.as_str().len())
-                + user_id.as_ref().map_or(0, |user| allocated(user.as_str().len()))
+            allocation_bytes(group.as_str().len())
+                + user_id.as_ref().map_or(0, |user| allocation_bytes(user.as_str().len()))
         }
         Sender::Server => 0,
     };
-    allocated(size_of::<SharedMessage>()) + names + allocated(payload.bytes.len()) + metadata.memory_bytes()
+    allocation_bytes(size_of::<SharedMessage>())
+        + name_bytes
+        + allocation_bytes(payload.bytes.len())
+        + metadata.memory_bytes()
 }
 
 /// Returns the extra memory of an encoded body. A raw body needs none, because it shares the payload's
 /// buffer.
-fn own_bytes(encoding: Encoding, body: &SharedBody) -> usize {
-    if encoding == Encoding::Raw { 0 } else { allocated(body.len()) }
+fn extra_bytes(encoding: Encoding, body: &SharedBody) -> usize {
+    if encoding == Encoding::Raw { 0 } else { allocation_bytes(body.len()) }
 }
 
 impl Drop for SharedMessage {
     fn drop(&mut self) {
-        self.budget.give_back(self.message_bytes + self.encoded_bytes());
+        self.budget.release(self.message_bytes + self.encoded_bytes());
     }
 }

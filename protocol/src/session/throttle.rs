@@ -1,4 +1,4 @@
-//! Delays requests that exceed a rate limit, before they enter the session's [`Requests`].
+//! Delays requests that exceed a rate limit, before they enter the session's [`RequestQueue`].
 //!
 //! A request over the limit waits, and so do all later ones. Refusing only that request would break the
 //! order: the official clients resend it a second later or never, and later requests would overtake it. So if
@@ -6,10 +6,10 @@
 
 use std::collections::VecDeque;
 
-use super::kept_capacity::shrink_if_empty;
-use super::rates::{Allowance, Buckets};
-use super::requests::known_ack_error;
-use super::{AckWindow, RateLimits, Request, RequestBounds, Requests, Seen, UserRates};
+use super::idle_capacity::shrink_if_empty;
+use super::request_queue::reused_ack_id_error;
+use super::token_bucket::{Buckets, SessionRates};
+use super::{AckIdStatus, AckWindow, RateLimits, Request, RequestLimits, RequestQueue, UserRates};
 use crate::log::{Fingerprint, Time};
 use crate::wire::{AckError, Downstream, ErrorName, UserId};
 
@@ -28,11 +28,11 @@ pub struct Throttle {
     user: Option<UserId>,
     buckets: Buckets,
     /// The delayed requests, each with its arrival time.
-    held: VecDeque<(Time, Request)>,
-    held_bytes: usize,
+    delayed: VecDeque<(Time, Request)>,
+    delayed_bytes: usize,
     /// The time at which the first request may proceed. Set once that request has been charged to the
     /// buckets.
-    due: Option<Time>,
+    ready_at: Option<Time>,
     /// True if the backlog was too large at the last check. No more requests are then released, so that the
     /// session becomes idle and can be ended.
     was_overfull: bool,
@@ -66,62 +66,63 @@ impl Throttle {
         Self {
             user,
             buckets: Buckets::default(),
-            held: VecDeque::new(),
-            held_bytes: 0,
-            due: None,
+            delayed: VecDeque::new(),
+            delayed_bytes: 0,
+            ready_at: None,
             was_overfull: false,
             free_duplicates: 0,
             outage: None,
         }
     }
 
-    /// Records that a socket has resumed the session, whose last request was executed at `active_at`.
-    pub fn on_resume(&mut self, now: Time, active_at: Time) {
-        self.outage = Some(Outage { since: active_at, resumed_at: now });
+    /// Records that a socket has resumed the session, whose last request was executed at `last_active_at`.
+    pub fn on_resume(&mut self, now: Time, last_active_at: Time) {
+        self.outage = Some(Outage { since: last_active_at, resumed_at: now });
     }
 
     /// Adds a request to the end of the queue.
-    pub fn hold(&mut self, now: Time, request: Request) {
-        self.held_bytes += request.bytes;
-        self.held.push_back((now, request));
+    pub fn push(&mut self, now: Time, request: Request) {
+        self.delayed_bytes += request.bytes;
+        self.delayed.push_back((now, request));
     }
 
     /// Returns the number of delayed requests.
-    pub fn held(&self) -> usize {
-        self.held.len()
+    pub fn delayed_count(&self) -> usize {
+        self.delayed.len()
     }
 
-    /// Moves the requests that the rate limits now allow to `requests`, in order.
+    /// Moves the requests that the rate limits now allow to `request_queue`, in order.
     pub fn release(
         &mut self,
         now: Time,
         (limits, users, retention_ms): (&RateLimits, &UserRates, u64),
-        bounds: RequestBounds,
+        request_limits: RequestLimits,
         window: &AckWindow,
-        requests: &mut Requests,
+        requests: &mut RequestQueue,
     ) -> Backlog {
         // A duplicate is not charged, but only if no earlier request could push its id out of the ack window.
         let mut is_free = requests.is_empty();
-        while let Some((came, request)) = self.held.front() {
+        while let Some((arrived_at, request)) = self.delayed.front() {
             is_free = is_free
-                && self.free_duplicates < bounds.requests_max
-                && seen(request, window) == Seen::Duplicate;
+                && self.free_duplicates < request_limits.requests_max
+                && ack_id_status(request, window) == AckIdStatus::Duplicate;
             if is_free {
                 self.free_duplicates += 1;
             } else {
-                if self.was_overfull && self.is_overfull(bounds) {
+                if self.was_overfull && self.is_overfull(request_limits) {
                     return Backlog::TooLong;
                 }
-                let outage = self.outage.filter(|outage| *came <= outage.resumed_at.plus_ms(CATCH_UP_MS));
+                let outage =
+                    self.outage.filter(|outage| *arrived_at <= outage.resumed_at.plus_ms(CATCH_UP_MS));
                 let outage_ms = outage.map(|outage| now.0.saturating_sub(outage.since.0));
-                let allowance =
-                    Allowance { limits, users, user: self.user.as_ref(), retention_ms, outage_ms };
-                let latest = came.plus_ms(RATE_WAIT_MS_MAX).max(now);
-                self.due = self.due.or_else(|| allowance.pay(&mut self.buckets, now, request, latest));
-                let Some(due) = self.due else { return Backlog::TooLong };
-                if due > now {
-                    self.was_overfull = self.is_overfull(bounds);
-                    return if self.was_overfull { Backlog::TooLong } else { Backlog::Until(due) };
+                let rates = SessionRates { limits, users, user: self.user.as_ref(), retention_ms, outage_ms };
+                let deadline = arrived_at.plus_ms(RATE_WAIT_MS_MAX).max(now);
+                self.ready_at =
+                    self.ready_at.or_else(|| rates.charge(&mut self.buckets, now, request, deadline));
+                let Some(ready_at) = self.ready_at else { return Backlog::TooLong };
+                if ready_at > now {
+                    self.was_overfull = self.is_overfull(request_limits);
+                    return if self.was_overfull { Backlog::TooLong } else { Backlog::Until(ready_at) };
                 }
                 self.free_duplicates = self.free_duplicates.saturating_sub(1);
             }
@@ -134,49 +135,50 @@ impl Throttle {
 
     /// Removes and returns the first delayed request.
     pub fn pop(&mut self) -> Option<Request> {
-        let (_, request) = self.held.pop_front()?;
-        self.held_bytes -= request.bytes;
-        self.due = None;
-        self.was_overfull &= !self.held.is_empty();
-        shrink_if_empty(&mut self.held);
+        let (_, request) = self.delayed.pop_front()?;
+        self.delayed_bytes -= request.bytes;
+        self.ready_at = None;
+        self.was_overfull &= !self.delayed.is_empty();
+        shrink_if_empty(&mut self.delayed);
         Some(request)
     }
 
     /// Removes and returns the first request that has an ack id, and all requests after it.
     pub fn take_from_first_ack_id(&mut self) -> Vec<Request> {
-        let kept = self.held.iter().take_while(|(_, request)| request.message.ack_id().is_none()).count();
-        let taken: Vec<_> = self.held.drain(kept..).map(|(_, request)| request).collect();
-        self.held_bytes -= taken.iter().map(|request| request.bytes).sum::<usize>();
-        if kept == 0 {
-            (self.due, self.was_overfull) = (None, false);
-            shrink_if_empty(&mut self.held);
+        let keep_count =
+            self.delayed.iter().take_while(|(_, request)| request.message.ack_id().is_none()).count();
+        let removed: Vec<_> = self.delayed.drain(keep_count..).map(|(_, request)| request).collect();
+        self.delayed_bytes -= removed.iter().map(|request| request.bytes).sum::<usize>();
+        if keep_count == 0 {
+            (self.ready_at, self.was_overfull) = (None, false);
+            shrink_if_empty(&mut self.delayed);
         }
-        taken
+        removed
     }
 
     /// Returns the error ack for an abandoned request, or `None` if it has no ack id. An ack id that was
     /// already executed is still reported as a duplicate or mismatch.
     pub fn refusal(request: &Request, window: &AckWindow) -> Option<Downstream> {
         let ack_id = request.message.ack_id()?;
-        let error = match seen(request, window) {
-            Seen::New => AckError {
+        let error = match ack_id_status(request, window) {
+            AckIdStatus::New => AckError {
                 name: ErrorName::TooManyRequests,
                 message: "The client sends faster than it may. The request was not executed.".to_owned(),
             },
-            seen => known_ack_error(ack_id, seen),
+            status => reused_ack_id_error(ack_id, status),
         };
         Some(Downstream::Ack { ack_id, error: Some(error) })
     }
 
     /// Returns true if several requests are delayed and they exceed half of a socket's limits. At the full
     /// limits reading would stop, which would delay sequence acks and pings too.
-    fn is_overfull(&self, bounds: RequestBounds) -> bool {
-        let is_over =
-            self.held.len() > bounds.requests_max / 2 || self.held_bytes > bounds.request_bytes_max / 2;
-        is_over && self.held.len() > 1
+    fn is_overfull(&self, request_limits: RequestLimits) -> bool {
+        let is_over = self.delayed.len() > request_limits.requests_max / 2
+            || self.delayed_bytes > request_limits.request_bytes_max / 2;
+        is_over && self.delayed.len() > 1
     }
 }
 
-fn seen(Request { message, .. }: &Request, window: &AckWindow) -> Seen {
-    message.ack_id().map_or(Seen::New, |ack_id| window.look_up(ack_id, Fingerprint::of(message)))
+fn ack_id_status(Request { message, .. }: &Request, window: &AckWindow) -> AckIdStatus {
+    message.ack_id().map_or(AckIdStatus::New, |ack_id| window.lookup(ack_id, Fingerprint::of(message)))
 }

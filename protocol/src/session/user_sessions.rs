@@ -45,30 +45,30 @@ impl UserSessions {
     }
 
     /// Reserves a slot for a new session of the user. Returns `None` if the user is at the limit.
-    pub fn reserve(self: &Arc<Self>, user_id: &UserId) -> Option<UserPlace> {
+    pub fn try_acquire(self: &Arc<Self>, user_id: &UserId) -> Option<UserPermit> {
         let mut counts = self.counts.lock();
         if counts.get(user_id).is_some_and(|count| *count >= self.max) {
             return None;
         }
         *counts.entry(user_id.clone()).or_default() += 1;
-        Some(UserPlace { users: Arc::clone(self), user_id: user_id.clone() })
+        Some(UserPermit { users: Arc::clone(self), user_id: user_id.clone() })
     }
 
     /// Takes a slot for an existing session, even if that exceeds the limit.
-    pub fn take(self: &Arc<Self>, user_id: &UserId) -> UserPlace {
+    pub fn force_acquire(self: &Arc<Self>, user_id: &UserId) -> UserPermit {
         *self.counts.lock().entry(user_id.clone()).or_default() += 1;
-        UserPlace { users: Arc::clone(self), user_id: user_id.clone() }
+        UserPermit { users: Arc::clone(self), user_id: user_id.clone() }
     }
 }
 
 /// Counts as one session of a user until it is dropped.
 #[derive(Debug)]
-pub struct UserPlace {
+pub struct UserPermit {
     users: Arc<UserSessions>,
     user_id: UserId,
 }
 
-impl Drop for UserPlace {
+impl Drop for UserPermit {
     fn drop(&mut self) {
         let mut counts = self.users.counts.lock();
         if let Some(count) = counts.get_mut(&self.user_id) {
@@ -85,18 +85,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_user_has_as_many_places_as_the_bound_and_gets_them_back() {
+    fn a_user_gets_permits_up_to_the_limit_and_dropping_one_frees_it() {
         let users = UserSessions::new(2);
         let [ada, bob] = ["ada", "bob"].map(UserId::new);
-        let (first, second) = (users.reserve(&ada), users.take(&ada));
-        assert!(first.is_some() && users.reserve(&ada).is_none());
-        let other = users.reserve(&bob);
+        let (first, second) = (users.try_acquire(&ada), users.force_acquire(&ada));
+        assert!(first.is_some() && users.try_acquire(&ada).is_none());
+        let other = users.try_acquire(&bob);
         assert!(other.is_some(), "another user has places of its own");
-        let beyond = users.take(&ada);
+        let over_limit = users.force_acquire(&ada);
         drop(second);
-        assert!(users.reserve(&ada).is_none(), "what exists counts, also beyond the bound");
-        drop(beyond);
-        assert!(users.reserve(&ada).is_some());
+        assert!(users.try_acquire(&ada).is_none(), "what exists counts, also beyond the bound");
+        drop(over_limit);
+        assert!(users.try_acquire(&ada).is_some());
         drop((first, other));
         assert!(users.counts.lock().is_empty(), "nothing is kept of users without sessions");
     }

@@ -47,10 +47,10 @@ impl Close {
     /// The client's frames violate RFC 6455.
     pub const BROKEN_FRAMING: Self = Self::new(CloseCode::ProtocolError, "The client frame is invalid.");
     /// The client sent a binary frame on a JSON subprotocol.
-    pub const JSON_WANTS_TEXT: Self =
+    pub const JSON_REQUIRES_TEXT: Self =
         Self::new(CloseCode::WrongFrameType, "The JSON subprotocol requires text messages.");
     /// The client sent a text frame on a protobuf subprotocol.
-    pub const PROTOBUF_WANTS_BINARY: Self = Self::new(
+    pub const PROTOBUF_REQUIRES_BINARY: Self = Self::new(
         CloseCode::WrongFrameType,
         "The protobuf.webpubsub.azure.v1 subprotocol requires binary messages.",
     );
@@ -78,10 +78,11 @@ impl Close {
     pub const SLOW_CONSUMER: Self =
         Self::new(CloseCode::PolicyViolation, "The outbound message queue is full.");
     /// The session was evicted because the process exceeded its memory budget.
-    pub const SHORT_OF_MEMORY: Self =
+    pub const MEMORY_EXHAUSTED: Self =
         Self::new(CloseCode::PolicyViolation, "The gateway is short of memory.");
     /// The client is too far ahead of its rate limit.
-    pub const TOO_FAST: Self = Self::new(CloseCode::PolicyViolation, "The client sends faster than it may.");
+    pub const RATE_LIMIT_EXCEEDED: Self =
+        Self::new(CloseCode::PolicyViolation, "The client sends faster than it may.");
     /// A raw client has no permission to publish to its group.
     pub const RAW_SEND_FORBIDDEN: Self =
         Self::new(CloseCode::PolicyViolation, "The connection is not authorized for raw sendToGroup mode.");
@@ -91,7 +92,7 @@ impl Close {
     /// A request was not executed, and closing is the only way to report that to the client.
     pub const INTERNAL_ERROR: Self = Self::new(CloseCode::InternalError, "Internal server error");
     /// No event handler is configured for the client's event.
-    pub const EVENT_NOT_TAKEN: Self =
+    pub const NO_EVENT_HANDLER: Self =
         Self::new(CloseCode::InternalError, "No event handler of the hub takes this event.");
     /// The event's handler has too many calls in flight.
     pub const EVENT_HANDLER_BUSY: Self =
@@ -100,7 +101,7 @@ impl Close {
     pub const EVENT_FAILED: Self =
         Self::new(CloseCode::InternalError, "The event handler failed. The event was not handled.");
     /// The client's partially received message was aborted to free memory.
-    pub const NO_ROOM_FOR_MESSAGE: Self =
+    pub const NO_MEMORY_FOR_MESSAGE: Self =
         Self::new(CloseCode::TryAgainLater, "The gateway has no room for the message now. Send it again.");
     /// A raw client's frame could not be appended to the log.
     pub const NOT_STORED: Self = Self::new(CloseCode::InternalError, "The message could not be stored.");

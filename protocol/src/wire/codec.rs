@@ -3,7 +3,7 @@
 use bytes::{Bytes, BytesMut};
 
 use super::{
-    DecodeError, Downstream, Encoding, FrameKind, Message, Opcode, Received, SharedBody, Upstream, json,
+    DecodeError, Downstream, Encoding, FrameKind, Message, Opcode, ServerMessage, SharedBody, Upstream, json,
     protobuf, raw, write_frame_header,
 };
 
@@ -16,9 +16,9 @@ use super::{
 pub fn decode_upstream(encoding: Encoding, kind: FrameKind, data: &Bytes) -> Result<Upstream, DecodeError> {
     match (encoding, kind) {
         (Encoding::Json, FrameKind::Text) => json::decode_upstream(data),
-        (Encoding::Json, FrameKind::Binary) => Err(DecodeError::JsonWantsText),
+        (Encoding::Json, FrameKind::Binary) => Err(DecodeError::JsonRequiresText),
         (Encoding::Protobuf, FrameKind::Binary) => protobuf::decode_upstream(data),
-        (Encoding::Protobuf, FrameKind::Text) => Err(DecodeError::ProtobufWantsBinary),
+        (Encoding::Protobuf, FrameKind::Text) => Err(DecodeError::ProtobufRequiresBinary),
         (Encoding::Raw, kind) => raw::decode_event(kind, data),
     }
 }
@@ -30,12 +30,16 @@ pub fn decode_upstream(encoding: Encoding, kind: FrameKind, data: &Bytes) -> Res
 ///
 /// Fails if the frame kind is wrong for the encoding, or if `data` is malformed. An unknown message type is
 /// not an error.
-pub fn decode_downstream(encoding: Encoding, kind: FrameKind, data: &Bytes) -> Result<Received, DecodeError> {
+pub fn decode_downstream(
+    encoding: Encoding,
+    kind: FrameKind,
+    data: &Bytes,
+) -> Result<ServerMessage, DecodeError> {
     match (encoding, kind) {
         (Encoding::Json, FrameKind::Text) => json::decode_downstream(data),
-        (Encoding::Json, FrameKind::Binary) => Err(DecodeError::JsonWantsText),
+        (Encoding::Json, FrameKind::Binary) => Err(DecodeError::JsonRequiresText),
         (Encoding::Protobuf, FrameKind::Binary) => protobuf::decode_downstream(data),
-        (Encoding::Protobuf, FrameKind::Text) => Err(DecodeError::ProtobufWantsBinary),
+        (Encoding::Protobuf, FrameKind::Text) => Err(DecodeError::ProtobufRequiresBinary),
         (Encoding::Raw, kind) => raw::decode_downstream(kind, data),
     }
 }

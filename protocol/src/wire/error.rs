@@ -39,7 +39,7 @@ impl ErrorName {
     pub fn from_wire(name: &str) -> Self {
         [Self::Duplicate, Self::Forbidden, Self::PayloadMismatch, Self::BadRequest, Self::TooManyRequests]
             .into_iter()
-            .find(|known| known.as_str() == name)
+            .find(|candidate| candidate.as_str() == name)
             .unwrap_or(Self::InternalServerError)
     }
 }
@@ -59,13 +59,13 @@ pub struct AckError {
 pub enum DecodeError {
     /// A binary frame on a JSON subprotocol.
     #[error("the JSON subprotocols take text frames only")]
-    JsonWantsText,
+    JsonRequiresText,
     /// A text frame on a protobuf subprotocol.
     #[error("the protobuf subprotocols take binary frames only")]
-    ProtobufWantsBinary,
+    ProtobufRequiresBinary,
     /// The bytes are malformed: not protobuf, not UTF-8, or not a JSON object with a string `type`.
     #[error("not a message of the subprotocol")]
-    NotAMessage,
+    Malformed,
     /// The message type is not part of the subprotocol.
     #[error("unknown message type")]
     UnknownType,
@@ -85,8 +85,8 @@ impl DecodeError {
     /// Returns the close frame for this error: code 1003 for a wrong frame kind, otherwise 1007.
     pub fn close(&self, encoding: Encoding) -> Close {
         match (self, encoding) {
-            (Self::JsonWantsText, _) => Close::JSON_WANTS_TEXT,
-            (Self::ProtobufWantsBinary, _) => Close::PROTOBUF_WANTS_BINARY,
+            (Self::JsonRequiresText, _) => Close::JSON_REQUIRES_TEXT,
+            (Self::ProtobufRequiresBinary, _) => Close::PROTOBUF_REQUIRES_BINARY,
             (_, Encoding::Json) => Close::INVALID_JSON_MESSAGE,
             (_, Encoding::Protobuf) => Close::INVALID_PROTOBUF_MESSAGE,
             (_, Encoding::Raw) => Close::INVALID_TEXT,

@@ -3,7 +3,7 @@
 use bytes::BufMut;
 
 /// The FIN bit, set in the first byte of a message's last frame.
-const FINAL: u8 = 0x80;
+const FIN_BIT: u8 = 0x80;
 
 /// The kind of a WebSocket data frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -33,7 +33,7 @@ pub enum Opcode {
 
 /// Appends the header of an unfragmented message.
 pub fn write_frame_header(opcode: Opcode, payload_bytes: usize, out: &mut impl BufMut) {
-    out.put_u8(FINAL | opcode as u8);
+    out.put_u8(FIN_BIT | opcode as u8);
     write_length(payload_bytes, out);
 }
 
@@ -45,7 +45,7 @@ pub(super) fn write_fragment_header(
     payload_bytes: usize,
     out: &mut impl BufMut,
 ) {
-    out.put_u8(if is_last { FINAL } else { 0 } | opcode as u8);
+    out.put_u8(if is_last { FIN_BIT } else { 0 } | opcode as u8);
     write_length(payload_bytes, out);
 }
 
@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lengths_take_the_shortest_form_on_both_sides_of_each_step() {
+    fn lengths_use_the_shortest_encoding_at_each_boundary() {
         let header = |bytes| {
             let mut out = BytesMut::new();
             write_frame_header(Opcode::Text, bytes, &mut out);

@@ -189,7 +189,7 @@ pub struct Message {
 
 /// A message from the gateway, as decoded by a client.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Received {
+pub enum ServerMessage {
     /// A published message.
     Message {
         /// The message.

@@ -25,11 +25,13 @@ pub use close::{Close, CloseCode};
 pub use codec::{decode_downstream, decode_upstream, encode_downstream, encode_message, encode_upstream};
 pub use error::{AckError, DecodeError, ErrorName};
 pub use frame::{FrameKind, Opcode, frame_header_bytes, write_frame_header};
-pub use memory::allocated;
-pub use message::{AckId, Downstream, Message, Received, ReconnectionToken, Sender, SequenceId, Upstream};
+pub use memory::allocation_bytes;
+pub use message::{
+    AckId, Downstream, Message, ReconnectionToken, Sender, SequenceId, ServerMessage, Upstream,
+};
 #[cfg(test)]
-pub use names::names_read;
+pub use names::name_read_count;
 pub use names::{ConnectionId, EventName, GroupName, HubName, NameError, UserId};
 pub use payload::{Metadata, MetadataBuilder, MetadataError, Payload, PayloadKind};
-pub use shared_body::{MessageRest, SharedBody};
+pub use shared_body::{MessageRemainder, SharedBody};
 pub use subprotocol::{Encoding, Subprotocol, negotiate};

@@ -32,7 +32,7 @@ thread_local! {
 /// Returns the number of `as_str` calls on this thread. Tests use this count, instead of a clock, to check
 /// that a cost stays constant.
 #[cfg(test)]
-pub fn names_read() -> usize {
+pub fn name_read_count() -> usize {
     READ.with(std::cell::Cell::get)
 }
 
@@ -116,7 +116,7 @@ impl EventName {
     /// Fails if the name is blank, is too long, or has an invalid character.
     pub fn new(name: &str) -> Result<Self, NameError> {
         let allowed = "a letter (A to Z, a to z), then letters, digits, and _ . -";
-        checked(name, EVENT_NAME_CHARS_MAX, "_.-", allowed)?;
+        validate_name(name, EVENT_NAME_CHARS_MAX, "_.-", allowed)?;
         Ok(Self(name.into()))
     }
 
@@ -134,7 +134,7 @@ impl HubName {
     /// Fails if the name is blank, is too long, or has an invalid character.
     pub fn new(name: &str) -> Result<Self, NameError> {
         let allowed = "a letter (A to Z, a to z), then letters, digits, and _ ` , . [ ]";
-        checked(name, HUB_NAME_CHARS_MAX, "_`,.[]", allowed)?;
+        validate_name(name, HUB_NAME_CHARS_MAX, "_`,.[]", allowed)?;
         Ok(Self(name.to_ascii_lowercase().into()))
     }
 }
@@ -153,9 +153,14 @@ impl UserId {
     }
 }
 
-/// Checks that `name` is an ASCII letter followed by letters, digits or characters from `signs`. `allowed`
+/// Checks that `name` is an ASCII letter followed by letters, digits or characters from `extra_chars`. `allowed`
 /// describes this rule for the error message.
-fn checked(name: &str, chars_max: usize, signs: &str, allowed: &'static str) -> Result<(), NameError> {
+fn validate_name(
+    name: &str,
+    chars_max: usize,
+    extra_chars: &str,
+    allowed: &'static str,
+) -> Result<(), NameError> {
     let Some(first) = name.chars().next() else {
         return Err(NameError::Blank);
     };
@@ -165,9 +170,9 @@ fn checked(name: &str, chars_max: usize, signs: &str, allowed: &'static str) -> 
     if name.len() > chars_max {
         return Err(NameError::TooLong);
     }
-    let is_bad = |c: &char| !c.is_ascii_alphanumeric() && !signs.contains(*c);
-    let bad = if first.is_ascii_alphabetic() { name.chars().find(is_bad) } else { Some(first) };
-    bad.map_or(Ok(()), |character| Err(NameError::BadCharacter { character, allowed }))
+    let is_invalid = |c: &char| !c.is_ascii_alphanumeric() && !extra_chars.contains(*c);
+    let invalid_char = if first.is_ascii_alphabetic() { name.chars().find(is_invalid) } else { Some(first) };
+    invalid_char.map_or(Ok(()), |character| Err(NameError::BadCharacter { character, allowed }))
 }
 
 #[cfg(test)]
@@ -192,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn event_and_hub_names_hold_their_alphabets_and_lengths() {
+    fn event_and_hub_names_are_checked_for_characters_and_length() {
         assert!(EventName::new("Order.placed-2_x").is_ok());
         let bad_character = |error| match error {
             NameError::BadCharacter { character, .. } => character,

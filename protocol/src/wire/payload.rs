@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::allocated;
+use super::allocation_bytes;
 use super::limits::{METADATA_BYTES_MAX, METADATA_KEY_BYTES_MAX, METADATA_VALUE_BYTES_MAX};
 
 /// The data type of a payload.
@@ -77,7 +77,7 @@ pub enum MetadataError {
     Value,
     /// A key occurs twice.
     #[error("a metadata key stands twice")]
-    Repeated,
+    DuplicateKey,
     /// The total size of the keys and values exceeds the limit.
     #[error("the metadata is too large")]
     TooLarge,
@@ -89,11 +89,11 @@ pub enum MetadataError {
 /// The entries are packed into one block that all clones share. A map of `String`s would take about 70 bytes
 /// for a two-letter key.
 #[derive(Clone, Default, PartialEq, Eq)]
-pub struct Metadata(Option<Arc<Block>>);
+pub struct Metadata(Option<Arc<PackedEntries>>);
 
 /// The concatenated keys and values, and the end offset of each.
 #[derive(PartialEq, Eq)]
-struct Block {
+struct PackedEntries {
     text: Box<str>,
     ends: Box<[u16]>,
 }
@@ -136,24 +136,24 @@ impl Metadata {
 
     /// Returns the memory of the block that all clones share, in bytes.
     pub fn memory_bytes(&self) -> usize {
-        let block_bytes = |block: &Arc<Block>| {
-            allocated(size_of::<Block>())
-                + allocated(block.text.len())
-                + allocated(size_of_val::<[u16]>(&block.ends))
+        let block_bytes = |block: &Arc<PackedEntries>| {
+            allocation_bytes(size_of::<PackedEntries>())
+                + allocation_bytes(block.text.len())
+                + allocation_bytes(size_of_val::<[u16]>(&block.ends))
         };
         self.0.as_ref().map_or(0, block_bytes)
     }
 }
 
-impl Block {
+impl PackedEntries {
     fn entries(&self) -> impl Iterator<Item = (&str, &str)> {
-        let mut begin = 0;
-        let mut next = move |end: u16| {
-            let part = self.text.get(begin..usize::from(end)).unwrap_or_default();
-            begin = usize::from(end);
+        let mut start = 0;
+        let mut next_part = move |end: u16| {
+            let part = self.text.get(start..usize::from(end)).unwrap_or_default();
+            start = usize::from(end);
             part
         };
-        self.ends.chunks_exact(2).map(move |ends| (next(ends[0]), next(ends[1])))
+        self.ends.chunks_exact(2).map(move |ends| (next_part(ends[0]), next_part(ends[1])))
     }
 }
 
@@ -184,7 +184,7 @@ impl MetadataBuilder {
             return Err(MetadataError::TooLarge);
         }
         match self.entries.entry(key.into()) {
-            Entry::Occupied(_) => Err(MetadataError::Repeated),
+            Entry::Occupied(_) => Err(MetadataError::DuplicateKey),
             Entry::Vacant(entry) => {
                 entry.insert(value.into());
                 self.bytes = bytes;
@@ -205,7 +205,7 @@ impl MetadataBuilder {
             // The cast is lossless: the length is at most `METADATA_BYTES_MAX`.
             ends.push(text.len() as u16);
         }
-        Metadata(Some(Arc::new(Block { text: text.into(), ends: ends.into() })))
+        Metadata(Some(Arc::new(PackedEntries { text: text.into(), ends: ends.into() })))
     }
 }
 
@@ -242,21 +242,21 @@ mod tests {
     }
 
     #[test]
-    fn all_together_are_8192_bytes_at_most() {
+    fn the_total_size_is_8192_bytes_at_most() {
         let full = METADATA_VALUE_BYTES_MAX;
         let mut metadata = MetadataBuilder::default();
         for key in ["a", "b", "c", "d", "e", "f", "g"] {
             assert_eq!(metadata.insert(key, &"v".repeat(full)), Ok(()));
         }
-        let left = METADATA_BYTES_MAX - 7 * (1 + full);
-        assert_eq!(metadata.insert("h", &"v".repeat(left)), Err(MetadataError::TooLarge));
-        assert_eq!(metadata.insert("h", &"v".repeat(left - 1)), Ok(()));
+        let remaining_bytes = METADATA_BYTES_MAX - 7 * (1 + full);
+        assert_eq!(metadata.insert("h", &"v".repeat(remaining_bytes)), Err(MetadataError::TooLarge));
+        assert_eq!(metadata.insert("h", &"v".repeat(remaining_bytes - 1)), Ok(()));
         let metadata = metadata.build();
         assert_eq!((metadata.bytes(), metadata.len()), (METADATA_BYTES_MAX, 8));
     }
 
     #[test]
-    fn four_thousand_keys_of_two_letters_took_300_kib() {
+    fn four_thousand_short_keys_use_less_than_32_kib() {
         let keys: Vec<_> = (0..4096_usize).map(|n| format!("{}{}", tchar(n / 64), tchar(n % 64))).collect();
         let metadata = Metadata::new(keys.iter().map(|key| (key, ""))).unwrap();
         assert_eq!((metadata.len(), metadata.bytes()), (4096, METADATA_BYTES_MAX));
@@ -274,9 +274,9 @@ mod tests {
     }
 
     #[test]
-    fn a_key_stands_once_and_differs_by_case() {
+    fn keys_are_unique_and_case_sensitive() {
         assert!(metadata(&[("k", "1"), ("K", "1")]).is_ok());
-        assert_eq!(metadata(&[("k", "1"), ("l", "1"), ("k", "1")]), Err(MetadataError::Repeated));
+        assert_eq!(metadata(&[("k", "1"), ("l", "1"), ("k", "1")]), Err(MetadataError::DuplicateKey));
     }
 
     #[test]

@@ -7,8 +7,8 @@ use bytes::Bytes;
 
 use super::payload::shares_frame;
 use super::{
-    DecodeError, EventName, FrameKind, GroupName, Message, Metadata, Opcode, Payload, PayloadKind, Received,
-    Sender, SharedBody, Upstream,
+    DecodeError, EventName, FrameKind, GroupName, Message, Metadata, Opcode, Payload, PayloadKind, Sender,
+    ServerMessage, SharedBody, Upstream,
 };
 
 /// The destination of all frames from a raw client that publishes.
@@ -55,10 +55,10 @@ pub fn decode_send_to_group(
 }
 
 /// Decodes a frame that a raw client receives. The group is unknown, and JSON appears as text.
-pub(super) fn decode_downstream(kind: FrameKind, data: &Bytes) -> Result<Received, DecodeError> {
+pub(super) fn decode_downstream(kind: FrameKind, data: &Bytes) -> Result<ServerMessage, DecodeError> {
     let payload = payload(kind, data)?;
     let message = Message { sender: Sender::Server, payload, metadata: Metadata::default() };
-    Ok(Received::Message { message, sequence_id: None })
+    Ok(ServerMessage::Message { message, sequence_id: None })
 }
 
 /// Returns the request's bare payload. Requests other than publishes and events have no raw form, and yield
@@ -81,7 +81,7 @@ pub(super) fn encode_message(message: &Message) -> SharedBody {
 fn payload(kind: FrameKind, data: &Bytes) -> Result<Payload, DecodeError> {
     let kind = match kind {
         FrameKind::Text => {
-            std::str::from_utf8(data).map_err(|_| DecodeError::NotAMessage)?;
+            std::str::from_utf8(data).map_err(|_| DecodeError::Malformed)?;
             PayloadKind::Text
         }
         FrameKind::Binary => PayloadKind::Binary,

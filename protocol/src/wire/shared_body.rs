@@ -14,12 +14,12 @@ use super::{Opcode, SequenceId, frame_header_bytes, write_frame_header};
 /// frame header, an optional sequence id and a copy. `Debug` shows the size, never the content.
 #[derive(Clone, PartialEq, Eq)]
 pub struct SharedBody {
-    form: Form,
+    format: BodyFormat,
     bytes: Bytes,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Form {
+enum BodyFormat {
     /// A complete, non-empty JSON object. A sequence id is inserted as its first property.
     Json,
     /// The fields of a protobuf data message. A sequence id is appended as its last field.
@@ -36,19 +36,19 @@ const PROTOBUF_SEQUENCE_ID: u8 = 0x20;
 
 /// The longest prefix before the shared body, in bytes: a frame header, [`JSON_SEQUENCE_ID`], the longest
 /// `u64` and a comma.
-const FRONT_BYTES_MAX: usize = 10 + JSON_SEQUENCE_ID.len() + 20 + 1;
+const PREFIX_BYTES_MAX: usize = 10 + JSON_SEQUENCE_ID.len() + 20 + 1;
 
 impl SharedBody {
     pub(super) fn json(object: Bytes) -> Self {
-        Self { form: Form::Json, bytes: object }
+        Self { format: BodyFormat::Json, bytes: object }
     }
 
     pub(super) fn protobuf(data_message: Bytes) -> Self {
-        Self { form: Form::Protobuf, bytes: data_message }
+        Self { format: BodyFormat::Protobuf, bytes: data_message }
     }
 
     pub(super) fn raw(opcode: Opcode, payload: Bytes) -> Self {
-        Self { form: Form::Raw(opcode), bytes: payload }
+        Self { format: BodyFormat::Raw(opcode), bytes: payload }
     }
 
     /// Returns the size of the shared body, in bytes.
@@ -64,8 +64,8 @@ impl SharedBody {
     /// Appends the whole message: one frame, or several if it is larger than
     /// [`FRAME_PAYLOAD_BYTES_MAX`]. Only receivers on a reliable subprotocol have a sequence id.
     pub fn write_message(&self, sequence_id: Option<SequenceId>, out: &mut BytesMut) {
-        let shared = self.shared(sequence_id);
-        let payload_bytes = self.front_bytes(sequence_id) + shared.len() + self.tail_bytes(sequence_id);
+        let shared = self.shared_slice(sequence_id);
+        let payload_bytes = self.prefix_bytes(sequence_id) + shared.len() + self.suffix_bytes(sequence_id);
         if payload_bytes > FRAME_PAYLOAD_BYTES_MAX {
             let pieces = self.pieces(sequence_id);
             out.reserve(pieces.iter().map(Bytes::len).sum());
@@ -73,79 +73,83 @@ impl SharedBody {
             return;
         }
         // Build the prefix on the stack, because `out` would check its capacity for each small piece.
-        let mut front = [0; FRONT_BYTES_MAX];
-        let mut room = &mut front[..];
-        write_frame_header(self.opcode(), payload_bytes, &mut room);
-        self.write_front(sequence_id, &mut room);
-        let front_bytes = FRONT_BYTES_MAX - room.len();
+        let mut prefix = [0; PREFIX_BYTES_MAX];
+        let mut unfilled = &mut prefix[..];
+        write_frame_header(self.opcode(), payload_bytes, &mut unfilled);
+        self.write_prefix(sequence_id, &mut unfilled);
+        let prefix_bytes = PREFIX_BYTES_MAX - unfilled.len();
         out.reserve(frame_header_bytes(payload_bytes) + payload_bytes);
-        out.extend_from_slice(&front[..front_bytes]);
+        out.extend_from_slice(&prefix[..prefix_bytes]);
         out.extend_from_slice(shared);
-        self.write_tail(sequence_id, out);
+        self.write_suffix(sequence_id, out);
     }
 
     /// Returns the last `rest` bytes of what [`SharedBody::write_message`] appends, without copying the
     /// shared body.
-    pub fn rest_of_message(&self, sequence_id: Option<SequenceId>, rest: usize) -> MessageRest {
-        let mut message = MessageRest { pieces: self.pieces(sequence_id) };
-        message.advance(message.remaining().saturating_sub(rest));
+    pub fn message_remainder(
+        &self,
+        sequence_id: Option<SequenceId>,
+        remaining_bytes: usize,
+    ) -> MessageRemainder {
+        let mut message = MessageRemainder { pieces: self.pieces(sequence_id) };
+        message.advance(message.remaining().saturating_sub(remaining_bytes));
         message
     }
 
     fn opcode(&self) -> Opcode {
-        match self.form {
-            Form::Json => Opcode::Text,
-            Form::Protobuf => Opcode::Binary,
-            Form::Raw(opcode) => opcode,
+        match self.format {
+            BodyFormat::Json => Opcode::Text,
+            BodyFormat::Protobuf => Opcode::Binary,
+            BodyFormat::Raw(opcode) => opcode,
         }
     }
 
     /// Returns the shared bytes to send. A JSON object's opening brace is omitted if there is a sequence id,
     /// because the prefix already opens the object.
-    fn shared(&self, sequence_id: Option<SequenceId>) -> &[u8] {
-        &self.bytes[self.left_out(sequence_id)..]
+    fn shared_slice(&self, sequence_id: Option<SequenceId>) -> &[u8] {
+        &self.bytes[self.skipped_bytes(sequence_id)..]
     }
 
-    fn left_out(&self, sequence_id: Option<SequenceId>) -> usize {
-        usize::from(self.form == Form::Json && sequence_id.is_some())
+    fn skipped_bytes(&self, sequence_id: Option<SequenceId>) -> usize {
+        usize::from(self.format == BodyFormat::Json && sequence_id.is_some())
     }
 
-    /// Returns the number of bytes that [`SharedBody::write_front`] appends.
-    fn front_bytes(&self, sequence_id: Option<SequenceId>) -> usize {
-        match (self.form, sequence_id) {
-            (Form::Json, Some(id)) => JSON_SEQUENCE_ID.len() + decimal_digits(id) + 1,
-            (Form::Protobuf, id) => 1 + encoded_len_varint(self.data_bytes(id)),
-            (Form::Json, None) | (Form::Raw(_), _) => 0,
+    /// Returns the number of bytes that [`SharedBody::write_prefix`] appends.
+    fn prefix_bytes(&self, sequence_id: Option<SequenceId>) -> usize {
+        match (self.format, sequence_id) {
+            (BodyFormat::Json, Some(id)) => JSON_SEQUENCE_ID.len() + decimal_digits(id) + 1,
+            (BodyFormat::Protobuf, id) => 1 + encoded_len_varint(self.data_bytes(id)),
+            (BodyFormat::Json, None) | (BodyFormat::Raw(_), _) => 0,
         }
     }
 
     /// Appends the receiver's prefix, which precedes the shared body.
-    fn write_front(&self, sequence_id: Option<SequenceId>, out: &mut impl BufMut) {
-        match (self.form, sequence_id) {
-            (Form::Json, Some(id)) => {
+    fn write_prefix(&self, sequence_id: Option<SequenceId>, out: &mut impl BufMut) {
+        match (self.format, sequence_id) {
+            (BodyFormat::Json, Some(id)) => {
                 out.put_slice(JSON_SEQUENCE_ID);
                 out.put_slice(itoa::Buffer::new().format(id).as_bytes());
                 out.put_u8(b',');
             }
-            (Form::Protobuf, id) => {
+            (BodyFormat::Protobuf, id) => {
                 out.put_u8(PROTOBUF_DATA_MESSAGE);
                 encode_varint(self.data_bytes(id), out);
             }
-            (Form::Json, None) | (Form::Raw(_), _) => {}
+            (BodyFormat::Json, None) | (BodyFormat::Raw(_), _) => {}
         }
     }
 
-    /// Returns the number of bytes that [`SharedBody::write_tail`] appends.
-    fn tail_bytes(&self, sequence_id: Option<SequenceId>) -> usize {
-        match (self.form, sequence_id) {
-            (Form::Protobuf, Some(id)) => 1 + encoded_len_varint(id),
+    /// Returns the number of bytes that [`SharedBody::write_suffix`] appends.
+    fn suffix_bytes(&self, sequence_id: Option<SequenceId>) -> usize {
+        match (self.format, sequence_id) {
+            (BodyFormat::Protobuf, Some(id)) => 1 + encoded_len_varint(id),
             _ => 0,
         }
     }
 
     /// Appends the receiver's suffix, which follows the shared body.
-    fn write_tail(&self, sequence_id: Option<SequenceId>, out: &mut BytesMut) {
-        if let (Form::Protobuf, Some(id)) = (self.form, sequence_id) {
+    fn write_suffix(&self, sequence_id: Option<SequenceId>, out: &mut BytesMut) {
+        if let (BodyFormat::Protobuf, Some(id)) = (self.format, sequence_id) {
             out.extend_from_slice(&[PROTOBUF_SEQUENCE_ID]);
             encode_varint(id, out);
         }
@@ -153,26 +157,26 @@ impl SharedBody {
 
     /// Returns the length of the protobuf data message including its sequence id, in bytes.
     fn data_bytes(&self, sequence_id: Option<SequenceId>) -> u64 {
-        (self.bytes.len() + self.tail_bytes(sequence_id)) as u64
+        (self.bytes.len() + self.suffix_bytes(sequence_id)) as u64
     }
 
     /// Returns the whole framed message as a list of buffers, without copying the shared body.
     fn pieces(&self, sequence_id: Option<SequenceId>) -> VecDeque<Bytes> {
-        let (mut front, mut tail) = (BytesMut::new(), BytesMut::new());
-        self.write_front(sequence_id, &mut front);
-        self.write_tail(sequence_id, &mut tail);
-        let shared = self.bytes.slice(self.left_out(sequence_id)..);
-        let mut payload = MessageRest { pieces: [front.freeze(), shared, tail.freeze()].into() };
+        let (mut prefix, mut suffix) = (BytesMut::new(), BytesMut::new());
+        self.write_prefix(sequence_id, &mut prefix);
+        self.write_suffix(sequence_id, &mut suffix);
+        let shared = self.bytes.slice(self.skipped_bytes(sequence_id)..);
+        let mut payload = MessageRemainder { pieces: [prefix.freeze(), shared, suffix.freeze()].into() };
         let mut pieces = VecDeque::new();
         let mut opcode = self.opcode();
         loop {
-            let left = payload.remaining();
+            let remaining_bytes = payload.remaining();
             let mut header = BytesMut::new();
-            let frame_bytes = left.min(FRAME_PAYLOAD_BYTES_MAX);
-            write_fragment_header(opcode, frame_bytes == left, frame_bytes, &mut header);
+            let frame_bytes = remaining_bytes.min(FRAME_PAYLOAD_BYTES_MAX);
+            write_fragment_header(opcode, frame_bytes == remaining_bytes, frame_bytes, &mut header);
             pieces.push_back(header.freeze());
             payload.move_to(frame_bytes, &mut pieces);
-            if frame_bytes == left {
+            if frame_bytes == remaining_bytes {
                 return pieces;
             }
             opcode = Opcode::Continuation;
@@ -182,21 +186,21 @@ impl SharedBody {
 
 /// The bytes that remain to be written after a partial write of a message or of control frames.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct MessageRest {
+pub struct MessageRemainder {
     /// The remaining buffers, in order. Some may be empty.
     pieces: VecDeque<Bytes>,
 }
 
-impl MessageRest {
+impl MessageRemainder {
     /// Moves `bytes` bytes from the front of `self` to the end of `pieces`.
     fn move_to(&mut self, bytes: usize, pieces: &mut VecDeque<Bytes>) {
-        let mut missing = bytes;
-        while missing > 0
-            && let Some(front) = self.pieces.front_mut()
+        let mut remaining_bytes = bytes;
+        while remaining_bytes > 0
+            && let Some(first_piece) = self.pieces.front_mut()
         {
-            let piece = front.split_to(missing.min(front.len()));
-            missing -= piece.len();
-            if front.is_empty() {
+            let piece = first_piece.split_to(remaining_bytes.min(first_piece.len()));
+            remaining_bytes -= piece.len();
+            if first_piece.is_empty() {
                 self.pieces.pop_front();
             }
             pieces.push_back(piece);
@@ -204,13 +208,13 @@ impl MessageRest {
     }
 }
 
-impl From<Bytes> for MessageRest {
+impl From<Bytes> for MessageRemainder {
     fn from(bytes: Bytes) -> Self {
         Self { pieces: VecDeque::from([bytes]) }
     }
 }
 
-impl Buf for MessageRest {
+impl Buf for MessageRemainder {
     fn remaining(&self) -> usize {
         self.pieces.iter().map(Bytes::len).sum()
     }
@@ -225,14 +229,14 @@ impl Buf for MessageRest {
     }
 
     fn advance(&mut self, bytes: usize) {
-        let mut missing = bytes;
-        while missing > 0
-            && let Some(front) = self.pieces.front_mut()
+        let mut remaining_bytes = bytes;
+        while remaining_bytes > 0
+            && let Some(first_piece) = self.pieces.front_mut()
         {
-            let taken = missing.min(front.len());
-            front.advance(taken);
-            missing -= taken;
-            if front.is_empty() {
+            let consumed_bytes = remaining_bytes.min(first_piece.len());
+            first_piece.advance(consumed_bytes);
+            remaining_bytes -= consumed_bytes;
+            if first_piece.is_empty() {
                 self.pieces.pop_front();
             }
         }
@@ -245,7 +249,7 @@ fn decimal_digits(number: u64) -> usize {
 
 impl std::fmt::Debug for SharedBody {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "SharedBody({:?}, {} bytes)", self.form, self.bytes.len())
+        write!(f, "SharedBody({:?}, {} bytes)", self.format, self.bytes.len())
     }
 }
 
@@ -253,7 +257,7 @@ impl std::fmt::Debug for SharedBody {
 mod tests {
     use super::*;
 
-    fn written(body: &SharedBody, sequence_id: Option<SequenceId>) -> Vec<u8> {
+    fn write_frame(body: &SharedBody, sequence_id: Option<SequenceId>) -> Vec<u8> {
         let mut out = BytesMut::from(&b"before"[..]);
         body.write_message(sequence_id, &mut out);
         assert!(out.starts_with(b"before"));
@@ -279,13 +283,13 @@ mod tests {
     /// Splits a written message into frames, each as its FIN flag, opcode and payload.
     fn frames(mut written: &[u8]) -> Vec<(bool, u8, &[u8])> {
         let mut frames = Vec::new();
-        while let [first, length, rest @ ..] = written {
+        while let [first, length, after_header @ ..] = written {
             let (length_bytes, payload_bytes) = match length {
-                126 => (2, usize::from(u16::from_be_bytes(rest[..2].try_into().unwrap()))),
-                127 => (8, u64::from_be_bytes(rest[..8].try_into().unwrap()) as usize),
+                126 => (2, usize::from(u16::from_be_bytes(after_header[..2].try_into().unwrap()))),
+                127 => (8, u64::from_be_bytes(after_header[..8].try_into().unwrap()) as usize),
                 short => (0, usize::from(*short)),
             };
-            let (payload, next) = rest[length_bytes..].split_at(payload_bytes);
+            let (payload, next) = after_header[length_bytes..].split_at(payload_bytes);
             frames.push((first & 0x80 != 0, first & 0x7f, payload));
             written = next;
         }
@@ -293,22 +297,22 @@ mod tests {
     }
 
     #[test]
-    fn the_rest_of_a_message_is_its_end_wherever_it_broke() {
+    fn the_remainder_is_the_message_suffix_for_every_partial_write() {
         for body in bodies(7) {
             for id in [None, Some(1), Some(300)] {
-                let message = written(&body, id);
-                for rest in 0..=message.len() {
-                    let mut rest_of_message = body.rest_of_message(id, rest);
-                    let end = rest_of_message.copy_to_bytes(rest);
-                    assert_eq!(end, message[message.len() - rest..], "{body:?} {id:?}");
-                    assert!(!rest_of_message.has_remaining());
+                let message = write_frame(&body, id);
+                for remaining_bytes in 0..=message.len() {
+                    let mut message_remainder = body.message_remainder(id, remaining_bytes);
+                    let end = message_remainder.copy_to_bytes(remaining_bytes);
+                    assert_eq!(end, message[message.len() - remaining_bytes..], "{body:?} {id:?}");
+                    assert!(!message_remainder.has_remaining());
                 }
             }
         }
     }
 
     #[test]
-    fn a_message_of_66_000_characters_closed_the_java_client_for_its_frame_was_too_large() {
+    fn large_messages_are_fragmented_at_the_frame_size_limit() {
         for bytes in [65_500, 65_536, 65_537, 66_000, 3 * 65_536, 1_000_000] {
             for body in bodies(bytes) {
                 for id in [None, Some(1), Some(u64::MAX)] {
@@ -322,30 +326,37 @@ mod tests {
                     assert_eq!(finals.iter().rposition(|is_final| !is_final), finals.len().checked_sub(2));
                     assert!(finals[finals.len() - 1]);
                     assert!(frames.iter().all(|(.., payload)| payload.len() <= FRAME_PAYLOAD_BYTES_MAX));
-                    let least = frames.iter().map(|(.., payload)| payload.len()).sum::<usize>();
-                    assert_eq!(frames.len(), least.div_ceil(FRAME_PAYLOAD_BYTES_MAX), "as few as can be");
+                    let total_bytes = frames.iter().map(|(.., payload)| payload.len()).sum::<usize>();
+                    assert_eq!(
+                        frames.len(),
+                        total_bytes.div_ceil(FRAME_PAYLOAD_BYTES_MAX),
+                        "as few as can be"
+                    );
                 }
             }
         }
     }
 
     #[test]
-    fn the_rest_of_a_message_in_several_frames_is_its_end_and_shares_what_all_share() {
+    fn the_remainder_of_a_fragmented_message_does_not_copy_the_shared_body() {
         for body in bodies(200_000) {
             let id = Some(12);
             let mut message = BytesMut::new();
             body.write_message(id, &mut message);
-            for rest in (0..message.len()).step_by(997).chain([message.len()]) {
-                let mut rest_of_message = body.rest_of_message(id, rest);
-                let own = rest_of_message.pieces.iter().filter(|piece| {
+            for remaining_bytes in (0..message.len()).step_by(997).chain([message.len()]) {
+                let mut message_remainder = body.message_remainder(id, remaining_bytes);
+                let copied_pieces = message_remainder.pieces.iter().filter(|piece| {
                     let shared = body.bytes.as_ptr_range();
                     !shared.contains(&piece.as_ptr())
                 });
-                assert!(own.map(Bytes::len).sum::<usize>() < 100);
+                assert!(copied_pieces.map(Bytes::len).sum::<usize>() < 100);
                 let mut slices = [IoSlice::new(&[]); 3];
-                let count = rest_of_message.chunks_vectored(&mut slices);
+                let count = message_remainder.chunks_vectored(&mut slices);
                 assert!(slices[..count].iter().all(|slice| !slice.is_empty()));
-                assert_eq!(rest_of_message.copy_to_bytes(rest), message[message.len() - rest..]);
+                assert_eq!(
+                    message_remainder.copy_to_bytes(remaining_bytes),
+                    message[message.len() - remaining_bytes..]
+                );
             }
         }
     }
@@ -353,30 +364,30 @@ mod tests {
     #[test]
     fn json_takes_the_sequence_id_as_first_property() {
         let body = SharedBody::json(Bytes::from_static(b"{\"a\":1}"));
-        assert_eq!(written(&body, None), b"\x81\x07{\"a\":1}");
-        assert_eq!(written(&body, Some(12)), b"\x81\x17{\"sequenceId\":12,\"a\":1}");
+        assert_eq!(write_frame(&body, None), b"\x81\x07{\"a\":1}");
+        assert_eq!(write_frame(&body, Some(12)), b"\x81\x17{\"sequenceId\":12,\"a\":1}");
     }
 
     #[test]
     fn protobuf_takes_the_sequence_id_as_last_field() {
         let body = SharedBody::protobuf(Bytes::from_static(b"\x0a\x01x"));
-        assert_eq!(written(&body, None), b"\x82\x05\x12\x03\x0a\x01x");
-        assert_eq!(written(&body, Some(300)), b"\x82\x08\x12\x06\x0a\x01x\x20\xac\x02");
-        assert_eq!(written(&body, Some(0)), b"\x82\x07\x12\x05\x0a\x01x\x20\x00");
+        assert_eq!(write_frame(&body, None), b"\x82\x05\x12\x03\x0a\x01x");
+        assert_eq!(write_frame(&body, Some(300)), b"\x82\x08\x12\x06\x0a\x01x\x20\xac\x02");
+        assert_eq!(write_frame(&body, Some(0)), b"\x82\x07\x12\x05\x0a\x01x\x20\x00");
     }
 
     #[test]
     fn raw_frames_are_the_payload_whatever_the_sequence_id() {
         let body = SharedBody::raw(Opcode::Binary, Bytes::from_static(b"\x00\xff"));
-        assert_eq!(written(&body, None), b"\x82\x02\x00\xff");
-        assert_eq!(written(&body, Some(12)), b"\x82\x02\x00\xff");
+        assert_eq!(write_frame(&body, None), b"\x82\x02\x00\xff");
+        assert_eq!(write_frame(&body, Some(12)), b"\x82\x02\x00\xff");
         let empty = SharedBody::raw(Opcode::Text, Bytes::new());
         assert!(empty.is_empty());
-        assert_eq!(written(&empty, None), b"\x81\x00");
+        assert_eq!(write_frame(&empty, None), b"\x81\x00");
     }
 
     #[test]
-    fn the_header_tells_the_length_at_each_step_of_the_lengths() {
+    fn the_header_length_is_correct_at_each_encoding_boundary() {
         let decimal_steps = (0..20).flat_map(|n| [10u64.pow(n) - 1, 10u64.pow(n)]);
         let varint_steps = (1..10).flat_map(|n| [(1u64 << (7 * n)) - 1, 1u64 << (7 * n)]);
         let ids: Vec<_> =
@@ -384,8 +395,8 @@ mod tests {
         for bytes in (2..140).chain(16_370..16_390).chain(65_480..65_500) {
             let bytes = Bytes::from(vec![b' '; bytes]);
             for &id in &ids {
-                written(&SharedBody::json(bytes.clone()), id);
-                written(&SharedBody::protobuf(bytes.clone()), id);
+                write_frame(&SharedBody::json(bytes.clone()), id);
+                write_frame(&SharedBody::protobuf(bytes.clone()), id);
             }
         }
     }

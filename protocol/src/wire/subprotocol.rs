@@ -57,7 +57,7 @@ impl Subprotocol {
     pub fn from_name(name: &str) -> Option<Self> {
         [Self::Json, Self::JsonReliable, Self::Protobuf, Self::ProtobufReliable]
             .into_iter()
-            .find(|known| known.name().is_some_and(|spelling| spelling.eq_ignore_ascii_case(name)))
+            .find(|candidate| candidate.name().is_some_and(|spelling| spelling.eq_ignore_ascii_case(name)))
     }
 }
 
@@ -67,10 +67,10 @@ impl Subprotocol {
 /// Also returns the client's spelling of the name, which the response must echo because browsers compare it
 /// case-sensitively. Returns `None` if no name is known; the client is then raw.
 pub fn negotiate(offer: &str, is_recovery: bool) -> Option<(Subprotocol, &str)> {
-    let known =
+    let supported_offers =
         || offer.split(',').map(str::trim).filter_map(|name| Some((Subprotocol::from_name(name)?, name)));
-    let reliable = || known().find(|(subprotocol, _)| subprotocol.is_reliable());
-    is_recovery.then(reliable).flatten().or_else(|| known().next())
+    let first_reliable = || supported_offers().find(|(subprotocol, _)| subprotocol.is_reliable());
+    is_recovery.then(first_reliable).flatten().or_else(|| supported_offers().next())
 }
 
 #[cfg(test)]
@@ -98,17 +98,17 @@ mod tests {
     }
 
     #[test]
-    fn a_recovery_takes_the_first_reliable_name_wherever_it_stands() {
+    fn a_recovery_prefers_the_first_reliable_subprotocol() {
         let offer =
             "json.webpubsub.azure.v1, protobuf.reliable.webpubsub.azure.v1, json.reliable.webpubsub.azure.v1";
         assert_eq!(negotiate(offer, false).map(|(chosen, _)| chosen), Some(Subprotocol::Json));
         assert_eq!(negotiate(offer, true).map(|(chosen, _)| chosen), Some(Subprotocol::ProtobufReliable));
-        let without = "x, json.webpubsub.azure.v1";
-        assert_eq!(negotiate(without, true), Some((Subprotocol::Json, "json.webpubsub.azure.v1")));
+        let unreliable_offer = "x, json.webpubsub.azure.v1";
+        assert_eq!(negotiate(unreliable_offer, true), Some((Subprotocol::Json, "json.webpubsub.azure.v1")));
     }
 
     #[test]
-    fn names_and_kinds_agree() {
+    fn names_encodings_and_reliability_are_consistent() {
         for (subprotocol, encoding, is_reliable) in [
             (Subprotocol::Json, Encoding::Json, false),
             (Subprotocol::JsonReliable, Encoding::Json, true),

@@ -18,53 +18,53 @@ use sha2::{Digest, Sha256};
 use tokio::sync::Semaphore;
 
 use super::error::AdminError;
-use crate::auth::{bearer_token, dialled};
-use crate::config::{Current, DEVELOPMENT_ADMIN_KEY, is_loopback};
-use crate::telemetry::Episode;
+use crate::auth::{bearer_token, url_from_authority};
+use crate::config::{ActiveConfig, DEVELOPMENT_ADMIN_KEY, is_loopback};
+use crate::telemetry::LogThrottle;
 
 /// The maximum number of concurrent admin requests. It leaves the rest of the listener's capacity for health
 /// checks and metrics.
 pub(super) const REQUESTS_MAX: usize = 16;
 
 pub(super) struct Access {
-    config: Current,
-    places: Semaphore,
-    wrong_keys: Episode,
+    config: ActiveConfig,
+    permits: Semaphore,
+    wrong_key_throttle: LogThrottle,
 }
 
-pub(super) async fn guard(
+pub(super) async fn authorize(
     State(access): State<Arc<Access>>,
-    ConnectInfo(from): ConnectInfo<SocketAddr>,
+    ConnectInfo(peer): ConnectInfo<SocketAddr>,
     request: Request,
     next: Next,
 ) -> Result<Response, AdminError> {
-    access.check(request.headers(), from)?;
-    let _place = access.places.try_acquire().map_err(|_| AdminError::Busy)?;
+    access.check(request.headers(), peer)?;
+    let _permit = access.permits.try_acquire().map_err(|_| AdminError::Busy)?;
     Ok(next.run(request).await)
 }
 
 impl Access {
-    pub(super) fn new(config: Current) -> Self {
-        let wrong_keys = Episode::new("the admin API was called with a wrong key", "");
-        Self { config, places: Semaphore::new(REQUESTS_MAX), wrong_keys }
+    pub(super) fn new(config: ActiveConfig) -> Self {
+        let wrong_key_throttle = LogThrottle::new("the admin API was called with a wrong key", "");
+        Self { config, permits: Semaphore::new(REQUESTS_MAX), wrong_key_throttle }
     }
 
-    fn check(&self, headers: &HeaderMap, from: SocketAddr) -> Result<(), AdminError> {
+    fn check(&self, headers: &HeaderMap, peer: SocketAddr) -> Result<(), AdminError> {
         let config = self.config.get();
-        let key = config.admin_key.as_ref().ok_or(AdminError::Off)?.expose();
+        let key = config.admin_key.as_ref().ok_or(AdminError::Disabled)?.expose();
         if headers.get("sec-fetch-site").is_some_and(|site| site != "same-origin" && site != "none") {
-            return Err(AdminError::ForeignPage);
+            return Err(AdminError::ForeignOrigin);
         }
         if key == DEVELOPMENT_ADMIN_KEY {
-            let host = headers.get(HOST).and_then(|host| dialled("http", host.to_str().ok()?));
-            let is_local = from.ip().to_canonical().is_loopback() && host.as_ref().is_some_and(is_loopback);
+            let host = headers.get(HOST).and_then(|host| url_from_authority("http", host.to_str().ok()?));
+            let is_local = peer.ip().to_canonical().is_loopback() && host.as_ref().is_some_and(is_loopback);
             return if is_local { Ok(()) } else { Err(AdminError::ForeignHost) };
         }
         if digest(bearer_token(headers).ok_or(AdminError::Unauthorized)?) == digest(key) {
             return Ok(());
         }
-        if self.wrong_keys.is_news(Instant::now()) {
-            tracing::warn!(from = %from.ip(), "the admin API is called with a wrong key");
+        if self.wrong_key_throttle.should_log(Instant::now()) {
+            tracing::warn!(from = %peer.ip(), "the admin API is called with a wrong key");
         }
         Err(AdminError::Unauthorized)
     }

@@ -6,14 +6,14 @@ use axum::Json;
 use axum::extract::rejection::PathRejection;
 use axum::extract::{ConnectInfo, Path, State};
 use axum::http::{StatusCode, Uri};
-use oncewire_protocol::hub::{Presence, SessionSummary};
+use oncewire_protocol::hub::{ClientState, SessionSummary};
 use oncewire_protocol::log::{Audience, Selection};
 use oncewire_protocol::wire::{ConnectionId, HubName};
 
-use super::answers::{Connection, ConnectionDetails};
 use super::error::AdminError;
+use super::responses::{Connection, ConnectionDetails};
 use crate::engine::{Action, Engine, HubHandle, USER_BYTES_SHOWN_MAX};
-use crate::telemetry::{Audit, shortened};
+use crate::telemetry::{AuditEntry, truncate_with_ellipsis};
 
 /// The reason sent to the client and to the `disconnected` event handler.
 const CLOSE_REASON: &str = "Closed by an operator.";
@@ -23,42 +23,42 @@ pub(super) async fn show(
     path: Result<Path<(String, String)>, PathRejection>,
 ) -> Result<Json<ConnectionDetails>, AdminError> {
     let Path((hub, id)) = path.map_err(|_| AdminError::NoSuchConnection)?;
-    let name = hub_name(&hub)?;
-    let found = find_hub(&engine, &name).await?.survey_session(ConnectionId::new(&id)).await;
+    let name = parse_hub_name(&hub)?;
+    let details = find_hub(&engine, &name).await?.session_details(ConnectionId::new(&id)).await;
     let (session, groups) =
-        found.map_err(|_| AdminError::Unavailable)?.ok_or(AdminError::NoSuchConnection)?;
+        details.map_err(|_| AdminError::Unavailable)?.ok_or(AdminError::NoSuchConnection)?;
     let group_names = groups.iter().map(ToString::to_string).collect();
-    Ok(Json(ConnectionDetails { connection: row(&name, &session), group_names }))
+    Ok(Json(ConnectionDetails { connection: connection_row(&name, &session), group_names }))
 }
 
 pub(super) async fn close(
     State(engine): State<Engine>,
-    ConnectInfo(from): ConnectInfo<SocketAddr>,
+    ConnectInfo(peer): ConnectInfo<SocketAddr>,
     path: Result<Path<(String, String)>, PathRejection>,
     uri: Uri,
 ) -> Result<StatusCode, AdminError> {
     let Path((hub, id)) = path.map_err(|_| AdminError::NoSuchConnection)?;
-    let audit = Audit::begin("key:admin", Some(from.ip()), "close", uri.path());
+    let audit = AuditEntry::start("key:admin", Some(peer.ip()), "close", uri.path());
     let outcome = close_session(&engine, &hub, ConnectionId::new(&id)).await;
     match &outcome {
-        Ok(()) => audit.done(),
-        Err(error) => audit.failed(error.code().0),
+        Ok(()) => audit.succeeded(),
+        Err(error) => audit.failed(error.status_and_code().0),
     }
     outcome.map(|()| StatusCode::NO_CONTENT)
 }
 
 /// Closes a session through the log, as the REST API does, so this works on any gateway of a cluster.
 async fn close_session(engine: &Engine, hub: &str, id: ConnectionId) -> Result<(), AdminError> {
-    let hub = find_hub(engine, &hub_name(hub)?).await?;
+    let hub = find_hub(engine, &parse_hub_name(hub)?).await?;
     if engine.is_isolated() {
         return Err(AdminError::Unavailable);
     }
     let audience = Audience::Connection(id);
-    if !hub.has(audience.clone()).await.map_err(|_| AdminError::Unavailable)? {
+    if !hub.has_sessions(audience.clone()).await.map_err(|_| AdminError::Unavailable)? {
         return Err(AdminError::NoSuchConnection);
     }
-    let close = Action::Close { selection: Selection::whole(audience), reason: CLOSE_REASON.to_owned() };
-    hub.ask(close, None).await.map(drop).map_err(|_| AdminError::Unavailable)
+    let close = Action::Close { selection: Selection::unfiltered(audience), reason: CLOSE_REASON.to_owned() };
+    hub.execute(close, None).await.map(drop).map_err(|_| AdminError::Unavailable)
 }
 
 async fn find_hub(engine: &Engine, name: &HubName) -> Result<HubHandle, AdminError> {
@@ -69,25 +69,25 @@ async fn find_hub(engine: &Engine, name: &HubName) -> Result<HubHandle, AdminErr
         .ok_or(AdminError::NoSuchConnection)
 }
 
-pub(super) fn hub_name(name: &str) -> Result<HubName, AdminError> {
+pub(super) fn parse_hub_name(name: &str) -> Result<HubName, AdminError> {
     HubName::new(name).map_err(|error| AdminError::BadRequest(format!("The hub's name is wrong: {error}.")))
 }
 
-pub(super) fn shown_user(session: &SessionSummary) -> Option<String> {
-    session.user_id.as_ref().map(|user| shortened(user.as_str(), USER_BYTES_SHOWN_MAX))
+pub(super) fn display_user(session: &SessionSummary) -> Option<String> {
+    session.user_id.as_ref().map(|user| truncate_with_ellipsis(user.as_str(), USER_BYTES_SHOWN_MAX))
 }
 
-pub(super) fn row(hub: &HubName, session: &SessionSummary) -> Connection {
-    let state = match session.presence {
-        Presence::Connected => "connected",
-        Presence::Away => "away",
-        Presence::Elsewhere => "elsewhere",
-        Presence::Ending => "ending",
+pub(super) fn connection_row(hub: &HubName, session: &SessionSummary) -> Connection {
+    let state = match session.client_state {
+        ClientState::Connected => "connected",
+        ClientState::Detached => "away",
+        ClientState::Remote => "elsewhere",
+        ClientState::Ending => "ending",
     };
     Connection {
         hub: hub.to_string(),
         id: session.connection_id.to_string(),
-        user: shown_user(session),
+        user: display_user(session),
         subprotocol: session.subprotocol.name().map(str::to_owned),
         state: state.to_owned(),
         node: session.node.as_ref().map(ToString::to_string),

@@ -5,16 +5,16 @@ use axum::http::header::WWW_AUTHENTICATE;
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 
-use super::answers::Refusal;
+use super::responses::ErrorBody;
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum AdminError {
     #[error("The admin API is off. Set admin_key in the gateway's configuration, or ONCEWIRE_ADMIN_KEY.")]
-    Off,
+    Disabled,
     #[error("The admin key is missing or wrong. Send it in the header Authorization: Bearer KEY.")]
     Unauthorized,
     #[error("Pages of other origins may not use the admin API.")]
-    ForeignPage,
+    ForeignOrigin,
     #[error("In development mode the admin API answers only at localhost or a loopback address.")]
     ForeignHost,
     #[error("{0}")]
@@ -31,11 +31,11 @@ pub(super) enum AdminError {
 
 impl AdminError {
     /// Returns the HTTP status and the stable error code.
-    pub(super) fn code(&self) -> (StatusCode, &'static str) {
+    pub(super) fn status_and_code(&self) -> (StatusCode, &'static str) {
         match self {
-            Self::Off => (StatusCode::NOT_FOUND, "off"),
+            Self::Disabled => (StatusCode::NOT_FOUND, "off"),
             Self::Unauthorized => (StatusCode::UNAUTHORIZED, "unauthorized"),
-            Self::ForeignPage | Self::ForeignHost => (StatusCode::FORBIDDEN, "forbidden"),
+            Self::ForeignOrigin | Self::ForeignHost => (StatusCode::FORBIDDEN, "forbidden"),
             Self::BadRequest(_) => (StatusCode::BAD_REQUEST, "bad_request"),
             Self::NoSuchOperation | Self::NoSuchConnection => (StatusCode::NOT_FOUND, "not_found"),
             Self::Busy => (StatusCode::SERVICE_UNAVAILABLE, "busy"),
@@ -46,9 +46,9 @@ impl AdminError {
 
 impl IntoResponse for AdminError {
     fn into_response(self) -> Response {
-        let (status, code) = self.code();
+        let (status, code) = self.status_and_code();
         let mut response =
-            (status, Json(Refusal { code: code.to_owned(), message: self.to_string() })).into_response();
+            (status, Json(ErrorBody { code: code.to_owned(), message: self.to_string() })).into_response();
         if status == StatusCode::UNAUTHORIZED {
             response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
         }

@@ -15,92 +15,95 @@ use oncewire_protocol::hub::SessionSummary;
 use oncewire_protocol::wire::{ConnectionId, GroupName, HubName};
 use tokio::sync::Mutex;
 
-use super::answers::{Connection, End, Group, List};
-use super::connection::{self, hub_name, shown_user};
+use super::connection::{self, display_user, parse_hub_name};
 use super::error::AdminError;
-use crate::engine::{Engine, HubHandle, Pace, wall_clock};
+use super::responses::{Connection, EndedSession, Group, List};
+use crate::engine::{Engine, HubHandle, ScanThrottle, wall_clock};
 use crate::query::{Parameter, parameters};
-use crate::telemetry::{Reason as _, SessionEnd};
+use crate::telemetry::{LabelValue as _, SessionEnd};
 
 /// The maximum number of rows in a response.
 pub(super) const ROWS_MAX: usize = 500;
 /// The number of rows if the request has no `limit`.
-const ROWS: usize = 50;
+const ROWS_DEFAULT: usize = 50;
 /// The timeout for one scan. After it, the list is returned as incomplete.
-const WALK_TIME_MAX: Duration = Duration::from_secs(10);
+const SCAN_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) struct Lists {
     engine: Engine,
     /// Locked for a whole scan, so that scans run one at a time.
-    pace: Mutex<Pace>,
+    pace: Mutex<ScanThrottle>,
 }
 
-pub(super) async fn connections(State(lists): State<Arc<Lists>>, wanted: Wanted) -> Json<List<Connection>> {
-    let (mut pace, mut first) = (lists.pace.lock().await, First::new(wanted.limit));
-    let is_complete = in_time(async {
-        for (name, hub) in lists.hubs(&wanted) {
+pub(super) async fn connections(State(lists): State<Arc<Lists>>, query: ListQuery) -> Json<List<Connection>> {
+    let (mut pace, mut top_rows) = (lists.pace.lock().await, TopRows::new(query.limit));
+    let is_complete = scan_with_timeout(async {
+        for (name, hub) in lists.hubs(&query) {
             let visit = |session: SessionSummary| {
-                let user = shown_user(&session);
-                if wanted.finds_session(&session.connection_id, user.as_deref()) {
-                    let fullness = Reverse(wanted.is_by_outbox.then_some(session.outbox_millionths));
-                    first.offer(
+                let user = display_user(&session);
+                if query.matches_session(&session.connection_id, user.as_deref()) {
+                    let fullness = Reverse(query.is_sorted_by_outbox.then_some(session.outbox_millionths));
+                    top_rows.offer(
                         (fullness, user.is_none(), user, session.connection_id.clone()),
                         &name,
                         session,
                     );
                 }
             };
-            hub.survey_sessions(&mut pace, wanted.group.as_ref(), visit).await.ok()?;
+            hub.list_sessions(&mut pace, query.group.as_ref(), visit).await.ok()?;
         }
         Some(())
     })
     .await;
-    Json(first.into_list(is_complete, |hub, session| connection::row(hub, &session)))
+    Json(top_rows.into_list(is_complete, |hub, session| connection::connection_row(hub, &session)))
 }
 
-pub(super) async fn groups(State(lists): State<Arc<Lists>>, wanted: Wanted) -> Json<List<Group>> {
-    let (mut pace, mut first) = (lists.pace.lock().await, First::new(wanted.limit));
-    let is_complete = in_time(async {
-        for (name, hub) in lists.hubs(&wanted) {
+pub(super) async fn groups(State(lists): State<Arc<Lists>>, query: ListQuery) -> Json<List<Group>> {
+    let (mut pace, mut top_rows) = (lists.pace.lock().await, TopRows::new(query.limit));
+    let is_complete = scan_with_timeout(async {
+        for (name, hub) in lists.hubs(&query) {
             let visit = |group: GroupName, members| {
-                if wanted.finds(group.as_str()) {
-                    first.offer((Reverse(members), group.clone()), &name, (group, members));
+                if query.matches_search(group.as_str()) {
+                    top_rows.offer((Reverse(members), group.clone()), &name, (group, members));
                 }
             };
-            hub.survey_groups(&mut pace, visit).await.ok()?;
+            hub.list_groups(&mut pace, visit).await.ok()?;
         }
         Some(())
     })
     .await;
-    Json(first.into_list(is_complete, |hub, (name, members)| Group {
+    Json(top_rows.into_list(is_complete, |hub, (name, members)| Group {
         hub: hub.to_string(),
         name: name.to_string(),
         members,
     }))
 }
 
-pub(super) async fn ends(State(lists): State<Arc<Lists>>, wanted: Wanted) -> Json<List<End>> {
-    let (now, mut first) = (wall_clock(), First::new(wanted.limit));
-    for (place, end) in lists.engine.recent_ends().into_iter().enumerate() {
-        if wanted.has_hub(&end.hub)
-            && wanted.reason.is_none_or(|reason| reason == end.reason)
-            && wanted.finds_session(&end.connection_id, end.user.as_deref())
+pub(super) async fn ended_sessions(
+    State(lists): State<Arc<Lists>>,
+    query: ListQuery,
+) -> Json<List<EndedSession>> {
+    let (now, mut top_rows) = (wall_clock(), TopRows::new(query.limit));
+    for (index, end) in lists.engine.recent_ends().into_iter().enumerate() {
+        if query.matches_hub(&end.hub)
+            && query.reason.is_none_or(|reason| reason == end.reason)
+            && query.matches_session(&end.connection_id, end.user.as_deref())
         {
-            first.offer((Reverse(end.at), place), &end.hub.clone(), end);
+            top_rows.offer((Reverse(end.ended_at), index), &end.hub.clone(), end);
         }
     }
-    Json(first.into_list(true, |hub, end| End {
+    Json(top_rows.into_list(true, |hub, end| EndedSession {
         hub: hub.to_string(),
         id: end.connection_id.to_string(),
         user: end.user,
-        reason: end.reason.text().to_owned(),
-        seconds_ago: now.0.saturating_sub(end.at.0) / 1000,
+        reason: end.reason.as_str().to_owned(),
+        seconds_ago: now.0.saturating_sub(end.ended_at.0) / 1000,
     }))
 }
 
-/// Runs a scan. Returns true if it succeeded within `WALK_TIME_MAX`.
-async fn in_time(walk: impl Future<Output = Option<()>>) -> bool {
-    tokio::time::timeout(WALK_TIME_MAX, walk).await == Ok(Some(()))
+/// Runs a scan. Returns true if it succeeded within `SCAN_TIMEOUT`.
+async fn scan_with_timeout(scan: impl Future<Output = Option<()>>) -> bool {
+    tokio::time::timeout(SCAN_TIMEOUT, scan).await == Ok(Some(()))
 }
 
 impl Lists {
@@ -109,106 +112,109 @@ impl Lists {
     }
 
     /// Returns the requested hubs that have sessions. Listing must not start a hub or keep an idle one open.
-    fn hubs(&self, wanted: &Wanted) -> Vec<(HubName, HubHandle)> {
-        let used = self
+    fn hubs(&self, query: &ListQuery) -> Vec<(HubName, HubHandle)> {
+        let active_hubs = self
             .engine
-            .counts()
+            .hub_counts()
             .into_iter()
-            .filter(|counts| counts.sessions > 0 && wanted.has_hub(&counts.hub));
-        used.filter_map(|counts| self.engine.hub_at_once(&counts.hub).ok()?.map(|hub| (counts.hub, hub)))
+            .filter(|counts| counts.sessions > 0 && query.matches_hub(&counts.hub));
+        active_hubs
+            .filter_map(|counts| self.engine.try_get_hub(&counts.hub).ok()?.map(|hub| (counts.hub, hub)))
             .collect()
     }
 }
 
 /// The filters, order and row limit from a request's query.
 #[derive(Default)]
-pub(super) struct Wanted {
+pub(super) struct ListQuery {
     hub: Option<HubName>,
     group: Option<GroupName>,
     reason: Option<SessionEnd>,
     /// The search text, in lower case.
     search: String,
-    is_by_outbox: bool,
+    is_sorted_by_outbox: bool,
     limit: usize,
 }
 
-impl<S: Sync> FromRequestParts<S> for Wanted {
+impl<S: Sync> FromRequestParts<S> for ListQuery {
     type Rejection = AdminError;
 
     async fn from_request_parts(head: &mut Parts, _: &S) -> Result<Self, AdminError> {
-        let mut wanted = Self { limit: ROWS, ..Self::default() };
+        let mut query = Self { limit: ROWS_DEFAULT, ..Self::default() };
         let list = head.uri.path().rsplit('/').next().unwrap_or_default();
         for Parameter { name, value, .. } in parameters(head.uri.query().unwrap_or_default()) {
-            let bad = |rule: &str| AdminError::BadRequest(format!("The parameter {name} {rule}."));
+            let bad_parameter = |rule: &str| AdminError::BadRequest(format!("The parameter {name} {rule}."));
             match (&*name, list) {
-                ("hub", _) => wanted.hub = Some(hub_name(&value)?),
-                ("search", _) => wanted.search = value.to_lowercase(),
+                ("hub", _) => query.hub = Some(parse_hub_name(&value)?),
+                ("search", _) => query.search = value.to_lowercase(),
                 ("limit", _) => {
                     let limit = value.parse().ok().filter(|limit| *limit <= ROWS_MAX);
-                    wanted.limit =
-                        limit.ok_or_else(|| bad(&format!("must be a number from 0 to {ROWS_MAX}")))?;
+                    query.limit = limit
+                        .ok_or_else(|| bad_parameter(&format!("must be a number from 0 to {ROWS_MAX}")))?;
                 }
                 ("group", "connections") => {
-                    wanted.group = Some(GroupName::new(&value).map_err(|_| bad("must be a group's name"))?);
+                    query.group =
+                        Some(GroupName::new(&value).map_err(|_| bad_parameter("must be a group's name"))?);
                 }
                 ("order", "connections") if value == "user" || value == "outbox" => {
-                    wanted.is_by_outbox = value == "outbox"
+                    query.is_sorted_by_outbox = value == "outbox"
                 }
-                ("order", "connections") => return Err(bad("must be user or outbox")),
+                ("order", "connections") => return Err(bad_parameter("must be user or outbox")),
                 ("reason", "ends") => {
-                    let reason = SessionEnd::ALL.iter().find(|reason| reason.text() == value);
-                    wanted.reason = Some(*reason.ok_or_else(|| bad("must be a reason such as outbox_full"))?);
+                    let reason = SessionEnd::ALL.iter().find(|reason| reason.as_str() == value);
+                    query.reason =
+                        Some(*reason.ok_or_else(|| bad_parameter("must be a reason such as outbox_full"))?);
                 }
                 _ => {
-                    return Err(bad(
+                    return Err(bad_parameter(
                         "is unknown. Lists take hub, search and limit; connections also group and order; ends also reason",
                     ));
                 }
             }
         }
-        Ok(wanted)
+        Ok(query)
     }
 }
 
-impl Wanted {
-    fn has_hub(&self, hub: &HubName) -> bool {
-        self.hub.as_ref().is_none_or(|wanted| wanted == hub)
+impl ListQuery {
+    fn matches_hub(&self, hub: &HubName) -> bool {
+        self.hub.as_ref().is_none_or(|name| name == hub)
     }
 
-    fn finds(&self, name: &str) -> bool {
+    fn matches_search(&self, name: &str) -> bool {
         self.search.is_empty() || name.to_lowercase().contains(&self.search)
     }
 
     /// Returns true if the search matches the user or the start of the connection id. Short strings such as
     /// "ada" or "42" occur somewhere inside many ids.
-    fn finds_session(&self, id: &ConnectionId, user: Option<&str>) -> bool {
-        id.as_str().starts_with(&self.search) || user.is_some_and(|user| self.finds(user))
+    fn matches_session(&self, id: &ConnectionId, user: Option<&str>) -> bool {
+        id.as_str().starts_with(&self.search) || user.is_some_and(|user| self.matches_search(user))
     }
 }
 
 /// Counts rows, and keeps those with the smallest keys. Keys are unique within a hub.
-struct First<Key, Found> {
-    kept: BTreeMap<(Key, HubName), Found>,
+struct TopRows<Key, Item> {
+    items: BTreeMap<(Key, HubName), Item>,
     limit: usize,
     total: usize,
 }
 
-impl<Key: Ord, Found> First<Key, Found> {
+impl<Key: Ord, Item> TopRows<Key, Item> {
     fn new(limit: usize) -> Self {
-        Self { kept: BTreeMap::new(), limit, total: 0 }
+        Self { items: BTreeMap::new(), limit, total: 0 }
     }
 
-    fn offer(&mut self, key: Key, hub: &HubName, found: Found) {
+    fn offer(&mut self, key: Key, hub: &HubName, item: Item) {
         self.total += 1;
-        if self.kept.len() == self.limit {
-            let Some(last) = self.kept.last_entry().filter(|last| key < last.key().0) else { return };
+        if self.items.len() == self.limit {
+            let Some(last) = self.items.last_entry().filter(|last| key < last.key().0) else { return };
             last.remove();
         }
-        self.kept.insert((key, hub.clone()), found);
+        self.items.insert((key, hub.clone()), item);
     }
 
-    fn into_list<Row>(self, is_complete: bool, row: impl Fn(&HubName, Found) -> Row) -> List<Row> {
-        let rows = self.kept.into_iter().map(|((_, hub), found)| row(&hub, found)).collect();
+    fn into_list<Row>(self, is_complete: bool, to_row: impl Fn(&HubName, Item) -> Row) -> List<Row> {
+        let rows = self.items.into_iter().map(|((_, hub), item)| to_row(&hub, item)).collect();
         List { total: self.total, is_complete, rows }
     }
 }
@@ -218,11 +224,11 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_walk_that_takes_too_long_or_fails_is_incomplete() {
-        let walk =
+    async fn a_scan_that_times_out_or_fails_is_incomplete() {
+        let scan =
             async |time| tokio::time::timeout(time, std::future::pending::<()>()).await.err().map(drop);
-        assert!(in_time(walk(WALK_TIME_MAX - Duration::from_millis(10))).await);
-        assert!(!in_time(walk(WALK_TIME_MAX + Duration::from_millis(10))).await);
-        assert!(!in_time(async { None }).await);
+        assert!(scan_with_timeout(scan(SCAN_TIMEOUT - Duration::from_millis(10))).await);
+        assert!(!scan_with_timeout(scan(SCAN_TIMEOUT + Duration::from_millis(10))).await);
+        assert!(!scan_with_timeout(async { None }).await);
     }
 }

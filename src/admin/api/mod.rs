@@ -4,12 +4,12 @@
 //! This module checks the admin key and limits the cost of each request. It never sees message payloads.
 
 mod access;
-pub mod answers;
 mod connection;
 mod error;
 mod lists;
 mod overview;
 mod page;
+pub mod responses;
 #[cfg(test)]
 mod tests;
 
@@ -23,25 +23,25 @@ use super::Health;
 use access::Access;
 use error::AdminError;
 use lists::Lists;
-use overview::Observer;
+use overview::Sampler;
 
 /// Returns the router for the admin page and API, and a future that samples throughput once a second. The
 /// caller must run that future alongside the router.
 pub fn router(health: Health) -> (Router, impl Future<Output = ()>) {
     let engine = health.engine.clone();
-    let access = Arc::new(Access::new(engine.current().clone()));
+    let access = Arc::new(Access::new(engine.current_config().clone()));
     let lists = Arc::new(Lists::new(engine.clone()));
-    let observer = Arc::new(Observer::new(health));
-    let one = get(connection::show).delete(connection::close).with_state(engine);
+    let sampler = Arc::new(Sampler::new(health));
+    let connection_route = get(connection::show).delete(connection::close).with_state(engine);
     let api = Router::new()
-        .route("/admin/api/overview", get(overview::answer).with_state(Arc::clone(&observer)))
+        .route("/admin/api/overview", get(overview::show).with_state(Arc::clone(&sampler)))
         .route("/admin/api/connections", get(lists::connections))
         .route("/admin/api/groups", get(lists::groups))
-        .route("/admin/api/ends", get(lists::ends))
-        .route("/admin/api/hubs/{hub}/connections/{id}", one)
+        .route("/admin/api/ends", get(lists::ended_sessions))
+        .route("/admin/api/hubs/{hub}/connections/{id}", connection_route)
         .route("/admin/api/{*other}", any(async || AdminError::NoSuchOperation))
         .method_not_allowed_fallback(async || AdminError::NoSuchOperation)
-        .route_layer(from_fn_with_state(access, access::guard))
+        .route_layer(from_fn_with_state(access, access::authorize))
         .with_state(lists);
-    (api.merge(page::router()).route_layer(map_response(page::protect)), observer.run())
+    (api.merge(page::router()).route_layer(map_response(page::add_security_headers)), sampler.run())
 }

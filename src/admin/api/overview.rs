@@ -11,89 +11,89 @@ use oncewire_protocol::log::Time;
 use oncewire_protocol::wire::HubName;
 use parking_lot::Mutex;
 
-use super::answers::{Hub, List, Node, Overview, Sample};
 use super::lists::ROWS_MAX;
+use super::responses::{Hub, List, Node, Overview, Sample};
 use crate::admin::Health;
-use crate::engine::{HubCounts, Meter, NodeReport, Throughput};
+use crate::engine::{HubCounts, NodeReport, Throughput, ThroughputMeter};
 
 /// Number of throughput samples kept, one per second.
 const SAMPLES_MAX: usize = 120;
 
-pub(super) struct Observer {
+pub(super) struct Sampler {
     health: Health,
-    started: Instant,
+    started_at: Instant,
     history: Mutex<VecDeque<Sample>>,
-    by_hub: Mutex<BTreeMap<HubName, (Meter, Throughput)>>,
+    by_hub: Mutex<BTreeMap<HubName, (ThroughputMeter, Throughput)>>,
 }
 
-pub(super) async fn answer(State(observer): State<Arc<Observer>>) -> Json<Overview> {
-    Json(observer.overview())
+pub(super) async fn show(State(sampler): State<Arc<Sampler>>) -> Json<Overview> {
+    Json(sampler.overview())
 }
 
-impl Observer {
+impl Sampler {
     pub(super) fn new(health: Health) -> Self {
-        Self { health, started: Instant::now(), history: Mutex::default(), by_hub: Mutex::default() }
+        Self { health, started_at: Instant::now(), history: Mutex::default(), by_hub: Mutex::default() }
     }
 
     /// Takes a sample every second while an admin key is configured.
     pub(super) async fn run(self: Arc<Self>) {
-        let mut meter = Meter::default();
+        let mut meter = ThroughputMeter::default();
         loop {
-            if self.health.engine.current().get().admin_key.is_some() {
+            if self.health.engine.current_config().get().admin_key.is_some() {
                 self.take_sample(&mut meter);
             }
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
     }
 
-    fn take_sample(&self, meter: &mut Meter) {
-        let (engine, now) = (&self.health.engine, Time(self.started.elapsed().as_millis() as u64));
-        let (hubs, measures) = (engine.counts(), &engine.counters().measures);
-        let own = meter.read(now, measures.messages_in.get(), measures.messages_out.get());
+    fn take_sample(&self, meter: &mut ThroughputMeter) {
+        let (engine, now) = (&self.health.engine, Time(self.started_at.elapsed().as_millis() as u64));
+        let (hubs, metrics) = (engine.hub_counts(), &engine.counters().metrics);
+        let local_throughput = meter.update(now, metrics.messages_in.get(), metrics.messages_out.get());
         self.history.lock().truncate(SAMPLES_MAX - 1);
-        self.history.lock().push_front(self.with_others(&hubs, own));
+        self.history.lock().push_front(self.cluster_sample(&hubs, local_throughput));
         let mut by_hub = self.by_hub.lock();
-        let before = std::mem::take(&mut *by_hub);
+        let previous = std::mem::take(&mut *by_hub);
         for HubCounts { hub, messages_in, messages_out, .. } in hubs {
-            let (mut meter, _) = before.get(&hub).copied().unwrap_or_default();
-            let throughput = meter.read(now, messages_in, messages_out);
+            let (mut meter, _) = previous.get(&hub).copied().unwrap_or_default();
+            let throughput = meter.update(now, messages_in, messages_out);
             by_hub.insert(hub, (meter, throughput));
         }
     }
 
     /// Returns this gateway's figures plus those reported by the other gateways in the cluster.
-    fn with_others(&self, hubs: &[HubCounts], own: Throughput) -> Sample {
-        let mut sum = sample(hubs.iter().map(|hub| hub.sockets as u64).sum(), own);
-        let name = self.name();
-        for other in self.nodes().filter(|node| Some(&node.name) != name.as_ref()) {
-            sum.sockets += other.now.sockets;
-            sum.in_per_second += other.now.in_per_second;
-            sum.out_per_second += other.now.out_per_second;
+    fn cluster_sample(&self, hubs: &[HubCounts], local_throughput: Throughput) -> Sample {
+        let mut sum = sample(hubs.iter().map(|hub| hub.sockets as u64).sum(), local_throughput);
+        let local_name = self.node_name();
+        for other_node in self.nodes().filter(|node| Some(&node.name) != local_name.as_ref()) {
+            sum.sockets += other_node.now.sockets;
+            sum.in_per_second += other_node.now.in_per_second;
+            sum.out_per_second += other_node.now.out_per_second;
         }
         sum
     }
 
     fn overview(&self) -> Overview {
         let engine = &self.health.engine;
-        let hubs = engine.counts();
+        let hubs = engine.hub_counts();
         let history: Vec<_> = self.history.lock().iter().rev().copied().collect();
-        let sockets = self.with_others(&hubs, Throughput::default()).sockets;
+        let sockets = self.cluster_sample(&hubs, Throughput::default()).sockets;
         Overview {
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            node: self.name(),
+            node: self.node_name(),
             health: self.health.status().to_owned(),
-            uptime_seconds: self.started.elapsed().as_secs(),
+            uptime_seconds: self.started_at.elapsed().as_secs(),
             memory_bytes: engine.memory_budget().used_bytes() as u64,
-            memory_bytes_max: engine.current().get().message_memory_bytes_max,
+            memory_bytes_max: engine.current_config().get().message_memory_bytes_max,
             sessions: hubs.iter().map(|hub| hub.sessions as u64).sum(),
             now: Sample { sockets, ..history.last().copied().unwrap_or_default() },
             history,
-            hubs: self.hubs(hubs),
+            hubs: self.hub_list(hubs),
             nodes: self.nodes().collect(),
         }
     }
 
-    fn hubs(&self, mut served: Vec<HubCounts>) -> List<Hub> {
+    fn hub_list(&self, mut served: Vec<HubCounts>) -> List<Hub> {
         served.sort_by_key(|hub| Reverse(hub.sessions));
         let damaged = self.health.engine.damaged_hubs();
         let total = damaged.len() + served.len();
@@ -112,16 +112,16 @@ impl Observer {
         List { total, is_complete: true, rows: damaged.chain(served).take(ROWS_MAX).collect() }
     }
 
-    fn name(&self) -> Option<String> {
+    fn node_name(&self) -> Option<String> {
         self.health.engine.node_counts().map(|node| node.name.to_string())
     }
 
     fn nodes(&self) -> impl Iterator<Item = Node> {
-        self.health.engine.nodes().into_iter().map(node)
+        self.health.engine.nodes().into_iter().map(node_row)
     }
 }
 
-fn node(NodeReport { name, status, throughput, is_silent }: NodeReport) -> Node {
+fn node_row(NodeReport { name, status, throughput, is_silent }: NodeReport) -> Node {
     let (name, version) = (name.to_string(), status.version);
     if is_silent {
         let health = if status.health == "stopping" { "stopped" } else { "silent" };
@@ -131,7 +131,7 @@ fn node(NodeReport { name, status, throughput, is_silent }: NodeReport) -> Node 
         name,
         version,
         health: status.health,
-        sessions: status.held,
+        sessions: status.held_sessions,
         now: sample(status.sockets, throughput),
         lag_records: status.lag_records,
         clock_skew_ms: status.clock_skew_ms,

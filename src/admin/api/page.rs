@@ -13,13 +13,13 @@ struct Files;
 
 /// The content security policy. The page displays names chosen by clients, so only its own scripts may run,
 /// and they cannot turn strings into markup.
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
+const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
                       base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'";
 
 /// Returns the router for the page at `/admin/`. All links are relative, so a proxy may add a path prefix.
 pub(super) fn router() -> Router {
-    let to_page = get(async || Redirect::temporary("admin/"));
-    let mut router = Router::new().route("/", to_page.clone()).route("/admin", to_page);
+    let redirect = get(async || Redirect::temporary("admin/"));
+    let mut router = Router::new().route("/", redirect.clone()).route("/admin", redirect);
     for (file, name) in Files::iter().filter_map(|name| Some((Files::get(&name)?, name))) {
         let content_type = format!("{}; charset=utf-8", file.metadata.mimetype());
         let path = format!("/admin/{}", name.trim_end_matches("index.html"));
@@ -29,9 +29,9 @@ pub(super) fn router() -> Router {
 }
 
 /// Adds the security headers shared by all responses of the page and the API.
-pub(super) async fn protect(mut response: Response) -> Response {
+pub(super) async fn add_security_headers(mut response: Response) -> Response {
     for (name, value) in [
-        ("content-security-policy", POLICY),
+        ("content-security-policy", CONTENT_SECURITY_POLICY),
         ("cache-control", "no-store"),
         ("cross-origin-resource-policy", "same-origin"),
         ("referrer-policy", "no-referrer"),

@@ -8,7 +8,7 @@ use axum::extract::ConnectInfo;
 use axum::http::Request;
 use futures_util::future::join_all;
 use http_body_util::BodyExt as _;
-use oncewire_protocol::hub::SURVEY_PORTION_MAX;
+use oncewire_protocol::hub::LIST_PAGE_MAX;
 use oncewire_protocol::log::{Audience, BootId, Selection, SessionIdentity};
 use oncewire_protocol::wire::{ConnectionId, GroupName, HubName, Subprotocol, UserId};
 use serde_json::{Value, json};
@@ -19,19 +19,19 @@ use crate::config::{Config, Secret};
 use crate::engine::{Action, AttachedSocket, Engine, HubHandle, NewSession};
 use crate::store::MemoryStore;
 
-struct Crowd {
+struct Fixture {
     router: Router,
     hub: HubHandle,
     sockets: Vec<AttachedSocket>,
 }
 
-impl Crowd {
+impl Fixture {
     /// Session `c{n}` of user `u{n}` is in the groups `all` and `g{n / 2}`.
     async fn new(sessions: usize, hub_shards: u16) -> Self {
         let admin_key = Some(Secret::new("key"));
         let config = Config { admin_key, hub_shards, message_memory_bytes_max: 1 << 32, ..Config::default() };
         let engine = Engine::new(Arc::new(config), Arc::new(MemoryStore::default()), BootId(1));
-        let hub = engine.hub_to_join(&HubName::new("chat").unwrap()).await.unwrap();
+        let hub = engine.get_or_create_hub(&HubName::new("chat").unwrap()).await.unwrap();
         let mut sockets = Vec::new();
         for n in 0..sessions {
             let identity = SessionIdentity {
@@ -45,9 +45,9 @@ impl Crowd {
                 NewSession { identity, roles: Vec::new(), groups, reconnection_token: None, state: None };
             sockets.push(hub.open(session).await.unwrap());
         }
-        let (router, sampling) =
+        let (router, sampler) =
             router(Health { readiness: Default::default(), engine, start_with_damaged_hubs: false });
-        tokio::spawn(sampling);
+        tokio::spawn(sampler);
         Self { router, hub, sockets }
     }
 
@@ -60,32 +60,32 @@ impl Crowd {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_shard_with_100_000_sessions_serves_others_between_the_portions_of_a_list() {
-    let crowd = Crowd::new(100_000, 1).await;
-    for (path, looked_at, total) in
+async fn a_shard_with_100_000_sessions_serves_other_requests_between_the_batches_of_a_list() {
+    let fixture = Fixture::new(100_000, 1).await;
+    for (path, scanned, total) in
         [("connections", 100_000, 100_000), ("connections?group=g7", 100_000, 2), ("groups", 50_001, 50_001)]
     {
         let mut served = 0;
-        let others = async {
-            while crowd.hub.has(Audience::All).await.unwrap() {
+        let other_requests = async {
+            while fixture.hub.has_sessions(Audience::All).await.unwrap() {
                 served += 1;
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         };
-        let list = tokio::select! { list = crowd.get(path) => list, () = others => unreachable!() };
+        let list = tokio::select! { list = fixture.get(path) => list, () = other_requests => unreachable!() };
         assert_eq!((&list["total"], &list["isComplete"]), (&json!(total), &json!(true)), "{path}");
-        assert!(served >= looked_at / SURVEY_PORTION_MAX - 1, "{path}: {served}");
+        assert!(served >= scanned / LIST_PAGE_MAX - 1, "{path}: {served}");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn groups_are_summed_over_shards_whose_portions_end_at_different_names() {
-    let crowd = Crowd::new(6000, 3).await;
-    let groups = crowd.get("groups?limit=2").await;
+async fn groups_are_summed_over_shards_whose_batches_end_at_different_names() {
+    let fixture = Fixture::new(6000, 3).await;
+    let groups = fixture.get("groups?limit=2").await;
     assert_eq!(groups["total"], 3001);
     let row = |name, members| json!({"hub": "chat", "name": name, "members": members});
     assert_eq!(groups["rows"], json!([row("all", 6000), row("g0", 2)]));
-    let connections = crowd.get(&format!("connections?limit={}", lists::ROWS_MAX)).await;
+    let connections = fixture.get(&format!("connections?limit={}", lists::ROWS_MAX)).await;
     let mut users: Vec<_> = (0..6000).map(|n| format!("u{n}")).collect();
     users.sort();
     let listed = connections["rows"].as_array().unwrap().iter().map(|row| row["user"].as_str().unwrap());
@@ -93,21 +93,21 @@ async fn groups_are_summed_over_shards_whose_portions_end_at_different_names() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_request_too_many_is_refused() {
-    let crowd = Crowd::new(1, 1).await;
-    let answers = join_all((0..=access::REQUESTS_MAX).map(|_| crowd.get("connections"))).await;
-    assert_eq!(answers.iter().filter(|answer| answer["code"] == "busy").count(), 1);
-    assert_eq!(crowd.get("connections").await["total"], 1);
+async fn a_request_above_the_concurrency_limit_is_refused() {
+    let fixture = Fixture::new(1, 1).await;
+    let responses = join_all((0..=access::REQUESTS_MAX).map(|_| fixture.get("connections"))).await;
+    assert_eq!(responses.iter().filter(|response| response["code"] == "busy").count(), 1);
+    assert_eq!(fixture.get("connections").await["total"], 1);
 }
 
 #[tokio::test(start_paused = true)]
-async fn ends_and_history_stop_growing_at_their_limits() {
-    let mut crowd = Crowd::new(102, 1).await;
-    crowd.sockets.pop();
+async fn ended_sessions_and_samples_stop_growing_at_their_limits() {
+    let mut fixture = Fixture::new(102, 1).await;
+    fixture.sockets.pop();
     tokio::time::sleep(Duration::from_secs(300)).await;
-    assert_eq!(crowd.get("overview").await["history"].as_array().unwrap().len(), 120);
-    let close = Action::Close { selection: Selection::whole(Audience::All), reason: String::new() };
-    crowd.hub.ask(close, None).await.unwrap();
-    assert_eq!(crowd.get("ends?reason=closed_by_application").await["total"], 100);
-    assert_eq!(crowd.get("ends?reason=client_closed").await["rows"][0]["user"], "u101", "a rare end stays");
+    assert_eq!(fixture.get("overview").await["history"].as_array().unwrap().len(), 120);
+    let close = Action::Close { selection: Selection::unfiltered(Audience::All), reason: String::new() };
+    fixture.hub.execute(close, None).await.unwrap();
+    assert_eq!(fixture.get("ends?reason=closed_by_application").await["total"], 100);
+    assert_eq!(fixture.get("ends?reason=client_closed").await["rows"][0]["user"], "u101", "a rare end stays");
 }

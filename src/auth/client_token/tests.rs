@@ -15,9 +15,9 @@ const NAME_IDENTIFIER: &str = "http://schemas.xmlsoap.org/ws/2005/05/identity/cl
 /// Puts a token together by hand, so that the checks don't rest on the library that they are made with.
 fn token(header: &Value, claims: &Value, key: &str) -> String {
     let signed = signed_part(header, claims);
-    let mut code = Hmac::<Sha256>::new_from_slice(key.as_bytes()).unwrap();
-    code.update(signed.as_bytes());
-    format!("{signed}.{}", URL_SAFE_NO_PAD.encode(code.finalize().into_bytes()))
+    let mut mac = Hmac::<Sha256>::new_from_slice(key.as_bytes()).unwrap();
+    mac.update(signed.as_bytes());
+    format!("{signed}.{}", URL_SAFE_NO_PAD.encode(mac.finalize().into_bytes()))
 }
 
 fn signed_part(header: &Value, claims: &Value) -> String {
@@ -43,7 +43,7 @@ fn claims(changes: Value) -> Value {
 }
 
 fn verify(token: &str) -> Result<ClientClaims, TokenError> {
-    let audience = AudienceContext { public_urls: &[], host: Some("gw.example:8080"), hub: "chat" };
+    let audience = ClientAudience { public_urls: &[], host: Some("gw.example:8080"), hub: "chat" };
     AccessKeys::new(PRIMARY, Some(SECONDARY)).unwrap().verify_client_token(token, &audience, NOW)
 }
 
@@ -52,7 +52,7 @@ fn verify_claims(changes: Value) -> Result<ClientClaims, TokenError> {
 }
 
 #[test]
-fn the_smallest_good_token_is_an_anonymous_user_without_rights() {
+fn a_minimal_token_is_an_anonymous_user_without_roles() {
     assert_eq!(verify_claims(json!({})), Ok(ClientClaims::default()));
 }
 
@@ -68,16 +68,16 @@ fn both_keys_verify_and_no_other_does() {
 #[test]
 fn without_a_secondary_key_only_the_primary_verifies() {
     let keys = AccessKeys::new(PRIMARY, None).unwrap();
-    let audience = AudienceContext { public_urls: &[], host: Some("gw.example:8080"), hub: "chat" };
+    let audience = ClientAudience { public_urls: &[], host: Some("gw.example:8080"), hub: "chat" };
     let verify = |key| keys.verify_client_token(&token(&hs256(), &claims(json!({})), key), &audience, NOW);
     assert!(verify(PRIMARY).is_ok());
     assert_eq!(verify(SECONDARY), Err(TokenError::BadSignature));
 }
 
 #[test]
-fn a_key_is_its_text_and_not_what_base64_makes_of_it() {
+fn a_key_is_not_base64_decoded() {
     let key = "MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY=";
-    let audience = AudienceContext { public_urls: &[], host: Some("gw.example:8080"), hub: "chat" };
+    let audience = ClientAudience { public_urls: &[], host: Some("gw.example:8080"), hub: "chat" };
     let keys = AccessKeys::new(key, None).unwrap();
     assert!(keys.verify_client_token(&token(&hs256(), &claims(json!({})), key), &audience, NOW).is_ok());
 }
@@ -87,19 +87,19 @@ fn tokens_without_signature_are_refused() {
     for alg in ["none", "None", "NONE", ""] {
         let signed = signed_part(&json!({"alg": alg, "typ": "JWT"}), &claims(json!({})));
         assert_eq!(verify(&format!("{signed}.")), Err(TokenError::UnsupportedAlgorithm), "{alg}");
-        let code = token(&json!({"alg": alg}), &claims(json!({})), PRIMARY);
-        assert_eq!(verify(&code), Err(TokenError::UnsupportedAlgorithm), "{alg}");
+        let signed_token = token(&json!({"alg": alg}), &claims(json!({})), PRIMARY);
+        assert_eq!(verify(&signed_token), Err(TokenError::UnsupportedAlgorithm), "{alg}");
     }
     let signed = signed_part(&hs256(), &claims(json!({})));
     assert_eq!(verify(&format!("{signed}.")), Err(TokenError::BadSignature));
 }
 
 #[test]
-fn other_algorithms_are_refused_even_when_the_signature_fits() {
+fn other_algorithms_are_refused_even_with_a_valid_signature() {
     let signed = signed_part(&json!({"alg": "HS512", "typ": "JWT"}), &claims(json!({})));
-    let mut code = Hmac::<Sha512>::new_from_slice(PRIMARY.as_bytes()).unwrap();
-    code.update(signed.as_bytes());
-    let hs512 = format!("{signed}.{}", URL_SAFE_NO_PAD.encode(code.finalize().into_bytes()));
+    let mut mac = Hmac::<Sha512>::new_from_slice(PRIMARY.as_bytes()).unwrap();
+    mac.update(signed.as_bytes());
+    let hs512 = format!("{signed}.{}", URL_SAFE_NO_PAD.encode(mac.finalize().into_bytes()));
     assert_eq!(verify(&hs512), Err(TokenError::UnsupportedAlgorithm));
 
     for alg in ["HS384", "RS256", "PS256", "ES256", "EdDSA", "hs256", "HS256 "] {
@@ -109,30 +109,33 @@ fn other_algorithms_are_refused_even_when_the_signature_fits() {
 }
 
 #[test]
-fn header_fields_of_other_signers_do_no_harm_but_critical_ones_are_refused() {
-    let with = |header| verify(&token(&header, &claims(json!({})), PRIMARY));
-    assert!(with(json!({"alg": "HS256"})).is_ok());
-    assert!(with(json!({"alg": "HS256", "typ": "JWT", "kid": "s-0001", "x": 1})).is_ok());
-    assert_eq!(with(json!({"alg": "HS256", "crit": ["b64"]})), Err(TokenError::UnsupportedAlgorithm));
+fn unknown_header_fields_are_ignored_but_critical_ones_are_refused() {
+    let verify_header = |header| verify(&token(&header, &claims(json!({})), PRIMARY));
+    assert!(verify_header(json!({"alg": "HS256"})).is_ok());
+    assert!(verify_header(json!({"alg": "HS256", "typ": "JWT", "kid": "s-0001", "x": 1})).is_ok());
+    assert_eq!(
+        verify_header(json!({"alg": "HS256", "crit": ["b64"]})),
+        Err(TokenError::UnsupportedAlgorithm)
+    );
 }
 
 #[test]
 fn a_tampered_token_is_refused() {
     let good = token(&hs256(), &claims(json!({"sub": "ann"})), PRIMARY);
     let parts: Vec<&str> = good.split('.').collect();
-    let others = URL_SAFE_NO_PAD.encode(claims(json!({"sub": "bob"})).to_string());
-    let swapped = format!("{}.{others}.{}", parts[0], parts[2]);
+    let other_claims = URL_SAFE_NO_PAD.encode(claims(json!({"sub": "bob"})).to_string());
+    let swapped = format!("{}.{other_claims}.{}", parts[0], parts[2]);
     assert_eq!(verify(&swapped), Err(TokenError::BadSignature));
-    let mut code = URL_SAFE_NO_PAD.decode(parts[2]).unwrap();
-    code[0] ^= 1;
-    let flipped = format!("{}.{}.{}", parts[0], parts[1], URL_SAFE_NO_PAD.encode(code));
+    let mut signature = URL_SAFE_NO_PAD.decode(parts[2]).unwrap();
+    signature[0] ^= 1;
+    let flipped = format!("{}.{}.{}", parts[0], parts[1], URL_SAFE_NO_PAD.encode(signature));
     assert_eq!(verify(&flipped), Err(TokenError::BadSignature));
     let cut = URL_SAFE_NO_PAD.encode(&URL_SAFE_NO_PAD.decode(parts[2]).unwrap()[..16]);
     assert_eq!(verify(&format!("{}.{}.{cut}", parts[0], parts[1])), Err(TokenError::BadSignature));
 }
 
 #[test]
-fn what_is_no_token_is_refused() {
+fn malformed_tokens_are_refused() {
     for bad in ["", ".", "..", "...", "a.b", "a.b.c", "a.b.c.d", "\u{0}", "ä.ö.ü"] {
         assert!(verify(bad).is_err(), "{bad:?}");
     }
@@ -158,7 +161,7 @@ fn nbf_is_honoured_when_present_and_allows_for_the_skew() {
 }
 
 #[test]
-fn iat_and_iss_are_not_judged() {
+fn iat_and_iss_are_not_validated() {
     assert!(verify_claims(json!({"iat": NOW + 86_400, "iss": "anyone", "jti": "x"})).is_ok());
 }
 
@@ -172,7 +175,7 @@ fn times_must_be_numbers() {
 }
 
 fn wrong_audience() -> Result<ClientClaims, TokenError> {
-    Err(TokenError::WrongAudience(Wanted::one_of(std::iter::once(AUDIENCE.to_owned()))))
+    Err(TokenError::WrongAudience(ExpectedAudience::one_of(std::iter::once(AUDIENCE.to_owned()))))
 }
 
 #[test]
@@ -201,7 +204,7 @@ fn aud_must_name_this_endpoint_and_hub() {
 }
 
 #[test]
-fn the_user_comes_from_sub_and_else_from_the_long_claim() {
+fn the_user_comes_from_sub_or_else_from_nameidentifier() {
     let user = |changes| verify_claims(changes).map(|claims| claims.user_id);
     assert_eq!(user(json!({"sub": "ann"})), Ok(Some("ann".into())));
     assert_eq!(user(json!({NAME_IDENTIFIER: "bob"})), Ok(Some("bob".into())));
@@ -216,7 +219,7 @@ fn the_user_comes_from_sub_and_else_from_the_long_claim() {
 }
 
 #[test]
-fn a_user_whose_application_signs_a_number_was_refused() {
+fn a_numeric_user_id_is_accepted() {
     let user = |changes| verify_claims(changes).map(|claims| claims.user_id);
     assert_eq!(user(json!({"sub": 7})), Ok(Some("7".into())));
     assert_eq!(user(json!({"sub": -12})), Ok(Some("-12".into())));
@@ -228,7 +231,7 @@ fn a_user_whose_application_signs_a_number_was_refused() {
 }
 
 #[test]
-fn a_token_was_made_for_a_user_whom_the_gateway_then_refused() {
+fn signing_refuses_a_user_id_with_control_characters() {
     let endpoint: Url = "http://gw.example:8080".parse().unwrap();
     let keys = AccessKeys::new(PRIMARY, None).unwrap();
     for user in ["a\r\nce-hub: b", "\n", "a\0", "\u{85}"] {
@@ -260,13 +263,13 @@ fn roles_and_groups_are_a_string_or_a_list() {
 }
 
 #[test]
-fn other_claims_are_not_kept_and_do_no_harm() {
+fn other_claims_are_ignored() {
     let claims = verify_claims(json!({"group": "g", "roles": ["r"], "scope": {"deep": [1, 2]}}));
     assert_eq!(claims, Ok(ClientClaims::default()));
 }
 
 #[test]
-fn the_signature_is_judged_before_the_claims() {
+fn the_signature_is_checked_before_the_claims() {
     let expired =
         token(&hs256(), &claims(json!({"exp": 1, "aud": "x"})), "not-the-key-0123456789abcdef-01234567");
     assert_eq!(verify(&expired), Err(TokenError::BadSignature));
@@ -282,7 +285,7 @@ fn a_signed_token_verifies_for_its_lifetime() {
     let endpoint: Url = "https://gw.example/wps/".parse().unwrap();
     let (roles, groups) = (["r1".to_owned(), "r2".to_owned()], ["g".to_owned()]);
     let token = keys.sign_client_token(&grant(&endpoint, &roles, &groups), NOW).unwrap();
-    let audience = AudienceContext { public_urls: std::slice::from_ref(&endpoint), host: None, hub: "chat" };
+    let audience = ClientAudience { public_urls: std::slice::from_ref(&endpoint), host: None, hub: "chat" };
     let expected = ClientClaims {
         user_id: Some("ann".into()),
         roles: vec!["r1".into(), "r2".into()],
@@ -301,10 +304,11 @@ fn the_primary_key_signs() {
         .unwrap()
         .sign_client_token(&grant(&endpoint, &[], &[]), NOW)
         .unwrap();
-    let audience = AudienceContext { public_urls: &[], host: Some("gw.example:8080"), hub: "chat" };
-    let only = |key| AccessKeys::new(key, None).unwrap().verify_client_token(&token, &audience, NOW);
-    assert!(only(PRIMARY).is_ok());
-    assert_eq!(only(SECONDARY), Err(TokenError::BadSignature));
+    let audience = ClientAudience { public_urls: &[], host: Some("gw.example:8080"), hub: "chat" };
+    let verify_with_key =
+        |key| AccessKeys::new(key, None).unwrap().verify_client_token(&token, &audience, NOW);
+    assert!(verify_with_key(PRIMARY).is_ok());
+    assert_eq!(verify_with_key(SECONDARY), Err(TokenError::BadSignature));
 }
 
 #[test]
@@ -321,7 +325,7 @@ fn absent_claims_are_left_out() {
 }
 
 #[test]
-fn a_client_url_is_ready_to_be_opened() {
+fn a_client_url_has_a_websocket_scheme_and_the_token() {
     let keys = AccessKeys::new(PRIMARY, None).unwrap();
     for (endpoint, expected) in [
         ("http://127.0.0.1:8080", "ws://127.0.0.1:8080/client/hubs/Chat?access_token="),
@@ -341,6 +345,6 @@ fn a_client_url_is_ready_to_be_opened() {
 fn errors_show_nothing_of_the_token() {
     let secret = token(&hs256(), &claims(json!({"sub": "ann", "aud": "x"})), PRIMARY);
     let error = verify(&secret).unwrap_err();
-    let shown = format!("{error} {error:?}");
-    assert!(secret.split('.').all(|part| !shown.contains(part)) && !shown.contains("ann"), "{shown}");
+    let output = format!("{error} {error:?}");
+    assert!(secret.split('.').all(|part| !output.contains(part)) && !output.contains("ann"), "{output}");
 }

@@ -8,12 +8,12 @@ use oncewire::config::{Config, Scheme, Secret};
 use oncewire::engine;
 use url::Url;
 
-use crate::failure::{Failure, usage};
+use crate::failure::{Failure, usage_failure};
 
 /// Returns the endpoint URL to advertise to clients: the first public URL, or else the first listener's.
 pub fn endpoint(addresses: &[(Scheme, SocketAddr)], config: &Config) -> Result<String, Failure> {
     match addresses {
-        [(scheme, local), ..] => Ok(config.endpoint(*scheme, *local)),
+        [(scheme, local_address), ..] => Ok(config.endpoint(*scheme, *local_address)),
         [] => Err(Failure::Runtime(anyhow::anyhow!("there is no address to listen on"))),
     }
 }
@@ -37,10 +37,10 @@ pub fn url_for_all_groups(
     let roles = ["webpubsub.joinLeaveGroup", "webpubsub.sendToGroup"].map(str::to_owned);
     let grant =
         ClientGrant { endpoint, hub, user_id, roles: &roles, groups: &[], validity_seconds: 24 * 60 * 60 };
-    keys.client_url(&grant, engine::wall_clock().unix_seconds()).map_err(usage)
+    keys.client_url(&grant, engine::wall_clock().unix_seconds()).map_err(usage_failure)
 }
 
-pub fn no_access_key(advice: &str) -> Failure {
+pub fn missing_access_key_error(advice: &str) -> Failure {
     Failure::Usage(format!(
         "no access key: set ONCEWIRE_ACCESS_KEY, give --access-key, or put access_key into the configuration file; {advice}"
     ))
@@ -63,7 +63,7 @@ pub fn refuse_public_key(config: Config) -> Result<Config, Failure> {
     Ok(Config { is_key_public: true, ..config })
 }
 
-pub fn access_keys(primary: &Secret, secondary: Option<&Secret>) -> Result<AccessKeys, Failure> {
+pub fn parse_access_keys(primary: &Secret, secondary: Option<&Secret>) -> Result<AccessKeys, Failure> {
     AccessKeys::new(primary.expose(), secondary.map(Secret::expose)).map_err(|error| {
         let (AccessKeyError::TooShort(name) | AccessKeyError::BadCharacter(name)) = error;
         let source = match name {

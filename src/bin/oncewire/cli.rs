@@ -10,9 +10,9 @@ mod config;
 mod top;
 
 pub use about::FIRST_STEPS;
-pub use cluster::Cluster;
-pub use config::{AsServed, Configuration};
-pub use top::Top;
+pub use cluster::ClusterCommand;
+pub use config::{ConfigArgs, ConfigCommand};
+pub use top::TopArgs;
 
 use std::convert::Infallible;
 use std::io::Write as _;
@@ -23,8 +23,8 @@ use clap::builder::BoolishValueParser;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Arg, Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use oncewire::config::{
-    AllowedOrigin, Durability, Overrides, Secret, Store, has_credentials, listen_address, public_url,
-    without_value,
+    AllowedOrigin, Durability, Overrides, Secret, Store, has_credentials, mask_value, parse_listen_address,
+    parse_public_url,
 };
 use oncewire::telemetry::LogFormat;
 use oncewire_protocol::wire::{HubName, NameError};
@@ -32,7 +32,7 @@ use url::Url;
 
 /// A self-hosted publish/subscribe gateway that speaks the Azure Web PubSub protocols, with exactly-once sessions.
 #[derive(Debug, Parser)]
-#[command(name = "oncewire", version, long_version = about::VERSIONS.as_str(), after_help = about::EXAMPLES)]
+#[command(name = "oncewire", version, long_version = about::LONG_VERSION.as_str(), after_help = about::EXAMPLES)]
 pub struct Cli {
     /// What to do.
     #[command(subcommand)]
@@ -42,7 +42,7 @@ pub struct Cli {
 impl Cli {
     /// Takes the command line and the environment; on wrong usage, or when help is asked for, it says so and ends the
     /// process.
-    pub fn from_process() -> Self {
+    pub fn parse_or_exit() -> Self {
         let matches =
             Self::definition().try_get_matches().unwrap_or_else(|error| exit_without_secrets(&error));
         Self::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())
@@ -50,7 +50,7 @@ impl Cli {
 
     /// The commands and flags, as this environment leaves them.
     pub fn definition() -> clap::Command {
-        without_empty_variables(Self::command())
+        sanitize_env_args(Self::command())
     }
 }
 
@@ -62,17 +62,17 @@ fn exit_without_secrets(error: &clap::Error) -> ! {
         _ => ContextKind::InvalidValue,
     };
     let Some(ContextValue::String(rejected)) = error.get(context) else { error.exit() };
-    let is_name = |byte: u8| byte.is_ascii_lowercase() || byte == b'-';
+    let is_name_byte = |byte: u8| byte.is_ascii_lowercase() || byte == b'-';
     let is_misspelt = match context {
         ContextKind::InvalidArg => rejected.starts_with('-') && !has_credentials(rejected),
-        ContextKind::InvalidSubcommand => rejected.bytes().all(is_name),
+        ContextKind::InvalidSubcommand => rejected.bytes().all(is_name_byte),
         _ => false,
     };
     if is_misspelt {
         error.exit();
     }
     // Render without colours, because escape codes would separate the value from its quotes.
-    let message = without_value(&error.render().to_string(), rejected);
+    let message = mask_value(&error.render().to_string(), rejected);
     let _ = std::io::stderr().write_all(message.as_bytes());
     std::process::exit(error.exit_code())
 }
@@ -87,14 +87,14 @@ fn hide_credentials(argument: Arg) -> Arg {
     }
 }
 
-fn without_empty_variables(command: clap::Command) -> clap::Command {
+fn sanitize_env_args(command: clap::Command) -> clap::Command {
     command
-        .mut_args(|argument| hide_credentials(unless_empty(argument)))
-        .mut_subcommands(without_empty_variables)
+        .mut_args(|argument| hide_credentials(ignore_empty_env(argument)))
+        .mut_subcommands(sanitize_env_args)
 }
 
 /// A variable that is set to nothing counts as not set: that is how compose files pass what they don't have.
-fn unless_empty(argument: Arg) -> Arg {
+fn ignore_empty_env(argument: Arg) -> Arg {
     let is_empty = argument.get_env().and_then(std::env::var_os).is_some_and(|value| value.is_empty());
     if is_empty { argument.env(None) } else { argument }
 }
@@ -107,36 +107,36 @@ pub const DEV_ADDRESS: &str = "127.0.0.1:7080";
 pub enum Command {
     /// Run a gateway for development, with a demo page and no setup.
     #[command(after_help = "The development key is public, so this gateway listens on loopback only.")]
-    Dev(Dev),
+    Dev(DevArgs),
     /// Run a gateway for production, until SIGTERM or SIGINT.
     #[command(
         after_help = "When the gateway is ready, it prints its endpoint. On a terminal it prints the whole\n\
                             connection string, which contains the access key.\n\n\
                             Flags win over the environment, and the environment wins over the configuration file."
     )]
-    Serve(Box<Serve>),
+    Serve(Box<ServeArgs>),
     /// Connect to a gateway, then join groups and send messages at a prompt.
-    Client(client::Client),
+    Client(client::ClientArgs),
     /// Send messages to a group.
-    Send(client::Send),
+    Send(client::SendArgs),
     /// Join groups and print their messages.
-    Listen(client::Listen),
+    Listen(client::ListenArgs),
     /// Print a client URL with an access token.
     #[command(after_help = TOKEN_EXAMPLES)]
-    Token(Token),
+    Token(TokenArgs),
     /// Watch a gateway or a cluster live: throughput, hubs, slow clients, ends.
-    Top(Top),
+    Top(TopArgs),
     /// Check or show the configuration, or print a sample.
     #[command(subcommand)]
-    Config(Configuration),
+    Config(ConfigCommand),
     /// Ask a gateway whether it is ready. The exit code is 0 if it is, and 1 if not.
-    Health(crate::health_command::Health),
+    Health(crate::health_command::HealthArgs),
     /// Inspect, verify, back up or remove stored hubs.
     #[command(subcommand)]
-    Log(Box<Log>),
+    Log(Box<LogCommand>),
     /// Look at a cluster of gateways over NATS.
     #[command(subcommand)]
-    Cluster(Cluster),
+    Cluster(ClusterCommand),
     /// Print a completion script for a shell.
     #[command(after_help = "Example, for ~/.bashrc:\n  source <(oncewire completions bash)")]
     Completions {
@@ -154,26 +154,26 @@ pub enum Command {
 
 /// The commands about stored logs.
 #[derive(Debug, Subcommand)]
-pub enum Log {
+pub enum LogCommand {
     /// Show what is stored: hubs, segments, records and checkpoints.
-    Inspect(Hubs),
+    Inspect(HubsArgs),
     /// Check that a gateway could start from the stored data. Exit code 1 if it is damaged.
-    Verify(Hubs),
+    Verify(HubsArgs),
     /// Empty hubs and end all their sessions.
     #[command(after_help = "Run this after you restore a backup that was not made by `oncewire log copy`.\n\
                             Otherwise old sessions would get sequence ids twice, and clients would drop those messages.")]
-    NewEpoch(NewEpoch),
+    NewEpoch(NewEpochArgs),
     /// Back up a data directory, even while a gateway is using it.
     #[command(after_help = "A gateway that starts from the copy keeps the hubs but ends their sessions.\n\
                             It refuses a copy that was not finished.")]
-    Copy(Copy),
+    Copy(BackupArgs),
     /// Delete a hub with all its sessions and messages, even if it is damaged.
-    Remove(OneHub),
+    Remove(RemoveArgs),
 }
 
 /// Which data directory.
 #[derive(Debug, Args)]
-pub struct DataDirectory {
+pub struct DataDirArgs {
     /// Directory of the disk store
     #[arg(long = "data-dir", value_name = "DIR", env = "ONCEWIRE_DATA_DIR")]
     pub path: PathBuf,
@@ -181,7 +181,7 @@ pub struct DataDirectory {
 
 /// Where the logs are: in a data directory or in NATS.
 #[derive(Debug, Args)]
-pub struct Location {
+pub struct LocationArgs {
     /// Directory of the disk store, which no gateway may be using [default: NATS if it is configured, else ONCEWIRE_DATA_DIR]
     #[arg(long, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
@@ -192,27 +192,27 @@ pub struct Location {
 
     /// How NATS is reached.
     #[command(flatten)]
-    pub cluster: cluster::ClusterAccess,
+    pub cluster: cluster::ClusterArgs,
 }
 
 /// Which hubs.
 #[derive(Debug, Args)]
-pub struct Hubs {
+pub struct HubsArgs {
     /// Where to look.
     #[command(flatten)]
-    pub location: Location,
+    pub location: LocationArgs,
 
     /// Only this hub [default: all hubs]
-    #[arg(long = "hub", value_name = "HUB", value_parser = hub_name)]
+    #[arg(long = "hub", value_name = "HUB", value_parser = parse_hub_name)]
     pub only: Option<HubName>,
 }
 
 /// Which hubs get a new epoch, and how.
 #[derive(Debug, Args)]
-pub struct NewEpoch {
+pub struct NewEpochArgs {
     /// Which hubs.
     #[command(flatten)]
-    pub hubs: Hubs,
+    pub hubs: HubsArgs,
 
     /// Keep the hubs' data and only end their sessions, at the next start. Not for NATS
     #[arg(long)]
@@ -221,10 +221,10 @@ pub struct NewEpoch {
 
 /// Arguments of `log copy`.
 #[derive(Debug, Args)]
-pub struct Copy {
+pub struct BackupArgs {
     /// The directory.
     #[command(flatten)]
-    pub directory: DataDirectory,
+    pub directory: DataDirArgs,
 
     /// Directory for the copy, which must be empty or new
     #[arg(long, value_name = "DIR")]
@@ -233,13 +233,13 @@ pub struct Copy {
 
 /// Which hub.
 #[derive(Debug, Args)]
-pub struct OneHub {
+pub struct RemoveArgs {
     /// Where to look.
     #[command(flatten)]
-    pub location: Location,
+    pub location: LocationArgs,
 
     /// The hub
-    #[arg(long, value_name = "HUB", value_parser = hub_name)]
+    #[arg(long, value_name = "HUB", value_parser = parse_hub_name)]
     pub hub: HubName,
 }
 
@@ -252,9 +252,9 @@ Examples:
 
 /// Arguments of `serve`.
 #[derive(Debug, Args)]
-pub struct Serve {
+pub struct ServeArgs {
     /// Address and port for plain http; port 0 picks a free one [default: 127.0.0.1:7080, none with TLS]
-    #[arg(long, value_name = "ADDRESS:PORT", env = "ONCEWIRE_LISTEN", value_parser = listen_address)]
+    #[arg(long, value_name = "ADDRESS:PORT", env = "ONCEWIRE_LISTEN", value_parser = parse_listen_address)]
     listen: Option<SocketAddr>,
 
     /// Address and port for plain http where --listen is not given and TLS is off
@@ -262,34 +262,34 @@ pub struct Serve {
         long,
         value_name = "ADDRESS:PORT",
         env = "ONCEWIRE_DEFAULT_LISTEN",
-        value_parser = listen_address,
+        value_parser = parse_listen_address,
         hide = true
     )]
     default_listen: Option<SocketAddr>,
 
     /// Whether and where https is served.
     #[command(flatten)]
-    tls: Tls,
+    tls: TlsArgs,
 
     /// Address and port of a separate listener for health, /livez and metrics; port 0 picks a free one [default: none]
     #[arg(long, value_name = "ADDRESS:PORT", env = "ONCEWIRE_ADMIN_LISTEN")]
     admin_listen: Option<SocketAddr>,
 
     /// Key that turns on the admin page at --admin-listen, at least 32 bytes. Prefer the variable
-    #[arg(long, value_name = "KEY", env = "ONCEWIRE_ADMIN_KEY", hide_env_values = true, value_parser = secret)]
+    #[arg(long, value_name = "KEY", env = "ONCEWIRE_ADMIN_KEY", hide_env_values = true, value_parser = parse_secret)]
     admin_key: Option<Secret>,
 
     /// Access key, at least 32 bytes, or {file:PATH}. A command line is visible to every local user
-    #[arg(long, value_name = "KEY", env = "ONCEWIRE_ACCESS_KEY", hide_env_values = true, value_parser = secret)]
+    #[arg(long, value_name = "KEY", env = "ONCEWIRE_ACCESS_KEY", hide_env_values = true, value_parser = parse_secret)]
     access_key: Option<Secret>,
 
     /// A second access key that is accepted too, while keys are being rotated
-    #[arg(long = "secondary-key", value_name = "KEY", env = "ONCEWIRE_SECONDARY_KEY", hide_env_values = true, value_parser = secret)]
+    #[arg(long = "secondary-key", value_name = "KEY", env = "ONCEWIRE_SECONDARY_KEY", hide_env_values = true, value_parser = parse_secret)]
     secondary_access_key: Option<Secret>,
 
     /// Where sessions and messages are kept.
     #[command(flatten)]
-    storage: Storage,
+    storage: StorageArgs,
 
     /// URL at which clients reach this gateway; repeat it, or separate with commas
     #[arg(
@@ -297,7 +297,7 @@ pub struct Serve {
         value_name = "URL",
         env = "ONCEWIRE_PUBLIC_URL",
         value_delimiter = ',',
-        value_parser = public_url
+        value_parser = parse_public_url
     )]
     public_urls: Vec<Url>,
 
@@ -333,13 +333,13 @@ pub struct Serve {
 
     /// How to log.
     #[command(flatten)]
-    pub log: Logging,
+    pub log: LoggingArgs,
 
     #[command(flatten)]
-    node: cluster::Node,
+    node: cluster::NodeArgs,
 }
 
-impl Serve {
+impl ServeArgs {
     /// What flags and environment set, to be laid over the file.
     pub fn overrides(&self) -> Overrides {
         Overrides {
@@ -366,7 +366,7 @@ impl Serve {
 
 /// Whether and where https is served.
 #[derive(Debug, Args)]
-pub struct Tls {
+pub struct TlsArgs {
     /// Certificate for https, in PEM, with its chain; read again when it changes
     #[arg(long, value_name = "FILE", env = "ONCEWIRE_TLS_CERT")]
     tls_cert: Option<PathBuf>,
@@ -380,20 +380,20 @@ pub struct Tls {
     tls_self_signed: bool,
 
     /// Address and port for https; port 0 picks a free one [default: 127.0.0.1:8443]
-    #[arg(long, value_name = "ADDRESS:PORT", env = "ONCEWIRE_TLS_LISTEN", value_parser = listen_address)]
+    #[arg(long, value_name = "ADDRESS:PORT", env = "ONCEWIRE_TLS_LISTEN", value_parser = parse_listen_address)]
     tls_listen: Option<SocketAddr>,
 }
 
 /// Arguments of `dev`.
 #[derive(Debug, Args)]
-pub struct Dev {
+pub struct DevArgs {
     /// Loopback address and port to listen on; port 0 picks a free one
     #[arg(
         long,
         value_name = "ADDRESS:PORT",
         env = "ONCEWIRE_LISTEN",
         default_value = DEV_ADDRESS,
-        value_parser = listen_address
+        value_parser = parse_listen_address
     )]
     pub listen: SocketAddr,
 
@@ -412,21 +412,21 @@ pub struct Dev {
         value_name = "ADDRESS:PORT",
         env = "ONCEWIRE_TLS_LISTEN",
         default_value = "127.0.0.1:8443",
-        value_parser = listen_address
+        value_parser = parse_listen_address
     )]
     pub tls_listen: SocketAddr,
 
     /// Loopback address and port of the admin page [default: 127.0.0.1:7081; a free port with another --listen]
-    #[arg(long, value_name = "ADDRESS:PORT", value_parser = listen_address)]
+    #[arg(long, value_name = "ADDRESS:PORT", value_parser = parse_listen_address)]
     pub admin_listen: Option<SocketAddr>,
 
     /// Where sessions and messages are kept.
     #[command(flatten)]
-    pub storage: Storage,
+    pub storage: StorageArgs,
 
     /// How to log.
     #[command(flatten)]
-    pub log: Logging,
+    pub log: LoggingArgs,
 
     /// Set by the supervisor for the process that serves.
     #[arg(long, hide = true)]
@@ -439,7 +439,7 @@ pub struct Dev {
 
 /// Where sessions and messages are kept.
 #[derive(Debug, Args)]
-pub struct Storage {
+pub struct StorageArgs {
     /// Where sessions and messages are kept [default: disk]
     #[arg(long, value_enum, value_name = "STORE", env = "ONCEWIRE_STORE")]
     store: Option<Store>,
@@ -453,7 +453,7 @@ pub struct Storage {
     durability: Option<Durability>,
 }
 
-impl Storage {
+impl StorageArgs {
     /// What flags and environment set, to be laid over the file.
     pub fn overrides(&self) -> Overrides {
         Overrides {
@@ -467,7 +467,7 @@ impl Storage {
 
 /// Arguments of `token`.
 #[derive(Debug, Args)]
-pub struct Token {
+pub struct TokenArgs {
     /// The hub that the client may connect to
     #[arg(long, value_name = "HUB", env = "ONCEWIRE_HUB")]
     pub hub: String,
@@ -502,12 +502,12 @@ pub struct Token {
         value_name = "URL",
         env = "ONCEWIRE_PUBLIC_URL",
         value_delimiter = ',',
-        value_parser = public_url
+        value_parser = parse_public_url
     )]
     pub endpoint: Vec<Url>,
 
     /// Access key of the gateway. Other users can see a command line, so prefer the variable
-    #[arg(long, value_name = "KEY", env = "ONCEWIRE_ACCESS_KEY", hide_env_values = true, value_parser = secret)]
+    #[arg(long, value_name = "KEY", env = "ONCEWIRE_ACCESS_KEY", hide_env_values = true, value_parser = parse_secret)]
     pub access_key: Option<Secret>,
 
     /// Configuration file of the gateway, to read its key and URL from
@@ -517,7 +517,7 @@ pub struct Token {
 
 /// How to log.
 #[derive(Debug, Args)]
-pub struct Logging {
+pub struct LoggingArgs {
     /// Format of the log on standard error
     #[arg(
         long = "log-format",
@@ -533,12 +533,12 @@ pub struct Logging {
     pub filter: Option<String>,
 }
 
-fn hub_name(text: &str) -> Result<HubName, NameError> {
+fn parse_hub_name(text: &str) -> Result<HubName, NameError> {
     HubName::new(text)
 }
 
-fn secret(text: &str) -> Result<Secret, Infallible> {
-    Ok(Secret::read(text))
+fn parse_secret(text: &str) -> Result<Secret, Infallible> {
+    Ok(Secret::resolve(text))
 }
 
 #[cfg(test)]

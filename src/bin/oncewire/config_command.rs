@@ -5,31 +5,31 @@ use std::fs::File;
 use std::sync::Arc;
 
 use clap::parser::ValueSource;
-use oncewire::config::{Config, Settings, Store};
+use oncewire::config::{Config, FlatConfig, Store};
 use oncewire::gateway::{Gateway, Storage};
 use oncewire::store::MemoryStore;
 use oncewire::telemetry::LogFilter;
 use oncewire::traces;
 
-use crate::cli::{AsServed, Cli, Configuration};
-use crate::failure::{Failure, print, runtime_failure, usage};
+use crate::cli::{Cli, ConfigArgs, ConfigCommand};
+use crate::failure::{Failure, print, runtime_failure, usage_failure};
 use crate::serve_command;
 
 /// The sample configuration. `docs/reference/generate.mjs` generates it from the keys' doc comments.
 const SAMPLE: &str = include_str!("sample.toml");
 
 /// Runs a `config` subcommand.
-pub fn run(command: &Configuration) -> Result<(), Failure> {
+pub fn run(command: &ConfigCommand) -> Result<(), Failure> {
     match command {
-        Configuration::Check(arguments) => check(arguments),
-        Configuration::Show(arguments) => show(arguments),
-        Configuration::Sample => print(SAMPLE.trim_end()),
+        ConfigCommand::Check(arguments) => check(arguments),
+        ConfigCommand::Show(arguments) => show(arguments),
+        ConfigCommand::Sample => print(SAMPLE.trim_end()),
     }
 }
 
-fn check(arguments: &AsServed) -> Result<(), Failure> {
-    let (config, _) = serve_command::load(arguments.file(), &arguments.serve)?;
-    LogFilter::parse(&config.log).map_err(usage)?;
+fn check(arguments: &ConfigArgs) -> Result<(), Failure> {
+    let (config, _) = serve_command::load_config(arguments.file(), &arguments.serve)?;
+    LogFilter::parse(&config.log).map_err(usage_failure)?;
     for (key, path) in [("nats_credentials", &config.nats_credentials), ("nats_tls_ca", &config.nats_tls_ca)]
     {
         let Some(path) = path.as_ref().filter(|_| config.store == Store::Nats) else { continue };
@@ -38,28 +38,29 @@ fn check(arguments: &AsServed) -> Result<(), Failure> {
     }
     let warnings = serve_command::warnings(&config);
     // Build a gateway without serving, so that the same files are read as at a real start.
-    let runtime = crate::runtime::on_this_thread().map_err(runtime_failure)?;
-    let _inside = runtime.enter();
-    traces::check(&config).map_err(usage)?;
+    let runtime = crate::runtime::current_thread().map_err(runtime_failure)?;
+    let _runtime_guard = runtime.enter();
+    traces::check(&config).map_err(usage_failure)?;
     Gateway::new(Config { store: Store::Memory, ..config }, Storage::new(Arc::new(MemoryStore::default())))
-        .map_err(usage)?;
+        .map_err(usage_failure)?;
     for warning in warnings {
         print(&format!("warning: {warning}"))?;
     }
     print("the configuration is valid")
 }
 
-fn show(arguments: &AsServed) -> Result<(), Failure> {
-    let text = arguments.file().map(Config::read_file).transpose().map_err(usage)?.unwrap_or_default();
-    let config = Config::from_toml(&text, arguments.serve.overrides()).map_err(usage)?;
-    let settings = config.with_derived_defaults().settings().map_err(usage)?;
-    let (in_file, overridden) = (Settings::keys_in(&text), sources_of_flags());
-    let mut shown: Vec<_> = settings.shown().collect();
-    shown.sort_by_key(|(key, _)| key.starts_with("hubs."));
-    for (key, value) in shown {
-        let source = match overridden.get(key) {
+fn show(arguments: &ConfigArgs) -> Result<(), Failure> {
+    let text =
+        arguments.file().map(Config::read_file).transpose().map_err(usage_failure)?.unwrap_or_default();
+    let config = Config::from_toml(&text, arguments.serve.overrides()).map_err(usage_failure)?;
+    let settings = config.with_derived_defaults().settings().map_err(usage_failure)?;
+    let (file_keys, override_sources_by_key) = (FlatConfig::keys_in(&text), override_sources());
+    let mut entries: Vec<_> = settings.display_entries().collect();
+    entries.sort_by_key(|(key, _)| key.starts_with("hubs."));
+    for (key, value) in entries {
+        let source = match override_sources_by_key.get(key) {
             Some(source) => source,
-            None if in_file.contains(key) => "file",
+            None if file_keys.contains(key) => "file",
             None => "default",
         };
         match value {
@@ -73,16 +74,16 @@ fn show(arguments: &AsServed) -> Result<(), Failure> {
 }
 
 /// Maps each overridden key to the flag or variable that sets it. Argument ids equal the key names.
-fn sources_of_flags() -> BTreeMap<String, String> {
+fn override_sources() -> BTreeMap<String, String> {
     let mut root = Cli::definition();
-    let all = root.get_matches_mut();
-    let (mut command, mut matches) = (&root, &all);
-    while let Some((name, inner)) = matches.subcommand()
+    let root_matches = root.get_matches_mut();
+    let (mut command, mut matches) = (&root, &root_matches);
+    while let Some((name, subcommand_matches)) = matches.subcommand()
         && let Some(subcommand) = command.find_subcommand(name)
     {
-        (command, matches) = (subcommand, inner);
+        (command, matches) = (subcommand, subcommand_matches);
     }
-    let source = |argument: &clap::Arg| {
+    let key_and_source = |argument: &clap::Arg| {
         let key = argument.get_id().as_str();
         // A boolean flag that is off does not override the file.
         if matches!(matches.try_get_one::<bool>(key), Ok(Some(false))) {
@@ -95,5 +96,5 @@ fn sources_of_flags() -> BTreeMap<String, String> {
         };
         Some((key.to_owned(), source))
     };
-    command.get_arguments().filter_map(source).collect()
+    command.get_arguments().filter_map(key_and_source).collect()
 }

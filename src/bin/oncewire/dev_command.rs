@@ -4,13 +4,13 @@ use anyhow::Context as _;
 use oncewire::config::{Config, DEVELOPMENT_ADMIN_KEY, DEVELOPMENT_ADMIN_PORT, Overrides, Secret, Store};
 
 use crate::access::DEVELOPMENT_KEY;
-use crate::cli::{DEV_ADDRESS, Dev};
-use crate::failure::{Failure, print, usage};
-use crate::running::start_logging;
-use crate::{greeting, running, supervisor};
+use crate::cli::{DEV_ADDRESS, DevArgs};
+use crate::failure::{Failure, print, usage_failure};
+use crate::lifecycle::start_logging;
+use crate::{greeting, lifecycle, supervisor};
 
 /// Runs the gateway with the development key.
-pub fn run(arguments: &Dev) -> Result<(), Failure> {
+pub fn run(arguments: &DevArgs) -> Result<(), Failure> {
     if !arguments.listen.ip().is_loopback() || !arguments.tls_listen.ip().is_loopback() {
         return Err(Failure::Usage(
             "dev listens on loopback only, since everybody knows its key; use serve".to_owned(),
@@ -35,39 +35,43 @@ pub fn run(arguments: &Dev) -> Result<(), Failure> {
             "dev runs one gateway alone; for a cluster use serve --store nats".to_owned(),
         ));
     }
-    let config = Config::from_toml("", overrides).map_err(usage)?;
+    let config = Config::from_toml("", overrides).map_err(usage_failure)?;
     let config = Config { is_key_public: true, ..config };
-    dev_with(config, arguments, &access_key)
+    run_supervisor_or_gateway(config, arguments, &access_key)
 }
 
 /// Runs the supervisor or, in the child process that it starts with `--supervised`, the gateway.
-fn dev_with(mut config: Config, arguments: &Dev, access_key: &Secret) -> Result<(), Failure> {
+fn run_supervisor_or_gateway(
+    mut config: Config,
+    arguments: &DevArgs,
+    access_key: &Secret,
+) -> Result<(), Failure> {
     if !arguments.supervised {
-        let command = supervisor::this_program().map_err(Failure::Runtime)?;
-        return match supervisor::supervise(command).map_err(Failure::Runtime)? {
+        let build_command = supervisor::child_command_builder().map_err(Failure::Runtime)?;
+        return match supervisor::supervise(build_command).map_err(Failure::Runtime)? {
             0 => Ok(()),
-            code => Err(Failure::Said(code)),
+            code => Err(Failure::ExitCode(code)),
         };
     }
-    let lifeline = supervisor::Lifeline::hold().context("no supervisor").map_err(Failure::Runtime)?;
-    for place in &arguments.again {
-        match place.split_once('=') {
-            Some(("http", address)) => config.listen = Some(address.parse().map_err(usage)?),
-            Some(("https", address)) => config.tls_listen = address.parse().map_err(usage)?,
-            Some(("admin", address)) => config.admin_listen = Some(address.parse().map_err(usage)?),
+    let lifeline = supervisor::Lifeline::from_stdin().context("no supervisor").map_err(Failure::Runtime)?;
+    for listener in &arguments.again {
+        match listener.split_once('=') {
+            Some(("http", address)) => config.listen = Some(address.parse().map_err(usage_failure)?),
+            Some(("https", address)) => config.tls_listen = address.parse().map_err(usage_failure)?,
+            Some(("admin", address)) => config.admin_listen = Some(address.parse().map_err(usage_failure)?),
             _ => {}
         }
     }
     start_logging(&arguments.log, &config)?;
-    running::run(config, None, true, |addresses, config| {
-        let mut places: Vec<_> =
+    lifecycle::run(config, None, true, |addresses, config| {
+        let mut listeners: Vec<_> =
             addresses.iter().map(|(scheme, address)| format!("{scheme}={address}")).collect();
-        places.extend(config.admin_listen.map(|address| format!("admin={address}")));
+        listeners.extend(config.admin_listen.map(|address| format!("admin={address}")));
         // Notify the supervisor before the greeting invites the user to kill this process.
-        lifeline.ready(&places).context("the supervisor is gone").map_err(Failure::Runtime)?;
+        lifeline.send_ready(&listeners).context("the supervisor is gone").map_err(Failure::Runtime)?;
         if arguments.again.is_empty() {
-            let process = std::process::id();
-            print(&greeting::development(addresses, config, access_key, process)?)?;
+            let pid = std::process::id();
+            print(&greeting::dev_greeting(addresses, config, access_key, pid)?)?;
         }
         Ok(())
     })

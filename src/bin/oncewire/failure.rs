@@ -3,7 +3,7 @@
 use std::io::{ErrorKind, Write as _};
 
 /// The exit code that a shell reports for SIGPIPE, which ends most commands whose output pipe is closed.
-const NO_READER_EXIT_CODE: u8 = 128 + 13;
+const BROKEN_PIPE_EXIT_CODE: u8 = 128 + 13;
 
 /// The reason a command failed.
 pub enum Failure {
@@ -12,28 +12,28 @@ pub enum Failure {
     /// Something failed while running: exit code 1.
     Runtime(anyhow::Error),
     /// The cluster declared this gateway gone, and it should be restarted: exit code 3.
-    Gone(String),
+    DeclaredGone(String),
     /// The reader closed standard output: exit code 141, without a message.
-    NoReader,
+    BrokenPipe,
     /// Exit with this code. The reason has already been printed.
-    Said(u8),
+    ExitCode(u8),
 }
 
 impl Failure {
     /// Returns the exit code, and the message for standard error if there is one.
-    pub fn outcome(self) -> (u8, Option<String>) {
+    pub fn into_code_and_message(self) -> (u8, Option<String>) {
         match self {
             Self::Usage(message) => (2, Some(message)),
             Self::Runtime(error) => (1, Some(format!("{error:#}"))),
-            Self::Gone(message) => (3, Some(message)),
-            Self::NoReader => (NO_READER_EXIT_CODE, None),
-            Self::Said(code) => (code, None),
+            Self::DeclaredGone(message) => (3, Some(message)),
+            Self::BrokenPipe => (BROKEN_PIPE_EXIT_CODE, None),
+            Self::ExitCode(code) => (code, None),
         }
     }
 }
 
 /// Wraps an error that the user can fix in the command or the configuration.
-pub fn usage(error: impl std::error::Error) -> Failure {
+pub fn usage_failure(error: impl std::error::Error) -> Failure {
     Failure::Usage(error.to_string())
 }
 
@@ -45,10 +45,10 @@ pub fn runtime_failure(error: impl std::error::Error + Send + Sync + 'static) ->
 /// Prints a line to standard output.
 ///
 /// # Errors
-/// Fails if the write fails. A broken pipe yields `Failure::NoReader`.
+/// Fails if the write fails. A broken pipe yields `Failure::BrokenPipe`.
 pub fn print(text: &str) -> Result<(), Failure> {
     writeln!(std::io::stdout(), "{text}").map_err(|error| match error.kind() {
-        ErrorKind::BrokenPipe => Failure::NoReader,
+        ErrorKind::BrokenPipe => Failure::BrokenPipe,
         _ => Failure::Runtime(anyhow::Error::new(error).context("can't write to standard output")),
     })
 }

@@ -9,34 +9,35 @@ use oncewire::config::{Config, Durability, Scheme, Secret, Store};
 use oncewire::edge::SELF_SIGNED_CERTIFICATE_FILE;
 use url::Url;
 
-use crate::access::{DEVELOPMENT_HUB, access_keys, connection_string, endpoint, url_for_all_groups};
+use crate::access::{DEVELOPMENT_HUB, connection_string, endpoint, parse_access_keys, url_for_all_groups};
 use crate::cli::DEV_ADDRESS;
 use crate::failure::{Failure, runtime_failure};
 
 /// Returns the greeting: the demo page's address, the connection string, a client URL, and commands to try.
-/// `to_kill` is the id of the supervised gateway process.
-pub fn development(
+/// `gateway_pid` is the id of the supervised gateway process.
+pub fn dev_greeting(
     addresses: &[(Scheme, SocketAddr)],
     config: &Config,
     access_key: &Secret,
-    to_kill: u32,
+    gateway_pid: u32,
 ) -> Result<String, Failure> {
     let endpoint = endpoint(addresses, config)?;
-    let base: Url = endpoint.parse().map_err(runtime_failure)?;
-    let url = url_for_all_groups(&access_keys(access_key, None)?, &base, DEVELOPMENT_HUB, Some("dev"))?;
-    let page = style(&base).cyan().bold();
-    let mut greeting = format!("demo page: {page}\n{}\n", connection_string(&endpoint, access_key));
+    let base_url: Url = endpoint.parse().map_err(runtime_failure)?;
+    let client_url =
+        url_for_all_groups(&parse_access_keys(access_key, None)?, &base_url, DEVELOPMENT_HUB, Some("dev"))?;
+    let demo_url = style(&base_url).cyan().bold();
+    let mut greeting = format!("demo page: {demo_url}\n{}\n", connection_string(&endpoint, access_key));
     // Writing to a `String` cannot fail.
-    let _ = writeln!(greeting, "client URL: {url}");
+    let _ = writeln!(greeting, "client URL: {client_url}");
     if let Some(address) = config.admin_listen {
         let _ = writeln!(greeting, "admin page: {}", style(format!("http://{address}/admin/")).cyan());
     }
-    if base.scheme() == "http" {
+    if base_url.scheme() == "http" {
         greeting.push_str(
             "\nFor plain http, the JavaScript server SDK needs { allowInsecureConnection: true }. For https, add --tls.\n",
         );
     }
-    if let Some(certificate) = certificate(config) {
+    if let Some(certificate) = certificate_path(config) {
         let certificate = certificate.display();
         let _ = write!(
             greeting,
@@ -45,25 +46,28 @@ pub fn development(
              \x20 Node:                NODE_EXTRA_CA_CERTS='{certificate}' node client.mjs\n\
              \x20 Python, clients:     SSL_CERT_FILE='{certificate}' python client.py\n\
              \x20 Python, server SDK:  REQUESTS_CA_BUNDLE='{certificate}' python server.py\n\
-             \x20 browsers:            open {base} once and go on past the warning, or import the file\n"
+             \x20 browsers:            open {base_url} once and go on past the warning, or import the file\n"
         );
     }
-    let oncewire = command_name();
+    let program = command_name();
     // Plain http, so that the commands need no certificate.
-    let elsewhere =
-        addresses.iter().find(|(scheme, local)| *scheme == Scheme::Http && local.to_string() != DEV_ADDRESS);
-    let connect = elsewhere.map(|(_, local)| format!(" --connect 'http://{local}'")).unwrap_or_default();
+    let non_default_listener = addresses
+        .iter()
+        .find(|(scheme, local_address)| *scheme == Scheme::Http && local_address.to_string() != DEV_ADDRESS);
+    let connect_flag = non_default_listener
+        .map(|(_, local_address)| format!(" --connect 'http://{local_address}'"))
+        .unwrap_or_default();
     let [listen, send, kill] = [
-        format!("{oncewire} listen lobby{connect}"),
-        format!("for n in $(seq 1000); do echo $n; sleep 0.5; done | {oncewire} send lobby{connect}"),
-        format!("kill -9 {to_kill}"),
+        format!("{program} listen lobby{connect_flag}"),
+        format!("for n in $(seq 1000); do echo $n; sleep 0.5; done | {program} send lobby{connect_flag}"),
+        format!("kill -9 {gateway_pid}"),
     ]
     .map(|command| style(command).bold());
-    let outcome = outcome_of_a_kill(config.store, config.hub(DEVELOPMENT_HUB).durability);
+    let kill_effect = describe_kill_effect(config.store, config.hub(DEVELOPMENT_HUB).durability);
     let _ = write!(
         greeting,
         "\nOpen the demo page, or run each of these in its own terminal:\n\n{listen}\n{send}\n\n\
-         Meanwhile, kill the gateway. It restarts by itself. {outcome}:\n\n{kill}\n"
+         Meanwhile, kill the gateway. It restarts by itself. {kill_effect}:\n\n{kill}\n"
     );
     Ok(greeting)
 }
@@ -72,18 +76,18 @@ pub fn development(
 /// quoted path, as after `cargo run`.
 fn command_name() -> String {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let installed =
+    let installed_path =
         std::env::split_paths(&path).find_map(|directory| directory.join("oncewire").canonicalize().ok());
     match std::env::current_exe() {
-        Ok(this) if installed.as_ref() != Some(&this) => {
-            format!("'{}'", this.display().to_string().replace('\'', r"'\''"))
+        Ok(current_exe) if installed_path.as_ref() != Some(&current_exe) => {
+            format!("'{}'", current_exe.display().to_string().replace('\'', r"'\''"))
         }
         _ => "oncewire".to_owned(),
     }
 }
 
 /// Describes the effect of killing the process on sessions and messages.
-fn outcome_of_a_kill(store: Store, durability: Durability) -> &'static str {
+fn describe_kill_effect(store: Store, durability: Durability) -> &'static str {
     match (store, durability) {
         (Store::Memory, _) => "With --store memory everything is lost, and the clients say so",
         (Store::Disk, Durability::Memory) => {
@@ -96,8 +100,8 @@ fn outcome_of_a_kill(store: Store, durability: Durability) -> &'static str {
 }
 
 /// Returns the path of the self-signed certificate that clients must trust, if it is stored on disk.
-fn certificate(config: &Config) -> Option<PathBuf> {
-    let is_kept = config.tls_self_signed && config.store == Store::Disk;
-    let file = is_kept.then(|| config.data_dir.join(SELF_SIGNED_CERTIFICATE_FILE))?;
+fn certificate_path(config: &Config) -> Option<PathBuf> {
+    let is_on_disk = config.tls_self_signed && config.store == Store::Disk;
+    let file = is_on_disk.then(|| config.data_dir.join(SELF_SIGNED_CERTIFICATE_FILE))?;
     Some(std::path::absolute(&file).unwrap_or(file))
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use oncewire::admin::{HEALTH_PATH, LIVE_PATH};
-use oncewire::config::listen_address;
+use oncewire::config::parse_listen_address;
 use oncewire::http::{HttpClient, Limits};
 
 use crate::failure::{Failure, print, runtime_failure};
@@ -15,9 +15,9 @@ const LIMITS: Limits = Limits { timeout: Duration::from_secs(20), body_bytes_max
 
 /// Which gateway to ask, and what.
 #[derive(Debug, clap::Args)]
-pub struct Health {
+pub struct HealthArgs {
     /// Address and port of the gateway's admin listener, or of its plain http listener
-    #[arg(env = "ONCEWIRE_ADMIN_LISTEN", default_value = "127.0.0.1:7081", value_parser = listen_address)]
+    #[arg(env = "ONCEWIRE_ADMIN_LISTEN", default_value = "127.0.0.1:7081", value_parser = parse_listen_address)]
     address: SocketAddr,
 
     /// Only ask whether the process is alive
@@ -26,29 +26,29 @@ pub struct Health {
 }
 
 /// Runs the health check. Fails with the gateway's reason unless the response has a success status.
-pub fn run(arguments: &Health) -> Result<(), Failure> {
+pub fn run(arguments: &HealthArgs) -> Result<(), Failure> {
     let (path, state) = if arguments.live { (LIVE_PATH, "alive") } else { (HEALTH_PATH, "ready") };
-    let runtime = crate::runtime::on_this_thread().map_err(runtime_failure)?;
-    let asked = runtime.block_on(ask(to_dial(arguments.address), path));
-    asked.with_context(|| format!("not {state}")).map_err(Failure::Runtime)?;
+    let runtime = crate::runtime::current_thread().map_err(runtime_failure)?;
+    let result = runtime.block_on(probe(connect_address(arguments.address), path));
+    result.with_context(|| format!("not {state}")).map_err(Failure::Runtime)?;
     print(state)
 }
 
-async fn ask(address: SocketAddr, path: &str) -> anyhow::Result<()> {
+async fn probe(address: SocketAddr, path: &str) -> anyhow::Result<()> {
     let url = format!("http://{address}{path}").parse()?;
-    let answer = HttpClient::new(false, None)?.get(&url, LIMITS).await;
-    let answer =
-        answer.with_context(|| format!("no answer from {address} (is that the gateway's admin_listen?)"))?;
+    let response = HttpClient::new(false, None)?.get(&url, LIMITS).await;
+    let response = response
+        .with_context(|| format!("no answer from {address} (is that the gateway's admin_listen?)"))?;
     anyhow::ensure!(
-        answer.status().is_success(),
+        response.status().is_success(),
         "{} {}",
-        answer.status(),
-        String::from_utf8_lossy(answer.body())
+        response.status(),
+        String::from_utf8_lossy(response.body())
     );
     Ok(())
 }
 
 /// Returns the address to connect to. A wildcard address becomes loopback.
-fn to_dial(listening: SocketAddr) -> SocketAddr {
-    SocketAddr::new(oncewire::config::reachable(listening.ip()), listening.port())
+fn connect_address(listen_address: SocketAddr) -> SocketAddr {
+    SocketAddr::new(oncewire::config::reachable_ip(listen_address.ip()), listen_address.port())
 }

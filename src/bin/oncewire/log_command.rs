@@ -6,73 +6,82 @@ use std::fmt::Write as _;
 use std::path::Path;
 
 use indicatif::{HumanBytes, HumanCount, ProgressBar};
-use oncewire::admin::control::{Told, ask_for_copy};
+use oncewire::admin::control::{HubBackupResult, request_backup};
 use oncewire::config::{ClusterConfigError, Config, ConfigError};
 use oncewire::store::{
-    Found, HubCopied, HubReport, OfflineStore, StoreError, StoreErrorCause, new_epoch, remove_hub,
+    HubBackupOutcome, HubReport, OfflineStore, ScanItem, StoreError, StoreErrorCause, new_epoch, remove_hub,
 };
 use oncewire::telemetry::{self, LogFormat};
 use oncewire_protocol::log::Offset;
 use oncewire_protocol::wire::HubName;
 
-use crate::cli::{Copy, Hubs, Location, Log, NewEpoch, OneHub};
-use crate::failure::{Failure, print, runtime_failure, usage};
-use crate::fold_check::{FOLD_READS, sessions_after_fold};
-use crate::nats_log::{self, Work};
-use crate::progress::{self, Watched};
-use crate::record_kinds::Kinds;
+use crate::cli::{BackupArgs, HubsArgs, LocationArgs, LogCommand, NewEpochArgs, RemoveArgs};
+use crate::failure::{Failure, print, runtime_failure, usage_failure};
+use crate::fold_check::{FOLD_PASSES, sessions_after_fold};
+use crate::nats_log::{self, Operation};
+use crate::progress::{self, PolledBar};
+use crate::record_kinds::KindCounts;
 
-const EMPTIED: &str = "empty, in a new epoch; sessions from before are refused";
+const NEW_EPOCH_MESSAGE: &str = "empty, in a new epoch; sessions from before are refused";
 
 /// The location of the logs.
-enum Place<'a> {
+enum LogLocation<'a> {
     Disk(&'a Path),
     Nats(Box<Config>),
 }
 
 /// Runs a `log` subcommand.
-pub fn run(command: &Log) -> Result<(), Failure> {
+pub fn run(command: &LogCommand) -> Result<(), Failure> {
     // Log the same warnings about skipped data as the gateway does.
-    telemetry::init(LogFormat::Text, "warn").map_err(usage)?;
+    telemetry::init(LogFormat::Text, "warn").map_err(usage_failure)?;
     match command {
-        Log::Inspect(Hubs { location, only }) => match place(location)? {
-            Place::Disk(path) => {
-                look(path, only.as_ref(), 0, |_, hub, kinds, report, _| (summary(hub, kinds, report), None))
-            }
-            Place::Nats(config) => nats_log::run(&config, only.as_ref(), Work::Inspect),
+        LogCommand::Inspect(HubsArgs { location, only: hub_filter }) => match resolve_location(location)? {
+            LogLocation::Disk(path) => scan_hubs(path, hub_filter.as_ref(), 0, |_, hub, kinds, report, _| {
+                (summary(hub, kinds, report), None)
+            }),
+            LogLocation::Nats(config) => nats_log::run(&config, hub_filter.as_ref(), Operation::Inspect),
         },
-        Log::Verify(Hubs { location, only }) => match place(location)? {
-            Place::Disk(path) => look(path, only.as_ref(), FOLD_READS, verify),
-            Place::Nats(config) => nats_log::run(&config, only.as_ref(), Work::Verify),
+        LogCommand::Verify(HubsArgs { location, only: hub_filter }) => match resolve_location(location)? {
+            LogLocation::Disk(path) => scan_hubs(path, hub_filter.as_ref(), FOLD_PASSES, verify),
+            LogLocation::Nats(config) => nats_log::run(&config, hub_filter.as_ref(), Operation::Verify),
         },
-        Log::NewEpoch(NewEpoch { hubs: Hubs { location, only }, keep }) => match place(location)? {
-            Place::Disk(path) => begin_epoch(path, only.as_ref(), *keep),
-            Place::Nats(_) if *keep => {
+        LogCommand::NewEpoch(NewEpochArgs {
+            hubs: HubsArgs { location, only: hub_filter },
+            keep: keep_data,
+        }) => match resolve_location(location)? {
+            LogLocation::Disk(path) => start_new_epoch(path, hub_filter.as_ref(), *keep_data),
+            LogLocation::Nats(_) if *keep_data => {
                 Err(Failure::Usage("--keep works on a data directory only".to_owned()))
             }
-            Place::Nats(config) => nats_log::run(&config, only.as_ref(), Work::Remove(EMPTIED)),
+            LogLocation::Nats(config) => {
+                nats_log::run(&config, hub_filter.as_ref(), Operation::Remove(NEW_EPOCH_MESSAGE))
+            }
         },
-        Log::Copy(Copy { directory, to }) => copy(&directory.path, to),
-        Log::Remove(OneHub { location, hub }) => match place(location)? {
-            Place::Disk(path) => {
+        LogCommand::Copy(BackupArgs { directory, to: destination }) => back_up(&directory.path, destination),
+        LogCommand::Remove(RemoveArgs { location, hub }) => match resolve_location(location)? {
+            LogLocation::Disk(path) => {
                 remove_hub(path, hub).map_err(runtime_failure)?;
                 print(&format!("hub {hub}: removed"))
             }
-            Place::Nats(config) => nats_log::run(&config, Some(hub), Work::Remove("removed")),
+            LogLocation::Nats(config) => nats_log::run(&config, Some(hub), Operation::Remove("removed")),
         },
     }
 }
 
-fn place(location: &Location) -> Result<Place<'_>, Failure> {
+fn resolve_location(location: &LocationArgs) -> Result<LogLocation<'_>, Failure> {
     if let Some(path) = &location.data_dir {
-        return Ok(Place::Disk(path));
+        return Ok(LogLocation::Disk(path));
     }
-    match location.cluster.config() {
+    match location.cluster.load_config() {
         Err(ConfigError::Cluster(ClusterConfigError::NoServers)) => {
             let advice = "say where the logs are: --data-dir, --nats-url, or --config with nats_urls";
-            location.default_data_dir.as_deref().map(Place::Disk).ok_or(Failure::Usage(advice.to_owned()))
+            location
+                .default_data_dir
+                .as_deref()
+                .map(LogLocation::Disk)
+                .ok_or(Failure::Usage(advice.to_owned()))
         }
-        config => Ok(Place::Nats(Box::new(config.map_err(usage)?))),
+        config => Ok(LogLocation::Nats(Box::new(config.map_err(usage_failure)?))),
     }
 }
 
@@ -80,127 +89,134 @@ fn place(location: &Location) -> Result<Place<'_>, Failure> {
 fn verify(
     store: &OfflineStore,
     hub: &HubName,
-    _: &Kinds,
+    _: &KindCounts,
     report: &HubReport,
     progress: &ProgressBar,
 ) -> (String, Option<String>) {
-    let records = HumanCount(records(report));
+    let records = HumanCount(record_count(report));
     let checkpoints = HumanCount(report.checkpoints);
-    let read = format!("hub {hub}: {records} records, {checkpoints} checkpoints");
-    if !report.damages.is_empty() {
-        return (format!("{read}: {}", verdict(report)), None);
+    let summary_line = format!("hub {hub}: {records} records, {checkpoints} checkpoints");
+    if !report.problems.is_empty() {
+        return (format!("{summary_line}: {}", status_label(report)), None);
     }
     let first = report.segments.first().map_or(Offset(0), |segment| segment.first);
     let end = report.segments.last().map_or(Offset(0), |segment| segment.end);
     match sessions_after_fold(store, hub, first..end, progress) {
-        Ok(sessions) => {
-            (format!("{read}, {} sessions: {}", HumanCount(sessions as u64), verdict(report)), None)
+        Ok(sessions) => (
+            format!("{summary_line}, {} sessions: {}", HumanCount(sessions as u64), status_label(report)),
+            None,
+        ),
+        Err(error) => {
+            (format!("{summary_line}: damaged"), Some(format!("the checkpoints of hub {hub}: {error}")))
         }
-        Err(error) => (format!("{read}: damaged"), Some(format!("the checkpoints of hub {hub}: {error}"))),
     }
 }
 
-fn begin_epoch(directory: &Path, only: Option<&HubName>, keep: bool) -> Result<(), Failure> {
-    let hubs = new_epoch(directory, only, keep).map_err(runtime_failure)?;
+fn start_new_epoch(directory: &Path, hub_filter: Option<&HubName>, keep_data: bool) -> Result<(), Failure> {
+    let hubs = new_epoch(directory, hub_filter, keep_data).map_err(runtime_failure)?;
     for hub in &hubs {
-        let told = if keep {
+        let message = if keep_data {
             "the next start begins a new epoch; sessions from before are refused"
         } else {
-            EMPTIED
+            NEW_EPOCH_MESSAGE
         };
-        print(&format!("hub {hub}: {told}"))?;
+        print(&format!("hub {hub}: {message}"))?;
     }
     if hubs.is_empty() { print("there is no hub") } else { Ok(()) }
 }
 
 /// Backs up the data directory. If a running gateway has locked it, asks that gateway to write the backup.
-fn copy(directory: &Path, to: &Path) -> Result<(), Failure> {
+fn back_up(directory: &Path, destination: &Path) -> Result<(), Failure> {
     // The gateway may have a different working directory.
-    let to = std::path::absolute(to).map_err(runtime_failure)?;
-    let progress = Watched::copy(directory, &to);
-    let mut left_out = 0;
-    let mut tell = |hub: &str, told: Told| {
-        let told = match told {
-            Told::Copied(records) => format!("copied, {} records", HumanCount(records)),
-            Told::LeftOut(why) => {
-                left_out += 1;
-                format!("not in the copy: {why}")
+    let destination = std::path::absolute(destination).map_err(runtime_failure)?;
+    let progress = PolledBar::for_backup(directory, &destination);
+    let mut skipped_hubs = 0;
+    let mut report_hub = |hub: &str, outcome: HubBackupResult| {
+        let message = match outcome {
+            HubBackupResult::BackedUp(records) => format!("copied, {} records", HumanCount(records)),
+            HubBackupResult::Skipped(reason) => {
+                skipped_hubs += 1;
+                format!("not in the copy: {reason}")
             }
         };
         // A failure to print must not abort the backup.
-        let _ = progress.bar.suspend(|| print(&format!("hub {hub}: {told}")));
+        let _ = progress.bar.suspend(|| print(&format!("hub {hub}: {message}")));
     };
     match OfflineStore::open(directory) {
         Ok(store) => {
-            let told = |hub: &HubName, copied| match copied {
-                HubCopied::Whole(records) => tell(hub.as_str(), Told::Copied(records)),
-                HubCopied::LeftOut(cause) => tell(hub.as_str(), Told::LeftOut(cause.to_string())),
+            let on_hub_copied = |hub: &HubName, outcome| match outcome {
+                HubBackupOutcome::Complete(records) => {
+                    report_hub(hub.as_str(), HubBackupResult::BackedUp(records))
+                }
+                HubBackupOutcome::Skipped(cause) => {
+                    report_hub(hub.as_str(), HubBackupResult::Skipped(cause.to_string()))
+                }
             };
-            store.copy(&to, told).map_err(runtime_failure)?;
+            store.back_up(&destination, on_hub_copied).map_err(runtime_failure)?;
         }
         Err(StoreError { cause: StoreErrorCause::Locked(_), .. }) => {
-            ask_for_copy(directory, &to, &mut tell).map_err(runtime_failure)?;
+            request_backup(directory, &destination, &mut report_hub).map_err(runtime_failure)?;
         }
         Err(error) => return Err(runtime_failure(error)),
     }
     drop(progress);
-    if left_out > 0 {
+    if skipped_hubs > 0 {
         return Err(Failure::Runtime(anyhow::anyhow!(
-            "not in the copy, since they are damaged: {left_out} of the hubs"
+            "not in the copy, since they are damaged: {skipped_hubs} of the hubs"
         )));
     }
     print(&format!(
         "copied to {}; its first start begins a new epoch, and sessions from before are refused",
-        to.display()
+        destination.display()
     ))
 }
 
 /// Reads each hub, and prints the summary and error that `tell` returns for it. Fails if any hub is damaged.
 ///
-/// `more_reads` is the number of times `tell` rereads a hub's files, and sizes the progress bar.
-fn look(
+/// `extra_passes` is the number of times `tell` rereads a hub's files, and sizes the progress bar.
+fn scan_hubs(
     directory: &Path,
-    only: Option<&HubName>,
-    more_reads: u64,
-    tell: impl Fn(&OfflineStore, &HubName, &Kinds, &HubReport, &ProgressBar) -> (String, Option<String>),
+    hub_filter: Option<&HubName>,
+    extra_passes: u64,
+    summarize: impl Fn(&OfflineStore, &HubName, &KindCounts, &HubReport, &ProgressBar) -> (String, Option<String>),
 ) -> Result<(), Failure> {
     let store = OfflineStore::open(directory).map_err(runtime_failure)?;
-    let hubs = store.hubs(only).map_err(runtime_failure)?;
+    let hubs = store.hubs(hub_filter).map_err(runtime_failure)?;
     if hubs.is_empty() {
         return print("there is no hub");
     }
     let bytes = hubs.iter().map(|hub| store.file_bytes(hub)).sum::<Result<u64, _>>();
-    let progress = progress::bar("reading", bytes.map_err(runtime_failure)? * (1 + more_reads));
-    let mut damages = 0;
+    let progress = progress::new_bar("reading", bytes.map_err(runtime_failure)? * (1 + extra_passes));
+    let mut damage_count = 0;
     for hub in &hubs {
-        let mut kinds = Kinds::default();
-        let report = store.read(hub, |found| match found {
-            Found::Record(_, record) => kinds.count(&record),
-            Found::Progress(bytes) => progress.inc(bytes),
-            Found::Checkpoint(..) => {}
+        let mut kinds = KindCounts::default();
+        let report = store.scan(hub, |item| match item {
+            ScanItem::Record(_, record) => kinds.add(&record),
+            ScanItem::Progress(bytes) => progress.inc(bytes),
+            ScanItem::Checkpoint(..) => {}
         });
-        let (told, wrong) = tell(&store, hub, &kinds, &report, &progress);
-        let wrong: Vec<_> = report.damages.iter().map(ToString::to_string).chain(wrong).collect();
-        damages += wrong.len();
+        let (summary_text, error) = summarize(&store, hub, &kinds, &report, &progress);
+        let problems: Vec<_> = report.problems.iter().map(ToString::to_string).chain(error).collect();
+        damage_count += problems.len();
         progress.suspend(|| {
-            print(&told)?;
-            wrong.iter().try_for_each(|damage| print(&format!("  damaged: {damage}")))
+            print(&summary_text)?;
+            problems.iter().try_for_each(|damage| print(&format!("  damaged: {damage}")))
         })?;
     }
     progress.finish_and_clear();
-    if damages > 0 {
-        return Err(Failure::Runtime(anyhow::anyhow!("damaged places: {damages}")));
+    if damage_count > 0 {
+        return Err(Failure::Runtime(anyhow::anyhow!("damaged places: {damage_count}")));
     }
     Ok(())
 }
 
-fn summary(hub: &HubName, kinds: &Kinds, report: &HubReport) -> String {
-    let mut text = format!("hub {hub}: {}", verdict(report));
+fn summary(hub: &HubName, kinds: &KindCounts, report: &HubReport) -> String {
+    let mut text = format!("hub {hub}: {}", status_label(report));
     // Writing to a `String` cannot fail.
     if let Some(epoch) = report.epoch {
         let _ = write!(text, "\n  epoch {:032x}", epoch.0);
     }
-    if report.is_copy {
+    if report.is_backup {
         let _ = write!(text, "\n  a copy: its first start begins a new epoch and ends its sessions");
     }
     if report.is_unsynced {
@@ -213,7 +229,7 @@ fn summary(hub: &HubName, kinds: &Kinds, report: &HubReport) -> String {
         HumanBytes(report.checkpoint_bytes),
         HumanBytes(report.meta_file_bytes)
     );
-    let _ = write!(text, "\n  records: {}{kinds}", HumanCount(records(report)));
+    let _ = write!(text, "\n  records: {}{kinds}", HumanCount(record_count(report)));
     for segment in &report.segments {
         let _ = write!(
             text,
@@ -221,7 +237,7 @@ fn summary(hub: &HubName, kinds: &Kinds, report: &HubReport) -> String {
             segment.file.file_name().unwrap_or_default().display(),
             segment.first.0,
             segment.end.0,
-            HumanCount(segment.groups),
+            HumanCount(segment.batches),
             HumanBytes(segment.record_bytes),
             HumanBytes(segment.file_bytes)
         );
@@ -229,10 +245,10 @@ fn summary(hub: &HubName, kinds: &Kinds, report: &HubReport) -> String {
     text
 }
 
-fn records(report: &HubReport) -> u64 {
+fn record_count(report: &HubReport) -> u64 {
     report.segments.iter().map(|segment| segment.end.0 - segment.first.0).sum()
 }
 
-fn verdict(report: &HubReport) -> &'static str {
-    if report.damages.is_empty() { "ok" } else { "damaged" }
+fn status_label(report: &HubReport) -> &'static str {
+    if report.problems.is_empty() { "ok" } else { "damaged" }
 }

@@ -10,7 +10,7 @@ use crate::cli::Cli;
 use crate::failure::{Failure, print};
 
 /// Prints the completion script for a shell.
-pub fn completions(shell: Shell) -> Result<(), Failure> {
+pub fn print_completions(shell: Shell) -> Result<(), Failure> {
     // Buffer the script, because `clap_complete` panics when writing to a closed pipe.
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut Cli::command(), "oncewire", &mut script);
@@ -18,7 +18,7 @@ pub fn completions(shell: Shell) -> Result<(), Failure> {
 }
 
 /// Writes one man page per command into a directory, which is created if needed.
-pub fn man_pages(directory: &Path) -> Result<(), Failure> {
+pub fn write_man_pages(directory: &Path) -> Result<(), Failure> {
     std::fs::create_dir_all(directory)
         .and_then(|()| clap_mangen::generate_to(Cli::command().long_version(None), directory))
         .with_context(|| format!("can't write man pages to {}", directory.display()))

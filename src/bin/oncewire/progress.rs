@@ -8,11 +8,11 @@ use std::time::Duration;
 use indicatif::{ProgressBar, ProgressStyle};
 use oncewire::telemetry;
 
-/// Polling interval of [`Watched`].
-const MEASURE_EVERY: Duration = Duration::from_millis(200);
+/// Polling interval of [`PolledBar`].
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Creates a bar for `total` units of work. The caller advances it.
-pub fn bar(label: &'static str, total: u64) -> ProgressBar {
+pub fn new_bar(label: &'static str, total: u64) -> ProgressBar {
     let style = ProgressStyle::with_template("{msg} {bar:30.cyan} {percent}% {elapsed}")
         .unwrap_or_else(|_| ProgressStyle::default_bar());
     let bar = telemetry::progress_bar().with_style(style).with_message(label);
@@ -22,40 +22,40 @@ pub fn bar(label: &'static str, total: u64) -> ProgressBar {
 }
 
 /// A progress bar that a background thread updates by polling.
-pub struct Watched {
+pub struct PolledBar {
     /// The bar itself.
     pub bar: ProgressBar,
     /// Dropping this stops the polling thread.
-    _alive: mpsc::Sender<()>,
+    _stop_tx: mpsc::Sender<()>,
 }
 
-impl Watched {
-    /// Creates a bar that polls `measure` for `(done, total)`. Without a terminal, `measure` is never called.
-    pub fn new(label: &'static str, measure: impl Fn() -> (u64, u64) + Send + 'static) -> Self {
-        let (bar, (alive, dropped)) = (bar(label, 0), mpsc::channel());
+impl PolledBar {
+    /// Creates a bar that polls `poll_progress` for `(done, total)`. Without a terminal, `poll_progress` is never called.
+    pub fn new(label: &'static str, poll_progress: impl Fn() -> (u64, u64) + Send + 'static) -> Self {
+        let (bar, (stop_tx, stop_rx)) = (new_bar(label, 0), mpsc::channel());
         if !bar.is_hidden() {
             let bar = bar.clone();
             std::thread::spawn(move || {
-                while dropped.recv_timeout(MEASURE_EVERY) == Err(RecvTimeoutError::Timeout) {
-                    let (done, total) = measure();
+                while stop_rx.recv_timeout(POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+                    let (done, total) = poll_progress();
                     bar.set_length(total.max(1));
                     // Never move the bar backwards, even if the estimate shrinks.
                     bar.set_position(done.max(bar.position()));
                 }
             });
         }
-        Self { bar, _alive: alive }
+        Self { bar, _stop_tx: stop_tx }
     }
 
     /// Creates a bar for a backup. Progress is estimated from disk usage, because another process may be
     /// writing the backup.
-    pub fn copy(from: &Path, to: &Path) -> Self {
-        let (from, to) = (from.to_owned(), to.to_owned());
-        Self::new("copying", move || (disk_blocks(&to), disk_blocks(&from)))
+    pub fn for_backup(source: &Path, destination: &Path) -> Self {
+        let (source, destination) = (source.to_owned(), destination.to_owned());
+        Self::new("copying", move || (disk_blocks(&destination), disk_blocks(&source)))
     }
 }
 
-impl Drop for Watched {
+impl Drop for PolledBar {
     fn drop(&mut self) {
         self.bar.finish_and_clear();
     }

@@ -8,18 +8,18 @@ use oncewire_protocol::log::{Body, Record};
 
 /// The record count and total bytes for each kind of record. Displays as one indented line per kind.
 #[derive(Default)]
-pub struct Kinds(BTreeMap<&'static str, (u64, u64)>);
+pub struct KindCounts(BTreeMap<&'static str, (u64, u64)>);
 
-impl Kinds {
+impl KindCounts {
     /// Counts one record.
-    pub fn count(&mut self, record: &Record) {
-        let (count, bytes) = self.0.entry(kind(&record.body)).or_default();
+    pub fn add(&mut self, record: &Record) {
+        let (count, bytes) = self.0.entry(kind_label(&record.body)).or_default();
         *count += 1;
         *bytes += record.encode().len() as u64;
     }
 }
 
-impl fmt::Display for Kinds {
+impl fmt::Display for KindCounts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.iter().try_for_each(|(kind, (count, bytes))| {
             write!(f, "\n    {kind}: {}, {} bytes", HumanCount(*count), HumanCount(*bytes))
@@ -27,7 +27,7 @@ impl fmt::Display for Kinds {
     }
 }
 
-fn kind(body: &Body) -> &'static str {
+fn kind_label(body: &Body) -> &'static str {
     match body {
         Body::Booted { .. } => "boots",
         Body::Opened(_) => "sessions opened",
@@ -43,10 +43,10 @@ fn kind(body: &Body) -> &'static str {
         Body::Closed { .. } => "closes by the application",
         Body::Handled { .. } => "events handled",
         Body::Acked { .. } => "sequence acks",
-        Body::Told { .. } => "ends told to the application",
+        Body::Notified { .. } => "ends told to the application",
         Body::NodeStarted(_) => "gateways started",
         Body::NodeGone(_) => "gateways gone",
-        Body::Beat(_) => "beats",
+        Body::Heartbeat(_) => "beats",
         Body::Attached { .. } => "sessions attached",
         Body::Released { .. } => "sessions released",
         Body::Refused(_) => "refusals that are remembered",

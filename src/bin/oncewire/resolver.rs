@@ -4,7 +4,7 @@
 ///
 /// Otherwise it loads the plugins listed in `/etc/nsswitch.conf`. Those are built for the host's glibc, and
 /// can crash a program linked against another version.
-pub fn avoid_plugins() {
+pub fn disable_nss_plugins() {
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     #[expect(unsafe_code, reason = "there is no safe way to configure glibc's resolver")]
     if cfg!(target_feature = "crt-static") {

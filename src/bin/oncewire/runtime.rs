@@ -3,6 +3,6 @@
 use tokio::runtime::{Builder, Runtime};
 
 /// Builds a current-thread runtime with timers and I/O enabled.
-pub fn on_this_thread() -> std::io::Result<Runtime> {
+pub fn current_thread() -> std::io::Result<Runtime> {
     Builder::new_current_thread().enable_all().build()
 }

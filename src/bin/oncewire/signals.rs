@@ -11,12 +11,12 @@ use tokio::signal::unix::{self, SignalKind, signal};
 const FILE_SIZE_SIGNAL: i32 = 25;
 
 /// A listener for the signals that stop the gateway: SIGTERM and SIGINT.
-pub struct Signals {
+pub struct StopSignals {
     terminate: unix::Signal,
     interrupt: unix::Signal,
 }
 
-impl Signals {
+impl StopSignals {
     /// Installs the handlers, after which these signals no longer kill the process.
     ///
     /// # Errors
@@ -37,9 +37,9 @@ impl Signals {
 }
 
 /// A listener for SIGHUP, which triggers a reload. Without it, SIGHUP would kill the process.
-pub struct HangUps(unix::Signal);
+pub struct ReloadSignal(unix::Signal);
 
-impl HangUps {
+impl ReloadSignal {
     /// Installs the SIGHUP handler.
     ///
     /// # Errors
@@ -49,9 +49,9 @@ impl HangUps {
     }
 
     /// Triggers a reload of the watched files on each SIGHUP. Never returns.
-    pub async fn reload(&mut self) {
+    pub async fn reload_on_each(&mut self) {
         while self.0.recv().await.is_some() {
-            let watched = reload::look_now();
+            let watched = reload::poll_now();
             tracing::info!(
                 watched,
                 "SIGHUP: reading the configuration, its secrets and the certificates again"

@@ -24,12 +24,12 @@ use tokio::io::{AsyncBufReadExt as _, AsyncRead, BufReader as AsyncBufReader, Li
 use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep_until};
 
-use crate::signals::Signals;
+use crate::signals::StopSignals;
 
 /// Minimum interval between two starts.
-const STARTS_APART: Duration = Duration::from_millis(300);
+const START_INTERVAL_MIN: Duration = Duration::from_millis(300);
 /// The supervisor gives up after this many children in a row are killed before they are ready.
-const STARTS_IN_VAIN_MAX: u32 = 5;
+const FAILED_STARTS_MAX: u32 = 5;
 
 /// Runs child processes until one exits, and returns its exit code.
 ///
@@ -38,27 +38,27 @@ const STARTS_IN_VAIN_MAX: u32 = 5;
 /// # Errors
 /// Fails if a child cannot be started, dies of a signal other than SIGKILL, or is repeatedly killed before it
 /// is ready.
-pub fn supervise(command: impl Fn(&[String]) -> Command) -> Result<u8> {
-    let runtime = crate::runtime::on_this_thread()?;
+pub fn supervise(build_command: impl Fn(&[String]) -> Command) -> Result<u8> {
+    let runtime = crate::runtime::current_thread()?;
     runtime.block_on(async {
-        let mut signals = Signals::listen().context("can't listen for signals")?;
-        let mut places = Vec::new();
-        let mut starts_in_vain = 0;
+        let mut signals = StopSignals::listen().context("can't listen for signals")?;
+        let mut addresses = Vec::new();
+        let mut failed_starts = 0;
         loop {
             let started_at = Instant::now();
-            let is_restart = !places.is_empty();
-            let mut served = Served::start(command(&places))?;
-            let (end, ready) = served.watch(&mut signals, is_restart).await?;
-            starts_in_vain = if ready.is_some() { 0 } else { starts_in_vain + 1 };
-            if !end.is_killed() || end.is_told_to {
-                return end.exit_code();
+            let is_restart = !addresses.is_empty();
+            let mut child = ChildProcess::start(build_command(&addresses))?;
+            let (exit, ready_addresses) = child.wait(&mut signals, is_restart).await?;
+            failed_starts = if ready_addresses.is_some() { 0 } else { failed_starts + 1 };
+            if !exit.is_killed() || exit.is_signal_forwarded {
+                return exit.exit_code();
             }
-            if starts_in_vain == STARTS_IN_VAIN_MAX {
-                bail!("the process was killed {STARTS_IN_VAIN_MAX} times before it was ready; giving up");
+            if failed_starts == FAILED_STARTS_MAX {
+                bail!("the process was killed {FAILED_STARTS_MAX} times before it was ready; giving up");
             }
-            places = ready.unwrap_or(places);
+            addresses = ready_addresses.unwrap_or(addresses);
             tokio::select! {
-                () = sleep_until(started_at + STARTS_APART) => {}
+                () = sleep_until(started_at + START_INTERVAL_MIN) => {}
                 _ = signals.next() => return Ok(0),
             }
         }
@@ -70,95 +70,99 @@ pub fn supervise(command: impl Fn(&[String]) -> Command) -> Result<u8> {
 ///
 /// # Errors
 /// Fails if the path of this executable cannot be determined.
-pub fn this_program() -> Result<impl Fn(&[String]) -> Command> {
+pub fn child_command_builder() -> Result<impl Fn(&[String]) -> Command> {
     // Look up the path now. It is unavailable once the file is replaced, for example by a rebuild.
     let program = std::env::current_exe().context("can't tell which program this is")?;
-    Ok(move |places: &[String]| {
+    Ok(move |addresses: &[String]| {
         let mut command = Command::new(&program);
         command.args(std::env::args_os().skip(1)).arg("--supervised");
-        for place in places {
-            command.args(["--again", place]);
+        for address in addresses {
+            command.args(["--again", address]);
         }
         command
     })
 }
 
 /// The outcome of a child process.
-struct End {
+struct ChildExit {
     status: ExitStatus,
     /// True if a signal was forwarded to the child.
-    is_told_to: bool,
+    is_signal_forwarded: bool,
 }
 
-impl End {
+impl ChildExit {
     fn is_killed(&self) -> bool {
         self.status.signal() == Some(Signal::KILL.as_raw())
     }
 
     fn exit_code(&self) -> Result<u8> {
-        let forwarded = [Signal::TERM, Signal::INT].map(|signal| Some(signal.as_raw()));
+        let stop_signals = [Signal::TERM, Signal::INT].map(|signal| Some(signal.as_raw()));
         match self.status.code() {
             Some(code) => Ok(u8::try_from(code).unwrap_or(1)),
             // The forwarded signal arrived before the child had installed its handlers.
-            None if self.is_told_to && forwarded.contains(&self.status.signal()) => Ok(0),
+            None if self.is_signal_forwarded && stop_signals.contains(&self.status.signal()) => Ok(0),
             None => bail!("the process that served has ended: {}", self.status),
         }
     }
 }
 
 /// A handle to the child process. Dropping it kills the child.
-struct Served {
+struct ChildProcess {
     process: Child,
     lifeline: Lines<AsyncBufReader<tokio::net::UnixStream>>,
 }
 
-impl Served {
+impl ChildProcess {
     fn start(mut command: Command) -> Result<Self> {
-        let (ours, theirs) = UnixStream::pair()?;
-        ours.set_nonblocking(true)?;
+        let (parent_end, child_end) = UnixStream::pair()?;
+        parent_end.set_nonblocking(true)?;
         let process = command
-            .stdin(Stdio::from(OwnedFd::from(theirs)))
+            .stdin(Stdio::from(OwnedFd::from(child_end)))
             // Use a new process group, so that terminal signals reach the child once, via the supervisor.
             .process_group(0)
             .kill_on_drop(true)
             .spawn()
             .context("can't start the process that serves")?;
-        let lifeline = AsyncBufReader::new(tokio::net::UnixStream::from_std(ours)?).lines();
+        let lifeline = AsyncBufReader::new(tokio::net::UnixStream::from_std(parent_end)?).lines();
         Ok(Self { process, lifeline })
     }
 
     /// Forwards signals until the child ends. Also returns its listen addresses if it became ready.
-    async fn watch(&mut self, signals: &mut Signals, is_restart: bool) -> Result<(End, Option<Vec<String>>)> {
-        let (mut is_told_to, mut ready, mut is_silent) = (false, None, false);
+    async fn wait(
+        &mut self,
+        signals: &mut StopSignals,
+        is_restart: bool,
+    ) -> Result<(ChildExit, Option<Vec<String>>)> {
+        let (mut is_signal_forwarded, mut ready_addresses, mut is_lifeline_read) = (false, None, false);
         let status = loop {
             tokio::select! {
                 // Read the lifeline first, so that a line sent just before the exit is not lost.
                 biased;
-                said = said(&mut self.lifeline), if !is_silent => {
-                    is_silent = true;
-                    ready = said;
-                    if ready.is_some() && is_restart {
-                        self.announce();
+                addresses = read_addresses(&mut self.lifeline), if !is_lifeline_read => {
+                    is_lifeline_read = true;
+                    ready_addresses = addresses;
+                    if ready_addresses.is_some() && is_restart {
+                        self.print_restart_notice();
                     }
                 }
                 signal = signals.next() => {
-                    is_told_to = true;
-                    self.forward(signal);
+                    is_signal_forwarded = true;
+                    self.forward_signal(signal);
                 }
                 status = self.process.wait() => break status?,
             }
         };
-        Ok((End { status, is_told_to }, ready))
+        Ok((ChildExit { status, is_signal_forwarded }, ready_addresses))
     }
 
-    fn announce(&self) {
-        let process = self.process.id().unwrap_or_default();
+    fn print_restart_notice(&self) {
+        let pid = self.process.id().unwrap_or_default();
         // Standard output may be closed.
-        let _ = writeln!(io::stdout(), "killed and started again: process {process}");
+        let _ = writeln!(io::stdout(), "killed and started again: process {pid}");
     }
 
     /// Sends `signal` to the child, unless it has already exited.
-    fn forward(&self, signal: Signal) {
+    fn forward_signal(&self, signal: Signal) {
         let id = self.process.id().and_then(|id| Pid::from_raw(id.try_into().ok()?));
         if let Some(id) = id {
             let _ = kill_process(id, signal);
@@ -167,7 +171,9 @@ impl Served {
 }
 
 /// Reads the child's listen addresses from the lifeline. Returns `None` if the child ends first.
-async fn said<R: AsyncRead + Unpin>(lifeline: &mut Lines<AsyncBufReader<R>>) -> Option<Vec<String>> {
+async fn read_addresses<R: AsyncRead + Unpin>(
+    lifeline: &mut Lines<AsyncBufReader<R>>,
+) -> Option<Vec<String>> {
     let line = lifeline.next_line().await.ok()??;
     Some(line.split(' ').map(str::to_owned).collect())
 }
@@ -181,15 +187,15 @@ impl Lifeline {
     ///
     /// # Errors
     /// Fails if standard input is not a connected Unix socket.
-    pub fn hold() -> io::Result<Self> {
+    pub fn from_stdin() -> io::Result<Self> {
         let lifeline = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
         lifeline.peer_addr()?;
-        let mut held = lifeline.try_clone()?;
+        let mut reader = lifeline.try_clone()?;
         std::thread::Builder::new().name("lifeline".to_owned()).spawn(move || {
             // The supervisor never writes, so this returns only when its end is closed.
-            let _ = held.read(&mut [0]);
+            let _ = reader.read(&mut [0]);
             tracing::error!("the supervisor is gone");
-            telemetry::finish();
+            telemetry::shutdown();
             std::process::exit(1);
         })?;
         Ok(Self(lifeline))
@@ -199,8 +205,8 @@ impl Lifeline {
     ///
     /// # Errors
     /// Fails if the supervisor is gone.
-    pub fn ready(&self, places: &[String]) -> io::Result<()> {
-        (&self.0).write_all(format!("{}\n", places.join(" ")).as_bytes())
+    pub fn send_ready(&self, addresses: &[String]) -> io::Result<()> {
+        (&self.0).write_all(format!("{}\n", addresses.join(" ")).as_bytes())
     }
 }
 
@@ -212,9 +218,12 @@ mod tests {
     fn supervise_script(script: &str) -> (Result<u8>, Vec<String>) {
         let directory = tempfile::tempdir().unwrap();
         let starts = directory.path().join("starts");
-        let result = supervise(|places| {
+        let result = supervise(|addresses| {
             let mut command = Command::new("sh");
-            command.args(["-c", &format!("echo \"start $*\" >> \"$0\"; {script}")]).arg(&starts).args(places);
+            command
+                .args(["-c", &format!("echo \"start $*\" >> \"$0\"; {script}")])
+                .arg(&starts)
+                .args(addresses);
             command
         });
         let starts = std::fs::read_to_string(&starts).unwrap();
@@ -222,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn a_process_that_ends_by_itself_is_not_started_again_and_its_code_counts() {
+    fn a_child_that_exits_is_not_restarted_and_its_exit_code_is_returned() {
         for code in [0, 1, 2, 77] {
             let (result, starts) = supervise_script(&format!("exit {code}"));
             assert_eq!((result.unwrap(), starts.len()), (code, 1));
@@ -233,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_is_killed_is_started_again_where_it_served_before() {
+    fn a_killed_child_is_restarted_on_the_same_addresses() {
         let script = "if [ \"$(wc -l < \"$0\")\" -lt 3 ]; then echo 'a=1 b=2' >&0; kill -KILL $$; fi; exit 7";
         let (result, starts) = supervise_script(script);
         assert_eq!(result.unwrap(), 7);
@@ -241,14 +250,14 @@ mod tests {
     }
 
     #[test]
-    fn one_that_is_always_killed_before_it_serves_is_given_up() {
+    fn the_supervisor_gives_up_on_a_child_that_is_always_killed_before_it_is_ready() {
         let (result, starts) = supervise_script("kill -KILL $$");
         assert!(result.unwrap_err().to_string().contains("giving up"));
-        assert_eq!(starts.len(), STARTS_IN_VAIN_MAX as usize);
+        assert_eq!(starts.len(), FAILED_STARTS_MAX as usize);
         // With one failed start fewer, the supervisor keeps going.
-        let killed = STARTS_IN_VAIN_MAX - 1;
-        let script = format!("if [ \"$(wc -l < \"$0\")\" -le {killed} ]; then kill -KILL $$; fi; exit 3");
+        let kill_count = FAILED_STARTS_MAX - 1;
+        let script = format!("if [ \"$(wc -l < \"$0\")\" -le {kill_count} ]; then kill -KILL $$; fi; exit 3");
         let (result, starts) = supervise_script(&script);
-        assert_eq!((result.unwrap(), starts.len()), (3, STARTS_IN_VAIN_MAX as usize));
+        assert_eq!((result.unwrap(), starts.len()), (3, FAILED_STARTS_MAX as usize));
     }
 }

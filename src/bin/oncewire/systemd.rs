@@ -6,18 +6,19 @@ use oncewire::config::Config;
 use sd_notify::NotifyState;
 
 /// Time allowed after the drain for the last clients to leave and the logs to close.
-const AFTER_DRAIN: Duration = Duration::from_secs(40);
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(40);
 
 /// Notifies systemd that the gateway is ready, which lets `systemctl start` return.
-pub fn ready() {
+pub fn notify_ready() {
     notify(&[NotifyState::Ready]);
 }
 
 /// Notifies systemd that the drain is starting, and extends the stop timeout to cover it. The unit file
 /// therefore need not repeat the configured drain time.
-pub fn stopping(config: &Config) {
-    let needed = Duration::from_secs(config.drain_delay_seconds) + config.drain() + AFTER_DRAIN;
-    let microseconds = u32::try_from(needed.as_micros()).unwrap_or(u32::MAX);
+pub fn notify_stopping(config: &Config) {
+    let stop_timeout =
+        Duration::from_secs(config.drain_delay_seconds) + config.drain_duration() + SHUTDOWN_GRACE;
+    let microseconds = u32::try_from(stop_timeout.as_micros()).unwrap_or(u32::MAX);
     notify(&[NotifyState::Stopping, NotifyState::ExtendTimeoutUsec(microseconds)]);
 }
 

@@ -9,13 +9,14 @@ use oncewire_protocol::session::Permissions;
 use oncewire_protocol::wire::{GroupName, HubName};
 use url::Url;
 
-use crate::access::{DEVELOPMENT_KEY, access_keys, no_access_key};
-use crate::cli::Token;
-use crate::failure::{Failure, print, runtime_failure, usage};
+use crate::access::{DEVELOPMENT_KEY, missing_access_key_error, parse_access_keys};
+use crate::cli::TokenArgs;
+use crate::failure::{Failure, print, runtime_failure, usage_failure};
 
 /// Prints a client URL with a token built from the flags, the environment and the configuration file.
-pub fn run(arguments: &Token) -> Result<(), Failure> {
-    let config = Config::load_for_tokens(arguments.config.as_deref(), overrides(arguments)).map_err(usage)?;
+pub fn run(arguments: &TokenArgs) -> Result<(), Failure> {
+    let config =
+        Config::load_for_tokens(arguments.config.as_deref(), overrides(arguments)).map_err(usage_failure)?;
     if !config.local_auth {
         let advice =
             "local_auth is off, so the gateway would refuse this token: use :generateToken of the REST API";
@@ -24,8 +25,8 @@ pub fn run(arguments: &Token) -> Result<(), Failure> {
     let access_key = config
         .access_key
         .clone()
-        .ok_or_else(|| no_access_key(&format!("the key of oncewire dev is {DEVELOPMENT_KEY}")))?;
-    let keys = access_keys(&access_key, None)?;
+        .ok_or_else(|| missing_access_key_error(&format!("the key of oncewire dev is {DEVELOPMENT_KEY}")))?;
+    let keys = parse_access_keys(&access_key, None)?;
     HubName::new(&arguments.hub).map_err(|error| Failure::Usage(format!("--hub: {error}")))?;
     for group in &arguments.groups {
         GroupName::new(group).map_err(|error| Failure::Usage(format!("--group {group:?}: {error}")))?;
@@ -41,7 +42,7 @@ pub fn run(arguments: &Token) -> Result<(), Failure> {
         groups: &arguments.groups,
         validity_seconds: u64::from(arguments.minutes) * 60,
     };
-    let url = keys.client_url(&grant, engine::wall_clock().unix_seconds()).map_err(usage)?;
+    let url = keys.client_url(&grant, engine::wall_clock().unix_seconds()).map_err(usage_failure)?;
     for role in arguments.roles.iter().filter(|role| !Permissions::is_role(role)) {
         // Only warn, because the application may give the role its own meaning.
         let _ = writeln!(
@@ -53,7 +54,7 @@ pub fn run(arguments: &Token) -> Result<(), Failure> {
     print(url.as_str())
 }
 
-fn overrides(arguments: &Token) -> Overrides {
+fn overrides(arguments: &TokenArgs) -> Overrides {
     Overrides {
         access_key: arguments.access_key.clone(),
         public_urls: arguments.endpoint.clone(),
@@ -63,9 +64,9 @@ fn overrides(arguments: &Token) -> Overrides {
 
 /// Returns the URL at which clients reach a gateway with this configuration.
 fn endpoint(config: &Config) -> Result<Url, Failure> {
-    let http = config.http_address().map(|local| (Scheme::Http, local));
-    let https = config.https_address().map(|local| (Scheme::Https, local));
+    let http = config.http_address().map(|local_address| (Scheme::Http, local_address));
+    let https = config.https_address().map(|local_address| (Scheme::Https, local_address));
     // Prefer https, as a running gateway does.
-    let (scheme, local) = https.or(http).unwrap_or((Scheme::Https, config.tls_listen));
-    config.endpoint(scheme, local).parse().map_err(runtime_failure)
+    let (scheme, local_address) = https.or(http).unwrap_or((Scheme::Https, config.tls_listen));
+    config.endpoint(scheme, local_address).parse().map_err(runtime_failure)
 }

@@ -7,20 +7,20 @@ const LENGTH_IN_8_BYTES: u8 = 127;
 /// The size of a frame's masking key.
 const MASK_BYTES: u64 = 4;
 
-const FINAL: u8 = 0x80;
-const MASKED: u8 = 0x80;
+const FIN_BIT: u8 = 0x80;
+const MASK_BIT: u8 = 0x80;
 /// The lowest opcode of a control frame. Control frames may appear between the fragments of a message.
 const CONTROL_OPCODE_MIN: u8 = 0x8;
-const OPCODE: u8 = 0x0F;
+const OPCODE_MASK: u8 = 0x0F;
 
 /// A minimal frame parser that detects when the stream is between messages, with no partial frame or
 /// unfinished fragmented message. It inspects only frame headers.
 #[derive(Debug, Default)]
-pub(super) struct Boundary {
-    part: Part,
+pub(super) struct BoundaryTracker {
+    part: FramePart,
     /// The remaining bytes of the payload and masking key. While the length field is parsed, its value so
     /// far.
-    left: u64,
+    remaining: u64,
     /// True if a message has started and more fragments will follow.
     is_in_message: bool,
     /// True if the current frame is a data frame rather than a control frame.
@@ -32,97 +32,99 @@ pub(super) struct Boundary {
     largest_frame_bytes: u32,
     /// The total size in bytes of the complete frames of the unfinished message.
     fragments_bytes: u32,
-    /// True if a message above `KEPT_MESSAGE_BYTES_MAX` has been read since the frame reader was created.
-    has_read_large: bool,
+    /// True if a message above `SMALL_MESSAGE_BYTES_MAX` has been read since the frame reader was created.
+    has_read_large_message: bool,
 }
 
 /// The frame reader keeps the buffer of its largest frame. After a message above this size, the reader is
 /// recreated as soon as it is empty, so that an idle socket uses little memory again.
-const KEPT_MESSAGE_BYTES_MAX: usize = 16 * 1024;
+const SMALL_MESSAGE_BYTES_MAX: usize = 16 * 1024;
 
 /// The growth factor of the buffer in which the frame reader reassembles fragments.
-const GROWTH: usize = 2;
+const BUFFER_GROWTH_FACTOR: usize = 2;
 
 /// The part of the frame that the next byte belongs to.
 #[derive(Debug, Default, Clone, Copy)]
-enum Part {
+enum FramePart {
     #[default]
-    First,
-    Second,
+    FirstByte,
+    SecondByte,
     /// The extended length field, of which `bytes_left` bytes remain.
-    Length {
+    ExtendedLength {
         bytes_left: u8,
         is_masked: bool,
     },
     Payload,
 }
 
-impl Boundary {
+impl BoundaryTracker {
     /// Advances the parser over the next bytes of the stream.
-    pub(super) fn follow(&mut self, mut bytes: &[u8]) {
+    pub(super) fn advance(&mut self, mut bytes: &[u8]) {
         while let Some(&byte) = bytes.first() {
-            if let Part::Payload = self.part {
-                let skipped = usize::try_from(self.left).unwrap_or(usize::MAX).min(bytes.len());
-                self.left -= skipped as u64;
+            if let FramePart::Payload = self.part {
+                let skipped = usize::try_from(self.remaining).unwrap_or(usize::MAX).min(bytes.len());
+                self.remaining -= skipped as u64;
                 bytes = &bytes[skipped..];
                 if self.is_data {
                     let skipped = u32::try_from(skipped).unwrap_or(u32::MAX);
                     self.frame_bytes = self.frame_bytes.saturating_add(skipped);
                 }
-                if self.left == 0 {
+                if self.remaining == 0 {
                     self.end_frame();
                 }
                 continue;
             }
             bytes = &bytes[1..];
-            self.take(byte);
+            self.parse_header_byte(byte);
         }
     }
 
-    fn take(&mut self, byte: u8) {
+    fn parse_header_byte(&mut self, byte: u8) {
         match self.part {
-            Part::First => {
-                self.is_data = byte & OPCODE < CONTROL_OPCODE_MIN;
+            FramePart::FirstByte => {
+                self.is_data = byte & OPCODE_MASK < CONTROL_OPCODE_MIN;
                 if self.is_data {
-                    self.is_in_message = byte & FINAL == 0;
+                    self.is_in_message = byte & FIN_BIT == 0;
                 }
-                self.part = Part::Second;
+                self.part = FramePart::SecondByte;
             }
-            Part::Second => {
-                let is_masked = byte & MASKED != 0;
-                self.left = 0;
-                match byte & !MASKED {
-                    LENGTH_IN_2_BYTES => self.part = Part::Length { bytes_left: 2, is_masked },
-                    LENGTH_IN_8_BYTES => self.part = Part::Length { bytes_left: 8, is_masked },
+            FramePart::SecondByte => {
+                let is_masked = byte & MASK_BIT != 0;
+                self.remaining = 0;
+                match byte & !MASK_BIT {
+                    LENGTH_IN_2_BYTES => self.part = FramePart::ExtendedLength { bytes_left: 2, is_masked },
+                    LENGTH_IN_8_BYTES => self.part = FramePart::ExtendedLength { bytes_left: 8, is_masked },
                     length => {
-                        self.left = u64::from(length);
-                        self.begin_payload(is_masked);
+                        self.remaining = u64::from(length);
+                        self.start_payload(is_masked);
                     }
                 }
             }
-            Part::Length { bytes_left, is_masked } => {
-                self.left = self.left << 8 | u64::from(byte);
+            FramePart::ExtendedLength { bytes_left, is_masked } => {
+                self.remaining = self.remaining << 8 | u64::from(byte);
                 match bytes_left {
-                    1 => self.begin_payload(is_masked),
-                    more => self.part = Part::Length { bytes_left: more - 1, is_masked },
+                    1 => self.start_payload(is_masked),
+                    remaining => {
+                        self.part = FramePart::ExtendedLength { bytes_left: remaining - 1, is_masked }
+                    }
                 }
             }
-            Part::Payload => {}
+            FramePart::Payload => {}
         }
     }
 
-    fn begin_payload(&mut self, is_masked: bool) {
+    fn start_payload(&mut self, is_masked: bool) {
         let mask_bytes = if is_masked { MASK_BYTES } else { 0 };
-        self.left = self.left.saturating_add(mask_bytes);
-        if self.left == 0 {
+        self.remaining = self.remaining.saturating_add(mask_bytes);
+        if self.remaining == 0 {
             self.end_frame();
         } else {
-            self.part = Part::Payload;
+            self.part = FramePart::Payload;
         }
     }
 
     fn end_frame(&mut self) {
-        self.part = Part::First;
+        self.part = FramePart::FirstByte;
         if !self.is_data {
             return;
         }
@@ -134,33 +136,33 @@ impl Boundary {
 
     /// Returns the estimated number of bytes that the frame reader holds for a partial message, including
     /// masking keys. Returns 0 between messages.
-    pub(super) fn held_bytes(&self) -> usize {
+    pub(super) fn partial_message_bytes(&self) -> usize {
         if self.fragments_bytes == 0 && self.frame_bytes == 0 {
             return 0;
         }
         let buffer_bytes = self.frame_bytes.max(self.largest_frame_bytes) as usize;
-        buffer_bytes + GROWTH * self.fragments_bytes as usize
+        buffer_bytes + BUFFER_GROWTH_FACTOR * self.fragments_bytes as usize
     }
 
     /// Records a message's size in bytes. Must be called for each message that the frame reader returns.
-    pub(super) fn note_message(&mut self, bytes: usize) {
-        self.has_read_large |= bytes > KEPT_MESSAGE_BYTES_MAX;
+    pub(super) fn record_message(&mut self, bytes: usize) {
+        self.has_read_large_message |= bytes > SMALL_MESSAGE_BYTES_MAX;
     }
 
     /// Returns true if the frame reader should be recreated, because its buffer has grown and is now empty.
-    pub(super) fn is_end_of_large(&self) -> bool {
-        self.has_read_large && self.is_at_end()
+    pub(super) fn should_recreate_reader(&self) -> bool {
+        self.has_read_large_message && self.is_at_boundary()
     }
 
     /// Resets the buffer statistics. Must be called after the frame reader has been recreated.
-    pub(super) fn forget_buffer(&mut self) {
+    pub(super) fn reset_buffer_stats(&mut self) {
         self.largest_frame_bytes = 0;
-        self.has_read_large = false;
+        self.has_read_large_message = false;
     }
 
     /// Returns true if the bytes seen so far end at a message boundary.
-    pub(super) fn is_at_end(&self) -> bool {
-        matches!(self.part, Part::First) && !self.is_in_message
+    pub(super) fn is_at_boundary(&self) -> bool {
+        matches!(self.part, FramePart::FirstByte) && !self.is_in_message
     }
 }
 
@@ -185,18 +187,18 @@ mod tests {
         bytes
     }
 
-    /// Feeds `sent` in chunks of `portion` bytes. Returns the offsets at which a chunk ends on a message
+    /// Feeds `sent` in chunks of `chunk_bytes` bytes. Returns the offsets at which a chunk ends on a message
     /// boundary.
-    fn ends(sent: &[u8], portion: usize) -> Vec<usize> {
-        let mut boundary = Boundary::default();
-        let mut ends = Vec::new();
-        for (index, bytes) in sent.chunks(portion).enumerate() {
-            boundary.follow(bytes);
-            if boundary.is_at_end() {
-                ends.push(index * portion + bytes.len());
+    fn boundaries(sent: &[u8], chunk_bytes: usize) -> Vec<usize> {
+        let mut tracker = BoundaryTracker::default();
+        let mut boundaries = Vec::new();
+        for (index, bytes) in sent.chunks(chunk_bytes).enumerate() {
+            tracker.advance(bytes);
+            if tracker.is_at_boundary() {
+                boundaries.push(index * chunk_bytes + bytes.len());
             }
         }
-        ends
+        boundaries
     }
 
     #[test]
@@ -217,54 +219,57 @@ mod tests {
             frames.iter().for_each(|(first, payload)| sent.extend(frame(*first, *payload)));
             expected.push(sent.len());
         }
-        assert_eq!(ends(&sent, 1), expected);
-        for portion in [2, 7, 1000, 16 * 1024] {
-            let ends = ends(&sent, portion);
-            assert!(ends.iter().all(|end| expected.contains(end)), "in portions of {portion}: {ends:?}");
-            assert_eq!(ends.last(), expected.last());
+        assert_eq!(boundaries(&sent, 1), expected);
+        for chunk_bytes in [2, 7, 1000, 16 * 1024] {
+            let boundaries = boundaries(&sent, chunk_bytes);
+            assert!(
+                boundaries.iter().all(|end| expected.contains(end)),
+                "in portions of {chunk_bytes}: {boundaries:?}"
+            );
+            assert_eq!(boundaries.last(), expected.last());
         }
     }
 
     #[test]
-    fn what_has_come_of_a_message_is_held_until_its_last_frame_has_come_whatever_stands_between() {
-        let mut boundary = Boundary::default();
+    fn a_partial_message_is_counted_until_its_last_frame_despite_control_frames() {
+        let mut tracker = BoundaryTracker::default();
         let first = frame(0x01, 70_000);
-        boundary.follow(&first[..10_014]);
-        assert_eq!(boundary.held_bytes(), 10_004, "the head of the frame is not kept");
-        boundary.follow(&first[10_014..]);
-        assert_eq!(boundary.held_bytes(), 70_004 + 2 * 70_004);
+        tracker.advance(&first[..10_014]);
+        assert_eq!(tracker.partial_message_bytes(), 10_004, "the head of the frame is not kept");
+        tracker.advance(&first[10_014..]);
+        assert_eq!(tracker.partial_message_bytes(), 70_004 + 2 * 70_004);
         for _ in 0..1000 {
-            boundary.follow(&frame(0x89, 100));
+            tracker.advance(&frame(0x89, 100));
         }
-        assert_eq!(boundary.held_bytes(), 70_004 + 2 * 70_004, "pings are answered and forgotten");
-        boundary.follow(&frame(0x00, 1_000));
-        assert_eq!(boundary.held_bytes(), 70_004 + 2 * 71_008);
-        boundary.follow(&frame(0x80, 0));
-        assert_eq!(boundary.held_bytes(), 0);
-        boundary.follow(b"\x01\x00\x80\x00");
-        assert_eq!(boundary.held_bytes(), 0);
+        assert_eq!(tracker.partial_message_bytes(), 70_004 + 2 * 70_004, "pings are answered and forgotten");
+        tracker.advance(&frame(0x00, 1_000));
+        assert_eq!(tracker.partial_message_bytes(), 70_004 + 2 * 71_008);
+        tracker.advance(&frame(0x80, 0));
+        assert_eq!(tracker.partial_message_bytes(), 0);
+        tracker.advance(b"\x01\x00\x80\x00");
+        assert_eq!(tracker.partial_message_bytes(), 0);
     }
 
     #[test]
-    fn the_buffer_of_a_larger_message_before_it_is_held_too_until_the_frame_reader_is_made_anew() {
-        let mut boundary = Boundary::default();
-        boundary.follow(&frame(0x81, 50_000));
-        assert_eq!(boundary.held_bytes(), 0);
-        boundary.follow(&frame(0x81, 500)[..300]);
-        assert_eq!(boundary.held_bytes(), 50_004);
-        boundary.follow(&frame(0x81, 500)[300..]);
-        boundary.forget_buffer();
-        boundary.follow(&frame(0x81, 500)[..304]);
-        assert_eq!(boundary.held_bytes(), 300);
+    fn the_buffer_of_an_earlier_large_message_is_counted_until_the_reader_is_recreated() {
+        let mut tracker = BoundaryTracker::default();
+        tracker.advance(&frame(0x81, 50_000));
+        assert_eq!(tracker.partial_message_bytes(), 0);
+        tracker.advance(&frame(0x81, 500)[..300]);
+        assert_eq!(tracker.partial_message_bytes(), 50_004);
+        tracker.advance(&frame(0x81, 500)[300..]);
+        tracker.reset_buffer_stats();
+        tracker.advance(&frame(0x81, 500)[..304]);
+        assert_eq!(tracker.partial_message_bytes(), 300);
     }
 
     #[test]
-    fn a_frame_without_a_mask_and_a_length_beyond_all_bounds_upset_nothing() {
-        let mut boundary = Boundary::default();
-        boundary.follow(b"\x81\x02ab");
-        assert!(boundary.is_at_end());
-        boundary.follow(b"\x81\xff\xff\xff\xff\xff\xff\xff\xff\xff");
-        boundary.follow(&[0; 1000]);
-        assert!(!boundary.is_at_end());
+    fn unmasked_frames_and_huge_lengths_are_handled() {
+        let mut tracker = BoundaryTracker::default();
+        tracker.advance(b"\x81\x02ab");
+        assert!(tracker.is_at_boundary());
+        tracker.advance(b"\x81\xff\xff\xff\xff\xff\xff\xff\xff\xff");
+        tracker.advance(&[0; 1000]);
+        assert!(!tracker.is_at_boundary());
     }
 }

@@ -7,11 +7,11 @@
 //! small: an idle session costs a read buffer, two tasks, and its state in the engine.
 
 mod boundary;
-mod disturbed;
-mod ends;
-mod half_messages;
+mod end_report;
+mod fault_stream;
 mod inbound;
 mod lost_ack;
+mod partial_messages;
 mod reader;
 mod tls_halves;
 mod write_half;
@@ -32,28 +32,28 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_util::task::TaskTracker;
 
-use super::all_sockets::Place;
-use super::faults::Faults;
-use super::listener::Present;
-use super::pool::Guest;
+use super::faults::FaultInjector;
+use super::listener::SharedPermit;
+use super::pool::PoolHandle;
+use super::registry::SocketSlot;
 use super::tls;
 use crate::engine;
 use crate::telemetry::Counters;
-use disturbed::DisturbedSocket;
-pub(super) use half_messages::HalfMessages;
+use fault_stream::FaultSocket;
+pub(super) use partial_messages::PartialMessages;
 use reader::Reader;
 use write_half::WriteHalf;
 use writer::Writer;
 
 /// The time that a client gets to read the remaining output and reply to a close frame.
-const CLOSE_WAIT: Duration = Duration::from_millis(CLOSE_WAIT_MS);
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(CLOSE_WAIT_MS);
 
 /// The settings of one socket.
 pub(super) struct Settings {
     /// The encoding of the socket's messages.
     pub encoding: Encoding,
     /// The group that the client's frames are published to, for a raw client in `sendToGroup` mode.
-    pub publishes_to: Option<RawTarget>,
+    pub raw_target: Option<RawTarget>,
     /// The interval between pings, in seconds.
     pub ping_seconds: u64,
     /// The initial size of the read buffer, in bytes.
@@ -61,13 +61,13 @@ pub(super) struct Settings {
     /// The maximum size of a client message, in bytes.
     pub message_bytes_max: usize,
     /// The fault injector, if the hub has one.
-    pub faults: Option<Arc<Faults>>,
+    pub faults: Option<Arc<FaultInjector>>,
     /// The permit that keeps the connection counted by admission control.
-    pub presence: Option<Present>,
+    pub permit: Option<SharedPermit>,
 }
 
 /// A socket's identity for logging, and its handles for metrics and memory accounting.
-pub(super) struct Name {
+pub(super) struct SocketInfo {
     pub hub: HubName,
     pub connection_id: ConnectionId,
     /// The client's address, if known.
@@ -75,7 +75,7 @@ pub(super) struct Name {
     /// The counters that record how the socket ends.
     pub counters: Arc<Counters>,
     /// The memory accounting for partial messages.
-    pub half_messages: Arc<HalfMessages>,
+    pub partial_messages: Arc<PartialMessages>,
 }
 
 /// An upgraded connection.
@@ -92,45 +92,47 @@ pub(super) fn start(
     stream: Stream,
     read_ahead: &[u8],
     socket: engine::AttachedSocket,
-    place: Place,
-    name: Box<Name>,
+    slot: SocketSlot,
+    info: Box<SocketInfo>,
     settings: Settings,
 ) {
-    let start = Start { tasks, read_ahead, socket, place, name, settings, link: Link::new() };
+    let setup = SocketSetup { tasks, read_ahead, socket, slot, info, settings, link: Link::new() };
     match stream {
         Stream::Plain(stream) => {
             let (read_half, write_half) = stream.into_split();
-            start.on(read_half, WriteHalf(write_half));
+            setup.start(read_half, WriteHalf(write_half));
         }
         Stream::Tls(stream) => {
             let (read_half, write_half) = tls_halves::split(*stream);
-            start.on(read_half, write_half);
+            setup.start(read_half, write_half);
         }
     }
 }
 
 /// The arguments for starting a socket's tasks, except for the connection.
-struct Start<'a> {
+struct SocketSetup<'a> {
     tasks: &'a TaskTracker,
     read_ahead: &'a [u8],
     socket: engine::AttachedSocket,
-    place: Place,
-    name: Box<Name>,
+    slot: SocketSlot,
+    info: Box<SocketInfo>,
     settings: Settings,
     link: Link,
 }
 
-impl Start<'_> {
-    fn on<R, W>(mut self, read_half: R, write_half: W)
+impl SocketSetup<'_> {
+    fn start<R, W>(mut self, read_half: R, write_half: W)
     where
         R: AsyncRead + Unpin + Send + Sync + 'static,
         W: AsyncWrite + Unpin + Send + 'static,
     {
         let attachment = self.socket.attachment();
-        self.place.fill(&attachment.outbox, self.settings.presence.take());
-        let Some(faults) = self.settings.faults.take() else { return self.run(read_half, write_half) };
-        let socket = DisturbedSocket {
-            connection_id: self.name.connection_id.clone(),
+        self.slot.mark_open(&attachment.outbox, self.settings.permit.take());
+        let Some(faults) = self.settings.faults.take() else {
+            return self.spawn_tasks(read_half, write_half);
+        };
+        let socket = FaultSocket {
+            connection_id: self.info.connection_id.clone(),
             outbox: Arc::clone(&attachment.outbox),
             link: self.link.clone(),
             encoding: self.settings.encoding,
@@ -138,68 +140,68 @@ impl Start<'_> {
         };
         let epoch = attachment.session.epoch;
         let (read_half, write_half) =
-            socket.halves(Box::new(read_half), Box::new(write_half), self.read_ahead, &faults, epoch);
-        self.run(read_half, write_half);
+            socket.wrap_halves(Box::new(read_half), Box::new(write_half), self.read_ahead, &faults, epoch);
+        self.spawn_tasks(read_half, write_half);
     }
 
-    fn run<R, W>(self, read_half: R, write_half: W)
+    fn spawn_tasks<R, W>(self, read_half: R, write_half: W)
     where
         R: AsyncRead + Unpin + Send + Sync + 'static,
         W: AsyncWrite + Unpin + Send + 'static,
     {
-        let Self { tasks, read_ahead, socket, place, name, settings, link } = self;
+        let Self { tasks, read_ahead, socket, slot, info, settings, link } = self;
         let ping_interval = Duration::from_secs(settings.ping_seconds);
         let driver = SocketWriter::new(socket.attachment().clone(), link.clone());
         let writer = Writer::new(write_half, driver, socket.clock().clone(), ping_interval);
-        place.spawn_writer(|place| tasks.spawn(writer.run(place)).abort_handle());
-        tasks.spawn(Reader::new(read_half, read_ahead, socket, link, name, settings).run());
+        slot.spawn_writer(|slot| tasks.spawn(writer.run(slot)).abort_handle());
+        tasks.spawn(Reader::new(read_half, read_ahead, socket, link, info, settings).run());
     }
 }
 
 /// Notifies a client on a new connection that its session can't be resumed. The client is not authenticated,
 /// so the wait for its close ends as soon as the pool needs the capacity.
-pub(super) async fn refuse_recovery(stream: Stream, guest: &Guest) {
+pub(super) async fn refuse_recovery(stream: Stream, pool_handle: &PoolHandle) {
     match stream {
-        Stream::Plain(stream) => refuse_recovery_on(stream, guest).await,
-        Stream::Tls(stream) => refuse_recovery_on(*stream, guest).await,
+        Stream::Plain(stream) => refuse_recovery_on(stream, pool_handle).await,
+        Stream::Tls(stream) => refuse_recovery_on(*stream, pool_handle).await,
     }
 }
 
-async fn refuse_recovery_on(mut stream: impl AsyncRead + AsyncWrite + Unpin, guest: &Guest) {
-    let goodbye = async {
+async fn refuse_recovery_on(mut stream: impl AsyncRead + AsyncWrite + Unpin, pool_handle: &PoolHandle) {
+    let close = async {
         stream.write_all(&frames::close(&Close::RECOVERY_REFUSED)).await?;
         stream.shutdown().await?;
         inbound::drain(&mut stream).await
     };
-    let dismissed = async {
-        if guest.begin_closing() {
-            guest.dismissed().await;
+    let evicted = async {
+        if pool_handle.start_closing() {
+            pool_handle.evicted().await;
         }
     };
     tokio::select! {
         // Send the close frame first, even if the pool is at capacity.
         biased;
         // Errors and timeouts don't matter, because the connection is dropped either way.
-        _ = timeout(CLOSE_WAIT, goodbye) => {}
-        () = dismissed => {}
+        _ = timeout(CLOSE_TIMEOUT, close) => {}
+        () = evicted => {}
     }
 }
 
 /// Awaits `future`, or returns `None` as soon as the writer ends or the socket's partial message is aborted.
 ///
 /// This is not an `async fn`, which would store its arguments twice in every task.
-fn unless_cut<T>(
+fn unless_aborted<T>(
     link: &Link,
     mut future: impl Future<Output = T> + Unpin,
 ) -> impl Future<Output = Option<T>> {
     poll_fn(move |context| {
-        if link.is_over() {
+        if link.should_reader_stop() {
             return Poll::Ready(None);
         }
         if let Poll::Ready(output) = Pin::new(&mut future).poll(context) {
             return Poll::Ready(Some(output));
         }
-        link.poll_over(context).map(|()| None)
+        link.poll_reader_stop(context).map(|()| None)
     })
 }
 
@@ -212,19 +214,19 @@ mod tests {
 
     use super::*;
     use crate::config::Config;
-    use crate::edge::all_sockets::Sockets;
+    use crate::edge::registry::SocketRegistry;
     use crate::engine::{Engine, NewSession};
     use crate::store::MemoryStore;
 
     #[tokio::test(start_paused = true)]
-    async fn the_reader_learns_that_the_writer_is_gone() {
+    async fn the_reader_is_aborted_when_the_writer_ends() {
         let link = Link::new();
         let guard = link.writer_guard();
-        let mut waiting = unless_cut(&link, std::future::pending::<()>());
+        let mut waiting = unless_aborted(&link, std::future::pending::<()>());
         assert!((&mut waiting).now_or_never().is_none());
         drop(guard);
         assert_eq!(waiting.await, None);
-        assert_eq!(unless_cut(&link, std::future::ready(1)).await, None);
+        assert_eq!(unless_aborted(&link, std::future::ready(1)).await, None);
     }
 
     /// Every idle session pays for these futures. Another variable held across an `await` shows up here.
@@ -233,7 +235,7 @@ mod tests {
         let engine = Engine::new(Arc::new(Config::default()), Arc::new(MemoryStore::default()), BootId(1));
         let hub = HubName::new("chat").unwrap();
         let connection_id = ConnectionId::new("c");
-        let new = NewSession {
+        let new_session = NewSession {
             identity: SessionIdentity {
                 connection_id: connection_id.clone(),
                 user_id: None,
@@ -245,27 +247,33 @@ mod tests {
             reconnection_token: None,
             state: None,
         };
-        let socket = engine.hub_to_join(&hub).await.unwrap().open(new).await.unwrap();
+        let socket = engine.get_or_create_hub(&hub).await.unwrap().open(new_session).await.unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let (read_half, write_half) = stream.into_split();
         let settings = Settings {
             encoding: Encoding::Json,
-            publishes_to: None,
+            raw_target: None,
             ping_seconds: 20,
             read_buffer_bytes: 1024,
             message_bytes_max: 1024,
             faults: None,
-            presence: None,
+            permit: None,
         };
         let link = Link::new();
         let driver = SocketWriter::new(socket.attachment().clone(), link.clone());
-        let writer = Writer::new(WriteHalf(write_half), driver, socket.clock().clone(), CLOSE_WAIT);
-        let place = Sockets::new(None).reserve_for_recovery().unwrap();
-        let half_messages = HalfMessages::new(Arc::clone(engine.memory_budget()));
-        let name = Box::new(Name { hub, connection_id, peer: None, counters: Arc::default(), half_messages });
-        let reader = Reader::new(read_half, &[], socket, link, name, settings);
-        let (reader_bytes, writer_bytes) = (size_of_val(&reader.run()), size_of_val(&writer.run(place)));
+        let writer = Writer::new(WriteHalf(write_half), driver, socket.clock().clone(), CLOSE_TIMEOUT);
+        let slot = SocketRegistry::new(None).reserve_for_recovery().unwrap();
+        let partial_messages = PartialMessages::new(Arc::clone(engine.memory_budget()));
+        let info = Box::new(SocketInfo {
+            hub,
+            connection_id,
+            peer: None,
+            counters: Arc::default(),
+            partial_messages,
+        });
+        let reader = Reader::new(read_half, &[], socket, link, info, settings);
+        let (reader_bytes, writer_bytes) = (size_of_val(&reader.run()), size_of_val(&writer.run(slot)));
         // The writer's size includes the hub's clock, which it needs to check message expiry.
         assert!(reader_bytes <= 656 && writer_bytes <= 360, "{reader_bytes}, {writer_bytes}");
     }

@@ -7,7 +7,7 @@ use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use futures_util::FutureExt;
-use oncewire_protocol::driver::socket::{Batch, End, Link, PeerClose, SocketReader, Telling};
+use oncewire_protocol::driver::socket::{Link, NotifyOrder, PeerClose, ReadBatch, ReadEnd, SocketReader};
 use oncewire_protocol::session::PartialCharge;
 use oncewire_protocol::wire::{Close, DecodeError, FrameKind};
 use tokio::io::AsyncRead;
@@ -15,29 +15,29 @@ use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
 use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role};
 use tokio_tungstenite::tungstenite::{Error, Message, WebSocket};
 
-use super::boundary::Boundary;
-use super::ends;
-use super::half_messages::HALF_MESSAGE_BYTES_MIN;
-use super::inbound::{Inbound, drain, frame_reader};
-use super::{Name, Settings, unless_cut};
+use super::boundary::BoundaryTracker;
+use super::end_report;
+use super::inbound::{InboundBuffer, drain, frame_reader};
+use super::partial_messages::PARTIAL_MESSAGE_BYTES_MIN;
+use super::{Settings, SocketInfo, unless_aborted};
 use crate::engine;
 
 /// The maximum number of messages to take from a socket before yielding to other tasks.
-const TURN_MESSAGES_MAX: usize = 64;
+const MESSAGES_PER_YIELD_MAX: usize = 64;
 
 /// Reads frames, has the driver decode them into requests, and submits those to the engine in batches.
 pub(super) struct Reader<R> {
     io: R,
-    websocket: WebSocket<Inbound>,
+    websocket: WebSocket<InboundBuffer>,
     socket: engine::AttachedSocket,
     link: Link,
-    name: Box<Name>,
+    info: Box<SocketInfo>,
     driver: SocketReader,
     /// Detects when the frame reader holds no partial message.
-    boundary: Boundary,
-    /// The memory charge for a partial message of at least `HALF_MESSAGE_BYTES_MIN` bytes.
-    half_message: Option<Box<PartialCharge>>,
-    /// Set if processing of the last read stopped at `TURN_MESSAGES_MAX` messages.
+    boundary: BoundaryTracker,
+    /// The memory charge for a partial message of at least `PARTIAL_MESSAGE_BYTES_MIN` bytes.
+    partial_charge: Option<Box<PartialCharge>>,
+    /// Set if processing of the last read stopped at `MESSAGES_PER_YIELD_MAX` messages.
     has_more_frames: bool,
 }
 
@@ -48,7 +48,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         read_ahead: &[u8],
         socket: engine::AttachedSocket,
         link: Link,
-        name: Box<Name>,
+        info: Box<SocketInfo>,
         settings: Settings,
     ) -> Self {
         let websocket = frame_reader(read_ahead, settings.read_buffer_bytes, settings.message_bytes_max);
@@ -57,10 +57,10 @@ impl<R: AsyncRead + Unpin> Reader<R> {
             websocket,
             socket,
             link,
-            name,
-            driver: SocketReader { encoding: settings.encoding, publishes_to: settings.publishes_to },
-            boundary: Boundary::default(),
-            half_message: None,
+            info,
+            driver: SocketReader { encoding: settings.encoding, raw_target: settings.raw_target },
+            boundary: BoundaryTracker::default(),
+            partial_charge: None,
             has_more_frames: false,
         }
     }
@@ -70,14 +70,14 @@ impl<R: AsyncRead + Unpin> Reader<R> {
     pub(super) fn run(mut self) -> impl Future<Output = ()> {
         async move {
             let _guard = self.link.reader_guard();
-            tracing::debug!(hub = %self.name.hub, connection_id = %self.name.connection_id, "socket attached");
+            tracing::debug!(hub = %self.info.hub, connection_id = %self.info.connection_id, "socket attached");
             let end = self.read().await;
             Box::pin(self.finish(end)).await;
         }
     }
 
-    async fn read(&mut self) -> End {
-        let mut batch = self.take_frames();
+    async fn read(&mut self) -> ReadEnd {
+        let mut batch = self.decode_batch();
         loop {
             if !batch.requests.is_empty() {
                 self.socket.submit(batch.requests).await;
@@ -85,149 +85,153 @@ impl<R: AsyncRead + Unpin> Reader<R> {
             if let Some(end) = batch.end {
                 return end;
             }
-            if self.half_message.is_some() || self.has_more_frames {
+            if self.partial_charge.is_some() || self.has_more_frames {
                 // An aborted partial message is freed only when its task next runs. Yielding limits every
                 // other socket to one read until then. It also keeps a client that sends many small frames
                 // from starving the others.
                 tokio::task::yield_now().await;
             }
-            if !self.may_read().await {
-                return self.stopped();
+            if !self.wait_until_readable().await {
+                return self.interruption_reason();
             }
             let link = self.link.clone();
-            let Some(next) = unless_cut(&link, poll_fn(|context| self.poll_batch(context))).await else {
-                return self.stopped();
+            let Some(next_batch) = unless_aborted(&link, poll_fn(|context| self.poll_batch(context))).await
+            else {
+                return self.interruption_reason();
             };
-            batch = next;
+            batch = next_batch;
         }
     }
 
     /// Returns the reason why reading was interrupted.
-    fn stopped(&self) -> End {
-        if self.link.take_giving_up() { End::GivenUp } else { End::Lost }
+    fn interruption_reason(&self) -> ReadEnd {
+        if self.link.take_abort_request() { ReadEnd::Aborted } else { ReadEnd::Lost }
     }
 
     /// Returns the next batch, from frames left over from the last read or else from one new read.
-    fn poll_batch(&mut self, context: &mut Context<'_>) -> Poll<Batch> {
+    fn poll_batch(&mut self, context: &mut Context<'_>) -> Poll<ReadBatch> {
         if self.has_more_frames {
-            return Poll::Ready(self.take_frames());
+            return Poll::Ready(self.decode_batch());
         }
-        let filled = self.websocket.get_mut().poll_fill(&mut self.io, context);
-        match filled {
+        let result = self.websocket.get_mut().poll_fill(&mut self.io, context);
+        match result {
             Poll::Pending => Poll::Pending,
             Poll::Ready(Ok(1..)) => {
-                self.link.heard();
-                Poll::Ready(self.take_frames())
+                self.link.record_activity();
+                Poll::Ready(self.decode_batch())
             }
-            Poll::Ready(_) => Poll::Ready(Batch { requests: Vec::new(), end: Some(End::Lost) }),
+            Poll::Ready(_) => Poll::Ready(ReadBatch { requests: Vec::new(), end: Some(ReadEnd::Lost) }),
         }
     }
 
-    fn take_frames(&mut self) -> Batch {
-        let mut batch = Batch::default();
+    fn decode_batch(&mut self) -> ReadBatch {
+        let mut batch = ReadBatch::default();
         if !std::mem::take(&mut self.has_more_frames) {
-            self.boundary.follow(self.websocket.get_ref().waiting());
+            self.boundary.advance(self.websocket.get_ref().unread());
         }
-        let mut messages = 0;
+        let mut message_count = 0;
         while batch.end.is_none() {
-            if messages == TURN_MESSAGES_MAX {
+            if message_count == MESSAGES_PER_YIELD_MAX {
                 self.has_more_frames = true;
                 return batch;
             }
-            messages += 1;
+            message_count += 1;
             match self.websocket.read() {
                 Ok(message) => {
-                    self.boundary.note_message(message.len());
-                    self.take(message, &mut batch);
+                    self.boundary.record_message(message.len());
+                    self.handle_message(message, &mut batch);
                 }
                 Err(Error::Io(error)) if error.kind() == ErrorKind::WouldBlock => break,
-                Err(error) => batch.end = Some(self.broken(&error)),
+                Err(error) => batch.end = Some(self.end_from_error(&error)),
             }
         }
         self.websocket.get_mut().clear();
-        self.count_half_message();
-        if batch.end.is_none() && self.boundary.is_end_of_large() {
+        self.update_partial_charge();
+        if batch.end.is_none() && self.boundary.should_recreate_reader() {
             let config = *self.websocket.get_config();
-            self.websocket = WebSocket::from_raw_socket(Inbound::new(&[]), Role::Server, Some(config));
-            self.boundary.forget_buffer();
+            self.websocket = WebSocket::from_raw_socket(InboundBuffer::new(&[]), Role::Server, Some(config));
+            self.boundary.reset_buffer_stats();
         }
         batch
     }
 
     /// Updates the memory charge for the partial message, and aborts the socket if the budget refuses it.
-    fn count_half_message(&mut self) {
-        let bytes = self.boundary.held_bytes();
-        if bytes < HALF_MESSAGE_BYTES_MIN {
-            self.half_message = None;
+    fn update_partial_charge(&mut self) {
+        let bytes = self.boundary.partial_message_bytes();
+        if bytes < PARTIAL_MESSAGE_BYTES_MIN {
+            self.partial_charge = None;
             return;
         }
-        let begin = || Box::new(self.name.half_messages.begin(&self.name, self.socket.user_id(), &self.link));
-        if !self.half_message.get_or_insert_with(begin).set(bytes) {
-            self.link.give_up();
+        let new_charge =
+            || Box::new(self.info.partial_messages.new_charge(&self.info, self.socket.user_id(), &self.link));
+        if !self.partial_charge.get_or_insert_with(new_charge).set(bytes) {
+            self.link.request_abort();
         }
     }
 
     /// Waits until the limits on pending requests and replies allow another read. Returns false if the writer
     /// ends or the partial message is aborted first.
-    async fn may_read(&self) -> bool {
+    async fn wait_until_readable(&self) -> bool {
         let mut ready = pin!(self.socket.ready_to_read());
         if ready.as_mut().now_or_never().is_some() {
             return true;
         }
         self.link.set_reading_paused(true);
-        let is_ready = unless_cut(&self.link, ready).await.is_some();
+        let is_ready = unless_aborted(&self.link, ready).await.is_some();
         self.link.set_reading_paused(false);
         is_ready
     }
 
-    fn take(&self, message: Message, batch: &mut Batch) {
+    fn handle_message(&self, message: Message, batch: &mut ReadBatch) {
         let (kind, data) = match message {
             Message::Text(text) => (FrameKind::Text, Bytes::from(text)),
             Message::Binary(data) => (FrameKind::Binary, data),
-            Message::Ping(content) => return self.link.pong(&content),
+            Message::Ping(content) => return self.link.queue_pong(&content),
             Message::Pong(_) | Message::Frame(_) => return,
             Message::Close(frame) => {
                 batch.end = Some(match frame {
-                    Some(frame) if is_stand_in(&frame) => End::Violation(Close::BROKEN_FRAMING),
-                    frame => End::PeerClosed(PeerClose(frame.map(|frame| frame.code.into()))),
+                    Some(frame) if is_substitute_close_frame(&frame) => {
+                        ReadEnd::Violation(Close::BROKEN_FRAMING)
+                    }
+                    frame => ReadEnd::PeerClosed(PeerClose(frame.map(|frame| frame.code.into()))),
                 });
                 return;
             }
         };
-        tracing::trace!(connection_id = %self.name.connection_id, bytes = data.len(), "message received");
-        if let Err(error) = self.driver.take(self.socket.attachment(), kind, &data, batch) {
-            tracing::debug!(connection_id = %self.name.connection_id, %error, "message refused");
+        tracing::trace!(connection_id = %self.info.connection_id, bytes = data.len(), "message received");
+        if let Err(error) = self.driver.decode_into(self.socket.attachment(), kind, &data, batch) {
+            tracing::debug!(connection_id = %self.info.connection_id, %error, "message refused");
         }
     }
 
-    fn broken(&self, error: &Error) -> End {
+    fn end_from_error(&self, error: &Error) -> ReadEnd {
         match error {
-            Error::Capacity(_) => End::Violation(Close::MESSAGE_TOO_LARGE),
-            Error::Utf8(_) => End::Violation(DecodeError::NotAMessage.close(self.driver.encoding)),
-            Error::Protocol(_) => End::Violation(Close::BROKEN_FRAMING),
-            _ => End::Lost,
+            Error::Capacity(_) => ReadEnd::Violation(Close::MESSAGE_TOO_LARGE),
+            Error::Utf8(_) => ReadEnd::Violation(DecodeError::Malformed.close(self.driver.encoding)),
+            Error::Protocol(_) => ReadEnd::Violation(Close::BROKEN_FRAMING),
+            _ => ReadEnd::Lost,
         }
     }
 
-    async fn finish(mut self, end: End) {
+    async fn finish(mut self, end: ReadEnd) {
         let user = self.socket.user_id().map(|user| user.as_str());
-        ends::tell(&self.name, user, end, self.link.gateway_end());
+        end_report::report(&self.info, user, end, self.link.gateway_end());
         // Free the read buffers now, because closing can take a while.
-        self.half_message = None;
-        self.websocket = WebSocket::from_raw_socket(Inbound::new(&[]), Role::Server, None);
-        self.link.take_giving_up();
-        if end == End::GivenUp {
-            self.name.half_messages.tell(&self.name, user);
+        self.partial_charge = None;
+        self.websocket = WebSocket::from_raw_socket(InboundBuffer::new(&[]), Role::Server, None);
+        self.link.take_abort_request();
+        if end == ReadEnd::Aborted {
+            self.info.partial_messages.log_abort(&self.info, user);
         }
-        let (end, telling) = end.begin(self.socket.attachment(), &self.link);
-        match telling {
-            Telling::Now => self.socket.close(end).await,
-            Telling::BeforeTheRest => {
+        let (end, notify_timing) = end.start_close(self.socket.attachment(), &self.link);
+        match notify_timing {
+            NotifyOrder::Immediately => self.socket.close(end).await,
+            NotifyOrder::BeforeDrain => {
                 self.socket.close(end).await;
-                unless_cut(&self.link, pin!(drain(&mut self.io))).await;
+                unless_aborted(&self.link, pin!(drain(&mut self.io))).await;
             }
-            Telling::BehindTheRest => {
-                unless_cut(&self.link, pin!(drain(&mut self.io))).await;
+            NotifyOrder::AfterDrain => {
+                unless_aborted(&self.link, pin!(drain(&mut self.io))).await;
                 self.socket.close(end).await;
             }
         }
@@ -236,6 +240,6 @@ impl<R: AsyncRead + Unpin> Reader<R> {
 
 /// Returns true for the frame that tungstenite substitutes for a close frame with a forbidden code (RFC 6455,
 /// section 7.4). A client could send the same frame itself, but is then closing anyway.
-fn is_stand_in(frame: &CloseFrame) -> bool {
+fn is_substitute_close_frame(frame: &CloseFrame) -> bool {
     frame.code == CloseCode::Protocol && frame.reason == "Protocol violation"
 }

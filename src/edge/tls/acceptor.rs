@@ -14,9 +14,9 @@ use tokio_rustls::rustls::version::{TLS12, TLS13};
 use tokio_rustls::rustls::{ServerConfig, ServerConnection};
 
 use super::certificate::CertificateError;
-use super::clients::{self, ClientCertificate, OfAnybody};
+use super::client_auth::{self, AnyIssuerVerifier, ClientCertificate};
 use super::{Stream, TlsError};
-use crate::reload::{Reloaded, Watch};
+use crate::reload::{Reloadable, Watcher};
 
 /// The only ALPN protocol offered, because the WebSocket upgrade is an HTTP/1.1 feature.
 const ALPN_HTTP_1_1: &[u8] = b"http/1.1";
@@ -32,10 +32,10 @@ pub(in crate::edge) struct Acceptor(Arc<RwLock<Arc<ServerConfig>>>);
 impl Acceptor {
     /// Creates an acceptor that does not request client certificates.
     pub(super) fn new(
-        shown: Arc<dyn ResolvesServerCert>,
+        resolver: Arc<dyn ResolvesServerCert>,
         provider: Arc<CryptoProvider>,
     ) -> Result<Self, TlsError> {
-        Ok(Self(Arc::new(RwLock::new(settings(shown, provider, Arc::new(NoClientAuth))?))))
+        Ok(Self(Arc::new(RwLock::new(build_server_config(resolver, provider, Arc::new(NoClientAuth))?))))
     }
 
     /// Performs the handshake. Returns the TLS stream and the client's certificate, if it sent one.
@@ -46,32 +46,38 @@ impl Acceptor {
         &self,
         stream: TcpStream,
     ) -> io::Result<(Stream, Option<ClientCertificate>)> {
-        let bounded = |session: &mut ServerConnection| session.set_buffer_limit(Some(UNSENT_BYTES_MAX));
+        let limit_buffer = |session: &mut ServerConnection| session.set_buffer_limit(Some(UNSENT_BYTES_MAX));
         let acceptor = TlsAcceptor::from(Arc::clone(&self.0.read()));
-        let stream = acceptor.accept_with(stream, bounded).await?;
+        let stream = acceptor.accept_with(stream, limit_buffer).await?;
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
-        let certificate = chain.first().map(|own| ClientCertificate(own.as_ref().into()));
+        let certificate = chain.first().map(|leaf| ClientCertificate(leaf.as_ref().into()));
         Ok((stream, certificate))
     }
 
     /// Makes future handshakes request a client certificate and accept any issuer.
-    pub(super) fn ask_anybody(&self) -> Result<(), TlsError> {
-        self.ask(Arc::new(OfAnybody(self.provider().signature_verification_algorithms)))
+    pub(super) fn request_any_client_cert(&self) -> Result<(), TlsError> {
+        self.set_client_verifier(Arc::new(AnyIssuerVerifier(
+            self.provider().signature_verification_algorithms,
+        )))
     }
 
     /// Makes future handshakes request a client certificate issued by a CA in `file`. Returns the watcher
     /// that reloads the file.
-    pub(super) fn ask_for(&self, file: PathBuf, is_required: bool) -> Result<Watch<Authorities>, TlsError> {
-        let mut authorities = Authorities { acceptor: self.clone(), file, is_required };
-        let pem = authorities.read()?;
-        authorities.take(pem.clone())?;
-        Ok(Watch::new(authorities, Some(pem)))
+    pub(super) fn request_client_cert_from_ca(
+        &self,
+        file: PathBuf,
+        is_required: bool,
+    ) -> Result<Watcher<ClientCaFile>, TlsError> {
+        let mut ca_file = ClientCaFile { acceptor: self.clone(), file, is_required };
+        let pem = ca_file.read()?;
+        ca_file.apply(pem.clone())?;
+        Ok(Watcher::new(ca_file, Some(pem)))
     }
 
-    fn ask(&self, clients: Arc<dyn ClientCertVerifier>) -> Result<(), TlsError> {
-        let shown = Arc::clone(&self.0.read().cert_resolver);
-        let settings = settings(shown, self.provider(), clients)?;
-        *self.0.write() = settings;
+    fn set_client_verifier(&self, verifier: Arc<dyn ClientCertVerifier>) -> Result<(), TlsError> {
+        let resolver = Arc::clone(&self.0.read().cert_resolver);
+        let config = build_server_config(resolver, self.provider(), verifier)?;
+        *self.0.write() = config;
         Ok(())
     }
 
@@ -80,19 +86,19 @@ impl Acceptor {
     }
 }
 
-fn settings(
-    shown: Arc<dyn ResolvesServerCert>,
+fn build_server_config(
+    resolver: Arc<dyn ResolvesServerCert>,
     provider: Arc<CryptoProvider>,
-    clients: Arc<dyn ClientCertVerifier>,
+    verifier: Arc<dyn ClientCertVerifier>,
 ) -> Result<Arc<ServerConfig>, TlsError> {
-    let asks = clients.offer_client_auth();
+    let requests_client_cert = verifier.offer_client_auth();
     let mut config = ServerConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&TLS13, &TLS12])
         .map_err(TlsError::Setup)?
-        .with_client_cert_verifier(clients)
-        .with_cert_resolver(shown);
+        .with_client_cert_verifier(verifier)
+        .with_cert_resolver(resolver);
     config.alpn_protocols = vec![ALPN_HTTP_1_1.to_vec()];
-    if asks {
+    if requests_client_cert {
         // Disable resumption. A resumed session is not verified again and gets a new ticket, so its client
         // certificate would never expire.
         config.session_storage = Arc::new(NoServerSessionStorage {});
@@ -104,32 +110,32 @@ fn settings(
 }
 
 /// The reloadable CA file that `tls_client_ca` names.
-pub(super) struct Authorities {
+pub(super) struct ClientCaFile {
     acceptor: Acceptor,
     file: PathBuf,
     is_required: bool,
 }
 
-impl Reloaded for Authorities {
+impl Reloadable for ClientCaFile {
     type Contents = Vec<u8>;
     type Error = TlsError;
 
     fn read(&self) -> Result<Vec<u8>, TlsError> {
         let unreadable = |source| CertificateError::Unreadable { path: self.file.clone(), source };
-        std::fs::read(&self.file).map_err(unreadable).map_err(TlsError::ClientAuthorities)
+        std::fs::read(&self.file).map_err(unreadable).map_err(TlsError::ClientCa)
     }
 
-    fn bytes(pem: &Vec<u8>) -> Vec<&[u8]> {
+    fn file_bytes(pem: &Vec<u8>) -> Vec<&[u8]> {
         vec![pem]
     }
 
-    fn take(&mut self, pem: Vec<u8>) -> Result<bool, TlsError> {
-        let clients = clients::of_authorities(&pem, &self.file, self.is_required, self.acceptor.provider());
-        self.acceptor.ask(clients.map_err(TlsError::ClientAuthorities)?)?;
+    fn apply(&mut self, pem: Vec<u8>) -> Result<bool, TlsError> {
+        let verifier = client_auth::ca_verifier(&pem, &self.file, self.is_required, self.acceptor.provider());
+        self.acceptor.set_client_verifier(verifier.map_err(TlsError::ClientCa)?)?;
         Ok(true)
     }
 
-    fn log_taken(&self) {
+    fn log_applied(&self) {
         tracing::info!("the new tls_client_ca is used from now on");
     }
 

@@ -2,7 +2,7 @@
 
 mod acceptor;
 mod certificate;
-mod clients;
+mod client_auth;
 mod reload;
 mod self_signed;
 
@@ -19,10 +19,10 @@ use tokio_rustls::server::TlsStream;
 use url::Url;
 
 pub(super) use acceptor::Acceptor;
-use acceptor::Authorities;
+use acceptor::ClientCaFile;
 pub use certificate::CertificateError;
-pub(super) use clients::ClientCertificate;
-use reload::{Files, Pair, Shown, Watch};
+pub(super) use client_auth::ClientCertificate;
+use reload::{CertificatePaths, CertificateReloader, CertificateResolver, CertificateWatcher};
 pub use self_signed::CERTIFICATE_FILE as SELF_SIGNED_CERTIFICATE_FILE;
 
 use crate::config::ClientCertificates;
@@ -35,7 +35,7 @@ pub enum TlsError {
     Certificate(#[from] CertificateError),
     /// The CA file for client certificates can't be used.
     #[error("tls_client_ca: {0}")]
-    ClientAuthorities(CertificateError),
+    ClientCa(CertificateError),
     /// A self-signed certificate can't be generated.
     #[error("can't make a certificate: {0}")]
     SelfSigned(rcgen::Error),
@@ -58,8 +58,8 @@ pub(super) type Stream = TlsStream<TcpStream>;
 /// The TLS setup of a listener: its acceptor and the watchers that reload its files.
 pub struct Tls {
     acceptor: Acceptor,
-    authorities: Option<crate::reload::Watch<Authorities>>,
-    watch: Option<Watch>,
+    client_ca_watcher: Option<crate::reload::Watcher<ClientCaFile>>,
+    certificate_watcher: Option<CertificateWatcher>,
 }
 
 impl Tls {
@@ -69,12 +69,21 @@ impl Tls {
     /// Fails if a file can't be read or its contents are not usable.
     pub fn from_files(certificate: &Path, key: &Path) -> Result<Self, TlsError> {
         let provider = Arc::new(ring::default_provider());
-        let contents = certificate::contents(certificate, key)?;
-        let shown = Arc::new(Shown::new(certificate::parse(&contents, certificate, key, &provider)?));
-        let files = Files { certificate: certificate.to_owned(), key: key.to_owned() };
-        let pair = Pair { files, shown: Arc::clone(&shown), provider: Arc::clone(&provider) };
-        let watch = Watch::new(pair, Some(contents));
-        Ok(Self { acceptor: Acceptor::new(shown, provider)?, authorities: None, watch: Some(watch) })
+        let contents = certificate::read_files(certificate, key)?;
+        let resolver =
+            Arc::new(CertificateResolver::new(certificate::parse(&contents, certificate, key, &provider)?));
+        let files = CertificatePaths { certificate: certificate.to_owned(), key: key.to_owned() };
+        let reloader = CertificateReloader {
+            paths: files,
+            resolver: Arc::clone(&resolver),
+            provider: Arc::clone(&provider),
+        };
+        let watcher = CertificateWatcher::new(reloader, Some(contents));
+        Ok(Self {
+            acceptor: Acceptor::new(resolver, provider)?,
+            client_ca_watcher: None,
+            certificate_watcher: Some(watcher),
+        })
     }
 
     /// Uses a self-signed certificate for localhost and the hosts of `public_urls`. If `directory` is given,
@@ -84,30 +93,33 @@ impl Tls {
     /// Fails if the certificate can't be generated or saved.
     pub fn self_signed(directory: Option<&Path>, public_urls: &[Url]) -> Result<Self, TlsError> {
         let provider = Arc::new(ring::default_provider());
-        let shown = self_signed::keep(directory, public_urls, SystemTime::now(), &provider)?;
+        let certified_key =
+            self_signed::load_or_generate(directory, public_urls, SystemTime::now(), &provider)?;
         Ok(Self {
-            acceptor: Acceptor::new(Arc::new(Shown::new(shown)), provider)?,
-            authorities: None,
-            watch: None,
+            acceptor: Acceptor::new(Arc::new(CertificateResolver::new(certified_key)), provider)?,
+            client_ca_watcher: None,
+            certificate_watcher: None,
         })
     }
 
-    /// Requests client certificates issued by the CAs in the file `authorities`. `Optional` without a file
+    /// Requests client certificates issued by the CAs in the file `client_ca_watcher`. `Optional` without a file
     /// accepts any certificate.
     ///
     /// # Errors
     /// Fails if the file is needed and can't be used.
-    pub fn asking_clients(
+    pub fn with_client_auth(
         mut self,
         mode: ClientCertificates,
-        authorities: Option<&Path>,
+        ca_file: Option<&Path>,
     ) -> Result<Self, TlsError> {
-        match (mode, authorities) {
+        match (mode, ca_file) {
             (ClientCertificates::Off, _) => {}
-            (ClientCertificates::Optional, None) => self.acceptor.ask_anybody()?,
+            (ClientCertificates::Optional, None) => self.acceptor.request_any_client_cert()?,
             (_, file) => {
                 let file = file.map(Path::to_owned).unwrap_or_default();
-                self.authorities = Some(self.acceptor.ask_for(file, mode == ClientCertificates::Required)?);
+                self.client_ca_watcher = Some(
+                    self.acceptor.request_client_cert_from_ca(file, mode == ClientCertificates::Required)?,
+                );
             }
         }
         Ok(self)
@@ -115,8 +127,8 @@ impl Tls {
 
     /// Returns the acceptor, and a future that must be polled for changed files to be reloaded.
     pub(super) fn into_parts(self) -> (Acceptor, impl Future<Output: Send> + Send) {
-        let certificate = OptionFuture::from(self.watch.map(Watch::run));
-        let authorities = OptionFuture::from(self.authorities.map(|watch| watch.run()));
-        (self.acceptor, join(certificate, authorities))
+        let certificate_reload = OptionFuture::from(self.certificate_watcher.map(CertificateWatcher::run));
+        let client_ca_reload = OptionFuture::from(self.client_ca_watcher.map(|watcher| watcher.run()));
+        (self.acceptor, join(certificate_reload, client_ca_reload))
     }
 }

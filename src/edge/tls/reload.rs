@@ -8,20 +8,20 @@ use tokio_rustls::rustls::crypto::CryptoProvider;
 use tokio_rustls::rustls::server::{ClientHello, ResolvesServerCert};
 use tokio_rustls::rustls::sign::CertifiedKey;
 
-use super::certificate::{self, CertificateError, Contents};
-use crate::reload::{self, Reloaded};
+use super::certificate::{self, CertificateError, PemFiles};
+use crate::reload::{self, Reloadable};
 
 /// The server certificate that new handshakes present.
 #[derive(Debug)]
-pub(super) struct Shown(RwLock<Arc<CertifiedKey>>);
+pub(super) struct CertificateResolver(RwLock<Arc<CertifiedKey>>);
 
-impl Shown {
-    pub(super) fn new(pair: CertifiedKey) -> Self {
-        Self(RwLock::new(Arc::new(pair)))
+impl CertificateResolver {
+    pub(super) fn new(certified_key: CertifiedKey) -> Self {
+        Self(RwLock::new(Arc::new(certified_key)))
     }
 }
 
-impl ResolvesServerCert for Shown {
+impl ResolvesServerCert for CertificateResolver {
     fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         Some(Arc::clone(&self.0.read()))
     }
@@ -29,41 +29,41 @@ impl ResolvesServerCert for Shown {
 
 /// The paths of a certificate and its key.
 #[derive(Debug, Clone)]
-pub(super) struct Files {
+pub(super) struct CertificatePaths {
     pub certificate: PathBuf,
     pub key: PathBuf,
 }
 
 /// Polls the certificate and key files for changes.
-pub(in crate::edge) type Watch = reload::Watch<Pair>;
+pub(in crate::edge) type CertificateWatcher = reload::Watcher<CertificateReloader>;
 
 /// A reloadable certificate and key: their files and the copy in use.
-pub(in crate::edge) struct Pair {
-    pub(super) files: Files,
-    pub(super) shown: Arc<Shown>,
+pub(in crate::edge) struct CertificateReloader {
+    pub(super) paths: CertificatePaths,
+    pub(super) resolver: Arc<CertificateResolver>,
     pub(super) provider: Arc<CryptoProvider>,
 }
 
-impl Reloaded for Pair {
-    type Contents = Contents;
+impl Reloadable for CertificateReloader {
+    type Contents = PemFiles;
     type Error = CertificateError;
 
-    fn read(&self) -> Result<Contents, CertificateError> {
-        certificate::contents(&self.files.certificate, &self.files.key)
+    fn read(&self) -> Result<PemFiles, CertificateError> {
+        certificate::read_files(&self.paths.certificate, &self.paths.key)
     }
 
-    fn bytes(contents: &Contents) -> Vec<&[u8]> {
+    fn file_bytes(contents: &PemFiles) -> Vec<&[u8]> {
         vec![&contents.certificate, &contents.key]
     }
 
-    fn take(&mut self, contents: Contents) -> Result<bool, CertificateError> {
-        let Files { certificate, key } = &self.files;
-        let pair = certificate::parse(&contents, certificate, key, &self.provider)?;
-        *self.shown.0.write() = Arc::new(pair);
+    fn apply(&mut self, contents: PemFiles) -> Result<bool, CertificateError> {
+        let CertificatePaths { certificate, key } = &self.paths;
+        let certified_key = certificate::parse(&contents, certificate, key, &self.provider)?;
+        *self.resolver.0.write() = Arc::new(certified_key);
         Ok(true)
     }
 
-    fn log_taken(&self) {
+    fn log_applied(&self) {
         tracing::info!("a new certificate is shown from now on");
     }
 
@@ -84,43 +84,44 @@ mod tests {
     use crate::reload::Outcome;
 
     /// Returns a new certificate and its key, in PEM.
-    fn pair() -> (String, String) {
-        let made = generate_simple_self_signed(["localhost".to_owned()]).unwrap();
-        (made.cert.pem(), made.signing_key.serialize_pem())
+    fn generate_pair() -> (String, String) {
+        let generated = generate_simple_self_signed(["localhost".to_owned()]).unwrap();
+        (generated.cert.pem(), generated.signing_key.serialize_pem())
     }
 
-    struct Bench {
+    struct Fixture {
         directory: tempfile::TempDir,
-        watch: Watch,
+        watcher: CertificateWatcher,
     }
 
-    impl Bench {
+    impl Fixture {
         /// Creates symlinked files, as Kubernetes mounts them: `now` points to the current version's
         /// directory.
         fn new() -> Self {
             let directory = tempfile::tempdir().unwrap();
-            publish(directory.path(), "1", &pair());
+            publish(directory.path(), "1", &generate_pair());
             for name in ["cert.pem", "key.pem"] {
                 std::os::unix::fs::symlink(Path::new("now").join(name), directory.path().join(name)).unwrap();
             }
-            let files = Files {
+            let paths = CertificatePaths {
                 certificate: directory.path().join("cert.pem"),
                 key: directory.path().join("key.pem"),
             };
             let provider = Arc::new(ring::default_provider());
-            let contents = certificate::contents(&files.certificate, &files.key).unwrap();
-            let parsed = certificate::parse(&contents, &files.certificate, &files.key, &provider).unwrap();
-            let pair = Pair { files, shown: Arc::new(Shown::new(parsed)), provider };
-            let watch = Watch::new(pair, Some(contents));
-            Self { directory, watch }
+            let contents = certificate::read_files(&paths.certificate, &paths.key).unwrap();
+            let parsed = certificate::parse(&contents, &paths.certificate, &paths.key, &provider).unwrap();
+            let reloader =
+                CertificateReloader { paths, resolver: Arc::new(CertificateResolver::new(parsed)), provider };
+            let watcher = CertificateWatcher::new(reloader, Some(contents));
+            Self { directory, watcher }
         }
 
         fn write(&self, name: &str, text: &str) {
             fs::write(self.directory.path().join(name), text).unwrap();
         }
 
-        fn shown(&self) -> Vec<u8> {
-            self.watch.reloaded().shown.0.read().cert[0].to_vec()
+        fn current_certificate(&self) -> Vec<u8> {
+            self.watcher.target().resolver.0.read().cert[0].to_vec()
         }
     }
 
@@ -134,49 +135,50 @@ mod tests {
     }
 
     #[test]
-    fn what_has_not_changed_is_not_loaded_again() {
-        let mut bench = Bench::new();
-        let shown = bench.shown();
-        let again = fs::read(bench.directory.path().join("cert.pem")).unwrap();
-        fs::write(bench.directory.path().join("cert.pem"), again).unwrap();
-        assert!(matches!(bench.watch.look(), Outcome::Nothing));
-        assert_eq!(bench.shown(), shown);
+    fn unchanged_files_are_not_reloaded() {
+        let mut fixture = Fixture::new();
+        let original = fixture.current_certificate();
+        let again = fs::read(fixture.directory.path().join("cert.pem")).unwrap();
+        fs::write(fixture.directory.path().join("cert.pem"), again).unwrap();
+        assert!(matches!(fixture.watcher.poll(), Outcome::Unchanged));
+        assert_eq!(fixture.current_certificate(), original);
     }
 
     #[test]
-    fn a_link_that_points_elsewhere_is_followed_and_so_is_a_file_written_over() {
-        let mut bench = Bench::new();
-        let first = bench.shown();
-        publish(bench.directory.path(), "2", &pair());
-        assert!(matches!(bench.watch.look(), Outcome::Taken));
-        let second = bench.shown();
+    fn a_changed_symlink_and_an_overwritten_file_are_both_reloaded() {
+        let mut fixture = Fixture::new();
+        let first = fixture.current_certificate();
+        publish(fixture.directory.path(), "2", &generate_pair());
+        assert!(matches!(fixture.watcher.poll(), Outcome::Applied));
+        let second = fixture.current_certificate();
         assert_ne!(second, first);
-        let (certificate, key) = pair();
-        bench.write("cert.pem", &certificate);
+        let (certificate, key) = generate_pair();
+        fixture.write("cert.pem", &certificate);
         // The files don't match between the two writes. That must not be reported.
-        assert!(matches!(bench.watch.look(), Outcome::Nothing));
-        assert_eq!(bench.shown(), second);
-        bench.write("key.pem", &key);
-        assert!(matches!(bench.watch.look(), Outcome::Taken));
-        assert_ne!(bench.shown(), second);
+        assert!(matches!(fixture.watcher.poll(), Outcome::Unchanged));
+        assert_eq!(fixture.current_certificate(), second);
+        fixture.write("key.pem", &key);
+        assert!(matches!(fixture.watcher.poll(), Outcome::Applied));
+        assert_ne!(fixture.current_certificate(), second);
     }
 
     #[test]
-    fn what_cannot_be_used_is_told_once_and_the_old_pair_stays() {
-        let mut bench = Bench::new();
-        let shown = bench.shown();
+    fn invalid_files_are_reported_once_and_the_old_certificate_stays() {
+        let mut fixture = Fixture::new();
+        let original = fixture.current_certificate();
         for bad in ["garbage", "-----BEGIN PRIVATE KEY-----\nAAAA\n-----END PRIVATE KEY-----\n"] {
-            bench.write("key.pem", bad);
-            let told: Vec<_> = (0..5).map(|_| matches!(bench.watch.look(), Outcome::Refused(_))).collect();
-            assert_eq!(told, [false, true, false, false, false]);
+            fixture.write("key.pem", bad);
+            let refusals: Vec<_> =
+                (0..5).map(|_| matches!(fixture.watcher.poll(), Outcome::Refused(_))).collect();
+            assert_eq!(refusals, [false, true, false, false, false]);
         }
-        fs::remove_file(bench.directory.path().join("cert.pem")).unwrap();
-        assert!(matches!(bench.watch.look(), Outcome::Nothing));
-        assert!(matches!(bench.watch.look(), Outcome::Refused(CertificateError::Unreadable { .. })));
-        assert_eq!(bench.shown(), shown);
-        let (certificate, key) = pair();
-        bench.write("cert.pem", &certificate);
-        bench.write("key.pem", &key);
-        assert!(matches!(bench.watch.look(), Outcome::Taken));
+        fs::remove_file(fixture.directory.path().join("cert.pem")).unwrap();
+        assert!(matches!(fixture.watcher.poll(), Outcome::Unchanged));
+        assert!(matches!(fixture.watcher.poll(), Outcome::Refused(CertificateError::Unreadable { .. })));
+        assert_eq!(fixture.current_certificate(), original);
+        let (certificate, key) = generate_pair();
+        fixture.write("cert.pem", &certificate);
+        fixture.write("key.pem", &key);
+        assert!(matches!(fixture.watcher.poll(), Outcome::Applied));
     }
 }

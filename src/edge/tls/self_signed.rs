@@ -13,14 +13,14 @@ use tokio_rustls::rustls::sign::CertifiedKey;
 use url::{Host, Url};
 
 use super::TlsError;
-use super::certificate::{self, Contents};
+use super::certificate::{self, PemFiles};
 
 /// The file with the certificate and its private key. Only its owner can read it.
-const PAIR_FILE: &str = "self-signed.pem";
+const KEY_AND_CERTIFICATE_FILE: &str = "self-signed.pem";
 /// A copy of the certificate in the data directory, for clients to trust.
 pub const CERTIFICATE_FILE: &str = "self-signed-certificate.pem";
 /// The suffix of a file until it is completely written.
-const UNFINISHED_SUFFIX: &str = ".unfinished";
+const TEMP_SUFFIX: &str = ".unfinished";
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// The validity period of a certificate.
@@ -28,55 +28,56 @@ const VALIDITY: Duration = Duration::from_secs(365 * DAY.as_secs());
 /// A certificate with no more than this time left is replaced at the next start.
 const VALIDITY_LEFT_MIN: Duration = Duration::from_secs(30 * DAY.as_secs());
 /// Certificates are backdated by this much, because client clocks may be slow.
-const VALID_BEFORE: Duration = DAY;
+const BACKDATE: Duration = DAY;
 
-/// Prefixes of the two metadata lines at the top of `PAIR_FILE`, before the key and the certificate.
-const NAMES_LINE: &str = "names: ";
-const GOOD_UNTIL_LINE: &str = "good until (Unix seconds): ";
+/// Prefixes of the two metadata lines at the top of `KEY_AND_CERTIFICATE_FILE`, before the key and the certificate.
+const NAMES_PREFIX: &str = "names: ";
+const EXPIRY_PREFIX: &str = "good until (Unix seconds): ";
 
 const CERTIFICATE_BEGIN: &str = "-----BEGIN CERTIFICATE-----";
 
 /// Returns the certificate stored in `directory`. Generates a new one if it is missing, has different names
 /// or is about to expire, and on every call if there is no directory. It covers localhost and the hosts of
 /// `public_urls`.
-pub(super) fn keep(
+pub(super) fn load_or_generate(
     directory: Option<&Path>,
     public_urls: &[Url],
     now: SystemTime,
     provider: &CryptoProvider,
 ) -> Result<CertifiedKey, TlsError> {
-    let names = names(public_urls);
+    let names = subject_names(public_urls);
     let parse = |pem: &str, path: &Path| {
-        let contents = Contents { certificate: pem.as_bytes().to_vec(), key: pem.as_bytes().to_vec() };
+        let contents = PemFiles { certificate: pem.as_bytes().to_vec(), key: pem.as_bytes().to_vec() };
         certificate::parse(&contents, path, path, provider)
     };
     let Some(directory) = directory else {
         tracing::info!(?names, "made a self-signed certificate, which goes with this process");
-        return Ok(parse(&make(&names, now)?, Path::new(PAIR_FILE))?);
+        return Ok(parse(&generate(&names, now)?, Path::new(KEY_AND_CERTIFICATE_FILE))?);
     };
-    let path = directory.join(PAIR_FILE);
-    let kept = fs::read_to_string(&path).ok().filter(|pem| is_good(pem, &names, now));
-    let (pem, pair) = match kept.and_then(|pem| parse(&pem, &path).ok().map(|pair| (pem, pair))) {
-        Some(kept) => kept,
-        None => {
-            let pem = make(&names, now)?;
-            write(&path, &pem, 0o600)?;
-            let pair = parse(&pem, &path)?;
-            (pem, pair)
-        }
-    };
-    let shared = directory.join(CERTIFICATE_FILE);
+    let path = directory.join(KEY_AND_CERTIFICATE_FILE);
+    let stored = fs::read_to_string(&path).ok().filter(|pem| is_reusable(pem, &names, now));
+    let (pem, certified_key) =
+        match stored.and_then(|pem| parse(&pem, &path).ok().map(|certified_key| (pem, certified_key))) {
+            Some(stored) => stored,
+            None => {
+                let pem = generate(&names, now)?;
+                write_atomically(&path, &pem, 0o600)?;
+                let certified_key = parse(&pem, &path)?;
+                (pem, certified_key)
+            }
+        };
+    let certificate_path = directory.join(CERTIFICATE_FILE);
     let certificate = &pem[pem.find(CERTIFICATE_BEGIN).unwrap_or(pem.len())..];
-    if fs::read_to_string(&shared).ok().as_deref() != Some(certificate) {
-        write(&shared, certificate, 0o644)?;
+    if fs::read_to_string(&certificate_path).ok().as_deref() != Some(certificate) {
+        write_atomically(&certificate_path, certificate, 0o644)?;
     }
-    tracing::info!(?names, certificate = %shared.display(), "clients have to trust the self-signed certificate");
-    Ok(pair)
+    tracing::info!(?names, certificate = %certificate_path.display(), "clients have to trust the self-signed certificate");
+    Ok(certified_key)
 }
 
 /// Returns the host names and addresses that the certificate must cover.
-fn names(public_urls: &[Url]) -> Vec<String> {
-    let machine = ["localhost".to_owned(), Ipv4Addr::LOCALHOST.to_string(), Ipv6Addr::LOCALHOST.to_string()];
+fn subject_names(public_urls: &[Url]) -> Vec<String> {
+    let loopback = ["localhost".to_owned(), Ipv4Addr::LOCALHOST.to_string(), Ipv6Addr::LOCALHOST.to_string()];
     let public = public_urls.iter().filter_map(|url| {
         Some(match url.host()? {
             Host::Domain(name) => name.to_owned(),
@@ -85,7 +86,7 @@ fn names(public_urls: &[Url]) -> Vec<String> {
         })
     });
     let mut names = Vec::new();
-    for name in machine.into_iter().chain(public) {
+    for name in loopback.into_iter().chain(public) {
         if !names.contains(&name) {
             names.push(name);
         }
@@ -93,58 +94,58 @@ fn names(public_urls: &[Url]) -> Vec<String> {
     names
 }
 
-/// Generates a key and its certificate, and returns them as the contents of `PAIR_FILE`.
-fn make(names: &[String], now: SystemTime) -> Result<String, TlsError> {
-    let good_until = now + VALIDITY;
+/// Generates a key and its certificate, and returns them as the contents of `KEY_AND_CERTIFICATE_FILE`.
+fn generate(names: &[String], now: SystemTime) -> Result<String, TlsError> {
+    let expires_at = now + VALIDITY;
     let key = KeyPair::generate().map_err(TlsError::SelfSigned)?;
     let mut params = CertificateParams::new(names).map_err(TlsError::SelfSigned)?;
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, "Oncewire, self-signed");
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
-    params.not_before = (now - VALID_BEFORE).into();
-    params.not_after = good_until.into();
+    params.not_before = (now - BACKDATE).into();
+    params.not_after = expires_at.into();
     let certificate = params.self_signed(&key).map_err(TlsError::SelfSigned)?;
     Ok(format!(
-        "{NAMES_LINE}{}\n{GOOD_UNTIL_LINE}{}\n{}{}",
+        "{NAMES_PREFIX}{}\n{EXPIRY_PREFIX}{}\n{}{}",
         names.join(" "),
-        unix_seconds(good_until),
+        unix_seconds(expires_at),
         key.serialize_pem(),
         certificate.pem()
     ))
 }
 
 /// Returns true if `pem` is for exactly these names and is valid for more than `VALIDITY_LEFT_MIN`.
-fn is_good(pem: &str, names: &[String], now: SystemTime) -> bool {
+fn is_reusable(pem: &str, names: &[String], now: SystemTime) -> bool {
     let mut lines = pem.lines();
-    let is_for_names =
-        lines.next().and_then(|line| line.strip_prefix(NAMES_LINE)) == Some(names.join(" ").as_str());
-    let good_until: Option<u64> =
-        lines.next().and_then(|line| line.strip_prefix(GOOD_UNTIL_LINE)?.parse().ok());
-    is_for_names && good_until.is_some_and(|until| unix_seconds(now + VALIDITY_LEFT_MIN) < until)
+    let has_same_names =
+        lines.next().and_then(|line| line.strip_prefix(NAMES_PREFIX)) == Some(names.join(" ").as_str());
+    let expires_at: Option<u64> =
+        lines.next().and_then(|line| line.strip_prefix(EXPIRY_PREFIX)?.parse().ok());
+    has_same_names && expires_at.is_some_and(|expires_at| unix_seconds(now + VALIDITY_LEFT_MIN) < expires_at)
 }
 
 /// Replaces a file atomically and durably.
-fn write(path: &Path, text: &str, mode: u32) -> Result<(), TlsError> {
-    let mut unfinished = path.as_os_str().to_owned();
-    unfinished.push(UNFINISHED_SUFFIX);
-    let unfinished = PathBuf::from(unfinished);
+fn write_atomically(path: &Path, text: &str, mode: u32) -> Result<(), TlsError> {
+    let mut temp_path = path.as_os_str().to_owned();
+    temp_path.push(TEMP_SUFFIX);
+    let temp_path = PathBuf::from(temp_path);
     let write = || {
         // A temporary file left by an interrupted write may have different permissions.
-        match fs::remove_file(&unfinished) {
+        match fs::remove_file(&temp_path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
         }
-        let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&unfinished)?;
+        let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&temp_path)?;
         file.write_all(text.as_bytes())?;
         file.sync_all()?;
-        fs::rename(&unfinished, path)?;
+        fs::rename(&temp_path, path)?;
         path.parent().map_or(Ok(()), |directory| File::open(directory)?.sync_all())
     };
     write().map_err(|source| TlsError::Unwritable { path: path.to_owned(), source })
 }
 
 fn unix_seconds(time: SystemTime) -> u64 {
-    time.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
+    time.duration_since(UNIX_EPOCH).map_or(0, |elapsed| elapsed.as_secs())
 }
 
 #[cfg(test)]
@@ -157,22 +158,23 @@ mod tests {
 
     const HOST: &str = "https://chat.example.com/wps";
 
-    struct Bench {
+    struct Fixture {
         directory: tempfile::TempDir,
         now: SystemTime,
     }
 
-    impl Bench {
+    impl Fixture {
         fn new() -> Self {
             Self { directory: tempfile::tempdir().unwrap(), now: SystemTime::now() }
         }
 
         /// Returns the certificate that a start `days` days later would use.
-        fn shown(&self, public_urls: &[&str], days: u32) -> Vec<u8> {
+        fn certificate_after(&self, public_urls: &[&str], days: u32) -> Vec<u8> {
             let urls: Vec<Url> = public_urls.iter().map(|url| url.parse().unwrap()).collect();
             let now = self.now + days * DAY;
-            let pair = keep(Some(self.directory.path()), &urls, now, &ring::default_provider()).unwrap();
-            pair.cert[0].to_vec()
+            let certified_key =
+                load_or_generate(Some(self.directory.path()), &urls, now, &ring::default_provider()).unwrap();
+            certified_key.cert[0].to_vec()
         }
 
         fn path(&self, name: &str) -> PathBuf {
@@ -181,55 +183,59 @@ mod tests {
     }
 
     #[test]
-    fn it_is_for_this_machine_and_the_public_hosts_each_once() {
+    fn the_names_are_loopback_and_the_public_hosts_without_duplicates() {
         let urls: Vec<Url> =
             [HOST, "http://chat.example.com", "https://localhost:1", "http://[::2]", "http://10.0.0.1"]
                 .map(|url| url.parse().unwrap())
                 .to_vec();
-        assert_eq!(names(&urls), ["localhost", "127.0.0.1", "::1", "chat.example.com", "::2", "10.0.0.1"]);
+        assert_eq!(
+            subject_names(&urls),
+            ["localhost", "127.0.0.1", "::1", "chat.example.com", "::2", "10.0.0.1"]
+        );
     }
 
     #[test]
-    fn a_start_finds_it_again_until_its_names_change_or_it_is_about_to_expire() {
-        let bench = Bench::new();
-        let first = bench.shown(&[], 0);
-        assert_eq!(bench.shown(&[], 334), first);
-        let second = bench.shown(&[], 336);
+    fn the_certificate_is_reused_until_its_names_change_or_it_is_about_to_expire() {
+        let fixture = Fixture::new();
+        let first = fixture.certificate_after(&[], 0);
+        assert_eq!(fixture.certificate_after(&[], 334), first);
+        let second = fixture.certificate_after(&[], 336);
         assert_ne!(second, first);
-        assert_eq!(bench.shown(&[], 336), second);
-        let named = bench.shown(&[HOST], 336);
+        assert_eq!(fixture.certificate_after(&[], 336), second);
+        let named = fixture.certificate_after(&[HOST], 336);
         assert_ne!(named, second);
-        assert_eq!(bench.shown(&[HOST], 336), named);
-        assert_ne!(bench.shown(&[], 336), named);
+        assert_eq!(fixture.certificate_after(&[HOST], 336), named);
+        assert_ne!(fixture.certificate_after(&[], 336), named);
     }
 
     #[test]
-    fn the_key_is_the_owners_and_the_certificate_lies_beside_it_for_clients() {
-        let bench = Bench::new();
+    fn the_key_file_is_private_and_the_certificate_has_its_own_file() {
+        let fixture = Fixture::new();
         // A file left by an interrupted write.
-        fs::write(bench.path("self-signed.pem.unfinished"), "half").unwrap();
-        let shown = bench.shown(&[], 0);
-        let mode = |name: &str| fs::metadata(bench.path(name)).unwrap().permissions().mode() & 0o777;
-        assert_eq!(mode(PAIR_FILE), 0o600);
-        assert!(!bench.path("self-signed.pem.unfinished").exists());
-        let certificate = fs::read_to_string(bench.path(CERTIFICATE_FILE)).unwrap();
+        fs::write(fixture.path("self-signed.pem.unfinished"), "half").unwrap();
+        let original = fixture.certificate_after(&[], 0);
+        let mode = |name: &str| fs::metadata(fixture.path(name)).unwrap().permissions().mode() & 0o777;
+        assert_eq!(mode(KEY_AND_CERTIFICATE_FILE), 0o600);
+        assert!(!fixture.path("self-signed.pem.unfinished").exists());
+        let certificate = fs::read_to_string(fixture.path(CERTIFICATE_FILE)).unwrap();
         assert!(certificate.starts_with(CERTIFICATE_BEGIN) && !certificate.contains("PRIVATE"));
-        fs::remove_file(bench.path(CERTIFICATE_FILE)).unwrap();
-        assert_eq!(bench.shown(&[], 0), shown);
-        assert_eq!(fs::read_to_string(bench.path(CERTIFICATE_FILE)).unwrap(), certificate);
+        fs::remove_file(fixture.path(CERTIFICATE_FILE)).unwrap();
+        assert_eq!(fixture.certificate_after(&[], 0), original);
+        assert_eq!(fs::read_to_string(fixture.path(CERTIFICATE_FILE)).unwrap(), certificate);
     }
 
     #[test]
-    fn one_that_is_damaged_is_made_anew_and_a_directory_that_is_not_there_is_named() {
-        let bench = Bench::new();
-        let first = bench.shown(&[], 0);
-        let pem = fs::read_to_string(bench.path(PAIR_FILE)).unwrap();
+    fn a_damaged_certificate_is_regenerated_and_a_missing_directory_is_named_in_the_error() {
+        let fixture = Fixture::new();
+        let first = fixture.certificate_after(&[], 0);
+        let pem = fs::read_to_string(fixture.path(KEY_AND_CERTIFICATE_FILE)).unwrap();
         for damaged in ["", &pem[..pem.len() / 2], &pem.replace("MI", "IM")] {
-            fs::write(bench.path(PAIR_FILE), damaged).unwrap();
-            assert_ne!(bench.shown(&[], 0), first);
+            fs::write(fixture.path(KEY_AND_CERTIFICATE_FILE), damaged).unwrap();
+            assert_ne!(fixture.certificate_after(&[], 0), first);
         }
-        let nowhere = bench.path("nowhere");
-        let refused = keep(Some(&nowhere), &[], bench.now, &ring::default_provider()).unwrap_err();
+        let nowhere = fixture.path("nowhere");
+        let refused =
+            load_or_generate(Some(&nowhere), &[], fixture.now, &ring::default_provider()).unwrap_err();
         assert!(refused.to_string().contains("nowhere"), "{refused}");
     }
 }

@@ -6,8 +6,8 @@
 //!                                 '--> Standing --> health, upgrades, hub starts
 //! ```
 
-mod beats;
-mod losses;
+mod heartbeats;
+mod lost_hubs;
 mod peers;
 mod roster;
 
@@ -16,13 +16,13 @@ pub use roster::NodeReport;
 use std::sync::Arc;
 use std::time::Duration;
 
-use oncewire_protocol::cluster::{Liveness, SendAway};
+use oncewire_protocol::cluster::{EvacuationScope, Liveness};
 use oncewire_protocol::log::{BootId, NodeCheckpoint, NodeName, Time};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, watch};
 
-use super::{Engine, Fatal};
-use crate::store::{Cluster, Probe};
+use super::{Engine, FatalError};
+use crate::store::{Cluster, ProbeResult};
 use roster::Roster;
 
 /// The clock skew from the store above which a warning is logged, in milliseconds.
@@ -37,11 +37,11 @@ const UNKNOWN_HUB_RECOVERIES_MAX: usize = 64;
 const DISCOVERY_HEARTBEATS: u64 = 3;
 /// The timeout for the check of the cluster's log that a gateway makes before it exits after being declared
 /// gone.
-const LAST_CHECK_WAIT: Duration = Duration::from_secs(10);
+const HISTORY_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A gateway's membership state in its cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Standing {
+pub enum MembershipState {
     /// The gateway has not yet read its first heartbeat back from the cluster's log.
     Joining,
     /// The gateway is a healthy member.
@@ -49,7 +49,7 @@ pub enum Standing {
     /// The gateway has not read its own heartbeats back for longer than an election takes.
     Isolated,
     /// The gateway's clock is too far from the store's.
-    ClockApart,
+    ClockSkewed,
 }
 
 /// This gateway's own cluster statistics.
@@ -58,9 +58,9 @@ pub struct NodeCounts {
     /// The gateway's name.
     pub name: NodeName,
     /// The membership state.
-    pub standing: Standing,
+    pub membership: MembershipState,
     /// The number of its own heartbeats that the gateway has read back.
-    pub beats: u64,
+    pub heartbeats: u64,
     /// The lead of the gateway's clock over the store's, in milliseconds.
     pub clock_skew_ms: i64,
 }
@@ -71,12 +71,12 @@ pub(super) struct Node {
     cluster: Arc<dyn Cluster>,
     liveness: Mutex<Liveness>,
     roster: Mutex<Roster>,
-    standing: watch::Sender<Standing>,
+    membership: watch::Sender<MembershipState>,
     /// Changes after each round of probes.
-    probed: watch::Sender<()>,
-    send_away: watch::Sender<SendAway>,
+    probe_rounds: watch::Sender<()>,
+    evacuation_orders: watch::Sender<EvacuationScope>,
     /// Notified when another gateway serves more hubs than this one.
-    more_hubs: Notify,
+    discovery_needed: Notify,
     pub(super) unknown_hub_recoveries: Semaphore,
 }
 
@@ -87,40 +87,40 @@ impl Node {
             cluster,
             liveness: Mutex::new(Liveness::new(boot)),
             roster: Mutex::default(),
-            standing: watch::Sender::new(Standing::Joining),
-            probed: watch::Sender::new(()),
-            send_away: watch::Sender::new(SendAway::All),
-            more_hubs: Notify::new(),
+            membership: watch::Sender::new(MembershipState::Joining),
+            probe_rounds: watch::Sender::new(()),
+            evacuation_orders: watch::Sender::new(EvacuationScope::All),
+            discovery_needed: Notify::new(),
             unknown_hub_recoveries: Semaphore::new(UNKNOWN_HUB_RECOVERIES_MAX),
         }
     }
 
     /// Fails if the boot that has this gateway's name in a hub still responds to a probe. A boot that does
     /// not respond is replaced by this one.
-    pub(super) async fn check_name(&self, nodes: &[NodeCheckpoint]) -> Result<(), Fatal> {
+    pub(super) async fn check_name(&self, nodes: &[NodeCheckpoint]) -> Result<(), FatalError> {
         match nodes.iter().find(|node| node.is_live && node.name == self.name) {
-            Some(namesake) => self.check_namesake(namesake.boot).await,
+            Some(same_name_node) => self.check_name_conflict(same_name_node.boot).await,
             None => Ok(()),
         }
     }
 
     /// Returns true if another gateway may serve a hub that this one does not.
     pub(super) fn may_lack_hubs(&self, now: Time) -> bool {
-        let knows_all_peers = self.liveness.lock().beats() >= DISCOVERY_HEARTBEATS;
-        !knows_all_peers || self.roster.lock().others_serve_more(now, &self.name)
+        let knows_all_peers = self.liveness.lock().heartbeats() >= DISCOVERY_HEARTBEATS;
+        !knows_all_peers || self.roster.lock().has_peer_with_more_hubs(now, &self.name)
     }
 
     /// Reads the cluster's log to its end, so that the store finds and records a rollback. The others may
     /// have declared this gateway gone in a rolled-back log, and then it has the only evidence.
-    pub(super) async fn check_history(&self) {
+    pub(super) async fn check_for_rollback(&self) {
         // The store logs a loss itself, and other errors don't matter now.
-        let _ = tokio::time::timeout(LAST_CHECK_WAIT, self.cluster.log().end_now()).await;
+        let _ = tokio::time::timeout(HISTORY_CHECK_TIMEOUT, self.cluster.log().fetch_end()).await;
     }
 
-    async fn check_namesake(&self, boot: BootId) -> Result<(), Fatal> {
+    async fn check_name_conflict(&self, boot: BootId) -> Result<(), FatalError> {
         match self.cluster.probe(boot).await {
-            Probe::Alive => Err(Fatal::NameTaken(self.name.clone())),
-            Probe::NobodyThere | Probe::Unknown => Ok(()),
+            ProbeResult::Alive => Err(FatalError::NameTaken(self.name.clone())),
+            ProbeResult::NoResponders | ProbeResult::Unknown => Ok(()),
         }
     }
 
@@ -131,13 +131,13 @@ impl Node {
 
 impl Engine {
     /// Returns the membership state, or `None` on a standalone gateway.
-    pub fn standing(&self) -> Option<Standing> {
-        self.0.node.as_ref().map(|node| *node.standing.borrow())
+    pub fn membership(&self) -> Option<MembershipState> {
+        self.0.node.as_ref().map(|node| *node.membership.borrow())
     }
 
     /// Returns true if the gateway is cut off from its cluster, so that operations on the log can't complete.
     pub fn is_isolated(&self) -> bool {
-        self.standing() == Some(Standing::Isolated)
+        self.membership() == Some(MembershipState::Isolated)
     }
 
     /// Returns true if the gateway is isolated because the store has no space for its heartbeats.
@@ -147,23 +147,27 @@ impl Engine {
 
     /// Returns true if a running gateway has a different reconnection secret. A token that is refused here
     /// may then be valid there.
-    pub fn secrets_differ(&self) -> bool {
-        self.0.node.as_ref().is_some_and(|node| node.roster.lock().secrets_differ())
+    pub fn has_secret_mismatch(&self) -> bool {
+        self.0.node.as_ref().is_some_and(|node| node.roster.lock().has_secret_mismatch())
     }
 
     /// Waits until the gateway has joined its cluster and passed the clock skew check. Returns immediately on
     /// a standalone gateway.
-    pub async fn joined(&self) {
+    pub async fn wait_until_joined(&self) {
         if let Some(node) = &self.0.node {
             // The sender lives as long as the engine.
-            let _ = node.standing.subscribe().wait_for(|standing| *standing != Standing::Joining).await;
+            let _ = node
+                .membership
+                .subscribe()
+                .wait_for(|membership| *membership != MembershipState::Joining)
+                .await;
         }
     }
 
     /// Returns a receiver that changes whenever this gateway must disconnect clients because it is isolated,
     /// or `None` on a standalone gateway.
-    pub fn orders_to_send_away(&self) -> Option<watch::Receiver<SendAway>> {
-        self.0.node.as_ref().map(|node| node.send_away.subscribe())
+    pub fn evacuation_orders(&self) -> Option<watch::Receiver<EvacuationScope>> {
+        self.0.node.as_ref().map(|node| node.evacuation_orders.subscribe())
     }
 
     /// Returns the gateways with a recent heartbeat, including this one, sorted by name. Empty on a
@@ -174,8 +178,13 @@ impl Engine {
 
     /// Returns this gateway's cluster statistics, or `None` on a standalone gateway.
     pub fn node_counts(&self) -> Option<NodeCounts> {
-        let (node, standing) = (self.0.node.as_ref()?, self.standing()?);
-        let beats = node.liveness.lock().beats();
-        Some(NodeCounts { name: node.name.clone(), standing, beats, clock_skew_ms: node.clock_skew_ms() })
+        let (node, membership) = (self.0.node.as_ref()?, self.membership()?);
+        let heartbeats = node.liveness.lock().heartbeats();
+        Some(NodeCounts {
+            name: node.name.clone(),
+            membership,
+            heartbeats,
+            clock_skew_ms: node.clock_skew_ms(),
+        })
     }
 }

@@ -3,57 +3,62 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use oncewire_protocol::cluster::{HubWatch, Suspicion};
-use oncewire_protocol::hub::{CommandError, Holds, Input, Shard};
+use oncewire_protocol::cluster::{HubFailureDetector, Suspicion};
+use oncewire_protocol::hub::{CommandError, HolderCounts, Input, Shard};
 use oncewire_protocol::log::{BootId, NodeCheckpoint, Offset};
 use oncewire_protocol::wire::HubName;
 
-use super::Standing;
-use crate::engine::shard::Command;
-use crate::engine::{Engine, HubHandle, HubShare};
-use crate::store::{LogHealth, Probe};
-use crate::telemetry::{NodeSuspicion, Reason as _};
+use super::MembershipState;
+use crate::engine::shard::ShardMessage;
+use crate::engine::{Engine, HubClusterCounts, HubHandle};
+use crate::store::{LogHealth, ProbeResult};
+use crate::telemetry::{LabelValue as _, NodeSuspicion};
 
 /// The longest that a hub's start waits for absent gateways to be declared gone. That usually takes four
 /// seconds.
-const ABSENT_PEERS_WAIT: Duration = Duration::from_secs(10);
+const ABSENT_PEERS_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause between two probes during that wait.
-const ABSENT_PEERS_PAUSE: Duration = Duration::from_millis(200);
+const ABSENT_PEERS_PROBE_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A snapshot of a hub's gateways, collected from its shards.
 struct Peers {
     /// The live gateways in start order. The first is the leader.
-    live: Vec<NodeCheckpoint>,
-    awaited: Vec<(BootId, Offset)>,
-    holds: Holds,
+    live_nodes: Vec<NodeCheckpoint>,
+    awaited_releases: Vec<(BootId, Offset)>,
+    ownership: HolderCounts,
 }
 
 impl Engine {
     /// Checks a hub's peers after each round of probes and declares failed ones gone, until its shards end.
     pub(in crate::engine) async fn watch_peers(self, name: HubName, hub: HubHandle) {
         let (Some(node), Some(log)) = (&self.0.node, &hub.0.shared_log) else { return };
-        let _guard = self.0.failures.panic_guard();
-        let (mut watch, mut probed) = (HubWatch::default(), node.probed.subscribe());
-        probed.mark_changed();
-        while probed.changed().await.is_ok() {
-            let is_current = !watch.awaits_release() || hub.catch_up().await.is_ok();
-            let Ok(Peers { live, awaited, holds }) = hub.peers().await else { return };
-            let boots: Vec<_> = live.iter().map(|peer| peer.boot).collect();
-            let gone = watch.look(&mut node.liveness.lock(), &boots, if is_current { &awaited } else { &[] });
-            for (boot, why) in gone {
-                let peer = live.iter().find(|peer| peer.boot == boot).map(|peer| peer.name.as_str());
-                let reason = counted(why);
-                self.0.counters.nodes_suspected.count(reason);
-                tracing::warn!(hub = %name, node = peer, reason = reason.text(), "another gateway is declared gone");
+        let _guard = self.0.fatal_errors.panic_guard();
+        let (mut watch, mut probe_rounds) = (HubFailureDetector::default(), node.probe_rounds.subscribe());
+        probe_rounds.mark_changed();
+        while probe_rounds.changed().await.is_ok() {
+            let is_caught_up = !watch.has_pending_release() || hub.catch_up().await.is_ok();
+            let Ok(Peers { live_nodes, awaited_releases, ownership }) = hub.peers().await else { return };
+            let boots: Vec<_> = live_nodes.iter().map(|peer| peer.boot).collect();
+            let suspects = watch.check(
+                &mut node.liveness.lock(),
+                &boots,
+                if is_caught_up { &awaited_releases } else { &[] },
+            );
+            for (boot, suspicion) in suspects {
+                let peer = live_nodes.iter().find(|peer| peer.boot == boot).map(|peer| peer.name.as_str());
+                let reason = suspicion_label(suspicion);
+                self.0.counters.nodes_suspected.inc(reason);
+                tracing::warn!(hub = %name, node = peer, reason = reason.as_str(), "another gateway is declared gone");
                 hub.declare_gone(boot).await;
             }
-            let missed = live.into_iter().filter(|peer| node.liveness.lock().misses(peer.boot));
+            let silent_peers =
+                live_nodes.into_iter().filter(|peer| node.liveness.lock().is_missing_heartbeats(peer.boot));
             let LogHealth { is_connected, lag_records } = *log.health().borrow();
-            hub.0.counts.set_share(HubShare {
+            hub.0.counts.set_cluster_counts(HubClusterCounts {
                 nodes: boots.len(),
-                leads: boots.first() == Some(&self.0.boot),
-                misses: missed.map(|peer| peer.name).collect(),
-                holds,
+                is_leader: boots.first() == Some(&self.0.boot),
+                silent_nodes: silent_peers.map(|peer| peer.name).collect(),
+                ownership,
                 lag_records,
                 is_connected,
             });
@@ -68,34 +73,34 @@ impl Engine {
     /// hide the loss.
     pub(in crate::engine) async fn wait_for_absent_peers(&self, hub: &HubHandle) {
         let Some(node) = &self.0.node else { return };
-        let waiting = async {
-            while let Ok(Peers { live, holds, .. }) = hub.peers().await
-                && holds.elsewhere > 0
+        let wait = async {
+            while let Ok(Peers { live_nodes, ownership, .. }) = hub.peers().await
+                && ownership.remote > 0
             {
-                let others = live.iter().filter(|peer| peer.boot != self.0.boot);
-                let probes = join_all(others.map(|peer| node.cluster.probe(peer.boot))).await;
-                if !probes.iter().any(|probe| matches!(probe, Probe::NobodyThere)) {
+                let other_peers = live_nodes.iter().filter(|peer| peer.boot != self.0.boot);
+                let probes = join_all(other_peers.map(|peer| node.cluster.probe(peer.boot))).await;
+                if !probes.iter().any(|probe| matches!(probe, ProbeResult::NoResponders)) {
                     break;
                 }
-                tokio::time::sleep(ABSENT_PEERS_PAUSE).await;
+                tokio::time::sleep(ABSENT_PEERS_PROBE_INTERVAL).await;
             }
         };
         // Serving the hub matters more than this check.
-        let _ = tokio::time::timeout(ABSENT_PEERS_WAIT, waiting).await;
+        let _ = tokio::time::timeout(ABSENT_PEERS_TIMEOUT, wait).await;
     }
 
     /// Notifies a hub's shards whenever the gateway's isolation may have changed, until they end.
-    pub(in crate::engine) async fn tell_isolation(self, hub: HubHandle) {
+    pub(in crate::engine) async fn forward_isolation(self, hub: HubHandle) {
         let Some(node) = &self.0.node else { return };
-        let mut standing = node.standing.subscribe();
+        let mut membership = node.membership.subscribe();
         loop {
-            let is_isolated = *standing.borrow_and_update() == Standing::Isolated;
+            let is_isolated = *membership.borrow_and_update() == MembershipState::Isolated;
             for shard in &hub.0.shards {
                 // A shard that has ended has no sessions.
-                let _ = shard.send(Command::Input(Input::Isolated(is_isolated))).await;
+                let _ = shard.send(ShardMessage::Input(Input::SetIsolated(is_isolated))).await;
             }
             tokio::select! {
-                Ok(()) = standing.changed() => {}
+                Ok(()) = membership.changed() => {}
                 () = hub.0.shards[0].closed() => return,
             }
         }
@@ -112,27 +117,29 @@ impl HubHandle {
 
     async fn declare_gone(&self, boot: BootId) {
         // The send fails only if the shard has ended, and then it can't append anything.
-        let _ = self.0.shards[0].send(Command::Input(Input::Gone(boot))).await;
+        let _ = self.0.shards[0].send(ShardMessage::Input(Input::DeclareGone(boot))).await;
     }
 
     async fn peers(&self) -> Result<Peers, CommandError> {
-        let mut live = self.look(&self.0.shards[0], Shard::nodes).await?;
-        live.retain(|node| node.is_live);
-        live.sort_unstable_by_key(|node| node.since);
-        let mut peers = Peers { live, awaited: Vec::new(), holds: Holds::default() };
-        for (holds, awaited) in self.look_everywhere(|shard| (shard.holds(), shard.longest_awaited())).await?
+        let mut live_nodes = self.query_shard(&self.0.shards[0], Shard::nodes).await?;
+        live_nodes.retain(|node| node.is_live);
+        live_nodes.sort_unstable_by_key(|node| node.joined_offset);
+        let mut peers =
+            Peers { live_nodes, awaited_releases: Vec::new(), ownership: HolderCounts::default() };
+        for (ownership, awaited_releases) in
+            self.query_all_shards(|shard| (shard.holder_counts(), shard.oldest_awaited_release())).await?
         {
-            peers.awaited.extend(awaited);
-            peers.holds.here += holds.here;
-            peers.holds.elsewhere += holds.elsewhere;
-            peers.holds.orphans += holds.orphans;
-            peers.holds.awaiting_release += holds.awaiting_release;
+            peers.awaited_releases.extend(awaited_releases);
+            peers.ownership.local += ownership.local;
+            peers.ownership.remote += ownership.remote;
+            peers.ownership.orphans += ownership.orphans;
+            peers.ownership.awaiting_release += ownership.awaiting_release;
         }
         Ok(peers)
     }
 }
 
-fn counted(suspicion: Suspicion) -> NodeSuspicion {
+fn suspicion_label(suspicion: Suspicion) -> NodeSuspicion {
     match suspicion {
         Suspicion::Absent => NodeSuspicion::Absent,
         Suspicion::Silent => NodeSuspicion::Silent,

@@ -4,12 +4,12 @@ use super::*;
 use crate::engine::EventHandlers;
 
 #[tokio::test]
-async fn a_session_sends_back_what_its_events_were_given_and_no_other() {
-    let application = Application::serve(|seen| {
-        let (code, cookie) = match (&seen.method, &*seen.path) {
+async fn a_session_sends_only_cookies_set_by_its_own_successful_responses() {
+    let application = FakeApplication::serve(|request| {
+        let (code, cookie) = match (&request.method, &*request.path) {
             (&Method::OPTIONS, _) => (200, "from=validation"),
             (_, "/connect") => (204, "node=1"),
-            _ if seen.body == "fail" => (400, "from=failure"),
+            _ if request.body == "fail" => (400, "from=failure"),
             _ => (204, "more=2"),
         };
         let mut response = status(code);
@@ -20,23 +20,23 @@ async fn a_session_sends_back_what_its_events_were_given_and_no_other() {
     })
     .await;
     let handlers = application.handlers("");
-    let sent = || application.events().pop().unwrap().header("cookie").map(str::to_owned);
+    let last_cookie = || application.events().pop().unwrap().header("cookie").map(str::to_owned);
     let event = async |id: &str, text: &str| drop(handlers.user_event(&hub(), user_event(id, text)).await);
-    handlers.connect(connecting("a")).await.unwrap();
-    assert_eq!(sent(), None);
+    handlers.connect(connect_request("a")).await.unwrap();
+    assert_eq!(last_cookie(), None);
     event("a", "fail").await;
-    assert_eq!(sent().as_deref(), Some("node=1"));
+    assert_eq!(last_cookie().as_deref(), Some("node=1"));
     event("a", "x").await;
-    assert_eq!(sent().as_deref(), Some("node=1"));
+    assert_eq!(last_cookie().as_deref(), Some("node=1"));
     event("b", "x").await;
-    assert_eq!(sent(), None);
+    assert_eq!(last_cookie(), None);
     event("a", "x").await;
-    let all = sent().unwrap();
-    let mut all: Vec<_> = all.split("; ").collect();
-    all.sort_unstable();
-    assert_eq!(all, ["more=2", "node=1"]);
+    let cookies = last_cookie().unwrap();
+    let mut cookies: Vec<_> = cookies.split("; ").collect();
+    cookies.sort_unstable();
+    assert_eq!(cookies, ["more=2", "node=1"]);
     handlers.disconnected(&hub(), disconnected("a")).await;
-    assert!(sent().is_some());
+    assert!(last_cookie().is_some());
     event("a", "x").await;
-    assert_eq!(sent(), None);
+    assert_eq!(last_cookie(), None);
 }

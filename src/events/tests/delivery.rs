@@ -2,29 +2,29 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use oncewire_protocol::hub::Connected;
+use oncewire_protocol::hub::ConnectedEvent;
 use oncewire_protocol::log::HandlerState;
 
 use super::*;
-use crate::engine::{Accepted, ConnectRefused, EventError, EventHandlers, Handled};
+use crate::engine::{ConnectError, ConnectResponse, EventError, EventHandlers, HandlerResponse};
 
 /// What a handler replies with to a user event.
-async fn reply(handlers: &Events, event: UserEvent) -> (PayloadKind, Bytes) {
+async fn reply(handlers: &Webhooks, event: UserEvent) -> (PayloadKind, Bytes) {
     let handled = handlers.user_event(&hub(), event).await.unwrap();
     let payload = handled.reply.unwrap().payload;
     (payload.kind, payload.bytes)
 }
 
 /// Sends back what it gets, under the same type.
-fn echo(seen: &Seen) -> Response {
-    let mut response = Response::new(Body::from(seen.body.clone()));
-    response.headers_mut().insert("content-type", seen.headers["content-type"].clone());
+fn echo(request: &RecordedRequest) -> Response {
+    let mut response = Response::new(Body::from(request.body.clone()));
+    response.headers_mut().insert("content-type", request.headers["content-type"].clone());
     response
 }
 
 #[tokio::test]
-async fn a_payload_of_each_kind_goes_out_and_comes_back() {
-    let application = Application::start(echo).await;
+async fn every_payload_kind_round_trips() {
+    let application = FakeApplication::start(echo).await;
     let handlers = application.handlers("");
     for (kind, content_type, bytes) in [
         (PayloadKind::Text, "text/plain; charset=utf-8", &b"hi \xC3\xA9"[..]),
@@ -41,8 +41,8 @@ async fn a_payload_of_each_kind_goes_out_and_comes_back() {
 }
 
 #[tokio::test]
-async fn an_answer_in_an_encoding_that_is_not_read_was_passed_on_and_its_event_is_not_sent_again() {
-    let application = Application::start(|_| {
+async fn an_unsupported_response_encoding_fails_without_a_retry() {
+    let application = FakeApplication::start(|_| {
         Response::builder().header("content-encoding", "br").body(Body::from("compressed")).unwrap()
     })
     .await;
@@ -50,19 +50,19 @@ async fn an_answer_in_an_encoding_that_is_not_read_was_passed_on_and_its_event_i
     assert_eq!(handlers.user_event(&hub(), user_event("c", "hi")).await, Err(EventError::Failed));
     assert_eq!(application.events().len(), 1);
     // One with nothing in it has no encoding.
-    let application = Application::start(|_| {
+    let application = FakeApplication::start(|_| {
         Response::builder().status(204).header("content-encoding", "br").body(Body::empty()).unwrap()
     })
     .await;
     let handlers = application.handlers("");
-    assert_eq!(handlers.user_event(&hub(), user_event("c", "hi")).await, Ok(Handled::default()));
+    assert_eq!(handlers.user_event(&hub(), user_event("c", "hi")).await, Ok(HandlerResponse::default()));
 }
 
 #[tokio::test]
-async fn a_request_has_what_the_reference_says_and_the_url_of_the_template() {
-    let application = Application::start(|_| status(204)).await;
+async fn a_request_has_the_documented_headers_and_the_templated_url() {
+    let application = FakeApplication::start(|_| status(204)).await;
     // Cargo sets the variable for its tests.
-    let handlers = events(&format!(
+    let handlers = webhooks(&format!(
         "[[hubs.Chat.event_handlers]]\nurl_template = \"http://{}/hooks/{{hub}}/{{event}}?code=s3\"\n\
          user_event_pattern = \"MESSAGE\"\nbearer_token = \"{{env:CARGO_PKG_NAME}}\"",
         application.address
@@ -72,9 +72,9 @@ async fn a_request_has_what_the_reference_says_and_the_url_of_the_template() {
     event.subject.state = Some(HandlerState(Bytes::from_static(b"e30=")));
     event.event = EventName::new("Message").unwrap();
     event.metadata = Metadata::new([("Trace", "a, b")]).unwrap();
-    assert_eq!(handlers.user_event(&hub(), event).await, Ok(Handled::default()));
-    let [seen] = &*application.events() else { panic!("one event") };
-    assert_eq!((&*seen.path, &seen.body[..]), ("/hooks/chat/Message?code=s3", &b"hi"[..]));
+    assert_eq!(handlers.user_event(&hub(), event).await, Ok(HandlerResponse::default()));
+    let [request] = &*application.events() else { panic!("one event") };
+    assert_eq!((&*request.path, &request.body[..]), ("/hooks/chat/Message?code=s3", &b"hi"[..]));
     for (name, value) in [
         ("ce-type", "azure.webpubsub.user.Message"),
         ("ce-source", "/hubs/chat/client/conn-1"),
@@ -86,21 +86,21 @@ async fn a_request_has_what_the_reference_says_and_the_url_of_the_template() {
         ("authorization", "Bearer oncewire"),
         ("host", &application.address.to_string()),
     ] {
-        assert_eq!(seen.header(name), Some(value), "{name}");
+        assert_eq!(request.header(name), Some(value), "{name}");
     }
-    assert_eq!(seen.headers["ce-userId"].as_bytes(), "Zoë".as_bytes());
+    assert_eq!(request.headers["ce-userId"].as_bytes(), "Zoë".as_bytes());
     let signature = AccessKeys::new(KEY, None).unwrap().event_signature("conn-1");
-    assert_eq!(seen.header("ce-signature"), Some(signature.as_str()));
-    let [asked] = &*application.with_method(&Method::OPTIONS) else { panic!("one question") };
-    assert_eq!(asked.path, "/hooks/chat/validate?code=s3");
+    assert_eq!(request.header("ce-signature"), Some(signature.as_str()));
+    let [validation] = &*application.requests_with_method(&Method::OPTIONS) else { panic!("one question") };
+    assert_eq!(validation.path, "/hooks/chat/validate?code=s3");
     for name in ["ce-signature", "authorization", "cookie", "ce-id", "content-type"] {
-        assert_eq!(asked.header(name), None, "{name}");
+        assert_eq!(validation.header(name), None, "{name}");
     }
 }
 
 #[tokio::test]
-async fn what_a_handler_notes_comes_back_with_its_metadata() {
-    let application = Application::start(|_| {
+async fn connection_state_and_metadata_are_read_from_the_response() {
+    let application = FakeApplication::start(|_| {
         let headers = [
             ("ce-connectionState", "first"),
             ("ce-connectionState", "last"),
@@ -121,17 +121,17 @@ async fn what_a_handler_notes_comes_back_with_its_metadata() {
 }
 
 #[tokio::test]
-async fn a_failed_attempt_is_repeated_as_it_was_and_answered_once() {
+async fn a_failed_attempt_is_retried_with_an_identical_request() {
     let count = AtomicUsize::new(0);
-    let application = Application::start(move |seen| match count.fetch_add(1, Ordering::SeqCst) {
+    let application = FakeApplication::start(move |request| match count.fetch_add(1, Ordering::SeqCst) {
         0 => status(503),
         1 => status(408),
-        _ => echo(seen),
+        _ => echo(request),
     })
     .await;
     let handlers = application.handlers("retry_after_seconds = [0, 0, 0]");
-    let answer = reply(&handlers, user_event("c", "hi")).await;
-    assert_eq!(answer, (PayloadKind::Text, Bytes::from_static(b"hi")));
+    let result = reply(&handlers, user_event("c", "hi")).await;
+    assert_eq!(result, (PayloadKind::Text, Bytes::from_static(b"hi")));
     let attempts = application.events();
     assert_eq!(attempts.len(), 3);
     for attempt in &attempts {
@@ -141,9 +141,9 @@ async fn a_failed_attempt_is_repeated_as_it_was_and_answered_once() {
 }
 
 #[tokio::test]
-async fn other_answers_are_failures_at_once() {
+async fn non_retryable_statuses_fail_immediately() {
     for code in [429, 404, 401, 304, 302] {
-        let application = Application::start(move |seen| match &*seen.path {
+        let application = FakeApplication::start(move |request| match &*request.path {
             "/message" => {
                 let mut response = status(code);
                 response.headers_mut().insert("location", "/elsewhere".parse().unwrap());
@@ -153,28 +153,28 @@ async fn other_answers_are_failures_at_once() {
         })
         .await;
         let handlers = application.handlers("retry_after_seconds = [0, 0, 0]");
-        let answer = handlers.user_event(&hub(), user_event("c", "hi")).await;
-        assert_eq!(answer, Err(EventError::Failed), "{code}");
-        let paths: Vec<_> = application.events().into_iter().map(|seen| seen.path).collect();
+        let result = handlers.user_event(&hub(), user_event("c", "hi")).await;
+        assert_eq!(result, Err(EventError::Failed), "{code}");
+        let paths: Vec<_> = application.events().into_iter().map(|request| request.path).collect();
         assert_eq!(paths, ["/message"], "{code}");
-        assert_eq!(application.with_method(&Method::GET).len(), 0);
+        assert_eq!(application.requests_with_method(&Method::GET).len(), 0);
     }
 }
 
 #[tokio::test]
-async fn a_handler_that_is_not_there_fails_after_its_attempts() {
+async fn an_unreachable_handler_fails_after_its_retries() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     drop(listener);
-    let keys = "retry_after_seconds = [0, 0]\nabuse_protection = false";
-    let handlers = events(&handler(address, keys));
+    let extra_config = "retry_after_seconds = [0, 0]\nabuse_protection = false";
+    let handlers = webhooks(&handler_config(address, extra_config));
     assert_eq!(handlers.user_event(&hub(), user_event("c", "hi")).await, Err(EventError::Failed));
-    assert_eq!(handlers.connect(connecting("c")).await, Err(ConnectRefused::Failed));
+    assert_eq!(handlers.connect(connect_request("c")).await, Err(ConnectError::Failed));
 }
 
 #[tokio::test]
-async fn what_no_header_can_hold_is_not_sent() {
-    let application = Application::start(|_| status(204)).await;
+async fn an_event_with_an_invalid_header_value_is_not_sent() {
+    let application = FakeApplication::start(|_| status(204)).await;
     let handlers = application.handlers("");
     let mut event = user_event("c", "hi");
     event.subject.identity.user_id = Some(UserId::new("ann\r\nce-hub: other"));
@@ -182,23 +182,26 @@ async fn what_no_header_can_hold_is_not_sent() {
     let mut event = user_event("c", "hi");
     event.subject.identity.custom_subprotocol = Some("é".to_owned());
     assert_eq!(handlers.user_event(&hub(), event).await, Err(EventError::Failed));
-    let mut end = disconnected("c");
-    end.subject.identity.custom_subprotocol = Some("é".to_owned());
-    handlers.disconnected(&hub(), end).await;
+    let mut notification = disconnected("c");
+    notification.subject.identity.custom_subprotocol = Some("é".to_owned());
+    handlers.disconnected(&hub(), notification).await;
     assert_eq!(application.events().len(), 0);
 }
 
 #[tokio::test]
-async fn each_event_goes_to_the_first_handler_that_takes_it() {
-    let application = Application::start(|seen| {
-        Response::builder().header("content-type", "text/plain").body(Body::from(seen.path.clone())).unwrap()
+async fn each_event_goes_to_the_first_matching_handler() {
+    let application = FakeApplication::start(|request| {
+        Response::builder()
+            .header("content-type", "text/plain")
+            .body(Body::from(request.path.clone()))
+            .unwrap()
     })
     .await;
-    let section = |path: &str, keys: &str| {
+    let section = |path: &str, extra_config: &str| {
         let url = format!("http://{}/{path}", application.address);
-        format!("[[hubs.chat.event_handlers]]\nurl_template = \"{url}\"\n{keys}\n")
+        format!("[[hubs.chat.event_handlers]]\nurl_template = \"{url}\"\n{extra_config}\n")
     };
-    let handlers = events(&format!(
+    let handlers = webhooks(&format!(
         "{}{}{}",
         section("first", "user_event_pattern = \"a, b\"\nsystem_events = [\"connect\"]"),
         section("second", "user_event_pattern = \"B,c\""),
@@ -210,26 +213,26 @@ async fn each_event_goes_to_the_first_handler_that_takes_it() {
     }
     let event = UserEvent { event: EventName::new("d").unwrap(), ..user_event("c", "") };
     assert_eq!(handlers.user_event(&hub(), event).await, Err(EventError::NoHandler));
-    assert!(handlers.takes_connect(&hub()) && handlers.takes_disconnected(&hub()));
+    assert!(handlers.has_connect_handler(&hub()) && handlers.has_disconnected_handler(&hub()));
     handlers.disconnected(&hub(), disconnected("c")).await;
     assert_eq!(application.events().pop().unwrap().path, "/third");
     let other = HubName::new("other").unwrap();
-    assert!(!handlers.takes_connect(&other) && !handlers.takes_disconnected(&other));
+    assert!(!handlers.has_connect_handler(&other) && !handlers.has_disconnected_handler(&other));
     assert_eq!(handlers.user_event(&other, user_event("c", "")).await, Err(EventError::NoHandler));
     handlers.disconnected(&other, disconnected("c")).await;
-    let as_it_is = handlers.connect(Connecting { hub: other, ..connecting("c") }).await.unwrap();
-    assert_eq!((as_it_is.user_id, as_it_is.roles), (Some(UserId::new("ann")), connecting("c").roles));
+    let unchanged = handlers.connect(ConnectRequest { hub: other, ..connect_request("c") }).await.unwrap();
+    assert_eq!((unchanged.user_id, unchanged.roles), (Some(UserId::new("ann")), connect_request("c").roles));
 }
 
 #[tokio::test]
-async fn a_handler_accepts_a_client_as_somebody() {
-    let application = Application::start(|_| {
+async fn the_connect_response_sets_the_user_roles_and_groups() {
+    let application = FakeApplication::start(|_| {
         let body = r#"{"userId":"bob","roles":[],"groups":["g"],"subprotocol":"mine"}"#;
         Response::builder().header("ce-connectionState", "s").body(Body::from(body)).unwrap()
     })
     .await;
-    let accepted = application.handlers("").connect(connecting("conn-1")).await;
-    let expected = Accepted {
+    let accepted = application.handlers("").connect(connect_request("conn-1")).await;
+    let expected = ConnectResponse {
         user_id: Some(UserId::new("bob")),
         roles: Vec::new(),
         groups: vec![GroupName::new("g").unwrap()],
@@ -237,43 +240,43 @@ async fn a_handler_accepts_a_client_as_somebody() {
         state: Some(HandlerState(Bytes::from_static(b"s"))),
     };
     assert_eq!(accepted, Ok(expected));
-    let [seen] = &*application.events() else { panic!("one event") };
-    assert_eq!(seen.header("ce-type"), Some("azure.webpubsub.sys.connect"));
-    assert_eq!(seen.header("ce-id"), Some("0"));
-    assert_eq!(seen.header("content-type"), Some("application/json"));
-    assert!(seen.header("ce-subprotocol").is_none() && seen.header("ce-connectionState").is_none());
-    let body: serde_json::Value = serde_json::from_slice(&seen.body).unwrap();
+    let [request] = &*application.events() else { panic!("one event") };
+    assert_eq!(request.header("ce-type"), Some("azure.webpubsub.sys.connect"));
+    assert_eq!(request.header("ce-id"), Some("0"));
+    assert_eq!(request.header("content-type"), Some("application/json"));
+    assert!(request.header("ce-subprotocol").is_none() && request.header("ce-connectionState").is_none());
+    let body: serde_json::Value = serde_json::from_slice(&request.body).unwrap();
     assert_eq!(body["claims"], serde_json::json!({"sub": ["ann"]}));
 }
 
 #[tokio::test]
 async fn a_refused_client_gets_the_handlers_status() {
     for (code, expected) in [
-        (403, ConnectRefused::ByHandler(403)),
-        (401, ConnectRefused::ByHandler(401)),
-        (429, ConnectRefused::ByHandler(429)),
-        (408, ConnectRefused::FailedWith(408)),
-        (503, ConnectRefused::FailedWith(503)),
-        (302, ConnectRefused::Failed),
+        (403, ConnectError::Refused(403)),
+        (401, ConnectError::Refused(401)),
+        (429, ConnectError::Refused(429)),
+        (408, ConnectError::FailedWithStatus(408)),
+        (503, ConnectError::FailedWithStatus(503)),
+        (302, ConnectError::Failed),
     ] {
-        let application = Application::start(move |_| status(code)).await;
+        let application = FakeApplication::start(move |_| status(code)).await;
         let handlers = application.handlers("retry_after_seconds = [0]");
-        assert_eq!(handlers.connect(connecting("c")).await, Err(expected));
+        assert_eq!(handlers.connect(connect_request("c")).await, Err(expected));
         assert_eq!(application.events().len(), if [408, 503].contains(&code) { 2 } else { 1 }, "{code}");
     }
-    let application = Application::start(|_| Response::new(Body::from("{"))).await;
-    assert_eq!(application.handlers("").connect(connecting("c")).await, Err(ConnectRefused::Failed));
+    let application = FakeApplication::start(|_| Response::new(Body::from("{"))).await;
+    assert_eq!(application.handlers("").connect(connect_request("c")).await, Err(ConnectError::Failed));
 }
 
 #[tokio::test]
-async fn a_handler_is_told_that_a_session_has_begun() {
-    let application = Application::start(|_| status(200)).await;
-    let connected = Connected { subject: subject("c"), id: EventId::Counted(1), time: Time(0) };
+async fn a_handler_receives_the_connected_event() {
+    let application = FakeApplication::start(|_| status(200)).await;
+    let connected = ConnectedEvent { subject: subject("c"), id: EventId::FromCounter(1), time: Time(0) };
     application.handlers("").connected(&hub(), connected);
     eventually(|| application.events().len() == 1).await;
-    let seen = application.events().pop().unwrap();
-    assert_eq!((&*seen.path, &seen.body[..]), ("/connected", &b"{}"[..]));
-    assert_eq!(seen.header("ce-type"), Some("azure.webpubsub.sys.connected"));
-    assert_eq!(seen.header("ce-id"), Some("1"));
-    assert_eq!(seen.header("content-type"), Some("application/json"));
+    let request = application.events().pop().unwrap();
+    assert_eq!((&*request.path, &request.body[..]), ("/connected", &b"{}"[..]));
+    assert_eq!(request.header("ce-type"), Some("azure.webpubsub.sys.connected"));
+    assert_eq!(request.header("ce-id"), Some("1"));
+    assert_eq!(request.header("content-type"), Some("application/json"));
 }

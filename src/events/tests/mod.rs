@@ -3,7 +3,7 @@
 
 mod cookies;
 mod delivery;
-mod ends;
+mod disconnected;
 mod limits;
 mod reload;
 mod tls;
@@ -28,18 +28,18 @@ use oncewire_protocol::wire::{
 use parking_lot::Mutex;
 use tokio::net::TcpListener;
 
-use super::Events;
+use super::Webhooks;
 use crate::auth::AccessKeys;
 use crate::config::{Config, Overrides};
-use crate::engine::Connecting;
+use crate::engine::ConnectRequest;
 
 const KEY: &str = "0123456789abcdef0123456789abcdef";
 /// A safety net: what hangs shall fail.
-const WAIT: Duration = Duration::from_secs(60);
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A request as the application got it.
 #[derive(Debug, Clone)]
-struct Seen {
+struct RecordedRequest {
     method: Method,
     version: Version,
     /// Path and query.
@@ -48,25 +48,25 @@ struct Seen {
     body: Bytes,
 }
 
-impl Seen {
+impl RecordedRequest {
     fn header(&self, name: &str) -> Option<&str> {
         self.headers.get(name).map(|value| value.to_str().unwrap())
     }
 }
 
 /// An application with event handlers.
-struct Application {
+struct FakeApplication {
     address: SocketAddr,
-    seen: Arc<Mutex<Vec<Seen>>>,
+    requests: Arc<Mutex<Vec<RecordedRequest>>>,
 }
 
-impl Application {
+impl FakeApplication {
     /// Gives each gateway leave to send, and answers events in this way.
-    async fn start(answer: impl Fn(&Seen) -> Response + Send + Sync + 'static) -> Self {
-        Self::serve(move |seen| {
-            let response = match seen.method {
-                Method::OPTIONS => leave().into_response(),
-                _ => answer(&seen),
+    async fn start(respond: impl Fn(&RecordedRequest) -> Response + Send + Sync + 'static) -> Self {
+        Self::serve(move |request| {
+            let response = match request.method {
+                Method::OPTIONS => allow_any_origin().into_response(),
+                _ => respond(&request),
             };
             std::future::ready(response).boxed()
         })
@@ -74,62 +74,64 @@ impl Application {
     }
 
     /// Answers everything in this way.
-    async fn serve(answer: impl Fn(Seen) -> BoxFuture<'static, Response> + Send + Sync + 'static) -> Self {
+    async fn serve(
+        respond: impl Fn(RecordedRequest) -> BoxFuture<'static, Response> + Send + Sync + 'static,
+    ) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let seen = Arc::<Mutex<Vec<Seen>>>::default();
-        let router = router(Arc::clone(&seen), answer);
+        let requests = Arc::<Mutex<Vec<RecordedRequest>>>::default();
+        let router = router(Arc::clone(&requests), respond);
         tokio::spawn(async move { axum::serve(listener, router).await });
-        Self { address, seen }
+        Self { address, requests }
     }
 
     /// The events it got.
-    fn events(&self) -> Vec<Seen> {
-        self.with_method(&Method::POST)
+    fn events(&self) -> Vec<RecordedRequest> {
+        self.requests_with_method(&Method::POST)
     }
 
-    fn with_method(&self, method: &Method) -> Vec<Seen> {
-        self.seen.lock().iter().filter(|seen| seen.method == *method).cloned().collect()
+    fn requests_with_method(&self, method: &Method) -> Vec<RecordedRequest> {
+        self.requests.lock().iter().filter(|request| request.method == *method).cloned().collect()
     }
 
     /// A gateway's handlers, with one here that takes everything, and these keys.
-    fn handlers(&self, keys: &str) -> Events {
-        events(&handler(self.address, keys))
+    fn handlers(&self, extra_config: &str) -> Webhooks {
+        webhooks(&handler_config(self.address, extra_config))
     }
 }
 
 fn router(
-    log: Arc<Mutex<Vec<Seen>>>,
-    answer: impl Fn(Seen) -> BoxFuture<'static, Response> + Send + Sync + 'static,
+    requests: Arc<Mutex<Vec<RecordedRequest>>>,
+    respond: impl Fn(RecordedRequest) -> BoxFuture<'static, Response> + Send + Sync + 'static,
 ) -> Router {
-    let answer = Arc::new(answer);
+    let respond = Arc::new(respond);
     Router::new().fallback(move |request: Request| {
-        let (log, answer) = (Arc::clone(&log), Arc::clone(&answer));
+        let (requests, respond) = (Arc::clone(&requests), Arc::clone(&respond));
         async move {
             let (parts, body) = request.into_parts();
-            let seen = Seen {
+            let request = RecordedRequest {
                 method: parts.method,
                 version: parts.version,
                 path: parts.uri.path_and_query().unwrap().to_string(),
                 headers: parts.headers,
                 body: to_bytes(body, usize::MAX).await.unwrap(),
             };
-            log.lock().push(seen.clone());
-            answer(seen).await
+            requests.lock().push(request.clone());
+            respond(request).await
         }
     })
 }
 
 /// An answer that gives any gateway leave to send.
-fn leave() -> impl IntoResponse {
+fn allow_any_origin() -> impl IntoResponse {
     [("WebHook-Allowed-Origin", "*")]
 }
 
 /// A section of the hub `chat` with a handler that takes everything.
-fn handler(address: SocketAddr, keys: &str) -> String {
+fn handler_config(address: SocketAddr, extra_config: &str) -> String {
     format!(
         "[[hubs.chat.event_handlers]]\nurl_template = \"http://{address}/{{event}}\"\nuser_event_pattern = \"*\"\n\
-         system_events = [\"connect\", \"connected\", \"disconnected\"]\n{keys}\n"
+         system_events = [\"connect\", \"connected\", \"disconnected\"]\n{extra_config}\n"
     )
 }
 
@@ -137,9 +139,9 @@ fn config(text: &str) -> Config {
     Config::from_toml(text, Overrides::default()).unwrap()
 }
 
-fn events(text: &str) -> Events {
+fn webhooks(text: &str) -> Webhooks {
     let config = config(&format!("public_urls = [\"https://gateway.example.net:8443/wps\"]\n{text}"));
-    Events::new(&config, AccessKeys::new(KEY, None).unwrap(), Arc::default()).unwrap()
+    Webhooks::new(&config, AccessKeys::new(KEY, None).unwrap(), Arc::default()).unwrap()
 }
 
 fn hub() -> HubName {
@@ -161,7 +163,7 @@ fn subject(id: &str) -> EventSubject {
 fn user_event(id: &str, text: &str) -> UserEvent {
     UserEvent {
         subject: subject(id),
-        id: EventId::OfAck(1),
+        id: EventId::FromAckId(1),
         time: Time(0),
         event: EventName::new("message").unwrap(),
         payload: Payload { kind: PayloadKind::Text, bytes: Bytes::copy_from_slice(text.as_bytes()) },
@@ -173,8 +175,8 @@ fn disconnected(id: &str) -> Disconnected {
     Disconnected { subject: subject(id), number: 5, time: Time(0), reason: "gone \"home\"".to_owned() }
 }
 
-fn connecting(id: &str) -> Connecting {
-    Connecting {
+fn connect_request(id: &str) -> ConnectRequest {
+    ConnectRequest {
         certificate: None,
         hub: hub(),
         connection_id: ConnectionId::new(id),
@@ -189,14 +191,14 @@ fn connecting(id: &str) -> Connecting {
 }
 
 /// Waits until something holds.
-async fn eventually(what: impl Fn() -> bool) {
-    let holds = async {
-        while !what() {
+async fn eventually(condition: impl Fn() -> bool) {
+    let wait = async {
+        while !condition() {
             tokio::task::yield_now().await;
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
-    tokio::time::timeout(WAIT, holds).await.expect("it never comes to hold");
+    tokio::time::timeout(TEST_TIMEOUT, wait).await.expect("it never comes to hold");
 }
 
 fn status(code: u16) -> Response {

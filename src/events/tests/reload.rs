@@ -5,105 +5,110 @@ use std::fs;
 use tokio::sync::Semaphore;
 
 use super::*;
-use crate::config::Current;
-use crate::engine::{EventHandlers, Handled};
-use crate::gateway::ConfigFile;
-use crate::reload::{Outcome, Watch};
+use crate::config::ActiveConfig;
+use crate::engine::{EventHandlers, HandlerResponse};
+use crate::gateway::ConfigReloader;
+use crate::reload::{Outcome, Watcher};
 
 #[tokio::test]
-async fn an_event_stays_with_the_handler_it_began_with_and_the_next_goes_to_the_new_one() {
-    let turns = Arc::new(Semaphore::new(0));
-    let wait = Arc::clone(&turns);
-    let old = Application::serve(move |seen| {
-        let wait = Arc::clone(&wait);
+async fn an_event_in_flight_keeps_its_handler_and_the_next_uses_the_new_one() {
+    let response_permits = Arc::new(Semaphore::new(0));
+    let permits = Arc::clone(&response_permits);
+    let old = FakeApplication::serve(move |request| {
+        let permits = Arc::clone(&permits);
         async move {
-            if seen.method == Method::OPTIONS {
-                return leave().into_response();
+            if request.method == Method::OPTIONS {
+                return allow_any_origin().into_response();
             }
-            wait.acquire().await.unwrap().forget();
+            permits.acquire().await.unwrap().forget();
             status(204)
         }
         .boxed()
     })
     .await;
-    let new = Application::start(|_| status(204)).await;
+    let new = FakeApplication::start(|_| status(204)).await;
     let handlers = old.handlers("");
-    let mut changes = handlers.changes();
-    let under_way = tokio::spawn(handlers.user_event(&hub(), user_event("a", "hi")));
+    let mut changes = handlers.config_changes();
+    let in_flight = tokio::spawn(handlers.user_event(&hub(), user_event("a", "hi")));
     eventually(|| old.events().len() == 1).await;
-    assert!(handlers.replace(&config(&handler(new.address, ""))).unwrap());
+    assert!(handlers.reload(&config(&handler_config(new.address, ""))).unwrap());
     assert!(changes.has_changed().unwrap());
     changes.mark_unchanged();
-    assert_eq!(handlers.user_event(&hub(), user_event("a", "hi")).await, Ok(Handled::default()));
+    assert_eq!(handlers.user_event(&hub(), user_event("a", "hi")).await, Ok(HandlerResponse::default()));
     assert_eq!(new.events().len(), 1);
-    turns.add_permits(1);
-    assert_eq!(under_way.await.unwrap(), Ok(Handled::default()));
+    response_permits.add_permits(1);
+    assert_eq!(in_flight.await.unwrap(), Ok(HandlerResponse::default()));
     assert_eq!(old.events().len(), 1);
     // The same again is no change.
-    assert!(!handlers.replace(&config(&handler(new.address, ""))).unwrap());
+    assert!(!handlers.reload(&config(&handler_config(new.address, ""))).unwrap());
     assert!(!changes.has_changed().unwrap());
 }
 
 #[tokio::test]
-async fn a_handler_that_did_not_change_is_not_asked_again() {
-    let application = Application::start(|_| status(204)).await;
+async fn an_unchanged_handler_is_not_validated_again() {
+    let application = FakeApplication::start(|_| status(204)).await;
     let handlers = application.handlers("");
     handlers.user_event(&hub(), user_event("a", "hi")).await.unwrap();
-    let both =
-        format!("{}{}", handler(application.address, ""), handler(application.address, "requests_max = 1"));
-    assert!(handlers.replace(&config(&both)).unwrap());
+    let both = format!(
+        "{}{}",
+        handler_config(application.address, ""),
+        handler_config(application.address, "requests_max = 1")
+    );
+    assert!(handlers.reload(&config(&both)).unwrap());
     handlers.user_event(&hub(), user_event("a", "hi")).await.unwrap();
-    assert_eq!(application.with_method(&Method::OPTIONS).len(), 1);
+    assert_eq!(application.requests_with_method(&Method::OPTIONS).len(), 1);
 }
 
 #[tokio::test]
-async fn a_changed_file_is_used_and_a_wrong_one_is_refused_with_the_reason() {
-    let (old, new) = (Application::start(|_| status(204)).await, Application::start(|_| status(204)).await);
+async fn a_changed_config_file_is_applied_and_an_invalid_one_is_refused_with_the_reason() {
+    let (old, new) =
+        (FakeApplication::start(|_| status(204)).await, FakeApplication::start(|_| status(204)).await);
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("oncewire.toml");
-    let rest = format!("access_key = '{KEY}'\n");
-    let write = |handlers: &str| fs::write(&path, format!("{rest}{handlers}")).unwrap();
-    write(&handler(old.address, ""));
-    let started_with = Config::load(Some(&path), Overrides::default()).unwrap();
-    let keys = AccessKeys::new(KEY, None).unwrap();
-    let handlers = Events::new(&started_with, keys.clone(), Arc::default()).unwrap();
-    let current = Current::new(Arc::new(started_with));
-    let file = ConfigFile::new(Some(path.clone()), Overrides::default(), current, keys, handlers.clone());
-    let mut watch = Watch::new(file, None);
-    assert!(matches!(watch.look(), Outcome::Nothing));
+    let base_config = format!("access_key = '{KEY}'\n");
+    let write = |handlers: &str| fs::write(&path, format!("{base_config}{handlers}")).unwrap();
+    write(&handler_config(old.address, ""));
+    let initial_config = Config::load(Some(&path), Overrides::default()).unwrap();
+    let access_keys = AccessKeys::new(KEY, None).unwrap();
+    let handlers = Webhooks::new(&initial_config, access_keys.clone(), Arc::default()).unwrap();
+    let current = ActiveConfig::new(Arc::new(initial_config));
+    let file =
+        ConfigReloader::new(Some(path.clone()), Overrides::default(), current, access_keys, handlers.clone());
+    let mut watch = Watcher::new(file, None);
+    assert!(matches!(watch.poll(), Outcome::Unchanged));
     let event = async || handlers.user_event(&hub(), user_event("a", "hi")).await.unwrap();
-    for (wrong, reason) in [
+    for (invalid, reason) in [
         ("[[hubs.chat.event_handlers]]\nurl_template = \"tunnel:///x\"", "url_template"),
         ("[[hubs.chat.event_handlers]]\nuser_event_pattern = \"*\"", "url_template"),
         ("[[hubs.\"no hub\".event_handlers]]\nurl_template = \"http://a.example/\"", "no hub"),
         ("not toml", "line 2"),
-        (&handler(new.address, "user_event_patern = \"*\""), "user_event_patern"),
+        (&handler_config(new.address, "user_event_patern = \"*\""), "user_event_patern"),
         ("session_retention_seconds = 0", "session_retention_seconds"),
         (
             "[[hubs.chat.event_handlers]]\nurl_template = \"https://a.example/\"\ntls_ca = \"/nowhere/ca.pem\"",
             "hubs.\"chat\".event_handlers[0]: tls_ca: no certificate can be read from /nowhere/ca.pem",
         ),
     ] {
-        write(wrong);
+        write(invalid);
         // The first look may have found it half written.
-        assert!(matches!(watch.look(), Outcome::Nothing), "{wrong}");
-        let Outcome::Refused(error) = watch.look() else { panic!("{wrong}") };
+        assert!(matches!(watch.poll(), Outcome::Unchanged), "{invalid}");
+        let Outcome::Refused(error) = watch.poll() else { panic!("{invalid}") };
         assert!(error.to_string().contains(reason), "{error}");
-        assert!(matches!(watch.look(), Outcome::Nothing));
+        assert!(matches!(watch.poll(), Outcome::Unchanged));
         event().await;
     }
     assert_eq!((old.events().len(), new.events().len()), (7, 0));
-    write(&handler(new.address, ""));
-    assert!(matches!(watch.look(), Outcome::Taken));
+    write(&handler_config(new.address, ""));
+    assert!(matches!(watch.poll(), Outcome::Applied));
     event().await;
     assert_eq!((old.events().len(), new.events().len()), (7, 1));
     // This key waits for the next start.
-    write(&format!("session_retention_seconds = 99\n{}", handler(new.address, "")));
-    assert!(matches!(watch.look(), Outcome::Nothing));
+    write(&format!("session_retention_seconds = 99\n{}", handler_config(new.address, "")));
+    assert!(matches!(watch.poll(), Outcome::Unchanged));
     fs::remove_file(&path).unwrap();
-    assert!(matches!((watch.look(), watch.look()), (Outcome::Nothing, Outcome::Refused(_))));
+    assert!(matches!((watch.poll(), watch.poll()), (Outcome::Unchanged, Outcome::Refused(_))));
     event().await;
     write("");
-    assert!(matches!(watch.look(), Outcome::Taken));
-    assert!(!handlers.takes_connect(&hub()));
+    assert!(matches!(watch.poll(), Outcome::Applied));
+    assert!(!handlers.has_connect_handler(&hub()));
 }

@@ -14,23 +14,24 @@ use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use super::*;
-use crate::engine::{EventError, EventHandlers, Handled};
+use crate::engine::{EventError, EventHandlers, HandlerResponse};
 
 /// An application behind a certificate of its own, and the file with that.
-struct Secured {
+struct TlsApplication {
     port: u16,
-    seen: Arc<Mutex<Vec<Seen>>>,
+    requests: Arc<Mutex<Vec<RecordedRequest>>>,
     directory: tempfile::TempDir,
 }
 
-impl Secured {
+impl TlsApplication {
     /// It offers these protocols.
     async fn start(protocols: &[&str]) -> Self {
-        let made = generate_simple_self_signed(["localhost".to_owned()]).unwrap();
+        let certified_key = generate_simple_self_signed(["localhost".to_owned()]).unwrap();
         let directory = tempfile::tempdir().unwrap();
-        fs::write(directory.path().join("ca.pem"), made.cert.pem()).unwrap();
-        let certificate = CertificateDer::from_pem_slice(made.cert.pem().as_bytes()).unwrap();
-        let key = PrivateKeyDer::from_pem_slice(made.signing_key.serialize_pem().as_bytes()).unwrap();
+        fs::write(directory.path().join("ca.pem"), certified_key.cert.pem()).unwrap();
+        let certificate = CertificateDer::from_pem_slice(certified_key.cert.pem().as_bytes()).unwrap();
+        let key =
+            PrivateKeyDer::from_pem_slice(certified_key.signing_key.serialize_pem().as_bytes()).unwrap();
         let mut tls = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
             .with_safe_default_protocol_versions()
             .unwrap()
@@ -41,10 +42,10 @@ impl Secured {
         let acceptor = TlsAcceptor::from(Arc::new(tls));
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();
-        let seen = Arc::<Mutex<Vec<Seen>>>::default();
-        let router = router(Arc::clone(&seen), |seen| {
-            let is_question = seen.method == Method::OPTIONS;
-            let response = if is_question { leave().into_response() } else { status(204) };
+        let requests = Arc::<Mutex<Vec<RecordedRequest>>>::default();
+        let router = router(Arc::clone(&requests), |request| {
+            let is_validation = request.method == Method::OPTIONS;
+            let response = if is_validation { allow_any_origin().into_response() } else { status(204) };
             std::future::ready(response).boxed()
         });
         tokio::spawn(async move {
@@ -64,51 +65,56 @@ impl Secured {
                 });
             }
         });
-        Self { port, seen, directory }
+        Self { port, requests, directory }
     }
 
-    fn handlers(&self, keys: &str) -> Events {
-        events(&format!(
+    fn handlers(&self, extra_config: &str) -> Webhooks {
+        webhooks(&format!(
             "[[hubs.chat.event_handlers]]\nurl_template = \"https://localhost:{}/{{event}}\"\n\
-             user_event_pattern = \"*\"\nretry_after_seconds = []\n{keys}",
+             user_event_pattern = \"*\"\nretry_after_seconds = []\n{extra_config}",
             self.port
         ))
     }
 
-    fn authority(&self) -> String {
+    fn ca_config(&self) -> String {
         format!("tls_ca = \"{}\"", self.directory.path().join("ca.pem").display())
     }
 
     /// The versions of HTTP that events came by.
     fn versions(&self) -> Vec<Version> {
-        self.seen.lock().iter().filter(|seen| seen.method == Method::POST).map(|seen| seen.version).collect()
+        self.requests
+            .lock()
+            .iter()
+            .filter(|request| request.method == Method::POST)
+            .map(|request| request.version)
+            .collect()
     }
 }
 
 #[tokio::test]
-async fn http_2_is_spoken_where_it_is_offered_and_http_1_1_elsewhere() {
+async fn http_2_is_used_if_offered_and_http_1_1_otherwise() {
     for (offered, version) in [
         (&["h2", "http/1.1"][..], Version::HTTP_2),
         (&["http/1.1"], Version::HTTP_11),
         (&[], Version::HTTP_11),
     ] {
-        let application = Secured::start(offered).await;
-        let handlers = application.handlers(&application.authority());
+        let application = TlsApplication::start(offered).await;
+        let handlers = application.handlers(&application.ca_config());
         for _ in 0..2 {
             let outcome = handlers.user_event(&hub(), user_event("c", "hi")).await;
-            assert_eq!(outcome, Ok(Handled::default()), "{offered:?}");
+            assert_eq!(outcome, Ok(HandlerResponse::default()), "{offered:?}");
         }
         assert_eq!(application.versions(), [version; 2]);
-        let first = application.seen.lock()[1].clone();
+        let first = application.requests.lock()[1].clone();
         assert_eq!(first.header("ce-id"), Some("1000000000000001"));
         assert_eq!(first.body, "hi");
     }
 }
 
 #[tokio::test]
-async fn a_handler_that_nobody_vouches_for_is_not_spoken_to() {
-    let (application, other) = (Secured::start(&[]).await, Secured::start(&[]).await);
-    let handlers = application.handlers(&other.authority());
+async fn a_handler_with_an_untrusted_certificate_gets_no_request() {
+    let (application, other) = (TlsApplication::start(&[]).await, TlsApplication::start(&[]).await);
+    let handlers = application.handlers(&other.ca_config());
     assert_eq!(handlers.user_event(&hub(), user_event("c", "hi")).await, Err(EventError::Failed));
-    assert_eq!(application.seen.lock().len(), 0);
+    assert_eq!(application.requests.lock().len(), 0);
 }

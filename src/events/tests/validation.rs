@@ -3,23 +3,23 @@
 use futures_util::future::join_all;
 
 use super::*;
-use crate::engine::{ConnectRefused, EventError, EventHandlers, Handled};
+use crate::engine::{ConnectError, EventError, EventHandlers, HandlerResponse};
 
 /// Asks a handler that answers questions in this way, and lets an event go; gives the methods that it saw.
-async fn asked(
-    keys: &str,
-    answer: impl Fn(&Seen) -> Response + Send + Sync + 'static,
-) -> (Result<Handled, EventError>, Vec<Method>) {
-    let application = Application::serve(move |seen| {
-        let response = if seen.method == Method::POST { status(204) } else { answer(&seen) };
+async fn send_event(
+    extra_config: &str,
+    respond: impl Fn(&RecordedRequest) -> Response + Send + Sync + 'static,
+) -> (Result<HandlerResponse, EventError>, Vec<Method>) {
+    let application = FakeApplication::serve(move |request| {
+        let response = if request.method == Method::POST { status(204) } else { respond(&request) };
         std::future::ready(response).boxed()
     })
     .await;
-    let outcome = application.handlers(keys).user_event(&hub(), user_event("c", "hi")).await;
-    (outcome, application.seen.lock().iter().map(|seen| seen.method.clone()).collect())
+    let outcome = application.handlers(extra_config).user_event(&hub(), user_event("c", "hi")).await;
+    (outcome, application.requests.lock().iter().map(|request| request.method.clone()).collect())
 }
 
-fn allowed(lines: &[&str]) -> Response {
+fn allowed_origins(lines: &[&str]) -> Response {
     let mut response = status(200);
     for line in lines {
         response.headers_mut().append("webhook-allowed-origin", line.parse().unwrap());
@@ -32,55 +32,57 @@ const GET: Method = Method::GET;
 const POST: Method = Method::POST;
 
 #[tokio::test]
-async fn a_hundred_first_events_are_let_go_after_one_question() {
-    let application = Application::start(|_| status(204)).await;
+async fn concurrent_first_events_are_sent_after_one_validation() {
+    let application = FakeApplication::start(|_| status(204)).await;
     let handlers = application.handlers("");
-    let all = (0..100).map(|number| handlers.user_event(&hub(), user_event(&number.to_string(), "hi")));
-    for outcome in join_all(all).await {
-        assert_eq!(outcome, Ok(Handled::default()));
+    let events = (0..100).map(|number| handlers.user_event(&hub(), user_event(&number.to_string(), "hi")));
+    for outcome in join_all(events).await {
+        assert_eq!(outcome, Ok(HandlerResponse::default()));
     }
-    assert_eq!(application.with_method(&OPTIONS).len(), 1);
+    assert_eq!(application.requests_with_method(&OPTIONS).len(), 1);
     assert_eq!(application.events().len(), 100);
 }
 
 #[tokio::test]
-async fn get_is_asked_where_options_is_not_found_and_only_then() {
-    let answer = |seen: &Seen| if seen.method == Method::GET { allowed(&["*"]) } else { status(404) };
-    assert_eq!(asked("", answer).await, (Ok(Handled::default()), vec![OPTIONS, GET, POST]));
-    assert_eq!(asked("", |_| status(404)).await, (Err(EventError::Failed), vec![OPTIONS, GET]));
+async fn validation_falls_back_to_get_only_on_404() {
+    let respond = |request: &RecordedRequest| {
+        if request.method == Method::GET { allowed_origins(&["*"]) } else { status(404) }
+    };
+    assert_eq!(send_event("", respond).await, (Ok(HandlerResponse::default()), vec![OPTIONS, GET, POST]));
+    assert_eq!(send_event("", |_| status(404)).await, (Err(EventError::Failed), vec![OPTIONS, GET]));
     for code in [405, 401, 302, 400] {
         assert_eq!(
-            asked("", move |_| status(code)).await,
+            send_event("", move |_| status(code)).await,
             (Err(EventError::Failed), vec![OPTIONS]),
             "{code}"
         );
     }
-    let keys = "retry_after_seconds = [0, 0]";
-    let tried = vec![OPTIONS, OPTIONS, OPTIONS];
-    assert_eq!(asked(keys, |_| status(500)).await, (Err(EventError::Failed), tried));
+    let extra_config = "retry_after_seconds = [0, 0]";
+    let methods = vec![OPTIONS, OPTIONS, OPTIONS];
+    assert_eq!(send_event(extra_config, |_| status(500)).await, (Err(EventError::Failed), methods));
 }
 
 #[tokio::test]
-async fn the_gateways_host_is_named_on_one_of_several_lines() {
-    let let_go = (Ok(Handled::default()), vec![OPTIONS, POST]);
-    let stopped = (Err(EventError::Failed), vec![OPTIONS]);
+async fn the_gateway_host_may_be_in_any_allowed_origin_header() {
+    let delivered = (Ok(HandlerResponse::default()), vec![OPTIONS, POST]);
+    let blocked = (Err(EventError::Failed), vec![OPTIONS]);
     for lines in [&["other.example", "gateway.example.net"][..], &["GATEWAY.example.net:8443"], &["a, *"]] {
-        assert_eq!(asked("", move |_| allowed(lines)).await, let_go, "{lines:?}");
+        assert_eq!(send_event("", move |_| allowed_origins(lines)).await, delivered, "{lines:?}");
     }
     for lines in [&["other.example"][..], &[]] {
-        assert_eq!(asked("", move |_| allowed(lines)).await, stopped, "{lines:?}");
+        assert_eq!(send_event("", move |_| allowed_origins(lines)).await, blocked, "{lines:?}");
     }
     assert_eq!(
-        asked("abuse_protection = false", |_| status(500)).await,
-        (Ok(Handled::default()), vec![POST])
+        send_event("abuse_protection = false", |_| status(500)).await,
+        (Ok(HandlerResponse::default()), vec![POST])
     );
 }
 
 #[tokio::test]
-async fn a_handler_that_gives_no_leave_is_sent_no_event() {
-    let application = Application::serve(|_| std::future::ready(status(403)).boxed()).await;
+async fn a_handler_that_fails_validation_gets_no_event() {
+    let application = FakeApplication::serve(|_| std::future::ready(status(403)).boxed()).await;
     let handlers = application.handlers("");
-    assert_eq!(handlers.connect(connecting("c")).await, Err(ConnectRefused::Failed));
+    assert_eq!(handlers.connect(connect_request("c")).await, Err(ConnectError::Failed));
     assert_eq!(handlers.user_event(&hub(), user_event("c", "hi")).await, Err(EventError::Failed));
     assert_eq!(application.events().len(), 0);
 }

@@ -31,7 +31,7 @@ impl FailureCell {
         self.0.lock().clone()
     }
 
-    fn note<T>(&self, outcome: io::Result<T>) -> io::Result<T> {
+    fn record<T>(&self, outcome: io::Result<T>) -> io::Result<T> {
         if let Err(error) = &outcome {
             let kind = if is_full(error) { Failure::Full } else { Failure::Other };
             self.0.lock().get_or_insert_with(|| kind(error.to_string()));
@@ -39,7 +39,7 @@ impl FailureCell {
         outcome
     }
 
-    fn note_sync(&self, outcome: io::Result<()>) -> io::Result<()> {
+    fn record_sync(&self, outcome: io::Result<()>) -> io::Result<()> {
         if let Err(error) = &outcome {
             self.0.lock().get_or_insert_with(|| Failure::Sync(error.to_string()));
         }
@@ -60,15 +60,15 @@ pub(super) fn database_len(file: &dyn DiskFile) -> io::Result<u64> {
 #[derive(Debug)]
 pub(super) struct FileBackend {
     file: Arc<dyn DiskFile>,
-    syncs: bool,
+    sync_enabled: bool,
     failure: FailureCell,
 }
 
 impl FileBackend {
-    /// Creates a backend. If `syncs` is false, commits skip the sync and leave flushing to the operating
+    /// Creates a backend. If `sync_enabled` is false, commits skip the sync and leave flushing to the operating
     /// system.
-    pub(super) fn new(file: Arc<dyn DiskFile>, syncs: bool) -> Self {
-        Self { file, syncs, failure: FailureCell::default() }
+    pub(super) fn new(file: Arc<dyn DiskFile>, sync_enabled: bool) -> Self {
+        Self { file, sync_enabled, failure: FailureCell::default() }
     }
 
     /// Returns a handle for reading the backend's first failure.
@@ -79,27 +79,27 @@ impl FileBackend {
 
 impl StorageBackend for FileBackend {
     fn len(&self) -> io::Result<u64> {
-        self.failure.note(database_len(&*self.file))
+        self.failure.record(database_len(&*self.file))
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
         match self.file.read(offset, out) {
             // A truncated file is damage, not a transient disk failure.
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Err(error),
-            outcome => self.failure.note(outcome),
+            outcome => self.failure.record(outcome),
         }
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        self.failure.note(self.file.set_len(len))
+        self.failure.record(self.file.set_len(len))
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        if self.syncs { self.failure.note_sync(self.file.sync()) } else { Ok(()) }
+        if self.sync_enabled { self.failure.record_sync(self.file.sync()) } else { Ok(()) }
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.failure.note(self.file.write(offset, data))
+        self.failure.record(self.file.write(offset, data))
     }
 }
 
@@ -133,22 +133,23 @@ impl OverlayBackend {
     }
 
     fn read_file(&self, file_len: u64, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        let there = usize::try_from(file_len.saturating_sub(offset)).unwrap_or(usize::MAX).min(out.len());
-        out[there..].fill(0);
-        if there > 0 { self.file.read(offset, &mut out[..there]) } else { Ok(()) }
+        let available_len =
+            usize::try_from(file_len.saturating_sub(offset)).unwrap_or(usize::MAX).min(out.len());
+        out[available_len..].fill(0);
+        if available_len > 0 { self.file.read(offset, &mut out[..available_len]) } else { Ok(()) }
     }
 }
 
 /// Splits a byte range at page boundaries. Yields the page number, the offset in the page and the length.
 fn page_parts(offset: u64, len: usize) -> impl Iterator<Item = (u64, usize, usize)> {
     let page_bytes = OVERLAY_PAGE_BYTES as u64;
-    let mut done = 0;
+    let mut consumed = 0;
     std::iter::from_fn(move || {
-        let at = offset + done as u64;
-        let begin = (at % page_bytes) as usize;
-        let part = (OVERLAY_PAGE_BYTES - begin).min(len - done);
-        done += part;
-        (part > 0).then_some((at / page_bytes, begin, part))
+        let position = offset + consumed as u64;
+        let start = (position % page_bytes) as usize;
+        let part_len = (OVERLAY_PAGE_BYTES - start).min(len - consumed);
+        consumed += part_len;
+        (part_len > 0).then_some((position / page_bytes, start, part_len))
     })
 }
 
@@ -166,12 +167,12 @@ impl StorageBackend for OverlayBackend {
         if state.pages.is_empty() {
             return Ok(());
         }
-        let mut at = 0;
-        for (page, begin, len) in page_parts(offset, out.len()) {
-            if let Some(kept) = state.pages.get(&page) {
-                out[at..at + len].copy_from_slice(&kept[begin..begin + len]);
+        let mut position = 0;
+        for (page, start, len) in page_parts(offset, out.len()) {
+            if let Some(page_data) = state.pages.get(&page) {
+                out[position..position + len].copy_from_slice(&page_data[start..start + len]);
             }
-            at += len;
+            position += len;
         }
         Ok(())
     }
@@ -180,13 +181,13 @@ impl StorageBackend for OverlayBackend {
         let mut state = self.state.lock();
         if len < state.len {
             state.file_len = state.file_len.min(len);
-            let end = len.div_ceil(OVERLAY_PAGE_BYTES as u64);
-            state.pages.retain(|page, _| *page < end);
-            let cut = (len % OVERLAY_PAGE_BYTES as u64) as usize;
-            if cut > 0
-                && let Some(last) = state.pages.get_mut(&(end - 1))
+            let page_count = len.div_ceil(OVERLAY_PAGE_BYTES as u64);
+            state.pages.retain(|page, _| *page < page_count);
+            let last_page_len = (len % OVERLAY_PAGE_BYTES as u64) as usize;
+            if last_page_len > 0
+                && let Some(last_page) = state.pages.get_mut(&(page_count - 1))
             {
-                last[cut..].fill(0);
+                last_page[last_page_len..].fill(0);
             }
         }
         state.len = len;
@@ -199,17 +200,17 @@ impl StorageBackend for OverlayBackend {
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         let mut state = self.state.lock();
-        let mut at = 0;
-        for (page, begin, len) in page_parts(offset, data.len()) {
+        let mut position = 0;
+        for (page, start, len) in page_parts(offset, data.len()) {
             if !state.pages.contains_key(&page) {
-                let mut kept = Box::new([0; OVERLAY_PAGE_BYTES]);
-                self.read_file(state.file_len, page * OVERLAY_PAGE_BYTES as u64, &mut kept[..])?;
-                state.pages.insert(page, kept);
+                let mut page_data = Box::new([0; OVERLAY_PAGE_BYTES]);
+                self.read_file(state.file_len, page * OVERLAY_PAGE_BYTES as u64, &mut page_data[..])?;
+                state.pages.insert(page, page_data);
             }
-            if let Some(kept) = state.pages.get_mut(&page) {
-                kept[begin..begin + len].copy_from_slice(&data[at..at + len]);
+            if let Some(page_data) = state.pages.get_mut(&page) {
+                page_data[start..start + len].copy_from_slice(&data[position..position + len]);
             }
-            at += len;
+            position += len;
         }
         Ok(())
     }
@@ -221,7 +222,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_overlay_reads_what_was_written_to_it_and_leaves_the_file_alone() {
+    fn an_overlay_reads_back_its_writes_without_modifying_the_file() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("file");
         let before: Vec<u8> = (0..12_288).map(|n| (n % 251) as u8).collect();

@@ -10,16 +10,16 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use oncewire_protocol::log::{Certainty, Offset, Record};
+use oncewire_protocol::log::{FailureCertainty, Offset, Record};
 use tokio::sync::oneshot;
 
-use super::group;
-use super::high_water::HighWater;
-use super::on_demand::{Next, OnDemand, Worker};
+use super::high_water::HighWaterWriter;
+use super::record_batch;
 use super::redb_file::definite;
-use super::segments::Segments;
-use super::space::{Claim, Priority, Space};
-use super::unread::Unread;
+use super::segment_list::SegmentList;
+use super::space::{Claim, Priority, SpaceTracker};
+use super::tail_buffer::TailBuffer;
+use super::worker::{NextStep, WorkQueue, Worker};
 use crate::store::{StoreError, StoreErrorCause};
 
 /// Approximate limit on queued bytes. An empty queue accepts an append of any size.
@@ -34,7 +34,7 @@ const RECORD_BYTES_MAX: usize = 1024 * 1024 * 1024;
 pub(super) const COMMIT_BYTES_MAX: usize = 1024 * 1024;
 
 /// While space is short, a segment of at least this many bytes is sealed as soon as any of it is trimmed.
-const SHORT_SEGMENT_BYTES_MIN: u64 = 128 * 1024;
+const LOW_SPACE_SEGMENT_BYTES_MIN: u64 = 128 * 1024;
 
 /// The sizes at which the active segment is sealed and a new one started.
 #[derive(Debug, Clone, Copy)]
@@ -52,22 +52,22 @@ impl Default for SegmentLimits {
 }
 
 /// The handle through which appends, trims and tails reach the committer.
-pub(super) type Queue = OnDemand<Committer>;
+pub(super) type AppendQueue = WorkQueue<Committer>;
 
 /// The state shared with the committer: queued appends, and committed records that tails have not read yet.
-pub(super) struct Waiting {
+pub(super) struct QueueState {
     limits: SegmentLimits,
-    space: Arc<Space>,
+    space: Arc<SpaceTracker>,
     appends: VecDeque<Append>,
     bytes: usize,
     records: usize,
-    unread: Unread,
+    tail_buffer: TailBuffer,
     /// Records before this offset are no longer needed.
-    trimmed: Offset,
+    trim_offset: Offset,
     active: ActiveSize,
-    roll: bool,
+    is_roll_requested: bool,
     is_closing: bool,
-    failed: Option<StoreErrorCause>,
+    failure: Option<StoreErrorCause>,
 }
 
 /// The first offset and the size of the active segment, used to decide when to seal it.
@@ -85,12 +85,17 @@ struct Append {
     /// The records' size in memory, which approximates their size on disk.
     bytes: u64,
     /// The number of records already committed.
-    committed: usize,
+    committed_records: usize,
     reply: Reply,
 }
 
-impl Waiting {
-    pub(super) fn new(segments: &Segments, end: Offset, limits: SegmentLimits, space: Arc<Space>) -> Self {
+impl QueueState {
+    pub(super) fn new(
+        segments: &SegmentList,
+        end: Offset,
+        limits: SegmentLimits,
+        space: Arc<SpaceTracker>,
+    ) -> Self {
         let (base, bytes) = segments.active_size();
         Self {
             limits,
@@ -98,17 +103,17 @@ impl Waiting {
             appends: VecDeque::new(),
             bytes: 0,
             records: 0,
-            unread: Unread::new(end),
-            trimmed: Offset(0),
+            tail_buffer: TailBuffer::new(end),
+            trim_offset: Offset(0),
             active: ActiveSize { base, bytes },
-            roll: false,
+            is_roll_requested: false,
             is_closing: false,
-            failed: None,
+            failure: None,
         }
     }
 }
 
-impl Queue {
+impl AppendQueue {
     /// Queues records and returns the receiver for the result.
     pub(super) fn append(
         self: &Arc<Self>,
@@ -122,77 +127,77 @@ impl Queue {
             }
             bytes += record_bytes;
         }
-        let (reply, outcome) = oneshot::channel();
-        self.put(|waiting| {
-            waiting.check_open()?;
-            let is_over = waiting.bytes + bytes > QUEUE_BYTES_MAX
-                || waiting.records + records.len() > QUEUE_RECORDS_MAX;
-            if is_over && !waiting.appends.is_empty() {
+        let (reply, receiver) = oneshot::channel();
+        self.submit(|state| {
+            state.check_open()?;
+            let is_over_limit =
+                state.bytes + bytes > QUEUE_BYTES_MAX || state.records + records.len() > QUEUE_RECORDS_MAX;
+            if is_over_limit && !state.appends.is_empty() {
                 return Err(definite(StoreErrorCause::Overloaded));
             }
-            waiting.bytes += bytes;
-            waiting.records += records.len();
-            waiting.appends.push_back(Append { records, bytes: bytes as u64, committed: 0, reply });
-            Ok(outcome)
+            state.bytes += bytes;
+            state.records += records.len();
+            state.appends.push_back(Append { records, bytes: bytes as u64, committed_records: 0, reply });
+            Ok(receiver)
         })
     }
 
-    /// Calls `work` with the state that tails share, under the queue's lock.
-    pub(super) fn unread<T>(&self, work: impl FnOnce(&mut Unread) -> T) -> T {
-        self.with(|waiting| work(&mut waiting.unread))
+    /// Calls `run_job` with the state that tails share, under the queue's lock.
+    pub(super) fn with_tail_buffer<T>(&self, action: impl FnOnce(&mut TailBuffer) -> T) -> T {
+        self.with_state(|state| action(&mut state.tail_buffer))
     }
 
     /// Marks the records before `before` as no longer needed, which may seal the active segment.
-    pub(super) fn trimmed(self: &Arc<Self>, before: Offset) {
-        let wants_roll = self.with(|waiting| {
-            waiting.trimmed = waiting.trimmed.max(before.min(waiting.unread.end()));
-            !waiting.roll && waiting.wants_roll()
+    pub(super) fn mark_trimmed(self: &Arc<Self>, before: Offset) {
+        let should_roll = self.with_state(|state| {
+            state.trim_offset = state.trim_offset.max(before.min(state.tail_buffer.end()));
+            !state.is_roll_requested && state.should_roll()
         });
-        if wants_roll {
+        if should_roll {
             // If no thread can be spawned now, the next append or trim seals the segment.
-            let _ = self.put(|waiting| {
-                waiting.roll = true;
+            let _ = self.submit(|state| {
+                state.is_roll_requested = true;
                 Ok(())
             });
         }
     }
 
     /// Returns the offset before which records are no longer needed.
-    pub(super) fn trimmed_to(&self) -> Offset {
-        self.with(|waiting| waiting.trimmed)
+    pub(super) fn trim_offset(&self) -> Offset {
+        self.with_state(|state| state.trim_offset)
     }
 
     /// Returns an error if the log has had a fatal failure.
     pub(super) fn check_not_failed(&self) -> Result<(), StoreError> {
-        self.with(|waiting| waiting.check_not_failed())
+        self.with_state(|state| state.check_not_failed())
     }
 
     /// Returns true once `close` has been called.
     pub(super) fn is_closing(&self) -> bool {
-        self.with(|waiting| waiting.is_closing)
+        self.with_state(|state| state.is_closing)
     }
 
     /// Stops accepting appends and waits for the committer to finish the queued ones. Returns false if it
     /// panicked.
     pub(super) fn close(&self) -> bool {
-        self.end(|waiting| waiting.is_closing = true)
+        self.stop(|state| state.is_closing = true)
     }
 
     /// Stops accepting appends after a fatal error. Queued appends fail definitely, as they were never
     /// attempted.
     pub(super) fn fail(&self, cause: StoreErrorCause) {
-        self.with(|waiting| waiting.fail(cause));
+        self.with_state(|state| state.fail(cause));
     }
 }
 
-impl Waiting {
+impl QueueState {
     fn fail(&mut self, cause: StoreErrorCause) {
-        self.failed.get_or_insert(cause.clone());
+        self.failure.get_or_insert(cause.clone());
         self.appends.drain(..).for_each(|append| append.refuse(definite(cause.clone())));
     }
 
     fn check_not_failed(&self) -> Result<(), StoreError> {
-        self.failed.as_ref().map_or(Ok(()), |cause| Err(definite(cause.clone())))
+        self.failure.as_ref().map_or(Ok(()), |cause| Err(definite(cause.clone())))
     }
 
     fn check_open(&self) -> Result<(), StoreError> {
@@ -200,22 +205,24 @@ impl Waiting {
         if self.is_closing { Err(definite(StoreErrorCause::Closed)) } else { Ok(()) }
     }
 
-    fn wants_roll(&self) -> bool {
+    fn should_roll(&self) -> bool {
         let limits = &self.limits;
-        let records = self.unread.end().0 - self.active.base.0;
-        let trimmed = self.trimmed.0.saturating_sub(self.active.base.0);
+        let records = self.tail_buffer.end().0 - self.active.base.0;
+        let trimmed_records = self.trim_offset.0.saturating_sub(self.active.base.0);
         records > 0
             && (self.active.bytes >= limits.bytes_max
-                || self.active.bytes >= limits.trimmed_bytes_min && trimmed >= records / 2
-                || self.active.bytes >= limits.trimmed_bytes_min / 8 && trimmed == records
-                || self.active.bytes >= SHORT_SEGMENT_BYTES_MIN && trimmed > 0 && self.space.is_short())
+                || self.active.bytes >= limits.trimmed_bytes_min && trimmed_records >= records / 2
+                || self.active.bytes >= limits.trimmed_bytes_min / 8 && trimmed_records == records
+                || self.active.bytes >= LOW_SPACE_SEGMENT_BYTES_MIN
+                    && trimmed_records > 0
+                    && self.space.is_low())
     }
 }
 
 impl Append {
     fn refuse(self, mut error: StoreError) {
-        if self.committed > 0 {
-            error.certainty = Certainty::Indefinite;
+        if self.committed_records > 0 {
+            error.certainty = FailureCertainty::Indefinite;
         }
         // The caller may have dropped the receiver.
         let _ = self.reply.send(Err(error));
@@ -224,44 +231,52 @@ impl Append {
 
 /// The worker that commits queued appends and starts new segments.
 pub(super) struct Committer {
-    segments: Arc<Segments>,
-    high_water: Arc<HighWater>,
-    space: Arc<Space>,
+    segments: Arc<SegmentList>,
+    high_water: Arc<HighWaterWriter>,
+    space: Arc<SpaceTracker>,
     /// Called when there may be segments to remove.
-    rolled: Box<dyn Fn() + Send>,
+    on_roll: Box<dyn Fn() + Send>,
     /// The offset at which to start a new segment, if one is due.
-    roll: Option<Offset>,
+    roll_offset: Option<Offset>,
     appends: VecDeque<Append>,
     /// The encoding of the next record, kept if it did not fit into the previous commit.
-    encoded: Option<Bytes>,
+    next_encoded: Option<Bytes>,
 }
 
 impl Committer {
     pub(super) fn new(
-        segments: Arc<Segments>,
-        high_water: Arc<HighWater>,
-        space: Arc<Space>,
-        rolled: Box<dyn Fn() + Send>,
+        segments: Arc<SegmentList>,
+        high_water: Arc<HighWaterWriter>,
+        space: Arc<SpaceTracker>,
+        on_roll: Box<dyn Fn() + Send>,
     ) -> Self {
-        Self { segments, high_water, space, rolled, roll: None, appends: VecDeque::new(), encoded: None }
+        Self {
+            segments,
+            high_water,
+            space,
+            on_roll,
+            roll_offset: None,
+            appends: VecDeque::new(),
+            next_encoded: None,
+        }
     }
 
-    fn roll(&self, queue: &Queue, end: Offset) {
+    fn roll(&self, queue: &AppendQueue, end: Offset) {
         match self.segments.roll(end) {
             Ok(()) => {
                 let (base, bytes) = self.segments.active_size();
-                queue.with(|waiting| waiting.active = ActiveSize { base, bytes });
-                (self.rolled)();
+                queue.with_state(|state| state.active = ActiveSize { base, bytes });
+                (self.on_roll)();
             }
             Err(error) if error.is_fatal() => queue.fail(error.cause),
             // The current segment keeps growing, and the next commit tries again.
-            Err(error) if error.is_full() => self.space.write_failed(&error),
+            Err(error) if error.is_full() => self.space.record_write_failure(&error),
             Err(error) => tracing::warn!(%error, "a new segment of the log could not be begun"),
         }
     }
 
     /// Claims space for the queued appends, and refuses those that do not fit.
-    fn admit<'a>(&mut self, space: &'a Space) -> Vec<Claim<'a>> {
+    fn admit<'a>(&mut self, space: &'a SpaceTracker) -> Vec<Claim<'a>> {
         let bytes = self.appends.iter().map(|append| append.bytes).sum();
         if let Ok(claim) = space.claim(Priority::Publish, bytes) {
             return vec![claim];
@@ -283,56 +298,57 @@ impl Committer {
     }
 
     /// Commits the next pending records, up to `COMMIT_BYTES_MAX`.
-    fn commit(&mut self, queue: &Queue) {
-        let mut encodings = Vec::new();
+    fn commit(&mut self, queue: &AppendQueue) {
+        let mut encoded_records = Vec::new();
         let mut bytes = 0;
-        let mut counts = VecDeque::new();
+        let mut records_per_append = VecDeque::new();
         'full: for append in &self.appends {
             let mut count = 0;
-            for record in &append.records[append.committed..] {
-                let encoded = self.encoded.take().unwrap_or_else(|| record.encode());
-                bytes += group::stored_bytes(&encoded);
-                if !encodings.is_empty() && bytes > COMMIT_BYTES_MAX {
-                    self.encoded = Some(encoded);
-                    counts.push_back(count);
+            for record in &append.records[append.committed_records..] {
+                let encoded = self.next_encoded.take().unwrap_or_else(|| record.encode());
+                bytes += record_batch::stored_bytes(&encoded);
+                if !encoded_records.is_empty() && bytes > COMMIT_BYTES_MAX {
+                    self.next_encoded = Some(encoded);
+                    records_per_append.push_back(count);
                     break 'full;
                 }
-                encodings.push(encoded);
+                encoded_records.push(encoded);
                 count += 1;
             }
-            counts.push_back(count);
+            records_per_append.push_back(count);
         }
-        let first = queue.unread(|unread| unread.end());
-        let groups = group::build(first, &encodings);
-        match self.segments.commit(&groups) {
+        let first = queue.with_tail_buffer(|tail_buffer| tail_buffer.end());
+        let batches = record_batch::build(first, &encoded_records);
+        match self.segments.commit(&batches) {
             Ok(()) => {
-                let last_batch = groups.last().and_then(|(_, stored)| group::checksum(stored));
-                self.high_water.advance(Offset(first.0 + encodings.len() as u64), last_batch);
-                self.committed(queue, counts, bytes as u64);
+                let last_batch_checksum =
+                    batches.last().and_then(|(_, encoded)| record_batch::checksum(encoded));
+                self.high_water.advance(Offset(first.0 + encoded_records.len() as u64), last_batch_checksum);
+                self.complete_commit(queue, records_per_append, bytes as u64);
             }
-            Err(error) => self.failed(queue, counts.len(), error),
+            Err(error) => self.fail_commit(queue, records_per_append.len(), error),
         }
     }
 
-    fn committed(&mut self, queue: &Queue, counts: VecDeque<usize>, bytes: u64) {
+    fn complete_commit(&mut self, queue: &AppendQueue, records_per_append: VecDeque<usize>, bytes: u64) {
         let base = self.segments.active_base();
-        let records = self.appends.iter().zip(&counts).flat_map(|(append, count)| {
-            append.records[append.committed..append.committed + count].iter().cloned()
+        let records = self.appends.iter().zip(&records_per_append).flat_map(|(append, count)| {
+            append.records[append.committed_records..append.committed_records + count].iter().cloned()
         });
-        let tails = queue.with(|waiting| {
-            let tails = waiting.unread.push(records);
-            if waiting.active.base != base {
-                waiting.active = ActiveSize { base, bytes: 0 };
+        let wakers = queue.with_state(|state| {
+            let wakers = state.tail_buffer.push(records);
+            if state.active.base != base {
+                state.active = ActiveSize { base, bytes: 0 };
             }
-            waiting.active.bytes += bytes;
-            waiting.roll |= waiting.wants_roll();
-            tails
+            state.active.bytes += bytes;
+            state.is_roll_requested |= state.should_roll();
+            wakers
         });
-        tails.into_iter().for_each(std::task::Waker::wake);
-        for count in counts {
+        wakers.into_iter().for_each(std::task::Waker::wake);
+        for count in records_per_append {
             let Some(append) = self.appends.front_mut() else { return };
-            append.committed += count;
-            if append.committed < append.records.len() {
+            append.committed_records += count;
+            if append.committed_records < append.records.len() {
                 return;
             }
             if let Some(append) = self.appends.pop_front() {
@@ -343,10 +359,10 @@ impl Committer {
     }
 
     /// Fails the first `appends` appends, which were in a failed commit. A fatal error also fails all others.
-    fn failed(&mut self, queue: &Queue, appends: usize, error: StoreError) {
-        self.encoded = None;
-        self.space.write_failed(&error);
-        self.appends.drain(..appends).for_each(|append| append.refuse(error.clone()));
+    fn fail_commit(&mut self, queue: &AppendQueue, append_count: usize, error: StoreError) {
+        self.next_encoded = None;
+        self.space.record_write_failure(&error);
+        self.appends.drain(..append_count).for_each(|append| append.refuse(error.clone()));
         if error.is_fatal() {
             self.appends.drain(..).for_each(|append| append.refuse(definite(error.cause.clone())));
             queue.fail(error.cause);
@@ -355,28 +371,28 @@ impl Committer {
 }
 
 impl Worker for Committer {
-    type Waiting = Waiting;
+    type QueueState = QueueState;
     const NAME: &'static str = "log-committer";
 
-    fn take(&mut self, waiting: &mut Waiting) -> Next {
-        if waiting.failed.is_some() {
-            return Next::End;
+    fn take_job(&mut self, state: &mut QueueState) -> NextStep {
+        if state.failure.is_some() {
+            return NextStep::Stop;
         }
-        if std::mem::take(&mut waiting.roll) {
-            self.roll = Some(waiting.unread.end());
-            return Next::Work;
+        if std::mem::take(&mut state.is_roll_requested) {
+            self.roll_offset = Some(state.tail_buffer.end());
+            return NextStep::Work;
         }
-        if !waiting.appends.is_empty() {
-            std::mem::swap(&mut self.appends, &mut waiting.appends);
-            waiting.bytes = 0;
-            waiting.records = 0;
-            return Next::Work;
+        if !state.appends.is_empty() {
+            std::mem::swap(&mut self.appends, &mut state.appends);
+            state.bytes = 0;
+            state.records = 0;
+            return NextStep::Work;
         }
-        if waiting.is_closing { Next::End } else { Next::Rest }
+        if state.is_closing { NextStep::Stop } else { NextStep::Idle }
     }
 
-    fn work(&mut self, queue: &Queue) {
-        if let Some(end) = self.roll.take() {
+    fn run_job(&mut self, queue: &AppendQueue) {
+        if let Some(end) = self.roll_offset.take() {
             return self.roll(queue, end);
         }
         let space = Arc::clone(&self.space);
@@ -386,11 +402,11 @@ impl Worker for Committer {
         }
     }
 
-    fn end(self) {
+    fn on_stop(self) {
         self.segments.close();
     }
 
-    fn panicked(waiting: &mut Waiting) {
-        waiting.fail(StoreErrorCause::Fatal("the thread that writes the log has panicked".to_owned()));
+    fn on_panic(state: &mut QueueState) {
+        state.fail(StoreErrorCause::Fatal("the thread that writes the log has panicked".to_owned()));
     }
 }

@@ -11,7 +11,7 @@ use oncewire_protocol::log::Offset;
 use oncewire_protocol::wire::HubName;
 use sha2::{Digest as _, Sha256};
 
-use super::disk::{ASIDE_SUFFIX, Disk, aside, io_cause, write_aside};
+use super::disk::{Disk, TEMP_SUFFIX, io_cause, temp_path, write_atomically};
 use super::meta::META_FILE;
 use super::redb_file::{damaged, definite};
 use super::segment;
@@ -24,19 +24,19 @@ const SECRET_FILE: &str = "reconnection-secret";
 /// Holds a digest of the secret, so that a lost or changed secret is noticed.
 const SECRET_DIGEST_FILE: &str = "reconnection-secret.sha256";
 pub(super) const HUBS_DIRECTORY: &str = "hubs";
-const MARKS_DIRECTORY: &str = "high-water";
+const HIGH_WATER_DIRECTORY: &str = "high-water";
 /// Hub names may end in `.tmp`. This suffix keeps one hub's mark from colliding with another hub's temporary
 /// file.
-const MARK_SUFFIX: &str = ".mark";
+const HIGH_WATER_SUFFIX: &str = ".mark";
 /// Marker file that exists while a backup is being written to the directory.
-const COPYING_FILE: &str = "copying";
+const BACKUP_MARKER_FILE: &str = "copying";
 /// The name of the Unix socket in the data directory on which a running gateway accepts backup requests.
 pub const CONTROL_SOCKET: &str = "control";
 /// The name of `meta.redb` while its hub is being removed.
 const REMOVED_FILE: &str = "removed.redb";
 /// The file name prefix of the gateway's self-signed certificate. The store only copies these files to
 /// backups.
-const CERTIFICATE_FILES_BEGIN: &str = "self-signed";
+const CERTIFICATE_FILE_PREFIX: &str = "self-signed";
 
 /// The data directory version that this build reads and writes. It covers the layout, and the record and
 /// checkpoint formats as long as their own versions were reset with it.
@@ -56,14 +56,14 @@ pub(super) struct DataDirectory {
 impl DataDirectory {
     /// Opens and locks a directory for writing, creating it if necessary.
     pub(super) fn open(path: &Path, disk: Arc<dyn Disk>) -> Result<Self, StoreError> {
-        let wrong = |error: io::Error| definite(io_cause(path, &error));
+        let io_error = |error: io::Error| definite(io_cause(path, &error));
         create_directory(path).map_err(|error| match error.kind() {
             io::ErrorKind::AlreadyExists => {
                 definite(StoreErrorCause::DirectoryIsFile(path.display().to_string()))
             }
             _ => definite(match io_cause(path, &error) {
-                StoreErrorCause::Io(what) => {
-                    StoreErrorCause::Io(format!("the data directory can't be created: {what}"))
+                StoreErrorCause::Io(detail) => {
+                    StoreErrorCause::Io(format!("the data directory can't be created: {detail}"))
                 }
                 cause => cause,
             }),
@@ -71,18 +71,19 @@ impl DataDirectory {
         let mut options = OpenOptions::new();
         let lock_path = path.join(LOCK_FILE);
         let file = options.read(true).write(true).create(true).truncate(false).mode(0o600).open(&lock_path);
-        let lock = lock(path, file.map_err(wrong)?)?;
+        let lock = lock(path, file.map_err(io_error)?)?;
         let directory = Self { path: path.to_owned(), disk, lock };
         directory.check_format(true)?;
-        create_directory(&path.join(HUBS_DIRECTORY)).map_err(wrong)?;
+        create_directory(&path.join(HUBS_DIRECTORY)).map_err(io_error)?;
         // Remove only the store's own temporary files. The directory may contain others.
-        let unfinished = [FORMAT_FILE, SECRET_FILE, SECRET_DIGEST_FILE].map(|file| aside(&path.join(file)));
-        for leftover in unfinished.into_iter().chain([path.join(COPYING_FILE)]) {
+        let temp_files =
+            [FORMAT_FILE, SECRET_FILE, SECRET_DIGEST_FILE].map(|file| temp_path(&path.join(file)));
+        for leftover in temp_files.into_iter().chain([path.join(BACKUP_MARKER_FILE)]) {
             if leftover.exists() {
-                directory.disk.remove(&leftover).map_err(wrong)?;
+                directory.disk.remove(&leftover).map_err(io_error)?;
             }
         }
-        directory.disk.sync_directory(path).map_err(wrong)?;
+        directory.disk.sync_directory(path).map_err(io_error)?;
         directory.finish_removals()?;
         Ok(directory)
     }
@@ -93,11 +94,11 @@ impl DataDirectory {
         let file = File::open(&lock_path).map_err(|error| match error.kind() {
             // Every start creates the lock file first, so this is not a data directory.
             io::ErrorKind::NotFound | io::ErrorKind::NotADirectory => {
-                let place = path.display().to_string();
+                let location = path.display().to_string();
                 definite(match fs::metadata(path) {
-                    Ok(there) if there.is_dir() => StoreErrorCause::NoDataInDirectory(place),
-                    Ok(_) => StoreErrorCause::DirectoryIsFile(place),
-                    Err(_) => StoreErrorCause::NoDirectory(place),
+                    Ok(metadata) if metadata.is_dir() => StoreErrorCause::NotDataDirectory(location),
+                    Ok(_) => StoreErrorCause::DirectoryIsFile(location),
+                    Err(_) => StoreErrorCause::NoDirectory(location),
                 })
             }
             _ => definite(io_cause(&lock_path, &error)),
@@ -110,17 +111,17 @@ impl DataDirectory {
 
     fn check_format(&self, may_create: bool) -> Result<(), StoreError> {
         let path = self.path.join(FORMAT_FILE);
-        if !path.exists() && self.path.join(COPYING_FILE).exists() {
+        if !path.exists() && self.path.join(BACKUP_MARKER_FILE).exists() {
             let directory = self.path.display().to_string();
-            return Err(definite(StoreErrorCause::UnfinishedCopy(directory)));
+            return Err(definite(StoreErrorCause::IncompleteBackup(directory)));
         }
         match fs::read_to_string(&path) {
             Ok(text) => match text.trim().parse() {
                 Ok(DIRECTORY_VERSION) => Ok(()),
-                Ok(found) => Err(definite(StoreErrorCause::UnknownVersion {
-                    place: path.display().to_string(),
-                    found,
-                    known: DIRECTORY_VERSION,
+                Ok(stored_version) => Err(definite(StoreErrorCause::UnknownVersion {
+                    location: path.display().to_string(),
+                    stored_version,
+                    supported_version: DIRECTORY_VERSION,
                 })),
                 Err(_) => Err(definite(damaged(&path, "no format version"))),
             },
@@ -129,17 +130,17 @@ impl DataDirectory {
                     return Err(definite(damaged(&path, "the file is missing")));
                 }
                 let text = format!("{DIRECTORY_VERSION}\n");
-                let written = write_aside(&*self.disk, &path, text.as_bytes());
-                written.map_err(definite)
+                let write_result = write_atomically(&*self.disk, &path, text.as_bytes());
+                write_result.map_err(definite)
             }
             Err(error) => Err(definite(io_cause(&path, &error))),
         }
     }
 
     /// Removes leftover temporary files from a hub's directory.
-    pub(super) fn remove_unfinished(&self, directory: &Path) -> Result<(), StoreError> {
-        for (name, path) in entries(directory)? {
-            if is_unfinished(&name) {
+    pub(super) fn remove_temp_files(&self, directory: &Path) -> Result<(), StoreError> {
+        for (name, path) in list_entries(directory)? {
+            if is_temp_file(&name) {
                 self.disk.remove(&path).map_err(|error| definite(io_cause(&path, &error)))?;
             }
         }
@@ -152,7 +153,7 @@ impl DataDirectory {
         let secret = self.read_or_create_secret()?;
         let (path, digest) = (self.path.join(SECRET_DIGEST_FILE), Sha256::digest(secret));
         match fs::read(&path) {
-            Ok(stored) if stored == digest[..] => return Ok(secret),
+            Ok(stored_digest) if stored_digest == digest[..] => return Ok(secret),
             Ok(_) => tracing::warn!(
                 path = %self.path.join(SECRET_FILE).display(),
                 "the reconnection secret does not match its stored digest. If the secret was deleted or \
@@ -160,7 +161,7 @@ impl DataDirectory {
             ),
             Err(_) => {}
         }
-        if let Err(error) = write_aside(&*self.disk, &path, &digest) {
+        if let Err(error) = write_atomically(&*self.disk, &path, &digest) {
             tracing::warn!(%error, "the digest of the reconnection secret could not be written");
         }
         Ok(secret)
@@ -170,14 +171,14 @@ impl DataDirectory {
         let path = self.path.join(SECRET_FILE);
         match fs::read(&path) {
             Ok(bytes) => bytes.try_into().map_err(|_| {
-                let what =
+                let detail =
                     "not a secret of 32 bytes: restore the file, or delete it and thereby end all sessions";
-                definite(damaged(&path, what))
+                definite(damaged(&path, detail))
             }),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 let secret: [u8; SECRET_BYTES] = rand::random();
-                let written = write_aside(&*self.disk, &path, &secret);
-                written.map_err(definite)?;
+                let write_result = write_atomically(&*self.disk, &path, &secret);
+                write_result.map_err(definite)?;
                 Ok(secret)
             }
             Err(error) => Err(definite(io_cause(&path, &error))),
@@ -188,16 +189,16 @@ impl DataDirectory {
     pub(super) fn hubs(&self) -> Result<Vec<HubName>, StoreError> {
         let mut hubs = Vec::new();
         for (name, path) in self.hub_entries()? {
-            if let Some(hub) = hub_of(&name, &path)
-                && is_hub(&path)?
+            if let Some(hub) = parse_hub_entry(&name, &path)
+                && is_hub_directory(&path)?
             {
                 hubs.push(hub);
             }
         }
-        let marks = self.path.join(MARKS_DIRECTORY);
-        for (name, _) in if marks.is_dir() { entries(&marks)? } else { Vec::new() } {
-            if let Some(Ok(hub)) = name.strip_suffix(MARK_SUFFIX).map(HubName::new)
-                && self.has_mark(&hub)
+        let high_water_dir = self.path.join(HIGH_WATER_DIRECTORY);
+        for (name, _) in if high_water_dir.is_dir() { list_entries(&high_water_dir)? } else { Vec::new() } {
+            if let Some(Ok(hub)) = name.strip_suffix(HIGH_WATER_SUFFIX).map(HubName::new)
+                && self.has_high_water_mark(&hub)
             {
                 hubs.push(hub);
             }
@@ -207,48 +208,48 @@ impl DataDirectory {
         Ok(hubs)
     }
 
-    /// Returns the hub `only`, or all hubs if it is `None`.
+    /// Returns the hub `hub_filter`, or all hubs if it is `None`.
     ///
     /// # Errors
     /// Fails if the named hub does not exist or the directory cannot be read.
-    pub(super) fn hubs_meant(&self, only: Option<&HubName>) -> Result<Vec<HubName>, StoreError> {
-        let Some(only) = only else { return self.hubs() };
-        if self.has(only)? {
-            return Ok(vec![only.clone()]);
+    pub(super) fn select_hubs(&self, hub_filter: Option<&HubName>) -> Result<Vec<HubName>, StoreError> {
+        let Some(hub_filter) = hub_filter else { return self.hubs() };
+        if self.has_hub(hub_filter)? {
+            return Ok(vec![hub_filter.clone()]);
         }
         let directory = self.path.display().to_string();
-        Err(definite(StoreErrorCause::NoSuchHub { hub: only.to_string(), directory }))
+        Err(definite(StoreErrorCause::NoSuchHub { hub: hub_filter.to_string(), directory }))
     }
 
     /// Logs a warning for each file that is not part of the store. An operator may have put it there by
     /// mistake, or may wrongly assume that it is used.
-    pub(super) fn warn_of_strays(&self) -> Result<(), StoreError> {
+    pub(super) fn warn_about_unknown_files(&self) -> Result<(), StoreError> {
         let warn = |path: &Path| tracing::warn!(path = %path.display(), "what is no part of the store is passed over");
-        for (name, path) in entries(&self.path)? {
-            let of_store = [
+        for (name, path) in list_entries(&self.path)? {
+            let store_files = [
                 LOCK_FILE,
                 FORMAT_FILE,
                 SECRET_FILE,
                 SECRET_DIGEST_FILE,
                 HUBS_DIRECTORY,
-                MARKS_DIRECTORY,
+                HIGH_WATER_DIRECTORY,
                 BALLAST_FILE,
-                COPYING_FILE,
+                BACKUP_MARKER_FILE,
                 CONTROL_SOCKET,
             ];
-            let whole = name.strip_suffix(ASIDE_SUFFIX).unwrap_or(&name);
-            if !of_store.contains(&whole) && !name.starts_with(CERTIFICATE_FILES_BEGIN) {
+            let final_name = name.strip_suffix(TEMP_SUFFIX).unwrap_or(&name);
+            if !store_files.contains(&final_name) && !name.starts_with(CERTIFICATE_FILE_PREFIX) {
                 warn(&path);
             }
         }
         for (name, path) in self.hub_entries()? {
-            let is_half_removed = path.join(REMOVED_FILE).exists();
-            if hub_of(&name, &path).is_none() || !is_half_removed && !is_hub(&path)? {
+            let is_being_removed = path.join(REMOVED_FILE).exists();
+            if parse_hub_entry(&name, &path).is_none() || !is_being_removed && !is_hub_directory(&path)? {
                 warn(&path);
                 continue;
             }
-            for (name, path) in entries(&path)? {
-                if !is_own(&name) && !is_unfinished(&name) {
+            for (name, path) in list_entries(&path)? {
+                if !is_hub_file(&name) && !is_temp_file(&name) {
                     warn(&path);
                 }
             }
@@ -267,16 +268,16 @@ impl DataDirectory {
 
     /// Returns the names and paths of the self-signed certificate's files.
     pub(super) fn certificate_files(&self) -> Result<Vec<(String, PathBuf)>, StoreError> {
-        let mut files = entries(&self.path)?;
+        let mut files = list_entries(&self.path)?;
         files.retain(|(name, path)| {
-            name.starts_with(CERTIFICATE_FILES_BEGIN) && name.ends_with(".pem") && path.is_file()
+            name.starts_with(CERTIFICATE_FILE_PREFIX) && name.ends_with(".pem") && path.is_file()
         });
         Ok(files)
     }
 
     fn hub_entries(&self) -> Result<Vec<(String, PathBuf)>, StoreError> {
         let path = self.path.join(HUBS_DIRECTORY);
-        if path.exists() { entries(&path) } else { Ok(Vec::new()) }
+        if path.exists() { list_entries(&path) } else { Ok(Vec::new()) }
     }
 
     /// Removes a hub's log and checkpoints, even if they are damaged. Needs no free space.
@@ -285,27 +286,29 @@ impl DataDirectory {
     /// hub, deletes the remaining files.
     pub(super) fn remove_hub(&self, hub: &HubName) -> Result<(), StoreError> {
         let path = self.hub_path(hub);
-        if !(path.is_dir() && is_hub(&path)?) {
+        if !(path.is_dir() && is_hub_directory(&path)?) {
             return if path.join(REMOVED_FILE).exists() {
                 self.finish_removal(hub)
             } else {
-                self.remove_mark(hub)
+                self.remove_high_water_mark(hub)
             };
         }
-        let (meta, removed) = (path.join(META_FILE), path.join(REMOVED_FILE));
-        let marked = match self.disk.rename(&meta, &removed) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => self.disk.create(&removed).map(drop),
-            marked => marked,
+        let (meta_path, removed_path) = (path.join(META_FILE), path.join(REMOVED_FILE));
+        let result = match self.disk.rename(&meta_path, &removed_path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                self.disk.create(&removed_path).map(drop)
+            }
+            result => result,
         };
-        let marked = marked.and_then(|()| self.disk.sync_directory(&path));
-        marked.map_err(|error| definite(io_cause(&path, &error)))?;
+        let result = result.and_then(|()| self.disk.sync_directory(&path));
+        result.map_err(|error| definite(io_cause(&path, &error)))?;
         self.finish_removal(hub)
     }
 
     /// Completes interrupted hub removals.
     fn finish_removals(&self) -> Result<(), StoreError> {
         for (name, path) in self.hub_entries()? {
-            if let Some(hub) = hub_of(&name, &path)
+            if let Some(hub) = parse_hub_entry(&name, &path)
                 && path.join(REMOVED_FILE).exists()
             {
                 self.finish_removal(&hub)?;
@@ -315,54 +318,56 @@ impl DataDirectory {
     }
 
     /// Returns true if the hub exists.
-    pub(super) fn has(&self, hub: &HubName) -> Result<bool, StoreError> {
+    pub(super) fn has_hub(&self, hub: &HubName) -> Result<bool, StoreError> {
         let path = self.hub_path(hub);
-        Ok(self.has_mark(hub) || path.is_dir() && is_hub(&path)?)
+        Ok(self.has_high_water_mark(hub) || path.is_dir() && is_hub_directory(&path)?)
     }
 
     /// Returns true if a hub has a high-water mark. Such a hub exists even if its files are gone, so that the
     /// loss is reported.
-    fn has_mark(&self, hub: &HubName) -> bool {
-        self.mark_path(hub).exists() && !self.hub_path(hub).join(REMOVED_FILE).exists()
+    fn has_high_water_mark(&self, hub: &HubName) -> bool {
+        self.high_water_path(hub).exists() && !self.hub_path(hub).join(REMOVED_FILE).exists()
     }
 
     /// Returns the file of a hub's high-water mark. It is outside the hub's directory, so that it survives
     /// the loss of that directory.
-    pub(super) fn mark_path(&self, hub: &HubName) -> PathBuf {
-        self.path.join(MARKS_DIRECTORY).join(format!("{}{MARK_SUFFIX}", hub.as_str()))
+    pub(super) fn high_water_path(&self, hub: &HubName) -> PathBuf {
+        self.path.join(HIGH_WATER_DIRECTORY).join(format!("{}{HIGH_WATER_SUFFIX}", hub.as_str()))
     }
 
     /// Removes a hub's high-water mark durably, if it has one.
-    pub(super) fn remove_mark(&self, hub: &HubName) -> Result<(), StoreError> {
-        let path = self.mark_path(hub);
+    pub(super) fn remove_high_water_mark(&self, hub: &HubName) -> Result<(), StoreError> {
+        let path = self.high_water_path(hub);
         if !path.exists() {
             return Ok(());
         }
-        let removed =
-            self.disk.remove(&path).and_then(|()| self.disk.sync_directory(&self.path.join(MARKS_DIRECTORY)));
-        removed.map_err(|error| definite(io_cause(&path, &error)))
+        let result = self
+            .disk
+            .remove(&path)
+            .and_then(|()| self.disk.sync_directory(&self.path.join(HIGH_WATER_DIRECTORY)));
+        result.map_err(|error| definite(io_cause(&path, &error)))
     }
 
     fn finish_removal(&self, hub: &HubName) -> Result<(), StoreError> {
-        self.remove_mark(hub)?;
+        self.remove_high_water_mark(hub)?;
         let path = &self.hub_path(hub);
-        let wrong = |path: &Path, error: &io::Error| definite(io_cause(path, error));
-        for (name, file) in entries(path)? {
-            if name != REMOVED_FILE && (is_own(&name) || is_unfinished(&name)) {
-                self.disk.remove(&file).map_err(|error| wrong(&file, &error))?;
+        let io_error = |path: &Path, error: &io::Error| definite(io_cause(path, error));
+        for (name, file) in list_entries(path)? {
+            if name != REMOVED_FILE && (is_hub_file(&name) || is_temp_file(&name)) {
+                self.disk.remove(&file).map_err(|error| io_error(&file, &error))?;
             }
         }
-        let synced = self.disk.sync_directory(path);
-        let removed = synced.and_then(|()| self.disk.remove(&path.join(REMOVED_FILE)));
-        removed.map_err(|error| wrong(path, &error))?;
+        let sync_result = self.disk.sync_directory(path);
+        let result = sync_result.and_then(|()| self.disk.remove(&path.join(REMOVED_FILE)));
+        result.map_err(|error| io_error(path, &error))?;
         match fs::remove_dir(path) {
             Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => {
                 tracing::warn!(path = %path.display(), "what is no part of the store is left where a hub was");
             }
-            removed => removed.map_err(|error| wrong(path, &error))?,
+            result => result.map_err(|error| io_error(path, &error))?,
         }
         let hubs = self.path.join(HUBS_DIRECTORY);
-        self.disk.sync_directory(&hubs).map_err(|error| wrong(&hubs, &error))
+        self.disk.sync_directory(&hubs).map_err(|error| io_error(&hubs, &error))
     }
 
     /// Returns a hub's directory, which is named after the hub. Hub names are lower case, start with a
@@ -379,8 +384,8 @@ impl DataDirectory {
             self.finish_removal(hub)?;
         }
         let hubs = self.path.join(HUBS_DIRECTORY);
-        let created = create_directory(&path).and_then(|()| self.disk.sync_directory(&hubs));
-        created.map_err(|error| definite(io_cause(&path, &error)))?;
+        let result = create_directory(&path).and_then(|()| self.disk.sync_directory(&hubs));
+        result.map_err(|error| definite(io_cause(&path, &error)))?;
         Ok(path)
     }
 }
@@ -393,54 +398,54 @@ impl Drop for DataDirectory {
     }
 }
 
-/// Prepares a directory for a backup. It cannot be opened until `finish_copy` is called.
-pub(super) fn begin_copy(disk: &dyn Disk, path: &Path) -> Result<(), StoreError> {
-    write_aside(disk, &path.join(COPYING_FILE), b"").map_err(definite)?;
-    write_aside(disk, &path.join(LOCK_FILE), b"").map_err(definite)?;
+/// Prepares a directory for a backup. It cannot be opened until `finish_backup` is called.
+pub(super) fn start_backup(disk: &dyn Disk, path: &Path) -> Result<(), StoreError> {
+    write_atomically(disk, &path.join(BACKUP_MARKER_FILE), b"").map_err(definite)?;
+    write_atomically(disk, &path.join(LOCK_FILE), b"").map_err(definite)?;
     let hubs = path.join(HUBS_DIRECTORY);
     create_directory(&hubs).map_err(|error| definite(io_cause(&hubs, &error)))
 }
 
 /// Marks a backup as complete. All of its files must already be synced.
-pub(super) fn finish_copy(disk: &dyn Disk, path: &Path) -> Result<(), StoreError> {
-    write_aside(disk, &path.join(FORMAT_FILE), format!("{DIRECTORY_VERSION}\n").as_bytes())
+pub(super) fn finish_backup(disk: &dyn Disk, path: &Path) -> Result<(), StoreError> {
+    write_atomically(disk, &path.join(FORMAT_FILE), format!("{DIRECTORY_VERSION}\n").as_bytes())
         .map_err(definite)?;
-    let removed = disk.remove(&path.join(COPYING_FILE)).and_then(|()| disk.sync_directory(path));
-    removed.map_err(|error| definite(io_cause(path, &error)))
+    let result = disk.remove(&path.join(BACKUP_MARKER_FILE)).and_then(|()| disk.sync_directory(path));
+    result.map_err(|error| definite(io_cause(path, &error)))
 }
 
 /// Removes an unfinished backup. The `copying` marker is removed last.
-pub(super) fn give_up_copy(disk: &dyn Disk, path: &Path) -> io::Result<()> {
-    for (name, entry) in entries(path).map_err(io::Error::other)? {
+pub(super) fn abort_backup(disk: &dyn Disk, path: &Path) -> io::Result<()> {
+    for (name, entry) in list_entries(path).map_err(io::Error::other)? {
         match name.as_str() {
-            COPYING_FILE => {}
+            BACKUP_MARKER_FILE => {}
             HUBS_DIRECTORY => fs::remove_dir_all(&entry)?,
             _ => disk.remove(&entry)?,
         }
     }
-    disk.remove(&path.join(COPYING_FILE))
+    disk.remove(&path.join(BACKUP_MARKER_FILE))
 }
 
 /// Returns the hub name for an entry of `hubs/`, if the entry is a directory with a canonical hub name.
-fn hub_of(name: &str, path: &Path) -> Option<HubName> {
+fn parse_hub_entry(name: &str, path: &Path) -> Option<HubName> {
     HubName::new(name).ok().filter(|hub| hub.as_str() == name && path.is_dir())
 }
 
 /// Returns true if a directory has hub files, even damaged ones, and the hub is not being removed.
-fn is_hub(directory: &Path) -> Result<bool, StoreError> {
-    let entries = entries(directory)?;
+fn is_hub_directory(directory: &Path) -> Result<bool, StoreError> {
+    let entries = list_entries(directory)?;
     let is_removed = entries.iter().any(|(name, _)| name == REMOVED_FILE);
-    Ok(!is_removed && entries.iter().any(|(name, _)| is_own(name)))
+    Ok(!is_removed && entries.iter().any(|(name, _)| is_hub_file(name)))
 }
 
 /// Returns true if `name` is one of the store's files in a hub's directory.
-fn is_own(name: &str) -> bool {
-    name == META_FILE || name == REMOVED_FILE || segment::base_of(name).is_some()
+fn is_hub_file(name: &str) -> bool {
+    name == META_FILE || name == REMOVED_FILE || segment::parse_base(name).is_some()
 }
 
 /// Returns true if `name` is the temporary name of one of those files.
-fn is_unfinished(name: &str) -> bool {
-    name.strip_suffix(ASIDE_SUFFIX).is_some_and(is_own)
+fn is_temp_file(name: &str) -> bool {
+    name.strip_suffix(TEMP_SUFFIX).is_some_and(is_hub_file)
 }
 
 /// Returns the base offsets of a hub's segments. A file name that resembles a segment's is an error: ignoring
@@ -450,10 +455,10 @@ pub(super) fn segment_bases(directory: &Path) -> Result<BTreeSet<Offset>, StoreE
     if matches!(directory.try_exists(), Ok(false)) {
         return Ok(bases);
     }
-    for (name, path) in entries(directory)? {
-        match segment::base_of(&name) {
+    for (name, path) in list_entries(directory)? {
+        match segment::parse_base(&name) {
             Some(base) => drop(bases.insert(base)),
-            None if segment::is_nearly_named(&name) => {
+            None if segment::is_malformed_name(&name) => {
                 return Err(definite(damaged(&path, "nearly the name of a segment")));
             }
             None => {}
@@ -462,7 +467,7 @@ pub(super) fn segment_bases(directory: &Path) -> Result<BTreeSet<Offset>, StoreE
     Ok(bases)
 }
 
-pub(super) fn entries(directory: &Path) -> Result<Vec<(String, PathBuf)>, StoreError> {
+pub(super) fn list_entries(directory: &Path) -> Result<Vec<(String, PathBuf)>, StoreError> {
     let list = || -> io::Result<_> {
         let entries = fs::read_dir(directory)?.map(|entry| {
             let entry = entry?;

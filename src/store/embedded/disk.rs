@@ -20,9 +20,9 @@ use crate::telemetry;
 const PREALLOCATION_DIVISOR: u64 = 16;
 
 /// Returns the process-wide histogram of file sync durations, in seconds.
-pub fn sync_times() -> &'static Histogram {
-    static TIMES: LazyLock<Histogram> = LazyLock::new(telemetry::times);
-    &TIMES
+pub fn sync_duration_histogram() -> &'static Histogram {
+    static HISTOGRAM: LazyLock<Histogram> = LazyLock::new(telemetry::duration_histogram);
+    &HISTOGRAM
 }
 
 /// A file system.
@@ -44,7 +44,7 @@ pub(super) trait Disk: Debug + Send + Sync + 'static {
     fn sync_directory(&self, path: &Path) -> io::Result<()> {
         self.open_directory(path)?.sync()
     }
-    /// Measures the file system that a path is on.
+    /// Metrics the file system that a path is on.
     fn volume(&self, path: &Path) -> io::Result<Volume> {
         Ok(Volume::from(rustix::fs::statvfs(path)?))
     }
@@ -135,7 +135,7 @@ impl DiskDirectory for SystemDirectory {
 
 /// A `Disk` that keeps one directory open, so that syncing that directory needs no new file descriptor.
 #[derive(Debug)]
-struct WithDirectory {
+struct CachedDirectoryDisk {
     disk: Arc<dyn Disk>,
     path: PathBuf,
     directory: Arc<dyn DiskDirectory>,
@@ -143,12 +143,12 @@ struct WithDirectory {
 
 /// Returns a disk that keeps `path` open until it is dropped. Do not remove the directory meanwhile: the
 /// descriptor would not refer to its replacement.
-pub(super) fn with_directory(disk: Arc<dyn Disk>, path: &Path) -> io::Result<Arc<dyn Disk>> {
+pub(super) fn with_cached_directory(disk: Arc<dyn Disk>, path: &Path) -> io::Result<Arc<dyn Disk>> {
     let directory = disk.open_directory(path)?;
-    Ok(Arc::new(WithDirectory { disk, path: path.to_owned(), directory }))
+    Ok(Arc::new(CachedDirectoryDisk { disk, path: path.to_owned(), directory }))
 }
 
-impl Disk for WithDirectory {
+impl Disk for CachedDirectoryDisk {
     fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
         self.disk.create(path)
     }
@@ -191,22 +191,22 @@ impl DiskFile for SystemFile {
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        let before = self.len()?;
+        let old_len = self.len()?;
         // redb doubles its files. On a small volume that would take the space that is reserved for other
         // writes.
-        let free = || rustix::fs::fstatvfs(&self.0).map_or(Volume::UNLIMITED, Volume::from).available;
-        if len <= before || len - before > free() / PREALLOCATION_DIVISOR {
+        let free_bytes = || rustix::fs::fstatvfs(&self.0).map_or(Volume::UNLIMITED, Volume::from).available;
+        if len <= old_len || len - old_len > free_bytes() / PREALLOCATION_DIVISOR {
             return self.0.set_len(len);
         }
         loop {
-            match rustix::fs::fallocate(&self.0, FallocateFlags::empty(), before, len - before) {
+            match rustix::fs::fallocate(&self.0, FallocateFlags::empty(), old_len, len - old_len) {
                 Ok(()) => return Ok(()),
                 Err(Errno::INTR) => {}
                 // The file system does not support `fallocate`. A full disk is then detected on write.
                 Err(Errno::OPNOTSUPP | Errno::NOSYS) => return self.0.set_len(len),
                 Err(error) => {
                     // Release any space that the failed call has already allocated.
-                    let _ = self.0.set_len(before);
+                    let _ = self.0.set_len(old_len);
                     return Err(error.into());
                 }
             }
@@ -214,9 +214,9 @@ impl DiskFile for SystemFile {
     }
 
     fn sync(&self) -> io::Result<()> {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let outcome = self.0.sync_data();
-        sync_times().observe(begun.elapsed().as_secs_f64());
+        sync_duration_histogram().observe(started_at.elapsed().as_secs_f64());
         outcome
     }
 }
@@ -242,39 +242,39 @@ pub(super) fn is_full(error: &io::Error) -> bool {
 }
 
 /// Returns the temporary path under which a file is written before it is renamed to `path`.
-pub(super) fn aside(path: &Path) -> PathBuf {
+pub(super) fn temp_path(path: &Path) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
-    name.push(ASIDE_SUFFIX);
+    name.push(TEMP_SUFFIX);
     PathBuf::from(name)
 }
 
 /// The suffix of temporary files.
-pub(super) const ASIDE_SUFFIX: &str = ".tmp";
+pub(super) const TEMP_SUFFIX: &str = ".tmp";
 
 /// Writes a small file atomically and durably.
-pub(super) fn write_aside(disk: &dyn Disk, path: &Path, bytes: &[u8]) -> Result<(), StoreErrorCause> {
-    let unfinished = aside(path);
+pub(super) fn write_atomically(disk: &dyn Disk, path: &Path, bytes: &[u8]) -> Result<(), StoreErrorCause> {
+    let temp = temp_path(path);
     let write = || {
-        let file = disk.create(&unfinished)?;
+        let file = disk.create(&temp)?;
         file.set_len(bytes.len() as u64)?;
         file.write(0, bytes)?;
         file.sync()
     };
     write().map_err(|error| io_cause(path, &error))?;
-    publish_aside(disk, path)
+    persist_temp_file(disk, path)
 }
 
 /// Renames a synced temporary file to `path` and syncs the directory.
 ///
 /// A failure after the rename is fatal, because the new name may or may not survive a power failure. The
 /// directory is therefore opened first, so that running out of file descriptors changes nothing.
-pub(super) fn publish_aside(disk: &dyn Disk, path: &Path) -> Result<(), StoreErrorCause> {
-    let Some(place) = path.parent() else {
-        return disk.rename(&aside(path), path).map_err(|error| io_cause(path, &error));
+pub(super) fn persist_temp_file(disk: &dyn Disk, path: &Path) -> Result<(), StoreErrorCause> {
+    let Some(parent) = path.parent() else {
+        return disk.rename(&temp_path(path), path).map_err(|error| io_cause(path, &error));
     };
-    let directory = disk.open_directory(place).map_err(|error| io_cause(place, &error))?;
-    disk.rename(&aside(path), path).map_err(|error| io_cause(path, &error))?;
+    let directory = disk.open_directory(parent).map_err(|error| io_cause(parent, &error))?;
+    disk.rename(&temp_path(path), path).map_err(|error| io_cause(path, &error))?;
     directory.sync().map_err(|error| {
-        StoreErrorCause::Fatal(format!("{}: the directory could not be synced: {error}", place.display()))
+        StoreErrorCause::Fatal(format!("{}: the directory could not be synced: {error}", parent.display()))
     })
 }

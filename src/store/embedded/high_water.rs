@@ -24,19 +24,19 @@ use parking_lot::Mutex;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::directory::{DataDirectory, create_directory};
-use super::disk::{Disk, DiskFile, io_cause, write_aside};
+use super::disk::{Disk, DiskFile, io_cause, write_atomically};
 use super::redb_file::definite;
 use crate::store::{StoreError, StoreErrorCause};
-use crate::telemetry::Episode;
+use crate::telemetry::LogThrottle;
 
 const MARK_BYTES: usize = 40;
 
 /// A position that a log is known to have reached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Mark {
+pub(super) struct HighWaterMark {
     epoch: Option<LogEpoch>,
     end: Offset,
-    last_batch: Option<u64>,
+    last_batch_checksum: Option<u64>,
 }
 
 /// The state in which a log was found.
@@ -47,10 +47,10 @@ pub(super) struct LogState<F> {
     pub(super) checksum_at: F,
 }
 
-impl Mark {
+impl HighWaterMark {
     /// Reads a hub's mark. Returns `None` if there is none or it is damaged.
     pub(super) fn read(directory: &DataDirectory, hub: &HubName) -> Result<Option<Self>, StoreError> {
-        let path = directory.mark_path(hub);
+        let path = directory.high_water_path(hub);
         let mut bytes = [0; MARK_BYTES];
         let mark = match directory.disk().open_read_only(&path).and_then(|file| file.read(0, &mut bytes)) {
             Ok(()) => Self::decode(&bytes),
@@ -67,7 +67,7 @@ impl Mark {
         Ok(mark)
     }
 
-    /// Fails with [`StoreErrorCause::Lost`] unless the log contains everything up to this mark.
+    /// Fails with [`StoreErrorCause::HistoryLost`] unless the log contains everything up to this mark.
     pub(super) fn check(
         &self,
         directory: &DataDirectory,
@@ -75,17 +75,21 @@ impl Mark {
         log: LogState<impl FnOnce(Offset) -> Result<Option<u64>, StoreError>>,
     ) -> Result<(), StoreError> {
         if self.epoch.is_some_and(|epoch| epoch != log.epoch) {
-            return Err(lost(directory, hub, "meta.redb and the high-water mark are of different epochs"));
+            return Err(history_lost(
+                directory,
+                hub,
+                "meta.redb and the high-water mark are of different epochs",
+            ));
         }
         if log.end < self.end {
-            let what = format!("the log ends at offset {}, but it had reached {}", log.end.0, self.end.0);
-            return Err(lost(directory, hub, &what));
+            let detail = format!("the log ends at offset {}, but it had reached {}", log.end.0, self.end.0);
+            return Err(history_lost(directory, hub, &detail));
         }
-        if let (Some(expected), Some(last)) = (self.last_batch, self.end.0.checked_sub(1))
-            && (log.checksum_at)(Offset(last))?.is_some_and(|found| found != expected)
+        if let (Some(expected), Some(last_offset)) = (self.last_batch_checksum, self.end.0.checked_sub(1))
+            && (log.checksum_at)(Offset(last_offset))?.is_some_and(|actual| actual != expected)
         {
-            let what = format!("the record at offset {last} is not the one that was committed");
-            return Err(lost(directory, hub, &what));
+            let detail = format!("the record at offset {last_offset} is not the one that was committed");
+            return Err(history_lost(directory, hub, &detail));
         }
         Ok(())
     }
@@ -93,10 +97,10 @@ impl Mark {
     fn encode(&self) -> [u8; MARK_BYTES] {
         let mut bytes = [0; MARK_BYTES];
         let (content, checksum) = bytes.split_at_mut(MARK_BYTES - size_of::<u64>());
-        let mut rest = &mut *content;
-        rest.put_u128_le(self.epoch.map_or(0, |epoch| epoch.0));
-        rest.put_u64_le(self.end.0);
-        rest.put_u64_le(self.last_batch.unwrap_or(0));
+        let mut cursor = &mut *content;
+        cursor.put_u128_le(self.epoch.map_or(0, |epoch| epoch.0));
+        cursor.put_u64_le(self.end.0);
+        cursor.put_u64_le(self.last_batch_checksum.unwrap_or(0));
         checksum.copy_from_slice(&xxh3_64(content).to_le_bytes());
         bytes
     }
@@ -106,58 +110,61 @@ impl Mark {
         (xxh3_64(content) == u64::from_le_bytes(*checksum)).then(|| Self {
             epoch: Some(content.get_u128_le()).filter(|epoch| *epoch != 0).map(LogEpoch),
             end: Offset(content.get_u64_le()),
-            last_batch: Some(content.get_u64_le()).filter(|checksum| *checksum != 0),
+            last_batch_checksum: Some(content.get_u64_le()).filter(|checksum| *checksum != 0),
         })
     }
 }
 
 /// Returns the error for a hub that has lost history. It names the remedy.
-pub(super) fn lost(directory: &DataDirectory, hub: &HubName, evidence: &str) -> StoreError {
-    let what = format!(
+pub(super) fn history_lost(directory: &DataDirectory, hub: &HubName, evidence: &str) -> StoreError {
+    let detail = format!(
         "{evidence}. To go on with an empty hub, stop the gateway and run \
          `oncewire log new-epoch --data-dir {} --hub {hub}`",
         directory.path().display()
     );
-    definite(StoreErrorCause::Lost { place: directory.hub_path(hub).display().to_string(), what })
+    definite(StoreErrorCause::HistoryLost { location: directory.hub_path(hub).display().to_string(), detail })
 }
 
 /// Writes the mark of an open log.
-pub(super) struct HighWater {
+pub(super) struct HighWaterWriter {
     disk: Arc<dyn Disk>,
     path: PathBuf,
     state: Mutex<State>,
-    failures: Episode,
+    failure_log_throttle: LogThrottle,
 }
 
 struct State {
-    mark: Mark,
+    mark: HighWaterMark,
     /// `None` until the file has been opened, and after the log is closed.
     file: Option<Arc<dyn DiskFile>>,
 }
 
-impl HighWater {
+impl HighWaterWriter {
     /// Continues from a mark that the log was checked against, or else begins at the log's end.
     pub(super) fn open(
         directory: &DataDirectory,
         hub: &HubName,
-        checked: Option<Mark>,
+        checked_mark: Option<HighWaterMark>,
         epoch: LogEpoch,
         end: Offset,
     ) -> Self {
-        let mark = checked.unwrap_or(Mark { epoch: None, end, last_batch: None });
+        let mark = checked_mark.unwrap_or(HighWaterMark { epoch: None, end, last_batch_checksum: None });
         let high_water = Self {
             disk: Arc::clone(directory.disk()),
-            path: directory.mark_path(hub),
+            path: directory.high_water_path(hub),
             state: Mutex::new(State { mark, file: None }),
-            failures: Episode::new("a high-water mark could not be written", format!("hub {hub}")),
+            failure_log_throttle: LogThrottle::new(
+                "a high-water mark could not be written",
+                format!("hub {hub}"),
+            ),
         };
         high_water.update(|mark| mark.epoch = Some(epoch));
         high_water
     }
 
     /// Records a commit that ends at `end` with a record batch that has this checksum.
-    pub(super) fn advance(&self, end: Offset, last_batch: Option<u64>) {
-        self.update(|mark| (mark.end, mark.last_batch) = (end, last_batch));
+    pub(super) fn advance(&self, end: Offset, last_batch_checksum: Option<u64>) {
+        self.update(|mark| (mark.end, mark.last_batch_checksum) = (end, last_batch_checksum));
     }
 
     /// Runs `change`, which stores and returns a new epoch. A crash at any point leaves a mark that fits the
@@ -183,11 +190,11 @@ impl HighWater {
 
     /// Changes the mark and writes it. A failure is only logged: it leaves the mark behind its log, and the
     /// commit is already durable.
-    fn update(&self, change: impl FnOnce(&mut Mark)) {
+    fn update(&self, change: impl FnOnce(&mut HighWaterMark)) {
         let mut state = self.state.lock();
         change(&mut state.mark);
         if let Err(error) = self.write(&mut state)
-            && self.failures.is_news(Instant::now())
+            && self.failure_log_throttle.should_log(Instant::now())
         {
             tracing::warn!(
                 %error,
@@ -207,14 +214,14 @@ impl HighWater {
         Ok(&**file)
     }
 
-    fn open_file(&self, initial: &[u8]) -> Result<Arc<dyn DiskFile>, StoreErrorCause> {
-        let failed = |error: io::Error| io_cause(&self.path, &error);
+    fn open_file(&self, initial_bytes: &[u8]) -> Result<Arc<dyn DiskFile>, StoreErrorCause> {
+        let to_cause = |error: io::Error| io_cause(&self.path, &error);
         if !self.path.exists() {
-            create_directory(self.path.parent().unwrap_or(Path::new("."))).map_err(failed)?;
-            write_aside(&*self.disk, &self.path, initial)?;
+            create_directory(self.path.parent().unwrap_or(Path::new("."))).map_err(to_cause)?;
+            write_atomically(&*self.disk, &self.path, initial_bytes)?;
         }
-        let file = self.disk.open(&self.path).map_err(failed)?;
-        file.set_len(MARK_BYTES as u64).map_err(failed)?;
+        let file = self.disk.open(&self.path).map_err(to_cause)?;
+        file.set_len(MARK_BYTES as u64).map_err(to_cause)?;
         Ok(file)
     }
 }
@@ -224,14 +231,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_mark_has_a_fixed_layout_and_any_flipped_bit_is_noticed() {
-        let mark = Mark { epoch: Some(LogEpoch(7)), end: Offset(8), last_batch: Some(9) };
-        let stored = mark.encode();
-        assert_eq!((stored[0], stored[16], stored[24], Mark::decode(&stored)), (7, 8, 9, Some(mark)));
+    fn a_high_water_mark_has_a_fixed_layout_and_bit_flips_are_detected() {
+        let mark = HighWaterMark { epoch: Some(LogEpoch(7)), end: Offset(8), last_batch_checksum: Some(9) };
+        let encoded = mark.encode();
+        assert_eq!(
+            (encoded[0], encoded[16], encoded[24], HighWaterMark::decode(&encoded)),
+            (7, 8, 9, Some(mark))
+        );
         for bit in 0..MARK_BYTES * 8 {
-            let mut damaged = stored;
+            let mut damaged = encoded;
             damaged[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(Mark::decode(&damaged), None, "bit {bit}");
+            assert_eq!(HighWaterMark::decode(&damaged), None, "bit {bit}");
         }
     }
 }

@@ -6,63 +6,63 @@ use std::time::Duration;
 
 use futures_util::future::{BoxFuture, FutureExt, ready};
 use futures_util::stream::{self, StreamExt};
-use oncewire_protocol::log::{Certainty, LogEpoch, Offset, Record, Time};
+use oncewire_protocol::log::{FailureCertainty, LogEpoch, Offset, Record, Time};
 use oncewire_protocol::wire::HubName;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
 
-use super::checkpoint_thread::{self, CheckpointThread, Order, Orders};
-use super::committer::{self, Committer, Queue, SegmentLimits};
+use super::checkpoint_worker::{self, CheckpointWorker, Command, CommandQueue};
+use super::committer::{self, AppendQueue, Committer, SegmentLimits};
 use super::directory::{DataDirectory, segment_bases};
-use super::disk::{Disk, io_cause, with_directory};
-use super::high_water::{HighWater, LogState, Mark, lost};
+use super::disk::{Disk, io_cause, with_cached_directory};
+use super::high_water::{HighWaterMark, HighWaterWriter, LogState, history_lost};
 use super::meta::{META_FILE, Meta};
 use super::redb_file::{damaged, definite};
 use super::segment;
-use super::segments::Segments;
-use super::space::{Priority, Space};
+use super::segment_list::SegmentList;
+use super::space::{Priority, SpaceTracker};
 use super::tail::EmbeddedTail;
 use crate::store::{
-    Bounds, CheckpointChange, Checkpoints, Log, LogHealth, StoreError, StoreErrorCause, Tail,
+    Bounds, CheckpointChange, CheckpointStream, Log, LogHealth, StoreError, StoreErrorCause, Tail,
 };
 
 /// Limits for one page of loaded checkpoints: their number, and their approximate size in bytes.
-const PORTION_CHECKPOINTS_MAX: usize = 1024;
-const PORTION_BYTES_MAX: usize = 1024 * 1024;
+const PAGE_CHECKPOINTS_MAX: usize = 1024;
+const PAGE_BYTES_MAX: usize = 1024 * 1024;
 /// Number of checkpoint pages that are read ahead.
-const PORTIONS_AHEAD: usize = 2;
+const READ_AHEAD_PAGES: usize = 2;
 
 /// The most data that opening or creating a log writes, in bytes.
-pub(super) const OPEN_BYTES: u64 = 128 * 1024;
+pub(super) const OPEN_WRITE_BYTES_MAX: u64 = 128 * 1024;
 
 /// A fake boot id, stored while a log is being discarded. It matches no real boot, so the next start discards
 /// the log if this attempt is interrupted.
-const ABANDONED: &str = "abandoned";
+const DISCARDED_BOOT_ID: &str = "abandoned";
 
 /// Options for opening a log.
 #[derive(Debug, Clone)]
 pub(super) struct LogOptions {
     /// True if appends are synced to disk, false if they are only handed to the operating system.
-    pub(super) syncs: bool,
+    pub(super) sync_enabled: bool,
     /// The sizes at which segments are sealed.
     pub(super) limits: SegmentLimits,
     /// The idle time after which a worker thread exits.
-    pub(super) thread_rest: Duration,
-    /// The kernel's boot id. It is required unless `syncs` is true.
+    pub(super) thread_idle_timeout: Duration,
+    /// The kernel's boot id. It is required unless `sync_enabled` is true.
     pub(super) boot_id: Option<String>,
     /// The free space of the data directory.
-    pub(super) space: Arc<Space>,
+    pub(super) space: Arc<SpaceTracker>,
 }
 
 /// One hub's log on the disk.
 pub(super) struct EmbeddedLog {
-    queue: Arc<Queue>,
-    segments: Arc<Segments>,
+    queue: Arc<AppendQueue>,
+    segments: Arc<SegmentList>,
     meta: Arc<Meta>,
-    high_water: Arc<HighWater>,
-    orders: Arc<Orders>,
-    syncs: bool,
-    is_copy: Arc<AtomicBool>,
+    high_water: Arc<HighWaterWriter>,
+    commands: Arc<CommandQueue>,
+    sync_enabled: bool,
+    is_backup: Arc<AtomicBool>,
     empty_since: Option<Time>,
     /// Locked for the whole duration of a close.
     is_closed: Mutex<bool>,
@@ -77,12 +77,12 @@ impl EmbeddedLog {
         hub: &HubName,
         options: LogOptions,
     ) -> Result<Self, StoreError> {
-        let LogOptions { syncs, limits, thread_rest, boot_id, space } = options.clone();
-        let priority = if directory.has(hub)? { Priority::Essential } else { Priority::Publish };
-        let _claim = space.claim(priority, OPEN_BYTES)?;
+        let LogOptions { sync_enabled, limits, thread_idle_timeout, boot_id, space } = options.clone();
+        let priority = if directory.has_hub(hub)? { Priority::Essential } else { Priority::Publish };
+        let _claim = space.claim(priority, OPEN_WRITE_BYTES_MAX)?;
         let path = &directory.create_hub(hub)?;
-        directory.remove_unfinished(path)?;
-        let disk = with_directory(Arc::clone(directory.disk()), path);
+        directory.remove_temp_files(path)?;
+        let disk = with_cached_directory(Arc::clone(directory.disk()), path);
         let disk = disk.map_err(|error| definite(io_cause(path, &error)))?;
         if !path.join(META_FILE).exists() && !segment_bases(path)?.is_empty() {
             // A new `meta.redb` would put the existing records under a different epoch.
@@ -91,8 +91,8 @@ impl EmbeddedLog {
                 "the file is missing, and there are segments",
             )));
         }
-        if !path.join(META_FILE).exists() && directory.mark_path(hub).exists() {
-            return Err(lost(&directory, hub, "all files of the hub are missing"));
+        if !path.join(META_FILE).exists() && directory.high_water_path(hub).exists() {
+            return Err(history_lost(&directory, hub, "all files of the hub are missing"));
         }
         let mut meta = Meta::open(Arc::clone(&disk), path)?;
         let unsynced_boot = meta.read(|contents| contents.unsynced_boot())?;
@@ -102,23 +102,23 @@ impl EmbeddedLog {
                 hub = %path.display(),
                 "the machine has stopped since the log was written without syncs: it begins anew"
             );
-            meta = start_anew(&directory, Arc::clone(&disk), hub)?;
+            meta = reset_hub(&directory, Arc::clone(&disk), hub)?;
         }
         let bases = segment_bases(path)?;
         let has_segments = meta.read(|contents| contents.has_segments())?;
         if bases.is_empty() && has_segments {
-            let what = "all segments of the log are missing".to_owned();
-            return Err(definite(StoreErrorCause::Damaged { place: path.display().to_string(), what }));
+            let detail = "all segments of the log are missing".to_owned();
+            return Err(definite(StoreErrorCause::Damaged { location: path.display().to_string(), detail }));
         }
-        if !syncs && unsynced_boot != boot_id {
+        if !sync_enabled && unsynced_boot != boot_id {
             // Store the boot id before opening the segments, because opening may already write to them.
             meta.set_unsynced_boot(boot_id.as_deref())?;
         }
-        let (segments, end) = Segments::open(Arc::clone(&disk), path.to_owned(), bases, syncs)?;
-        let mut mark = Mark::read(&directory, hub)?;
+        let (segments, end) = SegmentList::open(Arc::clone(&disk), path.to_owned(), bases, sync_enabled)?;
+        let mut mark = HighWaterMark::read(&directory, hub)?;
         let state = LogState { epoch: meta.epoch(), end, checksum_at: |offset| segments.checksum_at(offset) };
         if let Some(Err(error)) = mark.map(|mark| mark.check(&directory, hub, state)) {
-            if !meta.read(|contents| contents.is_copy())? {
+            if !meta.read(|contents| contents.is_backup())? {
                 return Err(error);
             }
             // A restored backup ends its sessions and begins a new epoch, so it may be older than the log
@@ -126,49 +126,51 @@ impl EmbeddedLog {
             tracing::warn!(%hub, "the hub has been set back to an earlier state: its sessions are ended");
             mark = None;
         }
-        let high_water = HighWater::open(&directory, hub, mark, meta.epoch(), end);
+        let high_water = HighWaterWriter::open(&directory, hub, mark, meta.epoch(), end);
         if !has_segments {
             meta.set_has_segments()?;
         }
-        if syncs && unsynced_boot.is_some() && !is_lost {
+        if sync_enabled && unsynced_boot.is_some() && !is_lost {
             segments.sync_all()?;
             meta.set_unsynced_boot(None)?;
         }
-        let queue =
-            Queue::new(committer::Waiting::new(&segments, end, limits, Arc::clone(&space)), thread_rest);
+        let queue = AppendQueue::new(
+            committer::QueueState::new(&segments, end, limits, Arc::clone(&space)),
+            thread_idle_timeout,
+        );
         Self::start(directory, segments, queue, meta, high_water, options)
     }
 
     fn start(
         directory: Arc<DataDirectory>,
-        segments: Segments,
-        queue: Arc<Queue>,
+        segments: SegmentList,
+        queue: Arc<AppendQueue>,
         meta: Meta,
-        high_water: HighWater,
+        high_water: HighWaterWriter,
         options: LogOptions,
     ) -> Result<Self, StoreError> {
-        let LogOptions { syncs, thread_rest, space, .. } = options;
+        let LogOptions { sync_enabled, thread_idle_timeout, space, .. } = options;
         let (segments, meta, high_water) = (Arc::new(segments), Arc::new(meta), Arc::new(high_water));
-        let is_copy = Arc::new(AtomicBool::new(meta.read(|contents| contents.is_copy())?));
-        let end = queue.unread(|unread| unread.end());
+        let is_backup = Arc::new(AtomicBool::new(meta.read(|contents| contents.is_backup())?));
+        let end = queue.with_tail_buffer(|tail_buffer| tail_buffer.end());
         let empty_since = meta.read(|contents| contents.empty_since(end))?;
-        let orders = Orders::new(checkpoint_thread::Waiting::default(), thread_rest);
-        orders.begin(CheckpointThread::new(
+        let commands = CommandQueue::new(checkpoint_worker::QueueState::default(), thread_idle_timeout);
+        commands.start(CheckpointWorker::new(
             Arc::clone(&queue),
             Arc::clone(&segments),
             Arc::clone(&meta),
             Arc::clone(&high_water),
             Arc::clone(&space),
         ))?;
-        let rolled = {
-            let orders = Arc::clone(&orders);
-            Box::new(move || orders.trim_again())
+        let on_roll = {
+            let commands = Arc::clone(&commands);
+            Box::new(move || commands.retry_trim())
         };
         if let Err(error) =
-            queue.begin(Committer::new(Arc::clone(&segments), Arc::clone(&high_water), space, rolled))
+            queue.start(Committer::new(Arc::clone(&segments), Arc::clone(&high_water), space, on_roll))
         {
             // Otherwise the checkpoint thread would keep the files open and block the next attempt.
-            orders.close();
+            commands.close();
             return Err(error);
         }
         let log = Self {
@@ -176,9 +178,9 @@ impl EmbeddedLog {
             segments,
             meta,
             high_water,
-            orders,
-            syncs,
-            is_copy,
+            commands,
+            sync_enabled,
+            is_backup,
             empty_since,
             is_closed: Mutex::new(false),
             _directory: directory,
@@ -201,18 +203,18 @@ impl EmbeddedLog {
         if std::mem::replace(&mut *is_closed, true) {
             return Ok(());
         }
-        let ended = self.queue.close() & self.orders.close();
+        let stopped_cleanly = self.queue.close() & self.commands.close();
         self.high_water.close();
         self.queue.check_not_failed()?;
-        if !ended {
+        if !stopped_cleanly {
             return Err(definite(StoreErrorCause::Fatal("a thread of the log has panicked".to_owned())));
         }
-        if !self.syncs {
+        if !self.sync_enabled {
             self.segments.sync_all()?;
             self.meta.set_unsynced_boot(None)?;
         }
         if let Some(since) = empty_since
-            && let Err(error) = self.meta.set_empty(since, self.end())
+            && let Err(error) = self.meta.set_empty_since(since, self.end())
         {
             // The only consequence is that the empty hub is retained for longer.
             tracing::warn!(%error, "since when a hub has been empty could not be written");
@@ -223,37 +225,37 @@ impl EmbeddedLog {
 
     /// Returns the offset after the last committed record.
     pub(super) fn end(&self) -> Offset {
-        self.queue.unread(|unread| unread.end())
+        self.queue.with_tail_buffer(|tail_buffer| tail_buffer.end())
     }
 
     /// Returns the parts of the log that a backup reads.
-    pub(super) fn parts(&self) -> (&Meta, &Segments) {
+    pub(super) fn meta_and_segments(&self) -> (&Meta, &SegmentList) {
         (&self.meta, &self.segments)
     }
 
     /// Removes the trimmed segments that were pinned during a backup.
-    pub(super) fn trim_again(&self) {
-        self.orders.trim_again();
+    pub(super) fn retry_trim(&self) {
+        self.commands.retry_trim();
     }
 
     /// Frees the space of trimmed records in the active segment. While space is short, even a few justify a
     /// new segment.
     pub(super) fn release_trimmed(&self) {
-        self.queue.trimmed(Offset(0));
+        self.queue.mark_trimmed(Offset(0));
     }
 
     /// Sends a command to the checkpoint thread and waits for the result. A command that gets no reply while
     /// the log is closing was not executed.
-    fn kept(
+    fn run_command(
         &self,
-        order: impl FnOnce(checkpoint_thread::Reply) -> Order,
+        build_command: impl FnOnce(checkpoint_worker::Reply) -> Command,
     ) -> BoxFuture<'static, Result<(), StoreError>> {
-        let (asked, queue) = (self.orders.give(order), Arc::clone(&self.queue));
+        let (submission, queue) = (self.commands.send(build_command), Arc::clone(&self.queue));
         async move {
-            match asked?.await {
+            match submission?.await {
                 Ok(outcome) => outcome,
                 Err(_) if queue.is_closing() => Err(definite(StoreErrorCause::Closed)),
-                Err(_) => Err(thread_has_ended()),
+                Err(_) => Err(thread_exited_error()),
             }
         }
         .boxed()
@@ -269,29 +271,29 @@ impl Drop for EmbeddedLog {
 }
 
 /// Flags a hub's log as a backup, so that its next start begins a new epoch and ends the sessions.
-pub(super) fn make_copy(directory: &DataDirectory, hub: &HubName) -> Result<(), StoreError> {
+pub(super) fn flag_as_backup(directory: &DataDirectory, hub: &HubName) -> Result<(), StoreError> {
     let meta = Meta::open(Arc::clone(directory.disk()), &directory.create_hub(hub)?)?;
-    meta.set_copy()?;
+    meta.set_backup_flag()?;
     meta.close();
     Ok(())
 }
 
 /// Discards a hub's log and checkpoints, even if they are damaged, and starts a new epoch. If interrupted,
 /// either nothing has changed or the next start finishes the job.
-pub(super) fn abandon(directory: &DataDirectory, hub: &HubName) -> Result<(), StoreError> {
+pub(super) fn discard_hub(directory: &DataDirectory, hub: &HubName) -> Result<(), StoreError> {
     let (disk, path) = (Arc::clone(directory.disk()), &directory.create_hub(hub)?);
     // If `meta.redb` cannot be opened, the hub cannot be served, so it needs no marker.
     if let Ok(meta) = Meta::open(Arc::clone(&disk), path) {
-        meta.set_unsynced_boot(Some(ABANDONED))?;
+        meta.set_unsynced_boot(Some(DISCARDED_BOOT_ID))?;
         meta.close();
     }
-    start_anew(directory, disk, hub).map(drop)
+    reset_hub(directory, disk, hub).map(drop)
 }
 
 /// Deletes a hub's segments and creates a new `meta.redb`. The old one must already be marked as lost or be
 /// unreadable.
-fn start_anew(directory: &DataDirectory, disk: Arc<dyn Disk>, hub: &HubName) -> Result<Meta, StoreError> {
-    directory.remove_mark(hub)?;
+fn reset_hub(directory: &DataDirectory, disk: Arc<dyn Disk>, hub: &HubName) -> Result<Meta, StoreError> {
+    directory.remove_high_water_mark(hub)?;
     let path = &directory.hub_path(hub);
     for base in segment_bases(path)? {
         let segment = segment::path(path, base);
@@ -302,18 +304,18 @@ fn start_anew(directory: &DataDirectory, disk: Arc<dyn Disk>, hub: &HubName) -> 
 }
 
 /// Waits for a worker's reply. If none comes, the outcome is indefinite.
-fn answered<T: Send + 'static>(
-    asked: Result<oneshot::Receiver<Result<T, StoreError>>, StoreError>,
+fn await_reply<T: Send + 'static>(
+    submission: Result<oneshot::Receiver<Result<T, StoreError>>, StoreError>,
 ) -> BoxFuture<'static, Result<T, StoreError>> {
-    match asked {
+    match submission {
         Err(error) => ready(Err(error)).boxed(),
-        Ok(outcome) => async move { outcome.await.unwrap_or_else(|_| Err(thread_has_ended())) }.boxed(),
+        Ok(receiver) => async move { receiver.await.unwrap_or_else(|_| Err(thread_exited_error())) }.boxed(),
     }
 }
 
-fn thread_has_ended() -> StoreError {
+fn thread_exited_error() -> StoreError {
     let cause = StoreErrorCause::Fatal("a thread of the log has ended".to_owned());
-    StoreError { certainty: Certainty::Indefinite, cause }
+    StoreError { certainty: FailureCertainty::Indefinite, cause }
 }
 
 impl Log for EmbeddedLog {
@@ -321,7 +323,7 @@ impl Log for EmbeddedLog {
         if records.is_empty() {
             return ready(Ok(())).boxed();
         }
-        answered(self.queue.append(records))
+        await_reply(self.queue.append(records))
     }
 
     fn tail(&self, from: Offset) -> Tail {
@@ -333,7 +335,7 @@ impl Log for EmbeddedLog {
         ready(Ok(Bounds { first, end: self.end() })).boxed()
     }
 
-    fn end_now(&self) -> BoxFuture<'static, Result<Offset, StoreError>> {
+    fn fetch_end(&self) -> BoxFuture<'static, Result<Offset, StoreError>> {
         ready(Ok(self.end())).boxed()
     }
 
@@ -346,11 +348,11 @@ impl Log for EmbeddedLog {
     }
 
     fn trim(&self, before: Offset) -> BoxFuture<'static, Result<(), StoreError>> {
-        self.queue.trimmed(before);
-        if !self.segments.has_before(before) {
+        self.queue.mark_trimmed(before);
+        if !self.segments.has_segment_before(before) {
             return ready(Ok(())).boxed();
         }
-        self.kept(|reply| Order::Trim(before, reply))
+        self.run_command(|reply| Command::Trim(before, reply))
     }
 
     fn checkpoint(
@@ -358,36 +360,36 @@ impl Log for EmbeddedLog {
         _: Offset,
         changes: Vec<CheckpointChange>,
     ) -> BoxFuture<'static, Result<(), StoreError>> {
-        self.kept(|reply| Order::Change(changes, reply))
+        self.run_command(|reply| Command::ApplyChanges(changes, reply))
     }
 
-    fn load_all(&self, prefix: &str) -> Checkpoints {
+    fn load_checkpoints(&self, prefix: &str) -> CheckpointStream {
         let (meta, prefix) = (Arc::clone(&self.meta), prefix.to_owned());
-        let (sender, receiver) = mpsc::channel(PORTIONS_AHEAD);
-        let read = move || {
-            let mut portion = Vec::new();
+        let (sender, receiver) = mpsc::channel(READ_AHEAD_PAGES);
+        let read_pages = move || {
+            let mut page = Vec::new();
             let mut bytes = 0;
-            let read = meta.read(|contents| {
-                contents.scan_checkpoints(&prefix, |key, stored| {
-                    portion.push((key.to_owned(), contents.decode(key, stored)?));
-                    bytes += stored.len();
-                    if portion.len() < PORTION_CHECKPOINTS_MAX && bytes < PORTION_BYTES_MAX {
+            let scan_result = meta.read(|contents| {
+                contents.scan_checkpoints(&prefix, |key, encoded| {
+                    page.push((key.to_owned(), contents.decode(key, encoded)?));
+                    bytes += encoded.len();
+                    if page.len() < PAGE_CHECKPOINTS_MAX && bytes < PAGE_BYTES_MAX {
                         return Ok(true);
                     }
                     bytes = 0;
                     // Stop scanning once the stream has been dropped.
-                    Ok(sender.blocking_send(Ok(std::mem::take(&mut portion))).is_ok())
+                    Ok(sender.blocking_send(Ok(std::mem::take(&mut page))).is_ok())
                 })
             });
-            let last = match read {
-                Ok(()) if portion.is_empty() => return,
-                Ok(()) => Ok(portion),
+            let last_item = match scan_result {
+                Ok(()) if page.is_empty() => return,
+                Ok(()) => Ok(page),
                 Err(error) => Err(error),
             };
-            let _ = sender.blocking_send(last);
+            let _ = sender.blocking_send(last_item);
         };
         stream::once(async move {
-            drop(tokio::task::spawn_blocking(read));
+            drop(tokio::task::spawn_blocking(read_pages));
             stream::unfold(receiver, |mut receiver| async {
                 receiver.recv().await.map(|next| (next, receiver))
             })
@@ -396,7 +398,7 @@ impl Log for EmbeddedLog {
         .boxed()
     }
 
-    fn outlives_process(&self) -> bool {
+    fn is_persistent(&self) -> bool {
         true
     }
 
@@ -404,15 +406,16 @@ impl Log for EmbeddedLog {
         ready(Ok(self.meta.epoch())).boxed()
     }
 
-    fn is_copy(&self) -> bool {
-        self.is_copy.load(Ordering::Acquire)
+    fn is_backup(&self) -> bool {
+        self.is_backup.load(Ordering::Acquire)
     }
 
-    fn begin_epoch(&self) -> BoxFuture<'static, Result<(), StoreError>> {
-        let (begun, is_copy) = (self.kept(Order::BeginEpoch), Arc::clone(&self.is_copy));
+    fn start_epoch(&self) -> BoxFuture<'static, Result<(), StoreError>> {
+        let (command_result, is_backup) =
+            (self.run_command(Command::StartEpoch), Arc::clone(&self.is_backup));
         async move {
-            begun.await?;
-            is_copy.store(false, Ordering::Release);
+            command_result.await?;
+            is_backup.store(false, Ordering::Release);
             Ok(())
         }
         .boxed()

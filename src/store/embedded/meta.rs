@@ -9,15 +9,17 @@ use std::ops::Bound;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use oncewire_protocol::log::{Certainty, LogEpoch, Offset, Time};
+use oncewire_protocol::log::{FailureCertainty, LogEpoch, Offset, Time};
 use parking_lot::{Mutex, RwLock};
 use redb::{Database, ReadableDatabase as _, ReadableTable as _, Table, WriteTransaction};
 
 use super::backend::FailureCell;
-use super::checkpoints::{self, CHECKPOINT_VERSION, CHECKPOINTS, CheckpointError};
+use super::checkpoint_format::{self, CHECKPOINT_VERSION, CHECKPOINTS, CheckpointError};
 use super::disk::{Disk, DiskFile};
-use super::redb_file::{OpenOptions, RedbFile, STATE, damaged, definite, open_overlay, overlay, redb_cause};
-use super::space::{Priority, Space};
+use super::redb_file::{
+    OpenOptions, RedbFile, STATE, damaged, definite, open_overlay, overlay_from_file, redb_cause,
+};
+use super::space::{Priority, SpaceTracker};
 use crate::store::{Checkpoint, CheckpointChange, StoreError, StoreErrorCause};
 
 /// The file's name in its hub's directory.
@@ -25,11 +27,11 @@ pub(super) const META_FILE: &str = "meta.redb";
 
 /// The size of redb's cache for this file, in bytes.
 const CACHE_BYTES: usize = 8 * 1024 * 1024;
-const OPTIONS: OpenOptions = OpenOptions { cache_bytes: CACHE_BYTES, syncs: true };
+const OPTIONS: OpenOptions = OpenOptions { cache_bytes: CACHE_BYTES, sync_enabled: true };
 
 /// The threshold at which the file is rewritten. Both conditions must hold.
 #[derive(Debug, Clone, Copy)]
-struct TooLarge {
+struct RewriteThreshold {
     /// The minimum file size, in bytes.
     file_bytes_min: u64,
     /// The minimum file size, as a percentage of the content size.
@@ -39,26 +41,28 @@ struct TooLarge {
 /// The threshold while checkpoints are being written. It is high because a redb page can be twice the size of
 /// its content, a file twice the size of its pages, and each checkpoint round reuses the space that the last
 /// one freed.
-const TOO_LARGE_IN_USE: TooLarge = TooLarge { file_bytes_min: 16 * 1024 * 1024, content_percent: 600 };
+const ACTIVE_REWRITE_THRESHOLD: RewriteThreshold =
+    RewriteThreshold { file_bytes_min: 16 * 1024 * 1024, content_percent: 600 };
 /// The threshold while idle. A file freshly rewritten in key order stays below it, provided that on average
 /// no more than a third of each page, or of each large value's power-of-two run of pages, is unused.
-const TOO_LARGE_AT_REST: TooLarge = TooLarge { file_bytes_min: 4 * 1024 * 1024, content_percent: 150 };
+const IDLE_REWRITE_THRESHOLD: RewriteThreshold =
+    RewriteThreshold { file_bytes_min: 4 * 1024 * 1024, content_percent: 150 };
 
-/// Replaces [`TooLarge::file_bytes_min`] while space is short.
-const SHORT_FILE_BYTES_MIN: u64 = 1024 * 1024;
+/// Replaces [`RewriteThreshold::file_bytes_min`] while space is short.
+const LOW_SPACE_FILE_BYTES_MIN: u64 = 1024 * 1024;
 
 /// The log's epoch: 16 bytes, u128 LE.
 const EPOCH_KEY: &str = "epoch";
 /// The kernel boot id under which the log may have unsynced writes. Absent if everything is synced.
 const UNSYNCED_BOOT_KEY: &str = "unsynced-boot";
 /// Present, with an empty value, while the log is a backup that has not started its own epoch.
-const COPY_KEY: &str = "copy";
-const SEGMENTS_KEY: &str = "segments";
+const BACKUP_KEY: &str = "copy";
+const HAS_SEGMENTS_KEY: &str = "segments";
 /// The time since which the hub has been empty and unused, in ms, and the log's end at that time; both u64
 /// LE.
-const EMPTY_KEY: &str = "empty";
+const EMPTY_SINCE_KEY: &str = "empty";
 /// The commit counter, u64 LE. It shows whether a commit that reported an error took effect.
-const CHANGES_KEY: &str = "changes";
+const COMMIT_COUNT_KEY: &str = "changes";
 
 type StateTable<'a> = Table<'a, &'static str, &'static [u8]>;
 
@@ -69,14 +73,14 @@ pub(super) struct Meta {
     epoch: Mutex<LogEpoch>,
     /// `None` after closing, and after a failure until the file is reopened.
     file: RwLock<Option<RedbFile>>,
-    sizes: Mutex<Sizes>,
+    stats: Mutex<Stats>,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
-struct Sizes {
+struct Stats {
     /// The total size of all keys and checkpoints, in bytes.
     content_bytes: u64,
-    changes: u64,
+    commit_count: u64,
 }
 
 impl Meta {
@@ -87,11 +91,11 @@ impl Meta {
             return Self::create(disk, directory);
         }
         match RedbFile::open(&*disk, &path, OPTIONS) {
-            Ok(file) => Self::with(disk, path, Some(file)),
+            Ok(file) => Self::from_file(disk, path, Some(file)),
             // A full disk must not prevent reads.
             Err(StoreError { cause: StoreErrorCause::Full(text), .. }) => {
                 tracing::warn!(error = text, "checkpoints cannot be written");
-                Self::with(disk, path, None)
+                Self::from_file(disk, path, None)
             }
             Err(error) => Err(error),
         }
@@ -104,19 +108,19 @@ impl Meta {
         let file = RedbFile::create(&*disk, &path, OPTIONS, |transaction| {
             let mut state = transaction.open_table(STATE)?;
             state.insert(EPOCH_KEY, &epoch.to_le_bytes()[..])?;
-            state.insert(CHANGES_KEY, &0_u64.to_le_bytes()[..])?;
+            state.insert(COMMIT_COUNT_KEY, &0_u64.to_le_bytes()[..])?;
             transaction.open_table(CHECKPOINTS)?;
             Ok(())
         })?;
-        Self::with(disk, path, Some(file))
+        Self::from_file(disk, path, Some(file))
     }
 
-    fn with(disk: Arc<dyn Disk>, path: PathBuf, file: Option<RedbFile>) -> Result<Self, StoreError> {
+    fn from_file(disk: Arc<dyn Disk>, path: PathBuf, file: Option<RedbFile>) -> Result<Self, StoreError> {
         let epoch = Mutex::new(LogEpoch(0));
-        let meta = Self { disk, path, epoch, file: RwLock::new(file), sizes: Mutex::default() };
-        let (epoch, sizes) = meta.read(|contents| Ok((contents.epoch()?, contents.sizes()?)))?;
+        let meta = Self { disk, path, epoch, file: RwLock::new(file), stats: Mutex::default() };
+        let (epoch, stats) = meta.read(|contents| Ok((contents.epoch()?, contents.stats()?)))?;
         *meta.epoch.lock() = epoch;
-        *meta.sizes.lock() = sizes;
+        *meta.stats.lock() = stats;
         Ok(meta)
     }
 
@@ -126,12 +130,12 @@ impl Meta {
     }
 
     /// Starts a new epoch and clears the backup flag.
-    pub(super) fn begin_epoch(&self) -> Result<LogEpoch, StoreError> {
+    pub(super) fn start_epoch(&self) -> Result<LogEpoch, StoreError> {
         let epoch: u128 = rand::random();
         self.commit(|transaction| {
             let mut state = transaction.open_table(STATE)?;
             state.insert(EPOCH_KEY, &epoch.to_le_bytes()[..])?;
-            state.remove(COPY_KEY)?;
+            state.remove(BACKUP_KEY)?;
             Ok(0)
         })?;
         *self.epoch.lock() = LogEpoch(epoch);
@@ -139,9 +143,9 @@ impl Meta {
     }
 
     /// Flags the log as a backup.
-    pub(super) fn set_copy(&self) -> Result<(), StoreError> {
+    pub(super) fn set_backup_flag(&self) -> Result<(), StoreError> {
         self.commit(|transaction| {
-            transaction.open_table(STATE)?.insert(COPY_KEY, &[][..])?;
+            transaction.open_table(STATE)?.insert(BACKUP_KEY, &[][..])?;
             Ok(0)
         })
     }
@@ -149,23 +153,23 @@ impl Meta {
     /// Records that the log has a segment, so that the loss of all segments can be detected.
     pub(super) fn set_has_segments(&self) -> Result<(), StoreError> {
         self.commit(|transaction| {
-            transaction.open_table(STATE)?.insert(SEGMENTS_KEY, &[][..])?;
+            transaction.open_table(STATE)?.insert(HAS_SEGMENTS_KEY, &[][..])?;
             Ok(0)
         })
     }
 
     /// Records the time since which the hub has been empty and unused, and the log's current end.
-    pub(super) fn set_empty(&self, since: Time, end: Offset) -> Result<(), StoreError> {
+    pub(super) fn set_empty_since(&self, since: Time, end: Offset) -> Result<(), StoreError> {
         self.commit(|transaction| {
             let value = [since.0.to_le_bytes(), end.0.to_le_bytes()].concat();
-            transaction.open_table(STATE)?.insert(EMPTY_KEY, value.as_slice())?;
+            transaction.open_table(STATE)?.insert(EMPTY_SINCE_KEY, value.as_slice())?;
             Ok(0)
         })
     }
 
     /// Writes a consistent snapshot of the file to `directory`, flagged as a backup.
-    pub(super) fn copy(&self, disk: &dyn Disk, directory: &Path) -> Result<(), StoreError> {
-        self.read(|contents| contents.copy(disk, directory))
+    pub(super) fn back_up(&self, disk: &dyn Disk, directory: &Path) -> Result<(), StoreError> {
+        self.read(|contents| contents.back_up(disk, directory))
     }
 
     /// Calls `read` with the file's contents. Works even while the file is closed or cannot be written.
@@ -195,95 +199,99 @@ impl Meta {
     }
 
     /// Applies checkpoint changes atomically.
-    pub(super) fn change(&self, changes: &[CheckpointChange], space: &Space) -> Result<(), StoreError> {
+    pub(super) fn apply_changes(
+        &self,
+        changes: &[CheckpointChange],
+        space: &SpaceTracker,
+    ) -> Result<(), StoreError> {
         if changes.is_empty() {
             return Ok(());
         }
         self.commit(|transaction| {
             let mut table = transaction.open_table(CHECKPOINTS)?;
-            let mut grown_bytes = 0_i64;
+            let mut size_delta = 0_i64;
             for change in changes {
-                let (key, before) = match change {
-                    CheckpointChange::Save { key, covers, bytes } => {
-                        let stored = checkpoints::encode(key, *covers, bytes);
-                        grown_bytes += content_bytes(key, stored.len()) as i64;
-                        (key, table.insert(key.as_str(), stored.as_slice())?)
+                let (key, old_value) = match change {
+                    CheckpointChange::Save { key, covered_offset: covers, bytes } => {
+                        let encoded = checkpoint_format::encode(key, *covers, bytes);
+                        size_delta += content_bytes(key, encoded.len()) as i64;
+                        (key, table.insert(key.as_str(), encoded.as_slice())?)
                     }
                     CheckpointChange::Delete { key } => (key, table.remove(key.as_str())?),
                 };
-                if let Some(before) = before {
-                    grown_bytes -= content_bytes(key, before.value().len()) as i64;
+                if let Some(old_value) = old_value {
+                    size_delta -= content_bytes(key, old_value.value().len()) as i64;
                 }
             }
-            Ok(grown_bytes)
+            Ok(size_delta)
         })?;
         // If a reader is active, the rewrite is postponed until the next change.
-        self.rewrite_if(TOO_LARGE_IN_USE, space).map(drop)
+        self.rewrite_if_exceeds(ACTIVE_REWRITE_THRESHOLD, space).map(drop)
     }
 
     /// Shrinks the file if it exceeds the idle threshold. Returns false if a reader prevented the check.
-    pub(super) fn shrink_at_rest(&self, space: &Space) -> Result<bool, StoreError> {
-        self.rewrite_if(TOO_LARGE_AT_REST, space)
+    pub(super) fn shrink_when_idle(&self, space: &SpaceTracker) -> Result<bool, StoreError> {
+        self.rewrite_if_exceeds(IDLE_REWRITE_THRESHOLD, space)
     }
 
     /// Runs `fill` in a transaction and commits it. `fill` returns the change in content size, in bytes.
     fn commit(&self, fill: impl Fn(&WriteTransaction) -> Result<i64, redb::Error>) -> Result<(), StoreError> {
         self.reopen_after_failure()?;
-        let changes = self.sizes.lock().changes + 1;
+        let commit_count = self.stats.lock().commit_count + 1;
         let guard = self.file.read();
         let Some(file) = &*guard else {
             return Err(definite(StoreErrorCause::Io(format!("{} is closed", self.path.display()))));
         };
         let commit = || -> Result<i64, redb::Error> {
             let transaction = file.database.begin_write()?;
-            let grown_bytes = fill(&transaction)?;
+            let size_delta = fill(&transaction)?;
             let mut state: StateTable<'_> = transaction.open_table(STATE)?;
-            state.insert(CHANGES_KEY, &changes.to_le_bytes()[..])?;
+            state.insert(COMMIT_COUNT_KEY, &commit_count.to_le_bytes()[..])?;
             drop(state);
             transaction.commit()?;
-            Ok(grown_bytes)
+            Ok(size_delta)
         };
         match commit() {
-            Ok(grown_bytes) => {
-                let mut sizes = self.sizes.lock();
-                sizes.changes = changes;
-                sizes.content_bytes = sizes.content_bytes.saturating_add_signed(grown_bytes);
+            Ok(size_delta) => {
+                let mut stats = self.stats.lock();
+                stats.commit_count = commit_count;
+                stats.content_bytes = stats.content_bytes.saturating_add_signed(size_delta);
                 Ok(())
             }
             Err(error) => {
                 let cause = file.cause(&self.path, error);
                 let file = Arc::clone(&file.file);
-                let synced = file.sync();
+                let sync_result = file.sync();
                 drop(guard);
                 *self.file.write() = None;
-                self.resolve(cause, file, synced, changes)
+                self.resolve_failed_commit(cause, file, sync_result, commit_count)
             }
         }
     }
 
     /// Determines whether a commit that reported an error took effect anyway, and returns `Ok` if it did.
-    fn resolve(
+    fn resolve_failed_commit(
         &self,
         cause: StoreErrorCause,
         file: Arc<dyn DiskFile>,
-        synced: std::io::Result<()>,
-        changes: u64,
+        sync_result: std::io::Result<()>,
+        commit_count: u64,
     ) -> Result<(), StoreError> {
-        let fatal = |cause| StoreError { certainty: Certainty::Indefinite, cause };
+        let fatal = |cause| StoreError { certainty: FailureCertainty::Indefinite, cause };
         if matches!(cause, StoreErrorCause::Fatal(_)) {
             return Err(fatal(cause));
         }
-        if let Err(error) = synced {
+        if let Err(error) = sync_result {
             return Err(fatal(StoreErrorCause::Fatal(format!(
                 "{}: a sync failed: {error}",
                 self.path.display()
             ))));
         }
         // Reuse the open file, so that the check needs no new file descriptor.
-        let stored = overlay(file, &self.path, CACHE_BYTES, false)
-            .and_then(|database| MetaContents::new(&self.path, &database).changes());
-        match stored {
-            Ok(stored) if stored >= changes => Ok(()),
+        let stored_count = overlay_from_file(file, &self.path, CACHE_BYTES, false)
+            .and_then(|database| MetaContents::new(&self.path, &database).commit_count());
+        match stored_count {
+            Ok(stored_count) if stored_count >= commit_count => Ok(()),
             Ok(_) => Err(definite(cause)),
             Err(error) => Err(fatal(StoreErrorCause::Fatal(format!("{cause}; then {error}")))),
         }
@@ -294,42 +302,46 @@ impl Meta {
             return Ok(());
         }
         let file = RedbFile::open(&*self.disk, &self.path, OPTIONS)?;
-        *self.sizes.lock() = MetaContents::new(&self.path, &file.database).sizes()?;
+        *self.stats.lock() = MetaContents::new(&self.path, &file.database).stats()?;
         *self.file.write() = Some(file);
         Ok(())
     }
 
-    /// Rewrites the file if it exceeds `too_large`. Returns false if a reader prevented the check.
+    /// Rewrites the file if it exceeds `threshold`. Returns false if a reader prevented the check.
     ///
     /// A failed rewrite keeps the old file and is only logged, unless it is unknown which of the two files
     /// will survive. That is a fatal error.
-    fn rewrite_if(&self, too_large: TooLarge, space: &Space) -> Result<bool, StoreError> {
+    fn rewrite_if_exceeds(
+        &self,
+        threshold: RewriteThreshold,
+        space: &SpaceTracker,
+    ) -> Result<bool, StoreError> {
         // Do not wait for the lock: a scan of all checkpoints can take a long time.
         let Some(mut guard) = self.file.try_write() else { return Ok(false) };
         let Some(file) = &*guard else { return Ok(true) };
         let file_bytes = file.file.len().unwrap_or(0);
-        let content_bytes = self.sizes.lock().content_bytes;
-        let file_bytes_min = if space.is_short() { SHORT_FILE_BYTES_MIN } else { too_large.file_bytes_min };
-        if file_bytes < file_bytes_min.max(content_bytes.saturating_mul(too_large.content_percent) / 100) {
+        let content_bytes = self.stats.lock().content_bytes;
+        let file_bytes_min = if space.is_low() { LOW_SPACE_FILE_BYTES_MIN } else { threshold.file_bytes_min };
+        if file_bytes < file_bytes_min.max(content_bytes.saturating_mul(threshold.content_percent) / 100) {
             return Ok(true);
         }
         let Ok(_claim) = space.claim(Priority::Checkpoint, content_bytes) else { return Ok(true) };
-        let rewritten = RedbFile::create_compact(&*self.disk, &self.path, OPTIONS, |transaction| {
-            let reading = file.database.begin_read()?;
+        let result = RedbFile::create_compact(&*self.disk, &self.path, OPTIONS, |transaction| {
+            let read_transaction = file.database.begin_read()?;
             let mut state = transaction.open_table(STATE)?;
-            for entry in reading.open_table(STATE)?.iter()? {
+            for entry in read_transaction.open_table(STATE)?.iter()? {
                 let (key, value) = entry?;
                 state.insert(key.value(), value.value())?;
             }
             let mut checkpoints = transaction.open_table(CHECKPOINTS)?;
-            for entry in reading.open_table(CHECKPOINTS)?.iter()? {
+            for entry in read_transaction.open_table(CHECKPOINTS)?.iter()? {
                 let (key, value) = entry?;
                 checkpoints.insert(key.value(), value.value())?;
             }
             Ok(())
         });
-        match rewritten {
-            Ok(rewritten) => *guard = Some(rewritten),
+        match result {
+            Ok(new_file) => *guard = Some(new_file),
             Err(error) if error.is_fatal() => {
                 *guard = None;
                 return Err(error);
@@ -363,85 +375,86 @@ impl<'a> MetaContents<'a> {
     }
 
     pub(super) fn epoch(&self) -> Result<LogEpoch, StoreError> {
-        let stored = self.state(EPOCH_KEY)?.and_then(|bytes| bytes.try_into().ok());
-        let epoch = stored.map(|bytes| LogEpoch(u128::from_le_bytes(bytes)));
+        let encoded = self.state_value(EPOCH_KEY)?.and_then(|bytes| bytes.try_into().ok());
+        let epoch = encoded.map(|bytes| LogEpoch(u128::from_le_bytes(bytes)));
         epoch.ok_or_else(|| definite(damaged(self.path, "the epoch is missing")))
     }
 
     /// Returns the kernel boot id under which the log may have unsynced writes, if any.
     pub(super) fn unsynced_boot(&self) -> Result<Option<String>, StoreError> {
-        let stored = self.state(UNSYNCED_BOOT_KEY)?;
-        Ok(stored.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()))
+        let encoded = self.state_value(UNSYNCED_BOOT_KEY)?;
+        Ok(encoded.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()))
     }
 
     /// Returns true if the log is a backup that has not started its own epoch.
-    pub(super) fn is_copy(&self) -> Result<bool, StoreError> {
-        Ok(self.state(COPY_KEY)?.is_some())
+    pub(super) fn is_backup(&self) -> Result<bool, StoreError> {
+        Ok(self.state_value(BACKUP_KEY)?.is_some())
     }
 
     /// Returns true if the log has ever had a segment, in which case it must still have one.
     pub(super) fn has_segments(&self) -> Result<bool, StoreError> {
-        Ok(self.state(SEGMENTS_KEY)?.is_some())
+        Ok(self.state_value(HAS_SEGMENTS_KEY)?.is_some())
     }
 
     /// Returns the time since which the hub has been empty and unused, if the log ended at `end` at that
     /// time.
     pub(super) fn empty_since(&self, end: Offset) -> Result<Option<Time>, StoreError> {
-        let Some(stored) = self.state(EMPTY_KEY)? else { return Ok(None) };
-        let Some((since, ended)) = stored.split_first_chunk() else { return Ok(None) };
-        Ok((ended == end.0.to_le_bytes()).then_some(Time(u64::from_le_bytes(*since))))
+        let Some(encoded) = self.state_value(EMPTY_SINCE_KEY)? else { return Ok(None) };
+        let Some((since, stored_end)) = encoded.split_first_chunk() else { return Ok(None) };
+        Ok((stored_end == end.0.to_le_bytes()).then_some(Time(u64::from_le_bytes(*since))))
     }
 
     /// Writes a consistent snapshot to `directory`, flagged as a backup. The unsynced boot id does not apply
     /// to the backup and is omitted.
-    pub(super) fn copy(&self, disk: &dyn Disk, directory: &Path) -> Result<(), StoreError> {
-        let wrong = Cell::new(None);
-        let reading = self.database.begin_read().map_err(|error| self.failed(error.into()))?;
-        let copied = RedbFile::create_compact(disk, &directory.join(META_FILE), OPTIONS, |transaction| {
+    pub(super) fn back_up(&self, disk: &dyn Disk, directory: &Path) -> Result<(), StoreError> {
+        let decode_error = Cell::new(None);
+        let read_transaction =
+            self.database.begin_read().map_err(|error| self.to_store_error(error.into()))?;
+        let result = RedbFile::create_compact(disk, &directory.join(META_FILE), OPTIONS, |transaction| {
             let mut state = transaction.open_table(STATE)?;
-            state.insert(COPY_KEY, &[][..])?;
-            let kept = reading.open_table(STATE)?;
-            for key in [EPOCH_KEY, CHANGES_KEY] {
-                if let Some(value) = kept.get(key)? {
+            state.insert(BACKUP_KEY, &[][..])?;
+            let source_state = read_transaction.open_table(STATE)?;
+            for key in [EPOCH_KEY, COMMIT_COUNT_KEY] {
+                if let Some(value) = source_state.get(key)? {
                     state.insert(key, value.value())?;
                 }
             }
             let mut checkpoints = transaction.open_table(CHECKPOINTS)?;
-            for entry in reading.open_table(CHECKPOINTS)?.iter()? {
-                let (key, stored) = entry?;
-                if let Err(error) = self.decode(key.value(), stored.value()) {
-                    wrong.set(Some(error));
+            for entry in read_transaction.open_table(CHECKPOINTS)?.iter()? {
+                let (key, encoded) = entry?;
+                if let Err(error) = self.decode(key.value(), encoded.value()) {
+                    decode_error.set(Some(error));
                     break;
                 }
-                checkpoints.insert(key.value(), stored.value())?;
+                checkpoints.insert(key.value(), encoded.value())?;
             }
             Ok(())
         });
-        wrong.take().map_or(Ok(()), Err)?;
-        copied.map(drop)
+        decode_error.take().map_or(Ok(()), Err)?;
+        result.map(drop)
     }
 
-    fn sizes(&self) -> Result<Sizes, StoreError> {
-        let mut sizes = Sizes { content_bytes: 0, changes: self.changes()? };
-        self.scan_checkpoints("", |key, stored| {
-            sizes.content_bytes += content_bytes(key, stored.len());
+    fn stats(&self) -> Result<Stats, StoreError> {
+        let mut stats = Stats { content_bytes: 0, commit_count: self.commit_count()? };
+        self.scan_checkpoints("", |key, encoded| {
+            stats.content_bytes += content_bytes(key, encoded.len());
             Ok(true)
         })?;
-        Ok(sizes)
+        Ok(stats)
     }
 
-    fn changes(&self) -> Result<u64, StoreError> {
-        let stored = self.state(CHANGES_KEY)?.and_then(|bytes| bytes.try_into().ok());
-        let changes = stored.map(u64::from_le_bytes);
-        changes.ok_or_else(|| definite(damaged(self.path, "the number of changes is missing")))
+    fn commit_count(&self) -> Result<u64, StoreError> {
+        let encoded = self.state_value(COMMIT_COUNT_KEY)?.and_then(|bytes| bytes.try_into().ok());
+        let commit_count = encoded.map(u64::from_le_bytes);
+        commit_count.ok_or_else(|| definite(damaged(self.path, "the number of changes is missing")))
     }
 
-    fn state(&self, key: &str) -> Result<Option<Vec<u8>>, StoreError> {
+    fn state_value(&self, key: &str) -> Result<Option<Vec<u8>>, StoreError> {
         let read = || -> Result<_, redb::Error> {
             let state = self.database.begin_read()?.open_table(STATE)?;
             Ok(state.get(key)?.map(|value| value.value().to_vec()))
         };
-        read().map_err(|error| self.failed(error))
+        read().map_err(|error| self.to_store_error(error))
     }
 
     /// Visits the checkpoints whose keys start with `prefix`, in key order, until `visit` returns false.
@@ -454,11 +467,11 @@ impl<'a> MetaContents<'a> {
         let mut scan = || -> Result<(), redb::Error> {
             let table = self.database.begin_read()?.open_table(CHECKPOINTS)?;
             for entry in table.range::<&str>((Bound::Included(prefix), Bound::Unbounded))? {
-                let (key, stored) = entry?;
+                let (key, encoded) = entry?;
                 if !key.value().starts_with(prefix) {
                     break;
                 }
-                match visit(key.value(), stored.value()) {
+                match visit(key.value(), encoded.value()) {
                     Ok(true) => {}
                     Ok(false) => break,
                     Err(error) => {
@@ -469,24 +482,24 @@ impl<'a> MetaContents<'a> {
             }
             Ok(())
         };
-        scan().map_err(|error| self.failed(error))?;
+        scan().map_err(|error| self.to_store_error(error))?;
         outcome
     }
 
-    pub(super) fn decode(&self, key: &str, stored: &[u8]) -> Result<Checkpoint, StoreError> {
-        checkpoints::decode(key, stored).map_err(|error| {
+    pub(super) fn decode(&self, key: &str, encoded: &[u8]) -> Result<Checkpoint, StoreError> {
+        checkpoint_format::decode(key, encoded).map_err(|error| {
             definite(match error {
                 CheckpointError::Damaged => damaged(self.path, format!("checkpoint {key:?} is damaged")),
                 CheckpointError::UnknownVersion(version) => StoreErrorCause::UnknownVersion {
-                    place: format!("{}, checkpoint {key:?}", self.path.display()),
-                    found: version.into(),
-                    known: CHECKPOINT_VERSION.into(),
+                    location: format!("{}, checkpoint {key:?}", self.path.display()),
+                    stored_version: version.into(),
+                    supported_version: CHECKPOINT_VERSION.into(),
                 },
             })
         })
     }
 
-    fn failed(&self, error: redb::Error) -> StoreError {
+    fn to_store_error(&self, error: redb::Error) -> StoreError {
         definite(redb_cause(self.path, &FailureCell::default(), error))
     }
 }

@@ -33,10 +33,10 @@
 //! | `meta.redb` | `state` | `epoch` | the log's epoch, u128 LE |
 //! | | | `changes` | the commit counter, u64 LE |
 //! | | | `unsynced-boot` | the kernel boot id under which the log may have unsynced writes |
-//! | | | `copy` | empty; present while the log is a backup that has not started its own epoch |
-//! | | | `segments` | empty; present once the log has had a segment |
+//! | | | `back_up` | empty; present while the log is a backup that has not started its own epoch |
+//! | | | `segment_list` | empty; present once the log has had a segment |
 //! | | | `empty` | the time since which the hub has been empty and unused, in ms, and the log's end at that time; both u64 LE |
-//! | | `checkpoints` | `&str` | a checkpoint, see `checkpoints.rs` |
+//! | | `checkpoint_format` | `&str` | a checkpoint, see `checkpoints.rs` |
 //!
 //! A commit adds one record batch, or several if that fills redb's pages better. Offsets are consecutive
 //! within and across batches.
@@ -47,35 +47,35 @@
 //! |---|---|
 //! | the process is killed | redb rolls back an unfinished commit; nothing that was acknowledged is lost |
 //! | the power fails | the same with durability `sync`. With `os`, the changed boot id is detected and the hub starts empty in a new epoch (R12) |
-//! | the log ends before its high-water mark | [`StoreErrorCause::Lost`], until the hub is removed or given a new epoch |
+//! | the log ends before its high-water mark | [`StoreErrorCause::HistoryLost`], until the hub is removed or given a new epoch |
 //! | the disk is full | publishes fail definitely; reads, checkpoints, acks and session ends continue |
 //! | a commit fails for another reason | its segment is read back and sealed, so that the outcome is certain |
 //! | a sync fails | the state on disk is unknown, so the store accepts no more writes ([`StoreError::is_fatal`]) |
 
 mod backend;
-mod checkpoint_thread;
-mod checkpoints;
+mod backup;
+mod checkpoint_format;
+mod checkpoint_worker;
 mod committer;
-mod copying;
 mod directory;
 mod disk;
-mod group;
 mod high_water;
 mod log;
 mod meta;
 mod offline;
-mod on_demand;
+mod record_batch;
 mod redb_file;
 mod segment;
-mod segments;
+mod segment_list;
 mod space;
 mod tail;
-mod unread;
+mod tail_buffer;
+mod worker;
 
-pub use copying::HubCopied;
+pub use backup::HubBackupOutcome;
 pub use directory::{CONTROL_SOCKET, DIRECTORY_VERSION};
-pub use disk::sync_times;
-pub use offline::{Found, HubReport, OfflineStore, SegmentReport, new_epoch, remove_hub};
+pub use disk::sync_duration_histogram;
+pub use offline::{HubReport, OfflineStore, ScanItem, SegmentReport, new_epoch, remove_hub};
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -91,23 +91,23 @@ use parking_lot::Mutex;
 
 use super::{Log, MemoryStore, Store, StoreError, StoreErrorCause};
 use crate::config::Durability;
+use backup::Backup;
 use committer::SegmentLimits;
-use copying::Copy;
 use directory::DataDirectory;
 use disk::{Disk, SystemDisk};
 use log::{EmbeddedLog, LogOptions};
 use redb_file::definite;
-use space::Space;
+use space::SpaceTracker;
 
 /// The size of redb's cache for a file that is being verified, in bytes.
 const CHECK_CACHE_BYTES: usize = 16 * 1024 * 1024;
 /// The idle time after which a hub's worker thread exits.
-const THREAD_REST: Duration = Duration::from_secs(10);
+const THREAD_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A store that keeps the hubs' logs in a local data directory.
 pub struct EmbeddedStore {
     directory: Arc<DataDirectory>,
-    space: Arc<Space>,
+    space: Arc<SpaceTracker>,
     environment: Environment,
     durability: Box<dyn Fn(&HubName) -> Durability + Send + Sync>,
     memory: MemoryStore,
@@ -115,14 +115,14 @@ pub struct EmbeddedStore {
     slots: Mutex<HashMap<HubName, Arc<Slot>>>,
     is_closed: Arc<AtomicBool>,
     /// Held during a backup, so that only one runs at a time.
-    copying: Mutex<()>,
+    backup_lock: Mutex<()>,
 }
 
 /// A hub's log, if it is open.
 #[derive(Default)]
 struct Slot {
     /// Held while the hub is being opened, closed, removed or backed up.
-    turn: Arc<tokio::sync::Mutex<()>>,
+    lifecycle_lock: Arc<tokio::sync::Mutex<()>>,
     log: Mutex<Option<OpenLog>>,
 }
 
@@ -138,7 +138,7 @@ struct Environment {
     disk: Arc<dyn Disk>,
     boot_id: Option<String>,
     limits: SegmentLimits,
-    thread_rest: Duration,
+    thread_idle_timeout: Duration,
 }
 
 impl Environment {
@@ -147,7 +147,7 @@ impl Environment {
             disk: Arc::new(SystemDisk),
             boot_id: kernel_boot_id(),
             limits: SegmentLimits::default(),
-            thread_rest: THREAD_REST,
+            thread_idle_timeout: THREAD_IDLE_TIMEOUT,
         }
     }
 }
@@ -168,25 +168,25 @@ impl EmbeddedStore {
         path: &Path,
         durability: impl Fn(&HubName) -> Durability + Send + Sync + 'static,
     ) -> Result<Self, StoreError> {
-        Self::open_in(path, Environment::system(), durability)
+        Self::open_with_environment(path, Environment::system(), durability)
     }
 
-    fn open_in(
+    fn open_with_environment(
         path: &Path,
         environment: Environment,
         durability: impl Fn(&HubName) -> Durability + Send + Sync + 'static,
     ) -> Result<Self, StoreError> {
         let directory = Arc::new(DataDirectory::open(path, Arc::clone(&environment.disk))?);
-        directory.warn_of_strays()?;
+        directory.warn_about_unknown_files()?;
         Ok(Self {
             directory,
-            space: Arc::new(Space::new(Arc::clone(&environment.disk), path)),
+            space: Arc::new(SpaceTracker::new(Arc::clone(&environment.disk), path)),
             environment,
             durability: Box::new(durability),
             memory: MemoryStore::default(),
             slots: Mutex::default(),
             is_closed: Arc::default(),
-            copying: Mutex::default(),
+            backup_lock: Mutex::default(),
         })
     }
 
@@ -197,9 +197,9 @@ impl EmbeddedStore {
     /// failure.
     pub fn check_durability(&self, durability: Durability) -> Result<(), StoreError> {
         if durability == Durability::Os && self.environment.boot_id.is_none() {
-            let what = "durability = \"os\" needs the kernel's boot id to tell a crash from a power \
+            let detail = "durability = \"os\" needs the kernel's boot id to tell a crash from a power \
                         failure, and this system has none. Use durability = \"sync\"";
-            return Err(definite(StoreErrorCause::Unfit(what.to_owned())));
+            return Err(definite(StoreErrorCause::Misconfigured(detail.to_owned())));
         }
         Ok(())
     }
@@ -213,36 +213,36 @@ impl EmbeddedStore {
         self.directory.secret()
     }
 
-    /// Backs up the data directory to `to` while its hubs are in use. `to` must be empty or not exist. `told`
-    /// receives each hub's result. Blocks the calling thread; set `is_given_up` to cancel.
+    /// Backs up the data directory to `target` while its hubs are in use. `target` must be empty or not exist. `on_hub_done`
+    /// receives each hub's result. Blocks the calling thread; set `is_cancelled` to cancel.
     ///
     /// # Errors
     /// Fails on an I/O error, an unsuitable target or cancellation, or if another backup is running. The
     /// partial backup is removed.
-    pub fn copy(
+    pub fn back_up(
         &self,
-        to: &Path,
-        is_given_up: &AtomicBool,
-        told: impl FnMut(&HubName, HubCopied),
+        target: &Path,
+        is_cancelled: &AtomicBool,
+        on_hub_done: impl FnMut(&HubName, HubBackupOutcome),
     ) -> Result<(), StoreError> {
-        let Some(_only) = self.copying.try_lock() else {
-            return Err(definite(StoreErrorCause::CopyUnderWay));
+        let Some(_backup_guard) = self.backup_lock.try_lock() else {
+            return Err(definite(StoreErrorCause::BackupInProgress));
         };
         let Environment { disk, boot_id, .. } = &self.environment;
         let (source, boot_id) = (&*self.directory, boot_id.as_deref());
-        let copy = Copy { disk: &**disk, source, to: to.to_owned(), is_given_up, boot_id };
-        let copy_hub = |copy: &Copy<'_>, hub: &HubName| {
+        let backup = Backup { disk: &**disk, source, target: target.to_owned(), is_cancelled, boot_id };
+        let copy_hub = |backup: &Backup<'_>, hub: &HubName| {
             let slot = self.slot(hub);
             // Keep the hub from being opened, closed or removed during its backup.
-            let _turn = slot.turn.blocking_lock();
+            let _guard = slot.lifecycle_lock.blocking_lock();
             let log = slot.log.lock().clone();
             match log {
-                Some(OpenLog::Disk(log)) => copy.open_hub(hub, &log),
-                _ if self.directory.has(hub)? => copy.closed_hub(hub),
+                Some(OpenLog::Disk(log)) => backup.copy_open_hub(hub, &log),
+                _ if self.directory.has_hub(hub)? => backup.copy_closed_hub(hub),
                 _ => Ok(None),
             }
         };
-        copy.make(copy_hub, told)
+        backup.run(copy_hub, on_hub_done)
     }
 
     fn slot(&self, hub: &HubName) -> Arc<Slot> {
@@ -259,7 +259,7 @@ impl EmbeddedStore {
     }
 
     /// Removes the slot of a hub that is not open, unless another task is using the slot.
-    fn forget_slot(&self, hub: &HubName, slot: Arc<Slot>) {
+    fn remove_slot_if_unused(&self, hub: &HubName, slot: Arc<Slot>) {
         let mut slots = self.slots.lock();
         if slot.log.lock().is_none() && Arc::strong_count(&slot) == 2 {
             slots.remove(hub);
@@ -267,7 +267,7 @@ impl EmbeddedStore {
     }
 
     async fn open_log(&self, hub: &HubName, slot: Arc<Slot>) -> Result<OpenLog, StoreError> {
-        let turn = Arc::clone(&slot.turn).lock_owned().await;
+        let guard = Arc::clone(&slot.lifecycle_lock).lock_owned().await;
         if let Some(log) = slot.log.lock().clone() {
             return Ok(log);
         }
@@ -276,24 +276,24 @@ impl EmbeddedStore {
         let directory = Arc::clone(&self.directory);
         let (environment, space) = (self.environment.clone(), Arc::clone(&self.space));
         let is_closed = Arc::clone(&self.is_closed);
-        let in_memory =
+        let memory_log =
             if durability == Durability::Memory { Some(self.memory.open(hub).await?) } else { None };
         let hub = hub.clone();
         let open = move || {
             if is_closed.load(Ordering::SeqCst) {
                 return Err(definite(StoreErrorCause::Closed));
             }
-            let Environment { boot_id, limits, thread_rest, .. } = environment;
-            let log = match in_memory {
+            let Environment { boot_id, limits, thread_idle_timeout, .. } = environment;
+            let log = match memory_log {
                 Some(log) => {
-                    if directory.has(&hub)? {
-                        log::abandon(&directory, &hub)?;
+                    if directory.has_hub(&hub)? {
+                        log::discard_hub(&directory, &hub)?;
                     }
                     OpenLog::Memory(log)
                 }
                 None => {
-                    let syncs = durability == Durability::Sync;
-                    let options = LogOptions { syncs, limits, thread_rest, boot_id, space };
+                    let sync_enabled = durability == Durability::Sync;
+                    let options = LogOptions { sync_enabled, limits, thread_idle_timeout, boot_id, space };
                     OpenLog::Disk(Arc::new(EmbeddedLog::open(directory, &hub, options)?))
                 }
             };
@@ -304,10 +304,10 @@ impl EmbeddedStore {
                 return Err(definite(StoreErrorCause::Closed));
             }
             // The blocking task owns the lock, so cancelling the caller cannot let a second writer in.
-            drop(turn);
+            drop(guard);
             Ok(log)
         };
-        blocking(open).await
+        run_blocking(open).await
     }
 }
 
@@ -327,9 +327,9 @@ impl Store for EmbeddedStore {
         let hub = hub.clone();
         async move {
             let slot = self.slot(&hub);
-            let opened = self.open_log(&hub, Arc::clone(&slot)).await;
-            self.forget_slot(&hub, slot);
-            Ok(match opened? {
+            let open_result = self.open_log(&hub, Arc::clone(&slot)).await;
+            self.remove_slot_if_unused(&hub, slot);
+            Ok(match open_result? {
                 OpenLog::Disk(log) => log as Arc<dyn Log>,
                 OpenLog::Memory(log) => log,
             })
@@ -341,61 +341,61 @@ impl Store for EmbeddedStore {
         let hub = hub.clone();
         async move {
             let slot = self.slot(&hub);
-            let turn = Arc::clone(&slot.turn).lock_owned().await;
-            let closing = Arc::clone(&slot);
-            let closed = blocking(move || {
-                let closed = closing.close(|log| log.close_empty(empty_since));
-                drop(turn);
-                closed
+            let guard = Arc::clone(&slot.lifecycle_lock).lock_owned().await;
+            let task_slot = Arc::clone(&slot);
+            let result = run_blocking(move || {
+                let result = task_slot.close(|log| log.close_empty(empty_since));
+                drop(guard);
+                result
             });
-            let closed = closed.await;
-            self.forget_slot(&hub, slot);
-            closed
+            let result = result.await;
+            self.remove_slot_if_unused(&hub, slot);
+            result
         }
         .boxed()
     }
 
     fn exists(&self, hub: &HubName) -> BoxFuture<'_, Result<bool, StoreError>> {
         let (directory, hub) = (Arc::clone(&self.directory), hub.clone());
-        async move { Ok(self.memory.exists(&hub).await? || blocking(move || directory.has(&hub)).await?) }
+        async move { Ok(self.memory.exists(&hub).await? || run_blocking(move || directory.has_hub(&hub)).await?) }
             .boxed()
     }
 
     fn secret(&self) -> BoxFuture<'_, Result<[u8; 32], StoreError>> {
         let directory = Arc::clone(&self.directory);
-        blocking(move || directory.secret()).boxed()
+        run_blocking(move || directory.secret()).boxed()
     }
 
     fn remove(&self, hub: &HubName) -> BoxFuture<'_, Result<(), StoreError>> {
         let hub = hub.clone();
         async move {
             let slot = self.slot(&hub);
-            let turn = Arc::clone(&slot.turn).lock_owned().await;
+            let guard = Arc::clone(&slot.lifecycle_lock).lock_owned().await;
             self.memory.remove(&hub).await?;
-            let (removing, directory, name) = (Arc::clone(&slot), Arc::clone(&self.directory), hub.clone());
-            let removed = blocking(move || {
-                removing.close(EmbeddedLog::close)?;
-                *removing.log.lock() = None;
-                let removed = directory.remove_hub(&name);
-                drop(turn);
-                removed
+            let (task_slot, directory, name) = (Arc::clone(&slot), Arc::clone(&self.directory), hub.clone());
+            let result = run_blocking(move || {
+                task_slot.close(EmbeddedLog::close)?;
+                *task_slot.log.lock() = None;
+                let result = directory.remove_hub(&name);
+                drop(guard);
+                result
             });
-            let removed = removed.await;
-            self.forget_slot(&hub, slot);
-            removed
+            let result = result.await;
+            self.remove_slot_if_unused(&hub, slot);
+            result
         }
         .boxed()
     }
 
     fn hubs(&self) -> BoxFuture<'_, Result<Vec<HubName>, StoreError>> {
         let directory = Arc::clone(&self.directory);
-        blocking(move || directory.hubs()).boxed()
+        run_blocking(move || directory.hubs()).boxed()
     }
 
     fn check_space(&self) -> BoxFuture<'_, StoragePressure> {
         let space = Arc::clone(&self.space);
         async move {
-            let pressure = blocking(move || Ok(space.check())).await.unwrap_or_default();
+            let pressure = run_blocking(move || Ok(space.check())).await.unwrap_or_default();
             if pressure != StoragePressure::Normal {
                 self.open_logs().iter().for_each(|log| log.release_trimmed());
             }
@@ -407,16 +407,16 @@ impl Store for EmbeddedStore {
     fn close(&self) -> BoxFuture<'_, Result<(), StoreError>> {
         self.is_closed.store(true, Ordering::SeqCst);
         let logs = self.open_logs();
-        blocking(move || logs.iter().map(|log| log.close()).fold(Ok(()), Result::and)).boxed()
+        run_blocking(move || logs.iter().map(|log| log.close()).fold(Ok(()), Result::and)).boxed()
     }
 }
 
 /// Runs blocking disk I/O on tokio's blocking thread pool.
-async fn blocking<T: Send + 'static>(
+async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, StoreError> + Send + 'static,
 ) -> Result<T, StoreError> {
-    let done = tokio::task::spawn_blocking(work).await;
-    done.unwrap_or_else(|error| {
+    let join_result = tokio::task::spawn_blocking(work).await;
+    join_result.unwrap_or_else(|error| {
         Err(definite(StoreErrorCause::Io(format!("work on the disk did not end: {error}"))))
     })
 }

@@ -9,37 +9,41 @@ use std::sync::Arc;
 use oncewire_protocol::log::{LogEpoch, Offset, Record};
 use oncewire_protocol::wire::HubName;
 
-use super::copying::{HubCopied, copy_closed};
+use super::backup::{HubBackupOutcome, back_up_offline};
 use super::directory::{DataDirectory, segment_bases};
 use super::disk::{Disk, SystemDisk};
-use super::high_water::{LogState, Mark, lost};
-use super::log::{OPEN_BYTES, abandon, make_copy};
+use super::high_water::{HighWaterMark, LogState, history_lost};
+use super::log::{OPEN_WRITE_BYTES_MAX, discard_hub, flag_as_backup};
 use super::meta::{META_FILE, MetaContents};
 use super::redb_file::{damaged, open_overlay};
 use super::segment::{self, SealedSegment};
-use super::space::{Priority, Space};
-use super::{CHECK_CACHE_BYTES, group, kernel_boot_id};
+use super::space::{Priority, SpaceTracker};
+use super::{CHECK_CACHE_BYTES, kernel_boot_id, record_batch};
 use crate::store::{Checkpoint, StoreError, StoreErrorCause};
 
-/// Gives the hub `only`, or all hubs, a new epoch, so that earlier sessions cannot be resumed (R12). Returns
+/// Gives the hub `hub_filter`, or all hubs, a new epoch, so that earlier sessions cannot be resumed (R12). Returns
 /// the affected hubs. Use this after restoring a backup that this store did not create, such as a disk
 /// snapshot.
 ///
-/// If `keep` is false, the logs and checkpoints are discarded. If it is true, the hubs' data is kept, and the
+/// If `keep_data` is false, the logs and checkpoints are discarded. If it is true, the hubs' data is kept, and the
 /// next start begins the new epoch and ends the sessions.
 ///
 /// # Errors
 /// Fails if the directory is in use, has an unknown version or is not writable, or if the hub does not exist.
 /// Some hubs may already have been processed. It is safe to retry.
-pub fn new_epoch(path: &Path, only: Option<&HubName>, keep: bool) -> Result<Vec<HubName>, StoreError> {
+pub fn new_epoch(
+    path: &Path,
+    hub_filter: Option<&HubName>,
+    keep_data: bool,
+) -> Result<Vec<HubName>, StoreError> {
     let disk: Arc<dyn Disk> = Arc::new(SystemDisk);
-    let directory = open_to_change(path, &disk)?;
-    let hubs = directory.hubs_meant(only)?;
-    let renew = if keep { make_copy } else { abandon };
-    let space = Space::new(disk, path);
+    let directory = open_for_writing(path, &disk)?;
+    let hubs = directory.select_hubs(hub_filter)?;
+    let renew_hub = if keep_data { flag_as_backup } else { discard_hub };
+    let space = SpaceTracker::new(disk, path);
     for hub in &hubs {
-        let _claim = space.claim(Priority::Essential, OPEN_BYTES)?;
-        renew(&directory, hub)?;
+        let _claim = space.claim(Priority::Essential, OPEN_WRITE_BYTES_MAX)?;
+        renew_hub(&directory, hub)?;
     }
     Ok(hubs)
 }
@@ -49,17 +53,17 @@ pub fn new_epoch(path: &Path, only: Option<&HubName>, keep: bool) -> Result<Vec<
 /// # Errors
 /// Fails if the directory is in use, has an unknown version or is not writable, or if the hub does not exist.
 pub fn remove_hub(path: &Path, hub: &HubName) -> Result<(), StoreError> {
-    let directory = open_to_change(path, &(Arc::new(SystemDisk) as Arc<dyn Disk>))?;
-    directory.hubs_meant(Some(hub))?;
+    let directory = open_for_writing(path, &(Arc::new(SystemDisk) as Arc<dyn Disk>))?;
+    directory.select_hubs(Some(hub))?;
     directory.remove_hub(hub)
 }
 
 /// Opens an existing data directory for writing. It must not create one, or a mistyped path would appear to
 /// succeed.
-fn open_to_change(path: &Path, disk: &Arc<dyn Disk>) -> Result<DataDirectory, StoreError> {
+fn open_for_writing(path: &Path, disk: &Arc<dyn Disk>) -> Result<DataDirectory, StoreError> {
     drop(DataDirectory::open_read_only(path, Arc::clone(disk))?);
     let directory = DataDirectory::open(path, Arc::clone(disk))?;
-    directory.warn_of_strays()?;
+    directory.warn_about_unknown_files()?;
     Ok(directory)
 }
 
@@ -78,7 +82,7 @@ pub struct HubReport {
     /// True if the log may have unsynced writes.
     pub is_unsynced: bool,
     /// True if the hub is a backup, whose first start begins a new epoch.
-    pub is_copy: bool,
+    pub is_backup: bool,
     /// The readable segments, in offset order.
     pub segments: Vec<SegmentReport>,
     /// The number of checkpoints.
@@ -88,7 +92,7 @@ pub struct HubReport {
     /// The size of `meta.redb`, in bytes.
     pub meta_file_bytes: u64,
     /// All problems found, each with its file and location.
-    pub damages: Vec<StoreErrorCause>,
+    pub problems: Vec<StoreErrorCause>,
 }
 
 /// Statistics of one segment.
@@ -101,16 +105,16 @@ pub struct SegmentReport {
     /// The offset after its last record.
     pub end: Offset,
     /// The number of record batches.
-    pub groups: u64,
+    pub batches: u64,
     /// The total size of the encoded records, in bytes.
     pub record_bytes: u64,
     /// The size of the file, in bytes.
     pub file_bytes: u64,
 }
 
-/// An item passed to the visitor of `OfflineStore::read`. Checkpoints come before records.
+/// An item passed to the visitor of `OfflineStore::scan`. Checkpoints come before records.
 #[derive(Debug)]
-pub enum Found<'a> {
+pub enum ScanItem<'a> {
     /// A checkpoint and its key, in key order.
     Checkpoint(&'a str, Checkpoint),
     /// A record and its offset, in offset order.
@@ -121,10 +125,10 @@ pub enum Found<'a> {
 
 /// The requirements that `meta.redb` places on its log.
 #[derive(Default)]
-struct Expected {
+struct LogRequirements {
     has_segments: bool,
     /// True if the log must reach its high-water mark. False if the next start begins a new epoch anyway.
-    reaches_mark: bool,
+    must_reach_high_water: bool,
 }
 
 impl OfflineStore {
@@ -135,25 +139,29 @@ impl OfflineStore {
     pub fn open(path: &Path) -> Result<Self, StoreError> {
         let disk: Arc<dyn Disk> = Arc::new(SystemDisk);
         let directory = DataDirectory::open_read_only(path, Arc::clone(&disk))?;
-        directory.warn_of_strays()?;
+        directory.warn_about_unknown_files()?;
         Ok(Self { directory, disk })
     }
 
-    /// Returns the hub `only`, or all hubs if it is `None`.
+    /// Returns the hub `hub_filter`, or all hubs if it is `None`.
     ///
     /// # Errors
     /// Fails if the directory cannot be read or the named hub does not exist.
-    pub fn hubs(&self, only: Option<&HubName>) -> Result<Vec<HubName>, StoreError> {
-        self.directory.hubs_meant(only)
+    pub fn hubs(&self, hub_filter: Option<&HubName>) -> Result<Vec<HubName>, StoreError> {
+        self.directory.select_hubs(hub_filter)
     }
 
-    /// Backs up the data directory to `to`, which must be empty or not exist. `told` receives each hub's
+    /// Backs up the data directory to `target`, which must be empty or not exist. `on_hub_done` receives each hub's
     /// result.
     ///
     /// # Errors
     /// Fails on an I/O error or an unsuitable target. The partial backup is removed.
-    pub fn copy(&self, to: &Path, told: impl FnMut(&HubName, HubCopied)) -> Result<(), StoreError> {
-        copy_closed(&self.disk, &self.directory, to, kernel_boot_id().as_deref(), told)
+    pub fn back_up(
+        &self,
+        target: &Path,
+        on_hub_done: impl FnMut(&HubName, HubBackupOutcome),
+    ) -> Result<(), StoreError> {
+        back_up_offline(&self.disk, &self.directory, target, kernel_boot_id().as_deref(), on_hub_done)
     }
 
     /// Returns the total size of a hub's files, in bytes.
@@ -168,68 +176,70 @@ impl OfflineStore {
 
     /// Reads a whole hub and verifies every page, checkpoint, record batch and record. Damage is added to the
     /// report, and reading continues after it.
-    pub fn read(&self, hub: &HubName, mut visit: impl FnMut(Found<'_>)) -> HubReport {
+    pub fn scan(&self, hub: &HubName, mut visit: impl FnMut(ScanItem<'_>)) -> HubReport {
         let path = self.directory.hub_path(hub);
         let mut report = HubReport {
             epoch: None,
             is_unsynced: false,
-            is_copy: false,
+            is_backup: false,
             segments: Vec::new(),
             checkpoints: 0,
             checkpoint_bytes: 0,
             meta_file_bytes: file_bytes(&path.join(META_FILE)),
-            damages: Vec::new(),
+            problems: Vec::new(),
         };
-        if !path.exists() && self.directory.mark_path(hub).exists() {
-            report.damages.push(lost(&self.directory, hub, "all files of the hub are missing").cause);
+        if !path.exists() && self.directory.high_water_path(hub).exists() {
+            report
+                .problems
+                .push(history_lost(&self.directory, hub, "all files of the hub are missing").cause);
             return report;
         }
-        let expected = self.read_meta(&path, &mut report, &mut visit).unwrap_or_else(|error| {
-            report.damages.push(error.cause);
-            Expected::default()
+        let requirements = self.read_meta(&path, &mut report, &mut visit).unwrap_or_else(|error| {
+            report.problems.push(error.cause);
+            LogRequirements::default()
         });
-        visit(Found::Progress(report.meta_file_bytes));
+        visit(ScanItem::Progress(report.meta_file_bytes));
         let bases = match segment_bases(&path) {
             Ok(bases) => bases,
             Err(error) => {
-                report.damages.push(error.cause);
+                report.problems.push(error.cause);
                 return report;
             }
         };
-        if bases.is_empty() && expected.has_segments {
-            report.damages.push(damaged(&path, "all segments of the log are missing"));
+        if bases.is_empty() && requirements.has_segments {
+            report.problems.push(damaged(&path, "all segments of the log are missing"));
         }
         let mut end = None;
         for base in bases {
             let file = segment::path(&path, base);
             if end.is_some_and(|end| end != base) {
-                let what = "it does not begin where the segment before it ends";
-                report.damages.push(damaged(&file, what));
+                let detail = "it does not begin where the segment before it ends";
+                report.problems.push(damaged(&file, detail));
             }
-            let read = self.read_segment(&path, base, &mut report.damages, &mut visit);
-            end = match read {
+            let result = self.read_segment(&path, base, &mut report.problems, &mut visit);
+            end = match result {
                 Ok(segment) => {
                     let end = segment.end;
                     report.segments.push(segment);
                     Some(end)
                 }
                 Err(error) => {
-                    report.damages.push(error.cause);
+                    report.problems.push(error.cause);
                     None
                 }
             };
         }
-        if expected.reaches_mark
-            && report.damages.is_empty()
-            && let Err(error) = self.check_mark(hub, &report)
+        if requirements.must_reach_high_water
+            && report.problems.is_empty()
+            && let Err(error) = self.check_high_water_mark(hub, &report)
         {
-            report.damages.push(error.cause);
+            report.problems.push(error.cause);
         }
         report
     }
 
-    fn check_mark(&self, hub: &HubName, report: &HubReport) -> Result<(), StoreError> {
-        let (Some(mark), Some(epoch)) = (Mark::read(&self.directory, hub)?, report.epoch) else {
+    fn check_high_water_mark(&self, hub: &HubName, report: &HubReport) -> Result<(), StoreError> {
+        let (Some(mark), Some(epoch)) = (HighWaterMark::read(&self.directory, hub)?, report.epoch) else {
             return Ok(());
         };
         let (base, end) = report.segments.last().map(|last| (last.first, last.end)).unwrap_or_default();
@@ -244,28 +254,28 @@ impl OfflineStore {
         &self,
         directory: &Path,
         report: &mut HubReport,
-        visit: &mut impl FnMut(Found<'_>),
-    ) -> Result<Expected, StoreError> {
+        visit: &mut impl FnMut(ScanItem<'_>),
+    ) -> Result<LogRequirements, StoreError> {
         let path = directory.join(META_FILE);
         let database = open_overlay(&*self.disk, &path, CHECK_CACHE_BYTES, true)?;
         let contents = MetaContents::new(&path, &database);
         report.epoch = Some(contents.epoch()?);
         let unsynced_boot = contents.unsynced_boot()?;
         report.is_unsynced = unsynced_boot.is_some();
-        report.is_copy = contents.is_copy()?;
-        contents.scan_checkpoints("", |key, stored| {
+        report.is_backup = contents.is_backup()?;
+        contents.scan_checkpoints("", |key, encoded| {
             report.checkpoints += 1;
-            report.checkpoint_bytes += (key.len() + stored.len()) as u64;
-            match contents.decode(key, stored) {
-                Ok(checkpoint) => visit(Found::Checkpoint(key, checkpoint)),
-                Err(error) => report.damages.push(error.cause),
+            report.checkpoint_bytes += (key.len() + encoded.len()) as u64;
+            match contents.decode(key, encoded) {
+                Ok(checkpoint) => visit(ScanItem::Checkpoint(key, checkpoint)),
+                Err(error) => report.problems.push(error.cause),
             }
             Ok(true)
         })?;
         let starts_empty = unsynced_boot.is_some() && unsynced_boot != kernel_boot_id();
-        Ok(Expected {
+        Ok(LogRequirements {
             has_segments: contents.has_segments()?,
-            reaches_mark: !report.is_copy && !starts_empty,
+            must_reach_high_water: !report.is_backup && !starts_empty,
         })
     }
 
@@ -273,42 +283,42 @@ impl OfflineStore {
         &self,
         directory: &Path,
         base: Offset,
-        damages: &mut Vec<StoreErrorCause>,
-        visit: &mut impl FnMut(Found<'_>),
+        problems: &mut Vec<StoreErrorCause>,
+        visit: &mut impl FnMut(ScanItem<'_>),
     ) -> Result<SegmentReport, StoreError> {
         let file = segment::path(directory, base);
         let file_bytes = file_bytes(&file);
         let segment = SealedSegment::open(&*self.disk, directory, base, true)?;
         let contents = segment.contents();
         let mut report =
-            SegmentReport { file, first: base, end: base, groups: 0, record_bytes: 0, file_bytes };
-        contents.groups(base, |first, stored| {
+            SegmentReport { file, first: base, end: base, batches: 0, record_bytes: 0, file_bytes };
+        contents.visit_batches(base, |first, encoded| {
             if first != report.end {
-                let what = format!("the group at offset {} does not follow the one before it", first.0);
-                damages.push(damaged(&report.file, what));
+                let detail = format!("the group at offset {} does not follow the one before it", first.0);
+                problems.push(damaged(&report.file, detail));
             }
-            report.groups += 1;
-            let records = match group::split(first, stored) {
+            report.batches += 1;
+            let records = match record_batch::split(first, encoded) {
                 Ok(records) => records,
                 Err(error) => {
-                    damages.push(contents.damaged_group(first, &error));
+                    problems.push(contents.damaged_batch(first, &error));
                     return Ok(ControlFlow::Continue(()));
                 }
             };
             let mut offset = first;
             for bytes in records {
-                match group::decode_record(offset, bytes) {
-                    Ok(record) => visit(Found::Record(offset, Box::new(record))),
-                    Err(error) => damages.push(contents.damaged_group(first, &error)),
+                match record_batch::decode_record(offset, bytes) {
+                    Ok(record) => visit(ScanItem::Record(offset, Box::new(record))),
+                    Err(error) => problems.push(contents.damaged_batch(first, &error)),
                 }
                 report.record_bytes += bytes.len() as u64;
                 offset.0 += 1;
             }
             report.end = offset;
-            visit(Found::Progress(stored.len() as u64));
+            visit(ScanItem::Progress(encoded.len() as u64));
             Ok(ControlFlow::Continue(()))
         })?;
-        visit(Found::Progress(file_bytes.saturating_sub(report.record_bytes)));
+        visit(ScanItem::Progress(file_bytes.saturating_sub(report.record_bytes)));
         Ok(report)
     }
 }

@@ -3,11 +3,11 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use oncewire_protocol::log::Certainty;
+use oncewire_protocol::log::FailureCertainty;
 use redb::{Builder, Database, ReadableDatabase as _, TableDefinition, TableError};
 
 use super::backend::{Failure, FailureCell, FileBackend, OverlayBackend, database_len};
-use super::disk::{Disk, DiskFile, aside, io_cause, publish_aside};
+use super::disk::{Disk, DiskFile, io_cause, persist_temp_file, temp_path};
 use crate::store::{StoreError, StoreErrorCause};
 
 /// The version of the files' layout that this build writes and reads.
@@ -32,7 +32,7 @@ pub(super) struct OpenOptions {
     /// The size of redb's cache, in bytes.
     pub(super) cache_bytes: usize,
     /// True if commits are synced to disk.
-    pub(super) syncs: bool,
+    pub(super) sync_enabled: bool,
 }
 
 impl RedbFile {
@@ -66,10 +66,10 @@ impl RedbFile {
         fill: impl Fn(&redb::WriteTransaction) -> Result<(), redb::Error>,
         finish: impl Fn(&mut Database) -> Result<(), redb::Error>,
     ) -> Result<Self, StoreError> {
-        let unfinished = aside(path);
+        let temp = temp_path(path);
         let create = || {
-            let file = disk.create(&unfinished).map_err(|error| io_cause(&unfinished, &error))?;
-            let backend = FileBackend::new(Arc::clone(&file), options.syncs);
+            let file = disk.create(&temp).map_err(|error| io_cause(&temp, &error))?;
+            let backend = FileBackend::new(Arc::clone(&file), options.sync_enabled);
             let failure = backend.failure();
             let initialize = || -> Result<Database, redb::Error> {
                 let mut database = builder(options.cache_bytes).create_with_backend(backend)?;
@@ -80,13 +80,13 @@ impl RedbFile {
                 finish(&mut database)?;
                 Ok(database)
             };
-            let database = initialize().map_err(|error| redb_cause(&unfinished, &failure, error))?;
-            publish_aside(disk, path)?;
+            let database = initialize().map_err(|error| redb_cause(&temp, &failure, error))?;
+            persist_temp_file(disk, path)?;
             Ok(Self { database, failure, file })
         };
         create().map_err(|cause| {
-            let _ = disk.remove(&unfinished);
-            StoreError { certainty: Certainty::Definite, cause }
+            let _ = disk.remove(&temp);
+            StoreError { certainty: FailureCertainty::Definite, cause }
         })
     }
 
@@ -94,8 +94,8 @@ impl RedbFile {
     pub(super) fn open(disk: &dyn Disk, path: &Path, options: OpenOptions) -> Result<Self, StoreError> {
         let open = || {
             let file = disk.open(path).map_err(|error| io_cause(path, &error))?;
-            refuse_empty(path, &*file)?;
-            let backend = FileBackend::new(Arc::clone(&file), options.syncs);
+            check_not_empty(path, &*file)?;
+            let backend = FileBackend::new(Arc::clone(&file), options.sync_enabled);
             let failure = backend.failure();
             let database = builder(options.cache_bytes)
                 .set_check_integrity_on_open(true)
@@ -113,29 +113,29 @@ impl RedbFile {
     }
 }
 
-/// Opens a file for reading without modifying it. If `checks` is true, its integrity is verified first.
+/// Opens a file for reading without modifying it. If `check_integrity` is true, its integrity is verified first.
 pub(super) fn open_overlay(
     disk: &dyn Disk,
     path: &Path,
     cache_bytes: usize,
-    checks: bool,
+    check_integrity: bool,
 ) -> Result<Database, StoreError> {
     let file = disk.open_read_only(path).map_err(|error| definite(io_cause(path, &error)))?;
-    overlay(file, path, cache_bytes, checks)
+    overlay_from_file(file, path, cache_bytes, check_integrity)
 }
 
 /// Like `open_overlay`, for a file that is already open. Needs no new file descriptor.
-pub(super) fn overlay(
+pub(super) fn overlay_from_file(
     file: Arc<dyn DiskFile>,
     path: &Path,
     cache_bytes: usize,
-    checks: bool,
+    check_integrity: bool,
 ) -> Result<Database, StoreError> {
     let open = || {
-        refuse_empty(path, &*file)?;
+        check_not_empty(path, &*file)?;
         let backend = OverlayBackend::new(Arc::clone(&file)).map_err(|error| io_cause(path, &error))?;
         let database = builder(cache_bytes)
-            .set_check_integrity_on_open(checks)
+            .set_check_integrity_on_open(check_integrity)
             .create_with_backend(backend)
             .map_err(|error| redb_cause(path, &FailureCell::default(), error))?;
         check_layout(path, &database)?;
@@ -151,7 +151,7 @@ fn builder(cache_bytes: usize) -> Builder {
 }
 
 /// Reports an empty file as damaged. redb would silently initialize it as a new database.
-fn refuse_empty(path: &Path, file: &dyn DiskFile) -> Result<(), StoreErrorCause> {
+fn check_not_empty(path: &Path, file: &dyn DiskFile) -> Result<(), StoreErrorCause> {
     match database_len(file) {
         Ok(0) => Err(damaged(path, "the file is empty or truncated")),
         Ok(_) => Ok(()),
@@ -168,13 +168,13 @@ fn check_layout(path: &Path, database: &Database) -> Result<(), StoreErrorCause>
         };
         Ok(redb::ReadableTable::get(&state, LAYOUT_KEY)?.map(|value| value.value().to_vec()))
     };
-    let stored = read().map_err(|error| redb_cause(path, &FailureCell::default(), error))?;
-    match stored.as_deref().map(<[u8; 4]>::try_from) {
+    let encoded_version = read().map_err(|error| redb_cause(path, &FailureCell::default(), error))?;
+    match encoded_version.as_deref().map(<[u8; 4]>::try_from) {
         Some(Ok(version)) if u32::from_le_bytes(version) == LAYOUT_VERSION => Ok(()),
         Some(Ok(version)) => Err(StoreErrorCause::UnknownVersion {
-            place: path.display().to_string(),
-            found: u32::from_le_bytes(version).into(),
-            known: LAYOUT_VERSION.into(),
+            location: path.display().to_string(),
+            stored_version: u32::from_le_bytes(version).into(),
+            supported_version: LAYOUT_VERSION.into(),
         }),
         _ => Err(damaged(path, "the file does not say its format version")),
     }
@@ -182,12 +182,12 @@ fn check_layout(path: &Path, database: &Database) -> Result<(), StoreErrorCause>
 
 /// Returns an error for an operation that definitely had no effect.
 pub(super) fn definite(cause: StoreErrorCause) -> StoreError {
-    StoreError { certainty: Certainty::Definite, cause }
+    StoreError { certainty: FailureCertainty::Definite, cause }
 }
 
 /// Returns the error cause for corrupt or missing data at `path`.
-pub(super) fn damaged(path: &Path, what: impl ToString) -> StoreErrorCause {
-    StoreErrorCause::Damaged { place: path.display().to_string(), what: what.to_string() }
+pub(super) fn damaged(path: &Path, detail: impl ToString) -> StoreErrorCause {
+    StoreErrorCause::Damaged { location: path.display().to_string(), detail: detail.to_string() }
 }
 
 /// Converts a redb error to a store error cause. A recorded I/O failure takes precedence over the error.
@@ -196,13 +196,13 @@ pub(super) fn redb_cause(
     failure: &FailureCell,
     error: impl Into<redb::Error>,
 ) -> StoreErrorCause {
-    let text = |detail: &str| format!("{}: {detail}", path.display());
+    let with_path = |detail: &str| format!("{}: {detail}", path.display());
     match failure.get() {
-        Some(Failure::Full(detail)) => return StoreErrorCause::Full(text(&detail)),
+        Some(Failure::Full(detail)) => return StoreErrorCause::Full(with_path(&detail)),
         Some(Failure::Sync(detail)) => {
-            return StoreErrorCause::Fatal(text(&format!("a sync failed: {detail}")));
+            return StoreErrorCause::Fatal(with_path(&format!("a sync failed: {detail}")));
         }
-        Some(Failure::Other(detail)) => return StoreErrorCause::Io(text(&detail)),
+        Some(Failure::Other(detail)) => return StoreErrorCause::Io(with_path(&detail)),
         None => {}
     }
     match error.into() {
@@ -213,6 +213,6 @@ pub(super) fn redb_cause(
             std::io::ErrorKind::InvalidData | std::io::ErrorKind::UnexpectedEof => damaged(path, error),
             _ => io_cause(path, &error),
         },
-        error => StoreErrorCause::Io(text(&error.to_string())),
+        error => StoreErrorCause::Io(with_path(&error.to_string())),
     }
 }

@@ -9,9 +9,11 @@ use redb::{Database, ReadableDatabase as _, ReadableTable as _, TableDefinition}
 
 use super::backend::FailureCell;
 use super::disk::Disk;
-use super::group::{self, GroupError};
-use super::redb_file::{OpenOptions, RedbFile, damaged, definite, open_overlay, overlay, redb_cause};
-use crate::store::{Portion, StoreError, StoreErrorCause};
+use super::record_batch::{self, BatchError};
+use super::redb_file::{
+    OpenOptions, RedbFile, damaged, definite, open_overlay, overlay_from_file, redb_cause,
+};
+use crate::store::{RecordPage, StoreError, StoreErrorCause};
 
 /// Record batches, keyed by the offset of their first record.
 const LOG: TableDefinition<u64, &[u8]> = TableDefinition::new("log");
@@ -30,21 +32,21 @@ pub(super) fn path(directory: &Path, base: Offset) -> PathBuf {
 }
 
 /// Parses the base offset from a file name. Returns `None` if it is not a segment's name.
-pub(super) fn base_of(name: &str) -> Option<Offset> {
+pub(super) fn parse_base(name: &str) -> Option<Offset> {
     let digits = name.strip_suffix(SUFFIX)?;
     let is_number = digits.len() == NAME_DIGITS && digits.bytes().all(|byte| byte.is_ascii_digit());
     if is_number { digits.parse().ok().map(Offset) } else { None }
 }
 
 /// Returns true if `name` looks like a segment's name, but its number has the wrong length or is too large.
-pub(super) fn is_nearly_named(name: &str) -> bool {
+pub(super) fn is_malformed_name(name: &str) -> bool {
     let digits = name.strip_suffix(SUFFIX).unwrap_or_default();
-    base_of(name).is_none() && !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit())
+    parse_base(name).is_none() && !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit())
 }
 
 /// Returns the options for opening the active segment.
-fn active(syncs: bool) -> OpenOptions {
-    OpenOptions { cache_bytes: ACTIVE_CACHE_BYTES, syncs }
+fn active_options(sync_enabled: bool) -> OpenOptions {
+    OpenOptions { cache_bytes: ACTIVE_CACHE_BYTES, sync_enabled }
 }
 
 /// The segment that receives appends.
@@ -61,10 +63,10 @@ impl ActiveSegment {
         disk: &dyn Disk,
         directory: &Path,
         base: Offset,
-        syncs: bool,
+        sync_enabled: bool,
     ) -> Result<Self, StoreError> {
         let path = path(directory, base);
-        let file = RedbFile::create(disk, &path, active(syncs), |transaction| {
+        let file = RedbFile::create(disk, &path, active_options(sync_enabled), |transaction| {
             transaction.open_table(LOG)?;
             Ok(())
         })?;
@@ -76,19 +78,19 @@ impl ActiveSegment {
         disk: &dyn Disk,
         directory: &Path,
         base: Offset,
-        syncs: bool,
+        sync_enabled: bool,
     ) -> Result<Self, StoreError> {
         let path = path(directory, base);
-        let file = RedbFile::open(disk, &path, active(syncs))?;
+        let file = RedbFile::open(disk, &path, active_options(sync_enabled))?;
         Ok(Self { base, path, file })
     }
 
     /// Appends record batches in one commit. After an error the segment must be dropped.
-    pub(super) fn commit(&self, groups: &[(Offset, Vec<u8>)]) -> Result<(), StoreErrorCause> {
+    pub(super) fn commit(&self, batches: &[(Offset, Vec<u8>)]) -> Result<(), StoreErrorCause> {
         let commit = || -> Result<(), redb::Error> {
             let transaction = self.file.database.begin_write()?;
             let mut table = transaction.open_table(LOG)?;
-            for (first, bytes) in groups {
+            for (first, bytes) in batches {
                 table.insert(first.0, bytes.as_slice())?;
             }
             drop(table);
@@ -98,8 +100,8 @@ impl ActiveSegment {
     }
 
     /// Returns a read-only view of the segment.
-    pub(super) fn contents(&self) -> Contents<'_> {
-        Contents { path: &self.path, database: &self.file.database }
+    pub(super) fn contents(&self) -> SegmentContents<'_> {
+        SegmentContents { path: &self.path, database: &self.file.database }
     }
 
     /// Closes the database and reopens it as a sealed segment, reusing the file descriptor.
@@ -107,7 +109,7 @@ impl ActiveSegment {
         let Self { path, file: RedbFile { database, file, .. }, .. } = self;
         // Drop first, so that any final writes reach the file before it is read.
         drop(database);
-        let database = overlay(file, &path, SEALED_CACHE_BYTES, false)?;
+        let database = overlay_from_file(file, &path, SEALED_CACHE_BYTES, false)?;
         Ok(SealedSegment { path, database })
     }
 
@@ -124,95 +126,96 @@ pub(super) struct SealedSegment {
 }
 
 impl SealedSegment {
-    /// Opens a sealed segment. If `checks` is true, the whole file is first checked for damage.
+    /// Opens a sealed segment. If `check_integrity` is true, the whole file is first checked for damage.
     pub(super) fn open(
         disk: &dyn Disk,
         directory: &Path,
         base: Offset,
-        checks: bool,
+        check_integrity: bool,
     ) -> Result<Self, StoreError> {
         let path = path(directory, base);
-        let database = open_overlay(disk, &path, SEALED_CACHE_BYTES, checks)?;
+        let database = open_overlay(disk, &path, SEALED_CACHE_BYTES, check_integrity)?;
         Ok(Self { path, database })
     }
 
     /// Returns a read-only view of the segment.
-    pub(super) fn contents(&self) -> Contents<'_> {
-        Contents { path: &self.path, database: &self.database }
+    pub(super) fn contents(&self) -> SegmentContents<'_> {
+        SegmentContents { path: &self.path, database: &self.database }
     }
 }
 
 /// Encoded record batches, each with the offset of its first record.
-pub(super) type Groups = Vec<(Offset, Vec<u8>)>;
+pub(super) type EncodedBatches = Vec<(Offset, Vec<u8>)>;
 
-/// Creates a complete segment from the record batches that `next` returns, in order. `next` is called until
+/// Creates a complete segment from the record batches that `next_batches` returns, in order. `next_batches` is called until
 /// it returns an empty list or an error, which is passed on.
-pub(super) fn create_whole(
+pub(super) fn create_from_batches(
     disk: &dyn Disk,
     directory: &Path,
     base: Offset,
-    next: impl Fn() -> Result<Groups, StoreError>,
+    next_batches: impl Fn() -> Result<EncodedBatches, StoreError>,
 ) -> Result<(), StoreError> {
-    let wrong = Cell::new(None);
-    let created = RedbFile::create_compact(disk, &path(directory, base), active(true), |transaction| {
-        let mut table = transaction.open_table(LOG)?;
-        loop {
-            match next() {
-                Ok(groups) if groups.is_empty() => return Ok(()),
-                Ok(groups) => {
-                    for (first, stored) in groups {
-                        table.insert(first.0, stored.as_slice())?;
+    let first_error = Cell::new(None);
+    let result =
+        RedbFile::create_compact(disk, &path(directory, base), active_options(true), |transaction| {
+            let mut table = transaction.open_table(LOG)?;
+            loop {
+                match next_batches() {
+                    Ok(batches) if batches.is_empty() => return Ok(()),
+                    Ok(batches) => {
+                        for (first, encoded) in batches {
+                            table.insert(first.0, encoded.as_slice())?;
+                        }
+                    }
+                    Err(error) => {
+                        first_error.set(Some(error));
+                        return Ok(());
                     }
                 }
-                Err(error) => {
-                    wrong.set(Some(error));
-                    return Ok(());
-                }
             }
-        }
-    });
-    wrong.take().map_or(Ok(()), Err)?;
-    created.map(drop)
+        });
+    first_error.take().map_or(Ok(()), Err)?;
+    result.map(drop)
 }
 
 /// A read-only view of a segment's record batches.
-pub(super) struct Contents<'a> {
+pub(super) struct SegmentContents<'a> {
     path: &'a Path,
     database: &'a Database,
 }
 
-impl Contents<'_> {
+impl SegmentContents<'_> {
     /// Returns the offset after the last record, or `None` if the segment is empty.
     pub(super) fn end(&self) -> Result<Option<Offset>, StoreError> {
         let mut end = None;
-        self.scan(|table| {
+        self.with_table(|table| {
             if let Some((first, bytes)) = table.last()? {
-                end = Some((first.value(), group::count(Offset(first.value()), bytes.value())));
+                end = Some((first.value(), record_batch::record_count(Offset(first.value()), bytes.value())));
             }
             Ok(())
         })?;
         let Some((first, records)) = end else { return Ok(None) };
-        let records = records.map_err(|error| definite(self.damaged_group(Offset(first), &error)))?;
+        let records = records.map_err(|error| definite(self.damaged_batch(Offset(first), &error)))?;
         Ok(Some(Offset(first + records)))
     }
 
     /// Returns true if a record batch starts at `first`.
-    pub(super) fn contains(&self, first: Offset) -> Result<bool, StoreError> {
-        let mut found = false;
-        self.scan(|table| {
-            found = table.get(first.0)?.is_some();
+    pub(super) fn has_batch_at(&self, first: Offset) -> Result<bool, StoreError> {
+        let mut exists = false;
+        self.with_table(|table| {
+            exists = table.get(first.0)?.is_some();
             Ok(())
         })?;
-        Ok(found)
+        Ok(exists)
     }
 
     /// Returns the checksum of the record batch that contains `offset`, or `None` if the offset is before
     /// this segment.
     pub(super) fn checksum_at(&self, offset: Offset) -> Result<Option<u64>, StoreError> {
         let mut checksum = None;
-        self.scan(|table| {
-            let found = table.range(..=offset.0)?.next_back().transpose()?;
-            checksum = found.and_then(|(_, stored)| group::checksum(stored.value()));
+        self.with_table(|table| {
+            let entry = table.range(..=offset.0)?.next_back().transpose()?;
+            checksum = entry.and_then(|(_, encoded)| record_batch::checksum(encoded.value()));
             Ok(())
         })?;
         Ok(checksum)
@@ -226,34 +229,34 @@ impl Contents<'_> {
         end: Offset,
         records_max: usize,
         bytes_max: usize,
-    ) -> Result<Portion, StoreError> {
-        let mut portion = Portion::new();
+    ) -> Result<RecordPage, StoreError> {
+        let mut page = RecordPage::new();
         let mut bytes_left = bytes_max;
-        self.groups(from, |first, bytes| {
-            let mut records = group::decode(first, bytes, from)?;
+        self.visit_batches(from, |first, bytes| {
+            let mut records = record_batch::decode(first, bytes, from)?;
             records.retain(|(offset, _)| *offset < end);
-            portion.append(&mut records);
+            page.append(&mut records);
             bytes_left = bytes_left.saturating_sub(bytes.len());
-            let is_enough = portion.len() >= records_max || bytes_left == 0 || first >= end;
-            Ok(if is_enough { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+            let is_limit_reached = page.len() >= records_max || bytes_left == 0 || first >= end;
+            Ok(if is_limit_reached { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
         })?;
-        Ok(portion)
+        Ok(page)
     }
 
     /// Returns the encoded record batches that start in `from..end`. Stops after the batch that reaches
     /// `bytes_max`.
-    pub(super) fn stored_groups(
+    pub(super) fn encoded_batches(
         &self,
         from: Offset,
         end: Offset,
         bytes_max: usize,
-    ) -> Result<Groups, StoreError> {
-        let mut groups = Groups::new();
+    ) -> Result<EncodedBatches, StoreError> {
+        let mut batches = EncodedBatches::new();
         let mut bytes = 0;
-        self.groups(from, |first, stored| {
+        self.visit_batches(from, |first, encoded| {
             if first >= from && first < end {
-                bytes += stored.len();
-                groups.push((first, stored.to_vec()));
+                bytes += encoded.len();
+                batches.push((first, encoded.to_vec()));
             }
             Ok(if bytes >= bytes_max || first >= end {
                 ControlFlow::Break(())
@@ -261,36 +264,36 @@ impl Contents<'_> {
                 ControlFlow::Continue(())
             })
         })?;
-        Ok(groups)
+        Ok(batches)
     }
 
     /// Visits record batches in order, starting with the one that contains `from`.
-    pub(super) fn groups(
+    pub(super) fn visit_batches(
         &self,
         from: Offset,
-        mut visit: impl FnMut(Offset, &[u8]) -> Result<ControlFlow<()>, GroupError>,
+        mut visit: impl FnMut(Offset, &[u8]) -> Result<ControlFlow<()>, BatchError>,
     ) -> Result<(), StoreError> {
-        let mut wrong = None;
-        self.scan(|table| {
-            let begin =
+        let mut first_error = None;
+        self.with_table(|table| {
+            let start =
                 table.range(..=from.0)?.next_back().transpose()?.map_or(0, |(first, _)| first.value());
-            for entry in table.range(begin..)? {
+            for entry in table.range(start..)? {
                 let (first, bytes) = entry?;
                 match visit(Offset(first.value()), bytes.value()) {
                     Ok(ControlFlow::Continue(())) => {}
                     Ok(ControlFlow::Break(())) => break,
                     Err(error) => {
-                        wrong = Some(self.damaged_group(Offset(first.value()), &error));
+                        first_error = Some(self.damaged_batch(Offset(first.value()), &error));
                         break;
                     }
                 }
             }
             Ok(())
         })?;
-        wrong.map_or(Ok(()), |cause| Err(definite(cause)))
+        first_error.map_or(Ok(()), |cause| Err(definite(cause)))
     }
 
-    fn scan(
+    fn with_table(
         &self,
         read: impl FnOnce(&redb::ReadOnlyTable<u64, &'static [u8]>) -> Result<(), redb::Error>,
     ) -> Result<(), StoreError> {
@@ -302,12 +305,12 @@ impl Contents<'_> {
     }
 
     /// Converts a record batch's decoding error into a cause that names the file and the offset.
-    pub(super) fn damaged_group(&self, first: Offset, error: &GroupError) -> StoreErrorCause {
+    pub(super) fn damaged_batch(&self, first: Offset, error: &BatchError) -> StoreErrorCause {
         match error {
-            GroupError::UnknownVersion(version) => StoreErrorCause::UnknownVersion {
-                place: format!("{}, group at offset {}", self.path.display(), first.0),
-                found: u64::from(*version),
-                known: u64::from(group::GROUP_VERSION),
+            BatchError::UnknownVersion(version) => StoreErrorCause::UnknownVersion {
+                location: format!("{}, group at offset {}", self.path.display(), first.0),
+                stored_version: u64::from(*version),
+                supported_version: u64::from(record_batch::BATCH_VERSION),
             },
             _ => damaged(self.path, format!("group at offset {}: {error}", first.0)),
         }
@@ -322,10 +325,10 @@ mod tests {
     fn a_segment_is_named_by_its_first_offset() {
         let directory = Path::new("hub");
         assert_eq!(path(directory, Offset(42)), Path::new("hub/00000000000000000042.redb"));
-        assert_eq!(base_of("00000000000000000042.redb"), Some(Offset(42)));
-        assert_eq!(base_of("18446744073709551615.redb"), Some(Offset(u64::MAX)));
+        assert_eq!(parse_base("00000000000000000042.redb"), Some(Offset(42)));
+        assert_eq!(parse_base("18446744073709551615.redb"), Some(Offset(u64::MAX)));
         for other in ["meta.redb", "42.redb", "00000000000000000042.redb.tmp", "+0000000000000000042.redb"] {
-            assert_eq!(base_of(other), None, "{other}");
+            assert_eq!(parse_base(other), None, "{other}");
         }
     }
 }

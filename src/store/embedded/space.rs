@@ -43,12 +43,12 @@ const COMMIT_OVERHEAD_BYTES: u64 = 64 * 1024;
 /// measurement.
 const UNMEASURED_BYTES_MAX: u64 = 32 * MIB;
 /// The minimum interval between scans of the store's files, which are slow with many hubs.
-const COUNT_INTERVAL: Duration = Duration::from_secs(5);
+const SCAN_INTERVAL: Duration = Duration::from_secs(5);
 /// The levels of the data directory that hold the store's files.
 const DEPTH_MAX: usize = 3;
 /// Space counts as short for this long after a write found none, because the free space does not show a
 /// quota.
-const SHORT_FOR: Duration = Duration::from_secs(30);
+const LOW_SPACE_PERIOD: Duration = Duration::from_secs(30);
 
 /// The kinds of writes. Earlier ones are refused first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -65,11 +65,11 @@ pub(super) enum Priority {
 
 /// The free space of a data directory, shared by all its hubs.
 #[derive(Debug)]
-pub(super) struct Space {
+pub(super) struct SpaceTracker {
     disk: Arc<dyn Disk>,
     path: PathBuf,
     state: Mutex<State>,
-    is_short: AtomicBool,
+    is_low: AtomicBool,
 }
 
 #[derive(Debug)]
@@ -78,15 +78,15 @@ struct State {
     volume: Volume,
     /// The free space plus the store's own files, in bytes. Files of other programs do not count.
     capacity: u64,
-    counted_at: Option<Instant>,
+    scanned_at: Option<Instant>,
     /// Bytes claimed that the last measurement may not show.
-    unmeasured: u64,
+    unmeasured_bytes: u64,
     /// Bytes claimed by writes in flight.
-    in_flight: u64,
+    in_flight_bytes: u64,
     /// The size of the ballast file, in bytes.
-    ballast: u64,
+    ballast_bytes: u64,
     /// The last time that a write found no space.
-    failed_at: Option<Instant>,
+    write_failed_at: Option<Instant>,
     /// The last time that the ballast was deleted or could not be created.
     ballast_lost_at: Option<Instant>,
 }
@@ -94,30 +94,31 @@ struct State {
 /// Space reserved for a write in flight. Dropping the claim releases it.
 #[must_use]
 pub(super) struct Claim<'a> {
-    space: &'a Space,
+    space: &'a SpaceTracker,
     bytes: u64,
 }
 
 impl Drop for Claim<'_> {
     fn drop(&mut self) {
-        self.space.state.lock().in_flight -= self.bytes;
+        self.space.state.lock().in_flight_bytes -= self.bytes;
     }
 }
 
-impl Space {
+impl SpaceTracker {
     pub(super) fn new(disk: Arc<dyn Disk>, path: &Path) -> Self {
         let state = State {
             volume: Volume::UNLIMITED,
             capacity: 0,
-            counted_at: None,
-            unmeasured: 0,
-            in_flight: 0,
-            ballast: fs::metadata(path.join(BALLAST_FILE)).map_or(0, |file| file.len().min(allocated(&file))),
-            failed_at: None,
+            scanned_at: None,
+            unmeasured_bytes: 0,
+            in_flight_bytes: 0,
+            ballast_bytes: fs::metadata(path.join(BALLAST_FILE))
+                .map_or(0, |metadata| metadata.len().min(allocated_bytes(&metadata))),
+            write_failed_at: None,
             ballast_lost_at: None,
         };
         let space =
-            Self { disk, path: path.to_owned(), state: Mutex::new(state), is_short: AtomicBool::new(false) };
+            Self { disk, path: path.to_owned(), state: Mutex::new(state), is_low: AtomicBool::new(false) };
         space.measure_capacity();
         space
     }
@@ -128,7 +129,7 @@ impl Space {
         // redb rounds a value up to a power of two.
         let bytes = 2 * data_bytes + COMMIT_OVERHEAD_BYTES;
         let mut state = self.state.lock();
-        if state.unmeasured + bytes > UNMEASURED_BYTES_MAX || !state.fits(Priority::Publish, bytes) {
+        if state.unmeasured_bytes + bytes > UNMEASURED_BYTES_MAX || !state.fits(Priority::Publish, bytes) {
             self.measure(&mut state);
         }
         if priority >= Priority::Checkpoint && !state.fits(Priority::Checkpoint, bytes) {
@@ -136,39 +137,42 @@ impl Space {
         }
         if priority != Priority::Essential && !state.fits(priority, bytes) {
             let (path, free) = (self.path.display(), state.volume.available);
-            let what = format!("{path}: only {free} bytes are free, and they are reserved");
-            return Err(definite(StoreErrorCause::Full(what)));
+            let detail = format!("{path}: only {free} bytes are free, and they are reserved");
+            return Err(definite(StoreErrorCause::Full(detail)));
         }
-        state.unmeasured += bytes;
-        state.in_flight += bytes;
+        state.unmeasured_bytes += bytes;
+        state.in_flight_bytes += bytes;
         Ok(Claim { space: self, bytes })
     }
 
     /// Records a write that failed although it had a claim. Errors other than a lack of space are ignored.
-    pub(super) fn write_failed(&self, error: &StoreError) {
+    pub(super) fn record_write_failure(&self, error: &StoreError) {
         if error.is_full() {
             let mut state = self.state.lock();
-            state.failed_at = Some(Instant::now());
+            state.write_failed_at = Some(Instant::now());
             self.release_ballast(&mut state);
             self.measure(&mut state);
         }
     }
 
     /// Returns true if files should be shrunk early.
-    pub(super) fn is_short(&self) -> bool {
-        self.is_short.load(Ordering::Relaxed)
+    pub(super) fn is_low(&self) -> bool {
+        self.is_low.load(Ordering::Relaxed)
     }
 
-    /// Measures the volume, creates the ballast if it is missing and there is space, and returns the
+    /// Metrics the volume, creates the ballast if it is missing and there is space, and returns the
     /// pressure. This call blocks.
     pub(super) fn check(&self) -> StoragePressure {
         self.measure_capacity();
         let mut state = self.state.lock();
         let has_space = state.fits(Priority::Publish, COMMIT_OVERHEAD_BYTES);
-        if has_space && state.missing_ballast() > 0 && !is_within(state.ballast_lost_at, SHORT_FOR) {
-            self.make_ballast(&mut state);
+        if has_space
+            && state.missing_ballast_bytes() > 0
+            && !is_within(state.ballast_lost_at, LOW_SPACE_PERIOD)
+        {
+            self.create_ballast(&mut state);
         }
-        match (has_space, self.is_short()) {
+        match (has_space, self.is_low()) {
             (false, _) => StoragePressure::Full,
             (true, true) => StoragePressure::Low,
             (true, false) => StoragePressure::Normal,
@@ -180,46 +184,46 @@ impl Space {
         self.measure(&mut state);
         // With more free space the reserve is at its limit anyway.
         if state.volume.available < RESERVE_DIVISOR * RESERVE_BYTES_MAX
-            && !is_within(state.counted_at, COUNT_INTERVAL)
+            && !is_within(state.scanned_at, SCAN_INTERVAL)
         {
             drop(state);
-            let used = allocated_below(&self.path, DEPTH_MAX);
+            let used_bytes = allocated_bytes_under(&self.path, DEPTH_MAX);
             state = self.state.lock();
-            (state.capacity, state.counted_at) = (state.volume.available + used, Some(Instant::now()));
+            (state.capacity, state.scanned_at) = (state.volume.available + used_bytes, Some(Instant::now()));
             self.measure(&mut state);
         }
     }
 
     fn measure(&self, state: &mut State) {
         state.volume = self.disk.volume(&self.path).unwrap_or(Volume::UNLIMITED);
-        state.unmeasured = state.in_flight;
+        state.unmeasured_bytes = state.in_flight_bytes;
         state.capacity = state.capacity.max(state.volume.available);
-        let is_short =
-            !state.fits(Priority::Publish, 2 * state.reserve()) || is_within(state.failed_at, SHORT_FOR);
-        self.is_short.store(is_short, Ordering::Relaxed);
+        let is_low = !state.fits(Priority::Publish, 2 * state.reserve_bytes())
+            || is_within(state.write_failed_at, LOW_SPACE_PERIOD);
+        self.is_low.store(is_low, Ordering::Relaxed);
     }
 
-    fn make_ballast(&self, state: &mut State) {
-        let (path, bytes) = (self.path.join(BALLAST_FILE), state.full_ballast());
-        let make = || -> io::Result<()> {
+    fn create_ballast(&self, state: &mut State) {
+        let (path, bytes) = (self.path.join(BALLAST_FILE), state.target_ballast_bytes());
+        let allocate = || -> io::Result<()> {
             Ok(rustix::fs::fallocate(File::create(&path)?, FallocateFlags::empty(), 0, bytes)?)
         };
-        match make() {
-            Ok(()) => state.ballast = bytes,
+        match allocate() {
+            Ok(()) => state.ballast_bytes = bytes,
             Err(error) => {
                 tracing::debug!(path = %path.display(), %error, "the ballast file could not be created");
                 let _ = fs::remove_file(&path);
-                (state.ballast, state.ballast_lost_at) = (0, Some(Instant::now()));
+                (state.ballast_bytes, state.ballast_lost_at) = (0, Some(Instant::now()));
             }
         }
         self.measure(state);
     }
 
     fn release_ballast(&self, state: &mut State) {
-        if state.ballast > 0 {
+        if state.ballast_bytes > 0 {
             // It only fails if the file is gone already, or nothing can be written.
             let _ = fs::remove_file(self.path.join(BALLAST_FILE));
-            (state.ballast, state.ballast_lost_at) = (0, Some(Instant::now()));
+            (state.ballast_bytes, state.ballast_lost_at) = (0, Some(Instant::now()));
             self.measure(state);
         }
     }
@@ -228,24 +232,24 @@ impl Space {
 impl State {
     fn fits(&self, priority: Priority, bytes: u64) -> bool {
         let min_free = match priority {
-            Priority::Publish => self.reserve() + self.missing_ballast(),
-            Priority::MessageCopy => self.reserve() / 4 + self.missing_ballast(),
-            Priority::Checkpoint => self.full_ballast().min(self.reserve() / 2) / 4,
+            Priority::Publish => self.reserve_bytes() + self.missing_ballast_bytes(),
+            Priority::MessageCopy => self.reserve_bytes() / 4 + self.missing_ballast_bytes(),
+            Priority::Checkpoint => self.target_ballast_bytes().min(self.reserve_bytes() / 2) / 4,
             Priority::Essential => 0,
         };
-        self.unmeasured + bytes + min_free <= self.volume.available
+        self.unmeasured_bytes + bytes + min_free <= self.volume.available
     }
 
-    fn reserve(&self) -> u64 {
+    fn reserve_bytes(&self) -> u64 {
         (self.capacity / RESERVE_DIVISOR).clamp(RESERVE_BYTES_MIN, RESERVE_BYTES_MAX)
     }
 
-    fn full_ballast(&self) -> u64 {
+    fn target_ballast_bytes(&self) -> u64 {
         (self.volume.size / BALLAST_DIVISOR).min(BALLAST_BYTES_MAX)
     }
 
-    fn missing_ballast(&self) -> u64 {
-        self.full_ballast().saturating_sub(self.ballast)
+    fn missing_ballast_bytes(&self) -> u64 {
+        self.target_ballast_bytes().saturating_sub(self.ballast_bytes)
     }
 }
 
@@ -253,16 +257,20 @@ fn is_within(time: Option<Instant>, period: Duration) -> bool {
     time.is_some_and(|time| time.elapsed() < period)
 }
 
-fn allocated(file: &fs::Metadata) -> u64 {
-    file.blocks() * 512
+fn allocated_bytes(metadata: &fs::Metadata) -> u64 {
+    metadata.blocks() * 512
 }
 
 /// Returns the bytes allocated to the files in a directory and `depth - 1` levels below it.
-pub(super) fn allocated_below(directory: &Path, depth: usize) -> u64 {
-    let Some(below) = depth.checked_sub(1) else { return 0 };
+pub(super) fn allocated_bytes_under(directory: &Path, depth: usize) -> u64 {
+    let Some(remaining_depth) = depth.checked_sub(1) else { return 0 };
     let sizes = fs::read_dir(directory).into_iter().flatten().flatten().filter_map(|entry| {
-        let file = entry.metadata().ok()?;
-        Some(if file.is_dir() { allocated_below(&entry.path(), below) } else { allocated(&file) })
+        let metadata = entry.metadata().ok()?;
+        Some(if metadata.is_dir() {
+            allocated_bytes_under(&entry.path(), remaining_depth)
+        } else {
+            allocated_bytes(&metadata)
+        })
     });
     sizes.sum()
 }

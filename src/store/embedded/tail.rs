@@ -8,58 +8,60 @@ use futures_util::stream::Stream;
 use oncewire_protocol::log::Offset;
 use tokio::task::JoinHandle;
 
-use super::committer::Queue;
+use super::committer::AppendQueue;
 use super::redb_file::definite;
-use super::segments::Segments;
-use super::unread::{Next, TailId};
-use crate::store::{Portion, StoreError, StoreErrorCause};
+use super::segment_list::SegmentList;
+use super::tail_buffer::{TailId, TailPoll};
+use crate::store::{RecordPage, StoreError, StoreErrorCause};
 
 /// A reader of a log, as a stream of batches of records.
 pub(super) struct EmbeddedTail {
-    queue: Arc<Queue>,
-    segments: Arc<Segments>,
+    queue: Arc<AppendQueue>,
+    segments: Arc<SegmentList>,
     id: TailId,
     /// The disk read in flight, on Tokio's blocking pool.
-    reading: Option<JoinHandle<Result<Portion, StoreError>>>,
+    disk_read: Option<JoinHandle<Result<RecordPage, StoreError>>>,
 }
 
 impl EmbeddedTail {
-    pub(super) fn new(queue: Arc<Queue>, segments: Arc<Segments>, from: Offset) -> Self {
-        let id = queue.unread(|unread| unread.add_tail(from));
-        Self { queue, segments, id, reading: None }
+    pub(super) fn new(queue: Arc<AppendQueue>, segments: Arc<SegmentList>, from: Offset) -> Self {
+        let id = queue.with_tail_buffer(|tail_buffer| tail_buffer.add_tail(from));
+        Self { queue, segments, id, disk_read: None }
     }
 }
 
 impl Stream for EmbeddedTail {
-    type Item = Result<Portion, StoreError>;
+    type Item = Result<RecordPage, StoreError>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         loop {
-            if let Some(reading) = &mut self.reading {
-                let read = ready!(Pin::new(reading).poll(context));
-                self.reading = None;
-                let read = read.unwrap_or_else(|error| {
-                    let what = format!("a read of the log did not end: {error}");
-                    Err(definite(StoreErrorCause::Io(what)))
+            if let Some(disk_read) = &mut self.disk_read {
+                let result = ready!(Pin::new(disk_read).poll(context));
+                self.disk_read = None;
+                let result = result.unwrap_or_else(|error| {
+                    let detail = format!("a read of the log did not end: {error}");
+                    Err(definite(StoreErrorCause::Io(detail)))
                 });
-                if let Ok(portion) = &read
-                    && let Some((last, _)) = portion.last()
+                if let Ok(page) = &result
+                    && let Some((last_offset, _)) = page.last()
                 {
-                    self.queue.unread(|unread| unread.advance(self.id, Offset(last.0 + 1)));
+                    self.queue.with_tail_buffer(|tail_buffer| {
+                        tail_buffer.advance(self.id, Offset(last_offset.0 + 1))
+                    });
                 }
-                return Poll::Ready(Some(read));
+                return Poll::Ready(Some(result));
             }
             let first = self.segments.first();
-            if self.queue.unread(|unread| unread.position(self.id)) < first {
+            if self.queue.with_tail_buffer(|tail_buffer| tail_buffer.position(self.id)) < first {
                 let cause = StoreErrorCause::Trimmed { first: first.0 };
                 return Poll::Ready(Some(Err(definite(cause))));
             }
-            match self.queue.unread(|unread| unread.next(self.id, context.waker())) {
-                Next::Records(portion) => return Poll::Ready(Some(Ok(portion))),
-                Next::Nothing => return Poll::Pending,
-                Next::OnDisk(from, end) => {
+            match self.queue.with_tail_buffer(|tail_buffer| tail_buffer.poll_next(self.id, context.waker())) {
+                TailPoll::Records(page) => return Poll::Ready(Some(Ok(page))),
+                TailPoll::Pending => return Poll::Pending,
+                TailPoll::OnDisk(from, end) => {
                     let segments = Arc::clone(&self.segments);
-                    self.reading = Some(tokio::task::spawn_blocking(move || segments.read(from, end)));
+                    self.disk_read = Some(tokio::task::spawn_blocking(move || segments.read(from, end)));
                 }
             }
         }
@@ -68,6 +70,6 @@ impl Stream for EmbeddedTail {
 
 impl Drop for EmbeddedTail {
     fn drop(&mut self) {
-        self.queue.unread(|unread| unread.remove_tail(self.id));
+        self.queue.with_tail_buffer(|tail_buffer| tail_buffer.remove_tail(self.id));
     }
 }

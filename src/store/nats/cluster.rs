@@ -12,25 +12,25 @@ use oncewire_protocol::log::BootId;
 
 use super::connection::Connection;
 use super::errors::{Result, unreachable};
-use super::fitness;
-use super::layout::Kind;
+use super::layout::StreamKind;
 use super::log::NatsLog;
-use super::losses::Losses;
+use super::losses::LossTracker;
 use super::space::Priority;
-use super::stream::{Info, Stream};
+use super::stream::{Stream, StreamInfo};
+use super::validation;
 use crate::store::{
-    Cluster, ClusterReport, Log, Probe, ReplicaReport, StoreError, StoreErrorCause, StreamReport,
+    Cluster, ClusterReport, Log, ProbeResult, ReplicaReport, StoreError, StoreErrorCause, StreamReport,
 };
 
 /// The timeout of a probe.
-const PROBE_WAIT: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The number of streams that a report queries concurrently.
-const REPORT_STREAMS_AT_ONCE: usize = 32;
+const REPORT_CONCURRENCY: usize = 32;
 
 pub(super) struct NatsCluster {
     pub connection: Arc<Connection>,
-    pub beats: Arc<NatsLog>,
-    pub losses: Arc<Losses>,
+    pub heartbeats: Arc<NatsLog>,
+    pub losses: Arc<LossTracker>,
 }
 
 impl NatsCluster {
@@ -44,11 +44,11 @@ impl NatsCluster {
     }
 
     async fn answer_probes_on(&self, client: &Client, boot: BootId) -> Result<()> {
-        let own = client.subscribe(self.probe_subject(Some(boot))).await.map_err(unreachable)?;
-        let any = client.subscribe(self.probe_subject(None)).await.map_err(unreachable)?;
-        let (client, feed) = (client.clone(), Arc::clone(&self.beats.feed));
-        let mut probes =
-            stream::select(own, any).take_until(async move { feed.until(|_| None::<()>).await }.boxed());
+        let own_probes = client.subscribe(self.probe_subject(Some(boot))).await.map_err(unreachable)?;
+        let broadcast_probes = client.subscribe(self.probe_subject(None)).await.map_err(unreachable)?;
+        let (client, fetcher) = (client.clone(), Arc::clone(&self.heartbeats.fetcher));
+        let mut probes = stream::select(own_probes, broadcast_probes)
+            .take_until(async move { fetcher.wait_for(|_| None::<()>).await }.boxed());
         tokio::spawn(async move {
             while let Some(probe) = probes.next().await {
                 if let Some(reply) = probe.reply {
@@ -61,15 +61,15 @@ impl NatsCluster {
     }
 
     /// Probes the given boot, or any gateway if `boot` is `None`.
-    pub fn ask(&self, boot: Option<BootId>) -> BoxFuture<'static, Probe> {
+    pub fn send_probe(&self, boot: Option<BootId>) -> BoxFuture<'static, ProbeResult> {
         let (connection, subject) = (Arc::clone(&self.connection), self.probe_subject(boot));
         async move {
             // Use a separate inbox, because the client never frees an unanswered request on the shared one.
             let request = Request::new().inbox(connection.client.new_inbox());
-            match connection.request(&subject, request, PROBE_WAIT).await {
-                Ok(Some(_)) => Probe::Alive,
-                Ok(None) => Probe::NobodyThere,
-                Err(_) => Probe::Unknown,
+            match connection.request(&subject, request, PROBE_TIMEOUT).await {
+                Ok(Some(_)) => ProbeResult::Alive,
+                Ok(None) => ProbeResult::NoResponders,
+                Err(_) => ProbeResult::Unknown,
             }
         }
         .boxed()
@@ -84,15 +84,15 @@ impl NatsCluster {
 
 impl Cluster for NatsCluster {
     fn log(&self) -> Arc<dyn Log> {
-        Arc::clone(&self.beats) as Arc<dyn Log>
+        Arc::clone(&self.heartbeats) as Arc<dyn Log>
     }
 
-    fn probe(&self, boot: BootId) -> BoxFuture<'static, Probe> {
-        self.ask(Some(boot))
+    fn probe(&self, boot: BootId) -> BoxFuture<'static, ProbeResult> {
+        self.send_probe(Some(boot))
     }
 
     fn clock_skew_ms(&self) -> Option<i64> {
-        self.beats.feed.state.lock().clock_skew_ms
+        self.heartbeats.fetcher.state.lock().clock_skew_ms
     }
 
     fn is_out_of_space(&self) -> bool {
@@ -102,10 +102,10 @@ impl Cluster for NatsCluster {
     fn report(&self) -> BoxFuture<'static, Result<ClusterReport>> {
         let (connection, losses) = (Arc::clone(&self.connection), Arc::clone(&self.losses));
         async move {
-            let (report, lost) = tokio::join!(report(connection), losses.problems());
+            let (report, loss_problems) = tokio::join!(report(connection), losses.problems());
             let mut report = report?;
-            let unread = |error| vec![format!("the record of lost hubs can't be read: {error}")];
-            report.problems.extend(lost.unwrap_or_else(unread));
+            let unreadable_problem = |error| vec![format!("the record of lost hubs can't be read: {error}")];
+            report.problems.extend(loss_problems.unwrap_or_else(unreadable_problem));
             Ok(report)
         }
         .boxed()
@@ -115,33 +115,33 @@ impl Cluster for NatsCluster {
 async fn report(connection: Arc<Connection>) -> Result<ClusterReport> {
     let hubs = Stream::hubs(&connection).await?;
     let server = connection.client.server_info();
-    let text = |error: StoreError| match error.cause {
+    let describe = |error: StoreError| match error.cause {
         // Omit the "NATS is not available" prefix, because only one server is affected.
-        StoreErrorCause::Unreachable(what) => what,
+        StoreErrorCause::Unreachable(detail) => detail,
         other => other.to_string(),
     };
-    let problems = fitness::problems(&connection).await.into_iter().map(text).collect();
+    let problems = validation::find_problems(&connection).await.into_iter().map(describe).collect();
     connection.space.measure_all().await;
-    let full = connection.space.check(Priority::Publish, 0).err().map(|error| match error.cause {
-        StoreErrorCause::Full(what) => what,
+    let full_reason = connection.space.check(Priority::Publish, 0).err().map(|error| match error.cause {
+        StoreErrorCause::Full(detail) => detail,
         other => other.to_string(),
     });
     let mut report = ClusterReport {
         server: server.server_name,
         version: server.version,
         streams: Vec::new(),
-        full,
+        full_reason,
         problems,
     };
-    let kinds: Vec<_> = [Kind::Beats, Kind::Keys, Kind::Checkpoints]
+    let kinds: Vec<_> = [StreamKind::Heartbeats, StreamKind::Keys, StreamKind::Checkpoints]
         .into_iter()
-        .chain(hubs.into_iter().map(Kind::Hub))
+        .chain(hubs.into_iter().map(StreamKind::Hub))
         .collect();
-    let asked = stream::iter(kinds).map(|kind| {
+    let queries = stream::iter(kinds).map(|kind| {
         let stream = kind.stream(&connection);
-        async move { (kind, stream.info_of_anybody().await, stream) }
+        async move { (kind, stream.info_from_any_replica().await, stream) }
     });
-    for (kind, info, stream) in asked.buffered(REPORT_STREAMS_AT_ONCE).collect::<Vec<_>>().await {
+    for (kind, info, stream) in queries.buffered(REPORT_CONCURRENCY).collect::<Vec<_>>().await {
         match info {
             Ok(Some(info)) => add_stream(&mut report, &stream, kind, info),
             Ok(None) => report.problems.push(format!(
@@ -156,13 +156,18 @@ async fn report(connection: Arc<Connection>) -> Result<ClusterReport> {
     Ok(report)
 }
 
-fn add_stream(report: &mut ClusterReport, Stream { connection, name }: &Stream, kind: Kind, info: Info) {
+fn add_stream(
+    report: &mut ClusterReport,
+    Stream { connection, name }: &Stream,
+    kind: StreamKind,
+    info: StreamInfo,
+) {
     let problems = &mut report.problems;
     problems.extend(kind.check_settings(&connection.settings, &info).err().map(|error| error.to_string()));
-    let is_led = info.is_from_leader();
+    let has_leader = info.is_from_leader();
     // A server that is out of space stops replicating, which looks as if it were down.
     let is_out_of_space = connection.space.is_exhausted();
-    if !is_led && !is_out_of_space {
+    if !has_leader && !is_out_of_space {
         problems.push(format!(
             "stream {name} has no leader: if this lasts over 10 s, start the NATS servers that are down"
         ));
@@ -171,7 +176,7 @@ fn add_stream(report: &mut ClusterReport, Stream { connection, name }: &Stream, 
         .cluster
         .replicas
         .iter()
-        .filter(|replica| is_led && (replica.offline || !(replica.is_heard() || is_out_of_space)))
+        .filter(|replica| has_leader && (replica.offline || !(replica.is_active() || is_out_of_space)))
     {
         let problem = format!(
             "NATS server {} does not answer: bring it back, and stop no other until then",
@@ -187,14 +192,14 @@ fn add_stream(report: &mut ClusterReport, Stream { connection, name }: &Stream, 
     }
     let replicas = info.cluster.replicas.into_iter().map(|replica| ReplicaReport {
         is_current: replica.current,
-        is_offline: replica.offline || !replica.is_heard(),
+        is_offline: replica.offline || !replica.is_active(),
         lag: replica.lag,
         name: replica.name,
     });
     report.streams.push(StreamReport {
         name: name.clone(),
-        hub: if let Kind::Hub(hub) = kind { Some(hub) } else { None },
-        leader: is_led.then(|| info.cluster.leader.unwrap_or_else(|| report.server.clone())),
+        hub: if let StreamKind::Hub(hub) = kind { Some(hub) } else { None },
+        leader: has_leader.then(|| info.cluster.leader.unwrap_or_else(|| report.server.clone())),
         replicas: replicas.collect(),
         messages: info.state.messages,
         bytes: info.state.bytes,

@@ -17,16 +17,16 @@ use serde_json::Value;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use super::errors::{Result, definite, in_doubt, unfit, unreachable};
-use super::settings::{NatsSettings, Patience};
-use super::space::Space;
+use super::errors::{Result, definite, in_doubt, misconfigured, unreachable};
+use super::settings::{NatsSettings, Timeouts};
+use super::space::SpaceTracker;
 use crate::store::{StoreError, StoreErrorCause};
 
 /// The capacity of a subscription, in messages. The client drops any more, and the fetcher then reads them
 /// from the stream.
 pub(super) const SUBSCRIPTION_MESSAGES_MAX: usize = 256;
 /// The timeout of a request or a connection attempt.
-pub(super) const ANSWER_WAIT: Duration = Duration::from_secs(2);
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause between two attempts.
 pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(40);
 /// The client disconnects from a server that is silent for three ping intervals.
@@ -56,16 +56,16 @@ pub(super) mod code {
 
 /// An error response from JetStream.
 #[derive(Debug, Deserialize)]
-pub(super) struct Refusal {
+pub(super) struct JetStreamError {
     #[serde(default, rename = "err_code")]
     pub code: u32,
     #[serde(default)]
     description: String,
 }
 
-impl From<Refusal> for StoreError {
+impl From<JetStreamError> for StoreError {
     /// An error is definite only if the leader returns it before proposing the message to its replicas.
-    fn from(Refusal { code, description }: Refusal) -> Self {
+    fn from(JetStreamError { code, description }: JetStreamError) -> Self {
         let text = format!("{description} (JetStream error {code})");
         match code {
             code::ACCOUNT_FULL | code::SERVER_FULL => {
@@ -74,10 +74,10 @@ impl From<Refusal> for StoreError {
             code::NO_PEERS => {
                 unreachable(format!("{text}: a new stream needs nats_replicas running servers"))
             }
-            code::TOO_MANY_STREAMS => unfit(format!("{text}: raise max_streams of the NATS account")),
-            code::NOT_FOR_ACCOUNT => unfit(format!("{text}: enable JetStream for the NATS account")),
-            code::SUBJECTS_OVERLAP => unfit(format!("{text}: choose another nats_prefix")),
-            code::NOT_CLUSTERED => unfit(format!(
+            code::TOO_MANY_STREAMS => misconfigured(format!("{text}: raise max_streams of the NATS account")),
+            code::NOT_FOR_ACCOUNT => misconfigured(format!("{text}: enable JetStream for the NATS account")),
+            code::SUBJECTS_OVERLAP => misconfigured(format!("{text}: choose another nats_prefix")),
+            code::NOT_CLUSTERED => misconfigured(format!(
                 "{text}: run three NATS servers as a cluster, or set nats_replicas = 1 and allow_single_replica = true"
             )),
             code::MESSAGE_TOO_LARGE | code::SEALED | code::TOO_MANY_REQUESTS | code::WRONG_LAST_SEQUENCE => {
@@ -107,11 +107,13 @@ impl NextServer {
     fn install(&self, options: ConnectOptions) -> ConnectOptions {
         let next = self.clone();
         options.reconnect_to_server_callback(move |pool, _| {
-            let chosen = next.0.lock().take().and_then(|next| {
+            let selected_server = next.0.lock().take().and_then(|next| {
                 pool.into_iter()
                     .find(|server| (server.addr.host(), server.addr.port()) == (next.host(), next.port()))
             });
-            std::future::ready(chosen.map(|server| ReconnectToServer { addr: server.addr, delay: None }))
+            std::future::ready(
+                selected_server.map(|server| ReconnectToServer { addr: server.addr, delay: None }),
+            )
         })
     }
 }
@@ -119,26 +121,27 @@ impl NextServer {
 pub(super) struct Connection {
     pub client: Client,
     pub settings: NatsSettings,
-    pub patience: Patience,
+    pub timeouts: Timeouts,
     /// Changes on each connect and disconnect.
-    pub changes: watch::Receiver<()>,
+    pub state_changes: watch::Receiver<()>,
     pub standbys: Vec<Standby>,
-    pub space: Arc<Space>,
+    pub space: Arc<SpaceTracker>,
     pub next_server: NextServer,
     /// Changes when a leader was not reached. The value is that leader's stream, if the request had one.
-    pub failures: watch::Sender<Option<String>>,
+    pub leader_failures: watch::Sender<Option<String>>,
 }
 
 impl Connection {
     /// Connects to NATS. Afterwards the client reconnects automatically, without a limit on attempts.
-    pub async fn open(settings: NatsSettings, patience: Patience) -> Result<Self> {
-        let (changed, changes) = watch::channel(());
+    pub async fn open(settings: NatsSettings, timeouts: Timeouts) -> Result<Self> {
+        let (state_sender, state_changes) = watch::channel(());
         let next_server = NextServer::default();
-        let client = retry(patience.give_up, || dial(&settings, &next_server, changed.clone())).await?;
-        let (standbys, failures) = (dial_standbys(&settings).await?, watch::Sender::default());
-        let space = Arc::new(Space::new(client.clone(), &settings));
+        let client =
+            retry(timeouts.operation, || dial(&settings, &next_server, state_sender.clone())).await?;
+        let (standbys, leader_failures) = (dial_standbys(&settings).await?, watch::Sender::default());
+        let space = Arc::new(SpaceTracker::new(client.clone(), &settings));
         space.measure().await;
-        Ok(Self { client, settings, patience, changes, standbys, space, next_server, failures })
+        Ok(Self { client, settings, timeouts, state_changes, standbys, space, next_server, leader_failures })
     }
 
     pub fn is_connected(&self) -> bool {
@@ -146,7 +149,7 @@ impl Connection {
     }
 
     /// Returns the number of connections made so far. It changes before anything is received over a new one.
-    pub fn number(&self) -> u64 {
+    pub fn connect_count(&self) -> u64 {
         self.client.statistics().connects.load(std::sync::atomic::Ordering::Relaxed)
     }
 
@@ -155,23 +158,34 @@ impl Connection {
         self.client.max_payload().saturating_sub(HEADERS_BYTES)
     }
 
-    /// Retries an operation on transient errors until the `give_up` timeout, which outlasts an election.
-    pub async fn patiently<T, F: Future<Output = Result<T>>>(&self, attempt: impl FnMut() -> F) -> Result<T> {
-        retry(self.patience.give_up, attempt).await.map_err(|error| self.space.explain(error))
+    /// Retries an operation on transient errors until the `operation` timeout, which outlasts an election.
+    pub async fn with_retries<T, F: Future<Output = Result<T>>>(
+        &self,
+        attempt: impl FnMut() -> F,
+    ) -> Result<T> {
+        retry(self.timeouts.operation, attempt).await.map_err(|error| self.space.explain_error(error))
     }
 
     pub async fn subscribe(&self, subject: String) -> Result<Subscriber> {
         self.check_connected()?;
-        timeout(ANSWER_WAIT, self.client.subscribe(subject)).await.map_err(unreachable)?.map_err(unreachable)
+        timeout(REQUEST_TIMEOUT, self.client.subscribe(subject))
+            .await
+            .map_err(unreachable)?
+            .map_err(unreachable)
     }
 
     /// Sends a request once. Returns `None` if the subject has no subscriber, so the request was not
     /// delivered.
-    pub async fn request(&self, subject: &str, request: Request, wait: Duration) -> Result<Option<Message>> {
+    pub async fn request(
+        &self,
+        subject: &str,
+        request: Request,
+        time_limit: Duration,
+    ) -> Result<Option<Message>> {
         self.check_connected()?;
         // The client's own timeout does not cover waiting for space in its queue.
-        match timeout(wait, self.client.send_request(subject.to_owned(), request.timeout(None))).await {
-            Ok(Ok(answer)) => Ok(Some(answer)),
+        match timeout(time_limit, self.client.send_request(subject.to_owned(), request.timeout(None))).await {
+            Ok(Ok(response)) => Ok(Some(response)),
             Ok(Err(error)) => match error.kind() {
                 RequestErrorKind::NoResponders => Ok(None),
                 RequestErrorKind::MaxPayloadExceeded => Err(unreachable(error)),
@@ -181,25 +195,25 @@ impl Connection {
         }
     }
 
-    /// Calls the JetStream API once. Returns `None` if the response has the error code `expected`.
+    /// Calls the JetStream API once. Returns `None` if the response has the error code `tolerated_code`.
     pub async fn call<T: DeserializeOwned>(
         &self,
         operation: &str,
         body: &Value,
-        expected: u32,
+        tolerated_code: u32,
     ) -> Result<Option<T>> {
         let body = if body.is_null() { Bytes::new() } else { body.to_string().into() };
         let outcome = match self
-            .exchange(&format!("$JS.API.{operation}"), Request::new().payload(body), ANSWER_WAIT)
+            .request_json(&format!("$JS.API.{operation}"), Request::new().payload(body), REQUEST_TIMEOUT)
             .await
         {
-            Ok(Ok(answer)) => Ok(Some(answer)),
-            Ok(Err(refusal)) if refusal.code == expected => Ok(None),
+            Ok(Ok(response)) => Ok(Some(response)),
+            Ok(Err(jetstream_error)) if jetstream_error.code == tolerated_code => Ok(None),
             // All API calls are safe to retry, so their failures can count as definite.
-            Ok(Err(refusal)) => Err(definite(StoreError::from(refusal).cause)),
+            Ok(Err(jetstream_error)) => Err(definite(StoreError::from(jetstream_error).cause)),
             Err(error) => Err(definite(error.cause)),
         };
-        outcome.inspect_err(|error| self.note_failure(None, error))
+        outcome.inspect_err(|error| self.report_failure(None, error))
     }
 
     /// Makes one attempt to store a message, and returns its sequence. A definite failure has stored nothing.
@@ -208,14 +222,14 @@ impl Connection {
         subject: &str,
         headers: Option<HeaderMap>,
         bytes: Bytes,
-        wait: Duration,
+        time_limit: Duration,
     ) -> Result<u64> {
         #[derive(Deserialize)]
         struct Ack {
             seq: u64,
         }
         let request = headers.into_iter().fold(Request::new().payload(bytes), Request::headers);
-        let outcome = self.exchange::<Ack>(subject, request, wait).await?.map_err(StoreError::from);
+        let outcome = self.request_json::<Ack>(subject, request, time_limit).await?.map_err(StoreError::from);
         if outcome.as_ref().err().is_none_or(StoreError::is_full) {
             self.space.set_rejecting(outcome.is_err());
         }
@@ -224,31 +238,32 @@ impl Connection {
 
     /// Reports a failed request to a stream's leader. If another server reaches that leader, the connection
     /// moves there.
-    pub fn note_failure(&self, stream: Option<&str>, error: &StoreError) {
-        if error.may_pass() {
-            self.failures.send_replace(stream.map(str::to_owned));
+    pub fn report_failure(&self, stream: Option<&str>, error: &StoreError) {
+        if error.is_transient() {
+            self.leader_failures.send_replace(stream.map(str::to_owned));
         }
     }
 
-    async fn exchange<T: DeserializeOwned>(
+    async fn request_json<T: DeserializeOwned>(
         &self,
         subject: &str,
         request: Request,
-        wait: Duration,
-    ) -> Result<Result<T, Refusal>> {
+        time_limit: Duration,
+    ) -> Result<Result<T, JetStreamError>> {
         #[derive(Deserialize)]
-        struct Outcome {
-            error: Option<Refusal>,
+        struct ErrorEnvelope {
+            error: Option<JetStreamError>,
         }
-        let nobody = || {
+        let no_responders_error = || {
             unreachable(format!("no server answers {subject}: are most of the servers up, with JetStream?"))
         };
-        let answer = self.request(subject, request, wait).await?.ok_or_else(nobody)?.payload;
-        let unreadable =
+        let response =
+            self.request(subject, request, time_limit).await?.ok_or_else(no_responders_error)?.payload;
+        let parse_error =
             |error| in_doubt(unreachable(format!("the answer to {subject} can't be read: {error}")));
-        match serde_json::from_slice::<Outcome>(&answer).map_err(unreadable)?.error {
-            Some(refusal) => Ok(Err(refusal)),
-            None => serde_json::from_slice(&answer).map(Ok).map_err(unreadable),
+        match serde_json::from_slice::<ErrorEnvelope>(&response).map_err(parse_error)?.error {
+            Some(jetstream_error) => Ok(Err(jetstream_error)),
+            None => serde_json::from_slice(&response).map(Ok).map_err(parse_error),
         }
     }
 
@@ -260,30 +275,33 @@ impl Connection {
 }
 
 async fn retry<T, F: Future<Output = Result<T>>>(
-    limit: Duration,
+    time_limit: Duration,
     mut attempt: impl FnMut() -> F,
 ) -> Result<T> {
-    let began = Instant::now();
+    let started_at = Instant::now();
     loop {
         match attempt().await {
-            Err(error) if error.may_pass() && began.elapsed() < limit => sleep(RETRY_PAUSE).await,
+            Err(error) if error.is_transient() && started_at.elapsed() < time_limit => {
+                sleep(RETRY_PAUSE).await
+            }
             outcome => return outcome,
         }
     }
 }
 
 /// Returns the options that the main connection and the standbys share.
-async fn options(settings: &NatsSettings) -> Result<ConnectOptions> {
+async fn common_options(settings: &NatsSettings) -> Result<ConnectOptions> {
     let mut options = ConnectOptions::new()
         .name("oncewire")
         // Advertised addresses may bypass a proxy or be unreachable.
         .ignore_discovered_servers()
         .ping_interval(PING_INTERVAL)
-        .connection_timeout(ANSWER_WAIT)
+        .connection_timeout(REQUEST_TIMEOUT)
         .max_reconnects(None);
     if let Some(path) = &settings.credentials {
-        let unusable = |error| unfit(format!("nats_credentials {} can't be used: {error}", path.display()));
-        options = options.credentials_file(path).await.map_err(unusable)?;
+        let credentials_error =
+            |error| misconfigured(format!("nats_credentials {} can't be used: {error}", path.display()));
+        options = options.credentials_file(path).await.map_err(credentials_error)?;
     }
     if let Some((user, password)) = settings.user_and_password.clone() {
         options = options.user_and_password(user, password);
@@ -301,7 +319,7 @@ async fn dial_standbys(settings: &NatsSettings) -> Result<Vec<Standby>> {
         return Ok(standbys);
     }
     for address in settings.urls.iter().filter_map(|url| url.parse::<ServerAddr>().ok()) {
-        let options = options(settings)
+        let options = common_options(settings)
             .await?
             .name("oncewire standby")
             .retry_on_initial_connect()
@@ -317,10 +335,10 @@ async fn dial_standbys(settings: &NatsSettings) -> Result<Vec<Standby>> {
 async fn dial(
     settings: &NatsSettings,
     next_server: &NextServer,
-    changed: watch::Sender<()>,
+    state_sender: watch::Sender<()>,
 ) -> Result<Client> {
     let options = next_server
-        .install(options(settings).await?)
+        .install(common_options(settings).await?)
         .reconnect_delay_callback(|attempts| RETRY_PAUSE * attempts.saturating_sub(1).min(5) as u32)
         .subscription_capacity(SUBSCRIPTION_MESSAGES_MAX)
         .event_callback(move |event| {
@@ -330,20 +348,20 @@ async fn dial(
                 Event::ServerError(error) => tracing::warn!(%error, "NATS reports an error"),
                 event => tracing::debug!(%event, "an event of the NATS client"),
             }
-            changed.send_if_modified(|()| matches!(event, Event::Connected | Event::Disconnected));
+            state_sender.send_if_modified(|()| matches!(event, Event::Connected | Event::Disconnected));
             std::future::ready(())
         });
     options.connect(&settings.urls).await.map_err(|error| match error.kind() {
         ConnectErrorKind::Authentication | ConnectErrorKind::AuthorizationViolation => {
-            unfit("NATS refuses the login: check nats_credentials, or nats_user and nats_password")
+            misconfigured("NATS refuses the login: check nats_credentials, or nats_user and nats_password")
         }
         // The client reports an untrusted certificate as an I/O error.
         kind if kind == ConnectErrorKind::Tls || error.to_string().contains("certificate") => {
-            unfit(format!("{error}: check nats_tls_ca and the certificates of the NATS servers"))
+            misconfigured(format!("{error}: check nats_tls_ca and the certificates of the NATS servers"))
         }
         // Omit the error's text, which may quote a URL with a password.
         ConnectErrorKind::ServerParse | ConnectErrorKind::Configuration => {
-            unfit("nats_urls can't be used: write each as nats://HOST:PORT or tls://HOST:PORT")
+            misconfigured("nats_urls can't be used: write each as nats://HOST:PORT or tls://HOST:PORT")
         }
         _ => unreachable(format!("{error}: check nats_urls, and that the servers run")),
     })

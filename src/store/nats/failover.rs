@@ -14,9 +14,9 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::connection::{Connection, NextServer, RETRY_PAUSE, Standby};
-use super::layout::Kind;
+use super::layout::StreamKind;
 use super::query::query;
-use super::stream::Info;
+use super::stream::StreamInfo;
 
 /// The timeout of one comparison of the servers.
 const COMPARE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -27,33 +27,34 @@ const COMPARISONS_MAX: usize = 40;
 
 /// Starts the failover of a connection in the background. It ends with the connection.
 pub(super) fn spawn(connection: &Connection) {
-    let Connection { client, next_server, standbys, failures, settings, .. } = connection;
+    let Connection { client, next_server, standbys, leader_failures: failures, settings, .. } = connection;
     if !standbys.is_empty() {
         let failover = Failover {
-            main: client.clone(),
+            main_client: client.clone(),
             next_server: next_server.clone(),
             standbys: standbys.clone(),
-            heartbeats: Kind::Beats.name(settings),
+            heartbeat_stream: StreamKind::Heartbeats.name(settings),
         };
         tokio::spawn(failover.run(failures.subscribe()));
     }
 }
 
 struct Failover {
-    main: Client,
+    main_client: Client,
     next_server: NextServer,
     standbys: Vec<Standby>,
     /// The stream of heartbeats. It is part of every comparison, because a gateway that can't reach it is
     /// declared gone.
-    heartbeats: String,
+    heartbeat_stream: String,
 }
 
 impl Failover {
     async fn run(self, mut failures: watch::Receiver<Option<String>>) {
         while failures.changed().await.is_ok() {
             let failed_at = Instant::now();
-            let mut streams = vec![self.heartbeats.clone()];
-            streams.extend(failures.borrow_and_update().clone().filter(|name| *name != self.heartbeats));
+            let mut streams = vec![self.heartbeat_stream.clone()];
+            streams
+                .extend(failures.borrow_and_update().clone().filter(|name| *name != self.heartbeat_stream));
             for _ in 0..COMPARISONS_MAX {
                 let is_resolved = self.compare(&streams, failed_at.elapsed()).await;
                 sleep(COMPARE_PAUSE).await;
@@ -67,39 +68,47 @@ impl Failover {
     /// Moves the main connection if a standby reaches more of the leaders. Returns false if a leader is
     /// unreachable and no server does better.
     async fn compare(&self, streams: &[String], failing_for: Duration) -> bool {
-        if self.main.connection_state() != State::Connected {
+        if self.main_client.connection_state() != State::Connected {
             // The client is choosing a server already.
             return true;
         }
-        let current = self.main.server_info();
+        let current_server = self.main_client.server_info();
         // A leader that is cut off keeps answering, so only one that heard its followers after the failure is
         // worth a move.
-        let others =
-            self.standbys.iter().map(|standby| leaders_reached(&standby.client, streams, failing_for));
-        let (own, others) = join(leaders_reached(&self.main, streams, Duration::MAX), join_all(others)).await;
-        if own == streams.len() || self.main.server_info().client_id != current.client_id {
-            return true;
-        }
-        let is_elsewhere = |standby: &Standby| {
-            standby.client.try_server_info().is_none_or(|server| server.server_id != current.server_id)
-        };
-        let better = self
+        let standby_counts = self
             .standbys
             .iter()
-            .zip(others)
-            .filter(|(standby, reached)| *reached > own && is_elsewhere(standby));
-        if let Some((standby, reached)) = better.max_by_key(|(_, reached)| *reached) {
-            // An election may have ended between the two answers.
-            if leaders_reached(&self.main, streams, Duration::MAX).await >= reached {
-                return false;
-            }
-            let (from, to) = (current.server_name, standby.client.server_info().server_name);
-            tracing::warn!(%from, %to, "changing the NATS server: this one does not reach the others");
-            self.next_server.set(standby.address.clone());
-            reconnect(&self.main).await;
+            .map(|standby| count_reachable_leaders(&standby.client, streams, failing_for));
+        let (main_count, standby_counts) = join(
+            count_reachable_leaders(&self.main_client, streams, Duration::MAX),
+            join_all(standby_counts),
+        )
+        .await;
+        if main_count == streams.len() || self.main_client.server_info().client_id != current_server.client_id
+        {
             return true;
         }
-        if self.standbys.len() == 1 && !self.standbys.iter().any(is_elsewhere) {
+        let is_on_other_server = |standby: &Standby| {
+            standby.client.try_server_info().is_none_or(|server| server.server_id != current_server.server_id)
+        };
+        let better_standbys =
+            self.standbys.iter().zip(standby_counts).filter(|(standby, standby_count)| {
+                *standby_count > main_count && is_on_other_server(standby)
+            });
+        if let Some((standby, standby_count)) =
+            better_standbys.max_by_key(|(_, standby_count)| *standby_count)
+        {
+            // An election may have ended between the two answers.
+            if count_reachable_leaders(&self.main_client, streams, Duration::MAX).await >= standby_count {
+                return false;
+            }
+            let (from, to) = (current_server.server_name, standby.client.server_info().server_name);
+            tracing::warn!(%from, %to, "changing the NATS server: this one does not reach the others");
+            self.next_server.set(standby.address.clone());
+            reconnect(&self.main_client).await;
+            return true;
+        }
+        if self.standbys.len() == 1 && !self.standbys.iter().any(is_on_other_server) {
             // The only URL may be a load balancer, where another attempt leads to another server.
             join_all(self.standbys.iter().map(|standby| reconnect(&standby.client))).await;
         }
@@ -107,12 +116,13 @@ impl Failover {
     }
 }
 
-/// Counts the streams whose leader answers through `client` and has heard a majority within `heard_within`.
-async fn leaders_reached(client: &Client, streams: &[String], heard_within: Duration) -> usize {
-    let answers =
+/// Counts the streams whose leader answers through `client` and has heard a majority within `max_age`.
+async fn count_reachable_leaders(client: &Client, streams: &[String], max_age: Duration) -> usize {
+    let responses =
         streams.iter().map(|name| query(client, format!("$JS.API.STREAM.INFO.{name}"), COMPARE_TIMEOUT));
-    let infos = join_all(answers).await.into_iter().filter_map(|answer| serde_json::from_value(answer?).ok());
-    infos.filter(|info: &Info| info.has_majority_within(heard_within)).count()
+    let infos =
+        join_all(responses).await.into_iter().filter_map(|response| serde_json::from_value(response?).ok());
+    infos.filter(|info: &StreamInfo| info.has_majority_within(max_age)).count()
 }
 
 async fn reconnect(client: &Client) {

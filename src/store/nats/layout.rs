@@ -7,26 +7,26 @@ use oncewire_protocol::wire::HubName;
 use serde_json::{Value, json};
 
 use super::connection::Connection;
-use super::errors::{Result, definite, unfit};
-use super::settings::{NatsSettings, token};
-use super::stream::{Info, Stream};
+use super::errors::{Result, definite, misconfigured};
+use super::settings::{NatsSettings, hub_token};
+use super::stream::{Stream, StreamInfo};
 use crate::store::StoreErrorCause;
 
 /// The version of this layout, kept in each stream's metadata.
 pub const NATS_LAYOUT_VERSION: u64 = 1;
 /// The retention of heartbeats, in nanoseconds: one hour.
-const BEATS_KEPT_NS: u64 = 3_600_000_000_000;
+const HEARTBEAT_RETENTION_NS: u64 = 3_600_000_000_000;
 
 /// The role of a stream.
 #[derive(Clone)]
-pub(super) enum Kind {
+pub(super) enum StreamKind {
     Hub(HubName),
-    Beats,
+    Heartbeats,
     Checkpoints,
     Keys,
 }
 
-impl Kind {
+impl StreamKind {
     pub fn stream(&self, connection: &Arc<Connection>) -> Stream {
         Stream { connection: Arc::clone(connection), name: self.name(&connection.settings) }
     }
@@ -34,7 +34,7 @@ impl Kind {
     pub fn name(&self, settings: &NatsSettings) -> String {
         match self {
             Self::Hub(hub) => settings.hub_stream(hub),
-            Self::Beats => settings.stream("CLUSTER"),
+            Self::Heartbeats => settings.stream("CLUSTER"),
             Self::Checkpoints => settings.stream("CHECKPOINTS"),
             Self::Keys => settings.stream("KEYS"),
         }
@@ -44,8 +44,8 @@ impl Kind {
     /// write to or read from a later stream of the same name.
     pub fn subject(&self, settings: &NatsSettings, LogEpoch(epoch): LogEpoch) -> String {
         settings.subject(&match self {
-            Self::Hub(hub) => format!("log.{}.{epoch:032x}", token(hub)),
-            Self::Beats => format!("cluster.{epoch:032x}"),
+            Self::Hub(hub) => format!("log.{}.{epoch:032x}", hub_token(hub)),
+            Self::Heartbeats => format!("cluster.{epoch:032x}"),
             Self::Checkpoints => "cp.>".to_owned(),
             Self::Keys => "keys.>".to_owned(),
         })
@@ -72,11 +72,11 @@ impl Kind {
             "sealed": false,
             "metadata": { "format": NATS_LAYOUT_VERSION.to_string(), "epoch": format!("{:032x}", epoch.0) },
         });
-        if matches!(self, Self::Hub(_) | Self::Beats) {
+        if matches!(self, Self::Hub(_) | Self::Heartbeats) {
             config["republish"] = json!({ "src": subject, "dest": live_subject(settings, epoch) });
         }
         match self {
-            Self::Beats => config["max_age"] = json!(BEATS_KEPT_NS),
+            Self::Heartbeats => config["max_age"] = json!(HEARTBEAT_RETENTION_NS),
             Self::Keys => config["max_msgs_per_subject"] = json!(1),
             Self::Hub(_) | Self::Checkpoints => {}
         }
@@ -85,9 +85,9 @@ impl Kind {
 
     /// Returns the subject prefix of a log's checkpoints. `cp._` can't collide with a hub, because no hub
     /// name starts with `_`.
-    pub fn sets_subject(&self, settings: &NatsSettings) -> String {
+    pub fn checkpoint_subject(&self, settings: &NatsSettings) -> String {
         settings.subject(&if let Self::Hub(hub) = self {
-            format!("cp.{}", token(hub))
+            format!("cp.{}", hub_token(hub))
         } else {
             "cp._".to_owned()
         })
@@ -99,12 +99,16 @@ impl Kind {
     }
 
     /// Creates the stream with a new epoch if it does not exist, then checks its settings.
-    pub async fn ensure(&self, connection: &Arc<Connection>) -> Result<Info> {
-        self.ensure_in(connection, 0).await
+    pub async fn ensure(&self, connection: &Arc<Connection>) -> Result<StreamInfo> {
+        self.ensure_with_generation(connection, 0).await
     }
 
-    /// Like [`Kind::ensure`], but stores `generation` (see `losses.rs`) in the metadata of a new stream.
-    pub async fn ensure_in(&self, connection: &Arc<Connection>, generation: u64) -> Result<Info> {
+    /// Like [`StreamKind::ensure`], but stores `generation` (see `losses.rs`) in the metadata of a new stream.
+    pub async fn ensure_with_generation(
+        &self,
+        connection: &Arc<Connection>,
+        generation: u64,
+    ) -> Result<StreamInfo> {
         let stream = self.stream(connection);
         let info = match stream.info().await? {
             Some(info) => info,
@@ -120,12 +124,12 @@ impl Kind {
     }
 
     /// Checks a stream before a gateway uses it. It may have more replicas than the settings ask for.
-    pub fn check(&self, settings: &NatsSettings, info: &Info) -> Result<()> {
+    pub fn check(&self, settings: &NatsSettings, info: &StreamInfo) -> Result<()> {
         self.check_settings(settings, info)?;
-        let (name, found, wanted) = (self.name(settings), &info.config["num_replicas"], settings.replicas);
-        if found.as_u64() < Some(wanted.into()) {
-            return Err(unfit(format!(
-                "NATS stream {name} has num_replicas = {found}: run `nats stream edit {name} --replicas {wanted}`, or lower \
+        let (name, actual, expected) = (self.name(settings), &info.config["num_replicas"], settings.replicas);
+        if actual.as_u64() < Some(expected.into()) {
+            return Err(misconfigured(format!(
+                "NATS stream {name} has num_replicas = {actual}: run `nats stream edit {name} --replicas {expected}`, or lower \
              nats_replicas"
             )));
         }
@@ -133,13 +137,13 @@ impl Kind {
     }
 
     /// Checks the settings that no operator may change.
-    pub fn check_settings(&self, settings: &NatsSettings, info: &Info) -> Result<()> {
+    pub fn check_settings(&self, settings: &NatsSettings, info: &StreamInfo) -> Result<()> {
         let (name, config) = (self.name(settings), self.config(settings, epoch_of(info)?));
-        for (key, wanted) in config.as_object().into_iter().flatten() {
-            let found = &info.config[key];
-            if found != wanted && !["metadata", "num_replicas"].contains(&key.as_str()) {
-                return Err(unfit(format!(
-                    "NATS stream {name} has {key} = {found}: set it to {wanted} with `nats stream edit`"
+        for (key, expected) in config.as_object().into_iter().flatten() {
+            let actual = &info.config[key];
+            if actual != expected && !["metadata", "num_replicas"].contains(&key.as_str()) {
+                return Err(misconfigured(format!(
+                    "NATS stream {name} has {key} = {actual}: set it to {expected} with `nats stream edit`"
                 )));
             }
         }
@@ -153,21 +157,25 @@ pub(super) fn live_subject(settings: &NatsSettings, LogEpoch(epoch): LogEpoch) -
 }
 
 /// Returns the generation in which a stream was created.
-pub(super) fn generation_of(info: &Info) -> u64 {
+pub(super) fn generation_of(info: &StreamInfo) -> u64 {
     info.config["metadata"]["generation"].as_str().and_then(|text| text.parse().ok()).unwrap_or(0)
 }
 
 /// Returns a stream's epoch. Fails if the stream has another layout version or was not created by Oncewire.
-pub(super) fn epoch_of(info: &Info) -> Result<LogEpoch> {
-    let place = format!("NATS stream {}", info.config["name"].as_str().unwrap_or_default());
+pub(super) fn epoch_of(info: &StreamInfo) -> Result<LogEpoch> {
+    let location = format!("NATS stream {}", info.config["name"].as_str().unwrap_or_default());
     let entry = |key| info.config["metadata"][key].as_str().unwrap_or_default();
     match (entry("format").parse(), u128::from_str_radix(entry("epoch"), 16)) {
         (Ok(NATS_LAYOUT_VERSION), Ok(epoch)) => Ok(LogEpoch(epoch)),
-        (Ok(found), _) if found != NATS_LAYOUT_VERSION => {
-            Err(definite(StoreErrorCause::UnknownVersion { place, found, known: NATS_LAYOUT_VERSION }))
+        (Ok(stored_version), _) if stored_version != NATS_LAYOUT_VERSION => {
+            Err(definite(StoreErrorCause::UnknownVersion {
+                location,
+                stored_version,
+                supported_version: NATS_LAYOUT_VERSION,
+            }))
         }
-        _ => {
-            Err(unfit(format!("{place} was not made by Oncewire: delete it, or choose another nats_prefix")))
-        }
+        _ => Err(misconfigured(format!(
+            "{location} was not made by Oncewire: delete it, or choose another nats_prefix"
+        ))),
     }
 }

@@ -23,24 +23,24 @@ use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
 use super::connection::Connection;
-use super::errors::{Result, damaged, evidence_of, history_lost};
-use super::feed::Feed;
-use super::keys::Keys;
-use super::layout::{Kind, epoch_of, generation_of};
-use super::settings::token;
-use super::source::Source;
-use super::stream::{Info, Stream};
+use super::errors::{Result, damaged, history_lost, strip_loss_advice};
+use super::fetcher::Fetcher;
+use super::key_value::KeyValueStore;
+use super::layout::{StreamKind, epoch_of, generation_of};
+use super::settings::hub_token;
+use super::source::LogSource;
+use super::stream::{Stream, StreamInfo};
 use crate::store::{StoreError, StoreErrorCause};
 
 /// The interval at which a gateway synchronizes its known losses with those in NATS.
 const SYNC_INTERVAL: Duration = Duration::from_secs(2);
-const GENERATION: &str = "generation";
-const IN_DOUBT: &str = "the cluster stream went back in time, so this log may have too";
+const GENERATION_KEY: &str = "generation";
+const CLUSTER_ROLLBACK_EVIDENCE: &str = "the cluster stream went back in time, so this log may have too";
 
 /// Detects, records and shares the losses of history in one cluster.
-pub(super) struct Losses {
+pub(super) struct LossTracker {
     connection: Arc<Connection>,
-    keys: Keys,
+    keys: KeyValueStore,
     /// False for a tool, which records nothing.
     is_gateway: bool,
     /// The highest generation seen.
@@ -49,39 +49,39 @@ pub(super) struct Losses {
     /// another gateway has already recorded the loss.
     intact_generation: AtomicU64,
     /// The losses that this process has found or read.
-    known: Mutex<BTreeMap<HubName, Loss>>,
+    known_losses: Mutex<BTreeMap<HubName, Loss>>,
     /// The fetcher of each open hub, and the generation of its stream.
-    open: Mutex<BTreeMap<HubName, (Weak<Feed>, u64)>>,
+    open_fetchers: Mutex<BTreeMap<HubName, (Weak<Fetcher>, u64)>>,
 }
 
 #[derive(Clone)]
 struct Loss {
     epoch: LogEpoch,
-    what: String,
+    evidence: String,
 }
 
-impl Losses {
+impl LossTracker {
     pub fn new(connection: &Arc<Connection>, is_gateway: bool) -> Arc<Self> {
         Arc::new(Self {
             connection: Arc::clone(connection),
-            keys: Keys::new(connection),
+            keys: KeyValueStore::new(connection),
             is_gateway,
             generation: AtomicU64::new(0),
             intact_generation: AtomicU64::new(0),
-            known: Mutex::default(),
-            open: Mutex::default(),
+            known_losses: Mutex::default(),
+            open_fetchers: Mutex::default(),
         })
     }
 
-    /// Returns a hub's stream, if it has one. Fails with `Lost` if a loss is recorded, or is found now.
-    pub async fn check_hub(&self, hub: &HubName) -> Result<Option<Info>> {
+    /// Returns a hub's stream, if it has one. Fails with `HistoryLost` if a loss is recorded, or is found now.
+    pub async fn check_hub(&self, hub: &HubName) -> Result<Option<StreamInfo>> {
         if let Some(loss) = self.sync_hub(hub).await? {
             return Err(loss);
         }
-        let kind = Kind::Hub(hub.clone());
-        let (epoch, error) = match self.check_note(&kind).await? {
+        let kind = StreamKind::Hub(hub.clone());
+        let (epoch, error) = match self.check_high_water_mark(&kind).await? {
             Ok(Some(info)) if generation_of(&info) < self.generation().await? => {
-                (epoch_of(&info)?, self.in_doubt(hub))
+                (epoch_of(&info)?, self.cluster_rollback_error(hub))
             }
             Ok(info) => return Ok(info),
             Err(loss) => loss,
@@ -93,7 +93,7 @@ impl Losses {
     /// Raises the generation if the cluster stream went back in time while no gateway ran.
     pub async fn check_cluster(&self) -> Result<()> {
         let generation = self.generation().await?;
-        if let Err((_, error)) = self.check_note(&Kind::Beats).await? {
+        if let Err((_, error)) = self.check_high_water_mark(&StreamKind::Heartbeats).await? {
             tracing::error!(%error, "every hub may have lost history");
             self.raise_generation(generation).await?;
         }
@@ -102,24 +102,24 @@ impl Losses {
     }
 
     /// Registers a hub's fetcher, so that it is stopped when another gateway records a loss that affects it.
-    pub fn watch(&self, hub: &HubName, feed: &Arc<Feed>, info: &Info) {
-        let mut open = self.open.lock();
-        open.retain(|_, (feed, _)| feed.strong_count() > 0);
-        open.insert(hub.clone(), (Arc::downgrade(feed), generation_of(info)));
+    pub fn register_fetcher(&self, hub: &HubName, fetcher: &Arc<Fetcher>, info: &StreamInfo) {
+        let mut open_fetchers = self.open_fetchers.lock();
+        open_fetchers.retain(|_, (fetcher, _)| fetcher.strong_count() > 0);
+        open_fetchers.insert(hub.clone(), (Arc::downgrade(fetcher), generation_of(info)));
     }
 
     /// Records the loss that stopped a fetcher. Other errors are ignored.
-    pub async fn record(&self, kind: &Kind, feed: &Feed, error: &StoreError) {
+    pub async fn record(&self, kind: &StreamKind, fetcher: &Fetcher, error: &StoreError) {
         match kind {
-            _ if !error.is_lost() || !self.is_gateway => {}
-            Kind::Hub(hub) => self.record_hub(hub, feed.source.epoch, error).await,
+            _ if !error.is_history_lost() || !self.is_gateway => {}
+            StreamKind::Hub(hub) => self.record_hub(hub, fetcher.source.epoch, error).await,
             _ => self.record_cluster(error).await,
         }
     }
 
     /// Synchronizes losses with NATS until the fetcher of the cluster stream stops.
-    pub async fn keep_in_sync(self: Arc<Self>, heartbeats: Arc<Feed>) {
-        while timeout(SYNC_INTERVAL, heartbeats.until(|_| None::<()>)).await.is_err() {
+    pub async fn keep_in_sync(self: Arc<Self>, heartbeats: Arc<Fetcher>) {
+        while timeout(SYNC_INTERVAL, heartbeats.wait_for(|_| None::<()>)).await.is_err() {
             if let Err(error) = self.sync().await {
                 tracing::debug!(%error, "the recorded losses could not be read");
             }
@@ -132,18 +132,18 @@ impl Losses {
     /// Returns the current generation, which new hubs are created in. Restores it in NATS if it was rolled
     /// back.
     pub async fn generation(&self) -> Result<u64> {
-        let stored = self.stored_generation().await?;
-        let known = self.generation.fetch_max(stored, Ordering::Relaxed);
-        if known > stored && self.is_gateway {
-            self.keys.put(GENERATION, known.to_le_bytes().to_vec()).await?;
+        let stored_generation = self.stored_generation().await?;
+        let known_generation = self.generation.fetch_max(stored_generation, Ordering::Relaxed);
+        if known_generation > stored_generation && self.is_gateway {
+            self.keys.put(GENERATION_KEY, known_generation.to_le_bytes().to_vec()).await?;
         }
-        Ok(known.max(stored))
+        Ok(known_generation.max(stored_generation))
     }
 
     /// Returns the hubs that have a recorded loss.
     pub async fn hubs(&self) -> Result<BTreeSet<HubName>> {
-        let stored = self.keys.hubs_below("lost").await?;
-        Ok(self.known.lock().keys().cloned().chain(stored).collect())
+        let stored_hubs = self.keys.hubs_under("lost").await?;
+        Ok(self.known_losses.lock().keys().cloned().chain(stored_hubs).collect())
     }
 
     /// Returns a line for each hub that is lost or in doubt.
@@ -152,9 +152,9 @@ impl Losses {
         let generation = self.generation().await?;
         if generation > 0 {
             for hub in Stream::hubs(&self.connection).await? {
-                let info = self.stream_of(&hub).info_of_anybody().await?;
+                let info = self.stream_of(&hub).info_from_any_replica().await?;
                 if info.is_some_and(|info| generation_of(&info) < generation) {
-                    losses.insert(hub.clone(), self.in_doubt(&hub));
+                    losses.insert(hub.clone(), self.cluster_rollback_error(&hub));
                 }
             }
         }
@@ -164,84 +164,92 @@ impl Losses {
         Ok(losses.iter().map(|(hub, loss)| format!("hub {hub}: {loss}")).collect())
     }
 
-    /// Clears the loss of a hub whose stream an operator has deleted. `deleted` is the epoch that the stream
+    /// Clears the loss of a hub whose stream an operator has deleted. `deleted_epoch` is the epoch that the stream
     /// had.
-    pub async fn retire(&self, hub: &HubName, deleted: Option<LogEpoch>) -> Result<()> {
-        let kind = Kind::Hub(hub.clone());
-        let noted = self.keys.note(&kind).await?.map(|(epoch, _)| epoch);
-        let stored = self.stored(hub).await?.map(|loss| loss.epoch);
-        let known = self.known.lock().get(hub).map(|loss| loss.epoch);
-        let epochs = [deleted, noted, stored, known].into_iter().flatten().map(|epoch| epoch.0);
+    pub async fn retire(&self, hub: &HubName, deleted_epoch: Option<LogEpoch>) -> Result<()> {
+        let kind = StreamKind::Hub(hub.clone());
+        let mark_epoch = self.keys.high_water_mark(&kind).await?.map(|(epoch, _)| epoch);
+        let stored_epoch = self.read_loss(hub).await?.map(|loss| loss.epoch);
+        let known_epoch = self.known_losses.lock().get(hub).map(|loss| loss.epoch);
+        let epochs =
+            [deleted_epoch, mark_epoch, stored_epoch, known_epoch].into_iter().flatten().map(|epoch| epoch.0);
         for epoch in BTreeSet::from_iter(epochs) {
             self.keys.put(&retired_key(LogEpoch(epoch)), Vec::new()).await?;
         }
-        self.keys.delete_note(&kind).await?;
+        self.keys.delete_high_water_mark(&kind).await?;
         self.keys.delete(&lost_key(hub)).await?;
-        self.known.lock().remove(hub);
+        self.known_losses.lock().remove(hub);
         Ok(())
     }
 
     /// Returns the hub's recorded loss, and stores it if only this gateway knows it.
     pub async fn sync_hub(&self, hub: &HubName) -> Result<Option<StoreError>> {
-        let known = self.known.lock().get(hub).cloned();
-        let stored = self.stored(hub).await?;
-        for (loss, is_stored) in [(stored, true), (known, false)] {
+        let known_loss = self.known_losses.lock().get(hub).cloned();
+        let stored_loss = self.read_loss(hub).await?;
+        for (loss, is_stored) in [(stored_loss, true), (known_loss, false)] {
             let Some(loss) = loss else { continue };
             if self.is_retired(loss.epoch).await? {
-                self.known.lock().retain(|other, known| other != hub || known.epoch != loss.epoch);
+                self.known_losses
+                    .lock()
+                    .retain(|other_hub, known_loss| other_hub != hub || known_loss.epoch != loss.epoch);
                 continue;
             }
             if is_stored {
-                self.known.lock().entry(hub.clone()).or_insert_with(|| loss.clone());
+                self.known_losses.lock().entry(hub.clone()).or_insert_with(|| loss.clone());
             } else if self.is_gateway {
-                let bytes = [&loss.epoch.0.to_le_bytes(), loss.what.as_bytes()].concat();
+                let bytes = [&loss.epoch.0.to_le_bytes(), loss.evidence.as_bytes()].concat();
                 self.keys.put(&lost_key(hub), bytes).await?;
             }
-            return Ok(Some(history_lost(&self.stream_of(hub).name, &loss.what)));
+            return Ok(Some(history_lost(&self.stream_of(hub).name, &loss.evidence)));
         }
         Ok(None)
     }
 
     async fn sync(&self) -> Result<()> {
-        Kind::Keys.ensure(&self.connection).await?;
+        StreamKind::Keys.ensure(&self.connection).await?;
         let generation = self.generation().await?;
-        for (hub, feed, _) in self.open_feeds().into_iter().filter(|open| open.2 < generation) {
-            feed.report_loss(self.in_doubt(&hub));
+        for (hub, fetcher, _) in self.live_fetchers().into_iter().filter(|entry| entry.2 < generation) {
+            fetcher.report_loss(self.cluster_rollback_error(&hub));
         }
         for hub in self.hubs().await? {
             // Get the fetcher first, because one that is opened later may belong to the hub's next epoch.
-            let feed = self.open.lock().get(&hub).and_then(|(feed, _)| feed.upgrade());
-            if let Some((loss, feed)) = self.sync_hub(&hub).await?.zip(feed) {
-                feed.report_loss(loss);
+            let fetcher = self.open_fetchers.lock().get(&hub).and_then(|(fetcher, _)| fetcher.upgrade());
+            if let Some((loss, fetcher)) = self.sync_hub(&hub).await?.zip(fetcher) {
+                fetcher.report_loss(loss);
             }
         }
         Ok(())
     }
 
     /// Compares a stream with its note. The inner error is a loss, with the epoch that it happened in.
-    async fn check_note(&self, kind: &Kind) -> Result<Result<Option<Info>, (LogEpoch, StoreError)>> {
+    async fn check_high_water_mark(
+        &self,
+        kind: &StreamKind,
+    ) -> Result<Result<Option<StreamInfo>, (LogEpoch, StoreError)>> {
         // Read the note first, so that the stream's state is at least as recent as the note.
-        let note = self.keys.note(kind).await?;
+        let mark = self.keys.high_water_mark(kind).await?;
         let info = kind.stream(&self.connection).info().await?;
         // A stream of another format is not a loss.
-        let found = info.as_ref().map(epoch_of).transpose()?;
-        let Some((epoch, known)) = note.or(found.map(|epoch| (epoch, 0))) else { return Ok(Ok(None)) };
-        let source = Source::new(&self.connection, kind, epoch);
-        if source.check(info.as_ref(), known).is_ok() || self.is_retired(epoch).await? {
+        let stream_epoch = info.as_ref().map(epoch_of).transpose()?;
+        let Some((epoch, known_sequence)) = mark.or(stream_epoch.map(|epoch| (epoch, 0))) else {
+            return Ok(Ok(None));
+        };
+        let source = LogSource::new(&self.connection, kind, epoch);
+        if source.check(info.as_ref(), known_sequence).is_ok() || self.is_retired(epoch).await? {
             return Ok(Ok(info));
         }
-        match source.confirm(known).await {
-            Err(error) if error.is_lost() => Ok(Err((epoch, error))),
+        match source.confirm_loss(known_sequence).await {
+            Err(error) if error.is_history_lost() => Ok(Err((epoch, error))),
             info => Ok(Ok(Some(info?))),
         }
     }
 
     /// Records a hub's loss. If NATS does not accept the entry now, the next sync stores it.
     async fn record_hub(&self, hub: &HubName, epoch: LogEpoch, error: &StoreError) {
-        let StoreErrorCause::Lost { what, .. } = &error.cause else { return };
-        let what = evidence_of(what).to_owned();
-        self.known.lock().insert(hub.clone(), Loss { epoch, what });
-        if let Err(error) = self.connection.patiently(|| self.sync_hub(hub)).await {
+        let StoreErrorCause::HistoryLost { detail: evidence, .. } = &error.cause else { return };
+        let evidence = strip_loss_advice(evidence).to_owned();
+        self.known_losses.lock().insert(hub.clone(), Loss { epoch, evidence });
+        if let Err(error) = self.connection.with_retries(|| self.sync_hub(hub)).await {
             tracing::warn!(%hub, %error, "a loss is not recorded in NATS yet: keep this gateway running");
         }
     }
@@ -250,68 +258,69 @@ impl Losses {
     /// afterwards.
     async fn record_cluster(&self, error: &StoreError) {
         tracing::error!(%error, "every hub may have lost history");
-        let (generation, feeds) = (self.intact_generation.load(Ordering::Relaxed), self.open_feeds());
-        for (hub, feed, _) in &feeds {
-            feed.report_loss(self.in_doubt(hub));
+        let (generation, fetchers) = (self.intact_generation.load(Ordering::Relaxed), self.live_fetchers());
+        for (hub, fetcher, _) in &fetchers {
+            fetcher.report_loss(self.cluster_rollback_error(hub));
         }
-        while let Err(error) = self.connection.patiently(|| self.raise_generation(generation)).await {
+        while let Err(error) = self.connection.with_retries(|| self.raise_generation(generation)).await {
             tracing::warn!(%error, "a loss is not recorded in NATS yet: keep this gateway running");
             sleep(SYNC_INTERVAL).await;
         }
         // Each hub records its own loss too, since the rollback may have removed its stream.
-        join_all(feeds.iter().map(|(_, feed, _)| feed.until(|_| None::<()>))).await;
+        join_all(fetchers.iter().map(|(_, fetcher, _)| fetcher.wait_for(|_| None::<()>))).await;
     }
 
-    /// Raises the generation above `before`, unless another gateway has done so already.
-    async fn raise_generation(&self, before: u64) -> Result<()> {
-        if self.stored_generation().await? <= before {
+    /// Raises the generation above `old_generation`, unless another gateway has done so already.
+    async fn raise_generation(&self, old_generation: u64) -> Result<()> {
+        if self.stored_generation().await? <= old_generation {
             // The clock keeps it above generations that were lost together with the stream of keys.
-            let next = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs().max(before + 1);
-            self.keys.put(GENERATION, next.to_le_bytes().to_vec()).await?;
+            let new_generation = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs().max(old_generation + 1);
+            self.keys.put(GENERATION_KEY, new_generation.to_le_bytes().to_vec()).await?;
         }
         self.generation().await?;
         // Otherwise the next start would find the same loss again.
-        self.keys.delete_note(&Kind::Beats).await
+        self.keys.delete_high_water_mark(&StreamKind::Heartbeats).await
     }
 
     async fn stored_generation(&self) -> Result<u64> {
-        let Some(mut bytes) = self.keys.get(GENERATION).await? else { return Ok(0) };
-        bytes.try_get_u64_le().map_err(|_| self.too_short(GENERATION))
+        let Some(mut bytes) = self.keys.get(GENERATION_KEY).await? else { return Ok(0) };
+        bytes.try_get_u64_le().map_err(|_| self.too_short_error(GENERATION_KEY))
     }
 
-    async fn stored(&self, hub: &HubName) -> Result<Option<Loss>> {
+    async fn read_loss(&self, hub: &HubName) -> Result<Option<Loss>> {
         let key = lost_key(hub);
         let Some(mut bytes) = self.keys.get(&key).await? else { return Ok(None) };
-        let epoch = LogEpoch(bytes.try_get_u128_le().map_err(|_| self.too_short(&key))?);
-        Ok(Some(Loss { epoch, what: String::from_utf8_lossy(&bytes).into_owned() }))
+        let epoch = LogEpoch(bytes.try_get_u128_le().map_err(|_| self.too_short_error(&key))?);
+        Ok(Some(Loss { epoch, evidence: String::from_utf8_lossy(&bytes).into_owned() }))
     }
 
     async fn is_retired(&self, epoch: LogEpoch) -> Result<bool> {
         Ok(self.keys.get(&retired_key(epoch)).await?.is_some())
     }
 
-    fn open_feeds(&self) -> Vec<(HubName, Arc<Feed>, u64)> {
-        let open = self.open.lock();
-        open.iter()
-            .filter_map(|(hub, (feed, generation))| Some((hub.clone(), feed.upgrade()?, *generation)))
+    fn live_fetchers(&self) -> Vec<(HubName, Arc<Fetcher>, u64)> {
+        let open_fetchers = self.open_fetchers.lock();
+        open_fetchers
+            .iter()
+            .filter_map(|(hub, (fetcher, generation))| Some((hub.clone(), fetcher.upgrade()?, *generation)))
             .collect()
     }
 
     fn stream_of(&self, hub: &HubName) -> Stream {
-        Kind::Hub(hub.clone()).stream(&self.connection)
+        StreamKind::Hub(hub.clone()).stream(&self.connection)
     }
 
-    fn in_doubt(&self, hub: &HubName) -> StoreError {
-        history_lost(&self.stream_of(hub).name, IN_DOUBT)
+    fn cluster_rollback_error(&self, hub: &HubName) -> StoreError {
+        history_lost(&self.stream_of(hub).name, CLUSTER_ROLLBACK_EVIDENCE)
     }
 
-    fn too_short(&self, key: &str) -> StoreError {
-        damaged(&Kind::Keys.stream(&self.connection).name, format!("the entry {key} is too short"))
+    fn too_short_error(&self, key: &str) -> StoreError {
+        damaged(&StreamKind::Keys.stream(&self.connection).name, format!("the entry {key} is too short"))
     }
 }
 
 fn lost_key(hub: &HubName) -> String {
-    format!("lost.{}", token(hub))
+    format!("lost.{}", hub_token(hub))
 }
 
 fn retired_key(LogEpoch(epoch): LogEpoch) -> String {

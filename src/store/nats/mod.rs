@@ -17,30 +17,30 @@
 //!                           '--------------------^ while the tail lags
 //! ```
 
+mod batcher;
+mod checkpoint_set;
 mod checkpoints;
 mod cluster;
 mod connection;
 mod errors;
 mod failover;
-mod feed;
-mod fitness;
-mod group;
-mod keys;
-mod lane;
+mod fetcher;
+mod key_value;
 mod layout;
 mod log;
 mod losses;
 mod query;
-mod set;
+mod record_batch;
 mod settings;
 mod source;
 mod space;
 mod stream;
 mod tail;
+mod validation;
 
-pub use fitness::NATS_VERSION_MIN;
 pub use layout::NATS_LAYOUT_VERSION;
 pub use settings::NatsSettings;
+pub use validation::NATS_VERSION_MIN;
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -51,16 +51,16 @@ use oncewire_protocol::log::{BootId, Time};
 use oncewire_protocol::wire::HubName;
 use parking_lot::Mutex;
 
-use super::{Cluster, Log, Probe, Store, StoreError, StoreErrorCause};
+use super::{Cluster, Log, ProbeResult, Store, StoreError, StoreErrorCause};
 use cluster::NatsCluster;
 use connection::Connection;
-use errors::{Result, definite, unfit, unreachable};
-use keys::Keys;
-use layout::Kind;
+use errors::{Result, definite, misconfigured, unreachable};
+use key_value::KeyValueStore;
+use layout::StreamKind;
 use log::NatsLog;
-use losses::Losses;
-use settings::Patience;
-use stream::{Info, Stream};
+use losses::LossTracker;
+use settings::Timeouts;
+use stream::{Stream, StreamInfo};
 
 /// The maximum number of concurrent checks for a hub's existence; further ones wait. Unauthenticated clients
 /// can trigger these checks.
@@ -70,15 +70,15 @@ const LOOKUPS_MAX: usize = 4;
 pub struct NatsStore {
     connection: Arc<Connection>,
     cluster: Arc<NatsCluster>,
-    keys: Keys,
-    losses: Arc<Losses>,
+    keys: KeyValueStore,
+    losses: Arc<LossTracker>,
     /// False for a tool, which creates nothing.
     is_gateway: bool,
     /// The open logs, or `None` once the store is closed.
     logs: Mutex<Option<HashMap<HubName, Arc<NatsLog>>>>,
     /// Held while hubs are counted and one is created.
-    creating: tokio::sync::Mutex<()>,
-    lookups: tokio::sync::Semaphore,
+    create_lock: tokio::sync::Mutex<()>,
+    lookup_permits: tokio::sync::Semaphore,
 }
 
 impl NatsStore {
@@ -86,96 +86,103 @@ impl NatsStore {
     /// streams.
     ///
     /// # Errors
-    /// `Unreachable` if NATS does not answer within 15 s. `Unfit` if a setting must be changed; the text says which.
+    /// `Unreachable` if NATS does not answer within 15 s. `Misconfigured` if a setting must be changed; the text says which.
     pub async fn connect(settings: NatsSettings, boot: BootId) -> Result<Self, StoreError> {
-        Self::connect_with(settings, boot, Patience::default()).await
+        Self::connect_with(settings, boot, Timeouts::default()).await
     }
 
     /// Connects as a command-line tool, which creates nothing, checks no settings and answers no probes.
     ///
     /// # Errors
-    /// `Unreachable` if NATS does not answer within 15 s. `Unfit` if the login fails or no gateway has used the prefix.
-    pub async fn observe(settings: NatsSettings) -> Result<Self, StoreError> {
-        let connection = Arc::new(Connection::open(settings, Patience::default()).await?);
+    /// `Unreachable` if NATS does not answer within 15 s. `Misconfigured` if the login fails or no gateway has used the prefix.
+    pub async fn connect_as_tool(settings: NatsSettings) -> Result<Self, StoreError> {
+        let connection = Arc::new(Connection::open(settings, Timeouts::default()).await?);
         failover::spawn(&connection);
-        let stream = Kind::Beats.stream(&connection);
-        let unused = || {
-            unfit(format!("NATS has no stream {}: start a gateway first, or check nats_prefix", stream.name))
+        let stream = StreamKind::Heartbeats.stream(&connection);
+        let no_stream_error = || {
+            misconfigured(format!(
+                "NATS has no stream {}: start a gateway first, or check nats_prefix",
+                stream.name
+            ))
         };
-        let beats = connection.patiently(|| stream.info()).await?.ok_or_else(unused)?;
-        let losses = Losses::new(&connection, false);
-        Self::new(connection, &beats, losses, false).await
+        let heartbeats = connection.with_retries(|| stream.info()).await?.ok_or_else(no_stream_error)?;
+        let losses = LossTracker::new(&connection, false);
+        Self::new(connection, &heartbeats, losses, false).await
     }
 
     /// Returns true if a gateway answers a probe, or if the probe is inconclusive.
     pub async fn has_gateways(&self) -> bool {
-        let ask = || async {
-            match self.cluster.ask(None).await {
-                Probe::Unknown => Err(unreachable("a probe was not answered")),
-                probe => Ok(probe == Probe::Alive),
+        let attempt = || async {
+            match self.cluster.send_probe(None).await {
+                ProbeResult::Unknown => Err(unreachable("a probe was not answered")),
+                probe => Ok(probe == ProbeResult::Alive),
             }
         };
-        self.connection.patiently(ask).await.unwrap_or(true)
+        self.connection.with_retries(attempt).await.unwrap_or(true)
     }
 
-    async fn connect_with(settings: NatsSettings, boot: BootId, patience: Patience) -> Result<Self> {
-        fitness::check_replicas(&settings)?;
-        let connection = Arc::new(Connection::open(settings, patience).await?);
+    async fn connect_with(settings: NatsSettings, boot: BootId, timeouts: Timeouts) -> Result<Self> {
+        validation::check_replicas(&settings)?;
+        let connection = Arc::new(Connection::open(settings, timeouts).await?);
         failover::spawn(&connection);
-        connection.patiently(|| fitness::check_servers(&connection)).await?;
+        connection.with_retries(|| validation::check_servers(&connection)).await?;
         tokio::try_join!(
-            connection.patiently(|| Kind::Keys.ensure(&connection)),
-            connection.patiently(|| Kind::Checkpoints.ensure(&connection)),
+            connection.with_retries(|| StreamKind::Keys.ensure(&connection)),
+            connection.with_retries(|| StreamKind::Checkpoints.ensure(&connection)),
         )?;
-        let losses = Losses::new(&connection, true);
-        connection.patiently(|| losses.check_cluster()).await?;
-        let beats = connection.patiently(|| Kind::Beats.ensure(&connection)).await?;
-        let store = Self::new(connection, &beats, Arc::clone(&losses), true).await?;
-        let beats = &store.cluster.beats.feed;
-        tokio::spawn(store.keys.clone().keep_note(Kind::Beats, Arc::clone(beats)));
-        tokio::spawn(losses.keep_in_sync(Arc::clone(beats)));
-        store.connection.patiently(|| store.cluster.answer_probes(boot)).await?;
+        let losses = LossTracker::new(&connection, true);
+        connection.with_retries(|| losses.check_cluster()).await?;
+        let heartbeats = connection.with_retries(|| StreamKind::Heartbeats.ensure(&connection)).await?;
+        let store = Self::new(connection, &heartbeats, Arc::clone(&losses), true).await?;
+        let heartbeats = &store.cluster.heartbeats.fetcher;
+        tokio::spawn(
+            store.keys.clone().maintain_high_water_mark(StreamKind::Heartbeats, Arc::clone(heartbeats)),
+        );
+        tokio::spawn(losses.keep_in_sync(Arc::clone(heartbeats)));
+        store.connection.with_retries(|| store.cluster.answer_probes(boot)).await?;
         Ok(store)
     }
 
     async fn new(
         connection: Arc<Connection>,
-        beats: &Info,
-        losses: Arc<Losses>,
+        heartbeats: &StreamInfo,
+        losses: Arc<LossTracker>,
         is_gateway: bool,
     ) -> Result<Self> {
-        let beats = connection.patiently(|| NatsLog::open(&connection, &Kind::Beats, beats, &losses)).await?;
+        let heartbeats = connection
+            .with_retries(|| NatsLog::open(&connection, &StreamKind::Heartbeats, heartbeats, &losses))
+            .await?;
         Ok(Self {
             cluster: Arc::new(NatsCluster {
                 connection: Arc::clone(&connection),
-                beats,
+                heartbeats,
                 losses: Arc::clone(&losses),
             }),
             losses,
-            keys: Keys::new(&connection),
+            keys: KeyValueStore::new(&connection),
             connection,
             is_gateway,
             logs: Mutex::new(Some(HashMap::new())),
-            creating: tokio::sync::Mutex::default(),
-            lookups: tokio::sync::Semaphore::new(LOOKUPS_MAX),
+            create_lock: tokio::sync::Mutex::default(),
+            lookup_permits: tokio::sync::Semaphore::new(LOOKUPS_MAX),
         })
     }
 
     async fn open_log(&self, hub: HubName) -> Result<Arc<NatsLog>> {
-        let cached = self.with_logs(|logs| {
+        let cached_log = self.with_logs(|logs| {
             // Evict a log that has lost history, because the hub may have a new one by now.
-            logs.retain(|other, log| *other != hub || log.feed.loss().is_none());
+            logs.retain(|other_hub, log| *other_hub != hub || log.fetcher.loss().is_none());
             logs.get(&hub).cloned()
         })?;
-        if let Some(log) = cached {
+        if let Some(log) = cached_log {
             return Ok(log);
         }
-        let log = self.connection.patiently(|| self.try_open(&hub)).await?;
+        let log = self.connection.with_retries(|| self.try_open(&hub)).await?;
         self.with_logs(|logs| Arc::clone(logs.entry(hub).or_insert(log)))
     }
 
     async fn try_open(&self, hub: &HubName) -> Result<Arc<NatsLog>> {
-        let kind = Kind::Hub(hub.clone());
+        let kind = StreamKind::Hub(hub.clone());
         let info = match self.losses.check_hub(hub).await? {
             Some(info) => info,
             None if self.is_gateway => self.create(hub).await?,
@@ -189,32 +196,34 @@ impl NatsStore {
         let log = NatsLog::open(&self.connection, &kind, &info, &self.losses).await?;
         if self.is_gateway {
             kind.check(&self.connection.settings, &info)?;
-            self.keys.write_note(&kind, &log.feed).await?;
-            tokio::spawn(self.keys.clone().keep_note(kind, Arc::clone(&log.feed)));
+            self.keys.write_high_water_mark(&kind, &log.fetcher).await?;
+            tokio::spawn(self.keys.clone().maintain_high_water_mark(kind, Arc::clone(&log.fetcher)));
         }
         Ok(log)
     }
 
-    async fn create(&self, hub: &HubName) -> Result<Info> {
-        let _turn = self.creating.lock().await;
+    async fn create(&self, hub: &HubName) -> Result<StreamInfo> {
+        let _guard = self.create_lock.lock().await;
         let (hubs, hubs_max) = (Stream::hubs(&self.connection).await?, self.connection.settings.hubs_max);
         if hubs.len() >= hubs_max && !hubs.contains(hub) {
             return Err(definite(StoreErrorCause::TooManyHubs(hubs_max)));
         }
-        Kind::Hub(hub.clone()).ensure_in(&self.connection, self.losses.generation().await?).await
+        StreamKind::Hub(hub.clone())
+            .ensure_with_generation(&self.connection, self.losses.generation().await?)
+            .await
     }
 
     async fn close_log(&self, hub: &HubName, log: &NatsLog) -> Result<()> {
         log.close().await?;
         if self.is_gateway {
             // Ignore a failure: the previous note is still a valid lower bound.
-            let _ = self.keys.renew_note(&Kind::Hub(hub.clone()), &log.feed).await;
+            let _ = self.keys.refresh_high_water_mark(&StreamKind::Hub(hub.clone()), &log.fetcher).await;
         }
         Ok(())
     }
 
-    fn with_logs<T>(&self, work: impl FnOnce(&mut HashMap<HubName, Arc<NatsLog>>) -> T) -> Result<T> {
-        self.logs.lock().as_mut().map(work).ok_or(definite(StoreErrorCause::Closed))
+    fn with_logs<T>(&self, action: impl FnOnce(&mut HashMap<HubName, Arc<NatsLog>>) -> T) -> Result<T> {
+        self.logs.lock().as_mut().map(action).ok_or(definite(StoreErrorCause::Closed))
     }
 }
 
@@ -236,45 +245,47 @@ impl Store for NatsStore {
         let hub = hub.clone();
         async move {
             self.close_hub(&hub, Time::default()).await?;
-            let (connection, kind) = (&self.connection, Kind::Hub(hub.clone()));
+            let (connection, kind) = (&self.connection, StreamKind::Hub(hub.clone()));
             let stream = kind.stream(connection);
-            let info = connection.patiently(|| stream.info_of_anybody()).await?;
+            let info = connection.with_retries(|| stream.info_from_any_replica()).await?;
             let epoch = info.and_then(|info| layout::epoch_of(&info).ok());
             stream.delete().await?;
-            let sets = format!("{}.>", kind.sets_subject(&connection.settings));
-            Kind::Checkpoints.stream(connection).purge(Some(&sets), None).await?;
+            let checkpoint_subjects = format!("{}.>", kind.checkpoint_subject(&connection.settings));
+            StreamKind::Checkpoints.stream(connection).purge(Some(&checkpoint_subjects), None).await?;
             // Clear the loss last, so that no gateway recreates the hub too early. An interrupted removal
             // leaves the hub lost.
-            connection.patiently(|| self.losses.retire(&hub, epoch)).await
+            connection.with_retries(|| self.losses.retire(&hub, epoch)).await
         }
         .boxed()
     }
 
     fn exists(&self, hub: &HubName) -> BoxFuture<'_, Result<bool>> {
-        let (hub, stream) = (hub.clone(), Kind::Hub(hub.clone()).stream(&self.connection));
+        let (hub, stream) = (hub.clone(), StreamKind::Hub(hub.clone()).stream(&self.connection));
         async move {
-            let _turn = self.lookups.acquire().await;
-            let ask = || async {
-                Ok(stream.info_of_anybody().await?.is_some()
-                    || self.keys.note(&Kind::Hub(hub.clone())).await?.is_some()
+            let _guard = self.lookup_permits.acquire().await;
+            let attempt = || async {
+                Ok(stream.info_from_any_replica().await?.is_some()
+                    || self.keys.high_water_mark(&StreamKind::Hub(hub.clone())).await?.is_some()
                     || self.losses.sync_hub(&hub).await?.is_some())
             };
-            self.connection.patiently(ask).await
+            self.connection.with_retries(attempt).await
         }
         .boxed()
     }
 
     fn hubs(&self) -> BoxFuture<'_, Result<Vec<HubName>>> {
         async move {
-            let (streams, noted, lost) =
+            let (hubs_with_stream, hubs_with_mark, lost_hubs) =
                 tokio::try_join!(Stream::hubs(&self.connection), self.keys.hubs(), self.losses.hubs())?;
-            Ok(BTreeSet::from_iter(streams.into_iter().chain(noted).chain(lost)).into_iter().collect())
+            Ok(BTreeSet::from_iter(hubs_with_stream.into_iter().chain(hubs_with_mark).chain(lost_hubs))
+                .into_iter()
+                .collect())
         }
         .boxed()
     }
 
     fn secret(&self) -> BoxFuture<'_, Result<[u8; 32]>> {
-        self.connection.patiently(|| self.keys.secret()).boxed()
+        self.connection.with_retries(|| self.keys.secret()).boxed()
     }
 
     fn check_space(&self) -> BoxFuture<'_, StoragePressure> {
@@ -289,15 +300,16 @@ impl Store for NatsStore {
     fn close(&self) -> BoxFuture<'_, Result<()>> {
         let logs = self.logs.lock().take().unwrap_or_default();
         async move {
-            let closing = join_all(logs.iter().map(|(hub, log)| self.close_log(hub, log)));
-            let noting =
-                self.is_gateway.then(|| self.keys.renew_note(&Kind::Beats, &self.cluster.beats.feed));
+            let close_logs = join_all(logs.iter().map(|(hub, log)| self.close_log(hub, log)));
+            let refresh_mark = self.is_gateway.then(|| {
+                self.keys.refresh_high_water_mark(&StreamKind::Heartbeats, &self.cluster.heartbeats.fetcher)
+            });
             // Ignore a failed update of the note: the previous one is still a valid lower bound.
-            let (closed, _) = tokio::join!(closing, OptionFuture::from(noting));
+            let (results, _) = tokio::join!(close_logs, OptionFuture::from(refresh_mark));
             // Close the heartbeat log last, because that also stops answering probes. A heartbeat in flight
             // no longer matters.
-            self.cluster.beats.abandon();
-            closed.into_iter().collect()
+            self.cluster.heartbeats.abort();
+            results.into_iter().collect()
         }
         .boxed()
     }

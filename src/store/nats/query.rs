@@ -12,24 +12,24 @@ use serde_json::Value;
 use tokio::time::timeout;
 
 /// The size limit of a response from a monitoring port, in bytes.
-const MONITOR_ANSWER_BYTES_MAX: usize = 1 << 20;
+const MONITOR_RESPONSE_BYTES_MAX: usize = 1 << 20;
 
 /// Makes one request without a body to the JetStream API. Returns `None` if it fails, is refused or is not
 /// answered in time.
-pub(super) async fn query(client: &Client, subject: String, wait: Duration) -> Option<Value> {
+pub(super) async fn query(client: &Client, subject: String, time_limit: Duration) -> Option<Value> {
     if client.connection_state() != State::Connected {
         return None;
     }
     // Use a separate inbox, because the client never frees an unanswered request on the shared one.
     let request = Request::new().inbox(client.new_inbox());
-    let answer = timeout(wait, client.send_request(subject, request)).await.ok()?.ok()?;
-    serde_json::from_slice(&answer.payload).ok().filter(|answer: &Value| answer.get("error").is_none())
+    let response = timeout(time_limit, client.send_request(subject, request)).await.ok()?.ok()?;
+    serde_json::from_slice(&response.payload).ok().filter(|response: &Value| response.get("error").is_none())
 }
 
 /// Fetches a page of a server's monitoring port.
-pub(super) async fn monitor_page(url: &str, page: &str) -> Option<Value> {
+pub(super) async fn fetch_monitor_page(url: &str, page: &str) -> Option<Value> {
     let client = HttpClient::builder(TokioExecutor::new()).build_http::<Empty<Bytes>>();
-    let answer = client.get(format!("{}/{page}", url.trim_end_matches('/')).parse().ok()?).await.ok()?;
-    let body = Limited::new(answer.into_body(), MONITOR_ANSWER_BYTES_MAX).collect().await.ok()?;
+    let response = client.get(format!("{}/{page}", url.trim_end_matches('/')).parse().ok()?).await.ok()?;
+    let body = Limited::new(response.into_body(), MONITOR_RESPONSE_BYTES_MAX).collect().await.ok()?;
     serde_json::from_slice(&body.to_bytes()).ok()
 }

@@ -38,16 +38,16 @@ pub struct NatsSettings {
 }
 
 impl NatsSettings {
-    pub(super) fn subject(&self, rest: &str) -> String {
-        format!("{}.{rest}", self.prefix)
+    pub(super) fn subject(&self, suffix: &str) -> String {
+        format!("{}.{suffix}", self.prefix)
     }
 
-    pub(super) fn stream(&self, rest: &str) -> String {
-        format!("{}_{rest}", self.prefix.to_ascii_uppercase())
+    pub(super) fn stream(&self, suffix: &str) -> String {
+        format!("{}_{suffix}", self.prefix.to_ascii_uppercase())
     }
 
     pub(super) fn hub_stream(&self, hub: &HubName) -> String {
-        self.stream(&format!("H_{}", token(hub)))
+        self.stream(&format!("H_{}", hub_token(hub)))
     }
 
     /// Returns the hub that a stream belongs to, or `None` if it is not a hub's stream.
@@ -56,29 +56,29 @@ impl NatsSettings {
     }
 }
 
-/// The reverse of [`token`].
+/// The reverse of [`hub_token`].
 pub(super) fn hub_of_token(token: &str) -> Option<HubName> {
-    let original = |c| PUNCTUATION.iter().find(|pair| pair.1 == c).map_or(c, |pair| pair.0);
-    HubName::new(&token.chars().map(original).collect::<String>()).ok()
+    let decode_char = |c| PUNCTUATION.iter().find(|pair| pair.1 == c).map_or(c, |pair| pair.0);
+    HubName::new(&token.chars().map(decode_char).collect::<String>()).ok()
 }
 
 /// Encodes a hub's name for use in a subject or a stream name.
-pub(super) fn token(hub: &HubName) -> String {
-    let replaced = |c| PUNCTUATION.iter().find(|pair| pair.0 == c).map_or(c, |pair| pair.1);
-    hub.as_str().chars().map(replaced).collect()
+pub(super) fn hub_token(hub: &HubName) -> String {
+    let encode_char = |c| PUNCTUATION.iter().find(|pair| pair.0 == c).map_or(c, |pair| pair.1);
+    hub.as_str().chars().map(encode_char).collect()
 }
 
 /// The store's timeouts. Tests override them, so that a slow machine does not change their outcome.
 #[derive(Clone, Copy)]
-pub(super) struct Patience {
+pub(super) struct Timeouts {
     /// The time to wait for a record batch's acknowledgement before resending it.
     pub resend: Duration,
     /// The total time for an operation and its retries. It exceeds a NATS election, which takes 4 to 9 s.
-    pub give_up: Duration,
+    pub operation: Duration,
 }
 
-impl Default for Patience {
+impl Default for Timeouts {
     fn default() -> Self {
-        Self { resend: Duration::from_secs(1), give_up: Duration::from_secs(15) }
+        Self { resend: Duration::from_secs(1), operation: Duration::from_secs(15) }
     }
 }

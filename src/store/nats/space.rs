@@ -21,7 +21,7 @@ use serde_json::Value;
 use tokio::time::timeout;
 
 use super::errors::{Result, definite, unreachable};
-use super::query::{monitor_page, query};
+use super::query::{fetch_monitor_page, query};
 use super::settings::NatsSettings;
 use crate::store::{StoreError, StoreErrorCause};
 
@@ -37,11 +37,11 @@ const MEASURE_DIVISOR: u64 = 32;
 /// The timeout of each request of a measurement.
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Writers wait this long for a measurement, so that a silent server does not stall them.
-const WRITER_WAIT: Duration = Duration::from_millis(500);
+const WRITER_TIMEOUT: Duration = Duration::from_millis(500);
 /// A measurement may not include writes up to this age. Servers exchange the usage of an account every 1.5 s.
 const REPORT_LAG: Duration = Duration::from_secs(2);
 /// A limit is forgotten when it could not be measured for this long.
-const FORGET_AFTER: Duration = Duration::from_secs(10);
+const LIMIT_EXPIRY: Duration = Duration::from_secs(10);
 /// Large writes that other gateways can't see yet count this many times, since those gateways may be doing
 /// the same.
 const CONCURRENT_GATEWAYS: u64 = 4;
@@ -60,21 +60,21 @@ pub(super) enum Priority {
 }
 
 /// One gateway's estimate of the free space in NATS.
-pub(super) struct Space {
+pub(super) struct SpaceTracker {
     client: Client,
     monitor_urls: Vec<String>,
     replicas: u8,
     state: Mutex<State>,
     /// Held by the writer that waits for a measurement. Other writers queue on this lock.
-    measuring: tokio::sync::Mutex<()>,
+    measure_lock: tokio::sync::Mutex<()>,
 }
 
 #[derive(Default)]
 struct State {
     limits: BTreeMap<Scope, Limit>,
-    in_flight: u64,
+    in_flight_bytes: u64,
     /// Bytes claimed since the last measurement began.
-    unmeasured: u64,
+    unmeasured_bytes: u64,
     /// Set when NATS rejects a write for lack of space, and cleared when a write succeeds.
     is_rejecting: bool,
 }
@@ -93,37 +93,37 @@ struct Usage {
 }
 
 struct Limit {
-    reported: Usage,
+    reported_usage: Usage,
     measured_at: Instant,
-    /// Stored bytes that `reported` may not include yet.
-    unreported: u64,
-    /// Bytes stored since `rotated_at`, and in the period before. They bound `unreported`, so that space
+    /// Stored bytes that `reported_usage` may not include yet.
+    unreported_bytes: u64,
+    /// Bytes stored since `rotated_at`, and in the period before. They bound `unreported_bytes`, so that space
     /// freed by trims becomes visible.
-    recent: [u64; 2],
+    recent_bytes: [u64; 2],
     rotated_at: Instant,
 }
 
 /// Space reserved for a write in flight. Dropping the claim releases it.
 pub(super) struct Claim<'a> {
-    space: &'a Space,
+    space: &'a SpaceTracker,
     bytes: u64,
 }
 
-impl Space {
+impl SpaceTracker {
     pub fn new(client: Client, settings: &NatsSettings) -> Self {
         let (monitor_urls, replicas) = (settings.monitor_urls.clone(), settings.replicas);
-        Self { client, monitor_urls, replicas, state: Mutex::default(), measuring: Default::default() }
+        Self { client, monitor_urls, replicas, state: Mutex::default(), measure_lock: Default::default() }
     }
 
-    /// Asks NATS for all limits. Answers that come after [`WRITER_WAIT`] are recorded in the background.
+    /// Asks NATS for all limits. Answers that come after [`WRITER_TIMEOUT`] are recorded in the background.
     pub async fn measure(self: &Arc<Self>) {
         let space = Arc::clone(self);
-        let _ = timeout(WRITER_WAIT, tokio::spawn(async move { space.measure_all().await })).await;
+        let _ = timeout(WRITER_TIMEOUT, tokio::spawn(async move { space.measure_all().await })).await;
     }
 
     /// Asks NATS for all limits, and waits for each answer or its timeout.
     pub async fn measure_all(&self) {
-        self.state.lock().unmeasured = 0;
+        self.state.lock().unmeasured_bytes = 0;
         let account = async {
             let Some(info) = query(&self.client, "$JS.API.INFO".to_owned(), MEASURE_TIMEOUT).await else {
                 return;
@@ -131,19 +131,21 @@ impl Space {
             self.record(Scope::Account, account_usage(&info, self.replicas));
         };
         let servers = self.monitor_urls.iter().map(|url| async move {
-            let Ok(Some(page)) = timeout(MEASURE_TIMEOUT, monitor_page(url, "jsz")).await else { return };
+            let Ok(Some(page)) = timeout(MEASURE_TIMEOUT, fetch_monitor_page(url, "jsz")).await else {
+                return;
+            };
             // Only the host and port, because a URL may hold a password.
             let address = url.rsplit(['@', '/']).find(|part| !part.is_empty()).unwrap_or_default();
             self.record(Scope::Server(address.to_owned()), server_usage(&page));
         });
         join(account, join_all(servers)).await;
-        self.state.lock().limits.retain(|_, limit| limit.measured_at.elapsed() < FORGET_AFTER);
+        self.state.lock().limits.retain(|_, limit| limit.measured_at.elapsed() < LIMIT_EXPIRY);
     }
 
-    /// Measures if this gateway has written much since the last measurement. Call it before a write.
+    /// Metrics if this gateway has written much since the last measurement. Call it before a write.
     pub async fn measure_if_due(self: &Arc<Self>) {
         while self.state.lock().is_measurement_due() {
-            let _turn = self.measuring.lock().await;
+            let _guard = self.measure_lock.lock().await;
             if self.state.lock().is_measurement_due() {
                 self.measure().await;
             }
@@ -153,13 +155,17 @@ impl Space {
     /// Fails with `Full` if a write of this kind and size must be refused.
     pub fn check(&self, priority: Priority, bytes: usize) -> Result<()> {
         let state = self.state.lock();
-        match state.limits.iter().find(|(_, limit)| !limit.admits(priority, bytes as u64, state.in_flight)) {
+        match state
+            .limits
+            .iter()
+            .find(|(_, limit)| !limit.admits(priority, bytes as u64, state.in_flight_bytes))
+        {
             Some((scope, limit)) => Err(definite(StoreErrorCause::Full(describe(scope, limit)))),
             None => Ok(()),
         }
     }
 
-    /// Claims space for a write until the result is dropped. Call [`Space::check`] first.
+    /// Claims space for a write until the result is dropped. Call [`SpaceTracker::check`] first.
     pub fn claim(&self, bytes: usize) -> Claim<'_> {
         let mut claim = Claim { space: self, bytes: 0 };
         claim.resize(bytes);
@@ -167,12 +173,13 @@ impl Space {
     }
 
     /// Counts a write, by any gateway, that NATS has stored.
-    pub fn note_stored(&self, priority: Priority, bytes: usize) {
+    pub fn record_stored(&self, priority: Priority, bytes: usize) {
         for (scope, limit) in &mut self.state.lock().limits {
             // Other gateways can't see checkpoint writes, and the usage of an account is reported late.
-            let is_hidden = priority == Priority::MessageCopy && *scope == Scope::Account;
+            let is_hidden_from_peers = priority == Priority::MessageCopy && *scope == Scope::Account;
             limit.add(
-                (bytes as u64 + MESSAGE_OVERHEAD_BYTES) * if is_hidden { CONCURRENT_GATEWAYS } else { 1 },
+                (bytes as u64 + MESSAGE_OVERHEAD_BYTES)
+                    * if is_hidden_from_peers { CONCURRENT_GATEWAYS } else { 1 },
             );
         }
     }
@@ -184,7 +191,7 @@ impl Space {
 
     /// Returns the smallest limit, or `u64::MAX` if none is known.
     pub fn capacity(&self) -> u64 {
-        self.state.lock().limits.values().map(|limit| limit.reported.capacity).min().unwrap_or(u64::MAX)
+        self.state.lock().limits.values().map(|limit| limit.reported_usage.capacity).min().unwrap_or(u64::MAX)
     }
 
     pub fn pressure(&self) -> StoragePressure {
@@ -199,27 +206,27 @@ impl Space {
 
     /// Returns true if the reserve is gone too, so that NATS itself rejects writes or stalls.
     pub fn is_exhausted(&self) -> bool {
-        self.exhaustion().is_some()
+        self.exhaustion_reason().is_some()
     }
 
     /// Replaces the reason of a timeout or a missing leader if a lack of space is the likely cause.
-    pub fn explain(&self, error: StoreError) -> StoreError {
-        match self.exhaustion().filter(|_| error.may_pass()) {
-            Some(what) => StoreError {
+    pub fn explain_error(&self, error: StoreError) -> StoreError {
+        match self.exhaustion_reason().filter(|_| error.is_transient()) {
+            Some(detail) => StoreError {
                 certainty: error.certainty,
-                ..unreachable(format!("its storage is full: {what}"))
+                ..unreachable(format!("its storage is full: {detail}"))
             },
             None => error,
         }
     }
 
-    fn exhaustion(&self) -> Option<String> {
+    fn exhaustion_reason(&self) -> Option<String> {
         if self.client.connection_state() != ConnectionState::Connected {
             return None;
         }
         let state = self.state.lock();
         let is_exhausted = |Usage { used, capacity }| used + EXHAUSTED_BYTES > capacity;
-        match state.limits.iter().find(|(_, limit)| is_exhausted(limit.reported)) {
+        match state.limits.iter().find(|(_, limit)| is_exhausted(limit.reported_usage)) {
             Some((scope, limit)) => Some(describe(scope, limit)),
             None => state.is_rejecting.then(|| "raise max_file_store, or the account's max_file".to_owned()),
         }
@@ -238,59 +245,59 @@ impl State {
     fn is_measurement_due(&self) -> bool {
         self.limits
             .values()
-            .any(|limit| self.unmeasured > limit.free().max(limit.reserve()) / MEASURE_DIVISOR)
+            .any(|limit| self.unmeasured_bytes > limit.free().max(limit.reserve()) / MEASURE_DIVISOR)
     }
 }
 
 impl Limit {
-    fn new(reported: Usage, now: Instant) -> Self {
-        Self { reported, measured_at: now, unreported: 0, recent: [0; 2], rotated_at: now }
+    fn new(reported_usage: Usage, now: Instant) -> Self {
+        Self { reported_usage, measured_at: now, unreported_bytes: 0, recent_bytes: [0; 2], rotated_at: now }
     }
 
     fn add(&mut self, bytes: u64) {
-        self.unreported += bytes;
-        self.recent[0] += bytes;
+        self.unreported_bytes += bytes;
+        self.recent_bytes[0] += bytes;
     }
 
     fn update(&mut self, usage: Usage, now: Instant) {
         if now >= self.rotated_at + REPORT_LAG {
-            (self.recent, self.rotated_at) = ([0, self.recent[0]], now);
+            (self.recent_bytes, self.rotated_at) = ([0, self.recent_bytes[0]], now);
         }
-        self.unreported = self.used().saturating_sub(usage.used).min(self.recent.iter().sum());
-        (self.reported, self.measured_at) = (usage, now);
+        self.unreported_bytes = self.used().saturating_sub(usage.used).min(self.recent_bytes.iter().sum());
+        (self.reported_usage, self.measured_at) = (usage, now);
     }
 
     fn used(&self) -> u64 {
-        self.reported.used.saturating_add(self.unreported)
+        self.reported_usage.used.saturating_add(self.unreported_bytes)
     }
 
     fn free(&self) -> u64 {
-        self.reported.capacity.saturating_sub(self.used())
+        self.reported_usage.capacity.saturating_sub(self.used())
     }
 
     fn reserve(&self) -> u64 {
-        RESERVE_BYTES_MAX.min(self.reported.capacity / 3)
+        RESERVE_BYTES_MAX.min(self.reported_usage.capacity / 3)
     }
 
-    fn admits(&self, priority: Priority, bytes: u64, in_flight: u64) -> bool {
+    fn admits(&self, priority: Priority, bytes: u64, in_flight_bytes: u64) -> bool {
         let reserve = self.reserve();
-        let needed = match priority {
+        let required_bytes = match priority {
             // A publish may extend into the reserve, so that all gateways then find the store full, including
             // the one that trims.
-            Priority::Publish => CONCURRENT_GATEWAYS * in_flight + reserve.max(bytes + reserve / 2),
-            Priority::MessageCopy => CONCURRENT_GATEWAYS * in_flight + bytes + reserve / 2,
-            Priority::Session => in_flight + bytes + reserve / 4,
-            Priority::Checkpoint => in_flight + bytes + reserve / 8,
+            Priority::Publish => CONCURRENT_GATEWAYS * in_flight_bytes + reserve.max(bytes + reserve / 2),
+            Priority::MessageCopy => CONCURRENT_GATEWAYS * in_flight_bytes + bytes + reserve / 2,
+            Priority::Session => in_flight_bytes + bytes + reserve / 4,
+            Priority::Checkpoint => in_flight_bytes + bytes + reserve / 8,
         };
-        self.free() >= needed
+        self.free() >= required_bytes
     }
 }
 
 impl Claim<'_> {
     pub fn resize(&mut self, bytes: usize) {
         let (mut state, bytes) = (self.space.state.lock(), bytes as u64);
-        state.unmeasured += bytes.saturating_sub(self.bytes);
-        state.in_flight = state.in_flight - self.bytes + bytes;
+        state.unmeasured_bytes += bytes.saturating_sub(self.bytes);
+        state.in_flight_bytes = state.in_flight_bytes - self.bytes + bytes;
         self.bytes = bytes;
     }
 }
@@ -302,13 +309,13 @@ impl Drop for Claim<'_> {
 }
 
 fn describe(scope: &Scope, limit: &Limit) -> String {
-    let percent = limit.used().saturating_mul(100) / limit.reported.capacity.max(1);
+    let percent = limit.used().saturating_mul(100) / limit.reported_usage.capacity.max(1);
     let (owner, setting) = match scope {
         Scope::Account => ("the NATS account".to_owned(), "max_file"),
         Scope::Server(address) => (format!("the NATS server at {address}"), "max_file_store"),
     };
-    let rest = if percent < 100 { ", and the rest is reserved" } else { "" };
-    format!("{owner} has used {percent} % of its {setting}{rest}: raise that limit if this lasts")
+    let reserve_note = if percent < 100 { ", and the rest is reserved" } else { "" };
+    format!("{owner} has used {percent} % of its {setting}{reserve_note}: raise that limit if this lasts")
 }
 
 /// Reads an answer of `$JS.API.INFO`. Usage counts all replicas. A tier's limit is for one replica, a plain
@@ -352,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn each_kind_of_write_stops_at_its_depth_of_the_reserve() {
+    fn each_priority_may_use_only_its_share_of_the_reserve() {
         for (capacity, reserve) in [(2_400, 800), (1 << 40, RESERVE_BYTES_MAX)] {
             let with_free = |free| Limit::new(Usage { used: capacity - free, capacity }, Instant::now());
             for (write, free) in [
@@ -370,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn a_late_report_hides_no_write_and_a_trim_shows() {
+    fn usage_includes_unreported_writes_and_drops_after_a_trim() {
         let (usage, start) = (|used| Usage { used, capacity: 1_000 }, Instant::now());
         let mut limit = Limit::new(usage(100), start);
         limit.add(300);

@@ -14,90 +14,97 @@ use tokio::time::sleep;
 
 use super::connection::RETRY_PAUSE;
 use super::errors::Result;
-use super::feed::Feed;
-use super::group::{Continuity, Group, offset_of, sequence_of};
-use super::stream::Stored;
-use crate::store::{Portion, StoreErrorCause, Tail};
+use super::fetcher::Fetcher;
+use super::record_batch::{ContinuityChecker, RecordBatch, offset_of, sequence_of};
+use super::stream::StoredMessage;
+use crate::store::{RecordPage, StoreErrorCause, Tail};
 
 /// The number of records at which a tail stops adding record batches to the item that it yields.
-const PORTION_RECORDS: usize = 1024;
+const PAGE_RECORDS: usize = 1024;
 
 /// Streams the records from `from` on, until the log is closed.
-pub(super) fn tail(feed: Arc<Feed>, from: Offset) -> Tail {
-    let first = sequence_of(from);
+pub(super) fn tail(fetcher: Arc<Fetcher>, from: Offset) -> Tail {
+    let first_sequence = sequence_of(from);
     let reader = Reader {
-        next: feed.cursor(first),
-        feed,
+        next_sequence: fetcher.register_cursor(first_sequence),
+        fetcher,
         from,
         // A record batch that begins before `from` is not checked, because an earlier reader has done that.
-        continuity: Continuity::since(first + u64::from(offset_of(first) < from)),
-        read: VecDeque::new(),
+        continuity: ContinuityChecker::starting_at(
+            first_sequence + u64::from(offset_of(first_sequence) < from),
+        ),
+        unread_messages: VecDeque::new(),
     };
     try_unfold(reader, |mut reader| async move {
-        match reader.portion().await {
+        match reader.next_page().await {
             Err(error) if error.cause == StoreErrorCause::Closed => Ok(None),
-            portion => Ok(Some((portion?, reader))),
+            page => Ok(Some((page?, reader))),
         }
     })
     .boxed()
 }
 
 struct Reader {
-    feed: Arc<Feed>,
+    fetcher: Arc<Fetcher>,
     from: Offset,
-    next: Arc<AtomicU64>,
-    continuity: Continuity,
+    next_sequence: Arc<AtomicU64>,
+    continuity: ContinuityChecker,
     /// The unprocessed messages of the last read from the stream.
-    read: VecDeque<Stored>,
+    unread_messages: VecDeque<StoredMessage>,
 }
 
 impl Reader {
-    async fn portion(&mut self) -> Result<Portion> {
-        let mut portion = Vec::new();
-        while portion.len() < PORTION_RECORDS {
-            match self.at_hand()? {
-                Some(group) => {
-                    let stream = &self.feed.source.stream.name;
-                    if offset_of(group.sequence) >= self.from
-                        && let Err(loss) = self.continuity.check(stream, group.sequence, group.header)
+    async fn next_page(&mut self) -> Result<RecordPage> {
+        let mut page = Vec::new();
+        while page.len() < PAGE_RECORDS {
+            match self.next_buffered_batch()? {
+                Some(batch) => {
+                    let stream = &self.fetcher.source.stream.name;
+                    if offset_of(batch.sequence) >= self.from
+                        && let Err(loss) = self.continuity.check(stream, batch.sequence, batch.header)
                     {
-                        self.feed.report_loss(loss);
-                        return self.feed.until(|_| None).await;
+                        self.fetcher.report_loss(loss);
+                        return self.fetcher.wait_for(|_| None).await;
                     }
-                    group.copy_to(&mut portion, self.from);
-                    self.next.store(group.sequence + 1, Ordering::Relaxed);
+                    batch.copy_to(&mut page, self.from);
+                    self.next_sequence.store(batch.sequence + 1, Ordering::Relaxed);
                 }
-                None if portion.is_empty() => self.wait().await?,
+                None if page.is_empty() => self.wait_for_batch().await?,
                 None => break,
             }
         }
-        Ok(portion)
+        Ok(page)
     }
 
     /// Returns the next record batch, if it is in memory.
-    fn at_hand(&mut self) -> Result<Option<Group>> {
-        match self.read.pop_front() {
-            Some(stored) => Group::decode(&self.feed.source.stream.name, &stored).map(Some),
-            None => Ok(self.feed.state.lock().kept(self.next.load(Ordering::Relaxed)).cloned()),
+    fn next_buffered_batch(&mut self) -> Result<Option<RecordBatch>> {
+        match self.unread_messages.pop_front() {
+            Some(message) => RecordBatch::decode(&self.fetcher.source.stream.name, &message).map(Some),
+            None => Ok(self
+                .fetcher
+                .state
+                .lock()
+                .buffered_batch(self.next_sequence.load(Ordering::Relaxed))
+                .cloned()),
         }
     }
 
     /// Waits until the next record batch is stored. Tries once to read it if the fetcher has not buffered it.
-    async fn wait(&mut self) -> Result<()> {
-        let next = self.next.load(Ordering::Relaxed);
-        let is_kept = self.feed.until(|state| match state.kept(next) {
+    async fn wait_for_batch(&mut self) -> Result<()> {
+        let next_sequence = self.next_sequence.load(Ordering::Relaxed);
+        let is_buffered = self.fetcher.wait_for(|state| match state.buffered_batch(next_sequence) {
             Some(_) => Some(true),
-            None => (state.last >= next && state.failure.is_none()).then_some(false),
+            None => (state.last_sequence >= next_sequence && state.failure.is_none()).then_some(false),
         });
-        if !is_kept.await? {
-            match self.feed.source.read(next).await {
-                Err(error) if error.may_pass() => sleep(RETRY_PAUSE).await,
-                read => self.read = read?.into(),
+        if !is_buffered.await? {
+            match self.fetcher.source.read(next_sequence).await {
+                Err(error) if error.is_transient() => sleep(RETRY_PAUSE).await,
+                result => self.unread_messages = result?.into(),
             }
             // Drop messages beyond the fetcher's position, because only the fetcher verifies that the history
             // is unchanged.
-            let last = self.feed.state.lock().last;
-            self.read.retain(|stored| stored.sequence <= last);
+            let last_sequence = self.fetcher.state.lock().last_sequence;
+            self.unread_messages.retain(|message| message.sequence <= last_sequence);
         }
         Ok(())
     }

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 
 use crate::event::Event;
 use crate::findings::Findings;
-use crate::history::{Name, Place};
+use crate::history::{Name, Position};
 
 /// Per recorder and awaited signal: how many events of each recorder are known to lie before (a vector clock that
 /// changes only at awaited signals).
@@ -36,7 +36,7 @@ impl Causality {
         for walker in walkers {
             if (walker.next as usize) < findings.history.events(walker.recorder).len() {
                 findings.malformed(
-                    walker.place(),
+                    walker.position(),
                     "awaits a signal that nobody gives, or that waits for this line",
                 );
             }
@@ -45,7 +45,7 @@ impl Causality {
     }
 
     /// Whether `earlier` is known to have happened before `later`.
-    pub(crate) fn before(&self, earlier: Place, later: Place) -> bool {
+    pub(crate) fn happened_before(&self, earlier: Position, later: Position) -> bool {
         if earlier.recorder == later.recorder {
             return earlier.index < later.index;
         }
@@ -77,7 +77,7 @@ impl Walker {
                     let mut before = self.before.clone();
                     before[self.recorder as usize] = self.next;
                     if signalled.insert(signal.name, before).is_some() {
-                        findings.malformed(self.place(), "this signal was given before");
+                        findings.malformed(self.position(), "this signal was given before");
                     }
                 }
                 Event::Awaited(signal) => {
@@ -94,7 +94,7 @@ impl Walker {
         self.next > start
     }
 
-    fn place(&self) -> Place {
-        Place { recorder: self.recorder, index: self.next }
+    fn position(&self) -> Position {
+        Position { recorder: self.recorder, index: self.next }
     }
 }

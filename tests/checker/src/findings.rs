@@ -1,6 +1,6 @@
 //! Collects what the judges find, within bounds.
 
-use crate::history::{History, Place};
+use crate::history::{History, Position};
 use crate::statistics::Statistics;
 use crate::verdict::{Evidence, KEPT_PER_KIND_MAX, Malformed, Verdict, Violation, ViolationKind};
 
@@ -19,7 +19,7 @@ impl<'a> Findings<'a> {
     pub(crate) fn violation(
         &mut self,
         kind: ViolationKind,
-        evidence: impl IntoIterator<Item = Place>,
+        evidence: impl IntoIterator<Item = Position>,
         message: impl FnOnce(&History) -> String,
     ) {
         let count = self.verdict.violation_counts.entry(kind).or_default();
@@ -30,7 +30,7 @@ impl<'a> Findings<'a> {
         }
     }
 
-    pub(crate) fn malformed(&mut self, at: Place, message: &str) {
+    pub(crate) fn malformed(&mut self, at: Position, message: &str) {
         self.verdict.malformed_count += 1;
         if self.verdict.malformed_count <= KEPT_PER_KIND_MAX as u64 {
             let at = self.quote(at);
@@ -42,7 +42,7 @@ impl<'a> Findings<'a> {
         Verdict { statistics: self.statistics, ..self.verdict }
     }
 
-    fn quote(&self, at: Place) -> Evidence {
+    fn quote(&self, at: Position) -> Evidence {
         let (recorder, line, event) = self.history.quote(at);
         Evidence { recorder, line, event }
     }

@@ -109,7 +109,7 @@ impl History {
     pub fn write(&self, recorder: RecorderId, mut output: impl Write) -> io::Result<()> {
         let events = self.recorders.get(recorder.0 as usize).map_or(&[][..], |r| &r.events);
         for event in events {
-            serde_json::to_writer(&mut output, &self.spell(event))?;
+            serde_json::to_writer(&mut output, &self.resolve_names(event))?;
             output.write_all(b"\n")?;
         }
         Ok(())
@@ -153,13 +153,13 @@ impl History {
     }
 
     /// An event as a recorder would write it, and where it stands: recorder and line.
-    pub(crate) fn quote(&self, at: Place) -> (String, u32, Event) {
+    pub(crate) fn quote(&self, at: Position) -> (String, u32, Event) {
         let recorder = &self.recorders[at.recorder as usize];
         let index = at.index as usize;
-        (recorder.name.clone(), recorder.lines[index], self.spell(&recorder.events[index]))
+        (recorder.name.clone(), recorder.lines[index], self.resolve_names(&recorder.events[index]))
     }
 
-    fn spell(&self, event: &Event<Name>) -> Event {
+    fn resolve_names(&self, event: &Event<Name>) -> Event {
         event.map(&mut |name| self.text(*name).to_string())
     }
 
@@ -178,7 +178,7 @@ pub(crate) struct Name(pub(crate) u32);
 
 /// One event of a [`History`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct Place {
+pub(crate) struct Position {
     pub(crate) recorder: u32,
     pub(crate) index: u32,
 }
@@ -193,18 +193,18 @@ struct Recorder {
 #[derive(Clone, Default)]
 struct Names {
     texts: Vec<Arc<str>>,
-    known: HashMap<Arc<str>, Name>,
+    by_text: HashMap<Arc<str>, Name>,
 }
 
 impl Names {
     fn intern(&mut self, text: &str) -> Name {
-        if let Some(name) = self.known.get(text) {
+        if let Some(name) = self.by_text.get(text) {
             return *name;
         }
         let name = Name(self.texts.len() as u32);
         let text: Arc<str> = text.into();
         self.texts.push(text.clone());
-        self.known.insert(text, name);
+        self.by_text.insert(text, name);
         name
     }
 }

@@ -3,10 +3,10 @@
 
 use std::collections::{HashMap, HashSet};
 
-use crate::acks::{AckId, Answer};
+use crate::acks::{AckIdState, AckOutcome};
 use crate::event::{Acked, Event, Membership, Opened, Publish, Quiesced, UserEvent};
 use crate::findings::Findings;
-use crate::history::{Name, Place};
+use crate::history::{Name, Position};
 use crate::session::Session;
 use crate::verdict::ViolationKind;
 
@@ -19,13 +19,13 @@ pub(crate) struct Ledger {
     pub(crate) requests: Vec<Request>,
     /// Per connection name: its session.
     session_of: Vec<u32>,
-    /// Per message name: the last of its requests, chained by [`Request::same_message`].
+    /// Per message name: the last of its requests, chained by [`Request::next_with_message`].
     last_request_of: Vec<u32>,
     /// Per recorder: its first `quiesced`, or [`NONE`].
     first_quiesced: Vec<u32>,
     /// Messages that event handlers gave back.
     pub(crate) replies: HashSet<Name>,
-    ack_ids: Vec<AckId>,
+    ack_ids: Vec<AckIdState>,
     ack_id_of: HashMap<(u32, u64), u32>,
     hubs: HashMap<String, u32>,
     streams: HashMap<(u32, Name, Option<Name>), u32>,
@@ -36,31 +36,31 @@ pub(crate) struct Request {
     pub(crate) session: u32,
     pub(crate) content: Content,
     /// The first try that can have been executed.
-    pub(crate) lo: u32,
+    pub(crate) first_try: u32,
     /// The last try that can have been executed.
-    pub(crate) hi: u32,
+    pub(crate) last_try: u32,
     /// The ack that says that it was executed.
     pub(crate) acked: Option<u32>,
     /// Whether that ack said success, and it and all tries belong to one socket.
     pub(crate) acked_on_one_socket: bool,
     /// The first delivery of its message, if no other request has the same.
-    pub(crate) delivered: Option<Place>,
+    pub(crate) delivered: Option<Position>,
     /// Whether it can't have been executed.
     pub(crate) refused: bool,
     /// The publisher's ordered stream that it belongs to.
     pub(crate) stream: u32,
     /// Another request with the same message, or [`NONE`].
-    pub(crate) same_message: u32,
+    pub(crate) next_with_message: u32,
     pub(crate) at_ms: Option<u64>,
     /// The socket of the first try.
     pub(crate) socket: Option<u32>,
     /// What else belongs to its ack id, or [`NONE`].
     pub(crate) ack_id: u32,
-    same_ack_id: u32,
+    next_with_ack_id: u32,
     pub(crate) attempts: u32,
     /// Whether this pass has met a delivery of its message. In another recorder than the publisher's that happens before
     /// the first try or after the last, and so dates none.
-    delivered_by_now: bool,
+    is_delivery_seen: bool,
 }
 
 /// What a request asks for; the same content under the same ack id is a resend.
@@ -98,10 +98,10 @@ impl Ledger {
         };
         for recorder in 0..findings.history.recorder_count() {
             for (index, event) in (0..).zip(findings.history.events(recorder)) {
-                ledger.take(findings, Place { recorder, index }, event);
+                ledger.apply(findings, Position { recorder, index }, event);
             }
         }
-        ledger.learn_from_deliveries(findings);
+        ledger.infer_execution_from_deliveries(findings);
         ledger.rule_out_refused();
         findings.statistics.requests = ledger.requests.len() as u64;
         let count = |f: fn(&Session) -> bool| ledger.sessions.iter().filter(|s| f(s)).count() as u64;
@@ -111,7 +111,7 @@ impl Ledger {
     }
 
     /// The session of an event's connection, if this recorder opened it before.
-    pub(crate) fn session(&self, at: Place, connection: Name) -> Option<u32> {
+    pub(crate) fn session(&self, at: Position, connection: Name) -> Option<u32> {
         let id = self.session_of[connection.0 as usize];
         let session = self.sessions.get(id as usize)?;
         (session.recorder == at.recorder && session.opened < at.index).then_some(id)
@@ -127,19 +127,19 @@ impl Ledger {
     pub(crate) fn requests_of(&self, message: Name) -> impl Iterator<Item = u32> + '_ {
         let some = |id: u32| (id != NONE).then_some(id);
         std::iter::successors(some(self.last_request_of[message.0 as usize]), move |id| {
-            some(self.requests[*id as usize].same_message)
+            some(self.requests[*id as usize].next_with_message)
         })
     }
 
     /// The request that published a message, if there is exactly one.
     pub(crate) fn only_request_of(&self, message: Name) -> Option<u32> {
         let id = self.last_request_of[message.0 as usize];
-        (self.requests.get(id as usize)?.same_message == NONE).then_some(id)
+        (self.requests.get(id as usize)?.next_with_message == NONE).then_some(id)
     }
 
     /// Where an index of a session's recorder lies.
-    pub(crate) fn place(&self, session: u32, index: u32) -> Place {
-        Place { recorder: self.sessions[session as usize].recorder, index }
+    pub(crate) fn position(&self, session: u32, index: u32) -> Position {
+        Position { recorder: self.sessions[session as usize].recorder, index }
     }
 
     /// A recorder's first `quiesced`, or a larger index than any.
@@ -152,7 +152,7 @@ impl Ledger {
         self.streams.len()
     }
 
-    fn take(&mut self, findings: &mut Findings<'_>, at: Place, event: &Event<Name>) {
+    fn apply(&mut self, findings: &mut Findings<'_>, at: Position, event: &Event<Name>) {
         let counts = &mut findings.statistics;
         counts.events += 1;
         let (counter, connection) = match event {
@@ -195,7 +195,7 @@ impl Ledger {
             Event::Leave(e) => self.membership(findings, at, id, Action::Leave, e),
             Event::Publish(e) => self.publish(findings, at, id, e),
             Event::UserEvent(e) => self.user_event(findings, at, id, e),
-            Event::Acked(e) => self.acked(findings, at, id, e),
+            Event::Acked(e) => self.on_acked(findings, at, id, e),
             Event::Received(e) => {
                 session.sequence_id_seen = session.sequence_id_seen.max(e.sequence_id.unwrap_or(0));
                 if !session.observes_sockets {
@@ -207,8 +207,8 @@ impl Ledger {
                 session.delivered.push(at.index);
                 let mut request = self.last_request_of[e.message.0 as usize];
                 while let Some(r) = self.requests.get_mut(request as usize) {
-                    r.delivered_by_now = true;
-                    request = r.same_message;
+                    r.is_delivery_seen = true;
+                    request = r.next_with_message;
                 }
             }
             Event::SequenceAck(e) => session.acks_ahead |= e.sequence_id > session.sequence_id_seen,
@@ -223,7 +223,7 @@ impl Ledger {
         }
     }
 
-    fn open(&mut self, findings: &mut Findings<'_>, at: Place, e: &Opened<Name>) {
+    fn open(&mut self, findings: &mut Findings<'_>, at: Position, e: &Opened<Name>) {
         findings.statistics.opened += 1;
         let slot = &mut self.session_of[e.connection.0 as usize];
         if *slot != NONE {
@@ -235,7 +235,7 @@ impl Ledger {
         self.sessions.push(Session::new(at, hub, e));
     }
 
-    fn quiesce(&mut self, findings: &mut Findings<'_>, at: Place, e: &Quiesced<Name>) {
+    fn quiesce(&mut self, findings: &mut Findings<'_>, at: Position, e: &Quiesced<Name>) {
         findings.statistics.quiesced += 1;
         let first = &mut self.first_quiesced[at.recorder as usize];
         *first = at.index.min(*first);
@@ -262,40 +262,40 @@ impl Ledger {
     fn membership(
         &mut self,
         findings: &mut Findings<'_>,
-        at: Place,
+        at: Position,
         session: u32,
         action: Action,
         e: &Membership<Name>,
     ) {
         let content = Content { action, group: e.group, no_echo: false, ttl_seconds: 0 };
-        self.attempt(findings, at, session, e.ack_id, content);
+        self.record_attempt(findings, at, session, e.ack_id, content);
     }
 
-    fn publish(&mut self, findings: &mut Findings<'_>, at: Place, session: u32, e: &Publish<Name>) {
+    fn publish(&mut self, findings: &mut Findings<'_>, at: Position, session: u32, e: &Publish<Name>) {
         let ttl_seconds = e.ttl_seconds.unwrap_or(0);
         let content =
             Content { action: Action::Publish(e.message), group: e.group, no_echo: e.no_echo, ttl_seconds };
-        let Some(id) = self.attempt(findings, at, session, e.ack_id, content) else { return };
+        let Some(id) = self.record_attempt(findings, at, session, e.ack_id, content) else { return };
         let streams = self.streams.len() as u32;
         let request = &mut self.requests[id as usize];
         request.at_ms = e.at_ms;
         request.stream = *self.streams.entry((session, e.group, e.lane)).or_insert(streams);
-        request.same_message = std::mem::replace(&mut self.last_request_of[e.message.0 as usize], id);
+        request.next_with_message = std::mem::replace(&mut self.last_request_of[e.message.0 as usize], id);
     }
 
-    fn user_event(&mut self, findings: &mut Findings<'_>, at: Place, session: u32, e: &UserEvent<Name>) {
+    fn user_event(&mut self, findings: &mut Findings<'_>, at: Position, session: u32, e: &UserEvent<Name>) {
         let action = Action::Event(e.message);
         let content = Content { action, group: e.message, no_echo: false, ttl_seconds: 0 };
-        let Some(id) = self.attempt(findings, at, session, e.ack_id, content) else { return };
-        self.requests[id as usize].same_message =
+        let Some(id) = self.record_attempt(findings, at, session, e.ack_id, content) else { return };
+        self.requests[id as usize].next_with_message =
             std::mem::replace(&mut self.last_request_of[e.message.0 as usize], id);
     }
 
     /// Notes a try, and returns the request if it is a new one.
-    fn attempt(
+    fn record_attempt(
         &mut self,
         findings: &mut Findings<'_>,
-        at: Place,
+        at: Position,
         session: u32,
         ack_id: Option<u64>,
         content: Content,
@@ -306,20 +306,20 @@ impl Ledger {
         let mut request = Request {
             session,
             content,
-            lo: at.index,
-            hi: at.index,
+            first_try: at.index,
+            last_try: at.index,
             acked: None,
             acked_on_one_socket: false,
             delivered: None,
             refused: false,
             stream: NONE,
-            same_message: NONE,
+            next_with_message: NONE,
             at_ms: None,
             socket,
             ack_id: NONE,
-            same_ack_id: NONE,
+            next_with_ack_id: NONE,
             attempts: 1,
-            delivered_by_now: false,
+            is_delivery_seen: false,
         };
         let Some(number) = ack_id else {
             self.requests.push(request);
@@ -328,55 +328,55 @@ impl Ledger {
         let slots = self.ack_ids.len() as u32;
         let slot_id = *self.ack_id_of.entry((session, number)).or_insert(slots);
         if slot_id == slots {
-            self.ack_ids.push(AckId::new(new, socket));
+            self.ack_ids.push(AckIdState::new(new, socket));
         }
         let slot = &mut self.ack_ids[slot_id as usize];
         if slot.socket != socket {
             slot.socket = None;
         }
         if state.observes_sockets && state.attached {
-            slot.tried_on(state.socket);
-            state.ask(slot_id, number, at.index, slot.socket.is_some());
+            slot.record_attempt(state.socket);
+            state.record_attempt(slot_id, number, at.index, slot.socket.is_some());
         }
         let all_refused = slot.all_refused();
         slot.attempts += 1;
-        let mut known = slot.first;
+        let mut known = slot.first_request;
         let mut last = NONE;
         while let Some(r) = self.requests.get_mut(known as usize) {
             if r.content == content {
                 findings.statistics.resends += 1;
                 r.attempts += 1;
                 if all_refused {
-                    r.lo = at.index;
+                    r.first_try = at.index;
                 }
-                if r.acked.is_none() && !r.delivered_by_now {
-                    r.hi = at.index;
+                if r.acked.is_none() && !r.is_delivery_seen {
+                    r.last_try = at.index;
                 }
                 return None;
             }
             last = known;
-            known = r.same_ack_id;
+            known = r.next_with_ack_id;
         }
         if let Some(r) = self.requests.get_mut(last as usize) {
-            r.same_ack_id = new;
+            r.next_with_ack_id = new;
         }
-        slot.contents += 1;
+        slot.distinct_requests += 1;
         request.ack_id = slot_id;
         self.requests.push(request);
         Some(new)
     }
 
-    fn acked(&mut self, findings: &mut Findings<'_>, at: Place, session: u32, e: &Acked<Name>) {
+    fn on_acked(&mut self, findings: &mut Findings<'_>, at: Position, session: u32, e: &Acked<Name>) {
         let error = e.error.map(|name| findings.history.text(name));
         let counts = &mut findings.statistics;
         let (counter, answer) = match (e.success, error) {
-            (true, None) => (&mut counts.acked_success, Answer::Success),
-            (false, Some("Duplicate")) => (&mut counts.acked_duplicate, Answer::Duplicate),
-            (false, Some("PayloadMismatch")) => (&mut counts.acked_mismatch, Answer::Mismatch),
+            (true, None) => (&mut counts.acked_success, AckOutcome::Success),
+            (false, Some("Duplicate")) => (&mut counts.acked_duplicate, AckOutcome::Duplicate),
+            (false, Some("PayloadMismatch")) => (&mut counts.acked_mismatch, AckOutcome::Mismatch),
             (false, Some(name)) if e.definite.unwrap_or(name == "Forbidden") => {
-                (&mut counts.acked_error, Answer::Refused)
+                (&mut counts.acked_error, AckOutcome::Refused)
             }
-            (false, Some(_)) => (&mut counts.acked_error, Answer::Uncertain),
+            (false, Some(_)) => (&mut counts.acked_error, AckOutcome::Uncertain),
             (true, Some(_)) | (false, None) => {
                 return findings.malformed(at, "an ack has either success or the name of an error");
             }
@@ -388,47 +388,49 @@ impl Ledger {
             });
         };
         let slot = &mut self.ack_ids[slot_id as usize];
-        findings.statistics.mismatches_judged += u64::from(slot.contents > 1);
+        findings.statistics.mismatches_judged += u64::from(slot.distinct_requests > 1);
         let state = &mut self.sessions[session as usize];
         if state.attached {
-            slot.answered();
+            slot.record_ack();
         }
         let one_socket = state.attached && slot.socket == Some(state.socket);
         if state.observes_sockets && one_socket {
-            state.judge_ack_order(findings, at, e.ack_id);
+            state.check_ack_order(findings, at, e.ack_id);
         }
         let tries_max = match slot.executed {
             Some(request) => self.requests[request as usize].attempts,
             None => {
                 let next = |id: &u32| {
-                    let next = self.requests[*id as usize].same_ack_id;
+                    let next = self.requests[*id as usize].next_with_ack_id;
                     (next != NONE).then_some(next)
                 };
-                let all = std::iter::successors(Some(slot.first), next);
+                let all = std::iter::successors(Some(slot.first_request), next);
                 all.map(|id| self.requests[id as usize].attempts).max().unwrap_or(0)
             }
         };
         if let Some(kind) = slot.answer(answer, tries_max) {
-            let first = self.ack_ids[slot_id as usize].first;
-            let tried = self.place(session, self.requests[first as usize].lo);
+            let first = self.ack_ids[slot_id as usize].first_request;
+            let tried = self.position(session, self.requests[first as usize].first_try);
             return findings.violation(kind, [tried, at], |history| {
-                let (attempts, contents) =
-                    (self.ack_ids[slot_id as usize].attempts, self.ack_ids[slot_id as usize].contents);
+                let (attempts, contents) = (
+                    self.ack_ids[slot_id as usize].attempts,
+                    self.ack_ids[slot_id as usize].distinct_requests,
+                );
                 let connection = history.text(e.connection);
                 format!("{connection}, ack id {}: {attempts} tries of {contents} requests", e.ack_id)
             });
         }
-        if matches!(answer, Answer::Success | Answer::Duplicate)
+        if matches!(answer, AckOutcome::Success | AckOutcome::Duplicate)
             && let Some(request) = slot.executed
         {
             let request = &mut self.requests[request as usize];
             request.acked.get_or_insert(at.index);
-            request.acked_on_one_socket |= answer == Answer::Success && one_socket;
+            request.acked_on_one_socket |= answer == AckOutcome::Success && one_socket;
         }
     }
 
     /// A delivery shows that a request was executed, where only one can have caused it.
-    fn learn_from_deliveries(&mut self, findings: &Findings<'_>) {
+    fn infer_execution_from_deliveries(&mut self, findings: &Findings<'_>) {
         for session in &self.sessions {
             let events = findings.history.events(session.recorder);
             for index in &session.delivered {
@@ -436,8 +438,9 @@ impl Ledger {
                 let id = self.last_request_of[e.message.0 as usize];
                 let Some(request) = self.requests.get_mut(id as usize) else { continue };
                 let hub = self.sessions[request.session as usize].hub;
-                if request.same_message == NONE && request.content.group == e.group && hub == session.hub {
-                    request.delivered.get_or_insert(Place { recorder: session.recorder, index: *index });
+                if request.next_with_message == NONE && request.content.group == e.group && hub == session.hub
+                {
+                    request.delivered.get_or_insert(Position { recorder: session.recorder, index: *index });
                 }
             }
         }

@@ -154,8 +154,8 @@ mod acks;
 mod causality;
 mod deliveries;
 mod event;
-mod events;
 mod findings;
+mod handlers;
 mod history;
 mod ledger;
 mod membership;
@@ -178,8 +178,8 @@ pub fn check(history: &History) -> Verdict {
     let mut findings = findings::Findings::new(history);
     let causality = causality::Causality::new(&mut findings);
     let ledger = ledger::Ledger::new(&mut findings);
-    sequence::judge(&mut findings, &ledger);
-    deliveries::judge(&mut findings, &ledger, &causality);
-    events::judge(&mut findings, &ledger, &causality);
+    sequence::check(&mut findings, &ledger);
+    deliveries::check(&mut findings, &ledger, &causality);
+    handlers::check(&mut findings, &ledger, &causality);
     findings.into_verdict()
 }

@@ -8,7 +8,7 @@ use crate::ledger::{Action, Ledger};
 
 /// All sessions' memberships.
 pub(crate) struct Memberships {
-    of: HashMap<(u32, Name), Membership>,
+    by_session_and_group: HashMap<(u32, Name), Membership>,
     /// Per session: its groups in the order in which they first occur.
     groups: Vec<Vec<Name>>,
 }
@@ -35,38 +35,40 @@ pub(crate) struct Span {
 /// A join or a leave: the first and the last try that may have been executed, and the ack.
 #[derive(Clone, Copy)]
 struct Change {
-    lo: u32,
-    hi: u32,
+    first_try: u32,
+    last_try: u32,
     acked: Option<u32>,
 }
 
 impl Memberships {
     pub(crate) fn new(ledger: &Ledger) -> Self {
-        let mut all = Self { of: HashMap::new(), groups: vec![Vec::new(); ledger.sessions.len()] };
+        let mut all =
+            Self { by_session_and_group: HashMap::new(), groups: vec![Vec::new(); ledger.sessions.len()] };
         for (id, session) in (0..).zip(&ledger.sessions) {
             for group in &session.initial_groups {
                 let at = session.opened;
                 let membership = all.entry(id, *group);
                 membership.initial = true;
-                membership.joins.push(Change { lo: at, hi: at, acked: Some(at) });
+                membership.joins.push(Change { first_try: at, last_try: at, acked: Some(at) });
             }
         }
         for request in ledger.requests.iter().filter(|request| !request.refused) {
-            let change = Change { lo: request.lo, hi: request.hi, acked: request.acked };
+            let change =
+                Change { first_try: request.first_try, last_try: request.last_try, acked: request.acked };
             match request.content.action {
                 Action::Join => all.entry(request.session, request.content.group).joins.push(change),
                 Action::Leave => all.entry(request.session, request.content.group).leaves.push(change),
                 Action::Publish(_) | Action::Event(_) => {}
             }
         }
-        for membership in all.of.values_mut() {
-            membership.settle();
+        for membership in all.by_session_and_group.values_mut() {
+            membership.compute_spans();
         }
         all
     }
 
     pub(crate) fn get(&self, session: u32, group: Name) -> Option<&Membership> {
-        self.of.get(&(session, group))
+        self.by_session_and_group.get(&(session, group))
     }
 
     /// The groups that a session was in, or asked for.
@@ -75,7 +77,7 @@ impl Memberships {
     }
 
     fn entry(&mut self, session: u32, group: Name) -> &mut Membership {
-        self.of.entry((session, group)).or_insert_with(|| {
+        self.by_session_and_group.entry((session, group)).or_insert_with(|| {
             self.groups[session as usize].push(group);
             Membership::default()
         })
@@ -83,24 +85,24 @@ impl Memberships {
 }
 
 impl Membership {
-    fn settle(&mut self) {
-        self.joins.sort_unstable_by_key(|change| change.lo);
-        self.leaves.sort_unstable_by_key(|change| change.lo);
+    fn compute_spans(&mut self) {
+        self.joins.sort_unstable_by_key(|change| change.first_try);
+        self.leaves.sort_unstable_by_key(|change| change.first_try);
         self.inside = spans(&self.joins, &self.leaves);
         if !self.initial {
-            self.outside.push(Span { from: None, to: self.joins.first().map(|join| join.lo) });
+            self.outside.push(Span { from: None, to: self.joins.first().map(|join| join.first_try) });
         }
         self.outside.extend(spans(&self.leaves, &self.joins));
     }
 }
 
-/// The spans that `starts` begin and `ends` end; both are sorted by `lo`.
+/// The spans that `starts` begin and `ends` end; both are sorted by `first_try`.
 fn spans(starts: &[Change], ends: &[Change]) -> Vec<Span> {
     let mut last_try = 0;
     let last_tries: Vec<u32> = ends
         .iter()
         .map(|end| {
-            last_try = last_try.max(end.hi);
+            last_try = last_try.max(end.last_try);
             last_try
         })
         .collect();
@@ -108,9 +110,9 @@ fn spans(starts: &[Change], ends: &[Change]) -> Vec<Span> {
         .iter()
         .filter_map(|start| {
             let acked = start.acked?;
-            let begun = ends.partition_point(|end| end.lo <= acked);
-            let over = begun == 0 || last_tries[begun - 1] < start.lo;
-            over.then(|| Span { from: Some(acked), to: ends.get(begun).map(|end| end.lo) })
+            let begun = ends.partition_point(|end| end.first_try <= acked);
+            let over = begun == 0 || last_tries[begun - 1] < start.first_try;
+            over.then(|| Span { from: Some(acked), to: ends.get(begun).map(|end| end.first_try) })
         })
         .collect();
     spans.sort_unstable_by_key(|span| span.from);

@@ -2,19 +2,19 @@
 
 use crate::event::{Event, Message};
 use crate::findings::Findings;
-use crate::history::{Name, Place};
+use crate::history::{Name, Position};
 use crate::ledger::Ledger;
 use crate::verdict::ViolationKind;
 
 /// The first integer that JavaScript's numbers can't tell from its successor.
-const TOO_LARGE: u64 = 1 << 53;
+const JS_INTEGER_LIMIT: u64 = 1 << 53;
 
-pub(crate) fn judge(findings: &mut Findings<'_>, ledger: &Ledger) {
-    let mut all: Vec<Ids> = ledger.sessions.iter().map(|_| Ids::default()).collect();
+pub(crate) fn check(findings: &mut Findings<'_>, ledger: &Ledger) {
+    let mut all: Vec<SequenceIds> = ledger.sessions.iter().map(|_| SequenceIds::default()).collect();
     for recorder in 0..findings.history.recorder_count() {
         let history = findings.history;
         for (index, event) in (0..).zip(history.events(recorder)) {
-            let at = Place { recorder, index };
+            let at = Position { recorder, index };
             let connection = match event {
                 Event::Received(e) | Event::Delivered(e) => e.connection,
                 Event::Resumed(e) => e.connection,
@@ -28,13 +28,13 @@ pub(crate) fn judge(findings: &mut Findings<'_>, ledger: &Ledger) {
                 Event::Resumed(_) => ids.resume(),
                 Event::SequenceAck(e) => ids.acked = ids.acked.max(e.sequence_id),
                 Event::Received(e) => {
-                    if let Some(id) = usable(findings, at, e, settings.reliable) {
-                        ids.received(findings, ledger, at, e, id);
+                    if let Some(id) = valid_sequence_id(findings, at, e, settings.reliable) {
+                        ids.on_received(findings, ledger, at, e, id);
                     }
                 }
                 Event::Delivered(e) => {
-                    if let Some(id) = usable(findings, at, e, settings.reliable) {
-                        ids.delivered(findings, at, e, id, settings.unordered_callbacks);
+                    if let Some(id) = valid_sequence_id(findings, at, e, settings.reliable) {
+                        ids.on_delivered(findings, at, e, id, settings.unordered_callbacks);
                     }
                 }
                 _ => {}
@@ -45,41 +45,41 @@ pub(crate) fn judge(findings: &mut Findings<'_>, ledger: &Ledger) {
 
 /// One session's sequence ids.
 #[derive(Default)]
-struct Ids {
+struct SequenceIds {
     /// Every id that came in a frame, ascending.
-    issued: Vec<Issued>,
+    issued: Vec<IssuedId>,
     /// How far into `issued` the current socket has come; `None` before its first frame.
     cursor: Option<usize>,
     /// The last frame on the current socket.
-    on_socket: Option<(u64, Place)>,
+    on_socket: Option<(u64, Position)>,
     /// The last delivery to the application.
-    at_application: Option<(u64, Place)>,
+    at_application: Option<(u64, Position)>,
     /// The largest id that the client acknowledged.
     acked: u64,
 }
 
-struct Issued {
+struct IssuedId {
     id: u64,
     group: Name,
     message: Name,
-    at: Place,
+    at: Position,
 }
 
-impl Ids {
+impl SequenceIds {
     fn resume(&mut self) {
         self.on_socket = None;
         self.cursor = None;
     }
 
-    fn received(
+    fn on_received(
         &mut self,
         findings: &mut Findings<'_>,
         ledger: &Ledger,
-        at: Place,
+        at: Position,
         e: &Message<Name>,
         id: u64,
     ) {
-        if !above(findings, &mut self.on_socket, at, id, true) {
+        if !check_increasing(findings, &mut self.on_socket, at, id, true) {
             return;
         }
         let here = self.issued.partition_point(|issued| issued.id < id);
@@ -112,14 +112,14 @@ impl Ids {
                 });
             }
             // Passed over as expired, it may come in its place later: after a restart whose clock had gone back, say.
-            _ => self.issued.insert(here, Issued { id, group: e.group, message: e.message, at }),
+            _ => self.issued.insert(here, IssuedId { id, group: e.group, message: e.message, at }),
         }
     }
 
-    fn delivered(
+    fn on_delivered(
         &mut self,
         findings: &mut Findings<'_>,
-        at: Place,
+        at: Position,
         e: &Message<Name>,
         id: u64,
         unordered: bool,
@@ -128,13 +128,13 @@ impl Ids {
             self.issued[index].compare(findings, at, e);
         }
         if !unordered {
-            above(findings, &mut self.at_application, at, id, false);
+            check_increasing(findings, &mut self.at_application, at, id, false);
         }
     }
 }
 
-impl Issued {
-    fn compare(&self, findings: &mut Findings<'_>, at: Place, e: &Message<Name>) {
+impl IssuedId {
+    fn compare(&self, findings: &mut Findings<'_>, at: Position, e: &Message<Name>) {
         if (self.group, self.message) != (e.group, e.message) {
             findings.violation(ViolationKind::SequenceIdRenamed, [self.at, at], |history| {
                 let (was, is) = (history.text(self.message), history.text(e.message));
@@ -145,13 +145,18 @@ impl Issued {
 }
 
 /// The message's sequence id, if there has to be one and it can be one.
-fn usable(findings: &mut Findings<'_>, at: Place, e: &Message<Name>, reliable: bool) -> Option<u64> {
+fn valid_sequence_id(
+    findings: &mut Findings<'_>,
+    at: Position,
+    e: &Message<Name>,
+    reliable: bool,
+) -> Option<u64> {
     let kind = match (reliable, e.sequence_id) {
         (false, None) => return None,
         (false, Some(_)) => ViolationKind::SequenceIdUnexpected,
         (true, None) => ViolationKind::SequenceIdMissing,
         (true, Some(0)) => ViolationKind::SequenceIdZero,
-        (true, Some(TOO_LARGE..)) => ViolationKind::SequenceIdTooLarge,
+        (true, Some(JS_INTEGER_LIMIT..)) => ViolationKind::SequenceIdTooLarge,
         (true, Some(id)) => {
             findings.statistics.sequence_ids_judged += 1;
             return Some(id);
@@ -169,10 +174,10 @@ fn usable(findings: &mut Findings<'_>, at: Place, e: &Message<Name>, reliable: b
 }
 
 /// Whether an id is above the last one, which it then replaces.
-fn above(
+fn check_increasing(
     findings: &mut Findings<'_>,
-    last: &mut Option<(u64, Place)>,
-    at: Place,
+    last: &mut Option<(u64, Position)>,
+    at: Position,
     id: u64,
     frame: bool,
 ) -> bool {

@@ -2,10 +2,10 @@
 
 use std::collections::VecDeque;
 
-use crate::acks::AckId;
+use crate::acks::AckIdState;
 use crate::event::{ClosedBy, Opened};
 use crate::findings::Findings;
-use crate::history::{Name, Place};
+use crate::history::{Name, Position};
 use crate::verdict::ViolationKind;
 
 /// One connection id.
@@ -28,13 +28,13 @@ pub(crate) struct Session {
     pub(crate) closed: Option<(u32, Option<ClosedBy>)>,
     pub(crate) socket: u32,
     /// Requests made on the current socket and not acked yet, as far as their ack ids were used on no other.
-    awaiting: VecDeque<(u64, u32)>,
+    awaiting_ack: VecDeque<(u64, u32)>,
     /// Tries made on the current socket since the last `quiesced`: index into the ack ids, and place.
-    asked: Vec<(u32, u32)>,
+    attempts: Vec<(u32, u32)>,
 }
 
 impl Session {
-    pub(crate) fn new(at: Place, hub: u32, e: &Opened<Name>) -> Self {
+    pub(crate) fn new(at: Position, hub: u32, e: &Opened<Name>) -> Self {
         Self {
             name: e.connection,
             recorder: at.recorder,
@@ -51,23 +51,23 @@ impl Session {
             attached: true,
             closed: None,
             socket: 0,
-            awaiting: VecDeque::new(),
-            asked: Vec::new(),
+            awaiting_ack: VecDeque::new(),
+            attempts: Vec::new(),
         }
     }
 
     pub(crate) fn detach(&mut self) {
         self.attached = false;
-        self.awaiting.clear();
-        self.asked.clear();
+        self.awaiting_ack.clear();
+        self.attempts.clear();
     }
 
-    pub(crate) fn resume(&mut self, findings: &mut Findings<'_>, at: Place) {
+    pub(crate) fn resume(&mut self, findings: &mut Findings<'_>, at: Position) {
         if !self.reliable {
             return findings.malformed(at, "a session that isn't reliable can't be resumed");
         }
         if let Some((index, Some(ClosedBy::Server))) = self.closed {
-            let closed = Place { recorder: at.recorder, index };
+            let closed = Position { recorder: at.recorder, index };
             return findings.violation(ViolationKind::ResumedAfterClose, [closed, at], |history| {
                 format!("{} was resumed although the service had ended it", history.text(self.name))
             });
@@ -77,38 +77,40 @@ impl Session {
         self.socket += 1;
     }
 
-    pub(crate) fn judge_ack_order(&mut self, findings: &mut Findings<'_>, at: Place, ack_id: u64) {
-        let Some(position) = self.awaiting.iter().position(|(awaited, _)| *awaited == ack_id) else { return };
+    pub(crate) fn check_ack_order(&mut self, findings: &mut Findings<'_>, at: Position, ack_id: u64) {
+        let Some(position) = self.awaiting_ack.iter().position(|(awaited, _)| *awaited == ack_id) else {
+            return;
+        };
         findings.statistics.ack_order_judged += 1;
         if position > 0 {
-            let earlier = Place { recorder: at.recorder, index: self.awaiting[0].1 };
-            let asked = Place { recorder: at.recorder, index: self.awaiting[position].1 };
-            findings.violation(ViolationKind::AckOutOfOrder, [earlier, asked, at], |history| {
+            let earlier = Position { recorder: at.recorder, index: self.awaiting_ack[0].1 };
+            let requested_at = Position { recorder: at.recorder, index: self.awaiting_ack[position].1 };
+            findings.violation(ViolationKind::AckOutOfOrder, [earlier, requested_at, at], |history| {
                 format!(
                     "{}: ack id {ack_id} was acked before {}",
                     history.text(self.name),
-                    self.awaiting[0].0
+                    self.awaiting_ack[0].0
                 )
             });
         }
-        self.awaiting.remove(position);
+        self.awaiting_ack.remove(position);
     }
 
-    /// Notes a try over the current socket, `alone` if its ack id was used on no other.
-    pub(crate) fn ask(&mut self, slot: u32, ack_id: u64, index: u32, alone: bool) {
-        self.asked.push((slot, index));
-        if alone {
-            self.awaiting.push_back((ack_id, index));
+    /// Notes a try over the current socket, `is_only_socket` if its ack id was used on no other.
+    pub(crate) fn record_attempt(&mut self, slot: u32, ack_id: u64, index: u32, is_only_socket: bool) {
+        self.attempts.push((slot, index));
+        if is_only_socket {
+            self.awaiting_ack.push_back((ack_id, index));
         }
     }
 
     /// From here on completeness is demanded: of what was delivered (judged later) and of the acks.
-    pub(crate) fn quiesce(&mut self, findings: &mut Findings<'_>, at: Place, ack_ids: &[AckId]) {
+    pub(crate) fn quiesce(&mut self, findings: &mut Findings<'_>, at: Position, ack_ids: &[AckIdState]) {
         self.quiesced = Some(at.index);
-        findings.statistics.answers_demanded += self.asked.len() as u64;
-        for (slot, index) in self.asked.drain(..) {
-            if ack_ids[slot as usize].lacks_answer() {
-                let tried = Place { recorder: at.recorder, index };
+        findings.statistics.answers_demanded += self.attempts.len() as u64;
+        for (slot, index) in self.attempts.drain(..) {
+            if ack_ids[slot as usize].lacks_ack() {
+                let tried = Position { recorder: at.recorder, index };
                 findings.violation(ViolationKind::Unanswered, [tried, at], |history| {
                     format!(
                         "{} got too few acks for its tries of a request on one socket",

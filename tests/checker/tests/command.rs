@@ -11,7 +11,7 @@ use oncewire_checker::{
     ViolationKind, check,
 };
 
-const RIGHT: &str = r#"
+const VALID_HISTORY: &str = r#"
 {"event":"opened","connection":"c1","hub":"chat","reliable":true}
 {"event":"note","text":"nothing special"}
 
@@ -41,15 +41,15 @@ fn run(name: &str, files: &[&str], json: bool) -> (i32, String, String) {
 }
 
 #[test]
-fn a_right_history_exits_with_0() {
-    let (code, stdout, _) = run("right", &[RIGHT], false);
+fn a_valid_history_exits_with_0() {
+    let (code, stdout, _) = run("right", &[VALID_HISTORY], false);
     assert_eq!(code, 0, "{stdout}");
     assert!(stdout.ends_with("verdict: ok\n"), "{stdout}");
 }
 
 #[test]
-fn a_broken_promise_exits_with_1_and_shows_its_proof() {
-    let broken = RIGHT.replace(r#"{"event":"quiesced"}"#, "");
+fn a_violation_exits_with_1_and_shows_its_evidence() {
+    let broken = VALID_HISTORY.replace(r#"{"event":"quiesced"}"#, "");
     let twice = r#"{"event":"delivered","connection":"c1","group":"lobby","message":"m1","sequence_id":2}"#;
     let (code, stdout, _) = run("broken", &[&format!("{broken}{twice}\n")], false);
     assert_eq!(code, 1, "{stdout}");
@@ -60,7 +60,7 @@ fn a_broken_promise_exits_with_1_and_shows_its_proof() {
 
 #[test]
 fn json_holds_the_whole_verdict() {
-    let kept = RIGHT.lines().filter(|line| !line.contains("delivered"));
+    let kept = VALID_HISTORY.lines().filter(|line| !line.contains("delivered"));
     let lost: String = kept.map(|line| format!("{line}\n")).collect();
     let (code, stdout, _) = run("json", &[&lost], true);
     let verdict: serde_json::Value = serde_json::from_str(&stdout).expect("one JSON object");
@@ -82,7 +82,7 @@ fn several_files_are_one_history() {
 }
 
 #[test]
-fn what_is_not_a_history_exits_with_2() {
+fn unreadable_input_exits_with_2() {
     for (name, text, complaint) in [
         ("text", "hello", "text-0.jsonl:1: expected value"),
         ("kind", r#"{"event":"deliverd"}"#, "unknown variant `deliverd`"),
@@ -100,7 +100,7 @@ fn what_is_not_a_history_exits_with_2() {
 }
 
 #[test]
-fn a_recorders_mistake_exits_with_2() {
+fn a_malformed_history_exits_with_2() {
     let (code, stdout, _) = run("mistake", &[r#"{"event":"dropped","connection":"c1"}"#], false);
     assert_eq!(code, 2);
     assert!(stdout.contains("malformed: this connection was not opened before"), "{stdout}");

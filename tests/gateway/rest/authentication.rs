@@ -7,7 +7,7 @@ use super::*;
 const TARGET: &str = "/api/hubs/Chat/:send?api-version=2024-12-01";
 
 async fn status(gateway: &Gateway, authorization: &str) -> u16 {
-    let ask = Ask::new(gateway.address(), "POST", TARGET).header("content-length", "0");
+    let ask = HttpRequest::new(gateway.address(), "POST", TARGET).header("content-length", "0");
     let answer = ask.header("authorization", authorization).send().await;
     assert_eq!(answer.header("api-supported-versions").len(), 58);
     if answer.status == 401 {
@@ -75,7 +75,8 @@ async fn anything_else_is_unauthorized() {
     for authorization in [&*unsigned, "Bearer", "Bearer x", "Basic eDp5", &format!("Bearer {good}x")] {
         assert_eq!(status(&gateway, authorization).await, 401, "{authorization}");
     }
-    let without = Ask::new(gateway.address(), "POST", TARGET).header("content-length", "0").send().await;
+    let without =
+        HttpRequest::new(gateway.address(), "POST", TARGET).header("content-length", "0").send().await;
     assert_eq!(without.status, 401);
 }
 
@@ -93,14 +94,14 @@ async fn a_token_for_a_name_opens_no_other_spelling_of_it() {
         ("HEAD", "permissions/sendToGroup/connections/c", "permissions/sendToGroup/connections/C", 401),
     ] {
         let token = Token::bare().sign(&format!("http://{host}/api/hubs/chat/{audience}"));
-        let ask = Ask::new(host, method, &format!("/api/hubs/CHAT/{path}?targetName=g"));
+        let ask = HttpRequest::new(host, method, &format!("/api/hubs/CHAT/{path}?targetName=g"));
         let ask = ask.header("content-length", "0").header("authorization", &format!("Bearer {token}"));
         assert_eq!(ask.send().await.status, expected, "{audience} {path}");
     }
 }
 
 #[tokio::test]
-async fn a_token_of_the_api_opens_no_client_and_a_clients_token_is_none_of_the_api() {
+async fn api_tokens_and_client_tokens_are_not_interchangeable() {
     let gateway = Gateway::start().await;
     let host = gateway.address();
     let rest = Token::user("u").sign(&format!("http://{host}{TARGET}"));
@@ -124,7 +125,8 @@ async fn a_token_is_good_behind_a_proxy_for_the_public_url_alone() {
     ] {
         let rest = "/hubs/chat/:send?api-version=2024-12-01";
         let token = Token::bare().sign(&format!("{audience}{rest}"));
-        let ask = Ask::new(gateway.address(), "POST", &format!("{path}{rest}")).header("content-length", "0");
+        let ask = HttpRequest::new(gateway.address(), "POST", &format!("{path}{rest}"))
+            .header("content-length", "0");
         let answer = ask.header("authorization", &format!("Bearer {token}")).send().await;
         assert_eq!(answer.status, expected, "{path} {audience}");
     }

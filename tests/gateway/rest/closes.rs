@@ -8,7 +8,7 @@ fn disconnected(reason: &str) -> Value {
 }
 
 #[tokio::test]
-async fn clients_are_told_why_and_closed_with_1000_and_never_come_back() {
+async fn clients_get_the_reason_are_closed_with_1000_and_cannot_recover() {
     for gateway in [Gateway::start().await, Gateway::sharded().await] {
         let mut reliable = gateway.session(RELIABLE, &Token::bare().group("g")).await;
         let mut plain = gateway.session(JSON, &Token::bare().group("g")).await;
@@ -28,8 +28,8 @@ async fn clients_are_told_why_and_closed_with_1000_and_never_come_back() {
             client.expect(disconnected(" Reason: night shift")).await;
             assert_eq!(client.expect_close_reason(1000).await, "");
         }
-        raw.expect_bare(Bare::text("bye")).await;
-        assert_eq!(raw.next_bare_or_close().await, Err((1000, String::new())));
+        raw.expect_frame(RawFrame::text("bye")).await;
+        assert_eq!(raw.next_frame_or_close().await, Err((1000, String::new())));
         for identity in &identities {
             gateway.expect_unrecoverable(identity).await;
         }
@@ -59,7 +59,7 @@ async fn a_connection_a_user_or_all_are_closed() {
         assert_eq!(client.expect_close_reason(1000).await, "");
     }
     let mut after = gateway.json("ann").await;
-    assert!(after.settle().await.is_empty());
+    assert!(after.drain().await.is_empty());
 }
 
 #[tokio::test]
@@ -74,7 +74,7 @@ async fn closing_nobody_is_done_at_once() {
 }
 
 #[tokio::test]
-async fn many_sessions_are_closed_by_one_request_and_each_client_is_told() {
+async fn many_sessions_are_closed_by_one_request_and_each_client_is_notified() {
     const SESSIONS: usize = 3_000;
     let gateway = Gateway::sharded().await;
     let token = Token::bare().group("g");

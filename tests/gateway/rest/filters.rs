@@ -5,7 +5,7 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use super::*;
 
 /// Filters, and the clients that each selects. `{B}` stands for the connection id of B.
-const SELECTING: &[(&str, &str)] = &[
+const VALID_FILTERS: &[(&str, &str)] = &[
     ("", "ABCD"),
     ("userId eq 'ann'", "A"),
     ("USERID eq 'ann'", "A"),
@@ -48,7 +48,7 @@ const SELECTING: &[(&str, &str)] = &[
     ("false", ""),
 ];
 
-const REFUSED: &[&str] = &[
+const INVALID_FILTERS: &[&str] = &[
     " ",
     "userId",
     "userId lt 'b'",
@@ -68,7 +68,7 @@ const REFUSED: &[&str] = &[
 ];
 
 /// A, B, C and D as the specification's examples have them, but for their connection ids; C has no subprotocol.
-struct Four {
+struct FourClients {
     gateway: Gateway,
     a: Socket,
     b: Socket,
@@ -77,7 +77,7 @@ struct Four {
     b_id: String,
 }
 
-impl Four {
+impl FourClients {
     async fn connect(gateway: Gateway) -> Self {
         let user = |name: &str, groups: &[&str]| {
             groups.iter().fold(Token::bare().named(name), |token, group| token.group(group))
@@ -86,7 +86,7 @@ impl Four {
         let b = gateway.protobuf(PROTOBUF, &user("bob", &["red"])).await;
         let c = gateway.raw(&Token::bare()).await;
         let d = gateway.session(RELIABLE, &user("O'Neil, Tom", &["blue", "a b"])).await;
-        let listed = call(&gateway, "GET", "groups/red/connections").send().await.json();
+        let listed = rest_request(&gateway, "GET", "groups/red/connections").send().await.json();
         let rows = listed["value"].as_array().unwrap();
         let b_row = rows.iter().find(|row| row["userId"] == "bob").unwrap();
         let b_id = b_row["connectionId"].as_str().unwrap().to_owned();
@@ -114,9 +114,9 @@ impl Four {
 }
 
 async fn content(socket: &mut Socket) -> Vec<u8> {
-    match socket.read_bare().await {
-        Bare::Text(text) => text.into_bytes(),
-        Bare::Binary(bytes) => bytes,
+    match socket.read_frame().await {
+        RawFrame::Text(text) => text.into_bytes(),
+        RawFrame::Binary(bytes) => bytes,
     }
 }
 
@@ -127,19 +127,19 @@ fn contains(bytes: &[u8], text: &str) -> bool {
 #[tokio::test]
 async fn each_filter_selects_these_clients() {
     for gateway in [Gateway::start().await, Gateway::sharded().await] {
-        let mut four = Four::connect(gateway).await;
-        for (filter, expected) in SELECTING {
+        let mut four = FourClients::connect(gateway).await;
+        for (filter, expected) in VALID_FILTERS {
             assert_eq!(four.selected(filter).await, *expected, "{filter}");
         }
     }
 }
 
 #[tokio::test]
-async fn what_is_no_filter_is_refused_with_its_position_before_the_body_is_read() {
+async fn an_invalid_filter_is_refused_with_its_position_before_the_body_is_read() {
     let gateway = Gateway::start().await;
-    for filter in REFUSED {
+    for filter in INVALID_FILTERS {
         let path = format!(":send?filter={}", utf8_percent_encode(filter, NON_ALPHANUMERIC));
-        let answer = call(&gateway, "POST", &path).header("content-type", "text/html").send().await;
+        let answer = rest_request(&gateway, "POST", &path).header("content-type", "text/html").send().await;
         assert_eq!(answer.status, 400, "{filter}");
         let detail = answer.json();
         assert_eq!((&detail["code"], &detail["target"]), (&json!("Error.BadRequest"), &json!("Request")));
@@ -159,18 +159,20 @@ async fn what_is_no_filter_is_refused_with_its_position_before_the_body_is_read(
 
 #[tokio::test]
 async fn groups_and_users_are_filtered_too_and_so_is_bulk_membership() {
-    let mut four = Four::connect(Gateway::start().await).await;
+    let mut four = FourClients::connect(Gateway::start().await).await;
     send_text(&four.gateway, "groups/red/:send?filter=%27blue%27%20in%20groups", "1").await;
     send_text(&four.gateway, "users/ann/:send?filter=false", "2").await;
     assert!(contains(&content(&mut four.a).await, "\"1\""));
     for (filter, expected) in [("'red' in groups", "AB"), ("userId eq null", "ABC")] {
         let body = json!({"groups": ["new"], "filter": filter}).to_string();
-        let ask = call(&four.gateway, "POST", ":addToGroups").header("content-type", "application/json");
+        let ask =
+            rest_request(&four.gateway, "POST", ":addToGroups").header("content-type", "application/json");
         assert_eq!(ask.body(body).send().await.status, 200);
         assert_eq!(four.selected("'new' in groups").await, expected);
     }
     let body = json!({"groups": ["new"], "filter": "'new' in groups and userId ne 'bob'"}).to_string();
-    let ask = call(&four.gateway, "POST", ":removeFromGroups").header("content-type", "application/json");
+    let ask =
+        rest_request(&four.gateway, "POST", ":removeFromGroups").header("content-type", "application/json");
     assert_eq!(ask.body(body).send().await.status, 200);
     assert_eq!(four.selected("'new' in groups").await, "B");
 }

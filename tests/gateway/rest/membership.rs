@@ -3,7 +3,7 @@
 use super::*;
 
 async fn bulk(gateway: &Gateway, operation: &str, body: Value) -> u16 {
-    let ask = call(gateway, "POST", operation).header("content-type", "application/json");
+    let ask = rest_request(gateway, "POST", operation).header("content-type", "application/json");
     ask.body(body.to_string()).send().await.status
 }
 
@@ -59,36 +59,36 @@ async fn all_connections_of_a_user_are_put_into_groups_and_taken_out() {
 }
 
 #[tokio::test]
-async fn what_is_missing_is_told_where_success_is_200_and_only_there() {
+async fn a_missing_target_is_reported_only_by_operations_that_return_200() {
     let gateway = Gateway::start().await;
     for path in
         ["groups/g/connections/none", "connections/none/groups", "users/none/groups/g", "users/none/groups"]
     {
         expect(&gateway, "DELETE", path, 204).await;
     }
-    let answer = call(&gateway, "PUT", "groups/g/connections/none").send().await;
+    let answer = rest_request(&gateway, "PUT", "groups/g/connections/none").send().await;
     assert_eq!((answer.status, answer.header("x-ms-error-code")), (404, "Error.Connection.NotExisted"));
     assert_eq!(answer.json()["code"], "Error.Connection.NotExisted");
-    let answer = call(&gateway, "PUT", "users/none/groups/g").send().await;
+    let answer = rest_request(&gateway, "PUT", "users/none/groups/g").send().await;
     assert_eq!((answer.status, &answer.json()["target"]), (404, &json!("User")));
     for (path, code) in [
         ("users/none", "Warning.User.NotExisted"),
         ("groups/none", "Warning.Group.NotExisted"),
         ("connections/none", "Warning.Connection.NotExisted"),
     ] {
-        let answer = call(&gateway, "HEAD", path).send().await;
+        let answer = rest_request(&gateway, "HEAD", path).send().await;
         assert_eq!((answer.status, answer.header("x-ms-error-code")), (404, code), "{path}");
         assert!(answer.body.is_empty());
     }
 }
 
 #[tokio::test]
-async fn a_detached_client_exists_until_it_is_over() {
+async fn a_detached_client_exists_until_its_session_ends() {
     let gateway = Gateway::start().await;
     let client = gateway.session(RELIABLE, &Token::bare().named("ann").group("g")).await;
     let paths = [format!("connections/{}", id_of(&client)), "users/ann".into(), "groups/g".into()];
     client.cut();
-    a_while().await;
+    wait_quiet_period().await;
     for path in &paths {
         expect(&gateway, "HEAD", path, 200).await;
     }
@@ -136,7 +136,7 @@ async fn a_bulk_change_that_is_wrong_in_one_part_changes_nothing() {
     }
     expect(&gateway, "HEAD", "groups/a", 404).await;
     for content_type in ["text/plain", "application/octet-stream"] {
-        let ask = call(&gateway, "POST", ":addToGroups").header("content-type", content_type);
+        let ask = rest_request(&gateway, "POST", ":addToGroups").header("content-type", content_type);
         assert_eq!(ask.body("{\"groups\":[\"a\"]}").send().await.status, 415);
     }
     expect(&gateway, "POST", ":addToGroups", 415).await;
@@ -155,7 +155,7 @@ async fn more_groups_than_a_session_may_be_in_are_a_conflict() {
         assert_eq!(bulk(&gateway, ":addToGroups", json!({"groups": ["a", "b", "c", "d", "e"]})).await, 409);
         assert_eq!(bulk(&gateway, ":addToGroups", json!({"groups": ["a", "b", "c", "d"]})).await, 200);
         for path in [format!("groups/e/connections/{id}"), "users/ann/groups/e".to_owned()] {
-            let answer = call(&gateway, "PUT", &path).send().await;
+            let answer = rest_request(&gateway, "PUT", &path).send().await;
             assert_eq!((answer.status, answer.header("x-ms-error-code")), (409, "Error.Connection.Conflict"));
         }
         expect(&gateway, "PUT", &format!("groups/b/connections/{id}"), 200).await;

@@ -17,13 +17,13 @@ fn date(seconds_from_now: i64) -> String {
 }
 
 /// A request that is sent now for the first time, and as often as wanted.
-fn repeatable(gateway: &Gateway, method: &'static str, path: &str, id: &str) -> Ask {
-    call(gateway, method, path).header(ID, id).header(FIRST_SENT, &date(0))
+fn repeatable(gateway: &Gateway, method: &'static str, path: &str, id: &str) -> HttpRequest {
+    rest_request(gateway, method, path).header(ID, id).header(FIRST_SENT, &date(0))
 }
 
 /// What a repetition has to be answered with too.
 #[track_caller]
-fn told(answer: &Answer, result: &str) -> (u16, Vec<String>, String) {
+fn response_summary(answer: &HttpResponse, result: &str) -> (u16, Vec<String>, String) {
     assert_eq!(answer.header("repeatability-result"), result);
     let headers = answer.headers().filter(|(name, _)| *name != "date");
     let headers = headers.map(|(name, value)| format!("{name}: {value}")).collect();
@@ -31,7 +31,7 @@ fn told(answer: &Answer, result: &str) -> (u16, Vec<String>, String) {
 }
 
 #[tokio::test]
-async fn whatever_happens_in_between_a_repetition_is_answered_as_the_first_and_changes_nothing() {
+async fn a_retry_always_gets_the_first_response_and_changes_nothing() {
     for gateway in [Gateway::start().await, Gateway::sharded().await] {
         let mut client = gateway.reliable("u").await;
         let id = id_of(&client);
@@ -66,18 +66,18 @@ async fn whatever_happens_in_between_a_repetition_is_answered_as_the_first_and_c
             let content_type = if body.starts_with('{') { "application/json" } else { "text/plain" };
             let ask = repeatable(&gateway, method, path, &n.to_string());
             let ask = ask.header("content-type", content_type).body(body);
-            let first = told(&ask.send().await, "accepted");
+            let first = response_summary(&ask.send().await, "accepted");
             assert_eq!(first.0, status, "{method} {path}: {}", first.2);
             if let Some((method, path)) = undoing {
-                let undone = call(&gateway, method, path).send().await.status;
+                let undone = rest_request(&gateway, method, path).send().await.status;
                 assert!(undone < 300, "{method} {path}");
             }
-            let is_there = async |path: &str| call(&gateway, "HEAD", path).send().await.status;
+            let is_there = async |path: &str| rest_request(&gateway, "HEAD", path).send().await.status;
             let state =
                 async || (is_there("groups/g").await, is_there("groups/h").await, is_there(&rule).await);
             let before = state().await;
             for _ in 0..2 {
-                assert_eq!(told(&ask.send().await, "accepted"), first, "{method} {path}");
+                assert_eq!(response_summary(&ask.send().await, "accepted"), first, "{method} {path}");
             }
             assert_eq!(state().await, before, "{method} {path}");
         }
@@ -94,22 +94,22 @@ async fn a_refusal_stays_also_when_there_is_no_reason_for_it_any_more() {
     for gateway in [Gateway::start().await, Gateway::sharded().await] {
         let put = |id: &str| repeatable(&gateway, "PUT", "users/u/groups/g", id);
         let asked = put("1");
-        let first = told(&asked.send().await, "accepted");
+        let first = response_summary(&asked.send().await, "accepted");
         assert_eq!(first.0, 404);
         let _client = gateway.json("u").await;
-        assert_eq!(told(&asked.send().await, "accepted"), first);
+        assert_eq!(response_summary(&asked.send().await, "accepted"), first);
         expect(&gateway, "HEAD", "groups/g", 404).await;
         assert_eq!(put("2").send().await.status, 200);
-        assert_eq!(told(&asked.send().await, "accepted"), first);
+        assert_eq!(response_summary(&asked.send().await, "accepted"), first);
     }
 }
 
 #[tokio::test]
-async fn headers_that_are_none_and_times_outside_of_the_window_are_rejected() {
+async fn malformed_headers_and_times_outside_the_window_are_rejected() {
     let window = |config: &mut oncewire::config::Config| config.idempotency_window_seconds = 3600;
     let gateway = Gateway::with(window).await;
     let mut client = gateway.reliable("u").await;
-    let send = || call(&gateway, "POST", ":send").header("content-type", "text/plain").body("m");
+    let send = || rest_request(&gateway, "POST", ":send").header("content-type", "text/plain").body("m");
     let now = date(0);
     let rfc_850 = "Sunday, 06-Nov-94 08:49:37 GMT";
     for (id, first_sent, status) in [
@@ -144,10 +144,13 @@ async fn headers_that_are_none_and_times_outside_of_the_window_are_rejected() {
         let answer = send().header(ID, id).header(FIRST_SENT, &date(seconds)).send().await;
         assert_eq!((answer.status, answer.header("repeatability-result")), (202, "accepted"));
     }
-    assert!(!send().send().await.has("repeatability-result"));
-    let bare = Ask::new(gateway.address(), "POST", "/api/hubs/chat/:send").header(ID, "1");
+    assert!(!send().send().await.has_header("repeatability-result"));
+    let bare = HttpRequest::new(gateway.address(), "POST", "/api/hubs/chat/:send").header(ID, "1");
     let unknown = bare.header("content-length", "0").send().await;
-    assert!(unknown.status == 401 && !unknown.has("repeatability-result"), "a stranger learns nothing");
+    assert!(
+        unknown.status == 401 && !unknown.has_header("repeatability-result"),
+        "a stranger learns nothing"
+    );
 }
 
 #[tokio::test]
@@ -155,7 +158,7 @@ async fn another_request_under_a_used_id_is_rejected() {
     let gateway = Gateway::start().await;
     let mut client = gateway.reliable("u").await;
     let send = |path: &str, body: &str| {
-        call(&gateway, "POST", path).header("content-type", "text/plain").header(ID, "1").body(body)
+        rest_request(&gateway, "POST", path).header("content-type", "text/plain").header(ID, "1").body(body)
     };
     let first_sent = date(-10);
     let first = send(":send", "a").header(FIRST_SENT, &first_sent);
@@ -181,11 +184,11 @@ async fn another_request_under_a_used_id_is_rejected() {
 }
 
 #[tokio::test]
-async fn what_is_forgotten_before_its_time_is_refused_and_not_executed_again() {
+async fn a_retry_of_a_request_evicted_early_is_refused_and_not_executed_again() {
     let gateway = Gateway::with(|config| config.idempotency_requests_max = 2).await;
     let mut client = gateway.reliable("u").await;
     let send = |id: &str, first_sent: &str| {
-        let ask = call(&gateway, "POST", ":send").header("content-type", "text/plain").body(id);
+        let ask = rest_request(&gateway, "POST", ":send").header("content-type", "text/plain").body(id);
         ask.header(ID, id).header(FIRST_SENT, first_sent)
     };
     let asks = ["1", "2", "3"].map(|id| send(id, &date(-20 + id.parse::<i64>().unwrap())));
@@ -198,7 +201,8 @@ async fn what_is_forgotten_before_its_time_is_refused_and_not_executed_again() {
         assert_eq!(ask.send().await.status, 202);
     }
     for id in ["x", "y", "z"] {
-        let plain = call(&gateway, "POST", ":send").header("content-type", "text/plain").body("plain");
+        let plain =
+            rest_request(&gateway, "POST", ":send").header("content-type", "text/plain").body("plain");
         assert_eq!(plain.header("x-ms-client-request-id", id).send().await.status, 202);
     }
     assert_eq!(asks[1].send().await.status, 202, "requests of the other kind do not count");
@@ -206,49 +210,49 @@ async fn what_is_forgotten_before_its_time_is_refused_and_not_executed_again() {
 }
 
 #[tokio::test]
-async fn a_repetition_waits_for_the_first_also_when_it_would_be_refused_by_itself() {
-    let store = HeldStore::default();
+async fn a_retry_waits_for_the_original_even_if_it_would_itself_be_refused() {
+    let store = PausableStore::default();
     let gateway = Gateway::with_store(Arc::new(store.clone()), |_| {}).await;
     let client = gateway.json("u").await;
     let ask = repeatable(&gateway, "PUT", "users/u/groups/g", "1");
-    store.hold();
+    store.pause();
     let first = tokio::spawn({
         let ask = ask.clone();
         async move { ask.send().await }
     });
-    store.holds(1).await;
+    store.wait_for_paused_appends(1).await;
     client.close(1000).await;
     let until_gone = async {
-        while call(&gateway, "HEAD", "users/u").send().await.status == 200 {
+        while rest_request(&gateway, "HEAD", "users/u").send().await.status == 200 {
             tokio::task::yield_now().await;
         }
     };
-    soon(until_gone).await;
+    with_timeout(until_gone).await;
     let again = tokio::spawn(async move { ask.send().await });
-    a_while().await;
+    wait_quiet_period().await;
     assert!(!again.is_finished(), "what the answer is, is not known yet");
-    store.release();
-    let (first, again) = (soon(first).await.unwrap(), soon(again).await.unwrap());
-    assert_eq!(told(&first, "accepted").0, 200);
-    assert_eq!(told(&again, "accepted"), told(&first, "accepted"));
+    store.resume();
+    let (first, again) = (with_timeout(first).await.unwrap(), with_timeout(again).await.unwrap());
+    assert_eq!(response_summary(&first, "accepted").0, 200);
+    assert_eq!(response_summary(&again, "accepted"), response_summary(&first, "accepted"));
 }
 
 #[tokio::test]
-async fn what_could_not_be_stored_may_come_again() {
-    let store = HeldStore::default();
+async fn a_request_that_could_not_be_stored_can_be_retried() {
+    let store = PausableStore::default();
     let gateway = Gateway::with_store(Arc::new(store.clone()), |_| {}).await;
     let mut client = gateway.reliable("u").await;
     let ask = repeatable(&gateway, "POST", ":send", "1").header("content-type", "text/plain").body("m");
     store.fail_next(Failure::Definite);
-    assert_eq!(told(&ask.send().await, "rejected").0, 503);
+    assert_eq!(response_summary(&ask.send().await, "rejected").0, 503);
     for _ in 0..2 {
-        assert_eq!(told(&ask.send().await, "accepted").0, 202);
+        assert_eq!(response_summary(&ask.send().await, "accepted").0, 202);
     }
     assert_eq!(texts(&mut client).await, ["m"]);
 }
 
 #[tokio::test]
-async fn no_setting_for_the_other_id_touches_them() {
+async fn settings_for_the_other_request_id_header_do_not_affect_repeatable_requests() {
     let gateway = Gateway::with(|config| {
         let own = HubOverrides { idempotency: Some(Idempotency::Off), ..HubOverrides::default() };
         config.hubs.insert(HUB.to_owned(), own);
@@ -256,27 +260,28 @@ async fn no_setting_for_the_other_id_touches_them() {
     .await;
     let mut client = gateway.reliable("u").await;
     let ask = repeatable(&gateway, "POST", ":send", "1").header("content-type", "text/plain").body("m");
-    let first = told(&ask.send().await, "accepted");
-    assert_eq!(told(&ask.send().await, "accepted"), first);
+    let first = response_summary(&ask.send().await, "accepted");
+    assert_eq!(response_summary(&ask.send().await, "accepted"), first);
     // The other id counts for nothing where this one is there.
     let other = ask.header("x-ms-client-request-id", &"i".repeat(1000));
-    assert_eq!(told(&other.send().await, "accepted"), first);
+    assert_eq!(response_summary(&other.send().await, "accepted"), first);
     assert_eq!(texts(&mut client).await, ["m"]);
 }
 
 #[tokio::test]
-async fn a_token_is_generated_once_and_what_only_asks_is_answered_anew() {
+async fn a_token_is_generated_once_and_read_only_requests_are_executed_again() {
     let gateway = Gateway::start().await;
-    let generate =
-        call(&gateway, "POST", ":generateToken?userId=u").header(ID, "1").header(FIRST_SENT, &date(-100));
-    let first = told(&generate.send().await, "accepted");
-    assert_eq!(told(&generate.send().await, "accepted"), first);
+    let generate = rest_request(&gateway, "POST", ":generateToken?userId=u")
+        .header(ID, "1")
+        .header(FIRST_SENT, &date(-100));
+    let first = response_summary(&generate.send().await, "accepted");
+    assert_eq!(response_summary(&generate.send().await, "accepted"), first);
     let token = serde_json::from_str::<Value>(&first.2).unwrap()["token"].as_str().unwrap().to_owned();
     let socket = gateway.connector().query("access_token", &token).offer(RELIABLE).open().await;
     let mut socket = socket.unwrap();
     socket.read_connected().await;
     let exists = repeatable(&gateway, "HEAD", "users/v", "2");
-    assert_eq!(told(&exists.send().await, "accepted").0, 404);
+    assert_eq!(response_summary(&exists.send().await, "accepted").0, 404);
     let _client = gateway.json("v").await;
-    assert_eq!(told(&exists.send().await, "accepted").0, 200);
+    assert_eq!(response_summary(&exists.send().await, "accepted").0, 200);
 }

@@ -20,12 +20,12 @@ async fn a_message_goes_to_all_a_group_a_user_or_a_connection() {
 }
 
 #[tokio::test]
-async fn nobody_there_is_accepted_too() {
+async fn a_send_without_recipients_is_accepted() {
     let gateway = Gateway::start().await;
     for path in [":send", "groups/none/:send", "users/none/:send", "connections/none/:send"] {
         send_text(&gateway, path, "to nobody").await;
     }
-    let late = gateway.reliable("late").await.settle().await;
+    let late = gateway.reliable("late").await.drain().await;
     assert_eq!(late, [] as [Value; 0], "nothing is kept for those who come later");
 }
 
@@ -37,27 +37,33 @@ async fn each_kind_of_client_gets_each_kind_of_data() {
     let mut reliable = gateway.session(RELIABLE, &group).await;
     let mut raw = gateway.raw(&group).await;
     let mut protobuf = gateway.protobuf(PROTOBUF, &group).await;
-    let cases: [(&[&str], &str, Value, Bare, u8); 5] = [
-        (&["text/plain"], "h\u{e9}llo", json!({"dataType": "text", "data": "héllo"}), Bare::text("héllo"), 1),
+    let cases: [(&[&str], &str, Value, RawFrame, u8); 5] = [
+        (
+            &["text/plain"],
+            "h\u{e9}llo",
+            json!({"dataType": "text", "data": "héllo"}),
+            RawFrame::text("héllo"),
+            1,
+        ),
         (
             &["application/json"],
             "{\"n\": 1.0}",
             json!({"dataType": "json", "data": {"n": 1.0}}),
-            Bare::text("{\"n\": 1.0}"),
+            RawFrame::text("{\"n\": 1.0}"),
             4,
         ),
-        (&["application/json"], "null", json!({"dataType": "json", "data": null}), Bare::text("null"), 4),
+        (&["application/json"], "null", json!({"dataType": "json", "data": null}), RawFrame::text("null"), 4),
         (
             &["application/octet-stream"],
             "\u{1}\u{2}",
             json!({"dataType": "binary", "data": "AQI="}),
-            Bare::binary(&[1, 2]),
+            RawFrame::binary(&[1, 2]),
             2,
         ),
-        (&[], "\u{1}\u{2}", json!({"dataType": "binary", "data": "AQI="}), Bare::binary(&[1, 2]), 2),
+        (&[], "\u{1}\u{2}", json!({"dataType": "binary", "data": "AQI="}), RawFrame::binary(&[1, 2]), 2),
     ];
     for (number, (content_type, body, data, bare, field)) in (1..).zip(cases) {
-        let mut ask = call(&gateway, "POST", "groups/g/:send");
+        let mut ask = rest_request(&gateway, "POST", "groups/g/:send");
         for content_type in content_type {
             ask = ask.header("content-type", content_type);
         }
@@ -69,8 +75,8 @@ async fn each_kind_of_client_gets_each_kind_of_data() {
         json_client.expect(expected.clone()).await;
         expected["sequenceId"] = json!(number);
         reliable.expect(expected).await;
-        raw.expect_bare(bare).await;
-        let Bare::Binary(frame) = protobuf.read_bare().await else { panic!("no binary frame") };
+        raw.expect_frame(bare).await;
+        let RawFrame::Binary(frame) = protobuf.read_frame().await else { panic!("no binary frame") };
         // The data stands behind the sender and the group, in a field of its kind.
         let data_at = frame.windows(3).position(|three| three == [0x12, 1, b'g']).map_or(0, |at| at);
         assert!(frame[data_at..].contains(&(field << 3 | 2)), "{frame:?}");
@@ -78,39 +84,40 @@ async fn each_kind_of_client_gets_each_kind_of_data() {
 }
 
 #[tokio::test]
-async fn headers_with_nothing_in_them_were_not_taken_for_headers_that_are_not_there() {
+async fn empty_headers_count_as_absent() {
     let gateway = Gateway::start().await;
     let mut raw = gateway.raw(&Token::bare().group("g")).await;
     // So the server SDK of Java sends bytes.
-    let mut ask =
-        call(&gateway, "POST", ":send").header("content-type", "").header("x-ms-client-request-id", "");
+    let mut ask = rest_request(&gateway, "POST", ":send")
+        .header("content-type", "")
+        .header("x-ms-client-request-id", "");
     for name in ["repeatability-request-id", "repeatability-first-sent", "repeatability-client-id"] {
         ask = ask.header(name, "");
     }
     for _ in 0..2 {
         let answer = ask.clone().body("\u{1}\u{2}").send().await;
         assert_eq!(answer.status, 202);
-        raw.expect_bare(Bare::binary(&[1, 2])).await;
+        raw.expect_frame(RawFrame::binary(&[1, 2])).await;
     }
     // With or without an empty one, it is the same request.
-    let ask = || call(&gateway, "POST", ":send").header("x-ms-client-request-id", "1").body("m");
+    let ask = || rest_request(&gateway, "POST", ":send").header("x-ms-client-request-id", "1").body("m");
     assert_eq!(ask().header("content-type", "").send().await.status, 202);
     assert_eq!(ask().send().await.header("x-oncewire-duplicate"), "true");
-    assert_eq!(call(&gateway, "POST", ":send").body("end").send().await.status, 202);
+    assert_eq!(rest_request(&gateway, "POST", ":send").body("end").send().await.status, 202);
     for once in [&b"m"[..], b"end"] {
-        raw.expect_bare(Bare::binary(once)).await;
+        raw.expect_frame(RawFrame::binary(once)).await;
     }
 }
 
 #[tokio::test]
-async fn json_behind_a_mark_of_byte_order_was_refused() {
+async fn json_after_a_byte_order_mark_is_accepted() {
     let gateway = Gateway::start().await;
     let mut raw = gateway.raw(&Token::bare().group("g")).await;
     let json = |path, body: &'static str| {
-        call(&gateway, "POST", path).header("content-type", "application/json").body(body)
+        rest_request(&gateway, "POST", path).header("content-type", "application/json").body(body)
     };
     assert_eq!(json(":send", "\u{FEFF}{\"n\": 1.0}").send().await.status, 202);
-    raw.expect_bare(Bare::text("{\"n\": 1.0}")).await;
+    raw.expect_frame(RawFrame::text("{\"n\": 1.0}")).await;
     assert_eq!(json(":addToGroups", "\u{FEFF}{\"groups\": [\"h\"]}").send().await.status, 200);
     expect(&gateway, "HEAD", "groups/h", 200).await;
     assert_eq!(json(":send", "\u{FEFF}").send().await.status, 400);
@@ -121,14 +128,16 @@ async fn empty_text_and_binary_are_legal_and_empty_json_is_not() {
     let gateway = Gateway::start().await;
     let mut raw = gateway.raw(&Token::bare().group("g")).await;
     for (content_type, expected) in
-        [("text/plain", Bare::text("")), ("application/octet-stream", Bare::binary(b""))]
+        [("text/plain", RawFrame::text("")), ("application/octet-stream", RawFrame::binary(b""))]
     {
-        let answer = call(&gateway, "POST", ":send").header("content-type", content_type).send().await;
+        let answer =
+            rest_request(&gateway, "POST", ":send").header("content-type", content_type).send().await;
         assert_eq!(answer.status, 202);
-        raw.expect_bare(expected).await;
+        raw.expect_frame(expected).await;
     }
     for body in ["", "{", "{\"a\":1}x"] {
-        let ask = call(&gateway, "POST", ":send").header("content-type", "application/json").body(body);
+        let ask =
+            rest_request(&gateway, "POST", ":send").header("content-type", "application/json").body(body);
         let answer = ask.send().await;
         assert_eq!((answer.status, answer.header("x-ms-error-code")), (400, "Error.BadRequest"), "{body}");
         assert_eq!(answer.json()["message"], "The request body is not a valid JSON.");
@@ -139,32 +148,35 @@ async fn empty_text_and_binary_are_legal_and_empty_json_is_not() {
 async fn other_content_types_are_unsupported() {
     let gateway = Gateway::start().await;
     for content_type in ["text/html", "application/x-protobuf", "nonsense", "text/plain; charset=nonsense"] {
-        let answer =
-            call(&gateway, "POST", ":send").header("content-type", content_type).body("x").send().await;
+        let answer = rest_request(&gateway, "POST", ":send")
+            .header("content-type", content_type)
+            .body("x")
+            .send()
+            .await;
         assert_eq!(answer.status, 415, "{content_type}");
     }
 }
 
 #[tokio::test]
-async fn a_body_of_the_limit_is_taken_and_one_byte_more_is_too_large() {
+async fn a_body_at_the_limit_is_accepted_and_one_byte_more_is_too_large() {
     let gateway = Gateway::with(|config| config.http_body_bytes_max = 1000).await;
     let mut raw = gateway.raw(&Token::bare()).await;
     let ask = |bytes: usize| {
-        call(&gateway, "POST", ":send").header("content-type", "text/plain").body("x".repeat(bytes))
+        rest_request(&gateway, "POST", ":send").header("content-type", "text/plain").body("x".repeat(bytes))
     };
     let refused = ask(1001).send().await;
     assert_eq!((refused.status, refused.header("x-ms-error-code")), (413, "Error.BadRequest"));
     assert_eq!(refused.json()["message"], "The request body is larger than 1000 bytes.");
     assert_eq!(ask(1000).send().await.status, 202);
-    raw.expect_bare(Bare::Text("x".repeat(1000))).await;
+    raw.expect_frame(RawFrame::Text("x".repeat(1000))).await;
     let chunked = |bytes: usize| {
         let body = format!("{bytes:x}\r\n{}\r\n0\r\n\r\n", "y".repeat(bytes));
-        let ask = call(&gateway, "POST", ":send").header("content-type", "text/plain").body(body);
+        let ask = rest_request(&gateway, "POST", ":send").header("content-type", "text/plain").body(body);
         ask.without("content-length").header("transfer-encoding", "chunked")
     };
     assert_eq!(chunked(1001).send().await.status, 413);
     assert_eq!(chunked(1000).send().await.status, 202);
-    raw.expect_bare(Bare::Text("y".repeat(1000))).await;
+    raw.expect_frame(RawFrame::Text("y".repeat(1000))).await;
 }
 
 #[tokio::test]
@@ -189,7 +201,7 @@ async fn excluded_connections_are_left_out_of_all_and_groups_alone() {
 async fn metadata_headers_travel_beside_the_data() {
     let gateway = Gateway::start().await;
     let mut client = gateway.reliable("u").await;
-    let ask = call(&gateway, "POST", ":send").header("content-type", "text/plain").body("x");
+    let ask = rest_request(&gateway, "POST", ":send").header("content-type", "text/plain").body("x");
     let answer = ask.clone().header("X-WebPubSub-Metadata-Trace", "a1").send().await;
     assert_eq!(answer.status, 202);
     let mut expected = from_server(1, "x");
@@ -199,7 +211,7 @@ async fn metadata_headers_travel_beside_the_data() {
 }
 
 #[tokio::test]
-async fn a_message_is_kept_for_a_detached_client_as_long_as_it_is_to_live() {
+async fn a_message_is_kept_for_a_detached_client_until_its_ttl_ends() {
     let gateway = Gateway::start().await;
     let client = gateway.reliable("u").await;
     let identity = client.identity();

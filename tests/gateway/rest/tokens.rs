@@ -2,8 +2,8 @@
 
 use super::*;
 
-async fn generate(gateway: &Gateway, query: &str) -> Answer {
-    call(gateway, "POST", &format!(":generateToken?{query}")).send().await
+async fn generate(gateway: &Gateway, query: &str) -> HttpResponse {
+    rest_request(gateway, "POST", &format!(":generateToken?{query}")).send().await
 }
 
 #[tokio::test]
@@ -20,7 +20,7 @@ async fn a_token_opens_a_session_with_its_user_roles_and_groups() {
     client.send(publish("g", 1, "hi")).await;
     client.expect(message(1, "g", "a nn", "hi")).await;
     client.expect(success(1)).await;
-    client.refused(publish("h", 2, "hi"), "Forbidden").await;
+    client.request_refused(publish("h", 2, "hi"), "Forbidden").await;
     expect(&gateway, "HEAD", "groups/h", 200).await;
 }
 
@@ -56,7 +56,7 @@ async fn an_empty_user_is_none_and_mqtt_is_not_implemented() {
 }
 
 #[tokio::test]
-async fn a_token_was_made_for_more_groups_than_a_session_can_be_in() {
+async fn a_token_for_more_groups_than_a_session_can_join_is_refused() {
     let gateway = Gateway::with(|config| config.groups_per_session_max = 2).await;
     for (query, status) in
         [("group=a&group=b", 200), ("group=a&group=b&group=a", 200), ("group=a&group=b&group=c", 400)]

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::net::TcpListener;
 
-use super::{a_while, soon};
+use super::{wait_quiet_period, with_timeout};
 
 const AUTHORIZATION: &str = "Bearer s3cret";
 
@@ -54,7 +54,7 @@ impl Collector {
     }
 
     /// The spans of this name so far.
-    pub fn named(&self, name: &str) -> Vec<Span> {
+    pub fn spans_named(&self, name: &str) -> Vec<Span> {
         let exports = self.exports.lock().clone();
         let resources = exports
             .into_iter()
@@ -65,29 +65,29 @@ impl Collector {
 
     /// Waits for at least so many spans of this name.
     pub async fn wait_for(&self, count: usize, name: &str) -> Vec<Span> {
-        soon(async {
-            while self.named(name).len() < count {
-                a_while().await;
+        with_timeout(async {
+            while self.spans_named(name).len() < count {
+                wait_quiet_period().await;
             }
         })
         .await;
-        self.named(name)
+        self.spans_named(name)
     }
 
     /// Waits for spans of these names without an error, each a child of the next. Returns the last one.
-    pub async fn chain(&self, names: &[&str]) -> Span {
+    pub async fn wait_for_chain(&self, names: &[&str]) -> Span {
         let is_good = |span: &Span| span.status.as_ref().is_none_or(|status| status.code == 0);
         let parent = |child: Span, name: &&str| {
             let is_parent =
                 |span: &Span| span.trace_id == child.trace_id && span.span_id == child.parent_span_id;
-            self.named(name).into_iter().filter(is_good).find(is_parent)
+            self.spans_named(name).into_iter().filter(is_good).find(is_parent)
         };
-        soon(async {
+        with_timeout(async {
             loop {
-                let mut leaves = self.named(names[0]).into_iter().filter(is_good);
+                let mut leaves = self.spans_named(names[0]).into_iter().filter(is_good);
                 match leaves.find_map(|leaf| names[1..].iter().try_fold(leaf, parent)) {
                     Some(root) => return root,
-                    None => a_while().await,
+                    None => wait_quiet_period().await,
                 }
             }
         })

@@ -10,7 +10,7 @@ use tokio_tungstenite::tungstenite::http::{HeaderValue, Request, Response};
 use tokio_tungstenite::tungstenite::protocol::WebSocketConfig;
 use url::form_urlencoded;
 
-use super::{HUB, Identity, Socket, TlsClient, Token, Wire, soon};
+use super::{HUB, Identity, Socket, TlsClient, Token, Transport, with_timeout};
 
 /// A handshake that was answered by a status.
 #[derive(Debug, PartialEq, Eq)]
@@ -107,7 +107,7 @@ impl Connector {
     }
 
     /// Inside TLS.
-    pub fn inside(mut self, tls: &TlsClient) -> Self {
+    pub fn with_tls(mut self, tls: &TlsClient) -> Self {
         self.tls = Some(tls.clone());
         self
     }
@@ -118,12 +118,12 @@ impl Connector {
 
     /// Shakes hands.
     pub async fn open(self) -> Result<Socket, Refused> {
-        self.answered().await.map(|(socket, _)| socket)
+        self.handshake().await.map(|(socket, _)| socket)
     }
 
     /// Shakes hands and tells which subprotocol was selected.
-    pub async fn selected(self) -> Result<(Socket, Option<String>), Refused> {
-        let (socket, response) = self.answered().await?;
+    pub async fn open_with_subprotocol(self) -> Result<(Socket, Option<String>), Refused> {
+        let (socket, response) = self.handshake().await?;
         let name = response.headers().get("Sec-WebSocket-Protocol");
         Ok((socket, name.map(|name| name.to_str().unwrap().to_owned())))
     }
@@ -143,30 +143,30 @@ impl Connector {
     }
 
     /// Dials another address than the URL names, such as a proxy's.
-    pub fn through(mut self, address: SocketAddr) -> Self {
+    pub fn via(mut self, address: SocketAddr) -> Self {
         self.address = address;
         self
     }
 
     /// Shakes hands; `None` when that does not succeed, whatever the reason.
-    pub async fn stream(self) -> Option<WebSocketStream<Wire>> {
+    pub async fn stream(self) -> Option<WebSocketStream<Transport>> {
         let request = self.request();
         let wire = self.dial().await.ok()?;
         tokio_tungstenite::client_async(request, wire).await.ok().map(|(stream, _)| stream)
     }
 
-    async fn answered(self) -> Result<(Socket, Response<Option<Vec<u8>>>), Refused> {
+    async fn handshake(self) -> Result<(Socket, Response<Option<Vec<u8>>>), Refused> {
         let request = self.request();
-        let wire = soon(self.dial()).await.unwrap();
+        let wire = with_timeout(self.dial()).await.unwrap();
         let config = WebSocketConfig::default().max_frame_size(self.frame_bytes_max);
-        match soon(tokio_tungstenite::client_async_with_config(request, wire, Some(config))).await {
+        match with_timeout(tokio_tungstenite::client_async_with_config(request, wire, Some(config))).await {
             Ok((stream, response)) => Ok((Socket::new(stream), response)),
             Err(Error::Http(response)) => Err(Refused(response.status().as_u16())),
             Err(other) => panic!("the handshake failed: {other}"),
         }
     }
 
-    async fn dial(&self) -> std::io::Result<Wire> {
+    async fn dial(&self) -> std::io::Result<Transport> {
         let socket = TcpSocket::new_v4()?;
         if let Some(bytes) = self.receive_buffer_bytes {
             socket.set_recv_buffer_size(bytes)?;
@@ -174,8 +174,8 @@ impl Connector {
         let stream = socket.connect(self.address).await?;
         stream.set_nodelay(true)?;
         Ok(match &self.tls {
-            None => Wire::Plain(stream),
-            Some(tls) => Wire::Tls(Box::new(tls.inside(stream).await?)),
+            None => Transport::Plain(stream),
+            Some(tls) => Transport::Tls(Box::new(tls.handshake(stream).await?)),
         })
     }
 

@@ -13,14 +13,14 @@ use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::protocol::CloseFrame;
 
-use super::{Connector, Identity, Wire, soon};
+use super::{Connector, Identity, Transport, with_timeout};
 
 /// One client: its state machine, its clock and its socket.
 pub struct Driver {
     client: Client,
     connector: Connector,
     started: Instant,
-    socket: Option<(SocketId, WebSocketStream<Wire>)>,
+    socket: Option<(SocketId, WebSocketStream<Transport>)>,
 }
 
 impl Driver {
@@ -37,7 +37,7 @@ impl Driver {
 
     /// Dials another address from now on.
     pub fn dial(&mut self, address: SocketAddr) {
-        self.connector = self.connector.clone().through(address);
+        self.connector = self.connector.clone().via(address);
     }
 
     /// The state machine.
@@ -47,7 +47,7 @@ impl Driver {
 
     /// An ack id that was not used before.
     pub fn fresh_ack_id(&mut self) -> AckId {
-        self.client.fresh_ack_id()
+        self.client.allocate_ack_id()
     }
 
     /// Takes a request of the application.
@@ -61,7 +61,7 @@ impl Driver {
 
     /// What the client has to tell next. Sockets are opened, written and closed on the way.
     pub async fn next(&mut self) -> Output {
-        soon(self.run()).await
+        with_timeout(self.run()).await
     }
 
     async fn run(&mut self) -> Output {
@@ -71,7 +71,7 @@ impl Driver {
                     Output::Connect { socket, recovery } => self.connect(socket, recovery).await,
                     Output::Send { socket, frame } => self.send(socket, frame).await,
                     Output::CloseSocket { code, .. } => self.close(code).await,
-                    told => return told,
+                    output => return output,
                 }
             }
             self.wait().await;
@@ -80,14 +80,15 @@ impl Driver {
 
     /// Until something arrives or a timer is due.
     async fn wait(&mut self) {
-        let due = self.client.poll_timeout().map(|due| self.started + Duration::from_millis(due.0));
+        let deadline =
+            self.client.poll_timeout().map(|deadline| self.started + Duration::from_millis(deadline.0));
         let timeout = async {
-            match due {
-                Some(due) => tokio::time::sleep_until(due).await,
+            match deadline {
+                Some(deadline) => tokio::time::sleep_until(deadline).await,
                 None => std::future::pending().await,
             }
         };
-        let heard = async {
+        let received = async {
             match &mut self.socket {
                 Some((socket, stream)) => (*socket, stream.next().await),
                 None => std::future::pending().await,
@@ -95,7 +96,7 @@ impl Driver {
         };
         let input = tokio::select! {
             () = timeout => Input::Timeout,
-            (socket, heard) = heard => match heard {
+            (socket, received) = received => match received {
                 Some(Ok(Message::Text(text))) => {
                     let frame = Frame { kind: FrameKind::Text, data: text.into() };
                     Input::Frame { socket, frame }

@@ -12,8 +12,8 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
 use super::{
-    ACCESS_KEY, Bare, Connector, HUB, Identity, JSON, PairFiles, RELIABLE, SECONDARY_KEY, Socket, TlsClient,
-    Token, soon,
+    ACCESS_KEY, CertificateFiles, Connector, HUB, Identity, JSON, RELIABLE, RawFrame, SECONDARY_KEY, Socket,
+    TlsClient, Token, with_timeout,
 };
 
 /// A running gateway; dropped, it goes away without a word.
@@ -23,7 +23,7 @@ pub struct Gateway {
     engine: Engine,
     readiness: Readiness,
     stop: oneshot::Sender<()>,
-    served: JoinHandle<()>,
+    server_task: JoinHandle<()>,
 }
 
 impl Gateway {
@@ -43,7 +43,7 @@ impl Gateway {
     }
 
     /// With https beside http. The certificate's files have to be there at the start.
-    pub async fn with_tls(files: &PairFiles, change: impl FnOnce(&mut Config)) -> Self {
+    pub async fn with_tls(files: &CertificateFiles, change: impl FnOnce(&mut Config)) -> Self {
         Self::with(|config| {
             config.tls_cert = Some(files.certificate.clone());
             config.tls_key = Some(files.key.clone());
@@ -69,7 +69,7 @@ impl Gateway {
         let gateway = gateway::Gateway::new(config, Storage::new(store)).unwrap();
         let (engine, readiness) = (gateway.engine().clone(), gateway.readiness());
         let (stop, stopped) = oneshot::channel();
-        let served = tokio::spawn(async move {
+        let server_task = tokio::spawn(async move {
             gateway
                 .serve(
                     listeners,
@@ -82,7 +82,7 @@ impl Gateway {
                 .await
                 .unwrap();
         });
-        Self { address, tls_address, engine, readiness, stop, served }
+        Self { address, tls_address, engine, readiness, stop, server_task }
     }
 
     /// Where it listens.
@@ -112,7 +112,7 @@ impl Gateway {
 
     /// The same over https.
     pub fn tls_connector(&self, tls: &TlsClient) -> Connector {
-        Connector::new(self.tls_address()).inside(tls)
+        Connector::new(self.tls_address()).with_tls(tls)
     }
 
     /// A new reliable session of a user who may do everything, its `connected` read.
@@ -121,7 +121,7 @@ impl Gateway {
     }
 
     /// The same over https.
-    pub async fn reliable_inside(&self, tls: &TlsClient, user: &str) -> Socket {
+    pub async fn reliable_over_tls(&self, tls: &TlsClient, user: &str) -> Socket {
         let connector = self.tls_connector(tls).token(&Token::user(user)).offer(RELIABLE);
         let mut socket = connector.open().await.unwrap();
         socket.read_connected().await;
@@ -143,9 +143,9 @@ impl Gateway {
     /// A new session in protobuf, its `connected` passed over.
     pub async fn protobuf(&self, subprotocol: &str, token: &Token) -> Socket {
         let mut socket = self.connector().token(token).offer(subprotocol).open().await.unwrap();
-        let connected = socket.read_bare().await;
+        let connected = socket.read_frame().await;
         assert!(
-            matches!(&connected, Bare::Binary(bytes) if bytes[0] == 0x1a && bytes[2] == 0x0a),
+            matches!(&connected, RawFrame::Binary(bytes) if bytes[0] == 0x1a && bytes[2] == 0x0a),
             "{connected:?}"
         );
         socket
@@ -176,12 +176,12 @@ impl Gateway {
 
     /// Tells it to stop and waits until it has.
     pub async fn shut_down(self) {
-        self.begin_shut_down().await;
+        self.start_shutdown().await;
     }
 
     /// Tells it to stop; the future completes when it has.
-    pub fn begin_shut_down(self) -> impl Future<Output = ()> {
+    pub fn start_shutdown(self) -> impl Future<Output = ()> {
         let _ = self.stop.send(());
-        async move { soon(self.served).await.unwrap() }
+        async move { with_timeout(self.server_task).await.unwrap() }
     }
 }

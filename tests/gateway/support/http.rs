@@ -8,11 +8,11 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::{TlsClient, soon};
+use super::{TlsClient, with_timeout};
 
 /// A request in the making.
 #[derive(Clone)]
-pub struct Ask {
+pub struct HttpRequest {
     address: SocketAddr,
     method: &'static str,
     path: String,
@@ -23,7 +23,7 @@ pub struct Ask {
 
 /// What came back.
 #[derive(Debug)]
-pub struct Answer {
+pub struct HttpResponse {
     /// The status.
     pub status: u16,
     headers: Vec<(String, String)>,
@@ -31,7 +31,7 @@ pub struct Answer {
     pub body: Vec<u8>,
 }
 
-impl Ask {
+impl HttpRequest {
     /// A request with a `Host` of the address, and nothing else.
     pub fn new(address: SocketAddr, method: &'static str, path: &str) -> Self {
         let headers = vec![("host".to_owned(), address.to_string())];
@@ -40,14 +40,14 @@ impl Ask {
 
     /// A header, in place of one of this name.
     pub fn header(self, name: &str, value: &str) -> Self {
-        let mut ask = self.without(name);
-        ask.headers.push((name.to_owned(), value.to_owned()));
-        ask
+        let mut request = self.without(name);
+        request.headers.push((name.to_owned(), value.to_owned()));
+        request
     }
 
     /// No header of this name.
     pub fn without(mut self, name: &str) -> Self {
-        self.headers.retain(|(known, _)| known != name);
+        self.headers.retain(|(header_name, _)| header_name != name);
         self
     }
 
@@ -59,31 +59,31 @@ impl Ask {
     }
 
     /// Over TLS.
-    pub fn inside(self, tls: &TlsClient) -> Self {
+    pub fn with_tls(self, tls: &TlsClient) -> Self {
         Self { tls: Some(tls.clone()), ..self }
     }
 
     /// Sends it on a connection of its own.
-    pub async fn send(&self) -> Answer {
-        let stream = soon(TcpStream::connect(self.address)).await.unwrap();
+    pub async fn send(&self) -> HttpResponse {
+        let stream = with_timeout(TcpStream::connect(self.address)).await.unwrap();
         match &self.tls {
             None => self.send_on(stream).await,
-            Some(tls) => self.send_on(soon(tls.inside(stream)).await.unwrap()).await,
+            Some(tls) => self.send_on(with_timeout(tls.handshake(stream)).await.unwrap()).await,
         }
     }
 
     /// Sends the head and this much of the body.
-    pub async fn begin(&self, body_bytes: usize) -> Begun {
-        let mut stream = soon(TcpStream::connect(self.address)).await.unwrap();
-        let (begin, rest) = self.body.split_at(body_bytes);
-        soon(stream.write_all((self.head() + begin).as_bytes())).await.unwrap();
-        Begun { stream, rest: rest.to_owned() }
+    pub async fn send_partial(&self, body_bytes: usize) -> PartialRequest {
+        let mut stream = with_timeout(TcpStream::connect(self.address)).await.unwrap();
+        let (send_partial, remaining_body) = self.body.split_at(body_bytes);
+        with_timeout(stream.write_all((self.head() + send_partial).as_bytes())).await.unwrap();
+        PartialRequest { stream, remaining_body: remaining_body.to_owned() }
     }
 
-    async fn send_on(&self, mut stream: impl AsyncRead + AsyncWrite + Unpin) -> Answer {
-        soon(stream.write_all((self.head() + &self.body).as_bytes())).await.unwrap();
-        soon(stream.flush()).await.unwrap();
-        Answer::read(&mut stream).await
+    async fn send_on(&self, mut stream: impl AsyncRead + AsyncWrite + Unpin) -> HttpResponse {
+        with_timeout(stream.write_all((self.head() + &self.body).as_bytes())).await.unwrap();
+        with_timeout(stream.flush()).await.unwrap();
+        HttpResponse::read(&mut stream).await
     }
 
     fn head(&self) -> String {
@@ -97,30 +97,30 @@ impl Ask {
 }
 
 /// A request of which the end is still to be sent.
-pub struct Begun {
+pub struct PartialRequest {
     stream: TcpStream,
-    rest: String,
+    remaining_body: String,
 }
 
-impl Begun {
+impl PartialRequest {
     /// The answer, if one came before the end was sent.
-    pub async fn early_answer(&mut self) -> Option<Answer> {
+    pub async fn early_response(&mut self) -> Option<HttpResponse> {
         let is_there = timeout(Duration::from_millis(1), self.stream.readable()).await.is_ok();
-        if is_there { Some(Answer::read(&mut self.stream).await) } else { None }
+        if is_there { Some(HttpResponse::read(&mut self.stream).await) } else { None }
     }
 
     /// Sends the end.
-    pub async fn end(mut self) -> Answer {
-        soon(self.stream.write_all(self.rest.as_bytes())).await.unwrap();
-        Answer::read(&mut self.stream).await
+    pub async fn end(mut self) -> HttpResponse {
+        with_timeout(self.stream.write_all(self.remaining_body.as_bytes())).await.unwrap();
+        HttpResponse::read(&mut self.stream).await
     }
 }
 
-impl Answer {
+impl HttpResponse {
     async fn read(stream: &mut (impl AsyncRead + Unpin)) -> Self {
-        let mut answer = Vec::new();
-        soon(stream.read_to_end(&mut answer)).await.unwrap();
-        Self::parse(&answer)
+        let mut response = Vec::new();
+        with_timeout(stream.read_to_end(&mut response)).await.unwrap();
+        Self::parse(&response)
     }
 
     fn parse(bytes: &[u8]) -> Self {
@@ -136,7 +136,7 @@ impl Answer {
     /// A header that is there once.
     #[track_caller]
     pub fn header(&self, name: &str) -> &str {
-        let mut values = self.headers.iter().filter(|(known, _)| known == name);
+        let mut values = self.headers.iter().filter(|(header_name, _)| header_name == name);
         let (_, value) = values.next().unwrap_or_else(|| panic!("no {name} in {:?}", self.headers));
         assert!(values.next().is_none(), "{name} is there twice");
         value
@@ -148,8 +148,8 @@ impl Answer {
     }
 
     /// Whether there is such a header.
-    pub fn has(&self, name: &str) -> bool {
-        self.headers.iter().any(|(known, _)| known == name)
+    pub fn has_header(&self, name: &str) -> bool {
+        self.headers.iter().any(|(header_name, _)| header_name == name)
     }
 
     /// The body, which has to be JSON.

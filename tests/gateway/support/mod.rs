@@ -4,10 +4,10 @@ mod collector;
 mod connector;
 mod driver;
 mod gateway;
-mod held_store;
 mod http;
+mod pausable_store;
+mod process;
 pub mod protobuf;
-mod served;
 mod socket;
 mod tls;
 mod token;
@@ -16,11 +16,11 @@ pub use collector::Collector;
 pub use connector::{Connector, Refused};
 pub use driver::Driver;
 pub use gateway::Gateway;
-pub use held_store::{Failure, HeldStore};
-pub use http::{Answer, Ask};
-pub use served::Served;
-pub use socket::{Bare, Event, Identity, Socket};
-pub use tls::{Pair, PairFiles, TlsClient, Wire};
+pub use http::{HttpRequest, HttpResponse};
+pub use pausable_store::{Failure, PausableStore};
+pub use process::GatewayProcess;
+pub use socket::{Event, Identity, RawFrame, Socket};
+pub use tls::{CertificateFiles, CertificatePair, TlsClient, Transport};
 pub use token::{Token, now_unix_seconds};
 
 use std::future::Future;
@@ -45,17 +45,17 @@ pub const PROTOBUF: &str = "protobuf.webpubsub.azure.v1";
 pub const PROTOBUF_RELIABLE: &str = "protobuf.reliable.webpubsub.azure.v1";
 
 /// How long anything may take before the test fails; no scenario depends on it.
-const SAFETY_NET: Duration = Duration::from_secs(60);
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Long enough for something wrong to arrive on most machines. A right gateway passes however slow the machine is.
-const QUIET: Duration = Duration::from_millis(300);
+const QUIET_PERIOD: Duration = Duration::from_millis(300);
 
 /// Waits for something that has to happen.
 #[track_caller]
-pub fn soon<T>(what: impl Future<Output = T>) -> impl Future<Output = T> {
+pub fn with_timeout<T>(future: impl Future<Output = T>) -> impl Future<Output = T> {
     let caller = std::panic::Location::caller();
     async move {
-        match tokio::time::timeout(SAFETY_NET, what).await {
+        match tokio::time::timeout(TEST_TIMEOUT, future).await {
             Ok(value) => value,
             Err(_) => panic!("nothing happened for a long time: {caller}"),
         }
@@ -63,14 +63,15 @@ pub fn soon<T>(what: impl Future<Output = T>) -> impl Future<Output = T> {
 }
 
 /// Lets some time pass in which something that must not happen could.
-pub async fn a_while() {
-    tokio::time::sleep(QUIET).await;
+pub async fn wait_quiet_period() {
+    tokio::time::sleep(QUIET_PERIOD).await;
 }
 
-/// The library that gives a process another wall clock, if it is installed.
-pub fn libfaketime() -> Option<PathBuf> {
-    let directories = std::fs::read_dir("/usr/lib").ok()?.filter_map(|entry| Some(entry.ok()?.path()));
-    directories.map(|directory| directory.join("faketime/libfaketime.so.1")).find(|path| path.exists())
+/// Returns the path of libfaketime, which gives a process another wall clock.
+pub fn libfaketime() -> PathBuf {
+    let libraries = std::fs::read_dir("/usr/lib").unwrap();
+    let mut paths = libraries.map(|entry| entry.unwrap().path().join("faketime/libfaketime.so.1"));
+    paths.find(|path| path.exists()).expect("libfaketime is not installed")
 }
 
 /// `joinGroup`.

@@ -12,7 +12,7 @@ use tokio_tungstenite::tungstenite::error::Error;
 use tokio_tungstenite::tungstenite::protocol::CloseFrame;
 use tokio_tungstenite::tungstenite::{Bytes, Message};
 
-use super::{Wire, a_while, leave, soon};
+use super::{Transport, leave, wait_quiet_period, with_timeout};
 
 /// Which session a socket belongs to, and the proof of it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -38,14 +38,14 @@ pub enum Event {
 
 /// A data frame as a raw client sees it: the bare payload.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Bare {
+pub enum RawFrame {
     /// A text frame.
     Text(String),
     /// A binary frame.
     Binary(Vec<u8>),
 }
 
-impl Bare {
+impl RawFrame {
     /// A text frame.
     pub fn text(text: &str) -> Self {
         Self::Text(text.to_owned())
@@ -59,20 +59,27 @@ impl Bare {
 
 /// An open socket.
 pub struct Socket {
-    stream: WebSocketStream<Wire>,
+    stream: WebSocketStream<Transport>,
     identity: Option<Identity>,
     user_id: Option<String>,
     pings: usize,
     pongs: usize,
-    settled: u64,
+    last_drain_ack_id: u64,
 }
 
 impl Socket {
-    /// Ack ids from here on are used by [`Socket::settle`].
-    const SETTLING_ACK_IDS: u64 = 1 << 60;
+    /// Ack ids from here on are used by [`Socket::drain`].
+    const FIRST_DRAIN_ACK_ID: u64 = 1 << 60;
 
-    pub(super) fn new(stream: WebSocketStream<Wire>) -> Self {
-        Self { stream, identity: None, user_id: None, pings: 0, pongs: 0, settled: Self::SETTLING_ACK_IDS }
+    pub(super) fn new(stream: WebSocketStream<Transport>) -> Self {
+        Self {
+            stream,
+            identity: None,
+            user_id: None,
+            pings: 0,
+            pongs: 0,
+            last_drain_ack_id: Self::FIRST_DRAIN_ACK_ID,
+        }
     }
 
     /// Reads the `connected` message of a new session.
@@ -114,27 +121,27 @@ impl Socket {
 
     /// Sends text as it is.
     pub async fn send_text(&mut self, text: &str) {
-        soon(self.stream.send(Message::text(text))).await.unwrap();
+        with_timeout(self.stream.send(Message::text(text))).await.unwrap();
     }
 
     /// Sends several messages in as few writes as possible.
     pub async fn send_together(&mut self, messages: impl IntoIterator<Item = Value>) {
         for message in messages {
-            soon(self.stream.feed(Message::text(message.to_string()))).await.unwrap();
+            with_timeout(self.stream.feed(Message::text(message.to_string()))).await.unwrap();
         }
-        soon(self.stream.flush()).await.unwrap();
+        with_timeout(self.stream.flush()).await.unwrap();
     }
 
     /// Sends a binary frame.
     pub async fn send_binary(&mut self, bytes: &[u8]) {
-        soon(self.stream.send(Message::binary(bytes.to_vec()))).await.unwrap();
+        with_timeout(self.stream.send(Message::binary(bytes.to_vec()))).await.unwrap();
     }
 
     /// Sends a frame as it is.
-    pub async fn send_bare(&mut self, frame: &Bare) {
+    pub async fn send_frame(&mut self, frame: &RawFrame) {
         match frame {
-            Bare::Text(text) => self.send_text(text).await,
-            Bare::Binary(bytes) => self.send_binary(bytes).await,
+            RawFrame::Text(text) => self.send_text(text).await,
+            RawFrame::Binary(bytes) => self.send_binary(bytes).await,
         }
     }
 
@@ -145,16 +152,16 @@ impl Socket {
 
     /// Writes bytes that are no frame of the library's making.
     pub async fn send_raw(&mut self, bytes: &[u8]) {
-        soon(self.stream.get_mut().write_all(bytes)).await.unwrap();
-        soon(self.stream.get_mut().flush()).await.unwrap();
+        with_timeout(self.stream.get_mut().write_all(bytes)).await.unwrap();
+        with_timeout(self.stream.get_mut().flush()).await.unwrap();
     }
 
     /// What comes next; pings and pongs are counted and passed over.
     #[track_caller]
     pub fn next(&mut self) -> impl Future<Output = Event> {
-        soon(async {
+        with_timeout(async {
             loop {
-                match heard(&mut self.stream).await {
+                match next_frame(&mut self.stream).await {
                     Some(Ok(Message::Text(text))) => {
                         return Event::Message(serde_json::from_str(&text).unwrap());
                     }
@@ -177,10 +184,10 @@ impl Socket {
     #[track_caller]
     pub fn read_text(&mut self) -> impl Future<Output = String> {
         let caller = std::panic::Location::caller();
-        let next = self.read_bare();
+        let next = self.read_frame();
         async move {
             match next.await {
-                Bare::Text(text) => text,
+                RawFrame::Text(text) => text,
                 other => panic!("expected a text, heard {other:?}: {caller}"),
             }
         }
@@ -188,22 +195,22 @@ impl Socket {
 
     /// The next message as it is.
     #[track_caller]
-    pub fn read_bare(&mut self) -> impl Future<Output = Bare> {
+    pub fn read_frame(&mut self) -> impl Future<Output = RawFrame> {
         let caller = std::panic::Location::caller();
         async move {
-            match self.next_bare_or_close().await {
-                Ok(bare) => bare,
+            match self.next_frame_or_close().await {
+                Ok(frame) => frame,
                 Err((code, reason)) => panic!("expected a message, heard close {code} {reason}: {caller}"),
             }
         }
     }
 
     /// The next message as it is, or the code and reason of a close frame.
-    pub async fn next_bare_or_close(&mut self) -> Result<Bare, (u16, String)> {
+    pub async fn next_frame_or_close(&mut self) -> Result<RawFrame, (u16, String)> {
         loop {
-            match soon(heard(&mut self.stream)).await {
-                Some(Ok(Message::Text(text))) => return Ok(Bare::Text(text.to_string())),
-                Some(Ok(Message::Binary(bytes))) => return Ok(Bare::Binary(bytes.to_vec())),
+            match with_timeout(next_frame(&mut self.stream)).await {
+                Some(Ok(Message::Text(text))) => return Ok(RawFrame::Text(text.to_string())),
+                Some(Ok(Message::Binary(bytes))) => return Ok(RawFrame::Binary(bytes.to_vec())),
                 Some(Ok(Message::Ping(_) | Message::Pong(_))) => {}
                 Some(Ok(Message::Close(Some(frame)))) => {
                     return Err((frame.code.into(), frame.reason.to_string()));
@@ -215,9 +222,9 @@ impl Socket {
 
     /// The next message has to be just this.
     #[track_caller]
-    pub fn expect_bare(&mut self, expected: Bare) -> impl Future<Output = ()> {
+    pub fn expect_frame(&mut self, expected: RawFrame) -> impl Future<Output = ()> {
         let caller = std::panic::Location::caller();
-        let next = self.read_bare();
+        let next = self.read_frame();
         async move { assert_eq!(next.await, expected, "{caller}") }
     }
 
@@ -248,7 +255,7 @@ impl Socket {
         let next = self.next();
         async move {
             match next.await {
-                Event::Close(heard, reason) if heard == code => reason,
+                Event::Close(received, reason) if received == code => reason,
                 other => panic!("expected a close with {code}, heard {other:?}: {caller}"),
             }
         }
@@ -260,7 +267,7 @@ impl Socket {
         let caller = std::panic::Location::caller();
         async move {
             match self.next().await {
-                Event::Close(heard, _) if heard == code => {}
+                Event::Close(received, _) if received == code => {}
                 other => panic!("expected a close with {code}, heard {other:?}: {caller}"),
             }
         }
@@ -275,14 +282,16 @@ impl Socket {
 
     /// Sends a request; the next message has to be its ack, which it returns.
     #[track_caller]
-    pub fn ask(&mut self, request: Value) -> impl Future<Output = Value> {
+    pub fn request_ack(&mut self, request: Value) -> impl Future<Output = Value> {
         let caller = std::panic::Location::caller();
         async move {
             self.send(request.clone()).await;
-            let answer = self.next().await;
-            match answer {
-                Event::Message(answer) if answer["type"] == "ack" && answer["ackId"] == request["ackId"] => {
-                    answer
+            let response = self.next().await;
+            match response {
+                Event::Message(response)
+                    if response["type"] == "ack" && response["ackId"] == request["ackId"] =>
+                {
+                    response
                 }
                 other => panic!("expected the ack of {request}, heard {other:?}: {caller}"),
             }
@@ -291,23 +300,23 @@ impl Socket {
 
     /// Sends a request that has to succeed, its ack being the next message.
     #[track_caller]
-    pub fn done(&mut self, request: Value) -> impl Future<Output = ()> {
+    pub fn request_ok(&mut self, request: Value) -> impl Future<Output = ()> {
         let caller = std::panic::Location::caller();
-        let asked = self.ask(request);
+        let pending_ack = self.request_ack(request);
         async move {
-            let ack = asked.await;
+            let ack = pending_ack.await;
             assert_eq!(ack["success"], true, "{ack}: {caller}");
         }
     }
 
     /// Sends a request that has to fail with this error, its ack being the next message.
     #[track_caller]
-    pub fn refused(&mut self, request: Value, name: &str) -> impl Future<Output = ()> {
+    pub fn request_refused(&mut self, request: Value, name: &str) -> impl Future<Output = ()> {
         let caller = std::panic::Location::caller();
         let name = name.to_owned();
-        let asked = self.ask(request);
+        let pending_ack = self.request_ack(request);
         async move {
-            let ack = asked.await;
+            let ack = pending_ack.await;
             assert_eq!(ack["success"], false, "{ack}: {caller}");
             assert_eq!(ack["error"]["name"], name.as_str(), "{ack}: {caller}");
             assert!(ack["error"]["message"].is_string(), "{ack}: {caller}");
@@ -316,9 +325,9 @@ impl Socket {
 
     /// All messages that were on their way: those that come before the ack of a request made now. What the gateway
     /// acknowledged to others before is among them.
-    pub async fn settle(&mut self) -> Vec<Value> {
-        self.settled += 1;
-        let ack_id = self.settled;
+    pub async fn drain(&mut self) -> Vec<Value> {
+        self.last_drain_ack_id += 1;
+        let ack_id = self.last_drain_ack_id;
         self.send(leave("a group that nobody is in", ack_id)).await;
         let mut messages = Vec::new();
         loop {
@@ -331,12 +340,12 @@ impl Socket {
     }
 
     /// All messages that come before a close frame with this code.
-    pub async fn settle_until_close(&mut self, code: u16) -> Vec<Value> {
+    pub async fn drain_until_close(&mut self, code: u16) -> Vec<Value> {
         let mut messages = Vec::new();
         loop {
             match self.next().await {
                 Event::Message(message) => messages.push(message),
-                Event::Close(heard, _) if heard == code => return messages,
+                Event::Close(received, _) if received == code => return messages,
                 other => panic!("heard {other:?} after {messages:?}"),
             }
         }
@@ -344,13 +353,13 @@ impl Socket {
 
     /// The next message but for pongs, which may overtake, has to be this one.
     #[track_caller]
-    pub fn expect_passing_over_pongs(&mut self, expected: Value) -> impl Future<Output = ()> {
+    pub fn expect_ignoring_pongs(&mut self, expected: Value) -> impl Future<Output = ()> {
         let caller = std::panic::Location::caller();
         async move {
             loop {
                 match self.next().await {
                     Event::Message(pong) if pong["type"] == "pong" => {}
-                    heard => break assert_eq!(heard, Event::Message(expected), "{caller}"),
+                    received => break assert_eq!(received, Event::Message(expected), "{caller}"),
                 }
             }
         }
@@ -360,7 +369,7 @@ impl Socket {
     #[track_caller]
     pub fn expect_quiet(&mut self) -> impl Future<Output = ()> {
         let caller = std::panic::Location::caller();
-        async move { assert_eq!(self.settle().await, Vec::<Value>::new(), "{caller}") }
+        async move { assert_eq!(self.drain().await, Vec::<Value>::new(), "{caller}") }
     }
 
     /// Nothing may be on its way, where requests are refused because the disk is full. Pings are answered still.
@@ -369,7 +378,7 @@ impl Socket {
         let caller = std::panic::Location::caller();
         async move {
             self.send(serde_json::json!({"type": "ping"})).await;
-            a_while().await;
+            wait_quiet_period().await;
             assert_eq!(self.next().await, Event::Message(serde_json::json!({"type": "pong"})), "{caller}");
         }
     }
@@ -377,20 +386,20 @@ impl Socket {
     /// Closes with a code and waits for the answer.
     pub async fn close(mut self, code: u16) -> Event {
         let frame = CloseFrame { code: code.into(), reason: Default::default() };
-        soon(self.stream.send(Message::Close(Some(frame)))).await.unwrap();
+        with_timeout(self.stream.send(Message::Close(Some(frame)))).await.unwrap();
         self.closed().await
     }
 
     /// Closes without a code and waits for the answer.
     pub async fn close_without_code(mut self) -> Event {
-        soon(self.stream.send(Message::Close(None))).await.unwrap();
+        with_timeout(self.stream.send(Message::Close(None))).await.unwrap();
         self.closed().await
     }
 
     async fn closed(mut self) -> Event {
-        let answer = self.next().await;
+        let response = self.next().await;
         assert_eq!(self.next().await, Event::Dropped, "after the answer to a close");
-        answer
+        response
     }
 
     /// Resets the connection: the gateway gets no close frame.
@@ -400,21 +409,21 @@ impl Socket {
 
     /// Ends the stream towards the gateway in order, without a close frame, and goes on reading.
     pub async fn half_close(&mut self) {
-        soon(self.stream.get_mut().shutdown()).await.unwrap();
+        with_timeout(self.stream.get_mut().shutdown()).await.unwrap();
     }
 
     /// Reads bytes without a look at frames, so that none is answered, until the gateway ends the stream.
     pub async fn read_to_end_unanswered(mut self) -> Vec<u8> {
         let mut bytes = Vec::new();
         // A reset is an end, too.
-        let _ = soon(self.stream.get_mut().read_to_end(&mut bytes)).await;
+        let _ = with_timeout(self.stream.get_mut().read_to_end(&mut bytes)).await;
         bytes
     }
 
     /// The next bytes have to be a close frame with this code; it is not answered. Nothing may have been read ahead.
     pub async fn expect_close_frame_unanswered(&mut self, code: u16) {
         let mut head = [0; 4];
-        soon(self.stream.get_mut().read_exact(&mut head)).await.unwrap();
+        with_timeout(self.stream.get_mut().read_exact(&mut head)).await.unwrap();
         let [high, low] = code.to_be_bytes();
         assert_eq!((head[0], &head[2..]), (0x88, &[high, low][..]));
     }
@@ -422,19 +431,19 @@ impl Socket {
     /// Answers the gateway's close with a code of its own, as some clients do, and waits for the end of the connection.
     pub async fn answer_close(mut self, code: u16) {
         let frame = CloseFrame { code: code.into(), reason: Default::default() };
-        soon(self.stream.send(Message::Close(Some(frame)))).await.unwrap();
+        with_timeout(self.stream.send(Message::Close(Some(frame)))).await.unwrap();
         self.read_to_end_unanswered().await;
     }
 
     /// Sends a WebSocket ping.
     pub async fn ping(&mut self, payload: &'static [u8]) {
-        soon(self.stream.send(Message::Ping(Bytes::from_static(payload)))).await.unwrap();
+        with_timeout(self.stream.send(Message::Ping(Bytes::from_static(payload)))).await.unwrap();
     }
 
     /// The payload of the next WebSocket pong.
     pub async fn read_pong(&mut self) -> Vec<u8> {
         loop {
-            match soon(heard(&mut self.stream)).await {
+            match with_timeout(next_frame(&mut self.stream)).await {
                 Some(Ok(Message::Pong(payload))) => return payload.to_vec(),
                 Some(Ok(_)) => {}
                 other => panic!("expected a pong, heard {other:?}"),
@@ -444,7 +453,7 @@ impl Socket {
 }
 
 /// The next frame. What a send that was given up has left behind is written meanwhile.
-async fn heard(stream: &mut WebSocketStream<Wire>) -> Option<Result<Message, Error>> {
+async fn next_frame(stream: &mut WebSocketStream<Transport>) -> Option<Result<Message, Error>> {
     poll_fn(|context| {
         let _ = stream.poll_flush_unpin(context);
         stream.poll_next_unpin(context)

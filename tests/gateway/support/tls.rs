@@ -17,17 +17,17 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
 use tokio_rustls::rustls::version::{TLS12, TLS13};
 use tokio_rustls::rustls::{ClientConfig, RootCertStore, SupportedProtocolVersion};
 
-use super::soon;
+use super::with_timeout;
 
 /// A certificate and its key, for the names of this machine.
-pub struct Pair {
+pub struct CertificatePair {
     /// The certificate, in PEM.
     pub certificate: String,
     /// Its key, in PEM.
     pub key: String,
 }
 
-impl Pair {
+impl CertificatePair {
     /// A new one.
     pub fn new() -> Self {
         let names = ["localhost".to_owned(), "127.0.0.1".to_owned()];
@@ -36,8 +36,9 @@ impl Pair {
     }
 
     /// Writes both into a directory.
-    pub fn write(&self, directory: &Path) -> PairFiles {
-        let files = PairFiles { certificate: directory.join("cert.pem"), key: directory.join("key.pem") };
+    pub fn write(&self, directory: &Path) -> CertificateFiles {
+        let files =
+            CertificateFiles { certificate: directory.join("cert.pem"), key: directory.join("key.pem") };
         std::fs::write(&files.certificate, &self.certificate).unwrap();
         std::fs::write(&files.key, &self.key).unwrap();
         files
@@ -45,7 +46,7 @@ impl Pair {
 }
 
 /// Where a certificate and its key are.
-pub struct PairFiles {
+pub struct CertificateFiles {
     /// The certificate.
     pub certificate: PathBuf,
     /// Its key.
@@ -79,7 +80,7 @@ impl TlsClient {
     ///
     /// # Errors
     /// When no agreement is reached.
-    pub async fn inside(&self, stream: TcpStream) -> std::io::Result<TlsStream<TcpStream>> {
+    pub async fn handshake(&self, stream: TcpStream) -> std::io::Result<TlsStream<TcpStream>> {
         let name = ServerName::try_from("localhost").unwrap();
         TlsConnector::from(Arc::clone(&self.0)).connect(name, stream).await
     }
@@ -89,20 +90,20 @@ impl TlsClient {
     /// # Errors
     /// When no agreement is reached.
     pub async fn connect(&self, address: SocketAddr) -> std::io::Result<TlsStream<TcpStream>> {
-        let stream = soon(TcpStream::connect(address)).await.unwrap();
-        soon(self.inside(stream)).await
+        let stream = with_timeout(TcpStream::connect(address)).await.unwrap();
+        with_timeout(self.handshake(stream)).await
     }
 }
 
 /// A client's connection.
-pub enum Wire {
+pub enum Transport {
     /// In the clear.
     Plain(TcpStream),
     /// Inside TLS.
     Tls(Box<TlsStream<TcpStream>>),
 }
 
-impl Wire {
+impl Transport {
     /// The connection below.
     pub fn tcp(&self) -> &TcpStream {
         match self {
@@ -112,7 +113,7 @@ impl Wire {
     }
 }
 
-impl AsyncRead for Wire {
+impl AsyncRead for Transport {
     fn poll_read(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -125,7 +126,7 @@ impl AsyncRead for Wire {
     }
 }
 
-impl AsyncWrite for Wire {
+impl AsyncWrite for Transport {
     fn poll_write(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,

@@ -41,9 +41,9 @@ impl Client {
                 ["INFO", ..] => {}
                 ["PING"] => self.socket.get_mut().write_all(b"PONG\r\n")?,
                 ["MSG", .., bytes] => {
-                    let mut answer = vec![0; bytes.parse::<usize>().map_err(io::Error::other)? + 2];
-                    self.socket.read_exact(&mut answer)?;
-                    return Ok(serde_json::from_slice(&answer)?);
+                    let mut response = vec![0; bytes.parse::<usize>().map_err(io::Error::other)? + 2];
+                    self.socket.read_exact(&mut response)?;
+                    return Ok(serde_json::from_slice(&response)?);
                 }
                 _ => return Err(io::Error::other(format!("no answer to {subject}: {line:?}"))),
             }

@@ -25,7 +25,7 @@ use tempfile::TempDir;
 /// How long a condition is waited for. Generous, because the machine may be loaded.
 const WAIT_MAX: Duration = Duration::from_secs(180);
 /// How long one answer is waited for before the question is repeated.
-const ANSWER_WAIT: Duration = Duration::from_secs(2);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Running servers.
 pub struct Nats {
@@ -193,7 +193,7 @@ impl Nats {
     /// # Errors
     /// One does not within three minutes. The error holds its log.
     pub fn wait_until_healthy(&self) -> io::Result<()> {
-        self.awake().try_for_each(|index| {
+        self.running_servers().try_for_each(|index| {
             eventually(|| self.check_health(index)).map_err(|error| {
                 let log = fs::read_to_string(self.path(index, "log")).unwrap_or_default();
                 io::Error::other(format!("NATS server {index} is not healthy: {error}\n{log}"))
@@ -209,8 +209,9 @@ impl Nats {
         eventually(|| {
             let info = self.request(&format!("$JS.API.STREAM.INFO.{stream}"), "")?;
             let is_alone = self.servers.len() == 1 && info["error"].is_null();
-            let leader =
-                self.awake().find(|index| is_alone || info["cluster"]["leader"] == format!("n{index}"));
+            let leader = self
+                .running_servers()
+                .find(|index| is_alone || info["cluster"]["leader"] == format!("n{index}"));
             leader.ok_or_else(|| io::Error::other(format!("{stream} has no leader: {info}")))
         })
     }
@@ -220,8 +221,8 @@ impl Nats {
     /// # Errors
     /// No answer comes within three minutes.
     pub fn request(&self, subject: &str, body: &str) -> io::Result<Value> {
-        let index = self.awake().next().ok_or_else(|| io::Error::other("no NATS server runs"))?;
-        eventually(|| Client::connect(self.address(index), ANSWER_WAIT)?.request(subject, body.as_bytes()))
+        let index = self.running_servers().next().ok_or_else(|| io::Error::other("no NATS server runs"))?;
+        eventually(|| Client::connect(self.address(index), REPLY_TIMEOUT)?.request(subject, body.as_bytes()))
     }
 
     fn copy_data(&mut self, from: &str, to: &str) -> io::Result<()> {
@@ -244,14 +245,14 @@ impl Nats {
     /// The server does not answer with status 200.
     pub fn monitor_page(&self, index: usize, page: &str) -> io::Result<String> {
         let mut socket = TcpStream::connect(self.servers[index].monitor.address)?;
-        socket.set_read_timeout(Some(ANSWER_WAIT))?;
+        socket.set_read_timeout(Some(REPLY_TIMEOUT))?;
         socket.write_all(format!("GET /{page} HTTP/1.0\r\n\r\n").as_bytes())?;
-        let mut answer = String::new();
-        socket.read_to_string(&mut answer)?;
-        if answer.starts_with("HTTP/1.0 200") { Ok(answer) } else { Err(io::Error::other(answer)) }
+        let mut response = String::new();
+        socket.read_to_string(&mut response)?;
+        if response.starts_with("HTTP/1.0 200") { Ok(response) } else { Err(io::Error::other(response)) }
     }
 
-    fn awake(&self) -> impl Iterator<Item = usize> {
+    fn running_servers(&self) -> impl Iterator<Item = usize> {
         (0..self.servers.len())
             .filter(|index| self.servers[*index].process.as_ref().is_some_and(|process| !process.is_frozen))
     }
@@ -331,7 +332,7 @@ impl Process {
         let mut guard = Command::new("sh");
         guard.args(["-c", &format!("read line; kill -9 {}", server.id())]).process_group(0);
         let guard = guard.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
-        let guard = guard.inspect_err(|_| end(&mut server))?;
+        let guard = guard.inspect_err(|_| kill_and_wait(&mut server))?;
         Ok(Self { server, guard, is_frozen: false })
     }
 
@@ -343,12 +344,12 @@ impl Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        end(&mut self.guard);
-        end(&mut self.server);
+        kill_and_wait(&mut self.guard);
+        kill_and_wait(&mut self.server);
     }
 }
 
-fn end(child: &mut Child) {
+fn kill_and_wait(child: &mut Child) {
     // These fail only if it has ended already.
     let _ = child.kill();
     let _ = child.wait();
@@ -359,10 +360,10 @@ fn random() -> u64 {
 }
 
 fn eventually<T>(mut attempt: impl FnMut() -> io::Result<T>) -> io::Result<T> {
-    let began = Instant::now();
+    let started_at = Instant::now();
     loop {
         match attempt() {
-            Err(_) if began.elapsed() < WAIT_MAX => std::thread::sleep(Duration::from_millis(25)),
+            Err(_) if started_at.elapsed() < WAIT_MAX => std::thread::sleep(Duration::from_millis(25)),
             outcome => return outcome,
         }
     }

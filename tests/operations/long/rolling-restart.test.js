@@ -1,5 +1,5 @@
 /**
- * The cluster of docs/deploy/cluster with its own settings: three NATS servers, three gateways and haproxy.
+ * The cluster of deploy/cluster with its own settings: three NATS servers, three gateways and haproxy.
  */
 import { test } from "node:test";
 

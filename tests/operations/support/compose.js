@@ -8,9 +8,9 @@ import { repositoryFile } from "../../sdk/js/support/processes.js";
 import { Container, GatewayContainer, NATS_SERVER } from "./container.js";
 import { ownAddress, run } from "./programs.js";
 
-/** Starts `docs/deploy/<sample>/compose.yaml`, and returns its containers by name. `gatewayEnv` is added for the gateways. */
+/** Starts `deploy/<sample>/compose.yaml`, and returns its containers by name. `gatewayEnv` is added for the gateways. */
 export async function composeUp(t, sample, gatewayEnv = {}) {
-  const args = ["-f", repositoryFile(`docs/deploy/${sample}/compose.yaml`), "config", "--format", "json"];
+  const args = ["-f", repositoryFile(`deploy/${sample}/compose.yaml`), "config", "--format", "json"];
   const { services, configs } = JSON.parse((await run("docker-compose", args, { env: { ONCEWIRE_ACCESS_KEY: ACCESS_KEY } })).stdout);
   const names = Object.keys(services);
   const hosts = Object.fromEntries(names.map((name) => [name, ownAddress()]));

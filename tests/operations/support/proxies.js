@@ -1,5 +1,5 @@
 /**
- * nginx, haproxy and Caddy with the samples of docs/deploy/proxies. Only addresses, paths and the user are changed.
+ * nginx, haproxy and Caddy with the samples of deploy/proxies. Only addresses, paths and the user are changed.
  */
 import { readFile, writeFile } from "node:fs/promises";
 
@@ -47,7 +47,7 @@ export async function makeCertificate(folder, name) {
 export class SampleProxy {
   /** Reads the sample of program `name`. `change` may edit its text. */
   static async create(t, name, change = (text) => text) {
-    const text = change(await readFile(repositoryFile(`docs/deploy/proxies/${KINDS[name].sample}`), "utf8"));
+    const text = change(await readFile(repositoryFile(`deploy/proxies/${KINDS[name].sample}`), "utf8"));
     const address = ownAddress();
     const endpoint = `https://${address}:8443`;
     return Object.assign(new SampleProxy(), { t, name, text, address, endpoint, folder: await temporaryFolder(t) });

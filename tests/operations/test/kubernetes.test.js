@@ -15,9 +15,9 @@ import { Daemon, defer, needs, ownAddress, program, run, temporaryFolder } from 
 // The API server makes its own certificate.
 process.env.NODE_TLS_REJECT_UNAUTHORIZED = "0";
 
-const CHART = repositoryFile("docs/deploy/helm");
+const CHART = repositoryFile("deploy/helm");
 const REQUIRED = ["--set", "image=oncewire:test,publicUrl=https://chat.example.com"];
-const manifest = (name) => readFile(repositoryFile(`docs/deploy/kubernetes/${name}.yaml`), "utf8");
+const manifest = (name) => readFile(repositoryFile(`deploy/kubernetes/${name}.yaml`), "utf8");
 
 /** Starts an API server. The function that it returns creates objects in a new namespace, and returns them by kind. */
 async function apiServer(t) {
@@ -91,7 +91,7 @@ test("the chart passes helm's lint, and says which values are wrong", needs("hel
 test("the plain manifests are what the chart gives", needs("helm"), async (t) => {
   const folder = await temporaryFolder(t);
   const env = { PATH: `${path.dirname(program("helm"))}:${process.env.PATH}` };
-  await run(repositoryFile("docs/deploy/kubernetes/generate"), [folder], { env });
+  await run(repositoryFile("deploy/kubernetes/generate"), [folder], { env });
   for (const name of ["single", "cluster"]) assert.equal(await manifest(name), await readFile(`${folder}/${name}.yaml`, "utf8"));
 });
 

@@ -1,5 +1,5 @@
 /**
- * A real Prometheus with the files of docs/deploy/monitoring. Each alert gets its real cause, on gateways that run at the
+ * A real Prometheus with the files of deploy/monitoring. Each alert gets its real cause, on gateways that run at the
  * same time. Only the targets, the intervals and `for` are changed.
  */
 import assert from "node:assert/strict";
@@ -16,7 +16,7 @@ import { sleep } from "../../sdk/js/support/waiting.js";
 import { NATS_SERVER } from "../support/container.js";
 import { Daemon, defer, needs, ownAddress, run, temporaryFolder } from "../support/programs.js";
 
-const sample = (name) => readFileSync(repositoryFile(`docs/deploy/monitoring/${name}`), "utf8");
+const sample = (name) => readFileSync(repositoryFile(`deploy/monitoring/${name}`), "utf8");
 const LIBFAKETIME = readdirSync("/usr/lib").map((name) => `/usr/lib/${name}/faketime/libfaketime.so.1`).find(existsSync);
 
 /** Waits until `condition()` is truthy, and returns its value. It asks seldom, because each attempt is work. */

@@ -1,5 +1,5 @@
 /**
- * The proxy samples of docs/deploy, with the real proxies.
+ * The proxy samples of deploy, with the real proxies.
  */
 import assert from "node:assert/strict";
 import https from "node:https";

@@ -11,7 +11,7 @@ import { binary, repositoryFile } from "../../sdk/js/support/processes.js";
 import { Container, statusOf } from "../support/container.js";
 import { Daemon, needs, run, temporaryFolder } from "../support/programs.js";
 
-const sample = (name) => readFileSync(repositoryFile(`docs/deploy/systemd/${name}`), "utf8");
+const sample = (name) => readFileSync(repositoryFile(`deploy/systemd/${name}`), "utf8");
 const UNIT = sample("oncewire.service");
 const commands = (key) => [...UNIT.matchAll(new RegExp(`^${key}=(.*)`, "gm"))].map(([, line]) => line.split(" "));
 

@@ -23,7 +23,7 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 
 use crate::fault::{Action, Direction, Fault};
-use crate::report::{ConnectionReport, Ending, State};
+use crate::report::{ConnectionReport, EndReason, State};
 
 /// What one read may take, and so what a stalled direction holds back.
 const READ_BYTES_MAX: usize = 16 * 1024;
@@ -33,7 +33,7 @@ pub(crate) trait Observer: Send + Sync + 'static {
     /// Bytes were handed to the receiving socket.
     fn forwarded(&self, direction: Direction, bytes: u64);
     /// A fault struck, a stall included.
-    fn fault_struck(&self);
+    fn fault_triggered(&self);
     /// The connection forwards no more.
     fn stopped_forwarding(&self);
 }
@@ -46,12 +46,12 @@ pub(crate) struct Connection<O> {
 
 struct Flow {
     state: State,
-    ending: Option<Ending>,
+    ending: Option<EndReason>,
     survivor_closed: bool,
     /// The last fault that struck.
     fault: Option<Fault>,
     /// The fault whose action ends the forwarding or a half-open state, until it has been carried out.
-    struck: Option<Fault>,
+    active_fault: Option<Fault>,
     pipes: [Pipe; 2],
 }
 
@@ -62,19 +62,19 @@ struct Pipe {
     /// Bytes that the receiving socket has taken.
     forwarded: u64,
     stalled: bool,
-    waiting: Vec<Fault>,
+    pending_faults: Vec<Fault>,
 }
 
 enum Stop {
-    Struck(Fault),
-    Ended(Ending),
+    Faulted(Fault),
+    Ended(EndReason),
 }
 
 impl<O: Observer> Connection<O> {
     pub(crate) fn new(number: u64, observer: Arc<O>, faults: Vec<Fault>, stalled: [bool; 2]) -> Self {
         let mut pipes = [Pipe::default(), Pipe::default()];
         for fault in faults {
-            pipes[fault.direction.index()].waiting.push(fault);
+            pipes[fault.direction.index()].pending_faults.push(fault);
         }
         for direction in Direction::BOTH {
             pipes[direction.index()].stalled = stalled[direction.index()];
@@ -84,7 +84,7 @@ impl<O: Observer> Connection<O> {
             ending: None,
             survivor_closed: false,
             fault: None,
-            struck: None,
+            active_fault: None,
             pipes,
         };
         Self { number, observer, flow: watch::Sender::new(flow) }
@@ -116,12 +116,12 @@ impl<O: Observer> Connection<O> {
         self.flow.send_modify(|flow| {
             let pipe = &mut flow.pipes[fault.direction.index()];
             let after_bytes = pipe.claimed.saturating_add(fault.after_bytes);
-            pipe.waiting.push(Fault { after_bytes, ..fault });
+            pipe.pending_faults.push(Fault { after_bytes, ..fault });
         });
     }
 
     /// Lets an action strike at once, whatever the pumps are waiting for. A half-open connection can only be cut.
-    pub(crate) fn strike(&self, action: Action, direction: Direction) {
+    pub(crate) fn inject(&self, action: Action, direction: Direction) {
         let struck = self.flow.send_if_modified(|flow| {
             let possible = match flow.state {
                 State::Forwarding => true,
@@ -130,12 +130,12 @@ impl<O: Observer> Connection<O> {
             };
             if possible {
                 let after_bytes = flow.pipe(direction).forwarded;
-                flow.strike(Fault { direction, after_bytes, action });
+                flow.inject(Fault { direction, after_bytes, action });
             }
             possible
         });
         if struck {
-            self.observer.fault_struck();
+            self.observer.fault_triggered();
         }
     }
 
@@ -147,7 +147,7 @@ impl<O: Observer> Connection<O> {
     /// Serves the connection from its acceptance to the last byte.
     pub(crate) async fn run(&self, client: TcpStream, upstream: SocketAddr) {
         let Ok(server) = TcpStream::connect(upstream).await else {
-            self.end(Ending::Unreachable);
+            self.end(EndReason::Unreachable);
             reset(client);
             return;
         };
@@ -157,12 +157,12 @@ impl<O: Observer> Connection<O> {
         }
         let (mut client, mut server) = (client, server);
         match self.forward(&mut client, &mut server).await {
-            Stop::Struck(fault) => self.carry_out(fault.action, client, server).await,
+            Stop::Faulted(fault) => self.apply_action(fault.action, client, server).await,
             Stop::Ended(ending) => {
                 self.end(ending);
                 match ending {
-                    Ending::ClientFailed => reset(server),
-                    Ending::ServerFailed => reset(client),
+                    EndReason::ClientFailed => reset(server),
+                    EndReason::ServerFailed => reset(client),
                     _ => {}
                 }
             }
@@ -179,7 +179,7 @@ impl<O: Observer> Connection<O> {
         while upward_open || downward_open {
             let finished = tokio::select! {
                 biased;
-                fault = struck(&mut changes) => return Stop::Struck(fault),
+                fault = wait_for_fault(&mut changes) => return Stop::Faulted(fault),
                 finished = &mut upward, if upward_open => { upward_open = false; finished }
                 finished = &mut downward, if downward_open => { downward_open = false; finished }
             };
@@ -187,7 +187,7 @@ impl<O: Observer> Connection<O> {
                 return Stop::Ended(ending);
             }
         }
-        Stop::Ended(Ending::Closed)
+        Stop::Ended(EndReason::Closed)
     }
 
     /// Forwards one direction until its end of stream, which it passes on.
@@ -196,10 +196,10 @@ impl<O: Observer> Connection<O> {
         direction: Direction,
         mut reader: impl AsyncRead + Unpin,
         mut writer: impl AsyncWrite + Unpin,
-    ) -> Result<(), Ending> {
+    ) -> Result<(), EndReason> {
         let (reading_failed, writing_failed) = match direction {
-            Direction::ClientToServer => (Ending::ClientFailed, Ending::ServerFailed),
-            Direction::ServerToClient => (Ending::ServerFailed, Ending::ClientFailed),
+            Direction::ClientToServer => (EndReason::ClientFailed, EndReason::ServerFailed),
+            Direction::ServerToClient => (EndReason::ServerFailed, EndReason::ClientFailed),
         };
         let mut changes = self.flow.subscribe();
         let mut buffer = vec![0; READ_BYTES_MAX];
@@ -207,12 +207,12 @@ impl<O: Observer> Connection<O> {
             // The mark is set before the look, so that a change in between still wakes the wait below.
             changes.mark_unchanged();
             let read = if self.claim(direction, usize::MAX, false) == 0 {
-                change(&mut changes).await;
+                wait_for_change(&mut changes).await;
                 continue;
             } else {
                 tokio::select! {
                     biased;
-                    () = change(&mut changes) => continue,
+                    () = wait_for_change(&mut changes) => continue,
                     read = reader.read(&mut buffer) => read.map_err(|_| reading_failed)?,
                 }
             };
@@ -224,7 +224,7 @@ impl<O: Observer> Connection<O> {
                 changes.mark_unchanged();
                 let allowed = self.claim(direction, rest.len(), true);
                 if allowed == 0 {
-                    change(&mut changes).await;
+                    wait_for_change(&mut changes).await;
                     continue;
                 }
                 writer.write_all(&rest[..allowed]).await.map_err(|_| writing_failed)?;
@@ -234,20 +234,21 @@ impl<O: Observer> Connection<O> {
         }
     }
 
-    /// How many of `wanted` bytes may be forwarded now: none while the direction is stalled or after a fault struck, and
+    /// How many of `requested` bytes may be forwarded now: none while the direction is stalled or after a fault struck, and
     /// none past the next fault, which strikes here when its offset has been reached.
-    fn claim(&self, direction: Direction, wanted: usize, take: bool) -> usize {
+    fn claim(&self, direction: Direction, requested: usize, take: bool) -> usize {
         let mut allowed = 0;
         let mut strikes = 0;
         self.flow.send_if_modified(|flow| {
-            while let Some(fault) = flow.due(direction) {
-                flow.strike(fault);
+            while let Some(fault) = flow.take_due_fault(direction) {
+                flow.inject(fault);
                 strikes += 1;
             }
             let pipe = &mut flow.pipes[direction.index()];
-            if flow.struck.is_none() && !pipe.stalled {
-                let room = pipe.waiting.iter().map(|fault| fault.after_bytes - pipe.claimed).min();
-                allowed = room.map_or(wanted, |room| wanted.min(usize::try_from(room).unwrap_or(usize::MAX)));
+            if flow.active_fault.is_none() && !pipe.stalled {
+                let room = pipe.pending_faults.iter().map(|fault| fault.after_bytes - pipe.claimed).min();
+                allowed =
+                    room.map_or(requested, |room| requested.min(usize::try_from(room).unwrap_or(usize::MAX)));
                 if take {
                     pipe.claimed += allowed as u64;
                 }
@@ -255,7 +256,7 @@ impl<O: Observer> Connection<O> {
             strikes > 0
         });
         for _ in 0..strikes {
-            self.observer.fault_struck();
+            self.observer.fault_triggered();
         }
         allowed
     }
@@ -268,24 +269,24 @@ impl<O: Observer> Connection<O> {
         self.observer.forwarded(direction, bytes as u64);
     }
 
-    async fn carry_out(&self, action: Action, client: TcpStream, server: TcpStream) {
+    async fn apply_action(&self, action: Action, client: TcpStream, server: TcpStream) {
         match action {
             Action::CutRst => {
                 reset(client);
                 reset(server);
-                self.end(Ending::Fault);
+                self.end(EndReason::Fault);
             }
             Action::CutFin => {
-                self.end(Ending::Fault);
+                self.end(EndReason::Fault);
                 tokio::join!(finish(client), finish(server));
             }
             Action::ClientDies => {
                 reset(client);
-                self.hold(server, Direction::ServerToClient).await;
+                self.hold_half_open(server, Direction::ServerToClient).await;
             }
             Action::ServerDies => {
                 reset(server);
-                self.hold(client, Direction::ClientToServer).await;
+                self.hold_half_open(client, Direction::ClientToServer).await;
             }
             // A stall never stops the forwarding, so it never comes here.
             Action::Stall => {}
@@ -293,27 +294,27 @@ impl<O: Observer> Connection<O> {
     }
 
     /// Keeps the survivor of a half-open connection in the belief that all is well.
-    async fn hold(&self, mut survivor: TcpStream, direction: Direction) {
+    async fn hold_half_open(&self, mut survivor: TcpStream, direction: Direction) {
         let mut changes = self.flow.subscribe();
         self.flow.send_modify(|flow| {
             flow.state = State::HalfOpen;
-            flow.ending = Some(Ending::Fault);
+            flow.ending = Some(EndReason::Fault);
             // A cut that struck since then must not be lost.
-            flow.struck = flow.struck.filter(|fault| fault.action.is_cut());
+            flow.active_fault = flow.active_fault.filter(|fault| fault.action.is_cut());
         });
         self.observer.stopped_forwarding();
         let mut swallowed = vec![0; READ_BYTES_MAX];
         let cut = loop {
             let (stalled, struck) = {
                 let flow = changes.borrow_and_update();
-                (flow.pipe(direction).stalled, flow.struck)
+                (flow.pipe(direction).stalled, flow.active_fault)
             };
             if let Some(fault) = struck {
                 break Some(fault.action);
             }
             tokio::select! {
                 biased;
-                () = change(&mut changes) => {}
+                () = wait_for_change(&mut changes) => {}
                 read = survivor.read(&mut swallowed), if !stalled => {
                     if matches!(read, Ok(0) | Err(_)) {
                         break None;
@@ -332,7 +333,7 @@ impl<O: Observer> Connection<O> {
         }
     }
 
-    fn end(&self, ending: Ending) {
+    fn end(&self, ending: EndReason) {
         self.flow.send_modify(|flow| {
             flow.state = State::Ended;
             flow.ending = Some(ending);
@@ -347,36 +348,36 @@ impl Flow {
     }
 
     /// Takes the next fault of a direction whose offset has been reached, with all bytes before it forwarded.
-    fn due(&mut self, direction: Direction) -> Option<Fault> {
-        if self.struck.is_some() {
+    fn take_due_fault(&mut self, direction: Direction) -> Option<Fault> {
+        if self.active_fault.is_some() {
             return None;
         }
         let pipe = &mut self.pipes[direction.index()];
-        let due = pipe.waiting.iter().position(|fault| fault.after_bytes <= pipe.forwarded)?;
-        Some(pipe.waiting.swap_remove(due))
+        let due = pipe.pending_faults.iter().position(|fault| fault.after_bytes <= pipe.forwarded)?;
+        Some(pipe.pending_faults.swap_remove(due))
     }
 
-    fn strike(&mut self, fault: Fault) {
+    fn inject(&mut self, fault: Fault) {
         self.fault = Some(fault);
         if fault.action == Action::Stall {
             self.pipes[fault.direction.index()].stalled = true;
         } else {
-            self.struck = Some(fault);
+            self.active_fault = Some(fault);
         }
     }
 }
 
-async fn struck(changes: &mut watch::Receiver<Flow>) -> Fault {
+async fn wait_for_fault(changes: &mut watch::Receiver<Flow>) -> Fault {
     loop {
-        if let Some(fault) = changes.borrow_and_update().struck {
+        if let Some(fault) = changes.borrow_and_update().active_fault {
             return fault;
         }
-        change(changes).await;
+        wait_for_change(changes).await;
     }
 }
 
 /// Waits for a change. The sender lives in the connection that waits here, so it can't be gone.
-async fn change(changes: &mut watch::Receiver<Flow>) {
+async fn wait_for_change(changes: &mut watch::Receiver<Flow>) {
     if changes.changed().await.is_err() {
         std::future::pending::<()>().await;
     }

@@ -26,7 +26,7 @@ use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt, AsyncWrite, AsyncWr
 use tokio::task::JoinSet;
 
 use crate::fault::{Action, Direction, Fault, Target};
-use crate::proxy::{Proxy, Reached};
+use crate::proxy::{Proxy, Totals};
 use crate::random::RandomFaults;
 use crate::report::Report;
 
@@ -100,7 +100,7 @@ pub enum Command {
         /// The fault, its offset counted from now.
         fault: Fault,
     },
-    /// See [`Proxy::strike`] and, without `connection`, [`Proxy::strike_all`].
+    /// See [`Proxy::inject`] and, without `connection`, [`Proxy::inject_all`].
     Strike {
         /// Which proxy.
         proxy: u64,
@@ -140,7 +140,7 @@ pub enum Command {
         /// Which proxy.
         proxy: u64,
         /// What must be reached.
-        reached: Reached,
+        reached: Totals,
         /// In milliseconds; [`WAIT_TIMEOUT_MS`] when absent.
         timeout_ms: Option<u64>,
     },
@@ -205,10 +205,10 @@ pub async fn serve(
                 }
             }
             Ok(request) => {
-                let reply = session.carry_out(request.command).await;
+                let reply = session.execute(request.command).await;
                 write(&mut output, &Reply { id: request.id, ..reply }).await?;
             }
-            Err(error) => write(&mut output, &failed(0, error.to_string())).await?,
+            Err(error) => write(&mut output, &error_reply(0, error.to_string())).await?,
         }
         line.clear();
     }
@@ -225,33 +225,35 @@ impl Session {
         &self,
         id: u64,
         proxy: u64,
-        reached: Reached,
+        reached: Totals,
         timeout_ms: Option<u64>,
         waits: &mut JoinSet<Reply>,
     ) -> Option<Reply> {
         if waits.len() >= WAITS_MAX {
-            return Some(failed(id, "too many waits".to_owned()));
+            return Some(error_reply(id, "too many waits".to_owned()));
         }
-        let Some(proxy) = self.proxies.get(&proxy) else { return Some(failed(id, unknown(proxy))) };
+        let Some(proxy) = self.proxies.get(&proxy) else {
+            return Some(error_reply(id, unknown_proxy_error(proxy)));
+        };
         let waiter = proxy.waiter(reached);
         let timeout = Duration::from_millis(timeout_ms.unwrap_or(WAIT_TIMEOUT_MS));
         waits.spawn(async move {
             match tokio::time::timeout(timeout, waiter).await {
                 Ok(()) => Reply { id, ok: true, ..Reply::default() },
-                Err(_) => failed(id, "timed out".to_owned()),
+                Err(_) => error_reply(id, "timed out".to_owned()),
             }
         });
         None
     }
 
-    async fn carry_out(&mut self, command: Command) -> Reply {
-        match self.try_carry_out(command).await {
+    async fn execute(&mut self, command: Command) -> Reply {
+        match self.try_execute(command).await {
             Ok(reply) => Reply { ok: true, ..reply },
-            Err(error) => failed(0, error),
+            Err(error) => error_reply(0, error),
         }
     }
 
-    async fn try_carry_out(&mut self, command: Command) -> Result<Reply, String> {
+    async fn try_execute(&mut self, command: Command) -> Result<Reply, String> {
         let mut reply = Reply::default();
         match command {
             Command::Open { upstream, listen } => {
@@ -266,7 +268,7 @@ impl Session {
                 self.proxies.insert(self.opened, proxy);
             }
             Command::Close { proxy } => {
-                self.proxies.remove(&proxy).ok_or_else(|| unknown(proxy))?;
+                self.proxies.remove(&proxy).ok_or_else(|| unknown_proxy_error(proxy))?;
             }
             Command::Upstream { proxy, upstream } => self.find(proxy)?.set_upstream(upstream),
             Command::Plan { proxy, connection, faults } => {
@@ -286,10 +288,10 @@ impl Session {
                 let proxy = self.find(proxy)?;
                 match connection {
                     Some(number) => {
-                        proxy.strike(Target::Number(number), action).map_err(|error| error.to_string())?;
+                        proxy.inject(Target::Number(number), action).map_err(|error| error.to_string())?;
                     }
                     None => {
-                        proxy.strike_all(action);
+                        proxy.inject_all(action);
                     }
                 }
             }
@@ -304,15 +306,15 @@ impl Session {
     }
 
     fn find(&self, number: u64) -> Result<&Proxy, String> {
-        self.proxies.get(&number).ok_or_else(|| unknown(number))
+        self.proxies.get(&number).ok_or_else(|| unknown_proxy_error(number))
     }
 }
 
-fn unknown(proxy: u64) -> String {
+fn unknown_proxy_error(proxy: u64) -> String {
     format!("there is no proxy {proxy}")
 }
 
-fn failed(id: u64, error: String) -> Reply {
+fn error_reply(id: u64, error: String) -> Reply {
     Reply { id, error: Some(error), ..Reply::default() }
 }
 

@@ -20,6 +20,6 @@ mod random;
 mod report;
 
 pub use fault::{Action, Direction, Fault, Target};
-pub use proxy::{CONNECTIONS_MAX, PLANS_MAX, Proxy, ProxyError, Reached};
+pub use proxy::{CONNECTIONS_MAX, PLANS_MAX, Proxy, ProxyError, Totals};
 pub use random::RandomFaults;
-pub use report::{CONNECTIONS_REPORTED_MAX, ConnectionReport, Ending, Report, State};
+pub use report::{CONNECTIONS_REPORTED_MAX, ConnectionReport, EndReason, Report, State};

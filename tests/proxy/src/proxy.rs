@@ -43,7 +43,7 @@ pub enum ProxyError {
 /// What [`Proxy::wait_for`] waits for: each number given must be reached.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Reached {
+pub struct Totals {
     /// Connections accepted.
     pub accepted: u64,
     /// Connections refused.
@@ -62,12 +62,12 @@ pub struct Reached {
 pub struct Proxy {
     address: SocketAddr,
     shared: Arc<Shared>,
-    accepting: JoinHandle<()>,
+    accept_task: JoinHandle<()>,
 }
 
 struct Shared {
     inner: Mutex<Inner>,
-    totals: watch::Sender<Reached>,
+    totals: watch::Sender<Totals>,
 }
 
 struct Inner {
@@ -96,10 +96,10 @@ impl Proxy {
                 stalled: [false; 2],
                 connections: VecDeque::new(),
             }),
-            totals: watch::Sender::new(Reached::default()),
+            totals: watch::Sender::new(Totals::default()),
         });
-        let accepting = tokio::spawn(accept(listener, Arc::clone(&shared)));
-        Ok(Self { address, shared, accepting })
+        let accept_task = tokio::spawn(accept(listener, Arc::clone(&shared)));
+        Ok(Self { address, shared, accept_task })
     }
 
     /// Where clients connect.
@@ -161,16 +161,16 @@ impl Proxy {
     ///
     /// # Errors
     /// [`ProxyError::NoSuchConnection`].
-    pub fn strike(&self, target: Target, action: Action) -> Result<(), ProxyError> {
-        self.find(target)?.strike(action, Direction::ClientToServer);
+    pub fn inject(&self, target: Target, action: Action) -> Result<(), ProxyError> {
+        self.find(target)?.inject(action, Direction::ClientToServer);
         Ok(())
     }
 
     /// Lets an action strike all connections now. A cut also ends the half-open ones. Returns how many there were.
-    pub fn strike_all(&self, action: Action) -> usize {
-        let connections: Vec<_> = self.shared.open().collect();
+    pub fn inject_all(&self, action: Action) -> usize {
+        let connections: Vec<_> = self.shared.open_connections().collect();
         for connection in &connections {
-            connection.strike(action, Direction::ClientToServer);
+            connection.inject(action, Direction::ClientToServer);
         }
         connections.len()
     }
@@ -207,12 +207,12 @@ impl Proxy {
     }
 
     /// Waits until all of `reached` is reached.
-    pub async fn wait_for(&self, reached: Reached) {
+    pub async fn wait_for(&self, reached: Totals) {
         self.waiter(reached).await;
     }
 
     /// A future that waits like [`Proxy::wait_for`] and does not borrow the proxy; it also ends when the proxy is dropped.
-    pub fn waiter(&self, reached: Reached) -> impl Future<Output = ()> + Send + use<> {
+    pub fn waiter(&self, reached: Totals) -> impl Future<Output = ()> + Send + use<> {
         let mut totals = self.shared.totals.subscribe();
         async move {
             // Fails only once the proxy is gone.
@@ -221,7 +221,7 @@ impl Proxy {
     }
 
     fn find(&self, target: Target) -> Result<Arc<Connection<Shared>>, ProxyError> {
-        let mut open = self.shared.open();
+        let mut open = self.shared.open_connections();
         let found = match target {
             Target::Current => open.filter(|connection| connection.state() == State::Forwarding).last(),
             Target::Number(number) => open.find(|connection| connection.number() == number),
@@ -240,13 +240,13 @@ impl Proxy {
 
 impl Drop for Proxy {
     fn drop(&mut self) {
-        self.accepting.abort();
+        self.accept_task.abort();
     }
 }
 
 impl Shared {
     /// The connections that hold a socket, oldest first.
-    fn open(&self) -> impl Iterator<Item = Arc<Connection<Self>>> + use<> {
+    fn open_connections(&self) -> impl Iterator<Item = Arc<Connection<Self>>> + use<> {
         let connections = self.inner.lock().connections.clone();
         connections.into_iter().filter(|connection| connection.state() != State::Ended)
     }
@@ -286,7 +286,7 @@ impl Observer for Shared {
         });
     }
 
-    fn fault_struck(&self) {
+    fn fault_triggered(&self) {
         self.totals.send_modify(|totals| totals.faults += 1);
     }
 
@@ -295,7 +295,7 @@ impl Observer for Shared {
     }
 }
 
-impl Reached {
+impl Totals {
     fn covers(&self, other: &Self) -> bool {
         self.accepted >= other.accepted
             && self.refused >= other.refused

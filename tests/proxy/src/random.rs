@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn connections_past_the_last_one_are_left_alone() {
+    fn connections_past_the_limit_get_no_faults() {
         assert_eq!(faults(1).draw(1_000).len(), 2);
         assert!(faults(1).draw(1_001).is_empty());
         assert!(RandomFaults { actions: Vec::new(), ..faults(1) }.draw(1).is_empty());

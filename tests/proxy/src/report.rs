@@ -22,7 +22,7 @@ pub enum State {
 /// Why a connection stopped forwarding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Ending {
+pub enum EndReason {
     /// Both peers closed in an orderly way.
     Closed,
     /// The client broke off with an error, which the server then got as a reset.
@@ -49,7 +49,7 @@ pub struct ConnectionReport {
     /// The last fault that struck, with `after_bytes` counted from the start of the connection.
     pub fault: Option<Fault>,
     /// Why it stopped forwarding; `None` while it forwards.
-    pub ending: Option<Ending>,
+    pub ending: Option<EndReason>,
     /// Of a half-open connection: whether the peer that was told nothing has closed by itself.
     pub survivor_closed: bool,
 }

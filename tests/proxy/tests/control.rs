@@ -41,7 +41,7 @@ impl Driver {
         serde_json::from_str(&line.unwrap().unwrap().unwrap()).unwrap()
     }
 
-    async fn ask(&mut self, line: &str) -> Reply {
+    async fn request(&mut self, line: &str) -> Reply {
         self.send(line).await;
         let reply = self.reply().await;
         assert!(reply.ok, "{line}: {:?}", reply.error);
@@ -54,13 +54,13 @@ async fn a_sweep_can_be_driven_line_by_line() {
     let upstream = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let server = upstream.local_addr().unwrap();
     let mut driver = Driver::start();
-    let opened = driver.ask(&format!(r#"{{"id":1,"do":"open","upstream":"{server}"}}"#)).await;
+    let opened = driver.request(&format!(r#"{{"id":1,"do":"open","upstream":"{server}"}}"#)).await;
     assert_eq!((opened.id, opened.proxy), (1, Some(1)));
     let address = opened.address.unwrap();
 
     for offset in 1..=3_u64 {
         driver
-            .ask(&format!(
+            .request(&format!(
                 r#"{{"id":2,"do":"plan","proxy":1,"connection":{},"faults":[{{"direction":"server_to_client","after_bytes":{offset},"action":"cut_rst"}}]}}"#,
                 offset
             ))
@@ -72,7 +72,7 @@ async fn a_sweep_can_be_driven_line_by_line() {
         assert!(client.read_to_end(&mut answer).await.is_err());
         assert_eq!(answer, b"abcd"[..usize::try_from(offset).unwrap()]);
     }
-    let report = driver.ask(r#"{"id":3,"do":"report","proxy":1}"#).await.report.unwrap();
+    let report = driver.request(r#"{"id":3,"do":"report","proxy":1}"#).await.report.unwrap();
     assert_eq!((report.accepted, report.faults, report.server_to_client_bytes), (3, 3, 6));
 }
 
@@ -81,8 +81,9 @@ async fn every_command_is_understood() {
     let upstream = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let server = upstream.local_addr().unwrap();
     let mut driver = Driver::start();
-    let opened =
-        driver.ask(&format!(r#"{{"id":1,"do":"open","upstream":"{server}","listen":"127.0.0.1:0"}}"#)).await;
+    let opened = driver
+        .request(&format!(r#"{{"id":1,"do":"open","upstream":"{server}","listen":"127.0.0.1:0"}}"#))
+        .await;
     let mut client = TcpStream::connect(opened.address.unwrap()).await.unwrap();
     let (mut accepted, _) = upstream.accept().await.unwrap();
     for line in [
@@ -96,34 +97,34 @@ async fn every_command_is_understood() {
         r#"{"id":9,"do":"resume","proxy":1,"direction":"client_to_server"}"#.to_owned(),
         r#"{"id":10,"do":"fault_after","proxy":1,"connection":1,"fault":{"direction":"client_to_server","after_bytes":2,"action":"stall"}}"#.to_owned(),
     ] {
-        driver.ask(&line).await;
+        driver.request(&line).await;
     }
     client.write_all(b"abcd").await.unwrap();
-    driver.ask(r#"{"id":11,"do":"wait","proxy":1,"reached":{"faults":1}}"#).await;
+    driver.request(r#"{"id":11,"do":"wait","proxy":1,"reached":{"faults":1}}"#).await;
     let mut bytes = [0; 2];
     accepted.read_exact(&mut bytes).await.unwrap();
-    driver.ask(r#"{"id":12,"do":"strike","proxy":1,"connection":1,"action":"client_dies"}"#).await;
-    driver.ask(r#"{"id":13,"do":"wait","proxy":1,"reached":{"stopped":1}}"#).await;
-    let report = driver.ask(r#"{"id":14,"do":"report","proxy":1}"#).await.report.unwrap();
+    driver.request(r#"{"id":12,"do":"strike","proxy":1,"connection":1,"action":"client_dies"}"#).await;
+    driver.request(r#"{"id":13,"do":"wait","proxy":1,"reached":{"stopped":1}}"#).await;
+    let report = driver.request(r#"{"id":14,"do":"report","proxy":1}"#).await.report.unwrap();
     assert_eq!(report.connections[0].state, State::HalfOpen);
-    driver.ask(r#"{"id":15,"do":"strike","proxy":1,"action":"cut_rst"}"#).await;
+    driver.request(r#"{"id":15,"do":"strike","proxy":1,"action":"cut_rst"}"#).await;
     assert!(accepted.read(&mut bytes).await.is_err());
-    driver.ask(r#"{"id":16,"do":"close","proxy":1}"#).await;
+    driver.request(r#"{"id":16,"do":"close","proxy":1}"#).await;
 }
 
 #[tokio::test]
-async fn a_wait_does_not_hold_up_later_commands_and_times_out() {
+async fn a_wait_does_not_block_later_commands_and_times_out() {
     let mut driver = Driver::start();
-    driver.ask(r#"{"id":1,"do":"open","upstream":"127.0.0.1:9"}"#).await;
+    driver.request(r#"{"id":1,"do":"open","upstream":"127.0.0.1:9"}"#).await;
     driver.send(r#"{"id":2,"do":"wait","proxy":1,"reached":{"accepted":1},"timeout_ms":100}"#).await;
-    assert_eq!(driver.ask(r#"{"id":3,"do":"report","proxy":1}"#).await.id, 3);
+    assert_eq!(driver.request(r#"{"id":3,"do":"report","proxy":1}"#).await.id, 3);
     let late = driver.reply().await;
     assert_eq!((late.id, late.ok), (2, false));
     assert_eq!(late.error.as_deref(), Some("timed out"));
 }
 
 #[tokio::test]
-async fn mistakes_are_answered_and_cost_nothing_else() {
+async fn invalid_commands_get_an_error_and_have_no_effect() {
     let mut driver = Driver::start();
     for (line, id) in [
         ("not json", 0),
@@ -136,13 +137,13 @@ async fn mistakes_are_answered_and_cost_nothing_else() {
         let reply = driver.reply().await;
         assert_eq!((reply.id, reply.ok, reply.error.is_some()), (id, false, true), "{line}");
     }
-    driver.ask(r#"{"id":11,"do":"open","upstream":"127.0.0.1:9"}"#).await;
+    driver.request(r#"{"id":11,"do":"open","upstream":"127.0.0.1:9"}"#).await;
 }
 
 #[tokio::test]
 async fn the_process_ends_with_its_input_or_with_a_line_that_is_too_long() {
     let mut driver = Driver::start();
-    driver.ask(r#"{"id":1,"do":"open","upstream":"127.0.0.1:9"}"#).await;
+    driver.request(r#"{"id":1,"do":"open","upstream":"127.0.0.1:9"}"#).await;
     drop(driver.input);
     let status = tokio::time::timeout(Duration::from_secs(30), driver.child.wait()).await;
     assert!(status.unwrap().unwrap().success());

@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use oncewire_proxy::{
-    Action, Direction, Ending, Fault, Proxy, ProxyError, RandomFaults, Reached, State, Target,
+    Action, Direction, EndReason, Fault, Proxy, ProxyError, RandomFaults, State, Target, Totals,
 };
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -17,7 +17,7 @@ const UP: Direction = Direction::ClientToServer;
 const DOWN: Direction = Direction::ServerToClient;
 
 /// How long a wait that should end may take before the test gives up.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How a stream ended, as its reader saw it.
 #[derive(Debug, PartialEq, Eq)]
@@ -28,13 +28,13 @@ enum End {
 
 /// What the echo server saw of one connection.
 #[derive(Debug)]
-struct Seen {
+struct ServerReport {
     bytes: Vec<u8>,
     end: End,
 }
 
 /// Echoes, and reports each connection when it ends.
-async fn echo_server() -> (SocketAddr, mpsc::UnboundedReceiver<Seen>) {
+async fn echo_server() -> (SocketAddr, mpsc::UnboundedReceiver<ServerReport>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let (sender, receiver) = mpsc::unbounded_channel();
@@ -57,23 +57,23 @@ async fn echo_server() -> (SocketAddr, mpsc::UnboundedReceiver<Seen>) {
                         }
                     }
                 };
-                let _ = sender.send(Seen { bytes, end });
+                let _ = sender.send(ServerReport { bytes, end });
             });
         }
     });
     (address, receiver)
 }
 
-async fn proxy_before(upstream: SocketAddr) -> Proxy {
+async fn proxy_to(upstream: SocketAddr) -> Proxy {
     Proxy::start("127.0.0.1:0".parse().unwrap(), upstream).await.unwrap()
 }
 
-async fn within<T>(future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(PATIENCE, future).await.expect("it should have happened by now")
+async fn with_timeout<T>(future: impl Future<Output = T>) -> T {
+    tokio::time::timeout(TIMEOUT, future).await.expect("it should have happened by now")
 }
 
 /// Connects, sends and reads until the end. A reset can come before the connecting side has noticed that it is connected.
-async fn talk(address: SocketAddr, text: &[u8]) -> (Vec<u8>, End) {
+async fn send_and_read(address: SocketAddr, text: &[u8]) -> (Vec<u8>, End) {
     match TcpStream::connect(address).await {
         Ok(mut client) => {
             let _ = client.write_all(text).await;
@@ -90,7 +90,7 @@ async fn read_to_end(stream: &mut TcpStream) -> (Vec<u8>, End) {
     let mut bytes = Vec::new();
     let mut buffer = [0; 1024];
     loop {
-        match within(stream.read(&mut buffer)).await {
+        match with_timeout(stream.read(&mut buffer)).await {
             Ok(0) => return (bytes, End::Fin),
             Ok(read) => bytes.extend_from_slice(&buffer[..read]),
             Err(error) => {
@@ -104,7 +104,7 @@ async fn read_to_end(stream: &mut TcpStream) -> (Vec<u8>, End) {
 async fn exchange(stream: &mut TcpStream, text: &[u8]) {
     stream.write_all(text).await.unwrap();
     let mut answer = vec![0; text.len()];
-    within(stream.read_exact(&mut answer)).await.unwrap();
+    with_timeout(stream.read_exact(&mut answer)).await.unwrap();
     assert_eq!(answer, text);
 }
 
@@ -115,46 +115,46 @@ fn fault(direction: Direction, after_bytes: u64, action: Action) -> Fault {
 #[tokio::test]
 async fn without_faults_bytes_and_ends_pass_through() {
     let (server, mut seen) = echo_server().await;
-    let proxy = proxy_before(server).await;
+    let proxy = proxy_to(server).await;
     let mut client = TcpStream::connect(proxy.address()).await.unwrap();
     let large = vec![7; 300_000];
     let (mut reader, mut writer) = client.split();
     let mut answer = vec![0; large.len()];
     let (written, read) =
-        within(async { tokio::join!(writer.write_all(&large), reader.read_exact(&mut answer)) }).await;
+        with_timeout(async { tokio::join!(writer.write_all(&large), reader.read_exact(&mut answer)) }).await;
     written.unwrap();
     read.unwrap();
     assert_eq!(answer, large);
     client.shutdown().await.unwrap();
     assert_eq!(read_to_end(&mut client).await, (Vec::new(), End::Fin));
-    let seen = within(seen.recv()).await.unwrap();
+    let seen = with_timeout(seen.recv()).await.unwrap();
     assert_eq!((seen.bytes.len(), seen.end), (large.len(), End::Fin));
 
-    within(proxy.wait_for(Reached { stopped: 1, ..Reached::default() })).await;
+    with_timeout(proxy.wait_for(Totals { stopped: 1, ..Totals::default() })).await;
     let report = proxy.report();
     assert_eq!((report.accepted, report.forwarding, report.faults), (1, 0, 0));
     assert_eq!(report.client_to_server_bytes, 300_000);
     assert_eq!(report.server_to_client_bytes, 300_000);
-    assert_eq!(report.connections[0].ending, Some(Ending::Closed));
+    assert_eq!(report.connections[0].ending, Some(EndReason::Closed));
 }
 
 #[tokio::test]
 async fn a_reset_by_one_peer_reaches_the_other() {
     let (server, mut seen) = echo_server().await;
-    let proxy = proxy_before(server).await;
+    let proxy = proxy_to(server).await;
     let mut client = TcpStream::connect(proxy.address()).await.unwrap();
     exchange(&mut client, b"hello").await;
     client.set_zero_linger().unwrap();
     drop(client);
-    assert_eq!(within(seen.recv()).await.unwrap().end, End::Reset);
-    within(proxy.wait_for(Reached { stopped: 1, ..Reached::default() })).await;
-    assert_eq!(proxy.report().connections[0].ending, Some(Ending::ClientFailed));
+    assert_eq!(with_timeout(seen.recv()).await.unwrap().end, End::Reset);
+    with_timeout(proxy.wait_for(Totals { stopped: 1, ..Totals::default() })).await;
+    assert_eq!(proxy.report().connections[0].ending, Some(EndReason::ClientFailed));
 }
 
 #[tokio::test]
-async fn a_cut_lets_exactly_so_many_bytes_through_for_every_offset() {
+async fn a_cut_forwards_exactly_the_bytes_before_its_offset() {
     let (server, mut seen) = echo_server().await;
-    let proxy = proxy_before(server).await;
+    let proxy = proxy_to(server).await;
     let text = b"exactly these bytes";
     let mut number = 0;
     for (action, end) in [(Action::CutRst, End::Reset), (Action::CutFin, End::Fin)] {
@@ -163,9 +163,9 @@ async fn a_cut_lets_exactly_so_many_bytes_through_for_every_offset() {
                 number += 1;
                 let planned = fault(direction, offset as u64, action);
                 assert_eq!(proxy.plan_next(vec![planned]), Ok(number));
-                let (answer, client_end) = talk(proxy.address(), text).await;
+                let (answer, client_end) = send_and_read(proxy.address(), text).await;
                 assert_eq!(client_end, end, "{planned:?}");
-                let seen = within(seen.recv()).await.unwrap();
+                let seen = with_timeout(seen.recv()).await.unwrap();
                 assert_eq!(seen.end, end, "{planned:?}");
                 match direction {
                     UP => {
@@ -179,7 +179,7 @@ async fn a_cut_lets_exactly_so_many_bytes_through_for_every_offset() {
                 }
                 let report = proxy.report().connections.pop().unwrap();
                 assert_eq!((report.number, report.fault), (number, Some(planned)));
-                assert_eq!((report.state, report.ending), (State::Ended, Some(Ending::Fault)));
+                assert_eq!((report.state, report.ending), (State::Ended, Some(EndReason::Fault)));
             }
         }
     }
@@ -187,16 +187,16 @@ async fn a_cut_lets_exactly_so_many_bytes_through_for_every_offset() {
 }
 
 #[tokio::test]
-async fn a_fault_from_now_counts_from_now_and_strikes_while_idle_too() {
+async fn fault_after_counts_from_the_current_offset_and_triggers_while_idle() {
     let (server, mut seen) = echo_server().await;
-    let proxy = proxy_before(server).await;
+    let proxy = proxy_to(server).await;
     let mut client = TcpStream::connect(proxy.address()).await.unwrap();
     exchange(&mut client, b"before").await;
     proxy.fault_after(Target::Current, fault(UP, 3, Action::CutRst)).unwrap();
     exchange(&mut client, b"ab").await;
     client.write_all(b"cdef").await.unwrap();
     assert_eq!(read_to_end(&mut client).await.1, End::Reset);
-    assert_eq!(within(seen.recv()).await.unwrap().bytes, b"beforeabc");
+    assert_eq!(with_timeout(seen.recv()).await.unwrap().bytes, b"beforeabc");
 
     let mut client = TcpStream::connect(proxy.address()).await.unwrap();
     exchange(&mut client, b"idle").await;
@@ -211,102 +211,102 @@ async fn a_fault_from_now_counts_from_now_and_strikes_while_idle_too() {
 #[tokio::test]
 async fn a_cut_of_all_ends_every_connection() {
     let (server, mut seen) = echo_server().await;
-    let proxy = proxy_before(server).await;
+    let proxy = proxy_to(server).await;
     let mut clients = Vec::new();
     for _ in 0..5 {
         let mut client = TcpStream::connect(proxy.address()).await.unwrap();
         exchange(&mut client, b"hi").await;
         clients.push(client);
     }
-    assert_eq!(proxy.strike_all(Action::CutRst), 5);
+    assert_eq!(proxy.inject_all(Action::CutRst), 5);
     for mut client in clients {
         assert_eq!(read_to_end(&mut client).await.1, End::Reset);
-        assert_eq!(within(seen.recv()).await.unwrap().end, End::Reset);
+        assert_eq!(with_timeout(seen.recv()).await.unwrap().end, End::Reset);
     }
-    assert_eq!(proxy.strike(Target::Current, Action::CutRst), Err(ProxyError::NoSuchConnection));
+    assert_eq!(proxy.inject(Target::Current, Action::CutRst), Err(ProxyError::NoSuchConnection));
 }
 
 #[tokio::test]
 async fn a_stall_keeps_bytes_and_sockets_until_it_is_lifted() {
     let (server, _seen) = echo_server().await;
-    let proxy = proxy_before(server).await;
+    let proxy = proxy_to(server).await;
     proxy.plan(1, vec![fault(DOWN, 4, Action::Stall), fault(DOWN, 8, Action::Stall)]).unwrap();
     let mut client = TcpStream::connect(proxy.address()).await.unwrap();
     client.write_all(b"0123456789").await.unwrap();
     let mut answer = [0; 4];
     for part in [b"0123", b"4567"] {
-        within(client.read_exact(&mut answer)).await.unwrap();
+        with_timeout(client.read_exact(&mut answer)).await.unwrap();
         assert_eq!(&answer, part);
         let faults = if part == b"0123" { 1 } else { 2 };
-        within(proxy.wait_for(Reached { faults, ..Reached::default() })).await;
+        with_timeout(proxy.wait_for(Totals { faults, ..Totals::default() })).await;
         assert_eq!(client.try_read(&mut [0; 1]).unwrap_err().kind(), ErrorKind::WouldBlock);
         assert_eq!(proxy.report().connections[0].state, State::Forwarding);
         proxy.resume(DOWN);
     }
     let mut rest = [0; 2];
-    within(client.read_exact(&mut rest)).await.unwrap();
+    with_timeout(client.read_exact(&mut rest)).await.unwrap();
     assert_eq!(&rest, b"89");
 }
 
 #[tokio::test]
 async fn a_stalled_direction_stalls_later_connections_too_and_leaves_the_other_direction_alone() {
     let (server, _seen) = echo_server().await;
-    let proxy = proxy_before(server).await;
+    let proxy = proxy_to(server).await;
     proxy.stall(DOWN);
     let mut client = TcpStream::connect(proxy.address()).await.unwrap();
     client.write_all(b"through").await.unwrap();
-    within(proxy.wait_for(Reached { client_to_server_bytes: 7, ..Reached::default() })).await;
+    with_timeout(proxy.wait_for(Totals { client_to_server_bytes: 7, ..Totals::default() })).await;
     assert_eq!(proxy.report().server_to_client_bytes, 0);
     proxy.resume(DOWN);
     let mut answer = [0; 7];
-    within(client.read_exact(&mut answer)).await.unwrap();
+    with_timeout(client.read_exact(&mut answer)).await.unwrap();
 }
 
 #[tokio::test]
 async fn a_stalled_connection_can_be_cut() {
     let (server, mut seen) = echo_server().await;
-    let proxy = proxy_before(server).await;
+    let proxy = proxy_to(server).await;
     let mut client = TcpStream::connect(proxy.address()).await.unwrap();
     exchange(&mut client, b"x").await;
     proxy.stall(UP);
     client.write_all(b"held back").await.unwrap();
-    proxy.strike(Target::Current, Action::CutRst).unwrap();
+    proxy.inject(Target::Current, Action::CutRst).unwrap();
     assert_eq!(read_to_end(&mut client).await.1, End::Reset);
-    assert_eq!(within(seen.recv()).await.unwrap().bytes, b"x");
+    assert_eq!(with_timeout(seen.recv()).await.unwrap().bytes, b"x");
 }
 
 #[tokio::test]
-async fn when_the_client_dies_the_server_hears_nothing() {
+async fn when_the_client_dies_the_server_is_left_half_open() {
     let (server, mut seen) = echo_server().await;
-    let proxy = proxy_before(server).await;
+    let proxy = proxy_to(server).await;
     proxy.plan(1, vec![fault(UP, 5, Action::ClientDies)]).unwrap();
     let mut client = TcpStream::connect(proxy.address()).await.unwrap();
     client.write_all(b"hello world").await.unwrap();
     assert_eq!(read_to_end(&mut client).await.1, End::Reset);
-    within(proxy.wait_for(Reached { stopped: 1, ..Reached::default() })).await;
+    with_timeout(proxy.wait_for(Totals { stopped: 1, ..Totals::default() })).await;
     let report = proxy.report();
     assert_eq!((report.connections[0].state, report.forwarding), (State::HalfOpen, 0));
     assert!(seen.try_recv().is_err(), "the server's socket must still be open");
 
-    proxy.strike_all(Action::CutFin);
-    let seen = within(seen.recv()).await.unwrap();
+    proxy.inject_all(Action::CutFin);
+    let seen = with_timeout(seen.recv()).await.unwrap();
     assert_eq!((seen.bytes.as_slice(), seen.end), (&b"hello"[..], End::Fin));
 }
 
 #[tokio::test]
-async fn when_the_server_dies_the_client_hears_nothing_and_may_go_on_talking() {
+async fn when_the_server_dies_the_client_is_left_half_open_and_can_still_write() {
     let (server, mut seen) = echo_server().await;
-    let proxy = proxy_before(server).await;
+    let proxy = proxy_to(server).await;
     let mut client = TcpStream::connect(proxy.address()).await.unwrap();
     exchange(&mut client, b"hello").await;
-    proxy.strike(Target::Current, Action::ServerDies).unwrap();
-    assert_eq!(within(seen.recv()).await.unwrap().end, End::Reset);
+    proxy.inject(Target::Current, Action::ServerDies).unwrap();
+    assert_eq!(with_timeout(seen.recv()).await.unwrap().end, End::Reset);
     client.write_all(&vec![1; 100_000]).await.unwrap();
     assert_eq!(client.try_read(&mut [0; 1]).unwrap_err().kind(), ErrorKind::WouldBlock);
     assert_eq!(proxy.report().connections[0].state, State::HalfOpen);
 
     drop(client);
-    within(async {
+    with_timeout(async {
         while proxy.report().connections[0].state != State::Ended {
             tokio::task::yield_now().await;
         }
@@ -318,16 +318,16 @@ async fn when_the_server_dies_the_client_hears_nothing_and_may_go_on_talking() {
 #[tokio::test]
 async fn refused_connections_get_a_reset_and_no_number() {
     let (server, _seen) = echo_server().await;
-    let proxy = proxy_before(server).await;
+    let proxy = proxy_to(server).await;
     proxy.refuse(2);
     for _ in 0..2 {
-        assert_eq!(talk(proxy.address(), b"").await, (Vec::new(), End::Reset));
+        assert_eq!(send_and_read(proxy.address(), b"").await, (Vec::new(), End::Reset));
     }
     let mut client = TcpStream::connect(proxy.address()).await.unwrap();
     exchange(&mut client, b"accepted").await;
     proxy.refuse(u64::MAX);
     for _ in 0..3 {
-        assert_eq!(talk(proxy.address(), b"").await.1, End::Reset);
+        assert_eq!(send_and_read(proxy.address(), b"").await.1, End::Reset);
     }
     proxy.refuse(0);
     let mut other = TcpStream::connect(proxy.address()).await.unwrap();
@@ -340,9 +340,9 @@ async fn refused_connections_get_a_reset_and_no_number() {
 #[tokio::test]
 async fn an_unreachable_server_resets_the_client_until_the_upstream_changes() {
     let unused = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
-    let proxy = proxy_before(unused).await;
-    assert_eq!(talk(proxy.address(), b"").await.1, End::Reset);
-    assert_eq!(proxy.report().connections[0].ending, Some(Ending::Unreachable));
+    let proxy = proxy_to(unused).await;
+    assert_eq!(send_and_read(proxy.address(), b"").await.1, End::Reset);
+    assert_eq!(proxy.report().connections[0].ending, Some(EndReason::Unreachable));
 
     let (server, _seen) = echo_server().await;
     proxy.set_upstream(server);
@@ -351,7 +351,7 @@ async fn an_unreachable_server_resets_the_client_until_the_upstream_changes() {
 }
 
 #[tokio::test]
-async fn random_faults_strike_where_the_seed_says() {
+async fn random_faults_trigger_at_the_seeded_offsets() {
     let (server, _seen) = echo_server().await;
     let random = RandomFaults {
         seed: 42,
@@ -361,10 +361,10 @@ async fn random_faults_strike_where_the_seed_says() {
         actions: vec![Action::CutRst, Action::CutFin],
     };
     for _ in 0..2 {
-        let proxy = proxy_before(server).await;
+        let proxy = proxy_to(server).await;
         proxy.set_random(Some(random.clone()));
         for number in 1..=20 {
-            talk(proxy.address(), &[0; 3_000]).await;
+            send_and_read(proxy.address(), &[0; 3_000]).await;
             let report = proxy.report().connections.pop().unwrap();
             assert_eq!(report.number, number);
             assert!(random.draw(number).contains(&report.fault.unwrap()));
@@ -377,7 +377,7 @@ async fn random_faults_strike_where_the_seed_says() {
 #[tokio::test]
 async fn a_plan_for_a_past_connection_is_refused() {
     let (server, _seen) = echo_server().await;
-    let proxy = proxy_before(server).await;
+    let proxy = proxy_to(server).await;
     let mut client = TcpStream::connect(proxy.address()).await.unwrap();
     exchange(&mut client, b"one").await;
     assert_eq!(proxy.plan(1, Vec::new()), Err(ProxyError::TooLate(1)));
@@ -387,7 +387,7 @@ async fn a_plan_for_a_past_connection_is_refused() {
 #[tokio::test]
 async fn plans_are_bounded() {
     let (server, _seen) = echo_server().await;
-    let proxy = proxy_before(server).await;
+    let proxy = proxy_to(server).await;
     for number in 1..=oncewire_proxy::PLANS_MAX as u64 {
         proxy.plan(number, Vec::new()).unwrap();
     }
@@ -397,16 +397,16 @@ async fn plans_are_bounded() {
 }
 
 #[tokio::test]
-async fn a_dropped_proxy_takes_its_connections_along() {
+async fn dropping_a_proxy_closes_its_connections() {
     let (server, mut seen) = echo_server().await;
-    let proxy = proxy_before(server).await;
+    let proxy = proxy_to(server).await;
     let address = proxy.address();
     let mut client = TcpStream::connect(address).await.unwrap();
     exchange(&mut client, b"hi").await;
     drop(proxy);
     read_to_end(&mut client).await;
-    within(seen.recv()).await.unwrap();
-    within(async {
+    with_timeout(seen.recv()).await.unwrap();
+    with_timeout(async {
         while TcpStream::connect(address).await.is_ok() {
             tokio::task::yield_now().await;
         }

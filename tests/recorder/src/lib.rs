@@ -117,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_marker_is_known_again_in_every_kind_of_payload() {
+    fn a_marker_is_found_in_every_kind_of_payload() {
         for text in ["#p1-7#xxx", "{\"n\":\"#p1-7#\"}", "\0#p1-7#"] {
             let payload = Payload { kind: PayloadKind::Binary, bytes: text.to_owned().into() };
             assert_eq!(marker_in(&payload).as_deref(), Some("p1-7"));

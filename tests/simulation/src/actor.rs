@@ -3,10 +3,10 @@
 use oncewire_protocol::client::ClientSettings;
 use oncewire_protocol::wire::{GroupName, Subprotocol};
 
-use crate::honest::{Honest, Role};
-use crate::malicious::Malicious;
+use crate::honest::{HonestClient, Role};
+use crate::malicious::MaliciousClient;
 use crate::pipe::RawFrame;
-use crate::raw::Raw;
+use crate::raw::RawClient;
 use crate::world::{Event, World};
 
 /// How many groups each hub has. They have the same names in both, so that a message that crosses is seen.
@@ -15,29 +15,29 @@ pub const GROUPS: usize = 5;
 /// See the module.
 pub enum Actor {
     /// Keeps the protocol.
-    Honest(Box<Honest>),
+    Honest(Box<HonestClient>),
     /// Does not.
-    Malicious(Box<Malicious>),
+    Malicious(Box<MaliciousClient>),
     /// Has no subprotocol.
-    Raw(Box<Raw>),
+    Raw(Box<RawClient>),
 }
 
 impl Actor {
     /// A socket of its is open.
-    pub fn opened(&mut self, world: &mut World, conn: u64) {
+    pub fn on_opened(&mut self, world: &mut World, conn: u64) {
         match self {
-            Self::Honest(client) => client.opened(world, conn),
-            Self::Malicious(client) => client.opened(world, conn),
-            Self::Raw(client) => client.opened(world, conn),
+            Self::Honest(client) => client.on_opened(world, conn),
+            Self::Malicious(client) => client.on_opened(world, conn),
+            Self::Raw(client) => client.on_opened(world, conn),
         }
     }
 
     /// An attempt of its failed.
-    pub fn failed(&mut self, world: &mut World, conn: u64) {
+    pub fn on_failed(&mut self, world: &mut World, conn: u64) {
         match self {
-            Self::Honest(client) => client.failed(world, conn),
-            Self::Malicious(client) => client.failed(world, conn),
-            Self::Raw(client) => client.failed(world, conn),
+            Self::Honest(client) => client.on_failed(world, conn),
+            Self::Malicious(client) => client.on_failed(world, conn),
+            Self::Raw(client) => client.on_failed(world, conn),
         }
     }
 
@@ -51,11 +51,11 @@ impl Actor {
     }
 
     /// A socket of its is gone.
-    pub fn ended(&mut self, world: &mut World, conn: u64, code: Option<u16>) {
+    pub fn on_ended(&mut self, world: &mut World, conn: u64, code: Option<u16>) {
         match self {
-            Self::Honest(client) => client.ended(world, conn, code),
-            Self::Malicious(client) => client.ended(world, conn, code),
-            Self::Raw(client) => client.ended(world, conn, code),
+            Self::Honest(client) => client.on_ended(world, conn, code),
+            Self::Malicious(client) => client.on_ended(world, conn, code),
+            Self::Raw(client) => client.on_ended(world, conn, code),
         }
     }
 
@@ -68,9 +68,9 @@ impl Actor {
     }
 
     /// Its timer fires.
-    pub fn timer(&mut self, world: &mut World) {
+    pub fn on_timer(&mut self, world: &mut World) {
         if let Self::Honest(client) = self {
-            client.timer(world);
+            client.on_timer(world);
         }
     }
 
@@ -86,21 +86,21 @@ impl Actor {
 
 impl World {
     /// Brings in all actors.
-    pub(crate) fn settle_in(&mut self) {
+    pub(crate) fn add_actors(&mut self) {
         for hub in 0..self.hubs.len() {
-            for number in 0..self.weather.clients {
+            for number in 0..self.profile.clients {
                 let mut settings = match number {
                     // One of each in a world where they have to keep up.
-                    1 if self.weather.is_fast => ClientSettings::like_javascript(),
-                    2 if self.weather.is_fast => ClientSettings::like_python(),
-                    3 if self.weather.is_fast => ClientSettings::like_java(),
+                    1 if self.profile.is_fast => ClientSettings::like_javascript(),
+                    2 if self.profile.is_fast => ClientSettings::like_python(),
+                    3 if self.profile.is_fast => ClientSettings::like_java(),
                     _ => match self.random.below(10) {
                         0..5 => ClientSettings::like_javascript(),
                         5..8 => ClientSettings::like_python(),
                         _ => ClientSettings::like_java(),
                     },
                 };
-                let is_reliable = number > 0 || !self.weather.has_unreliable;
+                let is_reliable = number > 0 || !self.profile.has_unreliable_client;
                 settings.subprotocol = match (is_reliable, self.random.permille(300)) {
                     (true, false) => Subprotocol::JsonReliable,
                     (true, true) => Subprotocol::ProtobufReliable,
@@ -108,17 +108,17 @@ impl World {
                     (false, true) => Subprotocol::Protobuf,
                 };
                 let actor = self.actors.len();
-                let mut client = Honest::new(&mut self.random, &self.groups, actor, hub, settings);
-                if self.weather.is_fast {
-                    let role = if number == 0 { Role::Publishes } else { Role::Listens };
-                    client.take_role(role, &self.groups[0]);
+                let mut client = HonestClient::new(&mut self.random, &self.groups, actor, hub, settings);
+                if self.profile.is_fast {
+                    let role = if number == 0 { Role::Publisher } else { Role::Subscriber };
+                    client.set_role(role, &self.groups[0]);
                 }
                 self.actors.push(Some(Actor::Honest(Box::new(client))));
                 self.schedule_in((0, 300), Event::Act { actor });
             }
-            if self.weather.has_malice {
+            if self.profile.has_malicious_client {
                 let actor = self.actors.len();
-                self.actors.push(Some(Actor::Malicious(Box::new(Malicious::new(
+                self.actors.push(Some(Actor::Malicious(Box::new(MaliciousClient::new(
                     actor,
                     hub,
                     self.groups[0].clone(),
@@ -128,7 +128,7 @@ impl World {
             if self.has_raw {
                 let actor = self.actors.len();
                 let group = self.groups[hub].clone();
-                self.actors.push(Some(Actor::Raw(Box::new(Raw::new(actor, hub, group)))));
+                self.actors.push(Some(Actor::Raw(Box::new(RawClient::new(actor, hub, group)))));
                 self.schedule_in((0, 500), Event::Act { actor });
             }
         }

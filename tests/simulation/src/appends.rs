@@ -3,94 +3,98 @@
 use std::sync::Arc;
 
 use oncewire_protocol::hub::AppendId;
-use oncewire_protocol::log::{Body, Certainty, EndReason, Offset, Record};
+use oncewire_protocol::log::{Body, EndReason, FailureCertainty, Offset, Record};
 
 use crate::coverage::Path;
-use crate::log::{Append, Appender, Fate};
-use crate::node::At;
+use crate::log::{Append, AppendOutcome, Appender};
+use crate::node::HubLocation;
 use crate::world::{Event, HubEvent, World};
 
 impl World {
-    pub(crate) fn append(&mut self, at: At, by: Appender, records: Vec<Arc<Record>>) {
-        let fate = self.draw_fate(records.len());
-        if let Appender::Shard(shard, appending) = &by {
+    pub(crate) fn append(&mut self, at: HubLocation, appender: Appender, records: Vec<Arc<Record>>) {
+        let append_outcome = self.draw_outcome(records.len());
+        if let Appender::Shard(shard, appending) = &appender {
             let doubts = &mut self.nodes[at].in_doubt;
             let is_in_doubt = |append: &AppendId| doubts.contains(&(*shard, *append));
-            match fate.failure() {
-                Some(Certainty::Definite) if appending.ids().iter().any(is_in_doubt) => {
-                    self.note(Path::RetryRefused)
+            match append_outcome.failure() {
+                Some(FailureCertainty::Definite) if appending.ids().iter().any(is_in_doubt) => {
+                    self.cover(Path::RetryRefused)
                 }
-                Some(Certainty::Indefinite) => {
+                Some(FailureCertainty::Indefinite) => {
                     doubts.extend(appending.ids().iter().map(|append| (*shard, *append)));
                 }
                 _ => {}
             }
         }
         let delay_us =
-            self.random.within((self.weather.append_ms.0 * 1000, self.weather.append_ms.1 * 1000 + 50));
+            self.random.within((self.profile.append_ms.0 * 1000, self.profile.append_ms.1 * 1000 + 50));
         let at_us = self.nodes[at].last_append_us.max(self.now_us + delay_us);
         self.nodes[at].last_append_us = at_us;
-        self.trace
-            .line(self.now_us, || format!("  append at {at} by {by:?}: {fate:?} {}", summary(&records)));
-        self.nodes[at].queue.push_back(Append { by, records, fate });
+        self.trace.line(self.now_us, || {
+            format!("  append at {at} by {appender:?}: {append_outcome:?} {}", summary(&records))
+        });
+        self.nodes[at].appends.push_back(Append { appender, records, outcome: append_outcome });
         self.schedule_at(at_us, self.event_for(at, HubEvent::Append));
     }
 
-    fn draw_fate(&mut self, records: usize) -> Fate {
+    fn draw_outcome(&mut self, records: usize) -> AppendOutcome {
         let landing = self.random.below(records as u64 + 1) as usize;
         if self.now_us < self.outage_until {
             return match self.random.below(4) {
-                0 => Fate::InDoubt(0),
-                1 => Fate::Late(landing, self.random.within((1, 2_000))),
-                _ => Fate::Refused,
+                0 => AppendOutcome::InDoubt(0),
+                1 => AppendOutcome::Late(landing, self.random.within((1, 2_000))),
+                _ => AppendOutcome::Refused,
             };
         }
         let draw = self.random.below(1000);
-        if draw < self.weather.append_refused {
-            Fate::Refused
-        } else if draw < self.weather.append_refused + self.weather.append_in_doubt {
-            if self.random.permille(self.weather.append_late) {
-                Fate::Late(landing, self.random.within((1, 900)))
+        if draw < self.profile.append_refused {
+            AppendOutcome::Refused
+        } else if draw < self.profile.append_refused + self.profile.append_in_doubt {
+            if self.random.permille(self.profile.append_late) {
+                AppendOutcome::Late(landing, self.random.within((1, 900)))
             } else {
-                Fate::InDoubt(landing)
+                AppendOutcome::InDoubt(landing)
             }
         } else {
-            Fate::Lands
+            AppendOutcome::Lands
         }
     }
 
-    pub(crate) fn append_done(&mut self, at: At) {
-        let Some(Append { by, records, fate }) = self.nodes[at].queue.pop_front() else { return };
-        match fate {
-            Fate::Lands => self.land(at, &records),
-            Fate::Refused => self.note(Path::AppendRefused),
-            Fate::InDoubt(landing) => {
-                self.note(match landing {
+    pub(crate) fn on_append_done(&mut self, at: HubLocation) {
+        let Some(Append { appender, records, outcome: append_outcome }) = self.nodes[at].appends.pop_front()
+        else {
+            return;
+        };
+        match append_outcome {
+            AppendOutcome::Lands => self.land(at, &records),
+            AppendOutcome::Refused => self.cover(Path::AppendRefused),
+            AppendOutcome::InDoubt(landing) => {
+                self.cover(match landing {
                     0 => Path::AppendInDoubtNothing,
                     all if all == records.len() => Path::AppendInDoubtAll,
                     _ => Path::AppendInDoubtPrefix,
                 });
                 self.land(at, &records[..landing]);
             }
-            Fate::Late(landing, after_ms) => {
+            AppendOutcome::Late(landing, after_ms) => {
                 self.land_later(at, records[..landing].to_vec(), (after_ms, after_ms))
             }
         }
-        let outcome = fate.failure().map_or(Ok(()), Err);
+        let outcome = append_outcome.failure().map_or(Ok(()), Err);
         if let Err(certainty) = outcome {
-            self.note_failure(&by, &records, certainty);
+            self.count_failure(&appender, &records, certainty);
         }
-        match by {
+        match appender {
             Appender::Boot if outcome.is_err() => {
                 self.schedule_for(at, (20, 100), HubEvent::Boot);
             }
             Appender::Boot => {}
-            Appender::Shard(shard, appending) => self.append_ended(at, shard, appending, outcome),
+            Appender::Shard(shard, appending) => self.on_append_finished(at, shard, appending, outcome),
         }
     }
 
-    fn land_later(&mut self, at: At, records: Vec<Arc<Record>>, range_ms: (u64, u64)) {
-        if self.weather.is_cluster {
+    fn land_later(&mut self, at: HubLocation, records: Vec<Arc<Record>>, range_ms: (u64, u64)) {
+        if self.profile.is_cluster {
             self.late_landings += 1;
             self.schedule_in(range_ms, Event::LateLanding { at, records });
         } else {
@@ -99,123 +103,123 @@ impl World {
     }
 
     /// The process dies with appends under way. In a shared log the oldest may still land.
-    pub(crate) fn lose_appends(&mut self, at: At) {
-        let Some(oldest) = std::mem::take(&mut self.nodes[at].queue).pop_front() else { return };
-        self.note(Path::CrashWithBatches);
-        if self.weather.is_cluster && oldest.fate != Fate::Refused {
-            self.note(Path::LandedAfterDeath);
+    pub(crate) fn lose_appends(&mut self, at: HubLocation) {
+        let Some(oldest) = std::mem::take(&mut self.nodes[at].appends).pop_front() else { return };
+        self.cover(Path::CrashWithBatches);
+        if self.profile.is_cluster && oldest.outcome != AppendOutcome::Refused {
+            self.cover(Path::LandedAfterDeath);
             self.land_later(at, oldest.records, (0, 6_000));
         }
     }
 
-    fn note_failure(&mut self, by: &Appender, records: &[Arc<Record>], certainty: Certainty) {
+    fn count_failure(&mut self, appender: &Appender, records: &[Arc<Record>], certainty: FailureCertainty) {
         if records.iter().any(|record| matches!(record.body, Body::Acked { .. })) {
-            self.note(Path::MarksFailed);
+            self.cover(Path::AckFloorsFailed);
         }
         let has_end = records.iter().any(|record| matches!(record.body, Body::Ended { .. }));
-        if has_end && certainty == Certainty::Definite {
-            self.note(Path::Doomed);
+        if has_end && certainty == FailureCertainty::Definite {
+            self.cover(Path::EndNotAppended);
         }
-        if matches!(by, Appender::Boot) && certainty == Certainty::Indefinite {
-            self.note(Path::BootInDoubt);
+        if matches!(appender, Appender::Boot) && certainty == FailureCertainty::Indefinite {
+            self.cover(Path::BootInDoubt);
         }
     }
 
-    pub(crate) fn land_late(&mut self, at: At, records: &[Arc<Record>]) {
+    pub(crate) fn land_late(&mut self, at: HubLocation, records: &[Arc<Record>]) {
         if records.is_empty() {
             return;
         }
-        self.note(Path::AppendLate);
-        if records.iter().any(|record| self.hubs[at.hub].log.has_later(record)) {
-            self.note(Path::AppendLateAfterOthers);
+        self.cover(Path::AppendLate);
+        if records.iter().any(|record| self.hubs[at.hub].log.has_later_record(record)) {
+            self.cover(Path::AppendLateAfterOthers);
         }
         self.land(at, records);
     }
 
-    fn land(&mut self, at: At, records: &[Arc<Record>]) {
+    fn land(&mut self, at: HubLocation, records: &[Arc<Record>]) {
         for record in records {
             let gap = if self.random.permille(50) { self.random.below(5) } else { 0 };
             if self.hubs[at.hub].log.land(record, gap) {
-                self.note(Path::Twin);
+                self.cover(Path::DuplicateRecordIgnored);
             }
             self.observe(at.hub, Offset(self.hubs[at.hub].log.end().0 - 1), record);
             if matches!(record.body, Body::Acked { .. }) {
-                self.note(Path::Marked);
+                self.cover(Path::AckFloorRecorded);
             }
             if record.sequence_ack.is_some() {
-                self.note(Path::MarkedWithRequest);
+                self.cover(Path::AckFloorInRequest);
             }
         }
         if !records.is_empty() {
             self.trace.line(self.now_us, || format!("  landed from {at}: {}", summary(records)));
         }
-        if self.weather.is_cluster {
-            return self.sync_done(at.hub);
+        if self.profile.is_cluster {
+            return self.on_sync_done(at.hub);
         }
         let log = &mut self.hubs[at.hub].log;
         if log.needs_sync() && !log.is_syncing {
             log.is_syncing = true;
-            self.schedule_for(at, self.weather.sync_ms, HubEvent::Sync);
+            self.schedule_for(at, self.profile.sync_ms, HubEvent::Sync);
         }
     }
 
-    pub(crate) fn sync_done(&mut self, hub: usize) {
+    pub(crate) fn on_sync_done(&mut self, hub: usize) {
         self.hubs[hub].log.sync();
-        (0..self.nodes.len()).for_each(|node| self.schedule_tails(At { node, hub }));
+        (0..self.nodes.len()).for_each(|node| self.schedule_tails(HubLocation { node, hub }));
     }
 
-    pub(crate) fn schedule_tails(&mut self, at: At) {
+    pub(crate) fn schedule_tails(&mut self, at: HubLocation) {
         for shard in 0..self.nodes[at].shards.len() {
             self.schedule_tail(at, shard);
         }
     }
 
-    fn readable(&self, hub: usize) -> usize {
-        self.hubs[hub].log.durable()
+    fn readable_count(&self, hub: usize) -> usize {
+        self.hubs[hub].log.durable_count()
     }
 
-    fn schedule_tail(&mut self, at: At, shard: usize) {
-        let readable = self.readable(at.hub);
+    fn schedule_tail(&mut self, at: HubLocation, shard: usize) {
+        let readable = self.readable_count(at.hub);
         let node = &mut self.nodes[at].shards[shard];
         if node.cursor < readable && !node.is_tail_scheduled {
             node.is_tail_scheduled = true;
-            self.schedule_for(at, self.weather.tail_ms, HubEvent::Tail { shard });
+            self.schedule_for(at, self.profile.tail_ms, HubEvent::Tail { shard });
         }
     }
 
-    pub(crate) fn tail(&mut self, at: At, shard: usize) {
+    pub(crate) fn tail(&mut self, at: HubLocation, shard: usize) {
         let most = self.random.pick(&[1, 3, 20, 200]);
         // A tail that was opened anew may bring what has been read before.
-        let again = if self.random.permille(20) { self.random.index(20) } else { 0 };
-        if again > 0 {
-            self.note(Path::ReadAgain);
+        let reread_count = if self.random.permille(20) { self.random.index(20) } else { 0 };
+        if reread_count > 0 {
+            self.cover(Path::ReadAgain);
         }
-        let readable = self.readable(at.hub);
+        let readable = self.readable_count(at.hub);
         let (log, state) = (&self.hubs[at.hub].log, &mut self.nodes[at].shards[shard]);
         state.is_tail_scheduled = false;
-        if self.weather.is_cluster && state.cursor < log.first() {
-            self.note(Path::BehindTrim);
+        if self.profile.is_cluster && state.cursor < log.first_index() {
+            self.cover(Path::BehindTrim);
             return self.end_process(at.node);
         }
-        let from = state.cursor.saturating_sub(again).max(log.first());
+        let from = state.cursor.saturating_sub(reread_count).max(log.first_index());
         let to = readable.min(state.cursor + most);
         state.cursor = to;
         let records = log.read(from, to);
         for (_, record) in &records {
-            self.note_ttl(at.hub, record);
+            self.record_ttl(at.hub, record);
             if let Body::Ended { reason, .. } = &record.body {
                 let path = match reason {
                     EndReason::ClientClosed => Path::EndedByClient,
                     EndReason::ProtocolViolation => Path::EndedByViolation,
                     EndReason::OutboxFull => Path::EndedByOverflow,
                     EndReason::Expired => Path::EndedByExpiry,
-                    EndReason::Shed => Path::EndedByShedding,
+                    EndReason::Evicted => Path::EndedByEviction,
                     EndReason::ClosedByApplication | EndReason::Stopped => continue,
                 };
-                self.note(path);
+                self.cover(path);
             }
         }
-        self.nodes[at].shards[shard].portion.extend(records);
+        self.nodes[at].shards[shard].batch.extend(records);
         self.schedule_run(at, shard);
         self.schedule_tail(at, shard);
     }
@@ -224,7 +228,7 @@ impl World {
 /// Records as a trace shows them.
 pub(crate) fn summary(records: &[Arc<Record>]) -> String {
     let one = |record: &Arc<Record>| {
-        let what = match &record.body {
+        let description = match &record.body {
             Body::Booted { .. } => "booted",
             Body::Opened(_) => "opened",
             Body::Joined { .. } => "joined",
@@ -238,18 +242,18 @@ pub(crate) fn summary(records: &[Arc<Record>]) -> String {
             Body::Removed { .. } => "removed",
             Body::Closed { .. } => "closed",
             Body::Handled { .. } => "handled",
-            Body::Told { .. } => "told",
+            Body::Notified { .. } => "told",
             Body::Acked { .. } => "acked",
             Body::Refused(_) => "refused",
             Body::NodeStarted(_) => "started",
             Body::NodeGone(_) => "gone",
-            Body::Beat(_) => "beat",
+            Body::Heartbeat(_) => "beat",
             Body::Attached { .. } => "attached",
             Body::Released { .. } => "released",
         };
         let session = record.body.connection_id().map_or("", |id| id.as_str());
         let ack = record.key.ack.map_or(String::new(), |ack| format!("!{}", ack.ack_id));
-        format!("{what} {session} {}.{}{ack}", record.key.boot.shard, record.key.boot.counter)
+        format!("{description} {session} {}.{}{ack}", record.key.append.shard, record.key.append.counter)
     };
     records.iter().map(one).collect::<Vec<_>>().join(", ")
 }

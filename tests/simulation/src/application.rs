@@ -10,7 +10,7 @@
 
 use oncewire_checker::{Event as Seen, Membership};
 use oncewire_protocol::filter::Filter;
-use oncewire_protocol::hub::{Action, Command, CommandError, CommandId, Done, Input};
+use oncewire_protocol::hub::{Action, Command, CommandError, CommandId, CommandOutcome, Input};
 use oncewire_protocol::log::{Audience, IdempotencyKey, Permission, Selection, Sent};
 use oncewire_protocol::wire::{
     ConnectionId, GroupName, Message, Metadata, Payload, PayloadKind, Sender, Upstream,
@@ -20,85 +20,90 @@ use oncewire_recorder::{acked, opened};
 use crate::Failure;
 use crate::coverage::Path;
 use crate::honest::payload;
-use crate::node::At;
+use crate::node::HubLocation;
 use crate::world::{Event, World};
 
 /// The group of each hub that the application puts sessions into.
-const LOUNGE: &str = "lounge";
+const MANAGED_GROUP: &str = "lounge";
 /// Sessions that it means at once, at most.
-const MEANT_MAX: usize = 3;
+const TARGETS_MAX: usize = 3;
 
 /// The only ack id of a publisher.
 const ACK_ID: u64 = 1;
 
 /// A request that is not answered, or is going to be sent once more.
-pub struct Asked {
+pub struct ApplicationRequest {
     hub: usize,
     action: Action,
     key: IdempotencyKey,
     /// The publisher and its publish, as the checker sees them.
     publish: Option<(String, Upstream)>,
     /// The sessions whose membership it changes.
-    meant: Vec<String>,
+    targets: Vec<String>,
     /// How it was answered the first time.
-    first: Option<Result<(), CommandError>>,
+    first_result: Option<Result<(), CommandError>>,
 }
 
-impl Asked {
+impl ApplicationRequest {
     fn new(hub: usize, action: Action, key: IdempotencyKey) -> Self {
-        Self { hub, action, key, publish: None, meant: Vec::new(), first: None }
+        Self { hub, action, key, publish: None, targets: Vec::new(), first_result: None }
     }
 }
 
 impl World {
     /// The application asks for something new.
-    pub(crate) fn ask_application(&mut self) {
+    pub(crate) fn send_application_request(&mut self) {
         let hub = self.random.index(self.hubs.len());
-        self.next_asked += 1;
-        let number = self.next_asked;
+        self.next_request += 1;
+        let number = self.next_request;
         if self.random.permille(200) {
             return self.change_membership(hub, number);
         }
         let (action, publish) = if self.random.permille(120) {
             // Names are known before sessions are opened, and closing nobody says nothing.
-            let Some(connection_id) = self.recent_session(hub).filter(|id| self.exists(hub, id)) else {
+            let Some(connection_id) = self.recent_session(hub).filter(|id| self.session_exists(hub, id))
+            else {
                 return;
             };
             self.closed_by_application.insert(connection_id.to_string());
-            let selection = Selection::whole(Audience::Connection(connection_id));
+            let selection = Selection::unfiltered(Audience::Connection(connection_id));
             (Action::Close { selection, reason: "weather".to_owned() }, None)
         } else {
-            let (sent, publish) = self.message_of_application();
+            let (sent, publish) = self.application_message();
             let name = format!("application-{number}");
             let event = opened(&name, self.hubs[hub].name, false, &[], false);
             self.record(event);
             (Action::Send(sent), Some((name, publish)))
         };
         let key = self.new_idempotency_key(hub, number, number.is_multiple_of(2));
-        self.ask(number, Asked { publish, ..Asked::new(hub, action, key) });
+        self.submit_request(
+            number,
+            ApplicationRequest { publish, ..ApplicationRequest::new(hub, action, key) },
+        );
     }
 
     /// Puts some sessions into the application's group, or takes them out. One such request at a time: what comes of it
     /// can be looked up then.
     fn change_membership(&mut self, hub: usize, number: u64) {
-        let is_open = |asked: &Asked| !asked.meant.is_empty() && asked.first.is_none();
-        let Ok(lounge) = GroupName::new(LOUNGE) else { return };
-        if self.asked.values().any(is_open) {
+        let is_open =
+            |pending: &ApplicationRequest| !pending.targets.is_empty() && pending.first_result.is_none();
+        let Ok(lounge) = GroupName::new(MANAGED_GROUP) else { return };
+        if self.application_requests.values().any(is_open) {
             return;
         }
         let known: Vec<String> =
             self.actors.iter().flatten().filter_map(|actor| actor.session_in(hub)).collect();
-        let mut meant: Vec<String> = (0..MEANT_MAX)
+        let mut targets: Vec<String> = (0..TARGETS_MAX)
             .filter_map(|_| known.get(self.random.index(known.len().max(1))).cloned())
             .collect();
-        meant.sort_unstable();
-        meant.dedup();
-        let Some(first) = meant.first() else { return };
-        let selection = if meant.len() == 1 && self.random.permille(500) {
-            Selection::whole(Audience::Connection(ConnectionId::new(first)))
+        targets.sort_unstable();
+        targets.dedup();
+        let Some(first) = targets.first() else { return };
+        let selection = if targets.len() == 1 && self.random.permille(500) {
+            Selection::unfiltered(Audience::Connection(ConnectionId::new(first)))
         } else {
-            let filter = format!("connectionId in ('{}')", meant.join("', '"));
-            Selection { filter: Filter::parse(&filter).ok(), ..Selection::whole(Audience::All) }
+            let filter = format!("connectionId in ('{}')", targets.join("', '"));
+            Selection { filter: Filter::parse(&filter).ok(), ..Selection::unfiltered(Audience::All) }
         };
         let action = if self.random.permille(600) {
             Action::Add { selection, groups: vec![lounge] }
@@ -106,32 +111,35 @@ impl World {
             Action::Remove { selection, groups: vec![lounge] }
         };
         let key = self.new_idempotency_key(hub, number, number.is_multiple_of(2));
-        self.ask(number, Asked { meant, ..Asked::new(hub, action, key) });
+        self.submit_request(
+            number,
+            ApplicationRequest { targets, ..ApplicationRequest::new(hub, action, key) },
+        );
     }
 
-    fn ask(&mut self, number: u64, asked: Asked) {
-        if self.weather.is_cluster && asked.meant.is_empty() && self.random.permille(300) {
-            self.note(Path::AskedTwiceAtOnce);
-            self.schedule_in((0, 5), Event::AskAgain { number });
+    fn submit_request(&mut self, number: u64, pending: ApplicationRequest) {
+        if self.profile.is_cluster && pending.targets.is_empty() && self.random.permille(300) {
+            self.cover(Path::ConcurrentDuplicateRequest);
+            self.schedule_in((0, 5), Event::RetryRequest { number });
         }
-        self.asked.insert(number, asked);
-        self.ask_again(number);
+        self.application_requests.insert(number, pending);
+        self.send_request(number);
     }
 
-    fn message_of_application(&mut self) -> (Sent, Upstream) {
-        let lounge = GroupName::new(LOUNGE).ok().filter(|_| self.random.permille(300));
+    fn application_message(&mut self) -> (Sent, Upstream) {
+        let lounge = GroupName::new(MANAGED_GROUP).ok().filter(|_| self.random.permille(300));
         let group = lounge.unwrap_or_else(|| self.random_group());
         let marker = self.fresh_marker();
         let mut payload = payload(&mut self.random, &marker, 10);
         let selection = if self.random.permille(500) {
-            Selection::whole(Audience::Group(group.clone()))
+            Selection::unfiltered(Audience::Group(group.clone()))
         } else {
-            self.note(Path::Filtered);
+            self.cover(Path::Filtered);
             // Its receivers see no group, so the recorder has to find it in the message.
             let text = format!("#{marker}#{group}");
             payload = Payload { kind: PayloadKind::Text, bytes: text.into() };
             let filter = Filter::parse(&format!("'{group}' in groups and not (connectionId eq null)")).ok();
-            Selection { filter, ..Selection::whole(Audience::All) }
+            Selection { filter, ..Selection::unfiltered(Audience::All) }
         };
         let ttl_seconds = if self.random.permille(100) { self.random.within((1, 5)) as u16 } else { 0 };
         let publish = Upstream::SendToGroup {
@@ -146,21 +154,21 @@ impl World {
     }
 
     /// Sends a request, for the first time or again.
-    pub(crate) fn ask_again(&mut self, number: u64) {
-        let node = self.any_node();
-        let Some(asked) = self.asked.get(&number) else { return };
+    pub(crate) fn send_request(&mut self, number: u64) {
+        let node = self.random_node();
+        let Some(pending) = self.application_requests.get(&number) else { return };
         if !self.nodes[node].is_up {
-            return self.schedule_in((50, 1_000), Event::AskAgain { number });
+            return self.schedule_in((50, 1_000), Event::RetryRequest { number });
         }
-        let at = At { node, hub: asked.hub };
-        let (action, key, asked_of) = (asked.action.clone(), asked.key, asked.meant.clone());
-        if let Some((name, publish)) = &asked.publish
+        let at = HubLocation { node, hub: pending.hub };
+        let (action, key, asked_of) = (pending.action.clone(), pending.key, pending.targets.clone());
+        if let Some((name, publish)) = &pending.publish
             && let Some(event) = self.recorder.request(self.checker_us(), name, publish)
         {
             self.record(event);
         }
         for connection in asked_of {
-            let change = Membership { connection, group: LOUNGE.to_owned(), ack_id: None };
+            let change = Membership { connection, group: MANAGED_GROUP.to_owned(), ack_id: None };
             let is_add = matches!(action, Action::Add { .. });
             self.record(if is_add { Seen::Join(change) } else { Seen::Leave(change) });
         }
@@ -173,153 +181,158 @@ impl World {
             Action::ChangeRule { connection_id, .. } => self.nodes[at].shard_of(connection_id),
             _ => number as usize % self.nodes[at].shards.len(),
         };
-        self.command(at, shard, Some(number), Some(key), action);
+        self.send_command(at, shard, Some(number), Some(key), action);
     }
 
     /// The application changes a permission of some session.
     pub(crate) fn change_rule(&mut self) {
         let hub = self.random.index(self.hubs.len());
-        let at = At { node: self.any_node(), hub };
+        let at = HubLocation { node: self.random_node(), hub };
         let Some(connection_id) = self.recent_session(hub).filter(|_| self.nodes[at.node].is_up) else {
             return;
         };
         let allow = self.random.permille(600);
-        self.note(if allow { Path::RuleGranted } else { Path::RuleRevoked });
+        self.cover(if allow { Path::RuleGranted } else { Path::RuleRevoked });
         let permission = self.random.pick(&[Permission::JoinLeaveGroup, Permission::SendToGroup]);
         let group = self.random_group();
         let shard = self.nodes[at].shard_of(&connection_id);
         let action = Action::ChangeRule { connection_id, permission, group, allow };
         if self.random.permille(500) {
-            return self.command(at, shard, None, None, action);
+            return self.send_command(at, shard, None, None, action);
         }
-        self.next_asked += 1;
-        let number = self.next_asked;
+        self.next_request += 1;
+        let number = self.next_request;
         let key = self.new_idempotency_key(hub, number, true);
-        self.ask(number, Asked::new(hub, action, key));
+        self.submit_request(number, ApplicationRequest::new(hub, action, key));
     }
 
-    pub(crate) fn exists(&self, hub: usize, connection_id: &ConnectionId) -> bool {
-        let alone = &self.nodes[At { node: 0, hub }];
+    pub(crate) fn session_exists(&self, hub: usize, connection_id: &ConnectionId) -> bool {
+        let alone = &self.nodes[HubLocation { node: 0, hub }];
         let shard = alone.shards.get(alone.shard_of(connection_id)).map(|shard| shard.shard());
         let fold = self.hubs[hub].observer.as_ref().map(|observer| &observer.fold).or(shard);
-        fold.is_some_and(|fold| fold.has(&Audience::Connection(connection_id.clone())))
+        fold.is_some_and(|fold| fold.has_session_in(&Audience::Connection(connection_id.clone())))
     }
 
     fn recent_session(&mut self, hub: usize) -> Option<ConnectionId> {
-        let known = self.hubs[hub].known.len();
+        let known = self.hubs[hub].opened_sessions.len();
         let back = self.random.index(known.clamp(1, 8));
-        self.hubs[hub].known.get(known.checked_sub(1 + back)?).cloned()
+        self.hubs[hub].opened_sessions.get(known.checked_sub(1 + back)?).cloned()
     }
 
-    fn command(
+    fn send_command(
         &mut self,
-        at: At,
+        at: HubLocation,
         shard: usize,
-        asked: Option<u64>,
+        pending: Option<u64>,
         request: Option<IdempotencyKey>,
         action: Action,
     ) {
         self.next_command += 1;
-        self.commands.insert(self.next_command, (at.node, asked));
-        let command = Command { command: CommandId(self.next_command), request, action };
+        self.commands.insert(self.next_command, (at.node, pending));
+        let command = Command { id: CommandId(self.next_command), idempotency_key: request, action };
         self.send(at, shard, Input::Command(Box::new(command)), None);
     }
 
     /// A shard has answered a command.
-    pub(crate) fn command_done(
+    pub(crate) fn on_command_done(
         &mut self,
-        at: At,
+        at: HubLocation,
         shard: usize,
         command: u64,
-        outcome: Result<Done, CommandError>,
+        outcome: Result<CommandOutcome, CommandError>,
     ) {
         let Some((_, Some(number))) = self.commands.remove(&command) else { return };
-        let Some(asked) = self.asked.get_mut(&number) else { return };
+        let Some(pending) = self.application_requests.get_mut(&number) else { return };
         let answer = outcome.map(|_| ());
         match outcome {
-            Err(CommandError::Unavailable) => return self.schedule_in((20, 500), Event::AskAgain { number }),
-            Err(CommandError::PerhapsForgotten) if asked.key.is_repeatable() => {
-                self.coverage.note(Path::RequestForgotten);
-                self.asked.remove(&number);
+            Err(CommandError::Unavailable) => {
+                return self.schedule_in((20, 500), Event::RetryRequest { number });
+            }
+            Err(CommandError::OutcomeUnknown) if pending.key.is_repeatable() => {
+                self.coverage.increment(Path::RequestForgotten);
+                self.application_requests.remove(&number);
                 return;
             }
-            Err(CommandError::OtherRequest | CommandError::PerhapsForgotten) => {
+            Err(CommandError::IdConflict | CommandError::OutcomeUnknown) => {
                 return self.fail(Failure::Driver(format!("request {number} was answered {outcome:?}")));
             }
-            Err(_) if !asked.key.is_repeatable() => {
-                self.asked.remove(&number);
+            Err(_) if !pending.key.is_repeatable() => {
+                self.application_requests.remove(&number);
                 return;
             }
-            Err(_) if asked.first == Some(answer) => self.coverage.note(Path::RefusalRepeated),
-            Err(_) | Ok(Done::Executed) => {}
-            Ok(Done::Repeated) => self.coverage.note(Path::RequestRepeated),
+            Err(_) if pending.first_result == Some(answer) => {
+                self.coverage.increment(Path::RefusalDeduplicated)
+            }
+            Err(_) | Ok(CommandOutcome::Executed) => {}
+            Ok(CommandOutcome::Duplicate) => self.coverage.increment(Path::RequestDeduplicated),
         }
-        let is_first = asked.first.is_none();
-        let first = *asked.first.get_or_insert(answer);
+        let is_first = pending.first_result.is_none();
+        let first = *pending.first_result.get_or_insert(answer);
         if first != answer {
             let failure = format!("request {number} was answered {first:?}, and then {answer:?}");
             return self.fail(Failure::Driver(failure));
         }
-        let closed = match &asked.action {
-            Action::Close { selection, .. } if outcome == Ok(Done::Executed) => {
+        let closed = match &pending.action {
+            Action::Close { selection, .. } if outcome == Ok(CommandOutcome::Executed) => {
                 Some(selection.audience.clone())
             }
             _ => None,
         };
-        let meant = if outcome == Ok(Done::Executed) { asked.meant.clone() } else { Vec::new() };
-        let is_add = matches!(asked.action, Action::Add { .. });
-        let publisher = asked.publish.as_ref().map(|(name, _)| name.clone());
+        let targets =
+            if outcome == Ok(CommandOutcome::Executed) { pending.targets.clone() } else { Vec::new() };
+        let is_add = matches!(pending.action, Action::Add { .. });
+        let publisher = pending.publish.as_ref().map(|(name, _)| name.clone());
         let publisher = publisher.filter(|_| is_first && answer.is_ok());
         if let Some(audience) = closed {
-            self.note(Path::ClosedByApplication);
-            if self.nodes[at].shards[shard].shard().has(&audience) {
+            self.cover(Path::ClosedByApplication);
+            if self.nodes[at].shards[shard].shard().has_session_in(&audience) {
                 self.fail(Failure::Driver(format!("{audience:?} is there after it was closed")));
             }
         }
-        if !meant.is_empty() {
-            self.note(if is_add { Path::AddedByApplication } else { Path::RemovedByApplication });
-            self.check_membership(at, shard, &meant, is_add);
+        if !targets.is_empty() {
+            self.cover(if is_add { Path::AddedByApplication } else { Path::RemovedByApplication });
+            self.check_membership(at, shard, &targets, is_add);
         }
         if let Some(name) = publisher {
             let event = acked(&name, ACK_ID, None);
             self.record(event);
         }
         if self.random.permille(300) {
-            self.schedule_in((0, 3_000), Event::AskAgain { number });
+            self.schedule_in((0, 3_000), Event::RetryRequest { number });
         } else {
-            self.asked.remove(&number);
+            self.application_requests.remove(&number);
         }
     }
 
     /// The sessions of this shard are in the application's group now, or not.
-    fn check_membership(&mut self, at: At, shard: usize, meant: &[String], is_in: bool) {
-        let Ok(lounge) = GroupName::new(LOUNGE) else { return };
+    fn check_membership(&mut self, at: HubLocation, shard: usize, targets: &[String], is_in: bool) {
+        let Ok(lounge) = GroupName::new(MANAGED_GROUP) else { return };
         let shard = self.nodes[at].shards[shard].shard();
-        let members = shard.members(&lounge, None, usize::MAX);
+        let members = shard.list_members(&lounge, None, usize::MAX);
         let is_wrong = |name: &&String| {
             let id = ConnectionId::new(name);
             let is_member = members.iter().any(|member| member.connection_id == id);
-            shard.has(&Audience::Connection(id)) && is_member != is_in
+            shard.has_session_in(&Audience::Connection(id)) && is_member != is_in
         };
-        if let Some(name) = meant.iter().find(is_wrong) {
+        if let Some(name) = targets.iter().find(is_wrong) {
             let failure = format!("{name} is in the application's group: {}", !is_in);
             self.fail(Failure::Driver(failure));
         }
     }
 
     /// Answers that the process owed are lost with it.
-    pub(crate) fn lose_answers(&mut self, node: usize) {
+    pub(crate) fn lose_responses(&mut self, node: usize) {
         let (lost, kept) =
             std::mem::take(&mut self.commands).into_iter().partition(|(_, (at, _))| *at == node);
         self.commands = kept;
         for number in lost.into_values().filter_map(|(_, number)| number) {
-            self.schedule_in((50, 1_000), Event::AskAgain { number });
+            self.schedule_in((50, 1_000), Event::RetryRequest { number });
         }
     }
 
     /// With the history it may be forgotten that something was done: a repetition would do it again.
-    pub(crate) fn repeat_nothing(&mut self) {
-        self.asked.clear();
+    pub(crate) fn cancel_retries(&mut self) {
+        self.application_requests.clear();
     }
 }
 

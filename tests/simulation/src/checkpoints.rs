@@ -3,19 +3,19 @@
 
 use std::sync::Arc;
 
-use oncewire_protocol::hub::{Checkpointer, HubSettings, Restored, Restoring, Step};
+use oncewire_protocol::hub::{CheckpointLoader, CheckpointStep, Checkpointer, RestoredHub, ShardConfig};
 use oncewire_protocol::log::{BootId, CheckpointChange, CheckpointError, CheckpointKey};
 use oncewire_protocol::session::MemoryBudget;
 
 use crate::Failure;
 use crate::coverage::Path;
-use crate::node::{At, HubNode};
+use crate::node::{HubLocation, HubNode};
 use crate::process::ShardNode;
 use crate::world::{HubEvent, World};
 
 /// A write of checkpoints that is under way.
 #[derive(Debug)]
-pub struct Write {
+pub struct CheckpointWrite {
     changes: Vec<CheckpointChange>,
     /// Whether it takes place.
     is_stored: bool,
@@ -25,14 +25,14 @@ pub struct Write {
 
 impl World {
     /// A shard takes a step of a round, if there is anything to do. When a round begins, all shards have a part in it.
-    pub(crate) fn step_checkpoint(&mut self, at: At, shard: usize) {
+    pub(crate) fn step_checkpoint(&mut self, at: HubLocation, shard: usize) {
         let now = self.hub_time(at);
         let HubNode { shards, checkpointer, .. } = &mut self.nodes[at];
         let Some(rounds) = checkpointer else { return };
         let was_in_round = rounds.is_in_round();
-        let changes = shards[shard].driver.step(|shard| {
+        let changes = shards[shard].driver.checkpoint_step(|shard| {
             // Before, the hub's time has not begun.
-            if shard.is_live() { rounds.step(now, shard) } else { Step::Idle }
+            if shard.is_live() { rounds.step(now, shard) } else { CheckpointStep::Idle }
         });
         if rounds.is_in_round() && !was_in_round {
             (0..self.nodes[at].shards.len()).for_each(|shard| self.schedule_run(at, shard));
@@ -42,55 +42,61 @@ impl World {
         }
     }
 
-    fn write_checkpoint(&mut self, at: At, shard: usize, changes: Vec<CheckpointChange>) {
+    fn write_checkpoint(&mut self, at: HubLocation, shard: usize, changes: Vec<CheckpointChange>) {
         for change in &changes {
             match change {
                 CheckpointChange::Save { key: CheckpointKey::Message(_), .. } => {
-                    self.note(Path::MessageCopied)
+                    self.cover(Path::MessageCopied)
                 }
-                CheckpointChange::Delete { .. } => self.note(Path::CopyDeleted),
+                CheckpointChange::Delete { .. } => self.cover(Path::CopyDeleted),
                 CheckpointChange::Save { .. } => {}
             }
         }
-        let is_ok = self.now_us >= self.outage_until && !self.random.permille(self.weather.checkpoint_failed);
+        let is_ok = self.now_us >= self.outage_until && !self.random.permille(self.profile.checkpoint_failed);
         let is_stored = is_ok || self.random.permille(300);
-        self.trace.line(self.now_us, || format!("  checkpoint by {at}/{shard}: {} {is_ok}", keys(&changes)));
-        self.nodes[at].shards[shard].write = Some(Write { changes, is_stored, is_ok });
-        self.schedule_for(at, self.weather.checkpoint_ms, HubEvent::CheckpointWritten { shard });
+        self.trace.line(self.now_us, || {
+            format!("  checkpoint by {at}/{shard}: {} {is_ok}", describe_keys(&changes))
+        });
+        self.nodes[at].shards[shard].write = Some(CheckpointWrite { changes, is_stored, is_ok });
+        self.schedule_for(at, self.profile.checkpoint_ms, HubEvent::CheckpointWritten { shard });
     }
 
-    pub(crate) fn checkpoint_written(&mut self, at: At, shard: usize) {
+    pub(crate) fn on_checkpoint_written(&mut self, at: HubLocation, shard: usize) {
         let now = self.hub_time(at);
         let node = &mut self.nodes[at];
-        let Some(Write { changes, is_stored, is_ok }) = node.shards[shard].write.take() else { return };
+        let Some(CheckpointWrite { changes, is_stored, is_ok }) = node.shards[shard].write.take() else {
+            return;
+        };
         let (term, boot) = (node.shards[shard].shard().term(), node.boot());
         if is_stored {
             self.hubs[at.hub].log.change_checkpoints(term, changes);
         }
-        let trim = node.checkpointer.as_mut().and_then(|state| state.written(now, shard as u16, is_ok));
+        let trim = node.checkpointer.as_mut().and_then(|state| state.on_write_done(now, shard as u16, is_ok));
         if !is_ok {
-            self.note(Path::CheckpointFailed);
+            self.cover(Path::CheckpointFailed);
         }
         if let Some(before) = trim {
-            self.note(Path::LogTrimmed);
+            self.cover(Path::LogTrimmed);
             self.hubs[at.hub].log.trim(before);
-            self.hubs[at.hub].log.forget_sets_before(term);
+            self.hubs[at.hub].log.remove_sets_before(term);
         }
         if self.is_gone(at.hub, boot) {
-            self.note(Path::FormerLeaderWrote);
+            self.cover(Path::FormerLeaderWrote);
         }
-        self.nodes[at].shards[shard].driver.written();
+        self.nodes[at].shards[shard].driver.on_checkpoint_written();
         self.schedule_run(at, shard);
     }
 
     /// The process dies: of each write that is under way some changes are stored.
-    pub(crate) fn lose_checkpoint_writes(&mut self, at: At) {
+    pub(crate) fn lose_checkpoint_writes(&mut self, at: HubLocation) {
         for shard in 0..self.nodes[at].shards.len() {
-            let Some(Write { mut changes, .. }) = self.nodes[at].shards[shard].write.take() else { continue };
-            self.note(Path::CrashWithCheckpoint);
+            let Some(CheckpointWrite { mut changes, .. }) = self.nodes[at].shards[shard].write.take() else {
+                continue;
+            };
+            self.cover(Path::CrashWithCheckpoint);
             let term = self.nodes[at].shards[shard].shard().term();
-            let kept = self.random.pick(&[0, 1000, 500]);
-            changes.retain(|_| self.random.permille(kept));
+            let stored_permille = self.random.pick(&[0, 1000, 500]);
+            changes.retain(|_| self.random.permille(stored_permille));
             self.hubs[at.hub].log.change_checkpoints(term, changes);
         }
     }
@@ -99,21 +105,21 @@ impl World {
     pub(crate) fn restore(
         &mut self,
         hub: usize,
-        settings: &HubSettings,
+        settings: &ShardConfig,
         shards: u16,
         boot: BootId,
         budget: &Arc<MemoryBudget>,
     ) -> Option<(Vec<ShardNode>, Checkpointer)> {
         match self.try_restore(hub, settings, shards, boot, budget) {
-            Ok((Restored { shards, checkpointer, applied }, cursor)) => {
+            Ok((RestoredHub { shards, checkpointer, applied }, cursor)) => {
                 if applied.is_some() {
-                    self.note(Path::Restored);
+                    self.cover(Path::Restored);
                 }
-                if cursor < self.hubs[hub].log.first() {
+                if cursor < self.hubs[hub].log.first_index() {
                     self.fail(Failure::Unrestorable("a record is trimmed that has to be folded".to_owned()));
                     return None;
                 }
-                let steps = self.weather.fold_steps();
+                let steps = self.profile.fold_steps();
                 let log = &self.hubs[hub].log;
                 let node = |shard| ShardNode::new(shard, log, cursor, steps);
                 Some((shards.into_iter().map(node).collect(), checkpointer))
@@ -128,41 +134,41 @@ impl World {
     fn try_restore(
         &mut self,
         hub: usize,
-        settings: &HubSettings,
+        settings: &ShardConfig,
         shards: u16,
         boot: BootId,
         budget: &Arc<MemoryBudget>,
-    ) -> Result<(Restored, usize), CheckpointError> {
-        let mut restoring = Restoring::default();
-        let checkpoints: Vec<_> = self.hubs[hub].log.checkpoints(self.weather.is_cluster).collect();
+    ) -> Result<(RestoredHub, usize), CheckpointError> {
+        let mut restoring = CheckpointLoader::default();
+        let checkpoints: Vec<_> = self.hubs[hub].log.checkpoints(self.profile.is_cluster).collect();
         let applied = checkpoints.iter().find(|(key, ..)| key == "hub").map(|(_, covers, _)| *covers);
         for (key, covers, bytes) in checkpoints {
             if key.starts_with("chunk/") && Some(covers) > applied {
-                self.note(Path::RestoredWithinRound);
+                self.cover(Path::RestoredWithinRound);
             }
             if key.starts_with("message/") {
-                self.note(Path::CopyRestored);
+                self.cover(Path::CopyRestored);
             }
             restoring.load(&key, covers, bytes)?;
         }
         let log = &self.hubs[hub].log;
-        let mut resolving = restoring.resolve(settings, shards, boot, budget, log.end())?;
-        while let Some(offset) = resolving.next() {
-            let Some(record) = log.at(offset) else { return Err(CheckpointError::MissingMessage) };
+        let mut resolving = restoring.into_resolver(settings, shards, boot, budget, log.end())?;
+        while let Some(offset) = resolving.first_missing_offset() {
+            let Some(record) = log.record_at(offset) else { return Err(CheckpointError::MissingMessage) };
             resolving.read(offset, record);
-            if resolving.next() == Some(offset) {
+            if resolving.first_missing_offset() == Some(offset) {
                 return Err(CheckpointError::MissingMessage);
             }
         }
-        let restored = resolving.finish(self.weather.checkpoints)?;
-        let cursor = restored.applied.map_or(0, |applied| log.index_behind(applied));
+        let restored = resolving.finish(self.profile.checkpoints)?;
+        let cursor = restored.applied.map_or(0, |applied| log.index_after(applied));
         Ok((restored, cursor))
     }
 }
 
-fn keys(changes: &[CheckpointChange]) -> String {
+fn describe_keys(changes: &[CheckpointChange]) -> String {
     let name = |change: &CheckpointChange| match change {
-        CheckpointChange::Save { key, covers, .. } => format!("{key}@{}", covers.0),
+        CheckpointChange::Save { key, covered_offset: covers, .. } => format!("{key}@{}", covers.0),
         CheckpointChange::Delete { key } => format!("-{key}"),
     };
     changes.iter().map(name).collect::<Vec<_>>().join(" ")

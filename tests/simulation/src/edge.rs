@@ -4,37 +4,37 @@ use std::task::Waker;
 
 use oncewire_protocol::driver::socket::frames;
 use oncewire_protocol::hub::{
-    Attachment, Input, NewSession, OpenError, OpenId, Opening, Resuming, SessionKey, SocketEnd,
+    Attachment, Input, NewSession, OpenError, OpenId, OpenRequest, ResumeRequest, SessionKey, SocketEnd,
 };
 use oncewire_protocol::log::SessionIdentity;
-use oncewire_protocol::session::Closing;
+use oncewire_protocol::session::CloseRequest;
 use oncewire_protocol::wire::{Close, ConnectionId, ReconnectionToken};
 
 use crate::coverage::Path;
-use crate::network::{Answer, Upgrade};
-use crate::node::At;
-use crate::socket::Serving;
+use crate::network::{Upgrade, UpgradeResponse};
+use crate::node::HubLocation;
+use crate::socket::AttachedSocket;
 use crate::world::{Event, World};
 
 /// Where the gateway stands.
 pub enum GatewayEnd {
     /// The upgrade request has not arrived.
-    Away,
+    AwaitingUpgrade,
     /// A shard decides.
-    Deciding,
+    Attaching,
     /// The socket is attached, or was.
-    Serving(Box<Serving>),
+    Serving(Box<AttachedSocket>),
     /// The gateway has let go of the socket.
-    Gone,
+    Closed,
 }
 
 impl GatewayEnd {
     /// Whether there is nothing to write.
-    pub fn is_quiet(&self) -> bool {
+    pub fn is_idle(&self) -> bool {
         match self {
-            Self::Away | Self::Deciding => false,
-            Self::Serving(serving) => serving.is_quiet(),
-            Self::Gone => true,
+            Self::AwaitingUpgrade | Self::Attaching => false,
+            Self::Serving(serving) => serving.is_idle(),
+            Self::Closed => true,
         }
     }
 }
@@ -46,22 +46,23 @@ pub fn token(connection_id: &str, epoch: u64) -> ReconnectionToken {
 
 impl World {
     pub(crate) fn upgrade(&mut self, conn: u64) {
-        let Some(state) = self.conns.get_mut(&conn).filter(|state| matches!(state.gateway, GatewayEnd::Away))
+        let Some(state) =
+            self.conns.get_mut(&conn).filter(|state| matches!(state.gateway, GatewayEnd::AwaitingUpgrade))
         else {
             return;
         };
         if !self.nodes[state.at.node].is_accepting {
-            state.gateway = GatewayEnd::Gone;
-            self.answer(conn, Answer::Failed);
+            state.gateway = GatewayEnd::Closed;
+            self.reply(conn, UpgradeResponse::Failed);
             return self.reap(conn);
         }
-        state.gateway = GatewayEnd::Deciding;
+        state.gateway = GatewayEnd::Attaching;
         let (at, open, upgrade) = (state.at, OpenId(conn), state.upgrade.clone());
         let epoch = self.hubs[at.hub].log.epoch;
         match upgrade {
             Upgrade::Open { subprotocol, roles, groups, publishes_to: _ } => {
                 let connection_id = ConnectionId::new(&session_name(self.hubs[at.hub].name, conn));
-                self.hubs[at.hub].known.push(connection_id.clone());
+                self.hubs[at.hub].opened_sessions.push(connection_id.clone());
                 let reconnection_token =
                     subprotocol.is_reliable().then(|| token(connection_id.as_str(), epoch));
                 let shard = self.nodes[at].shard_of(&connection_id);
@@ -78,23 +79,23 @@ impl World {
                     reconnection_token,
                     state,
                 };
-                self.send(at, shard, Opening { open, session }.into(), None);
+                self.send(at, shard, OpenRequest { open_id: open, session }.into(), None);
             }
             Upgrade::Resume { connection_id, token: proof, subprotocol } => {
                 let is_old = proof != token(&connection_id, epoch);
                 let is_bad = !proof.0.starts_with(&format!("{connection_id}|"));
                 if is_bad {
-                    self.note(Path::ResumeBadProof);
+                    self.cover(Path::ResumeBadProof);
                     return self.refuse(conn);
                 }
                 if is_old {
-                    self.note(Path::ResumeOldEpoch);
+                    self.cover(Path::ResumeOldEpoch);
                     return self.refuse(conn);
                 }
                 let connection_id = ConnectionId::new(&connection_id);
                 let shard = self.nodes[at].shard_of(&connection_id);
                 // Cut off again and again, honest clients come back in vain; here none is made to wait.
-                let resuming = Resuming { open, connection_id, subprotocol, has_waited: true };
+                let resuming = ResumeRequest { open_id: open, connection_id, subprotocol, has_waited: true };
                 self.send(at, shard, Input::Resume(resuming), None);
             }
         }
@@ -102,26 +103,26 @@ impl World {
 
     /// A recovery that can never succeed: 101, then 1008.
     fn refuse(&mut self, conn: u64) {
-        self.answer(conn, Answer::Switched);
-        self.gateway_writes(conn, &frames::close(&Close::RECOVERY_REFUSED));
-        self.gateway_leaves(conn);
+        self.reply(conn, UpgradeResponse::Switched);
+        self.gateway_write(conn, &frames::close(&Close::RECOVERY_REFUSED));
+        self.close_gateway_end(conn);
     }
 
-    pub(crate) fn attached(
+    pub(crate) fn on_attached(
         &mut self,
-        (at, shard): (At, usize),
+        (at, shard): (HubLocation, usize),
         conn: u64,
         outcome: Result<Attachment, OpenError>,
     ) {
         let is_waiting =
-            self.conns.get(&conn).is_some_and(|state| matches!(state.gateway, GatewayEnd::Deciding));
+            self.conns.get(&conn).is_some_and(|state| matches!(state.gateway, GatewayEnd::Attaching));
         match outcome {
             Ok(attachment) if is_waiting => {
-                let bound = self.weather.settings[at.hub].outbox.messages_max;
-                if attachment.outbox.lock().messages() > bound {
-                    self.note(Path::RestoredOverBound);
+                let bound = self.profile.settings[at.hub].outbox.messages_max;
+                if attachment.outbox.lock().message_count() > bound {
+                    self.cover(Path::RestoredOverLimit);
                 }
-                self.begin_to_serve(conn, shard, attachment);
+                self.start_serving(conn, shard, attachment);
             }
             Ok(Attachment { session, outbox }) => {
                 // The socket went away while its session was being opened.
@@ -131,18 +132,18 @@ impl World {
             Err(OpenError::Refused) => self.refuse(conn),
             Err(
                 OpenError::Unavailable
-                | OpenError::Full
-                | OpenError::UserFull
+                | OpenError::AtCapacity
+                | OpenError::UserAtCapacity
                 | OpenError::TooEarly { .. }
                 | OpenError::TooManyGroups,
             ) => {
-                self.answer(conn, Answer::Failed);
-                self.gateway_leaves(conn);
+                self.reply(conn, UpgradeResponse::Failed);
+                self.close_gateway_end(conn);
             }
         }
     }
 
-    fn begin_to_serve(&mut self, conn: u64, shard: usize, attachment: Attachment) {
+    fn start_serving(&mut self, conn: u64, shard: usize, attachment: Attachment) {
         let Some(state) = self.conns.get(&conn) else { return };
         let hub = &self.hubs[state.at.hub];
         let name = match &state.upgrade {
@@ -155,11 +156,15 @@ impl World {
             }
         };
         self.serve(conn, shard, attachment, name);
-        self.answer(conn, Answer::Switched);
+        self.reply(conn, UpgradeResponse::Switched);
     }
 
     /// The session that a socket is attached to, if any socket is.
-    pub(crate) fn attached_session(&self, at: At, connection_id: &ConnectionId) -> Option<SessionKey> {
+    pub(crate) fn attached_session(
+        &self,
+        at: HubLocation,
+        connection_id: &ConnectionId,
+    ) -> Option<SessionKey> {
         self.conns.values().filter(|state| state.at == at).find_map(|state| {
             let GatewayEnd::Serving(serving) = &state.gateway else { return None };
             let Attachment { session, outbox } = &serving.attachment;
@@ -169,21 +174,21 @@ impl World {
     }
 
     /// The gateway finds a socket dead.
-    pub(crate) fn gateway_notices(&mut self, conn: u64) {
+    pub(crate) fn gateway_detects_loss(&mut self, conn: u64) {
         match self.conns.get(&conn).map(|state| &state.gateway) {
             Some(GatewayEnd::Serving(_)) => self.break_socket(conn),
-            Some(_) => self.gateway_leaves(conn),
+            Some(_) => self.close_gateway_end(conn),
             None => {}
         }
     }
 
     /// The gateway's end is gone; what it has written may still arrive.
-    pub(crate) fn gateway_leaves(&mut self, conn: u64) {
+    pub(crate) fn close_gateway_end(&mut self, conn: u64) {
         let Some(state) = self.conns.get_mut(&conn) else { return };
-        if matches!(state.gateway, GatewayEnd::Gone) {
+        if matches!(state.gateway, GatewayEnd::Closed) {
             return;
         }
-        state.gateway = GatewayEnd::Gone;
+        state.gateway = GatewayEnd::Closed;
         state.up.cut(0);
         state.down.finish();
         self.pump(conn, false);
@@ -195,7 +200,8 @@ impl World {
         self.nodes[node].is_accepting = false;
         for state in self.conns.values().filter(|state| state.at.node == node) {
             if let GatewayEnd::Serving(serving) = &state.gateway {
-                let writer = serving.attachment.outbox.lock().close(Closing::AfterFlush(Close::GOING_AWAY));
+                let writer =
+                    serving.attachment.outbox.lock().close(CloseRequest::AfterFlush(Close::GOING_AWAY));
                 writer.into_iter().for_each(Waker::wake);
             }
         }
@@ -205,17 +211,19 @@ impl World {
     pub(crate) fn drop_all_sockets(&mut self, node: usize) {
         let all: Vec<u64> = self.conns.keys().copied().collect();
         // A client that notices late would not keep up.
-        let is_machine = self.random.permille(200) && !self.weather.is_fast;
+        let is_machine = self.random.permille(200) && !self.profile.is_fast;
         for conn in all {
             let Some(state) = self.conns.get_mut(&conn) else { continue };
-            if state.at.node != node || matches!(state.gateway, GatewayEnd::Away | GatewayEnd::Gone) {
+            if state.at.node != node
+                || matches!(state.gateway, GatewayEnd::AwaitingUpgrade | GatewayEnd::Closed)
+            {
                 continue;
             }
-            state.gateway = GatewayEnd::Gone;
+            state.gateway = GatewayEnd::Closed;
             let down = self.random.below(200) as usize;
             self.sever(conn, 0, down);
             let noticed_ms = if is_machine { (500, 9_000) } else { (1, 50) };
-            self.schedule_in(noticed_ms, Event::ClientNotices { conn });
+            self.schedule_in(noticed_ms, Event::ClientDetectsLoss { conn });
             self.reap(conn);
         }
     }

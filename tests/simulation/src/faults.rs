@@ -3,9 +3,9 @@
 use crate::actor::Actor;
 use crate::coverage::Path;
 use crate::edge::{GatewayEnd, token};
+use crate::fault_profile::Fault;
 use crate::heal::Stage;
 use crate::network::{Conn, Upgrade};
-use crate::weather::Fault;
 use crate::world::{Event, World};
 
 /// An ack that was sent so long before a crash is in the log: one second until it is marked, and what the network, the shard
@@ -19,9 +19,9 @@ impl World {
         self.schedule_in((mean_ms / 2, mean_ms * 3 / 2), Event::Fault(fault));
     }
 
-    pub(crate) fn strike(&mut self, fault: Fault) {
-        let mean = self.weather.faults.iter().find(|(on, _)| *on == fault).map(|(_, mean)| *mean);
-        let (Some(mean), Stage::Storm) = (mean, self.stage) else { return };
+    pub(crate) fn inject_fault(&mut self, fault: Fault) {
+        let mean = self.profile.faults.iter().find(|(on, _)| *on == fault).map(|(_, mean)| *mean);
+        let (Some(mean), Stage::Faulty) = (mean, self.stage) else { return };
         self.trace.line(self.now_us, || format!("fault {fault:?}"));
         self.schedule_fault(fault, mean);
         match fault {
@@ -33,35 +33,37 @@ impl World {
             Fault::SecondUpgrade => self.second_upgrade(),
             Fault::Crash => self.crash(),
             Fault::HistoryLoss => {
-                self.repeat_nothing();
+                self.cancel_retries();
                 self.lose_history();
             }
             Fault::ShutDown => {
-                let node = self.any_node();
+                let node = self.random_node();
                 if self.nodes[node].is_accepting {
-                    self.note(Path::ShutDown);
+                    self.cover(Path::ShutDown);
                     // In a cluster clients are elsewhere before the last marks are written.
-                    let ack_ms = if self.weather.is_cluster { CRASH_ACK_MS } else { STOP_ACK_MS };
-                    self.ended_at = self.ends_after(ack_ms);
+                    let ack_ms = if self.profile.is_cluster { CRASH_ACK_MS } else { STOP_ACK_MS };
+                    self.ended_at = self.ack_durability_window(ack_ms);
                     self.close_all_sockets(node);
                     self.schedule_in((10, 2_000), Event::Stop { node, process: self.nodes[node].process });
                 }
             }
             Fault::StoreOutage => {
-                self.note(Path::StoreOutage);
+                self.cover(Path::StoreOutage);
                 self.outage_until = self.now_us + self.random.within((100_000, 3_000_000));
             }
             Fault::ClockForward => {
-                self.note(Path::ClockForward);
+                self.cover(Path::ClockForward);
                 self.clocks.skew_ms += self.random.within((10, 100_000)) as i64;
             }
             Fault::ClockBackward => {
-                self.note(Path::ClockBackward);
+                self.cover(Path::ClockBackward);
                 self.clocks.skew_ms -= self.random.within((10, 3_600_000)) as i64;
             }
-            Fault::Freeze | Fault::Deaf | Fault::Mute | Fault::Election => self.hold_up(fault),
+            Fault::Freeze | Fault::ReadsBlocked | Fault::AppendsBlocked | Fault::Election => {
+                self.block_nodes(fault)
+            }
             Fault::RuleChange => self.change_rule(),
-            Fault::Application => self.ask_application(),
+            Fault::Application => self.send_application_request(),
             Fault::ClientRestart => {
                 let actor = self.random.index(self.actors.len());
                 self.with_actor(actor, |actor, world| {
@@ -74,7 +76,7 @@ impl World {
     }
 
     /// A socket that some client uses.
-    fn victim(&mut self) -> Option<u64> {
+    fn random_socket(&mut self) -> Option<u64> {
         let used = self.actors.iter().flatten().filter_map(|actor| match actor {
             Actor::Honest(client) => client.conn(),
             Actor::Malicious(_) | Actor::Raw(_) => None,
@@ -85,8 +87,8 @@ impl World {
 
     /// Cuts a socket; the ranges say after how long its ends notice, in milliseconds.
     fn cut(&mut self, gateway_ms: (u64, u64), client_ms: (u64, u64), path: Path) {
-        let Some(conn) = self.victim() else { return };
-        self.note(path);
+        let Some(conn) = self.random_socket() else { return };
+        self.cover(path);
         let (up, down) = (self.random.below(300) as usize, self.random.below(300) as usize);
         let arrives_late = self.random.permille(450);
         if arrives_late {
@@ -97,23 +99,23 @@ impl World {
         } else {
             self.sever(conn, up, down);
         }
-        self.schedule_in(if arrives_late { (0, 60) } else { client_ms }, Event::ClientNotices { conn });
+        self.schedule_in(if arrives_late { (0, 60) } else { client_ms }, Event::ClientDetectsLoss { conn });
         self.schedule_in(
             if arrives_late { (3_000, 25_000) } else { gateway_ms },
-            Event::GatewayNotices { conn },
+            Event::GatewayDetectsLoss { conn },
         );
     }
 
-    fn stall(&mut self, is_up: bool) {
-        let Some(conn) = self.victim() else { return };
-        self.note(if is_up { Path::StallUp } else { Path::StallDown });
-        self.stall_pipe(conn, is_up, (100, 6_000));
+    fn stall(&mut self, is_upstream: bool) {
+        let Some(conn) = self.random_socket() else { return };
+        self.cover(if is_upstream { Path::StallUp } else { Path::StallDown });
+        self.stall_pipe(conn, is_upstream, (100, 6_000));
     }
 
-    fn stall_pipe(&mut self, conn: u64, is_up: bool, range_ms: (u64, u64)) {
+    fn stall_pipe(&mut self, conn: u64, is_upstream: bool, range_ms: (u64, u64)) {
         let until = self.now_us + self.random.within(range_ms) * 1000;
         if let Some(state) = self.conns.get_mut(&conn) {
-            let pipe = if is_up { &mut state.up } else { &mut state.down };
+            let pipe = if is_upstream { &mut state.up } else { &mut state.down };
             pipe.stalled_until = pipe.stalled_until.max(until);
         }
     }
@@ -124,9 +126,9 @@ impl World {
         if sessions.is_empty() {
             return;
         }
-        self.note(Path::SecondUpgrade);
+        self.cover(Path::SecondUpgrade);
         let (hub, upgrade) = sessions[self.random.index(sessions.len())].clone();
-        self.repeat_upgrade(hub, upgrade);
+        self.duplicate_upgrade(hub, upgrade);
     }
 
     fn resumable(&self, state: &Conn) -> Option<(usize, Upgrade)> {
@@ -140,33 +142,33 @@ impl World {
     }
 
     /// When the process ends, if all that clients had acknowledged so long before must be in the log.
-    fn ends_after(&self, ack_ms: u64) -> Option<(u64, u64)> {
-        self.weather.marks_surely().then(|| (self.now_ms(), ack_ms))
+    fn ack_durability_window(&self, ack_ms: u64) -> Option<(u64, u64)> {
+        self.profile.guarantees_ack_floors().then(|| (self.now_ms(), ack_ms))
     }
 
     fn crash(&mut self) {
-        let node = self.any_node();
+        let node = self.random_node();
         if !self.nodes[node].is_up {
             return;
         }
-        self.note(Path::Crash);
-        self.ended_at = self.ends_after(CRASH_ACK_MS);
+        self.cover(Path::Crash);
+        self.ended_at = self.ack_durability_window(CRASH_ACK_MS);
         self.stop_process(node, |world, hub| {
             let log = &world.hubs[hub].log;
-            let range = (log.durable() as u64, log.landed() as u64);
+            let range = (log.durable_count() as u64, log.landed_count() as u64);
             world.random.within(range) as usize
         });
     }
 
     /// A crash after which the log is an older one: restored from a backup, say. Its epoch changes.
     fn lose_history(&mut self) {
-        let node = self.any_node();
+        let node = self.random_node();
         if !self.nodes[node].is_up {
             return;
         }
-        self.note(Path::HistoryLost);
+        self.cover(Path::HistoryLost);
         self.stop_process(node, |world, hub| {
-            let durable = world.hubs[hub].log.durable() as u64;
+            let durable = world.hubs[hub].log.durable_count() as u64;
             world.random.within((durable / 2, durable)) as usize
         });
         for hub in &mut self.hubs {

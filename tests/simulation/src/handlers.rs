@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use oncewire_checker::{Called, Event as Seen, Handled as Answered, Notified};
-use oncewire_protocol::hub::{CallId, Connected, EventError, Handled, Input, Shard, UserEvent};
+use oncewire_protocol::hub::{CallId, ConnectedEvent, EventError, HandlerResponse, Input, Shard, UserEvent};
 use oncewire_protocol::log::{BootId, Disconnected, EventId, EventSubject, HandlerReply, HandlerState};
 use oncewire_protocol::wire::{ConnectionId, Metadata};
 use oncewire_recorder::marker_in;
@@ -14,32 +14,32 @@ use crate::Failure;
 use crate::coverage::Path;
 use crate::honest::payload;
 use crate::network::Upgrade;
-use crate::node::At;
+use crate::node::HubLocation;
 use crate::world::{Event, World};
 
 /// What there is of handlers in a world.
 #[derive(Default)]
 pub struct Handlers {
     /// Calls under way.
-    calls: BTreeMap<u64, Calling>,
+    calls: BTreeMap<u64, PendingCall>,
     last_call: u64,
     /// What the `connect` handler was asked.
-    begun: BTreeMap<ConnectionId, Begun>,
+    accepted: BTreeMap<ConnectionId, AcceptedSession>,
     /// Events that were called, for the count of those that are called again.
-    called: BTreeSet<String>,
+    called_events: BTreeSet<String>,
     /// Ends that a handler has been sent and has not confirmed, with their shards.
-    telling: BTreeMap<ConnectionId, (At, usize)>,
+    pending_disconnects: BTreeMap<ConnectionId, (HubLocation, usize)>,
     /// Sessions of whose end a handler was sent word, with the log's epoch.
-    ended: BTreeSet<(ConnectionId, u64)>,
+    sent_disconnects: BTreeSet<(ConnectionId, u64)>,
     /// Who has told each end last, in a cluster.
-    tellers: BTreeMap<ConnectionId, BootId>,
+    notifiers: BTreeMap<ConnectionId, BootId>,
     /// Sessions of whose end the application has heard.
-    heard: BTreeSet<ConnectionId>,
+    confirmed_disconnects: BTreeSet<ConnectionId>,
 }
 
 /// A call under way.
-struct Calling {
-    at: At,
+struct PendingCall {
+    at: HubLocation,
     /// Set when its session has moved on: the answer must be of no effect, so the checker does not hear of it.
     is_dropped: bool,
     shard: usize,
@@ -50,7 +50,7 @@ struct Calling {
 }
 
 /// A session that `connect` has accepted.
-struct Begun {
+struct AcceptedSession {
     state: Option<HandlerState>,
     /// The log's.
     epoch: u64,
@@ -61,8 +61,9 @@ impl World {
     /// The `connect` handler accepts a session; returns what it notes.
     pub(crate) fn accept(&mut self, hub: usize, connection_id: &ConnectionId) -> Option<HandlerState> {
         let state = self.random.permille(300).then(|| self.fresh_state());
-        let begun = Begun { state: state.clone(), epoch: self.hubs[hub].log.epoch, is_connected: false };
-        self.handlers.begun.insert(connection_id.clone(), begun);
+        let accepted =
+            AcceptedSession { state: state.clone(), epoch: self.hubs[hub].log.epoch, is_connected: false };
+        self.handlers.accepted.insert(connection_id.clone(), accepted);
         state
     }
 
@@ -72,7 +73,7 @@ impl World {
     }
 
     /// A shard calls the handler of an event.
-    pub(crate) fn call_handler(&mut self, at: At, shard: usize, call: CallId, event: UserEvent) {
+    pub(crate) fn call_handler(&mut self, at: HubLocation, shard: usize, call: CallId, event: UserEvent) {
         let UserEvent { subject: EventSubject { identity, state }, id, payload, .. } = event;
         let connection_id = identity.connection_id;
         let Some(marker) = marker_in(&payload) else {
@@ -82,15 +83,15 @@ impl World {
             // It does not know yet. Its call is a repetition under the event's id, which a handler has to expect.
             return;
         }
-        self.note(Path::EventCalled);
-        if !self.handlers.called.insert(marker.clone()) {
-            self.note(Path::EventCalledAgain);
+        self.cover(Path::EventCalled);
+        if !self.handlers.called_events.insert(marker.clone()) {
+            self.cover(Path::EventCalledAgain);
         }
         let mut others = self.handlers.calls.values_mut();
         if let Some(other) = others.find(|other| other.connection_id == connection_id && !other.is_dropped) {
             other.is_dropped = true;
-            self.note(Path::CallDropped);
-            if !self.weather.is_cluster {
+            self.cover(Path::CallDropped);
+            if !self.profile.is_cluster {
                 self.fail(Failure::Handlers(format!("{connection_id}: two calls at a time")));
             }
         }
@@ -98,35 +99,35 @@ impl World {
             connection: connection_id.to_string(),
             message: marker.clone(),
             id: id.to_string(),
-            state: text(state.as_ref()),
+            state: state_text(state.as_ref()),
         }));
         self.handlers.last_call += 1;
         let number = self.handlers.last_call;
         self.handlers
             .calls
-            .insert(number, Calling { at, is_dropped: false, shard, call, connection_id, marker });
-        self.schedule_in(self.weather.handler_ms, Event::HandlerAnswers { number });
+            .insert(number, PendingCall { at, is_dropped: false, shard, call, connection_id, marker });
+        self.schedule_in(self.profile.handler_ms, Event::HandlerResponse { number });
     }
 
-    pub(crate) fn handler_answers(&mut self, number: u64) {
+    pub(crate) fn on_handler_response(&mut self, number: u64) {
         let Some(calling) = self.handlers.calls.remove(&number) else { return };
-        let Calling { at, is_dropped, shard, call, connection_id, marker } = calling;
-        let answer = self.draw_answer();
+        let PendingCall { at, is_dropped, shard, call, connection_id, marker } = calling;
+        let answer = self.draw_response();
         if is_dropped {
-            return self.send(at, shard, Input::Called { call, answer }, None);
+            return self.send(at, shard, Input::CallDone { call, response: answer }, None);
         }
-        if self.exists(at.hub, &connection_id) {
-            self.note(match &answer {
-                Ok(Handled { reply: None, state: None }) => Path::HandledWithNothing,
-                Ok(Handled { reply: Some(_), state: None }) => Path::HandledWithReply,
-                Ok(Handled { reply: None, state: Some(_) }) => Path::HandledWithState,
-                Ok(Handled { reply: Some(_), state: Some(_) }) => Path::HandledWithBoth,
+        if self.session_exists(at.hub, &connection_id) {
+            self.cover(match &answer {
+                Ok(HandlerResponse { reply: None, state: None }) => Path::HandledWithNothing,
+                Ok(HandlerResponse { reply: Some(_), state: None }) => Path::HandledWithReply,
+                Ok(HandlerResponse { reply: None, state: Some(_) }) => Path::HandledWithState,
+                Ok(HandlerResponse { reply: Some(_), state: Some(_) }) => Path::HandledWithBoth,
                 Err(EventError::Failed) => Path::EventFailed,
                 Err(EventError::Busy) => Path::HandlerBusy,
                 Err(EventError::NoHandler) => Path::NoHandler,
             });
         } else {
-            self.note(Path::AnswerForNobody);
+            self.cover(Path::ResponseAfterSessionEnd);
         }
         let given = answer.as_ref().ok();
         self.record(Seen::Handled(Answered {
@@ -134,13 +135,13 @@ impl World {
             message: marker,
             success: answer.is_ok(),
             reply: given.and_then(|given| marker_in(&given.reply.as_ref()?.payload)),
-            state: text(given.and_then(|given| given.state.as_ref())),
+            state: state_text(given.and_then(|given| given.state.as_ref())),
         }));
-        self.send(at, shard, Input::Called { call, answer }, None);
+        self.send(at, shard, Input::CallDone { call, response: answer }, None);
     }
 
-    fn draw_answer(&mut self) -> Result<Handled, EventError> {
-        if self.random.permille(self.weather.handler_failed) {
+    fn draw_response(&mut self) -> Result<HandlerResponse, EventError> {
+        if self.random.permille(self.profile.handler_failed) {
             let errors = [EventError::Failed, EventError::Failed, EventError::Busy, EventError::NoHandler];
             return Err(self.random.pick(&errors));
         }
@@ -151,34 +152,34 @@ impl World {
             HandlerReply { payload, metadata: Metadata::default() }
         });
         let state = self.random.permille(400).then(|| self.fresh_state());
-        Ok(Handled { reply, state })
+        Ok(HandlerResponse { reply, state })
     }
 
     /// A shard tells that a session has begun.
-    pub(crate) fn connected(&mut self, connected: Connected) {
-        let Connected { subject, id, .. } = connected;
-        self.note(Path::BeginningTold);
-        let begun = self.handlers.begun.get_mut(&subject.identity.connection_id);
-        let is_first = begun.is_some_and(|begun| {
-            begun.state == subject.state && !std::mem::replace(&mut begun.is_connected, true)
+    pub(crate) fn connected(&mut self, connected: ConnectedEvent) {
+        let ConnectedEvent { subject, id, .. } = connected;
+        self.cover(Path::ConnectedNotified);
+        let accepted = self.handlers.accepted.get_mut(&subject.identity.connection_id);
+        let is_first = accepted.is_some_and(|accepted| {
+            accepted.state == subject.state && !std::mem::replace(&mut accepted.is_connected, true)
         });
         if !is_first {
             self.fail(Failure::Handlers(format!("{}: told anew or wrongly", subject.identity.connection_id)));
         }
-        self.notified("connected", &subject, id);
+        self.record_notification("connected", &subject, id);
     }
 
-    fn notified(&mut self, name: &str, subject: &EventSubject, id: EventId) {
+    fn record_notification(&mut self, name: &str, subject: &EventSubject, id: EventId) {
         self.record(Seen::Notified(Notified {
             connection: subject.identity.connection_id.to_string(),
             name: name.to_owned(),
             id: id.to_string(),
-            state: text(subject.state.as_ref()),
+            state: state_text(subject.state.as_ref()),
         }));
     }
 
     /// A shard tells that a session is over.
-    pub(crate) fn disconnected(&mut self, at: At, shard: usize, disconnected: &Disconnected) {
+    pub(crate) fn disconnected(&mut self, at: HubLocation, shard: usize, disconnected: &Disconnected) {
         let id = disconnected.subject.identity.connection_id.clone();
         let node = &self.nodes[at];
         let state = node.shards[shard].shard();
@@ -187,13 +188,13 @@ impl World {
             return;
         }
         let earlier =
-            self.handlers.tellers.insert(id.clone(), node.boot()).filter(|_| self.weather.is_cluster);
-        let wrong = if !self.weather.takes_disconnected[at.hub] {
+            self.handlers.notifiers.insert(id.clone(), node.boot()).filter(|_| self.profile.is_cluster);
+        let wrong = if !self.profile.wants_disconnected[at.hub] {
             Some("nobody wants to know of its end")
-        } else if self.exists(at.hub, &id) {
+        } else if self.session_exists(at.hub, &id) {
             Some("its end is told, and it is there")
-        } else if !self.weather.is_cluster
-            && state.applied().is_none_or(|applied| self.hubs[at.hub].log.has_told(&id, applied))
+        } else if !self.profile.is_cluster
+            && state.applied_offset().is_none_or(|applied| self.hubs[at.hub].log.has_notified(&id, applied))
         {
             Some("its end is told although that was confirmed")
         } else if earlier.is_some_and(|teller| !self.is_gone(at.hub, teller)) {
@@ -205,95 +206,100 @@ impl World {
             self.fail(Failure::Handlers(format!("{id}: {wrong}")));
         }
         if earlier.is_some() {
-            self.note(Path::TellerGone);
+            self.cover(Path::NotifierGone);
         }
-        self.note(if self.handlers.heard.contains(&id) { Path::EndToldAgain } else { Path::EndTold });
+        self.cover(if self.handlers.confirmed_disconnects.contains(&id) {
+            Path::DisconnectedNotifiedAgain
+        } else {
+            Path::DisconnectedNotified
+        });
         // An older log has forgotten what was told before.
         let epoch = self.hubs[at.hub].log.epoch;
-        self.handlers.ended.insert((id.clone(), epoch));
-        if self.handlers.begun.get(&id).is_some_and(|begun| begun.epoch == epoch) {
-            self.notified("disconnected", &disconnected.subject, disconnected.id());
+        self.handlers.sent_disconnects.insert((id.clone(), epoch));
+        if self.handlers.accepted.get(&id).is_some_and(|accepted| accepted.epoch == epoch) {
+            self.record_notification("disconnected", &disconnected.subject, disconnected.id());
         }
-        self.handlers.telling.insert(id.clone(), (at, shard));
-        if self.weather.is_over || self.random.permille(700) {
-            self.schedule_in(self.weather.told_ms, Event::EndHeard { connection_id: id });
+        self.handlers.pending_disconnects.insert(id.clone(), (at, shard));
+        if self.profile.is_healed || self.random.permille(700) {
+            self.schedule_in(self.profile.notification_ms, Event::DisconnectConfirmed { connection_id: id });
         }
     }
 
     /// A session goes on over another socket.
-    pub(crate) fn look_at_resumed(&mut self, at: At, shard: usize, conn: u64) {
-        if self.lags(at, shard) {
-            return self.note(Path::ResumedWhileLagging);
+    pub(crate) fn on_resumed(&mut self, at: HubLocation, shard: usize, conn: u64) {
+        if self.is_lagging(at, shard) {
+            return self.cover(Path::ResumedWhileLagging);
         }
         let Some(Upgrade::Resume { connection_id, .. }) = self.conns.get(&conn).map(|state| &state.upgrade)
         else {
             return;
         };
         let session = (ConnectionId::new(connection_id), self.hubs[at.hub].log.epoch);
-        if self.handlers.ended.contains(&session) {
+        if self.handlers.sent_disconnects.contains(&session) {
             self.fail(Failure::Handlers(format!("{}: resumed after its end was told", session.0)));
         }
     }
 
     /// The application has heard of an end, and perhaps of others by then.
-    pub(crate) fn end_heard(&mut self, connection_id: ConnectionId) {
-        let Some((at, shard)) = self.handlers.telling.remove(&connection_id) else { return };
-        let mut told = vec![connection_id];
+    pub(crate) fn on_disconnect_confirmed(&mut self, connection_id: ConnectionId) {
+        let Some((at, shard)) = self.handlers.pending_disconnects.remove(&connection_id) else { return };
+        let mut confirmed = vec![connection_id];
         if self.random.permille(300) {
-            self.handlers.telling.retain(|id, teller| {
+            self.handlers.pending_disconnects.retain(|id, teller| {
                 let is_another = *teller != (at, shard);
                 if !is_another {
-                    told.push(id.clone());
+                    confirmed.push(id.clone());
                 }
                 is_another
             });
         }
-        self.handlers.heard.extend(told.iter().cloned());
-        self.send(at, shard, Input::Told(told), None);
+        self.handlers.confirmed_disconnects.extend(confirmed.iter().cloned());
+        self.send(at, shard, Input::Notified(confirmed), None);
     }
 
     /// With the process all that is under way is lost.
     pub(crate) fn lose_calls(&mut self, node: usize) {
         if self.handlers.calls.values().any(|calling| calling.at.node == node) {
-            self.note(Path::CallLost);
+            self.cover(Path::CallLost);
         }
-        if self.handlers.telling.values().any(|(at, _)| at.node == node) {
-            self.note(Path::EndUnconfirmed);
+        if self.handlers.pending_disconnects.values().any(|(at, _)| at.node == node) {
+            self.cover(Path::EndUnconfirmed);
         }
         self.handlers.calls.retain(|_, calling| calling.at.node != node);
-        self.handlers.telling.retain(|_, (at, _)| at.node != node);
+        self.handlers.pending_disconnects.retain(|_, (at, _)| at.node != node);
     }
 
     /// From now on handlers confirm whatever they are told.
     pub(crate) fn heal_handlers(&mut self) {
-        let waiting: Vec<_> = self.handlers.telling.keys().cloned().collect();
+        let waiting: Vec<_> = self.handlers.pending_disconnects.keys().cloned().collect();
         for connection_id in waiting {
-            self.schedule_in(self.weather.told_ms, Event::EndHeard { connection_id });
+            self.schedule_in(self.profile.notification_ms, Event::DisconnectConfirmed { connection_id });
         }
     }
 
     /// What handlers still have to do, or to be told, if anything.
-    pub(crate) fn unsettled_handlers(&self) -> Option<String> {
+    pub(crate) fn pending_handler_work(&self) -> Option<String> {
         if let Some(calling) = self.handlers.calls.values().next() {
             return Some(format!("{}: a handler is at work", calling.connection_id));
         }
-        let at = At::all(self.nodes.len()).find(|at| self.nodes[*at].sum(Shard::untold) > 0)?;
+        let at = HubLocation::all(self.nodes.len())
+            .find(|at| self.nodes[*at].sum(Shard::pending_notifications) > 0)?;
         Some(format!("{at}: ends are not told"))
     }
 
     /// A session that is over and of whose end the application has never heard.
-    pub(crate) fn never_told(&self) -> Option<String> {
-        let hubs = self.hubs.iter().enumerate().filter(|(index, _)| self.weather.takes_disconnected[*index]);
+    pub(crate) fn find_unnotified_session(&self) -> Option<String> {
+        let hubs = self.hubs.iter().enumerate().filter(|(index, _)| self.profile.wants_disconnected[*index]);
         let mut over = hubs.flat_map(|(index, hub)| {
-            hub.log.opened().filter(move |id| {
-                !self.exists(index, id) && hub.observer.as_ref().is_none_or(|log| log.was_opened(id))
+            hub.log.opened_sessions().filter(move |id| {
+                !self.session_exists(index, id) && hub.observer.as_ref().is_none_or(|log| log.was_opened(id))
             })
         });
-        over.find(|id| !self.handlers.heard.contains(*id))
+        over.find(|id| !self.handlers.confirmed_disconnects.contains(*id))
             .map(|id| format!("{id} is over, and nobody was told"))
     }
 }
 
-fn text(state: Option<&HandlerState>) -> Option<String> {
+fn state_text(state: Option<&HandlerState>) -> Option<String> {
     state.map(|state| String::from_utf8_lossy(&state.0).into_owned())
 }

@@ -6,59 +6,59 @@ use oncewire_recorder::quiesced;
 use crate::Failure;
 use crate::actor::Actor;
 use crate::coverage::Path;
-use crate::node::At;
+use crate::node::HubLocation;
 use crate::world::{Event, World};
 
 /// How long a healed world may take to settle, in milliseconds.
 const SETTLE_MS_MAX: u64 = 200_000;
 /// How often to look whether it has.
-const LOOK_MS: u64 = 250;
+const CHECK_INTERVAL_MS: u64 = 250;
 /// Longer than any session waits for its client.
-const REST_MS: u64 = 100_000;
+const IDLE_MS: u64 = 100_000;
 /// How often clients publish while the world rests.
-const REST_PROBES: u64 = 4;
+const IDLE_PROBES: u64 = 4;
 
 /// Where a world stands.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stage {
     /// Everything goes wrong.
-    Storm,
+    Faulty,
     /// Nothing goes wrong any more; so far not everything has settled.
     Healing {
         /// When that has to be over, in milliseconds.
         until_ms: u64,
     },
     /// Everything has settled once. Whoever is attached stays attached.
-    Resting {
+    Idle {
         /// Times that clients have published.
         probes: u64,
         /// When that has to have settled, in milliseconds.
         until_ms: u64,
     },
     /// It is over.
-    Over,
+    Finished,
 }
 
 impl World {
-    pub(crate) fn look(&mut self) {
+    pub(crate) fn check_progress(&mut self) {
         match self.stage {
-            Stage::Storm => self.heal(),
+            Stage::Faulty => self.heal(),
             Stage::Healing { until_ms } => {
                 if self.has_settled(until_ms) {
-                    self.note(Path::Healed);
+                    self.cover(Path::Healed);
                     for actor in self.actors.iter_mut().flatten() {
                         if let Actor::Honest(client) = actor {
                             client.sessions_lost = 0;
                         }
                     }
-                    self.stage = Stage::Resting { probes: 0, until_ms: 0 };
+                    self.stage = Stage::Idle { probes: 0, until_ms: 0 };
                     self.probe(0);
                     return;
                 }
             }
-            Stage::Resting { probes, until_ms } => {
+            Stage::Idle { probes, until_ms } => {
                 if self.has_settled(until_ms) {
-                    if probes == REST_PROBES {
+                    if probes == IDLE_PROBES {
                         self.finish();
                     } else {
                         self.probe(probes);
@@ -66,14 +66,14 @@ impl World {
                     return;
                 }
             }
-            Stage::Over => return,
+            Stage::Finished => return,
         }
-        self.schedule_in((LOOK_MS, LOOK_MS), Event::Look);
+        self.schedule_in((CHECK_INTERVAL_MS, CHECK_INTERVAL_MS), Event::CheckProgress);
     }
 
     fn heal(&mut self) {
         self.trace.line(self.now_us, || "the storm is over".to_owned());
-        self.weather.heal();
+        self.profile.heal();
         self.outage_until = 0;
         self.heal_handlers();
         self.stage = Stage::Healing { until_ms: self.now_ms() + SETTLE_MS_MAX };
@@ -94,90 +94,96 @@ impl World {
                 }
             });
         }
-        let pause = REST_MS / REST_PROBES;
-        self.stage = Stage::Resting { probes: probes + 1, until_ms: self.now_ms() + pause + SETTLE_MS_MAX };
-        self.schedule_in((pause, pause), Event::Look);
+        let pause = IDLE_MS / IDLE_PROBES;
+        self.stage = Stage::Idle { probes: probes + 1, until_ms: self.now_ms() + pause + SETTLE_MS_MAX };
+        self.schedule_in((pause, pause), Event::CheckProgress);
     }
 
     fn has_settled(&mut self, until_ms: u64) -> bool {
-        let Some(what) = self.unsettled() else { return true };
+        let Some(what) = self.pending_work() else { return true };
         if self.now_ms() > until_ms {
             self.fail(Failure::Unsettled(what));
         }
         false
     }
 
-    fn unsettled(&self) -> Option<String> {
+    fn pending_work(&self) -> Option<String> {
         if self.nodes.iter().any(|node| !node.is_accepting) {
             return Some("a gateway is down".to_owned());
         }
-        let hubs = At::all(self.nodes.len())
-            .find_map(|at| Some(format!("{at}: {}", self.nodes[at].unsettled(&self.hubs[at.hub].log)?)));
+        let hubs = HubLocation::all(self.nodes.len())
+            .find_map(|at| Some(format!("{at}: {}", self.nodes[at].pending_work(&self.hubs[at.hub].log)?)));
         let clients = || {
             self.actors.iter().flatten().find_map(|actor| match actor {
-                Actor::Honest(client) => client.unsettled(),
+                Actor::Honest(client) => client.pending_work(),
                 Actor::Malicious(_) | Actor::Raw(_) => None,
             })
         };
         let sockets = || {
-            let busy = self.conns.iter().find(|(_, state)| state.actor.is_some() && !state.is_quiet());
+            let busy = self.conns.iter().find(|(_, state)| state.actor.is_some() && !state.is_idle());
             busy.map(|(conn, _)| format!("socket {conn} is busy"))
         };
         let commands = || {
             let command =
                 self.commands.keys().next().map(|command| format!("command {command} is not answered"));
             command.or_else(|| {
-                self.asked.keys().next().map(|number| format!("request {number} is not answered"))
+                self.application_requests
+                    .keys()
+                    .next()
+                    .map(|number| format!("request {number} is not answered"))
             })
         };
-        let handlers = || self.unsettled_handlers();
+        let handlers = || self.pending_handler_work();
         hubs.or_else(clients)
             .or_else(sockets)
             .or_else(commands)
             .or_else(handlers)
-            .or_else(|| self.unsettled_cluster())
+            .or_else(|| self.pending_cluster_work())
     }
 
     fn finish(&mut self) {
-        self.stage = Stage::Over;
+        self.stage = Stage::Finished;
         let lost = self.actors.iter().flatten().find_map(|actor| match actor {
-            Actor::Honest(client) if client.sessions_lost > 0 && self.weather.has_room(client.hub) => {
+            Actor::Honest(client) if client.sessions_lost > 0 && self.profile.has_capacity(client.hub) => {
                 Some(format!("client {:?}", client.conn()))
             }
             _ => None,
         });
         if let Some(client) = lost {
-            return self.fail(Failure::SessionLostAtRest(client));
+            return self.fail(Failure::SessionLostWhileIdle(client));
         }
         let event = quiesced(Some(self.checker_us() / 1000));
         self.record(event);
-        if let Some(what) = self.never_told() {
+        if let Some(what) = self.find_unnotified_session() {
             self.fail(Failure::Handlers(what));
         }
-        if let Some(what) = self.remembered_too_long() {
+        if let Some(what) = self.find_expired_request() {
             self.fail(Failure::Clock(what));
         }
-        if let Some(what) = self.left_over() {
-            self.fail(Failure::LeftOver(what));
+        if let Some(what) = self.find_leak() {
+            self.fail(Failure::Leak(what));
         }
     }
 
     /// What the gateway still holds although nobody needs it any more.
-    fn left_over(&mut self) -> Option<String> {
-        for at in At::all(self.nodes.len()) {
+    fn find_leak(&mut self) -> Option<String> {
+        for at in HubLocation::all(self.nodes.len()) {
             (0..self.nodes[at].shards.len()).for_each(|shard| self.compare_fold(at, shard));
             let hub = &self.nodes[at];
             let is_its = |actor: &&Actor| matches!(actor, Actor::Honest(client) if client.hub == at.hub);
             let clients = self.actors.iter().flatten().filter(is_its).count();
-            let sessions = hub.sum(Shard::sessions);
+            let sessions = hub.sum(Shard::session_count);
             if sessions != clients {
                 return Some(format!("{at}: {sessions} sessions of {clients} clients"));
             }
             if hub.has_timers() {
                 return Some(format!("{at}: a timer"));
             }
-            let held: usize =
-                self.nodes.iter().map(|node| node.hubs[at.hub].sum(|shard| shard.holds().here)).sum();
+            let held: usize = self
+                .nodes
+                .iter()
+                .map(|node| node.hubs[at.hub].sum(|shard| shard.holder_counts().local))
+                .sum();
             if held != clients {
                 return Some(format!("{at}: the gateways hold {held} sessions of {clients} clients"));
             }

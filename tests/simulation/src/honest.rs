@@ -10,7 +10,7 @@ use oncewire_protocol::client::{
 };
 use oncewire_protocol::wire::{
     AckId, CloseCode, Downstream, ErrorName, EventName, FrameKind, GroupName, Metadata, Opcode, Payload,
-    PayloadKind, Received, SequenceId, Upstream, decode_downstream, decode_upstream,
+    PayloadKind, SequenceId, ServerMessage, Upstream, decode_downstream, decode_upstream,
 };
 use oncewire_recorder::{acked, closed, dropped, message, opened, resumed};
 
@@ -33,15 +33,15 @@ const PENDING_MAX: usize = 24;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
     /// Everything, at random.
-    Plays,
+    Mixed,
     /// Publishes to one group, at a steady pace.
-    Publishes,
+    Publisher,
     /// Nothing: it is in that group.
-    Listens,
+    Subscriber,
 }
 
 /// See the module.
-pub struct Honest {
+pub struct HonestClient {
     index: usize,
     /// The hub that it uses.
     pub hub: usize,
@@ -56,24 +56,24 @@ pub struct Honest {
     /// The session that the socket is for. The world knows it before the client does.
     session: Option<String>,
     /// Whether the client knows it too.
-    is_known: bool,
+    knows_session: bool,
     /// The close code of the last socket.
-    last_code: Option<u16>,
-    largest: SequenceId,
+    last_close_code: Option<u16>,
+    largest_sequence_id: SequenceId,
     timer_us: Option<u64>,
     pending: BTreeMap<AckId, Upstream>,
     /// Ack ids that went out in this session.
-    sent: BTreeSet<AckId>,
+    sent_ack_ids: BTreeSet<AckId>,
     /// Requests that failed and are asked for again.
-    again: Vec<Upstream>,
+    retries: Vec<Upstream>,
     role: Role,
     /// When it has sent sequence acks in this session, in milliseconds, and of what.
-    acknowledged: Vec<(u64, SequenceId)>,
+    sequence_acks: Vec<(u64, SequenceId)>,
     /// Sessions that were lost.
     pub sessions_lost: u64,
 }
 
-impl Honest {
+impl HonestClient {
     /// A client that has not started.
     pub fn new(
         random: &mut Random,
@@ -86,17 +86,17 @@ impl Honest {
             recovery_window_ms: random.pick(&[30_000, 5_000]),
             connect_retry_ms: random.pick(&[100, 400, 1_000]),
             connect_timeout_ms: random.pick(&[800, 3_000]),
-            sequence_ack_ms: match settings.sequence_ack_anew {
+            sequence_ack_ms: match settings.restart_ack_timer_on_resume {
                 true => settings.sequence_ack_ms,
                 false => random.pick(&[1_000, 1_000, 200]),
             },
             ack_timeout_ms: settings.ack_timeout_ms.map(|_| random.pick(&[700, 5_000])),
             request_retry_ms: random.pick(&[50, 1_000]),
-            ping_ms: settings.ping_ms.map(|_| random.within((500, 3_000))),
+            ping_interval_ms: settings.ping_interval_ms.map(|_| random.within((500, 3_000))),
             requests_before_connected: random.permille(700),
             resend_to_new_session: random.permille(300),
             auto_rejoin: random.permille(800),
-            silence_ms_max: settings.silence_ms_max.map(|_| 7_000),
+            idle_timeout_ms: settings.idle_timeout_ms.map(|_| 7_000),
             ..settings
         };
         let everything = ["webpubsub.joinLeaveGroup", "webpubsub.sendToGroup"];
@@ -114,24 +114,24 @@ impl Honest {
             socket: None,
             is_open: false,
             session: None,
-            is_known: false,
-            last_code: None,
-            largest: 0,
+            knows_session: false,
+            last_close_code: None,
+            largest_sequence_id: 0,
             timer_us: None,
             pending: BTreeMap::new(),
-            sent: BTreeSet::new(),
-            again: Vec::new(),
-            role: Role::Plays,
-            acknowledged: Vec::new(),
+            sent_ack_ids: BTreeSet::new(),
+            retries: Vec::new(),
+            role: Role::Mixed,
+            sequence_acks: Vec::new(),
             sessions_lost: 0,
         }
     }
 
     /// Gives it a role in a world where much is published to one group.
-    pub fn take_role(&mut self, role: Role, group: &GroupName) {
+    pub fn set_role(&mut self, role: Role, group: &GroupName) {
         self.role = role;
         self.roles = ["webpubsub.joinLeaveGroup", "webpubsub.sendToGroup"].map(str::to_owned).to_vec();
-        self.groups = if role == Role::Listens { vec![group.clone()] } else { Vec::new() };
+        self.groups = if role == Role::Subscriber { vec![group.clone()] } else { Vec::new() };
         self.settings.sequence_ack_ms = self.settings.sequence_ack_ms.max(1_000);
         self.settings.resend_to_new_session = false;
         self.client = Client::new(self.settings.clone());
@@ -148,20 +148,21 @@ impl Honest {
     }
 
     /// What it waits for, if anything.
-    pub fn unsettled(&self) -> Option<String> {
-        let what = match (self.is_open && self.is_known, self.pending.is_empty() && self.again.is_empty()) {
-            (false, _) => "has no session",
-            (true, false) => "waits for answers",
-            (true, true) if self.client.pending_requests() > 0 => "waits for its groups",
-            (true, true) => return None,
-        };
-        Some(format!("client {} {what} ({:?}, {:?})", self.index, self.session, self.pending.keys()))
+    pub fn pending_work(&self) -> Option<String> {
+        let description =
+            match (self.is_open && self.knows_session, self.pending.is_empty() && self.retries.is_empty()) {
+                (false, _) => "has no session",
+                (true, false) => "waits for answers",
+                (true, true) if self.client.pending_requests() > 0 => "waits for its groups",
+                (true, true) => return None,
+            };
+        Some(format!("client {} {description} ({:?}, {:?})", self.index, self.session, self.pending.keys()))
     }
 
-    pub fn opened(&mut self, world: &mut World, conn: u64) {
+    pub fn on_opened(&mut self, world: &mut World, conn: u64) {
         let Some((socket, _)) = self.socket.filter(|(_, current)| *current == conn) else { return };
         self.is_open = true;
-        self.last_code = None;
+        self.last_close_code = None;
         let event = match &self.session {
             Some(session) => resumed(session),
             None => {
@@ -169,10 +170,10 @@ impl Honest {
                 let reliable = self.settings.subprotocol.is_reliable();
                 let event = opened(&name, world.hubs[self.hub].name, reliable, &self.groups, true);
                 self.session = Some(name);
-                self.is_known = false;
-                self.largest = 0;
-                self.sent.clear();
-                self.acknowledged.clear();
+                self.knows_session = false;
+                self.largest_sequence_id = 0;
+                self.sent_ack_ids.clear();
+                self.sequence_acks.clear();
                 event
             }
         };
@@ -180,16 +181,16 @@ impl Honest {
         self.handle(world, Input::Opened { socket });
     }
 
-    pub fn failed(&mut self, world: &mut World, conn: u64) {
+    pub fn on_failed(&mut self, world: &mut World, conn: u64) {
         if let Some((socket, _)) = self.socket.filter(|(_, current)| *current == conn) {
             self.handle(world, Input::ConnectFailed { socket });
         }
     }
 
-    pub fn ended(&mut self, world: &mut World, conn: u64, code: Option<u16>) {
+    pub fn on_ended(&mut self, world: &mut World, conn: u64, code: Option<u16>) {
         let Some((socket, _)) = self.socket.filter(|(_, current)| *current == conn) else { return };
-        self.last_code = code;
-        self.leave_socket(world);
+        self.last_close_code = code;
+        self.drop_socket(world);
         self.handle(world, Input::Closed { socket, code });
     }
 
@@ -199,13 +200,13 @@ impl Honest {
         let kind = if frame.opcode == Opcode::Text as u8 { FrameKind::Text } else { FrameKind::Binary };
         let encoding = self.settings.subprotocol.encoding();
         match decode_downstream(encoding, kind, &frame.payload) {
-            Ok(Received::Message { message: body, sequence_id }) => {
+            Ok(ServerMessage::Message { message: body, sequence_id }) => {
                 self.count_message(world, sequence_id);
-                world.judge_ttl(self.hub, conn, &body.payload.bytes);
+                world.check_ttl(self.hub, conn, &body.payload.bytes);
                 world.record(Seen::Received(message(&session, &as_published(body), sequence_id)));
             }
-            Ok(Received::Control(Downstream::Ack { ack_id, error })) => {
-                world.note(match error.as_ref().map(|error| error.name) {
+            Ok(ServerMessage::Control(Downstream::Ack { ack_id, error })) => {
+                world.cover(match error.as_ref().map(|error| error.name) {
                     None => Path::Success,
                     Some(ErrorName::Duplicate) => Path::Duplicate,
                     Some(ErrorName::PayloadMismatch) => Path::Mismatch,
@@ -214,7 +215,7 @@ impl Honest {
                         Some(Upstream::Event { .. }) => Path::EventNotHandled,
                         _ => Path::NotStored,
                     },
-                    Some(ErrorName::BadRequest | ErrorName::TooManyRequests) => Path::NoRoom,
+                    Some(ErrorName::BadRequest | ErrorName::TooManyRequests) => Path::TooManyGroups,
                 });
                 world.record(acked(&session, ack_id, error.as_ref()));
             }
@@ -226,32 +227,32 @@ impl Honest {
 
     fn count_message(&mut self, world: &mut World, sequence_id: Option<SequenceId>) {
         let Some(id) = sequence_id else { return };
-        if id <= self.largest {
-            world.note(Path::Redelivery);
-            self.judge_redelivery(world, id);
+        if id <= self.largest_sequence_id {
+            world.cover(Path::Redelivery);
+            self.check_redelivery(world, id);
             return;
         }
-        match id - self.largest {
+        match id - self.largest_sequence_id {
             1 => {}
-            step if step > QUICK_ACK_JUMP => world.note(Path::SequenceJump),
-            _ if self.largest > 0 => world.note(Path::TtlSkip),
+            step if step > QUICK_ACK_JUMP => world.cover(Path::SequenceJump),
+            _ if self.largest_sequence_id > 0 => world.cover(Path::TtlSkip),
             _ => {}
         }
-        self.largest = id;
+        self.largest_sequence_id = id;
     }
 
     /// Nothing comes again that was acknowledged some time before the last process ended.
-    fn judge_redelivery(&self, world: &mut World, id: SequenceId) {
+    fn check_redelivery(&self, world: &mut World, id: SequenceId) {
         let Some((ended_ms, ack_ms)) = world.ended_at else { return };
         let is_early = |(at_ms, _): &&(u64, SequenceId)| at_ms + ack_ms <= ended_ms;
-        let early = self.acknowledged.iter().filter(is_early).map(|(_, id)| *id).max();
+        let early = self.sequence_acks.iter().filter(is_early).map(|(_, id)| *id).max();
         if early.is_some_and(|early| id <= early) {
             let session = self.session.as_deref().unwrap_or_default();
-            world.fail(Failure::AcknowledgedAgain(format!("{id} in {session}")));
+            world.fail(Failure::RedeliveredAfterAck(format!("{id} in {session}")));
         }
     }
 
-    pub fn timer(&mut self, world: &mut World) {
+    pub fn on_timer(&mut self, world: &mut World) {
         if self.timer_us == Some(world.now_us) {
             self.timer_us = None;
             self.handle(world, Input::Timeout);
@@ -266,21 +267,21 @@ impl Honest {
 
     pub fn act(&mut self, world: &mut World) {
         self.handle(world, Input::Start);
-        self.ask_again(world);
-        if world.stage != Stage::Storm {
-            if !self.again.is_empty() {
+        self.send_retries(world);
+        if world.stage != Stage::Faulty {
+            if !self.retries.is_empty() {
                 world.schedule_in((50, 200), Event::Act { actor: self.index });
             }
             return;
         }
-        if self.role != Role::Plays {
-            if self.role == Role::Publishes {
+        if self.role != Role::Mixed {
+            if self.role == Role::Publisher {
                 let ack_id = self.ack_id(world);
                 let group = world.groups[0].clone();
                 let request = self.send_to(world, group, ack_id);
-                self.ask(world, request);
+                self.submit(world, request);
             }
-            return world.schedule_in(world.weather.pause_ms, Event::Act { actor: self.index });
+            return world.schedule_in(world.profile.pause_ms, Event::Act { actor: self.index });
         }
         match world.random.below(100) {
             0..43 => self.publish(world),
@@ -294,24 +295,24 @@ impl Honest {
             78..88 => self.change_membership(world, false),
             _ => {}
         }
-        world.schedule_in(world.weather.pause_ms, Event::Act { actor: self.index });
+        world.schedule_in(world.profile.pause_ms, Event::Act { actor: self.index });
     }
 
     /// Publishes to every group, sends an event and waits for the answers.
     pub fn probe(&mut self, world: &mut World) {
         for group in world.groups.clone() {
-            let ack_id = Some(self.client.fresh_ack_id());
+            let ack_id = Some(self.client.allocate_ack_id());
             let request = self.send_to(world, group, ack_id);
-            self.ask(world, request);
+            self.submit(world, request);
         }
-        let ack_id = Some(self.client.fresh_ack_id());
+        let ack_id = Some(self.client.allocate_ack_id());
         let request = event(world, ack_id);
-        self.ask(world, request);
+        self.submit(world, request);
     }
 
-    fn ask_again(&mut self, world: &mut World) {
-        for request in std::mem::take(&mut self.again) {
-            self.ask(world, request);
+    fn send_retries(&mut self, world: &mut World) {
+        for request in std::mem::take(&mut self.retries) {
+            self.submit(world, request);
         }
     }
 
@@ -319,24 +320,24 @@ impl Honest {
         let ack_id = self.ack_id(world);
         let group = world.random_group();
         let request = self.send_to(world, group, ack_id);
-        self.ask(world, request);
+        self.submit(world, request);
     }
 
     fn send_event(&mut self, world: &mut World) {
         let ack_id = self.ack_id(world);
         let request = event(world, ack_id);
-        self.ask(world, request);
+        self.submit(world, request);
     }
 
     fn send_to(&mut self, world: &mut World, group: GroupName, ack_id: Option<AckId>) -> Upstream {
         let padding = world.random.pick(&[0, 10, 10, 40, 40, 200, 1500]);
         let marker = world.fresh_marker();
-        let is_storm = world.stage == Stage::Storm;
+        let is_storm = world.stage == Stage::Faulty;
         let no_echo = is_storm && world.random.permille(200);
         let ttl_seconds =
             if is_storm && world.random.permille(150) { world.random.within((1, 5)) as u16 } else { 0 };
         if no_echo {
-            world.note(Path::NoEcho);
+            world.cover(Path::NoEcho);
         }
         Upstream::SendToGroup {
             group,
@@ -356,14 +357,14 @@ impl Honest {
         } else {
             Upstream::LeaveGroup { group, ack_id }
         };
-        self.ask(world, request);
+        self.submit(world, request);
     }
 
     fn ack_id(&mut self, world: &mut World) -> Option<AckId> {
-        world.random.permille(850).then(|| self.client.fresh_ack_id())
+        world.random.permille(850).then(|| self.client.allocate_ack_id())
     }
 
-    fn ask(&mut self, world: &mut World, request: Upstream) {
+    fn submit(&mut self, world: &mut World, request: Upstream) {
         let ack_id = request.ack_id();
         if ack_id.is_some() && self.pending.len() >= PENDING_MAX {
             return;
@@ -371,7 +372,7 @@ impl Honest {
         if self.client.request(ClientTime(world.now_ms()), request.clone()).is_ok() {
             match ack_id {
                 Some(ack_id) => drop(self.pending.insert(ack_id, request)),
-                None => world.note(Path::WithoutAckId),
+                None => world.cover(Path::WithoutAckId),
             }
         }
         self.drain(world);
@@ -384,7 +385,7 @@ impl Honest {
 
     fn drain(&mut self, world: &mut World) {
         while let Some(output) = self.client.poll_output() {
-            self.follow(world, output);
+            self.handle_output(world, output);
         }
         let timer_us = self.client.poll_timeout().map(|at| (at.0 * 1000).max(world.now_us + 1));
         if self.timer_us.is_none_or(|at| at <= world.now_us) || self.timer_us != timer_us {
@@ -395,7 +396,7 @@ impl Honest {
         }
     }
 
-    fn follow(&mut self, world: &mut World, output: Output) {
+    fn handle_output(&mut self, world: &mut World, output: Output) {
         match output {
             Output::Connect { socket, recovery } => {
                 let upgrade = match recovery {
@@ -418,34 +419,34 @@ impl Honest {
             Output::Send { socket, frame } => self.send(world, socket, &frame),
             Output::CloseSocket { socket, code } => {
                 if let Some((_, conn)) = self.socket.filter(|(current, _)| *current == socket) {
-                    self.last_code = None;
-                    self.leave_socket(world);
-                    world.client_closes(conn, code);
+                    self.last_close_code = None;
+                    self.drop_socket(world);
+                    world.client_close(conn, code);
                 }
             }
             Output::Connected { connection_id, .. } => {
-                self.is_known = true;
+                self.knows_session = true;
                 if self.session.as_deref() != Some(connection_id.as_str()) {
                     world.fail(Failure::Driver(format!("{:?} was named {connection_id}", self.session)));
                 }
             }
             Output::SessionLost { .. } => {
                 self.sessions_lost += 1;
-                self.forget_session(world);
+                self.clear_session(world);
             }
             Output::Deliver { message: body, sequence_id } => {
                 if let Some(session) = &self.session {
                     world.record(Seen::Delivered(message(session, &as_published(body), sequence_id)));
                 }
             }
-            Output::Outcome { ack_id, outcome } => self.settled(world, ack_id, outcome),
+            Output::Outcome { ack_id, outcome } => self.on_outcome(world, ack_id, outcome),
             Output::Undecodable(error) => {
                 world.fail(Failure::Driver(format!("a client can't read a frame: {error}")));
             }
             Output::Recovered
             | Output::RejoinFailed { .. }
             | Output::Disconnected { .. }
-            | Output::Answer(_) => {}
+            | Output::Response(_) => {}
         }
     }
 
@@ -455,15 +456,17 @@ impl Honest {
         match decode_upstream(self.settings.subprotocol.encoding(), frame.kind, &frame.data) {
             Ok(message) => {
                 if let Upstream::SequenceAck { sequence_id } = &message {
-                    self.acknowledged.push((world.now_ms(), *sequence_id));
+                    self.sequence_acks.push((world.now_ms(), *sequence_id));
                 }
                 match (&message, message.ack_id()) {
                     (Upstream::SequenceAck { sequence_id }, _)
                         if self.settings.quick_ack && *sequence_id > QUICK_ACK_JUMP =>
                     {
-                        world.note(Path::QuickAck);
+                        world.cover(Path::QuickAck);
                     }
-                    (_, Some(ack_id)) if !self.sent.insert(ack_id) => world.note(Path::RequestResent),
+                    (_, Some(ack_id)) if !self.sent_ack_ids.insert(ack_id) => {
+                        world.cover(Path::RequestResent)
+                    }
                     _ => {}
                 }
                 let event = world.recorder.request(world.checker_us(), session, &message);
@@ -474,63 +477,63 @@ impl Honest {
             Err(error) => world.fail(Failure::Driver(format!("a client wrote what can't be read: {error}"))),
         }
         let opcode = if frame.kind == FrameKind::Text { Opcode::Text } else { Opcode::Binary };
-        world.client_writes(conn, &frame_bytes(opcode, &frame.data));
+        world.client_write(conn, &frame_bytes(opcode, &frame.data));
     }
 
-    fn settled(&mut self, world: &mut World, ack_id: AckId, outcome: Outcome) {
+    fn on_outcome(&mut self, world: &mut World, ack_id: AckId, outcome: Outcome) {
         let Some(request) = self.pending.remove(&ack_id) else { return };
         let is_lost = self.session.is_none();
         match outcome {
             Outcome::Done | Outcome::Duplicate => {}
             Outcome::Refused { error, .. } if error.name == ErrorName::InternalServerError => {
-                self.again(world, request);
+                self.queue_retry(world, request);
             }
             Outcome::Refused { .. } => {}
             // In a session that goes on, asking again under the same ack id is safe.
-            Outcome::Unknown if !is_lost => self.again(world, request),
-            Outcome::NotExecuted => self.again(world, request),
+            Outcome::Unknown if !is_lost => self.queue_retry(world, request),
+            Outcome::NotExecuted => self.queue_retry(world, request),
             Outcome::Unknown => {
-                if world.random.permille(300) && world.stage == Stage::Storm {
-                    let ack_id = Some(self.client.fresh_ack_id());
-                    self.again(world, with_ack_id(request, ack_id));
+                if world.random.permille(300) && world.stage == Stage::Faulty {
+                    let ack_id = Some(self.client.allocate_ack_id());
+                    self.queue_retry(world, with_ack_id(request, ack_id));
                 }
             }
         }
     }
 
-    fn again(&mut self, world: &mut World, request: Upstream) {
-        if self.again.is_empty() && world.stage != Stage::Storm {
+    fn queue_retry(&mut self, world: &mut World, request: Upstream) {
+        if self.retries.is_empty() && world.stage != Stage::Faulty {
             world.schedule_in((50, 200), Event::Act { actor: self.index });
         }
-        self.again.push(request);
+        self.retries.push(request);
     }
 
-    fn leave_socket(&mut self, world: &mut World) {
+    fn drop_socket(&mut self, world: &mut World) {
         if !std::mem::replace(&mut self.is_open, false) {
             return;
         }
         if let Some(session) = &self.session {
             world.record(dropped(session));
         }
-        if !self.is_known {
+        if !self.knows_session {
             // Nobody can resume it: the client never learned its name.
-            self.forget_session(world);
+            self.clear_session(world);
         }
     }
 
-    fn forget_session(&mut self, world: &mut World) {
+    fn clear_session(&mut self, world: &mut World) {
         let Some(session) = self.session.take() else { return };
-        let by = match self.last_code {
+        let by = match self.last_close_code {
             Some(code) if code == CloseCode::PolicyViolation as u16 => ClosedBy::Server,
             _ => ClosedBy::Client,
         };
-        self.is_known = false;
-        let is_kept = self.settings.subprotocol.is_reliable() && world.weather.keeps_sessions(self.hub);
+        self.knows_session = false;
+        let is_kept = self.settings.subprotocol.is_reliable() && world.profile.keeps_sessions(self.hub);
         let is_closed = world.closed_by_application.contains(&session);
         if by == ClosedBy::Server && is_kept && !is_closed {
             world.fail(Failure::SessionRefused(session.clone()));
         }
-        world.record(closed(&session, self.last_code, by));
+        world.record(closed(&session, self.last_close_code, by));
     }
 }
 
@@ -547,7 +550,7 @@ pub(crate) fn payload(random: &mut Random, marker: &str, padding: usize) -> Payl
 
 /// A user event.
 pub(crate) fn event(world: &mut World, ack_id: Option<AckId>) -> Upstream {
-    world.note(Path::EventSent);
+    world.cover(Path::EventSent);
     let marker = world.fresh_marker();
     let payload = payload(&mut world.random, &marker, 10);
     Upstream::Event { event: EventName::raw(), payload, metadata: Metadata::default(), ack_id }

@@ -46,13 +46,14 @@ mod application;
 mod checkpoints;
 mod clocks;
 mod cluster;
-mod counts;
 mod coverage;
 mod edge;
+mod fault_profile;
 mod faults;
 mod handlers;
 mod heal;
 mod honest;
+mod input_coverage;
 mod log;
 mod malicious;
 mod network;
@@ -65,7 +66,6 @@ mod raw;
 mod recorder;
 mod socket;
 mod trace;
-mod weather;
 mod world;
 
 pub use cluster::CLUSTER_SEEDS_FROM;
@@ -88,13 +88,13 @@ pub enum Failure {
     /// The healed world did not come to rest.
     Unsettled(String),
     /// A client lost its session in the healed world.
-    SessionLostAtRest(String),
+    SessionLostWhileIdle(String),
     /// A client was told that its session is over, and nothing can have ended it.
     SessionRefused(String),
     /// A client was sent again what it had acknowledged long before the process ended.
-    AcknowledgedAgain(String),
+    RedeliveredAfterAck(String),
     /// The gateway keeps what nobody needs any more.
-    LeftOver(String),
+    Leak(String),
     /// Something panicked.
     Panicked(String),
     /// A record could not be read back.
@@ -119,9 +119,9 @@ impl fmt::Display for Failure {
             Self::Verdict(verdict) => write!(f, "{verdict}"),
             Self::Unsettled(what) => write!(f, "the healed world does not settle: {what}"),
             Self::SessionRefused(session) => write!(f, "{session} was ended for no reason"),
-            Self::SessionLostAtRest(who) => write!(f, "the healed world lost a session: {who}"),
-            Self::AcknowledgedAgain(what) => write!(f, "sent again although acknowledged: {what}"),
-            Self::LeftOver(what) => write!(f, "the gateway has something left over: {what}"),
+            Self::SessionLostWhileIdle(who) => write!(f, "the healed world lost a session: {who}"),
+            Self::RedeliveredAfterAck(what) => write!(f, "sent again although acknowledged: {what}"),
+            Self::Leak(what) => write!(f, "the gateway has something left over: {what}"),
             Self::Panicked(what) => write!(f, "panicked: {what}"),
             Self::Unreadable(what) => write!(f, "a record can't be read back: {what}"),
             Self::Unrestorable(what) => write!(f, "a hub can't be restored: {what}"),
@@ -151,7 +151,7 @@ pub struct Outcome {
 
 /// Runs one world. A panic in it is a failure like others.
 pub fn run(seed: u64, trace: Trace) -> Outcome {
-    catch_unwind(AssertUnwindSafe(|| run_to_the_end(seed, trace))).unwrap_or_else(|panic| {
+    catch_unwind(AssertUnwindSafe(|| run_to_completion(seed, trace))).unwrap_or_else(|panic| {
         let text = panic.downcast_ref::<String>().cloned();
         let text = text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned()));
         Outcome {
@@ -164,7 +164,7 @@ pub fn run(seed: u64, trace: Trace) -> Outcome {
     })
 }
 
-fn run_to_the_end(seed: u64, trace: Trace) -> Outcome {
+fn run_to_completion(seed: u64, trace: Trace) -> Outcome {
     let mut world = World::new(seed, trace);
     world.run();
     let verdict = check(world.recorder.history());
@@ -175,7 +175,7 @@ fn run_to_the_end(seed: u64, trace: Trace) -> Outcome {
 }
 
 /// The command that repeats a world.
-pub fn repeat_command(seed: u64) -> String {
+pub fn reproduce_command(seed: u64) -> String {
     format!("cargo run --release -p oncewire-simulation -- --seed {seed}")
 }
 
@@ -184,16 +184,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_makes_the_same_world_twice() {
+    fn the_same_seed_gives_the_same_trace() {
         for seed in (0..12).chain(CLUSTER_SEEDS_FROM..CLUSTER_SEEDS_FROM + 6) {
             let [first, second] = [(); 2].map(|()| run(seed, Trace::default()));
-            assert_eq!(first.trace_hash, second.trace_hash, "{}", repeat_command(seed));
+            assert_eq!(first.trace_hash, second.trace_hash, "{}", reproduce_command(seed));
             assert_eq!(first.coverage, second.coverage);
         }
     }
 
     #[test]
-    fn seeds_make_different_worlds() {
+    fn different_seeds_give_different_traces() {
         assert_ne!(run(1, Trace::default()).trace_hash, run(2, Trace::default()).trace_hash);
     }
 }

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use oncewire_protocol::driver::Appending;
-use oncewire_protocol::log::{Body, Certainty, CheckpointChange, Offset, Record, RecordError};
+use oncewire_protocol::driver::AppendHandle;
+use oncewire_protocol::log::{Body, CheckpointChange, FailureCertainty, Offset, Record, RecordError};
 use oncewire_protocol::wire::ConnectionId;
 
 /// Who asked for an append.
@@ -15,12 +15,12 @@ pub enum Appender {
     /// The process itself, for its `Booted` record.
     Boot,
     /// A shard.
-    Shard(usize, Appending),
+    Shard(usize, AppendHandle),
 }
 
 /// What becomes of an append.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Fate {
+pub enum AppendOutcome {
     /// All of it lands.
     Lands,
     /// It fails for certain.
@@ -31,13 +31,13 @@ pub enum Fate {
     Late(usize, u64),
 }
 
-impl Fate {
+impl AppendOutcome {
     /// What the appender is told, if it failed.
-    pub fn failure(self) -> Option<Certainty> {
+    pub fn failure(self) -> Option<FailureCertainty> {
         match self {
             Self::Lands => None,
-            Self::Refused => Some(Certainty::Definite),
-            Self::InDoubt(_) | Self::Late(..) => Some(Certainty::Indefinite),
+            Self::Refused => Some(FailureCertainty::Definite),
+            Self::InDoubt(_) | Self::Late(..) => Some(FailureCertainty::Indefinite),
         }
     }
 }
@@ -46,15 +46,15 @@ impl Fate {
 #[derive(Debug)]
 pub struct Append {
     /// Who asked.
-    pub by: Appender,
+    pub appender: Appender,
     /// What for.
     pub records: Vec<Arc<Record>>,
     /// What becomes of it.
-    pub fate: Fate,
+    pub outcome: AppendOutcome,
 }
 
 #[derive(Debug)]
-struct Stored {
+struct StoredRecord {
     offset: Offset,
     record: Arc<Record>,
     bytes: Bytes,
@@ -67,13 +67,13 @@ pub struct Log {
     pub epoch: u64,
     /// A sync is under way.
     pub is_syncing: bool,
-    stored: Vec<Stored>,
+    stored: Vec<StoredRecord>,
     /// Records before this index are trimmed: nobody may read them, but a backup may still have them.
-    first: usize,
+    first_index: usize,
     checkpoints: Checkpoints,
     /// What there was before each change of checkpoints: the durable records, the first of them, the checkpoints.
     backups: Vec<(usize, usize, Checkpoints)>,
-    durable: usize,
+    durable_count: usize,
     next_offset: u64,
     keys: BTreeSet<(u128, u16, u64)>,
 }
@@ -87,14 +87,14 @@ impl Log {
     pub fn land(&mut self, record: &Arc<Record>, gap: u64) -> bool {
         let offset = Offset(self.next_offset + gap);
         self.next_offset = offset.0 + 1;
-        self.stored.push(Stored { offset, record: Arc::clone(record), bytes: record.encode() });
-        let key = record.key.boot;
+        self.stored.push(StoredRecord { offset, record: Arc::clone(record), bytes: record.encode() });
+        let key = record.key.append;
         !self.keys.insert((key.boot.0, key.shard, key.counter))
     }
 
     /// Whether a record proposed later by the same shard in the same boot is in the log.
-    pub fn has_later(&self, record: &Record) -> bool {
-        let key = record.key.boot;
+    pub fn has_later_record(&self, record: &Record) -> bool {
+        let key = record.key.append;
         let later = (key.boot.0, key.shard, key.counter + 1)..=(key.boot.0, key.shard, u64::MAX);
         self.keys.range(later).next().is_some()
     }
@@ -102,27 +102,27 @@ impl Log {
     /// Makes everything durable that has landed.
     pub fn sync(&mut self) {
         self.is_syncing = false;
-        self.durable = self.stored.len();
+        self.durable_count = self.stored.len();
     }
 
     /// Whether something has landed that is not durable.
     pub fn needs_sync(&self) -> bool {
-        self.durable < self.stored.len()
+        self.durable_count < self.stored.len()
     }
 
     /// How many records are durable.
-    pub fn durable(&self) -> usize {
-        self.durable
+    pub fn durable_count(&self) -> usize {
+        self.durable_count
     }
 
     /// How many records have landed.
-    pub fn landed(&self) -> usize {
+    pub fn landed_count(&self) -> usize {
         self.stored.len()
     }
 
     /// The index of the first record that is not trimmed.
-    pub fn first(&self) -> usize {
-        self.first
+    pub fn first_index(&self) -> usize {
+        self.first_index
     }
 
     /// All records that have landed are before it.
@@ -131,7 +131,7 @@ impl Log {
     }
 
     /// The index of the first record behind an offset.
-    pub fn index_behind(&self, offset: Offset) -> usize {
+    pub fn index_after(&self, offset: Offset) -> usize {
         self.stored.partition_point(|stored| stored.offset <= offset)
     }
 
@@ -141,23 +141,23 @@ impl Log {
     }
 
     /// The record at an offset, if it is not trimmed.
-    pub fn at(&self, offset: Offset) -> Option<&Record> {
+    pub fn record_at(&self, offset: Offset) -> Option<&Record> {
         let at = self.stored.binary_search_by_key(&offset, |stored| stored.offset).ok()?;
-        (at >= self.first).then(|| &*self.stored[at].record)
+        (at >= self.first_index).then(|| &*self.stored[at].record)
     }
 
     /// Forgets the records before an offset.
     pub fn trim(&mut self, before: Offset) {
         let at = self.stored.partition_point(|stored| stored.offset < before);
-        self.first = self.first.max(at);
+        self.first_index = self.first_index.max(at);
     }
 
     /// Stores checkpoints and deletes others.
     pub fn change_checkpoints(&mut self, term: Offset, changes: Vec<CheckpointChange>) {
-        self.backups.push((self.durable, self.first, self.checkpoints.clone()));
+        self.backups.push((self.durable_count, self.first_index, self.checkpoints.clone()));
         for change in changes {
             match change {
-                CheckpointChange::Save { key, covers, bytes } => {
+                CheckpointChange::Save { key, covered_offset: covers, bytes } => {
                     self.checkpoints.insert((term, key.to_string()), (covers, bytes));
                 }
                 CheckpointChange::Delete { key } => {
@@ -168,7 +168,7 @@ impl Log {
     }
 
     /// Deletes the checkpoints of earlier leaders.
-    pub fn forget_sets_before(&mut self, term: Offset) {
+    pub fn remove_sets_before(&mut self, term: Offset) {
         self.checkpoints.retain(|(of, _), _| *of >= term);
     }
 
@@ -185,7 +185,7 @@ impl Log {
     }
 
     /// The sessions that it tells of, also where it is trimmed.
-    pub fn opened(&self) -> impl Iterator<Item = &ConnectionId> {
+    pub fn opened_sessions(&self) -> impl Iterator<Item = &ConnectionId> {
         self.stored.iter().filter_map(|stored| match &stored.record.body {
             Body::Opened(opened) => Some(&opened.identity.connection_id),
             _ => None,
@@ -193,26 +193,26 @@ impl Log {
     }
 
     /// Whether it says, up to an offset, that the application was told of a session's end.
-    pub fn has_told(&self, connection_id: &ConnectionId, up_to: Offset) -> bool {
+    pub fn has_notified(&self, connection_id: &ConnectionId, up_to: Offset) -> bool {
         let mut stored = self.stored.iter().take_while(|stored| stored.offset <= up_to);
         stored.any(|stored| match &stored.record.body {
-            Body::Told { connection_ids } => connection_ids.contains(connection_id),
+            Body::Notified { connection_ids } => connection_ids.contains(connection_id),
             _ => false,
         })
     }
 
-    /// The process is gone. The first `kept` records are left.
-    pub fn crash(&mut self, kept: usize) {
+    /// The process is gone. The first `kept_records` records are left.
+    pub fn crash(&mut self, kept_records: usize) {
         self.is_syncing = false;
-        self.stored.truncate(kept);
+        self.stored.truncate(kept_records);
         // Only a backup is older than what is durable, and it has the checkpoints of its time.
-        while self.durable > kept
+        while self.durable_count > kept_records
             && let Some((durable, first, checkpoints)) = self.backups.pop()
         {
-            (self.durable, self.first, self.checkpoints) = (durable, first, checkpoints);
+            (self.durable_count, self.first_index, self.checkpoints) = (durable, first, checkpoints);
         }
-        self.durable = self.stored.len();
-        let keys = self.stored.iter().map(|stored| stored.record.key.boot);
+        self.durable_count = self.stored.len();
+        let keys = self.stored.iter().map(|stored| stored.record.key.append);
         self.keys = keys.map(|key| (key.boot.0, key.shard, key.counter)).collect();
     }
 

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 use clap::Parser;
-use oncewire_simulation::{CLUSTER_SEEDS_FROM, Coverage, Trace, repeat_command, run};
+use oncewire_simulation::{CLUSTER_SEEDS_FROM, Coverage, Trace, reproduce_command, run};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -34,13 +34,13 @@ struct Arguments {
 fn main() -> anyhow::Result<ExitCode> {
     let arguments = Arguments::parse();
     match arguments.seed {
-        Some(seed) => one(seed),
-        None => many(&arguments),
+        Some(seed) => run_one(seed),
+        None => run_many(&arguments),
     }
 }
 
-fn one(seed: u64) -> anyhow::Result<ExitCode> {
-    let outcome = run(seed, Trace::readable(Box::new(BufWriter::new(std::io::stdout()))));
+fn run_one(seed: u64) -> anyhow::Result<ExitCode> {
+    let outcome = run(seed, Trace::with_output(Box::new(BufWriter::new(std::io::stdout()))));
     let mut out = std::io::stdout();
     writeln!(out, "seed {seed}: trace {:016x}", outcome.trace_hash)?;
     if let Some(failure) = &outcome.failure {
@@ -49,7 +49,7 @@ fn one(seed: u64) -> anyhow::Result<ExitCode> {
     Ok(exit_code(outcome.failure.is_none()))
 }
 
-fn many(arguments: &Arguments) -> anyhow::Result<ExitCode> {
+fn run_many(arguments: &Arguments) -> anyhow::Result<ExitCode> {
     let from = arguments.from.saturating_add(if arguments.cluster { CLUSTER_SEEDS_FROM } else { 0 });
     let next = AtomicU64::new(from);
     let end = from.saturating_add(arguments.seeds);
@@ -80,7 +80,7 @@ fn many(arguments: &Arguments) -> anyhow::Result<ExitCode> {
     let mut out = std::io::stdout();
     writeln!(out, "{coverage}")?;
     for (seed, failure) in &failures {
-        writeln!(out, "seed {seed}: {failure}\nrepeat: {}\n", repeat_command(*seed))?;
+        writeln!(out, "seed {seed}: {failure}\nrepeat: {}\n", reproduce_command(*seed))?;
     }
     if failures.is_empty() {
         writeln!(out, "{} worlds passed", arguments.seeds)?;
@@ -88,6 +88,6 @@ fn many(arguments: &Arguments) -> anyhow::Result<ExitCode> {
     Ok(exit_code(failures.is_empty()))
 }
 
-fn exit_code(is_passed: bool) -> ExitCode {
-    if is_passed { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+fn exit_code(has_passed: bool) -> ExitCode {
+    if has_passed { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use oncewire_checker::{ClosedBy, Event as Seen};
 use oncewire_protocol::wire::{
     AckId, CloseCode, Downstream, Encoding, ErrorName, EventName, FrameKind, GroupName, Metadata, Opcode,
-    Received, ReconnectionToken, SequenceId, Subprotocol, Upstream, decode_downstream, encode_upstream,
+    ReconnectionToken, SequenceId, ServerMessage, Subprotocol, Upstream, decode_downstream, encode_upstream,
 };
 use oncewire_recorder::{acked, closed, dropped, message, opened, resumed};
 
@@ -20,10 +20,10 @@ use crate::pipe::{RawFrame, frame_bytes};
 use crate::world::{Event, World};
 
 /// Requests that it remembers, to send them again.
-const REMEMBERED_MAX: usize = 30;
+const SENT_REQUESTS_MAX: usize = 30;
 
 /// See the module.
-pub struct Malicious {
+pub struct MaliciousClient {
     index: usize,
     hub: usize,
     /// The group of its access token.
@@ -35,19 +35,19 @@ pub struct Malicious {
     conn: Option<u64>,
     is_open: bool,
     /// The attempt only tests whether a session that is over stays over.
-    is_test: bool,
+    is_probe: bool,
     /// The socket that the newest one took the session from.
-    stale: Option<u64>,
+    stale_conn: Option<u64>,
     /// Whether that socket belongs to a session that it has given up since.
-    is_stale_given_up: bool,
-    largest: SequenceId,
+    is_stale_abandoned: bool,
+    largest_sequence_id: SequenceId,
     next_ack_id: AckId,
-    asked: Vec<Upstream>,
+    sent_requests: Vec<Upstream>,
     /// Sessions that are over.
-    over: Vec<(String, ReconnectionToken)>,
+    ended_sessions: Vec<(String, ReconnectionToken)>,
 }
 
-impl Malicious {
+impl MaliciousClient {
     /// A client that has not started.
     pub fn new(index: usize, hub: usize, group: GroupName) -> Self {
         Self {
@@ -58,22 +58,22 @@ impl Malicious {
             token: None,
             conn: None,
             is_open: false,
-            is_test: false,
-            stale: None,
-            is_stale_given_up: false,
-            largest: 0,
+            is_probe: false,
+            stale_conn: None,
+            is_stale_abandoned: false,
+            largest_sequence_id: 0,
             next_ack_id: 0,
-            asked: Vec::new(),
-            over: Vec::new(),
+            sent_requests: Vec::new(),
+            ended_sessions: Vec::new(),
         }
     }
 
-    pub fn opened(&mut self, world: &mut World, conn: u64) {
+    pub fn on_opened(&mut self, world: &mut World, conn: u64) {
         if self.conn != Some(conn) {
             return;
         }
         self.is_open = true;
-        if self.is_test {
+        if self.is_probe {
             return;
         }
         let event = match &self.session {
@@ -89,8 +89,8 @@ impl Malicious {
                 );
                 self.session = Some(session);
                 self.token = None;
-                self.largest = 0;
-                self.asked.clear();
+                self.largest_sequence_id = 0;
+                self.sent_requests.clear();
                 event
             }
         };
@@ -100,23 +100,23 @@ impl Malicious {
         }
     }
 
-    pub fn failed(&mut self, _world: &mut World, conn: u64) {
+    pub fn on_failed(&mut self, _world: &mut World, conn: u64) {
         if self.conn == Some(conn) {
             self.conn = None;
-            self.is_test = false;
+            self.is_probe = false;
         }
     }
 
-    pub fn ended(&mut self, world: &mut World, conn: u64, code: Option<u16>) {
-        if self.stale == Some(conn) {
-            self.stale = None;
+    pub fn on_ended(&mut self, world: &mut World, conn: u64, code: Option<u16>) {
+        if self.stale_conn == Some(conn) {
+            self.stale_conn = None;
         }
         if self.conn != Some(conn) {
             return;
         }
         self.conn = None;
         self.is_open = false;
-        if std::mem::take(&mut self.is_test) {
+        if std::mem::take(&mut self.is_probe) {
             return;
         }
         let finals = [CloseCode::PolicyViolation, CloseCode::InvalidMessage, CloseCode::WrongFrameType];
@@ -125,42 +125,42 @@ impl Malicious {
             world.record(dropped(session));
         }
         if is_final || self.token.is_none() || world.random.permille(200) {
-            self.give_up(world, code, if is_final { ClosedBy::Server } else { ClosedBy::Client });
+            self.abandon_session(world, code, if is_final { ClosedBy::Server } else { ClosedBy::Client });
         }
     }
 
-    fn give_up(&mut self, world: &mut World, code: Option<u16>, by: ClosedBy) {
+    fn abandon_session(&mut self, world: &mut World, code: Option<u16>, by: ClosedBy) {
         let Some(session) = self.session.take() else { return };
-        self.is_stale_given_up = true;
+        self.is_stale_abandoned = true;
         world.record(closed(&session, code, by));
-        self.over.extend(self.token.take().map(|token| (session, token)));
+        self.ended_sessions.extend(self.token.take().map(|token| (session, token)));
     }
 
     pub fn frame(&mut self, world: &mut World, conn: u64, frame: &RawFrame) {
-        if self.conn != Some(conn) || self.is_test {
+        if self.conn != Some(conn) || self.is_probe {
             return;
         }
         let Some(session) = self.session.clone() else { return };
         match decode_downstream(Encoding::Json, FrameKind::Text, &frame.payload) {
-            Ok(Received::Message { message: body, sequence_id }) => {
+            Ok(ServerMessage::Message { message: body, sequence_id }) => {
                 let id = sequence_id.unwrap_or(0);
-                if id > self.largest {
-                    self.largest = id;
+                if id > self.largest_sequence_id {
+                    self.largest_sequence_id = id;
                     world.record(Seen::Delivered(message(&session, &as_published(body), sequence_id)));
                 }
             }
-            Ok(Received::Control(Downstream::Connected { reconnection_token, .. })) => {
+            Ok(ServerMessage::Control(Downstream::Connected { reconnection_token, .. })) => {
                 self.token = reconnection_token
             }
-            Ok(Received::Control(Downstream::Ack { ack_id, error })) => {
+            Ok(ServerMessage::Control(Downstream::Ack { ack_id, error })) => {
                 match error.as_ref().map(|error| error.name) {
-                    Some(ErrorName::Duplicate) => world.note(Path::Duplicate),
-                    Some(ErrorName::PayloadMismatch) => world.note(Path::Mismatch),
-                    Some(ErrorName::Forbidden) => world.note(Path::Forbidden),
+                    Some(ErrorName::Duplicate) => world.cover(Path::Duplicate),
+                    Some(ErrorName::PayloadMismatch) => world.cover(Path::Mismatch),
+                    Some(ErrorName::Forbidden) => world.cover(Path::Forbidden),
                     _ => {}
                 }
                 // Ack ids of requests that the checker has no word for are above all others.
-                if ack_id < UNRECORDED {
+                if ack_id < UNRECORDED_ACK_IDS_FROM {
                     world.record(acked(&session, ack_id, error.as_ref()));
                 }
             }
@@ -172,44 +172,44 @@ impl Malicious {
     }
 
     pub fn act(&mut self, world: &mut World) {
-        if world.stage != Stage::Storm {
+        if world.stage != Stage::Faulty {
             return self.leave(world);
         }
         world.schedule_in((5, 150), Event::Act { actor: self.index });
         let Some(conn) = self.conn else { return self.connect(world) };
-        if !self.is_open || self.is_test || self.session.is_none() {
+        if !self.is_open || self.is_probe || self.session.is_none() {
             return;
         }
         match world.random.below(100) {
             0..30 => {
-                let request = self.fresh(world);
-                self.ask(world, conn, request);
+                let request = self.new_request(world);
+                self.send_request(world, conn, request);
             }
-            30..45 => self.repeat(world, conn, false),
-            45..58 => self.repeat(world, conn, true),
-            58..66 => self.repeat_at_once(world, conn),
+            30..45 => self.resend(world, conn, false),
+            45..58 => self.resend(world, conn, true),
+            58..66 => self.send_duplicates(world, conn),
             66..76 => self.acknowledge(world, conn),
             76..80 => {
-                world.note(Path::PingFlood);
+                world.cover(Path::PingFlood);
                 for _ in 0..world.random.within((5, 60)) {
                     write(world, conn, &Upstream::Ping);
                 }
             }
             80..86 => self.take_over(world, conn),
             86..91 => self.write_to_stale(world),
-            91..94 => self.ask_for_what_is_not_offered(world, conn),
+            91..94 => self.send_unsupported_request(world, conn),
             94..96 => {
                 let garbage: &[u8] =
                     world.random.pick(&[b"{", b"{\"type\":\"nothing\"}", b"\xff\xfe", b"[]", b""]);
-                world.client_writes(conn, &frame_bytes(Opcode::Text, garbage));
+                world.client_write(conn, &frame_bytes(Opcode::Text, garbage));
             }
-            96..97 => world.client_writes(conn, &frame_bytes(Opcode::Binary, b"{\"type\":\"ping\"}")),
+            96..97 => world.client_write(conn, &frame_bytes(Opcode::Binary, b"{\"type\":\"ping\"}")),
             _ => {
                 let code = world.random.pick(&[Some(1000), Some(1001), Some(4000), None]);
-                world.client_closes(conn, code);
-                self.ended(world, conn, None);
+                world.client_close(conn, code);
+                self.on_ended(world, conn, None);
                 if code == Some(1000) {
-                    self.give_up(world, code, ClosedBy::Client);
+                    self.abandon_session(world, code, ClosedBy::Client);
                 }
             }
         }
@@ -217,28 +217,29 @@ impl Malicious {
 
     /// The storm is over: it goes away, so that the world can settle.
     fn leave(&mut self, world: &mut World) {
-        for conn in [self.conn.take(), self.stale.take()].into_iter().flatten() {
-            world.client_closes(conn, Some(CloseCode::Normal as u16));
+        for conn in [self.conn.take(), self.stale_conn.take()].into_iter().flatten() {
+            world.client_close(conn, Some(CloseCode::Normal as u16));
         }
         if std::mem::take(&mut self.is_open)
             && let Some(session) = &self.session
         {
             world.record(dropped(session));
         }
-        self.give_up(world, Some(CloseCode::Normal as u16), ClosedBy::Client);
+        self.abandon_session(world, Some(CloseCode::Normal as u16), ClosedBy::Client);
     }
 
     fn connect(&mut self, world: &mut World) {
         let upgrade = match (&self.session, &self.token) {
             (Some(session), Some(token)) => resume(session.clone(), token.clone()),
-            _ if !self.over.is_empty() && world.random.permille(300) => {
-                self.is_test = true;
-                let (connection_id, token) = self.over[world.random.index(self.over.len())].clone();
+            _ if !self.ended_sessions.is_empty() && world.random.permille(300) => {
+                self.is_probe = true;
+                let (connection_id, token) =
+                    self.ended_sessions[world.random.index(self.ended_sessions.len())].clone();
                 resume(connection_id, token)
             }
             _ if world.random.permille(150) => {
-                self.is_test = true;
-                self.steal(world)
+                self.is_probe = true;
+                self.forged_resume(world)
             }
             _ => {
                 let roles =
@@ -256,18 +257,20 @@ impl Malicious {
     }
 
     /// Somebody else's session, with the wrong proof.
-    fn steal(&self, world: &mut World) -> Upgrade {
-        let known = &world.hubs[self.hub].known;
+    fn forged_resume(&self, world: &mut World) -> Upgrade {
+        let known = &world.hubs[self.hub].opened_sessions;
         let victim = match known.len() {
             0 => "nobody".to_owned(),
             len => known[world.random.index(len)].to_string(),
         };
-        let token =
-            self.over.first().map_or(ReconnectionToken("nothing".to_owned()), |(_, token)| token.clone());
+        let token = self
+            .ended_sessions
+            .first()
+            .map_or(ReconnectionToken("nothing".to_owned()), |(_, token)| token.clone());
         resume(victim, token)
     }
 
-    fn fresh(&mut self, world: &mut World) -> Upstream {
+    fn new_request(&mut self, world: &mut World) -> Upstream {
         let ack_id = Some(self.next_ack_id);
         self.next_ack_id += world.random.within((1, 3));
         match world.random.below(6) {
@@ -291,54 +294,59 @@ impl Malicious {
         }
     }
 
-    fn ask(&mut self, world: &mut World, conn: u64, request: Upstream) {
+    fn send_request(&mut self, world: &mut World, conn: u64, request: Upstream) {
         let Some(session) = &self.session else { return };
         if let Some(event) = world.recorder.request(world.checker_us(), session, &request) {
             world.record(event);
         }
         write(world, conn, &request);
-        if self.asked.len() == REMEMBERED_MAX {
-            self.asked.remove(0);
+        if self.sent_requests.len() == SENT_REQUESTS_MAX {
+            self.sent_requests.remove(0);
         }
-        self.asked.push(request);
+        self.sent_requests.push(request);
     }
 
     /// An old request once more, or another one under its ack id.
-    fn repeat(&mut self, world: &mut World, conn: u64, is_changed: bool) {
-        if self.asked.is_empty() {
+    fn resend(&mut self, world: &mut World, conn: u64, is_changed: bool) {
+        if self.sent_requests.is_empty() {
             return;
         }
-        let old = self.asked[world.random.index(self.asked.len())].clone();
+        let old = self.sent_requests[world.random.index(self.sent_requests.len())].clone();
         let request = match is_changed {
             true if world.random.permille(200) => event(world, old.ack_id()),
             true => self.publish(world, old.ack_id()),
             false => old,
         };
-        self.ask(world, conn, request);
+        self.send_request(world, conn, request);
     }
 
     /// The same request several times in one write, perhaps with another under the same ack id among them.
-    fn repeat_at_once(&mut self, world: &mut World, conn: u64) {
-        let request = self.fresh(world);
-        self.ask(world, conn, request.clone());
+    fn send_duplicates(&mut self, world: &mut World, conn: u64) {
+        let request = self.new_request(world);
+        self.send_request(world, conn, request.clone());
         if world.random.permille(300) {
             let other = self.publish(world, request.ack_id());
-            self.ask(world, conn, other);
+            self.send_request(world, conn, other);
         }
-        self.ask(world, conn, request);
+        self.send_request(world, conn, request);
     }
 
     fn acknowledge(&mut self, world: &mut World, conn: u64) {
         let sequence_id = match world.random.below(6) {
             0 => {
-                world.note(Path::FutureAck);
-                world.random.pick(&[self.largest + 1, self.largest + 500, u64::MAX, 1 << 53])
+                world.cover(Path::FutureAck);
+                world.random.pick(&[
+                    self.largest_sequence_id + 1,
+                    self.largest_sequence_id + 500,
+                    u64::MAX,
+                    1 << 53,
+                ])
             }
             1 => {
-                world.note(Path::OldAck);
-                world.random.below(self.largest + 1)
+                world.cover(Path::OldAck);
+                world.random.below(self.largest_sequence_id + 1)
             }
-            _ => self.largest,
+            _ => self.largest_sequence_id,
         };
         let ack = Upstream::SequenceAck { sequence_id };
         if let Some(session) = &self.session
@@ -352,9 +360,9 @@ impl Malicious {
     /// Resumes its own session over a second socket and keeps the first one.
     fn take_over(&mut self, world: &mut World, conn: u64) {
         let (Some(session), Some(token)) = (self.session.clone(), self.token.clone()) else { return };
-        self.is_stale_given_up = false;
-        if let Some(stale) = self.stale.replace(conn) {
-            world.client_closes(stale, None);
+        self.is_stale_abandoned = false;
+        if let Some(stale) = self.stale_conn.replace(conn) {
+            world.client_close(stale, None);
         }
         world.record(dropped(&session));
         self.is_open = false;
@@ -365,25 +373,27 @@ impl Malicious {
     /// and whatever comes of it is a message that nobody published.
     fn write_to_stale(&mut self, world: &mut World) {
         let node_of = |conn: Option<u64>| Some(world.conns.get(&conn?)?.at.node);
-        if world.weather.is_cluster && (self.is_stale_given_up || node_of(self.stale) != node_of(self.conn)) {
+        if world.profile.is_cluster
+            && (self.is_stale_abandoned || node_of(self.stale_conn) != node_of(self.conn))
+        {
             // A gateway speaks for the session until it has read of the new socket. Only a newer socket of the same session
             // at the same gateway shows that it has.
             return;
         }
-        let Some(stale) = self.stale else { return };
-        world.note(Path::StaleWrite);
+        let Some(stale) = self.stale_conn else { return };
+        world.cover(Path::StaleWrite);
         match world.random.below(5) {
-            0 => write(world, stale, &Upstream::SequenceAck { sequence_id: self.largest }),
+            0 => write(world, stale, &Upstream::SequenceAck { sequence_id: self.largest_sequence_id }),
             1 => {
-                world.client_closes(stale, Some(CloseCode::Normal as u16));
-                self.stale = None;
+                world.client_close(stale, Some(CloseCode::Normal as u16));
+                self.stale_conn = None;
             }
             2 => {
-                let request = event(world, Some(UNRECORDED + 4));
+                let request = event(world, Some(UNRECORDED_ACK_IDS_FROM + 4));
                 write(world, stale, &request);
             }
             _ => {
-                let ack_id = world.random.permille(500).then_some(UNRECORDED + 1);
+                let ack_id = world.random.permille(500).then_some(UNRECORDED_ACK_IDS_FROM + 1);
                 let mut request = self.publish(world, ack_id);
                 if let Upstream::SendToGroup { group, .. } = &mut request {
                     *group = self.group.clone();
@@ -393,7 +403,7 @@ impl Malicious {
         }
     }
 
-    fn ask_for_what_is_not_offered(&mut self, world: &mut World, conn: u64) {
+    fn send_unsupported_request(&mut self, world: &mut World, conn: u64) {
         let Ok(event) = EventName::new("anything") else { return };
         let payload = payload(&mut world.random, "none", 5);
         let request = match world.random.below(2) {
@@ -406,14 +416,16 @@ impl Malicious {
                     metadata: Metadata::default(),
                 }
             }
-            _ => Upstream::GroupState { group: self.group.clone(), ack_id: Some(UNRECORDED + 3) },
+            _ => {
+                Upstream::GroupState { group: self.group.clone(), ack_id: Some(UNRECORDED_ACK_IDS_FROM + 3) }
+            }
         };
         write(world, conn, &request);
     }
 }
 
 /// Ack ids from here on are not in the history.
-const UNRECORDED: AckId = 1 << 60;
+const UNRECORDED_ACK_IDS_FROM: AckId = 1 << 60;
 
 fn resume(connection_id: String, token: ReconnectionToken) -> Upgrade {
     Upgrade::Resume { connection_id, token, subprotocol: Subprotocol::JsonReliable }
@@ -421,5 +433,5 @@ fn resume(connection_id: String, token: ReconnectionToken) -> Upgrade {
 
 fn write(world: &mut World, conn: u64, message: &Upstream) {
     let data: Bytes = encode_upstream(Encoding::Json, message);
-    world.client_writes(conn, &frame_bytes(Opcode::Text, &data));
+    world.client_write(conn, &frame_bytes(Opcode::Text, &data));
 }

@@ -6,7 +6,7 @@ use oncewire_protocol::wire::{GroupName, Opcode, ReconnectionToken, Subprotocol}
 
 use crate::coverage::Path;
 use crate::edge::GatewayEnd;
-use crate::node::At;
+use crate::node::HubLocation;
 use crate::pipe::{Pipe, RawFrame, close_code, close_frame, take_frame};
 use crate::world::{Event, World};
 
@@ -37,7 +37,7 @@ pub enum Upgrade {
 
 /// How the HTTP exchange ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Answer {
+pub enum UpgradeResponse {
     /// 101: the socket is open.
     Switched,
     /// No gateway, or a status that is no 101.
@@ -52,7 +52,7 @@ pub enum ClientEnd {
     /// Has an open socket.
     Open,
     /// Has gone away.
-    Gone,
+    Closed,
 }
 
 /// A socket, from the upgrade request on.
@@ -60,16 +60,16 @@ pub struct Conn {
     /// Whose it is; nobody's when the network made a second copy of an upgrade.
     pub actor: Option<usize>,
     /// The hub that it is for, at the gateway that the balancer has picked.
-    pub at: At,
+    pub at: HubLocation,
     /// What was asked for.
     pub upgrade: Upgrade,
     /// When the client made it, by the world's clock.
-    pub made_us: u64,
+    pub created_us: u64,
     pub(crate) client: ClientEnd,
     pub(crate) gateway: GatewayEnd,
     pub(crate) up: Pipe,
     pub(crate) down: Pipe,
-    is_answer_lost: bool,
+    is_response_lost: bool,
     /// What the client has written and the pipe has not taken.
     backlog: BytesMut,
     is_client_closing: bool,
@@ -79,18 +79,18 @@ pub struct Conn {
 
 impl Conn {
     /// Whether both ends have gone.
-    fn is_over(&self) -> bool {
-        self.client == ClientEnd::Gone && matches!(self.gateway, GatewayEnd::Gone)
+    fn is_closed(&self) -> bool {
+        self.client == ClientEnd::Closed && matches!(self.gateway, GatewayEnd::Closed)
     }
 
     /// Whether it works and nothing is under way on it.
-    pub fn is_quiet(&self) -> bool {
+    pub fn is_idle(&self) -> bool {
         let is_dead = self.up.is_dead() || self.down.is_dead();
         (self.client != ClientEnd::Open || !is_dead)
             && self.up.is_empty()
             && self.down.is_empty()
             && self.backlog.is_empty()
-            && self.gateway.is_quiet()
+            && self.gateway.is_idle()
     }
 }
 
@@ -99,14 +99,14 @@ impl World {
     pub(crate) fn connect(&mut self, actor: usize, hub: usize, upgrade: Upgrade) -> u64 {
         let conn = self.add_conn(Some(actor), hub, upgrade);
         let draw = self.random.below(1000);
-        if draw >= self.weather.answer_lost / 2 {
-            self.schedule_in(self.weather.latency_ms, Event::Upgrade { conn });
+        if draw >= self.profile.response_lost / 2 {
+            self.schedule_in(self.profile.latency_ms, Event::Upgrade { conn });
         } else {
             // The request is lost as well, or comes much later.
             self.schedule_in((1_000, 9_000), Event::Upgrade { conn });
         }
-        if (self.weather.answer_lost / 2..self.weather.answer_lost).contains(&draw) {
-            self.conns.entry(conn).and_modify(|state| state.is_answer_lost = true);
+        if (self.profile.response_lost / 2..self.profile.response_lost).contains(&draw) {
+            self.conns.entry(conn).and_modify(|state| state.is_response_lost = true);
         }
         conn
     }
@@ -114,20 +114,20 @@ impl World {
     fn add_conn(&mut self, actor: Option<usize>, hub: usize, upgrade: Upgrade) -> u64 {
         self.next_conn += 1;
         let conn = self.next_conn;
-        let at = At { node: self.any_node(), hub };
+        let at = HubLocation { node: self.random_node(), hub };
         self.trace
             .line(self.now_us, || format!("socket {conn} of {actor:?} for {at}: {}", describe(&upgrade)));
-        let pipe = |world: &mut Self| Pipe::new(world.random.within(world.weather.pipe_bytes) as usize);
+        let pipe = |world: &mut Self| Pipe::new(world.random.within(world.profile.pipe_bytes) as usize);
         let state = Conn {
             actor,
             at,
             upgrade,
-            made_us: self.now_us,
+            created_us: self.now_us,
             client: ClientEnd::Waiting,
-            gateway: GatewayEnd::Away,
+            gateway: GatewayEnd::AwaitingUpgrade,
             up: pipe(self),
             down: pipe(self),
-            is_answer_lost: false,
+            is_response_lost: false,
             backlog: BytesMut::new(),
             is_client_closing: false,
             partial: BytesMut::new(),
@@ -137,53 +137,53 @@ impl World {
     }
 
     /// The network repeats the upgrade of a session with nobody behind the new socket.
-    pub(crate) fn repeat_upgrade(&mut self, hub: usize, upgrade: Upgrade) {
+    pub(crate) fn duplicate_upgrade(&mut self, hub: usize, upgrade: Upgrade) {
         let conn = self.add_conn(None, hub, upgrade);
         if let Some(state) = self.conns.get_mut(&conn) {
-            state.client = ClientEnd::Gone;
+            state.client = ClientEnd::Closed;
             state.down.cut(0);
             state.up.cut(0);
         }
-        self.schedule_in(self.weather.latency_ms, Event::Upgrade { conn });
-        self.schedule_in((500, 15_000), Event::GatewayNotices { conn });
+        self.schedule_in(self.profile.latency_ms, Event::Upgrade { conn });
+        self.schedule_in((500, 15_000), Event::GatewayDetectsLoss { conn });
     }
 
     /// The gateway answers an upgrade.
-    pub(crate) fn answer(&mut self, conn: u64, answer: Answer) {
-        let is_lost = self.conns.get(&conn).is_none_or(|state| state.is_answer_lost);
+    pub(crate) fn reply(&mut self, conn: u64, reply: UpgradeResponse) {
+        let is_lost = self.conns.get(&conn).is_none_or(|state| state.is_response_lost);
         if is_lost {
-            self.note(Path::AnswerLost);
+            self.cover(Path::ResponseLost);
             self.sever(conn, 0, 0);
-            self.schedule_in((100, 15_000), Event::GatewayNotices { conn });
+            self.schedule_in((100, 15_000), Event::GatewayDetectsLoss { conn });
             return;
         }
         let delay_us =
-            self.random.within((self.weather.latency_ms.0 * 1000, self.weather.latency_ms.1 * 1000));
+            self.random.within((self.profile.latency_ms.0 * 1000, self.profile.latency_ms.1 * 1000));
         let at_us = self.now_us + delay_us;
         if let Some(state) = self.conns.get_mut(&conn) {
             state.down.stalled_until = state.down.stalled_until.max(at_us + 1);
         }
-        self.schedule_at(at_us, Event::Answer { conn, answer });
+        self.schedule_at(at_us, Event::UpgradeResponse { conn, response: reply });
     }
 
-    pub(crate) fn answered(&mut self, conn: u64, answer: Answer) {
+    pub(crate) fn on_upgrade_response(&mut self, conn: u64, response: UpgradeResponse) {
         let waiting = self.conns.get_mut(&conn).filter(|state| state.client == ClientEnd::Waiting);
         let Some(state) = waiting else { return self.reap(conn) };
         let actor = state.actor;
-        state.client = match answer {
-            Answer::Switched => ClientEnd::Open,
-            Answer::Failed => ClientEnd::Gone,
+        state.client = match response {
+            UpgradeResponse::Switched => ClientEnd::Open,
+            UpgradeResponse::Failed => ClientEnd::Closed,
         };
         let Some(actor) = actor else { return };
-        self.with_actor(actor, |actor, world| match answer {
-            Answer::Switched => actor.opened(world, conn),
-            Answer::Failed => actor.failed(world, conn),
+        self.with_actor(actor, |actor, world| match response {
+            UpgradeResponse::Switched => actor.on_opened(world, conn),
+            UpgradeResponse::Failed => actor.on_failed(world, conn),
         });
         self.reap(conn);
     }
 
     /// A client writes.
-    pub(crate) fn client_writes(&mut self, conn: u64, frame: &[u8]) {
+    pub(crate) fn client_write(&mut self, conn: u64, frame: &[u8]) {
         self.trace.bytes(frame);
         if let Some(state) = self.conns.get_mut(&conn)
             && state.client == ClientEnd::Open
@@ -194,23 +194,23 @@ impl World {
     }
 
     /// A client closes its socket, or gives up its attempt. It hears no more of it.
-    pub(crate) fn client_closes(&mut self, conn: u64, code: Option<u16>) {
+    pub(crate) fn client_close(&mut self, conn: u64, code: Option<u16>) {
         let Some(state) = self.conns.get_mut(&conn) else { return };
         if state.client == ClientEnd::Open {
             state.backlog.extend_from_slice(&close_frame(code));
         }
-        self.client_leaves(conn);
+        self.close_client_end(conn);
     }
 
     /// The client's end is gone; what it has written may still arrive.
-    fn client_leaves(&mut self, conn: u64) {
+    fn close_client_end(&mut self, conn: u64) {
         let Some(state) = self.conns.get_mut(&conn) else { return };
-        state.client = ClientEnd::Gone;
+        state.client = ClientEnd::Closed;
         state.is_client_closing = true;
         state.down.cut(0);
         self.flush(conn);
         // A gateway that has stopped reading learns it when it writes.
-        self.schedule_in((3_000, 25_000), Event::GatewayNotices { conn });
+        self.schedule_in((3_000, 25_000), Event::GatewayDetectsLoss { conn });
         self.reap(conn);
     }
 
@@ -225,7 +225,7 @@ impl World {
     }
 
     /// The gateway's writer writes; tells how much the pipe took.
-    pub(crate) fn gateway_writes(&mut self, conn: u64, data: &[u8]) -> usize {
+    pub(crate) fn gateway_write(&mut self, conn: u64, data: &[u8]) -> usize {
         let Some(state) = self.conns.get_mut(&conn) else { return 0 };
         let written = state.down.write(data);
         self.pump(conn, false);
@@ -233,44 +233,44 @@ impl World {
     }
 
     /// Lets what has been written arrive some time.
-    pub(crate) fn pump(&mut self, conn: u64, is_up: bool) {
+    pub(crate) fn pump(&mut self, conn: u64, is_upstream: bool) {
         let Some(state) = self.conns.get_mut(&conn) else { return };
-        let pipe = if is_up { &mut state.up } else { &mut state.down };
-        if !pipe.has_something_to_bring() || pipe.is_arriving {
+        let pipe = if is_upstream { &mut state.up } else { &mut state.down };
+        if !pipe.has_pending_arrival() || pipe.is_arrival_scheduled {
             return;
         }
-        pipe.is_arriving = true;
+        pipe.is_arrival_scheduled = true;
         let stalled_until = pipe.stalled_until;
-        let (low, high) = self.weather.latency_ms;
+        let (low, high) = self.profile.latency_ms;
         let at_us = self.now_us + self.random.within((low * 500, high * 1000));
-        self.schedule_at(at_us.max(stalled_until), Event::Arrive { conn, is_up });
+        self.schedule_at(at_us.max(stalled_until), Event::Arrive { conn, is_upstream });
     }
 
-    pub(crate) fn arrive(&mut self, conn: u64, is_up: bool) {
+    pub(crate) fn arrive(&mut self, conn: u64, is_upstream: bool) {
         let Some(state) = self.conns.get_mut(&conn) else { return };
-        let pipe = if is_up { &mut state.up } else { &mut state.down };
-        pipe.is_arriving = false;
+        let pipe = if is_upstream { &mut state.up } else { &mut state.down };
+        pipe.is_arrival_scheduled = false;
         if pipe.stalled_until <= self.now_us {
             let all = pipe.in_transit();
             let bytes =
                 if self.random.permille(500) { all } else { self.random.below(all as u64 + 1) as usize };
             pipe.arrive(bytes);
         }
-        if is_up {
+        if is_upstream {
             self.schedule_read(conn);
         } else {
-            self.client_reads(conn);
+            self.client_read(conn);
         }
         let is_rest = self.conns.get(&conn).is_some_and(|state| {
-            let pipe = if is_up { &state.up } else { &state.down };
+            let pipe = if is_upstream { &state.up } else { &state.down };
             pipe.in_transit() > 0
         });
         if is_rest {
-            self.pump(conn, is_up);
+            self.pump(conn, is_upstream);
         }
     }
 
-    fn client_reads(&mut self, conn: u64) {
+    fn client_read(&mut self, conn: u64) {
         loop {
             let Some(state) = self.conns.get_mut(&conn).filter(|state| state.client == ClientEnd::Open)
             else {
@@ -281,20 +281,20 @@ impl World {
             let Some(frame) = take_frame(&mut state.partial) else { break };
             let actor = state.actor;
             if frame.opcode == Opcode::Close as u8 {
-                self.client_sees_end(conn, close_code(&frame.payload));
+                self.client_detects_close(conn, close_code(&frame.payload));
                 return;
             }
             if let Some(actor) = actor {
-                self.client_takes(actor, conn, &frame);
+                self.client_receive_frame(actor, conn, &frame);
             }
         }
         self.schedule_blocked_write(conn);
         if self.conns.get(&conn).is_some_and(|state| state.down.is_at_end()) {
-            self.client_sees_end(conn, None);
+            self.client_detects_close(conn, None);
         }
     }
 
-    fn client_takes(&mut self, actor: usize, conn: u64, frame: &RawFrame) {
+    fn client_receive_frame(&mut self, actor: usize, conn: u64, frame: &RawFrame) {
         self.trace.bytes(&frame.payload);
         self.trace
             .line(self.now_us, || format!("{actor} < {conn}: {}", String::from_utf8_lossy(&frame.payload)));
@@ -302,16 +302,16 @@ impl World {
     }
 
     /// The client learns that its socket, or its attempt, is over.
-    pub(crate) fn client_sees_end(&mut self, conn: u64, code: Option<u16>) {
-        let Some(state) = self.conns.get(&conn).filter(|state| state.client != ClientEnd::Gone) else {
+    pub(crate) fn client_detects_close(&mut self, conn: u64, code: Option<u16>) {
+        let Some(state) = self.conns.get(&conn).filter(|state| state.client != ClientEnd::Closed) else {
             return;
         };
         let (actor, was_open) = (state.actor, state.client == ClientEnd::Open);
-        self.client_leaves(conn);
+        self.close_client_end(conn);
         self.trace.line(self.now_us, || format!("{actor:?} sees the end of {conn}: {code:?}"));
         let Some(actor) = actor else { return };
         self.with_actor(actor, |actor, world| {
-            if was_open { actor.ended(world, conn, code) } else { actor.failed(world, conn) }
+            if was_open { actor.on_ended(world, conn, code) } else { actor.on_failed(world, conn) }
         });
     }
 
@@ -327,7 +327,7 @@ impl World {
     pub(crate) fn cut_down(&mut self, conn: u64, bytes: usize) {
         let Some(state) = self.conns.get_mut(&conn) else { return };
         state.down.cut(bytes);
-        self.client_reads(conn);
+        self.client_read(conn);
     }
 
     /// The bytes that the gateway's reader may take have been taken: there is room for more.
@@ -337,7 +337,7 @@ impl World {
 
     /// Forgets a socket that both ends have left.
     pub(crate) fn reap(&mut self, conn: u64) {
-        if self.conns.get(&conn).is_some_and(Conn::is_over) {
+        if self.conns.get(&conn).is_some_and(Conn::is_closed) {
             self.conns.remove(&conn);
         }
     }

@@ -10,7 +10,7 @@ use oncewire_protocol::log::{BootId, Record, Time};
 use oncewire_protocol::session::MemoryBudget;
 use oncewire_protocol::wire::ConnectionId;
 
-use crate::clocks::HubBoot;
+use crate::clocks::HubClock;
 use crate::log::{Append, Log};
 use crate::observer::Observer;
 use crate::process::ShardNode;
@@ -25,14 +25,14 @@ pub struct Hub {
     /// Its log.
     pub log: Log,
     /// Sessions that were opened, for the application's commands.
-    pub known: Vec<ConnectionId>,
+    pub opened_sessions: Vec<ConnectionId>,
     /// In a cluster.
     pub observer: Option<Observer>,
 }
 
 /// One hub at one gateway.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct At {
+pub struct HubLocation {
     /// The gateway.
     pub node: usize,
     /// The hub.
@@ -48,7 +48,7 @@ pub struct Node {
     /// Whether it takes new sockets.
     pub is_accepting: bool,
     /// Since when the process writes its last marks, in milliseconds.
-    pub leaving_since_ms: Option<u64>,
+    pub draining_since_ms: Option<u64>,
     pub budget: Option<Arc<MemoryBudget>>,
     /// The wall clock at the process's start, and when that was.
     pub started: (Time, u64),
@@ -57,9 +57,9 @@ pub struct Node {
     /// Until when nothing happens in it, in microseconds.
     pub frozen_until: u64,
     /// Until when it reads nothing from the logs.
-    pub deaf_until: u64,
+    pub reads_blocked_until: u64,
     /// Until when its appends don't reach the logs.
-    pub mute_until: u64,
+    pub appends_blocked_until: u64,
     pub hubs: [HubNode; HUBS],
 }
 
@@ -69,53 +69,53 @@ pub struct HubNode {
     pub shards: Vec<ShardNode>,
     /// Leads its shards through rounds of checkpoints.
     pub checkpointer: Option<Checkpointer>,
-    pub clock: HubBoot,
+    pub clock: HubClock,
     boot: u128,
     /// The record that begins the boot.
-    pub booted: Option<Arc<Record>>,
+    pub boot_record: Option<Arc<Record>>,
     /// Appends that are under way, oldest first.
-    pub queue: VecDeque<Append>,
+    pub appends: VecDeque<Append>,
     /// When the newest append is done.
     pub last_append_us: u64,
     /// Appends of which some attempt was in doubt.
     pub in_doubt: BTreeSet<(usize, AppendId)>,
 }
 
-impl At {
+impl HubLocation {
     /// All hubs of a gateway.
-    pub fn all_of(node: usize) -> impl Iterator<Item = Self> {
+    pub fn all_on_node(node: usize) -> impl Iterator<Item = Self> {
         (0..HUBS).map(move |hub| Self { node, hub })
     }
 
     /// All hubs of so many gateways.
     pub fn all(nodes: usize) -> impl Iterator<Item = Self> {
-        (0..nodes).flat_map(Self::all_of)
+        (0..nodes).flat_map(Self::all_on_node)
     }
 }
 
-impl fmt::Display for At {
+impl fmt::Display for HubLocation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "n{}/{}", self.node, self.hub)
     }
 }
 
-impl Index<At> for Vec<Node> {
+impl Index<HubLocation> for Vec<Node> {
     type Output = HubNode;
 
-    fn index(&self, at: At) -> &HubNode {
+    fn index(&self, at: HubLocation) -> &HubNode {
         &self[at.node].hubs[at.hub]
     }
 }
 
-impl IndexMut<At> for Vec<Node> {
-    fn index_mut(&mut self, at: At) -> &mut HubNode {
+impl IndexMut<HubLocation> for Vec<Node> {
+    fn index_mut(&mut self, at: HubLocation) -> &mut HubNode {
         &mut self[at.node].hubs[at.hub]
     }
 }
 
 impl HubNode {
     /// A new process begins with nothing but the clock of the last one.
-    pub fn begin(&mut self, boot: BootId) {
+    pub fn start_boot(&mut self, boot: BootId) {
         *self = Self { boot: boot.0, clock: std::mem::take(&mut self.clock), ..Self::default() };
     }
 
@@ -126,7 +126,7 @@ impl HubNode {
 
     /// The shard of a session.
     pub fn shard_of(&self, connection_id: &ConnectionId) -> usize {
-        usize::from(ShardId::of(connection_id, self.shards.len() as u16))
+        usize::from(ShardId::index_for(connection_id, self.shards.len() as u16))
     }
 
     /// The sum of something over its shards.
@@ -140,16 +140,16 @@ impl HubNode {
     }
 
     /// What it still has to do, if anything.
-    pub fn unsettled(&self, log: &Log) -> Option<&'static str> {
-        if !self.queue.is_empty() || log.needs_sync() {
+    pub fn pending_work(&self, log: &Log) -> Option<&'static str> {
+        if !self.appends.is_empty() || log.needs_sync() {
             return Some("appends under way");
         }
         self.shards.iter().find_map(|shard| {
             if !shard.shard().is_live() {
                 Some("a shard is not live")
-            } else if shard.cursor < log.durable() || shard.is_behind() {
+            } else if shard.cursor < log.durable_count() || shard.has_backlog() {
                 Some("a shard is behind")
-            } else if !shard.shard().is_marked() {
+            } else if !shard.shard().are_ack_floors_flushed() {
                 Some("a shard has marks to write")
             } else {
                 None

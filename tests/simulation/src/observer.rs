@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use oncewire_protocol::hub::{HubSettings, Input, Shard, ShardId};
+use oncewire_protocol::hub::{Input, Shard, ShardConfig, ShardId};
 use oncewire_protocol::log::{Audience, Body, BootId, EndReason, Offset, Record, Time};
 use oncewire_protocol::session::MemoryBudget;
 use oncewire_protocol::wire::ConnectionId;
@@ -15,16 +15,16 @@ pub struct Observer {
     /// Takes each record as it lands, never starts anew and decides nothing.
     pub fold: Shard,
     /// Boots that are or were live.
-    begun: BTreeSet<BootId>,
+    started_boots: BTreeSet<BootId>,
     /// Of each session that was opened: who has attached it, and at which offset the first copy of each such record is.
     attachments: BTreeMap<ConnectionId, BTreeMap<(BootId, u64), Offset>>,
 }
 
 impl Observer {
-    pub fn new(settings: HubSettings) -> Self {
+    pub fn new(settings: ShardConfig) -> Self {
         let budget = Arc::new(MemoryBudget::new(usize::MAX / 4));
-        let fold = Shard::new(settings, ShardId::WHOLE, BootId(0), budget);
-        Self { fold, begun: BTreeSet::new(), attachments: BTreeMap::new() }
+        let fold = Shard::new(settings, ShardId::UNSHARDED, BootId(0), budget);
+        Self { fold, started_boots: BTreeSet::new(), attachments: BTreeMap::new() }
     }
 
     pub fn is_live(&self, boot: BootId) -> bool {
@@ -40,35 +40,39 @@ impl Observer {
     ///
     /// # Errors
     /// The rule that it, or the fold, has broken.
-    pub fn take(&mut self, offset: Offset, record: &Arc<Record>) -> Result<Option<Path>, &'static str> {
-        let boot = record.key.boot.boot;
+    pub fn apply(&mut self, offset: Offset, record: &Arc<Record>) -> Result<Option<Path>, &'static str> {
+        let boot = record.key.append.boot;
         let has_session = |fold: &Shard| {
-            record.body.connection_id().is_some_and(|id| fold.has(&Audience::Connection(id.clone())))
+            record
+                .body
+                .connection_id()
+                .is_some_and(|id| fold.has_session_in(&Audience::Connection(id.clone())))
         };
         let (was_live, had_session) = (self.is_live(boot), has_session(&self.fold));
-        let (orphans, leader, time) = (self.fold.holds().orphans, self.fold.leader(), self.fold.time());
+        let (orphans, leader, time) =
+            (self.fold.holder_counts().orphans, self.fold.leader(), self.fold.time());
         self.fold.handle(Time(0), Input::Records(vec![(offset, Arc::clone(record))]));
         if self.fold.time() < time {
             return Err("the fold's time went back");
         }
-        if !was_live && self.is_live(boot) && !self.begun.insert(boot) {
+        if !was_live && self.is_live(boot) && !self.started_boots.insert(boot) {
             return Err("a boot that was gone is live again");
         }
-        let is_orphan = self.fold.holds().orphans < orphans;
+        let is_orphan = self.fold.holder_counts().orphans < orphans;
         Ok(match (&record.body, record.body.connection_id()) {
             _ if leader.is_some() && self.fold.leader() != leader => Some(Path::LeaderChanged),
             (Body::NodeStarted(_), _) => Some(Path::NodeStarted),
-            _ if !was_live => Some(Path::GoneBootPassedOver),
-            (Body::NodeGone(gone), _) if gone.is_stopped => Some(Path::NodeStopped),
+            _ if !was_live => Some(Path::GoneBootIgnored),
+            (Body::NodeGone(gone), _) if gone.is_graceful => Some(Path::NodeStopped),
             (Body::NodeGone(_), _) => Some(Path::NodeDeclaredGone),
             (Body::Released { .. }, _) => Some(Path::Released),
             (Body::Opened(_) | Body::Attached { .. }, Some(id)) if has_session(&self.fold) => {
                 let attachments = self.attachments.entry(id.clone()).or_default();
-                attachments.entry((boot, record.key.boot.counter)).or_insert(offset);
+                attachments.entry((boot, record.key.append.counter)).or_insert(offset);
                 is_orphan.then_some(Path::OrphanResumed)
             }
             (Body::Ended { .. }, _) if has_session(&self.fold) => Some(Path::EndOvertaken),
-            (Body::Ended { reason, attached, .. }, Some(id)) if had_session => {
+            (Body::Ended { reason, attach_offset: attached, .. }, Some(id)) if had_session => {
                 let attachments = self.attachments.get(id).ok_or("a session ended that never began")?;
                 if leader != Some(boot) && attachments.keys().all(|(holder, _)| *holder != boot) {
                     return Err("a session was ended by a boot that never held it and does not lead");

@@ -16,11 +16,11 @@ pub struct Pipe {
     /// Nothing arrives any more, and neither end has to know.
     is_dead: bool,
     /// Bytes that a dead pipe has swallowed: they fill its buffer for ever.
-    swallowed: usize,
+    discarded_bytes: usize,
     /// Nothing arrives before this time, in microseconds.
     pub stalled_until: u64,
     /// An arrival is scheduled.
-    pub is_arriving: bool,
+    pub is_arrival_scheduled: bool,
 }
 
 impl Pipe {
@@ -32,21 +32,21 @@ impl Pipe {
             readable: BytesMut::new(),
             is_finished: false,
             is_dead: false,
-            swallowed: 0,
+            discarded_bytes: 0,
             stalled_until: 0,
-            is_arriving: false,
+            is_arrival_scheduled: false,
         }
     }
 
     /// Takes as much as fits.
     pub fn write(&mut self, data: &[u8]) -> usize {
-        let held = self.transit.len() + self.readable.len() + self.swallowed;
+        let held = self.transit.len() + self.readable.len() + self.discarded_bytes;
         let taken = data.len().min(self.capacity.saturating_sub(held));
         if self.is_finished {
             return taken;
         }
         if self.is_dead {
-            self.swallowed += taken;
+            self.discarded_bytes += taken;
         } else {
             self.transit.extend_from_slice(&data[..taken]);
         }
@@ -98,7 +98,7 @@ impl Pipe {
     }
 
     /// Whether the end of the stream is still on its way.
-    pub fn has_something_to_bring(&self) -> bool {
+    pub fn has_pending_arrival(&self) -> bool {
         !self.is_dead && (!self.transit.is_empty() || self.is_finished)
     }
 
@@ -174,7 +174,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn frames_come_out_as_they_went_in_whatever_the_cut_of_the_stream() {
+    fn frames_round_trip_wherever_the_stream_is_split() {
         let mut stream = BytesMut::new();
         for length in [0, 1, 125, 126, 300, 70_000] {
             stream.unsplit(frame_bytes(Opcode::Text, &vec![b'x'; length]));
@@ -192,13 +192,13 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_keeps_a_prefix_and_then_swallows() {
+    fn a_cut_delivers_a_prefix_and_discards_later_writes() {
         let mut pipe = Pipe::new(8);
         assert_eq!(pipe.write(b"abcdef"), 6);
         pipe.cut(2);
         assert_eq!(&pipe.read(9)[..], b"ab");
         assert_eq!(pipe.write(b"0123456789"), 8);
         assert_eq!(pipe.write(b"x"), 0);
-        assert!(!pipe.has_something_to_bring());
+        assert!(!pipe.has_pending_arrival());
     }
 }

@@ -21,8 +21,8 @@ impl Random {
     }
 
     /// A number below a bound; 0 for the bound 0.
-    pub fn below(&mut self, bound: u64) -> u64 {
-        ((u128::from(self.number()) * u128::from(bound)) >> 64) as u64
+    pub fn below(&mut self, limit: u64) -> u64 {
+        ((u128::from(self.number()) * u128::from(limit)) >> 64) as u64
     }
 
     /// A number in a range, both ends included.
@@ -31,8 +31,8 @@ impl Random {
     }
 
     /// Yes, this often in a thousand.
-    pub fn permille(&mut self, often: u64) -> bool {
-        self.below(1000) < often
+    pub fn permille(&mut self, chance: u64) -> bool {
+        self.below(1000) < chance
     }
 
     /// An index into something of this length, which must not be 0.
@@ -41,8 +41,8 @@ impl Random {
     }
 
     /// One of several; the slice must not be empty.
-    pub fn pick<T: Copy>(&mut self, all: &[T]) -> T {
-        all[self.index(all.len())]
+    pub fn pick<T: Copy>(&mut self, items: &[T]) -> T {
+        items[self.index(items.len())]
     }
 }
 
@@ -51,13 +51,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_means_these_draws_for_ever() {
+    fn a_seed_gives_fixed_values() {
         let mut random = Random::new(7);
         let draws: Vec<u64> = (0..4).map(|_| random.below(1000)).collect();
-        assert_eq!(draws, FIXED);
+        assert_eq!(draws, EXPECTED);
     }
 
-    const FIXED: [u64; 4] = [764, 465, 5, 301];
+    const EXPECTED: [u64; 4] = [764, 465, 5, 301];
 
     #[test]
     fn ranges_include_both_ends() {

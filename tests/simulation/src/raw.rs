@@ -5,7 +5,7 @@
 use oncewire_checker::{ClosedBy, Event as Seen};
 use oncewire_protocol::wire::raw::RawTarget;
 use oncewire_protocol::wire::{
-    CloseCode, Encoding, FrameKind, GroupName, Message, Metadata, Opcode, Received, Sender, Subprotocol,
+    CloseCode, Encoding, FrameKind, GroupName, Message, Metadata, Opcode, Sender, ServerMessage, Subprotocol,
     Upstream, decode_downstream, encode_upstream,
 };
 use oncewire_recorder::{closed, dropped, message, opened};
@@ -20,7 +20,7 @@ use crate::pipe::{RawFrame, frame_bytes};
 use crate::world::{Event, World};
 
 /// See the module.
-pub struct Raw {
+pub struct RawClient {
     index: usize,
     hub: usize,
     /// The one group that it is in, by its access token, so that it knows where a message comes from.
@@ -33,13 +33,13 @@ pub struct Raw {
     opening: Option<u64>,
 }
 
-impl Raw {
+impl RawClient {
     /// A client that has not started.
     pub fn new(index: usize, hub: usize, group: GroupName) -> Self {
         Self { index, hub, group, target: None, open: None, opening: None }
     }
 
-    pub fn opened(&mut self, world: &mut World, conn: u64) {
+    pub fn on_opened(&mut self, world: &mut World, conn: u64) {
         if self.opening.take_if(|opening| *opening == conn).is_none() {
             return;
         }
@@ -49,11 +49,11 @@ impl Raw {
         self.open = Some((session, conn));
     }
 
-    pub fn failed(&mut self, _world: &mut World, conn: u64) {
+    pub fn on_failed(&mut self, _world: &mut World, conn: u64) {
         self.opening.take_if(|opening| *opening == conn);
     }
 
-    pub fn ended(&mut self, world: &mut World, conn: u64, code: Option<u16>) {
+    pub fn on_ended(&mut self, world: &mut World, conn: u64, code: Option<u16>) {
         if let Some((session, _)) = self.open.take_if(|(_, open)| *open == conn) {
             world.record(dropped(&session));
             world.record(closed(&session, code, ClosedBy::Server));
@@ -64,17 +64,17 @@ impl Raw {
         let Some((session, _)) = self.open.as_ref().filter(|(_, open)| *open == conn) else { return };
         let kind = if frame.opcode == Opcode::Text as u8 { FrameKind::Text } else { FrameKind::Binary };
         match decode_downstream(Encoding::Raw, kind, &frame.payload) {
-            Ok(Received::Message { message: Message { payload, .. }, .. }) => {
+            Ok(ServerMessage::Message { message: Message { payload, .. }, .. }) => {
                 let sender = Sender::Group { group: self.group.clone(), user_id: None };
-                let heard = Message { sender, payload, metadata: Metadata::default() };
-                world.record(Seen::Delivered(message(session, &heard, None)));
+                let received = Message { sender, payload, metadata: Metadata::default() };
+                world.record(Seen::Delivered(message(session, &received, None)));
             }
             other => world.fail(Failure::Driver(format!("a raw client can't read a frame: {other:?}"))),
         }
     }
 
     pub fn act(&mut self, world: &mut World) {
-        if world.stage != Stage::Storm {
+        if world.stage != Stage::Faulty {
             return self.leave(world);
         }
         world.schedule_in((5, 200), Event::Act { actor: self.index });
@@ -125,17 +125,17 @@ impl Raw {
         if let Some(event) = world.recorder.request(world.checker_us(), session, &request) {
             world.record(event);
         }
-        world.note(path);
-        world.client_writes(conn, &frame_bytes(kind, &encode_upstream(Encoding::Raw, &request)));
+        world.cover(path);
+        world.client_write(conn, &frame_bytes(kind, &encode_upstream(Encoding::Raw, &request)));
     }
 
     fn leave(&mut self, world: &mut World) {
         if let Some(conn) = self.opening.take() {
-            world.client_closes(conn, None);
+            world.client_close(conn, None);
         }
         if let Some((session, conn)) = self.open.take() {
             let code = world.random.pick(&[Some(CloseCode::Normal as u16), None]);
-            world.client_closes(conn, code);
+            world.client_close(conn, code);
             world.record(dropped(&session));
             world.record(closed(&session, code, ClosedBy::Client));
         }

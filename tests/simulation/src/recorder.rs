@@ -27,7 +27,7 @@ impl Recorder {
     }
 
     /// How many events there are.
-    pub fn events(&self) -> usize {
+    pub fn event_count(&self) -> usize {
         self.history.len()
     }
 

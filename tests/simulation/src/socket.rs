@@ -6,8 +6,8 @@ use std::task::{Context, Poll, Waker};
 
 use bytes::{Buf, Bytes, BytesMut};
 use oncewire_protocol::driver::socket::{
-    Batch, CLOSE_WAIT_MS, Connection, End, Ending, Goodbye, Link, PeerClose, ReaderGuard, Scratch,
-    SocketReader, SocketWriter, Telling, WriterGuard, submit,
+    CLOSE_WAIT_MS, CloseHandshake, CloseMode, Connection, Link, NotifyOrder, PeerClose, ReadBatch, ReadEnd,
+    ReaderGuard, Scratch, SocketReader, SocketWriter, WriterGuard, submit,
 };
 use oncewire_protocol::hub::{Attachment, Input, SocketEnd};
 use oncewire_protocol::log::Time;
@@ -23,7 +23,7 @@ use crate::random::Random;
 use crate::world::{Event, Task, World};
 
 /// Reader and writer of a socket.
-pub struct Serving {
+pub struct AttachedSocket {
     pub(crate) attachment: Attachment,
     pub(crate) connection_id: ConnectionId,
     shard: usize,
@@ -31,41 +31,41 @@ pub struct Serving {
     link: Link,
     reader: SocketReader,
     reader_waker: Waker,
-    reading: Reading,
+    reader_state: ReaderState,
     is_read_scheduled: bool,
     /// Bytes of a frame that is not whole.
     partial: BytesMut,
     writer_waker: Waker,
-    writing: Writing,
+    writer_state: WriterState,
     is_write_scheduled: bool,
     /// The writer's timeout for which an event is scheduled.
     write_timeout: Option<Time>,
     /// What the network has not taken of a message that it has taken the beginning of.
-    rest: BytesMut,
+    unwritten: BytesMut,
     /// The gateway's machine has found out that the connection is dead.
     is_broken: bool,
 }
 
 /// How far the reader is.
-enum Reading {
+enum ReaderState {
     /// It reads.
-    On(ReaderGuard),
+    Active(ReaderGuard),
     /// It forgets what it reads; behind that it has something to tell the shard, perhaps.
-    Forgets {
+    Discarding {
         _guard: ReaderGuard,
-        told: Option<SocketEnd>,
+        pending_end: Option<SocketEnd>,
     },
     Done,
 }
 
 /// How far the writer is.
-enum Writing {
-    On(Box<SocketWriter>, WriterGuard),
-    Goodbye { goodbye: Box<Goodbye>, _guard: WriterGuard },
+enum WriterState {
+    Active(Box<SocketWriter>, WriterGuard),
+    Goodbye { goodbye: Box<CloseHandshake>, _guard: WriterGuard },
     Done,
 }
 
-impl Serving {
+impl AttachedSocket {
     /// A socket that has just been attached.
     pub fn new(
         attachment: Attachment,
@@ -82,16 +82,16 @@ impl Serving {
             connection_id,
             shard,
             subprotocol,
-            reader: SocketReader { encoding: subprotocol.encoding(), publishes_to },
+            reader: SocketReader { encoding: subprotocol.encoding(), raw_target: publishes_to },
             reader_waker,
-            reading: Reading::On(link.reader_guard()),
+            reader_state: ReaderState::Active(link.reader_guard()),
             is_read_scheduled: false,
             partial: BytesMut::new(),
             writer_waker,
-            writing: Writing::On(Box::new(writer), link.writer_guard()),
+            writer_state: WriterState::Active(Box::new(writer), link.writer_guard()),
             is_write_scheduled: false,
             write_timeout: None,
-            rest: BytesMut::new(),
+            unwritten: BytesMut::new(),
             is_broken: false,
             link,
         }
@@ -103,9 +103,10 @@ impl Serving {
     }
 
     /// Whether there is nothing to write.
-    pub fn is_quiet(&self) -> bool {
+    pub fn is_idle(&self) -> bool {
         let is_waiting = |writer: &SocketWriter| writer.is_blocked() || writer.poll_timeout().is_some();
-        !self.is_write_scheduled && !matches!(&self.writing, Writing::On(writer, _) if is_waiting(writer))
+        !self.is_write_scheduled
+            && !matches!(&self.writer_state, WriterState::Active(writer, _) if is_waiting(writer))
     }
 }
 
@@ -114,47 +115,48 @@ struct Wire<'a> {
     pipe: &'a mut Pipe,
     random: &'a mut Random,
     /// Writes that are only taken in part, of a thousand.
-    partial: u64,
+    partial_write_permille: u64,
     is_broken: bool,
-    rest: &'a mut BytesMut,
-    seen: Seen,
+    unwritten: &'a mut BytesMut,
+    stats: WireStats,
 }
 
 /// What there was to be seen at a wire.
 #[derive(Default)]
-struct Seen {
+struct WireStats {
     has_written: bool,
     is_partial: bool,
     /// A part was taken, and whole messages behind it were not.
     is_rewound: bool,
     /// What was left of a message was finished with other bytes.
-    is_other: bool,
+    has_mismatch: bool,
 }
 
 impl Wire<'_> {
     /// Takes as much as there is room for.
-    fn take(&mut self, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn write_to_pipe(&mut self, bytes: &[u8]) -> Poll<io::Result<usize>> {
         if self.is_broken {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         }
         let all = bytes.len();
-        let most = if self.random.permille(self.partial) { self.random.index(all) + 1 } else { all };
+        let most =
+            if self.random.permille(self.partial_write_permille) { self.random.index(all) + 1 } else { all };
         match self.pipe.write(&bytes[..most]) {
             0 => Poll::Pending,
             taken => {
-                self.seen.has_written = true;
-                self.seen.is_partial |= taken < all;
+                self.stats.has_written = true;
+                self.stats.is_partial |= taken < all;
                 Poll::Ready(Ok(taken))
             }
         }
     }
 
     /// Takes what a message that was begun goes on with.
-    fn take_rest(&mut self, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        self.seen.is_other |= !self.rest.starts_with(bytes);
-        let taken = self.take(bytes);
+    fn write_remainder(&mut self, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.stats.has_mismatch |= !self.unwritten.starts_with(bytes);
+        let taken = self.write_to_pipe(bytes);
         if let Poll::Ready(Ok(taken)) = taken {
-            self.rest.advance(taken.min(self.rest.len()));
+            self.unwritten.advance(taken.min(self.unwritten.len()));
         }
         taken
     }
@@ -162,17 +164,17 @@ impl Wire<'_> {
 
 impl Connection for Wire<'_> {
     fn poll_write(&mut self, _: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        if !self.rest.is_empty() {
-            return self.take_rest(bytes);
+        if !self.unwritten.is_empty() {
+            return self.write_remainder(bytes);
         }
-        let polled = self.take(bytes);
+        let polled = self.write_to_pipe(bytes);
         if let Poll::Ready(Ok(taken)) = polled {
             let mut end = 0;
             while end < taken {
                 end += message_bytes(&bytes[end..]);
             }
-            self.rest.extend_from_slice(&bytes[taken..end]);
-            self.seen.is_rewound |= end < bytes.len();
+            self.unwritten.extend_from_slice(&bytes[taken..end]);
+            self.stats.is_rewound |= end < bytes.len();
         }
         polled
     }
@@ -183,7 +185,7 @@ impl Connection for Wire<'_> {
         pieces: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let bytes: Vec<u8> = pieces.iter().flat_map(|piece| piece.iter().copied()).collect();
-        self.take_rest(&bytes)
+        self.write_remainder(&bytes)
     }
 
     fn poll_flush(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -205,7 +207,8 @@ impl World {
         (connection_id, subprotocol, publishes_to): (ConnectionId, Subprotocol, Option<RawTarget>),
     ) {
         let wakers = [Task::Reader, Task::Writer].map(|task| self.waker(conn, task));
-        let serving = Serving::new(attachment, connection_id, shard, subprotocol, publishes_to, wakers);
+        let serving =
+            AttachedSocket::new(attachment, connection_id, shard, subprotocol, publishes_to, wakers);
         if let Some(state) = self.conns.get_mut(&conn) {
             state.gateway = GatewayEnd::Serving(Box::new(serving));
             self.schedule_read(conn);
@@ -213,7 +216,7 @@ impl World {
         }
     }
 
-    fn serving(&mut self, conn: u64) -> Option<&mut Serving> {
+    fn attached_socket_mut(&mut self, conn: u64) -> Option<&mut AttachedSocket> {
         match &mut self.conns.get_mut(&conn)?.gateway {
             GatewayEnd::Serving(serving) => Some(serving),
             _ => None,
@@ -221,7 +224,7 @@ impl World {
     }
 
     pub(crate) fn schedule_read(&mut self, conn: u64) {
-        if let Some(serving) = self.serving(conn)
+        if let Some(serving) = self.attached_socket_mut(conn)
             && !std::mem::replace(&mut serving.is_read_scheduled, true)
         {
             self.schedule_in((0, 1), Event::Read { conn });
@@ -229,7 +232,7 @@ impl World {
     }
 
     pub(crate) fn schedule_write(&mut self, conn: u64) {
-        if let Some(serving) = self.serving(conn)
+        if let Some(serving) = self.attached_socket_mut(conn)
             && !std::mem::replace(&mut serving.is_write_scheduled, true)
         {
             self.schedule_in((0, 1), Event::Write { conn });
@@ -237,7 +240,7 @@ impl World {
     }
 
     pub(crate) fn write_timeout(&mut self, conn: u64) {
-        if let Some(serving) = self.serving(conn) {
+        if let Some(serving) = self.attached_socket_mut(conn) {
             serving.write_timeout = None;
             self.schedule_write(conn);
         }
@@ -245,10 +248,10 @@ impl World {
 
     /// The socket has room again, perhaps.
     pub(crate) fn schedule_blocked_write(&mut self, conn: u64) {
-        let is_blocked = self.serving(conn).is_some_and(|serving| match &serving.writing {
-            Writing::On(writer, _) => writer.is_blocked(),
-            Writing::Goodbye { .. } => true,
-            Writing::Done => false,
+        let is_blocked = self.attached_socket_mut(conn).is_some_and(|serving| match &serving.writer_state {
+            WriterState::Active(writer, _) => writer.is_blocked(),
+            WriterState::Goodbye { .. } => true,
+            WriterState::Done => false,
         });
         if is_blocked {
             self.schedule_write(conn);
@@ -257,7 +260,7 @@ impl World {
 
     /// The gateway's machine finds a connection dead.
     pub(crate) fn break_socket(&mut self, conn: u64) {
-        if let Some(serving) = self.serving(conn) {
+        if let Some(serving) = self.attached_socket_mut(conn) {
             serving.is_broken = true;
             self.schedule_read(conn);
             self.schedule_write(conn);
@@ -273,46 +276,46 @@ impl World {
         let (at, shard) = (*at, serving.shard);
         serving.is_read_scheduled = false;
         let mut context = Context::from_waker(&serving.reader_waker);
-        let is_over = serving.link.poll_over(&mut context).is_ready() || serving.is_broken;
-        match &mut serving.reading {
-            Reading::On(_) if is_over => return self.end_reading(conn, End::Lost),
-            Reading::On(_) => {}
-            Reading::Forgets { told, .. } => {
+        let is_over = serving.link.poll_reader_stop(&mut context).is_ready() || serving.is_broken;
+        match &mut serving.reader_state {
+            ReaderState::Active(_) if is_over => return self.end_reading(conn, ReadEnd::Lost),
+            ReaderState::Active(_) => {}
+            ReaderState::Discarding { pending_end, .. } => {
                 up.read(usize::MAX);
                 if is_over || up.is_at_end() {
-                    let told = told.take();
-                    serving.reading = Reading::Done;
-                    self.tell_end(conn, told);
+                    let pending_end = pending_end.take();
+                    serving.reader_state = ReaderState::Done;
+                    self.report_end(conn, pending_end);
                 }
                 return self.refill(conn);
             }
-            Reading::Done => return,
+            ReaderState::Done => return,
         }
         let Attachment { session, outbox } = &serving.attachment;
         if !outbox.lock().may_read(session.epoch, &serving.reader_waker) {
-            self.note(Path::ReadingStopped);
+            self.cover(Path::ReadingStopped);
             return;
         }
         let bytes = up.read(most);
         if !bytes.is_empty() {
-            serving.link.heard();
+            serving.link.record_activity();
         }
         serving.partial.unsplit(bytes);
-        let mut batch = Batch::default();
+        let mut batch = ReadBatch::default();
         while batch.end.is_none()
             && let Some(frame) = take_frame(&mut serving.partial)
         {
             if frame.opcode == Opcode::Close as u8 {
-                batch.end = Some(End::PeerClosed(PeerClose(close_code(&frame.payload))));
+                batch.end = Some(ReadEnd::PeerClosed(PeerClose(close_code(&frame.payload))));
                 break;
             }
             let kind = if frame.opcode == Opcode::Text as u8 { FrameKind::Text } else { FrameKind::Binary };
             // What is none ends the batch.
-            let _ = serving.reader.take(&serving.attachment, kind, &frame.payload, &mut batch);
+            let _ = serving.reader.decode_into(&serving.attachment, kind, &frame.payload, &mut batch);
         }
-        let Batch { requests, mut end } = batch;
+        let ReadBatch { requests, mut end } = batch;
         if up.is_at_end() {
-            end.get_or_insert(End::Lost);
+            end.get_or_insert(ReadEnd::Lost);
         }
         let is_more = up.readable() > 0;
         if !requests.is_empty() {
@@ -328,45 +331,50 @@ impl World {
         }
     }
 
-    fn end_reading(&mut self, conn: u64, end: End) {
-        let Some(serving) = self.serving(conn) else { return };
-        let Reading::On(guard) = std::mem::replace(&mut serving.reading, Reading::Done) else { return };
-        let (told, telling) = end.begin(&serving.attachment, &serving.link);
+    fn end_reading(&mut self, conn: u64, end: ReadEnd) {
+        let Some(serving) = self.attached_socket_mut(conn) else { return };
+        let ReaderState::Active(guard) = std::mem::replace(&mut serving.reader_state, ReaderState::Done)
+        else {
+            return;
+        };
+        let (pending_end, telling) = end.start_close(&serving.attachment, &serving.link);
         match telling {
-            Telling::Now => {
-                self.tell_end(conn, Some(told));
+            NotifyOrder::Immediately => {
+                self.report_end(conn, Some(pending_end));
                 // Only now: the writer has to find the shard told.
                 drop(guard);
             }
-            Telling::BeforeTheRest => {
-                serving.reading = Reading::Forgets { _guard: guard, told: None };
-                self.tell_end(conn, Some(told));
+            NotifyOrder::BeforeDrain => {
+                serving.reader_state = ReaderState::Discarding { _guard: guard, pending_end: None };
+                self.report_end(conn, Some(pending_end));
                 self.schedule_read(conn);
             }
-            Telling::BehindTheRest => {
-                serving.reading = Reading::Forgets { _guard: guard, told: Some(told) };
+            NotifyOrder::AfterDrain => {
+                serving.reader_state =
+                    ReaderState::Discarding { _guard: guard, pending_end: Some(pending_end) };
                 self.schedule_read(conn);
             }
         }
     }
 
     /// Tells the shard of an end, if there is something to tell, and lets go of a socket that is done with.
-    fn tell_end(&mut self, conn: u64, end: Option<SocketEnd>) {
+    fn report_end(&mut self, conn: u64, end: Option<SocketEnd>) {
         let Some(state) = self.conns.get(&conn) else { return };
         let GatewayEnd::Serving(serving) = &state.gateway else { return };
-        let is_over = matches!((&serving.reading, &serving.writing), (Reading::Done, Writing::Done));
+        let is_over =
+            matches!((&serving.reader_state, &serving.writer_state), (ReaderState::Done, WriterState::Done));
         let (at, shard) = (state.at, serving.shard);
         let Attachment { session, outbox } = serving.attachment.clone();
         if let Some(end) = end {
             self.send(at, shard, Input::SocketClosed { session, end }, Some(outbox));
         }
         if is_over {
-            self.gateway_leaves(conn);
+            self.close_gateway_end(conn);
         }
     }
 
     pub(crate) fn run_writer(&mut self, conn: u64) {
-        let write_bytes_max = self.random.within(self.weather.write_budget_bytes) as usize;
+        let write_bytes_max = self.random.within(self.profile.write_budget_bytes) as usize;
         let Some(at) = self.conns.get(&conn).map(|state| state.at) else { return };
         let now = self.hub_time(at);
         let Some(Conn { gateway: GatewayEnd::Serving(serving), down, .. }) = self.conns.get_mut(&conn) else {
@@ -374,97 +382,108 @@ impl World {
         };
         serving.is_write_scheduled = false;
         let mut context = Context::from_waker(&serving.writer_waker);
-        let (random, partial) = (&mut self.random, self.weather.partial_write);
-        let (rest, is_broken) = (&mut serving.rest, serving.is_broken);
-        let mut wire = Wire { pipe: down, random, partial, is_broken, rest, seen: Seen::default() };
+        let (random, partial) = (&mut self.random, self.profile.partial_write);
+        let (unwritten, is_broken) = (&mut serving.unwritten, serving.is_broken);
+        let mut wire = Wire {
+            pipe: down,
+            random,
+            partial_write_permille: partial,
+            is_broken,
+            unwritten,
+            stats: WireStats::default(),
+        };
         let mut was_blocked = false;
         let mut ending = None;
         let mut is_done = false;
         let mut timeout = None;
-        match &mut serving.writing {
-            Writing::On(writer, _) => {
+        match &mut serving.writer_state {
+            WriterState::Active(writer, _) => {
                 was_blocked = writer.is_blocked();
-                writer.is_new_task(&serving.writer_waker);
-                let mut scratch = Scratch::for_writes_of(write_bytes_max);
+                writer.update_waker(&serving.writer_waker);
+                let mut scratch = Scratch::with_write_limit(write_bytes_max);
                 if let Poll::Ready(ended) = writer.poll(now, &mut wire, &mut scratch, &mut context) {
                     ending = Some(ended);
                 }
                 timeout = writer.poll_timeout().filter(|at| *at > now && serving.write_timeout != Some(*at));
                 serving.write_timeout = timeout.or(serving.write_timeout);
             }
-            Writing::Goodbye { goodbye, .. } => is_done = goodbye.poll(&mut wire, &mut context).is_ready(),
-            Writing::Done => {}
+            WriterState::Goodbye { goodbye, .. } => {
+                is_done = goodbye.poll(&mut wire, &mut context).is_ready()
+            }
+            WriterState::Done => {}
         }
-        let Seen { has_written, is_partial, is_rewound, is_other } = wire.seen;
+        let WireStats { has_written, is_partial, is_rewound, has_mismatch } = wire.stats;
         if let Some(at) = timeout {
             self.schedule_in((at.0 - now.0, at.0 - now.0), Event::WriteTimeout { conn });
         }
-        if is_other {
+        if has_mismatch {
             self.fail(Failure::Driver("the rest of a frame is another than what was left of it".to_owned()));
         }
         if is_partial {
-            self.note(Path::PartialWrite);
+            self.cover(Path::PartialWrite);
         }
         if is_rewound {
-            self.note(Path::PartialWriteRewound);
+            self.cover(Path::PartialWriteRewound);
         }
         if was_blocked && !has_written && ending.is_some() {
-            self.note(Path::WriteGivenUp);
+            self.cover(Path::WriteAbandoned);
         }
         self.pump(conn, false);
         if let Some(ending) = ending {
             self.end_writing(conn, ending);
         } else if is_done {
-            self.goodbye_over(conn);
+            self.on_goodbye_timeout(conn);
         }
     }
 
-    fn end_writing(&mut self, conn: u64, ending: Ending) {
-        if let Ending::Close(frame) = &ending {
-            self.note_close(conn, frame);
+    fn end_writing(&mut self, conn: u64, ending: CloseMode) {
+        if let CloseMode::Close(frame) = &ending {
+            self.count_close(conn, frame);
         }
-        let Some(serving) = self.serving(conn) else { return };
-        let Writing::On(writer, guard) = std::mem::replace(&mut serving.writing, Writing::Done) else {
+        let Some(serving) = self.attached_socket_mut(conn) else { return };
+        let WriterState::Active(writer, guard) =
+            std::mem::replace(&mut serving.writer_state, WriterState::Done)
+        else {
             return;
         };
         match writer.end(ending) {
             Some(goodbye) => {
-                serving.writing = Writing::Goodbye { goodbye: Box::new(goodbye), _guard: guard };
-                self.schedule_in((CLOSE_WAIT_MS, CLOSE_WAIT_MS), Event::GoodbyeOver { conn });
+                serving.writer_state = WriterState::Goodbye { goodbye: Box::new(goodbye), _guard: guard };
+                self.schedule_in((CLOSE_WAIT_MS, CLOSE_WAIT_MS), Event::GoodbyeTimeout { conn });
                 self.schedule_write(conn);
             }
             None => {
                 drop(guard);
-                self.tell_end(conn, None);
+                self.report_end(conn, None);
             }
         }
     }
 
     /// The client has closed as well, or has had its time.
-    pub(crate) fn goodbye_over(&mut self, conn: u64) {
-        if let Some(serving) = self.serving(conn)
-            && matches!(serving.writing, Writing::Goodbye { .. })
+    pub(crate) fn on_goodbye_timeout(&mut self, conn: u64) {
+        if let Some(serving) = self.attached_socket_mut(conn)
+            && matches!(serving.writer_state, WriterState::Goodbye { .. })
         {
-            serving.writing = Writing::Done;
-            self.tell_end(conn, None);
+            serving.writer_state = WriterState::Done;
+            self.report_end(conn, None);
         }
     }
 
     /// Counts the ways in which the gateway closes a socket.
-    fn note_close(&mut self, conn: u64, frame: &Bytes) {
+    fn count_close(&mut self, conn: u64, frame: &Bytes) {
         let Some(frame) = take_frame(&mut BytesMut::from(&frame[..])) else { return };
         let sent = close_code(&frame.payload);
         let reason = frame.payload.get(2..).filter(|reason| !reason.is_empty());
         let is = |code: CloseCode| sent == Some(code as u16) && reason.is_some();
         if is(CloseCode::PolicyViolation) {
             let is_raw = reason == Some(Close::RAW_SEND_FORBIDDEN.reason.as_bytes());
-            self.note(if is_raw { Path::RawForbidden } else { Path::DroppedAsSlow });
+            self.cover(if is_raw { Path::RawForbidden } else { Path::DroppedAsSlow });
         } else if is(CloseCode::InvalidMessage) {
-            self.note(Path::Garbage);
+            self.cover(Path::Garbage);
         } else if is(CloseCode::WrongFrameType) {
-            self.note(Path::WrongFrame);
+            self.cover(Path::WrongFrame);
         } else if is(CloseCode::InternalError) {
-            self.note(match self.conns.get(&conn).map(|state| &state.upgrade) {
+            self.cover(match self.conns.get(&conn).map(|state| &state.upgrade) {
                 Some(Upgrade::Open { publishes_to: Some(_), .. }) => Path::RawNotStored,
                 Some(Upgrade::Open { subprotocol: Subprotocol::Raw, .. }) => Path::RawEventFailed,
                 _ => Path::ClosedOnEventFailure,

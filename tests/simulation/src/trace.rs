@@ -15,12 +15,12 @@ pub struct Trace {
 
 impl Trace {
     /// A trace that also writes lines.
-    pub fn readable(output: Box<dyn Write>) -> Self {
+    pub fn with_output(output: Box<dyn Write>) -> Self {
         Self { hash: 0, output: Some(output) }
     }
 
     /// Takes numbers into the hash.
-    pub fn step(&mut self, numbers: [u64; 4]) {
+    pub fn hash_numbers(&mut self, numbers: [u64; 4]) {
         let mut bytes = [0; 32];
         for (chunk, number) in bytes.chunks_exact_mut(8).zip(numbers) {
             chunk.copy_from_slice(&number.to_le_bytes());

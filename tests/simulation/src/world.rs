@@ -11,20 +11,20 @@ use oncewire_protocol::wire::{ConnectionId, GroupName};
 
 use crate::Failure;
 use crate::actor::{Actor, GROUPS};
-use crate::application::Asked;
+use crate::application::ApplicationRequest;
 use crate::clocks::Clocks;
 use crate::cluster::CLUSTER_SEEDS_FROM;
 use crate::coverage::{Coverage, Path};
+use crate::fault_profile::{Fault, FaultProfile};
 use crate::handlers::Handlers;
 use crate::heal::Stage;
 use crate::log::Log;
-use crate::network::{Answer, Conn};
-use crate::node::{At, Hub, Node};
+use crate::network::{Conn, UpgradeResponse};
+use crate::node::{Hub, HubLocation, Node};
 use crate::observer::Observer;
 use crate::random::Random;
 use crate::recorder::Recorder;
 use crate::trace::Trace;
-use crate::weather::{Fault, Weather};
 
 /// A world that has not come to its end after so many events never will.
 const EVENTS_MAX: u64 = 5_000_000;
@@ -47,26 +47,26 @@ pub enum HubEvent {
     /// A shard's turn.
     Run { shard: usize },
     /// A shard's timer.
-    Timer { shard: usize, due: Time },
+    Timer { shard: usize, deadline: Time },
     /// A shard's answer reaches the edge.
     Attached { shard: usize, conn: u64, outcome: Result<Attachment, OpenError> },
     /// The gateway looks at the others of its cluster.
-    Watch,
+    CheckPeers,
 }
 
 /// Something that is going to happen. What concerns a gateway's process names the process, since it dies with it.
 #[derive(Debug)]
 pub enum Event {
     /// See [`HubEvent`].
-    AtHub { at: At, process: u64, event: HubEvent },
+    AtHub { at: HubLocation, process: u64, event: HubEvent },
     /// Records land in a shared log, whatever has become of their gateway.
-    LateLanding { at: At, records: Vec<Arc<Record>> },
+    LateLanding { at: HubLocation, records: Vec<Arc<Record>> },
     /// An upgrade request reaches the gateway.
     Upgrade { conn: u64 },
     /// An HTTP answer reaches the client.
-    Answer { conn: u64, answer: Answer },
+    UpgradeResponse { conn: u64, response: UpgradeResponse },
     /// Bytes arrive, at the gateway or at the client.
-    Arrive { conn: u64, is_up: bool },
+    Arrive { conn: u64, is_upstream: bool },
     /// The gateway's reader of a socket looks for bytes.
     Read { conn: u64 },
     /// The gateway's writer of a socket looks for something to write.
@@ -74,11 +74,11 @@ pub enum Event {
     /// Messages that a socket's writer has withheld are due.
     WriteTimeout { conn: u64 },
     /// A client that has not closed after the gateway has had its time for that.
-    GoodbyeOver { conn: u64 },
+    GoodbyeTimeout { conn: u64 },
     /// The gateway finds out that a socket is dead.
-    GatewayNotices { conn: u64 },
+    GatewayDetectsLoss { conn: u64 },
     /// The client finds out that a socket is dead.
-    ClientNotices { conn: u64 },
+    ClientDetectsLoss { conn: u64 },
     /// A client's timer.
     ActorTimer { actor: usize },
     /// A client's application does something.
@@ -90,13 +90,13 @@ pub enum Event {
     /// The gateway starts.
     Start { node: usize },
     /// The application sends a request again.
-    AskAgain { number: u64 },
+    RetryRequest { number: u64 },
     /// An event handler answers a call.
-    HandlerAnswers { number: u64 },
+    HandlerResponse { number: u64 },
     /// The application has heard of a session's end.
-    EndHeard { connection_id: ConnectionId },
+    DisconnectConfirmed { connection_id: ConnectionId },
     /// A look at whether the world has settled.
-    Look,
+    CheckProgress,
 }
 
 /// A task of a socket that can be woken.
@@ -108,17 +108,17 @@ pub enum Task {
     Writer,
 }
 
-type Woken = Arc<Mutex<Vec<(u64, Task)>>>;
+type WakeQueue = Arc<Mutex<Vec<(u64, Task)>>>;
 
 struct TaskWaker {
     conn: u64,
     task: Task,
-    woken: Woken,
+    wake_queue: WakeQueue,
 }
 
 impl Wake for TaskWaker {
     fn wake(self: Arc<Self>) {
-        self.woken.lock().unwrap_or_else(PoisonError::into_inner).push((self.conn, self.task));
+        self.wake_queue.lock().unwrap_or_else(PoisonError::into_inner).push((self.conn, self.task));
     }
 }
 
@@ -128,7 +128,7 @@ pub struct World {
     queue: BTreeMap<(u64, u64), Event>,
     scheduled: u64,
     pub(crate) random: Random,
-    pub(crate) weather: Weather,
+    pub(crate) profile: FaultProfile,
     /// Whether each hub has a raw client: in every fifth world.
     pub(crate) has_raw: bool,
     pub(crate) coverage: Coverage,
@@ -146,8 +146,8 @@ pub struct World {
     /// Commands without an answer: their gateways, and the requests that they are.
     pub(crate) commands: BTreeMap<u64, (usize, Option<u64>)>,
     /// The application's requests.
-    pub(crate) asked: BTreeMap<u64, Asked>,
-    pub(crate) next_asked: u64,
+    pub(crate) application_requests: BTreeMap<u64, ApplicationRequest>,
+    pub(crate) next_request: u64,
     /// Sessions that the application has asked to close.
     pub(crate) closed_by_application: BTreeSet<String>,
     pub(crate) next_command: u64,
@@ -161,32 +161,32 @@ pub struct World {
     pub(crate) next_marker: u64,
     pub(crate) stage: Stage,
     pub(crate) failure: Option<Failure>,
-    woken: Woken,
+    wake_queue: WakeQueue,
 }
 
 impl World {
     /// A world that is about to begin.
     pub fn new(seed: u64, trace: Trace) -> Self {
         let mut random = Random::new(seed);
-        let mut weather = Weather::draw(&mut random);
+        let mut profile = FaultProfile::draw(&mut random);
         if seed % 10 == 5 {
-            weather.make_fast(&mut random);
+            profile.make_fast(&mut random);
         }
         if seed >= CLUSTER_SEEDS_FROM {
-            weather.make_cluster(&mut random);
+            profile.make_cluster(&mut random);
         }
         let hub = |(index, name): (usize, _)| {
-            let observer = weather.is_cluster.then(|| Observer::new(weather.settings[index].clone()));
-            Hub { name, log: Log::default(), known: Vec::new(), observer }
+            let observer = profile.is_cluster.then(|| Observer::new(profile.settings[index].clone()));
+            Hub { name, log: Log::default(), opened_sessions: Vec::new(), observer }
         };
         let hubs = ["alpha", "beta"].into_iter().enumerate().map(hub).collect();
-        let nodes = (0..weather.nodes).map(|_| Node::default()).collect();
+        let nodes = (0..profile.nodes).map(|_| Node::default()).collect();
         let mut world = Self {
             now_us: 0,
             queue: BTreeMap::new(),
             scheduled: 0,
             random,
-            weather,
+            profile,
             has_raw: seed % 5 == 4,
             coverage: Coverage::default(),
             trace,
@@ -198,8 +198,8 @@ impl World {
             hubs,
             outage_until: 0,
             commands: BTreeMap::new(),
-            asked: BTreeMap::new(),
-            next_asked: 0,
+            application_requests: BTreeMap::new(),
+            next_request: 0,
             closed_by_application: BTreeSet::new(),
             next_command: 0,
             handlers: Handlers::default(),
@@ -208,31 +208,31 @@ impl World {
             groups: (0..GROUPS).filter_map(|n| GroupName::new(&format!("g{n}")).ok()).collect(),
             actors: Vec::new(),
             next_marker: 0,
-            stage: Stage::Storm,
+            stage: Stage::Faulty,
             failure: None,
-            woken: Woken::default(),
+            wake_queue: WakeQueue::default(),
         };
-        let weather = format!("{:?}", world.weather);
-        world.trace.line(0, || weather);
+        let profile = format!("{:?}", world.profile);
+        world.trace.line(0, || profile);
         (0..world.nodes.len()).for_each(|node| world.schedule_at(0, Event::Start { node }));
-        world.settle_in();
-        for (fault, mean) in world.weather.faults.clone() {
+        world.add_actors();
+        for (fault, mean) in world.profile.faults.clone() {
             world.schedule_fault(fault, mean);
         }
-        world.schedule_in((world.weather.storm_ms, world.weather.storm_ms), Event::Look);
+        world.schedule_in((world.profile.fault_phase_ms, world.profile.fault_phase_ms), Event::CheckProgress);
         world
     }
 
     /// Lets everything happen, to the end.
     pub fn run(&mut self) {
         let mut events = 0;
-        while self.failure.is_none() && self.stage != Stage::Over {
+        while self.failure.is_none() && self.stage != Stage::Finished {
             let Some(((at_us, number), event)) = self.queue.pop_first() else { break };
             self.now_us = at_us;
-            self.trace.step([at_us, number, events, self.recorder.events() as u64]);
-            self.happen(event);
+            self.trace.hash_numbers([at_us, number, events, self.recorder.event_count() as u64]);
+            self.handle_event(event);
             self.wake();
-            self.hear_acknowledged();
+            self.notify_sequence_acks();
             events += 1;
             if events == EVENTS_MAX {
                 self.fail(Failure::Unsettled(format!("still busy after {events} events")));
@@ -240,15 +240,15 @@ impl World {
         }
     }
 
-    fn happen(&mut self, event: Event) {
-        let until = self.held_up_until(&event);
+    fn handle_event(&mut self, event: Event) {
+        let until = self.blocked_until(&event);
         if until > self.now_us {
             return self.schedule_at(until, event);
         }
         match event {
             Event::AtHub { at, process, event } => {
                 if process == self.nodes[at.node].process {
-                    self.happen_at(at, event);
+                    self.handle_hub_event(at, event);
                 }
             }
             Event::LateLanding { at, records } => {
@@ -256,51 +256,51 @@ impl World {
                 self.land_late(at, &records);
             }
             Event::Upgrade { conn } => self.upgrade(conn),
-            Event::Answer { conn, answer } => self.answered(conn, answer),
-            Event::Arrive { conn, is_up } => self.arrive(conn, is_up),
+            Event::UpgradeResponse { conn, response } => self.on_upgrade_response(conn, response),
+            Event::Arrive { conn, is_upstream } => self.arrive(conn, is_upstream),
             Event::Read { conn } => self.run_reader(conn),
             Event::Write { conn } => self.run_writer(conn),
             Event::WriteTimeout { conn } => self.write_timeout(conn),
-            Event::GoodbyeOver { conn } => self.goodbye_over(conn),
-            Event::GatewayNotices { conn } => self.gateway_notices(conn),
-            Event::ClientNotices { conn } => self.client_sees_end(conn, None),
-            Event::ActorTimer { actor } => self.with_actor(actor, |actor, world| actor.timer(world)),
+            Event::GoodbyeTimeout { conn } => self.on_goodbye_timeout(conn),
+            Event::GatewayDetectsLoss { conn } => self.gateway_detects_loss(conn),
+            Event::ClientDetectsLoss { conn } => self.client_detects_close(conn, None),
+            Event::ActorTimer { actor } => self.with_actor(actor, |actor, world| actor.on_timer(world)),
             Event::Act { actor } => self.with_actor(actor, |actor, world| actor.act(world)),
-            Event::Fault(fault) => self.strike(fault),
+            Event::Fault(fault) => self.inject_fault(fault),
             Event::Stop { node, process } => {
                 if process == self.nodes[node].process {
-                    self.stop_in_order(node);
+                    self.stop_gracefully(node);
                 }
             }
             Event::Start { node } => self.start_process(node),
-            Event::AskAgain { number } => self.ask_again(number),
-            Event::HandlerAnswers { number } => self.handler_answers(number),
-            Event::EndHeard { connection_id } => self.end_heard(connection_id),
-            Event::Look => self.look(),
+            Event::RetryRequest { number } => self.send_request(number),
+            Event::HandlerResponse { number } => self.on_handler_response(number),
+            Event::DisconnectConfirmed { connection_id } => self.on_disconnect_confirmed(connection_id),
+            Event::CheckProgress => self.check_progress(),
         }
     }
 
-    fn happen_at(&mut self, at: At, event: HubEvent) {
+    fn handle_hub_event(&mut self, at: HubLocation, event: HubEvent) {
         match event {
-            HubEvent::Append => self.append_done(at),
-            HubEvent::Sync => self.sync_done(at.hub),
+            HubEvent::Append => self.on_append_done(at),
+            HubEvent::Sync => self.on_sync_done(at.hub),
             HubEvent::LateLanding(records) => self.land_late(at, &records),
             HubEvent::Boot => self.append_booted(at),
             HubEvent::Tail { shard } => self.tail(at, shard),
-            HubEvent::CheckpointWritten { shard } => self.checkpoint_written(at, shard),
+            HubEvent::CheckpointWritten { shard } => self.on_checkpoint_written(at, shard),
             HubEvent::Run { shard } => self.run_shard(at, shard),
-            HubEvent::Timer { shard, due } => self.fire_timer(at, shard, due),
-            HubEvent::Attached { shard, conn, outcome } => self.attached((at, shard), conn, outcome),
-            HubEvent::Watch => self.watch(at),
+            HubEvent::Timer { shard, deadline } => self.fire_timer(at, shard, deadline),
+            HubEvent::Attached { shard, conn, outcome } => self.on_attached((at, shard), conn, outcome),
+            HubEvent::CheckPeers => self.check_peers(at),
         }
     }
 
     /// An event for the process that a gateway has now.
-    pub(crate) fn event_for(&self, at: At, event: HubEvent) -> Event {
+    pub(crate) fn event_for(&self, at: HubLocation, event: HubEvent) -> Event {
         Event::AtHub { at, process: self.nodes[at.node].process, event }
     }
 
-    pub(crate) fn schedule_for(&mut self, at: At, range_ms: (u64, u64), event: HubEvent) {
+    pub(crate) fn schedule_for(&mut self, at: HubLocation, range_ms: (u64, u64), event: HubEvent) {
         self.schedule_in(range_ms, self.event_for(at, event));
     }
 
@@ -327,8 +327,8 @@ impl World {
         self.now_us / 1000
     }
 
-    pub(crate) fn note(&mut self, path: Path) {
-        self.coverage.note(path);
+    pub(crate) fn cover(&mut self, path: Path) {
+        self.coverage.increment(path);
         self.trace.line(self.now_us, || format!("  * {}", path.text()));
     }
 
@@ -347,12 +347,12 @@ impl World {
     }
 
     pub(crate) fn waker(&self, conn: u64, task: Task) -> Waker {
-        Arc::new(TaskWaker { conn, task, woken: Arc::clone(&self.woken) }).into()
+        Arc::new(TaskWaker { conn, task, wake_queue: Arc::clone(&self.wake_queue) }).into()
     }
 
     fn wake(&mut self) {
-        let woken = std::mem::take(&mut *self.woken.lock().unwrap_or_else(PoisonError::into_inner));
-        for (conn, task) in woken {
+        let wake_queue = std::mem::take(&mut *self.wake_queue.lock().unwrap_or_else(PoisonError::into_inner));
+        for (conn, task) in wake_queue {
             match task {
                 Task::Reader => self.schedule_read(conn),
                 Task::Writer => self.schedule_write(conn),

@@ -4,62 +4,64 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use oncewire_simulation::{CLUSTER_SEEDS_FROM, Coverage, Trace, repeat_command, run};
+use oncewire_simulation::{CLUSTER_SEEDS_FROM, Coverage, Trace, reproduce_command, run};
 
 /// Worlds of one gateway alone. The others are clusters.
-const ALONE: u64 = 1_000;
+const SINGLE_NODE_SEEDS: u64 = 1_000;
 const SEEDS: u64 = 1_400;
 
 #[derive(Default)]
 struct Total {
     coverage: Coverage,
-    judged: BTreeMap<&'static str, u64>,
+    checker_counts: BTreeMap<&'static str, u64>,
     failures: Vec<String>,
 }
 
 #[test]
-fn worlds_pass_and_everything_happens_in_some() {
+fn all_seeds_pass_and_cover_every_path() {
     let next = AtomicU64::new(0);
     let total = Mutex::new(Total::default());
     let cores = std::thread::available_parallelism().map_or(1, |cores| cores.get());
     std::thread::scope(|scope| {
         for _ in 0..cores {
-            scope.spawn(|| work(&next, &total));
+            scope.spawn(|| run_worker(&next, &total));
         }
     });
-    let Total { coverage, judged, failures } = total.into_inner().unwrap();
+    let Total { coverage, checker_counts, failures } = total.into_inner().unwrap();
     println!("{coverage}");
-    judged.iter().for_each(|(check, count)| println!("{check:60} {count:>12}"));
+    checker_counts.iter().for_each(|(check, count)| println!("{check:60} {count:>12}"));
     assert!(failures.is_empty(), "{}", failures.join("\n"));
     assert_eq!(coverage.missing(), Vec::<&str>::new(), "these never happened");
     // One recorder sees everything, so it needs no signals.
-    let idle: Vec<_> = judged.iter().filter(|(check, count)| **count == 0 && **check != "signals").collect();
+    let idle: Vec<_> =
+        checker_counts.iter().filter(|(check, count)| **count == 0 && **check != "signals").collect();
     assert!(idle.is_empty(), "the checker never came to judge these: {idle:?}");
 }
 
 #[test]
-fn a_socket_of_another_session_was_taken_as_proof_of_a_takeover() {
+fn a_socket_of_another_session_does_not_prove_a_takeover() {
     for seed in [48_223, 71_968, 76_128] {
         let failure = run(CLUSTER_SEEDS_FROM + seed, Trace::default()).failure;
         assert_eq!(failure.map(|failure| failure.to_string()), None, "{seed}");
     }
 }
 
-fn work(next: &AtomicU64, total: &Mutex<Total>) {
+fn run_worker(next: &AtomicU64, total: &Mutex<Total>) {
     loop {
         let seed = next.fetch_add(1, Ordering::Relaxed);
         if seed >= SEEDS {
             return;
         }
-        let seed = if seed < ALONE { seed } else { CLUSTER_SEEDS_FROM + seed - ALONE };
+        let seed =
+            if seed < SINGLE_NODE_SEEDS { seed } else { CLUSTER_SEEDS_FROM + seed - SINGLE_NODE_SEEDS };
         let outcome = run(seed, Trace::default());
         let Ok(mut total) = total.lock() else { return };
         total.coverage.add(&outcome.coverage);
         for (check, count) in outcome.statistics.rows() {
-            *total.judged.entry(check).or_default() += count;
+            *total.checker_counts.entry(check).or_default() += count;
         }
         if let Some(failure) = outcome.failure {
-            total.failures.push(format!("{}\nseed {seed}: {failure}", repeat_command(seed)));
+            total.failures.push(format!("{}\nseed {seed}: {failure}", reproduce_command(seed)));
             next.store(SEEDS, Ordering::Relaxed);
         }
     }

@@ -8,7 +8,7 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 use oncewire_checker::History;
-use oncewire_soak::cluster::{Cluster, Fault, Round, Setup, Tally};
+use oncewire_soak::cluster::{Cluster, Fault, Round, Setup, Stats};
 use oncewire_soak::{ACCESS_KEY, GatewayCommand};
 use tempfile::TempDir;
 use tokio::signal::unix::{SignalKind, signal};
@@ -16,7 +16,7 @@ use tokio::signal::unix::{SignalKind, signal};
 /// The flags of a run with a cluster.
 #[derive(clap::Args)]
 #[command(next_help_heading = "Cluster")]
-pub struct Chaos {
+pub struct ClusterArguments {
     /// Break three gateways over three NATS servers instead. Also takes --clients, --rest-ms-max, --gateway,
     /// --gateway-arg and --seed
     #[arg(long, conflicts_with_all = [
@@ -47,7 +47,7 @@ pub struct Chaos {
     logs: Option<PathBuf>,
 }
 
-impl Chaos {
+impl ClusterArguments {
     /// Makes the faults in rounds, and prints the sum after each round.
     pub async fn run(
         &self,
@@ -58,9 +58,9 @@ impl Chaos {
     ) -> Result<()> {
         if self.namespaces && !self.unshared {
             // The machine's own network stays untouched, and nothing is left to clean up.
-            let mut again = Command::new("unshare");
-            again.arg("--net").arg(std::env::current_exe()?).args(std::env::args_os().skip(1));
-            return Err(again.arg("--unshared").exec())
+            let mut unshare = Command::new("unshare");
+            unshare.arg("--net").arg(std::env::current_exe()?).args(std::env::args_os().skip(1));
+            return Err(unshare.arg("--unshared").exec())
                 .context("--namespaces needs unshare, from util-linux");
         }
         ensure!(clients > 0, "--clients must be at least 1");
@@ -75,7 +75,7 @@ impl Chaos {
             [] => Fault::draw(self.faults, seed),
             only => only.iter().copied().cycle().take(self.faults).collect(),
         };
-        let mut total = Tally::default();
+        let mut total = Stats::default();
         for (faults, number) in faults.chunks(self.faults_per_round.into()).zip(0u64..) {
             let round = Round {
                 faults,
@@ -87,7 +87,7 @@ impl Chaos {
             let (history, outcome) = round.run(&cluster, &mut total).await;
             writeln!(stdout(), "\nseed {seed}, all rounds so far:\n{total}")?;
             if outcome.is_err() {
-                keep(&history, &logs)?;
+                save_history(&history, &logs)?;
                 return outcome.with_context(|| format!("seed {seed} failed; see {}", logs.display()));
             }
         }
@@ -99,7 +99,7 @@ impl Chaos {
 }
 
 /// Writes one file for each recorder, as `oncewire-check` takes them.
-fn keep(history: &History, directory: &Path) -> Result<()> {
+fn save_history(history: &History, directory: &Path) -> Result<()> {
     for (recorder, name) in history.recorders() {
         history.write(recorder, BufWriter::new(File::create(directory.join(format!("{name}.jsonl")))?))?;
     }

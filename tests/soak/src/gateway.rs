@@ -14,7 +14,7 @@ use tokio::time::timeout;
 /// The key of every gateway here, unless its arguments name another.
 pub const ACCESS_KEY: &str = "a key of the soak test that guards nothing at all";
 /// How long a start may take. A safety net for machines that are busy, not a promise.
-const START_WAIT: Duration = Duration::from_secs(120);
+const START_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// How a gateway is started.
 #[derive(Debug, Clone)]
@@ -84,7 +84,7 @@ impl Gateway {
     pub async fn restart(&mut self) -> Result<()> {
         let mut stdout = self.spawn()?;
         let mut line = String::new();
-        timeout(START_WAIT, stdout.read_line(&mut line))
+        timeout(START_TIMEOUT, stdout.read_line(&mut line))
             .await
             .context("the gateway does not get ready")??;
         if !line.contains("connection string:") {
@@ -102,9 +102,9 @@ impl Gateway {
     ///
     /// # Errors
     /// When it can't be started, or ends by itself.
-    pub async fn restart_and_kill_within(&mut self, while_: Duration) -> Result<()> {
+    pub async fn restart_and_kill_within(&mut self, delay: Duration) -> Result<()> {
         let _stdout = self.spawn()?;
-        tokio::time::sleep(while_).await;
+        tokio::time::sleep(delay).await;
         self.kill().await
     }
 
@@ -127,9 +127,8 @@ impl Gateway {
     pub async fn stop(&mut self) -> Result<()> {
         let Some(mut child) = self.child.take() else { bail!("the gateway is not running") };
         let id = child.id().context("the gateway has ended by itself")?;
-        let told = Command::new("kill").args(["-TERM", &id.to_string()]).status().await?;
-        ensure!(told.success(), "cannot signal the gateway");
-        let status = timeout(START_WAIT, child.wait()).await.context("the gateway does not end")??;
+        send_signal("TERM", id)?;
+        let status = timeout(START_TIMEOUT, child.wait()).await.context("the gateway does not end")??;
         ensure!(status.success(), "the gateway ended with {status}");
         Ok(())
     }
@@ -137,7 +136,7 @@ impl Gateway {
     /// Waits for a process that ends by itself. Returns `None` if a signal ended it.
     pub(crate) async fn exit_code(&mut self) -> Result<Option<i32>> {
         let Some(mut child) = self.child.take() else { bail!("the gateway is not running") };
-        Ok(timeout(START_WAIT, child.wait()).await.context("the gateway does not end")??.code())
+        Ok(timeout(START_TIMEOUT, child.wait()).await.context("the gateway does not end")??.code())
     }
 
     /// A client URL, made by the gateway's own command.
@@ -193,4 +192,15 @@ impl Grant<'_> {
         ensure!(output.status.success(), "token: {}", String::from_utf8_lossy(&output.stderr));
         Ok(String::from_utf8(output.stdout)?.trim().to_owned())
     }
+}
+
+/// Sends the signal with this name, such as `TERM`, to a process.
+///
+/// # Errors
+/// Fails if there is no such signal or process.
+pub fn send_signal(name: &str, pid: u32) -> Result<()> {
+    // The shell's built-in, because a minimal system has no `kill` program.
+    let status = std::process::Command::new("sh").args(["-c", &format!("kill -s {name} {pid}")]).status()?;
+    ensure!(status.success(), "cannot send {name} to process {pid}");
+    Ok(())
 }

@@ -18,12 +18,12 @@
 pub mod cluster;
 pub mod storage;
 
-mod fast;
+mod connection;
+mod fast_load;
 mod gateway;
 mod ledger;
-mod line;
-mod patient;
 mod peer;
+mod slow_ack;
 
 use std::cell::RefCell;
 use std::fmt;
@@ -41,15 +41,15 @@ use tokio::sync::watch;
 use tokio::task::{JoinSet, LocalSet};
 use tokio::time::Instant;
 
-use fast::FAST_HUB;
-pub use fast::Fast;
-pub use gateway::{ACCESS_KEY, Gateway, GatewayCommand, Grant};
-use ledger::{Ending, Ledger};
-pub use ledger::{Redelivered, Spread};
-pub use line::Counts;
-use line::{EVERYBODY, Place, Run, Stage};
-pub use patient::{Patient, PatientReport};
-use peer::{Manner, Peer};
+pub use connection::Counts;
+use connection::{COMMON_GROUP, ClientSpec, RunContext, Stage};
+use fast_load::FAST_HUB;
+pub use fast_load::FastLoad;
+pub use gateway::{ACCESS_KEY, Gateway, GatewayCommand, Grant, send_signal};
+use ledger::{Ledger, Termination};
+pub use ledger::{RedeliveryCounts, RedeliveryStats};
+use peer::{Peer, PeerConfig};
+pub use slow_ack::{SlowAckReport, SlowAckScenario};
 
 /// The hub of the clients that do things at random.
 const HUB: &str = "soak";
@@ -58,7 +58,7 @@ const START_MS_MAX: u64 = 150;
 /// How often a start is killed too, in a thousand.
 const KILL_AT_START_PERMILLE: u32 = 200;
 /// A safety net for a run that hangs.
-const HEAL_WAIT: Duration = Duration::from_secs(600);
+const HEAL_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// One round of a soak.
 #[derive(Debug, Clone)]
@@ -70,15 +70,15 @@ pub struct Round {
     /// How long it runs at least between two of these.
     pub run_min: Duration,
     /// How much longer it may run at random.
-    pub run_more: Duration,
+    pub run_jitter: Duration,
     /// How many clients there are that do things at random.
     pub clients: usize,
     /// How long such a client may rest between two requests, in milliseconds.
     pub rest_ms_max: u64,
     /// Outcomes of requests between two kills at least, and after the last, so that each kill meets work under way.
     pub outcomes_min: u64,
-    /// Those that are fast, if any; the gateway has to be started with their [`Fast::configuration`].
-    pub fast: Option<Fast>,
+    /// Those that are fast, if any; the gateway has to be started with their [`FastLoad::configuration`].
+    pub fast: Option<FastLoad>,
     /// For faults, pauses and what clients do. Processes run as they like, so a seed does not repeat a run.
     pub seed: u64,
 }
@@ -89,7 +89,7 @@ impl Default for Round {
             kills: 0,
             stops_permille: 0,
             run_min: Duration::ZERO,
-            run_more: Duration::from_millis(300),
+            run_jitter: Duration::from_millis(300),
             clients: 6,
             rest_ms_max: 12,
             outcomes_min: 30,
@@ -114,9 +114,9 @@ pub struct Report {
     /// Faults of the proxy that struck.
     pub cuts: u64,
     /// What restarts brought back to the fast subscribers, if there were any.
-    pub redelivered: Option<Redelivered>,
+    pub redelivered: Option<RedeliveryStats>,
     /// Messages that an outbox of theirs may hold.
-    pub fast_bound: u64,
+    pub fast_outbox_limit: u64,
 }
 
 impl fmt::Display for Report {
@@ -131,7 +131,7 @@ impl fmt::Display for Report {
              {duplicates} duplicates; {lost} lost, {doubled} doubled"
         )?;
         match &self.redelivered {
-            Some(redelivered) => write!(f, "\noutboxes of {}: {redelivered}", self.fast_bound),
+            Some(redelivered) => write!(f, "\noutboxes of {}: {redelivered}", self.fast_outbox_limit),
             None => Ok(()),
         }
     }
@@ -143,10 +143,10 @@ impl fmt::Display for Report {
 /// When the gateway breaks its promise in a way that needs no checker, or does not run as it should. Everything else is
 /// in the report's verdict.
 pub async fn run(gateway: &mut Gateway, round: &Round) -> Result<Report> {
-    LocalSet::new().run_until(run_here(gateway, round)).await
+    LocalSet::new().run_until(run_local(gateway, round)).await
 }
 
-async fn run_here(gateway: &mut Gateway, round: &Round) -> Result<Report> {
+async fn run_local(gateway: &mut Gateway, round: &Round) -> Result<Report> {
     let mut random = SmallRng::seed_from_u64(round.seed);
     let proxy = Proxy::start(SocketAddr::from((Ipv4Addr::LOCALHOST, 0)), gateway.address()).await?;
     proxy.set_random(Some(RandomFaults {
@@ -156,37 +156,43 @@ async fn run_here(gateway: &mut Gateway, round: &Round) -> Result<Report> {
         connections_max: u64::MAX,
         actions: vec![Action::CutRst, Action::CutFin],
     }));
-    let (stage, watched) = watch::channel(Stage::Storm);
+    let (stage, watched) = watch::channel(Stage::Faulty);
     let mut history = History::new();
     let recorder = history.recorder("soak");
-    let shared =
-        Run { history: Rc::new(RefCell::new(history)), recorder, counts: Rc::default(), stage: watched };
+    let shared = RunContext {
+        history: Rc::new(RefCell::new(history)),
+        recorder,
+        counts: Rc::default(),
+        stage: watched,
+    };
     let ledger: Rc<RefCell<Ledger>> = Rc::default();
     let mut clients = JoinSet::new();
-    let manner = Manner { pause_ms_max: round.rest_ms_max, padding_bytes_max: 400, silence_ms_max: None };
+    let manner = PeerConfig { pause_ms_max: round.rest_ms_max, padding_bytes_max: 400, silence_ms_max: None };
     for index in 0..round.clients {
         let address = if index % 2 == 0 { gateway.address() } else { proxy.address() };
-        let place = place(gateway, HUB, format!("c{index}"), vec![EVERYBODY], address, round.clients).await?;
+        let place =
+            client_spec(gateway, HUB, format!("c{index}"), vec![COMMON_GROUP], address, round.clients)
+                .await?;
         clients.spawn_local(Peer::new(place, shared.clone(), manner, random.random()).run(drop));
     }
     if let Some(fast) = round.fast {
         let all = fast.clients();
         let count = all.len();
         for (client, name, groups) in all {
-            let place = place(gateway, FAST_HUB, name, groups, gateway.address(), count).await?;
+            let place = client_spec(gateway, FAST_HUB, name, groups, gateway.address(), count).await?;
             let (shared, ledger) = (shared.clone(), Rc::clone(&ledger));
-            clients.spawn_local(fast::run(client, fast, place, shared, ledger, random.random()));
+            clients.spawn_local(fast_load::run(client, fast, place, shared, ledger, random.random()));
         }
     }
     let (kills, stops) = tokio::select! {
-        ended = storm(gateway, round, &mut random, &shared.counts, &ledger) => ended?,
-        ended = clients.join_next() => return Err(early(ended)),
+        ended = inject_faults(gateway, round, &mut random, &shared.counts, &ledger) => ended?,
+        ended = clients.join_next() => return Err(early_exit_error(ended)),
     };
     proxy.set_random(None);
     let cuts = proxy.report().faults;
-    proxy.strike_all(Action::CutRst);
+    proxy.inject_all(Action::CutRst);
     stage.send_replace(Stage::Heal);
-    tokio::time::timeout(HEAL_WAIT, async {
+    tokio::time::timeout(HEAL_TIMEOUT, async {
         while let Some(ended) = clients.join_next().await {
             ended??;
         }
@@ -204,23 +210,23 @@ async fn run_here(gateway: &mut Gateway, round: &Round) -> Result<Report> {
         stops,
         cuts,
         redelivered: round.fast.map(|_| ledger.take().close()),
-        fast_bound: round.fast.map_or(0, |fast| fast.bound()),
+        fast_outbox_limit: round.fast.map_or(0, |fast| fast.outbox_limit()),
     })
 }
 
-async fn place(
+async fn client_spec(
     gateway: &Gateway,
     hub: &'static str,
     name: String,
     groups: Vec<&'static str>,
     address: SocketAddr,
     clients: usize,
-) -> Result<Place> {
+) -> Result<ClientSpec> {
     let url = gateway.client_url(Grant { hub, user: &name, groups: &groups }).await?;
-    Ok(Place { name, hub, groups, url, address, clients })
+    Ok(ClientSpec { name, hub, groups, url, address, clients })
 }
 
-fn early(ended: Option<Result<Result<()>, tokio::task::JoinError>>) -> anyhow::Error {
+fn early_exit_error(ended: Option<Result<Result<()>, tokio::task::JoinError>>) -> anyhow::Error {
     match ended {
         Some(Ok(Err(error))) => error,
         Some(Err(error)) => error.into(),
@@ -229,7 +235,7 @@ fn early(ended: Option<Result<Result<()>, tokio::task::JoinError>>) -> anyhow::E
 }
 
 /// Kills or stops the gateway and starts it again; returns how often it did each.
-async fn storm(
+async fn inject_faults(
     gateway: &mut Gateway,
     round: &Round,
     random: &mut SmallRng,
@@ -245,21 +251,21 @@ async fn storm(
         if kills == round.kills {
             return Ok((kills, stops));
         }
-        tokio::time::sleep(round.run_min + round.run_more.mul_f64(random.random())).await;
+        tokio::time::sleep(round.run_min + round.run_jitter.mul_f64(random.random())).await;
         if random.random_ratio(round.stops_permille, 1000) {
-            ledger.borrow_mut().ends(Ending::Stopped, Instant::now());
+            ledger.borrow_mut().before_termination(Termination::Stopped, Instant::now());
             gateway.stop().await?;
             stops += 1;
         } else {
-            ledger.borrow_mut().ends(Ending::Killed, Instant::now());
+            ledger.borrow_mut().before_termination(Termination::Killed, Instant::now());
             gateway.kill().await?;
             kills += 1;
         }
-        ledger.borrow_mut().ended();
+        ledger.borrow_mut().after_termination();
         while kills < round.kills && random.random_ratio(KILL_AT_START_PERMILLE, 1000) {
             let within = Duration::from_millis(random.random_range(0..START_MS_MAX));
             gateway.restart_and_kill_within(within).await?;
-            ledger.borrow_mut().ends(Ending::Killed, Instant::now());
+            ledger.borrow_mut().before_termination(Termination::Killed, Instant::now());
             kills += 1;
         }
         gateway.restart().await?;
@@ -270,7 +276,7 @@ async fn storm(
 ///
 /// # Errors
 /// With the checker's verdict, or with what was not exercised.
-pub fn judge(report: &Report) -> Result<()> {
+pub fn check_report(report: &Report) -> Result<()> {
     if !report.verdict.is_ok() {
         bail!("{}\n{report}", report.verdict);
     }
@@ -278,9 +284,12 @@ pub fn judge(report: &Report) -> Result<()> {
     ensure!(statistics.must_arrive > 0, "no message was one that has to arrive: {report}");
     ensure!(report.kills == 0 || statistics.resumed > 0, "no session was resumed: {report}");
     let Some(redelivered) = &report.redelivered else { return Ok(()) };
-    ensure!(redelivered.forgotten == 0, "a restart brought back what it had to remember: {report}");
+    ensure!(redelivered.after_durable_ack == 0, "a restart brought back what it had to remember: {report}");
     // At most half of the bound is unacknowledged, and a quarter without a mark.
-    let most = redelivered.eager.max.max(redelivered.patient.max).max(redelivered.stopped.max);
-    ensure!(most <= report.fast_bound, "a restart brought back more than an outbox may hold: {report}");
+    let most = redelivered.eager.max.max(redelivered.slow.max).max(redelivered.stopped.max);
+    ensure!(
+        most <= report.fast_outbox_limit,
+        "a restart brought back more than an outbox may hold: {report}"
+    );
     Ok(())
 }

@@ -10,10 +10,13 @@ use anyhow::{Context as _, Result, ensure};
 use clap::{Parser, Subcommand};
 use indicatif::{ProgressBar, ProgressStyle};
 use oncewire_soak::storage::{self, Target};
-use oncewire_soak::{Counts, Fast, Gateway, GatewayCommand, Patient, Redelivered, Report, Round, judge, run};
+use oncewire_soak::{
+    Counts, FastLoad, Gateway, GatewayCommand, RedeliveryStats, Report, Round, SlowAckScenario, check_report,
+    run,
+};
 
-/// How much longer than asked the publishes of `patient` may take, as a factor.
-const PACE_MAX: f64 = 1.05;
+/// How much longer than asked the publishes of `run_slow_ack` may take, as a factor.
+const SLOWDOWN_MAX: f64 = 1.05;
 
 /// Kills a gateway with SIGKILL at random moments under load, and has the checker judge what its clients saw.
 #[derive(Parser)]
@@ -32,10 +35,10 @@ struct Arguments {
     #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u32).range(..1000))]
     stops_permille: u32,
     /// Seconds between two kills at least
-    #[arg(long, default_value = "0", value_parser = seconds)]
+    #[arg(long, default_value = "0", value_parser = parse_seconds)]
     min_seconds: Duration,
     /// Seconds between two kills at most
-    #[arg(long, default_value = "0.3", value_parser = seconds)]
+    #[arg(long, default_value = "0.3", value_parser = parse_seconds)]
     max_seconds: Duration,
     /// Kills between two judgements; sessions last for one round, and all that is seen in it is kept in memory
     #[arg(long, default_value_t = 25, value_parser = clap::value_parser!(u32).range(1..))]
@@ -68,7 +71,7 @@ struct Arguments {
     #[arg(long)]
     data_dir: Option<PathBuf>,
     #[command(flatten)]
-    chaos: cluster_command::Chaos,
+    chaos: cluster_command::ClusterArguments,
 }
 
 /// How the gateway is started.
@@ -127,12 +130,15 @@ enum Command {
     },
 }
 
-/// What `patient` runs.
-const PATIENT: [(&str, Patient); 2] = [
-    ("one socket", Patient { hub: "one_socket", publishes_per_second: 2_500, seconds: 60, cut_every: None }),
+/// What `run_slow_ack` runs.
+const SLOW_ACK_SCENARIOS: [(&str, SlowAckScenario); 2] = [
+    (
+        "one socket",
+        SlowAckScenario { hub: "one_socket", publishes_per_second: 2_500, seconds: 60, cut_every: None },
+    ),
     (
         "cut every 4 s",
-        Patient {
+        SlowAckScenario {
             hub: "cut",
             publishes_per_second: 1_000,
             seconds: 20,
@@ -145,7 +151,7 @@ const PATIENT: [(&str, Patient); 2] = [
 async fn main() -> Result<()> {
     let arguments = Arguments::parse();
     match &arguments.command {
-        Some(Command::Patient { program }) => patient(program).await,
+        Some(Command::Patient { program }) => run_slow_ack(program).await,
         Some(Command::StorageFaults { disk_cases, nats_cases, seed, gateway }) => {
             let cases = [(Target::Disk, *disk_cases), (Target::Nats, *nats_cases)];
             storage_faults(&binary(gateway.as_deref())?, cases, u64::from(*seed)).await
@@ -176,13 +182,13 @@ async fn storage_faults(binary: &Path, cases: [(Target, u64); 2], seed: u64) -> 
     Ok(())
 }
 
-async fn patient(program: &ProgramArguments) -> Result<()> {
+async fn run_slow_ack(program: &ProgramArguments) -> Result<()> {
     let temporary = tempfile::tempdir()?;
     let mut gateway = Gateway::start(program.command(&temporary.path().join("data"))?).await?;
     let mut failed = 0;
-    for (name, patient) in PATIENT {
+    for (name, patient) in SLOW_ACK_SCENARIOS {
         let report = patient.run(&gateway).await?;
-        let is_paced = report.took <= Duration::from_secs(patient.seconds.into()).mul_f64(PACE_MAX);
+        let is_paced = report.duration <= Duration::from_secs(patient.seconds.into()).mul_f64(SLOWDOWN_MAX);
         let verdict = match (report.is_ok(), is_paced) {
             (true, true) => "ok",
             (true, false) => "too slow to show anything",
@@ -200,7 +206,7 @@ async fn patient(program: &ProgramArguments) -> Result<()> {
         }
     }
     gateway.stop().await?;
-    ensure!(failed == 0, "{failed} of {} runs failed", PATIENT.len());
+    ensure!(failed == 0, "{failed} of {} runs failed", SLOW_ACK_SCENARIOS.len());
     Ok(())
 }
 
@@ -222,8 +228,11 @@ fn binary(given: Option<&Path>) -> Result<PathBuf> {
 async fn soak(arguments: &Arguments) -> Result<()> {
     let temporary = tempfile::tempdir()?;
     let data_dir = arguments.data_dir.clone().unwrap_or_else(|| temporary.path().join("data"));
-    let fast =
-        Fast { subscribers: arguments.fast_subscribers, publishes_per_second: arguments.fast_rate, haste: 1 };
+    let fast = FastLoad {
+        subscribers: arguments.fast_subscribers,
+        publishes_per_second: arguments.fast_rate,
+        ack_speedup: 1,
+    };
     let configuration = temporary.path().join("oncewire.toml");
     std::fs::write(&configuration, fast.configuration())?;
     let mut command = arguments.program.command(&data_dir)?;
@@ -243,7 +252,7 @@ async fn soak(arguments: &Arguments) -> Result<()> {
             kills: arguments.kills_per_round.min(arguments.kills - total.kills),
             stops_permille: arguments.stops_permille,
             run_min: arguments.min_seconds,
-            run_more: arguments.max_seconds.saturating_sub(arguments.min_seconds),
+            run_jitter: arguments.max_seconds.saturating_sub(arguments.min_seconds),
             clients: arguments.clients,
             rest_ms_max,
             outcomes_min: arguments.outcomes_min,
@@ -251,8 +260,8 @@ async fn soak(arguments: &Arguments) -> Result<()> {
             seed: seed.wrapping_add(number),
         };
         let report = run(&mut gateway, &round).await.with_context(|| format!("seed {}", round.seed))?;
-        if let Err(error) = judge(&report) {
-            keep(&report.history, &arguments.history)?;
+        if let Err(error) = check_report(&report) {
+            save_history(&report.history, &arguments.history)?;
             return Err(error.context(format!(
                 "seed {}; history in {}",
                 round.seed,
@@ -264,9 +273,9 @@ async fn soak(arguments: &Arguments) -> Result<()> {
         progress.suspend(|| writeln!(std::io::stdout(), "seed {}: {report}", round.seed))?;
     }
     progress.finish_and_clear();
-    total.print(fast.bound())?;
+    total.print(fast.outbox_limit())?;
     gateway.stop().await?;
-    let settled = total.redelivered.settled;
+    let settled = total.redelivered.after_old_ack;
     ensure!(
         settled == 0,
         "{settled} messages came again although they had been acknowledged 2 s before a kill"
@@ -280,7 +289,7 @@ struct Total {
     kills: u32,
     stops: u32,
     counts: Counts,
-    redelivered: Redelivered,
+    redelivered: RedeliveryStats,
 }
 
 impl Total {
@@ -294,12 +303,12 @@ impl Total {
     }
 
     /// A round in which anything was lost, repeated, reordered or refused has ended the run before.
-    fn print(&self, bound: u64) -> Result<()> {
+    fn print(&self, outbox_limit: u64) -> Result<()> {
         let Self { kills, stops, counts, redelivered } = self;
         writeln!(
             std::io::stdout(),
             "{kills} kills, {stops} stops, {} requests, {} deliveries; 0 sessions refused, 0 lost, 0 doubled, 0 reordered\n\
-             outboxes of {bound}: {redelivered}",
+             outboxes of {outbox_limit}: {redelivered}",
             counts.published,
             counts.delivered
         )?;
@@ -307,11 +316,11 @@ impl Total {
     }
 }
 
-fn seconds(text: &str) -> Result<Duration> {
+fn parse_seconds(text: &str) -> Result<Duration> {
     Ok(Duration::try_from_secs_f64(text.parse()?)?)
 }
 
-fn keep(history: &oncewire_checker::History, path: &Path) -> Result<()> {
+fn save_history(history: &oncewire_checker::History, path: &Path) -> Result<()> {
     let file = std::fs::File::create(path).with_context(|| format!("cannot write {}", path.display()))?;
     let mut output = std::io::BufWriter::new(file);
     for (recorder, _) in history.recorders() {

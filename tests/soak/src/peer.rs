@@ -9,7 +9,7 @@ use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
 use tokio::time::Instant;
 
-use crate::line::{EVERYBODY, Line, Place, Run, Stage, Told};
+use crate::connection::{COMMON_GROUP, ClientEvent, ClientSpec, Connection, RunContext, Stage};
 
 /// Groups that clients join and leave.
 const GROUPS: [&str; 4] = ["g0", "g1", "g2", "g3"];
@@ -21,7 +21,7 @@ const SEQUENCE_ACK_MS: u64 = 200;
 
 /// What a peer does its own way.
 #[derive(Debug, Clone, Copy)]
-pub struct Manner {
+pub struct PeerConfig {
     /// Less than so many milliseconds pass between two requests.
     pub pause_ms_max: u64,
     /// A message has less than so many bytes beside its marker.
@@ -32,41 +32,47 @@ pub struct Manner {
 
 /// See the module.
 pub struct Peer {
-    line: Line,
+    connection: Connection,
     random: SmallRng,
-    manner: Manner,
-    next_act: Instant,
+    config: PeerConfig,
+    next_action_at: Instant,
     markers: u64,
 }
 
 impl Peer {
     /// A client with the habits of the JavaScript or the Python client, as the seed decides.
-    pub fn new(place: Place, run: Run, manner: Manner, seed: u64) -> Self {
+    pub fn new(spec: ClientSpec, run: RunContext, config: PeerConfig, seed: u64) -> Self {
         let mut random = SmallRng::seed_from_u64(seed);
-        let habits =
+        let settings =
             if random.random() { ClientSettings::like_javascript() } else { ClientSettings::like_python() };
-        let habits = ClientSettings {
+        let settings = ClientSettings {
             sequence_ack_ms: SEQUENCE_ACK_MS,
-            ping_ms: manner.silence_ms_max.map(|silence| silence / 3).or(habits.ping_ms),
-            silence_ms_max: manner.silence_ms_max.or(habits.silence_ms_max),
-            ..habits
+            ping_interval_ms: config.silence_ms_max.map(|silence| silence / 3).or(settings.ping_interval_ms),
+            idle_timeout_ms: config.silence_ms_max.or(settings.idle_timeout_ms),
+            ..settings
         };
-        Self { line: Line::new(place, run, habits), random, manner, next_act: Instant::now(), markers: 0 }
+        Self {
+            connection: Connection::new(spec, run, settings),
+            random,
+            config,
+            next_action_at: Instant::now(),
+            markers: 0,
+        }
     }
 
-    /// Runs until everybody's last message has arrived. `watch` hears all that the line tells.
+    /// Runs until everybody's last message has arrived. `on_event` hears all that the line tells.
     ///
     /// # Errors
-    /// See [`Line::next`].
-    pub async fn run(mut self, watch: impl FnMut(Told)) -> Result<()> {
-        let name = self.line.name().to_owned();
-        self.follow(watch).await.map_err(|error| error.context(format!("client {name}")))
+    /// See [`Connection::next`].
+    pub async fn run(mut self, on_event: impl FnMut(ClientEvent)) -> Result<()> {
+        let name = self.connection.name().to_owned();
+        self.run_loop(on_event).await.map_err(|error| error.context(format!("client {name}")))
     }
 
-    async fn follow(&mut self, mut watch: impl FnMut(Told)) -> Result<()> {
-        while !self.line.is_done() {
-            match self.line.next(self.next_act).await? {
-                Some(told) => watch(told),
+    async fn run_loop(&mut self, mut on_event: impl FnMut(ClientEvent)) -> Result<()> {
+        while !self.connection.is_done() {
+            match self.connection.next(self.next_action_at).await? {
+                Some(client_event) => on_event(client_event),
                 None => self.act(),
             }
         }
@@ -74,33 +80,33 @@ impl Peer {
     }
 
     fn act(&mut self) {
-        let pause = Duration::from_millis(self.random.random_range(0..self.manner.pause_ms_max));
-        self.next_act = Instant::now() + pause;
-        if !self.line.may_ask(PENDING_MAX) {
+        let pause = Duration::from_millis(self.random.random_range(0..self.config.pause_ms_max));
+        self.next_action_at = Instant::now() + pause;
+        if !self.connection.can_request(PENDING_MAX) {
             return;
         }
-        match self.line.stage() {
-            Stage::Storm => {
+        match self.connection.stage() {
+            Stage::Faulty => {
                 let group = GROUPS[self.random.random_range(0..GROUPS.len())];
-                let ask = |line: &mut Line, to_ask: fn(GroupName, Option<u64>) -> Upstream| {
-                    line.ask(|ack_id| Ok(to_ask(GroupName::new(group)?, ack_id)));
+                let ask = |connection: &mut Connection, to_ask: fn(GroupName, Option<u64>) -> Upstream| {
+                    connection.submit(|ack_id| Ok(to_ask(GroupName::new(group)?, ack_id)));
                 };
                 match self.random.random_range(0..20) {
-                    0..2 => ask(&mut self.line, |group, ack_id| Upstream::JoinGroup { group, ack_id }),
-                    2 => ask(&mut self.line, |group, ack_id| Upstream::LeaveGroup { group, ack_id }),
-                    3..6 => self.publish(EVERYBODY),
+                    0..2 => ask(&mut self.connection, |group, ack_id| Upstream::JoinGroup { group, ack_id }),
+                    2 => ask(&mut self.connection, |group, ack_id| Upstream::LeaveGroup { group, ack_id }),
+                    3..6 => self.publish(COMMON_GROUP),
                     _ => self.publish(group),
                 }
             }
-            Stage::Heal => self.line.say_last(),
+            Stage::Heal => self.connection.send_last_message(),
         }
     }
 
     fn publish(&mut self, group: &str) {
         self.markers += 1;
-        let marker = format!("{}-{}", self.line.name(), self.markers);
-        let padding = self.random.random_range(0..self.manner.padding_bytes_max);
+        let marker = format!("{}-{}", self.connection.name(), self.markers);
+        let padding = self.random.random_range(0..self.config.padding_bytes_max);
         let no_echo = self.random.random_bool(0.1);
-        self.line.publish(group, &marker, padding, no_echo);
+        self.connection.publish(group, &marker, padding, no_echo);
     }
 }

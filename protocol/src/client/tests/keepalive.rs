@@ -7,77 +7,79 @@ const PONG: &str = r#"{"type":"pong"}"#;
 
 #[test]
 fn a_client_pings_every_20_seconds() {
-    let mut scene = Scene::connected_with(ClientSettings::default());
+    let mut harness = Harness::connected_with(ClientSettings::default());
     for _ in 0..10 {
-        scene.wait_ms(19_999);
-        scene.expect(&[]);
-        scene.wait_ms(1);
-        scene.expect(&[PING]);
-        scene.gets(PONG);
+        harness.wait_ms(19_999);
+        harness.expect(&[]);
+        harness.wait_ms(1);
+        harness.expect(&[PING]);
+        harness.receive(PONG);
     }
 }
 
 #[test]
-fn a_socket_that_says_nothing_for_120_seconds_is_given_up_and_the_session_recovered() {
-    let mut scene = Scene::connected_with(ClientSettings::default());
-    scene.wait_ms(119_999);
-    scene.expect(&[PING; 5]);
-    scene.wait_ms(1);
-    scene.expect(&["close", "connect to recover c1 with token-c1"]);
+fn a_socket_idle_for_120_seconds_is_closed_and_the_session_resumed() {
+    let mut harness = Harness::connected_with(ClientSettings::default());
+    harness.wait_ms(119_999);
+    harness.expect(&[PING; 5]);
+    harness.wait_ms(1);
+    harness.expect(&["close", "connect to recover c1 with token-c1"]);
 }
 
 #[test]
-fn anything_that_arrives_counts_as_life() {
-    let mut scene = Scene::connected_with(ClientSettings { ping_ms: None, ..ClientSettings::default() });
+fn any_incoming_frame_resets_the_idle_timeout() {
+    let mut harness =
+        Harness::connected_with(ClientSettings { ping_interval_ms: None, ..ClientSettings::default() });
     for text in [PONG, r#"{"type":"news"}"#, &success(77), "no JSON"] {
-        scene.wait_ms(119_999);
-        scene.gets(text);
+        harness.wait_ms(119_999);
+        harness.receive(text);
     }
-    scene.wait_ms(119_999);
-    scene.expect(&["undecodable: not a message of the subprotocol"]);
-    scene.wait_ms(1);
-    scene.expect(&["close", "connect to recover c1 with token-c1"]);
+    harness.wait_ms(119_999);
+    harness.expect(&["undecodable: not a message of the subprotocol"]);
+    harness.wait_ms(1);
+    harness.expect(&["close", "connect to recover c1 with token-c1"]);
 }
 
 #[test]
 fn a_client_without_keepalive_has_no_timer() {
-    let scene = Scene::connected();
-    assert_eq!(scene.client.poll_timeout(), None);
-    assert_eq!(Scene::connected_with(ClientSettings::like_python()).client.poll_timeout(), None);
+    let harness = Harness::connected();
+    assert_eq!(harness.client.poll_timeout(), None);
+    assert_eq!(Harness::connected_with(ClientSettings::like_python()).client.poll_timeout(), None);
 }
 
 #[test]
-fn what_it_does_not_know_is_passed_over() {
-    let mut scene = Scene::connected();
-    scene.gets(r#"{"type":"groupStateUpdate","group":"g","items":[]}"#);
-    scene.gets(PONG);
-    scene.expect(&[]);
+fn unknown_messages_are_ignored() {
+    let mut harness = Harness::connected();
+    harness.receive(r#"{"type":"groupStateUpdate","group":"g","items":[]}"#);
+    harness.receive(PONG);
+    harness.expect(&[]);
 }
 
 #[test]
-fn the_reason_of_a_close_is_passed_on() {
-    let mut scene = Scene::connected();
-    scene.gets(r#"{"type":"system","event":"disconnected","message":"maintenance"}"#);
-    scene.expect(&["told: maintenance"]);
+fn the_disconnect_reason_is_forwarded() {
+    let mut harness = Harness::connected();
+    harness.receive(r#"{"type":"system","event":"disconnected","message":"maintenance"}"#);
+    harness.expect(&["told: maintenance"]);
 }
 
 #[test]
-fn answers_to_invocations_and_streams_are_passed_on() {
-    let mut scene = Scene::connected();
-    scene.gets(r#"{"type":"streamClosed","streamId":"s","error":{"name":"BadRequest","message":"m"}}"#);
-    scene.expect(&[r#"StreamClosed { stream_id: "s", error: AckError { name: BadRequest, message: "m" } }"#]);
+fn invocation_and_stream_responses_are_forwarded() {
+    let mut harness = Harness::connected();
+    harness.receive(r#"{"type":"streamClosed","streamId":"s","error":{"name":"BadRequest","message":"m"}}"#);
+    harness
+        .expect(&[r#"StreamClosed { stream_id: "s", error: AckError { name: BadRequest, message: "m" } }"#]);
 }
 
 #[test]
 fn debug_shows_neither_payloads_nor_tokens() {
-    let mut scene = Scene::connected();
-    scene.asks(publish("secret", 1));
-    scene.is_cut();
+    let mut harness = Harness::connected();
+    harness.request(publish("secret", 1));
+    harness.drop_socket();
     let mut outputs = Vec::new();
-    while let Some(output) = scene.client.poll_output() {
+    while let Some(output) = harness.client.poll_output() {
         outputs.push(output);
     }
     assert!(outputs.iter().any(|output| matches!(output, Output::Send { .. })));
-    let shown = format!("{outputs:?} {:?}", scene.client);
-    assert!(!shown.contains("secret") && !shown.contains("token-c1"), "{shown}");
+    let debug_output = format!("{outputs:?} {:?}", harness.client);
+    assert!(!debug_output.contains("secret") && !debug_output.contains("token-c1"), "{debug_output}");
 }

@@ -11,81 +11,81 @@ use super::{Client, ClientSettings, ClientTime, Frame, Input, Outcome, Output, R
 use crate::wire::{AckId, FrameKind, GroupName, Metadata, Payload, PayloadKind, Upstream};
 
 /// A client and the newest of its sockets.
-struct Scene {
+struct Harness {
     client: Client,
     now: ClientTime,
     socket: SocketId,
-    /// What [`Scene::wait_ms`] met on its way.
-    heard: Vec<String>,
+    /// What [`Harness::wait_ms`] met on its way.
+    outputs: Vec<String>,
 }
 
-impl Scene {
+impl Harness {
     fn new(settings: ClientSettings) -> Self {
         Self {
             client: Client::new(settings),
             now: ClientTime(5_000_000),
             socket: SocketId(0),
-            heard: Vec::new(),
+            outputs: Vec::new(),
         }
     }
 
     /// A client of default habits, without pings, in session `c1`.
     fn connected() -> Self {
-        Self::connected_with(quiet())
+        Self::connected_with(no_keepalive())
     }
 
     fn connected_with(settings: ClientSettings) -> Self {
-        let mut scene = Self::new(settings);
-        scene.input(Input::Start);
-        scene.expect(&["connect"]);
-        scene.opens();
-        scene.gets(&connected("c1"));
-        scene.expect(&["connected c1"]);
-        scene
+        let mut harness = Self::new(settings);
+        harness.input(Input::Start);
+        harness.expect(&["connect"]);
+        harness.open();
+        harness.receive(&connected("c1"));
+        harness.expect(&["connected c1"]);
+        harness
     }
 
     fn input(&mut self, input: Input) {
         self.client.handle(self.now, input);
     }
 
-    fn opens(&mut self) {
+    fn open(&mut self) {
         self.input(Input::Opened { socket: self.socket });
     }
 
-    fn fails_to_open(&mut self) {
+    fn fail_connect(&mut self) {
         self.input(Input::ConnectFailed { socket: self.socket });
     }
 
-    fn gets(&mut self, text: &str) {
-        self.gets_on(self.socket, text);
+    fn receive(&mut self, text: &str) {
+        self.receive_on(self.socket, text);
     }
 
-    fn gets_on(&mut self, socket: SocketId, text: &str) {
+    fn receive_on(&mut self, socket: SocketId, text: &str) {
         let frame = Frame { kind: FrameKind::Text, data: Bytes::copy_from_slice(text.as_bytes()) };
         self.input(Input::Frame { socket, frame });
     }
 
-    fn is_cut(&mut self) {
+    fn drop_socket(&mut self) {
         self.input(Input::Closed { socket: self.socket, code: None });
     }
 
-    fn is_closed(&mut self, code: u16) {
+    fn close_with(&mut self, code: u16) {
         self.input(Input::Closed { socket: self.socket, code: Some(code) });
     }
 
-    fn asks(&mut self, request: Upstream) {
-        assert_eq!(self.tries(request), Ok(()));
+    fn request(&mut self, request: Upstream) {
+        assert_eq!(self.try_request(request), Ok(()));
     }
 
-    fn tries(&mut self, request: Upstream) -> Result<(), RequestError> {
+    fn try_request(&mut self, request: Upstream) -> Result<(), RequestError> {
         self.client.request(self.now, request)
     }
 
     /// Lets time pass, firing each timer when it is due.
     fn wait_ms(&mut self, ms: u64) {
         let end = self.now.plus_ms(ms);
-        while let Some(due) = self.client.poll_timeout().filter(|due| *due <= end) {
-            self.now = self.now.max(due);
+        while let Some(deadline) = self.client.poll_timeout().filter(|deadline| *deadline <= end) {
+            self.now = self.now.max(deadline);
             self.input(Input::Timeout);
             self.drain();
         }
@@ -96,7 +96,7 @@ impl Scene {
     #[track_caller]
     fn expect(&mut self, expected: &[&str]) {
         self.drain();
-        assert_eq!(std::mem::take(&mut self.heard), expected);
+        assert_eq!(std::mem::take(&mut self.outputs), expected);
     }
 
     fn drain(&mut self) {
@@ -104,23 +104,23 @@ impl Scene {
             if let Output::Connect { socket, .. } = &output {
                 self.socket = *socket;
             }
-            self.heard.push(shown(output));
+            self.outputs.push(describe(output));
         }
     }
 
     /// Cuts the socket and opens the one that recovers.
-    fn is_cut_and_recovers(&mut self) {
-        self.is_cut();
+    fn drop_and_resume(&mut self) {
+        self.drop_socket();
         self.expect(&["connect to recover c1 with token-c1"]);
-        self.opens();
+        self.open();
     }
 }
 
-fn quiet() -> ClientSettings {
-    ClientSettings { ping_ms: None, silence_ms_max: None, ..ClientSettings::default() }
+fn no_keepalive() -> ClientSettings {
+    ClientSettings { ping_interval_ms: None, idle_timeout_ms: None, ..ClientSettings::default() }
 }
 
-fn shown(output: Output) -> String {
+fn describe(output: Output) -> String {
     match output {
         Output::Connect { recovery: None, .. } => "connect".into(),
         Output::Connect { recovery: Some(recovery), .. } => {
@@ -140,8 +140,8 @@ fn shown(output: Output) -> String {
         }
         Output::Outcome { ack_id, outcome } => match outcome {
             Outcome::Refused { error, may_have_happened } => {
-                let doubt = if may_have_happened { " perhaps" } else { "" };
-                format!("{ack_id} refused{doubt}: {}", error.name.as_str())
+                let qualifier = if may_have_happened { " perhaps" } else { "" };
+                format!("{ack_id} refused{qualifier}: {}", error.name.as_str())
             }
             other => format!("{ack_id} {other:?}").to_lowercase(),
         },
@@ -149,7 +149,7 @@ fn shown(output: Output) -> String {
             format!("not rejoined {group}: {}", error.map_or("no answer", |error| error.name.as_str()))
         }
         Output::Disconnected { message } => format!("told: {message}"),
-        Output::Answer(answer) => format!("{answer:?}"),
+        Output::Response(response) => format!("{response:?}"),
         Output::Undecodable(error) => format!("undecodable: {error}"),
     }
 }
@@ -201,10 +201,10 @@ fn sent_join(name: &str, ack_id: AckId) -> String {
     format!(r#"send {{"type":"joinGroup","group":"{name}","ackId":{ack_id}}}"#)
 }
 
-fn sent(text: &str, ack_id: AckId) -> String {
+fn sent_publish(text: &str, ack_id: AckId) -> String {
     format!(r#"send {{"type":"sendToGroup","group":"g","ackId":{ack_id},"dataType":"text","data":"{text}"}}"#)
 }
 
-fn acked(sequence_id: u64) -> String {
+fn sent_sequence_ack(sequence_id: u64) -> String {
     format!(r#"send {{"type":"sequenceAck","sequenceId":{sequence_id}}}"#)
 }

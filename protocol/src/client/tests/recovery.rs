@@ -7,242 +7,243 @@ const RECOVER: &str = "connect to recover c1 with token-c1";
 
 #[test]
 fn a_client_does_nothing_before_it_is_started() {
-    let mut scene = Scene::new(quiet());
-    scene.wait_ms(1_000_000);
-    scene.expect(&[]);
-    scene.input(Input::Start);
-    scene.input(Input::Start);
-    scene.expect(&["connect"]);
+    let mut harness = Harness::new(no_keepalive());
+    harness.wait_ms(1_000_000);
+    harness.expect(&[]);
+    harness.input(Input::Start);
+    harness.input(Input::Start);
+    harness.expect(&["connect"]);
 }
 
 #[test]
-fn a_lost_socket_is_recovered_at_once_and_the_session_goes_on() {
-    let mut scene = Scene::connected();
-    scene.gets(&message(1, "a"));
-    scene.expect(&["deliver 1 a"]);
-    scene.is_cut();
-    scene.expect(&[RECOVER]);
-    scene.opens();
-    scene.expect(&["recovered"]);
-    scene.gets(&message(1, "a"));
-    scene.gets(&message(2, "b"));
-    scene.expect(&["deliver 2 b"]);
+fn the_session_is_resumed_immediately_after_a_socket_is_lost() {
+    let mut harness = Harness::connected();
+    harness.receive(&message(1, "a"));
+    harness.expect(&["deliver 1 a"]);
+    harness.drop_socket();
+    harness.expect(&[RECOVER]);
+    harness.open();
+    harness.expect(&["recovered"]);
+    harness.receive(&message(1, "a"));
+    harness.receive(&message(2, "b"));
+    harness.expect(&["deliver 2 b"]);
 }
 
 #[test]
 fn every_close_code_but_1008_is_followed_by_a_recovery() {
     for code in [1000, 1001, 1002, 1003, 1006, 1007, 1009, 1011, 1012, 4000] {
-        let mut scene = Scene::connected();
-        scene.is_closed(code);
-        scene.expect(&[RECOVER]);
+        let mut harness = Harness::connected();
+        harness.close_with(code);
+        harness.expect(&[RECOVER]);
     }
 }
 
 #[test]
 fn close_code_1008_ends_the_session_at_once() {
-    let mut scene = Scene::connected();
-    scene.wait_ms(5_000);
-    scene.is_closed(1008);
-    scene.expect(&["lost c1", "connect"]);
-    scene.opens();
-    scene.gets(&connected("c2"));
-    scene.expect(&["connected c2"]);
+    let mut harness = Harness::connected();
+    harness.wait_ms(5_000);
+    harness.close_with(1008);
+    harness.expect(&["lost c1", "connect"]);
+    harness.open();
+    harness.receive(&connected("c2"));
+    harness.expect(&["connected c2"]);
 }
 
 #[test]
 fn a_refused_recovery_leads_to_a_new_session() {
-    let mut scene = Scene::connected();
-    scene.wait_ms(5_000);
-    scene.is_cut_and_recovers();
-    scene.expect(&["recovered"]);
-    scene.is_closed(1008);
-    scene.expect(&["lost c1", "connect"]);
+    let mut harness = Harness::connected();
+    harness.wait_ms(5_000);
+    harness.drop_and_resume();
+    harness.expect(&["recovered"]);
+    harness.close_with(1008);
+    harness.expect(&["lost c1", "connect"]);
 }
 
 #[test]
 fn recovery_is_tried_each_second_for_30_seconds_and_then_a_new_session_is_opened() {
-    let mut scene = Scene::connected();
-    scene.is_cut();
-    scene.expect(&[RECOVER]);
+    let mut harness = Harness::connected();
+    harness.drop_socket();
+    harness.expect(&[RECOVER]);
     for _ in 1..30 {
-        scene.fails_to_open();
-        scene.expect(&[]);
-        scene.wait_ms(999);
-        scene.expect(&[]);
-        scene.wait_ms(1);
-        scene.expect(&[RECOVER]);
+        harness.fail_connect();
+        harness.expect(&[]);
+        harness.wait_ms(999);
+        harness.expect(&[]);
+        harness.wait_ms(1);
+        harness.expect(&[RECOVER]);
     }
-    scene.fails_to_open();
-    scene.wait_ms(1_000);
-    scene.expect(&["lost c1", "connect"]);
+    harness.fail_connect();
+    harness.wait_ms(1_000);
+    harness.expect(&["lost c1", "connect"]);
     for _ in 0..100 {
-        scene.fails_to_open();
-        scene.wait_ms(999);
-        scene.expect(&[]);
-        scene.wait_ms(1);
-        scene.expect(&["connect"]);
+        harness.fail_connect();
+        harness.wait_ms(999);
+        harness.expect(&[]);
+        harness.wait_ms(1);
+        harness.expect(&["connect"]);
     }
 }
 
 #[test]
-fn a_recovery_late_in_the_window_keeps_the_session_and_the_next_one_has_a_whole_window() {
-    let mut scene = Scene::connected();
-    scene.is_cut();
+fn a_late_recovery_keeps_the_session_and_resets_the_recovery_window() {
+    let mut harness = Harness::connected();
+    harness.drop_socket();
     for _ in 0..29 {
-        scene.expect(&[RECOVER]);
-        scene.fails_to_open();
-        scene.wait_ms(1_000);
+        harness.expect(&[RECOVER]);
+        harness.fail_connect();
+        harness.wait_ms(1_000);
     }
-    scene.expect(&[RECOVER]);
-    scene.opens();
-    scene.gets(&message(1, "a"));
-    scene.expect(&["recovered", "deliver 1 a"]);
-    scene.is_cut();
+    harness.expect(&[RECOVER]);
+    harness.open();
+    harness.receive(&message(1, "a"));
+    harness.expect(&["recovered", "deliver 1 a"]);
+    harness.drop_socket();
     for _ in 0..29 {
-        scene.expect(&[RECOVER]);
-        scene.fails_to_open();
-        scene.wait_ms(1_000);
+        harness.expect(&[RECOVER]);
+        harness.fail_connect();
+        harness.wait_ms(1_000);
     }
-    scene.expect(&[RECOVER]);
+    harness.expect(&[RECOVER]);
 }
 
 #[test]
-fn sockets_that_open_and_are_of_no_use_do_not_prolong_the_recovery() {
-    let mut scene = Scene::connected();
-    scene.is_cut();
+fn sockets_that_close_right_after_opening_do_not_extend_the_recovery_window() {
+    let mut harness = Harness::connected();
+    harness.drop_socket();
     for _ in 0..30 {
-        scene.expect(&[RECOVER]);
-        scene.opens();
-        scene.expect(&["recovered"]);
-        scene.is_cut();
-        scene.expect(&[]);
-        scene.wait_ms(1_000);
+        harness.expect(&[RECOVER]);
+        harness.open();
+        harness.expect(&["recovered"]);
+        harness.drop_socket();
+        harness.expect(&[]);
+        harness.wait_ms(1_000);
     }
-    scene.expect(&["lost c1", "connect"]);
+    harness.expect(&["lost c1", "connect"]);
 }
 
 #[test]
-fn a_recovered_socket_that_stayed_open_in_silence_was_of_use() {
-    let mut scene = Scene::connected();
-    scene.is_cut_and_recovers();
-    scene.expect(&["recovered"]);
-    scene.wait_ms(1_000_000);
-    scene.is_cut();
-    scene.expect(&[RECOVER]);
+fn a_long_lived_idle_socket_resets_the_recovery_window() {
+    let mut harness = Harness::connected();
+    harness.drop_and_resume();
+    harness.expect(&["recovered"]);
+    harness.wait_ms(1_000_000);
+    harness.drop_socket();
+    harness.expect(&[RECOVER]);
 }
 
 #[test]
-fn an_attempt_that_hangs_is_given_up() {
-    let mut scene = Scene::connected();
-    scene.is_cut();
-    scene.expect(&[RECOVER]);
-    scene.wait_ms(9_999);
-    scene.expect(&[]);
-    scene.wait_ms(1);
-    scene.expect(&["close"]);
-    scene.wait_ms(1_000);
-    scene.expect(&[RECOVER]);
+fn a_hanging_connection_attempt_times_out() {
+    let mut harness = Harness::connected();
+    harness.drop_socket();
+    harness.expect(&[RECOVER]);
+    harness.wait_ms(9_999);
+    harness.expect(&[]);
+    harness.wait_ms(1);
+    harness.expect(&["close"]);
+    harness.wait_ms(1_000);
+    harness.expect(&[RECOVER]);
 }
 
 #[test]
-fn a_new_session_that_gets_no_name_is_given_up() {
-    let mut scene = Scene::new(quiet());
-    scene.input(Input::Start);
-    scene.expect(&["connect"]);
-    scene.opens();
-    scene.wait_ms(10_000);
-    scene.expect(&["close"]);
-    scene.wait_ms(1_000);
-    scene.expect(&["connect"]);
+fn a_new_socket_without_a_connected_message_times_out() {
+    let mut harness = Harness::new(no_keepalive());
+    harness.input(Input::Start);
+    harness.expect(&["connect"]);
+    harness.open();
+    harness.wait_ms(10_000);
+    harness.expect(&["close"]);
+    harness.wait_ms(1_000);
+    harness.expect(&["connect"]);
 }
 
 #[test]
-fn sessions_that_are_refused_as_soon_as_they_begin_are_a_second_apart() {
-    let mut scene = Scene::connected();
-    scene.is_closed(1008);
-    scene.expect(&["lost c1"]);
-    scene.wait_ms(999);
-    scene.expect(&[]);
-    scene.wait_ms(1);
-    scene.expect(&["connect"]);
+fn a_session_that_is_closed_immediately_delays_the_next_by_a_second() {
+    let mut harness = Harness::connected();
+    harness.close_with(1008);
+    harness.expect(&["lost c1"]);
+    harness.wait_ms(999);
+    harness.expect(&[]);
+    harness.wait_ms(1);
+    harness.expect(&["connect"]);
 }
 
 #[test]
-fn what_an_older_socket_still_says_changes_nothing() {
-    let mut scene = Scene::connected();
-    let old = scene.socket;
-    scene.is_cut_and_recovers();
-    scene.expect(&["recovered"]);
-    scene.gets_on(old, &message(1, "a"));
-    scene.input(Input::Closed { socket: old, code: Some(1008) });
-    scene.input(Input::ConnectFailed { socket: old });
-    scene.input(Input::Opened { socket: old });
-    scene.expect(&[]);
-    scene.gets(&message(1, "a"));
-    scene.expect(&["deliver 1 a"]);
+fn input_from_an_older_socket_is_ignored() {
+    let mut harness = Harness::connected();
+    let old = harness.socket;
+    harness.drop_and_resume();
+    harness.expect(&["recovered"]);
+    harness.receive_on(old, &message(1, "a"));
+    harness.input(Input::Closed { socket: old, code: Some(1008) });
+    harness.input(Input::ConnectFailed { socket: old });
+    harness.input(Input::Opened { socket: old });
+    harness.expect(&[]);
+    harness.receive(&message(1, "a"));
+    harness.expect(&["deliver 1 a"]);
 }
 
 #[test]
 fn a_repeated_connected_message_only_replaces_the_token() {
-    let mut scene = Scene::connected();
-    scene.is_cut_and_recovers();
-    scene.gets(&message(1, "a"));
-    scene.gets(
+    let mut harness = Harness::connected();
+    harness.drop_and_resume();
+    harness.receive(&message(1, "a"));
+    harness.receive(
         r#"{"type":"system","event":"connected","connectionId":"c1","userId":"u","reconnectionToken":"newer"}"#,
     );
-    scene.expect(&["recovered", "deliver 1 a"]);
-    scene.gets(r#"{"type":"system","event":"connected","connectionId":"c1"}"#);
-    scene.is_cut();
-    scene.expect(&["connect to recover c1 with newer"]);
+    harness.expect(&["recovered", "deliver 1 a"]);
+    harness.receive(r#"{"type":"system","event":"connected","connectionId":"c1"}"#);
+    harness.drop_socket();
+    harness.expect(&["connect to recover c1 with newer"]);
 }
 
 #[test]
-fn another_session_on_the_socket_of_a_recovery_is_a_new_one() {
-    let mut scene = Scene::connected();
-    scene.gets(&message(1, "a"));
-    scene.expect(&["deliver 1 a"]);
-    scene.is_cut_and_recovers();
-    scene.gets(&connected("c2"));
-    scene.gets(&message(1, "b"));
-    scene.expect(&["recovered", "lost c1", "connected c2", "deliver 1 b"]);
+fn a_different_connection_id_after_a_resume_starts_a_new_session() {
+    let mut harness = Harness::connected();
+    harness.receive(&message(1, "a"));
+    harness.expect(&["deliver 1 a"]);
+    harness.drop_and_resume();
+    harness.receive(&connected("c2"));
+    harness.receive(&message(1, "b"));
+    harness.expect(&["recovered", "lost c1", "connected c2", "deliver 1 b"]);
 }
 
 #[test]
 fn without_a_reliable_subprotocol_each_socket_is_a_session() {
-    let mut scene = Scene::connected_with(ClientSettings { subprotocol: Subprotocol::Json, ..quiet() });
-    scene.wait_ms(5_000);
-    scene.is_cut();
-    scene.expect(&["lost c1", "connect"]);
+    let mut harness =
+        Harness::connected_with(ClientSettings { subprotocol: Subprotocol::Json, ..no_keepalive() });
+    harness.wait_ms(5_000);
+    harness.drop_socket();
+    harness.expect(&["lost c1", "connect"]);
 }
 
 #[test]
-fn a_stopped_client_closes_and_stays_away_until_it_is_started_again() {
-    let mut scene = Scene::connected();
-    let old = scene.socket;
-    scene.input(Input::Stop);
-    scene.expect(&["close 1000", "lost c1"]);
-    scene.input(Input::Closed { socket: old, code: Some(1000) });
-    scene.wait_ms(100_000);
-    scene.input(Input::Stop);
-    scene.expect(&[]);
-    scene.input(Input::Start);
-    scene.expect(&["connect"]);
-    scene.opens();
-    scene.gets(&connected("c2"));
-    scene.expect(&["connected c2"]);
+fn a_stopped_client_closes_and_does_not_reconnect_until_restarted() {
+    let mut harness = Harness::connected();
+    let old = harness.socket;
+    harness.input(Input::Stop);
+    harness.expect(&["close 1000", "lost c1"]);
+    harness.input(Input::Closed { socket: old, code: Some(1000) });
+    harness.wait_ms(100_000);
+    harness.input(Input::Stop);
+    harness.expect(&[]);
+    harness.input(Input::Start);
+    harness.expect(&["connect"]);
+    harness.open();
+    harness.receive(&connected("c2"));
+    harness.expect(&["connected c2"]);
 }
 
 #[test]
-fn a_client_is_stopped_during_an_attempt_and_between_two() {
-    let mut scene = Scene::connected_with(ClientSettings { stop_code: None, ..quiet() });
-    scene.is_cut();
-    scene.expect(&[RECOVER]);
-    scene.input(Input::Stop);
-    scene.expect(&["close", "lost c1"]);
-    scene.input(Input::Start);
-    scene.expect(&["connect"]);
-    scene.fails_to_open();
-    scene.input(Input::Stop);
-    scene.wait_ms(100_000);
-    scene.expect(&[]);
+fn a_client_can_be_stopped_during_and_between_connection_attempts() {
+    let mut harness = Harness::connected_with(ClientSettings { stop_code: None, ..no_keepalive() });
+    harness.drop_socket();
+    harness.expect(&[RECOVER]);
+    harness.input(Input::Stop);
+    harness.expect(&["close", "lost c1"]);
+    harness.input(Input::Start);
+    harness.expect(&["connect"]);
+    harness.fail_connect();
+    harness.input(Input::Stop);
+    harness.wait_ms(100_000);
+    harness.expect(&[]);
 }

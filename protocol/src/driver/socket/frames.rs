@@ -14,17 +14,17 @@ const PONGS_BYTES_MAX: usize = 4096;
 /// A queue of encoded pong frames. Every ping gets a pong unless the queue overflows. Older pongs are then
 /// dropped, as RFC 6455, section 5.5.3 allows.
 #[derive(Debug, Default)]
-pub struct Pongs(Vec<u8>);
+pub struct PongQueue(Vec<u8>);
 
-impl Pongs {
+impl PongQueue {
     /// Queues the pong for a ping with this payload.
-    pub fn push(&mut self, content: &[u8]) {
-        let frame_bytes = frame_header_bytes(content.len()) + content.len();
+    pub fn push(&mut self, payload: &[u8]) {
+        let frame_bytes = frame_header_bytes(payload.len()) + payload.len();
         if self.0.len() + frame_bytes > PONGS_BYTES_MAX {
             self.0.clear();
         }
-        write_frame_header(Opcode::Pong, content.len(), &mut self.0);
-        self.0.extend_from_slice(content);
+        write_frame_header(Opcode::Pong, payload.len(), &mut self.0);
+        self.0.extend_from_slice(payload);
     }
 
     /// Moves the pongs of `later` to the end of this queue.
@@ -67,10 +67,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn control_frames_are_those_of_rfc_6455() {
+    fn control_frames_match_rfc_6455() {
         let mut out = BytesMut::new();
         write_ping(&mut out);
-        let mut pongs = Pongs::default();
+        let mut pongs = PongQueue::default();
         pongs.push(b"ab");
         pongs.write(&mut out);
         assert_eq!(out, b"\x89\x00\x8a\x02ab"[..]);
@@ -81,28 +81,28 @@ mod tests {
     }
 
     #[test]
-    fn each_ping_is_answered_up_to_a_bound_and_the_last_one_beyond_it() {
+    fn every_ping_gets_a_pong_until_overflow_drops_the_older_ones() {
         const PINGS_MAX: u8 = 64;
-        let content = |ping: u8| vec![ping; PONGS_BYTES_MAX / usize::from(PINGS_MAX) - 2];
-        let pongs_to = |pings: std::ops::Range<u8>| {
-            let mut pongs = Pongs::default();
-            pings.for_each(|ping| pongs.push(&content(ping)));
+        let payload = |ping: u8| vec![ping; PONGS_BYTES_MAX / usize::from(PINGS_MAX) - 2];
+        let pongs_for = |pings: std::ops::Range<u8>| {
+            let mut pongs = PongQueue::default();
+            pings.for_each(|ping| pongs.push(&payload(ping)));
             pongs
         };
-        let written = |mut pongs: Pongs| {
+        let written_ids = |mut pongs: PongQueue| {
             let mut out = BytesMut::new();
             pongs.write(&mut out);
             assert!(pongs.0.is_empty());
-            out.chunks(content(0).len() + 2).map(|frame| frame[2]).collect::<Vec<_>>()
+            out.chunks(payload(0).len() + 2).map(|frame| frame[2]).collect::<Vec<_>>()
         };
-        let all = |pings: std::ops::Range<u8>| pings.collect::<Vec<_>>();
-        assert_eq!(written(pongs_to(0..PINGS_MAX)), all(0..PINGS_MAX));
-        assert_eq!(written(pongs_to(0..PINGS_MAX + 1)), [PINGS_MAX]);
+        let ping_ids = |pings: std::ops::Range<u8>| pings.collect::<Vec<_>>();
+        assert_eq!(written_ids(pongs_for(0..PINGS_MAX)), ping_ids(0..PINGS_MAX));
+        assert_eq!(written_ids(pongs_for(0..PINGS_MAX + 1)), [PINGS_MAX]);
         for (first, second, expected) in [(0..0, 0..3, 0..3), (0..60, 60..64, 0..64), (0..60, 60..65, 60..65)]
         {
-            let mut pongs = pongs_to(first);
-            pongs.append(&mut pongs_to(second));
-            assert_eq!(written(pongs), all(expected));
+            let mut pongs = pongs_for(first);
+            pongs.append(&mut pongs_for(second));
+            assert_eq!(written_ids(pongs), ping_ids(expected));
         }
     }
 }

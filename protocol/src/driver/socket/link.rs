@@ -7,7 +7,7 @@ use std::task::{Context, Poll, Waker};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::frames::Pongs;
+use super::frames::PongQueue;
 use crate::session::Abort;
 
 /// A close frame received from the client, with its code if it had one.
@@ -22,7 +22,7 @@ pub enum GatewayEnd {
     /// The client was silent for too many ping intervals.
     Silent,
     /// The session detached the socket.
-    LetGo,
+    Detached,
 }
 
 /// The state shared by the reader and the writer of one socket.
@@ -36,22 +36,22 @@ pub struct WeakLink(Weak<State>);
 #[derive(Debug, Default)]
 struct State {
     /// Set by the reader when bytes arrive. Cleared by the writer at each ping.
-    is_heard: AtomicBool,
+    has_activity: AtomicBool,
     /// Set while reading is paused, so that the silence is not blamed on the client.
     is_reading_paused: AtomicBool,
     /// Set when the writer has finished. The reader then stops, because the client can get no responses.
-    is_cut: AtomicBool,
+    is_writer_done: AtomicBool,
     /// Set when the reader must drop its partial message.
-    is_giving_up: AtomicBool,
-    /// Set while `news` has something for the writer. The writer wakes for every message and rarely has news,
+    is_abort_requested: AtomicBool,
+    /// Set while `mailbox` has something for the writer. The writer wakes for every message and rarely has news,
     /// so it checks this flag before taking the lock.
-    has_news: AtomicBool,
-    news: Mutex<News>,
+    has_mail: AtomicBool,
+    mailbox: Mutex<Mailbox>,
 }
 
 #[derive(Debug, Default)]
-struct News {
-    pongs: Pongs,
+struct Mailbox {
+    pongs: PongQueue,
     /// The client's close frame, with its code.
     peer_close: Option<PeerClose>,
     /// Set if the gateway is ending the socket.
@@ -66,7 +66,7 @@ impl Link {
     #[expect(clippy::new_without_default, reason = "it is not an empty one")]
     pub fn new() -> Self {
         // The upgrade itself was a sign of life.
-        let state = State { is_heard: AtomicBool::new(true), ..State::default() };
+        let state = State { has_activity: AtomicBool::new(true), ..State::default() };
         Self(Arc::new(state))
     }
 
@@ -78,17 +78,17 @@ impl Link {
     }
 
     /// Orders the reader to drop its partial message and close the socket.
-    pub fn give_up(&self) {
-        let mut news = self.0.news.lock();
-        self.0.is_giving_up.store(true, Ordering::Release);
-        wake(&mut news.reader);
+    pub fn request_abort(&self) {
+        let mut mailbox = self.0.mailbox.lock();
+        self.0.is_abort_requested.store(true, Ordering::Release);
+        wake(&mut mailbox.reader);
     }
 
     // For the reader.
 
     /// Records a sign of life from the client.
-    pub fn heard(&self) {
-        self.0.is_heard.store(true, Ordering::Relaxed);
+    pub fn record_activity(&self) {
+        self.0.has_activity.store(true, Ordering::Relaxed);
     }
 
     /// Records that reading is paused or has resumed.
@@ -97,39 +97,39 @@ impl Link {
     }
 
     /// Queues a pong with this payload and wakes the writer.
-    pub fn pong(&self, content: &[u8]) {
-        let mut news = self.0.news.lock();
-        news.pongs.push(content);
-        self.0.has_news.store(true, Ordering::Release);
-        wake(&mut news.writer);
+    pub fn queue_pong(&self, payload: &[u8]) {
+        let mut mailbox = self.0.mailbox.lock();
+        mailbox.pongs.push(payload);
+        self.0.has_mail.store(true, Ordering::Release);
+        wake(&mut mailbox.writer);
     }
 
     /// Records the client's close frame. The writer replies once the reader has finished.
-    pub fn peer_closed(&self, close: PeerClose) {
-        self.0.news.lock().peer_close = Some(close);
+    pub fn set_peer_close(&self, close: PeerClose) {
+        self.0.mailbox.lock().peer_close = Some(close);
     }
 
     /// Returns the way in which the gateway is ending the socket, if it has started to.
     pub fn gateway_end(&self) -> Option<GatewayEnd> {
-        self.0.news.lock().gateway_end.clone()
+        self.0.mailbox.lock().gateway_end.clone()
     }
 
-    /// Completes when the writer has finished or `give_up` was called. Either event wakes the task.
-    pub fn poll_over(&self, context: &mut Context<'_>) -> Poll<()> {
-        let mut news = self.0.news.lock();
-        register(&mut news.reader, context);
+    /// Completes when the writer has finished or `request_abort` was called. Either event wakes the task.
+    pub fn poll_reader_stop(&self, context: &mut Context<'_>) -> Poll<()> {
+        let mut mailbox = self.0.mailbox.lock();
+        register(&mut mailbox.reader, context);
         // Both flags are set under the lock, so no wakeup can be missed.
-        if self.is_over() { Poll::Ready(()) } else { Poll::Pending }
+        if self.should_reader_stop() { Poll::Ready(()) } else { Poll::Pending }
     }
 
-    /// Returns true if [`Link::poll_over`] would be ready. Takes no lock.
-    pub fn is_over(&self) -> bool {
-        self.0.is_cut.load(Ordering::Acquire) || self.0.is_giving_up.load(Ordering::Acquire)
+    /// Returns true if [`Link::poll_reader_stop`] would be ready. Takes no lock.
+    pub fn should_reader_stop(&self) -> bool {
+        self.0.is_writer_done.load(Ordering::Acquire) || self.0.is_abort_requested.load(Ordering::Acquire)
     }
 
-    /// Returns true if `give_up` was called, and clears that request.
-    pub fn take_giving_up(&self) -> bool {
-        self.0.is_giving_up.swap(false, Ordering::AcqRel)
+    /// Returns true if `request_abort` was called, and clears that request.
+    pub fn take_abort_request(&self) -> bool {
+        self.0.is_abort_requested.swap(false, Ordering::AcqRel)
     }
 
     /// Returns a guard that, when dropped, notifies the writer that the reader has finished.
@@ -140,8 +140,8 @@ impl Link {
     // For the writer.
 
     /// Returns true if the client has shown a sign of life since the last call.
-    pub fn take_heard(&self) -> bool {
-        self.0.is_heard.swap(false, Ordering::Relaxed)
+    pub fn take_activity(&self) -> bool {
+        self.0.has_activity.swap(false, Ordering::Relaxed)
     }
 
     /// Returns true if reading is paused.
@@ -150,28 +150,28 @@ impl Link {
     }
 
     /// Records how the gateway is ending the socket, for the code that reports the disconnect.
-    pub fn gateway_ends(&self, end: GatewayEnd) {
-        self.0.news.lock().gateway_end = Some(end);
+    pub fn set_gateway_end(&self, end: GatewayEnd) {
+        self.0.mailbox.lock().gateway_end = Some(end);
     }
 
     /// Returns the client's close frame, if one has been received.
     pub fn peer_close(&self) -> Option<PeerClose> {
-        self.0.news.lock().peer_close
+        self.0.mailbox.lock().peer_close
     }
 
     /// Returns true if [`Link::poll_reader`] has pongs to collect or would be ready.
-    pub fn has_news(&self) -> bool {
-        self.0.has_news.load(Ordering::Acquire)
+    pub fn has_mail(&self) -> bool {
+        self.0.has_mail.load(Ordering::Acquire)
     }
 
     /// Moves queued pongs into `pongs`, and completes when the reader has finished. Either event wakes the
     /// task.
-    pub fn poll_reader(&self, context: &mut Context<'_>, pongs: &mut Pongs) -> Poll<()> {
-        let mut news = self.0.news.lock();
-        register(&mut news.writer, context);
-        pongs.append(&mut news.pongs);
-        self.0.has_news.store(news.is_reader_done, Ordering::Release);
-        if news.is_reader_done { Poll::Ready(()) } else { Poll::Pending }
+    pub fn poll_reader(&self, context: &mut Context<'_>, pongs: &mut PongQueue) -> Poll<()> {
+        let mut mailbox = self.0.mailbox.lock();
+        register(&mut mailbox.writer, context);
+        pongs.append(&mut mailbox.pongs);
+        self.0.has_mail.store(mailbox.is_reader_done, Ordering::Release);
+        if mailbox.is_reader_done { Poll::Ready(()) } else { Poll::Pending }
     }
 
     /// Returns a guard that, when dropped, notifies the reader that the writer has finished.
@@ -186,10 +186,10 @@ pub struct ReaderGuard(Link);
 
 impl Drop for ReaderGuard {
     fn drop(&mut self) {
-        let mut news = self.0.0.news.lock();
-        news.is_reader_done = true;
-        self.0.0.has_news.store(true, Ordering::Release);
-        wake(&mut news.writer);
+        let mut mailbox = self.0.0.mailbox.lock();
+        mailbox.is_reader_done = true;
+        self.0.0.has_mail.store(true, Ordering::Release);
+        wake(&mut mailbox.writer);
     }
 }
 
@@ -199,9 +199,9 @@ pub struct WriterGuard(Link);
 
 impl Drop for WriterGuard {
     fn drop(&mut self) {
-        let mut news = self.0.0.news.lock();
-        self.0.0.is_cut.store(true, Ordering::Release);
-        wake(&mut news.reader);
+        let mut mailbox = self.0.0.mailbox.lock();
+        self.0.0.is_writer_done.store(true, Ordering::Release);
+        wake(&mut mailbox.reader);
     }
 }
 
@@ -215,7 +215,7 @@ impl WeakLink {
 impl Abort for WeakLink {
     fn abort(&self) {
         if let Some(link) = self.upgrade() {
-            link.give_up();
+            link.request_abort();
         }
     }
 }

@@ -6,5 +6,7 @@ mod reader;
 mod writer;
 
 pub use link::{GatewayEnd, Link, PeerClose, ReaderGuard, WeakLink, WriterGuard};
-pub use reader::{Batch, End, SocketReader, Telling, submit};
-pub use writer::{CLOSE_WAIT_MS, Connection, Ending, Goodbye, Scratch, SocketWriter, WRITE_BYTES_MAX};
+pub use reader::{NotifyOrder, ReadBatch, ReadEnd, SocketReader, submit};
+pub use writer::{
+    CLOSE_WAIT_MS, CloseHandshake, CloseMode, Connection, Scratch, SocketWriter, WRITE_BYTES_MAX,
+};

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::link::{Link, PeerClose};
 use crate::hub::{Attachment, Input, SocketEnd};
-use crate::session::{Closing, Request};
+use crate::session::{CloseRequest, Request};
 use crate::wire::raw::{self, RawTarget};
 use crate::wire::{Close, CloseCode, DecodeError, Encoding, FrameKind, decode_upstream};
 
@@ -14,21 +14,21 @@ pub struct SocketReader {
     /// The encoding of the client's messages.
     pub encoding: Encoding,
     /// The publish target, for a raw client whose messages go to a group.
-    pub publishes_to: Option<RawTarget>,
+    pub raw_target: Option<RawTarget>,
 }
 
 /// The result of one read from the socket.
 #[derive(Debug, Default)]
-pub struct Batch {
+pub struct ReadBatch {
     /// The requests to pass to the shard, in order.
     pub requests: Vec<Request>,
     /// Set if this was the last read.
-    pub end: Option<End>,
+    pub end: Option<ReadEnd>,
 }
 
 /// The reason why reading ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum End {
+pub enum ReadEnd {
     /// The connection broke, or the writer has stopped.
     Lost,
     /// The client sent a close frame.
@@ -36,7 +36,7 @@ pub enum End {
     /// The client violated the protocol, and is sent this close frame.
     Violation(Close),
     /// A partial message was dropped because memory was short.
-    GivenUp,
+    Aborted,
 }
 
 /// The point at which the shard is notified that a socket has ended.
@@ -44,13 +44,13 @@ pub enum End {
 /// If the client may still be sending, its remaining input is read and discarded until the writer finishes.
 /// Closing a connection with unread bytes would reset it, and the client could lose the close frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Telling {
+pub enum NotifyOrder {
     /// Notify immediately and stop reading.
-    Now,
+    Immediately,
     /// Notify first, then discard the remaining input.
-    BeforeTheRest,
+    BeforeDrain,
     /// Discard the remaining input, then notify.
-    BehindTheRest,
+    AfterDrain,
 }
 
 impl SocketReader {
@@ -59,14 +59,14 @@ impl SocketReader {
     ///
     /// # Errors
     /// Fails if the message cannot be decoded. `batch.end` is then set to a protocol violation.
-    pub fn take(
+    pub fn decode_into(
         &self,
         attachment: &Attachment,
         kind: FrameKind,
         data: &Bytes,
-        batch: &mut Batch,
+        batch: &mut ReadBatch,
     ) -> Result<(), DecodeError> {
-        let decoded = match &self.publishes_to {
+        let decoded = match &self.raw_target {
             Some(target) => raw::decode_send_to_group(target, kind, data),
             None => decode_upstream(self.encoding, kind, data),
         };
@@ -77,7 +77,7 @@ impl SocketReader {
                 Ok(())
             }
             Err(error) => {
-                batch.end = Some(End::Violation(error.close(self.encoding)));
+                batch.end = Some(ReadEnd::Violation(error.close(self.encoding)));
                 Err(error)
             }
         }
@@ -91,37 +91,40 @@ pub fn submit(attachment: &Attachment, requests: Vec<Request>) -> Input {
     Input::Requests { session: attachment.session, requests }
 }
 
-impl End {
+impl ReadEnd {
     /// Starts closing the socket after reading has ended. Returns the end to report to the shard, and when to
     /// report it.
-    pub fn begin(self, attachment: &Attachment, link: &Link) -> (SocketEnd, Telling) {
+    pub fn start_close(self, attachment: &Attachment, link: &Link) -> (SocketEnd, NotifyOrder) {
         match self {
-            Self::Lost => (SocketEnd::Lost, Telling::Now),
+            Self::Lost => (SocketEnd::Lost, NotifyOrder::Immediately),
             Self::PeerClosed(close) => {
-                let is_answer = link.gateway_end().is_some();
-                link.peer_closed(close);
-                if is_answer {
+                let is_close_reply = link.gateway_end().is_some();
+                link.set_peer_close(close);
+                if is_close_reply {
                     // Some clients reply to every close with 1000. Such a reply must not end the session.
-                    return (SocketEnd::Lost, Telling::Now);
+                    return (SocketEnd::Lost, NotifyOrder::Immediately);
                 }
-                let is_for_good = close.0 == Some(CloseCode::Normal as u16);
+                let is_normal_close = close.0 == Some(CloseCode::Normal as u16);
                 // Notify the shard before replying, so that a client that has received the reply cannot find
                 // its session still open.
-                (if is_for_good { SocketEnd::ClosedForGood } else { SocketEnd::Closed }, Telling::Now)
+                (
+                    if is_normal_close { SocketEnd::ClosedNormally } else { SocketEnd::Closed },
+                    NotifyOrder::Immediately,
+                )
             }
-            Self::GivenUp => {
+            Self::Aborted => {
                 // The session is unaffected, and may already have another socket.
                 let mut outbox = attachment.outbox.lock();
                 let is_current = outbox.is_current(attachment.session.epoch);
-                let closing = Closing::Now(Close::NO_ROOM_FOR_MESSAGE);
+                let closing = CloseRequest::Now(Close::NO_MEMORY_FOR_MESSAGE);
                 let writer = is_current.then(|| outbox.close(closing)).flatten();
                 drop(outbox);
                 if let Some(writer) = writer {
                     writer.wake();
                 }
-                (SocketEnd::Lost, Telling::BehindTheRest)
+                (SocketEnd::Lost, NotifyOrder::AfterDrain)
             }
-            Self::Violation(close) => (SocketEnd::Violation(close), Telling::BeforeTheRest),
+            Self::Violation(close) => (SocketEnd::Violation(close), NotifyOrder::BeforeDrain),
         }
     }
 }

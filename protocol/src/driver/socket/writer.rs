@@ -15,23 +15,23 @@ use std::task::{Context, Poll, Waker, ready};
 
 use bytes::{Buf, Bytes, BytesMut};
 
-use super::frames::{self, Pongs};
+use super::frames::{self, PongQueue};
 use super::link::{GatewayEnd, Link, PeerClose};
 use crate::hub::Attachment;
 use crate::log::Time;
-use crate::session::{AttachEpoch, Progress, SentItem, SharedOutbox};
-use crate::wire::MessageRest;
+use crate::session::{AttachEpoch, SentItem, SharedOutbox, TransmitStatus};
+use crate::wire::MessageRemainder;
 
 /// A non-blocking byte sink. A method that cannot make progress returns `Pending` and wakes the task later.
 pub trait Connection {
     /// Writes a prefix of `bytes` and returns its length.
     fn poll_write(&mut self, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>>;
 
-    /// Writes a prefix of the concatenated `pieces` and returns its length.
+    /// Writes a prefix of the concatenated `slices` and returns its length.
     fn poll_write_vectored(
         &mut self,
         context: &mut Context<'_>,
-        pieces: &[IoSlice<'_>],
+        slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>>;
 
     /// Completes when the connection has flushed all buffered bytes.
@@ -48,7 +48,7 @@ pub const CLOSE_WAIT_MS: u64 = 5_000;
 /// under the outbox's lock.
 pub const WRITE_BYTES_MAX: usize = 64 * 1024;
 /// The maximum number of slices in one vectored write of a partially written message.
-const BEGUN_SLICES_MAX: usize = 16;
+const PARTIAL_SLICES_MAX: usize = 16;
 /// A scratch buffer that a large message has grown beyond this size, in bytes, is freed.
 const SCRATCH_BYTES_MAX: usize = 16 * WRITE_BYTES_MAX;
 /// The maximum number of writes before yielding to other tasks.
@@ -68,13 +68,13 @@ pub struct Scratch {
 
 impl Default for Scratch {
     fn default() -> Self {
-        Self::for_writes_of(WRITE_BYTES_MAX)
+        Self::with_write_limit(WRITE_BYTES_MAX)
     }
 }
 
 impl Scratch {
     /// Creates a buffer that limits each write to `write_bytes_max` instead of [`WRITE_BYTES_MAX`].
-    pub fn for_writes_of(write_bytes_max: usize) -> Self {
+    pub fn with_write_limit(write_bytes_max: usize) -> Self {
         Self { out: BytesMut::new(), sent: Vec::new(), write_bytes_max }
     }
 }
@@ -86,37 +86,37 @@ pub struct SocketWriter {
     epoch: AttachEpoch,
     link: Link,
     /// The remainder of a partially written message.
-    begun: MessageRest,
+    partial: MessageRemainder,
     /// Set while the last write or flush is pending.
     is_blocked: bool,
     /// Set if there is nothing more to write but the connection still buffers bytes, as TLS may.
     is_unflushed: bool,
-    pongs: Pongs,
+    pongs: PongQueue,
     is_ping_due: bool,
     silent_intervals: u8,
     /// Set until the task's waker is registered with the link.
-    is_new_task: bool,
+    needs_registration: bool,
     /// The waker registered with the link and the ping timer. Normally it never changes.
-    registered: Option<Waker>,
+    registered_waker: Option<Waker>,
     timeout: Option<Time>,
 }
 
 /// The way to end the connection once writing stops.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Ending {
+pub enum CloseMode {
     /// Close gracefully with this close frame.
     Close(Bytes),
     /// Drop the connection immediately.
-    Cut,
+    Abort,
 }
 
 /// The result of one write attempt.
-enum Step {
+enum WriteStep {
     Wrote,
     Blocked,
     /// There is nothing more to write, and the task is woken when there is.
     Idle,
-    Ended(Ending),
+    Ended(CloseMode),
 }
 
 impl SocketWriter {
@@ -126,14 +126,14 @@ impl SocketWriter {
             outbox: attachment.outbox,
             epoch: attachment.session.epoch,
             link,
-            begun: MessageRest::default(),
+            partial: MessageRemainder::default(),
             is_blocked: false,
             is_unflushed: false,
-            pongs: Pongs::default(),
+            pongs: PongQueue::default(),
             is_ping_due: false,
             silent_intervals: 0,
-            is_new_task: true,
-            registered: None,
+            needs_registration: true,
+            registered_waker: None,
             timeout: None,
         }
     }
@@ -155,24 +155,25 @@ impl SocketWriter {
 
     /// Records the waker of the writer's task. Returns true if it changed, in which case the caller must
     /// register it again with every event source.
-    pub fn is_new_task(&mut self, waker: &Waker) -> bool {
-        let is_registered = self.registered.as_ref().is_some_and(|registered| registered.will_wake(waker));
+    pub fn update_waker(&mut self, waker: &Waker) -> bool {
+        let is_registered =
+            self.registered_waker.as_ref().is_some_and(|registered_waker| registered_waker.will_wake(waker));
         if !is_registered {
-            self.registered = Some(waker.clone());
-            self.is_new_task = true;
+            self.registered_waker = Some(waker.clone());
+            self.needs_registration = true;
         }
         !is_registered
     }
 
-    /// Handles the end of a ping interval: schedules a ping, and returns `Ending::Cut` if the client has been
+    /// Handles the end of a ping interval: schedules a ping, and returns `CloseMode::Abort` if the client has been
     /// silent for too long. Silence does not count while backpressure pauses reading, unless writes are
     /// blocked too.
-    pub fn tick(&mut self) -> Option<Ending> {
-        let is_excused = self.link.is_reading_paused() && !self.is_blocked;
-        let is_alive = self.link.take_heard() || is_excused;
+    pub fn tick(&mut self) -> Option<CloseMode> {
+        let is_silence_expected = self.link.is_reading_paused() && !self.is_blocked;
+        let is_alive = self.link.take_activity() || is_silence_expected;
         self.silent_intervals = if is_alive { 0 } else { self.silent_intervals + 1 };
         self.is_ping_due = true;
-        (self.silent_intervals >= SILENT_INTERVALS_MAX).then_some(Ending::Cut)
+        (self.silent_intervals >= SILENT_INTERVALS_MAX).then_some(CloseMode::Abort)
     }
 
     /// Writes as much as the connection accepts, yielding after a limited number of writes. Completes when
@@ -183,21 +184,21 @@ impl SocketWriter {
         io: &mut impl Connection,
         scratch: &mut Scratch,
         context: &mut Context<'_>,
-    ) -> Poll<Ending> {
+    ) -> Poll<CloseMode> {
         for _ in 0..WRITES_PER_TURN_MAX {
-            let is_told = std::mem::take(&mut self.is_new_task) || self.link.has_news();
-            if is_told && self.link.poll_reader(context, &mut self.pongs).is_ready() {
-                return Poll::Ready(self.without_session());
+            let should_poll_link = std::mem::take(&mut self.needs_registration) || self.link.has_mail();
+            if should_poll_link && self.link.poll_reader(context, &mut self.pongs).is_ready() {
+                return Poll::Ready(self.detached_close_mode());
             }
             match self.poll_write(now, io, scratch, context) {
-                Step::Wrote => {}
-                Step::Idle => return Poll::Pending,
-                Step::Ended(ending) => return Poll::Ready(ending),
-                Step::Blocked => {
-                    if !self.outbox.lock().is_write_over(self.epoch, context.waker()) {
+                WriteStep::Wrote => {}
+                WriteStep::Idle => return Poll::Pending,
+                WriteStep::Ended(close_mode) => return Poll::Ready(close_mode),
+                WriteStep::Blocked => {
+                    if !self.outbox.lock().should_abort_write(self.epoch, context.waker()) {
                         return Poll::Pending;
                     }
-                    return Poll::Ready(self.ordered_ending(now, context));
+                    return Poll::Ready(self.requested_close_mode(now, context));
                 }
             }
         }
@@ -206,22 +207,23 @@ impl SocketWriter {
     }
 
     /// Returns the ending for a socket that is no longer attached. A client's close frame is still echoed.
-    fn without_session(&self) -> Ending {
+    fn detached_close_mode(&self) -> CloseMode {
         match self.link.peer_close() {
-            Some(PeerClose(code)) => Ending::Close(frames::close_echo(code)),
-            None => Ending::Cut,
+            Some(PeerClose(code)) => CloseMode::Close(frames::close_echo(code)),
+            None => CloseMode::Abort,
         }
     }
 
     /// Returns the ending after the session has ordered an immediate close.
-    fn ordered_ending(&self, now: Time, context: &Context<'_>) -> Ending {
+    fn requested_close_mode(&self, now: Time, context: &Context<'_>) -> CloseMode {
         // After that order, the outbox returns no more frames.
         let (mut out, mut sent) = (BytesMut::new(), Vec::new());
         match self.outbox.lock().transmit(self.epoch, now, 0, &mut out, &mut sent, context.waker()) {
-            Progress::Close(close) => Ending::Close(frames::close(&close)),
-            Progress::Cut | Progress::Idle | Progress::Frames | Progress::LastFrames => {
-                self.without_session()
-            }
+            TransmitStatus::Close(close) => CloseMode::Close(frames::close(&close)),
+            TransmitStatus::Abort
+            | TransmitStatus::Idle
+            | TransmitStatus::Frames
+            | TransmitStatus::LastFrames => self.detached_close_mode(),
         }
     }
 
@@ -233,14 +235,14 @@ impl SocketWriter {
         io: &mut impl Connection,
         scratch: &mut Scratch,
         context: &mut Context<'_>,
-    ) -> Step {
+    ) -> WriteStep {
         if self.is_unflushed {
-            return match self.poll_rest(io, context) {
-                Step::Idle => self.wrote(),
+            return match self.flush_before_idle(io, context) {
+                WriteStep::Idle => self.on_written(),
                 step => step,
             };
         }
-        if !self.begun.has_remaining() {
+        if !self.partial.has_remaining() {
             let step = self.poll_new_frames(now, io, scratch, context);
             scratch.out.clear();
             scratch.sent.clear();
@@ -249,21 +251,25 @@ impl SocketWriter {
             }
             return step;
         }
-        match self.poll_begun(io, context) {
-            Poll::Pending => self.blocked(),
-            Poll::Ready(Ok(())) => self.wrote(),
-            Poll::Ready(Err(_)) => Step::Ended(Ending::Cut),
+        match self.poll_write_partial(io, context) {
+            Poll::Pending => self.on_blocked(),
+            Poll::Ready(Ok(())) => self.on_written(),
+            Poll::Ready(Err(_)) => WriteStep::Ended(CloseMode::Abort),
         }
     }
 
     /// Performs one write of the partially written message.
-    fn poll_begun(&mut self, io: &mut impl Connection, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let mut slices = [IoSlice::new(&[]); BEGUN_SLICES_MAX];
-        let count = self.begun.chunks_vectored(&mut slices);
+    fn poll_write_partial(
+        &mut self,
+        io: &mut impl Connection,
+        context: &mut Context<'_>,
+    ) -> Poll<io::Result<()>> {
+        let mut slices = [IoSlice::new(&[]); PARTIAL_SLICES_MAX];
+        let count = self.partial.chunks_vectored(&mut slices);
         match ready!(io.poll_write_vectored(context, &slices[..count]))? {
             0 => Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
             written => {
-                self.begun.advance(written);
+                self.partial.advance(written);
                 Poll::Ready(Ok(()))
             }
         }
@@ -275,7 +281,7 @@ impl SocketWriter {
         io: &mut impl Connection,
         scratch: &mut Scratch,
         context: &mut Context<'_>,
-    ) -> Step {
+    ) -> WriteStep {
         let Scratch { out, sent, write_bytes_max } = scratch;
         if std::mem::take(&mut self.is_ping_due) {
             frames::write_ping(out);
@@ -283,27 +289,27 @@ impl SocketWriter {
         self.pongs.write(out);
         let control_bytes = out.len();
         let mut outbox = self.outbox.lock();
-        let transmitted = outbox.transmit(self.epoch, now, *write_bytes_max, out, sent, context.waker());
+        let progress = outbox.transmit(self.epoch, now, *write_bytes_max, out, sent, context.waker());
         self.timeout = outbox.withheld_until();
         drop(outbox);
-        match transmitted {
-            Progress::Frames | Progress::LastFrames => {}
-            Progress::Idle => return self.poll_rest(io, context),
-            Progress::Close(close) => return Step::Ended(Ending::Close(frames::close(&close))),
-            Progress::Cut => return Step::Ended(self.without_session()),
+        match progress {
+            TransmitStatus::Frames | TransmitStatus::LastFrames => {}
+            TransmitStatus::Idle => return self.flush_before_idle(io, context),
+            TransmitStatus::Close(close) => return WriteStep::Ended(CloseMode::Close(frames::close(&close))),
+            TransmitStatus::Abort => return WriteStep::Ended(self.detached_close_mode()),
         }
         let (written, step) = match io.poll_write(context, out) {
-            Poll::Pending => (0, self.blocked()),
-            Poll::Ready(Ok(written @ 1..)) => (written, self.wrote()),
-            Poll::Ready(_) => return Step::Ended(Ending::Cut),
+            Poll::Pending => (0, self.on_blocked()),
+            Poll::Ready(Ok(written @ 1..)) => (written, self.on_written()),
+            Poll::Ready(_) => return WriteStep::Ended(CloseMode::Abort),
         };
-        if written == out.len() && transmitted == Progress::LastFrames {
-            return self.poll_rest(io, context);
+        if written == out.len() && progress == TransmitStatus::LastFrames {
+            return self.flush_before_idle(io, context);
         }
-        let (begun, unwritten) = divide(written, control_bytes, sent);
-        if !begun.is_empty() {
+        let (partial, unwritten) = split_unwritten(written, control_bytes, sent);
+        if !partial.is_empty() {
             let index = sent.len().checked_sub(unwritten.len() + 1);
-            self.keep_begun(&out[begun], index.and_then(|index| sent.get(index)));
+            self.save_partial(&out[partial], index.and_then(|index| sent.get(index)));
         }
         if !unwritten.is_empty() {
             self.outbox.lock().rewind(self.epoch, unwritten);
@@ -312,51 +318,51 @@ impl SocketWriter {
     }
 
     /// Flushes the connection before the task goes idle.
-    fn poll_rest(&mut self, io: &mut impl Connection, context: &mut Context<'_>) -> Step {
+    fn flush_before_idle(&mut self, io: &mut impl Connection, context: &mut Context<'_>) -> WriteStep {
         let flushed = io.poll_flush(context);
         self.is_unflushed = flushed.is_pending();
         match flushed {
-            Poll::Ready(Ok(())) => Step::Idle,
-            Poll::Pending => self.blocked(),
-            Poll::Ready(Err(_)) => Step::Ended(Ending::Cut),
+            Poll::Ready(Ok(())) => WriteStep::Idle,
+            Poll::Pending => self.on_blocked(),
+            Poll::Ready(Err(_)) => WriteStep::Ended(CloseMode::Abort),
         }
     }
 
     /// Saves the remainder of a partial write. A message body is shared rather than copied, because thousands
     /// of slow clients may be waiting on the same one.
-    fn keep_begun(&mut self, rest: &[u8], item: Option<&SentItem>) {
-        let shared = item.and_then(|item| self.outbox.lock().rest_of_message(item, rest.len()));
-        self.begun = shared.unwrap_or_else(|| Bytes::copy_from_slice(rest).into());
+    fn save_partial(&mut self, remainder: &[u8], item: Option<&SentItem>) {
+        let shared = item.and_then(|item| self.outbox.lock().rest_of_message(item, remainder.len()));
+        self.partial = shared.unwrap_or_else(|| Bytes::copy_from_slice(remainder).into());
     }
 
-    fn blocked(&mut self) -> Step {
+    fn on_blocked(&mut self) -> WriteStep {
         self.is_blocked = true;
-        Step::Blocked
+        WriteStep::Blocked
     }
 
-    fn wrote(&mut self) -> Step {
+    fn on_written(&mut self) -> WriteStep {
         if std::mem::take(&mut self.is_blocked) {
             // The send buffer was full and now has space, so the client is reading.
-            self.link.heard();
+            self.link.record_activity();
         }
-        Step::Wrote
+        WriteStep::Wrote
     }
 
     /// Stops writing, and records in the link why the gateway ended the socket. A broken connection is not
     /// recorded, because the reader detects it too. Returns the closing handshake to run, if any.
-    pub fn end(self, ending: Ending) -> Option<Goodbye> {
-        let end = match &ending {
-            Ending::Close(frame) => Some(GatewayEnd::Closed(frame.clone())),
-            Ending::Cut if self.silent_intervals >= SILENT_INTERVALS_MAX => Some(GatewayEnd::Silent),
-            Ending::Cut if !self.outbox.lock().is_current(self.epoch) => Some(GatewayEnd::LetGo),
-            Ending::Cut => None,
+    pub fn end(self, close_mode: CloseMode) -> Option<CloseHandshake> {
+        let end = match &close_mode {
+            CloseMode::Close(frame) => Some(GatewayEnd::Closed(frame.clone())),
+            CloseMode::Abort if self.silent_intervals >= SILENT_INTERVALS_MAX => Some(GatewayEnd::Silent),
+            CloseMode::Abort if !self.outbox.lock().is_current(self.epoch) => Some(GatewayEnd::Detached),
+            CloseMode::Abort => None,
         };
         if let Some(end) = end {
-            self.link.gateway_ends(end);
+            self.link.set_gateway_end(end);
         }
-        match ending {
-            Ending::Close(close) => Some(Goodbye { writer: self, close, is_shut: false }),
-            Ending::Cut => None,
+        match close_mode {
+            CloseMode::Close(close) => Some(CloseHandshake { writer: self, close, is_shut_down: false }),
+            CloseMode::Abort => None,
         }
     }
 }
@@ -364,33 +370,33 @@ impl SocketWriter {
 /// The closing handshake. It finishes any partial write, sends the close frame and shuts down the stream. The
 /// client then has [`CLOSE_WAIT_MS`] to close its side.
 #[derive(Debug)]
-pub struct Goodbye {
+pub struct CloseHandshake {
     writer: SocketWriter,
     close: Bytes,
-    is_shut: bool,
+    is_shut_down: bool,
 }
 
-impl Goodbye {
+impl CloseHandshake {
     /// Completes when the client has closed its side or the connection is lost.
     pub fn poll(&mut self, io: &mut impl Connection, context: &mut Context<'_>) -> Poll<()> {
-        let Self { writer, close, is_shut } = self;
-        if !*is_shut {
-            if ready!(Self::poll_last(writer, close, io, context)).is_err() {
+        let Self { writer, close, is_shut_down } = self;
+        if !*is_shut_down {
+            if ready!(Self::poll_send_close(writer, close, io, context)).is_err() {
                 return Poll::Ready(());
             }
-            *is_shut = true;
+            *is_shut_down = true;
         }
-        writer.link.poll_reader(context, &mut Pongs::default())
+        writer.link.poll_reader(context, &mut PongQueue::default())
     }
 
-    fn poll_last(
+    fn poll_send_close(
         writer: &mut SocketWriter,
         close: &mut Bytes,
         io: &mut impl Connection,
         context: &mut Context<'_>,
     ) -> Poll<io::Result<()>> {
-        while writer.begun.has_remaining() {
-            ready!(writer.poll_begun(io, context))?;
+        while writer.partial.has_remaining() {
+            ready!(writer.poll_write_partial(io, context))?;
         }
         while close.has_remaining() {
             match ready!(io.poll_write(context, close))? {
@@ -405,16 +411,16 @@ impl Goodbye {
 /// Splits the output left over after `written` bytes into the byte range that completes a partially written
 /// item, and the items not yet started. Unwritten control frames are always part of the range, because the
 /// outbox cannot produce them again.
-fn divide(written: usize, control_bytes: usize, sent: &[SentItem]) -> (Range<usize>, &[SentItem]) {
+fn split_unwritten(written: usize, control_bytes: usize, sent: &[SentItem]) -> (Range<usize>, &[SentItem]) {
     if written < control_bytes {
         return (written..control_bytes, sent);
     }
     let first = sent.partition_point(|item| item.end <= written);
-    let (whole, rest) = sent.split_at(first);
-    let start = whole.last().map_or(control_bytes, |item| item.end);
-    match rest.split_first() {
-        Some((begun, unwritten)) if start < written => (written..begun.end, unwritten),
-        _ => (written..written, rest),
+    let (complete, unfinished) = sent.split_at(first);
+    let start = complete.last().map_or(control_bytes, |item| item.end);
+    match unfinished.split_first() {
+        Some((partial, unwritten)) if start < written => (written..partial.end, unwritten),
+        _ => (written..written, unfinished),
     }
 }
 

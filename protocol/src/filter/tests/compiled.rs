@@ -4,18 +4,18 @@ use proptest::collection::{btree_set, vec};
 use proptest::option;
 use proptest::sample::select;
 
-use super::super::{parse, plain};
+use super::super::{interpreter, parse};
 use super::*;
 
 #[derive(Debug)]
-struct Made {
+struct TestSubject {
     id: String,
     user: Option<String>,
     protocol: Option<String>,
     groups: BTreeSet<String>,
 }
 
-impl Subject for Made {
+impl Subject for TestSubject {
     fn connection_id(&self) -> &str {
         &self.id
     }
@@ -39,10 +39,10 @@ impl Subject for Made {
 
 const WORDS: &[&str] = &["", "a", "b", "ab", "Ab", " a ", "aba", "ß", "\u{1F600}a", "a'b"];
 
-fn subject() -> impl Strategy<Value = Made> {
+fn subject() -> impl Strategy<Value = TestSubject> {
     let word = || select(WORDS).prop_map(str::to_owned);
     (word(), option::of(word()), option::of(word()), btree_set(word(), 0..4))
-        .prop_map(|(id, user, protocol, groups)| Made { id, user, protocol, groups })
+        .prop_map(|(id, user, protocol, groups)| TestSubject { id, user, protocol, groups })
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -74,8 +74,9 @@ fn expression(kind: Kind, depth: u32) -> BoxedStrategy<String> {
     if depth == 0 {
         return leaf;
     }
-    let of = |kind| expression(kind, depth - 1);
-    let (text, number, truth) = (|| of(Kind::Text), || of(Kind::Number), || of(Kind::Bool));
+    let subexpression = |kind| expression(kind, depth - 1);
+    let (text, number, boolean) =
+        (|| subexpression(Kind::Text), || subexpression(Kind::Number), || subexpression(Kind::Bool));
     match kind {
         Kind::Text => prop_oneof![
             2 => leaf,
@@ -92,7 +93,7 @@ fn expression(kind: Kind, depth: u32) -> BoxedStrategy<String> {
         ]
         .boxed(),
         Kind::Bool => {
-            let any = || prop_oneof![text(), number(), truth()];
+            let any = || prop_oneof![text(), number(), boolean()];
             let operand = || any().prop_map(|a| format!("({a})"));
             prop_oneof![
                 1 => leaf,
@@ -102,9 +103,9 @@ fn expression(kind: Kind, depth: u32) -> BoxedStrategy<String> {
                 4 => (text(), select(&["eq", "ne"][..]), text()).prop_map(|(a, op, b)| format!("{a} {op} {b}")),
                 2 => (number(), select(&["eq", "ne", "lt", "le", "gt", "ge"][..]), number())
                     .prop_map(|(a, op, b)| format!("{a} {op} {b}")),
-                2 => truth().prop_map(|a| format!("not ({a})")),
-                4 => (select(&[" and ", " or "][..]), vec(truth(), 2..5))
-                    .prop_map(|(op, all)| all.iter().map(|a| format!("({a})")).collect::<Vec<_>>().join(op)),
+                2 => boolean().prop_map(|a| format!("not ({a})")),
+                4 => (select(&[" and ", " or "][..]), vec(boolean(), 2..5))
+                    .prop_map(|(op, operands)| operands.iter().map(|a| format!("({a})")).collect::<Vec<_>>().join(op)),
                 2 => (operand(), vec(any(), 0..4)).prop_map(|(a, items)| format!("{a} in ({})", items.join(","))),
                 1 => text().prop_map(|a| format!("({a}) in groups")),
                 1 => Just("groups eq groups".to_owned()),
@@ -114,37 +115,40 @@ fn expression(kind: Kind, depth: u32) -> BoxedStrategy<String> {
     }
 }
 
-fn members(filter: &Filter, subjects: &[Made]) -> Vec<u64> {
-    let of_group = |group: &str| {
-        let are = subjects.iter().enumerate().map(|(at, one)| u64::from(one.is_in_group(group)) << at);
-        are.fold(0, |all, one| all | one)
+fn members(filter: &Filter, subjects: &[TestSubject]) -> Vec<u64> {
+    let group_mask = |group: &str| {
+        let member_bits = subjects
+            .iter()
+            .enumerate()
+            .map(|(index, subject)| u64::from(subject.is_in_group(group)) << index);
+        member_bits.fold(0, |mask, bit| mask | bit)
     };
-    filter.groups().map(of_group).collect()
+    filter.groups().map(group_mask).collect()
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
 
     #[test]
-    fn the_compiled_form_selects_whom_the_plain_one_does(
+    fn the_compiled_filter_matches_the_interpreter(
         text in expression(Kind::Bool, 3),
         subjects in vec(subject(), 1..=SUBJECTS_MAX),
     ) {
         let expression = parse::parse(&text);
         prop_assert!(expression.is_ok(), "{} {:?}", text, expression);
-        let (expression, filter) = (expression.unwrap(), Filter::stored(&text).unwrap());
+        let (expression, filter) = (expression.unwrap(), Filter::parse_stored(&text).unwrap());
         let (selected, _) = filter.select(&subjects, &members(&filter, &subjects));
-        for (at, subject) in subjects.iter().enumerate() {
-            let expected = plain::is_true(&expression, subject);
-            prop_assert_eq!(selected >> at & 1 == 1, expected, "{} {:?}", text, subject);
+        for (index, subject) in subjects.iter().enumerate() {
+            let expected = interpreter::is_true(&expression, subject);
+            prop_assert_eq!(selected >> index & 1 == 1, expected, "{} {:?}", text, subject);
             prop_assert_eq!(filter.selects(subject), expected);
-            let is_within = |narrowed: &Narrowed<'_>| match *narrowed {
-                Narrowed::Connection(id) => subject.id == id,
-                Narrowed::User(user) => subject.user.as_deref() == Some(user),
-                Narrowed::Group(group) => subject.groups.contains(group),
+            let is_within = |lookups: &IndexLookup<'_>| match *lookups {
+                IndexLookup::Connection(id) => subject.id == id,
+                IndexLookup::User(user) => subject.user.as_deref() == Some(user),
+                IndexLookup::Group(group) => subject.groups.contains(group),
             };
-            if let Some(narrowed) = filter.narrowed() {
-                prop_assert!(!expected || narrowed.iter().any(is_within), "{} {:?}", text, subject);
+            if let Some(lookups) = filter.index_lookups() {
+                prop_assert!(!expected || lookups.iter().any(is_within), "{} {:?}", text, subject);
             }
         }
         if subjects.len() < SUBJECTS_MAX {
@@ -154,8 +158,8 @@ proptest! {
 }
 
 #[test]
-fn what_is_asked_for_by_name_need_not_be_looked_for_among_all() {
-    let narrowed = |text| Filter::parse(text).unwrap().narrowed().map(|narrowed| format!("{narrowed:?}"));
+fn filters_on_literal_names_use_index_lookups() {
+    let lookups = |text| Filter::parse(text).unwrap().index_lookups().map(|lookups| format!("{lookups:?}"));
     for (text, expected) in [
         ("connectionId eq 'c'", Some(r#"[Connection("c")]"#)),
         ("'g' in groups and not ('h' in groups)", Some(r#"[Group("g")]"#)),
@@ -165,66 +169,70 @@ fn what_is_asked_for_by_name_need_not_be_looked_for_among_all() {
         ("'g' in groups or userId ne 'a'", None),
         ("tolower(userId) eq 'a'", None),
     ] {
-        assert_eq!(narrowed(text).as_deref(), expected, "{text}");
+        assert_eq!(lookups(text).as_deref(), expected, "{text}");
     }
 }
 
-fn many(bytes: usize, operator: &str, clause: impl Fn(usize) -> String) -> String {
+fn join_clauses(bytes: usize, operator: &str, clause: impl Fn(usize) -> String) -> String {
     let mut text = clause(0);
     for n in 1.. {
-        let more = clause(n);
-        if text.len() + operator.len() + more.len() > bytes {
+        let next_clause = clause(n);
+        if text.len() + operator.len() + next_clause.len() > bytes {
             break;
         }
         text.push_str(operator);
-        text.push_str(&more);
+        text.push_str(&next_clause);
     }
     text
 }
 
 /// Filters as long as they may be, of whatever the language has.
-fn long() -> Vec<String> {
+fn longest_filters() -> Vec<String> {
     let max = FILTER_BYTES_MAX;
     vec![
-        many(max, " or ", |n| format!("userId eq 'u{n}'")),
-        many(max, " and ", |n| format!("userId ne 'u{n}'")),
-        many(max, " or ", |n| format!("not(userId ne 'u{n}')")),
-        many(max, " or ", |n| format!("'g{n}' in groups")),
-        many(max, " and ", |n| format!("not('g{n}' in groups and userId eq 'u{n}')")),
-        many(max, " or ", |n| {
+        join_clauses(max, " or ", |n| format!("userId eq 'u{n}'")),
+        join_clauses(max, " and ", |n| format!("userId ne 'u{n}'")),
+        join_clauses(max, " or ", |n| format!("not(userId ne 'u{n}')")),
+        join_clauses(max, " or ", |n| format!("'g{n}' in groups")),
+        join_clauses(max, " and ", |n| format!("not('g{n}' in groups and userId eq 'u{n}')")),
+        join_clauses(max, " or ", |n| {
             format!("(userId eq 'u{n}' and connectionId eq 'c{n}' and protocol eq 'p{n}')")
         }),
-        many(max, " or ", |n| format!("(userId eq 'u{n}') eq (userId eq 'v{n}')")),
-        many(max, " or ", |_| "userId in groups".to_owned()),
-        many(max, " or ", |n| format!("contains('{n}','x')")),
-        many(max, " or ", |n| format!("tolower(userId) eq 'u{n}'")),
-        format!("userId in ({})", many(max - 20, ",", |n| format!("'u{n}'"))),
+        join_clauses(max, " or ", |n| format!("(userId eq 'u{n}') eq (userId eq 'v{n}')")),
+        join_clauses(max, " or ", |_| "userId in groups".to_owned()),
+        join_clauses(max, " or ", |n| format!("contains('{n}','x')")),
+        join_clauses(max, " or ", |n| format!("tolower(userId) eq 'u{n}'")),
+        format!("userId in ({})", join_clauses(max - 20, ",", |n| format!("'u{n}'"))),
     ]
 }
 
 #[test]
-fn a_filter_of_15_kb_cost_each_connection_as_much_as_it_is_long() {
-    let one = |n: usize| Made {
+fn the_longest_filters_cost_less_than_ten_times_a_short_one() {
+    let build_subject = |n: usize| TestSubject {
         id: format!("connection-{n}"),
         user: Some(format!("user-{n}")),
         protocol: None,
         groups: (0..10).map(|group| format!("group-{group}")).collect(),
     };
-    let subjects: Vec<Made> = (0..SUBJECTS_MAX).map(one).collect();
+    let subjects: Vec<TestSubject> = (0..SUBJECTS_MAX).map(build_subject).collect();
     let steps = |text: &str| {
         let filter = Filter::parse(text).unwrap_or_else(|error| panic!("{error}: {}", &text[..60]));
         filter.select(&subjects, &members(&filter, &subjects)).1
     };
-    let short = steps("userId eq 'u' or connectionId eq 'c' or protocol eq 'p'");
-    for text in long() {
+    let short_steps = steps("userId eq 'u' or connectionId eq 'c' or protocol eq 'p'");
+    for text in longest_filters() {
         assert!(text.len() > FILTER_BYTES_MAX - 100);
-        let long = steps(&text);
-        assert!(long < 10 * short, "{long} steps, a short one {short}: {}", &text[..60]);
+        let long_steps = steps(&text);
+        assert!(
+            long_steps < 10 * short_steps,
+            "{long_steps} steps, a short one {short_steps}: {}",
+            &text[..60]
+        );
     }
 }
 
 #[test]
-fn what_is_computed_of_each_connection_is_bounded() {
+fn the_cost_per_connection_is_limited() {
     let clauses: [fn(usize) -> String; 9] = [
         |n| format!("contains(userId,'{n}')"),
         |n| format!("startswith(protocol,'{n}')"),
@@ -236,39 +244,39 @@ fn what_is_computed_of_each_connection_is_bounded() {
         |n| format!("contains('{}{n}',userId)", "x".repeat(250)),
         |n| format!("contains(userId,'{n}')"),
     ];
-    for (at, clause) in clauses.into_iter().enumerate() {
+    for (index, clause) in clauses.into_iter().enumerate() {
         let text = |count: usize| (0..count).map(clause).collect::<Vec<_>>().join(" or ");
-        assert!(Filter::parse(&text(40)).is_ok(), "clause {at}");
-        if text(FILTER_VALUES_MAX + 60).len() > FILTER_BYTES_MAX {
+        assert!(Filter::parse(&text(40)).is_ok(), "clause {index}");
+        if text(FILTER_COST_MAX + 60).len() > FILTER_BYTES_MAX {
             continue;
         }
-        let error = Filter::parse(&text(FILTER_VALUES_MAX + 60)).unwrap_err();
-        assert_eq!(error, FilterError { position: 0, problem: FilterProblem::TooCostly }, "clause {at}");
-        assert!(Filter::stored(&text(FILTER_VALUES_MAX + 60)).is_ok(), "a record may have it");
+        let error = Filter::parse(&text(FILTER_COST_MAX + 60)).unwrap_err();
+        assert_eq!(error, FilterError { position: 0, kind: FilterErrorKind::TooCostly }, "clause {index}");
+        assert!(Filter::parse_stored(&text(FILTER_COST_MAX + 60)).is_ok(), "a record may have it");
     }
-    let exactly = |count: usize| many_of("contains(userId,'", "')", count);
-    assert!(Filter::parse(&exactly(FILTER_VALUES_MAX)).is_ok());
-    assert!(Filter::parse(&exactly(FILTER_VALUES_MAX + 1)).is_err());
+    let exactly = |count: usize| or_clauses("contains(userId,'", "')", count);
+    assert!(Filter::parse(&exactly(FILTER_COST_MAX)).is_ok());
+    assert!(Filter::parse(&exactly(FILTER_COST_MAX + 1)).is_err());
 }
 
-fn many_of(front: &str, back: &str, count: usize) -> String {
-    (0..count).map(|n| format!("{front}{n}{back}")).collect::<Vec<_>>().join(" or ")
+fn or_clauses(prefix: &str, suffix: &str, count: usize) -> String {
+    (0..count).map(|n| format!("{prefix}{n}{suffix}")).collect::<Vec<_>>().join(" or ")
 }
 
 #[test]
-fn a_text_that_is_put_together_counts_as_long_as_it_gets() {
+fn a_concatenation_costs_in_proportion_to_its_length() {
     let doubled =
         |times: u32| (0..times).fold("userId".to_owned(), |text, _| format!("concat({text},{text})"));
     assert!(Filter::parse(&format!("{} eq 'x'", doubled(4))).is_ok());
     assert_eq!(
-        Filter::parse(&format!("{} eq 'x'", doubled(5))).unwrap_err().problem,
-        FilterProblem::TooCostly
+        Filter::parse(&format!("{} eq 'x'", doubled(5))).unwrap_err().kind,
+        FilterErrorKind::TooCostly
     );
     let lowered =
         |times: usize| format!("{}{}{} eq 'x'", "tolower(".repeat(times), doubled(2), ")".repeat(times));
     assert!(Filter::parse(&lowered(20)).is_ok());
-    assert_eq!(Filter::parse(&lowered(25)).unwrap_err().problem, FilterProblem::TooCostly);
-    let long = "x".repeat(8_000);
-    let copied = format!("{}concat('{long}',userId){} eq 'x'", "trim(".repeat(4), ")".repeat(4));
-    assert_eq!(Filter::parse(&copied).unwrap_err().problem, FilterProblem::TooCostly);
+    assert_eq!(Filter::parse(&lowered(25)).unwrap_err().kind, FilterErrorKind::TooCostly);
+    let long_steps = "x".repeat(8_000);
+    let copied = format!("{}concat('{long_steps}',userId){} eq 'x'", "trim(".repeat(4), ")".repeat(4));
+    assert_eq!(Filter::parse(&copied).unwrap_err().kind, FilterErrorKind::TooCostly);
 }

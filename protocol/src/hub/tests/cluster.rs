@@ -4,7 +4,7 @@ use std::ops::{Index, IndexMut};
 use std::sync::Arc;
 
 use super::harness::*;
-use crate::hub::{Attachment, HubSettings, Input, NewSession, OpenId, Shard, ShardId};
+use crate::hub::{Attachment, Input, NewSession, OpenId, Shard, ShardConfig, ShardId};
 use crate::log::{NodeName, Offset, Record};
 use crate::wire::Subprotocol;
 
@@ -35,18 +35,18 @@ impl IndexMut<usize> for Cluster {
 
 impl Cluster {
     pub fn new(nodes: usize) -> Self {
-        Self::with(nodes, settings())
+        Self::with_config(nodes, settings())
     }
 
-    pub fn with(nodes: usize, settings: HubSettings) -> Self {
-        Self::within(nodes, settings, usize::MAX)
+    pub fn with_config(nodes: usize, settings: ShardConfig) -> Self {
+        Self::with_budget(nodes, settings, usize::MAX)
     }
 
-    pub fn within(nodes: usize, settings: HubSettings, budget_bytes: usize) -> Self {
+    pub fn with_budget(nodes: usize, settings: ShardConfig, budget_bytes: usize) -> Self {
         let node = |_| World::before_first_start(settings.clone(), budget_bytes);
         let mut cluster = Self { nodes: (0..nodes).map(node).collect(), log: Vec::new(), boots: 0 };
         (0..nodes).for_each(|node| cluster.start(node));
-        cluster.settle();
+        cluster.commit_all();
         cluster
     }
 
@@ -55,43 +55,43 @@ impl Cluster {
         self.boots += 1;
         let boot = self.boots;
         self[node].start_as(boot);
-        self[node].is_gone = false;
-        let takes_disconnected = self[node].takes_disconnected;
-        self[node].handle(Input::TakesDisconnected(takes_disconnected));
-        self.read(node);
-        self.begin(node, self.log.len() as u64);
+        self[node].is_fenced = false;
+        let notify_disconnected = self[node].notify_disconnected;
+        self[node].handle(Input::SetNotifyDisconnected(notify_disconnected));
+        self.catch_up(node);
+        self.append_start_record(node, self.log.len() as u64);
     }
 
-    pub fn begin(&mut self, node: usize, seen: u64) {
-        let (boot, now, takes) = (self[node].shard_boot(), self[node].now, self[node].takes_disconnected);
-        let started = Shard::node_started(boot, name(node), Offset(seen), now, takes);
+    pub fn append_start_record(&mut self, node: usize, log_end: u64) {
+        let (boot, now, notify) = (self[node].shard_boot(), self[node].now, self[node].notify_disconnected);
+        let started = Shard::node_started_record(boot, node_name(node), Offset(log_end), now, notify);
         self.log.push(Arc::new(started));
-        self.read(node);
+        self.catch_up(node);
     }
 
     /// The node's oldest append lands.
-    pub fn land(&mut self, node: usize) -> Vec<String> {
+    pub fn store_next_append(&mut self, node: usize) -> Vec<String> {
         let (_, records) = self[node].appends.pop_front().expect("nothing is to be appended");
         self.log.extend(records.iter().cloned());
-        records.iter().map(|record| body_name(record)).collect()
+        records.iter().map(|record| record_summary(record)).collect()
     }
 
     /// A node reads what it has not read of the log.
-    pub fn read(&mut self, node: usize) {
+    pub fn catch_up(&mut self, node: usize) {
         self.nodes[node].log.clone_from(&self.log);
         self.nodes[node].apply();
     }
 
-    pub fn read_all(&mut self) {
-        (0..self.nodes.len()).for_each(|node| self.read(node));
+    pub fn catch_up_all(&mut self) {
+        (0..self.nodes.len()).for_each(|node| self.catch_up(node));
     }
 
     /// Everything lands and is read by all, until nothing is left; then all know the same.
-    pub fn settle(&mut self) {
-        self.read_all();
+    pub fn commit_all(&mut self) {
+        self.catch_up_all();
         while let Some(node) = (0..self.nodes.len()).find(|node| !self[*node].appends.is_empty()) {
-            self.land(node);
-            self.read_all();
+            self.store_next_append(node);
+            self.catch_up_all();
         }
         self.expect_equal_folds();
     }
@@ -101,8 +101,8 @@ impl Cluster {
         let folds: Vec<_> = self
             .nodes
             .iter()
-            .filter(|node| !node.is_gone)
-            .map(|node| node.shard.to_compare(ShardId::WHOLE).unwrap())
+            .filter(|node| !node.is_fenced)
+            .map(|node| node.shard.comparable_state(ShardId::UNSHARDED).unwrap())
             .collect();
         assert!(folds.windows(2).all(|pair| pair[0] == pair[1]), "folds differ: {folds:#?}");
     }
@@ -110,49 +110,49 @@ impl Cluster {
     /// Another node is declared gone.
     pub fn declare_gone(&mut self, by: usize, gone: usize) {
         let boot = self[gone].shard_boot();
-        self[by].handle(Input::Gone(boot));
+        self[by].handle(Input::DeclareGone(boot));
     }
 
     /// A reliable session in `g` at a node.
     pub fn open(&mut self, node: usize, id: &str) -> Client {
-        self.open_with(node, NewSession { groups: vec![group("g")], ..opening(id) })
+        self.open_with(node, NewSession { groups: vec![group("g")], ..new_session(id) })
     }
 
     pub fn open_with(&mut self, node: usize, session: NewSession) -> Client {
         let id = session.identity.connection_id.clone();
-        let open = self[node].ask(session);
-        self.settle();
-        let attachment = self[node].opened.remove(&open).unwrap().unwrap();
+        let open = self[node].request_open(session);
+        self.commit_all();
+        let attachment = self[node].open_results.remove(&open).unwrap().unwrap();
         let client = Client { id, attachment };
-        let is_raw = self[node].reads(&client).is_empty();
+        let is_raw = self[node].read_frames(&client).is_empty();
         assert!(!is_raw || client.id.as_str().starts_with("raw"));
         client
     }
 
     /// A client comes to a node; nothing has landed yet.
-    pub fn come(&mut self, node: usize, client: &Client) -> OpenId {
-        self[node].ask_to_resume(client.id.as_str(), Subprotocol::JsonReliable, false)
+    pub fn request_resume(&mut self, node: usize, client: &Client) -> OpenId {
+        self[node].request_resume(client.id.as_str(), Subprotocol::JsonReliable, false)
     }
 
     /// What became of that.
-    pub fn attached(&mut self, node: usize, client: &Client, open: OpenId) -> Client {
+    pub fn take_resumed_client(&mut self, node: usize, client: &Client, open: OpenId) -> Client {
         let attachment: Attachment =
-            self[node].opened.remove(&open).expect("an answer").expect("an attachment");
+            self[node].open_results.remove(&open).expect("an answer").expect("an attachment");
         Client { id: client.id.clone(), attachment }
     }
 
     /// A client moves to a node, which holds the session and speaks for it then.
     pub fn move_to(&mut self, node: usize, client: &Client) -> Client {
-        let open = self.come(node, client);
-        self.settle();
-        self.attached(node, client, open)
+        let open = self.request_resume(node, client);
+        self.commit_all();
+        self.take_resumed_client(node, client, open)
     }
 
-    pub fn bodies_since(&self, at: usize) -> Vec<String> {
-        self.log[at..].iter().map(|record| body_name(record)).collect()
+    pub fn record_summaries_since(&self, at: usize) -> Vec<String> {
+        self.log[at..].iter().map(|record| record_summary(record)).collect()
     }
 }
 
-pub fn name(node: usize) -> NodeName {
+pub fn node_name(node: usize) -> NodeName {
     NodeName::new(&format!("gw-{node}")).unwrap()
 }

@@ -10,8 +10,10 @@ use proptest::sample::Index;
 use super::super::*;
 use super::harness::{group, settings};
 use super::random_log::{GROUPS, Log, LogWriter, offset_of, step};
-use crate::log::{Audience, Body, BootKey, CHUNKS, HandlerState, Key, Permission, RequestName, Selection};
-use crate::session::testing::read;
+use crate::log::{
+    AppendKey, Audience, Body, CHUNKS, HandlerState, Key, Permission, RequestDigest, Selection,
+};
+use crate::session::testing::read_until_idle;
 
 /// For each session what its client would be sent, as `<sequence id> <payload>`; the groups that it is in; and whether
 /// it may publish to the first of [`GROUPS`]; and what event handlers have noted. For each that the application is to be told
@@ -22,38 +24,38 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
     #[test]
-    fn r11_any_portions_any_clock_and_any_shards_fold_alike(
+    fn r11_the_fold_is_independent_of_batching_clock_and_shard_count(
         steps in vec(step(), 1..300),
         cuts in vec(any::<Index>(), 0..10),
         clock in any::<u64>(),
-        portion in 1usize..200,
+        batch in 1usize..200,
     ) {
         let log = LogWriter::new(1000).write(&steps);
-        let at_once = outcome(&[fold(&log, &[], ShardId::WHOLE, Time(0), FOLD_STEPS_MAX)]);
-        prop_assert_eq!(&at_once, &naive(&log));
-        prop_assert_eq!(&at_once, &outcome(&[fold(&log, &cuts, ShardId::WHOLE, Time(clock), portion)]));
+        let at_once = outcome(&[fold(&log, &[], ShardId::UNSHARDED, Time(0), FOLD_STEPS_MAX)]);
+        prop_assert_eq!(&at_once, &model_fold(&log));
+        prop_assert_eq!(&at_once, &outcome(&[fold(&log, &cuts, ShardId::UNSHARDED, Time(clock), batch)]));
         let shards: Vec<Shard> =
-            (0..3).map(|index| fold(&log, &cuts, ShardId { index, count: 3 }, Time(clock), portion)).collect();
+            (0..3).map(|index| fold(&log, &cuts, ShardId { index, count: 3 }, Time(clock), batch)).collect();
         prop_assert_eq!(&at_once, &outcome(&shards));
     }
 }
 
-fn fold(log: &Log, cuts: &[Index], shard: ShardId, now: Time, portion_steps: usize) -> Shard {
+fn fold(log: &Log, cuts: &[Index], shard: ShardId, now: Time, batch_steps: usize) -> Shard {
     let budget = Arc::new(MemoryBudget::new(usize::MAX));
     let mut hub = Shard::new(settings(), shard, BootId(u128::MAX), budget);
-    hub.fold_in_portions_of(portion_steps);
+    hub.set_fold_steps_max(batch_steps);
     let mut ends: Vec<usize> = cuts.iter().map(|cut| cut.index(log.len() + 1)).collect();
     ends.push(log.len());
     ends.sort_unstable();
     let mut from = 0;
     for end in ends {
-        let portion = (from..end).map(|n| (offset_of(n), Arc::clone(&log[n]))).collect();
+        let batch = (from..end).map(|n| (offset_of(n), Arc::clone(&log[n]))).collect();
         from = end;
-        hub.handle(now, Input::Records(portion));
-        while hub.has_waiting() {
+        hub.handle(now, Input::Records(batch));
+        while hub.has_pending_records() {
             // Others are served in between, and see nothing by halves.
             hub.handle(now, Input::Timeout);
-            hub.handle(now, Input::GoOn);
+            hub.handle(now, Input::Continue);
         }
         hub.handle(now, Input::Timeout);
         assert!(hub.poll_output().is_none(), "one that is not live decides nothing");
@@ -67,20 +69,21 @@ fn outcome(shards: &[Shard]) -> Outcome {
         let mut outbox = session.outbox.lock();
         outbox.cancel_resume_check();
         let epoch = outbox.attach();
-        let deliveries = read(&mut outbox, epoch, Time(0));
+        let deliveries = read_until_idle(&mut outbox, epoch, Time(0));
         let may_publish = session.permissions.allows(Permission::SendToGroup, &group(GROUPS[0]));
-        let noted = session.events.state.as_ref().map(text_of).unwrap_or_default();
-        let state = (deliveries, session.groups.iter().cloned().collect::<BTreeSet<_>>(), may_publish, noted);
+        let handler_state = session.events.state.as_ref().map(text_of).unwrap_or_default();
+        let state =
+            (deliveries, session.groups.iter().cloned().collect::<BTreeSet<_>>(), may_publish, handler_state);
         assert_eq!(outcome.insert(session.identity.connection_id.to_string(), state), None);
     }
-    let of_chunks = |shard: &Shard| {
-        (0..CHUNKS).flat_map(|chunk| shard.untold.of_chunk(chunk)).cloned().collect::<Vec<_>>()
+    let notifications_of = |shard: &Shard| {
+        (0..CHUNKS).flat_map(|chunk| shard.notifications.in_chunk(chunk)).cloned().collect::<Vec<_>>()
     };
-    for disconnected in shards.iter().flat_map(of_chunks) {
-        let noted = disconnected.subject.state.as_ref().map(text_of).unwrap_or_default();
-        let told = (vec![disconnected.number.to_string()], BTreeSet::new(), false, noted);
+    for disconnected in shards.iter().flat_map(notifications_of) {
+        let handler_state = disconnected.subject.state.as_ref().map(text_of).unwrap_or_default();
+        let notification = (vec![disconnected.number.to_string()], BTreeSet::new(), false, handler_state);
         let name = format!("untold {}", disconnected.subject.identity.connection_id);
-        assert_eq!(outcome.insert(name, told), None);
+        assert_eq!(outcome.insert(name, notification), None);
     }
     outcome
 }
@@ -90,16 +93,16 @@ fn text_of(state: &HandlerState) -> String {
 }
 
 /// The id of a session's n-th small delivery.
-fn id_of(place: usize) -> u64 {
-    let place = place as u64;
-    place + 300 * ((place - 1) / 128)
+fn sequence_id_at(position: usize) -> u64 {
+    let position = position as u64;
+    position + 300 * ((position - 1) / 128)
 }
 
 /// The random logs' filters ask only whether a session is in the first of [`GROUPS`].
-fn naively_selected(
-    sessions: &mut BTreeMap<String, Naive>,
+fn for_each_selected(
+    sessions: &mut BTreeMap<String, ModelSession>,
     selection: &Selection,
-    mut visit: impl FnMut(&mut Naive),
+    mut visit: impl FnMut(&mut ModelSession),
 ) {
     for (name, session) in sessions {
         let is_in_audience = match &selection.audience {
@@ -117,7 +120,7 @@ fn naively_selected(
 }
 
 #[derive(Default)]
-struct Naive {
+struct ModelSession {
     is_reliable: bool,
     user: Option<String>,
     is_closed: bool,
@@ -130,52 +133,60 @@ struct Naive {
     number: Offset,
 }
 
-impl Naive {
+impl ModelSession {
     fn acknowledge(&mut self, id: u64) {
-        let acknowledged = (1..=self.deliveries.len()).filter(|place| id_of(*place) <= id).count();
+        let acknowledged =
+            (1..=self.deliveries.len()).filter(|position| sequence_id_at(*position) <= id).count();
         self.acknowledged = self.acknowledged.max(acknowledged);
     }
 
     /// What stays of a session whose last record does not say the number of its last event.
-    fn untold(&self) -> (Vec<String>, BTreeSet<GroupName>, bool, String) {
+    fn notification(&self) -> (Vec<String>, BTreeSet<GroupName>, bool, String) {
         let last = self.boots * 1_000_000_000 + 999_999_999;
         (vec![last.to_string()], BTreeSet::new(), false, self.state.clone())
     }
 }
 
-fn naive(log: &Log) -> Outcome {
-    let mut seen: Vec<BootKey> = Vec::new();
-    let mut requests: BTreeSet<RequestName> = BTreeSet::new();
-    let mut sessions: BTreeMap<String, Naive> = BTreeMap::new();
-    let mut untold = Outcome::new();
+fn model_fold(log: &Log) -> Outcome {
+    let mut seen: Vec<AppendKey> = Vec::new();
+    let mut requests: BTreeSet<RequestDigest> = BTreeSet::new();
+    let mut sessions: BTreeMap<String, ModelSession> = BTreeMap::new();
+    let mut notifications = Outcome::new();
     for (index, record) in log.iter().enumerate() {
-        let Record { key: Key { boot, request, .. }, sequence_ack, body, .. } = &**record;
-        if seen
-            .iter()
-            .any(|known| (known.boot, known.shard, known.counter) == (boot.boot, boot.shard, boot.counter))
-        {
+        let Record { key: Key { append: boot, request, .. }, sequence_ack, body, .. } = &**record;
+        if seen.iter().any(|seen_key| {
+            (seen_key.boot, seen_key.shard, seen_key.counter) == (boot.boot, boot.shard, boot.counter)
+        }) {
             continue;
         }
         seen.push(*boot);
-        if request.is_some_and(|request| !requests.insert(request.name)) {
+        if request.is_some_and(|request| !requests.insert(request.digest)) {
             continue;
         }
         let name = body.connection_id().map(ToString::to_string).unwrap_or_default();
         match body {
-            Body::Booted { takes_disconnected, ends_all } => sessions.retain(|name, session| {
-                let lives_on = session.is_reliable && !ends_all;
-                if !lives_on && *takes_disconnected {
-                    untold.insert(format!("untold {name}"), session.untold());
-                }
-                session.boots += 1;
-                lives_on
-            }),
+            Body::Booted { notify_disconnected, ends_all_sessions: ends_all } => {
+                sessions.retain(|name, session| {
+                    let survives = session.is_reliable && !ends_all;
+                    if !survives && *notify_disconnected {
+                        notifications.insert(format!("untold {name}"), session.notification());
+                    }
+                    session.boots += 1;
+                    survives
+                })
+            }
             Body::Opened(opened) => {
                 let groups = opened.groups.iter().cloned().collect();
                 let is_reliable = opened.identity.subprotocol.is_reliable();
                 let user = opened.identity.user_id.as_ref().map(ToString::to_string);
-                let naive = Naive { is_reliable, groups, user, number: offset_of(index), ..Naive::default() };
-                sessions.insert(name, naive);
+                let model_session = ModelSession {
+                    is_reliable,
+                    groups,
+                    user,
+                    number: offset_of(index),
+                    ..ModelSession::default()
+                };
+                sessions.insert(name, model_session);
             }
             Body::Joined { groups, .. } => {
                 sessions.entry(name).and_modify(|session| session.groups.extend(groups.iter().cloned()));
@@ -187,21 +198,21 @@ fn naive(log: &Log) -> Outcome {
                     session.acknowledge(id);
                 });
             }
-            Body::Acked { marks } => {
-                for mark in marks {
-                    let named = sessions.values_mut().find(|session| session.number == mark.session);
-                    named.into_iter().for_each(|session| session.acknowledge(mark.sequence_id));
+            Body::Acked { ack_floors } => {
+                for ack_floor in ack_floors {
+                    let matching = sessions.values_mut().find(|session| session.number == ack_floor.session);
+                    matching.into_iter().for_each(|session| session.acknowledge(ack_floor.sequence_id));
                 }
             }
             Body::Published(published) => {
                 for group in &published.groups {
                     for (member, session) in &mut sessions {
-                        let is_left_out = published.no_echo && *member == name && !name.is_empty();
-                        if session.groups.contains(group) && !is_left_out {
+                        let is_no_echo_sender = published.no_echo && *member == name && !name.is_empty();
+                        if session.groups.contains(group) && !is_no_echo_sender {
                             let text = String::from_utf8_lossy(&published.payload.bytes);
                             session
                                 .deliveries
-                                .push(format!("{} {text}", id_of(session.deliveries.len() + 1)));
+                                .push(format!("{} {text}", sequence_id_at(session.deliveries.len() + 1)));
                         }
                     }
                 }
@@ -210,11 +221,11 @@ fn naive(log: &Log) -> Outcome {
                 let allow = matches!(body, Body::Granted { .. });
                 sessions.entry(name).and_modify(|session| session.may_publish = allow);
             }
-            Body::Ended { disconnected, .. } => {
+            Body::Ended { disconnected_number: disconnected, .. } => {
                 let ended = sessions.remove(&name);
                 if let (Some(session), Some(number)) = (ended, disconnected) {
-                    let told = (vec![number.to_string()], BTreeSet::new(), false, session.state);
-                    untold.insert(format!("untold {name}"), told);
+                    let notification = (vec![number.to_string()], BTreeSet::new(), false, session.state);
+                    notifications.insert(format!("untold {name}"), notification);
                 }
             }
             Body::Handled { reply, state, .. } => {
@@ -224,7 +235,7 @@ fn naive(log: &Log) -> Outcome {
                     }
                     if let Some(reply) = reply {
                         let text = String::from_utf8_lossy(&reply.payload.bytes);
-                        let id = id_of(session.deliveries.len() + 1);
+                        let id = sequence_id_at(session.deliveries.len() + 1);
                         session.deliveries.push(format!("{id} {text}"));
                     }
                 });
@@ -232,34 +243,36 @@ fn naive(log: &Log) -> Outcome {
             // Of logs that several write there are tests of their own.
             Body::NodeStarted(_)
             | Body::NodeGone(_)
-            | Body::Beat(_)
+            | Body::Heartbeat(_)
             | Body::Attached { .. }
             | Body::Released { .. } => {}
             Body::Refused(_) => {}
-            Body::Told { connection_ids } => {
+            Body::Notified { connection_ids } => {
                 for id in connection_ids {
-                    untold.remove(&format!("untold {id}"));
+                    notifications.remove(&format!("untold {id}"));
                 }
             }
             Body::Sent(sent) => {
                 let text = String::from_utf8_lossy(&sent.payload.bytes).into_owned();
-                naively_selected(&mut sessions, &sent.selection, |session| {
-                    session.deliveries.push(format!("{} {text}", id_of(session.deliveries.len() + 1)));
+                for_each_selected(&mut sessions, &sent.selection, |session| {
+                    session
+                        .deliveries
+                        .push(format!("{} {text}", sequence_id_at(session.deliveries.len() + 1)));
                 });
             }
             Body::Added { selection, groups } => {
-                naively_selected(&mut sessions, selection, |session| {
+                for_each_selected(&mut sessions, selection, |session| {
                     session.groups.extend(groups.iter().cloned())
                 });
             }
-            Body::Removed { selection, groups } => naively_selected(&mut sessions, selection, |session| {
+            Body::Removed { selection, groups } => for_each_selected(&mut sessions, selection, |session| {
                 session.groups.retain(|group| !groups.is_empty() && !groups.contains(group));
             }),
-            Body::Closed { selection, takes_disconnected, .. } => {
-                naively_selected(&mut sessions, selection, |session| session.is_closed = true);
+            Body::Closed { selection, notify_disconnected, .. } => {
+                for_each_selected(&mut sessions, selection, |session| session.is_closed = true);
                 sessions.retain(|name, session| {
-                    if session.is_closed && *takes_disconnected {
-                        untold.insert(format!("untold {name}"), session.untold());
+                    if session.is_closed && *notify_disconnected {
+                        notifications.insert(format!("untold {name}"), session.notification());
                     }
                     !session.is_closed
                 });
@@ -274,5 +287,5 @@ fn naive(log: &Log) -> Outcome {
             (session.deliveries[acknowledged..].to_vec(), session.groups, session.may_publish, session.state),
         )
     });
-    outcome.chain(untold).collect()
+    outcome.chain(notifications).collect()
 }

@@ -5,8 +5,8 @@ use std::task::{Context, Waker};
 
 use super::cluster::{A, B, Cluster};
 use super::harness::*;
-use crate::hub::shedding::CENSUS_STEPS_MAX;
-use crate::hub::{Action, Done, HubSettings, Input, NewSession, OpenError};
+use crate::hub::eviction::USAGE_SCAN_STEPS_MAX;
+use crate::hub::{Action, CommandOutcome, Input, NewSession, OpenError, ShardConfig};
 use crate::log::{Audience, Selection};
 use crate::session::{HubId, MemoryBudget, OutboxLimits, tagged_connection_id};
 use crate::wire::{HubName, Subprotocol};
@@ -27,28 +27,28 @@ fn hubs<const N: usize>() -> (Arc<MemoryBudget>, [World; N]) {
 }
 
 /// Serves the hubs that have been woken, until none is.
-fn run(hubs: &mut [&mut World]) {
+fn run_until_idle(hubs: &mut [&mut World]) {
     let is_woken =
         |hub: &World| hub.shard.poll_acknowledged(&mut Context::from_waker(Waker::noop())).is_ready();
     while let Some(hub) = hubs.iter_mut().find(|hub| is_woken(hub)) {
         hub.handle(Input::Acknowledged);
-        hub.settle();
+        hub.commit_all();
     }
 }
 
 fn member(id: &str, user: &str, name: &str) -> NewSession {
-    NewSession { groups: vec![group(name)], ..opening_on(id, Subprotocol::JsonReliable, user) }
+    NewSession { groups: vec![group(name)], ..new_session_with_user(id, Subprotocol::JsonReliable, user) }
 }
 
 fn to_group(name: &str) -> Selection {
-    Selection::whole(Audience::Group(group(name)))
+    Selection::unfiltered(Audience::Group(group(name)))
 }
 
 /// Leaves a session without a socket, with so many bytes waiting for it alone.
-fn hoard(world: &mut World, session: NewSession, bytes: usize) {
+fn open_detached_with_backlog(world: &mut World, session: NewSession, bytes: usize) {
     let client = world.open_with(session);
-    world.lose(&client);
-    world.sends(Selection::whole(Audience::Connection(client.id)), &"x".repeat(bytes));
+    world.lose_socket(&client);
+    world.send_from_app(Selection::unfiltered(Audience::Connection(client.id)), &"x".repeat(bytes));
 }
 
 fn evicted_users(world: &World) -> Vec<&str> {
@@ -56,15 +56,19 @@ fn evicted_users(world: &World) -> Vec<&str> {
 }
 
 #[test]
-fn subscribers_that_shared_a_body_were_evicted_for_many_smaller_sessions() {
+fn subscribers_sharing_a_body_are_not_evicted_for_many_smaller_sessions() {
     for (readers, attackers) in [(20, 1), (1, 1), (20, 200), (1, 200)] {
         let (budget, [mut world]) = hubs();
         for n in 0..20 {
             world.open_with(member(&format!("r{n}"), &format!("reader{}", n % readers), "g"));
         }
-        world.sends(to_group("g"), &"x".repeat(100_000));
+        world.send_from_app(to_group("g"), &"x".repeat(100_000));
         for n in 0..200 {
-            hoard(&mut world, member(&format!("m{n}"), &format!("mallory{}", n % attackers), "own"), 10_000);
+            open_detached_with_backlog(
+                &mut world,
+                member(&format!("m{n}"), &format!("mallory{}", n % attackers), "own"),
+                10_000,
+            );
             assert!(budget.used_bytes() <= BUDGET_BYTES);
         }
         assert!(
@@ -76,103 +80,110 @@ fn subscribers_that_shared_a_body_were_evicted_for_many_smaller_sessions() {
 }
 
 #[test]
-fn sharing_its_messages_does_not_hide_a_principal() {
+fn a_principal_cannot_avoid_eviction_by_sharing_messages() {
     let (budget, [mut world]) = hubs();
-    hoard(&mut world, member("b", "bystander", "own"), 100_000);
+    open_detached_with_backlog(&mut world, member("b", "bystander", "own"), 100_000);
     for name in (0..40).map(|n| format!("g{n}")) {
         (0..30).for_each(|n| drop(world.open_with(member(&format!("{name}-{n}"), "mallory", &name))));
-        world.sends(to_group(&name), &"x".repeat(50_000));
-        run(&mut [&mut world]);
+        world.send_from_app(to_group(&name), &"x".repeat(50_000));
+        run_until_idle(&mut [&mut world]);
         assert!(budget.used_bytes() <= BUDGET_BYTES);
     }
     assert!(!evicted_users(&world).contains(&"bystander"));
 }
 
 #[test]
-fn an_idle_hub_with_many_small_principals_pays_for_a_busy_one() {
+fn many_small_principals_of_an_idle_hub_are_evicted_before_a_busy_hubs_session() {
     let (budget, [mut idle, mut busy]) = hubs();
-    (0..90).for_each(|n| hoard(&mut idle, member(&format!("m{n}"), &format!("m{n}"), "own"), 10_000));
-    hoard(&mut busy, member("b", "bystander", "own"), 250_000);
-    run(&mut [&mut idle, &mut busy]);
+    (0..90).for_each(|n| {
+        open_detached_with_backlog(&mut idle, member(&format!("m{n}"), &format!("m{n}"), "own"), 10_000)
+    });
+    open_detached_with_backlog(&mut busy, member("b", "bystander", "own"), 250_000);
+    run_until_idle(&mut [&mut idle, &mut busy]);
     assert!(busy.ended.is_empty() && budget.used_bytes() <= BUDGET_BYTES);
 }
 
 #[test]
 fn a_user_in_many_hubs_is_one_principal() {
     let (budget, mut hubs) = hubs::<21>();
-    hoard(&mut hubs[0], member("b", "bystander", "own"), 200_000);
-    hubs[1..].iter_mut().for_each(|hub| hoard(hub, member("m", "mallory", "own"), 50_000));
-    run(&mut hubs.each_mut());
+    open_detached_with_backlog(&mut hubs[0], member("b", "bystander", "own"), 200_000);
+    hubs[1..]
+        .iter_mut()
+        .for_each(|hub| open_detached_with_backlog(hub, member("m", "mallory", "own"), 50_000));
+    run_until_idle(&mut hubs.each_mut());
     assert!(hubs[0].ended.is_empty() && budget.used_bytes() <= BUDGET_BYTES);
 }
 
 #[test]
 fn an_address_is_still_one_principal_after_a_restart() {
     let (budget, [mut world]) = hubs();
-    let from = |address, n: u128| opening(tagged_connection_id(n << 32, address).as_str());
-    (0..80).for_each(|n| hoard(&mut world, from(1, n), 10_000));
+    let session_from = |address, n: u128| new_session(tagged_connection_id(n << 32, address).as_str());
+    (0..80).for_each(|n| open_detached_with_backlog(&mut world, session_from(1, n), 10_000));
     world.restart();
-    world.shard.budget.take_back();
-    hoard(&mut world, from(2, 0), 300_000);
+    world.shard.budget.restore_limit();
+    open_detached_with_backlog(&mut world, session_from(2, 0), 300_000);
     assert!(!world.ended.is_empty() && budget.used_bytes() <= BUDGET_BYTES);
     assert!(world.ended.iter().all(|ended| ended.connection_id.as_str().ends_with('1')));
 }
 
 #[test]
-fn a_gateway_evicted_its_subscriber_for_small_sessions_that_another_gateway_held() {
-    let mut cluster = Cluster::within(2, settings(), BUDGET_BYTES);
+fn a_local_subscriber_is_not_evicted_for_small_sessions_on_another_gateway() {
+    let mut cluster = Cluster::with_budget(2, settings(), BUDGET_BYTES);
     cluster.open_with(A, member("b", "bystander", "g"));
-    cluster[A].command(send(to_group("g"), &"x".repeat(100_000)));
+    cluster[A].command(send_action(to_group("g"), &"x".repeat(100_000)));
     for n in 0..150 {
-        let client = cluster.open_with(B, opening(tagged_connection_id(n << 32, 1).as_str()));
-        cluster[B].command(send(Selection::whole(Audience::Connection(client.id)), &"x".repeat(10_000)));
-        cluster.settle();
+        let client = cluster.open_with(B, new_session(tagged_connection_id(n << 32, 1).as_str()));
+        cluster[B].command(send_action(
+            Selection::unfiltered(Audience::Connection(client.id)),
+            &"x".repeat(10_000),
+        ));
+        cluster.commit_all();
         cluster.nodes.iter_mut().for_each(|node| node.wait_ms(200));
     }
     assert!(cluster[A].ended.is_empty() && cluster[A].budget.used_bytes() < BUDGET_BYTES * 9 / 8);
 }
 
 #[test]
-fn a_user_that_filled_the_budget_with_groups_locked_everybody_out() {
+fn a_user_that_fills_the_budget_with_groups_does_not_lock_out_others() {
     let (budget, [mut flooded, mut other]) = hubs();
     let mut sessions = 0..;
     while let Ok(client) = flooded.try_open(member(&format!("m{:?}", sessions.next()), "mallory", "own")) {
         flooded.send(&client, (0..99).map(|n| join(n, &format!("{n:0>1000}"))));
-        flooded.settle_across_pause();
-        flooded.reads(&client);
+        flooded.commit_all_across_pause();
+        flooded.read_frames(&client);
     }
     assert!(budget.state_bytes() > BUDGET_BYTES * 99 / 100);
     for hub in [&mut flooded, &mut other] {
         let client = hub.open_with(member("b", "bystander", "g"));
         hub.send(&client, [join(1, "h"), publish(2, "h", "hello")]);
-        hub.settle();
-        assert_eq!(hub.reads(&client), ["connected", "ack 1", "1 hello", "ack 2"]);
-        let selection = Selection::whole(Audience::Connection(client.id));
+        hub.commit_all();
+        assert_eq!(hub.read_frames(&client), ["connected", "ack 1", "1 hello", "ack 2"]);
+        let selection = Selection::unfiltered(Audience::Connection(client.id));
         let command = hub.command(Action::Add { selection, groups: vec![group("k")] });
-        hub.settle();
-        assert_eq!(hub.done[&command], Ok(Done::Executed));
+        hub.commit_all();
+        assert_eq!(hub.command_results[&command], Ok(CommandOutcome::Executed));
     }
-    assert_eq!(flooded.try_open(member("more", "mallory", "own")).map(|_| ()), Err(OpenError::Full));
+    assert_eq!(flooded.try_open(member("more", "mallory", "own")).map(|_| ()), Err(OpenError::AtCapacity));
     assert!(flooded.ended.is_empty(), "refusing is enough");
 
-    hoard(&mut other, member("away", "bystander", "own"), 300_000);
-    run(&mut [&mut flooded, &mut other]);
+    open_detached_with_backlog(&mut other, member("away", "bystander", "own"), 300_000);
+    run_until_idle(&mut [&mut flooded, &mut other]);
     assert!(other.ended.is_empty() && !flooded.ended.is_empty());
     assert!(evicted_users(&flooded).iter().all(|user| *user == "mallory"));
 }
 
 #[test]
-fn a_large_census_is_taken_in_batches() {
+fn a_large_usage_scan_runs_in_batches() {
     const MESSAGES: usize = 2_000;
     let outbox = OutboxLimits { messages_max: usize::MAX, bytes_max: usize::MAX };
-    let mut world = World::with(HubSettings { outbox, ..settings() }, 8_000_000);
-    for n in 0..CENSUS_STEPS_MAX / MESSAGES + 10 {
+    let mut world = World::with_config(ShardConfig { outbox, ..settings() }, 8_000_000);
+    for n in 0..USAGE_SCAN_STEPS_MAX / MESSAGES + 10 {
         world.open_with(member(&format!("r{n}"), &format!("r{n}"), "g"));
     }
-    (0..MESSAGES).for_each(|_| world.sends(to_group("g"), ""));
-    hoard(&mut world, member("z", "mallory", "own"), 6_000_000);
+    (0..MESSAGES).for_each(|_| world.send_from_app(to_group("g"), ""));
+    open_detached_with_backlog(&mut world, member("z", "mallory", "own"), 6_000_000);
     assert!(world.ended.is_empty());
     world.wait_ms(1);
-    world.settle();
+    world.commit_all();
     assert_eq!(evicted_users(&world), ["mallory"]);
 }

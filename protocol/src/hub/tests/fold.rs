@@ -1,7 +1,7 @@
 //! R2, R5 and R11: the fold over a log, live or not, is one and the same.
 
 use super::harness::*;
-use crate::hub::{HubSettings, Input, NewSession, OpenError, Shard, SocketEnd};
+use crate::hub::{Input, NewSession, OpenError, Shard, ShardConfig, SocketEnd};
 use crate::log::{BootId, EndReason, HubTime, Offset, Time};
 use crate::session::OutboxLimits;
 use crate::wire::{Subprotocol, Upstream};
@@ -13,44 +13,46 @@ fn r2_ids_are_the_same_after_a_restart_jumps_included() {
     let bob = world.open_in("bob", &["g"]);
     for n in 0..5 {
         world.send(&alice, (0..100).map(|m| publish(n * 100 + m, "g", "m")));
-        world.settle();
+        world.commit_all();
     }
-    let before = world.reads(&bob);
+    let before = world.read_frames(&bob);
     assert_eq!(before.len(), 500);
     assert_eq!((&*before[127], &*before[128], &*before[256]), ("128 m", "429 m", "857 m"));
     world.restart();
     let bob = world.resume(&bob);
-    assert_eq!(world.reads(&bob), before);
+    assert_eq!(world.read_frames(&bob), before);
     let last: u64 = before[499].split(' ').next().unwrap().parse().unwrap();
-    world.ask_for(&bob, publish(1, "g", "next"));
+    world.round_trip(&bob, publish(1, "g", "next"));
     let next = format!("{} next", last + 1);
     world.restart();
     let bob = world.resume(&bob);
-    assert_eq!(world.reads(&bob)[500..], [next]);
+    assert_eq!(world.read_frames(&bob)[500..], [next]);
 }
 
 #[test]
 fn r2_deliveries_to_a_doomed_session_count() {
     let limits = OutboxLimits { messages_max: 2, bytes_max: 1000 };
-    let mut world = World::with(HubSettings { outbox: limits, ..settings() }, usize::MAX);
+    let mut world = World::with_config(ShardConfig { outbox: limits, ..settings() }, usize::MAX);
     let alice = world.open("alice");
     let bob = world.open_in("bob", &["g"]);
     for n in 1..=5 {
         world.send(&alice, [publish(n, "g", "m")]);
-        let batch = world.appends.iter().position(|(_, records)| body_name(&records[0]).starts_with("alice"));
+        let batch =
+            world.appends.iter().position(|(_, records)| record_summary(&records[0]).starts_with("alice"));
         world.appends.swap(0, batch.unwrap());
         world.store();
         world.apply();
     }
     let key = bob.attachment.session.key;
-    let ids = |world: &World| format!("{:?}", world.shard.sessions[key].outbox.lock()).contains("last: 5");
-    assert!(ids(&world), "{:?}", world.shard.sessions[key].outbox.lock());
+    let has_counted_all =
+        |world: &World| format!("{:?}", world.shard.sessions[key].outbox.lock()).contains("last: 5");
+    assert!(has_counted_all(&world), "{:?}", world.shard.sessions[key].outbox.lock());
 }
 
 #[test]
-fn r5_a_replay_decides_nothing_and_the_live_owner_makes_up_for_it() {
+fn r5_replay_ends_no_session_until_the_shard_is_live() {
     let limits = OutboxLimits { messages_max: 2, bytes_max: 1000 };
-    let mut world = World::with(HubSettings { outbox: limits, ..settings() }, usize::MAX);
+    let mut world = World::with_config(ShardConfig { outbox: limits, ..settings() }, usize::MAX);
     let alice = world.open("alice");
     let bob = world.open_in("bob", &["g"]);
     // More than twice the bound, which is what a restart allows.
@@ -62,21 +64,25 @@ fn r5_a_replay_decides_nothing_and_the_live_owner_makes_up_for_it() {
     world.now = world.now.plus_ms(100 * RETENTION_MS);
     world.apply();
     world.wait_ms(0);
-    assert_eq!((world.shard.sessions(), world.waiting()), (2, 0), "neither overflow nor expiry is decided");
+    assert_eq!(
+        (world.shard.session_count(), world.pending_record_count()),
+        (2, 0),
+        "neither overflow nor expiry is decided"
+    );
     world.boot();
-    assert_eq!(world.refusal(&bob), OpenError::Unavailable);
-    world.settle();
-    assert_eq!(world.bodies().last().unwrap(), &ended("bob", EndReason::OutboxFull));
-    assert_eq!(world.shard.sessions(), 1);
+    assert_eq!(world.resume_error(&bob), OpenError::Unavailable);
+    world.commit_all();
+    assert_eq!(world.record_summaries().last().unwrap(), &ended_summary("bob", EndReason::OutboxFull));
+    assert_eq!(world.shard.session_count(), 1);
     world.resume(&alice);
 }
 
 #[test]
-fn r5_time_to_live_counts_from_the_records_time_and_is_judged_when_transmitting() {
+fn r5_time_to_live_counts_from_the_records_time_and_is_checked_on_transmit() {
     let mut world = World::new();
     let alice = world.open("alice");
     let bob = world.open_in("bob", &["g"]);
-    world.lose(&bob);
+    world.lose_socket(&bob);
     let with_ttl = |n, seconds| match publish(n, "g", "short") {
         Upstream::SendToGroup { group, payload, metadata, ack_id, no_echo, .. } => {
             Upstream::SendToGroup { group, payload, metadata, ack_id, no_echo, ttl_seconds: seconds }
@@ -84,11 +90,11 @@ fn r5_time_to_live_counts_from_the_records_time_and_is_judged_when_transmitting(
         other => other,
     };
     world.send(&alice, [with_ttl(1, 10), with_ttl(2, 11), publish(3, "g", "for ever")]);
-    world.settle();
+    world.commit_all();
     world.now = world.now.plus_ms(10_000);
     world.restart();
     let bob = world.resume(&bob);
-    assert_eq!(world.reads(&bob), ["2 short", "3 for ever"]);
+    assert_eq!(world.read_frames(&bob), ["2 short", "3 for ever"]);
 }
 
 #[test]
@@ -97,21 +103,21 @@ fn r5_the_times_of_records_never_decrease() {
     let alice = world.open("alice");
     for n in 0..10 {
         world.now = Time(START.0 - n * 1_000);
-        world.ask_for(&alice, join(n, "g"));
+        world.round_trip(&alice, join(n, "g"));
     }
     world.now = Time(START.0 + 5_000);
-    world.ask_for(&alice, join(10, "g"));
+    world.round_trip(&alice, join(10, "g"));
     world.now = Time(START.0 - 5_000);
-    world.lose(&alice);
+    world.lose_socket(&alice);
     world.wait_ms(RETENTION_MS);
-    world.settle();
+    world.commit_all();
     world.now = Time(START.0 - 10_000);
     world.start();
     world.apply();
     world.boot();
     world.open("bob");
     let times: Vec<Time> = world.log.iter().map(|record| record.time).collect();
-    let boots = world.bodies().iter().rposition(|body| body == "booted").unwrap();
+    let boots = world.record_summaries().iter().rposition(|body| body == "booted").unwrap();
     assert!(times[..boots].is_sorted() && times[boots + 1..].is_sorted(), "{times:?}");
     assert!(times[boots + 1] >= times[boots - 1]);
 }
@@ -120,35 +126,42 @@ fn r5_the_times_of_records_never_decrease() {
 fn a_boot_ends_plain_sessions_and_detaches_reliable_ones_with_retention_from_its_own_time() {
     let mut world = World::new();
     let alice = world.open_in("alice", &["g"]);
-    world.open_with(NewSession { groups: vec![group("g")], ..opening_on("plain", Subprotocol::Json, "u") });
-    world.open_with(opening_on("raw", Subprotocol::Raw, "u"));
+    world.open_with(NewSession {
+        groups: vec![group("g")],
+        ..new_session_with_user("plain", Subprotocol::Json, "u")
+    });
+    world.open_with(new_session_with_user("raw", Subprotocol::Raw, "u"));
     let bob = world.open("bob");
-    world.lose(&bob);
+    world.lose_socket(&bob);
     world.wait_ms(RETENTION_MS - 1);
     world.restart();
-    assert_eq!(world.shard.sessions(), 2);
+    assert_eq!(world.shard.session_count(), 2);
     world.wait_ms(RETENTION_MS - 1);
-    assert_eq!(world.waiting(), 0, "the time that bob had waited in the earlier boot does not count");
+    assert_eq!(
+        world.pending_record_count(),
+        0,
+        "the time that bob had waited in the earlier boot does not count"
+    );
     let alice = world.resume(&alice);
-    assert_eq!(world.ask_for(&alice, publish(1, "g", "hi")), ["1 hi", "ack 1"]);
+    assert_eq!(world.round_trip(&alice, publish(1, "g", "hi")), ["1 hi", "ack 1"]);
     world.wait_ms(1);
-    world.settle();
-    assert_eq!(world.bodies().last().unwrap(), &ended("bob", EndReason::Expired));
-    assert_eq!(world.shard.sessions(), 1);
+    world.commit_all();
+    assert_eq!(world.record_summaries().last().unwrap(), &ended_summary("bob", EndReason::Expired));
+    assert_eq!(world.shard.session_count(), 1);
 }
 
 #[test]
 fn an_ended_session_stays_ended_after_a_restart() {
     let mut world = World::new();
     let alice = world.open("alice");
-    world.close(&alice, SocketEnd::ClosedForGood);
-    world.settle();
+    world.close(&alice, SocketEnd::ClosedNormally);
+    world.commit_all();
     world.restart();
-    assert_eq!((world.refusal(&alice), world.shard.sessions()), (OpenError::Refused, 0));
+    assert_eq!((world.resume_error(&alice), world.shard.session_count()), (OpenError::Refused, 0));
 }
 
 #[test]
-fn what_a_crash_kept_from_the_log_may_be_sent_again_and_what_it_did_not_is_a_duplicate() {
+fn after_a_crash_lost_requests_are_executed_and_stored_ones_are_duplicates() {
     let mut world = World::new();
     let alice = world.open_in("alice", &["g"]);
     world.send(&alice, [publish(1, "g", "stored"), publish(2, "g", "lost")]);
@@ -157,66 +170,66 @@ fn what_a_crash_kept_from_the_log_may_be_sent_again_and_what_it_did_not_is_a_dup
     world.restart();
     let alice = world.resume(&alice);
     world.send(&alice, [acknowledge(0), publish(1, "g", "stored"), publish(2, "g", "lost")]);
-    world.settle();
-    assert_eq!(world.reads(&alice), ["1 stored", "ack 1 Duplicate", "2 lost", "ack 2"]);
+    world.commit_all();
+    assert_eq!(world.read_frames(&alice), ["1 stored", "ack 1 Duplicate", "2 lost", "ack 2"]);
 }
 
 #[test]
 fn another_process_that_boots_takes_over() {
     let mut world = World::new();
     let alice = world.open_in("alice", &["g"]);
-    let boot = Shard::booted(BootId(77), world.now, false);
+    let boot = Shard::booted_record(BootId(77), world.now, false);
     world.log.push(boot.into());
     world.apply();
     assert!(!world.shard.is_live());
-    assert_eq!(world.reads(&alice), ["cut"], "it is attached to nobody any more");
+    assert_eq!(world.read_frames(&alice), ["cut"], "it is attached to nobody any more");
     world.send(&alice, [publish(1, "g", "stale")]);
     world.wait_ms(10 * RETENTION_MS);
-    assert_eq!((world.waiting(), world.refusal(&alice)), (0, OpenError::Unavailable));
+    assert_eq!((world.pending_record_count(), world.resume_error(&alice)), (0, OpenError::Unavailable));
 }
 
 /// The original may go on with them.
 #[test]
-fn a_boot_from_a_copy_ends_all_sessions_and_what_it_says_of_them_is_told() {
+fn a_boot_from_a_backup_ends_all_sessions_and_queues_their_notifications() {
     let mut world = World::new();
-    world.takes_disconnected = true;
+    world.notify_disconnected = true;
     let alice = world.open_in("alice", &["g"]);
-    world.ask_for(&alice, publish(None, "g", "hi"));
-    let boot = Shard::booted_from_copy(BootId(77), world.now, true);
+    world.round_trip(&alice, publish(None, "g", "hi"));
+    let boot = Shard::booted_from_backup_record(BootId(77), world.now, true);
     world.log.push(boot.into());
     world.apply();
-    assert_eq!((world.shard.sessions(), world.shard.untold()), (0, 1));
+    assert_eq!((world.shard.session_count(), world.shard.pending_notifications()), (0, 1));
     assert!(!world.shard.is_idle(), "its end is to be told");
-    assert_eq!(world.refusal(&alice), OpenError::Unavailable, "this boot is not the owner any more");
+    assert_eq!(world.resume_error(&alice), OpenError::Unavailable, "this boot is not the owner any more");
 }
 
 #[test]
-fn records_that_were_applied_already_are_passed_over() {
+fn already_applied_records_are_ignored() {
     let mut world = World::new();
     let alice = world.open_in("alice", &["g"]);
-    world.ask_for(&alice, publish(None, "g", "hi"));
+    world.round_trip(&alice, publish(None, "g", "hi"));
     world.restart();
     let alice = world.resume(&alice);
-    assert_eq!(world.reads(&alice), ["1 hi"]);
+    assert_eq!(world.read_frames(&alice), ["1 hi"]);
     for from in 0..world.log.len() {
-        let portion = (from..world.log.len()).map(|n| (Offset(n as u64), world.log[n].clone())).collect();
-        world.handle(Input::Records(portion));
+        let batch = (from..world.log.len()).map(|n| (Offset(n as u64), world.log[n].clone())).collect();
+        world.handle(Input::Records(batch));
     }
     assert!(world.shard.is_live());
-    assert_eq!((world.reads(&alice), world.shard.sessions()), (vec![], 1));
+    assert_eq!((world.read_frames(&alice), world.shard.session_count()), (vec![], 1));
     world.send(&alice, [acknowledge(1)]);
-    assert_eq!(world.ask_for(&alice, publish(1, "g", "ho")), ["2 ho", "ack 1"]);
+    assert_eq!(world.round_trip(&alice, publish(1, "g", "ho")), ["2 ho", "ack 1"]);
 }
 
 #[test]
-fn a_boot_that_is_stamped_behind_the_log_takes_effect_at_the_logs_time() {
+fn a_boot_with_an_earlier_timestamp_takes_effect_at_the_logs_time() {
     let mut world = World::new();
     let alice = world.open("alice");
-    world.open_with(opening_on("plain", Subprotocol::Json, "u"));
+    world.open_with(new_session_with_user("plain", Subprotocol::Json, "u"));
     world.wait_ms(7_000_000);
-    world.ask_for(&alice, join(1, "g"));
+    world.round_trip(&alice, join(1, "g"));
     let last = world.now;
-    world.takes_disconnected = true;
+    world.notify_disconnected = true;
     world.now = START;
     world.start();
     world.apply();
@@ -225,18 +238,18 @@ fn a_boot_that_is_stamped_behind_the_log_takes_effect_at_the_logs_time() {
     assert_eq!(world.log.last().unwrap().time, START);
     assert_eq!(world.shard.time(), last);
     assert_eq!(world.shard.poll_timeout(), Some(last.plus_ms(RETENTION_MS)), "alice waits from then on");
-    let told: Vec<_> = world.disconnected.iter().map(|disconnected| disconnected.time).collect();
-    assert_eq!(told, [last]);
-    world.now = HubTime::begin(START, last).at(START);
+    let notification: Vec<_> = world.disconnected.iter().map(|disconnected| disconnected.time).collect();
+    assert_eq!(notification, [last]);
+    world.now = HubTime::start(START, last).at(START);
     world.wait_ms(RETENTION_MS - 1);
-    assert_eq!(world.waiting(), 0);
+    assert_eq!(world.pending_record_count(), 0);
     world.wait_ms(1);
-    world.settle();
-    assert_eq!(world.bodies().last().unwrap(), &ended("alice", EndReason::Expired));
+    world.commit_all();
+    assert_eq!(world.record_summaries().last().unwrap(), &ended_summary("alice", EndReason::Expired));
 }
 
 #[test]
-fn a_second_copy_of_a_boot_is_passed_over() {
+fn a_duplicate_boot_record_is_ignored() {
     let mut world = World::new();
     let alice = world.open_in("alice", &["g"]);
     let boot = world.log[0].clone();
@@ -244,5 +257,5 @@ fn a_second_copy_of_a_boot_is_passed_over() {
     world.apply();
     assert!(world.shard.is_live());
     assert_eq!(world.shard.poll_timeout(), None);
-    assert_eq!(world.ask_for(&alice, publish(1, "g", "hi")), ["1 hi", "ack 1"]);
+    assert_eq!(world.round_trip(&alice, publish(1, "g", "hi")), ["1 hi", "ack 1"]);
 }

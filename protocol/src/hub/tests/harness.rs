@@ -9,20 +9,20 @@ use bytes::Bytes;
 
 use super::super::*;
 use crate::log::{
-    Body, Certainty, Disconnected, EndReason, IdempotencyKey, Permission, Record, Selection, Sent,
+    Body, Disconnected, EndReason, FailureCertainty, IdempotencyKey, Permission, Record, Selection, Sent,
     SessionIdentity,
 };
 use crate::session::testing::drain;
-use crate::session::{Progress, Request};
+use crate::session::{Request, TransmitStatus};
 use crate::wire::{Metadata, Payload, PayloadKind, ReconnectionToken, Subprotocol, Upstream, UserId};
 
 pub(super) const RETENTION_MS: u64 = 60_000;
 pub(super) const START: Time = Time(1_000_000);
 
-pub(super) fn settings() -> HubSettings {
-    HubSettings {
+pub(super) fn settings() -> ShardConfig {
+    ShardConfig {
         outbox: OutboxLimits { messages_max: 10_000, bytes_max: 1 << 24 },
-        requests: RequestBounds { requests_max: 1024, request_bytes_max: 4 << 20, reply_bytes_max: 64 << 10 },
+        requests: RequestLimits { requests_max: 1024, request_bytes_max: 4 << 20, reply_bytes_max: 64 << 10 },
         ack_window_ids: 1000,
         session_retention_seconds: RETENTION_MS as u32 / 1000,
         sessions: SessionLimits::default(),
@@ -44,23 +44,23 @@ pub(super) struct World {
     pub log: Vec<Arc<Record>>,
     /// What the hub wants appended and nobody has decided about, oldest first.
     pub appends: VecDeque<(AppendId, Vec<Arc<Record>>)>,
-    pub opened: BTreeMap<OpenId, Result<Attachment, OpenError>>,
-    pub done: BTreeMap<CommandId, Result<Done, CommandError>>,
+    pub open_results: BTreeMap<OpenId, Result<Attachment, OpenError>>,
+    pub command_results: BTreeMap<CommandId, Result<CommandOutcome, CommandError>>,
     /// Events that wait for their handler, oldest first.
     pub calls: VecDeque<(CallId, UserEvent)>,
-    pub connected: Vec<Connected>,
+    pub connected: Vec<ConnectedEvent>,
     pub disconnected: Vec<Disconnected>,
     pub ended: Vec<SessionEnded>,
     /// Whether the log has said that this boot is gone.
-    pub is_gone: bool,
+    pub is_fenced: bool,
     /// How often the record that begins this boot has come to nothing.
-    pub starts_too_late: usize,
+    pub stale_start_records: usize,
     /// Whether its application wants to know of ends.
-    pub takes_disconnected: bool,
-    settings: HubSettings,
+    pub notify_disconnected: bool,
+    settings: ShardConfig,
     applied: usize,
     boots: u128,
-    next_name: u64,
+    last_id: u64,
 }
 
 /// About what the frame of a request takes.
@@ -73,37 +73,37 @@ fn frame_bytes(message: &Upstream) -> usize {
 
 impl World {
     pub fn new() -> Self {
-        Self::with(settings(), usize::MAX)
+        Self::with_config(settings(), usize::MAX)
     }
 
-    pub fn with(settings: HubSettings, budget_bytes: usize) -> Self {
+    pub fn with_config(settings: ShardConfig, budget_bytes: usize) -> Self {
         let mut world = Self::before_first_start(settings, budget_bytes);
         world.restart();
         world
     }
 
     /// No process has started.
-    pub fn before_first_start(settings: HubSettings, budget_bytes: usize) -> Self {
+    pub fn before_first_start(settings: ShardConfig, budget_bytes: usize) -> Self {
         let budget = Arc::new(MemoryBudget::new(budget_bytes));
         Self {
             now: START,
-            shard: Shard::new(settings.clone(), ShardId::WHOLE, BootId(0), Arc::clone(&budget)),
+            shard: Shard::new(settings.clone(), ShardId::UNSHARDED, BootId(0), Arc::clone(&budget)),
             budget,
             log: Vec::new(),
             appends: VecDeque::new(),
-            opened: BTreeMap::new(),
-            done: BTreeMap::new(),
+            open_results: BTreeMap::new(),
+            command_results: BTreeMap::new(),
             calls: VecDeque::new(),
             connected: Vec::new(),
             disconnected: Vec::new(),
             ended: Vec::new(),
-            is_gone: false,
-            starts_too_late: 0,
-            takes_disconnected: false,
+            is_fenced: false,
+            stale_start_records: 0,
+            notify_disconnected: false,
             settings,
             applied: 0,
             boots: 0,
-            next_name: 0,
+            last_id: 0,
         }
     }
 
@@ -127,7 +127,7 @@ impl World {
         self.ended.clear();
         self.applied = 0;
         let budget = Arc::clone(&self.budget);
-        self.shard = Shard::new(self.settings.clone(), ShardId::WHOLE, BootId(self.boots), budget);
+        self.shard = Shard::new(self.settings.clone(), ShardId::UNSHARDED, BootId(self.boots), budget);
     }
 
     /// The boot of the process.
@@ -137,29 +137,31 @@ impl World {
 
     /// The process's own boot is stored and everything folded.
     pub fn boot(&mut self) {
-        self.handle(Input::TakesDisconnected(self.takes_disconnected));
-        self.log.push(Arc::new(Shard::booted(BootId(self.boots), self.now, self.takes_disconnected)));
+        self.handle(Input::SetNotifyDisconnected(self.notify_disconnected));
+        self.log.push(Arc::new(Shard::booted_record(BootId(self.boots), self.now, self.notify_disconnected)));
         self.apply();
     }
 
     pub fn handle(&mut self, input: Input) {
         self.shard.handle(self.now, input);
-        while self.shard.has_waiting() {
-            self.shard.handle(self.now, Input::GoOn);
+        while self.shard.has_pending_records() {
+            self.shard.handle(self.now, Input::Continue);
         }
         while let Some(output) = self.shard.poll_output() {
             match output {
                 Output::Append { append, records } => self.appends.push_back((append, records)),
-                Output::Opened { open, outcome } => assert!(self.opened.insert(open, outcome).is_none()),
+                Output::Opened { open_id: open, outcome } => {
+                    assert!(self.open_results.insert(open, outcome).is_none())
+                }
                 Output::CommandDone { command, outcome } => {
-                    assert!(self.done.insert(command, outcome).is_none());
+                    assert!(self.command_results.insert(command, outcome).is_none());
                 }
                 Output::Call { call, event } => self.calls.push_back((call, *event)),
                 Output::Connected(connected) => self.connected.push(*connected),
                 Output::Disconnected(disconnected) => self.disconnected.push(*disconnected),
                 Output::Ended(ended) => self.ended.push(*ended),
-                Output::StartTooLate => self.starts_too_late += 1,
-                Output::Gone => self.is_gone = true,
+                Output::StartRecordStale => self.stale_start_records += 1,
+                Output::Fenced => self.is_fenced = true,
             }
         }
         self.shard.wake_writers();
@@ -176,35 +178,35 @@ impl World {
 
     /// The records stored so far come back.
     pub fn apply(&mut self) {
-        self.apply_some(usize::MAX);
+        self.apply_at_most(usize::MAX);
     }
 
     /// So many of the records stored so far come back.
-    pub fn apply_some(&mut self, count_max: usize) {
+    pub fn apply_at_most(&mut self, count_max: usize) {
         let records = self.log.iter().enumerate().skip(self.applied).take(count_max);
-        let portion: Vec<_> =
+        let batch: Vec<_> =
             records.map(|(offset, record)| (Offset(offset as u64), Arc::clone(record))).collect();
-        self.applied += portion.len();
-        self.handle(Input::Records(portion));
+        self.applied += batch.len();
+        self.handle(Input::Records(batch));
     }
 
     /// Everything that is to be appended is stored and comes back, until nothing is left.
-    pub fn settle(&mut self) {
+    pub fn commit_all(&mut self) {
         while !self.appends.is_empty() {
             self.store();
             self.apply();
         }
     }
 
-    /// Like `settle`, for joins in bulk, which pause once.
-    pub fn settle_across_pause(&mut self) {
-        self.settle();
+    /// Like `commit_all`, for joins in bulk, which pause once.
+    pub fn commit_all_across_pause(&mut self) {
+        self.commit_all();
         self.wait_ms(crate::hub::timer::PAUSE_MS);
-        self.settle();
+        self.commit_all();
     }
 
     /// The oldest append fails and has not happened.
-    pub fn fail(&mut self, certainty: Certainty) -> (AppendId, Vec<Arc<Record>>) {
+    pub fn fail(&mut self, certainty: FailureCertainty) -> (AppendId, Vec<Arc<Record>>) {
         let append = self.appends.pop_front().expect("nothing is to be appended");
         self.handle(Input::AppendFailed { append: append.0, certainty });
         append
@@ -213,7 +215,7 @@ impl World {
     /// The oldest append fails but has happened.
     pub fn fail_but_store(&mut self) -> (AppendId, Vec<Arc<Record>>) {
         let append = self.store();
-        self.handle(Input::AppendFailed { append: append.0, certainty: Certainty::Indefinite });
+        self.handle(Input::AppendFailed { append: append.0, certainty: FailureCertainty::Indefinite });
         append
     }
 
@@ -226,20 +228,20 @@ impl World {
     }
 
     /// Records to append that wait for the test.
-    pub fn waiting(&self) -> usize {
+    pub fn pending_record_count(&self) -> usize {
         self.appends.iter().map(|(_, records)| records.len()).sum()
     }
 
-    pub fn bodies(&self) -> Vec<String> {
-        self.log.iter().map(|record| body_name(record)).collect()
+    pub fn record_summaries(&self) -> Vec<String> {
+        self.log.iter().map(|record| record_summary(record)).collect()
     }
 
     // Sockets.
 
     /// Asks for a new session; nothing is stored yet.
-    pub fn ask(&mut self, session: NewSession) -> OpenId {
-        let open = self.name();
-        self.handle(Opening { open: OpenId(open), session }.into());
+    pub fn request_open(&mut self, session: NewSession) -> OpenId {
+        let open = self.next_id();
+        self.handle(OpenRequest { open_id: OpenId(open), session }.into());
         OpenId(open)
     }
 
@@ -251,30 +253,30 @@ impl World {
     /// A new session, attached unless it is refused.
     pub fn try_open(&mut self, session: NewSession) -> Result<Client, OpenError> {
         let id = session.identity.connection_id.clone();
-        let open = self.ask(session);
-        self.settle();
-        let attachment = self.opened.remove(&open).expect("an answer")?;
+        let open = self.request_open(session);
+        self.commit_all();
+        let attachment = self.open_results.remove(&open).expect("an answer")?;
         Ok(Client { id, attachment })
     }
 
     /// Its client ends the session.
-    pub fn leave(&mut self, client: &Client) {
-        self.close(client, SocketEnd::ClosedForGood);
-        self.settle();
+    pub fn close_normally(&mut self, client: &Client) {
+        self.close(client, SocketEnd::ClosedNormally);
+        self.commit_all();
     }
 
     /// A new reliable session that may do everything and whose client has read `connected`.
     pub fn open(&mut self, id: &str) -> Client {
-        let client = self.open_with(opening(id));
-        assert_eq!(self.reads(&client), ["connected"]);
+        let client = self.open_with(new_session(id));
+        assert_eq!(self.read_frames(&client), ["connected"]);
         client
     }
 
     /// [`World::open`] with groups from the token.
     pub fn open_in(&mut self, id: &str, groups: &[&str]) -> Client {
-        let client =
-            self.open_with(NewSession { groups: groups.iter().map(|g| group(g)).collect(), ..opening(id) });
-        assert_eq!(self.reads(&client), ["connected"]);
+        let client = self
+            .open_with(NewSession { groups: groups.iter().map(|g| group(g)).collect(), ..new_session(id) });
+        assert_eq!(self.read_frames(&client), ["connected"]);
         client
     }
 
@@ -293,16 +295,16 @@ impl World {
         subprotocol: Subprotocol,
         has_waited: bool,
     ) -> Result<Client, OpenError> {
-        let open = self.ask_to_resume(id, subprotocol, has_waited);
-        let outcome = self.opened.remove(&open).expect("a resume is answered at once");
+        let open = self.request_resume(id, subprotocol, has_waited);
+        let outcome = self.open_results.remove(&open).expect("a resume is answered at once");
         outcome.map(|attachment| Client { id: ConnectionId::new(id), attachment })
     }
 
     /// A socket wants a session; nothing is stored yet.
-    pub fn ask_to_resume(&mut self, id: &str, subprotocol: Subprotocol, has_waited: bool) -> OpenId {
-        let open = OpenId(self.name());
+    pub fn request_resume(&mut self, id: &str, subprotocol: Subprotocol, has_waited: bool) -> OpenId {
+        let open = OpenId(self.next_id());
         let connection_id = ConnectionId::new(id);
-        self.handle(Input::Resume(Resuming { open, connection_id, subprotocol, has_waited }));
+        self.handle(Input::Resume(ResumeRequest { open_id: open, connection_id, subprotocol, has_waited }));
         open
     }
 
@@ -311,7 +313,7 @@ impl World {
     }
 
     /// Why a resume is refused.
-    pub fn refusal(&mut self, client: &Client) -> OpenError {
+    pub fn resume_error(&mut self, client: &Client) -> OpenError {
         self.try_resume(client.id.as_str(), Subprotocol::JsonReliable).map(|_| "attached").unwrap_err()
     }
 
@@ -319,7 +321,7 @@ impl World {
         self.handle(Input::SocketClosed { session: client.attachment.session, end });
     }
 
-    pub fn lose(&mut self, client: &Client) {
+    pub fn lose_socket(&mut self, client: &Client) {
         self.close(client, SocketEnd::Lost);
     }
 
@@ -336,20 +338,20 @@ impl World {
     }
 
     /// [`World::send`], stored and applied.
-    pub fn ask_for(&mut self, client: &Client, request: Upstream) -> Vec<String> {
+    pub fn round_trip(&mut self, client: &Client, request: Upstream) -> Vec<String> {
         self.send(client, [request]);
-        self.settle();
-        self.reads(client)
+        self.commit_all();
+        self.read_frames(client)
     }
 
     /// What the client has not read before; how its socket was closed, if it was.
-    pub fn reads(&self, client: &Client) -> Vec<String> {
+    pub fn read_frames(&self, client: &Client) -> Vec<String> {
         let Attachment { session, outbox } = &client.attachment;
         let (mut read, progress) = drain(&mut outbox.lock(), session.epoch, self.now);
         match progress {
-            Progress::Close(close) => read.push(format!("close {}", close.code as u16)),
-            Progress::Cut => read.push("cut".to_owned()),
-            Progress::Idle | Progress::Frames | Progress::LastFrames => {}
+            TransmitStatus::Close(close) => read.push(format!("close {}", close.code as u16)),
+            TransmitStatus::Abort => read.push("cut".to_owned()),
+            TransmitStatus::Idle | TransmitStatus::Frames | TransmitStatus::LastFrames => {}
         }
         read
     }
@@ -364,29 +366,29 @@ impl World {
         self.request(action, None, false)
     }
 
-    /// [`World::command`] with a request key.
+    /// [`World::send_command`] with a request key.
     pub fn request(&mut self, action: Action, request: Option<IdempotencyKey>, is_strict: bool) -> CommandId {
-        let command = CommandId(self.name());
+        let command = CommandId(self.next_id());
         let request = request.map(|key| IdempotencyKey { is_strict, ..key });
-        self.handle(Input::Command(Box::new(Command { command, request, action })));
+        self.handle(Input::Command(Box::new(Command { id: command, idempotency_key: request, action })));
         command
     }
 
     /// The application sends a text to a selection; it is stored and applied.
-    pub fn sends(&mut self, selection: Selection, text: &str) {
-        let command = self.command(send(selection, text));
-        self.settle();
-        assert_eq!(self.done[&command], Ok(Done::Executed));
+    pub fn send_from_app(&mut self, selection: Selection, text: &str) {
+        let command = self.command(send_action(selection, text));
+        self.commit_all();
+        assert_eq!(self.command_results[&command], Ok(CommandOutcome::Executed));
     }
 
-    fn name(&mut self) -> u64 {
-        self.next_name += 1;
-        self.next_name
+    fn next_id(&mut self) -> u64 {
+        self.last_id += 1;
+        self.last_id
     }
 }
 
 /// A reliable session that may do everything.
-pub(super) fn opening(id: &str) -> NewSession {
+pub(super) fn new_session(id: &str) -> NewSession {
     NewSession {
         identity: SessionIdentity {
             connection_id: ConnectionId::new(id),
@@ -402,15 +404,15 @@ pub(super) fn opening(id: &str) -> NewSession {
 }
 
 /// A session that may do nothing but what the roles say.
-pub(super) fn opening_as(id: &str, roles: &[&str]) -> NewSession {
-    NewSession { roles: roles.iter().map(|role| (*role).to_owned()).collect(), ..opening(id) }
+pub(super) fn new_session_with_roles(id: &str, roles: &[&str]) -> NewSession {
+    NewSession { roles: roles.iter().map(|role| (*role).to_owned()).collect(), ..new_session(id) }
 }
 
-pub(super) fn opening_on(id: &str, subprotocol: Subprotocol, user: &str) -> NewSession {
-    let mut new = opening(id);
-    new.identity.subprotocol = subprotocol;
-    new.identity.user_id = Some(UserId::new(user));
-    new
+pub(super) fn new_session_with_user(id: &str, subprotocol: Subprotocol, user: &str) -> NewSession {
+    let mut session = new_session(id);
+    session.identity.subprotocol = subprotocol;
+    session.identity.user_id = Some(UserId::new(user));
+    session
 }
 
 pub(super) fn group(name: &str) -> GroupName {
@@ -443,7 +445,7 @@ pub(super) fn without_echo(mut request: Upstream) -> Upstream {
     request
 }
 
-pub(super) fn send(selection: Selection, text: &str) -> Action {
+pub(super) fn send_action(selection: Selection, text: &str) -> Action {
     let payload = Payload { kind: PayloadKind::Text, bytes: Bytes::copy_from_slice(text.as_bytes()) };
     Action::Send(Sent { selection, ttl_seconds: 0, payload, metadata: Metadata::default() })
 }
@@ -453,8 +455,8 @@ pub(super) fn acknowledge(sequence_id: u64) -> Upstream {
 }
 
 /// A record in short, with its session where it has one.
-pub(super) fn body_name(record: &Record) -> String {
-    let what = match &record.body {
+pub(super) fn record_summary(record: &Record) -> String {
+    let summary = match &record.body {
         Body::Booted { .. } => "booted".to_owned(),
         Body::Opened(_) => "opened".to_owned(),
         Body::Joined { groups, .. } => format!("joined {}", groups[0]),
@@ -474,21 +476,21 @@ pub(super) fn body_name(record: &Record) -> String {
                 reply.as_ref().map_or("".into(), |reply| String::from_utf8_lossy(&reply.payload.bytes));
             format!("handled {text}")
         }
-        Body::Acked { marks } => format!("acked {}", marks.len()),
-        Body::Told { connection_ids } => format!("told {}", connection_ids[0]),
+        Body::Acked { ack_floors } => format!("acked {}", ack_floors.len()),
+        Body::Notified { connection_ids } => format!("told {}", connection_ids[0]),
         Body::NodeStarted(started) => format!("started {}", started.node),
-        Body::Beat(_) => "beat".to_owned(),
+        Body::Heartbeat(_) => "beat".to_owned(),
         Body::NodeGone(gone) => format!("gone {}", gone.boot.0),
         Body::Attached { .. } => "attached".to_owned(),
         Body::Released { releases } => format!("released {}", releases[0].connection_id),
         Body::Refused(refusal) => format!("refused {refusal:?}"),
     };
     match record.body.connection_id() {
-        Some(id) => format!("{id} {what}"),
-        None => what,
+        Some(id) => format!("{id} {summary}"),
+        None => summary,
     }
 }
 
-pub(super) fn ended(id: &str, reason: EndReason) -> String {
+pub(super) fn ended_summary(id: &str, reason: EndReason) -> String {
     format!("{id} ended {reason:?}")
 }

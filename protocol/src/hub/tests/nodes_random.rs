@@ -14,7 +14,7 @@ use super::cluster::Cluster;
 use super::harness::*;
 use crate::hub::state::{HubState, Verdict};
 use crate::hub::{Input, OpenId, SocketEnd};
-use crate::log::{Body, Certainty, Offset, Record};
+use crate::log::{Body, FailureCertainty, Offset, Record};
 
 const NODES: usize = 3;
 const CLIENTS: usize = 3;
@@ -23,7 +23,7 @@ const CLIENTS: usize = 3;
 struct Actor {
     id: String,
     socket: Option<(usize, Client)>,
-    opening: Option<(usize, OpenId)>,
+    pending_resume: Option<(usize, OpenId)>,
     /// Published and not acknowledged, by ack id.
     unacknowledged: BTreeMap<u64, String>,
     next_ack_id: u64,
@@ -35,7 +35,7 @@ struct Run {
     cluster: Cluster,
     actors: Vec<Actor>,
     /// Appends that have landed or failed, of which a copy may still arrive.
-    past: Vec<Vec<Arc<Record>>>,
+    past_appends: Vec<Vec<Arc<Record>>>,
     published: BTreeSet<String>,
 }
 
@@ -48,32 +48,32 @@ impl Run {
             Actor {
                 id,
                 socket: Some((n % NODES, client)),
-                opening: None,
+                pending_resume: None,
                 unacknowledged: BTreeMap::new(),
                 next_ack_id: 1,
                 received: BTreeMap::new(),
             }
         });
         let actors = actors.collect();
-        Self { cluster, actors, past: Vec::new(), published: BTreeSet::new() }
+        Self { cluster, actors, past_appends: Vec::new(), published: BTreeSet::new() }
     }
 
     fn step(&mut self, draw: u32) {
-        let (what, node, which) = (draw % 20, (draw >> 8) as usize % NODES, (draw >> 16) as usize);
-        let actor = which % CLIENTS;
-        match what {
+        let (action, node, pick) = (draw % 20, (draw >> 8) as usize % NODES, (draw >> 16) as usize);
+        let actor = pick % CLIENTS;
+        match action {
             0..=3 => self.publish(actor),
-            4..=6 => self.come(actor, node),
-            7 => self.lose(actor),
-            8..=11 => self.land(node),
-            12..=14 => self.read(node, 1 + which % 4),
-            15 => self.fail(node, Certainty::Definite),
-            16 => self.fail(node, Certainty::Indefinite),
-            17 => self.land_again(which),
-            18 => self.cluster.declare_gone(node, which % NODES),
+            4..=6 => self.request_resume(actor, node),
+            7 => self.lose_socket(actor),
+            8..=11 => self.store_next_append(node),
+            12..=14 => self.read(node, 1 + pick % 4),
+            15 => self.fail(node, FailureCertainty::Definite),
+            16 => self.fail(node, FailureCertainty::Indefinite),
+            17 => self.store_duplicate(pick),
+            18 => self.cluster.declare_gone(node, pick % NODES),
             _ => self.restart(node),
         }
-        self.look();
+        self.poll_clients();
     }
 
     fn publish(&mut self, actor: usize) {
@@ -88,83 +88,83 @@ impl Run {
     }
 
     /// The client leaves its socket, which the gateway may never hear of, and asks at a node.
-    fn come(&mut self, actor: usize, node: usize) {
+    fn request_resume(&mut self, actor: usize, node: usize) {
         let actor = &mut self.actors[actor];
         actor.socket = None;
         let open =
-            self.cluster.nodes[node].ask_to_resume(&actor.id, crate::wire::Subprotocol::JsonReliable, true);
-        actor.opening = Some((node, open));
+            self.cluster.nodes[node].request_resume(&actor.id, crate::wire::Subprotocol::JsonReliable, true);
+        actor.pending_resume = Some((node, open));
     }
 
-    fn lose(&mut self, actor: usize) {
+    fn lose_socket(&mut self, actor: usize) {
         if let Some((node, client)) = self.actors[actor].socket.take() {
             self.cluster.nodes[node].close(&client, SocketEnd::Lost);
         }
     }
 
-    fn land(&mut self, node: usize) {
+    fn store_next_append(&mut self, node: usize) {
         if let Some((_, records)) = self.cluster.nodes[node].appends.pop_front() {
             self.cluster.log.extend(records.iter().cloned());
-            self.past.push(records);
+            self.past_appends.push(records);
         }
     }
 
     fn read(&mut self, node: usize, count_max: usize) {
         let world = &mut self.cluster.nodes[node];
         world.log.clone_from(&self.cluster.log);
-        world.apply_some(count_max);
+        world.apply_at_most(count_max);
     }
 
     /// An append that is in doubt may still land, whole or in part, whatever becomes of its gateway.
-    fn fail(&mut self, node: usize, certainty: Certainty) {
+    fn fail(&mut self, node: usize, certainty: FailureCertainty) {
         let world = &mut self.cluster.nodes[node];
         let Some((append, records)) = world.appends.pop_front() else { return };
         world.handle(Input::AppendFailed { append, certainty });
-        if certainty == Certainty::Indefinite {
-            self.past.push(records);
+        if certainty == FailureCertainty::Indefinite {
+            self.past_appends.push(records);
             world.wait_ms(100);
         }
     }
 
-    fn land_again(&mut self, which: usize) {
-        if self.past.is_empty() {
+    fn store_duplicate(&mut self, pick: usize) {
+        if self.past_appends.is_empty() {
             return;
         }
-        let records = &self.past[which % self.past.len()];
-        let some = 1 + which % records.len();
-        self.cluster.log.extend(records[..some].iter().cloned());
+        let records = &self.past_appends[pick % self.past_appends.len()];
+        let count = 1 + pick % records.len();
+        self.cluster.log.extend(records[..count].iter().cloned());
     }
 
     /// A node's process is killed, or ends since it is gone, and another begins.
     fn restart(&mut self, node: usize) {
         // What was on its way may still arrive.
         let lost = std::mem::take(&mut self.cluster.nodes[node].appends);
-        self.past.extend(lost.into_iter().map(|(_, records)| records));
+        self.past_appends.extend(lost.into_iter().map(|(_, records)| records));
         for actor in &mut self.actors {
             actor.socket.take_if(|(at, _)| *at == node);
-            actor.opening.take_if(|(at, _)| *at == node);
+            actor.pending_resume.take_if(|(at, _)| *at == node);
         }
         self.cluster.start(node);
     }
 
     /// Clients read what they are sent, and what became of their sockets.
-    fn look(&mut self) {
+    fn poll_clients(&mut self) {
         for actor in &mut self.actors {
-            if let Some((node, open)) = actor.opening
-                && let Some(outcome) = self.cluster.nodes[node].opened.remove(&open)
+            if let Some((node, open)) = actor.pending_resume
+                && let Some(outcome) = self.cluster.nodes[node].open_results.remove(&open)
             {
-                actor.opening = None;
+                actor.pending_resume = None;
                 if let Ok(attachment) = outcome {
                     let client = Client { id: crate::wire::ConnectionId::new(&actor.id), attachment };
-                    let again: Vec<_> =
+                    let resends: Vec<_> =
                         actor.unacknowledged.iter().map(|(id, text)| publish(*id, "g", text)).collect();
-                    self.cluster.nodes[node].send(&client, again);
+                    self.cluster.nodes[node].send(&client, resends);
                     actor.socket = Some((node, client));
                 }
             }
             let Some((node, client)) = &actor.socket else { continue };
             let mut has_ended = false;
-            for read in self.cluster.nodes[*node].reads(client) {
+            for read in self.cluster.nodes[*node].read_frames(client) {
                 let parts: Vec<&str> = read.split(' ').collect();
                 match parts[..] {
                     ["ack", id] | ["ack", id, "Duplicate"] => {
@@ -189,15 +189,15 @@ impl Run {
     fn heal(&mut self) {
         for round in 0..10 {
             for node in 0..NODES {
-                if self.cluster.nodes[node].is_gone || round == 0 {
+                if self.cluster.nodes[node].is_fenced || round == 0 {
                     self.restart(node);
                 }
             }
-            self.settle();
+            self.commit_all();
             for actor in 0..CLIENTS {
-                self.come(actor, (actor + round) % NODES);
+                self.request_resume(actor, (actor + round) % NODES);
             }
-            self.settle();
+            self.commit_all();
             if round > 2 && self.actors.iter().all(|actor| actor.unacknowledged.is_empty()) {
                 return;
             }
@@ -205,19 +205,19 @@ impl Run {
         panic!("clients wait for answers");
     }
 
-    fn settle(&mut self) {
-        self.cluster.settle();
-        self.look();
-        self.cluster.settle();
-        self.look();
+    fn commit_all(&mut self) {
+        self.cluster.commit_all();
+        self.poll_clients();
+        self.cluster.commit_all();
+        self.poll_clients();
     }
 
     /// How often each message is published for a shard that knows none of the sessions, and so none of their ack ids.
-    fn executed(&self) -> BTreeMap<String, usize> {
+    fn execution_counts(&self) -> BTreeMap<String, usize> {
         let mut state = HubState::default();
         let mut executed = BTreeMap::new();
         for (offset, record) in self.cluster.log.iter().enumerate() {
-            let verdict = state.judge(Offset(offset as u64), record);
+            let verdict = state.validate(Offset(offset as u64), record);
             if let Body::Published(published) = &record.body
                 && verdict == Verdict::TakesEffect
             {
@@ -230,22 +230,22 @@ impl Run {
 
     fn check(&self) {
         self.cluster.expect_equal_folds();
-        for (text, times) in self.executed() {
+        for (text, times) in self.execution_counts() {
             assert_eq!(times, 1, "{text} is executed so often");
         }
         let lists: Vec<Vec<&String>> =
             self.actors.iter().map(|actor| actor.received.values().collect()).collect();
         assert!(lists.windows(2).all(|pair| pair[0] == pair[1]), "not the same for all: {lists:?}");
-        let all: BTreeSet<&String> = lists[0].iter().copied().collect();
-        assert_eq!(all.len(), lists[0].len(), "something is there twice: {lists:?}");
-        assert_eq!(all, self.published.iter().collect(), "something is missing");
+        let unique: BTreeSet<&String> = lists[0].iter().copied().collect();
+        assert_eq!(unique.len(), lists[0].len(), "something is there twice: {lists:?}");
+        assert_eq!(unique, self.published.iter().collect(), "something is missing");
     }
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 400, ..ProptestConfig::default() })]
     #[test]
-    fn r8_each_message_is_there_once_whatever_happens_to_gateways(draws in vec(any::<u32>(), 0..300)) {
+    fn r8_each_message_is_delivered_once_under_any_gateway_faults(draws in vec(any::<u32>(), 0..300)) {
         let mut run = Run::new();
         for draw in draws {
             run.step(draw);

@@ -5,44 +5,44 @@ use crate::hub::timer::PAUSE_MS;
 use crate::hub::{NewSession, SocketEnd};
 
 /// A session with ten wildcard roles of so many letters, each with another digit at the end.
-fn with_patterns(world: &mut World, id: &str, letters: usize) -> Client {
+fn open_with_wildcard_roles(world: &mut World, id: &str, letters: usize) -> Client {
     let roles = (0..10).map(|n| format!("webpubsub.sendToGroups.*{}{n}*", "a".repeat(letters))).collect();
-    let client = world.open_with(NewSession { roles, ..opening(id) });
-    world.reads(&client);
+    let client = world.open_with(NewSession { roles, ..new_session(id) });
+    world.read_frames(&client);
     client
 }
 
 #[test]
-fn ten_long_wildcard_roles_held_the_hub_for_seconds() {
+fn sessions_with_long_wildcard_roles_are_paused_in_turn() {
     let mut world = World::new();
-    let clients = ["a", "b", "c"].map(|id| with_patterns(&mut world, id, 1_000));
+    let clients = ["a", "b", "c"].map(|id| open_with_wildcard_roles(&mut world, id, 1_000));
     let bystander = world.open("bystander");
     for client in &clients {
         // One by one: small reads must not get around the pause.
         (1..=12).for_each(|n| world.send(client, [publish(n, &"a".repeat(1_024), "m")]));
     }
-    assert_eq!(world.ask_for(&bystander, publish(1, "g", "m")), ["ack 1"]);
+    assert_eq!(world.round_trip(&bystander, publish(1, "g", "m")), ["ack 1"]);
     for answered in [[4, 4, 4], [4, 0, 0], [0, 4, 0], [0, 0, 4], [4, 0, 0], [0, 4, 0], [0, 0, 4], [0, 0, 0]] {
-        assert_eq!(clients.each_ref().map(|client| world.reads(client).len()), answered);
+        assert_eq!(clients.each_ref().map(|client| world.read_frames(client).len()), answered);
         world.wait_ms(PAUSE_MS);
     }
 }
 
 #[test]
-fn requests_behind_a_pause_are_executed_in_order_even_if_their_client_has_left() {
+fn paused_requests_are_executed_in_order_even_if_their_client_has_left() {
     let mut world = World::new();
     let name = "a".repeat(1_000) + "9";
-    let alice = with_patterns(&mut world, "alice", 1_000);
+    let alice = open_with_wildcard_roles(&mut world, "alice", 1_000);
     let bob = world.open_in("bob", &[&name]);
     world.send(&alice, (1..=10).map(|n| publish(n, &name, &format!("m{n}"))));
-    assert_eq!(world.waiting(), 4);
-    world.close(&alice, SocketEnd::ClosedForGood);
+    assert_eq!(world.pending_record_count(), 4);
+    world.close(&alice, SocketEnd::ClosedNormally);
     for _ in 0..3 {
         world.wait_ms(PAUSE_MS);
-        world.settle();
+        world.commit_all();
     }
-    assert_eq!(world.reads(&bob), (1..=10).map(|n| format!("{n} m{n}")).collect::<Vec<_>>());
-    assert_eq!(world.shard.sessions(), 1);
+    assert_eq!(world.read_frames(&bob), (1..=10).map(|n| format!("{n} m{n}")).collect::<Vec<_>>());
+    assert_eq!(world.shard.session_count(), 1);
 }
 
 #[test]
@@ -50,9 +50,9 @@ fn usual_wildcard_roles_never_pause() {
     let mut world = World::new();
     // The longest that are cheap, and one letter more.
     for (letters, pauses) in [(77, false), (78, true)] {
-        let client = with_patterns(&mut world, &format!("c{letters}"), letters);
+        let client = open_with_wildcard_roles(&mut world, &format!("c{letters}"), letters);
         world.send(&client, (1..=100).map(|n| publish(n, &"a".repeat(100), "m")));
-        assert_eq!(world.reads(&client).len() < 100, pauses);
+        assert_eq!(world.read_frames(&client).len() < 100, pauses);
     }
 }
 
@@ -62,11 +62,11 @@ fn pipelined_joins_pause_and_single_ones_never_do() {
     let [bulk, single] = ["bulk", "single"].map(|id| world.open(id));
     world.send(&bulk, (1..=600).map(|n| join(n, "g")));
     for n in 1..=600 {
-        assert_eq!(world.ask_for(&single, join(n, "g")), [format!("ack {n}")]);
+        assert_eq!(world.round_trip(&single, join(n, "g")), [format!("ack {n}")]);
     }
     for answered in [32, 250, 250, 68] {
-        world.settle();
-        assert_eq!(world.reads(&bulk).len(), answered);
+        world.commit_all();
+        assert_eq!(world.read_frames(&bulk).len(), answered);
         world.wait_ms(PAUSE_MS);
     }
 }

@@ -11,8 +11,8 @@ use super::super::*;
 use super::harness::group;
 use crate::filter::Filter;
 use crate::log::{
-    AckKey, Audience, Body, EndReason, Fingerprint, HandlerReply, HandlerState, IdempotencyKey, Key, Opened,
-    Permission, Published, Refusal, RequestName, Selection, Sent, SequenceMark, SessionIdentity,
+    AckFloor, AckKey, Audience, Body, EndReason, Fingerprint, HandlerReply, HandlerState, IdempotencyKey,
+    Key, Opened, Permission, Published, Refusal, RequestDigest, Selection, Sent, SessionIdentity,
 };
 use crate::wire::{Metadata, Payload, PayloadKind, Subprotocol, Upstream};
 
@@ -31,31 +31,31 @@ pub(super) enum Step {
     Publish(Option<&'static str>, Vec<&'static str>, bool),
     ChangeRule(&'static str, bool),
     /// By whom, under which request id, and what.
-    Ask(Whom, Option<u8>, Asked),
+    Command(SelectionSpec, Option<u8>, CommandKind),
     SequenceAck(&'static str, u64),
     Acked(Vec<&'static str>, u64),
     /// Whose, and whether the application is to be told.
     End(&'static str, bool),
     /// Whose, and whether the handler gave back a message and a state.
     Handled(&'static str, bool, bool),
-    Told(&'static str),
+    Notified(&'static str),
     Boot,
     /// A retried append has happened twice.
-    Twin(Index),
+    DuplicateAppend(Index),
     /// A proposal whose outcome stays unknown for long.
-    Doubt,
+    UnresolvedProposal,
 }
 
 /// A selection in short.
 #[derive(Debug, Clone)]
-pub(super) struct Whom {
+pub(super) struct SelectionSpec {
     audience: usize,
     excluded: Option<&'static str>,
     is_filtered: bool,
 }
 
 #[derive(Debug, Clone)]
-pub(super) enum Asked {
+pub(super) enum CommandKind {
     Send,
     Add(Vec<&'static str>),
     Remove(Vec<&'static str>),
@@ -63,7 +63,7 @@ pub(super) enum Asked {
     Refused,
 }
 
-impl Whom {
+impl SelectionSpec {
     fn selection(&self) -> Selection {
         let audience = match self.audience {
             0 => Audience::All,
@@ -76,19 +76,20 @@ impl Whom {
     }
 }
 
-fn asked() -> impl Strategy<Value = Step> {
+fn command_step() -> impl Strategy<Value = Step> {
     let groups = || prop::sample::subsequence(GROUPS.to_vec(), 0..=3);
-    let whom = (0..5 + SESSIONS.len(), option::weighted(0.3, select(SESSIONS.to_vec())), any::<bool>())
-        .prop_map(|(audience, excluded, is_filtered)| Whom { audience, excluded, is_filtered });
-    let what = prop_oneof![
-        6 => Just(Asked::Send),
-        2 => groups().prop_map(Asked::Add),
-        2 => groups().prop_map(Asked::Remove),
-        1 => Just(Asked::Close),
-        1 => Just(Asked::Refused),
+    let selection_spec =
+        (0..5 + SESSIONS.len(), option::weighted(0.3, select(SESSIONS.to_vec())), any::<bool>())
+            .prop_map(|(audience, excluded, is_filtered)| SelectionSpec { audience, excluded, is_filtered });
+    let kind = prop_oneof![
+        6 => Just(CommandKind::Send),
+        2 => groups().prop_map(CommandKind::Add),
+        2 => groups().prop_map(CommandKind::Remove),
+        1 => Just(CommandKind::Close),
+        1 => Just(CommandKind::Refused),
     ];
-    (whom, option::weighted(0.5, 0u8..24), what)
-        .prop_map(|(whom, request, what)| Step::Ask(whom, request, what))
+    (selection_spec, option::weighted(0.5, 0u8..24), kind)
+        .prop_map(|(selection_spec, request, kind)| Step::Command(selection_spec, request, kind))
 }
 
 pub(super) fn step() -> impl Strategy<Value = Step> {
@@ -103,17 +104,17 @@ pub(super) fn step() -> impl Strategy<Value = Step> {
         12 => (option::weighted(0.8, session()), groups(), any::<bool>())
             .prop_map(|(id, groups, no_echo)| Step::Publish(id, groups, no_echo)),
         1 => (session(), any::<bool>()).prop_map(|(id, allow)| Step::ChangeRule(id, allow)),
-        6 => asked(),
+        6 => command_step(),
         2 => (session(), 0u64..500).prop_map(|(id, sequence_id)| Step::SequenceAck(id, sequence_id)),
         2 => (prop::sample::subsequence(SESSIONS.to_vec(), 1..=3), 0u64..500)
             .prop_map(|(ids, sequence_id)| Step::Acked(ids, sequence_id)),
-        1 => (session(), any::<bool>()).prop_map(|(id, is_told)| Step::End(id, is_told)),
+        1 => (session(), any::<bool>()).prop_map(|(id, is_notified)| Step::End(id, is_notified)),
         2 => (session(), any::<bool>(), any::<bool>())
             .prop_map(|(id, has_reply, has_state)| Step::Handled(id, has_reply, has_state)),
-        1 => session().prop_map(Step::Told),
+        1 => session().prop_map(Step::Notified),
         1 => Just(Step::Boot),
-        4 => any::<Index>().prop_map(Step::Twin),
-        1 => Just(Step::Doubt),
+        4 => any::<Index>().prop_map(Step::DuplicateAppend),
+        1 => Just(Step::UnresolvedProposal),
     ]
 }
 
@@ -137,7 +138,7 @@ pub(super) struct LogWriter {
     steps: u64,
 }
 
-impl Whom {
+impl SelectionSpec {
     pub fn everybody() -> Self {
         Self { audience: 0, excluded: None, is_filtered: false }
     }
@@ -158,12 +159,12 @@ impl LogWriter {
     }
 
     pub fn write(mut self, steps: &[Step]) -> Log {
-        steps.iter().for_each(|step| self.take(step));
+        steps.iter().for_each(|step| self.apply_step(step));
         self.log
     }
 
     /// Appends at most one record.
-    pub fn take(&mut self, step: &Step) {
+    pub fn apply_step(&mut self, step: &Step) {
         let n = self.steps;
         self.steps += 1;
         let id = |id: &str| ConnectionId::new(id);
@@ -186,7 +187,7 @@ impl LogWriter {
                         },
                         roles: vec!["webpubsub.joinLeaveGroups.x*".to_owned()],
                         groups: groups(names),
-                        ack_window_ids: self.ack_window_ids,
+                        ack_window_size: self.ack_window_ids,
                         retention_seconds: 60,
                         state: None,
                     }),
@@ -215,28 +216,28 @@ impl LogWriter {
                     Body::Granted { connection_id: connection_id.clone(), permission, group: group.clone() };
                 (false, if *allow { granted } else { Body::Revoked { connection_id, permission, group } })
             }
-            Step::Ask(whom, id, what) => {
+            Step::Command(selection_spec, id, kind) => {
                 request = id.map(|id| IdempotencyKey {
-                    name: RequestName { id: u128::from(id), fingerprint: 0 },
+                    digest: RequestDigest { id: u128::from(id), fingerprint: 0 },
                     window_seconds: 3600,
-                    window_requests: self.window_requests,
+                    window_size: self.window_requests,
                     is_strict: false,
-                    first_sent: id.is_multiple_of(2).then_some(n),
+                    first_sent_at: id.is_multiple_of(2).then_some(n),
                 });
-                let selection = whom.selection();
-                let body = match what {
-                    Asked::Send => Body::Sent(Sent {
+                let selection = selection_spec.selection();
+                let body = match kind {
+                    CommandKind::Send => Body::Sent(Sent {
                         selection,
                         ttl_seconds: 0,
                         payload: Payload { kind: PayloadKind::Text, bytes: format!("m{n}").into() },
                         metadata: Metadata::default(),
                     }),
-                    Asked::Add(names) => Body::Added { selection, groups: groups(names) },
-                    Asked::Remove(names) => Body::Removed { selection, groups: groups(names) },
-                    Asked::Refused => Body::Refused(Refusal::UnknownUser),
-                    Asked::Close => {
-                        let takes_disconnected = n.is_multiple_of(2);
-                        Body::Closed { selection, reason: String::new(), takes_disconnected }
+                    CommandKind::Add(names) => Body::Added { selection, groups: groups(names) },
+                    CommandKind::Remove(names) => Body::Removed { selection, groups: groups(names) },
+                    CommandKind::Refused => Body::Refused(Refusal::UnknownUser),
+                    CommandKind::Close => {
+                        let notify_disconnected = n.is_multiple_of(2);
+                        Body::Closed { selection, reason: String::new(), notify_disconnected }
                     }
                 };
                 (false, body)
@@ -247,17 +248,26 @@ impl LogWriter {
             }
             Step::Acked(names, sequence_id) => {
                 let numbers = names.iter().filter_map(|name| self.opened.get(name));
-                let mark = |session: &Offset| SequenceMark { session: *session, sequence_id: *sequence_id };
-                let mut marks: Vec<_> = numbers.map(mark).collect();
-                marks.sort_unstable();
-                if marks.is_empty() {
+                let to_ack_floor =
+                    |session: &Offset| AckFloor { session: *session, sequence_id: *sequence_id };
+                let mut ack_floors: Vec<_> = numbers.map(to_ack_floor).collect();
+                ack_floors.sort_unstable();
+                if ack_floors.is_empty() {
                     return;
                 }
-                (false, Body::Acked { marks })
+                (false, Body::Acked { ack_floors })
             }
-            Step::End(name, is_told) => {
-                let (reason, disconnected) = (EndReason::Expired, is_told.then_some(n));
-                (false, Body::Ended { connection_id: id(name), reason, disconnected, attached: None })
+            Step::End(name, is_notified) => {
+                let (reason, disconnected) = (EndReason::Expired, is_notified.then_some(n));
+                (
+                    false,
+                    Body::Ended {
+                        connection_id: id(name),
+                        reason,
+                        disconnected_number: disconnected,
+                        attach_offset: None,
+                    },
+                )
             }
             Step::Handled(name, has_reply, has_state) => {
                 let reply = has_reply.then(|| HandlerReply {
@@ -267,30 +277,31 @@ impl LogWriter {
                 let state = has_state.then(|| HandlerState(format!("s{n}").into()));
                 (true, Body::Handled { connection_id: id(name), reply, state })
             }
-            Step::Told(name) => (false, Body::Told { connection_ids: vec![id(name)] }),
+            Step::Notified(name) => (false, Body::Notified { connection_ids: vec![id(name)] }),
             Step::Boot => {
                 self.boot = BootId(self.boot.0 + 1);
                 self.first_of_boot = self.log.len();
                 self.proposers = [Proposer::new(self.boot, 0), Proposer::new(self.boot, 1)];
-                let booted = if n.is_multiple_of(7) { Shard::booted_from_copy } else { Shard::booted };
+                let booted =
+                    if n.is_multiple_of(7) { Shard::booted_from_backup_record } else { Shard::booted_record };
                 return self.log.push(Arc::new(booted(self.boot, Time(n), n.is_multiple_of(3))));
             }
             // Nothing of an earlier boot arrives after a boot.
-            Step::Twin(_) if self.log.len() == self.first_of_boot => return,
-            Step::Twin(which) => {
+            Step::DuplicateAppend(_) if self.log.len() == self.first_of_boot => return,
+            Step::DuplicateAppend(pick) => {
                 let first = self.first_of_boot;
-                return self.log.push(Arc::clone(&self.log[first + which.index(self.log.len() - first)]));
+                return self.log.push(Arc::clone(&self.log[first + pick.index(self.log.len() - first)]));
             }
-            Step::Doubt => {
-                self.proposers[n as usize % 2].next(Time(n), None);
+            Step::UnresolvedProposal => {
+                self.proposers[n as usize % 2].next_key(Time(n), None);
                 return;
             }
         };
         let fingerprint = Fingerprint::of(&Upstream::JoinGroup { group: group("g"), ack_id: Some(n) });
         let ack = ack.then_some(AckKey { ack_id: n, fingerprint });
         let proposer = &mut self.proposers[n as usize % 2];
-        let (key, time) = proposer.next(Time(n), ack);
-        proposer.settle(key.boot.counter);
+        let (key, time) = proposer.next_key(Time(n), ack);
+        proposer.resolve(key.append.counter);
         self.log.push(Arc::new(Record { key: Key { request, ..key }, time, sequence_ack, body }));
     }
 }

@@ -1,27 +1,28 @@
 //! The order of a session's publishes after one of them could not be stored.
 
 use super::harness::*;
-use crate::log::Certainty::Definite;
+use crate::log::FailureCertainty::Definite;
 use crate::session::{RETRIES_MAX, RETRY_WAIT_MS};
 use crate::wire::Upstream;
 
 /// A publisher whose requests have failed, and a subscriber.
-fn failed(requests: impl IntoIterator<Item = Upstream>) -> (World, Client, Client) {
+fn world_with_failed_requests(requests: impl IntoIterator<Item = Upstream>) -> (World, Client, Client) {
     let mut world = World::new();
     let (ann, bob) = (world.open("ann"), world.open_in("bob", &["g"]));
     world.send(&ann, requests);
     world.fail(Definite);
-    world.reads(&ann);
+    world.read_frames(&ann);
     (world, ann, bob)
 }
 
 fn is_refused(world: &mut World, client: &Client, ack_id: u64, text: &str) -> bool {
-    world.ask_for(client, publish(ack_id, "g", text)) == [format!("ack {ack_id} InternalServerError")]
+    world.round_trip(client, publish(ack_id, "g", text)) == [format!("ack {ack_id} InternalServerError")]
 }
 
 #[test]
-fn failed_and_refused_publishes_return_in_their_order_under_any_ack_id() {
-    let (mut world, ann, bob) = failed([without_echo(publish(1, "g", "a")), publish(2, "g", "b")]);
+fn failed_and_refused_publishes_must_be_retried_in_order_with_any_ack_id() {
+    let (mut world, ann, bob) =
+        world_with_failed_requests([without_echo(publish(1, "g", "a")), publish(2, "g", "b")]);
     for (ack_id, text, refused) in [
         (3, "c", true),
         (4, "b", true),
@@ -35,26 +36,26 @@ fn failed_and_refused_publishes_return_in_their_order_under_any_ack_id() {
     ] {
         assert_eq!(is_refused(&mut world, &ann, ack_id, text), refused, "{ack_id} {text}");
     }
-    assert_eq!(world.reads(&bob), ["1 a", "2 b", "3 c", "4 d", "5 e"]);
+    assert_eq!(world.read_frames(&bob), ["1 a", "2 b", "3 c", "4 d", "5 e"]);
 }
 
 #[test]
 fn a_retry_that_fails_again_stays_first_and_equal_messages_each_keep_a_place() {
-    let (mut world, ann, bob) = failed([publish(1, "g", "a")]);
+    let (mut world, ann, bob) = world_with_failed_requests([publish(1, "g", "a")]);
     world.send(&ann, [publish(2, "g", "b"), publish(3, "g", "b"), publish(1, "g", "a")]);
     world.fail(Definite);
-    world.reads(&ann);
+    world.read_frames(&ann);
     assert!(is_refused(&mut world, &ann, 2, "b"));
     world.send(&ann, [publish(1, "g", "a"), publish(2, "g", "b"), publish(4, "g", "c")]);
     world.send(&ann, [publish(3, "g", "b"), publish(4, "g", "c")]);
-    world.settle();
-    assert_eq!(world.reads(&bob), ["1 a", "2 b", "3 b", "4 c"]);
+    world.commit_all();
+    assert_eq!(world.read_frames(&bob), ["1 a", "2 b", "3 b", "4 c"]);
 }
 
 #[test]
 fn a_client_that_never_retries_is_blocked_only_until_the_timeout() {
-    let (mut world, ann, _) = failed([publish(1, "g", "a")]);
-    assert_eq!(world.ask_for(&ann, join(2, "h")), ["ack 2"]);
+    let (mut world, ann, _) = world_with_failed_requests([publish(1, "g", "a")]);
+    assert_eq!(world.round_trip(&ann, join(2, "h")), ["ack 2"]);
     world.wait_ms(RETRY_WAIT_MS - 1);
     assert!(is_refused(&mut world, &ann, 3, "b"));
     world.wait_ms(1);
@@ -63,7 +64,7 @@ fn a_client_that_never_retries_is_blocked_only_until_the_timeout() {
 
 #[test]
 fn a_client_that_never_retries_and_repeats_a_few_texts_does_not_stay_blocked() {
-    let (mut world, ann, _) = failed([publish(0, "g", "0")]);
+    let (mut world, ann, _) = world_with_failed_requests([publish(0, "g", "0")]);
     let step_ms = 20;
     let refusals: Vec<_> = (1..1_000_u64)
         .map(|ack_id| {
@@ -77,7 +78,7 @@ fn a_client_that_never_retries_and_repeats_a_few_texts_does_not_stay_blocked() {
 
 #[test]
 fn a_client_that_keeps_retrying_under_new_ack_ids_keeps_its_order() {
-    let (mut world, ann, bob) = failed([publish(0, "g", "0")]);
+    let (mut world, ann, bob) = world_with_failed_requests([publish(0, "g", "0")]);
     let mut ack_ids = 1..;
     let mut is_refused =
         |world: &mut World, text: u64| is_refused(world, &ann, ack_ids.next().unwrap(), &text.to_string());
@@ -87,26 +88,26 @@ fn a_client_that_keeps_retrying_under_new_ack_ids_keeps_its_order() {
         world.wait_ms(RETRY_WAIT_MS - 1);
         assert!(!is_refused(&mut world, text));
     }
-    assert_eq!(world.reads(&bob).len(), 20);
+    assert_eq!(world.read_frames(&bob).len(), 20);
 }
 
 #[test]
-fn the_timeout_begins_again_when_a_slow_retry_is_stored() {
-    let (mut world, ann, bob) = failed([publish(1, "g", "a"), publish(2, "g", "b")]);
+fn the_timeout_restarts_when_a_slow_retry_is_stored() {
+    let (mut world, ann, bob) = world_with_failed_requests([publish(1, "g", "a"), publish(2, "g", "b")]);
     world.send(&ann, [publish(1, "g", "a")]);
     world.now = world.now.plus_ms(2 * RETRY_WAIT_MS);
-    world.settle();
-    assert_eq!(world.reads(&ann), ["ack 1"]);
+    world.commit_all();
+    assert_eq!(world.read_frames(&ann), ["ack 1"]);
     assert!(is_refused(&mut world, &ann, 3, "c"));
     assert!(!is_refused(&mut world, &ann, 2, "b"));
-    assert_eq!(world.reads(&bob), ["1 a", "2 b"]);
+    assert_eq!(world.read_frames(&bob), ["1 a", "2 b"]);
 }
 
 #[test]
-fn the_timeout_stands_still_without_a_socket() {
-    let (mut world, ann, _) = failed([publish(1, "g", "a")]);
+fn the_timeout_is_paused_without_a_socket() {
+    let (mut world, ann, _) = world_with_failed_requests([publish(1, "g", "a")]);
     world.wait_ms(RETRY_WAIT_MS - 1);
-    world.lose(&ann);
+    world.lose_socket(&ann);
     world.wait_ms(25_000);
     let ann = world.resume(&ann);
     assert!(is_refused(&mut world, &ann, 2, "b"));
@@ -115,11 +116,11 @@ fn the_timeout_stands_still_without_a_socket() {
 }
 
 #[test]
-fn no_more_than_the_limit_are_expected_again() {
-    let all = |count: usize| (0..count as u64).map(|n| publish(n, "g", &n.to_string()));
-    let (mut world, ann, bob) = failed(all(RETRIES_MAX + 1));
+fn the_number_of_awaited_retries_is_limited() {
+    let publishes = |count: usize| (0..count as u64).map(|n| publish(n, "g", &n.to_string()));
+    let (mut world, ann, bob) = world_with_failed_requests(publishes(RETRIES_MAX + 1));
     assert!(is_refused(&mut world, &ann, 10_000, "beyond"));
-    world.send(&ann, all(RETRIES_MAX).chain([publish(10_001, "g", "new")]));
-    world.settle();
-    assert_eq!(world.reads(&bob).len(), RETRIES_MAX + 1);
+    world.send(&ann, publishes(RETRIES_MAX).chain([publish(10_001, "g", "new")]));
+    world.commit_all();
+    assert_eq!(world.read_frames(&bob).len(), RETRIES_MAX + 1);
 }

@@ -2,24 +2,24 @@
 
 use super::cluster::*;
 use super::harness::*;
-use crate::hub::HubSettings;
+use crate::hub::ShardConfig;
 use crate::session::{FIRST_ACK_WAIT_MS, OutboxLimits};
 
-const NOTHING: [&str; 0] = [];
+const NO_FRAMES: [&str; 0] = [];
 
 fn publish_many(world: &mut World, publisher: &Client, count: u64) {
     world.send(publisher, (0..count).map(|_| publish(None, "g", "x")));
-    world.settle();
+    world.commit_all();
 }
 
 /// The subscriber, which has seen 20 messages that the log no longer has, and a new publisher.
 fn rolled_back() -> (World, Client, Client) {
     let mut world = World::new();
     let (ann, bob) = (world.open_in("ann", &["g"]), world.open("bob"));
-    let copy = world.log.clone();
+    let backup = world.log.clone();
     publish_many(&mut world, &bob, 20);
-    assert_eq!(world.reads(&ann).len(), 20);
-    world.log = copy;
+    assert_eq!(world.read_frames(&ann).len(), 20);
+    world.log = backup;
     world.restart();
     let bob = world.resume(&bob);
     (world, ann, bob)
@@ -33,24 +33,24 @@ fn the_ack_of_a_lost_id_ends_that_session_although_the_log_has_reached_the_id_ag
         world.wait_ms(10 * FIRST_ACK_WAIT_MS);
         publish_many(&mut world, &bob, 25);
         let ann = early.unwrap_or_else(|| world.resume(&ann));
-        assert_eq!(world.reads(&ann), ["1 x"]);
-        assert_eq!(world.ask_for(&ann, acknowledge(20)), ["close 1008"]);
-        assert_eq!((world.shard.take_tally().rolled_back, world.shard.sessions()), (1, 1));
-        assert_eq!(world.ask_for(&bob, publish(1, "g", "on")), ["ack 1"]);
+        assert_eq!(world.read_frames(&ann), ["1 x"]);
+        assert_eq!(world.round_trip(&ann, acknowledge(20)), ["close 1008"]);
+        assert_eq!((world.shard.take_stats().ended_for_rollback, world.shard.session_count()), (1, 1));
+        assert_eq!(world.round_trip(&bob, publish(1, "g", "on")), ["ack 1"]);
     }
 }
 
 #[test]
-fn an_honest_ack_releases_the_new_messages_and_ends_the_check() {
+fn a_valid_ack_releases_the_new_messages_and_ends_the_check() {
     let mut world = World::new();
     let ann = world.open_in("ann", &["g"]);
     publish_many(&mut world, &ann, 2);
     world.restart();
     let ann = world.resume(&ann);
     publish_many(&mut world, &ann, 2);
-    assert_eq!(world.reads(&ann), ["1 x", "2 x"]);
-    assert_eq!(world.ask_for(&ann, acknowledge(2)), ["3 x", "4 x"]);
-    assert_eq!(world.ask_for(&ann, acknowledge(1_000)), NOTHING);
+    assert_eq!(world.read_frames(&ann), ["1 x", "2 x"]);
+    assert_eq!(world.round_trip(&ann, acknowledge(2)), ["3 x", "4 x"]);
+    assert_eq!(world.round_trip(&ann, acknowledge(1_000)), NO_FRAMES);
 }
 
 #[test]
@@ -58,26 +58,26 @@ fn a_client_that_does_not_acknowledge_waits_once_and_is_still_checked() {
     let (mut world, ann, bob) = rolled_back();
     let ann = world.resume(&ann);
     publish_many(&mut world, &bob, 3);
-    assert_eq!(world.reads(&ann), ["1 x"]);
+    assert_eq!(world.read_frames(&ann), ["1 x"]);
     assert_eq!(ann.attachment.outbox.lock().withheld_until(), Some(world.now.plus_ms(FIRST_ACK_WAIT_MS)));
     world.wait_ms(FIRST_ACK_WAIT_MS - 1);
-    assert_eq!(world.reads(&ann), NOTHING);
+    assert_eq!(world.read_frames(&ann), NO_FRAMES);
     world.wait_ms(1);
-    assert_eq!(world.reads(&ann), ["2 x", "3 x"]);
-    assert_eq!(world.ask_for(&ann, acknowledge(4)), ["close 1008"]);
+    assert_eq!(world.read_frames(&ann), ["2 x", "3 x"]);
+    assert_eq!(world.round_trip(&ann, acknowledge(4)), ["close 1008"]);
 }
 
 #[test]
 fn the_wait_ends_when_the_outbox_is_half_full() {
     let outbox = OutboxLimits { messages_max: 6, ..settings().outbox };
-    let mut world = World::with(HubSettings { outbox, ..settings() }, usize::MAX);
+    let mut world = World::with_config(ShardConfig { outbox, ..settings() }, usize::MAX);
     let ann = world.open_in("ann", &["g"]);
     world.restart();
     let ann = world.resume(&ann);
     publish_many(&mut world, &ann, 3);
-    assert_eq!(world.reads(&ann), ["1 x"]);
+    assert_eq!(world.read_frames(&ann), ["1 x"]);
     publish_many(&mut world, &ann, 1);
-    assert_eq!(world.reads(&ann), ["2 x", "3 x", "4 x"]);
+    assert_eq!(world.read_frames(&ann), ["2 x", "3 x", "4 x"]);
 }
 
 #[test]
@@ -87,12 +87,15 @@ fn a_cluster_that_was_rolled_back_is_noticed_at_any_gateway() {
     (0..2).for_each(|node| cluster.start(node));
     let bob = cluster.open(B, "bob");
     cluster[B].send(&bob, (0..25).map(|_| publish(None, "g", "x")));
-    cluster.settle();
+    cluster.commit_all();
     let ann = cluster.move_to(B, &ann);
-    assert_eq!(cluster[B].reads(&ann), ["1 x"]);
+    assert_eq!(cluster[B].read_frames(&ann), ["1 x"]);
     cluster[B].send(&ann, [acknowledge(20)]);
-    cluster.settle();
-    assert_eq!((cluster[B].reads(&ann), cluster[A].shard.sessions()), (vec!["close 1008".to_owned()], 1));
+    cluster.commit_all();
+    assert_eq!(
+        (cluster[B].read_frames(&ann), cluster[A].shard.session_count()),
+        (vec!["close 1008".to_owned()], 1)
+    );
 }
 
 #[test]
@@ -101,36 +104,36 @@ fn a_move_between_running_gateways_withholds_nothing_and_is_checked() {
     let ann = cluster.open(A, "ann");
     let ann = cluster.move_to(B, &ann);
     cluster[B].send(&ann, (0..2).map(|_| publish(None, "g", "x")));
-    cluster.settle();
-    assert_eq!(cluster[B].reads(&ann), ["1 x", "2 x"]);
+    cluster.commit_all();
+    assert_eq!(cluster[B].read_frames(&ann), ["1 x", "2 x"]);
     cluster[B].send(&ann, [acknowledge(3)]);
-    assert_eq!(cluster[B].reads(&ann), ["close 1008"]);
+    assert_eq!(cluster[B].read_frames(&ann), ["close 1008"]);
 }
 
 #[test]
-fn a_gateway_that_lags_does_not_end_a_client_that_has_been_elsewhere() {
+fn a_lagging_gateway_does_not_mistake_an_ack_from_another_gateway_for_a_rollback() {
     let mut cluster = Cluster::new(2);
     let ann = cluster.open(A, "ann");
     let ann = cluster.move_to(B, &ann);
-    let open = cluster.come(A, &ann);
-    cluster.land(A);
-    cluster.read(A);
-    let ann = cluster.attached(A, &ann, open);
-    let bob = cluster[A].ask(opening("bob"));
-    cluster.land(A);
-    cluster.read(A);
-    let attachment = cluster[A].opened.remove(&bob).unwrap().unwrap();
+    let open = cluster.request_resume(A, &ann);
+    cluster.store_next_append(A);
+    cluster.catch_up(A);
+    let ann = cluster.take_resumed_client(A, &ann, open);
+    let bob = cluster[A].request_open(new_session("bob"));
+    cluster.store_next_append(A);
+    cluster.catch_up(A);
+    let attachment = cluster[A].open_results.remove(&bob).unwrap().unwrap();
     cluster[A].send(&Client { id: ann.id.clone(), attachment }, [publish(None, "g", "x")]);
-    cluster.land(A);
-    cluster.read(A);
-    assert_eq!(cluster[A].reads(&ann), ["1 x"]);
+    cluster.store_next_append(A);
+    cluster.catch_up(A);
+    assert_eq!(cluster[A].read_frames(&ann), ["1 x"]);
 
     let ann = cluster[B].resume(&ann);
     cluster[B].send(&ann, [acknowledge(1)]);
-    assert_eq!(cluster[B].reads(&ann), NOTHING);
-    cluster.settle();
+    assert_eq!(cluster[B].read_frames(&ann), NO_FRAMES);
+    cluster.commit_all();
     let ann = cluster.move_to(B, &ann);
     cluster[B].send(&ann, [acknowledge(1)]);
-    cluster.settle();
-    assert_eq!((cluster[B].shard.take_tally().rolled_back, cluster[B].shard.sessions()), (0, 2));
+    cluster.commit_all();
+    assert_eq!((cluster[B].shard.take_stats().ended_for_rollback, cluster[B].shard.session_count()), (0, 2));
 }

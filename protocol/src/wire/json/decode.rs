@@ -12,61 +12,67 @@ use crate::wire::limits::{CLIENT_OPERATION_ID_BYTES_MAX, TTL_SECONDS_MAX};
 use crate::wire::payload::shares_frame;
 use crate::wire::{
     AckError, ConnectionId, DecodeError, Downstream, ErrorName, EventName, GroupName, Message, Metadata,
-    Payload, PayloadKind, Received, ReconnectionToken, Sender, Upstream, UserId,
+    Payload, PayloadKind, ReconnectionToken, Sender, ServerMessage, Upstream, UserId,
 };
 
 pub(in crate::wire) fn decode_upstream(frame: &Bytes) -> Result<Upstream, DecodeError> {
-    let object = Object::parse(frame).ok_or(DecodeError::NotAMessage)?;
-    let kind = object.string(Property::Type).ok().flatten().ok_or(DecodeError::NotAMessage)?;
-    match Request::from_type(&kind).ok_or(DecodeError::UnknownType)? {
-        Request::JoinGroup => Ok(Upstream::JoinGroup { group: group(&object)?, ack_id: ack_id(&object)? }),
-        Request::LeaveGroup => Ok(Upstream::LeaveGroup { group: group(&object)?, ack_id: ack_id(&object)? }),
-        Request::SendToGroup => send_to_group(frame, &object),
-        Request::Event => event(frame, &object),
-        Request::SequenceAck => sequence_ack(&object),
+    let object = Object::parse(frame).ok_or(DecodeError::Malformed)?;
+    let kind = object.string(Property::Type).ok().flatten().ok_or(DecodeError::Malformed)?;
+    match RequestKind::from_type(&kind).ok_or(DecodeError::UnknownType)? {
+        RequestKind::JoinGroup => {
+            Ok(Upstream::JoinGroup { group: group(&object)?, ack_id: ack_id(&object)? })
+        }
+        RequestKind::LeaveGroup => {
+            Ok(Upstream::LeaveGroup { group: group(&object)?, ack_id: ack_id(&object)? })
+        }
+        RequestKind::SendToGroup => send_to_group(frame, &object),
+        RequestKind::Event => event(frame, &object),
+        RequestKind::SequenceAck => sequence_ack(&object),
         // An early draft of the reliable subprotocol used the type `ack` for sequence acks.
-        Request::Ack if object.present(Property::AckId).is_none() => sequence_ack(&object),
-        Request::Ack => Err(DecodeError::UnknownType),
-        Request::Ping => Ok(Upstream::Ping),
-        Request::Invoke => invoke(frame, &object),
-        Request::CancelInvocation => {
+        RequestKind::Ack if object.non_null_text(Property::AckId).is_none() => sequence_ack(&object),
+        RequestKind::Ack => Err(DecodeError::UnknownType),
+        RequestKind::Ping => Ok(Upstream::Ping),
+        RequestKind::Invoke => invoke(frame, &object),
+        RequestKind::CancelInvocation => {
             Ok(Upstream::CancelInvocation { invocation_id: operation_id(&object, Property::InvocationId)? })
         }
-        Request::Stream => Ok(Upstream::Stream {
+        RequestKind::Stream => Ok(Upstream::Stream {
             stream_id: operation_id(&object, Property::StreamId)?,
             group: None,
             ack_id: None,
         }),
-        Request::GroupState => Ok(Upstream::GroupState { group: group(&object)?, ack_id: ack_id(&object)? }),
+        RequestKind::GroupState => {
+            Ok(Upstream::GroupState { group: group(&object)?, ack_id: ack_id(&object)? })
+        }
     }
 }
 
-pub(in crate::wire) fn decode_downstream(frame: &Bytes) -> Result<Received, DecodeError> {
-    let object = Object::parse(frame).ok_or(DecodeError::NotAMessage)?;
-    let kind = object.string(Property::Type).ok().flatten().ok_or(DecodeError::NotAMessage)?;
+pub(in crate::wire) fn decode_downstream(frame: &Bytes) -> Result<ServerMessage, DecodeError> {
+    let object = Object::parse(frame).ok_or(DecodeError::Malformed)?;
+    let kind = object.string(Property::Type).ok().flatten().ok_or(DecodeError::Malformed)?;
     match &*kind {
         "message" => message(frame, &object),
         "system" => system(&object),
-        "ack" => Ok(Received::Control(Downstream::Ack {
+        "ack" => Ok(ServerMessage::Control(Downstream::Ack {
             ack_id: object.required_integer(Property::AckId)?,
             error: if succeeded(&object)? { None } else { Some(required_error(&object)?) },
         })),
-        "pong" => Ok(Received::Control(Downstream::Pong)),
-        "invokeResponse" if !succeeded(&object)? => Ok(Received::Control(Downstream::InvokeFailed {
+        "pong" => Ok(ServerMessage::Control(Downstream::Pong)),
+        "invokeResponse" if !succeeded(&object)? => Ok(ServerMessage::Control(Downstream::InvokeFailed {
             invocation_id: object.required_string(Property::InvocationId)?.into_owned(),
             error: required_error(&object)?,
         })),
-        "streamClosed" => Ok(Received::Control(Downstream::StreamClosed {
+        "streamClosed" => Ok(ServerMessage::Control(Downstream::StreamClosed {
             stream_id: object.required_string(Property::StreamId)?.into_owned(),
             error: required_error(&object)?,
         })),
-        _ => Ok(Received::Unknown),
+        _ => Ok(ServerMessage::Unknown),
     }
 }
 
 /// The kind of a request, from its `type` property.
 #[derive(Clone, Copy)]
-enum Request {
+enum RequestKind {
     JoinGroup,
     LeaveGroup,
     SendToGroup,
@@ -80,25 +86,28 @@ enum Request {
     GroupState,
 }
 
-impl Request {
+impl RequestKind {
     fn from_type(name: &str) -> Option<Self> {
-        const TYPES: [(&str, Request); 14] = [
-            ("sendToGroup", Request::SendToGroup),
-            ("sequenceAck", Request::SequenceAck),
-            ("joinGroup", Request::JoinGroup),
-            ("leaveGroup", Request::LeaveGroup),
-            ("event", Request::Event),
-            ("ping", Request::Ping),
-            ("ack", Request::Ack),
-            ("invoke", Request::Invoke),
-            ("cancelInvocation", Request::CancelInvocation),
-            ("streamData", Request::Stream),
-            ("streamEnd", Request::Stream),
-            ("setGroupState", Request::GroupState),
-            ("subscribeGroupState", Request::GroupState),
-            ("unsubscribeGroupState", Request::GroupState),
+        const TYPES: [(&str, RequestKind); 14] = [
+            ("sendToGroup", RequestKind::SendToGroup),
+            ("sequenceAck", RequestKind::SequenceAck),
+            ("joinGroup", RequestKind::JoinGroup),
+            ("leaveGroup", RequestKind::LeaveGroup),
+            ("event", RequestKind::Event),
+            ("ping", RequestKind::Ping),
+            ("ack", RequestKind::Ack),
+            ("invoke", RequestKind::Invoke),
+            ("cancelInvocation", RequestKind::CancelInvocation),
+            ("streamData", RequestKind::Stream),
+            ("streamEnd", RequestKind::Stream),
+            ("setGroupState", RequestKind::GroupState),
+            ("subscribeGroupState", RequestKind::GroupState),
+            ("unsubscribeGroupState", RequestKind::GroupState),
         ];
-        TYPES.into_iter().find(|(known, _)| known.eq_ignore_ascii_case(name)).map(|(_, request)| request)
+        TYPES
+            .into_iter()
+            .find(|(type_name, _)| type_name.eq_ignore_ascii_case(name))
+            .map(|(_, request)| request)
     }
 }
 
@@ -145,22 +154,22 @@ fn invoke(frame: &Bytes, object: &Object<'_>) -> Result<Upstream, DecodeError> {
     })
 }
 
-fn message(frame: &Bytes, object: &Object<'_>) -> Result<Received, DecodeError> {
+fn message(frame: &Bytes, object: &Object<'_>) -> Result<ServerMessage, DecodeError> {
     let user_id = user_id(object, Property::FromUserId)?;
     let sender = match &*object.required_string(Property::From)? {
         "group" => Sender::Group { group: group(object)?, user_id },
         "server" => Sender::Server,
-        _ => return Ok(Received::Unknown),
+        _ => return Ok(ServerMessage::Unknown),
     };
     let message = Message {
         sender,
         payload: payload(frame, object)?.ok_or(Property::Data.invalid())?,
         metadata: object.metadata(Property::Metadata)?.unwrap_or_default(),
     };
-    Ok(Received::Message { message, sequence_id: object.integer(Property::SequenceId)? })
+    Ok(ServerMessage::Message { message, sequence_id: object.integer(Property::SequenceId)? })
 }
 
-fn system(object: &Object<'_>) -> Result<Received, DecodeError> {
+fn system(object: &Object<'_>) -> Result<ServerMessage, DecodeError> {
     let message = match &*object.required_string(Property::Event)? {
         "connected" => Downstream::Connected {
             connection_id: ConnectionId::new(&object.required_string(Property::ConnectionId)?),
@@ -172,9 +181,9 @@ fn system(object: &Object<'_>) -> Result<Received, DecodeError> {
         "disconnected" => Downstream::Disconnected {
             message: object.string(Property::Message)?.unwrap_or_default().into_owned(),
         },
-        _ => return Ok(Received::Unknown),
+        _ => return Ok(ServerMessage::Unknown),
     };
-    Ok(Received::Control(message))
+    Ok(ServerMessage::Control(message))
 }
 
 fn group(object: &Object<'_>) -> Result<GroupName, DecodeError> {
@@ -237,9 +246,9 @@ fn payload(frame: &Bytes, object: &Object<'_>) -> Result<Option<Payload>, Decode
     let invalid = Property::Data.invalid();
     let bytes = match kind {
         PayloadKind::Json if data == "null" => return Err(invalid),
-        PayloadKind::Json => kept(frame, data),
+        PayloadKind::Json => share_or_copy(frame, data),
         PayloadKind::Text => match unescape_lossy(data).ok_or(invalid)? {
-            Cow::Borrowed(text) => kept(frame, text),
+            Cow::Borrowed(text) => share_or_copy(frame, text),
             Cow::Owned(text) => text.into(),
         },
         PayloadKind::Binary | PayloadKind::Any => {
@@ -257,7 +266,7 @@ fn kind_from_name(name: &str) -> Option<PayloadKind> {
 }
 
 /// Returns `part` as `Bytes`, either sharing the frame's buffer or copied (see `shares_frame`).
-fn kept(frame: &Bytes, part: &str) -> Bytes {
+fn share_or_copy(frame: &Bytes, part: &str) -> Bytes {
     if shares_frame(part.len(), frame.len()) {
         frame.slice_ref(part.as_bytes())
     } else {

@@ -13,12 +13,12 @@ pub(in crate::wire) fn is_payload(text: &[u8]) -> bool {
 pub(in crate::wire) fn is_document(text: &[u8]) -> bool {
     let Ok(text) = std::str::from_utf8(text) else { return false };
     // The enclosing message object adds one level.
-    serde_json::from_str::<&RawValue>(text).is_ok() && !nests_deeper(text.as_bytes(), JSON_DEPTH_MAX - 1)
+    serde_json::from_str::<&RawValue>(text).is_ok() && !exceeds_depth(text.as_bytes(), JSON_DEPTH_MAX - 1)
 }
 
 /// Returns true if arrays and objects are nested more than `depth_max` levels deep. The result is unspecified
 /// for invalid JSON.
-pub(super) fn nests_deeper(text: &[u8], depth_max: usize) -> bool {
+pub(super) fn exceeds_depth(text: &[u8], depth_max: usize) -> bool {
     if memchr::memchr2_iter(b'[', b'{', text).nth(depth_max).is_none() {
         return false;
     }
@@ -48,18 +48,18 @@ mod tests {
     #[test]
     fn depth_counts_brackets_outside_strings_only() {
         let nested = |depth: usize| format!("{}1{}", "[".repeat(depth), "]".repeat(depth));
-        assert!(!nests_deeper(nested(128).as_bytes(), 128));
-        assert!(nests_deeper(nested(129).as_bytes(), 128));
-        let beside = format!("[{}]", "[{}],".repeat(500));
-        assert!(!nests_deeper(beside.as_bytes(), 3));
-        assert!(nests_deeper(beside.as_bytes(), 2));
+        assert!(!exceeds_depth(nested(128).as_bytes(), 128));
+        assert!(exceeds_depth(nested(129).as_bytes(), 128));
+        let siblings = format!("[{}]", "[{}],".repeat(500));
+        assert!(!exceeds_depth(siblings.as_bytes(), 3));
+        assert!(exceeds_depth(siblings.as_bytes(), 2));
         let in_string = format!(r#"["\"{}\\",[1]]"#, "[".repeat(500));
-        assert!(!nests_deeper(in_string.as_bytes(), 2));
-        assert!(nests_deeper(in_string.as_bytes(), 1));
+        assert!(!exceeds_depth(in_string.as_bytes(), 2));
+        assert!(exceeds_depth(in_string.as_bytes(), 1));
     }
 
     #[test]
-    fn payloads_are_json_that_fits_into_a_message() {
+    fn a_payload_must_be_non_null_json_within_the_depth_limit() {
         for good in ["1", " [ null ] ", "\"\\ud800\"", "{\"a\":1,\"a\":2}"] {
             assert!(is_payload(good.as_bytes()), "{good}");
         }

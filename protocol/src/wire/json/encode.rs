@@ -232,13 +232,13 @@ impl ObjectWriter {
 fn escape(text: &[u8], out: &mut Vec<u8>) {
     const HEX: [u8; 16] = *b"0123456789abcdef";
     out.push(b'"');
-    let mut written = 0;
+    let mut flushed_bytes = 0;
     for (position, &byte) in text.iter().enumerate() {
         if byte >= b' ' && byte != b'"' && byte != b'\\' {
             continue;
         }
-        out.extend_from_slice(&text[written..position]);
-        written = position + 1;
+        out.extend_from_slice(&text[flushed_bytes..position]);
+        flushed_bytes = position + 1;
         match byte {
             b'"' | b'\\' => out.extend_from_slice(&[b'\\', byte]),
             b'\n' => out.extend_from_slice(b"\\n"),
@@ -254,6 +254,6 @@ fn escape(text: &[u8], out: &mut Vec<u8>) {
             ]),
         }
     }
-    out.extend_from_slice(&text[written..]);
+    out.extend_from_slice(&text[flushed_bytes..]);
     out.push(b'"');
 }

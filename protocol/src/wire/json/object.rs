@@ -9,7 +9,7 @@ use std::fmt;
 use serde::de::{Deserialize, Deserializer, Error, IgnoredAny, MapAccess, Visitor};
 use serde_json::value::RawValue;
 
-use super::document::nests_deeper;
+use super::document::exceeds_depth;
 use crate::wire::limits::JSON_DEPTH_MAX;
 use crate::wire::{DecodeError, Metadata, MetadataBuilder, MetadataError};
 
@@ -80,7 +80,7 @@ impl<'a> Object<'a> {
     /// Parses a whole message. Returns `None` if it is not a single JSON object, or is nested too deeply.
     pub(super) fn parse(message: &'a [u8]) -> Option<Self> {
         let text = std::str::from_utf8(message).ok()?;
-        if nests_deeper(message, JSON_DEPTH_MAX) {
+        if exceeds_depth(message, JSON_DEPTH_MAX) {
             return None;
         }
         serde_json::from_str(text).ok()
@@ -92,12 +92,12 @@ impl<'a> Object<'a> {
     }
 
     /// Returns the raw JSON text of a property, treating `null` as absent.
-    pub(super) fn present(&self, property: Property) -> Option<&'a str> {
+    pub(super) fn non_null_text(&self, property: Property) -> Option<&'a str> {
         self.text(property).filter(|text| *text != "null")
     }
 
     pub(super) fn string(&self, property: Property) -> Result<Option<Cow<'a, str>>, DecodeError> {
-        let Some(text) = self.present(property) else { return Ok(None) };
+        let Some(text) = self.non_null_text(property) else { return Ok(None) };
         unescape(text).map(Some).ok_or(property.invalid())
     }
 
@@ -107,7 +107,7 @@ impl<'a> Object<'a> {
 
     /// Reads an unsigned 64-bit integer. Only digits are accepted: no sign, fraction or exponent.
     pub(super) fn integer(&self, property: Property) -> Result<Option<u64>, DecodeError> {
-        let Some(text) = self.present(property) else { return Ok(None) };
+        let Some(text) = self.non_null_text(property) else { return Ok(None) };
         text.parse().map(Some).map_err(|_| property.invalid())
     }
 
@@ -116,17 +116,17 @@ impl<'a> Object<'a> {
     }
 
     pub(super) fn boolean(&self, property: Property) -> Result<Option<bool>, DecodeError> {
-        let Some(text) = self.present(property) else { return Ok(None) };
+        let Some(text) = self.non_null_text(property) else { return Ok(None) };
         text.parse().map(Some).map_err(|_| property.invalid())
     }
 
     pub(super) fn object(&self, property: Property) -> Result<Option<Object<'a>>, DecodeError> {
-        let Some(text) = self.present(property) else { return Ok(None) };
+        let Some(text) = self.non_null_text(property) else { return Ok(None) };
         serde_json::from_str(text).map(Some).map_err(|_| property.invalid())
     }
 
     pub(super) fn metadata(&self, property: Property) -> Result<Option<Metadata>, DecodeError> {
-        let Some(text) = self.present(property) else { return Ok(None) };
+        let Some(text) = self.non_null_text(property) else { return Ok(None) };
         let CheckedMetadata(metadata) = serde_json::from_str(text).map_err(|_| property.invalid())?;
         Ok(Some(metadata?))
     }
@@ -147,51 +147,51 @@ pub(super) fn unescape(text: &str) -> Option<Cow<'_, str>> {
 /// surrogate pair, and that should not close the publisher's connection.
 pub(super) fn unescape_lossy(text: &str) -> Option<Cow<'_, str>> {
     unescape(text).or_else(|| {
-        let HalvesReplaced(text) = serde_json::from_str(text).ok()?;
+        let LossyString(text) = serde_json::from_str(text).ok()?;
         Some(Cow::Owned(text))
     })
 }
 
 /// A string in which each unpaired surrogate has been replaced with U+FFFD.
-struct HalvesReplaced(String);
+struct LossyString(String);
 
-impl<'de> Deserialize<'de> for HalvesReplaced {
+impl<'de> Deserialize<'de> for LossyString {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct HalvesVisitor;
+        struct LossyStringVisitor;
 
-        impl Visitor<'_> for HalvesVisitor {
-            type Value = HalvesReplaced;
+        impl Visitor<'_> for LossyStringVisitor {
+            type Value = LossyString;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("a string")
             }
 
             /// The parser passes an unpaired surrogate as three bytes, encoded like a UTF-8 character.
-            fn visit_bytes<E: Error>(self, mut bytes: &[u8]) -> Result<HalvesReplaced, E> {
+            fn visit_bytes<E: Error>(self, mut bytes: &[u8]) -> Result<LossyString, E> {
                 let mut text = String::with_capacity(bytes.len());
                 loop {
                     match std::str::from_utf8(bytes) {
-                        Ok(rest) => {
-                            text.push_str(rest);
-                            return Ok(HalvesReplaced(text));
+                        Ok(valid_tail) => {
+                            text.push_str(valid_tail);
+                            return Ok(LossyString(text));
                         }
                         Err(error) => {
-                            let (valid, half) = bytes.split_at(error.valid_up_to());
+                            let (valid, invalid_tail) = bytes.split_at(error.valid_up_to());
                             text.push_str(std::str::from_utf8(valid).map_err(E::custom)?);
                             text.push(char::REPLACEMENT_CHARACTER);
-                            bytes = half.get(HALF_BYTES..).unwrap_or_default();
+                            bytes = invalid_tail.get(SURROGATE_BYTES..).unwrap_or_default();
                         }
                     }
                 }
             }
         }
 
-        deserializer.deserialize_bytes(HalvesVisitor)
+        deserializer.deserialize_bytes(LossyStringVisitor)
     }
 }
 
 /// The length of an unpaired surrogate when encoded like a UTF-8 character, in bytes.
-const HALF_BYTES: usize = 3;
+const SURROGATE_BYTES: usize = 3;
 
 impl<'de> Deserialize<'de> for Object<'de> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
@@ -264,11 +264,11 @@ impl<'de> Deserialize<'de> for CheckedMetadata {
 
             fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
                 let mut metadata = MetadataBuilder::default();
-                let mut checked = Ok(());
+                let mut result = Ok(());
                 while let Some((Text(key), Text(value))) = map.next_entry()? {
-                    checked = checked.and_then(|()| metadata.insert(&key, &value));
+                    result = result.and_then(|()| metadata.insert(&key, &value));
                 }
-                Ok(CheckedMetadata(checked.map(|()| metadata.build())))
+                Ok(CheckedMetadata(result.map(|()| metadata.build())))
             }
         }
 
@@ -300,8 +300,8 @@ mod tests {
     }
 
     #[test]
-    fn text_cut_inside_an_emoji_closed_its_publishers_connection() {
-        for (text, meant) in [
+    fn unpaired_surrogates_become_replacement_characters() {
+        for (text, expected) in [
             (r#""\ud83d""#, "\u{FFFD}"),
             (r#""a\ude00é""#, "a\u{FFFD}é"),
             (r#""\ud83d\ud83d\ude00\ud83d""#, "\u{FFFD}\u{1F600}\u{FFFD}"),
@@ -309,7 +309,7 @@ mod tests {
             (r#""\ud83d\ude00""#, "\u{1F600}"),
             (r#""plain""#, "plain"),
         ] {
-            assert_eq!(unescape_lossy(text).as_deref(), Some(meant), "{text}");
+            assert_eq!(unescape_lossy(text).as_deref(), Some(expected), "{text}");
         }
         for not_a_string in ["1", "null", "{}", "[\"\\ud83d\"]"] {
             assert_eq!(unescape_lossy(not_a_string), None, "{not_a_string}");

@@ -7,14 +7,14 @@ use super::{decode_downstream, decode_upstream};
 use crate::wire::limits::{CLIENT_OPERATION_ID_BYTES_MAX, GROUP_NAME_UTF16_MAX, JSON_DEPTH_MAX};
 use crate::wire::{
     AckError, DecodeError, Downstream, ErrorName, EventName, GroupName, Metadata, MetadataError, NameError,
-    Payload, PayloadKind, Received, Upstream,
+    Payload, PayloadKind, ServerMessage, Upstream,
 };
 
-fn up(text: &str) -> Result<Upstream, DecodeError> {
+fn decode_request(text: &str) -> Result<Upstream, DecodeError> {
     decode_upstream(&Bytes::copy_from_slice(text.as_bytes()))
 }
 
-fn down(text: &str) -> Result<Received, DecodeError> {
+fn decode_response(text: &str) -> Result<ServerMessage, DecodeError> {
     decode_downstream(&Bytes::copy_from_slice(text.as_bytes()))
 }
 
@@ -30,10 +30,10 @@ fn payload_of(frame: &Bytes) -> Bytes {
 }
 
 #[test]
-fn send_to_group_has_all_its_parts() {
+fn send_to_group_decodes_all_its_fields() {
     let metadata = Metadata::new([("trace", "a1")]).unwrap();
     assert_eq!(
-        up(concat!(
+        decode_request(concat!(
             r#"{"ttlSeconds":60,"noEcho":true,"metadata":{"trace":"a1"},"data":{"n" : 1.0},"#,
             r#""dataType":"json","ackId":3,"group":"lobby","type":"sendToGroup"}"#
         )),
@@ -49,7 +49,7 @@ fn send_to_group_has_all_its_parts() {
 }
 
 #[test]
-fn payload_kinds_become_bytes() {
+fn each_payload_kind_decodes_to_its_bytes() {
     for (fields, expected) in [
         (r#""data":"é\n""#, payload(PayloadKind::Json, "\"é\\n\"".as_bytes())),
         (r#""dataType":"text","data":"é\n""#, payload(PayloadKind::Text, "é\n".as_bytes())),
@@ -60,7 +60,7 @@ fn payload_kinds_become_bytes() {
         (r#""dataType":"protobuf","data":"CgASAA==""#, payload(PayloadKind::Any, b"\x0a\x00\x12\x00")),
         (r#""metadata":{}"#, payload(PayloadKind::Text, b"")),
     ] {
-        let decoded = up(&format!(r#"{{"type":"event","event":"e",{fields}}}"#));
+        let decoded = decode_request(&format!(r#"{{"type":"event","event":"e",{fields}}}"#));
         let event = EventName::new("e").unwrap();
         let metadata = Metadata::default();
         assert_eq!(
@@ -72,12 +72,12 @@ fn payload_kinds_become_bytes() {
 }
 
 #[test]
-fn errors_name_what_is_wrong() {
-    use DecodeError::{Name, NotAMessage, Property, UnknownType};
+fn decode_errors_identify_the_problem() {
+    use DecodeError::{Malformed, Name, Property, UnknownType};
     for (text, error) in [
-        ("", NotAMessage),
-        ("[]", NotAMessage),
-        (r#"{"type":7}"#, NotAMessage),
+        ("", Malformed),
+        ("[]", Malformed),
+        (r#"{"type":7}"#, Malformed),
         (r#"{"type":"nope"}"#, UnknownType),
         (r#"{"type":"ack","ackId":1,"sequenceId":2}"#, UnknownType),
         (r#"{"type":"joinGroup"}"#, Property("group")),
@@ -91,16 +91,16 @@ fn errors_name_what_is_wrong() {
         (r#"{"type":"sequenceAck"}"#, Property("sequenceId")),
         (
             r#"{"type":"event","event":"e","metadata":{"k":"1","k":"2"}}"#,
-            DecodeError::Metadata(MetadataError::Repeated),
+            DecodeError::Metadata(MetadataError::DuplicateKey),
         ),
     ] {
-        assert_eq!(up(text), Err(error), "{text}");
+        assert_eq!(decode_request(text), Err(error), "{text}");
     }
 }
 
 #[test]
 fn group_length_counts_utf16_units_after_unescaping() {
-    let join = |name: &str| up(&format!(r#"{{"type":"joinGroup","group":"{name}"}}"#));
+    let join = |name: &str| decode_request(&format!(r#"{{"type":"joinGroup","group":"{name}"}}"#));
     assert!(join(&r"\ud83d\ude00".repeat(GROUP_NAME_UTF16_MAX / 2)).is_ok());
     assert!(join(&"\u{1F600}".repeat(GROUP_NAME_UTF16_MAX / 2)).is_ok());
     assert!(join(&"a".repeat(GROUP_NAME_UTF16_MAX)).is_ok());
@@ -114,9 +114,9 @@ fn group_length_counts_utf16_units_after_unescaping() {
 }
 
 #[test]
-fn invocation_and_stream_ids_are_bounded() {
+fn invocation_and_stream_ids_are_limited_in_length() {
     for (kind, property) in [("cancelInvocation", "invocationId"), ("streamEnd", "streamId")] {
-        let request = |id: &str| up(&format!(r#"{{"type":"{kind}","{property}":"{id}"}}"#));
+        let request = |id: &str| decode_request(&format!(r#"{{"type":"{kind}","{property}":"{id}"}}"#));
         assert!(request(&"1".repeat(CLIENT_OPERATION_ID_BYTES_MAX)).is_ok());
         let too_long = "1".repeat(CLIENT_OPERATION_ID_BYTES_MAX + 1);
         assert_eq!(request(&too_long), Err(DecodeError::Property(property)));
@@ -125,22 +125,22 @@ fn invocation_and_stream_ids_are_bounded() {
 }
 
 #[test]
-fn depth_is_bounded_wherever_it_stands() {
+fn nesting_depth_is_limited_in_every_property() {
     let message = |property: &str, depth: usize| {
         let (open, close) = (r#"[{"a":"#.repeat(depth / 2), "}]".repeat(depth / 2));
         let (odd_open, odd_close) = if depth % 2 == 1 { ("[", "]") } else { ("", "") };
-        up(&format!(
+        decode_request(&format!(
             r#"{{"type":"sendToGroup","group":"a","data":1,"{property}":{odd_open}{open}0{close}{odd_close}}}"#
         ))
     };
     for property in ["data", "unknown"] {
         // The message's own object is one level.
         assert!(message(property, JSON_DEPTH_MAX - 1).is_ok(), "{property}");
-        assert_eq!(message(property, JSON_DEPTH_MAX), Err(DecodeError::NotAMessage), "{property}");
-        assert_eq!(message(property, 300_000), Err(DecodeError::NotAMessage), "{property}");
+        assert_eq!(message(property, JSON_DEPTH_MAX), Err(DecodeError::Malformed), "{property}");
+        assert_eq!(message(property, 300_000), Err(DecodeError::Malformed), "{property}");
     }
-    assert_eq!(up(&"[".repeat(1_000_000)), Err(DecodeError::NotAMessage));
-    assert_eq!(up(&r#"{"metadata":"#.repeat(100_000)), Err(DecodeError::NotAMessage));
+    assert_eq!(decode_request(&"[".repeat(1_000_000)), Err(DecodeError::Malformed));
+    assert_eq!(decode_request(&r#"{"metadata":"#.repeat(100_000)), Err(DecodeError::Malformed));
 }
 
 #[test]
@@ -166,44 +166,49 @@ fn any_bytes_but_utf8_json_are_refused() {
         [&b"\xff"[..], b"{\"type\":\"ping\",\"x\":\"\xc3\x28\"}", b"\xef\xbb\xbf{\"type\":\"ping\"}", b"\0"]
     {
         let frame = Bytes::copy_from_slice(bytes);
-        assert_eq!(decode_upstream(&frame), Err(DecodeError::NotAMessage));
-        assert_eq!(decode_downstream(&frame), Err(DecodeError::NotAMessage));
+        assert_eq!(decode_upstream(&frame), Err(DecodeError::Malformed));
+        assert_eq!(decode_downstream(&frame), Err(DecodeError::Malformed));
     }
 }
 
 #[test]
-fn white_space_may_stand_around_a_message() {
-    assert_eq!(up(" \r\n\t{\"type\":\"ping\"}\t\r\n "), Ok(Upstream::Ping));
-    assert_eq!(up("\u{a0}{\"type\":\"ping\"}"), Err(DecodeError::NotAMessage));
+fn whitespace_around_a_message_is_allowed() {
+    assert_eq!(decode_request(" \r\n\t{\"type\":\"ping\"}\t\r\n "), Ok(Upstream::Ping));
+    assert_eq!(decode_request("\u{a0}{\"type\":\"ping\"}"), Err(DecodeError::Malformed));
 }
 
 #[test]
-fn clients_pass_over_what_they_do_not_know() {
+fn clients_ignore_unknown_messages() {
     for text in [
         r#"{"type":"groupStateUpdate","group":"a","items":[]}"#,
         r#"{"type":"system","event":"renamed"}"#,
         r#"{"type":"message","from":"moon","dataType":"text","data":""}"#,
         r#"{"type":"invokeResponse","invocationId":"1","success":true}"#,
     ] {
-        assert_eq!(down(text), Ok(Received::Unknown), "{text}");
+        assert_eq!(decode_response(text), Ok(ServerMessage::Unknown), "{text}");
     }
 }
 
 #[test]
-fn clients_take_an_unknown_error_name_for_a_failure_that_may_pass() {
+fn clients_treat_an_unknown_error_name_as_a_transient_failure() {
     let error = AckError { name: ErrorName::InternalServerError, message: "later".into() };
     assert_eq!(
-        down(r#"{"type":"ack","ackId":1,"success":false,"error":{"name":"Timeout","message":"later"}}"#),
-        Ok(Received::Control(Downstream::Ack { ack_id: 1, error: Some(error) }))
+        decode_response(
+            r#"{"type":"ack","ackId":1,"success":false,"error":{"name":"Timeout","message":"later"}}"#
+        ),
+        Ok(ServerMessage::Control(Downstream::Ack { ack_id: 1, error: Some(error) }))
     );
 }
 
 #[test]
-fn clients_take_no_user_in_any_form() {
+fn a_missing_null_or_empty_user_id_means_no_user() {
     for user in ["", r#","userId":null"#, r#","userId":"""#] {
         let text = format!(r#"{{"type":"system","event":"connected","connectionId":"c"{user}}}"#);
         assert!(
-            matches!(down(&text), Ok(Received::Control(Downstream::Connected { user_id: None, .. }))),
+            matches!(
+                decode_response(&text),
+                Ok(ServerMessage::Control(Downstream::Connected { user_id: None, .. }))
+            ),
             "{text}"
         );
     }

@@ -11,12 +11,12 @@ use crate::wire::limits::{CLIENT_OPERATION_ID_BYTES_MAX, TTL_SECONDS_MAX};
 use crate::wire::payload::shares_frame;
 use crate::wire::{
     AckError, AckId, ConnectionId, DecodeError, Downstream, ErrorName, EventName, GroupName, Message,
-    Metadata, Payload, PayloadKind, Received, ReconnectionToken, Sender, Upstream, UserId, json,
+    Metadata, Payload, PayloadKind, ReconnectionToken, Sender, ServerMessage, Upstream, UserId, json,
 };
 
 pub(in crate::wire) fn decode_upstream(frame: &Bytes) -> Result<Upstream, DecodeError> {
     use upstream_message::Message as Request;
-    let decoded = schema::UpstreamMessage::decode(frame.clone()).map_err(|_| DecodeError::NotAMessage)?;
+    let decoded = schema::UpstreamMessage::decode(frame.clone()).map_err(|_| DecodeError::Malformed)?;
     match decoded.message.ok_or(DecodeError::UnknownType)? {
         Request::JoinGroup(join) => {
             Ok(Upstream::JoinGroup { group: GroupName::new(&join.group)?, ack_id: join.ack_id })
@@ -67,10 +67,10 @@ pub(in crate::wire) fn decode_upstream(frame: &Bytes) -> Result<Upstream, Decode
     }
 }
 
-pub(in crate::wire) fn decode_downstream(frame: &Bytes) -> Result<Received, DecodeError> {
+pub(in crate::wire) fn decode_downstream(frame: &Bytes) -> Result<ServerMessage, DecodeError> {
     use downstream_message::Message as Sent;
     use system_message::Message as System;
-    let decoded = schema::DownstreamMessage::decode(frame.clone()).map_err(|_| DecodeError::NotAMessage)?;
+    let decoded = schema::DownstreamMessage::decode(frame.clone()).map_err(|_| DecodeError::Malformed)?;
     let control = match decoded.message {
         Some(Sent::Data(data)) => return message(frame, data),
         Some(Sent::System(schema::SystemMessage { message: Some(System::Connected(connected)) })) => {
@@ -96,9 +96,9 @@ pub(in crate::wire) fn decode_downstream(frame: &Bytes) -> Result<Received, Deco
         Some(Sent::StreamClosed(closed)) => {
             Downstream::StreamClosed { stream_id: closed.stream_id, error: required_error(closed.error)? }
         }
-        _ => return Ok(Received::Unknown),
+        _ => return Ok(ServerMessage::Unknown),
     };
-    Ok(Received::Control(control))
+    Ok(ServerMessage::Control(control))
 }
 
 fn send_to_group(frame: &Bytes, send: schema::SendToGroup) -> Result<Upstream, DecodeError> {
@@ -129,20 +129,20 @@ fn stream_start(
     Ok(Upstream::Stream { stream_id: operation_id(stream.stream_id, "stream_id")?, group, ack_id })
 }
 
-fn message(frame: &Bytes, data: schema::DataMessage) -> Result<Received, DecodeError> {
+fn message(frame: &Bytes, data: schema::DataMessage) -> Result<ServerMessage, DecodeError> {
     let sender = match data.from.as_str() {
         "group" => {
             Sender::Group { group: GroupName::new(data.group.as_deref().unwrap_or_default())?, user_id: None }
         }
         "server" => Sender::Server,
-        _ => return Ok(Received::Unknown),
+        _ => return Ok(ServerMessage::Unknown),
     };
     let message = Message {
         sender,
         payload: payload(frame, data.data)?.ok_or(DecodeError::Property("data"))?,
         metadata: metadata(&data.metadata)?,
     };
-    Ok(Received::Message { message, sequence_id: data.sequence_id })
+    Ok(ServerMessage::Message { message, sequence_id: data.sequence_id })
 }
 
 fn operation_id(id: String, property: &'static str) -> Result<String, DecodeError> {

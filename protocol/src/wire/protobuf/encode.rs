@@ -30,7 +30,7 @@ pub(in crate::wire) fn encode_message(message: &Message) -> SharedBody {
 pub(in crate::wire) fn encode_downstream(message: &Downstream) -> Bytes {
     use downstream_message::Message as Sent;
     use system_message::Message as System;
-    let sent = match message {
+    let downstream = match message {
         Downstream::Connected { connection_id, user_id, reconnection_token } => {
             Sent::System(schema::SystemMessage {
                 message: Some(System::Connected(schema::system_message::Connected {
@@ -63,7 +63,7 @@ pub(in crate::wire) fn encode_downstream(message: &Downstream) -> Bytes {
             error: Some(error(cause)),
         }),
     };
-    schema::DownstreamMessage { message: Some(sent) }.encode_to_vec().into()
+    schema::DownstreamMessage { message: Some(downstream) }.encode_to_vec().into()
 }
 
 pub(in crate::wire) fn encode_upstream(message: &Upstream) -> Bytes {

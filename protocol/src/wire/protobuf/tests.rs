@@ -6,7 +6,7 @@ use super::{decode_downstream, decode_upstream, encode_upstream};
 use crate::wire::limits::{CLIENT_OPERATION_ID_BYTES_MAX, JSON_DEPTH_MAX};
 use crate::wire::{
     AckError, DecodeError, Downstream, ErrorName, EventName, GroupName, Metadata, NameError, Payload,
-    PayloadKind, Received, Upstream,
+    PayloadKind, ServerMessage, Upstream,
 };
 
 fn send(kind: PayloadKind, bytes: impl Into<Bytes>) -> Upstream {
@@ -28,9 +28,9 @@ fn payload_of(frame: &Bytes) -> Bytes {
 }
 
 #[test]
-fn errors_name_what_is_wrong() {
+fn decode_errors_identify_the_problem() {
     for (frame, error) in [
-        (&b"\xff"[..], DecodeError::NotAMessage),
+        (&b"\xff"[..], DecodeError::Malformed),
         (b"", DecodeError::UnknownType),
         (b"\x62\x00", DecodeError::UnknownType),
         (b"\x32\x00", DecodeError::Name(NameError::Blank)),
@@ -43,7 +43,7 @@ fn errors_name_what_is_wrong() {
 }
 
 #[test]
-fn invocation_and_stream_ids_are_bounded() {
+fn invocation_and_stream_ids_are_limited_in_length() {
     let cancel = |bytes: usize| Upstream::CancelInvocation { invocation_id: "1".repeat(bytes) };
     let end = |bytes: usize| Upstream::Stream { stream_id: "1".repeat(bytes), group: None, ack_id: None };
     for longest in [cancel(CLIENT_OPERATION_ID_BYTES_MAX), end(CLIENT_OPERATION_ID_BYTES_MAX)] {
@@ -84,7 +84,7 @@ fn large_payloads_share_the_frame_and_others_do_not_keep_it_alive() {
 }
 
 #[test]
-fn metadata_alone_stands_beside_an_empty_text() {
+fn a_message_with_only_metadata_gets_an_empty_text_payload() {
     let metadata = Metadata::new([("k", "v")]).unwrap();
     let frame = Bytes::from_static(b"\x2a\x0b\x0a\x01e\x22\x06\x0a\x01k\x12\x01v");
     assert_eq!(
@@ -99,7 +99,7 @@ fn metadata_alone_stands_beside_an_empty_text() {
 }
 
 #[test]
-fn clients_pass_over_what_they_do_not_know() {
+fn clients_ignore_unknown_messages() {
     for frame in [
         &b""[..],
         b"\x1a\x00",
@@ -109,16 +109,16 @@ fn clients_pass_over_what_they_do_not_know() {
         b"\x12\x0c\x0a\x04moon\x1a\x04\x0a\x02hi",
         b"\x2a\x05\x0a\x011\x10\x01",
     ] {
-        assert_eq!(decode_downstream(&Bytes::from_static(frame)), Ok(Received::Unknown), "{frame:02x?}");
+        assert_eq!(decode_downstream(&Bytes::from_static(frame)), Ok(ServerMessage::Unknown), "{frame:02x?}");
     }
-    assert_eq!(decode_downstream(&Bytes::from_static(b"\xff")), Err(DecodeError::NotAMessage));
+    assert_eq!(decode_downstream(&Bytes::from_static(b"\xff")), Err(DecodeError::Malformed));
 }
 
 #[test]
-fn clients_take_an_unknown_error_name_for_a_failure_that_may_pass() {
+fn clients_treat_an_unknown_error_name_as_a_transient_failure() {
     let error = AckError { name: ErrorName::InternalServerError, message: "m".into() };
     assert_eq!(
         decode_downstream(&Bytes::from_static(b"\x0a\x0e\x08\x01\x1a\x0a\x0a\x05Later\x12\x01m")),
-        Ok(Received::Control(Downstream::Ack { ack_id: 1, error: Some(error) }))
+        Ok(ServerMessage::Control(Downstream::Ack { ack_id: 1, error: Some(error) }))
     );
 }

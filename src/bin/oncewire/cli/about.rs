@@ -37,17 +37,17 @@ Exit codes:
   3  the cluster went on without this gateway; start it again";
 
 /// What `--version` prints after the name: what an operator compares before an upgrade, or puts in a bug report.
-pub static VERSIONS: LazyLock<String> = LazyLock::new(|| {
+pub static LONG_VERSION: LazyLock<String> = LazyLock::new(|| {
     let version = env!("CARGO_PKG_VERSION");
     let commit =
         option_env!("ONCEWIRE_COMMIT").map(|commit| format!(", commit {commit}")).unwrap_or_default();
     let profile = if cfg!(debug_assertions) { "debug" } else { "release" };
-    let faults =
+    let fault_injection_note =
         if cfg!(feature = "fault-injection") { ", with fault injection (for tests only)" } else { "" };
     let [major, minor] = NATS_VERSION_MIN;
     format!(
         "{version}\n\
-         build:          {ARCH}-{OS}, {profile}{commit}{faults}\n\
+         build:          {ARCH}-{OS}, {profile}{commit}{fault_injection_note}\n\
          stored formats: data directory {DIRECTORY_VERSION}, NATS layout {NATS_LAYOUT_VERSION}, \
          records {RECORD_VERSION}, checkpoints {CHECKPOINT_VERSION}\n\
          REST API:       {API_SUPPORTED_VERSIONS}\n\

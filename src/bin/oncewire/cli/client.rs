@@ -4,26 +4,26 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
-use oncewire::config::{Secret, listen_address};
+use oncewire::config::{Secret, parse_listen_address};
 use oncewire_protocol::wire::{GroupName, HubName};
 
-use super::{DEV_ADDRESS, hub_name, secret};
+use super::{DEV_ADDRESS, parse_hub_name, parse_secret};
 
 /// Which gateway to connect to, and as whom.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Connection")]
-pub struct Connection {
+pub struct ConnectionArgs {
     /// A connection string, a client URL (ws or wss), or the http address of an `oncewire dev`. Other users can see a
     /// command line, so prefer the variable [default: the local `oncewire dev`]
-    #[arg(long, value_name = "TARGET", env = "ONCEWIRE_CONNECT", hide_env_values = true, value_parser = secret)]
+    #[arg(long, value_name = "TARGET", env = "ONCEWIRE_CONNECT", hide_env_values = true, value_parser = parse_secret)]
     pub connect: Option<Secret>,
 
     /// Where `oncewire dev` listens in the same environment
-    #[arg(long, env = "ONCEWIRE_LISTEN", default_value = DEV_ADDRESS, value_parser = listen_address, hide = true)]
+    #[arg(long, env = "ONCEWIRE_LISTEN", default_value = DEV_ADDRESS, value_parser = parse_listen_address, hide = true)]
     pub dev_address: SocketAddr,
 
     /// The hub. A client URL names its own [default: chat]
-    #[arg(long, value_name = "HUB", value_parser = hub_name)]
+    #[arg(long, value_name = "HUB", value_parser = parse_hub_name)]
     pub hub: Option<HubName>,
 
     /// The user to connect as. A client URL names its own
@@ -48,7 +48,7 @@ after the other, and the first failure ends the run.
 Examples:
   oncewire client --user ann
   printf 'join lobby\\nsend lobby hello\\n' | oncewire client --json")]
-pub struct Client {
+pub struct ClientArgs {
     /// Print one JSON object per line
     #[arg(long)]
     pub json: bool,
@@ -59,7 +59,7 @@ pub struct Client {
 
     /// Which gateway.
     #[command(flatten)]
-    pub connection: Connection,
+    pub connection: ConnectionArgs,
 }
 
 /// Arguments of `send`.
@@ -72,7 +72,7 @@ Examples:
   oncewire send lobby hello
   oncewire send lobby --type json '{\"temperature\": 21}'
   tail -f app.log | oncewire send logs")]
-pub struct Send {
+pub struct SendArgs {
     /// The group to send to
     #[arg(value_parser = GroupName::new)]
     pub group: GroupName,
@@ -87,7 +87,7 @@ pub struct Send {
 
     /// Which gateway.
     #[command(flatten)]
-    pub connection: Connection,
+    pub connection: ConnectionArgs,
 }
 
 /// The data type of a message.
@@ -107,7 +107,7 @@ restarts. If the session is lost, it says so and exits with code 1.
 Examples:
   oncewire listen lobby
   oncewire listen lobby news --json --count 10")]
-pub struct Listen {
+pub struct ListenArgs {
     /// The groups to join. Messages for the whole hub or for the user arrive without one
     #[arg(value_name = "GROUP", value_parser = GroupName::new)]
     pub groups: Vec<GroupName>,
@@ -122,5 +122,5 @@ pub struct Listen {
 
     /// Which gateway.
     #[command(flatten)]
-    pub connection: Connection,
+    pub connection: ConnectionArgs,
 }

@@ -6,32 +6,32 @@ use clap::builder::BoolishValueParser;
 use clap::{Args, Subcommand};
 use oncewire::config::{ClusterOverrides, Config, ConfigError, Overrides, Secret, Store};
 
-use super::secret;
+use super::parse_secret;
 
 /// The commands about a cluster.
 #[derive(Debug, Subcommand)]
-pub enum Cluster {
+pub enum ClusterCommand {
     /// Show the gateways and the streams, what is wrong, and what to do. Exit code 1 if something is wrong.
-    Status(ClusterAccess),
+    Status(ClusterArgs),
 }
 
 /// Which cluster a command is about.
 #[derive(Debug, Args)]
-pub struct ClusterAccess {
+pub struct ClusterArgs {
     /// Configuration file of a gateway, to read the NATS settings from
     #[arg(long, value_name = "FILE", env = "ONCEWIRE_CONFIG")]
     config: Option<PathBuf>,
 
     #[command(flatten)]
-    nats: Nats,
+    nats: NatsArgs,
 }
 
-impl ClusterAccess {
+impl ClusterArgs {
     /// The configuration of a gateway of that cluster.
     ///
     /// # Errors
     /// When it is wrong, or names no NATS server.
-    pub fn config(&self) -> Result<Config, ConfigError> {
+    pub fn load_config(&self) -> Result<Config, ConfigError> {
         let overrides =
             Overrides { store: Some(Store::Nats), cluster: self.nats.overrides(), ..Overrides::default() };
         Config::load_for_cluster(self.config.as_deref(), overrides)
@@ -40,7 +40,7 @@ impl ClusterAccess {
 
 /// How NATS is reached.
 #[derive(Debug, Args)]
-pub struct Nats {
+pub struct NatsArgs {
     /// A NATS server, such as nats://n1:4222; repeat it, or separate with commas
     #[arg(
         long = "nats-url",
@@ -60,7 +60,7 @@ pub struct Nats {
     nats_user: Option<String>,
 
     /// That user's password. Other users can see a command line, so prefer the variable
-    #[arg(long, value_name = "PASSWORD", env = "ONCEWIRE_NATS_PASSWORD", hide_env_values = true, value_parser = secret)]
+    #[arg(long, value_name = "PASSWORD", env = "ONCEWIRE_NATS_PASSWORD", hide_env_values = true, value_parser = parse_secret)]
     nats_password: Option<Secret>,
 
     /// CA certificate for the NATS servers, in PEM
@@ -89,7 +89,7 @@ pub struct Nats {
     nats_monitor_urls: Vec<String>,
 }
 
-impl Nats {
+impl NatsArgs {
     fn overrides(&self) -> ClusterOverrides {
         ClusterOverrides {
             nats_urls: self.nats_urls.clone(),
@@ -109,20 +109,20 @@ impl Nats {
 /// How a gateway takes part in a cluster.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Cluster (with --store nats)")]
-pub struct Node {
+pub struct NodeArgs {
     /// Name of this gateway. It must be unique, and stay the same after a restart [default: the host's name]
     #[arg(long, value_name = "NAME", env = "ONCEWIRE_NODE_NAME")]
     node_name: Option<String>,
 
     #[command(flatten)]
-    nats: Nats,
+    nats: NatsArgs,
 
     /// Start without --nats-monitor-url. A NATS server that does not sync then goes unnoticed
     #[arg(long, env = "ONCEWIRE_ALLOW_UNCHECKED_SYNC", value_parser = BoolishValueParser::new())]
     allow_unchecked_sync: bool,
 
     /// Secret for reconnection tokens, the same on all gateways [default: a random one, kept in the store]
-    #[arg(long, value_name = "SECRET", env = "ONCEWIRE_RECONNECTION_SECRET", hide_env_values = true, value_parser = secret)]
+    #[arg(long, value_name = "SECRET", env = "ONCEWIRE_RECONNECTION_SECRET", hide_env_values = true, value_parser = parse_secret)]
     reconnection_secret: Option<Secret>,
 
     /// Over how many seconds a stop sends the clients away [default: 20 in a cluster, else 0]
@@ -130,7 +130,7 @@ pub struct Node {
     drain_seconds: Option<u64>,
 }
 
-impl Node {
+impl NodeArgs {
     /// What flags and environment set, to be laid over the file.
     pub fn overrides(&self) -> ClusterOverrides {
         ClusterOverrides {

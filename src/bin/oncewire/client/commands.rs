@@ -26,8 +26,8 @@ quit                   end the session; Ctrl-D does the same"#;
 /// A parsed line of input. [`HELP`] describes each command.
 pub enum Command {
     Request(Upstream),
-    Frames,
-    Drop,
+    ToggleFrames,
+    DropSocket,
     Connect,
     Help,
     Quit,
@@ -35,61 +35,65 @@ pub enum Command {
 
 /// An error from parsing a command.
 #[derive(Debug, thiserror::Error)]
-pub enum BadInput {
+pub enum ParseError {
     #[error("unknown command; help lists the commands")]
-    Unknown,
+    UnknownCommand,
     #[error("a name is missing, as in: join lobby")]
-    NoName,
+    MissingName,
     #[error("give one name; put a name with spaces in \"quotes\"")]
-    NotOneName,
+    ExpectedOneName,
     #[error(transparent)]
-    Name(#[from] NameError),
+    InvalidName(#[from] NameError),
     #[error("the data is not valid {0}")]
-    Data(&'static str),
+    InvalidData(&'static str),
     #[error("the request is invalid: {0}")]
-    Request(#[from] DecodeError),
+    InvalidRequest(#[from] DecodeError),
 }
 
 /// Parses a non-blank line. Calls `ack_id` if the command needs an ack id.
 ///
 /// # Errors
 /// Fails if the line is not a valid command.
-pub fn parse(line: &str, ack_id: impl FnOnce() -> AckId) -> Result<Command, BadInput> {
+pub fn parse(line: &str, next_ack_id: impl FnOnce() -> AckId) -> Result<Command, ParseError> {
     if line.trim_start().starts_with('{') {
         let frame = Bytes::from(line.to_owned());
         return Ok(Command::Request(decode_upstream(Encoding::Json, FrameKind::Text, &frame)?));
     }
-    let (verb, rest) = word(line)?;
-    let only_group = || match word(rest)? {
+    let (verb, arguments) = split_word(line)?;
+    let parse_group = || match split_word(arguments)? {
         (name, "") => Ok(GroupName::new(name)?),
-        _ => Err(BadInput::NotOneName),
+        _ => Err(ParseError::ExpectedOneName),
     };
-    let to_group = |data_type, ack_id| {
-        let (group, data) = word(rest)?;
-        publish(GroupName::new(group)?, data_type, data, ack_id)
+    let parse_publish = |data_type, ack_id| {
+        let (group, data) = split_word(arguments)?;
+        publish_request(GroupName::new(group)?, data_type, data, ack_id)
     };
     Ok(match verb {
-        "join" => Command::Request(Upstream::JoinGroup { group: only_group()?, ack_id: Some(ack_id()) }),
-        "leave" => Command::Request(Upstream::LeaveGroup { group: only_group()?, ack_id: Some(ack_id()) }),
-        "send" => Command::Request(to_group(DataType::Text, ack_id())?),
-        "json" => Command::Request(to_group(DataType::Json, ack_id())?),
-        "binary" => Command::Request(to_group(DataType::Binary, ack_id())?),
+        "join" => {
+            Command::Request(Upstream::JoinGroup { group: parse_group()?, ack_id: Some(next_ack_id()) })
+        }
+        "leave" => {
+            Command::Request(Upstream::LeaveGroup { group: parse_group()?, ack_id: Some(next_ack_id()) })
+        }
+        "send" => Command::Request(parse_publish(DataType::Text, next_ack_id())?),
+        "json" => Command::Request(parse_publish(DataType::Json, next_ack_id())?),
+        "binary" => Command::Request(parse_publish(DataType::Binary, next_ack_id())?),
         "event" => {
-            let (name, data) = word(rest)?;
-            let (event, payload) = (EventName::new(name)?, payload(DataType::Text, data)?);
+            let (name, data) = split_word(arguments)?;
+            let (event, payload) = (EventName::new(name)?, parse_payload(DataType::Text, data)?);
             Command::Request(Upstream::Event {
                 event,
                 payload,
                 metadata: Metadata::default(),
-                ack_id: Some(ack_id()),
+                ack_id: Some(next_ack_id()),
             })
         }
-        "frames" => Command::Frames,
-        "drop" => Command::Drop,
+        "frames" => Command::ToggleFrames,
+        "drop" => Command::DropSocket,
         "connect" => Command::Connect,
         "help" | "?" => Command::Help,
         "quit" | "exit" => Command::Quit,
-        _ => return Err(BadInput::Unknown),
+        _ => return Err(ParseError::UnknownCommand),
     })
 }
 
@@ -97,13 +101,13 @@ pub fn parse(line: &str, ack_id: impl FnOnce() -> AckId) -> Result<Command, BadI
 ///
 /// # Errors
 /// Fails if `data` is not valid for `data_type`.
-pub fn publish(
+pub fn publish_request(
     group: GroupName,
     data_type: DataType,
     data: &str,
     ack_id: AckId,
-) -> Result<Upstream, BadInput> {
-    let (payload, metadata) = (payload(data_type, data)?, Metadata::default());
+) -> Result<Upstream, ParseError> {
+    let (payload, metadata) = (parse_payload(data_type, data)?, Metadata::default());
     Ok(Upstream::SendToGroup {
         group,
         payload,
@@ -114,23 +118,23 @@ pub fn publish(
     })
 }
 
-fn payload(data_type: DataType, data: &str) -> Result<Payload, BadInput> {
+fn parse_payload(data_type: DataType, data: &str) -> Result<Payload, ParseError> {
     match data_type {
         DataType::Text => Ok(Payload { kind: PayloadKind::Text, bytes: data.to_owned().into() }),
-        DataType::Json => Payload::json(data.trim().to_owned().into()).ok_or(BadInput::Data("JSON")),
+        DataType::Json => Payload::json(data.trim().to_owned().into()).ok_or(ParseError::InvalidData("JSON")),
         DataType::Binary => {
-            let bytes = BASE64_STANDARD.decode(data.trim()).map_err(|_| BadInput::Data("base64"))?;
+            let bytes = BASE64_STANDARD.decode(data.trim()).map_err(|_| ParseError::InvalidData("base64"))?;
             Ok(Payload { kind: PayloadKind::Binary, bytes: bytes.into() })
         }
     }
 }
 
 /// Splits `text` into its first word, which may be quoted, and the rest.
-fn word(text: &str) -> Result<(&str, &str), BadInput> {
+fn split_word(text: &str) -> Result<(&str, &str), ParseError> {
     let text = text.trim_start();
-    let (word, rest) = match text.strip_prefix('"') {
-        Some(quoted) => quoted.split_once('"').ok_or(BadInput::NotOneName)?,
+    let (word, remainder) = match text.strip_prefix('"') {
+        Some(quoted) => quoted.split_once('"').ok_or(ParseError::ExpectedOneName)?,
         None => text.split_once(char::is_whitespace).unwrap_or((text, "")),
     };
-    if word.is_empty() { Err(BadInput::NoName) } else { Ok((word, rest.trim_start())) }
+    if word.is_empty() { Err(ParseError::MissingName) } else { Ok((word, remainder.trim_start())) }
 }

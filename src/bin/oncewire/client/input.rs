@@ -15,36 +15,36 @@ const LINES_AHEAD_MAX: usize = 8;
 pub type Lines = mpsc::Receiver<io::Result<String>>;
 
 /// Returns the lines of standard input.
-pub fn standard_input() -> Lines {
-    in_thread(std::iter::from_fn(|| read_line(&mut io::stdin().lock()).transpose()))
+pub fn stdin_lines() -> Lines {
+    spawn_reader(std::iter::from_fn(|| read_line(&mut io::stdin().lock()).transpose()))
 }
 
 /// Starts a line editor. Returns the entries typed at the prompt and a printer that writes above the prompt,
 /// or `None` if the terminal does not support line editing.
 ///
-/// A pasted entry may have several lines. Reading stops after an entry with a line that satisfies `is_last`.
-pub fn editor(is_last: fn(&str) -> bool) -> Option<(Lines, Box<dyn ExternalPrinter>)> {
+/// A pasted entry may have several lines. Reading stops after an entry with a line that satisfies `is_last_line`.
+pub fn start_editor(is_last_line: fn(&str) -> bool) -> Option<(Lines, Box<dyn ExternalPrinter>)> {
     let mut editor =
         DefaultEditor::with_config(rustyline::Config::builder().auto_add_history(true).build()).ok()?;
     let printer = editor.create_external_printer().ok()?;
-    let mut is_over = false;
+    let mut is_finished = false;
     let entries = std::iter::from_fn(move || {
         // Another prompt would leave the terminal in raw mode when the process exits.
-        if is_over {
+        if is_finished {
             return None;
         }
         let entry = match editor.readline("> ") {
             Err(ReadlineError::Eof | ReadlineError::Interrupted) => return None,
             entry => entry.map_err(io::Error::other),
         };
-        is_over = entry.as_ref().map_or(true, |entry| entry.lines().any(is_last));
+        is_finished = entry.as_ref().map_or(true, |entry| entry.lines().any(is_last_line));
         Some(entry)
     });
-    Some((in_thread(entries), Box::new(printer)))
+    Some((spawn_reader(entries), Box::new(printer)))
 }
 
 /// Runs a blocking iterator on a new thread and returns its lines.
-pub fn in_thread(mut lines: impl Iterator<Item = io::Result<String>> + Send + 'static) -> Lines {
+pub fn spawn_reader(mut lines: impl Iterator<Item = io::Result<String>> + Send + 'static) -> Lines {
     let (sender, receiver) = mpsc::channel(LINES_AHEAD_MAX);
     std::thread::spawn(move || lines.try_for_each(|line| sender.blocking_send(line)));
     receiver
@@ -55,8 +55,8 @@ fn read_line(input: &mut impl BufRead) -> io::Result<Option<String>> {
     if input.take((LINE_BYTES_MAX + "\r\n".len()) as u64).read_until(b'\n', &mut line)? == 0 {
         return Ok(None);
     }
-    if line.pop_if(|last| *last == b'\n').is_some() {
-        line.pop_if(|last| *last == b'\r');
+    if line.pop_if(|last_byte| *last_byte == b'\n').is_some() {
+        line.pop_if(|last_byte| *last_byte == b'\r');
     }
     if line.len() > LINE_BYTES_MAX {
         return Err(io::Error::other(format!("the line is longer than {LINE_BYTES_MAX} bytes")));

@@ -14,4 +14,4 @@ mod session;
 mod socket;
 mod target;
 
-pub use output::escaped;
+pub use output::escape_controls;

@@ -12,17 +12,18 @@ use oncewire_protocol::wire::{Message, PayloadKind, Sender};
 use crate::failure::Failure;
 
 /// Formats a message for display: group, sender and data.
-pub fn for_people(message: &Message) -> String {
+pub fn format_message(message: &Message) -> String {
     let (source, user) = match &message.sender {
         Sender::Group { group, user_id } => (format!("[{group}]"), user_id.as_ref()),
         Sender::Server => ("(server)".to_owned(), None),
     };
-    let user = user.map(|user| format!("{}: ", style(escaped(user.as_str())).bold())).unwrap_or_default();
-    format!("{} {user}{}", style(escaped(&source)).cyan(), escaped(&data(message)))
+    let user =
+        user.map(|user| format!("{}: ", style(escape_controls(user.as_str())).bold())).unwrap_or_default();
+    format!("{} {user}{}", style(escape_controls(&source)).cyan(), escape_controls(&payload_text(message)))
 }
 
 /// Returns a message's payload as text. Binary data is base64-encoded.
-pub fn data(message: &Message) -> Cow<'_, str> {
+pub fn payload_text(message: &Message) -> Cow<'_, str> {
     match message.payload.kind {
         PayloadKind::Text | PayloadKind::Json => String::from_utf8_lossy(&message.payload.bytes),
         PayloadKind::Binary | PayloadKind::Any => BASE64_STANDARD.encode(&message.payload.bytes).into(),
@@ -32,32 +33,32 @@ pub fn data(message: &Message) -> Cow<'_, str> {
 /// Puts a JSON value on one line. The value is not parsed, so large numbers keep their digits.
 pub fn json_line(json: &str) -> String {
     // In valid JSON these three appear only between tokens, and other control characters only in strings.
-    escaped(&json.replace(['\n', '\r', '\t'], " "))
+    escape_controls(&json.replace(['\n', '\r', '\t'], " "))
 }
 
 /// Replaces control characters and text direction controls with JSON escapes.
-pub fn escaped(text: &str) -> String {
-    let mut safe = String::with_capacity(text.len());
+pub fn escape_controls(text: &str) -> String {
+    let mut output = String::with_capacity(text.len());
     for character in text.chars() {
         match character {
-            '\n' => safe.push_str("\\n"),
-            '\t' => safe.push_str("\\t"),
+            '\n' => output.push_str("\\n"),
+            '\t' => output.push_str("\\t"),
             '\0'..='\x1f' | '\x7f'..='\u{9f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}' => {
-                safe.push_str(&format!("\\u{:04x}", u32::from(character)));
+                output.push_str(&format!("\\u{:04x}", u32::from(character)));
             }
-            _ => safe.push(character),
+            _ => output.push(character),
         }
     }
-    safe
+    output
 }
 
 /// Prints a notice to standard error.
-pub fn notice(text: &str) {
+pub fn print_notice(text: &str) {
     // A failure to print a notice must not stop the messages.
-    let _ = writeln!(std::io::stderr(), "{}", style(escaped(text)).for_stderr().dim());
+    let _ = writeln!(std::io::stderr(), "{}", style(escape_controls(text)).for_stderr().dim());
 }
 
 /// Creates a runtime failure, escaping the text because it may quote the server.
-pub fn failed(error: impl Display) -> Failure {
-    Failure::Runtime(anyhow::anyhow!(escaped(&error.to_string())))
+pub fn escaped_failure(error: impl Display) -> Failure {
+    Failure::Runtime(anyhow::anyhow!(escape_controls(&error.to_string())))
 }

@@ -3,28 +3,28 @@
 use tokio::sync::oneshot;
 
 use super::session::Session;
-use super::socket::CLOSE_WAIT;
-use crate::cli::client::Connection;
+use super::socket::CLOSE_TIMEOUT;
+use crate::cli::client::ConnectionArgs;
 use crate::failure::{Failure, runtime_failure};
-use crate::signals::Signals;
+use crate::signals::StopSignals;
 
 /// The reaction to SIGINT and SIGTERM.
 #[derive(PartialEq)]
 pub enum OnSignal {
     /// Close the session, and exit with 128 plus the signal's number.
-    Close,
+    CloseSession,
     /// Let the signal kill the process. The shell then restores a terminal that was left in raw mode.
-    Die,
+    Terminate,
 }
 
-/// Runs `work` until it finishes or a signal arrives.
+/// Runs `command` until it finishes or a signal arrives.
 ///
 /// # Errors
-/// Fails if the flags are invalid, `work` fails, or a signal arrives.
+/// Fails if the flags are invalid, `command` fails, or a signal arrives.
 pub fn run(
-    flags: &Connection,
+    flags: &ConnectionArgs,
     on_signal: OnSignal,
-    work: impl AsyncFnOnce(&mut Session) -> Result<(), Failure>,
+    command: impl AsyncFnOnce(&mut Session) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     // The worker thread handles signals even while this thread is blocked on a full pipe.
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -34,13 +34,13 @@ pub fn run(
         .map_err(runtime_failure)?;
     let outcome = runtime.block_on(async {
         let mut session = Session::new(flags)?;
-        let (interrupt, interrupted) = oneshot::channel();
-        if on_signal == OnSignal::Close {
-            tokio::spawn(exit_at_signal(Signals::listen().map_err(runtime_failure)?, interrupt));
+        let (interrupt_tx, interrupt_rx) = oneshot::channel();
+        if on_signal == OnSignal::CloseSession {
+            tokio::spawn(exit_on_signal(StopSignals::listen().map_err(runtime_failure)?, interrupt_tx));
         }
         let outcome = tokio::select! {
-            outcome = work(&mut session) => outcome,
-            Ok(code) = interrupted => Err(Failure::Said(code)),
+            outcome = command(&mut session) => outcome,
+            Ok(code) = interrupt_rx => Err(Failure::ExitCode(code)),
         };
         session.close().await;
         outcome
@@ -50,10 +50,10 @@ pub fn run(
     outcome
 }
 
-async fn exit_at_signal(mut signals: Signals, interrupt: oneshot::Sender<u8>) {
+async fn exit_on_signal(mut signals: StopSignals, interrupt_tx: oneshot::Sender<u8>) {
     let code = 128 + signals.next().await.as_raw() as u8;
-    if interrupt.send(code).is_ok() {
-        tokio::time::sleep(2 * CLOSE_WAIT).await;
+    if interrupt_tx.send(code).is_ok() {
+        tokio::time::sleep(2 * CLOSE_TIMEOUT).await;
         std::process::exit(code.into());
     }
 }

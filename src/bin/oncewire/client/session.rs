@@ -15,7 +15,7 @@ use oncewire_protocol::client::{
     Client, ClientSettings, ClientTime, Input, Outcome, Output, Recovery, RequestError, SocketId,
 };
 use oncewire_protocol::wire::{
-    AckId, ConnectionId, Downstream, Encoding, FrameKind, Message, Received, Upstream, UserId,
+    AckId, ConnectionId, Downstream, Encoding, FrameKind, Message, ServerMessage, Upstream, UserId,
     decode_downstream,
 };
 use tokio::time::Instant;
@@ -23,15 +23,15 @@ use tokio_rustls::TlsConnector;
 use tokio_tungstenite::tungstenite::Utf8Bytes;
 
 use super::input::LINE_BYTES_MAX;
-use super::socket::{DialError, News, Socket};
+use super::socket::{DialError, Socket, SocketEvent};
 use super::target::Target;
-use crate::cli::client::Connection;
-use crate::failure::{Failure, usage};
+use crate::cli::client::ConnectionArgs;
+use crate::failure::{Failure, usage_failure};
 
 /// An event reported by a session.
 pub enum Event {
-    /// A new session has opened. `place` is the URL without its token.
-    Connected { place: String, connection_id: ConnectionId, user_id: Option<UserId> },
+    /// A new session has opened. `display_url` is the URL without its token.
+    Connected { display_url: String, connection_id: ConnectionId, user_id: Option<UserId> },
     /// A new (not duplicate) message, and the frame that carried it.
     Message(Message, Utf8Bytes),
     /// The outcome of a request. The error text says if the request may still have been executed.
@@ -44,8 +44,8 @@ pub enum Event {
 #[derive(Debug, thiserror::Error)]
 pub enum SessionError {
     /// The session could not be opened.
-    #[error("can't connect to {place}: {reason}{advice}")]
-    Connect { place: String, reason: String, advice: &'static str },
+    #[error("can't connect to {display_url}: {reason}{advice}")]
+    Connect { display_url: String, reason: String, advice: &'static str },
     /// The session was closed by the gateway or could not be resumed.
     #[error("the session is lost, so messages may be missing: {0}")]
     Lost(String),
@@ -57,19 +57,19 @@ pub struct Session {
     pub shows_frames: bool,
     client: Client,
     target: Target,
-    place: String,
+    display_url: String,
     tls: Option<TlsConnector>,
     socket: Option<(SocketId, Socket)>,
     /// Events not yet returned by `next`. The socket is not read until this queue is empty.
     events: VecDeque<Result<Event, SessionError>>,
-    clock: Instant,
-    retry: Duration,
+    started_at: Instant,
+    retry_window: Duration,
     /// The deadline for opening a new session.
-    open_until: Instant,
+    connect_deadline: Instant,
     /// True while retrying to connect, so that the user is notified only once.
     is_retrying: bool,
     /// The gateway's close reason, or the error from the last connection attempt.
-    reason: Option<String>,
+    disconnect_reason: Option<String>,
     last_frame: Utf8Bytes,
 }
 
@@ -78,36 +78,36 @@ impl Session {
     ///
     /// # Errors
     /// Fails if the flags are invalid.
-    pub fn new(flags: &Connection) -> Result<Self, Failure> {
+    pub fn new(flags: &ConnectionArgs) -> Result<Self, Failure> {
         let target = Target::new(flags)?;
         let url = target.url()?;
         let tls = (url.scheme() == "wss")
             .then(|| tls_config(flags.tls_ca.as_deref()))
             .transpose()
-            .map_err(usage)?;
+            .map_err(usage_failure)?;
         let settings = ClientSettings {
             recovery_window_ms: u64::from(flags.retry_seconds) * 1000,
             connect_retry_ms: 250,
             // Detect a dead socket before the gateway expires the session.
-            ping_ms: Some(10_000),
-            silence_ms_max: Some(30_000),
+            ping_interval_ms: Some(10_000),
+            idle_timeout_ms: Some(30_000),
             // JSON escaping can expand one byte to six.
             pending_bytes_max: 7 * LINE_BYTES_MAX,
             ..ClientSettings::default()
         };
         let mut session = Self {
             shows_frames: false,
-            retry: Duration::from_millis(settings.recovery_window_ms),
+            retry_window: Duration::from_millis(settings.recovery_window_ms),
             client: Client::new(settings),
             target,
-            place: url.origin().ascii_serialization() + url.path(),
+            display_url: url.origin().ascii_serialization() + url.path(),
             tls: tls.map(|config| Arc::new(config).into()),
             socket: None,
             events: VecDeque::new(),
-            clock: Instant::now(),
-            open_until: Instant::now(),
+            started_at: Instant::now(),
+            connect_deadline: Instant::now(),
             is_retrying: false,
-            reason: None,
+            disconnect_reason: None,
             last_frame: Utf8Bytes::default(),
         };
         session.connect();
@@ -116,7 +116,7 @@ impl Session {
 
     /// Opens a new session if there is none, and rejoins the previous session's groups.
     pub fn connect(&mut self) {
-        self.open_until = Instant::now() + self.retry;
+        self.connect_deadline = Instant::now() + self.retry_window;
         self.handle(Input::Start);
     }
 
@@ -126,13 +126,13 @@ impl Session {
     }
 
     /// Returns true if no request is pending and all events have been returned.
-    pub fn is_settled(&self) -> bool {
+    pub fn is_idle(&self) -> bool {
         self.client.pending_requests() == 0 && self.events.is_empty()
     }
 
     /// Returns an unused ack id.
-    pub fn fresh_ack_id(&mut self) -> AckId {
-        self.client.fresh_ack_id()
+    pub fn next_ack_id(&mut self) -> AckId {
+        self.client.allocate_ack_id()
     }
 
     /// Sends a request. A request with an ack id is resent until it has an outcome.
@@ -141,7 +141,7 @@ impl Session {
     /// Fails if the protocol client refuses the request, for example because too many are pending.
     pub fn request(&mut self, request: Upstream) -> Result<(), RequestError> {
         self.client.request(self.now(), request)?;
-        self.carry_out();
+        self.process_outputs();
         Ok(())
     }
 
@@ -163,17 +163,20 @@ impl Session {
             if let Some(event) = self.events.pop_front() {
                 return event;
             }
-            let due = self.client.poll_timeout().map(|due| self.clock + Duration::from_millis(due.0));
-            let news = poll_fn(|context| match &mut self.socket {
-                Some((id, socket)) => socket.poll(context).map(|news| (*id, news)),
+            let deadline = self
+                .client
+                .poll_timeout()
+                .map(|deadline| self.started_at + Duration::from_millis(deadline.0));
+            let next_event = poll_fn(|context| match &mut self.socket {
+                Some((id, socket)) => socket.poll(context).map(|event| (*id, event)),
                 None => Poll::Pending,
             });
-            let news = match due {
-                Some(due) => tokio::time::timeout_at(due, news).await.ok(),
-                None => Some(news.await),
+            let event = match deadline {
+                Some(deadline) => tokio::time::timeout_at(deadline, next_event).await.ok(),
+                None => Some(next_event.await),
             };
-            if let Some((socket, news)) = news {
-                self.take(socket, news);
+            if let Some((socket, event)) = event {
+                self.handle_socket_event(socket, event);
             }
             // Run the timers after socket events too, so that a busy socket cannot starve them.
             self.handle(Input::Timeout);
@@ -187,29 +190,31 @@ impl Session {
         }
     }
 
-    fn take(&mut self, socket: SocketId, news: News) {
-        match news {
-            News::Opened => self.handle(Input::Opened { socket }),
-            News::Text(frame) => self.receive(socket, frame),
-            News::Failed(error) => {
-                (self.socket, self.reason) = (None, Some(error.to_string()));
+    fn handle_socket_event(&mut self, socket: SocketId, event: SocketEvent) {
+        match event {
+            SocketEvent::Opened => self.handle(Input::Opened { socket }),
+            SocketEvent::Text(frame) => self.receive(socket, frame),
+            SocketEvent::Failed(error) => {
+                (self.socket, self.disconnect_reason) = (None, Some(error.to_string()));
                 if !self.is_open() {
-                    match self.advice(&error) {
-                        Some(advice) => return self.give_up_opening(advice),
-                        None => self.retrying(&format!("the gateway is busy ({error}); trying again")),
+                    match self.advice_for(&error) {
+                        Some(advice) => return self.fail_connect(advice),
+                        None => {
+                            self.notify_retry_once(&format!("the gateway is busy ({error}); trying again"))
+                        }
                     }
                 }
                 self.handle(Input::ConnectFailed { socket });
             }
-            News::Closed(frame) => {
+            SocketEvent::Closed(frame) => {
                 self.socket = None;
                 if let Some(frame) = &frame {
-                    self.reason =
+                    self.disconnect_reason =
                         Some(format!("the gateway closed with code {}. {}", frame.code, frame.reason));
                 }
                 match frame.map(|frame| u16::from(frame.code)) {
                     // These codes end the session. A refused resume would only hide the reason.
-                    Some(1000 | 1003 | 1007 | 1009) => self.lose(),
+                    Some(1000 | 1003 | 1007 | 1009) => self.fail_session_lost(),
                     code => self.handle(Input::Closed { socket, code }),
                 }
             }
@@ -222,17 +227,17 @@ impl Session {
             Err(error) => return self.stop(SessionError::Lost(format!("a frame is invalid: {error}"))),
         };
         if self.shows_frames {
-            self.notice(match &received {
-                Received::Control(Downstream::Connected { reconnection_token: Some(token), .. }) => {
+            self.push_notice(match &received {
+                ServerMessage::Control(Downstream::Connected { reconnection_token: Some(token), .. }) => {
                     format!("← {}", frame.replace(&token.0, "***"))
                 }
                 _ => format!("← {frame}"),
             });
         }
-        if !matches!(received, Received::Control(Downstream::Disconnected { .. })) {
-            self.reason = None;
+        if !matches!(received, ServerMessage::Control(Downstream::Disconnected { .. })) {
+            self.disconnect_reason = None;
             if std::mem::take(&mut self.is_retrying) && self.is_open() {
-                self.notice("resumed the session".to_owned());
+                self.push_notice("resumed the session".to_owned());
             }
         }
         self.last_frame = frame;
@@ -241,43 +246,49 @@ impl Session {
 
     fn handle(&mut self, input: Input) {
         self.client.handle(self.now(), input);
-        self.carry_out();
+        self.process_outputs();
     }
 
-    fn carry_out(&mut self) {
+    fn process_outputs(&mut self) {
         while let Some(output) = self.client.poll_output() {
             match output {
                 Output::Connect { socket, recovery } => self.dial(socket, recovery),
                 Output::Send { frame, .. } => self.send(&String::from_utf8_lossy(&frame.data)),
                 Output::CloseSocket { .. } => self.socket = None,
                 Output::Connected { connection_id, user_id } => {
-                    self.report(Event::Connected { place: self.place.clone(), connection_id, user_id });
+                    self.push_event(Event::Connected {
+                        display_url: self.display_url.clone(),
+                        connection_id,
+                        user_id,
+                    });
                 }
                 // A refused resume also opens a socket. Only a reply proves that the session is alive.
                 Output::Recovered => self.send(r#"{"type":"ping"}"#),
-                Output::SessionLost { .. } => self.lose(),
+                Output::SessionLost { .. } => self.fail_session_lost(),
                 Output::Deliver { message, .. } => {
-                    self.report(Event::Message(message, self.last_frame.clone()))
+                    self.push_event(Event::Message(message, self.last_frame.clone()))
                 }
-                Output::Outcome { ack_id, outcome } => self.settle(ack_id, outcome),
-                Output::RejoinFailed { group, .. } => self.notice(format!("could not join {group} again")),
+                Output::Outcome { ack_id, outcome } => self.report_outcome(ack_id, outcome),
+                Output::RejoinFailed { group, .. } => {
+                    self.push_notice(format!("could not join {group} again"))
+                }
                 Output::Disconnected { message } => {
-                    self.notice(format!("the gateway disconnects: {message}"))
+                    self.push_notice(format!("the gateway disconnects: {message}"))
                 }
-                Output::Answer(_) | Output::Undecodable(_) => self.notice(self.last_frame.to_string()),
+                Output::Response(_) | Output::Undecodable(_) => self.push_notice(self.last_frame.to_string()),
             }
         }
     }
 
     fn dial(&mut self, socket: SocketId, recovery: Option<Recovery>) {
-        let Ok(mut url) = self.target.url() else { return self.give_up_opening("") };
+        let Ok(mut url) = self.target.url() else { return self.fail_connect("") };
         if let Some(recovery) = recovery {
             url.query_pairs_mut()
                 .append_pair("awps_connection_id", recovery.connection_id.as_str())
                 .append_pair("awps_reconnection_token", &recovery.reconnection_token.0);
-            self.retrying("the connection dropped; trying to resume");
-        } else if Instant::now() > self.open_until {
-            return self.give_up_opening("");
+            self.notify_retry_once("the connection dropped; trying to resume");
+        } else if Instant::now() > self.connect_deadline {
+            return self.fail_connect("");
         }
         self.socket = Some((socket, Socket::dial(url, self.tls.clone())));
     }
@@ -287,26 +298,26 @@ impl Session {
             socket.send(frame);
         }
         if self.shows_frames {
-            self.notice(format!("→ {frame}"));
+            self.push_notice(format!("→ {frame}"));
         }
     }
 
-    fn settle(&mut self, ack_id: AckId, outcome: Outcome) {
-        const DOUBT: &str = "it may or may not have been executed";
+    fn report_outcome(&mut self, ack_id: AckId, outcome: Outcome) {
+        const OUTCOME_UNKNOWN: &str = "it may or may not have been executed";
         let result = match outcome {
             Outcome::Done | Outcome::Duplicate => Ok(()),
             Outcome::Refused { error, may_have_happened } => {
                 let refusal = format!("{}: {}", error.name.as_str(), error.message);
-                Err(if may_have_happened { format!("{refusal} ({DOUBT})") } else { refusal })
+                Err(if may_have_happened { format!("{refusal} ({OUTCOME_UNKNOWN})") } else { refusal })
             }
-            Outcome::Unknown => Err(format!("{DOUBT}: {}", self.reason())),
-            Outcome::NotExecuted => Err(format!("it was not executed: {}", self.reason())),
+            Outcome::Unknown => Err(format!("{OUTCOME_UNKNOWN}: {}", self.disconnect_reason())),
+            Outcome::NotExecuted => Err(format!("it was not executed: {}", self.disconnect_reason())),
         };
-        self.report(Event::Outcome(ack_id, result));
+        self.push_event(Event::Outcome(ack_id, result));
     }
 
     /// Returns advice for the user after a failure to open a session, or `None` if a retry may succeed.
-    fn advice(&self, error: &DialError) -> Option<&'static str> {
+    fn advice_for(&self, error: &DialError) -> Option<&'static str> {
         use StatusCode as Status;
         Some(match (error, self.target.is_dev()) {
             (DialError::Refused(Status::SERVICE_UNAVAILABLE | Status::TOO_MANY_REQUESTS, _), _) => {
@@ -325,12 +336,16 @@ impl Session {
         })
     }
 
-    fn give_up_opening(&mut self, advice: &'static str) {
-        self.stop(SessionError::Connect { place: self.place.clone(), reason: self.reason(), advice });
+    fn fail_connect(&mut self, advice: &'static str) {
+        self.stop(SessionError::Connect {
+            display_url: self.display_url.clone(),
+            reason: self.disconnect_reason(),
+            advice,
+        });
     }
 
-    fn lose(&mut self) {
-        self.stop(SessionError::Lost(self.reason()));
+    fn fail_session_lost(&mut self) {
+        self.stop(SessionError::Lost(self.disconnect_reason()));
     }
 
     /// Reports the outcomes of all pending requests, and then the error.
@@ -338,32 +353,32 @@ impl Session {
         self.client.handle(self.now(), Input::Stop);
         while let Some(output) = self.client.poll_output() {
             if let Output::Outcome { ack_id, outcome } = output {
-                self.settle(ack_id, outcome);
+                self.report_outcome(ack_id, outcome);
             }
         }
-        (self.socket, self.reason, self.is_retrying) = (None, None, false);
+        (self.socket, self.disconnect_reason, self.is_retrying) = (None, None, false);
         self.events.push_back(Err(error));
     }
 
-    fn reason(&self) -> String {
-        self.reason.as_deref().unwrap_or("the gateway did not answer").trim_end().to_owned()
+    fn disconnect_reason(&self) -> String {
+        self.disconnect_reason.as_deref().unwrap_or("the gateway did not answer").trim_end().to_owned()
     }
 
-    fn retrying(&mut self, notice: &str) {
+    fn notify_retry_once(&mut self, notice: &str) {
         if !std::mem::replace(&mut self.is_retrying, true) {
-            self.notice(notice.to_owned());
+            self.push_notice(notice.to_owned());
         }
     }
 
-    fn notice(&mut self, text: String) {
-        self.report(Event::Notice(text));
+    fn push_notice(&mut self, text: String) {
+        self.push_event(Event::Notice(text));
     }
 
-    fn report(&mut self, event: Event) {
+    fn push_event(&mut self, event: Event) {
         self.events.push_back(Ok(event));
     }
 
     fn now(&self) -> ClientTime {
-        ClientTime(self.clock.elapsed().as_millis() as u64)
+        ClientTime(self.started_at.elapsed().as_millis() as u64)
     }
 }

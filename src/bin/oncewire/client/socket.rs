@@ -21,9 +21,9 @@ use tokio_util::either::Either;
 use url::Url;
 
 /// Timeout for the gateway's reply to a close frame.
-pub const CLOSE_WAIT: Duration = Duration::from_secs(1);
+pub const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of characters shown from an error response. A proxy may send a whole page.
-const REFUSAL_CHARS_MAX: usize = 300;
+const ERROR_BODY_CHARS_MAX: usize = 300;
 
 type Stream = WebSocketStream<Either<TcpStream, TlsStream<TcpStream>>>;
 
@@ -46,14 +46,14 @@ pub enum DialError {
 
 impl From<tungstenite::Error> for DialError {
     fn from(error: tungstenite::Error) -> Self {
-        let tungstenite::Error::Http(answer) = error else { return Self::Handshake(Box::new(error)) };
-        let body = String::from_utf8_lossy(answer.body().as_deref().unwrap_or_default());
-        Self::Refused(answer.status(), body.trim().chars().take(REFUSAL_CHARS_MAX).collect())
+        let tungstenite::Error::Http(response) = error else { return Self::Handshake(Box::new(error)) };
+        let body = String::from_utf8_lossy(response.body().as_deref().unwrap_or_default());
+        Self::Refused(response.status(), body.trim().chars().take(ERROR_BODY_CHARS_MAX).collect())
     }
 }
 
 /// A socket event. The socket must be dropped after `Failed` or `Closed`.
-pub enum News {
+pub enum SocketEvent {
     /// The handshake succeeded.
     Opened,
     /// The handshake failed.
@@ -67,42 +67,44 @@ pub enum News {
 /// A socket or an attempt to open one.
 pub enum Socket {
     /// The handshake is in progress.
-    Dialling(BoxFuture<'static, Result<Stream, DialError>>),
-    /// The socket is open. The client's pending request limit and silence timeout keep `unsent` bounded.
-    Open { stream: Box<Stream>, unsent: VecDeque<Message> },
+    Connecting(BoxFuture<'static, Result<Stream, DialError>>),
+    /// The socket is open. The client's pending request limit and silence timeout keep `send_queue` bounded.
+    Open { stream: Box<Stream>, send_queue: VecDeque<Message> },
 }
 
 impl Socket {
     /// Starts to connect. A wss URL needs `tls`.
     pub fn dial(url: Url, tls: Option<TlsConnector>) -> Self {
-        Self::Dialling(handshake(url, tls).boxed())
+        Self::Connecting(handshake(url, tls).boxed())
     }
 
     /// Queues a text message. [`Socket::poll`] writes it.
     pub fn send(&mut self, text: &str) {
-        if let Self::Open { unsent, .. } = self {
-            unsent.push_back(Message::text(text));
+        if let Self::Open { send_queue, .. } = self {
+            send_queue.push_back(Message::text(text));
         }
     }
 
     /// Writes queued messages and polls for the next event. A blocked write does not delay reading.
-    pub fn poll(&mut self, context: &mut Context<'_>) -> Poll<News> {
+    pub fn poll(&mut self, context: &mut Context<'_>) -> Poll<SocketEvent> {
         match self {
-            Self::Dialling(dialling) => Poll::Ready(match ready!(dialling.poll_unpin(context)) {
-                Ok(stream) => {
-                    *self = Self::Open { stream: Box::new(stream), unsent: VecDeque::new() };
-                    News::Opened
-                }
-                Err(error) => News::Failed(error),
-            }),
-            Self::Open { stream, unsent } => loop {
+            Self::Connecting(connect_future) => {
+                Poll::Ready(match ready!(connect_future.poll_unpin(context)) {
+                    Ok(stream) => {
+                        *self = Self::Open { stream: Box::new(stream), send_queue: VecDeque::new() };
+                        SocketEvent::Opened
+                    }
+                    Err(error) => SocketEvent::Failed(error),
+                })
+            }
+            Self::Open { stream, send_queue } => loop {
                 // Ignore write errors: the read fails too, but may first return the close reason.
-                let _ = write(stream, unsent, context);
+                let _ = poll_write_queue(stream, send_queue, context);
                 match ready!(stream.poll_next_unpin(context)) {
-                    Some(Ok(Message::Text(text))) => return Poll::Ready(News::Text(text)),
-                    Some(Ok(Message::Close(frame))) => return Poll::Ready(News::Closed(frame)),
+                    Some(Ok(Message::Text(text))) => return Poll::Ready(SocketEvent::Text(text)),
+                    Some(Ok(Message::Close(frame))) => return Poll::Ready(SocketEvent::Closed(frame)),
                     Some(Ok(_)) => {}
-                    Some(Err(_)) | None => return Poll::Ready(News::Closed(None)),
+                    Some(Err(_)) | None => return Poll::Ready(SocketEvent::Closed(None)),
                 }
             },
         }
@@ -110,23 +112,24 @@ impl Socket {
 
     /// Closes with code 1000, so that the gateway does not keep the session.
     pub async fn close(mut self) {
-        let Self::Open { unsent, .. } = &mut self else { return };
-        unsent.push_back(Message::Close(Some(CloseFrame { code: CloseCode::Normal, reason: "".into() })));
-        let answer =
-            async { while let News::Text(_) = std::future::poll_fn(|context| self.poll(context)).await {} };
+        let Self::Open { send_queue, .. } = &mut self else { return };
+        send_queue.push_back(Message::Close(Some(CloseFrame { code: CloseCode::Normal, reason: "".into() })));
+        let close_reply = async {
+            while let SocketEvent::Text(_) = std::future::poll_fn(|context| self.poll(context)).await {}
+        };
         // If the gateway does not reply, the session expires on its own.
-        let _ = tokio::time::timeout(CLOSE_WAIT, answer).await;
+        let _ = tokio::time::timeout(CLOSE_TIMEOUT, close_reply).await;
     }
 }
 
-fn write(
+fn poll_write_queue(
     stream: &mut Stream,
-    unsent: &mut VecDeque<Message>,
+    send_queue: &mut VecDeque<Message>,
     context: &mut Context<'_>,
 ) -> Poll<tungstenite::Result<()>> {
     loop {
         ready!(stream.poll_ready_unpin(context))?;
-        match unsent.pop_front() {
+        match send_queue.pop_front() {
             Some(message) => stream.start_send_unpin(message)?,
             None => return stream.poll_flush_unpin(context),
         }

@@ -3,11 +3,11 @@
 use console::{Alignment, Style, measure_text_width, pad_str, style, truncate_str};
 use indicatif::HumanCount;
 
-use crate::client::escaped;
+use crate::client::escape_controls;
 
 /// Maximum cell width, in columns. It just fits a connection id; wider cells are truncated.
 const CELL_WIDTH_MAX: usize = 32;
-const GAP: &str = "  ";
+const COLUMN_GAP: &str = "  ";
 
 pub struct Cell {
     text: String,
@@ -16,15 +16,15 @@ pub struct Cell {
 }
 
 pub fn text(text: &str) -> Cell {
-    Cell { text: escaped(text), style: Style::new(), alignment: Alignment::Left }
+    Cell { text: escape_controls(text), style: Style::new(), alignment: Alignment::Left }
 }
 
-pub fn figure(figure: impl ToString) -> Cell {
-    Cell { alignment: Alignment::Right, ..text(&figure.to_string()) }
+pub fn number(number: impl ToString) -> Cell {
+    Cell { alignment: Alignment::Right, ..text(&number.to_string()) }
 }
 
 pub fn count(count: u64) -> Cell {
-    figure(HumanCount(count))
+    number(HumanCount(count))
 }
 
 impl Cell {
@@ -35,45 +35,49 @@ impl Cell {
 
 pub struct Table {
     /// The column titles. The first also names the table.
-    pub head: Vec<String>,
+    pub header: Vec<String>,
     pub rows: Vec<Vec<Cell>>,
 }
 
 impl Table {
     /// Renders the header and up to `rows_max` rows, shrinking the widest columns to fit `width`.
-    pub fn lines(&self, rows_max: usize, width: usize) -> Vec<String> {
+    pub fn render(&self, rows_max: usize, width: usize) -> Vec<String> {
         let rows = &self.rows[..rows_max.min(self.rows.len())];
-        let widest = |(column, title): (usize, &String)| {
+        let column_width = |(column, title): (usize, &String)| {
             let cells = rows.iter().map(|row| measure_text_width(&row[column].text).min(CELL_WIDTH_MAX));
             cells.fold(title.len(), usize::max)
         };
-        let mut widths: Vec<_> = self.head.iter().enumerate().map(widest).collect();
-        let needed = widths.iter().map(|width| width + GAP.len()).sum::<usize>() - GAP.len();
-        for _ in width..needed {
-            let spare = |(width, title): &(&mut usize, &String)| **width - title.len();
-            if let Some((width, _)) =
-                widths.iter_mut().zip(&self.head).filter(|column| spare(column) > 0).max_by_key(spare)
+        let mut widths: Vec<_> = self.header.iter().enumerate().map(column_width).collect();
+        let total_width =
+            widths.iter().map(|width| width + COLUMN_GAP.len()).sum::<usize>() - COLUMN_GAP.len();
+        for _ in width..total_width {
+            let spare_width = |(width, title): &(&mut usize, &String)| **width - title.len();
+            if let Some((width, _)) = widths
+                .iter_mut()
+                .zip(&self.header)
+                .filter(|column| spare_width(column) > 0)
+                .max_by_key(spare_width)
             {
                 *width -= 1;
             }
         }
-        let line = |cells: &[Cell]| {
+        let render_row = |cells: &[Cell]| {
             let cells = cells.iter().zip(&widths).map(|(cell, width)| {
-                let cut = truncate_str(&cell.text, *width, "…");
-                cell.style.apply_to(pad_str(&cut, *width, cell.alignment, None)).to_string()
+                let truncated = truncate_str(&cell.text, *width, "…");
+                cell.style.apply_to(pad_str(&truncated, *width, cell.alignment, None)).to_string()
             });
-            cells.collect::<Vec<_>>().join(GAP)
+            cells.collect::<Vec<_>>().join(COLUMN_GAP)
         };
         let alignment = |column: usize| rows.first().map_or(Alignment::Left, |row| row[column].alignment);
-        let head: Vec<_> = self
-            .head
+        let header: Vec<_> = self
+            .header
             .iter()
             .zip(0..)
-            .map(|(title, at)| Cell { alignment: alignment(at), ..text(title) })
+            .map(|(title, column)| Cell { alignment: alignment(column), ..text(title) })
             .collect();
-        let head = style(pad_str(&line(&head), width, Alignment::Left, None)).reverse().to_string();
-        std::iter::once(head)
-            .chain(rows.iter().map(|row| line(row)))
+        let header = style(pad_str(&render_row(&header), width, Alignment::Left, None)).reverse().to_string();
+        std::iter::once(header)
+            .chain(rows.iter().map(|row| render_row(row)))
             .map(|line| line.trim_end().to_owned())
             .collect()
     }

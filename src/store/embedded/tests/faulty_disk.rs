@@ -16,32 +16,32 @@ use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
 use super::super::disk::{Disk, DiskDirectory, DiskFile, SystemDisk, Volume};
-use super::super::space::allocated_below;
+use super::super::space::allocated_bytes_under;
 
 const PAGE_BYTES: u64 = 4096;
 /// The process has as many open files as it may have.
 const EMFILE: i32 = 24;
 
 #[derive(Debug, Clone, Default)]
-pub(super) struct FaultyDisk(Arc<World>);
+pub(super) struct FaultyDisk(Arc<Shared>);
 
 #[derive(Debug, Default)]
-struct World {
+struct Shared {
     state: Mutex<State>,
-    released: Condvar,
+    syncs_unblocked: Condvar,
 }
 
 #[derive(Debug, Default)]
 struct State {
     faults: Faults,
-    syncs: u64,
-    is_off: bool,
-    holds_syncs: bool,
-    held_syncs: u64,
+    sync_count: u64,
+    is_power_off: bool,
+    are_syncs_blocked: bool,
+    blocked_syncs: u64,
     /// Bytes of all files together.
     used_bytes: u64,
     files: HashMap<PathBuf, FileState>,
-    names: Vec<NameChange>,
+    name_changes: Vec<NameChange>,
     next_backup: u64,
 }
 
@@ -63,7 +63,7 @@ pub(super) struct Faults {
     /// Writes fail with an error that is not want of room, once so many have been done.
     pub(super) writes_fail_after: Option<u64>,
     /// Every write fails for want of room.
-    pub(super) writes_find_no_room: bool,
+    pub(super) is_full: bool,
 }
 
 /// What a loss of power may bring back.
@@ -92,42 +92,42 @@ impl NameChange {
 }
 
 impl FaultyDisk {
-    pub(super) fn with(faults: Faults) -> Self {
+    pub(super) fn with_faults(faults: Faults) -> Self {
         let disk = Self::default();
-        disk.set(faults);
+        disk.set_faults(faults);
         disk
     }
 
-    pub(super) fn set(&self, faults: Faults) {
+    pub(super) fn set_faults(&self, faults: Faults) {
         self.0.state.lock().faults = faults;
     }
 
     /// How many syncs there were, of files and of directories.
-    pub(super) fn syncs(&self) -> u64 {
-        self.0.state.lock().syncs
+    pub(super) fn sync_count(&self) -> u64 {
+        self.0.state.lock().sync_count
     }
 
-    pub(super) fn is_off(&self) -> bool {
-        self.0.state.lock().is_off
+    pub(super) fn is_power_off(&self) -> bool {
+        self.0.state.lock().is_power_off
     }
 
     /// Lets every sync wait until it is released.
-    pub(super) fn hold_syncs(&self, holds: bool) {
-        self.0.state.lock().holds_syncs = holds;
-        self.0.released.notify_all();
+    pub(super) fn block_syncs(&self, is_blocked: bool) {
+        self.0.state.lock().are_syncs_blocked = is_blocked;
+        self.0.syncs_unblocked.notify_all();
     }
 
     /// Until a sync is held.
-    pub(super) async fn wait_for_held(&self) {
-        while self.0.state.lock().held_syncs == 0 {
+    pub(super) async fn wait_for_blocked_sync(&self) {
+        while self.0.state.lock().blocked_syncs == 0 {
             tokio::time::sleep(std::time::Duration::from_millis(1)).await;
         }
     }
 
     /// Nothing is written from now on.
     pub(super) fn cut_power(&self) {
-        self.0.state.lock().is_off = true;
-        self.hold_syncs(false);
+        self.0.state.lock().is_power_off = true;
+        self.block_syncs(false);
     }
 
     /// Leaves in the directory what a disk may hold after a loss of power; says how many pages, lengths and names went
@@ -144,10 +144,10 @@ impl FaultyDisk {
             let mut pages: Vec<_> = file.old_pages.into_iter().collect();
             pages.sort();
             for (page, old) in pages {
-                let begin = (page * PAGE_BYTES) as usize;
-                if begin < bytes.len() && random.random() {
-                    let end = (begin + old.len()).min(bytes.len());
-                    bytes[begin..end].copy_from_slice(&old[..end - begin]);
+                let start = (page * PAGE_BYTES) as usize;
+                if start < bytes.len() && random.random() {
+                    let end = (start + old.len()).min(bytes.len());
+                    bytes[start..end].copy_from_slice(&old[..end - start]);
                     lost += 1;
                 }
             }
@@ -157,10 +157,10 @@ impl FaultyDisk {
             }
             overwrite(&path, &bytes);
         }
-        let undone = random.random_range(0..=state.names.len());
+        let undone = random.random_range(0..=state.name_changes.len());
         for _ in 0..undone {
             lost += 1;
-            match state.names.pop().unwrap() {
+            match state.name_changes.pop().unwrap() {
                 NameChange::Created(path) => fs::remove_file(path).unwrap(),
                 NameChange::Removed { path, backup } => fs::rename(backup, path).unwrap(),
                 NameChange::Renamed { from, to, replaced } => {
@@ -175,7 +175,7 @@ impl FaultyDisk {
     }
 
     fn check_power(&self) -> io::Result<()> {
-        if self.is_off() { Err(io::Error::other("the power is off")) } else { Ok(()) }
+        if self.is_power_off() { Err(io::Error::other("the power is off")) } else { Ok(()) }
     }
 
     /// Counts what is opened; the process may have no descriptor left.
@@ -187,17 +187,17 @@ impl FaultyDisk {
     }
 
     /// Counts a sync; the power may fail before it does anything.
-    fn begin_sync(&self) -> io::Result<()> {
+    fn start_sync(&self) -> io::Result<()> {
         let mut state = self.0.state.lock();
-        while state.holds_syncs {
-            state.held_syncs += 1;
-            self.0.released.wait(&mut state);
-            state.held_syncs -= 1;
+        while state.are_syncs_blocked {
+            state.blocked_syncs += 1;
+            self.0.syncs_unblocked.wait(&mut state);
+            state.blocked_syncs -= 1;
         }
-        if state.faults.power_fails_after_syncs.is_some_and(|last| state.syncs >= last) {
-            state.is_off = true;
+        if state.faults.power_fails_after_syncs.is_some_and(|last| state.sync_count >= last) {
+            state.is_power_off = true;
         }
-        state.syncs += 1;
+        state.sync_count += 1;
         drop(state);
         self.check_power()
     }
@@ -231,9 +231,9 @@ pub(super) fn overwrite(path: &Path, bytes: &[u8]) {
     file.set_len(bytes.len() as u64).unwrap();
 }
 
-impl Drop for World {
+impl Drop for Shared {
     fn drop(&mut self) {
-        for change in &self.state.lock().names {
+        for change in &self.state.lock().name_changes {
             if let NameChange::Removed { backup, .. } | NameChange::Renamed { replaced: Some(backup), .. } =
                 change
             {
@@ -251,7 +251,7 @@ impl Disk for FaultyDisk {
             self.remove(path)?;
         }
         let file = SystemDisk.create(path)?;
-        self.0.state.lock().names.push(NameChange::Created(path.to_owned()));
+        self.0.state.lock().name_changes.push(NameChange::Created(path.to_owned()));
         self.attach(path, file)
     }
 
@@ -275,7 +275,7 @@ impl Disk for FaultyDisk {
         if let Some(file) = state.files.remove(from) {
             state.files.insert(to.to_owned(), file);
         }
-        state.names.push(NameChange::Renamed { from: from.to_owned(), to: to.to_owned(), replaced });
+        state.name_changes.push(NameChange::Renamed { from: from.to_owned(), to: to.to_owned(), replaced });
         Ok(())
     }
 
@@ -287,7 +287,7 @@ impl Disk for FaultyDisk {
         let mut state = self.0.state.lock();
         state.files.remove(path);
         state.used_bytes = state.used_bytes.saturating_sub(len);
-        state.names.push(NameChange::Removed { path: path.to_owned(), backup });
+        state.name_changes.push(NameChange::Removed { path: path.to_owned(), backup });
         Ok(())
     }
 
@@ -297,10 +297,10 @@ impl Disk for FaultyDisk {
     }
 
     fn volume(&self, path: &Path) -> io::Result<Volume> {
-        let Some((size, foreign)) = self.0.state.lock().faults.volume_bytes else {
+        let Some((size, foreign_bytes)) = self.0.state.lock().faults.volume_bytes else {
             return SystemDisk.volume(path);
         };
-        Ok(Volume { size, available: size.saturating_sub(foreign + allocated_below(path, 3)) })
+        Ok(Volume { size, available: size.saturating_sub(foreign_bytes + allocated_bytes_under(path, 3)) })
     }
 }
 
@@ -313,14 +313,15 @@ struct FaultyDirectory {
 impl DiskDirectory for FaultyDirectory {
     fn sync(&self) -> io::Result<()> {
         let Self { disk, path } = self;
-        disk.begin_sync()?;
+        disk.start_sync()?;
         if disk.0.state.lock().faults.directory_syncs_fail {
             return Err(io::ErrorKind::Other.into());
         }
         let mut state = disk.0.state.lock();
-        let (synced, names) =
-            std::mem::take(&mut state.names).into_iter().partition(|change| change.directory() == Some(path));
-        state.names = names;
+        let (synced, name_changes) = std::mem::take(&mut state.name_changes)
+            .into_iter()
+            .partition(|change| change.directory() == Some(path));
+        state.name_changes = name_changes;
         drop(state);
         let synced: Vec<NameChange> = synced;
         for change in synced {
@@ -366,7 +367,7 @@ impl DiskFile for FaultyFile {
         self.disk.check_power()?;
         {
             let mut state = self.disk.0.state.lock();
-            if state.faults.writes_find_no_room {
+            if state.faults.is_full {
                 return Err(io::ErrorKind::StorageFull.into());
             }
             if let Some(left) = &mut state.faults.writes_fail_after {
@@ -379,15 +380,15 @@ impl DiskFile for FaultyFile {
         let len = self.file.len()?;
         let end = offset + bytes.len() as u64;
         let pages: HashSet<u64> = (offset / PAGE_BYTES..end.div_ceil(PAGE_BYTES)).collect();
-        let mut olds = Vec::new();
+        let mut old_pages = Vec::new();
         for page in pages {
-            let begin = page * PAGE_BYTES;
-            let mut old = vec![0; PAGE_BYTES.min(len.saturating_sub(begin)) as usize];
-            self.file.read(begin, &mut old)?;
-            olds.push((page, old));
+            let start = page * PAGE_BYTES;
+            let mut old = vec![0; PAGE_BYTES.min(len.saturating_sub(start)) as usize];
+            self.file.read(start, &mut old)?;
+            old_pages.push((page, old));
         }
         self.with_state(|file| {
-            for (page, old) in olds {
+            for (page, old) in old_pages {
                 file.old_pages.entry(page).or_insert(old);
             }
         });
@@ -413,7 +414,7 @@ impl DiskFile for FaultyFile {
     }
 
     fn sync(&self) -> io::Result<()> {
-        self.disk.begin_sync()?;
+        self.disk.start_sync()?;
         if self.disk.0.state.lock().faults.syncs_fail {
             return Err(io::Error::other("the disk is broken"));
         }

@@ -2,11 +2,11 @@
 
 use std::process::Command;
 
-use oncewire_protocol::log::Certainty;
+use oncewire_protocol::log::FailureCertainty;
 
 use super::faulty_disk::{Faults, FaultyDisk};
 use super::*;
-use crate::store::conformance::OneByOne;
+use crate::store::conformance::CheckpointLookup;
 
 /// A small file system of its own, while it lives.
 struct Mount {
@@ -22,8 +22,7 @@ enum FileSystem {
 }
 
 impl Mount {
-    /// None, with the reason on standard error, where this user may not mount or the machine lacks what it takes.
-    fn new(file_system: FileSystem) -> Option<Self> {
+    fn new(file_system: FileSystem) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let image = tempfile::tempdir().unwrap();
         let file = image.path().join("image");
@@ -37,13 +36,8 @@ impl Mount {
                 .and_then(|()| command("mkfs.ext4", &["-q", "-m", "0"], &[&file]))
                 .and_then(|()| command("mount", &["-t", "ext4", "-o", "loop"], &[&file, directory.path()])),
         };
-        match mounted {
-            Ok(()) => Some(Self { directory, _image: image }),
-            Err(reason) => {
-                eprintln!("skipped: a small {file_system:?} cannot be mounted here: {reason}");
-                None
-            }
-        }
+        mounted.unwrap();
+        Self { directory, _image: image }
     }
 
     fn remount(&self, options: &str) {
@@ -52,7 +46,9 @@ impl Mount {
 
     fn store(&self, limits: SegmentLimits) -> Result<EmbeddedStore, StoreError> {
         let environment = Environment { limits, ..Environment::system() };
-        EmbeddedStore::open_in(&self.directory.path().join("data"), environment, |_| Durability::Sync)
+        EmbeddedStore::open_with_environment(&self.directory.path().join("data"), environment, |_| {
+            Durability::Sync
+        })
     }
 }
 
@@ -73,24 +69,23 @@ fn command(program: &str, arguments: &[&str], paths: &[&Path]) -> Result<(), Str
 
 fn assert_full(error: &StoreError) {
     assert!(matches!(error.cause, StoreErrorCause::Full(_)), "{error}");
-    assert_eq!(error.certainty, oncewire_protocol::log::Certainty::Definite, "{error}");
+    assert_eq!(error.certainty, oncewire_protocol::log::FailureCertainty::Definite, "{error}");
     assert!(!error.is_fatal());
 }
 
 #[tokio::test]
-async fn on_a_full_file_system_appends_are_refused_until_there_is_room() {
+#[ignore = "needs root, to mount a file system"]
+async fn a_full_file_system_refuses_appends_until_space_is_freed() {
     for file_system in [FileSystem::Tmpfs, FileSystem::Ext4] {
-        if let Some(mount) = Mount::new(file_system) {
-            fill_and_make_room(&mount).await;
-        }
+        fill_and_free_space(&Mount::new(file_system)).await;
     }
 }
 
-async fn fill_and_make_room(mount: &Mount) {
+async fn fill_and_free_space(mount: &Mount) {
     let limits = SegmentLimits { bytes_max: 1_000_000, trimmed_bytes_min: 1_000_000 };
     let store = mount.store(limits).unwrap();
     let log = store.open(&chat()).await.unwrap();
-    let opened = Opened { log, store };
+    let opened = OpenedHub { log, store };
     let mut tail = opened.log.tail(Offset(0));
     let mut accepted = Vec::new();
     let mut refused = 0;
@@ -137,17 +132,16 @@ async fn fill_and_make_room(mount: &Mount) {
     drop(opened);
     let store = mount.store(limits).unwrap();
     let log = store.open(&chat()).await.unwrap();
-    let opened = Opened { log, store };
+    let opened = OpenedHub { log, store };
     assert_eq!(opened.numbers().await, numbers);
     assert_eq!(opened.log.list().await.unwrap(), ["small"]);
 }
 
 #[tokio::test]
+#[ignore = "needs root, to mount a file system"]
 async fn a_log_on_a_full_file_system_opens_and_reads() {
     for file_system in [FileSystem::Tmpfs, FileSystem::Ext4] {
-        if let Some(mount) = Mount::new(file_system) {
-            open_when_full(&mount).await;
-        }
+        open_when_full(&Mount::new(file_system)).await;
     }
 }
 
@@ -155,7 +149,7 @@ async fn open_when_full(mount: &Mount) {
     let limits = SegmentLimits { bytes_max: 1_000_000, trimmed_bytes_min: 1_000_000 };
     let store = mount.store(limits).unwrap();
     let log = store.open(&chat()).await.unwrap();
-    let opened = Opened { log, store };
+    let opened = OpenedHub { log, store };
     for number in 0..150 {
         opened.append(number..number + 1, 10_000).await.unwrap();
     }
@@ -164,7 +158,7 @@ async fn open_when_full(mount: &Mount) {
     drop(opened);
     let store = mount.store(limits).unwrap();
     let log = store.open(&chat()).await.unwrap();
-    let opened = Opened { log, store };
+    let opened = OpenedHub { log, store };
     assert_eq!(opened.numbers().await.len(), 150);
     std::fs::remove_file(filler).unwrap();
     opened.append(150..151, 10_000).await.unwrap();
@@ -172,63 +166,63 @@ async fn open_when_full(mount: &Mount) {
 
 /// After a stop that was none in good order, redb has to repair its files before it can write.
 #[tokio::test]
-async fn a_disk_without_any_room_is_read_and_written_again_when_there_is_room() {
+async fn a_completely_full_disk_stays_readable_and_is_writable_once_space_is_freed() {
     let disk = FaultyDisk::default();
-    let mut bench = Bench::with_disk(disk.clone());
-    let opened = bench.open().await.unwrap();
+    let mut harness = Harness::with_disk(disk.clone());
+    let opened = harness.open().await.unwrap();
     opened.append(0..10, 300).await.unwrap();
     opened.log.checkpoint(Offset(0), vec![save("a", 1, 10)]).await.unwrap();
     disk.cut_power();
     drop(opened);
-    let disk = FaultyDisk::with(Faults { writes_find_no_room: true, ..Faults::default() });
-    bench.environment.disk = Arc::new(disk.clone());
-    let opened = bench.open().await.unwrap();
+    let disk = FaultyDisk::with_faults(Faults { is_full: true, ..Faults::default() });
+    harness.environment.disk = Arc::new(disk.clone());
+    let opened = harness.open().await.unwrap();
     assert_eq!(opened.numbers().await.len(), 10);
     assert_eq!(opened.log.list().await.unwrap(), ["a"]);
     assert_full(&opened.append(10..11, 300).await.unwrap_err());
     assert_full(&opened.log.checkpoint(Offset(0), vec![save("b", 2, 10)]).await.unwrap_err());
-    disk.set(Faults::default());
+    disk.set_faults(Faults::default());
     assert_eq!(opened.append(10..11, 300).await.unwrap(), [Offset(10)]);
     opened.log.checkpoint(Offset(0), vec![save("b", 2, 10)]).await.unwrap();
     drop(opened);
-    let again = bench.open().await.unwrap();
-    assert_eq!(again.numbers().await, (0..11).map(|n| (n, n)).collect::<Vec<_>>());
-    assert_eq!(again.log.list().await.unwrap(), ["a", "b"]);
+    let reopened = harness.open().await.unwrap();
+    assert_eq!(reopened.numbers().await, (0..11).map(|n| (n, n)).collect::<Vec<_>>());
+    assert_eq!(reopened.log.list().await.unwrap(), ["a", "b"]);
 }
 
 #[tokio::test]
-async fn a_write_that_finds_no_room_is_refused_for_certain() {
+async fn a_write_to_a_full_disk_fails_definitely() {
     let disk = FaultyDisk::default();
-    let bench = Bench::with_disk(disk.clone());
-    let opened = bench.open().await.unwrap();
+    let harness = Harness::with_disk(disk.clone());
+    let opened = harness.open().await.unwrap();
     opened.append(0..10, 300).await.unwrap();
     opened.log.checkpoint(Offset(0), vec![save("a", 1, 10)]).await.unwrap();
-    disk.set(Faults { writes_find_no_room: true, ..Faults::default() });
+    disk.set_faults(Faults { is_full: true, ..Faults::default() });
     for number in 100..105 {
         assert_full(&opened.append(number..number + 1, 300).await.unwrap_err());
         assert_full(&opened.log.checkpoint(Offset(0), vec![save("b", 2, 10)]).await.unwrap_err());
     }
     assert_eq!(opened.numbers().await.len(), 10);
     assert_eq!(opened.log.list().await.unwrap(), ["a"]);
-    disk.set(Faults::default());
+    disk.set_faults(Faults::default());
     assert_eq!(opened.append(10..12, 300).await.unwrap(), [Offset(10), Offset(11)]);
     opened.log.checkpoint(Offset(0), vec![save("b", 2, 10)]).await.unwrap();
     drop(opened);
-    let again = bench.open().await.unwrap();
-    assert_eq!(again.numbers().await, (0..12).map(|n| (n, n)).collect::<Vec<_>>());
-    assert_eq!(again.log.list().await.unwrap(), ["a", "b"]);
+    let reopened = harness.open().await.unwrap();
+    assert_eq!(reopened.numbers().await, (0..12).map(|n| (n, n)).collect::<Vec<_>>());
+    assert_eq!(reopened.log.list().await.unwrap(), ["a", "b"]);
 }
 
 /// A write fails in the midst of a commit, at each of its writes in turn: the answer says what is there.
 #[tokio::test]
-async fn after_a_failed_write_the_answer_is_what_a_start_finds() {
+async fn the_result_of_a_failed_write_matches_the_state_after_a_restart() {
     let (mut kept, mut refused) = (0, 0);
     for after in 0..60 {
         let disk = FaultyDisk::default();
-        let bench = Bench::with_disk(disk.clone());
-        let opened = bench.open().await.unwrap();
+        let harness = Harness::with_disk(disk.clone());
+        let opened = harness.open().await.unwrap();
         opened.append(0..10, 300).await.unwrap();
-        disk.set(Faults { writes_fail_after: Some(after), ..Faults::default() });
+        disk.set_faults(Faults { writes_fail_after: Some(after), ..Faults::default() });
         let mut end = 10;
         for number in 10..16 {
             match opened.append(end..end + 1, 5000).await {
@@ -239,7 +233,11 @@ async fn after_a_failed_write_the_answer_is_what_a_start_finds() {
                 }
                 Err(error) => {
                     assert!(!error.is_fatal(), "{error}");
-                    assert_eq!(error.certainty, oncewire_protocol::log::Certainty::Definite, "{error}");
+                    assert_eq!(
+                        error.certainty,
+                        oncewire_protocol::log::FailureCertainty::Definite,
+                        "{error}"
+                    );
                     refused += 1;
                 }
             }
@@ -247,11 +245,11 @@ async fn after_a_failed_write_the_answer_is_what_a_start_finds() {
         assert_eq!(opened.numbers().await.len() as u64, end, "after {after} writes");
         disk.lose_unsynced(after);
         drop(opened);
-        let mut bench = bench;
-        bench.environment.disk = Arc::new(FaultyDisk::default());
-        let again = bench.open().await.unwrap();
+        let mut harness = harness;
+        harness.environment.disk = Arc::new(FaultyDisk::default());
+        let reopened = harness.open().await.unwrap();
         assert_eq!(
-            again.numbers().await,
+            reopened.numbers().await,
             (0..end).map(|n| (n, n)).collect::<Vec<_>>(),
             "after {after} writes"
         );
@@ -260,17 +258,17 @@ async fn after_a_failed_write_the_answer_is_what_a_start_finds() {
 }
 
 #[tokio::test]
-async fn after_a_failed_sync_nothing_is_taken_any_more() {
+async fn after_a_failed_sync_all_writes_are_refused() {
     let disk = FaultyDisk::default();
-    let bench = Bench::with_disk(disk.clone());
-    let opened = bench.open().await.unwrap();
+    let harness = Harness::with_disk(disk.clone());
+    let opened = harness.open().await.unwrap();
     opened.append(0..10, 300).await.unwrap();
-    disk.set(Faults { syncs_fail: true, ..Faults::default() });
+    disk.set_faults(Faults { syncs_fail: true, ..Faults::default() });
     let error = opened.append(10..11, 300).await.unwrap_err();
     assert!(error.is_fatal(), "{error}");
-    assert_eq!(error.certainty, oncewire_protocol::log::Certainty::Indefinite);
+    assert_eq!(error.certainty, oncewire_protocol::log::FailureCertainty::Indefinite);
     assert!(error.to_string().contains("the disk is broken"), "{error}");
-    disk.set(Faults::default());
+    disk.set_faults(Faults::default());
     let error = opened.append(11..12, 300).await.unwrap_err();
     assert!(error.is_fatal(), "{error}");
     assert!(opened.log.checkpoint(Offset(0), vec![save("a", 1, 10)]).await.unwrap_err().is_fatal());
@@ -278,25 +276,25 @@ async fn after_a_failed_sync_nothing_is_taken_any_more() {
 }
 
 #[tokio::test]
-async fn a_failed_sync_of_checkpoints_ends_the_log_too() {
+async fn a_failed_checkpoint_sync_is_fatal_for_the_log_too() {
     let disk = FaultyDisk::default();
-    let bench = Bench::with_disk(disk.clone());
-    let opened = bench.open().await.unwrap();
-    disk.set(Faults { syncs_fail: true, ..Faults::default() });
+    let harness = Harness::with_disk(disk.clone());
+    let opened = harness.open().await.unwrap();
+    disk.set_faults(Faults { syncs_fail: true, ..Faults::default() });
     assert!(opened.log.checkpoint(Offset(0), vec![save("a", 1, 10)]).await.unwrap_err().is_fatal());
-    disk.set(Faults::default());
+    disk.set_faults(Faults::default());
     assert!(opened.append(0..1, 300).await.unwrap_err().is_fatal());
 }
 
 /// Once the new segment has its name, a start would take it for the log's last one: nothing may go to the old one any more.
 #[tokio::test]
-async fn a_segment_whose_name_may_not_last_ends_the_store() {
+async fn a_failed_directory_sync_for_a_new_segment_is_fatal() {
     let disk = FaultyDisk::default();
-    let mut bench = Bench::with_disk(disk.clone());
-    bench.environment.limits.bytes_max = 10_000;
-    let opened = bench.open().await.unwrap();
+    let mut harness = Harness::with_disk(disk.clone());
+    harness.environment.limits.bytes_max = 10_000;
+    let opened = harness.open().await.unwrap();
     opened.append(0..5, 300).await.unwrap();
-    disk.set(Faults { directory_syncs_fail: true, ..Faults::default() });
+    disk.set_faults(Faults { directory_syncs_fail: true, ..Faults::default() });
     let mut acknowledged = 5;
     let failed = loop {
         match opened.append(acknowledged..acknowledged + 1, 3_000).await {
@@ -306,67 +304,68 @@ async fn a_segment_whose_name_may_not_last_ends_the_store() {
         assert!(acknowledged < 100, "it goes on in a segment that is not the last");
     };
     assert!(failed.is_fatal(), "{failed}");
-    disk.set(Faults::default());
+    disk.set_faults(Faults::default());
     drop(opened);
-    let opened = bench.open().await.unwrap();
+    let opened = harness.open().await.unwrap();
     let kept: Vec<_> = opened.numbers().await.into_iter().map(|(_, number)| number).collect();
     assert!(kept.starts_with(&(0..acknowledged).collect::<Vec<_>>()), "{kept:?}");
 }
 
 #[tokio::test]
-async fn running_out_of_descriptors_ends_no_store_and_loses_nothing() {
+async fn running_out_of_descriptors_is_not_fatal_and_loses_nothing() {
     // Wherever in the making of a segment it is that there is none left.
     for opens_left in 0..4 {
         let disk = FaultyDisk::default();
-        let mut bench = Bench::with_disk(disk.clone());
-        bench.environment.limits.bytes_max = 10_000;
-        let opened = bench.open().await.unwrap();
-        disk.set(Faults { opens_left: Some(opens_left), ..Faults::default() });
+        let mut harness = Harness::with_disk(disk.clone());
+        harness.environment.limits.bytes_max = 10_000;
+        let opened = harness.open().await.unwrap();
+        disk.set_faults(Faults { opens_left: Some(opens_left), ..Faults::default() });
         for number in 0..20 {
             opened.append(number..number + 1, 3_000).await.unwrap();
         }
-        disk.set(Faults::default());
+        disk.set_faults(Faults::default());
         opened.append(20..30, 3_000).await.unwrap();
         opened.append(30..31, 3_000).await.unwrap();
-        assert!(bench.segments().len() > 1, "once there are descriptors again, a new segment is begun");
+        assert!(harness.segments().len() > 1, "once there are descriptors again, a new segment is begun");
         drop(opened);
-        let opened = bench.open().await.unwrap();
+        let opened = harness.open().await.unwrap();
         let kept: Vec<_> = opened.numbers().await.into_iter().map(|(_, number)| number).collect();
         assert_eq!(kept, (0..31).collect::<Vec<_>>());
     }
 }
 
 #[tokio::test]
-async fn without_a_descriptor_the_outcome_of_a_failed_commit_is_known_all_the_same() {
+async fn a_failed_commit_is_definite_even_without_free_descriptors() {
     let disk = FaultyDisk::default();
-    let bench = Bench::with_disk(disk.clone());
-    let opened = bench.open().await.unwrap();
+    let harness = Harness::with_disk(disk.clone());
+    let opened = harness.open().await.unwrap();
     opened.append(0..5, 300).await.unwrap();
     opened.log.checkpoint(Offset(0), vec![save("a", 1, 10)]).await.unwrap();
-    let full = Faults { writes_find_no_room: true, opens_left: Some(0), ..Faults::default() };
-    disk.set(full);
+    let full = Faults { is_full: true, opens_left: Some(0), ..Faults::default() };
+    disk.set_faults(full);
     let error = opened.append(5..6, 300).await.unwrap_err();
-    assert_eq!((error.certainty, error.is_fatal()), (Certainty::Definite, false), "{error}");
+    assert_eq!((error.certainty, error.is_fatal()), (FailureCertainty::Definite, false), "{error}");
     let error = opened.log.checkpoint(Offset(0), vec![save("b", 1, 10)]).await.unwrap_err();
-    assert_eq!((error.certainty, error.is_fatal()), (Certainty::Definite, false), "{error}");
-    disk.set(Faults::default());
+    assert_eq!((error.certainty, error.is_fatal()), (FailureCertainty::Definite, false), "{error}");
+    disk.set_faults(Faults::default());
     opened.append(5..6, 300).await.unwrap();
     opened.log.checkpoint(Offset(0), vec![save("b", 1, 10)]).await.unwrap();
     assert_eq!(opened.numbers().await.len(), 6);
 }
 
 #[tokio::test]
+#[ignore = "needs root, to mount a file system"]
 async fn a_directory_that_cannot_be_written_to_is_refused_and_can_be_inspected() {
-    let Some(mount) = Mount::new(FileSystem::Tmpfs) else { return };
+    let mount = Mount::new(FileSystem::Tmpfs);
     let store = mount.store(SegmentLimits::default()).unwrap();
     let log = store.open(&chat()).await.unwrap();
-    let opened = Opened { log, store };
+    let opened = OpenedHub { log, store };
     opened.append(0..10, 300).await.unwrap();
     drop(opened);
     mount.remount("ro");
     let error = mount.store(SegmentLimits::default()).err().unwrap();
     assert!(matches!(error.cause, StoreErrorCause::ReadOnly(_)), "{error}");
     let offline = OfflineStore::open(&mount.directory.path().join("data")).unwrap();
-    let report = offline.read(&chat(), |_| {});
-    assert_eq!((report.damages.len(), report.segments[0].end), (0, Offset(10)));
+    let report = offline.scan(&chat(), |_| {});
+    assert_eq!((report.problems.len(), report.segments[0].end), (0, Offset(10)));
 }

@@ -6,136 +6,142 @@ use oncewire_protocol::log::LogEpoch;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
-use super::format::copy;
+use super::format::copy_directory;
 use super::*;
 
-const MARK: &str = "high-water/chat.mark";
+const HIGH_WATER_FILE: &str = "high-water/chat.mark";
 const FIRST_SEGMENT: &str = "hubs/chat/00000000000000000000.redb";
 
 /// Returns a copy of the directory. While the store is open, that is what a kill would leave.
-fn snapshot(bench: &Bench) -> Bench {
-    let snapshot =
-        Bench { durability: bench.durability, environment: bench.environment.clone(), ..Bench::new() };
-    copy(bench.path(), snapshot.path());
+fn snapshot(harness: &Harness) -> Harness {
+    let snapshot = Harness {
+        durability: harness.durability,
+        environment: harness.environment.clone(),
+        ..Harness::new()
+    };
+    copy_directory(harness.path(), snapshot.path());
     snapshot
 }
 
-async fn append_each(opened: &Opened, numbers: std::ops::Range<u64>) {
+async fn append_each(opened: &OpenedHub, numbers: std::ops::Range<u64>) {
     for number in numbers {
         opened.append(number..number + 1, 3000).await.unwrap();
     }
 }
 
 /// Returns a killed store with records 0 to 9, whose only segment has been set back to record 4.
-async fn rolled_back(durability: Durability) -> Bench {
-    let bench = Bench { durability, ..Bench::new() };
-    let opened = bench.open().await.unwrap();
+async fn rolled_back(durability: Durability) -> Harness {
+    let harness = Harness { durability, ..Harness::new() };
+    let opened = harness.open().await.unwrap();
     append_each(&opened, 0..5).await;
-    let older = fs::read(bench.path().join(FIRST_SEGMENT)).unwrap();
+    let older = fs::read(harness.path().join(FIRST_SEGMENT)).unwrap();
     append_each(&opened, 5..10).await;
-    let killed = snapshot(&bench);
+    let killed = snapshot(&harness);
     fs::write(killed.path().join(FIRST_SEGMENT), older).unwrap();
     killed
 }
 
-async fn assert_lost(bench: &Bench) {
+async fn assert_lost(harness: &Harness) {
     for _ in 0..3 {
-        let error = bench.open().await.err().unwrap();
-        assert!(matches!(error.cause, StoreErrorCause::Lost { .. }), "{error}");
+        let error = harness.open().await.err().unwrap();
+        assert!(matches!(error.cause, StoreErrorCause::HistoryLost { .. }), "{error}");
         assert!(error.to_string().contains("oncewire log new-epoch"), "{error}");
     }
-    let offline = OfflineStore::open(bench.path()).unwrap();
+    let offline = OfflineStore::open(harness.path()).unwrap();
     assert_eq!(offline.hubs(None).unwrap(), [chat()]);
-    assert!(!offline.read(&chat(), |_| {}).damages.is_empty());
+    assert!(!offline.scan(&chat(), |_| {}).problems.is_empty());
     let mut copied = Vec::new();
-    offline.copy(TempDir::new().unwrap().path(), |_, outcome| copied.push(outcome)).unwrap();
-    assert!(matches!(copied[..], [HubCopied::LeftOut(_)]), "{copied:?}");
+    offline.back_up(TempDir::new().unwrap().path(), |_, outcome| copied.push(outcome)).unwrap();
+    assert!(matches!(copied[..], [HubBackupOutcome::Skipped(_)]), "{copied:?}");
 }
 
 #[tokio::test]
 async fn a_loss_stays_detected_until_a_remedy_is_applied() {
     for (durability, remedy) in [(Durability::Sync, 0), (Durability::Os, 1), (Durability::Sync, 2)] {
-        let bench = rolled_back(durability).await;
-        assert_lost(&bench).await;
+        let harness = rolled_back(durability).await;
+        assert_lost(&harness).await;
         match remedy {
-            0 => remove_hub(bench.path(), &chat()).unwrap(),
-            _ => drop(new_epoch(bench.path(), Some(&chat()), remedy == 2).unwrap()),
+            0 => remove_hub(harness.path(), &chat()).unwrap(),
+            _ => drop(new_epoch(harness.path(), Some(&chat()), remedy == 2).unwrap()),
         }
-        let opened = bench.open().await.unwrap();
+        let opened = harness.open().await.unwrap();
         assert_eq!(opened.numbers().await.len(), if remedy == 2 { 5 } else { 0 });
-        if opened.log.is_copy() {
-            opened.log.begin_epoch().await.unwrap();
+        if opened.log.is_backup() {
+            opened.log.start_epoch().await.unwrap();
         }
         opened.close().await;
-        assert_eq!(OfflineStore::open(bench.path()).unwrap().read(&chat(), |_| {}).damages, []);
-        bench.open().await.unwrap();
+        assert_eq!(OfflineStore::open(harness.path()).unwrap().scan(&chat(), |_| {}).problems, []);
+        harness.open().await.unwrap();
     }
 }
 
 #[tokio::test]
 async fn a_deleted_hub_directory_is_a_loss() {
     for is_removed in [true, false] {
-        let bench = rolled_back(Durability::Sync).await;
-        fs::remove_dir_all(bench.hub_path()).unwrap();
-        assert_lost(&snapshot(&bench)).await;
+        let harness = rolled_back(Durability::Sync).await;
+        fs::remove_dir_all(harness.hub_path()).unwrap();
+        assert_lost(&snapshot(&harness)).await;
         if is_removed {
-            remove_hub(bench.path(), &chat()).unwrap();
+            remove_hub(harness.path(), &chat()).unwrap();
         } else {
-            new_epoch(bench.path(), None, false).unwrap();
+            new_epoch(harness.path(), None, false).unwrap();
         }
-        assert_eq!(bench.open().await.unwrap().numbers().await, []);
+        assert_eq!(harness.open().await.unwrap().numbers().await, []);
     }
 }
 
 #[tokio::test]
 async fn a_file_of_an_earlier_epoch_is_a_loss_even_if_it_is_longer() {
-    let bench = Bench::new();
-    append_each(&bench.open().await.unwrap(), 0..10).await;
-    let earlier = snapshot(&bench);
-    new_epoch(bench.path(), None, false).unwrap();
-    append_each(&bench.open().await.unwrap(), 100..103).await;
+    let harness = Harness::new();
+    append_each(&harness.open().await.unwrap(), 0..10).await;
+    let earlier = snapshot(&harness);
+    new_epoch(harness.path(), None, false).unwrap();
+    append_each(&harness.open().await.unwrap(), 100..103).await;
     for file in [FIRST_SEGMENT, "hubs/chat/meta.redb"] {
-        let bench = snapshot(&bench);
-        fs::copy(earlier.path().join(file), bench.path().join(file)).unwrap();
-        assert_lost(&bench).await;
+        let harness = snapshot(&harness);
+        fs::copy(earlier.path().join(file), harness.path().join(file)).unwrap();
+        assert_lost(&harness).await;
     }
 }
 
 #[tokio::test]
-async fn unsynced_records_that_a_reboot_took_are_no_loss_to_report() {
-    let mut bench = Bench { durability: Durability::Os, ..Bench::new() };
-    bench.environment.boot_id = Some("an earlier boot".to_owned());
-    let opened = bench.open().await.unwrap();
-    let older = fs::read(bench.path().join(FIRST_SEGMENT)).unwrap();
+async fn unsynced_records_lost_in_a_reboot_are_not_reported_as_lost_history() {
+    let mut harness = Harness { durability: Durability::Os, ..Harness::new() };
+    harness.environment.boot_id = Some("an earlier boot".to_owned());
+    let opened = harness.open().await.unwrap();
+    let older = fs::read(harness.path().join(FIRST_SEGMENT)).unwrap();
     append_each(&opened, 0..5).await;
-    let bench = Bench { environment: Environment::system(), ..snapshot(&bench) };
-    fs::write(bench.path().join(FIRST_SEGMENT), older).unwrap();
-    assert_eq!(OfflineStore::open(bench.path()).unwrap().read(&chat(), |_| {}).damages, []);
-    assert_eq!(bench.open().await.unwrap().numbers().await, []);
+    let harness = Harness { environment: Environment::system(), ..snapshot(&harness) };
+    fs::write(harness.path().join(FIRST_SEGMENT), older).unwrap();
+    assert_eq!(OfflineStore::open(harness.path()).unwrap().scan(&chat(), |_| {}).problems, []);
+    assert_eq!(harness.open().await.unwrap().numbers().await, []);
 }
 
 #[tokio::test]
-async fn a_power_failure_while_the_epoch_changes_is_no_loss() {
+async fn a_power_failure_during_an_epoch_change_loses_no_history() {
     use super::faulty_disk::{Faults, FaultyDisk};
     for seed in 0..12 {
         let disk = FaultyDisk::default();
-        let mut bench = Bench::with_disk(disk.clone());
-        let opened = bench.open().await.unwrap();
+        let mut harness = Harness::with_disk(disk.clone());
+        let opened = harness.open().await.unwrap();
         append_each(&opened, 0..2).await;
-        disk.set(Faults { power_fails_after_syncs: Some(disk.syncs() + seed % 3), ..Faults::default() });
-        let _ = opened.log.begin_epoch().await;
+        disk.set_faults(Faults {
+            power_fails_after_syncs: Some(disk.sync_count() + seed % 3),
+            ..Faults::default()
+        });
+        let _ = opened.log.start_epoch().await;
         disk.lose_unsynced(seed);
         drop(opened);
-        bench.environment = Environment::system();
-        assert_eq!(bench.open().await.unwrap().numbers().await.len(), 2, "seed {seed}");
+        harness.environment = Environment::system();
+        assert_eq!(harness.open().await.unwrap().numbers().await.len(), 2, "seed {seed}");
     }
 }
 
 /// Reads the whole log from offset 0, as a start without checkpoints does.
-async fn read_all(bench: &Bench) -> Result<(LogEpoch, Vec<u64>), StoreError> {
-    let Opened { log, store: _store } = bench.open().await?;
+async fn read_all(harness: &Harness) -> Result<(LogEpoch, Vec<u64>), StoreError> {
+    let OpenedHub { log, store: _store } = harness.open().await?;
     let (mut tail, mut numbers) = (log.tail(Offset(0)), Vec::new());
-    while (numbers.len() as u64) < log.end_now().await?.0 {
+    while (numbers.len() as u64) < log.fetch_end().await?.0 {
         numbers.extend(tail.next().await.unwrap()?.iter().map(|(_, record)| number(record)));
     }
     Ok((log.epoch().await?, numbers))
@@ -146,25 +152,25 @@ async fn any_fault_of_one_file_is_survived_or_reported() {
     const RECORDS: u64 = 50;
     const FAULTS: u64 = 6;
     let rounds = std::env::var("ONCEWIRE_TEST_FAULT_ROUNDS").map_or(2, |rounds| rounds.parse().unwrap());
-    let mut bench = Bench::new();
-    bench.environment.limits.bytes_max = 130_000;
-    let opened = bench.open().await.unwrap();
+    let mut harness = Harness::new();
+    harness.environment.limits.bytes_max = 130_000;
+    let opened = harness.open().await.unwrap();
     append_each(&opened, 0..5).await;
-    let older = snapshot(&bench);
+    let older = snapshot(&harness);
     opened.log.checkpoint(Offset(0), vec![save("a", 3, 100)]).await.unwrap();
     append_each(&opened, 5..RECORDS).await;
     let intact = (opened.log.epoch().await.unwrap(), (0..RECORDS).collect::<Vec<_>>());
-    let killed = snapshot(&bench);
+    let killed = snapshot(&harness);
     opened.close().await;
-    let segments = bench.segments();
+    let segments = harness.segments();
     assert!(segments.len() > 1);
-    let mut files = vec![Path::new(MARK), Path::new("hubs/chat/meta.redb")];
-    files.extend(segments.iter().map(|path| path.strip_prefix(bench.path()).unwrap()));
+    let mut files = vec![Path::new(HIGH_WATER_FILE), Path::new("hubs/chat/meta.redb")];
+    files.extend(segments.iter().map(|path| path.strip_prefix(harness.path()).unwrap()));
 
     for seed in 0..rounds * FAULTS {
         let (mut random, fault) = (StdRng::seed_from_u64(seed), seed % FAULTS);
         for file in &files {
-            let case = snapshot(if (seed / FAULTS).is_multiple_of(2) { &killed } else { &bench });
+            let case = snapshot(if (seed / FAULTS).is_multiple_of(2) { &killed } else { &harness });
             let path = case.path().join(file);
             let mut bytes = fs::read(&path).unwrap();
             let used: Vec<_> = (0..bytes.len()).filter(|at| bytes[*at] != 0).collect();
@@ -187,13 +193,13 @@ async fn any_fault_of_one_file_is_survived_or_reported() {
                 match read_all(&case).await {
                     Ok(found) => assert_eq!(found, intact, "{context}"),
                     Err(error) => {
-                        use StoreErrorCause::{Damaged, Lost, Trimmed};
+                        use StoreErrorCause::{Damaged, HistoryLost, Trimmed};
                         assert!(
-                            matches!(error.cause, Damaged { .. } | Lost { .. } | Trimmed { .. }),
+                            matches!(error.cause, Damaged { .. } | HistoryLost { .. } | Trimmed { .. }),
                             "{context}: {error}"
                         );
                         assert!(
-                            fault != 1 && *file != Path::new(MARK),
+                            fault != 1 && *file != Path::new(HIGH_WATER_FILE),
                             "{context} must be survived: {error}"
                         );
                     }

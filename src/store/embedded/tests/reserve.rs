@@ -3,7 +3,7 @@
 use oncewire_protocol::hub::Shard;
 use oncewire_protocol::log::{CheckpointKey, MessageRef};
 
-use super::super::space::{BALLAST_FILE, allocated_below};
+use super::super::space::{BALLAST_FILE, allocated_bytes_under};
 use super::faulty_disk::{Faults, FaultyDisk};
 use super::*;
 
@@ -13,8 +13,8 @@ fn volume(foreign_bytes: u64) -> Faults {
     Faults { volume_bytes: Some((VOLUME_BYTES, foreign_bytes)), ..Faults::default() }
 }
 
-async fn append_essential(opened: &Opened) {
-    opened.log.append(vec![Arc::new(Shard::booted(BootId(1), Time(0), false))]).await.unwrap();
+async fn append_essential(opened: &OpenedHub) {
+    opened.log.append(vec![Arc::new(Shard::booted_record(BootId(1), Time(0), false))]).await.unwrap();
 }
 
 async fn wait_until_normal(store: &EmbeddedStore) {
@@ -24,18 +24,19 @@ async fn wait_until_normal(store: &EmbeddedStore) {
 }
 
 #[tokio::test]
-async fn publishes_are_refused_first_then_message_copies_and_a_trim_heals() {
-    let bench = Bench { durability: Durability::Os, ..Bench::with_disk(FaultyDisk::with(volume(0))) };
-    let opened = bench.open().await.unwrap();
+async fn publishes_are_refused_before_message_copies_and_a_trim_frees_space() {
+    let harness =
+        Harness { durability: Durability::Os, ..Harness::with_disk(FaultyDisk::with_faults(volume(0))) };
+    let opened = harness.open().await.unwrap();
     assert_eq!(opened.store.check_space().await, StoragePressure::Normal);
     let mut accepted = 0;
     for bytes in [60_000, 2000] {
         while opened.append(accepted..accepted + 1, bytes).await.is_ok() {
             accepted += 1;
-            assert!(allocated_below(bench.path(), 3) < VOLUME_BYTES);
+            assert!(allocated_bytes_under(harness.path(), 3) < VOLUME_BYTES);
         }
     }
-    assert!(allocated_below(bench.path(), 3) > VOLUME_BYTES * 2 / 3);
+    assert!(allocated_bytes_under(harness.path(), 3) > VOLUME_BYTES * 2 / 3);
     let new_hub = opened.store.open(&HubName::new("new").unwrap()).await;
     assert!(new_hub.err().unwrap().is_full());
 
@@ -46,7 +47,7 @@ async fn publishes_are_refused_first_then_message_copies_and_a_trim_heals() {
     let mut copies = 0;
     while copy(copies).await.is_ok() {
         copies += 1;
-        assert!(allocated_below(bench.path(), 3) < VOLUME_BYTES);
+        assert!(allocated_bytes_under(harness.path(), 3) < VOLUME_BYTES);
     }
     assert!(copies > 10, "{copies} copies");
     assert_eq!(opened.store.check_space().await, StoragePressure::Full);
@@ -62,33 +63,34 @@ async fn publishes_are_refused_first_then_message_copies_and_a_trim_heals() {
 
 #[tokio::test]
 async fn the_ballast_serves_checkpoints_and_acks_but_no_publishes_when_others_fill_the_volume() {
-    let disk = FaultyDisk::with(volume(0));
-    let bench = Bench::with_disk(disk.clone());
-    let opened = bench.open().await.unwrap();
+    let disk = FaultyDisk::with_faults(volume(0));
+    let harness = Harness::with_disk(disk.clone());
+    let opened = harness.open().await.unwrap();
     opened.store.check_space().await;
     opened.close().await;
-    assert!(bench.path().join(BALLAST_FILE).exists());
+    assert!(harness.path().join(BALLAST_FILE).exists());
 
-    disk.set(volume(VOLUME_BYTES - allocated_below(bench.path(), 3)));
-    let opened = bench.open().await.unwrap();
+    disk.set_faults(volume(VOLUME_BYTES - allocated_bytes_under(harness.path(), 3)));
+    let opened = harness.open().await.unwrap();
     append_essential(&opened).await;
     opened.log.checkpoint(Offset(0), vec![save("hub", 0, 100_000)]).await.unwrap();
     assert!(opened.append(0..1, 10).await.unwrap_err().is_full());
     assert_eq!(opened.store.check_space().await, StoragePressure::Full);
 
-    disk.set(volume(0));
+    disk.set_faults(volume(0));
     opened.append(0..1, 10).await.unwrap();
 }
 
 #[tokio::test]
 async fn small_logs_that_were_trimmed_earlier_are_released_when_space_runs_short() {
-    let bench = Bench { durability: Durability::Os, ..Bench::with_disk(FaultyDisk::with(volume(0))) };
-    let store = bench.store().unwrap();
+    let harness =
+        Harness { durability: Durability::Os, ..Harness::with_disk(FaultyDisk::with_faults(volume(0))) };
+    let store = harness.store().unwrap();
     for hub in ["a", "b", "c", "d", "e"] {
         let log = store.open(&HubName::new(hub).unwrap()).await.unwrap();
-        log.append((0..20).map(|number| published(number, 60_000)).collect()).await.unwrap();
+        log.append((0..20).map(|number| publish_record(number, 60_000)).collect()).await.unwrap();
         log.trim(Offset(20)).await.unwrap();
     }
     wait_until_normal(&store).await;
-    assert!(allocated_below(bench.path(), 3) < VOLUME_BYTES / 3);
+    assert!(allocated_bytes_under(harness.path(), 3) < VOLUME_BYTES / 3);
 }

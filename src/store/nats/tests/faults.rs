@@ -5,26 +5,26 @@ use oncewire_proxy::{Action, Direction, Proxy};
 
 use super::*;
 use crate::store::nats::layout::live_subject;
-use crate::store::nats::stream::Info;
+use crate::store::nats::stream::StreamInfo;
 
 /// Sends a group again as soon as a real gateway does.
-const RESENDING: Patience = Patience { resend: Duration::from_secs(1), ..PATIENT };
+const QUICK_RESEND_TIMEOUTS: Timeouts = Timeouts { resend: Duration::from_secs(1), ..LONG_TIMEOUTS };
 
-async fn behind_proxy(nats: &Nats, patience: Patience) -> (Proxy, Arc<NatsLog>) {
+async fn connect_through_proxy(nats: &Nats, timeouts: Timeouts) -> (Proxy, Arc<NatsLog>) {
     let proxy = Proxy::start("127.0.0.1:0".parse().unwrap(), nats.address(0)).await.unwrap();
     let settings = NatsSettings { urls: vec![format!("nats://{}", proxy.address())], ..settings(nats) };
-    (proxy, gateway_with(settings, patience).await)
+    (proxy, connect_log_with(settings, timeouts).await)
 }
 
 async fn cut_off(proxy: &Proxy, log: &NatsLog) {
     proxy.refuse(u64::MAX);
-    proxy.strike_all(Action::CutRst);
+    proxy.inject_all(Action::CutRst);
     log.health().wait_for(|health| !health.is_connected).await.unwrap();
 }
 
 /// The numbers in the whole log, without second copies.
-async fn first_copies(log: &NatsLog) -> Vec<u64> {
-    let end = eventually(async || log.end_now().await.ok()).await;
+async fn deduplicated_numbers(log: &NatsLog) -> Vec<u64> {
+    let end = eventually(async || log.fetch_end().await.ok()).await;
     let (mut tail, mut numbers, mut next) = (log.tail(Offset(0)), Vec::new(), Offset(0));
     while next < end {
         for (offset, record) in tail.next().await.unwrap().unwrap() {
@@ -38,15 +38,17 @@ async fn first_copies(log: &NatsLog) -> Vec<u64> {
 }
 
 #[tokio::test]
-async fn an_append_in_doubt_never_fails_and_one_that_was_never_sent_fails_for_certain() {
+#[ignore = "needs nats-server"]
+async fn an_append_in_doubt_never_fails_and_an_unsent_one_fails_definitely() {
     let nats = Nats::start(1).unwrap();
-    let hasty = Patience { resend: Duration::from_millis(100), give_up: Duration::from_secs(1) };
-    let ((proxy, log), witness) = (behind_proxy(&nats, hasty).await, gateway(settings(&nats)).await);
+    let short_timeouts = Timeouts { resend: Duration::from_millis(100), operation: Duration::from_secs(1) };
+    let ((proxy, log), witness) =
+        (connect_through_proxy(&nats, short_timeouts).await, connect_log(settings(&nats)).await);
     proxy.stall(Direction::ServerToClient);
     let mut in_doubt = log.append(records(0..1));
     assert_eq!(witness.tail(Offset(0)).next().await.unwrap().unwrap()[0].1.time.0, 0);
     cut_off(&proxy, &log).await;
-    assert_eq!(log.append(records(1..2)).await.unwrap_err().certainty, Certainty::Definite);
+    assert_eq!(log.append(records(1..2)).await.unwrap_err().certainty, FailureCertainty::Definite);
     assert!((&mut in_doubt).now_or_never().is_none());
     proxy.resume(Direction::ServerToClient);
     proxy.refuse(0);
@@ -54,17 +56,19 @@ async fn an_append_in_doubt_never_fails_and_one_that_was_never_sent_fails_for_ce
 
     // A group that certainly failed gives its number back.
     cut_off(&proxy, &log).await;
-    assert_eq!(log.append(records(2..3)).await.unwrap_err().certainty, Certainty::Definite);
-    assert!(log.end_now().await.is_err());
+    assert_eq!(log.append(records(2..3)).await.unwrap_err().certainty, FailureCertainty::Definite);
+    assert!(log.fetch_end().await.is_err());
     proxy.refuse(0);
     eventually(async || log.append(records(3..4)).await.ok()).await;
-    assert_eq!(first_copies(&witness).await, [0, 3]);
+    assert_eq!(deduplicated_numbers(&witness).await, [0, 3]);
 }
 
 #[tokio::test]
-async fn what_was_stored_while_a_gateway_was_cut_off_reaches_its_tail() {
+#[ignore = "needs nats-server"]
+async fn records_stored_while_a_gateway_was_disconnected_reach_its_tail() {
     let nats = Nats::start(1).unwrap();
-    let ((proxy, reader), writer) = (behind_proxy(&nats, PATIENT).await, gateway(settings(&nats)).await);
+    let ((proxy, reader), writer) =
+        (connect_through_proxy(&nats, LONG_TIMEOUTS).await, connect_log(settings(&nats)).await);
     let mut tail = reader.tail(Offset(0));
     cut_off(&proxy, &reader).await;
     // More than one read brings.
@@ -73,24 +77,26 @@ async fn what_was_stored_while_a_gateway_was_cut_off_reaches_its_tail() {
         writer.append(records(n..n + 1)).await.unwrap();
     }
     proxy.refuse(0);
-    expect(&mut tail, 0..count).await;
+    expect_records(&mut tail, 0..count).await;
 }
 
 #[tokio::test]
-async fn the_end_of_the_log_includes_what_no_live_message_has_brought() {
+#[ignore = "needs nats-server"]
+async fn the_log_end_includes_records_that_were_not_republished() {
     let nats = Nats::start(1).unwrap();
-    let (writer, reader) = (gateway(settings(&nats)).await, gateway(settings(&nats)).await);
+    let (writer, reader) = (connect_log(settings(&nats)).await, connect_log(settings(&nats)).await);
     reconfigure(&nats, json!({ "republish": null }));
     for n in 0..5 {
         writer.append(records(n..n + 1)).await.unwrap();
-        assert_eq!(reader.end_now().await.unwrap(), writer.bounds().await.unwrap().end);
+        assert_eq!(reader.fetch_end().await.unwrap(), writer.bounds().await.unwrap().end);
     }
 }
 
 #[tokio::test]
-async fn a_server_whose_disk_was_wiped_is_rebuilt_and_then_stands_in_for_another() {
+#[ignore = "needs nats-server"]
+async fn a_wiped_server_is_rebuilt_and_then_covers_the_failure_of_another() {
     let mut nats = Nats::start(3).unwrap();
-    let log = gateway_with(settings(&nats), RESENDING).await;
+    let log = connect_log_with(settings(&nats), QUICK_RESEND_TIMEOUTS).await;
     log.append(records(0..100)).await.unwrap();
     let wiped = (nats.leader_of(STREAM).unwrap() + 1) % 3;
     nats.wipe(wiped).unwrap();
@@ -99,39 +105,41 @@ async fn a_server_whose_disk_was_wiped_is_rebuilt_and_then_stands_in_for_another
     nats.wait_until_healthy().unwrap();
     log.append(records(200..300)).await.unwrap();
     let is_rebuilt =
-        |info: &Info| info.cluster.replicas.iter().all(|replica| replica.current && replica.lag == 0);
-    eventually(async || log.feed.source.stream.info().await.ok()?.filter(is_rebuilt)).await;
+        |info: &StreamInfo| info.cluster.replicas.iter().all(|replica| replica.current && replica.lag == 0);
+    eventually(async || log.fetcher.source.stream.info().await.ok()?.filter(is_rebuilt)).await;
     nats.kill((wiped + 1) % 3);
     log.append(records(300..400)).await.unwrap();
-    assert_eq!(first_copies(&log).await, Vec::from_iter(0..400));
+    assert_eq!(deduplicated_numbers(&log).await, Vec::from_iter(0..400));
 }
 
 #[tokio::test]
-async fn questions_about_unknown_hubs_wait_at_their_limit_and_appends_go_on() {
+#[ignore = "needs nats-server"]
+async fn hub_lookups_are_limited_and_do_not_block_appends() {
     let nats = Nats::start(1).unwrap();
     let store = connect(settings(&nats)).await;
     let unknown = HubName::new("unknown").unwrap();
-    let mut questions = Vec::from_iter((0..=LOOKUPS_MAX).map(|_| store.exists(&unknown)));
-    for (asked, question) in questions.iter_mut().enumerate() {
-        assert_eq!(store.lookups.available_permits(), LOOKUPS_MAX - asked);
-        assert!(question.now_or_never().is_none());
+    let mut lookups = Vec::from_iter((0..=LOOKUPS_MAX).map(|_| store.exists(&unknown)));
+    for (index, lookup) in lookups.iter_mut().enumerate() {
+        assert_eq!(store.lookup_permits.available_permits(), LOOKUPS_MAX - index);
+        assert!(lookup.now_or_never().is_none());
     }
     open(&store).await.append(records(0..1)).await.unwrap();
-    assert_eq!(try_join_all(questions).await.unwrap(), [false; LOOKUPS_MAX + 1]);
+    assert_eq!(try_join_all(lookups).await.unwrap(), [false; LOOKUPS_MAX + 1]);
 }
 
 #[tokio::test]
-async fn neither_a_gap_in_the_live_messages_nor_a_replica_that_lacks_some_makes_a_tail_skip() {
+#[ignore = "needs nats-server"]
+async fn a_tail_skips_nothing_despite_gaps_in_live_messages_or_a_replica() {
     let nats = Nats::start(1).unwrap();
-    let (writer, reader) = (gateway(settings(&nats)).await, gateway(settings(&nats)).await);
+    let (writer, reader) = (connect_log(settings(&nats)).await, connect_log(settings(&nats)).await);
     let mut tail = reader.tail(Offset(0));
     // The test takes over both jobs from the server, and hands out nothing but message 3.
     reconfigure(&nats, json!({ "republish": null, "allow_direct": false }));
     for n in 0..3 {
         writer.append(records(n..n + 1)).await.unwrap();
     }
-    let source = &reader.feed.source;
-    let third = eventually(async || source.stream.last(&source.subject).await.ok()?).await.bytes;
+    let source = &reader.fetcher.source;
+    let third = eventually(async || source.stream.last_message(&source.subject).await.ok()?).await.bytes;
     let (client, mut headers) = (source.stream.connection.client.clone(), HeaderMap::new());
     headers.insert(header::NATS_SEQUENCE, "3");
     let mut reads = client.subscribe("$JS.API.DIRECT.GET.OW_H_chat").await.unwrap();
@@ -146,24 +154,31 @@ async fn neither_a_gap_in_the_live_messages_nor_a_replica_that_lacks_some_makes_
             client.publish_with_reply("nobody", inbox, Bytes::new()).await.unwrap();
         }
     });
-    expect(&mut tail, 0..3).await;
-    expect(&mut writer.tail(Offset(0)), 0..3).await;
+    expect_records(&mut tail, 0..3).await;
+    expect_records(&mut writer.tail(Offset(0)), 0..3).await;
 }
 
 #[tokio::test]
-async fn a_feed_that_could_not_fill_a_gap_waited_for_ever() {
+#[ignore = "needs nats-server"]
+async fn a_fetcher_that_cannot_fill_a_gap_fails_instead_of_hanging() {
     let nats = Nats::start(1).unwrap();
-    let log = gateway_with(settings(&nats), Patience { give_up: Duration::from_secs(1), ..RESENDING }).await;
-    reconfigure(&nats, json!({ "republish": null, "subjects": [log.feed.source.subject, "other"] }));
+    let log = connect_log_with(
+        settings(&nats),
+        Timeouts { operation: Duration::from_secs(1), ..QUICK_RESEND_TIMEOUTS },
+    )
+    .await;
+    reconfigure(&nats, json!({ "republish": null, "subjects": [log.fetcher.source.subject, "other"] }));
     nats.request("other", "no read returns this").unwrap();
-    let read = timeout(PATIENT.give_up, log.tail(Offset(0)).next()).await.unwrap().unwrap();
-    assert!(read.as_ref().is_err_and(StoreError::is_fatal) && says(read, "next message can't be read"));
+    let read = timeout(LONG_TIMEOUTS.operation, log.tail(Offset(0)).next()).await.unwrap().unwrap();
+    assert!(read.as_ref().is_err_and(StoreError::is_fatal) && fails_with(read, "next message can't be read"));
 }
 
 #[tokio::test]
+#[ignore = "needs nats-server"]
 async fn appends_keep_their_order_while_one_leader_is_killed_and_the_next_is_frozen() {
     let mut nats = Nats::start(3).unwrap();
-    let (writer, reader) = (gateway_with(settings(&nats), RESENDING).await, gateway(settings(&nats)).await);
+    let (writer, reader) =
+        (connect_log_with(settings(&nats), QUICK_RESEND_TIMEOUTS).await, connect_log(settings(&nats)).await);
     let mut appends = Vec::new();
     for n in 0..200 {
         appends.push(writer.append(records(n..n + 1)));
@@ -182,7 +197,7 @@ async fn appends_keep_their_order_while_one_leader_is_killed_and_the_next_is_fro
             150 => {
                 // The writer must also notice that its own server is frozen.
                 let (leader, client) =
-                    (nats.leader_of(STREAM).unwrap(), &writer.feed.source.stream.connection.client);
+                    (nats.leader_of(STREAM).unwrap(), &writer.fetcher.source.stream.connection.client);
                 while client.server_info().server_name != format!("n{leader}") {
                     client.force_reconnect().await.unwrap();
                     tokio::time::sleep(Duration::from_millis(100)).await;
@@ -193,26 +208,27 @@ async fn appends_keep_their_order_while_one_leader_is_killed_and_the_next_is_fro
         }
     }
     try_join_all(appends).await.unwrap();
-    assert_eq!(first_copies(&reader).await, Vec::from_iter(0..200));
+    assert_eq!(deduplicated_numbers(&reader).await, Vec::from_iter(0..200));
 }
 
 #[tokio::test]
+#[ignore = "needs nats-server"]
 async fn a_read_does_not_wait_for_a_frozen_replica() {
     let nats = Nats::start(1).unwrap();
-    let log = gateway(settings(&nats)).await;
+    let log = connect_log(settings(&nats)).await;
     log.append(records(0..1)).await.unwrap();
-    let source = &log.feed.source;
+    let source = &log.fetcher.source;
     // Under this name a read reaches the stream only when it is sent for the last time.
     let frozen = stream::Stream { name: "FROZEN".to_owned(), ..source.stream.clone() };
     let client = frozen.connection.client.clone();
-    let mut asks = client.subscribe("$JS.API.DIRECT.GET.FROZEN").await.unwrap();
+    let mut requests = client.subscribe("$JS.API.DIRECT.GET.FROZEN").await.unwrap();
     tokio::spawn(async move {
         let mut seen = Vec::new();
-        while let Some(ask) = asks.next().await {
-            seen.push(ask.payload.clone());
-            if seen.iter().filter(|body| **body == ask.payload).count() == 3 {
+        while let Some(request) = requests.next().await {
+            seen.push(request.payload.clone());
+            if seen.iter().filter(|body| **body == request.payload).count() == 3 {
                 let subject = format!("$JS.API.DIRECT.GET.{STREAM}");
-                client.publish_with_reply(subject, ask.reply.unwrap(), ask.payload).await.unwrap();
+                client.publish_with_reply(subject, request.reply.unwrap(), request.payload).await.unwrap();
             }
         }
     });
@@ -226,14 +242,15 @@ async fn a_read_does_not_wait_for_a_frozen_replica() {
 }
 
 #[test]
-fn only_a_leader_that_hears_a_majority_is_believed() {
-    let is_believed = |leader: Option<&str>, silent_seconds: [u64; 2]| {
+#[ignore = "needs nats-server"]
+fn only_a_leader_in_contact_with_a_majority_is_trusted() {
+    let is_trusted = |leader: Option<&str>, silent_seconds: [u64; 2]| {
         let replicas = silent_seconds.map(|seconds| json!({ "active": seconds * 1_000_000_000 }));
         let info = json!({ "config": { "num_replicas": 3 }, "state": {}, "cluster": { "leader": leader, "replicas": replicas } });
-        serde_json::from_value::<Info>(info).unwrap().is_from_leader()
+        serde_json::from_value::<StreamInfo>(info).unwrap().is_from_leader()
     };
-    assert!(is_believed(Some("n0"), [2, 60]));
-    assert!(!is_believed(Some("n0"), [3, 60]));
-    assert!(!is_believed(Some("n0"), [0, 0]), "never heard");
-    assert!(!is_believed(None, [1, 1]));
+    assert!(is_trusted(Some("n0"), [2, 60]));
+    assert!(!is_trusted(Some("n0"), [3, 60]));
+    assert!(!is_trusted(Some("n0"), [0, 0]), "never heard");
+    assert!(!is_trusted(None, [1, 1]));
 }

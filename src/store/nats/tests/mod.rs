@@ -1,10 +1,10 @@
 //! The NATS store against real servers.
 
+mod checkpoints;
 mod faults;
 mod losses;
-mod sets;
 mod setup;
-mod sharing;
+mod shared_log;
 
 use std::ops::Range;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::future::try_join_all;
-use oncewire_protocol::log::{Body, Certainty, Offset, Proposer, Published, Record};
+use oncewire_protocol::log::{Body, FailureCertainty, Offset, Proposer, Published, Record};
 use oncewire_protocol::wire::{Metadata, Payload, PayloadKind};
 use oncewire_test_nats::Nats;
 use serde_json::{Value, json};
@@ -24,7 +24,8 @@ use crate::store::conformance::{self, read};
 
 const STREAM: &str = "OW_H_chat";
 /// So patient that a slow machine neither doubles a group nor fails an operation.
-const PATIENT: Patience = Patience { resend: Duration::from_secs(30), give_up: Duration::from_secs(180) };
+const LONG_TIMEOUTS: Timeouts =
+    Timeouts { resend: Duration::from_secs(30), operation: Duration::from_secs(180) };
 
 fn settings(nats: &Nats) -> NatsSettings {
     NatsSettings {
@@ -43,7 +44,7 @@ fn settings(nats: &Nats) -> NatsSettings {
 }
 
 async fn connect(settings: NatsSettings) -> NatsStore {
-    NatsStore::connect_with(settings, BootId(rand::random()), PATIENT).await.unwrap()
+    NatsStore::connect_with(settings, BootId(rand::random()), LONG_TIMEOUTS).await.unwrap()
 }
 
 fn hub() -> HubName {
@@ -55,13 +56,13 @@ async fn open(store: &NatsStore) -> Arc<NatsLog> {
 }
 
 /// The hub's log, over a connection of its own.
-async fn gateway(settings: NatsSettings) -> Arc<NatsLog> {
+async fn connect_log(settings: NatsSettings) -> Arc<NatsLog> {
     open(&connect(settings).await).await
 }
 
-async fn gateway_with(settings: NatsSettings, patience: Patience) -> Arc<NatsLog> {
+async fn connect_log_with(settings: NatsSettings, timeouts: Timeouts) -> Arc<NatsLog> {
     let store =
-        eventually(async || NatsStore::connect_with(settings.clone(), BootId(1), patience).await.ok()).await;
+        eventually(async || NatsStore::connect_with(settings.clone(), BootId(1), timeouts).await.ok()).await;
     eventually(async || store.open_log(hub()).await.ok()).await
 }
 
@@ -74,7 +75,7 @@ async fn eventually<T>(mut attempt: impl AsyncFnMut() -> Option<T>) -> T {
             }
         }
     };
-    timeout(PATIENT.give_up, attempts).await.unwrap()
+    timeout(LONG_TIMEOUTS.operation, attempts).await.unwrap()
 }
 
 /// A message whose time is its number.
@@ -95,29 +96,29 @@ fn records(numbers: Range<u64>) -> Vec<Arc<Record>> {
     numbers.map(|number| record(number, 0)).collect()
 }
 
-async fn expect(tail: &mut Tail, numbers: Range<u64>) {
-    let read = timeout(PATIENT.give_up, read(tail, numbers.clone().count())).await.unwrap();
+async fn expect_records(tail: &mut Tail, numbers: Range<u64>) {
+    let read = timeout(LONG_TIMEOUTS.operation, read(tail, numbers.clone().count())).await.unwrap();
     assert_eq!(Vec::from_iter(read.iter().map(|(_, number)| *number)), Vec::from_iter(numbers));
 }
 
 /// Whether something failed with these words.
-fn says<T>(outcome: Result<T>, words: &str) -> bool {
-    outcome.is_err_and(|error| error.to_string().contains(words))
+fn fails_with<T>(outcome: Result<T>, message: &str) -> bool {
+    outcome.is_err_and(|error| error.to_string().contains(message))
 }
 
-fn on_stream(nats: &Nats, operation: &str, body: &str) -> Value {
+fn stream_request(nats: &Nats, operation: &str, body: &str) -> Value {
     nats.request(&format!("$JS.API.STREAM.{operation}.{STREAM}"), body).unwrap()
 }
 
 /// Changes settings of the hub's stream, as an operator might.
 fn reconfigure(nats: &Nats, changes: Value) {
-    let mut config = on_stream(nats, "INFO", "")["config"].take();
+    let mut config = stream_request(nats, "INFO", "")["config"].take();
     config.as_object_mut().unwrap().extend(changes.as_object().unwrap().clone());
-    let answer = on_stream(nats, "UPDATE", &config.to_string());
-    assert!(answer["error"].is_null(), "{answer}");
+    let response = stream_request(nats, "UPDATE", &config.to_string());
+    assert!(response["error"].is_null(), "{response}");
 }
 
-async fn keeps_the_contract(servers: usize) {
+async fn run_conformance_suite(servers: usize) {
     let nats = Nats::start(servers).unwrap();
     conformance::run(|| async {
         let prefix = format!("t{}", rand::random::<u64>());
@@ -127,11 +128,13 @@ async fn keeps_the_contract(servers: usize) {
 }
 
 #[tokio::test]
-async fn one_replica_keeps_the_contract() {
-    keeps_the_contract(1).await;
+#[ignore = "needs nats-server"]
+async fn one_replica_passes_the_conformance_suite() {
+    run_conformance_suite(1).await;
 }
 
 #[tokio::test]
-async fn three_replicas_keep_the_contract() {
-    keeps_the_contract(3).await;
+#[ignore = "needs nats-server"]
+async fn three_replicas_pass_the_conformance_suite() {
+    run_conformance_suite(3).await;
 }

@@ -25,11 +25,11 @@ crate::cases! {
     join_success_twice: [SuccessRepeated] "
         open p; join p g 1; ok p 1; join p g 1; ok p 1"
 
-    duplicate_at_once: [DuplicateOfNothing] "
+    duplicate_on_the_first_try: [DuplicateOfNothing] "
         open p; pub p g m1 1; dup p 1"
     duplicate_after_forbidden: [DuplicateOfNothing] "
         open p; pub p g m1 1; err p 1 Forbidden; pub p g m1 1; dup p 1"
-    duplicate_after_a_perhaps: [] "
+    duplicate_after_an_uncertain_failure: [] "
         open p; pub p g m1 1; err p 1 InternalServerError; pub p g m1 1; dup p 1"
     duplicate_after_a_definite_failure: [DuplicateOfNothing] "
         open p; pub p g m1 1; err p 1 InternalServerError definite; pub p g m1 1; dup p 1"
@@ -69,7 +69,7 @@ crate::cases! {
         open p; pub p g m1 1; pub p g m2 2; ok p 2; ok p 1; quiesced"
     acks_of_joins_and_publishes_in_the_wrong_order: [AckOutOfOrder] "
         open p frames; join p g 1; pub p h m2 2; err p 2 Forbidden; ok p 1; quiesced"
-    acks_in_order_with_ids_in_none: [] "
+    acks_in_order_with_unordered_ids: [] "
         open p frames; pub p g m1 7; pub p g m2 3; pub p g m3 5; ok p 7; err p 3 Forbidden; ok p 5; quiesced"
     acks_of_an_older_socket_come_over_the_new_one: [] "
         open p frames; pub p g m1 1; pub p g m2 2; drop p; resume p; pub p g m1 1; pub p g m2 2

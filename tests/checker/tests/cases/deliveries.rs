@@ -95,7 +95,7 @@ crate::cases! {
     two_lanes_have_no_order: [] "
         open p; open s in=g
         pub p g m1 1 lane=a; pub p g m2 2 lane=b; ok p 1; ok p 2; got s g m2; got s g m1; quiesced"
-    one_lane_has: [OutOfOrder] "
+    one_lane_has_an_order: [OutOfOrder] "
         open p; open s in=g
         pub p g m1 1 lane=a; pub p g m2 2 lane=a; ok p 1; ok p 2; got s g m2; got s g m1; quiesced"
     failed_and_resent_after_a_later_one: [] "
@@ -146,7 +146,7 @@ crate::cases! {
         open p; open s in=g; pub p g m1 1; err p 1 Forbidden; pub p g m1 1; got s g m1; quiesced"
     failed_definitely_yet_delivered: [RefusedDelivered] "
         open p; open s in=g; pub p g m1 1; err p 1 InternalServerError definite; got s g m1; quiesced"
-    failed_perhaps_and_delivered: [] "
+    uncertain_failure_and_delivered: [] "
         open p; open s in=g; pub p g m1 1; err p 1 InternalServerError; got s g m1; quiesced"
     forbidden_but_the_recorder_knows_better: [] "
         open p; open s in=g; pub p g m1 1; err p 1 Forbidden indefinite; got s g m1; quiesced"
@@ -170,7 +170,7 @@ crate::cases! {
         open p in=g; open s in=g; pub p g m1 1 noecho; ok p 1; got s g m1; quiesced"
     no_echo_does_not_leave_out_others: [Lost] "
         open p in=g; open s in=g; pub p g m1 1 noecho; ok p 1; quiesced"
-    echo_is_due_without_it: [Lost] "
+    echo_is_required_without_no_echo: [Lost] "
         open p in=g; pub p g m1 1; ok p 1; quiesced"
     no_echo_of_the_same_message_from_an_earlier_session: [] "
         open p; pub p g m1 1 noecho; close p; open q in=g; pub q g m1 1 noecho; got q g m1; quiesced"

@@ -5,7 +5,7 @@
 
 mod acks;
 mod deliveries;
-mod events;
+mod handlers;
 mod membership;
 mod recorders;
 mod script;
@@ -30,12 +30,12 @@ macro_rules! cases {
             expected: &[$(oncewire_checker::ViolationKind::$kind),*],
             script: $script,
         }),+];
-        $(#[test] fn $name() { crate::judge(CASES, stringify!($name)); })+
+        $(#[test] fn $name() { crate::check_case(CASES, stringify!($name)); })+
     };
 }
 pub(crate) use cases;
 
-fn judge(cases: &[Case], name: &str) {
+fn check_case(cases: &[Case], name: &str) {
     let case = cases.iter().find(|case| case.name == name).expect("the case is in its table");
     let verdict = check(&script::history(case.script));
     assert_eq!(verdict.malformed_count, 0, "{verdict}");
@@ -49,8 +49,14 @@ fn judge(cases: &[Case], name: &str) {
 
 #[test]
 fn every_kind_of_violation_is_shown_alone_by_some_case() {
-    let tables =
-        [acks::CASES, deliveries::CASES, events::CASES, membership::CASES, recorders::CASES, sequence::CASES];
+    let tables = [
+        acks::CASES,
+        deliveries::CASES,
+        handlers::CASES,
+        membership::CASES,
+        recorders::CASES,
+        sequence::CASES,
+    ];
     let shown: BTreeSet<_> = tables
         .into_iter()
         .flatten()

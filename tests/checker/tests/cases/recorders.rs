@@ -63,7 +63,7 @@ crate::cases! {
 }
 
 #[test]
-fn lines_that_no_recorder_should_write() {
+fn invalid_lines_are_reported_as_malformed() {
     for script in [
         "got s g m1",
         "open s; open s",

@@ -19,7 +19,7 @@ use oncewire_checker::{
 pub fn history(script: &str) -> History {
     let mut history = History::new();
     let mut recorders: HashMap<String, RecorderId> = HashMap::new();
-    let mut ids = Ids::default();
+    let mut ids = SequenceIds::default();
     let mut recorder = history.recorder("script");
     for line in script.split(['\n', ';']).map(str::trim).filter(|line| !line.is_empty()) {
         if let Some(name) = line.strip_prefix('@') {
@@ -33,8 +33,8 @@ pub fn history(script: &str) -> History {
 
 /// What each connection's next sequence id is; connections that aren't reliable have none.
 #[derive(Default)]
-struct Ids {
-    plain: Vec<String>,
+struct SequenceIds {
+    unreliable: Vec<String>,
     last: HashMap<String, u64>,
 }
 
@@ -75,7 +75,7 @@ impl<'a> Words<'a> {
     }
 }
 
-fn event(line: &str, ids: &mut Ids) -> Event {
+fn event(line: &str, ids: &mut SequenceIds) -> Event {
     let words = Words::new(line);
     let command = words.name(0);
     let connection = || words.name(1);
@@ -93,7 +93,7 @@ fn event(line: &str, ids: &mut Ids) -> Event {
     match command.as_str() {
         "open" => {
             if words.has("plain") {
-                ids.plain.push(connection());
+                ids.unreliable.push(connection());
             }
             Event::Opened(Opened {
                 connection: connection(),
@@ -179,7 +179,7 @@ fn event(line: &str, ids: &mut Ids) -> Event {
     }
 }
 
-impl Ids {
+impl SequenceIds {
     fn next(&mut self, words: &Words<'_>) -> Option<u64> {
         if words.has("#none") {
             return None;
@@ -189,7 +189,7 @@ impl Ids {
             self.last.insert(words.name(1), id);
             return Some(id);
         }
-        if self.plain.contains(&words.name(1)) {
+        if self.unreliable.contains(&words.name(1)) {
             return None;
         }
         let last = self.last.entry(words.name(1)).or_default();

@@ -9,10 +9,10 @@ mod world;
 use std::collections::BTreeMap;
 
 use oncewire_checker::{Event, History, Statistics, Verdict, check};
-use world::{Weather, World};
+use world::{FaultProfile, World};
 
 /// This world's clients never acknowledge what they have not seen, and its service has no event handlers.
-const NOT_IN_THIS_WORLD: [&str; 11] = [
+const UNEXERCISED_CHECKS: [&str; 11] = [
     "sessions_acking_ahead",
     "user_events",
     "called",
@@ -26,7 +26,7 @@ const NOT_IN_THIS_WORLD: [&str; 11] = [
     "event_ids_judged",
 ];
 
-fn judge(events: &[(usize, Event)]) -> Verdict {
+fn check_events(events: &[(usize, Event)]) -> Verdict {
     let mut history = History::new();
     let recorders: Vec<_> = (0..3).map(|number| history.recorder(&format!("r{number}"))).collect();
     for (recorder, event) in events {
@@ -41,10 +41,10 @@ fn seeds(test: u64, ordinary: u64) -> impl Iterator<Item = u64> {
     (0..wanted.unwrap_or(ordinary)).map(move |n| (test << 32) + n)
 }
 
-fn assert_right(weather: Weather, seeds: impl Iterator<Item = u64>) -> BTreeMap<&'static str, u64> {
+fn assert_valid(profile: FaultProfile, seeds: impl Iterator<Item = u64>) -> BTreeMap<&'static str, u64> {
     let mut totals = BTreeMap::new();
     for seed in seeds {
-        let verdict = judge(&World::run(seed, weather).events);
+        let verdict = check_events(&World::run(seed, profile).events);
         assert!(verdict.is_ok(), "seed {seed}\n{verdict}");
         for (name, count) in verdict.statistics.rows() {
             *totals.entry(name).or_default() += count;
@@ -54,34 +54,34 @@ fn assert_right(weather: Weather, seeds: impl Iterator<Item = u64>) -> BTreeMap<
 }
 
 #[test]
-fn right_histories_of_one_recorder_pass_and_exercise_every_check() {
-    let totals = assert_right(Weather { churn: true, recorders: false, steps: 1500 }, seeds(0, 400));
+fn valid_histories_of_one_recorder_pass_and_exercise_every_check() {
+    let totals = assert_valid(FaultProfile { churn: true, recorders: false, steps: 1500 }, seeds(0, 400));
     for (name, _) in Statistics::default().rows() {
-        assert_eq!(totals[name] == 0, NOT_IN_THIS_WORLD.contains(&name), "{name}: {}", totals[name]);
+        assert_eq!(totals[name] == 0, UNEXERCISED_CHECKS.contains(&name), "{name}: {}", totals[name]);
     }
 }
 
 #[test]
-fn right_histories_of_several_recorders_pass() {
-    let totals = assert_right(Weather { churn: true, recorders: true, steps: 1500 }, seeds(1, 400));
+fn valid_histories_of_several_recorders_pass() {
+    let totals = assert_valid(FaultProfile { churn: true, recorders: true, steps: 1500 }, seeds(1, 400));
     for name in ["must_arrive", "must_not_arrive", "order_judged", "signals"] {
         assert!(totals[name] > 0, "{name}");
     }
 }
 
 #[test]
-fn right_histories_without_churn_pass() {
-    assert_right(Weather { churn: false, recorders: false, steps: 800 }, seeds(2, 200));
+fn valid_histories_without_churn_pass() {
+    assert_valid(FaultProfile { churn: false, recorders: false, steps: 800 }, seeds(2, 200));
 }
 
 #[test]
 fn every_single_change_is_caught() {
     let mut applied: BTreeMap<&str, u32> = BTreeMap::new();
     for seed in seeds(3, 150) {
-        let mut world = World::run(seed, Weather { churn: false, recorders: false, steps: 800 });
+        let mut world = World::run(seed, FaultProfile { churn: false, recorders: false, steps: 800 });
         for (name, kind, mutate) in mutations::ALL {
             let Some(changed) = mutate(&mut world.random, &world.events) else { continue };
-            let verdict = judge(&changed);
+            let verdict = check_events(&changed);
             assert!(verdict.count(*kind) > 0, "seed {seed}: {name} went unnoticed as {kind:?}\n{verdict}");
             *applied.entry(name).or_default() += 1;
         }
@@ -95,9 +95,9 @@ fn every_single_change_is_caught() {
 }
 
 #[test]
-fn a_written_history_reads_back_as_the_same() {
+fn a_written_history_round_trips() {
     for seed in seeds(4, 10) {
-        let world = World::run(seed, Weather { churn: true, recorders: true, steps: 500 });
+        let world = World::run(seed, FaultProfile { churn: true, recorders: true, steps: 500 });
         let mut history = History::new();
         let recorders: Vec<_> = (0..3).map(|number| history.recorder(&format!("r{number}"))).collect();
         for (recorder, event) in &world.events {

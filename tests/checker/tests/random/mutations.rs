@@ -19,20 +19,20 @@ pub const ALL: &[Mutation] = &[
     ("deliver a refused message", Kind::RefusedDelivered, deliver_refused),
     ("deliver to the publisher in spite of no_echo", Kind::Echo, echo),
     ("move the publisher to another hub", Kind::HubCrossed, cross_hubs),
-    ("deliver without membership", Kind::NotMember, forget_groups),
+    ("deliver without membership", Kind::NotMember, remove_groups),
     ("leave before publishing", Kind::AfterLeave, leave_early),
     ("forget a sequence id", Kind::SequenceIdMissing, |r, e| change_id(r, e, |_| None)),
     ("send id zero", Kind::SequenceIdZero, |r, e| change_id(r, e, |_| Some(0))),
     ("send an id too large", Kind::SequenceIdTooLarge, |r, e| change_id(r, e, |id| Some(id + (1 << 53)))),
-    ("number a session that isn't reliable", Kind::SequenceIdUnexpected, number_plain),
-    ("repeat an id", Kind::SequenceIdNotIncreasing, repeat_id),
+    ("number a session that isn't reliable", Kind::SequenceIdUnexpected, add_id_to_unreliable),
+    ("repeat an id", Kind::SequenceIdNotIncreasing, duplicate_id),
     ("rename an id on redelivery", Kind::SequenceIdRenamed, rename),
     ("skip one on redelivery", Kind::RedeliverySkipped, skip_redelivery),
-    ("fill a gap late", Kind::SequenceIdInGap, forget_first_frame),
-    ("answer nobody", Kind::AckUnrequested, answer_nobody),
-    ("answer twice", Kind::AckUnrequested, answer_twice),
+    ("fill a gap late", Kind::SequenceIdInGap, remove_first_frame),
+    ("answer nobody", Kind::AckUnrequested, add_unrequested_ack),
+    ("answer twice", Kind::AckUnrequested, ack_twice),
     ("say success again", Kind::SuccessRepeated, |r, e| change_ack(r, e, "Duplicate", None)),
-    ("say duplicate at once", Kind::DuplicateOfNothing, duplicate_at_once),
+    ("say duplicate at once", Kind::DuplicateOfNothing, ack_first_try_as_duplicate),
     ("accept another payload", Kind::MismatchAccepted, |r, e| {
         change_ack(r, e, "PayloadMismatch", Some("Duplicate"))
     }),
@@ -44,11 +44,11 @@ pub const ALL: &[Mutation] = &[
     }),
     ("swap two acks", Kind::AckOutOfOrder, swap_acks),
     ("drop the last ack", Kind::Unanswered, drop_ack),
-    ("ack before the own message", Kind::AckBeforeOwnMessage, ack_first),
+    ("ack before the own message", Kind::AckBeforeOwnMessage, ack_before_echo),
 ];
 
 /// What the mutations need to know, gathered naively.
-struct Facts {
+struct HistoryIndex {
     /// Per message: its publishes.
     publishes: BTreeMap<String, Vec<Publish>>,
     /// Per connection and ack id: tries.
@@ -62,8 +62,8 @@ struct Facts {
     opened: BTreeMap<String, usize>,
 }
 
-fn facts(events: &Events) -> Facts {
-    let mut facts = Facts {
+fn facts(events: &Events) -> HistoryIndex {
+    let mut facts = HistoryIndex {
         publishes: BTreeMap::new(),
         tries: BTreeMap::new(),
         executed: BTreeMap::new(),
@@ -77,7 +77,7 @@ fn facts(events: &Events) -> Facts {
         match event {
             Event::Opened(e) => {
                 facts.opened.insert(e.connection.clone(), index);
-                let mut note = |yes: bool, set: fn(&mut Facts) -> &mut BTreeSet<String>| {
+                let mut note = |yes: bool, set: fn(&mut HistoryIndex) -> &mut BTreeSet<String>| {
                     if yes {
                         set(&mut facts).insert(e.connection.clone());
                     }
@@ -102,9 +102,9 @@ fn facts(events: &Events) -> Facts {
     facts
 }
 
-impl Facts {
+impl HistoryIndex {
     /// The only try to publish a message, under an ack id of its own.
-    fn single(&self, message: &str) -> Option<&Publish> {
+    fn only_publish(&self, message: &str) -> Option<&Publish> {
         let [only] = self.publishes.get(message)?.as_slice() else { return None };
         let alone = only.ack_id.is_none_or(|id| self.tries[&(only.connection.clone(), id)].len() == 1);
         alone.then_some(only)
@@ -161,10 +161,11 @@ fn swap(random: &mut Random, events: &Events) -> Option<Events> {
     let all = deliveries(events);
     let mut pairs = Vec::new();
     for (n, (i, a)) in all.iter().enumerate() {
-        let Some(p) = facts.single(&a.message) else { continue };
+        let Some(p) = facts.only_publish(&a.message) else { continue };
         let next = all[n + 1..].iter().find(|(_, b)| {
-            let same =
-                facts.single(&b.message).is_some_and(|q| q.connection == p.connection && q.group == p.group);
+            let same = facts
+                .only_publish(&b.message)
+                .is_some_and(|q| q.connection == p.connection && q.group == p.group);
             same && b.connection == a.connection
         });
         let plain_unordered = facts.unordered.contains(&a.connection);
@@ -230,7 +231,7 @@ fn echo(random: &mut Random, events: &Events) -> Option<Events> {
     let silent: Vec<Publish> = facts
         .publishes
         .values()
-        .filter_map(|all| facts.single(&all[0].message))
+        .filter_map(|all| facts.only_publish(&all[0].message))
         .filter(|p| p.no_echo && p.group != "black")
         .cloned()
         .collect();
@@ -254,7 +255,7 @@ fn cross_hubs(random: &mut Random, events: &Events) -> Option<Events> {
     Some(changed)
 }
 
-fn forget_groups(random: &mut Random, events: &Events) -> Option<Events> {
+fn remove_groups(random: &mut Random, events: &Events) -> Option<Events> {
     let (_, m) = pick(random, &deliveries(events))?;
     let mut changed = events.clone();
     for (_, event) in &mut changed {
@@ -296,7 +297,7 @@ fn change_id(random: &mut Random, events: &Events, change: fn(u64) -> Option<u64
     Some(changed)
 }
 
-fn number_plain(random: &mut Random, events: &Events) -> Option<Events> {
+fn add_id_to_unreliable(random: &mut Random, events: &Events) -> Option<Events> {
     let mut candidates = deliveries(events);
     candidates.retain(|(_, m)| m.sequence_id.is_none());
     let (index, _) = pick(random, &candidates)?;
@@ -307,7 +308,7 @@ fn number_plain(random: &mut Random, events: &Events) -> Option<Events> {
     Some(changed)
 }
 
-fn repeat_id(random: &mut Random, events: &Events) -> Option<Events> {
+fn duplicate_id(random: &mut Random, events: &Events) -> Option<Events> {
     let facts = facts(events);
     let all = deliveries(events);
     let mut pairs = Vec::new();
@@ -327,13 +328,13 @@ fn repeat_id(random: &mut Random, events: &Events) -> Option<Events> {
 
 /// A frame that came again after a resume: its index, its earlier index, and whether a larger id follows on the same
 /// socket.
-struct Again {
+struct Redelivery {
     earlier: usize,
     later: usize,
     owed: bool,
 }
 
-fn redelivered(events: &Events) -> Vec<Again> {
+fn redelivered(events: &Events) -> Vec<Redelivery> {
     let facts = facts(events);
     let mut again = Vec::new();
     for connection in &facts.frames {
@@ -356,7 +357,7 @@ fn redelivered(events: &Events) -> Vec<Again> {
                         let owed = id > acked
                             && matches!(larger, Some(Event::Received(_)))
                             && facts.publishes[&m.message][0].ttl_seconds.is_none();
-                        again.push(Again { earlier, later: index, owed });
+                        again.push(Redelivery { earlier, later: index, owed });
                     }
                 }
                 _ => {}
@@ -386,10 +387,10 @@ fn skip_redelivery(random: &mut Random, events: &Events) -> Option<Events> {
 }
 
 /// Takes away the first of the frames with one id, where a larger id came before the second.
-fn forget_first_frame(random: &mut Random, events: &Events) -> Option<Events> {
+fn remove_first_frame(random: &mut Random, events: &Events) -> Option<Events> {
     let facts = facts(events);
     let mut indexes = Vec::new();
-    for Again { earlier, later, .. } in redelivered(events) {
+    for Redelivery { earlier, later, .. } in redelivered(events) {
         let Event::Received(first) = &events[earlier].1 else { continue };
         if facts.publishes[&first.message].iter().any(|publish| publish.ttl_seconds.is_some()) {
             continue;
@@ -415,7 +416,7 @@ fn acks(events: &Events) -> Vec<(usize, oncewire_checker::Acked)> {
     all.filter_map(|(i, (_, e))| if let Event::Acked(a) = e { Some((i, a.clone())) } else { None }).collect()
 }
 
-fn answer_nobody(random: &mut Random, events: &Events) -> Option<Events> {
+fn add_unrequested_ack(random: &mut Random, events: &Events) -> Option<Events> {
     let (index, _) = pick(random, &acks(events))?;
     let mut changed = events.clone();
     if let Event::Acked(a) = &mut changed[index].1 {
@@ -424,7 +425,7 @@ fn answer_nobody(random: &mut Random, events: &Events) -> Option<Events> {
     Some(changed)
 }
 
-fn answer_twice(random: &mut Random, events: &Events) -> Option<Events> {
+fn ack_twice(random: &mut Random, events: &Events) -> Option<Events> {
     let facts = facts(events);
     let mut all = acks(events);
     all.retain(|(_, a)| facts.tries[&(a.connection.clone(), a.ack_id)].len() == 1);
@@ -463,7 +464,7 @@ fn change_ack(random: &mut Random, events: &Events, from: &str, to: Option<&str>
     Some(changed)
 }
 
-fn duplicate_at_once(random: &mut Random, events: &Events) -> Option<Events> {
+fn ack_first_try_as_duplicate(random: &mut Random, events: &Events) -> Option<Events> {
     let facts = facts(events);
     let mut all = acks(events);
     all.retain(|(_, a)| a.success && facts.tries[&(a.connection.clone(), a.ack_id)].len() == 1);
@@ -517,11 +518,11 @@ fn drop_ack(random: &mut Random, events: &Events) -> Option<Events> {
     })
 }
 
-fn ack_first(random: &mut Random, events: &Events) -> Option<Events> {
+fn ack_before_echo(random: &mut Random, events: &Events) -> Option<Events> {
     let facts = facts(events);
     let mut own = deliveries(events);
     own.retain(|(i, m)| {
-        let Some(publish) = facts.single(&m.message).filter(|p| p.connection == m.connection) else {
+        let Some(publish) = facts.only_publish(&m.message).filter(|p| p.connection == m.connection) else {
             return false;
         };
         let Some(acked) = facts.acked(publish) else { return false };
@@ -536,7 +537,7 @@ fn ack_first(random: &mut Random, events: &Events) -> Option<Events> {
         success && calm && stays && *i < acked && facts.frames.contains(&m.connection)
     });
     let (index, m) = pick(random, &own)?;
-    let acked = facts.acked(facts.single(&m.message)?)?;
+    let acked = facts.acked(facts.only_publish(&m.message)?)?;
     let mut changed = events.clone();
     let delivery = changed.remove(index);
     changed.insert(acked, delivery);

@@ -12,12 +12,12 @@ use oncewire_checker::{
 pub struct Random(pub u64);
 
 impl Random {
-    pub fn below(&mut self, bound: usize) -> usize {
+    pub fn below(&mut self, limit: usize) -> usize {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        ((z ^ (z >> 31)) % bound as u64) as usize
+        ((z ^ (z >> 31)) % limit as u64) as usize
     }
 
     pub fn percent(&mut self, chance: usize) -> bool {
@@ -27,7 +27,7 @@ impl Random {
 
 /// What may happen in a world.
 #[derive(Clone, Copy)]
-pub struct Weather {
+pub struct FaultProfile {
     /// Sessions join and leave, end, and begin anew.
     pub churn: bool,
     /// Each client is a recorder of its own; otherwise one sees everything.
@@ -37,7 +37,7 @@ pub struct Weather {
 
 pub struct World {
     pub random: Random,
-    weather: Weather,
+    profile: FaultProfile,
     pub events: Vec<(usize, Event)>,
     clients: Vec<Client>,
     messages: u32,
@@ -58,11 +58,11 @@ struct Client {
     unordered: bool,
     // What the client knows.
     attached: bool,
-    over: bool,
+    is_closed: bool,
     next_ack_id: u64,
-    unsettled: BTreeMap<u64, Request>,
-    settled: Vec<(u64, Request)>,
-    largest: u64,
+    pending: BTreeMap<u64, Request>,
+    completed: Vec<(u64, Request)>,
+    largest_sequence_id: u64,
     callbacks: Vec<Event>,
     // What is under way.
     upstream: VecDeque<(Option<u64>, Request)>,
@@ -89,10 +89,10 @@ enum Frame {
 }
 
 impl World {
-    pub fn run(seed: u64, weather: Weather) -> Self {
+    pub fn run(seed: u64, profile: FaultProfile) -> Self {
         let mut world = Self {
             random: Random(seed),
-            weather,
+            profile,
             events: Vec::new(),
             clients: Vec::new(),
             messages: 0,
@@ -101,7 +101,7 @@ impl World {
         for _ in 0..3 + world.random.below(3) {
             world.open();
         }
-        for _ in 0..weather.steps {
+        for _ in 0..profile.steps {
             let client = world.random.below(world.clients.len());
             world.step(client);
         }
@@ -114,18 +114,18 @@ impl World {
         let random = &mut self.random;
         let reliable = random.percent(75);
         let mut client = Client {
-            recorder: if self.weather.recorders { number % 3 } else { 0 },
+            recorder: if self.profile.recorders { number % 3 } else { 0 },
             connection: format!("c{number}"),
             hub: usize::from(random.percent(15)),
             reliable,
             frames: random.percent(60),
             unordered: false,
             attached: true,
-            over: false,
+            is_closed: false,
             next_ack_id: random.below(3) as u64,
-            unsettled: BTreeMap::new(),
-            settled: Vec::new(),
-            largest: 0,
+            pending: BTreeMap::new(),
+            completed: Vec::new(),
+            largest_sequence_id: 0,
             callbacks: Vec::new(),
             upstream: VecDeque::new(),
             downstream: VecDeque::new(),
@@ -138,7 +138,7 @@ impl World {
         };
         client.unordered = !client.frames && random.percent(30);
         for group in GROUPS {
-            if !self.weather.churn || random.percent(30) {
+            if !self.profile.churn || random.percent(30) {
                 client.groups.insert(group);
             }
         }
@@ -164,7 +164,7 @@ impl World {
             84..90 => self.resume(c),
             90..94 => self.sequence_ack(c),
             94..97 => self.signal(c),
-            97..99 if self.weather.churn => self.close(c),
+            97..99 if self.profile.churn => self.close(c),
             _ => {
                 let text = "nothing happened".to_string();
                 self.events.push((self.clients[c].recorder, Event::Note(Note { text })));
@@ -177,13 +177,13 @@ impl World {
     }
 
     fn request(&mut self, c: usize) {
-        if self.clients[c].over || !self.clients[c].attached {
+        if self.clients[c].is_closed || !self.clients[c].attached {
             return;
         }
         let group = if self.random.percent(6) { FORBIDDEN } else { GROUPS[self.random.below(2)] };
         let request = match self.random.below(10) {
-            0 if self.weather.churn => Request::Leave(group),
-            1..3 if self.weather.churn => Request::Join(group),
+            0 if self.profile.churn => Request::Leave(group),
+            1..3 if self.profile.churn => Request::Join(group),
             _ => {
                 self.messages += 1;
                 let message = format!("m{}", self.messages);
@@ -197,7 +197,7 @@ impl World {
         };
         let anonymous = self.random.percent(12);
         let client = &mut self.clients[c];
-        let reused = client.settled.first().map(|(id, _)| *id).filter(|_| self.random.percent(3));
+        let reused = client.completed.first().map(|(id, _)| *id).filter(|_| self.random.percent(3));
         let id = (!anonymous).then(|| {
             client.next_ack_id += 1 + self.random.below(2) as u64;
             reused.unwrap_or(client.next_ack_id)
@@ -205,7 +205,7 @@ impl World {
         if let Some(id) = id
             && reused.is_none()
         {
-            client.unsettled.insert(id, request.clone());
+            client.pending.insert(id, request.clone());
         }
         self.send(c, id, request);
     }
@@ -213,14 +213,14 @@ impl World {
     /// Sends an unsettled request again, or (as a client that lost count would) one that is settled.
     fn resend(&mut self, c: usize) {
         let client = &self.clients[c];
-        if client.over || !client.attached {
+        if client.is_closed || !client.attached {
             return;
         }
         let again = if self.random.percent(20) {
-            client.settled.last().cloned()
+            client.completed.last().cloned()
         } else {
-            let skip = self.random.below(client.unsettled.len().max(1));
-            client.unsettled.iter().nth(skip).map(|(id, request)| (*id, request.clone()))
+            let skip = self.random.below(client.pending.len().max(1));
+            client.pending.iter().nth(skip).map(|(id, request)| (*id, request.clone()))
         };
         if let Some((id, request)) = again {
             self.send(c, Some(id), request);
@@ -288,7 +288,7 @@ impl World {
                 let hub = self.clients[c].hub;
                 let jump = if self.random.percent(5) { 301 } else { 1 };
                 for (index, client) in self.clients.iter_mut().enumerate() {
-                    if client.over
+                    if client.is_closed
                         || client.hub != hub
                         || !client.groups.contains(group)
                         || (*no_echo && index == c)
@@ -321,8 +321,8 @@ impl World {
                 let error = error.map(str::to_string);
                 // `InternalServerError` leaves open what happened, so the client goes on trying.
                 let is_final = error.as_deref() != Some("InternalServerError");
-                if is_final && let Some(request) = self.clients[c].unsettled.remove(&ack_id) {
-                    self.clients[c].settled.push((ack_id, request));
+                if is_final && let Some(request) = self.clients[c].pending.remove(&ack_id) {
+                    self.clients[c].completed.push((ack_id, request));
                 }
                 self.log(
                     c,
@@ -341,10 +341,10 @@ impl World {
                     self.log(c, Event::Received(event.clone()));
                 }
                 let client = &mut self.clients[c];
-                if sequence_id.is_some_and(|id| id <= client.largest) {
+                if sequence_id.is_some_and(|id| id <= client.largest_sequence_id) {
                     return;
                 }
-                client.largest = sequence_id.unwrap_or(0);
+                client.largest_sequence_id = sequence_id.unwrap_or(0);
                 if client.unordered {
                     client.callbacks.push(Event::Delivered(event));
                 } else {
@@ -357,7 +357,7 @@ impl World {
     fn drop_socket(&mut self, c: usize) {
         let client = &self.clients[c];
         let socket = Socket { connection: client.connection.clone() };
-        if client.over || !client.attached {
+        if client.is_closed || !client.attached {
             return;
         }
         if !client.reliable {
@@ -375,7 +375,7 @@ impl World {
 
     fn resume(&mut self, c: usize) {
         let client = &mut self.clients[c];
-        if client.over || client.attached {
+        if client.is_closed || client.attached {
             return;
         }
         client.attached = true;
@@ -397,8 +397,8 @@ impl World {
 
     fn sequence_ack(&mut self, c: usize) {
         let client = &self.clients[c];
-        let (connection, sequence_id) = (client.connection.clone(), client.largest);
-        if client.over || !client.attached || !client.frames || sequence_id == 0 {
+        let (connection, sequence_id) = (client.connection.clone(), client.largest_sequence_id);
+        if client.is_closed || !client.attached || !client.frames || sequence_id == 0 {
             return;
         }
         self.log(c, Event::SequenceAck(SequenceAck { connection, sequence_id }));
@@ -409,7 +409,7 @@ impl World {
 
     fn close(&mut self, c: usize) {
         let client = &mut self.clients[c];
-        if std::mem::replace(&mut client.over, true) {
+        if std::mem::replace(&mut client.is_closed, true) {
             return;
         }
         client.attached = false;
@@ -422,15 +422,15 @@ impl World {
         };
         self.log(c, Event::Closed(closed));
         self.open();
-        let left = std::mem::take(&mut self.clients[c].unsettled);
+        let left = std::mem::take(&mut self.clients[c].pending);
         // The new session publishes what the old one never saw acked, so that two copies are permitted.
         let c = self.clients.len() - 1;
         for (_, request) in left {
-            if self.weather.churn && matches!(request, Request::Publish { .. }) {
+            if self.profile.churn && matches!(request, Request::Publish { .. }) {
                 let client = &mut self.clients[c];
                 client.next_ack_id += 1;
                 let id = client.next_ack_id;
-                client.unsettled.insert(id, request.clone());
+                client.pending.insert(id, request.clone());
                 self.send(c, Some(id), request);
             }
         }
@@ -445,14 +445,14 @@ impl World {
     }
 
     fn heal(&mut self) {
-        while self.clients.iter().any(|client| !client.is_quiet()) {
+        while self.clients.iter().any(|client| !client.is_idle()) {
             for c in 0..self.clients.len() {
                 self.resume(c);
                 if self.clients[c].upstream.is_empty() && self.clients[c].downstream.is_empty() {
-                    let unsettled = std::mem::take(&mut self.clients[c].unsettled);
-                    for (id, request) in unsettled {
-                        if !self.clients[c].over {
-                            self.clients[c].unsettled.insert(id, request.clone());
+                    let pending = std::mem::take(&mut self.clients[c].pending);
+                    for (id, request) in pending {
+                        if !self.clients[c].is_closed {
+                            self.clients[c].pending.insert(id, request.clone());
                             self.send(c, Some(id), request);
                         }
                     }
@@ -461,15 +461,15 @@ impl World {
                 self.read(c);
             }
         }
-        let recorders = if self.weather.recorders { 3 } else { 1 };
+        let recorders = if self.profile.recorders { 3 } else { 1 };
         self.events.extend((0..recorders).map(|recorder| (recorder, Event::Quiesced(Quiesced::default()))));
     }
 }
 
 impl Client {
-    fn is_quiet(&self) -> bool {
+    fn is_idle(&self) -> bool {
         let under_way =
-            self.upstream.len() + self.downstream.len() + self.callbacks.len() + self.unsettled.len();
-        under_way == 0 && (self.attached || self.over)
+            self.upstream.len() + self.downstream.len() + self.callbacks.len() + self.pending.len();
+        under_way == 0 && (self.attached || self.is_closed)
     }
 }

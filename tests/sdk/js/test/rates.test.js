@@ -1,5 +1,5 @@
 /**
- * Rate limits as the official client meets them. protocol/src/hub/tests/rates.rs tests the exact limits with a clock of its own.
+ * Rate limits as the official client meets them. protocol/src/hub/tests/rate_limit.rs tests the exact limits with a clock of its own.
  */
 import assert from "node:assert/strict";
 import { rename, writeFile } from "node:fs/promises";

@@ -12,7 +12,7 @@ use super::node::Node;
 
 /// Among which gateways a balancer picks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Pick {
+pub enum Policy {
     /// Those that are ready, if there are any.
     Ready,
     /// All that take the connection, also frozen, starting and isolated ones.
@@ -23,13 +23,13 @@ pub enum Pick {
 ///
 /// # Errors
 /// The listener fails.
-pub async fn balance(listener: TcpListener, mut nodes: Vec<Arc<Node>>, pick: Pick) -> Result<()> {
+pub async fn balance(listener: TcpListener, mut nodes: Vec<Arc<Node>>, policy: Policy) -> Result<()> {
     let mut connections = JoinSet::new();
     loop {
         let (client, _) = listener.accept().await?;
         while connections.try_join_next().is_some() {}
         nodes.shuffle(&mut rand::rng());
-        nodes.sort_by_cached_key(|node| pick == Pick::Ready && !node.is_ready());
+        nodes.sort_by_cached_key(|node| policy == Policy::Ready && !node.is_ready());
         connections.spawn(forward(client, nodes.clone()));
     }
 }

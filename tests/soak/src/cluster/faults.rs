@@ -14,19 +14,19 @@ use tokio::time::sleep;
 
 use super::node::Node;
 use super::processes::{Cluster, SIZE};
-use super::progress::say;
+use super::progress::log_progress;
 
 /// The clients' hub.
 pub const HUB: &str = "chaos";
 /// Its stream.
 pub const STREAM: &str = "OW_H_chaos";
 
-const FROZEN: Duration = Duration::from_secs(20);
-const CUT: Duration = Duration::from_secs(30);
+const FREEZE_DURATION: Duration = Duration::from_secs(20);
+const CUT_DURATION: Duration = Duration::from_secs(30);
 /// Longer than the others need to notice that a gateway or a server is dead.
-const DOWN: Duration = Duration::from_secs(8);
+const DOWN_DURATION: Duration = Duration::from_secs(8);
 /// Long enough for each client to make a request, and too short for anybody to suspect anything.
-const MOMENT: Duration = Duration::from_secs(1);
+const BRIEF_DURATION: Duration = Duration::from_secs(1);
 
 /// A kind of fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
@@ -71,9 +71,9 @@ const FREQUENT: [(Fault, usize); 4] = [
     (Fault::TwoAtOnce, 3),
 ];
 /// What [`Fault::TwoAtOnce`] is made of.
-const FIRST: [Fault; 4] =
+const FIRST_OF_PAIR: [Fault; 4] =
     [Fault::GatewayKilled, Fault::GatewayReplaced, Fault::GatewayFrozen, Fault::LinkCut];
-const SECOND: [Fault; 4] =
+const SECOND_OF_PAIR: [Fault; 4] =
     [Fault::NatsLeaderKilled, Fault::NatsLeaderFrozen, Fault::GatewayKilled, Fault::GatewayFrozen];
 
 impl Fault {
@@ -97,59 +97,60 @@ impl fmt::Display for Fault {
 }
 
 /// What faults are made on.
-pub struct Scene<'a> {
+pub struct FaultInjector<'a> {
     /// The processes.
     pub cluster: &'a Cluster,
     /// The proxy of the roaming clients.
     pub roaming: &'a Proxy,
 }
 
-impl Scene<'_> {
+impl FaultInjector<'_> {
     /// Makes a fault and undoes it. A fault of a gateway hits the one with the index `victim`.
     ///
     /// # Errors
     /// A process can't be signalled or started, or the stream has no leader.
-    pub async fn strike(&self, fault: Fault, victim: usize, seed: u64) -> Result<()> {
+    pub async fn inject(&self, fault: Fault, victim: usize, seed: u64) -> Result<()> {
         let mut random = SmallRng::seed_from_u64(seed);
         let (node, other) = (&self.cluster.nodes[victim], random.random_range(1..SIZE));
-        let announce = || say(&format!("  {fault}: {}", node.name));
+        let announce = || log_progress(&format!("  {fault}: {}", node.name));
         match fault {
             Fault::GatewayKilled | Fault::GatewayReplaced => {
                 announce();
-                let down = if fault == Fault::GatewayKilled { DOWN } else { Duration::ZERO };
+                let down = if fault == Fault::GatewayKilled { DOWN_DURATION } else { Duration::ZERO };
                 node.kill(down);
                 sleep(down).await;
             }
             Fault::GatewayFrozen => {
                 announce();
                 node.signal(Signal::STOP)?;
-                sleep(FROZEN).await;
+                sleep(FREEZE_DURATION).await;
                 node.signal(Signal::CONT)?;
             }
             Fault::AllGatewaysKilled => self.cluster.nodes.iter().for_each(|node| node.kill(Duration::ZERO)),
             Fault::RollingRestart => {
                 for node in &self.cluster.nodes {
-                    node.ready().await?;
+                    node.wait_until_ready().await?;
                     node.signal(Signal::TERM)?;
-                    node.ready().await?;
+                    node.wait_until_ready().await?;
                 }
             }
             Fault::LinkCut | Fault::LinkStalled | Fault::LinkLossy | Fault::LateAppends => {
                 announce();
                 self.break_link(fault, node).await?;
             }
-            Fault::NatsLeaderKilled => self.kill_servers(fault, &[0], DOWN).await?,
-            Fault::NatsFollowerKilled => self.kill_servers(fault, &[other], DOWN).await?,
-            Fault::NatsQuorumLost => self.kill_servers(fault, &[0, other], FROZEN).await?,
+            Fault::NatsLeaderKilled => self.kill_servers(fault, &[0], DOWN_DURATION).await?,
+            Fault::NatsFollowerKilled => self.kill_servers(fault, &[other], DOWN_DURATION).await?,
+            Fault::NatsQuorumLost => self.kill_servers(fault, &[0, other], FREEZE_DURATION).await?,
             Fault::NatsLeaderFrozen => self.freeze_server(fault, 0).await?,
             Fault::NatsFollowerFrozen => self.freeze_server(fault, other).await?,
             Fault::TwoAtOnce => {
-                let [first, second] = [FIRST, SECOND].map(|kinds| kinds[random.random_range(0..kinds.len())]);
+                let [first, second] =
+                    [FIRST_OF_PAIR, SECOND_OF_PAIR].map(|kinds| kinds[random.random_range(0..kinds.len())]);
                 let later = async {
-                    sleep(MOMENT.mul_f64(random.random())).await;
-                    Box::pin(self.strike(second, (victim + other) % SIZE, seed)).await
+                    sleep(BRIEF_DURATION.mul_f64(random.random())).await;
+                    Box::pin(self.inject(second, (victim + other) % SIZE, seed)).await
                 };
-                tokio::try_join!(Box::pin(self.strike(first, victim, seed)), later)?;
+                tokio::try_join!(Box::pin(self.inject(first, victim, seed)), later)?;
             }
         }
         Ok(())
@@ -159,38 +160,38 @@ impl Scene<'_> {
         let link = &node.link;
         if fault == Fault::LinkCut {
             link.cut()?;
-            sleep(CUT).await;
+            sleep(CUT_DURATION).await;
             return link.heal().await;
         }
         link.stall(Direction::ClientToServer);
-        sleep(MOMENT).await;
+        sleep(BRIEF_DURATION).await;
         match fault {
             Fault::LateAppends => {
                 // Else the proxy would notice the death, and drop what it holds.
                 link.stall(Direction::ServerToClient);
-                sleep(MOMENT / 4).await;
+                sleep(BRIEF_DURATION / 4).await;
                 // To NATS it looks frozen. Its appends are late only when the others have declared it gone.
-                node.kill(FROZEN);
-                sleep(FROZEN).await;
+                node.kill(FREEZE_DURATION);
+                sleep(FREEZE_DURATION).await;
             }
             Fault::LinkLossy => {
                 link.reset();
                 link.heal().await?;
-                sleep(MOMENT).await;
+                sleep(BRIEF_DURATION).await;
                 link.stall(Direction::ServerToClient);
-                sleep(MOMENT).await;
+                sleep(BRIEF_DURATION).await;
                 link.reset();
             }
             _ => {
-                self.roaming.strike_all(Action::CutRst);
-                sleep(MOMENT).await;
+                self.roaming.inject_all(Action::CutRst);
+                sleep(BRIEF_DURATION).await;
             }
         }
         link.heal().await
     }
 
-    async fn kill_servers(&self, fault: Fault, places: &[usize], down: Duration) -> Result<()> {
-        let servers = self.servers(fault, places).await?;
+    async fn kill_servers(&self, fault: Fault, ranks: &[usize], down: Duration) -> Result<()> {
+        let servers = self.servers(fault, ranks).await?;
         let killed = servers.clone();
         let kill = self.cluster.nats(|nats| {
             killed.into_iter().for_each(|server| nats.kill(server));
@@ -201,18 +202,18 @@ impl Scene<'_> {
         self.cluster.nats(|nats| servers.into_iter().try_for_each(|server| nats.restart(server))).await
     }
 
-    async fn freeze_server(&self, fault: Fault, place: usize) -> Result<()> {
-        let server = self.servers(fault, &[place]).await?[0];
+    async fn freeze_server(&self, fault: Fault, rank: usize) -> Result<()> {
+        let server = self.servers(fault, &[rank]).await?[0];
         self.cluster.nats(move |nats| nats.freeze(server)).await?;
-        sleep(FROZEN).await;
+        sleep(FREEZE_DURATION).await;
         self.cluster.nats(move |nats| nats.thaw(server)).await
     }
 
     /// The servers at these places, counted from the leader of the hub's stream.
-    async fn servers(&self, fault: Fault, places: &[usize]) -> Result<Vec<usize>> {
+    async fn servers(&self, fault: Fault, ranks: &[usize]) -> Result<Vec<usize>> {
         let leader = self.cluster.nats(|nats| nats.leader_of(STREAM)).await?;
-        let servers = places.iter().map(|place| (leader + place) % SIZE).collect();
-        say(&format!("  {fault}: {servers:?}"));
+        let servers = ranks.iter().map(|rank| (leader + rank) % SIZE).collect();
+        log_progress(&format!("  {fault}: {servers:?}"));
         Ok(servers)
     }
 }

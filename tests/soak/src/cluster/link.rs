@@ -11,13 +11,13 @@ use anyhow::{Context as _, Result, ensure};
 use oncewire_proxy::{Action, Direction, Proxy};
 use oncewire_test_nats::Process;
 
-use super::progress::{LOOK_INTERVAL, until};
+use super::progress::{POLL_INTERVAL, wait_until};
 
 /// A hardware address that no interface has.
-const NOBODY: &str = "02:00:00:00:00:01";
+const BLACKHOLE_MAC: &str = "02:00:00:00:00:01";
 /// The last byte of a namespace's addresses: for clients and for NATS, each outside and inside.
-const FRONT: [u8; 2] = [1, 2];
-const BACK: [u8; 2] = [5, 6];
+const CLIENT_HOST_BYTES: [u8; 2] = [1, 2];
+const NATS_HOST_BYTES: [u8; 2] = [5, 6];
 
 /// See the module.
 pub struct Link {
@@ -35,7 +35,8 @@ impl Link {
             Some(number) => Some(Namespace::new(number).await?),
             None => None,
         };
-        let host = namespace.as_ref().map_or(Ipv4Addr::LOCALHOST, |namespace| namespace.host(BACK[0]));
+        let host =
+            namespace.as_ref().map_or(Ipv4Addr::LOCALHOST, |namespace| namespace.host(NATS_HOST_BYTES[0]));
         let mut proxies = Vec::new();
         for server in servers {
             proxies.push(Proxy::start((host, 0).into(), *server).await?);
@@ -45,7 +46,7 @@ impl Link {
 
     /// Where the gateway has to listen.
     pub fn gateway_host(&self) -> Ipv4Addr {
-        self.namespace.as_ref().map_or(Ipv4Addr::LOCALHOST, |namespace| namespace.host(FRONT[1]))
+        self.namespace.as_ref().map_or(Ipv4Addr::LOCALHOST, |namespace| namespace.host(CLIENT_HOST_BYTES[1]))
     }
 
     /// The servers as the gateway reaches them.
@@ -64,7 +65,7 @@ impl Link {
     /// `ip` fails.
     pub fn cut(&self) -> Result<()> {
         match &self.namespace {
-            Some(namespace) => namespace.set_neighbours(&format!("lladdr {NOBODY} nud permanent"))?,
+            Some(namespace) => namespace.set_neighbours(&format!("lladdr {BLACKHOLE_MAC} nud permanent"))?,
             None => Direction::BOTH.into_iter().for_each(|direction| self.stall(direction)),
         }
         Ok(())
@@ -78,7 +79,7 @@ impl Link {
     /// Resets the connections. What was held back is lost.
     pub fn reset(&self) {
         for proxy in &self.proxies {
-            proxy.strike_all(Action::CutRst);
+            proxy.inject_all(Action::CutRst);
         }
     }
 
@@ -90,7 +91,7 @@ impl Link {
         // Towards NATS first: a write to a socket that the gateway has closed would end the connection before that.
         for direction in Direction::BOTH {
             self.proxies.iter().for_each(|proxy| proxy.resume(direction));
-            tokio::time::sleep(LOOK_INTERVAL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         self.namespace.as_ref().map_or(Ok(()), |namespace| namespace.set_neighbours("nud none"))
     }
@@ -100,7 +101,7 @@ impl Link {
 ///
 /// # Errors
 /// `ip` fails.
-pub fn raise_loopback() -> Result<()> {
+pub fn enable_loopback() -> Result<()> {
     ip(Command::new("ip"), "link set lo up")
 }
 
@@ -116,11 +117,11 @@ impl Namespace {
         let mut keeper = Process::start(Command::new("unshare").args(["--net", "sleep", "infinity"]))?;
         let keeper_id = keeper.child().id();
         let network = |process| std::fs::read_link(format!("/proc/{process}/ns/net")).ok();
-        until("a namespace is there", || network(keeper_id) != network(std::process::id())).await?;
+        wait_until("a namespace is there", || network(keeper_id) != network(std::process::id())).await?;
         let namespace = Self { number, keeper_id, _keeper: keeper };
         namespace.ip(0, &format!("link add gw{number} type veth peer name gw{number} netns {keeper_id}"))?;
         for side in 0..2 {
-            for hosts in [FRONT, BACK] {
+            for hosts in [CLIENT_HOST_BYTES, NATS_HOST_BYTES] {
                 namespace
                     .ip(side, &format!("address add {}/30 dev gw{number}", namespace.host(hosts[side])))?;
             }
@@ -144,7 +145,11 @@ impl Namespace {
         (0..2).try_for_each(|side| {
             self.ip(
                 side,
-                &format!("neighbour replace {} dev gw{} {entry}", self.host(BACK[1 - side]), self.number),
+                &format!(
+                    "neighbour replace {} dev gw{} {entry}",
+                    self.host(NATS_HOST_BYTES[1 - side]),
+                    self.number
+                ),
             )
         })
     }

@@ -28,9 +28,9 @@ mod official;
 mod processes;
 mod progress;
 mod round;
-mod tally;
+mod stats;
 
 pub use faults::Fault;
 pub use processes::{Cluster, Setup};
 pub use round::Round;
-pub use tally::Tally;
+pub use stats::Stats;

@@ -17,17 +17,17 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::link::Link;
-use super::progress::{say, until};
+use super::progress::{log_progress, wait_until};
 use crate::gateway::{ACCESS_KEY, GatewayCommand};
 
 /// The exit code of a gateway that the cluster has declared gone.
-const GONE: i32 = 3;
+const GONE_EXIT_CODE: i32 = 3;
 /// What a gateway says that was away for so long that the log was trimmed.
-const BEHIND: &str = "the log begins at offset";
+const BEHIND_TRIM_MESSAGE: &str = "the log begins at offset";
 /// How long a gateway that has ended stays down. Its clients find another one meanwhile.
 const RESTART_PAUSE: Duration = Duration::from_millis(1_500);
 const HEALTH_INTERVAL: Duration = Duration::from_millis(400);
-const HEALTH_WAIT: Duration = Duration::from_secs(2);
+const HEALTH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// See the module.
 pub struct Node {
@@ -45,26 +45,26 @@ pub struct Node {
 
 /// How a gateway has ended without being killed or stopped.
 #[derive(Debug, Default)]
-pub struct Ends {
+pub struct Exits {
     /// How often the cluster had declared it gone.
-    pub gone: u64,
+    pub declared_gone: u64,
     /// How often it had fallen behind a trim.
-    pub behind: u64,
+    pub behind_trim: u64,
     /// How often it gave up before it was ready, as it does when it can't reach NATS.
     pub failed_starts: u64,
     /// The first end that no fault excuses.
-    pub wrong: Option<String>,
+    pub unexpected: Option<String>,
 }
 
 #[derive(Default)]
 struct State {
-    life: Option<Life>,
+    instance: Option<Instance>,
     down_until: Option<Instant>,
-    ends: Ends,
+    exits: Exits,
 }
 
 /// One start of the gateway.
-struct Life {
+struct Instance {
     process: Process,
     is_ready: bool,
     was_ready: bool,
@@ -89,19 +89,19 @@ impl Node {
     /// The program can't be started.
     pub async fn supervise(self: Arc<Self>) -> Result<()> {
         loop {
-            self.tend()?;
-            let is_ready = matches!(timeout(HEALTH_WAIT, self.ask_health()).await, Ok(Ok(true)));
-            if let Some(life) = &mut self.state.lock().life {
-                if is_ready && !life.was_ready {
-                    say(&format!(
+            self.poll_process()?;
+            let is_ready = matches!(timeout(HEALTH_TIMEOUT, self.check_health()).await, Ok(Ok(true)));
+            if let Some(instance) = &mut self.state.lock().instance {
+                if is_ready && !instance.was_ready {
+                    log_progress(&format!(
                         "  {} is ready at {}, process {}",
                         self.name,
                         self.address,
-                        life.process.child().id()
+                        instance.process.child().id()
                     ));
                 }
-                life.is_ready = is_ready;
-                life.was_ready |= is_ready;
+                instance.is_ready = is_ready;
+                instance.was_ready |= is_ready;
             }
             sleep(HEALTH_INTERVAL).await;
         }
@@ -109,23 +109,23 @@ impl Node {
 
     /// Whether it passed its last health check.
     pub fn is_ready(&self) -> bool {
-        self.state.lock().life.as_ref().is_some_and(|life| life.is_ready && !life.is_stopping)
+        self.state.lock().instance.as_ref().is_some_and(|instance| instance.is_ready && !instance.is_stopping)
     }
 
     /// Whether it has ended in a way that no fault excuses.
     pub fn has_failed(&self) -> bool {
-        self.state.lock().ends.wrong.is_some()
+        self.state.lock().exits.unexpected.is_some()
     }
 
     /// Its ends since the last call.
-    pub fn take_ends(&self) -> Ends {
-        std::mem::take(&mut self.state.lock().ends)
+    pub fn take_exits(&self) -> Exits {
+        std::mem::take(&mut self.state.lock().exits)
     }
 
     /// Kills it with SIGKILL, and keeps it down for a while.
     pub fn kill(&self, down: Duration) {
         let mut state = self.state.lock();
-        (state.life, state.down_until) = (None, Some(Instant::now() + down));
+        (state.instance, state.down_until) = (None, Some(Instant::now() + down));
     }
 
     /// Sends a signal, if it runs.
@@ -133,9 +133,9 @@ impl Node {
     /// # Errors
     /// The system refuses.
     pub fn signal(&self, signal: Signal) -> Result<()> {
-        if let Some(life) = &mut self.state.lock().life {
-            life.is_stopping |= signal == Signal::TERM;
-            kill_process(Pid::from_child(life.process.child()), signal)?;
+        if let Some(instance) = &mut self.state.lock().instance {
+            instance.is_stopping |= signal == Signal::TERM;
+            kill_process(Pid::from_child(instance.process.child()), signal)?;
         }
         Ok(())
     }
@@ -144,40 +144,45 @@ impl Node {
     ///
     /// # Errors
     /// That does not happen.
-    pub async fn ready(&self) -> Result<()> {
-        until(&format!("{} is ready", self.name), || self.is_ready()).await.with_context(|| self.last_words())
+    pub async fn wait_until_ready(&self) -> Result<()> {
+        wait_until(&format!("{} is ready", self.name), || self.is_ready())
+            .await
+            .with_context(|| self.log_tail())
     }
 
     /// Notes an end, or makes a start that is due.
-    fn tend(&self) -> Result<()> {
+    fn poll_process(&self) -> Result<()> {
         let state = &mut *self.state.lock();
-        if let Some(life) = &mut state.life {
-            if let Some(status) = life.process.child().try_wait()? {
-                self.note_end(life, status, &mut state.ends);
-                (state.life, state.down_until) = (None, Some(Instant::now() + RESTART_PAUSE));
+        if let Some(instance) = &mut state.instance {
+            if let Some(status) = instance.process.child().try_wait()? {
+                self.record_exit(instance, status, &mut state.exits);
+                (state.instance, state.down_until) = (None, Some(Instant::now() + RESTART_PAUSE));
             }
         } else if state.down_until.is_none_or(|until| until <= Instant::now()) {
-            state.life =
-                Some(Life { process: self.start()?, is_ready: false, was_ready: false, is_stopping: false });
+            state.instance = Some(Instance {
+                process: self.start()?,
+                is_ready: false,
+                was_ready: false,
+                is_stopping: false,
+            });
         }
         Ok(())
     }
 
-    fn note_end(&self, life: &Life, status: ExitStatus, ends: &mut Ends) {
-        let words =
-            if status.code().is_some_and(|code| code != 0) { self.last_words() } else { String::new() };
+    fn record_exit(&self, instance: &Instance, status: ExitStatus, exits: &mut Exits) {
+        let words = if status.code().is_some_and(|code| code != 0) { self.log_tail() } else { String::new() };
         let text = format!("{} ended with {status}. {words}", self.name);
-        say(&format!("  {text}"));
+        log_progress(&format!("  {text}"));
         match status.code() {
-            Some(0) if life.is_stopping => {}
-            Some(GONE) => ends.gone += 1,
-            Some(1) if words.contains(BEHIND) => ends.behind += 1,
-            Some(1 | 2) if !life.was_ready => ends.failed_starts += 1,
-            _ => ends.wrong = ends.wrong.take().or(Some(text)),
+            Some(0) if instance.is_stopping => {}
+            Some(GONE_EXIT_CODE) => exits.declared_gone += 1,
+            Some(1) if words.contains(BEHIND_TRIM_MESSAGE) => exits.behind_trim += 1,
+            Some(1 | 2) if !instance.was_ready => exits.failed_starts += 1,
+            _ => exits.unexpected = exits.unexpected.take().or(Some(text)),
         }
     }
 
-    fn last_words(&self) -> String {
+    fn log_tail(&self) -> String {
         fs::read_to_string(&self.log).unwrap_or_default().lines().last().unwrap_or_default().to_owned()
     }
 
@@ -191,7 +196,7 @@ impl Node {
             .with_context(|| format!("cannot start {}", self.command.binary.display()))
     }
 
-    async fn ask_health(&self) -> Result<bool> {
+    async fn check_health(&self) -> Result<bool> {
         let mut socket = TcpStream::connect(self.address).await?;
         socket
             .write_all(b"HEAD /api/health HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")

@@ -14,38 +14,38 @@ use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::faults::HUB;
-use crate::line::{EVERYBODY, Run, SessionLost, Stage, is_executed};
+use crate::connection::{COMMON_GROUP, RunContext, SessionLost, Stage, is_executed};
 
 /// The clients. The name of a Python client ends with its kind.
 pub const OFFICIAL_CLIENTS: [&str; 3] = ["javascript", "python-sync", "python-async"];
 /// The signal in the history that all clients are in the group of everybody.
 pub const ALL_JOINED: &str = "all joined";
 const SDK_TESTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../sdk");
-const ADVICE: &str = "`tests/run --only sdk-js` installs the official clients";
+const INSTALL_HINT: &str = "`tests/run --only sdk-js` installs the official clients";
 const PUBLISH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// See the module.
-pub struct Official {
+pub struct OfficialClient {
     name: &'static str,
-    run: Run,
+    run: RunContext,
     recorder: RecorderId,
     input: ChildStdin,
     output: Lines<BufReader<ChildStdout>>,
     session: Option<String>,
     /// The ack id of the last request, and of the last one that is done. The join has 1.
-    asked: u64,
-    done: u64,
+    last_requested: u64,
+    last_completed: u64,
     has_published: bool,
-    last_heard: BTreeSet<String>,
+    last_messages_received: BTreeSet<String>,
     _process: Child,
 }
 
-impl Official {
+impl OfficialClient {
     /// Starts a client, and waits until it has joined.
     ///
     /// # Errors
     /// It is not installed, or it ends.
-    pub async fn join(name: &'static str, url: &str, run: Run) -> Result<Self> {
+    pub async fn join(name: &'static str, url: &str, run: RunContext) -> Result<Self> {
         let mut command;
         if let Some(kind) = name.strip_prefix("python-") {
             command = Command::new(format!("{SDK_TESTS}/python/.venv/bin/python"));
@@ -56,8 +56,12 @@ impl Official {
             command = Command::new("node");
             command.arg(format!("{SDK_TESTS}/js/support/soak_process.js"));
         }
-        command.args([url, HUB, EVERYBODY]).stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true);
-        let mut process = command.spawn().context(ADVICE)?;
+        command
+            .args([url, HUB, COMMON_GROUP])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .kill_on_drop(true);
+        let mut process = command.spawn().context(INSTALL_HINT)?;
         let recorder = run.history.borrow_mut().recorder(name);
         let mut client = Self {
             name,
@@ -66,14 +70,14 @@ impl Official {
             input: process.stdin.take().context("no standard input")?,
             output: BufReader::new(process.stdout.take().context("no standard output")?).lines(),
             session: None,
-            asked: 1,
-            done: 0,
+            last_requested: 1,
+            last_completed: 0,
             has_published: false,
-            last_heard: BTreeSet::new(),
+            last_messages_received: BTreeSet::new(),
             _process: process,
         };
-        while client.done == 0 {
-            client.hear().await.context(ADVICE)?;
+        while client.last_completed == 0 {
+            client.read_event().await.context(INSTALL_HINT)?;
         }
         let joined = Signal { name: format!("{name} joined") };
         client.record(Event::Signal(joined.clone()));
@@ -89,14 +93,14 @@ impl Official {
         let (name, mut has_said_last) = (self.name, false);
         let mut ticks = interval(PUBLISH_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        while self.done < self.asked || self.last_heard.len() < clients {
-            let may_ask = self.done == self.asked && !has_said_last;
+        while self.last_completed < self.last_requested || self.last_messages_received.len() < clients {
+            let may_ask = self.last_completed == self.last_requested && !has_said_last;
             tokio::select! {
-                heard = self.hear() => heard.with_context(|| format!("client {name}"))?,
+                heard = self.read_event() => heard.with_context(|| format!("client {name}"))?,
                 _ = ticks.tick(), if may_ask => {
-                    self.asked += 1;
+                    self.last_requested += 1;
                     has_said_last = *self.run.stage.borrow() == Stage::Heal;
-                    let marker = if has_said_last { format!("last-{name}") } else { format!("{name}-{}", self.asked) };
+                    let marker = if has_said_last { format!("last-{name}") } else { format!("{name}-{}", self.last_requested) };
                     self.input.write_all(format!("#{marker}#\n").as_bytes()).await?;
                 }
             }
@@ -105,7 +109,7 @@ impl Official {
     }
 
     /// Takes one line of its history.
-    async fn hear(&mut self) -> Result<()> {
+    async fn read_event(&mut self) -> Result<()> {
         let line = self.output.next_line().await?.context("its process has ended")?;
         let mut event: Event = serde_json::from_str(&line)?;
         if let Event::Publish(Publish { message, .. }) | Event::Delivered(Message { message, .. }) =
@@ -123,12 +127,13 @@ impl Official {
                 self.has_published = true;
                 self.record(Event::Awaited(Signal { name: ALL_JOINED.to_owned() }));
             }
-            Event::Acked(ack) if is_executed(ack) && ack.ack_id > self.done => {
-                self.done = ack.ack_id;
+            Event::Acked(ack) if is_executed(ack) && ack.ack_id > self.last_completed => {
+                self.last_completed = ack.ack_id;
                 self.run.counts.borrow_mut().published += 1;
             }
             Event::Delivered(delivered) => {
-                self.last_heard.extend(delivered.message.strip_prefix("last-").map(str::to_owned));
+                self.last_messages_received
+                    .extend(delivered.message.strip_prefix("last-").map(str::to_owned));
                 self.run.counts.borrow_mut().delivered += 1;
             }
             _ => {}

@@ -12,8 +12,8 @@ use parking_lot::Mutex;
 use tokio::net::TcpListener;
 use tokio::task::{JoinSet, spawn_blocking};
 
-use super::balancer::{Pick, balance};
-use super::link::{Link, raise_loopback};
+use super::balancer::{Policy, balance};
+use super::link::{Link, enable_loopback};
 use super::node::Node;
 use crate::gateway::GatewayCommand;
 
@@ -56,7 +56,7 @@ pub struct Cluster {
     pub(super) nodes: Vec<Arc<Node>>,
     pub(super) binary: PathBuf,
     /// The balancer that does not ask for health.
-    pub(super) blind_address: SocketAddr,
+    pub(super) unchecked_balancer_address: SocketAddr,
     address: SocketAddr,
     nats: Arc<Mutex<Nats>>,
     _tasks: JoinSet<Result<()>>,
@@ -69,13 +69,13 @@ impl Cluster {
     /// A program is missing, the port is taken, or something does not get ready.
     pub async fn start(setup: Setup) -> Result<Self> {
         if setup.has_namespaces {
-            raise_loopback()?;
+            enable_loopback()?;
         }
         let front = TcpListener::bind((Ipv4Addr::LOCALHOST, setup.port)).await;
         let front = front
             .with_context(|| format!("port {} can't be used: choose another with --port", setup.port))?;
         let blind = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
-        let (address, blind_address) = (front.local_addr()?, blind.local_addr()?);
+        let (address, unchecked_balancer_address) = (front.local_addr()?, blind.local_addr()?);
         let nats = spawn_blocking(|| Nats::start(SIZE)).await??;
         let servers: Vec<_> = (0..SIZE).map(|index| nats.address(index)).collect();
         fs::create_dir_all(&setup.directory)?;
@@ -98,14 +98,21 @@ impl Cluster {
             tasks.spawn(Arc::clone(&node).supervise());
             nodes.push(node);
         }
-        tasks.spawn(balance(front, nodes.clone(), Pick::Ready));
-        tasks.spawn(balance(blind, nodes.clone(), Pick::Any));
+        tasks.spawn(balance(front, nodes.clone(), Policy::Ready));
+        tasks.spawn(balance(blind, nodes.clone(), Policy::Any));
         tokio::select! {
-            ready = try_join_all(nodes.iter().map(|node| node.ready())) => drop(ready?),
+            ready = try_join_all(nodes.iter().map(|node| node.wait_until_ready())) => drop(ready?),
             Some(failed) = tasks.join_next() => failed??,
         }
         let nats = Arc::new(Mutex::new(nats));
-        Ok(Self { nodes, binary: setup.command.binary, blind_address, address, nats, _tasks: tasks })
+        Ok(Self {
+            nodes,
+            binary: setup.command.binary,
+            unchecked_balancer_address,
+            address,
+            nats,
+            _tasks: tasks,
+        })
     }
 
     /// The balancer, which picks among the gateways that are ready.
@@ -128,8 +135,8 @@ impl Cluster {
     }
 
     /// Waits until all servers and gateways are healthy.
-    pub(super) async fn healthy(&self) -> Result<()> {
+    pub(super) async fn wait_until_healthy(&self) -> Result<()> {
         self.nats(|nats| nats.wait_until_healthy()).await?;
-        try_join_all(self.nodes.iter().map(|node| node.ready())).await.map(drop)
+        try_join_all(self.nodes.iter().map(|node| node.wait_until_ready())).await.map(drop)
     }
 }

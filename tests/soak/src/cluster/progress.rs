@@ -5,13 +5,13 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use anyhow::{Result, bail};
 
 /// How often a condition is looked at.
-pub const LOOK_INTERVAL: Duration = Duration::from_millis(100);
+pub const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A run fails after so many looks in vain: three minutes. Looks are counted, so a machine that stands still uses none up.
-const LOOKS_MAX: u32 = 1_800;
+const POLLS_MAX: u32 = 1_800;
 
 /// Prints a line with the time of day in UTC, as the gateways' logs have it.
 #[expect(clippy::print_stdout, reason = "a test captures only what the macro prints")]
-pub fn say(text: &str) {
+pub fn log_progress(text: &str) {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let (seconds, millis) = (now.as_secs(), now.subsec_millis());
     println!("{:02}:{:02}:{:02}.{millis:03} {text}", seconds / 3600 % 24, seconds / 60 % 60, seconds % 60);
@@ -20,13 +20,13 @@ pub fn say(text: &str) {
 /// Waits until a condition holds.
 ///
 /// # Errors
-/// It does not within [`LOOKS_MAX`].
-pub async fn until(what: &str, mut holds: impl FnMut() -> bool) -> Result<()> {
-    for _ in 0..LOOKS_MAX {
-        if holds() {
+/// It does not within [`POLLS_MAX`].
+pub async fn wait_until(description: &str, mut condition: impl FnMut() -> bool) -> Result<()> {
+    for _ in 0..POLLS_MAX {
+        if condition() {
             return Ok(());
         }
-        tokio::time::sleep(LOOK_INTERVAL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
-    bail!("waited in vain until {what}")
+    bail!("waited in vain until {description}")
 }

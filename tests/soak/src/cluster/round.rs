@@ -18,14 +18,14 @@ use tokio::sync::watch;
 use tokio::task::{JoinSet, LocalSet};
 use tokio::time::{Instant, sleep};
 
-use super::faults::{Fault, HUB, STREAM, Scene};
-use super::official::{ALL_JOINED, OFFICIAL_CLIENTS, Official};
+use super::faults::{Fault, FaultInjector, HUB, STREAM};
+use super::official::{ALL_JOINED, OFFICIAL_CLIENTS, OfficialClient};
 use super::processes::{Cluster, SIZE};
-use super::progress::{LOOK_INTERVAL, say, until};
-use super::tally::Tally;
+use super::progress::{POLL_INTERVAL, log_progress, wait_until};
+use super::stats::Stats;
+use crate::connection::{COMMON_GROUP, ClientEvent, ClientSpec, RunContext, SessionLost, Stage};
 use crate::gateway::Grant;
-use crate::line::{EVERYBODY, Place, Run, SessionLost, Stage, Told};
-use crate::peer::{Manner, Peer};
+use crate::peer::{Peer, PeerConfig};
 
 /// With 8 clients that rest up to a second, the log grows by 1.6 MB a minute: enough for checkpoints and trims.
 const PADDING_BYTES_MAX: usize = 4_000;
@@ -34,7 +34,7 @@ const SILENCE_MS_MAX: u64 = 4_000;
 /// The socket of a roaming client is cut after so many bytes at the latest.
 const ROAMING_BYTES_MAX: u64 = 150_000;
 /// How long before a fault the roaming clients begin to move.
-const ROAMING_START: Duration = Duration::from_millis(500);
+const ROAMING_LEAD_TIME: Duration = Duration::from_millis(500);
 
 /// See the module.
 #[derive(Debug, Clone)]
@@ -52,50 +52,64 @@ pub struct Round<'a> {
 }
 
 /// What one of our clients has seen since the last fault began.
-type Seen = Rc<RefCell<Vec<(Instant, Told)>>>;
+type EventLog = Rc<RefCell<Vec<(Instant, ClientEvent)>>>;
 
 /// A round under way.
-struct Play<'a> {
+struct RoundRunner<'a> {
     round: &'a Round<'a>,
     cluster: &'a Cluster,
-    tally: &'a mut Tally,
-    own: Run,
-    official: Run,
+    stats: &'a mut Stats,
+    own_clients: RunContext,
+    official_clients: RunContext,
     stage: watch::Sender<Stage>,
-    seen: Vec<Seen>,
+    event_logs: Vec<EventLog>,
     random: SmallRng,
 }
 
 impl Round<'_> {
     /// Runs the round and adds it to the tally. Returns its history and its outcome. That is an error if the checker finds
     /// a violation, a session is lost, a gateway ends without a reason, or the cluster does not recover.
-    pub async fn run(&self, cluster: &Cluster, tally: &mut Tally) -> (History, Result<()>) {
-        let (stage, watched) = watch::channel(Stage::Storm);
+    pub async fn run(&self, cluster: &Cluster, stats: &mut Stats) -> (History, Result<()>) {
+        let (stage, watched) = watch::channel(Stage::Faulty);
         let mut history = History::new();
         let recorder = history.recorder("soak");
-        let own =
-            Run { history: Rc::new(RefCell::new(history)), recorder, counts: Rc::default(), stage: watched };
-        let official = Run { counts: Rc::default(), ..own.clone() };
+        let own = RunContext {
+            history: Rc::new(RefCell::new(history)),
+            recorder,
+            counts: Rc::default(),
+            stage: watched,
+        };
+        let official = RunContext { counts: Rc::default(), ..own.clone() };
         let random = SmallRng::seed_from_u64(self.seed);
-        let mut play = Play { round: self, cluster, tally, own, official, stage, seen: Vec::new(), random };
+        let mut play = RoundRunner {
+            round: self,
+            cluster,
+            stats,
+            own_clients: own,
+            official_clients: official,
+            stage,
+            event_logs: Vec::new(),
+            random,
+        };
         let outcome = LocalSet::new().run_until(play.play()).await;
-        let history = play.own.history.take();
-        let outcome = play.judge(&history, outcome);
+        let history = play.own_clients.history.take();
+        let outcome = play.check(&history, outcome);
         (history, outcome)
     }
 }
 
-impl Play<'_> {
+impl RoundRunner<'_> {
     async fn play(&mut self) -> Result<()> {
         let cluster = self.cluster;
-        let roaming = Proxy::start((Ipv4Addr::LOCALHOST, 0).into(), cluster.blind_address).await?;
+        let roaming =
+            Proxy::start((Ipv4Addr::LOCALHOST, 0).into(), cluster.unchecked_balancer_address).await?;
         let mut clients = self.start_clients(&roaming).await?;
-        let storm = async {
-            self.storm(&Scene { cluster, roaming: &roaming }).await?;
-            roaming.strike_all(Action::CutRst);
+        let inject_faults = async {
+            self.inject_faults(&FaultInjector { cluster, roaming: &roaming }).await?;
+            roaming.inject_all(Action::CutRst);
             self.stage.send_replace(Stage::Heal);
             // The clients end first, unless something is missing.
-            until("each client has everybody's last message", || false).await
+            wait_until("each client has everybody's last message", || false).await
         };
         let clients_end = async {
             while let Some(ended) = clients.join_next().await {
@@ -105,15 +119,15 @@ impl Play<'_> {
         };
         let gateway_fails = async {
             while !cluster.nodes.iter().any(|node| node.has_failed()) {
-                sleep(LOOK_INTERVAL).await;
+                sleep(POLL_INTERVAL).await;
             }
         };
         tokio::select! {
-            outcome = storm => outcome,
+            outcome = inject_faults => outcome,
             outcome = clients_end => outcome,
             () = gateway_fails => Err(anyhow!("a gateway has failed")),
         }?;
-        let mut history = self.own.history.borrow_mut();
+        let mut history = self.own_clients.history.borrow_mut();
         for recorder in history.recorders().map(|(recorder, _)| recorder).collect::<Vec<_>>() {
             history.push(recorder, quiesced(None));
         }
@@ -126,24 +140,28 @@ impl Play<'_> {
         let url = grant.url(&cluster.binary, cluster.address()).await?;
         let names = OFFICIAL_CLIENTS.into_iter().filter(|_| round.has_official_clients);
         let officials =
-            try_join_all(names.map(|name| Official::join(name, &url, self.official.clone()))).await?;
-        let url = Grant { groups: &[EVERYBODY], ..grant }.url(&cluster.binary, cluster.address()).await?;
+            try_join_all(names.map(|name| OfficialClient::join(name, &url, self.official_clients.clone())))
+                .await?;
+        let url = Grant { groups: &[COMMON_GROUP], ..grant }.url(&cluster.binary, cluster.address()).await?;
         let (mut tasks, clients) = (JoinSet::new(), round.clients + officials.len());
         for index in 0..round.clients {
-            let address = if index % 2 == 0 { cluster.blind_address } else { roaming.address() };
+            let address = if index % 2 == 0 { cluster.unchecked_balancer_address } else { roaming.address() };
             let name = format!("c{index}");
-            let place = Place { name, hub: HUB, groups: vec![EVERYBODY], url: url.clone(), address, clients };
-            let manner = Manner {
+            let place =
+                ClientSpec { name, hub: HUB, groups: vec![COMMON_GROUP], url: url.clone(), address, clients };
+            let manner = PeerConfig {
                 pause_ms_max: round.rest_ms_max,
                 padding_bytes_max: PADDING_BYTES_MAX,
                 silence_ms_max: (index % 3 != 2).then_some(SILENCE_MS_MAX),
             };
-            let seen = Seen::default();
-            self.seen.push(Rc::clone(&seen));
-            let peer = Peer::new(place, self.own.clone(), manner, self.random.random());
-            tasks.spawn_local(peer.run(move |told| seen.borrow_mut().push((Instant::now(), told))));
+            let event_logs = EventLog::default();
+            self.event_logs.push(Rc::clone(&event_logs));
+            let peer = Peer::new(place, self.own_clients.clone(), manner, self.random.random());
+            tasks.spawn_local(
+                peer.run(move |client_event| event_logs.borrow_mut().push((Instant::now(), client_event))),
+            );
         }
-        self.acks_for_all().await?;
+        self.wait_for_acks().await?;
         self.record(Event::Signal(Signal { name: ALL_JOINED.to_owned() }));
         for official in officials {
             tasks.spawn_local(official.run(clients));
@@ -151,31 +169,31 @@ impl Play<'_> {
         Ok(tasks)
     }
 
-    async fn storm(&mut self, scene: &Scene<'_>) -> Result<()> {
+    async fn inject_faults(&mut self, injector: &FaultInjector<'_>) -> Result<()> {
         for &fault in self.round.faults {
-            self.roam(scene.roaming).await;
-            *self.tally.faults.entry(fault).or_default() += 1;
-            let text = format!("fault {}: {fault}", self.tally.faults.values().sum::<u64>());
-            say(&text);
+            self.roam(injector.roaming).await;
+            *self.stats.faults.entry(fault).or_default() += 1;
+            let text = format!("fault {}: {fault}", self.stats.faults.values().sum::<u64>());
+            log_progress(&text);
             self.record(Event::Note(Note { text }));
-            self.seen.iter().for_each(|seen| seen.borrow_mut().clear());
+            self.event_logs.iter().for_each(|event_logs| event_logs.borrow_mut().clear());
             let began = Instant::now();
-            scene.strike(fault, self.random.random_range(0..SIZE), self.random.random()).await?;
+            injector.inject(fault, self.random.random_range(0..SIZE), self.random.random()).await?;
             let undone = Instant::now();
-            scene.roaming.set_random(None);
+            injector.roaming.set_random(None);
             // A gateway that was declared gone may still look healthy. It has ended when its clients have acks again.
-            self.acks_for_all().await?;
-            self.cluster.healthy().await?;
-            self.acks_for_all().await?;
-            for steady in self.seen.iter().step_by(2) {
-                self.tally.time(fault, began, undone, &steady.borrow());
+            self.wait_for_acks().await?;
+            self.cluster.wait_until_healthy().await?;
+            self.wait_for_acks().await?;
+            for steady in self.event_logs.iter().step_by(2) {
+                self.stats.record_timings(fault, began, undone, &steady.borrow());
             }
             let info =
                 self.cluster.nats(|nats| nats.request(&format!("$JS.API.STREAM.INFO.{STREAM}"), "")).await?;
             let first = info["state"]["first_seq"].as_u64().unwrap_or(0);
-            if first > self.tally.first_sequence.max(1) {
-                self.tally.first_sequence = first;
-                self.tally.trims += 1;
+            if first > self.stats.first_sequence.max(1) {
+                self.stats.first_sequence = first;
+                self.stats.trims += 1;
             }
         }
         Ok(())
@@ -193,49 +211,50 @@ impl Play<'_> {
             connections_max: u64::MAX,
             actions: vec![Action::CutRst, Action::CutFin, Action::ClientDies],
         }));
-        roaming.strike_all(Action::CutRst);
-        sleep(ROAMING_START).await;
+        roaming.inject_all(Action::CutRst);
+        sleep(ROAMING_LEAD_TIME).await;
     }
 
     /// Waits until each of our clients has got one more ack.
-    async fn acks_for_all(&self) -> Result<()> {
+    async fn wait_for_acks(&self) -> Result<()> {
         let now = Instant::now();
-        for (index, seen) in self.seen.iter().enumerate() {
+        for (index, event_logs) in self.event_logs.iter().enumerate() {
             let has_ack = || {
-                let seen = seen.borrow();
-                seen.iter()
+                let event_logs = event_logs.borrow();
+                event_logs
+                    .iter()
                     .rev()
                     .take_while(|(at, _)| *at >= now)
-                    .any(|(_, told)| matches!(told, Told::Done(_)))
+                    .any(|(_, client_event)| matches!(client_event, ClientEvent::Done(_)))
             };
-            until(&format!("client c{index} gets an ack"), has_ack).await?;
+            wait_until(&format!("client c{index} gets an ack"), has_ack).await?;
         }
         Ok(())
     }
 
     fn record(&self, event: Event) {
-        self.own.history.borrow_mut().push(self.own.recorder, event);
+        self.own_clients.history.borrow_mut().push(self.own_clients.recorder, event);
     }
 
     /// A round that has failed is judged too, as far as it came.
-    fn judge(self, history: &History, outcome: Result<()>) -> Result<()> {
-        let (tally, verdict) = (self.tally, check(history));
-        tally.counts.add(&self.own.counts.take());
-        tally.official.add(&self.official.counts.take());
-        tally.must_arrive += verdict.statistics.must_arrive;
+    fn check(self, history: &History, outcome: Result<()>) -> Result<()> {
+        let (stats, verdict) = (self.stats, check(history));
+        stats.counts.add(&self.own_clients.counts.take());
+        stats.official.add(&self.official_clients.counts.take());
+        stats.required_deliveries += verdict.statistics.must_arrive;
         for (kind, count) in &verdict.violation_counts {
-            *tally.violations.entry(*kind).or_default() += count;
+            *stats.violations.entry(*kind).or_default() += count;
         }
         let mut failures = Vec::new();
         if let Err(error) = outcome {
-            tally.sessions_lost += u64::from(error.is::<SessionLost>());
+            stats.sessions_lost += u64::from(error.is::<SessionLost>());
             failures.push(format!("{error:#}"));
         }
-        for ends in self.cluster.nodes.iter().map(|node| node.take_ends()) {
-            tally.gone += ends.gone;
-            tally.behind += ends.behind;
-            tally.failed_starts += ends.failed_starts;
-            failures.extend(ends.wrong);
+        for ends in self.cluster.nodes.iter().map(|node| node.take_exits()) {
+            stats.declared_gone += ends.declared_gone;
+            stats.behind_trim += ends.behind_trim;
+            stats.failed_starts += ends.failed_starts;
+            failures.extend(ends.unexpected);
         }
         failures.extend((!verdict.is_ok()).then(|| verdict.to_string()));
         ensure!(failures.is_empty(), "{}", failures.join("\n"));

@@ -123,7 +123,7 @@ pub async fn run(
         match scenario.run_case(&file, &mut random).await {
             Ok(outcome) => {
                 *summary.passed.entry((damage, outcome)).or_default() += 1;
-                let alarm = scenario.alarm().map(|line| format!("\n    {line}")).unwrap_or_default();
+                let alarm = scenario.last_problem().map(|line| format!("\n    {line}")).unwrap_or_default();
                 report(&format!("{case}: {outcome:?}{alarm}"));
             }
             Err(error) => {
@@ -286,7 +286,7 @@ impl Scenario {
             outcome != Outcome::Unavailable || self.nats.is_some(),
             "a hub neither serves nor ends its sessions"
         );
-        let is_silent = outcome != Outcome::Survived && self.alarm().is_none();
+        let is_silent = outcome != Outcome::Survived && self.last_problem().is_none();
         ensure!(!is_silent, "{outcome:?}, and the operator was not told");
         Ok(outcome)
     }
@@ -351,7 +351,7 @@ impl Scenario {
     }
 
     /// Returns the gateway's last error of this case, or else its last warning.
-    fn alarm(&self) -> Option<String> {
+    fn last_problem(&self) -> Option<String> {
         let log = self.log();
         // Any restart of a NATS server causes that warning, so it says nothing about the damage.
         let lines = log.lines().filter(|line| !line.contains("reconnecting"));

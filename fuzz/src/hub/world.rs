@@ -1,0 +1,592 @@
+//! One process after another with the same log, and the sockets of its clients.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::task::{Context, Waker};
+
+use bytes::{Bytes, BytesMut};
+use oncewire_protocol::hub::{
+    Action, AppendId, Attachment, Command, CommandId, Input, NewSession, OpenError, OpenId, OpenRequest,
+    Output, ResumeRequest, Shard, ShardConfig, ShardId, SocketEnd,
+};
+use oncewire_protocol::log::{
+    Audience, Body, BootId, EndReason, FailureCertainty, HandlerState, Permission, Record, Selection,
+    SessionIdentity, Time,
+};
+use oncewire_protocol::session::{
+    MemoryBudget, OutboxLimits, Request, RequestLimits, SessionLimits, TransmitStatus,
+};
+use oncewire_protocol::wire::{
+    AckId, ConnectionId, EventName, GroupName, Metadata, Payload, PayloadKind, ReconnectionToken,
+    Subprotocol, Upstream, UserId,
+};
+
+use super::handlers::Handlers;
+use super::model::Model;
+use super::socket::Socket;
+use super::steps::{ClientRequest, Limits, Step, USER};
+use crate::frames::decode_frames;
+
+/// The groups that there are.
+pub const GROUPS: [&str; 3] = ["g", "h", "i"];
+/// Sessions in one run: what is checked at the end takes its time for each.
+const SESSIONS_MAX: usize = 12;
+const RETENTION_SECONDS: u32 = 60;
+/// Rounds of appending after which everything has to be at rest.
+const HEALING_ROUNDS_MAX: usize = 10_000;
+/// Failed appends are tried again long before this.
+const HEALING_ROUND_MS: u64 = 1_000;
+
+enum PendingAttach {
+    Open { name: String, subprotocol: Subprotocol },
+    Resume { name: String, subprotocol: Subprotocol },
+}
+
+pub struct World {
+    pub model: Model,
+    shard: Shard,
+    budget: Arc<MemoryBudget>,
+    settings: ShardConfig,
+    now: Time,
+    latest: Time,
+    /// How far the wall clock has gone back since the boot.
+    clock_back_ms: u64,
+    boots: u128,
+    /// How much of the log has come back to the shard.
+    applied: usize,
+    appends: VecDeque<(AppendId, Vec<Arc<Record>>)>,
+    late_appends: VecDeque<Vec<Arc<Record>>>,
+    pending_attaches: BTreeMap<OpenId, PendingAttach>,
+    commands: Vec<CommandId>,
+    pub(super) handlers: Handlers,
+    sockets: Vec<Socket>,
+    /// Of each session, its subprotocol; also of those that have not been opened yet.
+    names: Vec<(String, Subprotocol)>,
+    published: BTreeMap<AckId, Upstream>,
+    text_count: u64,
+    next_id: u64,
+}
+
+impl World {
+    pub fn new(limits: &Limits) -> Self {
+        let settings = ShardConfig {
+            outbox: OutboxLimits {
+                messages_max: limits.messages.pick([2, 200, 10_000]),
+                bytes_max: limits.bytes.pick([200, 20_000, 1 << 24]),
+            },
+            requests: RequestLimits { requests_max: 16, request_bytes_max: 1000, reply_bytes_max: 1000 },
+            ack_window_ids: limits.ack_window.pick([1, 4, 1000]) as u32,
+            session_retention_seconds: RETENTION_SECONDS,
+            sessions: SessionLimits::default(),
+            groups_per_session_max: limits.groups.pick([1, 2, 100]),
+            closes_on_event_failure: limits.closes_on_event_failure,
+        };
+        let budget = Arc::new(MemoryBudget::new(limits.budget.pick([1000, 100_000, usize::MAX])));
+        let now = Time(1_000_000);
+        let model = Model::new(settings.groups_per_session_max);
+        let mut world = Self {
+            model,
+            shard: Shard::new(settings.clone(), ShardId::UNSHARDED, BootId(0), Arc::clone(&budget)),
+            budget,
+            settings,
+            now,
+            latest: now,
+            clock_back_ms: 0,
+            boots: 0,
+            applied: 0,
+            appends: VecDeque::new(),
+            late_appends: VecDeque::new(),
+            pending_attaches: BTreeMap::new(),
+            commands: Vec::new(),
+            handlers: Handlers::default(),
+            sockets: Vec::new(),
+            names: Vec::new(),
+            published: BTreeMap::new(),
+            text_count: 0,
+            next_id: 0,
+        };
+        world.restart();
+        world
+    }
+
+    /// Lets go of everything but the budget.
+    pub fn into_budget(self) -> Arc<MemoryBudget> {
+        self.budget
+    }
+
+    pub fn run_step(&mut self, step: Step) {
+        match step {
+            Step::Open { subprotocol, groups, roles_left_out } => {
+                self.open(subprotocol, groups, roles_left_out);
+            }
+            Step::Resume { session, other_subprotocol } => {
+                if let Some((name, subprotocol)) = pick(&self.names, session).cloned() {
+                    self.resume(name, if other_subprotocol { Subprotocol::Json } else { subprotocol });
+                }
+            }
+            Step::Requests { socket, client_requests } => {
+                if let Some(socket) = index(&self.sockets, socket) {
+                    self.request(socket, client_requests);
+                }
+            }
+            Step::Read { socket, budget, written } => {
+                if let Some(socket) = index(&self.sockets, socket) {
+                    self.read(socket, usize::from(budget), written.map(usize::from));
+                }
+            }
+            Step::Close { socket, end } => {
+                if let Some(socket) = index(&self.sockets, socket) {
+                    self.close(socket, end);
+                }
+            }
+            Step::ChangeRule { session, join_leave, group, allow } => {
+                let Some((name, _)) = pick(&self.names, session) else { return };
+                let connection_id = ConnectionId::new(name);
+                let permission =
+                    if join_leave { Permission::JoinLeaveGroup } else { Permission::SendToGroup };
+                let group = group_of(group);
+                self.command(Action::ChangeRule { connection_id, permission, group, allow });
+            }
+            Step::ChangeMembership { selector: whose, session, group, add } => {
+                let Some((name, _)) = pick(&self.names, session) else { return };
+                let selection = whose.selection(name, group_of(session));
+                let groups = group.map(group_of).into_iter().collect();
+                self.command(if add {
+                    Action::Add { selection, groups }
+                } else {
+                    Action::Remove { selection, groups }
+                });
+            }
+            Step::CloseSession { session } => {
+                let Some((name, _)) = pick(&self.names, session) else { return };
+                let selection = Selection::unfiltered(Audience::Connection(ConnectionId::new(name)));
+                self.command(Action::Close { selection, reason: String::new() });
+            }
+            Step::HandlerResponse { call, form } => self.respond(call, form),
+            Step::ConfirmDisconnects { ends } => self.confirm_disconnects(usize::from(ends)),
+            Step::SetWantsDisconnected { wants: takes } => self.set_wants_disconnected(takes),
+            Step::Land { appends } => (0..appends).for_each(|_| self.land()),
+            Step::Refuse => {
+                if let Some((append, _)) = self.appends.pop_front() {
+                    self.handle(Input::AppendFailed { append, certainty: FailureCertainty::Definite });
+                }
+            }
+            Step::FailInDoubt { landing, later } => {
+                if let Some((append, mut records)) = self.appends.pop_front() {
+                    records.truncate(usize::from(landing) % (records.len() + 1));
+                    if later {
+                        self.late_appends.push_back(records);
+                    } else {
+                        records.iter().for_each(|record| self.model.land(record));
+                    }
+                    self.handle(Input::AppendFailed { append, certainty: FailureCertainty::Indefinite });
+                }
+            }
+            Step::LandLate => {
+                let records = self.late_appends.pop_front().unwrap_or_default();
+                records.iter().for_each(|record| self.model.land(record));
+            }
+            Step::Apply { records, duplicates: again } => {
+                self.apply(usize::from(records), usize::from(again))
+            }
+            Step::Flush => {
+                self.apply(usize::MAX, 0);
+                while !self.appends.is_empty() {
+                    self.land();
+                    self.apply(usize::MAX, 0);
+                }
+            }
+            Step::Wait { ms } => self.wait(u64::from(ms)),
+            Step::ClockBack { ms } => self.clock_back_ms += u64::from(ms),
+            Step::Restart => self.restart(),
+        }
+    }
+
+    fn command(&mut self, action: Action) {
+        let command = CommandId(self.id());
+        self.commands.push(command);
+        self.handle(Input::Command(Box::new(Command { id: command, idempotency_key: None, action })));
+    }
+
+    /// Everything lands and comes back; then nothing waits any more, and each session gets what it is owed.
+    pub fn heal(&mut self) {
+        for records in std::mem::take(&mut self.late_appends) {
+            records.iter().for_each(|record| self.model.land(record));
+        }
+        for _ in 0..HEALING_ROUNDS_MAX {
+            self.heal_handlers();
+            while !self.appends.is_empty() {
+                self.land();
+            }
+            self.apply(usize::MAX, 0);
+            if !self.appends.is_empty() || self.handlers.is_busy() {
+                continue;
+            }
+            if self.shard.poll_timeout().is_none_or(|at| at.0 > self.now.0 + HEALING_ROUND_MS) {
+                break;
+            }
+            self.wait(HEALING_ROUND_MS);
+        }
+        assert!(self.appends.is_empty(), "appends without end");
+        assert!(self.pending_attaches.is_empty() && self.commands.is_empty(), "somebody waits for ever");
+        assert_eq!(self.shard.session_count(), self.model.sessions.len());
+        assert_eq!(
+            (self.shard.pending_notifications(), self.model.pending_notifications.len()),
+            (0, 0),
+            "ends that nobody is told"
+        );
+        for socket in 0..self.sockets.len() {
+            self.read_all(socket);
+            self.check_acks(socket);
+            self.sockets[socket].check_reading();
+        }
+        for (name, subprotocol) in self.names.clone() {
+            let is_there = self.model.sessions.contains_key(&name) && subprotocol.is_reliable();
+            let sockets = self.sockets.len();
+            self.resume(name.clone(), subprotocol);
+            assert_eq!(self.sockets.len() > sockets, is_there, "{name} can be resumed");
+            if is_there {
+                // After a restart, new messages wait for the first ack.
+                self.sockets[sockets].attachment.receive(Upstream::SequenceAck { sequence_id: 0 });
+                self.read_all(sockets);
+                let latest = self.latest;
+                let missed = self.model.sessions[&name].unacknowledged().find(|delivery| {
+                    delivery.id > self.sockets[sockets].last_id
+                        && delivery.expires_at.is_none_or(|at| at > latest)
+                });
+                assert_eq!(missed, None, "{name} never gets it");
+            } else if self.model.sessions.contains_key(&name) {
+                let socket = self.sockets.iter().find(|socket| socket.name == name);
+                let read = socket.map(|socket| (socket.deliveries_read, socket.is_closed));
+                let owed = self.model.sessions[&name].deliveries.len();
+                assert_eq!(read, Some((owed, false)), "{name} reads all that it is owed");
+            }
+        }
+    }
+
+    // The log.
+
+    fn land(&mut self) {
+        if let Some((_, records)) = self.appends.pop_front() {
+            records.iter().for_each(|record| self.model.land(record));
+        }
+    }
+
+    fn apply(&mut self, records: usize, duplicates: usize) {
+        let to = self.applied.saturating_add(records).min(self.model.log.len());
+        let from = self.applied.saturating_sub(duplicates);
+        self.applied = to;
+        self.handle(Input::Records(self.model.log[from..to].to_vec()));
+        while self.shard.has_pending_records() {
+            self.handle(Input::Continue);
+        }
+    }
+
+    fn wait(&mut self, ms: u64) {
+        self.now = self.now.plus_ms(ms);
+        self.latest = self.latest.max(self.now);
+        if self.shard.poll_timeout().is_some_and(|at| at <= self.now) {
+            self.handle(Input::Timeout);
+            assert!(self.shard.poll_timeout().is_none_or(|at| at > self.now), "a timer that is never done");
+        }
+    }
+
+    fn restart(&mut self) {
+        self.boots += 1;
+        self.appends.clear();
+        self.late_appends.clear();
+        self.pending_attaches.clear();
+        self.commands.clear();
+        self.handlers.restart();
+        self.sockets.clear();
+        self.applied = 0;
+        self.model.reset_acknowledged();
+        let wall = Time(self.now.0.saturating_sub(std::mem::take(&mut self.clock_back_ms)));
+        self.now = wall.max(self.model.last_time());
+        let boot = BootId(self.boots);
+        self.shard = Shard::new(self.settings.clone(), ShardId::UNSHARDED, boot, Arc::clone(&self.budget));
+        self.handle(Input::SetNotifyDisconnected(self.handlers.wants_disconnected));
+        self.model.land(&Arc::new(Shard::booted_record(boot, self.now, self.handlers.wants_disconnected)));
+        self.apply(usize::MAX, 0);
+        assert!(self.shard.is_live());
+        self.handlers.check_restored(&self.model);
+    }
+
+    pub(super) fn handle(&mut self, input: Input) {
+        self.shard.handle(self.now, input);
+        let mut context = Context::from_waker(Waker::noop());
+        if self.shard.poll_acknowledged(&mut context).is_ready() {
+            self.shard.handle(self.now, Input::Acknowledged);
+        }
+        while let Some(output) = self.shard.poll_output() {
+            match output {
+                Output::Append { append, records } => {
+                    assert!(!records.is_empty());
+                    records.iter().for_each(|record| self.check_end(record));
+                    self.appends.push_back((append, records));
+                }
+                Output::Opened { open_id: open, outcome } => self.on_opened(open, outcome),
+                Output::CommandDone { command, .. } => {
+                    let waits = self.commands.iter().position(|waits| *waits == command);
+                    assert!(waits.map(|at| self.commands.swap_remove(at)).is_some(), "answered twice");
+                }
+                Output::Call { call, event } => self.handlers.call(&self.model, call, &event),
+                Output::Connected(connected) => self.handlers.connected(&self.model, &connected),
+                Output::Disconnected(ended) => self.handlers.disconnected(&self.model, &ended),
+                Output::Ended(_) => {}
+                Output::StartRecordStale | Output::Fenced => unreachable!("one gateway alone writes the log"),
+            }
+        }
+        self.shard.wake_writers();
+    }
+
+    /// Nobody whose socket is there is taken for gone.
+    fn check_end(&self, record: &Record) {
+        let Body::Ended { connection_id, reason: EndReason::Expired, .. } = &record.body else { return };
+        let is_there = |socket: &Socket| {
+            socket.name == connection_id.as_str() && !socket.is_closed && socket.is_current()
+        };
+        assert!(!self.sockets.iter().any(is_there), "{connection_id} expires while it is attached");
+    }
+
+    // Sockets.
+
+    fn open(&mut self, subprotocol: Subprotocol, groups: u8, roles_left_out: u8) {
+        if self.names.len() >= SESSIONS_MAX {
+            return;
+        }
+        let name = format!("session-{}", self.names.len());
+        self.names.push((name.clone(), subprotocol));
+        let all = ["joinLeaveGroup", "sendToGroup", "sendToGroup.g", "joinLeaveGroups.?", "sendToGroups.**"];
+        let session = NewSession {
+            identity: SessionIdentity {
+                connection_id: ConnectionId::new(&name),
+                user_id: roles_left_out.is_multiple_of(2).then(|| UserId::new(USER)),
+                subprotocol,
+                custom_subprotocol: None,
+            },
+            roles: select_by_bits(&all, !roles_left_out).map(|role| format!("webpubsub.{role}")).collect(),
+            groups: select_by_bits(&GROUPS, groups).filter_map(|name| GroupName::new(name).ok()).collect(),
+            reconnection_token: subprotocol.is_reliable().then(|| ReconnectionToken("token".to_owned())),
+            state: (roles_left_out % 4 == 3).then(|| HandlerState(Bytes::copy_from_slice(name.as_bytes()))),
+        };
+        let open = OpenId(self.id());
+        self.pending_attaches.insert(open, PendingAttach::Open { name, subprotocol });
+        self.handle(OpenRequest { open_id: open, session }.into());
+    }
+
+    fn resume(&mut self, name: String, subprotocol: Subprotocol) {
+        let open = OpenId(self.id());
+        let connection_id = ConnectionId::new(&name);
+        self.pending_attaches.insert(open, PendingAttach::Resume { name, subprotocol });
+        self.handle(Input::Resume(ResumeRequest {
+            open_id: open,
+            connection_id,
+            subprotocol,
+            has_waited: true,
+        }));
+        assert!(!self.pending_attaches.contains_key(&open), "a resume is answered at once");
+    }
+
+    fn on_opened(&mut self, open: OpenId, outcome: Result<Attachment, OpenError>) {
+        let waiting = self.pending_attaches.remove(&open);
+        assert!(waiting.is_some(), "answered twice");
+        let Some(PendingAttach::Open { name, subprotocol } | PendingAttach::Resume { name, subprotocol }) =
+            &waiting
+        else {
+            return;
+        };
+        let is_first = matches!(waiting, Some(PendingAttach::Open { .. }));
+        let Ok(attachment) = outcome else { return };
+        // The log may know of the session's end, too, before the shard does.
+        assert!(self.model.has_opened(name), "{name} is not in the log");
+        for older in self.sockets.iter().filter(|socket| socket.name == *name) {
+            assert!(!older.is_current(), "two sockets at once");
+        }
+        self.sockets.push(Socket {
+            name: name.clone(),
+            subprotocol: *subprotocol,
+            attachment,
+            is_first,
+            is_closed: false,
+            last_id: 0,
+            deliveries_read: 0,
+            requested: Vec::new(),
+            acked: Vec::new(),
+        });
+    }
+
+    fn close(&mut self, socket: usize, end: SocketEnd) {
+        let socket = &mut self.sockets[socket];
+        socket.is_closed = true;
+        let session = socket.attachment.session;
+        self.handle(Input::SocketClosed { session, end });
+    }
+
+    fn request(&mut self, socket: usize, client_requests: Vec<ClientRequest>) {
+        let mut requests = Vec::new();
+        for ask in client_requests {
+            let times =
+                if let ClientRequest::Publish { times, .. } = ask { 1 + usize::from(times) } else { 1 };
+            for again in 0..times {
+                let Some(message) = self.message(socket, &ask, again) else { continue };
+                let from = &self.sockets[socket];
+                let Socket { name, subprotocol, attachment, is_closed, .. } = from;
+                let is_raw = *subprotocol == Subprotocol::Raw;
+                if is_raw && !matches!(message, Upstream::SendToGroup { .. } | Upstream::Event { .. }) {
+                    continue;
+                }
+                if let Upstream::SequenceAck { sequence_id } = message
+                    && from.is_current()
+                {
+                    self.model.acknowledge(name, sequence_id, self.applied);
+                }
+                if *is_closed {
+                    continue;
+                }
+                let Some(message) = attachment.receive(message) else { continue };
+                self.sockets[socket].requested.extend(message.ack_id());
+                requests.push(Request { message, bytes: 10 });
+            }
+        }
+        let Socket { attachment, is_closed, .. } = &self.sockets[socket];
+        if *is_closed {
+            return;
+        }
+        let session = attachment.session;
+        let mut outbox = attachment.outbox.lock();
+        let _ = outbox.may_read(session.epoch, Waker::noop());
+        outbox.add_requests(requests.len(), 10 * requests.len());
+        drop(outbox);
+        self.handle(Input::Requests { session, requests });
+    }
+
+    fn message(&mut self, socket: usize, ask: &ClientRequest, again: usize) -> Option<Upstream> {
+        let is_raw = self.sockets[socket].subprotocol == Subprotocol::Raw;
+        let ack_id =
+            |ack_id: Option<u8>| ack_id.filter(|_| !is_raw).map(|id| AckId::from(id) + 256 * again as u64);
+        Some(match *ask {
+            ClientRequest::Join { group, ack_id: id } => {
+                Upstream::JoinGroup { group: group_of(group), ack_id: ack_id(id) }
+            }
+            ClientRequest::Leave { group, ack_id: id } => {
+                Upstream::LeaveGroup { group: group_of(group), ack_id: ack_id(id) }
+            }
+            ClientRequest::Publish { group, ack_id: id, padding, no_echo, ttl_seconds, .. } => {
+                let text = self.fresh_text(usize::from(padding));
+                let message = Upstream::SendToGroup {
+                    group: group_of(group),
+                    payload: Payload { kind: PayloadKind::Text, bytes: text.into() },
+                    metadata: Metadata::default(),
+                    ack_id: ack_id(id),
+                    no_echo,
+                    ttl_seconds: u16::from(ttl_seconds),
+                };
+                self.published.extend(message.ack_id().map(|id| (id, message.clone())));
+                message
+            }
+            ClientRequest::Resend { ack_id } => {
+                self.published.get(&AckId::from(ack_id)).filter(|_| !is_raw)?.clone()
+            }
+            ClientRequest::Event { ack_id: id } => {
+                let message = Upstream::Event {
+                    event: EventName::raw(),
+                    payload: Payload { kind: PayloadKind::Binary, bytes: Bytes::new() },
+                    metadata: Metadata::default(),
+                    ack_id: ack_id(id),
+                };
+                self.published.extend(message.ack_id().map(|id| (id, message.clone())));
+                message
+            }
+            ClientRequest::Invoke => Upstream::Invoke {
+                invocation_id: "1".to_owned(),
+                event: EventName::raw(),
+                payload: None,
+                metadata: Metadata::default(),
+            },
+            ClientRequest::Stream { ack_id: id } => {
+                Upstream::Stream { stream_id: "1".to_owned(), group: None, ack_id: ack_id(id) }
+            }
+            ClientRequest::GroupState { ack_id: id } => {
+                Upstream::GroupState { group: group_of(0), ack_id: ack_id(id) }
+            }
+            ClientRequest::Ping => Upstream::Ping,
+            ClientRequest::SequenceAck { offset: off } => Upstream::SequenceAck {
+                sequence_id: self.sockets[socket].last_id.saturating_add_signed(i64::from(off)),
+            },
+            ClientRequest::SequenceAckAny { id } => Upstream::SequenceAck { sequence_id: id },
+        })
+    }
+
+    /// A text that nothing else has.
+    pub(super) fn fresh_text(&mut self, padding: usize) -> String {
+        self.text_count += 1;
+        format!("text {}{}", self.text_count, ".".repeat(padding))
+    }
+
+    fn read_all(&mut self, socket: usize) {
+        while self.read(socket, 1 << 16, None) == TransmitStatus::Frames {}
+    }
+
+    /// A writer pulls up to `budget` bytes and writes so many of the frames, or all.
+    fn read(&mut self, socket: usize, budget: usize, written: Option<usize>) -> TransmitStatus {
+        let Self { sockets, model, now, latest, .. } = self;
+        let newest = sockets.iter().rposition(|other| other.name == sockets[socket].name);
+        let socket_at = socket;
+        let socket = &mut sockets[socket_at];
+        let session = socket.attachment.session;
+        let (mut out, mut sent) = (BytesMut::new(), Vec::new());
+        let mut outbox = socket.attachment.outbox.lock();
+        let progress = outbox.transmit(session.epoch, *now, budget, &mut out, &mut sent, Waker::noop());
+        // What a session that is over leaves behind is nobody's business once its client has gone.
+        let is_left = socket.is_closed && model.sessions.contains_key(&socket.name);
+        if newest != Some(socket_at) || is_left {
+            let is_over = matches!(progress, TransmitStatus::Abort | TransmitStatus::Close(_));
+            assert!(is_over, "an older socket is sent something");
+        }
+        let kept = written.map_or(sent.len(), |written| written.min(sent.len()));
+        let end = if kept == 0 { 0 } else { sent[kept - 1].end };
+        if kept < sent.len() {
+            outbox.rewind(session.epoch, &sent[kept..]);
+        }
+        drop(outbox);
+        if matches!(progress, TransmitStatus::Abort | TransmitStatus::Close(_)) {
+            socket.is_closed = true;
+        }
+        for heard in decode_frames(socket.subprotocol.encoding(), &out[..end]) {
+            socket.on_frame(heard, model, *latest);
+        }
+        progress
+    }
+
+    /// Acks come once for each request and in the requests' order, as long as nothing was cut off.
+    fn check_acks(&self, socket: usize) {
+        let socket = &self.sockets[socket];
+        let Socket { name, is_first, is_closed, requested: asked, acked, .. } = socket;
+        if *is_first && !is_closed && socket.is_current() && self.model.sessions.contains_key(name) {
+            assert_eq!(acked, asked, "the acks of {name}");
+        }
+    }
+
+    fn id(&mut self) -> u64 {
+        self.next_id += 1;
+        self.next_id
+    }
+}
+
+fn pick<T>(items: &[T], number: u8) -> Option<&T> {
+    items.get(index(items, number)?)
+}
+
+fn index<T>(items: &[T], number: u8) -> Option<usize> {
+    usize::from(number).checked_rem(items.len())
+}
+
+fn select_by_bits<'a>(items: &'a [&'a str], bits: u8) -> impl Iterator<Item = &'a str> {
+    items.iter().enumerate().filter(move |(at, _)| bits >> at & 1 == 1).map(|(_, item)| *item)
+}
+
+#[expect(clippy::unwrap_used, reason = "these names are valid")]
+fn group_of(number: u8) -> GroupName {
+    GroupName::new(GROUPS[usize::from(number) % GROUPS.len()]).unwrap()
+}

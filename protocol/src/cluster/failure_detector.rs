@@ -1,0 +1,66 @@
+//! Decides which other gateways to declare gone in one hub.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::liveness::{Liveness, Suspicion};
+use crate::log::{BootId, Offset};
+
+/// Heartbeats to wait before declaring a suspect gone, for each unsuspected gateway that started before this
+/// one. Staggering the gateways like this means that usually only one appends the record.
+const HEARTBEATS_PER_RANK: u64 = 2;
+/// Heartbeats after which an owner that has not released a moved session counts as stuck.
+pub(super) const STUCK_HEARTBEATS: u64 = 15;
+
+/// One gateway's failure detector for the other gateways in one hub.
+#[derive(Debug, Default)]
+pub struct HubFailureDetector {
+    /// This gateway's heartbeat count at the last check.
+    heartbeats: u64,
+    /// Suspected boots, each with the heartbeat count at which the suspicion started.
+    suspects: BTreeMap<BootId, u64>,
+    /// Outstanding releases, each with the number of heartbeats waited so far.
+    pending_releases: BTreeMap<(BootId, Offset), u64>,
+    declared_gone: BTreeSet<BootId>,
+}
+
+impl HubFailureDetector {
+    /// Returns true if a release is outstanding. The caller must then read the hub's log to its end before
+    /// the next `check`, so that the owner is not blamed for a stalled log or a lagging fold.
+    pub fn has_pending_release(&self) -> bool {
+        !self.pending_releases.is_empty()
+    }
+
+    /// Checks the hub and returns the boots to declare gone, each only once. Call it about once a second.
+    ///
+    /// `live_boots` lists the hub's live boots in start order. `pending_releases` lists the owners that have yet to release
+    /// a session, each with the offset of the `Attached` record that moved it.
+    pub fn check(
+        &mut self,
+        liveness: &mut Liveness,
+        live_boots: &[BootId],
+        pending_releases: &[(BootId, Offset)],
+    ) -> Vec<(BootId, Suspicion)> {
+        let (own_boot, heartbeats) = (liveness.own_boot(), liveness.heartbeats());
+        let peers = live_boots.iter().copied().filter(|boot| *boot != own_boot);
+        let mut to_declare: Vec<_> =
+            peers.filter_map(|boot| Some((boot, liveness.check_peer(boot)?))).collect();
+        let suspected_since = |boot| self.suspects.get(&boot).copied().unwrap_or(heartbeats);
+        self.suspects = to_declare.iter().map(|&(boot, _)| (boot, suspected_since(boot))).collect();
+        let older_boots = live_boots.iter().take_while(|boot| **boot != own_boot);
+        let rank = older_boots.filter(|boot| !self.suspects.contains_key(boot)).count() as u64;
+        to_declare.retain(|(boot, _)| heartbeats >= self.suspects[boot] + rank * HEARTBEATS_PER_RANK);
+
+        let increment = u64::from(heartbeats > self.heartbeats);
+        let heartbeats_waited =
+            |release| self.pending_releases.get(release).map_or(0, |count| count + increment);
+        self.pending_releases =
+            pending_releases.iter().map(|release| (*release, heartbeats_waited(release))).collect();
+        let stuck_releases = self.pending_releases.iter().filter(|(_, count)| **count >= STUCK_HEARTBEATS);
+        to_declare.extend(stuck_releases.map(|((owner, _), _)| (*owner, Suspicion::Stuck)));
+
+        self.heartbeats = heartbeats;
+        self.declared_gone.retain(|boot| live_boots.contains(boot));
+        to_declare.retain(|(boot, _)| self.declared_gone.insert(*boot));
+        to_declare
+    }
+}

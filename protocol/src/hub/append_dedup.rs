@@ -1,0 +1,105 @@
+//! Deduplicates appends, so that the second copy of a retried record is ignored (R8).
+
+use std::collections::BTreeMap;
+
+use crate::log::{AppendKey, AppliedAppends, BootId, CounterSet};
+
+/// The applied append counters of each boot and shard.
+///
+/// Memory is bounded by the appends in flight, because each key carries a counter below which all appends are
+/// resolved.
+#[derive(Debug, Default)]
+pub struct AppendDedup {
+    proposers: BTreeMap<(BootId, u16), AppliedCounters>,
+}
+
+#[derive(Debug, Default)]
+struct AppliedCounters {
+    resolved_below: u64,
+    counters: CounterSet,
+}
+
+impl AppendDedup {
+    /// Returns the state in checkpoint form.
+    pub fn to_checkpoint(&self) -> Vec<AppliedAppends> {
+        let proposers = self.proposers.iter().map(|((boot, shard), applied)| AppliedAppends {
+            boot: *boot,
+            shard: *shard,
+            resolved_below: applied.resolved_below,
+            counters: applied.counters.iter().collect(),
+        });
+        proposers.collect()
+    }
+
+    /// Restores the state from a checkpoint.
+    pub fn restore(stored: &[AppliedAppends]) -> Self {
+        let proposers = stored.iter().map(|entry| {
+            let counters = entry.counters.iter().copied().collect();
+            ((entry.boot, entry.shard), AppliedCounters { resolved_below: entry.resolved_below, counters })
+        });
+        Self { proposers: proposers.collect() }
+    }
+
+    /// Records a key. Returns false if it is a duplicate.
+    pub fn insert(&mut self, key: &AppendKey) -> bool {
+        let applied = self.proposers.entry((key.boot, key.shard)).or_default();
+        let is_late = key.counter < applied.resolved_below;
+        if is_late || !applied.counters.insert(key.counter) {
+            return false;
+        }
+        if key.resolved_below > applied.resolved_below {
+            applied.resolved_below = key.resolved_below;
+            applied.counters.remove_below(key.resolved_below);
+        }
+        true
+    }
+
+    /// Forgets a boot that is gone. Its late records are ignored anyway, because the boot is not live.
+    pub fn remove_boot(&mut self, boot: BootId) {
+        self.proposers.retain(|(entry_boot, _), _| *entry_boot != boot);
+    }
+
+    /// Forgets all other boots. No record of theirs can still arrive.
+    pub fn retain_boot(&mut self, boot: BootId) {
+        self.proposers.retain(|(entry_boot, _), _| *entry_boot == boot);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn key(counter: u64, resolved_below: u64) -> AppendKey {
+        AppendKey { boot: BootId(1), shard: 0, counter, resolved_below }
+    }
+
+    #[test]
+    fn a_duplicate_is_detected_immediately_and_much_later() {
+        let mut dedup = AppendDedup::default();
+        assert!(dedup.insert(&key(5, 1)));
+        assert!(!dedup.insert(&key(5, 1)));
+        assert!(dedup.insert(&key(9, 9)));
+        assert!(!dedup.insert(&key(5, 1)));
+        assert!(!dedup.insert(&key(8, 1)), "everything below the floor had its outcome");
+    }
+
+    #[test]
+    fn counters_are_tracked_per_shard_and_boot() {
+        let mut dedup = AppendDedup::default();
+        assert!(dedup.insert(&key(5, 1)));
+        assert!(dedup.insert(&AppendKey { shard: 1, ..key(5, 1) }));
+        assert!(dedup.insert(&AppendKey { boot: BootId(2), ..key(5, 1) }));
+        dedup.retain_boot(BootId(2));
+        assert!(!dedup.insert(&AppendKey { boot: BootId(2), ..key(5, 1) }));
+        assert_eq!(dedup.proposers.len(), 1);
+    }
+
+    #[test]
+    fn memory_is_bounded_by_the_appends_in_flight() {
+        let mut dedup = AppendDedup::default();
+        for counter in 1..10_000 {
+            assert!(dedup.insert(&key(counter, counter.saturating_sub(3).max(1))));
+        }
+        assert!(dedup.proposers.values().all(|applied| applied.counters.iter().count() <= 4));
+    }
+}

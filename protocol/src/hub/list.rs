@@ -1,0 +1,132 @@
+//! Paged listings of a shard's sessions and groups, for operators.
+//!
+//! Each call examines one page, so that the shard can serve other work in between (R15). Pages are ordered by
+//! name, so an entry that exists from the first call to the last is returned exactly once.
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+
+use super::Shard;
+use crate::log::{NodeCheckpoint, NodeName};
+use crate::session::{Phase, Session};
+use crate::wire::{ConnectionId, GroupName, Subprotocol, UserId};
+
+/// The maximum number of sessions or groups that one call examines.
+pub const LIST_PAGE_MAX: usize = 512;
+
+/// One page of a listing.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Page<Row, Name> {
+    /// The entries, sorted by name.
+    pub rows: Vec<Row>,
+    /// The cursor: the next page starts after this name. `None` on the last page.
+    pub next_cursor: Option<Name>,
+}
+
+/// The connection state of a session's client.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ClientState {
+    /// The client has a socket on this gateway.
+    Connected,
+    /// The client has no socket, and the session waits for it to resume.
+    Detached,
+    /// Another gateway holds the session. Only that gateway knows whether the client is connected.
+    Remote,
+    /// The session is about to end.
+    Ending,
+}
+
+/// A snapshot of one session.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SessionSummary {
+    /// The session's connection id.
+    pub connection_id: ConnectionId,
+    /// The session's user, if any.
+    pub user_id: Option<UserId>,
+    /// The session's subprotocol.
+    pub subprotocol: Subprotocol,
+    /// The client's connection state.
+    pub client_state: ClientState,
+    /// The gateway that holds the session, in a cluster.
+    pub node: Option<NodeName>,
+    /// The number of groups that the session is in.
+    pub groups: usize,
+    /// The number of messages in the outbox.
+    pub outbox_messages: usize,
+    /// The payload and metadata in the outbox, in bytes.
+    pub outbox_bytes: usize,
+    /// The outbox's fill level in millionths of its message limit or byte limit, whichever is fuller.
+    pub outbox_millionths: u64,
+}
+
+impl Shard {
+    /// Returns the page of sessions after the id `after`. If `group` is set, the page is filtered to that
+    /// group's members.
+    pub fn list_sessions(
+        &self,
+        after: Option<&ConnectionId>,
+        group: Option<&GroupName>,
+    ) -> Page<SessionSummary, ConnectionId> {
+        if group.is_some_and(|group| !self.groups.contains_key(group)) {
+            return Page { rows: Vec::new(), next_cursor: None };
+        }
+        let nodes = self.nodes();
+        paginate(&self.by_connection_id, after, |_, key| {
+            let session = &self.sessions[*key];
+            group.is_none_or(|group| session.groups.contains(group)).then(|| self.summary(session, &nodes))
+        })
+    }
+
+    /// Returns the page of groups after the name `after`, each with its number of members in this shard.
+    pub fn list_groups(&self, after: Option<&GroupName>) -> Page<(GroupName, usize), GroupName> {
+        paginate(&self.groups, after, |group, members| Some((group.clone(), members.len())))
+    }
+
+    /// Returns a session's summary and the first page of its groups.
+    pub fn describe_session(&self, connection_id: &ConnectionId) -> Option<(SessionSummary, Vec<GroupName>)> {
+        let session = &self.sessions[*self.by_connection_id.get(connection_id)?];
+        let groups = session.groups.iter().take(LIST_PAGE_MAX).cloned().collect();
+        Some((self.summary(session, &self.nodes()), groups))
+    }
+
+    fn summary(&self, session: &Session, nodes: &[NodeCheckpoint]) -> SessionSummary {
+        let (outbox, limits) = (session.outbox.lock(), &self.settings.outbox);
+        let holder = nodes.iter().find(|node| session.ownership.is_held_by(node.boot));
+        let client_state = if session.phase != Phase::Live {
+            ClientState::Ending
+        } else if holder.is_some_and(|holder| holder.boot != self.proposer.boot()) {
+            ClientState::Remote
+        } else if outbox.is_attached() {
+            ClientState::Connected
+        } else {
+            ClientState::Detached
+        };
+        let millionths = |used: usize, max: usize| (used as u64 * 1_000_000).div_ceil(max.max(1) as u64);
+        SessionSummary {
+            connection_id: session.identity.connection_id.clone(),
+            user_id: session.identity.user_id.clone(),
+            subprotocol: session.identity.subprotocol,
+            client_state,
+            node: holder.map(|holder| holder.name.clone()),
+            groups: session.groups.len(),
+            outbox_messages: outbox.message_count(),
+            outbox_bytes: outbox.content_bytes(),
+            outbox_millionths: millionths(outbox.message_count(), limits.messages_max)
+                .max(millionths(outbox.content_bytes(), limits.bytes_max)),
+        }
+    }
+}
+
+fn paginate<Name: Ord + Clone, Value, Row>(
+    entries: &BTreeMap<Name, Value>,
+    after: Option<&Name>,
+    to_row: impl Fn(&Name, &Value) -> Option<Row>,
+) -> Page<Row, Name> {
+    let mut remaining = entries.range((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded));
+    let (mut rows, mut last) = (Vec::new(), None);
+    for (name, value) in remaining.by_ref().take(LIST_PAGE_MAX) {
+        rows.extend(to_row(name, value));
+        last = Some(name);
+    }
+    Page { rows, next_cursor: remaining.next().and(last).cloned() }
+}

@@ -1,0 +1,385 @@
+//! Restores a hub's shards from a checkpoint and the log.
+//!
+//! ```text
+//! log      first ................ applied | ............. covers .......... end
+//! read     to rebuild referenced messages, in one pass from the first missing message
+//! folded                                  | by `apply`; a chunk's sessions only after the offset it covers
+//! ```
+//!
+//! 1. `CheckpointLoader` loads every part of the checkpoint, in any order.
+//! 2. `MessageResolver` reads records until it has every message that a session's outbox refers to.
+//! 3. `RestoredHub` contains the shards, ready to fold the rest of the log.
+//!
+//! The number of shards may differ from when the checkpoint was written.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::checkpoint::Coverage;
+use super::inventory::Inventory;
+use super::messages::rebuild_message;
+use super::state::HubState;
+use super::{CheckpointConfig, Checkpointer, Shard, ShardConfig, ShardId};
+use crate::log::{
+    BootId, CheckpointError, CheckpointKey, ChunkCheckpoint, HubCheckpoint, MessageCheckpoint, MessageRef,
+    Offset, Record, RememberedRequest, RequestPage, decode_requests,
+};
+use crate::session::{MemoryBudget, Session, SharedMessage};
+
+/// The first stage of a restore: collects the parts of a hub's checkpoint.
+#[derive(Debug)]
+pub struct CheckpointLoader {
+    hub: Option<(Offset, HubCheckpoint)>,
+    chunks: BTreeMap<u16, (Offset, ChunkCheckpoint)>,
+    messages: BTreeMap<MessageRef, Bytes>,
+    requests: BTreeMap<RequestPage, Arc<Vec<RememberedRequest>>>,
+    stored: Inventory,
+}
+
+/// The second stage of a restore: rebuilds the sessions' unacknowledged messages from the log.
+#[derive(Debug)]
+pub struct MessageResolver {
+    shards: Vec<(Shard, NeededMessages)>,
+    hub: Option<(Offset, HubCheckpoint)>,
+    chunks: BTreeMap<u16, (Offset, ChunkCheckpoint)>,
+    requests: BTreeMap<RequestPage, Arc<Vec<RememberedRequest>>>,
+    stored: Inventory,
+}
+
+/// A hub in the state of its checkpoint.
+#[derive(Debug)]
+pub struct RestoredHub {
+    /// The shards, in index order.
+    pub shards: Vec<Shard>,
+    /// The checkpointer, initialized with the parts that are already stored.
+    pub checkpointer: Checkpointer,
+    /// The shards must fold the log after this offset, or the whole log if it is `None`.
+    pub applied: Option<Offset>,
+}
+
+impl Default for CheckpointLoader {
+    fn default() -> Self {
+        Self {
+            hub: None,
+            chunks: BTreeMap::new(),
+            messages: BTreeMap::new(),
+            requests: BTreeMap::new(),
+            stored: Inventory::empty(),
+        }
+    }
+}
+
+impl CheckpointLoader {
+    /// Loads one part of the checkpoint.
+    ///
+    /// # Errors
+    /// Fails if the key or the part cannot be decoded. The hub must not be used then.
+    pub fn load(&mut self, key: &str, covers: Offset, bytes: Bytes) -> Result<(), CheckpointError> {
+        match CheckpointKey::parse(key).ok_or(CheckpointError::Invalid("key"))? {
+            CheckpointKey::Hub => {
+                let hub = HubCheckpoint::decode(bytes, covers)?;
+                self.stored.record_needed_pages(&hub.requests);
+                self.hub = Some((covers, hub));
+            }
+            CheckpointKey::Chunk(chunk) => {
+                self.stored.record_chunk(chunk, &bytes);
+                self.chunks.insert(chunk, (covers, ChunkCheckpoint::decode(bytes)?));
+            }
+            CheckpointKey::Requests(page) => {
+                let requests = decode_requests(page.kind, bytes)?;
+                self.stored.record_page(page, requests.len());
+                self.requests.insert(page, Arc::new(requests));
+            }
+            CheckpointKey::Message(message_ref) => {
+                self.stored.record_message(message_ref);
+                self.messages.insert(message_ref, bytes);
+            }
+        }
+        Ok(())
+    }
+
+    /// Moves to the next stage, once all parts are loaded. `log_end` is the end of the log. A checkpoint that
+    /// covers more belongs to a different log.
+    ///
+    /// # Errors
+    /// Fails if a part cannot be decoded, if a chunk is missing or stale, or if the checkpoint covers or
+    /// refers to an offset at or after `log_end`.
+    pub fn into_resolver(
+        self,
+        settings: &ShardConfig,
+        shards: u16,
+        boot: BootId,
+        budget: &Arc<MemoryBudget>,
+        log_end: Offset,
+    ) -> Result<MessageResolver, CheckpointError> {
+        self.check_chunks()?;
+        let Self { hub, chunks, messages, requests, mut stored } = self;
+        if hub.as_ref().is_some_and(|(_, hub)| !hub.nodes.is_empty()) {
+            // In a shared log, this boot writes its own complete set of parts if it becomes the leader.
+            stored = Inventory::empty();
+        }
+        if build_coverage(hub.as_ref(), &chunks).max_offset().is_some_and(|last| last >= log_end) {
+            return Err(CheckpointError::AheadOfLog);
+        }
+        let new_shard = |index| {
+            let id = ShardId { index, count: shards };
+            let shard = Shard::new(settings.clone(), id, boot, Arc::clone(budget));
+            let own_chunks = chunks.iter().filter(|(chunk, _)| id.owns_chunk(**chunk));
+            let sessions = own_chunks.flat_map(|(_, (_, chunk))| &chunk.sessions);
+            let message_refs = sessions
+                .flat_map(|session| session.unacknowledged.iter().map(|(_, message_ref)| *message_ref));
+            let message_refs: Vec<MessageRef> = message_refs.collect();
+            if message_refs.iter().any(|message_ref| message_ref.offset >= log_end) {
+                return Err(CheckpointError::AheadOfLog);
+            }
+            let needed = NeededMessages::new(message_refs, &messages, &shard.budget)?;
+            Ok((shard, needed))
+        };
+        let shards = (0..shards.max(1)).map(new_shard).collect::<Result<_, CheckpointError>>()?;
+        Ok(MessageResolver { shards, hub, chunks, requests, stored })
+    }
+
+    /// Checks that each chunk is the version that the hub part refers to, or a later one.
+    ///
+    /// A shared log's checkpoint is read while the leader keeps writing it, and from replicas that may lag.
+    /// Without this check, a missing chunk would look empty.
+    fn check_chunks(&self) -> Result<(), CheckpointError> {
+        let Some((_, hub)) = &self.hub else { return Ok(()) };
+        for ((chunk, hash), (visited_at, stored)) in
+            (0..).zip(&hub.chunk_hashes).zip(hub.chunk_offsets.iter().zip(&self.stored.chunks))
+        {
+            let is_later = self.chunks.get(&chunk).is_some_and(|(covers, _)| covers >= visited_at);
+            if !is_later && stored.short_hash() != *hash {
+                return Err(CheckpointError::StaleChunk);
+            }
+        }
+        Ok(())
+    }
+}
+
+impl MessageResolver {
+    /// Returns the offset of the first missing message, or `None` if all have been found.
+    pub fn first_missing_offset(&self) -> Option<Offset> {
+        self.shards
+            .iter()
+            .filter_map(|(_, needed)| needed.first_missing())
+            .map(|message_ref| message_ref.offset)
+            .min()
+    }
+
+    /// Rebuilds the missing messages that `record` contains. Pass records in log order.
+    pub fn read(&mut self, offset: Offset, record: &Record) {
+        for (shard, needed) in &mut self.shards {
+            needed.read(offset, record, &shard.budget);
+        }
+    }
+
+    /// Builds the shards, once all messages have been found.
+    ///
+    /// # Errors
+    /// Fails if a message or a page of requests is missing. The hub must not be used then.
+    pub fn finish(self, config: CheckpointConfig) -> Result<RestoredHub, CheckpointError> {
+        if self.first_missing_offset().is_some() {
+            return Err(CheckpointError::MissingMessage);
+        }
+        let Self { shards, hub, chunks, requests, stored } = self;
+        let mut restored = Vec::with_capacity(shards.len());
+        let mut needed = Vec::with_capacity(shards.len());
+        for (mut shard, shard_messages) in shards {
+            let coverage = build_coverage(hub.as_ref(), &chunks);
+            let state = match &hub {
+                Some((applied, hub)) => HubState::restore(*applied, hub, |page| requests.get(&page).cloned())
+                    .ok_or(CheckpointError::Invalid("list of requests"))?,
+                None => HubState::default(),
+            };
+            shard.restore(state, coverage);
+            restored.push(shard);
+            needed.push(shard_messages);
+        }
+        let count = restored.len();
+        for (chunk, (_, stored)) in chunks {
+            let index = usize::from(chunk) % count;
+            for disconnected in stored.pending_notifications {
+                restored[index].restore_notification(disconnected);
+            }
+            for mut session in stored.sessions {
+                let (shard, needed) = (&mut restored[index], &needed[index]);
+                let unacked_refs = std::mem::take(&mut session.unacknowledged);
+                let messages = unacked_refs
+                    .into_iter()
+                    .filter_map(|(id, message_ref)| Some((id, needed.get(message_ref)?)));
+                let (outbox, requests) = (shard.settings.outbox, shard.settings.requests);
+                let session = Session::restore(session, messages, outbox, requests, &shard.budget);
+                shard.insert_session(session);
+            }
+        }
+        let applied = hub.map(|(applied, _)| applied);
+        let checkpointer = Checkpointer::new(restored.len() as u16, config, applied, stored);
+        Ok(RestoredHub { shards: restored, checkpointer, applied })
+    }
+}
+
+/// Returns the offset up to which each chunk covers the log. The hub part lists an offset for every chunk. A
+/// chunk that was stored later carries its own offset.
+fn build_coverage(
+    hub: Option<&(Offset, HubCheckpoint)>,
+    chunks: &BTreeMap<u16, (Offset, ChunkCheckpoint)>,
+) -> Coverage {
+    let mut coverage = Coverage::empty();
+    for (covers, chunk) in hub.iter().flat_map(|(_, hub)| &hub.chunk_offsets).zip(0..) {
+        coverage.record(chunk, *covers);
+    }
+    for (chunk, (covers, _)) in chunks {
+        coverage.record(*chunk, *covers);
+    }
+    coverage
+}
+
+/// The messages that a shard's outboxes refer to.
+#[derive(Debug)]
+struct NeededMessages {
+    /// Sorted, without duplicates.
+    message_refs: Vec<MessageRef>,
+    index: BucketIndex,
+    messages: Vec<Option<Arc<SharedMessage>>>,
+    /// The index of the first message that has not been found.
+    first_missing_index: usize,
+}
+
+impl NeededMessages {
+    fn new(
+        mut message_refs: Vec<MessageRef>,
+        copies: &BTreeMap<MessageRef, Bytes>,
+        budget: &Arc<MemoryBudget>,
+    ) -> Result<Self, CheckpointError> {
+        message_refs.sort_unstable();
+        message_refs.dedup();
+        let decode_copy = |message_ref: &MessageRef| {
+            let Some(stored) = copies.get(message_ref) else { return Ok(None) };
+            let MessageCheckpoint { message, expires_at } = MessageCheckpoint::decode(stored.clone())?;
+            Ok(Some(SharedMessage::new(*message_ref, message, expires_at, budget)))
+        };
+        let messages = message_refs.iter().map(decode_copy).collect::<Result<_, CheckpointError>>()?;
+        let index = BucketIndex::new(&message_refs);
+        let mut needed = Self { message_refs, index, messages, first_missing_index: 0 };
+        needed.skip_found();
+        Ok(needed)
+    }
+
+    fn first_missing(&self) -> Option<MessageRef> {
+        self.message_refs.get(self.first_missing_index).copied()
+    }
+
+    fn read(&mut self, offset: Offset, record: &Record, budget: &Arc<MemoryBudget>) {
+        if self.first_missing().is_none_or(|message_ref| message_ref.offset > offset) {
+            return;
+        }
+        let start = self.message_refs.partition_point(|message_ref| message_ref.offset < offset);
+        for position in start..self.message_refs.len() {
+            let message_ref = self.message_refs[position];
+            if message_ref.offset != offset {
+                break;
+            }
+            if self.messages[position].is_none() {
+                self.messages[position] = rebuild_message(message_ref, record, budget);
+            }
+        }
+        self.skip_found();
+    }
+
+    fn skip_found(&mut self) {
+        while self.messages.get(self.first_missing_index).is_some_and(Option::is_some) {
+            self.first_missing_index += 1;
+        }
+    }
+
+    fn get(&self, message_ref: MessageRef) -> Option<Arc<SharedMessage>> {
+        let range = self.index.bucket_range(message_ref)?;
+        let position = range.start + self.message_refs.get(range)?.binary_search(&message_ref).ok()?;
+        self.messages[position].clone()
+    }
+}
+
+/// A bucket index over sorted message references.
+///
+/// The offset range is divided into equal buckets ("stretches"), about one per reference. Many sessions may
+/// refer to the same messages, and a full binary search for each would be noticeably slow.
+#[derive(Debug)]
+struct BucketIndex {
+    first: Offset,
+    /// The base-2 logarithm of the bucket width. Below 64, because a nonzero span needs at least two
+    /// references.
+    bucket_bits: u32,
+    /// The start index of each bucket, followed by the end of the last bucket.
+    bucket_starts: Vec<usize>,
+}
+
+impl BucketIndex {
+    fn new(message_refs: &[MessageRef]) -> Self {
+        let first = message_refs.first().map_or(Offset(0), |message_ref| message_ref.offset);
+        let span = message_refs.last().map_or(0, |message_ref| message_ref.offset.0 - first.0);
+        let bucket_bits = u64::BITS - (span / message_refs.len().max(1) as u64).leading_zeros();
+        let mut index =
+            Self { first, bucket_bits, bucket_starts: Vec::with_capacity(message_refs.len() + 2) };
+        for (position, message_ref) in message_refs.iter().enumerate() {
+            let bucket = index.bucket(message_ref.offset).unwrap_or_default();
+            while index.bucket_starts.len() <= bucket {
+                index.bucket_starts.push(position);
+            }
+        }
+        index.bucket_starts.push(message_refs.len());
+        index
+    }
+
+    fn bucket_range(&self, message_ref: MessageRef) -> Option<Range<usize>> {
+        let bucket = self.bucket(message_ref.offset)?;
+        Some(*self.bucket_starts.get(bucket)?..*self.bucket_starts.get(bucket + 1)?)
+    }
+
+    fn bucket(&self, offset: Offset) -> Option<usize> {
+        usize::try_from(offset.0.checked_sub(self.first.0)? >> self.bucket_bits).ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn refs_from(pairs: &[(u64, u32)]) -> Vec<MessageRef> {
+        pairs.iter().map(|(offset, part)| MessageRef { offset: Offset(*offset), part: *part }).collect()
+    }
+
+    #[test]
+    fn the_bucket_index_finds_every_reference_and_nothing_else() {
+        let max_offset = u64::MAX;
+        let scattered: Vec<_> = (0..1000).map(|n: u64| (7 + n * n * n, (n % 3) as u32)).collect();
+        for pairs in [
+            &[][..],
+            &[(5, 0)],
+            &[(0, 0), (0, 1), (0, 2)],
+            &[(1, 0), (2, 0), (3, 0), (3, 5), (9, 0)],
+            &[(0, 0), (max_offset, 0), (max_offset, 1)],
+            &[(max_offset - 1, 0), (max_offset, 0)],
+            &scattered,
+        ] {
+            let message_refs = refs_from(pairs);
+            let index = BucketIndex::new(&message_refs);
+            assert!(index.bucket_starts.len() <= message_refs.len() + 2, "{pairs:?}");
+            let find = |message_ref| {
+                let range: Range<usize> = index.bucket_range(message_ref)?;
+                Some(range.start + message_refs[range].binary_search(&message_ref).ok()?)
+            };
+            for (position, message_ref) in message_refs.iter().enumerate() {
+                assert_eq!(find(*message_ref), Some(position), "{pairs:?} {message_ref:?}");
+                assert_eq!(find(MessageRef { part: message_ref.part + 7, ..*message_ref }), None);
+            }
+            for offset in [0, 4, 6, 100, max_offset / 2, max_offset] {
+                let message_ref = MessageRef { offset: Offset(offset), part: 99 };
+                assert_eq!(find(message_ref), None, "{pairs:?} {offset}");
+            }
+        }
+    }
+}

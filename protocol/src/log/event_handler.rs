@@ -1,0 +1,133 @@
+//! The data about the application's event handlers that records and checkpoints store.
+
+use std::fmt;
+
+use bytes::Bytes;
+
+use super::{SessionIdentity, Time};
+use crate::wire::{AckId, Metadata, Payload};
+
+/// The connection state that an event handler has set for a session (`ce-connectionState`). The bytes are
+/// opaque and valid as an HTTP header value. `Debug` shows only the size.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub struct HandlerState(pub Bytes);
+
+impl fmt::Debug for HandlerState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "HandlerState({} bytes)", self.0.len())
+    }
+}
+
+/// The id of an event within its session (`ce-id`), the same for every delivery attempt. `Display` gives the
+/// decimal integer that handlers see, which is unique within the session.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum EventId {
+    /// An id from the session's counter, below [`EventId::ACK_ID_BASE`]. 0 is the `connect` event.
+    FromCounter(u64),
+    /// An id derived from the client's ack id, so a resent event has the same id, even in another boot.
+    FromAckId(AckId),
+}
+
+impl EventId {
+    /// The id of the `connect` event, which precedes the session's first record.
+    pub const CONNECT: Self = Self::FromCounter(0);
+    /// The id of the event with ack id 0.
+    ///
+    /// It is far below 2^53, so handlers can parse the ids of most ack ids exactly as floating-point numbers.
+    pub const ACK_ID_BASE: u64 = 1_000_000_000_000_000;
+    /// The maximum boot count of a session. Later boots share the last range of ids.
+    pub const BOOTS_MAX: u32 = 999_999;
+    /// The number of ids that each boot has for one session.
+    const IDS_PER_BOOT: u64 = 1_000_000_000;
+
+    /// Returns the number of a session's event from its count within the current boot and the session's
+    /// number of earlier boots. Each boot has its own range, because the counts of earlier boots are not in
+    /// the log.
+    pub fn number(boot_count: u32, event_count: u64) -> u64 {
+        u64::from(boot_count.min(Self::BOOTS_MAX)) * Self::IDS_PER_BOOT
+            + event_count.min(Self::IDS_PER_BOOT - 2)
+    }
+
+    /// Returns the last number in a boot's range. It is used for the `disconnected` event when the record
+    /// that ends the session carries no event number.
+    pub fn last_number(boot_count: u32) -> u64 {
+        u64::from(boot_count.min(Self::BOOTS_MAX)) * Self::IDS_PER_BOOT + Self::IDS_PER_BOOT - 1
+    }
+}
+
+impl fmt::Display for EventId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::FromCounter(number) => write!(f, "{number}"),
+            Self::FromAckId(ack_id) => write!(f, "{}", u128::from(Self::ACK_ID_BASE) + u128::from(*ack_id)),
+        }
+    }
+}
+
+/// The session details that are sent to an event handler with each event.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct EventSubject {
+    /// The session's identity.
+    pub identity: SessionIdentity,
+    /// The connection state set by event handlers.
+    pub state: Option<HandlerState>,
+}
+
+impl EventSubject {
+    /// Returns the total size of the variable-length fields, in bytes.
+    pub fn size_bytes(&self) -> usize {
+        let SessionIdentity { connection_id, user_id, custom_subprotocol, .. } = &self.identity;
+        connection_id.as_str().len()
+            + user_id.as_ref().map_or(0, |user_id| user_id.as_str().len())
+            + custom_subprotocol.as_ref().map_or(0, String::len)
+            + self.state.as_ref().map_or(0, |state| state.0.len())
+    }
+}
+
+/// An event handler's reply to the session that sent the event.
+#[derive(Debug, Clone, PartialEq)]
+pub struct HandlerReply {
+    /// The reply's payload.
+    pub payload: Payload,
+    /// The metadata sent with the payload.
+    pub metadata: Metadata,
+}
+
+/// A `disconnected` event, which notifies the event handler that a session has ended permanently.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Disconnected {
+    /// The session's details when it ended.
+    pub subject: EventSubject,
+    /// The event's number, which determines its id.
+    pub number: u64,
+    /// The time at which the session ended.
+    pub time: Time,
+    /// A human-readable reason. May be empty.
+    pub reason: String,
+}
+
+impl Disconnected {
+    /// Returns the event's id, which is the same for every delivery attempt.
+    pub fn id(&self) -> EventId {
+        EventId::FromCounter(self.number)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn event_ids_of_a_session_never_collide() {
+        let largest_count = EventId::FromCounter(EventId::ACK_ID_BASE - 1).to_string();
+        assert_eq!(largest_count, "999999999999999");
+        assert_eq!(EventId::CONNECT.to_string(), "0");
+        assert_eq!(EventId::FromAckId(0).to_string(), "1000000000000000");
+        assert_eq!(EventId::FromAckId(7).to_string(), "1000000000000007");
+        assert_eq!(EventId::FromAckId(u64::MAX).to_string(), "18447744073709551615");
+        let boundary_numbers = [EventId::number(0, 1), EventId::last_number(0), EventId::number(1, 0)];
+        assert_eq!(boundary_numbers, [1, 999_999_999, 1_000_000_000]);
+        assert_ne!(EventId::number(0, u64::MAX), EventId::last_number(0));
+        assert!(EventId::last_number(u32::MAX) < EventId::ACK_ID_BASE);
+    }
+}

@@ -1,0 +1,140 @@
+//! Session ownership: which gateway has a session's socket, and which may propose its records.
+
+use super::{BootId, Offset};
+
+/// The ownership of a session, according to the log.
+///
+/// The *holder* has the session's socket, or waits for the client to resume, and sends messages. Only the
+/// *owner* (the `owner` field) may propose records for the session. Both are identified by boot.
+///
+/// ```text
+///                      attach(B)                    release(A), or forget(A)
+///  holder A, owner A ------------> holder B, owner A ------------------------> holder B, owner B
+///           ^                               |  attach(A): A remains the owner
+///           '-------------------------------'
+///  forget(A) while A is holder: no holder, and no owner unless another boot has yet to release.
+///  attach(B) without an owner: B becomes holder and owner at once.
+/// ```
+///
+/// In a log that is not shared, holder and owner are always the same boot.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Ownership {
+    /// The holder, or `None` if the holder is gone. Such a session is an *orphan*.
+    pub holder: Option<BootId>,
+    /// The offset of the latest attachment.
+    pub attach_offset: Offset,
+    /// The owner, or `None` if the owner is gone and the session has no holder.
+    pub owner: Option<BootId>,
+    /// The offset at which `owner` was last set.
+    pub owner_since: Offset,
+}
+
+impl Ownership {
+    /// Returns the ownership in which `boot` is holder and owner from offset `offset`.
+    pub fn new(boot: BootId, offset: Offset) -> Self {
+        Self { holder: Some(boot), attach_offset: offset, owner: Some(boot), owner_since: offset }
+    }
+
+    /// Returns true if `boot` is both holder and owner. Only then does it propose records for the session.
+    pub fn is_held_and_owned_by(&self, boot: BootId) -> bool {
+        self.is_held_by(boot) && self.is_owned_by(boot)
+    }
+
+    /// Returns true if `boot` is the holder.
+    pub fn is_held_by(&self, boot: BootId) -> bool {
+        self.holder == Some(boot)
+    }
+
+    /// Returns true if `boot` is the owner.
+    pub fn is_owned_by(&self, boot: BootId) -> bool {
+        self.owner == Some(boot)
+    }
+
+    /// Makes `boot` the holder from offset `offset`. It also becomes the owner, unless another owner has yet to
+    /// release the session. Returns true if the holder changed.
+    pub fn attach(&mut self, boot: BootId, offset: Offset) -> bool {
+        let has_changed = !self.is_held_by(boot);
+        self.holder = Some(boot);
+        self.attach_offset = offset;
+        if self.owner.is_none_or(|owner| owner == boot) {
+            self.owner = Some(boot);
+            self.owner_since = offset;
+        }
+        has_changed
+    }
+
+    /// Passes ownership from `owner` to the holder at offset `offset`. Returns true if the release took effect.
+    ///
+    /// An owner releases a session once it has read another boot's attachment, at offset `attach_offset`, and has
+    /// nothing in flight. The release is ignored if `owner` is not the owner, or has attached again since.
+    pub fn release(&mut self, owner: BootId, attach_offset: Offset, offset: Offset) -> bool {
+        let is_effective = self.is_owned_by(owner) && attach_offset > self.owner_since;
+        if is_effective {
+            self.owner = self.holder;
+            self.owner_since = offset;
+        }
+        is_effective
+    }
+
+    /// Removes a boot that is gone as holder and as owner. Returns true if it was either.
+    pub fn remove_boot(&mut self, boot: BootId, offset: Offset) -> bool {
+        let (was_holder, was_owner) = (self.is_held_by(boot), self.is_owned_by(boot));
+        if was_holder {
+            self.holder = None;
+        }
+        if was_owner {
+            self.owner = self.holder;
+            self.owner_since = offset;
+        }
+        was_holder || was_owner
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const A: BootId = BootId(1);
+    const B: BootId = BootId(2);
+
+    #[test]
+    fn the_new_holder_becomes_owner_after_the_release() {
+        let mut ownership = Ownership::new(A, Offset(0));
+        assert!(ownership.attach(B, Offset(1)));
+        assert!(ownership.is_held_by(B) && ownership.is_owned_by(A) && !ownership.is_held_and_owned_by(B));
+        assert!(ownership.release(A, Offset(1), Offset(2)));
+        assert!(ownership.is_held_and_owned_by(B));
+        assert!(!ownership.release(A, Offset(1), Offset(3)), "a copy");
+        assert_eq!(ownership.owner_since, Offset(2));
+    }
+
+    #[test]
+    fn a_release_is_ignored_if_the_owner_has_attached_again() {
+        let mut ownership = Ownership::new(A, Offset(0));
+        ownership.attach(B, Offset(1));
+        assert!(ownership.attach(A, Offset(2)));
+        ownership.attach(B, Offset(3));
+        assert!(!ownership.release(A, Offset(1), Offset(4)), "it answers the attachment before A's own");
+        assert!(ownership.is_owned_by(A));
+        assert!(ownership.release(A, Offset(3), Offset(5)) && ownership.is_held_and_owned_by(B));
+    }
+
+    #[test]
+    fn a_removed_boot_is_neither_holder_nor_owner() {
+        let mut ownership = Ownership::new(A, Offset(0));
+        assert!(ownership.remove_boot(A, Offset(1)));
+        assert_eq!((ownership.holder, ownership.owner), (None, None));
+        assert!(ownership.attach(B, Offset(2)) && ownership.is_held_and_owned_by(B), "nobody has to release");
+
+        let mut moved = Ownership::new(A, Offset(0));
+        moved.attach(B, Offset(1));
+        assert!(moved.remove_boot(A, Offset(2)) && moved.is_held_and_owned_by(B));
+
+        let mut orphan = Ownership::new(A, Offset(0));
+        orphan.attach(B, Offset(1));
+        assert!(orphan.remove_boot(B, Offset(2)));
+        assert_eq!((orphan.holder, orphan.owner), (None, Some(A)), "A has yet to release");
+        assert!(orphan.attach(A, Offset(3)) && orphan.is_held_and_owned_by(A));
+        assert!(!orphan.remove_boot(B, Offset(4)));
+    }
+}

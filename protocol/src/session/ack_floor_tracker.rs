@@ -1,0 +1,228 @@
+//! Tracks the sessions whose ack floor has advanced but is not in the log yet (R14).
+//!
+//! A session's ack floor (*mark* in identifiers) is the sequence id up to which it needs no redelivery.
+//! Sequence acks and expiry free messages without involving the shard. Each outbox counts the messages freed
+//! since its last ack floor update, and adds its session once to a queue that the shard drains.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
+
+use parking_lot::Mutex;
+
+use super::OutboxLimits;
+use crate::log::Offset;
+
+/// An ack floor update becomes urgent once more than `1 / UNMARKED_PART` of an outbox limit has been freed,
+/// because a restart would restore those messages.
+const URGENT_LIMIT_DIVISOR: usize = 4;
+
+/// The queue of a shard's sessions that need an ack floor update, by session number. Outboxes add to the
+/// queue and the shard drains it.
+#[derive(Debug, Default)]
+pub struct AckFloorQueue(Mutex<QueueState>);
+
+#[derive(Debug, Default)]
+struct QueueState {
+    sessions: VecDeque<Offset>,
+    is_urgent: bool,
+    /// True if the shard has a notification that it has not polled yet.
+    is_notified: bool,
+    shard_waker: Option<Waker>,
+}
+
+impl AckFloorQueue {
+    /// Completes when the queue becomes non-empty, when an update becomes urgent, or after `notify`.
+    pub fn poll_notified(&self, context: &mut Context<'_>) -> Poll<()> {
+        let mut state = self.0.lock();
+        if std::mem::take(&mut state.is_notified) {
+            return Poll::Ready(());
+        }
+        match &mut state.shard_waker {
+            Some(waker) => waker.clone_from(context.waker()),
+            None => state.shard_waker = Some(context.waker().clone()),
+        }
+        Poll::Pending
+    }
+
+    /// Wakes the shard through [`AckFloorQueue::poll_notified`] without adding a session.
+    pub fn notify(&self) {
+        let mut state = self.0.lock();
+        state.is_notified = true;
+        if let Some(waker) = state.shard_waker.take() {
+            waker.wake();
+        }
+    }
+
+    /// Removes and returns up to `limit` sessions, oldest first, and clears the urgent flag.
+    pub fn take(&self, limit: usize) -> Vec<Offset> {
+        let mut state = self.0.lock();
+        state.is_urgent = false;
+        let count = limit.min(state.sessions.len());
+        let sessions = state.sessions.drain(..count).collect();
+        if state.sessions.is_empty() {
+            state.sessions = VecDeque::new();
+        }
+        sessions
+    }
+
+    /// Returns the number of queued sessions.
+    pub fn len(&self) -> usize {
+        self.0.lock().sessions.len()
+    }
+
+    /// Returns true if no session is queued.
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// Returns true if a session has freed so much that its ack floor update should not be delayed.
+    pub fn is_urgent(&self) -> bool {
+        self.0.lock().is_urgent
+    }
+
+    fn push(&self, session: Option<Offset>, is_urgent: bool) {
+        let mut state = self.0.lock();
+        let is_first = session.is_some() && state.sessions.is_empty();
+        state.sessions.extend(session);
+        let should_notify = is_first || (is_urgent && !state.is_urgent);
+        state.is_urgent |= is_urgent;
+        state.is_notified |= should_notify;
+        if should_notify && let Some(waker) = state.shard_waker.take() {
+            waker.wake();
+        }
+    }
+}
+
+/// Counts the messages that one session has freed since its last ack floor update.
+#[derive(Debug, Default)]
+pub struct AckFloorTracker {
+    /// The session's number and its shard's queue. `None` if the session's acks need not be in the log.
+    queue: Option<(Offset, Arc<AckFloorQueue>)>,
+    is_queued: bool,
+    is_urgent: bool,
+    /// The number of messages freed since the last update.
+    messages: usize,
+    /// Their payload and metadata, in bytes.
+    bytes: usize,
+}
+
+impl AckFloorTracker {
+    /// Creates the tracker for the session with this number, which will be added to `queue` when needed.
+    pub fn new(session: Offset, queue: Arc<AckFloorQueue>) -> Self {
+        Self { queue: Some((session, queue)), ..Self::default() }
+    }
+
+    /// Counts the content bytes of an expired message. Its outbox entry is counted later, by `on_freed`.
+    pub fn on_expired(&mut self, bytes: usize) {
+        self.bytes += bytes;
+    }
+
+    /// Counts freed messages and their content bytes, and queues the session for an ack floor update.
+    pub fn on_freed(&mut self, messages: usize, bytes: usize, limits: &OutboxLimits) {
+        if messages == 0 {
+            return;
+        }
+        self.messages += messages;
+        self.bytes += bytes;
+        let is_urgent = self.messages > limits.messages_max / URGENT_LIMIT_DIVISOR
+            || self.bytes > limits.bytes_max / URGENT_LIMIT_DIVISOR;
+        self.enqueue(is_urgent);
+    }
+
+    /// Resets the counters. Returns true if any message was freed since the last update.
+    pub fn take_pending(&mut self) -> bool {
+        self.is_urgent = false;
+        self.bytes = 0;
+        std::mem::take(&mut self.messages) > 0
+    }
+
+    /// Records that the shard has removed the session from its queue.
+    pub fn on_dequeued(&mut self) {
+        self.is_queued = false;
+    }
+
+    /// Queues the session again, because its last ack floor update may not have reached the log.
+    pub fn on_update_lost(&mut self) {
+        self.messages += 1;
+        self.enqueue(false);
+    }
+
+    fn enqueue(&mut self, is_urgent: bool) {
+        let Some((session, queue)) = &self.queue else { return };
+        let becomes_urgent = is_urgent && !self.is_urgent;
+        if !self.is_queued || becomes_urgent {
+            queue.push((!self.is_queued).then_some(*session), is_urgent);
+        }
+        self.is_queued = true;
+        self.is_urgent |= is_urgent;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LIMITS: OutboxLimits = OutboxLimits { messages_max: 40, bytes_max: 4_000 };
+
+    fn queue_and_tracker() -> (Arc<AckFloorQueue>, AckFloorTracker) {
+        let queue = Arc::new(AckFloorQueue::default());
+        (Arc::clone(&queue), AckFloorTracker::new(Offset(7), queue))
+    }
+
+    fn was_notified(queue: &AckFloorQueue) -> bool {
+        queue.poll_notified(&mut Context::from_waker(Waker::noop())).is_ready()
+    }
+
+    #[test]
+    fn a_session_is_queued_only_once_until_it_is_dequeued() {
+        let (queue, mut tracker) = queue_and_tracker();
+        assert!(!was_notified(&queue));
+        (0..3).for_each(|_| tracker.on_freed(1, 10, &LIMITS));
+        assert!(was_notified(&queue) && !was_notified(&queue));
+        assert_eq!(queue.take(9), [Offset(7)]);
+        tracker.on_dequeued();
+        assert!(tracker.take_pending() && !tracker.take_pending());
+        tracker.on_freed(1, 10, &LIMITS);
+        assert_eq!(queue.take(9), [Offset(7)]);
+    }
+
+    #[test]
+    fn freeing_more_than_a_quarter_of_a_limit_is_urgent() {
+        let (queue, mut tracker) = queue_and_tracker();
+        tracker.on_freed(10, 1_000, &LIMITS);
+        assert!(was_notified(&queue) && !queue.is_urgent());
+        tracker.on_freed(1, 0, &LIMITS);
+        assert!(was_notified(&queue) && queue.is_urgent());
+        tracker.on_freed(1, 0, &LIMITS);
+        assert!(!was_notified(&queue), "said already");
+        tracker.take_pending();
+        queue.take(1);
+        tracker.on_dequeued();
+        tracker.on_expired(1_000);
+        tracker.on_freed(1, 1, &LIMITS);
+        assert!(queue.is_urgent(), "what has expired counts");
+    }
+
+    #[test]
+    fn a_lost_update_queues_the_session_again() {
+        let (queue, mut tracker) = queue_and_tracker();
+        tracker.on_freed(5, 5, &LIMITS);
+        queue.take(1);
+        tracker.on_dequeued();
+        assert!(tracker.take_pending());
+        tracker.on_update_lost();
+        assert_eq!(queue.take(1), [Offset(7)]);
+        assert!(tracker.take_pending());
+    }
+
+    #[test]
+    fn take_returns_the_oldest_sessions_up_to_the_limit() {
+        let queue = Arc::new(AckFloorQueue::default());
+        let mut sessions: Vec<_> =
+            (0..5).map(|number| AckFloorTracker::new(Offset(number), Arc::clone(&queue))).collect();
+        sessions.iter_mut().for_each(|tracker| tracker.on_freed(1, 1, &LIMITS));
+        assert_eq!(queue.take(2), [Offset(0), Offset(1)]);
+        assert_eq!(queue.len(), 3);
+    }
+}

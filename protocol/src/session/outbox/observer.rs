@@ -1,0 +1,67 @@
+//! Observers for individual deliveries. An outbox without observers pays only one comparison per write and
+//! per sequence ack.
+
+use std::fmt::Debug;
+
+/// The maximum number of unacknowledged deliveries that one outbox observes at a time.
+pub const OBSERVED_DELIVERIES_MAX: usize = 16;
+
+/// Observes the delivery of one message to one client. The methods are called under the outbox's lock, so
+/// they must not block. The observer is dropped when no further call can follow.
+pub trait DeliveryObserver: Debug + Send {
+    /// Called when the socket's writer takes the message, and again for each redelivery.
+    fn on_transmitted(&mut self);
+
+    /// Called when the client acknowledges this message or a later one.
+    fn on_acknowledged(&mut self);
+}
+
+/// The observers of one outbox, each with the position of its delivery.
+#[derive(Debug, Default)]
+pub(super) struct Observers(Vec<(u64, Box<dyn DeliveryObserver>)>);
+
+impl super::Outbox {
+    /// Returns true if the outbox can accept another observer.
+    pub fn can_add_observer(&self) -> bool {
+        self.observers.as_ref().is_none_or(|observers| observers.0.len() < OBSERVED_DELIVERIES_MAX)
+    }
+
+    /// Attaches an observer to the next delivered message. Check [`Self::can_add_observer`] first.
+    pub fn observe_next(&mut self, observer: Box<dyn DeliveryObserver>) {
+        self.observers.get_or_insert_default().0.push((self.delivery_count, observer));
+    }
+
+    #[cold]
+    pub(super) fn notify_transmitted(&mut self, is_sent: impl Fn(u64) -> bool) {
+        let is_reliable = self.subprotocol.is_reliable();
+        self.retain_observers(|position, observer| {
+            let is_sent = is_sent(position);
+            if is_sent {
+                observer.on_transmitted();
+            }
+            is_reliable || !is_sent
+        });
+    }
+
+    #[cold]
+    pub(super) fn notify_acknowledged(&mut self) {
+        let base = self.base_position();
+        self.retain_observers(|position, observer| {
+            if position < base {
+                observer.on_acknowledged();
+            }
+            position >= base
+        });
+    }
+
+    fn retain_observers(&mut self, mut should_keep: impl FnMut(u64, &mut dyn DeliveryObserver) -> bool) {
+        let is_freed = self.is_freed;
+        self.observers.take_if(|observers| {
+            // A freed outbox has dropped its messages, which must not look like an ack.
+            observers
+                .0
+                .retain_mut(|(position, observer)| !is_freed && should_keep(*position, &mut **observer));
+            observers.0.is_empty()
+        });
+    }
+}

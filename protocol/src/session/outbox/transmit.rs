@@ -1,0 +1,212 @@
+//! The writer's side of an outbox: encodes queued items into frames, and requeues those left unwritten.
+
+use std::collections::VecDeque;
+use std::task::Waker;
+
+use bytes::BytesMut;
+
+use super::{AttachEpoch, CloseRequest, Outbox};
+use crate::log::Time;
+use crate::wire::{Close, MessageRemainder, encode_downstream};
+
+/// The writer's next step after [`Outbox::transmit`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TransmitStatus {
+    /// Write the bytes, then call again; after a partial write call [`Outbox::rewind`] first.
+    Frames,
+    /// Write the bytes. No further call is needed until the waker is woken. After a partial write, continue
+    /// as for `Frames`.
+    LastFrames,
+    /// Nothing to write. The waker is woken when that changes.
+    Idle,
+    /// Send this close frame and stop.
+    Close(Close),
+    /// Drop the socket without a close frame.
+    Abort,
+}
+
+/// One reply or message in the output of `Outbox::transmit`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct SentItem {
+    /// The end of the item's last frame, in bytes from the start of the output.
+    pub end: usize,
+    pub(super) item: Item,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Item {
+    Reply,
+    /// A message, with its position among all deliveries of the session.
+    Delivery(u64),
+}
+
+impl Outbox {
+    /// Appends due replies and unsent messages to `out` as frames, until it holds about `budget_bytes`.
+    /// Reliable sessions skip expired messages. Each item is pushed to `sent` with its end offset.
+    pub fn transmit(
+        &mut self,
+        epoch: AttachEpoch,
+        now: Time,
+        budget_bytes: usize,
+        out: &mut BytesMut,
+        sent: &mut Vec<SentItem>,
+        waker: &Waker,
+    ) -> TransmitStatus {
+        if !self.is_current(epoch) {
+            return TransmitStatus::Abort;
+        }
+        match self.closing {
+            Some(CloseRequest::Abort) => return TransmitStatus::Abort,
+            Some(CloseRequest::Now(close)) => return TransmitStatus::Close(close),
+            Some(CloseRequest::AfterFlush(_)) | None => {}
+        }
+        self.drop_written();
+        while out.len() < budget_bytes {
+            if let Some(reply) = self.replies.get(self.replies_sent)
+                && reply.after_deliveries <= self.cursor_position()
+            {
+                encode_downstream(self.subprotocol.encoding(), &reply.message, out);
+                self.replies_sent += 1;
+                sent.push(SentItem { end: out.len(), item: Item::Reply });
+                continue;
+            }
+            if self.resume_check.is_some() && self.should_withhold_next(now) {
+                break;
+            }
+            let position = self.cursor_position();
+            let Some(entry) = self.entries.get_mut(self.cursor) else { break };
+            let is_reliable = self.subprotocol.is_reliable();
+            match entry.message.take_if(|message| is_reliable && message.is_expired(now)) {
+                Some(expired) => {
+                    self.subtract_content(&expired);
+                    self.ack_floor_tracker.on_expired(expired.content_bytes());
+                }
+                None => {
+                    if let Some(message) = &entry.message {
+                        let id = self.subprotocol.is_reliable().then_some(entry.id);
+                        message.body(self.subprotocol.encoding()).write_message(id, out);
+                        sent.push(SentItem { end: out.len(), item: Item::Delivery(position) });
+                    }
+                }
+            }
+            self.cursor += 1;
+        }
+        if self.observers.is_some() {
+            self.notify_transmitted(|position| sent.iter().any(|sent| sent.item == Item::Delivery(position)));
+        }
+        let is_last = self.cursor == self.entries.len() && self.can_idle_after_write();
+        if !out.is_empty() && !is_last {
+            return TransmitStatus::Frames;
+        }
+        self.drop_expired_front();
+        if let Some(CloseRequest::AfterFlush(close)) = self.closing {
+            return TransmitStatus::Close(close);
+        }
+        match &mut self.writer_waker {
+            Some(writer) => writer.clone_from(waker),
+            None => self.writer_waker = Some(waker.clone()),
+        }
+        if out.is_empty() { TransmitStatus::Idle } else { TransmitStatus::LastFrames }
+    }
+
+    /// Returns the time until which messages are withheld. The writer must call [`Outbox::transmit`] then,
+    /// even if it is not woken.
+    pub fn withheld_until(&self) -> Option<Time> {
+        self.resume_check.as_ref()?.deadline().filter(|_| self.cursor < self.entries.len())
+    }
+
+    /// Returns true if the next message has to wait for the client's first ack. The wait must not overflow
+    /// the outbox, or drop messages that must be flushed before a close.
+    fn should_withhold_next(&mut self, now: Time) -> bool {
+        let (Some(check), Some(entry)) = (&mut self.resume_check, self.entries.get(self.cursor)) else {
+            return false;
+        };
+        let is_urgent = self.closing.is_some()
+            || self.entries.len() > self.limits.messages_max / 2
+            || self.content_bytes > self.limits.bytes_max / 2;
+        let is_sendable = entry.message.as_ref().is_some_and(|message| !message.is_expired(now));
+        is_sendable && !check.try_send(now, entry.id, is_urgent)
+    }
+
+    /// Returns true if the write in progress should be abandoned, because the socket must close now or is no
+    /// longer attached. Otherwise `waker` is woken when that may have changed.
+    pub fn should_abort_write(&mut self, epoch: AttachEpoch, waker: &Waker) -> bool {
+        let should_abort = !self.is_current(epoch)
+            || matches!(self.closing, Some(CloseRequest::Now(_) | CloseRequest::Abort));
+        if !should_abort {
+            self.blocked_writer_waker = Some(waker.clone());
+        }
+        should_abort
+    }
+
+    /// Returns the last `remaining_bytes` bytes of a message from the last transmission, without copying its shared
+    /// body. Returns `None` for a reply, or for a message that has since been acknowledged.
+    pub fn rest_of_message(&self, sent: &SentItem, remaining_bytes: usize) -> Option<MessageRemainder> {
+        let Item::Delivery(position) = sent.item else { return None };
+        let entry = self.entries.get(position.checked_sub(self.base_position())? as usize)?;
+        let id = self.subprotocol.is_reliable().then_some(entry.id);
+        Some(entry.message.as_ref()?.body(self.subprotocol.encoding()).message_remainder(id, remaining_bytes))
+    }
+
+    /// Requeues the items of the last transmission of which no byte was written. The writer must finish a
+    /// partly written item itself.
+    pub fn rewind(&mut self, epoch: AttachEpoch, unwritten: &[SentItem]) {
+        if !self.is_current(epoch) {
+            return;
+        }
+        let replies = unwritten.iter().filter(|sent| sent.item == Item::Reply).count();
+        self.replies_sent = self.replies_sent.saturating_sub(replies);
+        let first = unwritten.iter().find_map(|sent| match sent.item {
+            Item::Delivery(position) => Some(position),
+            Item::Reply => None,
+        });
+        if let Some(position) = first {
+            // The client may have acknowledged this message since, having received it on an earlier socket.
+            self.cursor = position.saturating_sub(self.base_position()) as usize;
+        }
+    }
+
+    /// Returns true if the writer need not call `transmit` again after the write: there are no replies to
+    /// free, no unreliable messages to drop, and no pending close. This is the usual state between publishes,
+    /// so it saves one call per subscriber.
+    fn can_idle_after_write(&self) -> bool {
+        self.replies.is_empty() && self.subprotocol.is_reliable() && self.closing.is_none()
+    }
+
+    pub(super) fn base_position(&self) -> u64 {
+        self.delivery_count - self.entries.len() as u64
+    }
+
+    fn cursor_position(&self) -> u64 {
+        self.base_position() + self.cursor as u64
+    }
+
+    /// Drops the items of the last transmission that need no ack: replies, and an unreliable session's
+    /// messages.
+    fn drop_written(&mut self) {
+        for reply in self.replies.drain(..self.replies_sent) {
+            self.reply_bytes -= reply.memory_bytes();
+        }
+        self.replies_sent = 0;
+        if self.replies.is_empty() {
+            // Free the buffer: most sessions get no reply after their `Connected` message.
+            self.replies = VecDeque::new();
+        }
+        if !self.subprotocol.is_reliable() {
+            while self.cursor > 0 {
+                self.drop_front();
+            }
+        }
+        self.shrink_if_empty();
+        self.wake_reader();
+    }
+
+    fn drop_expired_front(&mut self) {
+        let messages = self.entries.len();
+        while self.entries.front().is_some_and(|entry| entry.message.is_none()) {
+            self.drop_front();
+        }
+        self.ack_floor_tracker.on_freed(messages - self.entries.len(), 0, &self.limits);
+        self.shrink_if_empty();
+    }
+}

@@ -1,0 +1,307 @@
+//! Queues a session's requests and batches them for appending to the log.
+//!
+//! At most one batch per session is in flight (R7). A batch has one slot per request. Slots are resolved from
+//! the front, so that responses follow the order of the requests. The queue and the batch outlive the socket.
+//!
+//! ```text
+//! queue --next_batch--> slots: [answer] [append] [repeat] [append] ...
+//!                              refused  record   same ack id as an earlier slot
+//!       --next_batch--> slots: [call]  --answer_call--> [append] or [answer]
+//!                              waiting for the event handler
+//! ```
+//!
+//! A user event forms a batch of its own: earlier requests are executed before its handler is called, and
+//! later requests wait for the handler's response.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use super::idle_capacity::shrink_if_empty;
+use super::{AckIdStatus, AckWindow, Reservation};
+use crate::log::{AckKey, AppendKey, FailureCertainty, Record};
+use crate::wire::{AckError, AckId, Downstream, ErrorName, Upstream};
+
+/// A request that takes at most this many steps to validate does not count towards a pause. A step is about 5
+/// nanoseconds.
+const CHEAP_STEPS_MAX: usize = 4_000;
+/// A session pauses after this many steps of costly requests (about a millisecond), so that other sessions
+/// are served (R15).
+const STEPS_BEFORE_PAUSE: u32 = 200_000;
+/// Joins and leaves count as costly while more requests than this are queued. Otherwise many sessions that
+/// pipeline them would put seconds of work ahead of every other request in the shard.
+const BULK_QUEUE_LEN: usize = 16;
+/// The steps that such a join or leave costs, including its record and its ack. A session pauses after 250 of
+/// them.
+const MEMBERSHIP_STEPS: u32 = 800;
+/// The steps that such a join or leave costs before the session's first pause, which comes after 32 of them.
+/// Only the work after a pause is spread over time, so many new sessions can all do this much at once.
+const FIRST_MEMBERSHIP_STEPS: u32 = STEPS_BEFORE_PAUSE / 32;
+
+/// One request and its size on the wire.
+#[derive(Debug)]
+pub struct Request {
+    /// The decoded request.
+    pub message: Upstream,
+    /// The size of its frame in bytes, which counts towards the limit on pending requests.
+    pub bytes: usize,
+}
+
+/// The state of one request in a batch.
+#[derive(Debug)]
+pub enum Slot {
+    /// The request needs no record. Its response, if any, is sent once all earlier slots are resolved.
+    Response(Option<Downstream>),
+    /// The request's record is being appended.
+    Append {
+        /// The record.
+        record: Arc<Record>,
+        /// The outcome of the append so far.
+        outcome: AppendOutcome,
+    },
+    /// The request has the same ack id as an earlier slot, whose outcome determines the response.
+    Duplicate(AckKey),
+    /// The request is an event whose handler has been called and has not responded yet.
+    Call(Option<AckKey>),
+}
+
+/// The outcome of an append.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AppendOutcome {
+    /// The outcome is not known yet.
+    Pending,
+    /// The record was read back from the log and has taken effect.
+    Applied,
+    /// The record is certainly not in the log.
+    Failed,
+}
+
+/// A resolved request.
+#[derive(Debug)]
+pub struct ResolvedRequest {
+    /// The response to send to the client, if any.
+    pub response: Option<Downstream>,
+    /// The request's size on the wire, in bytes.
+    pub bytes: usize,
+}
+
+/// The work that a new batch requires: records to append, or an event handler to call.
+#[derive(Debug)]
+pub struct BatchWork {
+    /// The records to append.
+    pub records: Vec<Arc<Record>>,
+    /// The user event whose handler must be called. If set, `records` is empty.
+    pub call: Option<Upstream>,
+}
+
+/// A session's queued requests and its batch in flight.
+#[derive(Debug, Default)]
+pub struct RequestQueue {
+    queue: VecDeque<Request>,
+    batch: VecDeque<(Slot, usize)>,
+    batch_number: u64,
+    /// Memory reserved for the batch's joins.
+    pub(super) reservation: Option<Reservation>,
+    /// True once an attempt to append the batch has had an unknown outcome. A later failure then no longer
+    /// proves that the batch is not in the log.
+    is_in_doubt: bool,
+    /// The steps spent on costly requests since the last pause.
+    steps: u32,
+    has_paused: bool,
+}
+
+impl RequestQueue {
+    /// Adds a request to the end of the queue.
+    pub fn push(&mut self, request: Request) {
+        self.queue.push_back(request);
+    }
+
+    /// Removes and returns all requests that are not in a batch yet.
+    pub fn take_queued(&mut self) -> VecDeque<Request> {
+        std::mem::take(&mut self.queue)
+    }
+
+    /// Returns true if a batch is in flight.
+    pub fn has_batch(&self) -> bool {
+        !self.batch.is_empty()
+    }
+
+    /// Returns true if requests are queued for a later batch.
+    pub fn has_queued(&self) -> bool {
+        !self.queue.is_empty()
+    }
+
+    /// Returns true if no request is queued or in flight.
+    pub fn is_empty(&self) -> bool {
+        self.queue.is_empty() && self.batch.is_empty()
+    }
+
+    /// Returns the number of the current or last batch. The first batch is 1.
+    pub fn batch_number(&self) -> u64 {
+        self.batch_number
+    }
+
+    /// Moves queued requests into the next batch, stopping at a user event or when the session must pause.
+    ///
+    /// `steps` returns the cost of validating a request. `classify` returns a request's slot, given the ack
+    /// ids of the records that are already in the batch.
+    pub fn next_batch(
+        &mut self,
+        steps: impl Fn(&Upstream) -> usize,
+        mut classify: impl FnMut(&Upstream, &BTreeSet<AckId>) -> Slot,
+    ) -> BatchWork {
+        let mut records = Vec::new();
+        let mut ack_ids = BTreeSet::new();
+        self.batch_number += 1;
+        self.is_in_doubt = false;
+        let mut call = None;
+        while !self.is_paused()
+            && let Some(Request { message, .. }) = self.queue.front()
+        {
+            let steps = steps(message);
+            if steps > CHEAP_STEPS_MAX {
+                self.steps += steps.min(STEPS_BEFORE_PAUSE as usize) as u32;
+            }
+            if self.queue.len() > BULK_QUEUE_LEN
+                && matches!(message, Upstream::JoinGroup { .. } | Upstream::LeaveGroup { .. })
+            {
+                self.steps += if self.has_paused { MEMBERSHIP_STEPS } else { FIRST_MEMBERSHIP_STEPS };
+            }
+            let slot = classify(message, &ack_ids);
+            let is_call = matches!(slot, Slot::Call(_));
+            if is_call && !self.batch.is_empty() {
+                break;
+            }
+            let Some(Request { message, bytes }) = self.queue.pop_front() else { break };
+            if let Slot::Append { record, .. } = &slot {
+                ack_ids.extend(record.key.ack.map(|ack| ack.ack_id));
+                records.push(Arc::clone(record));
+            }
+            self.batch.push_back((slot, bytes));
+            if is_call {
+                call = Some(message);
+                break;
+            }
+        }
+        shrink_if_empty(&mut self.queue);
+        BatchWork { records, call }
+    }
+
+    /// Returns true if the next batch must wait for [`RequestQueue::end_pause`].
+    pub fn is_paused(&self) -> bool {
+        self.steps >= STEPS_BEFORE_PAUSE
+    }
+
+    /// Ends the pause, after other sessions have been served.
+    pub fn end_pause(&mut self) {
+        self.steps = 0;
+        self.has_paused = true;
+    }
+
+    /// Returns true if the batch is waiting for an event handler.
+    pub fn is_awaiting_handler(&self) -> bool {
+        matches!(self.batch.front(), Some((Slot::Call(_), _)))
+    }
+
+    /// Abandons the pending event handler call, if any. Returns the request's size on the wire, in bytes.
+    pub fn drop_call(&mut self) -> Option<usize> {
+        if !self.is_awaiting_handler() {
+            return None;
+        }
+        self.batch.pop_front().map(|(_, bytes)| bytes)
+    }
+
+    /// Replaces the pending call's slot with the result of `resolve`. Does nothing unless `batch` is the
+    /// current batch and is still waiting for its handler.
+    pub fn complete_call(&mut self, batch_number: u64, resolve: impl FnOnce(Option<AckKey>) -> Slot) {
+        if self.batch_number != batch_number {
+            return;
+        }
+        if let Some((slot @ Slot::Call(_), _)) = self.batch.front_mut()
+            && let Slot::Call(ack) = *slot
+        {
+            *slot = resolve(ack);
+        }
+    }
+
+    /// Iterates over the batch's records whose outcome is not known yet.
+    pub fn unresolved_records(&self) -> impl Iterator<Item = &Arc<Record>> {
+        self.batch.iter().filter_map(|(slot, _)| match slot {
+            Slot::Append { record, outcome: AppendOutcome::Pending } => Some(record),
+            _ => None,
+        })
+    }
+
+    /// Records a failed attempt to append the batch. Returns true if the batch is certainly not in the log,
+    /// which requires that every attempt so far has definitely failed.
+    pub fn record_failure(&mut self, certainty: FailureCertainty) -> bool {
+        self.is_in_doubt |= certainty == FailureCertainty::Indefinite;
+        !self.is_in_doubt
+    }
+
+    /// Sets the outcome of the record with this key. Returns true if the batch was waiting for that record.
+    pub fn set_outcome(&mut self, key: &AppendKey, new_outcome: AppendOutcome) -> bool {
+        for (slot, _) in &mut self.batch {
+            if let Slot::Append { record, outcome: outcome @ AppendOutcome::Pending } = slot
+                && record.key.append == *key
+            {
+                *outcome = new_outcome;
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Removes and returns the first request of the batch, if its outcome is known.
+    pub fn resolve_next(&mut self, window: &AckWindow) -> Option<ResolvedRequest> {
+        match self.batch.front() {
+            Some((Slot::Append { outcome: AppendOutcome::Pending, .. }, _)) => return None,
+            Some((Slot::Call(_), _)) => return None,
+            _ => {}
+        }
+        let (slot, bytes) = self.batch.pop_front()?;
+        let response = match slot {
+            Slot::Response(response) => response,
+            // Not reached: a pending call returns early above.
+            Slot::Call(_) => None,
+            Slot::Append { record, outcome } => record.key.ack.map(|AckKey { ack_id, .. }| Downstream::Ack {
+                ack_id,
+                error: (outcome == AppendOutcome::Failed).then(append_failed_error),
+            }),
+            Slot::Duplicate(AckKey { ack_id, fingerprint }) => {
+                let status = window.lookup(ack_id, fingerprint);
+                Some(Downstream::Ack { ack_id, error: Some(reused_ack_id_error(ack_id, status)) })
+            }
+        };
+        shrink_if_empty(&mut self.batch);
+        if self.batch.is_empty() {
+            self.reservation = None;
+        }
+        Some(ResolvedRequest { response, bytes })
+    }
+}
+
+/// Returns the error for a reused ack id. `AckIdStatus::New` means that the original failed and may be retried.
+pub(super) fn reused_ack_id_error(ack_id: AckId, status: AckIdStatus) -> AckError {
+    match status {
+        AckIdStatus::Duplicate => AckError {
+            name: ErrorName::Duplicate,
+            message: format!("The request with ack id {ack_id} was already executed."),
+        },
+        AckIdStatus::Mismatch => AckError {
+            name: ErrorName::PayloadMismatch,
+            message: format!("Another request was already executed with ack id {ack_id}; this one was not."),
+        },
+        AckIdStatus::New => append_failed_error(),
+    }
+}
+
+fn append_failed_error() -> AckError {
+    AckError {
+        name: ErrorName::InternalServerError,
+        message: "The request could not be stored. It may be sent again with the same ack id.".to_owned(),
+    }
+}
+
+#[cfg(test)]
+#[path = "request_queue_tests.rs"]
+mod tests;

@@ -1,0 +1,259 @@
+//! Token buckets for the requests of a session and of a user.
+//!
+//! This module computes when a request is within the rate limits; `Throttle` holds the request until then.
+//! Buckets are not stored in the log or in checkpoints, so the fold never depends on them (R5).
+//!
+//! A client that was offline sends its queued requests at once when it resumes. So the allowance that
+//! overflows a full bucket is saved, and only requests after a resume may spend it. The long-term rate is
+//! never exceeded.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use parking_lot::Mutex;
+
+use super::Request;
+use crate::log::Time;
+use crate::wire::{Upstream, UserId};
+
+/// The memory limit for the buckets of a hub's users, in bytes. Above it, the buckets that would refill
+/// soonest are dropped.
+const USERS_BYTES_MAX: usize = 16 << 20;
+/// The approximate memory of one user's buckets in bytes, excluding the user id.
+const USER_BYTES: usize = 216;
+/// The number of users with full buckets that one request may remove. A request adds at most one user (R15).
+const SWEPT_PER_REQUEST: usize = 2;
+
+const NS_PER_MS: u64 = 1_000_000;
+const NS_PER_SECOND: u64 = 1_000 * NS_PER_MS;
+
+/// Rate limits per second. 0 means no limit.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct RatesPerSecond {
+    /// Requests other than joins and leaves.
+    pub messages: u64,
+    /// Bytes of all requests on the wire.
+    pub bytes: u64,
+    /// Joins and leaves.
+    pub joins: u64,
+}
+
+/// The rate limits of a hub. The default is unlimited.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct RateLimits {
+    /// The limits for each session.
+    pub session: RatesPerSecond,
+    /// The limits for all sessions of one user together.
+    pub user: RatesPerSecond,
+    /// The capacity of a bucket, in seconds of its rate.
+    pub burst_seconds: u64,
+}
+
+impl RateLimits {
+    /// Returns true if no rate is limited.
+    pub fn is_unlimited(&self) -> bool {
+        self.session == RatesPerSecond::default() && self.user == RatesPerSecond::default()
+    }
+}
+
+/// A token bucket, stored as the time at which it will be full again, so that it needs no periodic refill.
+#[derive(Debug, Clone, Copy, Default)]
+struct Bucket {
+    full_at_ns: u64,
+    per_second: u64,
+    /// The saved allowance: the time for which the bucket was full, less what resumed clients have spent.
+    saved_ns: u64,
+}
+
+/// The limits on bursts and saved allowance that apply to one request.
+#[derive(Debug, Clone, Copy, Default)]
+struct BurstPolicy {
+    burst_seconds: u64,
+    saved_ms_max: u64,
+    /// Set for a request after a resume: how long its session has been silent.
+    outage_ms: Option<u64>,
+}
+
+impl Bucket {
+    /// Takes `amount` tokens and returns the time at which they are available. An amount above the capacity
+    /// waits for a full bucket and leaves it in debt.
+    fn take(&mut self, now: Time, amount: u64, per_second: u64, policy: BurstPolicy) -> Time {
+        let BurstPolicy { burst_seconds, saved_ms_max, outage_ms } = policy;
+        let ns = |ms: u64| ms.saturating_mul(NS_PER_MS);
+        if self.per_second != per_second {
+            let full_since = now.0.saturating_sub(outage_ms.unwrap_or(0));
+            *self = Self { full_at_ns: ns(full_since), per_second, saved_ns: 0 };
+        }
+        // Only the outage counts, because before it the client may have used the allowance of another
+        // gateway.
+        let unused_ns = ns(now.0).saturating_sub(self.full_at_ns).min(outage_ms.map_or(u64::MAX, ns));
+        self.saved_ns = self.saved_ns.saturating_add(unused_ns).min(ns(saved_ms_max));
+        self.full_at_ns = self.full_at_ns.max(ns(now.0));
+        if amount == 0 || per_second == 0 {
+            return now;
+        }
+        let cost_ns = amount.saturating_mul(NS_PER_SECOND) / per_second;
+        if outage_ms.is_some() && self.saved_ns >= cost_ns {
+            self.saved_ns -= cost_ns;
+            return now;
+        }
+        let spare_ns = burst_seconds.saturating_mul(NS_PER_SECOND).saturating_sub(cost_ns);
+        let ready_at_ns = self.full_at_ns.saturating_sub(spare_ns);
+        self.full_at_ns = self.full_at_ns.saturating_add(cost_ns);
+        now.max(Time(ready_at_ns.div_ceil(NS_PER_MS)))
+    }
+}
+
+/// The three buckets of a session or of a user.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Buckets {
+    messages: Bucket,
+    bytes: Bucket,
+    joins: Bucket,
+}
+
+impl Buckets {
+    fn take(&mut self, now: Time, request: &Request, rates: RatesPerSecond, policy: BurstPolicy) -> Time {
+        let is_join = matches!(request.message, Upstream::JoinGroup { .. } | Upstream::LeaveGroup { .. });
+        let messages = self.messages.take(now, u64::from(!is_join), rates.messages, policy);
+        let joins = self.joins.take(now, u64::from(is_join), rates.joins, policy);
+        self.bytes.take(now, request.bytes as u64, rates.bytes, policy).max(messages).max(joins)
+    }
+
+    fn forfeit_savings(&mut self) {
+        for bucket in [&mut self.messages, &mut self.bytes, &mut self.joins] {
+            bucket.saved_ns = 0;
+        }
+    }
+
+    fn full_at(&self) -> Time {
+        Time(
+            self.messages
+                .full_at_ns
+                .max(self.bytes.full_at_ns)
+                .max(self.joins.full_at_ns)
+                .div_ceil(NS_PER_MS),
+        )
+    }
+}
+
+/// The buckets of a hub's users, shared by its shards. They outlive sessions, so a new session does not refill them.
+#[derive(Debug, Default)]
+pub struct UserRates(Mutex<UserBuckets>);
+
+#[derive(Debug, Default)]
+struct UserBuckets {
+    buckets: BTreeMap<UserId, Buckets>,
+    by_full_at: BTreeSet<(Time, UserId)>,
+    bytes: usize,
+}
+
+impl UserBuckets {
+    /// Stores a user's buckets, and forgets some that were full by `full_by`.
+    fn store(&mut self, full_by: Time, user: &UserId, buckets: Buckets) {
+        // Both maps must hold the same copy of the name.
+        match self.buckets.remove_entry(user) {
+            Some((user, before)) => {
+                self.by_full_at.remove(&(before.full_at(), user));
+            }
+            None => self.bytes += USER_BYTES + user.as_str().len(),
+        }
+        self.buckets.insert(user.clone(), buckets);
+        self.by_full_at.insert((buckets.full_at(), user.clone()));
+        let mut swept = 0;
+        while let Some((full_at, user)) = self.by_full_at.first()
+            && (self.bytes > USERS_BYTES_MAX || (*full_at <= full_by && swept < SWEPT_PER_REQUEST))
+        {
+            self.bytes -= USER_BYTES + user.as_str().len();
+            self.buckets.remove(user);
+            self.by_full_at.pop_first();
+            swept += 1;
+        }
+    }
+}
+
+/// The rates that apply to one session.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct SessionRates<'a> {
+    pub limits: &'a RateLimits,
+    pub users: &'a UserRates,
+    pub user: Option<&'a UserId>,
+    /// The longest outage that a session survives, in milliseconds.
+    pub retention_ms: u64,
+    /// Set for a request after a resume: how long its session has been silent, in milliseconds.
+    pub outage_ms: Option<u64>,
+}
+
+impl SessionRates<'_> {
+    /// Charges a request to the session's and the user's buckets, and returns the time at which it may
+    /// proceed. Returns `None` and charges nothing if that is after `deadline`. Charging in advance makes the
+    /// sessions of a user take turns.
+    pub(super) fn charge(
+        &self,
+        session_buckets: &mut Buckets,
+        now: Time,
+        request: &Request,
+        deadline: Time,
+    ) -> Option<Time> {
+        let RateLimits { session, user: user_limits, burst_seconds } = *self.limits;
+        let within_deadline = |ready_at: Time| (ready_at <= deadline).then_some(ready_at);
+        let policy =
+            BurstPolicy { burst_seconds, saved_ms_max: self.retention_ms, outage_ms: self.outage_ms };
+        let mut updated = *session_buckets;
+        let mut ready_at = within_deadline(updated.take(now, request, session, policy))?;
+        if self.outage_ms.is_none() {
+            // The client is online, so it has no backlog. The user's savings stay, because another session
+            // may have one.
+            updated.forfeit_savings();
+        }
+        if let Some(user) = self.user.filter(|_| user_limits != RatesPerSecond::default()) {
+            let mut users = self.users.0.lock();
+            let mut user_buckets = users.buckets.get(user).copied().unwrap_or_default();
+            ready_at = ready_at.max(within_deadline(user_buckets.take(now, request, user_limits, policy))?);
+            // If full buckets were forgotten earlier, each session of the user could claim the same savings.
+            users.store(Time(now.0.saturating_sub(self.retention_ms)), user, user_buckets);
+        }
+        *session_buckets = updated;
+        Some(ready_at)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn full_at(ms: u64) -> Buckets {
+        Buckets {
+            bytes: Bucket { full_at_ns: ms * NS_PER_MS, per_second: 1, saved_ns: 0 },
+            ..Buckets::default()
+        }
+    }
+
+    #[test]
+    fn user_buckets_are_bounded_and_the_most_depleted_is_retained() {
+        let name = |n: usize| UserId::new(&format!("{n:0>width$}", width = 16_384 - USER_BYTES));
+        let (mut users, capacity) = (UserBuckets::default(), USERS_BYTES_MAX / 16_384);
+        users.store(Time(0), &name(0), full_at(9));
+        for n in 1..capacity + 10 {
+            users.store(Time(0), &name(n), full_at(5));
+            assert_eq!(users.buckets.len(), capacity.min(n + 1));
+        }
+        assert!(users.buckets.contains_key(&name(0)));
+        for n in 1..=capacity / SWEPT_PER_REQUEST {
+            users.store(Time(5), &name(0), full_at(9 + n as u64));
+            assert_eq!(users.buckets.len(), (capacity - n * SWEPT_PER_REQUEST).max(1));
+        }
+        assert_eq!((users.by_full_at.len(), users.bytes), (1, 16_384));
+    }
+
+    #[test]
+    fn a_rate_that_does_not_divide_a_second_is_enforced_exactly() {
+        for rate in [3, 7, 1_500] {
+            let (mut bucket, policy) =
+                (Bucket::default(), BurstPolicy { burst_seconds: 2, ..BurstPolicy::default() });
+            let ready_at: Vec<_> =
+                (0..rate * 12).map(|_| bucket.take(Time(50_000), 1, rate, policy).0 - 50_000).collect();
+            assert_eq!(ready_at.iter().filter(|ms| **ms == 0).count() as u64, rate * 2);
+            assert_eq!(ready_at.last(), Some(&10_000));
+        }
+    }
+}

@@ -1,0 +1,167 @@
+//! The JSON response bodies of the admin API. Clients choose user ids and group names, so these must be
+//! escaped before they are displayed.
+
+use serde::{Deserialize, Serialize};
+
+/// The response to `GET /admin/api/overview`.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Overview {
+    /// The program's version.
+    pub version: String,
+    /// The name of the responding gateway, if it is in a cluster.
+    pub node: Option<String>,
+    /// The gateway's health status, such as `ready` or `starting`.
+    pub health: String,
+    /// The time since the gateway started, in seconds.
+    pub uptime_seconds: u64,
+    /// The memory that counts against `message_memory_bytes_max`, in bytes.
+    pub memory_bytes: u64,
+    /// The value of `message_memory_bytes_max`.
+    pub memory_bytes_max: u64,
+    /// Sessions of all hubs, with or without a socket. In a cluster, those of all gateways.
+    pub sessions: u64,
+    /// Current sockets and throughput. In a cluster, the sums over all gateways whose heartbeats arrive.
+    pub now: Sample,
+    /// One sample like `now` for each second of the last two minutes, oldest first.
+    pub history: Vec<Sample>,
+    /// The hubs: damaged ones first, then those with the most sessions.
+    pub hubs: List<Hub>,
+    /// The gateways of the cluster, by name. Empty without a cluster.
+    pub nodes: Vec<Node>,
+}
+
+/// Sockets and throughput at one moment.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Sample {
+    /// The number of sockets that have a session.
+    pub sockets: u64,
+    /// Messages published by clients and the application, per second.
+    pub in_per_second: f64,
+    /// Messages sent to clients, per second.
+    pub out_per_second: f64,
+}
+
+/// The first rows of a list.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct List<Row> {
+    /// The number of matching rows.
+    pub total: usize,
+    /// False if the listing timed out or a hub did not respond. Rows may then be missing, and `total` too
+    /// low.
+    pub is_complete: bool,
+    /// The first matching rows.
+    pub rows: Vec<Row>,
+}
+
+/// The summary of a hub.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Hub {
+    /// The hub's name.
+    pub name: String,
+    /// The number of sessions. In a cluster, those of all gateways.
+    pub sessions: u64,
+    /// The hub's sockets and throughput on the responding gateway.
+    pub now: Sample,
+    /// True if the hub is damaged and cannot be served.
+    pub is_damaged: bool,
+}
+
+/// A gateway of a cluster, as of its last heartbeat.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Node {
+    /// The gateway's name.
+    pub name: String,
+    /// The gateway's health status. Without heartbeats: `stopped` if it last reported `stopping`, else
+    /// `silent`.
+    pub health: String,
+    /// The gateway's version.
+    pub version: String,
+    /// The number of sessions that the gateway holds. 0 without heartbeats.
+    pub sessions: u64,
+    /// The gateway's sockets and throughput. 0 without heartbeats.
+    pub now: Sample,
+    /// The number of log records that the gateway has not read yet.
+    pub lag_records: u64,
+    /// The amount by which the gateway's clock is ahead of the NATS clock, in milliseconds.
+    pub clock_skew_ms: i64,
+}
+
+/// The summary of a session.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Connection {
+    /// The hub's name.
+    pub hub: String,
+    /// The connection id.
+    pub id: String,
+    /// The user id. A long id is truncated and ends with `…`.
+    pub user: Option<String>,
+    /// The subprotocol's name, or `None` for a raw client.
+    pub subprotocol: Option<String>,
+    /// `connected`, `away`, `elsewhere` (on another gateway) or `ending`.
+    pub state: String,
+    /// The gateway that holds the session, in a cluster.
+    pub node: Option<String>,
+    /// The number of groups that the session is in.
+    pub groups: usize,
+    /// The number of messages waiting to be sent or acknowledged.
+    pub outbox_messages: usize,
+    /// The payload and metadata of those messages, in bytes.
+    pub outbox_bytes: usize,
+    /// The outbox's fill level, as a percentage of whichever of its two limits is closer.
+    pub outbox_percent: f64,
+}
+
+/// A session with its groups.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ConnectionDetails {
+    /// The session.
+    #[serde(flatten)]
+    pub connection: Connection,
+    /// The names of the session's first groups, in name order.
+    pub group_names: Vec<String>,
+}
+
+/// A group that has members.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Group {
+    /// The hub's name.
+    pub hub: String,
+    /// The group's name.
+    pub name: String,
+    /// The number of sessions in the group.
+    pub members: usize,
+}
+
+/// A session that has ended.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct EndedSession {
+    /// The hub's name.
+    pub hub: String,
+    /// The connection id.
+    pub id: String,
+    /// The user id, truncated like [`Connection::user`].
+    pub user: Option<String>,
+    /// The reason for the end, as labelled in the metric `oncewire_sessions_ended_total`.
+    pub reason: String,
+    /// The time since the session ended, in seconds.
+    pub seconds_ago: u64,
+}
+
+/// The body of an error response.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ErrorBody {
+    /// A stable, machine-readable error code.
+    pub code: String,
+    /// A human-readable explanation, usually with a remedy.
+    pub message: String,
+}

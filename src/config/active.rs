@@ -1,0 +1,105 @@
+//! The active configuration, and the keys that can be reloaded without a restart.
+
+use std::sync::Arc;
+
+use tokio::sync::watch;
+
+use super::{Config, ConfigError, HubOverrides};
+
+/// The active configuration: the startup configuration with the latest values of the reloadable keys. Clones
+/// share it.
+#[derive(Debug, Clone)]
+pub struct ActiveConfig(watch::Sender<Arc<Config>>);
+
+impl ActiveConfig {
+    /// Creates a handle holding the startup configuration.
+    pub fn new(config: Arc<Config>) -> Self {
+        Self(watch::Sender::new(config))
+    }
+
+    /// Returns the active configuration. Call this for each request instead of caching the result.
+    pub fn get(&self) -> Arc<Config> {
+        Arc::clone(&self.0.borrow())
+    }
+
+    /// Returns a receiver that is notified of each reload.
+    pub fn subscribe(&self) -> watch::Receiver<Arc<Config>> {
+        self.0.subscribe()
+    }
+
+    /// Makes `config` the active configuration. It should come from [`ReloadOutcome::config`].
+    pub fn set(&self, config: Config) {
+        self.0.send_replace(Arc::new(config));
+    }
+}
+
+/// The result of applying a changed configuration to a running gateway.
+#[derive(Debug)]
+pub struct ReloadOutcome {
+    /// The configuration to activate.
+    pub config: Config,
+    /// The changed keys that take effect now.
+    pub applied_keys: Vec<String>,
+    /// The changed keys that keep their old value until a restart.
+    pub restart_keys: Vec<String>,
+}
+
+macro_rules! reloaded_keys {
+    ($section:ty: $($key:ident),* $(,)?) => {
+        impl $section {
+            fn take_reloaded_keys(&mut self, new_config: &Self) {
+                $(self.$key.clone_from(&new_config.$key);)*
+            }
+        }
+    };
+}
+
+// Code that uses these keys must read them from `ActiveConfig`. docs/reference/generate.mjs parses these lists.
+reloaded_keys!(Config:
+    access_key,
+    secondary_access_key,
+    admin_key,
+    allowed_origins,
+    log,
+    rates,
+);
+reloaded_keys!(HubOverrides:
+    anonymous,
+    event_handlers,
+    rates,
+);
+
+impl Config {
+    /// Combines this configuration with the reloadable keys of `new_config`, and lists the differences.
+    ///
+    /// # Errors
+    /// Fails if the new values conflict with old values that only a restart can change.
+    pub fn reload(&self, mut new_config: Self) -> Result<ReloadOutcome, ConfigError> {
+        // A hub without a section is compared as one with an empty section.
+        let mut old_config = self.clone();
+        for hub in self.hubs.keys() {
+            new_config.hubs.entry(hub.clone()).or_default();
+        }
+        let mut config = self.clone();
+        config.take_reloaded_keys(&new_config);
+        for (hub, hub_overrides) in &new_config.hubs {
+            old_config.hubs.entry(hub.clone()).or_default();
+            config.hubs.entry(hub.clone()).or_default().take_reloaded_keys(hub_overrides);
+        }
+        if self.is_key_public {
+            // With the development key, the listeners also check origins, and they keep the startup list.
+            config.allowed_origins.clone_from(&self.allowed_origins);
+        }
+        let merged_settings = config.settings()?;
+        config.hubs.retain(|_, hub_overrides| *hub_overrides != HubOverrides::default());
+        let (applied_keys, restart_keys) = (
+            merged_settings.differing_keys(&old_config.settings()?),
+            merged_settings.differing_keys(&new_config.settings()?),
+        );
+        config.check().map_err(|error| ConfigError::NeedsRestart {
+            keys: restart_keys.join(", "),
+            error: Box::new(error),
+        })?;
+        Ok(ReloadOutcome { config, applied_keys, restart_keys })
+    }
+}

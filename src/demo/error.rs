@@ -1,0 +1,68 @@
+//! The demo's errors and their HTTP status codes.
+
+use axum::http::{StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use serde_json::json;
+
+use super::{STALL_MILLISECONDS_MAX, USER_BYTES_MAX};
+
+/// The reason for refusing a request. The error message is sent to the client and never quotes the request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub(super) enum DemoError {
+    /// The `Host` is not one of this gateway's, which may indicate DNS rebinding.
+    #[error("this host is neither loopback nor one of public_urls")]
+    ForeignHost,
+    /// The request comes from another site, or not from a browser.
+    #[error("the Origin header must be there and name this site")]
+    ForeignOrigin,
+    /// The content type is not JSON, so an HTML form on another site could have sent the request.
+    #[error("the content type must be application/json")]
+    NotJson,
+    /// Reading the body failed.
+    #[error("the body can't be read")]
+    UnreadableBody,
+    /// The body exceeds `BODY_BYTES_MAX`.
+    #[error("the body is too large")]
+    BodyTooLarge,
+    /// The body is not JSON, or its fields don't match the endpoint.
+    #[error("the body is not what this operation takes")]
+    BadBody,
+    /// The user name is blank or too long.
+    #[error("the user's name must not be blank, and have at most {USER_BYTES_MAX} bytes")]
+    BadUser,
+    /// The session has no socket on this gateway, does not exist, or belongs to another hub.
+    #[error("this connection has no socket here")]
+    NoSocket,
+    /// The stall duration is zero or too long.
+    #[error("a stall takes 1 to {STALL_MILLISECONDS_MAX} milliseconds")]
+    BadStall,
+    /// No supervisor would restart the process.
+    #[error("this gateway has no supervisor that would start it again: use oncewire dev")]
+    NoSupervisor,
+    /// Signing the access token failed.
+    #[error("no access token can be made")]
+    SigningFailed,
+}
+
+impl DemoError {
+    fn status(self) -> StatusCode {
+        match self {
+            Self::ForeignHost | Self::ForeignOrigin => StatusCode::FORBIDDEN,
+            Self::NotJson => StatusCode::UNSUPPORTED_MEDIA_TYPE,
+            Self::UnreadableBody | Self::BadBody | Self::BadUser | Self::BadStall => StatusCode::BAD_REQUEST,
+            Self::BodyTooLarge => StatusCode::PAYLOAD_TOO_LARGE,
+            Self::NoSocket => StatusCode::NOT_FOUND,
+            Self::NoSupervisor => StatusCode::CONFLICT,
+            Self::SigningFailed => StatusCode::INTERNAL_SERVER_ERROR,
+        }
+    }
+}
+
+impl IntoResponse for DemoError {
+    fn into_response(self) -> Response {
+        let status = self.status();
+        tracing::debug!(status = status.as_u16(), reason = %self, "demo: refused");
+        let headers = [(header::CONTENT_TYPE, "application/json"), (header::CACHE_CONTROL, "no-store")];
+        (status, headers, json!({ "error": self.to_string() }).to_string()).into_response()
+    }
+}

@@ -1,0 +1,224 @@
+//! Handlers for the `/demo/` endpoints.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::extract::{Extension, Query, State};
+use axum::http::{StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use serde::{Deserialize, Serialize};
+use url::Url;
+
+use super::body::JsonBody;
+use super::error::DemoError;
+use super::site::BaseUrl;
+use super::{Demo, HUB, STALL_MILLISECONDS_MAX, USER_BYTES_MAX};
+use crate::auth::{ClientGrant, SignError};
+use crate::config::{Durability, Store};
+use crate::edge::Fault;
+use crate::engine;
+use crate::telemetry;
+
+/// The lifetime of the page's access tokens, in seconds. The page gets a new token for each new session.
+const TOKEN_VALIDITY_SECONDS: u64 = 60 * 60;
+
+/// The request body of `POST /demo/negotiate`.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct NegotiateRequest {
+    user: String,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct NegotiateResponse {
+    url: String,
+    hub: &'static str,
+    user_id: String,
+}
+
+/// `POST /demo/negotiate`: returns a URL with which the page can open a session in [`HUB`].
+pub(super) async fn negotiate(
+    State(demo): State<Arc<Demo>>,
+    Extension(BaseUrl(base)): Extension<BaseUrl>,
+    JsonBody(NegotiateRequest { user }): JsonBody<NegotiateRequest>,
+) -> Result<Response, DemoError> {
+    if user.trim().is_empty() || user.len() > USER_BYTES_MAX {
+        return Err(DemoError::BadUser);
+    }
+    let url = client_url(&demo, &base, &user).map_err(|_| DemoError::SigningFailed)?;
+    Ok(json_response(&NegotiateResponse { url: url.into(), hub: HUB, user_id: user }))
+}
+
+/// Returns a client URL, including an access token, under the base URL `base_url`.
+///
+/// If public URLs are configured, only tokens for those are valid. So if `base_url` is not one of them, as
+/// with loopback, the token is signed for the first public URL.
+fn client_url(demo: &Demo, base_url: &Url, user: &str) -> Result<Url, SignError> {
+    let now_unix_seconds = engine::wall_clock().unix_seconds();
+    let grant = ClientGrant {
+        endpoint: base_url,
+        hub: HUB,
+        user_id: Some(user),
+        roles: &["webpubsub.joinLeaveGroup", "webpubsub.sendToGroup"].map(str::to_owned),
+        groups: &[],
+        validity_seconds: TOKEN_VALIDITY_SECONDS,
+    };
+    let mut url = demo.access_keys.client_url(&grant, now_unix_seconds)?;
+    let public_urls = &demo.config.public_urls;
+    if let Some(public_url) = public_urls.first().filter(|_| !public_urls.contains(base_url)) {
+        let grant = ClientGrant { endpoint: public_url, ..grant };
+        let token = demo.access_keys.sign_client_token(&grant, now_unix_seconds)?;
+        url.query_pairs_mut().clear().append_pair("access_token", &token);
+    }
+    Ok(url)
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct StatusResponse {
+    boot: String,
+    process: u32,
+    store: &'static str,
+    durability: &'static str,
+    can_restart: bool,
+    version: &'static str,
+    /// This gateway's name, in a cluster.
+    node: Option<String>,
+    /// The requested connection ids whose sockets are on this gateway.
+    sockets: Vec<String>,
+}
+
+/// The query of `GET /demo/status`: a comma-separated list of connection ids.
+#[derive(Deserialize)]
+pub(super) struct StatusQuery {
+    #[serde(default)]
+    sessions: String,
+}
+
+/// `GET /demo/status`: reports the store, its durability, the boot id, and which of the requested sessions
+/// have a socket on this gateway.
+pub(super) async fn status(State(demo): State<Arc<Demo>>, Query(query): Query<StatusQuery>) -> Response {
+    json_response(&StatusResponse {
+        boot: format!("{:032x}", demo.boot.0),
+        process: std::process::id(),
+        store: match demo.config.store {
+            Store::Disk => "disk",
+            Store::Nats => "nats",
+            Store::Memory => "memory",
+        },
+        durability: match demo.config.hub(HUB).durability {
+            Durability::Sync => "sync",
+            Durability::Os => "os",
+            Durability::Memory => "memory",
+        },
+        can_restart: demo.is_supervised,
+        version: env!("CARGO_PKG_VERSION"),
+        node: demo.config.node().map(|node| node.as_str().to_owned()),
+        sockets: query
+            .sessions
+            .split(',')
+            .filter(|id| demo.faults.has_socket(id))
+            .map(str::to_owned)
+            .collect(),
+    })
+}
+
+/// A request body that selects a socket by its connection id.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
+pub(super) struct SocketRequest {
+    connection_id: String,
+}
+
+/// The request body of `POST /demo/faults/stall`.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
+pub(super) struct StallRequest {
+    connection_id: String,
+    milliseconds: u64,
+}
+
+/// `POST /demo/faults/cut`: drops the socket without a close frame.
+pub(super) async fn cut(
+    State(demo): State<Arc<Demo>>,
+    JsonBody(SocketRequest { connection_id }): JsonBody<SocketRequest>,
+) -> Result<StatusCode, DemoError> {
+    inject_fault(&demo, &connection_id, Fault::Cut)
+}
+
+/// `POST /demo/faults/stall`: suspends reads and writes on the socket for the given time.
+pub(super) async fn stall(
+    State(demo): State<Arc<Demo>>,
+    JsonBody(StallRequest { connection_id, milliseconds }): JsonBody<StallRequest>,
+) -> Result<StatusCode, DemoError> {
+    if !(1..=STALL_MILLISECONDS_MAX).contains(&milliseconds) {
+        return Err(DemoError::BadStall);
+    }
+    inject_fault(&demo, &connection_id, Fault::Stall(Duration::from_millis(milliseconds)))
+}
+
+/// `POST /demo/faults/lose-next-ack`: executes the next publish, then drops the socket instead of sending the
+/// ack.
+pub(super) async fn lose_next_ack(
+    State(demo): State<Arc<Demo>>,
+    JsonBody(SocketRequest { connection_id }): JsonBody<SocketRequest>,
+) -> Result<StatusCode, DemoError> {
+    inject_fault(&demo, &connection_id, Fault::LoseNextAck)
+}
+
+fn inject_fault(demo: &Demo, connection_id: &str, fault: Fault) -> Result<StatusCode, DemoError> {
+    if demo.faults.inject(connection_id, fault) {
+        Ok(StatusCode::NO_CONTENT)
+    } else {
+        Err(DemoError::NoSocket)
+    }
+}
+
+/// The delay between accepting a restart request and killing the process, so that the response can be sent.
+const KILL_DELAY: Duration = Duration::from_millis(100);
+
+/// The request body of `POST /demo/restart`. With a connection id, only the gateway that has that session's
+/// socket restarts.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
+pub(super) struct RestartRequest {
+    connection_id: Option<String>,
+}
+
+/// `POST /demo/restart`: this process kills itself, and its supervisor starts it again.
+pub(super) async fn restart(
+    State(demo): State<Arc<Demo>>,
+    JsonBody(RestartRequest { connection_id }): JsonBody<RestartRequest>,
+) -> Result<StatusCode, DemoError> {
+    if !demo.is_supervised {
+        return Err(DemoError::NoSupervisor);
+    }
+    if connection_id.is_some_and(|id| !demo.faults.has_socket(&id)) {
+        return Err(DemoError::NoSocket);
+    }
+    tracing::info!(fault = "restart", effect = "this process is killed", "fault made");
+    tokio::spawn(async {
+        tokio::time::sleep(KILL_DELAY).await;
+        // Flush buffered log lines before the process dies. Blocking other tasks no longer matters.
+        telemetry::flush();
+        kill_this_process();
+    });
+    Ok(StatusCode::ACCEPTED)
+}
+
+/// Sends SIGKILL to this process, so that no shutdown code runs.
+fn kill_this_process() {
+    use rustix::process::{Signal, getpid, kill_process};
+    if let Err(error) = kill_process(getpid(), Signal::KILL) {
+        tracing::error!(%error, "this process can't be killed");
+    }
+}
+
+fn json_response(body: &impl Serialize) -> Response {
+    let headers = [(header::CONTENT_TYPE, "application/json"), (header::CACHE_CONTROL, "no-store")];
+    match serde_json::to_vec(body) {
+        Ok(json) => (headers, json).into_response(),
+        Err(_) => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
+    }
+}

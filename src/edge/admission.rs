@@ -1,0 +1,433 @@
+//! Admission control: limits connections by the process's file descriptors and by client address.
+//!
+//! A process without free descriptors can neither open a new log file nor accept a resuming client, so the
+//! last descriptors are reserved:
+//!
+//! ```text
+//! 0 ------------ all clients ------------ 95 % -- resumes only -- 98 % -- nobody -- limit
+//! ```
+//! Sockets and open hubs stop a little below 95 % ([`SocketBudget`]). The rest is for connections that are
+//! not authenticated yet, so that health checks are answered and a new client can be distinguished from a
+//! principal that holds all sockets.
+
+use std::collections::HashMap;
+use std::net::IpAddr;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use super::pool::Pool;
+use super::rejections::RejectionReporter;
+use crate::config::{AddressRange, Config};
+use crate::engine::{client_network, descriptor_limit};
+use crate::telemetry::Counters;
+
+/// When no more than this percentage of descriptors is free, only resumes are admitted.
+const RECOVERY_RESERVE_PERCENT: u64 = 5;
+/// When no more than this percentage of descriptors is free, no connection is admitted.
+const HARD_RESERVE_PERCENT: u64 = 2;
+/// The minimum sizes of those two reserves, in descriptors, for processes with a very low limit.
+const RECOVERY_RESERVE_MIN: u64 = 16;
+const HARD_RESERVE_MIN: u64 = 8;
+/// Descriptors of the process itself: standard streams, listeners, the runtime, the store's lock.
+const PROCESS_DESCRIPTORS: u64 = 16;
+/// Sockets leave a sixteenth of the descriptors to HTTP requests and handshakes, within this range.
+const HTTP_DESCRIPTORS_MIN: u64 = 16;
+const HTTP_DESCRIPTORS_MAX: u64 = 512;
+
+/// The maximum age of the cached descriptor count while fewer than half of the descriptors are in use.
+const COUNT_AGE_MAX: Duration = Duration::from_secs(1);
+
+/// The directories that list a process's descriptors, on Linux and on other systems.
+const DESCRIPTOR_DIRECTORIES: [&str; 2] = ["/proc/self/fd", "/dev/fd"];
+
+/// The connections that the remaining descriptors allow: all, only resumes, or none.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Capacity {
+    Available,
+    RecoveriesOnly,
+    Exhausted,
+}
+
+/// Admission control shared by all listeners of a process. Tracks file descriptors and connections per
+/// address.
+pub struct Admission {
+    /// The file descriptor limit, or `None` if there is none.
+    descriptors_max: Option<u64>,
+    /// The number of open connections.
+    connections: AtomicU64,
+    /// Open file descriptors other than connections, at the last count.
+    other_descriptors: AtomicU64,
+    counted_at: Mutex<Option<Instant>>,
+    address_limiter: Option<AddressLimiter>,
+    /// The listeners' pools. When descriptors run short, their silent connections (those that are waiting for
+    /// the client) are closed.
+    pools: Mutex<Vec<Weak<Pool>>>,
+    /// The sockets to evict from if no connection is silent.
+    sockets: OnceLock<Weak<dyn SocketEvictor>>,
+    /// Notified when a connection ends.
+    connection_ended: Notify,
+    rejections: RejectionReporter,
+}
+
+/// The descriptors that sockets and open hubs may use together.
+pub(super) struct SocketBudget {
+    pub descriptors: usize,
+    /// Resumes may exceed `descriptors` by this many, because the sockets that they replace may still be
+    /// open.
+    pub recovery_reserve: usize,
+    /// Returns the number of descriptors that are set aside for the open hubs.
+    pub hub_descriptors: Box<dyn Fn() -> usize + Send + Sync>,
+}
+
+/// The interface through which admission control inspects hubs and evicts sockets.
+pub(super) trait SocketEvictor: Send + Sync {
+    /// Returns the number of descriptors that are set aside for the open hubs.
+    fn hub_descriptors(&self) -> usize;
+
+    /// Evicts the oldest socket of the largest principal if that principal has more than `count` sockets, and
+    /// returns true if it did. The session treats the socket as lost.
+    fn evict_above(&self, count: usize) -> bool;
+
+    /// Returns the number of evicted sockets that still have their descriptors.
+    fn evicting_count(&self) -> usize;
+}
+
+/// The number of connections per client address, and its limit.
+struct AddressLimiter {
+    connections_max: usize,
+    trusted_proxies: Vec<AddressRange>,
+    connections: Mutex<HashMap<IpAddr, usize>>,
+}
+
+/// A permit for one accepted connection. The connection is counted until the permit is dropped.
+pub(super) struct Permit(AddressPermit);
+
+/// A guard that counts a connection or a forwarded request against its client's address until dropped.
+pub(super) struct AddressPermit {
+    admission: Arc<Admission>,
+    address: Option<IpAddr>,
+}
+
+impl Admission {
+    /// Creates admission control for the process's current descriptor limit. Rejected connections are counted
+    /// in `counters`.
+    pub fn new(config: &Config, counters: Arc<Counters>) -> Arc<Self> {
+        Arc::new(Self::with_descriptor_limit(config, descriptor_limit(), counters))
+    }
+
+    fn with_descriptor_limit(config: &Config, descriptors_max: Option<u64>, counters: Arc<Counters>) -> Self {
+        let address_limiter = config.connections_per_address_max.map(|connections_max| AddressLimiter {
+            connections_max,
+            trusted_proxies: config.trusted_proxies.clone(),
+            connections: Mutex::default(),
+        });
+        Self {
+            descriptors_max,
+            connections: AtomicU64::new(0),
+            other_descriptors: AtomicU64::new(0),
+            counted_at: Mutex::default(),
+            address_limiter,
+            pools: Mutex::default(),
+            sockets: OnceLock::new(),
+            connection_ended: Notify::new(),
+            rejections: RejectionReporter::new(counters),
+        }
+    }
+
+    /// Returns the reporter that logs and counts rejected connections.
+    pub(super) fn rejections(&self) -> &RejectionReporter {
+        &self.rejections
+    }
+
+    /// Registers a listener's pool.
+    pub(super) fn register_pool(&self, pool: &Arc<Pool>) {
+        self.pools.lock().push(Arc::downgrade(pool));
+    }
+
+    /// Registers the sockets of the process.
+    pub(super) fn register_sockets(&self, sockets: Weak<impl SocketEvictor + 'static>) {
+        self.sockets.get_or_init(|| sockets);
+    }
+
+    /// Returns the descriptors that sockets share with hubs, or `None` if there is no limit. `hub_descriptors`
+    /// returns the number that the hubs currently take.
+    pub(super) fn socket_budget(
+        &self,
+        hub_descriptors: impl Fn() -> usize + Send + Sync + 'static,
+    ) -> Option<SocketBudget> {
+        let max = self.descriptors_max?;
+        let http_descriptors = (max / 16).clamp(HTTP_DESCRIPTORS_MIN, HTTP_DESCRIPTORS_MAX);
+        let reserved = reserve_size(max, RECOVERY_RESERVE_PERCENT, RECOVERY_RESERVE_MIN)
+            + PROCESS_DESCRIPTORS
+            + http_descriptors;
+        Some(SocketBudget {
+            descriptors: usize::try_from(max.saturating_sub(reserved).max(max / 4)).unwrap_or(usize::MAX),
+            recovery_reserve: http_descriptors as usize / 2,
+            hub_descriptors: Box::new(hub_descriptors),
+        })
+    }
+
+    /// Completes when a connection has ended, including one that ended just before the call.
+    pub(super) async fn wait_for_connection_end(&self) {
+        self.connection_ended.notified().await;
+    }
+
+    /// Counts an accepted connection. Returns `None` if `is_address_limited` is true and the peer's address is at its
+    /// connection limit.
+    pub(super) fn acquire(self: &Arc<Self>, peer: IpAddr, is_address_limited: bool) -> Option<Permit> {
+        let address_permit = self.acquire_for_address(peer, is_address_limited)?;
+        self.connections.fetch_add(1, Ordering::Relaxed);
+        Some(Permit(address_permit))
+    }
+
+    /// Like [`Admission::acquire`], for a client behind a proxy, which takes no descriptor of its own.
+    pub(super) fn acquire_for_address(
+        self: &Arc<Self>,
+        peer: IpAddr,
+        is_address_limited: bool,
+    ) -> Option<AddressPermit> {
+        let address = match &self.address_limiter {
+            Some(address_limiter) if is_address_limited => address_limiter.acquire(peer)?,
+            _ => None,
+        };
+        Some(AddressPermit { admission: Arc::clone(self), address })
+    }
+
+    /// Returns which connections can be admitted now.
+    pub(super) fn capacity(&self) -> Capacity {
+        let Some(max) = self.descriptors_max else { return Capacity::Available };
+        let free_descriptors = max.saturating_sub(self.used_descriptors(max));
+        if free_descriptors <= reserve_size(max, HARD_RESERVE_PERCENT, HARD_RESERVE_MIN) {
+            Capacity::Exhausted
+        } else if free_descriptors + self.closing_count()
+            <= reserve_size(max, RECOVERY_RESERVE_PERCENT, RECOVERY_RESERVE_MIN)
+        {
+            Capacity::RecoveriesOnly
+        } else {
+            Capacity::Available
+        }
+    }
+
+    /// Closes silent connections, of whatever listener, until all clients can be admitted. If there are none,
+    /// it evicts sockets of a principal that holds more than an eighth of all descriptors. Returns true if
+    /// enough descriptors will be free once these connections have closed.
+    pub(super) fn free_capacity(&self) -> bool {
+        let Some(max) = self.descriptors_max else { return true };
+        let free_descriptors = max.saturating_sub(self.used_descriptors(max)) + self.closing_count();
+        let shortfall = (reserve_size(max, RECOVERY_RESERVE_PERCENT, RECOVERY_RESERVE_MIN) + 1)
+            .saturating_sub(free_descriptors);
+        let mut pools = self.pools();
+        pools.sort_by_key(|pool| std::cmp::Reverse(pool.waiting_for_client_count()));
+        let eviction_threshold = usize::try_from(max / 8).unwrap_or(usize::MAX);
+        let evict = || self.sockets().is_some_and(|sockets| sockets.evict_above(eviction_threshold));
+        (0..shortfall).all(|_| pools.iter().any(|pool| pool.evict_oldest()) || evict())
+    }
+
+    fn sockets(&self) -> Option<Arc<dyn SocketEvictor>> {
+        self.sockets.get()?.upgrade()
+    }
+
+    fn pools(&self) -> Vec<Arc<Pool>> {
+        self.pools.lock().iter().filter_map(Weak::upgrade).collect()
+    }
+
+    /// Returns the number of dismissed or evicted connections that are about to release their descriptors.
+    fn closing_count(&self) -> u64 {
+        let evicted = self.sockets().map_or(0, |sockets| sockets.evicting_count());
+        self.pools().iter().map(|pool| pool.closing_count()).sum::<u64>() + evicted as u64
+    }
+
+    /// Returns the number of descriptors that are in use, or set aside for hubs that are about to open their
+    /// files.
+    fn used_descriptors(&self, max: u64) -> u64 {
+        let hub_descriptors = self.sockets().map_or(0, |sockets| sockets.hub_descriptors());
+        self.open_descriptors(max).max(self.connections.load(Ordering::Relaxed) + hub_descriptors as u64)
+    }
+
+    /// Returns the number of open descriptors.
+    ///
+    /// Connections are tracked exactly. The others are recounted once per `COUNT_AGE_MAX`, and on every call
+    /// when half of the limit is in use and counting is cheap.
+    fn open_descriptors(&self, max: u64) -> u64 {
+        let connections = self.connections.load(Ordering::Relaxed);
+        let estimate = connections + self.other_descriptors.load(Ordering::Relaxed);
+        let mut counted_at = self.counted_at.lock();
+        let now = Instant::now();
+        let is_stale = counted_at.is_none_or(|time| now.saturating_duration_since(time) >= COUNT_AGE_MAX);
+        if !is_stale && estimate < max / 2 {
+            return estimate;
+        }
+        let open_count = match query_descriptor_count() {
+            DescriptorCount::Exact(count) => count,
+            DescriptorCount::Directory(directory) if is_stale => count_entries(directory),
+            DescriptorCount::Directory(_) | DescriptorCount::Unavailable => return estimate,
+        };
+        *counted_at = Some(now);
+        self.other_descriptors.store(open_count.saturating_sub(connections), Ordering::Relaxed);
+        open_count.max(connections)
+    }
+}
+
+/// Returns `percent` percent of `max`, but at least `min`.
+fn reserve_size(max: u64, percent: u64, min: u64) -> u64 {
+    (max * percent / 100).max(min)
+}
+
+/// The result of asking the operating system for the number of open descriptors.
+enum DescriptorCount {
+    /// The number is available directly.
+    Exact(u64),
+    /// The entries of this directory must be counted.
+    Directory(&'static str),
+    Unavailable,
+}
+
+/// Looks up the number of open descriptors. Since 6.2, Linux reports it as the size of `/proc/self/fd`.
+fn query_descriptor_count() -> DescriptorCount {
+    for directory in DESCRIPTOR_DIRECTORIES {
+        match std::fs::metadata(directory) {
+            Ok(metadata) if directory.starts_with("/proc") && metadata.len() > 0 => {
+                return DescriptorCount::Exact(metadata.len());
+            }
+            Ok(_) => return DescriptorCount::Directory(directory),
+            Err(_) => {}
+        }
+    }
+    DescriptorCount::Unavailable
+}
+
+fn count_entries(directory: &str) -> u64 {
+    std::fs::read_dir(directory).map_or(0, |entries| entries.count() as u64)
+}
+
+impl AddressLimiter {
+    /// Counts a connection and returns the address that it is counted under. Returns `Some(None)` for a
+    /// trusted proxy, which is exempt, and `None` if the address is at its limit.
+    fn acquire(&self, peer: IpAddr) -> Option<Option<IpAddr>> {
+        let peer = peer.to_canonical();
+        if self.trusted_proxies.iter().any(|range| range.contains(peer)) {
+            return Some(None);
+        }
+        let address = client_network(peer);
+        let mut connections = self.connections.lock();
+        let count = connections.entry(address).or_default();
+        if *count >= self.connections_max {
+            return None;
+        }
+        *count += 1;
+        Some(Some(address))
+    }
+
+    fn release(&self, address: IpAddr) {
+        let mut connections = self.connections.lock();
+        if let Some(count) = connections.get_mut(&address) {
+            *count -= 1;
+            if *count == 0 {
+                connections.remove(&address);
+            }
+        }
+    }
+}
+
+impl Permit {
+    pub(super) fn rejections(&self) -> &RejectionReporter {
+        self.0.admission.rejections()
+    }
+}
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        self.0.admission.connections.fetch_sub(1, Ordering::Relaxed);
+        self.0.admission.connection_ended.notify_one();
+    }
+}
+
+impl Drop for AddressPermit {
+    fn drop(&mut self) {
+        if let (Some(address_limiter), Some(address)) = (&self.admission.address_limiter, self.address) {
+            address_limiter.release(address);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn admission(configure: impl FnOnce(&mut Config), descriptors_max: Option<u64>) -> Arc<Admission> {
+        let mut config = Config::default();
+        configure(&mut config);
+        Arc::new(Admission::with_descriptor_limit(&config, descriptors_max, Arc::default()))
+    }
+
+    fn ip(text: &str) -> IpAddr {
+        text.parse().unwrap()
+    }
+
+    #[test]
+    fn as_descriptors_run_out_only_resumes_are_admitted_and_then_nothing() {
+        let open_count = match query_descriptor_count() {
+            DescriptorCount::Exact(count) => count,
+            _ => count_entries("/dev/fd"),
+        };
+        // Other tests open and close descriptors concurrently.
+        let slack = 1000;
+        let with_free = |free_descriptors: u64| admission(|_| {}, Some(open_count + free_descriptors));
+        assert_eq!(admission(|_| {}, None).capacity(), Capacity::Available);
+        assert_eq!(with_free(10 * (open_count + slack)).capacity(), Capacity::Available);
+        assert_eq!(admission(|_| {}, Some(1)).capacity(), Capacity::Exhausted);
+        let admission = with_free(100 * slack);
+        admission.connections.store(open_count + 96 * slack, Ordering::Relaxed);
+        assert_eq!(admission.capacity(), Capacity::RecoveriesOnly);
+        admission.connections.store(open_count + 99 * slack, Ordering::Relaxed);
+        assert_eq!(admission.capacity(), Capacity::Exhausted);
+    }
+
+    #[test]
+    fn reserves_have_a_minimum_size_under_a_low_limit() {
+        assert_eq!((reserve_size(64, 5, 16), reserve_size(64, 2, 8)), (16, 8));
+        assert_eq!((reserve_size(20_000, 5, 16), reserve_size(20_000, 2, 8)), (1000, 400));
+    }
+
+    #[test]
+    fn an_address_at_its_limit_is_rejected_until_a_permit_is_dropped() {
+        let admission = admission(|config| config.connections_per_address_max = Some(2), None);
+        let first = admission.acquire(ip("192.0.2.1"), true);
+        let second = admission.acquire(ip("::ffff:192.0.2.1"), true);
+        assert!(first.is_some() && second.is_some());
+        assert!(admission.acquire(ip("192.0.2.1"), true).is_none());
+        assert!(admission.acquire(ip("192.0.2.2"), true).is_some());
+        assert!(admission.acquire(ip("192.0.2.1"), false).is_some(), "where addresses don't count");
+        drop(first);
+        assert!(admission.acquire(ip("192.0.2.1"), true).is_some());
+        drop(second);
+        let address_limiter = admission.address_limiter.as_ref().unwrap();
+        assert!(address_limiter.connections.lock().is_empty(), "nothing is kept of who has gone");
+        assert_eq!(admission.connections.load(Ordering::Relaxed), 0);
+    }
+
+    #[test]
+    fn all_addresses_of_an_ipv6_network_count_as_one() {
+        let admission = admission(|config| config.connections_per_address_max = Some(1), None);
+        let _first = admission.acquire(ip("2001:db8:1:2::1"), true).unwrap();
+        assert!(admission.acquire(ip("2001:db8:1:2:ffff::1"), true).is_none());
+        assert!(admission.acquire(ip("2001:db8:1:3::1"), true).is_some());
+    }
+
+    #[test]
+    fn trusted_proxies_are_not_counted() {
+        let configure = |config: &mut Config| {
+            config.connections_per_address_max = Some(1);
+            config.trusted_proxies = vec!["10.0.0.0/8".parse().unwrap()];
+        };
+        let admission = admission(configure, None);
+        let permits: Vec<_> = (0..10).map(|_| admission.acquire(ip("10.1.2.3"), true)).collect();
+        assert!(permits.iter().all(Option::is_some));
+        let _first = admission.acquire(ip("11.1.2.3"), true).unwrap();
+        assert!(admission.acquire(ip("11.1.2.3"), true).is_none());
+    }
+}

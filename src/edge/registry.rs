@@ -1,0 +1,504 @@
+//! The registry of all client sockets of the process. It enforces the socket limit and drains sockets at
+//! shutdown.
+//!
+//! A single principal (a user or an address) may use all slots. At the limit, a new socket evicts the oldest
+//! socket of the principal that has the most, provided that this is more than the new socket's principal
+//! would have. So a principal's only socket is never evicted.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use oncewire_protocol::cluster::EvacuationScope;
+use oncewire_protocol::session::{CloseRequest, SharedOutbox};
+use oncewire_protocol::wire::Close;
+use parking_lot::Mutex;
+use slotmap::{DefaultKey, SlotMap};
+use tokio::task::AbortHandle;
+use tokio::time::{Instant, sleep};
+
+use super::admission::{SocketBudget, SocketEvictor};
+use super::listener::SharedPermit;
+use super::ranked_groups::RankedGroups;
+use crate::engine::Principal;
+use crate::telemetry::{Counters, Eviction, LogThrottle};
+
+/// The time for which a drain may postpone closing a socket, so that its requests in flight get their acks.
+const IN_FLIGHT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The interval at which a drain checks for sockets to close.
+const DRAIN_TICK: Duration = Duration::from_millis(10);
+
+/// The sockets that are open or about to be.
+pub(super) struct SocketRegistry {
+    sockets_max: usize,
+    budget: Option<SocketBudget>,
+    state: Mutex<State>,
+    counters: Arc<Counters>,
+    eviction_throttle: LogThrottle,
+}
+
+#[derive(Default)]
+struct State {
+    /// The occupied slots, including those of sockets that are still in the handshake.
+    slots: SlotMap<DefaultKey, Entry>,
+    by_principal: RankedGroups<Principal, DefaultKey>,
+    /// The number of evicted sockets that have not closed yet.
+    evicting_count: usize,
+    next_sequence: u64,
+    is_closing: bool,
+}
+
+#[derive(Default)]
+struct Entry {
+    /// The slot's key in [`State::by_principal`].
+    principal_key: Option<(Principal, u64)>,
+    /// True if the slot was reserved above the limit, so that another socket must be evicted for it.
+    is_over_limit: bool,
+    is_evicted: bool,
+    open: Option<OpenSocket>,
+    writer: Option<AbortHandle>,
+}
+
+/// The state of a socket that has completed its upgrade.
+struct OpenSocket {
+    outbox: SharedOutbox,
+    /// True if the socket was already open at an earlier call of `SocketRegistry::evacuate`.
+    was_open_at_last_evacuation: bool,
+    /// Keeps the connection counted by admission control.
+    _permit: Option<SharedPermit>,
+}
+
+/// A socket's slot in the registry. Dropping it frees the slot.
+pub(super) struct SocketSlot {
+    sockets: Arc<SocketRegistry>,
+    key: DefaultKey,
+}
+
+impl State {
+    fn used_slots(&self) -> usize {
+        self.slots.len() - self.evicting_count
+    }
+
+    /// Charges a slot to `principal`, and removes any earlier charge.
+    fn charge(&mut self, key: DefaultKey, principal: Option<Principal>) {
+        let Some(entry) = self.slots.get_mut(key) else { return };
+        self.next_sequence += 1;
+        let principal_key =
+            principal.filter(|_| !entry.is_evicted).map(|principal| (principal, self.next_sequence));
+        if let Some((principal, sequence)) = std::mem::replace(&mut entry.principal_key, principal_key) {
+            self.by_principal.remove(principal, sequence);
+        }
+        if let Some((principal, sequence)) = principal_key {
+            self.by_principal.insert(principal, sequence, key);
+        }
+    }
+}
+
+impl SocketRegistry {
+    #[cfg(test)]
+    pub(super) fn new(sockets_max: Option<usize>) -> Arc<Self> {
+        Self::with_budget(sockets_max, None, Arc::default())
+    }
+
+    pub(super) fn with_budget(
+        sockets_max: Option<usize>,
+        budget: Option<SocketBudget>,
+        counters: Arc<Counters>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            sockets_max: sockets_max.unwrap_or(usize::MAX),
+            budget,
+            state: Mutex::default(),
+            counters,
+            eviction_throttle: LogThrottle::new("sockets are evicted to make room for other users", ""),
+        })
+    }
+
+    /// Reserves a slot for a new socket, if one is free or can be taken from a principal with more sockets.
+    /// No socket is evicted before [`SocketSlot::confirm`], because the application may still refuse the client.
+    pub(super) fn reserve(self: &Arc<Self>, principal: Principal) -> Option<SocketSlot> {
+        let max = self.sockets_max.min(self.descriptors_max());
+        let mut state = self.state.lock();
+        let is_over_limit = state.used_slots() >= max;
+        let own_slots = state.by_principal.count(principal) + 1;
+        let can_evict = || state.by_principal.largest().is_some_and(|(count, _)| count > own_slots);
+        if state.is_closing || is_over_limit && !can_evict() {
+            return None;
+        }
+        let key = state.slots.insert(Entry { is_over_limit, ..Entry::default() });
+        state.charge(key, Some(principal));
+        Some(SocketSlot { sockets: Arc::clone(self), key })
+    }
+
+    /// Reserves a slot for a resume, even at the limit, because the session's previous socket may still hold
+    /// its slot. Returns `None` only during shutdown.
+    pub(super) fn reserve_for_recovery(self: &Arc<Self>) -> Option<SocketSlot> {
+        let mut state = self.state.lock();
+        let key = (!state.is_closing).then(|| state.slots.insert(Entry::default()))?;
+        Some(SocketSlot { sockets: Arc::clone(self), key })
+    }
+
+    /// Returns the number of sockets that the file descriptor limit allows.
+    fn descriptors_max(&self) -> usize {
+        self.budget
+            .as_ref()
+            .map_or(usize::MAX, |budget| budget.descriptors.saturating_sub(self.hub_descriptors()))
+    }
+
+    /// Closes every socket with 1001 after flushing its pending output, and refuses all further reservations.
+    ///
+    /// The closes are spread evenly over `drain`, so that the other gateways don't get all clients at once.
+    /// The call takes that long even without clients, because a load balancer needs the time to notice.
+    pub(super) async fn close_all(&self, drain: Duration) {
+        let keys: Vec<_> = {
+            let mut state = self.state.lock();
+            state.is_closing = true;
+            state.slots.iter().filter(|(_, entry)| entry.open.is_some()).map(|(key, _)| key).collect()
+        };
+        let started_at = Instant::now();
+        let count = keys.len();
+        let close_times = (0..count).map(|index| started_at + drain.mul_f64(index as f64 / count as f64));
+        let mut scheduled = close_times.zip(keys).peekable();
+        let mut to_close = Vec::new();
+        loop {
+            let now = Instant::now();
+            to_close.extend(std::iter::from_fn(|| scheduled.next_if(|(close_at, _)| *close_at <= now)));
+            to_close.retain(|&(close_at, key)| !self.try_to_close(key, now >= close_at + IN_FLIGHT_TIMEOUT));
+            if to_close.is_empty() && scheduled.peek().is_none() && now >= started_at + drain {
+                return;
+            }
+            sleep(DRAIN_TICK).await;
+        }
+    }
+
+    /// Closes a socket, unless it has requests in flight and is not overdue. Returns false if it stays open.
+    fn try_to_close(&self, key: DefaultKey, is_overdue: bool) -> bool {
+        let outbox =
+            self.state.lock().slots.get(key).and_then(|entry| Some(Arc::clone(&entry.open.as_ref()?.outbox)));
+        let Some(outbox) = outbox else { return true };
+        let may_close = is_overdue || outbox.lock().pending_requests() == 0;
+        if may_close {
+            close_going_away(&outbox);
+        }
+        may_close
+    }
+
+    /// Returns true once `close_all` has started.
+    pub(super) fn is_closing(&self) -> bool {
+        self.state.lock().is_closing
+    }
+
+    /// Closes sockets because this gateway is isolated from its cluster. Clients may reconnect.
+    ///
+    /// `EvacuationScope::All` closes every socket. Any other order closes only those that were open at an earlier
+    /// order.
+    pub(super) fn evacuate(&self, scope: EvacuationScope) {
+        let outbox_to_close = |socket: &mut OpenSocket| {
+            let should_close = std::mem::replace(&mut socket.was_open_at_last_evacuation, true)
+                || scope == EvacuationScope::All;
+            should_close.then(|| Arc::clone(&socket.outbox))
+        };
+        let outboxes: Vec<_> = self
+            .state
+            .lock()
+            .slots
+            .values_mut()
+            .filter_map(|entry| outbox_to_close(entry.open.as_mut()?))
+            .collect();
+        outboxes.iter().for_each(close_going_away);
+    }
+
+    /// Returns the number of occupied slots.
+    pub(super) fn count(&self) -> usize {
+        self.state.lock().slots.len()
+    }
+}
+
+impl SocketEvictor for SocketRegistry {
+    fn hub_descriptors(&self) -> usize {
+        self.budget.as_ref().map_or(0, |budget| (budget.hub_descriptors)())
+    }
+
+    fn evict_above(&self, count: usize) -> bool {
+        let mut state = self.state.lock();
+        let Some((sockets, key)) = state.by_principal.largest().filter(|(largest, _)| *largest > count)
+        else {
+            return false;
+        };
+        state.charge(key, None);
+        state.evicting_count += 1;
+        let writer = state.slots.get_mut(key).and_then(|entry| {
+            entry.is_evicted = true;
+            entry.writer.take()
+        });
+        drop(state);
+        // Abort the socket, because a close handshake would let the client decide when the descriptor is
+        // freed.
+        writer.iter().for_each(AbortHandle::abort);
+        self.counters.evictions.inc(Eviction::Socket);
+        if self.eviction_throttle.should_log(std::time::Instant::now()) {
+            tracing::warn!(
+                sockets,
+                "sockets are evicted: connections_max or the limit of open files (ulimit -n) is reached, and \
+                 one user or address holds the most"
+            );
+        }
+        true
+    }
+
+    fn evicting_count(&self) -> usize {
+        self.state.lock().evicting_count
+    }
+}
+
+impl SocketSlot {
+    /// Charges a new session's slot to its principal. If the slot, or the `hub_descriptors` that its hub is
+    /// about to open, would exceed the limits, evicts sockets of principals that have more. Returns false if
+    /// that is not possible.
+    pub(super) fn confirm(&mut self, principal: Principal, hub_descriptors: usize) -> bool {
+        let Some((own_slots, used_slots, is_over_limit)) = self.charge(principal) else { return false };
+        let excess_descriptors =
+            (used_slots + hub_descriptors).saturating_sub(self.sockets.descriptors_max());
+        let excess_sockets = used_slots.saturating_sub(self.sockets.sockets_max);
+        // Evict only as many sockets as this session needs, even if others have exceeded the limits.
+        let own_slot = usize::from(is_over_limit);
+        let evictions_needed =
+            excess_descriptors.min(own_slot + hub_descriptors).max(excess_sockets.min(own_slot));
+        (0..evictions_needed).all(|_| self.sockets.evict_above(own_slots + hub_descriptors))
+    }
+
+    /// Like [`SocketSlot::confirm`], for a resume. Only the file descriptor limit applies.
+    pub(super) fn confirm_recovery(&mut self, principal: Principal) -> bool {
+        let Some((own_slots, used_slots, _)) = self.charge(principal) else { return false };
+        let recovery_reserve = self.sockets.budget.as_ref().map_or(0, |budget| budget.recovery_reserve);
+        used_slots <= self.sockets.descriptors_max().saturating_add(recovery_reserve)
+            || self.sockets.evict_above(own_slots)
+    }
+
+    /// Charges this slot to `principal`. Returns the principal's number of slots, the total number, and
+    /// [`Entry::is_over_limit`], or `None` if this slot was evicted.
+    fn charge(&self, principal: Principal) -> Option<(usize, usize, bool)> {
+        let mut state = self.sockets.state.lock();
+        let is_over_limit = state.slots.get(self.key).filter(|entry| !entry.is_evicted)?.is_over_limit;
+        state.charge(self.key, Some(principal));
+        Some((state.by_principal.count(principal), state.used_slots(), is_over_limit))
+    }
+
+    /// Marks the socket as open, and stores its outbox and connection permit. Closes the socket at once if
+    /// shutdown has started.
+    pub(super) fn mark_open(&mut self, outbox: &SharedOutbox, permit: Option<SharedPermit>) {
+        let mut state = self.sockets.state.lock();
+        if let Some(entry) = state.slots.get_mut(self.key) {
+            entry.open = Some(OpenSocket {
+                outbox: Arc::clone(outbox),
+                was_open_at_last_evacuation: false,
+                _permit: permit,
+            });
+        }
+        let is_closing = state.is_closing;
+        drop(state);
+        if is_closing {
+            close_going_away(outbox);
+        }
+    }
+
+    /// Hands the slot to the task that `spawn` starts. An eviction aborts that task.
+    pub(super) fn spawn_writer(self, spawn: impl FnOnce(Self) -> AbortHandle) {
+        let (sockets, key) = (Arc::clone(&self.sockets), self.key);
+        let writer = spawn(self);
+        let mut state = sockets.state.lock();
+        if let Some(entry) = state.slots.get_mut(key).filter(|entry| !entry.is_evicted) {
+            entry.writer = Some(writer);
+        } else {
+            drop(state);
+            writer.abort();
+        }
+    }
+}
+
+impl Drop for SocketSlot {
+    fn drop(&mut self) {
+        let mut state = self.sockets.state.lock();
+        state.charge(self.key, None);
+        if state.slots.remove(self.key).is_some_and(|entry| entry.is_evicted) {
+            state.evicting_count -= 1;
+        }
+    }
+}
+
+fn close_going_away(outbox: &SharedOutbox) {
+    let writer = outbox.lock().close(CloseRequest::AfterFlush(Close::GOING_AWAY));
+    if let Some(writer) = writer {
+        writer.wake();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::task::Waker;
+
+    use bytes::BytesMut;
+    use futures_util::FutureExt;
+    use oncewire_protocol::log::Time;
+    use oncewire_protocol::session::{AttachEpoch, Outbox, OutboxLimits, RequestLimits, TransmitStatus};
+    use oncewire_protocol::wire::{Subprotocol, UserId};
+
+    use super::*;
+
+    fn outbox() -> (SharedOutbox, AttachEpoch) {
+        let limits = OutboxLimits { messages_max: 1, bytes_max: 1 };
+        let request_limits = RequestLimits { requests_max: 1, request_bytes_max: 1, reply_bytes_max: 1 };
+        let mut outbox = Outbox::new(Subprotocol::JsonReliable, limits, request_limits);
+        let epoch = outbox.attach();
+        (Arc::new(Mutex::new(outbox)), epoch)
+    }
+
+    fn user(name: &str) -> Principal {
+        Principal::new(Some(&UserId::new(name)), None)
+    }
+
+    fn admit(sockets: &Arc<SocketRegistry>, name: &str, hub_descriptors: usize) -> Option<SocketSlot> {
+        let mut slot = sockets.reserve(user(name))?;
+        slot.confirm(user(name), hub_descriptors).then_some(slot)
+    }
+
+    fn admit_until_full(sockets: &Arc<SocketRegistry>, name: &str) -> Vec<SocketSlot> {
+        std::iter::from_fn(|| admit(sockets, name, 0)).collect()
+    }
+
+    #[test]
+    fn new_sockets_evict_from_the_largest_principal_until_counts_are_equal() {
+        let sockets = SocketRegistry::new(Some(10));
+        let first = admit_until_full(&sockets, "a");
+        drop(sockets.reserve(user("refused by the application")).unwrap());
+        assert_eq!((first.len(), sockets.evicting_count()), (10, 0));
+        let second = admit_until_full(&sockets, "b");
+        assert_eq!((second.len(), sockets.evicting_count()), (5, 5));
+        let singles: Vec<_> =
+            (0..20).filter_map(|sequence| admit(&sockets, &sequence.to_string(), 0)).collect();
+        assert_eq!(singles.len(), 8, "everybody keeps one");
+        drop((first, second, singles));
+        assert_eq!(
+            (sockets.count(), sockets.evicting_count(), sockets.state.lock().by_principal.len()),
+            (0, 0, 0)
+        );
+    }
+
+    #[test]
+    fn hubs_and_resumes_count_against_the_descriptors() {
+        let budget = SocketBudget { descriptors: 25, recovery_reserve: 2, hub_descriptors: Box::new(|| 5) };
+        let sockets = SocketRegistry::with_budget(None, Some(budget), Arc::default());
+        let slots = admit_until_full(&sockets, "a");
+        let resume = |name| {
+            let mut slot = sockets.reserve_for_recovery()?;
+            slot.confirm_recovery(user(name)).then_some(slot)
+        };
+        let resumed: Vec<_> = std::iter::from_fn(|| resume("a")).collect();
+        assert_eq!((slots.len(), resumed.len(), sockets.evicting_count()), (20, 2, 0));
+        let _other = resume("b").unwrap();
+        assert_eq!(sockets.evicting_count(), 1);
+        let _with_hub = admit(&sockets, "c", 5).unwrap();
+        assert_eq!(sockets.evicting_count(), 7);
+    }
+
+    fn progress(outbox: &SharedOutbox, epoch: AttachEpoch) -> TransmitStatus {
+        let (mut out, mut sent) = (BytesMut::new(), Vec::new());
+        outbox.lock().transmit(epoch, Time(0), 1, &mut out, &mut sent, Waker::noop())
+    }
+
+    #[test]
+    fn slots_are_limited_and_a_freed_slot_is_reused() {
+        let sockets = SocketRegistry::new(Some(2));
+        let first = sockets.reserve(user("a"));
+        let second = sockets.reserve(user("a"));
+        assert!(first.is_some() && second.is_some());
+        assert!(sockets.reserve(user("a")).is_none());
+        drop(first);
+        assert!(sockets.reserve(user("a")).is_some());
+        drop(second);
+        assert_eq!(sockets.count(), 0);
+    }
+
+    #[test]
+    fn a_full_gateway_still_reserves_a_slot_for_a_resume() {
+        let sockets = SocketRegistry::new(Some(1));
+        let half_open = sockets.reserve(user("a"));
+        assert!(half_open.is_some() && sockets.reserve(user("a")).is_none());
+        let taking_over = sockets.reserve_for_recovery();
+        assert!(taking_over.is_some());
+        drop(half_open);
+        assert!(sockets.reserve(user("a")).is_none(), "the place is taken still");
+        sockets.close_all(Duration::ZERO).now_or_never().unwrap();
+        assert!(sockets.reserve_for_recovery().is_none());
+    }
+
+    /// Opens a socket. The returned closure returns true once the socket has been asked to close.
+    fn open(sockets: &Arc<SocketRegistry>) -> (SocketSlot, impl Fn() -> bool + use<>) {
+        let ((outbox, epoch), mut slot) = (outbox(), sockets.reserve(user("a")).unwrap());
+        slot.mark_open(&outbox, None);
+        (slot, move || progress(&outbox, epoch) != TransmitStatus::Idle)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_drain_spreads_the_closes_over_its_duration() {
+        let sockets = SocketRegistry::new(None);
+        let open_sockets: Vec<_> = (0..4).map(|_| open(&sockets)).collect();
+        let mut draining = std::pin::pin!(sockets.close_all(Duration::from_secs(20)));
+        for expected in 1..=4 {
+            assert!(tokio::time::timeout(Duration::from_millis(4_900), &mut draining).await.is_err());
+            assert_eq!(open_sockets.iter().filter(|(_, is_closed)| is_closed()).count(), expected);
+        }
+        draining.await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_drain_waits_for_requests_in_flight_until_a_timeout() {
+        let sockets = SocketRegistry::new(None);
+        let open_sockets = [1, 1, 0].map(|requests| {
+            let ((outbox, epoch), mut slot) = (outbox(), sockets.reserve(user("a")).unwrap());
+            outbox.lock().add_requests(requests, 0);
+            slot.mark_open(&outbox, None);
+            (outbox, epoch, slot)
+        });
+        let closed = || {
+            open_sockets.each_ref().map(|(outbox, epoch, _)| progress(outbox, *epoch) != TransmitStatus::Idle)
+        };
+        let mut draining = std::pin::pin!(sockets.close_all(Duration::ZERO));
+        let mut ends_within = async |time| tokio::time::timeout(time, &mut draining).await.is_ok();
+        assert!(!ends_within(IN_FLIGHT_TIMEOUT - 4 * DRAIN_TICK).await);
+        assert_eq!(closed(), [false, false, true]);
+        open_sockets[1].0.lock().resolve_requests(1, 0);
+        assert!(!ends_within(2 * DRAIN_TICK).await);
+        assert_eq!(closed(), [false, true, true]);
+        assert!(ends_within(4 * DRAIN_TICK).await);
+        assert_eq!(closed(), [true; 3]);
+    }
+
+    #[test]
+    fn a_client_that_returns_to_an_isolated_gateway_stays_until_the_second_evacuation() {
+        let sockets = SocketRegistry::new(None);
+        let (_place, is_closed) = open(&sockets);
+        sockets.evacuate(EvacuationScope::All);
+        assert!(is_closed());
+        let (_place, is_closed) = open(&sockets);
+        for expected in [false, true] {
+            sockets.evacuate(EvacuationScope::OpenSinceLastRound);
+            assert_eq!(is_closed(), expected);
+        }
+    }
+
+    #[test]
+    fn close_all_also_closes_a_socket_that_opens_later() {
+        let sockets = SocketRegistry::new(None);
+        let (open, open_epoch) = outbox();
+        let (late, late_epoch) = outbox();
+        let mut open_slot = sockets.reserve(user("a")).unwrap();
+        let mut late_slot = sockets.reserve(user("a")).unwrap();
+        open_slot.mark_open(&open, None);
+        assert_eq!(progress(&open, open_epoch), TransmitStatus::Idle);
+        sockets.close_all(Duration::ZERO).now_or_never().unwrap();
+        late_slot.mark_open(&late, None);
+        assert_eq!(progress(&open, open_epoch), TransmitStatus::Close(Close::GOING_AWAY));
+        assert_eq!(progress(&late, late_epoch), TransmitStatus::Close(Close::GOING_AWAY));
+        assert!(sockets.reserve(user("a")).is_none());
+    }
+}

@@ -1,0 +1,85 @@
+//! Logs and counts the end of each socket, including which side closed it.
+
+use oncewire_protocol::driver::socket::{GatewayEnd, PeerClose, ReadEnd};
+use oncewire_protocol::wire::Close;
+
+use super::SocketInfo;
+use crate::telemetry::{LabelValue as _, SocketEnd};
+
+/// Logs and counts the end of a socket. `end` is the end that the reader saw. `gateway_end` is set if the gateway
+/// had already started to close the socket, and takes precedence.
+pub(super) fn report(info: &SocketInfo, user: Option<&str>, end: ReadEnd, gateway_end: Option<GatewayEnd>) {
+    let EndReport { end, closed_by, code, text } = classify(end, gateway_end.as_ref());
+    info.counters.sockets_ended.inc(end);
+    let SocketInfo { hub, connection_id, peer, .. } = info;
+    let (peer, reason) = (peer.map(tracing::field::display), end.as_str());
+    tracing::debug!(%hub, %connection_id, user, peer, reason, closed_by, code, text, "socket ended");
+}
+
+#[derive(Debug, PartialEq, Eq)]
+struct EndReport<'a> {
+    end: SocketEnd,
+    closed_by: &'static str,
+    /// The code in the close frame of the side that closed first.
+    code: Option<u16>,
+    /// The reason in the gateway's close frame. A client's reason is untrusted and is not logged.
+    text: Option<&'a str>,
+}
+
+fn classify(end: ReadEnd, gateway_end: Option<&GatewayEnd>) -> EndReport<'_> {
+    let without_frame = |end, closed_by| EndReport { end, closed_by, code: None, text: None };
+    let with_frame = |end, Close { code, reason }: Close| {
+        let (code, text) = (Some(code as u16), Some(reason));
+        EndReport { end, closed_by: "gateway", code, text }
+    };
+    match (gateway_end, end) {
+        (Some(GatewayEnd::Closed(frame)), _) => {
+            // A close frame has a two-byte header, a two-byte code, and then the reason.
+            let code = frame.get(2..4).and_then(|code| code.try_into().ok()).map(u16::from_be_bytes);
+            let text = frame.get(4..).and_then(|text| std::str::from_utf8(text).ok());
+            EndReport { end: SocketEnd::ClosedByGateway, closed_by: "gateway", code, text }
+        }
+        (Some(GatewayEnd::Silent), _) => without_frame(SocketEnd::Silent, "gateway"),
+        (Some(GatewayEnd::Detached), _) => without_frame(SocketEnd::TakenOver, "gateway"),
+        (None, ReadEnd::Violation(close)) => with_frame(SocketEnd::ProtocolViolation, close),
+        (None, ReadEnd::Aborted) => {
+            with_frame(SocketEnd::PartialMessageEvicted, Close::NO_MEMORY_FOR_MESSAGE)
+        }
+        (None, ReadEnd::PeerClosed(PeerClose(code))) => {
+            EndReport { end: SocketEnd::ClientClosed, closed_by: "client", code, text: None }
+        }
+        (None, ReadEnd::Lost) => without_frame(SocketEnd::Lost, "network"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use oncewire_protocol::driver::socket::frames;
+
+    use super::*;
+
+    #[test]
+    fn the_side_that_closed_first_is_reported_with_its_code() {
+        let by_gateway = GatewayEnd::Closed(frames::close(&Close::OUTBOX_FULL));
+        for end in [ReadEnd::PeerClosed(PeerClose(Some(1008))), ReadEnd::Lost] {
+            let actual = classify(end, Some(&by_gateway));
+            let (code, text) = (Some(1008), Some(Close::OUTBOX_FULL.reason));
+            let expected = EndReport { end: SocketEnd::ClosedByGateway, closed_by: "gateway", code, text };
+            assert_eq!(actual, expected, "{end:?}");
+        }
+        let by_client = classify(ReadEnd::PeerClosed(PeerClose(Some(4001))), None);
+        assert_eq!(
+            (by_client.end, by_client.closed_by, by_client.code),
+            (SocketEnd::ClientClosed, "client", Some(4001))
+        );
+        assert_eq!(classify(ReadEnd::Lost, None).closed_by, "network");
+        assert_eq!(classify(ReadEnd::Lost, Some(&GatewayEnd::Silent)).end, SocketEnd::Silent);
+        assert_eq!(classify(ReadEnd::Lost, Some(&GatewayEnd::Detached)).end, SocketEnd::TakenOver);
+        let violation = classify(ReadEnd::Violation(Close::BROKEN_FRAMING), None);
+        assert_eq!((violation.end, violation.code), (SocketEnd::ProtocolViolation, Some(1002)));
+        let aborted = classify(ReadEnd::Aborted, None);
+        assert_eq!((aborted.end, aborted.code), (SocketEnd::PartialMessageEvicted, Some(1013)));
+        let goodbye = GatewayEnd::Closed(frames::close(&Close::NORMAL));
+        assert_eq!(classify(ReadEnd::Lost, Some(&goodbye)).code, Some(1000));
+    }
+}

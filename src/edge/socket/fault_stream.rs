@@ -1,0 +1,415 @@
+//! Read and write halves that inject faults into a connection.
+//!
+//! They wrap the real connection, so the socket's tasks just see a broken or blocked stream. Only the sockets
+//! of a hub with fault injection use them.
+//!
+//! - `cut` breaks the connection, and is logged at once.
+//! - `stall` blocks reads and writes for its duration, and is logged when it ends. As on a dead network, a
+//!   disconnect by the client is noticed only afterwards.
+//! - `lose-next-ack` breaks the connection just before the ack of an executed publish, and is logged then.
+//!
+//! Each fault is logged as one event with the fields `fault`, `connection_id` and `effect`, even if the
+//! socket ends before the fault takes effect.
+
+use std::future::Future as _;
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker, ready};
+use std::time::Duration;
+
+use oncewire_protocol::driver::socket::Link;
+use oncewire_protocol::session::{AttachEpoch, SharedOutbox};
+use oncewire_protocol::wire::{AckId, ConnectionId, Encoding};
+use parking_lot::Mutex;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::time::{Instant, Sleep, sleep_until};
+
+use super::lost_ack::{AckScanner, PublishScanner, UnackedPublishes};
+use crate::edge::faults::{Fault, FaultInjector, FaultTarget, Registration};
+
+type ReadHalf = Box<dyn AsyncRead + Unpin + Send + Sync>;
+type WriteHalf = Box<dyn AsyncWrite + Unpin + Send>;
+
+/// The details of a socket that fault injection needs.
+pub(super) struct FaultSocket {
+    /// The id by which fault requests address the socket.
+    pub connection_id: ConnectionId,
+    /// The session's outbox, used to log the number of unacknowledged messages.
+    pub outbox: SharedOutbox,
+    /// The state shared by the socket's tasks, used to prevent a ping timeout during a stall.
+    pub link: Link,
+    /// The encoding of the socket's messages.
+    pub encoding: Encoding,
+    /// The maximum size of a client message, in bytes.
+    pub message_bytes_max: usize,
+}
+
+impl FaultSocket {
+    /// Wraps the halves of a connection and registers them with `faults`. `read_ahead` contains the bytes
+    /// that were already read after the upgrade request.
+    pub(super) fn wrap_halves(
+        self,
+        read_half: ReadHalf,
+        write_half: WriteHalf,
+        read_ahead: &[u8],
+        faults: &Arc<FaultInjector>,
+        epoch: AttachEpoch,
+    ) -> (FaultReadHalf, FaultWriteHalf) {
+        let (encoding, message_bytes_max) = (self.encoding, self.message_bytes_max);
+        let connection_id = self.connection_id.clone();
+        let shared = Arc::new(Shared { socket: self, state: Mutex::default() });
+        let registration =
+            faults.register(&connection_id, epoch, Arc::clone(&shared) as Arc<dyn FaultTarget>);
+        let fault_read_half = FaultReadHalf {
+            io: read_half,
+            shared: Arc::clone(&shared),
+            publish_scanner: PublishScanner::new(read_ahead, encoding, message_bytes_max),
+            stall_timer: None,
+        };
+        let fault_write_half = FaultWriteHalf {
+            io: write_half,
+            shared,
+            ack_scanner: AckScanner::new(encoding),
+            stall_timer: None,
+            registration: Some(registration),
+        };
+        (fault_read_half, fault_write_half)
+    }
+}
+
+/// The state shared by both halves and the fault injector.
+struct Shared {
+    socket: FaultSocket,
+    /// Locked during each non-blocking read or write, so that no byte passes after a fault is injected.
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    cut: CutState,
+    stall: Option<Stall>,
+    /// Set while a `lose-next-ack` fault is pending.
+    unacked: Option<UnackedPublishes>,
+    reader_waker: Option<Waker>,
+    writer_waker: Option<Waker>,
+    /// Set once the write half has been dropped.
+    has_ended: bool,
+}
+
+#[derive(Default, Clone, Copy, PartialEq, Eq)]
+enum CutState {
+    #[default]
+    Intact,
+    Requested,
+    Done,
+}
+
+#[derive(Clone, Copy)]
+struct Stall {
+    duration: Duration,
+    ends_at: Instant,
+}
+
+/// The timer that wakes a half at the end of a stall.
+type StallTimer = Option<Pin<Box<Sleep>>>;
+
+impl FaultTarget for Shared {
+    fn inject(&self, fault: Fault) -> bool {
+        let mut state = self.state.lock();
+        if state.has_ended {
+            return false;
+        }
+        match fault {
+            Fault::Cut => state.cut = CutState::Requested,
+            Fault::Stall(duration) => {
+                state.stall = Some(Stall { duration, ends_at: Instant::now() + duration })
+            }
+            Fault::LoseNextAck => {
+                state.unacked.get_or_insert_default();
+            }
+        }
+        let wakers = [state.reader_waker.take(), state.writer_waker.take()];
+        drop(state);
+        wakers.into_iter().flatten().for_each(Waker::wake);
+        true
+    }
+}
+
+impl Shared {
+    /// Returns `Ready(Ok)` if I/O may proceed, an error after a cut, and `Pending` until a stall ends.
+    fn poll_ready(
+        &self,
+        state: &mut State,
+        stall_timer: &mut StallTimer,
+        context: &mut Context<'_>,
+    ) -> Poll<io::Result<()>> {
+        if state.cut == CutState::Requested {
+            state.cut = CutState::Done;
+            let unacknowledged = self.socket.outbox.lock().message_count();
+            self.log_fault("cut", "dropped without a close frame", Some(unacknowledged));
+        }
+        if state.cut == CutState::Done {
+            return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
+        }
+        let Some(stall) = state.stall else {
+            *stall_timer = None;
+            return Poll::Ready(Ok(()));
+        };
+        // The gateway causes the silence, so it must not count towards the client's ping timeout.
+        self.socket.link.record_activity();
+        let timer = stall_timer.get_or_insert_with(|| Box::pin(sleep_until(stall.ends_at)));
+        if timer.deadline() != stall.ends_at {
+            timer.as_mut().reset(stall.ends_at);
+        }
+        ready!(timer.as_mut().poll(context));
+        *stall_timer = None;
+        let unacknowledged = self.socket.outbox.lock().message_count();
+        self.finish_stall(state, "neither read nor written", Some(unacknowledged));
+        Poll::Ready(Ok(()))
+    }
+
+    fn log_fault(&self, fault: &str, effect: &str, unacknowledged: Option<usize>) {
+        let connection_id = &self.socket.connection_id;
+        tracing::info!(fault, %connection_id, effect, unacknowledged, "fault made");
+    }
+
+    fn finish_stall(&self, state: &mut State, effect: &str, unacknowledged: Option<usize>) {
+        if let Some(Stall { duration, .. }) = state.stall.take() {
+            let connection_id = &self.socket.connection_id;
+            let milliseconds = duration.as_millis() as u64;
+            tracing::info!(
+                fault = "stall", %connection_id, effect, milliseconds, unacknowledged, "fault made"
+            );
+        }
+    }
+
+    fn log_lost_ack(&self, ack_id: AckId) {
+        let connection_id = &self.socket.connection_id;
+        let effect = "executed, dropped in place of its ack";
+        tracing::info!(fault = "lose-next-ack", %connection_id, effect, ack_id, "fault made");
+    }
+
+    fn on_socket_end(&self) {
+        let mut state = self.state.lock();
+        state.has_ended = true;
+        let effect = "none: the socket ended first";
+        if state.unacked.take().is_some() {
+            self.log_fault("lose-next-ack", effect, None);
+        }
+        if state.cut == CutState::Requested {
+            self.log_fault("cut", effect, None);
+        }
+        self.finish_stall(&mut state, "neither read nor written until the socket ended", None);
+    }
+}
+
+/// The read half of a connection with fault injection.
+pub(super) struct FaultReadHalf {
+    io: ReadHalf,
+    shared: Arc<Shared>,
+    publish_scanner: PublishScanner,
+    stall_timer: StallTimer,
+}
+
+impl AsyncRead for FaultReadHalf {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let Self { io, shared, publish_scanner, stall_timer: stall } = self.get_mut();
+        let state = &mut *shared.state.lock();
+        register_waker(&mut state.reader_waker, context);
+        ready!(shared.poll_ready(state, stall, context))?;
+        let filled_before = buffer.filled().len();
+        ready!(Pin::new(io).poll_read(context, buffer))?;
+        publish_scanner.advance(&buffer.filled()[filled_before..], state.unacked.as_mut());
+        Poll::Ready(Ok(()))
+    }
+}
+
+/// The write half of a connection with fault injection. Dropping it unregisters the socket.
+pub(super) struct FaultWriteHalf {
+    io: WriteHalf,
+    shared: Arc<Shared>,
+    ack_scanner: AckScanner,
+    stall_timer: StallTimer,
+    registration: Option<Registration>,
+}
+
+impl AsyncWrite for FaultWriteHalf {
+    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        let Self { io, shared, ack_scanner: written, stall_timer: stall, .. } = self.get_mut();
+        let state = &mut *shared.state.lock();
+        register_waker(&mut state.writer_waker, context);
+        ready!(shared.poll_ready(state, stall, context))?;
+        let writable_bytes = match written.bytes_before_lost_ack(bytes, state.unacked.as_mut()) {
+            Ok(writable_bytes) => writable_bytes,
+            Err(ack_id) => {
+                state.cut = CutState::Done;
+                state.unacked = None;
+                shared.log_lost_ack(ack_id);
+                return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
+            }
+        };
+        let result = Pin::new(io).poll_write(context, &bytes[..writable_bytes]);
+        let count = if let Poll::Ready(Ok(count)) = result { count } else { 0 };
+        written.advance(&bytes[..count], state.unacked.as_mut());
+        result
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let Self { io, shared, stall_timer: stall, .. } = self.get_mut();
+        let state = &mut *shared.state.lock();
+        register_waker(&mut state.writer_waker, context);
+        ready!(shared.poll_ready(state, stall, context))?;
+        Pin::new(io).poll_flush(context)
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let Self { io, shared, stall_timer: stall, .. } = self.get_mut();
+        let state = &mut *shared.state.lock();
+        register_waker(&mut state.writer_waker, context);
+        ready!(shared.poll_ready(state, stall, context))?;
+        Pin::new(io).poll_shutdown(context)
+    }
+}
+
+impl Drop for FaultWriteHalf {
+    fn drop(&mut self) {
+        // Unregister first, so that no further fault is accepted.
+        self.registration = None;
+        self.shared.on_socket_end();
+    }
+}
+
+fn register_waker(slot: &mut Option<Waker>, context: &Context<'_>) {
+    match slot {
+        Some(waker) => waker.clone_from(context.waker()),
+        None => *slot = Some(context.waker().clone()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+    use oncewire_protocol::session::{Outbox, OutboxLimits, RequestLimits};
+    use oncewire_protocol::wire::Subprotocol;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex, split};
+
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    struct Fixture {
+        faults: Arc<FaultInjector>,
+        link: Link,
+        reader: FaultReadHalf,
+        writer: FaultWriteHalf,
+        client: DuplexStream,
+    }
+
+    impl Fixture {
+        fn new() -> Self {
+            let limits = OutboxLimits { messages_max: 1, bytes_max: 1 };
+            let request_limits = RequestLimits { requests_max: 1, request_bytes_max: 1, reply_bytes_max: 1 };
+            let outbox = Arc::new(Mutex::new(Outbox::new(Subprotocol::JsonReliable, limits, request_limits)));
+            let epoch = outbox.lock().attach();
+            let (faults, link) = (FaultInjector::new("demo"), Link::new());
+            let socket = FaultSocket {
+                connection_id: ConnectionId::new("c"),
+                outbox,
+                link: link.clone(),
+                encoding: Encoding::Json,
+                message_bytes_max: 1000,
+            };
+            let (gateway, client) = duplex(1000);
+            let (read_half, write_half) = split(gateway);
+            let (reader, writer) =
+                socket.wrap_halves(Box::new(read_half), Box::new(write_half), &[], &faults, epoch);
+            Self { faults, link, reader, writer, client }
+        }
+
+        fn inject(&self, fault: Fault) -> bool {
+            self.faults.inject("c", fault)
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn both_halves_wake_when_a_stall_ends_even_if_it_was_shortened() {
+        for seconds in [10, 1] {
+            let mut fixture = Fixture::new();
+            assert!(fixture.inject(Fault::Stall(10 * SECOND)));
+            fixture.client.write_all(b"up").await.unwrap();
+            let (mut up, mut down) = ([0; 2], [0; 4]);
+            let started_at = Instant::now();
+            assert!(fixture.reader.read_exact(&mut up).now_or_never().is_none());
+            assert!(fixture.writer.write_all(b"down").now_or_never().is_none());
+            assert!(fixture.writer.flush().now_or_never().is_none());
+            assert!(fixture.client.read(&mut down).now_or_never().is_none());
+            if seconds == 1 {
+                assert!(fixture.inject(Fault::Stall(SECOND)));
+            }
+            let (read, written) =
+                tokio::join!(fixture.reader.read_exact(&mut up), fixture.writer.write_all(b"down"));
+            assert_eq!((read.unwrap(), written.unwrap(), &up), (2, (), b"up"));
+            // The clock is paused, and a timer fires at most a millisecond late.
+            let late = started_at.elapsed() - seconds * SECOND;
+            assert!(late <= Duration::from_millis(1), "{late:?}");
+            fixture.client.read_exact(&mut down).await.unwrap();
+            assert_eq!(&down, b"down");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_write_blocked_by_a_stall_counts_as_client_activity() {
+        let mut fixture = Fixture::new();
+        assert!(fixture.inject(Fault::Stall(SECOND)));
+        fixture.link.take_activity();
+        for _ in 0..3 {
+            assert!(fixture.writer.flush().now_or_never().is_none());
+            assert!(fixture.link.take_activity());
+        }
+        fixture.writer.flush().await.unwrap();
+        assert!(fixture.link.take_activity());
+        fixture.writer.flush().await.unwrap();
+        assert!(!fixture.link.take_activity(), "the stall is over");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_cut_breaks_both_halves_even_during_a_stall() {
+        let mut fixture = Fixture::new();
+        assert!(fixture.inject(Fault::Stall(SECOND)));
+        let mut byte = [0];
+        let read = async {
+            let broken = fixture.reader.read(&mut byte).await;
+            assert_eq!(broken.unwrap_err().kind(), io::ErrorKind::ConnectionAborted);
+        };
+        let write = async {
+            let broken = fixture.writer.write_all(b"x").await;
+            assert_eq!(broken.unwrap_err().kind(), io::ErrorKind::ConnectionAborted);
+        };
+        let started_at = Instant::now();
+        let cutting = async { assert!(fixture.faults.inject("c", Fault::Cut)) };
+        tokio::join!(read, write, cutting);
+        assert_eq!(started_at.elapsed(), Duration::ZERO);
+        assert!(fixture.writer.flush().await.is_err(), "it stays broken");
+        let mut received = Vec::new();
+        drop((fixture.reader, fixture.writer));
+        fixture.client.read_to_end(&mut received).await.unwrap();
+        assert!(received.is_empty());
+    }
+
+    #[tokio::test]
+    async fn no_fault_can_be_injected_after_the_write_half_is_dropped() {
+        let fixture = Fixture::new();
+        let shared = Arc::clone(&fixture.writer.shared);
+        assert!(fixture.inject(Fault::LoseNextAck));
+        drop(fixture.writer);
+        for fault in [Fault::Cut, Fault::LoseNextAck, Fault::Stall(SECOND)] {
+            assert!(!fixture.faults.inject("c", fault));
+            assert!(!shared.inject(fault), "not even through a hand that held on to it");
+        }
+    }
+}

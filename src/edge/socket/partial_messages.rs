@@ -1,0 +1,112 @@
+//! Charges partial messages to the memory budget, which aborts those of the largest account when memory is
+//! short.
+//!
+//! The socket is then closed with 1013, and its session stays. The client resumes and resends the message, so
+//! nothing is lost. Reading never waits for memory.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use oncewire_protocol::driver::socket::Link;
+use oncewire_protocol::session::{Account, HubId, MemoryBudget, PartialCharge, Principal};
+use oncewire_protocol::wire::UserId;
+
+use super::SocketInfo;
+use crate::telemetry::LogThrottle;
+
+/// Partial messages below this size are not charged. Most messages arrive in a single read.
+pub(super) const PARTIAL_MESSAGE_BYTES_MIN: usize = 1024;
+
+/// The memory accounting for the partial messages of all sockets of the process.
+pub(in crate::edge) struct PartialMessages {
+    budget: Arc<MemoryBudget>,
+    abort_throttle: LogThrottle,
+}
+
+impl PartialMessages {
+    /// Creates the accounting, which charges partial messages to `budget`.
+    pub(in crate::edge) fn new(budget: Arc<MemoryBudget>) -> Arc<Self> {
+        let abort_throttle =
+            LogThrottle::new("sockets closed since memory was short for their half messages", "");
+        Arc::new(Self { budget, abort_throttle })
+    }
+
+    /// Returns an empty charge for a socket's partial message.
+    pub(super) fn new_charge(
+        &self,
+        info: &SocketInfo,
+        user_id: Option<&UserId>,
+        link: &Link,
+    ) -> PartialCharge {
+        let account =
+            Account { hub: HubId::of(&info.hub), principal: Principal::of(user_id, &info.connection_id) };
+        PartialCharge::new(&self.budget, account, Some(Arc::new(link.downgrade())))
+    }
+
+    /// Logs a throttled warning that a socket's partial message was aborted.
+    pub(super) fn log_abort(&self, info: &SocketInfo, user: Option<&str>) {
+        if self.abort_throttle.should_log(Instant::now()) {
+            let SocketInfo { hub, connection_id, .. } = info;
+            tracing::warn!(
+                %hub, %connection_id, user,
+                "a socket is closed with 1013: message_memory_bytes_max is reached, and its user or hub has \
+                 the most memory in partial messages"
+            );
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use oncewire_protocol::wire::{ConnectionId, HubName};
+
+    use super::*;
+
+    fn new_charge(partial_messages: &Arc<PartialMessages>, link: &Link) -> PartialCharge {
+        let (hub, connection_id) = (HubName::new("chat").unwrap(), ConnectionId::new("c"));
+        let info = SocketInfo {
+            hub,
+            connection_id,
+            peer: None,
+            counters: Arc::default(),
+            partial_messages: Arc::clone(partial_messages),
+        };
+        partial_messages.new_charge(&info, None, link)
+    }
+
+    #[test]
+    fn the_largest_partial_message_is_aborted_first_and_its_charge_released() {
+        let budget = Arc::new(MemoryBudget::new(10_000));
+        let partial_messages = PartialMessages::new(Arc::clone(&budget));
+        let links: Vec<_> = (0..4).map(|_| Link::new()).collect();
+        let mut charges: Vec<_> = links.iter().map(|link| new_charge(&partial_messages, link)).collect();
+        for (charge, bytes) in charges.iter_mut().zip([2_000, 4_000, 3_000]) {
+            assert!(charge.set(bytes));
+        }
+        assert!(links.iter().all(|link| !link.take_abort_request()), "there is room");
+        assert!(charges[3].set(1_500));
+        let aborted: Vec<_> = links.iter().map(|link| link.take_abort_request()).collect();
+        assert_eq!(aborted, [false, true, false, false]);
+        assert_eq!(budget.partial_message_bytes(), 6_500);
+        assert!(charges[1].set(9_000));
+        assert_eq!(budget.partial_message_bytes(), 6_500, "it is not counted a second time");
+        charges.remove(1);
+        assert!(charges[0].set(1_000));
+        assert_eq!(budget.partial_message_bytes(), 5_500);
+        drop(charges);
+        assert_eq!(budget.partial_message_bytes(), 0);
+    }
+
+    #[test]
+    fn a_growing_partial_message_is_itself_aborted_if_it_is_the_largest() {
+        let budget = Arc::new(MemoryBudget::new(10_000));
+        let partial_messages = PartialMessages::new(Arc::clone(&budget));
+        let link = Link::new();
+        let mut charge = new_charge(&partial_messages, &link);
+        assert!(charge.set(10_000));
+        assert!(!link.take_abort_request());
+        assert!(charge.set(10_001));
+        assert!(link.take_abort_request() && !link.take_abort_request());
+        assert_eq!(budget.partial_message_bytes(), 0);
+    }
+}

@@ -1,0 +1,210 @@
+//! Header, idle and write timeouts for a connection before its WebSocket upgrade.
+
+use std::io::{self, IoSlice};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use socket2::SockRef;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
+use tokio::time::{Instant, Sleep, sleep_until};
+
+use super::pool::{PoolHandle, Stage, StageVisit};
+use super::rejections::Rejection;
+use super::tls;
+use crate::config::Config;
+
+/// The kernel send buffer size for HTTP responses, in bytes, which limits the memory held for a client that
+/// does not read. The kernel doubles this value. It is not applied to a connection that upgrades on its first
+/// request.
+const SEND_BUFFER_BYTES: usize = 64 * 1024;
+
+/// The timeouts of an HTTP connection.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Timeouts {
+    /// The time allowed for sending a request head.
+    pub head: Duration,
+    /// The time allowed between a response and the start of the next request.
+    pub idle: Duration,
+    /// The time for which a write of a response may stay blocked.
+    pub write: Duration,
+}
+
+impl Timeouts {
+    pub(super) fn new(config: &Config) -> Self {
+        Self {
+            head: Duration::from_secs(config.header_read_timeout_seconds),
+            idle: Duration::from_secs(config.http_keep_alive_seconds),
+            write: Duration::from_secs(config.http_write_timeout_seconds),
+        }
+    }
+
+    /// Returns the read timeout of a stage and the reason to report when it expires, or `None` if the stage
+    /// has no read timeout.
+    fn read_timeout(&self, stage: Stage) -> Option<(Duration, Rejection)> {
+        match stage {
+            Stage::AwaitingRequest | Stage::ReadingHead => Some((self.head, Rejection::HeaderTimeout)),
+            Stage::Idle => Some((self.idle, Rejection::IdleTimeout)),
+            Stage::Upgrading
+            | Stage::Exempt
+            | Stage::Handling
+            | Stage::ReadingBody
+            | Stage::Stalled
+            | Stage::Closing => None,
+        }
+    }
+}
+
+/// A stream that runs over TCP.
+pub(super) trait AsTcpStream {
+    /// Returns the underlying TCP connection.
+    fn as_tcp(&self) -> &TcpStream;
+}
+
+impl AsTcpStream for TcpStream {
+    fn as_tcp(&self) -> &TcpStream {
+        self
+    }
+}
+
+impl AsTcpStream for tls::Stream {
+    fn as_tcp(&self) -> &TcpStream {
+        self.get_ref().0
+    }
+}
+
+/// A stream wrapper that enforces the timeouts. An expired timeout yields a `TimedOut` error with the reason.
+pub(super) struct TimeoutStream<S> {
+    stream: S,
+    pool_handle: Arc<PoolHandle>,
+    timeouts: Timeouts,
+    /// The read deadline, and the visit to a stage (`StageVisit`) that it applies to.
+    read_timer: Option<(StageVisit, Pin<Box<Sleep>>)>,
+    /// The deadline of the write that is currently blocked.
+    write_timer: Option<Pin<Box<Sleep>>>,
+    has_small_buffer: bool,
+}
+
+impl<S> TimeoutStream<S> {
+    pub(super) fn new(stream: S, pool_handle: Arc<PoolHandle>, timeouts: Timeouts) -> Self {
+        Self { stream, pool_handle, timeouts, read_timer: None, write_timer: None, has_small_buffer: false }
+    }
+
+    /// Returns the underlying stream and its pool handle.
+    pub(super) fn into_parts(self) -> (S, Arc<PoolHandle>) {
+        (self.stream, self.pool_handle)
+    }
+
+    /// Polls the read timeout after a read has returned `Pending`.
+    fn poll_read_timeout(&mut self, context: &mut Context<'_>) -> Poll<io::Error> {
+        // Register even if this stage has no timeout: the connection may become idle without another read.
+        self.pool_handle.wake_when_idle(context.waker());
+        let stage_visit = self.pool_handle.stage_visit();
+        let Some((timeout, reason)) = self.timeouts.read_timeout(stage_visit.stage()) else {
+            return Poll::Pending;
+        };
+        let deadline = || Instant::now() + timeout;
+        let (timed_visit, sleep) =
+            self.read_timer.get_or_insert_with(|| (stage_visit, Box::pin(sleep_until(deadline()))));
+        if *timed_visit != stage_visit {
+            *timed_visit = stage_visit;
+            sleep.as_mut().reset(deadline());
+        }
+        sleep.as_mut().poll(context).map(|()| timeout_error(&self.pool_handle, reason))
+    }
+
+    /// Updates the stalled state and the write timeout from the result of a write.
+    fn after_write<T>(
+        &mut self,
+        context: &mut Context<'_>,
+        result: Poll<io::Result<T>>,
+    ) -> Poll<io::Result<T>> {
+        self.pool_handle.set_stalled(result.is_pending());
+        if result.is_ready() {
+            self.write_timer = None;
+            return result;
+        }
+        let timeout = self.timeouts.write;
+        let sleep = self.write_timer.get_or_insert_with(|| Box::pin(sleep_until(Instant::now() + timeout)));
+        sleep.as_mut().poll(context).map(|()| Err(timeout_error(&self.pool_handle, Rejection::WriteTimeout)))
+    }
+}
+
+impl<S: AsTcpStream> TimeoutStream<S> {
+    /// Shrinks the kernel send buffer before the first HTTP response is written.
+    fn before_write(&mut self) {
+        if !self.has_small_buffer
+            && matches!(self.pool_handle.stage_visit().stage(), Stage::Handling | Stage::Idle)
+        {
+            self.has_small_buffer = true;
+            if let Err(error) = SockRef::from(self.stream.as_tcp()).set_send_buffer_size(SEND_BUFFER_BYTES) {
+                tracing::debug!(%error, "a send buffer is as large as the system likes");
+            }
+        }
+    }
+}
+
+/// Returns a timeout error. Also stores the reason in `pool_handle`, because hyper does not propagate every I/O
+/// error.
+fn timeout_error(pool_handle: &PoolHandle, reason: Rejection) -> io::Error {
+    pool_handle.set_close_reason(reason);
+    io::Error::new(io::ErrorKind::TimedOut, reason)
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for TimeoutStream<S> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let this = self.get_mut();
+        let filled_before = buffer.filled().len();
+        match Pin::new(&mut this.stream).poll_read(context, buffer) {
+            Poll::Ready(result) => {
+                if buffer.filled().len() > filled_before {
+                    this.pool_handle.on_bytes_received();
+                }
+                Poll::Ready(result)
+            }
+            Poll::Pending => this.poll_read_timeout(context).map(Err),
+        }
+    }
+}
+
+impl<S: AsyncWrite + AsTcpStream + Unpin> AsyncWrite for TimeoutStream<S> {
+    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        let this = self.get_mut();
+        this.before_write();
+        let result = Pin::new(&mut this.stream).poll_write(context, bytes);
+        this.after_write(context, result)
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let this = self.get_mut();
+        this.before_write();
+        let result = Pin::new(&mut this.stream).poll_write_vectored(context, slices);
+        this.after_write(context, result)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let this = self.get_mut();
+        let result = Pin::new(&mut this.stream).poll_flush(context);
+        this.after_write(context, result)
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let this = self.get_mut();
+        let result = Pin::new(&mut this.stream).poll_shutdown(context);
+        this.after_write(context, result)
+    }
+}

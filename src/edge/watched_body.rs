@@ -1,0 +1,58 @@
+//! Detects when a request is waiting for its body, so that a slow client does not count as work of the
+//! gateway.
+
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use axum::body::Body;
+use bytes::Bytes;
+use hyper::body::{Body as _, Frame, SizeHint};
+
+/// Wraps `body`. `on_wait` is called when its reader first has to wait. The guard that it returns is dropped
+/// when the body has ended or is dropped.
+pub(super) fn watch<F, G>(body: Body, on_wait: F) -> Body
+where
+    F: FnOnce() -> G + Send + Unpin + 'static,
+    G: Send + Unpin + 'static,
+{
+    if body.is_end_stream() {
+        return body;
+    }
+    Body::new(WatchedBody { body, on_wait: Some(on_wait), guard: None })
+}
+
+struct WatchedBody<F, G> {
+    body: Body,
+    on_wait: Option<F>,
+    guard: Option<G>,
+}
+
+impl<F: FnOnce() -> G + Unpin, G: Unpin> hyper::body::Body for WatchedBody<F, G> {
+    type Data = Bytes;
+    type Error = axum::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
+        let result = Pin::new(&mut self.body).poll_frame(context);
+        match &result {
+            Poll::Pending => {
+                if let Some(on_wait) = self.on_wait.take() {
+                    self.guard = Some(on_wait());
+                }
+            }
+            Poll::Ready(Some(Ok(_))) if !self.body.is_end_stream() => {}
+            Poll::Ready(_) => self.guard = None,
+        }
+        result
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}

@@ -1,0 +1,252 @@
+//! The cluster task: writes and reads heartbeats, probes other gateways, tracks this gateway's membership
+//! state, and discovers new hubs.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures_util::future::join_all;
+use futures_util::stream::StreamExt;
+use oncewire_protocol::cluster::{Evacuation, EvacuationScope, PROBE_INTERVAL_MS};
+use oncewire_protocol::log::{Body, BootId, Heartbeat, NodeStatus, Proposer, RECORD_VERSION, Record, Time};
+use tokio::time::{sleep, timeout};
+
+use super::lost_hubs::restart_lost_hubs;
+use super::{CLOCK_SKEW_MS_MAX, CLOCK_SKEW_MS_WARNING, MembershipState, Node};
+use crate::engine::{Engine, FatalError, HubCounts, wall_clock};
+use crate::store::{ProbeResult, Tail};
+use crate::telemetry::LogThrottle;
+
+/// The polling interval of the task's loops.
+const TICK: Duration = Duration::from_millis(50);
+/// The maximum interval between searches for hubs that other gateways have created.
+const HUB_DISCOVERY_INTERVAL_MAX: Duration = Duration::from_secs(30);
+/// The minimum interval between those searches.
+const HUB_DISCOVERY_INTERVAL_MIN: Duration = Duration::from_secs(2);
+
+impl Engine {
+    /// Runs this gateway's cluster membership until the future is dropped, or until a fatal error, which is
+    /// reported to [`Engine::wait_for_fatal_error`]. Returns immediately on a standalone gateway.
+    ///
+    /// In a cluster no hub can start unless this is running. `health` returns the health check's status, and
+    /// `secret_fingerprint` identifies the reconnection secret. Both are sent in heartbeats.
+    pub async fn run_cluster_task(self, secret_fingerprint: u64, health: impl Fn() -> &'static str) {
+        let Some(node) = &self.0.node else { return };
+        let _guard = self.0.fatal_errors.panic_guard();
+        let Err(fatal) = ClusterTask { engine: &self, node, secret_fingerprint }.run(health).await;
+        self.0.fatal_errors.raise(fatal);
+    }
+}
+
+#[derive(Clone, Copy)]
+struct ClusterTask<'a> {
+    engine: &'a Engine,
+    node: &'a Node,
+    secret_fingerprint: u64,
+}
+
+impl ClusterTask<'_> {
+    async fn run(self, health: impl Fn() -> &'static str) -> Result<Infallible, FatalError> {
+        let log = self.node.cluster.log();
+        let end = loop {
+            match log.fetch_end().await {
+                Err(error) if error.is_transient() => {
+                    tracing::warn!(%error, "still waiting to join the cluster");
+                    sleep(TICK).await;
+                }
+                end => break end?,
+            }
+        };
+        tokio::select! {
+            Err(fatal) = self.read_heartbeats(log.tail(end)) => Err(fatal),
+            result = self.monitor_membership() => result,
+            never = self.write_heartbeats(health) => Ok(never),
+            never = self.probe_peers() => Ok(never),
+            never = self.discover_hubs() => Ok(never),
+            never = restart_lost_hubs(self.engine) => Ok(never),
+        }
+    }
+
+    async fn write_heartbeats(self, health: impl Fn() -> &'static str) -> Infallible {
+        let (Node { name, cluster, liveness, .. }, clock) = (self.node, &self.engine.0.clock);
+        loop {
+            let next_number = liveness.lock().poll_heartbeat(clock.now());
+            if let Some(number) = next_number {
+                let status = node_status(&self.engine.hub_counts(), health(), self.node.clock_skew_ms());
+                let status = NodeStatus { secret_fingerprint: Some(self.secret_fingerprint), ..status };
+                let body = Body::Heartbeat(Box::new(Heartbeat {
+                    node: name.clone(),
+                    record_version: RECORD_VERSION,
+                    number,
+                    status,
+                }));
+                let key = Proposer::first_key(self.engine.0.boot);
+                let record = Record { key, time: wall_clock(), sequence_ack: None, body };
+                if let Err(error) = cluster.log().append(vec![Arc::new(record)]).await {
+                    tracing::debug!(%error, "a beat was not stored");
+                    liveness.lock().on_heartbeat_failed(clock.now());
+                }
+            }
+            sleep(TICK).await;
+        }
+    }
+
+    async fn read_heartbeats(self, mut tail: Tail) -> Result<(), FatalError> {
+        while let Some(batch) = tail.next().await {
+            for (_, record) in batch? {
+                if let Body::Heartbeat(heartbeat) = &record.body {
+                    self.node.roster.lock().record_heartbeat(
+                        self.engine.0.clock.now(),
+                        record.time,
+                        heartbeat,
+                    );
+                    self.handle_heartbeat(record.key.append.boot, heartbeat).await?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn handle_heartbeat(self, boot: BootId, heartbeat: &Heartbeat) -> Result<(), FatalError> {
+        let Self { engine, node, .. } = self;
+        node.liveness.lock().apply_heartbeat(engine.0.clock.now(), boot, heartbeat.number);
+        let hub_count = engine.known_hub_count();
+        if heartbeat.status.hubs > hub_count as u64 {
+            node.discovery_needed.notify_one();
+        }
+        // Hub logs normally decide name conflicts. Without a hub, the younger of the two gateways exits.
+        if hub_count == 0
+            && heartbeat.node == node.name
+            && heartbeat.number > node.liveness.lock().heartbeats()
+        {
+            node.check_name_conflict(boot).await?;
+        }
+        Ok(())
+    }
+
+    async fn probe_peers(self) -> Infallible {
+        let Node { cluster, liveness, probe_rounds, .. } = self.node;
+        loop {
+            let (pause, boots) =
+                (sleep(Duration::from_millis(PROBE_INTERVAL_MS)), liveness.lock().probe_targets());
+            let probes = boots.into_iter().map(|boot| async move {
+                let is_absent = cluster.probe(boot).await == ProbeResult::NoResponders;
+                liveness.lock().on_probe_result(self.engine.0.clock.now(), boot, is_absent);
+            });
+            join_all(probes).await;
+            probe_rounds.send_replace(());
+            pause.await;
+        }
+    }
+
+    async fn monitor_membership(self) -> Result<Infallible, FatalError> {
+        let Self { engine, node, .. } = self;
+        let (close_seconds, retention_seconds) = engine.0.config.evacuation_seconds();
+        let mut evacuation = Evacuation::new(close_seconds, retention_seconds);
+        let skew_throttle = LogThrottle::new("the clock is apart from that of NATS", "");
+        let secret_throttle = LogThrottle::new("gateways have different reconnection secrets", "");
+        while node.liveness.lock().heartbeats() == 0 {
+            sleep(TICK).await;
+        }
+        let skew_ms = node.clock_skew_ms();
+        if skew_ms.unsigned_abs() > CLOCK_SKEW_MS_MAX {
+            return Err(FatalError::ClockSkew(skew_ms));
+        }
+        let mut out_of_space_at = Time::default();
+        loop {
+            let (now, skew_ms) = (engine.0.clock.now(), node.clock_skew_ms());
+            let isolated_since = node.liveness.lock().isolated_since(now);
+            self.set_membership(match isolated_since {
+                Some(_) => MembershipState::Isolated,
+                None if skew_ms.unsigned_abs() > CLOCK_SKEW_MS_MAX => MembershipState::ClockSkewed,
+                None => MembershipState::Member,
+            });
+            if skew_ms.unsigned_abs() > CLOCK_SKEW_MS_WARNING && skew_throttle.should_log(Instant::now()) {
+                tracing::warn!("{}", FatalError::ClockSkew(skew_ms));
+            }
+            if engine.has_secret_mismatch() && secret_throttle.should_log(Instant::now()) {
+                tracing::warn!(
+                    "sessions can't move: gateways have different reconnection secrets. Look at `oncewire cluster status`"
+                );
+            }
+            // No other gateway can take the clients while NATS is out of space, so that time does not count
+            // as isolation.
+            if node.cluster.is_out_of_space() {
+                out_of_space_at = now;
+            }
+            if let Some(order) = evacuation.poll(now, isolated_since.map(|since| since.max(out_of_space_at)))
+            {
+                if order == EvacuationScope::All {
+                    tracing::warn!(
+                        "still isolated: closing all sockets, so that their clients try another gateway"
+                    );
+                }
+                node.evacuation_orders.send_replace(order);
+            }
+            sleep(TICK).await;
+        }
+    }
+
+    fn set_membership(self, membership: MembershipState) {
+        let (node, config) = (&self.node.name, &self.engine.0.config);
+        if *self.node.membership.borrow() == membership {
+            return;
+        }
+        match (self.node.membership.send_replace(membership), membership) {
+            (_, MembershipState::Isolated) if self.node.cluster.is_out_of_space() => tracing::warn!(
+                "not ready: the storage of NATS is so full that heartbeats fail. Look at \
+                 `oncewire cluster status`"
+            ),
+            (_, MembershipState::Isolated) => tracing::warn!(
+                "isolated, and not ready: NATS can't be reached, or has no quorum. Look at `oncewire cluster status`"
+            ),
+            (_, MembershipState::ClockSkewed) => {
+                tracing::warn!("not ready: the clock is too far from that of NATS")
+            }
+            (MembershipState::Joining, _) => {
+                let (nats, prefix) = (config.nats_urls.join(","), &config.nats_prefix);
+                tracing::info!(%node, %nats, %prefix, replicas = config.nats_replicas, "joined the cluster");
+            }
+            _ => tracing::info!(%node, "back in the cluster"),
+        }
+    }
+
+    /// Starts hubs that other gateways have created. A hub must be folded here before those gateways fail, so
+    /// that its sessions can resume immediately and its orphaned sessions expire.
+    async fn discover_hubs(self) -> Infallible {
+        loop {
+            sleep(HUB_DISCOVERY_INTERVAL_MIN).await;
+            let _ = timeout(
+                HUB_DISCOVERY_INTERVAL_MAX - HUB_DISCOVERY_INTERVAL_MIN,
+                self.node.discovery_needed.notified(),
+            )
+            .await;
+            if let Err(error) = self.engine.start_stored_hubs().await {
+                tracing::debug!(%error, "the cluster's hubs could not be listed");
+            }
+        }
+    }
+}
+
+fn node_status(hubs: &[HubCounts], health: &str, clock_skew_ms: i64) -> NodeStatus {
+    let (version, health) = (env!("CARGO_PKG_VERSION").to_owned(), health.to_owned());
+    let mut status =
+        NodeStatus { version, health, clock_skew_ms, hubs: hubs.len() as u64, ..NodeStatus::default() };
+    for hub in hubs {
+        status.sockets += hub.sockets as u64;
+        status.messages_in += hub.messages_in;
+        status.messages_out += hub.messages_out;
+        let Some(cluster_counts) = &hub.cluster else { continue };
+        status.held_sessions += cluster_counts.ownership.local as u64;
+        status.awaiting_release += cluster_counts.ownership.awaiting_release as u64;
+        status.lag_records += cluster_counts.lag_records;
+        status.silent_peers.extend(cluster_counts.silent_nodes.iter().map(ToString::to_string));
+        if cluster_counts.is_leader {
+            status.hubs_led += 1;
+            status.orphans += cluster_counts.ownership.orphans as u64;
+        }
+    }
+    status.silent_peers.sort_unstable();
+    status.silent_peers.dedup();
+    status
+}

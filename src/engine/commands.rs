@@ -1,0 +1,255 @@
+//! Commands and queries from the application. Commands go through the hub's log; queries read shard state.
+//!
+//! Queries have read-your-writes consistency: each shard involved first applies the log up to the last
+//! command that was acknowledged. In a cluster another gateway may have acknowledged it, so queries, and
+//! commands that can be refused based on shard state, first catch up with the end of the log.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use futures_util::future::join_all;
+use oncewire_protocol::hub::{self, Action, CommandError, CommandId, CommandOutcome, Member, Shard};
+use oncewire_protocol::log::{Audience, IdempotencyKey, Offset, Permission, Refusal, Selection};
+use oncewire_protocol::wire::{ConnectionId, GroupName};
+use tokio::sync::{mpsc, oneshot};
+
+use super::HubHandle;
+use super::shard::{Query, ShardMessage};
+use crate::traces::SpanIds;
+
+/// A command is costly if its filter evaluates more than this many values per session.
+pub(super) const CHEAP_FILTER_VALUES_MAX: usize = 8;
+/// A command is costly if it names more than this many groups.
+pub(super) const CHEAP_GROUPS_MAX: usize = 100;
+
+impl HubHandle {
+    /// Executes an application command. Returns once it has taken effect, which a restart does not undo.
+    ///
+    /// # Errors
+    /// Fails if the command is refused or can't be stored.
+    pub async fn execute(
+        &self,
+        action: Action,
+        idempotency_key: Option<IdempotencyKey>,
+    ) -> Result<CommandOutcome, CommandError> {
+        let outcome = if is_costly(&action) {
+            self.execute_exclusive(action, idempotency_key).await
+        } else {
+            self.execute_on_shard(action, idempotency_key).await
+        };
+        if outcome == Ok(CommandOutcome::Duplicate) {
+            self.0.duplicate_requests.fetch_add(1, Ordering::Relaxed);
+        }
+        outcome
+    }
+
+    /// Executes a costly command, one at a time per hub. Records are applied in log order, so this makes a
+    /// publish wait for at most one costly command, however many callers there are (R15).
+    async fn execute_exclusive(
+        &self,
+        action: Action,
+        idempotency_key: Option<IdempotencyKey>,
+    ) -> Result<CommandOutcome, CommandError> {
+        let guard = Arc::clone(&self.0.costly_command_lock).lock_owned().await;
+        let hub = self.clone();
+        // Use a task, so that a caller that disconnects does not release the lock early.
+        let task = tokio::spawn(SpanIds::scope(SpanIds::current(), async move {
+            let _guard = guard;
+            hub.execute_on_shard(action, idempotency_key).await
+        }));
+        task.await.map_err(|_| CommandError::Unavailable)?
+    }
+
+    async fn execute_on_shard(
+        &self,
+        action: Action,
+        idempotency_key: Option<IdempotencyKey>,
+    ) -> Result<CommandOutcome, CommandError> {
+        let shard = self.shard_for(&action, idempotency_key.as_ref());
+        if self.0.shared_log.is_some() && matches!(action, Action::Add { .. } | Action::ChangeRule { .. }) {
+            self.catch_up().await?;
+            self.query_shard(shard, |_| ()).await?;
+        }
+        let action = match &action {
+            Action::Add { selection, groups } => match self.check_add(selection, groups).await {
+                Ok(None) => action,
+                // Let the shard refuse it. Only the shard can detect a duplicate, which gets the original
+                // response.
+                Ok(Some(refusal)) => Action::Refuse(refusal),
+                Err(error) => {
+                    // Limits must not fail a duplicate: the original request may have used up the capacity.
+                    let key = idempotency_key.ok_or(error)?;
+                    let is_duplicate = self
+                        .query_shard(shard, move |shard| shard.is_duplicate_request(&key, shard.time()))
+                        .await?;
+                    is_duplicate.then_some(action).ok_or(error)?
+                }
+            },
+            _ => action,
+        };
+        let command = CommandId(self.next_id());
+        let (reply, reply_rx) = oneshot::channel();
+        let command = hub::Command { id: command, idempotency_key, action };
+        shard
+            .send(ShardMessage::Command(Box::new(command), SpanIds::current(), reply))
+            .await
+            .map_err(|_| CommandError::Unavailable)?;
+        let (outcome, applied) = reply_rx.await.map_err(|_| CommandError::Unavailable)?;
+        if let Some(Offset(applied)) = applied {
+            self.0.acked_offset.fetch_max(applied, Ordering::AcqRel);
+        }
+        outcome
+    }
+
+    /// Returns true if any session matches `audience`, including sessions without a socket.
+    ///
+    /// # Errors
+    /// Fails if the hub is unavailable.
+    pub async fn has_sessions(&self, audience: Audience) -> Result<bool, CommandError> {
+        self.catch_up().await?;
+        self.any_session_matches(audience).await
+    }
+
+    async fn any_session_matches(&self, audience: Audience) -> Result<bool, CommandError> {
+        let results = match &audience {
+            Audience::Connection(id) => {
+                let shard = self.shard_of(id);
+                vec![self.query_shard(shard, move |shard| shard.has_session_in(&audience)).await?]
+            }
+            Audience::All | Audience::Group(_) | Audience::User(_) => {
+                self.query_all_shards(move |shard| shard.has_session_in(&audience)).await?
+            }
+        };
+        Ok(results.contains(&true))
+    }
+
+    /// Returns true if the session has `permission` for `group`.
+    ///
+    /// # Errors
+    /// Fails if the hub is unavailable.
+    pub async fn has_permission(
+        &self,
+        connection_id: ConnectionId,
+        permission: Permission,
+        group: GroupName,
+    ) -> Result<bool, CommandError> {
+        self.catch_up().await?;
+        let shard = self.shard_of(&connection_id);
+        self.query_shard(shard, move |shard| shard.has_permission(&connection_id, permission, &group)).await
+    }
+
+    /// Returns up to `count_max` members of a group in connection id order, starting after the id `after`.
+    ///
+    /// # Errors
+    /// Fails if the hub is unavailable.
+    pub async fn members(
+        &self,
+        group: GroupName,
+        after: Option<ConnectionId>,
+        count_max: usize,
+    ) -> Result<Vec<Member>, CommandError> {
+        self.catch_up().await?;
+        let query = move |shard: &Shard| shard.list_members(&group, after.as_ref(), count_max);
+        let mut members = self.query_all_shards(query).await?.concat();
+        members.sort_unstable_by(|a, b| a.connection_id.cmp(&b.connection_id));
+        members.truncate(count_max);
+        Ok(members)
+    }
+
+    /// Makes later queries wait until everything that any gateway has acknowledged so far is applied.
+    pub(super) async fn catch_up(&self) -> Result<(), CommandError> {
+        if let Some(log) = &self.0.shared_log {
+            let Offset(end) = log.fetch_end().await.map_err(|_| CommandError::Unavailable)?;
+            self.0.acked_offset.fetch_max(end.saturating_sub(1), Ordering::AcqRel);
+        }
+        Ok(())
+    }
+
+    /// Runs the checks of an `Add` command that need all shards. Returns the refusal, if any.
+    async fn check_add(
+        &self,
+        selection: &Selection,
+        groups: &[GroupName],
+    ) -> Result<Option<Refusal>, CommandError> {
+        let is_user = matches!(selection.audience, Audience::User(_));
+        if is_user && !self.any_session_matches(selection.audience.clone()).await? {
+            return Ok(Some(Refusal::UnknownUser));
+        }
+        if self.0.shards.len() == 1 || matches!(selection.audience, Audience::Connection(_)) {
+            return Ok(None);
+        }
+        let (selection, groups) = (selection.clone(), groups.to_vec());
+        let check = move |shard: &Shard| {
+            shard.check_memberships(&selection, &groups)?;
+            Ok(shard.check_group_limits(&selection, &groups).err())
+        };
+        let results: Result<Vec<_>, CommandError> = self.query_all_shards(check).await?.into_iter().collect();
+        Ok(results?.into_iter().flatten().next())
+    }
+
+    /// Returns the shard that proposes a command: the target connection's shard if there is one, and
+    /// otherwise a shard that is the same for all duplicates of the request.
+    fn shard_for(
+        &self,
+        action: &Action,
+        idempotency_key: Option<&IdempotencyKey>,
+    ) -> &mpsc::Sender<ShardMessage> {
+        let connection_id = match action {
+            Action::ChangeRule { connection_id, .. } => Some(connection_id),
+            Action::Send(message) => connection_of(&message.selection),
+            Action::Add { selection, .. }
+            | Action::Remove { selection, .. }
+            | Action::Close { selection, .. } => connection_of(selection),
+            Action::Refuse(_) => None,
+        };
+        if let Some(connection_id) = connection_id {
+            return self.shard_of(connection_id);
+        }
+        let shard_index = |key: &IdempotencyKey| {
+            // Requests with a strict key go by id, so that one shard sees any conflicting use of that id.
+            let hash = if key.is_strict { key.digest.id } else { key.digest.fingerprint };
+            (hash % self.0.shards.len() as u128) as usize
+        };
+        &self.0.shards[idempotency_key.map_or(0, shard_index)]
+    }
+
+    pub(super) async fn query_all_shards<T: Send + 'static>(
+        &self,
+        query: impl Fn(&Shard) -> T + Clone + Send + 'static,
+    ) -> Result<Vec<T>, CommandError> {
+        let queries = self.0.shards.iter().map(|shard| self.query_shard(shard, query.clone()));
+        join_all(queries).await.into_iter().collect()
+    }
+
+    pub(super) async fn query_shard<T: Send + 'static>(
+        &self,
+        shard: &mpsc::Sender<ShardMessage>,
+        query: impl FnOnce(&Shard) -> T + Send + 'static,
+    ) -> Result<T, CommandError> {
+        let (reply, reply_rx) = oneshot::channel();
+        let run = Box::new(move |shard: &Shard| drop(reply.send(query(shard))));
+        let not_before = Some(Offset(self.0.acked_offset.load(Ordering::Acquire)));
+        let command = ShardMessage::Query(Query { not_before, run });
+        shard.send(command).await.map_err(|_| CommandError::Unavailable)?;
+        reply_rx.await.map_err(|_| CommandError::Unavailable)
+    }
+}
+
+/// Returns true if the action may take a long time for each of many sessions.
+fn is_costly(action: &Action) -> bool {
+    let (selection, groups) = match action {
+        Action::Send(message) => (&message.selection, 0),
+        Action::Close { selection, .. } => (selection, 0),
+        Action::Add { selection, groups } | Action::Remove { selection, groups } => (selection, groups.len()),
+        Action::ChangeRule { .. } | Action::Refuse(_) => return false,
+    };
+    let values = selection.filter.as_ref().map_or(0, |filter| filter.cost());
+    values > CHEAP_FILTER_VALUES_MAX || groups > CHEAP_GROUPS_MAX
+}
+
+fn connection_of(selection: &Selection) -> Option<&ConnectionId> {
+    match &selection.audience {
+        Audience::Connection(id) => Some(id),
+        Audience::All | Audience::Group(_) | Audience::User(_) => None,
+    }
+}

@@ -1,0 +1,254 @@
+//! Log compaction: writes rounds of checkpoints, and trims a hub's log as far as its sessions allow.
+//!
+//! An in-memory log needs no checkpoints. Everything that all shards have read can be trimmed, because
+//! sessions hold the messages that they still need.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures_util::future::FutureExt;
+use oncewire_protocol::hub::{CheckpointStep, Checkpointer, Shard, StoragePressure};
+use oncewire_protocol::log::{CheckpointChange, CheckpointKey, Offset, Time};
+use oncewire_protocol::wire::HubName;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+use super::storage_monitor::{StorageMonitor, Trimmer};
+use super::{EngineState, FatalErrors, HubClock};
+use crate::store::{Log, StoreError};
+use crate::telemetry::{Counters, LogThrottle};
+
+/// The pause before retrying a trim that did not reach the store.
+const TRIM_RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// The compactor of a hub's log. Shared by the hub's shards.
+pub(super) struct Compactor {
+    log: Arc<dyn Log>,
+    strategy: Strategy,
+    trim_state: Mutex<TrimState>,
+    /// Incremented to wake idle shards, such as when a checkpoint round starts.
+    wakeups: watch::Sender<u64>,
+    fatal_errors: FatalErrors,
+    clock: HubClock,
+    write_failure_throttle: LogThrottle,
+    trim_failure_throttle: LogThrottle,
+    counters: Arc<Counters>,
+    storage: Arc<StorageMonitor>,
+}
+
+enum Strategy {
+    /// A persistent log, which is trimmed after checkpoints.
+    Checkpointed(Box<Checkpointer>),
+    /// An in-memory log, with the last offset that each shard has applied.
+    InMemory(Mutex<Vec<Option<Offset>>>),
+}
+
+/// The state that lets only one trim run at a time.
+#[derive(Default)]
+struct TrimState {
+    is_in_flight: bool,
+    pending: Option<Offset>,
+    /// The highest trim offset requested so far.
+    highest_requested: Option<Offset>,
+    /// The leadership term in which the last checkpoint was completed. The next trim deletes the checkpoints
+    /// of earlier leaders.
+    term: Offset,
+}
+
+impl Trimmer for Compactor {
+    fn set_pressure(&self, pressure: StoragePressure) {
+        if let Strategy::Checkpointed(checkpointer) = &self.strategy
+            && checkpointer.set_pressure(pressure)
+        {
+            // Wakes the shards.
+            self.wakeups.send_modify(|wakeups| *wakeups += 1);
+        }
+    }
+}
+
+impl Compactor {
+    pub(super) fn new(
+        log: Arc<dyn Log>,
+        checkpointer: Checkpointer,
+        shard_count: u16,
+        clock: HubClock,
+        hub: &HubName,
+        engine: &EngineState,
+    ) -> Arc<Self> {
+        let strategy = if log.is_persistent() {
+            Strategy::Checkpointed(Box::new(checkpointer))
+        } else {
+            Strategy::InMemory(Mutex::new(vec![None; usize::from(shard_count)]))
+        };
+        let wakeups = watch::Sender::new(0);
+        let subject = || format!("hub {hub}");
+        let write_failure_throttle = LogThrottle::new("checkpoints could not be written", subject());
+        let trim_failure_throttle = LogThrottle::new("the log could not be trimmed", subject());
+        let trim_state = Mutex::default();
+        let compactor = Arc::new(Self {
+            log,
+            strategy,
+            trim_state,
+            wakeups,
+            fatal_errors: engine.fatal_errors.clone(),
+            clock,
+            write_failure_throttle,
+            trim_failure_throttle,
+            counters: Arc::clone(&engine.counters),
+            storage: Arc::clone(&engine.storage),
+        });
+        engine.storage.register(&(compactor.clone() as Arc<dyn Trimmer>));
+        compactor
+    }
+
+    /// Reports a failed append or checkpoint write, so that a lack of space leads to a trim.
+    pub(super) fn on_write_error(&self, error: &StoreError) {
+        self.storage.on_write_error(self, error);
+    }
+
+    /// Returns the hub's clock.
+    pub(super) fn clock(&self) -> &HubClock {
+        &self.clock
+    }
+
+    /// Returns a receiver that changes when shards must call `step`, such as when a round starts.
+    pub(super) fn wakeups(&self) -> watch::Receiver<u64> {
+        self.wakeups.subscribe()
+    }
+
+    /// Returns the shard's next compaction step. Call it after each turn of the shard.
+    pub(super) fn step(self: &Arc<Self>, shard: &Shard) -> CheckpointStep {
+        match &self.strategy {
+            // The hub's clock has not started yet.
+            Strategy::Checkpointed(_) if !shard.is_live() => CheckpointStep::Idle,
+            Strategy::Checkpointed(checkpointer) => {
+                let was_in_round = checkpointer.is_in_round();
+                let step = checkpointer.step(self.clock.now(), shard);
+                if checkpointer.is_in_round() && !was_in_round {
+                    self.wakeups.send_modify(|wakeups| *wakeups += 1);
+                }
+                step
+            }
+            Strategy::InMemory(applied_offsets) => {
+                let mut applied_offsets = applied_offsets.lock();
+                applied_offsets[usize::from(shard.id().index)] = shard.applied_offset();
+                let slowest = applied_offsets.iter().min().copied().flatten();
+                drop(applied_offsets);
+                if let Some(slowest) = slowest {
+                    self.request_trim(slowest);
+                }
+                CheckpointStep::Idle
+            }
+        }
+    }
+
+    /// Writes the checkpoint changes of a step, and trims the log if that is now possible.
+    pub(super) async fn write_checkpoint(
+        self: Arc<Self>,
+        shard: u16,
+        term: Offset,
+        changes: Vec<CheckpointChange>,
+    ) {
+        let ends_round = changes
+            .iter()
+            .any(|change| matches!(change, CheckpointChange::Save { key: CheckpointKey::Hub, .. }));
+        let changes = changes.into_iter().map(CheckpointChange::with_string_key).collect();
+        let (metrics, started_at) = (&self.counters.metrics, Instant::now());
+        let outcome = self.log.checkpoint(term, changes).await;
+        metrics.checkpoint_seconds.observe(started_at.elapsed().as_secs_f64());
+        if let Err(error) = &outcome {
+            metrics.checkpoint_failures.inc();
+            self.on_write_error(error);
+            if self.write_failure_throttle.should_log(Instant::now()) {
+                tracing::warn!(%error, "a hub's checkpoint could not be written");
+            }
+            self.fatal_errors.report_if_fatal(error);
+        } else if ends_round {
+            metrics.checkpoints.inc();
+        }
+        let Strategy::Checkpointed(checkpointer) = &self.strategy else { return };
+        let trim_offset = checkpointer.on_write_done(self.clock.now(), shard, outcome.is_ok());
+        if outcome.is_err() {
+            // Wake the other shards, so that they drop the changes they were about to write.
+            self.wakeups.send_modify(|wakeups| *wakeups += 1);
+        }
+        if let Some(before) = trim_offset {
+            self.trim_state.lock().term = term;
+            self.request_trim(before);
+        }
+    }
+
+    /// Returns the time at which the next step is due if nothing else happens.
+    pub(super) fn poll_timeout(&self, shard: &Shard) -> Option<Time> {
+        match &self.strategy {
+            Strategy::Checkpointed(checkpointer) => checkpointer.poll_timeout(shard),
+            Strategy::InMemory(_) => None,
+        }
+    }
+
+    /// Returns true if no checkpoint round is running or scheduled, and no trim is in flight.
+    pub(super) fn is_idle(&self, shard: &Shard) -> bool {
+        let has_no_trim = !self.trim_state.lock().is_in_flight;
+        let has_no_round = match &self.strategy {
+            Strategy::Checkpointed(checkpointer) => !checkpointer.is_in_round(),
+            Strategy::InMemory(_) => true,
+        };
+        has_no_trim && has_no_round && self.poll_timeout(shard).is_none()
+    }
+
+    fn request_trim(self: &Arc<Self>, before: Offset) {
+        let mut trim_state = self.trim_state.lock();
+        if trim_state.highest_requested.is_some_and(|highest_requested| before <= highest_requested) {
+            return;
+        }
+        trim_state.highest_requested = Some(before);
+        trim_state.pending = Some(before);
+        if !std::mem::replace(&mut trim_state.is_in_flight, true) {
+            drop(trim_state);
+            self.run_trims();
+        }
+    }
+
+    /// Runs trims until no further one is requested.
+    fn run_trims(self: &Arc<Self>) {
+        loop {
+            let mut trim_state = self.trim_state.lock();
+            let Some(before) = trim_state.pending.take() else {
+                trim_state.is_in_flight = false;
+                return;
+            };
+            let term = trim_state.term;
+            drop(trim_state);
+            let (trim_records, remove_old_sets) =
+                (self.log.trim(before), self.log.delete_checkpoints_before(term));
+            let mut trim = async move { trim_records.await.and(remove_old_sets.await) }.boxed();
+            match trim.as_mut().now_or_never() {
+                Some(outcome) => self.on_trim_done(&outcome),
+                None => {
+                    let compactor = Arc::clone(self);
+                    tokio::spawn(async move {
+                        let outcome = trim.await;
+                        compactor.on_trim_done(&outcome);
+                        // Retry, because a full log accepts too few records to trigger another round and its
+                        // trim.
+                        if outcome.is_err_and(|error| error.is_transient()) {
+                            tokio::time::sleep(TRIM_RETRY_DELAY).await;
+                            compactor.trim_state.lock().pending.get_or_insert(before);
+                        }
+                        compactor.run_trims();
+                    });
+                    return;
+                }
+            }
+        }
+    }
+
+    fn on_trim_done(&self, outcome: &Result<(), StoreError>) {
+        if let Err(error) = outcome {
+            if self.trim_failure_throttle.should_log(Instant::now()) {
+                tracing::warn!(%error, "a hub's log could not be trimmed");
+            }
+            self.fatal_errors.report_if_fatal(error);
+        }
+    }
+}

@@ -1,0 +1,91 @@
+//! Fatal errors that end the process: store failures, shard failures, and the loss of cluster membership.
+
+use oncewire_protocol::log::{FailureCertainty, NodeName};
+use oncewire_protocol::wire::HubName;
+use tokio::sync::watch;
+
+use crate::store::{StoreError, StoreErrorCause};
+
+/// An error that ends the process.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum FatalError {
+    /// The store can't continue. Its contents are unknown until a restart reads it again.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    /// This hub's log declares this boot gone.
+    #[error(
+        "the cluster went on without this gateway (hub {0}): it did not answer for too long, or another one was started \
+         under its node_name. Its clients resume on the other gateways. Start it again"
+    )]
+    DeclaredGone(HubName),
+    /// Another gateway with this name is running.
+    #[error(
+        "a gateway named {0} is running in this cluster: give each its own node_name (--node-name), or wait until that \
+         one has stopped"
+    )]
+    NameTaken(NodeName),
+    /// The clock is too far from the store's. The value is its lead in milliseconds, negative if it is slow.
+    #[error("this machine's clock is {:+.1} s off that of NATS: run NTP on all gateways and NATS servers", *.0 as f64 / 1000.0)]
+    ClockSkew(i64),
+    /// A hub contains data from a newer version of the gateway. The string describes the data.
+    #[error("newer gateways have written to the hub {0}, and this one can't read that ({1}): upgrade it")]
+    VersionTooOld(HubName, String),
+}
+
+/// Records the first fatal error and lets tasks wait for it. Cheap to clone.
+#[derive(Clone)]
+pub(super) struct FatalErrors(watch::Sender<Option<FatalError>>);
+
+impl Default for FatalErrors {
+    fn default() -> Self {
+        Self(watch::Sender::new(None))
+    }
+}
+
+impl FatalErrors {
+    /// Reports a store error if it is fatal.
+    pub(super) fn report_if_fatal(&self, error: &StoreError) {
+        if error.is_fatal() {
+            self.raise(error.clone());
+        }
+    }
+
+    /// Reports any error as fatal. Only the first report is kept.
+    pub(super) fn raise(&self, error: impl Into<FatalError>) {
+        self.0.send_if_modified(|first_error| {
+            let is_first = first_error.is_none();
+            first_error.get_or_insert(error.into());
+            is_first
+        });
+    }
+
+    /// Returns a guard that reports a fatal error if the task holding it panics.
+    pub(super) fn panic_guard(&self) -> PanicGuard {
+        PanicGuard(self.clone())
+    }
+
+    /// Waits for the first fatal error.
+    pub(super) async fn wait(&self) -> FatalError {
+        let mut receiver = self.0.subscribe();
+        loop {
+            if let Some(error) = receiver.borrow_and_update().clone() {
+                return error;
+            }
+            if receiver.changed().await.is_err() {
+                std::future::pending::<()>().await;
+            }
+        }
+    }
+}
+
+/// Reports a fatal error if it is dropped during a panic.
+pub(super) struct PanicGuard(FatalErrors);
+
+impl Drop for PanicGuard {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            let cause = StoreErrorCause::Fatal("a task of the engine has panicked".to_owned());
+            self.0.raise(StoreError { certainty: FailureCertainty::Indefinite, cause });
+        }
+    }
+}

@@ -1,0 +1,174 @@
+//! A shard's calls to the application's event handlers, and its queue of `disconnected` notifications.
+//!
+//! Each call runs in its own task, so that no handler blocks the shard. A failed notification moves to the
+//! back of the queue, so that it does not block others, and the whole queue backs off.
+
+use std::collections::VecDeque;
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::FutureExt;
+use oncewire_protocol::hub::{CallId, ConnectedEvent, EventError, HandlerResponse, Input, UserEvent};
+use oncewire_protocol::log::Disconnected;
+use oncewire_protocol::wire::{ConnectionId, HubName};
+use tokio::sync::{mpsc, watch};
+use tokio::time::Instant;
+
+use super::EventHandlers;
+
+/// The maximum number of `disconnected` notifications in flight. The rest are queued without a task.
+pub(super) const NOTIFICATIONS_IN_FLIGHT_MAX: usize = 256;
+/// The backoff after a failed notification. It doubles with each further failure.
+const BACKOFF_MIN: Duration = Duration::from_secs(1);
+/// The maximum backoff.
+const BACKOFF_MAX: Duration = Duration::from_secs(60);
+
+/// The in-flight event handler calls and queued `disconnected` notifications of one shard.
+pub(super) struct HandlerCalls {
+    hub: HubName,
+    handlers: Arc<dyn EventHandlers>,
+    config_changes: watch::Receiver<u64>,
+    queued_notifications: VecDeque<Disconnected>,
+    notifications_in_flight: usize,
+    /// The current backoff's length and end. Set after a failed notification.
+    backoff: Option<(Duration, Instant)>,
+    /// Results of finished tasks. Each task sends one, which limits the channel's length.
+    results_rx: mpsc::UnboundedReceiver<CallResult>,
+    results_tx: mpsc::UnboundedSender<CallResult>,
+}
+
+/// The result of a call's task.
+pub(super) enum CallResult {
+    UserEvent(CallId, Result<HandlerResponse, EventError>),
+    Notified(ConnectionId),
+    NotificationFailed(Box<Disconnected>),
+}
+
+impl HandlerCalls {
+    pub(super) fn new(hub: HubName, handlers: Arc<dyn EventHandlers>) -> Self {
+        let (results_tx, results_rx) = mpsc::unbounded_channel();
+        let mut config_changes = handlers.config_changes();
+        // Make the shard receive the initial configuration as a change.
+        config_changes.mark_changed();
+        Self {
+            hub,
+            handlers,
+            config_changes,
+            queued_notifications: VecDeque::new(),
+            notifications_in_flight: 0,
+            backoff: None,
+            results_rx,
+            results_tx,
+        }
+    }
+
+    /// Waits for task results, a configuration change or the end of the backoff. Appends up to `count_max`
+    /// results to `results_rx`.
+    pub(super) async fn wait(&mut self, results: &mut Vec<CallResult>, count_max: usize) {
+        let backoff_until =
+            self.backoff.map(|(_, until)| until).filter(|_| !self.queued_notifications.is_empty());
+        tokio::select! {
+            _ = self.results_rx.recv_many(results, count_max) => {}
+            Ok(()) = self.config_changes.changed() => self.config_changes.mark_changed(),
+            () = tokio::time::sleep_until(backoff_until.unwrap_or_else(Instant::now)), if backoff_until.is_some() => {}
+        }
+    }
+
+    /// Returns the input that updates the shard, if the handler configuration has changed.
+    pub(super) fn poll_config_change(&mut self) -> Option<Input> {
+        if !self.config_changes.has_changed().unwrap_or(false) {
+            return None;
+        }
+        self.config_changes.mark_unchanged();
+        self.backoff = None;
+        Some(Input::SetNotifyDisconnected(self.handlers.has_disconnected_handler(&self.hub)))
+    }
+
+    /// Converts up to `count_max` task results into shard inputs, and starts queued notifications.
+    pub(super) fn take_inputs(&mut self, results: &mut Vec<CallResult>, count_max: usize) -> Vec<Input> {
+        // Poll on every turn, or an inbox that is never empty would starve the results.
+        while results.len() < count_max
+            && let Ok(result) = self.results_rx.try_recv()
+        {
+            results.push(result);
+        }
+        let mut inputs = Vec::new();
+        let mut notified_ids = Vec::new();
+        for result in results.drain(..) {
+            match result {
+                CallResult::UserEvent(call, result) => {
+                    inputs.push(Input::CallDone { call, response: result })
+                }
+                CallResult::Notified(connection_id) => {
+                    self.notifications_in_flight -= 1;
+                    self.backoff = None;
+                    notified_ids.push(connection_id);
+                }
+                CallResult::NotificationFailed(disconnected) => {
+                    self.notifications_in_flight -= 1;
+                    self.queued_notifications.push_back(*disconnected);
+                    self.increase_backoff();
+                }
+            }
+        }
+        if !notified_ids.is_empty() {
+            inputs.push(Input::Notified(notified_ids));
+        }
+        self.start_notifications();
+        inputs
+    }
+
+    /// Starts or doubles the backoff. Failures during a backoff don't extend it, so concurrent attempts count
+    /// as one.
+    fn increase_backoff(&mut self) {
+        let now = Instant::now();
+        let delay = match self.backoff {
+            Some((_, until)) if now < until => return,
+            Some((last_delay, _)) => (last_delay * 2).min(BACKOFF_MAX),
+            None => BACKOFF_MIN,
+        };
+        self.backoff = Some((delay, now + delay));
+    }
+
+    pub(super) fn call(&self, call: CallId, event: UserEvent) {
+        let response = AssertUnwindSafe(self.handlers.user_event(&self.hub, event)).catch_unwind();
+        let results_tx = self.results_tx.clone();
+        tokio::spawn(async move {
+            // A panic in the handler call must not leave the session waiting forever.
+            let result = response.await.unwrap_or(Err(EventError::Failed));
+            let _ = results_tx.send(CallResult::UserEvent(call, result));
+        });
+    }
+
+    pub(super) fn connected(&self, connected: ConnectedEvent) {
+        self.handlers.connected(&self.hub, connected);
+    }
+
+    pub(super) fn disconnected(&mut self, disconnected: Disconnected) {
+        self.queued_notifications.push_back(disconnected);
+        self.start_notifications();
+    }
+
+    fn start_notifications(&mut self) {
+        if self.backoff.is_some_and(|(_, until)| Instant::now() < until) {
+            return;
+        }
+        while self.notifications_in_flight < NOTIFICATIONS_IN_FLIGHT_MAX
+            && let Some(disconnected) = self.queued_notifications.pop_front()
+        {
+            self.notifications_in_flight += 1;
+            let notification = self.handlers.disconnected(&self.hub, disconnected.clone());
+            let notification = AssertUnwindSafe(notification).catch_unwind();
+            let results_tx = self.results_tx.clone();
+            tokio::spawn(async move {
+                let result = if notification.await.unwrap_or(false) {
+                    CallResult::Notified(disconnected.subject.identity.connection_id)
+                } else {
+                    CallResult::NotificationFailed(Box::new(disconnected))
+                };
+                let _ = results_tx.send(result);
+            });
+        }
+    }
+}

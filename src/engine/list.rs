@@ -1,0 +1,107 @@
+//! Scans a hub's sessions or groups for an operator. Shards return one page at a time, and the scan pauses
+//! between pages so that it does not slow down clients.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use oncewire_protocol::hub::{CommandError, LIST_PAGE_MAX, Page, SessionSummary, Shard};
+use oncewire_protocol::wire::{ConnectionId, GroupName};
+
+use super::HubHandle;
+
+/// The pause after each full page.
+const PAGE_PAUSE: Duration = Duration::from_millis(1);
+/// For pacing, each shard query counts as at least this many rows.
+const QUERY_ROWS_MIN: usize = 32;
+
+/// Throttles one scan, which may cover many hubs.
+#[derive(Debug, Default)]
+pub struct ScanThrottle {
+    rows_since_pause: usize,
+}
+
+impl ScanThrottle {
+    async fn pause_after<Row, Name>(&mut self, page: &Page<Row, Name>) {
+        self.rows_since_pause += page.rows.len().max(QUERY_ROWS_MIN);
+        if page.next_cursor.is_some() || self.rows_since_pause >= LIST_PAGE_MAX {
+            self.rows_since_pause = 0;
+            tokio::time::sleep(PAGE_PAUSE).await;
+        }
+    }
+}
+
+impl HubHandle {
+    /// Visits each session, or each member of `group`. In a cluster it does not wait for the log, so it also
+    /// works on an isolated gateway.
+    ///
+    /// # Errors
+    /// Fails if the hub is unavailable.
+    pub async fn list_sessions(
+        &self,
+        throttle: &mut ScanThrottle,
+        group: Option<&GroupName>,
+        mut visit: impl FnMut(SessionSummary),
+    ) -> Result<(), CommandError> {
+        for shard in &self.0.shards {
+            let mut cursor = None;
+            loop {
+                let group = group.cloned();
+                let query = move |shard: &Shard| shard.list_sessions(cursor.as_ref(), group.as_ref());
+                let page = self.query_shard(shard, query).await?;
+                throttle.pause_after(&page).await;
+                page.rows.into_iter().for_each(&mut visit);
+                cursor = page.next_cursor;
+                if cursor.is_none() {
+                    break;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Visits each group once, with its member count across all shards.
+    ///
+    /// # Errors
+    /// Fails if the hub is unavailable.
+    pub async fn list_groups(
+        &self,
+        throttle: &mut ScanThrottle,
+        mut visit: impl FnMut(GroupName, usize),
+    ) -> Result<(), CommandError> {
+        let mut cursor: Option<GroupName> = None;
+        loop {
+            let (mut member_counts, mut next_cursors) = (BTreeMap::<GroupName, usize>::new(), Vec::new());
+            for shard in &self.0.shards {
+                let cursor = cursor.clone();
+                let page = self.query_shard(shard, move |shard| shard.list_groups(cursor.as_ref())).await?;
+                throttle.pause_after(&page).await;
+                next_cursors.extend(page.next_cursor);
+                for (group, count) in page.rows {
+                    *member_counts.entry(group).or_default() += count;
+                }
+            }
+            // Sums are complete only up to the name that every shard has reached. Later groups are read
+            // again.
+            cursor = next_cursors.into_iter().min();
+            let complete_groups = member_counts
+                .into_iter()
+                .take_while(|(group, _)| cursor.as_ref().is_none_or(|end| group <= end));
+            complete_groups.for_each(|(group, count)| visit(group, count));
+            if cursor.is_none() {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Returns a session's summary and its first groups, or `None` if there is no such session.
+    ///
+    /// # Errors
+    /// Fails if the hub is unavailable.
+    pub async fn session_details(
+        &self,
+        connection_id: ConnectionId,
+    ) -> Result<Option<(SessionSummary, Vec<GroupName>)>, CommandError> {
+        self.query_shard(self.shard_of(&connection_id), move |shard| shard.describe_session(&connection_id))
+            .await
+    }
+}

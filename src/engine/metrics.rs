@@ -1,0 +1,115 @@
+//! Publishes a shard's metrics and traces. Updates happen once per turn, append or batch of records, never
+//! per delivery.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use oncewire_protocol::hub::{CommandId, Shard, Stats};
+use oncewire_protocol::log::{AppendKey, FailureCertainty, Record, Time};
+use oncewire_protocol::wire::ErrorName;
+
+use super::counts::LiveCounts;
+use crate::store::RecordPage;
+use crate::telemetry::{AckResult, Counters};
+use crate::traces::{MessageTracer, SpanIds};
+
+/// Records the metrics and traces of one shard.
+pub(super) struct ShardMetrics {
+    counters: Arc<Counters>,
+    hub_counts: Arc<LiveCounts>,
+    traces: Option<MessageTracer>,
+    /// The number of records in the appends that are in flight.
+    queued_records: usize,
+}
+
+/// The measurement of an append in flight.
+pub(super) struct TimedAppend {
+    started_at: Instant,
+    records: usize,
+    sampled_keys: Vec<AppendKey>,
+}
+
+impl ShardMetrics {
+    pub(super) fn new(
+        counters: Arc<Counters>,
+        hub_counts: Arc<LiveCounts>,
+        traces: Option<MessageTracer>,
+    ) -> Self {
+        Self { counters, hub_counts, traces, queued_records: 0 }
+    }
+
+    /// Links the record that the shard just proposed for `command` to the span of its request.
+    pub(super) fn on_command(&self, shard: &Shard, command: CommandId, span: Option<SpanIds>) {
+        if let Some((traces, span)) = self.traces.as_ref().zip(span)
+            && let Some(key) = shard.last_proposed_key(command)
+        {
+            traces.link_request(&key, span);
+        }
+    }
+
+    pub(super) fn on_append_start(&mut self, records: &[Arc<Record>]) -> TimedAppend {
+        self.queued_records += records.len();
+        self.counters.metrics.append_queue.observe(self.queued_records as f64);
+        let sampled_keys =
+            self.traces.as_ref().map(|traces| traces.on_append_start(records)).unwrap_or_default();
+        TimedAppend { started_at: Instant::now(), records: records.len(), sampled_keys }
+    }
+
+    pub(super) fn on_append_end(&mut self, append: TimedAppend, outcome: Result<(), FailureCertainty>) {
+        if let (Some(traces), Err(certainty)) = (&self.traces, outcome) {
+            traces.on_append_failed(&append.sampled_keys, certainty);
+        }
+        self.queued_records -= append.records;
+        self.counters.metrics.append_seconds.observe(append.started_at.elapsed().as_secs_f64());
+    }
+
+    pub(super) fn on_records(&self, now: Time, batch: &RecordPage) {
+        if let Some((_, first)) = batch.first() {
+            let lag_ms = now.0.saturating_sub(first.time.0);
+            self.counters.metrics.fold_lag_seconds.observe(lag_ms as f64 / 1000.0);
+        }
+    }
+
+    pub(super) fn on_turn_end(&self, stats: Stats) {
+        if stats == Stats::default() {
+            return;
+        }
+        let Stats {
+            incoming,
+            outgoing,
+            redelivered,
+            ack_floors,
+            throttled,
+            ended_for_rate: too_fast,
+            ended_for_rollback: rolled_back,
+            acks_succeeded,
+            acks_failed,
+        } = stats;
+        let Counters { metrics, acks, .. } = &*self.counters;
+        self.hub_counts.add_messages(incoming.messages, outgoing.messages);
+        metrics.messages_in.inc_by(incoming.messages);
+        metrics.bytes_in.inc_by(incoming.bytes);
+        metrics.messages_out.inc_by(outgoing.messages);
+        metrics.bytes_out.inc_by(outgoing.bytes);
+        metrics.redelivered.inc_by(redelivered);
+        metrics.marks.inc_by(ack_floors);
+        metrics.throttled.inc_by(throttled);
+        metrics.too_fast.inc_by(too_fast);
+        metrics.rolled_back.inc_by(rolled_back);
+        acks.add(AckResult::Success, acks_succeeded);
+        for (error, count) in acks_failed {
+            acks.add(ack_result(error), count);
+        }
+    }
+}
+
+fn ack_result(error: ErrorName) -> AckResult {
+    match error {
+        ErrorName::Duplicate => AckResult::Duplicate,
+        ErrorName::PayloadMismatch => AckResult::PayloadMismatch,
+        ErrorName::Forbidden => AckResult::Forbidden,
+        ErrorName::TooManyRequests => AckResult::TooManyRequests,
+        ErrorName::BadRequest => AckResult::BadRequest,
+        ErrorName::InternalServerError => AckResult::InternalServerError,
+    }
+}

@@ -1,0 +1,58 @@
+//! Restores a hub's shards from its checkpoints, ready to fold the rest of its log.
+
+use std::sync::Arc;
+
+use futures_util::stream::StreamExt;
+use oncewire_protocol::hub::{CheckpointConfig, CheckpointLoader, RestoredHub, ShardConfig};
+use oncewire_protocol::log::{BootId, CheckpointError};
+use oncewire_protocol::session::MemoryBudget;
+
+use super::HubUnavailable;
+use crate::store::Log;
+
+/// Restores a hub's shards to the state in its checkpoints. The messages that sessions still hold are read
+/// from the log.
+///
+/// # Errors
+/// Fails if the log can't be read or the checkpoints do not match it.
+pub async fn restore(
+    log: &dyn Log,
+    settings: &ShardConfig,
+    shard_count: u16,
+    boot: BootId,
+    budget: &Arc<MemoryBudget>,
+    limits: CheckpointConfig,
+) -> Result<RestoredHub, HubUnavailable> {
+    let mut loader = CheckpointLoader::default();
+    let mut checkpoints = log.load_checkpoints("");
+    while let Some(batch) = checkpoints.next().await {
+        for (key, checkpoint) in batch? {
+            loader.load(&key, checkpoint.covers, checkpoint.bytes)?;
+        }
+    }
+    let (settings, budget, end) = (settings.clone(), Arc::clone(budget), log.fetch_end().await?);
+    let mut resolver =
+        run_blocking(move || loader.into_resolver(&settings, shard_count, boot, &budget, end)).await?;
+    if let Some(first) = resolver.first_missing_offset() {
+        let mut tail = log.tail(first);
+        while let Some(missing_offset) = resolver.first_missing_offset() {
+            let Some(batch) = tail.next().await else { break };
+            let batch = batch?;
+            batch.iter().for_each(|(offset, record)| resolver.read(*offset, record));
+            let is_past_missing = batch.last().is_some_and(|(last, _)| *last >= missing_offset);
+            if is_past_missing && resolver.first_missing_offset() == Some(missing_offset) {
+                // The read has passed the missing record, so reading further can't find it.
+                break;
+            }
+        }
+    }
+    run_blocking(move || resolver.finish(limits)).await
+}
+
+/// Runs `work` on the blocking pool. With many sessions it takes seconds, which would stall other tasks.
+async fn run_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, CheckpointError> + Send + 'static,
+) -> Result<T, HubUnavailable> {
+    let result = tokio::task::spawn_blocking(work).await;
+    Ok(result.map_err(|_| HubUnavailable::Starting)??)
+}

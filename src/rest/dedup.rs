@@ -1,0 +1,193 @@
+//! Deduplication of retried REST requests.
+//!
+//! An application can identify a request in two ways. The SDKs send `x-ms-client-request-id` with every
+//! request, and its effect depends on the hub's `idempotency` setting. The headers of OASIS Repeatable
+//! Requests 1.0 behave the same in every hub:
+//!
+//! | Request | Status | `Repeatability-Result` |
+//! |---|---|---|
+//! | a required header is missing, or a header is repeated or invalid | 400 | rejected |
+//! | `Repeatability-First-Sent` is older than the window, or more than [`CLOCK_AHEAD_SECONDS_MAX`] in the future | 412 | rejected |
+//! | it may have been executed, but newer requests have evicted its entry | 412 | rejected |
+//! | a different request used the same id | 400 | rejected |
+//! | it was not executed because of a problem in the hub or the gateway | 5xx | rejected |
+//! | any other first attempt or retry | the operation's | accepted |
+//!
+//! A request that changes state, or that is refused because of the hub's state, is recorded in the log with
+//! its outcome. A retry gets the original response, even after a crash. An invalid request simply fails
+//! validation again. A client token is derived from the first-sent time, so a retry gets the same token. Only
+//! reads (`HEAD`, `GET`) are evaluated again: they change nothing, and the first response may be stale.
+
+use std::time::{Duration, UNIX_EPOCH};
+
+use axum::http::header::{CONTENT_TYPE, HeaderName};
+use axum::http::{HeaderMap, HeaderValue, StatusCode};
+use axum::response::Response;
+use oncewire_protocol::log::{IdempotencyKey, RequestDigest, RequestParts};
+
+use super::body::{METADATA_PREFIX, is_blank};
+use super::error::RestError;
+use super::route::OperationKind;
+use super::{
+    CLIENT_REQUEST_ID_HEADER, FIRST_SENT_HEADER, REJECTED, REPEATABILITY_ID_HEADER,
+    REPEATABILITY_RESULT_HEADER, Request,
+};
+use crate::config::{HubSettings, Idempotency};
+
+const REPEATABILITY_CLIENT_ID_HEADER: &str = "repeatability-client-id";
+const ACCEPTED: HeaderValue = HeaderValue::from_static("accepted");
+/// Maximum length of a request id or client id, in bytes.
+const REQUEST_ID_BYTES_MAX: usize = 256;
+/// How far the application's clock may be ahead of the gateway's, in seconds.
+const CLOCK_AHEAD_SECONDS_MAX: u64 = 300;
+
+/// The repeatability headers of a request.
+#[derive(Debug)]
+pub(super) struct RepeatabilityHeaders {
+    id: String,
+    client_id: Option<String>,
+    /// The time of the first attempt, in seconds since the Unix epoch.
+    pub(super) first_sent: u64,
+}
+
+impl RepeatabilityHeaders {
+    /// Parses the headers, or returns `None` if they are absent. `window_seconds` is the hub's deduplication
+    /// window, and `now` is the wall-clock time in seconds since the Unix epoch.
+    pub(super) fn parse(
+        headers: &HeaderMap,
+        window_seconds: u64,
+        now: u64,
+    ) -> Result<Option<Self>, RestError> {
+        let has_header = |name: &str| headers.get_all(name).iter().any(|value| !is_blank(value));
+        if ![REPEATABILITY_ID_HEADER, REPEATABILITY_CLIENT_ID_HEADER, FIRST_SENT_HEADER]
+            .iter()
+            .any(|name| has_header(name))
+        {
+            return Ok(None);
+        }
+        let id = single_header(headers, REPEATABILITY_ID_HEADER)?
+            .ok_or_else(|| malformed(REPEATABILITY_ID_HEADER))?;
+        let client_id = single_header(headers, REPEATABILITY_CLIENT_ID_HEADER)?;
+        let first_sent = single_header(headers, FIRST_SENT_HEADER)?
+            .and_then(parse_http_date)
+            .ok_or_else(|| malformed(FIRST_SENT_HEADER))?;
+        if first_sent.saturating_add(window_seconds) < now
+            || first_sent > now.saturating_add(CLOCK_AHEAD_SECONDS_MAX)
+        {
+            let message = format!(
+                "The request was first sent more than {window_seconds} s ago, or more than {CLOCK_AHEAD_SECONDS_MAX} s ahead."
+            );
+            return Err(RestError::repeatability_rejected(
+                StatusCode::PRECONDITION_FAILED,
+                FIRST_SENT_HEADER,
+                message,
+            ));
+        }
+        Ok(Some(Self { id: id.to_owned(), client_id: client_id.map(str::to_owned), first_sent }))
+    }
+}
+
+/// Returns the value of a header that may appear only once. Blank values are ignored.
+fn single_header<'a>(headers: &'a HeaderMap, name: &'static str) -> Result<Option<&'a str>, RestError> {
+    let mut values = headers.get_all(name).iter().filter(|value| !is_blank(value));
+    let value = match (values.next(), values.next()) {
+        (None, _) => return Ok(None),
+        (Some(value), None) => value.to_str().ok(),
+        (Some(_), Some(_)) => None,
+    };
+    let value = value.filter(|value| value.len() <= REQUEST_ID_BYTES_MAX);
+    value.map(Some).ok_or_else(|| malformed(name))
+}
+
+fn malformed(name: &'static str) -> RestError {
+    let message = format!(
+        "A repeatable request has one `Repeatability-Request-ID` of at most {REQUEST_ID_BYTES_MAX} bytes and one \
+         `Repeatability-First-Sent`, a date as `Date` has it."
+    );
+    RestError::repeatability_rejected(StatusCode::BAD_REQUEST, name, message)
+}
+
+/// Parses an HTTP date into Unix seconds. Accepts only IMF-fixdate, the one format that senders may use.
+fn parse_http_date(date: &str) -> Option<u64> {
+    let time = httpdate::parse_http_date(date).ok()?;
+    let seconds = time.duration_since(UNIX_EPOCH).ok()?.as_secs();
+    (httpdate::fmt_http_date(UNIX_EPOCH + Duration::from_secs(seconds)) == date).then_some(seconds)
+}
+
+/// Returns the key that identifies duplicates of a request, or `None` if it is not deduplicated. Each caller
+/// has its own ids.
+pub(super) fn idempotency_key(
+    request: &Request,
+    settings: &HubSettings,
+    body: &[u8],
+) -> Result<Option<IdempotencyKey>, RestError> {
+    let Request { head, call, caller, repeatability: repeatable, .. } = request;
+    let headers = identifying_headers(&head.headers);
+    let request_name = |id: &str, client_id| {
+        RequestDigest::of(RequestParts {
+            id: &caller.scoped_request_id(id),
+            client_id,
+            method: head.method.as_str(),
+            target: head.uri.path_and_query().map_or("", |target| target.as_str()),
+            headers: &headers,
+            body,
+        })
+    };
+    let saturate_u32 = |number: u64| u32::try_from(number).unwrap_or(u32::MAX);
+    let window_requests = saturate_u32(settings.idempotency_requests_max as u64);
+    if let Some(RepeatabilityHeaders { id, client_id, first_sent }) = repeatable {
+        let key = IdempotencyKey {
+            digest: request_name(id, client_id.as_deref()),
+            // The window starts at the first-sent time, which may be in the future.
+            window_seconds: saturate_u32(
+                settings.idempotency_window_seconds.saturating_add(CLOCK_AHEAD_SECONDS_MAX),
+            ),
+            window_size: window_requests,
+            first_sent_at: Some(*first_sent),
+            is_strict: true,
+        };
+        return Ok(Some(key));
+    }
+    let is_deduplicated = match settings.idempotency {
+        Idempotency::Sends | Idempotency::Strict => call.kind == OperationKind::Send,
+        Idempotency::All => true,
+        Idempotency::Off => false,
+    };
+    let Some(id) = head.headers.get(CLIENT_REQUEST_ID_HEADER).filter(|id| is_deduplicated && !is_blank(id))
+    else {
+        return Ok(None);
+    };
+    let id = id.to_str().ok().filter(|id| id.len() <= REQUEST_ID_BYTES_MAX).ok_or_else(|| {
+        let message = format!("The request id is no text of at most {REQUEST_ID_BYTES_MAX} bytes.");
+        RestError::bad_request(CLIENT_REQUEST_ID_HEADER, message)
+    })?;
+    let key = IdempotencyKey {
+        digest: request_name(id, None),
+        window_seconds: saturate_u32(settings.idempotency_window_seconds),
+        window_size: window_requests,
+        first_sent_at: None,
+        is_strict: settings.idempotency == Idempotency::Strict,
+    };
+    Ok(Some(key))
+}
+
+/// Returns the headers that identify a request together with its method, target and body. They are sorted by
+/// name, and values of the same name keep their order.
+fn identifying_headers(headers: &HeaderMap) -> Vec<(&str, &[u8])> {
+    let is_identifying = |name: &str| {
+        name == CONTENT_TYPE.as_str() || name == FIRST_SENT_HEADER || name.starts_with(METADATA_PREFIX)
+    };
+    // An empty content type counts as absent, but an empty metadata value is significant.
+    let is_present = |name: &HeaderName, value: &HeaderValue| name != CONTENT_TYPE || !is_blank(value);
+    let selected =
+        headers.iter().filter(|(name, value)| is_identifying(name.as_str()) && is_present(name, value));
+    let mut selected: Vec<_> = selected.map(|(name, value)| (name.as_str(), value.as_bytes())).collect();
+    selected.sort_by_key(|(name, _)| *name);
+    selected
+}
+
+/// Sets `Repeatability-Result` unless it is already set: `repeatability_rejected` for a 5xx response, otherwise `accepted`.
+pub(super) fn set_result_header(response: &mut Response) {
+    let result = if response.status().is_server_error() { REJECTED } else { ACCEPTED };
+    response.headers_mut().entry(REPEATABILITY_RESULT_HEADER).or_insert(result);
+}

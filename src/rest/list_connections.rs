@@ -1,0 +1,135 @@
+//! Paginated listing of the connections in a group.
+
+use axum::http::HeaderValue;
+use axum::http::header::CONTENT_TYPE;
+use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
+use oncewire_protocol::wire::ConnectionId;
+use serde::Serialize;
+use url::Url;
+
+use super::body::MemoryCharge;
+use super::error::RestError;
+use super::{Request, RestApi};
+use crate::engine::Member;
+
+/// Maximum number of rows in a page.
+const PAGE_ROWS_MAX: u32 = 200;
+/// Maximum total size of the ids in a page, in bytes. A single row may exceed it.
+const PAGE_ID_BYTES_MAX: usize = 256 * 1024;
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Page {
+    value: Vec<Row>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    next_link: Option<Url>,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Row {
+    connection_id: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    user_id: Option<String>,
+}
+
+/// Returns one page. The next page starts after this page's last connection, even if members join or leave in
+/// between.
+pub(super) async fn list(api: &RestApi, request: &Request) -> Result<Response, RestError> {
+    let Request { call, query, .. } = request;
+    let rows_max = query.number("maxpagesize", 1..=PAGE_ROWS_MAX)?;
+    let top = query.number("top", 1..=i32::MAX as u32)?;
+    let group = call.group()?;
+    let after = match query.get("continuationToken")? {
+        None => None,
+        Some(token) => {
+            let verified = api.continuation_tokens.verify(token, call.hub.as_str(), group.as_str());
+            let invalid_token =
+                || RestError::bad_request("continuationToken", "The continuation token is not valid.");
+            Some(ConnectionId::new(&verified.ok_or_else(invalid_token)?))
+        }
+    };
+    let page_size = rows_max.unwrap_or(PAGE_ROWS_MAX).min(top.unwrap_or(u32::MAX));
+    let mut members = match api.engine.hub_with_sessions(&call.hub).await? {
+        // Fetch one extra row to find out whether there is another page.
+        Some(hub) => hub.members(group.clone(), after, page_size as usize + 1).await?,
+        None => Vec::new(),
+    };
+    let count = rows_that_fit(&members).min(page_size as usize);
+    let has_more = members.len() > count;
+    members.truncate(count);
+    let remaining_top = top.map(|top| top.saturating_sub(count as u32));
+    let last = members.last().filter(|_| has_more && remaining_top != Some(0));
+    let next_link = match last {
+        None => None,
+        Some(last) => {
+            let token =
+                api.continuation_tokens.issue(call.hub.as_str(), group.as_str(), last.connection_id.as_str());
+            Some(next_link(api, request, rows_max, remaining_top, &token)?)
+        }
+    };
+    let to_row = |Member { connection_id, user_id }: Member| Row {
+        connection_id: connection_id.to_string(),
+        user_id: user_id.map(|user_id| user_id.to_string()),
+    };
+    let page = Page { value: members.into_iter().map(to_row).collect(), next_link };
+    page_response(&page, MemoryCharge::new(api.engine.memory_budget(), &call.hub))
+}
+
+/// Returns the number of members that fit in `PAGE_ID_BYTES_MAX`, but at least 1.
+fn rows_that_fit(members: &[Member]) -> usize {
+    let mut bytes = 0;
+    let fits = |member: &&Member| {
+        let user_bytes = member.user_id.as_ref().map_or(0, |user_id| user_id.as_str().len());
+        bytes += member.connection_id.as_str().len() + user_bytes;
+        bytes <= PAGE_ID_BYTES_MAX
+    };
+    members.iter().take_while(fits).count().max(1)
+}
+
+/// Serializes a page. It stays charged to the memory budget until the response body is dropped, because the
+/// client may read it slowly or not at all.
+fn page_response(page: &Page, mut charge: MemoryCharge) -> Result<Response, RestError> {
+    struct ChargedJson {
+        json: Vec<u8>,
+        _charge: MemoryCharge,
+    }
+
+    impl AsRef<[u8]> for ChargedJson {
+        fn as_ref(&self) -> &[u8] {
+            &self.json
+        }
+    }
+
+    let json = serde_json::to_vec(page).map_err(|_| RestError::unavailable())?;
+    charge.grow_to(json.capacity())?;
+    let json = Bytes::from_owner(ChargedJson { json, _charge: charge });
+    Ok(([(CONTENT_TYPE, HeaderValue::from_static("application/json"))], json).into_response())
+}
+
+/// Builds the URL of the next page, reusing this request's path unchanged.
+fn next_link(
+    api: &RestApi,
+    request: &Request,
+    rows_max: Option<u32>,
+    top: Option<u32>,
+    token: &str,
+) -> Result<Url, RestError> {
+    let mut url = api.base_url(&request.head)?;
+    let path = format!("{}{}", url.path().trim_end_matches('/'), request.head.uri.path());
+    url.set_path(&path);
+    url.set_query(None);
+    let mut query = url.query_pairs_mut();
+    if let Some(version) = &request.version {
+        query.append_pair("api-version", version);
+    }
+    for (name, number) in [("maxpagesize", rows_max), ("top", top)] {
+        if let Some(number) = number {
+            query.append_pair(name, &number.to_string());
+        }
+    }
+    query.append_pair("continuationToken", token);
+    drop(query);
+    Ok(url)
+}

@@ -1,0 +1,59 @@
+//! Metrics and tracing for REST requests.
+
+use std::time::Duration;
+
+use axum::http::{StatusCode, request};
+
+use super::route::{Call, OperationKind};
+use crate::telemetry::Metrics;
+use crate::traces::{self, Span, SpanIds};
+
+/// The operation and trace span of a request in progress.
+#[derive(Default)]
+pub(super) struct RequestMetrics {
+    /// `None` if the method and path match no operation.
+    pub(super) kind: Option<OperationKind>,
+    span: Option<Span>,
+}
+
+impl RequestMetrics {
+    /// Starts the request's span if it is sampled. Call this only after authentication, or anyone could flood
+    /// the trace collector.
+    pub(super) fn start_span(&mut self, head: &request::Parts, call: &Call) -> Option<SpanIds> {
+        let span = traces::tracer()?
+            .start_server_span(&head.headers, || format!("rest {}", operation_name(call.kind)))?;
+        let span = self.span.insert(span);
+        span.set_attribute("oncewire.hub", call.hub.to_string());
+        span.set_attribute("http.request.method", head.method.to_string());
+        span.error = Some("the request was given up");
+        Some(span.as_parent())
+    }
+
+    pub(super) fn finish(self, metrics: &Metrics, status: StatusCode, elapsed: Duration) {
+        let labels = [("operation", self.kind.map_or("unknown", operation_name))];
+        metrics.rest_requests.get_or_create(&(labels, [("status", status.as_u16())])).inc();
+        metrics.rest_seconds.get_or_create(&labels).observe(elapsed.as_secs_f64());
+        if let Some(mut span) = self.span {
+            span.set_attribute("http.response.status_code", i64::from(status.as_u16()));
+            span.error = status.canonical_reason().filter(|_| status.is_server_error());
+        }
+    }
+}
+
+fn operation_name(kind: OperationKind) -> &'static str {
+    match kind {
+        OperationKind::Send => "send",
+        OperationKind::Close => "close",
+        OperationKind::Exists => "exists",
+        OperationKind::AddToGroup => "add_to_group",
+        OperationKind::RemoveFromGroup => "remove_from_group",
+        OperationKind::RemoveFromAllGroups => "remove_from_all_groups",
+        OperationKind::BulkAddToGroups => "add_to_groups",
+        OperationKind::BulkRemoveFromGroups => "remove_from_groups",
+        OperationKind::GrantPermission => "grant_permission",
+        OperationKind::RevokePermission => "revoke_permission",
+        OperationKind::CheckPermission => "check_permission",
+        OperationKind::ListConnections => "list_connections",
+        OperationKind::GenerateToken => "generate_token",
+    }
+}

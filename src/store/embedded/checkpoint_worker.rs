@@ -1,0 +1,182 @@
+//! The background thread that writes checkpoints and removes trimmed segments, so that the committer never
+//! waits for either. When idle, it shrinks the checkpoint file.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use oncewire_protocol::log::{CheckpointKey, Offset};
+use tokio::sync::oneshot;
+
+use super::committer::AppendQueue;
+use super::high_water::HighWaterWriter;
+use super::meta::Meta;
+use super::redb_file::definite;
+use super::segment_list::SegmentList;
+use super::space::{Priority, SpaceTracker};
+use super::worker::{NextStep, WorkQueue, Worker};
+use crate::store::{CheckpointChange, StoreError, StoreErrorCause};
+
+/// Maximum number of commands queued for the checkpoint thread.
+pub(super) const COMMANDS_MAX: usize = 1024;
+
+/// The channel that returns the result of a command.
+pub(super) type Reply = oneshot::Sender<Result<(), StoreError>>;
+
+/// A command for the checkpoint thread.
+pub(super) enum Command {
+    ApplyChanges(Vec<CheckpointChange>, Reply),
+    Trim(Offset, Reply),
+    /// Starts a new epoch.
+    StartEpoch(Reply),
+    /// Removes the segments that the last trim could not remove.
+    RetryTrim,
+}
+
+/// The queued commands.
+#[derive(Default)]
+pub(super) struct QueueState {
+    commands: VecDeque<Command>,
+    is_closed: bool,
+}
+
+/// The handle for sending commands to the checkpoint thread.
+pub(super) type CommandQueue = WorkQueue<CheckpointWorker>;
+
+impl CommandQueue {
+    /// Queues a command and returns the receiver for its result. Fails if the queue is closed or full.
+    pub(super) fn send(
+        self: &Arc<Self>,
+        build_command: impl FnOnce(Reply) -> Command,
+    ) -> Result<oneshot::Receiver<Result<(), StoreError>>, StoreError> {
+        let (reply, receiver) = oneshot::channel();
+        self.submit(|state| {
+            if state.is_closed {
+                return Err(definite(StoreErrorCause::Closed));
+            }
+            if state.commands.len() >= COMMANDS_MAX {
+                return Err(definite(StoreErrorCause::Overloaded));
+            }
+            state.commands.push_back(build_command(reply));
+            Ok(receiver)
+        })
+    }
+
+    /// Queues a retry of the last trim. If the queue is full, the work is left to a later trim.
+    pub(super) fn retry_trim(self: &Arc<Self>) {
+        let _ = self.submit(|state| {
+            if !state.is_closed && state.commands.len() < COMMANDS_MAX {
+                state.commands.push_back(Command::RetryTrim);
+            }
+            Ok(())
+        });
+    }
+
+    /// Stops accepting commands and waits for the queued ones to finish. Returns false if the thread
+    /// panicked.
+    pub(super) fn close(&self) -> bool {
+        self.stop(|state| state.is_closed = true)
+    }
+}
+
+/// The worker that executes the commands.
+pub(super) struct CheckpointWorker {
+    queue: Arc<AppendQueue>,
+    segments: Arc<SegmentList>,
+    meta: Arc<Meta>,
+    high_water: Arc<HighWaterWriter>,
+    space: Arc<SpaceTracker>,
+    command: Option<Command>,
+}
+
+impl Worker for CheckpointWorker {
+    type QueueState = QueueState;
+    const NAME: &'static str = "log-checkpoints";
+
+    fn take_job(&mut self, state: &mut QueueState) -> NextStep {
+        self.command = state.commands.pop_front();
+        match self.command {
+            Some(_) => NextStep::Work,
+            None if state.is_closed => NextStep::Stop,
+            None => NextStep::Idle,
+        }
+    }
+
+    fn run_job(&mut self, _: &CommandQueue) {
+        match self.command.take() {
+            None => {}
+            Some(Command::ApplyChanges(changes, reply)) => drop(reply.send(self.apply_changes(&changes))),
+            Some(Command::Trim(before, reply)) => drop(reply.send(self.segments.trim(before))),
+            Some(Command::StartEpoch(reply)) => drop(reply.send(self.start_epoch())),
+            Some(Command::RetryTrim) => {
+                if let Err(error) = self.segments.trim(self.queue.trim_offset()) {
+                    tracing::warn!(%error, "trimmed segments of the log could not be removed");
+                }
+            }
+        }
+    }
+
+    /// Shrinks the checkpoint file. Returns false if a reader prevented that and it must be retried.
+    fn on_idle(&mut self) -> bool {
+        if self.queue.check_not_failed().is_err() {
+            return true;
+        }
+        let shrink_result = self.meta.shrink_when_idle(&self.space);
+        let is_done = *shrink_result.as_ref().unwrap_or(&true);
+        if let Err(error) = self.fail_log_if_fatal(shrink_result.map(drop)) {
+            tracing::warn!(%error, "room that checkpoints do not need could not be given back");
+        }
+        is_done
+    }
+
+    fn on_panic(state: &mut QueueState) {
+        // Dropping the commands closes their reply channels, which wakes the callers.
+        state.is_closed = true;
+        state.commands.clear();
+    }
+}
+
+impl CheckpointWorker {
+    pub(super) fn new(
+        queue: Arc<AppendQueue>,
+        segments: Arc<SegmentList>,
+        meta: Arc<Meta>,
+        high_water: Arc<HighWaterWriter>,
+        space: Arc<SpaceTracker>,
+    ) -> Self {
+        Self { queue, segments, meta, high_water, space, command: None }
+    }
+
+    fn apply_changes(&self, changes: &[CheckpointChange]) -> Result<(), StoreError> {
+        self.queue.check_not_failed()?;
+        let (mut priority, mut total_bytes) = (Priority::Essential, 0);
+        for change in changes {
+            if let CheckpointChange::Save { key, bytes, .. } = change {
+                let is_message = matches!(CheckpointKey::parse(key), Some(CheckpointKey::Message(_)));
+                priority =
+                    priority.min(if is_message { Priority::MessageCopy } else { Priority::Checkpoint });
+                total_bytes += (key.len() + bytes.len()) as u64;
+            }
+        }
+        let _claim = self.space.claim(priority, total_bytes)?;
+        self.fail_log_if_fatal(
+            self.meta
+                .apply_changes(changes, &self.space)
+                .inspect_err(|error| self.space.record_write_failure(error)),
+        )
+    }
+
+    fn start_epoch(&self) -> Result<(), StoreError> {
+        self.queue.check_not_failed()?;
+        self.fail_log_if_fatal(self.high_water.change_epoch(|| self.meta.start_epoch()))
+    }
+
+    /// Passes `outcome` through. A fatal error also fails the log, so that it accepts no more writes.
+    fn fail_log_if_fatal(&self, outcome: Result<(), StoreError>) -> Result<(), StoreError> {
+        if let Err(error) = &outcome
+            && error.is_fatal()
+        {
+            self.queue.fail(error.cause.clone());
+        }
+        outcome
+    }
+}

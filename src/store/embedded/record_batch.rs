@@ -1,0 +1,207 @@
+//! The format of record batches (called groups in the code), which commits add to a segment.
+//!
+//! ```text
+//! byte 0       format version, now 1
+//! byte 1..9    checksum, u64 LE: XXH3 of all that follows, with the batch's first offset as its seed
+//! then, for each record:
+//!   4 bytes    its length, u32 LE
+//!   length     the record, in the encoding of `oncewire_protocol::log`
+//! ```
+
+use bytes::{BufMut, Bytes};
+use oncewire_protocol::log::{Offset, Record};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use crate::store::RecordPage;
+
+/// The version that this build writes.
+pub(super) const BATCH_VERSION: u8 = 1;
+
+const HEADER_BYTES: usize = 9;
+const LENGTH_BYTES: usize = 4;
+
+/// redb's smallest page.
+const PAGE_BYTES: usize = 4096;
+/// The space in a page that is reserved for redb's own use, including a margin.
+const PAGE_OVERHEAD_BYTES: usize = 64;
+
+/// An error decoding a stored record batch.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub(super) enum BatchError {
+    #[error("group version {0} is unknown; this build reads version {BATCH_VERSION}")]
+    UnknownVersion(u8),
+    #[error("a group with a wrong checksum")]
+    Checksum,
+    #[error("a group that ends within a record")]
+    Truncated,
+    #[error("{0}")]
+    Record(String),
+}
+
+/// Packs encoded records into batches, starting at offset `first`. `records` must not be empty.
+///
+/// redb stores a large value in a page of 4 KiB times a power of two, and writes the whole page. Several
+/// batches that fill their pages therefore cause less I/O than one that leaves half of its page empty.
+pub(super) fn build(first: Offset, records: &[Bytes]) -> Vec<(Offset, Vec<u8>)> {
+    let mut batches = Vec::new();
+    let mut bytes_left: usize = records.iter().map(stored_bytes).sum();
+    let mut index = 0;
+    while index < records.len() {
+        let bytes_max = batch_bytes_max(HEADER_BYTES + bytes_left);
+        let mut batch = Vec::with_capacity(bytes_max);
+        batch.resize(HEADER_BYTES, 0);
+        let start_index = index;
+        while let Some(record) = records.get(index)
+            && (index == start_index || batch.len() + stored_bytes(record) <= bytes_max)
+        {
+            // The length fits in a u32, because the committer refuses larger records.
+            batch.put_u32_le(record.len() as u32);
+            batch.extend_from_slice(record);
+            bytes_left -= stored_bytes(record);
+            index += 1;
+        }
+        let offset = Offset(first.0 + start_index as u64);
+        batches.push((offset, write_header(offset, batch)));
+    }
+    batches
+}
+
+/// Returns the size of a record in a batch, including its length prefix, in bytes.
+pub(super) fn stored_bytes(record: &Bytes) -> usize {
+    LENGTH_BYTES + record.len()
+}
+
+/// Returns the size limit for the next batch, in bytes, given the bytes left to pack.
+fn batch_bytes_max(bytes_left: usize) -> usize {
+    let page_bytes = |bytes: usize| (bytes + PAGE_OVERHEAD_BYTES).next_power_of_two().max(PAGE_BYTES);
+    let page = page_bytes(bytes_left);
+    let half_page_capacity = page / 2 - PAGE_OVERHEAD_BYTES;
+    if page <= 2 * PAGE_BYTES || page_bytes(bytes_left - half_page_capacity) > page / 8 * 3 {
+        bytes_left
+    } else {
+        half_page_capacity
+    }
+}
+
+fn write_header(first: Offset, mut batch: Vec<u8>) -> Vec<u8> {
+    let checksum = xxh3_64_with_seed(&batch[HEADER_BYTES..], first.0);
+    batch[0] = BATCH_VERSION;
+    batch[1..HEADER_BYTES].copy_from_slice(&checksum.to_le_bytes());
+    batch
+}
+
+/// Verifies a stored batch and splits it into encoded records.
+pub(super) fn split(first: Offset, encoded: &[u8]) -> Result<Vec<&[u8]>, BatchError> {
+    match encoded.first() {
+        None => return Err(BatchError::Truncated),
+        Some(&BATCH_VERSION) => {}
+        Some(&version) => return Err(BatchError::UnknownVersion(version)),
+    }
+    let checksum = encoded.get(1..HEADER_BYTES).ok_or(BatchError::Truncated)?;
+    let mut remaining = &encoded[HEADER_BYTES..];
+    if checksum != xxh3_64_with_seed(remaining, first.0).to_le_bytes() {
+        return Err(BatchError::Checksum);
+    }
+    let mut records = Vec::new();
+    while !remaining.is_empty() {
+        let (length, after) = remaining.split_first_chunk().ok_or(BatchError::Truncated)?;
+        let length = u32::from_le_bytes(*length) as usize;
+        let (record, after) = after.split_at_checked(length).ok_or(BatchError::Truncated)?;
+        records.push(record);
+        remaining = after;
+    }
+    Ok(records)
+}
+
+/// Decodes a batch's records from offset `from`. Each has its own allocation, so retaining one record does
+/// not retain the whole batch.
+pub(super) fn decode(first: Offset, encoded: &[u8], from: Offset) -> Result<RecordPage, BatchError> {
+    let records = split(first, encoded)?;
+    let with_offsets = records.into_iter().zip(first.0..).skip_while(|(_, offset)| *offset < from.0);
+    with_offsets
+        .map(|(bytes, offset)| Ok((Offset(offset), decode_record(Offset(offset), bytes)?.into())))
+        .collect()
+}
+
+/// Decodes one record of a batch.
+pub(super) fn decode_record(offset: Offset, bytes: &[u8]) -> Result<Record, BatchError> {
+    let record = Record::decode(bytes);
+    record.map_err(|error| BatchError::Record(format!("offset {}: {error}", offset.0)))
+}
+
+/// Returns the checksum of a stored record batch.
+pub(super) fn checksum(encoded: &[u8]) -> Option<u64> {
+    encoded.get(1..HEADER_BYTES)?.try_into().ok().map(u64::from_le_bytes)
+}
+
+/// Verifies a stored batch and returns its number of records.
+pub(super) fn record_count(first: Offset, encoded: &[u8]) -> Result<u64, BatchError> {
+    Ok(split(first, encoded)?.len() as u64)
+}
+
+#[cfg(test)]
+mod tests {
+    use oncewire_protocol::hub::Shard;
+    use oncewire_protocol::log::{BootId, Time};
+
+    use super::*;
+
+    fn encoded_batch(first: u64, count: u64) -> Vec<u8> {
+        let records: Vec<_> =
+            (0..count).map(|n| Shard::booted_record(BootId(1), Time(n), false).encode()).collect();
+        let mut batches = build(Offset(first), &records);
+        assert_eq!((batches.len(), batches[0].0), (1, Offset(first)));
+        batches.remove(0).1
+    }
+
+    #[test]
+    fn batches_fill_their_pages_and_contain_every_record() {
+        for (count, record_bytes) in
+            [(1, 10), (1, 300_000), (3, 100_000), (64, 290), (300, 60), (1024, 290), (5, 1)]
+        {
+            let records: Vec<_> = (0..count).map(|n| Bytes::from(vec![n as u8; record_bytes])).collect();
+            let batches = build(Offset(50), &records);
+            let mut read = Vec::new();
+            let mut written = 0;
+            for (first, encoded) in &batches {
+                assert_eq!(first.0, 50 + read.len() as u64);
+                read.extend(split(*first, encoded).unwrap());
+                written += (encoded.len() + PAGE_OVERHEAD_BYTES).next_power_of_two().max(PAGE_BYTES);
+            }
+            assert_eq!(read, records);
+            let bytes: usize = records.iter().map(stored_bytes).sum();
+            let waste = written as f64 / bytes.max(PAGE_BYTES) as f64;
+            let is_divisible = record_bytes * 4 < bytes;
+            assert!(waste < if is_divisible { 1.6 } else { 2.1 }, "{count} of {record_bytes}: {waste}");
+            assert!(batches.len() <= 6, "{} groups", batches.len());
+        }
+    }
+
+    #[test]
+    fn records_come_back_with_their_offsets() {
+        let encoded = encoded_batch(100, 5);
+        assert_eq!(encoded[0], BATCH_VERSION);
+        assert_eq!(record_count(Offset(100), &encoded), Ok(5));
+        let read = decode(Offset(100), &encoded, Offset(103)).unwrap();
+        let read: Vec<_> = read.into_iter().map(|(offset, record)| (offset.0, record.time.0)).collect();
+        assert_eq!(read, [(103, 3), (104, 4)]);
+    }
+
+    #[test]
+    fn bit_flips_and_truncation_are_detected() {
+        let encoded = encoded_batch(7, 3);
+        for index in 0..encoded.len() {
+            for bit in 0..8 {
+                let mut damaged = encoded.clone();
+                damaged[index] ^= 1 << bit;
+                assert!(split(Offset(7), &damaged).is_err(), "byte {index} bit {bit}");
+            }
+            // Even a batch truncated to its header fails, because the checksum no longer matches.
+            assert!(split(Offset(7), &encoded[..index]).is_err(), "cut at {index}");
+        }
+        assert_eq!(split(Offset(8), &encoded), Err(BatchError::Checksum), "a group at another's offset");
+        let mut newer = encoded;
+        newer[0] = 2;
+        assert_eq!(split(Offset(7), &newer), Err(BatchError::UnknownVersion(2)));
+    }
+}

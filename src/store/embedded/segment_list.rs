@@ -1,0 +1,356 @@
+//! The list of segments of a hub's log: appending, reading, rolling over to a new segment, and trimming.
+//!
+//! ```text
+//!   sealed, only read            active, written
+//! [0 .. 70,000) [70,000 .. 91,000) [91,000 ..
+//! ```
+//! A segment is sealed when it is full, when most of it has been trimmed, or when a commit to it has failed.
+//! Its file never changes after that.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Instant;
+
+use oncewire_protocol::log::{FailureCertainty, Offset};
+use parking_lot::{Mutex, RwLock};
+
+use super::disk::{Disk, io_cause};
+use super::redb_file::{damaged, definite};
+use super::segment::{self, ActiveSegment, EncodedBatches, SealedSegment};
+use crate::store::{RecordPage, StoreError, StoreErrorCause};
+use crate::telemetry::LogThrottle;
+
+/// The approximate limits of one read from disk.
+const READ_RECORDS_MAX: usize = 1024;
+const READ_BYTES_MAX: usize = 1024 * 1024;
+
+/// The maximum number of sealed segments kept open for reading.
+const OPEN_SEALED_MAX: usize = 2;
+
+/// All segments of a hub.
+pub(super) struct SegmentList {
+    disk: Arc<dyn Disk>,
+    directory: PathBuf,
+    sync_enabled: bool,
+    /// The base offset of each segment. Never empty.
+    bases: Mutex<BTreeSet<Offset>>,
+    /// `None` after a failure, until the next commit.
+    active: RwLock<Option<ActiveSegment>>,
+    open_sealed: Mutex<Vec<(Offset, Arc<SealedSegment>)>>,
+    /// Segments from an earlier run that have not been checked for damage. Each is checked on its first read.
+    unchecked_bases: Mutex<BTreeSet<Offset>>,
+    /// The number of live `PinGuard` guards. No segment is removed while it is above zero.
+    pin_count: Mutex<usize>,
+    commit_log_throttle: LogThrottle,
+}
+
+/// A guard that prevents the removal of segments until it is dropped.
+pub(super) struct PinGuard<'a>(&'a SegmentList);
+
+impl Drop for PinGuard<'_> {
+    fn drop(&mut self) {
+        *self.0.pin_count.lock() -= 1;
+    }
+}
+
+impl SegmentList {
+    /// Opens the existing segments, or creates the first one. Also returns the log's end offset.
+    pub(super) fn open(
+        disk: Arc<dyn Disk>,
+        directory: PathBuf,
+        bases: BTreeSet<Offset>,
+        sync_enabled: bool,
+    ) -> Result<(Self, Offset), StoreError> {
+        let commit_log_throttle =
+            LogThrottle::new("commits to a log failed", directory.display().to_string());
+        let mut segments = Self {
+            disk,
+            directory,
+            sync_enabled,
+            unchecked_bases: Mutex::new(bases.clone()),
+            bases: Mutex::new(bases),
+            active: RwLock::new(None),
+            open_sealed: Mutex::default(),
+            pin_count: Mutex::default(),
+            commit_log_throttle,
+        };
+        let last_base = segments.bases.lock().last().copied();
+        let Some(last_base) = last_base else {
+            segments.create(Offset(0))?;
+            return Ok((segments, Offset(0)));
+        };
+        match ActiveSegment::open(&*segments.disk, &segments.directory, last_base, sync_enabled) {
+            Ok(active) => {
+                let end = active.contents().end()?.unwrap_or(last_base);
+                segments.unchecked_bases.get_mut().remove(&last_base);
+                *segments.active.get_mut() = Some(active);
+                Ok((segments, end))
+            }
+            // The log must stay readable when the disk is full.
+            Err(StoreError { cause: StoreErrorCause::Full(text), .. }) => {
+                tracing::warn!(error = text, "a segment of the log cannot be written to");
+                let end = segments.sealed_segment(last_base)?.contents().end()?.unwrap_or(last_base);
+                Ok((segments, end))
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Returns the log's first offset.
+    pub(super) fn first(&self) -> Offset {
+        self.bases.lock().first().copied().unwrap_or_default()
+    }
+
+    /// Returns the base offset of the last segment.
+    pub(super) fn active_base(&self) -> Offset {
+        self.bases.lock().last().copied().unwrap_or_default()
+    }
+
+    /// Returns the base offset of the last segment and its file size in bytes.
+    pub(super) fn active_size(&self) -> (Offset, u64) {
+        let base = self.active_base();
+        let file = self.disk.open_read_only(&segment::path(&self.directory, base));
+        (base, file.and_then(|file| file.len()).unwrap_or(0))
+    }
+
+    /// Returns the checksum of the record batch that contains `offset`, if that is in the last segment.
+    pub(super) fn checksum_at(&self, offset: Offset) -> Result<Option<u64>, StoreError> {
+        if let Some(active) = &*self.active.read() {
+            return active.contents().checksum_at(offset);
+        }
+        self.sealed_segment(self.active_base())?.contents().checksum_at(offset)
+    }
+
+    /// Appends record batches in one commit. The first must start at the log's end. An error is either
+    /// definite (nothing was stored) or fatal.
+    pub(super) fn commit(&self, batches: &[(Offset, Vec<u8>)]) -> Result<(), StoreError> {
+        let Some((first, _)) = batches.first() else { return Ok(()) };
+        loop {
+            self.ensure_active(*first)?;
+            let active = self.active.read();
+            let outcome = match &*active {
+                Some(segment) => segment.commit(batches),
+                None => Err(StoreErrorCause::Io("the log has no active segment".to_owned())),
+            };
+            drop(active);
+            let Err(cause) = outcome else { return Ok(()) };
+            let (is_stored, was_empty) = self.seal_after_failure(*first, &cause)?;
+            if is_stored {
+                return Ok(());
+            }
+            // Retry in a new segment: it is small, so it may fit on a disk where the old one could not grow.
+            if was_empty {
+                return Err(definite(cause));
+            }
+        }
+    }
+
+    /// Starts a new segment at `end`, the log's end offset, unless one starts there already.
+    pub(super) fn roll(&self, end: Offset) -> Result<(), StoreError> {
+        if self.bases.lock().last() == Some(&end) {
+            return Ok(());
+        }
+        self.create(end)
+    }
+
+    fn create(&self, base: Offset) -> Result<(), StoreError> {
+        let segment = ActiveSegment::create(&*self.disk, &self.directory, base, self.sync_enabled)?;
+        // Close the old segment before a reader can open it as sealed.
+        let mut active = self.active.write();
+        *active = None;
+        self.bases.lock().insert(base);
+        *active = Some(segment);
+        Ok(())
+    }
+
+    fn ensure_active(&self, end: Offset) -> Result<(), StoreError> {
+        if self.active.read().is_some() {
+            return Ok(());
+        }
+        if self.bases.lock().last() != Some(&end) {
+            return self.create(end);
+        }
+        self.open_sealed.lock().retain(|(base, _)| *base != end);
+        let segment = ActiveSegment::open(&*self.disk, &self.directory, end, self.sync_enabled)?;
+        *self.active.write() = Some(segment);
+        Ok(())
+    }
+
+    /// Seals the active segment after a failed commit. Returns two flags: the commit was stored despite the
+    /// error, and the segment was empty before the commit. The file is synced first, so both survive a power
+    /// loss.
+    fn seal_after_failure(&self, first: Offset, cause: &StoreErrorCause) -> Result<(bool, bool), StoreError> {
+        let fatal = |text: String| StoreError {
+            certainty: FailureCertainty::Indefinite,
+            cause: StoreErrorCause::Fatal(text),
+        };
+        if let StoreErrorCause::Fatal(text) = cause {
+            return Err(fatal(text.clone()));
+        }
+        let Some(segment) = self.active.write().take() else { return Ok((false, true)) };
+        let base = segment.base;
+        let sync_result = segment.sync();
+        sync_result.map_err(|error| fatal(format!("{cause}; then a sync failed: {error}")))?;
+        // After a failure redb writes nothing more, not even when it closes the file.
+        let is_stored = segment.seal().and_then(|sealed| sealed.contents().has_batch_at(first));
+        let is_stored = is_stored.map_err(|error| fatal(format!("{cause}; then {error}")))?;
+        if self.commit_log_throttle.should_log(Instant::now()) {
+            tracing::warn!(error = %cause, is_stored, "commits to the log fail");
+        } else {
+            tracing::debug!(error = %cause, is_stored, "a commit to the log failed");
+        }
+        Ok((is_stored, base == first))
+    }
+
+    /// Reads the first batch of records in `from..end`.
+    pub(super) fn read(&self, from: Offset, end: Offset) -> Result<RecordPage, StoreError> {
+        let mut base = self.base_for(from)?;
+        loop {
+            let page = self.read_segment(base, from, end)?;
+            if !page.is_empty() {
+                return Ok(page);
+            }
+            // A failed commit can leave an empty segment. Try the next one.
+            let next = self.bases.lock().range(Offset(base.0 + 1)..).next().copied();
+            match next {
+                Some(next) if next < end && next <= from => base = next,
+                _ => break,
+            }
+        }
+        // The segment may have been trimmed during the read.
+        self.base_for(from)?;
+        let detail = format!("no record at offset {} in a log that ends at {}", from.0, end.0);
+        let location = segment::path(&self.directory, base).display().to_string();
+        Err(definite(StoreErrorCause::Damaged { location, detail }))
+    }
+
+    fn read_segment(&self, base: Offset, from: Offset, end: Offset) -> Result<RecordPage, StoreError> {
+        let active = self.active.read();
+        if let Some(active) = active.as_ref().filter(|active| active.base == base) {
+            return active.contents().read(from, end, READ_RECORDS_MAX, READ_BYTES_MAX);
+        }
+        drop(active);
+        let result = self
+            .sealed_segment(base)
+            .and_then(|sealed| sealed.contents().read(from, end, READ_RECORDS_MAX, READ_BYTES_MAX));
+        // If a trim removed the file, report that instead of the read error.
+        if result.is_err() {
+            self.base_for(from)?;
+        }
+        result
+    }
+
+    /// Prevents the removal of segments until the guard is dropped. A later trim removes any that were
+    /// skipped.
+    pub(super) fn pin(&self) -> PinGuard<'_> {
+        *self.pin_count.lock() += 1;
+        PinGuard(self)
+    }
+
+    /// Returns the base offsets of all segments.
+    pub(super) fn bases(&self) -> BTreeSet<Offset> {
+        self.bases.lock().clone()
+    }
+
+    /// Returns encoded record batches in `from..end` of the segment at `base`, up to about `READ_BYTES_MAX`.
+    pub(super) fn encoded_batches(
+        &self,
+        base: Offset,
+        from: Offset,
+        end: Offset,
+    ) -> Result<EncodedBatches, StoreError> {
+        let active = self.active.read();
+        if let Some(active) = active.as_ref().filter(|active| active.base == base) {
+            return active.contents().encoded_batches(from, end, READ_BYTES_MAX);
+        }
+        drop(active);
+        self.sealed_segment(base)?.contents().encoded_batches(from, end, READ_BYTES_MAX)
+    }
+
+    fn base_for(&self, offset: Offset) -> Result<Offset, StoreError> {
+        let bases = self.bases.lock();
+        match bases.range(..=offset).next_back() {
+            Some(base) => Ok(*base),
+            None => {
+                let first = bases.first().map_or(0, |first| first.0);
+                Err(definite(StoreErrorCause::Trimmed { first }))
+            }
+        }
+    }
+
+    fn sealed_segment(&self, base: Offset) -> Result<Arc<SealedSegment>, StoreError> {
+        let mut open_segments = self.open_sealed.lock();
+        if let Some((_, segment)) = open_segments.iter().find(|(open_base, _)| *open_base == base) {
+            return Ok(Arc::clone(segment));
+        }
+        let check_integrity = self.unchecked_bases.lock().contains(&base);
+        let segment = Arc::new(SealedSegment::open(&*self.disk, &self.directory, base, check_integrity)?);
+        if check_integrity {
+            let next = self.bases.lock().range(Offset(base.0 + 1)..).next().copied();
+            if next.is_some() && segment.contents().end()? > next {
+                let path = segment::path(&self.directory, base);
+                return Err(definite(damaged(&path, "it overlaps the next segment")));
+            }
+            self.unchecked_bases.lock().remove(&base);
+        }
+        if open_segments.len() == OPEN_SEALED_MAX {
+            open_segments.remove(0);
+        }
+        open_segments.push((base, Arc::clone(&segment)));
+        Ok(segment)
+    }
+
+    /// Returns true if a sealed segment lies entirely before `offset`.
+    pub(super) fn has_segment_before(&self, offset: Offset) -> bool {
+        self.bases.lock().iter().nth(1).is_some_and(|second| *second <= offset)
+    }
+
+    /// Removes the sealed segments that lie entirely before `before`. Does nothing while they are pinned.
+    pub(super) fn trim(&self, before: Offset) -> Result<(), StoreError> {
+        loop {
+            // Hold the lock during the removal, so that a new pin can't include the segment being removed.
+            let pin_count = self.pin_count.lock();
+            if *pin_count > 0 {
+                return Ok(());
+            }
+            let mut bases = self.bases.lock();
+            let mut first_two = bases.iter();
+            let (Some(&first), Some(&second)) = (first_two.next(), first_two.next()) else { return Ok(()) };
+            if second > before {
+                return Ok(());
+            }
+            bases.remove(&first);
+            drop(bases);
+            self.open_sealed.lock().retain(|(base, _)| *base != first);
+            let path = segment::path(&self.directory, first);
+            // Remove oldest first and sync each removal, so that a power loss can't leave a gap in the log.
+            let remove_result =
+                self.disk.remove(&path).and_then(|()| self.disk.sync_directory(&self.directory));
+            if let Err(error) = remove_result {
+                if path.exists() {
+                    self.bases.lock().insert(first);
+                }
+                return Err(definite(io_cause(&path, &error)));
+            }
+        }
+    }
+
+    /// Closes all open segments cleanly.
+    pub(super) fn close(&self) {
+        *self.active.write() = None;
+        self.open_sealed.lock().clear();
+    }
+
+    /// Syncs all segments and their directory to disk, even if commits are configured not to sync.
+    pub(super) fn sync_all(&self) -> Result<(), StoreError> {
+        let bases: Vec<_> = self.bases.lock().iter().copied().collect();
+        for base in bases {
+            let path = segment::path(&self.directory, base);
+            let sync_result = self.disk.open(&path).and_then(|file| file.sync());
+            sync_result.map_err(|error| definite(io_cause(&path, &error)))?;
+        }
+        let sync_result = self.disk.sync_directory(&self.directory);
+        sync_result.map_err(|error| definite(io_cause(&self.directory, &error)))
+    }
+}

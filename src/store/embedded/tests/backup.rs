@@ -1,0 +1,433 @@
+//! Copies of a directory: of one in use and of one that is not, and those that were not finished.
+
+use std::fs;
+
+use super::super::disk::{DiskDirectory, DiskFile};
+use super::faulty_disk::{Faults, FaultyDisk};
+use super::*;
+use crate::store::conformance::CheckpointLookup;
+
+fn other_hub() -> HubName {
+    HubName::new("other").unwrap()
+}
+
+/// A disk that calls a hook before each file is made, renamed or removed.
+struct HookedDisk<F>(F);
+
+impl<F> std::fmt::Debug for HookedDisk<F> {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str("Watched")
+    }
+}
+
+impl<F: Fn(&Path) + Send + Sync + 'static> Disk for HookedDisk<F> {
+    fn create(&self, path: &Path) -> std::io::Result<Arc<dyn DiskFile>> {
+        self.0(path);
+        SystemDisk.create(path)
+    }
+    fn open(&self, path: &Path) -> std::io::Result<Arc<dyn DiskFile>> {
+        SystemDisk.open(path)
+    }
+    fn open_read_only(&self, path: &Path) -> std::io::Result<Arc<dyn DiskFile>> {
+        SystemDisk.open_read_only(path)
+    }
+    fn rename(&self, from: &Path, to: &Path) -> std::io::Result<()> {
+        self.0(to);
+        SystemDisk.rename(from, to)
+    }
+    fn remove(&self, path: &Path) -> std::io::Result<()> {
+        self.0(path);
+        SystemDisk.remove(path)
+    }
+    fn open_directory(&self, path: &Path) -> std::io::Result<Arc<dyn DiskDirectory>> {
+        SystemDisk.open_directory(path)
+    }
+}
+
+/// The same with another disk.
+fn with_disk(harness: Harness, disk: impl Disk) -> Harness {
+    Harness { environment: Environment { disk: Arc::new(disk), ..harness.environment }, ..harness }
+}
+
+fn use_small_segments(harness: &mut Harness) {
+    harness.environment.limits = SegmentLimits { bytes_max: 200_000, trimmed_bytes_min: 200_000 };
+}
+
+/// Copies while the store is in use; returns what was told.
+async fn back_up(
+    store: &Arc<EmbeddedStore>,
+    to: &Path,
+) -> Result<Vec<(HubName, HubBackupOutcome)>, StoreError> {
+    let (store, to) = (Arc::clone(store), to.to_owned());
+    let copied = tokio::task::spawn_blocking(move || {
+        let mut outcomes = Vec::new();
+        store.back_up(&to, &AtomicBool::new(false), |hub, copied| outcomes.push((hub.clone(), copied)))?;
+        Ok(outcomes)
+    });
+    copied.await.unwrap()
+}
+
+/// A bench over the copy in a directory.
+fn harness_for_backup(directory: TempDir) -> Harness {
+    Harness { directory, ..Harness::new() }
+}
+
+/// A bench of one hub that is at rest, with records 0 to 39 in some segments and a checkpoint.
+async fn populated_harness() -> Harness {
+    populated_harness_on(SystemDisk).await
+}
+
+async fn populated_harness_on(disk: impl Disk) -> Harness {
+    let mut harness = Harness::with_disk(disk);
+    use_small_segments(&mut harness);
+    let opened = harness.open().await.unwrap();
+    for n in 0..4 {
+        opened.append(n * 10..n * 10 + 10, 8000).await.unwrap();
+    }
+    opened.log.checkpoint(Offset(0), vec![save("a", 3, 70_000), save("b", 4, 1)]).await.unwrap();
+    opened.close().await;
+    harness
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_has_all_data_and_is_flagged_as_a_backup() {
+    for is_open in [true, false] {
+        let harness = populated_harness().await;
+        fs::write(harness.path().join("self-signed.pem"), "pair").unwrap();
+        fs::write(harness.path().join("notes.txt"), "stray").unwrap();
+        let secret = harness.store().unwrap().reconnection_secret().unwrap();
+        let store = Arc::new(harness.store().unwrap());
+        let epoch = {
+            let log = store.open(&chat()).await.unwrap();
+            log.epoch().await.unwrap()
+        };
+        if !is_open {
+            store.close_hub(&chat(), Time(5)).await.unwrap();
+        }
+        let to = TempDir::new().unwrap();
+        let outcomes = back_up(&store, to.path()).await.unwrap();
+        assert_eq!(outcomes, [(chat(), HubBackupOutcome::Complete(40))]);
+        assert_eq!(fs::read(to.path().join("self-signed.pem")).unwrap(), b"pair");
+        assert!(!to.path().join("notes.txt").exists() && !to.path().join("copying").exists());
+
+        let report = OfflineStore::open(to.path()).unwrap().scan(&chat(), |_| {});
+        assert_eq!((report.is_backup, report.problems.len(), report.checkpoints), (true, 0, 2));
+        assert!(
+            report.segments.len() > 1
+                && OfflineStore::open(to.path()).unwrap().scan(&chat(), |_| {}).is_backup
+        );
+        let harness = harness_for_backup(to);
+        let opened = harness.open().await.unwrap();
+        assert!(opened.log.is_backup());
+        assert_eq!(opened.log.epoch().await.unwrap(), epoch, "its own begins once its sessions are over");
+        assert_eq!(opened.numbers().await, (0..40).map(|n| (n, n)).collect::<Vec<_>>());
+        assert_eq!(opened.log.load("a").await.unwrap().unwrap().bytes.len(), 70_000);
+        assert_ne!(opened.store.reconnection_secret().unwrap(), secret);
+        opened.append(40..41, 10).await.unwrap();
+        opened.log.start_epoch().await.unwrap();
+        let second_epoch = opened.log.epoch().await.unwrap();
+        assert!(second_epoch != epoch && !opened.log.is_backup());
+        drop(opened);
+        let opened = harness.open().await.unwrap();
+        assert_eq!((opened.log.epoch().await.unwrap(), opened.log.is_backup()), (second_epoch, false));
+        assert_eq!(opened.numbers().await.len(), 41);
+        // The original knows nothing of it.
+        let log = store.open(&chat()).await.unwrap();
+        assert_eq!(
+            (log.epoch().await.unwrap(), log.is_backup(), log.bounds().await.unwrap().end),
+            (epoch, false, Offset(40))
+        );
+    }
+}
+
+#[tokio::test]
+async fn an_offline_directory_can_be_backed_up() {
+    let harness = populated_harness().await;
+    let to = TempDir::new().unwrap();
+    let mut outcomes = Vec::new();
+    let offline = OfflineStore::open(harness.path()).unwrap();
+    offline.back_up(to.path(), |hub, copied| outcomes.push((hub.clone(), copied))).unwrap();
+    assert_eq!(outcomes, [(chat(), HubBackupOutcome::Complete(40))]);
+    // A copy of a copy is one as well.
+    let reopened = TempDir::new().unwrap();
+    OfflineStore::open(to.path()).unwrap().back_up(reopened.path(), |_, _| {}).unwrap();
+    let opened = harness_for_backup(reopened);
+    let opened = opened.open().await.unwrap();
+    assert_eq!((opened.numbers().await.len(), opened.log.is_backup()), (40, true));
+}
+
+/// What is appended meanwhile may be in the copy or not; what was acknowledged before is.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_taken_during_writes_is_a_prefix_of_the_log() {
+    let mut harness = Harness::new();
+    use_small_segments(&mut harness);
+    let opened = harness.open().await.unwrap();
+    let (log, store) = (Arc::clone(&opened.log), Arc::new(opened.store));
+    let (acknowledged, should_stop) = (Arc::new(Mutex::new(0_u64)), Arc::new(AtomicBool::new(false)));
+    let writer = tokio::spawn({
+        let (acknowledged, should_stop) = (Arc::clone(&acknowledged), Arc::clone(&should_stop));
+        async move {
+            for n in 0_u64.. {
+                if should_stop.load(Ordering::SeqCst) {
+                    break;
+                }
+                log.append(vec![publish_record(n, 5000)]).await.unwrap();
+                let last = Offset(log.fetch_end().await.unwrap().0 - 1);
+                log.checkpoint(Offset(0), vec![save("newest", last.0, 100)]).await.unwrap();
+                *acknowledged.lock() = last.0 + 1;
+                // Copies need what was there when they began.
+                log.trim(Offset(last.0.saturating_sub(20))).await.unwrap();
+            }
+        }
+    });
+    for _ in 0..8 {
+        while *acknowledged.lock() < 50 {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+        let before = *acknowledged.lock();
+        let to = TempDir::new().unwrap();
+        back_up(&store, to.path()).await.unwrap();
+        let harness = harness_for_backup(to);
+        let opened = harness.open().await.unwrap();
+        let numbers = opened.numbers().await;
+        let first = opened.log.bounds().await.unwrap().first;
+        assert_eq!(
+            numbers,
+            (first.0..opened.log.bounds().await.unwrap().end.0).map(|n| (n, n)).collect::<Vec<_>>()
+        );
+        assert!(numbers.len() as u64 + first.0 >= before, "an acknowledged record is missing");
+        let covers = opened.log.load("newest").await.unwrap().unwrap().covers;
+        assert!(covers.0 + 1 >= before && covers < opened.log.bounds().await.unwrap().end, "{covers:?}");
+        assert!(first.0 <= covers.0.saturating_sub(20), "{first:?} is behind what was kept for {covers:?}");
+    }
+    should_stop.store(true, Ordering::SeqCst);
+    writer.await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_trim_during_a_backup_is_deferred_until_the_backup_ends() {
+    let harness = populated_harness().await;
+    let log: Arc<Mutex<Option<Arc<dyn Log>>>> = Arc::default();
+    let runtime = tokio::runtime::Handle::current();
+    let hook = {
+        let log = Arc::clone(&log);
+        move |path: &Path| {
+            // The first file of the hub in the copy.
+            let is_first = path.ends_with("copy/hubs/chat/meta.redb.tmp");
+            if let Some(log) = log.lock().clone().filter(|_| is_first) {
+                runtime.block_on(log.trim(Offset(40))).unwrap();
+                runtime.block_on(log.append(vec![publish_record(40, 10)])).unwrap();
+            }
+        }
+    };
+    let harness = with_disk(harness, HookedDisk(hook));
+    let opened = harness.open().await.unwrap();
+    *log.lock() = Some(Arc::clone(&opened.log));
+    let store = Arc::new(opened.store);
+    let temp_dir = TempDir::new().unwrap();
+    let to = temp_dir.path().join("copy");
+    back_up(&store, &to).await.unwrap();
+    let report = OfflineStore::open(&to).unwrap().scan(&chat(), |_| {});
+    assert_eq!((report.problems, report.segments[0].first), (Vec::new(), Offset(0)));
+    assert!(report.segments.last().unwrap().end >= Offset(40));
+    let trimmed = async {
+        while opened.log.bounds().await.unwrap().first == Offset(0) {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(60), trimmed)
+        .await
+        .expect("the original keeps what was trimmed");
+    log.lock().take();
+}
+
+#[tokio::test]
+async fn a_backup_target_must_be_empty_and_outside_the_source() {
+    let harness = populated_harness().await;
+    let offline = OfflineStore::open(harness.path()).unwrap();
+    let temp_dir = TempDir::new().unwrap();
+    fs::write(temp_dir.path().join("file"), "").unwrap();
+    std::os::unix::fs::symlink(harness.path(), temp_dir.path().join("link")).unwrap();
+    for (to, expected) in [
+        (temp_dir.path().to_owned(), "it is not empty"),
+        (temp_dir.path().join("file"), "it is no directory"),
+        (harness.path().join("copy"), "it is within"),
+        (harness.path().join("hubs/chat/a/b"), "it is within"),
+        (temp_dir.path().join("link/copy"), "it is within"),
+        (harness.path().to_owned(), "it is within"),
+    ] {
+        let error = offline.back_up(&to, |_, _| {}).unwrap_err();
+        let StoreErrorCause::BadBackupTarget { location, detail } = &error.cause else { panic!("{error}") };
+        assert!(*location == to.display().to_string() && detail.starts_with(expected), "{error}");
+    }
+    let before = fs::read_dir(harness.path()).unwrap().count();
+    offline.back_up(&temp_dir.path().join("new/deep"), |_, _| {}).unwrap();
+    assert_eq!(fs::read_dir(harness.path()).unwrap().count(), before, "the original is as it was");
+}
+
+#[tokio::test]
+async fn an_interrupted_backup_cannot_be_opened() {
+    let harness = populated_harness().await;
+    let temp_dir = TempDir::new().unwrap();
+    let to = temp_dir.path().join("copy");
+    let steps: Arc<Mutex<usize>> = Arc::default();
+    // What is there before each step is what a kill would leave.
+    let hook = {
+        let (steps, to, kills) = (Arc::clone(&steps), to.clone(), temp_dir.path().to_owned());
+        move |path: &Path| {
+            if path.starts_with(&to) {
+                let mut steps = steps.lock();
+                super::format::copy_directory(&to, &kills.join(format!("killed-{}", *steps)));
+                *steps += 1;
+            }
+        }
+    };
+    let harness = with_disk(harness, HookedDisk(hook));
+    back_up(&Arc::new(harness.store().unwrap()), &to).await.unwrap();
+    let steps = *steps.lock();
+    assert!(steps > 10, "{steps} steps");
+    let mut finished = 0;
+    for step in 0..steps {
+        let directory = temp_dir.path().join(format!("killed-{step}"));
+        let is_finished = directory.join("format").exists();
+        let opened = EmbeddedStore::open(&directory, |_| Durability::Sync);
+        if is_finished {
+            // Only that it is being made is still said.
+            let store = opened.unwrap();
+            assert!(store.open(&chat()).await.unwrap().is_backup());
+            finished += 1;
+        } else if step > 1 {
+            let expected = StoreErrorCause::IncompleteBackup(directory.display().to_string());
+            assert_eq!(opened.err().unwrap().cause, expected, "step {step}");
+            assert_eq!(new_epoch(&directory, None, false).unwrap_err().cause, expected);
+            assert_eq!(OfflineStore::open(&directory).unwrap_err().cause, expected);
+        } else {
+            assert_eq!(opened.unwrap().hubs().await.unwrap(), [], "there was nothing in it yet");
+        }
+    }
+    assert_eq!(finished, 1);
+}
+
+#[tokio::test]
+async fn a_backup_that_fills_the_disk_is_removed_and_the_source_keeps_working() {
+    let disk = FaultyDisk::default();
+    let harness = populated_harness_on(disk.clone()).await;
+    let opened = harness.open().await.unwrap();
+    let store = Arc::new(opened.store);
+    let temp_dir = TempDir::new().unwrap();
+    let to = temp_dir.path().join("copy");
+    let files = std::iter::once(harness.hub_path().join("meta.redb")).chain(harness.segments());
+    let used: u64 = files.map(|file| file.metadata().unwrap().len()).sum();
+    disk.set_faults(Faults { bytes_max: Some(used + 200_000), ..Faults::default() });
+    let error = back_up(&store, &to).await.unwrap_err();
+    assert!(matches!(error.cause, StoreErrorCause::Full(_)), "{error}");
+    assert!(!to.exists());
+    disk.set_faults(Faults::default());
+    opened.log.append(vec![publish_record(40, 10)]).await.unwrap();
+    assert_eq!(back_up(&store, &to).await.unwrap(), [(chat(), HubBackupOutcome::Complete(41))]);
+}
+
+#[tokio::test]
+async fn a_damaged_hub_is_skipped_and_reported() {
+    // The hub can't be opened with the one damage, and can with the other, until that segment is read.
+    for (damage, can_be_opened) in [("meta.redb", false), ("00000000000000000000.redb", true)] {
+        let harness = populated_harness().await;
+        let opened = harness.open().await.unwrap();
+        opened.store.open(&other_hub()).await.unwrap().append(vec![publish_record(0, 10)]).await.unwrap();
+        opened.close().await;
+        fs::write(harness.hub_path().join(damage), "nonsense").unwrap();
+        let store = Arc::new(harness.store().unwrap());
+        assert_eq!(store.open(&chat()).await.is_ok(), can_be_opened);
+        let to = TempDir::new().unwrap();
+        let outcomes = back_up(&store, to.path()).await.unwrap();
+        assert!(
+            matches!(&outcomes[..], [(hub, HubBackupOutcome::Skipped(StoreErrorCause::Damaged { .. })), (kept, HubBackupOutcome::Complete(1))]
+                if *hub == chat() && *kept == other_hub()),
+            "{outcomes:?}"
+        );
+        assert_eq!(harness_for_backup(to).store().unwrap().hubs().await.unwrap(), [other_hub()]);
+    }
+}
+
+#[tokio::test]
+async fn a_backup_omits_a_hub_with_unsynced_data_from_an_earlier_boot() {
+    let mut harness = populated_harness().await;
+    let mark = |harness: &Harness, boot: &str| {
+        let meta = super::super::meta::Meta::open(Arc::new(SystemDisk), &harness.hub_path()).unwrap();
+        meta.set_unsynced_boot(Some(boot)).unwrap();
+        meta.close();
+    };
+    for (boot, expected) in
+        [("this", vec![(chat(), HubBackupOutcome::Complete(40))]), ("another", Vec::new())]
+    {
+        mark(&harness, boot);
+        harness.environment.boot_id = Some("this".to_owned());
+        let to = TempDir::new().unwrap();
+        assert_eq!(back_up(&Arc::new(harness.store().unwrap()), to.path()).await.unwrap(), expected);
+        let report = OfflineStore::open(to.path()).unwrap().scan(&chat(), |_| {});
+        assert!(!report.is_unsynced, "all of a copy is synced");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cancelled_backup_fails_and_is_removed() {
+    let harness = populated_harness().await;
+    let store = harness.store().unwrap();
+    let temp_dir = TempDir::new().unwrap();
+    let to = temp_dir.path().join("copy");
+    let cancelled_backup =
+        tokio::task::spawn_blocking(move || store.back_up(&to, &AtomicBool::new(true), |_, _| {}));
+    assert_eq!(cancelled_backup.await.unwrap().unwrap_err().cause, StoreErrorCause::BackupCancelled);
+    assert_eq!(fs::read_dir(temp_dir.path()).unwrap().count(), 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_one_backup_runs_at_a_time() {
+    let harness = populated_harness().await;
+    let store = Arc::new(harness.store().unwrap());
+    let refusal: Arc<Mutex<Option<StoreErrorCause>>> = Arc::default();
+    let temp_dir = TempDir::new().unwrap();
+    let (one, two) = (temp_dir.path().join("one"), temp_dir.path().join("two"));
+    let copying = tokio::task::spawn_blocking({
+        let (store, refusal) = (Arc::clone(&store), Arc::clone(&refusal));
+        move || {
+            store.back_up(&one, &AtomicBool::new(false), |_, _| {
+                let refused = store.back_up(&two, &AtomicBool::new(false), |_, _| {}).unwrap_err();
+                *refusal.lock() = Some(refused.cause);
+            })
+        }
+    });
+    copying.await.unwrap().unwrap();
+    assert_eq!(*refusal.lock(), Some(StoreErrorCause::BackupInProgress));
+}
+
+#[tokio::test]
+async fn new_epoch_with_keep_flags_the_hub_as_a_backup() {
+    let harness = populated_harness().await;
+    let opened = harness.open().await.unwrap();
+    let epoch = opened.log.epoch().await.unwrap();
+    opened.close().await;
+    assert_eq!(new_epoch(harness.path(), Some(&chat()), true).unwrap(), [chat()]);
+    let opened = harness.open().await.unwrap();
+    assert_eq!((opened.log.is_backup(), opened.numbers().await.len()), (true, 40));
+    opened.log.start_epoch().await.unwrap();
+    assert_ne!(opened.log.epoch().await.unwrap(), epoch);
+}
+
+#[tokio::test]
+async fn empty_since_is_stored_until_the_next_append() {
+    let harness = populated_harness().await;
+    let opened = harness.open().await.unwrap();
+    assert_eq!(opened.log.empty_since(), None);
+    opened.store.close_hub(&chat(), Time(5)).await.unwrap();
+    let error = opened.append(40..41, 10).await.unwrap_err();
+    assert_eq!(error.cause, StoreErrorCause::Closed, "the old log takes nothing");
+    let error = opened.log.trim(Offset(30)).await.unwrap_err();
+    assert_eq!(error.cause, StoreErrorCause::Closed);
+    let reopened = opened.store.open(&chat()).await.unwrap();
+    assert_eq!(reopened.empty_since(), Some(Time(5)));
+    reopened.append(vec![publish_record(40, 10)]).await.unwrap();
+    drop(reopened);
+    opened.close().await;
+    assert_eq!(harness.open().await.unwrap().log.empty_since(), None);
+}

@@ -1,0 +1,164 @@
+//! A store wrapper that fails selected appends, for tests against a real gateway. Requires the
+//! `fault-injection` feature.
+
+use std::collections::BTreeMap;
+use std::str::FromStr;
+use std::sync::Arc;
+
+use futures_util::future::{BoxFuture, FutureExt, ready};
+use oncewire_protocol::hub::StoragePressure;
+use oncewire_protocol::log::{Body, FailureCertainty, Record, Time};
+use oncewire_protocol::wire::HubName;
+use parking_lot::Mutex;
+
+use super::{Cluster, Interceptor, Log, Store, StoreError, StoreErrorCause, intercept};
+
+/// The appends that should fail, written as `definite:3,indefinite:7`.
+///
+/// Appends are numbered from 1, and only those that contain a client's publish count. A definite failure
+/// stores nothing. An indefinite failure stores all records but still returns an error.
+#[derive(Debug, Clone, Default)]
+pub struct FaultPlan(BTreeMap<u64, FailureCertainty>);
+
+/// The error from parsing an invalid `FaultPlan`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("expected `definite:N` or `indefinite:N`, separated by commas")]
+pub struct FaultPlanError;
+
+impl FromStr for FaultPlan {
+    type Err = FaultPlanError;
+
+    fn from_str(text: &str) -> Result<Self, FaultPlanError> {
+        let parse_fault = |part: &str| {
+            let (certainty, number) = part.trim().split_once(':')?;
+            let certainty = match certainty {
+                "definite" => FailureCertainty::Definite,
+                "indefinite" => FailureCertainty::Indefinite,
+                _ => return None,
+            };
+            Some((number.parse().ok()?, certainty))
+        };
+        text.split(',')
+            .map(|part| parse_fault(part).ok_or(FaultPlanError))
+            .collect::<Result<_, _>>()
+            .map(Self)
+    }
+}
+
+/// Wraps a store so that planned appends fail.
+pub struct FaultyStore {
+    inner: Arc<dyn Store>,
+    plan: Arc<Mutex<PlanState>>,
+}
+
+struct PlanState {
+    append_count: u64,
+    faults: FaultPlan,
+}
+
+impl FaultyStore {
+    /// Wraps `inner`. Appends are counted across all hubs.
+    pub fn new(inner: Arc<dyn Store>, faults: FaultPlan) -> Self {
+        Self { inner, plan: Arc::new(Mutex::new(PlanState { append_count: 0, faults })) }
+    }
+}
+
+impl Store for FaultyStore {
+    fn open(&self, hub: &HubName) -> BoxFuture<'_, Result<Arc<dyn Log>, StoreError>> {
+        let open_future = self.inner.open(hub);
+        let plan = Arc::clone(&self.plan);
+        async move { Ok(intercept(open_future.await?, FaultInjector(plan))) }.boxed()
+    }
+
+    fn close_hub(&self, hub: &HubName, empty_since: Time) -> BoxFuture<'_, Result<(), StoreError>> {
+        self.inner.close_hub(hub, empty_since)
+    }
+
+    fn exists(&self, hub: &HubName) -> BoxFuture<'_, Result<bool, StoreError>> {
+        self.inner.exists(hub)
+    }
+
+    fn secret(&self) -> BoxFuture<'_, Result<[u8; 32], StoreError>> {
+        self.inner.secret()
+    }
+
+    fn check_space(&self) -> BoxFuture<'_, StoragePressure> {
+        self.inner.check_space()
+    }
+
+    fn cluster(&self) -> Option<Arc<dyn Cluster>> {
+        self.inner.cluster()
+    }
+
+    fn remove(&self, hub: &HubName) -> BoxFuture<'_, Result<(), StoreError>> {
+        self.inner.remove(hub)
+    }
+
+    fn hubs(&self) -> BoxFuture<'_, Result<Vec<HubName>, StoreError>> {
+        self.inner.hubs()
+    }
+
+    fn close(&self) -> BoxFuture<'_, Result<(), StoreError>> {
+        self.inner.close()
+    }
+}
+
+struct FaultInjector(Arc<Mutex<PlanState>>);
+
+impl FaultInjector {
+    fn next_fault(&self, records: &[Arc<Record>]) -> Option<FailureCertainty> {
+        if !records.iter().any(|record| matches!(record.body, Body::Published(_))) {
+            return None;
+        }
+        let mut plan = self.0.lock();
+        plan.append_count += 1;
+        let number = plan.append_count;
+        plan.faults.0.remove(&number)
+    }
+}
+
+impl Interceptor for FaultInjector {
+    fn append(
+        &self,
+        log: &Arc<dyn Log>,
+        records: Vec<Arc<Record>>,
+    ) -> BoxFuture<'static, Result<(), StoreError>> {
+        let injected_error = |certainty| StoreError { certainty, cause: StoreErrorCause::Injected };
+        match self.next_fault(&records) {
+            None => log.append(records),
+            Some(FailureCertainty::Definite) => {
+                ready(Err(injected_error(FailureCertainty::Definite))).boxed()
+            }
+            Some(FailureCertainty::Indefinite) => {
+                let append = log.append(records);
+                async move { append.await.and(Err(injected_error(FailureCertainty::Indefinite))) }.boxed()
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn valid_plans_parse_and_invalid_ones_are_rejected() {
+        let plan: FaultPlan = "definite:3, indefinite:7".parse().unwrap();
+        assert_eq!(
+            plan.0,
+            BTreeMap::from([(3, FailureCertainty::Definite), (7, FailureCertainty::Indefinite)])
+        );
+        for bad in ["", "definite", "definite:x", "perhaps:1", "definite:1,,"] {
+            assert!(bad.parse::<FaultPlan>().is_err(), "{bad}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_faulty_store_without_faults_passes_the_conformance_suite() {
+        crate::store::conformance::run(|| async {
+            let inner = Arc::new(super::super::MemoryStore::default());
+            Arc::new(FaultyStore::new(inner, FaultPlan::default())) as Arc<dyn Store>
+        })
+        .await;
+    }
+}

@@ -1,0 +1,326 @@
+//! The batcher (`Batcher`): a gateway's only writer to a log's stream. It keeps one record batch in flight at a
+//! time, so batches are stored in order.
+//!
+//! ```text
+//! form a batch --> publish --> seen by the fetcher: stored
+//!      ^            |  |  ^
+//!      '- refused --'  '--' outcome unknown: resend the same bytes, without a time limit
+//! ```
+//! An append fails only if no part of it can have been stored, unless the log itself is closed or fails.
+
+use std::collections::VecDeque;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use oncewire_protocol::log::{Body, FailureCertainty, Record};
+use parking_lot::Mutex;
+use tokio::sync::{Notify, oneshot};
+use tokio::time::{sleep, timeout};
+
+use super::connection::{Connection, RETRY_PAUSE};
+use super::errors::{Result, definite, history_lost, in_doubt, unreachable};
+use super::fetcher::Fetcher;
+use super::record_batch::{BATCH_RECORDS_MAX, BatchHeader, EncodedRecords, HEADER_BYTES};
+use super::space::{Priority, SpaceTracker};
+use crate::store::{StoreError, StoreErrorCause};
+
+/// The memory limit of the append queue, in bytes.
+pub(super) const QUEUE_BYTES_MAX: usize = 64 << 20;
+/// The size limit of a record batch, in bytes. A larger record is sent alone.
+const BATCH_BYTES_MAX: usize = 256 << 10;
+/// The number of bytes by which records that move or end sessions may exceed the limit of a log or queue.
+pub(super) const RESERVE_BYTES: u64 = 64 << 20;
+
+/// Returns true if a log or queue that is `excess` bytes over its limit still accepts this record.
+pub(super) fn fits_reserve(body: &Body, excess: u64) -> bool {
+    match body {
+        // Without these, the hub might never again get a leader to trim the log.
+        Body::NodeStarted(_) | Body::NodeGone(_) => true,
+        Body::Attached { .. } | Body::Released { .. } => excess < RESERVE_BYTES,
+        other => other.is_essential() && excess < RESERVE_BYTES,
+    }
+}
+
+pub(super) struct Batcher {
+    fetcher: Arc<Fetcher>,
+    /// The size in bytes at which the stream counts as full.
+    bytes_max: Option<u64>,
+    queue: Mutex<Queue>,
+    wakeup: Notify,
+}
+
+#[derive(Default)]
+struct Queue {
+    appends: VecDeque<Append>,
+    bytes: usize,
+    /// The error for new appends, once the batcher is closed or has failed.
+    refusal: Option<StoreError>,
+}
+
+struct Append {
+    records: Vec<Arc<Record>>,
+    encoded: EncodedRecords,
+    /// The end of the stored part of this append.
+    stored_end: Position,
+    /// The end of the part that is stored or in flight.
+    sent_end: Position,
+    bytes: usize,
+    queued_at: Instant,
+    reply: oneshot::Sender<Result<()>>,
+}
+
+#[derive(Default, Clone, Copy)]
+struct Position {
+    records: usize,
+    bytes: usize,
+}
+
+impl Append {
+    fn is_unsent(&self) -> bool {
+        self.sent_end.records == 0
+    }
+
+    fn fits_reserve(&self, excess: u64) -> bool {
+        self.records.iter().all(|record| fits_reserve(&record.body, excess))
+    }
+
+    fn check_space(&self, space: &SpaceTracker) -> Result<()> {
+        if !self.is_unsent() || self.fits_reserve(u64::MAX) {
+            return Ok(());
+        }
+        let priority = if self.fits_reserve(0) { Priority::Session } else { Priority::Publish };
+        space.check(priority, self.encoded.as_bytes().len())
+    }
+}
+
+impl Queue {
+    /// Builds the next record batch. Returns its records and its encoded message, or `None` if no records are
+    /// queued.
+    fn build_batch(&mut self, header: BatchHeader, bytes_max: usize) -> Option<(Vec<Arc<Record>>, Bytes)> {
+        let (mut records, mut slices, mut bytes) = (Vec::new(), Vec::new(), HEADER_BYTES);
+        for Append { records: append_records, encoded, stored_end, sent_end, .. } in &mut self.appends {
+            for (record, size) in
+                append_records[stored_end.records..].iter().zip(encoded.sizes_from(stored_end.bytes))
+            {
+                bytes += size;
+                if records.len() == BATCH_RECORDS_MAX || (bytes > bytes_max && !records.is_empty()) {
+                    break;
+                }
+                records.push(Arc::clone(record));
+                *sent_end = Position { records: sent_end.records + 1, bytes: sent_end.bytes + size };
+            }
+            slices.push(&encoded.as_bytes()[stored_end.bytes..sent_end.bytes]);
+            if sent_end.records < append_records.len() {
+                break;
+            }
+        }
+        (!records.is_empty()).then(|| (records, header.encode(&slices)))
+    }
+
+    /// Returns the bytes that can't be refused any more: the unstored rest of all appends that were partly
+    /// sent.
+    fn irrevocable_bytes(&self) -> usize {
+        let sent_appends =
+            self.appends.iter().take_while(|append| !append.is_unsent() || append.records.is_empty());
+        sent_appends.map(|append| append.encoded.as_bytes().len() - append.stored_end.bytes).sum()
+    }
+
+    /// Marks the in-flight record batch as stored, and resolves the appends that are now complete.
+    fn resolve_stored(&mut self) {
+        while let Some(mut append) = self.appends.pop_front() {
+            append.stored_end = append.sent_end;
+            if append.stored_end.records < append.records.len() {
+                return self.appends.push_front(append);
+            }
+            self.resolve(append, Ok(()));
+        }
+    }
+
+    fn fail(&mut self, error: &StoreError, should_fail: impl Fn(&Append) -> bool) {
+        for append in std::mem::take(&mut self.appends) {
+            if should_fail(&append) {
+                let error = definite(error.cause.clone());
+                let error = if append.is_unsent() { error } else { in_doubt(error) };
+                self.resolve(append, Err(error));
+            } else {
+                self.appends.push_back(append);
+            }
+        }
+    }
+
+    fn resolve(&mut self, append: Append, outcome: Result<()>) {
+        self.bytes -= append.bytes;
+        // The caller may have dropped the receiver.
+        let _ = append.reply.send(outcome);
+    }
+}
+
+impl Batcher {
+    pub fn new(fetcher: Arc<Fetcher>, bytes_max: Option<u64>) -> Self {
+        Self { fetcher, bytes_max, queue: Mutex::default(), wakeup: Notify::new() }
+    }
+
+    /// Queues records after those of all earlier calls. The returned receiver gets the outcome.
+    pub fn push(&self, records: Vec<Arc<Record>>) -> Result<oneshot::Receiver<Result<()>>> {
+        let encoded = EncodedRecords::new(&records);
+        let largest_record_bytes = encoded.sizes_from(0).max().unwrap_or(0);
+        if HEADER_BYTES + largest_record_bytes > self.connection().payload_bytes_max() {
+            return Err(definite(StoreErrorCause::TooLarge { bytes: largest_record_bytes }));
+        }
+        let bytes =
+            encoded.memory_bytes() + records.iter().map(|record| record.memory_bytes()).sum::<usize>();
+        let ((reply, receiver), start) = (oneshot::channel(), Position::default());
+        let append = Append {
+            records,
+            encoded,
+            stored_end: start,
+            sent_end: start,
+            bytes,
+            queued_at: Instant::now(),
+            reply,
+        };
+        let mut queue = self.queue.lock();
+        if let Some(refusal) = &queue.refusal {
+            return Err(refusal.clone());
+        }
+        if queue.bytes.checked_sub(QUEUE_BYTES_MAX).is_some_and(|excess| !append.fits_reserve(excess as u64))
+        {
+            return Err(definite(StoreErrorCause::Overloaded));
+        }
+        queue.bytes += bytes;
+        queue.appends.push_back(append);
+        self.wakeup.notify_one();
+        Ok(receiver)
+    }
+
+    /// Refuses further appends. The batcher stops the fetcher once the queue is empty.
+    pub fn close(&self) {
+        self.queue.lock().refusal.get_or_insert(definite(StoreErrorCause::Closed));
+        self.wakeup.notify_one();
+    }
+
+    /// Sends record batches until the log is closed or fails.
+    pub async fn run(self: Arc<Self>) {
+        let Err(error) = self.send_all().await;
+        self.fetcher.fail(error.clone());
+        let mut queue = self.queue.lock();
+        queue.fail(&error, |_| true);
+        queue.refusal = Some(error);
+    }
+
+    async fn send_all(&self) -> Result<Infallible> {
+        let mut header = BatchHeader { batcher_id: rand::random(), number: 1, previous_sequence: 0 };
+        let mut claim = self.connection().space.claim(0);
+        loop {
+            claim.resize(self.queue.lock().irrevocable_bytes());
+            let (records, message) = self.next_batch(header).await?;
+            claim.resize(self.queue.lock().irrevocable_bytes());
+            self.fetcher.register_in_flight(header, records.into());
+            let refusal = tokio::select! {
+                biased;
+                sequence = self.fetcher.wait_for(|state| state.in_flight_sequence) => {
+                    header = BatchHeader { number: header.number + 1, previous_sequence: sequence?, ..header };
+                    self.queue.lock().resolve_stored();
+                    continue;
+                }
+                refusal = self.publish(message) => refusal?,
+            };
+            self.queue.lock().appends.iter_mut().for_each(|append| append.sent_end = append.stored_end);
+            self.back_off(&refusal).await;
+        }
+    }
+
+    async fn next_batch(&self, header: BatchHeader) -> Result<(Vec<Arc<Record>>, Bytes)> {
+        loop {
+            if self.bytes_max.is_some() {
+                self.connection().space.measure_if_due().await;
+            }
+            {
+                let mut queue = self.queue.lock();
+                self.refuse_if_full(&mut queue);
+                if let Some(batch) =
+                    queue.build_batch(header, BATCH_BYTES_MAX.min(self.connection().payload_bytes_max()))
+                {
+                    return Ok(batch);
+                }
+                // Resolve any empty appends.
+                queue.resolve_stored();
+                queue.refusal.clone().map_or(Ok(()), Err)?;
+            }
+            tokio::select! {
+                () = self.wakeup.notified() => {}
+                ended = self.fetcher.wait_for(|_| None) => return ended,
+            }
+        }
+    }
+
+    fn refuse_if_full(&self, queue: &mut Queue) {
+        let Some(bytes_max) = self.bytes_max else { return };
+        let space = &self.connection().space;
+        if let Err(error) = space.check(Priority::Publish, queue.bytes) {
+            queue.fail(&error, |append| append.check_space(space).is_err());
+        }
+        let Some(excess) = self.fetcher.state.lock().stream_bytes.checked_sub(bytes_max) else { return };
+        queue.fail(&definite(StoreErrorCause::LogFull { bytes_max }), |append| {
+            append.is_unsent() && !append.fits_reserve(excess)
+        });
+    }
+
+    /// Publishes a record batch, and resends it while the outcome is unknown. On success this never returns:
+    /// the caller cancels it when the fetcher sees the batch.
+    ///
+    /// `Ok` holds the reason why the batch was definitely not stored. `Err` means that the stream lost the
+    /// batch or the fetcher has stopped.
+    async fn publish(&self, batch: Bytes) -> Result<StoreError> {
+        let (connection, source) = (self.connection(), &self.fetcher.source);
+        let mut is_in_doubt = false;
+        let sequence = loop {
+            match connection.publish(&source.subject, None, batch.clone(), connection.timeouts.resend).await {
+                Ok(sequence) => break sequence,
+                Err(error) if error.certainty == FailureCertainty::Definite && !is_in_doubt => {
+                    return Ok(error);
+                }
+                Err(error) => {
+                    is_in_doubt = true;
+                    self.back_off(&error).await;
+                }
+            }
+        };
+        self.fetcher.update_known_sequence(sequence);
+        loop {
+            let not_seen = self.fetcher.wait_for(|state| {
+                (state.last_sequence >= sequence && state.in_flight_sequence.is_none()).then_some(())
+            });
+            if let Ok(not_seen) = timeout(connection.timeouts.resend, not_seen).await {
+                not_seen?;
+                let loss = history_lost(
+                    &source.stream.name,
+                    &format!("two messages were stored as message {sequence}"),
+                );
+                self.fetcher.report_loss(loss);
+                return self.fetcher.wait_for(|_| None).await;
+            }
+            self.back_off(&unreachable(format!("stream {} can't be read", source.stream.name))).await;
+        }
+    }
+
+    /// Waits between two attempts. First fails the appends that have timed out and were definitely not
+    /// stored.
+    async fn back_off(&self, error: &StoreError) {
+        let connection = self.connection();
+        connection.report_failure(Some(&self.fetcher.source.stream.name), error);
+        // Fail at once if the store is full, because that lasts longer than an election.
+        let time_limit = if error.is_full() { Duration::ZERO } else { connection.timeouts.operation };
+        let error = connection.space.explain_error(error.clone());
+        self.queue
+            .lock()
+            .fail(&error, |append| append.is_unsent() && append.queued_at.elapsed() >= time_limit);
+        sleep(RETRY_PAUSE).await;
+    }
+
+    fn connection(&self) -> &Connection {
+        &self.fetcher.source.stream.connection
+    }
+}

@@ -1,0 +1,130 @@
+//! The format of a checkpoint set: numbered writes on one subject, each split into *pieces* of one message.
+//! This module does no I/O. All integers are little-endian.
+//!
+//! ```text
+//! piece, one message                     write, its pieces put together
+//! 0..8    number of the write, from 1    byte 0   1 if it is a base, which holds the whole set; else 0
+//! 8..16   XXH3-64 of the write           then, for each change:
+//! 16..20  index of the piece                key: length u32, text
+//! 20..24  how many pieces there are         0 to delete; or 1, covers u64, length u32, bytes
+//! then    the piece's bytes
+//! ```
+//! A write takes effect once all its pieces are stored, and only then is the next write sent. So writes are
+//! atomic across a crash, and their numbers reveal both late duplicates and missing writes.
+
+use std::collections::BTreeMap;
+
+use bytes::{Buf, BufMut, Bytes};
+use oncewire_protocol::log::Offset;
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::store::{Checkpoint, CheckpointChange};
+
+/// The maximum number of a write's bytes in one piece.
+pub(super) const PIECE_BYTES: usize = 512 << 10;
+pub(super) const PIECE_HEADER_BYTES: usize = 24;
+/// The encoded size of a saved part without its key and content, in bytes.
+pub(super) const PART_HEADER_BYTES: usize = 17;
+
+/// Encodes a write and splits it into pieces, one per message.
+pub(super) fn encode_pieces(
+    write_number: u64,
+    is_base: bool,
+    changes: impl IntoIterator<Item = CheckpointChange>,
+    piece_bytes: usize,
+) -> Vec<Bytes> {
+    let mut write = vec![u8::from(is_base)];
+    for change in changes {
+        let (CheckpointChange::Save { key, .. } | CheckpointChange::Delete { key }) = &change;
+        put_length_prefixed(&mut write, key.as_bytes());
+        write.put_u8(matches!(change, CheckpointChange::Save { .. }).into());
+        if let CheckpointChange::Save { covered_offset: covers, bytes, .. } = change {
+            write.put_u64_le(covers.0);
+            put_length_prefixed(&mut write, &bytes);
+        }
+    }
+    let (hash, piece_count) = (xxh3_64(&write), write.len().div_ceil(piece_bytes) as u32);
+    let encode_piece = |(bytes, index): (&[u8], u32)| {
+        [
+            &write_number.to_le_bytes()[..],
+            &hash.to_le_bytes(),
+            &index.to_le_bytes(),
+            &piece_count.to_le_bytes(),
+            bytes,
+        ]
+        .concat()
+        .into()
+    };
+    write.chunks(piece_bytes).zip(0..).map(encode_piece).collect()
+}
+
+/// A checkpoint set, rebuilt from the messages read so far.
+#[derive(Default)]
+pub(super) struct CheckpointSet {
+    pub parts: BTreeMap<String, Checkpoint>,
+    /// The number of the last applied write.
+    pub write_number: u64,
+    /// The bytes of all messages read.
+    pub stored_bytes: usize,
+    highest_write_number: u64,
+    /// The pieces of incomplete writes, keyed by the write's number and hash, then by index.
+    incomplete_writes: BTreeMap<(u64, u64), BTreeMap<u32, Bytes>>,
+}
+
+impl CheckpointSet {
+    /// Returns true if no write is missing. The last write may be incomplete.
+    pub fn is_complete(&self) -> bool {
+        self.highest_write_number <= self.write_number + 1
+    }
+
+    /// Adds the next message, and applies its write if that is now complete. Returns `None` if it is damaged.
+    pub fn add_piece(&mut self, mut piece: Bytes) -> Option<()> {
+        self.stored_bytes += piece.len();
+        let (write_number, hash) = (piece.try_get_u64_le().ok()?, piece.try_get_u64_le().ok()?);
+        let (index, piece_count) = (piece.try_get_u32_le().ok()?, piece.try_get_u32_le().ok()?);
+        self.highest_write_number = self.highest_write_number.max(write_number);
+        if write_number <= self.write_number {
+            return Some(());
+        }
+        let pieces = self.incomplete_writes.entry((write_number, hash)).or_default();
+        pieces.insert(index, piece);
+        if pieces.len() < piece_count as usize {
+            return Some(());
+        }
+        let write =
+            Vec::from_iter(self.incomplete_writes.remove(&(write_number, hash))?.into_values()).concat();
+        let (is_base, changes) = write.split_first().filter(|_| xxh3_64(&write) == hash)?;
+        if *is_base == 1 {
+            self.parts.clear();
+        } else if write_number != self.write_number + 1 {
+            // The earlier writes were purged, so a base must follow.
+            return Some(());
+        }
+        self.write_number = write_number;
+        self.apply(changes)
+    }
+
+    fn apply(&mut self, mut changes: &[u8]) -> Option<()> {
+        while !changes.is_empty() {
+            let key = str::from_utf8(get_length_prefixed(&mut changes)?).ok()?;
+            if changes.try_get_u8().ok()? == 0 {
+                self.parts.remove(key);
+                continue;
+            }
+            let covers = Offset(changes.try_get_u64_le().ok()?);
+            let bytes = Bytes::copy_from_slice(get_length_prefixed(&mut changes)?);
+            self.parts.insert(key.to_owned(), Checkpoint { covers, bytes });
+        }
+        Some(())
+    }
+}
+
+fn put_length_prefixed(out: &mut Vec<u8>, bytes: &[u8]) {
+    out.put_u32_le(bytes.len() as u32);
+    out.put_slice(bytes);
+}
+
+fn get_length_prefixed<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let length = bytes.try_get_u32_le().ok()?;
+    bytes.split_off(..length as usize)
+}

@@ -1,0 +1,411 @@
+//! The fetcher (`Fetcher`): follows the end of a log's stream and decodes each record batch once for all tails.
+//!
+//! NATS republishes each stored message, but without a delivery guarantee. So the fetcher accepts only the
+//! next sequence number, and reads from the stream after a gap or a silence. It never waits for a tail: a
+//! tail that lags beyond the fetcher's buffer reads from the stream itself.
+//!
+//! A stream that was rolled back may have grown again, so its length proves nothing. After each reconnect,
+//! and after any other sign of a different history, the fetcher accepts no messages until it has verified its
+//! last message against the leader.
+
+use std::collections::VecDeque;
+use std::convert::Infallible;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use async_nats::Subscriber;
+use futures_util::{FutureExt, StreamExt};
+use oncewire_protocol::log::{Offset, Record};
+use parking_lot::Mutex;
+use tokio::sync::{Notify, watch};
+use tokio::time::sleep;
+
+use super::connection::{RETRY_PAUSE, SUBSCRIPTION_MESSAGES_MAX};
+use super::errors::{Result, definite, history_lost, unreachable};
+use super::record_batch::{BatchHeader, RecordBatch, offset_of};
+use super::source::LogSource;
+use super::space::Priority;
+use super::stream::{READ_BYTES, StoredMessage, StreamInfo};
+use crate::store::{LogHealth, StoreError, StoreErrorCause};
+
+/// The memory limit for buffered record batches, in bytes. The newest batch is exempt.
+pub(super) const BUFFER_BYTES_MAX: usize = 16 << 20;
+/// The fetcher polls the stream after this long without a message. The interval doubles up to
+/// [`POLL_INTERVAL_MAX`].
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(250);
+const POLL_INTERVAL_MAX: Duration = Duration::from_secs(4);
+/// The interval between requests for the stream's state from the leader.
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+
+pub(super) struct Fetcher {
+    pub source: LogSource,
+    pub state: Mutex<State>,
+    pub health: watch::Sender<LogHealth>,
+    /// Notified when `state` changes.
+    state_changed: Notify,
+    /// Wakes the fetcher when the stream is known to be ahead of it.
+    lag_signal: Notify,
+}
+
+#[derive(Default)]
+pub(super) struct State {
+    /// The stream's first sequence when the leader was last asked.
+    pub first_sequence: u64,
+    /// The sequence of the last accepted record batch.
+    pub last_sequence: u64,
+    /// The offset after the last accepted record.
+    pub end: Offset,
+    /// The highest sequence that is known to be stored.
+    pub known_sequence: u64,
+    /// The estimated size of the stream: the leader's last report plus the messages accepted since.
+    pub stream_bytes: u64,
+    /// The last sequence included in the leader's last report of the size.
+    counted_sequence: u64,
+    pub clock_skew_ms: Option<i64>,
+    /// The sequence at which the batcher's in-flight record batch was first seen.
+    pub in_flight_sequence: Option<u64>,
+    pub buffer_bytes: usize,
+    pub failure: Option<StoreError>,
+    /// A loss found outside the fetcher. It becomes `failure` once it is recorded in NATS.
+    reported_loss: Option<StoreError>,
+    /// The `Connection::connect_count` at which the stream was last verified to continue the accepted history.
+    verified_connection: Option<u64>,
+    /// The batcher's in-flight record batch, kept so that it need not be decoded.
+    in_flight_batch: Option<(BatchHeader, Arc<[Arc<Record>]>)>,
+    /// The header and size of the last accepted message.
+    last_message: Option<(BatchHeader, usize)>,
+    /// The record batches up to `last` that a tail still needs, each with its size in memory.
+    buffer: VecDeque<(RecordBatch, usize)>,
+    /// The sequence that each tail needs next.
+    cursors: Vec<Weak<AtomicU64>>,
+}
+
+impl State {
+    /// Returns the record batch at `sequence`, if it is buffered.
+    pub fn buffered_batch(&self, sequence: u64) -> Option<&RecordBatch> {
+        let index = sequence.checked_sub(self.buffer.front()?.0.sequence)?;
+        self.buffer.get(index as usize).map(|(batch, _)| batch)
+    }
+
+    fn update_from_info(&mut self, info: &StreamInfo) {
+        self.first_sequence = self.first_sequence.max(info.state.first_seq);
+        if info.state.last_seq >= self.counted_sequence {
+            (self.stream_bytes, self.counted_sequence) = (info.state.bytes, info.state.last_seq);
+        }
+        self.clock_skew_ms = info.clock_skew_ms;
+    }
+
+    /// Drops the record batches that all tails have read, and the oldest ones while over the memory limit.
+    /// Returns the sequence that the slowest tail needs next.
+    fn release_batches(&mut self) -> u64 {
+        self.cursors.retain(|cursor| cursor.strong_count() > 0);
+        let cursors =
+            self.cursors.iter().filter_map(Weak::upgrade).map(|cursor| cursor.load(Ordering::Relaxed));
+        let needed_sequence = cursors.fold(self.last_sequence + 1, u64::min);
+        while let Some((batch, bytes)) = self.buffer.front()
+            && (batch.sequence < needed_sequence
+                || (self.buffer_bytes > BUFFER_BYTES_MAX && self.buffer.len() > 1))
+        {
+            self.buffer_bytes -= bytes;
+            self.buffer.pop_front();
+        }
+        needed_sequence
+    }
+}
+
+impl Fetcher {
+    /// Creates a fetcher positioned at the end of the stream.
+    pub async fn at_end(source: LogSource, info: &StreamInfo) -> Result<Self> {
+        let mut state = State { last_sequence: info.state.last_seq, ..State::default() };
+        state.verified_connection = Some(source.stream.connection.connect_count());
+        state.update_from_info(info);
+        if let Some(stored_message) = source.stream.last_message(&source.subject).await? {
+            let batch = RecordBatch::decode(&source.stream.name, &stored_message)?;
+            (state.last_sequence, state.end) = (batch.sequence, batch.end());
+            state.last_message = Some((batch.header, stored_message.bytes.len()));
+        } else if state.last_sequence > 0 {
+            state.end = offset_of(state.last_sequence + 1);
+        }
+        state.known_sequence = state.last_sequence.max(info.state.last_seq);
+        let health = watch::Sender::new(LogHealth::LOCAL);
+        Ok(Self {
+            source,
+            state: Mutex::new(state),
+            health,
+            state_changed: Notify::new(),
+            lag_signal: Notify::new(),
+        })
+    }
+
+    /// Follows the stream until the log is closed or fails. Returns the error to pass to [`Fetcher::fail`].
+    pub async fn run(&self, subscription: Subscriber) -> StoreError {
+        let Err(error) = tokio::select! {
+            result = self.follow(subscription) => result,
+            result = self.monitor() => result,
+            result = self.wait_for(|state| state.reported_loss.clone()) => result.and_then(Err),
+        };
+        // After any other failure, only a restart can determine what the stream holds.
+        if error.is_history_lost() { error } else { definite(StoreErrorCause::Fatal(error.to_string())) }
+    }
+
+    /// Reports that the log has lost history. The fetcher stops, and fails once the loss is recorded.
+    pub fn report_loss(&self, loss: StoreError) {
+        self.state.lock().reported_loss.get_or_insert(loss);
+        self.state_changed.notify_waiters();
+    }
+
+    /// Returns true if the stream is known to continue the history that the fetcher has accepted.
+    pub fn is_verified(&self) -> bool {
+        self.state.lock().verified_connection == Some(self.source.stream.connection.connect_count())
+    }
+
+    /// Returns the fetcher's failure if it is a loss of history.
+    pub fn loss(&self) -> Option<StoreError> {
+        self.state.lock().failure.clone().filter(StoreError::is_history_lost)
+    }
+
+    /// Stops the fetcher, the batcher and the tails with `error`. Only the first error is kept.
+    pub fn fail(&self, error: StoreError) {
+        self.state.lock().failure.get_or_insert(error);
+        self.state_changed.notify_waiters();
+    }
+
+    /// Waits until `check` returns `Some`. Returns the fetcher's error if it stops first.
+    pub async fn wait_for<T>(&self, mut check: impl FnMut(&State) -> Option<T>) -> Result<T> {
+        loop {
+            let state_changed = self.state_changed.notified();
+            let outcome = {
+                let state = self.state.lock();
+                check(&state).map(Ok).or_else(|| state.failure.clone().map(Err))
+            };
+            match outcome {
+                Some(outcome) => return outcome,
+                None => state_changed.await,
+            }
+        }
+    }
+
+    /// Registers a tail's cursor. Record batches from the cursor on stay buffered, up to the memory limit.
+    pub fn register_cursor(&self, sequence: u64) -> Arc<AtomicU64> {
+        let cursor = Arc::new(AtomicU64::new(sequence));
+        self.state.lock().cursors.push(Arc::downgrade(&cursor));
+        cursor
+    }
+
+    /// Registers the record batch that the batcher is about to send, so that it is recognized when it
+    /// arrives.
+    pub fn register_in_flight(&self, header: BatchHeader, records: Arc<[Arc<Record>]>) {
+        let mut state = self.state.lock();
+        (state.in_flight_batch, state.in_flight_sequence) = (Some((header, records)), None);
+    }
+
+    /// Records that the stream has reached `sequence`, and wakes the fetcher if that is new.
+    pub fn update_known_sequence(&self, sequence: u64) {
+        let mut state = self.state.lock();
+        if sequence > state.known_sequence {
+            state.known_sequence = sequence;
+            self.lag_signal.notify_one();
+        }
+    }
+
+    /// Asks the leader once for the stream's last sequence. The outer error means that the request failed,
+    /// the inner one that the response indicates a loss.
+    pub async fn query_leader(&self) -> Result<Result<u64>> {
+        self.loss().map_or(Ok(()), Err)?;
+        let known_sequence = self.state.lock().known_sequence;
+        let info = self.source.stream.info().await?;
+        Ok(self.source.check(info.as_ref(), known_sequence).map(|info| {
+            self.update_known_sequence(info.state.last_seq);
+            self.state.lock().update_from_info(info);
+            info.state.last_seq
+        }))
+    }
+
+    async fn monitor(&self) -> Result<Infallible> {
+        let (stream, mut stuck_for) = (&self.source.stream, Duration::ZERO);
+        loop {
+            let missing_before = self.next_missing();
+            sleep(LEADER_CHECK_INTERVAL).await;
+            let response = self.query_leader().await;
+            // Detect a fetcher that is stuck. Heartbeats use another stream, so nothing else would move this
+            // gateway's clients to a gateway that can read the log.
+            if missing_before.is_none() || missing_before != self.next_missing() {
+                stuck_for = Duration::ZERO;
+            } else if response.is_ok() {
+                stuck_for += LEADER_CHECK_INTERVAL;
+            }
+            match response {
+                Ok(Err(_)) => self.confirm_loss().await?,
+                _ if stuck_for > 2 * stream.connection.timeouts.operation => {
+                    return Err(unreachable(format!(
+                        "stream {} has a leader, but its next message can't be read: check the link and the permissions",
+                        stream.name
+                    )));
+                }
+                _ => {}
+            }
+            self.release_and_update_health();
+        }
+    }
+
+    /// Fails if a suspected loss is confirmed.
+    async fn confirm_loss(&self) -> Result<()> {
+        let known_sequence = {
+            let mut state = self.state.lock();
+            state.verified_connection = None;
+            state.known_sequence
+        };
+        match self.source.confirm_loss(known_sequence).await {
+            Err(error) if error.is_history_lost() => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    async fn follow(&self, mut subscription: Subscriber) -> Result<Infallible> {
+        let connection = &self.source.stream.connection;
+        let (mut state_changes, mut poll_interval) = (connection.state_changes.clone(), POLL_INTERVAL_MIN);
+        loop {
+            self.release_and_update_health();
+            // A message that the leader has reported is usually in flight already, so wait briefly for it.
+            let wait = if self.next_missing().is_some() { RETRY_PAUSE } else { poll_interval };
+            tokio::select! {
+                biased;
+                Some(message) = subscription.next() => {
+                    poll_interval = POLL_INTERVAL_MIN;
+                    let Some(stored_message) = StoredMessage::from_message(message) else { continue };
+                    if self.accept(&stored_message)? {
+                        continue;
+                    }
+                }
+                () = self.lag_signal.notified(), if wait == poll_interval => continue,
+                Ok(()) = state_changes.changed() => poll_interval = POLL_INTERVAL_MIN,
+                () = sleep(wait) => poll_interval = POLL_INTERVAL_MAX.min(poll_interval * 2),
+            }
+            match self.catch_up(&mut subscription).await {
+                Err(error) if !error.is_transient() => return Err(error),
+                _ => {}
+            }
+        }
+    }
+
+    /// Reads from the stream at least once, and continues up to the highest sequence known to be stored.
+    async fn catch_up(&self, subscription: &mut Subscriber) -> Result<()> {
+        self.verify(subscription).await?;
+        let (last_sequence, last_bytes, known_sequence) = {
+            let state = self.state.lock();
+            (state.last_sequence, state.last_message.map_or(0, |(_, bytes)| bytes), state.known_sequence)
+        };
+        // Read the last message again, to check that the history is unchanged.
+        let LogSource { stream, subject, .. } = &self.source;
+        for stored_message in
+            stream.read_direct(subject, last_sequence.max(1), last_bytes + READ_BYTES).await?
+        {
+            self.accept(&stored_message)?;
+        }
+        self.verify(subscription).await?;
+        while let Some(next) = self.next_missing().filter(|next| *next <= known_sequence) {
+            self.verify(subscription).await?;
+            for stored_message in self.source.read(next).await? {
+                self.accept(&stored_message)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that the leader has the fetcher's last message, unless that was verified on this connection.
+    async fn verify(&self, subscription: &mut Subscriber) -> Result<()> {
+        let LogSource { stream, subject, .. } = &self.source;
+        let connect_count = Some(stream.connection.connect_count());
+        let (last_sequence, last_message) = match &*self.state.lock() {
+            state if state.verified_connection == connect_count => return Ok(()),
+            state => (state.last_sequence, state.last_message),
+        };
+        // Discard the buffered messages, which may predate a rollback. `unconstrained` keeps Tokio's
+        // cooperative budget from cutting this short.
+        for _ in 0..SUBSCRIPTION_MESSAGES_MAX {
+            tokio::task::unconstrained(subscription.next()).now_or_never();
+        }
+        if let Some((header, _)) = last_message {
+            let too_short_error =
+                || unreachable(format!("stream {} does not reach message {last_sequence}", stream.name));
+            // A later message means that this one was trimmed.
+            let stored_message =
+                stream.next_message(subject, last_sequence).await?.ok_or_else(too_short_error)?;
+            if stored_message.sequence == last_sequence
+                && BatchHeader::decode(&stored_message.bytes) != Some(header)
+            {
+                return Err(history_lost(
+                    &stream.name,
+                    &format!("message {last_sequence} is not what it was"),
+                ));
+            }
+        }
+        self.state.lock().verified_connection = connect_count;
+        Ok(())
+    }
+
+    /// Returns the next sequence, if it is known to be stored but has not been accepted yet.
+    fn next_missing(&self) -> Option<u64> {
+        let state = self.state.lock();
+        (state.known_sequence > state.last_sequence).then_some(state.last_sequence + 1)
+    }
+
+    /// Accepts a message if it is the next in sequence, and ignores an older one. Returns false if there is a
+    /// gap before it or the history must be verified first.
+    fn accept(&self, stored_message: &StoredMessage) -> Result<bool> {
+        let (name, sequence, header) =
+            (&self.source.stream.name, stored_message.sequence, BatchHeader::decode(&stored_message.bytes));
+        let mut state = self.state.lock();
+        state.known_sequence = state.known_sequence.max(sequence);
+        if sequence == state.last_sequence
+            && state.last_message.is_some_and(|(last_header, _)| Some(last_header) != header)
+        {
+            // Any replica may have sent it, so the leader decides.
+            state.verified_connection = None;
+        }
+        if state.verified_connection != Some(self.source.stream.connection.connect_count()) {
+            return Ok(false);
+        }
+        if sequence != state.last_sequence + 1 {
+            return Ok(sequence <= state.last_sequence);
+        }
+        let batch =
+            match state.in_flight_batch.take_if(|(in_flight_header, _)| Some(*in_flight_header) == header) {
+                Some((header, records)) => {
+                    state.in_flight_sequence = Some(sequence);
+                    RecordBatch { sequence, header, records }
+                }
+                None => parking_lot::MutexGuard::unlocked(&mut state, || {
+                    RecordBatch::decode(name, stored_message)
+                })?,
+            };
+        let bytes = size_of::<RecordBatch>()
+            + batch.records.iter().map(|record| record.memory_bytes()).sum::<usize>();
+        (state.last_sequence, state.end) = (sequence, batch.end());
+        state.last_message = Some((batch.header, stored_message.bytes.len()));
+        if sequence > state.counted_sequence {
+            state.stream_bytes += stored_message.bytes.len() as u64;
+            self.source.stream.connection.space.record_stored(Priority::Publish, stored_message.bytes.len());
+        }
+        state.buffer_bytes += bytes;
+        state.buffer.push_back((batch, bytes));
+        state.release_batches();
+        drop(state);
+        self.state_changed.notify_waiters();
+        Ok(true)
+    }
+
+    /// Frees the record batches that all tails have read, and publishes the log's health.
+    fn release_and_update_health(&self) {
+        let mut state = self.state.lock();
+        let needed_sequence = state.release_batches();
+        let health = LogHealth {
+            is_connected: self.source.stream.connection.is_connected(),
+            // A lower bound: each record batch counts as one record.
+            lag_records: state.known_sequence + 1 - needed_sequence,
+        };
+        drop(state);
+        self.health.send_if_modified(|current| std::mem::replace(current, health) != health);
+    }
+}

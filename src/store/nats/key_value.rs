@@ -1,0 +1,144 @@
+//! A key-value stream for small values: the reconnection secret, each log's *note* (its high-water mark), and
+//! the entries of `losses.rs`.
+//!
+//! A note lets a starting gateway detect a stream that was wiped or restored while no gateway ran. It holds
+//! the epoch as u128 and a sequence as u64, both little-endian. It can't detect that all streams were
+//! restored together.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_nats::{HeaderMap, header};
+use bytes::{Buf, Bytes};
+use oncewire_protocol::log::LogEpoch;
+use oncewire_protocol::wire::HubName;
+
+use super::connection::{Connection, REQUEST_TIMEOUT};
+use super::errors::{Result, damaged};
+use super::fetcher::Fetcher;
+use super::layout::StreamKind;
+use super::settings::{hub_of_token, hub_token};
+use super::stream::Stream;
+
+/// The interval at which a log's note is updated while the log grows.
+const HIGH_WATER_INTERVAL: Duration = Duration::from_secs(10);
+/// The number of successive leaders to ask before the secret is considered lost.
+const SECRET_LEADERS_MAX: usize = 3;
+
+#[derive(Clone)]
+pub(super) struct KeyValueStore(Stream);
+
+impl KeyValueStore {
+    pub fn new(connection: &Arc<Connection>) -> Self {
+        Self(StreamKind::Keys.stream(connection))
+    }
+
+    /// Reads the reconnection secret, or creates it if there is none. Does not retry, and fails if another
+    /// gateway creates the secret first.
+    pub async fn secret(&self) -> Result<[u8; 32]> {
+        let subject = self.0.connection.settings.subject("keys.reconnection");
+        let mut message = self.0.last_message(&subject).await?;
+        let is_missing =
+            message.is_none() && self.0.info().await?.is_some_and(|info| info.state.last_seq > 0);
+        if is_missing {
+            // Another gateway may have just created it, or only this leader may lack it.
+            for _ in 0..SECRET_LEADERS_MAX {
+                message = self.0.last_message(&subject).await?;
+                if message.is_some() {
+                    break;
+                }
+                self.0.step_down().await;
+            }
+        }
+        if let Some(message) = message {
+            return message.bytes[..]
+                .try_into()
+                .map_err(|_| damaged(&self.0.name, "the secret is not 32 bytes long"));
+        }
+        if is_missing {
+            tracing::warn!(
+                stream = self.0.name,
+                "the reconnection secret is missing: sessions that used it are lost"
+            );
+        }
+        let (secret, mut create_only_headers) = (rand::random::<[u8; 32]>(), HeaderMap::new());
+        create_only_headers.insert(header::NATS_EXPECTED_LAST_SUBJECT_SEQUENCE, "0");
+        self.0
+            .connection
+            .publish(&subject, Some(create_only_headers), Bytes::copy_from_slice(&secret), REQUEST_TIMEOUT)
+            .await?;
+        Ok(secret)
+    }
+
+    /// Returns the hubs that have a note.
+    pub async fn hubs(&self) -> Result<Vec<HubName>> {
+        self.hubs_under("hub").await
+    }
+
+    /// Returns the hubs that have a key `<parent>.<hub>`.
+    pub async fn hubs_under(&self, parent: &str) -> Result<Vec<HubName>> {
+        let tokens = self.0.tokens_under(&self.subject(parent)).await?;
+        Ok(tokens.iter().filter_map(|(token, _)| hub_of_token(token)).collect())
+    }
+
+    /// Reads a value from the leader, without retrying.
+    pub async fn get(&self, key: &str) -> Result<Option<Bytes>> {
+        Ok(self.0.last_message(&self.subject(key)).await?.map(|message| message.bytes))
+    }
+
+    /// Stores a value, without retrying.
+    pub async fn put(&self, key: &str, value: Vec<u8>) -> Result<()> {
+        self.0.connection.publish(&self.subject(key), None, value.into(), REQUEST_TIMEOUT).await.map(drop)
+    }
+
+    pub async fn delete(&self, key: &str) -> Result<()> {
+        self.0.purge(Some(&self.subject(key)), None).await
+    }
+
+    /// Returns a log's epoch and a sequence that its stream has reached.
+    pub async fn high_water_mark(&self, kind: &StreamKind) -> Result<Option<(LogEpoch, u64)>> {
+        let key = high_water_key(kind);
+        let Some(mut bytes) = self.get(&key).await? else { return Ok(None) };
+        let mark = bytes.try_get_u128_le().map(LogEpoch).ok().zip(bytes.try_get_u64_le().ok());
+        mark.map(Some).ok_or_else(|| damaged(&self.0.name, format!("the note {key} is too short")))
+    }
+
+    /// Stores the fetcher's position as the log's note, without retrying.
+    pub async fn write_high_water_mark(&self, kind: &StreamKind, fetcher: &Fetcher) -> Result<()> {
+        let mark =
+            [&fetcher.source.epoch.0.to_le_bytes()[..], &fetcher.state.lock().last_sequence.to_le_bytes()]
+                .concat();
+        self.put(&high_water_key(kind), mark).await
+    }
+
+    /// Updates a log's note periodically until its fetcher stops.
+    pub async fn maintain_high_water_mark(self, kind: StreamKind, fetcher: Arc<Fetcher>) {
+        let mut written_sequence = 0;
+        while tokio::time::timeout(HIGH_WATER_INTERVAL, fetcher.wait_for(|_| None::<()>)).await.is_err() {
+            let last_sequence = fetcher.state.lock().last_sequence;
+            if last_sequence > written_sequence && self.refresh_high_water_mark(&kind, &fetcher).await.is_ok()
+            {
+                written_sequence = last_sequence;
+            }
+        }
+    }
+
+    /// Updates a log's note. Checks with the leader first, so that a gateway that was paused does not
+    /// recreate the note of a removed hub.
+    pub async fn refresh_high_water_mark(&self, kind: &StreamKind, fetcher: &Fetcher) -> Result<()> {
+        fetcher.query_leader().await??;
+        self.write_high_water_mark(kind, fetcher).await
+    }
+
+    pub async fn delete_high_water_mark(&self, kind: &StreamKind) -> Result<()> {
+        self.delete(&high_water_key(kind)).await
+    }
+
+    fn subject(&self, key: &str) -> String {
+        self.0.connection.settings.subject(&format!("keys.{key}"))
+    }
+}
+
+fn high_water_key(kind: &StreamKind) -> String {
+    if let StreamKind::Hub(hub) = kind { format!("hub.{}", hub_token(hub)) } else { "cluster".to_owned() }
+}

@@ -1,0 +1,108 @@
+//! Checks that the NATS servers' configuration supports the gateway's guarantees. Each error names the
+//! setting to change.
+
+use futures_util::future::join_all;
+use tokio::time::timeout;
+
+use super::connection::{Connection, REQUEST_TIMEOUT};
+use super::errors::{Result, misconfigured, unreachable};
+use super::query::fetch_monitor_page;
+use super::settings::NatsSettings;
+use crate::store::StoreError;
+
+/// The minimum NATS server version (major, minor). Earlier versions are too slow with replicated streams that
+/// sync every write.
+pub const NATS_VERSION_MIN: [u32; 2] = [2, 15];
+/// The allowance for a record's size beyond its message, in bytes.
+const RECORD_OVERHEAD_BYTES: usize = 64 << 10;
+
+pub(super) fn check_replicas(settings: &NatsSettings) -> Result<()> {
+    if settings.replicas == 1 && !settings.allow_single_replica {
+        return Err(misconfigured(
+            "with nats_replicas = 1 the loss of one server loses messages: use 3, or set allow_single_replica = true",
+        ));
+    }
+    Ok(())
+}
+
+/// Checks the servers at startup. An unreachable server is tolerated if at least one other can be checked.
+pub(super) async fn check_servers(connection: &Connection) -> Result<()> {
+    let monitor_count = connection.settings.monitor_urls.len();
+    let problems = find_problems(connection).await;
+    let permanent_problem = problems.iter().find(|problem| !problem.is_transient());
+    if let Some(problem) = permanent_problem.or(problems.first().filter(|_| problems.len() == monitor_count))
+    {
+        return Err(problem.clone());
+    }
+    problems
+        .iter()
+        .for_each(|error| tracing::warn!(%error, "the settings of a NATS server were not checked"));
+    if monitor_count == 0 {
+        tracing::warn!(
+            "NATS must run with `sync_interval: always` and must never reach its max_file_store; set \
+             nats_monitor_urls to have that checked"
+        );
+    }
+    Ok(())
+}
+
+/// Returns the problems of the connected server and of all servers with a configured monitoring URL.
+pub(super) async fn find_problems(connection: &Connection) -> Vec<StoreError> {
+    let (settings, server) = (&connection.settings, connection.client.server_info());
+    let connected_result = check_server(settings, &server.server_name, &server.version, server.max_payload);
+    let monitored_results =
+        join_all(settings.monitor_urls.iter().map(|url| check_monitored_server(settings, url))).await;
+    let connected_result = Some(connected_result).filter(|outcome| !monitored_results.contains(outcome));
+    connected_result.into_iter().chain(monitored_results).filter_map(Result::err).collect()
+}
+
+pub(super) fn check_server(
+    settings: &NatsSettings,
+    name: &str,
+    version: &str,
+    max_payload: usize,
+) -> Result<()> {
+    if version.split('.').map_while(|number| number.parse::<u32>().ok()).lt(NATS_VERSION_MIN) {
+        let [major, minor] = NATS_VERSION_MIN;
+        return Err(misconfigured(format!(
+            "NATS server {name} has version {version}: upgrade it to {major}.{minor} or later"
+        )));
+    }
+    let required_bytes = settings.message_bytes_max + RECORD_OVERHEAD_BYTES;
+    if max_payload < required_bytes {
+        return Err(misconfigured(format!(
+            "NATS server {name} has a max_payload of {max_payload} bytes: raise it to {required_bytes} or more, or lower \
+             websocket_message_bytes_max and http_body_bytes_max"
+        )));
+    }
+    Ok(())
+}
+
+async fn check_monitored_server(settings: &NatsSettings, url: &str) -> Result<()> {
+    let no_response_error = || {
+        unreachable(format!(
+            "{url} does not answer as a monitoring port: start that server, or correct nats_monitor_urls"
+        ))
+    };
+    let server = timeout(REQUEST_TIMEOUT, fetch_monitor_page(url, "varz"))
+        .await
+        .ok()
+        .flatten()
+        .ok_or_else(no_response_error)?;
+    let (name, version) =
+        server["server_name"].as_str().zip(server["version"].as_str()).ok_or_else(no_response_error)?;
+    check_server(
+        settings,
+        name,
+        version,
+        server["max_payload"].as_u64().ok_or_else(no_response_error)? as usize,
+    )?;
+    // A server that is still starting does not report its JetStream settings yet.
+    if server["jetstream"].get("config").ok_or_else(no_response_error)?["sync_always"] != true {
+        return Err(misconfigured(format!(
+            "NATS server {name} acknowledges messages before they are on its disk: set `sync_interval: always` in its \
+             jetstream block"
+        )));
+    }
+    Ok(())
+}

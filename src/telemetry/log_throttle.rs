@@ -1,0 +1,276 @@
+//! Log throttling for repeated failures. An *episode* is a run of occurrences that ends after a minute
+//! without one.
+//!
+//! ```text
+//! first occurrence: the caller logs a warning
+//! further ones:     only counted
+//! a quiet minute:   a warning with the count and the duration
+//! ```
+//! The log's writer thread checks at least once a second for episodes that have ended. Episodes that are
+//! still active are logged at shutdown.
+
+use std::collections::HashMap;
+use std::hash::Hash;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+/// An episode ends after this long without an occurrence.
+const QUIET_PERIOD: Duration = Duration::from_secs(60);
+/// The maximum number of keys that `KeyedLogThrottle` throttles separately. Further keys share one throttle.
+const KEYS_MAX: usize = 256;
+
+/// The throttles with an active episode. The list is global, like the log.
+static ACTIVE_THROTTLES: Mutex<Vec<Arc<Mutex<State>>>> = Mutex::new(Vec::new());
+
+/// A log throttle for one kind of repeated failure. Clones share their state.
+#[derive(Debug, Clone)]
+pub struct LogThrottle(Arc<Mutex<State>>);
+
+#[derive(Debug)]
+struct State {
+    description: &'static str,
+    subject: String,
+    tracker: EpisodeTracker,
+    /// True while this state is in `ACTIVE_THROTTLES`.
+    is_registered: bool,
+}
+
+impl LogThrottle {
+    /// Creates a throttle. `description` describes the failure and `of` names its subject. Both are logged, so they
+    /// must not contain secrets.
+    pub fn new(description: &'static str, subject: impl Into<String>) -> Self {
+        let state = State {
+            description,
+            subject: subject.into(),
+            tracker: EpisodeTracker::default(),
+            is_registered: false,
+        };
+        Self(Arc::new(Mutex::new(state)))
+    }
+
+    /// Counts an occurrence. Returns true if it starts an episode, in which case the caller should log a
+    /// warning.
+    pub fn should_log(&self, now: Instant) -> bool {
+        let mut state = self.0.lock();
+        let Occurrence { is_first, ended } = state.tracker.record(now);
+        let ended = ended.map(|ended| EpisodeReport::new(&state, ended));
+        let should_register = is_first && !std::mem::replace(&mut state.is_registered, true);
+        drop(state);
+        if should_register {
+            ACTIVE_THROTTLES.lock().push(Arc::clone(&self.0));
+        }
+        if let Some(report) = ended {
+            report.log("over");
+        }
+        is_first
+    }
+
+    fn is_active(&self) -> bool {
+        self.0.lock().is_registered
+    }
+}
+
+/// Log throttles for one kind of failure, with a separate throttle for each key.
+#[derive(Debug)]
+pub struct KeyedLogThrottle<K> {
+    description: &'static str,
+    by_key: Mutex<HashMap<K, LogThrottle>>,
+    overflow: LogThrottle,
+}
+
+impl<K: Clone + Eq + Hash + std::fmt::Display> KeyedLogThrottle<K> {
+    /// Creates an empty set of throttles. `description` describes the failure.
+    pub fn new(description: &'static str) -> Self {
+        Self { description, by_key: Mutex::default(), overflow: LogThrottle::new(description, "several") }
+    }
+
+    /// Like [`LogThrottle::should_log`], using the throttle for `key`.
+    pub fn should_log(&self, key: &K, now: Instant) -> bool {
+        let throttle = {
+            let mut by_key = self.by_key.lock();
+            if by_key.len() >= KEYS_MAX && !by_key.contains_key(key) {
+                by_key.retain(|_, throttle| throttle.is_active());
+            }
+            match by_key.get(key) {
+                Some(throttle) => throttle.clone(),
+                None if by_key.len() >= KEYS_MAX => self.overflow.clone(),
+                None => {
+                    let throttle = LogThrottle::new(self.description, key.to_string());
+                    by_key.insert(key.clone(), throttle.clone());
+                    throttle
+                }
+            }
+        };
+        throttle.should_log(now)
+    }
+}
+
+/// Logs a summary of each episode that has ended by `now`.
+pub(super) fn log_ended_episodes(now: Instant) {
+    take_reports(|tracker| tracker.end_if_quiet(now)).iter().for_each(|report| report.log("over"));
+}
+
+/// Ends all active episodes and logs their summaries. Called at shutdown.
+pub(super) fn log_all_episodes() {
+    take_reports(EpisodeTracker::stop).iter().for_each(|report| report.log("until the stop"));
+}
+
+fn take_reports(mut try_end: impl FnMut(&mut EpisodeTracker) -> Option<Summary>) -> Vec<EpisodeReport> {
+    let mut reports = Vec::new();
+    ACTIVE_THROTTLES.lock().retain(|state| {
+        let mut state = state.lock();
+        let ended = try_end(&mut state.tracker);
+        reports.extend(ended.map(|ended| EpisodeReport::new(&state, ended)));
+        state.is_registered = state.tracker.0.is_some();
+        state.is_registered
+    });
+    reports
+}
+
+/// The log entry for the end of an episode.
+struct EpisodeReport {
+    description: &'static str,
+    subject: String,
+    summary: Summary,
+}
+
+impl EpisodeReport {
+    fn new(state: &State, summary: Summary) -> Self {
+        Self { description: state.description, subject: state.subject.clone(), summary }
+    }
+
+    fn log(&self, status: &str) {
+        let Self { description, subject: of, summary: Summary { count, duration } } = self;
+        let seconds = duration.as_secs();
+        if of.is_empty() {
+            tracing::warn!(count, seconds, "{description}: {status}");
+        } else {
+            tracing::warn!(of, count, seconds, "{description}: {status}");
+        }
+    }
+}
+
+/// A throttle's state machine: the active episode, if any. The caller supplies the time.
+#[derive(Debug, Default)]
+struct EpisodeTracker(Option<ActiveEpisode>);
+
+#[derive(Debug)]
+struct ActiveEpisode {
+    first_at: Instant,
+    last_at: Instant,
+    count: u64,
+}
+
+/// The result of counting an occurrence.
+#[derive(Debug, PartialEq, Eq)]
+struct Occurrence {
+    is_first: bool,
+    /// The previous episode, if it has ended but was not logged yet.
+    ended: Option<Summary>,
+}
+
+/// The number of occurrences and the duration of an episode.
+#[derive(Debug, PartialEq, Eq)]
+struct Summary {
+    count: u64,
+    /// The time from the first occurrence to the last.
+    duration: Duration,
+}
+
+impl EpisodeTracker {
+    fn record(&mut self, now: Instant) -> Occurrence {
+        let ended = self.end_if_quiet(now);
+        match &mut self.0 {
+            Some(episode) => {
+                episode.last_at = episode.last_at.max(now);
+                episode.count += 1;
+                Occurrence { is_first: false, ended }
+            }
+            None => {
+                self.0 = Some(ActiveEpisode { first_at: now, last_at: now, count: 1 });
+                Occurrence { is_first: true, ended }
+            }
+        }
+    }
+
+    /// Ends the episode and returns its summary, if it has been quiet for `QUIET_PERIOD`.
+    fn end_if_quiet(&mut self, now: Instant) -> Option<Summary> {
+        let is_quiet =
+            |episode: &ActiveEpisode| now.saturating_duration_since(episode.last_at) >= QUIET_PERIOD;
+        if self.0.as_ref().is_some_and(is_quiet) { self.stop() } else { None }
+    }
+
+    fn stop(&mut self) -> Option<Summary> {
+        let ActiveEpisode { first_at, last_at, count } = self.0.take()?;
+        Some(Summary { count, duration: last_at.saturating_duration_since(first_at) })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MS: Duration = Duration::from_millis(1);
+
+    #[test]
+    fn an_episode_logs_its_first_failure_and_ends_with_a_count_and_duration() {
+        let mut tracker = EpisodeTracker::default();
+        let start = Instant::now();
+        let repeat_occurrence = Occurrence { is_first: false, ended: None };
+        assert_eq!(tracker.record(start), Occurrence { is_first: true, ended: None });
+        assert_eq!(tracker.record(start + QUIET_PERIOD - MS), repeat_occurrence);
+        assert_eq!(tracker.record(start + QUIET_PERIOD * 3 / 2), repeat_occurrence);
+        assert_eq!(tracker.end_if_quiet(start + QUIET_PERIOD * 5 / 2 - MS), None, "it is not quiet yet");
+        let ended = Summary { count: 3, duration: QUIET_PERIOD * 3 / 2 };
+        assert_eq!(tracker.end_if_quiet(start + QUIET_PERIOD * 5 / 2), Some(ended));
+        assert_eq!(tracker.end_if_quiet(start + QUIET_PERIOD * 9), None, "it is told once");
+    }
+
+    #[test]
+    fn an_unreported_episode_is_reported_when_the_next_starts() {
+        let mut tracker = EpisodeTracker::default();
+        let start = Instant::now();
+        tracker.record(start);
+        tracker.record(start + MS);
+        let ended = Some(Summary { count: 2, duration: MS });
+        assert_eq!(tracker.record(start + MS + QUIET_PERIOD), Occurrence { is_first: true, ended });
+        assert_eq!(tracker.stop(), Some(Summary { count: 1, duration: Duration::ZERO }));
+        assert_eq!(tracker.stop(), None);
+    }
+
+    #[test]
+    fn out_of_order_times_do_not_shorten_an_episode() {
+        let mut tracker = EpisodeTracker::default();
+        let start = Instant::now();
+        tracker.record(start + QUIET_PERIOD);
+        tracker.record(start);
+        assert_eq!(tracker.end_if_quiet(start + QUIET_PERIOD * 2 - MS), None);
+        assert_eq!(
+            tracker.end_if_quiet(start + QUIET_PERIOD * 2),
+            Some(Summary { count: 2, duration: Duration::ZERO })
+        );
+    }
+
+    /// Both cases share one test, because the list of active episodes is global.
+    #[test]
+    fn clones_share_an_episode_that_outlives_them_and_excess_keys_share_a_throttle() {
+        let start = Instant::now();
+        let throttle = LogThrottle::new("test of copies", "one");
+        assert!(throttle.should_log(start) && !throttle.clone().should_log(start));
+        let state = Arc::downgrade(&throttle.0);
+        drop(throttle);
+        assert!(state.upgrade().is_some(), "its end is to be told still");
+        log_ended_episodes(start + QUIET_PERIOD);
+        assert!(state.upgrade().is_none());
+
+        let throttles = KeyedLogThrottle::new("test of keys");
+        assert!((0..KEYS_MAX).all(|key| throttles.should_log(&key, start)));
+        assert!(throttles.should_log(&KEYS_MAX, start), "the first of the others");
+        assert!(!throttles.should_log(&(KEYS_MAX + 1), start) && !throttles.should_log(&0, start));
+        let later = start + QUIET_PERIOD;
+        log_ended_episodes(later);
+        assert!(throttles.should_log(&KEYS_MAX, later) && throttles.should_log(&(KEYS_MAX + 1), later));
+    }
+}

@@ -1,0 +1,104 @@
+//! NATS storage that runs full.
+
+use futures_util::future::join_all;
+use oncewire_test_nats::Nats;
+
+use crate::nodes::*;
+use crate::support::*;
+
+const FULL: &str = r#"{"status":"full"}"#;
+
+fn account(max_file: &str) -> String {
+    format!(
+        "accounts {{ APP {{ jetstream {{ max_file: {max_file} }}, users: [{{ user: app, password: app }}] }} }}\n\
+         no_auth_user: app\n"
+    )
+}
+
+/// Publishes to an empty group until that is refused. Returns the refused ack id.
+async fn fill(socket: &mut Socket, first_ack_id: u64) -> u64 {
+    let text = "x".repeat(200_000);
+    for ack_id in first_ack_id..first_ack_id + 1_000 {
+        let ack = socket.request_ack(publish("nobody", ack_id, &text)).await;
+        if ack != success(ack_id) {
+            assert_eq!(ack["error"]["name"], "InternalServerError");
+            return ack_id;
+        }
+    }
+    panic!("nothing was refused");
+}
+
+/// Fills two hubs through two gateways, and expects the cluster to keep working and to heal.
+async fn fills_and_heals(limits: &str) {
+    let cluster = Cluster::on(Nats::start_with(3, limits).unwrap(), "session_retention_seconds = 600");
+    let (a, b) = cluster.pair().await;
+    let (mut ann, away) = (a.reliable("ann").await, a.reliable("away").await.identity());
+    let mut bob = Connector::new(b.address)
+        .hub("other")
+        .token(&Token::user("bob"))
+        .offer(RELIABLE)
+        .open()
+        .await
+        .unwrap();
+    bob.read_connected().await;
+    ann.request_ok(publish_no_echo(1, "before")).await;
+
+    let refused = join_all([fill(&mut ann, 2), fill(&mut bob, 1)]).await;
+    a.wait_for_line("/api/health", FULL).await;
+    b.wait_for_line("/metrics", "oncewire_storage_full 1").await;
+    expect_output(&mut cluster.command(&["cluster", "status"]), 1, &["storage is full"]).await;
+    let mut moved = b.recover(&away).await;
+    moved.expect(message(1, "room", "ann", "before")).await;
+
+    let log = a.log();
+    a.kill().await;
+    let a = cluster.node("a").await;
+    let mut ann = a.recover(&ann.identity()).await;
+    wait_until(async || ann.request_ack(publish_no_echo(refused[0], "after")).await == success(refused[0]))
+        .await;
+    moved.expect(message(2, "room", "ann", "after")).await;
+    wait_until(async || bob.request_ack(publish_no_echo(refused[1], "after")).await == success(refused[1]))
+        .await;
+    for log in [log, b.log()] {
+        assert!(log.contains("storage is full") && !log.contains("quorum"), "{log}");
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs nats-server"]
+async fn servers_at_max_file_store_refuse_publishes_and_heal() {
+    fills_and_heals("jetstream { sync_interval: always, max_file_store: 12MB }").await;
+}
+
+#[tokio::test]
+#[ignore = "needs nats-server"]
+async fn an_account_at_max_file_refuses_publishes_and_heals() {
+    fills_and_heals(&account("36MB")).await;
+}
+
+#[tokio::test]
+#[ignore = "needs nats-server"]
+async fn an_account_filled_by_another_application_is_reported_as_full_and_keeps_its_sockets() {
+    let cluster = Cluster::on(Nats::start_with(1, &account("4MB")).unwrap(), "isolation_close_seconds = 12");
+    let a = cluster.node("a").await;
+    let mut ann = a.reliable("ann").await;
+    let request = |subject: &str, body: &str| cluster.nats.request(subject, body).unwrap();
+    request("$JS.API.STREAM.CREATE.OTHER", r#"{"name":"OTHER","subjects":["other"]}"#);
+    for bytes in [500_000, 20_000, 500, 1] {
+        while request("other", &"x".repeat(bytes))["error"].is_null() {}
+    }
+
+    a.wait_for_line("/metrics", "oncewire_isolated 1").await;
+    a.wait_for_line("/api/health", FULL).await;
+    ann.request_refused(publish_no_echo(1, "later"), "InternalServerError").await;
+    let status = cluster.command(&["cluster", "status"]).output().await.unwrap();
+    for text in [String::from_utf8(status.stdout).unwrap(), a.log()] {
+        assert!(
+            text.contains("storage is full") && text.contains("max_file") && !text.contains("quorum"),
+            "{text}"
+        );
+    }
+
+    request("$JS.API.STREAM.DELETE.OTHER", "");
+    wait_until(async || ann.request_ack(publish_no_echo(1, "later")).await == success(1)).await;
+}

@@ -1,0 +1,215 @@
+//! What a start refuses, and what it finds.
+
+use std::sync::Arc;
+
+use futures_util::future::{FutureExt, try_join_all};
+use oncewire::engine::{Action, Engine};
+use oncewire::gateway::nats_settings;
+use oncewire::store::NatsStore;
+use oncewire_protocol::hub::CheckpointConfig;
+use oncewire_protocol::log::{Audience, BootId, RECORD_VERSION, Selection};
+use oncewire_protocol::wire::{HubName, UserId};
+use oncewire_test_nats::Nats;
+use serde_json::Value;
+
+use crate::nodes::*;
+use crate::support::*;
+
+async fn engine_in_this_process(cluster: &Cluster, checkpoints: CheckpointConfig) -> Engine {
+    let config = Arc::new(cluster.config());
+    let store = Arc::new(NatsStore::connect(nats_settings(&config), BootId(1)).await.unwrap());
+    Engine::with_checkpoint_limits(config, store, BootId(1), checkpoints)
+}
+
+fn hub_stream(cluster: &Cluster) -> Value {
+    cluster.nats.request("$JS.API.STREAM.INFO.OW_H_chat", "").unwrap()
+}
+
+#[tokio::test]
+#[ignore = "needs nats-server"]
+async fn unsafely_configured_nats_servers_are_refused_with_advice() {
+    for (server, replicas, said) in [
+        ("max_payload: 1MB", "1", "max_payload of 1048576 bytes: raise it"),
+        ("jetstream {}", "1", "set `sync_interval: always`"),
+        ("", "3", "run three NATS servers"),
+        ("authorization { user: ann, password: hush }", "1", "nats_password"),
+    ] {
+        let cluster = Cluster::on(Nats::start_with(1, server).unwrap(), "");
+        expect_output(cluster.serve("a").args(["--nats-replicas", replicas]), 2, &[said]).await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs nats-server"]
+async fn a_server_that_is_too_old_is_refused() {
+    let cluster = Cluster::start();
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    let monitor = async || r#"{"server_name": "old", "version": "2.9.10", "max_payload": 8388608}"#;
+    tokio::spawn(axum::serve(listener, axum::Router::new().fallback(monitor)).into_future());
+    expect_output(cluster.serve("a").args(["--nats-monitor-url", &url]), 2, &["upgrade it to 2.15"]).await;
+}
+
+#[tokio::test]
+#[ignore = "needs nats-server"]
+async fn a_gateway_logs_in_and_keeps_the_password_out_of_its_log() {
+    let cluster = Cluster::on(
+        Nats::start_with(1, "authorization { user: ann, password: hush }").unwrap(),
+        "nats_user = 'ann'",
+    );
+    let a =
+        Node::start(cluster.serve("a").env("ONCEWIRE_NATS_PASSWORD", "hush").args(["--log", "trace"])).await;
+    wait_until(async || a.log().contains("joined the cluster")).await;
+    assert!(!a.log().contains("hush"));
+}
+
+#[tokio::test]
+#[ignore = "needs nats-server"]
+async fn a_second_gateway_under_a_live_name_is_refused_with_and_without_a_hub() {
+    let cluster = Cluster::start();
+    let a = cluster.node("a").await;
+    // It is clearly the older one.
+    wait_until(async || {
+        let metrics =
+            String::from_utf8(HttpRequest::new(a.address, "GET", "/metrics").send().await.body).unwrap();
+        metrics.lines().find_map(|line| line.strip_prefix("oncewire_beats_total ")?.parse::<u64>().ok())
+            >= Some(3)
+    })
+    .await;
+    let said = ["a gateway named a is running", "--node-name"];
+    expect_output(&mut cluster.serve("a"), 2, &said).await;
+    let mut ann = a.reliable("ann").await;
+    expect_output(&mut cluster.serve("a"), 2, &said).await;
+    ann.request_ok(publish_no_echo(1, "undisturbed")).await;
+}
+
+#[tokio::test]
+#[ignore = "needs nats-server"]
+async fn a_gateway_that_can_not_read_the_log_does_not_start() {
+    let cluster = Cluster::start();
+    let a = cluster.node("a").await;
+    a.reliable("ann").await;
+    a.stop().await;
+    // A group: format, lane, number 1, no previous one; then one record that is nothing but its version.
+    let group =
+        [&[1][..], &[7; 16], &1u64.to_le_bytes(), &[0; 8], &1u32.to_le_bytes(), &[RECORD_VERSION + 1]]
+            .concat();
+    let subject = hub_stream(&cluster)["config"]["subjects"][0].take();
+    cluster.nats.request(subject.as_str().unwrap(), str::from_utf8(&group).unwrap()).unwrap();
+    expect_output(&mut cluster.serve("a"), 2, &["newer gateways have written to the hub chat", "upgrade it"])
+        .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs nats-server"]
+async fn a_new_gateway_starts_from_checkpoints_when_the_log_was_trimmed() {
+    let cluster = Cluster::start();
+    let a = cluster.node("a").await;
+    let (mut ann, bob) = (a.reliable("ann").await, a.reliable("bob").await.identity());
+    ann.request_ok(publish_no_echo(1, "kept")).await;
+    let (published, identity) = (hub_stream(&cluster)["state"]["last_seq"].as_u64(), ann.identity());
+    drop(ann);
+    a.stop().await;
+
+    // The next leader runs in this process, where its rounds need not wait for a large log and half a minute.
+    let often = CheckpointConfig {
+        log_bytes_min: 1,
+        log_bytes_per_state_byte: 0,
+        shared_pause_ms: 0,
+        ..CheckpointConfig::default()
+    };
+    let leader = engine_in_this_process(&cluster, often).await;
+    tokio::spawn(leader.clone().run_cluster_task(0, || "ready"));
+    let hub = with_timeout(leader.get_or_create_hub(&HubName::new(HUB).unwrap())).await.unwrap();
+    wait_until(async || {
+        let selection = Selection::unfiltered(Audience::User(UserId::new("nobody")));
+        hub.execute(Action::Remove { selection, groups: Vec::new() }, None).await.unwrap();
+        hub_stream(&cluster)["state"]["first_seq"].as_u64() > published
+    })
+    .await;
+    leader.close().await.unwrap();
+
+    let b = cluster.node("b").await;
+    b.recover(&identity).await.request_refused(publish_no_echo(1, "kept"), "Duplicate").await;
+    assert_eq!(b.recover(&bob).await.drain().await, [message(1, "room", "ann", "kept")]);
+}
+
+#[tokio::test]
+#[ignore = "needs nats-server"]
+async fn settings_incompatible_with_nats_are_refused_before_connecting() {
+    let nats = "--store nats --nats-url nats://127.0.0.1:1";
+    for (arguments, said) in [
+        (format!("serve {nats} --nats-replicas 1"), "--allow-single-replica"),
+        (format!("serve {nats}"), "--allow-unchecked-sync"),
+        (format!("serve {nats},nats://127.0.0.1:2 --nats-monitor-url http://127.0.0.1:3"), "of every server"),
+        (format!("serve {nats} --durability os"), "durability does not go with the nats store"),
+        ("dev --store nats".to_owned(), "use serve --store nats"),
+    ] {
+        let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_oncewire"));
+        expect_output(command.args(arguments.split(' ')).kill_on_drop(true), 2, &[said]).await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs nats-server"]
+async fn a_configured_reconnection_secret_replaces_the_one_in_nats() {
+    let cluster = Cluster::start();
+    let secret = "a secret that is not kept in NATS at all";
+    let with_secret =
+        async |name| Node::start(cluster.serve(name).env("ONCEWIRE_RECONNECTION_SECRET", secret)).await;
+    let (a, b, without) = tokio::join!(with_secret("a"), with_secret("b"), cluster.node("c"));
+    let ann = a.reliable("ann").await.identity();
+    wait_until(async || without.log().contains("different reconnection secrets")).await;
+    assert_eq!(
+        without.recovery_connector(&ann).status().await,
+        503,
+        "1008 would make the client give its session up"
+    );
+    wait_until(async || {
+        let status = cluster.command(&["cluster", "status"]).output().await.unwrap();
+        String::from_utf8_lossy(&status.stdout).contains("sessions can't move between (a, b) and (c)")
+    })
+    .await;
+    b.recover(&ann).await.request_ok(publish_no_echo(1, "here")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs nats-server"]
+async fn a_start_that_came_too_late_is_retried() {
+    let cluster = Cluster::with("node_name = 'a'\nhub_shards = 2");
+    // It folds the hub, and then waits for its first beat. Meanwhile its name is taken and given up.
+    let late = engine_in_this_process(&cluster, CheckpointConfig::default()).await;
+    let name = HubName::new(HUB).unwrap();
+    let (hub, ()) = tokio::join!(with_timeout(late.get_or_create_hub(&name)), async {
+        wait_quiet_period().await;
+        let a = cluster.node("a").await;
+        a.reliable("ann").await;
+        a.stop().await;
+        tokio::spawn(late.clone().run_cluster_task(0, || "ready"));
+    });
+    assert_eq!(hub.unwrap().has_sessions(Audience::User(UserId::new("ann"))).await, Ok(true));
+}
+
+#[tokio::test]
+#[ignore = "needs nats-server"]
+async fn creating_a_token_needs_no_nats_password() {
+    let cluster = Cluster::with("nats_user = 'ann'");
+    expect_output(&mut cluster.command(&["token", "--hub", "chat"]), 0, &["/client/hubs/chat"]).await;
+}
+
+#[tokio::test]
+#[ignore = "needs nats-server"]
+async fn recoveries_for_nonexistent_hubs_do_not_exhaust_the_handshake_limit() {
+    let cluster = Cluster::start();
+    let engine = engine_in_this_process(&cluster, CheckpointConfig::default()).await;
+    tokio::spawn(engine.clone().run_cluster_task(0, || "ready"));
+    let [known, invented] = [HUB, "invented"].map(|name| HubName::new(name).unwrap());
+    engine.get_or_create_hub(&known).await.unwrap();
+    // Nothing is answered until this task waits.
+    let mut waiting = Vec::from_iter((0..64).map(|_| engine.hub_to_recover(&invented).boxed()));
+    assert!(waiting.iter_mut().all(|recovery| recovery.now_or_never().is_none()));
+    assert!(matches!(engine.hub_to_recover(&invented).now_or_never(), Some(Err(_))));
+    assert!(matches!(engine.hub_to_recover(&known).now_or_never(), Some(Ok(Some(_)))));
+    assert!(try_join_all(waiting).await.unwrap().iter().all(Option::is_none));
+    assert!(matches!(engine.hub_to_recover(&invented).await, Ok(None)));
+}

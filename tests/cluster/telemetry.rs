@@ -1,0 +1,29 @@
+//! Metrics and traces of a message that crosses gateways.
+
+use crate::nodes::{Cluster, publish_no_echo};
+use crate::support::*;
+
+#[tokio::test]
+#[ignore = "needs nats-server"]
+async fn a_message_is_one_trace_and_each_gateway_counts_its_own_part() {
+    let collector = Collector::start().await;
+    let cluster = Cluster::with(&collector.settings(1));
+    let (a, b) = cluster.pair().await;
+    let (mut ann, mut bob) = (a.reliable("ann").await, b.reliable("bob").await);
+    ann.request_ok(publish_no_echo(1, "across")).await;
+    bob.expect(message(1, "room", "ann", "across")).await;
+    bob.send(sequence_ack(1)).await;
+
+    collector.wait_for_chain(&["sequence ack", "deliver", "fold", "publish"]).await;
+    for (node, incoming, outgoing) in [(&a, 1, 0), (&b, 0, 1)] {
+        node.wait_for_line("/metrics", &format!("oncewire_messages_in_total {incoming}")).await;
+        node.wait_for_line("/metrics", &format!("oncewire_messages_out_total {outgoing}")).await;
+        node.wait_for_line(
+            "/metrics",
+            r#"oncewire_clients{state="elsewhere",subprotocol="json_reliable"} 1"#,
+        )
+        .await;
+        node.wait_for_gauge("hub_connected", 1).await;
+    }
+    assert_eq!(collector.spans_named("publish").len(), 1);
+}

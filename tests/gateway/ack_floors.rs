@@ -1,0 +1,144 @@
+//! What clients have acknowledged does not come back with a restart of the program, be it killed or stopped.
+
+use serde_json::{Value, json};
+
+use crate::crashes::CrashFixture;
+use crate::support::*;
+
+/// What an outbox of these tests holds.
+const OUTBOX_LIMIT: u64 = 20;
+/// Messages between two sequence acks. More than a quarter of the bound, so that the mark of each ack does not wait.
+const BETWEEN_ACKS: u64 = 8;
+
+/// A gateway whose outboxes hold little.
+async fn start_with_small_outboxes() -> (CrashFixture, tempfile::TempDir) {
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("oncewire.toml");
+    std::fs::write(&file, format!("outbox_messages_max = {OUTBOX_LIMIT}\n")).unwrap();
+    (CrashFixture::with(&["--config", file.to_str().unwrap()]).await, directory)
+}
+
+/// A subscriber, a publisher and what has been published so far.
+struct Pair {
+    subscriber: Socket,
+    publisher: Socket,
+    subscriber_identity: Identity,
+    publisher_identity: Identity,
+    published: u64,
+}
+
+impl Pair {
+    async fn open(fixture: &CrashFixture) -> Self {
+        let (subscriber, publisher) = fixture.pair().await;
+        let (subscriber_identity, publisher_identity) = (subscriber.identity(), publisher.identity());
+        Self { subscriber, publisher, subscriber_identity, publisher_identity, published: 0 }
+    }
+
+    /// Publishes so many, each of which arrives.
+    async fn publish_and_receive(&mut self, messages: u64) {
+        for _ in 0..messages {
+            self.published += 1;
+            self.publisher.request_ok(publish("g", self.published, &self.published.to_string())).await;
+            let arrived = self.subscriber.read().await;
+            assert_eq!(arrived, numbered(self.published));
+        }
+    }
+
+    /// The subscriber acknowledges everything, and the gateway has it.
+    async fn acknowledge_all(&mut self) {
+        self.subscriber.send(sequence_ack(self.published)).await;
+        self.subscriber.send(json!({"type": "ping"})).await;
+        self.subscriber.expect(json!({"type": "pong"})).await;
+    }
+
+    /// Many times the bound, each part of it acknowledged.
+    async fn publish_beyond_the_limit(&mut self) {
+        for _ in 0..3 * OUTBOX_LIMIT / BETWEEN_ACKS {
+            self.publish_and_receive(BETWEEN_ACKS).await;
+            self.acknowledge_all().await;
+        }
+    }
+
+    async fn resume(&mut self, fixture: &CrashFixture) {
+        self.subscriber = fixture.resume(&self.subscriber_identity).await;
+        self.publisher = fixture.resume(&self.publisher_identity).await;
+    }
+
+    /// The program ends and starts as an operator has it do.
+    async fn restart_gracefully(self, fixture: &mut CrashFixture) -> Self {
+        let Self { subscriber, publisher, subscriber_identity, publisher_identity, published } = self;
+        let (stopped, (), ()) =
+            tokio::join!(fixture.gateway.stop(), subscriber.expect_close(1001), publisher.expect_close(1001));
+        stopped.unwrap();
+        fixture.gateway.restart().await.unwrap();
+        let subscriber = fixture.resume(&subscriber_identity).await;
+        let publisher = fixture.resume(&publisher_identity).await;
+        Self { subscriber, publisher, subscriber_identity, publisher_identity, published }
+    }
+}
+
+/// The message with this number. While ids do not jump, it is the sequence id, too.
+fn numbered(number: u64) -> Value {
+    assert!(number < 128);
+    message(number, "g", "p", &number.to_string())
+}
+
+#[tokio::test]
+async fn acknowledged_messages_are_not_redelivered_after_sigterm() {
+    let mut fixture = CrashFixture::start().await;
+    let mut pair = Pair::open(&fixture).await;
+    for _ in 0..3 {
+        pair.publish_and_receive(5).await;
+        pair.acknowledge_all().await;
+        pair = pair.restart_gracefully(&mut fixture).await;
+        pair.subscriber.expect_quiet().await;
+    }
+    pair.publish_and_receive(1).await;
+}
+
+/// The `websocket-client` package of Python, under the official SDK, answers every close with 1000.
+#[tokio::test]
+async fn a_client_that_answers_the_close_of_a_stop_with_1000_gets_its_session_back() {
+    let mut fixture = CrashFixture::start().await;
+    let Pair { mut subscriber, publisher, subscriber_identity, .. } = Pair::open(&fixture).await;
+    let answer = async {
+        subscriber.expect_close_frame_unanswered(1001).await;
+        subscriber.answer_close(1000).await;
+    };
+    let (stopped, (), ()) = tokio::join!(fixture.gateway.stop(), answer, publisher.expect_close(1001));
+    stopped.unwrap();
+    fixture.gateway.restart().await.unwrap();
+    fixture.resume(&subscriber_identity).await;
+}
+
+#[tokio::test]
+async fn a_session_that_acknowledged_more_than_its_outbox_limit_resumes_after_kill_9() {
+    let (mut fixture, _directory) = start_with_small_outboxes().await;
+    let mut pair = Pair::open(&fixture).await;
+    for _ in 0..2 {
+        pair.publish_beyond_the_limit().await;
+        let published = pair.published;
+        fixture.crash().await;
+        pair.resume(&fixture).await;
+        // The last marks may not have been in the log yet.
+        let again = pair.subscriber.drain().await;
+        let all: Vec<_> = (1..=published).map(numbered).collect();
+        assert!(all.ends_with(&again) && again.len() as u64 <= OUTBOX_LIMIT, "{again:?}");
+    }
+    pair.publish_and_receive(1).await;
+}
+
+#[tokio::test]
+async fn a_session_that_acknowledged_more_than_its_outbox_limit_resumes_after_sigterm() {
+    let (mut fixture, _directory) = start_with_small_outboxes().await;
+    let mut pair = Pair::open(&fixture).await;
+    for _ in 0..2 {
+        pair.publish_beyond_the_limit().await;
+        pair.publish_and_receive(2).await;
+        let published = pair.published;
+        pair = pair.restart_gracefully(&mut fixture).await;
+        let again = pair.subscriber.drain().await;
+        assert_eq!(again, [numbered(published - 1), numbered(published)], "what was not acknowledged");
+        pair.acknowledge_all().await;
+    }
+}

@@ -1,0 +1,304 @@
+//! Checks that the simulation and the tests of the core catch deliberate bugs. A bug that is missed means that
+//! no simulated world reaches it, or that the checker does not look for it.
+//!
+//! Each bug is a patch in `mutations/`. The text above its diff describes the bug and says what must catch it:
+//! - `Caught within N worlds.`: the simulation of one gateway, with seeds from 0.
+//! - `Caught within N clusters.`: the simulation of a cluster.
+//! - `Caught by the test NAME.`: a test of the protocol crate, alone or in addition.
+//!
+//! To add one, change the code, save `git diff` there, write that text above it, and revert the change. If a
+//! patch no longer applies, make the same bug in the new code.
+//!
+//! The patches are applied to a copy of the sources in the target directory, and built there.
+
+#![allow(clippy::print_stdout, reason = "the report is the output of this program")]
+
+use std::collections::BTreeSet;
+use std::env;
+use std::ffi::OsString;
+use std::fs::{self, File};
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use clap::Parser;
+
+/// The number of mutations that `--seed` chooses.
+const SAMPLE_SIZE: usize = 3;
+/// The minimum number of mutations of the core that the fuzz corpora catch. They can't catch all: the `hub`
+/// target checks less than the simulation does.
+const CAUGHT_BY_CORPORA_MIN: usize = 25;
+/// The packages whose features cargo resolves. With another selection it would build the dependencies again.
+const PACKAGES: [&str; 4] = ["-p", "oncewire-simulation", "-p", "oncewire-fuzz"];
+
+/// Checks that every mutation applies, and that the chosen ones are caught
+#[derive(Parser)]
+struct Arguments {
+    /// The mutations to run, by file name without `.patch`
+    names: Vec<String>,
+    /// Run the three mutations that this number chooses
+    #[arg(long, conflicts_with = "names")]
+    seed: Option<usize>,
+    /// Run all mutations
+    #[arg(long, conflicts_with_all = ["names", "seed"])]
+    all: bool,
+    /// Also check that the fuzz corpora catch enough of them
+    #[arg(long, requires = "all")]
+    corpora: bool,
+}
+
+impl Arguments {
+    fn choose<'a>(&self, mutations: &'a [Mutation]) -> Result<Vec<&'a Mutation>> {
+        if self.all {
+            return Ok(mutations.iter().collect());
+        }
+        if let Some(seed) = self.seed {
+            return Ok(mutations.iter().cycle().skip(seed % mutations.len()).take(SAMPLE_SIZE).collect());
+        }
+        let find = |name: &String| {
+            let mutation = mutations.iter().find(|mutation| mutation.name == *name);
+            mutation.with_context(|| format!("there is no mutation {name}"))
+        };
+        self.names.iter().map(find).collect()
+    }
+}
+
+fn main() -> Result<()> {
+    let arguments = Arguments::parse();
+    let (mutations, copy) = (Mutation::all()?, SourceCopy::lock()?);
+    let chosen = arguments.choose(&mutations)?;
+    let (mut failed, mut caught_by_corpora) = (BTreeSet::new(), 0);
+    for mutation in &mutations {
+        if let Err(error) = copy.apply(mutation) {
+            println!("{:32} DOES NOT APPLY: {error:#}", mutation.name);
+            failed.insert(&mutation.name);
+        }
+        copy.refresh()?;
+    }
+    for mutation in &chosen {
+        let report = copy.catch(mutation).unwrap_or_else(|error| {
+            failed.insert(&mutation.name);
+            format!("NOT CAUGHT: {error:#}")
+        });
+        println!("{:32} {report}", mutation.name);
+        let changes_core = mutation.files.iter().any(|file| file.starts_with("protocol/"));
+        if arguments.corpora && changes_core && !mutation.is_cluster && copy.is_caught_by_corpora()? {
+            caught_by_corpora += 1;
+        }
+    }
+    ensure!(failed.is_empty(), "these mutations failed: {failed:?}");
+    println!("{} mutations apply; {} were run and caught", mutations.len(), chosen.len());
+    if arguments.corpora {
+        println!("the corpora catch {caught_by_corpora}");
+        ensure!(caught_by_corpora >= CAUGHT_BY_CORPORA_MIN, "expected at least {CAUGHT_BY_CORPORA_MIN}");
+    }
+    Ok(())
+}
+
+/// A deliberate bug.
+struct Mutation {
+    name: String,
+    patch: PathBuf,
+    files: Vec<String>,
+    /// The number of simulated worlds within which it must be caught.
+    worlds: Option<u64>,
+    is_cluster: bool,
+    /// A test of the protocol crate that catches it.
+    test: Option<String>,
+}
+
+impl Mutation {
+    /// Reads all mutations, sorted by name.
+    fn all() -> Result<Vec<Self>> {
+        let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("mutations");
+        let mut patches = paths_in(&dir)?;
+        patches.sort();
+        ensure!(!patches.is_empty(), "there is none in {}", dir.display());
+        patches
+            .into_iter()
+            .map(|path| Self::read(&path).with_context(|| path.display().to_string()))
+            .collect()
+    }
+
+    fn read(patch: &Path) -> Result<Self> {
+        let text = fs::read_to_string(patch)?;
+        let (head, diff) = text.split_once("\n--- ").context("there is no diff")?;
+        let value = |before: &str, after: &str| {
+            head.lines().find_map(|line| line.strip_prefix(before)?.strip_suffix(after)).map(str::to_owned)
+        };
+        let clusters = value("Caught within ", " clusters.");
+        Ok(Self {
+            is_cluster: clusters.is_some(),
+            name: patch.file_stem().context("it has no name")?.to_string_lossy().into_owned(),
+            patch: patch.to_owned(),
+            files: diff.lines().filter_map(|line| Some(line.strip_prefix("+++ b/")?.to_owned())).collect(),
+            worlds: value("Caught within ", " worlds.")
+                .or(clusters)
+                .map(|worlds| worlds.parse())
+                .transpose()?,
+            test: value("Caught by the test ", "."),
+        })
+    }
+}
+
+/// A copy of the sources, locked against other runs.
+struct SourceCopy {
+    tree: PathBuf,
+    target: PathBuf,
+    _lock: File,
+}
+
+impl SourceCopy {
+    fn lock() -> Result<Self> {
+        let dir = env::var_os("CARGO_TARGET_DIR")
+            .map_or(root().join("target"), PathBuf::from)
+            .join("tmp/mutations");
+        fs::create_dir_all(&dir)?;
+        let dir = dir.canonicalize()?;
+        let lock = File::create(dir.join("lock"))?;
+        lock.lock()?;
+        let copy = Self { tree: dir.join("tree"), target: dir.join("target"), _lock: lock };
+        copy.refresh()?;
+        Ok(copy)
+    }
+
+    /// Resets the copy. Unchanged files keep their times, so that cargo does not build them again.
+    fn refresh(&self) -> Result<()> {
+        let root = root();
+        fs::create_dir_all(self.tree.join("tests"))?;
+        for name in ["Cargo.toml", "Cargo.lock", "bench", "fuzz", "protocol", "src"] {
+            mirror(&root.join(name), &self.tree.join(name))?;
+        }
+        for member in paths_in(&root.join("tests"))? {
+            if member.join("Cargo.toml").exists() {
+                mirror(&member, &self.tree.join(member.strip_prefix(&root)?))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Applies the patch to the copy.
+    fn apply(&self, mutation: &Mutation) -> Result<()> {
+        let mut git = Command::new("git");
+        git.args(["apply", "--whitespace=nowarn"]).arg(&mutation.patch);
+        // The copy may lie in a repository, relative to which git would read the paths.
+        git.env("GIT_CEILING_DIRECTORIES", self.tree.parent().unwrap_or(&self.tree));
+        for name in ["GIT_DIR", "GIT_WORK_TREE", "GIT_INDEX_FILE"] {
+            git.env_remove(name);
+        }
+        let output = match git.current_dir(&self.tree).output() {
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                let mut patch = Command::new("patch");
+                patch.args(["-p1", "--batch", "--forward", "--fuzz=0", "--no-backup-if-mismatch", "-i"]);
+                patch
+                    .arg(&mutation.patch)
+                    .current_dir(&self.tree)
+                    .output()
+                    .context("git or patch is needed")?
+            }
+            output => output?,
+        };
+        ensure!(output.status.success(), "{}", text(&output));
+        ensure!(!mutation.files.is_empty(), "it changes nothing");
+        for file in &mutation.files {
+            let [before, after] = [root(), self.tree.clone()].map(|dir| fs::read(dir.join(file)));
+            ensure!(before? != after?, "{file} is still the same");
+        }
+        Ok(())
+    }
+
+    /// Applies the patch, and returns how the bug was caught. The patch stays applied.
+    fn catch(&self, mutation: &Mutation) -> Result<String> {
+        self.refresh()?;
+        self.apply(mutation)?;
+        let caught = match (mutation.worlds, &mutation.test) {
+            (Some(worlds), _) => self.simulate(worlds, mutation.is_cluster)?,
+            (None, test) => test.clone().context("nothing says what catches it")?,
+        };
+        if let Some(name) = &mutation.test {
+            let mut test = self.cargo("test");
+            test.args(["-p", "oncewire-protocol", "--lib", name]);
+            test.env("PROPTEST_RNG_SEED", "1").env("PROPTEST_MAX_SHRINK_ITERS", "0");
+            let test = test.env("PROPTEST_DISABLE_FAILURE_PERSISTENCE", "true").output()?;
+            ensure!(
+                String::from_utf8_lossy(&test.stdout).contains("test result: FAILED. 0 passed; 1 failed;"),
+                "{name} did not fail: {}",
+                text(&test)
+            );
+        }
+        Ok(caught)
+    }
+
+    /// Runs worlds until one fails, and returns the failure.
+    fn simulate(&self, worlds: u64, is_cluster: bool) -> Result<String> {
+        let build = self.cargo("build").args(PACKAGES).args(["--bin", "oncewire-simulate"]).output()?;
+        ensure!(build.status.success(), "it can't be built: {}", text(&build));
+        let mut simulate = Command::new(self.target.join("debug/oncewire-simulate"));
+        simulate.args(is_cluster.then_some("--cluster"));
+        let run = simulate.arg("--seeds").arg(worlds.to_string()).output()?;
+        let out = String::from_utf8_lossy(&run.stdout);
+        let failure = out.lines().find(|line| line.starts_with("seed "));
+        Ok(match (run.status.code(), failure) {
+            (Some(1), Some(failure)) => failure.chars().take(120).collect(),
+            (Some(0), _) => bail!("{worlds} worlds passed"),
+            _ => bail!("the simulation ended with {}: {}", run.status, text(&run)),
+        })
+    }
+
+    /// Returns true if the fuzz corpora fail with the patch that is applied.
+    fn is_caught_by_corpora(&self) -> Result<bool> {
+        let name = "every_file_of_every_corpus_passes";
+        let mut test = self.cargo("test");
+        let test = test.args(PACKAGES).args(["--test", "corpora", name]).output()?;
+        let out = String::from_utf8_lossy(&test.stdout);
+        ensure!(out.contains("running 1 test"), "{name} did not run: {}", text(&test));
+        Ok(!test.status.success())
+    }
+
+    fn cargo(&self, command: &str) -> Command {
+        let mut cargo = Command::new(env::var_os("CARGO").unwrap_or(OsString::from("cargo")));
+        cargo.args([command, "--locked", "--quiet", "--target-dir"]).arg(&self.target);
+        // Nearly all the time goes into building: most faults need few worlds.
+        cargo.args(["--config", r#"profile.dev.package."*".opt-level=0"#]);
+        cargo.env("CARGO_PROFILE_DEV_OPT_LEVEL", "0").env("CARGO_PROFILE_DEV_DEBUG", "false");
+        cargo.current_dir(&self.tree);
+        cargo
+    }
+}
+
+fn root() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
+}
+
+fn paths_in(dir: &Path) -> Result<Vec<PathBuf>> {
+    Ok(fs::read_dir(dir)?.map(|entry| Ok(entry?.path())).collect::<Result<_, std::io::Error>>()?)
+}
+
+/// Copies a file or a folder, without build output.
+fn mirror(from: &Path, to: &Path) -> Result<()> {
+    if !from.is_dir() {
+        let bytes = fs::read(from)?;
+        if fs::read(to).ok().as_ref() != Some(&bytes) {
+            fs::write(to, bytes)?;
+        }
+        return Ok(());
+    }
+    fs::create_dir_all(to)?;
+    let is_source = |name: &OsString| name != "target" && name != "node_modules";
+    let names: BTreeSet<OsString> = paths_in(from)?
+        .iter()
+        .filter_map(|path| path.file_name().map(OsString::from))
+        .filter(is_source)
+        .collect();
+    for path in paths_in(to)? {
+        if !path.file_name().is_some_and(|name| names.contains(name)) {
+            if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) }?;
+        }
+    }
+    names.iter().try_for_each(|name| mirror(&from.join(name), &to.join(name)))
+}
+
+fn text(output: &Output) -> String {
+    [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes).trim().to_owned()).join("\n")
+}
