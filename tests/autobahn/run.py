@@ -184,7 +184,7 @@ def main() -> None:
     arguments = parser.parse_args()
     python = interpreter()
     if python is None:
-        print("autobahn: SKIPPED, since there is no CPython 2.7 with pip (PYTHON27 may name one)")
+        print("SKIPPED Autobahn: CPython 2.7 with pip is not installed (PYTHON27 may name it)")
         return
     install(python)
     with ThreadPoolExecutor() as pool:
