@@ -75,10 +75,11 @@ function said({ errors }) {
 
 test("the README alone leads to a first message in both languages", async (t) => {
   const reader = await Reader.start(t);
-  await reader.run(README.block("sh", "cargo install")).printed(/^client URL: /);
+  const url = (await reader.run(README.block("sh", "cargo run")).printed(/^client URL: /)).replace("client URL: ", "");
   await reader.paste("hello.mjs", README.block("js"));
   await reader.paste("hello.py", README.block("python"));
-  assert.deepEqual(await reader.run(README.block("sh", "hello.mjs")).done(), ["hello from JavaScript", "hello from Python"]);
+  const commands = README.block("sh", "hello.mjs").replace("<client URL>", url);
+  assert.deepEqual(await reader.runPrinted(commands).done(), ["hello from JavaScript", "hello from Python"]);
 });
 
 for (const [language, command] of Object.entries(CLIENTS)) {
