@@ -130,7 +130,7 @@ pub enum Command {
     #[command(subcommand)]
     Config(ConfigCommand),
     /// Ask a gateway whether it is ready. The exit code is 0 if it is, and 1 if not.
-    Health(crate::health_command::HealthArgs),
+    Health(crate::commands::health::HealthArgs),
     /// Inspect, verify, back up or remove stored hubs.
     #[command(subcommand)]
     Log(Box<LogCommand>),

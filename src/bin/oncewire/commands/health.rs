@@ -28,7 +28,7 @@ pub struct HealthArgs {
 /// Runs the health check. Fails with the gateway's reason unless the response has a success status.
 pub fn run(arguments: &HealthArgs) -> Result<(), Failure> {
     let (path, state) = if arguments.live { (LIVE_PATH, "alive") } else { (HEALTH_PATH, "ready") };
-    let runtime = crate::runtime::current_thread().map_err(runtime_failure)?;
+    let runtime = crate::process::runtime::current_thread().map_err(runtime_failure)?;
     let result = runtime.block_on(probe(connect_address(arguments.address), path));
     result.with_context(|| format!("not {state}")).map_err(Failure::Runtime)?;
     print(state)

@@ -6,7 +6,7 @@ use super::session::Session;
 use super::socket::CLOSE_TIMEOUT;
 use crate::cli::client::ConnectionArgs;
 use crate::failure::{Failure, runtime_failure};
-use crate::signals::StopSignals;
+use crate::process::signals::StopSignals;
 
 /// The reaction to SIGINT and SIGTERM.
 #[derive(PartialEq)]

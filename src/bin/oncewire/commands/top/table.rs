@@ -3,7 +3,7 @@
 use console::{Alignment, Style, measure_text_width, pad_str, style, truncate_str};
 use indicatif::HumanCount;
 
-use crate::client::escape_controls;
+use crate::commands::client::escape_controls;
 
 /// Maximum cell width, in columns. It just fits a connection id; wider cells are truncated.
 const CELL_WIDTH_MAX: usize = 32;

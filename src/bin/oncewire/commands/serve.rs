@@ -11,7 +11,7 @@ use crate::access::{
 };
 use crate::cli::{Cli, ServeArgs};
 use crate::failure::{Failure, print, usage_failure};
-use crate::lifecycle::{self, start_logging};
+use crate::process::lifecycle::{self, start_logging};
 
 /// Loads the configuration, checks it, and serves until a signal comes.
 pub fn run(arguments: &ServeArgs) -> Result<(), Failure> {

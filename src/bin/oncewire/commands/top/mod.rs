@@ -12,7 +12,7 @@ use futures_util::stream::{self, StreamExt as _};
 
 use crate::cli::TopArgs;
 use crate::failure::{Failure, print, runtime_failure};
-use crate::signals::StopSignals;
+use crate::process::signals::StopSignals;
 use admin_client::{AdminClient, Snapshot};
 use screen::View;
 use terminal::Terminal;
@@ -25,7 +25,7 @@ const CTRL_C: u8 = 3;
 
 /// Shows the gateway until the user quits, or prints it once.
 pub fn run(arguments: &TopArgs) -> Result<(), Failure> {
-    let runtime = crate::runtime::current_thread().map_err(runtime_failure)?;
+    let runtime = crate::process::runtime::current_thread().map_err(runtime_failure)?;
     runtime.block_on(async {
         let client = AdminClient::new(arguments)?;
         let snapshot = client.fetch_snapshot().await?;

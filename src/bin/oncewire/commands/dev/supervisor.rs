@@ -24,7 +24,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncRead, BufReader as AsyncBufReader, Li
 use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep_until};
 
-use crate::signals::StopSignals;
+use crate::process::signals::StopSignals;
 
 /// Minimum interval between two starts.
 const START_INTERVAL_MIN: Duration = Duration::from_millis(300);
@@ -39,7 +39,7 @@ const FAILED_STARTS_MAX: u32 = 5;
 /// Fails if a child cannot be started, dies of a signal other than SIGKILL, or is repeatedly killed before it
 /// is ready.
 pub fn supervise(build_command: impl Fn(&[String]) -> Command) -> Result<u8> {
-    let runtime = crate::runtime::current_thread()?;
+    let runtime = crate::process::runtime::current_thread()?;
     runtime.block_on(async {
         let mut signals = StopSignals::listen().context("can't listen for signals")?;
         let mut addresses = Vec::new();

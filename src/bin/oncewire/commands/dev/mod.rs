@@ -1,13 +1,16 @@
 //! `oncewire dev`: runs a gateway on loopback with a publicly known key, and restarts it if it is killed.
 
+mod greeting;
+mod supervisor;
+
 use anyhow::Context as _;
 use oncewire::config::{Config, DEVELOPMENT_ADMIN_KEY, DEVELOPMENT_ADMIN_PORT, Overrides, Secret, Store};
 
 use crate::access::DEVELOPMENT_KEY;
 use crate::cli::{DEV_ADDRESS, DevArgs};
 use crate::failure::{Failure, print, usage_failure};
-use crate::lifecycle::start_logging;
-use crate::{greeting, lifecycle, supervisor};
+use crate::process::lifecycle;
+use crate::process::lifecycle::start_logging;
 
 /// Runs the gateway with the development key.
 pub fn run(arguments: &DevArgs) -> Result<(), Failure> {

@@ -6,7 +6,7 @@ use oncewire::admin::api::responses::{Connection, List, Overview, Sample};
 
 use super::admin_client::Snapshot;
 use super::table::{Cell, Table, count, number, text};
-use crate::client::escape_controls;
+use crate::commands::client::escape_controls;
 
 /// Selects the tables shown below the totals.
 #[derive(Clone, Copy, PartialEq, Eq)]

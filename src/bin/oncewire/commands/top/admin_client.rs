@@ -15,7 +15,7 @@ use serde::de::DeserializeOwned;
 use url::Url;
 
 use crate::cli::TopArgs;
-use crate::client::escape_controls;
+use crate::commands::client::escape_controls;
 use crate::failure::{Failure, usage_failure};
 
 const LIMITS: Limits = Limits { timeout: Duration::from_secs(15), body_bytes_max: 4 << 20 };

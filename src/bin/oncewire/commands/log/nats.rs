@@ -14,10 +14,10 @@ use oncewire_protocol::log::{BootId, Offset, Record};
 use oncewire_protocol::session::MemoryBudget;
 use oncewire_protocol::wire::HubName;
 
+use super::fold::fold_record;
+use super::record_kinds::KindCounts;
 use crate::failure::{Failure, print, runtime_failure};
-use crate::fold_check::fold_record;
 use crate::progress;
-use crate::record_kinds::KindCounts;
 
 /// Timeout for the next batch of records. `Log::tail` has no timeout of its own.
 const READ_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(60);

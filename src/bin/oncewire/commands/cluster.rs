@@ -27,7 +27,7 @@ type GatewayStatuses = BTreeMap<NodeName, NodeStatus>;
 /// Prints the cluster's status. Fails if there are any problems.
 pub fn run(ClusterCommand::Status(arguments): &ClusterCommand) -> Result<(), Failure> {
     let config = arguments.load_config().map_err(usage_failure)?;
-    let runtime = crate::runtime::current_thread().map_err(runtime_failure)?;
+    let runtime = crate::process::runtime::current_thread().map_err(runtime_failure)?;
     let (gateways, report) = runtime.block_on(fetch_status(&config)).map_err(Failure::Runtime)?;
     let problems =
         [report.problems.clone(), find_problems(&gateways, report.full_reason.as_deref())].concat();

@@ -11,12 +11,12 @@ use oncewire::store::MemoryStore;
 use oncewire::telemetry::LogFilter;
 use oncewire::traces;
 
+use super::serve;
 use crate::cli::{Cli, ConfigArgs, ConfigCommand};
 use crate::failure::{Failure, print, runtime_failure, usage_failure};
-use crate::serve_command;
 
 /// The sample configuration. `docs/reference/generate.mjs` generates it from the keys' doc comments.
-const SAMPLE: &str = include_str!("sample.toml");
+const SAMPLE: &str = include_str!("../sample.toml");
 
 /// Runs a `config` subcommand.
 pub fn run(command: &ConfigCommand) -> Result<(), Failure> {
@@ -28,7 +28,7 @@ pub fn run(command: &ConfigCommand) -> Result<(), Failure> {
 }
 
 fn check(arguments: &ConfigArgs) -> Result<(), Failure> {
-    let (config, _) = serve_command::load_config(arguments.file(), &arguments.serve)?;
+    let (config, _) = serve::load_config(arguments.file(), &arguments.serve)?;
     LogFilter::parse(&config.log).map_err(usage_failure)?;
     for (key, path) in [("nats_credentials", &config.nats_credentials), ("nats_tls_ca", &config.nats_tls_ca)]
     {
@@ -36,9 +36,9 @@ fn check(arguments: &ConfigArgs) -> Result<(), Failure> {
         File::open(path)
             .map_err(|error| Failure::Usage(format!("{key}: can't read {}: {error}", path.display())))?;
     }
-    let warnings = serve_command::warnings(&config);
+    let warnings = serve::warnings(&config);
     // Build a gateway without serving, so that the same files are read as at a real start.
-    let runtime = crate::runtime::current_thread().map_err(runtime_failure)?;
+    let runtime = crate::process::runtime::current_thread().map_err(runtime_failure)?;
     let _runtime_guard = runtime.enter();
     traces::check(&config).map_err(usage_failure)?;
     Gateway::new(Config { store: Store::Memory, ..config }, Storage::new(Arc::new(MemoryStore::default())))

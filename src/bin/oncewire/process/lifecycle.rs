@@ -15,9 +15,9 @@ use tokio::sync::Notify;
 
 use crate::cli::LoggingArgs;
 use crate::failure::{Failure, runtime_failure, usage_failure};
+use crate::process::signals::{ReloadSignal, StopSignals};
+use crate::process::systemd;
 use crate::progress::PolledBar;
-use crate::signals::{ReloadSignal, StopSignals};
-use crate::systemd;
 
 /// Binds the listeners and serves until SIGTERM or SIGINT. A second signal stops at once, without waiting for
 /// clients to leave. SIGHUP reloads the configuration, secrets and certificates.

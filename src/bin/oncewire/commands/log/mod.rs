@@ -1,6 +1,10 @@
 //! `oncewire log`: inspects, verifies, backs up and modifies stored logs.
 //!
-//! Except for backups, the data directory must not be in use by a gateway. `nats_log` handles logs in NATS.
+//! Except for backups, the data directory must not be in use by a gateway. `nats` handles logs in NATS.
+
+mod fold;
+mod nats;
+mod record_kinds;
 
 use std::fmt::Write as _;
 use std::path::Path;
@@ -17,10 +21,10 @@ use oncewire_protocol::wire::HubName;
 
 use crate::cli::{BackupArgs, HubsArgs, LocationArgs, LogCommand, NewEpochArgs, RemoveArgs};
 use crate::failure::{Failure, print, runtime_failure, usage_failure};
-use crate::fold_check::{FOLD_PASSES, sessions_after_fold};
-use crate::nats_log::{self, Operation};
 use crate::progress::{self, PolledBar};
-use crate::record_kinds::KindCounts;
+use fold::{FOLD_PASSES, sessions_after_fold};
+use nats::Operation;
+use record_kinds::KindCounts;
 
 const NEW_EPOCH_MESSAGE: &str = "empty, in a new epoch; sessions from before are refused";
 
@@ -39,11 +43,11 @@ pub fn run(command: &LogCommand) -> Result<(), Failure> {
             LogLocation::Disk(path) => scan_hubs(path, hub_filter.as_ref(), 0, |_, hub, kinds, report, _| {
                 (summary(hub, kinds, report), None)
             }),
-            LogLocation::Nats(config) => nats_log::run(&config, hub_filter.as_ref(), Operation::Inspect),
+            LogLocation::Nats(config) => nats::run(&config, hub_filter.as_ref(), Operation::Inspect),
         },
         LogCommand::Verify(HubsArgs { location, only: hub_filter }) => match resolve_location(location)? {
             LogLocation::Disk(path) => scan_hubs(path, hub_filter.as_ref(), FOLD_PASSES, verify),
-            LogLocation::Nats(config) => nats_log::run(&config, hub_filter.as_ref(), Operation::Verify),
+            LogLocation::Nats(config) => nats::run(&config, hub_filter.as_ref(), Operation::Verify),
         },
         LogCommand::NewEpoch(NewEpochArgs {
             hubs: HubsArgs { location, only: hub_filter },
@@ -54,7 +58,7 @@ pub fn run(command: &LogCommand) -> Result<(), Failure> {
                 Err(Failure::Usage("--keep works on a data directory only".to_owned()))
             }
             LogLocation::Nats(config) => {
-                nats_log::run(&config, hub_filter.as_ref(), Operation::Remove(NEW_EPOCH_MESSAGE))
+                nats::run(&config, hub_filter.as_ref(), Operation::Remove(NEW_EPOCH_MESSAGE))
             }
         },
         LogCommand::Copy(BackupArgs { directory, to: destination }) => back_up(&directory.path, destination),
@@ -63,7 +67,7 @@ pub fn run(command: &LogCommand) -> Result<(), Failure> {
                 remove_hub(path, hub).map_err(runtime_failure)?;
                 print(&format!("hub {hub}: removed"))
             }
-            LogLocation::Nats(config) => nats_log::run(&config, Some(hub), Operation::Remove("removed")),
+            LogLocation::Nats(config) => nats::run(&config, Some(hub), Operation::Remove("removed")),
         },
     }
 }
