@@ -1,4 +1,4 @@
-# Alert rules for Prometheus. A test makes the cause of each one and sees it fire.
+# Alert rules for Prometheus. tests/operations triggers each one against a real Prometheus.
 groups:
   - name: oncewire
     rules:
@@ -7,7 +7,7 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: The gateway does not answer
+          summary: The gateway is not responding
           description: Check the process and its log, and that Prometheus can reach admin_listen.
 
       - alert: OncewireHubDamaged
@@ -16,14 +16,14 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: Hub {{ $labels.hub }} is damaged
-          description: Its clients get 503. Run oncewire log verify, then restore a backup or give the hub up.
+          description: Its clients get 503. Run oncewire log verify, then restore a backup or discard the hub's data.
 
       - alert: OncewireAppendsFailing
         expr: sum without (reason) (increase(oncewire_appends_failed_total[5m])) > 0
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: Writes to the log fail
+          summary: Writes to a hub's log are failing
           description: Publishers get errors. The gateway's log says why. Check the disk, or NATS.
 
       - alert: OncewireStorageFull
@@ -39,8 +39,8 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: Over 1 % of writes to the log take more than half a second
-          description: Every publish waits for its write. Check the disk or NATS, and the processor.
+          summary: Over 1 % of writes to hub logs take more than half a second
+          description: Every publish waits for its write. Check the disk or NATS, and CPU load.
 
       - alert: OncewireDiskAlmostFull
         expr: oncewire_disk_available_bytes / oncewire_disk_size_bytes < 0.1
@@ -48,7 +48,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: Less than 10 % of the data disk is free
-          description: Make room. A full disk refuses publishes and new sessions.
+          description: Free or add disk space. When the disk is full, publishes and new sessions are refused.
 
       - alert: OncewireMemoryAlmostFull
         expr: sum without (kind) (oncewire_memory_charged_bytes) / oncewire_memory_limit_bytes > 0.8
@@ -56,30 +56,30 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: Over 80 % of message_memory_bytes_max is used
-          description: At the limit the largest sessions are ended. Find the slow clients, or raise the limit.
+          description: At the limit, the sessions that use the most memory are evicted. Find the slow clients, or raise the limit.
 
-      - alert: OncewireDescriptorsShort
+      - alert: OncewireDescriptorsAlmostExhausted
         expr: process_open_fds{job="oncewire"} / process_max_fds > 0.8
         for: 5m
         labels: { severity: warning }
         annotations:
           summary: Over 80 % of the file descriptors are used
-          description: Each client takes one. Raise the limit of the process, or add a gateway.
+          description: Each client uses one. Raise the process's open file limit, or add a gateway.
 
       - alert: OncewireSessionsDropped
-        expr: increase(oncewire_sessions_ended_total{reason=~"outbox_full|shed"}[5m]) > 0
+        expr: increase(oncewire_sessions_ended_total{reason=~"outbox_full|evicted"}[5m]) > 0
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: Sessions were ended with messages waiting ({{ $labels.reason }})
-          description: Their clients were too slow or away for too long. The gateway's log names the limit.
+          summary: Sessions were ended with undelivered messages ({{ $labels.reason }})
+          description: Their clients were too slow, or disconnected for too long. The gateway's log names the limit.
 
       - alert: OncewireClientsRefused
-        expr: increase(oncewire_upgrades_refused_total{reason=~"connections_max|no_room|hubs_max"}[5m]) > 0
+        expr: increase(oncewire_upgrades_refused_total{reason=~"connections_max|at_capacity|hubs_max"}[5m]) > 0
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: New clients are refused by a limit ({{ $labels.reason }})
+          summary: New clients are being refused because a limit is reached ({{ $labels.reason }})
           description: The gateway's log names the limit. Raise it, or add a gateway.
 
       - alert: OncewireSessionsRolledBack
@@ -89,7 +89,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: Clients have seen messages that the log does not have
-          description: If an older copy of the storage was put back, acknowledged messages are lost. Otherwise a client is faulty.
+          description: If the storage was restored from a backup, acknowledged messages are lost. Otherwise a client is faulty.
 
       - alert: OncewireAckIdsReused
         expr: increase(oncewire_acks_total{result="payload_mismatch"}[5m]) > 0
@@ -106,7 +106,7 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: Over 5 % of events fail at their handler
+          summary: Over 5 % of event handler calls are failing
           description: The gateway's log names the handler and the failure.
 
       - alert: OncewireRestFailing
@@ -117,15 +117,15 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: Over 5 % of REST requests get a server error
-          description: Look for a damaged hub, failed writes or full memory.
+          description: Check for a damaged hub, failed writes or exhausted memory.
 
       - alert: OncewireIssuerUnreachable
-        expr: increase(oncewire_issuer_key_fetches_total{reason="failed"}[10m]) > 0
+        expr: increase(oncewire_issuer_key_fetches_total{result="failure"}[10m]) > 0
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: The keys of an identity provider can't be fetched
-          description: Known keys work for 24 hours, or until a restart. The gateway's log names the provider.
+          summary: The signing keys of an identity provider can't be fetched
+          description: Cached keys stay valid for 24 hours, or until a restart. The gateway's log names the provider.
 
       - alert: OncewireIsolated
         expr: oncewire_isolated == 1
@@ -136,17 +136,17 @@ groups:
           description: Run oncewire cluster status. Check NATS and the network to it.
 
       - alert: OncewireNodeGone
-        expr: increase(oncewire_nodes_suspected_total[5m]) > 0
+        expr: increase(oncewire_nodes_declared_gone_total[5m]) > 0
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: The gateway declared another one gone ({{ $labels.reason }})
-          description: Its clients resume on the others. Find out why it crashed or hung.
+          summary: The gateway declared another gateway gone ({{ $labels.reason }})
+          description: Its clients resume on other gateways. Find out why it crashed or hung.
 
       - alert: OncewireClockSkew
         expr: abs(oncewire_clock_skew_seconds) > 2
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: The clock is more than 2 s off that of NATS
-          description: Run NTP on all gateways and NATS servers. At 10 s the gateway is not ready.
+          summary: The clock differs from the NATS clock by more than 2 s
+          description: Run NTP on all gateways and NATS servers. Beyond 10 s, the health check fails.

@@ -1,4 +1,4 @@
-# A Prometheus that watches one gateway. See docs/operations/monitoring.md.
+# A Prometheus configuration that scrapes one gateway. See docs/operations/monitoring.md.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s

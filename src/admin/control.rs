@@ -4,16 +4,16 @@
 //! its response, as JSON lines:
 //!
 //! ```text
-//! > {"copy_to":"/backups/monday"}
+//! > {"backup_to":"/backups/monday"}
 //! < {"hub":"chat","records":1204}
-//! < {"hub":"old","left_out":"... is damaged"}
+//! < {"hub":"old","skipped":"... is damaged"}
 //! < {"done":true}                              or {"error":"..."}
 //! ```
 //! The backup is cancelled if the client disconnects.
 
 use std::fs::{self, Permissions};
 use std::io::{self, BufRead as _, Write as _};
-use std::os::fd::AsRawFd as _;
+use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::net::UnixStream as ClientStream;
 use std::path::{Path, PathBuf};
@@ -31,8 +31,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::store::{CONTROL_SOCKET, EmbeddedStore, HubBackupOutcome, StoreError};
-use crate::telemetry::AuditEntry;
-use crate::telemetry::LogThrottle;
+use crate::telemetry::{AuditEntry, LogThrottle};
 
 /// Maximum number of connections served at once. Further connections wait.
 pub const CONNECTIONS_MAX: usize = 4;
@@ -49,7 +48,7 @@ const ADDRESS_BYTES_MAX: usize = 100;
 #[derive(Debug, thiserror::Error)]
 pub enum ControlError {
     /// Connecting to the control socket or sending the request failed.
-    #[error("the process that uses {directory} can't be asked for a copy: {source}")]
+    #[error("could not request a backup from the gateway that uses {directory}: {source}")]
     Unreachable {
         /// The data directory.
         directory: String,
@@ -57,10 +56,10 @@ pub enum ControlError {
         source: io::Error,
     },
     /// The destination path is not valid UTF-8.
-    #[error("the path of the copy is no text")]
+    #[error("the backup path is not valid UTF-8")]
     PathNotUtf8,
     /// The connection ended before the backup finished.
-    #[error("the gateway ended before the copy was finished")]
+    #[error("the gateway closed the connection before the backup was finished")]
     Disconnected,
     /// The gateway refused the request, failed to write the backup, or sent an unknown response.
     #[error("{0}")]
@@ -71,15 +70,15 @@ pub enum ControlError {
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct BackupRequest {
-    copy_to: String,
+    backup_to: String,
 }
 
 /// One line of the response.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(untagged)]
 enum ResponseLine {
-    Copied { hub: String, records: u64 },
-    LeftOut { hub: String, left_out: String },
+    BackedUp { hub: String, records: u64 },
+    Skipped { hub: String, skipped: String },
     Done { done: bool },
     Error { error: String },
 }
@@ -119,23 +118,20 @@ impl ControlSocket {
         fs::set_permissions(&path, Permissions::from_mode(0o600))?;
         socket.listen(CONNECTIONS_MAX as i32)?;
         socket.set_nonblocking(true)?;
-        let listener = UnixListener::from_std(std::os::unix::net::UnixListener::from(
-            std::os::fd::OwnedFd::from(socket),
-        ))?;
-        Ok(Self { listener, path, store })
+        Ok(Self { listener: UnixListener::from_std(OwnedFd::from(socket).into())?, path, store })
     }
 
     /// Serves connections forever. Dropping the future cancels any backups in progress.
     pub async fn serve(self) {
         let mut connections = JoinSet::new();
-        let failure_throttle = LogThrottle::new("the control socket can't be used", "");
+        let failure_throttle = LogThrottle::new("accepting on the control socket failed", "");
         loop {
             tokio::select! {
                 accepted = self.listener.accept(), if connections.len() < CONNECTIONS_MAX => match accepted {
                     Ok((stream, _)) => drop(connections.spawn(serve_connection(stream, Arc::clone(&self.store)))),
                     Err(error) => {
                         if failure_throttle.should_log(Instant::now()) {
-                            tracing::warn!(%error, "the control socket can't be used for a while");
+                            tracing::warn!(%error, "accepting on the control socket failed; retrying");
                         }
                         tokio::time::sleep(Duration::from_secs(1)).await;
                     }
@@ -154,14 +150,14 @@ impl Drop for ControlSocket {
 }
 
 async fn serve_connection(stream: UnixStream, store: Arc<EmbeddedStore>) {
-    let actor =
+    let caller =
         stream.peer_cred().map_or_else(|_| "uid:unknown".to_owned(), |peer| format!("uid:{}", peer.uid()));
     let (reader, mut writer) = stream.into_split();
     let mut reader = BufReader::new(reader);
     let response = match timeout(REQUEST_TIMEOUT, read_request(&mut reader)).await {
-        Ok(Ok(BackupRequest { copy_to })) => {
-            let audit = AuditEntry::start(actor, None, "copy", &copy_to);
-            let response = run_backup(&copy_to, store, &mut reader, &mut writer).await;
+        Ok(Ok(BackupRequest { backup_to })) => {
+            let audit = AuditEntry::start(caller, None, "backup", &backup_to);
+            let response = run_backup(&backup_to, store, &mut reader, &mut writer).await;
             match &response {
                 Some(ResponseLine::Error { error }) => audit.failed(error),
                 Some(_) => audit.succeeded(),
@@ -169,7 +165,7 @@ async fn serve_connection(stream: UnixStream, store: Arc<EmbeddedStore>) {
             }
             response
         }
-        Ok(Err(text)) => Some(ResponseLine::Error { error: text }),
+        Ok(Err(error)) => Some(ResponseLine::Error { error }),
         Err(_) => None,
     };
     if let Some(response) = response {
@@ -183,9 +179,9 @@ async fn read_request(reader: &mut BufReader<OwnedReadHalf>) -> Result<BackupReq
     let mut reader = reader.take(REQUEST_BYTES_MAX);
     reader.read_until(b'\n', &mut line).await.map_err(|error| error.to_string())?;
     if !line.ends_with(b"\n") {
-        return Err(format!("a request is one line of at most {REQUEST_BYTES_MAX} bytes"));
+        return Err(format!("a request must be one line of at most {REQUEST_BYTES_MAX} bytes"));
     }
-    serde_json::from_slice(&line).map_err(|error| format!("the request can't be understood: {error}"))
+    serde_json::from_slice(&line).map_err(|error| format!("invalid request: {error}"))
 }
 
 /// A guard that sets the backup's cancellation flag when dropped.
@@ -205,23 +201,20 @@ async fn run_backup(
     reader: &mut BufReader<OwnedReadHalf>,
     writer: &mut OwnedWriteHalf,
 ) -> Option<ResponseLine> {
-    let destination = PathBuf::from(destination);
-    if !destination.is_absolute() {
-        return Some(ResponseLine::Error { error: format!("{} is no absolute path", destination.display()) });
+    let path = PathBuf::from(destination);
+    if !path.is_absolute() {
+        return Some(ResponseLine::Error { error: format!("{destination} is not an absolute path") });
     }
-    tracing::info!(to = %destination.display(), "a copy of the data directory is being made");
+    tracing::info!(destination, "backup started");
     let is_cancelled = Arc::new(AtomicBool::new(false));
     let _cancel_on_drop = CancelOnDrop(Arc::clone(&is_cancelled));
     let (response_tx, mut response_rx) = mpsc::channel(QUEUED_RESPONSES_MAX);
-    let logged_path = destination.clone();
     let backup_task = tokio::task::spawn_blocking(move || {
-        store.back_up(&destination, &is_cancelled, |hub, hub_result| {
+        store.back_up(&path, &is_cancelled, |hub, hub_result| {
             let hub = hub.to_string();
             let response = match hub_result {
-                HubBackupOutcome::Complete(records) => ResponseLine::Copied { hub, records },
-                HubBackupOutcome::Skipped(cause) => {
-                    ResponseLine::LeftOut { hub, left_out: cause.to_string() }
-                }
+                HubBackupOutcome::Complete(records) => ResponseLine::BackedUp { hub, records },
+                HubBackupOutcome::Skipped(cause) => ResponseLine::Skipped { hub, skipped: cause.to_string() },
             };
             // The client may have disconnected.
             let _ = response_tx.blocking_send(response);
@@ -241,26 +234,24 @@ async fn run_backup(
     };
     match result {
         Ok(()) => {
-            tracing::info!(to = %logged_path.display(), "a copy of the data directory was made");
+            tracing::info!(destination, "backup finished");
             Some(ResponseLine::Done { done: true })
         }
         Err(error) => {
-            tracing::warn!(to = %logged_path.display(), %error, "no copy of the data directory was made");
+            tracing::warn!(destination, %error, "backup failed");
             Some(ResponseLine::Error { error: error.cause.to_string() })
         }
     }
 }
 
 async fn write_response(writer: &mut OwnedWriteHalf, response: &ResponseLine) -> io::Result<()> {
-    let mut line = serde_json::to_vec(response)?;
-    line.push(b'\n');
-    writer.write_all(&line).await
+    writer.write_all((serde_json::to_string(response)? + "\n").as_bytes()).await
 }
 
 /// Requests a backup from the gateway that uses `directory`, and blocks until it finishes.
 ///
-/// Calls `told` with the result for each hub. The gateway process writes to `destination`, so that path must be
-/// absolute.
+/// Calls `on_hub` with the result for each hub. The gateway process writes to `destination`, so that path
+/// must be absolute.
 ///
 /// # Errors
 /// Fails if the gateway is unreachable or does not complete the backup. A partial backup is unusable.
@@ -269,26 +260,22 @@ pub fn request_backup(
     destination: &Path,
     mut on_hub: impl FnMut(&str, HubBackupResult),
 ) -> Result<(), ControlError> {
-    let copy_to = destination.to_str().ok_or(ControlError::PathNotUtf8)?.to_owned();
+    let backup_to = destination.to_str().ok_or(ControlError::PathNotUtf8)?.to_owned();
     let send_request = || -> io::Result<ClientStream> {
         let socket = socket2::Socket::new(Domain::UNIX, Type::STREAM, None)?;
         with_address(directory, |address| socket.connect(address))?;
-        let mut stream = ClientStream::from(std::os::fd::OwnedFd::from(socket));
-        let mut line = serde_json::to_vec(&BackupRequest { copy_to })?;
-        line.push(b'\n');
-        stream.write_all(&line)?;
+        let mut stream = ClientStream::from(OwnedFd::from(socket));
+        writeln!(stream, "{}", serde_json::to_string(&BackupRequest { backup_to })?)?;
         Ok(stream)
     };
-    let stream = send_request().map_err(|source| {
-        let directory = directory.display().to_string();
-        ControlError::Unreachable { directory, source }
-    })?;
+    let stream = send_request()
+        .map_err(|source| ControlError::Unreachable { directory: directory.display().to_string(), source })?;
     for line in io::BufReader::new(stream).lines() {
         let line = line.map_err(|_| ControlError::Disconnected)?;
         let response = serde_json::from_str(&line);
-        match response.map_err(|_| ControlError::Refused(format!("an answer that is not known: {line}")))? {
-            ResponseLine::Copied { hub, records } => on_hub(&hub, HubBackupResult::BackedUp(records)),
-            ResponseLine::LeftOut { hub, left_out } => on_hub(&hub, HubBackupResult::Skipped(left_out)),
+        match response.map_err(|_| ControlError::Refused(format!("unexpected response: {line}")))? {
+            ResponseLine::BackedUp { hub, records } => on_hub(&hub, HubBackupResult::BackedUp(records)),
+            ResponseLine::Skipped { hub, skipped } => on_hub(&hub, HubBackupResult::Skipped(skipped)),
             ResponseLine::Done { .. } => return Ok(()),
             ResponseLine::Error { error } => return Err(ControlError::Refused(error)),
         }
@@ -296,8 +283,8 @@ pub fn request_backup(
     Err(ControlError::Disconnected)
 }
 
-/// Calls `operation` with the address of the control socket in `directory`. If the path is too long for a socket
-/// address, it opens the directory and goes through `/proc/self/fd`.
+/// Calls `operation` with the address of the control socket in `directory`. If the path is too long for a
+/// socket address, it opens the directory and goes through `/proc/self/fd`.
 fn with_address<T>(directory: &Path, operation: impl FnOnce(&SockAddr) -> io::Result<T>) -> io::Result<T> {
     let path = directory.join(CONTROL_SOCKET);
     if path.as_os_str().len() <= ADDRESS_BYTES_MAX {
@@ -364,7 +351,7 @@ mod tests {
             let server = serve(extra_chars);
             let mode = fs::metadata(server.directory.join(CONTROL_SOCKET)).unwrap().permissions().mode();
             assert_eq!(mode & 0o777, 0o600);
-            let (directory, destination) = (server.directory.clone(), server.temp_dir.path().join("copy"));
+            let (directory, destination) = (server.directory.clone(), server.temp_dir.path().join("backup"));
             let client_task = tokio::task::spawn_blocking(move || {
                 request_backup(&directory, &destination, |_, _| {}).unwrap();
                 let again = request_backup(&directory, &destination, |_, _| {}).unwrap_err();
@@ -379,16 +366,16 @@ mod tests {
     async fn invalid_requests_are_refused() {
         let server = serve(0);
         for (line, expected) in [
-            (&b"{\"copy_to\":\"relative\"}\n"[..], "is no absolute path"),
-            (b"{\"copy_to\":\"/x\",\"more\":1}\n", "can't be understood"),
-            (b"nonsense\n", "can't be understood"),
+            (&b"{\"backup_to\":\"relative\"}\n"[..], "is not an absolute path"),
+            (b"{\"backup_to\":\"/x\",\"more\":1}\n", "invalid request"),
+            (b"nonsense\n", "invalid request"),
         ] {
             let response = send_request(&server, line.to_vec()).await;
             assert!(response.starts_with("{\"error\":") && response.contains(expected), "{response}");
         }
         let mut longest = vec![b' '; REQUEST_BYTES_MAX as usize];
         *longest.last_mut().unwrap() = b'\n';
-        assert!(send_request(&server, longest.clone()).await.contains("can't be understood"));
+        assert!(send_request(&server, longest.clone()).await.contains("invalid request"));
         longest.insert(0, b' ');
         assert!(send_request(&server, longest).await.contains("one line of at most"));
     }
@@ -413,6 +400,6 @@ mod tests {
         }
         assert!(!queued.is_finished());
         idle.pop();
-        assert!((&mut queued).await.unwrap().contains("can't be understood"));
+        assert!((&mut queued).await.unwrap().contains("invalid request"));
     }
 }

@@ -15,20 +15,21 @@ use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Json, body::Body};
+use oncewire_protocol::hub::ClientState;
 use oncewire_protocol::wire::HubName;
 use serde::Serialize;
 use tokio::sync::watch;
 
 use crate::engine::{Engine, MembershipState};
 
-/// The path of the health check, as in the data-plane REST API.
+/// The path of the health check, as in Azure Web PubSub's REST API.
 pub const HEALTH_PATH: &str = "/api/health";
 
 /// The path of the liveness check. `GET` and `HEAD` return 200 regardless of the state of the store and the
 /// hubs.
 pub const LIVE_PATH: &str = "/livez";
 
-/// The supported versions of the data-plane REST API. Every response under `/api` lists them in the
+/// The supported versions of the REST API. Every response under `/api` lists them in the
 /// `api-supported-versions` header.
 pub const API_SUPPORTED_VERSIONS: &str = "2021-10-01, 2022-11-01, 2023-07-01, 2024-01-01, 2024-12-01";
 
@@ -74,14 +75,9 @@ impl Readiness {
 
     /// Waits until the gateway is ready. Never completes if it starts stopping first.
     pub async fn wait_until_ready(&self) {
-        let mut stages = self.0.subscribe();
-        if stages.wait_for(|stage| *stage == Stage::Ready).await.is_err() {
+        if self.0.subscribe().wait_for(|stage| *stage == Stage::Ready).await.is_err() {
             std::future::pending().await
         }
-    }
-
-    fn stage(&self) -> Stage {
-        *self.0.borrow()
     }
 }
 
@@ -102,16 +98,13 @@ impl Health {
         self.check().1.map_or("ready", |report| report.status)
     }
 
+    /// Returns the HTTP status of the health check, and its body unless all is well.
     fn check(&self) -> (StatusCode, Option<HealthReport>) {
         let Self { readiness, engine, start_with_damaged_hubs } = self;
-        let (code, report) = evaluate_health(
-            readiness.stage(),
-            engine.membership(),
-            &engine.damaged_hubs(),
-            *start_with_damaged_hubs,
-        );
-        if report.as_ref().is_some_and(|report| report.status == "damaged") && engine.is_damage_cluster_wide()
-        {
+        let (stage, damaged) = (*readiness.0.borrow(), engine.damaged_hubs());
+        let (code, report) = evaluate_health(stage, engine.membership(), &damaged, *start_with_damaged_hubs);
+        let is_damaged = report.as_ref().is_some_and(|report| report.status == "damaged");
+        if is_damaged && engine.is_damage_cluster_wide() {
             // All gateways would fail their checks together, and the balancer would take the healthy hubs
             // offline too.
             return (StatusCode::OK, report);
@@ -174,17 +167,18 @@ struct HealthReport {
     damaged_hub_count: Option<usize>,
 }
 
+/// Returns the HTTP status and body of the health check, without considering storage space.
 fn evaluate_health(
     stage: Stage,
-    cluster_status: Option<MembershipState>,
+    membership: Option<MembershipState>,
     damaged: &[HubName],
     allows_damaged_hubs: bool,
 ) -> (StatusCode, Option<HealthReport>) {
     let status = match stage {
         Stage::Starting => "starting",
         Stage::Stopping => "stopping",
-        Stage::Ready if cluster_status == Some(MembershipState::Isolated) => "isolated",
-        Stage::Ready if cluster_status == Some(MembershipState::ClockSkewed) => "clock-apart",
+        Stage::Ready if membership == Some(MembershipState::Isolated) => "isolated",
+        Stage::Ready if membership == Some(MembershipState::ClockSkewed) => "clock-skew",
         Stage::Ready if damaged.is_empty() => return (StatusCode::OK, None),
         Stage::Ready if allows_damaged_hubs => "ready",
         Stage::Ready => "damaged",
@@ -193,6 +187,16 @@ fn evaluate_health(
     let damaged_hub_count = Some(damaged.len()).filter(|count| *count > 0);
     let damaged_hubs = damaged.iter().take(DAMAGED_NAMED_MAX).map(HubName::to_string).collect();
     (code, Some(HealthReport { status, damaged_hubs, damaged_hub_count }))
+}
+
+/// Returns the name of a client state in metrics and in the admin API.
+fn client_state_name(state: ClientState) -> &'static str {
+    match state {
+        ClientState::Connected => "connected",
+        ClientState::Detached => "disconnected",
+        ClientState::Remote => "remote",
+        ClientState::Ending => "ending",
+    }
 }
 
 #[cfg(test)]
@@ -260,7 +264,7 @@ mod tests {
         assert_eq!(code, StatusCode::OK);
         assert_eq!(json(report), r#"{"status":"ready","damagedHubs":["hub100"],"damagedHubCount":1}"#);
         let (code, report) = evaluate_health(Stage::Starting, None, &hubs[..1], true);
-        assert_eq!(code, StatusCode::SERVICE_UNAVAILABLE, "others may be on their way");
+        assert_eq!(code, StatusCode::SERVICE_UNAVAILABLE, "other hubs may still be loading");
         assert_eq!(report.unwrap().status, "starting");
         let report = evaluate_health(Stage::Ready, None, &hubs, false).1.unwrap();
         assert_eq!((report.damaged_hubs.len(), report.damaged_hub_count), (DAMAGED_NAMED_MAX, Some(150)));

@@ -207,7 +207,7 @@ pub async fn serve_admin(
     let _stop = shutdown_token.clone().drop_guard();
     let timeout = Duration::from_secs(config.request_timeout_seconds);
     let state = ListenerState {
-        router: routes::with_limits(router, ADMIN_CONNECTIONS_MAX, timeout, RequestAbort::Operator, counters),
+        router: routes::with_limits(router, ADMIN_CONNECTIONS_MAX, timeout, RequestAbort::Admin, counters),
         admission,
         pool: Pool::new(ADMIN_CONNECTIONS_MAX, ADMIN_CONNECTIONS_MAX),
         tasks: TaskTracker::new(),

@@ -88,7 +88,7 @@ impl RejectionReporter {
     /// Logs and counts one rejection.
     pub(super) fn report(&self, reason: Rejection, peer: SocketAddr) {
         tracing::debug!(%peer, %reason, "turned away");
-        self.counters.strangers_turned_away.inc(metric_label(reason));
+        self.counters.connections_rejected.inc(metric_label(reason));
         let now = Instant::now();
         match reason {
             Rejection::EvictedAtPoolLimit if self.pool_limit_throttle.should_log(now) => tracing::warn!(
@@ -130,8 +130,8 @@ fn metric_label(reason: Rejection) -> ConnectionRejection {
         Rejection::AddressLimit => ConnectionRejection::AddressLimit,
         Rejection::DescriptorsShort => ConnectionRejection::DescriptorLimit,
         Rejection::HttpConnectionLimit => ConnectionRejection::HttpLimit,
-        Rejection::HeaderTimeout => ConnectionRejection::HeadTooSlow,
-        Rejection::IdleTimeout => ConnectionRejection::Idle,
+        Rejection::HeaderTimeout => ConnectionRejection::HeaderTimeout,
+        Rejection::IdleTimeout => ConnectionRejection::IdleTimeout,
         Rejection::WriteTimeout => ConnectionRejection::ResponseUnread,
         Rejection::BadHost => ConnectionRejection::BadHost,
         Rejection::BadTransferEncoding => ConnectionRejection::BadTransferEncoding,

@@ -163,7 +163,7 @@ struct Rejector {
 
 impl Rejector {
     fn reject_overloaded(&self) -> Response {
-        self.counters.http_requests_shed.inc(self.limit_reason);
+        self.counters.http_requests_aborted.inc(self.limit_reason);
         let reason = self.limit_reason.as_str();
         tracing::debug!(reason, status = 503, "HTTP request refused");
         if self.overload_throttle.should_log(Instant::now()) {
@@ -173,7 +173,7 @@ impl Rejector {
     }
 
     fn reject_timed_out(&self) -> Response {
-        self.counters.http_requests_shed.inc(RequestAbort::TimedOut);
+        self.counters.http_requests_aborted.inc(RequestAbort::TimedOut);
         let of = self.limit_reason.as_str();
         tracing::debug!(of, status = 503, "HTTP request given up");
         if self.timeout_throttle.should_log(Instant::now()) {
@@ -245,7 +245,7 @@ mod tests {
             Arc::clone(&counters),
         );
         assert_eq!(status(&router, "/slow").await, StatusCode::SERVICE_UNAVAILABLE);
-        assert!(counters.http_requests_shed.iter().any(|count| count == ("timed_out", 1)));
+        assert!(counters.http_requests_aborted.iter().any(|count| count == ("timed_out", 1)));
     }
 
     #[tokio::test(start_paused = true)]
@@ -270,6 +270,6 @@ mod tests {
         }
         assert_eq!(status(&router, "/slow").await, StatusCode::SERVICE_UNAVAILABLE);
         assert!(running.iter().all(|request| !request.is_finished()), "shed at once, not timed out");
-        assert!(counters.http_requests_shed.iter().any(|count| count == ("demo_requests_max", 1)));
+        assert!(counters.http_requests_aborted.iter().any(|count| count == ("demo_requests_max", 1)));
     }
 }

@@ -66,7 +66,7 @@ impl ShardMetrics {
     pub(super) fn on_records(&self, now: Time, batch: &RecordPage) {
         if let Some((_, first)) = batch.first() {
             let lag_ms = now.0.saturating_sub(first.time.0);
-            self.counters.metrics.fold_lag_seconds.observe(lag_ms as f64 / 1000.0);
+            self.counters.metrics.apply_lag_seconds.observe(lag_ms as f64 / 1000.0);
         }
     }
 
@@ -80,7 +80,7 @@ impl ShardMetrics {
             redelivered,
             ack_floors,
             throttled,
-            ended_for_rate: too_fast,
+            ended_for_rate,
             ended_for_rollback: rolled_back,
             acks_succeeded,
             acks_failed,
@@ -92,9 +92,9 @@ impl ShardMetrics {
         metrics.messages_out.inc_by(outgoing.messages);
         metrics.bytes_out.inc_by(outgoing.bytes);
         metrics.redelivered.inc_by(redelivered);
-        metrics.marks.inc_by(ack_floors);
+        metrics.ack_floor_updates.inc_by(ack_floors);
         metrics.throttled.inc_by(throttled);
-        metrics.too_fast.inc_by(too_fast);
+        metrics.rate_limited.inc_by(ended_for_rate);
         metrics.rolled_back.inc_by(rolled_back);
         acks.add(AckResult::Success, acks_succeeded);
         for (error, count) in acks_failed {

@@ -86,7 +86,7 @@ impl DeliveryError {
             Self::Exchange(
                 ExchangeError::TooLarge | ExchangeError::UnknownEncoding | ExchangeError::BadEncoding,
             ) => EventFailure::InvalidResponse,
-            Self::BadUrl | Self::Exchange(ExchangeError::InvalidRequest(_)) => EventFailure::Unsendable,
+            Self::BadUrl | Self::Exchange(ExchangeError::InvalidRequest(_)) => EventFailure::InvalidRequest,
         }
     }
 

@@ -281,7 +281,7 @@ impl Shared {
             content_type: request::JSON,
             metadata: None,
             body: connect::request_body(&request)
-                .map_err(|error| report(EventFailure::Unsendable, &error))?,
+                .map_err(|error| report(EventFailure::InvalidRequest, &error))?,
         };
         let response = handler.send(&event, &self.jars).await;
         let response = response.map_err(|failure| report(failure.label(), &failure))?;

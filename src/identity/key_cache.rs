@@ -111,7 +111,7 @@ impl KeyCache {
             match fetch().await {
                 Ok(keys) => {
                     self.store_keys(keys, previous_status);
-                    counters.issuer_key_fetches.inc(KeyFetchResult::Done);
+                    counters.issuer_key_fetches.inc(KeyFetchResult::Success);
                     retry_delay = INITIAL_RETRY_DELAY;
                     // Fetch again after the refresh interval, or earlier if a request needs it.
                     let _ = timeout(
@@ -122,7 +122,7 @@ impl KeyCache {
                 }
                 Err(error) => {
                     self.record_failure(&error, previous_status);
-                    counters.issuer_key_fetches.inc(KeyFetchResult::Failed);
+                    counters.issuer_key_fetches.inc(KeyFetchResult::Failure);
                     sleep(retry_delay).await;
                     retry_delay = (retry_delay * 2).min(self.cooldown);
                 }

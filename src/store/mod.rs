@@ -16,7 +16,7 @@ mod nats;
 pub use cluster::{Cluster, ClusterReport, ProbeResult, ReplicaReport, StreamReport};
 pub use embedded::{
     CONTROL_SOCKET, DIRECTORY_VERSION, EmbeddedStore, HubBackupOutcome, HubReport, OfflineStore, ScanItem,
-    SegmentReport, new_epoch, remove_hub, sync_duration_histogram,
+    SegmentReport, disk_usage, new_epoch, remove_hub, sync_duration_histogram,
 };
 #[cfg(feature = "fault-injection")]
 pub use fault_injection::{FaultPlan, FaultPlanError, FaultyStore};

@@ -15,10 +15,10 @@ const FIELD_BYTES_MAX: usize = 64 * 1024;
 
 /// The audit entry of a change in progress. The line is logged when this value is dropped.
 ///
-/// Without [`AuditEntry::succeeded`] or [`AuditEntry::failed`], the outcome is `unknown`. So a client that disconnects
-/// before the response still leaves a line, because its change may take effect anyway.
+/// Unless [`AuditEntry::succeeded`] or [`AuditEntry::failed`] is called, the outcome is `unknown`. A request
+/// whose client disconnects early is therefore still logged, since its change may take effect anyway.
 #[derive(Debug)]
-#[must_use = "say how it ended"]
+#[must_use = "call `succeeded` or `failed` to record the outcome"]
 pub struct AuditEntry {
     caller: String,
     address: Option<IpAddr>,
@@ -31,8 +31,7 @@ pub struct AuditEntry {
 }
 
 impl AuditEntry {
-    /// Starts an INFO-level entry: the caller `caller`, at address `address`, requests `action` on the object
-    /// `object`.
+    /// Starts an INFO-level entry: `caller`, connecting from `address`, requests `action` on `object`.
     pub fn start(
         caller: impl Display,
         address: Option<IpAddr>,
@@ -70,33 +69,24 @@ impl AuditEntry {
 
     /// Logs that the change took effect.
     pub fn succeeded(mut self) {
-        self.outcome = "done";
+        self.outcome = "success";
     }
 
-    /// Logs that the change failed with the error `error`.
+    /// Logs that the change failed with `error`.
     pub fn failed(mut self, error: impl Display) {
-        (self.outcome, self.error) = ("failed", Some(truncate_field(error)));
+        (self.outcome, self.error) = ("failure", Some(truncate_field(error)));
     }
 }
 
 impl Drop for AuditEntry {
     fn drop(&mut self) {
-        // Both formats escape strings, so a name can't forge a line.
-        let Self {
-            caller: who,
-            address: from,
-            action,
-            object: what,
-            details,
-            is_routine,
-            outcome,
-            error: why,
-        } = &*self;
-        let from = from.map(|from| tracing::field::display(from.to_canonical()));
+        // The text and JSON formats both escape strings, so a name can't forge a line.
+        let Self { caller, address, action, object, details, is_routine, outcome, error } = &*self;
+        let address = address.map(|address| tracing::field::display(address.to_canonical()));
         if *is_routine {
-            tracing::debug!(target: TARGET, who, from, action, what, details, outcome, why, "audit");
+            tracing::debug!(target: TARGET, caller, address, action, object, details, outcome, error, "audit");
         } else {
-            tracing::info!(target: TARGET, who, from, action, what, details, outcome, why, "audit");
+            tracing::info!(target: TARGET, caller, address, action, object, details, outcome, error, "audit");
         }
     }
 }
@@ -110,8 +100,7 @@ pub fn truncate_with_ellipsis(text: &str, bytes_max: usize) -> String {
     if text.len() <= bytes_max {
         return text.to_owned();
     }
-    let prefix = (0..=bytes_max).rev().find_map(|end| text.get(..end));
-    format!("{}…", prefix.unwrap_or_default())
+    format!("{}…", &text[..text.floor_char_boundary(bytes_max)])
 }
 
 #[cfg(test)]

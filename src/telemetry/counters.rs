@@ -1,12 +1,16 @@
-//! Event counters since process start, labelled by reason or result. The metric names are stable:
-//! `oncewire_<what>_total{reason}`.
+//! Event counters since process start, with one label each. A field `name` of [`Counters`] is exported as
+//! `oncewire_<name>_total`, so renaming a field or a label value breaks users' dashboards and alerts.
 //!
 //! Counting is one atomic addition in an array, with no label lookup.
 
 use std::marker::PhantomData;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::metrics::Metrics;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::registry::Registry;
+
+use super::metrics::{Metrics, help_text};
 
 /// The label values of one counter family.
 pub trait LabelValue: Copy + 'static {
@@ -23,41 +27,50 @@ pub trait LabelValue: Copy + 'static {
     fn index(self) -> usize;
 }
 
-/// A counter family, with one counter for each value of `R`.
+/// A counter family, with one counter for each value of the label `L`.
 #[derive(Debug)]
-pub struct CounterVec<R> {
+pub struct CounterVec<L> {
     counts: Box<[AtomicU64]>,
-    reasons: PhantomData<R>,
+    label: PhantomData<L>,
 }
 
-impl<R: LabelValue> Default for CounterVec<R> {
+impl<L: LabelValue> Default for CounterVec<L> {
     fn default() -> Self {
-        Self { counts: R::ALL.iter().map(|_| AtomicU64::new(0)).collect(), reasons: PhantomData }
+        Self { counts: L::ALL.iter().map(|_| AtomicU64::new(0)).collect(), label: PhantomData }
     }
 }
 
-impl<R: LabelValue> CounterVec<R> {
-    /// Increments the counter for `reason`.
-    pub fn inc(&self, reason: R) {
-        self.add(reason, 1);
+impl<L: LabelValue> CounterVec<L> {
+    /// Increments the counter for `value`.
+    pub fn inc(&self, value: L) {
+        self.add(value, 1);
     }
 
-    /// Adds `inc` to the counter for `reason`.
-    pub fn add(&self, reason: R, count: u64) {
-        self.counts[reason.index()].fetch_add(count, Ordering::Relaxed);
+    /// Adds `count` to the counter for `value`.
+    pub fn add(&self, value: L, count: u64) {
+        self.counts[value.index()].fetch_add(count, Ordering::Relaxed);
     }
 
     /// Returns each label value with its count, including counts of 0.
     pub fn iter(&self) -> impl Iterator<Item = (&'static str, u64)> {
-        R::ALL
-            .iter()
-            .zip(&self.counts)
-            .map(|(reason, count)| (reason.as_str(), count.load(Ordering::Relaxed)))
+        L::ALL.iter().zip(&self.counts).map(|(value, count)| (value.as_str(), count.load(Ordering::Relaxed)))
+    }
+
+    /// Copies the current counts into a Prometheus metric family.
+    fn snapshot(&self) -> Family<[(&'static str, &'static str); 1], Counter> {
+        let family = Family::<_, Counter>::default();
+        for (value, count) in self.iter() {
+            family.get_or_create(&[(L::LABEL, value)]).inc_by(count);
+        }
+        family
     }
 }
 
-macro_rules! reasons {
-    ($(#[$doc:meta])* $name:ident $(by $label:literal)? { $($(#[$variant_doc:meta])* $variant:ident = $as_str:literal,)* }) => {
+/// Defines enums that implement [`LabelValue`]. The label is named `reason`, unless `by "name"` is given.
+macro_rules! label_values {
+    ($($(#[$doc:meta])* $name:ident $(by $label:literal)? {
+        $($(#[$variant_doc:meta])* $variant:ident = $as_str:literal,)*
+    })*) => {$(
         $(#[$doc])*
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         pub enum $name {
@@ -78,10 +91,10 @@ macro_rules! reasons {
                 self as usize
             }
         }
-    };
+    )*};
 }
 
-reasons! {
+label_values! {
     /// The result in the ack of a client's request.
     AckResult by "result" {
         /// The request was executed.
@@ -94,14 +107,12 @@ reasons! {
         Forbidden = "forbidden",
         /// The request is unsupported or exceeds a limit.
         BadRequest = "bad_request",
-        /// The client exceeded a rate limit by too much.
+        /// The client was too far over a rate limit for the request to be delayed instead.
         TooManyRequests = "too_many_requests",
         /// The request failed and may be retried.
         InternalServerError = "internal_server_error",
     }
-}
 
-reasons! {
     /// The result of an attempt to resume a session.
     RecoveryResult by "result" {
         /// The session was resumed.
@@ -111,9 +122,7 @@ reasons! {
         /// The attempt could not be decided now. The client may retry.
         Unavailable = "unavailable",
     }
-}
 
-reasons! {
     /// The export result of a span.
     SpanResult by "result" {
         /// The collector accepted the span.
@@ -123,9 +132,7 @@ reasons! {
         /// The span was dropped because the export queue was full.
         QueueFull = "queue_full",
     }
-}
 
-reasons! {
     /// The reason why a session ended.
     SessionEnd {
         /// The client closed the session, or a session that can't be resumed lost its socket.
@@ -137,8 +144,8 @@ reasons! {
         OutboxFull = "outbox_full",
         /// The client did not resume in time.
         Expired = "expired",
-        /// The session was evicted as the largest user of memory when memory was short.
-        Evicted = "shed",
+        /// The session was evicted to free memory.
+        Evicted = "evicted",
         /// The application closed the session.
         ClosedByApplication = "closed_by_application",
         /// The gateway stopped, and its log was not persistent.
@@ -146,9 +153,7 @@ reasons! {
         /// The gateway restarted, and the session was not resumable.
         Restarted = "restarted",
     }
-}
 
-reasons! {
     /// The reason why a socket ended.
     SocketEnd {
         /// The client sent a close frame.
@@ -156,19 +161,17 @@ reasons! {
         /// The connection was lost.
         Lost = "lost",
         /// Nothing was received from the client for three ping intervals.
-        Silent = "silent",
+        PingTimeout = "ping_timeout",
         /// The client violated the protocol.
         ProtocolViolation = "protocol_violation",
-        /// Memory was short, and the socket held a large partial message.
-        PartialMessageEvicted = "half_message_given_up",
+        /// The socket was closed to free the memory of a large, partly received message.
+        PartialMessageEvicted = "partial_message_evicted",
         /// The gateway sent a close frame, because the session ended or the gateway is stopping.
         ClosedByGateway = "closed_by_gateway",
         /// Another socket took over the session. No close frame was sent.
-        TakenOver = "let_go",
+        TakenOver = "taken_over",
     }
-}
 
-reasons! {
     /// The reason why a WebSocket upgrade was refused.
     UpgradeRefusal {
         /// The request is not a WebSocket upgrade.
@@ -190,25 +193,21 @@ reasons! {
         /// The limit on sockets is reached.
         ConnectionsMax = "connections_max",
         /// The limit on sessions or on their memory is reached.
-        AtCapacity = "no_room",
+        AtCapacity = "at_capacity",
         /// The limit on hubs is reached.
         HubsMax = "hubs_max",
         /// The hub is currently unavailable.
         Unavailable = "unavailable",
     }
-}
 
-reasons! {
-    /// A resource that was taken from the principal with the most, so that another could have it.
-    Eviction {
+    /// A resource that was taken from the user or address that had the most, to admit another client.
+    Eviction by "resource" {
         /// A socket was aborted. A reliable session can resume.
         Socket = "socket",
         /// The sessions of a hub were ended, and the hub was closed.
         Hub = "hub",
     }
-}
 
-reasons! {
     /// The reason why an attempt to resume a session was refused permanently.
     RecoveryRefusal {
         /// The request is not a valid resume request.
@@ -218,66 +217,58 @@ reasons! {
         /// The session does not exist or has ended.
         UnknownSession = "unknown_session",
     }
-}
 
-reasons! {
     /// The reason why an attempt to resume a session was delayed.
     RecoveryDelay {
         /// The client is in a reconnect loop: it repeatedly closed its socket soon without acknowledging
         /// anything.
-        ReconnectLoop = "in_vain",
+        ReconnectLoop = "reconnect_loop",
     }
-}
 
-reasons! {
     /// The reason why a connection or its request was rejected before authentication.
     ConnectionRejection {
-        /// The connection had been silent the longest when a new one arrived at the connection limit.
-        IdleAtConnectionLimit = "silent_for_longest",
-        /// The connection had been silent the longest when file descriptors ran short.
-        IdleAtDescriptorLimit = "silent_while_descriptors_short",
+        /// The connection was waiting for its client, and was evicted to admit a new one at the connection limit.
+        IdleAtConnectionLimit = "idle_at_connection_limit",
+        /// The connection was waiting for its client, and was evicted because file descriptors ran low.
+        IdleAtDescriptorLimit = "idle_at_descriptor_limit",
         /// The client's address has reached its connection limit.
         AddressLimit = "connections_per_address_max",
-        /// File descriptors are short, and the request does not resume a session.
-        DescriptorLimit = "descriptors_short",
+        /// File descriptors are low, and the request does not resume a session.
+        DescriptorLimit = "descriptor_limit",
         /// The limit on HTTP connections is reached.
         HttpLimit = "http_connections_max",
         /// The client did not complete its request head or TLS handshake in time.
-        HeadTooSlow = "head_too_slow",
+        HeaderTimeout = "header_timeout",
         /// A keep-alive connection timed out waiting for the next request.
-        Idle = "idle",
+        IdleTimeout = "idle_timeout",
         /// The client did not read the response.
-        ResponseUnread = "answer_unread",
+        ResponseUnread = "response_unread",
         /// The request has no `Host` header, or several.
         BadHost = "bad_host",
-        /// The request body has an unsupported transfer encoding or two lengths.
+        /// The request body has an unsupported transfer encoding.
         BadTransferEncoding = "bad_transfer_encoding",
         /// The gateway uses the public development key, and the request's origin or host is not local.
-        NonLocalOrigin = "foreign_page",
+        NonLocalOrigin = "non_local_origin",
         /// The TLS handshake failed.
         TlsFailed = "tls_failed",
         /// The client sent invalid HTTP or an oversized request head.
-        InvalidHttp = "no_http",
+        InvalidHttp = "invalid_http",
         /// A trusted proxy sent no valid PROXY protocol header.
         NoProxyHeader = "no_proxy_header",
     }
-}
 
-reasons! {
     /// The reason why an HTTP request was aborted with status 503.
     RequestAbort {
         /// The limit on concurrent API requests is reached.
         Api = "api_requests_max",
         /// The limit on concurrent demo requests is reached.
         Demo = "demo_requests_max",
-        /// The limit on concurrent requests to the operator's listener is reached.
-        Operator = "operator_requests_max",
+        /// The limit on concurrent requests to the admin listener is reached.
+        Admin = "admin_requests_max",
         /// The request timed out. Reading its body counts toward the timeout.
         TimedOut = "timed_out",
     }
-}
 
-reasons! {
     /// The reason why an access token of a client or the application was refused.
     TokenRefusal {
         /// The request has no token.
@@ -299,25 +290,21 @@ reasons! {
         /// The token's audience is a different URL.
         WrongAudience = "wrong_audience",
         /// The token needs an access key, but authentication by access key is disabled.
-        LocalAuthOff = "local_auth_off",
+        LocalAuthOff = "local_auth_disabled",
         /// The token's issuer is not trusted.
         UnknownIssuer = "unknown_issuer",
         /// The issuer's keys can't be fetched at the moment.
         IssuerUnavailable = "issuer_unavailable",
     }
-}
 
-reasons! {
     /// The result of fetching an issuer's keys.
-    KeyFetchResult {
+    KeyFetchResult by "result" {
         /// The keys were refreshed.
-        Done = "done",
+        Success = "success",
         /// The fetch failed, and the previous keys stay in use.
-        Failed = "failed",
+        Failure = "failure",
     }
-}
 
-reasons! {
     /// The HTTP status with which a REST API request was refused.
     RestRefusal {
         /// 400
@@ -345,16 +332,14 @@ reasons! {
         /// Any other status.
         Other = "other",
     }
-}
 
-reasons! {
     /// The reason why a call to an event handler failed.
     EventFailure {
         /// No handler is configured for the event.
         NoHandler = "no_handler",
         /// The handler has reached its limit of events in flight.
         Busy = "busy",
-        /// The handler has not allowed this gateway to send it events.
+        /// The handler did not approve this gateway in its validation response.
         NotAllowed = "not_allowed",
         /// The handler did not respond in time.
         TimedOut = "timed_out",
@@ -363,13 +348,11 @@ reasons! {
         /// The handler responded with a non-success status.
         Status = "status",
         /// The handler's response is invalid.
-        InvalidResponse = "bad_answer",
+        InvalidResponse = "invalid_response",
         /// The event could not be encoded as an HTTP request.
-        Unsendable = "unsendable",
+        InvalidRequest = "invalid_request",
     }
-}
 
-reasons! {
     /// The kind of failure of an append to a log.
     AppendFailure {
         /// Nothing was stored.
@@ -377,92 +360,79 @@ reasons! {
         /// The records may have been stored, and the append is retried.
         Indefinite = "indefinite",
     }
-}
 
-reasons! {
     /// The reason why this gateway declared another one gone.
     NodeSuspicion {
         /// The gateway's heartbeats stopped, and it was not connected to NATS.
-        Absent = "absent",
+        Absent = "disconnected",
         /// The gateway's heartbeats stopped.
-        Silent = "silent",
-        /// The gateway did not release a session.
-        Stuck = "stuck",
+        Silent = "heartbeat_timeout",
+        /// The gateway did not release a session that had moved to this one.
+        Stuck = "release_timeout",
     }
 }
 
-/// A snapshot of a counter family.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct FamilySnapshot {
-    /// The metric's name, without `oncewire_` and `_total`.
-    pub name: &'static str,
-    /// The metric's help text.
-    pub help: &'static str,
-    /// The label's name.
-    pub label: &'static str,
-    /// Each label value with its count.
-    pub counts: Vec<(&'static str, u64)>,
-}
-
+/// Defines [`Counters`] with the given fields.
 macro_rules! counters {
-    ($($(#[$doc:meta])* $name:ident: $reason:ty = $help:literal,)*) => {
-        /// All counter families of the gateway.
+    ($(#[doc = $help:literal] $name:ident: $label:ty,)*) => {
+        /// All counter families of the gateway. Each field's doc comment is also its help text.
         #[derive(Debug, Default)]
         pub struct Counters {
-            $($(#[$doc])* pub $name: CounterVec<$reason>,)*
+            $(#[doc = $help] pub $name: CounterVec<$label>,)*
             /// Traffic and latency metrics.
             pub metrics: Metrics,
         }
 
         impl Counters {
-            /// Returns a snapshot of every counter family.
-            pub fn families(&self) -> Vec<FamilySnapshot> {
-                vec![$(FamilySnapshot {
-                    name: stringify!($name),
-                    help: $help,
-                    label: <$reason>::LABEL,
-                    counts: self.$name.iter().collect(),
-                },)*]
+            /// Adds a snapshot of every counter family, and the traffic and latency metrics, to `registry`.
+            pub fn register(&self, registry: &mut Registry) {
+                $(registry.register(stringify!($name), help_text($help), self.$name.snapshot());)*
+                self.metrics.register(registry);
             }
+        }
+
+        #[cfg(test)]
+        fn all_label_values() -> Vec<Vec<&'static str>> {
+            vec![$(<$label>::ALL.iter().map(|value| value.as_str()).collect(),)*]
         }
     };
 }
 
 counters! {
-    /// Acks of clients' requests.
-    acks: AckResult = "Requests of clients that were answered with an ack",
+    /// Acks sent in response to client requests.
+    acks: AckResult,
     /// Attempts to resume a session.
-    recoveries: RecoveryResult = "Attempts of clients to recover their session",
-    /// Spans of traces.
-    spans: SpanResult = "Spans of traces that ended",
+    recoveries: RecoveryResult,
+    /// Finished trace spans, by export result.
+    spans: SpanResult,
     /// Sessions that ended.
-    sessions_ended: SessionEnd = "Sessions that ended",
+    sessions_ended: SessionEnd,
     /// Sockets that ended.
-    sockets_ended: SocketEnd = "Sockets that ended",
-    /// Upgrades that were refused.
-    upgrades_refused: UpgradeRefusal = "Upgrades that were refused",
-    /// Sockets and hubs that were evicted.
-    evictions: Eviction = "Sockets and open hubs that were taken from the user or address with the most",
-    /// Attempts to resume that were refused permanently.
-    recoveries_refused: RecoveryRefusal = "Recoveries that were refused for good",
-    /// Attempts to resume that were delayed.
-    recoveries_delayed: RecoveryDelay = "Recoveries that had to wait before they were let in",
-    /// Connections rejected before authentication.
-    strangers_turned_away: ConnectionRejection = "Connections that were closed, or whose request was refused, before anybody looked at who it is",
+    sockets_ended: SocketEnd,
+    /// WebSocket upgrades that were refused.
+    upgrades_refused: UpgradeRefusal,
+    /// Sockets and open hubs evicted from the user or address that had the most.
+    evictions: Eviction,
+    /// Attempts to resume a session that were refused permanently.
+    recoveries_refused: RecoveryRefusal,
+    /// Attempts to resume a session that were delayed.
+    recoveries_delayed: RecoveryDelay,
+    /// Connections and requests rejected before authentication.
+    connections_rejected: ConnectionRejection,
     /// HTTP requests aborted with status 503.
-    http_requests_shed: RequestAbort = "HTTP requests that were answered 503 without having been finished",
-    /// Access tokens that were refused.
-    tokens_refused: TokenRefusal = "Access tokens that were refused, of clients and of the application",
-    /// Fetches of the keys of OpenID Connect providers.
-    issuer_key_fetches: KeyFetchResult = "Fetches of the keys of OpenID Connect providers",
-    /// Requests of the REST API that were refused.
-    rest_requests_refused: RestRefusal = "Requests of the REST API that were refused",
-    /// Events that were not handled.
-    events_failed: EventFailure = "Events that their handler did not take, further attempts for one event not counted",
-    /// Appends that failed.
-    appends_failed: AppendFailure = "Appends to a log that failed, each attempt",
-    /// Gateways that this one declared gone.
-    nodes_suspected: NodeSuspicion = "Other gateways that this one declared gone, once for each hub",
+    http_requests_aborted: RequestAbort,
+    /// Access tokens of clients and REST callers that were refused.
+    tokens_refused: TokenRefusal,
+    /// Attempts to fetch the signing keys of OpenID Connect providers.
+    issuer_key_fetches: KeyFetchResult,
+    /// REST API requests that were refused.
+    rest_requests_refused: RestRefusal,
+    /// Events that no handler processed successfully. Retries are not counted.
+    events_failed: EventFailure,
+    /// Failed attempts to append to a log.
+    appends_failed: AppendFailure,
+    /// Other gateways that this one declared gone, counted once per hub.
+    nodes_declared_gone: NodeSuspicion,
 }
 
 #[cfg(test)]
@@ -476,19 +446,26 @@ mod tests {
         counters.sessions_ended.inc(SessionEnd::Evicted);
         counters.sessions_ended.inc(SessionEnd::Restarted);
         let counts: Vec<_> = counters.sessions_ended.iter().filter(|(_, count)| *count > 0).collect();
-        assert_eq!(counts, [("shed", 2), ("restarted", 1)]);
+        assert_eq!(counts, [("evicted", 2), ("restarted", 1)]);
     }
 
     #[test]
     fn metric_names_and_label_values_are_valid_and_unique() {
-        let is_name = |name: &str| name.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_');
-        for FamilySnapshot { name, help, counts, .. } in Counters::default().families() {
-            assert!(is_name(name) && !help.is_empty() && !counts.is_empty(), "{name}");
-            let mut reasons: Vec<_> = counts.iter().map(|(reason, _)| *reason).collect();
-            assert!(reasons.iter().all(|reason| is_name(reason)), "{reasons:?}");
-            reasons.sort_unstable();
-            reasons.dedup();
-            assert_eq!(reasons.len(), counts.len(), "{name}");
+        let is_name = |name: &str| {
+            !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_')
+        };
+        let (counters, mut registry, mut text) = (Counters::default(), Registry::default(), String::new());
+        counters.register(&mut registry);
+        prometheus_client::encoding::text::encode(&mut text, &registry).unwrap();
+        let mut names = std::collections::BTreeSet::new();
+        for line in text.lines().filter_map(|line| line.strip_prefix("# HELP ")) {
+            let (name, help) = line.split_once(' ').unwrap();
+            assert!(is_name(name) && help.len() > 1 && names.insert(name), "{line}");
+        }
+        assert!(names.contains("acks") && names.contains("messages_in"), "{names:?}");
+        for values in all_label_values() {
+            assert!(!values.is_empty() && values.iter().all(|value| is_name(value)), "{values:?}");
+            assert_eq!(std::collections::BTreeSet::from_iter(&values).len(), values.len(), "{values:?}");
         }
     }
 }

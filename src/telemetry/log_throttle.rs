@@ -18,6 +18,8 @@ use parking_lot::Mutex;
 
 /// An episode ends after this long without an occurrence.
 const QUIET_PERIOD: Duration = Duration::from_secs(60);
+/// The status in the summary of an episode that has ended.
+const ENDED: &str = "no recurrence for a minute";
 /// The maximum number of keys that `KeyedLogThrottle` throttles separately. Further keys share one throttle.
 const KEYS_MAX: usize = 256;
 
@@ -38,16 +40,11 @@ struct State {
 }
 
 impl LogThrottle {
-    /// Creates a throttle. `description` describes the failure and `of` names its subject. Both are logged, so they
-    /// must not contain secrets.
+    /// Creates a throttle. `description` describes the failure, and `subject` names what it affects, such as
+    /// a hub, or is empty. Both are logged, so they must not contain secrets.
     pub fn new(description: &'static str, subject: impl Into<String>) -> Self {
-        let state = State {
-            description,
-            subject: subject.into(),
-            tracker: EpisodeTracker::default(),
-            is_registered: false,
-        };
-        Self(Arc::new(Mutex::new(state)))
+        let (subject, tracker) = (subject.into(), EpisodeTracker::default());
+        Self(Arc::new(Mutex::new(State { description, subject, tracker, is_registered: false })))
     }
 
     /// Counts an occurrence. Returns true if it starts an episode, in which case the caller should log a
@@ -62,7 +59,7 @@ impl LogThrottle {
             ACTIVE_THROTTLES.lock().push(Arc::clone(&self.0));
         }
         if let Some(report) = ended {
-            report.log("over");
+            report.log(ENDED);
         }
         is_first
     }
@@ -77,13 +74,14 @@ impl LogThrottle {
 pub struct KeyedLogThrottle<K> {
     description: &'static str,
     by_key: Mutex<HashMap<K, LogThrottle>>,
+    /// Shared by the keys beyond `KEYS_MAX`.
     overflow: LogThrottle,
 }
 
 impl<K: Clone + Eq + Hash + std::fmt::Display> KeyedLogThrottle<K> {
     /// Creates an empty set of throttles. `description` describes the failure.
     pub fn new(description: &'static str) -> Self {
-        Self { description, by_key: Mutex::default(), overflow: LogThrottle::new(description, "several") }
+        Self { description, by_key: Mutex::default(), overflow: LogThrottle::new(description, "others") }
     }
 
     /// Like [`LogThrottle::should_log`], using the throttle for `key`.
@@ -109,14 +107,15 @@ impl<K: Clone + Eq + Hash + std::fmt::Display> KeyedLogThrottle<K> {
 
 /// Logs a summary of each episode that has ended by `now`.
 pub(super) fn log_ended_episodes(now: Instant) {
-    take_reports(|tracker| tracker.end_if_quiet(now)).iter().for_each(|report| report.log("over"));
+    take_reports(|tracker| tracker.end_if_quiet(now)).iter().for_each(|report| report.log(ENDED));
 }
 
 /// Ends all active episodes and logs their summaries. Called at shutdown.
 pub(super) fn log_all_episodes() {
-    take_reports(EpisodeTracker::stop).iter().for_each(|report| report.log("until the stop"));
+    take_reports(EpisodeTracker::stop).iter().for_each(|report| report.log("summary at shutdown"));
 }
 
+/// Calls `try_end` on each active episode, and returns the reports of those that it ended.
 fn take_reports(mut try_end: impl FnMut(&mut EpisodeTracker) -> Option<Summary>) -> Vec<EpisodeReport> {
     let mut reports = Vec::new();
     ACTIVE_THROTTLES.lock().retain(|state| {
@@ -142,13 +141,9 @@ impl EpisodeReport {
     }
 
     fn log(&self, status: &str) {
-        let Self { description, subject: of, summary: Summary { count, duration } } = self;
-        let seconds = duration.as_secs();
-        if of.is_empty() {
-            tracing::warn!(count, seconds, "{description}: {status}");
-        } else {
-            tracing::warn!(of, count, seconds, "{description}: {status}");
-        }
+        let Self { description, subject, summary: Summary { count, duration } } = self;
+        let subject = (!subject.is_empty()).then_some(subject.as_str());
+        tracing::warn!(subject, count, seconds = duration.as_secs(), "{description}: {status}");
     }
 }
 
@@ -182,17 +177,10 @@ struct Summary {
 impl EpisodeTracker {
     fn record(&mut self, now: Instant) -> Occurrence {
         let ended = self.end_if_quiet(now);
-        match &mut self.0 {
-            Some(episode) => {
-                episode.last_at = episode.last_at.max(now);
-                episode.count += 1;
-                Occurrence { is_first: false, ended }
-            }
-            None => {
-                self.0 = Some(ActiveEpisode { first_at: now, last_at: now, count: 1 });
-                Occurrence { is_first: true, ended }
-            }
-        }
+        let episode = self.0.get_or_insert(ActiveEpisode { first_at: now, last_at: now, count: 0 });
+        episode.last_at = episode.last_at.max(now);
+        episode.count += 1;
+        Occurrence { is_first: episode.count == 1, ended }
     }
 
     /// Ends the episode and returns its summary, if it has been quiet for `QUIET_PERIOD`.
@@ -202,6 +190,7 @@ impl EpisodeTracker {
         if self.0.as_ref().is_some_and(is_quiet) { self.stop() } else { None }
     }
 
+    /// Ends the episode, if there is one, and returns its summary.
     fn stop(&mut self) -> Option<Summary> {
         let ActiveEpisode { first_at, last_at, count } = self.0.take()?;
         Some(Summary { count, duration: last_at.saturating_duration_since(first_at) })
@@ -225,7 +214,7 @@ mod tests {
         assert_eq!(tracker.end_if_quiet(start + QUIET_PERIOD * 5 / 2 - MS), None, "it is not quiet yet");
         let ended = Summary { count: 3, duration: QUIET_PERIOD * 3 / 2 };
         assert_eq!(tracker.end_if_quiet(start + QUIET_PERIOD * 5 / 2), Some(ended));
-        assert_eq!(tracker.end_if_quiet(start + QUIET_PERIOD * 9), None, "it is told once");
+        assert_eq!(tracker.end_if_quiet(start + QUIET_PERIOD * 9), None, "it is reported once");
     }
 
     #[test]
@@ -257,11 +246,11 @@ mod tests {
     #[test]
     fn clones_share_an_episode_that_outlives_them_and_excess_keys_share_a_throttle() {
         let start = Instant::now();
-        let throttle = LogThrottle::new("test of copies", "one");
+        let throttle = LogThrottle::new("test of clones", "one");
         assert!(throttle.should_log(start) && !throttle.clone().should_log(start));
         let state = Arc::downgrade(&throttle.0);
         drop(throttle);
-        assert!(state.upgrade().is_some(), "its end is to be told still");
+        assert!(state.upgrade().is_some(), "its end has yet to be reported");
         log_ended_episodes(start + QUIET_PERIOD);
         assert!(state.upgrade().is_none());
 

@@ -12,7 +12,7 @@ use super::log_throttle;
 /// The size limit of the log's buffer, in bytes. The writer thread may hold the same amount again.
 pub const LOG_BYTES_MAX: usize = 1024 * 1024;
 /// The interval at which an idle writer thread checks for log throttle episodes that have ended.
-const TICK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A bounded buffer of log lines that drops lines instead of blocking. Clones share the buffer.
 #[derive(Clone, Default)]
@@ -32,8 +32,9 @@ struct Buffer {
     lines: Vec<u8>,
     /// True while the thread is writing lines that it took from the buffer.
     is_writing: bool,
-    /// The number of lines that did not fit. `dropped_reported` counts those already reported in a warning.
+    /// The number of lines that did not fit.
     dropped: u64,
+    /// The number of dropped lines already reported in a warning.
     dropped_reported: u64,
     /// The number of lines lost to write errors.
     write_failed: u64,
@@ -52,7 +53,7 @@ impl LossyWriter {
         self.0.on_push.notify_one();
     }
 
-    /// Returns the number of lines that were dropped or failed to be written.
+    /// Returns the number of lines that were dropped or could not be written.
     pub(super) fn dropped_lines(&self) -> u64 {
         let buffer = self.0.buffer.lock();
         buffer.dropped + buffer.write_failed
@@ -79,12 +80,12 @@ impl LossyWriter {
         }
     }
 
-    /// Writes the buffered lines, waiting up to `TICK` for some to arrive. `lines` is a reusable buffer that
+    /// Writes the buffered lines, waiting up to `POLL_INTERVAL` for some to arrive. `lines` is a reusable buffer that
     /// is empty before and after the call.
     fn write_next(&self, lines: &mut Vec<u8>, out: &mut impl io::Write) {
         let mut buffer = self.0.buffer.lock();
         if buffer.lines.is_empty() {
-            self.0.on_push.wait_for(&mut buffer, TICK);
+            self.0.on_push.wait_for(&mut buffer, POLL_INTERVAL);
         }
         if buffer.lines.is_empty() {
             return;
@@ -164,7 +165,7 @@ mod tests {
         for _ in 0..LOG_BYTES_MAX / line.len() {
             log.write_all(&line).unwrap();
         }
-        assert_eq!(log.dropped_lines(), 0, "exactly what may wait");
+        assert_eq!(log.dropped_lines(), 0, "the buffer is exactly full");
         log.write_all(b"\n").unwrap();
         log.write_all(&line).unwrap();
         assert_eq!(log.dropped_lines(), 2);

@@ -1,5 +1,5 @@
-//! Prometheus metrics for traffic, results and latencies, which complement the counters by reason. The names
-//! are stable. All label values come from the code, so no client can add a series.
+//! Prometheus counters and histograms for traffic and latency. Users' dashboards and alerts depend on the
+//! exported names. All label values are constants, so no client can add a series.
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -22,6 +22,12 @@ pub fn duration_histogram() -> Histogram {
     Histogram::new(DURATION_BUCKETS)
 }
 
+/// Converts a doc comment to a help text. The registry adds the final period.
+pub(super) fn help_text(doc_comment: &str) -> &str {
+    doc_comment.trim().trim_end_matches('.')
+}
+
+/// Defines [`Metrics`]. Each entry is `field: Type = initial value => "exported name"`.
 macro_rules! metrics {
     ($(#[doc = $help:literal] $field:ident: $type:ty = $new:expr => $name:literal,)*) => {
         /// The gateway's traffic and latency metrics. Each field's doc comment is also its help text.
@@ -38,48 +44,48 @@ macro_rules! metrics {
 
         impl Metrics {
             /// Adds all metrics to `registry`.
-            pub fn register(&self, registry: &mut Registry) {
-                $(registry.register($name, $help.trim().trim_end_matches('.'), self.$field.clone());)*
+            pub(super) fn register(&self, registry: &mut Registry) {
+                $(registry.register($name, help_text($help), self.$field.clone());)*
             }
         }
     };
 }
 
 metrics! {
-    /// Messages that clients and the application published through this gateway.
+    /// Messages published through this gateway by clients and REST callers.
     messages_in: Counter = Counter::default() => "messages_in",
-    /// Payload and metadata of the messages that came in.
+    /// Payload and metadata bytes of published messages.
     bytes_in: Counter = Counter::default() => "messages_in_bytes",
-    /// Messages that were queued for a socket of this gateway, once for each receiver.
+    /// Messages queued for the sockets of this gateway, counted once per recipient.
     messages_out: Counter = Counter::default() => "messages_out",
-    /// Payload and metadata of the messages that went out.
+    /// Payload and metadata bytes of the messages queued for sockets.
     bytes_out: Counter = Counter::default() => "messages_out_bytes",
-    /// Messages that were unacknowledged when their session was recovered.
+    /// Messages that were unacknowledged when their session was resumed.
     redelivered: Counter = Counter::default() => "messages_redelivered",
-    /// Requests of clients that had to wait for a rate limit.
+    /// Client requests delayed by a rate limit.
     throttled: Counter = Counter::default() => "requests_throttled",
-    /// Sessions that were ended for being too far ahead of a rate limit.
-    too_fast: Counter = Counter::default() => "sessions_too_fast",
-    /// Sessions that were ended because their client acknowledged a sequence id that the log never assigned.
+    /// Sessions ended for exceeding a rate limit.
+    rate_limited: Counter = Counter::default() => "sessions_rate_limited",
+    /// Sessions ended because their client acknowledged a sequence id that the log never assigned.
     rolled_back: Counter = Counter::default() => "sessions_rolled_back",
-    /// Sequence acks that were written to a log as marks.
-    marks: Counter = Counter::default() => "marks",
-    /// Time from an append to a log until its hub has seen the outcome.
+    /// Ack floor updates (sequence acks) written to a log in dedicated records.
+    ack_floor_updates: Counter = Counter::default() => "ack_floor_updates",
+    /// Time from the start of an append until its shard receives the result.
     append_seconds: Histogram = duration_histogram() => "append_duration_seconds",
-    /// Records of a shard that were on their way into the log at each append, its own included.
+    /// A shard's records in flight to the log, sampled at each append and including it.
     append_queue: Histogram = Histogram::new(exponential_buckets(1.0, 4.0, 9)) => "append_queue_records",
-    /// Age of the first record of each portion that a shard took from its log.
-    fold_lag_seconds: Histogram = duration_histogram() => "fold_lag_seconds",
-    /// Time of each write of a part of a checkpoint.
+    /// Age of the first record of each batch when a shard reads it from the log.
+    apply_lag_seconds: Histogram = duration_histogram() => "apply_lag_seconds",
+    /// Duration of each checkpoint write. One checkpoint can take several writes.
     checkpoint_seconds: Histogram = duration_histogram() => "checkpoint_write_duration_seconds",
-    /// Writes of a part of a checkpoint that failed.
+    /// Checkpoint writes that failed.
     checkpoint_failures: Counter = Counter::default() => "checkpoint_writes_failed",
-    /// Checkpoints that were completed.
+    /// Completed checkpoints.
     checkpoints: Counter = Counter::default() => "checkpoints",
-    /// Time of each call of an event handler, with all its attempts.
+    /// Duration of each event handler call, including retries.
     handler_seconds: DurationFamily<2> = Family::new_with_constructor(duration_histogram) => "handler_call_duration_seconds",
-    /// Requests of the REST API that were answered.
+    /// Completed REST API requests.
     rest_requests: Family<RestLabels, Counter> = Family::default() => "rest_requests",
-    /// Time from the head of a REST request to its answer.
+    /// Time from receiving a REST request's headers until its response.
     rest_seconds: DurationFamily<1> = Family::new_with_constructor(duration_histogram) => "rest_request_duration_seconds",
 }

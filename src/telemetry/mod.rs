@@ -13,9 +13,9 @@ mod log_writer;
 mod metrics;
 mod terminal;
 
-use std::io;
 use std::sync::OnceLock;
 use std::time::Duration;
+use std::{io, thread};
 
 use tracing::Level;
 use tracing_subscriber::filter::{EnvFilter, FilterExt, LevelFilter, ParseError, Targets};
@@ -26,9 +26,8 @@ use tracing_subscriber::{Layer, Registry, fmt, reload};
 pub use audit::{AuditEntry, truncate_with_ellipsis};
 pub use counters::{
     AckResult, AppendFailure, ConnectionRejection, CounterVec, Counters, EventFailure, Eviction,
-    FamilySnapshot, KeyFetchResult, LabelValue, NodeSuspicion, RecoveryDelay, RecoveryRefusal,
-    RecoveryResult, RequestAbort, RestRefusal, SessionEnd, SocketEnd, SpanResult, TokenRefusal,
-    UpgradeRefusal,
+    KeyFetchResult, LabelValue, NodeSuspicion, RecoveryDelay, RecoveryRefusal, RecoveryResult, RequestAbort,
+    RestRefusal, SessionEnd, SocketEnd, SpanResult, TokenRefusal, UpgradeRefusal,
 };
 pub use log_throttle::{KeyedLogThrottle, LogThrottle};
 pub use log_writer::LOG_BYTES_MAX;
@@ -45,13 +44,13 @@ static LOG: OnceLock<LossyWriter> = OnceLock::new();
 /// The handle for replacing the log filter at runtime.
 static FILTER: OnceLock<reload::Handle<EnvFilter, Registry>> = OnceLock::new();
 
-/// How log lines look.
+/// The format of log lines.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum LogFormat {
-    /// One line of text for a person.
+    /// Human-readable text.
     #[default]
     Text,
-    /// One JSON object a line for a machine.
+    /// One JSON object per line.
     Json,
 }
 
@@ -59,19 +58,19 @@ pub enum LogFormat {
 #[derive(Debug, thiserror::Error)]
 pub enum TelemetryError {
     /// The filter is not a list of `target=level`.
-    #[error("the log filter can't be understood: {0}")]
+    #[error("invalid log filter: {0}")]
     BadFilter(#[from] ParseError),
     /// The filter is empty or contains a word that is not a level.
     #[error(
-        "the log filter can't be understood: {0:?} is no level, which are off, error, warn, info, debug and trace; for a part \
-         of the gateway a level is given with =, as in oncewire::edge=debug"
+        "invalid log filter: {0:?} is not a level. Use off, error, warn, info, debug or trace, \
+         or set the level of one module, as in oncewire::edge=debug"
     )]
     UnknownLevel(String),
     /// Logging is already set up in this process.
     #[error(transparent)]
     AlreadyInitialized(#[from] TryInitError),
     /// The writer thread could not be spawned.
-    #[error("the log has no thread: {0}")]
+    #[error("could not start the logging thread: {0}")]
     SpawnThread(#[from] io::Error),
 }
 
@@ -87,20 +86,14 @@ pub fn init(format: LogFormat, filter: &str) -> Result<(), TelemetryError> {
     let (filter, handle) = reload::Layer::new(LogFilter::parse(filter)?.0);
     let filter = filter.and(library_level_caps());
     let log = LossyWriter::default();
-    let (make_writer, writer) = (log.clone(), log.clone());
-    let make_writer = move || make_writer.clone();
+    let (layer_log, thread_log) = (log.clone(), log.clone());
+    let layer = fmt::layer().with_writer(move || layer_log.clone());
     let layer: Box<dyn Layer<Registry> + Send + Sync> = match format {
-        LogFormat::Text => fmt::layer()
-            .with_writer(make_writer)
-            .with_ansi(console::colors_enabled_stderr())
-            .with_filter(filter)
-            .boxed(),
-        LogFormat::Json => fmt::layer().json().with_writer(make_writer).with_filter(filter).boxed(),
+        LogFormat::Text => layer.with_ansi(console::colors_enabled_stderr()).with_filter(filter).boxed(),
+        LogFormat::Json => layer.json().with_filter(filter).boxed(),
     };
     tracing_subscriber::registry().with(layer).try_init()?;
-    std::thread::Builder::new()
-        .name("log".to_owned())
-        .spawn(move || writer.run(terminal::StderrAboveBars))?;
+    thread::Builder::new().name("log".to_owned()).spawn(move || thread_log.run(terminal::StderrAboveBars))?;
     // These can't fail, because `try_init` succeeds only once.
     let _ = LOG.set(log);
     let _ = FILTER.set(handle);

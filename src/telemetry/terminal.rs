@@ -9,7 +9,8 @@ static PROGRESS_BARS: LazyLock<MultiProgress> = LazyLock::new(MultiProgress::new
 
 /// Creates a progress bar that stays below the log. It is hidden unless standard error is a terminal.
 pub fn progress_bar() -> ProgressBar {
-    // Avoid `PROGRESS_BARS` otherwise: the log's writer thread holds its lock while blocked on a full pipe.
+    // Without a terminal, `PROGRESS_BARS` must not be touched: the log's writer thread holds its lock while
+    // blocked on a full pipe.
     if io::stderr().is_terminal() {
         PROGRESS_BARS.add(ProgressBar::no_length())
     } else {

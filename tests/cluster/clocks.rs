@@ -21,5 +21,5 @@ async fn with_a_wrong_clock_a_gateway_is_not_ready_and_does_not_start() {
     set_clock("+0");
     let a = Node::start(&mut command).await;
     set_clock("+1h");
-    a.wait_for_line("/api/health", r#"{"status":"clock-apart"}"#).await;
+    a.wait_for_line("/api/health", r#"{"status":"clock-skew"}"#).await;
 }

@@ -145,7 +145,7 @@ async fn many_sessions_move_at_once_without_a_call_of_the_handler() {
     let (a, b) = cluster.pair().await;
     let old: Vec<_> = stream::iter(0..sessions).map(|_| a.reliable("ann")).buffered(32).collect().await;
     handler.wait_for("connected", sessions).await;
-    b.wait_for_gauge("sessions_foreign", sessions).await;
+    b.wait_for_gauge("sessions_remote", sessions).await;
 
     let began = Instant::now();
     let _moved = join_all(old.iter().map(async |old| {
@@ -156,6 +156,6 @@ async fn many_sessions_move_at_once_without_a_call_of_the_handler() {
     .await;
     print_elapsed(&format!("{sessions} sessions moved, and a request of each was acknowledged"), began);
     join_all(old.into_iter().map(Socket::expect_cut)).await;
-    b.wait_for_gauge("sessions_held", sessions).await;
+    b.wait_for_gauge("sessions_local", sessions).await;
     assert_eq!(handler.0.lock().len(), 2 * sessions, "only their `connect` and `connected`");
 }

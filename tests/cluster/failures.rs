@@ -16,7 +16,7 @@ async fn the_sessions_of_a_killed_leader_continue_at_the_other_gateway() {
     let (a, b) = cluster.pair().await;
     let (mut ann, _away) = (a.reliable("ann").await, a.reliable("cy").await);
     // Nobody has asked b for this hub.
-    b.wait_for_gauge("sessions_foreign", 2).await;
+    b.wait_for_gauge("sessions_remote", 2).await;
     let mut bob = b.reliable("bob").await;
     ann.request_ok(publish_no_echo(1, "before")).await;
     bob.expect(message(1, "room", "ann", "before")).await;
@@ -29,11 +29,12 @@ async fn the_sessions_of_a_killed_leader_continue_at_the_other_gateway() {
     ann.request_refused(publish_no_echo(1, "before"), "Duplicate").await;
     // On a loaded machine the probes may time out, and then the ten missing beats decide.
     if killed.elapsed() < Duration::from_secs(12) {
-        b.wait_for_line("/metrics", "oncewire_nodes_suspected_total{reason=\"absent\"} 1").await;
+        b.wait_for_line("/metrics", "oncewire_nodes_declared_gone_total{reason=\"disconnected\"} 1").await;
     }
     ann.request_ok(publish_no_echo(2, "after")).await;
     assert_eq!(bob.drain().await, [message(2, "room", "ann", "after")]);
-    for (name, count) in [("hub_nodes", 1), ("hub_leader", 1), ("sessions_held", 2), ("sessions_orphaned", 1)]
+    for (name, count) in
+        [("hub_nodes", 1), ("hub_leader", 1), ("sessions_local", 2), ("sessions_orphaned", 1)]
     {
         b.wait_for_gauge(name, count).await;
     }

@@ -226,7 +226,7 @@ async fn wait_for_heartbeats(node: &Node, count: u64) {
             String::from_utf8(HttpRequest::new(node.address, "GET", "/metrics").send().await.body).unwrap();
         metrics
             .lines()
-            .find_map(|line| line.strip_prefix("oncewire_beats_total ")?.parse::<u64>().ok())
+            .find_map(|line| line.strip_prefix("oncewire_heartbeats_total ")?.parse::<u64>().ok())
             .unwrap()
     };
     let wanted = beats().await + count;

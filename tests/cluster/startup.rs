@@ -72,7 +72,7 @@ async fn a_second_gateway_under_a_live_name_is_refused_with_and_without_a_hub() 
     wait_until(async || {
         let metrics =
             String::from_utf8(HttpRequest::new(a.address, "GET", "/metrics").send().await.body).unwrap();
-        metrics.lines().find_map(|line| line.strip_prefix("oncewire_beats_total ")?.parse::<u64>().ok())
+        metrics.lines().find_map(|line| line.strip_prefix("oncewire_heartbeats_total ")?.parse::<u64>().ok())
             >= Some(3)
     })
     .await;

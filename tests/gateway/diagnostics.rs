@@ -197,7 +197,7 @@ async fn slow_clients_log_one_warning_and_then_a_count() {
     let warning = lines.find_one("WARN", "a session is ended: more than outbox_messages_max");
     assert!(warning["user"].as_str().unwrap().starts_with("slow"), "{warning}");
     let end = lines.find_one("WARN", "sessions ended since their outbox was full");
-    assert_eq!((&end["count"], &end["of"]), (&json!(3), &json!("hub chat")), "{end}");
+    assert_eq!((&end["count"], &end["subject"]), (&json!(3), &json!("hub chat")), "{end}");
     assert!(end["seconds"].is_u64(), "{end}");
     let closed: Vec<_> = lines.find_all("DEBUG", "socket ended");
     let by_gateway = closed.iter().filter(|end| end["text"] == "The reliable message buffer is full.");
@@ -213,7 +213,7 @@ async fn an_evicted_session_is_logged_and_counted() {
         publisher.request_ok(publish("g", ack_id, &"x".repeat(50_000))).await;
     }
     publisher.cut();
-    gateway.wait_for_metric("oncewire_sessions_ended_total{reason=\"shed\"} 1").await;
+    gateway.wait_for_metric("oncewire_sessions_ended_total{reason=\"evicted\"} 1").await;
     let lines = gateway.stop().await;
     assert_eq!(lines.find_one("WARN", "a session is ended: message_memory_bytes_max")["user"], "away");
     assert_eq!(lines.find_one("WARN", "sessions ended since memory was short")["count"], 1);
@@ -302,7 +302,7 @@ async fn a_failing_connect_handler_is_logged_and_reported_to_the_client() {
     );
     let ended = warnings
         .iter()
-        .filter(|fields| fields["count"] == 3 && fields["of"].as_str().unwrap().contains("chat"));
+        .filter(|fields| fields["count"] == 3 && fields["subject"].as_str().unwrap().contains("chat"));
     assert_eq!(ended.count(), 1, "{warnings:#?}");
     let validation = lines.find_all("WARN", "an event handler gives no leave to send it events")[0];
     let refusal = validation["refusal"].as_str().unwrap();

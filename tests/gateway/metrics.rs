@@ -28,7 +28,7 @@ async fn traffic_is_counted_once_with_any_number_of_shards() {
     bob.read().await;
     let identity = bob.identity();
     bob.cut();
-    expect(address, r#"clients{state="away",subprotocol="json_reliable"} 1"#).await;
+    expect(address, r#"clients{state="disconnected",subprotocol="json_reliable"} 1"#).await;
 
     let send = signed_at(address, "POST", "/api/hubs/chat/:send?api-version=2024-12-01");
     let send = send.header("content-type", "text/plain").body("123");
@@ -37,7 +37,7 @@ async fn traffic_is_counted_once_with_any_number_of_shards() {
     HttpRequest::new(address, "GET", "/api/made/up").send().await;
     let while_away = r#"outbox_messages 2
         outbox_bytes 8
-        outbox_fullest_ratio 0.02
+        outbox_max_fill_ratio 0.02
         clients{state="connected",subprotocol="json"} 1
         messages_in_total 2
         messages_in_bytes_total 8
@@ -58,7 +58,7 @@ async fn traffic_is_counted_once_with_any_number_of_shards() {
     recover("other").await.unwrap().expect_close(1008).await;
     let mut bob = recover(HUB).await.unwrap();
     bob.send(sequence_ack(2)).await;
-    let afterwards = r#"marks_total 1
+    let afterwards = r#"ack_floor_updates_total 1
         outbox_messages 0
         messages_redelivered_total 2
         messages_out_total 4

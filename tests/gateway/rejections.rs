@@ -93,7 +93,7 @@ async fn clients_refused_for_lack_of_descriptors_are_logged() {
     }
     gateway
         .wait_for_metric(&format!(
-            "oncewire_strangers_turned_away_total{{reason=\"descriptors_short\"}} {refused}"
+            "oncewire_connections_rejected_total{{reason=\"descriptor_limit\"}} {refused}"
         ))
         .await;
     let lines = gateway.stop().await;
@@ -115,7 +115,7 @@ async fn connections_over_the_per_address_limit_are_logged() {
     for mut stream in connections(&gateway, 2).await {
         wait_for_close(&mut stream).await;
     }
-    let counted = "oncewire_strangers_turned_away_total{reason=\"connections_per_address_max\"} 2";
+    let counted = "oncewire_connections_rejected_total{reason=\"connections_per_address_max\"} 2";
     wait_for_metric_at(operator, counted).await;
     drop(inside);
     let lines = gateway.stop().await;
@@ -157,7 +157,7 @@ async fn requests_over_the_active_connection_limit_are_logged() {
         let answer = HttpRequest::new(address, "GET", "/api/health").send().await;
         assert_eq!((answer.status, answer.header("retry-after")), (503, "5"));
     }
-    wait_for_metric_at(operator, "oncewire_strangers_turned_away_total{reason=\"http_connections_max\"} 3")
+    wait_for_metric_at(operator, "oncewire_connections_rejected_total{reason=\"http_connections_max\"} 3")
         .await;
     drop(slow);
     let lines = gateway.stop().await;
@@ -179,8 +179,8 @@ async fn connections_that_speak_neither_http_nor_tls_are_counted() {
         stream.write_all(b"hello, is anybody there?\r\n\r\n").await.unwrap();
         let _ = with_timeout(stream.read_to_end(&mut Vec::new())).await;
     }
-    for reason in ["no_http", "tls_failed"] {
-        let line = format!("oncewire_strangers_turned_away_total{{reason=\"{reason}\"}} 1");
+    for reason in ["invalid_http", "tls_failed"] {
+        let line = format!("oncewire_connections_rejected_total{{reason=\"{reason}\"}} 1");
         wait_for_metric_at(gateway.address(), &line).await;
     }
 }
@@ -211,8 +211,8 @@ async fn requests_rejected_under_load_are_counted_and_get_retry_after() {
         let answer = String::from_utf8(answer).unwrap().to_ascii_lowercase();
         assert!(answer.starts_with("http/1.1 503") && answer.contains("\r\nretry-after: 5\r\n"), "{answer}");
     }
-    gateway.wait_for_metric("oncewire_http_requests_shed_total{reason=\"demo_requests_max\"} 2").await;
-    gateway.wait_for_metric("oncewire_http_requests_shed_total{reason=\"timed_out\"} 64").await;
+    gateway.wait_for_metric("oncewire_http_requests_aborted_total{reason=\"demo_requests_max\"} 2").await;
+    gateway.wait_for_metric("oncewire_http_requests_aborted_total{reason=\"timed_out\"} 64").await;
     let lines = gateway.stop().await;
     assert_one_throttled_warning(
         &lines,
@@ -241,7 +241,7 @@ async fn a_reconnect_loop_is_counted_and_logged_with_its_message_size() {
             socket.close(1001).await;
             let metrics = HttpRequest::new(gateway.address(), "GET", "/metrics").send().await;
             let metrics = String::from_utf8(metrics.body).unwrap();
-            let none = "oncewire_recoveries_delayed_total{reason=\"in_vain\"} 0";
+            let none = "oncewire_recoveries_delayed_total{reason=\"reconnect_loop\"} 0";
             if !metrics.lines().any(|line| line == none) {
                 break;
             }
@@ -263,7 +263,7 @@ async fn sessions_over_the_limit_are_refused_with_a_warning() {
         let connector = Connector::new(gateway.address()).token(&Token::user("v")).offer(RELIABLE);
         assert_eq!(connector.status().await, 503);
     }
-    gateway.wait_for_metric("oncewire_upgrades_refused_total{reason=\"no_room\"} 2").await;
+    gateway.wait_for_metric("oncewire_upgrades_refused_total{reason=\"at_capacity\"} 2").await;
     let lines = gateway.stop().await;
     assert_one_throttled_warning(
         &lines,

@@ -26,12 +26,14 @@ use crate::telemetry::LogThrottle;
 /// checks and metrics.
 pub(super) const REQUESTS_MAX: usize = 16;
 
+/// The state of the [`authorize`] middleware.
 pub(super) struct Access {
     config: ActiveConfig,
     permits: Semaphore,
     wrong_key_throttle: LogThrottle,
 }
 
+/// Middleware that passes a request on if it is authorized and within the concurrency limit.
 pub(super) async fn authorize(
     State(access): State<Arc<Access>>,
     ConnectInfo(peer): ConnectInfo<SocketAddr>,
@@ -53,18 +55,18 @@ impl Access {
         let config = self.config.get();
         let key = config.admin_key.as_ref().ok_or(AdminError::Disabled)?.expose();
         if headers.get("sec-fetch-site").is_some_and(|site| site != "same-origin" && site != "none") {
-            return Err(AdminError::ForeignOrigin);
+            return Err(AdminError::CrossOrigin);
         }
         if key == DEVELOPMENT_ADMIN_KEY {
             let host = headers.get(HOST).and_then(|host| url_from_authority("http", host.to_str().ok()?));
             let is_local = peer.ip().to_canonical().is_loopback() && host.as_ref().is_some_and(is_loopback);
-            return if is_local { Ok(()) } else { Err(AdminError::ForeignHost) };
+            return if is_local { Ok(()) } else { Err(AdminError::NotLoopback) };
         }
         if digest(bearer_token(headers).ok_or(AdminError::Unauthorized)?) == digest(key) {
             return Ok(());
         }
         if self.wrong_key_throttle.should_log(Instant::now()) {
-            tracing::warn!(from = %peer.ip(), "the admin API is called with a wrong key");
+            tracing::warn!(peer = %peer.ip(), "the admin API was called with a wrong key");
         }
         Err(AdminError::Unauthorized)
     }

@@ -6,18 +6,20 @@ use axum::Json;
 use axum::extract::rejection::PathRejection;
 use axum::extract::{ConnectInfo, Path, State};
 use axum::http::{StatusCode, Uri};
-use oncewire_protocol::hub::{ClientState, SessionSummary};
+use oncewire_protocol::hub::SessionSummary;
 use oncewire_protocol::log::{Audience, Selection};
 use oncewire_protocol::wire::{ConnectionId, HubName};
 
 use super::error::AdminError;
 use super::responses::{Connection, ConnectionDetails};
+use crate::admin::client_state_name;
 use crate::engine::{Action, Engine, HubHandle, USER_BYTES_SHOWN_MAX};
 use crate::telemetry::{AuditEntry, truncate_with_ellipsis};
 
 /// The reason sent to the client and to the `disconnected` event handler.
 const CLOSE_REASON: &str = "Closed by an operator.";
 
+/// Handles `GET /admin/api/hubs/{hub}/connections/{id}`.
 pub(super) async fn show(
     State(engine): State<Engine>,
     path: Result<Path<(String, String)>, PathRejection>,
@@ -31,6 +33,7 @@ pub(super) async fn show(
     Ok(Json(ConnectionDetails { connection: connection_row(&name, &session), group_names }))
 }
 
+/// Handles `DELETE /admin/api/hubs/{hub}/connections/{id}`.
 pub(super) async fn close(
     State(engine): State<Engine>,
     ConnectInfo(peer): ConnectInfo<SocketAddr>,
@@ -62,34 +65,26 @@ async fn close_session(engine: &Engine, hub: &str, id: ConnectionId) -> Result<(
 }
 
 async fn find_hub(engine: &Engine, name: &HubName) -> Result<HubHandle, AdminError> {
-    engine
-        .hub_with_sessions(name)
-        .await
-        .map_err(|_| AdminError::Unavailable)?
-        .ok_or(AdminError::NoSuchConnection)
+    let hub = engine.hub_with_sessions(name).await.map_err(|_| AdminError::Unavailable)?;
+    hub.ok_or(AdminError::NoSuchConnection)
 }
 
 pub(super) fn parse_hub_name(name: &str) -> Result<HubName, AdminError> {
-    HubName::new(name).map_err(|error| AdminError::BadRequest(format!("The hub's name is wrong: {error}.")))
+    HubName::new(name).map_err(|error| AdminError::BadRequest(format!("Invalid hub name: {error}.")))
 }
 
+/// Returns the session's user id, truncated if it is long.
 pub(super) fn display_user(session: &SessionSummary) -> Option<String> {
     session.user_id.as_ref().map(|user| truncate_with_ellipsis(user.as_str(), USER_BYTES_SHOWN_MAX))
 }
 
 pub(super) fn connection_row(hub: &HubName, session: &SessionSummary) -> Connection {
-    let state = match session.client_state {
-        ClientState::Connected => "connected",
-        ClientState::Detached => "away",
-        ClientState::Remote => "elsewhere",
-        ClientState::Ending => "ending",
-    };
     Connection {
         hub: hub.to_string(),
         id: session.connection_id.to_string(),
         user: display_user(session),
         subprotocol: session.subprotocol.name().map(str::to_owned),
-        state: state.to_owned(),
+        state: client_state_name(session.client_state).to_owned(),
         node: session.node.as_ref().map(ToString::to_string),
         groups: session.groups,
         outbox_messages: session.outbox_messages,

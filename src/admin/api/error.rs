@@ -7,25 +7,28 @@ use axum::response::{IntoResponse, Response};
 
 use super::responses::ErrorBody;
 
+/// An error of the admin API. Its text becomes the `message` of the response.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum AdminError {
-    #[error("The admin API is off. Set admin_key in the gateway's configuration, or ONCEWIRE_ADMIN_KEY.")]
+    #[error(
+        "The admin API is disabled. Set admin_key in the gateway's configuration, or ONCEWIRE_ADMIN_KEY."
+    )]
     Disabled,
     #[error("The admin key is missing or wrong. Send it in the header Authorization: Bearer KEY.")]
     Unauthorized,
-    #[error("Pages of other origins may not use the admin API.")]
-    ForeignOrigin,
-    #[error("In development mode the admin API answers only at localhost or a loopback address.")]
-    ForeignHost,
+    #[error("The admin API does not allow cross-origin requests.")]
+    CrossOrigin,
+    #[error("In development mode the admin API is available only at localhost or a loopback address.")]
+    NotLoopback,
     #[error("{0}")]
     BadRequest(String),
     #[error("There is no such operation. Try /admin/api/overview.")]
     NoSuchOperation,
     #[error("This hub has no such connection. It may have ended.")]
     NoSuchConnection,
-    #[error("Too many admin requests are under way. Try again in a moment.")]
+    #[error("Too many admin requests are in progress. Try again in a moment.")]
     Busy,
-    #[error("The hub is not available now. Look at /api/health and the log, and try again.")]
+    #[error("The hub is currently unavailable. Check /api/health and the log, and try again.")]
     Unavailable,
 }
 
@@ -33,9 +36,9 @@ impl AdminError {
     /// Returns the HTTP status and the stable error code.
     pub(super) fn status_and_code(&self) -> (StatusCode, &'static str) {
         match self {
-            Self::Disabled => (StatusCode::NOT_FOUND, "off"),
+            Self::Disabled => (StatusCode::NOT_FOUND, "disabled"),
             Self::Unauthorized => (StatusCode::UNAUTHORIZED, "unauthorized"),
-            Self::ForeignOrigin | Self::ForeignHost => (StatusCode::FORBIDDEN, "forbidden"),
+            Self::CrossOrigin | Self::NotLoopback => (StatusCode::FORBIDDEN, "forbidden"),
             Self::BadRequest(_) => (StatusCode::BAD_REQUEST, "bad_request"),
             Self::NoSuchOperation | Self::NoSuchConnection => (StatusCode::NOT_FOUND, "not_found"),
             Self::Busy => (StatusCode::SERVICE_UNAVAILABLE, "busy"),

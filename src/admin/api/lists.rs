@@ -1,6 +1,6 @@
 //! The admin API's lists of connections, groups and ended sessions.
 //!
-//! Only one scan of the hubs runs at a time, however many operators ask. A scan keeps only the first rows and
+//! Only one scan of the hubs runs at a time, however many requests there are. A scan keeps only the first rows and
 //! has a timeout.
 
 use std::cmp::Reverse;
@@ -28,29 +28,31 @@ pub(super) const ROWS_MAX: usize = 500;
 const ROWS_DEFAULT: usize = 50;
 /// The timeout for one scan. After it, the list is returned as incomplete.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(10);
+/// The end of the error message for an unknown query parameter.
+const UNKNOWN_PARAMETER: &str = "is unknown. All lists accept hub, search and limit; connections also accepts \
+                                 group and order; ended-sessions also accepts reason";
 
+/// The state shared by the list handlers.
 pub(super) struct Lists {
     engine: Engine,
     /// Locked for a whole scan, so that scans run one at a time.
-    pace: Mutex<ScanThrottle>,
+    throttle: Mutex<ScanThrottle>,
 }
 
+/// Handles `GET /admin/api/connections`. Rows are sorted by user, or with the fullest outbox first.
 pub(super) async fn connections(State(lists): State<Arc<Lists>>, query: ListQuery) -> Json<List<Connection>> {
-    let (mut pace, mut top_rows) = (lists.pace.lock().await, TopRows::new(query.limit));
+    let (mut throttle, mut top_rows) = (lists.throttle.lock().await, TopRows::new(query.limit));
     let is_complete = scan_with_timeout(async {
         for (name, hub) in lists.hubs(&query) {
             let visit = |session: SessionSummary| {
                 let user = display_user(&session);
                 if query.matches_session(&session.connection_id, user.as_deref()) {
-                    let fullness = Reverse(query.is_sorted_by_outbox.then_some(session.outbox_millionths));
-                    top_rows.offer(
-                        (fullness, user.is_none(), user, session.connection_id.clone()),
-                        &name,
-                        session,
-                    );
+                    let fill_level = Reverse(query.is_sorted_by_outbox.then_some(session.outbox_millionths));
+                    let sort_key = (fill_level, user.is_none(), user, session.connection_id.clone());
+                    top_rows.offer(sort_key, &name, session);
                 }
             };
-            hub.list_sessions(&mut pace, query.group.as_ref(), visit).await.ok()?;
+            hub.list_sessions(&mut throttle, query.group.as_ref(), visit).await.ok()?;
         }
         Some(())
     })
@@ -58,8 +60,9 @@ pub(super) async fn connections(State(lists): State<Arc<Lists>>, query: ListQuer
     Json(top_rows.into_list(is_complete, |hub, session| connection::connection_row(hub, &session)))
 }
 
+/// Handles `GET /admin/api/groups`. The largest group comes first.
 pub(super) async fn groups(State(lists): State<Arc<Lists>>, query: ListQuery) -> Json<List<Group>> {
-    let (mut pace, mut top_rows) = (lists.pace.lock().await, TopRows::new(query.limit));
+    let (mut throttle, mut top_rows) = (lists.throttle.lock().await, TopRows::new(query.limit));
     let is_complete = scan_with_timeout(async {
         for (name, hub) in lists.hubs(&query) {
             let visit = |group: GroupName, members| {
@@ -67,7 +70,7 @@ pub(super) async fn groups(State(lists): State<Arc<Lists>>, query: ListQuery) ->
                     top_rows.offer((Reverse(members), group.clone()), &name, (group, members));
                 }
             };
-            hub.list_groups(&mut pace, visit).await.ok()?;
+            hub.list_groups(&mut throttle, visit).await.ok()?;
         }
         Some(())
     })
@@ -79,6 +82,7 @@ pub(super) async fn groups(State(lists): State<Arc<Lists>>, query: ListQuery) ->
     }))
 }
 
+/// Handles `GET /admin/api/ended-sessions`. The most recent comes first.
 pub(super) async fn ended_sessions(
     State(lists): State<Arc<Lists>>,
     query: ListQuery,
@@ -108,17 +112,13 @@ async fn scan_with_timeout(scan: impl Future<Output = Option<()>>) -> bool {
 
 impl Lists {
     pub(super) fn new(engine: Engine) -> Self {
-        Self { engine, pace: Mutex::default() }
+        Self { engine, throttle: Mutex::default() }
     }
 
     /// Returns the requested hubs that have sessions. Listing must not start a hub or keep an idle one open.
     fn hubs(&self, query: &ListQuery) -> Vec<(HubName, HubHandle)> {
-        let active_hubs = self
-            .engine
-            .hub_counts()
-            .into_iter()
-            .filter(|counts| counts.sessions > 0 && query.matches_hub(&counts.hub));
-        active_hubs
+        let hubs = self.engine.hub_counts().into_iter();
+        hubs.filter(|counts| counts.sessions > 0 && query.matches_hub(&counts.hub))
             .filter_map(|counts| self.engine.try_get_hub(&counts.hub).ok()?.map(|hub| (counts.hub, hub)))
             .collect()
     }
@@ -153,23 +153,20 @@ impl<S: Sync> FromRequestParts<S> for ListQuery {
                         .ok_or_else(|| bad_parameter(&format!("must be a number from 0 to {ROWS_MAX}")))?;
                 }
                 ("group", "connections") => {
-                    query.group =
-                        Some(GroupName::new(&value).map_err(|_| bad_parameter("must be a group's name"))?);
+                    query.group = Some(
+                        GroupName::new(&value).map_err(|_| bad_parameter("must be a valid group name"))?,
+                    );
                 }
                 ("order", "connections") if value == "user" || value == "outbox" => {
                     query.is_sorted_by_outbox = value == "outbox"
                 }
                 ("order", "connections") => return Err(bad_parameter("must be user or outbox")),
-                ("reason", "ends") => {
+                ("reason", "ended-sessions") => {
                     let reason = SessionEnd::ALL.iter().find(|reason| reason.as_str() == value);
                     query.reason =
                         Some(*reason.ok_or_else(|| bad_parameter("must be a reason such as outbox_full"))?);
                 }
-                _ => {
-                    return Err(bad_parameter(
-                        "is unknown. Lists take hub, search and limit; connections also group and order; ends also reason",
-                    ));
-                }
+                _ => return Err(bad_parameter(UNKNOWN_PARAMETER)),
             }
         }
         Ok(query)
@@ -185,8 +182,8 @@ impl ListQuery {
         self.search.is_empty() || name.to_lowercase().contains(&self.search)
     }
 
-    /// Returns true if the search matches the user or the start of the connection id. Short strings such as
-    /// "ada" or "42" occur somewhere inside many ids.
+    /// Returns true if the search matches the user or the start of the connection id. Matching anywhere in
+    /// the id would give false hits, since short strings such as "ada" or "42" occur in many ids.
     fn matches_session(&self, id: &ConnectionId, user: Option<&str>) -> bool {
         id.as_str().starts_with(&self.search) || user.is_some_and(|user| self.matches_search(user))
     }
@@ -204,6 +201,7 @@ impl<Key: Ord, Item> TopRows<Key, Item> {
         Self { items: BTreeMap::new(), limit, total: 0 }
     }
 
+    /// Counts a row, and keeps it if its key is among the `limit` smallest so far.
     fn offer(&mut self, key: Key, hub: &HubName, item: Item) {
         self.total += 1;
         if self.items.len() == self.limit {

@@ -19,13 +19,17 @@ use crate::engine::{HubCounts, NodeReport, Throughput, ThroughputMeter};
 /// Number of throughput samples kept, one per second.
 const SAMPLES_MAX: usize = 120;
 
+/// Samples sockets and throughput once a second, and builds the overview.
 pub(super) struct Sampler {
     health: Health,
     started_at: Instant,
+    /// The recent samples, newest first.
     history: Mutex<VecDeque<Sample>>,
+    /// Each hub's meter and latest throughput on this gateway.
     by_hub: Mutex<BTreeMap<HubName, (ThroughputMeter, Throughput)>>,
 }
 
+/// Handles `GET /admin/api/overview`.
 pub(super) async fn show(State(sampler): State<Arc<Sampler>>) -> Json<Overview> {
     Json(sampler.overview())
 }
@@ -66,9 +70,9 @@ impl Sampler {
         let mut sum = sample(hubs.iter().map(|hub| hub.sockets as u64).sum(), local_throughput);
         let local_name = self.node_name();
         for other_node in self.nodes().filter(|node| Some(&node.name) != local_name.as_ref()) {
-            sum.sockets += other_node.now.sockets;
-            sum.in_per_second += other_node.now.in_per_second;
-            sum.out_per_second += other_node.now.out_per_second;
+            sum.sockets += other_node.current.sockets;
+            sum.in_per_second += other_node.current.in_per_second;
+            sum.out_per_second += other_node.current.out_per_second;
         }
         sum
     }
@@ -86,30 +90,26 @@ impl Sampler {
             memory_bytes: engine.memory_budget().used_bytes() as u64,
             memory_bytes_max: engine.current_config().get().message_memory_bytes_max,
             sessions: hubs.iter().map(|hub| hub.sessions as u64).sum(),
-            now: Sample { sockets, ..history.last().copied().unwrap_or_default() },
+            current: Sample { sockets, ..history.last().copied().unwrap_or_default() },
             history,
             hubs: self.hub_list(hubs),
             nodes: self.nodes().collect(),
         }
     }
 
-    fn hub_list(&self, mut served: Vec<HubCounts>) -> List<Hub> {
-        served.sort_by_key(|hub| Reverse(hub.sessions));
+    fn hub_list(&self, mut healthy: Vec<HubCounts>) -> List<Hub> {
+        healthy.sort_by_key(|hub| Reverse(hub.sessions));
         let damaged = self.health.engine.damaged_hubs();
-        let total = damaged.len() + served.len();
+        let total = damaged.len() + healthy.len();
         let damaged =
             damaged.iter().map(|name| Hub { name: name.to_string(), is_damaged: true, ..Hub::default() });
         let by_hub = self.by_hub.lock();
-        let served = served.iter().map(|counts| Hub {
-            name: counts.hub.to_string(),
-            sessions: counts.sessions as u64,
-            now: sample(
-                counts.sockets as u64,
-                by_hub.get(&counts.hub).map(|(_, throughput)| *throughput).unwrap_or_default(),
-            ),
-            is_damaged: false,
+        let healthy = healthy.iter().map(|counts| {
+            let (_, throughput) = by_hub.get(&counts.hub).copied().unwrap_or_default();
+            let current = sample(counts.sockets as u64, throughput);
+            Hub { name: counts.hub.to_string(), sessions: counts.sessions as u64, current, is_damaged: false }
         });
-        List { total, is_complete: true, rows: damaged.chain(served).take(ROWS_MAX).collect() }
+        List { total, is_complete: true, rows: damaged.chain(healthy).take(ROWS_MAX).collect() }
     }
 
     fn node_name(&self) -> Option<String> {
@@ -124,7 +124,7 @@ impl Sampler {
 fn node_row(NodeReport { name, status, throughput, is_silent }: NodeReport) -> Node {
     let (name, version) = (name.to_string(), status.version);
     if is_silent {
-        let health = if status.health == "stopping" { "stopped" } else { "silent" };
+        let health = if status.health == "stopping" { "stopped" } else { "unresponsive" };
         return Node { name, version, health: health.to_owned(), ..Node::default() };
     }
     Node {
@@ -132,7 +132,7 @@ fn node_row(NodeReport { name, status, throughput, is_silent }: NodeReport) -> N
         version,
         health: status.health,
         sessions: status.held_sessions,
-        now: sample(status.sockets, throughput),
+        current: sample(status.sockets, throughput),
         lag_records: status.lag_records,
         clock_skew_ms: status.clock_skew_ms,
     }

@@ -13,8 +13,9 @@ struct Files;
 
 /// The content security policy. The page displays names chosen by clients, so only its own scripts may run,
 /// and they cannot turn strings into markup.
-const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
-                      base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'";
+const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; \
+    img-src 'self'; connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
+    require-trusted-types-for 'script'";
 
 /// Returns the router for the page at `/admin/`. All links are relative, so a proxy may add a path prefix.
 pub(super) fn router() -> Router {

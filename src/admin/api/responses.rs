@@ -22,8 +22,8 @@ pub struct Overview {
     /// Sessions of all hubs, with or without a socket. In a cluster, those of all gateways.
     pub sessions: u64,
     /// Current sockets and throughput. In a cluster, the sums over all gateways whose heartbeats arrive.
-    pub now: Sample,
-    /// One sample like `now` for each second of the last two minutes, oldest first.
+    pub current: Sample,
+    /// One sample like `current` for each second of the last two minutes, oldest first.
     pub history: Vec<Sample>,
     /// The hubs: damaged ones first, then those with the most sessions.
     pub hubs: List<Hub>,
@@ -65,7 +65,7 @@ pub struct Hub {
     /// The number of sessions. In a cluster, those of all gateways.
     pub sessions: u64,
     /// The hub's sockets and throughput on the responding gateway.
-    pub now: Sample,
+    pub current: Sample,
     /// True if the hub is damaged and cannot be served.
     pub is_damaged: bool,
 }
@@ -77,14 +77,14 @@ pub struct Node {
     /// The gateway's name.
     pub name: String,
     /// The gateway's health status. Without heartbeats: `stopped` if it last reported `stopping`, else
-    /// `silent`.
+    /// `unresponsive`.
     pub health: String,
     /// The gateway's version.
     pub version: String,
     /// The number of sessions that the gateway holds. 0 without heartbeats.
     pub sessions: u64,
     /// The gateway's sockets and throughput. 0 without heartbeats.
-    pub now: Sample,
+    pub current: Sample,
     /// The number of log records that the gateway has not read yet.
     pub lag_records: u64,
     /// The amount by which the gateway's clock is ahead of the NATS clock, in milliseconds.
@@ -103,7 +103,7 @@ pub struct Connection {
     pub user: Option<String>,
     /// The subprotocol's name, or `None` for a raw client.
     pub subprotocol: Option<String>,
-    /// `connected`, `away`, `elsewhere` (on another gateway) or `ending`.
+    /// `connected`, `disconnected`, `remote` (on another gateway) or `ending`.
     pub state: String,
     /// The gateway that holds the session, in a cluster.
     pub node: Option<String>,

@@ -108,6 +108,10 @@ async fn ended_sessions_and_samples_stop_growing_at_their_limits() {
     assert_eq!(fixture.get("overview").await["history"].as_array().unwrap().len(), 120);
     let close = Action::Close { selection: Selection::unfiltered(Audience::All), reason: String::new() };
     fixture.hub.execute(close, None).await.unwrap();
-    assert_eq!(fixture.get("ends?reason=closed_by_application").await["total"], 100);
-    assert_eq!(fixture.get("ends?reason=client_closed").await["rows"][0]["user"], "u101", "a rare end stays");
+    assert_eq!(fixture.get("ended-sessions?reason=closed_by_application").await["total"], 100);
+    assert_eq!(
+        fixture.get("ended-sessions?reason=client_closed").await["rows"][0]["user"],
+        "u101",
+        "rare reasons are kept"
+    );
 }

@@ -15,15 +15,14 @@ pub(super) struct CachedMetric<T> {
 }
 
 impl<T> CachedMetric<T> {
-    /// Calls `spawn_task` unless a task is already running, waits up to `COLLECT_TIMEOUT`, and returns the newest
-    /// value. Returns `None` if no task has finished yet, or the last one failed.
+    /// Calls `spawn_task` unless a task is already running, waits up to `COLLECT_TIMEOUT`, and returns the
+    /// newest value. Returns `None` if no task has finished yet, or the last one failed.
     pub(super) async fn get(&mut self, spawn_task: impl FnOnce() -> JoinHandle<T>) -> Option<&T> {
         if let Some(finished_task) = self.task.take_if(|task| task.is_finished()) {
             self.last_value = finished_task.await.ok();
         }
-        if let Ok(value) =
-            tokio::time::timeout(COLLECT_TIMEOUT, self.task.get_or_insert_with(spawn_task)).await
-        {
+        let task = self.task.get_or_insert_with(spawn_task);
+        if let Ok(value) = tokio::time::timeout(COLLECT_TIMEOUT, task).await {
             (self.last_value, self.task) = (value.ok(), None);
         }
         self.last_value.as_ref()

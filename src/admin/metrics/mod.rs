@@ -1,7 +1,7 @@
 //! The metrics endpoint, in the OpenMetrics text format that Prometheus reads.
 //!
-//! The response is rebuilt at most once a second. Most values are running counters; `session_counts` and `system`
-//! collect the rest during a scrape.
+//! The response is rebuilt at most once a second. Most values are running counters. The modules
+//! `session_counts` and `system` collect the rest during a scrape.
 
 mod cached;
 mod session_counts;
@@ -33,7 +33,7 @@ use tokio::time::Instant;
 use crate::config::Config;
 use crate::engine::{Engine, HubClusterCounts, HubCounts, MembershipState, NodeCounts};
 use crate::store;
-use crate::telemetry::{self, Counters};
+use crate::telemetry;
 use cached::CachedMetric;
 use session_counts::SessionCounts;
 use system::SystemMetrics;
@@ -54,21 +54,22 @@ const LABELLED_HUBS_MAX: usize = 1000;
 /// The endpoint needs no authentication, and it exposes hub names. `data_dir` is `None` unless the store is
 /// on disk.
 pub fn router(engine: Engine, config: &Config, data_dir: Option<PathBuf>) -> Router {
-    let metrics = Arc::new(Mutex::new(Metrics::new(engine, config, data_dir)));
-    Router::new().route(METRICS_PATH, get(scrape)).with_state(metrics)
+    let exporter = Arc::new(Mutex::new(Exporter::new(engine, config, data_dir)));
+    Router::new().route(METRICS_PATH, get(scrape)).with_state(exporter)
 }
 
-struct Metrics {
+/// Collects the metrics and renders the response to a scrape.
+struct Exporter {
     engine: Engine,
     memory_bytes_max: u64,
     data_dir: Option<PathBuf>,
     session_counts: CachedMetric<SessionCounts>,
     system: CachedMetric<SystemMetrics>,
-    /// The cached response and the time it was built.
+    /// The cached response and the time when it was built.
     cached_response: Option<(Instant, Bytes)>,
 }
 
-impl Metrics {
+impl Exporter {
     fn new(engine: Engine, config: &Config, data_dir: Option<PathBuf>) -> Self {
         Self {
             engine,
@@ -81,8 +82,8 @@ impl Metrics {
     }
 
     async fn render(&mut self) -> Result<Bytes, fmt::Error> {
-        if let Some((_, text)) =
-            self.cached_response.as_ref().filter(|(built_at, _)| built_at.elapsed() < CACHE_TTL)
+        if let Some((built_at, text)) = &self.cached_response
+            && built_at.elapsed() < CACHE_TTL
         {
             return Ok(text.clone());
         }
@@ -102,25 +103,21 @@ impl Metrics {
             system.register(&mut root);
         }
         let registry = root.sub_registry_with_prefix("oncewire");
-        registry.register(
-            "build",
-            "The gateway's version",
-            Info::new([("version", env!("CARGO_PKG_VERSION"))]),
-        );
+        let version = Info::new([("version", env!("CARGO_PKG_VERSION"))]);
+        registry.register("build", "Version of the gateway", version);
         if let Some(session_counts) = session_counts {
             session_counts.register(registry);
         }
         register_hubs(registry, engine.hub_counts(), &engine.damaged_hubs());
         let is_full = ConstGauge::new(i64::from(engine.is_storage_full()));
         registry.register("storage_full", "1 while publishes are refused for lack of storage space", is_full);
-        register_counters(registry, engine.counters());
+        engine.counters().register(registry);
+        let help = "Log lines lost because standard error was too slow or failed";
+        registry.register("log_lines_dropped", help, ConstCounter::new(telemetry::dropped_log_lines()));
         register_memory(registry, engine.memory_budget(), self.memory_bytes_max);
         if self.data_dir.is_some() {
-            registry.register(
-                "sync_duration_seconds",
-                "Time of each sync of a file",
-                store::sync_duration_histogram().clone(),
-            );
+            let histogram = store::sync_duration_histogram().clone();
+            registry.register("sync_duration_seconds", "Duration of each file sync", histogram);
         }
         if let Some(node) = engine.node_counts() {
             register_node(registry, &node);
@@ -129,67 +126,47 @@ impl Metrics {
     }
 }
 
-async fn scrape(State(metrics): State<Arc<Mutex<Metrics>>>) -> Response {
-    match metrics.lock().await.render().await {
+async fn scrape(State(exporter): State<Arc<Mutex<Exporter>>>) -> Response {
+    match exporter.lock().await.render().await {
         Ok(text) => ([(header::CONTENT_TYPE, CONTENT_TYPE), (header::CACHE_CONTROL, "no-store")], text)
             .into_response(),
         Err(error) => {
-            tracing::error!(%error, "metrics can't be written");
+            tracing::error!(%error, "could not encode the metrics");
             StatusCode::INTERNAL_SERVER_ERROR.into_response()
         }
     }
 }
 
-type Labels = Vec<(&'static str, String)>;
+/// A metric family with the label `hub`.
+type HubFamily<M> = Family<[(&'static str, String); 1], M>;
 
 fn register_hubs(registry: &mut Registry, mut hubs: Vec<HubCounts>, damaged: &[HubName]) {
-    registry.register("hubs", "Hubs that can be used, open or closed", ConstGauge::new(hubs.len()));
+    registry.register("hubs", "Usable hubs, open or closed", ConstGauge::new(hubs.len()));
     hubs.sort_by_key(|counts| Reverse(counts.sessions));
     hubs.truncate(LABELLED_HUBS_MAX);
-    let sessions = Family::<Labels, Gauge>::default();
-    let sockets = Family::<Labels, Gauge>::default();
-    let duplicates = Family::<Labels, Counter>::default();
-    for HubCounts {
-        hub,
-        sessions: session_count,
-        sockets: socket_count,
-        duplicate_requests: requests_repeated,
-        ..
-    } in &hubs
-    {
-        let labels = vec![("hub", hub.to_string())];
-        sessions.get_or_create(&labels).set(*session_count as i64);
-        sockets.get_or_create(&labels).set(*socket_count as i64);
-        duplicates.get_or_create(&labels).inc_by(*requests_repeated);
+    let sessions = gauge_per_hub(hubs.iter().map(|counts| (&counts.hub, counts.sessions)));
+    registry.register("sessions", "Sessions, including those without a socket", sessions);
+    let sockets = gauge_per_hub(hubs.iter().map(|counts| (&counts.hub, counts.sockets)));
+    registry.register("sockets", "Sockets attached to a session", sockets);
+    let duplicates = HubFamily::<Counter>::default();
+    for counts in &hubs {
+        duplicates.get_or_create(&[("hub", counts.hub.to_string())]).inc_by(counts.duplicate_requests);
     }
-    let is_damaged = Family::<Labels, Gauge>::default();
-    for hub in damaged.iter().take(LABELLED_HUBS_MAX) {
-        is_damaged.get_or_create(&vec![("hub", hub.to_string())]).set(1);
-    }
-    registry.register("sessions", "Sessions, those without a socket included", sessions);
-    registry.register("sockets", "Sockets that have a session", sockets);
-    let help = "Requests of the application that came again and were not executed again";
-    registry.register("requests_repeated", help, duplicates);
-    let help = "Hubs that could not be started because what is stored of them is damaged or not readable";
-    registry.register("hub_damaged", help, is_damaged);
+    let help = "Retried REST requests that were recognized as duplicates and not executed again";
+    registry.register("rest_requests_deduplicated", help, duplicates);
+    let damaged = gauge_per_hub(damaged.iter().take(LABELLED_HUBS_MAX).map(|hub| (hub, 1)));
+    registry.register("hub_damaged", "1 if the hub's stored data is damaged or unreadable", damaged);
     if hubs.iter().any(|counts| counts.cluster.is_some()) {
         register_cluster_hubs(registry, &hubs);
     }
 }
 
-fn register_counters(registry: &mut Registry, counters: &Counters) {
-    for telemetry::FamilySnapshot { name, help, label, counts } in counters.families() {
-        let family = Family::<Labels, Counter>::default();
-        for (reason, count) in counts {
-            family.get_or_create(&vec![(label, reason.to_owned())]).inc_by(count);
-        }
-        registry.register(name, help, family);
+fn gauge_per_hub<'a>(values: impl Iterator<Item = (&'a HubName, usize)>) -> HubFamily<Gauge> {
+    let family = HubFamily::<Gauge>::default();
+    for (hub, value) in values {
+        family.get_or_create(&[("hub", hub.to_string())]).set(value as i64);
     }
-    counters.metrics.register(registry);
-    let dropped = Counter::<u64>::default();
-    dropped.inc_by(telemetry::dropped_log_lines());
-    let help = "Lines of the log that were not written, since standard error did not take them fast enough";
-    registry.register("log_lines_dropped", help, dropped);
+    family
 }
 
 fn register_memory(registry: &mut Registry, budget: &MemoryBudget, bytes_max: u64) {
@@ -197,52 +174,40 @@ fn register_memory(registry: &mut Registry, budget: &MemoryBudget, bytes_max: u6
     for (kind, bytes) in [
         ("messages", budget.used_bytes()),
         ("sessions", budget.state_bytes()),
-        ("half_messages", budget.partial_message_bytes()),
+        ("partial_messages", budget.partial_message_bytes()),
     ] {
         charged.get_or_create(&[("kind", kind)]).set(bytes as i64);
     }
     registry.register("memory_charged_bytes", "Memory that counts against the limit", charged);
-    registry.register(
-        "memory_limit_bytes",
-        "The setting message_memory_bytes_max",
-        ConstGauge::new(bytes_max as f64),
-    );
+    let limit = ConstGauge::new(bytes_max as f64);
+    registry.register("memory_limit_bytes", "Value of the setting message_memory_bytes_max", limit);
 }
 
 fn register_node(registry: &mut Registry, node: &NodeCounts) {
-    registry.register(
-        "node",
-        "This gateway's name in its cluster",
-        Info::new(vec![("node", node.name.to_string())]),
-    );
+    let name = Info::new([("node", node.name.to_string())]);
+    registry.register("node", "Name of this gateway in its cluster", name);
     let is_isolated = ConstGauge::new(i64::from(node.membership == MembershipState::Isolated));
-    registry.register("isolated", "Whether this gateway is cut off from its cluster", is_isolated);
-    registry.register("beats", "Own beats that came back from NATS", ConstCounter::new(node.heartbeats));
+    registry.register("isolated", "1 while this gateway is cut off from its cluster", is_isolated);
+    let heartbeats = ConstCounter::new(node.heartbeats);
+    registry.register("heartbeats", "Heartbeats of this gateway that it read back from NATS", heartbeats);
     let skew = ConstGauge::new(node.clock_skew_ms as f64 / 1000.0);
-    registry.register("clock_skew_seconds", "How far this machine's clock is ahead of that of NATS", skew);
+    registry.register("clock_skew_seconds", "Local clock minus the clock of NATS", skew);
 }
 
 fn register_cluster_hubs(registry: &mut Registry, hubs: &[HubCounts]) {
     let mut gauge = |name: &str, help: &str, value: fn(&HubClusterCounts) -> usize| {
-        let family = Family::<Labels, Gauge>::default();
-        for (hub, cluster) in hubs.iter().filter_map(|counts| Some((&counts.hub, counts.cluster.as_ref()?))) {
-            family.get_or_create(&vec![("hub", hub.to_string())]).set(value(cluster) as i64);
-        }
-        registry.register(name, help, family);
+        let values = hubs.iter().filter_map(|counts| Some((&counts.hub, value(counts.cluster.as_ref()?))));
+        registry.register(name, help, gauge_per_hub(values));
     };
-    gauge("hub_nodes", "Live gateways, this one included", |cluster| cluster.nodes);
-    gauge("hub_connected", "Whether this gateway is connected to NATS", |cluster| {
-        cluster.is_connected.into()
-    });
-    gauge("hub_leader", "Whether this gateway leads", |cluster| cluster.is_leader.into());
-    gauge("hub_lag_records", "Records that this gateway has not read yet", |cluster| {
-        cluster.lag_records as usize
-    });
-    gauge("sessions_held", "Sessions that this gateway holds", |cluster| cluster.ownership.local);
-    gauge("sessions_foreign", "Sessions that other gateways hold", |cluster| cluster.ownership.remote);
-    gauge("sessions_orphaned", "Sessions whose gateway is gone", |cluster| cluster.ownership.orphans);
-    let help = "Sessions whose requests wait for the gateway that held them before";
-    gauge("sessions_awaiting_release", help, |cluster| cluster.ownership.awaiting_release);
+    gauge("hub_nodes", "Live gateways that serve the hub, including this one", |hub| hub.nodes);
+    gauge("hub_connected", "1 while this gateway is connected to NATS", |hub| hub.is_connected.into());
+    gauge("hub_leader", "1 while this gateway leads the hub", |hub| hub.is_leader.into());
+    gauge("hub_lag_records", "Records that this gateway has not read yet", |hub| hub.lag_records as usize);
+    gauge("sessions_local", "Sessions held by this gateway", |hub| hub.ownership.local);
+    gauge("sessions_remote", "Sessions held by other gateways", |hub| hub.ownership.remote);
+    gauge("sessions_orphaned", "Sessions whose gateway is gone", |hub| hub.ownership.orphans);
+    let help = "Sessions whose requests wait until their previous gateway releases them";
+    gauge("sessions_awaiting_release", help, |hub| hub.ownership.awaiting_release);
 }
 
 #[cfg(test)]
@@ -255,12 +220,15 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn the_response_is_rebuilt_at_most_once_a_second() {
         let engine = Engine::new(Arc::default(), Arc::new(MemoryStore::default()), BootId(1));
-        let mut metrics = Metrics::new(engine.clone(), &Config::default(), None);
+        let mut exporter = Exporter::new(engine.clone(), &Config::default(), None);
         for (after_ms, expected) in [(0, 1), (999, 1), (1, 3), (1, 3)] {
             tokio::time::advance(Duration::from_millis(after_ms)).await;
-            engine.counters().metrics.marks.inc();
-            let text = metrics.render().await.unwrap();
-            assert!(String::from_utf8_lossy(&text).contains(&format!("oncewire_marks_total {expected}\n")));
+            engine.counters().metrics.ack_floor_updates.inc();
+            let text = exporter.render().await.unwrap();
+            assert!(
+                String::from_utf8_lossy(&text)
+                    .contains(&format!("oncewire_ack_floor_updates_total {expected}\n"))
+            );
         }
     }
 
@@ -286,7 +254,7 @@ mod tests {
             "hubs 1001",
             r#"sessions{hub="a[1000]"} 1000"#,
             r#"sockets{hub="a[1]"} 1"#,
-            r#"requests_repeated_total{hub="a[1]"} 7"#,
+            r#"rest_requests_deduplicated_total{hub="a[1]"} 7"#,
             r#"hub_damaged{hub="old"} 1"#,
         ] {
             assert!(text.lines().any(|actual| actual == line), "{line}");

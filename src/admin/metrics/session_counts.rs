@@ -8,14 +8,11 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::Registry;
 
+use crate::admin::client_state_name;
 use crate::engine::{Engine, ScanThrottle};
 
-const STATES: [(ClientState, &str); 4] = [
-    (ClientState::Connected, "connected"),
-    (ClientState::Detached, "away"),
-    (ClientState::Remote, "elsewhere"),
-    (ClientState::Ending, "ending"),
-];
+const STATES: [ClientState; 4] =
+    [ClientState::Connected, ClientState::Detached, ClientState::Remote, ClientState::Ending];
 const SUBPROTOCOLS: [(Subprotocol, &str); 5] = [
     (Subprotocol::Json, "json"),
     (Subprotocol::JsonReliable, "json_reliable"),
@@ -27,26 +24,29 @@ const SUBPROTOCOLS: [(Subprotocol, &str); 5] = [
 /// The totals from one scan of all hubs.
 #[derive(Debug, Default)]
 pub(super) struct SessionCounts {
+    /// The number of sessions, indexed like `STATES` and `SUBPROTOCOLS`.
     sessions: [[i64; SUBPROTOCOLS.len()]; STATES.len()],
     outbox_messages: usize,
     outbox_bytes: usize,
+    /// The fill level of the fullest outbox, in millionths of its limit.
     fullest_outbox_millionths: u64,
 }
 
 impl SessionCounts {
+    /// Scans the sessions of all open hubs.
     pub(super) async fn collect(engine: Engine) -> Self {
-        let (mut totals, mut pace) = (Self::default(), ScanThrottle::default());
+        let (mut totals, mut throttle) = (Self::default(), ScanThrottle::default());
         for counts in engine.hub_counts().into_iter().filter(|counts| counts.sessions > 0) {
             if let Ok(Some(hub)) = engine.try_get_hub(&counts.hub) {
                 // A hub that has stopped in the meantime has no sessions to count.
-                let _ = hub.list_sessions(&mut pace, None, |session| totals.add_session(&session)).await;
+                let _ = hub.list_sessions(&mut throttle, None, |session| totals.add_session(&session)).await;
             }
         }
         totals
     }
 
     fn add_session(&mut self, session: &SessionSummary) {
-        let state = STATES.iter().position(|(state, _)| *state == session.client_state);
+        let state = STATES.iter().position(|state| *state == session.client_state);
         let subprotocol =
             SUBPROTOCOLS.iter().position(|(subprotocol, _)| *subprotocol == session.subprotocol);
         if let Some((state, subprotocol)) = state.zip(subprotocol) {
@@ -61,28 +61,18 @@ impl SessionCounts {
 
     pub(super) fn register(&self, registry: &mut Registry) {
         let sessions = Family::<[(&str, &str); 2], Gauge>::default();
-        for ((_, state), counts) in STATES.into_iter().zip(self.sessions) {
+        for (state, counts) in STATES.map(client_state_name).into_iter().zip(self.sessions) {
             for ((_, subprotocol), count) in SUBPROTOCOLS.into_iter().zip(counts) {
                 sessions.get_or_create(&[("state", state), ("subprotocol", subprotocol)]).set(count);
             }
         }
-        registry.register(
-            "clients",
-            "Sessions of all hubs, by where their client is and what it speaks",
-            sessions,
-        );
-        let help = "Messages that are not sent or not acknowledged, once for each receiver";
+        registry.register("clients", "Sessions of all hubs, by client state and subprotocol", sessions);
+        let help = "Messages waiting to be sent or acknowledged, counted once per recipient";
         registry.register("outbox_messages", help, ConstGauge::new(self.outbox_messages));
-        registry.register(
-            "outbox_bytes",
-            "Payload and metadata of the messages in outboxes",
-            ConstGauge::new(self.outbox_bytes),
-        );
-        let help = "How full the fullest outbox is; above 1 its session ends";
-        registry.register(
-            "outbox_fullest_ratio",
-            help,
-            ConstGauge::new(self.fullest_outbox_millionths as f64 / 1e6),
-        );
+        let help = "Payload and metadata bytes of the messages in outboxes";
+        registry.register("outbox_bytes", help, ConstGauge::new(self.outbox_bytes));
+        let help = "Fill level of the fullest outbox. Above 1, its session is ended";
+        let fill_ratio = ConstGauge::new(self.fullest_outbox_millionths as f64 / 1e6);
+        registry.register("outbox_max_fill_ratio", help, fill_ratio);
     }
 }

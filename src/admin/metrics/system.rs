@@ -11,8 +11,7 @@ use prometheus_client::registry::Registry;
 use rustix::param::{clock_ticks_per_second, page_size};
 use rustix::process::{Resource, getrlimit};
 
-/// Depth of a hub's files below the data directory.
-const DEPTH_MAX: usize = 3;
+use crate::store;
 
 /// A snapshot of the operating system metrics.
 #[derive(Debug, Default)]
@@ -23,6 +22,7 @@ pub(super) struct SystemMetrics {
 }
 
 impl SystemMetrics {
+    /// Reads the metrics of the process, and those of `data_dir` if there is one.
     pub(super) fn read(data_dir: Option<&Path>) -> Self {
         let mut metrics = Self::default();
         metrics.read_process();
@@ -36,11 +36,7 @@ impl SystemMetrics {
     /// Prometheus names.
     pub(super) fn register(&self, registry: &mut Registry) {
         if let Some(seconds) = self.cpu_seconds {
-            registry.register(
-                "process_cpu_seconds",
-                "Processor time, user and system",
-                ConstCounter::new(seconds),
-            );
+            registry.register("process_cpu_seconds", "User and system CPU time", ConstCounter::new(seconds));
         }
         for (name, help, value) in &self.gauges {
             registry.register(*name, *help, ConstGauge::new(i64::try_from(*value).unwrap_or(i64::MAX)));
@@ -57,41 +53,23 @@ impl SystemMetrics {
             field(14).zip(field(15)).map(|(user, system)| (user + system) as f64 / ticks_per_second as f64);
         let started_at =
             boot_time().zip(field(22)).map(|(boot, since_boot)| boot + since_boot / ticks_per_second);
-        self.add_gauge("process_start_time_seconds", "When the process started, since 1970", started_at);
-        self.add_gauge("process_threads", "Threads", field(20));
-        self.add_gauge("process_virtual_memory_bytes", "Address space", field(23));
+        self.add_gauge("process_start_time_seconds", "Start time since the Unix epoch", started_at);
+        self.add_gauge("process_threads", "Operating system threads", field(20));
+        self.add_gauge("process_virtual_memory_bytes", "Virtual memory size", field(23));
         let resident_bytes = field(24).map(|pages| pages * page_size() as u64);
-        self.add_gauge(
-            "process_resident_memory_bytes",
-            "Memory that the process really holds",
-            resident_bytes,
-        );
-        self.add_gauge("process_open_fds", "Open descriptors", open_descriptors());
-        self.add_gauge(
-            "process_max_fds",
-            "The limit of open descriptors",
-            getrlimit(Resource::Nofile).current,
-        );
+        self.add_gauge("process_resident_memory_bytes", "Resident memory size", resident_bytes);
+        self.add_gauge("process_open_fds", "Open file descriptors", open_descriptors());
+        let descriptors_max = getrlimit(Resource::Nofile).current;
+        self.add_gauge("process_max_fds", "Maximum number of open file descriptors", descriptors_max);
     }
 
     fn read_disk(&mut self, data_dir: &Path) {
-        self.add_gauge(
-            "oncewire_data_bytes",
-            "Size of the files in the data directory",
-            size_of_files(data_dir, DEPTH_MAX),
-        );
+        let used = store::disk_usage(data_dir);
+        self.add_gauge("oncewire_data_bytes", "Disk space used by the data directory", Some(used));
         let Ok(disk) = rustix::fs::statvfs(data_dir) else { return };
-        let bytes = |blocks: u64| blocks.checked_mul(disk.f_frsize);
-        self.add_gauge(
-            "oncewire_disk_size_bytes",
-            "Size of the data directory's file system",
-            bytes(disk.f_blocks),
-        );
-        self.add_gauge(
-            "oncewire_disk_available_bytes",
-            "Free space on the data directory's file system",
-            bytes(disk.f_bavail),
-        );
+        let [size, free] = [disk.f_blocks, disk.f_bavail].map(|blocks| blocks.checked_mul(disk.f_frsize));
+        self.add_gauge("oncewire_disk_size_bytes", "Size of the data directory's file system", size);
+        self.add_gauge("oncewire_disk_available_bytes", "Free space for the data directory", free);
     }
 
     fn add_gauge(&mut self, name: &'static str, help: &'static str, value: Option<u64>) {
@@ -99,6 +77,7 @@ impl SystemMetrics {
     }
 }
 
+/// Returns the time when the system booted, in seconds since the Unix epoch.
 fn boot_time() -> Option<u64> {
     fs::read_to_string("/proc/stat").ok()?.lines().find_map(|line| line.strip_prefix("btime ")?.parse().ok())
 }
@@ -108,13 +87,4 @@ fn open_descriptors() -> Option<u64> {
     // Since Linux 6.2 the directory's size is the descriptor count, so there is no need to list it.
     let size = fs::metadata(FD_DIR).ok()?.len();
     if size > 0 { Some(size) } else { Some(fs::read_dir(FD_DIR).ok()?.count() as u64) }
-}
-
-fn size_of_files(directory: &Path, depth_max: usize) -> Option<u64> {
-    let remaining_depth = depth_max.checked_sub(1)?;
-    let sizes = fs::read_dir(directory).ok()?.flatten().filter_map(|entry| {
-        let metadata = entry.metadata().ok()?;
-        if metadata.is_dir() { size_of_files(&entry.path(), remaining_depth) } else { Some(metadata.len()) }
-    });
-    Some(sizes.sum())
 }

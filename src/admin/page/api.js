@@ -1,13 +1,16 @@
-/** Talks to the admin API. The key stays in this tab's session storage, and leaves it only in a header. */
+/** The client of the admin API. The key is kept in this tab's session storage, and is sent only in a header. */
 
-const KEY = "oncewire/admin-key";
-const ANSWER_WAIT_MS = 15_000;
+const STORAGE_KEY = "oncewire/admin-key";
+const RESPONSE_TIMEOUT_MS = 15_000;
 
-/** Sends `locked` with the error when the key is refused, and `trouble` with a message, which is empty when all is well. */
-export const news = new EventTarget();
+/**
+ * Dispatches `denied` with the error when access is refused, and `pollerror` with the message of a failing poll. That message
+ * is empty once all polls succeed again.
+ */
+export const apiEvents = new EventTarget();
 
-/** What is wrong with each poll that fails. */
-const troubles = new Map();
+/** The error message of each poll that is currently failing. */
+const pollErrors = new Map();
 let isPaused = false;
 
 export function setPaused(paused) {
@@ -15,61 +18,61 @@ export function setPaused(paused) {
 }
 
 export function hasKey() {
-  return sessionStorage.getItem(KEY) !== null;
+  return sessionStorage.getItem(STORAGE_KEY) !== null;
 }
 
 export function setKey(key) {
-  if (key) sessionStorage.setItem(KEY, key);
-  else sessionStorage.removeItem(KEY);
+  if (key) sessionStorage.setItem(STORAGE_KEY, key);
+  else sessionStorage.removeItem(STORAGE_KEY);
 }
 
-/** The answer's JSON. Throws an error with the API's `code` and message. */
-export async function ask(path, { method = "GET", signal } = {}) {
+/** Sends a request and returns the response's JSON body. Throws an error with the API's `code` and message. */
+export async function request(path, { method = "GET", signal } = {}) {
   let response, text;
   try {
     response = await fetch(`api/${path}`, {
       method,
-      headers: hasKey() ? { authorization: `Bearer ${sessionStorage.getItem(KEY)}` } : {},
-      signal: AbortSignal.any([AbortSignal.timeout(ANSWER_WAIT_MS), signal].filter(Boolean)),
+      headers: hasKey() ? { authorization: `Bearer ${sessionStorage.getItem(STORAGE_KEY)}` } : {},
+      signal: AbortSignal.any([AbortSignal.timeout(RESPONSE_TIMEOUT_MS), signal].filter(Boolean)),
     });
     text = await response.text();
   } catch {
-    throw new Error("The gateway does not answer.");
+    throw new Error("The gateway is not responding.");
   }
   const body = response.headers.get("content-type") === "application/json" ? JSON.parse(text) : {};
   if (response.ok) return body;
-  throw Object.assign(new Error(body.message ?? `The gateway answers with status ${response.status}.`), { code: body.code });
+  throw Object.assign(new Error(body.message ?? `The gateway responded with status ${response.status}.`), { code: body.code });
 }
 
 /**
- * Shows the answer again and again until `signal` aborts. After the first answer it rests while the page is paused or hidden.
- * `refused` is called for a request that can never succeed.
+ * Requests `path` repeatedly and passes each body to `onResponse`, until `signal` aborts. After the first response, it sends no
+ * requests while the page is paused or hidden. If the request can never succeed, it calls `onPermanentError` and stops.
  */
-export async function poll(path, show, { signal, pauseMs = 2000, refused }) {
+export async function poll(path, onResponse, { signal, intervalMs = 2000, onPermanentError }) {
   const id = Symbol(path);
-  signal.addEventListener("abort", () => setTrouble(id));
+  signal.addEventListener("abort", () => setPollError(id));
   let isFirst = true;
   while (!signal.aborted) {
     if (isFirst || !(isPaused || document.hidden)) {
-      const { answer, error } = await ask(path, { signal }).then((answer) => ({ answer }), (error) => ({ error }));
+      const { body, error } = await request(path, { signal }).then((body) => ({ body }), (error) => ({ error }));
       if (signal.aborted) return;
-      if (["unauthorized", "off", "forbidden"].includes(error?.code)) return tell("locked", error);
-      const isFinal = refused && ["not_found", "bad_request"].includes(error?.code);
-      setTrouble(id, isFinal ? undefined : error?.message);
-      if (isFinal) return refused(error);
-      if (answer) show(answer);
-      isFirst &&= !answer;
+      if (["unauthorized", "disabled", "forbidden"].includes(error?.code)) return dispatch("denied", error);
+      const isPermanent = onPermanentError && ["not_found", "bad_request"].includes(error?.code);
+      setPollError(id, isPermanent ? undefined : error?.message);
+      if (isPermanent) return onPermanentError(error);
+      if (body) onResponse(body);
+      isFirst &&= !body;
     }
-    await new Promise((resolve) => setTimeout(resolve, pauseMs));
+    await new Promise((resolve) => setTimeout(resolve, intervalMs));
   }
 }
 
-function setTrouble(id, message) {
-  if (message) troubles.set(id, message);
-  else troubles.delete(id);
-  tell("trouble", [...troubles.values()][0] ?? "");
+function setPollError(id, message) {
+  if (message) pollErrors.set(id, message);
+  else pollErrors.delete(id);
+  dispatch("pollerror", [...pollErrors.values()][0] ?? "");
 }
 
-function tell(type, detail) {
-  news.dispatchEvent(new CustomEvent(type, { detail }));
+function dispatch(type, detail) {
+  apiEvents.dispatchEvent(new CustomEvent(type, { detail }));
 }

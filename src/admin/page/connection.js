@@ -1,19 +1,19 @@
-/** The dialog that shows one connection, and closes it after a second question. */
-import { ask, poll } from "./api.js";
-import { fill, h } from "./dom.js";
-import { badge, bytes, count, counted, fullness, link, name, state, user } from "./format.js";
+/** The dialog that shows one connection, and closes it after a confirmation. */
+import { poll, request } from "./api.js";
+import { h, setChildren } from "./dom.js";
+import { badge, bytes, count, link, name, plural, state, usageBar, user } from "./format.js";
 
-const FACTS = {
-  State: (shown) => (shown.hasEnded ? badge("ended") : state(shown)),
-  Connection: (shown) => h("code", {}, shown.id),
-  Hub: (shown) => shown.hub,
-  Subprotocol: (shown) => shown.subprotocol ?? "none (a raw client)",
-  Waiting: (shown) => `${counted(shown.outboxMessages, "message")}, ${bytes(shown.outboxBytes)}`,
-  Outbox: (shown) => fullness(shown.outboxPercent),
+const FIELDS = {
+  State: (connection) => (connection.hasEnded ? badge("ended") : state(connection)),
+  Connection: (connection) => h("code", {}, connection.id),
+  Hub: (connection) => connection.hub,
+  Subprotocol: (connection) => connection.subprotocol ?? "none (a raw client)",
+  Pending: (connection) => `${plural(connection.outboxMessages, "message")}, ${bytes(connection.outboxBytes)}`,
+  Outbox: (connection) => usageBar(connection.outboxPercent),
   Groups: ({ hub, groups, groupNames }) => {
     if (!groupNames?.length) return count(groups);
     const links = groupNames.map((group) => link("connections", { hub, group }, name(group)));
-    // The link may lead to the page that is open already.
+    // Close the dialog explicitly: a link to the current view causes no navigation.
     const click = ({ target }) => target.closest("a")?.closest("dialog").close();
     return h("div", { class: "chips", click }, links, groups > links.length && `and ${count(groups - links.length)} more`);
   },
@@ -22,52 +22,52 @@ const FACTS = {
 export function openConnection(connection) {
   const path = `hubs/${encodeURIComponent(connection.hub)}/connections/${encodeURIComponent(connection.id)}`;
   const polling = new AbortController();
-  const facts = Object.entries(FACTS).map(([title, value]) => ({ title, value, place: h("dd") }));
+  const fields = Object.entries(FIELDS).map(([title, value]) => ({ title, value, element: h("dd") }));
   const message = h("p", { role: "status" });
-  const back = h("button", { autofocus: true, click: () => dialog.close() }, "Back");
-  const begin = h("button", { class: "danger", click: question }, "Close connection…");
-  const confirm = h("button", { class: "danger solid", hidden: true, click: close }, "Yes, close it");
+  const backButton = h("button", { autofocus: true, click: () => dialog.close() }, "Back");
+  const closeButton = h("button", { class: "danger", click: askForConfirmation }, "Close connection…");
+  const confirmButton = h("button", { class: "danger solid", hidden: true, click: closeConnection }, "Yes, close it");
   const dialog = h(
     "dialog",
-    { class: "panel", "aria-labelledby": "dialog-title", close: leave },
+    { class: "panel", "aria-labelledby": "dialog-title", close: dispose },
     h("h2", { id: "dialog-title" }, user(connection.user)),
-    h("dl", {}, facts.flatMap(({ title, place }) => [h("dt", {}, title), place])),
+    h("dl", {}, fields.flatMap(({ title, element }) => [h("dt", {}, title), element])),
     message,
-    // "Back" moves to the place of the first press, so a double click closes nothing.
-    h("div", { class: "actions" }, confirm, back, begin),
+    // After a click on the close button, "Back" takes its place, so a double click cannot confirm by accident.
+    h("div", { class: "actions" }, confirmButton, backButton, closeButton),
   );
 
   function show(changes) {
     connection = { ...connection, ...changes };
-    for (const { value, place } of facts) fill(place, value(connection));
+    for (const { value, element } of fields) setChildren(element, value(connection));
   }
 
-  function question() {
-    fill(message, "This ends the session for good. A client that is away loses what waits for it. The client can open a new session.");
-    [begin.hidden, confirm.hidden] = [true, false];
-    back.focus();
+  function askForConfirmation() {
+    setChildren(message, "This ends the session permanently. A disconnected client loses its pending messages. The client can open a new session.");
+    [closeButton.hidden, confirmButton.hidden] = [true, false];
+    backButton.focus();
   }
 
-  async function close() {
-    confirm.disabled = true;
+  async function closeConnection() {
+    confirmButton.disabled = true;
     try {
-      await ask(path, { method: "DELETE" });
-      ended("The connection is closed.");
+      await request(path, { method: "DELETE" });
+      showEnded("The connection is closed.");
     } catch (error) {
-      fill(message, error.message);
-      confirm.disabled = false;
+      setChildren(message, error.message);
+      confirmButton.disabled = false;
     }
   }
 
-  function ended(text) {
+  function showEnded(text) {
     polling.abort();
     show({ hasEnded: true });
-    fill(message, text);
-    begin.hidden = confirm.hidden = true;
-    back.focus();
+    setChildren(message, text);
+    closeButton.hidden = confirmButton.hidden = true;
+    backButton.focus();
   }
 
-  function leave() {
+  function dispose() {
     polling.abort();
     dialog.remove();
   }
@@ -75,5 +75,5 @@ export function openConnection(connection) {
   show();
   document.body.append(dialog);
   dialog.showModal();
-  poll(path, show, { signal: polling.signal, pauseMs: 1000, refused: () => ended("This session has ended.") });
+  poll(path, show, { signal: polling.signal, intervalMs: 1000, onPermanentError: () => showEnded("This session has ended.") });
 }

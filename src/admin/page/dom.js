@@ -1,24 +1,25 @@
-/** Makes elements. Text never becomes markup: the page's security policy forbids it. */
+/** DOM helpers. Text is never parsed as markup, which the page's content security policy forbids. */
 
-/** An element with attributes and children. An attribute that is a function is a listener. `false` and `null` are left out. */
+/** Creates an element. A function attribute becomes an event listener. `false`, `null` and `undefined` values are skipped. */
 export function h(tag, attributes = {}, ...children) {
   const isSvg = tag === "svg" || tag === "path";
   const element = isSvg ? document.createElementNS("http://www.w3.org/2000/svg", tag) : document.createElement(tag);
   for (const [name, value] of Object.entries(attributes)) {
     if (typeof value === "function") element.addEventListener(name, value);
-    else if (isThere(value)) element.setAttribute(name, value === true ? "" : value);
+    else if (isPresent(value)) element.setAttribute(name, value === true ? "" : value);
   }
-  element.append(...children.flat().filter(isThere));
+  element.append(...children.flat().filter(isPresent));
   return element;
 }
 
 /** Replaces the children only if they differ, so that focus and selected text survive an update. */
-export function fill(element, ...children) {
-  const fresh = [...h("div", {}, ...children).childNodes];
-  const old = element.childNodes;
-  if (fresh.length !== old.length || fresh.some((node, at) => !node.isEqualNode(old[at]))) element.replaceChildren(...fresh);
+export function setChildren(element, ...children) {
+  const newNodes = [...h("div", {}, ...children).childNodes];
+  const oldNodes = element.childNodes;
+  const isUnchanged = newNodes.length === oldNodes.length && newNodes.every((node, index) => node.isEqualNode(oldNodes[index]));
+  if (!isUnchanged) element.replaceChildren(...newNodes);
 }
 
-function isThere(value) {
+function isPresent(value) {
   return value !== false && value !== null && value !== undefined;
 }

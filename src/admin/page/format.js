@@ -1,24 +1,24 @@
-/** How numbers, names and states are shown. */
+/** Formats numbers, names and states for display. */
 import { h } from "./dom.js";
 
-/** Characters that are invisible or change the direction of text. Emoji and some scripts need the two joiners. */
-const HIDDEN = /(?![\u200c\u200d])[\p{Cc}\p{Cf}\p{Zl}\p{Zp}]/gu;
+/** Characters that are invisible or change the direction of text. The two joiners are exempt, because emoji and some scripts need them. */
+const INVISIBLE = /(?![\u200c\u200d])[\p{Cc}\p{Cf}\p{Zl}\p{Zp}]/gu;
 
-/** Why a session ended: the words, and how worrying it is. */
+/** The label and badge tone of each reason for ending a session. */
 export const REASONS = {
-  client_closed: ["Client left", "plain"],
+  client_closed: ["Client closed", "plain"],
   closed_by_application: ["Closed on request", "plain"],
-  expired: ["Did not come back", "warn"],
+  expired: ["Expired", "warn"],
   outbox_full: ["Outbox full", "bad"],
-  shed: ["Out of memory", "bad"],
-  protocol_violation: ["Broke the protocol", "bad"],
+  evicted: ["Out of memory", "bad"],
+  protocol_violation: ["Protocol violation", "bad"],
   stopped: ["Gateway stopped", "plain"],
   restarted: ["Gateway restarted", "plain"],
 };
 
-/** A name that a client chose. */
+/** Renders an untrusted name, with invisible characters shown as escapes. */
 export function name(text) {
-  const visible = text.replace(HIDDEN, (hidden) => `\\u{${hidden.codePointAt(0).toString(16)}}`);
+  const visible = text.replace(INVISIBLE, (character) => `\\u{${character.codePointAt(0).toString(16)}}`);
   return h("bdi", { title: visible }, visible);
 }
 
@@ -30,7 +30,8 @@ export function count(number) {
   return number.toLocaleString("en-US");
 }
 
-export function counted(number, noun) {
+/** Formats a count with its noun, such as "1 hub" or "2 hubs". */
+export function plural(number, noun) {
   return `${count(number)} ${noun}${number === 1 ? "" : "s"}`;
 }
 
@@ -48,24 +49,24 @@ export function badge(text, tone = "plain") {
   return h("span", { class: `badge ${tone}` }, text);
 }
 
-export function health(word) {
-  return badge(word, { ready: "good", starting: "warn", stopping: "warn", stopped: "plain" }[word] ?? "bad");
+export function health(status) {
+  return badge(status, { ready: "good", starting: "warn", stopping: "warn", stopped: "plain" }[status] ?? "bad");
 }
 
 export function state(connection) {
-  if (connection.state === "elsewhere") return badge(`on ${connection.node}`);
-  return badge(connection.state, { connected: "good", away: "warn" }[connection.state]);
+  if (connection.state === "remote") return badge(`on ${connection.node}`);
+  return badge(connection.state, { connected: "good", disconnected: "warn" }[connection.state]);
 }
 
-/** A bar that shows how near a limit is. */
-export function fullness(percent) {
+/** Renders a bar that shows the used percentage of a limit. */
+export function usageBar(percent) {
   const bar = h("span", { class: percent >= 80 ? "bad" : percent >= 50 ? "warn" : "good" });
   bar.style.width = `${Math.min(Math.ceil(percent), 100)}%`;
   const text = percent > 0 && percent < 1 ? "<1" : Math.floor(percent);
-  return h("span", { class: "fullness" }, h("span", { class: "track" }, bar), h("span", {}, `${text}%`));
+  return h("span", { class: "usage-bar" }, h("span", { class: "track" }, bar), h("span", {}, `${text}%`));
 }
 
-/** A link to a view with filters. */
+/** Renders a link to a view with the given filters. */
 export function link(view, filters, ...children) {
   return h("a", { href: `#/${view}?${new URLSearchParams(filters)}` }, ...children);
 }

@@ -1,89 +1,92 @@
-/** The views that are one list with filters. The filters are in the address, so a view can be bookmarked. */
+/** The views that consist of one filterable list. The filters are stored in the URL, so a view can be bookmarked. */
 import { poll } from "./api.js";
-import { CONNECTION, GROUP, GROUPS, GROUP_HUB, HUB, ID, MEMBERS, OUTBOX, REASON, SIZE, STATE, USER, WAITING, WHEN } from "./columns.js";
-import { fill, h } from "./dom.js";
-import { REASONS, count, counted, link, name } from "./format.js";
+import { CONNECTION, ENDED_AGO, GROUP, GROUPS, GROUP_HUB, HUB, ID, MEMBERS, OUTBOX, PENDING, REASON, SIZE, STATE, USER } from "./columns.js";
+import { h, setChildren } from "./dom.js";
+import { REASONS, count, link, name, plural } from "./format.js";
 import { Table } from "./table.js";
 
-const ROWS = 100;
-const TYPING_PAUSE_MS = 200;
+const ROWS_MAX = 100;
+const SEARCH_DEBOUNCE_MS = 200;
 
-export const connections = list({
+export const connections = listView({
+  view: "connections",
   noun: "connection",
   title: "Connections",
-  about: "Choose one to see its groups, or to close it.",
-  hint: "User or connection id",
-  choice: { key: "order", label: "Order", options: [["", "By user"], ["outbox", "Fullest outbox first"]] },
-  columns: [CONNECTION, ID, HUB, STATE, GROUPS, WAITING, SIZE, OUTBOX],
-  empty: "Nobody is connected.",
+  description: "Select one to see its groups, or to close it.",
+  placeholder: "User or connection id",
+  dropdown: { key: "order", label: "Order", options: [["", "By user"], ["outbox", "Fullest outbox first"]] },
+  columns: [CONNECTION, ID, HUB, STATE, GROUPS, PENDING, SIZE, OUTBOX],
+  emptyText: "No clients are connected.",
 });
 
-export const groups = list({
+export const groups = listView({
+  view: "groups",
   noun: "group",
   title: "Groups",
-  about: "The largest first. Choose one to see its members.",
-  hint: "Group name",
+  description: "Largest first. Select one to see its members.",
+  placeholder: "Group name",
   columns: [GROUP, GROUP_HUB, MEMBERS],
-  empty: "No client is in a group.",
+  emptyText: "No client is in a group.",
 });
 
-export const ends = list({
-  noun: "end",
-  title: "Recent ends",
-  about: "Sessions that ended on this gateway: the last 100 for each reason.",
-  hint: "User or connection id",
-  choice: { key: "reason", label: "Reason", options: [["", "All reasons"], ...Object.entries(REASONS).map(([key, [text]]) => [key, text])] },
-  columns: [USER, ID, HUB, REASON, WHEN],
-  empty: "No session has ended on this gateway since its start.",
+export const endedSessions = listView({
+  view: "ended-sessions",
+  noun: "ended session",
+  title: "Recently ended sessions",
+  description: "Sessions that ended on this gateway: the last 100 for each reason.",
+  placeholder: "User or connection id",
+  dropdown: { key: "reason", label: "Reason", options: [["", "All reasons"], ...Object.entries(REASONS).map(([key, [text]]) => [key, text])] },
+  columns: [USER, ID, HUB, REASON, ENDED_AGO],
+  emptyText: "No session has ended on this gateway since it started.",
 });
 
-function list({ noun, title, about, hint, choice, columns, empty }) {
-  const view = `${noun}s`;
+/** Creates a view of the list whose name in the URL and in the API is `view`. */
+function listView({ view, noun, title, description, placeholder, dropdown, columns, emptyText }) {
   return (filters, signal) => {
     const [table, total, chips] = [new Table(title, columns), h("p", { class: "total" }), h("div", { class: "chips" })];
-    let polling, typing;
+    let polling, debounceTimer;
 
-    function start() {
+    function restartPolling() {
       polling?.abort();
       polling = new AbortController();
-      fill(chips, ["hub", "group"].filter((key) => filters.has(key)).map(chip));
-      const refused = (error) => {
+      setChildren(chips, ["hub", "group"].filter((key) => filters.has(key)).map(chip));
+      const onPermanentError = (error) => {
         table.show([], error.message);
-        fill(total);
+        setChildren(total);
       };
-      poll(`${view}?${filters}&limit=${ROWS}`, show, { signal: AbortSignal.any([signal, polling.signal]), refused });
+      poll(`${view}?${filters}&limit=${ROWS_MAX}`, show, { signal: AbortSignal.any([signal, polling.signal]), onPermanentError });
     }
 
-    function show(found) {
-      table.show(found.rows, [...filters.keys()].some((key) => key !== "order") ? `No ${noun} matches.` : empty);
-      const first = found.total > found.rows.length && `The first ${count(found.rows.length)} of `;
-      fill(total, first, counted(found.total, noun), !found.isComplete && ". The list took too long, and some are missing.");
+    function show(list) {
+      table.show(list.rows, [...filters.keys()].some((key) => key !== "order") ? `No ${noun} matches.` : emptyText);
+      const prefix = list.total > list.rows.length && `The first ${count(list.rows.length)} of `;
+      setChildren(total, prefix, plural(list.total, noun), !list.isComplete && ". The list timed out and is incomplete.");
     }
 
-    function set(key, value) {
+    function setFilter(key, value) {
       if (signal.aborted) return;
       if (value) filters.set(key, value);
       else filters.delete(key);
       history.replaceState(null, "", `#/${view}?${filters}`);
-      start();
+      restartPolling();
     }
 
     function chip(key) {
-      const cross = h("span", { role: "img", "aria-label": "remove this filter" }, "×");
-      return link(view, [...filters].filter(([other]) => other !== key), `${key}: `, name(filters.get(key)), cross);
+      const removeIcon = h("span", { role: "img", "aria-label": "remove this filter" }, "×");
+      return link(view, [...filters].filter(([other]) => other !== key), `${key}: `, name(filters.get(key)), removeIcon);
     }
 
     function input({ target }) {
-      clearTimeout(typing);
-      typing = setTimeout(() => set("search", target.value.trim()), TYPING_PAUSE_MS);
+      clearTimeout(debounceTimer);
+      debounceTimer = setTimeout(() => setFilter("search", target.value.trim()), SEARCH_DEBOUNCE_MS);
     }
 
-    const search = h("input", { type: "search", "aria-label": "Search", "aria-keyshortcuts": "/", placeholder: hint, value: filters.get("search"), input });
-    const options = choice?.options.map(([value, text]) => h("option", { value, selected: filters.get(choice.key) === value }, text));
-    const select = choice && h("select", { "aria-label": choice.label, change: ({ target }) => set(choice.key, target.value) }, options);
-    start();
+    const search = h("input", { type: "search", "aria-label": "Search", "aria-keyshortcuts": "/", placeholder, value: filters.get("search"), input });
+    const options = dropdown?.options.map(([value, text]) => h("option", { value, selected: filters.get(dropdown.key) === value }, text));
+    const select = dropdown && h("select", { "aria-label": dropdown.label, change: ({ target }) => setFilter(dropdown.key, target.value) }, options);
+    restartPolling();
     return [
-      h("div", { class: "lead" }, h("h1", {}, title), h("p", {}, about)),
+      h("div", { class: "lead" }, h("h1", {}, title), h("p", {}, description)),
       h("section", { class: "panel" }, h("div", { class: "filters" }, search, select, chips, total), table.element),
     ];
   };

@@ -1,81 +1,81 @@
-/** The admin page: sign-in, the choice of the view, and the header's buttons. It has no build step and no dependencies. */
-import { hasKey, news, poll, setKey, setPaused } from "./api.js";
-import { fill, h } from "./dom.js";
-import { connections, ends, groups } from "./lists.js";
+/** The admin page: sign-in, routing, and the header's buttons. It has no build step and no dependencies. */
+import { apiEvents, hasKey, poll, setKey, setPaused } from "./api.js";
+import { h, setChildren } from "./dom.js";
+import { connections, endedSessions, groups } from "./lists.js";
 import { overview } from "./overview.js";
 
-/** Each takes its filters and a signal that ends it, and returns its elements. */
-const VIEWS = { overview, connections, groups, ends };
+/** Each view is a function of the URL's filters and an abort signal, and returns the view's elements. */
+const VIEWS = { overview, connections, groups, "ended-sessions": endedSessions };
 const THEMES = ["auto", "light", "dark"];
 const THEME_KEY = "oncewire/theme";
 
-const [main, nav, pause, theme, signOut, trouble] = ["main", "nav", "#pause", "#theme", "#sign-out", "#trouble"].map((selector) =>
+const [main, nav, pause, theme, signOut, errorBanner] = ["main", "nav", "#pause", "#theme", "#sign-out", "#connection-error"].map((selector) =>
   document.querySelector(selector),
 );
-let shown = new AbortController();
+let viewController = new AbortController();
 
-/** Ends what is shown, and returns the signal for what comes next. */
-function next({ isInside }) {
-  shown.abort();
-  shown = new AbortController();
+/** Aborts the current view, and returns the abort signal for the next one. */
+function resetView({ isSignedIn }) {
+  viewController.abort();
+  viewController = new AbortController();
   document.querySelector("dialog")?.close();
-  nav.hidden = pause.hidden = !isInside;
-  signOut.hidden = !isInside || !hasKey();
-  return shown.signal;
+  nav.hidden = pause.hidden = !isSignedIn;
+  signOut.hidden = !isSignedIn || !hasKey();
+  return viewController.signal;
 }
 
-/** Tries the key. `oncewire dev` lets us in without one. */
-function enter() {
-  poll("overview", route, { signal: next({ isInside: false }) });
+/** Shows the current route as soon as the API accepts a request. `oncewire dev` needs no key. */
+function checkAccess() {
+  poll("overview", route, { signal: resetView({ isSignedIn: false }) });
 }
 
 function route() {
-  const [, wanted, query] = /^[#/]*([^?]*)(.*)/.exec(location.hash);
-  const view = Object.hasOwn(VIEWS, wanted) ? wanted : "overview";
-  main.replaceChildren(...VIEWS[view](new URLSearchParams(query), next({ isInside: true })));
+  const [, requested, query] = /^[#/]*([^?]*)(.*)/.exec(location.hash);
+  const view = Object.hasOwn(VIEWS, requested) ? requested : "overview";
+  main.replaceChildren(...VIEWS[view](new URLSearchParams(query), resetView({ isSignedIn: true })));
   for (const link of nav.children) link.ariaCurrent = link.hash === `#/${view}` ? "page" : null;
   document.title = `${nav.querySelector("[aria-current]").textContent} · Oncewire admin`;
 }
 
-function lock(error) {
-  const isWrong = hasKey();
+function showAccessDenied(error) {
+  const wasKeyRefused = hasKey();
   setKey(null);
-  next({ isInside: false });
-  const content = error.code === "unauthorized" ? signIn(isWrong) : [h("h1", {}, "No access"), h("p", {}, error.message)];
-  main.replaceChildren(h("div", { class: "panel door" }, content));
+  resetView({ isSignedIn: false });
+  const content = error.code === "unauthorized" ? signInForm(wasKeyRefused) : [h("h1", {}, "No access"), h("p", {}, error.message)];
+  main.replaceChildren(h("div", { class: "panel sign-in" }, content));
   main.querySelector("input")?.focus();
 }
 
-function signIn(isWrong) {
-  // It has no name, so no browser can put it into a URL. Other characters than these do not fit into a header.
+function signInForm(wasKeyRefused) {
+  // The input has no name, so a browser can never submit it in a URL. The pattern allows only characters valid in a header.
   const key = h("input", { type: "password", id: "key", autocomplete: "current-password", required: true, pattern: "[ -~]+" });
   function submit(event) {
     event.preventDefault();
     setKey(key.value.trim());
-    enter();
+    checkAccess();
   }
   return [
     h("h1", {}, "Sign in"),
-    h("p", {}, "Enter this gateway's ", h("code", {}, "admin_key"), ". Only this tab keeps it."),
+    h("p", {}, "Enter this gateway's ", h("code", {}, "admin_key"), ". It is stored only in this tab."),
     h(
       "form",
       { submit },
       h("label", { for: "key" }, "Admin key"),
       key,
-      isWrong && h("p", { class: "bad", role: "alert" }, "This key is wrong, or it has been replaced."),
+      wasKeyRefused && h("p", { class: "bad", role: "alert" }, "This key is wrong, or it has been replaced."),
       h("button", { class: "solid" }, "Sign in"),
     ),
   ];
 }
 
-function setTheme(chosen) {
-  localStorage.setItem(THEME_KEY, chosen);
-  document.documentElement.dataset.theme = chosen;
-  fill(theme, "Theme", h("span", { class: "wide" }, `: ${chosen}`));
+function setTheme(themeName) {
+  localStorage.setItem(THEME_KEY, themeName);
+  document.documentElement.dataset.theme = themeName;
+  setChildren(theme, "Theme", h("span", { class: "wide" }, `: ${themeName}`));
 }
 
-news.addEventListener("locked", ({ detail }) => lock(detail));
-news.addEventListener("trouble", ({ detail }) => fill(trouble, detail ? `${detail} What you see may be out of date. Trying again…` : null));
+apiEvents.addEventListener("denied", ({ detail }) => showAccessDenied(detail));
+apiEvents.addEventListener("pollerror", ({ detail }) => setChildren(errorBanner, detail ? `${detail} The data shown may be out of date. Retrying…` : null));
 theme.addEventListener("click", () => setTheme(THEMES[(THEMES.indexOf(document.documentElement.dataset.theme) + 1) % THEMES.length]));
 pause.addEventListener("click", () => {
   pause.ariaPressed = pause.ariaPressed === "false";
@@ -83,7 +83,7 @@ pause.addEventListener("click", () => {
 });
 signOut.addEventListener("click", () => {
   setKey(null);
-  lock({ code: "unauthorized" });
+  showAccessDenied({ code: "unauthorized" });
 });
 addEventListener("hashchange", () => {
   if (nav.hidden) return;
@@ -99,4 +99,4 @@ addEventListener("keydown", (event) => {
 });
 
 setTheme(localStorage.getItem(THEME_KEY) ?? "auto");
-enter();
+checkAccess();

@@ -1,31 +1,32 @@
-/** The first view: how the gateway is doing, and the top of each list. */
+/** The overview: the gateway's status and throughput, and the first rows of each list. */
 import { poll } from "./api.js";
-import { CONNECTION, GROUP, GROUP_HUB, MEMBERS, OUTBOX, REASON, STATE, USER, WAITING, WHEN } from "./columns.js";
-import { fill, h } from "./dom.js";
-import { badge, bytes, count, counted, duration, fullness, health, link } from "./format.js";
+import { CONNECTION, ENDED_AGO, GROUP, GROUP_HUB, MEMBERS, OUTBOX, PENDING, REASON, STATE, USER } from "./columns.js";
+import { h, setChildren } from "./dom.js";
+import { badge, bytes, count, duration, health, link, plural, usageBar } from "./format.js";
 import { Table } from "./table.js";
 
-const ROWS = 5;
-/** A chart is at least so many samples wide. */
+const ROWS_MAX = 5;
+/** The minimum width of a chart, in samples. */
 const SAMPLES_MIN = 30;
 
 const TRAFFIC = [
-  ["Sockets", ({ now }) => count(now.sockets), "number"],
-  ["In/s", ({ now }) => count(now.inPerSecond), "wide number"],
-  ["Out/s", ({ now }) => count(now.outPerSecond), "wide number"],
+  ["Sockets", ({ current }) => count(current.sockets), "number"],
+  ["In/s", ({ current }) => count(current.inPerSecond), "wide number"],
+  ["Out/s", ({ current }) => count(current.outPerSecond), "wide number"],
 ];
 
+/** The explanation shown for each health status other than `ready`. */
 const ADVICE = {
   starting: "Stored hubs are still loading.",
   stopping: "The gateway is shutting down.",
   isolated: "This gateway can't reach NATS, so its view is out of date. Run oncewire cluster status.",
-  "clock-apart": "This gateway's clock is too far from that of NATS. Run NTP on both.",
+  "clock-skew": "This gateway's clock is too far from the NATS clock. Run NTP on both.",
   full: "Storage is full, so publishes and new sessions are refused. If this lasts, add space or close the slowest sessions.",
   damaged: "A hub can't be served. Run oncewire log verify.",
 };
 
 export function overview(_, signal) {
-  const [title, facts, advice] = [h("h1", {}, "Gateway"), h("p"), h("p", { class: "advice" })];
+  const [title, subtitle, advice] = [h("h1", {}, "Gateway"), h("p"), h("p", { class: "advice" })];
   const tiles = h("div", { class: "tiles" });
   const nodes = new Table("Gateways", [
     ["Gateway", (node) => node.name, "first"],
@@ -44,39 +45,39 @@ export function overview(_, signal) {
     ...TRAFFIC,
   ]);
   hubs.element.className = "scrolls";
-  const slowest = new Table("Slowest outboxes", [CONNECTION, STATE, WAITING, OUTBOX]);
+  const fullest = new Table("Fullest outboxes", [CONNECTION, STATE, PENDING, OUTBOX]);
   const groups = new Table("Largest groups", [GROUP, GROUP_HUB, MEMBERS]);
-  const endsTitle = h("span", {}, "Recent ends");
-  const ends = new Table("Recent ends", [USER, REASON, WHEN]);
+  const endedTitle = h("span", {}, "Recently ended");
+  const ended = new Table("Recently ended", [USER, REASON, ENDED_AGO]);
 
-  function show(seen) {
-    fill(title, seen.node ? `Cluster, seen from ${seen.node}` : "Gateway", " ", health(seen.health));
-    fill(facts, `Version ${seen.version} · up for ${duration(seen.uptimeSeconds)}`);
-    fill(advice, ADVICE[seen.health]);
-    fill(tiles, tilesOf(seen));
-    cluster.hidden = !seen.node;
-    nodes.show(seen.nodes, "No gateway has been heard yet.");
-    fill(hubCount, counted(seen.hubs.total, "hub"), seen.node && ` · sockets and messages on ${seen.node}`);
-    fill(endsTitle, "Recent ends", seen.node && ` on ${seen.node}`);
-    hubs.show(seen.hubs.rows, "No hubs yet. A hub appears when its first client connects.");
+  function show(data) {
+    setChildren(title, data.node ? `Cluster, seen from ${data.node}` : "Gateway", " ", health(data.health));
+    setChildren(subtitle, `Version ${data.version} · up for ${duration(data.uptimeSeconds)}`);
+    setChildren(advice, ADVICE[data.health]);
+    setChildren(tiles, summaryTiles(data));
+    cluster.hidden = !data.node;
+    nodes.show(data.nodes, "No heartbeats received yet.");
+    setChildren(hubCount, plural(data.hubs.total, "hub"), data.node && ` · sockets and messages on ${data.node}`);
+    setChildren(endedTitle, "Recently ended", data.node && ` on ${data.node}`);
+    hubs.show(data.hubs.rows, "No hubs yet. A hub appears when its first client connects.");
   }
 
-  const top = (path, table, empty, keeps = () => true) =>
-    poll(`${path}limit=${ROWS}`, (list) => table.show(list.rows.filter(keeps), list.isComplete ? empty : "The list took too long."), { signal });
-  poll("overview", show, { signal, pauseMs: 1000 });
-  top("connections?order=outbox&", slowest, "No messages wait. Every client keeps up.", (row) => row.outboxMessages > 0);
-  top("groups?", groups, "No client is in a group.");
-  top("ends?", ends, "No session has ended on this gateway since its start.");
+  const pollTopRows = (path, table, emptyText, predicate = () => true) =>
+    poll(`${path}limit=${ROWS_MAX}`, (list) => table.show(list.rows.filter(predicate), list.isComplete ? emptyText : "The list timed out."), { signal });
+  poll("overview", show, { signal, intervalMs: 1000 });
+  pollTopRows("connections?order=outbox&", fullest, "No pending messages. All clients are keeping up.", (row) => row.outboxMessages > 0);
+  pollTopRows("groups?", groups, "No client is in a group.");
+  pollTopRows("ended-sessions?", ended, "No session has ended on this gateway since it started.");
   return [
-    h("div", { class: "lead" }, title, facts),
+    h("div", { class: "lead" }, title, subtitle),
     advice,
     tiles,
     cluster,
     h(
       "div",
       { class: "pairs" },
-      panel("Slowest outboxes", slowest, link("connections", { order: "outbox" }, "All connections")),
-      panel(endsTitle, ends, link("ends", {}, "All ends")),
+      panel("Fullest outboxes", fullest, link("connections", { order: "outbox" }, "All connections")),
+      panel(endedTitle, ended, link("ended-sessions", {}, "All ended sessions")),
       panel("Hubs", hubs, hubCount),
       panel("Largest groups", groups, link("groups", {}, "All groups")),
     ),
@@ -87,29 +88,29 @@ function panel(title, table, aside) {
   return h("section", { class: "panel" }, h("div", { class: "panel-head" }, h("h2", {}, title), aside), table.element);
 }
 
-function tilesOf({ now, history, sessions, node, memoryBytes, memoryBytesMax }) {
+function summaryTiles({ current, history, sessions, node, memoryBytes, memoryBytesMax }) {
   const series = (key) => history.map((sample) => sample[key]);
   const rate = (title, key) => {
     const peak = `recent peak ${count(Math.max(0, ...series(key)))}`;
-    return tile(title, [count(now[key]), h("small", {}, " /s")], peak, chart(series(key), key));
+    return tile(title, [count(current[key]), h("small", {}, " /s")], peak, chart(series(key), key));
   };
   return [
-    tile("Connected", count(now.sockets), `of ${counted(sessions, "session")}`, chart(series("sockets"), "sockets")),
+    tile("Connected", count(current.sockets), `of ${plural(sessions, "session")}`, chart(series("sockets"), "sockets")),
     rate("Messages in", "inPerSecond"),
     rate("Messages out", "outPerSecond"),
-    tile(node ? "Memory here" : "Memory", bytes(memoryBytes), `of ${bytes(memoryBytesMax)}`, fullness((100 * memoryBytes) / memoryBytesMax)),
+    tile(node ? `Memory on ${node}` : "Memory", bytes(memoryBytes), `of ${bytes(memoryBytesMax)}`, usageBar((100 * memoryBytes) / memoryBytesMax)),
   ];
 }
 
-function tile(title, value, note, picture) {
-  return h("section", { class: "panel tile" }, h("h2", {}, title), h("strong", {}, value), h("p", {}, note), picture);
+function tile(title, value, note, graphic) {
+  return h("section", { class: "panel tile" }, h("h2", {}, title), h("strong", {}, value), h("p", {}, note), graphic);
 }
 
-/** The newest value is at the right edge. The scale starts at 0. */
+/** Renders an area chart with the newest value at the right edge. The scale starts at 0. */
 function chart(values, kind) {
-  const [width, top] = [Math.max(values.length, SAMPLES_MIN) - 1, Math.max(1, ...values)];
+  const [width, peak] = [Math.max(values.length, SAMPLES_MIN) - 1, Math.max(1, ...values)];
   const left = width - values.length + 1;
-  const line = `M${values.map((value, at) => `${left + at} ${94 - (86 * value) / top}`).join("L")}`;
+  const line = `M${values.map((value, index) => `${left + index} ${94 - (86 * value) / peak}`).join("L")}`;
   return h(
     "svg",
     { class: `chart ${kind}`, viewBox: `0 0 ${width} 100`, preserveAspectRatio: "none", "aria-hidden": "true" },

@@ -39,7 +39,7 @@ fn classify(end: ReadEnd, gateway_end: Option<&GatewayEnd>) -> EndReport<'_> {
             let text = frame.get(4..).and_then(|text| std::str::from_utf8(text).ok());
             EndReport { end: SocketEnd::ClosedByGateway, closed_by: "gateway", code, text }
         }
-        (Some(GatewayEnd::Silent), _) => without_frame(SocketEnd::Silent, "gateway"),
+        (Some(GatewayEnd::Silent), _) => without_frame(SocketEnd::PingTimeout, "gateway"),
         (Some(GatewayEnd::Detached), _) => without_frame(SocketEnd::TakenOver, "gateway"),
         (None, ReadEnd::Violation(close)) => with_frame(SocketEnd::ProtocolViolation, close),
         (None, ReadEnd::Aborted) => {
@@ -73,7 +73,7 @@ mod tests {
             (SocketEnd::ClientClosed, "client", Some(4001))
         );
         assert_eq!(classify(ReadEnd::Lost, None).closed_by, "network");
-        assert_eq!(classify(ReadEnd::Lost, Some(&GatewayEnd::Silent)).end, SocketEnd::Silent);
+        assert_eq!(classify(ReadEnd::Lost, Some(&GatewayEnd::Silent)).end, SocketEnd::PingTimeout);
         assert_eq!(classify(ReadEnd::Lost, Some(&GatewayEnd::Detached)).end, SocketEnd::TakenOver);
         let violation = classify(ReadEnd::Violation(Close::BROKEN_FRAMING), None);
         assert_eq!((violation.end, violation.code), (SocketEnd::ProtocolViolation, Some(1002)));

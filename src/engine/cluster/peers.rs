@@ -47,7 +47,7 @@ impl Engine {
             for (boot, suspicion) in suspects {
                 let peer = live_nodes.iter().find(|peer| peer.boot == boot).map(|peer| peer.name.as_str());
                 let reason = suspicion_label(suspicion);
-                self.0.counters.nodes_suspected.inc(reason);
+                self.0.counters.nodes_declared_gone.inc(reason);
                 tracing::warn!(hub = %name, node = peer, reason = reason.as_str(), "another gateway is declared gone");
                 hub.declare_gone(boot).await;
             }

@@ -76,6 +76,7 @@ pub use backup::HubBackupOutcome;
 pub use directory::{CONTROL_SOCKET, DIRECTORY_VERSION};
 pub use disk::sync_duration_histogram;
 pub use offline::{HubReport, OfflineStore, ScanItem, SegmentReport, new_epoch, remove_hub};
+pub use space::disk_usage;
 
 use std::collections::HashMap;
 use std::path::Path;

@@ -187,7 +187,7 @@ impl SpaceTracker {
             && !is_within(state.scanned_at, SCAN_INTERVAL)
         {
             drop(state);
-            let used_bytes = allocated_bytes_under(&self.path, DEPTH_MAX);
+            let used_bytes = disk_usage(&self.path);
             state = self.state.lock();
             (state.capacity, state.scanned_at) = (state.volume.available + used_bytes, Some(Instant::now()));
             self.measure(&mut state);
@@ -259,6 +259,11 @@ fn is_within(time: Option<Instant>, period: Duration) -> bool {
 
 fn allocated_bytes(metadata: &fs::Metadata) -> u64 {
     metadata.blocks() * 512
+}
+
+/// Returns the bytes allocated to the files of a data directory. Unreadable files count as empty.
+pub fn disk_usage(data_dir: &Path) -> u64 {
+    allocated_bytes_under(data_dir, DEPTH_MAX)
 }
 
 /// Returns the bytes allocated to the files in a directory and `depth - 1` levels below it.

@@ -67,8 +67,8 @@ test("pictures of the admin page", async (t) => {
   await page.getByRole("button", { name: "mallory" }).click();
   await page.getByText("Close connection…").click();
   await pictures("closing", "dialog .chips");
-  await page.goto(`${gateways[0].admin}/admin/#/ends`);
+  await page.goto(`${gateways[0].admin}/admin/#/ended-sessions`);
   await page.waitForSelector("td.reason");
   await browser.context.setOffline(true);
-  await pictures("offline", "#trouble");
+  await pictures("offline", "#connection-error");
 });

@@ -56,13 +56,13 @@ test("an operator signs in, finds a slow client and closes it, by keyboard alone
   await ada.ping();
   await page.getByRole("dialog").getByText("ended", { exact: true }).waitFor();
   await page.keyboard.press("Escape");
-  await choose(page, "Ends");
+  await choose(page, "Ended");
   await page.locator("tr", { hasText: /zoe.*Closed on request/ }).waitFor();
 
   await browser.context.setOffline(true);
-  await page.getByText("The gateway does not answer").waitFor();
+  await page.getByText("The gateway is not responding").waitFor();
   await browser.context.setOffline(false);
-  await page.locator("#trouble").waitFor({ state: "hidden" });
+  await page.locator("#connection-error").waitFor({ state: "hidden" });
   assert.ok(!JSON.stringify([urls, page.url(), await browser.context.storageState()]).includes(ADMIN_KEY));
   await choose(page, "Sign out");
   await page.reload();
@@ -95,7 +95,7 @@ test("hostile names stay text, and each view suits axe and the screen, light and
   await page.click("#pause");
   await until("all lists", async () => (await page.locator("table:visible").count()) >= 3);
   await check(".tile");
-  await page.getByText("All ends").click();
+  await page.getByText("All ended sessions").click();
   await check("select[aria-label=Reason]");
   await page.getByRole("link", { name: "Groups" }).click();
   await page.getByRole("link", { name: "<img" }).click();
@@ -112,5 +112,5 @@ test("the link that dev prints needs no key, and the page says when the API is o
   assert.match(response.headers()["content-security-policy"], /^default-src 'none'; script-src 'self';.*frame-ancestors 'none'; require-trusted-types/);
   await page.getByText("No hubs yet").waitFor();
   await page.goto(off.admin);
-  await page.getByText("The admin API is off. Set admin_key").waitFor();
+  await page.getByText("The admin API is disabled. Set admin_key").waitFor();
 });

@@ -63,7 +63,7 @@ async fn duplicates_are_counted_in_the_metrics() {
     };
     let text = with_timeout(until_detached()).await;
     assert!(text.contains("oncewire_sessions{hub=\"chat\"} 2\n"), "{text}");
-    assert!(text.contains("oncewire_requests_repeated_total{hub=\"chat\"} 2\n"), "{text}");
+    assert!(text.contains("oncewire_rest_requests_deduplicated_total{hub=\"chat\"} 2\n"), "{text}");
     let without = Gateway::start().await;
     assert_eq!(HttpRequest::new(without.address(), "GET", "/metrics").send().await.status, 404);
 }

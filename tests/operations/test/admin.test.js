@@ -19,7 +19,7 @@ test("only the admin key in its header opens the API, and only on the admin list
   const ada = await gateway.client("ada");
   const one = `hubs/chat/connections/${ada.id}`;
   const wrong = [{}, { cookie: `admin_key=${ADMIN_KEY}` }, ...[ACCESS_KEY, ADMIN_KEY.slice(0, -1), `${ADMIN_KEY}x`].map(bearer)];
-  for (const [operation, method] of [["overview"], ["connections"], ["groups"], ["ends"], [one], [one, "DELETE"], [one, "OPTIONS"]]) {
+  for (const [operation, method] of [["overview"], ["connections"], ["groups"], ["ended-sessions"], [one], [one, "DELETE"], [one, "OPTIONS"]]) {
     for (const headers of wrong) {
       const response = await gateway.ask(`${operation}?access_token=${ADMIN_KEY}`, { method, headers: { ...headers, origin: "http://other.example" } });
       assert.deepEqual([response.status, response.headers.get("access-control-allow-origin")], [401, null], operation);
@@ -33,7 +33,7 @@ test("only the admin key in its header opens the API, and only on the admin list
   assert.equal((await fetch(`${gateway.endpoint}/admin/api/overview`, { headers: bearer(ADMIN_KEY) })).status, 404);
   assert.equal((await fetch(`${gateway.admin}/api/health`)).status, 200);
   await gateway.daemon.stop();
-  assert.equal(gateway.daemon.lines.filter((line) => /is called with a wrong key from=127.0.0.1/.test(line)).length, 1);
+  assert.equal(gateway.daemon.lines.filter((line) => /was called with a wrong key peer=127.0.0.1/.test(line)).length, 1);
   assert.doesNotMatch(gateway.daemon.lines.join("\n"), /0123456789abcde/);
 });
 
@@ -72,13 +72,13 @@ test("dev asks for no key, refuses a name that somebody points at loopback, and 
   assert.equal(await status("localhost"), 200);
 });
 
-test("it shows hubs, connections, groups, outboxes, throughput and ends", async (t) => {
+test("it shows hubs, connections, groups, outboxes, throughput and ended sessions", async (t) => {
   const gateway = await AdminGateway.start(t, { toml: "outbox_messages_max = 10\nhub_shards = 3\nsession_retention_seconds = 3600" });
   const [ada, zoe] = [await gateway.client("Ada L", ["lobby"]), await gateway.client("zoe", ["lobby", HOSTILE])];
   await gateway.client("x".repeat(257), [], "other");
   await publish(ada, HOSTILE, 4);
   await zoe.lose();
-  await until("zoe to be away", async () => (await gateway.get(`hubs/chat/connections/${zoe.id}`)).state === "away");
+  await until("zoe to be disconnected", async () => (await gateway.get(`hubs/chat/connections/${zoe.id}`)).state === "disconnected");
   const users = async (query) => (await gateway.get(`connections?${new URLSearchParams(query)}`)).rows.map((row) => row.user);
   assert.deepEqual(await users({}), ["Ada L", `${"x".repeat(256)}…`, "zoe"]);
   assert.deepEqual(await users({ hub: "Chat" }), ["Ada L", "zoe"]);
@@ -86,22 +86,22 @@ test("it shows hubs, connections, groups, outboxes, throughput and ends", async 
   assert.deepEqual(await users({ search: zoe.id }), ["zoe"]);
   assert.deepEqual(await users({ group: HOSTILE }), ["zoe"]);
   assert.deepEqual(await users({ hub: "unknown" }), []);
-  const slowest = { hub: "chat", id: zoe.id, user: "zoe", subprotocol: zoe.offer[0], state: "away", node: null, groups: 2 };
+  const slowest = { hub: "chat", id: zoe.id, user: "zoe", subprotocol: zoe.offer[0], state: "disconnected", node: null, groups: 2 };
   const rows = [{ ...slowest, outboxMessages: 4, outboxBytes: 20, outboxPercent: 40 }];
   assert.deepEqual(await gateway.get("connections?order=outbox&limit=1"), { total: 3, isComplete: true, rows });
   assert.deepEqual((await gateway.get("groups")).rows.map(({ name, members }) => [name, members]), [["lobby", 2], [HOSTILE, 1]]);
   assert.deepEqual((await gateway.get("overview")).hubs.rows.map(({ name, sessions }) => [name, sessions]), [["chat", 2], ["other", 1]]);
-  for (const query of ["connections?limit=501", "connections?order=x", "groups?order=user", "ends?reason=x", "ends?hub=-"]) {
+  for (const query of ["connections?limit=501", "connections?order=x", "groups?order=user", "ended-sessions?reason=x", "ended-sessions?hub=-"]) {
     assert.equal((await gateway.ask(query)).status, 400, query);
   }
 
   await publish(ada, HOSTILE, 7);
-  const end = await until("zoe's end", async () => (await gateway.get("ends")).rows[0]);
+  const end = await until("zoe's end", async () => (await gateway.get("ended-sessions")).rows[0]);
   assert.deepEqual([end.id, end.reason], [zoe.id, "outbox_full"]);
   await until("throughput", async () => {
     await publish(ada, "nobody", 5);
-    const { now, hubs } = await gateway.get("overview");
-    return now.inPerSecond > 0 && now.outPerSecond === 0 && hubs.rows[0].now.inPerSecond > 0 && hubs.rows[1].now.inPerSecond === 0;
+    const { current, hubs } = await gateway.get("overview");
+    return current.inPerSecond > 0 && current.outPerSecond === 0 && hubs.rows[0].current.inPerSecond > 0 && hubs.rows[1].current.inPerSecond === 0;
   });
 });
 
@@ -110,11 +110,11 @@ test("any gateway of a cluster shows all of it, and closes a connection of anoth
   const ada = await two.client("ada", ["lobby"]);
   await until("the other gateway's figures", async () => {
     await publish(ada, "lobby");
-    const { now, nodes } = await one.get("overview");
-    return now.sockets === 1 && now.outPerSecond > 0 && nodes[0].now.sockets === 0 && nodes[1]?.now.inPerSecond > 0;
+    const { current, nodes } = await one.get("overview");
+    return current.sockets === 1 && current.outPerSecond > 0 && nodes[0].current.sockets === 0 && nodes[1]?.current.inPerSecond > 0;
   });
   const seen = await until("its session", async () => (await one.get("connections")).rows[0]);
-  assert.deepEqual([seen.id, seen.state, seen.node], [ada.id, "elsewhere", "two"]);
+  assert.deepEqual([seen.id, seen.state, seen.node], [ada.id, "remote", "two"]);
   const { stdout } = await run(binary("oncewire"), ["top", "--url", one.admin, "--config", one.config]);
   assert.match(stdout, /^GATEWAYS \(2\).*\none .*\ntwo [^]*^ada +chat +on two/m);
 
@@ -122,5 +122,5 @@ test("any gateway of a cluster shows all of it, and closes a connection of anoth
   assert.deepEqual([await close(), await close(), await ada.closed()], [204, 404, 1000]);
   assert.match(ada.of("system").at(-1).message, /Closed by an operator/);
   await two.daemon.stop("SIGKILL");
-  await until("its silence", async () => (await one.get("overview")).nodes[1].health === "silent");
+  await until("it to be unresponsive", async () => (await one.get("overview")).nodes[1].health === "unresponsive");
 });

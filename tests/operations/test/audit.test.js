@@ -40,13 +40,13 @@ test("each change has a line with who, from where, what and the outcome; questio
   await assert.rejects(serviceOf(gateway, { key: ADMIN_KEY }).closeAllConnections());
   await gateway.get("connections");
   await gateway.ask(`hubs/chat/connections/${id}`, { method: "DELETE" });
-  const line = (action, what, more) => ({ message: "audit", who: "key:primary", from: "127.0.0.1", action, what, outcome: "done", ...more });
+  const line = (action, object, more) => ({ message: "audit", caller: "key:primary", address: "127.0.0.1", action, object, outcome: "success", ...more });
   assert.deepEqual(await audited(gateway), [
     line("add_to_group", "/api/hubs/chat/users/ada/groups/lobby"),
-    line("add_to_group", "/api/hubs/chat/groups/lobby/connections/nobody", { outcome: "failed", why: "404 Not Found" }),
+    line("add_to_group", "/api/hubs/chat/groups/lobby/connections/nobody", { outcome: "failure", error: "404 Not Found" }),
     line("remove_from_group", "/api/hubs/chat/:removeFromGroups", { details: `filter=userId eq 'ada'&group=a%26group=b&group=c` }),
-    line("grant", `/api/hubs/chat/permissions/sendToGroup/connections/${id}`, { who: "key:secondary", details: "targetName=news" }),
-    line("close", `/admin/api/hubs/chat/connections/${id}`, { who: "key:admin" }),
+    line("grant", `/api/hubs/chat/permissions/sendToGroup/connections/${id}`, { caller: "key:secondary", details: "targetName=news" }),
+    line("close", `/admin/api/hubs/chat/connections/${id}`, { caller: "key:admin" }),
   ]);
 });
 
@@ -61,7 +61,7 @@ test("sends are logged on request, no line has a payload or a token, and no name
   assert.match((await (await fetch(url, { method: "POST", headers: { authorization } })).json()).token, /^eyJ/);
   await gateway.daemon.stop();
   const lines = gateway.daemon.lines.filter((line) => line.includes("oncewire::audit"));
-  assert.deepEqual(lines.map((line) => /action="(\w+)".* outcome="done"$/.exec(line)?.[1]), ["send", "close", "add_to_group", "generate_token"]);
+  assert.deepEqual(lines.map((line) => /action="(\w+)".* outcome="success"$/.exec(line)?.[1]), ["send", "close", "add_to_group", "generate_token"]);
   assert.match(lines[3], / details="userId=ada&role=r" /);
   assert.doesNotMatch(lines.join(""), /secret|eyJ|[\p{Cc}\p{Cf}]/u);
 });
@@ -79,7 +79,7 @@ test("a copy of the data names the local user who asked for it", async (t) => {
   const [data, copy] = [["--data-dir", `${folder}/data`], `${folder}/copy`];
   const gateway = await AdminGateway.start(t, { args: [...data, "--log-format", "json"] });
   await run(binary("oncewire"), ["log", "copy", ...data, "--to", copy]);
-  assert.deepEqual(await audited(gateway), [{ message: "audit", who: `uid:${process.getuid()}`, action: "copy", what: copy, outcome: "done" }]);
+  assert.deepEqual(await audited(gateway), [{ message: "audit", caller: `uid:${process.getuid()}`, action: "backup", object: copy, outcome: "success" }]);
 });
 
 test("padding pushed a token's real roles out of the line", async (t) => {

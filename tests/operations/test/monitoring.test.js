@@ -128,7 +128,7 @@ const TROUBLES = {
     for (let sent = 0; sent < 34; sent++) await ask(hoarder, publish("x".repeat(50_000)));
     const { pid } = gateway.daemon.child;
     await run("prlimit", [`--pid=${pid}`, `--nofile=${readdirSync(`/proc/${pid}/fd`).length + 10}`]);
-    return [gateway, { MemoryAlmostFull() {}, DescriptorsShort() {}, ClientsRefused: async () => refusal(await gateway.url()) }];
+    return [gateway, { MemoryAlmostFull() {}, DescriptorsAlmostExhausted() {}, ClientsRefused: async () => refusal(await gateway.url()) }];
   },
 
   async damage(t) {

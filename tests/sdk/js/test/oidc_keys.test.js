@@ -130,5 +130,5 @@ test("a gateway starts beside broken issuers, says what is wrong with each, and 
   await keysFetched(gateway, mended);
   assert.equal(await restStatus(gateway, mended.token()), 202);
   assert.equal(gateway.lines.filter((line) => line.includes("WARN") && line.includes(untrusted.url)).length, 1);
-  assert.match(await (await fetch(`${gateway.endpoint}/metrics`)).text(), /issuer_key_fetches_total\{reason="failed"\} [1-9]/);
+  assert.match(await (await fetch(`${gateway.endpoint}/metrics`)).text(), /issuer_key_fetches_total\{result="failure"\} [1-9]/);
 });

@@ -81,5 +81,5 @@ test("a reloaded user rate binds open and new sessions in all shards, until it i
   await reload("");
   await ann.send("g", "ann");
   assert.deepEqual(await bob.received("g", 3), [large, "bob", "ann"]);
-  await until("the count of ended sessions", async () => (await counter(gateway, "sessions_too_fast")) === 5);
+  await until("the count of ended sessions", async () => (await counter(gateway, "sessions_rate_limited")) === 5);
 });

@@ -58,7 +58,7 @@ impl AdminClient {
             overview: self.get("overview", &[]).await?,
             connections: self.get("connections", &[&list_query[..], &[("order", "outbox")]].concat()).await?,
             groups: self.get("groups", &list_query).await?,
-            ended_sessions: self.get("ends", &list_query).await?,
+            ended_sessions: self.get("ended-sessions", &list_query).await?,
         })
     }
 

@@ -78,7 +78,7 @@ fn render_totals(overview: &Overview, width: usize) -> Vec<String> {
         HumanBytes(overview.memory_bytes_max),
     );
     let metric_line = |name: &str, metric: fn(&Sample) -> f64, colour: Style| {
-        let prefix = format!("{name:<14}{:>10}  ", HumanCount(metric(&overview.now) as u64).to_string());
+        let prefix = format!("{name:<14}{:>10}  ", HumanCount(metric(&overview.current) as u64).to_string());
         let first_sample = overview.history.len().saturating_sub(width.saturating_sub(prefix.len()));
         let values: Vec<_> = overview.history[first_sample..].iter().map(metric).collect();
         format!("{prefix}{}", colour.apply_to(sparkline(&values)))
@@ -108,7 +108,7 @@ fn build_tables(
         &nodes,
         ["GATEWAYS", "HEALTH", "SESSIONS", "SOCKETS", "IN/S", "OUT/S", "LAG", "VERSION"],
         |node| {
-            let [sockets, rate_in, rate_out] = traffic_cells(&node.now);
+            let [sockets, rate_in, rate_out] = traffic_cells(&node.current);
             [
                 text(&node.name),
                 status(&node.health),
@@ -126,7 +126,7 @@ fn build_tables(
         None => ["HUBS", "SESSIONS", "SOCKETS", "IN/S", "OUT/S"],
     };
     let hubs = build_table(&overview.hubs, header, |hub| {
-        let [sockets, rate_in, rate_out] = traffic_cells(&hub.now);
+        let [sockets, rate_in, rate_out] = traffic_cells(&hub.current);
         [
             text(&hub.name),
             if hub.is_damaged { status("damaged") } else { count(hub.sessions) },
@@ -171,7 +171,7 @@ fn build_table<Row, const COLUMNS: usize>(
 
 fn connection_row(row: &Connection) -> [Cell; 6] {
     let state = match &row.node {
-        Some(node) if row.state == "elsewhere" => text(&format!("on {node}")),
+        Some(node) if row.state == "remote" => text(&format!("on {node}")),
         _ => status(&row.state),
     };
     let outbox = number(format!("{:.1}%", row.outbox_percent)).styled(match row.outbox_percent {
@@ -205,7 +205,7 @@ fn status(status: &str) -> Cell {
 fn status_style(status: &str) -> Style {
     match status {
         "ready" | "connected" => Style::new().green(),
-        "starting" | "stopping" | "away" | "expired" => Style::new().yellow(),
+        "starting" | "stopping" | "disconnected" | "expired" => Style::new().yellow(),
         "client_closed" | "closed_by_application" | "stopped" | "restarted" | "ending" => Style::new(),
         _ => Style::new().red(),
     }
