@@ -23,7 +23,7 @@ async fn a_cluster_under_faults_loses_duplicates_and_reorders_nothing() {
         Fault::RollingRestart,
     ];
     let seed = std::env::var("ONCEWIRE_SEED").map_or(1, |seed| seed.parse().unwrap());
-    let round = Round { faults: &faults, clients: 8, rest_ms_max: 500, has_official_clients: false, seed };
+    let round = Round { faults: &faults, clients: 8, pause_ms_max: 500, has_official_clients: false, seed };
     let mut stats = Stats::default();
     if let (_, Err(error)) = round.run(&cluster, &mut stats).await {
         panic!("{error:#}\n{stats}\nthe gateways' logs are in {}", directory.keep().display());

@@ -1,4 +1,4 @@
-//! The floor: the least that any server could do for the same traffic, which the gateway is measured against.
+//! The baseline: the least that any server could do for the same traffic, which the gateway is measured against.
 //!
 //! One thread, epoll, and no library between it and the sockets. A publish is one body; per subscriber it writes frame
 //! header, sequence id and that body into one reused buffer and hands it to the kernel with one nonblocking write. All
@@ -20,13 +20,13 @@ use crate::message::GROUP;
 use crate::poll::{Poller, ReadBuffer, Received, is_peer_gone};
 use crate::token;
 
-/// Listens on an address, prints the line that says so, and serves until the first error.
+/// Run the baseline server. It prints its connection string, and serves until the first error.
 #[derive(clap::Args)]
 pub struct BaselineArgs {
     /// Address to listen on; port 0 picks one.
     #[arg(long, default_value = "127.0.0.1:0")]
     listen: SocketAddr,
-    /// Repeated in the ready line. The floor checks no tokens.
+    /// Key to print in the connection string. The baseline does not check tokens.
     #[arg(long, default_value = "unchecked")]
     access_key: String,
 }
@@ -189,7 +189,7 @@ impl Connection {
         let subscribes = token::names_a_group(&upgrade.target);
         self.stage = if subscribes { Stage::Subscriber { sequence_id: 0 } } else { Stage::Publisher };
         let mut answer = handshake::response(&upgrade).into_bytes();
-        let connected = br#"{"type":"system","event":"connected","userId":null,"connectionId":"floor"}"#;
+        let connected = br#"{"type":"system","event":"connected","userId":null,"connectionId":"baseline"}"#;
         frame::push_server_text_header(connected.len(), &mut answer);
         answer.extend_from_slice(connected);
         write_once(&self.socket, &answer)

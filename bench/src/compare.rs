@@ -1,4 +1,4 @@
-//! Measures the gateway and the floor in turns and relates them.
+//! Measures the gateway and the baseline in turns and relates them.
 //!
 //! A shared machine changes its speed by the minute, so a single figure is worth little. Within one round both servers
 //! run the same load shortly after one another, and what counts is the ratio within the round.
@@ -16,37 +16,37 @@ use crate::procfs::Machine;
 use crate::report;
 use crate::stats::Summary;
 
-/// How the gateway is run.
+/// The flags that say how to start the gateway.
 #[derive(clap::Args, Clone, Debug)]
 pub struct GatewayArgs {
     /// The gateway's binary; it is run as `BINARY serve --listen 127.0.0.1:0 --access-key KEY`.
     #[arg(long, default_value = "target/release/oncewire", value_name = "BINARY")]
     gateway: PathBuf,
-    /// One more argument for the gateway's `serve`; may be given several times.
+    /// Extra argument for the gateway's `serve`; can be repeated.
     #[arg(long = "gateway-arg", value_name = "ARGUMENT", allow_hyphen_values = true)]
     gateway_arguments: Vec<String>,
 }
 
-/// Which server is compared with the floor.
+/// The flags that select the server to compare with the baseline.
 #[derive(clap::Args, Clone, Debug)]
 pub struct ServerArgs {
     #[command(flatten)]
     gateway: GatewayArgs,
-    /// Measures the floor in the gateway's place: how far the ratio is from 1 is the noise of this machine.
+    /// Measure the baseline in place of the gateway. The ratio's distance from 1 shows this machine's noise.
     #[arg(long)]
-    floor_against_itself: bool,
+    baseline_against_itself: bool,
 }
 
-/// How the two servers are measured in turns.
+/// The flags of a comparison with the baseline.
 #[derive(clap::Args, Clone, Debug)]
 pub struct CompareArgs {
     #[command(flatten)]
     server: ServerArgs,
     #[command(flatten)]
-    turns: RoundsArgs,
+    schedule: RoundsArgs,
 }
 
-/// How often, how long and on which cores is measured.
+/// The flags for the number and length of the rounds, and for the cores to use.
 #[derive(clap::Args, Clone, Debug)]
 pub struct RoundsArgs {
     /// How many times each side is measured, with a fresh process each time.
@@ -64,7 +64,8 @@ pub struct RoundsArgs {
     /// The core that the load generator is pinned to.
     #[arg(long, default_value_t = 1)]
     generator_core: usize,
-    /// Niceness of generator and servers; below 0 takes privileges, and helps where others use the machine too.
+    /// Niceness of the generator and the servers. Negative values need privileges, and help on a shared
+    /// machine.
     #[arg(long, default_value_t = 0, allow_negative_numbers = true)]
     nice: i32,
 }
@@ -90,7 +91,7 @@ impl RoundsArgs {
     }
 
     /// What stands at the head of a report on these turns.
-    pub fn head(&self, benchmark: &'static str, operation: &'static str, machine: Machine) -> ReportHeader {
+    pub fn header(&self, benchmark: &'static str, operation: &'static str, machine: Machine) -> ReportHeader {
         ReportHeader {
             benchmark,
             operation,
@@ -127,9 +128,9 @@ pub struct Comparison<'a> {
 }
 
 impl ServerArgs {
-    /// The program to compare with the floor.
+    /// The program to compare with the baseline.
     pub fn server(&self) -> Server {
-        if self.floor_against_itself {
+        if self.baseline_against_itself {
             return Server::Baseline;
         }
         self.gateway.server(&[])
@@ -147,30 +148,30 @@ impl Comparison<'_> {
         mut measure: impl FnMut(&Subject, Window, u32) -> Result<Measurement>,
     ) -> Result<()> {
         let machine = Machine::describe()?;
-        let CompareArgs { server: compared, turns } = args;
-        let window = turns.set_up_generator()?;
+        let CompareArgs { server: compared, schedule } = args;
+        let window = schedule.set_up_generator()?;
         let (name, values) = self.setting;
         let mut cells: Vec<(u32, Vec<Round>)> = values.iter().map(|value| (*value, Vec::new())).collect();
-        for index in 0..turns.rounds {
+        for index in 0..schedule.rounds {
             for (value, rounds) in &mut cells {
                 let mut one = |server: Server| -> Result<Measurement> {
-                    let running = server.start(Some(turns.server_core))?;
+                    let running = server.start(Some(schedule.server_core))?;
                     let subject = Subject { endpoint: running.endpoint.clone(), pid: running.pid() };
                     measure(&subject, window, *value).with_context(|| format!("{server:?}, {name} {value}"))
                 };
                 // Whoever goes first alternates, so that a steady drift of the machine favours neither.
                 let round = if index % 2 == 0 {
-                    let floor = one(Server::Baseline)?;
-                    Round { floor, subject: one(compared.server())? }
+                    let baseline = one(Server::Baseline)?;
+                    Round { baseline, subject: one(compared.server())? }
                 } else {
                     let subject = one(compared.server())?;
-                    Round { subject, floor: one(Server::Baseline)? }
+                    Round { subject, baseline: one(Server::Baseline)? }
                 };
                 writeln!(
                     io::stderr(),
                     "round {}/{}, {name} {value}: ratio {:.3}",
                     index + 1,
-                    turns.rounds,
+                    schedule.rounds,
                     round.ratio()
                 )?;
                 rounds.push(round);
@@ -178,8 +179,8 @@ impl Comparison<'_> {
         }
         let cells = cells.into_iter().map(|(value, rounds)| Cell::from_rounds(name, value, rounds));
         let report = Report {
-            head: turns.head(self.benchmark, self.operation, machine),
-            subject: if compared.floor_against_itself { "floor" } else { "gateway" },
+            header: schedule.header(self.benchmark, self.operation, machine),
+            subject: if compared.baseline_against_itself { "baseline" } else { "gateway" },
             load: &self.load,
             cells: cells.collect::<Result<_>>()?,
         };
@@ -191,26 +192,26 @@ impl Comparison<'_> {
 /// Both servers under the same load, one shortly after the other.
 #[derive(Clone, Copy, Debug, Serialize)]
 struct Round {
-    floor: Measurement,
+    baseline: Measurement,
     subject: Measurement,
 }
 
 impl Round {
-    /// The subject's operations per CPU-second relative to the floor's.
+    /// The subject's operations per CPU-second relative to the baseline's.
     fn ratio(&self) -> f64 {
-        self.subject.operations_per_cpu_second() / self.floor.operations_per_cpu_second()
+        self.subject.operations_per_cpu_second() / self.baseline.operations_per_cpu_second()
     }
 
     /// The same by the clock on the wall.
     fn ratio_per_second(&self) -> f64 {
-        self.subject.operations_per_second() / self.floor.operations_per_second()
+        self.subject.operations_per_second() / self.baseline.operations_per_second()
     }
 }
 
 #[derive(Serialize)]
 struct Report<'a> {
     #[serde(flatten)]
-    head: ReportHeader,
+    header: ReportHeader,
     subject: &'static str,
     load: &'a serde_json::Value,
     cells: Vec<Cell>,
@@ -225,7 +226,7 @@ struct Cell {
     ratio: Summary,
     /// The same of rates by the clock on the wall.
     ratio_per_second: Summary,
-    floor: Side,
+    baseline: Side,
     subject: Side,
     rounds: Vec<Round>,
 }
@@ -247,7 +248,7 @@ impl Cell {
             value,
             ratio: Summary::of(rounds.iter().map(Round::ratio))?,
             ratio_per_second: Summary::of(rounds.iter().map(Round::ratio_per_second))?,
-            floor: Side::from_measurements(|| rounds.iter().map(|round| round.floor))?,
+            baseline: Side::from_measurements(|| rounds.iter().map(|round| round.baseline))?,
             subject: Side::from_measurements(|| rounds.iter().map(|round| round.subject))?,
             rounds,
         })
@@ -269,18 +270,18 @@ impl Side {
 
 impl Report<'_> {
     fn write_table(&self, out: &mut impl io::Write) -> Result<()> {
-        let Self { head: ReportHeader { benchmark, operation, machine, .. }, subject, .. } = self;
+        let Self { header: ReportHeader { benchmark, operation, machine, .. }, subject, .. } = self;
         let about = format!(
-            "{benchmark}: {subject} against floor, server CPU ns per {operation}; ratio of rates; {}",
+            "{benchmark}: {subject} against baseline, server CPU ns per {operation}; ratio of rates; {}",
             self.load
         );
         report::write_titles(out, &about, machine)?;
         for cell in &self.cells {
             let name = format!("{} {}", cell.setting, cell.value);
-            report::write_row(out, &name, "floor", &cell.floor.cpu_ns_per_operation, 0)?;
+            report::write_row(out, &name, "baseline", &cell.baseline.cpu_ns_per_operation, 0)?;
             report::write_row(out, "", subject, &cell.subject.cpu_ns_per_operation, 0)?;
             report::write_row(out, "", "ratio", &cell.ratio, 3)?;
-            report::write_row(out, "a second", "floor", &cell.floor.operations_per_second, 0)?;
+            report::write_row(out, "per second", "baseline", &cell.baseline.operations_per_second, 0)?;
             report::write_row(out, "", subject, &cell.subject.operations_per_second, 0)?;
             report::write_row(out, "", "ratio", &cell.ratio_per_second, 3)?;
         }
@@ -300,9 +301,9 @@ pub fn parse_seconds(text: &str) -> Result<Duration> {
 mod tests {
     use super::*;
 
-    fn round(floor_ns: u64, subject_ns: u64) -> Round {
+    fn round(baseline_ns: u64, subject_ns: u64) -> Round {
         let one = |cpu_ns| Measurement { operations: 1_000, cpu_ns, wall_ns: 4_000_000 };
-        Round { floor: one(floor_ns), subject: one(subject_ns) }
+        Round { baseline: one(baseline_ns), subject: one(subject_ns) }
     }
 
     #[test]
@@ -316,8 +317,8 @@ mod tests {
         let rounds = vec![round(100, 200), round(1_000, 2_000), round(300, 200)];
         let cell = Cell::from_rounds("burst", 1, rounds).unwrap();
         assert_eq!((cell.ratio.minimum, cell.ratio.median, cell.ratio.maximum), (0.5, 0.5, 1.5));
-        assert_eq!(cell.floor.cpu_ns_per_operation.median, 0.3);
-        assert_eq!(cell.floor.core_share.maximum, 0.000_25);
+        assert_eq!(cell.baseline.cpu_ns_per_operation.median, 0.3);
+        assert_eq!(cell.baseline.core_share.maximum, 0.000_25);
     }
 
     #[test]

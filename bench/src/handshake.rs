@@ -15,7 +15,7 @@ const HEADERS_MAX: usize = 32;
 /// The nonce that every client sends. It proves nothing here: no cache stands between the two ends.
 const CLIENT_KEY: &str = "b25jZXdpcmUtYmVuY2gtaw==";
 
-/// A client's request, as far as the floor program looks at it.
+/// A client's request, as far as the baseline program looks at it.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Upgrade {
     /// Path and query.

@@ -1,6 +1,6 @@
-//! Benchmarks of the gateway against a floor.
+//! Benchmarks of the gateway against a baseline.
 //!
-//! The floor ([`baseline`]) is the least that any server could do for the same traffic, kept in this program so that both
+//! The baseline ([`baseline`]) is the least that any server could do for the same traffic, kept in this program so that both
 //! are measured on the same machine within the same minute. Results are CPU time of the server process per operation,
 //! which other users of the machine disturb less than rates and latencies, and best of all the ratio of the two. Linux
 //! only: epoll, `/proc` and pinning are what it is made of.
@@ -27,11 +27,12 @@ mod token;
 use anyhow::Result;
 use clap::{Parser, Subcommand};
 
-/// Benchmarks of the gateway against a floor: the least that any server could do for the same traffic.
+/// Benchmarks the gateway against a baseline: a minimal server that does the least possible work for the same
+/// traffic.
 ///
-/// Servers are pinned to one core and the load generator to another; results are CPU time of the server, measured in
-/// turns with the floor. JSON goes to standard output, progress and a table to standard error. Build with `--release`,
-/// the gateway too.
+/// The servers are pinned to one core and the load generator to another. Results are server CPU time,
+/// measured alternately with the baseline. JSON goes to standard output; progress and a table go to standard
+/// error. Build both this program and the gateway with `--release`.
 #[derive(Parser)]
 #[command(name = "oncewire-bench")]
 struct Cli {
@@ -46,7 +47,7 @@ enum Command {
     #[command(alias = "accepts")]
     Accept(command::accept::AcceptArgs),
     IdleMemory(command::idle_memory::IdleMemoryArgs),
-    Beside(command::beside::BesideArgs),
+    BackgroundLoad(command::background_load::BackgroundLoadArgs),
     Rest(command::rest::RestArgs),
     Joins(command::joins::JoinsArgs),
     Events(command::events::EventsArgs),
@@ -57,7 +58,7 @@ enum Command {
     #[command(hide = true)]
     RestartProcess(command::restart::RestartProcessArgs),
     Generator(command::generator::GeneratorArgs),
-    Floor(baseline::BaselineArgs),
+    Baseline(baseline::BaselineArgs),
 }
 
 fn main() -> Result<()> {
@@ -66,7 +67,7 @@ fn main() -> Result<()> {
         Command::Publish(args) => command::publish::run(&args),
         Command::Accept(args) => command::accept::run(&args),
         Command::IdleMemory(args) => command::idle_memory::run(&args),
-        Command::Beside(args) => command::beside::run(&args),
+        Command::BackgroundLoad(args) => command::background_load::run(&args),
         Command::Rest(args) => command::rest::run(&args),
         Command::Joins(args) => command::joins::run(&args),
         Command::Events(args) => command::events::run(&args),
@@ -76,6 +77,6 @@ fn main() -> Result<()> {
         Command::Restart(args) => command::restart::run(&args),
         Command::RestartProcess(args) => command::restart::run_process(&args),
         Command::Generator(args) => command::generator::run(&args),
-        Command::Floor(args) => match baseline::run(&args)? {},
+        Command::Baseline(args) => match baseline::run(&args)? {},
     }
 }

@@ -20,7 +20,7 @@ const READY_TIMEOUT: Duration = Duration::from_secs(30);
 /// A program to measure.
 #[derive(Clone, Debug)]
 pub enum Server {
-    /// This program's own `floor`.
+    /// This program's own `baseline`.
     Baseline,
     /// The gateway's binary, with further arguments for its `serve`.
     Gateway { binary: PathBuf, arguments: Vec<String> },
@@ -50,7 +50,7 @@ impl Server {
         let mut command = match self {
             Self::Baseline => {
                 let mut command = Command::new(std::env::current_exe()?);
-                command.arg("floor");
+                command.arg("baseline");
                 command
             }
             Self::Gateway { binary, arguments } => {

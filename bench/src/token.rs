@@ -1,6 +1,6 @@
 //! Access tokens: JSON Web Tokens signed with HS256, with the claims of the Web PubSub service.
 //!
-//! Knows how to make one, and, for the floor program, whether one holds a group. Does not check signatures.
+//! Knows how to make one, and, for the baseline program, whether one holds a group. Does not check signatures.
 
 use anyhow::Result;
 use base64::Engine as _;

@@ -46,7 +46,7 @@ async fn gateways_that_are_killed_lose_duplicate_and_reorder_nothing() {
         stops_permille: 250,
         // Sometimes long enough for a mark to be due and to be in the log before the kill.
         run_jitter: Duration::from_millis(1_800),
-        rest_ms_max: 50,
+        pause_ms_max: 50,
         fast: Some(fast),
         seed: 3,
         ..Round::default()

@@ -6,14 +6,14 @@ use serde_json::json;
 use crate::compare::{CompareArgs, Comparison};
 use crate::generator::accept;
 
-/// What one new connection costs: server CPU time per handshake, against the floor.
+/// Measure server CPU time per new connection, against the baseline.
 ///
-/// Clients connect with a token, wait for the `connected` message and reset the connection, at once replaced by others.
-/// Read the ratio as in `fanout`. The floor does not check tokens: the price of that, of the HTTP server and of opening
-/// and ending a session is what the ratio shows.
+/// Each client connects with a token, waits for the `connected` message, resets the connection, and is
+/// replaced at once. Read the ratio as in `fanout`. The baseline does not check tokens, so the ratio shows
+/// the cost of token checks, the HTTP server, and opening and ending a session.
 #[derive(clap::Args)]
 pub struct AcceptArgs {
-    /// Handshakes that are under way at the same time; each value is measured in each round.
+    /// Concurrent handshakes; each value is measured in each round.
     #[arg(long, value_delimiter = ',', default_value = "64",
           value_parser = clap::value_parser!(u32).range(1..=1024))]
     in_flight: Vec<u32>,

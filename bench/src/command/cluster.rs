@@ -33,17 +33,19 @@ const RATE_WARMUP: Duration = Duration::from_millis(500);
 /// Sessions that are opened before their sockets are dropped. They share a group.
 const SESSIONS_AT_ONCE: usize = 500;
 
-/// What a cluster costs: gateways over three NATS servers that sync, all on this machine and not pinned.
+/// Measure a cluster: gateways over three NATS servers that sync to disk, all on this machine and not pinned.
 ///
-/// Rate: publishers keep one gateway or three busy. Then the gateways are killed, and a sample of the groups that they stored
-/// is published to the same stream, with one in flight for each gateway. `ratio` is the first rate divided by the second.
+/// Rate: publishers saturate one gateway or three. The gateways are then killed, and a sample of the record
+/// batches that they stored is published directly to the same stream, with one batch in flight per gateway.
+/// `ratio` is the first rate divided by the second.
 ///
-/// CPU: one gateway has all clients, and another only reads. Each figure is all the CPU time of its process divided by the
-/// publishes or deliveries, so the proposer's includes its sockets. `alone` is the same load on a gateway with the memory
-/// store, and shows what the sockets and the fold cost anyway.
+/// CPU: one gateway (the proposer) has all clients, and another only reads the log. Each figure is the total
+/// CPU time of a process per publish or delivery, so the proposer's includes its sockets. `alone` is the same
+/// load on a gateway with the memory store, and shows the cost of the sockets and the fold without a cluster.
 ///
-/// Sessions: they are opened at one gateway and left without sockets. The other gateway's resident memory is read before and
-/// after. A fresh gateway is started at once, and another when the leader has written checkpoints.
+/// Sessions: they are opened at one gateway and then disconnected. The other gateway's resident memory is
+/// read before and after. A new gateway is started immediately, and another one after the leader has written
+/// checkpoints.
 ///
 /// Needs nats-server: run `tests/run --only nats`, or set ONCEWIRE_NATS_SERVER. Its data goes to TMPDIR.
 #[derive(clap::Args)]
@@ -68,9 +70,9 @@ pub struct ClusterArgs {
     /// Sessions whose memory is measured, and that a fresh gateway has to load.
     #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     sessions: u32,
-    /// Seconds to wait for checkpoints at most. Without them their figures are left out.
+    /// Maximum time to wait for checkpoints. If none are written, their figures are omitted.
     #[arg(long, default_value = "90", value_parser = parse_seconds, value_name = "SECONDS")]
-    rest: Duration,
+    checkpoint_timeout: Duration,
 }
 
 /// Runs the command.
@@ -143,7 +145,7 @@ impl Bench<'_> {
             let (started_at, mut records) = (Instant::now(), 0);
             for group in groups.iter().cycle().take_while(|_| started_at.elapsed() < self.args.measured) {
                 let ack = client.request(&subject, group)?;
-                ensure!(ack["error"].is_null(), "NATS refused a group: {ack}");
+                ensure!(ack["error"].is_null(), "NATS refused a batch: {ack}");
                 records += records_in(group);
             }
             Ok(records as f64 / started_at.elapsed().as_secs_f64())
@@ -152,7 +154,7 @@ impl Bench<'_> {
             ("records/s", rate),
             ("records/s, raw", raw),
             ("ratio", rate / raw),
-            ("records/group", per_group),
+            ("records/batch", per_group),
         ];
         self.record_figures(&format!("rate of {count} gateway(s), burst {burst}"), &figures);
         Ok(())
@@ -231,7 +233,7 @@ impl Bench<'_> {
 
         let mut stored = self.fresh_gateway(2, "at once")?;
         let started_at = Instant::now();
-        while started_at.elapsed() < self.args.rest {
+        while started_at.elapsed() < self.args.checkpoint_timeout {
             thread::sleep(Duration::from_secs(3));
             if std::mem::replace(&mut stored, self.checkpoint_bytes()?) == stored && stored > 0 {
                 return self.fresh_gateway(3, "from checkpoints").map(drop);
@@ -294,7 +296,7 @@ impl Bench<'_> {
         let (first, last) = (sequence("first_seq")?, sequence("last_seq")?);
         let groups = (first.midpoint(last)..=last).take(SAMPLE_BATCHES).map(|sequence| {
             let answer = self.nats_request("MSG.GET", &stream, &json!({ "seq": sequence }).to_string())?;
-            Ok(BASE64_STANDARD.decode(answer["message"]["data"].as_str().context("a group is missing")?)?)
+            Ok(BASE64_STANDARD.decode(answer["message"]["data"].as_str().context("a batch is missing")?)?)
         });
         Ok((
             info["config"]["subjects"][0].as_str().context("no subject")?.to_owned(),

@@ -16,35 +16,35 @@ use crate::procfs::Machine;
 use crate::report;
 use crate::stats::Summary;
 
-/// What bringing user events to a handler costs: events per server CPU-second, and the time that the gateway adds.
+/// Measure user events: events per server CPU-second, and the latency that the gateway adds.
 ///
-/// The handler is in this program, on the generator's core, and gives back what it gets. Each session has one event under
-/// way; an event counts when its session has what the handler gave back and then the ack. After that, in the same round and
-/// with the same gateway, one session alone: how long an event takes, and by turns a bare HTTP call with the same body to
-/// the same handler. `latency ratio` is the median of the one divided by the median of the other.
+/// The event handler runs in this program, on the generator's core, and echoes each event. Each session has
+/// one event in flight. An event counts when its session has received the reply and then the ack. Each round
+/// then measures latency with a single session, alternating events with direct HTTP calls to the same
+/// handler. `latency ratio` is the median of the events divided by the median of the direct calls.
 ///
-/// Azure's own table of throughput says that a unit brings 500 events a second to a handler, and 100 units 50,000.
+/// For comparison, Azure documents 500 events per second for one unit, and 50,000 for 100 units.
 #[derive(clap::Args)]
 pub struct EventsArgs {
-    /// Sessions, each with one event under way.
+    /// Sessions, each with one event in flight.
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u16).range(1..=1024))]
     sessions: u16,
     /// Bytes of text in each event.
     #[arg(long, default_value_t = 128, value_parser = clap::value_parser!(u32).range(16..=65_536))]
     payload_bytes: u32,
-    /// Events, and bare calls, whose time is taken in each round.
+    /// Latency samples per round, of events and of direct calls each.
     #[arg(long, default_value_t = 2_000, value_parser = clap::value_parser!(u32).range(1..))]
     latencies: u32,
     #[command(flatten)]
     gateway: GatewayArgs,
     #[command(flatten)]
-    turns: RoundsArgs,
+    schedule: RoundsArgs,
 }
 
 #[derive(Serialize)]
 struct Report {
     #[serde(flatten)]
-    head: ReportHeader,
+    header: ReportHeader,
     sessions: u16,
     payload_bytes: u32,
     events_per_cpu_second: Summary,
@@ -69,7 +69,7 @@ struct Round {
 /// The gateway cannot be started or pinned, or gives another answer than the handler did.
 pub fn run(args: &EventsArgs) -> Result<()> {
     let machine = Machine::describe()?;
-    let window = args.turns.set_up_generator()?;
+    let window = args.schedule.set_up_generator()?;
     // After that, so that it is on the generator's core.
     let handler = events::start_handler()?;
     let scratch = ScratchDirectory::for_run(&std::env::temp_dir(), "events");
@@ -84,14 +84,14 @@ pub fn run(args: &EventsArgs) -> Result<()> {
     let arguments = ["--config".to_owned(), config.to_str().context("a path in UTF-8")?.to_owned()];
     let payload_bytes = args.payload_bytes as usize;
     let mut rounds = Vec::new();
-    for index in 0..args.turns.rounds {
-        let running = args.gateway.server(&arguments).start(Some(args.turns.server_core))?;
+    for index in 0..args.schedule.rounds {
+        let running = args.gateway.server(&arguments).start(Some(args.schedule.server_core))?;
         let subject = Subject { endpoint: running.endpoint.clone(), pid: running.pid() };
         let plan = EventPlan { sessions: args.sessions, payload_bytes, window };
         let throughput = events::run(&subject, &plan)?;
         let (of_events, of_calls) = events::latencies(&subject, handler, payload_bytes, args.latencies)?;
         rounds.push(Round { throughput, event: median(of_events)?, bare_call: median(of_calls)? });
-        writeln!(io::stderr(), "round {}/{}", index + 1, args.turns.rounds)?;
+        writeln!(io::stderr(), "round {}/{}", index + 1, args.schedule.rounds)?;
     }
     report(args, machine, rounds)
 }
@@ -102,7 +102,7 @@ fn median(times: Vec<Duration>) -> Result<f64> {
 
 fn report(args: &EventsArgs, machine: Machine, rounds: Vec<Round>) -> Result<()> {
     let report = Report {
-        head: args.turns.head("events", "event", machine),
+        header: args.schedule.header("events", "event", machine),
         sessions: args.sessions,
         payload_bytes: args.payload_bytes,
         events_per_cpu_second: Summary::of(
@@ -114,11 +114,7 @@ fn report(args: &EventsArgs, machine: Machine, rounds: Vec<Round>) -> Result<()>
         rounds,
     };
     let mut out = io::stderr();
-    report::write_titles(
-        &mut out,
-        "events: user events to a handler that gives them back",
-        &report.head.machine,
-    )?;
+    report::write_titles(&mut out, "events: user events to an echoing handler", &report.header.machine)?;
     report::write_row(&mut out, "events", "CPU-s", &report.events_per_cpu_second, 0)?;
     report::write_row(&mut out, "event", "us", &report.event_microseconds, 1)?;
     report::write_row(&mut out, "bare call", "us", &report.bare_call_microseconds, 1)?;

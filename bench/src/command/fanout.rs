@@ -7,15 +7,16 @@ use crate::compare::{CompareArgs, Comparison};
 use crate::generator::Window;
 use crate::generator::fanout::{self, FanoutPlan};
 
-/// What one delivery costs: server CPU time per message that reaches a subscriber, against the floor.
+/// Measure server CPU time per message delivered to a subscriber, against the baseline.
 ///
-/// Publishers send bursts to one group; the next burst goes out when every subscriber has all of the last one and every
-/// publish is acknowledged. Deliveries of one burst can share a write, so a larger burst is cheaper per delivery. Each
-/// subscriber sends one sequence ack a second. Any loss, repetition or disorder fails the run.
+/// Publishers send bursts to one group. The next burst starts when every subscriber has received the previous
+/// one and every publish is acknowledged. Deliveries of one burst can share a write, so larger bursts are
+/// cheaper per delivery. Each subscriber sends one sequence ack per second. Any lost, duplicated or reordered
+/// message fails the run.
 ///
-/// Reading it: `ratio` is the gateway's deliveries per CPU-second divided by the floor's, per round, so 0.8 means that
-/// the gateway needs 25 % more CPU than the least possible. Trust its median and look at its quartiles; nanoseconds
-/// depend on the machine and on who else uses it. `--floor-against-itself` shows the noise.
+/// `ratio` is the gateway's deliveries per CPU-second divided by the baseline's, per round. So 0.8 means that
+/// the gateway needs 25 % more CPU than the baseline. Use the ratio's median and quartiles, because the
+/// nanoseconds depend on the machine and its other load. `--baseline-against-itself` shows the noise.
 #[derive(clap::Args)]
 pub struct FanoutArgs {
     #[command(flatten)]
@@ -28,7 +29,7 @@ pub struct FanoutArgs {
     compare: CompareArgs,
 }
 
-/// The load, but for its bursts.
+/// The flags of the fan-out load, except for the burst size.
 #[derive(clap::Args, Clone, Copy)]
 pub struct LoadArgs {
     /// Sessions that receive everything.

@@ -31,25 +31,30 @@ const MIB: f64 = 1024.0 * 1024.0;
 /// Memory that no bound counts.
 const OVERHEAD_BYTES: u64 = 100 * 1024 * 1024;
 
-/// Resident memory under floods beside the bounds that are there for them, and what a bystander's publishes wait.
+/// Measure resident memory under floods against the configured limits, and the latency that other clients
+/// see.
 ///
-/// For each kind of flood a gateway is started with the memory store and small bounds, unless the kind says otherwise.
-/// A bystander in the same hub
-/// publishes 200 times a second; its time from publish to ack is taken before the flood and while it goes on. A publish
-/// without an ack counts with the time that it has waited by then. During the flood another bystander connects every
-/// 50 ms, each fifth time to a new hub, and publishes once. The last line of each flood says if a bystander's session
-/// ended, gives the slowest connect and publish, and compares them with the target of 250 ms.
+/// Each kind of flood gets a new gateway with the memory store and small limits, unless the kind says
+/// otherwise. A bystander (a well-behaved client in the same hub) publishes 200 times per second. Its time
+/// from publish to ack is measured before and during the flood. A publish without an ack counts with the time
+/// that it has waited so far. During the flood, a new bystander connects every 50 ms, every fifth one to a
+/// new hub, and publishes once.
 ///
-/// How to read the table: "idle" is the resident memory before the flood, "peak" the most there ever was (VmHWM), "bounds" the
-/// sum of the configured bounds that this kind counts against, and "limit" twice that and 100 MiB, which the peak has to
-/// stay below. Three lines follow on the bystander: before, during, and their ratio. Of the ratio the median says what
-/// everybody pays, the maximum how long the gateway stood still; a ratio of medians is worth more than one of maxima. Server and
-/// generator have a core each, so a flood that takes all of the server's core costs others their share of it: with fair
-/// turns some milliseconds, without them as long as the flood has work waiting. "load" is what the kernel took from the
-/// generator: read the answers too, a flood of errors is another flood. JSON on standard output has all of it.
+/// In the table, "idle" is the resident memory before the flood, and "peak" is its maximum (VmHWM). "limits"
+/// is the sum of the configured limits that apply to this flood. "ceiling" is twice that plus 100 MiB, and
+/// the peak must stay below it.
+///
+/// Three lines show the bystander's latency: before, during, and their ratio. The median shows the typical
+/// slowdown, and the noisier maximum shows the longest stall. The server has one core, so a flood that
+/// saturates it delays others by a few milliseconds if scheduling is fair. "load" is the traffic that the
+/// kernel accepted from the generator. Check the response codes too, because a flood that is rejected tests a
+/// different path.
+///
+/// The last line says whether a bystander's session ended, and compares the slowest connect and publish with
+/// the target of 250 ms. The JSON on standard output has all figures.
 #[derive(clap::Args)]
 pub struct FloodsArgs {
-    /// The kinds of floods; all, if none is named.
+    /// The kinds of floods to run [default: all]
     #[arg(value_enum)]
     kinds: Vec<Kind>,
     #[command(flatten)]
@@ -63,10 +68,10 @@ pub struct FloodsArgs {
     /// The core that the server is pinned to.
     #[arg(long, default_value_t = 0)]
     server_core: usize,
-    /// The core that flood and bystander are pinned to; the flood gives way.
+    /// The core that the flood and the bystanders are pinned to. The flood runs at lower priority.
     #[arg(long, default_value_t = 1)]
     generator_core: usize,
-    /// Where the gateway's configuration is written.
+    /// Directory for the gateway's temporary files.
     #[arg(long, default_value = "/tmp")]
     directory: PathBuf,
 }
@@ -85,11 +90,11 @@ struct Report {
 #[derive(Serialize)]
 struct Row {
     kind: Kind,
-    bounds: Vec<Limit>,
-    bounds_bytes: u64,
+    limits: Vec<Limit>,
+    limits_bytes: u64,
     idle_bytes: u64,
     peak_bytes: u64,
-    is_within_limit: bool,
+    is_within_ceiling: bool,
     before: Latency,
     during: Latency,
     /// How long the flood went on, from its beginning.
@@ -134,15 +139,15 @@ impl Bystanders {
 
     fn write(&self, out: &mut impl Write) -> Result<()> {
         let Self { connect, publish_maximum_ms, newcomers_failed, .. } = self;
-        write!(out, "{:<52}", "")?;
+        write!(out, "{:<57}", "")?;
         write_latency(out, "connect", *connect)?;
         writeln!(out, "  {} newcomers, {newcomers_failed} failed", connect.count)?;
         for failure in self.session_ended.iter().chain(&self.first_newcomer_failure) {
-            writeln!(out, "{:<15}a bystander failed: {failure}", "")?;
+            writeln!(out, "{:<18}a bystander failed: {failure}", "")?;
         }
         Ok(writeln!(
             out,
-            "{:<15}bystanders: session ended {}, connect {:.0} ms, publish {publish_maximum_ms:.0} ms, within target {}",
+            "{:<18}bystanders: session ended {}, connect {:.0} ms, publish {publish_maximum_ms:.0} ms, within target {}",
             "",
             if self.session_ended.is_some() { "YES" } else { "no" },
             connect.maximum_ms,
@@ -217,21 +222,21 @@ fn measure(args: &FloodsArgs, kind: Kind) -> Result<Row> {
     let load = flood.stop()?;
     let seconds = started_at.elapsed().as_secs_f64();
     let peak_bytes = resident_bytes_max(running.pid()).context("the gateway ended")?;
-    let during = Latency::of(waits).context("no publish of the bystander was under way")?;
+    let during = Latency::of(waits).context("no publish of the bystander was in flight")?;
     let session_ended = bystander
         .stop()
         .and(subscribers.map_or(Ok(()), Subscribers::stop))
         .err()
         .map(|error| format!("{error:#}"));
-    let bounds = kind.limits();
-    let bounds_bytes = bounds.iter().map(|bound| bound.bytes).sum();
+    let limits = kind.limits();
+    let limits_bytes = limits.iter().map(|limit| limit.bytes).sum();
     Ok(Row {
         kind,
-        bounds,
-        bounds_bytes,
+        limits,
+        limits_bytes,
         idle_bytes,
         peak_bytes,
-        is_within_limit: peak_bytes <= limit(bounds_bytes),
+        is_within_ceiling: peak_bytes <= ceiling(limits_bytes),
         before,
         during,
         seconds,
@@ -241,8 +246,8 @@ fn measure(args: &FloodsArgs, kind: Kind) -> Result<Row> {
 }
 
 /// What the peak has to stay below.
-fn limit(bounds_bytes: u64) -> u64 {
-    2 * bounds_bytes + OVERHEAD_BYTES
+fn ceiling(limits_bytes: u64) -> u64 {
+    2 * limits_bytes + OVERHEAD_BYTES
 }
 
 fn idle_sessions(endpoint: &Endpoint, count: usize) -> Result<Clients> {
@@ -270,19 +275,19 @@ fn write_titles(out: &mut impl Write, machine: &Machine) -> Result<()> {
     writeln!(out, "{cpu_model}, {cores} cores, Linux {kernel}, load {load_average}")?;
     Ok(writeln!(
         out,
-        "{:<15}{:>6}{:>7}{:>8}{:>7}{:>8} {:<7}{:>9}{:>9}{:>9}  load",
-        "", "idle", "peak", "bounds", "limit", "within", "", "p50", "p99", "max"
+        "{:<18}{:>6}{:>7}{:>8}{:>9}{:>8} {:<7}{:>9}{:>9}{:>9}  load",
+        "", "idle", "peak", "limits", "ceiling", "within", "", "p50", "p99", "max"
     )?)
 }
 
 impl Row {
     fn write(&self, out: &mut impl Write) -> Result<()> {
-        let Self { kind, idle_bytes, peak_bytes, bounds_bytes, before, during, load, seconds, .. } = self;
+        let Self { kind, idle_bytes, peak_bytes, limits_bytes, before, during, load, seconds, .. } = self;
         let name = kind.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default();
-        let [idle, peak, bounds, limit] = [*idle_bytes, *peak_bytes, *bounds_bytes, limit(*bounds_bytes)]
+        let [idle, peak, limits, ceiling] = [*idle_bytes, *peak_bytes, *limits_bytes, ceiling(*limits_bytes)]
             .map(|bytes| (bytes as f64 / MIB).round());
-        let within = if self.is_within_limit { "yes" } else { "NO" };
-        write!(out, "{name:<15}{idle:>6}{peak:>7}{bounds:>8}{limit:>7}{within:>8} ")?;
+        let within = if self.is_within_ceiling { "yes" } else { "NO" };
+        write!(out, "{name:<18}{idle:>6}{peak:>7}{limits:>8}{ceiling:>9}{within:>8} ")?;
         write_latency(out, "before", *before)?;
         writeln!(
             out,
@@ -291,15 +296,15 @@ impl Row {
             kind.unit(),
             load.bytes as f64 / 1e6 / seconds
         )?;
-        write!(out, "{:<52}", "")?;
+        write!(out, "{:<57}", "")?;
         write_latency(out, "during", *during)?;
-        let FloodStats { opened, hung_up, unconnected, refusals, answers, .. } = load;
+        let FloodStats { opened, closed_by_server, connect_failures, refusals, responses, .. } = load;
         writeln!(
             out,
-            "  {opened} opened, {hung_up} hung up on, {unconnected} unconnected, {refusals} refusals"
+            "  {opened} opened, {closed_by_server} closed by the server, {connect_failures} failed to connect, {refusals} refusals"
         )?;
         let [p50, p99, max] = self.ratios();
-        writeln!(out, "{:<52}{:<7}{p50:>9.1}{p99:>9.1}{max:>9.1}  answers {answers:?}", "", "ratio")?;
+        writeln!(out, "{:<57}{:<7}{p50:>9.1}{p99:>9.1}{max:>9.1}  responses {responses:?}", "", "ratio")?;
         self.bystanders.write(out)
     }
 
@@ -339,18 +344,18 @@ mod tests {
         let latency = |median_ms| Latency { count: 1, median_ms, p99_ms: 4.0, maximum_ms: 10.0 };
         let row = Row {
             kind: Kind::SlowBodies,
-            bounds: Kind::SlowBodies.limits(),
-            bounds_bytes: 50 << 20,
+            limits: Kind::SlowBodies.limits(),
+            limits_bytes: 50 << 20,
             idle_bytes: 10 << 20,
             peak_bytes: 201 << 20,
-            is_within_limit: false,
+            is_within_ceiling: false,
             before: latency(0.5),
             during: latency(1.0),
             seconds: 2.0,
             load: FloodStats { parts: 10, bytes: 4_000_000, ..FloodStats::default() },
             bystanders: Bystanders::new(None, latency(1.0), visits(249)).unwrap(),
         };
-        assert_eq!(limit(row.bounds_bytes), 200 << 20);
+        assert_eq!(ceiling(row.limits_bytes), 200 << 20);
         assert_eq!(row.ratios(), [2.0, 1.0, 1.0]);
         let mut out = Vec::new();
         row.write(&mut out).unwrap();

@@ -10,13 +10,13 @@ use crate::endpoint::Endpoint;
 use crate::generator::{Subject, Window, fanout};
 use crate::{compare, process, report};
 
-/// Applies the load of `fanout` once to a server that runs already, for example under a profiler.
+/// Apply the load of `fanout` once to a running server, for example one under a profiler.
 ///
-/// One thread. Checks that every subscriber gets every publish once and in order, and prints deliveries, the server's
-/// CPU time and the time that passed as JSON.
+/// It uses one thread, and checks that every subscriber receives every message once and in order. It prints
+/// the deliveries, the server's CPU time and the elapsed time as JSON.
 #[derive(clap::Args)]
 pub struct GeneratorArgs {
-    /// The server's connection string, as its ready line has it.
+    /// The server's connection string.
     #[arg(long)]
     connection_string: Endpoint,
     /// The server's process id, for its CPU time.

@@ -13,11 +13,11 @@ use crate::message::{Downstream, RELIABLE_JSON};
 use crate::procfs::{Machine, resident_bytes};
 use crate::{process, report};
 
-/// What an idle session costs: resident memory of the server per open reliable session.
+/// Measure the server's resident memory per idle reliable session.
 ///
-/// Opens sessions that are in one group, answers the server's pings and sends nothing else. Memory is read before the
-/// first session and again after holding all of them for a while, longer than two intervals of the gateway's pings, since
-/// a session may take memory when it first sends. Kernel memory of the sockets is not in it.
+/// The sessions are in one group, and send nothing but replies to pings. Memory is read before the first
+/// session opens, and again after --hold. The default is longer than two ping intervals, because a session
+/// may allocate memory when it first sends. The kernel's socket memory is not included.
 #[derive(clap::Args)]
 pub struct IdleMemoryArgs {
     #[command(flatten)]

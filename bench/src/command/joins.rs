@@ -12,13 +12,13 @@ use crate::procfs::Machine;
 use crate::report;
 use crate::stats::Summary;
 
-/// What a join and a leave cost a client by the groups that it is in: server CPU time per pair.
+/// Measure server CPU time per join and leave, depending on how many groups the client is in.
 ///
-/// Each round measures all numbers of groups, each in a fresh process. `ratio` is the cost divided by that of the first
-/// number in the same round: how much more one pays who is in many groups.
+/// Each round measures every group count in a fresh process. `ratio` is the cost divided by the cost for the
+/// first group count in the same round.
 #[derive(clap::Args)]
 pub struct JoinsArgs {
-    /// Groups that the client is in, with the one that it joins and leaves. A session may be in 10,000 by default.
+    /// Groups that the client is in, including the one that it joins and leaves. The default limit is 10,000.
     #[arg(long, value_delimiter = ',', default_value = "1,100,10000",
           value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     groups: Vec<u32>,
@@ -28,13 +28,13 @@ pub struct JoinsArgs {
     #[command(flatten)]
     gateway: GatewayArgs,
     #[command(flatten)]
-    turns: RoundsArgs,
+    schedule: RoundsArgs,
 }
 
 #[derive(Serialize)]
 struct Report {
     #[serde(flatten)]
-    head: ReportHeader,
+    header: ReportHeader,
     burst: u32,
     cells: Vec<Cell>,
 }
@@ -54,33 +54,33 @@ struct Cell {
 /// The gateway cannot be started or pinned, or refuses.
 pub fn run(args: &JoinsArgs) -> Result<()> {
     let machine = Machine::describe()?;
-    let window = args.turns.set_up_generator()?;
+    let window = args.schedule.set_up_generator()?;
     let mut rounds: Vec<Vec<Measurement>> = vec![Vec::new(); args.groups.len()];
-    for index in 0..args.turns.rounds {
+    for index in 0..args.schedule.rounds {
         // Whoever goes first alternates, so that a steady drift of the machine favours none.
         let mut order: Vec<usize> = (0..args.groups.len()).collect();
         if index % 2 == 1 {
             order.reverse();
         }
         for cell in order {
-            let running = args.gateway.server(&[]).start(Some(args.turns.server_core))?;
+            let running = args.gateway.server(&[]).start(Some(args.schedule.server_core))?;
             let subject = Subject { endpoint: running.endpoint.clone(), pid: running.pid() };
             let plan = JoinsPlan { groups: args.groups[cell], burst: args.burst, window };
             rounds[cell].push(joins::run(&subject, &plan)?);
         }
-        writeln!(io::stderr(), "round {}/{}", index + 1, args.turns.rounds)?;
+        writeln!(io::stderr(), "round {}/{}", index + 1, args.schedule.rounds)?;
     }
     let first = rounds.first().context("no number of groups")?.clone();
     let cells =
         args.groups.iter().zip(rounds).map(|(groups, rounds)| Cell::from_rounds(*groups, &first, rounds));
     let report = Report {
-        head: args.turns.head("joins", "join and leave", machine),
+        header: args.schedule.header("joins", "join and leave", machine),
         burst: args.burst,
         cells: cells.collect::<Result<_>>()?,
     };
     let mut out = io::stderr();
     let about = "joins: server CPU ns per join and leave; ratio to the first number of groups";
-    report::write_titles(&mut out, about, &report.head.machine)?;
+    report::write_titles(&mut out, about, &report.header.machine)?;
     for cell in &report.cells {
         report::write_row(&mut out, &format!("{} groups", cell.groups), "ns", &cell.cpu_ns_per_pair, 0)?;
         report::write_row(&mut out, "", "ratio", &cell.ratio, 3)?;

@@ -1,7 +1,7 @@
 //! The commands: flags to plans to reports.
 
 pub mod accept;
-pub mod beside;
+pub mod background_load;
 pub mod cluster;
 pub mod events;
 pub mod fanout;

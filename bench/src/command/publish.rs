@@ -6,11 +6,12 @@ use serde_json::json;
 use crate::compare::{CompareArgs, Comparison};
 use crate::generator::inbound::{self, InboundPlan};
 
-/// What one inbound publish costs: server CPU time per acknowledged publish, against the floor.
+/// Measure server CPU time per acknowledged publish, against the baseline.
 ///
-/// Publishers send bursts to a group without members, each its next one when its last is acknowledged. Read the ratio
-/// as in `fanout`. The floor only unmasks, finds the ack id and answers, while the gateway parses, checks permissions,
-/// detects duplicates and logs: a large burst, where the system calls are shared, shows the price of that.
+/// Publishers send bursts to an empty group, each waiting for its acks before the next burst. Read the ratio
+/// as in `fanout`. The baseline only unmasks the frame, finds the ack id and replies. The gateway also
+/// parses, checks permissions, detects duplicates and appends to the log. Large bursts share system calls, so
+/// they show that extra cost best.
 #[derive(clap::Args)]
 pub struct PublishArgs {
     /// Sessions that publish.

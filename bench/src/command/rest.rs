@@ -21,15 +21,15 @@ use crate::stats::Summary;
 const TARGET_USER: &str = "one";
 const OTHER_USER: &str = "others";
 
-/// What requests of an application cost: server CPU time per request of the data-plane REST API, with keep-alive.
+/// Measure server CPU time per request to the data-plane REST API, with keep-alive.
 ///
-/// Sends to a user with one connection, changes of that user's membership, and broadcasts; and, with many connections,
-/// sends with a filter that selects nobody or one, against a send without a filter that has no receivers. A request
-/// counts when it is answered and all who should have its message have it. Requests have an id each, as those of the
-/// SDKs have; the first of each kind in a round is measured with a fresh process.
+/// The requests are: sends to a user with one connection, changes of that user's groups, broadcasts, and
+/// sends with a filter that matches none or one of many connections. An unfiltered send without recipients is
+/// the reference for the filters. A request counts when its response has arrived and all recipients have its
+/// message. Each request has an id, as with the SDKs. Each round uses fresh processes.
 ///
-/// Azure's own table of throughput says that a unit does 180 sends to users and 3 broadcasts to 1,000 connections in a
-/// second, and 100 units 18,000 and 3.
+/// For comparison, Azure documents 180 user sends and 3 broadcasts to 1,000 connections per second for one
+/// unit, and 18,000 and 3 for 100 units.
 #[derive(clap::Args)]
 pub struct RestArgs {
     /// Connections that a broadcast reaches.
@@ -38,7 +38,7 @@ pub struct RestArgs {
     /// Connections that filters select from.
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(2..=100_000))]
     filter_connections: u32,
-    /// HTTP connections, each with one request under way.
+    /// HTTP connections, each with one request in flight.
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u16).range(1..=1024))]
     http_connections: u16,
     /// Bytes of text in each message.
@@ -47,13 +47,13 @@ pub struct RestArgs {
     #[command(flatten)]
     gateway: GatewayArgs,
     #[command(flatten)]
-    turns: RoundsArgs,
+    schedule: RoundsArgs,
 }
 
 #[derive(Serialize)]
 struct Report {
     #[serde(flatten)]
-    head: ReportHeader,
+    header: ReportHeader,
     broadcast_connections: u32,
     filter_connections: u32,
     http_connections: u16,
@@ -88,9 +88,9 @@ pub fn run(args: &RestArgs) -> Result<()> {
     let connections = args.broadcast_connections.max(args.filter_connections);
     process::allow_descriptors(u64::from(connections) + u64::from(args.http_connections) + 256)?;
     let machine = Machine::describe()?;
-    let window = args.turns.set_up_generator()?;
+    let window = args.schedule.set_up_generator()?;
     let mut rounds = Rounds::new();
-    for index in 0..args.turns.rounds {
+    for index in 0..args.schedule.rounds {
         let member = |method, status| Request { method, status, ..to_user() };
         let (add, remove) = (member("PUT", 200), member("DELETE", 204));
         let membership = [add, remove].map(|request| Request {
@@ -113,7 +113,7 @@ pub fn run(args: &RestArgs) -> Result<()> {
             (FILTER_ONE, filtered("filter=userId%20eq%20%27one%27", 1)),
         ];
         measure(args, window, args.filter_connections, &mut rounds, &kinds)?;
-        writeln!(io::stderr(), "round {}/{}", index + 1, args.turns.rounds)?;
+        writeln!(io::stderr(), "round {}/{}", index + 1, args.schedule.rounds)?;
     }
     report(args, machine, rounds)
 }
@@ -137,7 +137,7 @@ fn measure(
     rounds: &mut Rounds,
     kinds: &[(&'static str, Vec<Request>)],
 ) -> Result<()> {
-    let running = args.gateway.server(&[]).start(Some(args.turns.server_core))?;
+    let running = args.gateway.server(&[]).start(Some(args.schedule.server_core))?;
     let subject = Subject { endpoint: running.endpoint.clone(), pid: running.pid() };
     let mut clients = Clients::new()?;
     for (user, count) in [(TARGET_USER, 1), (OTHER_USER, count as usize - 1)] {
@@ -165,7 +165,7 @@ fn report(args: &RestArgs, machine: Machine, rounds: Rounds) -> Result<()> {
     let filter_cpu_ns_per_connection = Summary::of(filtering)?;
     let cells = rounds.into_iter().map(|(name, rounds)| Ok((name, Cell::from_rounds(rounds)?)));
     let report = Report {
-        head: args.turns.head("rest", "request", machine),
+        header: args.schedule.header("rest", "request", machine),
         broadcast_connections: args.broadcast_connections,
         filter_connections: args.filter_connections,
         http_connections: args.http_connections,
@@ -177,7 +177,7 @@ fn report(args: &RestArgs, machine: Machine, rounds: Rounds) -> Result<()> {
     report::write_titles(
         &mut out,
         "rest: requests per server CPU-second, and in a second",
-        &report.head.machine,
+        &report.header.machine,
     )?;
     for (name, cell) in &report.cells {
         report::write_row(&mut out, name, "CPU-s", &cell.requests_per_cpu_second, 1)?;

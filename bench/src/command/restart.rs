@@ -30,34 +30,34 @@ const HUB: &str = "chat";
 /// Sessions that are opened at the same time.
 const OPENS_IN_FLIGHT: usize = 256;
 
-/// How long a hub with many sessions takes to come back after a kill, and what it takes on the disk.
+/// Measure the restart time and the disk usage of a hub with many sessions after a kill.
 ///
-/// A process opens sessions, each in one of many groups, and publishes to the groups in turn; the sessions acknowledge all
-/// but the last messages. Then it is killed with SIGKILL, and another process starts on the same directory. Sockets are
-/// left out: both drive the engine itself. The sessions come back and acknowledge again what they had acknowledged, as
-/// clients do with what is sent to them a second time: an acknowledgement is not in the log. Disk use is looked at again
-/// when the hub has been at rest for a while, and compared with what it keeps then: the sessions' checkpoints and the
-/// payload of each unacknowledged message once.
+/// One process opens sessions, each in one of many groups, and publishes to the groups in turn. The sessions
+/// acknowledge all but the last messages. The process is then killed with SIGKILL, and another starts on the
+/// same directory. Both drive the engine directly, without sockets. The sessions resume and repeat their
+/// sequence acks, as real clients do after a redelivery. Disk usage is measured again after the hub has been
+/// idle, and compared with the retained data: the sessions' checkpoints plus one copy of each unacknowledged
+/// payload.
 #[derive(clap::Args)]
 pub struct RestartArgs {
-    /// Where files are made, and removed again: on the disk that is to be measured.
+    /// Directory for temporary files. It must be on the disk that you want to measure.
     #[arg(long, default_value = ".", value_name = "DIRECTORY")]
     directory: PathBuf,
     #[command(flatten)]
     load: Load,
-    /// Seconds at rest until the disk use is looked at once more.
+    /// Idle time before disk usage is measured again.
     #[arg(long, default_value = "150", value_parser = parse_seconds, value_name = "SECONDS")]
-    rest: Duration,
+    idle: Duration,
 }
 
-/// The processes that `restart` starts.
+/// Run one of the child processes of `restart`.
 #[derive(clap::Args)]
 pub struct RestartProcessArgs {
     #[arg(long)]
     directory: PathBuf,
     #[command(flatten)]
     load: Load,
-    /// Whether to fill the directory, or to start on what it holds.
+    /// Fill the directory, instead of starting from its contents.
     #[arg(long)]
     fill: bool,
 }
@@ -76,7 +76,7 @@ struct Load {
     /// Messages to each group.
     #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u32).range(1..))]
     messages: u32,
-    /// Of those, the ones that no session has acknowledged at the end.
+    /// Messages per group that remain unacknowledged at the end.
     #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     unacknowledged: u32,
 }
@@ -96,13 +96,13 @@ struct Report {
     open_seconds: f64,
     /// Resident memory of the process then.
     open_resident_bytes: u64,
-    /// Disk use after the rest.
-    rest_disk_bytes: u64,
-    /// What the hub keeps then.
-    kept_bytes: u64,
-    /// Messages among it, each counted once.
-    kept_messages: u64,
-    rest_disk_to_kept: f64,
+    /// Disk usage after the idle time.
+    idle_disk_bytes: u64,
+    /// Data that the hub retains after the idle time.
+    retained_bytes: u64,
+    /// Retained messages, each counted once.
+    retained_messages: u64,
+    idle_disk_to_retained: f64,
 }
 
 /// A process that is killed in the end.
@@ -133,12 +133,12 @@ pub fn run(args: &RestartArgs) -> Result<()> {
     let opened = start(directory, load, false)?;
     let open_seconds = started_at.elapsed().as_secs_f64();
     let open_resident_bytes = resident_bytes(opened.0.id())?;
-    std::thread::sleep(args.rest);
+    std::thread::sleep(args.idle);
     drop(opened);
-    let rest_disk_bytes = disk_bytes(directory)?;
+    let idle_disk_bytes = disk_bytes(directory)?;
     let payload_bytes = u64::from(load.payload_bytes);
-    let (checkpoint_bytes, kept_messages) = checkpoint_usage(directory)?;
-    let kept_bytes = checkpoint_bytes + kept_messages * payload_bytes;
+    let (checkpoint_bytes, retained_messages) = checkpoint_usage(directory)?;
+    let retained_bytes = checkpoint_bytes + retained_messages * payload_bytes;
     let report = Report {
         benchmark: "restart",
         command: report::command_line(),
@@ -149,23 +149,23 @@ pub fn run(args: &RestartArgs) -> Result<()> {
         killed_disk_bytes,
         open_seconds,
         open_resident_bytes,
-        rest_disk_bytes,
-        kept_bytes,
-        kept_messages,
-        rest_disk_to_kept: rest_disk_bytes as f64 / kept_bytes as f64,
+        idle_disk_bytes,
+        retained_bytes,
+        retained_messages,
+        idle_disk_to_retained: idle_disk_bytes as f64 / retained_bytes as f64,
     };
     writeln!(
         io::stderr(),
         "{} sessions after a kill: open in {open_seconds:.2} s, {:.0} MB resident; disk {:.0} MB when killed, {:.0} MB \
-         at rest{}",
+         when idle{}",
         load.sessions,
         open_resident_bytes as f64 / 1e6,
         killed_disk_bytes as f64 / 1e6,
-        rest_disk_bytes as f64 / 1e6,
-        if kept_bytes == 0 {
+        idle_disk_bytes as f64 / 1e6,
+        if retained_bytes == 0 {
             String::new()
         } else {
-            format!(", {:.2} of what is kept", report.rest_disk_to_kept)
+            format!(", {:.2} times the retained data", report.idle_disk_to_retained)
         }
     )?;
     report::print_json(&report)

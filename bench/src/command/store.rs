@@ -20,15 +20,15 @@ use crate::procfs::{self, CpuTime, Machine};
 use crate::report;
 use crate::stats::Summary;
 
-/// Acknowledged appends per second: the store on the disk against the least that any could do, and against memory.
+/// Measure acknowledged appends per second: the disk store against a raw file and against the memory store.
 ///
-/// So many publishers append one record each, and the next when it is acknowledged; those that are acknowledged
-/// together do it in one call, as in a gateway. `raw` writes what they have in
-/// flight at the end of a file and syncs it, all in one group, again and again: no reading, no checks, no waiting for
-/// anybody. Each round measures all in turns, and what counts is the ratio within the round.
+/// Each publisher appends one record, and the next when that is acknowledged. Publishers that are
+/// acknowledged together append in one call, as in a gateway. `raw` repeatedly writes all in-flight records
+/// to the end of a file as one batch and syncs it, without reads or checks. Each round measures all three, so
+/// compare the ratios within a round.
 #[derive(clap::Args)]
 pub struct StoreArgs {
-    /// Where files are made, and removed again: on the disk that is to be measured.
+    /// Directory for temporary files. It must be on the disk that you want to measure.
     #[arg(long, default_value = ".", value_name = "DIRECTORY")]
     directory: PathBuf,
     /// Publishers that wait for an acknowledgement; each value is measured in each round.
@@ -38,13 +38,13 @@ pub struct StoreArgs {
     /// Bytes of payload in each record.
     #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u32).range(1..=65_536))]
     payload_bytes: u32,
-    /// How many times each is measured.
+    /// Number of rounds.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
     rounds: u32,
-    /// Milliseconds that each is measured for.
+    /// Duration of each measurement, in milliseconds.
     #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u64).range(10..))]
     measured_ms: u64,
-    /// What an append to the store on the disk waits for.
+    /// Durability of the disk store.
     #[arg(long, value_enum, default_value = "sync")]
     durability: DurabilityArg,
 }
@@ -52,9 +52,9 @@ pub struct StoreArgs {
 #[derive(Clone, Copy, Debug, Serialize, clap::ValueEnum)]
 #[serde(rename_all = "lowercase")]
 enum DurabilityArg {
-    /// The disk.
+    /// Wait until the data is synced to disk.
     Sync,
-    /// The operating system; `raw` then does not sync either.
+    /// Wait only for the write to the operating system; `raw` does not sync either.
     Os,
 }
 

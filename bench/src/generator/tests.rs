@@ -1,4 +1,4 @@
-//! The loads against the floor, in this process: nothing is measured, but all of it runs.
+//! The loads against the baseline, in this process: nothing is measured, but all of it runs.
 
 use std::net::TcpListener;
 use std::thread;

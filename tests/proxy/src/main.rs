@@ -1,4 +1,4 @@
-//! Opens proxies and breaks their connections as told on standard input; see `oncewire_proxy::control`.
+//! Runs TCP proxies and injects faults, as commanded on standard input; see `oncewire_proxy::control`.
 
 use std::io;
 

@@ -11,7 +11,7 @@ use oncewire_simulation::{CLUSTER_SEEDS_FROM, Coverage, Trace, reproduce_command
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Simulates whole faulty worlds and judges them.
+/// Runs deterministic simulations with injected faults, and checks the results. Each seed defines one world.
 #[derive(Parser)]
 struct Arguments {
     /// How many worlds to run.
@@ -20,13 +20,13 @@ struct Arguments {
     /// The first seed.
     #[arg(long, default_value_t = 0)]
     from: u64,
-    /// Worlds of several gateways over shared logs: adds 1000000000 to the first seed.
+    /// Simulate clusters instead of single gateways. This adds 1000000000 to the first seed.
     #[arg(long)]
     cluster: bool,
-    /// Runs this one alone, with a trace.
+    /// Run only this seed, and print its trace.
     #[arg(long)]
     seed: Option<u64>,
-    /// Stops after so many failures.
+    /// Stop after this many failures.
     #[arg(long, default_value_t = 1)]
     failures: usize,
 }

@@ -17,20 +17,20 @@ use tokio::signal::unix::{SignalKind, signal};
 #[derive(clap::Args)]
 #[command(next_help_heading = "Cluster")]
 pub struct ClusterArguments {
-    /// Break three gateways over three NATS servers instead. Also takes --clients, --rest-ms-max, --gateway,
-    /// --gateway-arg and --seed
+    /// Inject faults into a cluster of three gateways and three NATS servers instead. --clients,
+    /// --pause-ms-max, --gateway, --gateway-arg and --seed also apply
     #[arg(long, conflicts_with_all = [
         "kills", "stops_permille", "min_seconds", "max_seconds", "kills_per_round", "outcomes_min",
         "fast_subscribers", "fast_rate", "durability", "history", "data_dir",
     ])]
     pub cluster: bool,
-    /// How many faults to make; one takes about 20 s
+    /// Number of faults to inject; each takes about 20 s
     #[arg(long, default_value_t = 25, requires = "cluster")]
     faults: usize,
-    /// Faults between two judgements; sessions last for one round
+    /// Faults per round. Sessions last for one round, whose history is checked at its end
     #[arg(long, default_value_t = 25, requires = "cluster", value_parser = clap::value_parser!(u16).range(1..))]
     faults_per_round: u16,
-    /// Make only these faults, in turn
+    /// Inject only these faults, in turn
     #[arg(long, value_name = "FAULT,...", value_delimiter = ',', requires = "cluster")]
     only: Vec<Fault>,
     /// Add the official JavaScript client and both Python clients; `tests/run --only sdk-js` installs them
@@ -39,7 +39,7 @@ pub struct ClusterArguments {
     /// Give each gateway a network namespace, so that packets on a cut link vanish; needs root and iproute2
     #[arg(long, requires = "cluster")]
     namespaces: bool,
-    /// This process has a network namespace of its own already.
+    /// Set when this process already runs in its own network namespace
     #[arg(long, hide = true)]
     unshared: bool,
     /// Where to put the gateways' logs, and the histories of a failed round [default: a new directory, kept on failure]
@@ -53,7 +53,7 @@ impl ClusterArguments {
         &self,
         command: GatewayCommand,
         clients: usize,
-        rest_ms_max: Option<u64>,
+        pause_ms_max: Option<u64>,
         seed: u64,
     ) -> Result<()> {
         if self.namespaces && !self.unshared {
@@ -80,7 +80,7 @@ impl ClusterArguments {
             let round = Round {
                 faults,
                 clients,
-                rest_ms_max: rest_ms_max.unwrap_or(1_000),
+                pause_ms_max: pause_ms_max.unwrap_or(1_000),
                 has_official_clients: self.official_clients,
                 seed: seed ^ (number << 32),
             };

@@ -8,7 +8,7 @@
 //! |---|---|
 //! | `peer.rs` | clients that publish, join and leave at random; half of them dial through a proxy that cuts |
 //! | `fast.rs` | publishers at a steady rate, and subscribers that mostly listen |
-//! | `patient.rs` | one publisher that waits for nobody, and one subscriber that acknowledges every 5 s |
+//! | `slow_ack.rs` | one publisher that waits for nobody, and one subscriber that acknowledges every 5 s |
 //! | `ledger.rs` | what the latter have acknowledged, and what a restart may bring back of it |
 //! | `line.rs` | what is common to all clients: the state machine, its socket, its history |
 //! | `gateway.rs` | the process |
@@ -74,7 +74,7 @@ pub struct Round {
     /// How many clients there are that do things at random.
     pub clients: usize,
     /// How long such a client may rest between two requests, in milliseconds.
-    pub rest_ms_max: u64,
+    pub pause_ms_max: u64,
     /// Outcomes of requests between two kills at least, and after the last, so that each kill meets work under way.
     pub outcomes_min: u64,
     /// Those that are fast, if any; the gateway has to be started with their [`FastLoad::configuration`].
@@ -91,7 +91,7 @@ impl Default for Round {
             run_min: Duration::ZERO,
             run_jitter: Duration::from_millis(300),
             clients: 6,
-            rest_ms_max: 12,
+            pause_ms_max: 12,
             outcomes_min: 30,
             fast: None,
             seed: 0,
@@ -123,12 +123,12 @@ impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { kills, stops, cuts, verdict, .. } = self;
         let Counts { published, delivered, resumed, duplicates, .. } = self.counts;
-        let [lost, doubled] =
+        let [lost, duplicated] =
             [ViolationKind::Lost, ViolationKind::Duplicated].map(|kind| verdict.count(kind));
         write!(
             f,
             "{kills} kills, {stops} stops, {cuts} cuts, {published} requests, {delivered} deliveries, {resumed} resumes, \
-             {duplicates} duplicates; {lost} lost, {doubled} doubled"
+             {duplicates} duplicates; {lost} lost, {duplicated} duplicated"
         )?;
         match &self.redelivered {
             Some(redelivered) => write!(f, "\noutboxes of {}: {redelivered}", self.fast_outbox_limit),
@@ -167,7 +167,8 @@ async fn run_local(gateway: &mut Gateway, round: &Round) -> Result<Report> {
     };
     let ledger: Rc<RefCell<Ledger>> = Rc::default();
     let mut clients = JoinSet::new();
-    let manner = PeerConfig { pause_ms_max: round.rest_ms_max, padding_bytes_max: 400, silence_ms_max: None };
+    let manner =
+        PeerConfig { pause_ms_max: round.pause_ms_max, padding_bytes_max: 400, silence_ms_max: None };
     for index in 0..round.clients {
         let address = if index % 2 == 0 { gateway.address() } else { proxy.address() };
         let place =

@@ -18,84 +18,87 @@ use oncewire_soak::{
 /// How much longer than asked the publishes of `run_slow_ack` may take, as a factor.
 const SLOWDOWN_MAX: f64 = 1.05;
 
-/// Kills a gateway with SIGKILL at random moments under load, and has the checker judge what its clients saw.
+/// Kills a gateway with SIGKILL at random moments under load, and checks the messages that its clients
+/// received.
 #[derive(Parser)]
 #[command(
-    after_help = "Exit codes: 0 nothing was lost, repeated or reordered; 1 something was, or the run failed; \
-                        2 wrong usage.",
+    after_help = "Exit codes: 0 no message was lost, duplicated or reordered; 1 a message was, or the run failed; \
+                        2 invalid usage.",
     args_conflicts_with_subcommands = true
 )]
 struct Arguments {
     #[command(subcommand)]
     command: Option<Command>,
-    /// How often to kill
+    /// Number of kills
     #[arg(long, default_value_t = 100)]
     kills: u32,
-    /// How often to stop with SIGTERM instead, in a thousand; stops come in addition to the kills
+    /// Share of restarts that use SIGTERM, per thousand. They do not count as kills
     #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u32).range(..1000))]
     stops_permille: u32,
-    /// Seconds between two kills at least
+    /// Minimum seconds between two kills
     #[arg(long, default_value = "0", value_parser = parse_seconds)]
     min_seconds: Duration,
-    /// Seconds between two kills at most
+    /// Maximum seconds between two kills
     #[arg(long, default_value = "0.3", value_parser = parse_seconds)]
     max_seconds: Duration,
-    /// Kills between two judgements; sessions last for one round, and all that is seen in it is kept in memory
+    /// Kills per round. Sessions last for one round, whose history is kept in memory and checked at its end
     #[arg(long, default_value_t = 25, value_parser = clap::value_parser!(u32).range(1..))]
     kills_per_round: u32,
-    /// How many clients there are that do things at random
+    /// Number of clients that make random requests
     #[arg(long, default_value_t = 8)]
     clients: usize,
-    /// How long such a client may rest between two requests, in milliseconds [default: 12 where kills are at most a
-    /// second apart, else 100; with --cluster 1000]
+    /// Maximum pause between two requests of such a client, in milliseconds [default: 12 if --max-seconds is
+    /// at most 1, else 100; 1000 with --cluster]
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
-    rest_ms_max: Option<u64>,
-    /// Outcomes of requests between two kills at least
+    pause_ms_max: Option<u64>,
+    /// Minimum number of completed requests between two kills
     #[arg(long, default_value_t = 30)]
     outcomes_min: u64,
-    /// How many fast subscribers there are, by turns with the habits of the JavaScript, Python and Java clients
+    /// Number of high-rate subscribers. They acknowledge like the JavaScript, Python and Java clients, in
+    /// turn
     #[arg(long, default_value_t = 3)]
     fast_subscribers: usize,
-    /// Publishes in a second to fast subscribers; to those with Java's habits a fifth of it
+    /// Publishes per second to the high-rate subscribers. The Java-like ones get a fifth of it
     #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u32).range(50..=100_000))]
     fast_rate: u32,
     #[command(flatten)]
     program: ProgramArguments,
-    /// For faults, pauses and what clients do; by default from the clock
+    /// Seed for faults, pauses and client behaviour [default: random]
     #[arg(long)]
     seed: Option<u64>,
-    /// Where to keep the history of a round that failed, for oncewire-check
+    /// File for the history of a failed round, for oncewire-check
     #[arg(long, default_value = "soak-history.jsonl")]
     history: PathBuf,
-    /// The data directory; by default a new one that is removed at the end
+    /// Data directory [default: a temporary directory]
     #[arg(long)]
     data_dir: Option<PathBuf>,
     #[command(flatten)]
     chaos: cluster_command::ClusterArguments,
 }
 
-/// How the gateway is started.
+/// The flags that say how to start the gateway.
 #[derive(clap::Args)]
 struct ProgramArguments {
-    /// The gateway's program [default: oncewire beside this one]
+    /// Path of the gateway's executable [default: oncewire in this program's directory]
     #[arg(long)]
     gateway: Option<PathBuf>,
-    /// What an ack waits for: sync or os
+    /// Durability of the disk store: sync or os
     #[arg(long, default_value = "sync")]
     durability: String,
-    /// One more argument of `serve`; may be given several times
+    /// Extra argument for the gateway's `serve`; can be repeated
     #[arg(long = "gateway-arg", allow_hyphen_values = true)]
     gateway_arguments: Vec<String>,
 }
 
 #[derive(Subcommand)]
 enum Command {
-    /// Shows that the default bounds are enough for a client that acknowledges every 5 s
+    /// Checks that the default limits suffice for a client that acknowledges every 5 s
     ///
-    /// Kills nothing. First 2,500 messages in a second for a minute over one socket, then 1,000 in a second for 20 s with
-    /// the socket cut every 4 s, so that an ack never becomes due while it lasts. Anything lost, doubled, reordered or
-    /// refused, a socket that the gateway closes, and a pace that this machine can't keep make it fail.
-    Patient {
+    /// Nothing is killed. The first run sends 2,500 messages per second for a minute over one socket. The
+    /// second sends 1,000 per second for 20 s and cuts the socket every 4 s, so that no socket lives long
+    /// enough to send an ack. A run fails if a message is lost, duplicated, reordered or refused, if the
+    /// gateway closes a socket, or if this machine can't sustain the rate.
+    SlowAck {
         #[command(flatten)]
         program: ProgramArguments,
     },
@@ -113,18 +116,18 @@ enum Command {
         /// The seed of the first case; the others count up from it
         #[arg(long, default_value_t = 0)]
         seed: u32,
-        /// The gateway's program [default: oncewire beside this one]
+        /// Path of the gateway's executable [default: oncewire in this program's directory]
         #[arg(long)]
         gateway: Option<PathBuf>,
     },
     /// Runs three NATS servers, three gateways and a balancer with the demo page, until Ctrl-C
     ///
-    /// Makes no faults. A gateway that ends is started again. All data is removed at the end.
+    /// No faults are injected. A gateway that exits is restarted. All data is removed at the end.
     LocalCluster {
         /// The balancer's port on 127.0.0.1; 0 picks a free one
         #[arg(long, default_value_t = 7080)]
         port: u16,
-        /// The gateway's program [default: oncewire beside this one]
+        /// Path of the gateway's executable [default: oncewire in this program's directory]
         #[arg(long)]
         gateway: Option<PathBuf>,
     },
@@ -151,7 +154,7 @@ const SLOW_ACK_SCENARIOS: [(&str, SlowAckScenario); 2] = [
 async fn main() -> Result<()> {
     let arguments = Arguments::parse();
     match &arguments.command {
-        Some(Command::Patient { program }) => run_slow_ack(program).await,
+        Some(Command::SlowAck { program }) => run_slow_ack(program).await,
         Some(Command::StorageFaults { disk_cases, nats_cases, seed, gateway }) => {
             let cases = [(Target::Disk, *disk_cases), (Target::Nats, *nats_cases)];
             storage_faults(&binary(gateway.as_deref())?, cases, u64::from(*seed)).await
@@ -164,7 +167,7 @@ async fn main() -> Result<()> {
             let command =
                 GatewayCommand { binary: binary(gateway.as_deref())?, arguments: gateway_arguments.clone() };
             let seed = arguments.seed.unwrap_or_else(rand::random);
-            arguments.chaos.run(command, arguments.clients, arguments.rest_ms_max, seed).await
+            arguments.chaos.run(command, arguments.clients, arguments.pause_ms_max, seed).await
         }
         None => soak(&arguments).await,
     }
@@ -186,20 +189,20 @@ async fn run_slow_ack(program: &ProgramArguments) -> Result<()> {
     let temporary = tempfile::tempdir()?;
     let mut gateway = Gateway::start(program.command(&temporary.path().join("data"))?).await?;
     let mut failed = 0;
-    for (name, patient) in SLOW_ACK_SCENARIOS {
-        let report = patient.run(&gateway).await?;
-        let is_paced = report.duration <= Duration::from_secs(patient.seconds.into()).mul_f64(SLOWDOWN_MAX);
+    for (name, scenario) in SLOW_ACK_SCENARIOS {
+        let report = scenario.run(&gateway).await?;
+        let is_paced = report.duration <= Duration::from_secs(scenario.seconds.into()).mul_f64(SLOWDOWN_MAX);
         let verdict = match (report.is_ok(), is_paced) {
             (true, true) => "ok",
-            (true, false) => "too slow to show anything",
+            (true, false) => "inconclusive, the machine is too slow",
             (false, _) => "FAILED",
         };
         failed += usize::from(verdict != "ok");
         writeln!(
             std::io::stdout(),
-            "{name}, {} in a second for {} s: {verdict}: {report}",
-            patient.publishes_per_second,
-            patient.seconds
+            "{name}, {} per second for {} s: {verdict}: {report}",
+            scenario.publishes_per_second,
+            scenario.seconds
         )?;
         if !report.verdict.is_ok() {
             writeln!(std::io::stdout(), "{}", report.verdict)?;
@@ -241,7 +244,7 @@ async fn soak(arguments: &Arguments) -> Result<()> {
     let style = ProgressStyle::with_template("{bar:40} {pos}/{len} kills, {elapsed_precise}")?;
     let progress = ProgressBar::new(u64::from(arguments.kills)).with_style(style);
     let is_quick = arguments.max_seconds <= Duration::from_secs(1);
-    let rest_ms_max = arguments.rest_ms_max.unwrap_or(if is_quick { 12 } else { 100 });
+    let pause_ms_max = arguments.pause_ms_max.unwrap_or(if is_quick { 12 } else { 100 });
     let seed = arguments.seed.unwrap_or_else(rand::random);
     let mut total = Total::default();
     for number in 0.. {
@@ -254,7 +257,7 @@ async fn soak(arguments: &Arguments) -> Result<()> {
             run_min: arguments.min_seconds,
             run_jitter: arguments.max_seconds.saturating_sub(arguments.min_seconds),
             clients: arguments.clients,
-            rest_ms_max,
+            pause_ms_max,
             outcomes_min: arguments.outcomes_min,
             fast: (fast.subscribers > 0).then_some(fast),
             seed: seed.wrapping_add(number),
@@ -275,10 +278,10 @@ async fn soak(arguments: &Arguments) -> Result<()> {
     progress.finish_and_clear();
     total.print(fast.outbox_limit())?;
     gateway.stop().await?;
-    let settled = total.redelivered.after_old_ack;
+    let late_redeliveries = total.redelivered.after_old_ack;
     ensure!(
-        settled == 0,
-        "{settled} messages came again although they had been acknowledged 2 s before a kill"
+        late_redeliveries == 0,
+        "{late_redeliveries} messages were redelivered although they had been acknowledged 2 s before a kill"
     );
     Ok(())
 }
@@ -307,7 +310,7 @@ impl Total {
         let Self { kills, stops, counts, redelivered } = self;
         writeln!(
             std::io::stdout(),
-            "{kills} kills, {stops} stops, {} requests, {} deliveries; 0 sessions refused, 0 lost, 0 doubled, 0 reordered\n\
+            "{kills} kills, {stops} stops, {} requests, {} deliveries; 0 sessions refused, 0 lost, 0 duplicated, 0 reordered\n\
              outboxes of {outbox_limit}: {redelivered}",
             counts.published,
             counts.delivered

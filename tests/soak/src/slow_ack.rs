@@ -84,12 +84,12 @@ impl fmt::Display for SlowAckReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { sent, delivered, unacknowledged_max, cuts, unexpected_closes, duration, .. } = self;
         let Counts { refused, closed, resumed, .. } = self.counts;
-        let [lost, doubled, reordered] =
+        let [lost, duplicated, reordered] =
             [ViolationKind::Lost, ViolationKind::Duplicated, ViolationKind::OutOfOrder]
                 .map(|kind| self.verdict.count(kind));
         write!(
             f,
-            "{sent} sent in {:.1} s, {delivered} delivered, {lost} lost, {doubled} doubled, {reordered} reordered; {refused} \
+            "{sent} sent in {:.1} s, {delivered} delivered, {lost} lost, {duplicated} duplicated, {reordered} reordered; {refused} \
              times refused, {closed} times closed and {unexpected_closes} times cut off by the gateway; {cuts} cuts, {resumed} resumes, \
              at most {unacknowledged_max} unacknowledged",
             duration.as_secs_f64()
@@ -123,7 +123,7 @@ impl SlowAckScenario {
         let proxy = Proxy::start(SocketAddr::from((Ipv4Addr::LOCALHOST, 0)), gateway.address()).await?;
         let (stage, watched) = watch::channel(Stage::Faulty);
         let mut history = History::new();
-        let recorder = history.recorder("patient");
+        let recorder = history.recorder("slow-ack");
         let run = RunContext {
             history: Rc::new(RefCell::new(history)),
             recorder,
@@ -275,9 +275,10 @@ mod tests {
 
     #[test]
     fn the_due_count_depends_only_on_elapsed_time() {
-        let patient = SlowAckScenario { hub: "h", publishes_per_second: 2_500, seconds: 60, cut_every: None };
-        assert_eq!(patient.due_count(Duration::ZERO), 0);
-        assert_eq!(patient.due_count(Duration::from_millis(10)), 25);
-        assert_eq!(patient.due_count(Duration::from_secs(60)), 150_000);
+        let scenario =
+            SlowAckScenario { hub: "h", publishes_per_second: 2_500, seconds: 60, cut_every: None };
+        assert_eq!(scenario.due_count(Duration::ZERO), 0);
+        assert_eq!(scenario.due_count(Duration::from_millis(10)), 25);
+        assert_eq!(scenario.due_count(Duration::from_secs(60)), 150_000);
     }
 }

@@ -15,7 +15,7 @@ use crate::message::{self, HUB, RELIABLE_JSON};
 
 /// The group that floods publish to.
 const FLOOD_GROUP: &str = "flooded";
-/// What a half-sent message has at the server; its bound is 1 MiB by default.
+/// What a partial message has at the server; its bound is 1 MiB by default.
 const PARTIAL_MESSAGE_BYTES: usize = 900_000;
 /// Groups of the client that joins and leaves: the default bound, with one place for what it joins and leaves.
 const GROUPS: u64 = 9_999;
@@ -34,29 +34,30 @@ const HANDSHAKES_PENDING_MAX: u64 = 256;
 const HTTP_CONNECTIONS_MAX: u64 = 128;
 const HTTP_BODY_BYTES_MAX: u64 = MIB;
 
-/// What floods the server.
+/// A kind of flood.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub enum Kind {
-    /// 400 sockets, each with 0.9 MB of a message that never ends: half of them an unfinished frame, half a first fragment.
-    HalfSent,
-    /// 200 subscribers that read nothing, for a second each, while two clients publish 16 KiB each time.
+    /// 400 sockets each send 0.9 MB of a message and never finish it: half as a truncated frame, half as a
+    /// first fragment.
+    PartialMessages,
+    /// 200 subscribers each read nothing for a second, while two clients publish 16 KiB messages.
     Unread,
-    /// 4 clients that publish with 4,096 metadata keys of two letters, to 8 subscribers that acknowledge nothing.
+    /// 4 clients publish with 4,096 two-letter metadata keys, to 8 subscribers that acknowledge nothing.
     Metadata,
-    /// 1,000 connections without a word.
+    /// 1,000 TCP connections send nothing.
     IdleTcp,
-    /// 200 connections that ask for the demo page again and again, and read no answer.
-    UnreadAnswers,
-    /// 300 requests whose body comes to 0.9 MB at once, and then by a byte each 0.2 s.
+    /// 200 connections repeatedly request the demo page, and never read a response.
+    UnreadResponses,
+    /// 300 requests send 0.9 MB of their body at once, and then one byte every 0.2 s.
     SlowBodies,
-    /// 4 connections that send through REST with a filter of 15 KB, over 10,000 idle sessions.
+    /// 4 connections send through REST with a 15 KB filter, over 10,000 idle sessions.
     Filter,
-    /// A client that is in 9,999 groups, and joins and leaves one more in turn.
+    /// A client that is in 9,999 groups repeatedly joins and leaves one more.
     Joins,
-    /// 64 connections that ask for `/metrics` without waiting for the answer before.
+    /// 64 connections pipeline requests for `/metrics`.
     Metrics,
-    /// 64 connections that ask for an upgrade with a token that is none.
+    /// 64 connections request an upgrade with an invalid token.
     Refused,
     /// 4,500 resumes without a token, whose sockets ignore the close frame and stay for 4 s. Default settings.
     RefusedResumes,
@@ -122,7 +123,7 @@ impl Kind {
              metrics = {}\ndemo = {}\n",
             self.message_memory_bytes(),
             self == Self::Metrics,
-            self == Self::UnreadAnswers,
+            self == Self::UnreadResponses,
         )
     }
 
@@ -138,10 +139,10 @@ impl Kind {
             bytes: HTTP_CONNECTIONS_MAX * HTTP_BODY_BYTES_MAX,
         };
         match self {
-            Self::HalfSent | Self::Unread | Self::Metadata | Self::Joins => vec![memory],
+            Self::PartialMessages | Self::Unread | Self::Metadata | Self::Joins => vec![memory],
             Self::DroppedSessions | Self::ManyGroups => vec![memory],
             Self::IdleTcp | Self::Refused => vec![handshakes],
-            Self::UnreadAnswers | Self::Metrics => vec![http],
+            Self::UnreadResponses | Self::Metrics => vec![http],
             Self::SlowBodies => vec![http, bodies],
             Self::Filter => vec![memory, http],
             Self::RefusedResumes => {
@@ -161,14 +162,14 @@ impl Kind {
     /// What one part of the load is.
     pub fn unit(self) -> &'static str {
         match self {
-            Self::HalfSent => "halves",
+            Self::PartialMessages => "partial messages",
             Self::Unread | Self::Metadata => "publishes",
             Self::IdleTcp | Self::RefusedResumes | Self::InventedHubs => "parts",
             Self::SlowBodies => "pieces",
             Self::DroppedSessions => "sessions",
             Self::ManyGroups => "x 90 joins",
             Self::Joins => "joins+leaves",
-            Self::UnreadAnswers | Self::Filter | Self::Metrics | Self::Refused => "requests",
+            Self::UnreadResponses | Self::Filter | Self::Metrics | Self::Refused => "requests",
         }
     }
 
@@ -187,7 +188,7 @@ impl Kind {
     /// The clock stands before 1970.
     pub fn script(self, endpoint: &Endpoint) -> Result<Script> {
         Ok(match self {
-            Self::HalfSent => partial_messages(endpoint)?,
+            Self::PartialMessages => partial_messages(endpoint)?,
             Self::Unread => Script {
                 sockets: 202,
                 reads: |index| index < 2,
@@ -196,7 +197,7 @@ impl Kind {
             },
             Self::Metadata => Script { sockets: 12, ..publishers(endpoint, 4, metadata_publish)? },
             Self::IdleTcp => Script { sockets: 1_000, ..http(None) },
-            Self::UnreadAnswers => {
+            Self::UnreadResponses => {
                 Script { sockets: 200, reads: |_| false, ..http(Some(get(endpoint, "/").into_bytes())) }
             }
             Self::SlowBodies => slow_bodies(endpoint)?,

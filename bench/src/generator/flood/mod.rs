@@ -29,15 +29,15 @@ pub struct FloodStats {
     /// Connections that were opened.
     pub opened: u64,
     /// Those that the server ended.
-    pub hung_up: u64,
+    pub closed_by_server: u64,
     /// Attempts to connect that failed.
-    pub unconnected: u64,
+    pub connect_failures: u64,
     /// Messages, requests or parts of one that were sent in full; in full means that the kernel took them.
     pub parts: u64,
     /// Bytes that were sent.
     pub bytes: u64,
     /// HTTP answers that were read, by status; 101 is an upgrade.
-    pub answers: BTreeMap<u16, u64>,
+    pub responses: BTreeMap<u16, u64>,
     /// Requests over sockets that were refused.
     pub refusals: u64,
 }

@@ -110,7 +110,7 @@ impl Swarm {
                     if turn.is_ok() && !is_old {
                         continue;
                     }
-                    self.stats.hung_up += u64::from(turn.is_err());
+                    self.stats.closed_by_server += u64::from(turn.is_err());
                     Slot::Absent { until: Instant::now() + REOPEN_AFTER }
                 }
             };
@@ -125,7 +125,7 @@ impl Swarm {
 
 fn open(address: SocketAddr, script: &Script, index: usize, stats: &mut FloodStats) -> Result<Slot> {
     let Ok(socket) = connect_from(index % SOURCE_ADDRESSES, address) else {
-        stats.unconnected += 1;
+        stats.connect_failures += 1;
         return Ok(Slot::Absent { until: Instant::now() + REOPEN_AFTER });
     };
     stats.opened += 1;
@@ -188,7 +188,7 @@ impl Peer {
         };
         buffer[..kept].copy_from_slice(&self.tail);
         let seen = &buffer[..kept + read];
-        let statuses = count_statuses(seen, &mut stats.answers);
+        let statuses = count_statuses(seen, &mut stats.responses);
         stats.refusals += memmem::find_iter(&seen[kept..], REFUSAL).count() as u64;
         if self.is_upgrading && statuses > 0 {
             self.is_upgrading = false;

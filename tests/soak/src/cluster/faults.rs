@@ -33,19 +33,19 @@ const BRIEF_DURATION: Duration = Duration::from_secs(1);
 pub enum Fault {
     /// A gateway is killed and stays down for 8 s
     GatewayKilled,
-    /// A gateway is killed and started again at once
+    /// A gateway is killed and restarted immediately
     GatewayReplaced,
     /// A gateway is frozen for 20 s
     GatewayFrozen,
-    /// All gateways are killed and started again at once
+    /// All gateways are killed and restarted immediately
     AllGatewaysKilled,
-    /// The gateways are stopped and started again, one after the other
+    /// The gateways are restarted, one after the other
     RollingRestart,
     /// A gateway's link to NATS is cut for 30 s
     LinkCut,
     /// A gateway's appends are held back for 2 s while clients move
     LinkStalled,
-    /// A gateway's link loses 1 s of what it carries, first one way and then the other
+    /// A gateway's link drops its traffic for 1 s, first in one direction and then in the other
     LinkLossy,
     /// A gateway's appends are held back, it is killed, and they land 8 s later
     LateAppends,

@@ -44,7 +44,7 @@ pub struct Round<'a> {
     /// How many of our own clients there are. Every second one roams: its sockets are cut all the time.
     pub clients: usize,
     /// How long such a client may rest between two requests, in milliseconds.
-    pub rest_ms_max: u64,
+    pub pause_ms_max: u64,
     /// Whether the JavaScript client and both Python clients take part.
     pub has_official_clients: bool,
     /// For the victims of faults, and for what clients do.
@@ -150,7 +150,7 @@ impl RoundRunner<'_> {
             let place =
                 ClientSpec { name, hub: HUB, groups: vec![COMMON_GROUP], url: url.clone(), address, clients };
             let manner = PeerConfig {
-                pause_ms_max: round.rest_ms_max,
+                pause_ms_max: round.pause_ms_max,
                 padding_bytes_max: PADDING_BYTES_MAX,
                 silence_ms_max: (index % 3 != 2).then_some(SILENCE_MS_MAX),
             };

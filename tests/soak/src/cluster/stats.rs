@@ -116,13 +116,13 @@ impl fmt::Display for Stats {
         } = self;
         let kinds: Vec<_> = self.faults.iter().map(|(fault, count)| format!("{count} {fault}")).collect();
         writeln!(f, "{} faults: {}", self.faults.values().sum::<u64>(), kinds.join(", "))?;
-        let [lost, doubled, reordered] =
+        let [lost, duplicated, reordered] =
             [ViolationKind::Lost, ViolationKind::Duplicated, ViolationKind::OutOfOrder]
                 .map(|kind| self.violations.get(&kind).copied().unwrap_or(0));
-        let other = self.violations.values().sum::<u64>() - lost - doubled - reordered;
+        let other = self.violations.values().sum::<u64>() - lost - duplicated - reordered;
         writeln!(
             f,
-            "{lost} lost of {required_deliveries} that had to arrive, {doubled} doubled, {reordered} reordered, \
+            "{lost} lost of {required_deliveries} that had to arrive, {duplicated} duplicated, {reordered} reordered, \
              {other} other violations, {sessions_lost} sessions lost"
         )?;
         let Counts { published, delivered, resumed, duplicates, refused, .. } = self.counts;

@@ -1,4 +1,4 @@
-//! `beside`: what a delivery costs in a hub in memory while another hub of the gateway writes to the disk.
+//! `background-load`: the cost of a delivery in an in-memory hub while another hub writes to disk.
 
 use std::fs;
 use std::io::{self, Write as _};
@@ -23,14 +23,14 @@ const LOADED_HUB: &str = "loaded";
 const LOAD_WARMUP: Duration = Duration::from_secs(1);
 const LOAD_MEASURED: Duration = Duration::from_secs(3);
 
-/// What a delivery costs in a hub in memory while another hub of the same gateway writes to the disk.
+/// Measure the cost of a delivery in an in-memory hub while another hub of the same gateway writes to disk.
 ///
-/// Each round measures the fan-out of `fanout` twice, alone and beside a publisher to a hub with durability `sync`, in
-/// fresh processes. What the publisher itself costs is measured first, without the fan-out, and taken off. `ratio` is
-/// deliveries per CPU-second beside the load divided by those without it.
+/// Each round runs the load of `fanout` twice in fresh processes: alone, and with a background publisher in a
+/// hub with durability `sync`. The background publisher's own cost is measured first and subtracted. `ratio`
+/// is deliveries per CPU-second with the background load, divided by those without it.
 #[derive(clap::Args)]
-pub struct BesideArgs {
-    /// Where the loaded hub's files are made, and removed again: on the disk that is to be measured.
+pub struct BackgroundLoadArgs {
+    /// Directory for temporary files. It must be on the disk that you want to measure.
     #[arg(long, default_value = ".", value_name = "DIRECTORY")]
     directory: PathBuf,
     #[command(flatten)]
@@ -38,23 +38,23 @@ pub struct BesideArgs {
     /// Publishes that a publisher of the fan-out sends at once.
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..=1024))]
     burst: u32,
-    /// Publishes to the loaded hub in a second.
+    /// Background publishes per second.
     #[arg(long, default_value_t = 2_000, value_parser = clap::value_parser!(u32).range(100..=100_000))]
     rate: u32,
     #[command(flatten)]
     gateway: GatewayArgs,
     #[command(flatten)]
-    turns: RoundsArgs,
+    schedule: RoundsArgs,
 }
 
 #[derive(Serialize)]
 struct Report {
     #[serde(flatten)]
-    head: ReportHeader,
+    header: ReportHeader,
     /// Median and spread of the rounds' ratios: the result.
     ratio: Summary,
     alone_cpu_ns_per_delivery: Summary,
-    beside_cpu_ns_per_delivery: Summary,
+    loaded_cpu_ns_per_delivery: Summary,
     rounds: Vec<Round>,
 }
 
@@ -62,7 +62,7 @@ struct Report {
 #[derive(Clone, Copy, Debug, Serialize)]
 struct Round {
     alone: Measurement,
-    beside: Measurement,
+    loaded: Measurement,
     load: Load,
 }
 
@@ -81,14 +81,14 @@ impl Round {
     }
 
     /// CPU time per delivery, without that of the loaded hub's publishes.
-    fn beside_ns(&self) -> f64 {
+    fn loaded_ns(&self) -> f64 {
         let Load { cpu_ns_per_publish, publishes_per_second } = self.load;
-        let load_ns = cpu_ns_per_publish * publishes_per_second * self.beside.wall_ns as f64 / 1e9;
-        (self.beside.cpu_ns as f64 - load_ns) / self.beside.operations as f64
+        let load_ns = cpu_ns_per_publish * publishes_per_second * self.loaded.wall_ns as f64 / 1e9;
+        (self.loaded.cpu_ns as f64 - load_ns) / self.loaded.operations as f64
     }
 
     fn ratio(&self) -> f64 {
-        self.alone_ns() / self.beside_ns()
+        self.alone_ns() / self.loaded_ns()
     }
 }
 
@@ -96,55 +96,59 @@ impl Round {
 ///
 /// # Errors
 /// The gateway cannot be started or pinned, or breaks its promises.
-pub fn run(args: &BesideArgs) -> Result<()> {
+pub fn run(args: &BackgroundLoadArgs) -> Result<()> {
     process::allow_descriptors(args.load.descriptors())?;
     let machine = Machine::describe()?;
-    let window = args.turns.set_up_generator()?;
+    let window = args.schedule.set_up_generator()?;
     let mut rounds = Vec::new();
-    for index in 0..args.turns.rounds {
+    for index in 0..args.schedule.rounds {
         // Whoever goes first alternates, so that a steady drift of the machine favours neither.
         let round = if index % 2 == 0 {
             let (alone, _) = measure(args, window, false)?;
-            let (beside, load) = measure(args, window, true)?;
-            Round { alone, beside, load: load.context("no load")? }
+            let (loaded, load) = measure(args, window, true)?;
+            Round { alone, loaded, load: load.context("no load")? }
         } else {
-            let (beside, load) = measure(args, window, true)?;
-            Round { alone: measure(args, window, false)?.0, beside, load: load.context("no load")? }
+            let (loaded, load) = measure(args, window, true)?;
+            Round { alone: measure(args, window, false)?.0, loaded, load: load.context("no load")? }
         };
         writeln!(
             io::stderr(),
-            "round {}/{}: {:.0} ns alone, {:.0} ns beside {:.0} publishes a second; ratio {:.3}",
+            "round {}/{}: {:.0} ns alone, {:.0} ns with {:.0} background publishes per second; ratio {:.3}",
             index + 1,
-            args.turns.rounds,
+            args.schedule.rounds,
             round.alone_ns(),
-            round.beside_ns(),
+            round.loaded_ns(),
             round.load.publishes_per_second,
             round.ratio()
         )?;
         rounds.push(round);
     }
     let report = Report {
-        head: args.turns.head("beside", "delivery", machine),
+        header: args.schedule.header("background-load", "delivery", machine),
         ratio: Summary::of(rounds.iter().map(Round::ratio))?,
         alone_cpu_ns_per_delivery: Summary::of(rounds.iter().map(Round::alone_ns))?,
-        beside_cpu_ns_per_delivery: Summary::of(rounds.iter().map(Round::beside_ns))?,
+        loaded_cpu_ns_per_delivery: Summary::of(rounds.iter().map(Round::loaded_ns))?,
         rounds,
     };
     let mut out = io::stderr();
     report::write_titles(
         &mut out,
-        "beside: server CPU ns per delivery; ratio of rates",
-        &report.head.machine,
+        "background-load: server CPU ns per delivery; ratio of rates",
+        &report.header.machine,
     )?;
     report::write_row(&mut out, "delivery", "alone", &report.alone_cpu_ns_per_delivery, 0)?;
-    report::write_row(&mut out, "", "beside", &report.beside_cpu_ns_per_delivery, 0)?;
+    report::write_row(&mut out, "", "loaded", &report.loaded_cpu_ns_per_delivery, 0)?;
     report::write_row(&mut out, "", "ratio", &report.ratio, 3)?;
     report::print_json(&report)
 }
 
 /// The fan-out in a fresh process, perhaps beside the load.
-fn measure(args: &BesideArgs, window: Window, is_loaded: bool) -> Result<(Measurement, Option<Load>)> {
-    let scratch = ScratchDirectory::for_run(&args.directory, "beside");
+fn measure(
+    args: &BackgroundLoadArgs,
+    window: Window,
+    is_loaded: bool,
+) -> Result<(Measurement, Option<Load>)> {
+    let scratch = ScratchDirectory::for_run(&args.directory, "background-load");
     fs::create_dir_all(scratch.path())?;
     let config = scratch.path().join("gateway.toml");
     let hubs = format!(
@@ -161,7 +165,7 @@ fn measure(args: &BesideArgs, window: Window, is_loaded: bool) -> Result<(Measur
         "--data-dir".to_owned(),
         text(scratch.path().join("data"))?,
     ];
-    let running = args.gateway.server(&arguments).start(Some(args.turns.server_core))?;
+    let running = args.gateway.server(&arguments).start(Some(args.schedule.server_core))?;
     let subject = Subject { endpoint: running.endpoint.clone(), pid: running.pid() };
     let plan = args.load.plan(args.burst, window);
     if !is_loaded {
@@ -190,8 +194,8 @@ mod tests {
     #[test]
     fn the_cost_of_the_background_load_is_subtracted() {
         let alone = Measurement { operations: 1_000, cpu_ns: 1_000_000, wall_ns: 1_000_000_000 };
-        let beside = Measurement { cpu_ns: 1_250_000, ..alone };
+        let loaded = Measurement { cpu_ns: 1_250_000, ..alone };
         let load = Load { cpu_ns_per_publish: 50.0, publishes_per_second: 5_000.0 };
-        assert_eq!(Round { alone, beside, load }.ratio(), 1.0);
+        assert_eq!(Round { alone, loaded, load }.ratio(), 1.0);
     }
 }
