@@ -150,7 +150,7 @@ pub struct Config {
     /// Where the disk store keeps its files; made if it is not there. Default `data`, in the directory where the
     /// gateway is started. One process uses it at a time. Of no effect with the other stores. Danger: it holds the
     /// messages and the secret that reconnection tokens are made with; after a backup of it has been restored that
-    /// `oncewire log copy` has not made, `oncewire log new-epoch` is necessary.
+    /// `oncewire log backup` has not made, `oncewire log new-epoch` is necessary.
     pub data_dir: PathBuf,
 
     /// What an acknowledgement waits for: `sync` (the disk), `os` (the operating system) or `memory` (nothing). Default

@@ -363,7 +363,7 @@ pub enum StoreErrorCause {
     BackupCancelled,
     /// Another process uses the data directory.
     #[error(
-        "{0} is in use by another process: stop that gateway first, or inspect a backup from `oncewire log copy`"
+        "{0} is in use by another process: stop that gateway first, or inspect a backup from `oncewire log backup`"
     )]
     Locked(String),
     /// The data directory cannot be written to.

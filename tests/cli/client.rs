@@ -26,7 +26,7 @@ impl Dev {
 
     /// Kills the gateway, and waits until it is back.
     pub fn kill(&mut self) {
-        const RESTART_PREFIX: &str = "killed and started again: process ";
+        const RESTART_PREFIX: &str = "gateway restarted: process ";
         oncewire_soak::send_signal("KILL", self.process.parse().unwrap()).unwrap();
         self.process = self.running.line_starting_with(RESTART_PREFIX).replace(RESTART_PREFIX, "");
     }
@@ -200,7 +200,7 @@ fn errors_say_what_to_do_and_show_no_secret() {
     }
     let mut listen = oncewire(&["listen", "g", "--connect", &no_roles]);
     assert_exits(run_to_completion(&mut listen), 1, "can't join g: Forbidden");
-    assert_exits(run_to_completion(listen.args(["--hub", "other"])), 2, "leave out --hub");
+    assert_exits(run_to_completion(listen.args(["--hub", "other"])), 2, "--hub and --user are not allowed");
 
     let send =
         |data_type, input: &[u8]| with_input(&mut dev.command(&["send", "g", "--type", data_type]), input);

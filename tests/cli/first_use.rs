@@ -67,7 +67,7 @@ fn a_missing_data_directory_gets_a_helpful_error() {
             &["inspect"][..],
             &["verify"],
             &["new-epoch"],
-            &["copy", "--to", "copy"],
+            &["backup", "--to", "backup"],
             &["remove", "--hub", "chat"],
         ] {
             let arguments = [&["log"], command, &["--data-dir", place]].concat();
@@ -191,7 +191,7 @@ fn dev_prints_the_javascript_sdk_option_for_http_and_the_process_to_kill() {
         "it is the process that serves, not the one that starts it again"
     );
     oncewire_soak::send_signal("KILL", process).unwrap();
-    running.line_starting_with("killed and started again: process ");
+    running.line_starting_with("gateway restarted: process ");
     running.signal("TERM");
     assert_eq!(running.end().0, Some(0));
 }
@@ -199,8 +199,8 @@ fn dev_prints_the_javascript_sdk_option_for_http_and_the_process_to_kill() {
 #[test]
 fn dev_says_when_a_kill_loses_everything() {
     for (arguments, outcome) in [
-        (&[][..], "Nothing is lost, and nothing comes twice:"),
-        (&["--durability", "os"], "Nothing is lost, and nothing comes twice:"),
+        (&[][..], "Nothing is lost, and nothing is duplicated:"),
+        (&["--durability", "os"], "Nothing is lost, and nothing is duplicated:"),
         (&["--durability", "memory"], "With --durability memory everything is lost"),
         (&["--store", "memory"], "With --store memory everything is lost"),
     ] {
@@ -315,7 +315,7 @@ fn bash_completes_a_flag_and_man_pages_show_no_key() {
     for (page, word) in [
         ("oncewire", "Exit codes"),
         ("oncewire-serve", "ONCEWIRE_ACCESS_KEY"),
-        ("oncewire-log-copy", "Back up"),
+        ("oncewire-log-backup", "Back up"),
     ] {
         let text = std::fs::read_to_string(directory.path().join(format!("new/man1/{page}.1"))).unwrap();
         assert!(text.contains(word) && !text.contains("0123456789abcdef"), "{text}");

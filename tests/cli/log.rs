@@ -38,7 +38,7 @@ fn a_damaged_hub_is_inspected_reset_and_removed_without_affecting_others() {
     let (code, stdout, stderr) = log(directory.path(), &["new-epoch", "--hub", "other"]);
     assert_eq!(
         (code, stdout.as_str()),
-        (0, "hub other: empty, in a new epoch; sessions from before are refused\n"),
+        (0, "hub other: empty, in a new epoch; earlier sessions can't resume\n"),
         "{stderr}"
     );
     let (_, stdout, _) = log(directory.path(), &["verify"]);
@@ -111,16 +111,16 @@ fn a_running_gateway_writes_a_backup_that_starts_in_a_new_epoch() {
     running.line_starting_with("demo page: ");
     let socket = directory.path().join("data/control");
     assert_eq!(std::fs::metadata(&socket).unwrap().permissions().mode() & 0o777, 0o600);
-    let (code, stdout, stderr) = log(directory.path(), &["copy", "--to", "backup"]);
+    let (code, stdout, stderr) = log(directory.path(), &["backup", "--to", "backup"]);
     assert_eq!((code, stderr.as_str()), (0, ""), "{stdout}");
     assert!(
-        stdout.contains("hub chat: copied, 3 records") && stdout.contains("begins a new epoch"),
+        stdout.contains("hub chat: backed up, 3 records") && stdout.contains("begins a new epoch"),
         "{stdout}"
     );
     // It is not made over another one.
-    let (code, _, stderr) = log(directory.path(), &["copy", "--to", "backup"]);
+    let (code, _, stderr) = log(directory.path(), &["backup", "--to", "backup"]);
     assert_eq!((code, stderr.contains("backup: it is not empty")), (1, true), "{stderr}");
-    let (code, _, stderr) = log(directory.path(), &["copy", "--to", "data/backup"]);
+    let (code, _, stderr) = log(directory.path(), &["backup", "--to", "data/backup"]);
     assert_eq!((code, stderr.contains("it is within the directory")), (1, true), "{stderr}");
     running.signal("TERM");
     assert_eq!(running.end().0, Some(0));
@@ -137,7 +137,7 @@ fn a_running_gateway_writes_a_backup_that_starts_in_a_new_epoch() {
     );
     assert_eq!(epoch(&restored), original, "looking begins nothing");
     let (_, stdout, _) = log(&restored, &["inspect"]);
-    assert!(stdout.contains("a copy: its first start begins a new epoch"), "{stdout}");
+    assert!(stdout.contains("backup: the next start begins a new epoch"), "{stdout}");
     let running = RunningProcess::start(&mut oncewire_in(
         &restored,
         &["dev", "--listen", "127.0.0.1:0", "--log-format", "json"],
@@ -157,25 +157,25 @@ fn a_running_gateway_writes_a_backup_that_starts_in_a_new_epoch() {
 /// Whether the gateway over a copy has not started its hub yet, as a copy of that tells.
 fn has_only_backed_up_records(directory: &Path) -> bool {
     let looked_at = directory.join("looked-at");
-    let (code, stdout, stderr) = log(directory, &["copy", "--to", "looked-at"]);
+    let (code, stdout, stderr) = log(directory, &["backup", "--to", "looked-at"]);
     assert_eq!(code, 0, "{stdout}{stderr}");
     std::fs::remove_dir_all(&looked_at).unwrap();
-    stdout.contains("hub chat: copied, 3 records")
+    stdout.contains("hub chat: backed up, 3 records")
 }
 
 #[test]
 fn an_unused_directory_is_backed_up_and_new_epoch_can_keep_its_data() {
     let directory = tempfile::tempdir().unwrap();
     serve_once(directory.path());
-    let (code, stdout, stderr) = log(directory.path(), &["copy", "--to", "backup"]);
+    let (code, stdout, stderr) = log(directory.path(), &["backup", "--to", "backup"]);
     assert_eq!((code, stderr.as_str()), (0, ""), "{stdout}");
     let (code, stdout, _) = log(directory.path(), &["new-epoch", "--keep"]);
     assert_eq!(
         (code, stdout.as_str()),
-        (0, "hub chat: the next start begins a new epoch; sessions from before are refused\n")
+        (0, "hub chat: the next start begins a new epoch; earlier sessions can't resume\n")
     );
     let (_, stdout, _) = log(directory.path(), &["inspect"]);
-    assert!(stdout.contains("a copy: its first start begins a new epoch"), "{stdout}");
+    assert!(stdout.contains("backup: the next start begins a new epoch"), "{stdout}");
     assert!(stdout.contains("sessions opened: 1"), "{stdout}");
 }
 
@@ -203,15 +203,9 @@ fn a_backup_skips_a_damaged_hub_and_names_it() {
     serve_once(directory.path());
     copy_hub(directory.path());
     std::fs::write(directory.path().join("data/hubs/other/meta.redb"), "nonsense").unwrap();
-    let (code, stdout, stderr) = log(directory.path(), &["copy", "--to", "backup"]);
-    assert!(
-        stdout.contains("hub chat: copied") && stdout.contains("hub other: not in the copy: "),
-        "{stdout}"
-    );
-    assert_eq!(
-        (code, stderr.as_str()),
-        (1, "oncewire: not in the copy, since they are damaged: 1 of the hubs\n")
-    );
+    let (code, stdout, stderr) = log(directory.path(), &["backup", "--to", "backup"]);
+    assert!(stdout.contains("hub chat: backed up") && stdout.contains("hub other: skipped: "), "{stdout}");
+    assert_eq!((code, stderr.as_str()), (1, "oncewire: damaged hubs left out of the backup: 1\n"));
     restore_backup(&directory.path().join("backup"), &directory.path().join("restored"));
     let (code, stdout, _) = log(&directory.path().join("restored"), &["verify"]);
     assert_eq!((code, stdout.lines().count()), (0, 1), "{stdout}");
@@ -231,12 +225,9 @@ fn a_log_can_be_inspected_verified_and_given_a_new_epoch() {
     serve_once(directory.path());
     let (code, before, _) = log("inspect");
     assert_eq!(code, 0);
-    for word in [
-        "hub chat: ok",
-        "epoch ",
-        "sessions opened: 1, ",
-        "segment 00000000000000000000.redb: offsets 0 to before ",
-    ] {
+    for word in
+        ["hub chat: ok", "epoch ", "sessions opened: 1, ", "segment 00000000000000000000.redb: offsets 0.."]
+    {
         assert!(before.contains(word), "{word}: {before}");
     }
     let (code, verified, _) = log("verify");

@@ -179,7 +179,7 @@ fn the_development_key_is_allowed_on_loopback_only() {
         &["serve", "--access-key", key, "--tls-self-signed", "--tls-listen", "0.0.0.0:0"],
     ] {
         let message = expect_usage_error(&mut oncewire(everywhere));
-        assert!(message.contains("everybody knows") && !message.contains(key), "{message}");
+        assert!(message.contains("oncewire dev is public") && !message.contains(key), "{message}");
     }
     let running =
         RunningProcess::start(&mut oncewire(&["serve", "--access-key", key, "--listen", "127.0.0.1:0"]));

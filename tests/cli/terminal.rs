@@ -98,14 +98,15 @@ fn another_client_cannot_send_control_characters_to_a_terminal() {
 fn progress_bars_and_colours_appear_only_on_a_terminal() {
     let directory = tempfile::tempdir().unwrap();
     serve_once(directory.path());
-    for (command, bar) in
-        [("log verify --data-dir data", "reading "), ("log copy --data-dir data --to copy", "copying ")]
-    {
+    for (command, bar) in [
+        ("log verify --data-dir data", "reading "),
+        ("log backup --data-dir data --to backup", "backing up "),
+    ] {
         let piped = run_to_completion(
             oncewire_in(directory.path(), &Vec::from_iter(command.split(' '))).env("TERM", "xterm"),
         );
         assert_eq!((piped.0, piped.1.contains('\x1b'), piped.2.as_str()), (0, false, ""));
-        let mut terminal = Terminal::run(directory.path(), &format!("rm -rf copy; oncewire {command}"));
+        let mut terminal = Terminal::run(directory.path(), &format!("rm -rf backup; oncewire {command}"));
         terminal.wait_for(bar);
         assert_eq!(terminal.running.end().0, Some(0));
     }

@@ -12,7 +12,7 @@ async fn a_hub_is_inspected_while_it_runs_and_gets_a_new_epoch_after_its_stream_
         expect_output(command.env("ONCEWIRE_DATA_DIR", "nowhere"), code, said).await;
     };
     let a = cluster.node("a").await;
-    log(&["inspect"], 0, &["there is no hub"]).await;
+    log(&["inspect"], 0, &["there are no hubs"]).await;
     let mut ann = a.reliable("ann").await;
     ann.request_ok(publish_no_echo(1, "hello")).await;
     let identity = ann.identity();
@@ -35,5 +35,5 @@ async fn a_hub_is_inspected_while_it_runs_and_gets_a_new_epoch_after_its_stream_
     a.recover(&identity).await.expect_close(1008).await;
     a.stop().await;
     log(&["remove", "--hub", "chat"], 0, &["hub chat: removed"]).await;
-    log(&["verify"], 0, &["there is no hub"]).await;
+    log(&["verify"], 0, &["there are no hubs"]).await;
 }

@@ -19,7 +19,7 @@ async fn the_status_shows_leaders_and_session_counts_and_its_exit_code_reports_p
         let words =
             String::from_utf8(output.stdout).unwrap().split_whitespace().collect::<Vec<_>>().join(" ");
         output.status.success()
-            && [&first, &second, "OW_H_chat n0", "All is well."].iter().all(|part| words.contains(part))
+            && [&first, &second, "OW_H_chat n0", "No problems found."].iter().all(|part| words.contains(part))
     })
     .await;
 

@@ -48,7 +48,7 @@ impl Dev {
 
     /// Waits until it says that it has started the process again; returns which one.
     async fn wait_for_restart(&mut self) -> u32 {
-        let line = self.line_starting_with("killed and started again: process ").await;
+        let line = self.line_starting_with("gateway restarted: process ").await;
         line.rsplit(' ').next().unwrap().parse().unwrap()
     }
 

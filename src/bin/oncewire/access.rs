@@ -2,30 +2,29 @@
 
 use std::net::SocketAddr;
 
-pub use oncewire::auth::DEVELOPMENT_KEY;
-use oncewire::auth::{AccessKeyError, AccessKeys, ClientGrant, KeyName};
+use anyhow::Context as _;
+use oncewire::auth::{AccessKeyError, AccessKeys, ClientGrant, DEVELOPMENT_KEY, KeyName};
 use oncewire::config::{Config, Scheme, Secret};
 use oncewire::engine;
 use url::Url;
 
 use crate::failure::{Failure, usage_failure};
 
+/// The default listen address of `oncewire dev`.
+pub const DEVELOPMENT_ADDRESS: &str = "127.0.0.1:7080";
+/// The hub that `oncewire dev` prints a URL for, and that the client commands use by default.
+pub const DEVELOPMENT_HUB: &str = "chat";
+
 /// Returns the endpoint URL to advertise to clients: the first public URL, or else the first listener's.
 pub fn endpoint(addresses: &[(Scheme, SocketAddr)], config: &Config) -> Result<String, Failure> {
-    match addresses {
-        [(scheme, local_address), ..] => Ok(config.endpoint(*scheme, *local_address)),
-        [] => Err(Failure::Runtime(anyhow::anyhow!("there is no address to listen on"))),
-    }
+    let (scheme, address) = addresses.first().context("there is no address to listen on")?;
+    Ok(config.endpoint(*scheme, *address))
 }
 
-/// Formats the connection string. It contains the access key, so print it to standard output and never log
-/// it.
+/// Formats the output line with the connection string. It contains the access key, so never log it.
 pub fn connection_string(endpoint: &str, access_key: &Secret) -> String {
     format!("connection string: Endpoint={endpoint};AccessKey={};Version=1.0;", access_key.expose())
 }
-
-/// The hub that `dev` prints a URL for, and that clients use by default.
-pub const DEVELOPMENT_HUB: &str = "chat";
 
 /// Returns a client URL that is valid for a day, and allows joining and sending to every group.
 pub fn url_for_all_groups(
@@ -40,10 +39,10 @@ pub fn url_for_all_groups(
     keys.client_url(&grant, engine::wall_clock().unix_seconds()).map_err(usage_failure)
 }
 
-pub fn missing_access_key_error(advice: &str) -> Failure {
-    Failure::Usage(format!(
-        "no access key: set ONCEWIRE_ACCESS_KEY, give --access-key, or put access_key into the configuration file; {advice}"
-    ))
+/// Returns the configured access key. If there is none, fails with a message that ends in `advice`.
+pub fn require_access_key<'a>(config: &'a Config, advice: &str) -> Result<&'a Secret, Failure> {
+    let sources = "ONCEWIRE_ACCESS_KEY, --access-key, or access_key in the configuration file";
+    config.access_key.as_ref().ok_or_else(|| usage_failure(format!("no access key: set {sources}; {advice}")))
 }
 
 /// Refuses the publicly known development key unless all client listeners are on loopback. Sets
@@ -55,14 +54,12 @@ pub fn refuse_public_key(config: Config) -> Result<Config, Failure> {
     }
     let addresses = [config.http_address(), config.https_address()];
     if addresses.into_iter().flatten().any(|address| !address.ip().is_loopback()) {
-        return Err(Failure::Usage(
-            "this is the key of oncewire dev, which everybody knows: with it, serve listens on loopback only"
-                .to_owned(),
-        ));
+        return Err(usage_failure("the key of oncewire dev is public, so serve accepts it only on loopback"));
     }
     Ok(Config { is_key_public: true, ..config })
 }
 
+/// Validates the access keys. The error names the variable, flag and setting of the invalid key.
 pub fn parse_access_keys(primary: &Secret, secondary: Option<&Secret>) -> Result<AccessKeys, Failure> {
     AccessKeys::new(primary.expose(), secondary.map(Secret::expose)).map_err(|error| {
         let (AccessKeyError::TooShort(name) | AccessKeyError::BadCharacter(name)) = error;

@@ -1,4 +1,4 @@
-//! Command failures, with their exit codes and messages.
+//! Command failures with their exit codes, and a `print` that fails instead of panicking.
 
 use std::io::{ErrorKind, Write as _};
 
@@ -32,14 +32,16 @@ impl Failure {
     }
 }
 
-/// Wraps an error that the user can fix in the command or the configuration.
-pub fn usage_failure(error: impl std::error::Error) -> Failure {
-    Failure::Usage(error.to_string())
+/// Lets `?` turn any error into [`Failure::Runtime`].
+impl<E: Into<anyhow::Error>> From<E> for Failure {
+    fn from(error: E) -> Self {
+        Self::Runtime(error.into())
+    }
 }
 
-/// Wraps an error that occurred while the command was running.
-pub fn runtime_failure(error: impl std::error::Error + Send + Sync + 'static) -> Failure {
-    Failure::Runtime(error.into())
+/// Creates a failure that the user can fix by changing the command or the configuration.
+pub fn usage_failure(error: impl ToString) -> Failure {
+    Failure::Usage(error.to_string())
 }
 
 /// Prints a line to standard output.

@@ -30,7 +30,7 @@ pub struct PolledBar {
 }
 
 impl PolledBar {
-    /// Creates a bar that polls `poll_progress` for `(done, total)`. Without a terminal, `poll_progress` is never called.
+    /// Creates a bar that polls `poll_progress` for `(done, total)`. Without a terminal, it never polls.
     pub fn new(label: &'static str, poll_progress: impl Fn() -> (u64, u64) + Send + 'static) -> Self {
         let (bar, (stop_tx, stop_rx)) = (new_bar(label, 0), mpsc::channel());
         if !bar.is_hidden() {
@@ -51,7 +51,7 @@ impl PolledBar {
     /// writing the backup.
     pub fn for_backup(source: &Path, destination: &Path) -> Self {
         let (source, destination) = (source.to_owned(), destination.to_owned());
-        Self::new("copying", move || (disk_blocks(&destination), disk_blocks(&source)))
+        Self::new("backing up", move || (disk_blocks(&destination), disk_blocks(&source)))
     }
 }
 

@@ -60,8 +60,8 @@ test("the page named another process than the log", async (t) => {
   const { gateway, browser } = await scene(t);
   const lab = await LabPage.open(browser, gateway.origin, "lab-process");
   const logged = () => gateway.lines.filter((line) => line.startsWith("{")).map((line) => JSON.parse(line).fields);
-  const { process } = await until("the log's line", () => logged().find((fields) => "process" in fields));
-  await until("the process", async () => (await lab.page.textContent("#gateway")).includes(`process ${process},`));
+  const { pid } = await until("the log's line", () => logged().find((fields) => "pid" in fields));
+  await until("the process", async () => (await lab.page.textContent("#gateway")).includes(`process ${pid},`));
 });
 
 test("two tabs had one name, and a reload left the room", async (t) => {

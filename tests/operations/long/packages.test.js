@@ -128,7 +128,7 @@ test("an operator follows the guide with the Debian package", async (t) => {
   });
 
   await t.test("back up and restore", async () => {
-    await follow("log copy");
+    await follow("log backup");
     await follow("systemctl stop");
     assert.ok(!(await sessions()).includes(first), "a restore ends all sessions");
     await sh(`oncewire send lobby restored ${connect(currentKey)}`);

@@ -78,7 +78,7 @@ test("a copy of the data names the local user who asked for it", async (t) => {
   const folder = await temporaryFolder(t);
   const [data, copy] = [["--data-dir", `${folder}/data`], `${folder}/copy`];
   const gateway = await AdminGateway.start(t, { args: [...data, "--log-format", "json"] });
-  await run(binary("oncewire"), ["log", "copy", ...data, "--to", copy]);
+  await run(binary("oncewire"), ["log", "backup", ...data, "--to", copy]);
   assert.deepEqual(await audited(gateway), [{ message: "audit", caller: `uid:${process.getuid()}`, action: "backup", object: copy, outcome: "success" }]);
 });
 

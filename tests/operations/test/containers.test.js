@@ -25,7 +25,7 @@ describe("compose", { concurrency: true }, () => {
 test("a gateway that waits for NATS is alive and not ready", async (t) => {
   const { nats, toml } = await singleNats(t);
   const gateway = await GatewayContainer.configured(t, `${toml}drain_seconds = 0`);
-  assert.match((await gateway.health("--live")).stderr, /not alive: no answer from .*admin_listen/);
+  assert.match((await gateway.health("--live")).stderr, /not alive: no response from .*admin_listen/);
 
   await gateway.start().answers("http://127.0.0.1:7081/livez");
   const [live, ready, status] = await Promise.all([gateway.health("--live"), gateway.health(), statusOf(`${gateway.endpoint}/livez`)]);

@@ -55,6 +55,7 @@ test("in a terminal it follows the gateway, and puts the terminal back however i
       await tmux("resize-window", "-x", "3", "-y", "2");
       await shows(/^onc\n\[o\]/);
       await tmux("resize-window", "-x", "80", "-y", "24");
+      await shows(/\[q\]uit/);
       await tmux("send-keys", "q");
     },
     SIGTERM: async () => process.kill(Number(/process (\d+)/.exec(await tmux("capture-pane", "-pa"))[1]), "SIGTERM"),

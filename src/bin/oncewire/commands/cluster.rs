@@ -14,8 +14,9 @@ use oncewire::store::{ClusterReport, Log, NatsStore, Store, StoreError, StreamRe
 use oncewire_protocol::cluster::HEARTBEAT_INTERVAL_MS;
 use oncewire_protocol::log::{Body, NodeName, NodeStatus};
 
-use crate::cli::ClusterCommand;
-use crate::failure::{Failure, print, runtime_failure, usage_failure};
+use crate::args::ClusterArgs;
+use crate::failure::{Failure, print, usage_failure};
+use crate::process::block_on;
 
 /// Time spent collecting heartbeats. Each gateway sends at least two in this time.
 const COLLECT_DURATION: Duration = Duration::from_millis(HEARTBEAT_INTERVAL_MS * 5 / 2);
@@ -24,11 +25,17 @@ const LAG_RECORDS_MAX: u64 = 100_000;
 
 type GatewayStatuses = BTreeMap<NodeName, NodeStatus>;
 
+/// The subcommands of `cluster`.
+#[derive(Debug, clap::Subcommand)]
+pub enum ClusterCommand {
+    /// Show the gateways, the NATS streams and any problems. The exit code is 1 if there are problems.
+    Status(ClusterArgs),
+}
+
 /// Prints the cluster's status. Fails if there are any problems.
-pub fn run(ClusterCommand::Status(arguments): &ClusterCommand) -> Result<(), Failure> {
-    let config = arguments.load_config().map_err(usage_failure)?;
-    let runtime = crate::process::runtime::current_thread().map_err(runtime_failure)?;
-    let (gateways, report) = runtime.block_on(fetch_status(&config)).map_err(Failure::Runtime)?;
+pub fn run(ClusterCommand::Status(args): &ClusterCommand) -> Result<(), Failure> {
+    let config = args.load_config().map_err(usage_failure)?;
+    let (gateways, report) = block_on(fetch_status(&config))?;
     let problems =
         [report.problems.clone(), find_problems(&gateways, report.full_reason.as_deref())].concat();
     print(&format_status(&config.nats_prefix, &gateways, &report, &problems))?;
@@ -57,7 +64,8 @@ async fn collect_heartbeats(log: &dyn Log) -> Result<GatewayStatuses, StoreError
     Ok(gateways)
 }
 
-/// Returns the problems evident from the heartbeats. `full_reason` names the NATS limit that was reached, if any.
+/// Returns the problems evident from the heartbeats. `exceeded_limit` names the NATS limit that
+/// was reached, if any.
 fn find_problems(gateways: &GatewayStatuses, exceeded_limit: Option<&str>) -> Vec<String> {
     let mut problems = Vec::new();
     let is_full_reported = gateways.values().any(|status| status.health == "full");
@@ -65,13 +73,13 @@ fn find_problems(gateways: &GatewayStatuses, exceeded_limit: Option<&str>) -> Ve
         problems
             .push(format!("storage is full, and publishes are refused until the logs are trimmed: {limit}"));
     } else if !gateways.values().any(|status| ["ready", "damaged"].contains(&status.health.as_str())) {
-        problems.push("no gateway is ready: start one, or look at the logs of those that run. Without a quorum of NATS servers none can be heard".to_owned());
+        problems.push("no gateway is ready: start one, or check the logs of the running ones. Heartbeats also stop without a quorum of NATS servers".to_owned());
     }
     let unresponsive_gateways: BTreeSet<_> =
         gateways.values().flat_map(|status| &status.silent_peers).collect();
     for name in unresponsive_gateways {
         problems.push(format!(
-            "gateway {name} has stopped answering, and is about to be declared gone: check its machine and its link to NATS"
+            "gateway {name} has stopped sending heartbeats, and is about to be declared gone: check its machine and its connection to NATS"
         ));
     }
     let mut gateways_by_secret = BTreeMap::<_, Vec<_>>::new();
@@ -94,11 +102,11 @@ fn find_problems(gateways: &GatewayStatuses, exceeded_limit: Option<&str>) -> Ve
             ));
         }
         if status.health == "damaged" {
-            problems.push(format!("gateway {name} can't start a hub: its log says which, and what to do"));
+            problems.push(format!("gateway {name} can't start a hub: see its log for details"));
         }
         if status.lag_records > LAG_RECORDS_MAX {
             problems.push(format!(
-                "gateway {name} does not keep up with the log: check its CPU and its link to NATS"
+                "gateway {name} is falling behind the log: check its CPU and its connection to NATS"
             ));
         }
     }
@@ -111,10 +119,8 @@ fn format_status(
     report: &ClusterReport,
     problems: &[String],
 ) -> String {
-    let mut sections = vec![format!(
-        "Cluster \"{prefix}\", seen through NATS server {} ({})",
-        report.server, report.version
-    )];
+    let ClusterReport { server, version, .. } = report;
+    let mut sections = vec![format!("Cluster \"{prefix}\", seen through NATS server {server} ({version})")];
     if !gateways.is_empty() {
         let header =
             ["GATEWAY", "HEALTH", "VERSION", "HUBS LED", "SOCKETS", "SESSIONS", "MOVING", "LAG", "CLOCK"];
@@ -123,17 +129,15 @@ fn format_status(
     let orphans: u64 = gateways.values().map(|status| status.orphans).sum();
     if orphans > 0 {
         sections.push(format!(
-            "Sessions that lost their gateway and wait for their clients: {}",
+            "Sessions that lost their gateway and are waiting for their clients: {}",
             HumanCount(orphans)
         ));
     }
-    sections.push(format_table(
-        ["STREAM", "LEADER", "FOLLOWERS", "MESSAGES", "SIZE"],
-        report.streams.iter().map(stream_row),
-    ));
+    let header = ["STREAM", "LEADER", "FOLLOWERS", "MESSAGES", "SIZE"];
+    sections.push(format_table(header, report.streams.iter().map(stream_row)));
     sections.push(match problems {
-        [] => "All is well.".to_owned(),
-        _ => format!("What is wrong:\n  - {}", problems.join("\n  - ")),
+        [] => "No problems found.".to_owned(),
+        _ => format!("Problems:\n  - {}", problems.join("\n  - ")),
     });
     sections.join("\n\n")
 }
@@ -167,14 +171,13 @@ fn stream_row(stream: &StreamReport) -> [String; 5] {
     [
         stream.name.clone(),
         stream.leader.clone().unwrap_or_else(|| "none".to_owned()),
-        followers
-            .reduce(|joined, follower| format!("{joined}, {follower}"))
-            .unwrap_or_else(|| "none".to_owned()),
+        if stream.replicas.is_empty() { "none".to_owned() } else { Vec::from_iter(followers).join(", ") },
         HumanCount(stream.messages).to_string(),
         format!("{}{limit_suffix}", HumanBytes(stream.bytes)),
     ]
 }
 
+/// Formats rows as left-aligned columns under a header.
 fn format_table<const COLUMNS: usize>(
     header: [&str; COLUMNS],
     rows: impl Iterator<Item = [String; COLUMNS]>,
@@ -207,11 +210,11 @@ mod tests {
             (NodeStatus { clock_skew_ms: -2_100, ..with_health("ready") }, Some("b is -2.1 s off")),
             (
                 NodeStatus { lag_records: LAG_RECORDS_MAX + 1, ..with_health("ready") },
-                Some("b does not keep up"),
+                Some("b is falling behind"),
             ),
             (
                 NodeStatus { silent_peers: vec!["c".to_owned()], ..with_health("ready") },
-                Some("c has stopped answering"),
+                Some("c has stopped sending heartbeats"),
             ),
         ] {
             let gateways = [("a", with_health("ready")), ("b", status)]

@@ -2,33 +2,72 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use clap::parser::ValueSource;
+use clap::{Args, Subcommand};
 use oncewire::config::{Config, FlatConfig, Store};
 use oncewire::gateway::{Gateway, Storage};
 use oncewire::store::MemoryStore;
 use oncewire::telemetry::LogFilter;
 use oncewire::traces;
 
-use super::serve;
-use crate::cli::{Cli, ConfigArgs, ConfigCommand};
-use crate::failure::{Failure, print, runtime_failure, usage_failure};
+use super::Cli;
+use super::serve::{self, ServeArgs};
+use crate::failure::{Failure, print, usage_failure};
+use crate::process::block_on;
 
 /// The sample configuration. `docs/reference/generate.mjs` generates it from the keys' doc comments.
 const SAMPLE: &str = include_str!("../sample.toml");
 
+/// The subcommands of `config`.
+#[derive(Debug, Subcommand)]
+pub enum ConfigCommand {
+    /// Validate the configuration, its secrets and its certificates, as at startup. The exit code is 2 if it
+    /// is invalid.
+    Check(ConfigArgs),
+    /// Print every setting with its value and its source. Secrets are masked.
+    Show(ConfigArgs),
+    /// Print a configuration file that explains every key.
+    Sample,
+}
+
+/// Arguments of `config check` and `config show`: those of `serve`, plus a positional file.
+#[derive(Debug, Args)]
+#[command(
+    mut_args(|argument| if argument.is_positional() { argument } else { argument.hide(true) }),
+    after_help = "This command accepts all flags and environment variables of `oncewire serve`. It opens no port and no \
+                  store, so it is safe to use while a gateway is running."
+)]
+pub struct ConfigArgs {
+    /// Configuration file in TOML [default: --config or ONCEWIRE_CONFIG]
+    #[arg(value_name = "FILE")]
+    file: Option<PathBuf>,
+
+    #[command(flatten)]
+    serve: Box<ServeArgs>,
+}
+
+impl ConfigArgs {
+    /// Returns the path of the configuration file, if one was given.
+    fn file(&self) -> Option<&Path> {
+        self.file.as_deref().or(self.serve.config.as_deref())
+    }
+}
+
 /// Runs a `config` subcommand.
 pub fn run(command: &ConfigCommand) -> Result<(), Failure> {
     match command {
-        ConfigCommand::Check(arguments) => check(arguments),
-        ConfigCommand::Show(arguments) => show(arguments),
+        ConfigCommand::Check(args) => block_on(check(args)),
+        ConfigCommand::Show(args) => show(args),
         ConfigCommand::Sample => print(SAMPLE.trim_end()),
     }
 }
 
-fn check(arguments: &ConfigArgs) -> Result<(), Failure> {
-    let (config, _) = serve::load_config(arguments.file(), &arguments.serve)?;
+/// Validates the configuration. This is async because building a gateway needs a runtime.
+async fn check(args: &ConfigArgs) -> Result<(), Failure> {
+    let (config, _) = serve::load_config(args.file(), &args.serve)?;
     LogFilter::parse(&config.log).map_err(usage_failure)?;
     for (key, path) in [("nats_credentials", &config.nats_credentials), ("nats_tls_ca", &config.nats_tls_ca)]
     {
@@ -38,21 +77,19 @@ fn check(arguments: &ConfigArgs) -> Result<(), Failure> {
     }
     let warnings = serve::warnings(&config);
     // Build a gateway without serving, so that the same files are read as at a real start.
-    let runtime = crate::process::runtime::current_thread().map_err(runtime_failure)?;
-    let _runtime_guard = runtime.enter();
     traces::check(&config).map_err(usage_failure)?;
-    Gateway::new(Config { store: Store::Memory, ..config }, Storage::new(Arc::new(MemoryStore::default())))
-        .map_err(usage_failure)?;
+    let storage = Storage::new(Arc::new(MemoryStore::default()));
+    Gateway::new(Config { store: Store::Memory, ..config }, storage).map_err(usage_failure)?;
     for warning in warnings {
         print(&format!("warning: {warning}"))?;
     }
     print("the configuration is valid")
 }
 
-fn show(arguments: &ConfigArgs) -> Result<(), Failure> {
-    let text =
-        arguments.file().map(Config::read_file).transpose().map_err(usage_failure)?.unwrap_or_default();
-    let config = Config::from_toml(&text, arguments.serve.overrides()).map_err(usage_failure)?;
+/// Prints each setting with its value and the flag, variable or file that it comes from.
+fn show(args: &ConfigArgs) -> Result<(), Failure> {
+    let text = args.file().map(Config::read_file).transpose().map_err(usage_failure)?.unwrap_or_default();
+    let config = Config::from_toml(&text, args.serve.overrides()).map_err(usage_failure)?;
     let settings = config.with_derived_defaults().settings().map_err(usage_failure)?;
     let (file_keys, override_sources_by_key) = (FlatConfig::keys_in(&text), override_sources());
     let mut entries: Vec<_> = settings.display_entries().collect();

@@ -1,12 +1,194 @@
-//! One module per subcommand.
+//! The command line. Each subcommand has a module with its arguments and a `run` function.
+//!
+//! To add a subcommand, add its module, a variant of [`Command`], and an arm in [`run`]. The doc comments of
+//! the argument types are the `--help` texts.
 
-pub mod client;
-pub mod cluster;
-pub mod config;
-pub mod dev;
-pub mod health;
-pub mod log;
-pub mod manuals;
-pub mod serve;
-pub mod token;
-pub mod top;
+mod about;
+mod client;
+mod cluster;
+mod config;
+mod dev;
+mod health;
+mod log;
+mod serve;
+mod token;
+mod top;
+
+use std::io::Write as _;
+use std::path::{Path, PathBuf};
+
+use anyhow::Context as _;
+use clap::error::{ContextKind, ContextValue, ErrorKind};
+use clap::{Arg, CommandFactory, FromArgMatches, Parser, Subcommand};
+use oncewire::config::{has_credentials, mask_value};
+
+use crate::failure::{Failure, print};
+use client::{interactive, listen, send};
+
+/// Parses the command line and runs the subcommand.
+pub fn run() -> Result<(), Failure> {
+    if std::env::args_os().len() == 1 {
+        let _ = writeln!(std::io::stderr(), "{}", about::FIRST_STEPS);
+        return Err(Failure::ExitCode(2));
+    }
+    match Cli::parse_or_exit().command {
+        Command::Dev(args) => dev::run(&args),
+        Command::Serve(args) => serve::run(&args),
+        Command::Client(args) => interactive::run(&args),
+        Command::Send(args) => send::run(&args),
+        Command::Listen(args) => listen::run(&args),
+        Command::Token(args) => token::run(&args),
+        Command::Top(args) => top::run(&args),
+        Command::Config(command) => config::run(&command),
+        Command::Health(args) => health::run(&args),
+        Command::Log(command) => log::run(&command),
+        Command::Cluster(command) => cluster::run(&command),
+        Command::Completions { shell } => print_completions(shell),
+        Command::Man { directory } => write_man_pages(&directory),
+    }
+}
+
+/// A self-hosted publish/subscribe gateway that speaks the Azure Web PubSub protocols, with exactly-once sessions.
+#[derive(Debug, Parser)]
+#[command(name = "oncewire", version, long_version = about::LONG_VERSION.as_str(), after_help = about::EXAMPLES)]
+struct Cli {
+    #[command(subcommand)]
+    command: Command,
+}
+
+/// The subcommands. Their doc comments are the help texts.
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Run a gateway for development, with a demo page and no setup.
+    #[command(after_help = "The development key is public, so this gateway listens on loopback only.")]
+    Dev(dev::DevArgs),
+    /// Run a gateway for production, until SIGTERM or SIGINT.
+    #[command(
+        after_help = "When the gateway is ready, it prints its endpoint. On a terminal it prints the whole\n\
+                            connection string, which contains the access key.\n\n\
+                            Flags override environment variables, which override the configuration file."
+    )]
+    Serve(Box<serve::ServeArgs>),
+    /// Connect to a gateway, then join groups and send messages at a prompt.
+    Client(interactive::ClientArgs),
+    /// Send messages to a group.
+    Send(send::SendArgs),
+    /// Join groups and print their messages.
+    Listen(listen::ListenArgs),
+    /// Print a client URL with an access token.
+    #[command(after_help = token::EXAMPLES)]
+    Token(token::TokenArgs),
+    /// Monitor a gateway or a cluster: throughput, hubs, slow clients and ended sessions.
+    Top(top::TopArgs),
+    /// Check or show the configuration, or print a sample.
+    #[command(subcommand)]
+    Config(config::ConfigCommand),
+    /// Check whether a gateway is ready. The exit code is 0 if it is, and 1 if not.
+    Health(health::HealthArgs),
+    /// Inspect, verify, back up or remove stored hubs.
+    #[command(subcommand)]
+    Log(Box<log::LogCommand>),
+    /// Inspect a cluster of gateways through NATS.
+    #[command(subcommand)]
+    Cluster(cluster::ClusterCommand),
+    /// Print a completion script for a shell.
+    #[command(after_help = "Example, for ~/.bashrc:\n  source <(oncewire completions bash)")]
+    Completions {
+        /// The shell to generate the script for
+        shell: clap_complete::Shell,
+    },
+    /// Write the man pages into a directory.
+    #[command(after_help = "Example:\n  oncewire man ~/.local/share/man/man1")]
+    Man {
+        /// Output directory, created if needed
+        #[arg(value_name = "DIR")]
+        directory: PathBuf,
+    },
+}
+
+impl Cli {
+    /// Parses the command line and the environment. Prints a message and exits on a usage error, `--help` or
+    /// `--version`.
+    fn parse_or_exit() -> Self {
+        let matches =
+            Self::definition().try_get_matches().unwrap_or_else(|error| exit_without_secrets(&error));
+        Self::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())
+    }
+
+    /// Returns the command definition, adjusted so that it ignores empty environment variables and hides
+    /// credentials in them.
+    fn definition() -> clap::Command {
+        sanitize_env_args(Self::command())
+    }
+}
+
+/// Like [`clap::Error::exit`], but masks the rejected text, which may be a secret.
+fn exit_without_secrets(error: &clap::Error) -> ! {
+    let context = match error.kind() {
+        ErrorKind::UnknownArgument => ContextKind::InvalidArg,
+        ErrorKind::InvalidSubcommand => ContextKind::InvalidSubcommand,
+        _ => ContextKind::InvalidValue,
+    };
+    let Some(ContextValue::String(rejected)) = error.get(context) else { error.exit() };
+    let is_name_byte = |byte: u8| byte.is_ascii_lowercase() || byte == b'-';
+    let is_misspelled_name = match context {
+        ContextKind::InvalidArg => rejected.starts_with('-') && !has_credentials(rejected),
+        ContextKind::InvalidSubcommand => rejected.bytes().all(is_name_byte),
+        _ => false,
+    };
+    if is_misspelled_name {
+        error.exit();
+    }
+    // Render without colours, because escape codes would separate the value from its quotes.
+    let message = mask_value(&error.render().to_string(), rejected);
+    let _ = std::io::stderr().write_all(message.as_bytes());
+    std::process::exit(error.exit_code())
+}
+
+/// Hides the value of an argument's environment variable from `--help` if it looks like credentials.
+fn hide_credentials(argument: Arg) -> Arg {
+    let value = argument.get_env().and_then(std::env::var_os);
+    if value.is_some_and(|value| has_credentials(&value.to_string_lossy())) {
+        argument.hide_env_values(true)
+    } else {
+        argument
+    }
+}
+
+/// Applies [`ignore_empty_env`] and [`hide_credentials`] to every argument of every subcommand.
+fn sanitize_env_args(command: clap::Command) -> clap::Command {
+    command
+        .mut_args(|argument| hide_credentials(ignore_empty_env(argument)))
+        .mut_subcommands(sanitize_env_args)
+}
+
+/// Treats an empty environment variable as unset. Compose files pass undefined variables as empty ones.
+fn ignore_empty_env(argument: Arg) -> Arg {
+    let is_empty = argument.get_env().and_then(std::env::var_os).is_some_and(|value| value.is_empty());
+    if is_empty { argument.env(None) } else { argument }
+}
+
+fn print_completions(shell: clap_complete::Shell) -> Result<(), Failure> {
+    // Buffer the script, because `clap_complete` panics when writing to a closed pipe.
+    let mut script = Vec::new();
+    clap_complete::generate(shell, &mut Cli::command(), "oncewire", &mut script);
+    print(String::from_utf8_lossy(&script).trim_end())
+}
+
+/// Writes one man page per command into `directory`, which is created if needed.
+fn write_man_pages(directory: &Path) -> Result<(), Failure> {
+    std::fs::create_dir_all(directory)
+        .and_then(|()| clap_mangen::generate_to(Cli::command().long_version(None), directory))
+        .with_context(|| format!("can't write man pages to {}", directory.display()))?;
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_definitions_are_consistent() {
+        Cli::command().debug_assert();
+    }
+}

@@ -1,49 +1,107 @@
 //! `oncewire token`: prints a URL with which a client can connect.
 
 use std::io::Write as _;
+use std::path::PathBuf;
 
-use oncewire::auth::ClientGrant;
-use oncewire::config::{Config, Overrides, Scheme};
+use clap::Args;
+use oncewire::auth::{ClientGrant, DEVELOPMENT_KEY};
+use oncewire::config::{Config, Overrides, Scheme, Secret, parse_public_url};
 use oncewire::engine;
 use oncewire_protocol::session::Permissions;
 use oncewire_protocol::wire::{GroupName, HubName};
 use url::Url;
 
-use crate::access::{DEVELOPMENT_KEY, missing_access_key_error, parse_access_keys};
-use crate::cli::TokenArgs;
-use crate::failure::{Failure, print, runtime_failure, usage_failure};
+use crate::access::{parse_access_keys, require_access_key};
+use crate::args::parse_secret;
+use crate::failure::{Failure, print, usage_failure};
+
+/// The last section of `token --help`.
+pub const EXAMPLES: &str = "\
+Examples:
+  oncewire token --hub chat --user ann --role webpubsub.joinLeaveGroup --role webpubsub.sendToGroup
+      Allow the user ann to join and publish to any group.
+  oncewire token --hub chat --group news --minutes 1440 --endpoint https://chat.example.com
+      Put a read-only client in the group news. The URL is valid for a day.";
+
+/// Arguments of `token`.
+#[derive(Debug, Args)]
+pub struct TokenArgs {
+    /// The hub that the client may connect to
+    #[arg(long, value_name = "HUB", env = "ONCEWIRE_HUB")]
+    hub: String,
+
+    /// User id of the client [default: anonymous]
+    #[arg(long, value_name = "USER", env = "ONCEWIRE_USER")]
+    user: Option<String>,
+
+    /// A role, such as webpubsub.joinLeaveGroup or webpubsub.sendToGroup.news; can be repeated
+    #[arg(long = "role", value_name = "ROLE", env = "ONCEWIRE_ROLE")]
+    roles: Vec<String>,
+
+    /// A group that the client joins when it connects; can be repeated
+    #[arg(long = "group", value_name = "GROUP", env = "ONCEWIRE_GROUP")]
+    groups: Vec<String>,
+
+    /// Lifetime of the token. Open connections stay open after it expires
+    #[arg(
+        long,
+        value_name = "MINUTES",
+        env = "ONCEWIRE_MINUTES",
+        default_value_t = 60,
+        value_parser = clap::value_parser!(u32).range(1..)
+    )]
+    minutes: u32,
+
+    /// URL at which clients reach the gateway. Of several, the first is used [default: from the configuration
+    /// file, else http://127.0.0.1:7080]
+    #[arg(
+        long,
+        visible_alias = "public-url",
+        value_name = "URL",
+        env = "ONCEWIRE_PUBLIC_URL",
+        value_delimiter = ',',
+        value_parser = parse_public_url
+    )]
+    endpoint: Vec<Url>,
+
+    /// Access key of the gateway. Prefer the variable, because other users can see the command line
+    #[arg(long, value_name = "KEY", env = "ONCEWIRE_ACCESS_KEY", hide_env_values = true, value_parser = parse_secret)]
+    access_key: Option<Secret>,
+
+    /// Configuration file of the gateway, to read its key and URL from
+    #[arg(long, value_name = "FILE", env = "ONCEWIRE_CONFIG")]
+    config: Option<PathBuf>,
+}
 
 /// Prints a client URL with a token built from the flags, the environment and the configuration file.
-pub fn run(arguments: &TokenArgs) -> Result<(), Failure> {
-    let config =
-        Config::load_for_tokens(arguments.config.as_deref(), overrides(arguments)).map_err(usage_failure)?;
+pub fn run(args: &TokenArgs) -> Result<(), Failure> {
+    let (access_key, public_urls) = (args.access_key.clone(), args.endpoint.clone());
+    let overrides = Overrides { access_key, public_urls, ..Overrides::default() };
+    let config = Config::load_for_tokens(args.config.as_deref(), overrides).map_err(usage_failure)?;
     if !config.local_auth {
         let advice =
             "local_auth is off, so the gateway would refuse this token: use :generateToken of the REST API";
-        return Err(Failure::Usage(advice.to_owned()));
+        return Err(usage_failure(advice));
     }
-    let access_key = config
-        .access_key
-        .clone()
-        .ok_or_else(|| missing_access_key_error(&format!("the key of oncewire dev is {DEVELOPMENT_KEY}")))?;
-    let keys = parse_access_keys(&access_key, None)?;
-    HubName::new(&arguments.hub).map_err(|error| Failure::Usage(format!("--hub: {error}")))?;
-    for group in &arguments.groups {
+    let access_key = require_access_key(&config, &format!("the key of oncewire dev is {DEVELOPMENT_KEY}"))?;
+    let keys = parse_access_keys(access_key, None)?;
+    HubName::new(&args.hub).map_err(|error| Failure::Usage(format!("--hub: {error}")))?;
+    for group in &args.groups {
         GroupName::new(group).map_err(|error| Failure::Usage(format!("--group {group:?}: {error}")))?;
     }
-    if arguments.roles.iter().any(|role| role.trim().is_empty()) {
-        return Err(Failure::Usage("--role is empty".to_owned()));
+    if args.roles.iter().any(|role| role.trim().is_empty()) {
+        return Err(usage_failure("--role is empty"));
     }
     let grant = ClientGrant {
         endpoint: &endpoint(&config)?,
-        hub: &arguments.hub,
-        user_id: arguments.user.as_deref(),
-        roles: &arguments.roles,
-        groups: &arguments.groups,
-        validity_seconds: u64::from(arguments.minutes) * 60,
+        hub: &args.hub,
+        user_id: args.user.as_deref(),
+        roles: &args.roles,
+        groups: &args.groups,
+        validity_seconds: u64::from(args.minutes) * 60,
     };
     let url = keys.client_url(&grant, engine::wall_clock().unix_seconds()).map_err(usage_failure)?;
-    for role in arguments.roles.iter().filter(|role| !Permissions::is_role(role)) {
+    for role in args.roles.iter().filter(|role| !Permissions::is_role(role)) {
         // Only warn, because the application may give the role its own meaning.
         let _ = writeln!(
             std::io::stderr(),
@@ -54,19 +112,11 @@ pub fn run(arguments: &TokenArgs) -> Result<(), Failure> {
     print(url.as_str())
 }
 
-fn overrides(arguments: &TokenArgs) -> Overrides {
-    Overrides {
-        access_key: arguments.access_key.clone(),
-        public_urls: arguments.endpoint.clone(),
-        ..Overrides::default()
-    }
-}
-
 /// Returns the URL at which clients reach a gateway with this configuration.
 fn endpoint(config: &Config) -> Result<Url, Failure> {
     let http = config.http_address().map(|local_address| (Scheme::Http, local_address));
     let https = config.https_address().map(|local_address| (Scheme::Https, local_address));
     // Prefer https, as a running gateway does.
     let (scheme, local_address) = https.or(http).unwrap_or((Scheme::Https, config.tls_listen));
-    config.endpoint(scheme, local_address).parse().map_err(runtime_failure)
+    Ok(config.endpoint(scheme, local_address).parse()?)
 }

@@ -3,53 +3,51 @@
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
-use anyhow::Context as _;
+use anyhow::{Context as _, anyhow};
 use oncewire::config::{Config, Overrides, Scheme, Store};
 use oncewire::edge::TlsError;
 use oncewire::engine::FatalError;
 use oncewire::gateway::{self, Gateway, GatewayError};
 use oncewire::store::StoreErrorCause;
-use oncewire::{telemetry, traces};
+use oncewire::traces;
+use sd_notify::NotifyState;
 use tokio::sync::Notify;
 
-use crate::cli::LoggingArgs;
-use crate::failure::{Failure, runtime_failure, usage_failure};
-use crate::process::signals::{ReloadSignal, StopSignals};
-use crate::process::systemd;
+use super::signals::{ReloadSignal, StopSignals};
+use crate::failure::{Failure, usage_failure};
 use crate::progress::PolledBar;
 
-/// Binds the listeners and serves until SIGTERM or SIGINT. A second signal stops at once, without waiting for
+/// Time allowed after the drain for the last clients to leave and the logs to close.
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(40);
+
+/// Binds the listeners and serves until SIGTERM or SIGINT. A second signal exits without waiting for
 /// clients to leave. SIGHUP reloads the configuration, secrets and certificates.
 ///
-/// `file` holds the configuration file and the overrides to use for reloading. `is_supervised` is true if
-/// this process is restarted when killed. `on_ready` is called once the gateway is ready.
+/// `reload_source` is the configuration file and its overrides, or `None` to disable reloading them.
+/// `is_supervised` is true if this process is restarted when killed. `on_ready` is called with the bound
+/// addresses once the gateway is ready.
 pub fn run(
     config: Config,
     reload_source: Option<(Option<&Path>, Overrides)>,
     is_supervised: bool,
     on_ready: impl FnOnce(&[(Scheme, SocketAddr)], &Config) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .enable_all()
-        .build()
-        .context("can't start the runtime")
-        .map_err(Failure::Runtime)?;
+    let runtime = tokio::runtime::Runtime::new().context("can't start the runtime")?;
     let outcome = runtime.block_on(async {
         // Install the signal handlers first, because a signal may arrive at any time.
-        let mut signals = StopSignals::listen().context("can't listen for signals").map_err(Failure::Runtime)?;
-        let mut reload_signal = ReloadSignal::listen().context("can't listen for signals").map_err(Failure::Runtime)?;
+        let mut signals = StopSignals::listen().context("can't listen for signals")?;
+        let mut reload_signal = ReloadSignal::listen().context("can't listen for signals")?;
         raise_descriptor_limit();
-        let listeners = gateway::bind(&config).await.map_err(runtime_failure)?;
-        let addresses = listeners.addresses().map_err(runtime_failure)?;
-        let admin_address = listeners.admin_address().map_err(runtime_failure)?;
+        let listeners = gateway::bind(&config).await?;
+        let addresses = listeners.addresses()?;
+        let admin_address = listeners.admin_address()?;
         let gateway = tokio::select! {
             biased;
             result = Gateway::open(config.clone()) => result.map_err(classify_error)?,
             _ = signals.next() => return Ok(()),
-            error = listeners.serve_probes(&config), if config.store == Store::Nats => {
-                return Err(runtime_failure(error));
-            }
+            error = listeners.serve_probes(&config), if config.store == Store::Nats => return Err(error.into()),
         };
         traces::start(&config, gateway.engine().counters()).map_err(usage_failure)?;
         let gateway = gateway.with_supervisor(is_supervised);
@@ -63,7 +61,7 @@ pub fn run(
             "memory budget"
         );
         for (scheme, address) in &addresses {
-            tracing::info!(%scheme, %address, process = std::process::id(), "listening");
+            tracing::info!(%scheme, %address, pid = std::process::id(), "listening");
         }
         if let Some(address) = admin_address {
             tracing::info!(%address, "listening for health checks, metrics and the admin API");
@@ -78,7 +76,7 @@ pub fn run(
             readiness.wait_until_ready().await;
             drop(progress);
             tracing::info!("ready");
-            systemd::notify_ready();
+            notify_systemd(&[NotifyState::Ready]);
             match on_ready(&addresses, &Config { admin_listen: admin_address, ..config.clone() }) {
                 Ok(()) => std::future::pending().await,
                 Err(failure) => failure,
@@ -87,14 +85,14 @@ pub fn run(
         let second_signal = async {
             signals.next().await;
             stop.notify_one();
-            systemd::notify_stopping(&config);
+            notify_systemd_stopping(&config);
             signals.next().await;
         };
         tokio::select! {
             result = serve_future => result.map_err(classify_error)?,
             failure = announce_ready => return Err(failure),
-            () = second_signal => return Err(Failure::Runtime(anyhow::anyhow!("stopped at once, because a second signal came"))),
-            () = reload_signal.reload_on_each() => {}
+            () = second_signal => return Err(anyhow!("stopped immediately after a second signal").into()),
+            () = reload_signal.reload_on_each_signal() => {}
         }
         traces::shutdown().await;
         tracing::info!("stopped");
@@ -107,6 +105,7 @@ pub fn run(
     outcome
 }
 
+/// Maps a gateway error to the failure with the right exit code.
 fn classify_error(error: GatewayError) -> Failure {
     match error {
         GatewayError::Tls(TlsError::Certificate(error)) => usage_failure(error),
@@ -118,7 +117,7 @@ fn classify_error(error: GatewayError) -> Failure {
             FatalError::NameTaken(_) | FatalError::ClockSkew(_) | FatalError::VersionTooOld(..),
         ) => usage_failure(error),
         GatewayError::Fatal(FatalError::DeclaredGone(_)) => Failure::DeclaredGone(error.to_string()),
-        error => runtime_failure(error),
+        error => error.into(),
     }
 }
 
@@ -126,12 +125,22 @@ fn classify_error(error: GatewayError) -> Failure {
 /// usual soft limit is only about 1,000.
 fn raise_descriptor_limit() {
     match rlimit::increase_nofile_limit(u64::MAX) {
-        Ok(descriptors) => tracing::debug!(descriptors, "limit of open descriptors"),
-        Err(error) => tracing::warn!(%error, "the limit of open descriptors can't be raised"),
+        Ok(descriptors) => tracing::debug!(descriptors, "file descriptor limit"),
+        Err(error) => tracing::warn!(%error, "can't raise the file descriptor limit"),
     }
 }
 
-/// Initialises logging with the configured format and filter.
-pub fn start_logging(log: &LoggingArgs, config: &Config) -> Result<(), Failure> {
-    telemetry::init(log.format, &config.log).map_err(usage_failure)
+/// Notifies systemd that the drain is starting, and extends the stop timeout to cover it. The unit file
+/// therefore need not repeat the configured drain time.
+fn notify_systemd_stopping(config: &Config) {
+    let drain_time = Duration::from_secs(config.drain_delay_seconds) + config.drain_duration();
+    let microseconds = u32::try_from((drain_time + SHUTDOWN_GRACE).as_micros()).unwrap_or(u32::MAX);
+    notify_systemd(&[NotifyState::Stopping, NotifyState::ExtendTimeoutUsec(microseconds)]);
+}
+
+/// Sends `states` to systemd. Does nothing unless `NOTIFY_SOCKET` is set.
+fn notify_systemd(states: &[NotifyState]) {
+    if let Err(error) = sd_notify::notify(states) {
+        tracing::warn!(%error, "can't reach systemd at NOTIFY_SOCKET");
+    }
 }

@@ -1,4 +1,4 @@
-//! The signals that the gateway handles.
+//! Listeners for the signals that stop a command or reload the configuration.
 
 use std::io;
 
@@ -49,13 +49,10 @@ impl ReloadSignal {
     }
 
     /// Triggers a reload of the watched files on each SIGHUP. Never returns.
-    pub async fn reload_on_each(&mut self) {
+    pub async fn reload_on_each_signal(&mut self) {
         while self.0.recv().await.is_some() {
-            let watched = reload::poll_now();
-            tracing::info!(
-                watched,
-                "SIGHUP: reading the configuration, its secrets and the certificates again"
-            );
+            let watched_files = reload::poll_now();
+            tracing::info!(watched_files, "SIGHUP: reloading the configuration, secrets and certificates");
         }
         std::future::pending().await
     }

@@ -160,7 +160,7 @@ test("the commands that dev prints go on when the gateway is killed, and nothing
   reader.runPrinted(await gateway.printed(/ send lobby/));
   await listener.printed(/^2$/);
   await reader.runPrinted(gateway.kill).done();
-  await gateway.printed(/^killed and started again/);
+  await gateway.printed(/^gateway restarted/);
   await listener.printed(new RegExp(`^${listener.lines.length + 3}$`));
   assert.deepEqual(listener.lines, listener.lines.map((_, index) => String(index + 1)));
 });
@@ -239,8 +239,8 @@ test("a copy is made while the gateway runs", async (t) => {
   const service = new WebPubSubServiceClient(gateway.connectionString, "chat", { allowInsecureConnection: true });
   await service.sendToAll("x", { contentType: "text/plain" });
   await mkdir(path.join(reader.home, "backups"));
-  const told = await reader.run(page("docs/operations/storage.md").block("sh", "oncewire log copy")).done();
-  assert.match(told.at(-1), /copied to .*backups\/monday/);
+  const told = await reader.run(page("docs/operations/storage.md").block("sh", "oncewire log backup")).done();
+  assert.match(told.at(-1), /backed up to .*backups\/monday/);
 });
 
 test("clients and servers trust the certificate of dev --tls, and serve takes one of its own", async (t) => {

@@ -8,8 +8,6 @@ use oncewire_protocol::wire::{
     Upstream, decode_upstream,
 };
 
-use crate::cli::client::DataType;
-
 /// The output of the `help` command.
 pub const HELP: &str = r#"join GROUP             join a group; put a name with spaces in "quotes"
 leave GROUP            leave a group
@@ -33,6 +31,14 @@ pub enum Command {
     Quit,
 }
 
+/// The data type of a message.
+#[derive(Debug, Clone, Copy, clap::ValueEnum)]
+pub enum DataType {
+    Text,
+    Json,
+    Binary,
+}
+
 /// An error from parsing a command.
 #[derive(Debug, thiserror::Error)]
 pub enum ParseError {
@@ -50,7 +56,7 @@ pub enum ParseError {
     InvalidRequest(#[from] DecodeError),
 }
 
-/// Parses a non-blank line. Calls `ack_id` if the command needs an ack id.
+/// Parses a non-blank line. Calls `next_ack_id` if the command needs an ack id.
 ///
 /// # Errors
 /// Fails if the line is not a valid command.
@@ -68,33 +74,25 @@ pub fn parse(line: &str, next_ack_id: impl FnOnce() -> AckId) -> Result<Command,
         let (group, data) = split_word(arguments)?;
         publish_request(GroupName::new(group)?, data_type, data, ack_id)
     };
-    Ok(match verb {
-        "join" => {
-            Command::Request(Upstream::JoinGroup { group: parse_group()?, ack_id: Some(next_ack_id()) })
-        }
-        "leave" => {
-            Command::Request(Upstream::LeaveGroup { group: parse_group()?, ack_id: Some(next_ack_id()) })
-        }
-        "send" => Command::Request(parse_publish(DataType::Text, next_ack_id())?),
-        "json" => Command::Request(parse_publish(DataType::Json, next_ack_id())?),
-        "binary" => Command::Request(parse_publish(DataType::Binary, next_ack_id())?),
+    let request = match verb {
+        "join" => Upstream::JoinGroup { group: parse_group()?, ack_id: Some(next_ack_id()) },
+        "leave" => Upstream::LeaveGroup { group: parse_group()?, ack_id: Some(next_ack_id()) },
+        "send" => parse_publish(DataType::Text, next_ack_id())?,
+        "json" => parse_publish(DataType::Json, next_ack_id())?,
+        "binary" => parse_publish(DataType::Binary, next_ack_id())?,
         "event" => {
             let (name, data) = split_word(arguments)?;
             let (event, payload) = (EventName::new(name)?, parse_payload(DataType::Text, data)?);
-            Command::Request(Upstream::Event {
-                event,
-                payload,
-                metadata: Metadata::default(),
-                ack_id: Some(next_ack_id()),
-            })
+            Upstream::Event { event, payload, metadata: Metadata::default(), ack_id: Some(next_ack_id()) }
         }
-        "frames" => Command::ToggleFrames,
-        "drop" => Command::DropSocket,
-        "connect" => Command::Connect,
-        "help" | "?" => Command::Help,
-        "quit" | "exit" => Command::Quit,
+        "frames" => return Ok(Command::ToggleFrames),
+        "drop" => return Ok(Command::DropSocket),
+        "connect" => return Ok(Command::Connect),
+        "help" | "?" => return Ok(Command::Help),
+        "quit" | "exit" => return Ok(Command::Quit),
         _ => return Err(ParseError::UnknownCommand),
-    })
+    };
+    Ok(Command::Request(request))
 }
 
 /// Builds a request that sends `data` to a group.
@@ -107,15 +105,8 @@ pub fn publish_request(
     data: &str,
     ack_id: AckId,
 ) -> Result<Upstream, ParseError> {
-    let (payload, metadata) = (parse_payload(data_type, data)?, Metadata::default());
-    Ok(Upstream::SendToGroup {
-        group,
-        payload,
-        metadata,
-        ack_id: Some(ack_id),
-        no_echo: false,
-        ttl_seconds: 0,
-    })
+    let (payload, metadata, ack_id) = (parse_payload(data_type, data)?, Metadata::default(), Some(ack_id));
+    Ok(Upstream::SendToGroup { group, payload, metadata, ack_id, no_echo: false, ttl_seconds: 0 })
 }
 
 fn parse_payload(data_type: DataType, data: &str) -> Result<Payload, ParseError> {

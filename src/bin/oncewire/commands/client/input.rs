@@ -50,6 +50,7 @@ pub fn spawn_reader(mut lines: impl Iterator<Item = io::Result<String>> + Send +
     receiver
 }
 
+/// Reads one line without its ending, or `None` at the end of the input. Fails if it is too long or not UTF-8.
 fn read_line(input: &mut impl BufRead) -> io::Result<Option<String>> {
     let mut line = Vec::new();
     if input.take((LINE_BYTES_MAX + "\r\n".len()) as u64).read_until(b'\n', &mut line)? == 0 {

@@ -15,28 +15,51 @@ use super::input::{self, Lines};
 use super::output::{self, escape_controls, escaped_failure};
 use super::runner::{self, OnSignal};
 use super::session::{Event, Session};
-use crate::cli::client::ClientArgs;
+use super::target::ConnectionArgs;
 use crate::failure::{Failure, print, usage_failure};
 
+/// Arguments of `client`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Type help at the prompt to see the commands. Commands from a pipe or a file run in
+sequence, and the first failure ends the run.
+
+Examples:
+  oncewire client --user ann
+  printf 'join lobby\\nsend lobby hello\\n' | oncewire client --json")]
+pub struct ClientArgs {
+    /// Print one JSON object per line
+    #[arg(long)]
+    json: bool,
+
+    /// Show each frame that is sent or received
+    #[arg(long)]
+    frames: bool,
+
+    #[command(flatten)]
+    connection: ConnectionArgs,
+}
+
 /// Runs until the input ends and every request has completed.
-pub fn run(arguments: &ClientArgs) -> Result<(), Failure> {
+pub fn run(args: &ClientArgs) -> Result<(), Failure> {
     let is_interactive = std::io::IsTerminal::is_terminal(&std::io::stdin());
     let on_signal = if is_interactive { OnSignal::Terminate } else { OnSignal::CloseSession };
-    runner::run(&arguments.connection, on_signal, async |session| {
-        session.shows_frames = arguments.frames;
-        let (is_json, pending_requests) = (arguments.json, BTreeMap::new());
+    runner::run(&args.connection, on_signal, async |session| {
+        session.shows_frames = args.frames;
+        let (is_json, pending_requests) = (args.json, BTreeMap::new());
         Repl { session, is_json, is_interactive, has_quit: false, printer: None, pending_requests }
             .run()
             .await
     })
 }
 
+/// The read-eval-print loop of `oncewire client`.
 struct Repl<'a> {
     session: &'a mut Session,
     is_json: bool,
     is_interactive: bool,
     has_quit: bool,
-    /// Set while there is a prompt.
+    /// Prints above the prompt. `None` if there is no prompt.
     printer: Option<Box<dyn ExternalPrinter>>,
     /// A description of each pending request, such as "join lobby".
     pending_requests: BTreeMap<AckId, String>,
@@ -61,7 +84,7 @@ impl Repl<'_> {
         }
         self.printer = None;
         if !self.pending_requests.is_empty() {
-            self.print_notice("waiting for the last acks; Ctrl-C gives up");
+            self.print_notice("waiting for the last acks; press Ctrl-C to give up");
         }
         while !self.session.is_idle() {
             self.print_next_event().await?;
@@ -72,9 +95,8 @@ impl Repl<'_> {
     fn open_input(&mut self) -> Lines {
         if self.is_interactive {
             self.print_notice("Try \"join lobby\", then \"send lobby hello\". \"help\" lists all commands.");
-            if let Some((lines, printer)) =
-                input::start_editor(|line| matches!(parse(line, || 0), Ok(Command::Quit)))
-            {
+            let is_quit = |line: &str| matches!(parse(line, || 0), Ok(Command::Quit));
+            if let Some((lines, printer)) = input::start_editor(is_quit) {
                 self.printer = Some(printer);
                 return lines;
             }
@@ -101,14 +123,11 @@ impl Repl<'_> {
             }
             Command::ToggleFrames => {
                 self.session.shows_frames ^= true;
-                self.print_notice(if self.session.shows_frames {
-                    "frames are shown"
-                } else {
-                    "frames are hidden"
-                });
+                let state = if self.session.shows_frames { "shown" } else { "hidden" };
+                self.print_notice(&format!("frames are {state}"));
             }
             Command::DropSocket => self.session.drop_socket(),
-            Command::Connect if self.session.is_open() => self.print_notice("there is a session already"),
+            Command::Connect if self.session.is_open() => self.print_notice("a session is already open"),
             Command::Connect => self.session.connect(),
             Command::Help if self.is_json => HELP.lines().for_each(|line| self.print_notice(line)),
             Command::Help => self.print(HELP)?,
@@ -126,20 +145,18 @@ impl Repl<'_> {
                     json!({"type": "system", "event": "connected", "connectionId": id, "userId": user});
                 self.print(&output::json_line(&object.to_string()))
             }
-            Event::Connected { display_url: place, connection_id, user_id } => {
+            Event::Connected { display_url, connection_id, user_id } => {
                 let user = user_id.map(|user| format!(" as {user}")).unwrap_or_default();
-                self.print(&escape_controls(&format!(
-                    "connected to {place}{user}, connection id {connection_id}"
-                )))
+                let line = format!("connected to {display_url}{user}, connection id {connection_id}");
+                self.print(&escape_controls(&line))
             }
             Event::Message(_, frame) if self.is_json => self.print(&output::json_line(&frame)),
             Event::Message(message, _) => self.print(&output::format_message(&message)),
             Event::Outcome(ack_id, result) => {
                 let request = self.pending_requests.remove(&ack_id).unwrap_or_default();
                 if self.is_json {
-                    self.print(
-                        &json!({"type": "ack", "ackId": ack_id, "success": result.is_ok()}).to_string(),
-                    )?;
+                    let ack = json!({"type": "ack", "ackId": ack_id, "success": result.is_ok()});
+                    self.print(&ack.to_string())?;
                 } else if result.is_ok() {
                     self.print(&format!("{} {}", style("ok:").green(), escape_controls(&request)))?;
                 }
@@ -185,6 +202,7 @@ impl Repl<'_> {
     }
 }
 
+/// Describes a request for the line that reports its outcome.
 fn describe(request: &Upstream) -> String {
     match request {
         Upstream::JoinGroup { group, .. } => format!("join {group}"),

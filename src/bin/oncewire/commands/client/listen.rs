@@ -4,21 +4,47 @@ use std::collections::BTreeMap;
 use std::io::IsTerminal as _;
 use std::os::fd::AsFd as _;
 
-use oncewire_protocol::wire::Upstream;
+use oncewire_protocol::wire::{GroupName, Upstream};
 use tokio::io::Interest;
 use tokio::net::unix::pipe;
 
 use super::output::{self, escaped_failure, print_notice};
 use super::runner::{self, OnSignal};
 use super::session::{Event, Session};
-use crate::cli::client::ListenArgs;
+use super::target::ConnectionArgs;
 use crate::failure::{Failure, print, usage_failure};
 
+/// Arguments of `listen`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Prints each message once and in order, even if the connection drops or the gateway
+restarts. If the session is lost, it prints an error and exits with code 1.
+
+Examples:
+  oncewire listen lobby
+  oncewire listen lobby news --json --count 10")]
+pub struct ListenArgs {
+    /// The groups to join. Messages to the whole hub or to the user arrive without joining a group
+    #[arg(value_name = "GROUP", value_parser = GroupName::new)]
+    groups: Vec<GroupName>,
+
+    /// Print each message as one JSON object, with its group and sender
+    #[arg(long)]
+    json: bool,
+
+    /// Exit after this many messages
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..))]
+    count: Option<u64>,
+
+    #[command(flatten)]
+    connection: ConnectionArgs,
+}
+
 /// Listens until `--count` messages have arrived, the session is lost, or standard output is closed.
-pub fn run(arguments: &ListenArgs) -> Result<(), Failure> {
-    runner::run(&arguments.connection, OnSignal::CloseSession, async |session| {
+pub fn run(args: &ListenArgs) -> Result<(), Failure> {
+    runner::run(&args.connection, OnSignal::CloseSession, async |session| {
         tokio::select! {
-            outcome = listen(session, arguments) => outcome,
+            outcome = listen(session, args) => outcome,
             Some(()) = stdout_closed() => Err(Failure::BrokenPipe),
         }
     })
@@ -40,9 +66,8 @@ async fn listen(
                 for group in groups {
                     let ack_id = session.next_ack_id();
                     pending_joins.insert(ack_id, group.as_str());
-                    session
-                        .request(Upstream::JoinGroup { group: group.clone(), ack_id: Some(ack_id) })
-                        .map_err(usage_failure)?;
+                    let join = Upstream::JoinGroup { group: group.clone(), ack_id: Some(ack_id) };
+                    session.request(join).map_err(usage_failure)?;
                 }
             }
             Event::Outcome(ack_id, result) => {
@@ -68,10 +93,7 @@ async fn listen(
 /// second message. Returns `None` if the output cannot be watched, as with a file.
 async fn stdout_closed() -> Option<()> {
     // The checked constructor would make the pipe non-blocking, which would affect `print` too.
-    let output = std::io::stdout()
-        .as_fd()
-        .try_clone_to_owned()
-        .and_then(pipe::Sender::from_owned_fd_unchecked)
-        .ok()?;
+    let descriptor = std::io::stdout().as_fd().try_clone_to_owned().ok()?;
+    let output = pipe::Sender::from_owned_fd_unchecked(descriptor).ok()?;
     output.ready(Interest::ERROR).await.ok().map(drop)
 }

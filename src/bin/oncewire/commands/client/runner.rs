@@ -4,8 +4,8 @@ use tokio::sync::oneshot;
 
 use super::session::Session;
 use super::socket::CLOSE_TIMEOUT;
-use crate::cli::client::ConnectionArgs;
-use crate::failure::{Failure, runtime_failure};
+use super::target::ConnectionArgs;
+use crate::failure::Failure;
 use crate::process::signals::StopSignals;
 
 /// The reaction to SIGINT and SIGTERM.
@@ -22,21 +22,17 @@ pub enum OnSignal {
 /// # Errors
 /// Fails if the flags are invalid, `command` fails, or a signal arrives.
 pub fn run(
-    flags: &ConnectionArgs,
+    args: &ConnectionArgs,
     on_signal: OnSignal,
     command: impl AsyncFnOnce(&mut Session) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     // The worker thread handles signals even while this thread is blocked on a full pipe.
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(1)
-        .enable_all()
-        .build()
-        .map_err(runtime_failure)?;
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     let outcome = runtime.block_on(async {
-        let mut session = Session::new(flags)?;
+        let mut session = Session::new(args)?;
         let (interrupt_tx, interrupt_rx) = oneshot::channel();
         if on_signal == OnSignal::CloseSession {
-            tokio::spawn(exit_on_signal(StopSignals::listen().map_err(runtime_failure)?, interrupt_tx));
+            tokio::spawn(exit_on_signal(StopSignals::listen()?, interrupt_tx));
         }
         let outcome = tokio::select! {
             outcome = command(&mut session) => outcome,
@@ -50,6 +46,7 @@ pub fn run(
     outcome
 }
 
+/// Sends the exit code for the first signal. Exits the process if the command has not finished soon after.
 async fn exit_on_signal(mut signals: StopSignals, interrupt_tx: oneshot::Sender<u8>) {
     let code = 128 + signals.next().await.as_raw() as u8;
     if interrupt_tx.send(code).is_ok() {

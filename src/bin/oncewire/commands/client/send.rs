@@ -2,17 +2,46 @@
 
 use std::io::IsTerminal as _;
 
-use super::commands::publish_request;
+use oncewire_protocol::wire::GroupName;
+
+use super::commands::{DataType, publish_request};
 use super::input;
 use super::output::{escaped_failure, print_notice};
 use super::runner::{self, OnSignal};
 use super::session::{Event, Session};
-use crate::cli::client::SendArgs;
+use super::target::ConnectionArgs;
 use crate::failure::Failure;
 
+/// Arguments of `send`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Exit code 0 means that the gateway has acknowledged every message. A dropped connection
+or a gateway restart neither loses nor duplicates messages.
+
+Examples:
+  oncewire send lobby hello
+  oncewire send lobby --type json '{\"temperature\": 21}'
+  tail -f app.log | oncewire send logs")]
+pub struct SendArgs {
+    /// The group to send to
+    #[arg(value_parser = GroupName::new)]
+    group: GroupName,
+
+    /// The message [default: each line of standard input]
+    #[arg(allow_negative_numbers = true)]
+    message: Option<String>,
+
+    /// The data type. Write binary data in base64
+    #[arg(long = "type", value_enum, value_name = "TYPE", default_value = "text")]
+    data_type: DataType,
+
+    #[command(flatten)]
+    connection: ConnectionArgs,
+}
+
 /// Sends until the input ends or a message fails.
-pub fn run(arguments: &SendArgs) -> Result<(), Failure> {
-    runner::run(&arguments.connection, OnSignal::CloseSession, async |session| send(session, arguments).await)
+pub fn run(args: &SendArgs) -> Result<(), Failure> {
+    runner::run(&args.connection, OnSignal::CloseSession, async |session| send(session, args).await)
 }
 
 async fn send(
@@ -38,7 +67,7 @@ async fn send(
             }
             event = session.next() => match event {
                 Ok(Event::Connected { .. }) if message.is_none() && std::io::stdin().is_terminal() => {
-                    print_notice("Type one message per line. Ctrl-D ends.");
+                    print_notice("Type one message per line. Press Ctrl-D to finish.");
                 }
                 Ok(Event::Notice(text)) => print_notice(&text),
                 Ok(Event::Outcome(_, Err(reason))) => return Err(escaped_failure(format!("message {message_number}: {reason}"))),

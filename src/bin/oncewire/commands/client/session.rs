@@ -24,8 +24,7 @@ use tokio_tungstenite::tungstenite::Utf8Bytes;
 
 use super::input::LINE_BYTES_MAX;
 use super::socket::{DialError, Socket, SocketEvent};
-use super::target::Target;
-use crate::cli::client::ConnectionArgs;
+use super::target::{ConnectionArgs, Target};
 use crate::failure::{Failure, usage_failure};
 
 /// An event reported by a session.
@@ -62,7 +61,9 @@ pub struct Session {
     socket: Option<(SocketId, Socket)>,
     /// Events not yet returned by `next`. The socket is not read until this queue is empty.
     events: VecDeque<Result<Event, SessionError>>,
+    /// The origin of the protocol client's clock.
     started_at: Instant,
+    /// How long to keep trying to connect or resume.
     retry_window: Duration,
     /// The deadline for opening a new session.
     connect_deadline: Instant,
@@ -70,6 +71,7 @@ pub struct Session {
     is_retrying: bool,
     /// The gateway's close reason, or the error from the last connection attempt.
     disconnect_reason: Option<String>,
+    /// The latest text frame, kept so that `--json` can print a message exactly as it arrived.
     last_frame: Utf8Bytes,
 }
 
@@ -78,15 +80,15 @@ impl Session {
     ///
     /// # Errors
     /// Fails if the flags are invalid.
-    pub fn new(flags: &ConnectionArgs) -> Result<Self, Failure> {
-        let target = Target::new(flags)?;
+    pub fn new(args: &ConnectionArgs) -> Result<Self, Failure> {
+        let target = Target::new(args)?;
         let url = target.url()?;
         let tls = (url.scheme() == "wss")
-            .then(|| tls_config(flags.tls_ca.as_deref()))
+            .then(|| tls_config(args.tls_ca.as_deref()))
             .transpose()
             .map_err(usage_failure)?;
         let settings = ClientSettings {
-            recovery_window_ms: u64::from(flags.retry_seconds) * 1000,
+            recovery_window_ms: u64::from(args.retry_seconds) * 1000,
             connect_retry_ms: 250,
             // Detect a dead socket before the gateway expires the session.
             ping_interval_ms: Some(10_000),
@@ -163,10 +165,8 @@ impl Session {
             if let Some(event) = self.events.pop_front() {
                 return event;
             }
-            let deadline = self
-                .client
-                .poll_timeout()
-                .map(|deadline| self.started_at + Duration::from_millis(deadline.0));
+            let deadline =
+                self.client.poll_timeout().map(|time| self.started_at + Duration::from_millis(time.0));
             let next_event = poll_fn(|context| match &mut self.socket {
                 Some((id, socket)) => socket.poll(context).map(|event| (*id, event)),
                 None => Poll::Pending,
@@ -213,7 +213,7 @@ impl Session {
                         Some(format!("the gateway closed with code {}. {}", frame.code, frame.reason));
                 }
                 match frame.map(|frame| u16::from(frame.code)) {
-                    // These codes end the session. A refused resume would only hide the reason.
+                    // These codes end the session. Trying to resume would only replace the reason with a refusal.
                     Some(1000 | 1003 | 1007 | 1009) => self.fail_session_lost(),
                     code => self.handle(Input::Closed { socket, code }),
                 }
@@ -256,11 +256,8 @@ impl Session {
                 Output::Send { frame, .. } => self.send(&String::from_utf8_lossy(&frame.data)),
                 Output::CloseSocket { .. } => self.socket = None,
                 Output::Connected { connection_id, user_id } => {
-                    self.push_event(Event::Connected {
-                        display_url: self.display_url.clone(),
-                        connection_id,
-                        user_id,
-                    });
+                    let display_url = self.display_url.clone();
+                    self.push_event(Event::Connected { display_url, connection_id, user_id });
                 }
                 // A refused resume also opens a socket. Only a reply proves that the session is alive.
                 Output::Recovered => self.send(r#"{"type":"ping"}"#),
@@ -269,11 +266,9 @@ impl Session {
                     self.push_event(Event::Message(message, self.last_frame.clone()))
                 }
                 Output::Outcome { ack_id, outcome } => self.report_outcome(ack_id, outcome),
-                Output::RejoinFailed { group, .. } => {
-                    self.push_notice(format!("could not join {group} again"))
-                }
+                Output::RejoinFailed { group, .. } => self.push_notice(format!("could not rejoin {group}")),
                 Output::Disconnected { message } => {
-                    self.push_notice(format!("the gateway disconnects: {message}"))
+                    self.push_notice(format!("the gateway is disconnecting: {message}"))
                 }
                 Output::Response(_) | Output::Undecodable(_) => self.push_notice(self.last_frame.to_string()),
             }
@@ -337,11 +332,8 @@ impl Session {
     }
 
     fn fail_connect(&mut self, advice: &'static str) {
-        self.stop(SessionError::Connect {
-            display_url: self.display_url.clone(),
-            reason: self.disconnect_reason(),
-            advice,
-        });
+        let (display_url, reason) = (self.display_url.clone(), self.disconnect_reason());
+        self.stop(SessionError::Connect { display_url, reason, advice });
     }
 
     fn fail_session_lost(&mut self) {
@@ -361,7 +353,7 @@ impl Session {
     }
 
     fn disconnect_reason(&self) -> String {
-        self.disconnect_reason.as_deref().unwrap_or("the gateway did not answer").trim_end().to_owned()
+        self.disconnect_reason.as_deref().unwrap_or("the gateway did not respond").trim_end().to_owned()
     }
 
     fn notify_retry_once(&mut self, notice: &str) {

@@ -1,21 +1,56 @@
-//! Builds the client URL from the connection flags. Errors never contain a key or a token.
+//! The connection flags, and the client URL built from them. Errors never contain a key or a token.
 
-use oncewire::auth::AccessKeys;
-use oncewire::config::{is_loopback, parse_public_url};
+use std::net::SocketAddr;
+use std::path::PathBuf;
+
+use clap::Args;
+use oncewire::auth::{AccessKeys, DEVELOPMENT_KEY};
+use oncewire::config::{Secret, is_loopback, parse_listen_address, parse_public_url};
+use oncewire_protocol::wire::HubName;
 use url::Url;
 
-use crate::access::{DEVELOPMENT_HUB, DEVELOPMENT_KEY, url_for_all_groups};
-use crate::cli::client::ConnectionArgs;
+use crate::access::{DEVELOPMENT_ADDRESS, DEVELOPMENT_HUB, url_for_all_groups};
+use crate::args::parse_secret;
 use crate::failure::{Failure, usage_failure};
 
 const FORMAT_ADVICE: &str =
     "give a connection string (Endpoint=https://…;AccessKey=…;) in quotes, or a client URL (wss://…)";
 
+/// The flags that select the gateway, the hub and the user.
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Connection")]
+pub struct ConnectionArgs {
+    /// A connection string, a client URL (ws or wss), or the HTTP address of an `oncewire dev`. Prefer the
+    /// variable, because other users can see the command line [default: the local `oncewire dev`]
+    #[arg(long, value_name = "TARGET", env = "ONCEWIRE_CONNECT", hide_env_values = true, value_parser = parse_secret)]
+    pub connect: Option<Secret>,
+
+    /// Address of the local `oncewire dev`, which reads the same variable
+    #[arg(long, env = "ONCEWIRE_LISTEN", default_value = DEVELOPMENT_ADDRESS, value_parser = parse_listen_address, hide = true)]
+    pub dev_address: SocketAddr,
+
+    /// The hub to connect to. Not allowed with a client URL [default: chat]
+    #[arg(long, value_name = "HUB", value_parser = HubName::new)]
+    pub hub: Option<HubName>,
+
+    /// The user to connect as. Not allowed with a client URL
+    #[arg(long, value_name = "USER")]
+    pub user: Option<String>,
+
+    /// Trust the certificates in this PEM file instead of the system's
+    #[arg(long, value_name = "FILE", env = "ONCEWIRE_TLS_CA")]
+    pub tls_ca: Option<PathBuf>,
+
+    /// How long to keep trying when the connection is lost or the gateway is busy
+    #[arg(long, value_name = "SECONDS", default_value_t = 60, value_parser = clap::value_parser!(u32).range(1..))]
+    pub retry_seconds: u32,
+}
+
 /// A gateway's address and the credentials for it.
 pub enum Target {
     /// A complete client URL supplied by the user.
     ClientUrl(Url),
-    /// An access key. Each attempt gets a fresh token.
+    /// An access key. Each connection attempt gets a fresh token.
     AccessKey { endpoint: Url, keys: Box<AccessKeys>, hub: String, user: Option<String>, is_dev: bool },
 }
 
@@ -24,18 +59,16 @@ impl Target {
     ///
     /// # Errors
     /// Fails if the flags do not identify a gateway, or contradict each other.
-    pub fn new(flags: &ConnectionArgs) -> Result<Self, Failure> {
-        if let Some(problem) = flags.connect.as_ref().and_then(|secret| secret.problem()) {
+    pub fn new(args: &ConnectionArgs) -> Result<Self, Failure> {
+        if let Some(problem) = args.connect.as_ref().and_then(|secret| secret.problem()) {
             return Err(invalid_target_error(&problem.to_string()));
         }
-        let dev_url = format!("http://{}", flags.dev_address);
-        let text = flags.connect.as_ref().map_or(dev_url.as_str(), |secret| secret.expose().trim());
+        let dev_url = format!("http://{}", args.dev_address);
+        let text = args.connect.as_ref().map_or(dev_url.as_str(), |secret| secret.expose().trim());
         let (endpoint, key) = match Url::parse(text) {
             Ok(url) if matches!(url.scheme(), "ws" | "wss") => {
-                if flags.hub.is_some() || flags.user.is_some() {
-                    return Err(invalid_target_error(
-                        "a client URL names its hub and user: leave out --hub and --user",
-                    ));
+                if args.hub.is_some() || args.user.is_some() {
+                    return Err(invalid_target_error("--hub and --user are not allowed with a client URL"));
                 }
                 return Ok(Self::ClientUrl(url));
             }
@@ -45,8 +78,8 @@ impl Target {
         Ok(Self::AccessKey {
             endpoint,
             keys: Box::new(AccessKeys::new(key, None).map_err(usage_failure)?),
-            hub: flags.hub.as_ref().map_or(DEVELOPMENT_HUB, |hub| hub.as_str()).to_owned(),
-            user: flags.user.clone(),
+            hub: args.hub.as_ref().map_or(DEVELOPMENT_HUB, |hub| hub.as_str()).to_owned(),
+            user: args.user.clone(),
             is_dev: key == DEVELOPMENT_KEY,
         })
     }

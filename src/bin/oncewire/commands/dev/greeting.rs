@@ -5,24 +5,21 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use console::style;
+use oncewire::auth::DEVELOPMENT_KEY;
 use oncewire::config::{Config, Durability, Scheme, Secret, Store};
 use oncewire::edge::SELF_SIGNED_CERTIFICATE_FILE;
 use url::Url;
 
-use crate::access::{DEVELOPMENT_HUB, connection_string, endpoint, parse_access_keys, url_for_all_groups};
-use crate::cli::DEV_ADDRESS;
-use crate::failure::{Failure, runtime_failure};
+use crate::access::{
+    DEVELOPMENT_ADDRESS, DEVELOPMENT_HUB, connection_string, endpoint, parse_access_keys, url_for_all_groups,
+};
+use crate::failure::Failure;
 
 /// Returns the greeting: the demo page's address, the connection string, a client URL, and commands to try.
-/// `gateway_pid` is the id of the supervised gateway process.
-pub fn dev_greeting(
-    addresses: &[(Scheme, SocketAddr)],
-    config: &Config,
-    access_key: &Secret,
-    gateway_pid: u32,
-) -> Result<String, Failure> {
+pub fn format_greeting(addresses: &[(Scheme, SocketAddr)], config: &Config) -> Result<String, Failure> {
+    let access_key = &Secret::new(DEVELOPMENT_KEY);
     let endpoint = endpoint(addresses, config)?;
-    let base_url: Url = endpoint.parse().map_err(runtime_failure)?;
+    let base_url: Url = endpoint.parse()?;
     let client_url =
         url_for_all_groups(&parse_access_keys(access_key, None)?, &base_url, DEVELOPMENT_HUB, Some("dev"))?;
     let demo_url = style(&base_url).cyan().bold();
@@ -46,21 +43,21 @@ pub fn dev_greeting(
              \x20 Node:                NODE_EXTRA_CA_CERTS='{certificate}' node client.mjs\n\
              \x20 Python, clients:     SSL_CERT_FILE='{certificate}' python client.py\n\
              \x20 Python, server SDK:  REQUESTS_CA_BUNDLE='{certificate}' python server.py\n\
-             \x20 browsers:            open {base_url} once and go on past the warning, or import the file\n"
+             \x20 browsers:            open {base_url} once and accept the warning, or import the file\n"
         );
     }
     let program = command_name();
-    // Plain http, so that the commands need no certificate.
-    let non_default_listener = addresses
-        .iter()
-        .find(|(scheme, local_address)| *scheme == Scheme::Http && local_address.to_string() != DEV_ADDRESS);
-    let connect_flag = non_default_listener
-        .map(|(_, local_address)| format!(" --connect 'http://{local_address}'"))
-        .unwrap_or_default();
+    // Use the plain HTTP listener, so that the commands need no certificate.
+    let connect_flag = match addresses.iter().find(|(scheme, _)| *scheme == Scheme::Http) {
+        Some((_, address)) if address.to_string() != DEVELOPMENT_ADDRESS => {
+            format!(" --connect 'http://{address}'")
+        }
+        _ => String::new(),
+    };
     let [listen, send, kill] = [
         format!("{program} listen lobby{connect_flag}"),
         format!("for n in $(seq 1000); do echo $n; sleep 0.5; done | {program} send lobby{connect_flag}"),
-        format!("kill -9 {gateway_pid}"),
+        format!("kill -9 {}", std::process::id()),
     ]
     .map(|command| style(command).bold());
     let kill_effect = describe_kill_effect(config.store, config.hub(DEVELOPMENT_HUB).durability);
@@ -89,12 +86,12 @@ fn command_name() -> String {
 /// Describes the effect of killing the process on sessions and messages.
 fn describe_kill_effect(store: Store, durability: Durability) -> &'static str {
     match (store, durability) {
-        (Store::Memory, _) => "With --store memory everything is lost, and the clients say so",
+        (Store::Memory, _) => "With --store memory everything is lost, and the clients report it",
         (Store::Disk, Durability::Memory) => {
-            "With --durability memory everything is lost, and the clients say so"
+            "With --durability memory everything is lost, and the clients report it"
         }
         (Store::Disk, Durability::Os | Durability::Sync) | (Store::Nats, _) => {
-            "Nothing is lost, and nothing comes twice"
+            "Nothing is lost, and nothing is duplicated"
         }
     }
 }

@@ -3,61 +3,114 @@
 mod greeting;
 mod supervisor;
 
-use anyhow::Context as _;
-use oncewire::config::{Config, DEVELOPMENT_ADMIN_KEY, DEVELOPMENT_ADMIN_PORT, Overrides, Secret, Store};
+use std::net::SocketAddr;
 
-use crate::access::DEVELOPMENT_KEY;
-use crate::cli::{DEV_ADDRESS, DevArgs};
+use anyhow::Context as _;
+use clap::Args;
+use clap::builder::BoolishValueParser;
+use oncewire::auth::DEVELOPMENT_KEY;
+use oncewire::config::{
+    Config, DEVELOPMENT_ADMIN_KEY, DEVELOPMENT_ADMIN_PORT, Overrides, Secret, Store, parse_listen_address,
+};
+use oncewire::telemetry;
+
+use crate::access::DEVELOPMENT_ADDRESS;
+use crate::args::{LoggingArgs, StorageArgs};
 use crate::failure::{Failure, print, usage_failure};
 use crate::process::lifecycle;
-use crate::process::lifecycle::start_logging;
 
-/// Runs the gateway with the development key.
-pub fn run(arguments: &DevArgs) -> Result<(), Failure> {
-    if !arguments.listen.ip().is_loopback() || !arguments.tls_listen.ip().is_loopback() {
-        return Err(Failure::Usage(
-            "dev listens on loopback only, since everybody knows its key; use serve".to_owned(),
-        ));
-    }
-    let access_key = Secret::new(DEVELOPMENT_KEY);
-    // With a non-default --listen, pick any free admin port, so that a second `dev` needs no other flag.
-    let admin_port = if arguments.listen.to_string() == DEV_ADDRESS { DEVELOPMENT_ADMIN_PORT } else { 0 };
-    let overrides = Overrides {
-        listen: Some(arguments.listen),
-        tls_self_signed: arguments.tls_self_signed.then_some(true),
-        tls_listen: Some(arguments.tls_listen),
-        access_key: Some(access_key.clone()),
-        log: arguments.log.filter.clone(),
-        admin_listen: arguments.admin_listen.or(Some((arguments.listen.ip(), admin_port).into())),
-        admin_key: Some(Secret::new(DEVELOPMENT_ADMIN_KEY)),
-        demo: Some(true),
-        ..arguments.storage.overrides()
-    };
-    if overrides.store == Some(Store::Nats) {
-        return Err(Failure::Usage(
-            "dev runs one gateway alone; for a cluster use serve --store nats".to_owned(),
-        ));
-    }
-    let config = Config::from_toml("", overrides).map_err(usage_failure)?;
-    let config = Config { is_key_public: true, ..config };
-    run_supervisor_or_gateway(config, arguments, &access_key)
+/// Arguments of `dev`.
+#[derive(Debug, Args)]
+pub struct DevArgs {
+    /// Loopback address and port to listen on; port 0 picks a free port
+    #[arg(
+        long,
+        value_name = "ADDRESS:PORT",
+        env = "ONCEWIRE_LISTEN",
+        default_value = DEVELOPMENT_ADDRESS,
+        value_parser = parse_listen_address
+    )]
+    listen: SocketAddr,
+
+    /// Also serve HTTPS, with a self-signed certificate stored in the data directory. Clients must trust it
+    #[arg(
+        long,
+        visible_alias = "tls",
+        env = "ONCEWIRE_TLS_SELF_SIGNED",
+        value_parser = BoolishValueParser::new()
+    )]
+    tls_self_signed: bool,
+
+    /// Loopback address and port for HTTPS; port 0 picks a free port
+    #[arg(
+        long,
+        value_name = "ADDRESS:PORT",
+        env = "ONCEWIRE_TLS_LISTEN",
+        default_value = "127.0.0.1:8443",
+        value_parser = parse_listen_address
+    )]
+    tls_listen: SocketAddr,
+
+    /// Loopback address and port of the admin page [default: 127.0.0.1:7081, or a free port if --listen is
+    /// changed]
+    #[arg(long, value_name = "ADDRESS:PORT", value_parser = parse_listen_address)]
+    admin_listen: Option<SocketAddr>,
+
+    #[command(flatten)]
+    storage: StorageArgs,
+
+    #[command(flatten)]
+    logging: LoggingArgs,
+
+    /// Run the gateway itself. The supervisor passes this flag to its child process
+    #[arg(long, hide = true)]
+    supervised: bool,
+
+    /// An address that the previous child process listened on. NAME is http, https or admin
+    #[arg(long = "previous-listener", hide = true, value_name = "NAME=ADDRESS:PORT")]
+    previous_listeners: Vec<String>,
 }
 
 /// Runs the supervisor or, in the child process that it starts with `--supervised`, the gateway.
-fn run_supervisor_or_gateway(
-    mut config: Config,
-    arguments: &DevArgs,
-    access_key: &Secret,
-) -> Result<(), Failure> {
-    if !arguments.supervised {
-        let build_command = supervisor::child_command_builder().map_err(Failure::Runtime)?;
-        return match supervisor::supervise(build_command).map_err(Failure::Runtime)? {
-            0 => Ok(()),
-            code => Err(Failure::ExitCode(code)),
-        };
+pub fn run(args: &DevArgs) -> Result<(), Failure> {
+    // The supervisor builds the configuration too, so that invalid flags fail before it starts a child.
+    let config = build_config(args)?;
+    if args.supervised {
+        return run_gateway(config, args);
     }
-    let lifeline = supervisor::Lifeline::from_stdin().context("no supervisor").map_err(Failure::Runtime)?;
-    for listener in &arguments.again {
+    match supervisor::supervise(supervisor::child_command_builder()?)? {
+        0 => Ok(()),
+        code => Err(Failure::ExitCode(code)),
+    }
+}
+
+fn build_config(args: &DevArgs) -> Result<Config, Failure> {
+    if !args.listen.ip().is_loopback() || !args.tls_listen.ip().is_loopback() {
+        return Err(usage_failure("dev listens on loopback only, because its key is public; use serve"));
+    }
+    // With a non-default --listen, pick any free admin port, so that a second `dev` needs no other flag.
+    let admin_port = if args.listen.to_string() == DEVELOPMENT_ADDRESS { DEVELOPMENT_ADMIN_PORT } else { 0 };
+    let overrides = Overrides {
+        listen: Some(args.listen),
+        tls_self_signed: args.tls_self_signed.then_some(true),
+        tls_listen: Some(args.tls_listen),
+        access_key: Some(Secret::new(DEVELOPMENT_KEY)),
+        log: args.logging.filter.clone(),
+        admin_listen: args.admin_listen.or(Some((args.listen.ip(), admin_port).into())),
+        admin_key: Some(Secret::new(DEVELOPMENT_ADMIN_KEY)),
+        demo: Some(true),
+        ..args.storage.overrides()
+    };
+    if overrides.store == Some(Store::Nats) {
+        return Err(usage_failure("dev runs a single gateway; for a cluster, use serve --store nats"));
+    }
+    Ok(Config { is_key_public: true, ..Config::from_toml("", overrides).map_err(usage_failure)? })
+}
+
+/// Runs the gateway in the supervised child process. After a restart, it listens on the same ports as before.
+fn run_gateway(mut config: Config, args: &DevArgs) -> Result<(), Failure> {
+    let lifeline = supervisor::Lifeline::from_stdin().context("no supervisor")?;
+    for listener in &args.previous_listeners {
         match listener.split_once('=') {
             Some(("http", address)) => config.listen = Some(address.parse().map_err(usage_failure)?),
             Some(("https", address)) => config.tls_listen = address.parse().map_err(usage_failure)?,
@@ -65,16 +118,15 @@ fn run_supervisor_or_gateway(
             _ => {}
         }
     }
-    start_logging(&arguments.log, &config)?;
+    telemetry::init(args.logging.format, &config.log).map_err(usage_failure)?;
     lifecycle::run(config, None, true, |addresses, config| {
         let mut listeners: Vec<_> =
             addresses.iter().map(|(scheme, address)| format!("{scheme}={address}")).collect();
         listeners.extend(config.admin_listen.map(|address| format!("admin={address}")));
         // Notify the supervisor before the greeting invites the user to kill this process.
-        lifeline.send_ready(&listeners).context("the supervisor is gone").map_err(Failure::Runtime)?;
-        if arguments.again.is_empty() {
-            let pid = std::process::id();
-            print(&greeting::dev_greeting(addresses, config, access_key, pid)?)?;
+        lifeline.send_ready(&listeners).context("the supervisor is gone")?;
+        if args.previous_listeners.is_empty() {
+            print(&greeting::format_greeting(addresses, config)?)?;
         }
         Ok(())
     })

@@ -20,10 +20,11 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail};
 use oncewire::telemetry;
 use rustix::process::{Pid, Signal, kill_process};
-use tokio::io::{AsyncBufReadExt as _, AsyncRead, BufReader as AsyncBufReader, Lines};
+use tokio::io::{AsyncBufReadExt as _, BufReader, Lines};
 use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep_until};
 
+use crate::process::block_on;
 use crate::process::signals::StopSignals;
 
 /// Minimum interval between two starts.
@@ -33,14 +34,13 @@ const FAILED_STARTS_MAX: u32 = 5;
 
 /// Runs child processes until one exits, and returns its exit code.
 ///
-/// `command` builds the command from the listen addresses of the last child that became ready, if any.
+/// `build_command` builds the command from the listen addresses of the last child that became ready, if any.
 ///
 /// # Errors
 /// Fails if a child cannot be started, dies of a signal other than SIGKILL, or is repeatedly killed before it
 /// is ready.
 pub fn supervise(build_command: impl Fn(&[String]) -> Command) -> Result<u8> {
-    let runtime = crate::process::runtime::current_thread()?;
-    runtime.block_on(async {
+    block_on(async {
         let mut signals = StopSignals::listen().context("can't listen for signals")?;
         let mut addresses = Vec::new();
         let mut failed_starts = 0;
@@ -54,7 +54,7 @@ pub fn supervise(build_command: impl Fn(&[String]) -> Command) -> Result<u8> {
                 return exit.exit_code();
             }
             if failed_starts == FAILED_STARTS_MAX {
-                bail!("the process was killed {FAILED_STARTS_MAX} times before it was ready; giving up");
+                bail!("the gateway was killed {FAILED_STARTS_MAX} times before it was ready; giving up");
             }
             addresses = ready_addresses.unwrap_or(addresses);
             tokio::select! {
@@ -66,18 +66,18 @@ pub fn supervise(build_command: impl Fn(&[String]) -> Command) -> Result<u8> {
 }
 
 /// Returns a function that builds the child's command: this executable with the same arguments, plus
-/// `--supervised` and one `--again` per listen address.
+/// `--supervised` and one `--previous-listener` per listen address.
 ///
 /// # Errors
 /// Fails if the path of this executable cannot be determined.
 pub fn child_command_builder() -> Result<impl Fn(&[String]) -> Command> {
     // Look up the path now. It is unavailable once the file is replaced, for example by a rebuild.
-    let program = std::env::current_exe().context("can't tell which program this is")?;
+    let program = std::env::current_exe().context("can't find the path of this executable")?;
     Ok(move |addresses: &[String]| {
         let mut command = Command::new(&program);
         command.args(std::env::args_os().skip(1)).arg("--supervised");
         for address in addresses {
-            command.args(["--again", address]);
+            command.args(["--previous-listener", address]);
         }
         command
     })
@@ -101,7 +101,7 @@ impl ChildExit {
             Some(code) => Ok(u8::try_from(code).unwrap_or(1)),
             // The forwarded signal arrived before the child had installed its handlers.
             None if self.is_signal_forwarded && stop_signals.contains(&self.status.signal()) => Ok(0),
-            None => bail!("the process that served has ended: {}", self.status),
+            None => bail!("the gateway process ended: {}", self.status),
         }
     }
 }
@@ -109,7 +109,7 @@ impl ChildExit {
 /// A handle to the child process. Dropping it kills the child.
 struct ChildProcess {
     process: Child,
-    lifeline: Lines<AsyncBufReader<tokio::net::UnixStream>>,
+    lifeline: Lines<BufReader<tokio::net::UnixStream>>,
 }
 
 impl ChildProcess {
@@ -122,8 +122,8 @@ impl ChildProcess {
             .process_group(0)
             .kill_on_drop(true)
             .spawn()
-            .context("can't start the process that serves")?;
-        let lifeline = AsyncBufReader::new(tokio::net::UnixStream::from_std(parent_end)?).lines();
+            .context("can't start the gateway process")?;
+        let lifeline = BufReader::new(tokio::net::UnixStream::from_std(parent_end)?).lines();
         Ok(Self { process, lifeline })
     }
 
@@ -138,9 +138,9 @@ impl ChildProcess {
             tokio::select! {
                 // Read the lifeline first, so that a line sent just before the exit is not lost.
                 biased;
-                addresses = read_addresses(&mut self.lifeline), if !is_lifeline_read => {
+                line = self.lifeline.next_line(), if !is_lifeline_read => {
                     is_lifeline_read = true;
-                    ready_addresses = addresses;
+                    ready_addresses = line.ok().flatten().map(|line| line.split(' ').map(str::to_owned).collect());
                     if ready_addresses.is_some() && is_restart {
                         self.print_restart_notice();
                     }
@@ -158,24 +158,15 @@ impl ChildProcess {
     fn print_restart_notice(&self) {
         let pid = self.process.id().unwrap_or_default();
         // Standard output may be closed.
-        let _ = writeln!(io::stdout(), "killed and started again: process {pid}");
+        let _ = writeln!(io::stdout(), "gateway restarted: process {pid}");
     }
 
     /// Sends `signal` to the child, unless it has already exited.
     fn forward_signal(&self, signal: Signal) {
-        let id = self.process.id().and_then(|id| Pid::from_raw(id.try_into().ok()?));
-        if let Some(id) = id {
-            let _ = kill_process(id, signal);
+        if let Some(pid) = self.process.id().and_then(|id| Pid::from_raw(id.try_into().ok()?)) {
+            let _ = kill_process(pid, signal);
         }
     }
-}
-
-/// Reads the child's listen addresses from the lifeline. Returns `None` if the child ends first.
-async fn read_addresses<R: AsyncRead + Unpin>(
-    lifeline: &mut Lines<AsyncBufReader<R>>,
-) -> Option<Vec<String>> {
-    let line = lifeline.next_line().await.ok()??;
-    Some(line.split(' ').map(str::to_owned).collect())
 }
 
 /// The child's end of the lifeline socket.

@@ -7,9 +7,7 @@ use indicatif::ProgressBar;
 use oncewire::config::Config;
 use oncewire::engine::shard_config;
 use oncewire::store::{OfflineStore, ScanItem};
-use oncewire_protocol::hub::{
-    CheckpointConfig, CheckpointLoader, Input, MessageResolver, RestoredHub, Shard,
-};
+use oncewire_protocol::hub::{CheckpointConfig, CheckpointLoader, Input, RestoredHub, Shard};
 use oncewire_protocol::log::{BootId, CheckpointError, Offset, Record};
 use oncewire_protocol::session::MemoryBudget;
 use oncewire_protocol::wire::HubName;
@@ -18,7 +16,7 @@ use oncewire_protocol::wire::HubName;
 /// size.
 pub const FOLD_PASSES: u64 = 2;
 
-/// Returns the number of sessions after the fold. `log` is the range of stored offsets.
+/// Returns the number of sessions after the fold. `offsets` is the range of stored offsets.
 ///
 /// # Errors
 /// Fails if the gateway could not start from the checkpoints: one is unreadable, the log starts after them,
@@ -29,31 +27,10 @@ pub fn sessions_after_fold(
     offsets: Range<Offset>,
     progress: &ProgressBar,
 ) -> anyhow::Result<usize> {
-    let Range { start: first, end } = offsets;
-    let mut restore = RestoreState::Loading(Box::default());
-    let mut outcome = Ok(());
-    store.scan(hub, |item| {
-        let result = match item {
-            ScanItem::Checkpoint(key, checkpoint) => {
-                restore.load_checkpoint(key, checkpoint.covers, checkpoint.bytes)
-            }
-            ScanItem::Record(offset, record) => restore.read_record(hub, end, offset, &record),
-            ScanItem::Progress(bytes) => return progress.inc(bytes),
-        };
-        if outcome.is_ok() {
-            outcome = result;
-        }
-    });
-    outcome?;
-    let RestoredHub { shards, applied, .. } =
-        restore.into_resolver(hub, end)?.finish(CheckpointConfig::default())?;
+    let RestoredHub { mut shards, applied, .. } = restore(store, hub, offsets.end, progress)?;
+    let first = offsets.start.0;
     let first_needed = applied.map_or(0, |applied| applied.0 + 1);
-    anyhow::ensure!(
-        first.0 <= first_needed,
-        "they need the log from offset {first_needed}, but it begins at {}",
-        first.0
-    );
-    let mut shards = shards;
+    anyhow::ensure!(first <= first_needed, "the log starts at offset {first}, but {first_needed} is needed");
     store.scan(hub, |item| match item {
         ScanItem::Record(offset, record) if Some(offset) > applied => {
             fold_record(&mut shards, offset, &Arc::from(record))
@@ -74,53 +51,30 @@ pub fn fold_record(shards: &mut [Shard], offset: Offset, record: &Arc<Record>) {
     }
 }
 
-/// The state of a restore. The store yields all checkpoints first (`Loading`), then the records
-/// (`Resolving`).
-enum RestoreState {
-    Loading(Box<CheckpointLoader>),
-    Resolving(Box<MessageResolver>),
-    /// An error has been returned.
-    Failed,
-}
-
-impl RestoreState {
-    fn load_checkpoint(
-        &mut self,
-        key: &str,
-        covered_offset: Offset,
-        bytes: bytes::Bytes,
-    ) -> Result<(), CheckpointError> {
-        match self {
-            Self::Loading(loader) => loader.load(key, covered_offset, bytes),
-            Self::Resolving(_) | Self::Failed => Ok(()),
+/// Loads a hub's checkpoints, and reads the messages that they refer to from the log, which ends at `end`.
+fn restore(
+    store: &OfflineStore,
+    hub: &HubName,
+    end: Offset,
+    progress: &ProgressBar,
+) -> Result<RestoredHub, CheckpointError> {
+    // The default settings suffice, because a fold enforces no limits (R5).
+    let (config, budget) = (shard_config(&Config::default(), hub), Arc::new(MemoryBudget::new(usize::MAX)));
+    let into_resolver = |loader: CheckpointLoader| loader.into_resolver(&config, 1, BootId(0), &budget, end);
+    let (mut loader, mut resolver, mut outcome) = (CheckpointLoader::default(), None, Ok(()));
+    store.scan(hub, |item| match item {
+        ScanItem::Progress(bytes) => progress.inc(bytes),
+        _ if outcome.is_err() => {}
+        ScanItem::Checkpoint(key, checkpoint) => {
+            outcome = loader.load(key, checkpoint.covers, checkpoint.bytes)
         }
-    }
-
-    fn read_record(
-        &mut self,
-        hub: &HubName,
-        end: Offset,
-        offset: Offset,
-        record: &Record,
-    ) -> Result<(), CheckpointError> {
-        let mut resolver = match std::mem::replace(self, Self::Failed) {
-            Self::Failed => return Ok(()),
-            restore => restore.into_resolver(hub, end)?,
-        };
-        resolver.read(offset, record);
-        *self = Self::Resolving(Box::new(resolver));
-        Ok(())
-    }
-
-    fn into_resolver(self, hub: &HubName, end: Offset) -> Result<MessageResolver, CheckpointError> {
-        let loader = match self {
-            Self::Resolving(resolver) => return Ok(*resolver),
-            Self::Loading(loader) => *loader,
-            Self::Failed => CheckpointLoader::default(),
-        };
-        // The default settings suffice, because a fold enforces no limits (R5).
-        let settings = shard_config(&Config::default(), hub);
-        let budget = Arc::new(MemoryBudget::new(usize::MAX));
-        loader.into_resolver(&settings, 1, BootId(0), &budget, end)
-    }
+        ScanItem::Record(offset, record) => {
+            // The store yields all checkpoints before the first record.
+            if let Ok(resolver) = resolver.get_or_insert_with(|| into_resolver(std::mem::take(&mut loader))) {
+                resolver.read(offset, &record);
+            }
+        }
+    });
+    outcome?;
+    resolver.unwrap_or_else(|| into_resolver(loader))?.finish(CheckpointConfig::default())
 }

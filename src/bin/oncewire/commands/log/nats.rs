@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use anyhow::anyhow;
 use futures_util::stream::{StreamExt, TryStreamExt};
 use indicatif::{HumanBytes, HumanCount};
 use oncewire::config::Config;
@@ -16,56 +17,49 @@ use oncewire_protocol::wire::HubName;
 
 use super::fold::fold_record;
 use super::record_kinds::KindCounts;
-use crate::failure::{Failure, print, runtime_failure};
+use super::{NEW_EPOCH_MESSAGE, Operation};
+use crate::failure::{Failure, print, usage_failure};
 use crate::progress;
 
 /// Timeout for the next batch of records. `Log::tail` has no timeout of its own.
 const READ_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(60);
 
-/// The operation to run on each hub.
-#[derive(Clone, Copy)]
-pub enum Operation {
-    /// Summarises the hub's contents.
-    Inspect,
-    /// Folds the hub's log as at gateway startup.
-    Verify,
-    /// Removes the hub and prints this message. The next session recreates the hub in a new epoch.
-    Remove(&'static str),
-}
-
 /// Runs `operation` on the hub `hub_filter`, or on all hubs.
-#[tokio::main(flavor = "current_thread")]
-pub async fn run(config: &Config, hub_filter: Option<&HubName>, operation: Operation) -> Result<(), Failure> {
-    let fail = |text: String| Err(Failure::Runtime(anyhow::anyhow!(text)));
-    let store = NatsStore::connect_as_tool(nats_settings(config)).await.map_err(runtime_failure)?;
-    let mut hubs = store.hubs().await.map_err(runtime_failure)?;
+pub(super) async fn run(
+    config: &Config,
+    hub_filter: Option<&HubName>,
+    operation: Operation,
+) -> Result<(), Failure> {
+    if matches!(operation, Operation::NewEpoch { keep_data: true }) {
+        return Err(usage_failure("--keep works only on a data directory"));
+    }
+    let store = NatsStore::connect_as_tool(nats_settings(config)).await?;
+    let mut hubs = store.hubs().await?;
     hubs.retain(|hub| hub_filter.is_none_or(|hub_filter| hub == hub_filter));
     if hubs.is_empty() {
-        return hub_filter
-            .map_or_else(|| print("there is no hub"), |hub| fail(format!("there is no hub {hub} in NATS")));
+        let Some(hub) = hub_filter else { return print("there are no hubs") };
+        return Err(anyhow!("there is no hub {hub} in NATS").into());
     }
-    if matches!(operation, Operation::Remove(_))
-        && store.has_gateways().await
-        && !have_all_lost_history(&store, &hubs).await
-    {
+    let is_destructive = matches!(operation, Operation::NewEpoch { .. } | Operation::Remove);
+    if is_destructive && store.has_gateways().await && !have_all_lost_history(&store, &hubs).await {
         let message = "a gateway is connected to this cluster: stop all gateways first, or name a hub that \
                        has lost history with --hub";
-        return fail(message.to_owned());
+        return Err(anyhow!(message).into());
     }
     let mut failures = 0;
     for hub in &hubs {
         let outcome = match operation {
             Operation::Inspect => inspect(&store, hub).await,
             Operation::Verify => verify(&store, config, hub).await,
-            Operation::Remove(message) => {
-                store.remove(hub).await.map(|()| message.to_owned()).map_err(Into::into)
-            }
+            // The next session recreates a removed hub, in a new epoch.
+            Operation::NewEpoch { .. } => remove(&store, hub).await.map(|()| NEW_EPOCH_MESSAGE.to_owned()),
+            Operation::Remove => remove(&store, hub).await.map(|()| "removed".to_owned()),
         };
         failures += usize::from(outcome.is_err());
         print(&format!("hub {hub}: {}", outcome.unwrap_or_else(|error| format!("failed: {error}"))))?;
-        store.close_hub(hub, Default::default()).await.map_err(runtime_failure)?;
+        store.close_hub(hub, Default::default()).await?;
     }
-    if failures > 0 { fail(format!("hubs that failed: {failures}")) } else { Ok(()) }
+    if failures > 0 { Err(anyhow!("hubs that failed: {failures}").into()) } else { Ok(()) }
 }
 
 /// Returns true if all these hubs have lost history, so that no gateway can serve them.
@@ -78,13 +72,18 @@ async fn have_all_lost_history(store: &NatsStore, hubs: &[HubName]) -> bool {
     true
 }
 
+async fn remove(store: &NatsStore, hub: &HubName) -> anyhow::Result<()> {
+    Ok(store.remove(hub).await?)
+}
+
+/// Reads a hub, and describes its epoch, checkpoints and records.
 async fn inspect(store: &NatsStore, hub: &HubName) -> anyhow::Result<String> {
     let log = store.open(hub).await?;
     let checkpoints = log.load_checkpoints("").try_concat().await?;
     let (first, mut kinds) = (log.bounds().await?.first, KindCounts::default());
     let (record_count, end) = read_to_end(&*log, first, |_, record| kinds.add(&record)).await?;
     Ok(format!(
-        "ok\n  epoch {:032x}\n  checkpoints: {}, {}\n  records: {}{kinds}\n  offsets {} to before {}",
+        "ok\n  epoch {:032x}\n  checkpoints: {}, {}\n  records: {}{kinds}\n  offsets {}..{}",
         log.epoch().await?.0,
         HumanCount(checkpoints.len() as u64),
         HumanBytes(checkpoints.iter().map(|(_, checkpoint)| checkpoint.bytes.len() as u64).sum()),
@@ -94,6 +93,7 @@ async fn inspect(store: &NatsStore, hub: &HubName) -> anyhow::Result<String> {
     ))
 }
 
+/// Restores a hub and folds its log as at gateway startup. Returns a summary line.
 async fn verify(store: &NatsStore, config: &Config, hub: &HubName) -> anyhow::Result<String> {
     let (log, budget) = (store.open(hub).await?, Arc::new(MemoryBudget::new(usize::MAX)));
     let RestoredHub { mut shards, applied, .. } =
@@ -101,13 +101,13 @@ async fn verify(store: &NatsStore, config: &Config, hub: &HubName) -> anyhow::Re
             .await?;
     // Read all retained records. If the fold needs earlier ones, the tail fails.
     let first_needed = applied.map_or(Offset(0), |applied| Offset(applied.0 + 1));
-    let (record_count, _) =
-        read_to_end(&*log, first_needed.min(log.bounds().await?.first), |offset, record| {
-            if offset >= first_needed {
-                fold_record(&mut shards, offset, &record);
-            }
-        })
-        .await?;
+    let from = first_needed.min(log.bounds().await?.first);
+    let (record_count, _) = read_to_end(&*log, from, |offset, record| {
+        if offset >= first_needed {
+            fold_record(&mut shards, offset, &record);
+        }
+    })
+    .await?;
     let sessions: usize = shards.iter().map(Shard::session_count).sum();
     Ok(format!("{} records, {} sessions: ok", HumanCount(record_count), HumanCount(sessions as u64)))
 }
@@ -124,7 +124,7 @@ async fn read_to_end(
     while next_offset < end {
         progress.set_position(next_offset.0 - from.0);
         let batch = tokio::time::timeout(READ_TIMEOUT, tail.next()).await.ok().flatten();
-        for (offset, record) in batch.ok_or_else(|| anyhow::anyhow!("NATS stopped answering"))?? {
+        for (offset, record) in batch.ok_or_else(|| anyhow!("NATS stopped responding"))?? {
             (next_offset, record_count) = (Offset(offset.0 + 1), record_count + 1);
             on_record(offset, record);
         }

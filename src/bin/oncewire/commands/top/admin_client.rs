@@ -14,7 +14,7 @@ use oncewire_protocol::wire::HubName;
 use serde::de::DeserializeOwned;
 use url::Url;
 
-use crate::cli::TopArgs;
+use super::TopArgs;
 use crate::commands::client::escape_controls;
 use crate::failure::{Failure, usage_failure};
 
@@ -28,29 +28,33 @@ pub struct Snapshot {
     pub ended_sessions: List<EndedSession>,
 }
 
+/// A client for the admin API of one gateway.
 pub struct AdminClient {
     client: HttpClient,
     url: Url,
     admin_key: Option<Secret>,
+    /// Limits the lists to this hub.
     hub: Option<HubName>,
 }
 
 impl AdminClient {
-    pub fn new(arguments: &TopArgs) -> Result<Self, Failure> {
-        let (admin_key, admin_listen) = (arguments.admin_key.clone(), arguments.admin_listen);
+    /// Creates a client from the flags and the configuration file. Does not connect yet.
+    pub fn new(args: &TopArgs) -> Result<Self, Failure> {
+        let (admin_key, admin_listen) = (args.admin_key.clone(), args.admin_listen);
         let overrides = Overrides { admin_key, admin_listen, ..Overrides::default() };
-        let config = Config::load_for_admin(arguments.config.as_deref(), overrides).map_err(usage_failure)?;
-        let url = match &arguments.url {
+        let config = Config::load_for_admin(args.config.as_deref(), overrides).map_err(usage_failure)?;
+        let url = match &args.url {
             Some(url) => url.clone(),
             None => {
                 format!("http://{}", admin_address(config.admin_listen)).parse().map_err(usage_failure)?
             }
         };
         let client =
-            HttpClient::new(url.scheme() == "https", arguments.tls_ca.as_deref()).map_err(usage_failure)?;
-        Ok(Self { client, url, admin_key: config.admin_key, hub: arguments.hub.clone() })
+            HttpClient::new(url.scheme() == "https", args.tls_ca.as_deref()).map_err(usage_failure)?;
+        Ok(Self { client, url, admin_key: config.admin_key, hub: args.hub.clone() })
     }
 
+    /// Fetches the overview, and up to 100 rows of each list.
     pub async fn fetch_snapshot(&self) -> Result<Snapshot, Failure> {
         let hub = self.hub.as_ref().map(|hub| ("hub", hub.as_str()));
         let list_query: Vec<_> = hub.into_iter().chain([("limit", "100")]).collect();
@@ -74,15 +78,15 @@ impl AdminClient {
             request = request.header(AUTHORIZATION, format!("Bearer {}", admin_key.expose()));
         }
         let response = self.client.fetch(request.body(Bytes::new()).map_err(usage_failure)?, LIMITS).await.map_err(|error| {
-            Failure::Runtime(anyhow!("no answer from {origin}: {error}. Start the gateway, or name its admin listener with --url"))
+            Failure::Runtime(anyhow!("no response from {origin}: {error}. Start the gateway, or name its admin listener with --url"))
         })?;
         serde_json::from_slice(response.body()).map_err(|_| match serde_json::from_slice(response.body()) {
             Ok(ErrorBody { code, .. }) if code == "unauthorized" => Failure::Usage(
                 "the admin key is missing or wrong: set ONCEWIRE_ADMIN_KEY, or give the gateway's file with --config".to_owned(),
             ),
-            Ok(ErrorBody { message, .. }) => Failure::Runtime(anyhow!("{origin} says: {}", escape_controls(&message))),
+            Ok(ErrorBody { message, .. }) => Failure::Runtime(anyhow!("{origin} returned an error: {}", escape_controls(&message))),
             Err(_) => Failure::Runtime(anyhow!(
-                "{origin} answers {}, but not as the admin API does: --url needs the address of admin_listen, not that for clients",
+                "the response from {origin} ({}) is not from the admin API: --url needs the address of admin_listen, not the client address",
                 response.status()
             )),
         })

@@ -6,12 +6,20 @@ mod table;
 mod terminal;
 
 use std::io::{IsTerminal as _, stdin, stdout};
+use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::time::Duration;
 
+use clap::Args;
+use crossterm::event::{Event, KeyCode, KeyModifiers};
 use futures_util::stream::{self, StreamExt as _};
+use oncewire::config::{Secret, parse_public_url};
+use oncewire_protocol::wire::HubName;
+use url::Url;
 
-use crate::cli::TopArgs;
-use crate::failure::{Failure, print, runtime_failure};
+use crate::args::parse_secret;
+use crate::failure::{Failure, print};
+use crate::process::block_on;
 use crate::process::signals::StopSignals;
 use admin_client::{AdminClient, Snapshot};
 use screen::View;
@@ -21,19 +29,52 @@ use terminal::Terminal;
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// Height and width of the non-interactive output.
 const PRINTED_SIZE: (usize, usize) = (70, 120);
-const CTRL_C: u8 = 3;
 
-/// Shows the gateway until the user quits, or prints it once.
-pub fn run(arguments: &TopArgs) -> Result<(), Failure> {
-    let runtime = crate::process::runtime::current_thread().map_err(runtime_failure)?;
-    runtime.block_on(async {
-        let client = AdminClient::new(arguments)?;
+/// Arguments of `top`.
+#[derive(Debug, Args)]
+pub struct TopArgs {
+    /// URL of the admin listener. In a cluster, any gateway will do [default: admin_listen from the
+    /// configuration file, else http://127.0.0.1:7081]
+    #[arg(long, value_name = "URL", env = "ONCEWIRE_ADMIN_URL", value_parser = parse_public_url)]
+    url: Option<Url>,
+
+    /// Admin key of the gateway; not needed for oncewire dev. Prefer the variable, because other users can
+    /// see the command line
+    #[arg(long, value_name = "KEY", env = "ONCEWIRE_ADMIN_KEY", hide_env_values = true, value_parser = parse_secret)]
+    admin_key: Option<Secret>,
+
+    /// Configuration file of the gateway, to read admin_listen and admin_key from
+    #[arg(long, value_name = "FILE", env = "ONCEWIRE_CONFIG")]
+    config: Option<PathBuf>,
+
+    /// The gateway's admin address. Reading its variable lets top run without flags in the gateway's
+    /// container
+    #[arg(long, value_name = "ADDRESS:PORT", env = "ONCEWIRE_ADMIN_LISTEN", hide = true)]
+    admin_listen: Option<SocketAddr>,
+
+    /// Certificates to trust, in PEM, if a proxy serves the admin listener over HTTPS
+    #[arg(long, value_name = "FILE")]
+    tls_ca: Option<PathBuf>,
+
+    /// List only the connections, groups and ended sessions of this hub
+    #[arg(long, value_name = "HUB", value_parser = HubName::new)]
+    hub: Option<HubName>,
+
+    /// Print once and exit. This is the default without a terminal
+    #[arg(long)]
+    once: bool,
+}
+
+/// Shows the live view until the user quits. Without a terminal, prints the overview once.
+pub fn run(args: &TopArgs) -> Result<(), Failure> {
+    block_on(async {
+        let client = AdminClient::new(args)?;
         let snapshot = client.fetch_snapshot().await?;
         let is_dumb_terminal = std::env::var_os("TERM").is_some_and(|term| term == "dumb");
-        if arguments.once || is_dumb_terminal || !stdout().is_terminal() || !stdin().is_terminal() {
+        if args.once || is_dumb_terminal || !stdout().is_terminal() || !stdin().is_terminal() {
             return print(&screen::render(&snapshot, View::Overview, PRINTED_SIZE).join("\n"));
         }
-        run_interactive(&client, snapshot).await.map_err(runtime_failure)
+        Ok(run_interactive(&client, snapshot).await?)
     })
 }
 
@@ -54,10 +95,16 @@ async fn run_interactive(client: &AdminClient, mut snapshot: Snapshot) -> std::i
         terminal.draw(&lines, &screen::render_footer(view, is_paused, last_error.as_deref()))?;
         tokio::select! {
             _ = signals.next() => return Ok(()),
-            key = terminal.next_key_or_resize() => match key {
-                Some(b'q' | CTRL_C) => return Ok(()),
-                Some(b'p' | b' ') => is_paused = !is_paused,
-                key => view = key.and_then(View::from_key).unwrap_or(view),
+            event = terminal.events.recv() => match event {
+                None => return Ok(()),
+                Some(Event::Key(key)) => match key.code {
+                    KeyCode::Char('c') if key.modifiers == KeyModifiers::CONTROL => return Ok(()),
+                    KeyCode::Char('q') => return Ok(()),
+                    KeyCode::Char('p' | ' ') => is_paused = !is_paused,
+                    code => view = code.as_char().and_then(View::from_key).unwrap_or(view),
+                },
+                // A resize needs only the redraw.
+                Some(_) => {}
             },
             Some(result) = snapshots.next() => match result {
                 _ if is_paused => {}

@@ -5,7 +5,7 @@ use indicatif::{HumanBytes, HumanCount};
 use oncewire::admin::api::responses::{Connection, List, Overview, Sample};
 
 use super::admin_client::Snapshot;
-use super::table::{Cell, Table, count, number, text};
+use super::table::{Cell, Table, count_cell, number_cell, text_cell};
 use crate::commands::client::escape_controls;
 
 /// Selects the tables shown below the totals.
@@ -24,15 +24,17 @@ const VIEWS: [(View, &str); 5] = [
     (View::Hubs, "hubs"),
     (View::Connections, "connections"),
     (View::Groups, "groups"),
-    (View::EndedSessions, "ends"),
+    (View::EndedSessions, "ended"),
 ];
 
 impl View {
-    pub fn from_key(key: u8) -> Option<Self> {
-        VIEWS.iter().find(|(_, name)| name.starts_with(char::from(key))).map(|(view, _)| *view)
+    /// Returns the view whose keyboard shortcut is `key`.
+    pub fn from_key(key: char) -> Option<Self> {
+        VIEWS.iter().find(|(_, name)| name.starts_with(key)).map(|(view, _)| *view)
     }
 }
 
+/// Renders the totals and the tables of `view`, dropping rows to fit `height`.
 pub fn render(snapshot: &Snapshot, view: View, (height, width): (usize, usize)) -> Vec<String> {
     let mut lines = render_totals(&snapshot.overview, width);
     let tables = build_tables(snapshot)
@@ -49,6 +51,7 @@ pub fn render(snapshot: &Snapshot, view: View, (height, width): (usize, usize)) 
     lines
 }
 
+/// Renders the keyboard shortcuts, or the error from the last refresh if it failed.
 pub fn render_footer(view: View, is_paused: bool, error: Option<&str>) -> String {
     if let Some(error) = error {
         return style(format!("Out of date; q quits. {}", escape_controls(error))).red().bold().to_string();
@@ -58,15 +61,11 @@ pub fn render_footer(view: View, is_paused: bool, error: Option<&str>) -> String
         if is_active { entry.cyan().bold() } else { entry.dim() }.to_string()
     };
     let actions = [(if is_paused { "paused" } else { "pause" }, is_paused), ("quit", false)];
-    VIEWS
-        .iter()
-        .map(|(entry_view, name)| (*name, *entry_view == view))
-        .chain(actions)
-        .map(render_entry)
-        .collect::<Vec<_>>()
-        .join("  ")
+    let views = VIEWS.iter().map(|(entry_view, name)| (*name, *entry_view == view));
+    views.chain(actions).map(render_entry).collect::<Vec<_>>().join("  ")
 }
 
+/// Renders the title line, and a line with a chart for each of the main metrics.
 fn render_totals(overview: &Overview, width: usize) -> Vec<String> {
     let title = format!(
         "{} {}  {}  up {}  memory {} of {}",
@@ -91,17 +90,17 @@ fn render_totals(overview: &Overview, width: usize) -> Vec<String> {
     ]
 }
 
+/// Draws one bar per value, scaled to the largest.
 fn sparkline(values: &[f64]) -> String {
     const BARS: [char; 7] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇'];
     let peak = values.iter().copied().fold(1.0, f64::max);
     values.iter().map(|value| BARS[(value / peak * 6.0).ceil() as usize]).collect()
 }
 
-fn build_tables(
-    Snapshot { overview, connections, groups, ended_sessions: ends }: &Snapshot,
-) -> Vec<(View, Table)> {
+/// Builds all tables, each with the view that shows it. The overview shows them all.
+fn build_tables(Snapshot { overview, connections, groups, ended_sessions }: &Snapshot) -> Vec<(View, Table)> {
     let traffic_cells = |sample: &Sample| {
-        [sample.sockets, sample.in_per_second as u64, sample.out_per_second as u64].map(count)
+        [sample.sockets, sample.in_per_second as u64, sample.out_per_second as u64].map(count_cell)
     };
     let nodes = List { total: overview.nodes.len(), is_complete: true, rows: overview.nodes.clone() };
     let nodes = build_table(
@@ -110,14 +109,14 @@ fn build_tables(
         |node| {
             let [sockets, rate_in, rate_out] = traffic_cells(&node.current);
             [
-                text(&node.name),
-                status(&node.health),
-                count(node.sessions),
+                text_cell(&node.name),
+                status_cell(&node.health),
+                count_cell(node.sessions),
                 sockets,
                 rate_in,
                 rate_out,
-                count(node.lag_records),
-                text(&node.version),
+                count_cell(node.lag_records),
+                text_cell(&node.version),
             ]
         },
     );
@@ -128,8 +127,8 @@ fn build_tables(
     let hubs = build_table(&overview.hubs, header, |hub| {
         let [sockets, rate_in, rate_out] = traffic_cells(&hub.current);
         [
-            text(&hub.name),
-            if hub.is_damaged { status("damaged") } else { count(hub.sessions) },
+            text_cell(&hub.name),
+            if hub.is_damaged { status_cell("damaged") } else { count_cell(hub.sessions) },
             sockets,
             rate_in,
             rate_out,
@@ -138,26 +137,28 @@ fn build_tables(
     let connections =
         build_table(connections, ["CONNECTIONS", "HUB", "STATE", "WAITING", "OUTBOX", "ID"], connection_row);
     let groups = build_table(groups, ["GROUPS", "HUB", "MEMBERS"], |group| {
-        [text(&group.name), text(&group.hub), count(group.members as u64)]
+        [text_cell(&group.name), text_cell(&group.hub), count_cell(group.members as u64)]
     });
-    let ends = build_table(ends, ["RECENT ENDS", "HUB", "REASON", "AGO", "ID"], |end| {
-        [
-            user(end.user.as_deref()),
-            text(&end.hub),
-            status(&end.reason),
-            number(format_duration(end.seconds_ago)),
-            dim_cell(&end.id),
-        ]
-    });
+    let ended_sessions =
+        build_table(ended_sessions, ["ENDED SESSIONS", "HUB", "REASON", "AGO", "ID"], |end| {
+            [
+                user_cell(end.user.as_deref()),
+                text_cell(&end.hub),
+                status_cell(&end.reason),
+                number_cell(format_duration(end.seconds_ago)),
+                dim_cell(&end.id),
+            ]
+        });
     let lists = [
         (View::Hubs, hubs),
         (View::Connections, connections),
         (View::Groups, groups),
-        (View::EndedSessions, ends),
+        (View::EndedSessions, ended_sessions),
     ];
     overview.node.is_some().then_some((View::Hubs, nodes)).into_iter().chain(lists).collect()
 }
 
+/// Builds a table from `list`, and adds the total number of rows to the first column's title.
 fn build_table<Row, const COLUMNS: usize>(
     list: &List<Row>,
     header: [&str; COLUMNS],
@@ -171,35 +172,35 @@ fn build_table<Row, const COLUMNS: usize>(
 
 fn connection_row(row: &Connection) -> [Cell; 6] {
     let state = match &row.node {
-        Some(node) if row.state == "remote" => text(&format!("on {node}")),
-        _ => status(&row.state),
+        Some(node) if row.state == "remote" => text_cell(&format!("on {node}")),
+        _ => status_cell(&row.state),
     };
-    let outbox = number(format!("{:.1}%", row.outbox_percent)).styled(match row.outbox_percent {
+    let outbox = number_cell(format!("{:.1}%", row.outbox_percent)).styled(match row.outbox_percent {
         80.0.. => Style::new().red(),
         50.0.. => Style::new().yellow(),
         _ => Style::new(),
     });
     [
-        user(row.user.as_deref()),
-        text(&row.hub),
+        user_cell(row.user.as_deref()),
+        text_cell(&row.hub),
         state,
-        count(row.outbox_messages as u64),
+        count_cell(row.outbox_messages as u64),
         outbox,
         dim_cell(&row.id),
     ]
 }
 
-fn user(user: Option<&str>) -> Cell {
-    user.map_or_else(|| dim_cell("(anonymous)"), text)
+fn user_cell(user: Option<&str>) -> Cell {
+    user.map_or_else(|| dim_cell("(anonymous)"), text_cell)
 }
 
 fn dim_cell(content: &str) -> Cell {
-    text(content).styled(Style::new().dim())
+    text_cell(content).styled(Style::new().dim())
 }
 
 /// Returns a cell for a health status, session state or end reason, coloured by severity.
-fn status(status: &str) -> Cell {
-    text(status).styled(status_style(status))
+fn status_cell(status: &str) -> Cell {
+    text_cell(status).styled(status_style(status))
 }
 
 fn status_style(status: &str) -> Style {
@@ -211,6 +212,7 @@ fn status_style(status: &str) -> Style {
     }
 }
 
+/// Formats a duration in the largest unit of which it has at least two.
 fn format_duration(seconds: u64) -> String {
     let units = [(86_400, "d"), (3600, "h"), (60, "min")];
     let (unit_seconds, unit) =

@@ -9,30 +9,36 @@ use crate::commands::client::escape_controls;
 const CELL_WIDTH_MAX: usize = 32;
 const COLUMN_GAP: &str = "  ";
 
+/// A table cell with its style and alignment.
 pub struct Cell {
     text: String,
     style: Style,
     alignment: Alignment,
 }
 
-pub fn text(text: &str) -> Cell {
+/// Returns a left-aligned cell.
+pub fn text_cell(text: &str) -> Cell {
     Cell { text: escape_controls(text), style: Style::new(), alignment: Alignment::Left }
 }
 
-pub fn number(number: impl ToString) -> Cell {
-    Cell { alignment: Alignment::Right, ..text(&number.to_string()) }
+/// Returns a right-aligned cell.
+pub fn number_cell(number: impl ToString) -> Cell {
+    Cell { alignment: Alignment::Right, ..text_cell(&number.to_string()) }
 }
 
-pub fn count(count: u64) -> Cell {
-    number(HumanCount(count))
+/// Returns a right-aligned cell with thousands separators.
+pub fn count_cell(count: u64) -> Cell {
+    number_cell(HumanCount(count))
 }
 
 impl Cell {
+    /// Sets the colour and attributes.
     pub fn styled(self, style: Style) -> Self {
         Self { style, ..self }
     }
 }
 
+/// A header and rows, all with the same number of columns.
 pub struct Table {
     /// The column titles. The first also names the table.
     pub header: Vec<String>,
@@ -51,13 +57,10 @@ impl Table {
         let total_width =
             widths.iter().map(|width| width + COLUMN_GAP.len()).sum::<usize>() - COLUMN_GAP.len();
         for _ in width..total_width {
-            let spare_width = |(width, title): &(&mut usize, &String)| **width - title.len();
-            if let Some((width, _)) = widths
-                .iter_mut()
-                .zip(&self.header)
-                .filter(|column| spare_width(column) > 0)
-                .max_by_key(spare_width)
-            {
+            // Shrink the column that is widest relative to its title, but never below the title.
+            let columns = widths.iter_mut().zip(&self.header);
+            let spare_widths = columns.map(|(width, title)| (*width - title.len(), width));
+            if let Some((1.., width)) = spare_widths.max_by_key(|(spare_width, _)| *spare_width) {
                 *width -= 1;
             }
         }
@@ -69,16 +72,11 @@ impl Table {
             cells.collect::<Vec<_>>().join(COLUMN_GAP)
         };
         let alignment = |column: usize| rows.first().map_or(Alignment::Left, |row| row[column].alignment);
-        let header: Vec<_> = self
-            .header
-            .iter()
-            .zip(0..)
-            .map(|(title, column)| Cell { alignment: alignment(column), ..text(title) })
-            .collect();
+        let title_cell =
+            |(column, title): (usize, &String)| Cell { alignment: alignment(column), ..text_cell(title) };
+        let header: Vec<_> = self.header.iter().enumerate().map(title_cell).collect();
         let header = style(pad_str(&render_row(&header), width, Alignment::Left, None)).reverse().to_string();
-        std::iter::once(header)
-            .chain(rows.iter().map(|row| render_row(row)))
-            .map(|line| line.trim_end().to_owned())
-            .collect()
+        let rows = rows.iter().map(|row| render_row(row).trim_end().to_owned());
+        std::iter::once(header.trim_end().to_owned()).chain(rows).collect()
     }
 }

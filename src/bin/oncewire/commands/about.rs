@@ -1,4 +1,4 @@
-//! What the program says about itself: first steps, examples and versions.
+//! The introduction, examples and version text of the top-level command.
 
 use std::env::consts::{ARCH, OS};
 use std::sync::LazyLock;
@@ -7,7 +7,7 @@ use oncewire::admin::API_SUPPORTED_VERSIONS;
 use oncewire::store::{DIRECTORY_VERSION, NATS_LAYOUT_VERSION, NATS_VERSION_MIN};
 use oncewire_protocol::log::{CHECKPOINT_VERSION, RECORD_VERSION};
 
-/// What `oncewire` prints without arguments.
+/// The text that `oncewire` prints when run without arguments.
 pub const FIRST_STEPS: &str = "\
 Oncewire is a self-hosted gateway for Azure Web PubSub clients.
 
@@ -15,11 +15,11 @@ Start here, with each command in its own terminal:
 
   oncewire dev                 run a gateway, with a demo at http://127.0.0.1:7080
   oncewire listen lobby        print the messages of the group \"lobby\"
-  oncewire send lobby hello    send one
+  oncewire send lobby hello    send a message to that group
 
 For production, see `oncewire serve --help`. For all commands, see `oncewire --help`.";
 
-/// The end of `--help`.
+/// The last section of `--help`.
 pub const EXAMPLES: &str = "\
 Examples:
   oncewire dev
@@ -33,10 +33,10 @@ Examples:
 Exit codes:
   0  success
   1  failure while running
-  2  wrong usage or configuration
-  3  the cluster went on without this gateway; start it again";
+  2  invalid usage or configuration
+  3  the cluster declared this gateway gone; restart it";
 
-/// What `--version` prints after the name: what an operator compares before an upgrade, or puts in a bug report.
+/// The output of `--version`: the build, and the format and API versions that matter for an upgrade.
 pub static LONG_VERSION: LazyLock<String> = LazyLock::new(|| {
     let version = env!("CARGO_PKG_VERSION");
     let commit =

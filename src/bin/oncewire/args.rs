@@ -1,0 +1,157 @@
+//! Flags and value parsers that several commands share.
+//!
+//! Values that can also come from the configuration file are validated in `oncewire::config`, not here.
+
+use std::convert::Infallible;
+use std::path::PathBuf;
+
+use clap::Args;
+use clap::builder::BoolishValueParser;
+use oncewire::config::{ClusterOverrides, Config, ConfigError, Durability, Overrides, Secret, Store};
+use oncewire::telemetry::LogFormat;
+
+/// The flags that select and configure the store.
+#[derive(Debug, Args)]
+pub struct StorageArgs {
+    /// Storage for sessions and messages [default: disk]
+    #[arg(long, value_enum, value_name = "STORE", env = "ONCEWIRE_STORE")]
+    store: Option<Store>,
+
+    /// Directory of the disk store, created if needed [default: ./data]
+    #[arg(long, value_name = "DIR", env = "ONCEWIRE_DATA_DIR")]
+    data_dir: Option<PathBuf>,
+
+    /// How durable a message must be before it is acknowledged, with the disk store [default: sync]
+    #[arg(long, value_enum, value_name = "LEVEL", env = "ONCEWIRE_DURABILITY")]
+    durability: Option<Durability>,
+}
+
+impl StorageArgs {
+    /// Returns the settings that override the configuration file.
+    pub fn overrides(&self) -> Overrides {
+        Overrides {
+            store: self.store,
+            data_dir: self.data_dir.clone(),
+            durability: self.durability,
+            ..Overrides::default()
+        }
+    }
+}
+
+/// The flags that configure logging.
+#[derive(Debug, Args)]
+pub struct LoggingArgs {
+    /// Format of the log on standard error
+    #[arg(
+        long = "log-format",
+        value_enum,
+        value_name = "FORMAT",
+        env = "ONCEWIRE_LOG_FORMAT",
+        default_value = "text"
+    )]
+    pub format: LogFormat,
+
+    /// Log level, or a filter such as info,oncewire::edge=debug [default: info]
+    #[arg(id = "log", long, value_name = "FILTER", env = "ONCEWIRE_LOG")]
+    pub filter: Option<String>,
+}
+
+/// The flags with which an administrative command connects to a cluster.
+#[derive(Debug, Args)]
+pub struct ClusterArgs {
+    /// Configuration file of a gateway, to read the NATS settings from
+    #[arg(long, value_name = "FILE", env = "ONCEWIRE_CONFIG")]
+    config: Option<PathBuf>,
+
+    #[command(flatten)]
+    nats: NatsArgs,
+}
+
+impl ClusterArgs {
+    /// Loads the configuration that a gateway of this cluster would use.
+    ///
+    /// # Errors
+    /// Fails if the configuration is invalid or names no NATS server.
+    pub fn load_config(&self) -> Result<Config, ConfigError> {
+        let overrides =
+            Overrides { store: Some(Store::Nats), cluster: self.nats.overrides(), ..Overrides::default() };
+        Config::load_for_cluster(self.config.as_deref(), overrides)
+    }
+}
+
+/// The flags for the NATS connection and streams.
+#[derive(Debug, Args)]
+pub struct NatsArgs {
+    /// URL of a NATS server, such as nats://n1:4222. Repeat the flag or use commas for several
+    #[arg(
+        long = "nats-url",
+        value_name = "URL",
+        env = "ONCEWIRE_NATS_URL",
+        hide_env_values = true,
+        value_delimiter = ','
+    )]
+    nats_urls: Vec<String>,
+
+    /// Credentials file for NATS
+    #[arg(long, value_name = "FILE", env = "ONCEWIRE_NATS_CREDENTIALS")]
+    nats_credentials: Option<PathBuf>,
+
+    /// User name for NATS
+    #[arg(long, value_name = "USER", env = "ONCEWIRE_NATS_USER")]
+    nats_user: Option<String>,
+
+    /// Password for --nats-user. Prefer the variable, because other users can see the command line
+    #[arg(long, value_name = "PASSWORD", env = "ONCEWIRE_NATS_PASSWORD", hide_env_values = true, value_parser = parse_secret)]
+    nats_password: Option<Secret>,
+
+    /// CA certificate for the NATS servers, in PEM
+    #[arg(long, value_name = "FILE", env = "ONCEWIRE_NATS_TLS_CA")]
+    nats_tls_ca: Option<PathBuf>,
+
+    /// Number of NATS servers that store each stream [default: 3]
+    #[arg(long, value_name = "COUNT", env = "ONCEWIRE_NATS_REPLICAS")]
+    nats_replicas: Option<u8>,
+
+    /// Allow --nats-replicas 1. Losing that server then loses messages
+    #[arg(long, env = "ONCEWIRE_ALLOW_SINGLE_REPLICA", value_parser = BoolishValueParser::new())]
+    allow_single_replica: bool,
+
+    /// Prefix of the cluster's NATS subjects and streams [default: ow]
+    #[arg(long, value_name = "PREFIX", env = "ONCEWIRE_NATS_PREFIX")]
+    nats_prefix: Option<String>,
+
+    /// Monitoring URL of a NATS server, such as http://n1:8222, used to check that it syncs to disk; can be
+    /// repeated
+    #[arg(
+        long = "nats-monitor-url",
+        value_name = "URL",
+        env = "ONCEWIRE_NATS_MONITOR_URL",
+        value_delimiter = ','
+    )]
+    nats_monitor_urls: Vec<String>,
+}
+
+impl NatsArgs {
+    /// Returns the settings that override the configuration file.
+    pub fn overrides(&self) -> ClusterOverrides {
+        ClusterOverrides {
+            nats_urls: self.nats_urls.clone(),
+            nats_credentials: self.nats_credentials.clone(),
+            nats_user: self.nats_user.clone(),
+            nats_password: self.nats_password.clone(),
+            nats_tls_ca: self.nats_tls_ca.clone(),
+            nats_replicas: self.nats_replicas,
+            allow_single_replica: self.allow_single_replica.then_some(true),
+            nats_prefix: self.nats_prefix.clone(),
+            nats_monitor_urls: self.nats_monitor_urls.clone(),
+            ..ClusterOverrides::default()
+        }
+    }
+}
+
+/// Parses a secret, or a reference to one such as `{file:PATH}`.
+///
+/// This never fails. A reference that cannot be resolved is reported when the secret is validated.
+pub fn parse_secret(text: &str) -> Result<Secret, Infallible> {
+    Ok(Secret::resolve(text))
+}

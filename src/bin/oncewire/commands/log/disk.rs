@@ -1,0 +1,188 @@
+//! `oncewire log` for a data directory. Except for a backup, no gateway may be using the directory.
+
+use std::fmt::Write as _;
+use std::path::Path;
+
+use anyhow::{Context as _, anyhow};
+use indicatif::{HumanBytes, HumanCount, ProgressBar};
+use oncewire::admin::control::{HubBackupResult, request_backup};
+use oncewire::store::{
+    HubBackupOutcome, HubReport, OfflineStore, ScanItem, StoreError, StoreErrorCause, new_epoch, remove_hub,
+};
+use oncewire_protocol::log::Offset;
+use oncewire_protocol::wire::HubName;
+
+use super::fold::{FOLD_PASSES, sessions_after_fold};
+use super::record_kinds::KindCounts;
+use super::{NEW_EPOCH_MESSAGE, Operation};
+use crate::failure::{Failure, print};
+use crate::progress::{self, PolledBar};
+
+/// Runs `operation` on the hub `hub_filter`, or on all hubs.
+pub(super) fn run(
+    directory: &Path,
+    hub_filter: Option<&HubName>,
+    operation: Operation,
+) -> Result<(), Failure> {
+    match operation {
+        Operation::Inspect | Operation::Verify => {
+            scan_hubs(directory, hub_filter, operation == Operation::Verify)
+        }
+        Operation::NewEpoch { keep_data } => start_new_epoch(directory, hub_filter, keep_data),
+        Operation::Remove => {
+            let hub = hub_filter.context("no hub is specified")?;
+            remove_hub(directory, hub)?;
+            print(&format!("hub {hub}: removed"))
+        }
+    }
+}
+
+/// Folds a hub's log. Returns a summary line, and an error message if the fold failed.
+fn verify(
+    store: &OfflineStore,
+    hub: &HubName,
+    report: &HubReport,
+    progress: &ProgressBar,
+) -> (String, Option<String>) {
+    let records = HumanCount(record_count(report));
+    let checkpoints = HumanCount(report.checkpoints);
+    let summary = format!("hub {hub}: {records} records, {checkpoints} checkpoints");
+    if !report.problems.is_empty() {
+        return (format!("{summary}: damaged"), None);
+    }
+    let first = report.segments.first().map_or(Offset(0), |segment| segment.first);
+    let end = report.segments.last().map_or(Offset(0), |segment| segment.end);
+    match sessions_after_fold(store, hub, first..end, progress) {
+        Ok(sessions) => (format!("{summary}, {} sessions: ok", HumanCount(sessions as u64)), None),
+        Err(error) => (format!("{summary}: damaged"), Some(format!("the checkpoints of hub {hub}: {error}"))),
+    }
+}
+
+fn start_new_epoch(directory: &Path, hub_filter: Option<&HubName>, keep_data: bool) -> Result<(), Failure> {
+    let hubs = new_epoch(directory, hub_filter, keep_data)?;
+    let deferred_message = "the next start begins a new epoch; earlier sessions can't resume";
+    let message = if keep_data { deferred_message } else { NEW_EPOCH_MESSAGE };
+    for hub in &hubs {
+        print(&format!("hub {hub}: {message}"))?;
+    }
+    if hubs.is_empty() { print("there are no hubs") } else { Ok(()) }
+}
+
+/// Backs up the data directory. If a running gateway has locked it, asks that gateway to write the backup.
+pub fn back_up(directory: &Path, destination: &Path) -> Result<(), Failure> {
+    // The gateway may have a different working directory.
+    let destination = std::path::absolute(destination)?;
+    let progress = PolledBar::for_backup(directory, &destination);
+    let mut skipped_hubs = 0;
+    let mut report_hub = |hub: &str, outcome: HubBackupResult| {
+        let message = match outcome {
+            HubBackupResult::BackedUp(records) => format!("backed up, {} records", HumanCount(records)),
+            HubBackupResult::Skipped(reason) => {
+                skipped_hubs += 1;
+                format!("skipped: {reason}")
+            }
+        };
+        // A failure to print must not abort the backup.
+        let _ = progress.bar.suspend(|| print(&format!("hub {hub}: {message}")));
+    };
+    match OfflineStore::open(directory) {
+        Ok(store) => {
+            store.back_up(&destination, |hub: &HubName, outcome| {
+                let result = match outcome {
+                    HubBackupOutcome::Complete(records) => HubBackupResult::BackedUp(records),
+                    HubBackupOutcome::Skipped(cause) => HubBackupResult::Skipped(cause.to_string()),
+                };
+                report_hub(hub.as_str(), result);
+            })?;
+        }
+        Err(StoreError { cause: StoreErrorCause::Locked(_), .. }) => {
+            request_backup(directory, &destination, &mut report_hub)?;
+        }
+        Err(error) => return Err(error.into()),
+    }
+    drop(progress);
+    if skipped_hubs > 0 {
+        return Err(anyhow!("damaged hubs left out of the backup: {skipped_hubs}").into());
+    }
+    print(&format!(
+        "backed up to {}; starting from it begins a new epoch, and earlier sessions can't resume",
+        destination.display()
+    ))
+}
+
+/// Reads each hub and prints a summary. With `should_fold`, also folds its log. Fails if any hub is damaged.
+fn scan_hubs(directory: &Path, hub_filter: Option<&HubName>, should_fold: bool) -> Result<(), Failure> {
+    let store = OfflineStore::open(directory)?;
+    let hubs = store.hubs(hub_filter)?;
+    if hubs.is_empty() {
+        return print("there are no hubs");
+    }
+    let bytes = hubs.iter().map(|hub| store.file_bytes(hub)).sum::<Result<u64, _>>()?;
+    let passes = if should_fold { 1 + FOLD_PASSES } else { 1 };
+    let progress = progress::new_bar("reading", bytes * passes);
+    let mut damage_count = 0;
+    for hub in &hubs {
+        let mut kinds = KindCounts::default();
+        let report = store.scan(hub, |item| match item {
+            ScanItem::Record(_, record) => kinds.add(&record),
+            ScanItem::Progress(bytes) => progress.inc(bytes),
+            ScanItem::Checkpoint(..) => {}
+        });
+        let (summary, error) = if should_fold {
+            verify(&store, hub, &report, &progress)
+        } else {
+            (describe(hub, &kinds, &report), None)
+        };
+        let problems: Vec<_> = report.problems.iter().map(ToString::to_string).chain(error).collect();
+        damage_count += problems.len();
+        progress.suspend(|| {
+            print(&summary)?;
+            problems.iter().try_for_each(|damage| print(&format!("  damaged: {damage}")))
+        })?;
+    }
+    progress.finish_and_clear();
+    if damage_count > 0 {
+        return Err(anyhow!("damaged locations: {damage_count}").into());
+    }
+    Ok(())
+}
+
+/// Describes a hub's epoch, checkpoints, records and segments.
+fn describe(hub: &HubName, kinds: &KindCounts, report: &HubReport) -> String {
+    let mut text = format!("hub {hub}: {}", if report.problems.is_empty() { "ok" } else { "damaged" });
+    // Writing to a `String` cannot fail.
+    if let Some(epoch) = report.epoch {
+        let _ = write!(text, "\n  epoch {:032x}", epoch.0);
+    }
+    if report.is_backup {
+        let _ = write!(text, "\n  backup: the next start begins a new epoch and ends all sessions");
+    }
+    if report.is_unsynced {
+        let _ = write!(text, "\n  may contain unsynced data: the hub starts empty after a power loss");
+    }
+    let _ = write!(
+        text,
+        "\n  checkpoints: {}, {} in a file of {}",
+        HumanCount(report.checkpoints),
+        HumanBytes(report.checkpoint_bytes),
+        HumanBytes(report.meta_file_bytes)
+    );
+    let _ = write!(text, "\n  records: {}{kinds}", HumanCount(record_count(report)));
+    for segment in &report.segments {
+        let _ = write!(
+            text,
+            "\n  segment {}: offsets {}..{}, {} record batches, {} of records in a file of {}",
+            segment.file.file_name().unwrap_or_default().display(),
+            segment.first.0,
+            segment.end.0,
+            HumanCount(segment.batches),
+            HumanBytes(segment.record_bytes),
+            HumanBytes(segment.file_bytes)
+        );
+    }
+    text
+}
+
+fn record_count(report: &HubReport) -> u64 {
+    report.segments.iter().map(|segment| segment.end.0 - segment.first.0).sum()
+}
