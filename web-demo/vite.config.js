@@ -1,8 +1,8 @@
 import { defineConfig } from "vite";
 
-// The built files are committed and embedded in the gateway, so the same sources have to give the same bytes.
+// The built files are committed and embedded in the gateway, so the build must be reproducible.
 export default defineConfig({
-  // The page may be served under a path of its host.
+  // The page may be served under a path prefix.
   base: "./",
   build: {
     target: ["chrome125", "firefox128", "safari17.5"],

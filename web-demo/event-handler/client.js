@@ -1,5 +1,5 @@
 /**
- * Talks in the chat from a terminal: `node client.js NAME [ROOM]`, then a line for each thing to say.
+ * A terminal chat client. Run `node client.js NAME [ROOM]`, then type one message per line.
  */
 import readline from "node:readline";
 
@@ -10,8 +10,8 @@ const SERVER = process.env.CHAT_SERVER ?? "http://127.0.0.1:3000";
 
 const client = new WebPubSubClient({
   async getClientAccessUrl() {
-    const answer = await fetch(`${SERVER}/negotiate?${new URLSearchParams({ name, room })}`);
-    return (await answer.json()).url;
+    const response = await fetch(`${SERVER}/negotiate?${new URLSearchParams({ name, room })}`);
+    return (await response.json()).url;
   },
 });
 
@@ -25,13 +25,13 @@ try {
   console.log(`(not in: ${message})`);
   process.exit(1);
 }
-// With an id of our own the SDK's retries repeat it, and nothing is said twice.
+// With an explicit ack id, the SDK's retries reuse that id, so no message is sent twice.
 let ackId = 0;
 for await (const line of readline.createInterface({ input: process.stdin })) {
   await client
     .sendEvent("say", line, "text", { ackId: ++ackId })
     .catch(({ message }) => console.log(`(not said: ${message})`));
 }
-// The SDK's timers would keep the process for a while.
+// Exit explicitly, because the SDK's timers would keep the process alive for a while.
 client.on("stopped", () => process.exit());
 client.stop();

@@ -1,6 +1,6 @@
 /**
- * A chat server that never sees a socket: the gateway asks it who may come in, tells it who comes and goes, and hands it
- * what people say.
+ * A chat server without any sockets. The gateway calls it to authorize clients, to report connects and disconnects, and to
+ * pass on their messages.
  */
 import { AsyncLocalStorage } from "node:async_hooks";
 
@@ -14,7 +14,7 @@ const CONNECTION_STRING =
   process.env.ONCEWIRE_CONNECTION_STRING ??
   "Endpoint=http://127.0.0.1:7080;AccessKey=the-key-of-this-example-which-everybody-knows;Version=1.0;";
 
-/** Of people and of rooms. */
+/** The pattern for user names and room names. */
 const NAME = /^[a-z]{2,20}$/;
 const RESERVED_NAMES = ["admin", "system"];
 const TEXT_CHARACTERS_MAX = 500;
@@ -22,8 +22,8 @@ const TEXT_CHARACTERS_MAX = 500;
 const gateway = new WebPubSubServiceClient(CONNECTION_STRING, HUB, { allowInsecureConnection: true });
 
 /**
- * Names the event under way, the same when the gateway delivers it again because it never got, or never kept, the answer.
- * As the request id of what is published on its behalf it has the gateway publish that once.
+ * The id of the event being handled. It stays the same when the gateway retries the event. It is used as the request id of the
+ * resulting publish, so the gateway publishes the message only once.
  */
 const eventId = new AsyncLocalStorage();
 
@@ -39,7 +39,7 @@ const handler = new WebPubSubEventHandler(HUB, {
     }
     response.setState("room", room);
     response.setState("said", 0);
-    // Everybody hears the room; to be heard one has to go through this server.
+    // The client receives the room's messages, but has no role to publish: its messages must go through this server.
     response.success({ groups: [room], roles: [] });
   },
 
@@ -79,7 +79,7 @@ app.use((request, _response, next) => {
 });
 app.use(handler.getMiddleware());
 
-/** Where a real application would look at a cookie: here one is whoever one says. */
+/** Issues a client URL. A real application would authenticate the user here; this example trusts the given name. */
 app.get("/negotiate", async (request, response) => {
   const { name = "", room = "lobby" } = request.query;
   const { url } = await gateway.getClientAccessToken({ userId: `${name}` });

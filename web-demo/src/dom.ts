@@ -1,8 +1,8 @@
-/** Small help with elements. */
+/** DOM helpers. */
 
 type Child = Node | string | false | undefined;
 
-/** Makes an element with attributes; `true` sets an empty one, `false` and `undefined` none. */
+/** Creates an element. An attribute value of `true` sets an empty attribute; `false` and `undefined` are skipped. */
 export function h<K extends keyof HTMLElementTagNameMap>(
   tag: K,
   attributes: Record<string, string | number | boolean | undefined> = {},
@@ -16,17 +16,17 @@ export function h<K extends keyof HTMLElementTagNameMap>(
   return element;
 }
 
-/** Changes an element's text only where it differs, so that nothing is announced or painted in vain. */
+/** Sets an element's text only if it differs, which avoids needless repaints and screen reader announcements. */
 export function setText(element: Element, text: string | number): void {
   const string = String(text);
   if (element.textContent !== string) element.textContent = string;
 }
 
-export function onClick(element: HTMLElement, act: () => void): void {
-  element.addEventListener("click", act);
+export function onClick(element: HTMLElement, listener: () => void): void {
+  element.addEventListener("click", listener);
 }
 
-/** Resolved value of a custom property, such as a colour for a canvas. */
+/** Returns the resolved value of a CSS custom property, such as a colour for a canvas. */
 export function cssValue(name: string): string {
   return getComputedStyle(document.documentElement).getPropertyValue(name).trim();
 }

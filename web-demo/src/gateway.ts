@@ -1,18 +1,18 @@
 /**
- * The gateway's demo routes: access tokens, its state, and faults on sockets.
+ * The client for the gateway's demo routes: access tokens, status and fault injection.
  */
 
-/** The hub of the demo page. */
-export interface Negotiated {
+/** The response to `negotiate`: a client URL for the demo's hub. */
+export interface NegotiateResponse {
   url: string;
   hub: string;
   userId: string;
 }
 
 export interface GatewayStatus {
-  /** Differs after each start of the process. */
+  /** An id that changes with each start of the process. */
   boot: string;
-  /** The process id, as the log has it. */
+  /** The process id. */
   process: number;
   store: "disk" | "memory" | "nats";
   durability: "sync" | "os" | "memory";
@@ -20,52 +20,52 @@ export interface GatewayStatus {
   version: string;
   /** The gateway's name, in a cluster. */
   node: string | null;
-  /** Of the sessions that were asked about, those whose socket this gateway has. */
+  /** The queried sessions whose socket is on this gateway. */
   sockets: string[];
 }
 
-/** How often a request is made until the balancer of a cluster has picked the gateway that has a socket. */
-const TRIES_IN_CLUSTER_MAX = 60;
+/** The maximum number of attempts to reach, through a cluster's load balancer, the gateway that has a given socket. */
+const CLUSTER_ATTEMPTS_MAX = 60;
 
-/** Whether the last status came from a gateway of a cluster. */
+/** True if the last status came from a gateway in a cluster. */
 let isCluster = false;
 
 export type SocketFault = "cut" | "stall" | "lose-next-ack";
 
-export async function negotiate(user: string): Promise<Negotiated> {
+export async function negotiate(user: string): Promise<NegotiateResponse> {
   const response = await post("demo/negotiate", { user });
   return response.json();
 }
 
 export async function gatewayStatus(sessions: string[]): Promise<GatewayStatus> {
   const response = await fetch(routeUrl(`demo/status?sessions=${encodeURIComponent(sessions.join())}`), { cache: "no-store" });
-  if (!response.ok) throw new Error(`the gateway answered ${response.status}`);
+  if (!response.ok) throw new Error(`the gateway responded with ${response.status}`);
   const status: GatewayStatus = await response.json();
   isCluster = status.node !== null;
   return status;
 }
 
-/** Strikes the socket of a session. `milliseconds` is how long a stall lasts. */
-export async function strike(fault: SocketFault, connectionId: string, milliseconds?: number): Promise<void> {
+/** Injects a fault into a session's socket. `milliseconds` is the duration of a stall. */
+export async function injectFault(fault: SocketFault, connectionId: string, milliseconds?: number): Promise<void> {
   await post(`demo/faults/${fault}`, { connectionId, ...(milliseconds !== undefined && { milliseconds }) });
 }
 
-/** Kills the gateway's process, in a cluster the one with this session's socket; its supervisor starts it again. */
+/** Kills the gateway's process, which its supervisor then restarts. In a cluster, kills the one with this session's socket. */
 export async function restartGateway(connectionId?: string): Promise<void> {
   await post("demo/restart", { connectionId });
 }
 
-/** The routes are beside the page, also where that is under a path of its host. */
+/** Resolves a route relative to the page, which may be served under a path prefix. */
 function routeUrl(path: string): URL {
   return new URL(path, document.baseURI);
 }
 
 async function post(path: string, body: object): Promise<Response> {
   const headers = { "content-type": "application/json" };
-  for (let tries = 1; ; tries++) {
+  for (let attempts = 1; ; attempts++) {
     const response = await fetch(routeUrl(path), { method: "POST", headers, body: JSON.stringify(body) });
     if (response.ok) return response;
-    const mayBeElsewhere = isCluster && response.status === 404 && tries < TRIES_IN_CLUSTER_MAX;
-    if (!mayBeElsewhere) throw new Error(`the gateway answered ${response.status}`);
+    const shouldRetry = isCluster && response.status === 404 && attempts < CLUSTER_ATTEMPTS_MAX;
+    if (!shouldRetry) throw new Error(`the gateway responded with ${response.status}`);
   }
 }

@@ -1,5 +1,5 @@
 /**
- * The page: its two views and what is around them.
+ * The page's entry point: routing between its two views, and the theme button.
  */
 import "./styles/base.css";
 import "./styles/lab.css";
@@ -14,17 +14,17 @@ import { applyTheme, setTheme, theme, type Theme } from "./theme.js";
 interface View {
   readonly element: HTMLElement;
   readonly title: string;
-  /** The view is shown; called each time. */
+  /** Called each time the view is shown. */
   show(): void;
 }
 
-const makers: Record<string, () => View> = { lab: () => new LabView(), chat: () => new ChatView() };
+const viewFactories: Record<string, () => View> = { lab: () => new LabView(), chat: () => new ChatView() };
 const views = new Map<string, View>();
 const main = document.querySelector("main") as HTMLElement;
 
 function route(): void {
-  const name = location.hash.slice(1) in makers ? location.hash.slice(1) : "lab";
-  const view = views.get(name) ?? makers[name]?.();
+  const name = location.hash.slice(1) in viewFactories ? location.hash.slice(1) : "lab";
+  const view = views.get(name) ?? viewFactories[name]?.();
   if (view === undefined) return;
   views.set(name, view);
   if (!main.contains(view.element)) main.replaceChildren(view.element);

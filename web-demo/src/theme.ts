@@ -1,5 +1,6 @@
 /**
- * Light, dark, or as the system has it. The document always carries the resolved theme, so that styles know it once.
+ * The colour theme: light, dark or the system's. The document always carries the resolved theme, so styles need no media
+ * query.
  */
 export type Theme = "auto" | "light" | "dark";
 
@@ -8,8 +9,8 @@ const dark = matchMedia("(prefers-color-scheme: dark)");
 const listeners = new Set<() => void>();
 
 export function theme(): Theme {
-  const kept = localStorage.getItem(KEY);
-  return kept === "light" || kept === "dark" ? kept : "auto";
+  const stored = localStorage.getItem(KEY);
+  return stored === "light" || stored === "dark" ? stored : "auto";
 }
 
 export function setTheme(chosen: Theme): void {

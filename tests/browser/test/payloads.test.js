@@ -6,8 +6,8 @@ import { test } from "node:test";
 
 import { bundle } from "../support/bundle.js";
 
-const code = await bundle("chat/wire.ts");
-const { asWire, NAME_CHARACTERS_MAX, RECEIPT_IDS_MAX, TEXT_CHARACTERS_MAX } = await import(
+const code = await bundle("chat/payload.ts");
+const { parsePayload, NAME_CHARACTERS_MAX, RECEIPT_IDS_MAX, TEXT_CHARACTERS_MAX } = await import(
   `data:text/javascript;base64,${Buffer.from(code).toString("base64")}`
 );
 
@@ -15,8 +15,8 @@ const say = { id: "1", from: "ann", text: "x".repeat(TEXT_CHARACTERS_MAX) };
 const receipt = { by: "x".repeat(NAME_CHARACTERS_MAX), ids: Array(RECEIPT_IDS_MAX).fill("1") };
 
 test("the chat's own messages are read, up to their bounds", () => {
-  assert.deepEqual(asWire({ say, more: 1 }), { say });
-  assert.deepEqual(asWire({ receipt }), { receipt });
+  assert.deepEqual(parsePayload({ say, more: 1 }), { say });
+  assert.deepEqual(parsePayload({ receipt }), { receipt });
 });
 
 test("anything else is none", () => {
@@ -24,5 +24,5 @@ test("anything else is none", () => {
   foreign.push({ say: { ...say, from: 1 } }, { say: { ...say, text: `${say.text}x` } });
   foreign.push({ receipt: { ...receipt, by: `${receipt.by}x` } }, { receipt: { ...receipt, ids: [...receipt.ids, "1"] } });
   foreign.push({ receipt: { ...receipt, ids: [1] } }, { receipt: { ...receipt, ids: "1" } });
-  for (const content of foreign) assert.equal(asWire(content), undefined, JSON.stringify(content));
+  for (const content of foreign) assert.equal(parsePayload(content), undefined, JSON.stringify(content));
 });

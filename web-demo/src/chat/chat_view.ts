@@ -1,13 +1,13 @@
 /**
- * The chat as it looks: a name, a room, what was said, and a tick for each step of a message.
+ * The chat view: the form for name and room, the message list, and each message's delivery status.
  */
 import { h, onClick, setText } from "../dom.js";
 import { TabOwnership } from "../protobuf-client/tab_ownership.js";
-import { Room, type Saying } from "./room.js";
-import { NAME_CHARACTERS_MAX, TEXT_CHARACTERS_MAX } from "./wire.js";
+import { type ChatMessage, Room } from "./room.js";
+import { NAME_CHARACTERS_MAX, TEXT_CHARACTERS_MAX } from "./payload.js";
 
 const USER_KEY = "oncewire/chat-user";
-/** The room that the tab is in. */
+/** The storage key of the room that this tab is in. */
 const ROOM_KEY = "oncewire/chat-room";
 const TUNNEL_MS = 6_000;
 const NAMES = ["Ada", "Grace", "Edsger", "Barbara", "Leslie", "Radia", "Ken", "Lynn"];
@@ -23,20 +23,20 @@ export class ChatView {
   readonly #send = h("button", { type: "submit", class: "primary", disabled: true }, "Send");
   readonly #state = h("p", { class: "room-state", role: "status" });
   readonly #tunnel = h("button", { type: "button", id: "chat-tunnel" }, "Enter a tunnel");
-  readonly #door: HTMLElement;
-  readonly #talk: HTMLElement;
+  readonly #joinForm: HTMLElement;
+  readonly #roomPanel: HTMLElement;
   readonly #items = new Map<string, HTMLElement>();
-  /** Of the name. */
+  /** The lock on this tab's user name. */
   readonly #ownership = new TabOwnership(navigator.locks);
-  #current: Room | undefined;
+  #currentRoom: Room | undefined;
 
   constructor() {
-    const kept = { user: sessionStorage.getItem(USER_KEY), room: sessionStorage.getItem(ROOM_KEY) };
+    const stored = { user: sessionStorage.getItem(USER_KEY), room: sessionStorage.getItem(ROOM_KEY) };
     const names = shuffled(NAMES);
-    this.#user.value = kept.user ?? names[0] ?? "";
-    this.#room.value = kept.room ?? "lobby";
+    this.#user.value = stored.user ?? names[0] ?? "";
+    this.#room.value = stored.room ?? "lobby";
     const rooms = h("datalist", { id: "chat-rooms" }, ...["lobby", "kitchen", "workshop"].map((value) => h("option", { value })));
-    this.#door = h(
+    this.#joinForm = h(
       "form",
       { class: "enter panel" },
       field("chat-user", "Your name", this.#user),
@@ -51,13 +51,13 @@ export class ChatView {
       this.#text,
       this.#send,
     );
-    this.#door.addEventListener("submit", (event) => {
+    this.#joinForm.addEventListener("submit", (event) => {
       event.preventDefault();
       void this.#enter();
     });
     say.addEventListener("submit", (event) => {
       event.preventDefault();
-      this.#say();
+      this.#sendMessage();
     });
     const invite = h("button", { type: "button", id: "chat-invite" }, "Open a second tab");
     const leave = h("button", { type: "button", id: "chat-leave", class: "quiet" }, "Leave");
@@ -65,7 +65,7 @@ export class ChatView {
     onClick(invite, () => window.open(location.href));
     onClick(leave, () => this.#leave());
     onClick(this.#tunnel, () => void this.#goThroughTunnel());
-    this.#talk = h(
+    this.#roomPanel = h(
       "section",
       { class: "panel talk", "aria-label": "Room", hidden: true },
       h("div", { class: "panel-head" }, this.#state, leave),
@@ -74,25 +74,25 @@ export class ChatView {
       h("div", { class: "tries" }, invite, this.#tunnel),
     );
     const lead = h("h1", {}, "A chat that ", h("em", {}, "misses nothing"), ", even in a tunnel.");
-    this.element = h("div", { class: "chat" }, lead, this.#door, this.#talk);
-    void this.#comeBack(kept.user === null ? names : [kept.user, ...names], kept.room !== null);
+    this.element = h("div", { class: "chat" }, lead, this.#joinForm, this.#roomPanel);
+    void this.#restore(stored.user === null ? names : [stored.user, ...names], stored.room !== null);
   }
 
   show(): void {
     this.#scroll();
   }
 
-  /** Takes a name that no other tab has, a duplicate of this one included, and goes back to the room after a reload. */
-  async #comeBack(names: string[], wasInRoom: boolean): Promise<void> {
+  /** Picks a name that no other tab uses, not even a duplicate of this one, and rejoins the room after a reload. */
+  async #restore(names: string[], wasInRoom: boolean): Promise<void> {
     const proposed = this.#user.value;
-    const name = await this.#freeName(names);
-    // Somebody who types is faster.
+    const name = await this.#claimName(names);
+    // Don't overwrite a name that the user has typed in the meantime.
     if (this.#user.value === proposed) this.#user.value = name;
-    if (wasInRoom && this.#current === undefined) await this.#enter();
+    if (wasInRoom && this.#currentRoom === undefined) await this.#enter();
   }
 
-  /** The first that no other tab has, which is this tab's as long as its page lives. */
-  async #freeName(names: string[]): Promise<string> {
+  /** Claims and returns the first name that no other tab uses. The claim lasts until the page is unloaded. */
+  async #claimName(names: string[]): Promise<string> {
     const [first] = names;
     if (!("locks" in navigator)) return first ?? "";
     for (const name of names) {
@@ -106,70 +106,70 @@ export class ChatView {
     if (user === "" || name === "") return;
     sessionStorage.setItem(USER_KEY, user);
     sessionStorage.setItem(ROOM_KEY, name);
-    // A second tab must not take a name that was typed here.
-    void this.#freeName([user]);
-    [this.#door.hidden, this.#talk.hidden] = [true, false];
-    this.#current?.leave();
+    // Claim a typed name too, so that a second tab doesn't pick it.
+    void this.#claimName([user]);
+    [this.#joinForm.hidden, this.#roomPanel.hidden] = [true, false];
+    this.#currentRoom?.leave();
     this.#items.clear();
     this.#list.replaceChildren();
     this.#send.disabled = true;
-    this.#tellState(`Entering ${name} …`);
+    this.#showState(`Entering ${name} …`);
     const room = new Room(name, user, {
-      onChange: (saying) => this.#current === room && this.#show(saying),
+      onChange: (message) => this.#currentRoom === room && this.#show(message),
       onSocket: (isOpen) => {
-        if (this.#current !== room || this.#send.disabled) return;
-        this.#tellState(isOpen ? `You are ${user} in ${name}.` : "You are offline. Your messages will wait.", isOpen);
+        if (this.#currentRoom !== room || this.#send.disabled) return;
+        this.#showState(isOpen ? `You are ${user} in ${name}.` : "You are offline. Your messages will wait.", isOpen);
       },
     });
-    this.#current = room;
+    this.#currentRoom = room;
     const hasEntered = await room.enter().then(() => true, () => false);
-    if (this.#current !== room) return;
-    if (!hasEntered) return this.#tellState("The gateway does not answer. Start it, and reload this page.");
+    if (this.#currentRoom !== room) return;
+    if (!hasEntered) return this.#showState("The gateway is not responding. Start it, and reload this page.");
     this.#send.disabled = false;
-    this.#tellState(`You are ${user} in ${name}.`, true);
+    this.#showState(`You are ${user} in ${name}.`, true);
     this.#text.focus();
   }
 
   #leave(): void {
-    this.#current?.leave();
-    this.#current = undefined;
+    this.#currentRoom?.leave();
+    this.#currentRoom = undefined;
     sessionStorage.removeItem(ROOM_KEY);
-    [this.#door.hidden, this.#talk.hidden] = [false, true];
+    [this.#joinForm.hidden, this.#roomPanel.hidden] = [false, true];
     this.#user.focus();
   }
 
   async #goThroughTunnel(): Promise<void> {
-    const room = this.#current;
+    const room = this.#currentRoom;
     if (room === undefined) return;
     const notice = `No signal for ${TUNNEL_MS / 1000} s. Keep writing.`;
     this.#text.focus();
-    this.#tellState(notice);
-    // It fails if the connection has dropped, and `onSocket` reports that.
+    this.#showState(notice);
+    // This fails if the connection has dropped, which `onSocket` reports.
     await room.freeze(TUNNEL_MS).catch(() => {});
-    if (this.#current === room && this.#state.textContent === notice) this.#tellState(`You are ${room.user} in ${room.name}.`, true);
+    if (this.#currentRoom === room && this.#state.textContent === notice) this.#showState(`You are ${room.user} in ${room.name}.`, true);
   }
 
-  #say(): void {
+  #sendMessage(): void {
     const text = this.#text.value.trim();
     if (text === "" || this.#send.disabled) return;
     this.#text.value = "";
-    this.#current?.say(text);
+    this.#currentRoom?.send(text);
   }
 
-  #show(saying: Saying): void {
-    const known = this.#items.get(saying.id);
-    const item = known ?? h("li", { class: saying.isMine ? "mine" : "theirs" }, h("b", {}, saying.from), h("span", {}, saying.text));
-    if (saying.isMine) {
+  #show(message: ChatMessage): void {
+    const existing = this.#items.get(message.id);
+    const item = existing ?? h("li", { class: message.isMine ? "mine" : "theirs" }, h("b", {}, message.from), h("span", {}, message.text));
+    if (message.isMine) {
       const ticks = item.querySelector(".ticks") ?? item.appendChild(h("small", { class: "ticks" }));
-      const step = stepOf(saying);
+      const step = stepOf(message);
       (ticks as HTMLElement).dataset.step = step;
       ticks.replaceChildren(
         h("span", { "aria-hidden": "true" }, STEPS[step].sign),
-        h("span", {}, step === "received" ? `received by ${saying.receivedBy.join(", ")}` : STEPS[step].text),
+        h("span", {}, step === "received" ? `received by ${message.receivedBy.join(", ")}` : STEPS[step].text),
       );
     }
-    if (known !== undefined) return;
-    this.#items.set(saying.id, item);
+    if (existing !== undefined) return;
+    this.#items.set(message.id, item);
     this.#list.append(item);
     this.#scroll();
   }
@@ -178,7 +178,7 @@ export class ChatView {
     this.#log.scrollTop = this.#log.scrollHeight;
   }
 
-  #tellState(text: string, isOpen = false): void {
+  #showState(text: string, isOpen = false): void {
     setText(this.#state, text);
     this.#state.dataset.open = String(isOpen);
     this.#tunnel.disabled = !isOpen;
@@ -198,7 +198,7 @@ const STEPS: Record<Step, { sign: string; text: string }> = {
   received: { sign: "✓✓", text: "received" },
 };
 
-function stepOf({ isSent, isAcked, receivedBy }: Saying): Step {
+function stepOf({ isSent, isAcked, receivedBy }: ChatMessage): Step {
   if (receivedBy.length > 0) return "received";
   if (isAcked) return "acknowledged";
   return isSent ? "sent" : "waiting";

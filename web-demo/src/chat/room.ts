@@ -1,42 +1,42 @@
 /**
- * One visit to a chat room: says, hears, and sends receipts. Knows the messages, not how they look.
+ * The model of a chat room: sends and receives messages and delivery receipts.
  */
-import { negotiate, strike } from "../gateway.js";
+import { injectFault, negotiate } from "../gateway.js";
 import { OfficialLink } from "../links/index.js";
 import { randomId } from "../random.js";
-import { asWire, RECEIPT_IDS_MAX, type Wire } from "./wire.js";
+import { type ChatPayload, parsePayload, RECEIPT_IDS_MAX } from "./payload.js";
 
-/** Receipts are collected for so long, so that a burst costs one publish. */
+/** Receipts are batched for this long, so that a burst of messages needs only one publish. */
 const RECEIPT_DELAY_MS = 100;
 
-/** Names that are told of one saying. */
+/** The maximum number of recipient names recorded for one message. */
 const RECEIVED_BY_MAX = 100;
 
-export interface Saying {
+export interface ChatMessage {
   id: string;
   from: string;
   text: string;
   isMine: boolean;
-  /** Handed to a socket. */
+  /** True once the message was written to a socket. */
   isSent: boolean;
-  /** The gateway has it and will deliver it. */
+  /** True once the gateway has stored the message. */
   isAcked: boolean;
-  /** Names of those whose page has shown it. */
+  /** The names of the users whose page has shown the message. */
   receivedBy: string[];
 }
 
 export interface RoomListener {
-  onChange(saying: Saying): void;
+  onChange(message: ChatMessage): void;
   onSocket(isOpen: boolean): void;
 }
 
 export class Room {
-  readonly sayings: Saying[] = [];
+  readonly messages: ChatMessage[] = [];
   readonly #link: OfficialLink;
   readonly #group: string;
   readonly #listener: RoomListener;
-  readonly #mine = new Map<string, Saying>();
-  #unreceipted: string[] = [];
+  readonly #ownMessages = new Map<string, ChatMessage>();
+  #pendingReceiptIds: string[] = [];
   #receiptTimer: ReturnType<typeof setTimeout> | undefined;
 
   constructor(
@@ -47,12 +47,12 @@ export class Room {
     this.#group = `room-${name}`;
     this.#listener = listener;
     this.#link = new OfficialLink(async () => (await negotiate(user)).url, {
-      onMessage: (_, content) => this.#hear(asWire(content)),
+      onMessage: (_, content) => this.#onPayload(parsePayload(content)),
       onSession: () => listener.onSocket(true),
       trace: (event) => {
         if (event.kind === "closed") listener.onSocket(false);
         if (event.kind === "resumed") listener.onSocket(true);
-        if (event.kind === "publish") this.#sent(asWire(event.content));
+        if (event.kind === "publish") this.#onSent(parsePayload(event.content));
       },
     });
   }
@@ -62,9 +62,9 @@ export class Room {
     await this.#link.join(this.#group);
   }
 
-  /** Has the gateway pass nothing on this connection for a while. Resolves when that is over. */
+  /** Asks the gateway to stall this connection. Resolves when the stall is over. */
   async freeze(milliseconds: number): Promise<void> {
-    await strike("stall", this.#link.connectionId ?? "", milliseconds);
+    await injectFault("stall", this.#link.connectionId ?? "", milliseconds);
     await new Promise((resolve) => setTimeout(resolve, milliseconds));
   }
 
@@ -73,44 +73,44 @@ export class Room {
     this.#link.stop();
   }
 
-  say(text: string): void {
+  send(text: string): void {
     const id = randomId(16);
-    const saying: Saying = { id, from: this.user, text, isMine: true, isSent: false, isAcked: false, receivedBy: [] };
-    this.#mine.set(id, saying);
-    this.#show(saying);
-    const acked = this.#link.publish(this.#group, { say: { id, from: this.user, text } } satisfies Wire);
+    const message: ChatMessage = { id, from: this.user, text, isMine: true, isSent: false, isAcked: false, receivedBy: [] };
+    this.#ownMessages.set(id, message);
+    this.#show(message);
+    const acked = this.#link.publish(this.#group, { say: { id, from: this.user, text } } satisfies ChatPayload);
     acked.then(
       () => {
-        saying.isAcked = true;
-        this.#listener.onChange(saying);
+        message.isAcked = true;
+        this.#listener.onChange(message);
       },
       (error: unknown) => reportError(error),
     );
   }
 
-  #sent(wire: Wire | undefined): void {
-    const saying = wire !== undefined && "say" in wire ? this.#mine.get(wire.say.id) : undefined;
-    if (saying === undefined || saying.isSent) return;
-    saying.isSent = true;
-    this.#listener.onChange(saying);
+  #onSent(payload: ChatPayload | undefined): void {
+    const message = payload !== undefined && "say" in payload ? this.#ownMessages.get(payload.say.id) : undefined;
+    if (message === undefined || message.isSent) return;
+    message.isSent = true;
+    this.#listener.onChange(message);
   }
 
-  #hear(wire: Wire | undefined): void {
-    if (wire === undefined) return;
-    if ("say" in wire) {
-      const { id, from, text } = wire.say;
-      if (this.#mine.has(id)) return;
+  #onPayload(payload: ChatPayload | undefined): void {
+    if (payload === undefined) return;
+    if ("say" in payload) {
+      const { id, from, text } = payload.say;
+      if (this.#ownMessages.has(id)) return;
       this.#show({ id, from, text, isMine: false, isSent: true, isAcked: true, receivedBy: [] });
-      this.#unreceipted.push(id);
-      if (this.#unreceipted.length >= RECEIPT_IDS_MAX) this.#sendReceipt();
+      this.#pendingReceiptIds.push(id);
+      if (this.#pendingReceiptIds.length >= RECEIPT_IDS_MAX) this.#sendReceipt();
       else this.#receiptTimer ??= setTimeout(() => this.#sendReceipt(), RECEIPT_DELAY_MS);
     } else {
-      const { by, ids } = wire.receipt;
+      const { by, ids } = payload.receipt;
       for (const id of ids) {
-        const saying = this.#mine.get(id);
-        if (saying === undefined || saying.receivedBy.includes(by) || saying.receivedBy.length >= RECEIVED_BY_MAX) continue;
-        saying.receivedBy.push(by);
-        this.#listener.onChange(saying);
+        const message = this.#ownMessages.get(id);
+        if (message === undefined || message.receivedBy.includes(by) || message.receivedBy.length >= RECEIVED_BY_MAX) continue;
+        message.receivedBy.push(by);
+        this.#listener.onChange(message);
       }
     }
   }
@@ -118,14 +118,14 @@ export class Room {
   #sendReceipt(): void {
     clearTimeout(this.#receiptTimer);
     this.#receiptTimer = undefined;
-    const ids = this.#unreceipted;
-    this.#unreceipted = [];
-    const receipt: Wire = { receipt: { by: this.user, ids } };
+    const ids = this.#pendingReceiptIds;
+    this.#pendingReceiptIds = [];
+    const receipt: ChatPayload = { receipt: { by: this.user, ids } };
     this.#link.publish(this.#group, receipt).catch(reportError);
   }
 
-  #show(saying: Saying): void {
-    this.sayings.push(saying);
-    this.#listener.onChange(saying);
+  #show(message: ChatMessage): void {
+    this.messages.push(message);
+    this.#listener.onChange(message);
   }
 }

@@ -1,4 +1,4 @@
-/** A card for each participant: its session, its socket, its counters. */
+/** The card that shows a participant's session, socket state and counters. */
 import { h, setText } from "../dom.js";
 import { waitingFor } from "./incident.js";
 import type { Participant, Publisher, Subscriber } from "./participants.js";
@@ -67,11 +67,11 @@ function publisherCounters(publisher: Publisher): Counter[] {
 
 function subscriberCounters(subscriber: Subscriber, publishers: readonly Publisher[]): Counter[] {
   return [
-    ["delivered", "Delivered", () => subscriber.judge.delivered],
+    ["delivered", "Delivered", () => subscriber.checker.delivered],
     ["waiting", "Waiting at the gateway", () => waitingFor(subscriber, publishers)],
     ["suppressed", "Came twice, dropped", () => subscriber.suppressed],
-    ["gaps", "Gaps", () => subscriber.judge.gaps + subscriber.judge.lost],
-    ["out-of-order", "Out of order", () => subscriber.judge.outOfOrder],
+    ["gaps", "Gaps", () => subscriber.checker.gaps + subscriber.checker.lost],
+    ["out-of-order", "Out of order", () => subscriber.checker.outOfOrder],
     ["resumed", "Reconnects", () => subscriber.sockets.resumed + subscriber.sockets.replaced],
   ];
 }

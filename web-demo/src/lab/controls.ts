@@ -1,4 +1,4 @@
-/** The buttons: how fast to publish, what to break, and whom it hits. */
+/** The lab's controls: the publish rate, the fault buttons and the choice of their target. */
 import { h, onClick, setText } from "../dom.js";
 import { FLOOD_MESSAGES, type Lab, STALL_MS } from "./lab.js";
 
@@ -6,11 +6,11 @@ const RATES = [0, 2, 5, 20, 100];
 
 interface Fault {
   button: HTMLButtonElement;
-  /** What it does, or why it can't be done now. */
+  /** Shows the fault's description, or the reason why the button is disabled. */
   hint: HTMLElement;
-  does: string | (() => string);
-  /** Why it can't be done now, if that is so. */
-  obstacle: () => string | undefined;
+  description: string | (() => string);
+  /** Returns the reason why the fault can't be injected now, if there is one. */
+  disabledReason: () => string | undefined;
 }
 
 export class Controls {
@@ -21,14 +21,14 @@ export class Controls {
 
   constructor(lab: Lab) {
     this.#lab = lab;
-    const strike = (fault: "cut" | "stall" | "lose-next-ack") => () => {
+    const injectFault = (fault: "cut" | "stall" | "lose-next-ack") => () => {
       const target = lab.participants[this.#target];
-      if (target !== undefined) void lab.strike(fault, target);
+      if (target !== undefined) void lab.injectFault(fault, target);
     };
-    const cut = this.#button("cut", "Cut it off", "in the middle of a burst", strike("cut"));
-    const stall = this.#button("stall", "Freeze it", `no signal for ${STALL_MS / 1000} s`, strike("stall"));
+    const cut = this.#button("cut", "Cut it off", "in the middle of a burst", injectFault("cut"));
+    const stall = this.#button("stall", "Freeze it", `no signal for ${STALL_MS / 1000} s`, injectFault("stall"));
     const isPublisher = () => lab.participants[this.#target]?.role === "publisher";
-    const robAck = this.#button("lose-ack", "Lose an ack", "it has to send again", strike("lose-next-ack"), () =>
+    const loseAck = this.#button("lose-ack", "Lose an ack", "it has to send again", injectFault("lose-next-ack"), () =>
       isPublisher() ? undefined : "choose a publisher",
     );
     const kill = this.#killButton();
@@ -40,26 +40,26 @@ export class Controls {
       { class: "panel controls", "aria-labelledby": "controls-title" },
       h("h2", { id: "controls-title" }, "More ways to break it"),
       this.#targets(),
-      h("div", { class: "buttons" }, cut, stall, robAck),
+      h("div", { class: "buttons" }, cut, stall, loseAck),
       this.#rate(),
       everywhere,
     );
   }
 
   refresh(): void {
-    for (const { button, hint, does, obstacle } of this.#faults) {
-      const because = obstacle() ?? (this.#lab.isReady ? undefined : "the clients are still connecting");
-      button.disabled = because !== undefined;
-      setText(hint, because ?? (typeof does === "string" ? does : does()));
+    for (const { button, hint, description, disabledReason } of this.#faults) {
+      const reason = disabledReason() ?? (this.#lab.isReady ? undefined : "the clients are still connecting");
+      button.disabled = reason !== undefined;
+      setText(hint, reason ?? (typeof description === "string" ? description : description()));
     }
   }
 
   #killButton(): HTMLButtonElement {
     const lab = this.#lab;
     const target = () => lab.participants[this.#target] ?? lab.subscribers[0];
-    const does = () => (lab.isCluster ? `${target().node}, which serves ${target().name}` : "it restarts by itself");
+    const description = () => (lab.isCluster ? `${target().node}, which serves ${target().name}` : "it restarts by itself");
     const kill = () => void lab.kill(target());
-    return this.#button("kill", "Kill the gateway", does, kill, () => {
+    return this.#button("kill", "Kill the gateway", description, kill, () => {
       if (lab.status?.canRestart === false) {
         return lab.isCluster ? "start the gateways with --demo-kill" : "this needs oncewire dev";
       }
@@ -67,11 +67,11 @@ export class Controls {
     });
   }
 
-  #button(id: string, title: string, does: Fault["does"], act: () => void, obstacle: Fault["obstacle"] = () => undefined): HTMLButtonElement {
+  #button(id: string, title: string, description: Fault["description"], action: () => void, disabledReason: Fault["disabledReason"] = () => undefined): HTMLButtonElement {
     const hint = h("small");
     const button = h("button", { type: "button", id: `fault-${id}`, disabled: true }, h("b", {}, title), hint);
-    onClick(button, act);
-    this.#faults.push({ button, hint, does, obstacle });
+    onClick(button, action);
+    this.#faults.push({ button, hint, description, disabledReason });
     return button;
   }
 

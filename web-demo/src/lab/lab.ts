@@ -1,56 +1,55 @@
 /**
- * The reliability lab without its looks: two publishers, two subscribers, the faults, and what is remembered across a
- * reload of the page.
+ * The model of the reliability lab: two publishers, two subscribers, fault injection, and the state kept across a page reload.
  */
-import { gatewayStatus, type GatewayStatus, restartGateway, strike, type SocketFault } from "../gateway.js";
+import { gatewayStatus, type GatewayStatus, injectFault, restartGateway, type SocketFault } from "../gateway.js";
 import { SessionLostError, type TraceEvent } from "../protobuf-client/index.js";
 import { randomId } from "../random.js";
-import { counted, Incident } from "./incident.js";
-import type { Judge } from "./judge.js";
+import { Incident, plural } from "./incident.js";
+import type { DeliveryChecker } from "./delivery_checker.js";
 import { asNumbered, type Numbered, type Participant, Publisher, Subscriber } from "./participants.js";
 import { Timeline } from "./timeline.js";
 
 export const STALL_MS = 3_000;
 export const FLOOD_MESSAGES = 2_000;
-/** What each publisher sends before and after a socket is cut, so that the cut falls into something. */
+/** The messages that each publisher sends before and after a cut, so that the cut interrupts traffic. */
 const CUT_BURST_MESSAGES = 8;
 const RELOAD_BURST_MESSAGES = 60;
 const TICK_MS = 50;
-const FENCE_AGAIN_MS = 2_000;
+const FENCE_RETRY_MS = 2_000;
 const STATUS_MS = 1_000;
 const INCIDENTS_MAX = 50;
 
-/** What a page leaves to the one after it, apart from the protobuf client's sessions. */
-interface Legacy {
+/** The lab's state from before a page reload. The protobuf client stores its sessions separately. */
+interface SavedLab {
   rate: number;
-  official: LegacySide;
-  protobuf: LegacySide;
+  official: SavedClients;
+  protobuf: SavedClients;
 }
 
-interface LegacySide {
-  /** The subscriber's session. */
+interface SavedClients {
+  /** The subscriber's connection id. */
   subscriber: string;
-  /** The largest number that the subscriber saw, by publisher. */
+  /** The largest number that the subscriber received from each publisher. */
   seen: [publisher: string, largest: number][];
   lost: number;
   duplicated: number;
-  /** Numbers of the publisher that a socket had carried and nobody had answered. */
-  carried: number[];
+  /** The numbers that the publisher had written to a socket without receiving an ack. */
+  awaitingAck: number[];
 }
 
-/** What a reload did to one kind of client. */
+/** The effect of a reload on one kind of client. */
 export interface ReloadSide {
   isSameSession: boolean;
   connectionBefore: string;
   connectionAfter: string;
-  /** Messages that the subscriber never got. */
+  /** Messages that the subscriber never received. */
   missed: number;
   duplicated: number;
-  /** Publishes without an answer when the page ended that were sent again afterwards, and answered. */
+  /** Publishes that had no ack before the reload, and were resent and acknowledged after it. */
   sentAgain: number;
-  /** Publishes that no socket had carried before, and that were sent and answered afterwards. */
+  /** Publishes that were queued before the reload, and were first sent and acknowledged after it. */
   sentFirst: number;
-  /** Publishes whose fate can't be known. */
+  /** Publishes whose outcome is unknown. */
   uncertain: number;
 }
 
@@ -59,8 +58,8 @@ export interface ReloadReport {
   protobuf: ReloadSide;
 }
 
-const LEGACY_KEY = "oncewire/lab-legacy";
-/** The tab's group: sessions that survive the page are in it. */
+const SAVED_LAB_KEY = "oncewire/lab-legacy";
+/** The storage key of this tab's group. Sessions that survive a reload are still members of it. */
 const GROUP_KEY = "oncewire/lab-group";
 
 export class Lab {
@@ -73,26 +72,26 @@ export class Lab {
   status: GatewayStatus | undefined;
   reload: ReloadReport | undefined;
   isReady = false;
-  /** Messages a second, of each publisher. */
+  /** Messages per second, for each publisher. */
   rate: number;
-  readonly #legacy: Legacy | undefined;
+  readonly #saved: SavedLab | undefined;
   readonly #ackNumbers = new Map<Participant, Map<number, number>>();
-  /** Messages that are due. */
-  #owed = 0;
-  /** Whose turn it is to publish. */
+  /** The number of messages due at the current rate, including a fraction. */
+  #messagesDue = 0;
+  /** A counter that selects the next publisher in round-robin order. */
   #turn = 0;
   #lastTick = performance.now();
 
   constructor(rate: number) {
-    this.#legacy = readLegacy();
+    this.#saved = takeSavedLab();
     this.group = sessionStorage.getItem(GROUP_KEY) ?? `lab-${randomId(3)}`;
     sessionStorage.setItem(GROUP_KEY, this.group);
-    this.rate = this.#legacy?.rate ?? rate;
+    this.rate = this.#saved?.rate ?? rate;
     const listener = {
       onTrace: (participant: Participant, event: TraceEvent) => this.#onTrace(participant, event),
       onDelivery: (subscriber: Subscriber, message: Numbered) => this.#onDelivery(subscriber, message),
       onRejected: (publisher: Publisher, number: number) => {
-        for (const { judge } of this.subscribers) judge.excuse(publisher.id, number);
+        for (const { checker } of this.subscribers) checker.markOptional(publisher.id, number);
       },
     };
     this.publishers = [
@@ -113,61 +112,61 @@ export class Lab {
       first.start(this.group),
       second.start(this.group),
     ]);
-    // Nobody is there yet on a first visit; after a reload everybody comes back at once.
-    if (this.#legacy === undefined) await subscribed;
+    // On a first visit, subscribers must join before anything is published. After a reload, all clients reconnect at once.
+    if (this.#saved === undefined) await subscribed;
     const published = await Promise.all(this.publishers.map((publisher) => publisher.start(this.group)));
-    const [, again] = await subscribed;
+    const [, protobufStart] = await subscribed;
     for (const publisher of this.publishers) {
       if (publisher.nextNumber > 1) continue;
-      for (const subscriber of this.subscribers) subscriber.judge.expectAfter(publisher.id, 0);
+      for (const subscriber of this.subscribers) subscriber.checker.expectAfter(publisher.id, 0);
     }
     this.isReady = true;
     this.#lastTick = performance.now();
     setInterval(() => this.#tick(), TICK_MS);
-    addEventListener("pagehide", () => this.#leaveLegacy());
-    if (this.#legacy !== undefined) {
-      await this.#reportReload(this.#legacy, published[1]?.isResumed === true, again?.isResumed === true);
+    addEventListener("pagehide", () => this.#save());
+    if (this.#saved !== undefined) {
+      await this.#reportReload(this.#saved, published[1]?.isResumed === true, protobufStart?.isResumed === true);
     }
   }
 
   /** Cuts or stalls the socket of a participant, or loses its next ack. */
-  async strike(fault: SocketFault, target: Participant): Promise<Incident> {
+  async injectFault(fault: SocketFault, target: Participant): Promise<Incident> {
     const titles: Record<SocketFault, string> = {
       cut: `${target.name} was cut off`,
       stall: `${target.name} was frozen for ${STALL_MS / 1000} s`,
       "lose-next-ack": `${target.name} was cut off before its ack`,
     };
-    const incident = this.#open(titles[fault], [target], fault !== "stall");
-    this.#mark(target, fault === "stall" ? "frozen" : "cut off");
+    const incident = this.#startIncident(titles[fault], [target], fault !== "stall");
+    this.#addFaultMarker(target, fault === "stall" ? "frozen" : "cut off");
     const droppedBefore = target.drops;
-    return this.#settle(incident, async () => {
+    return this.#runIncident(incident, async () => {
       if (fault === "cut") this.#publish(CUT_BURST_MESSAGES);
-      await strike(fault, target.connectionId ?? "", fault === "stall" ? STALL_MS : undefined);
+      await injectFault(fault, target.connectionId ?? "", fault === "stall" ? STALL_MS : undefined);
       if (fault === "cut") this.#publish(CUT_BURST_MESSAGES);
-      // Somebody has to ask for the ack that is to be lost.
+      // Publish a message, so that there is an ack to lose.
       if (fault === "lose-next-ack") (target as Publisher).publish(1);
       if (fault === "stall") await this.#stall(target);
       else await this.#until(() => target.drops > droppedBefore && target.socket === "open");
     });
   }
 
-  /** Kills the gateway that serves a participant. Wait for {@link knowsGateways}. */
+  /** Kills the gateway that serves a participant. Requires {@link knowsGateways}. */
   kill(target: Participant): Promise<Incident> {
     return this.isCluster ? this.#killGatewayOf(target) : this.#killGateway();
   }
 
-  /** Whether it is known which gateway serves each participant. */
+  /** True if each participant's gateway is known. */
   get knowsGateways(): boolean {
     return this.isCluster ? this.participants.every(({ node }) => node !== undefined) : this.status !== undefined;
   }
 
-  /** Kills the gateway's process and waits for the next one. */
+  /** Kills the gateway's process and waits for its restart. */
   async #killGateway(): Promise<Incident> {
-    const incident = this.#open("The gateway was killed", this.participants, true);
-    this.#mark(undefined, "gateway killed");
+    const incident = this.#startIncident("The gateway was killed", this.participants, true);
+    this.#addFaultMarker(undefined, "gateway killed");
     const boot = this.status?.boot;
     const before = this.participants.map(({ drops }) => drops);
-    return this.#settle(incident, async () => {
+    return this.#runIncident(incident, async () => {
       await restartGateway();
       const isBack = (participant: Participant, index: number) =>
         participant.drops > (before[index] ?? 0) && participant.socket === "open";
@@ -175,17 +174,17 @@ export class Lab {
     });
   }
 
-  /** In a cluster: kills the gateway that has a participant's socket, and tells where its sessions go. */
+  /** In a cluster, kills the gateway that has a participant's socket, and records where its sessions move. */
   async #killGatewayOf({ node, connectionId }: Participant): Promise<Incident> {
-    const hit = this.participants.filter((participant) => participant.node === node);
-    const incident = this.#open(`Gateway ${node} was killed`, hit, true);
-    this.#mark(undefined, `${node} killed`);
-    const before = hit.map(({ drops }) => drops);
-    return this.#settle(incident, async () => {
+    const affected = this.participants.filter((participant) => participant.node === node);
+    const incident = this.#startIncident(`Gateway ${node} was killed`, affected, true);
+    this.#addFaultMarker(undefined, `${node} killed`);
+    const before = affected.map(({ drops }) => drops);
+    return this.#runIncident(incident, async () => {
       await restartGateway(connectionId);
-      await this.#until(() => hit.every((now, index) => now.drops > (before[index] ?? 0) && now.node !== undefined));
-      incident.moves = hit.map((now) =>
-        now.node === node ? `${now.name} came back to ${node}` : `${now.name} moved from ${node} to ${now.node}`,
+      await this.#until(() => affected.every(({ drops, node }, index) => drops > (before[index] ?? 0) && node !== undefined));
+      incident.moves = affected.map(({ name, node: newNode }) =>
+        newNode === node ? `${name} came back to ${node}` : `${name} moved from ${node} to ${newNode}`,
       );
     });
   }
@@ -196,9 +195,9 @@ export class Lab {
 
   /** Publishes many messages at once. */
   async flood(): Promise<Incident> {
-    const incident = this.#open(`${FLOOD_MESSAGES.toLocaleString("en")} messages were sent at once`, this.publishers, false);
-    this.#mark(undefined, "flood");
-    return this.#settle(incident, async () => {
+    const incident = this.#startIncident(`${FLOOD_MESSAGES.toLocaleString("en")} messages were sent at once`, this.publishers, false);
+    this.#addFaultMarker(undefined, "flood");
+    return this.#runIncident(incident, async () => {
       this.#publish(FLOOD_MESSAGES / this.publishers.length);
     });
   }
@@ -209,17 +208,17 @@ export class Lab {
     location.reload();
   }
 
-  #open(title: string, targets: readonly Participant[], drops: boolean): Incident {
+  #startIncident(title: string, targets: readonly Participant[], drops: boolean): Incident {
     const incident = new Incident(title, targets, this.publishers, this.subscribers, drops);
     this.incidents.unshift(incident);
     this.incidents.length = Math.min(this.incidents.length, INCIDENTS_MAX);
     return incident;
   }
 
-  async #settle(incident: Incident, act: () => Promise<void>): Promise<Incident> {
+  async #runIncident(incident: Incident, inject: () => Promise<void>): Promise<Incident> {
     const timer = setInterval(() => incident.watch(), TICK_MS / 2);
     try {
-      await act();
+      await inject();
       await this.#fence();
       incident.close();
     } catch (error) {
@@ -231,21 +230,21 @@ export class Lab {
   }
 
   /**
-   * Publishes one more message each and waits for it everywhere. A session gets its messages in order, so whatever is
-   * missing before it by then is lost.
+   * Publishes one more message from each publisher, and waits until all subscribers have it. Sessions deliver in order, so any
+   * earlier message that is still missing is lost.
    */
   async #fence(): Promise<void> {
     const passed = this.publishers.map(async (publisher) => {
       const number = await this.#publishAcked(publisher);
       await Promise.all(this.subscribers.map((subscriber) => subscriber.deliveryOf(publisher.id, number)));
-      for (const { judge } of this.subscribers) judge.settle(publisher.id, number);
+      for (const { checker } of this.subscribers) checker.finalize(publisher.id, number);
     });
-    // A subscriber whose session was replaced may miss it; a later message tells as much.
-    const timer = setInterval(() => this.#publish(1), FENCE_AGAIN_MS);
+    // A subscriber whose session was replaced may miss that message. Any later one serves the same purpose.
+    const timer = setInterval(() => this.#publish(1), FENCE_RETRY_MS);
     await Promise.all(passed).finally(() => clearInterval(timer));
   }
 
-  /** Publishes one more message until one is acknowledged; returns its number. Fails when it is refused. */
+  /** Publishes messages until one is acknowledged, and returns its number. Throws if a publish is refused. */
   async #publishAcked(publisher: Publisher): Promise<number> {
     for (;;) {
       const number = publisher.publish(1);
@@ -254,18 +253,18 @@ export class Lab {
         return number;
       } catch (error) {
         if (publisher.socket === "open" && !(error instanceof SessionLostError)) throw error;
-        // Its session has to be replaced first.
+        // Wait for the publisher's new session.
         await this.#until(() => publisher.socket === "open");
       }
     }
   }
 
-  /** Each publisher publishes so many more. */
+  /** Publishes `count` messages from each publisher. */
   #publish(count: number): void {
     for (const publisher of this.publishers) publisher.publish(count);
   }
 
-  /** Waits for a stall to end, and draws it meanwhile. */
+  /** Waits for a stall to end, and shows it on the timeline. */
   async #stall(target: Participant): Promise<void> {
     const lane = this.participants.indexOf(target);
     this.timeline.down(lane, performance.now());
@@ -280,10 +279,10 @@ export class Lab {
   #tick(): void {
     const now = performance.now();
     const perSecond = this.rate * this.publishers.length;
-    // A page in the background sleeps; it does not make up for it.
-    this.#owed = Math.min(this.#owed + ((now - this.#lastTick) / 1000) * perSecond, perSecond);
+    // Timers are throttled in a background tab. Catch up by at most one second.
+    this.#messagesDue = Math.min(this.#messagesDue + ((now - this.#lastTick) / 1000) * perSecond, perSecond);
     this.#lastTick = now;
-    for (; this.#owed >= 1; this.#owed--) {
+    for (; this.#messagesDue >= 1; this.#messagesDue--) {
       this.publishers[this.#turn % this.publishers.length]?.publish(1);
       this.#turn++;
     }
@@ -298,14 +297,14 @@ export class Lab {
     if (event.kind === "sequenceAck") {
       this.timeline.add({ kind: "sequenceAck", at, lane, sequenceId: event.sequenceId });
     }
-    // What waits is most right before a session is back.
+    // The backlog peaks just before a session resumes, so sample it now.
     if (["opened", "resumed", "ack"].includes(event.kind)) for (const incident of this.incidents) incident.watch();
     const numbers = this.#ackNumbersOf(participant);
     if (event.kind === "publish") {
       const number = asNumbered(event.content)?.number;
       if (number === undefined) return;
       numbers.set(event.ackId, number);
-      this.timeline.add({ kind: "publish", at, lane, publisher: lane, number, again: event.again });
+      this.timeline.add({ kind: "publish", at, lane, publisher: lane, number, isRetry: event.isRetry });
     }
     if (event.kind === "ack" && numbers.has(event.ackId)) {
       const number = numbers.get(event.ackId) ?? 0;
@@ -313,7 +312,7 @@ export class Lab {
       const duplicate = event.outcome === "duplicate";
       this.timeline.add({ kind: "ack", at, lane, publisher: lane, number, duplicate });
     }
-    if (event.kind === "message" && event.repeated) {
+    if (event.kind === "message" && event.isRedelivery) {
       const message = asNumbered(event.content);
       const publisher = this.#indexOf(message?.publisher);
       if (message && publisher !== undefined) {
@@ -330,7 +329,7 @@ export class Lab {
     this.timeline.add({ kind: "deliver", at: performance.now(), lane, publisher, number, publishedAt });
   }
 
-  #mark(target: Participant | undefined, label: string): void {
+  #addFaultMarker(target: Participant | undefined, label: string): void {
     const lane = target && this.participants.indexOf(target);
     this.timeline.add({ kind: "fault", at: performance.now(), lane, label });
   }
@@ -353,95 +352,98 @@ export class Lab {
       const status = await gatewayStatus(open.map(({ connectionId }) => connectionId ?? "")).catch(() => undefined);
       this.status = status ?? this.status;
       for (const [index, participant] of open.entries()) {
-        const isThere = participant.drops === drops[index] && status?.sockets.includes(participant.connectionId ?? "");
-        if (isThere) participant.node = status?.node ?? undefined;
+        const isOnGateway = participant.drops === drops[index] && status?.sockets.includes(participant.connectionId ?? "");
+        if (isOnGateway) participant.node = status?.node ?? undefined;
       }
-      // Each answer comes from one gateway of a cluster, so it takes a few to find a socket.
+      // Each response comes from one gateway of a cluster, so it takes several requests to locate a socket.
       const isSearching = this.isCluster && open.some(({ node }) => node === undefined);
       await new Promise((resolve) => setTimeout(resolve, isSearching ? TICK_MS : STATUS_MS));
     }
   }
 
-  #leaveLegacy(): void {
-    const side = (publisher: Publisher, { connectionId, judge }: Subscriber): LegacySide => ({
+  #save(): void {
+    const side = (publisher: Publisher, { connectionId, checker }: Subscriber): SavedClients => ({
       subscriber: connectionId ?? "",
-      seen: this.publishers.filter(({ id }) => judge.knows(id)).map(({ id }) => [id, judge.largest(id)]),
-      lost: judge.lost,
-      duplicated: judge.duplicated,
-      carried: publisher.carried,
+      seen: this.publishers.filter(({ id }) => checker.isTracking(id)).map(({ id }) => [id, checker.largest(id)]),
+      lost: checker.lost,
+      duplicated: checker.duplicated,
+      awaitingAck: publisher.awaitingAck,
     });
-    const legacy: Legacy = {
+    const saved: SavedLab = {
       rate: this.rate,
       official: side(this.publishers[0], this.subscribers[0]),
       protobuf: side(this.publishers[1], this.subscribers[1]),
     };
-    sessionStorage.setItem(LEGACY_KEY, JSON.stringify(legacy));
+    sessionStorage.setItem(SAVED_LAB_KEY, JSON.stringify(saved));
   }
 
-  async #reportReload(legacy: Legacy, publisherResumed: boolean, subscriberResumed: boolean): Promise<void> {
-    const incident = this.#open("The page was reloaded", [], false);
-    await this.#settle(incident, async () => {});
+  async #reportReload(saved: SavedLab, publisherResumed: boolean, subscriberResumed: boolean): Promise<void> {
+    const incident = this.#startIncident("The page was reloaded", [], false);
+    await this.#runIncident(incident, async () => {});
     if (incident.state === "failed") return;
-    const { acked } = await this.publishers[1].earlier();
-    // Publishers that ended with the page have no fence; all of theirs came before those of the others.
-    for (const { judge } of this.subscribers) judge.settleAll();
-    const isCarried = new Set(legacy.protobuf.carried);
-    const sentAgain = acked.filter((number) => isCarried.has(number)).length;
+    const { acked } = await this.publishers[1].restoredPublishes();
+    // Publishers that ended with the previous page can't send a fence. All their messages precede the other publishers' fences.
+    for (const { checker } of this.subscribers) checker.finalizeAll();
+    const awaitingAck = new Set(saved.protobuf.awaitingAck);
+    const sentAgain = acked.filter((number) => awaitingAck.has(number)).length;
     const [official, protobuf] = this.subscribers;
     this.reload = {
       official: {
-        ...this.#subscriberSide(official, legacy.official, false),
+        ...this.#subscriberSide(official, saved.official, false),
         sentAgain: 0,
         sentFirst: 0,
-        uncertain: legacy.official.carried.length,
+        uncertain: saved.official.awaitingAck.length,
       },
       protobuf: {
-        ...this.#subscriberSide(protobuf, legacy.protobuf, publisherResumed && subscriberResumed),
+        ...this.#subscriberSide(protobuf, saved.protobuf, publisherResumed && subscriberResumed),
         sentAgain,
         sentFirst: acked.length - sentAgain,
-        uncertain: isCarried.size - sentAgain,
+        uncertain: awaitingAck.size - sentAgain,
       },
     };
     const { missed, duplicated, uncertain, isSameSession } = this.reload.protobuf;
     const unknown = uncertain > 0 ? `, ${uncertain} in doubt` : "";
     const officialMissed = this.reload.official.missed;
-    incident.summary = `Our protobuf client ${isSameSession ? "kept" : "lost"} its session and missed ${counted(missed, "message")}. The official client needed a new session and missed ${officialMissed}.`;
-    incident.text = `Page reloaded · protobuf client: ${isSameSession ? "same session" : "new session"}, ${sentAgain} sent again${unknown}, ${missed} lost, ${duplicated} duplicated · official client: new session, ${counted(officialMissed, "message")} missed`;
+    incident.summary = `Our protobuf client ${isSameSession ? "kept" : "lost"} its session and missed ${plural(missed, "message")}. The official client needed a new session and missed ${officialMissed}.`;
+    incident.text = `Page reloaded · protobuf client: ${isSameSession ? "same session" : "new session"}, ${sentAgain} sent again${unknown}, ${missed} lost, ${duplicated} duplicated · official client: new session, ${plural(officialMissed, "message")} missed`;
   }
 
   #subscriberSide(
-    { connectionId, judge, isRestored }: Subscriber,
-    before: LegacySide,
+    { connectionId, checker, isRestored }: Subscriber,
+    before: SavedClients,
     isResumed: boolean,
   ): Pick<ReloadSide, "isSameSession" | "connectionBefore" | "connectionAfter" | "missed" | "duplicated"> {
     return {
       isSameSession: isResumed && connectionId === before.subscriber,
       connectionBefore: before.subscriber,
       connectionAfter: connectionId ?? "",
-      missed: isRestored ? judge.lost - before.lost : judge.lost + this.#missedBetween(before.seen, judge),
-      duplicated: isRestored ? judge.duplicated - before.duplicated : judge.duplicated,
+      missed: isRestored ? checker.lost - before.lost : checker.lost + this.#missedBetween(before.seen, checker),
+      duplicated: isRestored ? checker.duplicated - before.duplicated : checker.duplicated,
     };
   }
 
-  /** What was missed between two sessions: the first had `seen` so far of each publisher, `judge` judges the second. */
-  #missedBetween(seen: LegacySide["seen"], judge: Judge): number {
+  /**
+   * Counts the messages missed between two sessions. `seen` has the first one's largest numbers, and `checker` checks the
+   * second.
+   */
+  #missedBetween(seen: SavedClients["seen"], checker: DeliveryChecker): number {
     return seen.reduce((missed, [id, largest]) => {
-      // Of a publisher that ended with the page, a session that went on knows how far it came.
-      const next = judge.first(id) ?? Math.max(...this.subscribers.map((subscriber) => subscriber.judge.largest(id))) + 1;
+      // For a publisher that ended with the previous page, take its last number from a session that survived.
+      const next = checker.first(id) ?? Math.max(...this.subscribers.map((subscriber) => subscriber.checker.largest(id))) + 1;
       return missed + Math.max(0, next - largest - 1);
     }, 0);
   }
 }
 
-function readLegacy(): Legacy | undefined {
-  const text = sessionStorage.getItem(LEGACY_KEY);
-  sessionStorage.removeItem(LEGACY_KEY);
+function takeSavedLab(): SavedLab | undefined {
+  const text = sessionStorage.getItem(SAVED_LAB_KEY);
+  sessionStorage.removeItem(SAVED_LAB_KEY);
   if (text === null) return undefined;
   try {
-    const legacy = JSON.parse(text) as Legacy;
-    // A page of another version may have left something else.
-    const isWhole = [legacy.official, legacy.protobuf].every(({ seen, carried }) => Array.isArray(seen) && Array.isArray(carried));
-    return isWhole ? legacy : undefined;
+    const saved = JSON.parse(text) as SavedLab;
+    // Another version of the page may have stored a different format.
+    const isValid = [saved.official, saved.protobuf].every(({ seen, awaitingAck }) => Array.isArray(seen) && Array.isArray(awaitingAck));
+    return isValid ? saved : undefined;
   } catch {
     return undefined;
   }

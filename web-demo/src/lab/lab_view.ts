@@ -1,5 +1,5 @@
 /**
- * The reliability lab as it looks. Everything is read from the lab several times a second.
+ * The view of the reliability lab. It refreshes from the model several times a second.
  */
 import { h, onClick, setText } from "../dom.js";
 import { Card } from "./cards.js";
@@ -30,7 +30,7 @@ export class LabView {
   readonly #gateway = h("p", { class: "gateway", id: "gateway" });
   readonly #throughput: Plot;
   readonly #waiting: Plot;
-  /** How often the counters were written, for whoever reads them from outside. */
+  /** The number of refreshes so far, exposed in the DOM for tests. */
   #refreshes = 0;
   #deliveredBefore: number[] = [];
   #shownLog = "";
@@ -88,10 +88,10 @@ export class LabView {
       this.#totals.push({ output, value, isBad });
       list.append(h("div", {}, h("dt", {}, label), output));
     };
-    add("delivered", "delivered", sum(({ judge }) => judge.delivered), false);
-    add("lost", "lost", sum(({ judge }) => judge.lost), true);
-    add("duplicated", "duplicated", sum(({ judge }) => judge.duplicated), true);
-    add("out-of-order", "out of order", sum(({ judge }) => judge.outOfOrder), true);
+    add("delivered", "delivered", sum(({ checker }) => checker.delivered), false);
+    add("lost", "lost", sum(({ checker }) => checker.lost), true);
+    add("duplicated", "duplicated", sum(({ checker }) => checker.duplicated), true);
+    add("out-of-order", "out of order", sum(({ checker }) => checker.outOfOrder), true);
     return list;
   }
 
@@ -108,14 +108,14 @@ export class LabView {
       output.classList.toggle("good", isBad && now === 0);
       output.classList.toggle("bad", isBad && now > 0);
     }
-    this.#tellStory();
-    this.#tellLog();
-    this.#tellReload();
-    this.#tellGateway();
+    this.#renderSummary();
+    this.#renderIncidents();
+    this.#renderReload();
+    this.#renderGateway();
     this.element.dataset.refreshes = String(++this.#refreshes);
   }
 
-  #tellStory(): void {
+  #renderSummary(): void {
     const [latest] = this.#lab.incidents;
     const isOnline = this.#lab.isReady && this.#lab.participants.every(({ socket }) => socket === "open");
     const idle = isOnline
@@ -127,7 +127,7 @@ export class LabView {
     this.#storyBox.dataset.state = state;
   }
 
-  #tellLog(): void {
+  #renderIncidents(): void {
     const shown = this.#lab.incidents.slice(0, INCIDENTS_SHOWN);
     const text = shown.map((incident) => incident.text).join("\n");
     if (text === this.#shownLog && this.#log.childElementCount > 0) return;
@@ -136,7 +136,7 @@ export class LabView {
     this.#log.replaceChildren(...(items.length > 0 ? items : [h("li", { class: "none" }, "Nothing yet.")]));
   }
 
-  #tellReload(): void {
+  #renderReload(): void {
     const { reload } = this.#lab;
     if (reload === undefined || reload === this.#shownReload) return;
     this.#shownReload = reload;
@@ -144,7 +144,7 @@ export class LabView {
     this.#reload.replaceChildren(...reloadTable(reload));
   }
 
-  #tellGateway(): void {
+  #renderGateway(): void {
     const { status } = this.#lab;
     if (status === undefined) return;
     const keeps =
@@ -160,7 +160,7 @@ export class LabView {
 
   #plot(): void {
     const { publishers, subscribers } = this.#lab;
-    const delivered = subscribers.map(({ judge }) => judge.delivered);
+    const delivered = subscribers.map(({ checker }) => checker.delivered);
     const rates = delivered.map((now, index) => now - (this.#deliveredBefore[index] ?? now));
     this.#deliveredBefore = delivered;
     if (!this.element.isConnected) return;
@@ -171,7 +171,7 @@ export class LabView {
   }
 }
 
-/** Keeps a number with its word, and a dot at the end of a line. */
+/** Prevents line breaks after a number and before a separator dot. */
 function unbroken(text: string): string {
   return text.replaceAll(" · ", "\u00a0· ").replaceAll(/(\d) (?=\S)/g, "$1\u00a0");
 }

@@ -1,5 +1,5 @@
 /**
- * The lab's publishers and subscribers: a client each, what it counts, and what happened on its socket.
+ * The lab's publishers and subscribers. Each has a client, counters and a socket state.
  */
 import {
   type Link,
@@ -9,27 +9,27 @@ import {
   ProtobufLink,
   type ProtobufLinkListener,
 } from "../links/index.js";
-import { SessionLostError, type Started, type TraceEvent } from "../protobuf-client/index.js";
+import { SessionLostError, type StartResult, type TraceEvent } from "../protobuf-client/index.js";
 import { negotiate } from "../gateway.js";
 import { randomId } from "../random.js";
-import { Judge, parseJudge } from "./judge.js";
+import { DeliveryChecker, parseChecker } from "./delivery_checker.js";
 
-/** Publishes that a publisher has under way; the rest of a flood waits in its backlog. */
-const UNDER_WAY_MAX = 500;
+/** The maximum number of publishes in flight per publisher. Further ones wait in its backlog. */
+const IN_FLIGHT_MAX = 500;
 
-/** Rejected numbers that a publisher remembers. */
+/** The maximum number of rejected publishes that a publisher remembers. */
 const REJECTED_MAX = 10_000;
 
-/** Of the name of a publisher. */
+/** The maximum length of a publisher's id. */
 const PUBLISHER_CHARACTERS_MAX = 64;
 
-/** What the lab publishes. */
+/** The payload that the lab publishes. */
 export interface Numbered {
   publisher: string;
   number: number;
 }
 
-/** Reads what came on the group, to which anybody may publish; anything else than the lab's messages is none. */
+/** Validates a group message, since anyone can publish to the group. Returns `undefined` if it is not a lab payload. */
 export function asNumbered(content: unknown): Numbered | undefined {
   const { publisher, number } = (content ?? {}) as Partial<Numbered>;
   if (typeof publisher !== "string" || publisher.length > PUBLISHER_CHARACTERS_MAX) return undefined;
@@ -39,19 +39,19 @@ export function asNumbered(content: unknown): Numbered | undefined {
 
 export type SocketState = "connecting" | "open" | "down";
 
-/** Tells the lab what happened at a participant, as it happens. */
+/** Receives a participant's events. */
 export interface ParticipantListener {
   onTrace(participant: Participant, event: TraceEvent): void;
   onDelivery(subscriber: Subscriber, message: Numbered): void;
-  /** A publish was not acknowledged, and will not be. */
+  /** Called when a publish has failed permanently. */
   onRejected(publisher: Publisher, number: number): void;
 }
 
-/** Counters of one participant's sockets; they only grow. */
+/** Monotonic counters for one participant's sockets. */
 export interface SocketCounters {
-  /** Sockets that took up a session again. */
+  /** Sockets that resumed a session. */
   resumed: number;
-  /** Sessions that replaced another one. */
+  /** New sessions that replaced a lost one. */
   replaced: number;
 }
 
@@ -59,17 +59,17 @@ export abstract class Participant {
   abstract readonly role: "publisher" | "subscriber";
   readonly sockets: SocketCounters = { resumed: 0, replaced: 0 };
   socket: SocketState = "connecting";
-  /** In a cluster: the gateway that has its socket, once that gateway has said so. */
+  /** In a cluster, the gateway that has the socket, once it is known. */
   node: string | undefined;
-  /** Open sockets that ended. */
+  /** The number of open sockets that have closed. */
   drops = 0;
-  /** When the socket went down last, and how long it took until the session was back. On the page's clock. */
+  /** The time of the last disconnect, from `performance.now()`. */
   downAt: number | undefined;
   lastOutageMs: number | undefined;
   protected link!: Link;
 
   constructor(
-    /** Short name on the timeline, such as `P1`. */
+    /** A short name, such as `P1`. */
     readonly label: string,
     readonly name: string,
     readonly kind: LinkKind,
@@ -80,18 +80,18 @@ export abstract class Participant {
     return this.link.connectionId;
   }
 
-  /** Counts what passes the socket. */
+  /** Updates the counters for a socket event. */
   abstract count(event: TraceEvent): void;
 
   protected open(
-    hooks: Pick<ProtobufLinkListener, "onMessage" | "keepApplication" | "restoreApplication">,
+    hooks: Pick<ProtobufLinkListener, "onMessage" | "saveState" | "restoreState">,
   ): void {
     const getUrl = async () => (await negotiate(this.label.toLowerCase())).url;
     const listener: LinkListener = {
       onMessage: hooks.onMessage,
       onSession: (_, isFirst) => {
         if (!isFirst) this.sockets.replaced++;
-        this.#isBack();
+        this.#onSessionReady();
       },
       trace: (event) => {
         this.#follow(event);
@@ -104,8 +104,8 @@ export abstract class Participant {
         : new ProtobufLink(`lab-${this.label}`, getUrl, { ...hooks, ...listener });
   }
 
-  /** Connects; tells what was found of an earlier session. */
-  protected async connect(): Promise<Started | undefined> {
+  /** Connects. For a protobuf client, returns the state found from before a reload. */
+  protected async connect(): Promise<StartResult | undefined> {
     if (this.link instanceof ProtobufLink) return this.link.resume();
     await this.link.start();
     return undefined;
@@ -120,17 +120,17 @@ export abstract class Participant {
     }
     if (event.kind === "resumed") {
       this.sockets.resumed++;
-      this.#isBack();
+      this.#onSessionReady();
     }
   }
 
-  #isBack(): void {
+  #onSessionReady(): void {
     if (this.socket === "down" && this.downAt !== undefined) this.lastOutageMs = performance.now() - this.downAt;
     this.socket = "open";
   }
 }
 
-/** The publisher's state that is kept with its session. */
+/** The publisher's state that is stored with its session. */
 interface PublisherState {
   id: string;
   nextNumber: number;
@@ -148,46 +148,46 @@ function parsePublisherState(text: string): PublisherState | undefined {
   }
 }
 
-/** What became of the publishes that an earlier page left without an answer. */
-export interface Earlier {
-  /** Their numbers, of those that were acknowledged in this page, which therefore sent them. */
+/** The outcome of the publishes that had no ack before a reload. */
+export interface RestoredPublishes {
+  /** The numbers of those that were acknowledged after the reload. */
   acked: number[];
 }
 
 export class Publisher extends Participant {
   readonly role = "publisher";
-  /** Handed to a socket again, under the same ack id. */
+  /** The number of publishes resent with the same ack id. */
   sentAgain = 0;
-  /** Requests that the gateway had executed before, and said so. */
+  /** The number of `Duplicate` acks received. */
   answeredDuplicate = 0;
-  /** Numbers up to this one are acknowledged, since acks come in order. */
+  /** All numbers up to this one are acknowledged, since acks arrive in order. */
   ackedUpTo = 0;
   #state: PublisherState = { id: randomId(3), nextNumber: 1, uncertain: 0, refused: 0 };
-  /** Numbers that wait to be handed to the client. */
+  /** The number of messages waiting to be passed to the client. */
   #backlog = 0;
-  #underWay = 0;
+  #inFlight = 0;
   #group = "";
   #ackWaiters: { number: number; resolve: () => void; reject: (error: unknown) => void }[] = [];
-  /** Handed to a socket of this page and not answered, by number. */
-  readonly #carried = new Set<number>();
-  /** Under way, and not handed to a socket of this page yet. */
-  readonly #uncarried = new Set<number>();
+  /** The numbers written to a socket since the page loaded, and not yet acknowledged. */
+  readonly #awaitingAck = new Set<number>();
+  /** The numbers passed to the client, but not written to a socket since the page loaded. */
+  readonly #unsent = new Set<number>();
   #rejected: number[] = [];
-  #earlier: Promise<boolean>[] = [];
-  #earlierAcked: number[] = [];
+  #restoredOutcomes: Promise<boolean>[] = [];
+  #restoredAcked: number[] = [];
 
   constructor(label: string, name: string, kind: LinkKind, listener: ParticipantListener) {
     super(label, name, kind, listener);
     this.open({
       onMessage: () => {},
-      keepApplication: () => JSON.stringify(this.#state),
-      restoreApplication: (application) => {
+      saveState: () => JSON.stringify(this.#state),
+      restoreState: (application) => {
         this.#state = parsePublisherState(application) ?? this.#state;
       },
     });
   }
 
-  /** Who publishes, in the payload of each message. */
+  /** The publisher's id, which is part of each payload. */
   get id(): string {
     return this.#state.id;
   }
@@ -196,43 +196,43 @@ export class Publisher extends Participant {
     return this.#state.nextNumber;
   }
 
-  /** Handed to a socket, of this page or of an earlier one, each once. */
+  /** The number of distinct messages written to a socket, including those before a reload. */
   get sent(): number {
-    return this.#state.nextNumber - 1 - this.#uncarried.size;
+    return this.#state.nextNumber - 1 - this.#unsent.size;
   }
 
   get acked(): number {
-    return this.#state.nextNumber - 1 - this.#underWay - this.#state.uncertain - this.#state.refused;
+    return this.#state.nextNumber - 1 - this.#inFlight - this.#state.uncertain - this.#state.refused;
   }
 
-  /** Publishes whose session ended before they were acknowledged: nobody knows what became of them. */
+  /** The number of publishes whose session ended before their ack, so that their outcome is unknown. */
   get uncertain(): number {
     return this.#state.uncertain;
   }
 
-  /** Published and not acknowledged. */
+  /** The number of messages published but not yet acknowledged. */
   get outboxDepth(): number {
-    return this.#backlog + this.#underWay;
+    return this.#backlog + this.#inFlight;
   }
 
-  /** Numbers that were handed to a socket and not answered. */
-  get carried(): number[] {
-    return [...this.#carried];
+  /** The numbers written to a socket and not yet acknowledged. */
+  get awaitingAck(): number[] {
+    return [...this.#awaitingAck];
   }
 
-  /** How many numbers after `number` are acknowledged. */
+  /** Counts the acknowledged numbers above `number`. */
   ackedAfter(number: number): number {
     const rejected = this.#rejected.filter((one) => one > number && one <= this.ackedUpTo).length;
     return Math.max(0, this.ackedUpTo - number - rejected);
   }
 
-  /** Waits until all is settled that an earlier page left. */
-  async earlier(): Promise<Earlier> {
-    await Promise.all(this.#earlier);
-    return { acked: this.#earlierAcked };
+  /** Waits for the outcome of all publishes that had no ack before a reload. */
+  async restoredPublishes(): Promise<RestoredPublishes> {
+    await Promise.all(this.#restoredOutcomes);
+    return { acked: this.#restoredAcked };
   }
 
-  async start(group: string): Promise<Started | undefined> {
+  async start(group: string): Promise<StartResult | undefined> {
     this.#group = group;
     const started = await this.connect();
     this.ackedUpTo = this.#state.nextNumber - 1;
@@ -241,11 +241,11 @@ export class Publisher extends Participant {
       if (!message) continue;
       this.#state.nextNumber = Math.max(this.#state.nextNumber, message.number + 1);
       this.ackedUpTo = Math.min(this.ackedUpTo, message.number - 1);
-      this.#underWay++;
-      if (!this.#carried.has(message.number)) this.#uncarried.add(message.number);
-      const isAcked = this.#settle(message.number, settled);
-      this.#earlier.push(isAcked);
-      void isAcked.then((acked) => acked && this.#earlierAcked.push(message.number));
+      this.#inFlight++;
+      if (!this.#awaitingAck.has(message.number)) this.#unsent.add(message.number);
+      const isAcked = this.#awaitOutcome(message.number, settled);
+      this.#restoredOutcomes.push(isAcked);
+      void isAcked.then((acked) => acked && this.#restoredAcked.push(message.number));
     }
     return started;
   }
@@ -258,7 +258,7 @@ export class Publisher extends Participant {
     return last;
   }
 
-  /** Waits until the gateway acknowledged a number; fails when that was rejected. */
+  /** Waits until the gateway has acknowledged a number. Throws if that publish is rejected. */
   async ackOf(number: number): Promise<void> {
     if (number <= this.ackedUpTo) return;
     await new Promise<void>((resolve, reject) => this.#ackWaiters.push({ number, resolve, reject }));
@@ -266,29 +266,29 @@ export class Publisher extends Participant {
 
   override count(event: TraceEvent): void {
     if (event.kind === "publish") {
-      if (event.again) this.sentAgain++;
+      if (event.isRetry) this.sentAgain++;
       const number = asNumbered(event.content)?.number;
       if (number !== undefined) {
-        this.#carried.add(number);
-        this.#uncarried.delete(number);
+        this.#awaitingAck.add(number);
+        this.#unsent.delete(number);
       }
     }
     if (event.kind === "ack" && event.outcome === "duplicate") this.answeredDuplicate++;
   }
 
   #pump(): void {
-    while (this.#backlog > 0 && this.#underWay < UNDER_WAY_MAX) {
+    while (this.#backlog > 0 && this.#inFlight < IN_FLIGHT_MAX) {
       this.#backlog--;
-      this.#underWay++;
+      this.#inFlight++;
       const number = this.#state.nextNumber++;
       const message: Numbered = { publisher: this.#state.id, number };
-      this.#uncarried.add(number);
-      void this.#settle(number, this.link.publish(this.#group, message));
+      this.#unsent.add(number);
+      void this.#awaitOutcome(number, this.link.publish(this.#group, message));
     }
   }
 
-  /** Tells whether it was acknowledged. */
-  async #settle(number: number, published: Promise<unknown>): Promise<boolean> {
+  /** Waits for a publish to finish and updates the counters. Returns true if it was acknowledged. */
+  async #awaitOutcome(number: number, published: Promise<unknown>): Promise<boolean> {
     let isAcked = true;
     try {
       await published;
@@ -296,9 +296,9 @@ export class Publisher extends Participant {
       isAcked = false;
       this.#reject(number, error);
     }
-    this.#underWay--;
-    this.#carried.delete(number);
-    this.#uncarried.delete(number);
+    this.#inFlight--;
+    this.#awaitingAck.delete(number);
+    this.#unsent.delete(number);
     if (isAcked) this.ackedUpTo = Math.max(this.ackedUpTo, number);
     this.#ackWaiters = this.#ackWaiters.filter((waiter) => {
       if (waiter.number <= this.ackedUpTo) waiter.resolve();
@@ -323,10 +323,10 @@ export class Publisher extends Participant {
 
 export class Subscriber extends Participant {
   readonly role = "subscriber";
-  judge = new Judge();
-  /** The judge goes on from an earlier page. */
+  checker = new DeliveryChecker();
+  /** True if the checker's state was restored after a reload. */
   isRestored = false;
-  /** Frames whose sequence id the session had passed, which the client dropped. */
+  /** The number of redelivered frames that the client dropped by their sequence id. */
   suppressed = 0;
   #waiters: { publisher: string; number: number; resolve: () => void }[] = [];
 
@@ -334,17 +334,17 @@ export class Subscriber extends Participant {
     super(label, name, kind, listener);
     this.open({
       onMessage: (_, content) => this.#onMessage(content),
-      keepApplication: () => JSON.stringify(this.judge.state),
-      // The judge goes on from where the session's earlier page was.
-      restoreApplication: (application) => {
-        const judge = parseJudge(application);
-        this.isRestored = judge !== undefined;
-        this.judge = judge ?? this.judge;
+      saveState: () => JSON.stringify(this.checker.state),
+      // Continue checking from the state before the reload.
+      restoreState: (application) => {
+        const checker = parseChecker(application);
+        this.isRestored = checker !== undefined;
+        this.checker = checker ?? this.checker;
       },
     });
   }
 
-  async start(group: string): Promise<Started | undefined> {
+  async start(group: string): Promise<StartResult | undefined> {
     const started = await this.connect();
     if (!started?.isResumed) await this.link.join(group);
     return started;
@@ -352,23 +352,23 @@ export class Subscriber extends Participant {
 
   /** Waits until a publisher's message with this number, or a later one, was delivered. */
   async deliveryOf(publisher: string, number: number): Promise<void> {
-    if (number <= this.judge.largest(publisher)) return;
+    if (number <= this.checker.largest(publisher)) return;
     await new Promise<void>((resolve) => this.#waiters.push({ publisher, number, resolve }));
   }
 
   override count(event: TraceEvent): void {
-    if (event.kind === "message" && event.repeated) this.suppressed++;
+    if (event.kind === "message" && event.isRedelivery) this.suppressed++;
   }
 
   #onMessage(content: unknown): void {
     const message = asNumbered(content);
     if (message === undefined) return;
-    if (this.judge.see(message.publisher, message.number) === "ignored") return;
+    if (this.checker.record(message.publisher, message.number) === "ignored") return;
     this.listener.onDelivery(this, message);
     this.#waiters = this.#waiters.filter((waiter) => {
-      const isThere = waiter.number <= this.judge.largest(waiter.publisher);
-      if (isThere) waiter.resolve();
-      return !isThere;
+      const hasArrived = waiter.number <= this.checker.largest(waiter.publisher);
+      if (hasArrived) waiter.resolve();
+      return !hasArrived;
     });
   }
 }

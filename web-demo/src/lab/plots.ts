@@ -1,5 +1,5 @@
 /**
- * Two plots of the last minute: messages delivered a second, and messages that wait.
+ * A line chart of the last minute, used for the delivery rate and the backlog.
  */
 import uPlot from "uplot";
 import "uplot/dist/uPlot.min.css";
@@ -12,11 +12,11 @@ const HEIGHT = 150;
 
 interface Series {
   label: string;
-  /** The custom property with its colour. */
+  /** The name of the CSS custom property with the series' colour. */
   color: string;
 }
 
-/** A plot that gets one value of each series every second. */
+/** A plot that receives one value per series every second. */
 export class Plot {
   readonly element: HTMLElement;
   readonly #series: readonly Series[];
@@ -37,7 +37,7 @@ export class Plot {
       this.#summary,
     );
     new ResizeObserver(() => this.#plot?.setSize({ width: this.#box.clientWidth, height: HEIGHT })).observe(this.#box);
-    onThemeChange(() => this.#make());
+    onThemeChange(() => this.#createPlot());
   }
 
   push(values: readonly number[]): void {
@@ -47,11 +47,11 @@ export class Plot {
       column?.push(value);
     }
     this.#summary.textContent = this.#series.map(({ label }, index) => `${label}: ${values[index]}`).join(", ");
-    if (this.#plot === undefined && this.#box.clientWidth > 0) this.#make();
+    if (this.#plot === undefined && this.#box.clientWidth > 0) this.#createPlot();
     this.#plot?.setData(this.#data as uPlot.AlignedData);
   }
 
-  #make(): void {
+  #createPlot(): void {
     if (this.#box.clientWidth === 0) return;
     this.#plot?.destroy();
     const axis = { stroke: cssValue("--muted"), grid: { stroke: cssValue("--line"), width: 1 }, ticks: { show: false } };

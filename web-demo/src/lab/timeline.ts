@@ -1,35 +1,35 @@
 /**
- * What happened at which participant and when, for the time that the drawing shows. Knows nothing of how it is drawn.
+ * The timeline's data: recent events and outages. A `lane` is the index of a participant's row in the drawing.
  */
 
-/** Entries that are kept; a flood pushes older ones out. */
+/** The maximum number of entries. The oldest are dropped first. */
 const ENTRIES_MAX = 6_000;
 const OUTAGES_MAX = 200;
 
 export type Entry =
-  | { kind: "publish"; at: number; lane: number; publisher: number; number: number; again: boolean }
+  | { kind: "publish"; at: number; lane: number; publisher: number; number: number; isRetry: boolean }
   | { kind: "ack"; at: number; lane: number; publisher: number; number: number; duplicate: boolean }
   | { kind: "deliver"; at: number; lane: number; publisher: number; number: number; publishedAt: number | undefined }
   | { kind: "suppressed"; at: number; lane: number; publisher: number; number: number }
   | { kind: "sequenceAck"; at: number; lane: number; sequenceId: number }
   | { kind: "fault"; at: number; lane: number | undefined; label: string };
 
-/** A time without a socket; it lasts while `end` is undefined. */
+/** A period without a socket. `end` is undefined while it lasts. */
 export interface Outage {
   lane: number;
-  begin: number;
+  start: number;
   end: number | undefined;
 }
 
 export class Timeline {
   readonly entries: Entry[] = [];
   readonly outages: Outage[] = [];
-  /** When each message was first published, by publisher and number. */
+  /** The time when each message was first published, by publisher and number. */
   readonly #published = new Map<string, number>();
   readonly #acked = new Set<string>();
 
   add(entry: Entry): void {
-    if (entry.kind === "publish" && !entry.again) this.#published.set(key(entry), entry.at);
+    if (entry.kind === "publish" && !entry.isRetry) this.#published.set(key(entry), entry.at);
     if (entry.kind === "ack") this.#acked.add(key(entry));
     this.entries.push(entry);
     if (this.entries.length <= ENTRIES_MAX) return;
@@ -50,7 +50,7 @@ export class Timeline {
 
   down(lane: number, at: number): void {
     if (this.outages.some((outage) => outage.lane === lane && outage.end === undefined)) return;
-    this.outages.push({ lane, begin: at, end: undefined });
+    this.outages.push({ lane, start: at, end: undefined });
     if (this.outages.length > OUTAGES_MAX) this.outages.shift();
   }
 

@@ -1,26 +1,26 @@
 /**
- * Draws the timeline as it happens: publishers above, subscribers below, time from left to right. The drawing has a
- * text alternative: its label, and a list of the latest events.
+ * Draws the live timeline: publishers above, subscribers below, time from left to right. Its text alternative is the canvas's
+ * label and a list of the latest events.
  */
 import { cssValue, h, isMotionReduced, onClick } from "../dom.js";
 import { onThemeChange } from "../theme.js";
 import type { Entry, Timeline } from "./timeline.js";
 
 const HEIGHT = 280;
-/** Room for the names of the lanes. */
+/** The width of the lane labels, in pixels. */
 const GUTTER = 92;
 const MARGIN = 14;
-/** Where each lane is: two publishers, two subscribers. */
+/** The y coordinate of each lane: two publishers, then two subscribers. */
 const LANES_Y = [42, 94, 196, 250];
-/** The gateway between them. */
+/** The y coordinate of the band that represents the gateway. */
 const BAND_Y = 130;
 const BAND_HEIGHT = 20;
-/** More entries than this are drawn without lines and numbers. */
+/** With more visible entries than this, lines and numbers are omitted. */
 const DENSE_ENTRIES = 1_200;
-/** A delivery that took longer waited at the gateway. */
+/** A delivery that takes longer than this is drawn as having waited at the gateway. */
 const WAITED_MS = 250;
-/** The pause after a picture, for each entry in it. A busy drawing must leave time for the clients. */
-const REST_MS_PER_ENTRY = 0.15;
+/** The pause after each frame, per entry drawn. It leaves CPU time for the clients when the timeline is busy. */
+const PAUSE_MS_PER_ENTRY = 0.15;
 const TEXT_ENTRIES = 14;
 
 interface Palette {
@@ -43,7 +43,7 @@ export class TimelineView {
   #pausedAt: number | undefined;
   #palette: Palette | undefined;
   #lastLabel = 0;
-  #restsUntil = 0;
+  #nextFrameAt = 0;
 
   constructor(timeline: Timeline, labels: readonly string[]) {
     this.#timeline = timeline;
@@ -63,7 +63,7 @@ export class TimelineView {
     );
     onThemeChange(() => (this.#palette = undefined));
     const draw = () => {
-      if (this.element.isConnected && !document.hidden && performance.now() >= this.#restsUntil) this.#draw();
+      if (this.element.isConnected && !document.hidden && performance.now() >= this.#nextFrameAt) this.#draw();
       requestAnimationFrame(draw);
     };
     requestAnimationFrame(draw);
@@ -90,14 +90,14 @@ export class TimelineView {
     const now = this.#now();
     const span = width < 560 ? 4_500 : 12_000;
     const x = (at: number) => width - MARGIN - ((now - at) / span) * (width - MARGIN - GUTTER);
-    const begin = now - span;
-    const visible = this.#timeline.entries.filter(({ at }) => at >= begin && at <= now);
-    new Drawing(context, this.#palette, width, x, this.#timeline, this.#labels).draw(visible, begin, now, this.#details.open);
-    this.#tell(visible);
-    this.#restsUntil = performance.now() + visible.length * REST_MS_PER_ENTRY;
+    const start = now - span;
+    const visible = this.#timeline.entries.filter(({ at }) => at >= start && at <= now);
+    new Drawing(context, this.#palette, width, x, this.#timeline, this.#labels).draw(visible, start, now, this.#details.open);
+    this.#updateTextAlternative(visible);
+    this.#nextFrameAt = performance.now() + visible.length * PAUSE_MS_PER_ENTRY;
   }
 
-  #tell(visible: readonly Entry[]): void {
+  #updateTextAlternative(visible: readonly Entry[]): void {
     const now = performance.now();
     if (now - this.#lastLabel < 1_000) return;
     this.#lastLabel = now;
@@ -114,7 +114,7 @@ export class TimelineView {
     const of = "publisher" in entry ? `${this.#labels[entry.publisher]} #${entry.number}` : "";
     switch (entry.kind) {
       case "publish":
-        return `${lane} ${entry.again ? "sent again" : "sent"} #${entry.number}`;
+        return `${lane} ${entry.isRetry ? "sent again" : "sent"} #${entry.number}`;
       case "ack":
         return `${lane} got the ack of #${entry.number}${entry.duplicate ? ": Duplicate" : ""}`;
       case "deliver":
@@ -129,7 +129,7 @@ export class TimelineView {
   }
 }
 
-/** One picture. */
+/** Draws one frame. */
 class Drawing {
   readonly #lastNumberX = new Map<string, number>();
 
@@ -142,14 +142,14 @@ class Drawing {
     private readonly labels: readonly string[],
   ) {}
 
-  /** Marks that need the legend are drawn only while it is shown. */
-  draw(visible: readonly Entry[], begin: number, now: number, hasLegend: boolean): void {
-    this.#outages(begin, now);
+  /** Draws the frame. Symbols that need the legend are drawn only while it is shown. */
+  draw(visible: readonly Entry[], start: number, now: number, hasLegend: boolean): void {
+    this.#outages(start, now);
     this.#lanes();
     const isDense = visible.length > DENSE_ENTRIES;
     if (!isDense) for (const entry of visible) if (entry.kind === "deliver") this.#wire(entry);
-    const marks = hasLegend ? visible : visible.filter(({ kind }) => kind === "publish" || kind === "deliver" || kind === "fault");
-    for (const entry of marks) this.#mark(entry, isDense || !hasLegend);
+    const symbols = hasLegend ? visible : visible.filter(({ kind }) => kind === "publish" || kind === "deliver" || kind === "fault");
+    for (const entry of symbols) this.#symbol(entry, isDense || !hasLegend);
     this.#gutter();
   }
 
@@ -162,10 +162,10 @@ class Drawing {
     context.fillRect(GUTTER, BAND_Y, width - MARGIN - GUTTER, BAND_HEIGHT);
   }
 
-  #outages(begin: number, now: number): void {
+  #outages(start: number, now: number): void {
     const { context, palette } = this;
-    for (const { lane, begin: from, end = now } of this.timeline.outages) {
-      if (end < begin) continue;
+    for (const { lane, start: from, end = now } of this.timeline.outages) {
+      if (end < start) continue;
       const left = Math.max(GUTTER, this.x(from));
       const right = this.x(Math.min(end, now));
       const y = LANES_Y[lane] ?? 0;
@@ -176,7 +176,7 @@ class Drawing {
     }
   }
 
-  /** From the publish to the delivery; those that had to wait are drawn stronger. */
+  /** Draws the line from a publish to its delivery, in a stronger colour if the message had to wait. */
   #wire(entry: Entry & { kind: "deliver" }): void {
     if (entry.publishedAt === undefined) return;
     const { context } = this;
@@ -189,7 +189,7 @@ class Drawing {
     context.globalAlpha = 1;
   }
 
-  #mark(entry: Entry, isPlain: boolean): void {
+  #symbol(entry: Entry, isPlain: boolean): void {
     const { context, palette } = this;
     const x = this.x(entry.at);
     if (x < GUTTER) return;
@@ -197,7 +197,7 @@ class Drawing {
     switch (entry.kind) {
       case "publish": {
         const color = palette.publishers[entry.publisher] ?? "";
-        if (entry.again) ring(context, x, y, 8, palette.warn);
+        if (entry.isRetry) ring(context, x, y, 8, palette.warn);
         dot(context, x, y, 4.5, this.timeline.isAcked(entry.publisher, entry.number) ? color : palette.surface, color);
         if (!isPlain) this.#number(entry, x, y - 10);
         break;
@@ -236,7 +236,7 @@ class Drawing {
     context.fillText(entry.label, x > this.width - 120 ? x - 5 : x + 5, entry.lane === undefined ? 13 : top);
   }
 
-  /** A message's number, where there is room for it. */
+  /** Draws a message's number, unless it would overlap the previous one. */
   #number(entry: Entry & { kind: "publish" | "deliver" }, x: number, y: number): void {
     // On a subscriber's lane, the numbers of both publishers together would look out of order.
     if (entry.kind === "deliver" && entry.publisher !== 0) return;

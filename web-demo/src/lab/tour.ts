@@ -1,4 +1,4 @@
-/** The tour: three presses, each a worse fault than the one before. */
+/** The guided tour: three buttons that inject increasingly severe faults. */
 import { h, onClick, setText } from "../dom.js";
 import type { Incident } from "./incident.js";
 import { FLOOD_MESSAGES, type Lab, STALL_MS } from "./lab.js";
@@ -6,8 +6,8 @@ import { FLOOD_MESSAGES, type Lab, STALL_MS } from "./lab.js";
 interface Fault {
   title: string;
   hint: string;
-  /** Missing while the fault can't be made. */
-  make?: () => Promise<Incident>;
+  /** Injects the fault. Undefined while that is not possible. */
+  inject?: () => Promise<Incident>;
 }
 
 export class Tour {
@@ -25,17 +25,17 @@ export class Tour {
     const isFree = this.#isFree();
     for (const [index, fault] of this.#faults().entries()) {
       const step = this.#steps[index];
-      step?.show(fault, isFree && fault.make !== undefined, isFree && step === this.#next());
+      step?.show(fault, isFree && fault.inject !== undefined, isFree && step === this.#next());
     }
   }
 
   async #press(step: Step, index: number): Promise<void> {
-    const make = this.#faults()[index]?.make;
-    if (!this.#isFree() || make === undefined) return;
+    const inject = this.#faults()[index]?.inject;
+    if (!this.#isFree() || inject === undefined) return;
     step.state = "running";
-    step.state = (await make()).state;
+    step.state = (await inject()).state;
     this.refresh();
-    // So that Enter, Enter, Enter takes the whole tour.
+    // Move the focus on, so that pressing Enter three times completes the tour.
     if (document.activeElement === step.button) this.#next()?.button.focus({ preventScroll: true });
   }
 
@@ -51,11 +51,11 @@ export class Tour {
     const lab = this.#lab;
     const [[publisher], [subscriber]] = [lab.publishers, lab.subscribers];
     return [
-      { title: "Freeze a subscriber", hint: `no signal for ${STALL_MS / 1000} seconds`, make: () => lab.strike("stall", subscriber) },
-      { title: "Cut off a publisher", hint: "in the middle of a send", make: () => lab.strike("lose-next-ack", publisher) },
+      { title: "Freeze a subscriber", hint: `no signal for ${STALL_MS / 1000} seconds`, inject: () => lab.injectFault("stall", subscriber) },
+      { title: "Cut off a publisher", hint: "in the middle of a send", inject: () => lab.injectFault("lose-next-ack", publisher) },
       lab.status?.canRestart === false
-        ? { title: "Flood the gateway", hint: `${FLOOD_MESSAGES.toLocaleString("en")} messages at once`, make: () => lab.flood() }
-        : { title: "Kill the gateway", hint: "with a real kill -9", ...(lab.knowsGateways && { make: () => lab.kill(subscriber) }) },
+        ? { title: "Flood the gateway", hint: `${FLOOD_MESSAGES.toLocaleString("en")} messages at once`, inject: () => lab.flood() }
+        : { title: "Kill the gateway", hint: "with a real kill -9", ...(lab.knowsGateways && { inject: () => lab.kill(subscriber) }) },
     ];
   }
 }
@@ -77,7 +77,7 @@ class Step {
     setText(this.#hint, hint);
     this.button.dataset.state = this.state;
     this.button.classList.toggle("primary", isNext);
-    // A button with `disabled` would lose the keyboard's focus.
+    // The `disabled` attribute would make the button lose keyboard focus.
     this.button.setAttribute("aria-disabled", String(!canPress));
   }
 }

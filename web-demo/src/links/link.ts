@@ -1,22 +1,22 @@
 /**
- * What the chat and the lab ask of a connection, whichever client is behind it.
+ * The connection interface that the chat and the lab use, independent of the client library.
  */
 import type { TraceListener } from "../protobuf-client/index.js";
 
 export type LinkKind = "official" | "protobuf";
 
-/** How a publish ended. */
-export interface Published {
+/** The result of a successful publish. */
+export interface PublishResult {
   ackId: number;
-  /** The gateway had executed it before. */
+  /** True if the gateway had already executed the publish. */
   isDuplicate: boolean;
 }
 
-/** What a link tells. */
+/** Receives a link's events. */
 export interface LinkListener {
-  /** A message was delivered to the application, once. */
+  /** Called once for each message. */
   onMessage(group: string, content: unknown): void;
-  /** A session began; `isFirst` is false when it replaced another one. */
+  /** Called when a session starts. `isFirst` is false if it replaces a lost session. */
   onSession(connectionId: string, isFirst: boolean): void;
   trace?: TraceListener;
 }
@@ -24,10 +24,10 @@ export interface LinkListener {
 export interface Link {
   readonly kind: LinkKind;
   readonly connectionId: string | undefined;
-  /** Connects; resolves when the session is there. */
+  /** Connects. Resolves when the session is established. */
   start(): Promise<void>;
   join(group: string): Promise<void>;
-  /** Publishes JSON; resolves when it was acknowledged, over any number of sockets. */
-  publish(group: string, content: unknown): Promise<Published>;
+  /** Publishes JSON. Resolves when it is acknowledged, even if that takes several reconnects. */
+  publish(group: string, content: unknown): Promise<PublishResult>;
   stop(): void;
 }

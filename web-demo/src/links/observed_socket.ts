@@ -1,15 +1,15 @@
 /**
- * Looks at the frames of the official client, which tells nothing of its sockets: a WebSocket that reads along and
- * changes nothing. Knows the JSON frames as far as it counts them.
+ * A WebSocket subclass that observes JSON frames without changing them. The official client has no API for its socket events,
+ * so this is the only way to trace it.
  */
 import type { TraceEvent, TraceListener } from "../protobuf-client/index.js";
 
-/** A query parameter of the client URL, which the gateway ignores; it tells whose socket it is. */
+/** A query parameter that associates a socket with its observer. The gateway ignores it. */
 const OBSERVER_PARAMETER = "observer";
 
 const observers = new Map<string, Observer>();
 
-/** Lets `trace` hear of all sockets that are opened with `url` from now on; returns the URL to use. */
+/** Returns a variant of `url` whose sockets report their events to `trace`. */
 export function observe(url: string, name: string, trace: TraceListener): string {
   if (globalThis.WebSocket !== ObservedSocket) globalThis.WebSocket = ObservedSocket;
   const observed = new URL(url);
@@ -29,19 +29,19 @@ class ObservedSocket extends WebSocket {
     if (observer === undefined) return;
     this.addEventListener("open", () => observer.opened(searchParams.has("awps_connection_id")));
     this.addEventListener("close", ({ code }) => observer.closed(code));
-    this.addEventListener("message", ({ data }) => observer.heard(data));
+    this.addEventListener("message", ({ data }) => observer.onReceived(data));
   }
 
   override send(data: string | BufferSource | Blob): void {
     super.send(data);
-    if (this.readyState === WebSocket.OPEN) this.#observer?.said(data);
+    if (this.readyState === WebSocket.OPEN) this.#observer?.onSent(data);
   }
 }
 
-/** The frames of one client, over all its sockets. */
+/** Converts one client's frames, across all its sockets, into trace events. */
 class Observer {
   readonly #trace: TraceListener;
-  /** Sent in this session, by ack id. */
+  /** The ack ids sent in this session and not yet acknowledged. */
   readonly #sent = new Set<number>();
   #largestSequenceId = 0;
   #isResuming = false;
@@ -60,17 +60,17 @@ class Observer {
     this.#trace({ kind: "closed", code });
   }
 
-  said(data: unknown): void {
+  onSent(data: unknown): void {
     const frame = parse(data);
     if (frame?.type === "sequenceAck") this.#trace({ kind: "sequenceAck", sequenceId: Number(frame.sequenceId) });
     if (frame?.type !== "sendToGroup" || typeof frame.ackId !== "number") return;
     const { ackId, data: content } = frame;
-    const again = this.#sent.has(ackId);
+    const isRetry = this.#sent.has(ackId);
     this.#sent.add(ackId);
-    this.#trace({ kind: "publish", ackId, again, group: String(frame.group), content });
+    this.#trace({ kind: "publish", ackId, isRetry, group: String(frame.group), content });
   }
 
-  heard(data: unknown): void {
+  onReceived(data: unknown): void {
     const frame = parse(data);
     if (frame === undefined) return;
     if (frame.type === "system" && frame.event === "connected") return this.#connected(String(frame.connectionId));
@@ -84,9 +84,9 @@ class Observer {
     }
     if (frame.type === "message" && typeof frame.sequenceId === "number") {
       const { sequenceId, data: content } = frame;
-      const repeated = sequenceId <= this.#largestSequenceId;
+      const isRedelivery = sequenceId <= this.#largestSequenceId;
       this.#largestSequenceId = Math.max(this.#largestSequenceId, sequenceId);
-      this.#trace({ kind: "message", sequenceId, repeated, group: String(frame.group), content });
+      this.#trace({ kind: "message", sequenceId, isRedelivery, group: String(frame.group), content });
     }
   }
 

@@ -1,16 +1,16 @@
 /**
- * A link on the unmodified official client, which resumes over dropped sockets and begins anew when the page is loaded.
+ * A link that uses the unmodified official client. It resumes after a dropped socket, but not after a page reload.
  */
 import { SendMessageError, WebPubSubClient } from "@azure/web-pubsub-client";
 
-import type { Link, LinkListener, Published } from "./link.js";
+import type { Link, LinkListener, PublishResult } from "./link.js";
 import { observe } from "./observed_socket.js";
 import { OrderedOutbox, PublishRefusedError } from "./ordered_outbox.js";
 
-/** Refusals that another try would not cure. */
+/** Ack errors for which a retry would not help. */
 const FINAL_REFUSALS = ["Forbidden", "PayloadMismatch"];
 
-let links = 0;
+let linkCount = 0;
 
 export class OfficialLink implements Link {
   readonly kind = "official";
@@ -18,23 +18,23 @@ export class OfficialLink implements Link {
   readonly #outbox: OrderedOutbox;
   #connectionId: string | undefined;
   #isStopped = false;
-  #connected: () => void = () => {};
+  #onConnected: () => void = () => {};
 
   constructor(getUrl: () => Promise<string>, listener: LinkListener) {
-    const name = `official-${++links}`;
+    const name = `official-${++linkCount}`;
     const trace: LinkListener["trace"] = (event) => {
       listener.trace?.(event);
       if (event.kind === "opened") setTimeout(() => this.#outbox.socketOpened());
     };
     const credential = { getClientAccessUrl: async () => observe(await getUrl(), name, trace) };
-    // Retries of the client would take a new ack id each time; the outbox keeps it.
+    // The client's own retries would use a new ack id each time, so the outbox retries instead.
     this.#client = new WebPubSubClient(credential, { messageRetryOptions: { maxRetries: 0 } });
     this.#outbox = new OrderedOutbox((group, content, ackId) => this.#attempt(group, content, ackId));
     this.#client.on("group-message", ({ message }) => listener.onMessage(message.group, message.data));
     this.#client.on("connected", ({ connectionId }) => {
       const isFirst = this.#connectionId === undefined;
       this.#connectionId = connectionId;
-      this.#connected();
+      this.#onConnected();
       listener.onSession(connectionId, isFirst);
     });
   }
@@ -44,12 +44,12 @@ export class OfficialLink implements Link {
   }
 
   async start(): Promise<void> {
-    const connected = new Promise<void>((resolve) => (this.#connected = resolve));
-    // The client retries by itself once it has been connected, not before.
+    const connected = new Promise<void>((resolve) => (this.#onConnected = resolve));
+    // The client reconnects by itself only after its first successful connection.
     while (!this.#isStopped) {
       try {
         await this.#client.start();
-        // The client does not stop while it connects.
+        // The client ignores `stop()` while it is connecting, so repeat the call.
         if (this.#isStopped) this.#client.stop();
         else await connected;
         return;
@@ -71,7 +71,7 @@ export class OfficialLink implements Link {
     }
   }
 
-  publish(group: string, content: unknown): Promise<Published> {
+  publish(group: string, content: unknown): Promise<PublishResult> {
     return this.#outbox.publish(group, content);
   }
 

@@ -1,24 +1,23 @@
 /**
- * Publishes over the official client in order, and exactly once as long as the session lasts: ack ids of its own, which
- * stay with a message over all tries, and after a drop nothing new before what was not acknowledged. A session that
- * replaces a lost one knows nothing of earlier ack ids, so what was not acknowledged by then may be published twice.
- * Knows no sockets.
+ * Publishes through the official client in order, and exactly once for as long as the session lasts. Each message keeps its
+ * ack id across retries, and after a drop, unacknowledged messages are resent before any new one. A replacement session
+ * doesn't know the earlier ack ids, so a message without an ack may then be published twice.
  */
-import type { Published } from "./link.js";
+import type { PublishResult } from "./link.js";
 
-/** Publishes that may be under way at once. */
-const WINDOW = 256;
+/** The maximum number of publishes in flight. */
+const IN_FLIGHT_MAX = 256;
 
-/** Pause before a try when nobody tells that a socket is open. */
-const RETRY_PAUSE_MS = 250;
+/** The delay before a retry, unless `socketOpened` is called sooner. */
+const RETRY_DELAY_MS = 250;
 
-/** The client's own requests, such as joins after a lost session, take the ids below. */
+/** Lower ack ids are left for the client's own requests, such as joins after a lost session. */
 const FIRST_ACK_ID = 1_001;
 
-/** Sends once; fails when the socket is lost before the ack came. */
+/** Sends a message once. Rejects if the socket is lost before the ack arrives. */
 export type Attempt = (group: string, content: unknown, ackId: number) => Promise<{ isDuplicated: boolean }>;
 
-/** Errors that another try would not cure. */
+/** An error for which a retry would not help. */
 export class PublishRefusedError extends Error {
   override readonly name = "PublishRefusedError";
 }
@@ -27,18 +26,18 @@ interface Entry {
   ackId: number;
   group: string;
   content: unknown;
-  resolve(published: Published): void;
+  resolve(published: PublishResult): void;
   reject(error: unknown): void;
 }
 
 export class OrderedOutbox {
   readonly #attempt: Attempt;
-  /** Not acknowledged, in order; the first `#underWay` of them were sent. */
+  /** The unacknowledged messages, in order. The first `#inFlight` of them have been sent. */
   readonly #entries: Entry[] = [];
-  #underWay = 0;
-  /** Tries that have not come to an end. */
-  #open = 0;
-  #isBroken = false;
+  #inFlight = 0;
+  /** The number of attempts that have not finished. */
+  #openAttempts = 0;
+  #needsRetry = false;
   #nextAckId = FIRST_ACK_ID;
   #timer: ReturnType<typeof setTimeout> | undefined;
 
@@ -46,50 +45,50 @@ export class OrderedOutbox {
     this.#attempt = attempt;
   }
 
-  publish(group: string, content: unknown): Promise<Published> {
+  publish(group: string, content: unknown): Promise<PublishResult> {
     return new Promise((resolve, reject) => {
       this.#entries.push({ ackId: this.#nextAckId++, group, content, resolve, reject });
       this.#pump();
     });
   }
 
-  /** A socket is open: no need to wait any longer. */
+  /** Retries at once, because a new socket is open. */
   socketOpened(): void {
-    if (this.#open === 0) this.#again();
+    if (this.#openAttempts === 0) this.#retryAll();
   }
 
   #pump(): void {
-    while (!this.#isBroken && this.#underWay < Math.min(this.#entries.length, WINDOW)) {
-      const entry = this.#entries[this.#underWay++];
-      if (entry !== undefined) void this.#try(entry);
+    while (!this.#needsRetry && this.#inFlight < Math.min(this.#entries.length, IN_FLIGHT_MAX)) {
+      const entry = this.#entries[this.#inFlight++];
+      if (entry !== undefined) void this.#send(entry);
     }
   }
 
-  async #try(entry: Entry): Promise<void> {
-    this.#open++;
+  async #send(entry: Entry): Promise<void> {
+    this.#openAttempts++;
     try {
       const { isDuplicated } = await this.#attempt(entry.group, entry.content, entry.ackId);
-      this.#settle(entry, () => entry.resolve({ ackId: entry.ackId, isDuplicate: isDuplicated }));
+      this.#complete(entry, () => entry.resolve({ ackId: entry.ackId, isDuplicate: isDuplicated }));
     } catch (error) {
-      if (error instanceof PublishRefusedError) this.#settle(entry, () => entry.reject(error));
-      else this.#isBroken = true;
+      if (error instanceof PublishRefusedError) this.#complete(entry, () => entry.reject(error));
+      else this.#needsRetry = true;
     }
-    this.#open--;
-    if (!this.#isBroken) this.#pump();
-    else if (this.#open === 0) this.#timer ??= setTimeout(() => this.#again(), RETRY_PAUSE_MS);
+    this.#openAttempts--;
+    if (!this.#needsRetry) this.#pump();
+    else if (this.#openAttempts === 0) this.#timer ??= setTimeout(() => this.#retryAll(), RETRY_DELAY_MS);
   }
 
-  #settle(entry: Entry, tell: () => void): void {
+  #complete(entry: Entry, notify: () => void): void {
     this.#entries.splice(this.#entries.indexOf(entry), 1);
-    this.#underWay--;
-    tell();
+    this.#inFlight--;
+    notify();
   }
 
-  #again(): void {
+  #retryAll(): void {
     clearTimeout(this.#timer);
     this.#timer = undefined;
-    this.#isBroken = false;
-    this.#underWay = 0;
+    this.#needsRetry = false;
+    this.#inFlight = 0;
     this.#pump();
   }
 }

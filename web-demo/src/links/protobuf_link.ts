@@ -1,14 +1,14 @@
 /**
- * A link on the protobuf client, whose session survives a reload of the page.
+ * A link that uses the protobuf client, whose session survives a page reload.
  */
-import { ProtobufClient, type Started } from "../protobuf-client/index.js";
-import type { Link, LinkListener, Published } from "./link.js";
+import { ProtobufClient, type StartResult } from "../protobuf-client/index.js";
+import type { Link, LinkListener, PublishResult } from "./link.js";
 
 export interface ProtobufLinkListener extends LinkListener {
-  /** What is to be kept with the session. */
-  keepApplication(): string;
-  /** Gets what was kept, before anything else happens. */
-  restoreApplication(application: string): void;
+  /** Returns the application state to store with the session. */
+  saveState(): string;
+  /** Receives the stored application state, before any other callback. */
+  restoreState(application: string): void;
 }
 
 export class ProtobufLink implements Link {
@@ -16,7 +16,7 @@ export class ProtobufLink implements Link {
   readonly #client: ProtobufClient;
   readonly #listener: LinkListener;
 
-  /** `name` is the session's within the tab. */
+  /** `name` identifies the session within the tab. */
   constructor(name: string, getUrl: () => Promise<string>, listener: ProtobufLinkListener) {
     this.#listener = listener;
     this.#client = new ProtobufClient({
@@ -25,9 +25,9 @@ export class ProtobufLink implements Link {
       onMessage: ({ group, payload }) => {
         if (payload.kind === "json") listener.onMessage(group, payload.json);
       },
-      keepApplication: () => listener.keepApplication(),
-      restoreApplication: (application) => listener.restoreApplication(application),
-      onSessionLost: () => this.#tellSession(false),
+      saveState: () => listener.saveState(),
+      restoreState: (application) => listener.restoreState(application),
+      onSessionLost: () => this.#notifySession(false),
       ...(listener.trace && { trace: listener.trace }),
     });
   }
@@ -40,10 +40,10 @@ export class ProtobufLink implements Link {
     await this.resume();
   }
 
-  /** {@link start}, telling what was found of the session. */
-  async resume(): Promise<Started> {
+  /** Like {@link start}, but returns the state found from before a reload. */
+  async resume(): Promise<StartResult> {
     const started = await this.#client.start();
-    this.#tellSession(true);
+    this.#notifySession(true);
     return started;
   }
 
@@ -51,7 +51,7 @@ export class ProtobufLink implements Link {
     await this.#client.join(group);
   }
 
-  publish(group: string, content: unknown): Promise<Published> {
+  publish(group: string, content: unknown): Promise<PublishResult> {
     return this.#client.send(group, { kind: "json", json: content });
   }
 
@@ -59,7 +59,7 @@ export class ProtobufLink implements Link {
     this.#client.stop();
   }
 
-  #tellSession(isFirst: boolean): void {
+  #notifySession(isFirst: boolean): void {
     this.#listener.onSession(this.#client.connectionId ?? "", isFirst);
   }
 }

@@ -1,10 +1,10 @@
 /**
- * A client of `protobuf.reliable.webpubsub.azure.v1` whose session outlives its sockets and its page.
+ * A client for `protobuf.reliable.webpubsub.azure.v1` whose session survives dropped sockets and page reloads.
  *
- * Publishing: a request is kept in the tab's storage, then sent; it is sent again under the same ack id after each
- * drop until an ack settles it. Subscribing: each message is handed over once, in order, then its sequence id is kept,
- * then acknowledged. A dropped socket is resumed with connection id and reconnection token until the gateway takes it
- * or refuses it with close code 1008, which alone ends a session from the other side.
+ * A request is saved in the tab's storage before it is sent, and is resent with the same ack id after each drop until it is
+ * acknowledged. A message is delivered once and in order; then its sequence id is saved, and only then acknowledged. After a
+ * drop, the client tries to resume until the gateway accepts, or refuses with close code 1008. Only that code ends the
+ * session.
  */
 import {
   decode,
@@ -12,37 +12,37 @@ import {
   encodePing,
   encodeRequest,
   encodeSequenceAck,
-  type Heard,
+  type Downstream,
   type Payload,
   type Request,
   SUBPROTOCOL,
 } from "./codec.js";
 import { RefusedError, SessionLostError, StoppedError } from "./errors.js";
-import { KeptSession } from "./kept_session.js";
+import { StoredSession } from "./stored_session.js";
 import { TabOwnership } from "./tab_ownership.js";
 import type { TraceEvent, TraceListener } from "./trace.js";
 
-/** Sequence ids are acknowledged after this many messages ... */
+/** A sequence ack is sent after this many messages ... */
 const SEQUENCE_ACK_MESSAGES = 64;
 /** ... or this long after the first of them. */
 const SEQUENCE_ACK_DELAY_MS = 500;
 
-/** A socket on which nothing is heard for so long is pinged ... */
+/** The client sends a ping after receiving nothing for this long ... */
 const PING_AFTER_MS = 10_000;
-/** ... and given up when nothing is heard for so long after that. */
+/** ... and drops the socket if it receives nothing for this much longer. */
 const PONG_WITHIN_MS = 10_000;
 
-/** Pauses between tries to connect: the first one is at once. */
-const RETRY_PAUSES_MS = [0, 100, 250, 500, 1_000];
+/** The delays before successive connection attempts. The last one repeats. */
+const RECONNECT_DELAYS_MS = [0, 100, 250, 500, 1_000];
 
-/** What the gateway could not store is sent again after this pause. */
-const REFUSED_FOR_NOW_PAUSE_MS = 1_000;
+/** The delay before resending requests that failed with `InternalServerError`. */
+const RESEND_DELAY_MS = 1_000;
 
-/** The close code that says that the session is over. */
+/** The close code with which the gateway ends a session. */
 const CLOSE_POLICY_VIOLATION = 1008;
 /** The close code with which a client ends its session. */
 const CLOSE_NORMAL = 1000;
-/** Stands for an end without a close frame. */
+/** The close code reported when there was no close frame. */
 const CLOSE_ABNORMAL = 1006;
 
 export interface GroupMessage {
@@ -51,33 +51,33 @@ export interface GroupMessage {
   sequenceId: number;
 }
 
-/** How a request was settled. */
-export interface Settled {
+/** The result of a successful request. */
+export interface AckResult {
   ackId: number;
-  /** The gateway had executed it before: an earlier ack got lost. */
+  /** True if the gateway had already executed the request, which means that an earlier ack was lost. */
   isDuplicate: boolean;
 }
 
-/** What a client found when it started. */
-export interface Started {
-  /** The same session as before the page was loaded. */
+/** The state that a client found when it started. */
+export interface StartResult {
+  /** True if the session from before the page reload was resumed. */
   isResumed: boolean;
-  /** Requests from before that are being sent again. */
-  pending: { ackId: number; request: Request; settled: Promise<Settled> }[];
+  /** The requests from before the reload that are being resent. */
+  pending: { ackId: number; request: Request; settled: Promise<AckResult> }[];
 }
 
 export interface ClientOptions {
-  /** Names the session within the tab: no two clients of a page may share it. */
+  /** Identifies the session within the tab. It must be unique among a page's clients. */
   name: string;
-  /** A client URL with a fresh access token, for a new session. */
+  /** Returns a client URL with a fresh access token, for a new session. */
   getUrl(): Promise<string>;
-  /** Gets each message once. What it changes in the application's state is kept together with the message's id. */
+  /** Called once for each message. The resulting application state is stored atomically with the message's sequence id. */
   onMessage(message: GroupMessage): void;
-  /** The application's state, to be kept with the session; asked for after each message and each request. */
-  keepApplication?(): string;
-  /** Gets the state that was kept with the tab's session, before anything else happens. */
-  restoreApplication?(application: string): void;
-  /** A new session replaced one that the gateway refused. */
+  /** Returns the application state to store with the session. Called after each message and each request. */
+  saveState?(): string;
+  /** Receives the stored application state, before any other callback. */
+  restoreState?(application: string): void;
+  /** Called when a new session has replaced one that could not be resumed. */
   onSessionLost?(): void;
   trace?: TraceListener;
   storage?: Storage;
@@ -85,9 +85,9 @@ export interface ClientOptions {
   openSocket?(url: string, subprotocol: string): WebSocket;
 }
 
-interface Waiting {
-  promise: Promise<Settled>;
-  resolve(settled: Settled): void;
+interface PendingAck {
+  promise: Promise<AckResult>;
+  resolve(settled: AckResult): void;
   reject(error: Error): void;
 }
 
@@ -95,26 +95,26 @@ export class ProtobufClient {
   readonly #options: ClientOptions;
   readonly #storage: Storage;
   readonly #ownership: TabOwnership;
-  readonly #waiting = new Map<number, Waiting>();
-  /** Ack ids that were handed to a socket, of this page or, perhaps, of the one before. */
+  readonly #pendingAcks = new Map<number, PendingAck>();
+  /** The ack ids that were written to a socket, or may have been before a reload. */
   readonly #sent = new Set<number>();
-  #session: KeptSession | undefined;
-  /** Open, and of the session. */
+  #session: StoredSession | undefined;
+  /** The open socket that is attached to the session. */
   #socket: WebSocket | undefined;
-  /** The session that the gateway refused, until a new one replaces it. */
-  #lost: KeptSession | undefined;
-  /** Gives up the socket at once, open or not. */
+  /** The lost session, until a new one replaces it. */
+  #lostSession: StoredSession | undefined;
+  /** Abandons the current socket at once, even if it is still connecting. */
   #drop: (() => void) | undefined;
   #isStopped = false;
-  /** Ends the pause before the next try. */
-  #hurry: (() => void) | undefined;
-  #lastHeard = 0;
+  /** Ends the delay before the next connection attempt. */
+  #skipDelay: (() => void) | undefined;
+  #lastReceivedAt = 0;
   #pingedAt: number | undefined;
   #sequenceAckTimer: ReturnType<typeof setTimeout> | undefined;
   #unacknowledged = 0;
-  /** Requests that the gateway could not store, until the timer sends them again. */
-  readonly #refusedForNow = new Set<number>();
-  #refusedTimer: ReturnType<typeof setTimeout> | undefined;
+  /** The ack ids of requests that failed with `InternalServerError` and are waiting to be resent. */
+  readonly #awaitingResend = new Set<number>();
+  #resendTimer: ReturnType<typeof setTimeout> | undefined;
   #started = deferred<void>();
 
   constructor(options: ClientOptions) {
@@ -127,27 +127,27 @@ export class ProtobufClient {
     return this.#session?.connectionId;
   }
 
-  /** Requests that wait for their acks. */
+  /** The number of requests waiting for an ack. */
   get pendingRequests(): number {
     return this.#session?.requests.size ?? 0;
   }
 
-  /** Takes up the tab's session, or opens a new one, and keeps it until {@link stop}. */
-  async start(): Promise<Started> {
-    const kept = KeptSession.load(this.#storage, this.#options.name);
-    if (kept !== undefined && (await this.#ownership.claim(kept.connectionId))) {
-      this.#session = kept;
-      this.#options.restoreApplication?.(kept.application);
+  /** Resumes the tab's session or opens a new one, and keeps it connected until {@link stop}. */
+  async start(): Promise<StartResult> {
+    const stored = StoredSession.load(this.#storage, this.#options.name);
+    if (stored !== undefined && (await this.#ownership.claim(stored.connectionId))) {
+      this.#session = stored;
+      this.#options.restoreState?.(stored.application);
     } else {
-      // Another tab has the session and its requests; this one holds a copy.
-      KeptSession.forget(this.#storage, this.#options.name);
+      // Either nothing is stored, or this tab is a duplicate and another one owns the session and its requests.
+      StoredSession.remove(this.#storage, this.#options.name);
     }
-    const pending: Started["pending"] = [];
+    const pending: StartResult["pending"] = [];
     for (const [ackId, frame] of this.#session?.requests ?? []) {
       const decoded = decodeRequest(frame);
       if (decoded === undefined) continue;
       this.#sent.add(ackId);
-      pending.push({ ackId, request: decoded.request, settled: this.#wait(ackId).promise });
+      pending.push({ ackId, request: decoded.request, settled: this.#expectAck(ackId).promise });
     }
     addEventListener("online", this.#onNetworkChange);
     addEventListener("offline", this.#onNetworkChange);
@@ -162,16 +162,16 @@ export class ProtobufClient {
     return { isResumed: resumed !== undefined && resumed === this.#session, pending };
   }
 
-  join(group: string): Promise<Settled> {
+  join(group: string): Promise<AckResult> {
     return this.#request({ kind: "join", group });
   }
 
-  leave(group: string): Promise<Settled> {
+  leave(group: string): Promise<AckResult> {
     return this.#request({ kind: "leave", group });
   }
 
-  /** Publishes to a group. Resolves when the gateway acknowledged it, however many sockets that takes. */
-  send(group: string, payload: Payload, { noEcho = false } = {}): Promise<Settled> {
+  /** Publishes to a group. Resolves when it is acknowledged, even if that takes several reconnects. */
+  send(group: string, payload: Payload, { noEcho = false } = {}): Promise<AckResult> {
     return this.#request({ kind: "send", group, payload, noEcho });
   }
 
@@ -180,62 +180,62 @@ export class ProtobufClient {
     this.#isStopped = true;
     if (this.#socket === undefined) this.#drop?.();
     else this.#socket.close(CLOSE_NORMAL);
-    this.#hurry?.();
-    this.#abandon(() => new StoppedError());
+    this.#skipDelay?.();
+    this.#rejectPending(() => new StoppedError());
     this.#started.reject(new StoppedError());
-    KeptSession.forget(this.#storage, this.#options.name);
+    StoredSession.remove(this.#storage, this.#options.name);
     this.#ownership.release();
   }
 
-  async #request(request: Request): Promise<Settled> {
+  async #request(request: Request): Promise<AckResult> {
     if (this.#isStopped || this.#session === undefined) throw new StoppedError();
     const session = this.#session;
     const ackId = session.addRequest((id) => encodeRequest(id, request), this.#application);
-    const { promise } = this.#wait(ackId);
+    const { promise } = this.#expectAck(ackId);
     this.#sendRequest(ackId);
     return promise;
   }
 
   get #application(): string {
-    return this.#options.keepApplication?.() ?? "";
+    return this.#options.saveState?.() ?? "";
   }
 
-  #wait(ackId: number): Waiting {
-    const waiting = deferred<Settled>();
-    this.#waiting.set(ackId, waiting);
-    return waiting;
+  #expectAck(ackId: number): PendingAck {
+    const pendingAck = deferred<AckResult>();
+    this.#pendingAcks.set(ackId, pendingAck);
+    return pendingAck;
   }
 
   /** Opens sockets until the client is stopped. */
   async #run(): Promise<void> {
-    let tries = 0;
+    let attempts = 0;
     while (!this.#isStopped) {
-      await this.#pause(RETRY_PAUSES_MS[Math.min(tries, RETRY_PAUSES_MS.length - 1)] ?? 0);
+      await this.#delay(RECONNECT_DELAYS_MS[Math.min(attempts, RECONNECT_DELAYS_MS.length - 1)] ?? 0);
       if (this.#isStopped) return;
-      tries++;
+      attempts++;
       const isResuming = this.#session !== undefined;
       const url = this.#session?.resumeUrl ?? (await this.#options.getUrl().catch(() => undefined));
       if (url === undefined || this.#isStopped) continue;
-      const code = await this.#serve(url, isResuming, () => (tries = 0));
-      if (code === CLOSE_POLICY_VIOLATION && this.#session !== undefined) this.#lose();
+      const code = await this.#runSocket(url, isResuming, () => (attempts = 0));
+      if (code === CLOSE_POLICY_VIOLATION && this.#session !== undefined) this.#onSessionLost();
     }
   }
 
-  /** One socket's life, up to its close code. `onHeard` tells that it is of use. */
-  #serve(url: string, isResuming: boolean, onHeard: () => void): Promise<number> {
+  /** Runs one socket until it closes, and returns the close code. Calls `onFrame` for each frame received. */
+  #runSocket(url: string, isResuming: boolean, onFrame: () => void): Promise<number> {
     const open = this.#options.openSocket ?? ((address, subprotocol) => new WebSocket(address, subprotocol));
     let socket: WebSocket;
     try {
       socket = open(url, SUBPROTOCOL);
     } catch (error) {
-      // The browser would not have it; the next try may have another URL.
+      // The browser rejected the URL. The next attempt may get a different one.
       reportError(error);
       return Promise.resolve(CLOSE_ABNORMAL);
     }
     socket.binaryType = "arraybuffer";
-    this.#lastHeard = Date.now();
+    this.#lastReceivedAt = Date.now();
     this.#pingedAt = undefined;
-    let isTaken = false;
+    let isResumeConfirmed = false;
     return new Promise((resolve) => {
       const end = (code: number) => {
         socket.onopen = socket.onmessage = socket.onclose = null;
@@ -244,7 +244,7 @@ export class ProtobufClient {
         this.#trace({ kind: "closed", code });
         resolve(code);
       };
-      // A socket without a network would take its time to close.
+      // Don't wait for the close event, which can take a long time without a network.
       this.#drop = () => {
         end(CLOSE_ABNORMAL);
         socket.close();
@@ -254,54 +254,54 @@ export class ProtobufClient {
         this.#trace({ kind: "opened", resuming: isResuming });
         if (!isResuming) return;
         this.#attach(socket);
-        // Its answer tells that the session is there, also when nothing else is to be said.
+        // A resumed session gets no `connected` message, so the pong confirms the resume.
         this.#ping();
       };
       socket.onmessage = ({ data }: MessageEvent<ArrayBuffer | string>) => {
-        onHeard();
-        this.#lastHeard = Date.now();
+        onFrame();
+        this.#lastReceivedAt = Date.now();
         this.#pingedAt = undefined;
-        const heard = tryDecode(data);
-        if (heard === undefined) return this.#drop?.();
-        if (isResuming && !isTaken && heard.kind !== "connected") {
-          isTaken = true;
+        const frame = tryDecode(data);
+        if (frame === undefined) return this.#drop?.();
+        if (isResuming && !isResumeConfirmed && frame.kind !== "connected") {
+          isResumeConfirmed = true;
           this.#trace({ kind: "resumed" });
           this.#started.resolve();
         }
-        this.#hear(socket, url, heard);
+        this.#onFrame(socket, url, frame);
       };
     });
   }
 
-  /** The socket is of the session: what was not acknowledged goes out again. */
+  /** Attaches a socket to the session, and resends all unacknowledged requests. */
   #attach(socket: WebSocket): void {
     this.#socket = socket;
-    this.#forgetRefused();
+    this.#cancelResend();
     for (const ackId of this.#session?.requests.keys() ?? []) this.#sendRequest(ackId);
   }
 
   #sendRequest(ackId: number): void {
     const frame = this.#session?.requests.get(ackId);
     if (this.#socket?.readyState !== WebSocket.OPEN || frame === undefined) return;
-    const again = this.#sent.has(ackId);
+    const isRetry = this.#sent.has(ackId);
     this.#sent.add(ackId);
     this.#socket.send(frame);
     const request = decodeRequest(frame)?.request;
     if (request?.kind === "send") {
-      this.#trace({ kind: "publish", ackId, again, group: request.group, content: contentOf(request.payload) });
+      this.#trace({ kind: "publish", ackId, isRetry, group: request.group, content: contentOf(request.payload) });
     }
   }
 
-  #hear(socket: WebSocket, url: string, heard: Heard): void {
-    switch (heard.kind) {
+  #onFrame(socket: WebSocket, url: string, frame: Downstream): void {
+    switch (frame.kind) {
       case "connected":
-        this.#connected(socket, url, heard.connectionId, heard.reconnectionToken);
+        this.#onConnected(socket, url, frame.connectionId, frame.reconnectionToken);
         break;
       case "ack":
-        this.#acknowledged(heard);
+        this.#onAck(frame);
         break;
       case "message":
-        this.#deliver(heard);
+        this.#deliver(frame);
         break;
       case "disconnected":
       case "other":
@@ -309,16 +309,16 @@ export class ProtobufClient {
     }
   }
 
-  #connected(socket: WebSocket, url: string, connectionId: string, reconnectionToken: string): void {
+  #onConnected(socket: WebSocket, url: string, connectionId: string, reconnectionToken: string): void {
     if (this.#session?.connectionId === connectionId) return this.#session.refresh(reconnectionToken);
-    if (this.#session !== undefined) this.#lose();
+    if (this.#session !== undefined) this.#onSessionLost();
     const { origin, pathname } = new URL(url);
     const application = this.#application;
     const opened = { connectionId, reconnectionToken, endpoint: `${origin}${pathname}`, application };
     void this.#ownership.claim(connectionId);
-    const lost = this.#lost;
-    this.#lost = undefined;
-    this.#session = KeptSession.begin(this.#storage, this.#options.name, opened);
+    const lost = this.#lostSession;
+    this.#lostSession = undefined;
+    this.#session = StoredSession.create(this.#storage, this.#options.name, opened);
     this.#trace({ kind: "connected", connectionId });
     for (const group of lost?.groups ?? []) this.join(group).catch(reportError);
     this.#attach(socket);
@@ -326,56 +326,56 @@ export class ProtobufClient {
     if (lost !== undefined) this.#options.onSessionLost?.();
   }
 
-  #lose(): void {
-    this.#lost = this.#session;
+  #onSessionLost(): void {
+    this.#lostSession = this.#session;
     this.#session = undefined;
-    this.#abandon(() => new SessionLostError());
-    KeptSession.forget(this.#storage, this.#options.name);
+    this.#rejectPending(() => new SessionLostError());
+    StoredSession.remove(this.#storage, this.#options.name);
     this.#ownership.release();
   }
 
-  #abandon(reason: () => Error): void {
-    for (const { reject } of this.#waiting.values()) reject(reason());
-    this.#waiting.clear();
+  #rejectPending(reason: () => Error): void {
+    for (const { reject } of this.#pendingAcks.values()) reject(reason());
+    this.#pendingAcks.clear();
     this.#sent.clear();
     clearTimeout(this.#sequenceAckTimer);
     this.#sequenceAckTimer = undefined;
     this.#unacknowledged = 0;
-    this.#forgetRefused();
+    this.#cancelResend();
   }
 
-  #acknowledged({ ackId, success, error }: Heard & { kind: "ack" }): void {
+  #onAck({ ackId, success, error }: Downstream & { kind: "ack" }): void {
     const isDuplicate = error?.name === "Duplicate";
     const outcome = success ? "success" : isDuplicate ? "duplicate" : "refused";
     this.#trace({ kind: "ack", ackId, outcome });
     if (outcome === "refused" && error?.name === "InternalServerError") {
-      this.#refusedForNow.add(ackId);
-      this.#refusedTimer ??= setTimeout(() => this.#sendRefused(), REFUSED_FOR_NOW_PAUSE_MS);
+      this.#awaitingResend.add(ackId);
+      this.#resendTimer ??= setTimeout(() => this.#resendFailed(), RESEND_DELAY_MS);
       return;
     }
     if (outcome !== "refused") this.#rememberGroup(ackId);
     this.#session?.removeRequest(ackId);
     this.#sent.delete(ackId);
-    const waiting = this.#waiting.get(ackId);
-    this.#waiting.delete(ackId);
-    if (outcome === "refused") waiting?.reject(new RefusedError(error?.name ?? "", error?.message ?? ""));
-    else waiting?.resolve({ ackId, isDuplicate });
+    const pendingAck = this.#pendingAcks.get(ackId);
+    this.#pendingAcks.delete(ackId);
+    if (outcome === "refused") pendingAck?.reject(new RefusedError(error?.name ?? "", error?.message ?? ""));
+    else pendingAck?.resolve({ ackId, isDuplicate });
   }
 
-  /** Sends again what the gateway could not store, in order, and nothing else: each copy is answered too. */
-  #sendRefused(): void {
-    const refused = new Set(this.#refusedForNow);
-    this.#forgetRefused();
+  /** Resends the failed requests in order. Others are not resent, because each extra copy would get an ack of its own. */
+  #resendFailed(): void {
+    const refused = new Set(this.#awaitingResend);
+    this.#cancelResend();
     for (const ackId of this.#session?.requests.keys() ?? []) if (refused.has(ackId)) this.#sendRequest(ackId);
   }
 
-  #forgetRefused(): void {
-    clearTimeout(this.#refusedTimer);
-    this.#refusedTimer = undefined;
-    this.#refusedForNow.clear();
+  #cancelResend(): void {
+    clearTimeout(this.#resendTimer);
+    this.#resendTimer = undefined;
+    this.#awaitingResend.clear();
   }
 
-  /** A new session will need the groups of this one. */
+  /** Records an acknowledged join or leave, so that a replacement session can rejoin the same groups. */
   #rememberGroup(ackId: number): void {
     const frame = this.#session?.requests.get(ackId);
     const request = frame && decodeRequest(frame)?.request;
@@ -386,9 +386,9 @@ export class ProtobufClient {
   #deliver({ group, payload, sequenceId }: GroupMessage): void {
     const session = this.#session;
     if (session === undefined) return;
-    const repeated = sequenceId <= session.largestSequenceId;
-    this.#trace({ kind: "message", sequenceId, repeated, group, content: contentOf(payload) });
-    if (!repeated) {
+    const isRedelivery = sequenceId <= session.largestSequenceId;
+    this.#trace({ kind: "message", sequenceId, isRedelivery, group, content: contentOf(payload) });
+    if (!isRedelivery) {
       try {
         this.#options.onMessage({ group, payload, sequenceId });
       } catch (error) {
@@ -405,15 +405,15 @@ export class ProtobufClient {
     clearTimeout(this.#sequenceAckTimer);
     this.#sequenceAckTimer = undefined;
     this.#unacknowledged = 0;
-    // What is not kept is not acknowledged either: a page that comes later shall get it.
-    const sequenceId = this.#session?.keptSequenceId ?? 0;
+    // Acknowledge only what is stored, so that anything else is redelivered after a reload.
+    const sequenceId = this.#session?.storedSequenceId ?? 0;
     if (this.#socket?.readyState !== WebSocket.OPEN || sequenceId === 0) return;
     this.#socket.send(encodeSequenceAck(sequenceId));
     this.#trace({ kind: "sequenceAck", sequenceId });
   }
 
   readonly #onNetworkChange = (): void => {
-    this.#hurry?.();
+    this.#skipDelay?.();
     this.#ping();
   };
 
@@ -426,17 +426,17 @@ export class ProtobufClient {
   #checkAlive(): void {
     const now = Date.now();
     if (this.#pingedAt !== undefined && now - this.#pingedAt > PONG_WITHIN_MS) this.#drop?.();
-    else if (now - this.#lastHeard > PING_AFTER_MS + PONG_WITHIN_MS && this.#socket === undefined) this.#drop?.();
-    else if (now - this.#lastHeard > PING_AFTER_MS) this.#ping();
+    else if (now - this.#lastReceivedAt > PING_AFTER_MS + PONG_WITHIN_MS && this.#socket === undefined) this.#drop?.();
+    else if (now - this.#lastReceivedAt > PING_AFTER_MS) this.#ping();
   }
 
-  #pause(milliseconds: number): Promise<void> {
+  #delay(milliseconds: number): Promise<void> {
     if (milliseconds === 0) return Promise.resolve();
     return new Promise((resolve) => {
-      const timer = setTimeout(() => this.#hurry?.(), milliseconds);
-      this.#hurry = () => {
+      const timer = setTimeout(() => this.#skipDelay?.(), milliseconds);
+      this.#skipDelay = () => {
         clearTimeout(timer);
-        this.#hurry = undefined;
+        this.#skipDelay = undefined;
         resolve();
       };
     });
@@ -447,7 +447,7 @@ export class ProtobufClient {
   }
 }
 
-function tryDecode(data: ArrayBuffer | string): Heard | undefined {
+function tryDecode(data: ArrayBuffer | string): Downstream | undefined {
   if (typeof data === "string") return undefined;
   try {
     return decode(new Uint8Array(data));
@@ -468,7 +468,7 @@ function contentOf(payload: Payload): unknown {
   }
 }
 
-/** A promise that is settled from outside. What nobody waits for is no error. */
+/** Creates a promise with its `resolve` and `reject` functions. An unhandled rejection is not reported. */
 function deferred<T>() {
   let resolve!: (value: T) => void;
   let reject!: (error: Error) => void;

@@ -1,5 +1,5 @@
 /**
- * Between the client's words and the frames of `protobuf.reliable.webpubsub.azure.v1`. Knows the schema, no session.
+ * Encodes and decodes the frames of `protobuf.reliable.webpubsub.azure.v1`.
  */
 import { create, fromBinary, type MessageInitShape, toBinary } from "@bufbuild/protobuf";
 
@@ -14,28 +14,28 @@ import {
 
 export const SUBPROTOCOL = "protobuf.reliable.webpubsub.azure.v1";
 
-/** What a message carries. `any` is a serialised `google.protobuf.Any`. */
+/** A message's payload. `any` is a serialized `google.protobuf.Any`. */
 export type Payload =
   | { kind: "text"; text: string }
   | { kind: "json"; json: unknown }
   | { kind: "binary"; bytes: Uint8Array }
   | { kind: "any"; bytes: Uint8Array };
 
-/** A request that wants an ack. */
+/** A request that expects an ack. */
 export type Request =
   | { kind: "join"; group: string }
   | { kind: "leave"; group: string }
   | { kind: "send"; group: string; payload: Payload; noEcho: boolean };
 
-/** What the gateway says, as far as the client understands it. */
-export type Heard =
+/** A decoded frame from the gateway. Kinds that the client doesn't use are `other`. */
+export type Downstream =
   | { kind: "connected"; connectionId: string; reconnectionToken: string }
   | { kind: "disconnected"; reason: string }
   | { kind: "ack"; ackId: number; success: boolean; error: { name: string; message: string } | undefined }
   | { kind: "message"; group: string; payload: Payload; sequenceId: number }
   | { kind: "other" };
 
-/** A frame with a request in it. */
+/** Encodes a request as a frame. */
 export function encodeRequest(ackId: number, request: Request): Uint8Array<ArrayBuffer> {
   const common = { group: request.group, ackId: BigInt(ackId) };
   switch (request.kind) {
@@ -50,7 +50,7 @@ export function encodeRequest(ackId: number, request: Request): Uint8Array<Array
   }
 }
 
-/** The request in a frame that {@link encodeRequest} made. */
+/** Decodes a frame created by {@link encodeRequest}. */
 export function decodeRequest(frame: Uint8Array): { ackId: number; request: Request } | undefined {
   const { message }: UpstreamMessage = fromBinary(UpstreamMessageSchema, frame);
   switch (message.case) {
@@ -77,8 +77,8 @@ export function encodePing(): Uint8Array<ArrayBuffer> {
   return encode({ message: { case: "ping", value: {} } });
 }
 
-/** Reads one frame of the gateway; what is unknown or makes no sense to a client is `other`. */
-export function decode(frame: Uint8Array): Heard {
+/** Decodes a frame from the gateway. Unknown or incomplete frames become `other`. */
+export function decode(frame: Uint8Array): Downstream {
   const { message }: DownstreamMessage = fromBinary(DownstreamMessageSchema, frame);
   switch (message.case) {
     case "system": {

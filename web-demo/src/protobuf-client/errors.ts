@@ -1,5 +1,5 @@
 /**
- * Why a request did not succeed, and whether it may have taken effect.
+ * The errors with which a request can fail.
  */
 
 /** The gateway refused the request; it had no effect. */
@@ -20,16 +20,16 @@ export class SessionLostError extends Error {
   override readonly name = "SessionLostError";
 
   constructor() {
-    super("the session ended before the request was acknowledged: it may have taken effect or not");
+    super("the session ended before the request was acknowledged: it may or may not have taken effect");
   }
 }
 
-/** More is waiting for acknowledgements than the client keeps; the request was not taken. */
+/** Too many requests are waiting for acks, or the storage is full. The request was not sent. */
 export class OutboxFullError extends Error {
   override readonly name = "OutboxFullError";
 
   constructor() {
-    super("too many requests wait for their acknowledgements");
+    super("too many requests are waiting for an ack");
   }
 }
 

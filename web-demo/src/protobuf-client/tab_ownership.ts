@@ -1,14 +1,14 @@
 /**
- * Which tab owns a session. Duplicating a tab copies its sessionStorage, and two tabs on one session would take each
- * other's messages. The owner holds a lock named after the session as long as its page lives. Knows no sockets.
+ * Decides which tab owns a session. Duplicating a tab copies its sessionStorage, and two tabs on one session would steal each
+ * other's messages. The owner holds a Web Lock named after the session until its page is unloaded.
  */
 
-/** How long a page waits for a page before it to let go, when nobody says that it is alive. In milliseconds. */
-const PATIENCE_MS = 3_000;
+/** The time to wait for the previous page to release the lock, unless a live owner responds first. */
+const LOCK_TIMEOUT_MS = 3_000;
 
 const CHANNEL = "oncewire-sessions";
 
-type Call = { asks: string } | { owned: string };
+type OwnershipMessage = { query: string } | { owned: string };
 
 export class TabOwnership {
   readonly #locks: LockManager | undefined;
@@ -19,8 +19,7 @@ export class TabOwnership {
   }
 
   /**
-   * Becomes the owner of a session. False when another page owns it, or when the browser has no locks and nobody can
-   * tell.
+   * Tries to become the owner of a session. Returns false if another page owns it, or if the browser has no Web Locks.
    */
   async claim(connectionId: string): Promise<boolean> {
     this.release();
@@ -40,17 +39,17 @@ export class TabOwnership {
         request.abort();
       };
       const hold = () => {
-        // Chromium may miss an abort that comes early; the lock is let go then as soon as it is granted.
+        // Chromium may miss an early abort. Returning here releases the lock as soon as it is granted.
         if (isDecided) return;
         decide(true);
         return new Promise<void>((release) => this.#own(connectionId, release));
       };
       locks.request(`oncewire session ${connectionId}`, { signal: request.signal }, hold).catch(giveUp);
-      channel.onmessage = ({ data }: MessageEvent<Call>) => {
+      channel.onmessage = ({ data }: MessageEvent<OwnershipMessage>) => {
         if ("owned" in data && data.owned === connectionId) giveUp();
       };
-      channel.postMessage({ asks: connectionId } satisfies Call);
-      setTimeout(giveUp, PATIENCE_MS);
+      channel.postMessage({ query: connectionId } satisfies OwnershipMessage);
+      setTimeout(giveUp, LOCK_TIMEOUT_MS);
     });
     channel.close();
     return isOwner;
@@ -63,8 +62,8 @@ export class TabOwnership {
 
   #own(connectionId: string, release: () => void): void {
     const channel = new BroadcastChannel(CHANNEL);
-    channel.onmessage = ({ data }: MessageEvent<Call>) => {
-      if ("asks" in data && data.asks === connectionId) channel.postMessage({ owned: connectionId } satisfies Call);
+    channel.onmessage = ({ data }: MessageEvent<OwnershipMessage>) => {
+      if ("query" in data && data.query === connectionId) channel.postMessage({ owned: connectionId } satisfies OwnershipMessage);
     };
     this.#release = () => {
       channel.close();

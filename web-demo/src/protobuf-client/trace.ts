@@ -1,25 +1,24 @@
 /**
- * What passes a client's sockets, as an onlooker is told of it. Knows no client: the lab describes the official
- * client's sockets in the same words.
+ * Events that describe the traffic on a client's sockets. The lab uses them for the official client too.
  */
 
-/** How an acknowledgement answered a request. */
+/** The outcome that an ack reports. */
 export type AckOutcome = "success" | "duplicate" | "refused";
 
 export type TraceEvent =
-  /** A WebSocket opened; `resuming` when it asked for a session that exists. */
+  /** A WebSocket opened. `resuming` is true if it tries to resume a session. */
   | { kind: "opened"; resuming: boolean }
-  /** The gateway said something on a socket that asked for a session: it took it up again. */
+  /** The first frame arrived on a resuming socket, which confirms the resume. */
   | { kind: "resumed" }
-  /** It closed; 1006 stands for an end without a close frame. */
+  /** The socket closed. The code is 1006 if there was no close frame. */
   | { kind: "closed"; code: number }
-  /** The gateway began a new session. */
+  /** The gateway started a new session. */
   | { kind: "connected"; connectionId: string }
-  /** A publish was handed to the socket; `again` when it had been before under the same ack id. */
-  | { kind: "publish"; ackId: number; again: boolean; group: string; content: unknown }
+  /** A publish was written to the socket. `isRetry` is true if it was sent before with the same ack id. */
+  | { kind: "publish"; ackId: number; isRetry: boolean; group: string; content: unknown }
   | { kind: "ack"; ackId: number; outcome: AckOutcome }
-  /** A message arrived; `repeated` when the session had passed its sequence id already. */
-  | { kind: "message"; sequenceId: number; repeated: boolean; group: string; content: unknown }
+  /** A message arrived. `isRedelivery` is true if its sequence id was already seen. */
+  | { kind: "message"; sequenceId: number; isRedelivery: boolean; group: string; content: unknown }
   | { kind: "sequenceAck"; sequenceId: number };
 
 export type TraceListener = (event: TraceEvent) => void;

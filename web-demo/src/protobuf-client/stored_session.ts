@@ -1,68 +1,68 @@
 /**
- * A session as a tab keeps it, so that it outlives the page: one record, and one entry for each request that is not
- * acknowledged yet. Knows the storage and its bounds, neither sockets nor who owns the session.
+ * Stores a session in the tab's storage, so that it survives a reload: one session record, and one entry for each
+ * unacknowledged request.
  *
- * Each change is in the storage before its effect leaves the page: a request before its frame is sent, the largest
- * sequence id before it is acknowledged. The application's state is written together with the largest sequence id, in
- * one entry, so that no reload can fall between a message and its effect. Where the storage is full, the session goes
- * on in memory: it takes no request, and what was not written goes with the next write that succeeds.
+ * Each change is stored before it becomes visible to the gateway: a request before it is sent, and a sequence id before it is
+ * acknowledged. The application state shares an entry with the largest sequence id, so a reload can't separate a message from
+ * its effect. If the storage is full, the session continues in memory but accepts no requests, and the next successful write
+ * catches up.
  */
 import { OutboxFullError } from "./errors.js";
 
-/** Requests that wait for their acks. Far below the ack ids that a gateway remembers. */
+/** The maximum number of unacknowledged requests. It is far below the number of ack ids that a gateway remembers. */
 export const REQUESTS_MAX = 1_000;
 
-/** Characters of all requests that wait; browsers give a tab 5 million and more. */
+/** The maximum total size of unacknowledged requests, in base64 characters. Browsers allow at least 5 million per tab. */
 export const REQUEST_CHARACTERS_MAX = 2_000_000;
 
 /**
- * How far ack ids jump when a session is taken up again. A browser that crashed may have sent more than its storage
- * remembers, and an ack id must never be used for another request.
+ * The jump in ack ids when a session is loaded. A browser that crashed may have sent more requests than it stored, and an ack
+ * id must never be reused for a different request.
  */
 const RESUMED_ACK_IDS_STEP = 1_000_000;
 
-/** What is written as one entry. */
+/** The session's state, which is stored as a single entry. */
 interface SessionRecord {
   connectionId: string;
   reconnectionToken: string;
-  /** The client URL without its query, which holds the access token. */
+  /** The client URL without its query, which contains the access token. */
   endpoint: string;
   largestSequenceId: number;
   nextAckId: number;
-  /** Groups that the client joined; a new session needs them again. */
+  /** The groups that the client joined. A replacement session rejoins them. */
   groups: string[];
   /** The application's state. */
   application: string;
 }
 
-export class KeptSession {
+export class StoredSession {
   readonly #storage: Storage;
   readonly #prefix: string;
   readonly #record: SessionRecord;
-  /** Frames that wait for their acks, by ack id, in the order of sending. */
+  /** The frames of unacknowledged requests, by ack id, in sending order. */
   readonly #requests = new Map<number, Uint8Array<ArrayBuffer>>();
   #characters = 0;
   /** The largest sequence id in the storage. */
-  #keptSequenceId = 0;
+  #storedSequenceId = 0;
 
-  /** Begins to keep a new session in place of what was kept under `name`. */
-  static begin(
+  /** Stores a new session under `name`, replacing any previous one. */
+  static create(
     storage: Storage,
     name: string,
     opened: Pick<SessionRecord, "connectionId" | "reconnectionToken" | "endpoint" | "application">,
-  ): KeptSession {
-    KeptSession.forget(storage, name);
-    const session = new KeptSession(storage, name, { ...opened, largestSequenceId: 0, nextAckId: 1, groups: [] });
+  ): StoredSession {
+    StoredSession.remove(storage, name);
+    const session = new StoredSession(storage, name, { ...opened, largestSequenceId: 0, nextAckId: 1, groups: [] });
     session.#trySave();
     return session;
   }
 
-  /** What is kept under `name`, if that can be read. */
-  static load(storage: Storage, name: string): KeptSession | undefined {
+  /** Loads the session stored under `name`. Returns `undefined` if it is missing or invalid. */
+  static load(storage: Storage, name: string): StoredSession | undefined {
     const text = storage.getItem(`${prefixOf(name)}session`);
     const record = text === null ? undefined : parseRecord(text);
     if (record === undefined) return undefined;
-    const session = new KeptSession(storage, name, record);
+    const session = new StoredSession(storage, name, record);
     for (const key of keysOf(storage, session.#prefix)) {
       const ackId = Number(key.slice(`${session.#prefix}request/`.length));
       if (!key.startsWith(`${session.#prefix}request/`) || !Number.isSafeInteger(ackId)) continue;
@@ -77,12 +77,12 @@ export class KeptSession {
     for (const [ackId, frame] of inOrder) session.#requests.set(ackId, frame);
     const largest = inOrder.at(-1)?.[0] ?? 0;
     record.nextAckId = Math.max(record.nextAckId, largest + 1) + RESUMED_ACK_IDS_STEP;
-    // If this is not written, nothing is sent with these ids either before a later write.
+    // A failure here is safe: no request is sent with the new ack ids until a later write succeeds.
     session.#trySave();
     return session;
   }
 
-  static forget(storage: Storage, name: string): void {
+  static remove(storage: Storage, name: string): void {
     for (const key of keysOf(storage, prefixOf(name))) storage.removeItem(key);
   }
 
@@ -90,7 +90,7 @@ export class KeptSession {
     this.#storage = storage;
     this.#prefix = prefixOf(name);
     this.#record = record;
-    this.#keptSequenceId = record.largestSequenceId;
+    this.#storedSequenceId = record.largestSequenceId;
   }
 
   get connectionId(): string {
@@ -101,9 +101,9 @@ export class KeptSession {
     return this.#record.largestSequenceId;
   }
 
-  /** The largest sequence id that a later page will know: what may be acknowledged. */
-  get keptSequenceId(): number {
-    return this.#keptSequenceId;
+  /** The largest sequence id in the storage. Only ids up to this one may be acknowledged. */
+  get storedSequenceId(): number {
+    return this.#storedSequenceId;
   }
 
   get groups(): readonly string[] {
@@ -114,12 +114,12 @@ export class KeptSession {
     return this.#record.application;
   }
 
-  /** Requests that wait for their acks, in the order of sending. */
+  /** The unacknowledged requests, in sending order. */
   get requests(): ReadonlyMap<number, Uint8Array<ArrayBuffer>> {
     return this.#requests;
   }
 
-  /** The URL that asks for this session again. */
+  /** The URL for resuming this session. */
   get resumeUrl(): string {
     const url = new URL(this.#record.endpoint);
     url.searchParams.set("awps_connection_id", this.#record.connectionId);
@@ -127,13 +127,13 @@ export class KeptSession {
     return url.href;
   }
 
-  /** The gateway may send a fresh token for the same session. */
+  /** Stores a new reconnection token, which the gateway may send for an existing session. */
   refresh(reconnectionToken: string): void {
     this.#record.reconnectionToken = reconnectionToken;
     this.#trySave();
   }
 
-  /** Keeps a request, whose frame `encode` makes, under the next ack id. */
+  /** Stores a request under the next ack id, and returns that id. Throws `OutboxFullError` if there is no space. */
   addRequest(encode: (ackId: number) => Uint8Array<ArrayBuffer>, application: string): number {
     const ackId = this.#record.nextAckId;
     const frame = encode(ackId);
@@ -147,7 +147,7 @@ export class KeptSession {
       this.#storage.setItem(this.#requestKey(ackId), text);
       this.#save();
     } catch {
-      // Others have filled the storage.
+      // The storage is full.
       this.#storage.removeItem(this.#requestKey(ackId));
       Object.assign(this.#record, before);
       throw new OutboxFullError();
@@ -157,7 +157,7 @@ export class KeptSession {
     return ackId;
   }
 
-  /** The request is settled. */
+  /** Removes a request that has received its final ack. */
   removeRequest(ackId: number): void {
     const text = this.#storage.getItem(this.#requestKey(ackId));
     this.#storage.removeItem(this.#requestKey(ackId));
@@ -165,7 +165,7 @@ export class KeptSession {
     this.#characters -= text?.length ?? 0;
   }
 
-  /** A message was handed to the application, whose state is now `application`. */
+  /** Records that a message was delivered, together with the resulting application state. */
   delivered(sequenceId: number, application: string): void {
     this.#record.largestSequenceId = sequenceId;
     this.#record.application = application;
@@ -184,7 +184,7 @@ export class KeptSession {
 
   #save(): void {
     this.#storage.setItem(`${this.#prefix}session`, JSON.stringify(this.#record));
-    this.#keptSequenceId = this.#record.largestSequenceId;
+    this.#storedSequenceId = this.#record.largestSequenceId;
   }
 
   #trySave(): void {
@@ -205,7 +205,7 @@ function keysOf(storage: Storage, prefix: string): string[] {
   return keys.filter((key): key is string => key?.startsWith(prefix) ?? false);
 }
 
-/** Anything that another version or another program left there is no session. */
+/** Parses a session record. Returns `undefined` for anything invalid, such as data from another version. */
 function parseRecord(text: string): SessionRecord | undefined {
   let record: Partial<SessionRecord>;
   try {
@@ -214,14 +214,14 @@ function parseRecord(text: string): SessionRecord | undefined {
     return undefined;
   }
   const { connectionId, reconnectionToken, endpoint, largestSequenceId, nextAckId, groups, application } = record;
-  const isWhole =
+  const isValid =
     [connectionId, reconnectionToken, endpoint, application].every((field) => typeof field === "string") &&
     Number.isSafeInteger(largestSequenceId) &&
     Number.isSafeInteger(nextAckId) &&
     URL.canParse(endpoint ?? "") &&
     Array.isArray(groups) &&
     groups.every((group) => typeof group === "string");
-  return isWhole ? (record as SessionRecord) : undefined;
+  return isValid ? (record as SessionRecord) : undefined;
 }
 
 function encodeBase64(bytes: Uint8Array): string {
