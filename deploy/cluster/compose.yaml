@@ -26,11 +26,11 @@ x-gateway: &gateway
   security_opt: ["no-new-privileges:true"]
   environment:
     ONCEWIRE_ACCESS_KEY: ${ONCEWIRE_ACCESS_KEY:?make one with openssl rand -base64 48}
-  # A gateway ends when the cluster has gone on without it, and must then be started again.
+  # A gateway exits if the cluster has declared it gone, and must then be restarted.
   restart: unless-stopped
-  # The first process of a container can't kill itself, as the demo page asks it to.
+  # The demo page makes a gateway kill itself, which a container's PID 1 can't do.
   init: true
-  # The drain of oncewire.toml, and 40 s more.
+  # The drain time from oncewire.toml, plus 40 s.
   stop_grace_period: 63s
   depends_on:
     nats-1: { condition: service_healthy }

@@ -2,7 +2,7 @@
 image: ""
 imagePullSecrets: []
 
-# Required. What your clients dial, such as https://chat.example.com.
+# Required. The URL that your clients use, such as https://chat.example.com.
 publicUrl: ""
 
 # A Secret that you create, with the entries access-key, secondary-key and admin-key.
@@ -18,7 +18,7 @@ nats:
   allowUncheckedSync: false
 replicas: 1
 
-# How a gateway of a cluster stops: it waits until the ingress has noticed, then spreads its closes.
+# In a cluster, a stopping gateway waits delaySeconds for the ingress to notice, then closes its sockets gradually.
 drain:
   delaySeconds: 5
   seconds: 20

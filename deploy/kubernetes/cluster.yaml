@@ -27,7 +27,7 @@ data:
     drain_delay_seconds = 5
     drain_seconds = 20
 ---
-# Point your ingress at this one.
+# Point your ingress at this service.
 apiVersion: v1
 kind: Service
 metadata:
@@ -38,7 +38,7 @@ spec:
   ports:
     - { name: http, port: 7080, targetPort: http }
 ---
-# Each gateway by name, for metrics and the admin page. Keep it inside the cluster.
+# A headless service that addresses each gateway, for metrics and the admin page. Keep it inside the cluster.
 apiVersion: v1
 kind: Service
 metadata:
@@ -73,7 +73,7 @@ spec:
         prometheus.io/port: "7081"
         prometheus.io/scrape: "true"
     spec:
-      # The drain, and 40 s more.
+      # The drain time, plus 40 s.
       terminationGracePeriodSeconds: 65
       automountServiceAccountToken: false
       # Service links would add variables that begin with ONCEWIRE_.
@@ -101,7 +101,7 @@ spec:
           ports:
             - { name: http, containerPort: 7080 }
             - { name: admin, containerPort: 7081 }
-          # /livez also answers during a long start, so there is no startup probe.
+          # /livez also responds during a long start, so there is no startup probe.
           livenessProbe:
             httpGet: { path: /livez, port: admin }
             timeoutSeconds: 5

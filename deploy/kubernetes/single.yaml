@@ -12,7 +12,7 @@ data:
     secondary_access_key = "{file:/run/secrets/oncewire/secondary-key}"
     admin_key = "{file:/run/secrets/oncewire/admin-key}"
 ---
-# Point your ingress at this one.
+# Point your ingress at this service.
 apiVersion: v1
 kind: Service
 metadata:
@@ -23,7 +23,7 @@ spec:
   ports:
     - { name: http, port: 7080, targetPort: http }
 ---
-# Each gateway by name, for metrics and the admin page. Keep it inside the cluster.
+# A headless service that addresses each gateway, for metrics and the admin page. Keep it inside the cluster.
 apiVersion: v1
 kind: Service
 metadata:
@@ -58,7 +58,7 @@ spec:
         prometheus.io/port: "7081"
         prometheus.io/scrape: "true"
     spec:
-      # The drain, and 40 s more.
+      # The drain time, plus 40 s.
       terminationGracePeriodSeconds: 40
       automountServiceAccountToken: false
       # Service links would add variables that begin with ONCEWIRE_.
@@ -78,12 +78,12 @@ spec:
           image: "registry.example.com/oncewire:0.1.0"
           args: [serve, --config, /etc/oncewire/oncewire.toml]
           env:
-            # The top of the volume belongs to root, and has room for backups this way.
+            # A subdirectory, because the volume's top level belongs to root and can also hold backups.
             - { name: ONCEWIRE_DATA_DIR, value: /data/oncewire }
           ports:
             - { name: http, containerPort: 7080 }
             - { name: admin, containerPort: 7081 }
-          # /livez also answers during a long start, so there is no startup probe.
+          # /livez also responds during a long start, so there is no startup probe.
           livenessProbe:
             httpGet: { path: /livez, port: admin }
             timeoutSeconds: 5

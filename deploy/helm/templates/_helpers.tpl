@@ -3,7 +3,7 @@
 {{- end }}
 
 {{- define "oncewire.config" -}}
-public_urls = [{{ required "set publicUrl to what your clients dial, such as https://chat.example.com" .Values.publicUrl | quote }}]
+public_urls = [{{ required "set publicUrl to the URL that your clients use, such as https://chat.example.com" .Values.publicUrl | quote }}]
 access_key = "{file:/run/secrets/oncewire/access-key}"
 secondary_access_key = "{file:/run/secrets/oncewire/secondary-key}"
 admin_key = "{file:/run/secrets/oncewire/admin-key}"

@@ -1,4 +1,4 @@
-# Point your ingress at this one.
+# Point your ingress at this service.
 apiVersion: v1
 kind: Service
 metadata:
@@ -9,7 +9,7 @@ spec:
   ports:
     - { name: http, port: 7080, targetPort: http }
 ---
-# Each gateway by name, for metrics and the admin page. Keep it inside the cluster.
+# A headless service that addresses each gateway, for metrics and the admin page. Keep it inside the cluster.
 apiVersion: v1
 kind: Service
 metadata:

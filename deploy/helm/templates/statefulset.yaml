@@ -25,7 +25,7 @@ spec:
         {{- toYaml . | nindent 8 }}
         {{- end }}
     spec:
-      # The drain, and 40 s more.
+      # The drain time, plus 40 s.
       terminationGracePeriodSeconds: {{ add 40 (ternary (add .Values.drain.delaySeconds .Values.drain.seconds) 0 $isCluster) }}
       automountServiceAccountToken: false
       # Service links would add variables that begin with ONCEWIRE_.
@@ -54,13 +54,13 @@ spec:
           args: [serve, --config, /etc/oncewire/oncewire.toml]
           {{- if not $isCluster }}
           env:
-            # The top of the volume belongs to root, and has room for backups this way.
+            # A subdirectory, because the volume's top level belongs to root and can also hold backups.
             - { name: ONCEWIRE_DATA_DIR, value: /data/oncewire }
           {{- end }}
           ports:
             - { name: http, containerPort: 7080 }
             - { name: admin, containerPort: 7081 }
-          # /livez also answers during a long start, so there is no startup probe.
+          # /livez also responds during a long start, so there is no startup probe.
           livenessProbe:
             httpGet: { path: /livez, port: admin }
             timeoutSeconds: 5

@@ -135,7 +135,7 @@ fn build_tables(Snapshot { overview, connections, groups, ended_sessions }: &Sna
         ]
     });
     let connections =
-        build_table(connections, ["CONNECTIONS", "HUB", "STATE", "WAITING", "OUTBOX", "ID"], connection_row);
+        build_table(connections, ["CONNECTIONS", "HUB", "STATE", "PENDING", "OUTBOX", "ID"], connection_row);
     let groups = build_table(groups, ["GROUPS", "HUB", "MEMBERS"], |group| {
         [text_cell(&group.name), text_cell(&group.hub), count_cell(group.members as u64)]
     });
