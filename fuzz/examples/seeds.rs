@@ -1,15 +1,15 @@
-//! Writes the golden vectors and the stored records of the protocol crate's tests as first inputs of the fuzz targets.
+//! Writes the protocol crate's golden vectors and stored records as seed inputs for the fuzz targets.
 //!
-//! `cargo run -p oncewire-fuzz --example seeds -- FOLDER` makes one folder for each target in FOLDER.
+//! `cargo run -p oncewire-fuzz --example seeds -- DIR` creates one directory for each target in DIR.
 
-#![allow(clippy::unwrap_used, clippy::panic, reason = "a developer's tool: it stops at what it can't do")]
+#![allow(clippy::unwrap_used, clippy::panic, reason = "a developer tool may panic on errors")]
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
 fn main() {
     let Some(dir) = std::env::args_os().nth(1).map(PathBuf::from) else {
-        panic!("wants the folder to write to");
+        panic!("missing argument: the output directory");
     };
     let tests = Path::new(env!("CARGO_MANIFEST_DIR")).join("../protocol/tests");
     let golden = |name: &str| fs::read_to_string(tests.join("golden").join(name)).unwrap();
@@ -36,12 +36,12 @@ fn main() {
     write(&dir.join("filter"), [&b"userId in ('a',null) or not ('g' in groups)"[..]].map(<[u8]>::to_vec));
 }
 
-/// What stands behind `> `.
+/// Parses the lines that start with `> `.
 fn received(vectors: &str, read: fn(&str) -> Vec<u8>) -> Vec<Vec<u8>> {
     vectors.lines().filter_map(|line| line.strip_prefix("> ")).map(read).collect()
 }
 
-/// What stands behind the close code and the kind of frame.
+/// Parses the refused frames, each of which follows a close code and a frame kind.
 fn refused(vectors: &str) -> Vec<Vec<u8>> {
     let frames = vectors.lines().filter(|line| line.starts_with("100"));
     let frame = |line: &str| match line[5..].split_once(' ')? {
@@ -55,7 +55,7 @@ fn text(vector: &str) -> Vec<u8> {
     vector.as_bytes().to_vec()
 }
 
-/// Hexadecimal digits, with comments in files of records.
+/// Decodes hexadecimal digits, ignoring whitespace and `#` comments.
 fn bytes(hexadecimal: &str) -> Vec<u8> {
     let digits: String =
         hexadecimal.lines().flat_map(|line| line.split('#').next()).flat_map(str::split_whitespace).collect();

@@ -1,5 +1,5 @@
-//! Decoders: what is taken means the same when it is said again, in either encoding, and reaches every kind of
-//! receiver whole.
+//! Fuzz targets for the decoders. Any accepted input must round-trip in both encodings, and reach every kind
+//! of receiver intact.
 
 use bytes::{Buf, Bytes, BytesMut};
 use oncewire_protocol::log::Fingerprint;
@@ -11,33 +11,33 @@ use oncewire_protocol::wire::{
 
 use crate::frames::{Frame, frames};
 
-/// The encodings in which every message can be said.
+/// The encodings that can represent every message.
 const ENVELOPE_ENCODINGS: [Encoding; 2] = [Encoding::Json, Encoding::Protobuf];
 
-/// Without an id as on the subprotocols that are not reliable; with the first, the largest and an impossible one.
+/// No id (as in unreliable subprotocols), the first id, the largest valid id, and an invalid one.
 const SEQUENCE_IDS: [Option<SequenceId>; 4] = [None, Some(1), Some((1 << 53) - 1), Some(u64::MAX)];
 
-/// A text frame of a JSON client.
+/// Fuzzes the decoding of a text frame from a JSON client.
 pub fn json_upstream(data: &[u8]) {
     upstream(Encoding::Json, data);
 }
 
-/// A binary frame of a protobuf client.
+/// Fuzzes the decoding of a binary frame from a protobuf client.
 pub fn protobuf_upstream(data: &[u8]) {
     upstream(Encoding::Protobuf, data);
 }
 
-/// A text frame to a JSON client.
+/// Fuzzes the decoding of a text frame to a JSON client.
 pub fn json_downstream(data: &[u8]) {
     downstream(Encoding::Json, data);
 }
 
-/// A binary frame to a protobuf client.
+/// Fuzzes the decoding of a binary frame to a protobuf client.
 pub fn protobuf_downstream(data: &[u8]) {
     downstream(Encoding::Protobuf, data);
 }
 
-/// A frame of a raw client. The first byte says which kind of frame.
+/// Fuzzes the decoding of a frame from a raw client. The first byte selects the kind of frame.
 pub fn raw(data: &[u8]) {
     let Some((first, data)) = data.split_first() else { return };
     let kind = if first % 2 == 0 { FrameKind::Text } else { FrameKind::Binary };
@@ -87,7 +87,7 @@ fn downstream(encoding: Encoding, data: &[u8]) {
     }
 }
 
-/// A publish reaches the receivers of all encodings, with sequence ids and without.
+/// Checks that a publish reaches receivers of all encodings, with and without sequence ids.
 fn check_all_encodings(request: &Upstream) {
     let (Upstream::SendToGroup { payload, metadata, .. } | Upstream::Event { payload, metadata, .. }) =
         request
@@ -115,11 +115,11 @@ fn check_delivery(message: &Message, sequence_ids: &[Option<SequenceId>]) {
                 ServerMessage::Message { message: arrived, sequence_id: id } => {
                     assert_eq!((normalize_message(encoding, arrived), id), (expected, *sequence_id));
                 }
-                other => assert_eq!(other, ServerMessage::Unknown, "a message was taken for something else"),
+                other => assert_eq!(other, ServerMessage::Unknown, "a message was decoded as another type"),
             }
             for rest in split_lengths(sent.len()) {
                 let end = body.message_remainder(*sequence_id, rest).copy_to_bytes(rest);
-                assert_eq!(end, sent[sent.len() - rest..], "the message goes on where it broke off");
+                assert_eq!(end, sent[sent.len() - rest..], "the remainder must continue the partial write");
             }
         }
     }
@@ -130,7 +130,8 @@ fn check_delivery(message: &Message, sequence_ids: &[Option<SequenceId>]) {
     assert_eq!(frames(&sent), [Frame { kind, payload: message.payload.bytes.clone() }]);
 }
 
-/// Lengths of the rest of a broken frame: all near its ends, some between.
+/// Returns the remainder lengths to test for a partially written frame: all near its ends, and a sample
+/// between.
 fn split_lengths(length: usize) -> impl Iterator<Item = usize> {
     (1..length).filter(move |rest| *rest < 12 || length - rest < 12 || rest % 97 == 0)
 }
@@ -145,7 +146,7 @@ fn decode_frame(encoding: Encoding, sent: &[u8]) -> ServerMessage {
             assert_eq!(
                 other.map(|received| received.map(|_| ())),
                 Some(Ok(())),
-                "no frame that its client takes"
+                "the client can't decode the frame"
             );
             ServerMessage::Unknown
         }
@@ -160,13 +161,13 @@ fn other_kind(encoding: Encoding) -> FrameKind {
     if encoding == Encoding::Json { FrameKind::Binary } else { FrameKind::Text }
 }
 
-/// A request less what one of the encodings has no way to say.
+/// Removes the parts of a request that one of the encodings can't represent.
 fn normalize_request(mut request: Upstream) -> Upstream {
     match &mut request {
         Upstream::SendToGroup { payload, .. }
         | Upstream::Event { payload, .. }
         | Upstream::Invoke { payload: Some(payload), .. } => normalize_payload(payload),
-        // Only the start of a stream that is published to a group is told from the others in JSON.
+        // JSON distinguishes only the start of a stream to a group from other stream requests.
         Upstream::Stream { group: None, ack_id, .. } => *ack_id = None,
         _ => {}
     }
@@ -175,15 +176,15 @@ fn normalize_request(mut request: Upstream) -> Upstream {
 
 fn normalize_message(encoding: Encoding, mut message: Message) -> Message {
     normalize_payload(&mut message.payload);
-    // Users do not travel in protobuf.
+    // Protobuf messages carry no user id.
     if let (Encoding::Protobuf, Sender::Group { user_id, .. }) = (encoding, &mut message.sender) {
         *user_id = None;
     }
     message
 }
 
-/// Bytes that a JSON client calls an `Any` and that are none reach protobuf clients as bytes; white space around JSON
-/// text is not a part of the value that a JSON client reads.
+/// Normalizes the differences between encodings. An invalid `Any` from a JSON client reaches protobuf clients
+/// as binary, and whitespace around JSON text is not part of the value.
 fn normalize_payload(payload: &mut Payload) {
     match payload.kind {
         PayloadKind::Any => payload.kind = PayloadKind::Binary,

@@ -1,11 +1,11 @@
-//! Takes apart what the gateway sends.
+//! Parses the frames that the gateway sends.
 
 use bytes::Bytes;
 use oncewire_protocol::wire::{
     AckId, Downstream, Encoding, ErrorName, FrameKind, SequenceId, ServerMessage, decode_downstream,
 };
 
-/// The payload of one frame to a client, in bytes.
+/// The maximum payload of one frame to a client, in bytes.
 const FRAME_PAYLOAD_BYTES_MAX: usize = 65_536;
 
 /// A message from server to client, in one data frame or several.
@@ -15,8 +15,8 @@ pub struct Frame {
     pub payload: Bytes,
 }
 
-/// Whole messages, their frames not masked, no larger than each client takes and with their length in the shortest form.
-/// Anything else fails.
+/// Parses complete messages. Panics if a frame is masked, is too large, or does not encode its length in the
+/// shortest form.
 pub fn frames(mut sent: &[u8]) -> Vec<Frame> {
     let mut frames: Vec<Frame> = Vec::new();
     let mut is_complete = true;
@@ -49,7 +49,7 @@ pub fn frames(mut sent: &[u8]) -> Vec<Frame> {
     frames
 }
 
-/// A frame as its client takes it.
+/// A frame as decoded by a client.
 #[derive(Debug, PartialEq, Eq)]
 pub enum ClientFrame {
     Message { id: Option<SequenceId>, text: String },
@@ -57,7 +57,7 @@ pub enum ClientFrame {
     Other,
 }
 
-/// Takes apart what was sent to a client.
+/// Decodes the bytes that were sent to a client.
 pub fn decode_frames(encoding: Encoding, sent: &[u8]) -> Vec<ClientFrame> {
     let heard =
         frames(sent).into_iter().map(|frame| match decode_downstream(encoding, frame.kind, &frame.payload) {

@@ -1,25 +1,17 @@
-//! What the fuzz targets do with the bytes that they are given. None of it may panic, whatever the bytes; each target
-//! also checks what has to hold for all inputs.
+//! The fuzz targets. None may panic on any input, and each also checks invariants.
 //!
-//! The targets proper, in `targets/`, are one line each and hand libFuzzer's bytes to these functions; a test of this
-//! crate hands every file of `corpus/` to the same functions, so that nothing found once comes back.
+//! The one-line programs in `targets/` pass libFuzzer's input to these functions. As a regression test, this
+//! crate also runs them on every file in `corpus/`.
 //!
-//! | file | holds |
-//! |---|---|
-//! | `codecs.rs` | the JSON and protobuf decoders and the raw frames, both directions |
-//! | `records.rs` | the encodings of records and checkpoints, filters, and logs of any records |
-//! | `hub/` | a shard driven by any inputs over a log that loses, delays and repeats appends |
-
-//!
-//! To look for more, with cargo-fuzz and a C++ compiler; `RUSTC_BOOTSTRAP` spares the nightly toolchain:
+//! Fuzzing needs cargo-fuzz and a C++ compiler. `RUSTC_BOOTSTRAP` avoids the need for a nightly toolchain:
 //!
 //! ```sh
 //! mkdir -p target/fuzz && cargo run -p oncewire-fuzz --example seeds -- target/fuzz
 //! RUSTC_BOOTSTRAP=1 cargo fuzz run --fuzz-dir fuzz/targets hub target/fuzz/hub fuzz/corpus/hub -- -max_len=2500
 //! ```
 //!
-//! The decoders of JSON do better with `-dict=fuzz/dictionaries/json.dict`. What is committed of a corpus is a
-//! small part that covers much.
+//! For the JSON targets, add `-dict=fuzz/dictionaries/json.dict`. Each committed corpus is a small
+//! subset with high coverage.
 
 mod codecs;
 mod frames;
@@ -30,7 +22,7 @@ pub use codecs::{json_downstream, json_upstream, protobuf_downstream, protobuf_u
 pub use hub::hub;
 pub use records::{checkpoint, filter, log, record};
 
-/// A target by its name, which is also its folder's in `corpus/`.
+/// A fuzz target and its name, which is also the name of its directory in `corpus/`.
 pub type Target = (&'static str, fn(&[u8]));
 
 /// All targets.

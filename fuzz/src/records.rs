@@ -1,5 +1,5 @@
-//! Stored records, checkpoints and filters: what is read means the same when it is stored again; a log of any records is
-//! folded without harm, and alike in any portions.
+//! Fuzz targets for stored records, checkpoints and filters, which must round-trip, and for logs of arbitrary
+//! records, which must fold to the same state regardless of batching.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use oncewire_protocol::wire::{Encoding, EventName, FrameKind, Upstream, decode_u
 
 use crate::hub::{BOOT, outcome, settings};
 
-/// One stored record.
+/// Checks that a decoded record round-trips.
 pub fn record(data: &[u8]) {
     let Ok(record) = Record::decode(data) else { return };
     let stored = record.encode();
@@ -20,7 +20,7 @@ pub fn record(data: &[u8]) {
     assert_eq!(Record::decode(&stored).map(|again| again.encode()), Ok(stored));
 }
 
-/// The text of a filter: what is read as one says the same when it is read again, and selects without harm.
+/// Checks that a parsed filter round-trips, and can be evaluated without a panic.
 pub fn filter(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else { return };
     match Filter::parse(text) {
@@ -34,7 +34,7 @@ pub fn filter(data: &[u8]) {
     }
 }
 
-/// A connection that a filter may ask about.
+/// A fixed connection to evaluate filters on.
 struct Connection {
     user_id: Option<&'static str>,
 }
@@ -61,7 +61,8 @@ impl Subject for Connection {
     }
 }
 
-/// One stored checkpoint. The first byte says of what, the second up to which offset.
+/// Checks that a decoded checkpoint round-trips. The first byte selects its kind, and the second the covered
+/// offset.
 pub fn checkpoint(data: &[u8]) {
     let [kind, applied, stored @ ..] = data else { return };
     let stored = Bytes::copy_from_slice(stored);
@@ -85,8 +86,8 @@ pub fn checkpoint(data: &[u8]) {
     }
 }
 
-/// A log of stored records, each with its length before it in two bytes. Those that do not decode are left out; a
-/// gateway would not start. The first byte says where the log is cut in portions.
+/// Folds a log of records, each with a two-byte length prefix. The first byte selects where the log is split
+/// into batches. Records that don't decode are skipped, since a gateway would refuse to start with them.
 pub fn log(data: &[u8]) {
     let Some((cut, mut data)) = data.split_first() else { return };
     let mut log = Vec::new();
@@ -119,7 +120,8 @@ pub fn log(data: &[u8]) {
     assert_eq!(outcome(&mut at_once, &names), outcome(&mut in_portions, &names));
 }
 
-/// Whether some client can have published it: reading a record back does not check again what its payload holds.
+/// Returns true if a client could have published the record's payload. Decoding a record does not validate it
+/// again.
 fn is_publishable(record: &Record) -> bool {
     let (payload, metadata) = match &record.body {
         Body::Published(published) => (&published.payload, &published.metadata),

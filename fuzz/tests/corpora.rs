@@ -1,4 +1,4 @@
-//! Hands every file of the corpora to the functions that the fuzz targets call.
+//! Runs the fuzz targets on every file of their corpora.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -34,7 +34,7 @@ fn the_corpora_stay_small() {
     assert!(sizes.len() < FILES_MAX && bytes < BYTES_MAX, "{} files, {bytes} bytes", sizes.len());
 }
 
-/// Each target has its one line for libFuzzer, and each corpus its target.
+/// Every target has a libFuzzer entry point and a corpus.
 #[test]
 fn targets_and_corpora_agree() {
     let names = |folder: PathBuf| {

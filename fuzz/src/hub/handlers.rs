@@ -1,4 +1,4 @@
-//! The application's event handlers: what a shard asks and tells them, against what the log says.
+//! Simulated event handlers, which check a shard's calls and notifications against the model.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -10,41 +10,42 @@ use oncewire_protocol::wire::{ConnectionId, Metadata, Payload, PayloadKind};
 use super::model::Model;
 use super::world::World;
 
-/// What handlers have to do.
+/// The state of the event handlers.
 #[derive(Default)]
 pub struct Handlers {
-    /// Calls under way, with the sessions that they are of.
+    /// The calls in flight, with their sessions.
     calls: VecDeque<(CallId, String)>,
-    /// Ends that a handler was sent.
+    /// The sessions with an unconfirmed `disconnected` event.
     pending_disconnects: VecDeque<ConnectionId>,
-    /// Whether they want to hear of ends.
+    /// True if the application wants `disconnected` events.
     pub wants_disconnected: bool,
-    /// Ids of events that have no ack id, of all sessions that ever were.
+    /// The ids of all events without an ack id so far, with their sessions.
     seen_event_ids: BTreeSet<(String, String)>,
-    /// Ids of ends that were told.
+    /// The id of each session's `disconnected` event.
     disconnect_ids: BTreeMap<String, EventId>,
 }
 
 impl Handlers {
-    /// Whether something is under way.
+    /// Returns true if a call or notification is in flight.
     pub fn is_busy(&self) -> bool {
         !self.calls.is_empty() || !self.pending_disconnects.is_empty()
     }
 
-    /// With the process all that is under way is lost.
+    /// Drops everything in flight, as a restart does.
     pub fn restart(&mut self) {
         self.calls.clear();
         self.pending_disconnects.clear();
     }
 
-    /// The ends that this process has told are those that the log has not as heard of.
+    /// Checks that a new process has sent exactly the `disconnected` events that the log shows as
+    /// unconfirmed.
     pub fn check_restored(&self, model: &Model) {
         let notified: BTreeSet<&str> = self.pending_disconnects.iter().map(ConnectionId::as_str).collect();
         let untold: BTreeSet<&str> = model.pending_notifications.keys().map(String::as_str).collect();
-        assert_eq!(notified, untold, "what a new process tells");
+        assert_eq!(notified, untold, "disconnected events after a restart");
     }
 
-    /// A handler is called.
+    /// Checks and records a handler call.
     pub fn call(&mut self, model: &Model, call: CallId, event: &UserEvent) {
         let name = event.subject.identity.connection_id.as_str();
         assert!(self.calls.iter().all(|(_, other)| other != name), "{name} has two calls at a time");
@@ -61,22 +62,24 @@ impl Handlers {
         }
     }
 
-    /// A handler is told that a session has begun.
+    /// Checks a `connected` event.
     pub fn connected(&mut self, model: &Model, connected: &ConnectedEvent) {
         let name = connected.subject.identity.connection_id.as_str();
-        assert!(model.has_opened(name), "{name} has not begun");
+        assert!(model.has_opened(name), "{name} was never opened");
         self.count(name, connected.id);
     }
 
-    /// A handler is told that a session is over.
+    /// Checks and records a `disconnected` event.
     pub fn disconnected(&mut self, model: &Model, disconnected: &Disconnected) {
         let Disconnected { subject, number, .. } = disconnected;
         let name = subject.identity.connection_id.as_str();
-        assert!(!model.sessions.contains_key(name), "{name} is not over");
+        assert!(!model.sessions.contains_key(name), "{name} has not ended");
         let untold = model.pending_notifications.get(name);
         assert_eq!(untold, Some(&(*number, subject.state.clone())), "the end of {name}");
         match self.disconnect_ids.get(name) {
-            Some(known) => assert_eq!(*known, disconnected.id(), "{name}: the end has one id"),
+            Some(known) => {
+                assert_eq!(*known, disconnected.id(), "{name}: the id of the disconnected event changed")
+            }
             None => {
                 self.count(name, disconnected.id());
                 self.disconnect_ids.insert(name.to_owned(), disconnected.id());
@@ -92,7 +95,7 @@ impl Handlers {
 }
 
 impl World {
-    /// One of the calls under way is answered.
+    /// Responds to one of the calls in flight.
     pub fn respond(&mut self, call: u8, form: u8) {
         let Some(at) = usize::from(call).checked_rem(self.handlers.calls.len()) else { return };
         let Some((call, _)) = self.handlers.calls.remove(at) else { return };
@@ -114,7 +117,7 @@ impl World {
         self.handle(Input::CallDone { call, response: answer });
     }
 
-    /// The application has heard of so many ends.
+    /// Confirms up to `ends` of the oldest `disconnected` events.
     pub fn confirm_disconnects(&mut self, ends: usize) {
         let ends = ends.min(self.handlers.pending_disconnects.len());
         if ends > 0 {
@@ -123,13 +126,13 @@ impl World {
         }
     }
 
-    /// Whether the application wants to hear of ends from now on.
+    /// Enables or disables `disconnected` events.
     pub fn set_wants_disconnected(&mut self, wants_disconnected: bool) {
         self.handlers.wants_disconnected = wants_disconnected;
         self.handle(Input::SetNotifyDisconnected(wants_disconnected));
     }
 
-    /// Handlers do all that they have to do.
+    /// Responds to all calls and confirms all notifications.
     pub fn heal_handlers(&mut self) {
         while !self.handlers.calls.is_empty() {
             self.respond(0, 1);

@@ -1,11 +1,17 @@
-//! A shard driven by any sequence of inputs, over a log that loses, delays and repeats appends, and clients that read
-//! what they are sent.
+//! A fuzz target that drives a shard with arbitrary inputs, over a log that loses, delays and duplicates
+//! appends.
 //!
-//! What has to hold is judged by [`model`], a naive fold over the same log that shares no code with the shard: ids
-//! stick and follow from the deliveries alone (R1, R2), nothing is sent or acknowledged before it is in the log (R3),
-//! no request is executed or handled twice (R8), event handlers are told what the log says, an older socket counts for nothing (R6), bounds hold (R9). At the end everything
-//! heals: all appends land, each session is resumed and has to get exactly what it is owed, and folds over the log in
-//! any portions and in several shards have to come to the same (R11).
+//! The shard is checked against [`model`], a naive fold of the same log that shares no code with it:
+//!
+//! - Sequence ids are stable and depend only on the deliveries (R1, R2).
+//! - Nothing is sent or acknowledged before it is in the log (R3).
+//! - A replaced socket has no effect (R6).
+//! - No request is executed or handled twice (R8).
+//! - Limits hold (R9).
+//! - The events sent to handlers match the log.
+//!
+//! At the end all appends are stored, and each session is resumed and must receive exactly its outstanding
+//! messages. Replaying the log with different batches and shard counts must give the same state (R11).
 
 mod handlers;
 mod model;
@@ -22,7 +28,7 @@ pub use replay::{BOOT, outcome};
 use steps::Case;
 use world::World;
 
-/// Drives one shard as the bytes say.
+/// Drives one shard with the steps that `data` encodes.
 pub fn hub(data: &[u8]) {
     let Ok(case) = Case::arbitrary_take_rest(Unstructured::new(data)) else { return };
     let mut world = World::new(&case.limits);
@@ -32,10 +38,10 @@ pub fn hub(data: &[u8]) {
     world.heal();
     replay::check(&world.model, case.cut);
     let budget = world.into_budget();
-    assert_eq!(budget.used_bytes(), 0, "messages that nobody holds are charged to the budget");
+    assert_eq!(budget.used_bytes(), 0, "the memory budget leaked");
 }
 
-/// Bounds that nothing in a small log reaches.
+/// Returns settings with limits that a small log never reaches.
 pub fn settings() -> ShardConfig {
     ShardConfig {
         outbox: OutboxLimits { messages_max: usize::MAX, bytes_max: usize::MAX },

@@ -1,4 +1,4 @@
-//! A naive fold over the log: what each session is owed, and what it may be told.
+//! The reference model: a naive fold of the log that computes each session's expected messages and acks.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -9,46 +9,47 @@ use oncewire_protocol::wire::{AckId, SequenceId, Subprotocol};
 
 use super::steps::{FILTER, FILTERED_GROUP};
 
-/// A message that a session is owed.
+/// A message that a session must receive.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Delivery {
     pub id: SequenceId,
     pub text: String,
-    /// Where the log holds it.
+    /// The index of its record in the log.
     pub index: usize,
     pub expires_at: Option<Time>,
 }
 
-/// One session as the log has it.
+/// The state of a session according to the log.
 #[derive(Debug)]
 pub struct Session {
     pub subprotocol: Subprotocol,
     user: Option<String>,
     pub groups: BTreeSet<String>,
-    /// The application has put it into groups, which is checked against what had come back before only.
+    /// True if the application added it to groups. The group limit is then checked only against the records
+    /// applied before, and can be exceeded.
     is_added: bool,
     pub deliveries: Vec<Delivery>,
-    /// Its client has acknowledged everything up to this id, as far as its records or its socket said.
+    /// The highest id that its client has acknowledged, in a record or on its socket.
     pub acknowledged: SequenceId,
-    /// The same as far as the log says.
+    /// The highest acknowledged id in the log.
     pub ack_floor: SequenceId,
     /// The offset of its first record.
     number: Offset,
-    /// What event handlers have noted.
+    /// The connection state that event handlers have set.
     pub state: Option<HandlerState>,
-    /// Boots after the one that opened it.
+    /// The number of boots since the one that opened it.
     boots: u32,
     window: VecDeque<AckId>,
     window_ids: usize,
 }
 
 impl Session {
-    /// What its client has not acknowledged.
+    /// Returns the deliveries that its client has not acknowledged.
     pub fn unacknowledged(&self) -> impl Iterator<Item = &Delivery> {
         self.deliveries.iter().filter(|delivery| delivery.id > self.acknowledged)
     }
 
-    /// Whether it remembers that a request with this ack id was executed.
+    /// Returns true if this ack id is in the session's deduplication window.
     pub fn has_in_window(&self, ack_id: AckId) -> bool {
         self.window.contains(&ack_id)
     }
@@ -64,32 +65,34 @@ impl Session {
     }
 }
 
-/// The log, and what follows from it.
+/// The log and the state derived from it.
 #[derive(Debug, Default)]
 pub struct Model {
     pub log: Vec<(Offset, Arc<Record>)>,
     pub sessions: BTreeMap<String, Session>,
-    /// All that ever were, with what they spoke.
+    /// All sessions that were ever opened, with their subprotocols.
     pub names: Vec<(String, Subprotocol)>,
-    /// Sessions that are over and of which the application is to be told: the number of the event, and the state.
+    /// Ended sessions with an unconfirmed `disconnected` event, with the event's number and the connection
+    /// state.
     pub pending_notifications: BTreeMap<String, (u64, Option<HandlerState>)>,
-    /// Of each session that ever was, the ack ids of requests that were executed.
+    /// The ack ids of executed requests, for every session that was ever opened.
     executed: BTreeMap<String, BTreeSet<AckId>>,
     keys: BTreeSet<(u128, u16, u64)>,
-    /// For each boot and shard, below which counter nothing more is awaited.
+    /// For each boot and shard, the counter below which all appends are resolved.
     resolved_below: BTreeMap<(u128, u16), u64>,
     ended: BTreeSet<String>,
     groups_max: usize,
 }
 
-/// Each delivery's id, as long as all payloads together are small.
+/// Returns the sequence id of the delivery at a position, from 1. Valid only while the total payload is
+/// small.
 fn id_of(position: usize) -> SequenceId {
     let position = position as u64;
     position + 300 * ((position - 1) / 128)
 }
 
 impl Model {
-    /// An empty log of sessions that may be in so many groups.
+    /// Creates an empty model with a limit on groups per session.
     pub fn new(groups_max: usize) -> Self {
         Self { groups_max, ..Self::default() }
     }
@@ -99,7 +102,7 @@ impl Model {
         self.log.iter().map(|(_, record)| record.time).max().unwrap_or_default()
     }
 
-    /// A record lands in the log, with a gap now and then.
+    /// Appends a record to the log, sometimes after a gap in the offsets.
     pub fn land(&mut self, record: &Arc<Record>) {
         let next = self.log.last().map_or(0, |(offset, _)| offset.0 + 1);
         let gap = u64::from(self.log.len() % 5 == 4) * 3;
@@ -110,11 +113,11 @@ impl Model {
         let is_late = key.counter < *floor;
         *floor = (*floor).max(key.resolved_below);
         if is_first && is_late {
-            // Its proposer had given it up with the session; nobody was told that it happened.
+            // Its shard abandoned it when the session ended, and never reported it as executed.
             let name = record.body.connection_id().map(|id| id.as_str());
             let is_of_marks = matches!(record.body, Body::Acked { .. });
             let is_over = name.is_some_and(|name| self.ended.contains(name));
-            assert!(is_of_marks || is_over, "a record that nobody waits for");
+            assert!(is_of_marks || is_over, "an abandoned append belongs to a live session");
         } else if is_first {
             self.fold(record);
         }
@@ -211,7 +214,7 @@ impl Model {
             }
             Body::Closed { selection, notify_disconnected: wants_disconnected, .. } => {
                 let Audience::Connection(closed) = &selection.audience else {
-                    unreachable!("no step of this target asks for it")
+                    unreachable!("this target never produces this record")
                 };
                 self.end(
                     |name, _| name == closed.as_str(),
@@ -232,14 +235,14 @@ impl Model {
                 }
             }
             Body::Refused(_) => {}
-            // One gateway alone writes these logs.
+            // These records occur only in clusters.
             Body::NodeStarted(_)
             | Body::NodeGone(_)
             | Body::Heartbeat(_)
             | Body::Attached { .. }
             | Body::Released { .. } => {}
             Body::Sent(_) => {
-                unreachable!("no step of this target asks for it");
+                unreachable!("this target never produces this record");
             }
             Body::Ended { disconnected_number: disconnected, .. } => {
                 self.end(|other, _| other == name, |_| *disconnected)
@@ -251,7 +254,8 @@ impl Model {
         }
     }
 
-    /// Some sessions are over; `number` is the one by which the application is told, if it is.
+    /// Ends the sessions that match `is_over`. `number` returns the number of the `disconnected` event, if
+    /// one is sent.
     fn end(&mut self, is_over: impl Fn(&str, &Session) -> bool, number: impl Fn(&Session) -> Option<u64>) {
         let Self { sessions, pending_notifications, ended, .. } = self;
         sessions.retain(|name, session| {
@@ -265,7 +269,7 @@ impl Model {
         });
     }
 
-    /// Whom the application means.
+    /// Returns the sessions that match a selection.
     fn selected(&mut self, selection: &Selection) -> impl Iterator<Item = &mut Session> {
         let is_meant = |name: &str, session: &Session| {
             let is_in_audience = match &selection.audience {
@@ -284,7 +288,7 @@ impl Model {
         self.sessions.iter_mut().filter_map(move |(name, session)| is_meant(name, session).then_some(session))
     }
 
-    /// A client acknowledges up to `id`, when this many records had come back.
+    /// Applies a sequence ack up to `id`, sent when the shard had applied `applied` records.
     pub fn acknowledge(&mut self, name: &str, id: SequenceId, applied: usize) {
         let Some(session) = self.sessions.get_mut(name).filter(|session| session.subprotocol.is_reliable())
         else {
@@ -295,19 +299,19 @@ impl Model {
         session.acknowledged = session.acknowledged.max(given.map(|delivery| delivery.id).max().unwrap_or(0));
     }
 
-    /// Sequence acks that no record carries do not outlive the process.
+    /// Discards the sequence acks that are not in the log, as a restart does.
     pub fn reset_acknowledged(&mut self) {
         for session in self.sessions.values_mut() {
             session.acknowledged = session.ack_floor;
         }
     }
 
-    /// Whether the log has a session, or had it.
+    /// Returns true if the session was ever opened.
     pub fn has_opened(&self, name: &str) -> bool {
         self.names.iter().any(|(known, _)| known == name)
     }
 
-    /// Whether a session's request with this ack id is in the log.
+    /// Returns true if the session's request with this ack id is in the log.
     pub fn has_executed(&self, name: &str, ack_id: AckId) -> bool {
         self.executed.get(name).is_some_and(|executed| executed.contains(&ack_id))
     }

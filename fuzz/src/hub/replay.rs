@@ -1,4 +1,4 @@
-//! Folds a log again, in other portions and in several shards.
+//! Replays a log with different batches and shard counts.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,13 +19,13 @@ use super::settings;
 use super::world::GROUPS;
 use crate::frames::{ClientFrame, decode_frames};
 
-/// The boot in which logs are folded again.
+/// The boot id for replays.
 pub const BOOT: BootId = BootId(u128::MAX);
 
-/// What each session's client is sent when it resumes after everything: ids and texts.
+/// The sequence ids and texts that each session receives when it resumes after the replay.
 pub type Outcome = BTreeMap<String, Vec<(SequenceId, String)>>;
 
-/// Each way to fold the log comes to what the naive fold says, memberships included.
+/// Checks that every way of replaying the log matches the model, including group memberships.
 pub fn check(model: &Model, cut: u8) {
     let mut expected: Outcome = model
         .sessions
@@ -61,7 +61,7 @@ pub fn check(model: &Model, cut: u8) {
     }
 }
 
-/// A new boot, then one message to each group, which shows who is in it.
+/// Appends a new boot, then one message to each group to reveal its members.
 fn append_probes(log: &mut Vec<(Offset, Arc<Record>)>, model: &Model, expected: &mut Outcome) {
     let last = log.last().map_or(0, |(offset, _)| offset.0);
     log.push((Offset(last + 1), Arc::new(Shard::booted_record(BOOT, Time(0), true))));
@@ -107,14 +107,14 @@ fn fold(log: &[(Offset, Arc<Record>)], cuts: &[usize], shard: ShardId, now: Time
         }
         if !hub.is_live() {
             hub.handle(now, Input::Timeout);
-            assert!(hub.poll_output().is_none(), "one that is not live decides nothing");
+            assert!(hub.poll_output().is_none(), "a shard produced output before it was live");
         }
         from = end;
     }
     hub
 }
 
-/// Resumes each of these sessions that a live shard has, and reads what its client is sent, at the beginning of time.
+/// Resumes each of these sessions that the live shard has, at time zero, and returns the messages sent to it.
 pub fn outcome(hub: &mut Shard, names: &[(String, Subprotocol)]) -> Outcome {
     let mut outcome = Outcome::new();
     for (name, subprotocol) in names {
@@ -154,7 +154,7 @@ pub fn outcome(hub: &mut Shard, names: &[(String, Subprotocol)]) -> Outcome {
             for heard in decode_frames(subprotocol.encoding(), &out) {
                 match heard {
                     ClientFrame::Message { id: Some(id), text } => read.push((id, text)),
-                    other => assert_eq!(other, ClientFrame::Other, "to a socket that has just come"),
+                    other => assert_eq!(other, ClientFrame::Other, "unexpected frame on a new socket"),
                 }
             }
             if progress != TransmitStatus::Frames {

@@ -1,4 +1,4 @@
-//! A socket and what its client hears, against what the log says.
+//! A client's socket, which checks the received frames against the model.
 
 use std::task::Waker;
 
@@ -9,7 +9,7 @@ use oncewire_protocol::wire::{AckId, ErrorName, SequenceId, Subprotocol};
 use super::model::Model;
 use crate::frames::ClientFrame;
 
-/// See the module.
+/// A socket and the requests and frames that have passed through it.
 pub struct Socket {
     pub name: String,
     pub subprotocol: Subprotocol,
@@ -24,25 +24,30 @@ pub struct Socket {
 }
 
 impl Socket {
-    /// Whether it is the session's newest.
+    /// Returns true if this is the session's newest socket.
     pub fn is_current(&self) -> bool {
         self.attachment.outbox.lock().is_current(self.attachment.session.epoch)
     }
 
-    /// A socket that has read everything, and whose requests are all settled, may send more.
+    /// Checks that reading is not paused. Call it once all frames are read and all requests are resolved.
     pub fn check_reading(&self) {
         let epoch = self.attachment.session.epoch;
         let may_read = self.attachment.outbox.lock().may_read(epoch, Waker::noop());
-        assert!(may_read || self.is_closed, "requests that are settled count as pending");
+        assert!(may_read || self.is_closed, "resolved requests still count as pending");
     }
 
-    /// Its client hears something.
+    /// Checks a frame that the client received.
     pub fn on_frame(&mut self, frame: ClientFrame, model: &Model, latest: Time) {
         let name = &self.name;
         match frame {
             ClientFrame::Message { id, text } => {
-                assert_eq!(id.is_some(), self.subprotocol.is_reliable(), "a sequence id where one belongs");
-                // What is sent to a session that has just ended is not judged: the log has nothing of it any more.
+                assert_eq!(
+                    id.is_some(),
+                    self.subprotocol.is_reliable(),
+                    "only reliable sessions have sequence ids"
+                );
+                // Frames for a session that has just ended can't be checked, because the model has removed
+                // it.
                 let Some(session) = model.sessions.get(name) else { return };
                 let Some(id) = id else {
                     let next = session.deliveries.get(self.deliveries_read).map(|delivery| &delivery.text);
@@ -52,12 +57,12 @@ impl Socket {
                 };
                 assert!(id > self.last_id && id < 1 << 53, "{id} after {}", self.last_id);
                 let named = session.deliveries.iter().find(|delivery| delivery.id == id);
-                assert_eq!(named.map(|delivery| &delivery.text), Some(&text), "{id} names one message");
+                assert_eq!(named.map(|delivery| &delivery.text), Some(&text), "{id} has the wrong message");
                 let skipped = session.unacknowledged().find(|delivery| {
                     (self.last_id + 1..id).contains(&delivery.id)
                         && delivery.expires_at.is_none_or(|at| at > latest)
                 });
-                assert_eq!(skipped, None, "{name} is not sent what comes before {id}");
+                assert_eq!(skipped, None, "{name} skipped a message before {id}");
                 self.last_id = id;
             }
             ClientFrame::Ack { ack_id, error } => {

@@ -1,5 +1,5 @@
-//! What the bytes say: one byte for what happens, then one for each number. The shares are such that any bytes make a
-//! run in which much gets through.
+//! Decodes the fuzzer's input into steps: one byte for the kind of step, then one for each argument. The
+//! kinds are weighted so that most requests succeed even with random input.
 
 use arbitrary::{Arbitrary, Result, Unstructured};
 use oncewire_protocol::filter::Filter;
@@ -9,21 +9,21 @@ use oncewire_protocol::wire::{Close, ConnectionId, GroupName, Subprotocol, UserI
 
 /// The user of some sessions.
 pub const USER: &str = "ada";
-/// What the application selects by: the members of a group ...
+/// The only filter that the application uses. It selects the members of one group.
 pub const FILTER: &str = "'h' in groups";
-/// ... namely this one.
+/// The group that `FILTER` selects.
 pub const FILTERED_GROUP: &str = "h";
 
 /// A whole run.
 #[derive(Debug)]
 pub struct Case {
     pub limits: Limits,
-    /// Where the log is cut when it is folded again.
+    /// The position at which the log is split into batches for the replay.
     pub cut: u8,
     pub steps: Vec<Step>,
 }
 
-/// Bounds, each of a few that matter.
+/// The limits of a run.
 #[derive(Debug)]
 pub struct Limits {
     pub messages: Size,
@@ -34,7 +34,7 @@ pub struct Limits {
     pub closes_on_event_failure: bool,
 }
 
-/// One of a few values.
+/// A choice among three values of a limit.
 #[derive(Debug, Clone, Copy)]
 pub enum Size {
     Tiny,
@@ -48,7 +48,7 @@ impl Size {
     }
 }
 
-/// One thing that happens. Numbers of sockets, sessions and groups are taken modulo how many there are.
+/// One step of a run. Indexes of sockets, sessions and groups are taken modulo their count.
 #[derive(Debug)]
 pub enum Step {
     Open {
@@ -64,7 +64,7 @@ pub enum Step {
         socket: u8,
         client_requests: Vec<ClientRequest>,
     },
-    /// A writer pulls so many bytes and writes so many of the frames, or all.
+    /// A writer takes up to `budget` bytes, and writes `written` of the frames, or all if `None`.
     Read {
         socket: u8,
         budget: u16,
@@ -84,12 +84,12 @@ pub enum Step {
     CloseSession {
         session: u8,
     },
-    /// An event handler answers one of the calls under way.
+    /// An event handler responds to one of the calls in flight.
     HandlerResponse {
         call: u8,
         form: u8,
     },
-    /// The application has heard of so many ends.
+    /// The application confirms this many `disconnected` events.
     ConfirmDisconnects {
         ends: u8,
     },
@@ -100,51 +100,52 @@ pub enum Step {
     ChangeMembership {
         selector: Selector,
         session: u8,
-        /// None is all, where they are taken out.
+        /// The group. In a removal, `None` means all groups.
         group: Option<u8>,
         add: bool,
     },
-    /// So many of the oldest appends that wait land.
+    /// This many of the oldest pending appends are stored.
     Land {
         appends: u8,
     },
-    /// The oldest append that waits fails for certain.
+    /// The oldest pending append definitely fails.
     Refuse,
-    /// The oldest append that waits fails perhaps: so many of its records land, now or later.
+    /// The oldest pending append fails with an unknown outcome. `landing` of its records are stored, now or
+    /// later.
     FailInDoubt {
         landing: u8,
         later: bool,
     },
-    /// The oldest records that are to land later do.
+    /// The oldest delayed records are stored.
     LandLate,
-    /// So many records come back, and so many that have come back already come again.
+    /// The shard reads `records` new records, and rereads `duplicates` old ones.
     Apply {
         records: u8,
         duplicates: u8,
     },
-    /// All appends that wait land, and everything comes back.
+    /// All pending appends are stored and applied.
     Flush,
     Wait {
         ms: u32,
     },
-    /// The wall clock goes back, which the next boot finds.
+    /// The wall clock goes back. This takes effect at the next boot.
     ClockBack {
         ms: u32,
     },
-    /// The process is gone, and a new one folds what is in the log.
+    /// The process dies, and a new one replays the log.
     Restart,
 }
 
-/// Whom the application selects.
+/// The sessions that an application request selects.
 #[derive(Debug, Clone, Copy)]
 pub enum Selector {
     /// A session, by its name.
     Session,
     /// The sessions of a user.
     User,
-    /// All but a session.
+    /// All sessions except one.
     Others,
-    /// The members of a group but a session.
+    /// The members of a group, except one session.
     OtherMembers,
     /// The members of a group, by a filter.
     Filtered,
@@ -186,7 +187,7 @@ pub enum ClientRequest {
         no_echo: bool,
         ttl_seconds: u8,
     },
-    /// The publish or the event with this ack id that came last, once more.
+    /// Resends the last publish or event with this ack id.
     Resend {
         ack_id: u8,
     },
@@ -201,7 +202,7 @@ pub enum ClientRequest {
         ack_id: Option<u8>,
     },
     Ping,
-    /// An ack of what was read last, so much less or more.
+    /// A sequence ack of the last received id plus `offset`.
     SequenceAck {
         offset: i8,
     },
@@ -348,7 +349,7 @@ impl<'a> Arbitrary<'a> for ClientRequest {
     }
 }
 
-/// So few that they come again.
+/// The number of distinct ack ids. It is small, so that ids are reused.
 const ACK_IDS: u8 = 16;
 
 fn ack_id(u: &mut Unstructured<'_>) -> Result<Option<u8>> {

@@ -1,4 +1,4 @@
-//! One process after another with the same log, and the sockets of its clients.
+//! The state of a run: successive processes that share one log, and their clients' sockets.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -27,14 +27,14 @@ use super::socket::Socket;
 use super::steps::{ClientRequest, Limits, Step, USER};
 use crate::frames::decode_frames;
 
-/// The groups that there are.
+/// The names of all groups.
 pub const GROUPS: [&str; 3] = ["g", "h", "i"];
-/// Sessions in one run: what is checked at the end takes its time for each.
+/// The maximum number of sessions in a run, which bounds the cost of the final checks.
 const SESSIONS_MAX: usize = 12;
 const RETENTION_SECONDS: u32 = 60;
-/// Rounds of appending after which everything has to be at rest.
+/// The maximum number of append rounds until the shard must be idle.
 const HEALING_ROUNDS_MAX: usize = 10_000;
-/// Failed appends are tried again long before this.
+/// The time between healing rounds. It is much longer than the retry delay of a failed append.
 const HEALING_ROUND_MS: u64 = 1_000;
 
 enum PendingAttach {
@@ -49,10 +49,10 @@ pub struct World {
     settings: ShardConfig,
     now: Time,
     latest: Time,
-    /// How far the wall clock has gone back since the boot.
+    /// The amount by which the wall clock has gone back since the boot.
     clock_back_ms: u64,
     boots: u128,
-    /// How much of the log has come back to the shard.
+    /// The number of log records that the shard has applied.
     applied: usize,
     appends: VecDeque<(AppendId, Vec<Arc<Record>>)>,
     late_appends: VecDeque<Vec<Arc<Record>>>,
@@ -60,7 +60,7 @@ pub struct World {
     commands: Vec<CommandId>,
     pub(super) handlers: Handlers,
     sockets: Vec<Socket>,
-    /// Of each session, its subprotocol; also of those that have not been opened yet.
+    /// The name and subprotocol of each session, including those that are not opened yet.
     names: Vec<(String, Subprotocol)>,
     published: BTreeMap<AckId, Upstream>,
     text_count: u64,
@@ -109,7 +109,7 @@ impl World {
         world
     }
 
-    /// Lets go of everything but the budget.
+    /// Drops everything except the memory budget.
     pub fn into_budget(self) -> Arc<MemoryBudget> {
         self.budget
     }
@@ -208,7 +208,8 @@ impl World {
         self.handle(Input::Command(Box::new(Command { id: command, idempotency_key: None, action })));
     }
 
-    /// Everything lands and comes back; then nothing waits any more, and each session gets what it is owed.
+    /// Stores and applies all appends, then checks that nothing is pending and that each session receives its
+    /// messages.
     pub fn heal(&mut self) {
         for records in std::mem::take(&mut self.late_appends) {
             records.iter().for_each(|record| self.model.land(record));
@@ -227,13 +228,16 @@ impl World {
             }
             self.wait(HEALING_ROUND_MS);
         }
-        assert!(self.appends.is_empty(), "appends without end");
-        assert!(self.pending_attaches.is_empty() && self.commands.is_empty(), "somebody waits for ever");
+        assert!(self.appends.is_empty(), "the shard never stops appending");
+        assert!(
+            self.pending_attaches.is_empty() && self.commands.is_empty(),
+            "an attach or command never completed"
+        );
         assert_eq!(self.shard.session_count(), self.model.sessions.len());
         assert_eq!(
             (self.shard.pending_notifications(), self.model.pending_notifications.len()),
             (0, 0),
-            "ends that nobody is told"
+            "disconnected events were never sent"
         );
         for socket in 0..self.sockets.len() {
             self.read_all(socket);
@@ -254,12 +258,12 @@ impl World {
                     delivery.id > self.sockets[sockets].last_id
                         && delivery.expires_at.is_none_or(|at| at > latest)
                 });
-                assert_eq!(missed, None, "{name} never gets it");
+                assert_eq!(missed, None, "{name} missed a message");
             } else if self.model.sessions.contains_key(&name) {
                 let socket = self.sockets.iter().find(|socket| socket.name == name);
                 let read = socket.map(|socket| (socket.deliveries_read, socket.is_closed));
                 let owed = self.model.sessions[&name].deliveries.len();
-                assert_eq!(read, Some((owed, false)), "{name} reads all that it is owed");
+                assert_eq!(read, Some((owed, false)), "{name} must receive all its messages");
             }
         }
     }
@@ -287,7 +291,10 @@ impl World {
         self.latest = self.latest.max(self.now);
         if self.shard.poll_timeout().is_some_and(|at| at <= self.now) {
             self.handle(Input::Timeout);
-            assert!(self.shard.poll_timeout().is_none_or(|at| at > self.now), "a timer that is never done");
+            assert!(
+                self.shard.poll_timeout().is_none_or(|at| at > self.now),
+                "an expired timer was not cleared"
+            );
         }
     }
 
@@ -340,7 +347,7 @@ impl World {
         self.shard.wake_writers();
     }
 
-    /// Nobody whose socket is there is taken for gone.
+    /// Checks that a session does not expire while it has a socket.
     fn check_end(&self, record: &Record) {
         let Body::Ended { connection_id, reason: EndReason::Expired, .. } = &record.body else { return };
         let is_there = |socket: &Socket| {
@@ -518,7 +525,7 @@ impl World {
         })
     }
 
-    /// A text that nothing else has.
+    /// Returns a new unique text.
     pub(super) fn fresh_text(&mut self, padding: usize) -> String {
         self.text_count += 1;
         format!("text {}{}", self.text_count, ".".repeat(padding))
@@ -528,7 +535,7 @@ impl World {
         while self.read(socket, 1 << 16, None) == TransmitStatus::Frames {}
     }
 
-    /// A writer pulls up to `budget` bytes and writes so many of the frames, or all.
+    /// Takes up to `budget` bytes from the outbox, and writes `written` of the frames, or all if `None`.
     fn read(&mut self, socket: usize, budget: usize, written: Option<usize>) -> TransmitStatus {
         let Self { sockets, model, now, latest, .. } = self;
         let newest = sockets.iter().rposition(|other| other.name == sockets[socket].name);
@@ -538,7 +545,7 @@ impl World {
         let (mut out, mut sent) = (BytesMut::new(), Vec::new());
         let mut outbox = socket.attachment.outbox.lock();
         let progress = outbox.transmit(session.epoch, *now, budget, &mut out, &mut sent, Waker::noop());
-        // What a session that is over leaves behind is nobody's business once its client has gone.
+        // The outbox of an ended session is not checked once its client has disconnected.
         let is_left = socket.is_closed && model.sessions.contains_key(&socket.name);
         if newest != Some(socket_at) || is_left {
             let is_over = matches!(progress, TransmitStatus::Abort | TransmitStatus::Close(_));
@@ -559,7 +566,7 @@ impl World {
         progress
     }
 
-    /// Acks come once for each request and in the requests' order, as long as nothing was cut off.
+    /// Checks that each request was acked once and in order, if the session is still on its first socket.
     fn check_acks(&self, socket: usize) {
         let socket = &self.sockets[socket];
         let Socket { name, is_first, is_closed, requested: asked, acked, .. } = socket;

@@ -1,20 +1,19 @@
-//! Everything under one ack id of one connection: its tries and their answers, and whether the answers can be true.
-//! Knows nothing of groups or deliveries.
+//! Tracks the attempts and acks of one ack id on one connection, and checks that they are consistent.
 
 use crate::verdict::ViolationKind;
 
 /// One ack id of one connection.
 #[derive(Default)]
 pub(crate) struct AckIdState {
-    /// The first request under it.
+    /// The first request that used this ack id.
     pub(crate) first_request: u32,
-    /// How many different requests are under it.
+    /// The number of different requests that used this ack id.
     pub(crate) distinct_requests: u32,
-    /// Tries of all of them.
+    /// The total number of attempts of those requests.
     pub(crate) attempts: u32,
-    /// The request of which an ack said beyond doubt that it was executed.
+    /// The request that an ack proves was executed.
     pub(crate) executed: Option<u32>,
-    /// The socket on which all tries so far were made.
+    /// The socket of the attempts so far, if they all used the same one.
     pub(crate) socket: Option<u32>,
     on_last_socket: SocketAttempts,
     refused: u32,
@@ -23,7 +22,7 @@ pub(crate) struct AckIdState {
     duplicates: u32,
 }
 
-/// The tries on one socket, and the acks that came over it since the first of them.
+/// Counts of the attempts on one socket, and of the acks received on it since the first attempt.
 #[derive(Default)]
 struct SocketAttempts {
     socket: u32,
@@ -31,7 +30,7 @@ struct SocketAttempts {
     acks: u32,
 }
 
-/// What an ack says.
+/// The result that an ack reports.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum AckOutcome {
     Success,
@@ -45,17 +44,17 @@ pub(crate) enum AckOutcome {
 }
 
 impl AckIdState {
-    /// An ack id that is about to be used first, on `socket`, for the request `first_request`.
+    /// Creates the state for an ack id that `first_request` is about to use on `socket`.
     pub(crate) fn new(first_request: u32, socket: Option<u32>) -> Self {
         Self { first_request, socket, ..Default::default() }
     }
 
-    /// Whether every try so far is known to have had no effect, so that only a later one can have any.
+    /// Returns true if every attempt so far is known to have had no effect.
     pub(crate) fn all_refused(&self) -> bool {
         self.refused == self.attempts
     }
 
-    /// Notes a try over `socket`.
+    /// Records an attempt on `socket`.
     pub(crate) fn record_attempt(&mut self, socket: u32) {
         if self.on_last_socket.socket != socket {
             self.on_last_socket = SocketAttempts { socket, ..Default::default() };
@@ -63,18 +62,20 @@ impl AckIdState {
         self.on_last_socket.tries += 1;
     }
 
-    /// Notes an ack that came over the connection's current socket.
+    /// Records an ack received on the connection's current socket.
     pub(crate) fn record_ack(&mut self) {
         self.on_last_socket.acks += 1;
     }
 
-    /// Whether a try on the last socket certainly got no answer.
+    /// Returns true if an attempt on the last socket has no ack.
     pub(crate) fn lacks_ack(&self) -> bool {
         self.on_last_socket.acks < self.on_last_socket.tries
     }
 
-    /// Takes an answer into account and says which promise it breaks. `tries_max` is how many tries there were of the
-    /// request that can have been executed: of the executed one where it is known, else the most of any.
+    /// Records an ack's outcome and returns the violation, if it is one.
+    ///
+    /// `tries_max` is the number of attempts of the executed request. If that request is unknown, it is the
+    /// highest number of attempts of any request with this ack id.
     pub(crate) fn answer(&mut self, answer: AckOutcome, tries_max: u32) -> Option<ViolationKind> {
         let record_ack = self.refused + self.uncertain + self.successes + self.duplicates;
         if record_ack >= self.attempts {

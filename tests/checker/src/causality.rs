@@ -1,5 +1,5 @@
-//! What is known to have happened before what: the order of lines within a recorder, and signals between recorders.
-//! Knows nothing of sessions.
+//! The happened-before relation, derived from the order of lines within a recorder and from signals between
+//! recorders.
 
 use std::collections::HashMap;
 
@@ -7,8 +7,8 @@ use crate::event::Event;
 use crate::findings::Findings;
 use crate::history::{Name, Position};
 
-/// Per recorder and awaited signal: how many events of each recorder are known to lie before (a vector clock that
-/// changes only at awaited signals).
+/// Vector clocks for each recorder. A clock advances at each awaited signal, and counts the events of every
+/// recorder that are known to have happened before it.
 pub(crate) struct Causality {
     steps: Vec<Vec<Step>>,
 }
@@ -44,7 +44,7 @@ impl Causality {
         Self { steps }
     }
 
-    /// Whether `earlier` is known to have happened before `later`.
+    /// Returns true if `earlier` is known to have happened before `later`.
     pub(crate) fn happened_before(&self, earlier: Position, later: Position) -> bool {
         if earlier.recorder == later.recorder {
             return earlier.index < later.index;
@@ -62,7 +62,7 @@ struct Walker {
 }
 
 impl Walker {
-    /// Goes on to the end or to a signal that has not been given yet; says whether it came on.
+    /// Advances to the last event, or until an awaited signal is missing. Returns true if it made progress.
     fn walk(
         &mut self,
         findings: &mut Findings<'_>,

@@ -1,4 +1,4 @@
-//! Judges what each session got against what was published: copies, order, membership, loss.
+//! Checks each session's deliveries against the publishes: duplicates, order, membership and loss.
 
 use std::collections::HashMap;
 
@@ -36,11 +36,11 @@ struct Checker<'a> {
     ledger: &'a Ledger,
     causality: &'a Causality,
     memberships: &'a Memberships,
-    /// Per message name: what the current session got of it. Cleared between sessions.
+    /// The current session's deliveries, indexed by message name. Cleared between sessions.
     receipts: Vec<Receipts>,
     /// The messages that the current session lacks. Cleared between sessions.
     missing: Vec<Name>,
-    /// Per publisher's stream: the delivery to the current session whose request was certainly made latest. Cleared
+    /// For each publisher stream, the delivery to the current session with the latest request. Cleared
     /// between sessions.
     newest: Vec<Option<NewestDelivery>>,
 }
@@ -58,7 +58,7 @@ struct NewestDelivery {
     delivered: u32,
 }
 
-/// Whether a request may have caused a delivery.
+/// The result of checking whether a request can have caused a delivery.
 enum Cause {
     Possible,
     Impossible(ViolationKind),
@@ -96,7 +96,7 @@ impl Checker<'_> {
         }
     }
 
-    /// One delivery: is there a request behind it, and one for each copy?
+    /// Checks that a request accounts for this delivery, and that each copy has a request of its own.
     fn check_delivery(&mut self, findings: &mut Findings<'_>, id: u32, index: u32, e: &Message<Name>) {
         if self.ledger.replies.contains(&e.message) {
             return;
@@ -151,8 +151,8 @@ impl Checker<'_> {
         Cause::Impossible(kind)
     }
 
-    /// Whether the session certainly was not a member whenever the request can have been executed, and what that
-    /// makes of a delivery.
+    /// Returns the violation that a delivery would be, if the session was certainly not a member at any time
+    /// when the request can have been executed.
     fn membership_violation(
         &self,
         id: u32,
@@ -172,7 +172,7 @@ impl Checker<'_> {
         })
     }
 
-    /// The last span that certainly had begun before the first try of the request.
+    /// Returns the last span that certainly started before the request's first attempt.
     fn span_before(&self, id: u32, spans: &[Span], request: &Request) -> Option<Span> {
         let published = self.publish_position(request);
         let begun = spans.partition_point(|span| match span.from {
@@ -182,7 +182,7 @@ impl Checker<'_> {
         begun.checked_sub(1).map(|last| spans[last])
     }
 
-    /// Whether the request certainly was executed before the span's end.
+    /// Returns true if the request was certainly executed before the span ended.
     fn executed_before_span_end(&self, id: u32, span: Span, request: &Request) -> bool {
         span.to.is_none_or(|to| self.executed_before(request, self.ledger.position(id, to)))
     }
@@ -196,7 +196,7 @@ impl Checker<'_> {
         self.ledger.position(request.session, request.first_try)
     }
 
-    /// The order of each publisher's messages.
+    /// Checks that each publisher's messages arrived in order.
     fn check_order(&mut self, findings: &mut Findings<'_>, id: u32, messages: &[(u32, &Message<Name>)]) {
         let session = &self.ledger.sessions[id as usize];
         if !session.unordered_callbacks {
@@ -235,7 +235,7 @@ impl Checker<'_> {
         }
     }
 
-    /// One message published to a group of the session: did it have to arrive, and did it?
+    /// Checks that a message published to one of the session's groups arrived, if it was required to.
     fn check_required_delivery(&mut self, findings: &mut Findings<'_>, id: u32, request_id: u32) {
         let request = &self.ledger.requests[request_id as usize];
         let session = &self.ledger.sessions[id as usize];
@@ -288,11 +288,13 @@ impl Checker<'_> {
         });
     }
 
-    /// A publisher that is a member sees its own message before the ack, where both came over one socket.
+    /// Checks that a publisher that is a member receives its own message before the ack, if both use one
+    /// socket.
     fn check_echo_before_ack(&self, findings: &mut Findings<'_>, id: u32, request: &Request, message: Name) {
         let session = &self.ledger.sessions[id as usize];
         let receipts = self.receipts[message.0 as usize];
-        // Passed over as expired before the ack, it may come later all the same: from a gateway whose clock went back.
+        // A message with a TTL can be skipped as expired, and still arrive after the ack if the gateway's
+        // clock goes back.
         let comparable = request.session == id
             && request.content.ttl_seconds == 0
             && request.acked_on_one_socket
@@ -314,14 +316,14 @@ impl Checker<'_> {
         }
     }
 
-    /// The delivery to this session of a message that certainly was executed after the request.
+    /// Returns a delivery to this session of a message that was certainly executed after the request.
     fn find_later_delivery(&self, request: &Request, message: Name) -> Option<u32> {
         self.ledger.only_request_of(message)?;
         let newest = self.newest[request.stream as usize]?;
         (request.last_try < newest.first_try).then_some(newest.delivered)
     }
 
-    /// Whether the request was executed early enough for the `quiesced` at `position` to demand it.
+    /// Returns true if the request was executed early enough to be required by the `quiesced` at `place`.
     fn is_due_at_quiesce(&self, request: &Request, place: Position) -> bool {
         let acked = request.acked.map(|index| self.ledger.position(request.session, index));
         acked.into_iter().chain(request.delivered).any(|at| {

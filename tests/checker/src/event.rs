@@ -1,5 +1,4 @@
-//! What a recorder can write down. The meaning of every field for authors of recorders is in the crate documentation;
-//! this module is the shape alone, and judges nothing.
+//! The events that a recorder can write. The crate documentation explains when to write each.
 
 use serde::{Deserialize, Serialize};
 
@@ -9,11 +8,11 @@ use serde::{Deserialize, Serialize};
 pub enum Event<T = String> {
     /// A new session.
     Opened(Opened<T>),
-    /// The session's socket is gone; that says nothing about the session.
+    /// The session's socket closed. The session may still exist.
     Dropped(Socket<T>),
-    /// The session goes on over another socket.
+    /// The session was resumed on another socket.
     Resumed(Socket<T>),
-    /// The session is over for good.
+    /// The session ended permanently.
     Closed(Closed<T>),
     /// A request to join a group, about to be sent (or sent again).
     Join(Membership<T>),
@@ -25,23 +24,23 @@ pub enum Event<T = String> {
     UserEvent(UserEvent<T>),
     /// An event handler is called with a user event.
     Called(Called<T>),
-    /// An event handler has answered a call, or has failed.
+    /// An event handler responded to a call, or failed.
     Handled(Handled<T>),
-    /// An event handler is told of a system event, of which the service wants to know no more than that it was heard.
+    /// An event handler was notified of a system event (`connected` or `disconnected`).
     Notified(Notified<T>),
     /// An ack was read.
     Acked(Acked<T>),
-    /// A message frame was read, before the client drops repeated sequence ids.
+    /// A message frame was read, before the client drops duplicate sequence ids.
     Received(Message<T>),
-    /// The application got a message, after the client dropped repeated sequence ids.
+    /// The application received a message, after the client dropped duplicate sequence ids.
     Delivered(Message<T>),
     /// A sequence ack, about to be sent.
     SequenceAck(SequenceAck<T>),
-    /// From here on everything that has to arrive has arrived.
+    /// Publishing has stopped, and all required messages have had time to arrive.
     Quiesced(Quiesced<T>),
     /// Everything before this happened before everything after an [`Event::Awaited`] of the same name.
     Signal(Signal<T>),
-    /// See [`Event::Signal`].
+    /// The recorder waited for an [`Event::Signal`].
     Awaited(Signal<T>),
     /// Free text for the human reader.
     Note(Note<T>),
@@ -55,15 +54,15 @@ pub struct Opened<T = String> {
     pub connection: T,
     /// The hub, compared without regard to case.
     pub hub: T,
-    /// Whether the session can outlive its socket and has sequence ids.
+    /// True if the session can outlive its socket and has sequence ids.
     pub reliable: bool,
-    /// Groups of which the session certainly is a member by now.
+    /// The groups that the session is known to be in at this point.
     #[serde(default = "Vec::new", skip_serializing_if = "Vec::is_empty")]
     pub groups: Vec<T>,
-    /// Whether the recorder sees every change of socket and the frames in their order.
+    /// True if the recorder sees every change of socket, and sees frames in order.
     #[serde(default, skip_serializing_if = "is_false")]
     pub observes_sockets: bool,
-    /// Whether the order of `delivered` lines may differ from the order of arrival.
+    /// True if the order of `delivered` lines may differ from the order of arrival.
     #[serde(default, skip_serializing_if = "is_false")]
     pub unordered_callbacks: bool,
 }
@@ -88,12 +87,12 @@ pub struct Closed<T = String> {
     /// The close reason, where there was one.
     #[serde(default = "none", skip_serializing_if = "Option::is_none")]
     pub reason: Option<T>,
-    /// Who ended it, where that is known.
+    /// The side that ended the session, if known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub by: Option<ClosedBy>,
 }
 
-/// Who ended a session.
+/// The side that ended a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ClosedBy {
@@ -129,13 +128,13 @@ pub struct Publish<T = String> {
     /// The ack id, if an ack is wanted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ack_id: Option<u64>,
-    /// Whether the publishing connection itself is left out.
+    /// True if the message is not sent back to the publisher.
     #[serde(default, skip_serializing_if = "is_false")]
     pub no_echo: bool,
-    /// Seconds after which the message may be dropped; `None` and 0: never.
+    /// The time-to-live in seconds. `None` and 0 mean that the message never expires.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ttl_seconds: Option<u32>,
-    /// Which of the publisher's concurrent threads made the request.
+    /// The thread that made the request, if the publisher has several.
     #[serde(default = "none", skip_serializing_if = "Option::is_none")]
     pub lane: Option<T>,
     /// Milliseconds since the Unix epoch.
@@ -166,7 +165,7 @@ pub struct Called<T = String> {
     pub message: T,
     /// The event's id (`ce-id`).
     pub id: T,
-    /// What the handler is told that handlers have noted about the session (`ce-connectionState`).
+    /// The connection state passed to the handler (`ce-connectionState`).
     #[serde(default = "none", skip_serializing_if = "Option::is_none")]
     pub state: Option<T>,
 }
@@ -179,12 +178,12 @@ pub struct Handled<T = String> {
     pub connection: T,
     /// The marker in the user event's payload.
     pub message: T,
-    /// Whether the handler took the event.
+    /// True if the handler succeeded.
     pub success: bool,
-    /// The marker in the message that it gives back.
+    /// The marker in the handler's reply.
     #[serde(default = "none", skip_serializing_if = "Option::is_none")]
     pub reply: Option<T>,
-    /// What it notes about the session; absent leaves that as it is.
+    /// The new connection state. `None` leaves it unchanged.
     #[serde(default = "none", skip_serializing_if = "Option::is_none")]
     pub state: Option<T>,
 }
@@ -212,12 +211,13 @@ pub struct Acked<T = String> {
     pub connection: T,
     /// The request's ack id.
     pub ack_id: u64,
-    /// Whether the request was executed by this very attempt.
+    /// True if this attempt executed the request.
     pub success: bool,
     /// The error's name, when `success` is false.
     #[serde(default = "none", skip_serializing_if = "Option::is_none")]
     pub error: Option<T>,
-    /// Whether the error means that the request was certainly not executed; `None`: judged by its name.
+    /// True if the error means that the request was certainly not executed. If `None`, the error's name
+    /// decides.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub definite: Option<bool>,
 }
@@ -251,7 +251,8 @@ pub struct SequenceAck<T = String> {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Quiesced<T = String> {
-    /// The sessions of which completeness is demanded; `None`: all of this recorder that are open and attached.
+    /// The sessions that must have received everything. `None` means all open and attached sessions of this
+    /// recorder.
     #[serde(default = "none", skip_serializing_if = "Option::is_none")]
     pub connections: Option<Vec<T>>,
     /// Milliseconds since the Unix epoch.
@@ -276,7 +277,7 @@ pub struct Note<T = String> {
 }
 
 impl<T> Event<T> {
-    /// The same event with its strings in another representation.
+    /// Converts the event's strings to another representation.
     pub(crate) fn map<U>(&self, f: &mut impl FnMut(&T) -> U) -> Event<U> {
         match self {
             Self::Opened(e) => Event::Opened(Opened {

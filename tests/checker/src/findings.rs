@@ -1,10 +1,10 @@
-//! Collects what the judges find, within bounds.
+//! Collects violations and malformed lines, keeping a limited number of each kind.
 
 use crate::history::{History, Position};
 use crate::statistics::Statistics;
 use crate::verdict::{Evidence, KEPT_PER_KIND_MAX, Malformed, Verdict, Violation, ViolationKind};
 
-/// A verdict in the making.
+/// A builder for a verdict.
 pub(crate) struct Findings<'a> {
     pub(crate) history: &'a History,
     pub(crate) statistics: Statistics,

@@ -1,4 +1,4 @@
-//! Judges what event handlers were called with and told, and what became of their answers. Knows nothing of groups.
+//! Checks the calls and notifications of event handlers, and the effects of their responses.
 
 use std::collections::HashMap;
 
@@ -29,19 +29,19 @@ pub(crate) fn check(findings: &mut Findings<'_>, ledger: &Ledger, causality: &Ca
 struct Checker<'a> {
     ledger: &'a Ledger,
     causality: &'a Causality,
-    /// Per session and message of a user event.
+    /// User events by session and message.
     event_histories: HashMap<(u32, Name), EventHistory>,
-    /// Which answer gave a reply: session, message, index.
+    /// The origin of each reply: the session, the event's message and the index of the response.
     reply_of: HashMap<Name, (u32, Name, usize)>,
     ids: HashMap<u32, EventIds>,
 }
 
-/// What happened to a user event.
+/// The handler calls, responses and reply deliveries of one user event.
 #[derive(Default)]
 struct EventHistory {
     calls: Vec<Position>,
     responses: Vec<HandlerResponse>,
-    /// Deliveries of its replies, with the answer that each came from.
+    /// Deliveries of its replies, each with the index of its response.
     deliveries: Vec<(Position, usize)>,
 }
 
@@ -58,7 +58,7 @@ struct EventIds {
     by_id: HashMap<Name, (EventKey, Position)>,
 }
 
-/// What has an id of its own: all that has one ack id, an event without one, or a system event.
+/// The identity of an event, which must map to exactly one event id.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 enum EventKey {
     AckId(u32),
@@ -134,13 +134,13 @@ impl Checker<'_> {
         });
     }
 
-    /// The request that sent an event.
+    /// Returns the request that sent an event.
     fn request(&self, session: u32, message: Name) -> Option<&Request> {
         let mut all = self.ledger.requests_of(message).map(|id| &self.ledger.requests[id as usize]);
         all.find(|request| request.session == session && request.content.action == Action::Event(message))
     }
 
-    /// What each session got of handlers' replies.
+    /// Checks the handler replies that each session received.
     fn check_replies(&mut self, findings: &mut Findings<'_>) {
         for (id, session) in (0..).zip(&self.ledger.sessions) {
             let events = findings.history.events(session.recorder);
@@ -180,7 +180,8 @@ impl Checker<'_> {
         });
     }
 
-    /// Each user event: was it handled before it was executed, and not again, and did the reply come in time?
+    /// Checks that each user event was handled before it was executed and not afterwards, and that its reply
+    /// arrived in time.
     fn check_requests(&self, findings: &mut Findings<'_>) {
         let nothing = EventHistory::default();
         for request in &self.ledger.requests {
@@ -210,7 +211,7 @@ impl Checker<'_> {
                 findings.violation(ViolationKind::ExecutedUnhandled, [tried, acked], text);
             }
         }
-        // A success that is in the log is the last.
+        // Once a success is in the log, the handler must not be called again.
         let in_log = event_history.deliveries.iter().map(|(_, answer)| event_history.responses[*answer].at);
         let alone = (request.ack_id == NONE).then(|| event_history.calls.first().copied()).flatten();
         for executed in in_log.chain(acked).chain(alone) {
@@ -222,7 +223,7 @@ impl Checker<'_> {
         }
     }
 
-    /// Answers that may have made an event executed by then.
+    /// Returns the successful responses that may have happened before `by`.
     fn successes<'f>(
         &self,
         event_history: &'f EventHistory,
@@ -268,8 +269,8 @@ impl Checker<'_> {
         }
     }
 
-    /// Requests that were made on one socket, once each: what comes behind an event is executed after its handler has
-    /// answered.
+    /// Checks that a request that follows an event is executed only after the event's handler has responded.
+    /// Applies only to requests that were sent once, on the same socket.
     fn check_event_order(&self, findings: &mut Findings<'_>) {
         let mut last: HashMap<u32, (Option<u32>, Name)> = HashMap::new();
         for request in &self.ledger.requests {
@@ -306,7 +307,7 @@ impl Checker<'_> {
         }
     }
 
-    /// Places by which a request was executed, or its handler called.
+    /// Returns positions by which the request had been executed, or its handler called.
     fn execution_positions(&self, request: &Request) -> Vec<Position> {
         if let Action::Event(message) = request.content.action {
             let event_history = self.event_histories.get(&(request.session, message));
@@ -320,12 +321,13 @@ impl Checker<'_> {
     }
 }
 
-/// What handlers have noted about each session. Judged where one recorder sees all about a session's handlers.
+/// Tracks the connection state that handlers set for a session. It is checked only if one recorder sees all
+/// of the session's handler calls.
 struct HandlerStates {
     recorder: u32,
-    /// What the state can be; nothing while nothing is known.
+    /// The possible current states. Empty while nothing is known.
     possible: Vec<Option<Name>>,
-    /// The event of which a handler noted a state last, and that state, as long as no later answer takes its place.
+    /// The last event whose handler set a state, and that state, until a later response replaces it.
     last_set: Option<(Name, Name)>,
     last: Position,
 }
@@ -379,7 +381,7 @@ impl HandlerStates {
                 self.possible = vec![state];
                 self.last = at;
             }
-            // Whether it is kept, shows later.
+            // It is not known yet whether this state will be stored.
             StateObservation::Set(message, Some(state)) => {
                 if !self.possible.is_empty() {
                     self.possible.push(Some(state));
@@ -398,7 +400,7 @@ impl HandlerStates {
     }
 }
 
-/// What says something of a session's state.
+/// An observation about a session's connection state.
 enum StateObservation {
     Seen(Option<Name>),
     Set(Name, Option<Name>),

@@ -1,5 +1,5 @@
-//! Where observations are kept: per recorder, in order, with every string stored once. Knows the JSON-lines format,
-//! and nothing of what the events mean.
+//! Stores the events of each recorder in order, with interned strings, and reads and writes them as JSON
+//! lines.
 
 use std::collections::HashMap;
 use std::io::{self, BufRead, Read, Write};
@@ -7,10 +7,10 @@ use std::sync::Arc;
 
 use crate::event::Event;
 
-/// The longest line that [`History::read`] takes, in bytes.
+/// The maximum length of a line for [`History::read`], in bytes.
 pub const LINE_BYTES_MAX: usize = 1 << 20;
 
-/// Everything that was observed, by any number of recorders.
+/// The events of any number of recorders.
 #[derive(Clone, Default)]
 pub struct History {
     names: Names,
@@ -21,7 +21,7 @@ pub struct History {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RecorderId(pub(crate) u32);
 
-/// Why a file is not a history.
+/// An error from reading a history.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
     /// Reading failed.
@@ -29,7 +29,7 @@ pub enum ReadError {
     Io {
         /// The recorder's name.
         recorder: String,
-        /// What happened.
+        /// The I/O error.
         source: io::Error,
     },
     /// A line is longer than [`LINE_BYTES_MAX`].
@@ -47,13 +47,13 @@ pub enum ReadError {
         recorder: String,
         /// The line's number, from 1.
         line: u32,
-        /// What is wrong with it.
+        /// The parse error.
         source: serde_json::Error,
     },
 }
 
 impl History {
-    /// An empty history.
+    /// Creates an empty history.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
@@ -66,7 +66,7 @@ impl History {
         id
     }
 
-    /// Adds what `recorder` observed next. `recorder` must come from this history; otherwise nothing happens.
+    /// Appends an event to `recorder`. Does nothing if this history has no such recorder.
     pub fn push(&mut self, recorder: RecorderId, event: Event) {
         let line = self.recorders.get(recorder.0 as usize).map_or(0, |r| r.lines.len()) + 1;
         self.push_line(recorder, u32::try_from(line).unwrap_or(u32::MAX), &event);
@@ -102,7 +102,7 @@ impl History {
         Ok(recorder)
     }
 
-    /// Writes one recorder's events as JSON lines, so that [`History::read`] gets the same.
+    /// Writes one recorder's events as JSON lines, in the format of [`History::read`].
     ///
     /// # Errors
     /// When writing fails.
@@ -120,13 +120,13 @@ impl History {
         (0..).map(RecorderId).zip(self.recorders.iter().map(|r| r.name.as_str()))
     }
 
-    /// How many events there are.
+    /// Returns the number of events.
     #[must_use]
     pub fn len(&self) -> usize {
         self.recorders.iter().map(|r| r.events.len()).sum()
     }
 
-    /// Whether there are no events.
+    /// Returns true if there are no events.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
@@ -142,17 +142,17 @@ impl History {
         self.recorders.len() as u32
     }
 
-    /// How many different strings occur: every [`Name`] is below it.
+    /// Returns the number of distinct strings. Every [`Name`] is below it.
     pub(crate) fn name_count(&self) -> usize {
         self.names.texts.len()
     }
 
-    /// The string behind a name.
+    /// Returns the string of a name.
     pub(crate) fn text(&self, name: Name) -> &str {
         &self.names.texts[name.0 as usize]
     }
 
-    /// An event as a recorder would write it, and where it stands: recorder and line.
+    /// Returns the recorder's name, the line number and the event at a position.
     pub(crate) fn quote(&self, at: Position) -> (String, u32, Event) {
         let recorder = &self.recorders[at.recorder as usize];
         let index = at.index as usize;
@@ -172,11 +172,11 @@ impl History {
     }
 }
 
-/// A string of a [`History`].
+/// An interned string of a [`History`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Name(pub(crate) u32);
 
-/// One event of a [`History`].
+/// The position of an event in a [`History`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Position {
     pub(crate) recorder: u32,

@@ -1,5 +1,5 @@
-//! One pass over the events: who the sessions are, what was requested and what is known of its execution. Judges what
-//! the acks alone show; deliveries are judged elsewhere, from what is kept here.
+//! Indexes sessions and requests in one pass over the events, and runs the checks that need only the acks.
+//! The other checks use this index.
 
 use std::collections::{HashMap, HashSet};
 
@@ -10,10 +10,10 @@ use crate::history::{Name, Position};
 use crate::session::Session;
 use crate::verdict::ViolationKind;
 
-/// No index.
+/// The sentinel for a missing index.
 pub(crate) const NONE: u32 = u32::MAX;
 
-/// What a history says, by session and by request.
+/// The sessions and requests of a history.
 pub(crate) struct Ledger {
     pub(crate) sessions: Vec<Session>,
     pub(crate) requests: Vec<Request>,
@@ -23,7 +23,7 @@ pub(crate) struct Ledger {
     last_request_of: Vec<u32>,
     /// Per recorder: its first `quiesced`, or [`NONE`].
     first_quiesced: Vec<u32>,
-    /// Messages that event handlers gave back.
+    /// The messages that event handlers replied with.
     pub(crate) replies: HashSet<Name>,
     ack_ids: Vec<AckIdState>,
     ack_id_of: HashMap<(u32, u64), u32>,
@@ -31,39 +31,40 @@ pub(crate) struct Ledger {
     streams: HashMap<(u32, Name, Option<Name>), u32>,
 }
 
-/// One request: a join, a leave, a publish or a user event, with all its tries.
+/// A join, leave, publish or user event, with all its attempts.
 pub(crate) struct Request {
     pub(crate) session: u32,
     pub(crate) content: Content,
-    /// The first try that can have been executed.
+    /// The first attempt that may have been executed.
     pub(crate) first_try: u32,
-    /// The last try that can have been executed.
+    /// The last attempt that may have been executed.
     pub(crate) last_try: u32,
-    /// The ack that says that it was executed.
+    /// The ack that proves that it was executed.
     pub(crate) acked: Option<u32>,
-    /// Whether that ack said success, and it and all tries belong to one socket.
+    /// True if that ack reported success, and used the same socket as all attempts.
     pub(crate) acked_on_one_socket: bool,
-    /// The first delivery of its message, if no other request has the same.
+    /// The first delivery of its message, if no other request has the same message.
     pub(crate) delivered: Option<Position>,
-    /// Whether it can't have been executed.
+    /// True if it was certainly not executed.
     pub(crate) refused: bool,
     /// The publisher's ordered stream that it belongs to.
     pub(crate) stream: u32,
     /// Another request with the same message, or [`NONE`].
     pub(crate) next_with_message: u32,
     pub(crate) at_ms: Option<u64>,
-    /// The socket of the first try.
+    /// The socket of the first attempt.
     pub(crate) socket: Option<u32>,
-    /// What else belongs to its ack id, or [`NONE`].
+    /// The index of its ack id's state, or [`NONE`].
     pub(crate) ack_id: u32,
     next_with_ack_id: u32,
     pub(crate) attempts: u32,
-    /// Whether this pass has met a delivery of its message. In another recorder than the publisher's that happens before
-    /// the first try or after the last, and so dates none.
+    /// True once this pass has seen a delivery of its message. Recorders are scanned one after another, so a
+    /// delivery in another recorder is seen before or after all attempts, and says nothing about their
+    /// timing.
     is_delivery_seen: bool,
 }
 
-/// What a request asks for; the same content under the same ack id is a resend.
+/// The content of a request. The same content with the same ack id is a resend.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Content {
     pub(crate) action: Action,
@@ -110,14 +111,14 @@ impl Ledger {
         ledger
     }
 
-    /// The session of an event's connection, if this recorder opened it before.
+    /// Returns the session of a connection, if the same recorder opened it before `at`.
     pub(crate) fn session(&self, at: Position, connection: Name) -> Option<u32> {
         let id = self.session_of[connection.0 as usize];
         let session = self.sessions.get(id as usize)?;
         (session.recorder == at.recorder && session.opened < at.index).then_some(id)
     }
 
-    /// The session of a connection, whoever opened it.
+    /// Returns the session of a connection, regardless of which recorder opened it.
     pub(crate) fn session_anywhere(&self, connection: Name) -> Option<u32> {
         let id = self.session_of[connection.0 as usize];
         (id != NONE).then_some(id)
@@ -137,17 +138,17 @@ impl Ledger {
         (self.requests.get(id as usize)?.next_with_message == NONE).then_some(id)
     }
 
-    /// Where an index of a session's recorder lies.
+    /// Converts an index in a session's recorder to a position.
     pub(crate) fn position(&self, session: u32, index: u32) -> Position {
         Position { recorder: self.sessions[session as usize].recorder, index }
     }
 
-    /// A recorder's first `quiesced`, or a larger index than any.
+    /// Returns the index of a recorder's first `quiesced`, or `u32::MAX` if it has none.
     pub(crate) fn first_quiesced(&self, recorder: u32) -> u32 {
         self.first_quiesced[recorder as usize]
     }
 
-    /// How many publisher's streams there are.
+    /// Returns the number of publisher streams.
     pub(crate) fn stream_count(&self) -> usize {
         self.streams.len()
     }
@@ -160,7 +161,7 @@ impl Ledger {
             Event::Quiesced(e) => return self.quiesce(findings, at, e),
             Event::Signal(_) => return counts.signals += 1,
             Event::Awaited(_) | Event::Note(_) => return,
-            // Whoever sees the handlers need not see the clients.
+            // Handler calls may come from a recorder that has not opened the connection.
             Event::Called(_) => return counts.called += 1,
             Event::Notified(_) => return counts.notified += 1,
             Event::Handled(e) => {
@@ -291,7 +292,7 @@ impl Ledger {
             std::mem::replace(&mut self.last_request_of[e.message.0 as usize], id);
     }
 
-    /// Notes a try, and returns the request if it is a new one.
+    /// Records an attempt, and returns the request if it is new.
     fn record_attempt(
         &mut self,
         findings: &mut Findings<'_>,
@@ -429,7 +430,7 @@ impl Ledger {
         }
     }
 
-    /// A delivery shows that a request was executed, where only one can have caused it.
+    /// Marks a request as executed if its message was delivered and no other request has the same message.
     fn infer_execution_from_deliveries(&mut self, findings: &Findings<'_>) {
         for session in &self.sessions {
             let events = findings.history.events(session.recorder);
@@ -446,8 +447,8 @@ impl Ledger {
         }
     }
 
-    /// A request is out when all tries under its ack id were refused, or another request under the same ack id was
-    /// executed.
+    /// Marks a request as refused if all attempts with its ack id were refused, or if another request with
+    /// that ack id was executed.
     fn rule_out_refused(&mut self) {
         let mut executed: Vec<Option<u32>> = self.ack_ids.iter().map(|slot| slot.executed).collect();
         for (id, request) in (0..).zip(&self.requests) {

@@ -1,5 +1,5 @@
-//! `oncewire-check FILE...`: judges recorded histories. Exit code 0: no promise was broken; 1: some were; 2: the
-//! files are not a history.
+//! `oncewire-check FILE...` checks recorded histories. It exits with 0 if there are no violations, 1 if there
+//! are, and 2 if the files are not a valid history.
 
 use std::fs::File;
 use std::io::{self, BufReader, Write};

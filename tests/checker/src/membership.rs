@@ -1,5 +1,5 @@
-//! When a session certainly was a member of a group, and when it certainly was not. What lies between is left open:
-//! while requests are in flight, or when one that was sent again may be executed late.
+//! Computes when a session was certainly a member of a group, and when it certainly was not. Membership is
+//! unknown while requests are in flight, or while a resent request may still be executed.
 
 use std::collections::HashMap;
 
@@ -18,21 +18,21 @@ pub(crate) struct Memberships {
 pub(crate) struct Membership {
     pub(crate) inside: Vec<Span>,
     pub(crate) outside: Vec<Span>,
-    /// Whether the session was opened with it, so that nothing is known of the time before.
+    /// True if the session was opened in this group, so that nothing is known about the time before.
     initial: bool,
     joins: Vec<Change>,
     leaves: Vec<Change>,
 }
 
-/// From an ack to the next try that may end it, as indexes of the session's recorder. Without `from`: since ever;
-/// without `to`: for ever.
+/// The interval from an ack to the next attempt that may reverse it, as indexes in the session's recorder.
+/// `None` means unbounded.
 #[derive(Clone, Copy)]
 pub(crate) struct Span {
     pub(crate) from: Option<u32>,
     pub(crate) to: Option<u32>,
 }
 
-/// A join or a leave: the first and the last try that may have been executed, and the ack.
+/// A join or a leave: the first and last attempts that may have been executed, and the ack.
 #[derive(Clone, Copy)]
 struct Change {
     first_try: u32,
@@ -96,7 +96,7 @@ impl Membership {
     }
 }
 
-/// The spans that `starts` begin and `ends` end; both are sorted by `first_try`.
+/// Returns the spans from each of `starts` to the next of `ends`. Both must be sorted by `first_try`.
 fn spans(starts: &[Change], ends: &[Change]) -> Vec<Span> {
     let mut last_try = 0;
     let last_tries: Vec<u32> = ends

@@ -1,4 +1,4 @@
-//! Judges sequence ids, per session and per socket. Knows nothing of requests, apart from which messages may expire.
+//! Checks sequence ids, per session and per socket.
 
 use crate::event::{Event, Message};
 use crate::findings::Findings;
@@ -6,7 +6,7 @@ use crate::history::{Name, Position};
 use crate::ledger::Ledger;
 use crate::verdict::ViolationKind;
 
-/// The first integer that JavaScript's numbers can't tell from its successor.
+/// The first integer that a JavaScript number can't distinguish from its successor.
 const JS_INTEGER_LIMIT: u64 = 1 << 53;
 
 pub(crate) fn check(findings: &mut Findings<'_>, ledger: &Ledger) {
@@ -46,9 +46,9 @@ pub(crate) fn check(findings: &mut Findings<'_>, ledger: &Ledger) {
 /// One session's sequence ids.
 #[derive(Default)]
 struct SequenceIds {
-    /// Every id that came in a frame, ascending.
+    /// Every id received in a frame, in ascending order.
     issued: Vec<IssuedId>,
-    /// How far into `issued` the current socket has come; `None` before its first frame.
+    /// The current socket's position in `issued`, or `None` before its first frame.
     cursor: Option<usize>,
     /// The last frame on the current socket.
     on_socket: Option<(u64, Position)>,
@@ -111,7 +111,8 @@ impl SequenceIds {
                     format!("{}: {id} is new, but {} came before", history.text(e.connection), issued.id)
                 });
             }
-            // Passed over as expired, it may come in its place later: after a restart whose clock had gone back, say.
+            // A message that was skipped as expired can arrive later, for example after a restart with an
+            // earlier clock.
             _ => self.issued.insert(here, IssuedId { id, group: e.group, message: e.message, at }),
         }
     }
@@ -144,7 +145,8 @@ impl IssuedId {
     }
 }
 
-/// The message's sequence id, if there has to be one and it can be one.
+/// Returns the message's sequence id if it is required and valid. Reports a missing, unexpected or invalid
+/// id.
 fn valid_sequence_id(
     findings: &mut Findings<'_>,
     at: Position,
@@ -173,7 +175,7 @@ fn valid_sequence_id(
     None
 }
 
-/// Whether an id is above the last one, which it then replaces.
+/// Checks that `id` is above `last`, and if so stores it and returns true.
 fn check_increasing(
     findings: &mut Findings<'_>,
     last: &mut Option<(u64, Position)>,

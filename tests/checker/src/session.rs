@@ -1,4 +1,4 @@
-//! One connection id: what is known of it as a whole, and the judgements about its sockets.
+//! The state of one session, and the checks that concern its sockets.
 
 use std::collections::VecDeque;
 
@@ -8,7 +8,7 @@ use crate::findings::Findings;
 use crate::history::{Name, Position};
 use crate::verdict::ViolationKind;
 
-/// One connection id.
+/// A session, identified by its connection id.
 pub(crate) struct Session {
     pub(crate) name: Name,
     pub(crate) recorder: u32,
@@ -27,9 +27,9 @@ pub(crate) struct Session {
     pub(crate) attached: bool,
     pub(crate) closed: Option<(u32, Option<ClosedBy>)>,
     pub(crate) socket: u32,
-    /// Requests made on the current socket and not acked yet, as far as their ack ids were used on no other.
+    /// Unacked requests on the current socket, except those whose ack id was also used on another socket.
     awaiting_ack: VecDeque<(u64, u32)>,
-    /// Tries made on the current socket since the last `quiesced`: index into the ack ids, and place.
+    /// Attempts on the current socket since the last `quiesced`: the index of the ack id and of the event.
     attempts: Vec<(u32, u32)>,
 }
 
@@ -96,7 +96,7 @@ impl Session {
         self.awaiting_ack.remove(position);
     }
 
-    /// Notes a try over the current socket, `is_only_socket` if its ack id was used on no other.
+    /// Records an attempt on the current socket. `is_only_socket` is true if no other socket used its ack id.
     pub(crate) fn record_attempt(&mut self, slot: u32, ack_id: u64, index: u32, is_only_socket: bool) {
         self.attempts.push((slot, index));
         if is_only_socket {
@@ -104,7 +104,8 @@ impl Session {
         }
     }
 
-    /// From here on completeness is demanded: of what was delivered (judged later) and of the acks.
+    /// Handles `quiesced`: checks that every attempt was acked, and marks the session for the later check for
+    /// loss.
     pub(crate) fn quiesce(&mut self, findings: &mut Findings<'_>, at: Position, ack_ids: &[AckIdState]) {
         self.quiesced = Some(at.index);
         findings.statistics.answers_demanded += self.attempts.len() as u64;

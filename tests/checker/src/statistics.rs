@@ -1,4 +1,4 @@
-//! Counts: what a history holds, and how often each check really applied to it.
+//! Counts of the events in a history, and of how often each check applied.
 
 use std::fmt;
 
@@ -6,8 +6,7 @@ use serde::Serialize;
 
 macro_rules! statistics {
     ($($(#[doc = $doc:literal])+ $field:ident,)+) => {
-        /// Counts over one history. Behind each check stands how often it really applied: zero means that it proved
-        /// nothing.
+        /// The counts for one history. A check whose count is zero never applied, and so proved nothing.
         #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
         pub struct Statistics { $($(#[doc = $doc])+ pub $field: u64,)+ }
 
@@ -31,19 +30,19 @@ statistics! {
     resumed,
     /// Sessions ended.
     closed,
-    /// Tries to join.
+    /// Join attempts.
     join,
-    /// Tries to leave.
+    /// Leave attempts.
     leave,
-    /// Tries to publish.
+    /// Publish attempts.
     publish,
-    /// Tries to send a user event.
+    /// Attempts to send a user event.
     user_events,
     /// Calls of event handlers.
     called,
-    /// Their answers.
+    /// Responses of event handlers.
     handled,
-    /// System events of which event handlers were told.
+    /// System events sent to event handlers.
     notified,
     /// Acks.
     acked,
@@ -67,35 +66,35 @@ statistics! {
     signals,
     /// Requests: different pairs of connection and ack id, and requests without one.
     requests,
-    /// Tries of a request after its first.
+    /// Attempts of a request after its first.
     resends,
-    /// Sessions that were attached at a `quiesced`, so that completeness was demanded of them.
+    /// Sessions that were attached at a `quiesced`, and so had to receive everything.
     sessions_live_at_quiesce,
-    /// Sessions not judged for loss because their client acknowledged ids that it had not seen.
+    /// Sessions not checked for loss because their client acknowledged ids that it had not seen.
     sessions_acking_ahead,
     /// Pairs of message and session where the message had to arrive.
     must_arrive,
     /// Of these, pairs where it had to arrive only because a later message of the same publisher did.
     must_arrive_by_precedence,
-    /// Pairs that were let off because the message's time may have been over.
+    /// Pairs that were exempt because the message may have expired.
     must_arrive_unless_expired,
-    /// Pairs of message and session of that group at another time where the message must not arrive.
+    /// Pairs where the message must not arrive, because the session was in the group only at another time.
     must_not_arrive,
     /// Messages with `no_echo` whose publisher certainly was a member.
     echoes_suppressed,
-    /// Deliveries judged against an earlier message of the same publisher to the same group.
+    /// Deliveries checked against an earlier message of the same publisher to the same group.
     order_judged,
     /// Deliveries counted against the requests that could explain them.
     copies_judged,
-    /// Tries that had to be acked by `quiesced`.
+    /// Attempts that had to be acked by `quiesced`.
     answers_demanded,
     /// Acks compared with the order of requests on their socket.
     ack_order_judged,
-    /// Own messages compared with the place of their ack.
+    /// A publisher's own messages that were checked to arrive before their ack.
     own_before_ack_judged,
-    /// Sequence ids looked at.
+    /// Sequence ids checked.
     sequence_ids_judged,
-    /// Sequence ids more than one above the one before.
+    /// Sequence ids that exceed the previous one by more than one.
     sequence_id_jumps,
     /// Frames whose sequence id had been received before, compared with the earlier frame.
     redelivered_frames_judged,
@@ -103,13 +102,13 @@ statistics! {
     handlings_judged,
     /// Replies of event handlers that had to arrive.
     replies_demanded,
-    /// Replies compared with the place of their event's ack.
+    /// Replies that were checked to arrive before their event's ack.
     reply_before_ack_judged,
-    /// Requests behind an event on one socket, compared with the answer of its handler.
+    /// Requests after an event on the same socket that were checked to wait for its handler.
     overtakings_judged,
-    /// Events of which the state that handlers were told was judged.
+    /// Events whose connection state was checked.
     states_judged,
-    /// Ids of events looked at.
+    /// Event ids checked.
     event_ids_judged,
     /// Acks for an ack id that had been used for different requests.
     mismatches_judged,

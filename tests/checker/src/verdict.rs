@@ -1,4 +1,4 @@
-//! What [`crate::check`] answers: violations with their proof, complaints about recorders, and counts.
+//! The result of [`crate::check`]: violations with their evidence, malformed lines and statistics.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -8,60 +8,62 @@ use serde::Serialize;
 use crate::event::Event;
 use crate::statistics::Statistics;
 
-/// How many violations of one kind, and how many malformed lines, a [`Verdict`] keeps; all are counted.
+/// The maximum number of violations of one kind, and of malformed lines, that a [`Verdict`] keeps. All are
+/// counted.
 pub const KEPT_PER_KIND_MAX: usize = 100;
 
-/// How many violations the text of a [`Verdict`] shows.
+/// The maximum number of violations that a [`Verdict`] displays.
 pub const SHOWN_MAX: usize = 20;
 
-/// The judgement of a history.
+/// The result of checking a history.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Verdict {
-    /// The broken promises: the first [`KEPT_PER_KIND_MAX`] of each kind.
+    /// The first [`KEPT_PER_KIND_MAX`] violations of each kind.
     pub violations: Vec<Violation>,
-    /// How many there are of each kind that occurs.
+    /// The total number of violations of each kind that occurred.
     pub violation_counts: BTreeMap<ViolationKind, u64>,
-    /// Lines that contradict the format's rules: the recorder's fault, and the judgement can't be relied on.
+    /// Lines that break the format's rules. They indicate a bug in the recorder, and make the verdict
+    /// unreliable.
     pub malformed: Vec<Malformed>,
-    /// How many malformed lines there are.
+    /// The total number of malformed lines.
     pub malformed_count: u64,
-    /// What was seen, and how often each check really applied.
+    /// Counts of the events, and of how often each check applied.
     pub statistics: Statistics,
 }
 
 impl Verdict {
-    /// Whether nothing is wrong with the service or with the history.
+    /// Returns true if there are no violations and no malformed lines.
     #[must_use]
     pub fn is_ok(&self) -> bool {
         self.violation_counts.is_empty() && self.malformed_count == 0
     }
 
-    /// How many violations of a kind there are.
+    /// Returns the number of violations of a kind.
     #[must_use]
     pub fn count(&self, kind: ViolationKind) -> u64 {
         self.violation_counts.get(&kind).copied().unwrap_or(0)
     }
 }
 
-/// One broken promise.
+/// A violation of one of the service's guarantees.
 #[derive(Clone, Debug, Serialize)]
 pub struct Violation {
-    /// Which promise.
+    /// The kind of violation.
     pub kind: ViolationKind,
-    /// One line for the reader.
+    /// A one-line description.
     pub message: String,
     /// The events that prove it.
     pub evidence: Vec<Evidence>,
 }
 
-/// An event and where it stands.
+/// An event and its location.
 #[derive(Clone, Debug, Serialize)]
 pub struct Evidence {
     /// The recorder's name.
     pub recorder: String,
     /// The line, from 1.
     pub line: u32,
-    /// What the line says.
+    /// The event on that line.
     pub event: Event,
 }
 
@@ -70,36 +72,37 @@ pub struct Evidence {
 pub struct Malformed {
     /// The line.
     pub at: Evidence,
-    /// What is wrong with it.
+    /// A description of the problem.
     pub message: String,
 }
 
-/// The promises that can be broken.
+/// The kinds of violation.
 ///
-/// Terms: a message is *executed* when an ack says so (success, or `Duplicate` after an own earlier try) or when
-/// somebody got it. A session is *certainly a member* from the ack of its join until it next asks to leave, and
-/// *certainly not a member* until it first asks to join and from the ack of a leave until it next asks to join.
-/// Requests that are in flight together, or are sent again, leave both open.
+/// A message counts as *executed* when an ack says so (success, or `Duplicate` after an earlier attempt of
+/// the same request) or when any session received it. A session is *certainly a member* from the ack of its
+/// join until it next asks to leave. It is *certainly not a member* until it first asks to join, and from the
+/// ack of a leave until it next asks to join. Concurrent or resent requests leave membership unknown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ViolationKind {
-    /// An executed message never came to a session that certainly was a member from before it was first sent until
-    /// after it was executed, and that was attached at `quiesced`, or got a later message of the same publisher to
-    /// the same group.
+    /// An executed message never reached a session that was certainly a member from before it was first sent
+    /// until after it was executed. The session was attached at `quiesced`, or received a later message of
+    /// the same publisher to the same group.
     Lost,
-    /// A session got a message more often than it was requested.
+    /// A session received more copies of a message than there were requests to publish it.
     Duplicated,
-    /// A session got two messages of one publisher to one group in the wrong order, although no try of the first
-    /// could have been executed after one of the second.
+    /// A session received two messages of one publisher to one group in the wrong order, although no attempt
+    /// of the first could have been executed after one of the second.
     OutOfOrder,
     /// A session got a message that nobody published, or published to another group, or published only afterwards.
     Phantom,
-    /// A session got a message of which every try was definitely refused, or whose ack id had been used up by another
-    /// request.
+    /// A session received a message whose attempts were all definitely refused, or whose ack id had been used
+    /// by another request.
     RefusedDelivered,
     /// A session got a message that was published in another hub.
     HubCrossed,
-    /// A session got a message that was executed before it first asked to join the group, or without asking ever.
+    /// A session received a message that was executed before it first asked to join the group, or it never
+    /// asked.
     NotMember,
     /// A session got a message that was first sent after its leave had been acked.
     AfterLeave,
@@ -115,24 +118,25 @@ pub enum ViolationKind {
     SequenceIdTooLarge,
     /// A sequence id is not above the one before, at the application or on one socket.
     SequenceIdNotIncreasing,
-    /// A sequence id named one message and later another.
+    /// One sequence id was used for two different messages.
     SequenceIdRenamed,
-    /// A sequence id came for the first time after larger ones had come: a client that drops what it has passed loses
-    /// that message.
+    /// A sequence id arrived for the first time after larger ones. A client that deduplicates by sequence id
+    /// loses that message.
     SequenceIdInGap,
-    /// After a resume, a message that the client had got but not acknowledged was passed over.
+    /// After a resume, a message that the client had received but not acknowledged was skipped.
     RedeliverySkipped,
-    /// An ack came for an ack id that nobody used, or more acks than tries.
+    /// An ack arrived for an unused ack id, or there were more acks than attempts.
     AckUnrequested,
     /// A request was reported as a success although an ack had already said that it was executed.
     SuccessRepeated,
-    /// A `Duplicate` came although no other try of the request could have been executed.
+    /// A `Duplicate` arrived although no other attempt of the request could have been executed.
     DuplicateOfNothing,
     /// An ack id was used for different requests, and a second one was answered success or `Duplicate`.
     MismatchAccepted,
     /// A `PayloadMismatch` came although the ack id was used for one request only.
     MismatchUnfounded,
-    /// A request got no ack on the socket on which it was made last, although that socket was open until `quiesced`.
+    /// A request was not acked on the socket of its last attempt, although that socket was open until
+    /// `quiesced`.
     Unanswered,
     /// On one socket, a request was acked before an earlier one.
     AckOutOfOrder,
@@ -144,17 +148,17 @@ pub enum ViolationKind {
     HandledUnasked,
     /// An event was executed although no call of its handler had succeeded.
     ExecutedUnhandled,
-    /// An event handler was called with an event that had been executed, or that is sent only once, again.
+    /// An event handler was called again for an event that was already executed, or that has no ack id.
     HandledAgain,
     /// On one socket, an event was acked before the reply of its handler came.
     AckBeforeReply,
-    /// A request was executed although the handler of an event before it on the same socket had not answered.
+    /// A request was executed before the handler of an earlier event on the same socket had responded.
     EventOvertaken,
-    /// A handler was told of another state than handlers had noted last.
+    /// A handler received a connection state other than the one that was last set.
     StateUnfounded,
-    /// An event came to its handler under two ids.
+    /// One event reached its handler with two different ids.
     EventIdChanged,
-    /// Two events of a session had one id.
+    /// Two events of a session had the same id.
     EventIdReused,
 }
 

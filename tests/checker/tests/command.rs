@@ -1,6 +1,6 @@
-//! The command `oncewire-check` and the limits of what it reads and shows.
+//! Tests of the `oncewire-check` command and of its input and output limits.
 
-#![allow(clippy::expect_used, clippy::panic, reason = "what a test's helper can't do fails the test")]
+#![allow(clippy::expect_used, clippy::panic, reason = "test helpers panic to fail the test")]
 
 use std::fs;
 use std::path::PathBuf;

@@ -1,4 +1,5 @@
-//! Who acts in a world: honest clients, a malicious one and raw ones. An actor sees its sockets and nothing of the gateway.
+//! The simulated clients: honest, malicious and raw. An actor interacts with the gateway only through its
+//! sockets.
 
 use oncewire_protocol::client::ClientSettings;
 use oncewire_protocol::wire::{GroupName, Subprotocol};
@@ -9,21 +10,22 @@ use crate::pipe::RawFrame;
 use crate::raw::RawClient;
 use crate::world::{Event, World};
 
-/// How many groups each hub has. They have the same names in both, so that a message that crosses is seen.
+/// The number of groups per hub. Both hubs use the same names, so that a message that crosses hubs is
+/// detected.
 pub const GROUPS: usize = 5;
 
-/// See the module.
+/// A simulated client.
 pub enum Actor {
-    /// Keeps the protocol.
+    /// A client that follows the protocol.
     Honest(Box<HonestClient>),
-    /// Does not.
+    /// A client that violates the protocol.
     Malicious(Box<MaliciousClient>),
-    /// Has no subprotocol.
+    /// A client without a subprotocol.
     Raw(Box<RawClient>),
 }
 
 impl Actor {
-    /// A socket of its is open.
+    /// Handles a successful upgrade.
     pub fn on_opened(&mut self, world: &mut World, conn: u64) {
         match self {
             Self::Honest(client) => client.on_opened(world, conn),
@@ -32,7 +34,7 @@ impl Actor {
         }
     }
 
-    /// An attempt of its failed.
+    /// Handles a failed connection attempt.
     pub fn on_failed(&mut self, world: &mut World, conn: u64) {
         match self {
             Self::Honest(client) => client.on_failed(world, conn),
@@ -41,7 +43,7 @@ impl Actor {
         }
     }
 
-    /// A frame arrived.
+    /// Handles a received frame.
     pub fn frame(&mut self, world: &mut World, conn: u64, frame: &RawFrame) {
         match self {
             Self::Honest(client) => client.frame(world, conn, frame),
@@ -50,7 +52,7 @@ impl Actor {
         }
     }
 
-    /// A socket of its is gone.
+    /// Handles the close of a socket.
     pub fn on_ended(&mut self, world: &mut World, conn: u64, code: Option<u16>) {
         match self {
             Self::Honest(client) => client.on_ended(world, conn, code),
@@ -59,7 +61,7 @@ impl Actor {
         }
     }
 
-    /// The session that a client has in this hub, as far as it keeps the protocol.
+    /// Returns the client's session, if it is an honest client of this hub.
     pub fn session_in(&self, hub: usize) -> Option<String> {
         match self {
             Self::Honest(client) if client.hub == hub => client.session().map(str::to_owned),
@@ -67,14 +69,14 @@ impl Actor {
         }
     }
 
-    /// Its timer fires.
+    /// Handles the client's timer.
     pub fn on_timer(&mut self, world: &mut World) {
         if let Self::Honest(client) = self {
             client.on_timer(world);
         }
     }
 
-    /// It is time to do something.
+    /// Performs the client's next action.
     pub fn act(&mut self, world: &mut World) {
         match self {
             Self::Honest(client) => client.act(world),
@@ -85,12 +87,12 @@ impl Actor {
 }
 
 impl World {
-    /// Brings in all actors.
+    /// Creates all actors.
     pub(crate) fn add_actors(&mut self) {
         for hub in 0..self.hubs.len() {
             for number in 0..self.profile.clients {
                 let mut settings = match number {
-                    // One of each in a world where they have to keep up.
+                    // A fast world has one client of each SDK, since all of them must keep up.
                     1 if self.profile.is_fast => ClientSettings::like_javascript(),
                     2 if self.profile.is_fast => ClientSettings::like_python(),
                     3 if self.profile.is_fast => ClientSettings::like_java(),

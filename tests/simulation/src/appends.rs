@@ -1,4 +1,4 @@
-//! What becomes of appends, and how durable records come back to the shards.
+//! Simulates appends, their failures, and the delivery of durable records to the shards.
 
 use std::sync::Arc;
 
@@ -102,7 +102,7 @@ impl World {
         }
     }
 
-    /// The process dies with appends under way. In a shared log the oldest may still land.
+    /// Drops the appends in flight when a process dies. In a shared log the oldest may still be stored.
     pub(crate) fn lose_appends(&mut self, at: HubLocation) {
         let Some(oldest) = std::mem::take(&mut self.nodes[at].appends).pop_front() else { return };
         self.cover(Path::CrashWithBatches);
@@ -189,7 +189,7 @@ impl World {
 
     pub(crate) fn tail(&mut self, at: HubLocation, shard: usize) {
         let most = self.random.pick(&[1, 3, 20, 200]);
-        // A tail that was opened anew may bring what has been read before.
+        // A reopened tail may return records that were already read.
         let reread_count = if self.random.permille(20) { self.random.index(20) } else { 0 };
         if reread_count > 0 {
             self.cover(Path::ReadAgain);
@@ -225,7 +225,7 @@ impl World {
     }
 }
 
-/// Records as a trace shows them.
+/// Formats records for the trace.
 pub(crate) fn summary(records: &[Arc<Record>]) -> String {
     let one = |record: &Arc<Record>| {
         let description = match &record.body {

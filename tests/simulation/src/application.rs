@@ -1,12 +1,15 @@
-//! The application: what it asks the gateway for, with the habits of its SDKs. A request whose answer is lost, or that
-//! could not be stored, is sent again under the same id; and so is, now and then, one that was answered. Half of its
-//! requests are repeatable: such a one has to be answered each time as the first time, as long as it is remembered.
+//! The simulated application server, which calls the REST API and retries as the SDKs do.
 //!
-//! To the checker a request that sends is a publisher of its own. What goes to the sessions in a group is a publish to
-//! the group, whether the group was named or a filter selected it.
+//! A request is resent with the same id if its response is lost or it could not be stored, and occasionally
+//! after a response. Half of the requests are repeatable: while the gateway remembers one, every retry must
+//! get the first response.
 //!
-//! One group of each hub is the application's: clients neither join nor leave it. What it does to their memberships is a
-//! request without an ack to the checker, which can't tell when it was executed; so that it was is looked up as well.
+//! The checker sees each send request as a separate publisher. A send to the members of a group is recorded
+//! as a publish to that group, whether the group was named or selected by a filter.
+//!
+//! The application manages one group in each hub, which clients neither join nor leave. The checker sees
+//! these membership changes as requests without an ack, and can't tell when they were executed. So this
+//! module also checks the shard's state directly.
 
 use oncewire_checker::{Event as Seen, Membership};
 use oncewire_protocol::filter::Filter;
@@ -25,13 +28,13 @@ use crate::world::{Event, World};
 
 /// The group of each hub that the application puts sessions into.
 const MANAGED_GROUP: &str = "lounge";
-/// Sessions that it means at once, at most.
+/// The maximum number of sessions in one membership change.
 const TARGETS_MAX: usize = 3;
 
 /// The only ack id of a publisher.
 const ACK_ID: u64 = 1;
 
-/// A request that is not answered, or is going to be sent once more.
+/// A request that has no response yet, or that will be resent.
 pub struct ApplicationRequest {
     hub: usize,
     action: Action,
@@ -40,7 +43,7 @@ pub struct ApplicationRequest {
     publish: Option<(String, Upstream)>,
     /// The sessions whose membership it changes.
     targets: Vec<String>,
-    /// How it was answered the first time.
+    /// The result of the first response.
     first_result: Option<Result<(), CommandError>>,
 }
 
@@ -51,7 +54,7 @@ impl ApplicationRequest {
 }
 
 impl World {
-    /// The application asks for something new.
+    /// Sends a new random request.
     pub(crate) fn send_application_request(&mut self) {
         let hub = self.random.index(self.hubs.len());
         self.next_request += 1;
@@ -60,7 +63,8 @@ impl World {
             return self.change_membership(hub, number);
         }
         let (action, publish) = if self.random.permille(120) {
-            // Names are known before sessions are opened, and closing nobody says nothing.
+            // Ids are assigned before sessions are opened, and closing a session that doesn't exist tests
+            // nothing.
             let Some(connection_id) = self.recent_session(hub).filter(|id| self.session_exists(hub, id))
             else {
                 return;
@@ -82,8 +86,8 @@ impl World {
         );
     }
 
-    /// Puts some sessions into the application's group, or takes them out. One such request at a time: what comes of it
-    /// can be looked up then.
+    /// Adds some sessions to the managed group, or removes them. Only one such request is in flight at a
+    /// time, so that its effect can be checked.
     fn change_membership(&mut self, hub: usize, number: u64) {
         let is_open =
             |pending: &ApplicationRequest| !pending.targets.is_empty() && pending.first_result.is_none();
@@ -135,7 +139,7 @@ impl World {
             Selection::unfiltered(Audience::Group(group.clone()))
         } else {
             self.cover(Path::Filtered);
-            // Its receivers see no group, so the recorder has to find it in the message.
+            // Receivers see no group name, so it goes into the payload for the recorder.
             let text = format!("#{marker}#{group}");
             payload = Payload { kind: PayloadKind::Text, bytes: text.into() };
             let filter = Filter::parse(&format!("'{group}' in groups and not (connectionId eq null)")).ok();
@@ -184,7 +188,7 @@ impl World {
         self.send_command(at, shard, Some(number), Some(key), action);
     }
 
-    /// The application changes a permission of some session.
+    /// Grants or revokes a permission of a random session.
     pub(crate) fn change_rule(&mut self) {
         let hub = self.random.index(self.hubs.len());
         let at = HubLocation { node: self.random_node(), hub };
@@ -233,7 +237,7 @@ impl World {
         self.send(at, shard, Input::Command(Box::new(command)), None);
     }
 
-    /// A shard has answered a command.
+    /// Handles a shard's response to a command.
     pub(crate) fn on_command_done(
         &mut self,
         at: HubLocation,
@@ -304,7 +308,7 @@ impl World {
         }
     }
 
-    /// The sessions of this shard are in the application's group now, or not.
+    /// Checks that the targets on this shard are in the managed group if `is_in`, and otherwise not.
     fn check_membership(&mut self, at: HubLocation, shard: usize, targets: &[String], is_in: bool) {
         let Ok(lounge) = GroupName::new(MANAGED_GROUP) else { return };
         let shard = self.nodes[at].shards[shard].shard();
@@ -320,7 +324,7 @@ impl World {
         }
     }
 
-    /// Answers that the process owed are lost with it.
+    /// Drops the pending responses of a process that died, and schedules retries.
     pub(crate) fn lose_responses(&mut self, node: usize) {
         let (lost, kept) =
             std::mem::take(&mut self.commands).into_iter().partition(|(_, (at, _))| *at == node);
@@ -330,13 +334,14 @@ impl World {
         }
     }
 
-    /// With the history it may be forgotten that something was done: a repetition would do it again.
+    /// Cancels all retries. After history loss the gateway may have forgotten a request, and would execute it
+    /// again.
     pub(crate) fn cancel_retries(&mut self) {
         self.application_requests.clear();
     }
 }
 
-/// A message as a publish to a group, also where the application has selected the group by a filter.
+/// Converts a message that the application sent through a filter to a publish to the selected group.
 pub(crate) fn as_published(mut message: Message) -> Message {
     if message.sender == Sender::Server {
         let name = message

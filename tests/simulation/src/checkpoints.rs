@@ -1,5 +1,4 @@
-//! Checkpoints: shards take steps of rounds, the store takes their writes or does not, and a process that starts goes on
-//! from what is stored.
+//! Simulates checkpoint rounds, failures of their writes, and restoring a hub at startup.
 
 use std::sync::Arc;
 
@@ -13,25 +12,25 @@ use crate::node::{HubLocation, HubNode};
 use crate::process::ShardNode;
 use crate::world::{HubEvent, World};
 
-/// A write of checkpoints that is under way.
+/// A checkpoint write in flight.
 #[derive(Debug)]
 pub struct CheckpointWrite {
     changes: Vec<CheckpointChange>,
-    /// Whether it takes place.
+    /// True if the changes will be stored.
     is_stored: bool,
-    /// What the shard is told.
+    /// True if the write will be reported to the shard as successful.
     is_ok: bool,
 }
 
 impl World {
-    /// A shard takes a step of a round, if there is anything to do. When a round begins, all shards have a part in it.
+    /// Runs one checkpoint step on a shard. If that starts a round, schedules all shards of the hub.
     pub(crate) fn step_checkpoint(&mut self, at: HubLocation, shard: usize) {
         let now = self.hub_time(at);
         let HubNode { shards, checkpointer, .. } = &mut self.nodes[at];
         let Some(rounds) = checkpointer else { return };
         let was_in_round = rounds.is_in_round();
         let changes = shards[shard].driver.checkpoint_step(|shard| {
-            // Before, the hub's time has not begun.
+            // The hub's clock has not started until the shard is live.
             if shard.is_live() { rounds.step(now, shard) } else { CheckpointStep::Idle }
         });
         if rounds.is_in_round() && !was_in_round {
@@ -87,7 +86,7 @@ impl World {
         self.schedule_run(at, shard);
     }
 
-    /// The process dies: of each write that is under way some changes are stored.
+    /// Stores a random part of each write that is in flight when a process dies.
     pub(crate) fn lose_checkpoint_writes(&mut self, at: HubLocation) {
         for shard in 0..self.nodes[at].shards.len() {
             let Some(CheckpointWrite { mut changes, .. }) = self.nodes[at].shards[shard].write.take() else {
@@ -101,7 +100,7 @@ impl World {
         }
     }
 
-    /// A process starts with what is stored. Its shards fold the log from the record at the returned index on.
+    /// Restores a hub's shards and checkpointer from the stored checkpoints.
     pub(crate) fn restore(
         &mut self,
         hub: usize,

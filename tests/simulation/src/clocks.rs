@@ -1,6 +1,9 @@
-//! Clocks: the world's own, the gateway's wall clock, which jumps, and each hub's time, which must not. And what is
-//! promised in terms of time: a message is neither sent after its time-to-live nor left out before; a detached session is
-//! kept as long as its retention and no longer (`heal.rs` looks); a request is remembered for its window and no longer.
+//! The simulated clocks: the world's true time, the gateway's wall clock, which can jump, and each hub's
+//! time, which must not.
+//!
+//! Three guarantees depend on time. A message is not sent after its time-to-live, nor skipped before. A
+//! detached session is kept for exactly its retention (checked in `heal.rs`). A request is remembered for
+//! exactly its deduplication window.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,25 +22,25 @@ use crate::world::World;
 
 /// The wall clock when the world begins, in milliseconds since 1970.
 const WALL_START_MS: u64 = 1_700_000_000_000;
-/// How long requests of the application are remembered. They are repeated for a much shorter time, and the world rests for
-/// a longer one.
+/// The deduplication window for application requests. It is much longer than their retries, and shorter than
+/// the idle stage.
 const WINDOW_SECONDS: u32 = 90;
-/// The same where a boot may find the wall clock far ahead.
+/// The deduplication window for worlds whose wall clock can jump forward.
 const LONG_WINDOW_SECONDS: u32 = 1_000_000;
 
-/// When the time of a message is over, for the key of each record that holds it, in microseconds.
+/// The expiry time of a message in microseconds, by the key of each record that contains it.
 type ExpiryByRecord = BTreeMap<(u128, u16, u64), u64>;
 
-/// The gateway's clocks, and what is judged by them.
+/// The state of the gateway's clocks, and of the checks that depend on time.
 #[derive(Default)]
 pub struct Clocks {
-    /// How far the wall clock is off.
+    /// The wall clock's offset from the world's time.
     pub skew_ms: i64,
-    /// By how much hubs' times were further than the world's when they began anew, all together: for so much the wall clock
-    /// had jumped ahead, which can't be told from a long stop.
+    /// The total by which hub times have jumped ahead of the world's time at restarts. A gateway can't
+    /// distinguish a forward jump of the wall clock from a long downtime.
     forward_jumps_ms: u64,
-    /// When the times of each hub's messages are over at the latest, by the world's clock; for each payload the records
-    /// that hold it, since a client may have published it again.
+    /// The latest possible expiry of each message in world time, by hub and payload. A payload can be in
+    /// several records, since a client may publish it again.
     ttl_expiry_us: Vec<BTreeMap<Bytes, ExpiryByRecord>>,
     /// Requests of the application, with their hubs.
     requests: Vec<(usize, IdempotencyKey)>,
@@ -47,23 +50,23 @@ pub struct Clocks {
 #[derive(Debug, Default)]
 pub struct HubClock {
     time: Option<HubTime>,
-    /// Shards that have not folded what was in the log: with that it begins.
+    /// The number of shards that are still replaying the log. The clock starts when it reaches zero.
     shards_folding: u16,
-    /// The latest time in the log, as far as they have.
+    /// The latest time in the log that the finished shards have reported.
     latest_log_time: Time,
-    /// What the hub's time was at the end of the process before, and when that was.
+    /// The hub's time and the world's time when the previous process ended.
     previous_boot_end: Option<(Time, u64)>,
 }
 
 impl World {
-    /// A process starts: it looks at the wall clock, once.
+    /// Reads the wall clock at the start of a process, which is the only time it is read.
     pub(crate) fn start_clock(&mut self, node: usize) {
         let skew_ms = if self.profile.is_cluster { self.random.below(SKEW_MS_MAX) } else { 0 };
         self.nodes[node].started = (self.wall_clock().plus_ms(skew_ms), self.now_us);
         self.clocks.ttl_expiry_us.resize(self.hubs.len(), BTreeMap::new());
     }
 
-    /// A hub is opened by a new process.
+    /// Resets a hub's clock for a new process.
     pub(crate) fn open_hub_clock(&mut self, at: HubLocation, shards: u16) {
         let HubClock { previous_boot_end: before, .. } = self.nodes[at].clock;
         self.nodes[at].clock = HubClock {
@@ -74,7 +77,7 @@ impl World {
         };
     }
 
-    /// The process is gone.
+    /// Stops a hub's clock when its process ends.
     pub(crate) fn stop_hub_clock(&mut self, at: HubLocation) {
         let now = self.hub_time(at);
         let (now_us, clock) = (self.now_us, &mut self.nodes[at].clock);
@@ -92,17 +95,18 @@ impl World {
         wall.plus_ms((self.now_us - at_us) / 1000)
     }
 
-    /// A hub's time, of use once it has begun.
+    /// Returns a hub's time. It is meaningful only after the hub's clock has started.
     pub(crate) fn hub_time(&self, at: HubLocation) -> Time {
         self.nodes[at].clock.time.unwrap_or_default().at(self.boot_time(at))
     }
 
-    /// The clock for the checker: no hub's time runs faster.
+    /// Returns the time for the checker. No hub's time runs faster.
     pub(crate) fn checker_us(&self) -> u64 {
         self.now_us + self.clocks.forward_jumps_ms * 1000
     }
 
-    /// A shard has folded all that was in the log. With the last of them the hub's time begins and its boot is appended.
+    /// Handles the end of a shard's replay. After the last shard, starts the hub's clock and appends the boot
+    /// record.
     pub(crate) fn on_shard_folded(&mut self, at: HubLocation, folded: ReplaySummary) {
         let HubClock { shards_folding: folding, latest_log_time: last, .. } = &mut self.nodes[at].clock;
         *folding -= 1;
@@ -139,7 +143,7 @@ impl World {
         self.append_booted(at);
     }
 
-    /// Takes note of a message whose record comes back from the log.
+    /// Records the expiry time of a message that is read from the log.
     pub(crate) fn record_ttl(&mut self, hub: usize, record: &Record) {
         let (ttl_seconds, payload) = match &record.body {
             Body::Published(published) => (published.ttl_seconds, &published.payload),
@@ -150,7 +154,7 @@ impl World {
             let key = (record.key.append.boot.0, record.key.append.shard, record.key.append.counter);
             let skew_us = if self.profile.is_cluster { (SKEW_MS_MAX + 10) * 1000 } else { 0 };
             let over_us = self.now_us + skew_us + u64::from(ttl_seconds) * 1_000_000;
-            // When it is read again, its time goes on.
+            // Reading a record again does not extend its time-to-live.
             self.clocks.ttl_expiry_us[hub]
                 .entry(payload.bytes.clone())
                 .or_default()
@@ -159,7 +163,7 @@ impl World {
         }
     }
 
-    /// A client has got a message over a socket: it must not have been made after the message's time was over.
+    /// Checks that the socket that received a message was not created after the message expired.
     pub(crate) fn check_ttl(&mut self, hub: usize, conn: u64, payload: &Bytes) {
         let made_us = self.conns.get(&conn).map(|state| state.created_us);
         let records = self.clocks.ttl_expiry_us[hub].get(payload);
@@ -173,8 +177,8 @@ impl World {
         }
     }
 
-    /// The name of a request of the application, and for how long it is to be remembered. Of repeatable ones so few are
-    /// remembered that some are forgotten before they come again.
+    /// Creates the idempotency key of an application request. The window for repeatable requests is so small
+    /// that some are forgotten before they are retried.
     pub(crate) fn new_idempotency_key(
         &mut self,
         hub: usize,
@@ -193,14 +197,14 @@ impl World {
         key
     }
 
-    /// The world has rested: a request that is remembered although its window is over, if there is one.
+    /// Returns a request that is still remembered after its window, if any. Call it after the idle stage.
     pub(crate) fn find_expired_request(&self) -> Option<String> {
         let is_known = |(hub, key): &&(usize, IdempotencyKey)| {
             let at = HubLocation { node: 0, hub: *hub };
             let now = self.hub_time(at);
             self.nodes[at].shards.iter().any(|shard| shard.shard().is_duplicate_request(key, now))
         };
-        // Repeatable ones are forgotten for their number, not for their time.
+        // Repeatable requests are evicted by count, not by age.
         let is_short = |(_, key): &&(usize, IdempotencyKey)| {
             key.window_seconds == WINDOW_SECONDS && !key.is_repeatable()
         };

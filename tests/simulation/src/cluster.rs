@@ -1,7 +1,7 @@
-//! Several gateways over the same logs: their faults, who is declared gone, and the comparison of their folds.
+//! Simulates a cluster: its faults, failure detection, and the comparison of the gateways' states.
 //!
-//! Suspicion comes from the world here, late and often wrong: safety must not depend on it. The fold of beats, which finds
-//! suspects in a real gateway, has a simulation of its own in the protocol crate.
+//! Failure detection is random here, late and often wrong, because safety must not depend on it. The real
+//! detector, which uses heartbeats, has its own simulation in the protocol crate.
 
 use std::sync::Arc;
 
@@ -14,24 +14,24 @@ use crate::fault_profile::Fault;
 use crate::node::HubLocation;
 use crate::world::{Event, HubEvent, World};
 
-/// Seeds from here on make clusters.
+/// The first seed that simulates a cluster.
 pub const CLUSTER_SEEDS_FROM: u64 = 1_000_000_000;
-/// By how much the clocks of two gateways differ at most, in milliseconds.
+/// The maximum clock skew between two gateways, in milliseconds.
 pub const SKEW_MS_MAX: u64 = 1_000;
 
 impl World {
-    /// A gateway, as a balancer picks it that knows nothing about them.
+    /// Picks a random gateway, like a load balancer without health checks.
     pub(crate) fn random_node(&mut self) -> usize {
         if self.nodes.len() == 1 { 0 } else { self.random.index(self.nodes.len()) }
     }
 
-    /// A gateway mostly starts under its own name; sometimes under a new one, or under that of another that runs.
+    /// Picks the name of a starting gateway: usually its own, sometimes a new one or that of another gateway.
     pub(crate) fn assign_node_name(&mut self, node: usize) {
         let is_odd = !self.profile.is_healed && self.random.permille(self.profile.name_change);
         self.nodes[node].name = if is_odd { self.random.index(2 * self.nodes.len()) } else { node };
     }
 
-    /// Appends the record by which a boot takes part.
+    /// Appends the record with which a boot joins the cluster.
     pub(crate) fn append_node_started(&mut self, at: HubLocation) {
         let Ok(name) = NodeName::new(&format!("n{}", self.nodes[at.node].name)) else { return };
         let seen = self.nodes[at].shards[0].shard().applied_offset().map_or(0, |applied| applied.0 + 1);
@@ -41,7 +41,7 @@ impl World {
         self.append_booted(at);
     }
 
-    /// A gateway is frozen, or its link to the logs fails; or the logs elect a leader, which stops all links.
+    /// Freezes a gateway, or blocks its reads or appends. An election blocks the appends of all gateways.
     pub(crate) fn block_nodes(&mut self, fault: Fault) {
         let longest_ms = self.random.pick(&[300, 3_000, 15_000]);
         let until = self.now_us + self.random.within((50, longest_ms)) * 1000;
@@ -68,7 +68,8 @@ impl World {
         self.cover(path);
     }
 
-    /// Until when an event has to wait, in microseconds, since its gateway is frozen or cut off.
+    /// Returns the time in microseconds until which an event is delayed because its gateway is frozen or
+    /// blocked.
     pub(crate) fn blocked_until(&self, event: &Event) -> u64 {
         match event {
             Event::AtHub { at, event, .. } => {
@@ -86,8 +87,8 @@ impl World {
         }
     }
 
-    /// A gateway looks at the others. It suspects those that are dead, often those that are held up, and sometimes any. It is
-    /// isolated while it can't read the log.
+    /// Runs a gateway's failure detection. It suspects dead peers, often stalled ones, and sometimes healthy
+    /// ones. A gateway is isolated while it can't read the log.
     pub(crate) fn check_peers(&mut self, at: HubLocation) {
         let own = self.nodes[at].boot();
         for other in self.nodes[at].shards[0].shard().nodes() {
@@ -109,18 +110,18 @@ impl World {
         self.schedule_for(at, (500, 1_500), HubEvent::CheckPeers);
     }
 
-    /// Whether the log of a cluster says by now that a boot does not count. The boot itself may not know it yet.
+    /// Returns true if the cluster's log says that a boot is not live. The boot may not have read that yet.
     pub(crate) fn is_gone(&self, hub: usize, boot: BootId) -> bool {
         self.hubs[hub].observer.as_ref().is_some_and(|observer| !observer.is_live(boot))
     }
 
-    /// Whether a shard of a cluster has not folded all that has landed.
+    /// Returns true if a shard in a cluster has not applied all records of the log.
     pub(crate) fn is_lagging(&self, at: HubLocation, shard: usize) -> bool {
         let applied = self.nodes[at].shards[shard].shard().applied_offset();
         self.hubs[at.hub].observer.as_ref().is_some_and(|observer| applied < observer.fold.applied_offset())
     }
 
-    /// A record has landed in the log of a cluster.
+    /// Passes a newly stored record to the hub's observer, if it has one.
     pub(crate) fn observe(&mut self, hub: usize, offset: Offset, record: &Arc<Record>) {
         let Some(observer) = &mut self.hubs[hub].observer else { return };
         match observer.apply(offset, record) {
@@ -151,7 +152,7 @@ impl World {
         }
     }
 
-    /// What a cluster still has to do, if anything.
+    /// Describes the cluster's unfinished work, if any.
     pub(crate) fn pending_cluster_work(&self) -> Option<String> {
         let held_up = self
             .nodes

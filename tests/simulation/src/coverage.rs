@@ -1,19 +1,19 @@
-//! Counts of faults and of rare paths. A run in which one of them never happened has not tested it.
+//! Coverage counters for faults and rare code paths. A zero count means that the run did not test that path.
 
 use std::fmt;
 
 macro_rules! paths {
     ($($variant:ident = $text:literal,)+) => {
-        /// Something that has to happen in an ordinary run.
+        /// A fault or code path that the default test run must reach.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-        #[expect(missing_docs, reason = "the text says it")]
+        #[expect(missing_docs, reason = "each variant is described by its text")]
         pub enum Path { $($variant),+ }
 
         impl Path {
-            /// All of them.
+            /// All paths.
             pub const ALL: &[Self] = &[$(Self::$variant),+];
 
-            /// What it is.
+            /// Returns the description for reports and traces.
             pub fn text(self) -> &'static str {
                 match self { $(Self::$variant => $text),+ }
             }
@@ -31,7 +31,7 @@ paths! {
     SecondUpgrade = "second upgrade for the same session",
     ResponseLost = "HTTP response lost",
     PartialWrite = "partial write",
-    PartialWriteRewound = "partial write, rest rewound",
+    PartialWriteRewound = "partial write, remainder rewound",
     WriteAbandoned = "write abandoned",
     // Faults of the gateway's process and its store.
     Crash = "crash",
@@ -46,29 +46,29 @@ paths! {
     BootBehindLog = "boot with the wall clock behind the log",
     BootAhead = "boot with the wall clock far ahead of the log",
     AppendRefused = "definite append failure",
-    AppendInDoubtNothing = "indefinite append: nothing landed",
-    AppendInDoubtPrefix = "indefinite append: a part landed",
-    AppendInDoubtAll = "indefinite append: all landed",
-    AppendLate = "indefinite append landed late",
-    AppendLateAfterOthers = "late append landed after later records of its shard",
+    AppendInDoubtNothing = "indefinite append: nothing stored",
+    AppendInDoubtPrefix = "indefinite append: a prefix stored",
+    AppendInDoubtAll = "indefinite append: all stored",
+    AppendLate = "indefinite append stored late",
+    AppendLateAfterOthers = "late append stored after later records of its shard",
     RetryRefused = "definite failure of an append that was in doubt",
     BootInDoubt = "boot record in doubt",
     ReadAgain = "records read again",
-    RecordsWaited = "records waited while others were served",
+    RecordsWaited = "shard yielded with records pending",
     DuplicateRecordIgnored = "duplicate record ignored",
     // Ack floors.
     AckFloorRecorded = "ack floor recorded",
     AckFloorInRequest = "ack floor in the record of a request",
-    AckFloorsFailed = "record of ack floors failed",
+    AckFloorsFailed = "append of ack floors failed",
     RestoredOverLimit = "outbox above its limit after a restart",
     // Checkpoints.
-    CheckpointFailed = "write of checkpoints failed",
+    CheckpointFailed = "checkpoint write failed",
     CrashWithCheckpoint = "crash with checkpoints being written",
     MessageCopied = "message copied into a checkpoint",
     CopyDeleted = "copy of a message deleted",
     LogTrimmed = "log trimmed",
     Restored = "hub restored from a checkpoint",
-    RestoredWithinRound = "chunk restored from a round that was not done",
+    RestoredWithinRound = "chunk restored from an unfinished round",
     CopyRestored = "message restored from its copy",
     // Sessions.
     Opened = "session opened",
@@ -76,13 +76,13 @@ paths! {
     Resumed = "session resumed",
     Takeover = "takeover of an attached session",
     TakeoverWithRequests = "takeover with requests of the old socket in flight",
-    StaleRequests = "requests of an old socket",
-    StaleClose = "end of an old socket",
+    StaleRequests = "requests from a replaced socket",
+    StaleClose = "close of a replaced socket",
     ResumeRefused = "resume refused: 1008",
-    ResumeBadProof = "resume with a bad proof",
+    ResumeBadProof = "resume with an invalid token",
     ResumeOldEpoch = "resume with a token of another log epoch",
     ResumeUnavailable = "resume answered 503 by a live hub",
-    ResumeNotLive = "resume answered 503 by a hub that boots",
+    ResumeNotLive = "resume answered 503 by a starting hub",
     Redelivery = "redelivery",
     RequestResent = "request sent again",
     Success = "ack: success",
@@ -96,7 +96,7 @@ paths! {
     QuickAck = "quick sequence ack",
     TtlChecked = "message with a time-to-live delivered",
     TtlSkip = "message skipped after its time-to-live",
-    NoEcho = "no echo asked for",
+    NoEcho = "publish with noEcho",
     WithoutAckId = "request without an ack id",
     ReadingStopped = "reading stopped at a limit",
     EndedByClient = "session ended: client closed",
@@ -104,22 +104,22 @@ paths! {
     EndedByOverflow = "session ended: outbox full",
     EndedByExpiry = "session ended: expired",
     EndedByEviction = "session ended: memory",
-    EndNotAppended = "doomed session: its end could not be appended",
+    EndNotAppended = "append of a session's end failed",
     DroppedAsSlow = "closed with 1008: outbox full",
     RuleGranted = "permission granted",
     RuleRevoked = "permission revoked",
-    Filtered = "message of the application through a filter",
-    RequestDeduplicated = "request of the application retried, not executed again",
-    RefusalDeduplicated = "request of the application retried, refused again",
-    RequestForgotten = "request of the application refused: perhaps executed and forgotten",
+    Filtered = "application message sent with a filter",
+    RequestDeduplicated = "application request retried, not executed again",
+    RefusalDeduplicated = "application request retried, refused again",
+    RequestForgotten = "application request refused: outside the dedup window",
     ClosedByApplication = "session closed by the application",
-    AddedByApplication = "sessions put into a group by the application",
-    RemovedByApplication = "sessions taken out of a group by the application",
+    AddedByApplication = "sessions added to a group by the application",
+    RemovedByApplication = "sessions removed from a group by the application",
     // Event handlers.
     EventSent = "event sent",
     EventCalled = "event handler called",
     EventCalledAgain = "event handler called again with an event",
-    HandledWithNothing = "event handled: nothing to keep",
+    HandledWithNothing = "event handled: no reply or state",
     HandledWithReply = "event handled: reply",
     HandledWithState = "event handled: state",
     HandledWithBoth = "event handled: reply and state",
@@ -127,21 +127,21 @@ paths! {
     HandlerBusy = "event handler busy",
     NoHandler = "no event handler",
     EventNotHandled = "ack: event not handled",
-    ResponseAfterSessionEnd = "response of an event handler for a session that is over",
-    CallLost = "crash with calls of event handlers in flight",
+    ResponseAfterSessionEnd = "handler response after the session ended",
+    CallLost = "crash with handler calls in flight",
     ClosedOnEventFailure = "closed with 1011: an event was not handled",
     ConnectedNotified = "connected event sent",
     DisconnectedNotified = "disconnected event sent",
     DisconnectedNotifiedAgain = "disconnected event sent again",
-    EndUnconfirmed = "crash with ends that were not confirmed",
+    EndUnconfirmed = "crash with unconfirmed disconnected events",
     // Raw clients.
-    RawEvent = "frame of a raw client as an event",
+    RawEvent = "raw frame sent as an event",
     RawEventFailed = "raw client closed with 1011: an event was not handled",
-    RawPublish = "frame of a raw client",
-    RawForbidden = "raw client closed with 1008: it may not publish",
+    RawPublish = "raw frame published",
+    RawForbidden = "raw client closed with 1008: publish forbidden",
     RawNotStored = "raw client closed with 1011: a frame could not be stored",
     // The malicious client.
-    FutureAck = "ack of a sequence id never given",
+    FutureAck = "ack of a future sequence id",
     OldAck = "ack of an old sequence id",
     PingFlood = "flood of pings",
     Garbage = "garbage, closed with 1007",
@@ -149,34 +149,34 @@ paths! {
     StaleWrite = "writing to a socket after its session was taken over",
     // Clusters.
     NodeFrozen = "gateway frozen",
-    NodeReadsBlocked = "gateway reads nothing from the log",
-    NodeAppendsBlocked = "gateway's appends don't reach the log",
-    Election = "no gateway's appends reach the log",
+    NodeReadsBlocked = "gateway's log reads blocked",
+    NodeAppendsBlocked = "gateway's appends blocked",
+    Election = "log election: all appends blocked",
     NodeStarted = "gateway joined",
     StartTooLate = "start ignored: another boot had taken its name",
     NodeStopped = "gateway announced its shutdown",
     NodeDeclaredGone = "gateway declared gone",
     OwnEndRead = "gateway read that it is gone",
     GoneBootIgnored = "record of a gone boot ignored",
-    LandedAfterDeath = "append in flight at the death of its gateway",
-    LeaderChanged = "another leader",
+    LandedAfterDeath = "append in flight when its gateway died",
+    LeaderChanged = "leader changed",
     Released = "session released to another gateway",
     ReleaseAwaited = "session waited for its release",
     ResumedWhileLagging = "session resumed at a gateway that lags",
     OrphanResumed = "orphan resumed",
     OrphanExpired = "orphan expired",
-    EndOvertaken = "end ignored: the client came back first",
+    EndOvertaken = "end ignored: the client resumed first",
     NotifierGone = "disconnected event sent by the leader: its notifier is gone",
-    CallDropped = "call of a handler dropped: its session has moved",
-    ConcurrentDuplicateRequest = "request of the application at two gateways at once",
+    CallDropped = "handler call dropped: its session has moved",
+    ConcurrentDuplicateRequest = "application request at two gateways at once",
     FormerLeaderWrote = "checkpoints written by a leader that is gone",
     BehindTrim = "gateway ended: the log was trimmed before it had read it",
     FoldsCompared = "folds compared",
-    // The end.
+    // The end of a run.
     Healed = "world healed and quiescent",
 }
 
-/// How often each happened.
+/// The number of times that each path was reached.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Coverage(Vec<u64>);
 
@@ -187,12 +187,12 @@ impl Default for Coverage {
 }
 
 impl Coverage {
-    /// It happened once more.
+    /// Increments the count of a path.
     pub fn increment(&mut self, path: Path) {
         self.0[path as usize] += 1;
     }
 
-    /// How often it happened.
+    /// Returns the count of a path.
     pub fn count(&self, path: Path) -> u64 {
         self.0[path as usize]
     }
@@ -204,7 +204,7 @@ impl Coverage {
         }
     }
 
-    /// What never happened.
+    /// Returns the descriptions of the paths that were never reached.
     pub fn missing(&self) -> Vec<&'static str> {
         Path::ALL.iter().filter(|path| self.count(**path) == 0).map(|path| path.text()).collect()
     }

@@ -1,4 +1,4 @@
-//! The gateway's end of a socket: the upgrade, and how it lets go.
+//! The gateway's end of a socket: upgrading and closing.
 
 use std::task::Waker;
 
@@ -16,20 +16,20 @@ use crate::node::HubLocation;
 use crate::socket::AttachedSocket;
 use crate::world::{Event, World};
 
-/// Where the gateway stands.
+/// The state of the gateway's end of a socket.
 pub enum GatewayEnd {
     /// The upgrade request has not arrived.
     AwaitingUpgrade,
-    /// A shard decides.
+    /// The upgrade waits for a shard to open or resume the session.
     Attaching,
     /// The socket is attached, or was.
     Serving(Box<AttachedSocket>),
-    /// The gateway has let go of the socket.
+    /// The gateway has closed the socket.
     Closed,
 }
 
 impl GatewayEnd {
-    /// Whether there is nothing to write.
+    /// Returns true if the upgrade is finished and there is nothing to write.
     pub fn is_idle(&self) -> bool {
         match self {
             Self::AwaitingUpgrade | Self::Attaching => false,
@@ -39,7 +39,7 @@ impl GatewayEnd {
     }
 }
 
-/// A token names its session and its log's epoch. The real one is signed; here nobody can forge.
+/// Creates a reconnection token from a session and its log's epoch. Unlike a real token, it is not signed.
 pub fn token(connection_id: &str, epoch: u64) -> ReconnectionToken {
     ReconnectionToken(format!("{connection_id}|{epoch}"))
 }
@@ -94,14 +94,15 @@ impl World {
                 }
                 let connection_id = ConnectionId::new(&connection_id);
                 let shard = self.nodes[at].shard_of(&connection_id);
-                // Cut off again and again, honest clients come back in vain; here none is made to wait.
+                // Faults make honest clients look like they are in a reconnect loop, so skip the delay for
+                // that.
                 let resuming = ResumeRequest { open_id: open, connection_id, subprotocol, has_waited: true };
                 self.send(at, shard, Input::Resume(resuming), None);
             }
         }
     }
 
-    /// A recovery that can never succeed: 101, then 1008.
+    /// Refuses a resume permanently: responds with 101, then closes with 1008.
     fn refuse(&mut self, conn: u64) {
         self.reply(conn, UpgradeResponse::Switched);
         self.gateway_write(conn, &frames::close(&Close::RECOVERY_REFUSED));
@@ -159,7 +160,7 @@ impl World {
         self.reply(conn, UpgradeResponse::Switched);
     }
 
-    /// The session that a socket is attached to, if any socket is.
+    /// Returns the key of a session, if it is attached to a socket at this gateway.
     pub(crate) fn attached_session(
         &self,
         at: HubLocation,
@@ -173,7 +174,7 @@ impl World {
         })
     }
 
-    /// The gateway finds a socket dead.
+    /// Handles the gateway detecting that a socket is dead.
     pub(crate) fn gateway_detects_loss(&mut self, conn: u64) {
         match self.conns.get(&conn).map(|state| &state.gateway) {
             Some(GatewayEnd::Serving(_)) => self.break_socket(conn),
@@ -182,7 +183,7 @@ impl World {
         }
     }
 
-    /// The gateway's end is gone; what it has written may still arrive.
+    /// Closes the gateway's end. Bytes that it has written may still arrive.
     pub(crate) fn close_gateway_end(&mut self, conn: u64) {
         let Some(state) = self.conns.get_mut(&conn) else { return };
         if matches!(state.gateway, GatewayEnd::Closed) {
@@ -195,7 +196,7 @@ impl World {
         self.reap(conn);
     }
 
-    /// The gateway shuts down: everybody gets what waits and a close frame, and nobody comes in any more.
+    /// Starts a shutdown: stops accepting sockets, and flushes and closes the open ones.
     pub(crate) fn close_all_sockets(&mut self, node: usize) {
         self.nodes[node].is_accepting = false;
         for state in self.conns.values().filter(|state| state.at.node == node) {
@@ -207,10 +208,10 @@ impl World {
         }
     }
 
-    /// The process is gone. Clients notice soon, or late if the whole machine is gone.
+    /// Drops the sockets of a process that died. Clients notice quickly, unless the whole machine failed.
     pub(crate) fn drop_all_sockets(&mut self, node: usize) {
         let all: Vec<u64> = self.conns.keys().copied().collect();
-        // A client that notices late would not keep up.
+        // In a fast world, a client that noticed late could not keep up.
         let is_machine = self.random.permille(200) && !self.profile.is_fast;
         for conn in all {
             let Some(state) = self.conns.get_mut(&conn) else { continue };
@@ -229,7 +230,7 @@ impl World {
     }
 }
 
-/// The name of the session that a socket opens.
+/// Returns the connection id of the session that a socket opens.
 pub fn session_name(hub: &str, conn: u64) -> String {
     format!("{hub}-{conn}")
 }

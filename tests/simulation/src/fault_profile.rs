@@ -1,28 +1,30 @@
-//! What goes wrong in one world, how often, and within which bounds its gateway lives. Each seed has a weather of its
-//! own: a fault that is off lets the others go deeper.
+//! The faults, delays and gateway limits of one world.
+//!
+//! Each seed enables a different subset of the faults, because disabling some lets the others reach deeper
+//! states.
 
 use oncewire_protocol::hub::{CheckpointConfig, ShardConfig};
 use oncewire_protocol::session::{OutboxLimits, RequestLimits, SessionLimits};
 
 use crate::random::Random;
 
-/// More than a world ever needs.
+/// A limit that no world reaches.
 const MESSAGES_MAX: usize = 10_000;
 const BYTES_MAX: usize = 16 << 20;
 const BUDGET_BYTES: usize = 1 << 30;
-/// Longer than a storm.
+/// Longer than the fault phase.
 const RETENTION_SECONDS: usize = 60;
 
-/// What a fast world's outbox holds. Its slowest client has acknowledged everything after 5 s, during which at most 200
-/// messages come; in a storm many times this bound comes.
+/// The outbox limit in a fast world. The slowest client acknowledges within 5 s, in which at most 200
+/// messages arrive. The fault phase as a whole publishes many times this limit.
 const FAST_MESSAGES_MAX: usize = 300;
-/// A message each 25 ms, on average.
+/// One message every 25 ms on average.
 const FAST_PAUSE_MS: (u64, u64) = (20, 30);
-/// Restarts of a fast world are so far apart, at least half of this, that each client acknowledges between them: after some 4
-/// seconds without a gateway some do it after 5 seconds.
+/// The mean interval between restarts in a fast world. The minimum is half of it, which lets every client
+/// acknowledge in between: about 4 s of downtime, plus up to 5 s until its next ack.
 const FAST_RESTART_MS: u64 = 20_000;
 
-/// A fault that comes again and again.
+/// A recurring fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
     /// A socket is cut; both ends notice soon.
@@ -35,13 +37,13 @@ pub enum Fault {
     StallUp,
     /// Nothing arrives at the client for a while.
     StallDown,
-    /// An attached session is resumed once more by a socket with nobody behind it.
+    /// An attached session is resumed by a second socket that has no client.
     SecondUpgrade,
     /// The gateway's process is killed.
     Crash,
-    /// The gateway's process is killed, and a part of the log that was durable is gone with it.
+    /// The gateway's process is killed, and a durable part of the log is lost.
     HistoryLoss,
-    /// The gateway shuts down in order.
+    /// The gateway shuts down gracefully.
     ShutDown,
     /// All appends fail for a while.
     StoreOutage,
@@ -55,18 +57,18 @@ pub enum Fault {
     Application,
     /// A client's application stops and starts again.
     ClientRestart,
-    /// A gateway of a cluster stands still for a while.
+    /// A gateway of a cluster is frozen for a while.
     Freeze,
-    /// It reads nothing from the logs for a while.
+    /// A gateway can't read from the logs for a while.
     ReadsBlocked,
-    /// Its appends wait for a while.
+    /// A gateway's appends are delayed for a while.
     AppendsBlocked,
     /// The appends of all gateways wait for a while.
     Election,
 }
 
 impl Fault {
-    /// Each with its mean distance in milliseconds where it is on.
+    /// The faults that any world can have, each with its mean interval in milliseconds.
     const ALL: [(Self, u64); 15] = [
         (Self::Cut, 900),
         (Self::GatewayHalfOpen, 2_500),
@@ -86,84 +88,85 @@ impl Fault {
     ];
 }
 
-/// See the module. Times are in milliseconds, chances in a thousand.
+/// The random parameters of a world. Times are in milliseconds, and probabilities are per thousand.
 #[derive(Debug)]
 pub struct FaultProfile {
-    /// Whether nothing goes wrong any more.
+    /// True once fault injection has stopped.
     pub is_healed: bool,
-    /// Whether much is published, to clients that keep up: of these none may be ended, whatever is restarted.
+    /// True in a *fast world*, which publishes at a high rate to clients that keep up. No restart may end
+    /// their sessions.
     pub is_fast: bool,
-    /// Whether the logs are shared, also if there is one gateway.
+    /// True if the logs are shared, even with only one gateway.
     pub is_cluster: bool,
-    /// Gateways.
+    /// The number of gateways.
     pub nodes: usize,
-    /// Looks at a healthy gateway that end in suspecting it.
+    /// The probability that a peer check suspects a healthy gateway.
     pub false_suspicion: u64,
-    /// Starts under another name than the gateway's own.
+    /// The probability that a gateway starts with a random name.
     pub name_change: u64,
-    /// Faults that are on, with their mean distance.
+    /// The enabled faults, with their mean intervals.
     pub faults: Vec<(Fault, u64)>,
-    /// How long faults go on.
+    /// The duration of the fault phase.
     pub fault_phase_ms: u64,
-    /// One way through the network.
+    /// The one-way network latency.
     pub latency_ms: (u64, u64),
-    /// What a pipe holds, in bytes.
+    /// The capacity of a pipe, in bytes.
     pub pipe_bytes: (u64, u64),
-    /// Bytes that a writer asks for at once.
+    /// The number of bytes that a writer takes from the outbox at once.
     pub write_budget_bytes: (u64, u64),
-    /// Writes that the socket takes only in part although it has room.
+    /// The probability that a socket accepts only part of a write, although it has capacity.
     pub partial_write: u64,
-    /// Upgrades whose request or answer is lost.
+    /// The probability that an upgrade's request or response is lost.
     pub response_lost: u64,
-    /// How long an append takes.
+    /// The duration of an append.
     pub append_ms: (u64, u64),
-    /// How long a sync takes.
+    /// The duration of a sync.
     pub sync_ms: (u64, u64),
-    /// How long a durable record takes to come back to a shard.
+    /// The delay until a shard reads a durable record.
     pub tail_ms: (u64, u64),
-    /// How long an input waits for its shard.
+    /// The delay until a shard handles an input.
     pub shard_ms: (u64, u64),
-    /// How many inputs a turn takes at most, beside what the log brings. What they want to have appended goes to the log in
-    /// one call, and fails together.
+    /// The maximum number of inputs in one turn of a shard, not counting log records. Their records are
+    /// appended in one call, and fail together.
     pub turn_inputs: u64,
-    /// Appends that fail for certain.
+    /// The probability that an append definitely fails.
     pub append_refused: u64,
-    /// Appends that fail and may have happened.
+    /// The probability that an append fails with an unknown outcome.
     pub append_in_doubt: u64,
-    /// Of those in doubt, the ones that land later.
+    /// The probability that an append in doubt is stored later.
     pub append_late: u64,
-    /// When rounds of checkpoints begin, and how much is done at a time.
+    /// The checkpoint settings.
     pub checkpoints: CheckpointConfig,
-    /// How long a write of checkpoints takes.
+    /// The duration of a checkpoint write.
     pub checkpoint_ms: (u64, u64),
-    /// Writes of checkpoints that fail; some of them are stored all the same.
+    /// The probability that a checkpoint write fails. Some failed writes are stored anyway.
     pub checkpoint_failed: u64,
-    /// How long an event handler takes.
+    /// The duration of a handler call.
     pub handler_ms: (u64, u64),
-    /// Calls of event handlers that fail.
+    /// The probability that a handler call fails.
     pub handler_failed: u64,
-    /// How long the application takes to hear of an end.
+    /// The delay until the application confirms a `disconnected` event.
     pub notification_ms: (u64, u64),
-    /// Whether the application wants to hear of the ends of each hub's sessions.
+    /// For each hub, true if the application wants `disconnected` events.
     pub wants_disconnected: [bool; 2],
-    /// How long a client waits between two actions.
+    /// The pause between two actions of a client.
     pub pause_ms: (u64, u64),
     /// Shards of each hub.
     pub shards: [u16; 2],
     /// Settings of each hub.
     pub settings: [ShardConfig; 2],
-    /// What messages may take in memory.
+    /// The memory budget for messages.
     pub budget_bytes: usize,
     /// Honest reliable clients of each hub.
     pub clients: u64,
-    /// Whether a hub has a malicious client.
+    /// True if each hub has a malicious client.
     pub has_malicious_client: bool,
-    /// Whether the first client of each hub is not reliable.
+    /// True if the first client of each hub is not reliable.
     pub has_unreliable_client: bool,
 }
 
 impl FaultProfile {
-    /// A seed's weather.
+    /// Draws a random profile.
     pub fn draw(random: &mut Random) -> Self {
         let mut faults = Vec::new();
         for (fault, mean) in Fault::ALL {
@@ -215,7 +218,8 @@ impl FaultProfile {
         }
     }
 
-    /// Makes it that of a fast world: the gateway is killed and stopped, and nothing else is wrong with network and clocks.
+    /// Turns this into a fast world: the gateway crashes or shuts down, but the network and clocks have no
+    /// faults.
     pub fn make_fast(&mut self, random: &mut Random) {
         let restart = if random.permille(700) { Fault::Crash } else { Fault::ShutDown };
         self.is_fast = true;
@@ -241,7 +245,7 @@ impl FaultProfile {
         }
     }
 
-    /// Makes it that of a cluster. Its clocks differ but don't jump, and its logs lose no history.
+    /// Turns this into a cluster. Its clocks are skewed but don't jump, and its logs lose no history.
     pub fn make_cluster(&mut self, random: &mut Random) {
         self.is_cluster = true;
         self.nodes = random.pick(&[1, 2, 2, 2, 3, 3, 3]);
@@ -267,23 +271,23 @@ impl FaultProfile {
         self.name_change = random.pick(&[0, 300]);
     }
 
-    /// Whether all that a client has acknowledged some time ago must be in the log.
+    /// Returns true if every sufficiently old sequence ack must be in the log.
     pub fn guarantees_ack_floors(&self) -> bool {
         self.is_fast && self.append_refused == 0 && self.append_in_doubt == 0
     }
 
-    /// Whether a fault is on.
+    /// Returns true if a fault is enabled.
     pub fn has(&self, fault: Fault) -> bool {
         self.faults.iter().any(|(on, _)| *on == fault)
     }
 
-    /// What a shard folds before others are served, in steps: a few records. In a fast world it is some tens, since a start
-    /// has to be over before outboxes are full there.
+    /// Returns the number of steps that a shard folds before it yields. That is a few records, or some tens
+    /// in a fast world, where startup must finish before the outboxes fill.
     pub fn fold_steps(&self) -> usize {
         if self.is_fast { 1_200 } else { 60 }
     }
 
-    /// Whether a hub never has to end a session for want of room.
+    /// Returns true if the hub's limits never force it to end a session.
     pub fn has_capacity(&self, hub: usize) -> bool {
         let OutboxLimits { messages_max, bytes_max } = self.settings[hub].outbox;
         if self.is_fast {
@@ -292,14 +296,14 @@ impl FaultProfile {
         self.budget_bytes == BUDGET_BYTES && messages_max == MESSAGES_MAX && bytes_max == BYTES_MAX
     }
 
-    /// Whether a hub has no reason to end a session whose client keeps coming back.
+    /// Returns true if the hub has no reason to end a session whose client keeps resuming.
     pub fn keeps_sessions(&self, hub: usize) -> bool {
         let is_patient = self.settings[hub].session_retention_seconds == RETENTION_SECONDS as u32;
         let forgives = !self.settings[hub].closes_on_event_failure;
         self.has_capacity(hub) && is_patient && forgives && !self.has(Fault::HistoryLoss)
     }
 
-    /// Ends everything that goes wrong.
+    /// Disables all faults.
     pub fn heal(&mut self) {
         self.is_healed = true;
         self.latency_ms = (1, 5);
@@ -316,7 +320,7 @@ impl FaultProfile {
 
 fn checkpoints(random: &mut Random) -> CheckpointConfig {
     CheckpointConfig {
-        // From a round in every few records to none but at rest.
+        // From a round every few records to rounds only when idle.
         log_bytes_min: random.pick(&[500, 3_000, 20_000, u64::MAX]),
         log_bytes_per_state_byte: random.pick(&[0, 0, 2]),
         idle_log_bytes_min: random.pick(&[0, 10_000]),
@@ -330,7 +334,8 @@ fn checkpoints(random: &mut Random) -> CheckpointConfig {
     }
 }
 
-/// Half of the hubs have room for everything and patience with everybody, so that whatever they lose is a fault.
+/// Draws a hub's settings. Half of the hubs get generous limits and retention, so that any loss there is a
+/// bug.
 fn settings(random: &mut Random) -> ShardConfig {
     let is_generous = random.permille(500);
     let draw = |random: &mut Random, small: &[usize], large| {
@@ -354,7 +359,7 @@ fn settings(random: &mut Random) -> ShardConfig {
     }
 }
 
-/// Enough for the requests that a client has pending.
+/// Draws an ack window that is large enough for a client's pending requests.
 pub fn ack_window_ids(random: &mut Random) -> u32 {
     random.pick(&[10_000, 10_000, 128])
 }

@@ -1,4 +1,4 @@
-//! Faults strike.
+//! Fault injection.
 
 use crate::actor::Actor;
 use crate::coverage::Path;
@@ -8,10 +8,10 @@ use crate::heal::Stage;
 use crate::network::{Conn, Upgrade};
 use crate::world::{Event, World};
 
-/// An ack that was sent so long before a crash is in the log: one second until it is marked, and what the network, the shard
-/// and the log take.
+/// A sequence ack sent this long before a crash must be in the log. This allows one second until the ack
+/// floor is written, plus the delays of the network, the shard and the log.
 const CRASH_ACK_MS: u64 = 2_000;
-/// The same before the sockets are closed in order: it has to arrive, which takes several arrivals of a part each.
+/// The same for a graceful shutdown. The ack only has to reach the gateway, possibly in several fragments.
 const STOP_ACK_MS: u64 = 400;
 
 impl World {
@@ -40,7 +40,7 @@ impl World {
                 let node = self.random_node();
                 if self.nodes[node].is_accepting {
                     self.cover(Path::ShutDown);
-                    // In a cluster clients are elsewhere before the last marks are written.
+                    // In a cluster, clients move to other gateways before the last ack floors are written.
                     let ack_ms = if self.profile.is_cluster { CRASH_ACK_MS } else { STOP_ACK_MS };
                     self.ended_at = self.ack_durability_window(ack_ms);
                     self.close_all_sockets(node);
@@ -75,7 +75,7 @@ impl World {
         }
     }
 
-    /// A socket that some client uses.
+    /// Picks a random socket of an honest client.
     fn random_socket(&mut self) -> Option<u64> {
         let used = self.actors.iter().flatten().filter_map(|actor| match actor {
             Actor::Honest(client) => client.conn(),
@@ -85,14 +85,14 @@ impl World {
         (!used.is_empty()).then(|| self.random.pick(&used))
     }
 
-    /// Cuts a socket; the ranges say after how long its ends notice, in milliseconds.
+    /// Cuts a random socket. The ranges are the delays until each end notices, in milliseconds.
     fn cut(&mut self, gateway_ms: (u64, u64), client_ms: (u64, u64), path: Path) {
         let Some(conn) = self.random_socket() else { return };
         self.cover(path);
         let (up, down) = (self.random.below(300) as usize, self.random.below(300) as usize);
         let arrives_late = self.random.permille(450);
         if arrives_late {
-            // What is under way to the gateway still arrives, after the client has gone on elsewhere.
+            // Bytes in flight still reach the gateway, after the client has reconnected.
             let longest_ms = self.random.pick(&[60, 150, 300, 3_000]);
             self.stall_pipe(conn, true, (1, longest_ms));
             self.cut_down(conn, down);
@@ -120,7 +120,7 @@ impl World {
         }
     }
 
-    /// Somebody resumes an attached session: an attempt that its client gave up long ago, say.
+    /// Resumes an attached session on a second socket, like a delayed attempt that the client has abandoned.
     fn second_upgrade(&mut self) {
         let sessions: Vec<_> = self.conns.values().filter_map(|state| self.resumable(state)).collect();
         if sessions.is_empty() {
@@ -141,7 +141,7 @@ impl World {
             .then_some((state.at.hub, Upgrade::Resume { connection_id, token, subprotocol }))
     }
 
-    /// When the process ends, if all that clients had acknowledged so long before must be in the log.
+    /// Returns the current time and `ack_ms`, if sequence acks older than `ack_ms` must be in the log.
     fn ack_durability_window(&self, ack_ms: u64) -> Option<(u64, u64)> {
         self.profile.guarantees_ack_floors().then(|| (self.now_ms(), ack_ms))
     }
@@ -160,7 +160,7 @@ impl World {
         });
     }
 
-    /// A crash after which the log is an older one: restored from a backup, say. Its epoch changes.
+    /// Crashes the gateway and rolls its logs back, as a restore from a backup does. The epoch changes.
     fn lose_history(&mut self) {
         let node = self.random_node();
         if !self.nodes[node].is_up {

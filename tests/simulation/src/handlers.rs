@@ -1,6 +1,8 @@
-//! The application's event handlers: they answer after a while, fail, or are lost with the gateway's process, and hear of
-//! sessions that begin and end. What they were called with and gave back goes to the checker; that every end is heard of,
-//! and none too early or too late, is judged here, where the log can be seen.
+//! The application's simulated event handlers. Calls are delayed, fail, or are lost with the gateway's
+//! process.
+//!
+//! Calls and responses are recorded for the checker. This module itself checks that every `disconnected`
+//! event is sent, and at the right time, because that requires access to the log.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,48 +19,49 @@ use crate::network::Upgrade;
 use crate::node::HubLocation;
 use crate::world::{Event, World};
 
-/// What there is of handlers in a world.
+/// The state of a world's event handlers.
 #[derive(Default)]
 pub struct Handlers {
-    /// Calls under way.
+    /// The calls in flight.
     calls: BTreeMap<u64, PendingCall>,
     last_call: u64,
-    /// What the `connect` handler was asked.
+    /// The sessions that the `connect` handler accepted.
     accepted: BTreeMap<ConnectionId, AcceptedSession>,
-    /// Events that were called, for the count of those that are called again.
+    /// The events that a handler was called with, to count repeated calls.
     called_events: BTreeSet<String>,
-    /// Ends that a handler has been sent and has not confirmed, with their shards.
+    /// Unconfirmed `disconnected` events, with the shards that sent them.
     pending_disconnects: BTreeMap<ConnectionId, (HubLocation, usize)>,
-    /// Sessions of whose end a handler was sent word, with the log's epoch.
+    /// The sessions whose `disconnected` event was sent, with the log's epoch.
     sent_disconnects: BTreeSet<(ConnectionId, u64)>,
-    /// Who has told each end last, in a cluster.
+    /// The boot that last sent each `disconnected` event.
     notifiers: BTreeMap<ConnectionId, BootId>,
-    /// Sessions of whose end the application has heard.
+    /// The sessions whose `disconnected` event the application has confirmed.
     confirmed_disconnects: BTreeSet<ConnectionId>,
 }
 
-/// A call under way.
+/// A handler call in flight.
 struct PendingCall {
     at: HubLocation,
-    /// Set when its session has moved on: the answer must be of no effect, so the checker does not hear of it.
+    /// True if the session has moved. The response must have no effect, so it is not recorded for the
+    /// checker.
     is_dropped: bool,
     shard: usize,
     call: CallId,
     connection_id: ConnectionId,
-    /// The event's.
+    /// The marker in the event's payload.
     marker: String,
 }
 
 /// A session that `connect` has accepted.
 struct AcceptedSession {
     state: Option<HandlerState>,
-    /// The log's.
+    /// The log's epoch when the session was accepted.
     epoch: u64,
     is_connected: bool,
 }
 
 impl World {
-    /// The `connect` handler accepts a session; returns what it notes.
+    /// Runs the `connect` handler, and returns the connection state that it sets.
     pub(crate) fn accept(&mut self, hub: usize, connection_id: &ConnectionId) -> Option<HandlerState> {
         let state = self.random.permille(300).then(|| self.fresh_state());
         let accepted =
@@ -72,7 +75,7 @@ impl World {
         HandlerState(text.into())
     }
 
-    /// A shard calls the handler of an event.
+    /// Starts a handler call for a user event.
     pub(crate) fn call_handler(&mut self, at: HubLocation, shard: usize, call: CallId, event: UserEvent) {
         let UserEvent { subject: EventSubject { identity, state }, id, payload, .. } = event;
         let connection_id = identity.connection_id;
@@ -80,7 +83,8 @@ impl World {
             return self.fail(Failure::Handlers(format!("{connection_id}: an event that nobody has sent")));
         };
         if self.is_gone(at.hub, self.nodes[at].boot()) {
-            // It does not know yet. Its call is a repetition under the event's id, which a handler has to expect.
+            // The boot has not read yet that it is gone. Its call is a duplicate with the same event id,
+            // which handlers must tolerate.
             return;
         }
         self.cover(Path::EventCalled);
@@ -155,7 +159,7 @@ impl World {
         Ok(HandlerResponse { reply, state })
     }
 
-    /// A shard tells that a session has begun.
+    /// Handles a `connected` event from a shard.
     pub(crate) fn connected(&mut self, connected: ConnectedEvent) {
         let ConnectedEvent { subject, id, .. } = connected;
         self.cover(Path::ConnectedNotified);
@@ -178,13 +182,13 @@ impl World {
         }));
     }
 
-    /// A shard tells that a session is over.
+    /// Handles a `disconnected` event from a shard.
     pub(crate) fn disconnected(&mut self, at: HubLocation, shard: usize, disconnected: &Disconnected) {
         let id = disconnected.subject.identity.connection_id.clone();
         let node = &self.nodes[at];
         let state = node.shards[shard].shard();
         if self.is_gone(at.hub, node.boot()) {
-            // The leader has to tell it, whatever this one still does.
+            // The leader must send the event, regardless of what this boot still does.
             return;
         }
         let earlier =
@@ -213,7 +217,7 @@ impl World {
         } else {
             Path::DisconnectedNotified
         });
-        // An older log has forgotten what was told before.
+        // After history loss, the log no longer shows which events were sent.
         let epoch = self.hubs[at.hub].log.epoch;
         self.handlers.sent_disconnects.insert((id.clone(), epoch));
         if self.handlers.accepted.get(&id).is_some_and(|accepted| accepted.epoch == epoch) {
@@ -225,7 +229,7 @@ impl World {
         }
     }
 
-    /// A session goes on over another socket.
+    /// Checks that a resumed session has not had a `disconnected` event.
     pub(crate) fn on_resumed(&mut self, at: HubLocation, shard: usize, conn: u64) {
         if self.is_lagging(at, shard) {
             return self.cover(Path::ResumedWhileLagging);
@@ -240,7 +244,7 @@ impl World {
         }
     }
 
-    /// The application has heard of an end, and perhaps of others by then.
+    /// Confirms a `disconnected` event, and sometimes all other pending ones of its shard.
     pub(crate) fn on_disconnect_confirmed(&mut self, connection_id: ConnectionId) {
         let Some((at, shard)) = self.handlers.pending_disconnects.remove(&connection_id) else { return };
         let mut confirmed = vec![connection_id];
@@ -257,7 +261,7 @@ impl World {
         self.send(at, shard, Input::Notified(confirmed), None);
     }
 
-    /// With the process all that is under way is lost.
+    /// Drops the calls and notifications in flight of a process that died.
     pub(crate) fn lose_calls(&mut self, node: usize) {
         if self.handlers.calls.values().any(|calling| calling.at.node == node) {
             self.cover(Path::CallLost);
@@ -269,7 +273,7 @@ impl World {
         self.handlers.pending_disconnects.retain(|_, (at, _)| at.node != node);
     }
 
-    /// From now on handlers confirm whatever they are told.
+    /// Schedules the confirmation of all pending `disconnected` events.
     pub(crate) fn heal_handlers(&mut self) {
         let waiting: Vec<_> = self.handlers.pending_disconnects.keys().cloned().collect();
         for connection_id in waiting {
@@ -277,7 +281,7 @@ impl World {
         }
     }
 
-    /// What handlers still have to do, or to be told, if anything.
+    /// Describes a pending call or notification, if any.
     pub(crate) fn pending_handler_work(&self) -> Option<String> {
         if let Some(calling) = self.handlers.calls.values().next() {
             return Some(format!("{}: a handler is at work", calling.connection_id));
@@ -287,7 +291,7 @@ impl World {
         Some(format!("{at}: ends are not told"))
     }
 
-    /// A session that is over and of whose end the application has never heard.
+    /// Finds an ended session whose `disconnected` event the application never confirmed.
     pub(crate) fn find_unnotified_session(&self) -> Option<String> {
         let hubs = self.hubs.iter().enumerate().filter(|(index, _)| self.profile.wants_disconnected[*index]);
         let mut over = hubs.flat_map(|(index, hub)| {

@@ -1,4 +1,4 @@
-//! The second half of a world: the storm ends, and from then on everything has to arrive and to settle.
+//! The second half of a run: faults stop, all messages must arrive, and the world must become idle.
 
 use oncewire_protocol::hub::Shard;
 use oncewire_recorder::quiesced;
@@ -9,33 +9,33 @@ use crate::coverage::Path;
 use crate::node::HubLocation;
 use crate::world::{Event, World};
 
-/// How long a healed world may take to settle, in milliseconds.
+/// The time limit for a healed world to settle, in milliseconds.
 const SETTLE_MS_MAX: u64 = 200_000;
-/// How often to look whether it has.
+/// The interval between checks whether the world has settled.
 const CHECK_INTERVAL_MS: u64 = 250;
-/// Longer than any session waits for its client.
+/// The duration of the idle stage, which is longer than any session's retention.
 const IDLE_MS: u64 = 100_000;
-/// How often clients publish while the world rests.
+/// The number of times that clients publish during the idle stage.
 const IDLE_PROBES: u64 = 4;
 
-/// Where a world stands.
+/// The stage of a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stage {
-    /// Everything goes wrong.
+    /// Faults are being injected.
     Faulty,
-    /// Nothing goes wrong any more; so far not everything has settled.
+    /// Faults have stopped, but the world has not settled yet.
     Healing {
-        /// When that has to be over, in milliseconds.
+        /// The deadline for settling, in milliseconds.
         until_ms: u64,
     },
-    /// Everything has settled once. Whoever is attached stays attached.
+    /// The world has settled once. Attached clients must stay attached.
     Idle {
-        /// Times that clients have published.
+        /// The number of probes so far.
         probes: u64,
-        /// When that has to have settled, in milliseconds.
+        /// The deadline for settling after the last probe, in milliseconds.
         until_ms: u64,
     },
-    /// It is over.
+    /// The run is over.
     Finished,
 }
 
@@ -85,7 +85,7 @@ impl World {
         }
     }
 
-    /// Everybody publishes; the next look is after a part of the rest.
+    /// Makes all honest clients publish, and schedules the next check.
     fn probe(&mut self, probes: u64) {
         for actor in 0..self.actors.len() {
             self.with_actor(actor, |actor, world| {
@@ -165,7 +165,7 @@ impl World {
         }
     }
 
-    /// What the gateway still holds although nobody needs it any more.
+    /// Describes a resource that a gateway still holds but no longer needs, if any.
     fn find_leak(&mut self) -> Option<String> {
         for at in HubLocation::all(self.nodes.len()) {
             (0..self.nodes[at].shards.len()).for_each(|shard| self.compare_fold(at, shard));

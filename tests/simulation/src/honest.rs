@@ -1,5 +1,5 @@
-//! A client that keeps the protocol: the core's client half in the habits of an official client, an application that uses
-//! it, and the recorder that writes down what both see.
+//! A client that follows the protocol. It runs the protocol crate's client with the settings of an official
+//! SDK, drives it with a random workload, and records the history.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,23 +24,23 @@ use crate::pipe::{RawFrame, frame_bytes};
 use crate::random::Random;
 use crate::world::{Event, World};
 
-/// Groups of an access token at most: fewer than any hub allows.
+/// The maximum number of groups in an access token. It is below every hub's limit.
 const TOKEN_GROUPS_MAX: usize = 3;
-/// Requests with an ack id that an application has pending at most.
+/// The maximum number of pending requests with an ack id.
 const PENDING_MAX: usize = 24;
 
-/// What a client's application does in the storm.
+/// A client's workload during the fault phase.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
-    /// Everything, at random.
+    /// Sends random requests of all kinds.
     Mixed,
     /// Publishes to one group, at a steady pace.
     Publisher,
-    /// Nothing: it is in that group.
+    /// Only receives the messages of that group.
     Subscriber,
 }
 
-/// See the module.
+/// A client that follows the protocol.
 pub struct HonestClient {
     index: usize,
     /// The hub that it uses.
@@ -48,26 +48,26 @@ pub struct HonestClient {
     settings: ClientSettings,
     client: Client,
     roles: Vec<String>,
-    /// Those of its access token.
+    /// The groups in its access token.
     groups: Vec<GroupName>,
     /// The client's newest socket.
     socket: Option<(SocketId, u64)>,
     is_open: bool,
     /// The session that the socket is for. The world knows it before the client does.
     session: Option<String>,
-    /// Whether the client knows it too.
+    /// True once the client has learned its connection id.
     knows_session: bool,
     /// The close code of the last socket.
     last_close_code: Option<u16>,
     largest_sequence_id: SequenceId,
     timer_us: Option<u64>,
     pending: BTreeMap<AckId, Upstream>,
-    /// Ack ids that went out in this session.
+    /// The ack ids sent in this session.
     sent_ack_ids: BTreeSet<AckId>,
-    /// Requests that failed and are asked for again.
+    /// Failed requests that will be retried.
     retries: Vec<Upstream>,
     role: Role,
-    /// When it has sent sequence acks in this session, in milliseconds, and of what.
+    /// The sequence acks sent in this session, each with its time in milliseconds.
     sequence_acks: Vec<(u64, SequenceId)>,
     /// Sessions that were lost.
     pub sessions_lost: u64,
@@ -127,7 +127,7 @@ impl HonestClient {
         }
     }
 
-    /// Gives it a role in a world where much is published to one group.
+    /// Sets the client's role in a fast world.
     pub fn set_role(&mut self, role: Role, group: &GroupName) {
         self.role = role;
         self.roles = ["webpubsub.joinLeaveGroup", "webpubsub.sendToGroup"].map(str::to_owned).to_vec();
@@ -147,7 +147,7 @@ impl HonestClient {
         self.session.as_deref()
     }
 
-    /// What it waits for, if anything.
+    /// Describes what the client is waiting for, if anything.
     pub fn pending_work(&self) -> Option<String> {
         let description =
             match (self.is_open && self.knows_session, self.pending.is_empty() && self.retries.is_empty()) {
@@ -241,7 +241,7 @@ impl HonestClient {
         self.largest_sequence_id = id;
     }
 
-    /// Nothing comes again that was acknowledged some time before the last process ended.
+    /// Checks that a message is not redelivered if it was acknowledged well before the last process ended.
     fn check_redelivery(&self, world: &mut World, id: SequenceId) {
         let Some((ended_ms, ack_ms)) = world.ended_at else { return };
         let is_early = |(at_ms, _): &&(u64, SequenceId)| at_ms + ack_ms <= ended_ms;
@@ -489,7 +489,7 @@ impl HonestClient {
                 self.queue_retry(world, request);
             }
             Outcome::Refused { .. } => {}
-            // In a session that goes on, asking again under the same ack id is safe.
+            // Within the same session, it is safe to retry with the same ack id.
             Outcome::Unknown if !is_lost => self.queue_retry(world, request),
             Outcome::NotExecuted => self.queue_retry(world, request),
             Outcome::Unknown => {
@@ -516,7 +516,7 @@ impl HonestClient {
             world.record(dropped(session));
         }
         if !self.knows_session {
-            // Nobody can resume it: the client never learned its name.
+            // The session can't be resumed, because the client never learned its id.
             self.clear_session(world);
         }
     }
@@ -537,7 +537,7 @@ impl HonestClient {
     }
 }
 
-/// A payload of a random kind by which the marker is known again.
+/// Creates a payload of a random kind that contains the marker.
 pub(crate) fn payload(random: &mut Random, marker: &str, padding: usize) -> Payload {
     let padding = "x".repeat(padding);
     let (kind, text) = match random.below(3) {
@@ -548,7 +548,7 @@ pub(crate) fn payload(random: &mut Random, marker: &str, padding: usize) -> Payl
     Payload { kind, bytes: Bytes::from(text) }
 }
 
-/// A user event.
+/// Creates a user event with a new marker.
 pub(crate) fn event(world: &mut World, ack_id: Option<AckId>) -> Upstream {
     world.cover(Path::EventSent);
     let marker = world.fresh_marker();

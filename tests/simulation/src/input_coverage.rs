@@ -1,4 +1,4 @@
-//! Counts what inputs meet and what comes of them.
+//! Coverage counting for shard inputs and their results.
 
 use oncewire_protocol::hub::{AppendId, Attachment, Input, OpenError};
 use oncewire_protocol::session::SharedOutbox;
@@ -25,7 +25,7 @@ impl World {
         });
     }
 
-    /// Counts what an input is about to meet.
+    /// Counts the rare paths that an input is about to take.
     pub(crate) fn count_input(&mut self, at: HubLocation, input: &Input, outbox: Option<&SharedOutbox>) {
         let is_stale = |epoch| outbox.is_some_and(|outbox| !outbox.lock().is_current(epoch));
         match input {

@@ -1,44 +1,24 @@
-//! The simulation: a whole faulty world around the protocol crate, in plain calls.
+//! A deterministic simulation of the protocol crate, with fault injection.
 //!
-//! A world has a gateway (hub shards behind sockets and over a log with a durable prefix, driven by the same calls as in the
-//! real one), a network that loses, stalls
-//! and cuts, honest clients in the habits of the official ones and a malicious one. It knows no threads, no async and no
-//! clock: one generator draws everything from a seed, so the same seed is the same world, and a failure is repeated by
-//! one line.
+//! A *world* is one simulated run. It has a gateway, whose shards and sockets use the same driver as the real
+//! one, logs with a durable prefix, an unreliable network, honest clients that behave like the official SDKs,
+//! and a malicious client. There are no threads, no async and no real clock. All randomness comes from one
+//! seed, so the seed reproduces a failure.
 //!
-//! Seeds from [`CLUSTER_SEEDS_FROM`] on make clusters: one to three gateways over shared logs, behind a balancer that picks at
-//! random. Gateways are killed, frozen, cut off from the logs and wrongly declared gone.
+//! Seeds from [`CLUSTER_SEEDS_FROM`] on simulate clusters: one to three gateways with shared logs, behind a
+//! random load balancer. Gateways are killed, frozen, cut off from the logs and wrongly declared gone.
 //!
-//! First everything goes wrong; then the world heals, and everything has to arrive and to settle. What clients asked for
-//! and saw goes to `oncewire-checker`, which judges it and knows nothing of this crate. Beside that the simulation itself
-//! judges only whether the healed world comes to rest, stays there, and leaves nothing behind, whether the application
-//! hears of the end of each session, whether a restart brings back what was acknowledged long before, and whether nothing is
-//! kept or sent longer than it may be.
+//! A run starts with a fault phase. Then the world *heals*: faults stop, all messages must arrive, and the
+//! world must *settle*, which means that no work is pending. The clients' history is checked by
+//! `oncewire-checker`, which is independent of this crate. The simulation itself checks that:
 //!
-//! What all this is worth is seen with deliberate faults of the core and of the driver around it: the patches in
-//! `mutations/`, which `tests/mutations.rs` applies to a copy of the sources. Each has to be caught.
+//! - the healed world settles, stays idle and leaks nothing,
+//! - the application is notified of the end of each session,
+//! - a restart does not redeliver messages that were acknowledged long before,
+//! - nothing is kept or sent after it expires.
 //!
-//! | file | holds |
-//! |---|---|
-//! | `world.rs` | what is in a world, its time and its loop |
-//! | `weather.rs` | which faults a seed has, how often, and the gateway's bounds |
-//! | `faults.rs` | faults strike |
-//! | `heal.rs` | the second half: settling |
-//! | `log.rs` | a log in a vector |
-//! | `node.rs` | hubs, gateways, and what a gateway has of a hub |
-//! | `cluster.rs` | several gateways: their faults, suspicion, the comparison of their folds |
-//! | `observer.rs` | a fold beside a cluster, and rules that only the log shows |
-//! | `process.rs` | a gateway's process: shards, their inboxes and their turns |
-//! | `appends.rs` | what becomes of appends, and the way back from the log |
-//! | `clocks.rs` | the gateway's clocks, and what is promised in terms of time |
-//! | `checkpoints.rs` | rounds of checkpoints, and going on from what is stored |
-//! | `edge.rs`, `socket.rs` | the gateway's end of a socket: upgrade; when its reader and its writer run |
-//! | `network.rs`, `pipe.rs` | sockets, and the client's end of them |
-//! | `actor.rs`, `honest.rs`, `malicious.rs`, `raw.rs` | clients |
-//! | `application.rs` | the application, which asks through the gateway's REST API |
-//! | `handlers.rs` | the application's event handlers |
-//! | `recorder.rs` | the history for the checker |
-//! | `coverage.rs`, `counts.rs`, `trace.rs`, `random.rs` | counts, the trace and its hash, chance |
+//! The patches in `mutations/` are deliberate bugs in the core and its driver. `oncewire-mutate` applies them
+//! to a copy of the sources, and checks that each is caught.
 
 mod actor;
 mod appends;
@@ -80,36 +60,36 @@ use oncewire_checker::{Statistics, Verdict, check};
 
 use world::World;
 
-/// Why a world did not pass.
+/// The reason why a world failed.
 #[derive(Debug)]
 pub enum Failure {
-    /// The checker found broken promises.
+    /// The checker found violations.
     Verdict(Box<Verdict>),
-    /// The healed world did not come to rest.
+    /// The healed world did not settle.
     Unsettled(String),
     /// A client lost its session in the healed world.
     SessionLostWhileIdle(String),
-    /// A client was told that its session is over, and nothing can have ended it.
+    /// A client's session was ended without a valid reason.
     SessionRefused(String),
-    /// A client was sent again what it had acknowledged long before the process ended.
+    /// A message was redelivered although it had been acknowledged long before the process ended.
     RedeliveredAfterAck(String),
-    /// The gateway keeps what nobody needs any more.
+    /// The gateway holds a resource that it no longer needs.
     Leak(String),
     /// Something panicked.
     Panicked(String),
     /// A record could not be read back.
     Unreadable(String),
-    /// A process could not go on from what is stored.
+    /// A hub could not be restored from its checkpoints and log.
     Unrestorable(String),
-    /// Event handlers were called or told what they should not be, or were never told what they should.
+    /// An event handler received a wrong call or notification, or missed a required one.
     Handlers(String),
-    /// Something was done after its time.
+    /// A guarantee about time was violated.
     Clock(String),
     /// Two folds of one log differ at the same offset.
     FoldsDiffer(String),
-    /// A shared log shows a broken rule.
+    /// The records of a shared log violate an invariant.
     Log(String),
-    /// Driver and core disagree about their contract.
+    /// The contract between the driver and the core was violated.
     Driver(String),
 }
 
@@ -134,22 +114,22 @@ impl fmt::Display for Failure {
     }
 }
 
-/// What became of a world.
+/// The result of running a world.
 #[derive(Debug)]
 pub struct Outcome {
-    /// Which world.
+    /// The world's seed.
     pub seed: u64,
-    /// The same for the same seed.
+    /// The hash of the trace. The same seed always gives the same hash.
     pub trace_hash: u64,
-    /// What happened how often.
+    /// The counts of faults and rare paths.
     pub coverage: Coverage,
-    /// What the checker saw.
+    /// The checker's statistics.
     pub statistics: Statistics,
-    /// Why it did not pass.
+    /// The failure, or `None` if the world passed.
     pub failure: Option<Failure>,
 }
 
-/// Runs one world. A panic in it is a failure like others.
+/// Runs one world. A panic is caught and reported as a failure.
 pub fn run(seed: u64, trace: Trace) -> Outcome {
     catch_unwind(AssertUnwindSafe(|| run_to_completion(seed, trace))).unwrap_or_else(|panic| {
         let text = panic.downcast_ref::<String>().cloned();
@@ -174,7 +154,7 @@ fn run_to_completion(seed: u64, trace: Trace) -> Outcome {
     Outcome { seed, trace_hash: world.trace.finish(), coverage: world.coverage, statistics, failure }
 }
 
-/// The command that repeats a world.
+/// Returns the command that reproduces a world.
 pub fn reproduce_command(seed: u64) -> String {
     format!("cargo run --release -p oncewire-simulation -- --seed {seed}")
 }

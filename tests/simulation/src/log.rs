@@ -1,5 +1,4 @@
-//! A hub's log: records in a vector with a durable prefix, appends on their way into it, and checkpoints. It knows nothing
-//! of sessions; what becomes of an append is drawn by the world and written on it.
+//! An in-memory log with a durable prefix and checkpoints. The world decides the outcome of each append.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,7 +8,7 @@ use oncewire_protocol::driver::AppendHandle;
 use oncewire_protocol::log::{Body, CheckpointChange, FailureCertainty, Offset, Record, RecordError};
 use oncewire_protocol::wire::ConnectionId;
 
-/// Who asked for an append.
+/// The originator of an append.
 #[derive(Debug)]
 pub enum Appender {
     /// The process itself, for its `Booted` record.
@@ -18,21 +17,21 @@ pub enum Appender {
     Shard(usize, AppendHandle),
 }
 
-/// What becomes of an append.
+/// The outcome of an append.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AppendOutcome {
-    /// All of it lands.
+    /// All records are stored.
     Lands,
-    /// It fails for certain.
+    /// The append definitely fails.
     Refused,
-    /// It is reported as perhaps failed; this many of its records land now.
+    /// The outcome is reported as unknown. This many records are stored now.
     InDoubt(usize),
-    /// It is reported as perhaps failed; this many of its records land after so many milliseconds.
+    /// The outcome is reported as unknown. This many records are stored after this many milliseconds.
     Late(usize, u64),
 }
 
 impl AppendOutcome {
-    /// What the appender is told, if it failed.
+    /// Returns the failure to report to the appender, if any.
     pub fn failure(self) -> Option<FailureCertainty> {
         match self {
             Self::Lands => None,
@@ -42,14 +41,14 @@ impl AppendOutcome {
     }
 }
 
-/// An append on its way.
+/// An append in flight.
 #[derive(Debug)]
 pub struct Append {
-    /// Who asked.
+    /// The originator.
     pub appender: Appender,
-    /// What for.
+    /// The records to append.
     pub records: Vec<Arc<Record>>,
-    /// What becomes of it.
+    /// The outcome, which is drawn in advance.
     pub outcome: AppendOutcome,
 }
 
@@ -63,27 +62,28 @@ struct StoredRecord {
 /// The log of one hub. It outlives the gateway's processes.
 #[derive(Debug, Default)]
 pub struct Log {
-    /// Which history this is; reconnection tokens name it.
+    /// The log's epoch, to which reconnection tokens are bound.
     pub epoch: u64,
-    /// A sync is under way.
+    /// True while a sync is in progress.
     pub is_syncing: bool,
     stored: Vec<StoredRecord>,
-    /// Records before this index are trimmed: nobody may read them, but a backup may still have them.
+    /// Records before this index are trimmed. They can't be read, but a backup may still have them.
     first_index: usize,
     checkpoints: Checkpoints,
-    /// What there was before each change of checkpoints: the durable records, the first of them, the checkpoints.
+    /// The durable count, first index and checkpoints before each checkpoint change, to simulate restoring a
+    /// backup.
     backups: Vec<(usize, usize, Checkpoints)>,
     durable_count: usize,
     next_offset: u64,
     keys: BTreeSet<(u128, u16, u64)>,
 }
 
-/// By term and key: up to where each covers the log, and its bytes.
+/// The covered offset and the bytes of each checkpoint, by term and key.
 type Checkpoints = BTreeMap<(Offset, String), (Offset, Bytes)>;
 
 impl Log {
-    /// Puts a record at the end, `gap` offsets further than need be; tells whether it is the second copy of one that
-    /// is there.
+    /// Stores a record at the end, after skipping `gap` offsets. Returns true if it duplicates an earlier
+    /// record.
     pub fn land(&mut self, record: &Arc<Record>, gap: u64) -> bool {
         let offset = Offset(self.next_offset + gap);
         self.next_offset = offset.0 + 1;
@@ -92,30 +92,30 @@ impl Log {
         !self.keys.insert((key.boot.0, key.shard, key.counter))
     }
 
-    /// Whether a record proposed later by the same shard in the same boot is in the log.
+    /// Returns true if the log has a record that the same shard proposed later in the same boot.
     pub fn has_later_record(&self, record: &Record) -> bool {
         let key = record.key.append;
         let later = (key.boot.0, key.shard, key.counter + 1)..=(key.boot.0, key.shard, u64::MAX);
         self.keys.range(later).next().is_some()
     }
 
-    /// Makes everything durable that has landed.
+    /// Makes all stored records durable.
     pub fn sync(&mut self) {
         self.is_syncing = false;
         self.durable_count = self.stored.len();
     }
 
-    /// Whether something has landed that is not durable.
+    /// Returns true if a stored record is not durable yet.
     pub fn needs_sync(&self) -> bool {
         self.durable_count < self.stored.len()
     }
 
-    /// How many records are durable.
+    /// Returns the number of durable records.
     pub fn durable_count(&self) -> usize {
         self.durable_count
     }
 
-    /// How many records have landed.
+    /// Returns the number of stored records, durable or not.
     pub fn landed_count(&self) -> usize {
         self.stored.len()
     }
@@ -125,12 +125,12 @@ impl Log {
         self.first_index
     }
 
-    /// All records that have landed are before it.
+    /// Returns the offset after all stored records.
     pub fn end(&self) -> Offset {
         Offset(self.next_offset)
     }
 
-    /// The index of the first record behind an offset.
+    /// Returns the index of the first record after an offset.
     pub fn index_after(&self, offset: Offset) -> usize {
         self.stored.partition_point(|stored| stored.offset <= offset)
     }
@@ -146,7 +146,7 @@ impl Log {
         (at >= self.first_index).then(|| &*self.stored[at].record)
     }
 
-    /// Forgets the records before an offset.
+    /// Trims the records before an offset.
     pub fn trim(&mut self, before: Offset) {
         let at = self.stored.partition_point(|stored| stored.offset < before);
         self.first_index = self.first_index.max(at);
@@ -172,7 +172,8 @@ impl Log {
         self.checkpoints.retain(|(of, _), _| *of >= term);
     }
 
-    /// The checkpoints of the newest finished set: key, up to where it covers the log, bytes.
+    /// Returns the key, covered offset and bytes of each checkpoint. For a shared log, returns only the
+    /// newest finished set.
     pub fn checkpoints(&self, is_shared: bool) -> impl Iterator<Item = (String, Offset, Bytes)> {
         let finished = self.checkpoints.keys().rev().find(|(_, key)| key == "hub").map(|(term, _)| *term);
         let set = self.checkpoints.iter().filter(move |((term, _), _)| !is_shared || Some(*term) == finished);
@@ -184,7 +185,7 @@ impl Log {
         self.stored[from..to].iter().map(|stored| (stored.offset, Arc::clone(&stored.record))).collect()
     }
 
-    /// The sessions that it tells of, also where it is trimmed.
+    /// Returns all sessions that were opened, including those in trimmed records.
     pub fn opened_sessions(&self) -> impl Iterator<Item = &ConnectionId> {
         self.stored.iter().filter_map(|stored| match &stored.record.body {
             Body::Opened(opened) => Some(&opened.identity.connection_id),
@@ -192,7 +193,7 @@ impl Log {
         })
     }
 
-    /// Whether it says, up to an offset, that the application was told of a session's end.
+    /// Returns true if a record up to `up_to` says that the application was notified of the session's end.
     pub fn has_notified(&self, connection_id: &ConnectionId, up_to: Offset) -> bool {
         let mut stored = self.stored.iter().take_while(|stored| stored.offset <= up_to);
         stored.any(|stored| match &stored.record.body {
@@ -201,11 +202,12 @@ impl Log {
         })
     }
 
-    /// The process is gone. The first `kept_records` records are left.
+    /// Simulates a crash that keeps only the first `kept_records` records.
     pub fn crash(&mut self, kept_records: usize) {
         self.is_syncing = false;
         self.stored.truncate(kept_records);
-        // Only a backup is older than what is durable, and it has the checkpoints of its time.
+        // Losing durable records means that a backup was restored, so restore the checkpoints of that time
+        // too.
         while self.durable_count > kept_records
             && let Some((durable, first, checkpoints)) = self.backups.pop()
         {

@@ -1,4 +1,4 @@
-//! Runs worlds: any number of them, or one with a trace to read.
+//! Runs a range of worlds, or a single one with its trace.
 
 use std::io::{BufWriter, Write as _};
 use std::process::ExitCode;

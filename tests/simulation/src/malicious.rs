@@ -1,5 +1,7 @@
-//! A client that breaks the protocol in every way that the world can think of. Honest clients must not notice. What it
-//! may expect all the same (no request executed twice, none executed that was refused) the checker judges too.
+//! A client that violates the protocol in many ways. Honest clients must not be affected.
+//!
+//! Its history is checked too, for the guarantees that still apply: no request is executed twice, and no
+//! refused request is executed.
 
 use bytes::Bytes;
 use oncewire_checker::{ClosedBy, Event as Seen};
@@ -19,10 +21,10 @@ use crate::network::Upgrade;
 use crate::pipe::{RawFrame, frame_bytes};
 use crate::world::{Event, World};
 
-/// Requests that it remembers, to send them again.
+/// The maximum number of requests that are kept for resending.
 const SENT_REQUESTS_MAX: usize = 30;
 
-/// See the module.
+/// A client that violates the protocol.
 pub struct MaliciousClient {
     index: usize,
     hub: usize,
@@ -34,11 +36,11 @@ pub struct MaliciousClient {
     /// Its newest socket.
     conn: Option<u64>,
     is_open: bool,
-    /// The attempt only tests whether a session that is over stays over.
+    /// True if the current attempt only tests that an ended session can't be resumed.
     is_probe: bool,
-    /// The socket that the newest one took the session from.
+    /// The previous socket, from which the newest one took over the session.
     stale_conn: Option<u64>,
-    /// Whether that socket belongs to a session that it has given up since.
+    /// True if the client has since abandoned the session of `stale_conn`.
     is_stale_abandoned: bool,
     largest_sequence_id: SequenceId,
     next_ack_id: AckId,
@@ -159,7 +161,7 @@ impl MaliciousClient {
                     Some(ErrorName::Forbidden) => world.cover(Path::Forbidden),
                     _ => {}
                 }
-                // Ack ids of requests that the checker has no word for are above all others.
+                // Requests that the checker can't represent use a separate range of ack ids.
                 if ack_id < UNRECORDED_ACK_IDS_FROM {
                     world.record(acked(&session, ack_id, error.as_ref()));
                 }
@@ -215,7 +217,7 @@ impl MaliciousClient {
         }
     }
 
-    /// The storm is over: it goes away, so that the world can settle.
+    /// Disconnects at the end of the fault phase, so that the world can settle.
     fn leave(&mut self, world: &mut World) {
         for conn in [self.conn.take(), self.stale_conn.take()].into_iter().flatten() {
             world.client_close(conn, Some(CloseCode::Normal as u16));
@@ -256,7 +258,7 @@ impl MaliciousClient {
         self.conn = Some(world.connect(self.index, self.hub, upgrade));
     }
 
-    /// Somebody else's session, with the wrong proof.
+    /// Builds a request to resume another client's session with a wrong token.
     fn forged_resume(&self, world: &mut World) -> Upgrade {
         let known = &world.hubs[self.hub].opened_sessions;
         let victim = match known.len() {
@@ -281,7 +283,7 @@ impl MaliciousClient {
         }
     }
 
-    /// To any group, although it may publish to two of them only.
+    /// Builds a publish to a random group, although the client has permission for only two.
     fn publish(&self, world: &mut World, ack_id: Option<AckId>) -> Upstream {
         let marker = world.fresh_marker();
         Upstream::SendToGroup {
@@ -306,7 +308,7 @@ impl MaliciousClient {
         self.sent_requests.push(request);
     }
 
-    /// An old request once more, or another one under its ack id.
+    /// Resends an old request, or reuses its ack id for a different one if `is_changed`.
     fn resend(&mut self, world: &mut World, conn: u64, is_changed: bool) {
         if self.sent_requests.is_empty() {
             return;
@@ -320,7 +322,7 @@ impl MaliciousClient {
         self.send_request(world, conn, request);
     }
 
-    /// The same request several times in one write, perhaps with another under the same ack id among them.
+    /// Sends the same request twice, sometimes with a different request with the same ack id in between.
     fn send_duplicates(&mut self, world: &mut World, conn: u64) {
         let request = self.new_request(world);
         self.send_request(world, conn, request.clone());
@@ -369,15 +371,15 @@ impl MaliciousClient {
         self.conn = Some(world.connect(self.index, self.hub, resume(session, token)));
     }
 
-    /// Writes to the socket that lost the session. The newer one is open, so none of it may count: nothing is recorded,
-    /// and whatever comes of it is a message that nobody published.
+    /// Writes to the socket whose session was taken over. This must have no effect, so nothing is recorded,
+    /// and the checker reports any resulting message as a phantom.
     fn write_to_stale(&mut self, world: &mut World) {
         let node_of = |conn: Option<u64>| Some(world.conns.get(&conn?)?.at.node);
         if world.profile.is_cluster
             && (self.is_stale_abandoned || node_of(self.stale_conn) != node_of(self.conn))
         {
-            // A gateway speaks for the session until it has read of the new socket. Only a newer socket of the same session
-            // at the same gateway shows that it has.
+            // A gateway owns the session until it reads the record of the takeover. Only a newer socket of
+            // the same session at the same gateway proves that it has.
             return;
         }
         let Some(stale) = self.stale_conn else { return };

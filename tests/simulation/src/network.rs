@@ -1,4 +1,4 @@
-//! The network: sockets with two pipes each, the HTTP exchange before them, and the client's end of both.
+//! The simulated network: sockets with two pipes each, the HTTP upgrade, and the client's end of both.
 
 use bytes::BytesMut;
 use oncewire_protocol::wire::raw::RawTarget;
@@ -10,80 +10,80 @@ use crate::node::HubLocation;
 use crate::pipe::{Pipe, RawFrame, close_code, close_frame, take_frame};
 use crate::world::{Event, World};
 
-/// What a client asks for in its upgrade request.
+/// A client's upgrade request.
 #[derive(Debug, Clone)]
 pub enum Upgrade {
-    /// A new session. The gateway names it after the socket, so that the world knows the name before the client does.
+    /// Opens a new session. Its id is derived from the socket, so the world knows it before the client does.
     Open {
-        /// What to speak.
+        /// The requested subprotocol.
         subprotocol: Subprotocol,
-        /// From the access token.
+        /// The roles in the access token.
         roles: Vec<String>,
-        /// From the access token.
+        /// The groups in the access token.
         groups: Vec<GroupName>,
-        /// Where a raw client's frames go.
+        /// The group that a raw client's frames are published to.
         publishes_to: Option<RawTarget>,
     },
-    /// An old one.
+    /// Resumes an existing session.
     Resume {
-        /// Its name.
+        /// The session's connection id.
         connection_id: String,
-        /// The proof.
+        /// The reconnection token.
         token: ReconnectionToken,
-        /// What to speak.
+        /// The requested subprotocol.
         subprotocol: Subprotocol,
     },
 }
 
-/// How the HTTP exchange ends.
+/// The result of an upgrade request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum UpgradeResponse {
     /// 101: the socket is open.
     Switched,
-    /// No gateway, or a status that is no 101.
+    /// The gateway is unreachable, or responded with a status other than 101.
     Failed,
 }
 
-/// Where the client stands.
+/// The state of the client's end of a socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ClientEnd {
-    /// Waits for the HTTP answer.
+    /// The client is waiting for the HTTP response.
     Waiting,
-    /// Has an open socket.
+    /// The socket is open.
     Open,
-    /// Has gone away.
+    /// The client has closed its end.
     Closed,
 }
 
 /// A socket, from the upgrade request on.
 pub struct Conn {
-    /// Whose it is; nobody's when the network made a second copy of an upgrade.
+    /// The actor that owns the socket, or `None` if the network duplicated an upgrade.
     pub actor: Option<usize>,
     /// The hub that it is for, at the gateway that the balancer has picked.
     pub at: HubLocation,
-    /// What was asked for.
+    /// The upgrade request.
     pub upgrade: Upgrade,
-    /// When the client made it, by the world's clock.
+    /// The world time at which the client created the socket.
     pub created_us: u64,
     pub(crate) client: ClientEnd,
     pub(crate) gateway: GatewayEnd,
     pub(crate) up: Pipe,
     pub(crate) down: Pipe,
     is_response_lost: bool,
-    /// What the client has written and the pipe has not taken.
+    /// Bytes that the client has written and that don't fit into the pipe yet.
     backlog: BytesMut,
     is_client_closing: bool,
-    /// What the client has read of a frame that is not whole.
+    /// The bytes of an incomplete frame that the client has read.
     partial: BytesMut,
 }
 
 impl Conn {
-    /// Whether both ends have gone.
+    /// Returns true if both ends are closed.
     fn is_closed(&self) -> bool {
         self.client == ClientEnd::Closed && matches!(self.gateway, GatewayEnd::Closed)
     }
 
-    /// Whether it works and nothing is under way on it.
+    /// Returns true if nothing is in flight, and the client is not using a dead socket.
     pub fn is_idle(&self) -> bool {
         let is_dead = self.up.is_dead() || self.down.is_dead();
         (self.client != ClientEnd::Open || !is_dead)
@@ -95,14 +95,14 @@ impl Conn {
 }
 
 impl World {
-    /// A client begins an upgrade; answers come to its actor.
+    /// Starts an upgrade for an actor, and returns the new socket's id.
     pub(crate) fn connect(&mut self, actor: usize, hub: usize, upgrade: Upgrade) -> u64 {
         let conn = self.add_conn(Some(actor), hub, upgrade);
         let draw = self.random.below(1000);
         if draw >= self.profile.response_lost / 2 {
             self.schedule_in(self.profile.latency_ms, Event::Upgrade { conn });
         } else {
-            // The request is lost as well, or comes much later.
+            // A lost request is simulated as a long delay.
             self.schedule_in((1_000, 9_000), Event::Upgrade { conn });
         }
         if (self.profile.response_lost / 2..self.profile.response_lost).contains(&draw) {
@@ -136,7 +136,7 @@ impl World {
         conn
     }
 
-    /// The network repeats the upgrade of a session with nobody behind the new socket.
+    /// Sends a duplicate upgrade request on a new socket that has no client.
     pub(crate) fn duplicate_upgrade(&mut self, hub: usize, upgrade: Upgrade) {
         let conn = self.add_conn(None, hub, upgrade);
         if let Some(state) = self.conns.get_mut(&conn) {
@@ -148,7 +148,7 @@ impl World {
         self.schedule_in((500, 15_000), Event::GatewayDetectsLoss { conn });
     }
 
-    /// The gateway answers an upgrade.
+    /// Sends the gateway's response to an upgrade.
     pub(crate) fn reply(&mut self, conn: u64, reply: UpgradeResponse) {
         let is_lost = self.conns.get(&conn).is_none_or(|state| state.is_response_lost);
         if is_lost {
@@ -182,7 +182,7 @@ impl World {
         self.reap(conn);
     }
 
-    /// A client writes.
+    /// Writes a frame from the client.
     pub(crate) fn client_write(&mut self, conn: u64, frame: &[u8]) {
         self.trace.bytes(frame);
         if let Some(state) = self.conns.get_mut(&conn)
@@ -193,7 +193,7 @@ impl World {
         }
     }
 
-    /// A client closes its socket, or gives up its attempt. It hears no more of it.
+    /// Closes a client's socket, or abandons its attempt. The client gets no more events for it.
     pub(crate) fn client_close(&mut self, conn: u64, code: Option<u16>) {
         let Some(state) = self.conns.get_mut(&conn) else { return };
         if state.client == ClientEnd::Open {
@@ -202,14 +202,14 @@ impl World {
         self.close_client_end(conn);
     }
 
-    /// The client's end is gone; what it has written may still arrive.
+    /// Closes the client's end. Bytes that it has written may still arrive.
     fn close_client_end(&mut self, conn: u64) {
         let Some(state) = self.conns.get_mut(&conn) else { return };
         state.client = ClientEnd::Closed;
         state.is_client_closing = true;
         state.down.cut(0);
         self.flush(conn);
-        // A gateway that has stopped reading learns it when it writes.
+        // A gateway that has stopped reading notices only when it writes.
         self.schedule_in((3_000, 25_000), Event::GatewayDetectsLoss { conn });
         self.reap(conn);
     }
@@ -224,7 +224,7 @@ impl World {
         self.pump(conn, true);
     }
 
-    /// The gateway's writer writes; tells how much the pipe took.
+    /// Writes bytes from the gateway, and returns how many the pipe accepted.
     pub(crate) fn gateway_write(&mut self, conn: u64, data: &[u8]) -> usize {
         let Some(state) = self.conns.get_mut(&conn) else { return 0 };
         let written = state.down.write(data);
@@ -232,7 +232,7 @@ impl World {
         written
     }
 
-    /// Lets what has been written arrive some time.
+    /// Schedules the arrival of the bytes in a pipe.
     pub(crate) fn pump(&mut self, conn: u64, is_upstream: bool) {
         let Some(state) = self.conns.get_mut(&conn) else { return };
         let pipe = if is_upstream { &mut state.up } else { &mut state.down };
@@ -301,7 +301,7 @@ impl World {
         self.with_actor(actor, |actor, world| actor.frame(world, conn, frame));
     }
 
-    /// The client learns that its socket, or its attempt, is over.
+    /// Notifies the client that its socket closed or its attempt failed.
     pub(crate) fn client_detects_close(&mut self, conn: u64, code: Option<u16>) {
         let Some(state) = self.conns.get(&conn).filter(|state| state.client != ClientEnd::Closed) else {
             return;
@@ -315,7 +315,7 @@ impl World {
         });
     }
 
-    /// Cuts both directions: so many bytes still arrive, and neither end is told.
+    /// Cuts both directions without notifying either end. The given numbers of bytes still arrive.
     pub(crate) fn sever(&mut self, conn: u64, up_bytes: usize, down_bytes: usize) {
         let Some(state) = self.conns.get_mut(&conn) else { return };
         state.up.cut(up_bytes);
@@ -323,19 +323,19 @@ impl World {
         self.cut_down(conn, down_bytes);
     }
 
-    /// Cuts the direction towards the client: so many bytes still arrive.
+    /// Cuts the direction towards the client. Up to `bytes` still arrive.
     pub(crate) fn cut_down(&mut self, conn: u64, bytes: usize) {
         let Some(state) = self.conns.get_mut(&conn) else { return };
         state.down.cut(bytes);
         self.client_read(conn);
     }
 
-    /// The bytes that the gateway's reader may take have been taken: there is room for more.
+    /// Moves the client's backlog into the pipe, after the gateway has read from it.
     pub(crate) fn refill(&mut self, conn: u64) {
         self.flush(conn);
     }
 
-    /// Forgets a socket that both ends have left.
+    /// Removes a socket if both ends are closed.
     pub(crate) fn reap(&mut self, conn: u64) {
         if self.conns.get(&conn).is_some_and(Conn::is_closed) {
             self.conns.remove(&conn);

@@ -1,4 +1,4 @@
-//! What a world has: hubs with their logs, which stay, and gateways, whose processes come and go.
+//! Hubs, whose logs persist, and gateways, whose processes start and stop.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::fmt;
@@ -18,7 +18,7 @@ use crate::process::ShardNode;
 /// Hubs in each world.
 pub const HUBS: usize = 2;
 
-/// What a hub is apart from any gateway.
+/// The state of a hub that is independent of any gateway.
 pub struct Hub {
     /// Its name.
     pub name: &'static str,
@@ -26,7 +26,7 @@ pub struct Hub {
     pub log: Log,
     /// Sessions that were opened, for the application's commands.
     pub opened_sessions: Vec<ConnectionId>,
-    /// In a cluster.
+    /// The observer of the log. Only clusters have one.
     pub observer: Option<Observer>,
 }
 
@@ -42,40 +42,40 @@ pub struct HubLocation {
 /// A gateway.
 #[derive(Default)]
 pub struct Node {
-    /// Changes at each start and each end of its process.
+    /// A generation counter, incremented whenever the process starts or ends.
     pub process: u64,
     pub is_up: bool,
-    /// Whether it takes new sockets.
+    /// True if it accepts new sockets.
     pub is_accepting: bool,
-    /// Since when the process writes its last marks, in milliseconds.
+    /// The time in milliseconds at which the process started to flush its ack floors for shutdown.
     pub draining_since_ms: Option<u64>,
     pub budget: Option<Arc<MemoryBudget>>,
-    /// The wall clock at the process's start, and when that was.
+    /// The wall clock and the world's time when the process started.
     pub started: (Time, u64),
     /// The number in its name.
     pub name: usize,
-    /// Until when nothing happens in it, in microseconds.
+    /// The time until which it is frozen, in microseconds.
     pub frozen_until: u64,
-    /// Until when it reads nothing from the logs.
+    /// The time until which its reads from the logs are blocked.
     pub reads_blocked_until: u64,
-    /// Until when its appends don't reach the logs.
+    /// The time until which its appends are blocked.
     pub appends_blocked_until: u64,
     pub hubs: [HubNode; HUBS],
 }
 
-/// What a gateway's process has of a hub.
+/// The state of a hub in one gateway process.
 #[derive(Default)]
 pub struct HubNode {
     pub shards: Vec<ShardNode>,
-    /// Leads its shards through rounds of checkpoints.
+    /// The coordinator of the shards' checkpoint rounds.
     pub checkpointer: Option<Checkpointer>,
     pub clock: HubClock,
     boot: u128,
     /// The record that begins the boot.
     pub boot_record: Option<Arc<Record>>,
-    /// Appends that are under way, oldest first.
+    /// The appends in flight, oldest first.
     pub appends: VecDeque<Append>,
-    /// When the newest append is done.
+    /// The time at which the newest append completes.
     pub last_append_us: u64,
     /// Appends of which some attempt was in doubt.
     pub in_doubt: BTreeSet<(usize, AppendId)>,
@@ -87,7 +87,7 @@ impl HubLocation {
         (0..HUBS).map(move |hub| Self { node, hub })
     }
 
-    /// All hubs of so many gateways.
+    /// Returns all hubs on the first `nodes` gateways.
     pub fn all(nodes: usize) -> impl Iterator<Item = Self> {
         (0..nodes).flat_map(Self::all_on_node)
     }
@@ -114,7 +114,7 @@ impl IndexMut<HubLocation> for Vec<Node> {
 }
 
 impl HubNode {
-    /// A new process begins with nothing but the clock of the last one.
+    /// Resets everything except the clock for a new process.
     pub fn start_boot(&mut self, boot: BootId) {
         *self = Self { boot: boot.0, clock: std::mem::take(&mut self.clock), ..Self::default() };
     }
@@ -129,17 +129,17 @@ impl HubNode {
         usize::from(ShardId::index_for(connection_id, self.shards.len() as u16))
     }
 
-    /// The sum of something over its shards.
+    /// Sums `count` over the shards.
     pub fn sum(&self, count: impl Fn(&Shard) -> usize) -> usize {
         self.shards.iter().map(|shard| count(shard.shard())).sum()
     }
 
-    /// Whether it waits for some time to come.
+    /// Returns true if any shard has a timer set.
     pub fn has_timers(&self) -> bool {
         self.shards.iter().any(|shard| shard.driver.poll_timeout(None).is_some())
     }
 
-    /// What it still has to do, if anything.
+    /// Describes the hub's unfinished work, if any.
     pub fn pending_work(&self, log: &Log) -> Option<&'static str> {
         if !self.appends.is_empty() || log.needs_sync() {
             return Some("appends under way");

@@ -1,4 +1,4 @@
-//! Watches the log of a cluster: counts what its records come to, and holds them to rules that no client can see.
+//! Observes a cluster's log, to count coverage and to check invariants that clients can't see.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,13 +10,14 @@ use oncewire_protocol::wire::ConnectionId;
 
 use crate::coverage::Path;
 
-/// See the module.
+/// An independent reader of a cluster's log.
 pub struct Observer {
-    /// Takes each record as it lands, never starts anew and decides nothing.
+    /// A shard that applies each record as it is stored. It never restarts and never appends.
     pub fold: Shard,
     /// Boots that are or were live.
     started_boots: BTreeSet<BootId>,
-    /// Of each session that was opened: who has attached it, and at which offset the first copy of each such record is.
+    /// For each opened session, the records that attached it, by boot and counter, with the offset of their
+    /// first copy.
     attachments: BTreeMap<ConnectionId, BTreeMap<(BootId, u64), Offset>>,
 }
 
@@ -31,15 +32,15 @@ impl Observer {
         self.fold.nodes().iter().any(|node| node.is_live && node.boot == boot)
     }
 
-    /// Whether a live boot has opened this session.
+    /// Returns true if a live boot opened this session.
     pub fn was_opened(&self, connection_id: &ConnectionId) -> bool {
         self.attachments.contains_key(connection_id)
     }
 
-    /// A record has landed.
+    /// Applies a newly stored record, and returns the coverage path that it took, if any.
     ///
     /// # Errors
-    /// The rule that it, or the fold, has broken.
+    /// A description of the invariant that was violated.
     pub fn apply(&mut self, offset: Offset, record: &Arc<Record>) -> Result<Option<Path>, &'static str> {
         let boot = record.key.append.boot;
         let has_session = |fold: &Shard| {

@@ -3,7 +3,7 @@
 use bytes::{Buf, Bytes, BytesMut};
 use oncewire_protocol::wire::{Opcode, write_frame_header};
 
-/// Bytes on their way from one end to the other.
+/// A bounded buffer of bytes in flight from one end of a socket to the other.
 #[derive(Debug)]
 pub struct Pipe {
     capacity: usize,
@@ -13,9 +13,9 @@ pub struct Pipe {
     readable: BytesMut,
     /// The writer has closed; the reader sees the end after the last byte.
     is_finished: bool,
-    /// Nothing arrives any more, and neither end has to know.
+    /// True if the pipe is cut. Nothing arrives any more, and neither end is notified.
     is_dead: bool,
-    /// Bytes that a dead pipe has swallowed: they fill its buffer for ever.
+    /// Bytes written after the cut. They occupy capacity forever.
     discarded_bytes: usize,
     /// Nothing arrives before this time, in microseconds.
     pub stalled_until: u64,
@@ -24,7 +24,7 @@ pub struct Pipe {
 }
 
 impl Pipe {
-    /// A pipe that holds this many bytes between its ends.
+    /// Creates a pipe with a capacity in bytes.
     pub fn new(capacity: usize) -> Self {
         Self {
             capacity,
@@ -38,7 +38,7 @@ impl Pipe {
         }
     }
 
-    /// Takes as much as fits.
+    /// Writes as many bytes as fit, and returns their number.
     pub fn write(&mut self, data: &[u8]) -> usize {
         let held = self.transit.len() + self.readable.len() + self.discarded_bytes;
         let taken = data.len().min(self.capacity.saturating_sub(held));
@@ -53,12 +53,12 @@ impl Pipe {
         taken
     }
 
-    /// The writer writes no more.
+    /// Closes the writing end.
     pub fn finish(&mut self) {
         self.is_finished = true;
     }
 
-    /// Cuts the stream: only the first `bytes` of what is under way still arrive.
+    /// Cuts the stream. Only the first `bytes` in transit still arrive.
     pub fn cut(&mut self, bytes: usize) {
         let kept = self.transit.len().min(bytes);
         self.readable.unsplit(self.transit.split_to(kept));
@@ -66,18 +66,18 @@ impl Pipe {
         self.is_dead = true;
     }
 
-    /// Whether it has been cut.
+    /// Returns true if the pipe was cut.
     pub fn is_dead(&self) -> bool {
         self.is_dead
     }
 
-    /// Lets bytes arrive.
+    /// Makes up to `bytes` in transit readable.
     pub fn arrive(&mut self, bytes: usize) {
         let arrived = self.transit.split_to(bytes.min(self.transit.len()));
         self.readable.unsplit(arrived);
     }
 
-    /// Bytes under way.
+    /// Returns the number of bytes in transit.
     pub fn in_transit(&self) -> usize {
         self.transit.len()
     }
@@ -87,22 +87,22 @@ impl Pipe {
         self.readable.split_to(bytes.min(self.readable.len()))
     }
 
-    /// Bytes that have arrived.
+    /// Returns the number of readable bytes.
     pub fn readable(&self) -> usize {
         self.readable.len()
     }
 
-    /// Whether the reader sees the end of the stream.
+    /// Returns true if the reader has reached the end of the stream.
     pub fn is_at_end(&self) -> bool {
         self.is_finished && !self.is_dead && self.transit.is_empty() && self.readable.is_empty()
     }
 
-    /// Whether the end of the stream is still on its way.
+    /// Returns true if bytes or the end of the stream can still arrive.
     pub fn has_pending_arrival(&self) -> bool {
         !self.is_dead && (!self.transit.is_empty() || self.is_finished)
     }
 
-    /// Whether nothing is written that has not been read.
+    /// Returns true if no bytes are in transit or readable.
     pub fn is_empty(&self) -> bool {
         self.transit.is_empty() && self.readable.is_empty()
     }
@@ -117,7 +117,7 @@ pub struct RawFrame {
     pub payload: Bytes,
 }
 
-/// The header of the frame at the front and its payload, in bytes.
+/// Returns the header and payload lengths of the first frame.
 fn frame_lengths(bytes: &[u8]) -> Option<(usize, usize)> {
     Some(match *bytes.get(1)? {
         126 => (4, usize::from(u16::from_be_bytes(*bytes.get(2..4)?.first_chunk()?))),
@@ -126,7 +126,7 @@ fn frame_lengths(bytes: &[u8]) -> Option<(usize, usize)> {
     })
 }
 
-/// Takes a whole frame off the front, if it is there.
+/// Removes the first frame from the buffer, if it is complete.
 pub fn take_frame(buffer: &mut BytesMut) -> Option<RawFrame> {
     let first = *buffer.first()?;
     let (header, length) = frame_lengths(buffer)?;
@@ -137,7 +137,7 @@ pub fn take_frame(buffer: &mut BytesMut) -> Option<RawFrame> {
     Some(RawFrame { opcode: first & 0x0F, payload: buffer.split_to(length).freeze() })
 }
 
-/// How long the message at the front is, with all its frames, or as much of it as there is.
+/// Returns the length of the first message with all its frames, or of the available part of it.
 pub fn message_bytes(bytes: &[u8]) -> usize {
     const FINAL: u8 = 0x80;
     let mut end = 0;
@@ -151,7 +151,7 @@ pub fn message_bytes(bytes: &[u8]) -> usize {
     end
 }
 
-/// A whole frame.
+/// Encodes a frame.
 pub fn frame_bytes(opcode: Opcode, payload: &[u8]) -> BytesMut {
     let mut out = BytesMut::new();
     write_frame_header(opcode, payload.len(), &mut out);

@@ -1,5 +1,5 @@
-//! The gateway's process: its shards, their inboxes, and how they get their turns. What they do in a turn is up to the
-//! driver that the gateway uses too.
+//! The gateway's process: its shards, their inboxes and their scheduling. Each shard is run by the same
+//! driver as in the real gateway.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -19,20 +19,20 @@ use crate::log::{Appender, Log};
 use crate::node::{HubLocation, HubNode};
 use crate::world::{Event, HubEvent, World};
 
-/// How long a process that is told to stop may take.
+/// The time limit for a graceful shutdown.
 const DRAIN_TIMEOUT_MS: u64 = 5_000;
 
-/// One shard with all that its driver waits for.
+/// A shard's driver and its pending inputs.
 pub struct ShardNode {
     pub(crate) driver: ShardDriver,
     inbox: VecDeque<InboxItem>,
     is_run_scheduled: bool,
     pub(crate) is_tail_scheduled: bool,
-    /// How many records of the log have been read.
+    /// The number of log records that have been read.
     pub(crate) cursor: usize,
-    /// Records that have been read and not been taken.
+    /// Records that have been read but not yet passed to the driver.
     pub(crate) batch: Vec<(Offset, Arc<Record>)>,
-    /// Appends that have ended.
+    /// Completed appends that have not been reported to the driver.
     finished_appends: VecDeque<(AppendHandle, Result<(), FailureCertainty>)>,
     /// Sockets that wait to be attached, and whether they resume.
     opening: BTreeMap<u64, bool>,
@@ -42,16 +42,16 @@ pub struct ShardNode {
     is_drained: bool,
 }
 
-/// What waits in a shard's inbox.
+/// An item in a shard's inbox.
 enum InboxItem {
     /// An input, with the outbox of the socket that it comes from.
     Input(Input, Option<SharedOutbox>),
-    /// The process is to end.
+    /// A request to drain for shutdown.
     Drain,
 }
 
 impl ShardNode {
-    /// A shard that folds the log from the record at this index on, so many steps before others are served.
+    /// Creates a shard that reads the log from index `cursor`, and yields after `fold_steps` steps.
     pub fn new(mut shard: Shard, log: &Log, cursor: usize, fold_steps: usize) -> Self {
         shard.set_fold_steps_max(fold_steps);
         let from = shard.applied_offset().map_or(Offset(0), |applied| Offset(applied.0 + 1));
@@ -77,7 +77,7 @@ impl ShardNode {
         self.driver.shard()
     }
 
-    /// Whether something waits to be handled.
+    /// Returns true if any input or record is waiting.
     pub fn has_backlog(&self) -> bool {
         !self.batch.is_empty()
             || !self.inbox.is_empty()
@@ -102,13 +102,13 @@ impl World {
         }
         for at in HubLocation::all_on_node(node) {
             let boot = BootId(u128::from(self.random.number()) << 64 | u128::from(self.random.number()));
-            // Another number of shards folds the same log.
+            // Sometimes restart with a different number of shards.
             let count = if self.random.permille(150) {
                 3 - self.profile.shards[at.hub]
             } else {
                 self.profile.shards[at.hub]
             };
-            // Sessions that are there keep the window that they were opened with.
+            // Existing sessions keep the window that they were opened with.
             let ack_window_ids = ack_window_ids(&mut self.random);
             let settings = ShardConfig { ack_window_ids, ..self.profile.settings[at.hub].clone() };
             if let Err(error) = self.hubs[at.hub].log.reopen() {
@@ -133,12 +133,12 @@ impl World {
         }
     }
 
-    /// The process is gone, and all that has landed stays.
+    /// Stops a process, keeping all stored records.
     pub(crate) fn end_process(&mut self, node: usize) {
         self.stop_process(node, |world, hub| world.hubs[hub].log.landed_count());
     }
 
-    /// The process is gone. `kept_records` says how much of each log is left.
+    /// Stops a process. `kept_records` returns the number of records that survive in each log.
     pub(crate) fn stop_process(&mut self, node: usize, kept_records: impl Fn(&mut Self, usize) -> usize) {
         self.trace.line(self.now_us, || format!("gateway n{node} ends"));
         let state = &mut self.nodes[node];
@@ -169,8 +169,8 @@ impl World {
         self.schedule_in((1, if stays_away { 10_000 } else { 1500 }), Event::Start { node });
     }
 
-    /// The process ends once the log says of all that clients have acknowledged, or when that takes too long. In a cluster its
-    /// last record says that it is gone.
+    /// Stops a process once its ack floors are in the log, or after a timeout. In a cluster, its last record
+    /// announces that it is gone.
     pub(crate) fn stop_gracefully(&mut self, node: usize) {
         let retry = Event::Stop { node, process: self.nodes[node].process };
         let Some(since_ms) = self.nodes[node].draining_since_ms else {
@@ -211,7 +211,7 @@ impl World {
         }
     }
 
-    /// An append of a shard has ended.
+    /// Queues the result of an append for its shard.
     pub(crate) fn on_append_finished(
         &mut self,
         at: HubLocation,
@@ -223,7 +223,7 @@ impl World {
         self.schedule_run(at, shard);
     }
 
-    /// Something has come for a shard: it gets a turn.
+    /// Schedules a turn for a shard, unless one is already scheduled.
     pub(crate) fn schedule_run(&mut self, at: HubLocation, shard: usize) {
         self.schedule_run_in(at, shard, self.profile.shard_ms);
     }
@@ -235,13 +235,13 @@ impl World {
         }
     }
 
-    /// A turn of a shard.
+    /// Runs one turn of a shard.
     pub(crate) fn run_shard(&mut self, at: HubLocation, shard: usize) {
         let now = self.hub_time(at);
         let node = &mut self.nodes[at].shards[shard];
         node.is_run_scheduled = false;
         if !node.driver.accepts_records() {
-            // What comes meanwhile is judged before the records that wait.
+            // Inputs that arrive meanwhile are validated before the waiting records are applied.
             self.cover(Path::RecordsWaited);
         } else if !node.batch.is_empty() {
             let batch = std::mem::take(&mut node.batch);
@@ -294,7 +294,7 @@ impl World {
         self.nodes[at].shards[shard].driver.handle(now, input);
     }
 
-    /// Does what the driver asks for.
+    /// Executes the driver's outputs.
     fn run_driver_outputs(&mut self, at: HubLocation, shard: usize) {
         while let Some(output) = self.nodes[at].shards[shard].driver.poll_output() {
             match output {
@@ -333,7 +333,7 @@ impl World {
         }
     }
 
-    /// Tells shards that clients have acknowledged something.
+    /// Notifies the shards that have new sequence acks.
     pub(crate) fn notify_sequence_acks(&mut self) {
         let mut context = Context::from_waker(Waker::noop());
         for at in HubLocation::all(self.nodes.len()) {

@@ -1,26 +1,27 @@
-//! The one source of chance. Knows no clock and no operating system: a seed means the same draws for ever.
+//! The simulation's only source of randomness. A seed always produces the same values.
 
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{RngCore, SeedableRng};
 
-/// ChaCha8, whose output is fixed by its definition, with draws written out here because a library's may change.
+/// A ChaCha8 generator. Sampling is implemented here, because a library's algorithm may change between
+/// versions.
 #[derive(Debug)]
 pub struct Random(ChaCha8Rng);
 
 impl Random {
-    /// The draws of a seed.
+    /// Creates a generator from a seed.
     pub fn new(seed: u64) -> Self {
         let mut bytes = [0; 32];
         bytes[..8].copy_from_slice(&seed.to_le_bytes());
         Self(ChaCha8Rng::from_seed(bytes))
     }
 
-    /// Any number.
+    /// Returns a random `u64`.
     pub fn number(&mut self) -> u64 {
         self.0.next_u64()
     }
 
-    /// A number below a bound; 0 for the bound 0.
+    /// Returns a number below `limit`, or 0 if `limit` is 0.
     pub fn below(&mut self, limit: u64) -> u64 {
         ((u128::from(self.number()) * u128::from(limit)) >> 64) as u64
     }
@@ -30,17 +31,17 @@ impl Random {
         low + self.below(high.saturating_sub(low) + 1)
     }
 
-    /// Yes, this often in a thousand.
+    /// Returns true with a probability of `chance` in 1,000.
     pub fn permille(&mut self, chance: u64) -> bool {
         self.below(1000) < chance
     }
 
-    /// An index into something of this length, which must not be 0.
+    /// Returns an index below `len`, which must not be 0.
     pub fn index(&mut self, len: usize) -> usize {
         self.below(len as u64) as usize
     }
 
-    /// One of several; the slice must not be empty.
+    /// Returns a random item. The slice must not be empty.
     pub fn pick<T: Copy>(&mut self, items: &[T]) -> T {
         items[self.index(items.len())]
     }

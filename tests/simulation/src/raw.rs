@@ -1,6 +1,5 @@
-//! A client without a subprotocol: each of its frames is a publish, or a user event, without an ack, and it hears bare
-//! payloads. It comes
-//! back as a new session whenever it has lost the old one, until the storm is over.
+//! A client without a subprotocol. Each frame that it sends is a publish or a user event without an ack, and
+//! it receives bare payloads. During the fault phase it opens a new session whenever it loses one.
 
 use oncewire_checker::{ClosedBy, Event as Seen};
 use oncewire_protocol::wire::raw::RawTarget;
@@ -19,13 +18,14 @@ use crate::network::Upgrade;
 use crate::pipe::{RawFrame, frame_bytes};
 use crate::world::{Event, World};
 
-/// See the module.
+/// A client without a subprotocol.
 pub struct RawClient {
     index: usize,
     hub: usize,
-    /// The one group that it is in, by its access token, so that it knows where a message comes from.
+    /// Its only group, from its access token. Raw messages carry no group name, so they are attributed to
+    /// this one.
     group: GroupName,
-    /// Where its frames go; without it they are events.
+    /// The group that its frames are published to. If `None`, they are user events.
     target: Option<RawTarget>,
     /// The session and its socket, as long as it is open.
     open: Option<(String, u64)>,

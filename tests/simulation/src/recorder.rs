@@ -1,4 +1,4 @@
-//! Writes what clients ask for and see into the history that the checker judges.
+//! Records the clients' requests and observations for the checker.
 
 use std::hash::Hash;
 
@@ -7,26 +7,26 @@ use oncewire_protocol::wire::Upstream;
 
 use crate::trace::Trace;
 
-/// The world's one recorder: it sees all clients, so its order is the order of everything.
+/// The world's only recorder. It sees all clients, so its events are totally ordered.
 pub struct Recorder {
     history: History,
     id: RecorderId,
 }
 
 impl Recorder {
-    /// An empty history.
+    /// Creates a recorder with an empty history.
     pub fn new() -> Self {
         let mut history = History::new();
         let id = history.recorder("world");
         Self { history, id }
     }
 
-    /// What was recorded.
+    /// Returns the recorded history.
     pub fn history(&self) -> &History {
         &self.history
     }
 
-    /// How many events there are.
+    /// Returns the number of recorded events.
     pub fn event_count(&self) -> usize {
         self.history.len()
     }
@@ -37,7 +37,7 @@ impl Recorder {
         self.history.push(self.id, event);
     }
 
-    /// The event of a request that is about to be sent, at a time of the checker's clock.
+    /// Builds the event for a request that is about to be sent at `checker_us`.
     pub(crate) fn request(&self, checker_us: u64, connection: &str, message: &Upstream) -> Option<Event> {
         oncewire_recorder::request(connection, message, Some(checker_us / 1000))
     }

@@ -1,5 +1,5 @@
-//! Reader and writer of an attached socket: when each of them runs, and what becomes of what they read and write. What they
-//! do is up to the driver that the gateway uses too.
+//! Schedules the reader and writer of an attached socket, and connects them to the simulated network. They
+//! use the same driver as the real gateway.
 
 use std::io::{self, IoSlice};
 use std::task::{Context, Poll, Waker};
@@ -33,24 +33,24 @@ pub struct AttachedSocket {
     reader_waker: Waker,
     reader_state: ReaderState,
     is_read_scheduled: bool,
-    /// Bytes of a frame that is not whole.
+    /// The bytes of an incomplete frame.
     partial: BytesMut,
     writer_waker: Waker,
     writer_state: WriterState,
     is_write_scheduled: bool,
     /// The writer's timeout for which an event is scheduled.
     write_timeout: Option<Time>,
-    /// What the network has not taken of a message that it has taken the beginning of.
+    /// The unwritten remainder of a partially written message.
     unwritten: BytesMut,
-    /// The gateway's machine has found out that the connection is dead.
+    /// True once the gateway's operating system has detected that the connection is dead.
     is_broken: bool,
 }
 
-/// How far the reader is.
+/// The state of a socket's reader.
 enum ReaderState {
-    /// It reads.
+    /// The reader is processing frames.
     Active(ReaderGuard),
-    /// It forgets what it reads; behind that it has something to tell the shard, perhaps.
+    /// The reader discards its input. Afterwards it reports `pending_end` to the shard, if set.
     Discarding {
         _guard: ReaderGuard,
         pending_end: Option<SocketEnd>,
@@ -58,7 +58,7 @@ enum ReaderState {
     Done,
 }
 
-/// How far the writer is.
+/// The state of a socket's writer.
 enum WriterState {
     Active(Box<SocketWriter>, WriterGuard),
     Goodbye { goodbye: Box<CloseHandshake>, _guard: WriterGuard },
@@ -97,12 +97,12 @@ impl AttachedSocket {
         }
     }
 
-    /// What it speaks.
+    /// Returns the socket's subprotocol.
     pub fn subprotocol(&self) -> Subprotocol {
         self.subprotocol
     }
 
-    /// Whether there is nothing to write.
+    /// Returns true if there is nothing to write.
     pub fn is_idle(&self) -> bool {
         let is_waiting = |writer: &SocketWriter| writer.is_blocked() || writer.poll_timeout().is_some();
         !self.is_write_scheduled
@@ -114,26 +114,26 @@ impl AttachedSocket {
 struct Wire<'a> {
     pipe: &'a mut Pipe,
     random: &'a mut Random,
-    /// Writes that are only taken in part, of a thousand.
+    /// The probability of a partial write, per thousand.
     partial_write_permille: u64,
     is_broken: bool,
     unwritten: &'a mut BytesMut,
     stats: WireStats,
 }
 
-/// What there was to be seen at a wire.
+/// Observations about the writes to a wire.
 #[derive(Default)]
 struct WireStats {
     has_written: bool,
     is_partial: bool,
-    /// A part was taken, and whole messages behind it were not.
+    /// A write was partial, and left whole messages unwritten.
     is_rewound: bool,
-    /// What was left of a message was finished with other bytes.
+    /// A partially written message was continued with the wrong bytes.
     has_mismatch: bool,
 }
 
 impl Wire<'_> {
-    /// Takes as much as there is room for.
+    /// Writes as many bytes as fit, or randomly fewer.
     fn write_to_pipe(&mut self, bytes: &[u8]) -> Poll<io::Result<usize>> {
         if self.is_broken {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
@@ -151,7 +151,7 @@ impl Wire<'_> {
         }
     }
 
-    /// Takes what a message that was begun goes on with.
+    /// Writes the remainder of a partially written message, and checks that it matches.
     fn write_remainder(&mut self, bytes: &[u8]) -> Poll<io::Result<usize>> {
         self.stats.has_mismatch |= !self.unwritten.starts_with(bytes);
         let taken = self.write_to_pipe(bytes);
@@ -246,7 +246,7 @@ impl World {
         }
     }
 
-    /// The socket has room again, perhaps.
+    /// Schedules a blocked writer, since the socket may have capacity again.
     pub(crate) fn schedule_blocked_write(&mut self, conn: u64) {
         let is_blocked = self.attached_socket_mut(conn).is_some_and(|serving| match &serving.writer_state {
             WriterState::Active(writer, _) => writer.is_blocked(),
@@ -258,7 +258,7 @@ impl World {
         }
     }
 
-    /// The gateway's machine finds a connection dead.
+    /// Marks a connection as dead, and wakes its reader and writer.
     pub(crate) fn break_socket(&mut self, conn: u64) {
         if let Some(serving) = self.attached_socket_mut(conn) {
             serving.is_broken = true;
@@ -310,7 +310,7 @@ impl World {
                 break;
             }
             let kind = if frame.opcode == Opcode::Text as u8 { FrameKind::Text } else { FrameKind::Binary };
-            // What is none ends the batch.
+            // An invalid frame is recorded as the end of the batch.
             let _ = serving.reader.decode_into(&serving.attachment, kind, &frame.payload, &mut batch);
         }
         let ReadBatch { requests, mut end } = batch;
@@ -341,7 +341,8 @@ impl World {
         match telling {
             NotifyOrder::Immediately => {
                 self.report_end(conn, Some(pending_end));
-                // Only now: the writer has to find the shard told.
+                // Drop the guard last: the shard must be notified before the writer sees that the reader is
+                // done.
                 drop(guard);
             }
             NotifyOrder::BeforeDrain => {
@@ -357,7 +358,7 @@ impl World {
         }
     }
 
-    /// Tells the shard of an end, if there is something to tell, and lets go of a socket that is done with.
+    /// Reports `end` to the shard, if set, and closes the socket once its reader and writer are both done.
     fn report_end(&mut self, conn: u64, end: Option<SocketEnd>) {
         let Some(state) = self.conns.get(&conn) else { return };
         let GatewayEnd::Serving(serving) = &state.gateway else { return };
@@ -459,7 +460,7 @@ impl World {
         }
     }
 
-    /// The client has closed as well, or has had its time.
+    /// Ends the close handshake after its timeout.
     pub(crate) fn on_goodbye_timeout(&mut self, conn: u64) {
         if let Some(serving) = self.attached_socket_mut(conn)
             && matches!(serving.writer_state, WriterState::Goodbye { .. })

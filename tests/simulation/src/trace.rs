@@ -1,4 +1,4 @@
-//! What happened, as a hash and, if wanted, as lines to read.
+//! The trace of a run.
 
 use std::fmt;
 use std::hash::Hasher;
@@ -6,7 +6,7 @@ use std::io::Write;
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// See the module.
+/// A hash of everything that happens in a run, with optional text output.
 #[derive(Default)]
 pub struct Trace {
     hash: u64,
@@ -19,7 +19,7 @@ impl Trace {
         Self { hash: 0, output: Some(output) }
     }
 
-    /// Takes numbers into the hash.
+    /// Adds numbers to the hash.
     pub fn hash_numbers(&mut self, numbers: [u64; 4]) {
         let mut bytes = [0; 32];
         for (chunk, number) in bytes.chunks_exact_mut(8).zip(numbers) {
@@ -28,15 +28,15 @@ impl Trace {
         self.bytes(&bytes);
     }
 
-    /// Takes bytes into the hash.
+    /// Adds bytes to the hash.
     pub fn bytes(&mut self, bytes: &[u8]) {
         self.hash = xxh3_64_with_seed(bytes, self.hash);
     }
 
-    /// Writes a line, if lines are wanted.
+    /// Writes a line, if the trace has an output.
     pub fn line(&mut self, now_us: u64, text: impl FnOnce() -> String) {
         if let Some(output) = &mut self.output {
-            // A reader that is gone is no reason to fail.
+            // Ignore errors, such as a closed pipe.
             let _ = writeln!(output, "{:>10.3} ms  {}", now_us as f64 / 1000.0, text());
         }
     }

@@ -1,5 +1,4 @@
-//! One world: what is in it, its time, and its loop. Everything that happens is an event at a time; the files beside this
-//! one hold what the events do.
+//! The state of a world and its event loop. The handlers of the events are in the sibling modules.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -26,21 +25,21 @@ use crate::random::Random;
 use crate::recorder::Recorder;
 use crate::trace::Trace;
 
-/// A world that has not come to its end after so many events never will.
+/// A world that has not finished after this many events is considered stuck.
 const EVENTS_MAX: u64 = 5_000_000;
 
-/// Something that is going to happen to a hub in a gateway's process.
+/// A scheduled event for a hub in a gateway's process.
 #[derive(Debug)]
 pub enum HubEvent {
     /// The oldest append is done.
     Append,
     /// A sync of a log on the gateway's own disk is done.
     Sync,
-    /// Records of an append in doubt land there after all.
+    /// The records of an append in doubt are stored late in a local log.
     LateLanding(Vec<Arc<Record>>),
     /// The record that begins the boot is appended again.
     Boot,
-    /// Durable records come back to a shard.
+    /// A shard reads durable records.
     Tail { shard: usize },
     /// A shard's write of checkpoints is done.
     CheckpointWritten { shard: usize },
@@ -48,32 +47,32 @@ pub enum HubEvent {
     Run { shard: usize },
     /// A shard's timer.
     Timer { shard: usize, deadline: Time },
-    /// A shard's answer reaches the edge.
+    /// A shard's response to an open or resume reaches the edge.
     Attached { shard: usize, conn: u64, outcome: Result<Attachment, OpenError> },
-    /// The gateway looks at the others of its cluster.
+    /// The gateway runs failure detection on its peers.
     CheckPeers,
 }
 
-/// Something that is going to happen. What concerns a gateway's process names the process, since it dies with it.
+/// A scheduled event. Events for a process carry its generation, so that they are dropped if it has ended.
 #[derive(Debug)]
 pub enum Event {
     /// See [`HubEvent`].
     AtHub { at: HubLocation, process: u64, event: HubEvent },
-    /// Records land in a shared log, whatever has become of their gateway.
+    /// Records are stored late in a shared log, even if their gateway has died.
     LateLanding { at: HubLocation, records: Vec<Arc<Record>> },
     /// An upgrade request reaches the gateway.
     Upgrade { conn: u64 },
-    /// An HTTP answer reaches the client.
+    /// An HTTP response reaches the client.
     UpgradeResponse { conn: u64, response: UpgradeResponse },
     /// Bytes arrive, at the gateway or at the client.
     Arrive { conn: u64, is_upstream: bool },
-    /// The gateway's reader of a socket looks for bytes.
+    /// The gateway's reader of a socket runs.
     Read { conn: u64 },
-    /// The gateway's writer of a socket looks for something to write.
+    /// The gateway's writer of a socket runs.
     Write { conn: u64 },
     /// Messages that a socket's writer has withheld are due.
     WriteTimeout { conn: u64 },
-    /// A client that has not closed after the gateway has had its time for that.
+    /// The close handshake of a socket times out.
     GoodbyeTimeout { conn: u64 },
     /// The gateway finds out that a socket is dead.
     GatewayDetectsLoss { conn: u64 },
@@ -85,26 +84,26 @@ pub enum Event {
     Act { actor: usize },
     /// A fault.
     Fault(Fault),
-    /// The gateway's sockets are closed, and its process is to end in order: what has landed stays.
+    /// The process continues its graceful shutdown, after closing its sockets.
     Stop { node: usize, process: u64 },
     /// The gateway starts.
     Start { node: usize },
     /// The application sends a request again.
     RetryRequest { number: u64 },
-    /// An event handler answers a call.
+    /// An event handler responds to a call.
     HandlerResponse { number: u64 },
-    /// The application has heard of a session's end.
+    /// The application confirms a `disconnected` event.
     DisconnectConfirmed { connection_id: ConnectionId },
-    /// A look at whether the world has settled.
+    /// The world checks whether it has settled.
     CheckProgress,
 }
 
 /// A task of a socket that can be woken.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Task {
-    /// Reads.
+    /// The socket's reader.
     Reader,
-    /// Writes.
+    /// The socket's writer.
     Writer,
 }
 
@@ -122,28 +121,28 @@ impl Wake for TaskWaker {
     }
 }
 
-/// See the module.
+/// The whole state of one simulated run.
 pub struct World {
     pub(crate) now_us: u64,
     queue: BTreeMap<(u64, u64), Event>,
     scheduled: u64,
     pub(crate) random: Random,
     pub(crate) profile: FaultProfile,
-    /// Whether each hub has a raw client: in every fifth world.
+    /// True if each hub has a raw client, which is the case in every fifth world.
     pub(crate) has_raw: bool,
     pub(crate) coverage: Coverage,
     pub(crate) trace: Trace,
     pub(crate) recorder: Recorder,
     pub(crate) clocks: Clocks,
     pub(crate) nodes: Vec<Node>,
-    /// Appends that are still going to land in a shared log.
+    /// The number of appends that will still be stored late in a shared log.
     pub(crate) late_landings: usize,
-    /// When the process last ended, in milliseconds, and how long before that an ack must have been sent to be in the log;
-    /// nothing where that is not certain.
+    /// The time when the process last ended, and the age above which a sequence ack must have been in the log
+    /// by then, both in milliseconds. `None` if there is no such guarantee.
     pub(crate) ended_at: Option<(u64, u64)>,
     pub(crate) hubs: Vec<Hub>,
     pub(crate) outage_until: u64,
-    /// Commands without an answer: their gateways, and the requests that they are.
+    /// The pending commands, each with its gateway and its application request, if any.
     pub(crate) commands: BTreeMap<u64, (usize, Option<u64>)>,
     /// The application's requests.
     pub(crate) application_requests: BTreeMap<u64, ApplicationRequest>,
@@ -156,7 +155,7 @@ pub struct World {
     pub(crate) next_conn: u64,
     /// The groups of each hub.
     pub(crate) groups: Vec<GroupName>,
-    /// Empty places are those of actors at work.
+    /// The actors. A slot is empty while its actor runs.
     pub(crate) actors: Vec<Option<Actor>>,
     pub(crate) next_marker: u64,
     pub(crate) stage: Stage,
@@ -165,7 +164,7 @@ pub struct World {
 }
 
 impl World {
-    /// A world that is about to begin.
+    /// Creates the world of a seed.
     pub fn new(seed: u64, trace: Trace) -> Self {
         let mut random = Random::new(seed);
         let mut profile = FaultProfile::draw(&mut random);
@@ -223,7 +222,7 @@ impl World {
         world
     }
 
-    /// Lets everything happen, to the end.
+    /// Processes events until the world finishes or fails.
     pub fn run(&mut self) {
         let mut events = 0;
         while self.failure.is_none() && self.stage != Stage::Finished {
@@ -295,7 +294,7 @@ impl World {
         }
     }
 
-    /// An event for the process that a gateway has now.
+    /// Wraps a hub event for the gateway's current process.
     pub(crate) fn event_for(&self, at: HubLocation, event: HubEvent) -> Event {
         Event::AtHub { at, process: self.nodes[at.node].process, event }
     }
@@ -304,7 +303,7 @@ impl World {
         self.schedule_in(range_ms, self.event_for(at, event));
     }
 
-    /// Lets an actor at the world. It is out of its place meanwhile.
+    /// Calls `act` with an actor and the world. The actor is taken out of its slot during the call.
     pub(crate) fn with_actor(&mut self, index: usize, act: impl FnOnce(&mut Actor, &mut Self)) {
         let Some(mut actor) = self.actors.get_mut(index).and_then(Option::take) else { return };
         act(&mut actor, self);
@@ -316,7 +315,7 @@ impl World {
         self.queue.insert((at_us.max(self.now_us), self.scheduled), event);
     }
 
-    /// Lets something happen after a while drawn from a range in milliseconds.
+    /// Schedules an event after a random delay from a range in milliseconds.
     pub(crate) fn schedule_in(&mut self, range_ms: (u64, u64), event: Event) {
         let delay_us = self.random.within((range_ms.0 * 1000, range_ms.1 * 1000 + 100));
         self.schedule_at(self.now_us + delay_us, event);
@@ -340,7 +339,7 @@ impl World {
         self.failure.get_or_insert(failure);
     }
 
-    /// A payload marker that nobody else uses.
+    /// Returns a new unique payload marker.
     pub(crate) fn fresh_marker(&mut self) -> String {
         self.next_marker += 1;
         format!("m{}", self.next_marker)

@@ -1,4 +1,4 @@
-//! The ordinary run: 1,400 worlds pass, and everything that can go wrong in a world did go wrong in some.
+//! The default run: 1,400 worlds must pass, and together reach every coverage path.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use oncewire_simulation::{CLUSTER_SEEDS_FROM, Coverage, Trace, reproduce_command, run};
 
-/// Worlds of one gateway alone. The others are clusters.
+/// The number of worlds with a single gateway. The others are clusters.
 const SINGLE_NODE_SEEDS: u64 = 1_000;
 const SEEDS: u64 = 1_400;
 
@@ -35,7 +35,7 @@ fn all_seeds_pass_and_cover_every_path() {
     // One recorder sees everything, so it needs no signals.
     let idle: Vec<_> =
         checker_counts.iter().filter(|(check, count)| **count == 0 && **check != "signals").collect();
-    assert!(idle.is_empty(), "the checker never came to judge these: {idle:?}");
+    assert!(idle.is_empty(), "these checks never applied: {idle:?}");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! What acks may say, and when.
+//! Cases for the content and order of acks.
 
 crate::cases! {
     ack_id_never_used: [AckUnrequested] "

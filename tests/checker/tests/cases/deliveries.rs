@@ -1,4 +1,4 @@
-//! Loss, copies, order, phantoms, echoes, hubs.
+//! Cases for loss, duplicates, order, phantom messages, echoes and hub isolation.
 
 crate::cases! {
     everything_arrives: [] "

@@ -1,4 +1,4 @@
-//! What event handlers may be asked, and what has to become of their answers.
+//! Cases for the calls of event handlers and the effects of their responses.
 
 crate::cases! {
     reply_before_the_ack: [] "

@@ -1,7 +1,6 @@
-//! Small histories with a known verdict: for every kind of violation one that shows exactly it, and near misses that
-//! are right.
+//! Small histories with a known verdict: one for each kind of violation, and similar ones that are valid.
 
-#![allow(clippy::expect_used, clippy::panic, reason = "what a test's helper can't do fails the test")]
+#![allow(clippy::expect_used, clippy::panic, reason = "test helpers panic to fail the test")]
 
 mod acks;
 mod deliveries;
@@ -22,7 +21,7 @@ pub struct Case {
     script: &'static str,
 }
 
-/// Makes a table of cases and a test of each.
+/// Defines a table of cases, and a test for each.
 macro_rules! cases {
     ($($name:ident: [$($kind:ident),*] $script:literal)+) => {
         pub const CASES: &[crate::Case] = &[$(crate::Case {

@@ -1,4 +1,4 @@
-//! Who was a member when, as far as that is certain.
+//! Cases for group membership.
 
 crate::cases! {
     never_asked_to_join: [NotMember] "

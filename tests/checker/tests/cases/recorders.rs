@@ -1,4 +1,4 @@
-//! Several recorders: what is judged without knowing their order, and what signals add.
+//! Cases with several recorders, with and without signals between them.
 
 use oncewire_checker::check;
 

@@ -1,4 +1,4 @@
-//! Histories as short scripts, so that a case reads like a dialogue. One command per line or between semicolons:
+//! A small script language for histories. Commands are separated by newlines or semicolons:
 //!
 //! ```text
 //! open C [hub=H] [plain] [frames] [unordered] [in=G]     drop C    resume C    close C [server|client]
@@ -6,7 +6,7 @@
 //! event C M [ID]    call C M CE-ID [state=S]    done C M [reply=M] [state=S]    fail C M    told C NAME CE-ID [state=S]
 //! ok C ID    dup C ID    err C ID NAME [definite]
 //! got C G M [#N]    frame C G M [#N]    (without #N: the next sequence id of that connection; #none: without one)
-//! sack C N    quiesced [at=MS] [C...]    signal N    await N    @RECORDER (the lines that follow are its)
+//! sack C N    quiesced [at=MS] [C...]    signal N    await N    @RECORDER (switches to that recorder)
 //! ```
 
 use std::collections::HashMap;
@@ -31,7 +31,7 @@ pub fn history(script: &str) -> History {
     history
 }
 
-/// What each connection's next sequence id is; connections that aren't reliable have none.
+/// The next sequence id of each reliable connection.
 #[derive(Default)]
 struct SequenceIds {
     unreliable: Vec<String>,

@@ -1,4 +1,4 @@
-//! Sequence ids, at the application and on each socket.
+//! Cases for sequence ids, at the application and on each socket.
 
 crate::cases! {
     reliable_without_an_id: [SequenceIdMissing] "

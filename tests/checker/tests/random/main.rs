@@ -1,7 +1,10 @@
-//! Random histories: right ones must pass, and one change must be caught. A failure names its seed.
-//! `ONCEWIRE_CHECKER_SEEDS=100000 cargo test -p oncewire-checker --test random` tries that many seeds in each test.
+//! Tests with random histories: valid ones must pass, and a single mutation must be caught. A failure prints
+//! its seed.
+//!
+//! `ONCEWIRE_CHECKER_SEEDS=100000 cargo test -p oncewire-checker --test random` sets the number of seeds per
+//! test.
 
-#![allow(clippy::expect_used, clippy::panic, reason = "what a test's helper can't do fails the test")]
+#![allow(clippy::expect_used, clippy::panic, reason = "test helpers panic to fail the test")]
 
 mod mutations;
 mod world;
@@ -11,7 +14,8 @@ use std::collections::BTreeMap;
 use oncewire_checker::{Event, History, Statistics, Verdict, check};
 use world::{FaultProfile, World};
 
-/// This world's clients never acknowledge what they have not seen, and its service has no event handlers.
+/// Checks that never apply here: the model's clients never acknowledge unseen ids, and it has no event
+/// handlers.
 const UNEXERCISED_CHECKS: [&str; 11] = [
     "sessions_acking_ahead",
     "user_events",
@@ -35,7 +39,7 @@ fn check_events(events: &[(usize, Event)]) -> Verdict {
     check(&history)
 }
 
-/// The seeds of one test, which differ from those of the others.
+/// Returns the seeds of one test. Each test has its own range.
 fn seeds(test: u64, ordinary: u64) -> impl Iterator<Item = u64> {
     let wanted = std::env::var("ONCEWIRE_CHECKER_SEEDS").ok().and_then(|n| n.parse().ok());
     (0..wanted.unwrap_or(ordinary)).map(move |n| (test << 32) + n)

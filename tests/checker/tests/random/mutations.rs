@@ -1,5 +1,5 @@
-//! Single changes to a right history, each of which breaks a promise. A change looks for a place where the break is
-//! certain.
+//! Mutations that each introduce one violation into a valid history. Each looks for a place where the
+//! violation is provable.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -47,13 +47,13 @@ pub const ALL: &[Mutation] = &[
     ("ack before the own message", Kind::AckBeforeOwnMessage, ack_before_echo),
 ];
 
-/// What the mutations need to know, gathered naively.
+/// An index of a history, for the mutations.
 struct HistoryIndex {
     /// Per message: its publishes.
     publishes: BTreeMap<String, Vec<Publish>>,
-    /// Per connection and ack id: tries.
+    /// The attempts, by connection and ack id.
     tries: BTreeMap<(String, u64), Vec<usize>>,
-    /// Per connection and ack id: the first ack that says executed.
+    /// The first ack that proves execution, by connection and ack id.
     executed: BTreeMap<(String, u64), usize>,
     frames: BTreeSet<String>,
     unordered: BTreeSet<String>,
@@ -103,7 +103,7 @@ fn facts(events: &Events) -> HistoryIndex {
 }
 
 impl HistoryIndex {
-    /// The only try to publish a message, under an ack id of its own.
+    /// Returns the publish of a message, if it was attempted once and its ack id was not reused.
     fn only_publish(&self, message: &str) -> Option<&Publish> {
         let [only] = self.publishes.get(message)?.as_slice() else { return None };
         let alone = only.ack_id.is_none_or(|id| self.tries[&(only.connection.clone(), id)].len() == 1);
@@ -136,7 +136,7 @@ fn lose(random: &mut Random, events: &Events) -> Option<Events> {
         certain && !facts.closed.contains(&m.connection)
     });
     let (index, lost) = pick(random, &candidates)?;
-    // Under an ack id that was used for something else too, nothing is certain.
+    // Loss can't be proved if the ack id was also used for another request.
     let publish = &facts.publishes[&lost.message][0];
     let tries = &facts.tries[&(publish.connection.clone(), publish.ack_id?)];
     let certain =
@@ -194,7 +194,7 @@ fn change_delivery(random: &mut Random, events: &Events, change: fn(&mut Message
     Some(changed)
 }
 
-/// Adds a delivery that nobody should have got, with the next free sequence id of that session, at the end.
+/// Appends an unjustified delivery, with the session's next sequence id.
 fn deliver(events: &Events, connection: &str, publish: &Publish) -> Events {
     let largest = deliveries(events).into_iter().filter(|(_, m)| m.connection == connection);
     let sequence_id = largest.filter_map(|(_, m)| m.sequence_id).max().map(|id| id + 1);
@@ -326,8 +326,7 @@ fn duplicate_id(random: &mut Random, events: &Events) -> Option<Events> {
     Some(changed)
 }
 
-/// A frame that came again after a resume: its index, its earlier index, and whether a larger id follows on the same
-/// socket.
+/// A frame that was redelivered after a resume.
 struct Redelivery {
     earlier: usize,
     later: usize,
@@ -386,7 +385,7 @@ fn skip_redelivery(random: &mut Random, events: &Events) -> Option<Events> {
     Some(changed)
 }
 
-/// Takes away the first of the frames with one id, where a larger id came before the second.
+/// Removes the first copy of a redelivered frame, where a larger id arrived before the second copy.
 fn remove_first_frame(random: &mut Random, events: &Events) -> Option<Events> {
     let facts = facts(events);
     let mut indexes = Vec::new();
@@ -442,7 +441,8 @@ fn change_ack(random: &mut Random, events: &Events, from: &str, to: Option<&str>
     all.retain(|(i, a)| {
         let key = (a.connection.clone(), a.ack_id);
         let first = facts.executed.get(&key).copied();
-        // All tries before the first ack are of one request, so that it is known which one was executed.
+        // All attempts before the first ack must be of one request, so that it is known which one was
+        // executed.
         let same = |index: &usize| match (&events[*index].1, &events[facts.tries[&key][0]].1) {
             (Event::Publish(p), Event::Publish(q)) => p == q,
             _ => false,
@@ -477,7 +477,7 @@ fn ack_first_try_as_duplicate(random: &mut Random, events: &Events) -> Option<Ev
     Some(changed)
 }
 
-/// The acks of one connection that answer the only try of their request, and no drop or resume lies around.
+/// Swaps two acks of one connection. Their requests were attempted once, with no drop or resume in between.
 fn swap_acks(random: &mut Random, events: &Events) -> Option<Events> {
     let facts = facts(events);
     let all = acks(events);

@@ -1,5 +1,5 @@
-//! A tiny model of a correct service and its clients, for random histories that are right by construction. It shares
-//! nothing with the checker.
+//! A small model of a correct service and its clients, which generates valid random histories. It shares no
+//! logic with the checker.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -8,7 +8,7 @@ use oncewire_checker::{
     Signal, Socket,
 };
 
-/// splitmix64.
+/// A SplitMix64 random number generator.
 pub struct Random(pub u64);
 
 impl Random {
@@ -25,12 +25,12 @@ impl Random {
     }
 }
 
-/// What may happen in a world.
+/// The options for generating a history.
 #[derive(Clone, Copy)]
 pub struct FaultProfile {
-    /// Sessions join and leave, end, and begin anew.
+    /// Sessions join and leave groups, end, and are replaced.
     pub churn: bool,
-    /// Each client is a recorder of its own; otherwise one sees everything.
+    /// Each client has its own recorder. Otherwise they share one.
     pub recorders: bool,
     pub steps: usize,
 }
@@ -56,7 +56,7 @@ struct Client {
     reliable: bool,
     frames: bool,
     unordered: bool,
-    // What the client knows.
+    // Client state.
     attached: bool,
     is_closed: bool,
     next_ack_id: u64,
@@ -64,10 +64,10 @@ struct Client {
     completed: Vec<(u64, Request)>,
     largest_sequence_id: u64,
     callbacks: Vec<Event>,
-    // What is under way.
+    // In flight.
     upstream: VecDeque<(Option<u64>, Request)>,
     downstream: VecDeque<Frame>,
-    // What the service knows.
+    // Service state.
     groups: BTreeSet<&'static str>,
     executed: BTreeMap<u64, Request>,
     outbox: Vec<(u64, &'static str, String, bool)>,
@@ -210,7 +210,7 @@ impl World {
         self.send(c, id, request);
     }
 
-    /// Sends an unsettled request again, or (as a client that lost count would) one that is settled.
+    /// Resends a pending request, or sometimes one that has already completed.
     fn resend(&mut self, c: usize) {
         let client = &self.clients[c];
         if client.is_closed || !client.attached {
@@ -248,7 +248,8 @@ impl World {
         self.clients[c].upstream.push_back((ack_id, request));
     }
 
-    /// The service takes the next request of a connection; of a dropped one, what had come in before.
+    /// Serves a connection's next request. A dropped connection can still have requests that arrived before
+    /// the drop.
     fn serve(&mut self, c: usize) {
         let Some((id, request)) = self.clients[c].upstream.pop_front() else { return };
         let group = match &request {
@@ -268,7 +269,7 @@ impl World {
             }
             self.execute(c, &request);
         }
-        // A failure that may have happened after all: the record is there, the answer is an error.
+        // An indefinite failure: the request is executed, but the ack reports an error.
         let error =
             if error.is_none() && self.random.percent(3) { Some("InternalServerError") } else { error };
         let Some(id) = id else { return };
@@ -319,7 +320,7 @@ impl World {
             None => {}
             Some(Frame::Ack(ack_id, error)) => {
                 let error = error.map(str::to_string);
-                // `InternalServerError` leaves open what happened, so the client goes on trying.
+                // After `InternalServerError` the outcome is unknown, so the client keeps retrying.
                 let is_final = error.as_deref() != Some("InternalServerError");
                 if is_final && let Some(request) = self.clients[c].pending.remove(&ack_id) {
                     self.clients[c].completed.push((ack_id, request));
@@ -423,7 +424,7 @@ impl World {
         self.log(c, Event::Closed(closed));
         self.open();
         let left = std::mem::take(&mut self.clients[c].pending);
-        // The new session publishes what the old one never saw acked, so that two copies are permitted.
+        // The new session republishes the old one's unacked messages, so two copies are allowed.
         let c = self.clients.len() - 1;
         for (_, request) in left {
             if self.profile.churn && matches!(request, Request::Publish { .. }) {

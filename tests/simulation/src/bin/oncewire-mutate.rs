@@ -259,7 +259,7 @@ impl SourceCopy {
     fn cargo(&self, command: &str) -> Command {
         let mut cargo = Command::new(env::var_os("CARGO").unwrap_or(OsString::from("cargo")));
         cargo.args([command, "--locked", "--quiet", "--target-dir"]).arg(&self.target);
-        // Nearly all the time goes into building: most faults need few worlds.
+        // Building takes nearly all the time, because most bugs are caught within a few worlds.
         cargo.args(["--config", r#"profile.dev.package."*".opt-level=0"#]);
         cargo.env("CARGO_PROFILE_DEV_OPT_LEVEL", "0").env("CARGO_PROFILE_DEV_DEBUG", "false");
         cargo.current_dir(&self.tree);
@@ -275,7 +275,7 @@ fn paths_in(dir: &Path) -> Result<Vec<PathBuf>> {
     Ok(fs::read_dir(dir)?.map(|entry| Ok(entry?.path())).collect::<Result<_, std::io::Error>>()?)
 }
 
-/// Copies a file or a folder, without build output.
+/// Copies a file or a directory, without build output.
 fn mirror(from: &Path, to: &Path) -> Result<()> {
     if !from.is_dir() {
         let bytes = fs::read(from)?;
