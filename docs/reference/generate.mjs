@@ -1,36 +1,32 @@
 /**
- * Writes configuration.md and the sample of `oncewire config sample` from the doc comments in src/config, and cli.md
- * from `oncewire --help`:
+ * Writes config.schema.json, configuration.md and the sample of `oncewire config sample` from `oncewire config schema`,
+ * and cli.md from `oncewire --help`:
  *
  *     cargo build && node docs/reference/generate.mjs
  *
- * With `--check` it writes nothing, and fails if a page is out of date. ONCEWIRE_BIN_DIR names another folder of binaries.
+ * With `--check` it writes nothing, and fails if a file is out of date. ONCEWIRE_BIN_DIR selects another directory of binaries.
  */
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
-import { readdirSync, readFileSync, writeFileSync } from "node:fs";
+import { existsSync, readFileSync, writeFileSync } from "node:fs";
 
 import { binary, repositoryFile } from "../../tests/sdk/js/support/processes.js";
 
 const COMMAND = "cargo build && node docs/reference/generate.mjs";
-
-const source = readdirSync(repositoryFile("src/config"), { recursive: true })
-  .filter((file) => file.endsWith(".rs"))
-  .map((file) => readFileSync(repositoryFile(`src/config/${file}`), "utf8"))
-  .join("\n");
-
-/** What `config show` says without any setting. */
-const defaults = execFileSync(binary("oncewire"), ["config", "show"], { encoding: "utf8", env: {} });
-
 const NOTICE = `<!-- Generated. Change the code, then run: ${COMMAND} -->`;
+
+const schemaText = execFileSync(binary("oncewire"), ["config", "schema"], { encoding: "utf8", env: {} });
+const schema = JSON.parse(schemaText);
+
 for (const [name, parts] of Object.entries({
+  "docs/reference/config.schema.json": [schemaText.trimEnd()],
   "docs/reference/configuration.md": [NOTICE, ...configuration()],
   "docs/reference/cli.md": [NOTICE, ...commandLine()],
   "src/bin/oncewire/sample.toml": sample(),
 })) {
   const [file, text] = [repositoryFile(name), `${parts.join("\n\n")}\n`];
   // Touching the sample would make cargo build again.
-  if (readFileSync(file, "utf8") === text) continue;
+  if (existsSync(file) && readFileSync(file, "utf8") === text) continue;
   assert.ok(!process.argv.includes("--check"), `${name} is out of date. Run: ${COMMAND}`);
   writeFileSync(file, text);
 }
@@ -40,108 +36,116 @@ function configuration() {
     "# Configuration",
     "These are all keys of the TOML file that `--config` names. [Flags and environment variables](cli.md) win over the file.\n" +
       "Write sizes and times as plain numbers. A change needs a restart unless the key says otherwise.\n" +
-      "See also [Configuration and secrets](../operations/configuration.md).",
-    ...tables().flatMap(({ struct, header }) => [
+      "See also [Configuration and secrets](../operations/configuration.md), and the [JSON Schema](config.schema.json) for editors.",
+    ...tables().flatMap(({ header, keys, overrides }) => [
       `## ${header ? `\`${header}\`` : "General keys"}`,
-      ...fields(struct).flatMap((field) => [`### \`${field.name}\``, markdown(field.doc), ...notes(struct, field)]),
-      ...(struct === "HubOverrides"
-        ? ["### General keys that a hub can override", overridableKeys().map((name) => `- [\`${name}\`](#${name})`).join("\n")]
+      ...keys.flatMap((key) => [`### \`${key.name}\``, ...describe(key).map(markdown)]),
+      ...(overrides.length > 0
+        ? ["### General keys that a hub can override", overrides.map(({ name }) => `- [\`${name}\`](#${name})`).join("\n")]
         : []),
     ]),
   ];
 }
 
 function sample() {
-  const about = (struct, field) => comment([markdown(field.doc.replace(/ Example: .*/, "")), ...notes(struct, field)].join("\n"));
-  const general = (name) => fields("Config").find((field) => field.name === name);
+  const about = (key) => comment(describe(key).join("\n"));
+  const isValue = (key) => !tableOf(key);
   return [
     comment(
       "The configuration of Oncewire. To set a key, remove the # before it and before its section. Each value here is the " +
-        "default, or an example if the key has none. A change needs a restart unless the key says otherwise.\n" +
+        "default, or an example if the key has no fixed default. A change needs a restart unless the key says otherwise.\n" +
         "Check the file with: oncewire config check FILE",
     ),
-    ...tables().flatMap(({ struct, header, parent }) => [
-      ...(parent ? [`${about(...parent)}\n#${header}`] : []),
-      ...fields(struct).filter((field) => !tableOf(field)).map((field) => `${about(struct, field)}\n${setting(field)}`),
-      ...(struct === "HubOverrides"
-        ? [[comment("A hub can also override these general keys."), ...overridableKeys().map(general).map(setting)].join("\n")]
+    ...tables().flatMap(({ header, parent, keys, overrides }) => [
+      ...(parent ? [`${about(parent)}\n#${header}`] : []),
+      ...keys.filter(isValue).map((key) => `${about(key)}\n${setting(key)}`),
+      ...(overrides.length > 0
+        ? [[comment("A hub can also override these general keys."), ...overrides.filter(isValue).map(setting)].join("\n")]
         : []),
     ]),
   ];
 }
 
-/** A key with its default, or else with an example. */
-function setting({ name, type, doc }) {
-  const [, literal, word, number] = /Default (?:`(true|false|\[.*?\])`|`(.*?)`|(\d[\d,]*))/.exec(doc) ?? [];
-  const file = `/etc/oncewire/${name.replaceAll("_", "-")}`;
-  const value =
-    /Example: `(.*?)`/.exec(doc)?.[1] ??
-    new RegExp(`^${name} = (.*?) +# default$`, "m").exec(defaults)?.[1] ??
-    literal ??
-    (word && `"${word}"`) ??
-    number?.replaceAll(",", "") ??
-    (type.startsWith("Vec<") ? "[]" : { "Option<Secret>": `"{file:${file}}"`, "Option<PathBuf>": `"${file}.pem"` }[type]);
-  assert.ok(value, `${name} has no default. End its doc comment with: Example: \`value in TOML\`.`);
-  return `#${name} = ${value}`;
-}
-
-/** Markdown as a wrapped TOML comment. */
-function comment(text) {
-  const plain = text.replace(/\[(`\w+`)\]\(#\w+\)/g, "$1").replace(/\*\*|`/g, "");
-  return plain.match(/\S.{0,97}(?=\s|$)/gm).map((line) => `# ${line}`).join("\n");
-}
-
-/** What the code says about a key beside its doc comment. */
-function notes(struct, { name, type }) {
-  const [, reloaded = ""] = new RegExp(`^reloaded_keys!\\(${struct}:(.*?)\\);`, "ms").exec(source) ?? [];
-  return [
-    /\bSecret\b/.test(type) && "A secret: the text itself, `{file:PATH}`, `{env:NAME}` or `{credential:NAME}`.",
-    reloaded.split(/\W+/).includes(name) && "A change needs no restart.",
-  ].filter(Boolean);
-}
-
-/** A TOML table, and then the tables inside it. Each kind of table is listed once. */
-function tables(table = { struct: "Config" }, prefix = "", seen = new Set()) {
-  const inner = fields(table.struct).filter(tableOf).flatMap((field) => {
-    const struct = tableOf(field);
-    if (seen.has(struct)) return [];
-    const path = prefix + field.name + (field.type.startsWith("BTreeMap<") ? '."name"' : "");
-    const header = field.type.startsWith("Vec<") ? `[[${path}]]` : `[${path}]`;
-    return tables({ struct, header, parent: [table.struct, field] }, `${path}.`, seen.add(struct));
+/**
+ * Returns a TOML table, followed by the tables inside it. `keys` are its own keys, and `overrides` are the general keys
+ * that it can override. Each key is its schema plus `name` and `isRequired`.
+ */
+function tables(table = schema, prefix = "", header, parent) {
+  const isHub = table === schema.properties.hubs.additionalProperties;
+  const overrides = isHub ? keysOf(schema).filter((key) => key["x-hub-override"]) : [];
+  const keys = keysOf(table).filter(({ name }) => !overrides.some((general) => general.name === name));
+  const inner = keys.filter(tableOf).flatMap((key) => {
+    const path = prefix + key.name + (key.additionalProperties ? '."name"' : "");
+    return tables(tableOf(key), `${path}.`, key.items ? `[[${path}]]` : `[${path}]`, key);
   });
-  return [table, ...inner];
+  return [{ header, parent, keys, overrides }, ...inner];
 }
 
-/** The struct of a field that is a table. */
-function tableOf({ type }) {
-  const [, struct] = /(\w+)>*$/.exec(type);
-  return fields(struct).length > 0 ? struct : undefined;
+/** Returns a table's keys in the order of `x-order`, but with the nested tables last, as TOML requires. */
+function keysOf(table) {
+  const names = new Set([...table["x-order"], ...Object.keys(table.properties)]);
+  const keys = [...names].map((name) => ({ ...table.properties[name], name, isRequired: table.required?.includes(name) }));
+  return [...keys.filter((key) => !tableOf(key)), ...keys.filter(tableOf)];
 }
 
-/** The public fields of a struct that the file can set. Other types have none. */
-function fields(struct) {
-  const [, , body = ""] = new RegExp(`^( *)pub struct ${struct} \\{\\n(.*?)^\\1\\}`, "ms").exec(source) ?? [];
-  return [...body.matchAll(/(.*?)^ *pub (?:r#)?(\w+): ([^\n]+),\n/gms)]
-    .filter(([, above]) => !above.includes("#[serde(skip)]"))
-    .map(([, above, name, type]) => {
-      assert.doesNotMatch(above, /#\[serde\([^\]]*(rename|flatten)/, `this script can't tell the key of ${struct}::${name}`);
-      return { name, type, doc: [...above.matchAll(/^ *\/\/\/ ?(.*)$/gm)].map(([, line]) => line).join(" ") };
-    });
+/** Returns the table's schema if the key is a table, a list of tables or a map of tables. */
+function tableOf(key) {
+  return [key, key.items, key.additionalProperties].find((candidate) => candidate?.properties);
 }
 
-/** A macro adds these fields to `HubOverrides`. */
-function overridableKeys() {
-  const [, body] = /^hub_settings! \{\n(.*?)^\}/ms.exec(source);
-  return [...body.matchAll(/^ +(\w+): /gm)].map(([, name]) => name);
+/** Returns the paragraphs that document a key: its description, its values, and the facts from its schema. */
+function describe(key) {
+  const [summary, ...details] = key.description.split("\n\n");
+  const { oneOf: choices = [], minimum, maximum } = key.items ?? key;
+  const facts = [
+    key.isRequired && "Required.",
+    "default" in key && !tableOf(key) && `Default: \`${toml(key.default)}\`${inParentheses(size(key, key.default))}.`,
+    maximum !== undefined && !key.enum && `Range: ${amount(key, minimum)} to ${amount(key, maximum)}.`,
+    key.maxItems && `At most ${key.maxItems} entries.`,
+    key["x-secret"] && "A secret: the text itself, `{file:PATH}`, `{env:NAME}` or `{credential:NAME}`.",
+    key["x-hub-override"] && "A hub can override it.",
+    key["x-reloadable"] && "A change needs no restart.",
+  ];
+  const values = choices.map((choice) => `- \`${choice.const}\`: ${choice.description}`);
+  return [summary, values.join("\n"), facts.filter(Boolean).join(" "), ...details].filter(Boolean);
 }
 
-/** Turns rustdoc's links to fields into links on the page, and gives cost and danger a paragraph each. */
-function markdown(doc) {
-  return doc
-    .replace(/\[`(?:\w+::)*?(?:(\w+)::)?(\w+)`\](?:\([\w:]+\))?/g, (_, struct, name) =>
-      fields(struct).some((field) => field.name === name) ? `[\`${name}\`](#${name})` : `\`${name}\``,
-    )
-    .replace(/ ((?:Cost|Danger)\b[^:.]*:)/g, "\n\n**$1**");
+/** Formats a number of bytes with the largest unit that divides it. Returns undefined for other keys and values. */
+function size({ name }, value) {
+  if (!name.includes("bytes") || value === 0) return undefined;
+  const power = [4, 3, 2, 1].find((power) => value % 1024 ** power === 0);
+  return power && `${value / 1024 ** power} ${"KMGT"[power - 1]}iB`;
+}
+
+function amount(key, value) {
+  return size(key, value) ?? value.toLocaleString("en-US");
+}
+
+function inParentheses(text) {
+  return text ? ` (${text})` : "";
+}
+
+function toml(value) {
+  return Array.isArray(value) ? `[${value.map(toml).join(", ")}]` : JSON.stringify(value);
+}
+
+/** Returns a commented-out line that sets a key to its default, or else to its example. */
+function setting(key) {
+  const value = key.default ?? key.examples?.[0];
+  assert.notEqual(value, undefined, `${key.name} has no default, so its declaration needs an example`);
+  return `#${key.name} = ${toml(value)}`;
+}
+
+/** Turns Markdown into a wrapped TOML comment. */
+function comment(text) {
+  return text.replaceAll("`", "").match(/\S.{0,97}(?=\s|$)/gm).map((line) => `# ${line}`).join("\n");
+}
+
+/** Links the names of general keys, and emphasizes costs and dangers. Single words are not linked: they may be values. */
+function markdown(paragraph) {
+  return paragraph
+    .replace(/`(\w+_\w+)`/g, (code, name) => (name in schema.properties ? `[${code}](#${name})` : code))
+    .replace(/^(Cost|Danger):/, "**$1:**");
 }
 
 function commandLine() {

@@ -15,8 +15,8 @@ const MAC_BYTES: usize = 32;
 /// `Debug` output omits the secret.
 ///
 /// ```text
-/// token (base64, URL-safe, unpadded):  code 32 bytes | connection id
-/// code = HMAC-SHA256(secret, domain | hub length u64 | hub | group length u64 | group | connection id)
+/// token (base64, URL-safe, unpadded):  MAC 32 bytes | connection id
+/// MAC = HMAC-SHA256(secret, domain | hub length u64 | hub | group length u64 | group | connection id)
 /// ```
 #[derive(Clone)]
 pub struct ContinuationTokens {
@@ -26,10 +26,7 @@ pub struct ContinuationTokens {
 impl ContinuationTokens {
     /// Creates an issuer from `secret`, which must be random.
     pub fn new(secret: [u8; 32]) -> Self {
-        // HMAC pads a short key with zeros to the block size, so padding it here changes nothing.
-        let mut block = hmac::digest::Key::<Hmac<Sha256>>::default();
-        block[..secret.len()].copy_from_slice(&secret);
-        Self { keyed_mac: hmac::digest::KeyInit::new(&block) }
+        Self { keyed_mac: super::keyed_mac(secret) }
     }
 
     /// Returns a token for the page that starts after `connection_id`.
@@ -41,8 +38,8 @@ impl ContinuationTokens {
     /// Returns the connection id after which the list continues, or `None` if the token was not issued for
     /// this hub and group.
     pub fn verify(&self, token: &str, hub: &str, group: &str) -> Option<String> {
-        let bytes = Some(token).filter(|token| token.len() <= TOKEN_CHARS_MAX)?;
-        let bytes = URL_SAFE_NO_PAD.decode(bytes).ok()?;
+        let token = Some(token).filter(|token| token.len() <= TOKEN_CHARS_MAX)?;
+        let bytes = URL_SAFE_NO_PAD.decode(token).ok()?;
         let (mac, connection_id) = bytes.split_at_checked(MAC_BYTES)?;
         let connection_id = std::str::from_utf8(connection_id).ok()?;
         self.compute_mac(hub, group, connection_id).verify_slice(mac).ok()?;

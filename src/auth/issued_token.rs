@@ -8,8 +8,8 @@ use jsonwebtoken::{Algorithm, Header, dangerous};
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::client_token::{TokenError, check_validity_period, has_control_chars};
-use super::expected_audience::ExpectedAudience;
+use super::access_token::{TokenError, check_validity_period, has_control_chars};
+use super::audience::ExpectedAudience;
 use super::jwt;
 use super::public_keys::{PublicKey, PublicKeys};
 
@@ -118,6 +118,7 @@ impl IssuedClaims {
         }
     }
 
+    /// Returns a claim that holds a time in seconds since the Unix epoch, if it is present.
     fn time(&self, name: &str) -> Result<Option<f64>, TokenError> {
         self.get(name).map(|time| time.as_f64().ok_or(TokenError::Malformed)).transpose()
     }

@@ -48,7 +48,9 @@ pub enum AccessKeyError {
     TooShort(KeyName),
     /// The key has a control character, a `;`, or leading or trailing whitespace, which a connection string
     /// cannot carry.
-    #[error("the {0} access key holds a control character, a semicolon or an outer blank")]
+    #[error(
+        "the {0} access key contains a control character or a semicolon, or starts or ends with whitespace"
+    )]
     BadCharacter(KeyName),
 }
 

@@ -6,31 +6,41 @@
 //!
 //! Errors and `Debug` output from this module never contain a key or a token.
 
-mod all_claims;
+mod access_token;
 mod audience;
-mod bearer;
-mod client_token;
 mod continuation;
-mod expected_audience;
 mod issued_token;
 mod jwt;
 mod keys;
 mod public_keys;
 mod reconnection;
 mod refusals;
-mod rest_audience;
-mod url_parts;
 
-pub use all_claims::all_claims;
-pub use audience::ClientAudience;
-pub use bearer::bearer_token;
-pub use client_token::{CLOCK_SKEW_SECONDS, ClientClaims, ClientGrant, SignError, TokenError};
+use axum::http::HeaderMap;
+use axum::http::header::AUTHORIZATION;
+use hmac::Hmac;
+use sha2::Sha256;
+
+pub use access_token::{CLOCK_SKEW_SECONDS, ClientClaims, ClientGrant, SignError, TokenError, all_claims};
+pub use audience::{ClientAudience, ExpectedAudience, RestAudience, url_from_authority};
 pub use continuation::ContinuationTokens;
-pub use expected_audience::ExpectedAudience;
 pub use issued_token::{IssuedClaims, IssuedToken};
 pub use keys::{ACCESS_KEY_BYTES_MIN, AccessKeyError, AccessKeys, DEVELOPMENT_KEY, KeyName};
 pub use public_keys::{PublicKey, PublicKeys};
 pub use reconnection::{RECONNECTION_TOKEN_VALIDITY_SECONDS, ReconnectionError, ReconnectionTokens};
 pub use refusals::TokenRefusalReporter;
-pub use rest_audience::RestAudience;
-pub use url_parts::url_from_authority;
+
+/// Returns the token in the `Authorization` header, or `None` if the header is missing, uses a scheme other
+/// than `Bearer`, or has an empty token.
+pub fn bearer_token(headers: &HeaderMap) -> Option<&str> {
+    let (scheme, token) = headers.get(AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
+    Some(token.trim()).filter(|token| scheme.eq_ignore_ascii_case("bearer") && !token.is_empty())
+}
+
+/// Creates an HMAC-SHA256 with this key. Unlike `new_from_slice`, it has no error case.
+fn keyed_mac(secret: [u8; 32]) -> Hmac<Sha256> {
+    // HMAC pads a short key with zeros to the block size (64 bytes), so padding it here changes nothing.
+    let mut block = hmac::digest::Key::<Hmac<Sha256>>::default();
+    block[..secret.len()].copy_from_slice(&secret);
+    hmac::digest::KeyInit::new(&block)
+}

@@ -29,8 +29,8 @@ const TOKEN_BYTES: usize = 1 + EXPIRY_BYTES + MAC_BYTES;
 /// stay valid across key rotation, and across restarts with a durable log. `Debug` output omits the secret.
 ///
 /// ```text
-/// token (base64, URL-safe, unpadded):  version u8 | expiry u64, Unix seconds | code 32 bytes
-/// code = HMAC-SHA256(secret, domain | version | expiry | epoch u128 | hub length u64 | hub | connection id)
+/// token (base64, URL-safe, unpadded):  version u8 | expiry u64, Unix seconds | MAC 32 bytes
+/// MAC = HMAC-SHA256(secret, domain | version | expiry | epoch u128 | hub length u64 | hub | connection id)
 /// ```
 /// Integers are big-endian. Every part except the last has a fixed or explicit length, so the MAC input is
 /// unambiguous.
@@ -61,10 +61,7 @@ pub enum ReconnectionError {
 impl ReconnectionTokens {
     /// Creates an issuer from `secret`, which must be random.
     pub fn new(secret: [u8; 32]) -> Self {
-        // HMAC pads a short key with zeros to the block size (64 bytes), so padding it here changes nothing.
-        let mut block = hmac::digest::Key::<Hmac<Sha256>>::default();
-        block[..secret.len()].copy_from_slice(&secret);
-        Self { keyed_mac: hmac::digest::KeyInit::new(&block) }
+        Self { keyed_mac: super::keyed_mac(secret) }
     }
 
     /// Returns a fingerprint for comparing secrets. It reveals no more about the secret than a token does.
@@ -91,9 +88,7 @@ impl ReconnectionTokens {
         let mut token = Vec::with_capacity(TOKEN_BYTES);
         token.push(VERSION);
         token.extend_from_slice(&expiry.to_be_bytes());
-        token.extend_from_slice(
-            &self.compute_mac(hub, connection_id, log_epoch, expiry).finalize().into_bytes(),
-        );
+        token.extend(self.compute_mac(hub, connection_id, log_epoch, expiry).finalize().into_bytes());
         URL_SAFE_NO_PAD.encode(token)
     }
 

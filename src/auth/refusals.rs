@@ -33,13 +33,13 @@ impl TokenRefusalReporter {
         match error {
             Some(TokenError::BadSignature) if self.wrong_key_throttle.should_log(now) => tracing::warn!(
                 endpoint, %request,
-                "requests are refused: their access tokens are signed with another access key than this gateway has"
+                "requests are refused: their access tokens are signed with another access key than this gateway's"
             ),
             Some(TokenError::WrongAudience(expected)) if self.wrong_audience_throttle.should_log(now) => {
                 tracing::warn!(
                     endpoint, %request, %expected,
-                    "requests are refused: their access tokens are for another URL than the wanted one, which is one of \
-                     public_urls, or where there are none the one that was dialled"
+                    "requests are refused: their access tokens are for another URL than the expected one, which comes from \
+                     public_urls or, if that is empty, from the Host header"
                 )
             }
             _ => {}

@@ -1,9 +1,10 @@
-//! The active configuration, and the keys that can be reloaded without a restart.
+//! The active configuration, and how a reload changes it.
 
 use std::sync::Arc;
 
 use tokio::sync::watch;
 
+use super::keys::Table as _;
 use super::{Config, ConfigError, HubOverrides};
 
 /// The active configuration: the startup configuration with the latest values of the reloadable keys. Clones
@@ -44,31 +45,6 @@ pub struct ReloadOutcome {
     pub restart_keys: Vec<String>,
 }
 
-macro_rules! reloaded_keys {
-    ($section:ty: $($key:ident),* $(,)?) => {
-        impl $section {
-            fn take_reloaded_keys(&mut self, new_config: &Self) {
-                $(self.$key.clone_from(&new_config.$key);)*
-            }
-        }
-    };
-}
-
-// Code that uses these keys must read them from `ActiveConfig`. docs/reference/generate.mjs parses these lists.
-reloaded_keys!(Config:
-    access_key,
-    secondary_access_key,
-    admin_key,
-    allowed_origins,
-    log,
-    rates,
-);
-reloaded_keys!(HubOverrides:
-    anonymous,
-    event_handlers,
-    rates,
-);
-
 impl Config {
     /// Combines this configuration with the reloadable keys of `new_config`, and lists the differences.
     ///
@@ -81,21 +57,19 @@ impl Config {
             new_config.hubs.entry(hub.clone()).or_default();
         }
         let mut config = self.clone();
-        config.take_reloaded_keys(&new_config);
+        config.copy_reloadable_keys(&new_config);
         for (hub, hub_overrides) in &new_config.hubs {
             old_config.hubs.entry(hub.clone()).or_default();
-            config.hubs.entry(hub.clone()).or_default().take_reloaded_keys(hub_overrides);
+            config.hubs.entry(hub.clone()).or_default().copy_reloadable_keys(hub_overrides);
         }
         if self.is_key_public {
             // With the development key, the listeners also check origins, and they keep the startup list.
             config.allowed_origins.clone_from(&self.allowed_origins);
         }
-        let merged_settings = config.settings()?;
+        let merged = config.flatten()?;
         config.hubs.retain(|_, hub_overrides| *hub_overrides != HubOverrides::default());
-        let (applied_keys, restart_keys) = (
-            merged_settings.differing_keys(&old_config.settings()?),
-            merged_settings.differing_keys(&new_config.settings()?),
-        );
+        let applied_keys = merged.differing_keys(&old_config.flatten()?);
+        let restart_keys = merged.differing_keys(&new_config.flatten()?);
         config.check().map_err(|error| ConfigError::NeedsRestart {
             keys: restart_keys.join(", "),
             error: Box::new(error),

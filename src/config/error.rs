@@ -1,4 +1,4 @@
-//! Configuration errors and warnings. Their messages never contain a secret.
+//! Configuration errors. Their messages never contain a secret.
 
 use std::io;
 use std::net::SocketAddr;
@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use oncewire_protocol::wire::NameError;
 
-use super::redaction::redacted;
+use super::secrets::redacted;
 use super::{AdminKeyError, ClusterConfigError, IdentityConfigError, Listener};
 
 /// The reason a configuration was refused. Each message names the key.
@@ -78,29 +78,37 @@ pub enum ConfigError {
         /// The largest number allowed.
         maximum: u64,
     },
+    /// A list is too long.
+    #[error("{key} may have at most {maximum} entries")]
+    TooManyEntries {
+        /// The key.
+        key: String,
+        /// The largest number of entries allowed.
+        maximum: u64,
+    },
     /// A public URL is not `http` or `https`, or has credentials, a query or a fragment.
     #[error(
-        "public_urls: each must be an http or https URL without user, query and fragment, \
+        "public_urls: each must be an http or https URL without a user, query or fragment, \
          such as https://chat.example.com/prefix"
     )]
     BadPublicUrl,
     /// `traces_url` is invalid.
     #[error(
-        "traces_url must be an http or https URL without user, query and fragment, such as http://127.0.0.1:4318"
+        "traces_url must be an http or https URL without a user, query or fragment, such as http://127.0.0.1:4318"
     )]
     BadTracesUrl,
     /// `admin_key` is invalid.
     #[error(transparent)]
     AdminKey(#[from] AdminKeyError),
     /// `tls_cert` is set without `tls_key`.
-    #[error("tls_cert is set and tls_key is not: TLS needs both (--tls-cert and --tls-key)")]
+    #[error("tls_cert is set but tls_key is not: TLS needs both (--tls-cert and --tls-key)")]
     NoTlsKey,
     /// `tls_key` is set without `tls_cert`.
-    #[error("tls_key is set and tls_cert is not: TLS needs both (--tls-cert and --tls-key)")]
+    #[error("tls_key is set but tls_cert is not: TLS needs both (--tls-cert and --tls-key)")]
     NoTlsCertificate,
     /// Both `tls_cert` and `tls_self_signed` are set.
     #[error(
-        "tls_cert and tls_self_signed are both set: TLS takes one certificate (--tls-cert or --tls-self-signed)"
+        "tls_cert and tls_self_signed are both set: choose one of them (--tls-cert or --tls-self-signed)"
     )]
     ConflictingTlsCertificates,
     /// The cluster settings are invalid.
@@ -118,7 +126,7 @@ pub enum ConfigError {
     #[error("{}", port_conflict_message(.0))]
     PortConflict(Box<[(Listener, SocketAddr); 2]>),
     /// Two sections name the same hub. Hub names are case-insensitive.
-    #[error("hubs.{:?} is there twice: hub names are compared without regard to case", redacted(hub))]
+    #[error("hubs.{:?} is defined twice: hub names are case-insensitive", redacted(hub))]
     DuplicateHub {
         /// The hub, in lower case.
         hub: String,
@@ -137,80 +145,11 @@ fn port_conflict_message(
     [(first, first_address), (second, second_address)]: &[(Listener, SocketAddr); 2],
 ) -> String {
     format!(
-        "{} ({first_address}) and {} ({second_address}) want the same port: give each one of its own ({} and {})",
+        "{} ({first_address}) and {} ({second_address}) use the same port: give each its own ({} and {})",
         first.key, second.key, first.flag, second.flag
     )
 }
 
 fn hint(advice: &Option<String>) -> String {
     advice.as_ref().map_or_else(String::new, |advice| format!(": {advice}"))
-}
-
-/// A setting that is valid but questionable. Each message names the key.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum ConfigWarning {
-    /// `tls_listen` is set, but there is no certificate.
-    #[error(
-        "tls_listen is set, and https is not served: it needs tls_cert and tls_key, or tls_self_signed (--tls-cert and \
-         --tls-key, or --tls-self-signed)"
-    )]
-    HttpsWithoutCertificate,
-    /// Client certificates are required, but the plain HTTP listener lets clients bypass them.
-    #[error(
-        "tls_client_certificates is \"required\", but listen serves plain http, where no client needs a certificate"
-    )]
-    ClientCertificateBypass,
-    /// `trusted_proxies` contains every address.
-    #[error(
-        "trusted_proxies holds every address, so any client can claim to be another: name only your proxies"
-    )]
-    AllProxiesTrusted,
-    /// Any OIDC user can create hubs, and a cluster never removes them.
-    #[error(
-        "oidc lets every user create hubs, and in a cluster they stay: set hubs or hubs_claim in the [[oidc]] section"
-    )]
-    UsersCreateHubs,
-    /// Session retention is below the 30 seconds for which the official clients try to resume.
-    #[error("{key} is below 30: a client that is still trying to resume may find its session gone")]
-    ShortRetention {
-        /// The key.
-        key: String,
-    },
-    /// The ack window is below the 1,000 ack ids that Web PubSub remembers.
-    #[error("{key} is below 1000: a request that a client repeats may be executed twice")]
-    ShortAckWindow {
-        /// The key.
-        key: String,
-    },
-    /// The demo is on, and it needs no authentication.
-    #[error(
-        "demo is on: everybody who reaches this gateway gets access tokens for the hub demo, and can cut its sockets"
-    )]
-    DemoEnabled,
-    /// Disk durability is set, which has no effect with the memory store.
-    #[error("{key} has no effect with the memory store: nothing survives the process")]
-    DurabilityIgnored {
-        /// The key.
-        key: String,
-    },
-    /// Abuse protection is off, so events are sent without checking that the server wants them.
-    #[error(
-        "{key} is off: events are sent to whatever server the URL leads to, whether it wants them or not"
-    )]
-    NoAbuseProtection {
-        /// The key.
-        key: String,
-    },
-    /// An event handler's bearer token is sent unencrypted to another machine.
-    #[error("{key} is sent over plain http to another machine: whoever reads it on the way can use it")]
-    UnencryptedToken {
-        /// The key.
-        key: String,
-    },
-    /// An event handler receives no events: it matches none, or earlier handlers take them all.
-    #[error("{key} gets no event: it takes none, or none that those before it leave")]
-    UnusedEventHandler {
-        /// The key of the handler's section.
-        key: String,
-    },
 }

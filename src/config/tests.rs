@@ -1,3 +1,4 @@
+use std::collections::BTreeMap;
 use std::io::Write;
 
 use super::*;
@@ -169,8 +170,6 @@ fn every_key_can_be_set() {
             HubOverrides {
                 anonymous: true,
                 on_event_failure: EventFailure::Close,
-                event_handlers: Vec::new(),
-                rates: Rates::default(),
                 durability: Some(Durability::Memory),
                 session_retention_seconds: Some(90),
                 outbox_messages_max: Some(91),
@@ -180,6 +179,7 @@ fn every_key_can_be_set() {
                 idempotency: Some(Idempotency::Strict),
                 idempotency_window_seconds: Some(95),
                 idempotency_requests_max: Some(96),
+                ..HubOverrides::default()
             },
         )]),
         // The keys of a cluster do not go with these; they have their own tests.
@@ -323,6 +323,10 @@ fn numbers_out_of_range_are_refused_by_key() {
         ("pending_reply_bytes_max", 1, 64 << 20),
         ("groups_per_session_max", 1, 1_000_000),
         ("hub_shards", 1, 64),
+        ("hub_log_bytes_max", 1 << 20, 1 << 40),
+        ("isolation_close_seconds", 12, 604_800),
+        ("idempotency_window_seconds", 60, 604_800),
+        ("idempotency_requests_max", 1, 1_000_000),
     ] {
         for good in [minimum, maximum] {
             assert!(read(&format!("{key} = {good}")).is_ok(), "{key} = {good}");
@@ -426,7 +430,7 @@ fn with_tls_plain_http_is_served_only_if_listen_is_set() {
 #[test]
 fn duplicate_hub_sections_are_refused() {
     let message = refusal("[hubs.chat]\n[hubs.Chat]\n");
-    assert!(message.contains("\"chat\" is there twice"), "{message}");
+    assert!(message.contains("\"chat\" is defined twice"), "{message}");
 }
 
 #[test]
@@ -521,20 +525,20 @@ fn type_errors_are_reported_in_plain_words() {
     for (text, expected) in [
         (
             "session_retention_seconds = \"60\"",
-            "line 1: session_retention_seconds: it wants a whole number without quotes",
+            "line 1: session_retention_seconds: must be a whole number without quotes",
         ),
         (
             "session_retention_seconds = 1.5",
-            "it wants a whole number without quotes: session_retention_seconds = 1",
+            "must be a whole number without quotes: session_retention_seconds = 1",
         ),
         ("hubs_max = -1", "hubs_max: the number is out of range"),
-        ("public_urls = \"http://hidden\"", "public_urls: it wants a list: public_urls = [\"…\"]"),
+        ("public_urls = \"http://hidden\"", "public_urls: must be a list: public_urls = [\"…\"]"),
         ("trusted_proxies = \"hidden\"", "trusted_proxies = [\"…\"]"),
-        ("tls_cert = 5", "tls_cert: it wants a text in quotes"),
-        ("metrics = \"hidden\"", "metrics: it wants true or false, without quotes"),
+        ("tls_cert = 5", "tls_cert: must be a string in quotes"),
+        ("metrics = \"hidden\"", "metrics: must be true or false, without quotes"),
         (
             "\n[hubs.\"chat\"]\noutbox_messages_max = \"hidden\"",
-            "line 3: hubs.chat.outbox_messages_max: it wants a whole",
+            "line 3: hubs.chat.outbox_messages_max: must be a whole",
         ),
     ] {
         let message = Config::from_toml(text, Overrides::default()).unwrap_err().to_string();

@@ -131,7 +131,7 @@ impl Reloadable for ConfigReloader {
             return Err(ReloadError::Emptied);
         }
         let new_config = self.load(&text)?;
-        let secret_files = new_config.settings()?.secret_files();
+        let secret_files = new_config.flatten()?.secret_files();
         let ReloadOutcome { config, applied_keys: changed, restart_keys: need_restart } =
             self.current_config.get().reload(new_config.clone())?;
         if !changed.is_empty() {

@@ -63,7 +63,7 @@ impl Right {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Forbidden {
     /// The token is not valid for this hub.
-    #[error("The access token does not open this hub.")]
+    #[error("The access token is not valid for this hub.")]
     Hub,
     /// The token does not grant this right.
     #[error("The access token needs the right {} or owner.", .0.name())]
@@ -118,14 +118,11 @@ impl Caller {
     /// # Errors
     /// Fails if the caller's token does not cover the hub or does not grant the right.
     pub fn authorize(&self, right: Right, hub: &str) -> Result<(), Forbidden> {
+        let grants_right = |claimed_right: &String| right.is_granted_by(claimed_right);
         match &self.0 {
             Credential::AccessKey(_) => Ok(()),
             Credential::IssuedToken { hubs, .. } if !hubs.contains(hub) => Err(Forbidden::Hub),
-            Credential::IssuedToken { rights, .. }
-                if rights.iter().any(|claimed_right| right.is_granted_by(claimed_right)) =>
-            {
-                Ok(())
-            }
+            Credential::IssuedToken { rights, .. } if rights.iter().any(grants_right) => Ok(()),
             Credential::IssuedToken { .. } => Err(Forbidden::Right(right)),
         }
     }

@@ -25,7 +25,7 @@ pub(super) enum DiscoveryError {
     Status(&'static str, StatusCode),
     #[error("its discovery document is not JSON with issuer and jwks_uri")]
     BadDocument,
-    #[error("it calls itself {0:.256}: issuer must be exactly the same")]
+    #[error("its discovery document names the issuer {0:.256}: the configured issuer must match exactly")]
     IssuerMismatch(String),
     #[error("its jwks_uri must be https")]
     InsecureJwksUri,

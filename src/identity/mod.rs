@@ -121,10 +121,10 @@ impl Authenticator {
         match self.verify_issued_token(token, TokenUse::Rest, now_unix_seconds).await? {
             Some((settings, claims)) => Caller::from_issued_claims(settings, &claims),
             None if !self.local_auth => Err(TokenError::LocalAuthOff),
-            None => self
-                .local_keys
-                .verify_rest_token(token, audience, now_unix_seconds)
-                .map(Caller::from_access_key),
+            None => {
+                let key = self.local_keys.verify_rest_token(token, audience, now_unix_seconds)?;
+                Ok(Caller::from_access_key(key))
+            }
         }
     }
 

@@ -110,6 +110,14 @@ fn the_sample_has_every_key_with_a_value_of_the_right_kind() {
     }
 }
 
+#[test]
+fn schema_prints_the_json_schema_of_the_file() {
+    let (code, stdout, stderr) = run_to_completion(&mut oncewire(&["config", "schema"]));
+    assert_eq!(code, 0, "{stderr}");
+    let schema: serde_json::Value = serde_json::from_str(&stdout).unwrap();
+    assert_eq!(&schema, oncewire::config::Config::schema());
+}
+
 /// A gateway whose files are changed.
 struct ReloadFixture {
     running: RunningProcess,

@@ -263,7 +263,7 @@ fn two_listeners_on_one_address_are_not_blamed_on_another_process() {
         ),
     ] {
         let message = expect_usage_error(&mut oncewire(&[&serve[..], arguments].concat()));
-        assert!(message.contains("want the same port"), "{message}");
+        assert!(message.contains("use the same port"), "{message}");
         assert!(flags.iter().all(|flag| message.contains(flag)), "{flags:?}: {message}");
     }
     let arguments = ["dev", "--tls", "--listen", "127.0.0.1:7099", "--tls-listen", "127.0.0.1:7099"];

@@ -64,7 +64,7 @@ fn every_setting() -> Vec<(String, String)> {
 /// The error for a file, or else all that the rest of the gateway could log or show of it.
 fn visible(text: &str) -> Result<String, String> {
     let config = Config::from_toml(text, Overrides::default()).map_err(|error| error.to_string())?;
-    let settings = config.settings().unwrap();
+    let settings = config.flatten().unwrap();
     Ok(format!("{config:?} {:?} {:?}", config.warnings(), settings.display_entries().collect::<Vec<_>>()))
 }
 

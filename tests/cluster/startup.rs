@@ -142,7 +142,7 @@ async fn settings_incompatible_with_nats_are_refused_before_connecting() {
         (format!("serve {nats} --nats-replicas 1"), "--allow-single-replica"),
         (format!("serve {nats}"), "--allow-unchecked-sync"),
         (format!("serve {nats},nats://127.0.0.1:2 --nats-monitor-url http://127.0.0.1:3"), "of every server"),
-        (format!("serve {nats} --durability os"), "durability does not go with the nats store"),
+        (format!("serve {nats} --durability os"), "durability is not supported by the nats store"),
         ("dev --store nats".to_owned(), "use serve --store nats"),
     ] {
         let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_oncewire"));

@@ -369,7 +369,7 @@ async fn requests_with_a_wrong_access_key_log_one_warning_per_endpoint_and_get_t
     let answer = send(address, &format!("Bearer {elsewhere}")).await;
     let wanted = format!("http://{address}/api/hubs/chat/:send");
     let message =
-        format!("The access token is for another audience: its aud names another URL; wanted: {wanted}");
+        format!("The access token is for another audience: its aud names another URL; expected: {wanted}");
     assert_eq!((answer.status, &answer.json()["message"]), (401, &json!(message)));
     let expired = Token::bare().claim("exp", json!(1)).sign(&format!("http://{address}/api/hubs/chat/:send"));
     let answer = send(address, &format!("Bearer {expired}")).await;
@@ -387,10 +387,10 @@ async fn requests_with_a_wrong_access_key_log_one_warning_per_endpoint_and_get_t
     gateway.wait_for_metric("oncewire_upgrades_refused_total{reason=\"token\"} 3").await;
     let lines = gateway.stop().await;
     let warnings = lines.find_all("WARN", "requests are refused: their access tokens are signed");
-    let doors: Vec<_> = warnings.iter().map(|warning| warning["door"].as_str().unwrap()).collect();
-    assert_eq!(doors, ["clients", "the REST API"]);
+    let endpoints: Vec<_> = warnings.iter().map(|warning| warning["endpoint"].as_str().unwrap()).collect();
+    assert_eq!(endpoints, ["clients", "the REST API"]);
     assert_eq!(
-        lines.find_one("WARN", "requests are refused: their access tokens are for another URL")["wanted"],
+        lines.find_one("WARN", "requests are refused: their access tokens are for another URL")["expected"],
         wanted
     );
     let refused = lines.find_all("DEBUG", "upgrade refused");

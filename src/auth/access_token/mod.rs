@@ -1,5 +1,7 @@
 //! Access tokens for clients and applications: JWTs signed with an access key using HMAC-SHA256 (`HS256`).
 
+mod all_claims;
+
 use jsonwebtoken::Algorithm;
 use jsonwebtoken::errors::ErrorKind;
 use serde::de::Error as _;
@@ -7,16 +9,15 @@ use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 use url::Url;
 
-use super::expected_audience::ExpectedAudience;
-use super::jwt;
-use super::url_parts::client_endpoint;
-use super::{AccessKeys, ClientAudience, KeyName, RestAudience};
+use super::audience::{ClientAudience, ExpectedAudience, RestAudience, client_endpoint};
+use super::{AccessKeys, KeyName, jwt};
+pub use all_claims::all_claims;
 
 /// Allowed clock skew between the signer and this gateway, in seconds. A token is accepted for this long
 /// before its `nbf` and after its `exp`.
 pub const CLOCK_SKEW_SECONDS: u64 = 300;
 
-/// The claims of a verified client token that the gateway uses. [`all_claims`](super::all_claims) returns the
+/// The claims of a verified client token that the gateway uses. [`all_claims()`] returns the
 /// others too.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ClientClaims {
@@ -57,7 +58,7 @@ pub enum TokenError {
     #[error("the access token names a user with control characters")]
     BadUser,
     /// `aud` is absent or names another endpoint.
-    #[error("the access token is for another audience: its aud names another URL; wanted: {0}")]
+    #[error("the access token is for another audience: its aud names another URL; expected: {0}")]
     WrongAudience(ExpectedAudience),
     /// The token must be verified with an access key, but `local_auth` is off.
     #[error("this gateway accepts no token that is signed with an access key: local_auth is off")]
@@ -72,13 +73,13 @@ pub enum TokenError {
     #[error("the access token is not signed with a current key of its issuer")]
     NotSignedByIssuer,
     /// `aud` is absent, or matches none of the audiences configured for the issuer.
-    #[error("the access token is for another audience; wanted: {0}")]
+    #[error("the access token is for another audience; expected: {0}")]
     WrongIssuerAudience(ExpectedAudience),
     /// The user claim is missing or holds no user id. Contains the name of the claim.
     #[error("the access token names no user in its claim {0}")]
     NoUser(Box<str>),
     /// The client token is valid only for other hubs. The status is 403.
-    #[error("the access token does not open this hub")]
+    #[error("the access token is not valid for this hub")]
     HubNotAllowed,
     /// The issuer's keys cannot be fetched. The token may be valid, so the status is 503 and the caller can
     /// retry.
@@ -110,7 +111,7 @@ pub enum SignError {
     #[error("the endpoint is not an http or https URL")]
     BadEndpoint,
     /// The user id contains control characters, so the gateway would refuse the token.
-    #[error("the user's name has control characters")]
+    #[error("the user id contains control characters")]
     BadUser,
     /// The claims could not be encoded or signed.
     #[error("the access token could not be signed")]
@@ -270,14 +271,15 @@ fn to_token_error(kind: &ErrorKind, token: &str) -> TokenError {
     }
 }
 
+/// The claims that are read from a token.
 #[derive(Deserialize)]
 struct ReceivedClaims {
     aud: Option<OneOrMany>,
     exp: Option<f64>,
     nbf: Option<f64>,
-    #[serde(default, deserialize_with = "text_or_number")]
+    #[serde(default, deserialize_with = "string_or_number")]
     sub: Option<String>,
-    #[serde(default, deserialize_with = "text_or_number")]
+    #[serde(default, deserialize_with = "string_or_number")]
     #[serde(rename = "http://schemas.xmlsoap.org/ws/2005/05/identity/claims/nameidentifier")]
     name_identifier: Option<String>,
     role: Option<OneOrMany>,
@@ -286,13 +288,13 @@ struct ReceivedClaims {
 }
 
 /// Deserializes a string, or a number exactly as written. Some applications use numeric user ids.
-fn text_or_number<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<String>, D::Error> {
+fn string_or_number<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<String>, D::Error> {
     let Some(claim) = Option::<Box<RawValue>>::deserialize(deserializer)? else { return Ok(None) };
     let text = claim.get();
     if text.starts_with(|first: char| first == '-' || first.is_ascii_digit()) {
         return Ok(Some(text.to_owned()));
     }
-    serde_json::from_str(text).map_err(|_| D::Error::custom("neither a text nor a number"))
+    serde_json::from_str(text).map_err(|_| D::Error::custom("neither a string nor a number"))
 }
 
 pub(super) fn has_control_chars(user: &str) -> bool {
@@ -317,6 +319,7 @@ impl OneOrMany {
     }
 }
 
+/// The claims that the gateway puts in a client token.
 #[derive(Serialize)]
 struct SignedClaims<'a> {
     aud: &'a str,

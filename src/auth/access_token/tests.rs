@@ -12,7 +12,7 @@ const NOW: u64 = 1_900_000_000;
 const AUDIENCE: &str = "http://gw.example:8080/client/hubs/chat";
 const NAME_IDENTIFIER: &str = "http://schemas.xmlsoap.org/ws/2005/05/identity/claims/nameidentifier";
 
-/// Puts a token together by hand, so that the checks don't rest on the library that they are made with.
+/// Builds a token by hand, so that the tests don't depend on the library that the gateway uses.
 fn token(header: &Value, claims: &Value, key: &str) -> String {
     let signed = signed_part(header, claims);
     let mut mac = Hmac::<Sha256>::new_from_slice(key.as_bytes()).unwrap();
@@ -29,7 +29,7 @@ fn hs256() -> Value {
     json!({"alg": "HS256", "typ": "JWT"})
 }
 
-/// Claims that are good, with `changes` laid over them; null takes a claim away.
+/// Returns valid claims with `changes` applied. A null removes a claim.
 fn claims(changes: Value) -> Value {
     let mut claims = json!({"aud": AUDIENCE, "exp": NOW + 3600});
     let map = claims.as_object_mut().unwrap();

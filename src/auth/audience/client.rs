@@ -2,8 +2,8 @@
 
 use url::Url;
 
-use super::expected_audience::{ExpectedAudience, base_urls};
 use super::url_parts::{client_endpoint, segments, url_from_authority};
+use super::{ExpectedAudience, base_urls};
 
 /// The request details that a client token's `aud` claim is checked against.
 #[derive(Debug, Clone, Copy)]
@@ -27,7 +27,7 @@ impl ClientAudience<'_> {
     /// The comparison ignores case, the query, the fragment and a trailing slash, and normalises default
     /// ports and percent-encoding. SDKs differ here: one lower-cases the endpoint, one drops the default
     /// port, and all keep the caller's spelling of the hub.
-    pub(super) fn accepts(&self, audience: &str) -> bool {
+    pub(in crate::auth) fn accepts(&self, audience: &str) -> bool {
         let Some(audience) = parse_as_http(audience) else { return false };
         let Some(path) = lowercase_segments(&audience) else { return false };
         let matches_public_url = self
@@ -39,10 +39,9 @@ impl ClientAudience<'_> {
 
     /// Returns the accepted client endpoints, for error messages. An endpoint taken from the `Host` header is
     /// shown with `http`, although `https` is accepted too.
-    pub(super) fn expected(&self) -> ExpectedAudience {
-        let host_url = || self.host.and_then(|host| url_from_authority("http", host));
-        let endpoints =
-            base_urls(self.public_urls, host_url).filter_map(|base| client_endpoint(&base, self.hub));
+    pub(in crate::auth) fn expected(&self) -> ExpectedAudience {
+        let bases = base_urls(self.public_urls, self.host);
+        let endpoints = bases.iter().filter_map(|base| client_endpoint(base, self.hub));
         ExpectedAudience::one_of(endpoints.map(String::from))
     }
 

@@ -1,8 +1,17 @@
-//! Formats the expected audience for the error about a token with the wrong `aud`.
+//! Checks a token's audience (`aud`) against a request, and describes the expected audience in errors.
+
+mod client;
+mod rest;
+mod url_parts;
 
 use std::fmt;
 
 use url::Url;
+
+pub use client::ClientAudience;
+pub use rest::RestAudience;
+pub(super) use url_parts::client_endpoint;
+pub use url_parts::url_from_authority;
 
 /// Length at which the list of URLs is truncated.
 const CHARS_MAX: usize = 512;
@@ -45,13 +54,12 @@ impl fmt::Display for ExpectedAudience {
     }
 }
 
-/// Returns the gateway's base URLs: its public URLs or, if there are none, the URL from `host_url`.
-pub(super) fn base_urls<'a>(
-    public_urls: &'a [Url],
-    host_url: impl FnOnce() -> Option<Url>,
-) -> impl Iterator<Item = Url> + 'a {
-    let host_url = if public_urls.is_empty() { host_url() } else { None };
-    public_urls.iter().cloned().chain(host_url)
+/// Returns the gateway's base URLs: its public URLs or, if there are none, an `http` URL for the `Host` header.
+fn base_urls(public_urls: &[Url], host: Option<&str>) -> Vec<Url> {
+    match public_urls {
+        [] => host.and_then(|host| url_from_authority("http", host)).into_iter().collect(),
+        _ => public_urls.to_vec(),
+    }
 }
 
 #[cfg(test)]

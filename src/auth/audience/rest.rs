@@ -2,8 +2,8 @@
 
 use url::Url;
 
-use super::expected_audience::{ExpectedAudience, base_urls};
 use super::url_parts::{segments, url_from_authority};
+use super::{ExpectedAudience, base_urls};
 
 /// The request details that the `aud` claim of a data-plane REST token is checked against.
 #[derive(Debug, Clone, Copy)]
@@ -30,7 +30,7 @@ impl RestAudience<'_> {
     /// each path segment once, and ignores default ports, a trailing slash, the query and the fragment. Names
     /// are case-sensitive, because a token for group `A` must not grant access to group `a`; other segments
     /// are not. The path is not normalised further, because a connection may be named `..`.
-    pub(super) fn accepts(&self, audience: &str) -> bool {
+    pub(in crate::auth) fn accepts(&self, audience: &str) -> bool {
         let Some((scheme, after_scheme)) = audience.split_once("://") else { return false };
         let path_start = after_scheme.find(['/', '?', '#']).unwrap_or(after_scheme.len());
         let (authority, after_authority) = after_scheme.split_at(path_start);
@@ -49,9 +49,8 @@ impl RestAudience<'_> {
             })
         };
         let same_host = |base: &Url| base.host_str() == origin.host_str() && base.port() == origin.port();
-        let is_public = self.public_urls.iter().any(|base| same_host(base) && is_under_base(base));
         if !self.public_urls.is_empty() {
-            return is_public;
+            return self.public_urls.iter().any(|base| same_host(base) && is_under_base(base));
         }
         let matches_host_header =
             self.host.and_then(|host| url_from_authority(scheme, host)).is_some_and(|url| same_host(&url));
@@ -59,10 +58,9 @@ impl RestAudience<'_> {
     }
 
     /// Returns the accepted URLs for this request, for error messages. Their scheme need not match.
-    pub(super) fn expected(&self) -> ExpectedAudience {
-        let host_url = || self.host.and_then(|host| url_from_authority("http", host));
-        let base = |url: Url| url.as_str().trim_end_matches('/').to_owned();
-        ExpectedAudience::one_of(base_urls(self.public_urls, host_url).map(|url| base(url) + self.path))
+    pub(in crate::auth) fn expected(&self) -> ExpectedAudience {
+        let request_url = |base: &Url| format!("{}{}", base.as_str().trim_end_matches('/'), self.path);
+        ExpectedAudience::one_of(base_urls(self.public_urls, self.host).iter().map(request_url))
     }
 }
 

@@ -14,7 +14,7 @@ pub fn url_from_authority(scheme: &str, authority: &str) -> Option<Url> {
 }
 
 /// Returns a hub's client endpoint, `{base}/client/hubs/{hub}`, or `None` if `base` cannot have a path.
-pub(super) fn client_endpoint(base: &Url, hub: &str) -> Option<Url> {
+pub fn client_endpoint(base: &Url, hub: &str) -> Option<Url> {
     let mut url = base.clone();
     url.set_query(None);
     url.set_fragment(None);

@@ -9,8 +9,8 @@ use serde::Deserialize as _;
 use serde_json::Value;
 use url::Url;
 
-use super::redaction::{has_credentials, redacted};
-use super::secret::{MASK, Masked};
+use super::secrets::{MASK, Masked, has_credentials, redacted};
+use super::values::address::has_login;
 use super::{Config, ConfigError};
 
 /// All configuration keys and their values. Nested keys are named by their path, such as
@@ -22,16 +22,16 @@ impl Config {
     ///
     /// # Errors
     /// Fails if a path is not UTF-8.
-    pub fn settings(&self) -> Result<FlatConfig, ConfigError> {
+    pub fn flatten(&self) -> Result<FlatConfig, ConfigError> {
         serde_json::to_value(self).map(FlatConfig::from_json).map_err(|_| ConfigError::PathNotUtf8)
     }
 }
 
 impl FlatConfig {
     fn from_json(tree: Value) -> Self {
-        let mut settings = Self(BTreeMap::new());
-        settings.add(String::new(), tree);
-        settings
+        let mut flat = Self(BTreeMap::new());
+        flat.add(String::new(), tree);
+        flat
     }
 
     fn add(&mut self, key: String, value: Value) {
@@ -77,7 +77,7 @@ impl FlatConfig {
     pub(super) fn check_secrets(&self, is_needed: impl Fn(&str) -> bool) -> Result<(), ConfigError> {
         let mut needed_secrets = self.secrets().filter(|(key, _)| is_needed(key));
         let Some((key, display_text, problem)) =
-            needed_secrets.find_map(|(key, secret)| Some((key, secret.shown, secret.problem?)))
+            needed_secrets.find_map(|(key, secret)| Some((key, secret.display_text, secret.problem?)))
         else {
             return Ok(());
         };
@@ -95,7 +95,7 @@ impl FlatConfig {
     /// Returns an error for the first needed value that would reveal credentials if it were logged.
     pub(super) fn check_credentials(&self, is_needed: impl Fn(&str) -> bool) -> Result<(), ConfigError> {
         let shows_credentials = |item: &Value| match as_masked(item) {
-            Some(secret) => has_credentials(secret.shown.trim_end_matches(MASK).trim_end_matches('?')),
+            Some(secret) => has_credentials(secret.display_text.trim_end_matches(MASK).trim_end_matches('?')),
             None => item.as_str().is_some_and(has_credentials),
         };
         match self.items().find(|(key, item)| is_needed(key) && shows_credentials(item)) {
@@ -108,8 +108,8 @@ impl FlatConfig {
     pub(super) fn differing_keys(&self, other: &Self) -> Vec<String> {
         let differs = |key: &&String| self.non_null_value(key) != other.non_null_value(key);
         let keys = self.0.keys().chain(other.0.keys()).filter(differs);
-        let lists = keys.map(|key| key.rsplit_once('[').map_or(key.as_str(), |(list, _)| list).to_owned());
-        lists.collect::<BTreeSet<_>>().into_iter().collect()
+        let keys = keys.map(|key| key.rsplit_once('[').map_or(key.as_str(), |(list, _)| list).to_owned());
+        keys.collect::<BTreeSet<_>>().into_iter().collect()
     }
 
     fn non_null_value(&self, key: &str) -> Option<&Value> {
@@ -135,7 +135,7 @@ fn as_masked(value: &Value) -> Option<Masked> {
 
 fn display_value(value: &Value) -> String {
     match (as_masked(value), value) {
-        (Some(secret), _) => Value::String(secret.shown).to_string(),
+        (Some(secret), _) => Value::String(secret.display_text).to_string(),
         (None, Value::String(text)) => Value::String(without_credentials(text)).to_string(),
         (None, Value::Array(items)) => {
             format!("[{}]", items.iter().map(display_value).collect::<Vec<_>>().join(", "))
@@ -144,15 +144,15 @@ fn display_value(value: &Value) -> String {
     }
 }
 
+/// Masks the user, password and query of a URL. Other text is masked completely if it has credentials.
 fn without_credentials(text: &str) -> String {
     // A password with `/` or `#` in it ends up in the path or the fragment.
     let is_maskable = |url: &Url| url.has_host() && url.fragment().is_none() && !url.path().contains('@');
     let Some(mut url) = Url::parse(text).ok().filter(is_maskable) else { return redacted(text).to_owned() };
-    let has_login = !url.username().is_empty() || url.password().is_some();
-    if !has_login && url.query().is_none() {
+    if !has_login(&url) && url.query().is_none() {
         return redacted(text).to_owned();
     }
-    if has_login && url.set_username(MASK).and(url.set_password(None)).is_err() {
+    if has_login(&url) && url.set_username(MASK).and(url.set_password(None)).is_err() {
         return MASK.to_owned();
     }
     url.set_query(url.query().map(|_| MASK));
@@ -160,5 +160,4 @@ fn without_credentials(text: &str) -> String {
 }
 
 #[cfg(test)]
-#[path = "settings_tests.rs"]
 mod tests;

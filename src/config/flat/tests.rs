@@ -24,7 +24,7 @@ fn any_secret_can_come_from_a_file_or_a_variable() {
     let config = read(&format!("{handler} = 'http://a/?code={reference}'")).unwrap();
     let url = config.hubs["chat"].event_handlers[0].url_template.for_hub("chat").unwrap();
     assert_eq!(url.for_event("e"), "http://a/?code=a%2Fb");
-    assert_eq!(config.settings().unwrap().secret_files(), [file.path().to_owned()].into());
+    assert_eq!(config.flatten().unwrap().secret_files(), [file.path().to_owned()].into());
 }
 
 #[test]

@@ -1,115 +1,122 @@
 //! Settings for event handlers: the application's HTTP endpoints that receive session and user events.
 
-use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
 use oncewire_protocol::wire::EventName;
+use schemars::JsonSchema;
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::{ConfigWarning, Secret, UrlTemplate};
+use crate::config::{Secret, UrlTemplate};
 
-/// One `[[hubs."name".event_handlers]]` section. The field names are the configuration keys.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize, Serialize)]
+/// One event handler of a hub.
+// Not declared with `table!`, which needs a default for every key.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize, Serialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[schemars(extend("x-order" = ["url_template", "user_event_pattern", "system_events"]))]
 pub struct EventHandler {
-    /// Where its requests go: an absolute `http` or `https` URL. No default. In path and query, not in the host, `{hub}`
-    /// stands for the hub, `{event}` for the event's name (`validate` when the gateway asks for leave to send, see
-    /// [`EventHandler::abuse_protection`]) and `{file:PATH}`, `{env:NAME}` or `{credential:NAME}` for a secret;
-    /// values are percent-escaped. Any other brace is written as `%7B` or `%7D`. HTTP/2 is spoken over TLS where the
-    /// handler offers it, else HTTP/1.1; redirects are not followed. Danger: over plain `http` everything that clients
-    /// send can be read on the way. Example: `"https://app.example.com/hooks/{hub}/{event}"`.
+    /// The handler's absolute `http` or `https` URL. Its path and query may contain placeholders: `{hub}` for the
+    /// hub, `{event}` for the event name, and `{file:PATH}`, `{env:NAME}` or `{credential:NAME}` for a secret. The
+    /// event name is `validate` for the request of `abuse_protection`. Values are percent-encoded. Write any other
+    /// brace as `%7B` or `%7D`.
+    ///
+    /// The gateway uses HTTP/2 if the handler offers it over TLS, and otherwise HTTP/1.1. It follows no redirects.
+    ///
+    /// Danger: with plain `http`, everything that clients send travels unencrypted.
+    #[schemars(example = &"https://app.example.com/hooks/{hub}/{event}")]
     pub url_template: UrlTemplate,
 
-    /// Which user events it takes: `*` for all, a name, or several with commas between; case makes no difference.
-    /// Default none. Example: `"*"`.
+    /// The user events that the handler receives: `*` for all, or a comma-separated list of case-insensitive
+    /// names. None if unset.
     #[serde(default)]
+    #[schemars(required, example = &"*")]
     pub user_event_pattern: Option<UserEventPattern>,
 
-    /// Which events of sessions it takes: `connect` (asked before a session begins), `connected`, `disconnected`.
-    /// Default none. Cost: with `connect` each new session waits for the handler.
+    /// The session lifecycle events that the handler receives.
+    ///
+    /// Cost: with `connect`, each new session waits for the handler.
     #[serde(default)]
     pub system_events: Vec<SystemEvent>,
 
-    /// Whether the handler is asked, before the first event and then again each minute, if it wants events of this gateway
-    /// (`WebHook-Allowed-Origin`). Default `true`. Danger: without it a wrong URL sends requests to a server that did not
-    /// ask for them.
-    #[serde(default = "yes")]
+    /// Checks that the handler accepts events from this gateway (`WebHook-Allowed-Origin`), before the first event
+    /// and then once a minute.
+    ///
+    /// Danger: without the check, a wrong URL sends events to a server that does not expect them.
+    #[serde(default = "default_abuse_protection")]
     pub abuse_protection: bool,
 
-    /// How long one event may take, in seconds, with all attempts and the reading of the answer. Default 100, 1 to 600.
-    /// Cost: the client's later requests wait as long. Danger: a client that waits for `connect` may give up earlier;
-    /// [`Config::handshake_timeout_seconds`](super::Config::handshake_timeout_seconds) does not count meanwhile.
-    #[serde(default = "timeout_seconds")]
+    /// Time limit for one event, in seconds, including all retries and reading the response.
+    ///
+    /// Cost: the client's later requests wait for the event.
+    ///
+    /// Danger: a client that waits for `connect` may give up earlier. That wait does not count towards
+    /// `handshake_timeout_seconds`.
+    #[serde(default = "default_timeout_seconds")]
+    #[schemars(range(min = 1, max = 600))]
     pub timeout_seconds: u64,
 
-    /// How long to wait before each further attempt, in seconds: after a network error, 408 or a status from 500. Default
-    /// `[1, 3, 5]`; at most 10 entries of 0 to 60; `[]` for a single attempt. Cost: while a handler is down, each event
-    /// waits for all of them before it fails. An attempt that is repeated has the same `ce-id`, by which the handler can
-    /// tell.
-    #[serde(default = "retry_after_seconds")]
+    /// The delay before each retry, in seconds, or `[]` for no retries. An event is retried after a network error,
+    /// status 408, or a status of 500 or above. A retry has the same `ce-id`, so the handler can detect duplicates.
+    ///
+    /// Cost: while the handler is down, each event waits through all delays before it fails.
+    #[serde(default = "default_retry_after_seconds")]
+    #[schemars(length(max = 10), inner(range(min = 0, max = 60)))]
     pub retry_after_seconds: Vec<u64>,
 
-    /// How many events may be under way to it at once; then `connect` is refused with 503, and a user event as if the
-    /// handler had failed. Default 4,096, 1 to 100,000. Cost: with HTTP/1.1 a connection, and so a descriptor, each, on
-    /// both sides.
-    #[serde(default = "requests_max")]
+    /// Maximum number of events in flight to this handler. At the limit, `connect` is refused with 503, and a user
+    /// event fails as if the handler had failed.
+    ///
+    /// Cost: with HTTP/1.1, each event uses a connection, and so a file descriptor on both sides.
+    #[serde(default = "default_requests_max")]
+    #[schemars(range(min = 1, max = 100_000))]
     pub requests_max: usize,
 
-    /// A token that is sent with each event as `Authorization: Bearer`. No default.
-    #[serde(default, deserialize_with = "bearer_token")]
+    /// A token that is sent with each event as `Authorization: Bearer`.
+    #[serde(default, deserialize_with = "deserialize_bearer_token")]
+    #[schemars(required, example = &"{file:/etc/oncewire/bearer-token}")]
     pub bearer_token: Option<Secret>,
 
-    /// File with the certificates, in PEM, of the authorities that may vouch for the handler's `https`. Default: those that
-    /// the system trusts. It is read at the start, and when the settings of this handler change.
+    /// PEM file with the certificate authorities for an HTTPS handler. Defaults to the system's authorities. The
+    /// file is read at startup, and when this handler's settings change.
     #[serde(default)]
+    #[schemars(required, example = &"/etc/oncewire/handler-ca.pem")]
     pub tls_ca: Option<PathBuf>,
 }
 
 /// The user events that a handler receives.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(try_from = "String")]
+#[schemars(with = "String")]
 pub enum UserEventPattern {
-    /// All.
+    /// Every user event.
     All,
-    /// Those of these names, which are in lower case.
+    /// The events with these names, in lower case.
     Names(Vec<String>),
 }
 
 /// A session lifecycle event.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, Serialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum SystemEvent {
-    /// A session would begin: the handler is asked.
+    /// A client wants to start a session. The handler accepts or rejects it.
     Connect,
-    /// A session has begun.
+    /// A session has started.
     Connected,
-    /// A session is over.
+    /// A session has ended.
     Disconnected,
-}
-
-/// The effect on a session when its user event is not handled.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize, Serialize)]
-#[serde(rename_all = "lowercase")]
-pub enum EventFailure {
-    /// It goes on, and its client is told in the acknowledgement.
-    #[default]
-    Ack,
-    /// It is closed.
-    Close,
 }
 
 /// An error from parsing a `user_event_pattern`.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BadUserEventPattern {
     /// The pattern or one of its comma-separated items is empty.
-    #[error("an event's name is missing: for no user events leave the key out")]
+    #[error("an event name is missing: to receive no user events, omit the key")]
     NoName,
     /// The pattern contains `?`, a backslash, or a `*` that does not stand alone.
-    #[error("* stands for all user events and only alone: wildcards inside names are not supported")]
+    #[error("* matches all user events and must be used alone: wildcards inside names are not supported")]
     Wildcard,
     /// An item is not a valid event name.
-    #[error("{0:?} is no event's name: a letter, then letters, digits, _, . or -")]
+    #[error("{0:?} is not a valid event name: use a letter, then letters, digits, _, . or -")]
     BadName(String),
 }
 
@@ -139,7 +146,7 @@ impl TryFrom<String> for UserEventPattern {
         if text.trim() == "*" {
             return Ok(Self::All);
         }
-        let name = |item: &str| {
+        let parse_name = |item: &str| {
             if item.is_empty() {
                 return Err(BadUserEventPattern::NoName);
             }
@@ -149,87 +156,31 @@ impl TryFrom<String> for UserEventPattern {
             EventName::new(item).map_err(|_| BadUserEventPattern::BadName(item.to_owned()))?;
             Ok(item.to_ascii_lowercase())
         };
-        text.split(',').map(|item| name(item.trim())).collect::<Result<_, _>>().map(Self::Names)
+        text.split(',').map(|item| parse_name(item.trim())).collect::<Result<_, _>>().map(Self::Names)
     }
 }
 
-/// Returns the key, value and allowed range of each numeric setting. `prefix` is the handler's key prefix.
-pub(super) fn numeric_settings(
-    prefix: &str,
-    handler: &EventHandler,
-) -> impl Iterator<Item = (String, u64, RangeInclusive<u64>)> {
-    let delays = &handler.retry_after_seconds;
-    let scalar_settings = [
-        ("timeout_seconds", handler.timeout_seconds, 1..=600),
-        ("retry_after_seconds (entries)", delays.len() as u64, 0..=10),
-        ("requests_max", handler.requests_max as u64, 1..=100_000),
-    ];
-    let delay_settings = delays.iter().map(|delay| ("retry_after_seconds", *delay, 0..=60));
-    scalar_settings
-        .into_iter()
-        .chain(delay_settings)
-        .map(move |(key, value, range)| (format!("{prefix}{key}"), value, range))
-}
-
-/// Returns the warnings for a hub's event handlers. `prefix` is the hub's key prefix.
-pub(super) fn warnings(prefix: &str, handlers: &[EventHandler]) -> Vec<ConfigWarning> {
-    let mut warnings = Vec::new();
-    for (index, handler) in handlers.iter().enumerate() {
-        let key = |name: &str| format!("{}{name}", handler_prefix(prefix, index));
-        if !handler.abuse_protection {
-            warnings.push(ConfigWarning::NoAbuseProtection { key: key("abuse_protection") });
-        }
-        if handler.bearer_token.is_some() && handler.url_template.is_unencrypted_remote() {
-            warnings.push(ConfigWarning::UnencryptedToken { key: key("bearer_token") });
-        }
-        if !receives_any_event(handler, &handlers[..index]) {
-            let key = key("").trim_end_matches('.').to_owned();
-            warnings.push(ConfigWarning::UnusedEventHandler { key });
-        }
-    }
-    warnings
-}
-
-pub(super) fn handler_prefix(hub_prefix: &str, index: usize) -> String {
-    format!("{hub_prefix}event_handlers[{index}].")
-}
-
-/// Returns true if `handler` matches an event that no handler in `earlier_handlers` matches.
-fn receives_any_event(handler: &EventHandler, earlier_handlers: &[EventHandler]) -> bool {
-    let receives_system_event =
-        |event: &SystemEvent| !earlier_handlers.iter().any(|other| other.system_events.contains(event));
-    let patterns = || earlier_handlers.iter().filter_map(|other| other.user_event_pattern.as_ref());
-    let receives_user_event = match &handler.user_event_pattern {
-        None => false,
-        Some(UserEventPattern::All) => !patterns().any(|pattern| *pattern == UserEventPattern::All),
-        Some(UserEventPattern::Names(names)) => {
-            names.iter().any(|name| !patterns().any(|pattern| pattern.matches(name)))
-        }
-    };
-    receives_user_event || handler.system_events.iter().any(receives_system_event)
-}
-
-fn yes() -> bool {
+fn default_abuse_protection() -> bool {
     true
 }
 
-fn timeout_seconds() -> u64 {
+fn default_timeout_seconds() -> u64 {
     100
 }
 
-fn retry_after_seconds() -> Vec<u64> {
+fn default_retry_after_seconds() -> Vec<u64> {
     vec![1, 3, 5]
 }
 
-fn requests_max() -> usize {
+fn default_requests_max() -> usize {
     4096
 }
 
-fn bearer_token<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Secret>, D::Error> {
+fn deserialize_bearer_token<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Secret>, D::Error> {
     let token = Secret::deserialize(deserializer)?;
     let is_empty = token.expose().is_empty() && token.problem().is_none();
     if is_empty || !token.expose().bytes().all(|byte| byte.is_ascii_graphic()) {
-        return Err(D::Error::custom("a token must be printable ASCII without blanks"));
+        return Err(D::Error::custom("a token must be printable ASCII without spaces"));
     }
     Ok(Some(token))
 }
@@ -237,7 +188,7 @@ fn bearer_token<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Sec
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::{Config, ConfigError, Overrides};
+    use crate::config::{Config, ConfigError, ConfigWarning, EventFailure, Overrides};
 
     fn read(handlers: &str) -> Result<Config, ConfigError> {
         Config::from_toml(handlers, Overrides::default())
@@ -334,7 +285,7 @@ mod tests {
     #[test]
     fn invalid_values_are_refused_by_key() {
         for (keys, part) in [
-            ("user_event_pattern = \"a.*\"", "event_handlers[0].user_event_pattern: * stands for all"),
+            ("user_event_pattern = \"a.*\"", "event_handlers[0].user_event_pattern: * matches all"),
             ("system_events = [\"closed\"]", "event_handlers[0].system_events"),
             ("timeout = 5", "unknown key hubs.chat.event_handlers[0].timeout"),
             ("timeout_seconds = 0", "hubs.\"chat\".event_handlers[0].timeout_seconds = 0 is out of range"),
@@ -342,7 +293,10 @@ mod tests {
             ("requests_max = 0", "1 to 100000"),
             ("requests_max = 100001", "1 to 100000"),
             ("retry_after_seconds = [1, 61]", "retry_after_seconds = 61"),
-            ("retry_after_seconds = [0,0,0,0,0,0,0,0,0,0,0]", "retry_after_seconds (entries) = 11"),
+            (
+                "retry_after_seconds = [0,0,0,0,0,0,0,0,0,0,0]",
+                "retry_after_seconds may have at most 10 entries",
+            ),
             ("bearer_token = \"{env:ONCEWIRE_NOT_SET}\"", "ONCEWIRE_NOT_SET is not set"),
         ] {
             let message = handler(keys).unwrap_err();

@@ -1,46 +1,91 @@
-//! The settings that may differ between hubs.
+//! The macros that turn key declarations into structs. The parent module describes the syntax.
 
-use std::ops::RangeInclusive;
+use schemars::Schema;
+use serde_json::Value;
 
-use serde::{Deserialize, Serialize};
+/// A table of the configuration file. `table!` implements this trait.
+pub(in crate::config) trait Table {
+    /// Copies the values of the keys that are declared `reloadable` from `source`.
+    fn copy_reloadable_keys(&mut self, source: &Self);
+}
 
-use super::event_handlers::{EventFailure, EventHandler};
-use super::{Config, Durability, Idempotency, Rates, Store};
-
-const GIB: u64 = 1024 * 1024 * 1024;
-
-/// Defines `HubOverrides` and `HubSettings`, and the code that applies a hub's overrides to the general
-/// settings.
-///
-/// Each setting is listed once, with its allowed range if it is a number. [`Config`] holds its general key,
-/// documentation and default.
-macro_rules! hub_settings {
-    ($config:ident; $($(#[$doc:meta])* $name:ident: $type:ty $(, within $range:expr)?;)*) => {
-        /// One `[hubs."name"]` section. An unset key inherits the general key of the same name in [`Config`],
-        /// which also documents it.
-        #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize, Serialize)]
+/// Defines the struct for one TOML table, with its defaults and its schema.
+macro_rules! table {
+    (
+        $(#[$table_attribute:meta])*
+        pub struct $table:ident {$(
+            $(#[$attribute:meta])*
+            $key:ident: $type:ty = $default:expr
+                $(, range: $range:expr)? $(, example: $example:literal)? $(, reloadable: $reloadable:literal)?;
+        )*}
+    ) => {
+        #[derive(Debug, Clone, PartialEq, Eq, serde::Deserialize, serde::Serialize, schemars::JsonSchema)]
+        $(#[$table_attribute])*
         #[serde(default, deny_unknown_fields)]
-        pub struct HubOverrides {
-            /// Whether clients may connect without an access token; they then have no user, no role and no group. Default
-            /// `false`. A bad token is refused either way. Danger: whoever reaches the gateway can connect to this hub.
-            pub anonymous: bool,
-            /// What becomes of a session when its user event was not handled: `ack` (the client is told in the
-            /// acknowledgement; a raw client, which has none, is closed with 1011) or `close` (any client is closed with
-            /// 1011). Default `ack`. Danger: with `close` an event handler that is down costs every client that sends an
-            /// event its session.
-            pub on_event_failure: EventFailure,
-            /// The application's event handlers, `[[hubs."name".event_handlers]]` in the file. Default none. Each event goes
-            /// to the first that takes it, in the file's order. When they change, an event under way stays
-            /// with the handler that it began with.
-            pub event_handlers: Vec<EventHandler>,
-            /// The hub's own rates: `[hubs."name".rates]`, with the keys of [`Config::rates`]. Each key overrides the general one.
-            pub rates: Rates,
-            /// See [`Config::durability`].
-            pub durability: Option<Durability>,
-            $(#[doc = concat!("See [`Config::", stringify!($name), "`].")] pub $name: Option<$type>,)*
+        #[schemars(transform = record_key_order(&[$(stringify!($key)),*]))]
+        pub struct $table {$(
+            $(#[$attribute])*
+            // TOML has no null, so `required` removes it from the type. The key can still be omitted.
+            #[schemars(required)]
+            $(#[schemars(range(min = *($range).start(), max = *($range).end()))])?
+            $(#[schemars(extend("examples" = [$example]))])?
+            $(#[schemars(extend("x-reloadable" = $reloadable))])?
+            pub $key: $type,
+        )*}
+
+        impl Default for $table {
+            fn default() -> Self {
+                Self { $($key: $default),* }
+            }
         }
 
-        /// The settings of one hub, resolved. [`Config`] and [`HubOverrides`] document the fields.
+        impl Table for $table {
+            #[allow(unused_variables, reason = "some tables have no reloadable key")]
+            fn copy_reloadable_keys(&mut self, source: &Self) {
+                $($(if $reloadable {
+                    self.$key.clone_from(&source.$key);
+                })?)*
+            }
+        }
+    };
+}
+
+/// Defines `Config` and `HubOverrides`, adds the `overridable` keys to both, and defines `HubSettings`, which
+/// holds the values in effect for one hub.
+macro_rules! config_tables {
+    (
+        $(#[$config_attribute:meta])*
+        pub struct Config { $($general_keys:tt)* }
+
+        overridable {$(
+            $(#[doc = $doc:literal])*
+            $key:ident: $type:ty = $default:expr $(, range: $range:expr)?;
+        )*}
+
+        $(#[$hub_attribute:meta])*
+        pub struct HubOverrides { $($hub_keys:tt)* }
+    ) => {
+        table! {
+            $(#[$config_attribute])*
+            pub struct Config {
+                $($general_keys)*
+                $(
+                    $(#[doc = $doc])*
+                    #[schemars(extend("x-hub-override" = true))]
+                    $key: $type = $default $(, range: $range)?;
+                )*
+            }
+        }
+
+        table! {
+            $(#[$hub_attribute])*
+            pub struct HubOverrides {
+                $($hub_keys)*
+                $($(#[doc = $doc])* $key: Option<$type> = None $(, range: $range)?;)*
+            }
+        }
+
+        /// The settings in effect for one hub, as returned by [`Config::hub`].
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         pub struct HubSettings {
             /// If true, clients may connect without an access token.
@@ -49,63 +94,29 @@ macro_rules! hub_settings {
             pub on_event_failure: EventFailure,
             /// The durability of a message at the time it is acknowledged.
             pub durability: Durability,
-            $($(#[$doc])* pub $name: $type,)*
-        }
-
-        impl HubOverrides {
-            /// Returns the general settings in the form of a hub section.
-            pub(super) fn general(config: &Config) -> Self {
-                Self { durability: config.durability, rates: config.rates, $($name: Some(config.$name),)* ..Self::default() }
-            }
-
-            /// Returns the key, value and allowed range of each numeric setting that is set.
-            pub(super) fn numbers(&self, prefix: &str, $config: &Config) -> Vec<(String, u64, RangeInclusive<u64>)> {
-                let mut numbers: Vec<_> = self.rates.numeric_settings(prefix).collect();
-                $($(
-                    let key = || format!("{prefix}{}", stringify!($name));
-                    numbers.extend(self.$name.map(|value| (key(), value as u64, $range)));
-                )?)*
-                numbers
-            }
+            $($(#[doc = $doc])* pub $key: $type,)*
         }
 
         impl HubSettings {
-            pub(super) fn resolve(config: &Config, own: Option<&HubOverrides>) -> Self {
-                let none = HubOverrides::default();
-                let own = own.unwrap_or(&none);
-                let durability = match config.store {
-                    Store::Memory => Durability::Memory,
-                    Store::Nats => Durability::Sync,
-                    Store::Disk => own.durability.or(config.durability).unwrap_or(Durability::Sync),
-                };
+            fn resolve(config: &Config, hub: &HubOverrides) -> Self {
                 Self {
-                    anonymous: own.anonymous,
-                    on_event_failure: own.on_event_failure,
-                    durability,
-                    $($name: own.$name.unwrap_or(config.$name),)*
+                    anonymous: hub.anonymous,
+                    on_event_failure: hub.on_event_failure,
+                    durability: config.effective_durability(hub.durability),
+                    $($key: hub.$key.unwrap_or(config.$key),)*
                 }
             }
         }
     };
 }
 
-hub_settings! {
-    config;
-    /// Time for which a disconnected session is kept, in seconds.
-    session_retention_seconds: u64, within 1..=604_800;
-    /// Maximum number of unacknowledged messages per session.
-    outbox_messages_max: usize, within 1..=1_000_000;
-    /// Maximum size of a session's unacknowledged messages, in bytes.
-    outbox_bytes_max: usize, within 1..=GIB;
-    /// Number of executed ack ids that a session remembers. At least `pending_requests_max`, so that a
-    /// duplicate queued after its original is still detected.
-    ack_window_ids: usize, within config.pending_requests_max as u64..=1_000_000;
-    /// Interval between WebSocket pings, in seconds.
-    websocket_ping_seconds: u64, within 1..=120;
-    /// Selects the REST requests that are deduplicated.
-    idempotency: Idempotency;
-    /// Time for which REST requests are remembered for deduplication, in seconds.
-    idempotency_window_seconds: u64, within 60..=604_800;
-    /// Maximum number of REST requests remembered for deduplication.
-    idempotency_requests_max: usize, within 1..=1_000_000;
+pub(super) use {config_tables, table};
+
+/// Returns a transform that lists a table's keys under `x-order`, because `properties` is sorted by name.
+pub(super) fn record_key_order(fields: &'static [&'static str]) -> impl FnMut(&mut Schema) {
+    move |schema| {
+        let keys = fields.iter().map(|field| field.trim_start_matches("r#"));
+        let order: Value = keys.filter(|key| schema.as_value()["properties"].get(key).is_some()).collect();
+        schema.insert("x-order".to_owned(), order);
+    }
 }

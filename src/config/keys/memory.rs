@@ -4,7 +4,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
-const MIB: u64 = 1 << 20;
+use super::MIB;
+
 /// The default budget is the machine's memory divided by this number. The rest is left for event handlers,
 /// sockets, the store and the allocator.
 const BUDGET_DIVISOR: u64 = 4;
@@ -19,6 +20,7 @@ pub fn machine_memory_bytes() -> Option<u64> {
     *BYTES
 }
 
+/// Returns the default for `message_memory_bytes_max`.
 pub(super) fn default_budget_bytes() -> u64 {
     budget_bytes(machine_memory_bytes())
 }

@@ -1,596 +1,562 @@
-//! The gateway's configuration, loaded from one TOML file, the environment and the command line.
+//! The declarations of all configuration keys.
 //!
-//! Flags take precedence over the environment, the environment over the file, and the file over the defaults.
-//! Each key is documented with its unit, default, range, cost and risks.
+//! # Declaring a key
 //!
-//! No error, warning or `Debug` output contains an access key, the query of an event handler's URL or any
-//! other secret. `redaction.rs` extends this to secrets that were put in the wrong setting by mistake.
+//! ```text
+//! /// The doc comment, which becomes the user's reference.
+//! name: Type = default, range: 1..=100, example: 50, reloadable: true;
+//! ```
+//!
+//! The parts after the default are optional, but must be in this order.
+//!
+//! - `range` is checked when the configuration is loaded.
+//! - `example` is for a key without a fixed default. The schema and the sample file show it instead.
+//! - `reloadable` lets the key change without a restart. Code must then read it from `ActiveConfig`.
+//!
+//! A key in the `overridable` block can be set both at the top level and under `[hubs."name"]`. It takes only a
+//! `range`. Read it with [`Config::hub`]. If the protocol crate needs it, map it in `engine::shard_config`.
+//!
+//! The doc comment gives the unit, and any cost or danger. It does not repeat the default, the range or an enum's
+//! values, which the reference adds. After a change, run `cargo build && node docs/reference/generate.mjs`.
 
-mod active;
-mod address_range;
-mod addresses;
-mod admin;
-mod cluster;
-mod error;
+mod choices;
 mod event_handlers;
-mod hub;
-mod identity;
-mod load;
+mod macros;
 mod memory;
-mod origin;
-mod proxies;
+mod oidc;
 mod rates;
-mod redaction;
-mod secret;
-mod secret_reference;
-mod settings;
-mod unknown_key;
-mod url_template;
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
-use serde::{Deserialize, Serialize};
 use url::Url;
 
-pub use active::{ActiveConfig, ReloadOutcome};
-pub use address_range::{AddressRange, BadAddressRange};
-pub use addresses::{
-    BadListenAddress, BadPublicUrl, Listener, is_loopback, parse_listen_address, parse_public_url,
-    reachable_ip,
-};
-pub use admin::{AdminKeyError, DEVELOPMENT_ADMIN_KEY, DEVELOPMENT_ADMIN_PORT};
-pub use cluster::{ClusterConfigError, ClusterOverrides};
-pub use error::{ConfigError, ConfigWarning};
-pub use event_handlers::{BadUserEventPattern, EventFailure, EventHandler, SystemEvent, UserEventPattern};
-pub use hub::{HubOverrides, HubSettings};
-pub use identity::{ClientCertificates, IdentityConfigError, Oidc, TokenUse};
-pub use load::Overrides;
+use super::secrets::Secret;
+use super::values::{AddressRange, AllowedOrigin, address};
+pub use choices::{ClientAddressFrom, ClientCertificates, Durability, EventFailure, Idempotency, Store};
+pub use event_handlers::{BadUserEventPattern, EventHandler, SystemEvent, UserEventPattern};
+pub(super) use macros::Table;
+use macros::{config_tables, record_key_order, table};
 pub use memory::machine_memory_bytes;
-pub use origin::{AllowedOrigin, BadOrigin};
-pub use proxies::ClientAddressFrom;
+pub use oidc::{Oidc, TokenUse};
+pub(super) use rates::DEFAULT_BURST_SECONDS;
 pub use rates::Rates;
-pub use redaction::{has_credentials, mask_value};
-pub use secret::Secret;
-pub use secret_reference::{BadSecret, SECRET_BYTES_MAX, read_secret_file};
-pub use settings::FlatConfig;
-pub use unknown_key::variable_advice;
-pub use url_template::{BadUrlTemplate, EventUrl, UrlTemplate};
-
-/// The complete configuration. The field names are the keys of the TOML file.
-#[derive(Debug, Clone, PartialEq, Deserialize, Serialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct Config {
-    /// Address and port for plain http; a name such as `localhost` may stand for the address. Default that of
-    /// [`Config::default_listen`], or none where TLS is on: then plain http is served beside it only if this key is set.
-    /// Port 0 picks a free one. Danger: an address that others can reach carries
-    /// tokens in the clear unless a proxy in front ends TLS.
-    #[serde(deserialize_with = "addresses::optional_listen")]
-    pub listen: Option<SocketAddr>,
-
-    /// Where plain http is served if [`Config::listen`] is not set and TLS is off. Default `127.0.0.1:7080`. It is for images
-    /// and packages, which want another default without asking for plain http beside TLS.
-    #[serde(deserialize_with = "addresses::listen")]
-    pub default_listen: SocketAddr,
-
-    /// Address and port of a separate plain http listener for `/api/health`, `/livez` and `/metrics`. No default. Port 0
-    /// picks a free one. It keeps answering when the other listeners are flooded. Health and `/livez` stay on those too;
-    /// for metrics see [`Config::metrics`]. Danger: these three are open to everybody who reaches the address. Example: `"127.0.0.1:7081"`.
-    pub admin_listen: Option<SocketAddr>,
-
-    /// Turns on the admin page and its API at `/admin/` of [`Config::admin_listen`]. At least 32 bytes, and not an access
-    /// key. No default. Danger: whoever has it sees user and group names and can close connections, and it travels over
-    /// plain http. Example: `"{file:/etc/oncewire/admin-key}"`.
-    pub admin_key: Option<Secret>,
-
-    /// PEM file with the TLS certificate, followed by its intermediate certificates. It turns TLS on. No default. The
-    /// file is read again when it changes, and so is [`Config::tls_key`].
-    pub tls_cert: Option<PathBuf>,
-
-    /// File with the certificate's private key in PEM, not encrypted. No default. Danger: whoever can read it can pass
-    /// for this gateway.
-    pub tls_key: Option<PathBuf>,
-
-    /// Whether TLS is on with a certificate that the gateway makes for itself: for `localhost`, the loopback addresses and
-    /// the hosts of [`Config::public_urls`]. Default `false`. It is good for a year, and kept in [`Config::data_dir`] with
-    /// its key (`self-signed.pem`) and for clients to trust (`self-signed-certificate.pem`); a start within its last month,
-    /// or with other names, makes another. With the memory store each start does. Danger: clients that don't check
-    /// certificates talk to anybody.
-    pub tls_self_signed: bool,
-
-    /// Address and port for https. Default `127.0.0.1:8443`; port 0 picks a free one. Of no effect unless TLS is on.
-    #[serde(deserialize_with = "addresses::listen")]
-    pub tls_listen: SocketAddr,
-
-    /// Whether https asks for a client certificate: `off`, `optional` or `required`. Default `off`. The `connect` handler
-    /// gets the certificate. It does not replace the access token. Cost: TLS sessions are not resumed.
-    pub tls_client_certificates: ClientCertificates,
-
-    /// A PEM file with the authorities of client certificates, read again when it changes. No default; `required` needs it.
-    /// Danger: without it any certificate is accepted, and the `connect` handler must check it. Example: `"clients-ca.pem"`.
-    pub tls_client_ca: Option<PathBuf>,
-
-    /// Whether tokens that are signed with an access key are accepted. Default `true`. `false` needs [`Config::oidc`].
-    pub local_auth: bool,
-
-    /// The access key, at least 32 bytes; no default, and nothing is served without one. Whoever has it may do
-    /// everything. Keep it in a file of its own: a command line is visible to every local user.
-    pub access_key: Option<Secret>,
-
-    /// The other access key while keys are being rotated: it verifies tokens, and signs none. No default.
-    pub secondary_access_key: Option<Secret>,
-
-    /// The base URLs (`http` or `https`) under which clients reach this gateway, each perhaps with a path prefix,
-    /// which is then honoured in routing, in token audiences and in the printed connection string. Default none: a
-    /// token is then good for the host that its client dialled. When set, a token is good for one of these alone, whatever
-    /// was dialled, and tokens made by the gateway are for the first of them. Behind a proxy that rewrites the `Host` header
-    /// the public URL must be set, or every token is refused.
-    #[serde(deserialize_with = "addresses::public_urls")]
-    pub public_urls: Vec<Url>,
-
-    /// The origins whose pages may use the gateway from a browser, such as `https://app.example.com`; `*` stands for all,
-    /// `https://*.example.com` for all hosts below that one, `null` for pages that have none, such as files. Other schemes
-    /// are those of applications with a browser inside, such as `capacitor://localhost`.
-    /// Default none: then a page of any origin may connect with an access token, one without a token only if it is of
-    /// the gateway's own origin, and no page of another origin reads an answer of an HTTP operation. When set, it binds
-    /// all pages, those of the gateway's own origin too: the others are answered 403. Clients that are no browsers don't
-    /// name an origin and are not affected. Danger: with `*` and an anonymous hub, any page that somebody visits can
-    /// connect to the hub from inside their network.
-    pub allowed_origins: Vec<AllowedOrigin>,
-
-    /// What to log: a level, or a list such as `info,oncewire::edge=debug`. Default `info`.
-    pub log: String,
-
-    /// Where logs are kept: `disk`, `memory`, or `nats` for a cluster of gateways. Default `disk`. Danger: with `memory` no
-    /// session and no message survives a restart.
-    pub store: Store,
-
-    /// Where the disk store keeps its files; made if it is not there. Default `data`, in the directory where the
-    /// gateway is started. One process uses it at a time. Of no effect with the other stores. Danger: it holds the
-    /// messages and the secret that reconnection tokens are made with; after a backup of it has been restored that
-    /// `oncewire log backup` has not made, `oncewire log new-epoch` is necessary.
-    pub data_dir: PathBuf,
-
-    /// What an acknowledgement waits for: `sync` (the disk), `os` (the operating system) or `memory` (nothing). Default
-    /// `sync` with the disk store, `memory` with the memory store, where the other two have no effect. May stand under
-    /// `[hubs."name"]`. Danger: with `os` sessions end and acknowledged messages are lost when the machine loses power,
-    /// with `memory` also when the process dies. Cost of `sync`: an acknowledgement takes as long as the disk's sync.
-    /// The nats store refuses this key.
-    pub durability: Option<Durability>,
-
-    /// This gateway's name in its cluster: 1 to 128 letters, digits, `-`, `_` and `.`. Default the host's name. Each gateway
-    /// needs its own. Keep it over restarts: then a gateway takes its predecessor's place at once. Example: `"gateway-1"`.
-    pub node_name: Option<String>,
-
-    /// The NATS servers, such as `nats://n1:4222` or `tls://n1:4222`. No default. The nats store needs at least one, and the
-    /// other stores refuse the key. Danger: a gateway uses no server that is not named here.
-    pub nats_urls: Vec<String>,
-
-    /// A credentials file to log in to NATS with. No default. Danger: whoever can log in can read and change every hub.
-    /// Example: `"/etc/oncewire/nats.creds"`.
-    pub nats_credentials: Option<PathBuf>,
-
-    /// The user to log in to NATS as, in place of [`Config::nats_credentials`]. No default. Example: `"oncewire"`.
-    pub nats_user: Option<String>,
-
-    /// The password of [`Config::nats_user`]. No default.
-    pub nats_password: Option<Secret>,
-
-    /// File with the certificate of the authority that signed those of the NATS servers, in PEM. Default: the system's.
-    pub nats_tls_ca: Option<PathBuf>,
-
-    /// How many NATS servers keep each new stream: 3 or 5, or 1 with [`Config::allow_single_replica`]. Default 3. The cluster
-    /// works while more than half of them do.
-    pub nats_replicas: u8,
-
-    /// Whether streams with one replica are accepted. Default `false`. Danger: the loss of that server's disk loses every
-    /// session and message.
-    pub allow_single_replica: bool,
-
-    /// What the cluster's subjects and streams begin with: 1 to 32 of `a` to `z` and `0` to `9`. Default `ow`. Gateways with
-    /// different prefixes are different clusters.
-    pub nats_prefix: String,
-
-    /// The monitoring ports of the NATS servers, such as `http://n1:8222`. A start checks there that they run with
-    /// `sync_interval: always`, and a running gateway watches their free storage. Default none. A gateway
-    /// needs one for each of [`Config::nats_urls`], unless [`Config::allow_unchecked_sync`] is set.
-    pub nats_monitor_urls: Vec<String>,
-
-    /// Lets a gateway start without [`Config::nats_monitor_urls`]. Default `false`. Danger: NATS servers
-    /// without `sync_interval: always` lose acknowledged messages when the power fails, and servers that
-    /// reach their `max_file_store` stall until it is raised.
-    pub allow_unchecked_sync: bool,
-
-    /// How large a hub's stream in NATS may grow, in bytes. Default 8 GiB, 1 MiB to 1 TiB. At the bound publishes are refused
-    /// until a checkpoint has freed room. Cost: each hub may take this much of each replica's disk.
-    pub hub_log_bytes_max: u64,
-
-    /// After how many seconds without NATS a gateway closes its sockets, so that their clients try another one. Default 20
-    /// less than the shortest [`Config::session_retention_seconds`]; 12 to 604,800. Danger: a client that leaves later than the
-    /// retention finds its session gone. Example: `40`.
-    pub isolation_close_seconds: Option<u64>,
-
-    /// What reconnection and continuation tokens are made with, at least 32 bytes. Default: a random secret that the store
-    /// keeps. Danger: a gateway with another secret refuses the recovery of every session, so all gateways need the same.
-    pub reconnection_secret: Option<Secret>,
-
-    /// Over how many seconds a gateway that stops closes its sockets. Meanwhile it answers health and upgrades with 503, and
-    /// serves the REST API. Default 20 with the nats store, else 0; 0 to 3,600. Danger: the supervisor must wait longer than
-    /// this before it kills the process.
-    pub drain_seconds: Option<u64>,
-
-    /// How long a gateway that stops only fails its health check, and serves as usual, before [`Config::drain_seconds`] begin.
-    /// In seconds. Default 0; 0 to 300. Set it to the time that your balancer needs to notice, so that nobody is refused.
-    pub drain_delay_seconds: u64,
-
-    /// How long a session without a socket waits for its client, in seconds. Default 60, 1 to 604,800; below 30,
-    /// the time for which official clients try to resume, it warns. May stand under `[hubs."name"]`. Cost: the
-    /// session and its outbox stay in memory, also for a client that went away for good.
-    pub session_retention_seconds: u64,
-
-    /// How many unacknowledged messages a session may hold. Default 30,000, 1 to 1,000,000. May stand under
-    /// `[hubs."name"]`. After a restart it may hold twice as many until its client has caught up. Cost: 16 bytes of
-    /// memory each, and the message itself once for all sessions. Danger: one more ends the session with close code 1008.
-    /// Official clients acknowledge only once a second, the Java client every 5 s.
-    pub outbox_messages_max: usize,
-
-    /// How many bytes of such messages a session may hold. Default 32 MiB, 1 to 1 GiB. May stand under
-    /// `[hubs."name"]`. Danger: below the size of one message that message ends every session that it is sent to.
-    pub outbox_bytes_max: usize,
-
-    /// How many of a session's executed ack ids are remembered, so that a repeated request is not executed again.
-    /// Default 10,000, from [`Config::pending_requests_max`] to 1,000,000; below 1,000, what Web PubSub keeps, it
-    /// warns. May stand under `[hubs."name"]`. Cost: up to some 50 bytes of memory each. Danger: a client with more
-    /// requests under way than this can have one executed twice.
-    pub ack_window_ids: usize,
-
-    /// How often a WebSocket ping is sent, in seconds. Default 20, 1 to 120. May stand under `[hubs."name"]`. Cost:
-    /// one small write per socket each time. Danger: proxies cut idle connections, often after 60 seconds, and a
-    /// longer interval notices a dead client later.
-    pub websocket_ping_seconds: u64,
-
-    /// The largest message from a client, in bytes, after reassembly. Default 1 MiB, 1 byte to 64 MiB. A larger one
-    /// closes the socket with code 1009 and ends the session. Cost: a socket may hold this much while reading.
-    pub websocket_message_bytes_max: usize,
-
-    /// The first size of a socket's read buffer, in bytes. Default 512, 64 bytes to 1 MiB. It grows for larger
-    /// messages. Cost: this much memory for each idle socket; a smaller one costs busy sockets more copying.
-    pub websocket_read_buffer_bytes: usize,
-
-    /// How many connections per listener may be waiting to finish their request head or upgrade. Default 4,096, 1 to
-    /// 1,000,000. Refused resumes count until they close. At the limit, the address with the most connections
-    /// that wait for their client loses its oldest. If all are waiting for the gateway, the new one waits.
-    /// Cost: a read buffer of up to 64 KiB each. Danger: if it is too low, slow clients are dropped in the
-    /// rush after a restart.
-    pub handshakes_pending_max: usize,
-
-    /// How many HTTP connections each listener may have, including idle ones. WebSockets don't count. Default 2,048, 1 to
-    /// 1,000,000. At the limit, the address with the most idle ones loses its oldest. If all are busy, the
-    /// new one gets 503 with `Retry-After`. Cost: a read buffer of up to 64 KiB each, and 128 KiB of kernel
-    /// memory for each client that does not read its answer.
-    pub http_connections_max: usize,
-
-    /// How long a connection is kept for another HTTP request, in seconds. Default 75, 1 to 3,600. Danger: below the time
-    /// for which a proxy in front keeps its connections, it finds them closed now and then and answers 502.
-    pub http_keep_alive_seconds: u64,
-
-    /// How long an HTTP client may read nothing of its answer before its connection is closed, in seconds. Default 30, 1
-    /// to 300. It does not apply to WebSockets.
-    pub http_write_timeout_seconds: u64,
-
-    /// How many connections there may be from one address at once, sockets included; of IPv6 from one network of 64 bits.
-    /// No default: no bound. 1 to 10,000,000. A further one is closed at once. Danger: behind a proxy that is not among
-    /// [`Config::trusted_proxies`] all clients have one address, and so have those behind one router. Example: `1000`.
-    pub connections_per_address_max: Option<usize>,
-
-    /// Addresses and networks, such as `10.0.0.0/8`, of proxies in front of this gateway. They may name their clients
-    /// ([`Config::client_address_from`]), and [`Config::connections_per_address_max`] does not limit them. Default none.
-    pub trusted_proxies: Vec<AddressRange>,
-
-    /// How [`Config::trusted_proxies`] pass on a client's address, for limits and logs: `x-forwarded-for`, `forwarded` or
-    /// `proxy-protocol`. Default `connection`: they don't. Danger: if the proxy
-    /// does not write the chosen header, clients can claim any address.
-    pub client_address_from: ClientAddressFrom,
-
-    /// How long a client may take to send its request head, in seconds. Default 10, 1 to 300.
-    pub header_read_timeout_seconds: u64,
-
-    /// How long an upgrade may take from its request head to its 101, in seconds. Default 30, 1 to 300. Danger:
-    /// official clients give up after 30 seconds.
-    pub handshake_timeout_seconds: u64,
-
-    /// How long any other HTTP request may take, in seconds. Default 30, 1 to 300; after that it is answered 503.
-    pub request_timeout_seconds: u64,
-
-    /// The largest HTTP request body, in bytes. Default 1 MiB, 0 to 64 MiB; a larger one is answered 413.
-    pub http_body_bytes_max: usize,
-
-    /// How many client sockets there may be at once. No default: the limit on open files is then the only
-    /// one. 1 to 10,000,000. At the limit, a client replaces a socket of the user or address that has the
-    /// most. If its own has the most, it is answered 503, unless it recovers a session. Example: `50000`.
-    pub connections_max: Option<usize>,
-
-    /// How many sessions there may be at once, those without a socket included. No default. 1 to 100,000,000. Further ones
-    /// are answered 503; a session that exists is always recovered. Cost: some 5 KB of memory for each idle session,
-    /// more with groups and with ack ids that are remembered. Example: `100000`.
-    pub sessions_max: Option<usize>,
-
-    /// How many sessions each user may have in a hub, those without a socket included. No default. 1 to
-    /// 1,000,000. At the limit, a new session ends the user's oldest one without a socket. If all have a
-    /// socket, it is answered 503. Example: `20`.
-    pub sessions_per_user_max: Option<usize>,
-
-    /// How many hubs there may be, those without sessions that are still kept included. No default: a session in a new hub
-    /// brings it into being. 1 to 1,000,000. At the bound such a session is answered 503, and hubs that exist
-    /// go on. One user or address can create eight ninths of them. The number of open hubs is also limited by
-    /// the limit on open files and, without this key, by memory. Danger without it: a client that can name
-    /// hubs can slowly fill the disk with empty ones. Cost: an open hub takes about 0.3 MiB and up to six
-    /// descriptors, and 0.45 MiB and two threads while it is written to, beside what is in it, which
-    /// [`Config::message_memory_bytes_max`] does not count. With the nats store it counts the hubs of the
-    /// whole cluster, each of which is a stream, and the default is 256. Example: `100`.
-    pub hubs_max: Option<usize>,
-
-    /// How many bytes of memory all sessions together may fill, 1 MiB to 1 TiB. The default is a quarter of
-    /// the cgroup's memory limit or of the physical memory, whichever is less; 512 MiB on systems other than
-    /// Linux. It counts messages (a shared one once per shard), outbox entries, waiting requests, partial
-    /// messages, and the sessions' state: groups, permissions and executed ack ids. That state may exceed the
-    /// limit by a quarter. Cost: on top of it, events on their way to handlers may take an eighth (at least 4
-    /// MiB), their answers a quarter (at least 64 MiB), and undelivered `disconnected` events a quarter (at
-    /// least 4 MiB). Danger: at the limit, the user, address or hub that holds the most is refused and its
-    /// sessions are ended. Example: `536870912`.
-    pub message_memory_bytes_max: u64,
-
-    /// How many requests of one socket may wait for the log; then no more is read from it. Default 1,024,
-    /// 1 to 10,000. Cost: the requests are held in memory.
-    pub pending_requests_max: usize,
-
-    /// How many bytes of such requests may wait; then no more is read from the socket. Default 4 MiB, 1 byte to 1 GiB.
-    pub pending_request_bytes_max: usize,
-
-    /// How many bytes of replies may wait for one socket to take them; then no more is read from it. Default 64 KiB,
-    /// 1 byte to 64 MiB.
-    pub pending_reply_bytes_max: usize,
-
-    /// How many groups a session may be in. Default 10,000, 1 to 1,000,000; joining another is refused, and so is one with
-    /// which their names would take more than 1 MiB. The application may put a session into twice as many. Cost: memory for
-    /// each membership, and all of them are part of the session's checkpoint.
-    pub groups_per_session_max: usize,
-
-    /// Which REST requests are executed only once when they are retried with the same `x-ms-client-request-id`: `sends`,
-    /// `strict` (sends, and a different send with a used id gets 409), `all`, or `off` (none, as in Azure). A retry gets
-    /// the first answer. Default `sends`; `on` means the same. May stand under `[hubs."name"]`. It does not apply to
-    /// requests with `Repeatability-Request-ID`. Danger: with `all`, requests must not share an id. In "add to a group,
-    /// remove, add" the second add would be skipped.
-    pub idempotency: Idempotency,
-
-    /// How long requests with an id are remembered, in seconds, and how old the `Repeatability-First-Sent` of a request may
-    /// be. Default 300, 60 to 604,800. May stand under `[hubs."name"]`. Cost: up to some 150 bytes of memory in each shard
-    /// for each request of that time, and for each with `Repeatability-Request-ID` of that time and five minutes more.
-    pub idempotency_window_seconds: u64,
-
-    /// How many requests are remembered by their `x-ms-client-request-id`, and how many by their `Repeatability-Request-ID`;
-    /// then the oldest is forgotten. Default 100,000, 1 to 1,000,000. May stand under `[hubs."name"]`. Cost: 40 bytes of
-    /// each checkpoint for each. Danger: an application that makes more requests than this before it sends one again can
-    /// have that executed twice; one with `Repeatability-Request-ID` is answered 412 instead.
-    pub idempotency_requests_max: usize,
-
-    /// Into how many shards each hub's sessions are divided; each shard is served by one core at a time. Default 1,
-    /// 1 to 64. Cost: every shard folds the whole log of its hub. On two cores more than one gains nothing.
-    pub hub_shards: u16,
-
-    /// Whether the demo is served: a page at `/`, and operations for it under `/demo/`. Default `false`; the command `dev`
-    /// turns it on. Danger: everybody who reaches it gets access tokens for the hub `demo`, and can disturb that hub's
-    /// sockets. It answers only under loopback and the hosts of [`Config::public_urls`].
-    pub demo: bool,
-
-    /// Whether the listeners for clients serve `GET /metrics`, in the OpenMetrics text format. Default `false`. With
-    /// [`Config::admin_listen`], metrics are served only there, whatever this says. Cost: some lines per hub, built at
-    /// most once a second. Danger: everybody who reaches the gateway can read them, including the names of hubs. A proxy
-    /// in front can restrict that path.
-    pub metrics: bool,
-
-    /// The collector that traces go to, by OTLP over HTTP. A URL without a path gets `/v1/traces`. No default: traces are
-    /// off. Example: `"http://127.0.0.1:4318"`.
-    pub traces_url: Option<Url>,
-
-    /// One in so many publishes, REST requests and handler calls is traced; 0 is none. Default 1000. A REST request with a
-    /// `traceparent` header decides for itself. Give all gateways of a cluster the same value.
-    pub traces_sample_one_in: u64,
-
-    /// The `Authorization` header for the collector. No default. Example: `"{env:TRACES_AUTHORIZATION}"`.
-    pub traces_authorization: Option<Secret>,
-
-    /// A PEM file with the authorities for an https collector, in place of the system's. No default. Example:
-    /// `"/etc/oncewire/collector-ca.pem"`.
-    pub traces_tls_ca: Option<PathBuf>,
-
-    /// Whether the gateway counts as healthy although hubs could not be started because what is stored of them is damaged.
-    /// Default `false`: then the health operation answers 503 as long as there are such hubs. In either case the other
-    /// hubs are served, a damaged one is answered 503 and stays as it is on the disk, and its name stands in the log, in
-    /// the body of the health operation and in the metrics. Danger: with `true` nobody may notice that sessions and
-    /// messages are missing.
-    pub start_with_damaged_hubs: bool,
-
-    /// True if the access key is publicly known, as with the `dev` command. Not a key of the TOML file.
-    ///
-    /// Requests must then be addressed to a loopback host or a host in [`Config::public_urls`], and browser
-    /// requests must come from such a host or from [`Config::allowed_origins`]. Otherwise any web page that
-    /// the user visits could read and publish messages.
-    #[serde(skip)]
-    pub is_key_public: bool,
-
-    /// The OpenID Connect providers whose tokens are accepted: up to 16 `[[oidc]]` sections. Default none.
-    pub oidc: Vec<Oidc>,
-
-    /// How fast clients may send: `[rates]` in the file. Default: no limits. Requests above a rate wait, in order. Danger: a
-    /// client that gets too far ahead loses its session with close code 1008.
-    pub rates: Rates,
-
-    /// Settings of single hubs, by the hub's name in lower case: `[hubs."name"]` in the file.
-    pub hubs: BTreeMap<String, HubOverrides>,
-}
-
-/// The protocol that a listener serves.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Scheme {
-    /// Plain HTTP.
-    Http,
-    /// HTTP over TLS.
-    Https,
-}
-
-impl fmt::Display for Scheme {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str(match self {
-            Self::Http => "http",
-            Self::Https => "https",
-        })
+
+const MIB: u64 = 1024 * 1024;
+const GIB: u64 = 1024 * MIB;
+const WEEK_SECONDS: u64 = 7 * 24 * 3600;
+/// In less time than this, a gateway cannot distinguish isolation from a NATS leader election.
+pub(super) const ISOLATION_CLOSE_SECONDS_MIN: u64 = 12;
+
+config_tables! {
+    /// The configuration of an Oncewire gateway.
+    pub struct Config {
+        /// Address and port for plain HTTP. The address may be a name such as `localhost`, and port 0 picks a
+        /// free port. If unset, `default_listen` is used without TLS, and plain HTTP is off with TLS.
+        ///
+        /// Danger: on an address that others can reach, tokens travel unencrypted unless a proxy terminates TLS.
+        #[serde(deserialize_with = "address::deserialize_optional_listen")]
+        listen: Option<SocketAddr> = None, example: "127.0.0.1:7080";
+
+        /// Address and port for plain HTTP if `listen` is unset and TLS is off. It lets container images and
+        /// packages change the default address without enabling plain HTTP alongside TLS.
+        #[serde(deserialize_with = "address::deserialize_listen")]
+        default_listen: SocketAddr = (Ipv4Addr::LOCALHOST, 7080).into();
+
+        /// Address and port of a separate plain HTTP listener for `/api/health`, `/livez` and `/metrics`. It keeps
+        /// responding when the other listeners are overloaded. They still serve the two health checks, but not the
+        /// metrics. Port 0 picks a free port. Off if unset.
+        ///
+        /// Danger: these three paths are open to anyone who can reach the address.
+        admin_listen: Option<SocketAddr> = None, example: "127.0.0.1:7081";
+
+        /// The key for the admin page and its API, at `/admin/` on `admin_listen`. They are off if it is unset. It
+        /// must have at least 32 bytes and differ from the access keys.
+        ///
+        /// Danger: it reveals user and group names and allows closing connections, and it travels over plain HTTP.
+        admin_key: Option<Secret> = None, example: "{file:/etc/oncewire/admin-key}", reloadable: true;
+
+        /// PEM file with the TLS certificate, followed by its intermediate certificates. Setting it turns TLS on.
+        /// This file and `tls_key` are reloaded when their contents change.
+        tls_cert: Option<PathBuf> = None, example: "/etc/oncewire/tls-cert.pem";
+
+        /// PEM file with the certificate's unencrypted private key.
+        ///
+        /// Danger: anyone who can read it can impersonate this gateway.
+        tls_key: Option<PathBuf> = None, example: "/etc/oncewire/tls-key.pem";
+
+        /// Turns TLS on with a self-signed certificate for `localhost`, the loopback addresses and the hosts of
+        /// `public_urls`. The certificate is valid for a year. It is stored in `data_dir`: with its key in
+        /// `self-signed.pem`, and for clients to trust in `self-signed-certificate.pem`. The gateway replaces it at
+        /// startup if it expires within a month or the names have changed, and always with the memory store.
+        ///
+        /// Danger: clients that skip certificate checks can be intercepted.
+        tls_self_signed: bool = false;
+
+        /// Address and port for HTTPS. Port 0 picks a free port. Ignored unless TLS is on.
+        #[serde(deserialize_with = "address::deserialize_listen")]
+        tls_listen: SocketAddr = (Ipv4Addr::LOCALHOST, 8443).into();
+
+        /// The client certificate policy for HTTPS. The certificate is passed to the `connect` handler. It does not
+        /// replace the access token.
+        ///
+        /// Cost: unless this is `off`, TLS sessions are not resumed.
+        tls_client_certificates: ClientCertificates = ClientCertificates::Off;
+
+        /// PEM file with the certificate authorities for client certificates. It is reloaded when its contents
+        /// change. It must be set if `tls_client_certificates` is `required`.
+        ///
+        /// Danger: if it is unset, any certificate is accepted, and the `connect` handler must verify it.
+        tls_client_ca: Option<PathBuf> = None, example: "clients-ca.pem";
+
+        /// Accepts tokens that are signed with an access key. Turning it off requires an `[[oidc]]` section.
+        local_auth: bool = true;
+
+        /// The key that signs and verifies access tokens, at least 32 bytes. The gateway does not start without it.
+        ///
+        /// Danger: it grants every operation. Keep it in a file, because all local users can see a command line.
+        access_key: Option<Secret> = None, example: "{file:/etc/oncewire/access-key}", reloadable: true;
+
+        /// A second access key for key rotation. It verifies tokens but does not sign them.
+        secondary_access_key: Option<Secret> = None,
+            example: "{file:/etc/oncewire/secondary-access-key}", reloadable: true;
+
+        /// The `http` or `https` base URLs at which clients reach this gateway. A URL may have a path prefix, which
+        /// then applies to routing, token audiences and the printed connection string. A token must be for one of
+        /// these URLs, and the gateway creates tokens for the first. If the list is empty, a token must be for the
+        /// host in the request's `Host` header.
+        ///
+        /// Danger: behind a proxy that rewrites the `Host` header, every token is refused unless this is set.
+        #[serde(deserialize_with = "address::deserialize_public_urls")]
+        #[schemars(with = "Vec<String>")]
+        public_urls: Vec<Url> = Vec::new();
+
+        /// The origins whose web pages may use the gateway, such as `https://app.example.com` or
+        /// `capacitor://localhost`. `https://*.example.com` matches all subdomains, `null` matches pages without an
+        /// origin, such as local files, and `*` matches everything. All other origins get 403, including the
+        /// gateway's own. Clients other than browsers send no origin and are not affected.
+        ///
+        /// If the list is empty, any page may connect with an access token, only the gateway's own pages may connect
+        /// without one, and pages of other origins cannot read HTTP responses.
+        ///
+        /// Danger: with `*` and an anonymous hub, any page that a user visits can connect to that hub from inside
+        /// the user's network.
+        allowed_origins: Vec<AllowedOrigin> = Vec::new(), reloadable: true;
+
+        /// The log filter: a level, or a list such as `info,oncewire::edge=debug`.
+        log: String = "info".into(), reloadable: true;
+
+        /// The storage for sessions and messages.
+        store: Store = Store::Disk;
+
+        /// The directory of the disk store, which is created if needed. A relative path starts at the working
+        /// directory. Only one process can use it at a time. The other stores ignore it.
+        ///
+        /// Danger: it contains the messages and the secret for reconnection tokens. After restoring a backup that
+        /// was not made by `oncewire log backup`, you must run `oncewire log new-epoch`.
+        data_dir: PathBuf = "data".into();
+
+        /// The point at which a message is acknowledged. The disk store defaults to `sync`. The memory store always
+        /// uses `memory`, and the NATS store refuses this key.
+        ///
+        /// Cost: with `sync`, each ack waits for a disk sync.
+        ///
+        /// Danger: with `os`, a power failure ends all sessions and loses acknowledged messages. With `memory`, so
+        /// does the end of the process.
+        #[schemars(extend("x-hub-override" = true))]
+        durability: Option<Durability> = None, example: "sync";
+
+        /// This gateway's unique name in its cluster: 1 to 128 letters, digits, hyphens, underscores and dots.
+        /// Defaults to the host name. If the name stays the same across a restart, the new process replaces the old
+        /// one in the cluster immediately.
+        node_name: Option<String> = None, example: "gateway-1";
+
+        /// The NATS servers, such as `nats://n1:4222` or `tls://n1:4222`. The NATS store needs at least one, and
+        /// the other stores refuse this key.
+        ///
+        /// Danger: the gateway never uses a server that is not listed here.
+        nats_urls: Vec<String> = Vec::new();
+
+        /// The credentials file for logging in to NATS.
+        ///
+        /// Danger: anyone who can log in can read and change every hub.
+        nats_credentials: Option<PathBuf> = None, example: "/etc/oncewire/nats.creds";
+
+        /// The user name for logging in to NATS, as an alternative to `nats_credentials`.
+        nats_user: Option<String> = None, example: "oncewire";
+
+        /// The password of `nats_user`.
+        nats_password: Option<Secret> = None, example: "{file:/etc/oncewire/nats-password}";
+
+        /// PEM file with the certificate authority of the NATS servers. Defaults to the system's authorities.
+        nats_tls_ca: Option<PathBuf> = None, example: "/etc/oncewire/nats-tls-ca.pem";
+
+        /// The number of NATS servers that store each new stream: 3 or 5, or 1 with `allow_single_replica`. The
+        /// cluster works while more than half of them are up.
+        #[schemars(extend("enum" = [1, 3, 5]))]
+        nats_replicas: u8 = 3;
+
+        /// Allows streams with a single replica.
+        ///
+        /// Danger: if that server's disk fails, all sessions and messages are lost.
+        allow_single_replica: bool = false;
+
+        /// The prefix of the cluster's NATS subjects and streams: 1 to 32 lowercase letters and digits. Gateways
+        /// with different prefixes form separate clusters.
+        nats_prefix: String = "ow".into();
+
+        /// The monitoring URLs of the NATS servers, such as `http://n1:8222`. The gateway uses them to check at
+        /// startup that the servers run with `sync_interval: always`, and then to watch their free storage. List one
+        /// for each entry of `nats_urls`, unless `allow_unchecked_sync` is set.
+        nats_monitor_urls: Vec<String> = Vec::new();
+
+        /// Allows the gateway to start without `nats_monitor_urls`.
+        ///
+        /// Danger: NATS servers without `sync_interval: always` lose acknowledged messages in a power failure, and
+        /// servers that reach their `max_file_store` stall until it is raised.
+        allow_unchecked_sync: bool = false;
+
+        /// Maximum size of a hub's NATS stream, in bytes. At the limit, publishes are refused until a checkpoint
+        /// frees space.
+        ///
+        /// Cost: each hub may use this much disk space on each replica.
+        hub_log_bytes_max: u64 = 8 * GIB, range: MIB..=1024 * GIB;
+
+        /// Time without NATS, in seconds, after which a gateway closes its sockets so that their clients try
+        /// another gateway. Defaults to 20 seconds less than the shortest `session_retention_seconds`.
+        ///
+        /// Danger: if it exceeds the retention, sessions expire before their clients move.
+        isolation_close_seconds: Option<u64> = None, range: ISOLATION_CLOSE_SECONDS_MIN..=WEEK_SECONDS, example: 40;
+
+        /// The secret that signs reconnection and continuation tokens, at least 32 bytes. Defaults to a random
+        /// secret that is kept in the store.
+        ///
+        /// Danger: all gateways of a cluster need the same secret. One with a different secret resumes no session.
+        reconnection_secret: Option<Secret> = None, example: "{file:/etc/oncewire/reconnection-secret}";
+
+        /// Time over which a gateway closes its sockets at shutdown, in seconds. Meanwhile, health checks and
+        /// upgrades get 503, and the REST API keeps working. Defaults to 20 with the NATS store, and otherwise to 0.
+        ///
+        /// Danger: the process supervisor must wait longer than this before it kills the gateway.
+        drain_seconds: Option<u64> = None, range: 0..=3600, example: 20;
+
+        /// Time at the start of a shutdown, in seconds, during which the gateway fails its health check but
+        /// otherwise serves as usual. `drain_seconds` starts afterwards. Set it to the time that your load balancer
+        /// needs to notice, so that no client is refused.
+        drain_delay_seconds: u64 = 0, range: 0..=300;
+
+        /// Maximum size of a message from a client, in bytes, after its frames are reassembled. A larger message
+        /// closes the socket with code 1009 and ends the session.
+        ///
+        /// Cost: each socket may buffer this much while it reads.
+        websocket_message_bytes_max: usize = MIB as usize, range: 1..=64 * MIB;
+
+        /// Initial size of a socket's read buffer, in bytes. The buffer grows for larger messages.
+        ///
+        /// Cost: this much memory for each idle socket. With a smaller buffer, busy sockets copy more.
+        websocket_read_buffer_bytes: usize = 512, range: 64..=MIB;
+
+        /// Maximum number of connections per listener that have not finished their request headers or their upgrade.
+        /// A refused resume counts until its connection closes. At the limit, the gateway finds the address with the
+        /// most connections that are waiting for their client, and closes its oldest. If all connections are waiting
+        /// for the gateway, the new one waits.
+        ///
+        /// Cost: a read buffer of up to 64 KiB each.
+        ///
+        /// Danger: if it is too low, slow clients are dropped when many reconnect after a restart.
+        handshakes_pending_max: usize = 4096, range: 1..=1_000_000;
+
+        /// Maximum number of HTTP connections per listener, including idle ones but not WebSockets. At the limit,
+        /// the address with the most idle connections loses its oldest. If all are busy, the new one gets 503 with
+        /// `Retry-After`.
+        ///
+        /// Cost: a read buffer of up to 64 KiB each, and 128 KiB of kernel memory for each client that does not read
+        /// its response.
+        http_connections_max: usize = 2048, range: 1..=1_000_000;
+
+        /// Time for which an idle HTTP connection stays open, in seconds.
+        ///
+        /// Danger: if a proxy keeps idle connections for longer, it sometimes uses a closed one and responds with 502.
+        http_keep_alive_seconds: u64 = 75, range: 1..=3600;
+
+        /// Time after which an HTTP connection is closed if its client reads none of the response, in seconds. It
+        /// does not apply to WebSockets.
+        http_write_timeout_seconds: u64 = 30, range: 1..=300;
+
+        /// Maximum number of connections from one IPv4 address or one IPv6 /64 network, including WebSockets. Further
+        /// connections are closed immediately. Unlimited if unset.
+        ///
+        /// Danger: clients share one address if they are behind the same NAT router, or behind a proxy that is not in
+        /// `trusted_proxies`.
+        connections_per_address_max: Option<usize> = None, range: 1..=10_000_000, example: 1000;
+
+        /// The addresses or networks of the proxies in front of this gateway, such as `10.0.0.0/8`. They may report
+        /// their clients' addresses (see `client_address_from`), and are exempt from `connections_per_address_max`.
+        trusted_proxies: Vec<AddressRange> = Vec::new();
+
+        /// The source of a client's address on connections from `trusted_proxies`. The address is used for limits
+        /// and in logs.
+        ///
+        /// Danger: if the proxy does not set the chosen header, clients can claim any address.
+        client_address_from: ClientAddressFrom = ClientAddressFrom::Connection;
+
+        /// Time limit for a client to send its request headers, in seconds.
+        header_read_timeout_seconds: u64 = 10, range: 1..=300;
+
+        /// Time limit for a WebSocket upgrade, in seconds, from the request headers to the 101 response.
+        ///
+        /// Danger: the official clients give up after 30 seconds.
+        handshake_timeout_seconds: u64 = 30, range: 1..=300;
+
+        /// Time limit for an HTTP request other than an upgrade, in seconds. A request that takes longer gets 503.
+        request_timeout_seconds: u64 = 30, range: 1..=300;
+
+        /// Maximum size of an HTTP request body, in bytes. A larger request gets 413.
+        http_body_bytes_max: usize = MIB as usize, range: 0..=64 * MIB;
+
+        /// Maximum number of WebSocket connections. If unset, only the limit on open files applies. At the limit, a
+        /// new client replaces a socket of the user or address that has the most. If that is its own user or
+        /// address, it gets 503, unless it is resuming a session.
+        connections_max: Option<usize> = None, range: 1..=10_000_000, example: 50_000;
+
+        /// Maximum number of sessions, including those without a socket. Unlimited if unset. At the limit, new
+        /// sessions get 503, and existing ones can still be resumed.
+        ///
+        /// Cost: about 5 KB of memory for each idle session, and more for its groups and ack ids.
+        sessions_max: Option<usize> = None, range: 1..=100_000_000, example: 100_000;
+
+        /// Maximum number of sessions per user in each hub, including those without a socket. Unlimited if unset. At
+        /// the limit, a new session ends the user's oldest session without a socket. If all have a socket, the new
+        /// one gets 503.
+        sessions_per_user_max: Option<usize> = None, range: 1..=1_000_000, example: 20;
+
+        /// Maximum number of hubs, including stored hubs without sessions. A hub is created by its first session. At
+        /// the limit, that session gets 503, and existing hubs keep working. One user or address can create at most
+        /// eight ninths of the hubs. With the NATS store, the limit covers the whole cluster and defaults to 256.
+        /// Otherwise there is no default limit.
+        ///
+        /// The number of open hubs is also limited by the limit on open files and, if this key is unset, by memory.
+        ///
+        /// Cost: an open hub uses about 0.3 MiB and up to six file descriptors, and 0.45 MiB and two threads while
+        /// it is being written to. `message_memory_bytes_max` does not count this. In NATS, each hub is a stream.
+        ///
+        /// Danger: without a limit, a client that can choose hub names can slowly fill the disk with empty hubs.
+        hubs_max: Option<usize> = None, range: 1..=1_000_000, example: 100;
+
+        /// Maximum memory for all sessions together, in bytes. Defaults to a quarter of the cgroup's memory limit or
+        /// of the physical memory, whichever is less, and to 512 MiB on systems other than Linux.
+        ///
+        /// It counts messages (a shared message once per shard), outbox entries, pending requests, partial messages,
+        /// and session state: groups, permissions and executed ack ids. Session state may exceed the limit by a
+        /// quarter.
+        ///
+        /// Cost: in addition, events for handlers may use an eighth of this amount (at least 4 MiB), their responses
+        /// a quarter (at least 64 MiB), and undelivered `disconnected` events a quarter (at least 4 MiB).
+        ///
+        /// Danger: at the limit, the user, address or hub that uses the most is refused, and its sessions are ended.
+        message_memory_bytes_max: u64 = memory::default_budget_bytes(),
+            range: MIB..=1024 * GIB, example: 536_870_912;
+
+        /// Maximum number of requests per socket that are waiting for the log. At the limit, the gateway stops
+        /// reading from the socket.
+        ///
+        /// Cost: the requests are held in memory.
+        pending_requests_max: usize = 1024, range: 1..=10_000;
+
+        /// Maximum total size of a socket's requests that are waiting for the log, in bytes. At the limit, the
+        /// gateway stops reading from the socket.
+        pending_request_bytes_max: usize = 4 * MIB as usize, range: 1..=GIB;
+
+        /// Maximum total size of the replies that are waiting to be written to a socket, in bytes. At the limit, the
+        /// gateway stops reading from the socket.
+        pending_reply_bytes_max: usize = 64 * 1024, range: 1..=64 * MIB;
+
+        /// Maximum number of groups per session. Further joins are refused, as are joins that would take the group
+        /// names above 1 MiB in total. The application may add a session to twice as many groups.
+        ///
+        /// Cost: each membership uses memory and is part of the session's checkpoint.
+        groups_per_session_max: usize = 10_000, range: 1..=1_000_000;
+
+        /// The number of shards that each hub's sessions are divided into. A shard runs on one core at a time.
+        ///
+        /// Cost: every shard reads and applies the hub's whole log. On two cores, more than one shard gains nothing.
+        hub_shards: u16 = 1, range: 1..=64;
+
+        /// Serves the demo page at `/` and its API under `/demo/`, but only for loopback hosts and the hosts of
+        /// `public_urls`. `oncewire dev` turns it on.
+        ///
+        /// Danger: anyone who can reach it gets access tokens for the hub `demo`, and can disrupt that hub's sockets.
+        demo: bool = false;
+
+        /// Serves `GET /metrics` on the client listeners, in the OpenMetrics text format. If `admin_listen` is set,
+        /// this key is ignored and metrics are served only there.
+        ///
+        /// Cost: a few lines per hub, built at most once a second.
+        ///
+        /// Danger: anyone who can reach the gateway can read the metrics, including hub names. A proxy can restrict
+        /// the path.
+        metrics: bool = false;
+
+        /// The collector that receives traces, by OTLP over HTTP. A URL without a path gets `/v1/traces`. Tracing is
+        /// off if unset.
+        #[schemars(with = "Option<String>")]
+        traces_url: Option<Url> = None, example: "http://127.0.0.1:4318";
+
+        /// The sampling rate: one in this many publishes, REST requests and handler calls is traced, or none if it
+        /// is 0. A REST request with a `traceparent` header follows that header instead. Use the same value on all
+        /// gateways of a cluster.
+        traces_sample_one_in: u64 = 1000;
+
+        /// The `Authorization` header for the collector.
+        traces_authorization: Option<Secret> = None, example: "{env:TRACES_AUTHORIZATION}";
+
+        /// PEM file with the certificate authorities for an HTTPS collector. Defaults to the system's authorities.
+        traces_tls_ca: Option<PathBuf> = None, example: "/etc/oncewire/collector-ca.pem";
+
+        /// Reports the gateway as healthy even if some hubs cannot start because their stored data is damaged.
+        /// Otherwise the health check returns 503 while there are such hubs. In both cases, the other hubs are
+        /// served. Requests for a damaged hub get 503, its files stay untouched, and its name appears in the log, the
+        /// health check's response and the metrics.
+        ///
+        /// Danger: missing sessions and messages may go unnoticed.
+        start_with_damaged_hubs: bool = false;
+
+        /// True if the access key is publicly known, as with the `dev` command. Not a key of the TOML file.
+        ///
+        /// Requests must then be addressed to a loopback host or a host in [`Config::public_urls`], and browser
+        /// requests must come from such a host or from [`Config::allowed_origins`]. Otherwise any web page that
+        /// the user visits could read and publish messages.
+        #[serde(skip)]
+        is_key_public: bool = false;
+
+        /// The OpenID Connect providers whose tokens are accepted, one `[[oidc]]` section each.
+        #[schemars(length(max = 16))]
+        oidc: Vec<Oidc> = Vec::new();
+
+        /// Rate limits for clients, all off by default. Requests above a rate are delayed and stay in order.
+        /// `[hubs."name".rates]` overrides individual limits for one hub.
+        ///
+        /// Danger: if a client gets too far ahead of its rate, its session is ended with close code 1008.
+        #[schemars(extend("x-hub-override" = true))]
+        rates: Rates = Rates::default(), reloadable: true;
+
+        /// Settings for individual hubs, one `[hubs."name"]` section each. Hub names are case-insensitive.
+        // Loading converts the names to lower case.
+        hubs: BTreeMap<String, HubOverrides> = BTreeMap::new();
     }
-}
 
-/// The storage backend for hub logs.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, Serialize, clap::ValueEnum)]
-#[serde(rename_all = "lowercase")]
-pub enum Store {
-    /// In the process: nothing survives it.
-    Memory,
-    /// On the local disk.
-    Disk,
-    /// In NATS JetStream, shared with other gateways.
-    Nats,
-}
+    overridable {
+        /// Time for which a session without a socket waits for its client, in seconds. The official clients try to
+        /// resume for 30 seconds, so a lower value causes a warning.
+        ///
+        /// Cost: the session and its outbox stay in memory, even if the client never returns.
+        session_retention_seconds: u64 = 60, range: 1..=WEEK_SECONDS;
 
-/// The point at which a record counts as written.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, Serialize, clap::ValueEnum)]
-#[serde(rename_all = "lowercase")]
-pub enum Durability {
-    /// It is on the disk: it survives a loss of power.
-    Sync,
-    /// The operating system has it: it survives the end of the process. After a loss of power the hub starts empty.
-    Os,
-    /// The process has it: it survives nothing, and what the disk has of the hub from before is removed.
-    Memory,
-}
+        /// Maximum number of unacknowledged messages per session. After a restart, the limit is doubled until the
+        /// client has caught up.
+        ///
+        /// Cost: 16 bytes of memory each, plus one copy of the message for all sessions.
+        ///
+        /// Danger: exceeding it ends the session with close code 1008. The official clients acknowledge only once a
+        /// second, and the Java client every 5 seconds.
+        outbox_messages_max: usize = 30_000, range: 1..=1_000_000;
 
-/// The kinds of REST request that are deduplicated by their `x-ms-client-request-id`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, Serialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Idempotency {
-    /// Requests that send a message.
-    #[serde(alias = "on")]
-    Sends,
-    /// All requests that change state.
-    All,
-    /// Like `Sends`, but a different send that reuses an id is refused.
-    Strict,
-    /// No deduplication by this header.
-    Off,
-}
+        /// Maximum total size of a session's unacknowledged messages, in bytes.
+        ///
+        /// Danger: a single message that is larger than this ends every session that it is sent to.
+        outbox_bytes_max: usize = 32 * MIB as usize, range: 1..=GIB;
 
-impl Default for Config {
-    fn default() -> Self {
-        const MIB: usize = 1024 * 1024;
-        Self {
-            listen: None,
-            default_listen: SocketAddr::from((Ipv4Addr::LOCALHOST, 7080)),
-            admin_listen: None,
-            admin_key: None,
-            tls_cert: None,
-            tls_key: None,
-            tls_self_signed: false,
-            tls_listen: SocketAddr::from((Ipv4Addr::LOCALHOST, 8443)),
-            tls_client_certificates: ClientCertificates::Off,
-            tls_client_ca: None,
-            local_auth: true,
-            oidc: Vec::new(),
-            access_key: None,
-            secondary_access_key: None,
-            public_urls: Vec::new(),
-            allowed_origins: Vec::new(),
-            log: "info".to_owned(),
-            store: Store::Disk,
-            data_dir: PathBuf::from("data"),
-            durability: None,
-            node_name: None,
-            nats_urls: Vec::new(),
-            nats_credentials: None,
-            nats_user: None,
-            nats_password: None,
-            nats_tls_ca: None,
-            nats_replicas: 3,
-            allow_single_replica: false,
-            nats_prefix: "ow".to_owned(),
-            nats_monitor_urls: Vec::new(),
-            allow_unchecked_sync: false,
-            hub_log_bytes_max: 8 * 1024 * MIB as u64,
-            reconnection_secret: None,
-            drain_seconds: None,
-            drain_delay_seconds: 0,
-            isolation_close_seconds: None,
-            session_retention_seconds: 60,
-            outbox_messages_max: 30_000,
-            outbox_bytes_max: 32 * MIB,
-            ack_window_ids: 10_000,
-            websocket_ping_seconds: 20,
-            websocket_message_bytes_max: MIB,
-            websocket_read_buffer_bytes: 512,
-            handshakes_pending_max: 4096,
-            http_connections_max: 2048,
-            http_keep_alive_seconds: 75,
-            http_write_timeout_seconds: 30,
-            connections_per_address_max: None,
-            trusted_proxies: Vec::new(),
-            client_address_from: ClientAddressFrom::default(),
-            header_read_timeout_seconds: 10,
-            handshake_timeout_seconds: 30,
-            request_timeout_seconds: 30,
-            http_body_bytes_max: MIB,
-            connections_max: None,
-            sessions_max: None,
-            sessions_per_user_max: None,
-            hubs_max: None,
-            message_memory_bytes_max: memory::default_budget_bytes(),
-            pending_requests_max: 1024,
-            pending_request_bytes_max: 4 * MIB,
-            pending_reply_bytes_max: 64 * 1024,
-            groups_per_session_max: 10_000,
-            idempotency: Idempotency::Sends,
-            idempotency_window_seconds: 300,
-            idempotency_requests_max: 100_000,
-            hub_shards: 1,
-            demo: false,
-            metrics: false,
-            traces_url: None,
-            traces_sample_one_in: 1000,
-            traces_authorization: None,
-            traces_tls_ca: None,
-            start_with_damaged_hubs: false,
-            is_key_public: false,
-            rates: Rates::default(),
-            hubs: BTreeMap::new(),
-        }
+        /// The number of executed ack ids that each session remembers, so that a retried request is not executed
+        /// again. It must be at least `pending_requests_max`. Azure Web PubSub remembers 1,000, so a lower value
+        /// causes a warning.
+        ///
+        /// Cost: up to about 50 bytes of memory each.
+        ///
+        /// Danger: if a client has more requests in flight than this, one may be executed twice.
+        ack_window_ids: usize = 10_000, range: 1..=1_000_000;
+
+        /// Interval between WebSocket pings, in seconds.
+        ///
+        /// Cost: one small write per socket and interval.
+        ///
+        /// Danger: proxies close idle connections, often after 60 seconds. A longer interval also detects dead
+        /// clients later.
+        websocket_ping_seconds: u64 = 20, range: 1..=120;
+
+        /// The REST requests that are executed only once when they are retried with the same
+        /// `x-ms-client-request-id`. A retry gets the original response. Requests with `Repeatability-Request-ID` are
+        /// not affected by this key.
+        ///
+        /// Danger: with `all`, different requests must not share an id. In the sequence "add to a group, remove,
+        /// add", the second add would be skipped.
+        idempotency: Idempotency = Idempotency::Sends;
+
+        /// Time for which REST request ids are remembered, in seconds. It is also the maximum age of a request's
+        /// `Repeatability-First-Sent`.
+        ///
+        /// Cost: up to about 150 bytes of memory per shard for each remembered request. Requests with
+        /// `Repeatability-Request-ID` are remembered for five minutes longer.
+        idempotency_window_seconds: u64 = 300, range: 60..=WEEK_SECONDS;
+
+        /// Maximum number of remembered REST request ids. `x-ms-client-request-id` and `Repeatability-Request-ID` are
+        /// counted separately. At the limit, the oldest id is dropped.
+        ///
+        /// Cost: 40 bytes per id in each checkpoint.
+        ///
+        /// Danger: if the application makes more requests than this before it retries one, that request may be
+        /// executed twice. With `Repeatability-Request-ID`, it gets 412 instead.
+        idempotency_requests_max: usize = 100_000, range: 1..=1_000_000;
+    }
+
+    /// The settings of one hub. An unset key inherits the general key of the same name, if there is one.
+    pub struct HubOverrides {
+        /// Allows clients to connect without an access token. They have no user, roles or groups. An invalid token
+        /// is still refused.
+        ///
+        /// Danger: anyone who can reach the gateway can connect to this hub.
+        anonymous: bool = false, reloadable: true;
+
+        /// The effect on a session when its user event is not handled.
+        ///
+        /// Danger: with `close`, an event handler that is down ends the session of every client that sends an event.
+        on_event_failure: EventFailure = EventFailure::Ack;
+
+        /// The application's event handlers, one `[[hubs."name".event_handlers]]` section each. An event goes to the
+        /// first handler that matches it. When the handlers are reloaded, events in flight stay with the old ones.
+        event_handlers: Vec<EventHandler> = Vec::new(), reloadable: true;
+
+        /// Rate limits for this hub's clients. Each key overrides the same key of `[rates]`.
+        rates: Rates = Rates::default(), reloadable: true;
+
+        /// The point at which a message of this hub is acknowledged. Overrides the general `durability`.
+        durability: Option<Durability> = None;
     }
 }
 
 impl Config {
+    /// Returns the general settings with the hub's overrides applied. `name` is case-insensitive.
+    pub fn hub(&self, name: &str) -> HubSettings {
+        let no_overrides = HubOverrides::default();
+        HubSettings::resolve(self, self.hubs.get(&name.to_ascii_lowercase()).unwrap_or(&no_overrides))
+    }
+
     /// Returns true if `address` is in [`Config::trusted_proxies`].
     pub fn is_trusted_proxy(&self, address: IpAddr) -> bool {
         self.trusted_proxies.iter().any(|range| range.contains(address))
     }
 
-    /// Returns the general settings with the hub's overrides applied. `name` is case-insensitive.
-    pub fn hub(&self, name: &str) -> HubSettings {
-        let hub_overrides = self.hubs.get(&name.to_ascii_lowercase());
-        HubSettings::resolve(self, hub_overrides)
-    }
-
-    /// Returns warnings about settings that are valid but deserve the operator's attention.
-    pub fn warnings(&self) -> Vec<ConfigWarning> {
-        load::warnings(self)
+    /// Returns the durability that the store provides for a hub with this override.
+    pub(super) fn effective_durability(&self, hub_override: Option<Durability>) -> Durability {
+        match self.store {
+            Store::Memory => Durability::Memory,
+            Store::Nats => Durability::Sync,
+            Store::Disk => hub_override.or(self.durability).unwrap_or(Durability::Sync),
+        }
     }
 }
 
-#[cfg(test)]
-mod tests;
+/// Returns the path of a key in a hub's section, for use in messages.
+pub(super) fn hub_key(hub: &str, key: &str) -> String {
+    format!("hubs.{hub:?}.{key}")
+}

@@ -1,75 +1,51 @@
 //! Rate limit settings for clients.
 
-use std::ops::RangeInclusive;
-
 use oncewire_protocol::session::{RateLimits, RatesPerSecond};
-use serde::{Deserialize, Serialize};
 
-use super::Config;
+use super::macros::{Table, record_key_order, table};
+use super::{Config, GIB};
 
-pub(super) const DEFAULT_BURST_SECONDS: u64 = 5;
-const REQUEST_RATE_RANGE: RangeInclusive<u64> = 0..=1_000_000;
-const BYTE_RATE_RANGE: RangeInclusive<u64> = 0..=1 << 30;
+/// The default for [`Rates::burst_seconds`].
+pub const DEFAULT_BURST_SECONDS: u64 = 5;
 
-/// The `[rates]` or `[hubs."name".rates]` table. The field names are the keys.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize, Serialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct Rates {
-    /// How many messages and events a session may send each second. Default 0, which is no limit; up to 1,000,000.
-    pub session_messages_per_second: Option<u64>,
+table! {
+    /// The `[rates]` or `[hubs."name".rates]` table.
+    #[derive(Copy)]
+    pub struct Rates {
+        /// Maximum number of messages and events that a session may send per second. Unlimited if 0 or unset.
+        session_messages_per_second: Option<u64> = None, range: 0..=1_000_000, example: 0;
 
-    /// How many bytes of requests a session may send each second. Default 0, which is no limit; up to 1 GiB. Danger: after
-    /// a message that takes much more than 10 seconds of this rate, the next one ends the session.
-    pub session_bytes_per_second: Option<u64>,
+        /// Maximum size of the requests that a session may send per second, in bytes. Unlimited if 0 or unset.
+        ///
+        /// Danger: if one message uses up much more than 10 seconds of this rate, the next one ends the session.
+        session_bytes_per_second: Option<u64> = None, range: 0..=GIB, example: 0;
 
-    /// How many groups a session may join or leave each second. Default 0, which is no limit; up to 1,000,000. Danger:
-    /// official clients join all their groups at once in a new session.
-    pub session_joins_per_second: Option<u64>,
+        /// Maximum number of groups that a session may join or leave per second. Unlimited if 0 or unset.
+        ///
+        /// Danger: the official clients join all their groups at once when they start a new session.
+        session_joins_per_second: Option<u64> = None, range: 0..=1_000_000, example: 0;
 
-    /// Like [`Rates::session_messages_per_second`], for all sessions of a user in one hub of one gateway. Default 0.
-    pub user_messages_per_second: Option<u64>,
+        /// Like `session_messages_per_second`, but shared by all of a user's sessions in one hub on one gateway.
+        user_messages_per_second: Option<u64> = None, range: 0..=1_000_000, example: 0;
 
-    /// Like [`Rates::session_bytes_per_second`], for all sessions of a user in one hub of one gateway. Default 0.
-    pub user_bytes_per_second: Option<u64>,
+        /// Like `session_bytes_per_second`, but shared by all of a user's sessions in one hub on one gateway.
+        user_bytes_per_second: Option<u64> = None, range: 0..=GIB, example: 0;
 
-    /// Like [`Rates::session_joins_per_second`], for all sessions of a user in one hub of one gateway. Default 0.
-    pub user_joins_per_second: Option<u64>,
+        /// Like `session_joins_per_second`, but shared by all of a user's sessions in one hub on one gateway.
+        user_joins_per_second: Option<u64> = None, range: 0..=1_000_000, example: 0;
 
-    /// How many seconds of each rate a quiet client saves up and may then use at once. Default 5, 1 to 60.
-    pub burst_seconds: Option<u64>,
-}
-
-impl Rates {
-    /// Returns the key, value and valid range of each field that is set. `prefix` is the key path of the hub,
-    /// if any.
-    pub(super) fn numeric_settings(
-        &self,
-        prefix: &str,
-    ) -> impl Iterator<Item = (String, u64, RangeInclusive<u64>)> {
-        let settings = [
-            ("session_messages_per_second", self.session_messages_per_second, REQUEST_RATE_RANGE),
-            ("session_bytes_per_second", self.session_bytes_per_second, BYTE_RATE_RANGE),
-            ("session_joins_per_second", self.session_joins_per_second, REQUEST_RATE_RANGE),
-            ("user_messages_per_second", self.user_messages_per_second, REQUEST_RATE_RANGE),
-            ("user_bytes_per_second", self.user_bytes_per_second, BYTE_RATE_RANGE),
-            ("user_joins_per_second", self.user_joins_per_second, REQUEST_RATE_RANGE),
-            ("burst_seconds", self.burst_seconds, 1..=60),
-        ];
-        settings
-            .into_iter()
-            .filter_map(move |(key, value, range)| Some((format!("{prefix}rates.{key}"), value?, range)))
+        /// The burst size: an idle client may save up this many seconds of each rate and use them at once. Defaults
+        /// to 5.
+        burst_seconds: Option<u64> = None, range: 1..=60, example: 5;
     }
 }
 
 impl Config {
-    /// Returns the general rate limits with the hub's overrides applied.
+    /// Returns the general rate limits with the hub's overrides applied. `hub` is case-insensitive.
     pub fn rate_limits(&self, hub: &str) -> RateLimits {
-        let hub_overrides = self
-            .hubs
-            .get(&hub.to_ascii_lowercase())
-            .map(|hub_overrides| hub_overrides.rates)
-            .unwrap_or_default();
-        let rate = |key: fn(Rates) -> Option<u64>| key(hub_overrides).or(key(self.rates)).unwrap_or(0);
+        let hub_rates = self.hubs.get(&hub.to_ascii_lowercase()).map(|overrides| overrides.rates);
+        let resolve = |key: fn(Rates) -> Option<u64>| hub_rates.and_then(key).or(key(self.rates));
+        let rate = |key| resolve(key).unwrap_or(0);
         RateLimits {
             session: RatesPerSecond {
                 messages: rate(|rates| rates.session_messages_per_second),
@@ -81,10 +57,7 @@ impl Config {
                 bytes: rate(|rates| rates.user_bytes_per_second),
                 joins: rate(|rates| rates.user_joins_per_second),
             },
-            burst_seconds: hub_overrides
-                .burst_seconds
-                .or(self.rates.burst_seconds)
-                .unwrap_or(DEFAULT_BURST_SECONDS),
+            burst_seconds: resolve(|rates| rates.burst_seconds).unwrap_or(DEFAULT_BURST_SECONDS),
         }
     }
 }

@@ -1,5 +1,7 @@
 //! Suggestions for unknown configuration keys and misspelt environment variables.
 
+use crate::config::Config;
+
 /// Maps keys of Azure's portal, resource templates and emulator to their Oncewire equivalents.
 const AZURE_EQUIVALENTS: &[(&str, &str)] = &[
     ("handlers", "event_handlers"),
@@ -13,28 +15,21 @@ const AZURE_EQUIVALENTS: &[(&str, &str)] = &[
 
 /// Azure keys without a direct equivalent, each with the advice to show.
 const AZURE_KEY_ADVICE: &[(&str, &str)] = &[
-    ("auth", "put what the handler is to be sent into bearer_token"),
-    ("managedIdentity", "put what the handler is to be sent into bearer_token"),
+    ("auth", "put the handler's token in bearer_token"),
+    ("managedIdentity", "put the handler's token in bearer_token"),
     ("disableLocalAuth", "set local_auth = false"),
     ("disableAadAuth", "only the providers under [[oidc]] are trusted"),
     ("networkACLs", "listen decides who can reach the gateway"),
     ("publicNetworkAccess", "listen decides who can reach the gateway"),
-    ("liveTraceConfiguration", "ONCEWIRE_LOG sets what is logged"),
-    ("resourceLogConfiguration", "ONCEWIRE_LOG sets what is logged"),
+    ("liveTraceConfiguration", "ONCEWIRE_LOG controls logging"),
+    ("resourceLogConfiguration", "ONCEWIRE_LOG controls logging"),
     ("sku", "no key is needed for it"),
     ("capacity", "no key is needed for it"),
     ("unitCount", "no key is needed for it"),
     ("location", "no key is needed for it"),
     ("kind", "no key is needed for it"),
-    ("properties", "its keys stand without it"),
+    ("properties", "remove this level and set its keys directly"),
     ("eventListeners", "this version has no event listeners"),
-];
-
-/// Keys that are valid only inside a hub's table, each with the advice to show.
-const HUB_ONLY_KEYS: &[(&str, &str)] = &[
-    ("event_handlers", "they belong to a hub: [[hubs.\"name\".event_handlers]]"),
-    ("anonymous", "it belongs to a hub: put it under [hubs.\"name\"]"),
-    ("on_event_failure", "it belongs to a hub: put it under [hubs.\"name\"]"),
 ];
 
 /// The prefix of the gateway's environment variables.
@@ -54,11 +49,15 @@ pub(super) fn advice(unknown_name: &str, message: &str) -> Option<String> {
         return Some(format!("it is called {snake_key} here"));
     }
     if is_known("rates") && (snake_key.ends_with("_per_second") || snake_key == "burst_seconds") {
-        return Some("rates stand under [rates] or [hubs.\"name\".rates]".to_owned());
+        return Some("rate limits belong under [rates] or [hubs.\"name\".rates]".to_owned());
     }
-    let is_hub_only = |(key, _): &&(&str, &str)| *key == snake_key && is_known("hubs");
-    if let Some((_, hint)) = HUB_ONLY_KEYS.iter().find(is_hub_only) {
-        return Some((*hint).to_owned());
+    let hub_keys = &Config::schema()["properties"]["hubs"]["additionalProperties"]["properties"];
+    if let Some(hub_key) = hub_keys.get(&snake_key).filter(|_| is_known("hubs")) {
+        return Some(if hub_key["items"]["type"] == "object" {
+            format!("they belong to a hub: [[hubs.\"name\".{snake_key}]]")
+        } else {
+            "it belongs to a hub: put it under [hubs.\"name\"]".to_owned()
+        });
     }
     let matches_azure_key = |(azure, _): &&(&str, &str)| {
         azure.eq_ignore_ascii_case(unknown_name) || snake_case(azure) == snake_key

@@ -1,19 +1,27 @@
 //! A string type that keeps secrets out of logs and other output.
 
+mod redaction;
+mod reference;
+
 use std::fmt;
 use std::path::{Path, PathBuf};
 
+use schemars::JsonSchema;
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use sha2::{Digest as _, Sha256};
 
-use super::secret_reference::{BadSecret, SecretReference};
+pub(super) use redaction::redacted;
+pub use redaction::{has_credentials, mask_value};
+pub(super) use reference::SecretReference;
+pub use reference::{BadSecret, SECRET_BYTES_MAX, read_secret_file};
 
 /// The placeholder shown instead of a secret.
 pub(super) const MASK: &str = "***";
 
 /// A secret string. It never appears in `Debug` output, serialized output or error messages.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, JsonSchema)]
+#[schemars(with = "String", extend("x-secret" = true))]
 pub struct Secret {
     /// The value, or the error from reading it. The error is deferred so that commands that don't need this
     /// secret still work.
@@ -54,6 +62,7 @@ impl Secret {
         self.text.as_deref().unwrap_or_default()
     }
 
+    /// Reads the secret again if it comes from a reference.
     pub(super) fn reload(&mut self) {
         if let Some((reference, _)) = &self.source {
             self.text = reference.read();
@@ -77,7 +86,7 @@ fn looks_like_reference(config_value: &str) -> bool {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Masked {
     /// The text that is safe to display.
-    pub shown: String,
+    pub display_text: String,
     /// SHA-256 of the value, to detect changes. Never displayed, because a weak password could be guessed
     /// from it.
     pub digest: [u8; 32],
@@ -88,8 +97,8 @@ pub(super) struct Masked {
 }
 
 impl Masked {
-    pub(super) fn new(shown: String, value: &str, files: Vec<PathBuf>) -> Self {
-        Self { shown, digest: Sha256::digest(value).into(), files, problem: None }
+    pub(super) fn new(display_text: String, value: &str, files: Vec<PathBuf>) -> Self {
+        Self { display_text, digest: Sha256::digest(value).into(), files, problem: None }
     }
 }
 
@@ -101,10 +110,10 @@ impl fmt::Debug for Secret {
 
 impl Serialize for Secret {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let shown = self.source.as_ref().map_or(MASK, |(_, config_value)| config_value).to_owned();
+        let display_text = self.source.as_ref().map_or(MASK, |(_, spelling)| spelling).to_owned();
         let files = self.source.iter().filter_map(|(reference, _)| reference.file()).collect();
         let problem = self.problem().map(ToString::to_string);
-        Masked { problem, ..Masked::new(shown, self.expose(), files) }.serialize(serializer)
+        Masked { problem, ..Masked::new(display_text, self.expose(), files) }.serialize(serializer)
     }
 }
 

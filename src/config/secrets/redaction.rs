@@ -9,7 +9,7 @@
 
 use std::net::SocketAddr;
 
-use super::secret::MASK;
+use super::MASK;
 
 /// Parts of connection strings, PEM files (also in base64) and JSON Web Tokens, in lower case.
 const SECRET_MARKERS: [&str; 5] = ["accesskey=", "-----begin", "ls0tls1crudj", "eyjhbgci", "eyj0exai"];
@@ -51,7 +51,7 @@ pub fn mask_value(message: &str, value: &str) -> String {
 }
 
 /// Returns `text`, or a mask if it has credentials.
-pub(super) fn redacted(text: &str) -> &str {
+pub fn redacted(text: &str) -> &str {
     if has_credentials(text) { MASK } else { text }
 }
 

@@ -13,7 +13,7 @@ const CREDENTIALS_VARIABLE: &str = "CREDENTIALS_DIRECTORY";
 
 /// The location of a secret.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum SecretReference {
+pub enum SecretReference {
     File(PathBuf),
     Variable(String),
     Credential(String),
@@ -26,7 +26,7 @@ pub enum BadSecret {
     #[error("this looks like a misspelt reference: write {{file:PATH}}, {{env:NAME}} or {{credential:NAME}}")]
     Misspelt,
     /// The environment variable is unset or empty.
-    #[error("the environment variable {0} is not set, or empty")]
+    #[error("the environment variable {0} is not set or is empty")]
     NoVariable(String),
     /// A systemd credential is referenced, but `CREDENTIALS_DIRECTORY` is not set.
     #[error(
@@ -46,7 +46,7 @@ pub enum BadSecret {
 
 impl SecretReference {
     /// Parses the text between the braces of a reference.
-    pub(super) fn parse(placeholder: &str) -> Option<Self> {
+    pub fn parse(placeholder: &str) -> Option<Self> {
         let (kind, name) = placeholder.split_once(':')?;
         if name.is_empty() || name.contains(['{', '}']) {
             return None;
@@ -60,7 +60,7 @@ impl SecretReference {
     }
 
     /// Returns the path of the file that contains the secret, if it is stored in a file.
-    pub(super) fn file(&self) -> Option<PathBuf> {
+    pub fn file(&self) -> Option<PathBuf> {
         match self {
             Self::File(path) => Some(path.clone()),
             Self::Variable(_) => None,
@@ -69,7 +69,7 @@ impl SecretReference {
     }
 
     /// Reads the current value of the secret.
-    pub(super) fn read(&self) -> Result<String, BadSecret> {
+    pub fn read(&self) -> Result<String, BadSecret> {
         match self {
             Self::File(path) => read_secret_file(path),
             Self::Variable(name) => read_env_var(name).ok_or_else(|| BadSecret::NoVariable(name.clone())),

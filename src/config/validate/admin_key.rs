@@ -1,6 +1,6 @@
 //! Validation of [`Config::admin_key`].
 
-use super::Config;
+use crate::config::Config;
 
 /// The admin key of `oncewire dev`. It is publicly known, so with this key the admin API skips authentication
 /// and serves only on loopback.
@@ -15,20 +15,20 @@ const ADMIN_KEY_BYTES_MIN: usize = 32;
 pub enum AdminKeyError {
     /// The key is too short, or has characters other than visible ASCII.
     #[error(
-        "admin_key needs at least {ADMIN_KEY_BYTES_MIN} ASCII letters, digits or signs, without blanks: make one with \
-         openssl rand -base64 48"
+        "admin_key needs at least {ADMIN_KEY_BYTES_MIN} printable ASCII characters without spaces: generate one \
+         with openssl rand -base64 48"
     )]
     Malformed,
     /// The key equals an access key. It is sent unencrypted, so it must not be able to sign tokens.
-    #[error("admin_key is the same as an access key: make one of its own with openssl rand -base64 48")]
+    #[error("admin_key is the same as an access key: generate a separate one with openssl rand -base64 48")]
     IsAccessKey,
     /// `admin_listen` is not set, so the key would be unused.
     #[error(
-        "admin_key is set and admin_listen is not: the admin page needs both (--admin-listen 127.0.0.1:7081)"
+        "admin_key is set but admin_listen is not: the admin page needs both (--admin-listen 127.0.0.1:7081)"
     )]
     NoListener,
     /// The key is [`DEVELOPMENT_ADMIN_KEY`], and the admin listener is not on loopback.
-    #[error("admin_listen must be a loopback address: everybody knows the admin key of oncewire dev")]
+    #[error("admin_listen must be a loopback address: the admin key of oncewire dev is publicly known")]
     DevelopmentKeyExposed,
 }
 
@@ -38,12 +38,8 @@ impl Config {
         if key.len() < ADMIN_KEY_BYTES_MIN || !key.bytes().all(|byte| byte.is_ascii_graphic()) {
             return Err(AdminKeyError::Malformed);
         }
-        if self
-            .access_key
-            .iter()
-            .chain(&self.secondary_access_key)
-            .any(|access_key| access_key.expose() == key)
-        {
+        let mut access_keys = self.access_key.iter().chain(&self.secondary_access_key);
+        if access_keys.any(|access_key| access_key.expose() == key) {
             return Err(AdminKeyError::IsAccessKey);
         }
         let address = self.admin_listen.ok_or(AdminKeyError::NoListener)?;

@@ -1,78 +1,10 @@
-//! Parses listen addresses and public URLs, and derives a gateway's addresses from its configuration.
+//! Parses listen addresses and public URLs.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
 
 use serde::de::Error;
 use serde::{Deserialize, Deserializer};
 use url::{Host, Url};
-
-use super::{Config, Scheme};
-
-/// A listener's configuration key and flag, for use in messages.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Listener {
-    /// The configuration key for the listener's address.
-    pub key: &'static str,
-    /// The flag that sets the key.
-    pub flag: &'static str,
-}
-
-impl Listener {
-    /// The plain HTTP listener.
-    pub const HTTP: Self = Self { key: "listen", flag: "--listen" };
-    /// The HTTPS listener.
-    pub const HTTPS: Self = Self { key: "tls_listen", flag: "--tls-listen" };
-    /// The admin listener.
-    pub const ADMIN: Self = Self { key: "admin_listen", flag: "--admin-listen" };
-}
-
-impl Config {
-    /// Returns true if HTTPS is enabled.
-    pub fn is_tls_on(&self) -> bool {
-        self.tls_cert.is_some() || self.tls_self_signed
-    }
-
-    /// Returns the address of the plain HTTP listener, if it is enabled.
-    pub fn http_address(&self) -> Option<SocketAddr> {
-        self.listen.or((!self.is_tls_on()).then_some(self.default_listen))
-    }
-
-    /// Returns the address of the HTTPS listener, if it is enabled.
-    pub fn https_address(&self) -> Option<SocketAddr> {
-        self.is_tls_on().then_some(self.tls_listen)
-    }
-
-    /// Returns the HTTP, HTTPS and admin listeners, each with its address if it is enabled.
-    pub fn listeners(&self) -> [(Listener, Option<SocketAddr>); 3] {
-        [
-            (Listener::HTTP, self.http_address()),
-            (Listener::HTTPS, self.https_address()),
-            (Listener::ADMIN, self.admin_listen),
-        ]
-    }
-
-    /// Returns the URL to advertise to clients: the first public URL, or else one built from a listener's
-    /// `scheme` and `local` address. A wildcard address becomes loopback.
-    pub fn endpoint(&self, scheme: Scheme, local: SocketAddr) -> String {
-        match self.public_urls.first() {
-            Some(url) => without_trailing_slash(url),
-            None => format!("{scheme}://{}", SocketAddr::new(reachable_ip(local.ip()), local.port())),
-        }
-    }
-
-    /// Returns the host that clients use, without a port: that of the first public URL, or else the listen
-    /// address. A wildcard address becomes loopback.
-    pub fn public_host(&self) -> String {
-        if let Some(host) = self.public_urls.first().and_then(Url::host_str) {
-            return host.to_owned();
-        }
-        let address = self.http_address().or(self.https_address()).unwrap_or(self.tls_listen);
-        match reachable_ip(address.ip()) {
-            IpAddr::V4(ip) => ip.to_string(),
-            IpAddr::V6(ip) => format!("[{ip}]"),
-        }
-    }
-}
 
 /// Returns the address for reaching a listener on `ip` from this machine: loopback if `ip` is a wildcard, or
 /// else `ip` itself.
@@ -84,27 +16,16 @@ pub fn reachable_ip(ip: IpAddr) -> IpAddr {
     }
 }
 
-/// Formats a base URL without its trailing slash, as in connection strings.
-fn without_trailing_slash(url: &Url) -> String {
-    url.as_str().trim_end_matches('/').to_owned()
-}
-
-/// Returns true if the two addresses cannot be bound at the same time.
-pub(super) fn are_in_conflict(a: SocketAddr, b: SocketAddr) -> bool {
-    let has_wildcard = a.ip().is_unspecified() || b.ip().is_unspecified();
-    a.port() == b.port() && a.port() != 0 && (a.ip() == b.ip() || a.is_ipv4() == b.is_ipv4() && has_wildcard)
-}
-
 /// An error from parsing a listen address.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BadListenAddress {
     /// The string is not of the form `host:port`.
     #[error(
-        "{0:?} is no address with a port, such as 127.0.0.1:7080, localhost:7080, or 0.0.0.0:7080 for all of this machine"
+        "{0:?} is not an address with a port, such as 127.0.0.1:7080, localhost:7080, or 0.0.0.0:7080 for all interfaces"
     )]
     Malformed(String),
     /// The host name does not resolve.
-    #[error("{0:?} can't be listened on: no address is known for that name")]
+    #[error("can't listen on {0:?}: the name does not resolve")]
     UnresolvedHost(String),
 }
 
@@ -112,7 +33,7 @@ pub enum BadListenAddress {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BadPublicUrl {
     /// The string is a host without a scheme.
-    #[error("{text:?} does not say http or https: write {scheme}://{text}")]
+    #[error("{text:?} has no scheme: write {scheme}://{text}")]
     NoScheme {
         /// The string as given.
         text: String,
@@ -120,10 +41,10 @@ pub enum BadPublicUrl {
         scheme: &'static str,
     },
     /// The URL uses `ws` or `wss` instead of `http` or `https`.
-    #[error("a public URL is told with http or https, not with ws or wss, such as https://chat.example.com")]
+    #[error("a public URL uses http or https, not ws or wss, such as https://chat.example.com")]
     WebSocketScheme,
     /// The string is not an HTTP URL. It is left out of the message, because it may contain a password.
-    #[error("it is no http or https URL, such as https://chat.example.com")]
+    #[error("must be an http or https URL, such as https://chat.example.com")]
     Malformed,
 }
 
@@ -149,7 +70,7 @@ pub fn parse_listen_address(text: &str) -> Result<SocketAddr, BadListenAddress> 
     resolved.ok_or_else(|| BadListenAddress::UnresolvedHost(name.to_owned()))
 }
 
-/// Parses a public URL and checks its scheme. [`Config::from_toml`] checks the rest.
+/// Parses a public URL and checks its scheme. Its other parts are checked with the whole configuration.
 ///
 /// # Errors
 /// Fails if the string is not an `http` or `https` URL.
@@ -182,20 +103,31 @@ pub fn is_loopback(url: &Url) -> bool {
     }
 }
 
+/// Returns true if the URL contains a user name or a password.
+pub fn has_login(url: &Url) -> bool {
+    !url.username().is_empty() || url.password().is_some()
+}
+
+/// Returns true for an `http` or `https` URL without credentials, a query or a fragment.
+pub fn is_base_url(url: &Url) -> bool {
+    let has_extra_parts = has_login(url) || url.query().is_some() || url.fragment().is_some();
+    matches!(url.scheme(), "http" | "https") && !has_extra_parts
+}
+
 /// Deserializes the listen address of an optional key.
-pub(super) fn optional_listen<'de, D: Deserializer<'de>>(
+pub fn deserialize_optional_listen<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Option<SocketAddr>, D::Error> {
-    listen(deserializer).map(Some)
+    deserialize_listen(deserializer).map(Some)
 }
 
 /// Deserializes a listen address.
-pub(super) fn listen<'de, D: Deserializer<'de>>(deserializer: D) -> Result<SocketAddr, D::Error> {
+pub fn deserialize_listen<'de, D: Deserializer<'de>>(deserializer: D) -> Result<SocketAddr, D::Error> {
     parse_listen_address(&String::deserialize(deserializer)?).map_err(D::Error::custom)
 }
 
 /// Deserializes a list of public URLs.
-pub(super) fn public_urls<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Url>, D::Error> {
+pub fn deserialize_public_urls<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Url>, D::Error> {
     let texts = Vec::<String>::deserialize(deserializer)?;
     texts.iter().map(|text| parse_public_url(text).map_err(D::Error::custom)).collect()
 }

@@ -3,45 +3,39 @@
 use std::net::IpAddr;
 use std::str::FromStr;
 
+use ipnet::{IpNet, Ipv4Net};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize, Serializer};
 
-/// A single IP address or a network.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+/// The length of `::ffff:0:0/96`, the prefix of IPv4-mapped IPv6 addresses.
+const IPV4_MAPPED_PREFIX_BITS: u8 = 96;
+
+/// A single IP address, or a network in CIDR notation. An IPv4-mapped IPv6 range counts as IPv4.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(try_from = "String")]
-pub struct AddressRange {
-    network: IpAddr,
-    prefix_bits: u32,
-}
+#[schemars(with = "String")]
+pub struct AddressRange(IpNet);
 
 /// The error for a string that is neither an IP address nor a network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("it must be an address or a network, such as 192.0.2.1, 10.0.0.0/8 or 2001:db8::/32")]
+#[error("must be an address or a network, such as 192.0.2.1, 10.0.0.0/8 or 2001:db8::/32")]
 pub struct BadAddressRange;
 
 impl AddressRange {
     /// Returns true if the range contains every address of its family.
     pub fn contains_all(&self) -> bool {
-        self.prefix_bits == 0
+        self.0.prefix_len() == 0
     }
 
     /// Returns true if the range contains `address`. An IPv4-mapped IPv6 address counts as IPv4.
     pub fn contains(&self, address: IpAddr) -> bool {
-        let common_bits = match (self.network, address.to_canonical()) {
-            (IpAddr::V4(network), IpAddr::V4(address)) => {
-                (network.to_bits() ^ address.to_bits()).leading_zeros()
-            }
-            (IpAddr::V6(network), IpAddr::V6(address)) => {
-                (network.to_bits() ^ address.to_bits()).leading_zeros()
-            }
-            _ => return false,
-        };
-        common_bits >= self.prefix_bits
+        self.0.contains(&address.to_canonical())
     }
 }
 
 impl Serialize for AddressRange {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_str(&format_args!("{}/{}", self.network, self.prefix_bits))
+        serializer.collect_str(&self.0)
     }
 }
 
@@ -49,18 +43,17 @@ impl FromStr for AddressRange {
     type Err = BadAddressRange;
 
     fn from_str(text: &str) -> Result<Self, BadAddressRange> {
-        let (network, prefix) = match text.split_once('/') {
-            Some((network, prefix)) => (network, Some(prefix)),
-            None => (text, None),
-        };
-        let network: IpAddr = network.parse().map_err(|_| BadAddressRange)?;
-        let bits = if network.is_ipv4() { 32 } else { 128 };
-        let prefix_bits = match prefix {
-            Some(prefix) => prefix.parse().ok().filter(|prefix| *prefix <= bits).ok_or(BadAddressRange)?,
-            None => bits,
-        };
-        Ok(Self { network, prefix_bits })
+        let network = text.parse::<IpNet>().or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
+        let network = network.map_err(|_| BadAddressRange)?;
+        Ok(Self(unmap_ipv4(network).map_or(network, IpNet::V4)))
     }
+}
+
+/// Returns the IPv4 network that an IPv4-mapped IPv6 network stands for.
+fn unmap_ipv4(network: IpNet) -> Option<Ipv4Net> {
+    let IpNet::V6(network) = network else { return None };
+    let prefix_bits = network.prefix_len().checked_sub(IPV4_MAPPED_PREFIX_BITS)?;
+    Ipv4Net::new(network.addr().to_ipv4_mapped()?, prefix_bits).ok()
 }
 
 impl TryFrom<String> for AddressRange {
@@ -77,7 +70,7 @@ mod tests {
 
     #[test]
     fn trusting_every_address_gives_a_warning() {
-        for (range, warnings) in [("0.0.0.0/0", 1), ("::/0", 1), ("10.0.0.0/8", 0)] {
+        for (range, warnings) in [("0.0.0.0/0", 1), ("::/0", 1), ("::ffff:0:0/96", 1), ("10.0.0.0/8", 0)] {
             let text = format!("trusted_proxies = [\"{range}\"]");
             let config = crate::config::Config::from_toml(&text, Default::default()).unwrap();
             assert_eq!(config.warnings().len(), warnings, "{range}");
@@ -106,10 +99,34 @@ mod tests {
     }
 
     #[test]
+    fn an_ipv4_mapped_range_matches_like_its_ipv4_range() {
+        for (range, address, is_in) in [
+            ("::ffff:10.0.0.1", "10.0.0.1", true),
+            ("::ffff:10.0.0.1", "::ffff:10.0.0.1", true),
+            ("::ffff:10.0.0.1", "10.0.0.2", false),
+            ("::ffff:10.0.0.0/104", "10.255.1.2", true),
+            ("::ffff:10.0.0.0/104", "11.0.0.0", false),
+            ("::ffff:10.0.0.0/95", "10.0.0.1", false),
+            ("::/0", "10.0.0.1", false),
+        ] {
+            let range: AddressRange = range.parse().unwrap();
+            assert_eq!(range.contains(address.parse().unwrap()), is_in, "{address} in {range:?}");
+        }
+    }
+
+    #[test]
     fn invalid_ranges_are_refused() {
-        for text in
-            ["", "localhost", "10.0.0.0/33", "::/129", "10.0.0.0/", "10.0.0/8", "10.0.0.1:80", "1.2.3.4/-1"]
-        {
+        for text in [
+            "",
+            "localhost",
+            "10.0.0.0/33",
+            "::/129",
+            "10.0.0.0/",
+            "10.0.0/8",
+            "10.0.0.1:80",
+            "1.2.3.4/-1",
+            "010.0.0.0/8",
+        ] {
             assert_eq!(text.parse::<AddressRange>(), Err(BadAddressRange), "{text}");
         }
     }

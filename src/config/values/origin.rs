@@ -3,12 +3,16 @@
 use std::net::Ipv4Addr;
 use std::str::FromStr;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize, Serializer};
 use url::Url;
 
+use super::address::has_login;
+
 /// A pattern for the browser origins that may use the gateway.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(try_from = "String")]
+#[schemars(with = "String")]
 pub enum AllowedOrigin {
     /// Any origin, written `*`.
     Any,
@@ -27,8 +31,8 @@ pub enum AllowedOrigin {
 /// The error for a string that is not a valid origin pattern.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "an origin is a scheme with a host and perhaps a port, such as https://app.example.com or capacitor://localhost; \
-     https://*.example.com stands for all hosts below that one, null for pages without an origin, * for all pages"
+    "an origin is a scheme with a host and an optional port, such as https://app.example.com or capacitor://localhost; \
+     https://*.example.com matches all subdomains, null matches pages without an origin, and * matches all pages"
 )]
 pub struct BadOrigin;
 
@@ -45,14 +49,9 @@ impl AllowedOrigin {
             Self::Any => true,
             Self::Exact(allowed) => allowed == origin,
             Self::Subdomains { prefix, suffix } => {
-                let subdomain = origin
-                    .strip_prefix(&**prefix)
-                    .and_then(|after_prefix| after_prefix.strip_suffix(&**suffix));
-                let is_label = |label: &str| {
-                    let mut bytes = label.bytes();
-                    !label.is_empty()
-                        && bytes.all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'))
-                };
+                let subdomain = origin.strip_prefix(prefix).and_then(|host| host.strip_suffix(suffix));
+                let is_label_byte = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
+                let is_label = |label: &str| !label.is_empty() && label.bytes().all(is_label_byte);
                 subdomain.is_some_and(|subdomain| subdomain.split('.').all(is_label))
             }
         }
@@ -100,8 +99,7 @@ fn normalize(text: &str) -> Result<String, BadOrigin> {
     let has_extra_parts = !matches!(url.path(), "" | "/")
         || url.query().is_some()
         || url.fragment().is_some()
-        || !url.username().is_empty()
-        || url.password().is_some()
+        || has_login(&url)
         // A wildcard in this position would silently match nothing.
         || host.contains('*');
     if has_extra_parts || NON_PAGE_SCHEMES.contains(&url.scheme()) {

@@ -4,11 +4,12 @@ use std::fmt;
 use std::path::PathBuf;
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize, Serializer};
-use url::{Host, Url};
+use url::Url;
 
-use super::secret::{MASK, Masked};
-use super::secret_reference::{BadSecret, SecretReference};
+use super::address::{has_login, is_loopback};
+use crate::config::secrets::{BadSecret, MASK, Masked, SecretReference};
 
 /// An absolute `http` or `https` URL with placeholders.
 ///
@@ -17,8 +18,9 @@ use super::secret_reference::{BadSecret, SecretReference};
 ///
 /// `Display`, `Debug` and `Serialize` show neither the secrets nor the query. `Display` and `Debug` are for
 /// logs, and also mask the literal path segments, since many webhook URLs have a token there.
-#[derive(Clone, PartialEq, Eq, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(try_from = "String")]
+#[schemars(with = "String")]
 pub struct UrlTemplate {
     parts: Vec<Part>,
     text_without_query: String,
@@ -41,21 +43,21 @@ pub enum BadUrlTemplate {
     /// The text is not an absolute `http` or `https` URL, has a user or fragment, or loses `{event}` when
     /// normalized.
     #[error(
-        "it must be an absolute http or https URL without user and fragment, such as http://127.0.0.1:3000/eventhandler"
+        "must be an absolute http or https URL without a user or fragment, such as http://127.0.0.1:3000/eventhandler"
     )]
     InvalidUrl,
     /// A `tunnel://` URL, which Azure's samples use to reach a handler on the developer's machine.
     #[error(
-        "no tunnel is needed: the gateway reaches a handler on this machine by itself, such as http://127.0.0.1:3000/eventhandler"
+        "no tunnel is needed: the gateway can call a handler on this machine directly, such as http://127.0.0.1:3000/eventhandler"
     )]
     Tunnel,
     /// The host or port contains a placeholder.
-    #[error("placeholders may stand in path and query, not in the host")]
+    #[error("placeholders are allowed in the path and query, but not in the host")]
     PlaceholderInHost,
     /// A brace is unmatched, or encloses an unknown placeholder.
     #[error(
         "the placeholders are {{hub}}, {{event}}, {{file:PATH}}, {{env:NAME}} and {{credential:NAME}}; \
-         any other brace is written as %7B or %7D"
+         write any other brace as %7B or %7D"
     )]
     UnknownPlaceholder,
 }
@@ -71,10 +73,10 @@ pub struct EventUrl {
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
 impl UrlTemplate {
-    /// Parses a template, calling `secret` to resolve each secret reference.
+    /// Parses a template, calling `read_secret` to resolve each secret reference.
     fn parse(
         text: &str,
-        secret: impl Fn(&SecretReference) -> Result<String, BadSecret>,
+        read_secret: impl Fn(&SecretReference) -> Result<String, BadSecret>,
     ) -> Result<Self, BadUrlTemplate> {
         let (scheme, after_scheme) = text.split_once("://").ok_or(BadUrlTemplate::InvalidUrl)?;
         if scheme.eq_ignore_ascii_case("tunnel") {
@@ -88,7 +90,7 @@ impl UrlTemplate {
         let (mut secret_files, mut problem) = (Vec::new(), None);
         let parts = parse_parts(text, |reference| {
             secret_files.extend(reference.file());
-            secret(reference).unwrap_or_else(|error| {
+            read_secret(reference).unwrap_or_else(|error| {
                 problem = Some(error);
                 String::new()
             })
@@ -126,13 +128,7 @@ impl UrlTemplate {
     /// Returns true if requests to this URL leave the machine unencrypted.
     pub fn is_unencrypted_remote(&self) -> bool {
         let Ok(url) = self.url("hub", "event") else { return true };
-        let is_loopback = match url.host() {
-            Some(Host::Domain(name)) => name == "localhost",
-            Some(Host::Ipv4(ip)) => ip.is_loopback(),
-            Some(Host::Ipv6(ip)) => ip.is_loopback(),
-            None => false,
-        };
-        url.scheme() == "http" && !is_loopback
+        url.scheme() == "http" && !is_loopback(&url)
     }
 
     fn url(&self, hub: &str, event: &str) -> Result<Url, BadUrlTemplate> {
@@ -147,8 +143,7 @@ impl UrlTemplate {
         let url = Url::parse(&text).map_err(|_| BadUrlTemplate::InvalidUrl)?;
         let is_valid = matches!(url.scheme(), "http" | "https")
             && url.has_host()
-            && url.username().is_empty()
-            && url.password().is_none()
+            && !has_login(&url)
             && url.fragment().is_none();
         if is_valid { Ok(url) } else { Err(BadUrlTemplate::InvalidUrl) }
     }
@@ -225,7 +220,7 @@ impl Serialize for UrlTemplate {
 
 fn parse_parts(
     text: &str,
-    mut secret: impl FnMut(&SecretReference) -> String,
+    mut read_secret: impl FnMut(&SecretReference) -> String,
 ) -> Result<Vec<Part>, BadUrlTemplate> {
     let mut parts = Vec::new();
     let mut remaining = text;
@@ -239,8 +234,8 @@ fn parse_parts(
             "hub" => Part::Hub,
             "event" => Part::Event,
             _ => {
-                let value = secret(&SecretReference::parse(name).ok_or(BadUrlTemplate::UnknownPlaceholder)?);
-                Part::Text(utf8_percent_encode(&value, ESCAPED).to_string())
+                let reference = SecretReference::parse(name).ok_or(BadUrlTemplate::UnknownPlaceholder)?;
+                Part::Text(utf8_percent_encode(&read_secret(&reference), ESCAPED).to_string())
             }
         });
         remaining = after_close_brace;
@@ -348,6 +343,8 @@ mod tests {
             ("http://192.0.2.1/", true),
             ("https://a.example/", false),
             ("http://localhost:1/", false),
+            ("http://app.localhost/", false),
+            ("http://localhost.example/", true),
             ("http://127.9.9.9/", false),
             ("http://[::1]/", false),
         ] {

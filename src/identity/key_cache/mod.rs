@@ -36,6 +36,7 @@ pub(super) struct KeyCache {
 }
 
 struct State {
+    /// The keys, and the time at which they were fetched.
     keys: Option<(PublicKeys, Instant)>,
     fetch_status: FetchStatus,
     /// The last time that a request triggered a fetch.
@@ -52,30 +53,25 @@ enum FetchStatus {
 
 impl State {
     fn usable_keys(&self) -> Option<&PublicKeys> {
-        self.keys
-            .as_ref()
-            .filter(|(_, fetched_at)| fetched_at.elapsed() <= KEYS_AGE_MAX)
-            .map(|(keys, _)| keys)
+        let (keys, fetched_at) = self.keys.as_ref()?;
+        (fetched_at.elapsed() <= KEYS_AGE_MAX).then_some(keys)
     }
 }
 
 impl KeyCache {
     /// Creates an empty cache. Up to `waiters_max` requests may wait for a fetch, including the first fetch.
     pub(super) fn new(settings: &Oidc, waiters_max: usize) -> Self {
+        let state = State { keys: None, fetch_status: FetchStatus::Pending, triggered_at: None };
         Self {
             issuer: settings.issuer.clone(),
             refresh_interval: Duration::from_secs(settings.keys_refresh_seconds),
             cooldown: Duration::from_secs(settings.keys_cooldown_seconds),
-            state: watch::Sender::new(State {
-                keys: None,
-                fetch_status: FetchStatus::Pending,
-                triggered_at: None,
-            }),
+            state: watch::Sender::new(state),
             waiter_permits: Semaphore::new(waiters_max),
         }
     }
 
-    /// Returns the key that `select` selects, waiting for a fetch if necessary.
+    /// Returns the key that `select` picks from the key set, waiting for a fetch if necessary.
     pub(super) async fn find<K>(&self, select: impl Fn(&PublicKeys) -> Option<K>) -> Result<K, TokenError> {
         if let Some(key) = self.state.borrow().usable_keys().and_then(&select) {
             return Ok(key);
@@ -98,7 +94,7 @@ impl KeyCache {
         })
     }
 
-    /// Runs the fetch loop until dropped. `fetch_status` must enforce its own timeout.
+    /// Runs the fetch loop until dropped. `fetch` must enforce its own timeout.
     pub(super) async fn refresh_loop<F, E>(&self, fetch: impl Fn() -> F, counters: &Counters)
     where
         F: Future<Output = Result<PublicKeys, E>>,
@@ -114,11 +110,8 @@ impl KeyCache {
                     counters.issuer_key_fetches.inc(KeyFetchResult::Success);
                     retry_delay = INITIAL_RETRY_DELAY;
                     // Fetch again after the refresh interval, or earlier if a request needs it.
-                    let _ = timeout(
-                        self.refresh_interval,
-                        state_receiver.wait_for(|state| state.fetch_status == FetchStatus::Pending),
-                    )
-                    .await;
+                    let trigger = state_receiver.wait_for(|state| state.fetch_status == FetchStatus::Pending);
+                    let _ = timeout(self.refresh_interval, trigger).await;
                 }
                 Err(error) => {
                     self.record_failure(&error, previous_status);
@@ -159,11 +152,10 @@ impl KeyCache {
         if previous_status == FetchStatus::Failed {
             tracing::debug!(issuer, %error, "can't fetch the keys of an issuer");
         } else {
-            tracing::warn!(issuer, %error, "can't fetch the keys of an issuer; trying again until it works");
+            tracing::warn!(issuer, %error, "can't fetch the keys of an issuer; retrying");
         }
     }
 }
 
 #[cfg(test)]
-#[path = "key_cache_tests.rs"]
 mod tests;

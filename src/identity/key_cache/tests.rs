@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use super::*;
 
 const SECOND: Duration = Duration::from_secs(1);
-const WAITING_MAX: usize = 3;
+const WAITERS_MAX: usize = 3;
 
 /// A cache, and an issuer whose answer is on its way for two seconds.
 struct Fixture {
@@ -21,7 +21,7 @@ struct Fixture {
 
 impl Fixture {
     fn start(key: Option<&'static str>) -> Arc<Self> {
-        let cache = KeyCache::new(&Oidc::default(), WAITING_MAX);
+        let cache = KeyCache::new(&Oidc::default(), WAITERS_MAX);
         let fixture = Arc::new(Self { cache, key: Mutex::new(key), fetches: Mutex::default() });
         let (task_fixture, started_at) = (Arc::clone(&fixture), Instant::now());
         tokio::spawn(async move {
@@ -64,7 +64,7 @@ async fn requests_share_a_fetch_and_fail_fast_above_the_waiter_limit() {
     let fixture = Fixture::start(Some("a"));
     fixture.find("a").await.unwrap();
     *fixture.key.lock() = Some("b");
-    assert!(fixture.find("b").now_or_never().is_none(), "who asked first has left");
+    assert!(fixture.find("b").now_or_never().is_none(), "the request that triggered the fetch is dropped");
     let results = join_all(["b", "b", "b", "b", "a"].map(|id| fixture.find(id))).await;
     assert_eq!(results, [Ok(()), Ok(()), Ok(()), Err(TokenError::IssuerUnavailable), Ok(())]);
     assert_eq!(fixture.find_without_waiting("a"), Err(TokenError::NotSignedByIssuer));

@@ -18,7 +18,7 @@ use super::serve::{self, ServeArgs};
 use crate::failure::{Failure, print, usage_failure};
 use crate::process::block_on;
 
-/// The sample configuration. `docs/reference/generate.mjs` generates it from the keys' doc comments.
+/// The sample configuration. `docs/reference/generate.mjs` generates it from the schema.
 const SAMPLE: &str = include_str!("../sample.toml");
 
 /// The subcommands of `config`.
@@ -31,6 +31,8 @@ pub enum ConfigCommand {
     Show(ConfigArgs),
     /// Print a configuration file that explains every key.
     Sample,
+    /// Print the JSON Schema of the configuration file, for editors.
+    Schema,
 }
 
 /// Arguments of `config check` and `config show`: those of `serve`, plus a positional file.
@@ -62,6 +64,7 @@ pub fn run(command: &ConfigCommand) -> Result<(), Failure> {
         ConfigCommand::Check(args) => block_on(check(args)),
         ConfigCommand::Show(args) => show(args),
         ConfigCommand::Sample => print(SAMPLE.trim_end()),
+        ConfigCommand::Schema => print(&format!("{:#}", Config::schema())),
     }
 }
 
@@ -90,7 +93,7 @@ async fn check(args: &ConfigArgs) -> Result<(), Failure> {
 fn show(args: &ConfigArgs) -> Result<(), Failure> {
     let text = args.file().map(Config::read_file).transpose().map_err(usage_failure)?.unwrap_or_default();
     let config = Config::from_toml(&text, args.serve.overrides()).map_err(usage_failure)?;
-    let settings = config.with_derived_defaults().settings().map_err(usage_failure)?;
+    let settings = config.with_derived_defaults().flatten().map_err(usage_failure)?;
     let (file_keys, override_sources_by_key) = (FlatConfig::keys_in(&text), override_sources());
     let mut entries: Vec<_> = settings.display_entries().collect();
     entries.sort_by_key(|(key, _)| key.starts_with("hubs."));

@@ -106,7 +106,7 @@ test("a gateway starts beside broken issuers, says what is wrong with each, and 
     "status 302": () => ({ "/jwks": { status: 302, headers: { location: `${good.url}/jwks` } } }),
     "key set is not JSON": () => ({ "/jwks": { body: "[".repeat(100_000) } }),
     "document is not JSON": () => ({ [DISCOVERY]: { body: "<html>" } }),
-    [`calls itself ${good.url}`]: () => document(good.url, `${good.url}/jwks`),
+    [`names the issuer ${good.url}`]: () => document(good.url, `${good.url}/jwks`),
     "must be https": (url) => document(url, "http://127.0.0.1:1/jwks"),
     "Connection refused": (url) => document(url, "https://127.0.0.1:1/jwks"),
   })) {

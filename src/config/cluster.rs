@@ -1,0 +1,100 @@
+//! Defaults that depend on whether the gateway is part of a cluster.
+
+use std::time::Duration;
+
+use oncewire_protocol::log::{NodeName, NodeNameError};
+
+use super::keys::ISOLATION_CLOSE_SECONDS_MIN;
+use super::{Config, Store};
+
+/// Default for [`Config::drain_seconds`] in a cluster.
+const DEFAULT_DRAIN_SECONDS: u64 = 20;
+/// The part of the session retention time reserved for an isolated gateway's clients to find another gateway.
+const DEFAULT_FAILOVER_SECONDS: u64 = 20;
+/// Default for [`Config::hubs_max`] in a cluster. Each hub is a NATS stream with its own leader elections,
+/// and is never closed.
+const DEFAULT_CLUSTER_HUBS_MAX: usize = 256;
+
+impl Config {
+    /// Returns this gateway's node name, or `None` outside a cluster or if the name is invalid.
+    /// [`Config::load`] refuses invalid names.
+    pub fn node(&self) -> Option<NodeName> {
+        self.resolve_node_name().ok().filter(|_| self.store == Store::Nats)
+    }
+
+    /// Returns [`Config::drain_seconds`] or its default.
+    pub fn drain_duration(&self) -> Duration {
+        let default = if self.store == Store::Nats { DEFAULT_DRAIN_SECONDS } else { 0 };
+        Duration::from_secs(self.drain_seconds.unwrap_or(default))
+    }
+
+    /// Returns the start and end of the period in which an isolated gateway disconnects its clients, in
+    /// seconds.
+    ///
+    /// The start is [`Config::isolation_close_seconds`] or its default. The end is the longest session
+    /// retention of any hub.
+    pub fn evacuation_seconds(&self) -> (u64, u64) {
+        let general_retention = self.session_retention_seconds;
+        let hub_retentions = || self.hubs.values().filter_map(|hub| hub.session_retention_seconds);
+        let shortest_retention = hub_retentions().fold(general_retention, u64::min);
+        let default = shortest_retention.saturating_sub(DEFAULT_FAILOVER_SECONDS);
+        let close_seconds = self.isolation_close_seconds.unwrap_or(default.max(ISOLATION_CLOSE_SECONDS_MIN));
+        (close_seconds, hub_retentions().fold(general_retention, u64::max))
+    }
+
+    /// Returns [`Config::hubs_max`] or its default for a cluster.
+    pub fn cluster_hubs_max(&self) -> usize {
+        self.hubs_max.unwrap_or(DEFAULT_CLUSTER_HUBS_MAX)
+    }
+
+    pub(super) fn resolve_node_name(&self) -> Result<NodeName, NodeNameError> {
+        match &self.node_name {
+            Some(name) => NodeName::new(name),
+            None => NodeName::new(&rustix::system::uname().nodename().to_string_lossy()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::{ClusterOverrides, Overrides};
+
+    const NATS: &str = "store = 'nats'\nnats_urls = ['nats://n1:4222']\nallow_unchecked_sync = true\n";
+
+    fn read(extra_keys: &str) -> Config {
+        Config::from_toml(&format!("{NATS}{extra_keys}"), Overrides::default()).unwrap()
+    }
+
+    #[test]
+    fn defaults_depend_on_the_store() {
+        let (standalone, node) = (Config::default(), read("node_name = 'gw-1'"));
+        assert_eq!((standalone.node(), standalone.drain_duration()), (None, Duration::ZERO));
+        assert_eq!((node.node().unwrap().as_str(), node.drain_duration().as_secs()), ("gw-1", 20));
+        assert_eq!((node.nats_replicas, node.nats_prefix.as_str()), (3, "ow"));
+    }
+
+    #[test]
+    fn an_isolated_gateway_leaves_the_clients_of_every_hub_time_to_move() {
+        assert_eq!(read("").evacuation_seconds(), (40, 60));
+        assert_eq!(read("[hubs.a]\nsession_retention_seconds = 30").evacuation_seconds(), (12, 60));
+        assert_eq!(
+            read("isolation_close_seconds = 15\n[hubs.a]\nsession_retention_seconds = 90")
+                .evacuation_seconds(),
+            (15, 90)
+        );
+    }
+
+    #[test]
+    fn flags_override_only_their_own_keys() {
+        let urls = vec!["tls://n2:4222".to_owned()];
+        let cluster =
+            ClusterOverrides { nats_urls: urls.clone(), drain_seconds: Some(0), ..Default::default() };
+        let text = format!("{NATS}drain_seconds = 5\nnats_prefix = 'own'");
+        let config = Config::from_toml(&text, Overrides { cluster, ..Overrides::default() }).unwrap();
+        assert_eq!(
+            (&config.nats_urls, config.drain_duration(), &*config.nats_prefix),
+            (&urls, Duration::ZERO, "own")
+        );
+    }
+}

@@ -1,0 +1,45 @@
+//! The gateway's configuration, loaded from one TOML file, the environment and the command line.
+//!
+//! Flags take precedence over the environment, the environment over the file, and the file over the defaults.
+//!
+//! Each key is declared once, in `keys`. The declaration yields its field, its default and its entry in the
+//! JSON Schema ([`Config::schema`]). Range checks and the user's reference are derived from that schema.
+//!
+//! No error, warning or `Debug` output contains an access key, the query of an event handler's URL or any
+//! other secret. `secrets::redaction` extends this to secrets that were put in the wrong setting by mistake.
+
+mod active;
+mod cluster;
+mod error;
+mod flat;
+mod keys;
+mod listeners;
+mod load;
+mod schema;
+mod secrets;
+mod validate;
+mod values;
+mod warnings;
+
+pub use active::{ActiveConfig, ReloadOutcome};
+pub use error::ConfigError;
+pub use flat::FlatConfig;
+pub use keys::{
+    BadUserEventPattern, ClientAddressFrom, ClientCertificates, Config, Durability, EventFailure,
+    EventHandler, HubOverrides, HubSettings, Idempotency, Oidc, Rates, Store, SystemEvent, TokenUse,
+    UserEventPattern, machine_memory_bytes,
+};
+pub use listeners::{Listener, Scheme};
+pub use load::{ClusterOverrides, Overrides, variable_advice};
+pub use secrets::{BadSecret, SECRET_BYTES_MAX, Secret, has_credentials, mask_value, read_secret_file};
+pub use validate::{
+    AdminKeyError, ClusterConfigError, DEVELOPMENT_ADMIN_KEY, DEVELOPMENT_ADMIN_PORT, IdentityConfigError,
+};
+pub use values::{
+    AddressRange, AllowedOrigin, BadAddressRange, BadListenAddress, BadOrigin, BadPublicUrl, BadUrlTemplate,
+    EventUrl, UrlTemplate, is_loopback, parse_listen_address, parse_public_url, reachable_ip,
+};
+pub use warnings::ConfigWarning;
+
+#[cfg(test)]
+mod tests;

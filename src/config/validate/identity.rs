@@ -1,0 +1,150 @@
+//! Validation of the settings for identity providers and client certificates.
+
+use oncewire_protocol::wire::HubName;
+
+use crate::config::{ClientCertificates, Config, Oidc};
+
+/// An error in the settings for identity providers or client certificates.
+#[derive(Debug, thiserror::Error)]
+pub enum IdentityConfigError {
+    /// A key in an `[[oidc]]` section is invalid.
+    #[error("oidc[{index}].{key} {problem}")]
+    Oidc {
+        /// The index of the section, starting at 0.
+        index: usize,
+        /// The key.
+        key: &'static str,
+        /// A description of the problem.
+        problem: &'static str,
+    },
+    /// `local_auth` is off and there is no `[[oidc]]` section, so no token could be accepted.
+    #[error("local_auth = false needs an [[oidc]] section: without one, no token is accepted")]
+    NoIssuer,
+    /// Client certificates are enabled without TLS.
+    #[error("tls_client_certificates needs TLS: set tls_cert and tls_key, or tls_self_signed")]
+    NoTls,
+    /// Client certificates are required without `tls_client_ca`, so any certificate would be accepted.
+    #[error(
+        "tls_client_certificates = \"required\" needs tls_client_ca: without it, any certificate would be accepted"
+    )]
+    NoClientCa,
+    /// `tls_client_ca` is set, but client certificates are off, so nothing is checked.
+    #[error("tls_client_ca has no effect: set tls_client_certificates to \"optional\" or \"required\"")]
+    UnusedClientCa,
+}
+
+impl Config {
+    pub(super) fn check_identity(&self) -> Result<(), IdentityConfigError> {
+        for (index, section) in self.oidc.iter().enumerate() {
+            if let Some((key, problem)) = find_problem(section, &self.oidc[..index]) {
+                return Err(IdentityConfigError::Oidc { index, key, problem });
+            }
+        }
+        if !self.local_auth && self.oidc.is_empty() {
+            return Err(IdentityConfigError::NoIssuer);
+        }
+        match (self.tls_client_certificates, &self.tls_client_ca) {
+            (ClientCertificates::Off, None) => Ok(()),
+            (ClientCertificates::Off, Some(_)) => Err(IdentityConfigError::UnusedClientCa),
+            _ if !self.is_tls_on() => Err(IdentityConfigError::NoTls),
+            (ClientCertificates::Required, None) => Err(IdentityConfigError::NoClientCa),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Returns the first invalid key of an `[[oidc]]` section and a description of the problem.
+fn find_problem(section: &Oidc, earlier_sections: &[Oidc]) -> Option<(&'static str, &'static str)> {
+    let Oidc { issuer, audiences, r#for: uses, hubs, .. } = section;
+    let overlaps =
+        |other: &Oidc| other.issuer == *issuer && other.r#for.iter().any(|used| uses.contains(used));
+    Some(if section.discovery_url().is_none() {
+        ("issuer", "must be an https URL without a user, query or fragment (http works on loopback only)")
+    } else if earlier_sections.iter().any(overlaps) {
+        ("issuer", "is in an earlier section too: use at most one section for rest and one for clients")
+    } else if audiences.is_empty() || audiences.iter().any(String::is_empty) {
+        ("audiences", "needs at least one audience, and none may be empty")
+    } else if uses.is_empty() {
+        ("for", "needs \"rest\", \"clients\" or both")
+    } else if hubs.is_empty() || hubs.iter().any(|hub| hub != "*" && HubName::new(hub).is_err()) {
+        ("hubs", "needs complete hub names, or \"*\" for all")
+    } else {
+        return None;
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::{ConfigWarning, Overrides};
+
+    const OIDC_SECTIONS_MAX: usize = 16;
+
+    fn load(text: &str) -> Result<Config, String> {
+        Config::from_toml(text, Overrides::default()).map_err(|error| error.to_string())
+    }
+
+    fn section(issuer: &str, extra_keys: &str) -> String {
+        format!("[[oidc]]\nissuer = '{issuer}'\n{extra_keys}\n")
+    }
+
+    fn sections(count: usize) -> String {
+        (0..count).map(|number| section(&format!("https://a/{number}"), "")).collect()
+    }
+
+    #[test]
+    fn each_mistake_names_its_key() {
+        for (text, expected) in [
+            ("[[oidc]]".to_owned(), "oidc[0].issuer must be"),
+            (section("http://example.com", ""), "oidc[0].issuer must be"),
+            (section("https://:password@a", ""), "oidc[0].issuer must be"),
+            (section("https://a?b", ""), "oidc[0].issuer must be"),
+            (sections(1).repeat(2), "oidc[1].issuer is in an earlier"),
+            (section("https://a", "audiences = []"), "oidc[0].audiences"),
+            (section("https://a", "audience = 'a'"), "did you mean audiences"),
+            (section("https://a", "for = []"), "oidc[0].for"),
+            (section("https://a", "hubs = []"), "oidc[0].hubs"),
+            (section("https://a", "hubs = ['chat*']"), "oidc[0].hubs"),
+            (section("https://a", "keys_refresh_seconds = 3601"), "oidc[0].keys_refresh_seconds"),
+            (section("https://a", "keys_cooldown_seconds = 0"), "oidc[0].keys_cooldown_seconds"),
+            (sections(OIDC_SECTIONS_MAX + 1), "at most 16"),
+            ("local_auth = false".to_owned(), "needs an [[oidc]]"),
+            ("tls_client_certificates = 'optional'".to_owned(), "needs TLS"),
+            ("tls_client_ca = 'a'".to_owned(), "has no effect"),
+            (
+                "tls_self_signed = true\ntls_client_certificates = 'required'".to_owned(),
+                "needs tls_client_ca",
+            ),
+        ] {
+            let error = load(&text).unwrap_err();
+            assert!(error.contains(expected), "{text}: {error}");
+        }
+    }
+
+    #[test]
+    fn values_at_the_limits_are_accepted() {
+        load(&sections(OIDC_SECTIONS_MAX)).unwrap();
+        load(&section("http://localhost:1/", "keys_refresh_seconds = 3600\nkeys_cooldown_seconds = 1"))
+            .unwrap();
+        load(&(section("https://a", "") + &section("https://a", "for = ['clients']"))).unwrap();
+    }
+
+    #[test]
+    fn a_cluster_whose_users_can_create_hubs_gets_a_warning() {
+        for (limit, warnings) in [("", 1), ("hubs = ['chat']", 0), ("hubs_claim = 'hubs'", 0)] {
+            let clients = section("https://a", &format!("for = ['clients']\n{limit}"));
+            let cluster = load(&format!(
+                "store = 'nats'\nnode_name = 'a'\nnats_urls = ['nats://n:1']\nallow_unchecked_sync = true\n{clients}"
+            ));
+            assert_eq!(cluster.unwrap().warnings(), vec![ConfigWarning::UsersCreateHubs; warnings]);
+        }
+    }
+
+    #[test]
+    fn plain_http_beside_required_certificates_gets_a_warning() {
+        let required = "tls_self_signed = true\ntls_client_certificates = 'required'\ntls_client_ca = 'a'";
+        assert_eq!(load(required).unwrap().warnings(), []);
+        let both = load(&format!("{required}\nlisten = '127.0.0.1:1'")).unwrap();
+        assert_eq!(both.warnings(), [ConfigWarning::ClientCertificateBypass]);
+    }
+}

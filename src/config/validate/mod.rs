@@ -1,0 +1,118 @@
+//! Validates a parsed configuration: the range of each number, and the rules that involve several keys.
+
+mod admin_key;
+mod cluster;
+mod identity;
+
+use std::net::SocketAddr;
+use std::ops::RangeInclusive;
+
+use oncewire_protocol::wire::HubName;
+use serde_json::Value;
+
+use super::keys::hub_key;
+use super::values::address::is_base_url;
+use super::{ClientAddressFrom, Config, ConfigError};
+pub use admin_key::{AdminKeyError, DEVELOPMENT_ADMIN_KEY, DEVELOPMENT_ADMIN_PORT};
+pub use cluster::ClusterConfigError;
+pub use identity::IdentityConfigError;
+
+impl Config {
+    pub(super) fn check_public_urls(&self) -> Result<(), ConfigError> {
+        if self.public_urls.iter().all(is_base_url) { Ok(()) } else { Err(ConfigError::BadPublicUrl) }
+    }
+
+    /// Returns the first error in the configuration, apart from unreadable or misplaced secrets.
+    pub(super) fn check(&self) -> Result<(), ConfigError> {
+        self.check_public_urls()?;
+        match (&self.tls_cert, &self.tls_key) {
+            (Some(_), None) => return Err(ConfigError::NoTlsKey),
+            (None, Some(_)) => return Err(ConfigError::NoTlsCertificate),
+            (Some(_), Some(_)) if self.tls_self_signed => {
+                return Err(ConfigError::ConflictingTlsCertificates);
+            }
+            (None, None) | (Some(_), Some(_)) => {}
+        }
+        self.check_identity()?;
+        self.check_listeners()?;
+        if self.client_address_from != ClientAddressFrom::Connection && self.trusted_proxies.is_empty() {
+            return Err(ConfigError::NoTrustedProxies);
+        }
+        self.check_admin_key()?;
+        self.check_cluster()?;
+        if !self.traces_url.as_ref().is_none_or(is_base_url) {
+            return Err(ConfigError::BadTracesUrl);
+        }
+        for hub in self.hubs.keys() {
+            HubName::new(hub).map_err(|error| ConfigError::BadHubName { hub: hub.clone(), error })?;
+        }
+        let values = serde_json::to_value(self).map_err(|_| ConfigError::PathNotUtf8)?;
+        check_against_schema("", &values, Self::schema())?;
+        self.check_ack_windows()
+    }
+
+    fn check_listeners(&self) -> Result<(), ConfigError> {
+        let enabled = self.listeners().into_iter().filter_map(|(name, address)| Some((name, address?)));
+        let enabled: Vec<_> = enabled.collect();
+        for (index, &second) in enabled.iter().enumerate() {
+            if let Some(&first) = enabled[..index].iter().find(|first| are_in_conflict(first.1, second.1)) {
+                return Err(ConfigError::PortConflict(Box::new([first, second])));
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that each ack window can hold the ids of all pending requests. Otherwise a duplicate that is queued
+    /// after its original might not be detected.
+    fn check_ack_windows(&self) -> Result<(), ConfigError> {
+        const KEY: &str = "ack_window_ids";
+        let maximum = Self::schema()["properties"][KEY]["maximum"].as_u64().unwrap_or(u64::MAX);
+        let check = |key: &str, ids| check_range(key, ids as u64, self.pending_requests_max as u64..=maximum);
+        check(KEY, self.ack_window_ids)?;
+        self.hubs.keys().try_for_each(|hub| check(&hub_key(hub, KEY), self.hub(hub).ack_window_ids))
+    }
+}
+
+/// Checks each number and the length of each list in `value` against the limits in `schema`. `key` is the path of
+/// `value` in the file.
+fn check_against_schema(key: &str, value: &Value, schema: &Value) -> Result<(), ConfigError> {
+    let limit = |keyword: &str| schema[keyword].as_u64();
+    match value {
+        Value::Number(number) => {
+            let range = limit("minimum").unwrap_or(0)..=limit("maximum").unwrap_or(u64::MAX);
+            number.as_u64().map_or(Ok(()), |number| check_range(key, number, range))
+        }
+        Value::Array(items) => {
+            if let Some(maximum) = limit("maxItems").filter(|maximum| items.len() as u64 > *maximum) {
+                return Err(ConfigError::TooManyEntries { key: key.to_owned(), maximum });
+            }
+            items.iter().enumerate().try_for_each(|(index, item)| {
+                let key = if item.is_object() { &format!("{key}[{index}]") } else { key };
+                check_against_schema(key, item, &schema["items"])
+            })
+        }
+        Value::Object(table) if schema["type"] == "object" => table.iter().try_for_each(|(name, entry)| {
+            let (path, entry_schema) = match schema["properties"].get(name) {
+                Some(entry_schema) => (format!("{key}.{name}"), entry_schema),
+                // The user chose this name, as with a hub.
+                None => (format!("{key}.{name:?}"), &schema["additionalProperties"]),
+            };
+            check_against_schema(path.trim_start_matches('.'), entry, entry_schema)
+        }),
+        _ => Ok(()),
+    }
+}
+
+fn check_range(key: &str, value: u64, range: RangeInclusive<u64>) -> Result<(), ConfigError> {
+    if range.contains(&value) {
+        return Ok(());
+    }
+    let (minimum, maximum) = range.into_inner();
+    Err(ConfigError::OutOfRange { key: key.to_owned(), value, minimum, maximum })
+}
+
+/// Returns true if the two addresses cannot be bound at the same time.
+fn are_in_conflict(a: SocketAddr, b: SocketAddr) -> bool {
+    let has_wildcard = a.ip().is_unspecified() || b.ip().is_unspecified();
+    a.port() == b.port() && a.port() != 0 && (a.ip() == b.ip() || a.is_ipv4() == b.is_ipv4() && has_wildcard)
+}

@@ -1,0 +1,13 @@
+//! Parsers for the values that are written as strings: addresses, networks, origins and URL templates.
+
+pub(super) mod address;
+mod address_range;
+mod origin;
+mod url_template;
+
+pub use address::{
+    BadListenAddress, BadPublicUrl, is_loopback, parse_listen_address, parse_public_url, reachable_ip,
+};
+pub use address_range::{AddressRange, BadAddressRange};
+pub use origin::{AllowedOrigin, BadOrigin};
+pub use url_template::{BadUrlTemplate, EventUrl, UrlTemplate};

@@ -1,0 +1,176 @@
+//! Warnings about settings that are valid but deserve the operator's attention. They never contain a secret.
+
+use std::net::SocketAddr;
+
+use super::keys::hub_key;
+use super::{
+    ClientCertificates, Config, Durability, EventHandler, Oidc, Store, SystemEvent, TokenUse,
+    UserEventPattern,
+};
+
+/// The time for which the official clients try to resume a session.
+const CLIENT_RESUME_SECONDS: u64 = 30;
+/// The number of ack ids that Azure Web PubSub remembers.
+const AZURE_ACK_WINDOW_IDS: usize = 1000;
+
+/// A setting that is valid but questionable. Each message names the key.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ConfigWarning {
+    /// `tls_listen` is set, but there is no certificate.
+    #[error(
+        "tls_listen is set, but https is off: it needs tls_cert and tls_key, or tls_self_signed (--tls-cert and \
+         --tls-key, or --tls-self-signed)"
+    )]
+    HttpsWithoutCertificate,
+    /// Client certificates are required, but the plain HTTP listener lets clients bypass them.
+    #[error(
+        "tls_client_certificates is \"required\", but listen serves plain http, where no client needs a certificate"
+    )]
+    ClientCertificateBypass,
+    /// `trusted_proxies` contains every address.
+    #[error(
+        "trusted_proxies contains every address, so any client can claim any address: list only your proxies"
+    )]
+    AllProxiesTrusted,
+    /// Any OIDC user can create hubs, and a cluster never removes them.
+    #[error(
+        "oidc lets every user create hubs, and a cluster never removes them: set hubs or hubs_claim in the [[oidc]] section"
+    )]
+    UsersCreateHubs,
+    /// Session retention is below the 30 seconds for which the official clients try to resume.
+    #[error(
+        "{key} is below 30: a client that is still trying to resume may find that its session has expired"
+    )]
+    ShortRetention {
+        /// The key.
+        key: String,
+    },
+    /// The ack window is below the 1,000 ack ids that Web PubSub remembers.
+    #[error("{key} is below 1000: a request that a client retries may be executed twice")]
+    ShortAckWindow {
+        /// The key.
+        key: String,
+    },
+    /// The demo is on, and it needs no authentication.
+    #[error(
+        "demo is on: anyone who can reach this gateway gets access tokens for the hub demo, and can disrupt its sockets"
+    )]
+    DemoEnabled,
+    /// Disk durability is set, which has no effect with the memory store.
+    #[error("{key} has no effect with the memory store: all data is lost on restart")]
+    DurabilityIgnored {
+        /// The key.
+        key: String,
+    },
+    /// Abuse protection is off, so events are sent without checking that the server wants them.
+    #[error("{key} is off: events are sent without checking that the server accepts them")]
+    NoAbuseProtection {
+        /// The key.
+        key: String,
+    },
+    /// An event handler's bearer token is sent unencrypted to another machine.
+    #[error("{key} is sent over plain http to another machine: anyone who intercepts it can use it")]
+    UnencryptedToken {
+        /// The key.
+        key: String,
+    },
+    /// An event handler receives no events: it matches none, or earlier handlers take them all.
+    #[error("{key} receives no events: it matches none, or earlier handlers match them first")]
+    UnusedEventHandler {
+        /// The key of the handler's section.
+        key: String,
+    },
+}
+
+impl Config {
+    /// Returns warnings about settings that are valid but deserve the operator's attention.
+    pub fn warnings(&self) -> Vec<ConfigWarning> {
+        use ConfigWarning as Warning;
+        let requires_certificates = self.tls_client_certificates == ClientCertificates::Required;
+        let conditions = [
+            (self.demo, Warning::DemoEnabled),
+            (self.has_unused_tls_listen(), Warning::HttpsWithoutCertificate),
+            (requires_certificates && self.http_address().is_some(), Warning::ClientCertificateBypass),
+            (self.trusted_proxies.iter().any(|range| range.contains_all()), Warning::AllProxiesTrusted),
+            (
+                self.store == Store::Nats && self.oidc.iter().any(lets_users_create_hubs),
+                Warning::UsersCreateHubs,
+            ),
+        ];
+        let mut warnings: Vec<_> =
+            conditions.into_iter().filter_map(|(applies, warning)| applies.then_some(warning)).collect();
+        let mut check_section = |prefix: &str,
+                                 retention: Option<u64>,
+                                 ack_window: Option<usize>,
+                                 durability| {
+            if retention.is_some_and(|seconds| seconds < CLIENT_RESUME_SECONDS) {
+                warnings.push(Warning::ShortRetention { key: format!("{prefix}session_retention_seconds") });
+            }
+            if ack_window.is_some_and(|ids| ids < AZURE_ACK_WINDOW_IDS) {
+                warnings.push(Warning::ShortAckWindow { key: format!("{prefix}ack_window_ids") });
+            }
+            if self.store == Store::Memory && matches!(durability, Some(Durability::Sync | Durability::Os)) {
+                warnings.push(Warning::DurabilityIgnored { key: format!("{prefix}durability") });
+            }
+        };
+        check_section("", Some(self.session_retention_seconds), Some(self.ack_window_ids), self.durability);
+        for (name, hub) in &self.hubs {
+            check_section(
+                &hub_key(name, ""),
+                hub.session_retention_seconds,
+                hub.ack_window_ids,
+                hub.durability,
+            );
+        }
+        for (name, hub) in &self.hubs {
+            warnings.extend(handler_warnings(name, &hub.event_handlers));
+        }
+        warnings
+    }
+
+    /// Returns true if the operator has set `tls_listen` although TLS is off.
+    fn has_unused_tls_listen(&self) -> bool {
+        let default_address = Self::default().tls_listen;
+        // The container image changes the IP address of both listeners, even without a certificate.
+        let container_address = SocketAddr::new(self.default_listen.ip(), default_address.port());
+        ![default_address, container_address].contains(&self.tls_listen) && !self.is_tls_on()
+    }
+}
+
+/// Returns true if the provider's client tokens are valid for any hub name.
+fn lets_users_create_hubs(provider: &Oidc) -> bool {
+    let allows_all_hubs = provider.hubs_claim.is_none() && provider.hubs.iter().any(|hub| hub == "*");
+    allows_all_hubs && provider.r#for.contains(&TokenUse::Clients)
+}
+
+fn handler_warnings(hub: &str, handlers: &[EventHandler]) -> Vec<ConfigWarning> {
+    let mut warnings = Vec::new();
+    for (index, handler) in handlers.iter().enumerate() {
+        let key = hub_key(hub, &format!("event_handlers[{index}]"));
+        if !handler.abuse_protection {
+            warnings.push(ConfigWarning::NoAbuseProtection { key: format!("{key}.abuse_protection") });
+        }
+        if handler.bearer_token.is_some() && handler.url_template.is_unencrypted_remote() {
+            warnings.push(ConfigWarning::UnencryptedToken { key: format!("{key}.bearer_token") });
+        }
+        if !receives_any_event(handler, &handlers[..index]) {
+            warnings.push(ConfigWarning::UnusedEventHandler { key });
+        }
+    }
+    warnings
+}
+
+/// Returns true if `handler` matches an event that no handler in `earlier_handlers` matches.
+fn receives_any_event(handler: &EventHandler, earlier_handlers: &[EventHandler]) -> bool {
+    let receives_system_event =
+        |event: &SystemEvent| !earlier_handlers.iter().any(|other| other.system_events.contains(event));
+    let patterns = || earlier_handlers.iter().filter_map(|other| other.user_event_pattern.as_ref());
+    let receives_user_event = match &handler.user_event_pattern {
+        None => false,
+        Some(UserEventPattern::All) => !patterns().any(|pattern| *pattern == UserEventPattern::All),
+        Some(UserEventPattern::Names(names)) => {
+            names.iter().any(|name| !patterns().any(|pattern| pattern.matches(name)))
+        }
+    };
+    receives_user_event || handler.system_events.iter().any(receives_system_event)
+}
