@@ -1,6 +1,7 @@
-//! A cluster under faults for about a minute, judged by the checker. `oncewire-soak --cluster` makes longer runs.
+//! Runs a cluster under faults for about a minute, and validates the history with the checker. Use
+//! `oncewire-soak --cluster` for longer runs.
 //!
-//! This is a program of its own, so that it does not share the machine with the servers of other tests.
+//! This is a separate test binary, so that it does not share the machine with the servers of other tests.
 
 use oncewire_soak::GatewayCommand;
 use oncewire_soak::cluster::{Cluster, Fault, Round, Setup, Stats};
@@ -10,7 +11,7 @@ use oncewire_soak::cluster::{Cluster, Fault, Round, Setup, Stats};
 async fn a_cluster_under_faults_loses_duplicates_and_reorders_nothing() {
     let directory = tempfile::tempdir().unwrap();
     let command = GatewayCommand { binary: env!("CARGO_BIN_EXE_oncewire").into(), arguments: Vec::new() };
-    // No session shall expire because the machine is slow.
+    // Sessions must not expire on a slow machine.
     let configuration = "session_retention_seconds = 600\n".to_owned();
     let cluster =
         Cluster::start(Setup { configuration, ..Setup::new(command, directory.path()) }).await.unwrap();

@@ -1,9 +1,9 @@
-//! The baseline: the least that any server could do for the same traffic, which the gateway is measured against.
+//! The baseline: a minimal server that the gateway is measured against.
 //!
-//! One thread, epoll, and no library between it and the sockets. A publish is one body; per subscriber it writes frame
-//! header, sequence id and that body into one reused buffer and hands it to the kernel with one nonblocking write. All
-//! publishes of one read share that write. There is no queue, no log, no redelivery, no check of tokens and no parsing
-//! beyond what the load generator of this benchmark sends; sequence acks are read and ignored.
+//! It uses one thread, and epoll without a library. Each publish is encoded once. For each subscriber, the
+//! frame header, the sequence id and that body are copied into a reused buffer and sent with one nonblocking
+//! write. All publishes of one read share that write. It has no queue, log, redelivery or token check, and
+//! parses only what the load generator sends. Sequence acks are read and ignored.
 
 use std::convert::Infallible;
 use std::io::{self, Write as _};
@@ -34,7 +34,7 @@ pub struct BaselineArgs {
 /// Runs the `baseline` command.
 ///
 /// # Errors
-/// The address cannot be bound; or any that ends [`serve`].
+/// Fails if the address can't be bound, or if [`serve`] fails.
 pub fn run(args: &BaselineArgs) -> Result<Infallible> {
     let listener = TcpListener::bind(args.listen)?;
     let address = listener.local_addr()?;
@@ -46,11 +46,11 @@ pub fn run(args: &BaselineArgs) -> Result<Infallible> {
     serve(listener)
 }
 
-/// Serves until the first error: a peer that breaks the protocol, or a subscriber that does not read. (The load
-/// generator keeps one burst in flight, so a socket that takes only a part of a write is a mistake of the benchmark.)
+/// Serves until the first error.
 ///
 /// # Errors
-/// Always, in the end.
+/// Fails if a peer breaks the protocol or a subscriber does not read. The load generator keeps only one burst
+/// in flight, so a partial write indicates a mistake in the benchmark.
 pub fn serve(listener: TcpListener) -> Result<Infallible> {
     listener.set_nonblocking(true)?;
     let poller = Poller::new()?;
@@ -101,9 +101,9 @@ enum Stage {
 /// The publishes of one read.
 #[derive(Default)]
 struct Batch {
-    /// What follows the sequence id in each delivery.
+    /// The bytes that follow the sequence id in each delivery.
     bodies: Vec<Vec<u8>>,
-    /// How many of `bodies` are in use; the others only keep their memory for the next batch.
+    /// The number of `bodies` in use. The rest keep their allocations for the next batch.
     len: usize,
     /// The ack frames for the publisher.
     acks: Vec<u8>,
@@ -202,7 +202,7 @@ impl Batch {
         self.acks.clear();
     }
 
-    /// Takes a publish as [`crate::message::write_publish`] writes it: `data` is the last field.
+    /// Adds a publish in the format of [`crate::message::write_publish`], where `data` is the last field.
     fn push(&mut self, publish: &[u8]) -> Result<()> {
         let ack_id = after(publish, br#""ackId":"#)?;
         let ack_id = &ack_id[..ack_id.iter().take_while(|byte| byte.is_ascii_digit()).count()];
@@ -246,7 +246,7 @@ fn write_once(mut socket: &TcpStream, bytes: &[u8]) -> Result<()> {
             );
             Ok(())
         }
-        // Its readiness will tell, and then it is removed.
+        // The next poll reports the closed socket, which is then removed.
         Err(error) if is_peer_gone(&error) => Ok(()),
         Err(error) => Err(error).context("a socket took no bytes"),
     }

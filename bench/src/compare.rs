@@ -1,7 +1,7 @@
-//! Measures the gateway and the baseline in turns and relates them.
+//! Measures the gateway and the baseline alternately, and compares them.
 //!
-//! A shared machine changes its speed by the minute, so a single figure is worth little. Within one round both servers
-//! run the same load shortly after one another, and what counts is the ratio within the round.
+//! The speed of a shared machine varies from minute to minute, so absolute figures are unreliable. In each
+//! round both servers run the same load back to back, and the result is the ratio within the round.
 
 use std::io::{self, Write as _};
 use std::path::PathBuf;
@@ -71,7 +71,7 @@ pub struct RoundsArgs {
 }
 
 impl GatewayArgs {
-    /// The gateway, with these arguments before the given ones.
+    /// Returns the gateway to start. `arguments` precede those given with `--gateway-arg`.
     pub fn server(&self, arguments: &[String]) -> Server {
         let arguments = [arguments, &self.gateway_arguments].concat();
         Server::Gateway { binary: self.gateway.clone(), arguments }
@@ -79,10 +79,10 @@ impl GatewayArgs {
 }
 
 impl RoundsArgs {
-    /// Makes this process the generator, on its core and with its niceness.
+    /// Sets the generator's niceness, pins it to its core, and returns the measurement window.
     ///
     /// # Errors
-    /// It may not have that core or niceness.
+    /// Fails if the core or the niceness is not permitted.
     pub fn set_up_generator(&self) -> Result<Window> {
         rustix::process::setpriority_process(None, self.nice)
             .with_context(|| format!("cannot set niceness {}", self.nice))?;
@@ -90,7 +90,7 @@ impl RoundsArgs {
         Ok(Window { warmup: self.warmup, measured: self.measured })
     }
 
-    /// What stands at the head of a report on these turns.
+    /// Builds the header of a report on these rounds.
     pub fn header(&self, benchmark: &'static str, operation: &'static str, machine: Machine) -> ReportHeader {
         ReportHeader {
             benchmark,
@@ -103,13 +103,13 @@ impl RoundsArgs {
     }
 }
 
-/// What every report on measured turns says first.
+/// The fields common to all reports on rounds.
 #[derive(Serialize)]
 pub struct ReportHeader {
     benchmark: &'static str,
     operation: &'static str,
     command: String,
-    /// As it was before the first turn.
+    /// The state of the machine before the first round.
     pub machine: Machine,
     warmup_seconds: f64,
     measured_seconds: f64,
@@ -119,7 +119,7 @@ pub struct ReportHeader {
 pub struct Comparison<'a> {
     /// The command's name.
     pub benchmark: &'static str,
-    /// What is counted.
+    /// The name of the operation that is counted.
     pub operation: &'static str,
     /// The setting that is varied, and its values.
     pub setting: (&'static str, &'a [u32]),
@@ -159,7 +159,7 @@ impl Comparison<'_> {
                     let subject = Subject { endpoint: running.endpoint.clone(), pid: running.pid() };
                     measure(&subject, window, *value).with_context(|| format!("{server:?}, {name} {value}"))
                 };
-                // Whoever goes first alternates, so that a steady drift of the machine favours neither.
+                // Alternate the order, so that a drift in the machine's speed favours neither side.
                 let round = if index % 2 == 0 {
                     let baseline = one(Server::Baseline)?;
                     Round { baseline, subject: one(compared.server())? }
@@ -202,7 +202,7 @@ impl Round {
         self.subject.operations_per_cpu_second() / self.baseline.operations_per_cpu_second()
     }
 
-    /// The same by the clock on the wall.
+    /// The subject's operations per wall-clock second relative to the baseline's.
     fn ratio_per_second(&self) -> f64 {
         self.subject.operations_per_second() / self.baseline.operations_per_second()
     }
@@ -224,7 +224,7 @@ struct Cell {
     value: u32,
     /// Median and spread of the rounds' ratios, not the ratio of the medians.
     ratio: Summary,
-    /// The same of rates by the clock on the wall.
+    /// Like `ratio`, for wall-clock rates.
     ratio_per_second: Summary,
     baseline: Side,
     subject: Side,
@@ -235,9 +235,9 @@ struct Cell {
 struct Side {
     cpu_ns_per_operation: Summary,
     operations_per_cpu_second: Summary,
-    /// By the clock on the wall: of a server that its core keeps from more, what one core does.
+    /// The wall-clock rate. For a CPU-bound server, this is the throughput of one core.
     operations_per_second: Summary,
-    /// Share of its core that the server used. Below 1 it waited, for the generator or for others on its core.
+    /// The share of its core that the server used. Below 1, it waited for the generator or other processes.
     core_share: Summary,
 }
 
@@ -289,10 +289,10 @@ impl Report<'_> {
     }
 }
 
-/// Reads a number of seconds, for flags.
+/// Parses a flag's value as a number of seconds.
 ///
 /// # Errors
-/// It is no number, negative, or far too large.
+/// Fails if it is not a number, is negative, or is too large.
 pub fn parse_seconds(text: &str) -> Result<Duration> {
     Ok(Duration::try_from_secs_f64(text.parse()?)?)
 }
@@ -313,7 +313,7 @@ mod tests {
 
     #[test]
     fn a_cell_takes_the_median_of_the_ratios() {
-        // The second round was disturbed, for both alike: the ratio of the medians would be 1.
+        // The second round is slower for both sides. The ratio of the medians would be 1.
         let rounds = vec![round(100, 200), round(1_000, 2_000), round(300, 200)];
         let cell = Cell::from_rounds("burst", 1, rounds).unwrap();
         assert_eq!((cell.ratio.minimum, cell.ratio.median, cell.ratio.maximum), (0.5, 0.5, 1.5));

@@ -1,4 +1,4 @@
-//! Where a server listens and the key that it accepts, as its ready line tells.
+//! A server's address and access key, parsed from its connection string.
 
 use std::net::SocketAddr;
 use std::str::FromStr;
@@ -19,28 +19,28 @@ pub struct Endpoint {
     access_key: String,
 }
 
-/// What a client is there for.
+/// The role of a client in a benchmark.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum ClientRole {
     /// Member of [`GROUP`] from the start.
     Subscribe,
-    /// May send to every group, is in none.
+    /// May send to every group, and is a member of none.
     Publish,
 }
 
 impl Endpoint {
-    /// Path and query by which a client with this purpose connects.
+    /// Returns the path and query with which a client of this role connects.
     ///
     /// # Errors
-    /// The clock stands before 1970.
+    /// Fails if the system clock is before 1970.
     pub fn client_target(&self, purpose: ClientRole) -> Result<String> {
         self.client_target_in(HUB, purpose, None)
     }
 
-    /// The same in another hub, and perhaps for a user.
+    /// Like `client_target`, for the given hub and optional user.
     ///
     /// # Errors
-    /// The clock stands before 1970.
+    /// Fails if the system clock is before 1970.
     pub fn client_target_in(&self, hub: &str, purpose: ClientRole, user: Option<&str>) -> Result<String> {
         let path = format!("/client/hubs/{hub}");
         let (roles, groups) = match purpose {
@@ -54,7 +54,7 @@ impl Endpoint {
     /// Path and query of a client in [`HUB`] with these roles and groups.
     ///
     /// # Errors
-    /// The clock stands before 1970.
+    /// Fails if the system clock is before 1970.
     pub fn target_with(&self, roles: &[&str], groups: &[&str]) -> Result<String> {
         self.target_as(None, roles, groups)
     }
@@ -62,7 +62,7 @@ impl Endpoint {
     /// Like [`Endpoint::target_with`], for a user.
     ///
     /// # Errors
-    /// The clock stands before 1970.
+    /// Fails if the system clock is before 1970.
     pub fn target_as(&self, user: Option<&str>, roles: &[&str], groups: &[&str]) -> Result<String> {
         let path = format!("/client/hubs/{HUB}");
         let owned = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
@@ -70,10 +70,10 @@ impl Endpoint {
         Ok(format!("{path}?access_token={token}"))
     }
 
-    /// The token of an application for a request to this path.
+    /// Returns a token for a REST request to this path.
     ///
     /// # Errors
-    /// The clock stands before 1970.
+    /// Fails if the system clock is before 1970.
     pub fn rest_token(&self, path: &str) -> Result<String> {
         self.token(path, None, Vec::new(), Vec::new())
     }

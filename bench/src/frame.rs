@@ -1,10 +1,10 @@
-//! WebSocket frames (RFC 6455 section 5): as much as a benchmark over loopback needs.
+//! The subset of WebSocket framing (RFC 6455 section 5) that the benchmarks need.
 //!
-//! Knows whole, unfragmented frames of up to [`FRAME_BYTES_MAX`]. Does not know sockets, messages or extensions.
+//! Only unfragmented frames of up to [`FRAME_BYTES_MAX`] are supported, and no extensions.
 
 use anyhow::{Result, bail, ensure};
 
-/// Longest frame, header included, that either end of the benchmark takes. Read buffers are at least this long.
+/// The longest frame that either end accepts, including its header. Read buffers are at least this long.
 pub const FRAME_BYTES_MAX: usize = 128 * 1024;
 
 /// A frame's kind.
@@ -40,21 +40,21 @@ impl Opcode {
     }
 }
 
-/// Who wrote the frame: a client masks, a server does not.
+/// The sender of a frame. Clients mask their frames, and servers don't.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sender {
     Client,
     Server,
 }
 
-/// Any key will do: masking protects proxies from chosen bytes, and none stands in between here.
+/// A fixed key suffices: masking protects intermediaries, and there are none here.
 const MASK: [u8; 4] = [0x5a, 0xc3, 0x96, 0x3c];
 
-/// Calls `each` for every complete frame at the start of `bytes`, unmasked in place, and returns how many bytes they
-/// took. The rest, if any, is the beginning of a frame.
+/// Calls `each` for every complete frame at the start of `bytes`, after unmasking it in place. Returns the
+/// number of bytes consumed; any remainder is an incomplete frame.
 ///
 /// # Errors
-/// A frame that is fragmented, compressed, too long or masked against the rule for its sender; or what `each` returned.
+/// Fails if a frame is fragmented, compressed, too long or wrongly masked, or if `each` fails.
 pub fn decode(
     bytes: &mut [u8],
     sender: Sender,
@@ -128,7 +128,7 @@ struct Header {
 }
 
 impl Header {
-    /// `None`: more bytes are needed.
+    /// Returns `None` if more bytes are needed.
     fn parse(bytes: &[u8], sender: Sender) -> Result<Option<Self>> {
         let [first, second, rest @ ..] = bytes else { return Ok(None) };
         ensure!(first & 0x80 != 0, "fragmented frames are not expected");

@@ -1,21 +1,19 @@
-//! The WebSocket opening handshake (RFC 6455 section 4), both ends of it.
-//!
-//! Knows request and response heads. Does not know sockets, nor what a token is worth.
+//! The WebSocket opening handshake (RFC 6455 section 4): writes and parses request and response heads.
 
 use anyhow::{Context as _, Result, bail, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use sha1::{Digest as _, Sha1};
 
-/// Longest request or response head that either end takes.
+/// The longest request or response head that either end accepts.
 pub const HEAD_BYTES_MAX: usize = 8 * 1024;
 
 const HEADERS_MAX: usize = 32;
 
-/// The nonce that every client sends. It proves nothing here: no cache stands between the two ends.
+/// The nonce that every client sends. It can be fixed, because there is no cache between the two ends.
 const CLIENT_KEY: &str = "b25jZXdpcmUtYmVuY2gtaw==";
 
-/// A client's request, as far as the baseline program looks at it.
+/// The parts of an upgrade request that the baseline uses.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Upgrade {
     /// Path and query.
@@ -36,7 +34,7 @@ pub fn request(host: &str, target: &str, subprotocol: &str) -> String {
     )
 }
 
-/// The head of a server's answer to `upgrade`: accepted, with the first subprotocol that was offered.
+/// Returns the response head that accepts `upgrade`, with the first subprotocol offered.
 pub fn response(upgrade: &Upgrade) -> String {
     let accept = accept_key(&upgrade.key);
     let subprotocol = match upgrade.subprotocol.as_deref().and_then(|offer| offer.split(',').next()) {
@@ -52,7 +50,7 @@ pub fn response(upgrade: &Upgrade) -> String {
 /// Reads a client's request from the start of `bytes`; `None` while it is incomplete.
 ///
 /// # Errors
-/// The bytes are no HTTP request, the head is longer than [`HEAD_BYTES_MAX`], or it asks for no WebSocket.
+/// Fails if the bytes are not a WebSocket upgrade request, or the head exceeds [`HEAD_BYTES_MAX`].
 pub fn parse_request(bytes: &[u8]) -> Result<Option<Upgrade>> {
     let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
     let mut request = httparse::Request::new(&mut headers);
@@ -63,11 +61,11 @@ pub fn parse_request(bytes: &[u8]) -> Result<Option<Upgrade>> {
     Ok(Some(Upgrade { target, key, subprotocol, head_bytes }))
 }
 
-/// Reads a server's answer to [`request`] from the start of `bytes` and returns the length of its head; `None` while
+/// Parses the response to [`request`] from the start of `bytes`. Returns the length of its head, or `None` if
 /// it is incomplete.
 ///
 /// # Errors
-/// The head is too long or is not the 101 answer that was due, with this subprotocol.
+/// Fails if the head is too long, or is not a valid 101 response with this subprotocol.
 pub fn parse_response(bytes: &[u8], subprotocol: &str) -> Result<Option<usize>> {
     let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
     let mut response = httparse::Response::new(&mut headers);

@@ -1,13 +1,10 @@
 //! Benchmarks of the gateway against a baseline.
 //!
-//! The baseline ([`baseline`]) is the least that any server could do for the same traffic, kept in this program so that both
-//! are measured on the same machine within the same minute. Results are CPU time of the server process per operation,
-//! which other users of the machine disturb less than rates and latencies, and best of all the ratio of the two. Linux
-//! only: epoll, `/proc` and pinning are what it is made of.
+//! The [`baseline`] is a minimal server for the same traffic. It is part of this program, so that both are
+//! measured on the same machine within the same minute. The main results are the server's CPU time per
+//! operation and its ratio to the baseline's, which depend less on other load than rates and latencies do.
 //!
-//! From leaves to roots: [`frame`], [`handshake`], [`message`], [`token`] and [`endpoint`] are the protocol;
-//! [`poll`] is the sockets; [`procfs`] and [`stats`] are the figures; [`generator`] makes the load; [`process`] starts
-//! servers; [`compare`] measures in turns and [`report`] writes; [`command`] has the flags.
+//! Linux only: it uses epoll, `/proc` and CPU affinity.
 
 mod baseline;
 mod command;

@@ -1,7 +1,4 @@
-//! The few messages of `json.reliable.webpubsub.azure.v1` that the benchmarks exchange.
-//!
-//! Knows how a client writes them and reads the answers, whatever the order of fields, and how to recognise a publish
-//! of this benchmark in a delivery. Does not know frames or sockets.
+//! Writes and parses the messages of `json.reliable.webpubsub.azure.v1` that the benchmarks use.
 
 use anyhow::{Context as _, Result, bail, ensure};
 use memchr::memmem;
@@ -20,19 +17,19 @@ pub const GROUP: &str = "bench";
 /// The user event of all benchmarks.
 pub const EVENT: &str = "echo";
 
-/// Length of the text that [`Stamp`] takes at the start of a payload: the least payload.
+/// The length of the [`Stamp`] at the start of a payload, and so the minimum payload size.
 pub const STAMP_BYTES: usize = 16;
 
-/// Names a publish within its payload, so that a subscriber can tell a lost message from a repeated one.
+/// Identifies a publish within its payload, so that a subscriber can detect lost and duplicate messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stamp {
     /// Index of the publisher.
     pub publisher: u16,
-    /// How many publishes that publisher had sent before; below 2^48.
+    /// The number of earlier publishes by that publisher; below 2^48.
     pub number: u64,
 }
 
-/// What a server sends.
+/// A message from the server.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Downstream {
     Connected,
@@ -71,7 +68,7 @@ fn write_request(
     out.extend_from_slice(br#""}"#);
 }
 
-/// A request of this type that needs a group: `joinGroup` or `leaveGroup`. Neither holds a quote.
+/// Builds a `joinGroup` or `leaveGroup` request. The arguments are not escaped.
 pub fn membership(kind: &str, group: &str, ack_id: u64) -> String {
     format!(r#"{{"type":"{kind}","group":"{group}","ackId":{ack_id}}}"#)
 }
@@ -85,7 +82,7 @@ impl Downstream {
     /// Reads a message from the server.
     ///
     /// # Errors
-    /// It is no message of the protocol, a refused request, or a delivery that this benchmark did not publish.
+    /// Fails on an invalid message, a refused request, or a delivery that this benchmark did not publish.
     pub fn parse(text: &[u8]) -> Result<Self> {
         match Self::parse_leading_sequence_id(text) {
             Some(delivery) => Ok(delivery),
@@ -93,7 +90,8 @@ impl Downstream {
         }
     }
 
-    /// The quick way, for deliveries that begin with their sequence id: the load generator must not be what is slow.
+    /// The fast path for deliveries that start with their sequence id, so that the generator is not the
+    /// bottleneck.
     fn parse_leading_sequence_id(text: &[u8]) -> Option<Self> {
         let rest = text.strip_prefix(br#"{"sequenceId":"#)?;
         let digits = rest.iter().take_while(|byte| byte.is_ascii_digit()).count();

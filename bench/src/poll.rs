@@ -11,7 +11,7 @@ use rustix::event::{Timespec, epoll};
 
 use crate::frame::FRAME_BYTES_MAX;
 
-/// How many ready sockets one wait reports at most; the others are reported by the next.
+/// The maximum number of sockets that one wait reports. The next wait reports the rest.
 const EVENTS_MAX: usize = 1024;
 
 /// A set of sockets, each with a token of the caller's choice.
@@ -24,7 +24,7 @@ impl Poller {
     /// An empty set.
     ///
     /// # Errors
-    /// Out of descriptors.
+    /// Fails if file descriptors run out.
     pub fn new() -> Result<Self> {
         let epoll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
         Ok(Self { epoll, events: Vec::with_capacity(EVENTS_MAX) })
@@ -39,8 +39,8 @@ impl Poller {
         Ok(epoll::add(&self.epoll, socket, data, epoll::EventFlags::IN)?)
     }
 
-    /// Waits until a socket is readable or closed, or until `timeout` (`None`: for ever), and puts the tokens of those
-    /// sockets in `ready`, replacing what it held.
+    /// Waits until a socket is readable or closed, or until `timeout` if there is one. Replaces the contents
+    /// of `ready` with the tokens of those sockets.
     ///
     /// # Errors
     /// The timeout is beyond the kernel's range.
@@ -59,18 +59,18 @@ impl Poller {
 /// One buffer for all sockets of a thread. A socket keeps only the beginning of a frame that is not complete yet.
 pub struct ReadBuffer(Box<[u8]>);
 
-/// What a read brought.
+/// The result of a read.
 pub enum Received<'a> {
-    /// Everything not yet consumed: what was left over, then what was read now.
+    /// The remainder of the previous read, followed by the new bytes.
     Bytes(&'a mut [u8]),
-    /// Nothing yet.
+    /// The read would block.
     Nothing,
-    /// The peer is gone.
+    /// The peer closed or reset the connection.
     Closed,
 }
 
 impl ReadBuffer {
-    /// A buffer with room for the longest frame behind the longest remainder.
+    /// Creates a buffer that holds the longest remainder plus the longest frame.
     pub fn new() -> Self {
         Self(vec![0; 2 * FRAME_BYTES_MAX].into())
     }
@@ -79,7 +79,7 @@ impl ReadBuffer {
     /// [`FRAME_BYTES_MAX`]; it is emptied when bytes are returned.
     ///
     /// # Errors
-    /// Those of the socket, other than a peer that is gone.
+    /// Returns any socket error other than a closed connection.
     pub fn receive(&mut self, mut socket: &TcpStream, remainder: &mut Vec<u8>) -> Result<Received<'_>> {
         let kept = remainder.len();
         match socket.read(&mut self.0[kept..]) {
@@ -96,7 +96,7 @@ impl ReadBuffer {
     }
 }
 
-/// Whether an error of a socket only says that its peer has gone.
+/// Returns true if the error means that the peer closed or reset the connection.
 pub fn is_peer_gone(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset)
 }

@@ -1,4 +1,4 @@
-//! The server under test as a child process: started on a chosen core, awaited, and ended with its handle.
+//! Runs the server under test as a child process, optionally pinned to a core.
 
 use std::io::{BufRead as _, BufReader};
 use std::path::{Path, PathBuf};
@@ -29,7 +29,7 @@ pub enum Server {
 /// A server that is ready. Dropping it kills the process.
 pub struct RunningServer {
     child: Child,
-    /// Where it listens.
+    /// The server's address and access key.
     pub endpoint: Endpoint,
 }
 
@@ -37,7 +37,7 @@ impl Server {
     /// Starts the server on a free port, pinned to `core` if one is given, and waits until it says that it is ready.
     ///
     /// # Errors
-    /// It cannot be started, ends early, or says nothing within 30 seconds.
+    /// Fails if it can't be started, exits early, or prints no connection string within 30 seconds.
     pub fn start(&self, core: Option<usize>) -> Result<RunningServer> {
         self.start_limited(core, None)
     }
@@ -59,7 +59,7 @@ impl Server {
                     command = Command::new("sh");
                     command.args(["-c", &format!(r#"ulimit -n {max} && exec "$0" "$@""#)]).arg(binary);
                 }
-                // An argument can ask for another store.
+                // A `--store` argument overrides this default.
                 command.arg("serve").args(arguments).env("ONCEWIRE_STORE", "memory");
                 command.env("ONCEWIRE_PRINT_CONNECTION_STRING", "true");
                 command
@@ -93,16 +93,16 @@ impl Drop for RunningServer {
     }
 }
 
-/// A directory of this run, which is removed in the end.
+/// A temporary directory that is removed on drop.
 pub struct ScratchDirectory(PathBuf);
 
 impl ScratchDirectory {
-    /// One below `parent`, not made yet.
+    /// Chooses a path below `parent`. Does not create the directory.
     pub fn for_run(parent: &Path, benchmark: &str) -> Self {
         Self(parent.join(format!("oncewire-bench-{benchmark}-{}", std::process::id())))
     }
 
-    /// Where it is.
+    /// Returns the directory's path.
     pub fn path(&self) -> &Path {
         &self.0
     }
@@ -114,7 +114,7 @@ impl Drop for ScratchDirectory {
     }
 }
 
-/// Pins the calling thread, and what it starts from now on, to one core.
+/// Pins the calling thread to one core. Threads and processes that it starts later inherit this.
 ///
 /// # Errors
 /// There is no such core, or this process may not use it.
@@ -127,7 +127,7 @@ pub fn pin(core: usize) -> Result<()> {
     sched_setaffinity(None, &cores).with_context(|| format!("cannot use core {core}"))
 }
 
-/// Lets this process, and what it starts from now on, hold at least `count` descriptors.
+/// Raises the limit on open files to at least `count`, for this process and its future children.
 ///
 /// # Errors
 /// The hard limit is lower, and this process may not raise it.
@@ -142,7 +142,7 @@ pub fn allow_descriptors(count: u64) -> Result<()> {
         .with_context(|| format!("cannot have {count} open files: raise `ulimit -Hn`"))
 }
 
-/// A child inherits the cores of the thread that starts it, so that thread changes over for a moment.
+/// Spawns `command` on `core`. A child inherits its parent thread's affinity, so that is changed briefly.
 fn spawn_on(core: Option<usize>, command: &mut Command) -> Result<Child> {
     let Some(core) = core else { return Ok(command.spawn()?) };
     let own = sched_getaffinity(None)?;
@@ -152,13 +152,13 @@ fn spawn_on(core: Option<usize>, command: &mut Command) -> Result<Child> {
     Ok(child?)
 }
 
-/// Reads standard output until the ready line, and goes on reading (and dropping) it so that the server never blocks.
+/// Waits for the connection string on standard output. Later output is discarded, so the server never blocks.
 fn await_ready(stdout: ChildStdout) -> Result<Endpoint> {
     let (ready, found) = mpsc::sync_channel(1);
     thread::spawn(move || {
         for line in BufReader::new(stdout).lines().map_while(Result::ok) {
             if line.contains("connection string:") {
-                // Fails when the line was awaited no longer.
+                // Fails only if the caller no longer waits.
                 let _ = ready.try_send(line);
             }
         }

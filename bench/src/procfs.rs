@@ -1,4 +1,4 @@
-//! What Linux tells about processes and the machine, read from `/proc`.
+//! Reads statistics about processes and the machine from `/proc`.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -12,11 +12,11 @@ use serde::Serialize;
 pub struct CpuTime(BTreeMap<u32, u64>);
 
 impl CpuTime {
-    /// Reads the scheduler's account of every thread of process `pid`. It is exact to the nanosecond, unlike the
-    /// ticks of `/proc/PID/stat`.
+    /// Reads the scheduler statistics of every thread of process `pid`. They have nanosecond resolution,
+    /// unlike the ticks of `/proc/PID/stat`.
     ///
     /// # Errors
-    /// The process is gone, or the kernel keeps no such account.
+    /// Fails if the process has exited, or if the kernel has no scheduler statistics.
     pub fn of_process(pid: u32) -> Result<Self> {
         let directory = format!("/proc/{pid}/task");
         let mut threads = BTreeMap::new();
@@ -31,7 +31,7 @@ impl CpuTime {
         Ok(Self(threads))
     }
 
-    /// CPU time used since `earlier`. What threads used that ended in between is not in it.
+    /// Returns the CPU time used since `earlier`, excluding threads that exited in between.
     pub fn since(&self, earlier: &Self) -> Duration {
         let used =
             |(thread, now): (&u32, &u64)| now.saturating_sub(earlier.0.get(thread).copied().unwrap_or(0));
@@ -47,7 +47,7 @@ pub fn resident_bytes(pid: u32) -> Result<u64> {
     parse_status_bytes(&fs::read_to_string(format!("/proc/{pid}/status"))?, "VmRSS:")
 }
 
-/// The most memory that was ever resident of a process, in bytes.
+/// The peak resident memory of a process, in bytes.
 ///
 /// # Errors
 /// The process is gone.
@@ -55,10 +55,10 @@ pub fn resident_bytes_max(pid: u32) -> Result<u64> {
     parse_status_bytes(&fs::read_to_string(format!("/proc/{pid}/status"))?, "VmHWM:")
 }
 
-/// How many bytes this process has had written to disks, in bytes.
+/// Returns the number of bytes that this process has written to storage.
 ///
 /// # Errors
-/// The kernel keeps no such account.
+/// Fails if the kernel has no I/O accounting.
 pub fn written_bytes() -> Result<u64> {
     let account = fs::read_to_string("/proc/self/io").context("cannot read /proc/self/io")?;
     let bytes = account.lines().find_map(|line| line.strip_prefix("write_bytes: "));
@@ -71,8 +71,7 @@ pub struct Machine {
     pub cpu_model: String,
     pub cores: usize,
     pub kernel: String,
-    /// Runnable threads averaged over the last minute, when the benchmark began: above the number of cores, others
-    /// were using the machine.
+    /// The one-minute load average at the start. A value above the number of cores indicates other load.
     pub load_average: String,
 }
 

@@ -1,4 +1,4 @@
-//! How results are written: JSON for programs on standard output, tables for people on standard error.
+//! Writes results: JSON on standard output, and tables on standard error.
 
 use std::io::{self, Write};
 
@@ -8,7 +8,7 @@ use serde::Serialize;
 use crate::procfs::Machine;
 use crate::stats::Summary;
 
-/// The command that this process was started by.
+/// Returns this process's command line.
 pub fn command_line() -> String {
     std::env::args().collect::<Vec<_>>().join(" ")
 }
@@ -23,7 +23,7 @@ pub fn print_json(report: &impl Serialize) -> Result<()> {
     Ok(writeln!(out)?)
 }
 
-/// Writes what stands above a table: what it is about, the machine, and the columns.
+/// Writes a table's title, a description of the machine, and the column headings.
 ///
 /// # Errors
 /// `out` is closed.

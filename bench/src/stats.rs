@@ -40,7 +40,7 @@ impl Summary {
     }
 }
 
-/// How long things took: half of them at most the median, 99 in 100 at most the next, all at most the last.
+/// The median, 99th percentile and maximum of a set of latencies.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub struct Latency {
     pub count: usize,
@@ -50,14 +50,14 @@ pub struct Latency {
 }
 
 impl Latency {
-    /// Summarizes times. Each figure is one of them: the least that so many are not above.
+    /// Summarizes `times`, using nearest-rank percentiles.
     ///
     /// # Errors
-    /// There are none.
+    /// Fails if `times` is empty.
     pub fn of(mut times: Vec<Duration>) -> Result<Self> {
         ensure!(!times.is_empty(), "nothing was measured");
         times.sort_unstable();
-        // In whole percents: 0.99 times a number is often a little above what it should be.
+        // Use integers, because multiplying by 0.99 can round up to the next rank.
         let rank = |percent: usize| (times.len() * percent).div_ceil(100);
         let milliseconds = |percent| times[rank(percent).max(1) - 1].as_secs_f64() * 1e3;
         Ok(Self {

@@ -1,6 +1,6 @@
 //! Access tokens: JSON Web Tokens signed with HS256, with the claims of the Web PubSub service.
 //!
-//! Knows how to make one, and, for the baseline program, whether one holds a group. Does not check signatures.
+//! This module signs tokens, and lets the baseline check if one names a group. It does not verify signatures.
 
 use anyhow::Result;
 use base64::Engine as _;
@@ -9,7 +9,7 @@ use hmac::{Hmac, Mac as _};
 use serde::Serialize;
 use sha2::Sha256;
 
-/// What a token says.
+/// The claims of a token.
 #[derive(Debug, Serialize)]
 pub struct Claims {
     /// The client endpoint, `http://HOST:PORT/client/hubs/HUB`, or the URL of an application's request.
@@ -40,7 +40,7 @@ pub fn sign(claims: &Claims, access_key: &str) -> Result<String> {
     Ok(format!("{input}.{signature}"))
 }
 
-/// Whether the token in the query of a request target names a group. False for anything that is no token.
+/// Returns true if the query of a request target has a token that names a group.
 pub fn names_a_group(target: &str) -> bool {
     let claims = target
         .split_once("access_token=")

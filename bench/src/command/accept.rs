@@ -1,4 +1,4 @@
-//! `accept`: what one new connection costs.
+//! The `accept` command: the cost of a new connection.
 
 use anyhow::Result;
 use serde_json::json;

@@ -17,9 +17,9 @@ use crate::procfs::{CpuTime, Machine};
 use crate::report;
 use crate::stats::Summary;
 
-/// The hub that writes to the disk. That of `fanout` is in memory.
+/// The hub that writes to disk. The hub of the fan-out is in memory.
 const LOADED_HUB: &str = "loaded";
-/// How long the load runs before its own cost is read, and how long it is read.
+/// The warm-up of the background load, and the time over which its own cost is measured.
 const LOAD_WARMUP: Duration = Duration::from_secs(1);
 const LOAD_MEASURED: Duration = Duration::from_secs(3);
 
@@ -58,7 +58,7 @@ struct Report {
     rounds: Vec<Round>,
 }
 
-/// Both, one shortly after the other.
+/// One measurement without the background load and one with it, taken back to back.
 #[derive(Clone, Copy, Debug, Serialize)]
 struct Round {
     alone: Measurement,
@@ -66,12 +66,12 @@ struct Round {
     load: Load,
 }
 
-/// What the loaded hub did meanwhile.
+/// The cost and rate of the background load.
 #[derive(Clone, Copy, Debug, Serialize)]
 struct Load {
     /// CPU time of the server for each publish, without the fan-out.
     cpu_ns_per_publish: f64,
-    /// Acknowledged publishes in a second, beside the fan-out.
+    /// Acknowledged publishes per second during the fan-out.
     publishes_per_second: f64,
 }
 
@@ -95,14 +95,14 @@ impl Round {
 /// Runs the command.
 ///
 /// # Errors
-/// The gateway cannot be started or pinned, or breaks its promises.
+/// Fails if the gateway can't be started or pinned, or if a load fails.
 pub fn run(args: &BackgroundLoadArgs) -> Result<()> {
     process::allow_descriptors(args.load.descriptors())?;
     let machine = Machine::describe()?;
     let window = args.schedule.set_up_generator()?;
     let mut rounds = Vec::new();
     for index in 0..args.schedule.rounds {
-        // Whoever goes first alternates, so that a steady drift of the machine favours neither.
+        // Alternate the order, so that a drift in the machine's speed favours neither side.
         let round = if index % 2 == 0 {
             let (alone, _) = measure(args, window, false)?;
             let (loaded, load) = measure(args, window, true)?;
@@ -142,7 +142,7 @@ pub fn run(args: &BackgroundLoadArgs) -> Result<()> {
     report::print_json(&report)
 }
 
-/// The fan-out in a fresh process, perhaps beside the load.
+/// Measures the fan-out in a fresh process, with the background load if `is_loaded`.
 fn measure(
     args: &BackgroundLoadArgs,
     window: Window,
@@ -156,7 +156,7 @@ fn measure(
         crate::message::HUB
     );
     fs::write(&config, hubs)?;
-    let text = |path: PathBuf| path.into_os_string().into_string().ok().context("a path that is no UTF-8");
+    let text = |path: PathBuf| path.into_os_string().into_string().ok().context("a path is not valid UTF-8");
     let arguments = [
         "--config".to_owned(),
         text(config)?,

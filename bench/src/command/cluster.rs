@@ -1,4 +1,4 @@
-//! `cluster`: what it costs that several gateways share a hub over NATS.
+//! The `cluster` command: the cost of sharing a hub between gateways over NATS.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write as _};
@@ -24,11 +24,11 @@ use crate::stats::Summary;
 
 const SERVERS: usize = 3;
 const PAYLOAD_BYTES: usize = 128;
-/// How many of a run's groups are published again, raw.
+/// The number of a run's record batches that are republished directly to NATS.
 const SAMPLE_BATCHES: usize = 200;
-/// What stands before the records of a group, in bytes; see `src/store/nats/record_batch.rs`.
+/// The size of a record batch's header; see `src/store/nats/record_batch.rs`.
 const BATCH_HEADER_BYTES: usize = 33;
-/// Before a rate is measured. The raw publishers come second, and find the stream and its servers warm already.
+/// The warm-up before a rate is measured. The raw publishers run afterwards, so they need none.
 const RATE_WARMUP: Duration = Duration::from_millis(500);
 /// Sessions that are opened before their sockets are dropped. They share a group.
 const SESSIONS_AT_ONCE: usize = 500;
@@ -78,7 +78,7 @@ pub struct ClusterArgs {
 /// Runs the command.
 ///
 /// # Errors
-/// A server can't be started, or a gateway refuses, loses or repeats something.
+/// Fails if a server can't be started, or if a gateway refuses, loses or duplicates a message.
 pub fn run(args: &ClusterArgs) -> Result<()> {
     process::allow_descriptors(u64::from(args.members) + 4096)?;
     let machine = Machine::describe()?;
@@ -123,9 +123,9 @@ struct Bench<'a> {
     args: &'a ClusterArgs,
     nats: Nats,
     config: String,
-    /// How many clusters of gateways there have been. Each has its own prefix.
+    /// The number of gateway clusters started so far. Each has its own NATS prefix.
     clusters: u32,
-    /// The values of all rounds, by what was measured and by the figure's name.
+    /// The values of all rounds, by scenario label and figure name.
     figures: BTreeMap<(String, &'static str), Vec<f64>>,
 }
 
@@ -180,7 +180,7 @@ impl Bench<'_> {
         })
     }
 
-    /// Applies a load to one of two gateways, and notes what each process spends on an operation.
+    /// Applies a load to one of two gateways, and records each process's CPU time per operation.
     fn cost(
         &mut self,
         label: &str,
@@ -242,7 +242,8 @@ impl Bench<'_> {
         Ok(())
     }
 
-    /// Notes how long another gateway takes until it serves the hub. Returns the bytes of checkpoints that there were.
+    /// Records how long a new gateway takes to serve the hub. Returns the size of the checkpoints at its
+    /// start.
     fn fresh_gateway(&mut self, index: usize, when: &str) -> Result<u64> {
         let (stored, started_at) = (self.checkpoint_bytes()?, Instant::now());
         let _gateway = self.start(index)?;
@@ -252,7 +253,7 @@ impl Bench<'_> {
         Ok(stored)
     }
 
-    /// Gateways on new streams. The first one leads the hub.
+    /// Starts gateways on new streams. The first one leads the hub.
     fn new_cluster(&mut self, count: usize) -> Result<Vec<RunningServer>> {
         for stream in [&format!("H_{HUB}"), "CHECKPOINTS", "CLUSTER", "KEYS"] {
             self.nats_request("DELETE", stream, "")?;
@@ -261,7 +262,8 @@ impl Bench<'_> {
         (0..count).map(|index| self.start(index)).collect()
     }
 
-    /// Each gateway uses one server only, so that the raw publisher of the same index has the same way to the leader.
+    /// Starts a gateway that uses a single NATS server, so that the raw publisher with the same index has the
+    /// same route to the stream's leader.
     fn start(&self, index: usize) -> Result<RunningServer> {
         let arguments = [
             "--store=nats".to_owned(),
@@ -282,12 +284,13 @@ impl Bench<'_> {
         inbound::run(&subject(gateway), &plan)
     }
 
-    /// Without a warm-up, because the CPU time of the other processes is read around the whole load.
+    /// Returns a window without a warm-up, because the other processes' CPU time is read around the whole
+    /// load.
     fn window(&self) -> Window {
         Window { warmup: Duration::ZERO, measured: self.args.measured }
     }
 
-    /// The subject of the hub's stream, and groups that follow one another in its middle.
+    /// Returns the subject of the hub's stream, and consecutive record batches from its middle.
     fn sample_batches(&self) -> Result<(String, Vec<Vec<u8>>)> {
         let stream = format!("H_{HUB}");
         let info = self.nats_request("INFO", &stream, "")?;
@@ -325,7 +328,7 @@ fn subject(gateway: &RunningServer) -> Subject {
     Subject { endpoint: gateway.endpoint.clone(), pid: gateway.pid() }
 }
 
-/// Waits until a gateway has folded all that is in the hub's log: a reliable session opens only after that.
+/// Waits until a gateway has applied the hub's whole log, by opening a reliable session.
 fn await_fold(gateway: &RunningServer) -> Result<()> {
     let target = gateway.endpoint.client_target(ClientRole::Publish)?;
     Clients::new()?.open_all(1, &gateway.endpoint, &target, RELIABLE_JSON)

@@ -1,4 +1,4 @@
-//! `events`: what bringing user events to a handler costs.
+//! The `events` command: the cost of delivering user events to a handler.
 
 use std::fs;
 use std::io::{self, Write as _};
@@ -50,7 +50,7 @@ struct Report {
     events_per_cpu_second: Summary,
     event_microseconds: Summary,
     bare_call_microseconds: Summary,
-    /// Per round, of the medians.
+    /// The median event latency divided by the median direct call latency, per round.
     latency_ratio: Summary,
     rounds: Vec<Round>,
 }
@@ -66,11 +66,11 @@ struct Round {
 /// Runs the command.
 ///
 /// # Errors
-/// The gateway cannot be started or pinned, or gives another answer than the handler did.
+/// Fails if the gateway can't be started or pinned, or if its reply differs from the handler's.
 pub fn run(args: &EventsArgs) -> Result<()> {
     let machine = Machine::describe()?;
     let window = args.schedule.set_up_generator()?;
-    // After that, so that it is on the generator's core.
+    // Start the handler after pinning, so that it runs on the generator's core.
     let handler = events::start_handler()?;
     let scratch = ScratchDirectory::for_run(&std::env::temp_dir(), "events");
     fs::create_dir_all(scratch.path())?;

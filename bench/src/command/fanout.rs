@@ -1,4 +1,4 @@
-//! `fanout`: what one delivery costs.
+//! The `fanout` command: the cost of one delivery.
 
 use anyhow::Result;
 use serde_json::json;
@@ -44,12 +44,12 @@ pub struct LoadArgs {
 }
 
 impl LoadArgs {
-    /// Descriptors that each of both ends needs.
+    /// Returns the number of file descriptors that the server and the generator each need.
     pub fn descriptors(&self) -> u64 {
         u64::from(self.subscribers) + u64::from(self.publishers) + 256
     }
 
-    /// The plan with these bursts.
+    /// Returns the plan for a burst size.
     pub fn plan(&self, burst: u32, window: Window) -> FanoutPlan {
         FanoutPlan {
             subscribers: self.subscribers as usize,

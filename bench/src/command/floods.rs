@@ -1,4 +1,4 @@
-//! `floods`: what floods make of the server's memory, and of others' publishes.
+//! The `floods` command: the effect of floods on the server's memory and on other clients' latency.
 
 use std::fs;
 use std::io::{self, Write};
@@ -23,12 +23,12 @@ use crate::procfs::{Machine, resident_bytes, resident_bytes_max};
 use crate::report;
 use crate::stats::Latency;
 
-/// Publishes of the bystander in a second.
+/// The bystander's publishes per second.
 const RATE: u32 = 200;
 /// No bystander's connect or publish should take longer, in milliseconds.
 const TARGET_MS: f64 = 250.0;
 const MIB: f64 = 1024.0 * 1024.0;
-/// Memory that no bound counts.
+/// The allowance for memory that no limit covers.
 const OVERHEAD_BYTES: u64 = 100 * 1024 * 1024;
 
 /// Measure resident memory under floods against the configured limits, and the latency that other clients
@@ -86,7 +86,7 @@ struct Report {
     floods: Vec<Row>,
 }
 
-/// What came of one flood.
+/// The results of one flood.
 #[derive(Serialize)]
 struct Row {
     kind: Kind,
@@ -97,7 +97,7 @@ struct Row {
     is_within_ceiling: bool,
     before: Latency,
     during: Latency,
-    /// How long the flood went on, from its beginning.
+    /// The duration of the flood.
     seconds: f64,
     load: FloodStats,
     bystanders: Bystanders,
@@ -159,7 +159,7 @@ impl Bystanders {
 /// Runs the command.
 ///
 /// # Errors
-/// A gateway cannot be started or pinned, or ends; a bystander fails.
+/// Fails if a gateway can't be started or pinned, if it exits, or if a bystander fails.
 pub fn run(args: &FloodsArgs) -> Result<()> {
     process::allow_descriptors(12_000)?;
     let machine = Machine::describe()?;
@@ -169,7 +169,7 @@ pub fn run(args: &FloodsArgs) -> Result<()> {
     for kind in kinds {
         floods.push(measure(args, *kind).with_context(|| format!("{kind:?}"))?);
     }
-    // Not one by one: the gateways' logs would stand in between.
+    // Print all rows at the end, so that the gateways' logs don't interleave with them.
     let mut out = io::stderr();
     write_titles(&mut out, &machine)?;
     for row in &floods {
@@ -193,7 +193,7 @@ fn measure(args: &FloodsArgs, kind: Kind) -> Result<Row> {
     fs::create_dir_all(scratch.path())?;
     let config = scratch.path().join("gateway.toml");
     fs::write(&config, kind.configuration())?;
-    let config = config.into_os_string().into_string().ok().context("a path that is no UTF-8")?;
+    let config = config.into_os_string().into_string().ok().context("a path is not valid UTF-8")?;
     let mut arguments = vec!["--config".to_owned(), config];
     if kind.is_on_disk() {
         let data = scratch.path().join("data");
@@ -206,7 +206,7 @@ fn measure(args: &FloodsArgs, kind: Kind) -> Result<Row> {
     let plan = SteadyPlan { hub: HUB, rate: RATE, payload_bytes: 128 };
     let bystander = SteadyLoad::start_as(&running.endpoint, plan, Some("bystander"))?;
     let subscribers = kind.fills_budget().then(|| Subscribers::start(&running.endpoint));
-    // Its handshake, and the first publishes of a fresh process.
+    // Discard the latencies of the handshake and of the first publishes to a fresh process.
     wait_idle(&mut idle, Duration::from_secs(1))?;
     bystander.take_latencies();
     wait_idle(&mut idle, args.before)?;
@@ -245,7 +245,7 @@ fn measure(args: &FloodsArgs, kind: Kind) -> Result<Row> {
     })
 }
 
-/// What the peak has to stay below.
+/// Returns the highest acceptable peak of resident memory.
 fn ceiling(limits_bytes: u64) -> u64 {
     2 * limits_bytes + OVERHEAD_BYTES
 }
@@ -259,7 +259,7 @@ fn idle_sessions(endpoint: &Endpoint, count: usize) -> Result<Clients> {
     Ok(clients)
 }
 
-/// Lets time pass; idle sessions answer pings meanwhile.
+/// Waits for `duration`, while the idle sessions answer pings.
 fn wait_idle(idle: &mut Clients, duration: Duration) -> Result<()> {
     let until = Instant::now() + duration;
     while Instant::now() < until {

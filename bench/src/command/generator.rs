@@ -1,4 +1,4 @@
-//! `generator`: the load of `fanout` on a server that runs already.
+//! The `generator` command: applies the load of `fanout` to a running server.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! `idle-memory`: what a session costs that does nothing.
+//! The `idle-memory` command: the memory used by an idle session.
 
 use std::io::{self, Write as _};
 use std::time::{Duration, Instant};
@@ -39,11 +39,11 @@ struct Report {
     hold_seconds: f64,
     /// Resident memory before the first session.
     before_bytes: u64,
-    /// Resident memory when the last session was open.
+    /// Resident memory right after the last session opened.
     opened_bytes: u64,
     /// Resident memory at the end.
     held_bytes: u64,
-    /// The result.
+    /// The growth from `before_bytes` to `held_bytes`, per session.
     bytes_per_session: f64,
 }
 

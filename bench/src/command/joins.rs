@@ -1,4 +1,4 @@
-//! `joins`: what a join costs a client that is in many groups.
+//! The `joins` command: the cost of a join for a client that is in many groups.
 
 use std::io::{self, Write as _};
 
@@ -42,7 +42,7 @@ struct Report {
 #[derive(Serialize)]
 struct Cell {
     groups: u32,
-    /// The result: the cost divided by that of the first cell, in the same round.
+    /// The cost divided by that of the first cell in the same round.
     ratio: Summary,
     cpu_ns_per_pair: Summary,
     rounds: Vec<Measurement>,
@@ -51,13 +51,13 @@ struct Cell {
 /// Runs the command.
 ///
 /// # Errors
-/// The gateway cannot be started or pinned, or refuses.
+/// Fails if the gateway can't be started or pinned, or if it refuses a request.
 pub fn run(args: &JoinsArgs) -> Result<()> {
     let machine = Machine::describe()?;
     let window = args.schedule.set_up_generator()?;
     let mut rounds: Vec<Vec<Measurement>> = vec![Vec::new(); args.groups.len()];
     for index in 0..args.schedule.rounds {
-        // Whoever goes first alternates, so that a steady drift of the machine favours none.
+        // Alternate the order, so that a drift in the machine's speed favours no cell.
         let mut order: Vec<usize> = (0..args.groups.len()).collect();
         if index % 2 == 1 {
             order.reverse();

@@ -1,4 +1,4 @@
-//! The commands: flags to plans to reports.
+//! The subcommands. Each parses its flags, runs its load and prints a report.
 
 pub mod accept;
 pub mod background_load;

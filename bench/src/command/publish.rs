@@ -1,4 +1,4 @@
-//! `publish`: what one inbound publish costs.
+//! The `publish` command: the cost of one inbound publish.
 
 use anyhow::Result;
 use serde_json::json;

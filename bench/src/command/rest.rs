@@ -1,4 +1,4 @@
-//! `rest`: what requests of an application cost.
+//! The `rest` command: the cost of REST API requests.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write as _};
@@ -17,7 +17,7 @@ use crate::procfs::Machine;
 use crate::report;
 use crate::stats::Summary;
 
-/// The user of one connection; all others are another's.
+/// The user of exactly one connection. All other connections belong to `OTHER_USER`.
 const TARGET_USER: &str = "one";
 const OTHER_USER: &str = "others";
 
@@ -58,7 +58,7 @@ struct Report {
     filter_connections: u32,
     http_connections: u16,
     payload_bytes: u32,
-    /// What a filter that selects nobody adds, divided by the connections: the cost to look at one.
+    /// The extra CPU time of a filter that matches nothing, per connection that it is evaluated for.
     filter_cpu_ns_per_connection: Summary,
     cells: BTreeMap<&'static str, Cell>,
 }
@@ -83,7 +83,7 @@ type Rounds = BTreeMap<&'static str, Vec<Measurement>>;
 /// Runs the command.
 ///
 /// # Errors
-/// The gateway cannot be started or pinned, refuses, or delivers not what it should.
+/// Fails if the gateway can't be started or pinned, refuses a request, or delivers the wrong messages.
 pub fn run(args: &RestArgs) -> Result<()> {
     let connections = args.broadcast_connections.max(args.filter_connections);
     process::allow_descriptors(u64::from(connections) + u64::from(args.http_connections) + 256)?;
@@ -129,7 +129,7 @@ fn to_user() -> Request {
     }
 }
 
-/// Measures kinds of requests one after the other on a fresh gateway with so many clients.
+/// Measures each kind of request in turn, on a fresh gateway with `count` clients.
 fn measure(
     args: &RestArgs,
     window: Window,

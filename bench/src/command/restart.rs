@@ -1,4 +1,4 @@
-//! `restart`: how long a hub with many sessions takes to come back after a kill, and what it takes on the disk.
+//! The `restart` command: the restart time and disk usage of a hub with many sessions after a kill.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -87,14 +87,14 @@ struct Report {
     command: String,
     machine: Machine,
     load: Load,
-    /// Payload that was published.
+    /// The total size of the published payloads.
     published_bytes: u64,
     fill_seconds: f64,
     /// Disk use when the process was killed.
     killed_disk_bytes: u64,
-    /// From the start of the process until its hub takes sockets: the result.
+    /// The time from the start of the process until its hub accepts sockets.
     open_seconds: f64,
-    /// Resident memory of the process then.
+    /// The resident memory of the process at that time.
     open_resident_bytes: u64,
     /// Disk usage after the idle time.
     idle_disk_bytes: u64,
@@ -105,7 +105,7 @@ struct Report {
     idle_disk_to_retained: f64,
 }
 
-/// A process that is killed in the end.
+/// A child process that is killed on drop.
 struct Process(Child);
 
 impl Drop for Process {
@@ -171,7 +171,7 @@ pub fn run(args: &RestartArgs) -> Result<()> {
     report::print_json(&report)
 }
 
-/// Starts a process and waits until it has done its work. It stays until it is dropped, and is killed then.
+/// Starts a child process, and waits until it has filled the directory or opened the hub.
 fn start(directory: &Path, load: Load, fill: bool) -> Result<Process> {
     let mut command = Command::new(std::env::current_exe()?);
     command.arg("restart-process").arg("--directory").arg(directory);
@@ -195,10 +195,10 @@ fn start(directory: &Path, load: Load, fill: bool) -> Result<Process> {
     Ok(process)
 }
 
-/// Runs one of the processes.
+/// Runs the child process's part.
 ///
 /// # Errors
-/// The engine refuses something.
+/// Fails if the engine returns an error.
 pub fn run_process(args: &RestartProcessArgs) -> Result<()> {
     let runtime = tokio::runtime::Runtime::new()?;
     runtime.block_on(async {
@@ -232,7 +232,7 @@ async fn fill(engine: &Engine, load: Load) -> Result<Vec<AttachedSocket>> {
     let sockets: Vec<AttachedSocket> =
         futures_util::stream::iter(opening).buffered(OPENS_IN_FLIGHT).try_collect().await?;
     for round in 0..load.messages {
-        // All that came so far, so that the last ones are left in the end.
+        // Periodically acknowledge everything, timed so that the last `load.unacknowledged` rounds remain.
         if (load.messages - round).is_multiple_of(load.unacknowledged) {
             wait_until_published(&publisher).await;
             let everything = || Upstream::SequenceAck { sequence_id: u64::MAX };
@@ -255,7 +255,7 @@ async fn wait_until_published(publisher: &AttachedSocket) {
     }
 }
 
-/// Waits until the hub takes sockets.
+/// Waits until the hub accepts sockets.
 async fn wait_for_hub(engine: &Engine) -> Result<HubHandle> {
     loop {
         match engine.try_get_hub(&HubName::new(HUB)?) {
@@ -319,7 +319,7 @@ fn message(group_number: u32, load: Load) -> Result<Request> {
     Ok(Request { message, bytes })
 }
 
-/// What the sessions' checkpoints take, in bytes, and how many messages they name.
+/// Returns the size of the sessions' checkpoints in bytes, and the number of distinct messages they refer to.
 fn checkpoint_usage(directory: &Path) -> Result<(u64, u64)> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
@@ -338,7 +338,7 @@ fn checkpoint_usage(directory: &Path) -> Result<(u64, u64)> {
     })
 }
 
-/// What the files in a directory take.
+/// Returns the total size of the files below a directory.
 fn disk_bytes(directory: &Path) -> Result<u64> {
     let mut bytes = 0;
     for entry in fs::read_dir(directory)? {

@@ -1,4 +1,4 @@
-//! `store`: what an acknowledged append costs on the disk.
+//! The `store` command: the cost of an acknowledged append on disk.
 
 use std::fs::File;
 use std::io::{self, Write as _};
@@ -58,7 +58,7 @@ enum DurabilityArg {
     Os,
 }
 
-/// What one subject did in one round.
+/// The results for one store, or the raw file, in one round.
 #[derive(Clone, Copy, Debug, Serialize)]
 struct Measurement {
     acknowledged_per_second: f64,
@@ -146,7 +146,7 @@ fn print_table(points: &[Point]) -> Result<()> {
     Ok(())
 }
 
-/// The figures of the process before it does something.
+/// The process's counters at the start of a measurement.
 struct StartReading {
     written_bytes: u64,
     cpu: CpuTime,
@@ -204,7 +204,8 @@ fn measure_disk(args: &StoreArgs, in_flight: u32) -> Result<Measurement> {
     measured
 }
 
-/// All in one task, as a hub's shard is: whoever is acknowledged appends again, all in one call, and the log is read.
+/// Measures a store from a single task, as a shard uses it. The task reads the log, and all publishers that
+/// were acknowledged append again in one call.
 fn measure_store(args: &StoreArgs, in_flight: u32, store: &dyn Store) -> Result<Measurement> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
@@ -241,7 +242,7 @@ fn measure_store(args: &StoreArgs, in_flight: u32, store: &dyn Store) -> Result<
     })
 }
 
-/// A publish to one group, with names as long as they are in use.
+/// Builds a record of a publish to one group, with names of realistic length.
 fn record(number: u32, payload_bytes: u32) -> Result<Record> {
     Ok(Record {
         key: Proposer::first_key(BootId(u128::MAX)),

@@ -1,4 +1,4 @@
-//! A reconnect storm: clients connect with a token, wait for `connected`, vanish, and others take their place.
+//! A reconnect storm: each client connects with a token, waits for `connected`, resets and is replaced.
 
 use std::time::{Duration, Instant};
 

@@ -1,6 +1,4 @@
-//! Many clients on one thread.
-//!
-//! Knows the handshake, frames, pings and which messages come from whom. Does not know what is being measured.
+//! Drives many WebSocket clients on one thread: handshakes, framing and replies to pings.
 
 use std::io::{self, Write as _};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
@@ -17,11 +15,11 @@ use crate::handshake;
 use crate::message::Downstream;
 use crate::poll::{Poller, ReadBuffer, Received};
 
-/// How long a server may take to do anything at all before the benchmark gives up.
+/// The benchmark fails if the server makes no progress for this long.
 pub const STALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// How many handshakes are under way at once while the clients of a benchmark are opened.
+/// The maximum number of concurrent handshakes while the clients are opened.
 const HANDSHAKES_IN_FLIGHT_MAX: usize = 64;
-/// How many loopback addresses the clients connect from: one has only some 28,000 ports by default.
+/// The number of loopback addresses to connect from. Each has only about 28,000 ports by default.
 pub const SOURCE_ADDRESSES: usize = 8;
 
 /// The clients of a benchmark. Their keys count up from 0 for as long as none is closed.
@@ -41,10 +39,10 @@ struct Client {
 }
 
 impl Clients {
-    /// No clients yet.
+    /// Creates an empty set of clients.
     ///
     /// # Errors
-    /// Out of descriptors.
+    /// Fails if file descriptors run out.
     pub fn new() -> Result<Self> {
         Ok(Self {
             poller: Poller::new()?,
@@ -55,14 +53,14 @@ impl Clients {
         })
     }
 
-    /// Connects a client and sends its handshake. [`Downstream::Connected`] tells when it is through.
+    /// Connects a client and sends its handshake. [`Downstream::Connected`] signals its completion.
     ///
     /// # Errors
-    /// The server does not listen, or out of ports or descriptors.
+    /// Fails if the server is not listening, or if ports or file descriptors run out.
     pub fn open(&mut self, endpoint: &Endpoint, target: &str, subprotocol: &'static str) -> Result<usize> {
         let entry = self.clients.vacant_entry();
         let key = entry.key();
-        // Blocking: on loopback the kernel accepts at once.
+        // A blocking connect is fine, because on loopback the kernel accepts immediately.
         let mut socket = connect_from(key % SOURCE_ADDRESSES, endpoint.address)?;
         socket.set_nodelay(true)?;
         socket
@@ -104,11 +102,11 @@ impl Clients {
         Ok(())
     }
 
-    /// Waits up to `timeout` for sockets to be readable, reads each of them once and hands over every message with
+    /// Waits up to `timeout` for readable sockets, reads each once, and calls `each` with every message and
     /// its client's key. Answers pings.
     ///
     /// # Errors
-    /// The server closes a socket or breaks the protocol; or what `each` returned.
+    /// Fails if the server closes a socket or breaks the protocol, or if `each` fails.
     pub fn poll(
         &mut self,
         timeout: Duration,
@@ -151,15 +149,15 @@ impl Clients {
         Ok(())
     }
 
-    /// Sends whole frames, and waits for room in the socket if need be.
+    /// Sends whole frames, blocking while the socket's buffer is full.
     ///
     /// # Errors
-    /// The server is gone, or takes nothing for [`STALL_TIMEOUT`].
+    /// Fails if the connection is closed, or the server reads nothing for [`STALL_TIMEOUT`].
     pub fn send(&self, key: usize, frames: &[u8]) -> Result<()> {
         write_all(&self.clients[key].socket, frames)
     }
 
-    /// Cuts a client off by a reset, which leaves no port waiting.
+    /// Closes a client with a TCP reset, which leaves no port in `TIME_WAIT`.
     ///
     /// # Errors
     /// The socket is broken.
@@ -172,11 +170,11 @@ impl Clients {
 /// Connects from one of [`SOURCE_ADDRESSES`] addresses.
 ///
 /// # Errors
-/// Nobody listens, or out of ports or descriptors.
+/// Fails if the server is not listening, or if ports or file descriptors run out.
 pub fn connect_from(source: usize, server: SocketAddr) -> Result<TcpStream> {
     let socket = Socket::new(Domain::for_address(server), Type::STREAM.cloexec(), None)?;
     if server.ip() == IpAddr::V4(Ipv4Addr::LOCALHOST) {
-        // The cast is exact: sources are few.
+        // The cast is lossless, because there are few source addresses.
         socket.bind(&SocketAddr::from(([127, 0, 0, 1 + source as u8], 0)).into())?;
     }
     socket.connect(&server.into()).with_context(|| format!("cannot connect to {server}"))?;
@@ -190,7 +188,7 @@ fn write_all(mut socket: &TcpStream, mut bytes: &[u8]) -> Result<()> {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                 let timeout = Timespec::try_from(STALL_TIMEOUT)?;
                 let writable = poll(&mut [PollFd::new(&socket, PollFlags::OUT)], Some(&timeout))?;
-                ensure!(writable > 0, "the server has taken nothing for {STALL_TIMEOUT:?}");
+                ensure!(writable > 0, "the server has read nothing for {STALL_TIMEOUT:?}");
             }
             Err(error) => return Err(error.into()),
         }

@@ -1,6 +1,7 @@
-//! User events, and the handler that they are brought to: it gives back what it gets.
+//! A load of user events, and an event handler that echoes them.
 //!
-//! Each session has one event under way, and sends the next when it has the handler's answer and the ack, in this order.
+//! Each session has one event in flight. It sends the next after receiving the handler's reply and then the
+//! ack.
 
 use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
@@ -18,7 +19,7 @@ use crate::message::{self, Downstream, RELIABLE_JSON, Stamp};
 const HEADERS_MAX: usize = 64;
 const REQUEST_BYTES_MAX: usize = 1 << 20;
 
-/// The load.
+/// The parameters of the event load.
 #[derive(Clone, Copy, Debug)]
 pub struct EventPlan {
     pub sessions: u16,
@@ -29,7 +30,8 @@ pub struct EventPlan {
 /// Applies the load to `subject` and counts events that were handled and acknowledged.
 ///
 /// # Errors
-/// The server refuses, closes, stalls, or answers an event not with what it carried and then its ack.
+/// Fails if the server refuses, closes or stalls, or if an event is not followed by its echo and then its
+/// ack.
 pub fn run(subject: &Subject, plan: &EventPlan) -> Result<Measurement> {
     let mut sessions = Sessions::open(subject, plan.sessions, plan.payload_bytes)?;
     let mut meter = Meter::new(subject, plan.window);
@@ -50,7 +52,8 @@ pub fn run(subject: &Subject, plan: &EventPlan) -> Result<Measurement> {
     }
 }
 
-/// How long one event takes through `subject`, and one bare HTTP call with the same body to its handler, by turns.
+/// Measures the latencies of events through `subject`, alternating with direct HTTP calls that send the same
+/// body to the handler.
 ///
 /// # Errors
 /// See [`run`].
@@ -80,13 +83,13 @@ pub fn latencies(
     Ok((of_events, of_calls))
 }
 
-/// Sessions with the keys from 0, each with at most one event under way.
+/// Sessions with keys from 0, each with at most one event in flight.
 struct Sessions {
     clients: Clients,
     payload_bytes: usize,
-    /// Events that each has sent.
+    /// The number of events sent, by session.
     sent: Vec<u64>,
-    /// Whether the handler's answer to the last one has come.
+    /// True if the handler's reply to the last event has arrived, by session.
     has_reply: Vec<bool>,
     handled: u64,
     text: Vec<u8>,
@@ -112,7 +115,7 @@ impl Sessions {
         self.clients.send(usize::from(session), &self.frames)
     }
 
-    /// Reads what is there, acknowledges it, and returns whose event is done.
+    /// Reads and acknowledges the available messages. Returns the sessions whose event is complete.
     fn poll(&mut self) -> Result<Vec<u16>> {
         let (mut done, mut due) = (Vec::new(), Vec::new());
         let Self { clients, sent, has_reply, handled, .. } = self;
@@ -122,7 +125,7 @@ impl Sessions {
                     let expected = Stamp { publisher: u16::try_from(key)?, number: sent[key] - 1 };
                     ensure!(
                         stamp == expected && !has_reply[key],
-                        "client {key} got another answer: {stamp:?}"
+                        "client {key} got an unexpected reply: {stamp:?}"
                     );
                     has_reply[key] = true;
                     due.push((key, sequence_id));
@@ -147,17 +150,17 @@ impl Sessions {
     }
 }
 
-/// Starts the handler, which lives as long as the process. It answers each request with its body as text, a thread for
-/// each connection, and a validation with what lets everybody in.
+/// Starts the handler, which runs until the process exits, with a thread for each connection. It echoes each
+/// request's body as text, and allows every origin in webhook validation.
 ///
 /// # Errors
-/// It can't listen.
+/// Fails if it can't listen.
 pub fn start_handler() -> Result<SocketAddr> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
     let address = listener.local_addr()?;
     thread::spawn(move || {
         for socket in listener.incoming().map_while(std::io::Result::ok) {
-            // A connection that breaks is the gateway's to notice.
+            // Errors are ignored here, because the gateway reports a broken connection.
             thread::spawn(move || drop(echo(socket)));
         }
     });
@@ -181,7 +184,7 @@ fn echo(mut socket: TcpStream) -> Result<()> {
     Ok(())
 }
 
-/// Reads until a request is whole; none when the other side has closed.
+/// Reads a complete request, and returns the lengths of its head and body. Returns `None` at end of stream.
 fn read_request(socket: &mut TcpStream, received: &mut Vec<u8>) -> Result<Option<(usize, usize)>> {
     let mut buffer = [0; 16 * 1024];
     loop {
@@ -198,7 +201,7 @@ fn read_request(socket: &mut TcpStream, received: &mut Vec<u8>) -> Result<Option
     }
 }
 
-/// The bytes of a request's head and of its body; none while the head is incomplete.
+/// Returns the lengths of a request's head and body, or `None` if the head is incomplete.
 fn parse_request(bytes: &[u8]) -> Result<Option<(usize, usize)>> {
     let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
     let mut request = httparse::Request::new(&mut headers);

@@ -1,6 +1,6 @@
-//! One publish to many: every publisher sends a burst, every subscriber gets all of it, then comes the next burst.
+//! The fan-out load: each publisher sends a burst, and the next starts when all subscribers have received it.
 //!
-//! Knows that each subscriber must get each publish exactly once and in its publisher's order, and fails when not.
+//! The load fails unless each subscriber gets each publish exactly once, in its publisher's order.
 
 use std::time::{Duration, Instant};
 
@@ -12,10 +12,10 @@ use crate::endpoint::ClientRole;
 use crate::frame::{self, Opcode};
 use crate::message::{self, Downstream, RELIABLE_JSON, Stamp};
 
-/// How long after the last burst a repeated delivery would still be noticed.
+/// The time to keep watching for duplicate deliveries after the last burst.
 const DUPLICATE_WAIT: Duration = Duration::from_millis(100);
 
-/// The load.
+/// The parameters of the fan-out load.
 #[derive(Clone, Copy, Debug)]
 pub struct FanoutPlan {
     pub subscribers: usize,
@@ -79,7 +79,7 @@ fn publish_burst(clients: &Clients, ledger: &mut Ledger, plan: &FanoutPlan) -> R
     Ok(())
 }
 
-/// What was published, delivered and acknowledged. Subscribers have the keys from 0, publishers those after them.
+/// Tracks publishes, deliveries and acks. Subscribers have the keys from 0, followed by the publishers.
 struct Ledger {
     subscribers: usize,
     publishers: usize,
@@ -170,7 +170,7 @@ impl Ledger {
 struct SequenceAcks {
     started_at: Instant,
     subscribers: usize,
-    /// Turns taken so far; subscriber `turns % subscribers` is next.
+    /// The number of turns so far; subscriber `turns % subscribers` is next.
     turns: usize,
     /// Largest id acknowledged, by subscriber.
     acknowledged: Vec<u64>,

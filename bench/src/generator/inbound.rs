@@ -1,4 +1,4 @@
-//! Many publishers to nobody: each sends a burst of publishes and the next one as soon as all are acknowledged.
+//! Many publishers and no subscribers. Each sends its next burst when the previous one is acknowledged.
 
 use std::time::{Duration, Instant};
 
@@ -10,7 +10,7 @@ use crate::endpoint::ClientRole;
 use crate::frame::{self, Opcode};
 use crate::message::{self, Downstream, RELIABLE_JSON, Stamp};
 
-/// The load.
+/// The parameters of the publish load.
 #[derive(Clone, Copy, Debug)]
 pub struct InboundPlan {
     pub publishers: u16,

@@ -9,10 +9,10 @@ use super::{Measurement, Meter, Subject, Window};
 use crate::frame::{self, Opcode};
 use crate::message::{self, Downstream, RELIABLE_JSON};
 
-/// Joins that the client has under way while it joins the groups that it stays in.
+/// The maximum number of joins in flight while the client joins its initial groups.
 const JOINS_AT_ONCE: u64 = 256;
 
-/// The load.
+/// The parameters of the join load.
 #[derive(Clone, Copy, Debug)]
 pub struct JoinsPlan {
     /// Groups that the client is in, with the one that it joins and leaves; at least 1.
@@ -55,10 +55,10 @@ pub fn run(subject: &Subject, plan: &JoinsPlan) -> Result<Measurement> {
 
 struct Client {
     clients: Clients,
-    /// Requests; the ack ids count up with them.
+    /// The number of requests so far, which is also the last ack id.
     sent: u64,
     acknowledged: u64,
-    /// Not sent yet.
+    /// Frames that have not been sent yet.
     frames: Vec<u8>,
 }
 
@@ -69,7 +69,7 @@ impl Client {
         frame::push_client_frame(Opcode::Text, text.as_bytes(), &mut self.frames);
     }
 
-    /// Sends what was asked for and waits until all of it is acknowledged.
+    /// Sends the queued requests, and waits until all are acknowledged.
     fn flush_and_wait(&mut self) -> Result<()> {
         self.clients.send(0, &self.frames)?;
         self.frames.clear();

@@ -1,7 +1,7 @@
-//! The load generator: clients on one thread, and the loads they make.
+//! The load generator: the client side of all benchmarks.
 //!
-//! Knows the clients' side only. The server's CPU time is read from `/proc` at the moments between which work is
-//! counted; which server it is, and what its figures are compared with, is the caller's business.
+//! A load counts its operations over a window, and reads the server's CPU time from `/proc` at both ends of
+//! it. The caller chooses the server and compares the results.
 
 pub mod accept;
 pub mod clients;
@@ -21,27 +21,27 @@ use serde::Serialize;
 use crate::endpoint::Endpoint;
 use crate::procfs::CpuTime;
 
-/// The server whose work is counted.
+/// The server under test.
 pub struct Subject {
     pub endpoint: Endpoint,
     pub pid: u32,
 }
 
-/// How long to run before counting begins, and how long to count.
+/// The durations of the warm-up and of the measurement.
 #[derive(Clone, Copy, Debug)]
 pub struct Window {
     pub warmup: Duration,
     pub measured: Duration,
 }
 
-/// What a server did in a measured window.
+/// The work and CPU time of a server in a measured window.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub struct Measurement {
     /// Deliveries, publishes, handshakes or requests.
     pub operations: u64,
     /// CPU time of all threads of the server.
     pub cpu_ns: u64,
-    /// Time that passed. On a busy machine it says little about the server.
+    /// Wall-clock time. On a busy machine it says little about the server.
     pub wall_ns: u64,
 }
 
@@ -56,13 +56,13 @@ impl Measurement {
         self.operations as f64 * 1e9 / self.cpu_ns as f64
     }
 
-    /// Operations that the server did in one second that passed.
+    /// Operations per wall-clock second.
     pub fn operations_per_second(&self) -> f64 {
         self.operations as f64 * 1e9 / self.wall_ns as f64
     }
 }
 
-/// Runs through a [`Window`]: told of the work done so far, it takes both readings.
+/// Takes a reading at the start and at the end of a [`Window`].
 struct Meter<'a> {
     subject: &'a Subject,
     window: Window,
@@ -81,7 +81,8 @@ impl<'a> Meter<'a> {
         Self { subject, window, started_at: Instant::now(), start: None }
     }
 
-    /// To be called whenever the work so far is well defined; the result once the window is over.
+    /// Reports the operations completed so far, and returns the measurement once the window is over. Call it
+    /// whenever that count is well defined.
     fn update(&mut self, operations: u64) -> Result<Option<Measurement>> {
         let now = Instant::now();
         let Some(start) = &self.start else {

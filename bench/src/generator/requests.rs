@@ -1,6 +1,7 @@
-//! Requests of an application, over HTTP connections that stay open, and what clients get of them.
+//! A load of REST requests over keep-alive connections.
 //!
-//! Each connection sends one request, then the answers are read, then what is owed to clients; then comes the next turn.
+//! In each turn, every connection sends one request. Then the responses are read, and then the clients'
+//! deliveries.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -14,7 +15,7 @@ use crate::endpoint::Endpoint;
 use crate::frame::{self, Opcode};
 use crate::message::{self, Downstream};
 
-/// Deliveries after which a client acknowledges: far below what a gateway keeps for it.
+/// A client acknowledges after this many deliveries, far below the gateway's outbox limit.
 const ACKNOWLEDGE_EVERY: u32 = 256;
 const HEAD_BYTES_MAX: usize = 4096;
 const HEADERS_MAX: usize = 16;
@@ -23,19 +24,19 @@ const HEADERS_MAX: usize = 16;
 #[derive(Clone, Debug)]
 pub struct Request {
     pub method: &'static str,
-    /// Behind the hub; percent-encoded.
+    /// The percent-encoded path after the hub's name.
     pub path: &'static str,
     /// Percent-encoded; may be empty.
     pub query: &'static str,
-    /// A text to send; none for an operation without a body.
+    /// The text body, if the operation has one.
     pub body: Option<String>,
     /// The status of success.
     pub status: u16,
-    /// How many clients get a message.
+    /// The number of clients that receive a message.
     pub deliveries: u64,
 }
 
-/// The load: these requests in turn.
+/// The parameters of the REST load. The requests are sent in rotation.
 #[derive(Clone, Debug)]
 pub struct RequestPlan<'a> {
     pub hub: &'static str,
@@ -44,7 +45,8 @@ pub struct RequestPlan<'a> {
     pub window: Window,
 }
 
-/// Applies the load to `subject` and counts requests. `clients` are connected, `count` of them, with keys from 0.
+/// Applies the load to `subject` and counts requests. `clients` holds `count` connected clients, with keys
+/// from 0.
 ///
 /// # Errors
 /// The server refuses or stalls, or a client gets more or less than it should.
@@ -63,7 +65,7 @@ pub fn run(
     let mut inboxes = vec![Inbox::default(); count];
     let (mut operations, mut owed) = (0_u64, 0_u64);
     loop {
-        // Of one turn all requests are of one kind: the next kind may depend on what this one did.
+        // All requests of a turn are of one kind, because the next kind may depend on their effect.
         let prepared = &prepared[(operations / u64::from(plan.connections)) as usize % prepared.len()];
         for connection in &mut connections {
             connection.send(prepared, operations)?;
@@ -80,7 +82,7 @@ pub fn run(
                 let Downstream::Delivery { sequence_id, .. } = message else {
                     bail!("client {key} got {message:?}")
                 };
-                owed = owed.checked_sub(1).context("a client got what was not sent")?;
+                owed = owed.checked_sub(1).context("a client got an unexpected delivery")?;
                 if inboxes[key].count_delivery() {
                     due.push((key, sequence_id));
                 }
@@ -103,21 +105,21 @@ pub fn run(
     }
 }
 
-/// What a client has not acknowledged.
+/// Counts a client's unacknowledged deliveries.
 #[derive(Clone, Copy, Default)]
 struct Inbox {
     unacknowledged: u32,
 }
 
 impl Inbox {
-    /// Counts a delivery; tells whether it is time to acknowledge.
+    /// Counts a delivery. Returns true if it is time to acknowledge.
     fn count_delivery(&mut self) -> bool {
         self.unacknowledged = (self.unacknowledged + 1) % ACKNOWLEDGE_EVERY;
         self.unacknowledged == 0
     }
 }
 
-/// A request up to its id, and what follows.
+/// A serialized request, split where the request id is inserted.
 struct PreparedRequest {
     head: String,
     tail: String,
@@ -166,7 +168,7 @@ impl Connection {
         Ok(self.socket.write_all(&self.sent)?)
     }
 
-    /// Reads an answer. None of the requests here has one with a body, unless it is refused.
+    /// Reads a response. Only error responses have a body here.
     fn receive(&mut self, expected: u16) -> Result<()> {
         self.received.clear();
         loop {
@@ -183,7 +185,7 @@ impl Connection {
     }
 }
 
-/// The status of an answer without a body; none while it is incomplete.
+/// Returns a response's status, or `None` if its head is incomplete.
 fn parse_status(bytes: &[u8]) -> Result<Option<u16>> {
     let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
     let mut response = httparse::Response::new(&mut headers);

@@ -1,4 +1,4 @@
-//! A steady load: one publisher that sends so many publishes a second, however long their acks take.
+//! A steady load: one publisher that sends at a fixed rate, however long its acks take.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -13,15 +13,15 @@ use crate::endpoint::{ClientRole, Endpoint};
 use crate::frame::{self, Opcode};
 use crate::message::{self, Downstream, RELIABLE_JSON, Stamp};
 
-/// How often the publisher sends.
+/// The interval between two sends.
 const TICK: Duration = Duration::from_millis(10);
 
-/// The load.
+/// The parameters of the steady load.
 #[derive(Clone, Copy, Debug)]
 pub struct SteadyPlan {
-    /// The hub; nobody is in its groups.
+    /// The hub to publish to.
     pub hub: &'static str,
-    /// Publishes a second; in multiples of 100.
+    /// Publishes per second; a multiple of 100.
     pub rate: u32,
     pub payload_bytes: usize,
 }
@@ -34,12 +34,12 @@ pub struct SteadyLoad {
     thread: JoinHandle<Result<()>>,
 }
 
-/// How long publishes wait for their acks.
+/// The times from publish to ack.
 #[derive(Default)]
 struct AckLatencies {
-    /// When each publish was sent whose ack has not come, in order.
+    /// The send times of the unacknowledged publishes, oldest first.
     pending: VecDeque<Instant>,
-    /// Of those whose ack came since this was taken last.
+    /// The latencies of the publishes acknowledged since the last `take`.
     times: Vec<Duration>,
 }
 
@@ -61,10 +61,10 @@ impl AckLatencies {
 }
 
 impl SteadyLoad {
-    /// Begins it, on the cores of the calling thread.
+    /// Starts the load, on the cores of the calling thread.
     ///
     /// # Errors
-    /// The clock stands before 1970.
+    /// Fails if the system clock is before 1970.
     pub fn start(endpoint: &Endpoint, plan: SteadyPlan) -> Result<Self> {
         Self::start_as(endpoint, plan, None)
     }
@@ -72,7 +72,7 @@ impl SteadyLoad {
     /// Like [`SteadyLoad::start`], for a user.
     ///
     /// # Errors
-    /// The clock stands before 1970.
+    /// Fails if the system clock is before 1970.
     pub fn start_as(endpoint: &Endpoint, plan: SteadyPlan, user: Option<&str>) -> Result<Self> {
         let target = endpoint.client_target_in(plan.hub, ClientRole::Publish, user)?;
         let acknowledged = Arc::new(AtomicU64::new(0));
@@ -93,16 +93,16 @@ impl SteadyLoad {
         self.acknowledged.load(Ordering::Relaxed)
     }
 
-    /// How long each publish waited whose ack came since this was asked last, and how long those have waited by now that
-    /// have none: what never comes is in the figures too.
+    /// Returns the latencies of the publishes acknowledged since the last call. Unacknowledged publishes are
+    /// included with their age so far, so that a missing ack shows in the figures.
     pub fn take_latencies(&self) -> Vec<Duration> {
         self.waits.lock().unwrap_or_else(PoisonError::into_inner).take(Instant::now())
     }
 
-    /// Ends it.
+    /// Stops the load.
     ///
     /// # Errors
-    /// It had failed.
+    /// Returns the error that ended the load early, if any.
     pub fn stop(self) -> Result<()> {
         self.is_stopped.store(true, Ordering::Relaxed);
         self.thread.join().map_err(|_| anyhow!("the steady load panicked"))?
@@ -121,8 +121,8 @@ fn publish(
     let mut progress = due;
     while !is_stopped.load(Ordering::Relaxed) {
         frames.clear();
-        // A timer may be a little late, and the server has no part in it. Whole ticks are lost where the server did not take
-        // what was sent before, and count as waiting.
+        // A slightly late timer is not the server's fault. A delay of more than a tick means that the server
+        // did not read the earlier publishes, so it counts as latency.
         let now = Instant::now();
         let from = if now.saturating_duration_since(due) > TICK { due } else { now };
         for _ in 0..plan.rate / 100 {

@@ -1,4 +1,4 @@
-//! The loads against the baseline, in this process: nothing is measured, but all of it runs.
+//! Smoke tests that run the loads against the baseline, in this process.
 
 use std::net::TcpListener;
 use std::thread;

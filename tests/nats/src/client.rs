@@ -27,10 +27,11 @@ impl Client {
         Ok(Self { socket: BufReader::new(socket), inbox })
     }
 
-    /// Sends a request and reads its answer as JSON.
+    /// Sends a request, and parses the reply as JSON.
     ///
     /// # Errors
-    /// Nobody listens, nobody answers in time, or the answer is not JSON. Do not use the client after that.
+    /// Fails if there is no responder, the reply times out, or it is not JSON. Do not reuse the client after
+    /// that.
     pub fn request(&mut self, subject: &str, body: &[u8]) -> io::Result<Value> {
         let head = format!("PUB {subject} {} {}\r\n", self.inbox, body.len());
         self.socket.get_mut().write_all(&[head.as_bytes(), body, b"\r\n"].concat())?;

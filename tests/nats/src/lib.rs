@@ -22,9 +22,9 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tempfile::TempDir;
 
-/// How long a condition is waited for. Generous, because the machine may be loaded.
+/// The timeout for waiting on a condition. It is generous, because the machine may be loaded.
 const WAIT_MAX: Duration = Duration::from_secs(180);
-/// How long one answer is waited for before the question is repeated.
+/// The time to wait for a reply before the request is retried.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Running servers.
@@ -49,7 +49,7 @@ impl Nats {
         Self::start_with(count, "")
     }
 
-    /// The same with more lines of configuration. A key in them replaces the usual one.
+    /// Like `start`, with extra configuration lines. Their keys override the defaults.
     ///
     /// # Errors
     /// As [`Nats::start`].
@@ -67,7 +67,7 @@ impl Nats {
         Ok(nats)
     }
 
-    /// Where clients connect, for each server.
+    /// Returns each server's client URL.
     pub fn urls(&self) -> Vec<String> {
         self.servers.iter().map(|server| format!("nats://{}", server.client.address)).collect()
     }
@@ -77,17 +77,17 @@ impl Nats {
         self.servers.iter().map(|server| format!("http://{}", server.monitor.address)).collect()
     }
 
-    /// Where clients connect to one server.
+    /// Returns a server's client address.
     pub fn address(&self, index: usize) -> SocketAddr {
         self.servers[index].client.address
     }
 
-    /// A server's process id; none while it is killed.
+    /// Returns a server's process id, or `None` if it is not running.
     pub fn pid(&self, index: usize) -> Option<u32> {
         self.servers[index].process.as_ref().map(|process| process.server.id())
     }
 
-    /// Where a server keeps its streams.
+    /// Returns the directory in which a server stores its streams.
     pub fn data_directory(&self, index: usize) -> PathBuf {
         self.path(index, "data")
     }
@@ -100,7 +100,7 @@ impl Nats {
     /// Ends a server with SIGTERM, and waits until it has written its state.
     ///
     /// # Errors
-    /// It does not run.
+    /// Fails if the server is not running.
     pub fn stop(&mut self, index: usize) -> io::Result<()> {
         self.signal(index, Signal::TERM)?;
         self.servers[index].process.take().map_or(Ok(()), |mut process| process.server.wait().map(drop))
@@ -109,23 +109,24 @@ impl Nats {
     /// Stops a server with SIGSTOP. Its sockets stay open.
     ///
     /// # Errors
-    /// It does not run.
+    /// Fails if the server is not running.
     pub fn freeze(&mut self, index: usize) -> io::Result<()> {
         self.signal(index, Signal::STOP)
     }
 
-    /// Lets a frozen server go on.
+    /// Resumes a frozen server with SIGCONT.
     ///
     /// # Errors
-    /// It does not run.
+    /// Fails if the server is not running.
     pub fn thaw(&mut self, index: usize) -> io::Result<()> {
         self.signal(index, Signal::CONT)
     }
 
-    /// Makes a server lose its routes for good, by a password that the others lack. It still accepts clients.
+    /// Permanently disconnects a server from its peers, by giving it a route password that they lack. It
+    /// still accepts clients.
     ///
     /// # Errors
-    /// It does not run.
+    /// Fails if the server is not running.
     pub fn cut_routes(&mut self, index: usize) -> io::Result<()> {
         let path = self.path(index, "conf");
         fs::write(
@@ -188,10 +189,10 @@ impl Nats {
         self.wait_until_healthy()
     }
 
-    /// Waits until each server that is neither killed nor frozen says that all its streams are current.
+    /// Waits until each server that is neither killed nor frozen reports all its streams as current.
     ///
     /// # Errors
-    /// One does not within three minutes. The error holds its log.
+    /// Fails after three minutes. The error includes the log of the unhealthy server.
     pub fn wait_until_healthy(&self) -> io::Result<()> {
         self.running_servers().try_for_each(|index| {
             eventually(|| self.check_health(index)).map_err(|error| {
@@ -201,10 +202,10 @@ impl Nats {
         })
     }
 
-    /// The server that leads a stream. Waits until one does that is neither killed nor frozen.
+    /// Returns the index of a stream's leader. Waits for a leader that is neither killed nor frozen.
     ///
     /// # Errors
-    /// None does within three minutes.
+    /// Fails after three minutes.
     pub fn leader_of(&self, stream: &str) -> io::Result<usize> {
         eventually(|| {
             let info = self.request(&format!("$JS.API.STREAM.INFO.{stream}"), "")?;
@@ -289,23 +290,24 @@ impl Nats {
 
 /// A TCP port that stays free while its server is down.
 pub struct Port {
-    /// On loopback.
+    /// The port's address on loopback.
     pub address: SocketAddr,
-    /// The UDP port of the same number tells other users of this crate that the port is taken.
+    /// A UDP socket with the same port number, which reserves the port among users of this crate.
     _claim: UdpSocket,
 }
 
 impl Port {
-    /// Claims one.
+    /// Reserves a free port.
     ///
     /// # Errors
-    /// None is free.
+    /// Fails if no port is free.
     pub fn free() -> io::Result<Self> {
         eventually(|| {
             // Below the range from which the kernel picks ports.
             let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 10_000 + (random() % 10_000) as u16));
             let claim = UdpSocket::bind(address)?;
-            // Not tried by listening: a child that another thread forks just then would keep the listener for a moment.
+            // Probe by connecting, not by listening: a child forked by another thread would briefly inherit
+            // the listener.
             match TcpStream::connect(address) {
                 Ok(_) => Err(io::ErrorKind::AddrInUse.into()),
                 Err(_) => Ok(Self { address, _claim: claim }),
@@ -323,7 +325,7 @@ pub struct Process {
 }
 
 impl Process {
-    /// Starts it.
+    /// Spawns the command.
     ///
     /// # Errors
     /// The program can't be started.
@@ -336,7 +338,7 @@ impl Process {
         Ok(Self { server, guard, is_frozen: false })
     }
 
-    /// The child itself.
+    /// Returns the child process.
     pub fn child(&mut self) -> &mut Child {
         &mut self.server
     }

@@ -1,4 +1,4 @@
-//! One connection: two pumps, the faults that wait in each direction, and what is left after one struck.
+//! One proxied connection: a forwarding loop (pump) and the pending faults for each direction.
 //!
 //! ```text
 //!              bytes flow, stall, resume
@@ -10,8 +10,9 @@
 //!                                              (the survivor closed, or a cut)
 //! ```
 //!
-//! A pump never forwards a byte past the next fault of its direction: what it has read beyond is dropped by a cut and kept
-//! by a stall. Everything that may interrupt a pump goes through one watched value, so that no wake-up is lost.
+//! A pump never forwards a byte past the next fault of its direction. Bytes read beyond it are dropped by a
+//! cut and kept by a stall. Everything that can interrupt a pump goes through one watch channel, so that no
+//! wake-up is lost.
 
 use std::io;
 use std::net::SocketAddr;
@@ -25,16 +26,16 @@ use tokio::sync::watch;
 use crate::fault::{Action, Direction, Fault};
 use crate::report::{ConnectionReport, EndReason, State};
 
-/// What one read may take, and so what a stalled direction holds back.
+/// The size of one read, and so the most that a stalled direction buffers.
 const READ_BYTES_MAX: usize = 16 * 1024;
 
-/// What a connection tells its proxy.
+/// Receives a connection's events. The proxy implements it.
 pub(crate) trait Observer: Send + Sync + 'static {
     /// Bytes were handed to the receiving socket.
     fn forwarded(&self, direction: Direction, bytes: u64);
-    /// A fault struck, a stall included.
+    /// A fault was triggered. Stalls count too.
     fn fault_triggered(&self);
-    /// The connection forwards no more.
+    /// The connection has stopped forwarding.
     fn stopped_forwarding(&self);
 }
 
@@ -48,7 +49,7 @@ struct Flow {
     state: State,
     ending: Option<EndReason>,
     survivor_closed: bool,
-    /// The last fault that struck.
+    /// The last fault that was triggered.
     fault: Option<Fault>,
     /// The fault whose action ends the forwarding or a half-open state, until it has been carried out.
     active_fault: Option<Fault>,
@@ -57,7 +58,7 @@ struct Flow {
 
 #[derive(Default)]
 struct Pipe {
-    /// Bytes for which a write has begun; the offset that "from now" means.
+    /// Bytes for which a write has started. `fault_after` counts from this offset.
     claimed: u64,
     /// Bytes that the receiving socket has taken.
     forwarded: u64,
@@ -120,7 +121,7 @@ impl<O: Observer> Connection<O> {
         });
     }
 
-    /// Lets an action strike at once, whatever the pumps are waiting for. A half-open connection can only be cut.
+    /// Triggers an action immediately, interrupting the pumps. A half-open connection can only be cut.
     pub(crate) fn inject(&self, action: Action, direction: Direction) {
         let struck = self.flow.send_if_modified(|flow| {
             let possible = match flow.state {
@@ -152,7 +153,8 @@ impl<O: Observer> Connection<O> {
             return;
         };
         for stream in [&client, &server] {
-            // Without it Nagle's algorithm would time the offsets' arrival; a failure costs latency alone.
+            // Nagle's algorithm would delay the bytes before a fault's offset. A failure here only adds
+            // latency.
             let _ = stream.set_nodelay(true);
         }
         let (mut client, mut server) = (client, server);
@@ -204,7 +206,7 @@ impl<O: Observer> Connection<O> {
         let mut changes = self.flow.subscribe();
         let mut buffer = vec![0; READ_BYTES_MAX];
         loop {
-            // The mark is set before the look, so that a change in between still wakes the wait below.
+            // Mark the value as seen before checking it, so that a change in between wakes the wait below.
             changes.mark_unchanged();
             let read = if self.claim(direction, usize::MAX, false) == 0 {
                 wait_for_change(&mut changes).await;
@@ -234,8 +236,9 @@ impl<O: Observer> Connection<O> {
         }
     }
 
-    /// How many of `requested` bytes may be forwarded now: none while the direction is stalled or after a fault struck, and
-    /// none past the next fault, which strikes here when its offset has been reached.
+    /// Returns how many of `requested` bytes may be forwarded now, and claims them if `take` is set. Triggers
+    /// faults whose offset has been reached. Allows no bytes past the next fault, and none during a stall or
+    /// an active fault.
     fn claim(&self, direction: Direction, requested: usize, take: bool) -> usize {
         let mut allowed = 0;
         let mut strikes = 0;
@@ -288,18 +291,18 @@ impl<O: Observer> Connection<O> {
                 reset(server);
                 self.hold_half_open(client, Direction::ClientToServer).await;
             }
-            // A stall never stops the forwarding, so it never comes here.
+            // A stall never becomes the active fault, so this is not reached.
             Action::Stall => {}
         }
     }
 
-    /// Keeps the survivor of a half-open connection in the belief that all is well.
+    /// Keeps the surviving socket open and discards its data, until its peer closes it or it is cut.
     async fn hold_half_open(&self, mut survivor: TcpStream, direction: Direction) {
         let mut changes = self.flow.subscribe();
         self.flow.send_modify(|flow| {
             flow.state = State::HalfOpen;
             flow.ending = Some(EndReason::Fault);
-            // A cut that struck since then must not be lost.
+            // Keep a cut that was triggered in the meantime.
             flow.active_fault = flow.active_fault.filter(|fault| fault.action.is_cut());
         });
         self.observer.stopped_forwarding();
@@ -376,7 +379,7 @@ async fn wait_for_fault(changes: &mut watch::Receiver<Flow>) -> Fault {
     }
 }
 
-/// Waits for a change. The sender lives in the connection that waits here, so it can't be gone.
+/// Waits for a change. The waiting connection owns the sender, so the channel can't be closed.
 async fn wait_for_change(changes: &mut watch::Receiver<Flow>) {
     if changes.changed().await.is_err() {
         std::future::pending::<()>().await;
@@ -390,7 +393,7 @@ fn reset(stream: TcpStream) {
     drop(stream);
 }
 
-/// Closes with FIN and reads on until the peer has closed too: a close with unread bytes would turn into a reset.
+/// Sends FIN and reads until the peer closes too, because closing with unread bytes would send a reset.
 async fn finish(mut stream: TcpStream) {
     let _: io::Result<()> = stream.shutdown().await;
     let mut swallowed = vec![0; READ_BYTES_MAX];

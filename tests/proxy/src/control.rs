@@ -13,8 +13,8 @@
 //! < {"id":3,"ok":false,"error":"timed out"}
 //! ```
 //!
-//! Commands are carried out in the order of the lines; only `wait` answers later. The commands and their fields are the
-//! variants of [`Command`].
+//! Commands are executed in order, and only `wait` replies later. The variants of [`Command`] list the
+//! commands and their fields.
 
 use std::collections::HashMap;
 use std::io;
@@ -30,16 +30,16 @@ use crate::proxy::{Proxy, Totals};
 use crate::random::RandomFaults;
 use crate::report::Report;
 
-/// The longest command line in bytes, its end included.
+/// The maximum length of a command line in bytes, including the newline.
 pub const LINE_BYTES_MAX: u64 = 1024 * 1024;
 
-/// The most proxies that are open at a time.
+/// The maximum number of open proxies.
 pub const PROXIES_MAX: usize = 1_024;
 
-/// The most `wait` commands that are unanswered at a time.
+/// The maximum number of pending `wait` commands.
 pub const WAITS_MAX: usize = 4_096;
 
-/// How long a `wait` waits when it does not say.
+/// The default timeout of a `wait` command.
 pub const WAIT_TIMEOUT_MS: u64 = 30_000;
 
 /// One line of input.
@@ -47,37 +47,37 @@ pub const WAIT_TIMEOUT_MS: u64 = 30_000;
 pub struct Request {
     /// Repeated in the reply.
     pub id: u64,
-    /// What to do.
+    /// The command to execute.
     #[serde(flatten)]
     pub command: Command,
 }
 
-/// What a line asks for. `proxy` is the number that `open` answered with.
+/// A command. `proxy` is the number that `open` returned.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(tag = "do", rename_all = "snake_case")]
 pub enum Command {
     /// Starts a proxy; see [`Proxy::start`]. Answers with `proxy` and `address`.
     Open {
-        /// Where to forward to.
+        /// The address to forward to.
         upstream: SocketAddr,
-        /// Where to listen; a free port on loopback when absent.
+        /// The address to listen on; a free port on loopback when absent.
         listen: Option<SocketAddr>,
     },
-    /// Drops a proxy and all that it holds.
+    /// Closes a proxy and all its connections.
     Close {
-        /// Which proxy.
+        /// The proxy's number.
         proxy: u64,
     },
     /// See [`Proxy::set_upstream`].
     Upstream {
-        /// Which proxy.
+        /// The proxy's number.
         proxy: u64,
-        /// Where later connections go.
+        /// The address to forward new connections to.
         upstream: SocketAddr,
     },
     /// See [`Proxy::plan`] and, without `connection`, [`Proxy::plan_next`].
     Plan {
-        /// Which proxy.
+        /// The proxy's number.
         proxy: u64,
         /// The connection's number; the next one when absent.
         connection: Option<u64>,
@@ -86,14 +86,14 @@ pub enum Command {
     },
     /// See [`Proxy::set_random`].
     Random {
-        /// Which proxy.
+        /// The proxy's number.
         proxy: u64,
         /// The schedule; null or absent ends it.
         random: Option<RandomFaults>,
     },
     /// See [`Proxy::fault_after`].
     FaultAfter {
-        /// Which proxy.
+        /// The proxy's number.
         proxy: u64,
         /// The connection's number; the current one when absent.
         connection: Option<u64>,
@@ -102,44 +102,44 @@ pub enum Command {
     },
     /// See [`Proxy::inject`] and, without `connection`, [`Proxy::inject_all`].
     Strike {
-        /// Which proxy.
+        /// The proxy's number.
         proxy: u64,
         /// The connection's number; all when absent.
         connection: Option<u64>,
-        /// What strikes.
+        /// The action to trigger.
         action: Action,
     },
     /// See [`Proxy::stall`].
     Stall {
-        /// Which proxy.
+        /// The proxy's number.
         proxy: u64,
-        /// Which direction.
+        /// The direction to stall.
         direction: Direction,
     },
     /// See [`Proxy::resume`].
     Resume {
-        /// Which proxy.
+        /// The proxy's number.
         proxy: u64,
-        /// Which direction.
+        /// The direction to resume.
         direction: Direction,
     },
     /// See [`Proxy::refuse`].
     Refuse {
-        /// Which proxy.
+        /// The proxy's number.
         proxy: u64,
-        /// How many connections; all until further notice when absent.
+        /// The number of connections to refuse; unlimited when absent.
         count: Option<u64>,
     },
     /// See [`Proxy::report`]. Answers with `report`.
     Report {
-        /// Which proxy.
+        /// The proxy's number.
         proxy: u64,
     },
     /// See [`Proxy::wait_for`]. Answers once reached, or with an error after the timeout.
     Wait {
-        /// Which proxy.
+        /// The proxy's number.
         proxy: u64,
-        /// What must be reached.
+        /// The totals to wait for.
         reached: Totals,
         /// In milliseconds; [`WAIT_TIMEOUT_MS`] when absent.
         timeout_ms: Option<u64>,
@@ -149,20 +149,20 @@ pub enum Command {
 /// One line of output.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Reply {
-    /// The request's; 0 for a line that could not be read.
+    /// The request's id, or 0 if the line could not be parsed.
     pub id: u64,
-    /// Whether it was carried out.
+    /// True if the command succeeded.
     pub ok: bool,
-    /// Why not.
+    /// The reason for a failure.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
     /// The number of the proxy that was opened.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub proxy: Option<u64>,
-    /// Where it listens.
+    /// The address that the new proxy listens on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<SocketAddr>,
-    /// What was seen so far.
+    /// The result of a `report` command.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub report: Option<Report>,
 }
@@ -299,7 +299,7 @@ impl Session {
             Command::Resume { proxy, direction } => self.find(proxy)?.resume(direction),
             Command::Refuse { proxy, count } => self.find(proxy)?.refuse(count.unwrap_or(u64::MAX)),
             Command::Report { proxy } => reply.report = Some(self.find(proxy)?.report()),
-            // Answered by `wait`, since it takes its time.
+            // Handled by `wait`, because its reply is asynchronous.
             Command::Wait { .. } => {}
         }
         Ok(reply)

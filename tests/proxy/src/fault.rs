@@ -1,6 +1,4 @@
-//! What can go wrong with a connection, and where.
-//!
-//! Knows the vocabulary of faults only; carrying them out is the connection's business.
+//! The types that describe a fault. The `connection` module applies them.
 
 use serde::{Deserialize, Serialize};
 
@@ -26,16 +24,16 @@ impl Direction {
     }
 }
 
-/// What happens to a connection when a fault strikes.
+/// The effect of a fault on a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Action {
     /// Both peers get a reset (RST). Bytes that the proxy had forwarded before stay readable.
     CutRst,
-    /// Both peers get an orderly end of stream (FIN); what they still send is swallowed.
+    /// Both peers get an orderly end of stream (FIN). Anything they still send is discarded.
     CutFin,
-    /// The client's side breaks with a reset and the server is told nothing: to the server the connection looks alive
-    /// and silent, and what it sends is swallowed (unless that direction is stalled: then nothing is read from it).
+    /// The client gets a reset, and the server's socket stays open and silent. Data from the server is
+    /// discarded, or left unread if that direction is stalled.
     ClientDies,
     /// The reverse: the server's side breaks with a reset, and the client is left with a silent open socket.
     ServerDies,
@@ -49,25 +47,25 @@ impl Action {
     }
 }
 
-/// An action and the place where it strikes.
+/// An action, and the byte offset that triggers it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Fault {
     /// The direction whose bytes are counted.
     pub direction: Direction,
-    /// Strikes once exactly so many bytes were forwarded in `direction`, before the next one. Counted from the start
-    /// of the connection in a plan, and from now in [`crate::Proxy::fault_after`]. 0 strikes at once.
+    /// The fault triggers after exactly this many bytes were forwarded in `direction`. A plan counts from the
+    /// start of the connection, and [`crate::Proxy::fault_after`] from now. 0 triggers immediately.
     pub after_bytes: u64,
-    /// What then happens.
+    /// The action to trigger.
     pub action: Action,
 }
 
-/// Which connection a command is about.
+/// The connection that a command applies to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Target {
-    /// The one that was accepted last and still forwards.
+    /// The newest connection that is still forwarding.
     Current,
-    /// The one with this number.
+    /// The connection with this number.
     Number(u64),
 }

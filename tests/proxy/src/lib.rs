@@ -1,11 +1,11 @@
-//! A TCP proxy for tests, which stands between real clients and the gateway and breaks the connections that pass
-//! through it: it cuts, stalls, half-opens and refuses.
+//! A TCP proxy that injects faults between real clients and the gateway. It can cut, stall, half-open and
+//! refuse connections.
 //!
-//! Faults are placed by *bytes*, never by time, so that a sweep over every offset of an exchange is the same sweep each
-//! time: "connection 2, server to client, after 231 bytes: cut". Connections are numbered from 1 in the order in which
-//! they were accepted; refused ones have no number.
+//! Faults are triggered by *byte offset*, never by time, so a sweep over every offset of an exchange is
+//! repeatable: "connection 2, server to client, after 231 bytes: cut". Connections are numbered from 1 in the
+//! order of acceptance; refused ones have no number.
 //!
-//! The module knows bytes and sockets. It does not know HTTP, WebSocket or the protocols inside them.
+//! The proxy does not parse the traffic.
 //!
 //! * [`Proxy`] is one listening socket with its own numbering and faults; tests in Rust use it directly.
 //! * [`control`] is the line protocol of the `oncewire-proxy` binary, through which tests in other languages open any

@@ -1,6 +1,4 @@
-//! One listening socket, the numbering of its connections, and the commands that break them.
-//!
-//! Knows which connection gets which fault; how a fault is carried out is the connection's business.
+//! The proxy: accepts and numbers connections, and assigns faults to them.
 
 use std::collections::{HashMap, VecDeque};
 use std::io;
@@ -18,15 +16,15 @@ use crate::fault::{Action, Direction, Fault, Target};
 use crate::random::RandomFaults;
 use crate::report::{CONNECTIONS_REPORTED_MAX, Report, State};
 
-/// The most connections that one proxy serves at a time; further ones wait in the listener's backlog.
+/// The maximum number of concurrent connections per proxy. Further ones wait in the listener's backlog.
 pub const CONNECTIONS_MAX: usize = 4_096;
 
-/// The most connection numbers that may have a plan waiting for them.
+/// The maximum number of plans for future connections.
 pub const PLANS_MAX: usize = 65_536;
 
 const ACCEPT_PAUSE: Duration = Duration::from_millis(10);
 
-/// Why a command could not be carried out.
+/// The reason that a command failed.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProxyError {
     /// [`PLANS_MAX`] plans are waiting already.
@@ -35,12 +33,12 @@ pub enum ProxyError {
     /// The plan is for a connection that was accepted already.
     #[error("connection {0} was accepted already")]
     TooLate(u64),
-    /// No such connection forwards.
+    /// No open connection matches the target.
     #[error("no such connection forwards")]
     NoSuchConnection,
 }
 
-/// What [`Proxy::wait_for`] waits for: each number given must be reached.
+/// A proxy's counters. [`Proxy::wait_for`] uses them as minimums to wait for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Totals {
@@ -48,7 +46,7 @@ pub struct Totals {
     pub accepted: u64,
     /// Connections refused.
     pub refused: u64,
-    /// Faults that struck.
+    /// Faults that were triggered.
     pub faults: u64,
     /// Connections that ended or were left half-open.
     pub stopped: u64,
@@ -58,7 +56,7 @@ pub struct Totals {
     pub server_to_client_bytes: u64,
 }
 
-/// A proxy that listens on one address and forwards to another. Dropping it closes everything that it holds.
+/// A proxy that listens on one address and forwards to another. Dropping it closes all its sockets.
 pub struct Proxy {
     address: SocketAddr,
     shared: Arc<Shared>,
@@ -102,7 +100,7 @@ impl Proxy {
         Ok(Self { address, shared, accept_task })
     }
 
-    /// Where clients connect.
+    /// Returns the address that the proxy listens on.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
@@ -112,8 +110,8 @@ impl Proxy {
         self.shared.inner.lock().upstream = upstream;
     }
 
-    /// Gives connection number `number`, which must not have been accepted yet, its faults. Several may wait in each
-    /// direction; the first one that is not a stall ends the connection. An earlier plan for that number is replaced.
+    /// Sets the faults of a future connection, replacing any earlier plan for `number`. Each direction may
+    /// have several faults; the first that is not a stall ends the connection.
     ///
     /// # Errors
     /// [`ProxyError::TooLate`] and [`ProxyError::TooManyPlans`].
@@ -157,7 +155,7 @@ impl Proxy {
         Ok(())
     }
 
-    /// Lets an action strike one connection now.
+    /// Triggers an action on one connection now.
     ///
     /// # Errors
     /// [`ProxyError::NoSuchConnection`].
@@ -166,7 +164,8 @@ impl Proxy {
         Ok(())
     }
 
-    /// Lets an action strike all connections now. A cut also ends the half-open ones. Returns how many there were.
+    /// Triggers an action on all open connections now, and returns their number. A cut also ends half-open
+    /// ones.
     pub fn inject_all(&self, action: Action) -> usize {
         let connections: Vec<_> = self.shared.open_connections().collect();
         for connection in &connections {
@@ -185,12 +184,13 @@ impl Proxy {
         self.set_stalled(direction, false);
     }
 
-    /// Refuses the next `count` connections with a reset; `u64::MAX` refuses until told otherwise, 0 accepts again.
+    /// Refuses the next `count` connections with a reset. `u64::MAX` refuses indefinitely, and 0 accepts
+    /// again.
     pub fn refuse(&self, count: u64) {
         self.shared.inner.lock().refusals_left = count;
     }
 
-    /// What was seen so far.
+    /// Returns the totals and the state of each connection.
     pub fn report(&self) -> Report {
         let totals = *self.shared.totals.borrow();
         let inner = self.shared.inner.lock();
@@ -206,7 +206,7 @@ impl Proxy {
         }
     }
 
-    /// Waits until all of `reached` is reached.
+    /// Waits until every total is at least its value in `reached`.
     pub async fn wait_for(&self, reached: Totals) {
         self.waiter(reached).await;
     }
@@ -314,7 +314,8 @@ async fn accept(listener: TcpListener, shared: Arc<Shared>) {
             Some(_) = connections.join_next() => {}
             accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => match accepted {
                 Ok((client, _)) => serve(&shared, client, &mut connections),
-                // The client was gone again, or descriptors ran out: then a pause keeps the loop from spinning.
+                // The client disconnected, or file descriptors ran out. The pause keeps the loop from
+                // spinning.
                 Err(_) => tokio::time::sleep(ACCEPT_PAUSE).await,
             },
         }
@@ -327,7 +328,7 @@ fn serve(shared: &Arc<Shared>, client: TcpStream, connections: &mut JoinSet<()>)
             connections.spawn(async move { connection.run(client, upstream).await });
         }
         None => {
-            // Fails only on a socket that is gone already; the drop then closes what is left of it.
+            // Fails only on a socket that is already disconnected. Dropping it closes it either way.
             let _ = client.set_zero_linger();
         }
     }

@@ -1,18 +1,19 @@
 //! Faults drawn from a seed, for each connection.
 //!
-//! The draw depends on the seed and on the connection's number alone, so a client that reconnects in another rhythm still
-//! meets the same fault on its n-th connection.
+//! The faults depend only on the seed and the connection's number, so a client's n-th connection gets the
+//! same faults regardless of timing.
 
 use serde::{Deserialize, Serialize};
 
 use crate::fault::{Action, Direction, Fault};
 
-/// A seeded schedule: every connection without a plan of its own gets one fault in each direction at random offsets, of
-/// which the first to be reached strikes. One direction alone would leave a client that only listens, or only talks, unharmed.
+/// A seeded schedule. Every connection without a plan gets one fault in each direction, at random offsets,
+/// and the first to be reached triggers. Both directions are needed to affect clients that only read or only
+/// write.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RandomFaults {
-    /// Same seed, same faults.
+    /// The seed. The same seed gives the same faults.
     pub seed: u64,
     /// The smallest offset in bytes, counted from the start of the connection.
     pub bytes_min: u64,
@@ -42,8 +43,7 @@ impl RandomFaults {
     }
 }
 
-/// SplitMix64. Written out because a seed must mean the same faults for ever, which generators of a library do not promise
-/// across its versions.
+/// SplitMix64. It is implemented here because library generators may change their output between versions.
 fn split_mix(state: &mut u64) -> u64 {
     *state = state.wrapping_add(0x9E37_79B9_7F4A_7C15);
     let mut mixed = *state;

@@ -1,67 +1,68 @@
-//! What the proxy saw: connections, bytes, and how each connection ended.
+//! Reports on a proxy's connections: their byte counts, and how each ended.
 
 use serde::{Deserialize, Serialize};
 
 use crate::fault::Fault;
 
-/// The most connections that a [`Report`] lists; the totals go on counting, and the oldest finished ones are dropped.
+/// The maximum number of connections in a [`Report`]. The oldest ended ones are dropped, but stay in the
+/// totals.
 pub const CONNECTIONS_REPORTED_MAX: usize = 4_096;
 
-/// Where a connection is in its life.
+/// The state of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum State {
-    /// Bytes flow, or would, were there no stall.
+    /// The connection is forwarding, or stalled.
     Forwarding,
-    /// One side is dead, the other one was told nothing and is held open.
+    /// One side was reset. The other side's socket is held open.
     HalfOpen,
-    /// The proxy holds no socket of it any more.
+    /// The proxy has closed both sockets.
     Ended,
 }
 
-/// Why a connection stopped forwarding.
+/// The reason that a connection stopped forwarding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum EndReason {
     /// Both peers closed in an orderly way.
     Closed,
-    /// The client broke off with an error, which the server then got as a reset.
+    /// The client's socket failed, and the server got a reset.
     ClientFailed,
-    /// The server broke off with an error, which the client then got as a reset.
+    /// The server's socket failed, and the client got a reset.
     ServerFailed,
     /// The server could not be reached; the client got a reset.
     Unreachable,
-    /// A fault struck.
+    /// A fault was triggered.
     Fault,
 }
 
-/// One connection.
+/// The report on one connection.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConnectionReport {
     /// Counted from 1 in the order of acceptance.
     pub number: u64,
-    /// Where it is in its life.
+    /// The current state.
     pub state: State,
     /// Bytes forwarded to the server.
     pub client_to_server_bytes: u64,
     /// Bytes forwarded to the client.
     pub server_to_client_bytes: u64,
-    /// The last fault that struck, with `after_bytes` counted from the start of the connection.
+    /// The last fault that was triggered, with `after_bytes` counted from the start of the connection.
     pub fault: Option<Fault>,
-    /// Why it stopped forwarding; `None` while it forwards.
+    /// The reason that it stopped forwarding, or `None` while it forwards.
     pub ending: Option<EndReason>,
-    /// Of a half-open connection: whether the peer that was told nothing has closed by itself.
+    /// True if the connection was half-open and the surviving peer closed it.
     pub survivor_closed: bool,
 }
 
-/// All of one proxy.
+/// The report on one proxy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
     /// Connections accepted and numbered.
     pub accepted: u64,
     /// Connections refused, which have no number.
     pub refused: u64,
-    /// Faults that struck, stalls included.
+    /// Faults that were triggered, including stalls.
     pub faults: u64,
     /// Connections that forward at this moment.
     pub forwarding: u64,

@@ -1,6 +1,6 @@
 //! The binary, driven over its standard input and output as tests in other languages drive it.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, reason = "a step that fails is the test's failure")]
+#![allow(clippy::unwrap_used, clippy::expect_used, reason = "a failed step should fail the test")]
 
 use std::process::Stdio;
 use std::time::Duration;

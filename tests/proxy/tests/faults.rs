@@ -1,6 +1,6 @@
-//! The proxy between a plain TCP client and an echo server: every fault at exact offsets, from both sides' view.
+//! Tests each fault at exact offsets, with the proxy between a plain TCP client and an echo server.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, reason = "a step that fails is the test's failure")]
+#![allow(clippy::unwrap_used, clippy::expect_used, reason = "a failed step should fail the test")]
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;
@@ -16,17 +16,17 @@ use tokio::sync::mpsc;
 const UP: Direction = Direction::ClientToServer;
 const DOWN: Direction = Direction::ServerToClient;
 
-/// How long a wait that should end may take before the test gives up.
+/// The timeout for anything that a test expects to happen.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How a stream ended, as its reader saw it.
+/// The way a stream ended, as its reader saw it.
 #[derive(Debug, PartialEq, Eq)]
 enum End {
     Fin,
     Reset,
 }
 
-/// What the echo server saw of one connection.
+/// The bytes that the echo server received on one connection, and how it ended.
 #[derive(Debug)]
 struct ServerReport {
     bytes: Vec<u8>,
@@ -69,10 +69,10 @@ async fn proxy_to(upstream: SocketAddr) -> Proxy {
 }
 
 async fn with_timeout<T>(future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(TIMEOUT, future).await.expect("it should have happened by now")
+    tokio::time::timeout(TIMEOUT, future).await.expect("timed out")
 }
 
-/// Connects, sends and reads until the end. A reset can come before the connecting side has noticed that it is connected.
+/// Connects, sends, and reads until the end. A reset can arrive before `connect` returns.
 async fn send_and_read(address: SocketAddr, text: &[u8]) -> (Vec<u8>, End) {
     match TcpStream::connect(address).await {
         Ok(mut client) => {

@@ -1,7 +1,7 @@
-//! What clients ask for and see, in the words of the checker's histories.
+//! Converts clients' requests and observations into events of the checker's histories.
 //!
-//! The checker may not know the implementation, and the protocol crate does not know the checker; this stands between them,
-//! for the simulation and for the soak test alike. It knows both vocabularies and holds nothing.
+//! The checker and the protocol crate must not depend on each other. This stateless crate connects them, for
+//! both the simulation and the soak test.
 
 use oncewire_checker::{
     Acked, Closed, ClosedBy, Event, Membership, Message, Opened, Publish, Quiesced, SequenceAck, Socket,
@@ -11,8 +11,8 @@ use oncewire_protocol::wire::{
     AckError, AckId, GroupName, Message as WireMessage, Payload, Sender, SequenceId, Upstream,
 };
 
-/// The event of a request that is about to be sent; none for what the checker has no word for. `at_ms` is the time by a
-/// clock that does not jump, where there is one.
+/// Returns the event for a request that is about to be sent, or `None` if the checker does not model it.
+/// `at_ms` is the time on a monotonic clock, if there is one.
 pub fn request(connection: &str, message: &Upstream, at_ms: Option<u64>) -> Option<Event> {
     let connection = connection.to_owned();
     Some(match message {
@@ -44,7 +44,7 @@ pub fn request(connection: &str, message: &Upstream, at_ms: Option<u64>) -> Opti
     })
 }
 
-/// A new session, with the groups of its access token.
+/// Returns the event for a new session, with the groups of its access token.
 pub fn opened(
     connection: &str,
     hub: &str,
@@ -62,22 +62,22 @@ pub fn opened(
     })
 }
 
-/// The session's socket is gone.
+/// Returns the event for a session that lost its socket.
 pub fn dropped(connection: &str) -> Event {
     Event::Dropped(Socket { connection: connection.to_owned() })
 }
 
-/// The session goes on over another socket.
+/// Returns the event for a session that resumed on a new socket.
 pub fn resumed(connection: &str) -> Event {
     Event::Resumed(Socket { connection: connection.to_owned() })
 }
 
-/// The session is over.
+/// Returns the event for a session that ended.
 pub fn closed(connection: &str, code: Option<u16>, by: ClosedBy) -> Event {
     Event::Closed(Closed { connection: connection.to_owned(), code, reason: None, by: Some(by) })
 }
 
-/// An ack was read.
+/// Returns the event for a received ack.
 pub fn acked(connection: &str, ack_id: AckId, error: Option<&AckError>) -> Event {
     Event::Acked(Acked {
         connection: connection.to_owned(),
@@ -88,12 +88,12 @@ pub fn acked(connection: &str, ack_id: AckId, error: Option<&AckError>) -> Event
     })
 }
 
-/// Everything that has to arrive has arrived.
+/// Returns the event which states that all expected messages should have arrived.
 pub fn quiesced(at_ms: Option<u64>) -> Event {
     Event::Quiesced(Quiesced { connections: None, at_ms })
 }
 
-/// A message as its receiver saw it. One that cannot be recognised gets a marker that nobody published.
+/// Converts a received message. A payload without a marker gets one that nobody published.
 pub fn message(connection: &str, message: &WireMessage, sequence_id: Option<SequenceId>) -> Message {
     let group = match &message.sender {
         Sender::Group { group, .. } => group.to_string(),
@@ -103,7 +103,7 @@ pub fn message(connection: &str, message: &WireMessage, sequence_id: Option<Sequ
     Message { connection: connection.to_owned(), group, message: marker, sequence_id }
 }
 
-/// The marker by which a payload is known again stands between two number signs.
+/// Returns the marker that identifies a payload: the text between its first two `#` characters.
 pub fn marker_in(payload: &Payload) -> Option<String> {
     let mut parts = payload.bytes.split(|byte| *byte == b'#');
     parts.next()?;

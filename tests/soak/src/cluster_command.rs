@@ -48,7 +48,7 @@ pub struct ClusterArguments {
 }
 
 impl ClusterArguments {
-    /// Makes the faults in rounds, and prints the sum after each round.
+    /// Injects the faults in rounds, and prints the totals after each round.
     pub async fn run(
         &self,
         command: GatewayCommand,
@@ -57,7 +57,7 @@ impl ClusterArguments {
         seed: u64,
     ) -> Result<()> {
         if self.namespaces && !self.unshared {
-            // The machine's own network stays untouched, and nothing is left to clean up.
+            // Re-execute in a new network namespace, so the host's network is untouched and needs no cleanup.
             let mut unshare = Command::new("unshare");
             unshare.arg("--net").arg(std::env::current_exe()?).args(std::env::args_os().skip(1));
             return Err(unshare.arg("--unshared").exec())
@@ -98,7 +98,7 @@ impl ClusterArguments {
     }
 }
 
-/// Writes one file for each recorder, as `oncewire-check` takes them.
+/// Writes one file for each recorder, in the input format of `oncewire-check`.
 fn save_history(history: &History, directory: &Path) -> Result<()> {
     for (recorder, name) in history.recorders() {
         history.write(recorder, BufWriter::new(File::create(directory.join(format!("{name}.jsonl")))?))?;
@@ -106,7 +106,7 @@ fn save_history(history: &History, directory: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Runs a cluster for people until a signal comes.
+/// Runs a cluster for interactive use, until SIGINT or SIGTERM.
 pub async fn serve(binary: PathBuf, port: u16) -> Result<()> {
     let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
     let logs = TempDir::with_prefix("oncewire-cluster-")?;

@@ -1,5 +1,4 @@
-//! One client's line to a gateway: the protocol's client half, its socket and its clock. All that it asks for and sees is
-//! written down.
+//! Drives the protocol crate's client over a real socket and clock, and records its history.
 
 use std::cell::RefCell;
 use std::collections::{BTreeSet, VecDeque};
@@ -26,21 +25,21 @@ use tokio_tungstenite::tungstenite::client::IntoClientRequest as _;
 use tokio_tungstenite::tungstenite::http::HeaderValue;
 use tokio_tungstenite::tungstenite::{self, Message};
 
-/// The group that everybody is in from the start; the last message of each client goes there.
+/// The group that all clients are in from the start. Each sends its last message there.
 pub const COMMON_GROUP: &str = "everybody";
-/// How long one connection attempt may take.
+/// The timeout of one connection attempt.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// What all clients of a run share.
+/// The state shared by all clients of a run.
 #[derive(Clone)]
 pub struct RunContext {
-    /// Where all write what they see; the runtime has one thread, so the order is that of observation.
+    /// The history of all clients. The runtime has one thread, so events are in the order of observation.
     pub history: Rc<RefCell<History>>,
-    /// Its one recorder.
+    /// The recorder under which these clients add to the history.
     pub recorder: RecorderId,
-    /// What has been seen.
+    /// The counters of all clients.
     pub counts: Rc<RefCell<Counts>>,
-    /// What clients are to do.
+    /// The current stage of the run.
     pub stage: watch::Receiver<Stage>,
 }
 
@@ -62,7 +61,7 @@ pub struct Counts {
 }
 
 impl Counts {
-    /// Adds those of another run.
+    /// Adds the counters of another run.
     pub fn add(&mut self, other: &Self) {
         self.published += other.published;
         self.delivered += other.delivered;
@@ -73,16 +72,16 @@ impl Counts {
     }
 }
 
-/// What clients are to do.
+/// The stage of a run, which determines what clients do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stage {
-    /// Go about their business.
+    /// Faults are injected, and clients make their usual requests.
     Faulty,
-    /// Ask for nothing more, except for one message to everybody; end when everybody's has come.
+    /// Each client sends one last message to the common group, and finishes when it has everybody's.
     Heal,
 }
 
-/// Who a client is, and where.
+/// A client's identity, and the address that it connects to.
 #[derive(Debug, Clone)]
 pub struct ClientSpec {
     /// Its name, unique in the run.
@@ -93,18 +92,18 @@ pub struct ClientSpec {
     pub groups: Vec<&'static str>,
     /// The URL with that token.
     pub url: String,
-    /// Where to dial.
+    /// The address to connect to.
     pub address: SocketAddr,
-    /// How many clients the hub has, who all say their last.
+    /// The number of clients in the hub, and so of last messages to wait for.
     pub clients: usize,
 }
 
-/// What a line has to tell.
+/// An event on a client's connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ClientEvent {
     /// The session has begun.
     Connected,
-    /// A message came, perhaps again.
+    /// A message arrived, possibly a duplicate.
     Received(SequenceId),
     /// The application got a message with this marker.
     Delivered(String),
@@ -120,7 +119,7 @@ pub enum ClientEvent {
     Disconnected,
     /// The other side has closed or cut the socket. [`ClientEvent::Disconnected`] follows.
     Broken,
-    /// A new socket has the session. The client began to dial at this time.
+    /// The session resumed on a new socket. Holds the time at which the client started to connect.
     Resumed(Instant),
     /// A request was answered with an error other than `Duplicate`.
     Failed,
@@ -131,12 +130,12 @@ pub enum ClientEvent {
 #[error("session {0} is lost")]
 pub struct SessionLost(pub String);
 
-/// Whether an ack says that its request was executed, now or before.
+/// Returns true if an ack says that its request was executed, now or earlier.
 pub fn is_executed(ack: &Acked) -> bool {
     ack.success || ack.error.as_deref() == Some("Duplicate")
 }
 
-/// See the module.
+/// A client with its socket. It records its requests and observations in the history.
 pub struct Connection {
     spec: ClientSpec,
     run: RunContext,
@@ -151,7 +150,8 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// A line with these habits, which comes back to its session whatever happens, and asks until it has an answer.
+    /// Creates a client from `base_settings`, changed so that it keeps resuming its session and retrying
+    /// requests.
     pub fn new(spec: ClientSpec, run: RunContext, base_settings: ClientSettings) -> Self {
         let settings = ClientSettings {
             recovery_window_ms: 600_000,
@@ -184,28 +184,27 @@ impl Connection {
         &self.spec.name
     }
 
-    /// What clients are to do now.
+    /// Returns the current stage of the run.
     pub fn stage(&self) -> Stage {
         *self.run.stage.borrow()
     }
 
-    /// Whether there is a session, and room for another request if no more than `pending_max` may be pending.
+    /// Returns true if there is a session and fewer than `pending_max` requests are pending.
     pub fn can_request(&self, pending_max: usize) -> bool {
         self.session.is_some() && self.client.pending_requests() < pending_max
     }
 
-    /// Whether everybody's last message has come, and an answer to everything.
+    /// Returns true if every client's last message has arrived and no request is pending.
     pub fn is_done(&self) -> bool {
         self.has_sent_last_message
             && self.client.pending_requests() == 0
             && self.last_messages_received.len() == self.spec.clients
     }
 
-    /// What comes next, or nothing until then.
+    /// Returns the next event, or `None` if there is none before `until`.
     ///
     /// # Errors
-    /// When the gateway breaks its promise in a way that needs no checker: a session is lost, a frame can't be read, a
-    /// request is refused.
+    /// Fails if the session is lost, a frame can't be decoded, or a request is refused.
     pub async fn next(&mut self, until: Instant) -> Result<Option<ClientEvent>> {
         loop {
             if let Some(client_event) = self.events.pop_front() {
@@ -224,7 +223,7 @@ impl Connection {
         }
     }
 
-    /// Until something arrives, a timer is due or it is so late.
+    /// Waits for a frame, the client's next timer, or `until`.
     async fn wait(&mut self, until: Instant) -> Result<()> {
         let due = self.client.poll_timeout().map(|due| self.started + Duration::from_millis(due.0));
         let timeout = async {
@@ -317,7 +316,9 @@ impl Connection {
                 self.events.push_back(ClientEvent::Connected);
             }
             Output::Deliver { message: body, sequence_id } => {
-                let Some(session) = &self.session else { bail!("a message before the session's name") };
+                let Some(session) = &self.session else {
+                    bail!("a message arrived before the connection id")
+                };
                 let delivered = message(session, &body, sequence_id);
                 if let Some(name) = delivered.message.strip_prefix("last-") {
                     self.last_messages_received.insert(name.to_owned());
@@ -358,7 +359,7 @@ impl Connection {
                 }
                 self.handle(Input::Opened { socket });
             }
-            // While the gateway is down, or the proxy cuts.
+            // Expected while the gateway is down, or when the proxy cuts the connection.
             Ok(Err(error)) => {
                 if error.downcast_ref().is_some_and(|error| matches!(error, tungstenite::Error::Http(_))) {
                     self.run.counts.borrow_mut().refused += 1;
@@ -388,7 +389,7 @@ impl Connection {
         let Some((_, stream)) = &mut self.socket else { return Ok(()) };
         let text = std::str::from_utf8(&frame.data)?.to_owned();
         let upstream = decode_upstream(self.settings.subprotocol.encoding(), frame.kind, &frame.data)
-            .map_err(|error| anyhow!("wrote what can't be read: {error}"))?;
+            .map_err(|error| anyhow!("the client wrote an invalid frame: {error}"))?;
         if let Some(session) = &self.session
             && let Some(event) = request(session, &upstream, None)
         {
@@ -410,7 +411,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Publishes a text with this marker; tells the request's ack id, or none if it was not taken.
+    /// Publishes a text with this marker. Returns the ack id, or `None` if the client rejected the request.
     pub fn publish(&mut self, group: &str, marker: &str, padding: usize, no_echo: bool) -> Option<AckId> {
         let padding = "x".repeat(padding);
         self.submit(|ack_id| {
@@ -425,7 +426,7 @@ impl Connection {
         })
     }
 
-    /// Says its last, once.
+    /// Publishes this client's last message, unless it already has.
     pub fn send_last_message(&mut self) {
         if !self.has_sent_last_message {
             let marker = format!("last-{}", self.spec.name);
@@ -433,11 +434,11 @@ impl Connection {
         }
     }
 
-    /// Makes a request; tells its ack id, or none if it was not taken.
+    /// Submits a request. Returns its ack id, or `None` if the client rejected it.
     pub fn submit(&mut self, request: impl FnOnce(Option<AckId>) -> Result<Upstream>) -> Option<AckId> {
         let ack_id = self.client.allocate_ack_id();
         let now = self.now();
-        // Refused only beyond the client's own bounds, which are far above this one's.
+        // The client rejects requests only beyond its own limits, which are far above those used here.
         request(Some(ack_id)).ok().filter(|request| self.client.request(now, request.clone()).is_ok())?;
         Some(ack_id)
     }

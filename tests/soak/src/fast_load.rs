@@ -1,8 +1,8 @@
-//! Much for few: publishers at a steady rate, and subscribers that mostly listen and acknowledge as the official clients do.
+//! A high-rate load: steady publishers, and a few subscribers that acknowledge as the official clients do.
 //!
-//! They have a hub of their own, whose outboxes hold so little that without their acks the subscribers would be refused
-//! soon. They always keep up: a publisher waits when half of the bound is unacknowledged, so that a busy machine makes them
-//! slower and never late. So a session that is refused is the gateway's fault.
+//! They use a separate hub with small outboxes, which would soon overflow without the subscribers' acks. A
+//! publisher waits when half of the outbox limit is unacknowledged, so a busy machine slows the load down but
+//! can't overflow an outbox. A refused session is therefore the gateway's fault.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -19,44 +19,47 @@ use tokio::time::Instant;
 use crate::connection::{COMMON_GROUP, ClientEvent, ClientSpec, Connection, RunContext, Stage};
 use crate::ledger::{AckStyle, Ledger, SubscriberId};
 
-/// The hub of all of these.
+/// The hub of the high-rate load.
 pub const FAST_HUB: &str = "fast";
-/// What the outbox of an eager subscriber holds, in seconds of its feed, at the pace of the official clients.
+/// The size of an eager subscriber's outbox, in seconds of messages at the official clients' ack interval.
 const OUTBOX_SECONDS: u32 = 3;
-/// How many times as often an eager subscriber acknowledges as a patient one, and how many times as much its feed brings.
+/// An eager subscriber acknowledges this many times as often as a slow one, and gets as many times the
+/// messages.
 const SLOW_ACK_FACTOR: u32 = 5;
-/// Between two looks at what is to be published.
+/// The interval at which a publisher sends the messages that are due.
 const TICK: Duration = Duration::from_millis(10);
-/// What a publisher catches up with at most, in ticks.
+/// The maximum number of ticks that a late publisher catches up on.
 const TICKS_MAX: u32 = 5;
-/// Publishes that wait for their acks at most.
+/// The maximum number of unacknowledged publishes.
 const PENDING_MAX: usize = 256;
-/// Between two publishes of a subscriber, in milliseconds, at most.
+/// The maximum pause between two publishes of a subscriber, in milliseconds.
 const PAUSE_MS_MAX: u64 = 2_000;
 
-/// How much and for how many.
+/// The parameters of the high-rate load.
 #[derive(Debug, Clone, Copy)]
 pub struct FastLoad {
-    /// Subscribers, by turns with the habits of the JavaScript, the Python and the Java client.
+    /// The number of subscribers. They acknowledge like the JavaScript, Python and Java clients, in turn.
     pub subscribers: usize,
-    /// Publishes to the first two in a second; to those with Java's habits a fifth of it.
+    /// The publish rate to the JavaScript-like and Python-like subscribers. The Java-like ones get a fifth of
+    /// it.
     pub publishes_per_second: u32,
-    /// How many times as often as the official clients they acknowledge. Their outboxes hold less in proportion.
+    /// The factor by which they acknowledge more often than the official clients. Outboxes shrink in
+    /// proportion.
     pub ack_speedup: u32,
 }
 
 impl FastLoad {
-    /// Messages that an outbox of the hub may hold: three seconds of the feed.
+    /// Returns the hub's outbox limit: three seconds of messages, divided by `ack_speedup`.
     pub fn outbox_limit(&self) -> u64 {
         u64::from(OUTBOX_SECONDS * self.publishes_per_second / self.ack_speedup)
     }
 
-    /// What the gateway's configuration file has to say of the hub.
+    /// Returns the hub's section of the gateway's configuration file.
     pub fn configuration(&self) -> String {
         format!("[hubs.\"{FAST_HUB}\"]\noutbox_messages_max = {}\n", self.outbox_limit())
     }
 
-    /// The habits of a subscriber, and what they come to.
+    /// Returns a subscriber's ack style and client settings.
     fn subscriber_settings(&self, index: usize) -> (AckStyle, ClientSettings) {
         let (ack_style, settings) = match index % 3 {
             0 => (AckStyle::Eager, ClientSettings::like_javascript()),
@@ -71,7 +74,7 @@ impl FastLoad {
         (0..self.subscribers).filter(|index| self.subscriber_settings(*index).0 == ack_style).count()
     }
 
-    /// All clients of the hub: who they are, and the groups of their tokens.
+    /// Returns the role, name and token groups of each client of the hub.
     pub fn clients(&self) -> Vec<(Client, String, Vec<&'static str>)> {
         let feeds = [AckStyle::Eager, AckStyle::Slow].map(|ack_style| {
             (Client::Publisher(ack_style), group_of(ack_style).to_owned(), vec![COMMON_GROUP])
@@ -84,16 +87,16 @@ impl FastLoad {
     }
 }
 
-/// One of the clients.
+/// The role of a client in the high-rate load.
 #[derive(Debug, Clone, Copy)]
 pub enum Client {
-    /// It publishes to those with this habit.
+    /// The publisher for the subscribers with this ack style.
     Publisher(AckStyle),
     /// The subscriber with this number.
     Subscriber(usize),
 }
 
-/// The group of those with a habit, which its publisher is named after.
+/// Returns the group of the subscribers with an ack style, which is also the name of their publisher.
 fn group_of(ack_style: AckStyle) -> &'static str {
     match ack_style {
         AckStyle::Eager => "eager",
@@ -136,9 +139,9 @@ struct Publisher {
     fast: FastLoad,
     ack_style: AckStyle,
     ledger: Rc<RefCell<Ledger>>,
-    /// How many messages it has published.
+    /// The number of messages published so far.
     number: u64,
-    /// When each publish was made whose ack has not come.
+    /// The send times of the unacknowledged publishes.
     sent: BTreeMap<AckId, Instant>,
 }
 
@@ -167,7 +170,7 @@ impl Publisher {
                         due -= 1.0;
                         self.publish();
                     }
-                    // What could not be published in time is not made up for.
+                    // Drop the backlog of messages that could not be published in time.
                     due = due.min(per_tick.max(1.0));
                     if self.connection.stage() == Stage::Heal && self.connection.can_request(PENDING_MAX) {
                         self.connection.send_last_message();
@@ -198,7 +201,7 @@ impl Publisher {
 struct Subscriber {
     connection: Connection,
     ack_style: AckStyle,
-    /// From the beginning of its session on.
+    /// Its entry in the ledger, created when its session starts.
     account: Option<SubscriberId>,
     ledger: Rc<RefCell<Ledger>>,
     random: SmallRng,
@@ -252,7 +255,8 @@ impl Subscriber {
         }
     }
 
-    /// It says something now and then: a session's own records bring its acks along.
+    /// Publishes a message. Subscribers do so occasionally, because a session's own records carry its
+    /// sequence ack.
     fn act(&mut self) {
         if !self.connection.can_request(PENDING_MAX) {
             return;

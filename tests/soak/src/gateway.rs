@@ -1,4 +1,4 @@
-//! The gateway as a process that is killed and started again on the same address and the same data.
+//! A gateway process that can be killed and restarted with the same address and data.
 
 use std::fs::File;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
@@ -11,21 +11,21 @@ use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
-/// The key of every gateway here, unless its arguments name another.
+/// The access key of every gateway here, unless its arguments set another.
 pub const ACCESS_KEY: &str = "a key of the soak test that guards nothing at all";
-/// How long a start may take. A safety net for machines that are busy, not a promise.
+/// The timeout for a start or a stop. It is generous, because the machine may be busy.
 const START_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// How a gateway is started.
+/// The command that starts a gateway.
 #[derive(Debug, Clone)]
 pub struct GatewayCommand {
     /// The program.
     pub binary: PathBuf,
-    /// More arguments of `serve`.
+    /// Extra arguments for `serve`.
     pub arguments: Vec<String>,
 }
 
-/// A gateway on one address, whose process may be killed and started again. Dropped, it is killed.
+/// A gateway on a fixed address, whose process can be killed and restarted. It is killed on drop.
 pub struct Gateway {
     command: GatewayCommand,
     address: SocketAddr,
@@ -33,7 +33,7 @@ pub struct Gateway {
     log: Option<PathBuf>,
 }
 
-/// Whom an access token is for.
+/// The claims of an access token.
 #[derive(Debug, Clone, Copy)]
 pub struct Grant<'a> {
     /// The hub.
@@ -45,10 +45,10 @@ pub struct Grant<'a> {
 }
 
 impl Gateway {
-    /// Starts one on a free port, and waits until it serves.
+    /// Starts a gateway on a free port, and waits until it is ready.
     ///
     /// # Errors
-    /// When it does not get so far.
+    /// Fails if it can't be started, exits, or does not become ready in time.
     pub async fn start(command: GatewayCommand) -> Result<Self> {
         Self::start_with_log(command, None).await
     }
@@ -62,12 +62,12 @@ impl Gateway {
         Ok(gateway)
     }
 
-    /// Gives later starts other arguments.
+    /// Replaces the arguments for later starts.
     pub fn set_arguments(&mut self, arguments: Vec<String>) {
         self.command.arguments = arguments;
     }
 
-    /// Where it listens.
+    /// Returns the address that it listens on.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
@@ -77,10 +77,10 @@ impl Gateway {
         self.child.as_ref().and_then(Child::id)
     }
 
-    /// Starts the process, and waits until it serves.
+    /// Starts the process, and waits until it is ready.
     ///
     /// # Errors
-    /// When it does not get so far.
+    /// Fails if it can't be started, exits, or does not become ready in time.
     pub async fn restart(&mut self) -> Result<()> {
         let mut stdout = self.spawn()?;
         let mut line = String::new();
@@ -91,7 +91,7 @@ impl Gateway {
             let status = self.child.as_mut().and_then(|child| child.try_wait().ok().flatten());
             bail!("the gateway ended instead of getting ready ({status:?})");
         }
-        // The end is kept open: a gateway whose standard output is gone may take it as a failure.
+        // Keep the pipe open, because the gateway may treat a closed standard output as an error.
         if let Some(child) = &mut self.child {
             child.stdout = Some(stdout.into_inner());
         }
@@ -108,10 +108,10 @@ impl Gateway {
         self.kill().await
     }
 
-    /// Kills the process: SIGKILL, which it can't notice.
+    /// Kills the process with SIGKILL.
     ///
     /// # Errors
-    /// When it has ended by itself before.
+    /// Fails if it has already exited.
     pub async fn kill(&mut self) -> Result<()> {
         let Some(mut child) = self.child.take() else { bail!("the gateway is not running") };
         if let Some(status) = child.try_wait()? {
@@ -120,10 +120,10 @@ impl Gateway {
         child.kill().await.context("cannot kill the gateway")
     }
 
-    /// Asks the process to end, and waits until it has.
+    /// Sends SIGTERM, and waits until the process exits.
     ///
     /// # Errors
-    /// When it ends with another code than 0.
+    /// Fails if it is not running, or does not exit with code 0 in time.
     pub async fn stop(&mut self) -> Result<()> {
         let Some(mut child) = self.child.take() else { bail!("the gateway is not running") };
         let id = child.id().context("the gateway has ended by itself")?;
@@ -170,7 +170,7 @@ impl Gateway {
 }
 
 impl GatewayCommand {
-    /// `serve` over a directory, with a durability.
+    /// Returns the command for a disk store in `data_dir`, with the given durability.
     pub fn on_disk(binary: &Path, data_dir: &Path, durability: &str) -> Self {
         let data_dir = data_dir.display().to_string();
         let arguments = ["--store", "disk", "--data-dir", &data_dir, "--durability", durability];

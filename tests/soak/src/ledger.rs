@@ -1,13 +1,16 @@
-//! Who has acknowledged what, and what a restart brings back of it.
+//! Tracks the subscribers' sequence acks, and the messages that a restart redelivers.
 //!
-//! What a gateway was told and certainly knows is kept apart from what it was told some time ago. By events alone:
+//! It distinguishes acks that are merely old from acks that are provably durable. The proof uses only events:
 //!
-//! 1. A sequence ack *has reached* the gateway when a ping that was sent after it on the same socket is answered.
-//! 2. A publish that is made after that and acknowledged is behind every mark that was on its way at that moment.
-//! 3. Another one, made more than [`ACK_FLOOR_DELAY`] after that and acknowledged, was appended when the mark was due, so that
-//! 4. one more, made and acknowledged after that, is behind the mark in the log: the log *says so*, and no crash changes it.
+//! 1. A sequence ack has *reached* the gateway when a later ping on the same socket is answered.
+//! 2. A publish that is sent after that and acknowledged follows every ack floor that was in flight then.
+//! 3. A second publish, sent more than [`ACK_FLOOR_DELAY`] later and acknowledged, was appended when the new
+//!    ack floor was due.
+//! 4. A third publish, sent and acknowledged after that, follows the ack floor in the log. The ack is then
+//!    *durable*, and survives any crash.
 //!
-//! A machine that stands still makes these steps later, and never wrong. On a quiet one they take less than [`DURABLE_ACK_AGE`].
+//! A paused machine delays these steps, but can't invalidate them. On an idle machine they take less than
+//! [`DURABLE_ACK_AGE`].
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -16,62 +19,63 @@ use std::time::Duration;
 use oncewire_protocol::wire::SequenceId;
 use tokio::time::Instant;
 
-/// How long an ack may wait for its mark, and a bit more for rounding.
+/// The maximum delay before a sequence ack is recorded as an ack floor, plus a margin for rounding.
 const ACK_FLOOR_DELAY: Duration = Duration::from_millis(1_100);
-/// How old an ack is that no kill may bring back, on a machine that is not too busy.
+/// The age at which an ack is expected to survive a kill, unless the machine is overloaded.
 const DURABLE_ACK_AGE: Duration = Duration::from_secs(2);
 
-/// How a gateway's process ends.
+/// The way a gateway's process is terminated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Termination {
-    /// By SIGKILL: what the log says stays acknowledged.
+    /// By SIGKILL. Acks that are in the log must survive.
     Killed,
-    /// By SIGTERM: what has reached the gateway stays acknowledged.
+    /// By SIGTERM. Acks that reached the gateway must survive.
     Stopped,
 }
 
-/// How often a subscriber acknowledges.
+/// The interval at which a subscriber acknowledges.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AckStyle {
     /// Every second, or sooner.
     Eager,
-    /// Every five seconds, counted from each socket on.
+    /// Every five seconds. The timer restarts with each socket.
     Slow,
 }
 
-/// A subscriber's place in the ledger.
+/// A subscriber's index in the ledger.
 #[derive(Debug, Clone, Copy)]
 pub struct SubscriberId(usize);
 
-/// What came of the restarts of one run.
+/// The redeliveries caused by the restarts of one run.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct RedeliveryStats {
     /// Messages that passed through the outbox of each eager subscriber.
     pub eager_messages: u64,
-    /// The same for patient ones.
+    /// Messages that passed through the outbox of each slow subscriber.
     pub slow_messages: u64,
-    /// Messages that came again to an eager subscriber after a kill.
+    /// Redeliveries to eager subscribers after a kill.
     pub eager: RedeliveryCounts,
-    /// The same for patient ones.
+    /// Redeliveries to slow subscribers after a kill.
     pub slow: RedeliveryCounts,
-    /// To either after a stop.
+    /// Redeliveries to any subscriber after a stop.
     pub stopped: RedeliveryCounts,
-    /// Messages that came again although their ack was sent 2 s before the kill.
+    /// Messages redelivered although their ack was sent at least 2 s before the termination.
     pub after_old_ack: u64,
-    /// Those whose ack could not be forgotten: by a kill because the log said so, by a stop because it had reached the gateway.
+    /// Messages redelivered although their ack had to survive: it was in the log before a kill, or had
+    /// reached the gateway before a stop.
     pub after_durable_ack: u64,
-    /// Endings of the process before which an ack had reached it that it had to remember, for each subscriber.
+    /// The number of terminations that a new ack had to survive, summed over the subscribers.
     pub terminations_checked: u64,
 }
 
-/// How many messages came again to a subscriber after an ending.
+/// Redelivery counts, with one sample for each subscriber and termination.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct RedeliveryCounts {
-    /// How often that was counted.
+    /// The number of samples.
     pub count: u64,
-    /// Of all.
+    /// The sum of all samples.
     pub total: u64,
-    /// After one ending to one subscriber.
+    /// The largest sample.
     pub max: u64,
 }
 
@@ -96,7 +100,7 @@ impl fmt::Display for RedeliveryCounts {
 }
 
 impl RedeliveryStats {
-    /// Adds what came of another run.
+    /// Adds the results of another run.
     pub fn add(&mut self, other: &Self) {
         self.eager_messages += other.eager_messages;
         self.slow_messages += other.slow_messages;
@@ -133,12 +137,13 @@ impl fmt::Display for RedeliveryStats {
 #[derive(Debug, Clone, Copy)]
 struct Ack {
     id: SequenceId,
-    /// The feed's last message that it covers.
+    /// The number of the publisher's last message that this ack covers.
     number: u64,
     sent_at: Instant,
 }
 
-/// How far an ack has got; each step with the time at which it was known.
+/// The progress of an ack through steps 1 to 3 of the module's proof, with the time at which the step was
+/// observed.
 #[derive(Debug, Clone, Copy)]
 enum AckStage {
     Reached(Instant),
@@ -150,28 +155,28 @@ enum AckStage {
 struct Subscriber {
     ack_style: AckStyle,
     largest_sequence_id: SequenceId,
-    /// The feed's last message that was delivered.
+    /// The number of the publisher's last message that was delivered.
     number: u64,
-    /// The last one whose ack has reached a gateway.
+    /// The number of the last message whose ack has reached a gateway.
     reached_number: u64,
-    /// What it told the process that runs now.
+    /// The recent acks sent on the current socket.
     acks: VecDeque<Ack>,
-    /// Pings on their way, each with the ack before it.
+    /// The unanswered pings, each with the ack that preceded it.
     pings: VecDeque<Option<Ack>>,
     reached: Option<Ack>,
     ack_stages: VecDeque<(SequenceId, AckStage)>,
-    /// The log says that everything up to here is acknowledged.
+    /// The highest sequence id that the log provably records as acknowledged.
     ack_floor: SequenceId,
-    /// Nothing up to here may come any more ...
+    /// Messages up to this id must not be redelivered.
     required_floor: SequenceId,
-    /// ... nor up to here, if the machine was not too busy.
+    /// Messages up to this id should not be redelivered, unless the machine was overloaded.
     expected_floor: SequenceId,
-    /// Messages that came again since the process ended, and how it did.
+    /// The number of redeliveries since the last termination.
     redelivery_count: u64,
     termination: Option<Termination>,
 }
 
-/// The accounts of all subscribers of a run. See the module.
+/// The acks and redeliveries of all subscribers of a run.
 #[derive(Debug, Default)]
 pub struct Ledger {
     subscribers: Vec<Subscriber>,
@@ -179,7 +184,7 @@ pub struct Ledger {
 }
 
 impl Ledger {
-    /// A new account.
+    /// Adds a subscriber.
     pub fn open(&mut self, ack_style: AckStyle) -> SubscriberId {
         self.subscribers.push(Subscriber {
             ack_style,
@@ -199,7 +204,7 @@ impl Ledger {
         SubscriberId(self.subscribers.len() - 1)
     }
 
-    /// A message came on a socket.
+    /// Records a message that arrived on a socket.
     pub fn received(&mut self, SubscriberId(index): SubscriberId, id: SequenceId) {
         let subscriber = &mut self.subscribers[index];
         subscriber.redelivery_count += u64::from(id <= subscriber.largest_sequence_id);
@@ -208,28 +213,28 @@ impl Ledger {
         self.redelivered.after_old_ack += u64::from(id <= subscriber.expected_floor);
     }
 
-    /// The application got a message of the feed.
+    /// Records that the application got the publisher's message `number`.
     pub fn delivered(&mut self, SubscriberId(index): SubscriberId, number: u64) {
         self.subscribers[index].number = number;
     }
 
-    /// A sequence ack was written.
+    /// Records a sent sequence ack.
     pub fn acknowledged(&mut self, SubscriberId(index): SubscriberId, id: SequenceId, now: Instant) {
         let subscriber = &mut self.subscribers[index];
         subscriber.acks.push_back(Ack { id, number: subscriber.number, sent_at: now });
-        // Only the newest that is old enough is of use, and what is newer.
+        // Of the acks older than `DURABLE_ACK_AGE`, only the newest is needed.
         while subscriber.acks.get(1).is_some_and(|ack| ack.sent_at + DURABLE_ACK_AGE <= now) {
             subscriber.acks.pop_front();
         }
     }
 
-    /// A ping was written.
+    /// Records a sent ping.
     pub fn pinged(&mut self, SubscriberId(index): SubscriberId) {
         let subscriber = &mut self.subscribers[index];
         subscriber.pings.push_back(subscriber.acks.back().copied());
     }
 
-    /// A ping was answered.
+    /// Records a pong.
     pub fn ponged(&mut self, SubscriberId(index): SubscriberId, now: Instant) {
         let subscriber = &mut self.subscribers[index];
         if let Some(ack) = subscriber.pings.pop_front().flatten() {
@@ -239,12 +244,12 @@ impl Ledger {
         }
     }
 
-    /// The socket is gone.
+    /// Records the loss of the socket.
     pub fn disconnected(&mut self, SubscriberId(index): SubscriberId) {
         self.subscribers[index].clear_pending();
     }
 
-    /// A publish to the hub was acknowledged.
+    /// Records an acknowledged publish to the hub, which advances the acks' stages.
     pub fn published(&mut self, sent_at: Instant, now: Instant) {
         for Subscriber { ack_stages, ack_floor, .. } in &mut self.subscribers {
             ack_stages.retain_mut(|(id, step)| {
@@ -262,14 +267,15 @@ impl Ledger {
         }
     }
 
-    /// The last message of the feed that those with this habit have all acknowledged; none before there are so many of them.
+    /// Returns the number of the last message that all subscribers with this ack style have acknowledged, or
+    /// `None` if fewer than `subscribers` exist yet.
     pub fn reached(&self, ack_style: AckStyle, subscribers: usize) -> Option<u64> {
         let with_habit = self.subscribers.iter().filter(|subscriber| subscriber.ack_style == ack_style);
         let reached: Vec<_> = with_habit.map(|subscriber| subscriber.reached_number).collect();
         reached.iter().copied().min().filter(|_| reached.len() >= subscribers)
     }
 
-    /// The gateway's process is about to be ended.
+    /// Determines the acks that must survive. Call it just before the gateway is terminated.
     pub fn before_termination(&mut self, termination: Termination, now: Instant) {
         for subscriber in &mut self.subscribers {
             subscriber.count_redeliveries(&mut self.redelivered);
@@ -287,12 +293,12 @@ impl Ledger {
         }
     }
 
-    /// It has ended: nothing that was told meanwhile counts.
+    /// Discards the acks sent during the termination. Call it after the gateway has exited.
     pub fn after_termination(&mut self) {
         self.subscribers.iter_mut().for_each(Subscriber::clear_pending);
     }
 
-    /// What came of all restarts.
+    /// Returns the results of all restarts.
     pub fn close(mut self) -> RedeliveryStats {
         for subscriber in &mut self.subscribers {
             subscriber.count_redeliveries(&mut self.redelivered);
@@ -370,7 +376,7 @@ mod tests {
     #[test]
     fn a_kill_may_redeliver_messages_above_the_ack_floor() {
         let started_at = Instant::now();
-        // Sent too early, or acknowledged after too short a wait.
+        // These publishes are too few or too early to prove the ack durable.
         for publishes in [&[][..], &[(1, 10)], &[(2, 3), (4, 5), (6, 7), (8, 9)], &[(2, 3), (1_200, 1_201)]] {
             let (mut ledger, account) = reached(started_at);
             for (sent, acked) in publishes {
@@ -393,7 +399,7 @@ mod tests {
         }
         restart(&mut ledger, account, Termination::Killed, later(started_at, 2_000));
         (5..=6).for_each(|id| ledger.received(account, id));
-        // Nor another kill, before which nothing was acknowledged.
+        // The ack floor must also survive a second kill, without new acks in between.
         restart(&mut ledger, account, Termination::Killed, later(started_at, 2_100));
         ledger.received(account, 5);
         let redelivered = ledger.close();

@@ -1,19 +1,8 @@
-//! Kills real gateways at random moments under load, and has the checker judge what their clients saw.
+//! Kills real gateways at random moments under load, and validates the clients' history with the checker.
 //!
-//! The gateway is the program itself, killed with SIGKILL, now and then stopped with SIGTERM, and started again over the same
-//! data. Clients are the protocol crate's own, with the habits of the official ones. Each keeps one session over all kills;
-//! losing it is a failure. What they ask for and see is a history, which the same checker judges that judges the simulation.
-//!
-//! | file | holds |
-//! |---|---|
-//! | `peer.rs` | clients that publish, join and leave at random; half of them dial through a proxy that cuts |
-//! | `fast.rs` | publishers at a steady rate, and subscribers that mostly listen |
-//! | `slow_ack.rs` | one publisher that waits for nobody, and one subscriber that acknowledges every 5 s |
-//! | `ledger.rs` | what the latter have acknowledged, and what a restart may bring back of it |
-//! | `line.rs` | what is common to all clients: the state machine, its socket, its history |
-//! | `gateway.rs` | the process |
-//! | `cluster/` | the same with three gateways over three NATS servers, and many more kinds of faults |
-//! | `storage/` | the storage-fault campaign, which damages stored files |
+//! The gateway's binary is killed with SIGKILL, or occasionally stopped with SIGTERM, and restarted on the
+//! same data. The clients are those of the protocol crate, configured to behave like the official ones. Each
+//! must keep one session across all restarts. The simulation uses the same checker.
 
 pub mod cluster;
 pub mod storage;
@@ -51,35 +40,37 @@ pub use ledger::{RedeliveryCounts, RedeliveryStats};
 use peer::{Peer, PeerConfig};
 pub use slow_ack::{SlowAckReport, SlowAckScenario};
 
-/// The hub of the clients that do things at random.
+/// The hub of the clients that make random requests.
 const HUB: &str = "soak";
-/// How long a start may run before it is killed too, in milliseconds.
+/// The maximum delay before a starting gateway is killed, in milliseconds.
 const START_MS_MAX: u64 = 150;
-/// How often a start is killed too, in a thousand.
+/// The share of starts that are killed too, per thousand.
 const KILL_AT_START_PERMILLE: u32 = 200;
-/// A safety net for a run that hangs.
+/// The timeout for the clients to finish after the last fault.
 const HEAL_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// One round of a soak.
 #[derive(Debug, Clone)]
 pub struct Round {
-    /// How often the gateway is killed.
+    /// The number of kills.
     pub kills: u32,
-    /// How often it is stopped instead, in a thousand. Stops come in addition to the kills.
+    /// The share of terminations that use SIGTERM, per thousand. They do not count as kills.
     pub stops_permille: u32,
-    /// How long it runs at least between two of these.
+    /// The minimum time between two terminations.
     pub run_min: Duration,
-    /// How much longer it may run at random.
+    /// The maximum random time added to `run_min`.
     pub run_jitter: Duration,
-    /// How many clients there are that do things at random.
+    /// The number of clients that make random requests.
     pub clients: usize,
-    /// How long such a client may rest between two requests, in milliseconds.
+    /// The maximum pause between two requests of such a client, in milliseconds.
     pub pause_ms_max: u64,
-    /// Outcomes of requests between two kills at least, and after the last, so that each kill meets work under way.
+    /// The minimum number of completed requests between two kills and after the last, so that each kill
+    /// interrupts work.
     pub outcomes_min: u64,
-    /// Those that are fast, if any; the gateway has to be started with their [`FastLoad::configuration`].
+    /// The high-rate load, if any. The gateway must be started with its [`FastLoad::configuration`].
     pub fast: Option<FastLoad>,
-    /// For faults, pauses and what clients do. Processes run as they like, so a seed does not repeat a run.
+    /// The seed for faults, pauses and the clients' actions. Process scheduling keeps runs from being
+    /// reproducible.
     pub seed: u64,
 }
 
@@ -99,23 +90,23 @@ impl Default for Round {
     }
 }
 
-/// What a round came to.
+/// The results of a round.
 pub struct Report {
-    /// The checker's judgement.
+    /// The checker's verdict.
     pub verdict: Verdict,
-    /// What was observed, for a closer look.
+    /// The clients' history.
     pub history: History,
-    /// What was counted.
+    /// The clients' counters.
     pub counts: Counts,
-    /// Kills, those of starts included.
+    /// The number of kills, including those during a start.
     pub kills: u32,
-    /// Stops.
+    /// The number of stops with SIGTERM.
     pub stops: u32,
-    /// Faults of the proxy that struck.
+    /// The number of faults that the proxy triggered.
     pub cuts: u64,
-    /// What restarts brought back to the fast subscribers, if there were any.
+    /// The redeliveries to the high-rate subscribers, if the round had any such subscribers.
     pub redelivered: Option<RedeliveryStats>,
-    /// Messages that an outbox of theirs may hold.
+    /// The outbox limit of the high-rate subscribers, in messages.
     pub fast_outbox_limit: u64,
 }
 
@@ -137,11 +128,11 @@ impl fmt::Display for Report {
     }
 }
 
-/// Runs one round on a gateway that is running, which it is again at the end.
+/// Runs one round on a running gateway, and leaves it running.
 ///
 /// # Errors
-/// When the gateway breaks its promise in a way that needs no checker, or does not run as it should. Everything else is
-/// in the report's verdict.
+/// Fails if a client fails, for example by losing its session, or if the gateway does not start or stop
+/// properly. Other violations are in the report's verdict.
 pub async fn run(gateway: &mut Gateway, round: &Round) -> Result<Report> {
     LocalSet::new().run_until(run_local(gateway, round)).await
 }
@@ -200,7 +191,7 @@ async fn run_local(gateway: &mut Gateway, round: &Round) -> Result<Report> {
         anyhow::Ok(())
     })
     .await
-    .context("clients wait for something that does not come")??;
+    .context("timed out waiting for the clients to finish")??;
     let mut history = shared.history.take();
     history.push(recorder, quiesced(None));
     Ok(Report {
@@ -235,7 +226,7 @@ fn early_exit_error(ended: Option<Result<Result<()>, tokio::task::JoinError>>) -
     }
 }
 
-/// Kills or stops the gateway and starts it again; returns how often it did each.
+/// Repeatedly kills or stops the gateway, and restarts it. Returns the numbers of kills and stops.
 async fn inject_faults(
     gateway: &mut Gateway,
     round: &Round,
@@ -273,24 +264,24 @@ async fn inject_faults(
     }
 }
 
-/// Fails when a round proves a broken promise, or proves nothing.
+/// Checks the report of a round.
 ///
 /// # Errors
-/// With the checker's verdict, or with what was not exercised.
+/// Fails if a guarantee was violated, or if the round exercised no deliveries or resumes.
 pub fn check_report(report: &Report) -> Result<()> {
     if !report.verdict.is_ok() {
         bail!("{}\n{report}", report.verdict);
     }
     let statistics = &report.verdict.statistics;
-    ensure!(statistics.must_arrive > 0, "no message was one that has to arrive: {report}");
+    ensure!(statistics.must_arrive > 0, "the checker required no deliveries: {report}");
     ensure!(report.kills == 0 || statistics.resumed > 0, "no session was resumed: {report}");
     let Some(redelivered) = &report.redelivered else { return Ok(()) };
-    ensure!(redelivered.after_durable_ack == 0, "a restart brought back what it had to remember: {report}");
-    // At most half of the bound is unacknowledged, and a quarter without a mark.
-    let most = redelivered.eager.max.max(redelivered.slow.max).max(redelivered.stopped.max);
     ensure!(
-        most <= report.fast_outbox_limit,
-        "a restart brought back more than an outbox may hold: {report}"
+        redelivered.after_durable_ack == 0,
+        "a restart redelivered messages with a durable ack: {report}"
     );
+    // At most half of the limit is unacknowledged, and another quarter is not yet covered by an ack floor.
+    let most = redelivered.eager.max.max(redelivered.slow.max).max(redelivered.stopped.max);
+    ensure!(most <= report.fast_outbox_limit, "a restart redelivered more than the outbox limit: {report}");
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Kills a gateway as often as one likes, in rounds over the same data.
+//! The soak test's command line. By default it kills a gateway repeatedly, in rounds on the same data.
 
 mod cluster_command;
 
@@ -15,7 +15,7 @@ use oncewire_soak::{
     run,
 };
 
-/// How much longer than asked the publishes of `run_slow_ack` may take, as a factor.
+/// The factor by which the publishes of `run_slow_ack` may exceed their planned duration.
 const SLOWDOWN_MAX: f64 = 1.05;
 
 /// Kills a gateway with SIGKILL at random moments under load, and checks the messages that its clients
@@ -133,7 +133,7 @@ enum Command {
     },
 }
 
-/// What `run_slow_ack` runs.
+/// The scenarios of `run_slow_ack`.
 const SLOW_ACK_SCENARIOS: [(&str, SlowAckScenario); 2] = [
     (
         "one socket",
@@ -214,7 +214,7 @@ async fn run_slow_ack(program: &ProgramArguments) -> Result<()> {
 }
 
 impl ProgramArguments {
-    /// The gateway over this directory.
+    /// Returns the command for a gateway with this data directory.
     fn command(&self, data_dir: &Path) -> Result<GatewayCommand> {
         let binary = binary(self.gateway.as_deref())?;
         let mut command = GatewayCommand::on_disk(&binary, data_dir, &self.durability);
@@ -286,7 +286,7 @@ async fn soak(arguments: &Arguments) -> Result<()> {
     Ok(())
 }
 
-/// What all rounds came to.
+/// The totals over all rounds.
 #[derive(Default)]
 struct Total {
     kills: u32,
@@ -305,7 +305,7 @@ impl Total {
         }
     }
 
-    /// A round in which anything was lost, repeated, reordered or refused has ended the run before.
+    /// Prints the totals. The violation counts are always 0, because any violation ends the run earlier.
     fn print(&self, outbox_limit: u64) -> Result<()> {
         let Self { kills, stops, counts, redelivered } = self;
         writeln!(

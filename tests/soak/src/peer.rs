@@ -13,24 +13,25 @@ use crate::connection::{COMMON_GROUP, ClientEvent, ClientSpec, Connection, RunCo
 
 /// Groups that clients join and leave.
 const GROUPS: [&str; 4] = ["g0", "g1", "g2", "g3"];
-/// Requests that one client has pending at most.
+/// The maximum number of pending requests per client.
 const PENDING_MAX: usize = 16;
-/// How long a sequence id waits to be acknowledged, in milliseconds: shorter than the official clients let it wait, so that
-/// each of many sockets that are cut soon sees acks.
+/// The delay before a sequence ack, in milliseconds. It is shorter than in the official clients, so that
+/// short-lived sockets carry acks too.
 const SEQUENCE_ACK_MS: u64 = 200;
 
-/// What a peer does its own way.
+/// The settings of a peer.
 #[derive(Debug, Clone, Copy)]
 pub struct PeerConfig {
-    /// Less than so many milliseconds pass between two requests.
+    /// The exclusive maximum of the pause between two requests, in milliseconds.
     pub pause_ms_max: u64,
-    /// A message has less than so many bytes beside its marker.
+    /// The exclusive maximum of the padding after a message's marker, in bytes.
     pub padding_bytes_max: usize,
-    /// After so many milliseconds without an answer to its pings it tries another socket. None: as the official clients.
+    /// The peer reconnects after this many milliseconds of silence. With `None` it behaves like the official
+    /// clients.
     pub silence_ms_max: Option<u64>,
 }
 
-/// See the module.
+/// A client that makes random requests.
 pub struct Peer {
     connection: Connection,
     random: SmallRng,
@@ -40,7 +41,7 @@ pub struct Peer {
 }
 
 impl Peer {
-    /// A client with the habits of the JavaScript or the Python client, as the seed decides.
+    /// Creates a peer that behaves like the JavaScript or the Python client, depending on the seed.
     pub fn new(spec: ClientSpec, run: RunContext, config: PeerConfig, seed: u64) -> Self {
         let mut random = SmallRng::seed_from_u64(seed);
         let settings =
@@ -60,7 +61,7 @@ impl Peer {
         }
     }
 
-    /// Runs until everybody's last message has arrived. `on_event` hears all that the line tells.
+    /// Runs until every client's last message has arrived, and calls `on_event` for each event.
     ///
     /// # Errors
     /// See [`Connection::next`].

@@ -1,8 +1,8 @@
-//! One subscriber that acknowledges every 5 s, as the Java client does, and a publisher that waits for nobody.
+//! One subscriber that acknowledges every 5 s, as the Java client does, and a publisher at a fixed rate.
 //!
-//! Unlike the publishers of `fast.rs` this one does not slow down for what is unacknowledged: the gateway's bounds have to
-//! be enough for the habit. Its messages go over the gateway's own address, those to the subscriber over a proxy if
-//! sockets are to be cut.
+//! Unlike those in `fast_load.rs`, this publisher does not wait for the subscriber's acks, so the gateway's
+//! limits must suffice for that interval. The publisher connects directly. The subscriber connects through a
+//! proxy if its sockets are to be cut.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -26,50 +26,51 @@ use crate::gateway::Gateway;
 
 /// The group that is published to.
 const GROUP: &str = "feed";
-/// Between two looks at what is to be published.
+/// The interval at which the publisher sends the messages that are due.
 const TICK: Duration = Duration::from_millis(10);
-/// Publishes that wait for their acks at most; then the rest is late, and is made up for.
+/// The maximum number of unacknowledged publishes. Further ones are delayed, not skipped.
 const PENDING_MAX: usize = 1_000;
-/// How long the last messages may take. A safety net for a run that hangs.
+/// The timeout for the last messages to arrive.
 const HEAL_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// What is published, and how often the subscriber's socket is cut.
+/// The publish rate and duration, and the interval at which the subscriber's socket is cut.
 #[derive(Debug, Clone, Copy)]
 pub struct SlowAckScenario {
-    /// A hub of its own: sessions of an earlier run wait there for a while, and would get this run's messages too.
+    /// The hub. Each run needs its own, because retained sessions of an earlier run would get its messages
+    /// too.
     pub hub: &'static str,
-    /// Messages in a second.
+    /// The publish rate.
     pub publishes_per_second: u32,
-    /// For how many seconds.
+    /// The duration of the publishing.
     pub seconds: u32,
-    /// Time between two cuts; none: one socket for all of it.
+    /// The time between two cuts, or `None` to keep one socket.
     pub cut_every: Option<Duration>,
 }
 
-/// What came of it.
+/// The results of a scenario.
 pub struct SlowAckReport {
-    /// The checker's judgement.
+    /// The checker's verdict.
     pub verdict: Verdict,
-    /// Of publisher and subscriber.
+    /// The combined counters of the publisher and the subscriber.
     pub counts: Counts,
     /// Messages that were acknowledged to the publisher.
     pub sent: u64,
     /// Messages that the subscriber's application got.
     pub delivered: u64,
-    /// Messages that the subscriber had got and not acknowledged at a time.
+    /// The peak number of messages that the subscriber had received but not acknowledged.
     pub unacknowledged_max: u64,
-    /// Cuts of the proxy.
+    /// The number of sockets that the proxy cut.
     pub cuts: u64,
     /// Sockets that ended without a cut.
     pub unexpected_closes: u64,
     /// From the first publish to the last.
     pub duration: Duration,
-    /// Why it ended early, if it did.
+    /// The error that ended the run early, if any.
     pub failure: Option<String>,
 }
 
 impl SlowAckReport {
-    /// Whether all arrived once and in order, and the gateway turned nobody away.
+    /// Returns true if every message arrived once and in order, and the gateway refused or closed no socket.
     pub fn is_ok(&self) -> bool {
         let Counts { refused, closed, .. } = self.counts;
         self.failure.is_none()
@@ -111,10 +112,10 @@ struct Stats {
 }
 
 impl SlowAckScenario {
-    /// Runs it on a gateway that is running.
+    /// Runs the scenario on a running gateway.
     ///
     /// # Errors
-    /// When it cannot begin. What goes wrong later is in the report.
+    /// Fails if the setup fails. Later failures are in the report.
     pub async fn run(self, gateway: &Gateway) -> Result<SlowAckReport> {
         LocalSet::new().run_until(self.run_local(gateway)).await
     }
@@ -152,7 +153,7 @@ impl SlowAckScenario {
         };
         let wait = Duration::from_secs(self.seconds.into()) * 2 + HEAL_TIMEOUT;
         let ended =
-            tokio::time::timeout(wait, all).await.context("clients wait for something that does not come");
+            tokio::time::timeout(wait, all).await.context("timed out waiting for the clients to finish");
         let failure = ended.and_then(|ended| ended).err().map(|error| format!("{error:#}"));
         let mut history = run.history.take();
         history.push(recorder, quiesced(None));
@@ -205,12 +206,12 @@ impl SlowAckScenario {
                 }
             }
         }
-        // The last was no message of the feed.
+        // Do not count the last message, which went to the common group.
         stats.borrow_mut().sent -= 1;
         Ok(())
     }
 
-    /// How many are to be published by then.
+    /// Returns the number of messages that should have been published after `elapsed`.
     fn due_count(self, elapsed: Duration) -> u64 {
         (elapsed.as_secs_f64() * f64::from(self.publishes_per_second)) as u64
     }
@@ -231,7 +232,7 @@ async fn subscribe(
     present: &watch::Sender<bool>,
     stats: &RefCell<Stats>,
 ) -> Result<()> {
-    // In a session ids only grow: there are gaps between them.
+    // Sequence ids increase but have gaps, so they can't be counted by subtraction.
     let mut unacknowledged = VecDeque::new();
     let mut last = 0;
     let mut next = Instant::now();

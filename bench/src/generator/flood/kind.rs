@@ -1,4 +1,4 @@
-//! The kinds of floods: what each does, and which of the server's bounds are there for it.
+//! The kinds of floods: the traffic of each, and the server limits that apply to it.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -15,21 +15,21 @@ use crate::message::{self, HUB, RELIABLE_JSON};
 
 /// The group that floods publish to.
 const FLOOD_GROUP: &str = "flooded";
-/// What a partial message has at the server; its bound is 1 MiB by default.
+/// The bytes sent of each partial message. The server's default limit is 1 MiB.
 const PARTIAL_MESSAGE_BYTES: usize = 900_000;
-/// Groups of the client that joins and leaves: the default bound, with one place for what it joins and leaves.
+/// The groups that the joining client stays in: one below the default limit, so it can join one more.
 const GROUPS: u64 = 9_999;
 const KIB: u64 = 1024;
 const MIB: u64 = 1024 * KIB;
-/// What a connection's request head may take by the gateway's reference.
+/// The memory of a connection's request head, according to the gateway's reference documentation.
 const HEAD_BYTES: u64 = 64 * KIB;
 
-/// The memory of an open hub by the gateway's reference.
+/// The memory of an open hub, according to the gateway's reference documentation.
 const HUB_BYTES: u64 = 450 * KIB;
 const INVENTED_HUBS: usize = 250;
 const DEFAULT_HANDSHAKES_PENDING_MAX: u64 = 4096;
 
-/// The gateway's bounds in floods without default settings, as its configuration names them.
+/// The limits for floods that don't use the default settings, named after their configuration keys.
 const HANDSHAKES_PENDING_MAX: u64 = 256;
 const HTTP_CONNECTIONS_MAX: u64 = 128;
 const HTTP_BODY_BYTES_MAX: u64 = MIB;
@@ -70,10 +70,10 @@ pub enum Kind {
     ManyGroups,
 }
 
-/// A bound that is there for a kind of flood.
+/// A server limit that applies to a kind of flood.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct Limit {
-    /// What is bounded.
+    /// The setting or formula that gives the limit.
     pub name: &'static str,
     pub bytes: u64,
 }
@@ -108,7 +108,7 @@ impl Kind {
         (self == Self::InventedHubs).then_some(1024)
     }
 
-    /// Settings of the gateway.
+    /// Returns the contents of the gateway's configuration file.
     pub fn configuration(self) -> String {
         if self.has_default_settings() {
             return String::new();
@@ -127,8 +127,8 @@ impl Kind {
         )
     }
 
-    /// The bounds that what this kind makes the server keep counts against. Only these: with others in the sum any figure
-    /// would seem small.
+    /// Returns the limits on the memory that this flood makes the server use. Unrelated limits are left out,
+    /// because they would inflate the sum.
     pub fn limits(self) -> Vec<Limit> {
         let memory = Limit { name: "message_memory_bytes_max", bytes: self.message_memory_bytes() };
         let handshakes =
@@ -154,12 +154,12 @@ impl Kind {
         }
     }
 
-    /// Sessions that are there before the flood and do nothing.
+    /// Returns the number of idle sessions to open before the flood.
     pub fn idle_sessions(self) -> usize {
         if self == Self::Filter { 10_000 } else { 0 }
     }
 
-    /// What one part of the load is.
+    /// Returns the unit in which the report counts this flood's parts.
     pub fn unit(self) -> &'static str {
         match self {
             Self::PartialMessages => "partial messages",
@@ -175,17 +175,17 @@ impl Kind {
 
     fn message_memory_bytes(self) -> u64 {
         match self {
-            // Room for the sessions that a filter looks at.
+            // Enough for the idle sessions that the filter is evaluated for.
             Self::Filter => 256 * MIB,
             Self::DroppedSessions | Self::ManyGroups => 512 * MIB,
             _ => 64 * MIB,
         }
     }
 
-    /// What its sockets do.
+    /// Returns the script for this flood's sockets.
     ///
     /// # Errors
-    /// The clock stands before 1970.
+    /// Fails if the system clock is before 1970.
     pub fn script(self, endpoint: &Endpoint) -> Result<Script> {
         Ok(match self {
             Self::PartialMessages => partial_messages(endpoint)?,
@@ -217,7 +217,7 @@ impl Kind {
     }
 }
 
-/// Connections that send this again and again, or nothing.
+/// Returns a script whose connections send `request` repeatedly, or nothing if it is `None`.
 fn http(request: Option<Vec<u8>>) -> Script {
     let request: Option<Rc<[u8]>> = request.map(Rc::from);
     Script {
@@ -323,21 +323,21 @@ fn partial_messages(endpoint: &Endpoint) -> Result<Script> {
     })
 }
 
-/// The beginning of a frame of a tenth more.
+/// Returns the first nine tenths of a frame.
 fn unfinished_frame() -> Vec<u8> {
     let mut frame = text_frame(&vec![b' '; PARTIAL_MESSAGE_BYTES / 9 * 10]);
     frame.truncate(PARTIAL_MESSAGE_BYTES);
     frame
 }
 
-/// A frame that says that more of its message comes.
+/// Returns a frame without the FIN bit.
 fn first_fragment() -> Vec<u8> {
     let mut frame = text_frame(&vec![b' '; PARTIAL_MESSAGE_BYTES]);
     frame[0] &= 0x7F;
     frame
 }
 
-/// So many sockets publish; all others are subscribers that acknowledge nothing.
+/// Returns a script in which the first `count` sockets publish. The rest subscribe and never acknowledge.
 fn publishers(endpoint: &Endpoint, count: usize, message: fn(u64) -> String) -> Result<Script> {
     let publisher = upgrade(endpoint, &endpoint.client_target(ClientRole::Publish)?);
     let subscriber = upgrade(endpoint, &endpoint.target_with(&[], &[FLOOD_GROUP])?);
@@ -417,8 +417,8 @@ fn slow_bodies(endpoint: &Endpoint) -> Result<Script> {
     })
 }
 
-/// A send to nobody, found out by a filter that has to be evaluated to its end for every session: no index says where
-/// those are that it selects.
+/// Returns a REST send whose filter matches nobody. No index applies, so the whole filter has to be evaluated
+/// for every session.
 fn filtered_send(endpoint: &Endpoint) -> Result<String> {
     Ok(send_head(endpoint, &format!("&filter={}", filter().replace(' ', "%20").replace('\'', "%27")), 1)?
         + "x")

@@ -1,7 +1,7 @@
-//! Floods: what hostile or careless clients do to a server, for as long as it is to go on.
+//! Floods: sustained traffic from hostile or careless clients.
 //!
-//! [`kind`] has what each kind is, [`swarm`] has the sockets that do it. Unlike everywhere else in the generator it is no
-//! failure here when the server answers with an error or hangs up: that is counted.
+//! [`kind`] defines the floods, and [`swarm`] drives their sockets. Unlike the other loads, a flood counts
+//! the server's errors and disconnects instead of failing.
 
 pub mod kind;
 pub mod newcomers;
@@ -20,25 +20,25 @@ use self::kind::Kind;
 use self::swarm::Swarm;
 use crate::endpoint::Endpoint;
 
-/// Niceness of the flood's thread, so that a bystander on the same core is not made to wait by the flood's own work.
+/// The niceness of the flood's thread, so that it does not delay a bystander on the same core.
 const NICENESS: i32 = 15;
 
-/// What a flood came to.
+/// The counters of a flood.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct FloodStats {
     /// Connections that were opened.
     pub opened: u64,
-    /// Those that the server ended.
+    /// Connections that the server closed.
     pub closed_by_server: u64,
     /// Attempts to connect that failed.
     pub connect_failures: u64,
-    /// Messages, requests or parts of one that were sent in full; in full means that the kernel took them.
+    /// Messages, requests or pieces of them that the kernel accepted in full.
     pub parts: u64,
     /// Bytes that were sent.
     pub bytes: u64,
-    /// HTTP answers that were read, by status; 101 is an upgrade.
+    /// HTTP responses by status; 101 is an upgrade.
     pub responses: BTreeMap<u16, u64>,
-    /// Requests over sockets that were refused.
+    /// WebSocket requests that were refused.
     pub refusals: u64,
 }
 
@@ -49,12 +49,12 @@ pub struct Flood {
 }
 
 impl Flood {
-    /// Begins it, on the cores of the calling thread.
+    /// Starts the flood, on the cores of the calling thread.
     pub fn start(endpoint: &Endpoint, kind: Kind) -> Self {
         let is_stopped = Arc::new(AtomicBool::new(false));
         let (endpoint, flag) = (endpoint.clone(), Arc::clone(&is_stopped));
         let thread = thread::spawn(move || {
-            // Of this thread only: Linux knows no process here.
+            // On Linux this affects only the calling thread.
             rustix::process::setpriority_process(None, NICENESS)?;
             let mut swarm = Swarm::new(endpoint.address, kind.script(&endpoint)?);
             while !flag.load(Ordering::Relaxed) {
@@ -65,10 +65,10 @@ impl Flood {
         Self { is_stopped, thread }
     }
 
-    /// Ends it, and tells what it came to.
+    /// Stops the flood, and returns its counters.
     ///
     /// # Errors
-    /// It could not be made.
+    /// Fails if the flood could not be set up, or if its thread panicked.
     pub fn stop(self) -> Result<FloodStats> {
         self.is_stopped.store(true, Ordering::Relaxed);
         self.thread.join().map_err(|_| anyhow!("the flood panicked"))?

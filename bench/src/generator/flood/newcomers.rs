@@ -14,7 +14,7 @@ use crate::message::{self, Downstream, HUB, RELIABLE_JSON, Stamp};
 
 /// The pause between two newcomers.
 const PAUSE: Duration = Duration::from_millis(50);
-/// One newcomer in so many connects to a hub that does not exist yet.
+/// One in this many newcomers connects to a hub that does not exist yet.
 const NEW_HUB_ONE_IN: u64 = 5;
 const NORMAL_CLOSURE: u16 = 1000;
 

@@ -1,4 +1,4 @@
-//! Many sockets on one thread that do as a script says, whatever the server makes of it.
+//! Many sockets on one thread that follow a script, regardless of how the server responds.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read as _, Write as _};
@@ -13,47 +13,47 @@ use socket2::SockRef;
 use super::FloodStats;
 use crate::generator::clients::{SOURCE_ADDRESSES, connect_from};
 
-/// A socket that the server ended comes again after this.
+/// The delay before a closed socket is reopened.
 const REOPEN_AFTER: Duration = Duration::from_millis(5);
-/// A rest when no socket could do anything.
+/// The pause after a sweep in which no socket made progress.
 const IDLE_PAUSE: Duration = Duration::from_millis(1);
-/// Parts that one socket sends, and reads that it does, before it is the next one's turn.
+/// The maximum number of reads, and of writes, in one socket's turn.
 const TURN_MAX: usize = 16;
-/// What the kernel may keep of what is sent, so that "sent" means more than that it waits here.
+/// A small send buffer, so that few of the bytes counted as sent are still queued locally.
 const SEND_BUFFER_BYTES: usize = 64 * 1024;
 const STATUS: &[u8] = b"HTTP/1.1 ";
-/// A status line is found in two reads at most: so much of the one before is kept.
+/// The length of a status line up to the end of its code. It may span two reads.
 const STATUS_BYTES: usize = STATUS.len() + 3;
 const REFUSAL: &[u8] = br#""success":false"#;
 
-/// What sockets do.
+/// The behaviour of a swarm's sockets.
 pub struct Script {
-    /// How many there are.
+    /// The number of sockets.
     pub sockets: usize,
-    /// The upgrade that a socket begins with, by its index, if it begins with one; nothing else is sent before its answer.
+    /// Returns a socket's upgrade request, if any, given its index. Nothing else is sent before the response.
     pub upgrade: Box<dyn Fn(usize) -> Option<String>>,
-    /// What a socket sends next, by its index and how many parts it has sent. None: nothing more.
+    /// Returns a socket's next part, given its index and the number of parts sent, or `None` if it is done.
     pub part: Box<dyn Fn(usize, u64) -> Option<Part>>,
-    /// Whether a socket reads what it is sent; the answer to its upgrade it reads always.
+    /// Returns true if the socket with this index reads. The response to an upgrade is always read.
     pub reads: fn(usize) -> bool,
-    /// After how long a socket is left and comes anew.
+    /// The age at which a socket is closed and reopened.
     pub lifetime: Option<Duration>,
 }
 
-/// Something to send, and how long to wait before it.
+/// Bytes to send after a pause.
 pub struct Part {
     pub bytes: Rc<[u8]>,
     pub pause: Duration,
 }
 
 impl Part {
-    /// One that is sent as soon as there is room.
+    /// Creates a part without a pause.
     pub fn now(bytes: impl Into<Rc<[u8]>>) -> Self {
         Self { bytes: bytes.into(), pause: Duration::ZERO }
     }
 }
 
-/// See the module.
+/// A set of sockets that follow one script.
 pub struct Swarm {
     address: SocketAddr,
     script: Script,
@@ -71,7 +71,7 @@ struct Peer {
     socket: TcpStream,
     opened_at: Instant,
     is_upgrading: bool,
-    /// The end of what was read before.
+    /// The last bytes of the previous read.
     tail: Vec<u8>,
     part: Option<Part>,
     not_before: Instant,
@@ -80,14 +80,14 @@ struct Peer {
 }
 
 impl Swarm {
-    /// Sockets that are all still to be opened.
+    /// Creates a swarm. The first sweep opens its sockets.
     pub fn new(address: SocketAddr, script: Script) -> Self {
         let until = Instant::now();
         let slots = (0..script.sockets).map(|_| Slot::Absent { until }).collect();
         Self { address, script, slots, stats: FloodStats::default(), buffer: vec![0; 64 * 1024].into() }
     }
 
-    /// What was done so far.
+    /// Returns the counters.
     pub fn stats(self) -> FloodStats {
         self.stats
     }
@@ -95,7 +95,7 @@ impl Swarm {
     /// Gives each socket a turn.
     ///
     /// # Errors
-    /// A socket of this machine can't be set up.
+    /// Fails if a socket option can't be set.
     pub fn sweep(&mut self) -> Result<()> {
         let mut is_busy = false;
         for index in 0..self.slots.len() {
@@ -131,7 +131,7 @@ fn open(address: SocketAddr, script: &Script, index: usize, stats: &mut FloodSta
     stats.opened += 1;
     socket.set_nodelay(true)?;
     socket.set_nonblocking(true)?;
-    // A socket that is left is reset, which leaves no port waiting.
+    // Reset on close, which leaves no port in `TIME_WAIT`.
     SockRef::from(&socket).set_linger(Some(Duration::ZERO))?;
     SockRef::from(&socket).set_send_buffer_size(SEND_BUFFER_BYTES)?;
     let upgrade = (script.upgrade)(index);
@@ -147,14 +147,15 @@ fn open(address: SocketAddr, script: &Script, index: usize, stats: &mut FloodSta
         number: 0,
     };
     if peer.is_upgrading {
-        // Or a large swarm would be a flood of idle connections first. The next turn notices an error.
+        // Send the upgrade now, or a large swarm would start as a flood of idle connections. The next turn
+        // detects any error.
         let _ = peer.write(index, script, stats);
     }
     Ok(Slot::Present(peer))
 }
 
 impl Peer {
-    /// Reads and writes what can be; tells whether that was anything.
+    /// Reads and writes without blocking. Returns true if there was progress.
     fn turn(
         &mut self,
         index: usize,
@@ -196,13 +197,13 @@ impl Peer {
                 return Err(io::ErrorKind::ConnectionRefused.into());
             }
         }
-        // Short enough to hold no whole status line, which would be counted twice.
+        // Keep less than a whole status line, which would be counted twice.
         let from = seen.len().saturating_sub(STATUS_BYTES - 1);
         self.tail = seen[from..].to_vec();
         Ok(true)
     }
 
-    /// Writes some of a part; tells whether there may be room for more.
+    /// Writes more of the current part. Returns true if the socket may accept more.
     fn write(&mut self, index: usize, script: &Script, stats: &mut FloodStats) -> io::Result<bool> {
         if self.part.is_none() {
             if self.is_upgrading {
@@ -235,7 +236,7 @@ impl Peer {
     }
 }
 
-/// Counts the status lines in what was read; tells how many there are.
+/// Adds the status lines in `bytes` to `responses`, and returns their number.
 fn count_statuses(bytes: &[u8], responses: &mut BTreeMap<u16, u64>) -> usize {
     let mut count = 0;
     for at in memmem::find_iter(bytes, STATUS) {

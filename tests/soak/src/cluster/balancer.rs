@@ -10,12 +10,12 @@ use tokio::task::JoinSet;
 
 use super::node::Node;
 
-/// Among which gateways a balancer picks.
+/// The gateways that a balancer chooses from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Policy {
-    /// Those that are ready, if there are any.
+    /// The gateways that are ready, if there are any.
     Ready,
-    /// All that take the connection, also frozen, starting and isolated ones.
+    /// All gateways that accept the connection, including frozen, starting and isolated ones.
     Any,
 }
 

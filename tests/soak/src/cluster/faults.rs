@@ -1,4 +1,4 @@
-//! What is done to a cluster. Each fault undoes itself; whether the cluster recovers is the round's business.
+//! The faults that are injected into a cluster. Each is undone afterwards, and the round checks the recovery.
 
 use std::fmt;
 use std::time::Duration;
@@ -18,14 +18,14 @@ use super::progress::log_progress;
 
 /// The clients' hub.
 pub const HUB: &str = "chaos";
-/// Its stream.
+/// The NATS stream of that hub.
 pub const STREAM: &str = "OW_H_chaos";
 
 const FREEZE_DURATION: Duration = Duration::from_secs(20);
 const CUT_DURATION: Duration = Duration::from_secs(30);
 /// Longer than the others need to notice that a gateway or a server is dead.
 const DOWN_DURATION: Duration = Duration::from_secs(8);
-/// Long enough for each client to make a request, and too short for anybody to suspect anything.
+/// Long enough for each client to make a request, but too short to trigger failure detection.
 const BRIEF_DURATION: Duration = Duration::from_secs(1);
 
 /// A kind of fault.
@@ -63,21 +63,21 @@ pub enum Fault {
     TwoAtOnce,
 }
 
-/// Every kind is in a deck of faults once. These are in it more often.
+/// A deck of faults contains every kind once, plus this many extra copies of these.
 const FREQUENT: [(Fault, usize); 4] = [
     (Fault::GatewayKilled, 3),
     (Fault::GatewayFrozen, 1),
     (Fault::NatsLeaderKilled, 3),
     (Fault::TwoAtOnce, 3),
 ];
-/// What [`Fault::TwoAtOnce`] is made of.
+/// The faults that [`Fault::TwoAtOnce`] chooses from.
 const FIRST_OF_PAIR: [Fault; 4] =
     [Fault::GatewayKilled, Fault::GatewayReplaced, Fault::GatewayFrozen, Fault::LinkCut];
 const SECOND_OF_PAIR: [Fault; 4] =
     [Fault::NatsLeaderKilled, Fault::NatsLeaderFrozen, Fault::GatewayKilled, Fault::GatewayFrozen];
 
 impl Fault {
-    /// So many faults, from shuffled decks of 25. Each deck has every kind.
+    /// Draws `count` faults from shuffled decks of 25. Each deck contains every kind.
     pub fn draw(count: usize, seed: u64) -> Vec<Self> {
         let mut random = SmallRng::seed_from_u64(seed);
         let mut deck = Self::value_variants().to_vec();
@@ -96,16 +96,16 @@ impl fmt::Display for Fault {
     }
 }
 
-/// What faults are made on.
+/// Injects faults into a cluster.
 pub struct FaultInjector<'a> {
-    /// The processes.
+    /// The cluster under test.
     pub cluster: &'a Cluster,
     /// The proxy of the roaming clients.
     pub roaming: &'a Proxy,
 }
 
 impl FaultInjector<'_> {
-    /// Makes a fault and undoes it. A fault of a gateway hits the one with the index `victim`.
+    /// Injects a fault and undoes it. A gateway fault affects the gateway with the index `victim`.
     ///
     /// # Errors
     /// A process can't be signalled or started, or the stream has no leader.
@@ -167,10 +167,11 @@ impl FaultInjector<'_> {
         sleep(BRIEF_DURATION).await;
         match fault {
             Fault::LateAppends => {
-                // Else the proxy would notice the death, and drop what it holds.
+                // Otherwise the proxy would notice the closed socket, and drop the buffered appends.
                 link.stall(Direction::ServerToClient);
                 sleep(BRIEF_DURATION / 4).await;
-                // To NATS it looks frozen. Its appends are late only when the others have declared it gone.
+                // To NATS the gateway looks frozen. Its appends must arrive after the others declared it
+                // gone.
                 node.kill(FREEZE_DURATION);
                 sleep(FREEZE_DURATION).await;
             }
@@ -209,7 +210,7 @@ impl FaultInjector<'_> {
         self.cluster.nats(move |nats| nats.thaw(server)).await
     }
 
-    /// The servers at these places, counted from the leader of the hub's stream.
+    /// Returns the indexes of the servers at these offsets from the leader of the hub's stream.
     async fn servers(&self, fault: Fault, ranks: &[usize]) -> Result<Vec<usize>> {
         let leader = self.cluster.nats(|nats| nats.leader_of(STREAM)).await?;
         let servers = ranks.iter().map(|rank| (leader + rank) % SIZE).collect();

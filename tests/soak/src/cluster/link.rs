@@ -1,7 +1,7 @@
-//! A gateway's way to the NATS servers: one proxy for each server, and perhaps a network namespace.
+//! A gateway's link to the NATS servers: one proxy for each server, and optionally a network namespace.
 //!
-//! A stalled proxy keeps what it was sent and hands it on later, so appends land late. In a namespace, a cut makes the
-//! packets vanish: nobody acknowledges or refuses them. Clients still reach the gateway in both cases.
+//! A stalled proxy buffers data and forwards it later, so appends arrive late. In a namespace, a cut drops
+//! packets silently. Clients can still reach the gateway in both cases.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
@@ -19,17 +19,17 @@ const BLACKHOLE_MAC: &str = "02:00:00:00:00:01";
 const CLIENT_HOST_BYTES: [u8; 2] = [1, 2];
 const NATS_HOST_BYTES: [u8; 2] = [5, 6];
 
-/// See the module.
+/// A gateway's connections to NATS, which can be stalled, reset or cut.
 pub struct Link {
     proxies: Vec<Proxy>,
     namespace: Option<Namespace>,
 }
 
 impl Link {
-    /// A link to these servers, from the namespace with this number if there is one.
+    /// Creates a link to `servers`, in a new network namespace if `namespace` gives a number for it.
     ///
     /// # Errors
-    /// A proxy or the namespace can't be made.
+    /// Fails if a proxy or the namespace can't be created.
     pub async fn new(servers: &[SocketAddr], namespace: Option<u8>) -> Result<Self> {
         let namespace = match namespace {
             Some(number) => Some(Namespace::new(number).await?),
@@ -44,22 +44,22 @@ impl Link {
         Ok(Self { proxies, namespace })
     }
 
-    /// Where the gateway has to listen.
+    /// Returns the IP address that the gateway must listen on.
     pub fn gateway_host(&self) -> Ipv4Addr {
         self.namespace.as_ref().map_or(Ipv4Addr::LOCALHOST, |namespace| namespace.host(CLIENT_HOST_BYTES[1]))
     }
 
-    /// The servers as the gateway reaches them.
+    /// Returns the NATS URLs for the gateway, which point to the proxies.
     pub fn urls(&self) -> Vec<String> {
         self.proxies.iter().map(|proxy| format!("nats://{}", proxy.address())).collect()
     }
 
-    /// Runs a program at the gateway's end.
+    /// Returns a command that runs `program` in the gateway's network namespace.
     pub fn command(&self, program: &Path) -> Command {
         self.namespace.as_ref().map_or_else(|| Command::new(program), |namespace| namespace.command(program))
     }
 
-    /// Lets nothing pass until [`Link::heal`].
+    /// Blocks all traffic until [`Link::heal`].
     ///
     /// # Errors
     /// `ip` fails.
@@ -76,19 +76,20 @@ impl Link {
         self.proxies.iter().for_each(|proxy| proxy.stall(direction));
     }
 
-    /// Resets the connections. What was held back is lost.
+    /// Resets the connections. Buffered data is lost.
     pub fn reset(&self) {
         for proxy in &self.proxies {
             proxy.inject_all(Action::CutRst);
         }
     }
 
-    /// Lets everything pass again.
+    /// Restores traffic in both directions.
     ///
     /// # Errors
     /// `ip` fails.
     pub async fn heal(&self) -> Result<()> {
-        // Towards NATS first: a write to a socket that the gateway has closed would end the connection before that.
+        // Resume towards NATS first. A write to a socket that the gateway has closed would end the connection
+        // before the buffered data is forwarded.
         for direction in Direction::BOTH {
             self.proxies.iter().for_each(|proxy| proxy.resume(direction));
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -140,7 +141,7 @@ impl Namespace {
         command
     }
 
-    /// Tells both sides where to send the packets between the gateway and NATS.
+    /// Sets the neighbour (ARP) entries on both sides for the traffic between the gateway and NATS.
     fn set_neighbours(&self, entry: &str) -> Result<()> {
         (0..2).try_for_each(|side| {
             self.ip(

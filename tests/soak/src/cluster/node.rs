@@ -1,4 +1,4 @@
-//! One gateway of a cluster. It is started again when it ends, and asked for its health.
+//! Supervises one gateway of a cluster: restarts it when it exits, and polls its health.
 
 use std::fs::{self, File};
 use std::net::SocketAddr;
@@ -22,20 +22,20 @@ use crate::gateway::{ACCESS_KEY, GatewayCommand};
 
 /// The exit code of a gateway that the cluster has declared gone.
 const GONE_EXIT_CODE: i32 = 3;
-/// What a gateway says that was away for so long that the log was trimmed.
+/// Part of the error of a gateway whose position in the log was trimmed while it was away.
 const BEHIND_TRIM_MESSAGE: &str = "the log begins at offset";
-/// How long a gateway that has ended stays down. Its clients find another one meanwhile.
+/// The delay before a gateway that exited is restarted. Its clients move to another one meanwhile.
 const RESTART_PAUSE: Duration = Duration::from_millis(1_500);
 const HEALTH_INTERVAL: Duration = Duration::from_millis(400);
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// See the module.
+/// A supervised gateway process.
 pub struct Node {
     /// Its name in the cluster.
     pub name: String,
-    /// Where it listens.
+    /// The address that it listens on.
     pub address: SocketAddr,
-    /// Its way to NATS.
+    /// Its link to NATS.
     pub link: Link,
     command: GatewayCommand,
     log: PathBuf,
@@ -43,16 +43,16 @@ pub struct Node {
     _port: Port,
 }
 
-/// How a gateway has ended without being killed or stopped.
+/// The exits of a gateway that was neither killed nor stopped.
 #[derive(Debug, Default)]
 pub struct Exits {
-    /// How often the cluster had declared it gone.
+    /// Exits because the cluster had declared it gone.
     pub declared_gone: u64,
-    /// How often it had fallen behind a trim.
+    /// Exits because it had fallen behind a trim.
     pub behind_trim: u64,
-    /// How often it gave up before it was ready, as it does when it can't reach NATS.
+    /// Exits before it was ready, for example because NATS was unreachable.
     pub failed_starts: u64,
-    /// The first end that no fault excuses.
+    /// A description of the first exit that no fault explains.
     pub unexpected: Option<String>,
 }
 
@@ -107,17 +107,17 @@ impl Node {
         }
     }
 
-    /// Whether it passed its last health check.
+    /// Returns true if it passed its last health check and is not stopping.
     pub fn is_ready(&self) -> bool {
         self.state.lock().instance.as_ref().is_some_and(|instance| instance.is_ready && !instance.is_stopping)
     }
 
-    /// Whether it has ended in a way that no fault excuses.
+    /// Returns true if it has exited in a way that no fault explains.
     pub fn has_failed(&self) -> bool {
         self.state.lock().exits.unexpected.is_some()
     }
 
-    /// Its ends since the last call.
+    /// Returns its exits since the last call.
     pub fn take_exits(&self) -> Exits {
         std::mem::take(&mut self.state.lock().exits)
     }
@@ -131,7 +131,7 @@ impl Node {
     /// Sends a signal, if it runs.
     ///
     /// # Errors
-    /// The system refuses.
+    /// Fails if the signal can't be sent.
     pub fn signal(&self, signal: Signal) -> Result<()> {
         if let Some(instance) = &mut self.state.lock().instance {
             instance.is_stopping |= signal == Signal::TERM;
@@ -143,14 +143,14 @@ impl Node {
     /// Waits until it is ready.
     ///
     /// # Errors
-    /// That does not happen.
+    /// Fails after three minutes.
     pub async fn wait_until_ready(&self) -> Result<()> {
         wait_until(&format!("{} is ready", self.name), || self.is_ready())
             .await
             .with_context(|| self.log_tail())
     }
 
-    /// Notes an end, or makes a start that is due.
+    /// Records an exit of the process, or restarts it if its downtime is over.
     fn poll_process(&self) -> Result<()> {
         let state = &mut *self.state.lock();
         if let Some(instance) = &mut state.instance {

@@ -1,7 +1,8 @@
 //! An unmodified official client in a process of its own.
 //!
-//! The process joins the group of everybody. Then it publishes each line of its input there, under one ack id until that is
-//! done. It writes its history to its output, with whole payloads in place of markers. It ends with its input.
+//! The process joins the common group. It publishes each input line there, retrying with the same ack id
+//! until it succeeds. It writes its history to standard output, with whole payloads in place of markers, and
+//! exits when its input closes.
 
 use std::collections::BTreeSet;
 use std::process::Stdio;
@@ -18,13 +19,13 @@ use crate::connection::{COMMON_GROUP, RunContext, SessionLost, Stage, is_execute
 
 /// The clients. The name of a Python client ends with its kind.
 pub const OFFICIAL_CLIENTS: [&str; 3] = ["javascript", "python-sync", "python-async"];
-/// The signal in the history that all clients are in the group of everybody.
+/// The history signal that all clients have joined the common group.
 pub const ALL_JOINED: &str = "all joined";
 const SDK_TESTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../sdk");
 const INSTALL_HINT: &str = "`tests/run --only sdk-js` installs the official clients";
 const PUBLISH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// See the module.
+/// The process of an official client.
 pub struct OfficialClient {
     name: &'static str,
     run: RunContext,
@@ -32,7 +33,7 @@ pub struct OfficialClient {
     input: ChildStdin,
     output: Lines<BufReader<ChildStdout>>,
     session: Option<String>,
-    /// The ack id of the last request, and of the last one that is done. The join has 1.
+    /// The ack ids of the last request and of the last completed one. The join has ack id 1.
     last_requested: u64,
     last_completed: u64,
     has_published: bool,
@@ -85,7 +86,7 @@ impl OfficialClient {
         Ok(client)
     }
 
-    /// Runs until the last messages of so many clients have arrived. Call it after [`ALL_JOINED`].
+    /// Runs until the last messages of all `clients` have arrived. Call it after [`ALL_JOINED`].
     ///
     /// # Errors
     /// The client loses its session, or ends.
@@ -108,7 +109,7 @@ impl OfficialClient {
         Ok(())
     }
 
-    /// Takes one line of its history.
+    /// Reads and records one event of the client's history.
     async fn read_event(&mut self) -> Result<()> {
         let line = self.output.next_line().await?.context("its process has ended")?;
         let mut event: Event = serde_json::from_str(&line)?;

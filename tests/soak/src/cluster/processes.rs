@@ -1,4 +1,4 @@
-//! Three NATS servers, three gateways and their balancers on this machine. It knows no clients and no faults.
+//! Runs three NATS servers, three gateways and their balancers on this machine.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -17,29 +17,29 @@ use super::link::{Link, enable_loopback};
 use super::node::Node;
 use crate::gateway::GatewayCommand;
 
-/// How many gateways there are, and how many NATS servers.
+/// The number of gateways, and of NATS servers.
 pub const SIZE: usize = 3;
-/// The shards of each gateway. They differ, because a single shard would hide some doubled requests.
+/// The shard count of each gateway. They differ, because a single shard would hide some duplicate requests.
 const SHARDS: [u8; SIZE] = [1, 2, 3];
-/// Over how many seconds a gateway that stops sends its clients away.
+/// The time over which a stopping gateway disconnects its clients.
 const DRAIN_SECONDS: u64 = 2;
 
-/// How a cluster is started.
+/// The settings of a cluster.
 pub struct Setup {
     /// The gateway's program, and more arguments for it.
     pub command: GatewayCommand,
-    /// Where the gateways' configuration files and logs go.
+    /// The directory for the gateways' configuration files and logs.
     pub directory: PathBuf,
-    /// More lines for those files.
+    /// Extra lines for the configuration files.
     pub configuration: String,
     /// The balancer's port on loopback; 0 picks one.
     pub port: u16,
-    /// Whether each gateway gets a network namespace. This process must then be root, in a namespace of its own.
+    /// Gives each gateway a network namespace. This process must then be root, in a namespace of its own.
     pub has_namespaces: bool,
 }
 
 impl Setup {
-    /// On loopback, with any free port.
+    /// Returns settings for loopback, with any free port.
     pub fn new(command: GatewayCommand, directory: &Path) -> Self {
         Self {
             command,
@@ -55,7 +55,7 @@ impl Setup {
 pub struct Cluster {
     pub(super) nodes: Vec<Arc<Node>>,
     pub(super) binary: PathBuf,
-    /// The balancer that does not ask for health.
+    /// The address of the balancer that ignores health checks.
     pub(super) unchecked_balancer_address: SocketAddr,
     address: SocketAddr,
     nats: Arc<Mutex<Nats>>,
@@ -115,17 +115,17 @@ impl Cluster {
         })
     }
 
-    /// The balancer, which picks among the gateways that are ready.
+    /// Returns the address of the balancer that picks among the ready gateways.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// The NATS servers.
+    /// Returns the URLs of the NATS servers.
     pub fn nats_urls(&self) -> Vec<String> {
         self.nats.lock().urls()
     }
 
-    /// Does something with the NATS servers on another thread, because their calls block.
+    /// Runs `act` on the NATS servers in another thread, because their methods block.
     pub(super) async fn nats<T: Send + 'static>(
         &self,
         act: impl FnOnce(&mut Nats) -> io::Result<T> + Send + 'static,

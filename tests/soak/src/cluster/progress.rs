@@ -1,12 +1,13 @@
-//! Telling what happens, and waiting for it.
+//! Progress output, and polling for conditions.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Result, bail};
 
-/// How often a condition is looked at.
+/// The interval between two checks of a condition.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// A run fails after so many looks in vain: three minutes. Looks are counted, so a machine that stands still uses none up.
+/// A wait fails after this many polls, about three minutes. Counting polls instead of time tolerates a paused
+/// machine.
 const POLLS_MAX: u32 = 1_800;
 
 /// Prints a line with the time of day in UTC, as the gateways' logs have it.
@@ -20,7 +21,7 @@ pub fn log_progress(text: &str) {
 /// Waits until a condition holds.
 ///
 /// # Errors
-/// It does not within [`POLLS_MAX`].
+/// Fails after [`POLLS_MAX`] polls.
 pub async fn wait_until(description: &str, mut condition: impl FnMut() -> bool) -> Result<()> {
     for _ in 0..POLLS_MAX {
         if condition() {
@@ -28,5 +29,5 @@ pub async fn wait_until(description: &str, mut condition: impl FnMut() -> bool) 
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    bail!("waited in vain until {description}")
+    bail!("timed out waiting until {description}")
 }

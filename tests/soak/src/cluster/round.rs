@@ -1,4 +1,5 @@
-//! One round: clients keep their sessions through a row of faults, and the checker judges what they saw.
+//! One round: clients keep their sessions through a series of faults, and the checker validates their
+//! history.
 //!
 //! After each fault the cluster must get healthy by itself, and each of our own clients must get an ack again.
 
@@ -27,34 +28,35 @@ use crate::connection::{COMMON_GROUP, ClientEvent, ClientSpec, RunContext, Sessi
 use crate::gateway::Grant;
 use crate::peer::{Peer, PeerConfig};
 
-/// With 8 clients that rest up to a second, the log grows by 1.6 MB a minute: enough for checkpoints and trims.
+/// With 8 clients that pause up to a second, the log grows by 1.6 MB a minute: enough for checkpoints and
+/// trims.
 const PADDING_BYTES_MAX: usize = 4_000;
-/// When most of our clients leave a silent gateway, in milliseconds. The others wait, as the official ones do.
+/// The time after which most of our clients leave a silent gateway. The others wait, as the official ones do.
 const SILENCE_MS_MAX: u64 = 4_000;
-/// The socket of a roaming client is cut after so many bytes at the latest.
+/// The maximum number of bytes before a roaming client's socket is cut.
 const ROAMING_BYTES_MAX: u64 = 150_000;
-/// How long before a fault the roaming clients begin to move.
+/// The roaming clients start to move this long before a fault.
 const ROAMING_LEAD_TIME: Duration = Duration::from_millis(500);
 
-/// See the module.
+/// The parameters of one round.
 #[derive(Debug, Clone)]
 pub struct Round<'a> {
     /// The faults, in their order.
     pub faults: &'a [Fault],
-    /// How many of our own clients there are. Every second one roams: its sockets are cut all the time.
+    /// The number of our own clients. Every second one roams: its sockets are cut repeatedly.
     pub clients: usize,
-    /// How long such a client may rest between two requests, in milliseconds.
+    /// The maximum pause between two requests of such a client, in milliseconds.
     pub pause_ms_max: u64,
-    /// Whether the JavaScript client and both Python clients take part.
+    /// Adds the JavaScript client and both Python clients.
     pub has_official_clients: bool,
-    /// For the victims of faults, and for what clients do.
+    /// The seed for the faults' victims and the clients' actions.
     pub seed: u64,
 }
 
-/// What one of our clients has seen since the last fault began.
+/// The events of one of our clients since the last fault began.
 type EventLog = Rc<RefCell<Vec<(Instant, ClientEvent)>>>;
 
-/// A round under way.
+/// The state of a running round.
 struct RoundRunner<'a> {
     round: &'a Round<'a>,
     cluster: &'a Cluster,
@@ -67,8 +69,9 @@ struct RoundRunner<'a> {
 }
 
 impl Round<'_> {
-    /// Runs the round and adds it to the tally. Returns its history and its outcome. That is an error if the checker finds
-    /// a violation, a session is lost, a gateway ends without a reason, or the cluster does not recover.
+    /// Runs the round and adds its results to `stats`. Returns its history and its outcome. The outcome is an
+    /// error if the checker finds a violation, a session is lost, a gateway exits unexpectedly, or the
+    /// cluster does not recover.
     pub async fn run(&self, cluster: &Cluster, stats: &mut Stats) -> (History, Result<()>) {
         let (stage, watched) = watch::channel(Stage::Faulty);
         let mut history = History::new();
@@ -108,7 +111,7 @@ impl RoundRunner<'_> {
             self.inject_faults(&FaultInjector { cluster, roaming: &roaming }).await?;
             roaming.inject_all(Action::CutRst);
             self.stage.send_replace(Stage::Heal);
-            // The clients end first, unless something is missing.
+            // This is only a timeout: the clients finish first, unless a message is missing.
             wait_until("each client has everybody's last message", || false).await
         };
         let clients_end = async {
@@ -181,7 +184,8 @@ impl RoundRunner<'_> {
             injector.inject(fault, self.random.random_range(0..SIZE), self.random.random()).await?;
             let undone = Instant::now();
             injector.roaming.set_random(None);
-            // A gateway that was declared gone may still look healthy. It has ended when its clients have acks again.
+            // A gateway that was declared gone may still look healthy. It has exited once its clients get
+            // acks again.
             self.wait_for_acks().await?;
             self.cluster.wait_until_healthy().await?;
             self.wait_for_acks().await?;
@@ -201,8 +205,8 @@ impl RoundRunner<'_> {
 
     /// Moves the roaming clients, and has their sockets cut at random from now on.
     ///
-    /// Nothing may wait for their acks meanwhile. Each move repeats the messages since the last mark, so a client that is cut
-    /// this often can fall behind for good.
+    /// Do not wait for their acks meanwhile. Each move redelivers the messages above the ack floor, so a
+    /// client that is cut this often may never catch up.
     async fn roam(&mut self, roaming: &Proxy) {
         roaming.set_random(Some(RandomFaults {
             seed: self.random.random(),
@@ -236,7 +240,7 @@ impl RoundRunner<'_> {
         self.own_clients.history.borrow_mut().push(self.own_clients.recorder, event);
     }
 
-    /// A round that has failed is judged too, as far as it came.
+    /// Checks the history and the gateways' exits. The partial history of a failed round is checked too.
     fn check(self, history: &History, outcome: Result<()>) -> Result<()> {
         let (stats, verdict) = (self.stats, check(history));
         stats.counts.add(&self.own_clients.counts.take());
@@ -258,7 +262,7 @@ impl RoundRunner<'_> {
         }
         failures.extend((!verdict.is_ok()).then(|| verdict.to_string()));
         ensure!(failures.is_empty(), "{}", failures.join("\n"));
-        ensure!(verdict.statistics.must_arrive > 0, "no message was one that has to arrive");
+        ensure!(verdict.statistics.must_arrive > 0, "the checker required no deliveries");
         Ok(())
     }
 }

@@ -1,4 +1,5 @@
-//! What rounds count and time. The times are printed and never judged, because they depend on the machine's load.
+//! The counters and timings of rounds. Timings are printed but never checked, because they depend on the
+//! machine's load.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,18 +11,18 @@ use tokio::time::Instant;
 use super::faults::Fault;
 use crate::connection::{ClientEvent, Counts};
 
-/// The sum of rounds.
+/// The totals over all rounds.
 #[derive(Debug, Default)]
 pub struct Stats {
-    /// The faults that were made.
+    /// The number of injected faults, by kind.
     pub faults: BTreeMap<Fault, u64>,
-    /// What our own clients counted.
+    /// The counters of our own clients.
     pub counts: Counts,
-    /// What the official clients counted: requests and deliveries.
+    /// The counters of the official clients: only requests and deliveries.
     pub official: Counts,
-    /// Deliveries that the checker demanded.
+    /// Deliveries that the checker required.
     pub required_deliveries: u64,
-    /// What the checker found.
+    /// The number of violations that the checker found, by kind.
     pub violations: BTreeMap<ViolationKind, u64>,
     /// Sessions that were lost. The first one ends a run.
     pub sessions_lost: u64,
@@ -31,7 +32,7 @@ pub struct Stats {
     pub behind_trim: u64,
     /// Gateways that ended before they were ready.
     pub failed_starts: u64,
-    /// How often the hub's stream was seen to begin later than before.
+    /// The number of trims observed on the hub's stream.
     pub trims: u64,
     pub(super) first_sequence: u64,
     moves: BTreeMap<Fault, Moves>,
@@ -45,7 +46,7 @@ struct Moves {
     ack: Times,
 }
 
-/// What clients noticed of a fault in NATS.
+/// The effects of a NATS fault on clients.
 #[derive(Debug, Default)]
 struct Outages {
     sockets_closed: usize,
@@ -57,7 +58,7 @@ struct Outages {
 struct Times(Vec<Duration>);
 
 impl Stats {
-    /// Adds what one steady client saw from the start of a fault until all was well again.
+    /// Adds the timings of one steady client, from the start of a fault until the cluster recovered.
     pub(super) fn record_timings(
         &mut self,
         fault: Fault,
