@@ -61,7 +61,7 @@ const PROTOCOL_IMPORTS: &[(&str, &[&str])] = &[
 ];
 
 /// Rooms of the protocol crate in which files need each other in a circle. None of the gateway's does.
-const CYCLIC_PROTOCOL_MODULES: &[&str] = &["hub", "log"];
+const CYCLIC_PROTOCOL_MODULES: &[&str] = &["hub"];
 
 /// The wall around the protocol crate: nothing that does I/O, waits, reads a clock or rolls dice.
 const PROTOCOL_DEPENDENCIES: &[&str] = &[

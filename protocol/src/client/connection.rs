@@ -40,7 +40,7 @@ pub(super) struct OpenSocket {
     last_received_at: ClientTime,
     has_received: bool,
     ping_at: Option<ClientTime>,
-    /// The deadline for the `on_connected` message of a new session. The socket is abandoned if it passes.
+    /// The deadline for the `connected` message of a new session. The socket is abandoned if it passes.
     connected_deadline: Option<ClientTime>,
 }
 
@@ -128,11 +128,11 @@ impl Client {
         }
     }
 
-    pub(super) fn on_frame(&mut self, now: ClientTime, socket: SocketId, on_frame: &Frame) {
+    pub(super) fn on_frame(&mut self, now: ClientTime, socket: SocketId, frame: &Frame) {
         if self.open_socket() != Some(socket) {
             return;
         }
-        match decode_downstream(self.encoding(), on_frame.kind, &on_frame.data) {
+        match decode_downstream(self.encoding(), frame.kind, &frame.data) {
             Ok(received) => self.on_received(now, socket, received),
             Err(error) => {
                 self.on_received(now, socket, ServerMessage::Unknown);
@@ -141,7 +141,7 @@ impl Client {
         }
     }
 
-    pub(super) fn on_received(&mut self, now: ClientTime, socket: SocketId, on_received: ServerMessage) {
+    pub(super) fn on_received(&mut self, now: ClientTime, socket: SocketId, received: ServerMessage) {
         match &mut self.state {
             State::Open(open) if open.socket == socket => {
                 open.last_received_at = now;
@@ -150,7 +150,7 @@ impl Client {
             _ => return,
         }
         self.recovery_deadline = None;
-        match on_received {
+        match received {
             ServerMessage::Message { message, sequence_id } => {
                 let arrival = sequence_id.and_then(|id| self.record_sequence_id(now, id));
                 if arrival.is_none_or(|arrival| arrival.is_new) {
@@ -234,7 +234,7 @@ impl Client {
         reconnection_token: Option<ReconnectionToken>,
     ) {
         match &mut self.session {
-            // A gateway may send `on_connected` again, with a token that replaces the old one.
+            // A gateway may send `connected` again, with a token that replaces the old one.
             Some(session) if session.connection_id == connection_id => {
                 session.reconnection_token = reconnection_token.or(session.reconnection_token.take());
                 return;

@@ -193,7 +193,7 @@ pub enum RequestError {
     #[error("a request with this ack id is pending")]
     AckIdPending,
     /// There is no session, and only requests with an ack id can be queued.
-    #[error("there is no session to send to")]
+    #[error("the client is not connected")]
     NotConnected,
     /// The join would exceed `ClientSettings::rejoin_groups_max`.
     #[error("too many groups")]

@@ -163,11 +163,8 @@ impl RequestQueue {
 
     /// Returns the requests whose timer has expired, earliest first.
     pub(super) fn expired(&self, now: ClientTime) -> Vec<QueuePosition> {
-        self.deadlines
-            .iter()
-            .take_while(|(deadline, _)| *deadline <= now)
-            .map(|(_, position)| *position)
-            .collect()
+        let expired = self.deadlines.iter().take_while(|(deadline, _)| *deadline <= now);
+        expired.map(|(_, position)| *position).collect()
     }
 
     /// Returns all pending requests, in queue order.

@@ -32,8 +32,8 @@ impl HubFailureDetector {
 
     /// Checks the hub and returns the boots to declare gone, each only once. Call it about once a second.
     ///
-    /// `live_boots` lists the hub's live boots in start order. `pending_releases` lists the owners that have yet to release
-    /// a session, each with the offset of the `Attached` record that moved it.
+    /// `live_boots` lists the hub's live boots in start order. `pending_releases` lists the owners that have
+    /// yet to release a session, each with the offset of the `Attached` record that moved it.
     pub fn check(
         &mut self,
         liveness: &mut Liveness,

@@ -50,7 +50,7 @@ pub struct Liveness {
 #[derive(Debug)]
 struct Peer {
     /// The value of `heartbeats` at the peer's last heartbeat, or when tracking started.
-    last_heard: u64,
+    last_heartbeat: u64,
     /// The value of `heartbeats` when a hub last listed the peer as live.
     last_listed: u64,
     absent_probes: u64,
@@ -71,7 +71,7 @@ impl Liveness {
     /// Returns the number of the heartbeat to append now, if one is due. Only one is in flight at a time, so
     /// a stall is not followed by a burst.
     pub fn poll_heartbeat(&mut self, now: Time) -> Option<u64> {
-        self.next_heartbeat_at.take_if(|next_heartbeat_at| *next_heartbeat_at <= now)?;
+        self.next_heartbeat_at.take_if(|at| *at <= now)?;
         self.in_flight_since.get_or_insert(now);
         Some(self.heartbeats + 1)
     }
@@ -84,11 +84,12 @@ impl Liveness {
     /// Applies the next heartbeat from the cluster's log.
     pub fn apply_heartbeat(&mut self, now: Time, boot: BootId, number: u64) {
         if boot == self.own_boot && number > self.heartbeats {
-            (self.heartbeats, self.next_heartbeat_at, self.in_flight_since) =
-                (number, Some(now.plus_ms(HEARTBEAT_INTERVAL_MS)), None);
+            self.heartbeats = number;
+            self.next_heartbeat_at = Some(now.plus_ms(HEARTBEAT_INTERVAL_MS));
+            self.in_flight_since = None;
             self.peers.retain(|_, peer| number - peer.last_listed < PEER_EXPIRY_HEARTBEATS);
         } else if let Some(peer) = self.peers.get_mut(&boot) {
-            (peer.last_heard, peer.absent_probes) = (self.heartbeats, 0);
+            (peer.last_heartbeat, peer.absent_probes) = (self.heartbeats, 0);
         }
     }
 
@@ -121,7 +122,7 @@ impl Liveness {
     /// Returns true if `boot` has missed more heartbeats than timing differences between gateways can
     /// explain.
     pub fn is_missing_heartbeats(&self, boot: BootId) -> bool {
-        self.peers.get(&boot).is_some_and(|peer| self.heartbeats - peer.last_heard > MISSED_HEARTBEATS)
+        self.peers.get(&boot).is_some_and(|peer| self.heartbeats - peer.last_heartbeat > MISSED_HEARTBEATS)
     }
 
     pub(super) fn own_boot(&self) -> BootId {
@@ -133,12 +134,12 @@ impl Liveness {
     pub(super) fn check_peer(&mut self, boot: BootId) -> Option<Suspicion> {
         let heartbeats = self.heartbeats;
         let peer = self.peers.entry(boot).or_insert(Peer {
-            last_heard: heartbeats,
+            last_heartbeat: heartbeats,
             last_listed: heartbeats,
             absent_probes: 0,
         });
         peer.last_listed = heartbeats;
-        match heartbeats - peer.last_heard {
+        match heartbeats - peer.last_heartbeat {
             MISSED_HEARTBEATS.. if peer.absent_probes >= ABSENT_PROBES => Some(Suspicion::Absent),
             SILENT_HEARTBEATS.. => Some(Suspicion::Silent),
             _ => None,

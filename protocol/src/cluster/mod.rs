@@ -1,9 +1,9 @@
 //! Failure detection between the gateways of a cluster.
 //!
-//! Every gateway appends a heartbeat ([`Heartbeat`](crate::log::Heartbeat)) to the cluster's log about once a second,
-//! and reads all heartbeats. It measures a peer's silence by counting its *own heartbeats read back*, not in
-//! seconds. A leader election in the store delays all heartbeats equally, so it causes no suspicion. A false
-//! suspicion costs a restart but loses no data, because `NodeGone` fences the boot in each hub's log.
+//! Every gateway appends a heartbeat ([`Heartbeat`](crate::log::Heartbeat)) to the cluster's log about once a
+//! second, and reads all heartbeats. It measures a peer's silence by counting its *own heartbeats read back*,
+//! not in seconds. A leader election in the store delays all heartbeats equally, so it causes no suspicion. A
+//! false suspicion costs a restart but loses no data, because `NodeGone` fences the boot in each hub's log.
 //!
 //! * [`Liveness`] schedules heartbeats and probes, suspects peers, and detects this gateway's isolation.
 //! * [`HubFailureDetector`] decides when to declare a peer gone in one hub.

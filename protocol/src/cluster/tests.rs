@@ -221,7 +221,8 @@ fn the_last_gateway_declares_all_others_gone_and_stops_probing_them() {
     }
 }
 
-/// The looks at which boot 2 declares somebody gone, where `healthy_boots` beat `heartbeats_per_check` times before each look.
+/// The looks at which boot 2 declares somebody gone, where `healthy_boots` beat `heartbeats_per_check` times
+/// before each look.
 fn declarations(
     healthy_boots: &[u128],
     heartbeats_per_check: u64,

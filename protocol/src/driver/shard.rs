@@ -1,10 +1,10 @@
 //! Drives one shard. A *turn* is one iteration of its event loop.
 //!
 //! ```text
-//! turn: handle (log records, then other inputs) --> serve
+//! turn: handle (log records, then other inputs) --> run_due_work
 //!           --> poll_output until None, performing each output (appends come last)
-//!           --> answer queries --> end_turn (wakes the writers) --> step (checkpointing)
-//! next: on new input, at poll_timeout, or immediately if wants_turn
+//!           --> answer queries --> end_turn (wakes the writers) --> checkpoint_step
+//! next: on new input, at poll_timeout, or immediately if needs_turn
 //! ```
 
 use std::collections::VecDeque;
@@ -119,15 +119,16 @@ pub enum ShardOutput {
     /// Report the end of a session to logs and metrics.
     Ended(Box<SessionEnded>),
     /// This boot's start record had no effect. Every shard of the hub reports this. The caller must append a
-    /// new start record with an up-to-date `seen` offset.
+    /// new start record with an up-to-date `observed_end`.
     StartRecordStale,
     /// The log has declared this boot gone. The process must exit immediately and send no more responses.
     Fenced,
 }
 
 impl ShardDriver {
-    /// Creates a driver for a shard that replays the log starting at `replay_start`. All records from before this
-    /// boot have offsets below `replay_end`. `is_log_persistent` is true if the log persists after the process exits.
+    /// Creates a driver for a shard that replays the log starting at `replay_start`. All records from before
+    /// this boot have offsets below `replay_end`. `is_log_persistent` is true if the log persists after the
+    /// process exits.
     pub fn new(shard: Shard, replay_start: Offset, replay_end: Offset, is_log_persistent: bool) -> Self {
         Self {
             shard,
@@ -184,8 +185,8 @@ impl ShardDriver {
     /// closed store fails immediately and would be retried in a busy loop.
     pub fn drain(&mut self, now: Time) {
         self.is_draining = true;
-        self.shard
-            .handle(now, if self.is_log_persistent { Input::FlushAckFloors } else { Input::EndAllSessions });
+        let input = if self.is_log_persistent { Input::FlushAckFloors } else { Input::EndAllSessions };
+        self.shard.handle(now, input);
     }
 
     /// Closes all sockets with 1008, because the log has lost history (R12).
@@ -230,9 +231,12 @@ impl ShardDriver {
         self.startup.poll(&self.shard)
     }
 
+    /// Adds records to the turn's last append if they may share its outcome, and otherwise starts a new
+    /// append.
+    ///
     /// A single gateway batches a turn's records into one append, but keeps essential records apart, because
-    /// a full disk accepts only those. A shared log refuses some records and takes others: when it is full it
-    /// still takes releases, and a handler's reply may be too large for it. In a shared log, therefore,
+    /// a full disk accepts only those. A shared log refuses some records and accepts others: when it is full
+    /// it still accepts releases, and a handler's reply may be too large for it. In a shared log, therefore,
     /// only client requests are batched.
     fn merge_append(&mut self, append: AppendId, records: Vec<Arc<Record>>) {
         let is_request = |record: &Arc<Record>| {
@@ -247,12 +251,10 @@ impl ShardDriver {
                 last.ids.push(append);
                 last.records.extend(records);
             }
-            None => self.merged_appends.push_back(MergedAppend {
-                ids: vec![append],
-                records,
-                is_mergeable,
-                is_essential,
-            }),
+            None => {
+                let ids = vec![append];
+                self.merged_appends.push_back(MergedAppend { ids, records, is_mergeable, is_essential });
+            }
         }
     }
 
@@ -269,17 +271,18 @@ impl ShardDriver {
         self.shard.wake_writers();
     }
 
-    /// Runs `checkpoint_step`, one step of checkpointing, between two turns. Does nothing while draining. Returns the
-    /// changes to store, if any. Call [`ShardDriver::on_checkpoint_written`] when that write succeeds or fails.
+    /// Runs `step`, one step of checkpointing, between two turns. Does nothing while draining. Returns the
+    /// changes to store, if any. Call [`ShardDriver::on_checkpoint_written`] when that write succeeds or
+    /// fails.
     pub fn checkpoint_step(
         &mut self,
-        checkpoint_step: impl FnOnce(&Shard) -> CheckpointStep,
+        step: impl FnOnce(&Shard) -> CheckpointStep,
     ) -> Option<Vec<CheckpointChange>> {
         self.has_checkpoint_work = false;
         if self.is_draining {
             return None;
         }
-        match checkpoint_step(&self.shard) {
+        match step(&self.shard) {
             CheckpointStep::Idle => None,
             CheckpointStep::Continue => {
                 self.has_checkpoint_work = true;
@@ -302,7 +305,8 @@ impl ShardDriver {
         self.has_checkpoint_work || self.shard.has_pending_records()
     }
 
-    /// Returns the time of the next turn if no input arrives. `checkpoint_step` is the time of the next checkpoint step.
+    /// Returns the time of the next turn if no input arrives. `checkpoint_deadline` is the time of the next
+    /// checkpoint step.
     pub fn poll_timeout(&self, checkpoint_deadline: Option<Time>) -> Option<Time> {
         let checkpoint_deadline = checkpoint_deadline.filter(|_| !self.is_draining);
         [self.shard.poll_timeout(), checkpoint_deadline].into_iter().flatten().min()
@@ -330,5 +334,4 @@ impl ShardDriver {
 }
 
 #[cfg(test)]
-#[path = "shard_tests.rs"]
 mod tests;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::expression::{Comparison, Expression, Function, Identifier};
 use super::program::{BoolId, BoolNode, LiteralSet, NumberId, NumberNode, Program, TextId, TextNode};
-use super::text::{index_of, saturating_i64, substring, to_lowercase, to_uppercase, utf16_len};
+use super::text::{index_of, substring, to_lowercase, to_uppercase, utf16_len};
 
 /// Compiles a complete filter.
 pub fn compile(filter: &Expression) -> Program {
@@ -13,9 +13,10 @@ pub fn compile(filter: &Expression) -> Program {
     let root = compiler.compile_bool(filter);
     let Compiler { mut program, .. } = compiler;
     program.root = root;
-    for LiteralSet { literals: values, sorted_indexes: sorted, .. } in &mut program.literal_sets {
-        *sorted = (0..values.len()).collect();
-        sorted.sort_unstable_by(|a, b| LiteralSet::compare(values[*a].as_deref(), values[*b].as_deref()));
+    for LiteralSet { literals, sorted_indexes, .. } in &mut program.literal_sets {
+        *sorted_indexes = (0..literals.len()).collect();
+        let literal = |index: &usize| literals[*index].as_deref();
+        sorted_indexes.sort_unstable_by(|a, b| LiteralSet::compare(literal(a), literal(b)));
     }
     program
 }
@@ -30,13 +31,14 @@ enum Value {
     Groups,
 }
 
+/// The program under construction. Each map finds the index of an item that the program already contains.
 #[derive(Default)]
 struct Compiler {
     program: Program,
     texts: BTreeMap<TextNode, TextId>,
     numbers: BTreeMap<NumberNode, NumberId>,
     bool_nodes: BTreeMap<BoolNode, BoolId>,
-    /// The cost of each `Truth` node including its operands, in the unit of `FILTER_COST_MAX`.
+    /// The cost of each boolean node including its operands, in the unit of `FILTER_COST_MAX`.
     costs: Vec<usize>,
     literal_sets: BTreeMap<TextId, usize>,
     literals: BTreeMap<(usize, Option<Box<str>>), usize>,
@@ -199,7 +201,7 @@ impl Compiler {
         flat.sort_by_key(|id| self.costs[*id]);
         match (&*flat, neutral) {
             ([], _) => self.constant(neutral),
-            ([item], _) => *item,
+            ([operand], _) => *operand,
             (_, true) => self.add(BoolNode::All(flat)),
             (_, false) => self.add(BoolNode::Any(flat)),
         }
@@ -271,10 +273,10 @@ impl Compiler {
         }
     }
 
-    /// Builds the test that `text` equals `compile_expression`, where `None` means null.
+    /// Builds the test that `text` equals `value`, where `None` means null.
     fn equals_literal(&mut self, text: TextId, value: Option<Box<str>>) -> BoolId {
         if self.text_literal(text).is_some() {
-            // `equal_texts` handles two literals, so `compile_expression` is null here, and a literal is never null.
+            // `equal_texts` handles two literals, so `value` is null here, and a literal is never null.
             return self.constant(false);
         }
         let list = &mut self.program.literal_sets;
@@ -366,7 +368,7 @@ impl Compiler {
         }
     }
 
-    /// Evaluates `of` at compile time if both strings are literals.
+    /// Calls `evaluate` at compile time if both strings are literals.
     fn fold_literals<T>(&self, a: TextId, b: TextId, evaluate: impl Fn(&str, &str) -> T) -> Option<T> {
         Some(evaluate(self.text_literal(a)?, self.text_literal(b)?))
     }
@@ -395,27 +397,5 @@ impl Compiler {
             Some(None) => Value::Null,
             None => self.text(TextNode::Substring(text, start, length)),
         }
-    }
-}
-
-impl Comparison {
-    /// Returns true if the comparison holds. `None` means null.
-    pub fn evaluate(self, left: Option<i64>, right: Option<i64>) -> bool {
-        let operands = left.zip(right);
-        match self {
-            Self::Equal => left == right,
-            Self::NotEqual => left != right,
-            Self::Greater => operands.is_some_and(|(left, right)| left > right),
-            Self::GreaterOrEqual => operands.is_some_and(|(left, right)| left >= right),
-            Self::Less => operands.is_some_and(|(left, right)| left < right),
-            Self::LessOrEqual => operands.is_some_and(|(left, right)| left <= right),
-        }
-    }
-}
-
-impl NumberNode {
-    /// Converts a group count to the filter language's integer type.
-    pub fn from_group_count(groups: usize) -> i64 {
-        saturating_i64(groups)
     }
 }

@@ -7,7 +7,7 @@
 use std::borrow::Cow;
 
 use super::program::{BoolId, BoolNode, NumberId, NumberNode, Program, TextId, TextNode};
-use super::text::{contains, index_of, substring, to_lowercase, to_uppercase, utf16_len};
+use super::text::{contains, index_of, saturating_i64, substring, to_lowercase, to_uppercase, utf16_len};
 use super::{SUBJECTS_MAX, Subject};
 
 /// Processing this many bytes of a string counts as one step.
@@ -23,10 +23,11 @@ pub struct Evaluator<'p, S> {
     evaluated_masks: Vec<u64>,
     /// For each boolean node, the connections for which it evaluated to true.
     true_masks: Vec<u64>,
-    /// For each entry of `Program::literal_sets`, the connections already looked up. `match_masks` has the matches for
-    /// each literal.
+    /// For each entry of `Program::literal_sets`, the connections already looked up.
     searched_masks: Vec<u64>,
+    /// For each literal of each set, the connections whose string equals it.
     match_masks: Vec<Vec<u64>>,
+    /// The work done so far. A step takes a few nanoseconds.
     steps: usize,
 }
 
@@ -41,11 +42,7 @@ impl<'p, S: Subject> Evaluator<'p, S> {
             evaluated_masks: vec![0; node_count],
             true_masks: vec![0; node_count],
             searched_masks: vec![0; program.literal_sets.len()],
-            match_masks: program
-                .literal_sets
-                .iter()
-                .map(|literal_set| vec![0; literal_set.literals.len()])
-                .collect(),
+            match_masks: program.literal_sets.iter().map(|set| vec![0; set.literals.len()]).collect(),
             steps: 0,
         }
     }
@@ -76,13 +73,8 @@ impl<'p, S: Subject> Evaluator<'p, S> {
     fn evaluate_uncached(&mut self, id: BoolId, mask: u64) -> u64 {
         let program = self.program;
         match &program.bool_nodes[id] {
-            BoolNode::Constant(result) => {
-                if *result {
-                    mask
-                } else {
-                    0
-                }
-            }
+            BoolNode::Constant(true) => mask,
+            BoolNode::Constant(false) => 0,
             BoolNode::Not(operand) => mask & !self.evaluate(*operand, mask),
             BoolNode::All(operands) => {
                 let mut true_mask = mask;
@@ -133,7 +125,7 @@ impl<'p, S: Subject> Evaluator<'p, S> {
         self.match_masks[literal_set][literal] & mask
     }
 
-    /// Evaluates a leaf node for the connection at index `index`.
+    /// Evaluates a leaf node for the connection at `index`.
     fn evaluate_leaf(&mut self, leaf: &BoolNode, index: usize) -> bool {
         self.steps += 1;
         match leaf {
@@ -209,7 +201,7 @@ impl<'p, S: Subject> Evaluator<'p, S> {
     fn number(&mut self, id: NumberId, index: usize) -> Option<i64> {
         match self.program.numbers[id] {
             NumberNode::Literal(number) => Some(number),
-            NumberNode::GroupCount => Some(NumberNode::from_group_count(self.subjects[index].group_count())),
+            NumberNode::GroupCount => Some(saturating_i64(self.subjects[index].group_count())),
             NumberNode::Length(text) => {
                 let text = self.text(text, index)?;
                 self.steps += text.len() / BYTES_PER_STEP;

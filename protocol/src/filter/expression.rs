@@ -120,6 +120,19 @@ impl Comparison {
         })
     }
 
+    /// Returns true if the comparison holds. `None` means null.
+    pub fn evaluate(self, left: Option<i64>, right: Option<i64>) -> bool {
+        let operands = left.zip(right);
+        match self {
+            Self::Equal => left == right,
+            Self::NotEqual => left != right,
+            Self::Greater => operands.is_some_and(|(left, right)| left > right),
+            Self::GreaterOrEqual => operands.is_some_and(|(left, right)| left >= right),
+            Self::Less => operands.is_some_and(|(left, right)| left < right),
+            Self::LessOrEqual => operands.is_some_and(|(left, right)| left <= right),
+        }
+    }
+
     /// Returns true for the ordering operators, which accept only numbers.
     pub fn is_ordering(self) -> bool {
         !matches!(self, Self::Equal | Self::NotEqual)

@@ -1,15 +1,17 @@
 //! The filter language for selecting connections: OData expressions, evaluated per connection.
 //!
 //! ```text
-//! filter   = or                                       must be a bool
-//! or       = and  { "or"  and }
-//! and      = compared { "and" compared }
-//! compared = negated { ("eq"|"ne"|"gt"|"ge"|"lt"|"le") negated }
-//! negated  = "not" negated | contained
-//! contained= primary [ "in" ( list | "groups" ) ]
-//! list     = "(" [ or ] { "," [ or ] } ")"            empty items are ignored
-//! primary  = string | int32 | "true" | "false" | "null" | identifier | function "(" [ or { "," or } ] ")" | "(" or ")"
+//! filter     = or                                       must be a bool
+//! or         = and { "or" and }
+//! and        = comparison { "and" comparison }
+//! comparison = not { ("eq"|"ne"|"gt"|"ge"|"lt"|"le") not }
+//! not        = "not" not | in
+//! in         = primary [ "in" ( list | "groups" ) ]
+//! list       = "(" [ or ] { "," [ or ] } ")"            empty items are ignored
+//! primary    = string | int32 | "true" | "false" | "null" | identifier
+//!            | function "(" [ or { "," or } ] ")" | "(" or ")"
 //! ```
+//!
 //! The identifiers `connectionId`, `userId`, `groups` and `protocol` are case-insensitive. Keywords and
 //! function names are lowercase. Strings use single quotes, and a quote inside a string is doubled. `not`
 //! binds tighter than a comparison, so `not userId eq 'a'` negates a string and is refused.
@@ -130,7 +132,7 @@ pub enum FilterErrorKind {
     #[error("expressions are nested deeper than {FILTER_DEPTH_MAX}")]
     TooDeep,
     /// The cost exceeds [`FILTER_COST_MAX`].
-    #[error("the filter computes more than {FILTER_COST_MAX} values of each connection")]
+    #[error("the filter computes more than {FILTER_COST_MAX} values per connection")]
     TooCostly,
     /// A syntax error, with a description of the expected token.
     #[error("{0} is expected")]
@@ -138,11 +140,11 @@ pub enum FilterErrorKind {
     /// An unknown identifier, literal or function.
     #[error("'{0}' is not supported")]
     Unsupported(String),
-    /// A number that does not fit in an `i32`.
+    /// A number that is not an integer, or does not fit in an `i32`.
     #[error("the number is not a 32-bit integer")]
     NotInt32,
     /// A function with too few or too many arguments.
-    #[error("the function takes another number of arguments")]
+    #[error("wrong number of arguments for this function")]
     ArgumentCount,
     /// A type mismatch.
     #[error("type '{actual}', expected '{expected}'")]
@@ -197,7 +199,7 @@ impl Filter {
         self.program.groups.iter().map(|name| &**name)
     }
 
-    /// Returns the name at index `index` of `groups`.
+    /// Returns the name at `index` in `groups`.
     pub(crate) fn group(&self, index: usize) -> Option<&str> {
         self.program.groups.get(index).map(|name| &**name)
     }

@@ -36,7 +36,7 @@ impl ParserError<Input<'_>> for ParseError {
     type Inner = Self;
 
     fn from_input(input: &Input<'_>) -> Self {
-        error_at(input.current_token_start(), FilterErrorKind::Expected("something else"))
+        error_at(input.current_token_start(), FilterErrorKind::Expected("a different token"))
     }
 
     fn into_inner(self) -> Result<Self, Self> {
@@ -90,7 +90,7 @@ fn chain(
         word(input)?;
         operands.push(operand(input)?.expect_type(Type::Bool)?.expression);
     }
-    Ok(TypedExpression { expression: combine(operands), result_type: Type::Bool, offset })
+    Ok(TypedExpression::boolean(combine(operands), offset))
 }
 
 fn comparison_expression(input: &mut Input<'_>) -> ParseResult<TypedExpression> {
@@ -107,11 +107,7 @@ fn comparison_expression(input: &mut Input<'_>) -> ParseResult<TypedExpression> 
         let right = if comparison.is_ordering() { right.expect_type(Type::Int)? } else { right };
         let offset = left.offset;
         let operands = Box::new([left.expression, right.expression]);
-        left = TypedExpression {
-            expression: Expression::Compare(comparison, operands),
-            result_type: Type::Bool,
-            offset,
-        };
+        left = TypedExpression::boolean(Expression::Compare(comparison, operands), offset);
     }
     input.state = depth;
     Ok(left)
@@ -124,11 +120,7 @@ fn not_expression(input: &mut Input<'_>) -> ParseResult<TypedExpression> {
     }
     word(input)?;
     let operand = nested(input, not_expression)?.expect_type(Type::Bool)?;
-    Ok(TypedExpression {
-        expression: Expression::Not(Box::new(operand.expression)),
-        result_type: Type::Bool,
-        offset,
-    })
+    Ok(TypedExpression::boolean(Expression::Not(Box::new(operand.expression)), offset))
 }
 
 fn in_expression(input: &mut Input<'_>) -> ParseResult<TypedExpression> {
@@ -147,7 +139,7 @@ fn in_expression(input: &mut Input<'_>) -> ParseResult<TypedExpression> {
         }
         (false, _) => return Err(error_at(right_offset, FilterErrorKind::Expected("a list or 'groups'"))),
     };
-    Ok(TypedExpression { expression, result_type: Type::Bool, offset })
+    Ok(TypedExpression::boolean(expression, offset))
 }
 
 /// Parses the items of a list and its closing parenthesis.
@@ -237,6 +229,10 @@ fn arguments(input: &mut Input<'_>, function: Function, offset: usize) -> ParseR
 }
 
 impl TypedExpression {
+    fn boolean(expression: Expression, offset: usize) -> Self {
+        Self { expression, result_type: Type::Bool, offset }
+    }
+
     fn expect_type(self, expected: Type) -> ParseResult<Self> {
         let is_null_number = expected == Type::Int && self.result_type == Type::Null;
         if self.result_type == expected || is_null_number {
@@ -292,7 +288,7 @@ fn int(input: &mut Input<'_>) -> ParseResult<i32> {
     let number = number.map_err(|_| error_at(offset, FilterErrorKind::Expected("a number")))?;
     let following_char = next_char(input);
     if following_char.is_some_and(|c| is_word_char(c) || c == '.') {
-        return Err(error_at(offset, FilterErrorKind::Unsupported("another number than an int".to_owned())));
+        return Err(error_at(offset, FilterErrorKind::NotInt32));
     }
     number.parse().map_err(|_| error_at(offset, FilterErrorKind::NotInt32))
 }

@@ -1,6 +1,7 @@
 //! The compiled form of a filter, in which each distinct subexpression appears once.
 //!
-//! [`compile`](super::compile) builds it, and [`run`](super::run) evaluates it for many connections at once.
+//! [`compile`](super::compile) builds it, and [`evaluate`](super::evaluate) evaluates it for many connections
+//! at once.
 
 use std::cmp::Ordering;
 
@@ -90,7 +91,8 @@ pub enum BoolNode {
     Any(Vec<BoolId>),
     /// True if both operands have the same value.
     BoolEquals(BoolId, BoolId),
-    /// True if a string equals a literal. Holds an index into [`Program::literal_sets`] and one into its `values`.
+    /// True if a string equals a literal. Holds an index into [`Program::literal_sets`] and one into its
+    /// `literals`.
     EqualsLiteral(usize, usize),
     /// True if two strings are equal or both null.
     TextEquals(TextId, TextId),
@@ -115,7 +117,7 @@ pub struct LiteralSet {
     pub text: TextId,
     /// The literals. `None` means null.
     pub literals: Vec<Option<Box<str>>>,
-    /// Indexes into `values`, sorted by [`LiteralSet::compare`].
+    /// Indexes into `literals`, sorted by [`LiteralSet::compare`].
     pub sorted_indexes: Vec<usize>,
 }
 
@@ -126,12 +128,10 @@ impl LiteralSet {
         key(a).cmp(&key(b)).then_with(|| a.cmp(&b))
     }
 
-    /// Returns the index of `text` in `values`.
+    /// Returns the index of `text` in `literals`.
     pub fn find(&self, text: Option<&str>) -> Option<usize> {
-        let index = self
-            .sorted_indexes
-            .binary_search_by(|index| Self::compare(self.literals[*index].as_deref(), text));
-        Some(self.sorted_indexes[index.ok()?])
+        let compare = |index: &usize| Self::compare(self.literals[*index].as_deref(), text);
+        Some(self.sorted_indexes[self.sorted_indexes.binary_search_by(compare).ok()?])
     }
 }
 
@@ -159,14 +159,8 @@ impl Program {
                 leaf => cost += self.bool_cost(leaf),
             }
         }
-        let literal_set_cost = |(literal_set, _): (&LiteralSet, _)| self.text_cost(literal_set.text).max(1);
-        cost + self
-            .literal_sets
-            .iter()
-            .zip(is_set_needed)
-            .filter(|(_, is_set_used)| *is_set_used)
-            .map(literal_set_cost)
-            .sum::<usize>()
+        let needed_sets = self.literal_sets.iter().zip(is_set_needed).filter(|(_, is_needed)| *is_needed);
+        cost + needed_sets.map(|(set, _)| self.text_cost(set.text).max(1)).sum::<usize>()
     }
 
     /// Returns the approximate memory use in bytes, excluding the contents of literals.
@@ -179,17 +173,14 @@ impl Program {
         }
 
         let Self { root: _, bool_nodes, texts, text_costs, numbers, literal_sets, groups } = self;
-        let literal_set_bytes: usize = literal_sets
-            .iter()
-            .map(|literal_set| list_bytes(&literal_set.literals) + list_bytes(&literal_set.sorted_indexes))
-            .sum();
+        let set_bytes = |set: &LiteralSet| list_bytes(&set.literals) + list_bytes(&set.sorted_indexes);
         list_bytes(bool_nodes)
             + list_bytes(texts)
             + list_bytes(text_costs)
             + list_bytes(numbers)
             + list_bytes(literal_sets)
             + list_bytes(groups)
-            + literal_set_bytes
+            + literal_sets.iter().map(set_bytes).sum::<usize>()
     }
 
     /// Returns the cost per connection of a boolean node, excluding its boolean operands.

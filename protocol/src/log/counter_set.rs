@@ -27,8 +27,8 @@ impl CounterSet {
         }
     }
 
-    pub fn remove_below(&mut self, floor: u64) {
-        self.0.drain(..self.0.partition_point(|counter| *counter < floor));
+    pub fn remove_below(&mut self, limit: u64) {
+        self.0.drain(..self.0.partition_point(|counter| *counter < limit));
     }
 
     /// Iterates in ascending order.

@@ -17,8 +17,8 @@ pub struct HubTime {
 }
 
 impl HubTime {
-    /// Starts the hub's time at the later of the boot's clock, `boot_clock`, and the last timestamp in the log or
-    /// its checkpoint, `last_logged`.
+    /// Starts the hub's time at the later of the boot's clock, `boot_clock`, and the last timestamp in the
+    /// log or its checkpoint, `last_logged`.
     pub fn start(boot_clock: Time, last_logged: Time) -> Self {
         Self { ahead_ms: last_logged.0.saturating_sub(boot_clock.0) }
     }

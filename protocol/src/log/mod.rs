@@ -1,56 +1,35 @@
 //! Records, checkpoints and their stable encoding.
 //!
 //! A hub's log is a sequence of [`Record`]s, each at an [`Offset`]. A checkpoint is a snapshot of the state
-//! that results from folding the log. Storage and the fold itself are outside this module.
+//! that results from folding the log. `protocol/proto/log.proto` defines the stored form of both. Storage and
+//! the fold itself are outside this module.
 
-mod ack_floor_encoding;
-mod application_encoding;
 mod checkpoint;
-mod checkpoint_encoding;
 mod counter_set;
-mod encoding;
-mod enum_encoding;
-mod event_handler;
-mod event_handler_encoding;
-mod fingerprint;
-mod heartbeat;
+#[rustfmt::skip]
+mod generated;
 mod hub_time;
-mod idempotency_key;
-mod identity;
-mod node;
-mod node_encoding;
 mod ownership;
 mod proposer;
-mod record;
-mod record_size;
-mod request_encoding;
-mod selection;
+mod records;
 
 pub use checkpoint::{
-    AppliedAppends, CHUNKS, CheckpointChange, CheckpointKey, ChunkCheckpoint, HubCheckpoint,
-    MessageCheckpoint, MessageRef, NodeCheckpoint, PermissionRulesCheckpoint, SequenceIdsCheckpoint,
-    SessionCheckpoint, chunk_of,
+    AppliedAppends, CHECKPOINT_VERSION, CHUNKS, CheckpointChange, CheckpointError, CheckpointKey,
+    ChunkCheckpoint, HubCheckpoint, MessageCheckpoint, MessageRef, NodeCheckpoint, PermissionRulesCheckpoint,
+    REQUESTS_PER_PAGE, RememberedRequest, RequestKind, RequestPage, RequestRange, RequestsCheckpoint,
+    SequenceIdsCheckpoint, SessionCheckpoint, chunk_of, decode_requests, encode_requests,
 };
-pub use checkpoint_encoding::{CHECKPOINT_VERSION, CheckpointError};
 pub(crate) use counter_set::CounterSet;
-pub use encoding::{RECORD_VERSION, RecordError};
-pub use event_handler::{Disconnected, EventId, EventSubject, HandlerReply, HandlerState};
-pub use fingerprint::Fingerprint;
-pub use heartbeat::{Heartbeat, NodeStatus};
+pub use generated::NodeStatus;
 pub use hub_time::HubTime;
-pub use idempotency_key::{
-    IdempotencyKey, REQUESTS_PER_PAGE, Refusal, RememberedRequest, RequestDigest, RequestKind, RequestPage,
-    RequestParts, RequestRange, RequestsCheckpoint,
-};
-pub use identity::SessionIdentity;
-pub use node::{NodeGone, NodeName, NodeNameError, NodeStarted, Release};
 pub use ownership::Ownership;
 pub use proposer::Proposer;
-pub use record::{
-    AckFloor, AckKey, AppendKey, Body, EndReason, Key, Opened, Permission, Published, Record, Sent,
+pub use records::{
+    AckFloor, AckKey, AppendKey, Audience, Body, BodyInfo, Disconnected, EndReason, EventId, EventSubject,
+    Fingerprint, HandlerReply, HandlerState, Heartbeat, IdempotencyKey, Key, NodeGone, NodeName,
+    NodeNameError, NodeStarted, Opened, Permission, Published, RECORD_VERSION, Record, RecordClass,
+    RecordError, Refusal, Release, RequestDigest, RequestParts, Selection, Sent, SessionIdentity,
 };
-pub use request_encoding::{decode_requests, encode_requests};
-pub use selection::{Audience, Selection};
 
 use std::fmt;
 

@@ -5,14 +5,14 @@ use super::{BootId, Offset};
 /// The ownership of a session, according to the log.
 ///
 /// The *holder* has the session's socket, or waits for the client to resume, and sends messages. Only the
-/// *owner* (the `owner` field) may propose records for the session. Both are identified by boot.
+/// *owner* may propose records for the session. Both are identified by boot.
 ///
 /// ```text
-///                      attach(B)                    release(A), or forget(A)
+///                      attach(B)                  release(A), remove_boot(A)
 ///  holder A, owner A ------------> holder B, owner A ------------------------> holder B, owner B
 ///           ^                               |  attach(A): A remains the owner
 ///           '-------------------------------'
-///  forget(A) while A is holder: no holder, and no owner unless another boot has yet to release.
+///  remove_boot(A) while A is holder: no holder, and no owner unless another boot has yet to release.
 ///  attach(B) without an owner: B becomes holder and owner at once.
 /// ```
 ///
@@ -30,7 +30,7 @@ pub struct Ownership {
 }
 
 impl Ownership {
-    /// Returns the ownership in which `boot` is holder and owner from offset `offset`.
+    /// Returns the ownership in which `boot` is holder and owner from `offset` on.
     pub fn new(boot: BootId, offset: Offset) -> Self {
         Self { holder: Some(boot), attach_offset: offset, owner: Some(boot), owner_since: offset }
     }
@@ -50,7 +50,7 @@ impl Ownership {
         self.owner == Some(boot)
     }
 
-    /// Makes `boot` the holder from offset `offset`. It also becomes the owner, unless another owner has yet to
+    /// Makes `boot` the holder from `offset` on. It also becomes the owner, unless another owner has yet to
     /// release the session. Returns true if the holder changed.
     pub fn attach(&mut self, boot: BootId, offset: Offset) -> bool {
         let has_changed = !self.is_held_by(boot);
@@ -63,9 +63,9 @@ impl Ownership {
         has_changed
     }
 
-    /// Passes ownership from `owner` to the holder at offset `offset`. Returns true if the release took effect.
+    /// Passes ownership from `owner` to the holder at `offset`. Returns true if the release took effect.
     ///
-    /// An owner releases a session once it has read another boot's attachment, at offset `attach_offset`, and has
+    /// An owner releases a session once it has read another boot's attachment, at `attach_offset`, and has
     /// nothing in flight. The release is ignored if `owner` is not the owner, or has attached again since.
     pub fn release(&mut self, owner: BootId, attach_offset: Offset, offset: Offset) -> bool {
         let is_effective = self.is_owned_by(owner) && attach_offset > self.owner_since;
@@ -104,7 +104,7 @@ mod tests {
         assert!(ownership.is_held_by(B) && ownership.is_owned_by(A) && !ownership.is_held_and_owned_by(B));
         assert!(ownership.release(A, Offset(1), Offset(2)));
         assert!(ownership.is_held_and_owned_by(B));
-        assert!(!ownership.release(A, Offset(1), Offset(3)), "a copy");
+        assert!(!ownership.release(A, Offset(1), Offset(3)), "a duplicate");
         assert_eq!(ownership.owner_since, Offset(2));
     }
 
@@ -114,7 +114,10 @@ mod tests {
         ownership.attach(B, Offset(1));
         assert!(ownership.attach(A, Offset(2)));
         ownership.attach(B, Offset(3));
-        assert!(!ownership.release(A, Offset(1), Offset(4)), "it answers the attachment before A's own");
+        assert!(
+            !ownership.release(A, Offset(1), Offset(4)),
+            "the release is for an attachment before A's own"
+        );
         assert!(ownership.is_owned_by(A));
         assert!(ownership.release(A, Offset(3), Offset(5)) && ownership.is_held_and_owned_by(B));
     }

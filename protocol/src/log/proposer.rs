@@ -36,8 +36,8 @@ impl Proposer {
         self.unresolved.insert(counter);
         let resolved_below = self.unresolved.iter().next().unwrap_or(counter);
         self.advance_time(now);
-        let boot = AppendKey { boot: self.boot, shard: self.shard, counter, resolved_below };
-        (Key { append: boot, ack, request: None }, self.last_time)
+        let append = AppendKey { boot: self.boot, shard: self.shard, counter, resolved_below };
+        (Key { append, ack, request: None }, self.last_time)
     }
 
     /// Advances the proposer's time to at least `time`, which comes from the clock or from the log.

@@ -1,6 +1,6 @@
 //! Tracks the sessions whose ack floor has advanced but is not in the log yet (R14).
 //!
-//! A session's ack floor (*mark* in identifiers) is the sequence id up to which it needs no redelivery.
+//! A session's ack floor is the sequence id up to which it needs no redelivery.
 //! Sequence acks and expiry free messages without involving the shard. Each outbox counts the messages freed
 //! since its last ack floor update, and adds its session once to a queue that the shard drains.
 
@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use super::OutboxLimits;
 use crate::log::Offset;
 
-/// An ack floor update becomes urgent once more than `1 / UNMARKED_PART` of an outbox limit has been freed,
+/// An ack floor update becomes urgent once more than an outbox limit divided by this has been freed,
 /// because a restart would restore those messages.
 const URGENT_LIMIT_DIVISOR: usize = 4;
 

@@ -1,6 +1,11 @@
 //! A session's state for the application's event handlers, and the numbering of its events.
+//!
+//! A handler is called between two batches of requests. Its response becomes one record with the event's ack
+//! id. A handled event is therefore not handled again, while a failed event can be retried.
 
-use crate::log::{EventId, HandlerState};
+use std::sync::Arc;
+
+use crate::log::{EventId, HandlerState, Record};
 use crate::wire::{EventName, Metadata, Payload, Upstream};
 
 /// A session's connection state and event counters.
@@ -45,4 +50,17 @@ pub struct EventCall {
     pub payload: Payload,
     /// The metadata sent with the payload.
     pub metadata: Metadata,
+}
+
+/// The result of processing an event handler's response.
+#[derive(Debug)]
+pub enum CallOutcome {
+    /// The call is no longer pending.
+    NotPending,
+    /// The call succeeded, and there is nothing to append.
+    Resolved,
+    /// The call succeeded, and this record must be appended.
+    Append(Arc<Record>),
+    /// The event was not handled.
+    Failed,
 }

@@ -1,5 +1,7 @@
 //! Limits on a session's queued messages, requests and replies.
 
+use std::collections::VecDeque;
+
 /// Limits on the messages queued for a client. Exceeding either ends the session (R9).
 #[derive(Debug, Clone, Copy)]
 pub struct OutboxLimits {
@@ -18,4 +20,15 @@ pub struct RequestLimits {
     pub request_bytes_max: usize,
     /// The maximum memory of unwritten replies, in bytes.
     pub reply_bytes_max: usize,
+}
+
+/// The capacity that an empty queue may keep, so that a quiet session does not allocate for each message.
+pub(super) const IDLE_CAPACITY_MAX: usize = 16;
+
+/// Frees an empty queue's buffer if its capacity exceeds `IDLE_CAPACITY_MAX`. Such buffers add up over tens
+/// of thousands of idle sessions.
+pub(super) fn shrink_if_empty<T>(queue: &mut VecDeque<T>) {
+    if queue.is_empty() && queue.capacity() > IDLE_CAPACITY_MAX {
+        *queue = VecDeque::new();
+    }
 }

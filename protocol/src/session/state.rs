@@ -1,28 +1,24 @@
-//! The `Session` type, and the validation of its requests before they are appended.
+//! The `Session` type: its creation, its checkpoint, and the batching of its requests.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use super::events::{EventCall, SessionEvents};
-use super::request_queue::reused_ack_id_error;
-use super::retry_order::{Attempt, RetryOrder};
+use super::requests::retry_order::{Attempt, RetryOrder};
+use super::requests::validation::{
+    PendingGroups, RequestValidator, out_of_order_error, raw_refusal_close, refusal,
+};
 use super::{
-    AckIdStatus, AckWindow, AppendOutcome, AttachEpoch, BatchWork, Memberships, MemoryBudget, Outbox,
-    OutboxLimits, Permissions, Principal, RateLimits, ReconnectLoopDetector, RequestLimits, RequestQueue,
-    Reservation, SessionCharge, SessionLimits, SharedMessage, SharedOutbox, Slot, Throttle, UserPermit,
-    membership_bytes,
+    AckWindow, AppendOutcome, AttachEpoch, BatchWork, CallOutcome, EventCall, JoinLimits, Memberships,
+    MemoryBudget, Outbox, OutboxLimits, Permissions, Principal, RateLimits, ReconnectLoopDetector,
+    RequestLimits, RequestQueue, SessionCharge, SessionEvents, SessionLimits, SharedMessage, SharedOutbox,
+    Slot, Throttle, UserPermit, membership_bytes,
 };
 use crate::log::{
-    AckKey, Body, EndReason, Fingerprint, Offset, Opened, Ownership, Permission, Proposer, Published, Record,
-    SessionCheckpoint, SessionIdentity, Time, chunk_of,
+    AckKey, Body, Disconnected, EndReason, EventSubject, Fingerprint, HandlerReply, HandlerState, Offset,
+    Opened, Ownership, Permission, Proposer, Record, SessionCheckpoint, SessionIdentity, Time, chunk_of,
 };
-use crate::wire::limits::GROUP_NAMES_BYTES_MAX;
-use crate::wire::{
-    AckError, AckId, Close, ConnectionId, Downstream, Encoding, ErrorName, GroupName, SequenceId, Upstream,
-    UserId,
-};
+use crate::wire::{AckError, Close, Downstream, Encoding, SequenceId, Upstream};
 
 /// All state that belongs to one connection id.
 #[derive(Debug)]
@@ -74,9 +70,11 @@ pub struct Session {
 /// The lifecycle phase of a session.
 ///
 /// ```text
-/// Live --client closed, protocol violated, raw frame or event refused, socket of an unreliable session lost--> Finishing
-/// Finishing --requests resolved, or an event called--> Ending
-/// Live, Finishing --overflow, eviction, expiry, stop--> Ending --`Ended` applied--> (gone)
+/// Live            --> Finishing   the client closes the session or violates the protocol, a raw frame or an
+///                                 event is refused, or an unreliable session loses its socket
+/// Finishing       --> Ending      the pending requests are resolved, or an event handler has been called
+/// Live, Finishing --> Ending      outbox overflow, eviction, expiry, or the gateway stops
+/// Ending          --> (removed)   the `Ended` record is applied
 /// ```
 ///
 /// If the `Ended` record cannot be appended, the session stays in `Ending` and the append is retried (R9).
@@ -302,8 +300,8 @@ impl Session {
         }
     }
 
-    /// Turns the waiting requests into the next batch and returns its records. Every refusal is decided here, before
-    /// the append, against applied state and the batch itself (R4).
+    /// Turns the waiting requests into the next batch and returns its records. Every refusal is decided here,
+    /// before the append, against applied state and the batch itself (R4).
     pub fn next_batch(
         &mut self,
         now: Time,
@@ -317,13 +315,9 @@ impl Session {
         let Self { requests, identity, permissions, groups, ack_window, outbox, retry_order, .. } = self;
         let batch = requests.batch_number() + 1;
         let outbox = &*outbox;
+        // Only the first record of a batch carries the ack floor.
         let mut ack_floor_source = Some(outbox);
-        let validator = RequestValidator {
-            connection_id: &identity.connection_id,
-            user_id: identity.user_id.as_ref(),
-            permissions,
-            ack_window,
-        };
+        let validator = RequestValidator { identity, permissions, ack_window };
         let mut pending_groups = PendingGroups::new(groups);
         let steps = |message: &Upstream| validator.permissions.match_cost_steps(message);
         let BatchWork { records, call } = requests.next_batch(steps, |message, ack_ids_in_batch| {
@@ -357,7 +351,7 @@ impl Session {
             match message {
                 Upstream::JoinGroup { group, .. } => {
                     if let Err(error) = pending_groups.join(group, join_limits) {
-                        return Slot::Response(validator.refusal(message, error));
+                        return Slot::Response(refusal(message, error));
                     }
                 }
                 Upstream::LeaveGroup { group, .. } => pending_groups.leave(group),
@@ -366,7 +360,7 @@ impl Session {
             if let (Some(order), Some(ack), Body::Published(published)) = (&mut *retry_order, ack, &body)
                 && !order.admit(Attempt::new(ack.ack_id, published, batch))
             {
-                return Slot::Response(validator.refusal(message, out_of_order_error()));
+                return Slot::Response(refusal(message, out_of_order_error()));
             }
             let (key, time) = proposer.next_key(now, ack);
             let sequence_ack = ack_floor_source.take().and_then(|outbox| outbox.lock().take_ack_floor());
@@ -380,17 +374,48 @@ impl Session {
         let call = call.and_then(|message| self.events.build_call(message));
         NextBatch { records, call, close }
     }
-}
 
-/// The limits that a session's joins are checked against.
-#[derive(Debug, Clone, Copy)]
-pub struct JoinLimits<'a> {
-    /// The maximum number of groups, including those that the application added the session to.
-    pub groups_max: usize,
-    /// The budget from which memory for each new membership is reserved.
-    pub budget: &'a Arc<MemoryBudget>,
-    /// The principal that pays for that memory.
-    pub principal: Principal,
+    /// Returns the session details that are sent to event handlers.
+    pub fn event_subject(&self) -> EventSubject {
+        EventSubject { identity: self.identity.clone(), state: self.events.state.clone() }
+    }
+
+    /// Builds the session's `disconnected` event.
+    pub fn disconnected_event(&self, number: u64, time: Time, reason: String) -> Disconnected {
+        Disconnected { subject: self.event_subject(), number, time, reason }
+    }
+
+    /// Processes the response to the handler call in the batch with this number. An error is reported to the
+    /// client, if the event had an ack id.
+    pub fn complete_call(
+        &mut self,
+        now: Time,
+        batch_number: u64,
+        response: Result<(Option<HandlerReply>, Option<HandlerState>), AckError>,
+        proposer: &mut Proposer,
+    ) -> CallOutcome {
+        let mut outcome = CallOutcome::NotPending;
+        let connection_id = &self.identity.connection_id;
+        self.requests.complete_call(batch_number, |ack| {
+            let (slot, call_outcome) = match response {
+                Ok((None, None)) if ack.is_none() => (Slot::Response(None), CallOutcome::Resolved),
+                Ok((reply, state)) => {
+                    let (key, time) = proposer.next_key(now, ack);
+                    let body = Body::Handled { connection_id: connection_id.clone(), reply, state };
+                    let record = Arc::new(Record { key, time, sequence_ack: None, body });
+                    let append = CallOutcome::Append(Arc::clone(&record));
+                    (Slot::Append { record, outcome: AppendOutcome::Pending }, append)
+                }
+                Err(error) => {
+                    let refusal = |AckKey { ack_id, .. }| Downstream::Ack { ack_id, error: Some(error) };
+                    (Slot::Response(ack.map(refusal)), CallOutcome::Failed)
+                }
+            };
+            outcome = call_outcome;
+            slot
+        });
+        outcome
+    }
 }
 
 /// The result of [`Session::next_batch`].
@@ -403,184 +428,4 @@ pub struct NextBatch {
     /// Set if a frame was refused and no ack can report that, so the socket must be closed. The batch
     /// contains nothing that the client sent after that frame.
     pub close: Option<Close>,
-}
-
-/// Returns the close frame that reports a refused request to a raw client, which receives no acks.
-fn raw_refusal_close(message: &Upstream) -> Close {
-    match message {
-        Upstream::SendToGroup { .. } => Close::RAW_SEND_FORBIDDEN,
-        _ => Close::INTERNAL_ERROR,
-    }
-}
-
-/// The groups that a session will be in once the batch so far is applied.
-struct PendingGroups<'a> {
-    applied: &'a Memberships,
-    changes: BTreeMap<GroupName, bool>,
-    len: usize,
-    /// The total length of the group names, in bytes.
-    name_bytes: usize,
-    reservation: Option<Reservation>,
-}
-
-impl<'a> PendingGroups<'a> {
-    fn new(applied: &'a Memberships) -> Self {
-        let (len, name_bytes) = (applied.len(), applied.name_bytes());
-        Self { applied, changes: BTreeMap::new(), len, name_bytes, reservation: None }
-    }
-
-    /// Adds a group and reserves its memory, or fails at a limit. Joining a group again always succeeds.
-    fn join(&mut self, group: &GroupName, join_limits: JoinLimits<'_>) -> Result<(), AckError> {
-        let JoinLimits { groups_max, budget, principal } = join_limits;
-        if self.contains(group) {
-            return Ok(());
-        }
-        if self.len >= groups_max {
-            return Err(too_many_groups_error(groups_max));
-        }
-        let bytes = self.name_bytes + group.as_str().len();
-        if bytes > GROUP_NAMES_BYTES_MAX {
-            return Err(group_names_too_long_error());
-        }
-        let reservation = budget
-            .reserve(budget.account(Some(principal)), membership_bytes(group))
-            .ok_or_else(low_memory_error)?;
-        self.reservation = Some(reservation.merge(self.reservation.take()));
-        self.changes.insert(group.clone(), true);
-        self.len += 1;
-        self.name_bytes = bytes;
-        Ok(())
-    }
-
-    fn leave(&mut self, group: &GroupName) {
-        if self.contains(group) {
-            self.changes.insert(group.clone(), false);
-            self.len -= 1;
-            self.name_bytes -= group.as_str().len();
-        }
-    }
-
-    fn contains(&self, group: &GroupName) -> bool {
-        self.changes.get(group).copied().unwrap_or_else(|| self.applied.contains(group))
-    }
-}
-
-/// Validates requests against a session's applied state.
-struct RequestValidator<'a> {
-    connection_id: &'a ConnectionId,
-    user_id: Option<&'a UserId>,
-    permissions: &'a Permissions,
-    ack_window: &'a AckWindow,
-}
-
-impl RequestValidator<'_> {
-    /// Returns the slot for a request whose ack id was already executed or is in this batch, else `None`.
-    fn check_reused_ack_id(&self, ack: AckKey, ack_ids_in_batch: &BTreeSet<AckId>) -> Option<Slot> {
-        let AckKey { ack_id, fingerprint } = ack;
-        match self.ack_window.lookup(ack_id, fingerprint) {
-            AckIdStatus::New if ack_ids_in_batch.contains(&ack_id) => Some(Slot::Duplicate(ack)),
-            AckIdStatus::New => None,
-            status => {
-                let error = Some(reused_ack_id_error(ack_id, status));
-                Some(Slot::Response(Some(Downstream::Ack { ack_id, error })))
-            }
-        }
-    }
-
-    /// Returns the record body for a request, or as `Err` the response to a request that gets no record.
-    fn build_body(&self, message: &Upstream) -> Result<Body, Option<Downstream>> {
-        let connection_id = || self.connection_id.clone();
-        match message {
-            Upstream::JoinGroup { group, .. } => {
-                self.require_permission(message, Permission::JoinLeaveGroup, group, "join group")?;
-                Ok(Body::Joined { connection_id: connection_id(), groups: vec![group.clone()] })
-            }
-            Upstream::LeaveGroup { group, .. } => {
-                self.require_permission(message, Permission::JoinLeaveGroup, group, "leave group")?;
-                Ok(Body::Left { connection_id: connection_id(), groups: vec![group.clone()] })
-            }
-            Upstream::SendToGroup { group, payload, metadata, no_echo, ttl_seconds, .. } => {
-                self.require_permission(message, Permission::SendToGroup, group, "send to group")?;
-                Ok(Body::Published(Published {
-                    publisher: Some(connection_id()),
-                    user_id: self.user_id.cloned(),
-                    groups: vec![group.clone()],
-                    no_echo: *no_echo,
-                    ttl_seconds: *ttl_seconds,
-                    payload: payload.clone(),
-                    metadata: metadata.clone(),
-                }))
-            }
-            Upstream::GroupState { .. } => Err(self.refusal(message, unsupported_error("Group state"))),
-            Upstream::Invoke { invocation_id, .. } => Err(Some(Downstream::InvokeFailed {
-                invocation_id: invocation_id.clone(),
-                error: unsupported_error("Invocations"),
-            })),
-            // The client asked for an ack, and would wait forever without one.
-            Upstream::Stream { ack_id: Some(_), .. } => {
-                Err(self.refusal(message, unsupported_error("Streams")))
-            }
-            Upstream::Stream { stream_id, .. } => Err(Some(Downstream::StreamClosed {
-                stream_id: stream_id.clone(),
-                error: unsupported_error("Streams"),
-            })),
-            // Events do not get here: `next_batch` passes them to their handler.
-            Upstream::Event { .. }
-            | Upstream::CancelInvocation { .. }
-            | Upstream::SequenceAck { .. }
-            | Upstream::Ping => Err(None),
-        }
-    }
-
-    fn require_permission(
-        &self,
-        message: &Upstream,
-        permission: Permission,
-        group: &GroupName,
-        verb: &str,
-    ) -> Result<(), Option<Downstream>> {
-        if self.permissions.allows(permission, group) {
-            return Ok(());
-        }
-        let message_text = format!("The client does not have permission to {verb} '{group}'.");
-        Err(self.refusal(message, AckError { name: ErrorName::Forbidden, message: message_text }))
-    }
-
-    /// Returns an ack with this error, or `None` if the request has no ack id.
-    fn refusal(&self, message: &Upstream, error: AckError) -> Option<Downstream> {
-        message.ack_id().map(|ack_id| Downstream::Ack { ack_id, error: Some(error) })
-    }
-}
-
-fn unsupported_error(feature: &str) -> AckError {
-    AckError { name: ErrorName::BadRequest, message: format!("{feature}: not offered by this gateway.") }
-}
-
-/// Returns the error for a join that the memory budget refuses. The client may retry with the same ack id.
-fn low_memory_error() -> AckError {
-    let message = "The gateway is short of memory: no group can be joined now.".to_owned();
-    AckError { name: ErrorName::InternalServerError, message }
-}
-
-fn out_of_order_error() -> AckError {
-    let message =
-        "An earlier message could not be stored. Send that one again first, then this one.".to_owned();
-    AckError { name: ErrorName::InternalServerError, message }
-}
-
-fn too_many_groups_error(groups_max: usize) -> AckError {
-    AckError {
-        name: ErrorName::BadRequest,
-        message: format!(
-            "The connection is already in {groups_max} groups, the most that the gateway allows."
-        ),
-    }
-}
-
-fn group_names_too_long_error() -> AckError {
-    let message = format!(
-        "The names of the connection's groups would take more than {GROUP_NAMES_BYTES_MAX} bytes, the most that the \
-         gateway allows."
-    );
-    AckError { name: ErrorName::BadRequest, message }
 }

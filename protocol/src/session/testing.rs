@@ -1,4 +1,4 @@
-//! A socket as tests see it: pulls from an outbox like a writer and reads like a client.
+//! Test helpers that pull from an outbox like a socket's writer, and decode the frames like a client.
 
 use std::sync::Arc;
 use std::task::{Wake, Waker};
@@ -13,7 +13,7 @@ use crate::wire::{
     ServerMessage, decode_downstream,
 };
 
-/// A text to the group `g`.
+/// Returns a text message to the group `g`.
 pub(crate) fn text_message(payload: &str) -> Message {
     Message {
         sender: Sender::Group { group: GroupName::new("g").unwrap(), user_id: None },
@@ -22,7 +22,7 @@ pub(crate) fn text_message(payload: &str) -> Message {
     }
 }
 
-/// A text in memory, with no limit to its time or to memory.
+/// Returns a shared text message that never expires, with an unlimited memory budget.
 pub(crate) fn shared_message(payload: &str) -> Arc<SharedMessage> {
     SharedMessage::new(
         MessageRef::default(),
@@ -32,7 +32,7 @@ pub(crate) fn shared_message(payload: &str) -> Arc<SharedMessage> {
     )
 }
 
-/// A text in memory that need not be sent from a time on.
+/// Like `shared_message`, with an expiry time.
 pub(crate) fn expiring_message(payload: &str, expires_at: Time) -> Arc<SharedMessage> {
     SharedMessage::new(
         MessageRef::default(),
@@ -42,7 +42,7 @@ pub(crate) fn expiring_message(payload: &str, expires_at: Time) -> Arc<SharedMes
     )
 }
 
-/// Pulls and writes until nothing is left to write; returns what the client reads.
+/// Transmits until nothing is left. Returns the summaries of the messages, and the last status.
 pub(crate) fn drain(outbox: &mut Outbox, epoch: AttachEpoch, now: Time) -> (Vec<String>, TransmitStatus) {
     let mut received = Vec::new();
     loop {
@@ -55,15 +55,15 @@ pub(crate) fn drain(outbox: &mut Outbox, epoch: AttachEpoch, now: Time) -> (Vec<
     }
 }
 
-/// [`drain`], when there is nothing to do afterwards.
+/// Like [`drain`], and asserts that the outbox is idle afterwards.
 pub(crate) fn read_until_idle(outbox: &mut Outbox, epoch: AttachEpoch, now: Time) -> Vec<String> {
     let (received, progress) = drain(outbox, epoch, now);
     assert_eq!(progress, TransmitStatus::Idle);
     received
 }
 
-/// Whole frames, each in short: `7 hi` for a message with sequence id 7, `hi` for one without, `ack 3`,
-/// `ack 3 Forbidden`, `pong`, `connected`.
+/// Decodes complete frames into summaries: `7 hi` for a message with sequence id 7, `hi` for one without,
+/// `ack 3`, `ack 3 Forbidden`, `pong`, `connected`.
 pub(crate) fn read_frames(mut bytes: &[u8]) -> Vec<String> {
     let mut received = Vec::new();
     while !bytes.is_empty() {
@@ -86,14 +86,14 @@ pub(crate) fn read_frames(mut bytes: &[u8]) -> Vec<String> {
     received
 }
 
-/// The first frame's first byte and payload, and what follows it.
+/// Returns the first frame's first byte, its payload, and the bytes after the frame.
 fn split_frame(bytes: &[u8]) -> (u8, &[u8], &[u8]) {
     let (header, payload) = match bytes[1] {
         126 => (4, usize::from(u16::from_be_bytes([bytes[2], bytes[3]]))),
         127 => (10, u64::from_be_bytes(bytes[2..10].try_into().unwrap()) as usize),
         length => (2, usize::from(length)),
     };
-    assert!(payload <= FRAME_PAYLOAD_BYTES_MAX, "a frame that Netty would not take");
+    assert!(payload <= FRAME_PAYLOAD_BYTES_MAX, "the frame is too large for Netty");
     (bytes[0], &bytes[header..header + payload], &bytes[header + payload..])
 }
 
@@ -116,7 +116,7 @@ fn summarize(kind: FrameKind, payload: &[u8]) -> String {
     }
 }
 
-/// A waker that counts.
+/// A waker that counts its wakeups.
 #[derive(Debug, Default)]
 pub(crate) struct WakeCounter(std::sync::atomic::AtomicUsize);
 

@@ -58,13 +58,13 @@ pub struct AckError {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     /// A binary frame on a JSON subprotocol.
-    #[error("the JSON subprotocols take text frames only")]
+    #[error("the JSON subprotocols require text frames")]
     JsonRequiresText,
     /// A text frame on a protobuf subprotocol.
-    #[error("the protobuf subprotocols take binary frames only")]
+    #[error("the protobuf subprotocols require binary frames")]
     ProtobufRequiresBinary,
     /// The bytes are malformed: not protobuf, not UTF-8, or not a JSON object with a string `type`.
-    #[error("not a message of the subprotocol")]
+    #[error("malformed message")]
     Malformed,
     /// The message type is not part of the subprotocol.
     #[error("unknown message type")]

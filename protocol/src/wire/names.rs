@@ -15,7 +15,7 @@ pub enum NameError {
     #[error("the name is too long")]
     TooLong,
     /// The name contains a character that is not allowed at that position.
-    #[error("{character:?} is not allowed where it stands: the name has to be {allowed}")]
+    #[error("{character:?} is not allowed at this position: the name must be {allowed}")]
     BadCharacter {
         /// The first invalid character.
         character: char,
@@ -26,16 +26,17 @@ pub enum NameError {
 
 #[cfg(test)]
 thread_local! {
-    static READ: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
+    static READ_COUNT: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
 }
 
 /// Returns the number of `as_str` calls on this thread. Tests use this count, instead of a clock, to check
 /// that a cost stays constant.
 #[cfg(test)]
 pub fn name_read_count() -> usize {
-    READ.with(std::cell::Cell::get)
+    READ_COUNT.with(std::cell::Cell::get)
 }
 
+/// Defines a string type whose clones share one allocation.
 macro_rules! shared_name {
     ($(#[$doc:meta])* $name:ident) => {
         $(#[$doc])*
@@ -46,7 +47,7 @@ macro_rules! shared_name {
             /// Returns the name as a string.
             pub fn as_str(&self) -> &str {
                 #[cfg(test)]
-                READ.with(|read| read.set(read.get() + 1));
+                READ_COUNT.with(|count| count.set(count.get() + 1));
                 &self.0
             }
         }
@@ -153,8 +154,8 @@ impl UserId {
     }
 }
 
-/// Checks that `name` is an ASCII letter followed by letters, digits or characters from `extra_chars`. `allowed`
-/// describes this rule for the error message.
+/// Checks that `name` is an ASCII letter followed by letters, digits or characters from `extra_chars`.
+/// `allowed` describes this rule for the error message.
 fn validate_name(
     name: &str,
     chars_max: usize,

@@ -76,7 +76,7 @@ pub enum MetadataError {
     #[error("a metadata value is invalid")]
     Value,
     /// A key occurs twice.
-    #[error("a metadata key stands twice")]
+    #[error("duplicate metadata key")]
     DuplicateKey,
     /// The total size of the keys and values exceeds the limit.
     #[error("the metadata is too large")]
@@ -98,7 +98,7 @@ struct PackedEntries {
     ends: Box<[u16]>,
 }
 
-const _: () = assert!(METADATA_BYTES_MAX <= u16::MAX as usize, "an end has room in a u16");
+const _: () = assert!(METADATA_BYTES_MAX <= u16::MAX as usize, "end offsets must fit in a u16");
 
 impl Metadata {
     /// Validates `entries` and builds the metadata.

@@ -84,8 +84,8 @@ impl SharedBody {
         self.write_suffix(sequence_id, out);
     }
 
-    /// Returns the last `rest` bytes of what [`SharedBody::write_message`] appends, without copying the
-    /// shared body.
+    /// Returns the last `remaining_bytes` bytes of what [`SharedBody::write_message`] appends, without
+    /// copying the shared body.
     pub fn message_remainder(
         &self,
         sequence_id: Option<SequenceId>,

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use oncewire_protocol::log::{Body, FailureCertainty, Record};
+use oncewire_protocol::log::{Body, FailureCertainty, Record, RecordClass};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{sleep, timeout};
@@ -35,11 +35,10 @@ pub(super) const RESERVE_BYTES: u64 = 64 << 20;
 
 /// Returns true if a log or queue that is `excess` bytes over its limit still accepts this record.
 pub(super) fn fits_reserve(body: &Body, excess: u64) -> bool {
-    match body {
-        // Without these, the hub might never again get a leader to trim the log.
-        Body::NodeStarted(_) | Body::NodeGone(_) => true,
-        Body::Attached { .. } | Body::Released { .. } => excess < RESERVE_BYTES,
-        other => other.is_essential() && excess < RESERVE_BYTES,
+    match body.info().class {
+        RecordClass::Ordinary => false,
+        RecordClass::Essential => excess < RESERVE_BYTES,
+        RecordClass::Unconditional => true,
     }
 }
 

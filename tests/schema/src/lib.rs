@@ -1,24 +1,37 @@
-//! The protobuf messages of the protocol crate are generated from `protocol/proto/webpubsub.proto` and stored, so that
-//! building the gateway needs no generator. The test here holds them to the schema; with `REGENERATE=1` in the
-//! environment it stores them anew. It is a crate of its own because the generator takes long to build.
+//! Checks that the generated protobuf code in the protocol crate matches the schemas in `protocol/proto`.
+//!
+//! The code is committed, so that building the gateway needs no generator. To update it, run
+//! `REGENERATE=1 cargo test -p oncewire-schema`. This is a separate crate because the generator is slow to
+//! build.
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
     use std::path::Path;
 
     #[test]
-    fn stored_messages_are_those_of_the_schema() {
+    fn generated_wire_messages_are_current() {
+        check_generated("webpubsub.proto", "azure.webpubsub", "src/wire/protobuf/generated.rs");
+    }
+
+    #[test]
+    fn generated_log_messages_are_current() {
+        check_generated("log.proto", "oncewire.log", "src/log/generated.rs");
+    }
+
+    fn check_generated(schema: &str, package: &str, committed: &str) {
         let protocol = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../protocol");
-        let schema = protox::compile(["webpubsub.proto"], [protocol.join("proto")]).unwrap();
-        let out = std::env::temp_dir().join(format!("oncewire-schema-{}", std::process::id()));
-        std::fs::create_dir_all(&out).unwrap();
-        prost_build::Config::new().bytes(["."]).btree_map(["."]).out_dir(&out).compile_fds(schema).unwrap();
-        let generated = std::fs::read_to_string(out.join("azure.webpubsub.rs")).unwrap();
-        std::fs::remove_dir_all(out).unwrap();
-        let stored = protocol.join("src/wire/protobuf/generated.rs");
+        let descriptors = protox::compile([schema], [protocol.join("proto")]).unwrap();
+        let out = std::env::temp_dir().join(format!("{package}-{}", std::process::id()));
+        fs::create_dir_all(&out).unwrap();
+        let mut config = prost_build::Config::new();
+        config.bytes(["."]).btree_map(["."]).out_dir(&out).compile_fds(descriptors).unwrap();
+        let generated = fs::read_to_string(out.join(format!("{package}.rs"))).unwrap();
+        fs::remove_dir_all(out).unwrap();
+        let committed = protocol.join(committed);
         if std::env::var_os("REGENERATE").is_some() {
-            std::fs::write(&stored, &generated).unwrap();
+            fs::write(&committed, &generated).unwrap();
         }
-        assert!(std::fs::read_to_string(stored).unwrap() == generated, "run this test with REGENERATE=1");
+        assert!(fs::read_to_string(committed).unwrap() == generated, "run this test with REGENERATE=1");
     }
 }

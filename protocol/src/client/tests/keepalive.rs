@@ -35,7 +35,7 @@ fn any_incoming_frame_resets_the_idle_timeout() {
         harness.receive(text);
     }
     harness.wait_ms(119_999);
-    harness.expect(&["undecodable: not a message of the subprotocol"]);
+    harness.expect(&["undecodable: malformed message"]);
     harness.wait_ms(1);
     harness.expect(&["close", "connect to recover c1 with token-c1"]);
 }

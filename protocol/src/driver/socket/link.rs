@@ -43,8 +43,8 @@ struct State {
     is_writer_done: AtomicBool,
     /// Set when the reader must drop its partial message.
     is_abort_requested: AtomicBool,
-    /// Set while `mailbox` has something for the writer. The writer wakes for every message and rarely has news,
-    /// so it checks this flag before taking the lock.
+    /// Set while `mailbox` has something for the writer. The writer wakes for every message and the mailbox
+    /// is usually empty, so it checks this flag before taking the lock.
     has_mail: AtomicBool,
     mailbox: Mutex<Mailbox>,
 }
@@ -57,13 +57,13 @@ struct Mailbox {
     /// Set if the gateway is ending the socket.
     gateway_end: Option<GatewayEnd>,
     is_reader_done: bool,
-    writer: Option<Waker>,
-    reader: Option<Waker>,
+    writer_waker: Option<Waker>,
+    reader_waker: Option<Waker>,
 }
 
 impl Link {
     /// Creates the link for a newly attached socket.
-    #[expect(clippy::new_without_default, reason = "it is not an empty one")]
+    #[expect(clippy::new_without_default, reason = "a new link starts with activity recorded")]
     pub fn new() -> Self {
         // The upgrade itself was a sign of life.
         let state = State { has_activity: AtomicBool::new(true), ..State::default() };
@@ -77,11 +77,11 @@ impl Link {
         WeakLink(Arc::downgrade(&self.0))
     }
 
-    /// Orders the reader to drop its partial message and close the socket.
+    /// Asks the reader to drop its partial message and close the socket.
     pub fn request_abort(&self) {
         let mut mailbox = self.0.mailbox.lock();
         self.0.is_abort_requested.store(true, Ordering::Release);
-        wake(&mut mailbox.reader);
+        wake(&mut mailbox.reader_waker);
     }
 
     // For the reader.
@@ -101,7 +101,7 @@ impl Link {
         let mut mailbox = self.0.mailbox.lock();
         mailbox.pongs.push(payload);
         self.0.has_mail.store(true, Ordering::Release);
-        wake(&mut mailbox.writer);
+        wake(&mut mailbox.writer_waker);
     }
 
     /// Records the client's close frame. The writer replies once the reader has finished.
@@ -117,7 +117,7 @@ impl Link {
     /// Completes when the writer has finished or `request_abort` was called. Either event wakes the task.
     pub fn poll_reader_stop(&self, context: &mut Context<'_>) -> Poll<()> {
         let mut mailbox = self.0.mailbox.lock();
-        register(&mut mailbox.reader, context);
+        register(&mut mailbox.reader_waker, context);
         // Both flags are set under the lock, so no wakeup can be missed.
         if self.should_reader_stop() { Poll::Ready(()) } else { Poll::Pending }
     }
@@ -168,7 +168,7 @@ impl Link {
     /// task.
     pub fn poll_reader(&self, context: &mut Context<'_>, pongs: &mut PongQueue) -> Poll<()> {
         let mut mailbox = self.0.mailbox.lock();
-        register(&mut mailbox.writer, context);
+        register(&mut mailbox.writer_waker, context);
         pongs.append(&mut mailbox.pongs);
         self.0.has_mail.store(mailbox.is_reader_done, Ordering::Release);
         if mailbox.is_reader_done { Poll::Ready(()) } else { Poll::Pending }
@@ -189,7 +189,7 @@ impl Drop for ReaderGuard {
         let mut mailbox = self.0.0.mailbox.lock();
         mailbox.is_reader_done = true;
         self.0.0.has_mail.store(true, Ordering::Release);
-        wake(&mut mailbox.writer);
+        wake(&mut mailbox.writer_waker);
     }
 }
 
@@ -201,7 +201,7 @@ impl Drop for WriterGuard {
     fn drop(&mut self) {
         let mut mailbox = self.0.0.mailbox.lock();
         self.0.0.is_writer_done.store(true, Ordering::Release);
-        wake(&mut mailbox.reader);
+        wake(&mut mailbox.reader_waker);
     }
 }
 

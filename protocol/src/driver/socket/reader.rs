@@ -55,7 +55,7 @@ pub enum NotifyOrder {
 
 impl SocketReader {
     /// Decodes one complete client message and adds it to `batch`. Pings and sequence acks are normally
-    /// handled on the spot instead.
+    /// handled immediately, without involving the shard.
     ///
     /// # Errors
     /// Fails if the message cannot be decoded. `batch.end` is then set to a protocol violation.
@@ -105,12 +105,10 @@ impl ReadEnd {
                     return (SocketEnd::Lost, NotifyOrder::Immediately);
                 }
                 let is_normal_close = close.0 == Some(CloseCode::Normal as u16);
+                let end = if is_normal_close { SocketEnd::ClosedNormally } else { SocketEnd::Closed };
                 // Notify the shard before replying, so that a client that has received the reply cannot find
                 // its session still open.
-                (
-                    if is_normal_close { SocketEnd::ClosedNormally } else { SocketEnd::Closed },
-                    NotifyOrder::Immediately,
-                )
+                (end, NotifyOrder::Immediately)
             }
             Self::Aborted => {
                 // The session is unaffected, and may already have another socket.

@@ -1,13 +1,16 @@
 //! The write half of a socket: sends the session's outbox and control frames, and closes the connection.
 //!
 //! ```text
-//! poll --Progress::Idle--> flush, wait for: outbox, link, tick
-//!      --bytes--> one write --complete--> poll, or if the outbox is drained: wait for: outbox, link, tick
-//!                           --partial--> keep the message's remainder, rewind the later ones --> poll
-//!                           --write or flush blocked--> wait for: connection, order to close, link, tick
-//!      --Progress::Close--> close frame, wait for the client to close, end
-//!      --Progress::Cut, client silent or gone--> end
+//! Outbox::transmit returns
+//!   Idle    --> flush, then wait for the outbox
+//!   Frames  --> one write --complete--> transmit again (after LastFrames: as for Idle)
+//!                         --partial---> keep the message's remainder, rewind the later ones, write again
+//!                         --blocked---> wait for the connection, or for a request to close
+//!   Close   --> send the close frame, wait for the client to close, end
+//!   Abort   --> end
 //! ```
+//!
+//! Every wait also ends when the reader has something for the writer, and when a ping is due.
 
 use std::io::{self, IoSlice};
 use std::ops::Range;
@@ -98,6 +101,7 @@ pub struct SocketWriter {
     needs_registration: bool,
     /// The waker registered with the link and the ping timer. Normally it never changes.
     registered_waker: Option<Waker>,
+    /// The time until which the outbox withholds messages.
     timeout: Option<Time>,
 }
 
@@ -156,8 +160,7 @@ impl SocketWriter {
     /// Records the waker of the writer's task. Returns true if it changed, in which case the caller must
     /// register it again with every event source.
     pub fn update_waker(&mut self, waker: &Waker) -> bool {
-        let is_registered =
-            self.registered_waker.as_ref().is_some_and(|registered_waker| registered_waker.will_wake(waker));
+        let is_registered = self.registered_waker.as_ref().is_some_and(|current| current.will_wake(waker));
         if !is_registered {
             self.registered_waker = Some(waker.clone());
             self.needs_registration = true;
@@ -165,8 +168,8 @@ impl SocketWriter {
         !is_registered
     }
 
-    /// Handles the end of a ping interval: schedules a ping, and returns `CloseMode::Abort` if the client has been
-    /// silent for too long. Silence does not count while backpressure pauses reading, unless writes are
+    /// Handles the end of a ping interval: schedules a ping, and returns `CloseMode::Abort` if the client has
+    /// been silent for too long. Silence does not count while backpressure pauses reading, unless writes are
     /// blocked too.
     pub fn tick(&mut self) -> Option<CloseMode> {
         let is_silence_expected = self.link.is_reading_paused() && !self.is_blocked;
@@ -206,7 +209,8 @@ impl SocketWriter {
         Poll::Pending
     }
 
-    /// Returns the ending for a socket that is no longer attached. A client's close frame is still echoed.
+    /// Returns the close mode for a socket that is no longer attached. A client's close frame is still
+    /// echoed.
     fn detached_close_mode(&self) -> CloseMode {
         match self.link.peer_close() {
             Some(PeerClose(code)) => CloseMode::Close(frames::close_echo(code)),
@@ -214,9 +218,9 @@ impl SocketWriter {
         }
     }
 
-    /// Returns the ending after the session has ordered an immediate close.
+    /// Returns the close mode after the session has requested an immediate close.
     fn requested_close_mode(&self, now: Time, context: &Context<'_>) -> CloseMode {
-        // After that order, the outbox returns no more frames.
+        // After that request, the outbox returns no more frames.
         let (mut out, mut sent) = (BytesMut::new(), Vec::new());
         match self.outbox.lock().transmit(self.epoch, now, 0, &mut out, &mut sent, context.waker()) {
             TransmitStatus::Close(close) => CloseMode::Close(frames::close(&close)),
@@ -289,10 +293,10 @@ impl SocketWriter {
         self.pongs.write(out);
         let control_bytes = out.len();
         let mut outbox = self.outbox.lock();
-        let progress = outbox.transmit(self.epoch, now, *write_bytes_max, out, sent, context.waker());
+        let status = outbox.transmit(self.epoch, now, *write_bytes_max, out, sent, context.waker());
         self.timeout = outbox.withheld_until();
         drop(outbox);
-        match progress {
+        match status {
             TransmitStatus::Frames | TransmitStatus::LastFrames => {}
             TransmitStatus::Idle => return self.flush_before_idle(io, context),
             TransmitStatus::Close(close) => return WriteStep::Ended(CloseMode::Close(frames::close(&close))),
@@ -303,7 +307,7 @@ impl SocketWriter {
             Poll::Ready(Ok(written @ 1..)) => (written, self.on_written()),
             Poll::Ready(_) => return WriteStep::Ended(CloseMode::Abort),
         };
-        if written == out.len() && progress == TransmitStatus::LastFrames {
+        if written == out.len() && status == TransmitStatus::LastFrames {
             return self.flush_before_idle(io, context);
         }
         let (partial, unwritten) = split_unwritten(written, control_bytes, sent);
@@ -425,5 +429,4 @@ fn split_unwritten(written: usize, control_bytes: usize, sent: &[SentItem]) -> (
 }
 
 #[cfg(test)]
-#[path = "writer_tests.rs"]
 mod tests;

@@ -12,15 +12,35 @@
 //! A part *covers* an offset if it reflects all records up to that offset. A session never changes its chunk,
 //! whatever the number of shards. A chunk contains only references to unacknowledged messages. The messages
 //! themselves are in the log, or under their own key once the log may be trimmed.
+//!
+//! Each part is one byte with the format version, followed by a message of `protocol/proto/log.proto`.
+//! Decoding fails on an unknown version, an unknown enum value or inconsistent data, because a partly
+//! restored session would assign its sequence ids to different messages than before (R1).
 
-use bytes::Bytes;
+mod chunk;
+mod hub;
+mod message;
+mod requests;
+#[cfg(test)]
+mod tests;
+
+pub use chunk::{ChunkCheckpoint, PermissionRulesCheckpoint, SequenceIdsCheckpoint, SessionCheckpoint};
+pub use hub::{AppliedAppends, HubCheckpoint, NodeCheckpoint};
+pub use message::MessageCheckpoint;
+pub use requests::{
+    REQUESTS_PER_PAGE, RememberedRequest, RequestKind, RequestPage, RequestRange, RequestsCheckpoint,
+    decode_requests, encode_requests,
+};
+
+use bytes::{BufMut, Bytes, BytesMut};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{
-    AckKey, BootId, Disconnected, EndReason, HandlerState, NodeName, Offset, Ownership, RequestKind,
-    RequestPage, RequestsCheckpoint, SessionIdentity, Time,
-};
-use crate::wire::{ConnectionId, GroupName, Message, SequenceId};
+use super::{Offset, RecordError};
+use crate::wire::ConnectionId;
+
+/// The highest checkpoint version that this build can read. Each part is written with the lowest version that
+/// can represent it. Version 2 adds nodes.
+pub const CHECKPOINT_VERSION: u8 = 2;
 
 /// The number of chunks that sessions are hashed into. Part of the checkpoint format.
 pub const CHUNKS: u16 = 1024;
@@ -41,8 +61,8 @@ pub struct MessageRef {
 
 /// A change to one stored checkpoint part.
 ///
-/// Each change is atomic, but the changes of one write may be stored in any order. For a store, `K` is an
-/// opaque string.
+/// Each change is atomic, but the changes of one write may be stored in any order. `K` is the key type:
+/// stores use the string form, which they treat as opaque.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CheckpointChange<K = CheckpointKey> {
     /// Stores a part, replacing any earlier version.
@@ -130,170 +150,55 @@ impl std::fmt::Display for CheckpointKey {
     }
 }
 
-/// The hub part of a checkpoint: the state that belongs to no session.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct HubCheckpoint {
-    /// The latest record timestamp.
-    pub time: Time,
-    /// The applied appends of each boot and shard, for deduplication (R8).
-    pub proposers: Vec<AppliedAppends>,
-    /// The remembered application requests.
-    pub requests: RequestsCheckpoint,
-    /// The offset that each chunk covers, in chunk order. A chunk stored with a later offset covers that
-    /// offset instead.
-    pub chunk_offsets: Vec<Offset>,
-    /// The low 64 bits of the XXH3-128 of each chunk's bytes, in chunk order. Empty unless the log is shared.
-    pub chunk_hashes: Vec<u64>,
-    /// The gateways that share the log, sorted by name. Empty unless the log is shared.
-    pub nodes: Vec<NodeCheckpoint>,
+/// An error from decoding or restoring a checkpoint.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum CheckpointError {
+    /// The stored part has no bytes.
+    #[error("the checkpoint is empty")]
+    Empty,
+    /// The format version is unknown to this build.
+    #[error("checkpoint version {0} is unknown; this build reads versions 1 to {CHECKPOINT_VERSION}")]
+    UnknownVersion(u8),
+    /// The bytes are not a valid protobuf message of the expected type.
+    #[error("the checkpoint is damaged: {0}")]
+    Damaged(String),
+    /// The named field is missing, has an unknown value, or is inconsistent with another field.
+    #[error("the checkpoint has no valid {0}")]
+    Invalid(&'static str),
+    /// The checkpoint covers records that the log does not have. It belongs to another log, or the log has
+    /// lost its tail.
+    #[error("the checkpoint covers records that are not in the log")]
+    AheadOfLog,
+    /// An unacknowledged message is neither in the log nor copied into the checkpoint.
+    #[error("a message that the checkpoint refers to is missing")]
+    MissingMessage,
+    /// A chunk is missing, or older than the version that the hub part refers to.
+    #[error("a chunk of the checkpoint is missing or too old")]
+    StaleChunk,
 }
 
-/// A current or former member of a shared log.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct NodeCheckpoint {
-    /// The gateway's name.
-    pub name: NodeName,
-    /// The gateway's latest boot.
-    pub boot: BootId,
-    /// The offset at which that boot joined.
-    pub joined_offset: Offset,
-    /// The offset of the last record that changed this entry.
-    pub changed_offset: Offset,
-    /// False once the boot is gone.
-    pub is_live: bool,
-    /// The highest record version that the gateway can read.
-    pub record_version: u8,
-}
-
-/// The applied appends of one shard in one boot, as far as needed to detect late duplicates.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct AppliedAppends {
-    /// The boot.
-    pub boot: BootId,
-    /// The shard's index.
-    pub shard: u16,
-    /// All appends with a lower counter are resolved.
-    pub resolved_below: u64,
-    /// The applied counters from `resolved_below` upwards, in ascending order.
-    pub counters: Vec<u64>,
-}
-
-/// The sessions of a chunk.
-#[derive(Debug, Clone, Default, PartialEq)]
-pub struct ChunkCheckpoint {
-    /// The sessions, sorted by connection id.
-    pub sessions: Vec<SessionCheckpoint>,
-    /// The `disconnected` events not yet delivered to the application, sorted by connection id.
-    pub pending_notifications: Vec<Disconnected>,
-}
-
-/// The stored state of a session.
-#[derive(Debug, Clone, PartialEq)]
-pub struct SessionCheckpoint {
-    /// The session's identity.
-    pub identity: SessionIdentity,
-    /// The rules for joining and leaving groups.
-    pub join_leave: PermissionRulesCheckpoint,
-    /// The rules for publishing to groups.
-    pub send: PermissionRulesCheckpoint,
-    /// The groups that the session is in, sorted.
-    pub groups: Vec<GroupName>,
-    /// The maximum number of executed ack ids that the session remembers.
-    pub ack_window_size: u32,
-    /// The remembered ack ids, oldest first.
-    pub executed_acks: Vec<AckKey>,
-    /// The time that the session waits for its client while detached, in seconds.
-    pub retention_seconds: u32,
-    /// The state that determines the next sequence id.
-    pub sequence_ids: SequenceIdsCheckpoint,
-    /// The unacknowledged messages, oldest first.
-    pub unacknowledged: Vec<(SequenceId, MessageRef)>,
-    /// Set if the session's end was decided but is not in the log yet.
-    pub end_reason: Option<EndReason>,
-    /// The connection state set by event handlers.
-    pub state: Option<HandlerState>,
-    /// The number of boots that the session has lived through after its first.
-    pub boot_count: u32,
-    /// The session's number: the offset of its `Opened` record. Ack floors refer to the session by it.
-    pub number: Offset,
-    /// The session's holder and owner.
-    pub ownership: Ownership,
-}
-
-/// A session's rules for one permission.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct PermissionRulesCheckpoint {
-    /// True if a role allows all groups.
-    pub allows_all: bool,
-    /// Wildcard patterns of roles.
-    pub patterns: Vec<String>,
-    /// Groups that are allowed by exact name.
-    pub allowed: Vec<GroupName>,
-    /// Groups that are denied by exact name.
-    pub denied: Vec<GroupName>,
-}
-
-/// The state of a session's sequence id generator (R2).
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct SequenceIdsCheckpoint {
-    /// The last sequence id assigned, or 0 if there is none.
-    pub last: SequenceId,
-    /// Deliveries since the last jump.
-    pub deliveries: u32,
-    /// Payload since the last jump, in bytes.
-    pub payload_bytes: u64,
-}
-
-/// A stored copy of an unacknowledged message.
-#[derive(Debug, Clone, PartialEq)]
-pub struct MessageCheckpoint {
-    /// The message.
-    pub message: Message,
-    /// The time at which the message's time-to-live ends, if it has one.
-    pub expires_at: Option<Time>,
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn keys_round_trip_and_their_strings_sort_numerically() {
-        let message = |offset, part| CheckpointKey::Message(MessageRef { offset: Offset(offset), part });
-        let keys = [
-            (CheckpointKey::Chunk(7), "chunk/0007"),
-            (CheckpointKey::Chunk(1023), "chunk/1023"),
-            (CheckpointKey::Hub, "hub"),
-            (message(12, 0), "message/00000000000000000012.0"),
-            (message(u64::MAX, 11), "message/18446744073709551615.11"),
-        ];
-        assert!(keys.is_sorted_by_key(|(_, text)| *text));
-        for (key, text) in keys {
-            assert_eq!((key.to_string().as_str(), CheckpointKey::parse(text)), (text, Some(key)));
+impl From<RecordError> for CheckpointError {
+    fn from(error: RecordError) -> Self {
+        match error {
+            RecordError::Invalid(field) => Self::Invalid(field),
+            other => Self::Damaged(other.to_string()),
         }
     }
+}
 
-    #[test]
-    fn malformed_keys_are_rejected() {
-        let keys = [
-            "",
-            "hubs",
-            "chunk/",
-            "chunk/1024",
-            "chunk/7",
-            "chunk/+007",
-            "message/12.0",
-            "message/00000000000000000012",
-        ];
-        for key in keys {
-            assert_eq!(CheckpointKey::parse(key), None, "{key}");
+fn encode_part(version: u8, message: &impl prost::Message) -> Bytes {
+    let mut out = BytesMut::with_capacity(1 + message.encoded_len());
+    out.put_u8(version);
+    message.encode_raw(&mut out);
+    out.freeze()
+}
+
+fn decode_part<M: prost::Message + Default>(bytes: Bytes) -> Result<M, CheckpointError> {
+    match bytes.first() {
+        None => Err(CheckpointError::Empty),
+        Some(1..=CHECKPOINT_VERSION) => {
+            M::decode(bytes.slice(1..)).map_err(|error| CheckpointError::Damaged(error.to_string()))
         }
-    }
-
-    #[test]
-    fn chunk_assignment_is_stable() {
-        let chunks = ["", "alice", "bob"].map(|id| chunk_of(&ConnectionId::new(id)));
-        // XXH3-64 of the id modulo 1024, by the hash's reference implementation.
-        assert_eq!(chunks, [194, 688, 229]);
+        Some(&version) => Err(CheckpointError::UnknownVersion(version)),
     }
 }

@@ -1,29 +1,76 @@
-//! The stable encoding of request pages in checkpoints. See
-//! [`checkpoint_encoding`](super::checkpoint_encoding).
+//! The checkpoint parts that hold pages of remembered application requests, which are used to detect retries.
 
 use bytes::{Buf, BufMut, Bytes};
 
-use super::checkpoint_encoding::{CheckpointError, decode, delta_decode, delta_encode, encode};
-use super::enum_encoding::{refusal_number, refusal_of};
-use super::{REQUESTS_PER_PAGE, RememberedRequest, RequestDigest, RequestKind, Time};
+use super::{CheckpointError, decode_part, encode_part};
+use crate::log::records::fields::{StoredEnum, delta_decode, delta_encode};
+use crate::log::{Refusal, RequestDigest, Time, generated as stored};
+
+/// A remembered request: one that was executed, or a repeatable one that was refused.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RememberedRequest {
+    /// The hashes that identify the request.
+    pub digest: RequestDigest,
+    /// The hub's time when the request's record was applied.
+    pub time: Time,
+    /// See [`first_sent_at`](crate::log::IdempotencyKey::first_sent_at).
+    pub first_sent_at: Option<u64>,
+    /// The reason for the refusal, or `None` if the request was executed.
+    pub refusal: Option<Refusal>,
+}
+
+/// The number of requests in a checkpoint page. Part of the checkpoint format. This crate's tests use small
+/// pages, so that pages fill up and are deleted.
+pub const REQUESTS_PER_PAGE: u64 = if cfg!(test) { 4 } else { 1024 };
+
+/// The range of remembered requests of one kind. Requests are numbered in arrival order.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct RequestRange {
+    /// The number of the oldest request.
+    pub first: u64,
+    /// The number that the next request will get.
+    pub next: u64,
+}
+
+impl RequestRange {
+    /// Returns the range of pages that contain these requests.
+    pub fn pages(self) -> std::ops::Range<u64> {
+        self.first / REQUESTS_PER_PAGE..self.next.div_ceil(REQUESTS_PER_PAGE)
+    }
+}
+
+/// The kind of an application request. Each kind has its own deduplication window.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum RequestKind {
+    /// A request that is not repeatable.
+    Plain,
+    /// A request for which the application has asked that every retry get the same response.
+    Repeatable,
+}
+
+/// Identifies a page of requests in a checkpoint.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct RequestPage {
+    /// The kind of the requests in the page.
+    pub kind: RequestKind,
+    /// The page number: a request's number divided by [`REQUESTS_PER_PAGE`].
+    pub number: u64,
+}
+
+/// The ranges of application requests that a hub remembers. The requests themselves are stored in pages.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct RequestsCheckpoint {
+    /// The range of plain requests.
+    pub plain: RequestRange,
+    /// The range of repeatable requests.
+    pub repeatable: RequestRange,
+    /// The latest [`first_sent_at`](crate::log::IdempotencyKey::first_sent_at) of any forgotten repeatable
+    /// request.
+    pub evicted_first_sent_at: Option<u64>,
+}
 
 /// The encoded size of a `RequestDigest`, in bytes.
 const REQUEST_DIGEST_BYTES: usize = 32;
-
-#[derive(Clone, PartialEq, prost::Message)]
-pub(super) struct StoredRequests {
-    /// The id and fingerprint of each request, 16 bytes each, big-endian.
-    #[prost(bytes = "bytes", tag = "1")]
-    pub digests: Bytes,
-    #[prost(uint64, repeated, tag = "2")]
-    pub times: Vec<u64>,
-    /// Delta-encoded. Empty in a page of plain requests.
-    #[prost(uint64, repeated, tag = "3")]
-    pub first_sent_at: Vec<u64>,
-    /// The refusal of each request, or 0 if it was executed. Empty if all were executed.
-    #[prost(uint32, repeated, tag = "4")]
-    pub refusals: Vec<u32>,
-}
 
 /// Encodes a page of requests.
 pub fn encode_requests(requests: &[RememberedRequest]) -> Bytes {
@@ -33,21 +80,24 @@ pub fn encode_requests(requests: &[RememberedRequest]) -> Bytes {
         digests.put_u128(digest.fingerprint);
     }
     let has_refusals = requests.iter().any(|request| request.refusal.is_some());
-    let refusals = requests.iter().map(|request| request.refusal.map_or(0, refusal_number));
-    encode(&StoredRequests {
-        digests: digests.into(),
-        times: delta_encode(requests.iter().map(|request| request.time.0)),
-        first_sent_at: delta_encode(requests.iter().filter_map(|request| request.first_sent_at)),
-        refusals: refusals.filter(|_| has_refusals).collect(),
-    })
+    let refusals = requests.iter().map(|request| request.refusal.map_or(0, Refusal::to_stored));
+    encode_part(
+        1,
+        &stored::RequestsPart {
+            digests: digests.into(),
+            times: delta_encode(requests.iter().map(|request| request.time.0)),
+            first_sent_at: delta_encode(requests.iter().filter_map(|request| request.first_sent_at)),
+            refusals: refusals.filter(|_| has_refusals).collect(),
+        },
+    )
 }
 
 /// Decodes a page of requests.
 ///
 /// # Errors
 /// Fails if the bytes are not a valid page of this `kind`.
-pub fn decode_requests(kind: RequestKind, stored: Bytes) -> Result<Vec<RememberedRequest>, CheckpointError> {
-    let StoredRequests { mut digests, times, first_sent_at, refusals } = decode(stored)?;
+pub fn decode_requests(kind: RequestKind, bytes: Bytes) -> Result<Vec<RememberedRequest>, CheckpointError> {
+    let stored::RequestsPart { mut digests, times, first_sent_at, refusals } = decode_part(bytes)?;
     let expected_len = if kind == RequestKind::Repeatable { times.len() } else { 0 };
     if digests.len() != times.len() * REQUEST_DIGEST_BYTES
         || times.len() as u64 > REQUESTS_PER_PAGE
@@ -61,10 +111,7 @@ pub fn decode_requests(kind: RequestKind, stored: Bytes) -> Result<Vec<Remembere
     let requests =
         delta_decode(&times).zip(first_sent_times).zip(refusals).map(|((time, first_sent_at), refusal)| {
             let digest = RequestDigest { id: digests.get_u128(), fingerprint: digests.get_u128() };
-            let refusal = match refusal {
-                0 => None,
-                number => Some(refusal_of(number).ok_or(CheckpointError::Invalid("refusal"))?),
-            };
+            let refusal = Refusal::from_stored_optional(refusal)?;
             Ok(RememberedRequest { digest, time: Time(time), first_sent_at, refusal })
         });
     requests.collect()
@@ -77,7 +124,6 @@ mod tests {
     use proptest::sample::select;
 
     use super::*;
-    use crate::log::Refusal;
 
     fn request(is_repeatable: bool) -> impl Strategy<Value = RememberedRequest> {
         let refusals = vec![
@@ -145,23 +191,28 @@ mod tests {
     #[test]
     fn an_inconsistent_page_is_rejected() {
         let digests = || Bytes::from(vec![0; REQUEST_DIGEST_BYTES]);
-        let valid =
-            StoredRequests { digests: digests(), times: vec![1], first_sent_at: vec![1], refusals: vec![] };
-        let read = |page: &StoredRequests| decode_requests(RequestKind::Repeatable, encode(page));
+        let valid = stored::RequestsPart {
+            digests: digests(),
+            times: vec![1],
+            first_sent_at: vec![1],
+            refusals: vec![],
+        };
+        let read =
+            |page: &stored::RequestsPart| decode_requests(RequestKind::Repeatable, encode_part(1, page));
         assert!(read(&valid).is_ok());
-        assert!(decode_requests(RequestKind::Plain, encode(&valid)).is_err());
+        assert!(decode_requests(RequestKind::Plain, encode_part(1, &valid)).is_err());
         for (broken, field) in [
-            (StoredRequests { digests: Bytes::new(), ..valid.clone() }, "list of requests"),
-            (StoredRequests { digests: digests().slice(1..), ..valid.clone() }, "list of requests"),
-            (StoredRequests { first_sent_at: vec![], ..valid.clone() }, "list of requests"),
-            (StoredRequests { refusals: vec![0, 0], ..valid.clone() }, "list of requests"),
-            (StoredRequests { refusals: vec![9], ..valid.clone() }, "refusal"),
+            (stored::RequestsPart { digests: Bytes::new(), ..valid.clone() }, "list of requests"),
+            (stored::RequestsPart { digests: digests().slice(1..), ..valid.clone() }, "list of requests"),
+            (stored::RequestsPart { first_sent_at: vec![], ..valid.clone() }, "list of requests"),
+            (stored::RequestsPart { refusals: vec![0, 0], ..valid.clone() }, "list of requests"),
+            (stored::RequestsPart { refusals: vec![9], ..valid.clone() }, "refusal"),
         ] {
             assert_eq!(read(&broken), Err(CheckpointError::Invalid(field)));
         }
         let count = REQUESTS_PER_PAGE as usize + 1;
         let digests = vec![0; count * REQUEST_DIGEST_BYTES].into();
-        let long = StoredRequests {
+        let long = stored::RequestsPart {
             digests,
             times: vec![0; count],
             first_sent_at: vec![0; count],

@@ -3,9 +3,15 @@ use proptest::option;
 use proptest::prelude::*;
 use proptest::sample::select;
 
+use super::chunk::BootTable;
 use super::*;
-use crate::log::{EndReason, EventSubject, NodeCheckpoint, NodeName, SessionIdentity};
-use crate::wire::{ConnectionId, MetadataBuilder, PayloadKind, Subprotocol, Upstream};
+use crate::log::{
+    AckKey, BootId, Disconnected, EndReason, EventId, EventSubject, Fingerprint, HandlerState, NodeName,
+    Ownership, SessionIdentity, Time, generated as stored,
+};
+use crate::wire::{
+    GroupName, Message, MetadataBuilder, Payload, PayloadKind, Sender, Subprotocol, Upstream, UserId,
+};
 
 proptest! {
     #[test]
@@ -40,7 +46,7 @@ proptest! {
         if let Ok(message) = MessageCheckpoint::decode(stored.clone()) {
             prop_assert_eq!(MessageCheckpoint::decode(message.encode()), Ok(message));
         }
-        prop_assert!(HubCheckpoint::decode(stored, Offset(7)).is_err(), "it has less than a byte for each chunk");
+        prop_assert!(HubCheckpoint::decode(stored, Offset(7)).is_err(), "too short to list every chunk");
     }
 
     #[test]
@@ -54,7 +60,7 @@ proptest! {
         stored[at] ^= flipped;
         let version = stored[0];
         let read = ChunkCheckpoint::decode(stored.into());
-        if at == 0 {
+        if !(1..=CHECKPOINT_VERSION).contains(&version) {
             prop_assert_eq!(read, Err(CheckpointError::UnknownVersion(version)));
         } else if let Ok(read) = read {
             prop_assert_eq!(ChunkCheckpoint::decode(read.encode()), Ok(read));
@@ -92,6 +98,7 @@ fn session() -> impl Strategy<Value = SessionCheckpoint> {
         EndReason::Expired,
         EndReason::Evicted,
         EndReason::ClosedByApplication,
+        EndReason::Stopped,
     ]));
     let identity = (any::<String>(), option::of(any::<String>()), subprotocol, end_reason);
     let ack_ids = vec((any::<u64>(), any::<u64>()), 0..5);
@@ -155,9 +162,9 @@ fn session() -> impl Strategy<Value = SessionCheckpoint> {
         )
 }
 
-/// Few boots, so that sessions name the same.
+/// Uses few boots, so that sessions share them.
 fn ownership() -> impl Strategy<Value = Ownership> {
-    // None at all where the holder is gone.
+    // `None` stands for a boot that is gone.
     let boot = || (0u128..3).prop_map(|boot| Some(BootId(boot << 100)).filter(|_| boot > 0));
     (boot(), boot(), any::<u64>(), any::<u64>()).prop_map(|(holder, owner, attach_offset, since)| Ownership {
         holder,
@@ -167,7 +174,7 @@ fn ownership() -> impl Strategy<Value = Ownership> {
     })
 }
 
-/// Mostly as without event handlers.
+/// Generates the connection state, custom subprotocol and boot count. The first two are mostly absent.
 fn handler_fields() -> impl Strategy<Value = (Option<HandlerState>, Option<String>, u32)> {
     let state =
         option::weighted(0.2, vec(any::<u8>(), 0..9)).prop_map(|state| state.map(|s| HandlerState(s.into())));
@@ -244,7 +251,7 @@ fn message() -> impl Strategy<Value = MessageCheckpoint> {
     let kinds = vec![PayloadKind::Text, PayloadKind::Json, PayloadKind::Binary, PayloadKind::Any];
     let metadata = vec("[a-z]{1,8}", 0..3).prop_map(|keys| {
         let mut metadata = MetadataBuilder::default();
-        // A key that stands twice is refused, and what is there stays.
+        // A duplicate key is refused, and the first entry stays.
         for key in &keys {
             let _ = metadata.insert(key, "value");
         }
@@ -259,7 +266,7 @@ fn message() -> impl Strategy<Value = MessageCheckpoint> {
     )
 }
 
-/// A session whose parts are all there, and its bytes as the module documents them.
+/// Compares an encoded session with bytes written by hand from `log.proto`.
 #[test]
 fn session_encoding_is_stable() {
     let group = |name: &str| GroupName::new(name).unwrap();
@@ -331,7 +338,7 @@ fn an_unknown_version_is_rejected() {
 
 #[test]
 fn inconsistent_checkpoints_are_rejected() {
-    let base = StoredSession {
+    let base = stored::Session {
         subprotocol: 2,
         ack_window_size: 1,
         last_sequence_id: 9,
@@ -339,33 +346,36 @@ fn inconsistent_checkpoints_are_rejected() {
         unacknowledged_offsets: vec![1],
         executed_ack_ids: vec![1],
         executed_fingerprints: vec![1],
-        ..StoredSession::default()
+        ..stored::Session::default()
     };
-    let read = |session: StoredSession| {
-        ChunkCheckpoint::decode(encode(&StoredChunk {
-            sessions: vec![session],
-            pending_notifications: vec![],
-            boots: vec![Bytes::from_static(&[0; 16])],
-        }))
+    let read = |session: stored::Session| {
+        ChunkCheckpoint::decode(encode_part(
+            1,
+            &stored::ChunkPart {
+                sessions: vec![session],
+                pending_notifications: vec![],
+                boots: vec![Bytes::from_static(&[0; 16])],
+            },
+        ))
     };
     assert!(read(base.clone()).is_ok());
     for (broken, field) in [
-        (StoredSession { subprotocol: 0, ..base.clone() }, "subprotocol"),
-        (StoredSession { ack_window_size: 0, ..base.clone() }, "ack window"),
-        (StoredSession { executed_fingerprints: vec![], ..base.clone() }, "ack window"),
-        (StoredSession { unacknowledged_offsets: vec![], ..base.clone() }, "list of messages"),
-        (StoredSession { unacknowledged_parts: vec![1, 1], ..base.clone() }, "list of messages"),
-        (StoredSession { last_sequence_id: 8, ..base.clone() }, "sequence id"),
+        (stored::Session { subprotocol: 0, ..base.clone() }, "subprotocol"),
+        (stored::Session { ack_window_size: 0, ..base.clone() }, "ack window"),
+        (stored::Session { executed_fingerprints: vec![], ..base.clone() }, "ack window"),
+        (stored::Session { unacknowledged_offsets: vec![], ..base.clone() }, "list of messages"),
+        (stored::Session { unacknowledged_parts: vec![1, 1], ..base.clone() }, "list of messages"),
+        (stored::Session { last_sequence_id: 8, ..base.clone() }, "sequence id"),
         (
-            StoredSession {
+            stored::Session {
                 unacknowledged_ids: vec![9, 0],
                 unacknowledged_offsets: vec![1, 1],
                 ..base.clone()
             },
             "sequence id",
         ),
-        (StoredSession { end_reason: 99, ..base.clone() }, "reason"),
-        (StoredSession { groups: vec![String::new()], ..base }, "group"),
+        (stored::Session { end_reason: 99, ..base.clone() }, "reason"),
+        (stored::Session { groups: vec![String::new()], ..base }, "group"),
     ] {
         assert_eq!(read(broken), Err(CheckpointError::Invalid(field)));
     }
@@ -406,7 +416,7 @@ fn hub_encoding_is_stable() {
 
 #[test]
 fn event_handler_data_encoding_is_stable() {
-    let empty = StoredSession { subprotocol: 3, ..StoredSession::default() };
+    let empty = stored::Session { subprotocol: 3, ..stored::Session::default() };
     let mut session = empty.into_checkpoint(&BootTable(vec![BootId(5)])).unwrap();
     session.state = Some(HandlerState(Bytes::from_static(b"s")));
     session.identity.custom_subprotocol = Some("p".to_owned());
@@ -445,4 +455,99 @@ fn event_handler_data_encoding_is_stable() {
     ];
     let chunk = ChunkCheckpoint { sessions: vec![session], pending_notifications: vec![disconnected] };
     assert_eq!(chunk.encode(), expected.concat());
+}
+
+#[test]
+fn keys_round_trip_and_their_strings_sort_numerically() {
+    let message = |offset, part| CheckpointKey::Message(MessageRef { offset: Offset(offset), part });
+    let keys = [
+        (CheckpointKey::Chunk(7), "chunk/0007"),
+        (CheckpointKey::Chunk(1023), "chunk/1023"),
+        (CheckpointKey::Hub, "hub"),
+        (message(12, 0), "message/00000000000000000012.0"),
+        (message(u64::MAX, 11), "message/18446744073709551615.11"),
+    ];
+    assert!(keys.is_sorted_by_key(|(_, text)| *text));
+    for (key, text) in keys {
+        assert_eq!((key.to_string().as_str(), CheckpointKey::parse(text)), (text, Some(key)));
+    }
+}
+
+#[test]
+fn malformed_keys_are_rejected() {
+    let keys = [
+        "",
+        "hubs",
+        "chunk/",
+        "chunk/1024",
+        "chunk/7",
+        "chunk/+007",
+        "message/12.0",
+        "message/00000000000000000012",
+    ];
+    for key in keys {
+        assert_eq!(CheckpointKey::parse(key), None, "{key}");
+    }
+}
+
+#[test]
+fn chunk_assignment_is_stable() {
+    let chunks = ["", "alice", "bob"].map(|id| chunk_of(&ConnectionId::new(id)));
+    // XXH3-64 of the id modulo 1024, by the hash's reference implementation.
+    assert_eq!(chunks, [194, 688, 229]);
+}
+
+#[test]
+fn node_and_proposer_encoding_is_stable() {
+    let boot = BootId(1 << 64 | 2);
+    let hub = HubCheckpoint {
+        proposers: vec![AppliedAppends { boot, shard: 3, resolved_below: 4, counters: vec![5, 7] }],
+        chunk_offsets: vec![Offset(7); usize::from(CHUNKS)],
+        chunk_hashes: vec![0; usize::from(CHUNKS)],
+        nodes: vec![NodeCheckpoint {
+            name: NodeName::new("n").unwrap(),
+            boot,
+            joined_offset: Offset(5),
+            changed_offset: Offset(6),
+            is_live: true,
+            record_version: 2,
+        }],
+        ..HubCheckpoint::default()
+    };
+    let (high, low) = (1_u64.to_le_bytes(), 2_u64.to_le_bytes());
+    let expected = [
+        &[2, 0x12, 26, 0x09][..],
+        &high,
+        &[0x11],
+        &low,
+        &[0x18, 3, 0x20, 4, 0x2a, 2, 5, 2],
+        &[0x1a, 0x80, 0x08],
+        &[0; CHUNKS as usize],
+        &[0x4a, 29, 0x0a, 1, b'n', 0x11],
+        &high,
+        &[0x19],
+        &low,
+        &[0x20, 5, 0x28, 6, 0x30, 1, 0x38, 2],
+        &[0x52, 0x80, 0x40],
+        &[0; 8 * CHUNKS as usize],
+    ];
+    assert_eq!(hub.encode(Offset(7)), expected.concat());
+}
+
+#[test]
+fn message_encoding_is_stable() {
+    let message = Message {
+        sender: Sender::Group { group: GroupName::new("g").unwrap(), user_id: Some(UserId::new("u")) },
+        payload: Payload { kind: PayloadKind::Binary, bytes: Bytes::from_static(b"p") },
+        metadata: crate::wire::Metadata::new([("k", "v")]).unwrap(),
+    };
+    let expected = [
+        &[1, 0x0a, 1, b'g'][..],
+        &[0x12, 1, b'u'],
+        &[0x18, 3],
+        &[0x22, 1, b'p'],
+        &[0x2a, 6, 0x0a, 1, b'k', 0x12, 1, b'v'],
+        &[0x30, 0],
+    ];
+    assert_eq!(MessageCheckpoint { message, expires_at: Some(Time(0)) }.encode(), expected.concat());
 }

@@ -1,36 +1,40 @@
-//! The stored form of ack floors (R14).
+//! The record that stores how far clients have acknowledged their messages (R14).
 
-use super::checkpoint_encoding::{delta_decode, delta_encode};
-use super::{AckFloor, Body, Offset, RecordError};
+use super::fields::{delta_decode, delta_encode};
+use super::size::{ENCODED_NUMBERS_BYTES, Size};
+use super::{Body, RecordError};
+use crate::log::{Offset, generated as stored};
+use crate::wire::{SequenceId, allocation_bytes};
 
-#[derive(Clone, PartialEq, prost::Message)]
-pub(super) struct StoredAcked {
-    /// Session numbers, delta-encoded.
-    #[prost(uint64, repeated, tag = "1")]
-    sessions: Vec<u64>,
-    #[prost(uint64, repeated, tag = "2")]
-    sequence_ids: Vec<u64>,
+/// A session's ack floor: every message up to this sequence id was acknowledged, or expired before it was
+/// sent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct AckFloor {
+    /// The session's number: the offset of its `Opened` record.
+    pub session: Offset,
+    /// The sequence id just before the session's first unacknowledged message.
+    pub sequence_id: SequenceId,
 }
 
-impl StoredAcked {
+pub(super) fn acked_size(ack_floors: &[AckFloor]) -> Size {
+    let memory = allocation_bytes(size_of_val(ack_floors));
+    Size { encoded: ack_floors.len() * ENCODED_NUMBERS_BYTES, memory }
+}
+
+impl stored::Acked {
     pub(super) fn new(ack_floors: &[AckFloor]) -> Self {
         Self {
             sessions: delta_encode(ack_floors.iter().map(|ack_floor| ack_floor.session.0)),
             sequence_ids: ack_floors.iter().map(|ack_floor| ack_floor.sequence_id).collect(),
         }
     }
-}
 
-impl TryFrom<StoredAcked> for Body {
-    type Error = RecordError;
-
-    fn try_from(stored: StoredAcked) -> Result<Self, RecordError> {
-        if stored.sessions.is_empty() || stored.sessions.len() != stored.sequence_ids.len() {
-            return Err(RecordError::Invalid("list of marks"));
+    pub(super) fn into_body(self) -> Result<Body, RecordError> {
+        if self.sessions.is_empty() || self.sessions.len() != self.sequence_ids.len() {
+            return Err(RecordError::Invalid("list of ack floors"));
         }
-        let ack_floors = delta_decode(&stored.sessions).zip(&stored.sequence_ids);
-        let ack_floors =
-            ack_floors.map(|(session, id)| AckFloor { session: Offset(session), sequence_id: *id });
-        Ok(Self::Acked { ack_floors: ack_floors.collect() })
+        let pairs = delta_decode(&self.sessions).map(Offset).zip(self.sequence_ids);
+        let ack_floors = pairs.map(|(session, sequence_id)| AckFloor { session, sequence_id }).collect();
+        Ok(Body::Acked { ack_floors })
     }
 }

@@ -1,11 +1,11 @@
 //! Distinguishes a resent request from a different request with the same ack id.
 //!
 //! ```text
-//! fingerprint  XXH3-64 of the payload's bytes, seeded with the XXH3-64 of the head
+//! fingerprint  XXH3-64 of the payload's bytes, seeded with the XXH3-64 of the head (all other fields)
 //! join, leave  head: byte 1 or 2, group
 //! send         head: byte 3, group, number no echo, number ttl seconds, metadata, byte payload kind
 //! event        head: byte 4, name, metadata, byte payload kind
-//! others       heads that start with 5, 6 or 7: never executed, so never stored
+//! others       head: starts with byte 5, 6 or 7; these requests are never executed, so never stored
 //! number       8 bytes, little-endian
 //! text         number of bytes, bytes
 //! metadata     number of entries, then key and value of each, sorted by key
@@ -53,11 +53,11 @@ impl Fingerprint {
         }
     }
 
-    pub(super) fn from_stored(stored: u64) -> Self {
+    pub(in crate::log) fn from_stored(stored: u64) -> Self {
         Self(stored)
     }
 
-    pub(super) fn to_stored(self) -> u64 {
+    pub(in crate::log) fn to_stored(self) -> u64 {
         self.0
     }
 }

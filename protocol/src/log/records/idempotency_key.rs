@@ -10,9 +10,14 @@
 
 use xxhash_rust::xxh3::{Xxh3, xxh3_128};
 
-use super::Time;
+use super::RecordError;
+use super::fields::{StoredEnum, join_u128, split_u128, stored_enum};
+use crate::log::generated as stored;
 
 /// The deduplication key of an application request that has an id.
+///
+/// A request is *repeatable* if the application has asked that every retry get the same response, even a
+/// refusal.
 ///
 /// The key is part of the record format, so its hashes never change within a record version. It includes the
 /// window limits that the fold uses, so a configuration change never changes the meaning of an old log.
@@ -59,68 +64,6 @@ pub struct RequestParts<'a> {
     pub body: &'a [u8],
 }
 
-/// A remembered request: one that was executed, or a repeatable one that was refused.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct RememberedRequest {
-    /// The hashes that identify the request.
-    pub digest: RequestDigest,
-    /// The hub's time when the request's record was applied.
-    pub time: Time,
-    /// See [`IdempotencyKey::first_sent_at`].
-    pub first_sent_at: Option<u64>,
-    /// The reason for the refusal, or `None` if the request was executed.
-    pub refusal: Option<Refusal>,
-}
-
-/// The number of requests in a checkpoint page. Part of the checkpoint format. This crate's tests use small
-/// pages, so that pages fill up and are deleted.
-pub const REQUESTS_PER_PAGE: u64 = if cfg!(test) { 4 } else { 1024 };
-
-/// The range of remembered requests of one kind. Requests are numbered in arrival order.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct RequestRange {
-    /// The number of the oldest request.
-    pub first: u64,
-    /// The number that the next request will get.
-    pub next: u64,
-}
-
-impl RequestRange {
-    /// Returns the range of pages that contain these requests.
-    pub fn pages(self) -> std::ops::Range<u64> {
-        self.first / REQUESTS_PER_PAGE..self.next.div_ceil(REQUESTS_PER_PAGE)
-    }
-}
-
-/// The kind of an application request. Each kind has its own deduplication window.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum RequestKind {
-    /// A request that is not repeatable.
-    Plain,
-    /// A request for which the application has asked that every retry get the same response.
-    Repeatable,
-}
-
-/// Identifies a page of requests in a checkpoint.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct RequestPage {
-    /// The kind of the requests in the page.
-    pub kind: RequestKind,
-    /// The page number: a request's number divided by [`REQUESTS_PER_PAGE`].
-    pub number: u64,
-}
-
-/// The ranges of application requests that a hub remembers. The requests themselves are stored in pages.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct RequestsCheckpoint {
-    /// The range of plain requests.
-    pub plain: RequestRange,
-    /// The range of repeatable requests.
-    pub repeatable: RequestRange,
-    /// The latest [`IdempotencyKey::first_sent_at`] of any forgotten repeatable request.
-    pub evicted_first_sent_at: Option<u64>,
-}
-
 /// The reason a repeatable request was refused. It is stored so that a retry gets the same refusal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Refusal {
@@ -134,10 +77,45 @@ pub enum Refusal {
     TooManyGroups,
 }
 
+stored_enum!(Refusal, "refusal", [UnknownConnection, UnknownUser, TooManyRules, TooManyGroups]);
+
 impl IdempotencyKey {
     /// Returns true if the application has asked that every retry get the same response.
     pub fn is_repeatable(&self) -> bool {
         self.first_sent_at.is_some()
+    }
+}
+
+impl From<IdempotencyKey> for stored::IdempotencyKey {
+    fn from(key: IdempotencyKey) -> Self {
+        let (id_high, id_low) = split_u128(key.digest.id);
+        let (fingerprint_high, fingerprint_low) = split_u128(key.digest.fingerprint);
+        let IdempotencyKey { digest: _, window_seconds, window_size, first_sent_at, is_strict } = key;
+        Self {
+            id_high,
+            id_low,
+            fingerprint_high,
+            fingerprint_low,
+            window_seconds,
+            window_size,
+            first_sent_at,
+            is_strict,
+        }
+    }
+}
+
+impl From<stored::IdempotencyKey> for IdempotencyKey {
+    fn from(key: stored::IdempotencyKey) -> Self {
+        let id = join_u128(key.id_high, key.id_low);
+        let fingerprint = join_u128(key.fingerprint_high, key.fingerprint_low);
+        let stored::IdempotencyKey { window_seconds, window_size, first_sent_at, is_strict, .. } = key;
+        Self {
+            digest: RequestDigest { id, fingerprint },
+            window_seconds,
+            window_size,
+            first_sent_at,
+            is_strict,
+        }
     }
 }
 
@@ -146,11 +124,10 @@ impl RequestDigest {
     pub fn of(parts: RequestParts<'_>) -> Self {
         let RequestParts { id, client_id, method, target, headers, body } = parts;
         let mut hash = Xxh3::new();
-        let write_number =
-            |hash: &mut Xxh3, write_number: usize| hash.update(&(write_number as u64).to_le_bytes());
-        let write_text = |hash: &mut Xxh3, write_text: &[u8]| {
-            write_number(hash, write_text.len());
-            hash.update(write_text);
+        let write_number = |hash: &mut Xxh3, number: usize| hash.update(&(number as u64).to_le_bytes());
+        let write_text = |hash: &mut Xxh3, text: &[u8]| {
+            write_number(hash, text.len());
+            hash.update(text);
         };
         for part in [id, method, target] {
             write_text(&mut hash, part.as_bytes());

@@ -1,5 +1,7 @@
 //! The identity of a session.
 
+use super::RecordError;
+use super::fields::StoredEnum;
 use crate::wire::{ConnectionId, Subprotocol, UserId};
 
 /// The attributes of a session that never change. Used in records, checkpoints and events.
@@ -13,4 +15,21 @@ pub struct SessionIdentity {
     pub subprotocol: Subprotocol,
     /// The negotiated subprotocol name, if the gateway does not implement it. The session is then a raw one.
     pub custom_subprotocol: Option<String>,
+}
+
+impl SessionIdentity {
+    /// Builds an identity from its stored fields. Fails if the subprotocol is unknown.
+    pub(in crate::log) fn from_stored(
+        connection_id: &str,
+        user_id: Option<&str>,
+        subprotocol: i32,
+        custom_subprotocol: Option<String>,
+    ) -> Result<Self, RecordError> {
+        Ok(Self {
+            connection_id: ConnectionId::new(connection_id),
+            user_id: user_id.map(UserId::new),
+            subprotocol: Subprotocol::from_stored(subprotocol)?,
+            custom_subprotocol,
+        })
+    }
 }

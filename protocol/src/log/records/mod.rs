@@ -1,10 +1,63 @@
-//! The records of a hub's log.
+//! The records of a hub's log, and their stable encoding.
+//!
+//! ```text
+//! byte 0     format version
+//! byte 1..   the message `Record` of protocol/proto/log.proto
+//! ```
+//!
+//! Decoding fails on an unknown version, body or enum value. Such a record must not be skipped, because
+//! sequence ids depend on every record.
+//!
+//! Each family of records has one file with its types, conversions and size estimates: `session`, `message`,
+//! `ack_floor`, `webhook` and `cluster`. To add a record, add it to `log.proto`, to its family and to
+//! [`Body`]. The compiler then reports every match that must handle it.
 
-use super::{
-    BootId, Fingerprint, HandlerReply, HandlerState, Heartbeat, IdempotencyKey, NodeGone, NodeStarted,
-    Offset, Refusal, Release, Selection, SessionIdentity, Time,
-};
-use crate::wire::{AckId, ConnectionId, GroupName, Metadata, Payload, SequenceId, Subprotocol, UserId};
+#![deny(clippy::wildcard_enum_match_arm, reason = "a new record must not get a default by accident")]
+
+mod ack_floor;
+mod cluster;
+pub(super) mod fields;
+mod fingerprint;
+mod idempotency_key;
+mod identity;
+mod key;
+mod message;
+mod selection;
+mod session;
+mod size;
+#[cfg(test)]
+mod tests;
+mod webhook;
+
+pub use ack_floor::AckFloor;
+pub use cluster::{Heartbeat, NodeGone, NodeName, NodeNameError, NodeStarted, Release};
+pub(super) use cluster::{decode_node_name, decode_record_version};
+pub use fingerprint::Fingerprint;
+pub use idempotency_key::{IdempotencyKey, Refusal, RequestDigest, RequestParts};
+pub use identity::SessionIdentity;
+pub use key::{AckKey, AppendKey, Key};
+pub use message::{Published, Sent};
+pub use selection::{Audience, Selection};
+pub use session::{EndReason, Opened, Permission};
+pub use webhook::{Disconnected, EventId, EventSubject, HandlerReply, HandlerState};
+
+use bytes::Bytes;
+use prost::Message as _;
+
+use super::generated::{self as stored, record::Body as StoredBody};
+use super::{Offset, Time};
+use crate::wire::{ConnectionId, GroupName, SequenceId, Subprotocol, allocation_bytes};
+use fields::StoredEnum;
+use size::Size;
+
+/// The highest record version that this build can read. Each record is written with the lowest version that
+/// can represent it, so that older builds can read as much as possible.
+///
+/// | version | adds |
+/// |---|---|
+/// | 1 | the records of a single gateway |
+/// | 2 | nodes, heartbeats, attachments, releases, and an `Ended` that is conditional on an attachment |
+pub const RECORD_VERSION: u8 = 2;
 
 /// One change to shared state. It takes effect when it is read back from the log with its offset.
 #[derive(Debug, Clone, PartialEq)]
@@ -19,38 +72,58 @@ pub struct Record {
     pub body: Body,
 }
 
-/// Identifies a record, so that the fold can ignore duplicates.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Key {
-    /// Identifies the append. A retried append has the same value.
-    pub append: AppendKey,
-    /// Identifies the client's request, if it had an ack id. A resent request has the same value.
-    pub ack: Option<AckKey>,
-    /// Identifies the application's request, if it had an id. A retried request has the same value.
-    pub request: Option<IdempotencyKey>,
-}
+impl Record {
+    /// Encodes the record as it is stored in the log.
+    pub fn encode(&self) -> Bytes {
+        let mut out = Vec::new();
+        self.encode_to(&mut out);
+        out.into()
+    }
 
-/// Identifies a client request with an ack id. Unique within the record's session.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct AckKey {
-    /// The id that the client gave the request.
-    pub ack_id: AckId,
-    /// Distinguishes a resent request from a different request with the same id.
-    pub fingerprint: Fingerprint,
-}
+    /// Appends the encoded record to `out`.
+    pub fn encode_to(&self, out: &mut Vec<u8>) {
+        let record = stored::Record {
+            time: self.time.0,
+            sequence_ack: self.sequence_ack,
+            ack_key: self.key.ack.map(Into::into),
+            append_key: Some(self.key.append.into()),
+            idempotency_key: self.key.request.map(Into::into),
+            body: Some(self.body.to_stored()),
+        };
+        out.reserve(1 + record.encoded_len());
+        out.push(self.body.info().version);
+        record.encode_raw(out);
+    }
 
-/// Identifies an append by boot, shard and counter.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct AppendKey {
-    /// The proposing boot.
-    pub boot: BootId,
-    /// The proposing shard.
-    pub shard: u16,
-    /// A counter that is unique within that boot and shard.
-    pub counter: u64,
-    /// All lower counters were resolved when this record was proposed. A later record with a lower counter is
-    /// therefore a duplicate, which limits what the fold must remember.
-    pub resolved_below: u64,
+    /// Decodes a record. The payload is copied, so a retained message does not keep the whole buffer alive.
+    ///
+    /// # Errors
+    /// Fails if the bytes are empty, of an unknown version, damaged or contain an invalid value.
+    pub fn decode(bytes: &[u8]) -> Result<Self, RecordError> {
+        let (&version, message) = bytes.split_first().ok_or(RecordError::Empty)?;
+        if !(1..=RECORD_VERSION).contains(&version) {
+            return Err(RecordError::UnknownVersion(version));
+        }
+        let record =
+            stored::Record::decode(message).map_err(|error| RecordError::Damaged(error.to_string()))?;
+        let key = Key {
+            append: record.append_key.ok_or(RecordError::Invalid("key"))?.try_into()?,
+            ack: record.ack_key.map(Into::into),
+            request: record.idempotency_key.map(Into::into),
+        };
+        let body = Body::from_stored(record.body.ok_or(RecordError::Invalid("body"))?)?;
+        Ok(Self { key, time: Time(record.time), sequence_ack: record.sequence_ack, body })
+    }
+
+    /// Returns the approximate encoded size in bytes, without encoding the record.
+    pub fn encoded_bytes(&self) -> usize {
+        size::ENCODED_RECORD_BYTES + self.body.size().encoded
+    }
+
+    /// Returns the approximate size in memory, in bytes. Shared data is counted in full.
+    pub fn memory_bytes(&self) -> usize {
+        allocation_bytes(size_of::<Self>()) + self.body.size().memory
+    }
 }
 
 /// The change that a record describes.
@@ -80,7 +153,7 @@ pub enum Body {
         /// The groups to leave, at least one.
         groups: Vec<GroupName>,
     },
-    /// A message is published.
+    /// A client publishes a message.
     Published(Published),
     /// A session is granted a permission for a group.
     Granted {
@@ -106,7 +179,7 @@ pub enum Body {
         connection_id: ConnectionId,
         /// The reason for the end.
         reason: EndReason,
-        /// The number of the `disconnected_number` event, if the application is to be notified.
+        /// The number of the `disconnected` event, if the application is to be notified.
         disconnected_number: Option<u64>,
         /// If set, the record takes effect only if the session's latest attachment is still at this offset.
         /// Used in a shared log, where a resume on another gateway may overtake the end.
@@ -179,125 +252,98 @@ pub enum Body {
     Refused(Refusal),
 }
 
-/// A session's ack floor: every message up to this sequence id was acknowledged, or expired before it was
-/// sent.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct AckFloor {
-    /// The session's number: the offset of its `Opened` record.
-    pub session: Offset,
-    /// The sequence id just before the session's first unacknowledged message.
-    pub sequence_id: SequenceId,
-}
-
-/// The initial state of a session. It includes the limits that the fold depends on, so that a configuration
-/// change never changes the meaning of an old log.
-#[derive(Debug, Clone, PartialEq)]
-pub struct Opened {
-    /// The session's identity.
-    pub identity: SessionIdentity,
-    /// The roles, as written in the access token.
-    pub roles: Vec<String>,
-    /// The session's initial groups.
-    pub groups: Vec<GroupName>,
-    /// The maximum number of executed ack ids that the session remembers.
-    pub ack_window_size: u32,
-    /// The time that the session waits for its client while detached, in seconds.
-    pub retention_seconds: u32,
-    /// The connection state set by the application's `connect` handler.
-    pub state: Option<HandlerState>,
-}
-
-/// A message published to groups.
-#[derive(Debug, Clone, PartialEq)]
-pub struct Published {
-    /// The publishing session; none when the application publishes.
-    pub publisher: Option<ConnectionId>,
-    /// The publisher's user.
-    pub user_id: Option<UserId>,
-    /// The receiving groups. A session in several of them receives the message once per group.
-    pub groups: Vec<GroupName>,
-    /// If true, the publishing session does not receive the message.
-    pub no_echo: bool,
-    /// The time-to-live in seconds, counted from the record's timestamp. 0 means no limit.
-    pub ttl_seconds: u16,
-    /// The message's payload.
-    pub payload: Payload,
-    /// The metadata sent with the payload.
-    pub metadata: Metadata,
-}
-
-/// A message sent by the application.
-#[derive(Debug, Clone, PartialEq)]
-pub struct Sent {
-    /// The receiving sessions.
-    pub selection: Selection,
-    /// The time-to-live in seconds, counted from the record's timestamp. 0 means no limit.
-    pub ttl_seconds: u16,
-    /// The message's payload.
-    pub payload: Payload,
-    /// The metadata sent with the payload.
-    pub metadata: Metadata,
-}
-
-/// An operation that a session may be allowed to perform on a group.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Permission {
-    /// Joining and leaving the group.
-    JoinLeaveGroup,
-    /// Publishing to the group.
-    SendToGroup,
-}
-
-/// The reason a session ended.
+/// The properties of a kind of record that code outside the fold needs. See [`Body::info`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum EndReason {
-    /// The client closed the session, or a session that is not reliable lost its socket.
-    ClientClosed,
-    /// The client violated the protocol, or a request failed in a way that can only be reported by closing.
-    ProtocolViolation,
-    /// The outbox exceeded its limits.
-    OutboxFull,
-    /// The client did not resume within the retention period.
-    Expired,
-    /// The session was evicted because the process was over its memory budget (R9).
-    Evicted,
-    /// The application closed the session.
-    ClosedByApplication,
-    /// The gateway stopped, and its log does not outlive the process.
-    Stopped,
+pub struct BodyInfo {
+    /// The plural name of this kind of record, as shown to operators.
+    pub name: &'static str,
+    /// The lowest format version that can represent the record.
+    pub version: u8,
+    /// The treatment of the record when the log is full.
+    pub class: RecordClass,
+}
+
+/// Determines whether a full log still accepts a record.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RecordClass {
+    /// Refused when the log is full.
+    Ordinary,
+    /// Accepted within a reserve. Such a record starts a gateway, ends or moves sessions, revokes a
+    /// permission or frees messages.
+    Essential,
+    /// Always accepted. Such a record changes which gateways share the log. Without it, the hub might never
+    /// again get a leader to trim the log.
+    Unconditional,
 }
 
 impl Body {
-    /// Returns the bytes of payload and metadata of a `Published` or `Sent` record, or `None` for other
-    /// records.
+    /// Returns the record's name, format version and class.
+    #[inline]
+    pub fn info(&self) -> BodyInfo {
+        use RecordClass::{Essential, Ordinary, Unconditional};
+        let (name, version, class) = match self {
+            Self::Booted { .. } => ("boots", 1, Essential),
+            Self::Opened(_) => ("sessions opened", 1, Ordinary),
+            Self::Joined { .. } => ("joins", 1, Ordinary),
+            Self::Left { .. } => ("leaves", 1, Ordinary),
+            Self::Published(_) => ("publishes", 1, Ordinary),
+            Self::Granted { .. } => ("permissions granted", 1, Ordinary),
+            Self::Revoked { .. } => ("permissions revoked", 1, Essential),
+            Self::Ended { attach_offset: None, .. } => ("sessions ended", 1, Essential),
+            Self::Ended { attach_offset: Some(_), .. } => ("sessions ended", 2, Essential),
+            Self::Sent(_) => ("application messages", 1, Ordinary),
+            Self::Added { .. } => ("additions to groups", 1, Ordinary),
+            Self::Removed { .. } => ("removals from groups", 1, Ordinary),
+            Self::Closed { .. } => ("closes by the application", 1, Essential),
+            Self::Handled { .. } => ("events handled", 1, Ordinary),
+            Self::Acked { .. } => ("sequence acks", 1, Essential),
+            Self::Notified { .. } => ("disconnect notifications", 1, Essential),
+            Self::NodeStarted(_) => ("gateways started", 2, Unconditional),
+            Self::NodeGone(_) => ("gateways gone", 2, Unconditional),
+            Self::Heartbeat(_) => ("heartbeats", 2, Ordinary),
+            Self::Attached { .. } => ("sessions attached", 2, Essential),
+            Self::Released { .. } => ("sessions released", 2, Essential),
+            Self::Refused(_) => ("refused requests", 1, Ordinary),
+        };
+        BodyInfo { name, version, class }
+    }
+
+    /// Returns true if a full log may still accept the record. See [`RecordClass`].
+    pub fn is_essential(&self) -> bool {
+        self.info().class != RecordClass::Ordinary
+    }
+
+    /// Returns the bytes of payload and metadata if a client or the application publishes a message with this
+    /// record, and `None` otherwise.
     pub fn message_bytes(&self) -> Option<usize> {
         match self {
             Self::Published(Published { payload, metadata, .. })
             | Self::Sent(Sent { payload, metadata, .. }) => Some(payload.bytes.len() + metadata.bytes()),
-            _ => None,
-        }
-    }
-
-    /// Returns true for the records that a full store must still accept: those that start a gateway, end
-    /// sessions, revoke permissions or free messages.
-    pub fn is_essential(&self) -> bool {
-        matches!(
-            self,
             Self::Booted { .. }
-                | Self::Ended { .. }
-                | Self::Closed { .. }
-                | Self::Revoked { .. }
-                | Self::Acked { .. }
-                | Self::Notified { .. }
-        )
+            | Self::Opened(_)
+            | Self::Joined { .. }
+            | Self::Left { .. }
+            | Self::Granted { .. }
+            | Self::Revoked { .. }
+            | Self::Ended { .. }
+            | Self::Added { .. }
+            | Self::Removed { .. }
+            | Self::Closed { .. }
+            | Self::Handled { .. }
+            | Self::Acked { .. }
+            | Self::Notified { .. }
+            | Self::NodeStarted(_)
+            | Self::NodeGone(_)
+            | Self::Heartbeat(_)
+            | Self::Attached { .. }
+            | Self::Released { .. }
+            | Self::Refused(_) => None,
+        }
     }
 
     /// Returns the reason in a `Refused` record, or `None` for other records.
     pub fn refusal(&self) -> Option<Refusal> {
-        match self {
-            Self::Refused(refusal) => Some(*refusal),
-            _ => None,
-        }
+        if let Self::Refused(refusal) = self { Some(*refusal) } else { None }
     }
 
     /// Returns the session that the record belongs to, or `None` if it concerns the hub or several sessions.
@@ -326,4 +372,132 @@ impl Body {
             | Self::Ended { connection_id, .. } => Some(connection_id),
         }
     }
+
+    fn size(&self) -> Size {
+        match self {
+            Self::Booted { .. } | Self::NodeGone(_) | Self::Refused(_) => Size::default(),
+            Self::Opened(opened) => opened.size(),
+            Self::Joined { connection_id, groups } | Self::Left { connection_id, groups } => {
+                Size::of(connection_id.as_str()).add_groups(groups)
+            }
+            Self::Published(published) => published.size(),
+            Self::Granted { connection_id, group, .. } | Self::Revoked { connection_id, group, .. } => {
+                Size::of(connection_id.as_str()).add_text(group.as_str())
+            }
+            Self::Ended { connection_id, .. } | Self::Attached { connection_id, .. } => {
+                Size::of(connection_id.as_str())
+            }
+            Self::Sent(sent) => sent.size(),
+            Self::Added { selection, groups } | Self::Removed { selection, groups } => {
+                selection.size().add_groups(groups)
+            }
+            Self::Closed { selection, reason, .. } => selection.size().add_text(reason),
+            Self::Handled { connection_id, reply, state } => {
+                webhook::handled_size(connection_id, reply.as_ref(), state.as_ref())
+            }
+            Self::Acked { ack_floors } => ack_floor::acked_size(ack_floors),
+            Self::Notified { connection_ids } => Size::default().add_connection_ids(connection_ids),
+            Self::NodeStarted(started) => Size::of(started.node.as_str()),
+            Self::Heartbeat(heartbeat) => heartbeat.size(),
+            Self::Released { releases } => cluster::released_size(releases),
+        }
+    }
+
+    fn to_stored(&self) -> StoredBody {
+        match self {
+            &Self::Booted { notify_disconnected, ends_all_sessions } => {
+                StoredBody::Booted(stored::Booted { notify_disconnected, ends_all_sessions })
+            }
+            Self::Opened(opened) => StoredBody::Opened(opened.into()),
+            Self::Joined { connection_id, groups } => {
+                StoredBody::Joined(stored::Membership::new(connection_id, groups))
+            }
+            Self::Left { connection_id, groups } => {
+                StoredBody::Left(stored::Membership::new(connection_id, groups))
+            }
+            Self::Published(published) => StoredBody::Published(published.into()),
+            Self::Granted { connection_id, permission, group } => {
+                StoredBody::Granted(stored::PermissionChange::new(connection_id, *permission, group))
+            }
+            Self::Revoked { connection_id, permission, group } => {
+                StoredBody::Revoked(stored::PermissionChange::new(connection_id, *permission, group))
+            }
+            &Self::Ended { ref connection_id, reason, disconnected_number, attach_offset } => {
+                StoredBody::Ended(stored::Ended::new(
+                    connection_id,
+                    reason,
+                    disconnected_number,
+                    attach_offset,
+                ))
+            }
+            Self::Sent(sent) => StoredBody::Sent(sent.into()),
+            Self::Added { selection, groups } => {
+                StoredBody::Added(stored::BulkMembership::new(selection, groups))
+            }
+            Self::Removed { selection, groups } => {
+                StoredBody::Removed(stored::BulkMembership::new(selection, groups))
+            }
+            Self::Closed { selection, reason, notify_disconnected } => {
+                StoredBody::Closed(stored::Closed::new(selection, reason, *notify_disconnected))
+            }
+            Self::Handled { connection_id, reply, state } => {
+                StoredBody::Handled(stored::Handled::new(connection_id, reply.as_ref(), state.as_ref()))
+            }
+            Self::Acked { ack_floors } => StoredBody::Acked(stored::Acked::new(ack_floors)),
+            Self::Notified { connection_ids } => StoredBody::Notified(stored::Notified::new(connection_ids)),
+            Self::NodeStarted(started) => StoredBody::NodeStarted(started.into()),
+            Self::NodeGone(gone) => StoredBody::NodeGone(gone.into()),
+            Self::Heartbeat(heartbeat) => StoredBody::Heartbeat(heartbeat.as_ref().into()),
+            Self::Attached { connection_id, subprotocol } => {
+                StoredBody::Attached(stored::Attached::new(connection_id, *subprotocol))
+            }
+            Self::Released { releases } => StoredBody::Released(stored::Released::new(releases)),
+            Self::Refused(refusal) => StoredBody::Refused(stored::Refused { refusal: refusal.to_stored() }),
+        }
+    }
+
+    fn from_stored(body: StoredBody) -> Result<Self, RecordError> {
+        match body {
+            StoredBody::Booted(stored::Booted { notify_disconnected, ends_all_sessions }) => {
+                Ok(Self::Booted { notify_disconnected, ends_all_sessions })
+            }
+            StoredBody::Opened(opened) => opened.try_into().map(Self::Opened),
+            StoredBody::Joined(membership) => membership.into_joined(),
+            StoredBody::Left(membership) => membership.into_left(),
+            StoredBody::Published(published) => published.try_into().map(Self::Published),
+            StoredBody::Granted(change) => change.into_granted(),
+            StoredBody::Revoked(change) => change.into_revoked(),
+            StoredBody::Ended(ended) => ended.into_body(),
+            StoredBody::Sent(sent) => sent.try_into().map(Self::Sent),
+            StoredBody::Added(membership) => membership.into_added(),
+            StoredBody::Removed(membership) => membership.into_removed(),
+            StoredBody::Closed(closed) => closed.into_body(),
+            StoredBody::Handled(handled) => handled.into_body(),
+            StoredBody::Acked(acked) => acked.into_body(),
+            StoredBody::Notified(notified) => Ok(notified.into_body()),
+            StoredBody::NodeStarted(started) => started.try_into().map(Self::NodeStarted),
+            StoredBody::NodeGone(gone) => Ok(Self::NodeGone(gone.into())),
+            StoredBody::Heartbeat(heartbeat) => Ok(Self::Heartbeat(Box::new(heartbeat.try_into()?))),
+            StoredBody::Attached(attached) => attached.into_body(),
+            StoredBody::Released(released) => released.into_body(),
+            StoredBody::Refused(refused) => Refusal::from_stored(refused.refusal).map(Self::Refused),
+        }
+    }
+}
+
+/// An error from decoding a record.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum RecordError {
+    /// The stored record has no bytes.
+    #[error("the record is empty")]
+    Empty,
+    /// The format version is unknown to this build.
+    #[error("record version {0} is unknown; this build reads versions 1 to {RECORD_VERSION}")]
+    UnknownVersion(u8),
+    /// The bytes are not a valid protobuf message of the expected type.
+    #[error("the record is damaged: {0}")]
+    Damaged(String),
+    /// The named field is missing or has a value that this build does not know.
+    #[error("the record has no valid {0}")]
+    Invalid(&'static str),
 }

@@ -1,11 +1,16 @@
-//! The data about the application's event handlers that records and checkpoints store.
+//! Records about the application's event handlers (webhooks), and the events that they receive.
 
 use std::fmt;
 
 use bytes::Bytes;
 
-use super::{SessionIdentity, Time};
-use crate::wire::{AckId, Metadata, Payload};
+use super::fields::{
+    StoredEnum, decode_connection_ids, decode_metadata, decode_payload, encode_metadata, encode_names,
+};
+use super::size::Size;
+use super::{Body, RecordError, SessionIdentity};
+use crate::log::{Time, generated as stored};
+use crate::wire::{AckId, ConnectionId, Metadata, Payload};
 
 /// The connection state that an event handler has set for a session (`ce-connectionState`). The bytes are
 /// opaque and valid as an HTTP header value. `Debug` shows only the size.
@@ -110,6 +115,48 @@ impl Disconnected {
     /// Returns the event's id, which is the same for every delivery attempt.
     pub fn id(&self) -> EventId {
         EventId::FromCounter(self.number)
+    }
+}
+
+pub(super) fn handled_size(
+    id: &ConnectionId,
+    reply: Option<&HandlerReply>,
+    state: Option<&HandlerState>,
+) -> Size {
+    let size = state.iter().fold(Size::of(id.as_str()), |size, state| size.add_field(state.0.len()));
+    reply.iter().fold(size, |size, reply| size.add_message(&reply.payload, &reply.metadata))
+}
+
+impl stored::Handled {
+    pub(super) fn new(id: &ConnectionId, reply: Option<&HandlerReply>, state: Option<&HandlerState>) -> Self {
+        let reply = reply.map(|HandlerReply { payload, metadata }| stored::HandlerReply {
+            payload_kind: payload.kind.to_stored(),
+            payload: payload.bytes.clone(),
+            metadata: encode_metadata(metadata),
+        });
+        Self { connection_id: id.to_string(), reply, state: state.map(|state| state.0.clone()) }
+    }
+
+    pub(super) fn into_body(self) -> Result<Body, RecordError> {
+        let reply = self.reply.map(|reply| {
+            let payload = decode_payload(reply.payload_kind, reply.payload)?;
+            Ok(HandlerReply { payload, metadata: decode_metadata(&reply.metadata)? })
+        });
+        Ok(Body::Handled {
+            connection_id: ConnectionId::new(&self.connection_id),
+            reply: reply.transpose()?,
+            state: self.state.map(HandlerState),
+        })
+    }
+}
+
+impl stored::Notified {
+    pub(super) fn new(connection_ids: &[ConnectionId]) -> Self {
+        Self { connection_ids: encode_names(connection_ids) }
+    }
+
+    pub(super) fn into_body(self) -> Body {
+        Body::Notified { connection_ids: decode_connection_ids(&self.connection_ids) }
     }
 }
 

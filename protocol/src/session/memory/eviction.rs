@@ -1,13 +1,14 @@
 //! Selects the sessions to end when the process is over its memory budget, across all hubs and shards.
 //!
 //! To keep deliveries cheap, they are not accounted by principal. Instead, a shard that finds the budget
-//! exceeded starts a round, in which every shard counts the memory of its sessions (a *census*):
+//! exceeded starts a round, in which every shard counts the memory of its sessions in a [`UsageReport`]:
 //!
 //! ```text
-//! request --> every shard submits a Census --> the last one selects victims --> their shards end them
+//! request --> every shard submits a report --> the last one selects victims --> their shards end them
 //! ```
-//! The plan uses only memory that a census has attributed to live sessions. Memory that is about to be freed,
-//! or that belongs to a hub which is still starting, therefore never causes an eviction.
+//!
+//! The selection uses only memory that a report has attributed to live sessions. Memory that is about to be
+//! freed, or that belongs to a hub which is still starting, therefore never causes an eviction.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -17,15 +18,15 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use parking_lot::Mutex;
 
 use super::account::{Account, HubId, Principal};
-use super::ack_floor_tracker::AckFloorQueue;
 use super::ledger::{Ledger, Usage};
+use crate::session::AckFloorQueue;
 
 /// The most sessions that one round selects. If they are not enough, another round follows.
 const VICTIMS_MAX: usize = 1024;
 /// A round selects no more sessions once their state adds up to this, in bytes: removing a session from its
 /// groups stalls its hub for about 5 ms per MiB.
 const VICTIM_STATE_BYTES_MAX: usize = 4 << 20;
-/// The number of principals that every census may list. Another [`VICTIMS_MAX`] entries are divided among the
+/// The number of principals that every report may list. Another [`VICTIMS_MAX`] entries are divided among the
 /// shards in proportion to their memory.
 const LISTED_PRINCIPALS_MIN: usize = 16;
 
@@ -38,9 +39,9 @@ pub(super) struct Thresholds {
 }
 
 impl Thresholds {
-    /// Returns the bytes to compare with the budget. Session state up to a quarter of the budget is exempt,
-    /// so a principal that fills the budget with state is refused before it is evicted, and messages still
-    /// flow.
+    /// Returns the *pressure*: the bytes to compare with the budget. Session state up to a quarter of the
+    /// budget is exempt, so a principal that fills the budget with state is refused before it is evicted, and
+    /// messages still flow.
     pub fn pressure(self, bytes: usize, state_bytes: usize) -> usize {
         (bytes + self.partial_bytes).saturating_sub(state_bytes.min(self.budget_bytes / 4))
     }
@@ -63,7 +64,7 @@ impl Thresholds {
     }
 }
 
-/// A session's entry in a census.
+/// A session's entry in a report.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct EvictionCandidate {
     /// The session's total memory.
@@ -110,7 +111,7 @@ impl UsageReport {
         entry.candidates.push((candidate, self.shard));
     }
 
-    /// Keeps only the largest principals, which bounds the time that the plan takes.
+    /// Keeps only the largest principals, which bounds the time that selecting victims takes.
     fn truncate(&mut self, process_bytes: usize) {
         let count =
             LISTED_PRINCIPALS_MIN + self.bytes / process_bytes.max(self.bytes).div_ceil(VICTIMS_MAX).max(1);
@@ -129,8 +130,8 @@ impl UsageReport {
 #[derive(Debug, Default)]
 pub(super) struct Coordinator {
     state: Mutex<State>,
-    /// A round starts only above this pressure: `usize::MAX` during a round, and raised after one without
-    /// victims.
+    /// A round starts only above this pressure, in bytes. It is `usize::MAX` during a round, and raised after
+    /// one without victims.
     start_threshold: AtomicUsize,
 }
 
@@ -138,7 +139,7 @@ pub(super) struct Coordinator {
 struct State {
     members: BTreeMap<u64, Member>,
     last_shard: u64,
-    /// The number of shards that have not submitted their census. Zero between rounds.
+    /// The number of shards that have not submitted their report. Zero between rounds.
     pending_reports: usize,
     reports: Vec<UsageReport>,
     pressure_at_start: usize,
@@ -170,7 +171,7 @@ impl Signal {
 pub struct EvictionWork {
     /// Keys of the sessions to end.
     pub victims: Vec<u64>,
-    /// An empty census, if the round still lacks this shard's. It is filled after the victims have been
+    /// An empty report, if this shard has yet to submit one. The shard fills it after the victims have been
     /// ended.
     pub report: Option<UsageReport>,
 }
@@ -216,7 +217,7 @@ impl EvictionParticipant {
         }
     }
 
-    /// Takes this shard's orders, if there are new ones.
+    /// Takes this shard's work, if there is any.
     pub fn take_work(&self) -> Option<EvictionWork> {
         let is_raised = &self.signal.is_raised;
         if !is_raised.load(Ordering::Relaxed) || !is_raised.swap(false, Ordering::Acquire) {
@@ -236,7 +237,7 @@ impl EvictionParticipant {
         Some(EvictionWork { victims: std::mem::take(&mut member.victims), report })
     }
 
-    /// Submits a census; the last one completes the round. Returns true if the round had no victims. Rounds
+    /// Submits a report; the last one completes the round. Returns true if the round had no victims. Rounds
     /// are then paused until the pressure grows or the caller calls [`EvictionParticipant::end_pause`].
     pub(super) fn submit(&self, mut report: UsageReport, pressure: usize, thresholds: Thresholds) -> bool {
         report.truncate(pressure);
@@ -297,14 +298,14 @@ fn select_victims(reports: Vec<UsageReport>, thresholds: Thresholds) -> Vec<(u64
     if pressure <= thresholds.budget_bytes {
         return Vec::new();
     }
-    let mut ranking = CandidateQueue::new(reports);
+    let mut candidates = CandidateQueue::new(reports);
     let mut excess = pressure - thresholds.target();
-    // Other gateways hold the same messages and compute the same plan, so their victims count as freed, up to
-    // the hard limit.
+    // Other gateways hold the same messages and select the same victims, so their share counts as freed, up
+    // to the hard limit.
     let mut remote_credit = thresholds.hard_limit() - thresholds.target();
     let (mut victims, mut state_bytes) = (Vec::new(), 0);
     for _ in 0..VICTIMS_MAX {
-        let Some((candidate, shard)) = ranking.pop() else { break };
+        let Some((candidate, shard)) = candidates.pop() else { break };
         let mut freed = candidate.usage.bytes;
         if !candidate.is_local {
             freed = freed.min(remote_credit);
@@ -348,7 +349,7 @@ impl CandidateQueue {
         queue
     }
 
-    /// Returns the next session and its shard, or `None` if the censuses do not list enough to determine it.
+    /// Returns the next session and its shard, or `None` if the reports do not list enough to determine it.
     fn pop(&mut self) -> Option<(EvictionCandidate, u64)> {
         let account = self.ledger.largest()?;
         let (candidate, shard) = self.by_account.get_mut(&account)?.pop()?;

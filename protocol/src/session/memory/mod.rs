@@ -8,6 +8,16 @@
 //! A record in the log always takes effect (R4), so a [`Reservation`] is taken before proposing a record that
 //! adds session state. Otherwise, while the log is slow, many requests would count on the same free memory.
 
+mod account;
+mod eviction;
+mod ledger;
+mod partial_messages;
+
+pub use account::{Account, HubId, Principal, tagged_connection_id};
+pub use eviction::{EvictionCandidate, EvictionParticipant, EvictionWork, UsageReport};
+pub use ledger::Usage;
+pub use partial_messages::Abort;
+
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,10 +25,9 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
 
-use super::account::{Account, HubId, Principal};
-use super::ack_floor_tracker::AckFloorQueue;
-use super::eviction::{Coordinator, EvictionParticipant, Thresholds, UsageReport};
-use super::partial_messages::{Abort, PartialKey, PartialMessages};
+use super::AckFloorQueue;
+use eviction::{Coordinator, Thresholds};
+use partial_messages::{PartialKey, PartialMessages};
 
 /// The part of the budget that partial messages may always use, as a divisor. Above that share they are
 /// aborted instead of causing evictions, because an abort loses nothing.
@@ -35,7 +44,7 @@ const NOTIFICATION_BYTES_MIN: usize = 4 * 1024 * 1024;
 const SESSION_RESERVATION_BYTES_MIN: usize = 4096;
 
 /// The memory budget that all hubs of a process share, or one shard's part of it. Each shard charges its own
-/// part, and every charge also counts towards the whole.
+/// part, and every charge also counts towards the process-wide budget, the *root*.
 #[derive(Debug)]
 pub struct MemoryBudget {
     /// Messages, outbox entries, replies and pending requests.
@@ -50,6 +59,7 @@ pub struct MemoryBudget {
     extra_bytes: AtomicUsize,
     hub: HubId,
     process: Arc<ProcessState>,
+    /// `None` in the root itself.
     root: Option<Arc<MemoryBudget>>,
 }
 
@@ -109,7 +119,7 @@ impl MemoryBudget {
         Arc::new(Self::with_root(self.bytes_max, hub, Some(Arc::clone(root))))
     }
 
-    /// Creates a part for one shard. Charges to the part also count towards the whole budget.
+    /// Creates a part for one shard. Charges to the part also count towards the root.
     pub fn for_shard(self: &Arc<Self>) -> Arc<Self> {
         self.for_hub(self.hub)
     }
@@ -141,13 +151,9 @@ impl MemoryBudget {
 
     /// Returns true if there is memory to queue the application's notification of one more ended session.
     pub fn has_capacity_for_notification(&self) -> bool {
-        match &self.root {
-            Some(root) => root.has_capacity_for_notification(),
-            None => {
-                let bytes_max = (self.bytes_max / NOTIFICATIONS_DIVISOR).max(NOTIFICATION_BYTES_MIN);
-                self.notification_bytes.load(Ordering::Relaxed) < bytes_max
-            }
-        }
+        let root = self.root();
+        let bytes_max = (root.bytes_max / NOTIFICATIONS_DIVISOR).max(NOTIFICATION_BYTES_MIN);
+        root.notification_bytes.load(Ordering::Relaxed) < bytes_max
     }
 
     /// Adjusts the bytes held for ended sessions whose notification is pending.
@@ -187,6 +193,8 @@ impl MemoryBudget {
         self.reserve(self.account(Some(principal)), bytes.max(bytes_min))
     }
 
+    /// Implements `can_reserve`, with the accounts already locked.
+    ///
     /// Between the budget and the hard limit, an account must leave free twice its own state plus an eighth
     /// of its hub's. So the largest accounts are refused first and cannot take the space that smaller ones
     /// need. Evictions restore that space.
@@ -197,11 +205,12 @@ impl MemoryBudget {
         let Some(free) = thresholds.hard_limit().checked_sub(committed.saturating_add(bytes)) else {
             return false;
         };
-        self.has_capacity_for_state(bytes) || {
-            let (account_bytes, hub_bytes) =
-                (accounts.get(account) + bytes, accounts.get(Account::application(account.hub)));
-            account_bytes.saturating_mul(2).saturating_add(hub_bytes / 8) <= free
+        if self.has_capacity_for_state(bytes) {
+            return true;
         }
+        let account_bytes = accounts.get(account) + bytes;
+        let hub_bytes = accounts.get(Account::application(account.hub));
+        account_bytes.saturating_mul(2).saturating_add(hub_bytes / 8) <= free
     }
 
     /// Returns the number of sessions in this part, including those being opened.
@@ -209,7 +218,7 @@ impl MemoryBudget {
         self.sessions.load(Ordering::Relaxed)
     }
 
-    /// Makes a live shard take part in eviction rounds. `wakeup` wakes it when it has orders.
+    /// Makes a live shard take part in eviction rounds. `wakeup` wakes it when it has work.
     pub fn join_eviction_rounds(&self, wakeup: Arc<AckFloorQueue>) -> EvictionParticipant {
         EvictionParticipant::new(&self.process.coordinator, self.hub, wakeup)
     }
@@ -223,15 +232,15 @@ impl MemoryBudget {
         }
     }
 
-    /// Submits a shard's census. Returns true if the rounds are now paused; the caller must end the pause
-    /// later.
+    /// Submits a shard's usage report. Returns true if the rounds are now paused; the caller must end the
+    /// pause later.
     pub fn submit_report(&self, participant: &EvictionParticipant, report: UsageReport) -> bool {
         let thresholds = self.thresholds();
         participant.submit(report, self.pressure(thresholds), thresholds)
     }
 
-    /// Raises the budget until `restore_limit` is called. This covers the data that a shard has restored from its
-    /// log, which was within the budget before the restart (R14).
+    /// Raises the budget until `restore_limit` is called. This covers the data that a shard has restored from
+    /// its log, which was within the budget before the restart (R14).
     pub fn raise_limit(&self, bytes: usize) {
         self.extra_bytes.fetch_add(bytes, Ordering::Relaxed);
         self.root.iter().for_each(|root| root.raise_limit(bytes));
@@ -259,6 +268,7 @@ impl MemoryBudget {
         Thresholds { budget_bytes: self.root().limit_bytes(), partial_bytes }
     }
 
+    /// Returns the usage to compare with the budget, in bytes. See [`Thresholds::pressure`].
     fn pressure(&self, thresholds: Thresholds) -> usize {
         let root = self.root();
         let state_bytes = root.state_bytes();

@@ -5,11 +5,16 @@
 //! returns to the first unacknowledged entry, so redelivery needs no separate code.
 //!
 //! ```text
-//! entries   | acknowledged: gone | sent, not acknowledged | not sent |
-//!                                ^ base                   ^ cursor   ^ delivered
+//! entries   | acknowledged, freed | sent, not acknowledged | not sent |
+//!                                 ^ base_position          ^ cursor   ^ delivery_count
 //! ```
 
 mod observer;
+mod resume_check;
+mod sequence_ids;
+mod shared_message;
+#[cfg(test)]
+mod tests;
 mod transmit;
 
 use std::collections::VecDeque;
@@ -18,17 +23,16 @@ use std::task::Waker;
 
 use parking_lot::Mutex;
 
-use super::idle_capacity::shrink_if_empty;
-use super::reply::Reply;
-use super::resume_check::ResumeCheck;
-use super::{
-    AckFloorTracker, MemoryBudget, MemoryCharge, OutboxLimits, RequestLimits, SequenceIdGenerator,
-    SharedMessage, Usage,
-};
+use super::limits::shrink_if_empty;
+use super::{AckFloorTracker, MemoryBudget, MemoryCharge, OutboxLimits, RequestLimits, Usage};
 use crate::log::SequenceIdsCheckpoint;
 use crate::wire::{Close, Downstream, Encoding, SequenceId, Subprotocol};
+use resume_check::ResumeCheck;
 
 pub use observer::{DeliveryObserver, OBSERVED_DELIVERIES_MAX};
+pub use resume_check::FIRST_ACK_WAIT_MS;
+pub use sequence_ids::SequenceIdGenerator;
+pub use shared_message::SharedMessage;
 pub use transmit::{SentItem, TransmitStatus};
 
 /// An outbox shared by a shard and a socket's writer. The lock is held briefly, and never across I/O.
@@ -66,6 +70,28 @@ struct Entry {
     message: Option<Arc<SharedMessage>>,
 }
 
+/// A control message that is waiting to be written, such as an ack, a pong or `Connected`.
+#[derive(Debug)]
+struct Reply {
+    /// The number of the session's deliveries that must be sent before this reply.
+    after_deliveries: u64,
+    message: Downstream,
+}
+
+impl Reply {
+    /// Returns the memory of the reply, in bytes.
+    fn memory_bytes(&self) -> usize {
+        let text_bytes = match &self.message {
+            Downstream::Ack { error, .. } => error.as_ref().map_or(0, |error| error.message.len()),
+            Downstream::InvokeFailed { invocation_id, error } => invocation_id.len() + error.message.len(),
+            Downstream::StreamClosed { stream_id, error } => stream_id.len() + error.message.len(),
+            Downstream::Disconnected { message } => message.len(),
+            Downstream::Connected { .. } | Downstream::Pong => 0,
+        };
+        size_of::<Self>() + text_bytes
+    }
+}
+
 /// The queue of messages and replies for one session's client.
 ///
 /// The fields that a delivery touches come first, up to `is_freed`, and must stay in this order: with many
@@ -77,6 +103,7 @@ pub struct Outbox {
     ids: SequenceIdGenerator,
     /// The total number of deliveries, which is also the position of the next one.
     delivery_count: u64,
+    /// The payloads and metadata of the queued messages, in bytes.
     content_bytes: usize,
     writer_waker: Option<Waker>,
     limits: OutboxLimits,
@@ -94,6 +121,7 @@ pub struct Outbox {
     /// The number of replies at the front that have been handed to the writer.
     replies_sent: usize,
     reply_bytes: usize,
+    /// The number of requests that have been read but not resolved.
     requests: usize,
     request_bytes: usize,
     epoch: AttachEpoch,
@@ -186,7 +214,7 @@ impl Outbox {
         has_advanced.then(|| first.map_or(self.ids.last(), |first| first.id - 1))
     }
 
-    /// Like `take_ack_floor`, for a session that the shard has just removed from its `AckFloorQueue` queue.
+    /// Like `take_ack_floor`, for a session that the shard has just removed from its `AckFloorQueue`.
     pub fn take_queued_ack_floor(&mut self) -> Option<SequenceId> {
         self.ack_floor_tracker.on_dequeued();
         self.take_ack_floor()
@@ -211,8 +239,8 @@ impl Outbox {
     /// Starts checking the client's next sequence ack, unless a check is running already.
     ///
     /// Call this once no other gateway or earlier process can send to the client. The ack then can't exceed
-    /// the ids that are assigned so far or sent from here. If `should_withhold` is true, new messages wait for that
-    /// ack.
+    /// the ids that are assigned so far or sent from here. If `should_withhold` is true, new messages wait
+    /// for that ack.
     pub fn start_resume_check(&mut self, should_withhold: bool) {
         self.resume_check.get_or_insert_with(|| Box::new(ResumeCheck::new(self.ids.last(), should_withhold)));
     }
@@ -424,11 +452,8 @@ impl Outbox {
         }
         let (messages, bytes) = (self.entries.len(), self.content_bytes);
         self.acknowledge(id);
-        self.ack_floor_tracker.on_freed(
-            messages - self.entries.len(),
-            bytes - self.content_bytes,
-            &self.limits,
-        );
+        let (freed_messages, freed_bytes) = (messages - self.entries.len(), bytes - self.content_bytes);
+        self.ack_floor_tracker.on_freed(freed_messages, freed_bytes, &self.limits);
         self.restored_up_to.take_if(|last| id >= *last);
     }
 
@@ -509,11 +534,3 @@ impl Outbox {
         }
     }
 }
-
-#[cfg(test)]
-#[path = "outbox_tests.rs"]
-mod tests;
-
-#[cfg(test)]
-#[path = "outbox_model_tests.rs"]
-mod model_tests;

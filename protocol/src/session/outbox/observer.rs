@@ -57,11 +57,10 @@ impl super::Outbox {
     fn retain_observers(&mut self, mut should_keep: impl FnMut(u64, &mut dyn DeliveryObserver) -> bool) {
         let is_freed = self.is_freed;
         self.observers.take_if(|observers| {
+            let Observers(observers) = &mut **observers;
             // A freed outbox has dropped its messages, which must not look like an ack.
-            observers
-                .0
-                .retain_mut(|(position, observer)| !is_freed && should_keep(*position, &mut **observer));
-            observers.0.is_empty()
+            observers.retain_mut(|(position, observer)| !is_freed && should_keep(*position, &mut **observer));
+            observers.is_empty()
         });
     }
 }

@@ -42,8 +42,8 @@ enum State {
 }
 
 impl ResumeCheck {
-    /// Starts a check. `valid_id_max` is the last id assigned so far. `should_withhold` is false if the log can't have
-    /// been rolled back unnoticed.
+    /// Starts a check. `valid_id_max` is the last id assigned so far. `should_withhold` is false if the log
+    /// can't have been rolled back unnoticed.
     pub(super) fn new(valid_id_max: SequenceId, should_withhold: bool) -> Self {
         Self { valid_id_max, state: if should_withhold { State::Unsent } else { State::Passive } }
     }

@@ -2,8 +2,8 @@
 
 use std::sync::{Arc, OnceLock};
 
-use super::MemoryBudget;
 use crate::log::{MessageCheckpoint, MessageRef, Time};
+use crate::session::MemoryBudget;
 use crate::wire::{Encoding, Message, Sender, SharedBody, allocation_bytes, encode_message};
 
 /// A message and its expiry time. The message is encoded lazily, at most once per encoding.

@@ -139,8 +139,8 @@ impl Outbox {
         should_abort
     }
 
-    /// Returns the last `remaining_bytes` bytes of a message from the last transmission, without copying its shared
-    /// body. Returns `None` for a reply, or for a message that has since been acknowledged.
+    /// Returns the last `remaining_bytes` bytes of a message from the last transmission, without copying its
+    /// shared body. Returns `None` for a reply, or for a message that has since been acknowledged.
     pub fn rest_of_message(&self, sent: &SentItem, remaining_bytes: usize) -> Option<MessageRemainder> {
         let Item::Delivery(position) = sent.item else { return None };
         let entry = self.entries.get(position.checked_sub(self.base_position())? as usize)?;

@@ -4,13 +4,15 @@
 //! or revocation at run time. Literal rules take precedence. Without one, a role for all groups or a matching
 //! wildcard pattern allows the request.
 
+mod pattern;
+
 use std::collections::BTreeMap;
 
 use super::group_name_bytes;
-use super::pattern::{Pattern, any_matches};
 use crate::log::{Permission, PermissionRulesCheckpoint};
 use crate::wire::limits::{PERMISSION_LITERALS_MAX, PERMISSION_PATTERNS_MAX};
 use crate::wire::{GroupName, Upstream, allocation_bytes};
+use pattern::{Pattern, any_matches};
 
 /// The error returned when a permission rule cannot be changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

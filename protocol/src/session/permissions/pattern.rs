@@ -56,10 +56,8 @@ impl Pattern {
                 literal => Token::Literal(literal),
             });
         }
-        let fixed_chars = tokens
-            .iter()
-            .filter(|token| matches!(token, Token::Literal(_) | Token::AnyCharExceptDot))
-            .count();
+        let is_fixed = |token: &&Token| matches!(token, Token::Literal(_) | Token::AnyCharExceptDot);
+        let fixed_chars = tokens.iter().filter(is_fixed).count();
         (asterisks <= PATTERN_ASTERISKS_MAX).then(|| Self { tokens: tokens.into(), fixed_chars })
     }
 
@@ -77,8 +75,9 @@ impl Pattern {
 
     /// Returns true if the pattern matches, tracking all alternatives in parallel as bits.
     ///
-    /// Bit `n` of `alternatives` is set if the tokens so far can match with asterisks consuming `n` characters. At
-    /// the end, the asterisks must have consumed exactly the characters that the other tokens leave over.
+    /// Bit `n` of `alternatives` is set if the tokens so far can match with asterisks consuming `n`
+    /// characters. At the end, the asterisks must have consumed exactly the characters that the other tokens
+    /// leave over.
     fn matches(&self, name: &NameIndex) -> bool {
         let Some(spare_chars) = name.char_count.checked_sub(self.fixed_chars) else { return false };
         let mut alternatives = vec![0_u64; spare_chars / 64 + 1];
@@ -91,9 +90,9 @@ impl Pattern {
                 continue;
             }
             let mut survivors = 0;
-            for (alternatives, mask) in alternatives.iter_mut().zip(masks) {
-                *alternatives &= mask;
-                survivors |= *alternatives;
+            for (word, mask) in alternatives.iter_mut().zip(masks) {
+                *word &= mask;
+                survivors |= *word;
             }
             if survivors == 0 {
                 return false;
@@ -104,13 +103,13 @@ impl Pattern {
     }
 }
 
-/// Extends each alternative in `alternatives` over any number of matching characters. One addition does this, because
+/// Extends each alternative over any number of matching characters. One addition does this, because
 /// its carry propagates through a run of one bits.
 fn extend_over_run(alternatives: &mut [u64], masks: impl Iterator<Item = u64>) {
     let mut carry = 0;
-    for (alternatives, mask) in alternatives.iter_mut().zip(masks) {
-        let sum = u128::from(*alternatives & mask) + u128::from(mask) + carry;
-        *alternatives |= sum as u64 ^ mask;
+    for (word, mask) in alternatives.iter_mut().zip(masks) {
+        let sum = u128::from(*word & mask) + u128::from(mask) + carry;
+        *word |= sum as u64 ^ mask;
         carry = sum >> 64;
     }
 }

@@ -4,14 +4,18 @@
 //! order: the official clients resend it a second later or never, and later requests would overtake it. So if
 //! a client gets too far ahead, all its waiting requests are refused and its session ends.
 
+mod token_bucket;
+
+pub use token_bucket::{RateLimits, RatesPerSecond, UserRates};
+
 use std::collections::VecDeque;
 
-use super::idle_capacity::shrink_if_empty;
-use super::request_queue::reused_ack_id_error;
-use super::token_bucket::{Buckets, SessionRates};
-use super::{AckIdStatus, AckWindow, RateLimits, Request, RequestLimits, RequestQueue, UserRates};
+use super::limits::shrink_if_empty;
+use super::requests::reused_ack_id_error;
+use super::{AckIdStatus, AckWindow, Request, RequestLimits, RequestQueue};
 use crate::log::{Fingerprint, Time};
 use crate::wire::{AckError, Downstream, ErrorName, UserId};
+use token_bucket::{Buckets, SessionRates};
 
 /// The longest time that a rate limit may delay a request, in milliseconds. It is well below the 30 seconds
 /// after which the official Python client resends the request under a new ack id.
@@ -91,7 +95,8 @@ impl Throttle {
         self.delayed.len()
     }
 
-    /// Moves the requests that the rate limits now allow to `request_queue`, in order.
+    /// Moves the requests that the rate limits now allow to `requests`, in order. `retention_ms` limits the
+    /// allowance that a session can save during an outage.
     pub fn release(
         &mut self,
         now: Time,

@@ -11,8 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use parking_lot::Mutex;
 
-use super::Request;
 use crate::log::Time;
+use crate::session::Request;
 use crate::wire::{Upstream, UserId};
 
 /// The memory limit for the buckets of a hub's users, in bytes. Above it, the buckets that would refill
@@ -126,17 +126,13 @@ impl Buckets {
     }
 
     fn full_at(&self) -> Time {
-        Time(
-            self.messages
-                .full_at_ns
-                .max(self.bytes.full_at_ns)
-                .max(self.joins.full_at_ns)
-                .div_ceil(NS_PER_MS),
-        )
+        let full_at_ns = self.messages.full_at_ns.max(self.bytes.full_at_ns).max(self.joins.full_at_ns);
+        Time(full_at_ns.div_ceil(NS_PER_MS))
     }
 }
 
-/// The buckets of a hub's users, shared by its shards. They outlive sessions, so a new session does not refill them.
+/// The buckets of a hub's users, shared by its shards. They outlive sessions, so a new session does not
+/// refill them.
 #[derive(Debug, Default)]
 pub struct UserRates(Mutex<UserBuckets>);
 
@@ -148,7 +144,7 @@ struct UserBuckets {
 }
 
 impl UserBuckets {
-    /// Stores a user's buckets, and forgets some that were full by `full_by`.
+    /// Stores a user's buckets, and removes some that were full by `full_by`.
     fn store(&mut self, full_by: Time, user: &UserId, buckets: Buckets) {
         // Both maps must hold the same copy of the name.
         match self.buckets.remove_entry(user) {
@@ -209,7 +205,7 @@ impl SessionRates<'_> {
             let mut users = self.users.0.lock();
             let mut user_buckets = users.buckets.get(user).copied().unwrap_or_default();
             ready_at = ready_at.max(within_deadline(user_buckets.take(now, request, user_limits, policy))?);
-            // If full buckets were forgotten earlier, each session of the user could claim the same savings.
+            // If full buckets were removed earlier, each session of the user could claim the same savings.
             users.store(Time(now.0.saturating_sub(self.retention_ms)), user, user_buckets);
         }
         *session_buckets = updated;

@@ -1,7 +1,7 @@
 //! Remembers the ack ids that a session has executed, to detect duplicate requests.
 //!
 //! Clients increment their ack ids, so nearly all ids arrive in ascending order. These go into a sorted ring
-//! buffer, at 24 bytes each, and are found by binary search. An id that arrives out of order ("late") goes
+//! buffer, at 24 bytes each, and are found by binary search. An id that arrives out of order goes
 //! into a second ring buffer, which has an index.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -20,7 +20,8 @@ pub enum AckIdStatus {
     Mismatch,
 }
 
-/// The approximate size of a late id's index entry, in bytes, assuming a B-tree that is two-thirds full.
+/// The approximate size of an out-of-order id's index entry, in bytes, assuming a B-tree that is two-thirds
+/// full.
 const INDEX_ENTRY_BYTES: usize = 24;
 
 /// The most recently executed ack ids and their fingerprints. The oldest insertion is evicted first. Only
@@ -32,7 +33,7 @@ pub struct AckWindow {
     in_order: VecDeque<Entry>,
     /// The ids that arrived out of order. Most sessions have none.
     out_of_order: Option<Box<OutOfOrder>>,
-    /// The total number of insertions, which is also the insertion number (`insertion_number`) of the next entry.
+    /// The total number of insertions, which is also the insertion number of the next entry.
     insertion_count: u64,
 }
 
@@ -57,7 +58,7 @@ impl AckWindow {
         Self { capacity, in_order: VecDeque::new(), out_of_order: None, insertion_count: 0 }
     }
 
-    /// Creates a window that contains `executed`, given oldest first.
+    /// Creates a window that contains `keys`, given oldest first.
     pub fn restore(capacity: usize, keys: &[AckKey]) -> Self {
         let mut window = Self::new(capacity);
         for AckKey { ack_id, fingerprint } in keys {
@@ -73,12 +74,11 @@ impl AckWindow {
 
     /// Returns the approximate size in memory, in bytes.
     pub fn memory_bytes(&self) -> usize {
-        let out_of_order_bytes = |out_of_order: &OutOfOrder| {
-            let buffer_bytes = out_of_order.entries.capacity() * size_of::<Entry>();
-            size_of::<OutOfOrder>() + buffer_bytes + out_of_order.entries.len() * INDEX_ENTRY_BYTES
-        };
-        self.in_order.capacity() * size_of::<Entry>()
-            + self.out_of_order.as_deref().map_or(0, out_of_order_bytes)
+        let buffer_bytes = |entries: &VecDeque<Entry>| entries.capacity() * size_of::<Entry>();
+        let out_of_order_bytes = self.out_of_order.as_deref().map_or(0, |OutOfOrder { entries, .. }| {
+            size_of::<OutOfOrder>() + buffer_bytes(entries) + entries.len() * INDEX_ENTRY_BYTES
+        });
+        buffer_bytes(&self.in_order) + out_of_order_bytes
     }
 
     /// Iterates over the entries, oldest first.
@@ -117,13 +117,9 @@ impl AckWindow {
         if let Ok(position) = self.in_order.binary_search_by_key(&ack_id, |entry| entry.ack_id) {
             return self.in_order.get(position);
         }
-        let out_of_order = self.out_of_order.as_ref()?;
-        let insertion_number = out_of_order.index.get(&ack_id)?;
-        let position = out_of_order
-            .entries
-            .binary_search_by_key(insertion_number, |entry| entry.insertion_number)
-            .ok()?;
-        out_of_order.entries.get(position)
+        let OutOfOrder { entries, index } = self.out_of_order.as_deref()?;
+        let position = entries.binary_search_by_key(index.get(&ack_id)?, |entry| entry.insertion_number);
+        entries.get(position.ok()?)
     }
 
     /// Remembers an executed request. An id that is already known keeps its position and fingerprint.

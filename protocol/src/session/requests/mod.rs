@@ -4,20 +4,30 @@
 //! the front, so that responses follow the order of the requests. The queue and the batch outlive the socket.
 //!
 //! ```text
-//! queue --next_batch--> slots: [answer] [append] [repeat] [append] ...
-//!                              refused  record   same ack id as an earlier slot
-//!       --next_batch--> slots: [call]  --answer_call--> [append] or [answer]
+//! queue --next_batch--> slots: [Response] [Append] [Duplicate] [Append] ...
+//!                              refused    record   same ack id as an earlier slot
+//!       --next_batch--> slots: [Call]  --complete_call--> [Append] or [Response]
 //!                              waiting for the event handler
 //! ```
 //!
 //! A user event forms a batch of its own: earlier requests are executed before its handler is called, and
 //! later requests wait for the handler's response.
 
+mod ack_window;
+pub(super) mod retry_order;
+#[cfg(test)]
+mod tests;
+pub(super) mod validation;
+
+pub use ack_window::{AckIdStatus, AckWindow};
+pub use retry_order::{RETRIES_MAX, RETRY_WAIT_MS};
+pub use validation::JoinLimits;
+
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use super::idle_capacity::shrink_if_empty;
-use super::{AckIdStatus, AckWindow, Reservation};
+use super::Reservation;
+use super::limits::shrink_if_empty;
 use crate::log::{AckKey, AppendKey, FailureCertainty, Record};
 use crate::wire::{AckError, AckId, Downstream, ErrorName, Upstream};
 
@@ -97,6 +107,7 @@ pub struct BatchWork {
 #[derive(Debug, Default)]
 pub struct RequestQueue {
     queue: VecDeque<Request>,
+    /// The slots of the batch in flight, each with the size of its request on the wire, in bytes.
     batch: VecDeque<(Slot, usize)>,
     batch_number: u64,
     /// Memory reserved for the batch's joins.
@@ -210,8 +221,8 @@ impl RequestQueue {
         self.batch.pop_front().map(|(_, bytes)| bytes)
     }
 
-    /// Replaces the pending call's slot with the result of `resolve`. Does nothing unless `batch` is the
-    /// current batch and is still waiting for its handler.
+    /// Replaces the pending call's slot with the result of `resolve`. Does nothing unless `batch_number` is
+    /// the current batch and is still waiting for its handler.
     pub fn complete_call(&mut self, batch_number: u64, resolve: impl FnOnce(Option<AckKey>) -> Slot) {
         if self.batch_number != batch_number {
             return;
@@ -253,10 +264,11 @@ impl RequestQueue {
 
     /// Removes and returns the first request of the batch, if its outcome is known.
     pub fn resolve_next(&mut self, window: &AckWindow) -> Option<ResolvedRequest> {
-        match self.batch.front() {
-            Some((Slot::Append { outcome: AppendOutcome::Pending, .. }, _)) => return None,
-            Some((Slot::Call(_), _)) => return None,
-            _ => {}
+        if matches!(
+            self.batch.front()?.0,
+            Slot::Append { outcome: AppendOutcome::Pending, .. } | Slot::Call(_)
+        ) {
+            return None;
         }
         let (slot, bytes) = self.batch.pop_front()?;
         let response = match slot {
@@ -280,7 +292,8 @@ impl RequestQueue {
     }
 }
 
-/// Returns the error for a reused ack id. `AckIdStatus::New` means that the original failed and may be retried.
+/// Returns the error for a reused ack id. `AckIdStatus::New` means that the original failed and may be
+/// retried.
 pub(super) fn reused_ack_id_error(ack_id: AckId, status: AckIdStatus) -> AckError {
     match status {
         AckIdStatus::Duplicate => AckError {
@@ -301,7 +314,3 @@ fn append_failed_error() -> AckError {
         message: "The request could not be stored. It may be sent again with the same ack id.".to_owned(),
     }
 }
-
-#[cfg(test)]
-#[path = "request_queue_tests.rs"]
-mod tests;

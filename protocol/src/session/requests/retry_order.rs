@@ -27,7 +27,7 @@ const EARLY_RETRIES_MAX: i64 = 3;
 
 /// The publishes that a session is expected to retry, in their original order.
 #[derive(Debug)]
-pub(super) struct RetryOrder {
+pub struct RetryOrder {
     expected_retries: VecDeque<Attempt>,
     deadline: Time,
     /// Set while the session has no socket. The client can't retry then, so the timeout is paused.
@@ -40,7 +40,7 @@ pub(super) struct RetryOrder {
 
 /// A publish that has an ack id.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Attempt {
+pub struct Attempt {
     ack_id: AckId,
     /// A hash of group and payload. The fingerprint can't be used, because the Python client drops `noEcho`
     /// from a retry.
@@ -50,7 +50,7 @@ pub(super) struct Attempt {
 }
 
 impl Attempt {
-    pub(super) fn new(ack_id: AckId, published: &Published, batch_number: u64) -> Self {
+    pub fn new(ack_id: AckId, published: &Published, batch_number: u64) -> Self {
         let group = published.groups.first().map_or(0, |group| xxh3_64(group.as_str().as_bytes()));
         Self { ack_id, content_hash: xxh3_64_with_seed(&published.payload.bytes, group), batch_number }
     }
@@ -64,7 +64,7 @@ impl Attempt {
 }
 
 impl RetryOrder {
-    pub(super) fn new(now: Time, is_attached: bool) -> Self {
+    pub fn new(now: Time, is_attached: bool) -> Self {
         let paused_at = (!is_attached).then_some(now);
         Self {
             expected_retries: VecDeque::new(),
@@ -77,7 +77,7 @@ impl RetryOrder {
 
     /// Records publishes that were admitted and could not be stored. They precede all publishes that were
     /// refused after them.
-    pub(super) fn on_append_failed(&mut self, now: Time, attempts: Vec<Attempt>) {
+    pub fn on_append_failed(&mut self, now: Time, attempts: Vec<Attempt>) {
         attempts.into_iter().rev().for_each(|attempt| self.expected_retries.push_front(attempt));
         self.expected_retries.truncate(RETRIES_MAX);
         self.expected_retries.shrink_to(RETRIES_MAX);
@@ -86,7 +86,7 @@ impl RetryOrder {
     }
 
     /// Returns true if this publish is next in order. Otherwise its retry is expected after the others.
-    pub(super) fn admit(&mut self, attempt: Attempt) -> bool {
+    pub fn admit(&mut self, attempt: Attempt) -> bool {
         let Some(first) = self.expected_retries.front() else { return true };
         if attempt.is_retry_of(first) {
             self.is_storing |= attempt.ack_id == first.ack_id || self.early_retries_left >= 0;
@@ -106,28 +106,28 @@ impl RetryOrder {
 
     /// Records that the session's batch has been answered. Restarts the timeout if the batch contained a
     /// retry.
-    pub(super) fn on_batch_resolved(&mut self, now: Time) {
+    pub fn on_batch_resolved(&mut self, now: Time) {
         if std::mem::take(&mut self.is_storing) {
             self.extend_deadline(now);
         }
     }
 
     /// Returns true if no retry is expected any more.
-    pub(super) fn is_finished(&self, now: Time) -> bool {
+    pub fn is_finished(&self, now: Time) -> bool {
         self.expected_retries.is_empty() || self.paused_at.unwrap_or(now) >= self.deadline
     }
 
-    pub(super) fn on_detach(&mut self, now: Time) {
+    pub fn on_detach(&mut self, now: Time) {
         self.paused_at.get_or_insert(now);
     }
 
-    pub(super) fn on_attach(&mut self, now: Time) {
+    pub fn on_attach(&mut self, now: Time) {
         if let Some(paused_at) = self.paused_at.take() {
             self.deadline = self.deadline.plus_ms(now.0.saturating_sub(paused_at.0));
         }
     }
 
-    pub(super) fn memory_bytes(&self) -> usize {
+    pub fn memory_bytes(&self) -> usize {
         size_of::<Self>() + self.expected_retries.capacity() * size_of::<Attempt>()
     }
 

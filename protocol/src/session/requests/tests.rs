@@ -1,6 +1,6 @@
 use super::*;
 use crate::log::{Body, BootId, FailureCertainty, Fingerprint, Key, Time};
-use crate::session::idle_capacity::IDLE_CAPACITY_MAX;
+use crate::session::limits::IDLE_CAPACITY_MAX;
 use crate::wire::{ConnectionId, GroupName};
 
 #[test]

@@ -104,10 +104,7 @@ impl RequestKind {
             ("subscribeGroupState", RequestKind::GroupState),
             ("unsubscribeGroupState", RequestKind::GroupState),
         ];
-        TYPES
-            .into_iter()
-            .find(|(type_name, _)| type_name.eq_ignore_ascii_case(name))
-            .map(|(_, request)| request)
+        TYPES.into_iter().find(|(type_name, _)| type_name.eq_ignore_ascii_case(name)).map(|(_, kind)| kind)
     }
 }
 

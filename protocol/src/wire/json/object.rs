@@ -13,6 +13,7 @@ use super::document::exceeds_depth;
 use crate::wire::limits::JSON_DEPTH_MAX;
 use crate::wire::{DecodeError, Metadata, MetadataBuilder, MetadataError};
 
+/// Defines the `Property` enum and its conversions to and from JSON names.
 macro_rules! properties {
     ($($property:ident = $name:literal,)*) => {
         /// A property of any client or gateway message.
@@ -233,7 +234,7 @@ impl<'de> Deserialize<'de> for Name {
             type Value = Name;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("a property's name")
+                f.write_str("a property name")
             }
 
             fn visit_str<E: Error>(self, name: &str) -> Result<Name, E> {

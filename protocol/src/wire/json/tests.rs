@@ -1,5 +1,5 @@
-//! What the golden vectors can't show: typed values and errors, who owns the memory, and depth. Facts about bytes on
-//! the wire are golden vectors.
+//! What the golden vectors can't show: typed values and errors, who owns the memory, and depth. Facts about
+//! bytes on the wire are golden vectors.
 
 use bytes::Bytes;
 

@@ -68,12 +68,14 @@ pub(in crate::wire) fn decode_upstream(frame: &Bytes) -> Result<Upstream, Decode
 }
 
 pub(in crate::wire) fn decode_downstream(frame: &Bytes) -> Result<ServerMessage, DecodeError> {
-    use downstream_message::Message as Sent;
+    use downstream_message::Message as DownstreamKind;
     use system_message::Message as System;
     let decoded = schema::DownstreamMessage::decode(frame.clone()).map_err(|_| DecodeError::Malformed)?;
     let control = match decoded.message {
-        Some(Sent::Data(data)) => return message(frame, data),
-        Some(Sent::System(schema::SystemMessage { message: Some(System::Connected(connected)) })) => {
+        Some(DownstreamKind::Data(data)) => return message(frame, data),
+        Some(DownstreamKind::System(schema::SystemMessage {
+            message: Some(System::Connected(connected)),
+        })) => {
             let user_id = (!connected.user_id.is_empty()).then(|| UserId::new(&connected.user_id));
             Downstream::Connected {
                 connection_id: ConnectionId::new(&connected.connection_id),
@@ -81,19 +83,19 @@ pub(in crate::wire) fn decode_downstream(frame: &Bytes) -> Result<ServerMessage,
                 reconnection_token: connected.reconnection_token.map(ReconnectionToken),
             }
         }
-        Some(Sent::System(schema::SystemMessage { message: Some(System::Disconnected(disconnected)) })) => {
-            Downstream::Disconnected { message: disconnected.reason }
-        }
-        Some(Sent::Ack(ack)) => Downstream::Ack {
+        Some(DownstreamKind::System(schema::SystemMessage {
+            message: Some(System::Disconnected(disconnected)),
+        })) => Downstream::Disconnected { message: disconnected.reason },
+        Some(DownstreamKind::Ack(ack)) => Downstream::Ack {
             ack_id: ack.ack_id,
             error: if ack.success { None } else { Some(required_error(ack.error)?) },
         },
-        Some(Sent::Pong(schema::Pong {})) => Downstream::Pong,
-        Some(Sent::InvokeResponse(response)) if !response.success => Downstream::InvokeFailed {
+        Some(DownstreamKind::Pong(schema::Pong {})) => Downstream::Pong,
+        Some(DownstreamKind::InvokeResponse(response)) if !response.success => Downstream::InvokeFailed {
             invocation_id: response.invocation_id,
             error: required_error(response.error)?,
         },
-        Some(Sent::StreamClosed(closed)) => {
+        Some(DownstreamKind::StreamClosed(closed)) => {
             Downstream::StreamClosed { stream_id: closed.stream_id, error: required_error(closed.error)? }
         }
         _ => return Ok(ServerMessage::Unknown),

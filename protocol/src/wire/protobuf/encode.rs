@@ -28,11 +28,11 @@ pub(in crate::wire) fn encode_message(message: &Message) -> SharedBody {
 }
 
 pub(in crate::wire) fn encode_downstream(message: &Downstream) -> Bytes {
-    use downstream_message::Message as Sent;
+    use downstream_message::Message as DownstreamKind;
     use system_message::Message as System;
     let downstream = match message {
         Downstream::Connected { connection_id, user_id, reconnection_token } => {
-            Sent::System(schema::SystemMessage {
+            DownstreamKind::System(schema::SystemMessage {
                 message: Some(System::Connected(schema::system_message::Connected {
                     connection_id: connection_id.to_string(),
                     user_id: user_id.as_ref().map(ToString::to_string).unwrap_or_default(),
@@ -40,28 +40,30 @@ pub(in crate::wire) fn encode_downstream(message: &Downstream) -> Bytes {
                 })),
             })
         }
-        Downstream::Disconnected { message } => Sent::System(schema::SystemMessage {
+        Downstream::Disconnected { message } => DownstreamKind::System(schema::SystemMessage {
             message: Some(System::Disconnected(schema::system_message::Disconnected {
                 reason: message.clone(),
             })),
         }),
-        Downstream::Ack { ack_id, error: ack_error } => Sent::Ack(schema::Ack {
+        Downstream::Ack { ack_id, error: ack_error } => DownstreamKind::Ack(schema::Ack {
             ack_id: *ack_id,
             success: ack_error.is_none(),
             error: ack_error.as_ref().map(error),
         }),
-        Downstream::Pong => Sent::Pong(schema::Pong {}),
+        Downstream::Pong => DownstreamKind::Pong(schema::Pong {}),
         Downstream::InvokeFailed { invocation_id, error: failure } => {
-            Sent::InvokeResponse(schema::InvokeResponse {
+            DownstreamKind::InvokeResponse(schema::InvokeResponse {
                 invocation_id: invocation_id.clone(),
                 error: Some(error(failure)),
                 ..schema::InvokeResponse::default()
             })
         }
-        Downstream::StreamClosed { stream_id, error: cause } => Sent::StreamClosed(schema::StreamClosed {
-            stream_id: stream_id.clone(),
-            error: Some(error(cause)),
-        }),
+        Downstream::StreamClosed { stream_id, error: cause } => {
+            DownstreamKind::StreamClosed(schema::StreamClosed {
+                stream_id: stream_id.clone(),
+                error: Some(error(cause)),
+            })
+        }
     };
     schema::DownstreamMessage { message: Some(downstream) }.encode_to_vec().into()
 }

@@ -44,7 +44,7 @@ pub mod upstream_message {
 pub struct SendToGroup {
     #[prost(string, tag = "1")]
     pub group: ::prost::alloc::string::String,
-    /// An id of 0 that is present asks for an ack as any other.
+    /// If present, the client wants an ack. 0 is a valid id.
     #[prost(uint64, optional, tag = "2")]
     pub ack_id: ::core::option::Option<u64>,
     #[prost(message, optional, tag = "3")]
@@ -235,7 +235,7 @@ pub struct DataMessage {
     pub group: ::core::option::Option<::prost::alloc::string::String>,
     #[prost(message, optional, tag = "3")]
     pub data: ::core::option::Option<MessageData>,
-    /// Absent on the subprotocol that is not reliable: clients take a 0 for a duplicate.
+    /// Absent on the unreliable subprotocol, because clients would treat 0 as a duplicate.
     #[prost(uint64, optional, tag = "4")]
     pub sequence_id: ::core::option::Option<u64>,
     #[prost(btree_map = "string, string", tag = "5")]
@@ -327,7 +327,7 @@ pub struct GroupStateItems {
     #[prost(uint64, optional, tag = "3")]
     pub sequence_id: ::core::option::Option<u64>,
 }
-/// In both directions.
+/// A payload, sent in either direction.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MessageData {
     #[prost(oneof = "message_data::Data", tags = "1, 2, 3, 4")]

@@ -20,7 +20,8 @@ struct Pipe {
     is_shut_down: bool,
     /// How much each write that it took brought.
     write_sizes: Vec<usize>,
-    /// Bytes that it takes before it passes on those before them, as a connection inside TLS does; none that does not.
+    /// Bytes that it takes before it passes on those before them, as a connection inside TLS does; none that
+    /// does not.
     buffered_max: usize,
     buffered: Vec<u8>,
 }

@@ -1,28 +1,28 @@
-//! Records as they are stored for ever, and what each says.
+//! The expected content of each file in `protocol/tests/fixtures/records`. Those files never change.
 
 use std::path::PathBuf;
 
 use super::*;
 
-/// Where those of a version are.
+/// Returns the directory with the fixtures of a record version.
 pub(super) fn fixture_dir(version: u8) -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join(format!("tests/fixtures/records/v{version}"))
 }
 
-/// Reads hexadecimal bytes; what follows a `#` says what they are.
+/// Reads a file of hexadecimal bytes, in which `#` starts a comment.
 pub(super) fn read_fixture(version: u8, name: &str) -> Bytes {
     let text = std::fs::read_to_string(fixture_dir(version).join(name).with_extension("hex")).unwrap();
     let code = text.lines().map(|line| line.split('#').next().unwrap_or_default());
     code.flat_map(str::split_whitespace).map(|byte| u8::from_str_radix(byte, 16).unwrap()).collect()
 }
 
-/// What each fixture says.
+/// Returns each fixture's name and the record that it encodes.
 pub(super) fn expected_records() -> Vec<(&'static str, Record)> {
-    [client_records(), application_records(), event_handler_records(), owner_records(), node_records()]
+    [client_records(), application_records(), event_handler_records(), other_records(), node_records()]
         .concat()
 }
 
-/// What clients do, and how sessions begin and end.
+/// Client requests, and the start and end of sessions.
 fn client_records() -> Vec<(&'static str, Record)> {
     let c1 = || ConnectionId::new("c-1");
     let lobby = || group_name("lobby");
@@ -148,7 +148,7 @@ fn client_records() -> Vec<(&'static str, Record)> {
     ]
 }
 
-/// What the application asks for.
+/// Requests of the application.
 fn application_records() -> Vec<(&'static str, Record)> {
     let plain_record = |body| fixture_record(2, 1, None, None, body);
     let metadata = Metadata::new([("trace", "a1")]).unwrap();
@@ -200,7 +200,7 @@ fn application_records() -> Vec<(&'static str, Record)> {
     ]
 }
 
-/// What event handlers take part in.
+/// Records that involve event handlers.
 fn event_handler_records() -> Vec<(&'static str, Record)> {
     let c1 = || ConnectionId::new("c-1");
     let plain_record = |body| fixture_record(2, 1, None, None, body);
@@ -229,7 +229,7 @@ fn event_handler_records() -> Vec<(&'static str, Record)> {
     let selection = Selection::unfiltered(Audience::All);
     vec![
         (
-            "booted-telling",
+            "booted-notify",
             fixture_record(
                 0,
                 0,
@@ -240,7 +240,7 @@ fn event_handler_records() -> Vec<(&'static str, Record)> {
         ),
         ("opened-with-state", plain_record(Body::Opened(opened))),
         (
-            "ended-telling",
+            "ended-notify",
             plain_record(Body::Ended {
                 connection_id: c1(),
                 reason: EndReason::Expired,
@@ -249,7 +249,7 @@ fn event_handler_records() -> Vec<(&'static str, Record)> {
             }),
         ),
         (
-            "closed-telling",
+            "closed-notify",
             plain_record(Body::Closed { selection, reason: String::new(), notify_disconnected: true }),
         ),
         ("handled", handled),
@@ -257,12 +257,12 @@ fn event_handler_records() -> Vec<(&'static str, Record)> {
             "handled-bare",
             plain_record(Body::Handled { connection_id: c1(), reply: None, state: empty_state }),
         ),
-        ("told", plain_record(Body::Notified { connection_ids: vec![c1(), ConnectionId::new("c-2")] })),
+        ("notified", plain_record(Body::Notified { connection_ids: vec![c1(), ConnectionId::new("c-2")] })),
     ]
 }
 
-/// What owners of sessions write by themselves.
-fn owner_records() -> Vec<(&'static str, Record)> {
+/// Ack floors, a boot from a backup, and a refusal.
+fn other_records() -> Vec<(&'static str, Record)> {
     let ack_floor = |session, sequence_id| AckFloor { session: Offset(session), sequence_id };
     let ack_floors = vec![ack_floor(3, 17), ack_floor(300, 0), ack_floor(301, 1 << 40)];
     let booted = Body::Booted { notify_disconnected: true, ends_all_sessions: true };
@@ -279,12 +279,12 @@ fn owner_records() -> Vec<(&'static str, Record)> {
     });
     vec![
         ("acked", fixture_record(2, 1, None, None, Body::Acked { ack_floors })),
-        ("booted-copy", fixture_record(0, 0, None, None, booted)),
+        ("booted-backup", fixture_record(0, 0, None, None, booted)),
         ("refused", refused),
     ]
 }
 
-/// What gateways write that share a log.
+/// Records of gateways that share a log.
 fn node_records() -> Vec<(&'static str, Record)> {
     let (c1, c2) = (ConnectionId::new("c-1"), ConnectionId::new("c-2"));
     let plain_record = |body| fixture_record(2, 1, None, None, body);
@@ -328,7 +328,7 @@ fn node_records() -> Vec<(&'static str, Record)> {
     let heartbeat =
         crate::log::Heartbeat { node: started.node.clone(), record_version: 2, number: 7, status };
     vec![
-        ("beat", plain_record(Body::Heartbeat(Box::new(heartbeat)))),
+        ("heartbeat", plain_record(Body::Heartbeat(Box::new(heartbeat)))),
         ("node-started", fixture_record(0, 0, None, None, Body::NodeStarted(started))),
         ("node-gone", plain_record(Body::NodeGone(gone))),
         ("attached", plain_record(Body::Attached { connection_id: c1, subprotocol })),

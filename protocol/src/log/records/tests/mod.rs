@@ -7,15 +7,10 @@ use proptest::sample::select;
 
 use super::*;
 use crate::filter::Filter;
-use crate::log::HandlerReply;
-use crate::log::{
-    AckFloor, Audience, EndReason, IdempotencyKey, NodeGone, NodeName, NodeStarted, Refusal, Release,
-    RequestDigest, Selection, SessionIdentity,
-};
-use crate::wire::{PayloadKind, Subprotocol};
+use crate::log::BootId;
+use crate::wire::{Metadata, Payload, PayloadKind, UserId};
 use fixtures::{fixture_dir, read_fixture};
 
-#[path = "encoding_fixture_tests.rs"]
 mod fixtures;
 
 proptest! {
@@ -67,7 +62,7 @@ proptest! {
         stored[at] ^= flipped;
         let read = Record::decode(&stored);
         if at == 0 {
-            let version = record.version() ^ flipped;
+            let version = record.body.info().version ^ flipped;
             if !(1..=RECORD_VERSION).contains(&version) {
                 prop_assert_eq!(read, Err(RecordError::UnknownVersion(version)));
             }
@@ -80,7 +75,7 @@ proptest! {
 #[test]
 fn fixtures_of_every_version_round_trip() {
     for (name, record) in fixtures::expected_records() {
-        let stored = read_fixture(record.version(), name);
+        let stored = read_fixture(record.body.info().version, name);
         assert_eq!(Record::decode(&stored), Ok(record.clone()), "{name}");
         assert_eq!(record.encode(), stored, "{name}");
     }
@@ -94,7 +89,7 @@ fn every_fixture_is_used() {
             .map(|file| file.unwrap().file_name().into_string().unwrap())
             .collect();
         let records = fixtures::expected_records();
-        let records_of_version = records.iter().filter(|(_, record)| record.version() == version);
+        let records_of_version = records.iter().filter(|(_, record)| record.body.info().version == version);
         assert_eq!(stored, records_of_version.map(|(name, _)| format!("{name}.hex")).collect());
     }
 }
@@ -109,15 +104,15 @@ fn stored_numbers_never_change() {
         (5, Subprotocol::ProtobufReliable),
     ];
     for (number, subprotocol) in subprotocols {
-        assert_eq!((subprotocol_number(subprotocol), subprotocol_of(number)), (number, Some(subprotocol)));
+        assert_eq!((subprotocol.to_stored(), Subprotocol::from_stored(number)), (number, Ok(subprotocol)));
     }
     let kinds =
         [(1, PayloadKind::Text), (2, PayloadKind::Json), (3, PayloadKind::Binary), (4, PayloadKind::Any)];
     for (number, kind) in kinds {
-        assert_eq!((kind_number(kind), kind_of(number)), (number, Some(kind)));
+        assert_eq!((kind.to_stored(), PayloadKind::from_stored(number)), (number, Ok(kind)));
     }
     for (number, permission) in [(1, Permission::JoinLeaveGroup), (2, Permission::SendToGroup)] {
-        assert_eq!((permission_number(permission), permission_of(number)), (number, Some(permission)));
+        assert_eq!((permission.to_stored(), Permission::from_stored(number)), (number, Ok(permission)));
     }
     let reasons = [
         (1, EndReason::ClientClosed),
@@ -129,8 +124,47 @@ fn stored_numbers_never_change() {
         (7, EndReason::Stopped),
     ];
     for (number, reason) in reasons {
-        assert_eq!((reason_number(reason), reason_of(number)), (number, Some(reason)));
+        assert_eq!((reason.to_stored(), EndReason::from_stored(number)), (number, Ok(reason)));
     }
+    let refusals = [
+        (1, Refusal::UnknownConnection),
+        (2, Refusal::UnknownUser),
+        (3, Refusal::TooManyRules),
+        (4, Refusal::TooManyGroups),
+    ];
+    for (number, refusal) in refusals {
+        assert_eq!((refusal.to_stored(), Refusal::from_stored(number)), (number, Ok(refusal)));
+    }
+}
+
+#[test]
+fn a_full_log_accepts_only_the_listed_records() {
+    let names_of = |class| -> BTreeSet<_> {
+        let infos = fixtures::expected_records().into_iter().map(|(_, record)| record.body.info());
+        infos.filter(|info| info.class == class).map(|info| info.name).collect()
+    };
+    let essential = [
+        "boots",
+        "closes by the application",
+        "disconnect notifications",
+        "permissions revoked",
+        "sequence acks",
+        "sessions attached",
+        "sessions ended",
+        "sessions released",
+    ];
+    assert_eq!(names_of(RecordClass::Essential), essential.into());
+    assert_eq!(names_of(RecordClass::Unconditional), ["gateways gone", "gateways started"].into());
+}
+
+#[test]
+fn an_empty_heartbeat_status_is_written_and_a_missing_one_is_read_as_empty() {
+    let node = NodeName::new("n").unwrap();
+    let heartbeat = Heartbeat { node, record_version: 2, number: 1, status: Default::default() };
+    let body = Body::Heartbeat(Box::new(heartbeat.clone()));
+    assert!(fixtures::fixture_record(2, 1, None, None, body).encode().ends_with(&[0x22, 0]));
+    let without_status = stored::Heartbeat { status: None, ..(&heartbeat).into() };
+    assert_eq!(Heartbeat::try_from(without_status), Ok(heartbeat));
 }
 
 #[test]
@@ -149,57 +183,57 @@ fn an_unknown_version_is_rejected() {
 
 #[test]
 fn the_error_names_the_missing_or_invalid_field() {
-    let key = || Some(boot_key());
-    let bodies: Vec<(&str, Option<StoredBootKey>, Option<StoredBody>)> = vec![
-        ("key", None, Some(StoredBody::Booted(StoredBooted::default()))),
+    let key = || Some(append_key());
+    let bodies: Vec<(&str, Option<stored::AppendKey>, Option<StoredBody>)> = vec![
+        ("key", None, Some(StoredBody::Booted(stored::Booted::default()))),
         (
             "shard",
-            Some(StoredBootKey { shard: 0x1_0000, ..boot_key() }),
-            Some(StoredBody::Booted(StoredBooted::default())),
+            Some(stored::AppendKey { shard: 0x1_0000, ..append_key() }),
+            Some(StoredBody::Booted(stored::Booted::default())),
         ),
         ("body", key(), None),
-        ("list of marks", key(), Some(StoredBody::Acked(StoredAcked::default()))),
-        ("subprotocol", key(), Some(StoredBody::Opened(StoredOpened::default()))),
+        ("list of ack floors", key(), Some(StoredBody::Acked(stored::Acked::default()))),
+        ("subprotocol", key(), Some(StoredBody::Opened(stored::Opened::default()))),
         (
             "subprotocol",
             key(),
-            Some(StoredBody::Opened(StoredOpened { subprotocol: 6, ..StoredOpened::default() })),
+            Some(StoredBody::Opened(stored::Opened { subprotocol: 6, ..stored::Opened::default() })),
         ),
         (
             "group",
             key(),
-            Some(StoredBody::Opened(StoredOpened {
+            Some(StoredBody::Opened(stored::Opened {
                 subprotocol: 1,
                 groups: groups_with_empty_name(),
-                ..StoredOpened::default()
+                ..stored::Opened::default()
             })),
         ),
         (
             "group",
             key(),
-            Some(StoredBody::Joined(StoredMembership {
+            Some(StoredBody::Joined(stored::Membership {
                 groups: groups_with_empty_name(),
-                ..StoredMembership::default()
+                ..stored::Membership::default()
             })),
         ),
         (
             "group",
             key(),
-            Some(StoredBody::Left(StoredMembership {
+            Some(StoredBody::Left(stored::Membership {
                 groups: groups_with_empty_name(),
-                ..StoredMembership::default()
+                ..stored::Membership::default()
             })),
         ),
-        ("payload kind", key(), Some(StoredBody::Published(StoredPublished::default()))),
+        ("payload kind", key(), Some(StoredBody::Published(stored::Published::default()))),
         (
             "payload kind",
             key(),
-            Some(StoredBody::Published(StoredPublished { payload_kind: 5, ..text_publish() })),
+            Some(StoredBody::Published(stored::Published { payload_kind: 5, ..text_publish() })),
         ),
         (
             "group",
             key(),
-            Some(StoredBody::Published(StoredPublished {
+            Some(StoredBody::Published(stored::Published {
                 groups: groups_with_empty_name(),
                 ..text_publish()
             })),
@@ -207,32 +241,44 @@ fn the_error_names_the_missing_or_invalid_field() {
         (
             "ttl",
             key(),
-            Some(StoredBody::Published(StoredPublished { ttl_seconds: 0x1_0000, ..text_publish() })),
+            Some(StoredBody::Published(stored::Published { ttl_seconds: 0x1_0000, ..text_publish() })),
         ),
         (
             "metadata",
             key(),
-            Some(StoredBody::Published(StoredPublished {
-                metadata: vec![StoredMetadataEntry::default()],
+            Some(StoredBody::Published(stored::Published {
+                metadata: vec![stored::MetadataEntry::default()],
                 ..text_publish()
             })),
         ),
-        ("permission", key(), Some(StoredBody::Granted(StoredPermission { permission: 0, ..permission() }))),
-        ("permission", key(), Some(StoredBody::Revoked(StoredPermission { permission: 3, ..permission() }))),
         (
-            "group",
+            "permission",
             key(),
-            Some(StoredBody::Granted(StoredPermission { group: String::new(), ..permission() })),
+            Some(StoredBody::Granted(stored::PermissionChange { permission: 0, ..permission() })),
         ),
-        ("reason", key(), Some(StoredBody::Ended(StoredEnded::default()))),
-        ("reason", key(), Some(StoredBody::Ended(StoredEnded { reason: 8, ..StoredEnded::default() }))),
-        ("payload kind", key(), Some(StoredBody::Sent(StoredSent::default()))),
-        ("selection", key(), Some(StoredBody::Sent(StoredSent { payload_kind: 1, ..StoredSent::default() }))),
-        ("selection", key(), Some(StoredBody::Added(StoredBulkMembership::default()))),
+        (
+            "permission",
+            key(),
+            Some(StoredBody::Revoked(stored::PermissionChange { permission: 3, ..permission() })),
+        ),
         (
             "group",
             key(),
-            Some(StoredBody::Removed(StoredBulkMembership {
+            Some(StoredBody::Granted(stored::PermissionChange { group: String::new(), ..permission() })),
+        ),
+        ("reason", key(), Some(StoredBody::Ended(stored::Ended::default()))),
+        ("reason", key(), Some(StoredBody::Ended(stored::Ended { reason: 8, ..stored::Ended::default() }))),
+        ("payload kind", key(), Some(StoredBody::Sent(stored::Sent::default()))),
+        (
+            "selection",
+            key(),
+            Some(StoredBody::Sent(stored::Sent { payload_kind: 1, ..stored::Sent::default() })),
+        ),
+        ("selection", key(), Some(StoredBody::Added(stored::BulkMembership::default()))),
+        (
+            "group",
+            key(),
+            Some(StoredBody::Removed(stored::BulkMembership {
                 groups: groups_with_empty_name(),
                 ..membership_of_all()
             })),
@@ -240,7 +286,7 @@ fn the_error_names_the_missing_or_invalid_field() {
         (
             "selection",
             key(),
-            Some(StoredBody::Closed(closed(StoredSelection {
+            Some(StoredBody::Closed(closed(stored::Selection {
                 group: some_string("g"),
                 user_id: some_string("u"),
                 ..select_all()
@@ -249,19 +295,19 @@ fn the_error_names_the_missing_or_invalid_field() {
         (
             "group",
             key(),
-            Some(StoredBody::Closed(closed(StoredSelection { group: some_string(""), ..select_all() }))),
+            Some(StoredBody::Closed(closed(stored::Selection { group: some_string(""), ..select_all() }))),
         ),
         (
             "filter",
             key(),
-            Some(StoredBody::Closed(closed(StoredSelection {
+            Some(StoredBody::Closed(closed(stored::Selection {
                 filter: some_string("userId"),
                 ..select_all()
             }))),
         ),
     ];
-    for (part, boot_key, body) in bodies {
-        let record = StoredRecord { boot_key, body, ..StoredRecord::default() };
+    for (part, append_key, body) in bodies {
+        let record = stored::Record { append_key, body, ..stored::Record::default() };
         assert_eq!(Record::decode(&encode_stored(&record)), Err(RecordError::Invalid(part)), "{record:?}");
     }
 }
@@ -297,8 +343,8 @@ fn errors_do_not_leak_the_payload() {
     assert!(!error_text.contains("1.0") && !error_text.contains("trace"), "{error_text}");
 }
 
-fn boot_key() -> StoredBootKey {
-    StoredBootKey { counter: 1, resolved_below: 1, ..StoredBootKey::default() }
+fn append_key() -> stored::AppendKey {
+    stored::AppendKey { counter: 1, resolved_below: 1, ..stored::AppendKey::default() }
 }
 
 fn groups_with_empty_name() -> Vec<String> {
@@ -309,27 +355,27 @@ fn some_string(text: &str) -> Option<String> {
     Some(text.to_owned())
 }
 
-fn select_all() -> StoredSelection {
-    StoredSelection::default()
+fn select_all() -> stored::Selection {
+    stored::Selection::default()
 }
 
-fn membership_of_all() -> StoredBulkMembership {
-    StoredBulkMembership { selection: Some(select_all()), ..StoredBulkMembership::default() }
+fn membership_of_all() -> stored::BulkMembership {
+    stored::BulkMembership { selection: Some(select_all()), ..stored::BulkMembership::default() }
 }
 
-fn closed(selection: StoredSelection) -> StoredClosed {
-    StoredClosed { selection: Some(selection), ..StoredClosed::default() }
+fn closed(selection: stored::Selection) -> stored::Closed {
+    stored::Closed { selection: Some(selection), ..stored::Closed::default() }
 }
 
-fn text_publish() -> StoredPublished {
-    StoredPublished { payload_kind: 1, ..StoredPublished::default() }
+fn text_publish() -> stored::Published {
+    stored::Published { payload_kind: 1, ..stored::Published::default() }
 }
 
-fn permission() -> StoredPermission {
-    StoredPermission { connection_id: "c-1".to_owned(), permission: 1, group: "lobby".to_owned() }
+fn permission() -> stored::PermissionChange {
+    stored::PermissionChange { connection_id: "c-1".to_owned(), permission: 1, group: "lobby".to_owned() }
 }
 
-fn encode_stored(record: &StoredRecord) -> Bytes {
+fn encode_stored(record: &stored::Record) -> Bytes {
     let mut bytes = vec![RECORD_VERSION];
     record.encode_raw(&mut bytes);
     bytes.into()
@@ -375,9 +421,9 @@ fn refusal() -> impl Strategy<Value = Refusal> {
 
 fn node_started() -> impl Strategy<Value = NodeStarted> {
     ("[a-z0-9.-]{1,20}", any::<u64>(), 1u8.., any::<bool>()).prop_map(
-        |(node, seen, record_version, notify_disconnected)| NodeStarted {
+        |(node, observed_end, record_version, notify_disconnected)| NodeStarted {
             node: NodeName::new(&node).unwrap(),
-            observed_end: Offset(seen),
+            observed_end: Offset(observed_end),
             record_version,
             notify_disconnected,
         },
@@ -408,8 +454,8 @@ fn body() -> impl Strategy<Value = Body> {
             }
         ),
         node_started().prop_map(Body::NodeStarted),
-        any::<(u128, bool, bool)>().prop_map(|(boot, is_stopped, notify_disconnected)| {
-            Body::NodeGone(NodeGone { boot: BootId(boot), is_graceful: is_stopped, notify_disconnected })
+        any::<(u128, bool, bool)>().prop_map(|(boot, is_graceful, notify_disconnected)| {
+            Body::NodeGone(NodeGone { boot: BootId(boot), is_graceful, notify_disconnected })
         }),
         (connection_id(), subprotocol())
             .prop_map(|(connection_id, subprotocol)| Body::Attached { connection_id, subprotocol }),
@@ -561,5 +607,5 @@ fn any_permission() -> impl Strategy<Value = Permission> {
 }
 
 fn reason() -> impl Strategy<Value = EndReason> {
-    select((1..=6).filter_map(reason_of).collect::<Vec<_>>())
+    select((1..).map_while(|number| EndReason::from_stored(number).ok()).collect::<Vec<_>>())
 }

@@ -1,11 +1,13 @@
+mod model;
+
 use bytes::BytesMut;
 
-use super::super::testing::{
-    WakeCounter, drain, expiring_message, read_frames, read_until_idle, shared_message,
-};
 use super::*;
 use crate::log::{MessageRef, Time};
-use crate::session::idle_capacity::IDLE_CAPACITY_MAX;
+use crate::session::limits::IDLE_CAPACITY_MAX;
+use crate::session::testing::{
+    WakeCounter, drain, expiring_message, read_frames, read_until_idle, shared_message,
+};
 use crate::wire::{AckError, ConnectionId, ErrorName, Metadata};
 
 const NOW: Time = Time(1_000);
@@ -97,9 +99,9 @@ fn the_outbox_may_reach_its_limits_but_not_exceed_them() {
 
 #[test]
 fn metadata_counts_as_content() {
-    let mut message = super::super::testing::text_message("12345");
+    let mut message = crate::session::testing::text_message("12345");
     message.metadata = Metadata::new([("key", "va")]).unwrap();
-    let budget = Arc::new(super::super::MemoryBudget::new(0));
+    let budget = Arc::new(crate::session::MemoryBudget::new(0));
     let message = SharedMessage::new(MessageRef::default(), message, None, &budget);
     let mut outbox = reliable_outbox();
     let _ = outbox.deliver(&message);

@@ -1,4 +1,5 @@
-//! The outbox equals a naive list: one of everything ever delivered, and one of what a socket has still to send.
+//! The outbox equals a naive list: one of everything ever delivered, and one of what a socket has still to
+//! send.
 
 use bytes::BytesMut;
 use proptest::collection::vec;
@@ -6,9 +7,9 @@ use proptest::option;
 use proptest::prelude::*;
 use proptest::sample::Index;
 
-use super::super::testing::text_message;
-use super::*;
 use crate::log::{MessageRef, Time};
+use crate::session::outbox::*;
+use crate::session::testing::text_message;
 use crate::wire::ConnectionId;
 
 proptest! {
@@ -117,7 +118,7 @@ impl World {
     fn new(is_reliable: bool) -> Self {
         let subprotocol = if is_reliable { Subprotocol::JsonReliable } else { Subprotocol::Json };
         let mut world = Self {
-            outbox: super::tests::outbox(subprotocol),
+            outbox: super::outbox(subprotocol),
             is_reliable,
             now: Time(1_000),
             deliveries: Vec::new(),
@@ -393,7 +394,7 @@ impl World {
         let (mut out, mut sent) = (BytesMut::new(), Vec::new());
         let progress = self.outbox.transmit(epoch, self.now, 100, &mut out, &mut sent, Waker::noop());
         assert_eq!((progress, out.len()), (TransmitStatus::Abort, 0));
-        self.outbox.rewind(epoch, &[SentItem { end: 9, item: super::transmit::Item::Delivery(0) }]);
+        self.outbox.rewind(epoch, &[SentItem { end: 9, item: transmit::Item::Delivery(0) }]);
     }
 
     /// A writer that waits is woken by the first thing to write, and by it alone.

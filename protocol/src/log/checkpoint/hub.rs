@@ -1,0 +1,153 @@
+//! The hub part of a checkpoint: the state that belongs to no session.
+
+use bytes::Bytes;
+
+use super::{CHUNKS, CheckpointError, RequestRange, RequestsCheckpoint, decode_part, encode_part};
+use crate::log::records::fields::{delta_decode, delta_encode, join_u128, split_u128};
+use crate::log::records::{decode_node_name, decode_record_version};
+use crate::log::{BootId, NodeName, Offset, Time, generated as stored};
+
+/// The hub part of a checkpoint: the state that belongs to no session.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct HubCheckpoint {
+    /// The latest record timestamp.
+    pub time: Time,
+    /// The applied appends of each boot and shard, for deduplication (R8).
+    pub proposers: Vec<AppliedAppends>,
+    /// The remembered application requests.
+    pub requests: RequestsCheckpoint,
+    /// The offset that each chunk covers, in chunk order. A chunk stored with a later offset covers that
+    /// offset instead.
+    pub chunk_offsets: Vec<Offset>,
+    /// The low 64 bits of the XXH3-128 of each chunk's bytes, in chunk order. Empty unless the log is shared.
+    pub chunk_hashes: Vec<u64>,
+    /// The gateways that share the log, sorted by name. Empty unless the log is shared.
+    pub nodes: Vec<NodeCheckpoint>,
+}
+
+impl HubCheckpoint {
+    /// Encodes the hub part. `applied` is the offset that it covers.
+    pub fn encode(&self, applied: Offset) -> Bytes {
+        let RequestsCheckpoint { plain, repeatable, evicted_first_sent_at } = self.requests;
+        let hub = stored::HubPart {
+            time: self.time.0,
+            proposers: self.proposers.iter().map(Into::into).collect(),
+            plain_first: plain.first,
+            plain_next: plain.next,
+            repeatable_first: repeatable.first,
+            repeatable_next: repeatable.next,
+            evicted_first_sent_at,
+            // Chunk offsets are unordered but slightly above `applied`, so store them relative to it.
+            chunk_offsets: self.chunk_offsets.iter().map(|offset| offset.0.wrapping_sub(applied.0)).collect(),
+            chunk_hashes: self.chunk_hashes.clone(),
+            nodes: self.nodes.iter().map(Into::into).collect(),
+        };
+        encode_part(if self.nodes.is_empty() { 1 } else { 2 }, &hub)
+    }
+
+    /// Decodes a hub part that covers the log up to `applied`.
+    ///
+    /// # Errors
+    /// Fails if the bytes are empty, of an unknown version, damaged or inconsistent.
+    pub fn decode(bytes: Bytes, applied: Offset) -> Result<Self, CheckpointError> {
+        let hub: stored::HubPart = decode_part(bytes)?;
+        let chunks = usize::from(CHUNKS);
+        if hub.chunk_offsets.len() != chunks || ![0, chunks].contains(&hub.chunk_hashes.len()) {
+            return Err(CheckpointError::Invalid("list of chunks"));
+        }
+        let chunk_offsets = hub.chunk_offsets.iter().map(|offset| Offset(offset.wrapping_add(applied.0)));
+        Ok(Self {
+            time: Time(hub.time),
+            proposers: hub.proposers.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?,
+            requests: RequestsCheckpoint {
+                plain: RequestRange { first: hub.plain_first, next: hub.plain_next },
+                repeatable: RequestRange { first: hub.repeatable_first, next: hub.repeatable_next },
+                evicted_first_sent_at: hub.evicted_first_sent_at,
+            },
+            chunk_offsets: chunk_offsets.collect(),
+            chunk_hashes: hub.chunk_hashes,
+            nodes: hub.nodes.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?,
+        })
+    }
+}
+
+/// The applied appends of one shard in one boot, as far as needed to detect late duplicates.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct AppliedAppends {
+    /// The boot.
+    pub boot: BootId,
+    /// The shard's index.
+    pub shard: u16,
+    /// All appends with a lower counter are resolved.
+    pub resolved_below: u64,
+    /// The applied counters from `resolved_below` upwards, in ascending order.
+    pub counters: Vec<u64>,
+}
+
+impl From<&AppliedAppends> for stored::AppliedAppends {
+    fn from(&AppliedAppends { boot, shard, resolved_below, ref counters }: &AppliedAppends) -> Self {
+        let (boot_high, boot_low) = split_u128(boot.0);
+        let counters = delta_encode(counters.iter().copied());
+        Self { boot_high, boot_low, shard: shard.into(), resolved_below, counters }
+    }
+}
+
+impl TryFrom<stored::AppliedAppends> for AppliedAppends {
+    type Error = CheckpointError;
+
+    fn try_from(appends: stored::AppliedAppends) -> Result<Self, CheckpointError> {
+        Ok(Self {
+            boot: BootId(join_u128(appends.boot_high, appends.boot_low)),
+            shard: u16::try_from(appends.shard).map_err(|_| CheckpointError::Invalid("shard"))?,
+            resolved_below: appends.resolved_below,
+            counters: delta_decode(&appends.counters).collect(),
+        })
+    }
+}
+
+/// A current or former member of a shared log.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NodeCheckpoint {
+    /// The gateway's name.
+    pub name: NodeName,
+    /// The gateway's latest boot.
+    pub boot: BootId,
+    /// The offset at which that boot joined.
+    pub joined_offset: Offset,
+    /// The offset of the last record that changed this entry.
+    pub changed_offset: Offset,
+    /// False once the boot is gone.
+    pub is_live: bool,
+    /// The highest record version that the gateway can read.
+    pub record_version: u8,
+}
+
+impl From<&NodeCheckpoint> for stored::Node {
+    fn from(node: &NodeCheckpoint) -> Self {
+        let (boot_high, boot_low) = split_u128(node.boot.0);
+        Self {
+            name: node.name.to_string(),
+            boot_high,
+            boot_low,
+            joined_offset: node.joined_offset.0,
+            changed_offset: node.changed_offset.0,
+            is_live: node.is_live,
+            record_version: node.record_version.into(),
+        }
+    }
+}
+
+impl TryFrom<stored::Node> for NodeCheckpoint {
+    type Error = CheckpointError;
+
+    fn try_from(node: stored::Node) -> Result<Self, CheckpointError> {
+        Ok(Self {
+            name: decode_node_name(&node.name)?,
+            boot: BootId(join_u128(node.boot_high, node.boot_low)),
+            joined_offset: Offset(node.joined_offset),
+            changed_offset: Offset(node.changed_offset),
+            is_live: node.is_live,
+            record_version: decode_record_version(node.record_version)?,
+        })
+    }
+}

@@ -1,0 +1,69 @@
+//! The keys by which the fold recognises duplicate records (R8).
+
+use super::fields::{join_u128, split_u128};
+use super::{Fingerprint, IdempotencyKey, RecordError};
+use crate::log::{BootId, generated as stored};
+use crate::wire::AckId;
+
+/// Identifies a record, so that the fold can ignore duplicates.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Key {
+    /// Identifies the append. A retried append has the same value.
+    pub append: AppendKey,
+    /// Identifies the client's request, if it had an ack id. A resent request has the same value.
+    pub ack: Option<AckKey>,
+    /// Identifies the application's request, if it had an id. A retried request has the same value.
+    pub request: Option<IdempotencyKey>,
+}
+
+/// Identifies a client request with an ack id. Unique within the record's session.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct AckKey {
+    /// The id that the client gave the request.
+    pub ack_id: AckId,
+    /// Distinguishes a resent request from a different request with the same id.
+    pub fingerprint: Fingerprint,
+}
+
+impl From<AckKey> for stored::AckKey {
+    fn from(key: AckKey) -> Self {
+        Self { ack_id: key.ack_id, fingerprint: key.fingerprint.to_stored() }
+    }
+}
+
+impl From<stored::AckKey> for AckKey {
+    fn from(key: stored::AckKey) -> Self {
+        Self { ack_id: key.ack_id, fingerprint: Fingerprint::from_stored(key.fingerprint) }
+    }
+}
+
+/// Identifies an append by boot, shard and counter.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct AppendKey {
+    /// The proposing boot.
+    pub boot: BootId,
+    /// The proposing shard.
+    pub shard: u16,
+    /// A counter that is unique within that boot and shard.
+    pub counter: u64,
+    /// All lower counters were resolved when this record was proposed. A later record with a lower counter is
+    /// therefore a duplicate, which limits what the fold must remember.
+    pub resolved_below: u64,
+}
+
+impl From<AppendKey> for stored::AppendKey {
+    fn from(AppendKey { boot, shard, counter, resolved_below }: AppendKey) -> Self {
+        let (boot_high, boot_low) = split_u128(boot.0);
+        Self { boot_high, boot_low, shard: shard.into(), counter, resolved_below }
+    }
+}
+
+impl TryFrom<stored::AppendKey> for AppendKey {
+    type Error = RecordError;
+
+    fn try_from(key: stored::AppendKey) -> Result<Self, RecordError> {
+        let stored::AppendKey { boot_high, boot_low, shard, counter, resolved_below } = key;
+        let shard = u16::try_from(shard).map_err(|_| RecordError::Invalid("shard"))?;
+        Ok(Self { boot: BootId(join_u128(boot_high, boot_low)), shard, counter, resolved_below })
+    }
+}

@@ -1,0 +1,201 @@
+//! Validates a client's requests before they are appended, and builds their records or refusals (R4).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use super::{AckIdStatus, AckWindow, Slot, reused_ack_id_error};
+use crate::log::{AckKey, Body, Permission, Published, SessionIdentity};
+use crate::session::{Memberships, MemoryBudget, Permissions, Principal, Reservation, membership_bytes};
+use crate::wire::limits::GROUP_NAMES_BYTES_MAX;
+use crate::wire::{AckError, AckId, Close, Downstream, ErrorName, GroupName, Upstream};
+
+/// The limits that a session's joins are checked against.
+#[derive(Debug, Clone, Copy)]
+pub struct JoinLimits<'a> {
+    /// The maximum number of groups, including those that the application added the session to.
+    pub groups_max: usize,
+    /// The budget from which memory for each new membership is reserved.
+    pub budget: &'a Arc<MemoryBudget>,
+    /// The principal that pays for that memory.
+    pub principal: Principal,
+}
+
+/// The groups that a session will be in once the batch so far is applied.
+pub struct PendingGroups<'a> {
+    applied: &'a Memberships,
+    /// The groups that the batch joins (`true`) or leaves (`false`).
+    changes: BTreeMap<GroupName, bool>,
+    len: usize,
+    /// The total length of the group names, in bytes.
+    name_bytes: usize,
+    /// Memory reserved for the joins so far.
+    pub reservation: Option<Reservation>,
+}
+
+impl<'a> PendingGroups<'a> {
+    pub fn new(applied: &'a Memberships) -> Self {
+        let (len, name_bytes) = (applied.len(), applied.name_bytes());
+        Self { applied, changes: BTreeMap::new(), len, name_bytes, reservation: None }
+    }
+
+    /// Adds a group and reserves its memory, or fails at a limit. Joining a group again always succeeds.
+    pub fn join(&mut self, group: &GroupName, join_limits: JoinLimits<'_>) -> Result<(), AckError> {
+        let JoinLimits { groups_max, budget, principal } = join_limits;
+        if self.contains(group) {
+            return Ok(());
+        }
+        if self.len >= groups_max {
+            return Err(too_many_groups_error(groups_max));
+        }
+        let bytes = self.name_bytes + group.as_str().len();
+        if bytes > GROUP_NAMES_BYTES_MAX {
+            return Err(group_names_too_long_error());
+        }
+        let reservation = budget
+            .reserve(budget.account(Some(principal)), membership_bytes(group))
+            .ok_or_else(low_memory_error)?;
+        self.reservation = Some(reservation.merge(self.reservation.take()));
+        self.changes.insert(group.clone(), true);
+        self.len += 1;
+        self.name_bytes = bytes;
+        Ok(())
+    }
+
+    pub fn leave(&mut self, group: &GroupName) {
+        if self.contains(group) {
+            self.changes.insert(group.clone(), false);
+            self.len -= 1;
+            self.name_bytes -= group.as_str().len();
+        }
+    }
+
+    fn contains(&self, group: &GroupName) -> bool {
+        self.changes.get(group).copied().unwrap_or_else(|| self.applied.contains(group))
+    }
+}
+
+/// Validates requests against a session's applied state.
+pub struct RequestValidator<'a> {
+    pub identity: &'a SessionIdentity,
+    pub permissions: &'a Permissions,
+    pub ack_window: &'a AckWindow,
+}
+
+impl RequestValidator<'_> {
+    /// Returns the slot for a request whose ack id was already executed or is in this batch, else `None`.
+    pub fn check_reused_ack_id(&self, ack: AckKey, ack_ids_in_batch: &BTreeSet<AckId>) -> Option<Slot> {
+        let AckKey { ack_id, fingerprint } = ack;
+        match self.ack_window.lookup(ack_id, fingerprint) {
+            AckIdStatus::New if ack_ids_in_batch.contains(&ack_id) => Some(Slot::Duplicate(ack)),
+            AckIdStatus::New => None,
+            status => {
+                let error = Some(reused_ack_id_error(ack_id, status));
+                Some(Slot::Response(Some(Downstream::Ack { ack_id, error })))
+            }
+        }
+    }
+
+    /// Returns the record body for a request, or as `Err` the response to a request that gets no record.
+    pub fn build_body(&self, message: &Upstream) -> Result<Body, Option<Downstream>> {
+        let connection_id = || self.identity.connection_id.clone();
+        match message {
+            Upstream::JoinGroup { group, .. } => {
+                self.require_permission(message, Permission::JoinLeaveGroup, group, "join group")?;
+                Ok(Body::Joined { connection_id: connection_id(), groups: vec![group.clone()] })
+            }
+            Upstream::LeaveGroup { group, .. } => {
+                self.require_permission(message, Permission::JoinLeaveGroup, group, "leave group")?;
+                Ok(Body::Left { connection_id: connection_id(), groups: vec![group.clone()] })
+            }
+            Upstream::SendToGroup { group, payload, metadata, no_echo, ttl_seconds, .. } => {
+                self.require_permission(message, Permission::SendToGroup, group, "send to group")?;
+                Ok(Body::Published(Published {
+                    publisher: Some(connection_id()),
+                    user_id: self.identity.user_id.clone(),
+                    groups: vec![group.clone()],
+                    no_echo: *no_echo,
+                    ttl_seconds: *ttl_seconds,
+                    payload: payload.clone(),
+                    metadata: metadata.clone(),
+                }))
+            }
+            Upstream::GroupState { .. } => Err(refusal(message, unsupported_error("Group state"))),
+            Upstream::Invoke { invocation_id, .. } => Err(Some(Downstream::InvokeFailed {
+                invocation_id: invocation_id.clone(),
+                error: unsupported_error("Invocations"),
+            })),
+            // The client asked for an ack, and would wait forever without one.
+            Upstream::Stream { ack_id: Some(_), .. } => Err(refusal(message, unsupported_error("Streams"))),
+            Upstream::Stream { stream_id, .. } => Err(Some(Downstream::StreamClosed {
+                stream_id: stream_id.clone(),
+                error: unsupported_error("Streams"),
+            })),
+            // Events do not get here: `Session::next_batch` passes them to their handler.
+            Upstream::Event { .. }
+            | Upstream::CancelInvocation { .. }
+            | Upstream::SequenceAck { .. }
+            | Upstream::Ping => Err(None),
+        }
+    }
+
+    fn require_permission(
+        &self,
+        message: &Upstream,
+        permission: Permission,
+        group: &GroupName,
+        verb: &str,
+    ) -> Result<(), Option<Downstream>> {
+        if self.permissions.allows(permission, group) {
+            return Ok(());
+        }
+        let message_text = format!("The client does not have permission to {verb} '{group}'.");
+        Err(refusal(message, AckError { name: ErrorName::Forbidden, message: message_text }))
+    }
+}
+
+/// Returns an ack with this error, or `None` if the request has no ack id.
+pub fn refusal(message: &Upstream, error: AckError) -> Option<Downstream> {
+    message.ack_id().map(|ack_id| Downstream::Ack { ack_id, error: Some(error) })
+}
+
+/// Returns the close frame that reports a refused request to a raw client, which receives no acks.
+pub fn raw_refusal_close(message: &Upstream) -> Close {
+    match message {
+        Upstream::SendToGroup { .. } => Close::RAW_SEND_FORBIDDEN,
+        _ => Close::INTERNAL_ERROR,
+    }
+}
+
+fn unsupported_error(feature: &str) -> AckError {
+    AckError { name: ErrorName::BadRequest, message: format!("{feature}: not offered by this gateway.") }
+}
+
+/// Returns the error for a join that the memory budget refuses. The client may retry with the same ack id.
+fn low_memory_error() -> AckError {
+    let message = "The gateway is short of memory: no group can be joined now.".to_owned();
+    AckError { name: ErrorName::InternalServerError, message }
+}
+
+/// Returns the error for a publish that would overtake a failed one.
+pub fn out_of_order_error() -> AckError {
+    let message =
+        "An earlier message could not be stored. Send that one again first, then this one.".to_owned();
+    AckError { name: ErrorName::InternalServerError, message }
+}
+
+fn too_many_groups_error(groups_max: usize) -> AckError {
+    AckError {
+        name: ErrorName::BadRequest,
+        message: format!(
+            "The connection is already in {groups_max} groups, the most that the gateway allows."
+        ),
+    }
+}
+
+fn group_names_too_long_error() -> AckError {
+    let message = format!(
+        "The names of the connection's groups would take more than {GROUP_NAMES_BYTES_MAX} bytes, the most that the \
+         gateway allows."
+    );
+    AckError { name: ErrorName::BadRequest, message }
+}
